@@ -47,7 +47,7 @@ endforeach()
 # CTest starts tests in descending order of cost. The longest system tests start first, and the
 # CPU-bound unit tests start last, because they can keep every core busy until the run ends.
 set_tests_properties(system.backup system.backup_target system.cluster_upgrade system.containers
-  system.corruption system.degraded_node system.kubernetes system.membership system.security
+  system.corruption system.degraded_node system.membership system.security
   PROPERTIES COST 1000)
 set_tests_properties(system.backup_clone system.backup_faults system.bandwidth system.clone
   system.cluster system.decommission system.full_disk system.latency system.memory

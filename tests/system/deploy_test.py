@@ -1,4 +1,4 @@
-"""Checks that the settings, versions, ports and timeouts in deploy/ match the programs."""
+"""Checks that the settings, versions and ports in deploy/ match the programs."""
 
 import json
 import os
@@ -8,7 +8,7 @@ import unittest
 
 import yaml
 
-from support import harness, manifests
+from support import harness
 
 DEPLOY = harness.SOURCE / "deploy"
 SETTING = r"\b(NORIKV_[A-Z0-9_]+)(?:=|: )\"?([^\s\",}]+)"
@@ -22,9 +22,7 @@ def read(pattern):
 class Files(unittest.TestCase):
     def setUp(self):
         self.compose = read("compose/*")
-        self.kubernetes = read("kubernetes/**/*.yaml")
         self.assertGreater(len(self.compose), 3)
-        self.assertGreater(len(self.kubernetes), 8)
 
     @staticmethod
     def version():
@@ -37,7 +35,7 @@ class Files(unittest.TestCase):
         known = set(re.findall(r"variable (NORIKV_\w+)", text)) | {
             "NORIKV_" + key.upper().replace(".", "_")
             for key in re.findall(r"(?m)^  ([a-z_]+(?:\.[a-z_0-9]+)*) ", text)}
-        for name, text in {**self.compose, **self.kubernetes}.items():
+        for name, text in self.compose.items():
             named = set(re.findall(r"\bNORIKV_[A-Z0-9_]+", text))
             self.assertLessEqual(named, known, name)
             settings = {key: value for key, value in re.findall(SETTING, text) if "$" not in value}
@@ -50,9 +48,8 @@ class Files(unittest.TestCase):
     def test_images_carry_the_version_of_the_programs(self):
         version = self.version()
         self.assertIn(f"ARG VERSION={version}\n", read("docker/Dockerfile")["docker/Dockerfile"])
-        tags = [tag for text in self.kubernetes.values()
-                for tag in re.findall(r"newTag: ([\w.-]+)", text)]
-        self.assertEqual(tags, [version], "the image tag must be set exactly once")
+        chart = yaml.safe_load((DEPLOY / "helm/norikv/Chart.yaml").read_text("utf-8"))
+        self.assertEqual((chart["version"], chart["appVersion"]), (version, version))
 
     def test_cmake_configures_the_docker_build_context(self):
         copy = harness.make_directory("image-sources")
@@ -120,76 +117,6 @@ class Files(unittest.TestCase):
         self.assertIn(home, dashboards)
         self.assertEqual({panel["datasource"]["uid"] for each in dashboards.values()
                           for panel in each["panels"]}, {source["uid"]})
-
-    def test_grace_period_allows_graceful_shutdown(self):
-        base = self.kubernetes["kubernetes/base/kustomization.yaml"]
-        delay_s = int(re.search(r"STOP_DELAY_MS=(\d+)", base)[1]) / 1000
-        for role in harness.ROLES:
-            text = self.kubernetes[f"kubernetes/base/{role}.yaml"]
-            grace_s = int(re.search(r"terminationGracePeriodSeconds: (\d+)", text)[1])
-            # The constants are STOP_TIMEOUT_MS and FINISH_TIMEOUT_MS in services/program/role.c.
-            self.assertGreater(grace_s, 10 + 1 + (delay_s if role == "gateway" else 0), role)
-
-    def test_pods_declare_the_configured_bus_ports(self):
-        base = self.kubernetes["kubernetes/base/kustomization.yaml"]
-        bus = int(re.search(r"BUS_PORT=(\d+)", base)[1])
-        for role, port in (("gossip", bus), ("shardhost", bus + 1)):
-            self.assertIn(f"{{name: bus, containerPort: {port}}}",
-                          self.kubernetes[f"kubernetes/base/{role}.yaml"])
-
-
-class Overlays(unittest.TestCase):
-    names = sorted(path.name for path in manifests.OVERLAYS.iterdir())
-
-    def test_all_objects_match_their_schemas(self):
-        objects = [each for name in self.names for each in manifests.build(name)]
-        self.assertEqual(manifests.schema_errors(objects), [])
-        print(f"{len(objects)} objects of {len(self.names)} overlays match their schemas")
-
-    def test_the_schemas_reject_a_wrong_type_and_a_misspelled_field(self):
-        first, second = manifests.build("small", "StatefulSet")
-        first["spec"]["replicas"] = "three"
-        second["spec"]["template"]["spec"]["containers"][0]["livenessProbe"]["period"] = 1
-        wrong_type, misspelled = manifests.schema_errors([first, second])
-        self.assertIn("replicas must be integer", wrong_type)
-        self.assertIn("livenessProbe/period is unknown", misspelled)
-
-    def test_the_backup_volume_is_the_target_of_the_admin_pod(self):
-        objects = manifests.build_with_component("backup-volume")
-        self.assertEqual(manifests.schema_errors(objects), [])
-        named = {(each["kind"], each["metadata"]["name"]): each for each in objects}
-        pod = named["Deployment", "norikv-admin"]["spec"]["template"]["spec"]
-        container, = pod["containers"]
-        target, = (each["value"] for each in container["env"]
-                   if each["name"] == "NORIKV_BACKUP_TARGET")
-        mount, = (each for each in container["volumeMounts"] if each["mountPath"] == target)
-        volume, = (each for each in pod["volumes"] if each["name"] == mount["name"])
-        self.assertIn(("PersistentVolumeClaim", volume["persistentVolumeClaim"]["claimName"]),
-                      named)
-
-    def test_all_pods_use_the_same_image(self):
-        for name in self.names:
-            images = {container["image"]
-                      for each in manifests.build(name, "StatefulSet", "Deployment")
-                      for container in each["spec"]["template"]["spec"]["containers"]}
-            self.assertEqual(images, {f"registry.example/norikv-server:{Files.version()}"})
-
-    def test_no_port_is_open_to_all_sources(self):
-        for name in self.names:
-            for policy in manifests.build(name, "NetworkPolicy"):
-                for rule in policy["spec"]["ingress"]:
-                    self.assertTrue(rule.get("from"), policy)
-
-    def test_the_monitor_selects_each_pod_once(self):
-        monitor, = manifests.build("production", "ServiceMonitor")
-        service, = (each for each in manifests.build("production", "Service") if manifests.selects(
-            monitor["spec"]["selector"]["matchLabels"], each["metadata"]["labels"]))
-        self.assertEqual(service["metadata"]["labels"][monitor["spec"]["jobLabel"]], "norikv")
-        self.assertEqual([each["port"] for each in monitor["spec"]["endpoints"]],
-                         [each["name"] for each in service["spec"]["ports"]])
-        for each in manifests.build("production", "StatefulSet", "Deployment"):
-            self.assertTrue(manifests.selects(service["spec"]["selector"],
-                                              each["spec"]["template"]["metadata"]["labels"]))
 
 
 if __name__ == "__main__":

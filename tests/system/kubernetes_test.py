@@ -1,202 +1,428 @@
-"""Runs the pods in deploy/kubernetes with `podman kube play`, using their declared probes and
-limits. kubelet.py emulates Kubernetes. Clients connect through the Service and retry with
-idempotency keys."""
+"""Installs the Helm chart on a real Kubernetes cluster, and operates it while clients write through
+the Service. The tests run only in `tests/run long`."""
 
+import concurrent.futures
 import contextlib
+import http.client
+import itertools
 import json
-import os
-import pathlib
 import re
-import shutil
+import ssl
+import sys
+import threading
 import time
 import unittest
 
-from leader_aware_test import LeaderAwareClient
-from support import harness, kubelet, manifests, podman
+from support import harness, kubernetes, manifests
+from support.kubernetes import report
 
-SERVICE_NAME = f"norikv.{kubelet.NAMESPACE}.svc"
-
-
-def setUpModule():
-    if not manifests.has_kustomize():
-        raise unittest.SkipTest("requires kubectl 1.27 or later")
-    podman.set_up(["server"])
+sys.path.insert(0, str(harness.SOURCE / "proto/clients/python"))
+import norikv_client  # noqa: E402
 
 
-class ClientInCluster(LeaderAwareClient):
-    """A client that resolves the Service name, as a client inside the cluster would."""
-
-    def client_for(self, address):
-        return super().client_for(address.replace(SERVICE_NAME, kubelet.SERVICE_ADDRESS))
-
-
-def cgroup_value(pod, *files):
-    """Returns the first number in whichever of `files` exists in the pod's cgroup. The file names
-    differ between cgroup v1 and v2."""
-    paths = [pathlib.Path(f"/proc/{pod.pid}/root/sys/fs/cgroup", file) for file in files]
-    return int(next(path for path in paths if path.exists()).read_text("utf-8").split()[0])
+def wait_for(condition, description):
+    """Polls once per second, because each call of kubectl takes CPU time from the cluster."""
+    deadline = time.monotonic() + kubernetes.TIMEOUT_S
+    while not (result := condition()):
+        if time.monotonic() > deadline:
+            raise harness.WaitTimeout(f"timed out waiting for {description}")
+        time.sleep(1)
+    return result
 
 
-def peak_mib(pod):
-    status = pathlib.Path(f"/proc/{pod.pid}/status").read_text("utf-8")
-    return int(re.search(r"VmHWM:\s+(\d+)", status)[1]) >> 10
+def is_ready(pod):
+    return "deletionTimestamp" not in pod["metadata"] and any(
+        each["type"] == "Ready" and each["status"] == "True"
+        for each in pod["status"].get("conditions", ()))
 
 
-class ProductionOverlay(podman.Test):
-    OVERLAY = "production"
+def uids(pods):
+    return {pod["metadata"]["uid"] for pod in pods.values()}
+
+
+def send(connection, method, path, token, body=None):
+    """Sends an HTTP request, and returns the status and the body of the response."""
+    connection.request(method, path, body, {"Authorization": f"Bearer {token}"} if token else {})
+    response = connection.getresponse()
+    return response.status, response.read().decode()
+
+
+class Load:
+    """Writes new keys and increments counters through the Python client on several threads.
+
+    Another thread sends HTTP puts on a persistent connection, with neither retries nor idempotency
+    keys, because retries would conceal requests that fail during a graceful restart."""
+
+    CALLERS = 3
+    PAUSE_SECONDS = 0.05
+
+    def __init__(self, test):
+        self.test = test
+        self.keys, self.failures = [], []
+        self.increments = [0] * self.CALLERS
+        self.slowest = 0
+        self.stopping = threading.Event()
+        self.stopping_http = threading.Event()
+        self.pool = concurrent.futures.ThreadPoolExecutor(self.CALLERS + 1)
+        self.threads = [self.pool.submit(self._call_client, i) for i in range(self.CALLERS)]
+        self.threads.append(self.pool.submit(self._put_over_http))
+
+    def _numbers(self, stopping):
+        return itertools.takewhile(lambda _: not stopping.wait(self.PAUSE_SECONDS),
+                                   itertools.count())
+
+    def _record_failure(self, key, error):
+        self.failures.append(f"{time.strftime('%T')} {key}: {error}")
+
+    def _call_client(self, caller):
+        for number in self._numbers(self.stopping):
+            key, started = f"load/{caller}-{number}", time.monotonic()
+            try:
+                self.test.client.put(key, key)
+                self.keys.append(key)
+                self.test.client.increment(f"counter/{caller}")
+                self.increments[caller] += 1
+            except norikv_client.Error as error:
+                self._record_failure(key, error)
+            self.slowest = max(self.slowest, time.monotonic() - started)
+
+    def _put_over_http(self):
+        with contextlib.closing(self.test.http_connection()) as connection:
+            for number in self._numbers(self.stopping_http):
+                key = f"load/http-{number}"
+                try:
+                    status, body = send(connection, "PUT", f"/kv/{key}", self.test.token, key)
+                except (OSError, http.client.HTTPException) as error:
+                    status, body = None, repr(error)
+                    connection.close()
+                if status == 200:
+                    self.keys.append(key)
+                else:
+                    self._record_failure(key, f"{status} {body}")
+
+    def wait_for_progress(self):
+        """Waits until each caller has completed 20 more rounds, or a call has failed."""
+        before = list(self.increments)
+        harness.wait_for(lambda: self.failures or all(
+            now >= then + 20 for now, then in zip(self.increments, before)), "writes to succeed")
+
+    @contextlib.contextmanager
+    def during(self, description):
+        """Checks that no call fails during the `with` block."""
+        started, first, self.slowest = time.monotonic(), len(self.keys), 0
+        yield
+        self.wait_for_progress()
+        report(f"{description}: {time.monotonic() - started:.0f} s, {len(self.keys) - first} puts, "
+               f"{len(self.failures)} failed calls, slowest round {self.slowest:.1f} s")
+        self.test.assertEqual(self.failures, [])
+
+    def stop_http(self):
+        """Stops the HTTP puts. Without an idempotency key, a put can fail if its leader crashes."""
+        self.stopping_http.set()
+        self.threads[-1].result()
+
+    def stop(self):
+        self.stopping.set()
+        self.stop_http()
+        for thread in self.threads:
+            thread.result()
+
+    def stop_and_verify(self):
+        """Checks that every acknowledged write was applied, and each increment exactly once."""
+        self.stop()
+        client = self.test.client
+        self.test.assertEqual(self.failures, [])
+        stored = {entry.key.decode(): entry.value.decode() for entry in client.scan("load/")}
+        self.test.assertEqual([key for key in self.keys if stored.get(key) != key], [])
+        self.test.assertEqual([int(entry.value) for entry in client.scan("counter/")],
+                              self.increments)
+        report(f"verified {len(self.keys)} keys and {sum(self.increments)} increments")
+
+
+class ReleaseTest(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        kubernetes.set_up()
 
     def setUp(self):
-        self.cluster = kubelet.Cluster(self.OVERLAY)
-        self.addCleanup(self.cluster.close)
-        self.cluster.config_map["data"].update(podman.SETTINGS)
-        if not harness.LONG:
-            self.cluster.config_map["data"]["NORIKV_SERVER_STOP_DELAY_MS"] = "1000"
-        self.cluster.workloads["gateway"]["spec"]["replicas"] = 3
-        podman.run("tag", "norikv-server", self.template("gateway")["image"])
-        self.cluster.start()
-        self.acknowledged = []
-        self.client = ClientInCluster([f"{SERVICE_NAME}:7447"], podman.TOTAL_SHARDS,
-                                      self.cluster.keys.root_channel)
+        self.release = kubernetes.Release(type(self).__name__.lower())
+        self.addCleanup(self.release.describe)
+        self.address = self.client = self.tls = self.token = None
 
-    def template(self, role):
-        return self.cluster.pod_spec(role)["containers"][0]
+    def connect(self, ca_file=None, token=None):
+        self.address, self.token = self.release.service_address(), token
+        client_tls = None
+        if ca_file is not None:
+            self.tls = ssl.create_default_context(cafile=ca_file)
+            # The test dials IP addresses. The Python client verifies the name of the Service.
+            self.tls.check_hostname = False
+            client_tls = norikv_client.TLS(ca_file,
+                                           server_name=f"norikv.{self.release.namespace}.svc")
+        self.client = self.enterContext(
+            norikv_client.Client(f"{self.address}:7447", tls=client_tls, token=token))
 
-    def test_no_request_fails_and_nothing_is_killed(self):
-        self.expect_as_declared()
-        self.expect_secured(kubelet.SERVICE_ADDRESS)
-        with podman.Load(self, "rolling update of all pods"):
-            podman.concurrently(self.cluster.roll, harness.ROLES)
-        self.assertEqual(set(self.client.leaders.values()), {f"{SERVICE_NAME}:7447"})
-        self.lose_a_volume()
-        self.hang_a_disk()
-        with self.nothing_killed("full load"):
-            self.full_load(podman.FAULT_SECONDS, value_bytes=256)
-            # Large values fill all buffers and caches.
-            if harness.LONG:
-                self.full_load(podman.FAULT_SECONDS, value_bytes=65536)
-        self.limit_cpu()
-        self.expect_acknowledged_keys()
+    def http_connection(self, pod=None):
+        """Returns a connection to the Service or to a pod."""
+        address = pod["status"]["podIP"] if pod else self.address
+        if self.tls and (not pod or pod["spec"]["containers"][0]["name"] == "gateway"):
+            return http.client.HTTPSConnection(address, 8080, timeout=30, context=self.tls)
+        return http.client.HTTPConnection(address, 8080, timeout=30)
 
-    def expect_as_declared(self):
-        pods = self.cluster.pods_of()
-        self.expect_confined(*(pod.container_name for pod in pods))
-        for pod in pods:
-            limit = cgroup_value(pod, "memory.max", "memory/memory.limit_in_bytes")
-            self.assertEqual({"memory": f"{limit >> 20}Mi"}, pod.container["resources"]["limits"])
-            for port in pod.declared_ports:
-                sockets = podman.command(
-                    "nsenter", "--net", f"--target={pod.pid}", "ss", "--listening", "--no-header",
-                    f"--{port.get('protocol', 'TCP').lower()}", f"sport = {port['containerPort']}")
-                self.assertNotEqual(sockets.stdout, "", f"{pod.name}: {port}")
-            self.assertEqual(pod.get(**pod.liveness["httpGet"])[0], 200, pod.name)
-        for monitor in manifests.build(self.OVERLAY, "ServiceMonitor"):
-            endpoint, = monitor["spec"]["endpoints"]
-            for pod in pods:
-                scheme = next((rule["replacement"].upper() for rule in endpoint["relabelings"]
-                               if rule.get("regex") == pod.role), "HTTP")
-                self.assertIn("# TYPE ", pod.get(endpoint["port"], endpoint["path"],
-                                                 scheme=scheme)[1], pod.name)
+    def get(self, path, token=None, pod=None):
+        with contextlib.closing(self.http_connection(pod)) as connection:
+            return send(connection, "GET", path, token)
 
-    def wait_healthy(self):
-        gateway = self.cluster.pods_of("gateway")[0].container_name
-        harness.wait_for(lambda: podman.run("exec", gateway, "norikvctl", "status",
-                                            check=False).returncode == 0, "a healthy cluster")
+    def start_load(self):
+        load = Load(self)
+        self.addCleanup(load.stop)
+        return load
+
+    def wait_until_healthy(self):
+        wait_for(lambda: all(map(is_ready, self.release.pods().values())), "all pods to be ready")
+        wait_for(lambda: self.release.ctl("status", check=False).returncode == 0,
+                 "a healthy cluster")
+
+    def wait_until_replaced(self, name, old_pods):
+        def is_replaced():
+            pod = self.release.pods("shardhost").get(name)
+            return pod and pod["metadata"]["uid"] not in uids(old_pods) and is_ready(pod)
+        wait_for(is_replaced, f"a new pod {name} to be ready")
+
+    def wait_until_balanced(self, node_count):
+        """Waits until the replicas are spread over `node_count` nodes, and returns the nodes."""
+        def balanced_nodes():
+            plan = self.release.ctl("placement", "plan", "--wait", "--json").stdout
+            nodes = json.loads(plan)["nodes"]
+            return nodes if len(nodes) == node_count else None
+        nodes = wait_for(balanced_nodes, f"{node_count} nodes")
+        counts = [node["replica_count"] for node in nodes]
+        self.assertGreater(min(counts), 0.9 * max(counts))
+        return nodes
+
+    def expect_no_restarts(self):
+        """Checks that no container has crashed, exceeded its memory limit or failed its probe."""
+        for name, pod in self.release.pods().items():
+            self.assertEqual(pod["status"]["containerStatuses"][0]["restartCount"], 0, name)
+
+
+@harness.long_only("kubernetes")
+class DefaultValues(ReleaseTest):
+    def test_no_call_fails_and_no_write_is_lost(self):
+        self.install()
+        self.expect_secured()
+        self.expect_confined()
+        load = self.start_load()
+        with load.during("scale from three to five"):
+            self.scale_up()
+        with load.during("scale from five to three"):
+            self.scale_down()
+        with load.during("upgrade that changes a setting"):
+            self.upgrade_all_pods("settings.limits.max_staleness_ms=2000")
+            self.assertRegex(self.get("/settings", self.token)[1],
+                             r"max_staleness_ms\W+2000")
+        with load.during("image upgrade with a new certificate"):
+            certificate = self.release.secret("norikv-tls", "tls.crt")
+            self.release.kubectl("delete", "secret", "norikv-tls")
+            self.upgrade_all_pods(f"image.tag={kubernetes.NEXT_TAG}")
+            self.assertNotEqual(self.release.secret("norikv-tls", "tls.crt"), certificate)
+            self.assertEqual({pod["status"]["containerStatuses"][0]["image"].split(":")[-1]
+                              for pod in self.release.pods().values()}, {kubernetes.NEXT_TAG})
+        with load.during("evictions"):
+            self.evict_each_role()
+        load.stop_http()
+        with load.during("loss of a volume"):
+            self.lose_a_volume()
+        load.stop_and_verify()
+        self.expect_no_restarts()
+        self.release.helm("test")
+
+    def install(self):
+        started = time.monotonic()
+        self.release.deploy("install")
+        self.release.helm("test")
+        elapsed = time.monotonic() - started
+        report(f"installed, and helm test found the cluster healthy, after {elapsed:.0f} s")
+        self.assertLess(elapsed, 60)
+        ca_file = harness.make_directory("secrets") / "ca.crt"
+        ca_file.write_text(self.release.secret("norikv-tls", "ca.crt"))
+        self.connect(ca_file, self.release.secret("norikv-auth", "admin.token"))
+
+    def expect_secured(self):
+        self.assertEqual(self.get("/kv/key")[0], 401)
+        with self.assertRaises(OSError), contextlib.closing(
+                http.client.HTTPConnection(self.address, 8080, timeout=30)) as connection:
+            connection.request("GET", "/kv/key")
+            connection.getresponse()
+        token = self.release.secret("norikv-auth", "metrics.token")
+        self.assertEqual(self.get("/kv/key", token)[0], 401)
+        for name, pod in self.release.pods().items():
+            self.assertEqual(self.get("/metrics", pod=pod)[0], 401, name)
+            status, metrics = self.get("/metrics", token, pod=pod)
+            self.assertEqual(status, 200, name)
+            self.assertEqual(set(re.findall(r"(?m)^norikv_insecure_listener{.*} (\d)$", metrics)),
+                             {"0"}, name)
+
+    def expect_confined(self):
+        for name, pod in self.release.pods().items():
+            process = kubernetes.process_of(pod)
+            status = (process / "status").read_text("utf-8")
+            for line in (r"Uid:(\t10001){4}", r"CapBnd:\t0+", r"NoNewPrivs:\t1"):
+                self.assertRegex(status, f"(?m)^{line}$", name)
+            self.assertRegex((process / "mountinfo").read_text("utf-8"),
+                             r"(?m)^\S+ \S+ \S+ \S+ / ro\b", name)
+            for port in pod["spec"]["containers"][0]["ports"]:
+                sockets = kubernetes.command(
+                    "nsenter", "--net", f"--target={process.name}", "ss", "--listening",
+                    "--no-header", f"--{port['protocol'].lower()}",
+                    f"sport = {port['containerPort']}")
+                self.assertNotEqual(sockets.stdout, "", f"{name}: {port}")
+
+    def scale_up(self):
+        before = self.release.pods()
+        self.release.deploy("upgrade", "shardhost.replicas=5")
+        self.wait_until_balanced(5)
+        self.assertLess(uids(before), uids(self.release.pods()), "scaling must not restart a pod")
+
+    def scale_down(self):
+        """Follows "Remove shardhosts" in the manual, after checking that it cannot be skipped."""
+        before = self.release.pods()
+        surplus = ("norikv-shardhost-3", "norikv-shardhost-4")
+        # The upgrade omits the earlier value, and revision 1 has three shardhosts.
+        for words in (("upgrade", manifests.CHART, "--reset-values"), ("rollback", "1")):
+            result = self.release.helm(*words, check=False)
+            self.assertNotEqual(result.returncode, 0, words)
+            for name in surplus:
+                self.assertIn(f"norikvctl decommission {name}", result.stdout + result.stderr)
+            stateful_set = self.release.get("statefulset", "norikv-shardhost")
+            self.assertEqual(stateful_set["spec"]["replicas"], 5)
+        # Helm leaves a rejected rollback pending until another rollback succeeds.
+        self.release.helm("rollback", "2")
+        self.assertEqual(uids(self.release.pods()), uids(before))
+        self.release.ctl("decommission", "--no-wait", surplus[1])
+        for name in surplus:
+            self.release.ctl("decommission", name)
+        self.release.deploy("upgrade", "shardhost.replicas=3")
+        self.release.kubectl("delete", "pvc", *(f"data-{name}" for name in surplus))
+        self.wait_until_healthy()
+        self.wait_until_balanced(3)
+
+    def upgrade_all_pods(self, assignment):
+        before = self.release.pods()
+        self.release.deploy("upgrade", assignment)
+        self.wait_until_healthy()
+        self.assertEqual(uids(before) & uids(self.release.pods()), set())
+
+    def evict_each_role(self):
+        """Evicts one pod of each role at the same time, as the drain of a machine does."""
+        before = self.release.pods()
+        self.assertTrue(self.release.evict("norikv-shardhost-0"))
+        self.assertFalse(self.release.evict("norikv-shardhost-1"))
+        for role in ("gossip", "gateway", "admin"):
+            self.assertTrue(self.release.evict(next(name for name in before if role in name)))
+        self.wait_until_replaced("norikv-shardhost-0", before)
+        self.wait_until_healthy()
+        self.assertEqual(len(uids(before) - uids(self.release.pods())), 4)
 
     def lose_a_volume(self):
-        """Wipes one pod's volume and stops another pod as soon as the first is ready. Every quorum
-        then depends on the replicas that the wiped pod has received."""
-        _, next_pod, wiped = self.cluster.pods_of("shardhost")
-        with podman.Load(self, "one volume wiped, then another pod stopped") as load:
-            wiped.delete()
-            podman.run("volume", "rm", f"data-{wiped.name}")
-            self.cluster.create("shardhost", 2).wait_ready()
-            next_pod.delete()
-            load.wait_for_service()
-            with self.template_with_slow_disk():
-                self.cluster.create("shardhost", 1).wait_ready()
-            self.wait_healthy()
-
-    @contextlib.contextmanager
-    def template_with_slow_disk(self):
-        """Preloads slow_disk.c into shardhosts that are created inside the `with` block. The file
-        self.delay controls the delay."""
-        directory = podman.STATE / "slow-disk"
-        directory.mkdir()
-        shutil.copy(harness.BUILD / "tests/system/libslow_disk.so", directory)
-        self.delay = directory / "delay"
-        self.delay.write_bytes(bytes(4))
-        podman.command("chmod", "-R", "a+rX", directory)
-        spec, container = self.cluster.pod_spec("shardhost"), self.template("shardhost")
-        spec["volumes"].append({"name": "test", "hostPath": {"path": str(directory)}})
-        container["volumeMounts"].append({"name": "test", "mountPath": "/test"})
-        container["env"] += [{"name": "LD_PRELOAD", "value": "/test/libslow_disk.so"},
-                             {"name": "NK_SLOW_DISK", "value": "/test/delay"}]
-        yield
-        del spec["volumes"][-1], container["volumeMounts"][-1], container["env"][-2:]
-
-    def hang_a_disk(self):
-        """Checks that the cluster stays available while a disk hangs. A write that waits for the
-        disk may fail with OVERLOADED, which the client does not retry. degraded_node_test.py checks
-        the impact on clients."""
-        degraded = self.cluster.pods_of("shardhost")[1]
-        self.assertIn("/test/delay", pathlib.Path(f"/proc/{degraded.pid}/maps").read_text("utf-8"))
-        description = f"a disk hangs for {podman.FAULT_SECONDS} s"
-        with self.nothing_killed(description), podman.Load(self, description,
-                                                           may_fail=True) as load, \
-                open(self.delay, "r+b") as delay:
-            os.pwrite(delay.fileno(), b"\xff" * 4, 0)
-            time.sleep(podman.FAULT_SECONDS)
-            load.wait_for_service()
-            self.assertEqual(degraded.get(**degraded.liveness["httpGet"])[0], 200)
-            os.pwrite(delay.fileno(), bytes(4), 0)
-
-    def limit_cpu(self):
-        """Restarts all pods with a CPU limit, so that log replay also runs under the limit."""
-        podman.concurrently(kubelet.Pod.delete, self.cluster.pods_of())
-        for role in harness.ROLES:
-            for resources in self.template(role)["resources"].values():
-                resources["cpu"] = "250m"
-        with self.nothing_killed("start and full load with a CPU limit of 250m"):
-            self.cluster.start()
-            for pod in self.cluster.pods_of():
-                self.assertEqual(cgroup_value(pod, "cpu.max", "cpu/cpu.cfs_quota_us"), 25000)
-            self.full_load(podman.FAULT_SECONDS, value_bytes=256)
-
-    def full_load(self, seconds, value_bytes):
-        """Generates load without pauses or retries. Some calls may be rejected due to overload."""
-        targets = [word for pod in self.cluster.pods_of("gateway")
-                   for word in ("--target", f"{pod.address}:{pod.ports['grpc']}")]
-        result = json.loads(podman.command(
-            harness.BUILD / "tests/bench/bench_load", *targets, "--connections", "6",
-            "--callers", "256" if harness.LONG else "32", "--put-percent", "70", "--keys", "20000",
-            "--value-bytes", str(value_bytes), "--warmup", "0", "--seconds", str(seconds),
-            "--ca-file", self.cluster.keys.ca, "--token-file", self.cluster.keys.root_file,
-            check=False).stdout)
-        podman.report(f"{result['per_second']} requests/s of {value_bytes} bytes for {seconds} s, "
-                      f"p99 {result['p99_ms']:.0f} ms, errors by gRPC code: {result['errors']}")
-        self.assertGreater(result["requests"], 0)
-
-    @contextlib.contextmanager
-    def nothing_killed(self, description):
-        """Checks that no pod is killed by a liveness probe or the OOM killer during the `with`
-        block, and that the cluster is healthy afterward."""
-        first = len(self.cluster.liveness_results)
-        yield
-        self.assertEqual(self.cluster.killed, [])
-        for each in podman.inspect(*(pod.container_name for pod in self.cluster.pods_of())):
-            self.assertTrue(each["State"]["Running"], f"{each['Name']}: {each['State']}")
-        self.wait_healthy()
-        probes = self.cluster.liveness_results[first:]
-        peaks = ", ".join(f"{role} {max(map(peak_mib, self.cluster.pods_of(role)))}"
-                          for role in harness.ROLES)
-        podman.report(f"{description}: nothing killed, {probes.count(False)} of {len(probes)} "
-                      f"liveness probes failed; peak MiB: {peaks}")
+        """Destroys the volume of one pod without a graceful shutdown, and evicts another pod as
+        soon as the disruption budget allows it. Every quorum then depends on the replicas that the
+        new volume has received."""
+        before = self.release.pods()
+        claim = "data-norikv-shardhost-2"
+        volume = self.release.get("pvc", claim)["spec"]["volumeName"]
+        harness.pause(int(kubernetes.process_of(before["norikv-shardhost-2"]).name))
+        path = self.release.get("pv", volume)["spec"]["local"]["path"]
+        kubernetes.command("find", path, "-mindepth", "1", "-delete")
+        self.release.kubectl("delete", "pvc", claim, "--wait=false")
+        self.release.kubectl("delete", "pod", "norikv-shardhost-2", "--now")
+        wait_for(lambda: self.release.evict("norikv-shardhost-1"), "the eviction to be allowed")
+        self.assertNotEqual(self.release.get("pvc", claim)["spec"]["volumeName"], volume)
+        self.wait_until_replaced("norikv-shardhost-1", before)
+        self.wait_until_healthy()
 
 
-@harness.long_only("kubernetes-small")
-class SmallOverlay(ProductionOverlay):
-    OVERLAY = "small"
+@harness.long_only("kubernetes-options")
+class Options(ReleaseTest):
+    def test_options_take_effect(self):
+        self.release.deploy("install", "plaintext=true", "zones.enabled=true",
+                            "shardhost.replicas=4", "settings.cluster.total_shards=64",
+                            "backup.volume.enabled=true", "backup.schedule=@every 1m")
+        self.connect()
+        self.assertEqual({node["zone"] for node in self.wait_until_balanced(4)}, {"zone-a"})
+        self.release.helm("test")
+        load = self.start_load()
+        with load.during("eviction from an under-replicated cluster"):
+            self.evict_while_under_replicated()
+        load.stop_and_verify()
+        self.expect_scheduled_backup()
+        self.use_existing_secrets()
+        self.fill_all_buffers()
+        self.release.helm("uninstall", "--wait")
+        wait_for(lambda: not self.release.pods(), "the pods to be deleted")
+        self.assertEqual(len(self.release.get("pvc")["items"]), 5, "the volumes must be retained")
+
+    def evict_while_under_replicated(self):
+        """Bypasses Helm to delete a shardhost that has replicas. All remaining pods are ready, so
+        only the shutdown hook prevents an eviction from making shards unavailable."""
+        self.release.kubectl("scale", "statefulset/norikv-shardhost", "--replicas", "3")
+        self.release.kubectl("wait", "--for", "delete", "pod/norikv-shardhost-3")
+        before = self.release.pods("shardhost")
+        self.assertTrue(all(map(is_ready, before.values())))
+        process = kubernetes.process_of(before["norikv-shardhost-0"])
+        wait_for(lambda: self.release.evict("norikv-shardhost-0"), "the eviction to be allowed")
+        for _ in range(3):
+            check = self.release.ctl("ok-to-stop", "norikv-shardhost-0", check=False)
+            self.assertEqual(check.returncode, 1, check.stdout + check.stderr)
+        self.assertTrue(process.exists(), "the shardhost stopped although it was needed")
+        self.release.kubectl("scale", "statefulset/norikv-shardhost", "--replicas", "4")
+        self.wait_until_replaced("norikv-shardhost-0", before)
+        self.wait_until_healthy()
+
+    def expect_scheduled_backup(self):
+        def backups():
+            return json.loads(self.release.ctl("backup", "list", "--json").stdout).get("backups")
+        backup = wait_for(backups, "a scheduled backup")[0]
+        self.release.kubectl("delete", "pod", *self.release.pods("admin"))
+        self.wait_until_healthy()
+        self.release.ctl("backup", "verify", backup["id"])
+        report("a scheduled backup survived the replacement of the admin pod")
+
+    def use_existing_secrets(self):
+        """Reinstalls the release on its retained volumes, with secrets from make-secrets."""
+        self.client.put("kept", "value")
+        self.release.helm("uninstall", "--wait")
+        wait_for(lambda: not self.release.pods(), "the pods to be deleted")
+        files = harness.make_directory("secrets")
+        kubernetes.command(harness.SOURCE / "deploy/make-secrets", files,
+                           f"norikv.{self.release.namespace}.svc", "127.0.0.1")
+        self.release.kubectl(
+            "create", "secret", "generic", "own-auth", f"--from-file={files}/cluster.secret",
+            f"--from-file={files}/admin.token", f"--from-literal=metrics.token={'5' * 64}")
+        self.release.kubectl(
+            "create", "secret", "generic", "own-tls", f"--from-file=ca.crt={files}/ca.pem",
+            f"--from-file=tls.crt={files}/server.pem", f"--from-file=tls.key={files}/server.key")
+        self.release.deploy("install", "auth.existingSecret=own-auth", "tls.existingSecret=own-tls",
+                            "shardhost.replicas=4", "settings.cluster.total_shards=64")
+        self.wait_until_healthy()
+        self.release.helm("test")
+        self.connect(files / "ca.pem", (files / "admin.token").read_text("utf-8").strip())
+        self.assertEqual(self.client.get("kept").value, b"value")
+        report("reinstalled with existing secrets")
+
+    def fill_all_buffers(self):
+        """Checks that the default memory limits suffice for the default caches and buffers."""
+        # Exit status 1 means that some requests were rejected, which is expected under overload.
+        result = self.release.ctl(
+            "bench", "--addr", f"norikv.{self.release.namespace}.svc:7447", "--keys", "4000",
+            "--value-bytes", "65536", "--callers", "128", "--duration", "20s", "a", check=False)
+        self.assertIn(result.returncode, (0, 1), result.stderr)
+        self.wait_until_healthy()
+        peaks = {name: int(re.search(r"VmHWM:\s+(\d+)", status)[1]) >> 10
+                 for name, pod in self.release.pods("shardhost", "gateway").items()
+                 for status in [(kubernetes.process_of(pod) / "status").read_text("utf-8")]}
+        report(f"peak memory in MiB under full load: {peaks}")
+        self.expect_no_restarts()
 
 
 if __name__ == "__main__":
-    podman.main()
+    kubernetes.main()

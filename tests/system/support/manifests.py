@@ -1,6 +1,5 @@
-"""Renders deploy/kubernetes with kustomize and validates the objects against their schemas."""
+"""Validates Kubernetes objects against their schemas, and installs npm packages for tests."""
 
-import functools
 import hashlib
 import json
 import os
@@ -10,44 +9,10 @@ import subprocess
 import tempfile
 import unittest
 
-import yaml
-
 from support import harness
 
-OVERLAYS = harness.SOURCE / "deploy/kubernetes/overlays"
+CHART = harness.SOURCE / "deploy/helm/norikv"
 SCHEMA = pathlib.Path(__file__).parent / "schema"
-
-
-def has_kustomize():
-    """Returns whether kubectl includes a recent kustomize. Older versions, such as the one in
-    Debian 12, cannot parse the manifests."""
-    return shutil.which("kubectl") is not None and "kustomizeVersion" in subprocess.run(
-        ["kubectl", "version", "--client", "--output=json"], capture_output=True, text=True,
-        check=False).stdout
-
-
-@functools.cache
-def _render(overlay):
-    if not has_kustomize():
-        raise unittest.SkipTest("requires kubectl 1.27 or later")
-    return subprocess.check_output(["kubectl", "kustomize", OVERLAYS / overlay], text=True)
-
-
-def build(overlay, *kinds):
-    """Returns the overlay's objects of the given kinds, or all objects if no kind is given."""
-    return [each for each in yaml.safe_load_all(_render(overlay))
-            if not kinds or each["kind"] in kinds]
-
-
-def build_with_component(component):
-    """Returns the objects of the base with one component added."""
-    if not has_kustomize():
-        raise unittest.SkipTest("requires kubectl 1.27 or later")
-    directory = harness.make_directory(component).resolve()
-    root = pathlib.Path(os.path.relpath(OVERLAYS.parent, directory))
-    (directory / "kustomization.yaml").write_text(json.dumps({
-        "resources": [str(root / "base")], "components": [str(root / "components" / component)]}))
-    return list(yaml.safe_load_all(subprocess.check_output(["kubectl", "kustomize", directory])))
 
 
 def selects(selector, labels):

@@ -1,5 +1,5 @@
-"""Helpers shared by containers_test.py and kubernetes_test.py for running podman, building images,
-inspecting containers and generating a load that records its acknowledged writes.
+"""Helpers for running podman, building images, inspecting containers and generating a load that
+records its acknowledged writes.
 
 The images are built from deploy/docker/Dockerfile with the binaries of the current build. The test
 runs in its own namespaces, which act as the container host. This isolates it from the containers of

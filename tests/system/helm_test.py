@@ -1,0 +1,232 @@
+"""Renders the Helm chart with various values and checks the objects. kubernetes_test.py installs
+the chart on a real cluster."""
+
+import base64
+import functools
+import json
+import re
+import shutil
+import subprocess
+import unittest
+
+import yaml
+
+from support import harness, manifests
+
+DEPLOY = harness.SOURCE / "deploy"
+PRODUCTION = ("--values", str(manifests.CHART / "values-production.yaml"))
+VARIANTS = {
+    "default": (),
+    "production": (*PRODUCTION, "--set", "zones.enabled=true,image.pullSecrets={registry}"),
+    "plaintext": ("--set", "plaintext=true,monitoring.serviceMonitor.enabled=true"),
+    "existing secrets": (*PRODUCTION, "--set",
+                         "auth.existingSecret=own-auth,tls.existingSecret=own-tls"),
+    "backup volume": ("--set", "backup.volume.enabled=true,backup.schedule=@daily"),
+    "s3": ("--set", "backup.s3.url=s3://bucket/prefix,backup.s3.existingSecret=own-s3",
+           "--set", "backup.s3.endpoint=https://s3.example.com"),
+}
+
+
+def setUpModule():
+    if shutil.which("helm") is None:
+        raise unittest.SkipTest('requires helm; see "Kubernetes" in tests/README.md')
+
+
+def helm(*words):
+    return subprocess.run(["helm", *words], capture_output=True, text=True, check=False)
+
+
+def template(*flags, chart=manifests.CHART):
+    return helm("template", "norikv", chart, "--namespace", "db", "--kube-version", "1.35.0",
+                *flags)
+
+
+@functools.cache
+def _render(flags, chart):
+    result = template(*flags, chart=chart)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def render(flags, *kinds, chart=manifests.CHART):
+    """Returns the objects of the given kinds, or all objects if no kind is given."""
+    return [each for each in yaml.safe_load_all(_render(flags, chart))
+            if each and (not kinds or each["kind"] in kinds)]
+
+
+def pods(flags):
+    """Returns the pod template of each role."""
+    templates = [each["spec"]["template"] for each in render(flags, "StatefulSet", "Deployment")]
+    return {each["spec"]["containers"][0]["name"]: each for each in templates}
+
+
+def mounted_secrets(pod_spec):
+    """Returns the name of the Secret that provides each mounted file."""
+    volume, = (each for each in pod_spec["volumes"] if each["name"] == "secrets")
+    return {item["path"]: source["secret"]["name"] for source in volume["projected"]["sources"]
+            for item in source["secret"]["items"]}
+
+
+def print_config(container):
+    """Runs the container's program with --print-config, and returns its output."""
+    fields = {"metadata.name": "pod", "status.podIP": "10.0.0.1"}
+    environment = {"NORIKV_DATA_DIR": "/var/lib/norikv"} | {
+        each["name"]: each.get("value") or
+        fields.get(each["valueFrom"]["fieldRef"]["fieldPath"], "label")
+        for each in container["env"]}
+    result = subprocess.run(
+        [harness.program(container["name"]), *container.get("args", ()), "--print-config"],
+        env=environment, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stderr) == (0, ""), result.stderr
+    return result.stdout
+
+
+class Chart(unittest.TestCase):
+    def test_lint_finds_no_problems(self):
+        for flags in ((), PRODUCTION):
+            result = helm("lint", "--strict", "--kube-version", "1.27.0", manifests.CHART, *flags)
+            self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
+
+    def test_all_objects_match_their_schemas(self):
+        objects = [each for flags in VARIANTS.values() for each in render(flags)]
+        self.assertEqual(manifests.schema_errors(objects), [])
+
+    def test_the_schemas_reject_a_wrong_type_and_a_misspelled_field(self):
+        first, second = render((), "StatefulSet")
+        first["spec"]["replicas"] = "three"
+        second["spec"]["template"]["spec"]["containers"][0]["livenessProbe"]["period"] = 1
+        wrong_type, misspelled = manifests.schema_errors([first, second])
+        self.assertIn("replicas must be integer", wrong_type)
+        self.assertIn("livenessProbe/period is unknown", misspelled)
+
+    def test_invalid_values_are_rejected(self):
+        for assignments, message in (
+                ("shardhost.replica=5", "replica"),
+                ("shardhost.replicas=2", "replicas"),
+                ("networkPolicy.clients=all", "clients"),
+                ("backup.schedule=@daily", "backup.schedule requires"),
+                ("backup.s3.url=s3://b", "requires backup.s3.existingSecret"),
+                ("backup.s3.url=s3://b,backup.s3.existingSecret=s,backup.volume.enabled=true",
+                 "mutually exclusive"),
+                ("plaintext=true,tls.existingSecret=s", "plaintext disables TLS"),
+                ("tls.certManager.enabled=true", "issuerRef.name is required")):
+            result = template("--set", assignments)
+            self.assertNotEqual(result.returncode, 0, assignments)
+            self.assertIn(message, result.stderr)
+        self.assertIn("zones.enabled requires",
+                      template("--set", "zones.enabled=true", "--kube-version", "1.33.0").stderr)
+
+    def test_the_programs_accept_their_settings_and_find_their_files(self):
+        for name, flags in VARIANTS.items():
+            for role, pod in pods(flags).items():
+                with self.subTest(name, role=role):
+                    container, = pod["spec"]["containers"]
+                    config = print_config(container)
+                    variables = {each["name"] for each in container["env"]} - {"NORIKV_ADDR"}
+                    self.assertLessEqual({each for each in variables if each.startswith("NORIKV_")},
+                                         set(re.findall(r"NORIKV_\w+", config)))
+                    files = re.findall(r"/etc/norikv/secrets/([\w.]+)", json.dumps(container))
+                    self.assertEqual(set(files), set(mounted_secrets(pod["spec"])))
+
+    def test_the_settings_of_a_role_take_precedence_and_affect_only_its_pods(self):
+        values = harness.make_directory("values") / "values.yaml"
+        values.write_text("settings: {raft: {snapshot_entry_count: 2000000}, log: {level: warn}}\n"
+                          "admin: {settings: {log: {level: debug}}}\n")
+        for role, pod in pods(("--values", values)).items():
+            config = print_config(pod["spec"]["containers"][0])
+            self.assertRegex(config, r"snapshot_entry_count\W+2000000")
+            self.assertRegex(config, r"level\W+" + ("debug" if role == "admin" else "warn"))
+        changed = pods(("--set", "gateway.settings.log.level=warn,shardhost.replicas=5"))
+        self.assertEqual([role for role, pod in pods(()).items() if pod != changed[role]],
+                         ["gateway"])
+
+    def test_the_default_requests_leave_one_of_two_cores_free(self):
+        millicores = sum(
+            each["spec"]["replicas"] * int(container["resources"]["requests"]["cpu"].rstrip("m"))
+            for each in render((), "StatefulSet", "Deployment")
+            for container in each["spec"]["template"]["spec"]["containers"])
+        self.assertLessEqual(millicores, 1000)
+
+    def test_the_grace_period_allows_a_graceful_shutdown(self):
+        flags = ("--set", "gateway.settings.server.stop_delay_ms=90000",
+                 "--set", "shardhost.stopTimeoutSeconds=70")
+        for role, pod in pods(flags).items():
+            # The constants are STOP_TIMEOUT_MS and FINISH_TIMEOUT_MS in services/program/role.c.
+            self.assertGreater(pod["spec"]["terminationGracePeriodSeconds"],
+                               10 + 1 + {"gateway": 90, "shardhost": 70}.get(role, 0), role)
+
+    def test_each_role_mounts_only_the_secrets_that_it_needs(self):
+        shared = {"cluster.secret", "metrics.token"}
+        self.assertEqual(
+            {role: set(mounted_secrets(pod["spec"])) for role, pod in pods(()).items()},
+            {"gateway": shared | {"admin.token", "ca.crt", "tls.crt", "tls.key"},
+             "shardhost": shared | {"ca.crt"}, "gossip": shared, "admin": shared})
+
+    def test_existing_secrets_replace_the_generated_secrets(self):
+        flags = VARIANTS["existing secrets"]
+        self.assertEqual(render(flags, "Secret"), [])
+        self.assertEqual(set(mounted_secrets(pods(flags)["gateway"]["spec"]).values()),
+                         {"own-auth", "own-tls"})
+
+    def test_both_kinds_of_certificate_have_all_names(self):
+        flags = ("--set", "tls.extraNames={kv.example.com},tls.extraAddresses={192.0.2.1}")
+        names = {"norikv", "norikv.db", "norikv.db.svc", "norikv.db.svc.cluster.local", "localhost",
+                 "kv.example.com", "127.0.0.1", "192.0.2.1"}
+        secret, = (each for each in render(flags, "Secret")
+                   if each["metadata"]["name"] == "norikv-tls")
+        text = subprocess.check_output(["openssl", "x509", "-noout", "-ext", "subjectAltName"],
+                                       input=base64.b64decode(secret["data"]["tls.crt"])).decode()
+        self.assertEqual(set(re.findall(r"(?:DNS|Address):([\w.]+)", text)), names)
+
+        flags += ("--set", "tls.certManager.enabled=true,tls.certManager.issuerRef.name=internal")
+        spec, = (each["spec"] for each in render(flags, "Certificate"))
+        self.assertEqual({*spec["dnsNames"], *spec["ipAddresses"]}, names)
+        self.assertEqual(spec["issuerRef"], {"name": "internal", "kind": "Issuer"})
+        self.assertEqual(spec["secretName"],
+                         mounted_secrets(pods(flags)["gateway"]["spec"])["tls.key"])
+        self.assertEqual([each["metadata"]["name"] for each in render(flags, "Secret")],
+                         ["norikv-auth"])
+
+    def test_each_seed_is_a_service_with_a_stable_address(self):
+        services = {each["metadata"]["name"]: each["spec"] for each in render((), "Service")}
+        seeds, = (each["value"] for each in pods(())["admin"]["spec"]["containers"][0]["env"]
+                  if each["name"] == "NORIKV_CLUSTER_SEED_NODES")
+        for seed in seeds.split(","):
+            self.assertNotIn("clusterIP", services[seed.split(":")[0]])
+
+    def test_no_port_is_open_to_all_sources(self):
+        for flags in VARIANTS.values():
+            for policy in render(flags, "NetworkPolicy"):
+                for rule in policy["spec"]["ingress"]:
+                    self.assertTrue(rule.get("from"), policy)
+
+    def test_the_monitor_selects_each_pod_once_and_sends_the_metrics_token(self):
+        monitor, = render(PRODUCTION, "ServiceMonitor")
+        service, = (each for each in render(PRODUCTION, "Service") if manifests.selects(
+            monitor["spec"]["selector"]["matchLabels"], each["metadata"]["labels"]))
+        self.assertEqual(service["metadata"]["labels"][monitor["spec"]["jobLabel"]], "norikv")
+        endpoint, = monitor["spec"]["endpoints"]
+        self.assertEqual([endpoint["port"]], [each["name"] for each in service["spec"]["ports"]])
+        self.assertEqual(endpoint["authorization"]["credentials"],
+                         {"name": "norikv-auth", "key": "metrics.token"})
+        for pod in pods(PRODUCTION).values():
+            self.assertTrue(manifests.selects(service["spec"]["selector"],
+                                              pod["metadata"]["labels"]))
+
+    def test_the_package_contains_the_alert_rules_and_the_dashboards(self):
+        directory = harness.make_directory("package")
+        self.assertEqual(helm("package", manifests.CHART, "--destination", directory).returncode, 0)
+        package, = directory.glob("*.tgz")
+        flags = (*PRODUCTION, "--set", "monitoring.dashboards.datasourceUid=own")
+        rules, = render(flags, "PrometheusRule", chart=package)
+        self.assertEqual(rules["spec"],
+                         yaml.safe_load((DEPLOY / "prometheus/alerts.yml").read_text("utf-8")))
+        dashboards, = render(flags, "ConfigMap", chart=package)
+        self.assertEqual(set(dashboards["data"]),
+                         {f"norikv-{path.name}" for path in DEPLOY.glob("grafana/dashboards/*")})
+        self.assertEqual({panel["datasource"]["uid"] for text in dashboards["data"].values()
+                          for panel in json.loads(text)["panels"]}, {"own"})
+
+
+if __name__ == "__main__":
+    harness.main()
