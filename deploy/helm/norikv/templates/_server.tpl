@@ -90,6 +90,8 @@ spec:
               - --self
               - --wait
               - {{ int $values.stopTimeoutSeconds }}s
+              - --timeout
+              - 15s
               - --secret-file
               - /etc/norikv/secrets/cluster.secret
       {{- end }}

@@ -1,6 +1,9 @@
 {{- $key := "norikv-helm-test" -}}
 # Writes, reads and deletes a key through the Service, and checks that the cluster is healthy. The
 # steps are init containers, because the image has no shell.
+#
+# The timeout of the first step exceeds the 30 seconds for which DNS may report the Service as missing
+# if a release with the same name has just been uninstalled.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -13,7 +16,7 @@ metadata:
 spec:
   {{- include "norikv.clientPod" . | nindent 2 }}
   initContainers:
-    {{- include "norikv.clientContainer" (list . "put" (list "put" "--ttl" "1h" $key "ok")) | nindent 4 }}
+    {{- include "norikv.clientContainer" (list . "put" (list "put" "--timeout" "45s" "--ttl" "1h" $key "ok")) | nindent 4 }}
     {{- include "norikv.clientContainer" (list . "get" (list "get" $key)) | nindent 4 }}
     {{- include "norikv.clientContainer" (list . "delete" (list "delete" $key)) | nindent 4 }}
   containers:
