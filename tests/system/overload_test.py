@@ -80,6 +80,24 @@ class Admission(unittest.TestCase):
         self.assertEqual({call.code() for call in calls}, {Code.OK})
         self.assertEqual(self.client.get(key=b"key", timeout=5).value, b"value")
 
+    def test_closing_established_streams_causes_no_pause(self):
+        connection = http2.Connection(self.node.rpc_address)
+        self.addCleanup(connection.socket.close)
+        watches = range(1, 800, 2)
+        connection.send(b"".join(http2.call(stream, http2.HEALTH_WATCH, http2.message(b""))
+                                 for stream in watches))
+        harness.wait_for(lambda: connection.pump() or sum(
+            kind == http2.HEADERS for kind, *_ in connection.frames) == len(watches),
+            "the watches to be established")
+        puts = range(801, 1000, 2)
+        connection.send(
+            b"".join(http2.call(stream, http2.PUT, http2.message(http2.VALID_PUT))
+                     for stream in puts)
+            + b"".join(http2.frame(http2.RST_STREAM, 0, stream, http2.CANCEL)
+                       for stream in watches))
+        connection.sync()
+        self.assertEqual(self.metric("admission_pauses_total"), 0)
+
     def test_a_connection_that_cancels_its_calls_is_paused_and_resumed(self):
         connection = http2.Connection(self.node.rpc_address)
         self.addCleanup(connection.socket.close)

@@ -484,6 +484,10 @@ bool connections_received_tls(struct connection_id id, struct nk_bytes bytes)
         connection->hello_size < sizeof connection->hello) {
         parse_client_hello(connection, bytes);
     }
+    if (connection != NULL) {
+        /* The read ends the connection's turn even if it does not complete a TLS record. */
+        record_calls(connection, (struct throttle_calls){0}, nk_mono_us(&port.options->clock));
+    }
     bool allowed = connection != NULL && connection->frames.violation == NULL;
     unlock();
     return allowed;

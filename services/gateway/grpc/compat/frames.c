@@ -13,6 +13,9 @@
 #define FIELD_BYTES   ((size_t)160)
 #define FIELDS_MAX    ((size_t)512)
 
+/* Set in a value of frames.streams once the server has sent the stream's response headers. */
+#define RESPONDING    ((uintptr_t)1 << 63)
+
 enum type {
     DATA = 0,
     HEADERS = 1,
@@ -86,8 +89,17 @@ static void charge_stream(struct frames *frames, uint32_t stream, size_t bytes, 
     }
 }
 
-/* Removes a stream and returns its cost. */
-static size_t close_stream(struct frames *frames, uint32_t stream)
+static void mark_responding(struct frames *frames, uint32_t stream)
+{
+    struct nk_bytes key = nk_bytes_of(&stream, sizeof stream);
+    uintptr_t value = (uintptr_t)nk_map_get(&frames->streams, key);
+    if (value != 0) {
+        (void)nk_map_put(&frames->streams, key, (void *)(value | RESPONDING));
+    }
+}
+
+/* Removes a stream and returns its value in frames.streams, or 0 if the stream is not open. */
+static uintptr_t close_stream(struct frames *frames, uint32_t stream)
 {
     return (uintptr_t)nk_map_remove(&frames->streams, nk_bytes_of(&stream, sizeof stream));
 }
@@ -131,9 +143,9 @@ static void process_non_request_frame(struct frames *frames, const struct header
                                       uint64_t now_us)
 {
     if (header->type == RST_STREAM) {
-        size_t cost_bytes = close_stream(frames, header->stream);
-        frames->reset_bytes += cost_bytes;
-        frames->canceled_count += cost_bytes > 0;
+        uintptr_t value = close_stream(frames, header->stream);
+        frames->reset_bytes += value & ~RESPONDING;
+        frames->canceled_count += value != 0 && (value & RESPONDING) == 0;
     } else if (header->type == SETTINGS && (header->flags & ACK) != 0) {
         frames->settings_acknowledged = frames->settings_sent;
     }
@@ -180,7 +192,9 @@ void frames_sent(struct frames *frames, struct nk_bytes bytes)
         }
         if (header.type == RST_STREAM ||
             (header.type <= HEADERS && (header.flags & END_STREAM) != 0)) {
-            frames->cost_bytes -= close_stream(frames, header.stream);
+            frames->cost_bytes -= close_stream(frames, header.stream) & ~RESPONDING;
+        } else if (header.type == HEADERS) {
+            mark_responding(frames, header.stream);
         }
     }
 }

@@ -44,7 +44,8 @@ struct frames {
     /* The estimated memory used by the streams. */
     size_t cost_bytes;
 
-    /* The total number of streams opened, and of those that the client reset before they ended. */
+    /* The total number of streams opened, and of those that the client reset before the server had
+     * begun to respond. */
     uint64_t stream_count;
     uint64_t canceled_count;
 
@@ -57,7 +58,7 @@ struct frames {
     struct frames_reader in;
     struct frames_reader out;
 
-    /* Maps a stream ID to its cost, which is stored in the pointer value. */
+    /* Maps a stream ID to its cost and a flag, which are stored in the pointer value. */
     struct nk_map streams;
 
     /* The part of `cost_bytes` that belongs to streams reset by the client. */

@@ -9,7 +9,7 @@ void throttle_init(struct throttle *throttle, throttle_callback *mode_changed, u
 {
     *throttle = (struct throttle){.mode_changed = mode_changed};
     nk_prng_init(&throttle->prng, seed);
-    nk_list_init(&throttle->blocked);
+    nk_list_init(&throttle->queue);
 }
 
 void throttle_connection_init(struct throttle_connection *connection)
@@ -34,10 +34,18 @@ static bool set_mode(struct throttle *throttle, struct throttle_connection *conn
     return throttle->mode_changed(connection);
 }
 
+/* Ends the connection's turn if it has one, and queues it for the next. */
+static void enqueue_connection(struct throttle *throttle, struct throttle_connection *connection)
+{
+    if (!nk_list_linked(&connection->link)) {
+        throttle_remove(throttle, connection);
+        nk_list_append(&throttle->queue, &connection->link);
+    }
+}
+
 static void block_connection(struct throttle *throttle, struct throttle_connection *connection)
 {
     if (connection->mode != THROTTLE_BLOCKED) {
-        nk_list_append(&throttle->blocked, &connection->link);
         (void)set_mode(throttle, connection, THROTTLE_BLOCKED);
     }
 }
@@ -45,7 +53,7 @@ static void block_connection(struct throttle *throttle, struct throttle_connecti
 /* ---- Pauses ---- */
 
 /* Returns whether `wasted` calls make the current period wasteful. The number of opened calls must
- * also be significant, because a client may close any number of long-lived streams at once. */
+ * also be significant, because a client that has stopped sending does not need a pause. */
 static bool is_wasteful(const struct throttle_connection *connection, size_t wasted)
 {
     return nk_min_size(wasted, connection->calls.opened) >= THROTTLE_WASTED_MIN &&
@@ -54,7 +62,10 @@ static bool is_wasteful(const struct throttle_connection *connection, size_t was
 
 static void start_next_period(struct throttle_connection *connection, uint64_t now_us)
 {
-    if (is_wasteful(connection, connection->calls.rejected + connection->calls.canceled)) {
+    if (now_us - connection->period_end_us >= THROTTLE_IDLE_US) {
+        connection->wasteful_periods = 0;
+        connection->backoff_us = 0;
+    } else if (is_wasteful(connection, connection->calls.rejected + connection->calls.canceled)) {
         connection->wasteful_periods++;
     } else if (connection->calls.opened > 0) {
         connection->wasteful_periods = 0;
@@ -101,7 +112,9 @@ static void start_pause(struct throttle *throttle, struct throttle_connection *c
     connection->pause_end_us =
         now_us + nk_prng_between(&throttle->prng, backoff_us / 2, backoff_us);
     connection->wasteful_periods = 0;
+    connection->period_end_us = connection->pause_end_us;
     connection->calls = (struct throttle_calls){0};
+    enqueue_connection(throttle, connection);
     block_connection(throttle, connection);
 }
 
@@ -121,8 +134,11 @@ bool throttle_record(struct throttle *throttle, struct throttle_connection *conn
         start_pause(throttle, connection, now_us);
         return true;
     }
+
+    /* Only the next tick blocks the connection, because a burst without a complete request causes
+     * no tick that would unblock it. */
     if (connection->burst_count >= THROTTLE_BURST_CALLS) {
-        block_connection(throttle, connection);
+        enqueue_connection(throttle, connection);
     }
     return false;
 }
@@ -158,11 +174,13 @@ uint64_t throttle_tick(struct throttle *throttle, uint64_t now_us)
         end_turn(throttle);
     }
     uint64_t next_us = UINT64_MAX;
-    NK_LIST_FOR_EACH_SAFE (struct throttle_connection, connection, &throttle->blocked, link) {
+    NK_LIST_FOR_EACH_SAFE (struct throttle_connection, connection, &throttle->queue, link) {
         if (connection->pause_end_us > now_us) {
             next_us = nk_min_u64(next_us, connection->pause_end_us);
         } else if (throttle->turn == NULL) {
             start_turn(throttle, connection, now_us);
+        } else {
+            block_connection(throttle, connection);
         }
     }
     return throttle->turn != NULL ? now_us + TURN_TICK_US : next_us;

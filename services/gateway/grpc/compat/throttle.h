@@ -3,8 +3,8 @@
 /* Decides from which connections gRPC may read during an overload. The gateway's README
  * ("Admission control") explains the reasons for the two rules:
  *
- *   - Connections that deliver bursts of calls take turns, so that any other connection waits for
- *     at most a few bursts. This resembles the priority of sparse flows in FQ-CoDel (RFC 8290).
+ *   - Connections that keep delivering bursts of calls take turns, so that other connections do not
+ *     wait for all of them. This resembles the priority of sparse flows in FQ-CoDel (RFC 8290).
  *   - A connection is paused if most of its calls are *wasted*, which means that admission control
  *     rejects them or the client cancels them.
  *
@@ -32,6 +32,9 @@
  * alone make a period wasteful. */
 #define THROTTLE_WASTEFUL_PERIODS 4
 
+/* A connection's wasteful periods and backoff are forgotten if it is idle for this long. */
+#define THROTTLE_IDLE_US          NK_US_PER_SEC
+
 /* A pause lasts between half of the backoff and the whole backoff. The backoff doubles with each
  * pause and is halved by each period that is not wasteful. */
 #define THROTTLE_BACKOFF_US_MIN   (500 * NK_US_PER_MS)
@@ -40,7 +43,8 @@
 enum throttle_mode {
     THROTTLE_READING,
 
-    /* The connection is paused or waiting for its turn. Responses are still sent. */
+    /* The connection is paused or waiting for its turn. Responses are still sent, up to the flow
+     * control window that the client has already granted. */
     THROTTLE_BLOCKED,
 
     /* gRPC is reading the requests that expired in the socket during a pause. Output is withheld,
@@ -56,7 +60,7 @@ struct throttle_calls {
     /* The calls that admission control rejected. */
     size_t rejected;
 
-    /* The calls that the client canceled before they had ended. */
+    /* The calls that the client canceled before the response had begun. */
     size_t canceled;
 };
 
@@ -64,7 +68,7 @@ struct throttle_calls {
 struct throttle_connection {
     enum throttle_mode mode;
 
-    /* The link in throttle.blocked. */
+    /* The link in throttle.queue. */
     struct nk_list link;
 
     /* The end of the pause, or 0 if the connection is not paused. */
@@ -92,8 +96,8 @@ struct throttle {
     struct nk_prng prng;
     uint64_t tick_count;
 
-    /* The blocked connections, in the order in which they were blocked. */
-    struct nk_list blocked;
+    /* The connections that are paused or need another turn, in order of arrival. */
+    struct nk_list queue;
 
     /* The connection that was unblocked last, or NULL if its turn is over. The turn ends at the
      * first tick at or after `turn_end_us`. */

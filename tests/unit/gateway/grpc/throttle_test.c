@@ -82,6 +82,39 @@ Test(gateway_throttle, connections_with_bursts_take_turns)
     }
 }
 
+Test(gateway_throttle, a_burst_is_not_blocked_unless_another_connection_has_a_turn)
+{
+    (void)read_calls(&first, THROTTLE_BURST_CALLS, 0);
+    cr_expect_eq(first.mode, THROTTLE_READING);
+    (void)tick();
+    cr_expect_eq(first.mode, THROTTLE_READING);
+}
+
+Test(gateway_throttle, a_pause_ends_the_turn_of_its_connection)
+{
+    for (int i = 1; i < THROTTLE_WASTEFUL_PERIODS; i++) {
+        cr_assert_not(run_period(1000));
+    }
+    const struct throttle_calls rejections = {.rejected = 1000};
+    (void)read_calls(&first, 1000, 0);
+    (void)read_calls(&second, THROTTLE_BURST_CALLS, 0);
+    cr_assert_not(throttle_record(&throttle, &first, rejections, now_us));
+    now_us += THROTTLE_PERIOD_US - 1;
+    (void)tick();
+    cr_assert_eq(second.mode, THROTTLE_BLOCKED);
+    cr_assert(throttle_record(&throttle, &first, rejections, ++now_us));
+    (void)tick();
+    cr_expect_eq(second.mode, THROTTLE_READING);
+}
+
+Test(gateway_throttle, a_client_that_backs_off_after_rejections_is_not_paused)
+{
+    for (int i = 0; i < 3 * THROTTLE_WASTEFUL_PERIODS; i++) {
+        cr_assert_not(run_period(1000));
+        now_us += THROTTLE_IDLE_US;
+    }
+}
+
 Test(gateway_throttle, a_connection_without_data_does_not_delay_the_next_turn)
 {
     (void)read_calls(&first, THROTTLE_BURST_CALLS, 0);
@@ -124,7 +157,7 @@ Test(gateway_throttle, only_a_sustained_majority_of_rejections_causes_a_pause)
 Test(gateway_throttle, harmless_cancellations_cause_no_pause)
 {
     cr_expect_not(read_calls(&first, 100, 100), "the gateway as a whole wastes few calls");
-    cr_expect_not(read_calls(&second, 0, 10000), "the client closes its long-lived streams");
+    cr_expect_not(read_calls(&second, 0, 10000), "the client has stopped sending");
     cr_expect_not(read_calls(&light, THROTTLE_WASTED_MIN - 1, THROTTLE_WASTED_MIN - 1));
     now_us += THROTTLE_PERIOD_US;
     cr_expect_not(read_calls(&first, 1000, 500), "the client hedges every call");
