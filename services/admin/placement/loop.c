@@ -14,7 +14,7 @@
 #define IDLE_INTERVAL_US  (2 * NK_US_PER_SEC)
 
 /* The number of shards that a node may send, and may receive, at the same time. */
-#define COPIES_PER_NODE   ((uint32_t)8)
+#define COPIES_PER_NODE   ((uint32_t)6)
 
 /* The number of steps that a leader's host receives in one round. This limit paces removals, which
  * copy no data. */
