@@ -182,16 +182,30 @@ static bool is_node_reachable(const struct gateway_router *router, const char *n
     return number != GATEWAY_NODE_NONE && gateway_router_node(router, number)->reachable;
 }
 
-/* Replaces the list of nodes. The details that a node has reported, such as its free disk space,
- * are preserved as long as the node is reachable. */
+static bool is_node_suspected(const struct gateway_router *router, const char *node_id)
+{
+    uint32_t number = gateway_router_find(router, node_id);
+    if (number == GATEWAY_NODE_NONE) {
+        return false;
+    }
+    const struct gateway_node *node = gateway_router_node(router, number);
+    return node->listed && (node->state != NK_MEMBER_ALIVE || !node->reachable);
+}
+
+/* Replaces the list of nodes and their suspicion. The details that a node has reported, such as its
+ * free disk space, are preserved as long as the node is reachable. */
 static void update_nodes(struct health_monitor *monitor, const struct nk_cluster *cluster,
                          const struct gateway_router *router)
 {
     static const struct nk_cluster_view_client anonymous_reader = {.node_id = "", .address = ""};
     struct nk_health_node *nodes = nk_alloc(sizeof monitor->nodes);
     size_t count = nk_cluster_nodes(cluster, &anonymous_reader, nodes, NK_HEALTH_NODES_MAX);
+    bool suspected[NK_HEALTH_NODES_MAX] = {false};
     for (size_t i = 0; i < count; i++) {
         const struct nk_health_node *previous = find_node(monitor, nodes[i].id);
+        bool was_suspected = previous != NULL && monitor->suspected[previous - monitor->nodes];
+        suspected[i] = is_node_suspected(router, nodes[i].id);
+        monitor->urgent |= suspected[i] && !was_suspected;
         if (previous != NULL && is_node_reachable(router, nodes[i].id)) {
             nodes[i].has_details = previous->has_details;
             nodes[i].has_disk_free = previous->has_disk_free;
@@ -208,6 +222,7 @@ static void update_nodes(struct health_monitor *monitor, const struct nk_cluster
         }
     }
     memcpy(monitor->nodes, nodes, count * sizeof *nodes);
+    memcpy(monitor->suspected, suspected, sizeof suspected);
     monitor->listed_count = count;
     monitor->node_count = count;
     nk_free(nodes);
@@ -264,15 +279,6 @@ void health_monitor_update_bootstrap(struct health_monitor *monitor,
     nk_health_explain(monitor->context->health, memory);
 }
 
-static size_t count_suspected_nodes(const struct health_monitor *monitor)
-{
-    size_t count = 0;
-    for (size_t i = 0; i < NK_HEALTH_NODES_MAX; i++) {
-        count += monitor->suspected[i];
-    }
-    return count;
-}
-
 size_t health_monitor_update_routes(struct health_monitor *monitor,
                                     const struct nk_cluster *cluster,
                                     const struct gateway_router *router)
@@ -285,19 +291,9 @@ size_t health_monitor_update_routes(struct health_monitor *monitor,
         }
     }
     monitor->reachable_count = 0;
-    size_t suspected_before = count_suspected_nodes(monitor);
-    memset(monitor->suspected, 0, sizeof monitor->suspected);
     for (uint32_t i = 0; i < gateway_router_node_count(router); i++) {
-        const struct gateway_node *node = gateway_router_node(router, i);
-        monitor->reachable_count += node->reachable ? 1 : 0;
-        const struct nk_health_node *listed =
-            node->listed ? find_node(monitor, node->node_id) : NULL;
-        if (listed != NULL) {
-            monitor->suspected[listed - monitor->nodes] =
-                node->state != NK_MEMBER_ALIVE || !node->reachable;
-        }
+        monitor->reachable_count += gateway_router_node(router, i)->reachable ? 1 : 0;
     }
-    monitor->urgent |= count_suspected_nodes(monitor) > suspected_before;
     monitor->cluster_version = nk_cluster_version(cluster);
     nk_health_set_cluster_version(monitor->context->health, monitor->cluster_version,
                                   nk_cluster_hash_tags(cluster));

@@ -438,3 +438,22 @@ Test(health_monitor, reports_a_failed_node_without_waiting_for_the_next_evaluati
     nk_cluster_free(&cluster);
     close_monitor(&fixture);
 }
+
+Test(health_monitor, reports_a_failed_node_at_once_even_if_another_node_recovers)
+{
+    struct fixture fixture;
+    open_with_shards(&fixture, 2, 1024);
+    struct nk_cluster *cluster = two_nodes();
+
+    /* The failure of n3 does not degrade the cluster, because n3 is not in the registry. */
+    nodes_put(cluster, "n3", 7, NK_MEMBER_FAILED, NULL);
+    update_routes(&fixture, cluster);
+    poll(&fixture);
+    expect_health(&fixture, "node-down", false);
+    nodes_put(cluster, "n2", 7, NK_MEMBER_FAILED, NULL);
+    nodes_put(cluster, "n3", 7, NK_MEMBER_ALIVE, NULL);
+    update_routes(&fixture, cluster);
+    expect_health(&fixture, "node-down", true);
+    nk_cluster_free(&cluster);
+    close_monitor(&fixture);
+}
