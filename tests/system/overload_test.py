@@ -98,6 +98,18 @@ class Admission(unittest.TestCase):
         connection.sync()
         self.assertEqual(self.metric("admission_pauses_total"), 0)
 
+    def test_connections_that_take_turns_complete_all_calls(self):
+        clients_in_turn = [self.connect() for _ in range(3)]
+        for client in clients_in_turn:
+            client.get(key=b"key")
+
+        # The calls accumulate in the sockets, so that the gateway reads them in bursts.
+        with self.node.paused("gateway"):
+            calls = [call for client in clients_in_turn
+                     for call in start_calls(client, "Get", {"key": b"key"}, 1000)]
+        self.assertEqual({call.code() for call in calls}, {Code.OK})
+        self.assertEqual(self.metric("admission_pauses_total"), 0)
+
     def test_a_connection_that_cancels_its_calls_is_paused_and_resumed(self):
         connection = http2.Connection(self.node.rpc_address)
         self.addCleanup(connection.socket.close)

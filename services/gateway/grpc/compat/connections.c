@@ -415,10 +415,9 @@ static bool apply_throttle_mode(struct throttle_connection *throttled)
     return unread_bytes > 0;
 }
 
-static void record_calls(struct connection *connection, struct throttle_calls calls,
-                         uint64_t now_us)
+static void record_read(struct connection *connection, struct throttle_read read, uint64_t now_us)
 {
-    if (throttle_record(&port.throttle, &connection->throttle, calls, now_us)) {
+    if (throttle_record_read(&port.throttle, &connection->throttle, read, now_us)) {
         nk_counter_add(&port.pauses, 1);
     }
 }
@@ -427,9 +426,9 @@ void connections_record_rejection(struct connection_id id)
 {
     lock();
     struct connection *connection = find_connection(id);
-    if (connection != NULL) {
-        record_calls(connection, (struct throttle_calls){.rejected = 1},
-                     nk_mono_us(&port.options->clock));
+    if (connection != NULL && throttle_record_rejection(&port.throttle, &connection->throttle,
+                                                        nk_mono_us(&port.options->clock))) {
+        nk_counter_add(&port.pauses, 1);
     }
     unlock();
 }
@@ -486,7 +485,7 @@ bool connections_received_tls(struct connection_id id, struct nk_bytes bytes)
     }
     if (connection != NULL) {
         /* The read ends the connection's turn even if it does not complete a TLS record. */
-        record_calls(connection, (struct throttle_calls){0}, nk_mono_us(&port.options->clock));
+        record_read(connection, (struct throttle_read){0}, nk_mono_us(&port.options->clock));
     }
     bool allowed = connection != NULL && connection->frames.violation == NULL;
     unlock();
@@ -522,6 +521,7 @@ static void inspect_received(struct connection *connection, uint8_t *data, size_
         return;
     }
     uint64_t streams_before = frames->stream_count;
+    uint64_t complete_before = frames->complete_count;
     uint64_t canceled_before = frames->canceled_count;
     frames->closing = port.closing;
     frames_received(frames, data, size, now_us);
@@ -531,10 +531,11 @@ static void inspect_received(struct connection *connection, uint8_t *data, size_
         return;
     }
     port.stream_count += frames->stream_count - streams_before;
-    record_calls(connection,
-                 (struct throttle_calls){.opened = frames->stream_count - streams_before,
-                                         .canceled = frames->canceled_count - canceled_before},
-                 now_us);
+    record_read(connection,
+                (struct throttle_read){.opened = frames->stream_count - streams_before,
+                                       .complete = frames->complete_count - complete_before,
+                                       .canceled = frames->canceled_count - canceled_before},
+                now_us);
     const struct host *host = connection->host;
     if (host->cost_bytes > COST_BYTES_MAX && !nk_endpoint_is_localhost(&connection->peer)) {
         sweep_host_connections(connection);

@@ -139,6 +139,12 @@ static void process_header_frame(struct frames *frames, const struct header *hea
     }
 }
 
+static void process_data_frame(struct frames *frames, const struct header *header)
+{
+    charge_stream(frames, header->stream, header->size, false);
+    frames->complete_count += (header->flags & END_STREAM) != 0;
+}
+
 static void process_non_request_frame(struct frames *frames, const struct header *header,
                                       uint64_t now_us)
 {
@@ -173,7 +179,7 @@ void frames_received(struct frames *frames, uint8_t *data, size_t size, uint64_t
         if (header.type == HEADERS || header.type == CONTINUATION) {
             process_header_frame(frames, &header);
         } else if (header.type == DATA && (header.size > 0 || (header.flags & END_STREAM) != 0)) {
-            charge_stream(frames, header.stream, header.size, false);
+            process_data_frame(frames, &header);
         } else if (header.type != PING && header.type != WINDOW_UPDATE) {
             process_non_request_frame(frames, &header, now_us);
         }

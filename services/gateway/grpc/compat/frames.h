@@ -44,9 +44,10 @@ struct frames {
     /* The estimated memory used by the streams. */
     size_t cost_bytes;
 
-    /* The total number of streams opened, and of those that the client reset before the server had
-     * begun to respond. */
+    /* The total number of streams opened, of those whose request has arrived completely, and of
+     * those that the client reset before the server had begun to respond. */
     uint64_t stream_count;
+    uint64_t complete_count;
     uint64_t canceled_count;
 
     /* Set by the caller during shutdown. The frames of new streams are then rewritten to an unknown

@@ -35,17 +35,11 @@ static bool set_mode(struct throttle *throttle, struct throttle_connection *conn
 }
 
 /* Ends the connection's turn if it has one, and queues it for the next. */
-static void enqueue_connection(struct throttle *throttle, struct throttle_connection *connection)
-{
-    if (!nk_list_linked(&connection->link)) {
-        throttle_remove(throttle, connection);
-        nk_list_append(&throttle->queue, &connection->link);
-    }
-}
-
 static void block_connection(struct throttle *throttle, struct throttle_connection *connection)
 {
     if (connection->mode != THROTTLE_BLOCKED) {
+        throttle_remove(throttle, connection);
+        nk_list_append(&throttle->queue, &connection->link);
         (void)set_mode(throttle, connection, THROTTLE_BLOCKED);
     }
 }
@@ -88,11 +82,6 @@ static void count_calls(struct throttle *throttle, struct throttle_connection *c
     connection->calls.opened += calls.opened;
     connection->calls.rejected += calls.rejected;
     connection->calls.canceled += calls.canceled;
-    if (connection->burst_tick != throttle->tick_count) {
-        connection->burst_tick = throttle->tick_count;
-        connection->burst_count = 0;
-    }
-    connection->burst_count += calls.opened;
 }
 
 static bool should_pause(const struct throttle *throttle,
@@ -114,33 +103,51 @@ static void start_pause(struct throttle *throttle, struct throttle_connection *c
     connection->wasteful_periods = 0;
     connection->period_end_us = connection->pause_end_us;
     connection->calls = (struct throttle_calls){0};
-    enqueue_connection(throttle, connection);
     block_connection(throttle, connection);
 }
 
-bool throttle_record(struct throttle *throttle, struct throttle_connection *connection,
-                     struct throttle_calls calls, uint64_t now_us)
+/* Counts calls, and returns true if they start a pause. */
+static bool record_calls(struct throttle *throttle, struct throttle_connection *connection,
+                         struct throttle_calls calls, uint64_t now_us)
 {
-    if (throttle->turn == connection && calls.rejected == 0) {
-        throttle->turn_end_us = now_us;
-    }
-
     /* The calls that accumulated during a pause do not show whether the client has recovered. */
     if (connection->pause_end_us != 0) {
         return false;
     }
     count_calls(throttle, connection, calls, now_us);
-    if (should_pause(throttle, connection)) {
-        start_pause(throttle, connection, now_us);
-        return true;
+    if (!should_pause(throttle, connection)) {
+        return false;
     }
+    start_pause(throttle, connection, now_us);
+    return true;
+}
 
-    /* Only the next tick blocks the connection, because a burst without a complete request causes
-     * no tick that would unblock it. */
-    if (connection->burst_count >= THROTTLE_BURST_CALLS) {
-        enqueue_connection(throttle, connection);
+bool throttle_record_rejection(struct throttle *throttle, struct throttle_connection *connection,
+                               uint64_t now_us)
+{
+    return record_calls(throttle, connection, (struct throttle_calls){.rejected = 1}, now_us);
+}
+
+bool throttle_record_read(struct throttle *throttle, struct throttle_connection *connection,
+                          struct throttle_read read, uint64_t now_us)
+{
+    if (throttle->turn == connection) {
+        throttle->turn_end_us = now_us;
     }
-    return false;
+    if (connection->burst_tick != throttle->tick_count) {
+        connection->burst_tick = throttle->tick_count;
+        connection->burst_count = 0;
+    }
+    connection->burst_count += read.complete;
+
+    /* The connection is blocked at once, so that the gateway sends its rejections before gRPC reads
+     * the client's cancellations of the same calls. Canceling a finished call costs nothing. */
+    if (connection->burst_count >= THROTTLE_BURST_CALLS && connection->pause_end_us == 0) {
+        block_connection(throttle, connection);
+    }
+    return record_calls(throttle, connection,
+                        (struct throttle_calls){.opened = read.opened, .canceled = read.canceled},
+                        now_us);
 }
 
 /* ---- Turns ---- */
@@ -179,8 +186,6 @@ uint64_t throttle_tick(struct throttle *throttle, uint64_t now_us)
             next_us = nk_min_u64(next_us, connection->pause_end_us);
         } else if (throttle->turn == NULL) {
             start_turn(throttle, connection, now_us);
-        } else {
-            block_connection(throttle, connection);
         }
     }
     return throttle->turn != NULL ? now_us + TURN_TICK_US : next_us;

@@ -15,7 +15,8 @@
 #include "common/base/prng.h"
 #include "common/base/units.h"
 
-/* A connection that opens this many calls between two ticks has to wait for its next turn. */
+/* A connection that delivers this many complete requests between two ticks has to wait for its next
+ * turn. Incomplete requests do not count, because they cause no event that would lead to a tick. */
 #define THROTTLE_BURST_CALLS      ((size_t)128)
 
 /* Calls are counted in periods of this length. It also limits the duration of a turn. */
@@ -53,7 +54,14 @@ enum throttle_mode {
     THROTTLE_DRAINING,
 };
 
-/* Numbers of calls on one connection. */
+/* The numbers of calls that one read from a connection has opened, completed and canceled. */
+struct throttle_read {
+    size_t opened;
+    size_t complete;
+    size_t canceled;
+};
+
+/* The numbers of calls on one connection during one period. */
 struct throttle_calls {
     size_t opened;
 
@@ -75,7 +83,7 @@ struct throttle_connection {
     uint64_t pause_end_us;
     uint64_t backoff_us;
 
-    /* The number of calls opened since tick number `burst_tick`. */
+    /* The number of complete requests since tick number `burst_tick`. */
     size_t burst_count;
     uint64_t burst_tick;
 
@@ -118,10 +126,14 @@ void throttle_connection_init(struct throttle_connection *connection);
 /* Forgets a closed connection without calling the callback. */
 void throttle_remove(struct throttle *throttle, struct throttle_connection *connection);
 
-/* Records the calls that a read has opened or canceled, even if there are none, or a rejection.
+/* Records a read, even one without calls, which ends the connection's turn at the next tick.
  * Returns true if this starts a pause. */
-bool throttle_record(struct throttle *throttle, struct throttle_connection *connection,
-                     struct throttle_calls calls, uint64_t now_us);
+bool throttle_record_read(struct throttle *throttle, struct throttle_connection *connection,
+                          struct throttle_read read, uint64_t now_us);
+
+/* Records that admission control has rejected a call. Returns true if this starts a pause. */
+bool throttle_record_rejection(struct throttle *throttle, struct throttle_connection *connection,
+                               uint64_t now_us);
 
 /* Ends the current turn if its data has been read, and starts the next one. Call it after each
  * batch of gRPC events. Returns the time by which it must be called again, or UINT64_MAX. */

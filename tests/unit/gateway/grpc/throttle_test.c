@@ -27,8 +27,17 @@ TestSuite(gateway_throttle, .init = set_up, .timeout = 20);
 
 static bool read_calls(struct throttle_connection *connection, size_t opened, size_t canceled)
 {
-    struct throttle_calls calls = {.opened = opened, .canceled = canceled};
-    return throttle_record(&throttle, connection, calls, now_us);
+    struct throttle_read read = {.opened = opened, .complete = opened, .canceled = canceled};
+    return throttle_record_read(&throttle, connection, read, now_us);
+}
+
+static bool reject_calls(struct throttle_connection *connection, size_t count)
+{
+    bool paused = false;
+    for (size_t i = 0; i < count; i++) {
+        paused |= throttle_record_rejection(&throttle, connection, now_us);
+    }
+    return paused;
 }
 
 static uint64_t tick(void)
@@ -40,8 +49,7 @@ static uint64_t tick(void)
 static bool run_period(size_t rejected)
 {
     bool paused = read_calls(&first, 1000, 0);
-    paused |=
-        throttle_record(&throttle, &first, (struct throttle_calls){.rejected = rejected}, now_us);
+    paused |= reject_calls(&first, rejected);
     (void)tick();
     now_us += THROTTLE_PERIOD_US;
     return paused;
@@ -82,11 +90,18 @@ Test(gateway_throttle, connections_with_bursts_take_turns)
     }
 }
 
-Test(gateway_throttle, a_burst_is_not_blocked_unless_another_connection_has_a_turn)
+Test(gateway_throttle, a_burst_is_blocked_until_its_calls_have_been_handled)
 {
     (void)read_calls(&first, THROTTLE_BURST_CALLS, 0);
-    cr_expect_eq(first.mode, THROTTLE_READING);
+    cr_expect_eq(first.mode, THROTTLE_BLOCKED);
     (void)tick();
+    cr_expect_eq(first.mode, THROTTLE_READING);
+}
+
+Test(gateway_throttle, a_burst_of_incomplete_requests_is_not_blocked)
+{
+    struct throttle_read headers = {.opened = THROTTLE_BURST_CALLS};
+    (void)throttle_record_read(&throttle, &first, headers, now_us);
     cr_expect_eq(first.mode, THROTTLE_READING);
 }
 
@@ -95,14 +110,14 @@ Test(gateway_throttle, a_pause_ends_the_turn_of_its_connection)
     for (int i = 1; i < THROTTLE_WASTEFUL_PERIODS; i++) {
         cr_assert_not(run_period(1000));
     }
-    const struct throttle_calls rejections = {.rejected = 1000};
     (void)read_calls(&first, 1000, 0);
     (void)read_calls(&second, THROTTLE_BURST_CALLS, 0);
-    cr_assert_not(throttle_record(&throttle, &first, rejections, now_us));
+    cr_assert_not(reject_calls(&first, 1000));
     now_us += THROTTLE_PERIOD_US - 1;
     (void)tick();
     cr_assert_eq(second.mode, THROTTLE_BLOCKED);
-    cr_assert(throttle_record(&throttle, &first, rejections, ++now_us));
+    now_us++;
+    cr_assert(reject_calls(&first, 1));
     (void)tick();
     cr_expect_eq(second.mode, THROTTLE_READING);
 }
