@@ -69,12 +69,14 @@ static struct admission_connection *find_or_add_connection(struct gateway_admiss
 static void decay_arrivals(struct gateway_admission *admission)
 {
     admission->arrival_count = 0;
+    admission->arrival_squares = 0;
     size_t position = 0;
     const struct nk_map_entry *entry;
     while ((entry = nk_map_next(&admission->connections, &position)) != NULL) {
         struct admission_connection *connection = entry->value;
         connection->arrival_count /= 2;
         admission->arrival_count += connection->arrival_count;
+        admission->arrival_squares += connection->arrival_count * connection->arrival_count;
         if (connection->arrival_count == 0 && connection->running_count == 0) {
             NK_ASSERT(nk_list_empty(&connection->waiting));
             (void)nk_map_remove(&admission->connections,
@@ -102,15 +104,16 @@ static size_t request_cost(const struct gateway_request *request)
 }
 
 /* Returns whether enough time remains to start a request. The required time grows with the
- * connection's request rate, up to the average of all connections, so the connections
- * that cause an overload are the first to be rejected. */
+ * connection's request rate, up to the average rate, so the connections that cause an overload are
+ * the first to be rejected. The average is weighted by the number of requests, because idle and
+ * paused connections would otherwise make a light connection look heavy. */
 static bool has_enough_time(const struct gateway_admission *admission,
                             const struct gateway_admission_ticket *ticket, uint64_t now_us)
 {
-    uint64_t share = nk_min_u64(ticket->connection->arrival_count * admission->connections.count,
-                                admission->arrival_count);
+    uint64_t share = nk_min_u64(ticket->connection->arrival_count * admission->arrival_count,
+                                admission->arrival_squares);
     uint64_t latency_us = admission->latency_us[ticket->op];
-    uint64_t margin_us = (DEADLINE_FACTOR - 1) * latency_us * share / admission->arrival_count;
+    uint64_t margin_us = (DEADLINE_FACTOR - 1) * latency_us * share / admission->arrival_squares;
     return ticket->deadline_us > now_us + latency_us + margin_us;
 }
 
@@ -150,6 +153,7 @@ void gateway_admission_request(struct gateway_admission *admission,
     }
     struct admission_connection *connection =
         find_or_add_connection(admission, &request->caller.address);
+    admission->arrival_squares += 2 * connection->arrival_count + 1;
     connection->arrival_count++;
     admission->arrival_count++;
     *ticket = (struct gateway_admission_ticket){.connection = connection,

@@ -64,8 +64,9 @@ struct gateway_admission {
     /* Maps the address of each recently active client to a struct admission_connection. */
     struct nk_map connections;
 
-    /* The number of recent requests on all connections. */
+    /* The sum of the numbers of recent requests of all connections, and the sum of their squares. */
     size_t arrival_count;
+    size_t arrival_squares;
 
     /* The number of running tickets, indexed by enum gateway_op. */
     size_t running_by_op[GATEWAY_OP_END];

@@ -108,6 +108,18 @@ Test(gateway_admission, a_light_connection_needs_less_time)
     cr_expect_not(starts(LIGHT_PORT, GATEWAY_OP_PUT, LATENCY_US / 2));
 }
 
+Test(gateway_admission, idle_connections_do_not_make_a_light_connection_heavy)
+{
+    for (uint16_t port = 100; port < 200; port++) {
+        cr_assert(starts(port, GATEWAY_OP_GET, LONG_US));
+    }
+    complete_puts(NK_OK);
+    start_puts(ADMISSION_BUSY_COUNT);
+    for (size_t i = 0; i < 20; i++) {
+        cr_expect(starts(LIGHT_PORT, GATEWAY_OP_PUT, 2 * LATENCY_US));
+    }
+}
+
 Test(gateway_admission, timeouts_do_not_cause_rejections)
 {
     complete_puts(NK_TIMEOUT);
