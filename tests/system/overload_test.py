@@ -80,6 +80,22 @@ class Admission(unittest.TestCase):
         self.assertEqual({call.code() for call in calls}, {Code.OK})
         self.assertEqual(self.client.get(key=b"key", timeout=5).value, b"value")
 
+    def test_batches_whose_operations_time_out_do_not_cause_rejections(self):
+        small_batch = {"ops": [{"get": {"key": b"key"}}]}
+        request = self.client.request("Kv", "Batch", small_batch)
+        batch = self.client.method("Kv", "Batch")
+        with self.node.paused("shardhost"):
+            # Without a deadline, the operations expire after limits.request_timeout_ms.
+            calls = [batch.future(request) for _ in range(300)]
+            self.assertEqual({call.result().failed_count for call in calls}, {1})
+            calls = start_calls(self.client, "Batch", small_batch, 40)
+            self.wait_for_inflight(40)
+            calls.append(batch.future(request, timeout=20))
+            # The gateway decides on the calls of a connection in order.
+            calls += start_calls(self.client, "Batch", small_batch, 10)
+            harness.wait_for(lambda: self.metric("inflight_requests") >= 50, "the last batches")
+        self.assertEqual({call.code() for call in calls}, {Code.OK})
+
     def test_closing_established_streams_causes_no_pause(self):
         connection = http2.Connection(self.node.rpc_address)
         self.addCleanup(connection.socket.close)

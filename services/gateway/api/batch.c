@@ -145,6 +145,7 @@ static void store_result(struct batch_op *op, enum nk_err err, struct nk_bytes p
         inner_size =
             wire_put_header(inner, CODE_FIELD, WIRE_VARINT, (uint64_t)gateway_status_of(err)->grpc);
         batch->failed_count++;
+        batch->request->partly_unavailable |= gateway_is_unavailable(err);
     }
     inner_size +=
         wire_put_header(inner + inner_size, err != NK_OK ? MESSAGE_FIELD : response_field_of(kind),

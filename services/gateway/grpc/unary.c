@@ -192,7 +192,8 @@ static void handle_admission(struct gateway_admission_ticket *ticket,
 static void release_ticket(struct call *call)
 {
     struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
-    gateway_admission_release(&frontend->unary.admission, &call->ticket, call->request.err,
+    enum nk_err err = call->request.partly_unavailable ? NK_UNAVAILABLE : call->request.err;
+    gateway_admission_release(&frontend->unary.admission, &call->ticket, err,
                               nk_mono_us(&frontend->options.clock));
 }
 

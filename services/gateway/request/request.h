@@ -54,6 +54,9 @@ struct gateway_request {
     char text[GATEWAY_TEXT_BYTES_MAX];
     struct nk_bytes response;
 
+    /* Set if a batch has succeeded although some of its operations timed out or found no leader. */
+    bool partly_unavailable;
+
     /* The leader's host:port if `err` is NK_NOT_LEADER and the leader is known. Otherwise empty. */
     char leader_hint[256];
 

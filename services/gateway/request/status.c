@@ -40,6 +40,12 @@ const struct gateway_status *gateway_status_of(enum nk_err err)
     return &internal;
 }
 
+bool gateway_is_unavailable(enum nk_err err)
+{
+    int code = gateway_status_of(err)->grpc;
+    return code == GATEWAY_GRPC_DEADLINE_EXCEEDED || code == GATEWAY_GRPC_UNAVAILABLE;
+}
+
 void gateway_status_text(const struct gateway_status *status, const char *message,
                          struct nk_text *text)
 {

@@ -7,8 +7,11 @@
 #include "common/base/text.h"
 #include "services/gateway/request/request.h"
 
+#define GATEWAY_GRPC_DEADLINE_EXCEEDED 4
+#define GATEWAY_GRPC_UNAVAILABLE       14
+
 /* The details of an internal error are logged instead of being sent to the client. */
-#define GATEWAY_GRPC_INTERNAL 13
+#define GATEWAY_GRPC_INTERNAL          13
 
 struct gateway_status {
     enum nk_err err;
@@ -24,6 +27,9 @@ struct gateway_status {
 
 /* Returns the status for an error code, or INTERNAL if the code has no mapping. */
 const struct gateway_status *gateway_status_of(enum nk_err err);
+
+/* Returns whether the error means that a shard was unavailable or did not respond in time. */
+bool gateway_is_unavailable(enum nk_err err);
 
 /* Appends the prefix and the message. The prefix is omitted if the message already starts with
  * it. */
