@@ -27,6 +27,7 @@ static enum nk_err frontend_open(const struct nk_service_context *context, struc
          * calls that never reach the role. */
         .inflight_max = NK_GATEWAY_INFLIGHT_MAX + NK_GATEWAY_WATCHERS_MAX +
                         GATEWAY_GRPC_PUBLIC_STREAMS_MAX + GATEWAY_GRPC_WATCH_CALLS_MAX,
+        .requests_max = config->limits.inflight_max,
         .connection_age_ms = config->limits.connection_age_ms,
         .adaptive_window = config->limits.adaptive_window,
         .clock = context->env->clock,

@@ -50,6 +50,18 @@ class Admission(unittest.TestCase):
             self.wait_for_inflight(3000)
         self.assertEqual([call.result().failed_count for call in calls], [0] * 21)
 
+    def test_batches_of_many_connections_leave_capacity_for_a_light_client(self):
+        with self.node.paused("shardhost"):
+            calls = [call for _ in range(9)
+                     for call in start_calls(self.connect(), "Batch", LARGE_BATCH, 2)]
+            harness.wait_for(lambda: self.metric("inflight_requests") >= 15000
+                             and sum(call.done() for call in calls) == 3, "three rejections")
+            gets = start_calls(self.client, "Get", {"key": b"key"}, 10)
+            self.wait_for_inflight(15010)
+        self.assertEqual({call.code() for call in gets}, {Code.OK})
+        self.assertCountEqual([call.code() for call in calls],
+                              [Code.OK] * 15 + [Code.RESOURCE_EXHAUSTED] * 3)
+
     def test_a_batch_that_is_canceled_while_waiting_has_no_effect(self):
         with self.node.paused("shardhost"):
             calls = start_calls(self.client, "Batch", LARGE_BATCH, 3)

@@ -240,7 +240,7 @@ void rpc_read_credentials(const struct gateway_grpc *frontend, grpc_call *call,
                           const grpc_metadata_array *metadata, struct gateway_caller *out_caller);
 
 /* These two functions run on the main thread, before and after the completion queue thread. */
-void rpc_unary_init(struct rpc_unary *unary, struct nk_registry *metrics);
+void rpc_unary_init(struct rpc_unary *unary, const struct gateway_grpc_options *options);
 void rpc_unary_deinit(struct rpc_unary *unary);
 void rpc_unary_request_call(struct rpc_endpoint *endpoint);
 

@@ -124,7 +124,7 @@ enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options,
 
     /* The server holds the first reference. */
     atomic_init(&frontend->ref_count, 1);
-    rpc_unary_init(&frontend->unary, options->metrics);
+    rpc_unary_init(&frontend->unary, options);
     nk_host_table_init(&frontend->public_by_host, sizeof(struct nk_host));
     nk_list_init(&frontend->health_watches);
     frontend->view = grpc_empty_slice();

@@ -69,11 +69,12 @@ static void call_closed(struct rpc_tag *tag, bool ok);
 static void call_release_if_done(struct call *call);
 static void call_recycle(struct gateway_grpc *frontend, struct call *call);
 
-void rpc_unary_init(struct rpc_unary *unary, struct nk_registry *metrics)
+void rpc_unary_init(struct rpc_unary *unary, const struct gateway_grpc_options *options)
 {
+    struct nk_registry *metrics = options->metrics;
     nk_mpsc_init(&unary->responses);
     unary->responses_tag.event = responses_ready;
-    gateway_admission_init(&unary->admission, handle_admission);
+    gateway_admission_init(&unary->admission, options->requests_max, handle_admission);
     nk_list_init(&unary->free_calls);
     nk_registry_gauge(metrics, "gateway_admission_waiting_requests",
                       "Number of batches and scans that are waiting for earlier requests on the "
@@ -172,15 +173,17 @@ static void fail_unsubmitted_call(struct call *call, enum nk_err err, const char
 static void handle_admission(struct gateway_admission_ticket *ticket,
                              enum gateway_admission_decision decision)
 {
+    static const char *const reasons[] = {
+        [ADMISSION_REJECT_DEADLINE] = "the request is unlikely to complete before its deadline",
+        [ADMISSION_REJECT_BYTES] = "this connection has too much request data in flight",
+        [ADMISSION_REJECT_CAPACITY] = "the gateway has too many requests in flight",
+    };
     struct call *call = NK_CONTAINER_OF(ticket, struct call, ticket);
     struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
     if (decision != ADMISSION_START) {
         nk_counter_add(&frontend->unary.rejected_calls, 1);
         connections_record_rejection(call->connection);
-        fail_unsubmitted_call(call, NK_BUSY,
-                              decision == ADMISSION_REJECT_DEADLINE
-                                  ? "the request is unlikely to complete before its deadline"
-                                  : "this connection has too much request data in flight");
+        fail_unsubmitted_call(call, NK_BUSY, reasons[decision]);
         return;
     }
     watch_close(call);

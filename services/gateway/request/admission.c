@@ -24,7 +24,7 @@ struct admission_connection {
 
     /* The waiting tickets, in order of arrival. */
     struct nk_list waiting;
-    size_t running_count;
+    size_t running_units;
     size_t running_cost;
 
     /* The total size of the running and waiting requests. */
@@ -33,10 +33,10 @@ struct admission_connection {
 
 static_assert(NK_BATCH_OPS_MAX <= ADMISSION_WINDOW, "every batch must fit into an empty window");
 
-void gateway_admission_init(struct gateway_admission *admission,
+void gateway_admission_init(struct gateway_admission *admission, size_t capacity,
                             gateway_admission_callback *decided)
 {
-    *admission = (struct gateway_admission){.decided = decided};
+    *admission = (struct gateway_admission){.decided = decided, .capacity = capacity};
     nk_map_init(&admission->connections);
 }
 
@@ -77,7 +77,7 @@ static void decay_arrivals(struct gateway_admission *admission)
         connection->arrival_count /= 2;
         admission->arrival_count += connection->arrival_count;
         admission->arrival_squares += connection->arrival_count * connection->arrival_count;
-        if (connection->arrival_count == 0 && connection->running_count == 0) {
+        if (connection->arrival_count == 0 && connection->running_units == 0) {
             NK_ASSERT(nk_list_empty(&connection->waiting));
             (void)nk_map_remove(&admission->connections,
                                 nk_bytes_of(&connection->peer, sizeof connection->peer));
@@ -117,6 +117,19 @@ static bool has_enough_time(const struct gateway_admission *admission,
     return ticket->deadline_us > now_us + latency_us + margin_us;
 }
 
+static size_t units_of(const struct gateway_admission_ticket *ticket)
+{
+    return nk_max_size(ticket->cost, 1);
+}
+
+/* Returns whether the ticket would use the capacity that is reserved for light connections. */
+static bool needs_reserve(const struct gateway_admission *admission,
+                          const struct gateway_admission_ticket *ticket)
+{
+    return admission->running_units >= admission->capacity - admission->capacity / 8 &&
+           ticket->connection->running_units + units_of(ticket) > ADMISSION_LIGHT_UNITS;
+}
+
 /* Decides on a ticket that fits into the window. The deadline of a ticket that has waited is always
  * checked, because a long queue would otherwise start every request just before it expires. */
 static void start_or_reject(struct gateway_admission *admission,
@@ -131,9 +144,11 @@ static void start_or_reject(struct gateway_admission *admission,
     }
     ticket->state = ADMISSION_RUNNING;
     ticket->started_us = now_us;
-    ticket->connection->running_count++;
+    ticket->connection->running_units += units_of(ticket);
     ticket->connection->running_cost += ticket->cost;
     ticket->connection->bytes += ticket->bytes;
+    admission->bytes += ticket->bytes;
+    admission->running_units += units_of(ticket);
     admission->running_count++;
     admission->running_by_op[ticket->op]++;
     admission->decided(ticket, ADMISSION_START);
@@ -161,15 +176,20 @@ void gateway_admission_request(struct gateway_admission *admission,
                                                 .cost = request_cost(request),
                                                 .bytes = request->message.size,
                                                 .deadline_us = request->deadline_us};
+    bool must_wait =
+        ticket->cost > 0 && (!nk_list_empty(&connection->waiting) || !fits_into_window(ticket));
     if (connection->bytes + ticket->bytes > ADMISSION_CONNECTION_BYTES_MAX) {
         admission->decided(ticket, ADMISSION_REJECT_BYTES);
-    } else if (ticket->cost == 0 ||
-               (nk_list_empty(&connection->waiting) && fits_into_window(ticket))) {
+    } else if (needs_reserve(admission, ticket) ||
+               (must_wait && admission->bytes + ticket->bytes > NK_GATEWAY_INFLIGHT_BYTES_MAX)) {
+        admission->decided(ticket, ADMISSION_REJECT_CAPACITY);
+    } else if (!must_wait) {
         start_or_reject(admission, ticket, false, now_us);
     } else {
         ticket->state = ADMISSION_WAITING;
         nk_list_append(&connection->waiting, &ticket->link);
         connection->bytes += ticket->bytes;
+        admission->bytes += ticket->bytes;
         admission->waiting_count++;
     }
 }
@@ -182,12 +202,14 @@ static void remove_ticket(struct gateway_admission *admission,
         nk_list_remove(&ticket->link);
         admission->waiting_count--;
     } else {
-        ticket->connection->running_count--;
+        ticket->connection->running_units -= units_of(ticket);
         ticket->connection->running_cost -= ticket->cost;
+        admission->running_units -= units_of(ticket);
         admission->running_count--;
         admission->running_by_op[ticket->op]--;
     }
     ticket->connection->bytes -= ticket->bytes;
+    admission->bytes -= ticket->bytes;
     ticket->state = ADMISSION_RELEASED;
 }
 

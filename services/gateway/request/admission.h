@@ -17,6 +17,11 @@
 /* The total size of the running and waiting requests of one connection. */
 #define ADMISSION_CONNECTION_BYTES_MAX (NK_GATEWAY_INFLIGHT_BYTES_MAX / 2)
 
+/* The last eighth of the gateway's capacity is reserved for connections whose requests in progress,
+ * including the new request, occupy at most this many units. A request occupies its cost, but at
+ * least one unit. */
+#define ADMISSION_LIGHT_UNITS          ((size_t)32)
+
 /* A new request's deadline is checked only if this many requests of its operation are running.
  * With fewer requests, rejections would hardly reduce the load. Operations are counted separately
  * because only admitted requests can lower an operation's average latency after a stall. */
@@ -30,6 +35,10 @@ enum gateway_admission_decision {
 
     /* The request would exceed ADMISSION_CONNECTION_BYTES_MAX. */
     ADMISSION_REJECT_BYTES,
+
+    /* The remaining capacity is reserved for light connections, or the request would have to wait
+     * while the gateway holds NK_GATEWAY_INFLIGHT_BYTES_MAX of requests. */
+    ADMISSION_REJECT_CAPACITY,
 };
 
 enum gateway_admission_state {
@@ -60,6 +69,11 @@ struct gateway_admission {
     size_t running_count;
     size_t waiting_count;
     gateway_admission_callback *decided;
+    size_t capacity;
+
+    /* The units that the running tickets occupy, and the size of all running and waiting requests. */
+    size_t running_units;
+    size_t bytes;
 
     /* Maps the address of each recently active client to a struct admission_connection. */
     struct nk_map connections;
@@ -75,7 +89,8 @@ struct gateway_admission {
     uint64_t latency_us[GATEWAY_OP_END];
 };
 
-void gateway_admission_init(struct gateway_admission *admission,
+/* `capacity` is the number of requests and batch operations that the gateway can have in flight. */
+void gateway_admission_init(struct gateway_admission *admission, size_t capacity,
                             gateway_admission_callback *decided);
 
 /* Frees the module's memory. All tickets must have been released. */

@@ -4,6 +4,7 @@
 
 #include "services/gateway/request/admission.h"
 
+#define CAPACITY   ((size_t)16384)
 #define LATENCY_US ((uint64_t)10000)
 #define LONG_US    (1000 * LATENCY_US)
 
@@ -24,7 +25,7 @@ static void record_decision(struct gateway_admission_ticket *ticket,
 
 static void set_up(void)
 {
-    gateway_admission_init(&admission, record_decision);
+    gateway_admission_init(&admission, CAPACITY, record_decision);
 }
 
 static void release_all(enum nk_err err)
@@ -196,6 +197,39 @@ Test(gateway_admission, a_connection_cannot_use_all_request_memory)
     cr_expect_eq(request(LIGHT_PORT, GATEWAY_OP_PUT, message, LONG_US)->state, ADMISSION_RUNNING);
     gateway_admission_release(&admission, &tickets[0], NK_OK, now_us);
     cr_expect_eq(request(HEAVY_PORT, GATEWAY_OP_PUT, message, LONG_US)->state, ADMISSION_RUNNING);
+}
+
+Test(gateway_admission, waiting_batches_of_all_connections_share_the_request_memory)
+{
+    static uint8_t message[NK_MIB];
+    for (uint16_t port = 1; port <= 3; port++) {
+        (void)request_batch(port, 1000, LONG_US);
+        (void)request_batch(port, 1000, LONG_US);
+        (void)request_batch(port, 1000, LONG_US);
+        for (size_t i = 0; i < 100; i++) {
+            (void)request(port, GATEWAY_OP_SCAN, nk_bytes_of(message, sizeof message), LONG_US);
+        }
+    }
+    cr_expect_eq(last_decision, ADMISSION_REJECT_CAPACITY);
+    cr_expect_eq(admission.waiting_count, 3 + NK_GATEWAY_INFLIGHT_BYTES_MAX / NK_MIB - 1);
+    cr_expect(starts(4, GATEWAY_OP_PUT, LONG_US));
+}
+
+Test(gateway_admission, heavy_connections_leave_capacity_for_light_connections)
+{
+    for (uint16_t port = 10; port < 19; port++) {
+        (void)request_batch(port, 1000, LONG_US);
+        (void)request_batch(port, 1000, LONG_US);
+    }
+    cr_expect_eq(last_decision, ADMISSION_REJECT_CAPACITY);
+    cr_expect_eq(admission.running_count, 15);
+    cr_expect_not(starts(10, GATEWAY_OP_GET, LONG_US));
+    for (size_t i = 0; i < ADMISSION_LIGHT_UNITS; i++) {
+        cr_expect(starts(LIGHT_PORT, GATEWAY_OP_GET, LONG_US));
+    }
+    cr_expect_not(starts(LIGHT_PORT, GATEWAY_OP_GET, LONG_US));
+    release_all(NK_OK);
+    cr_expect_eq(request_batch(10, 1000, LONG_US)->state, ADMISSION_RUNNING);
 }
 
 Test(gateway_admission, idle_connections_are_forgotten)
