@@ -9,8 +9,9 @@
  *               [--batch N] [--ttl-ms N] [--tagged | --scattered] [--list | --scan]
  *               [--first-key 0]
  *
- * Requests are sent over the connections round-robin. --fill writes every key once, in order, and
- * exits. --pid adds a server process whose CPU time per request is reported. SIGINT stops a run
+ * Requests are sent over the connections round-robin. The number of connections is rounded down so
+ * that each target has the same number, but at least one. --fill writes every key once, in order,
+ * and exits. --pid adds a server process whose CPU time per request is reported. SIGINT stops a run
  * early, and the result is still printed. The exit status is 1 if a request failed.
  *
  * --first-key makes --fill skip the keys that an earlier run has written. --scattered hashes the
@@ -289,7 +290,8 @@ int main(int argc, char **argv)
     }
     struct client client = {
         .nodes = &nodes, .timeout_ms = config.timeout_ms, .files = options.files};
-    size_t connections = nk_max_size(nk_min_size(options.connections, config.callers), nodes.count);
+    size_t per_target = nk_min_size(options.connections, config.callers) / nodes.count;
+    size_t connections = nk_max_size(per_target, 1) * nodes.count;
     struct client_pool *pool = client_pool_open(&client, connections, &reason);
     exit_unless(pool != NULL, error);
 
