@@ -34,8 +34,8 @@ set_source_files_properties(descriptors.S PROPERTIES
 nk_library(gateway_grpc LAYER 6
   SOURCES batch.c bind.c cluster_watch.c credentials.c descriptors.S descriptors.c health.c
     incoming.c key_watch.c reflection.c server.c stream.c unary.c unregistered.c watch_call.c
-    compat/accept.c compat/connections.c compat/frames.c compat/hooks.c compat/log.c
-    compat/throttle.c
+    compat/abseil.c compat/accept.c compat/connections.c compat/frames.c compat/hooks.c
+    compat/log.c compat/throttle.c
     ${generated_sources}
   DEPS gateway nk_tls nk_secret nk_service nk_proto nk_config nk_observe nk_env nk_base
   SYSTEM grpc gpr ssl crypto dl pthread)

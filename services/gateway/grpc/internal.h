@@ -232,6 +232,10 @@ void listener_close_idle(void);
  * queue is stalled or no descriptor is free. Called twice a second. */
 bool listener_is_healthy(void);
 
+/* Disables a debugging aid of gRPC's mutexes, which costs about 3% of the CPU time of a request.
+ * Does nothing if the installed Abseil library lacks the switch. Must precede grpc_init. */
+void rpc_disable_deadlock_detection(void);
+
 /* Returns the client's address. */
 struct nk_endpoint rpc_peer_address(grpc_call *call);
 

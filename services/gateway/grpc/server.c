@@ -113,6 +113,7 @@ enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options,
                               struct gateway_grpc **out_frontend, struct nk_text *reason)
 {
     hooks_init();
+    rpc_disable_deadlock_detection();
     grpc_init();
 
     /* Suppress gRPC's log messages while binding, because failures are returned in `reason`. */
