@@ -293,7 +293,8 @@ static bool all_zero(struct nk_bytes bytes)
 
 /* Adds the sector at `offset` to the torn tail if it is left over from an interrupted write. In a
  * new segment, any nonzero byte indicates such a write. A recycled segment also contains stale
- * data, so only a batch header indicates one. */
+ * data, so only a batch header indicates one. A corrupt header counts only if it directly follows
+ * the log or the tail, because megabytes of stale data are likely to contain a similar sector. */
 static enum nk_err measure_torn_tail(struct recovery *recovery, uint64_t sequence, uint64_t end,
                                      uint64_t offset)
 {
@@ -306,7 +307,11 @@ static enum nk_err measure_torn_tail(struct recovery *recovery, uint64_t sequenc
         return err;
     }
     uint64_t written = 0;
-    if (size >= RAFTLOG_BATCH_HEADER_BYTES) {
+    struct raftlog_batch_header header;
+    if (size >= RAFTLOG_BATCH_HEADER_BYTES &&
+        (offset <= end + recovery->cut_bytes ||
+         raftlog_batch_header_decode(sector.data, sequence, offset, recovery->scan.file_size,
+                                     &header))) {
         written =
             raftlog_batch_apparent_size(sector.data, sequence, offset, recovery->scan.file_size);
     }

@@ -1097,6 +1097,36 @@ Test(raftlog, stale_data_in_recycled_segment_is_not_torn_tail)
     sim_fs_free(&sim);
 }
 
+Test(raftlog, stale_data_that_resembles_a_batch_header_is_not_torn_tail)
+{
+    static const char name[] = "raft/0000000000000002.log";
+    struct sim_fs *sim = sim_fs_new(1);
+    struct raftlog *log = must_open(sim, NULL);
+    for (uint64_t index = 1;
+         !sim_fs_exists(sim, name) || sim_fs_exists(sim, "raft/0000000000000001.log"); index++) {
+        stage_entry(log, 1, index, "entry");
+        raftlog_release(log, 1, index - 1, 0);
+        write_group_commit(log);
+    }
+    raftlog_close(&log);
+
+    /* The second of the appended sectors has a plausible length and the segment's number. */
+    uint8_t stale[2 * RAFTLOG_SECTOR_BYTES] = {0};
+    nk_put_u32(stale + RAFTLOG_SECTOR_BYTES + 4, 100);
+    nk_put_u32(stale + RAFTLOG_SECTOR_BYTES + 8, 2);
+    struct nk_buf contents = {0};
+    sim_fs_read(sim, name, &contents);
+    cr_assert_eq(contents.size % RAFTLOG_SECTOR_BYTES, 0);
+    nk_buf_append(&contents, nk_bytes_of(stale, sizeof stale));
+    sim_fs_put(sim, name, nk_buf_bytes(&contents));
+    nk_buf_deinit(&contents);
+
+    log = must_open(sim, NULL);
+    cr_expect_null(raftlog_torn_tail(log));
+    raftlog_close(&log);
+    sim_fs_free(&sim);
+}
+
 Test(raftlog, exists_does_not_create_log)
 {
     struct sim_fs *sim = sim_fs_new(1);
