@@ -151,7 +151,9 @@ def summarize(operation, callers, ours, theirs):
             "etcd": {key: spread(theirs, key) for key in ("per_second", "p50_ms", "p99_ms")},
             "ratio": spread(ratios, "per_second"), "cpu_ratio": spread(ratios, "cpu"),
             "norikv_cpu_us": cpu_us(ours), "etcd_cpu_us": cpu_us(theirs),
-            "errors": [each["errors"] for each in ours + theirs if each["errors"]]}
+            "errors": [{name: each["errors"]}
+                       for name, rounds in (("norikv", ours), ("peer", theirs))
+                       for each in rounds if each["errors"]]}
 
 
 def format_header(ours, theirs):
