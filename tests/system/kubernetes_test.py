@@ -3,6 +3,7 @@ the Service. The tests run only in `tests/run long`."""
 
 import concurrent.futures
 import contextlib
+import functools
 import http.client
 import itertools
 import json
@@ -19,15 +20,8 @@ from support.kubernetes import report
 sys.path.insert(0, str(harness.SOURCE / "proto/clients/python"))
 import norikv_client  # noqa: E402
 
-
-def wait_for(condition, description):
-    """Polls once per second, because each call of kubectl takes CPU time from the cluster."""
-    deadline = time.monotonic() + kubernetes.TIMEOUT_S
-    while not (result := condition()):
-        if time.monotonic() > deadline:
-            raise harness.WaitTimeout(f"timed out waiting for {description}")
-        time.sleep(1)
-    return result
+# The tests poll once per second, because each call of kubectl takes CPU time from the cluster.
+wait_for = functools.partial(harness.wait_for, timeout_s=kubernetes.TIMEOUT_S, interval_s=1)
 
 
 def is_ready(pod):

@@ -66,9 +66,10 @@ def print_replay_command():
           f"{sys.argv[0]}", flush=True)
 
 
-def wait_for(condition, description, timeout_s=TIMEOUT_S):
+def wait_for(condition, description, timeout_s=TIMEOUT_S, interval_s=None):
     """Polls condition() and returns its first true result. Raises WaitTimeout after `timeout_s`
-    seconds. Slow conditions are polled less often, to leave CPU time for the servers."""
+    seconds. Unless `interval_s` sets the pause between polls, slow conditions are polled less
+    often, to leave CPU time for the servers."""
     deadline = time.monotonic() + timeout_s
     while True:
         started = time.monotonic()
@@ -77,7 +78,7 @@ def wait_for(condition, description, timeout_s=TIMEOUT_S):
             return result
         if time.monotonic() > deadline:
             raise WaitTimeout(f"timed out after {timeout_s} s waiting for {description}")
-        time.sleep(min(max(2 * (time.monotonic() - started), 0.01), 0.1))
+        time.sleep(interval_s or min(max(2 * (time.monotonic() - started), 0.01), 0.1))
 
 
 # Abstract Unix sockets that reserve port numbers until this program exits.
