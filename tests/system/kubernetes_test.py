@@ -194,7 +194,8 @@ class ReleaseTest(unittest.TestCase):
         return nodes
 
     def expect_no_restarts(self):
-        """Checks that no container has crashed, exceeded its memory limit or failed its probe."""
+        """Checks that no container has crashed, exceeded its memory limit or failed its probe.
+        Call it before replacing pods, because a new pod starts with a restart count of zero."""
         for name, pod in self.release.pods().items():
             self.assertEqual(pod["status"]["containerStatuses"][0]["restartCount"], 0, name)
 
@@ -301,6 +302,7 @@ class DefaultValues(ReleaseTest):
         self.wait_until_balanced(3)
 
     def upgrade_all_pods(self, assignment):
+        self.expect_no_restarts()
         before = self.release.pods()
         self.release.deploy("upgrade", assignment)
         self.wait_until_healthy()
@@ -308,6 +310,7 @@ class DefaultValues(ReleaseTest):
 
     def evict_each_role(self):
         """Evicts one pod of each role at the same time, as the drain of a machine does."""
+        self.expect_no_restarts()
         before = self.release.pods()
         self.assertTrue(self.release.evict("norikv-shardhost-0"))
         self.assertFalse(self.release.evict("norikv-shardhost-1"))
@@ -321,6 +324,7 @@ class DefaultValues(ReleaseTest):
         """Destroys the volume of one pod without a graceful shutdown, and evicts another pod as
         soon as the disruption budget allows it. Every quorum then depends on the replicas that the
         new volume has received."""
+        self.expect_no_restarts()
         before = self.release.pods()
         claim = "data-norikv-shardhost-2"
         volume = self.release.get("pvc", claim)["spec"]["volumeName"]
@@ -348,6 +352,7 @@ class Options(ReleaseTest):
         with load.during("eviction from an under-replicated cluster"):
             self.evict_while_under_replicated()
         load.stop_and_verify()
+        self.expect_no_restarts()
         self.expect_scheduled_backup()
         self.use_existing_secrets()
         self.fill_all_buffers()
