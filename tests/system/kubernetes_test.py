@@ -193,6 +193,11 @@ class ReleaseTest(unittest.TestCase):
         self.assertGreater(min(counts), 0.9 * max(counts))
         return nodes
 
+    def expect_rejected(self, message, verb, *assignments):
+        result = self.release.deploy(verb, *assignments, check=False)
+        self.assertNotEqual(result.returncode, 0, assignments)
+        self.assertIn(message, result.stderr)
+
     def expect_no_restarts(self):
         """Checks that no container has crashed, exceeded its memory limit or failed its probe.
         Call it before replacing pods, because a new pod starts with a restart count of zero."""
@@ -391,6 +396,7 @@ class Options(ReleaseTest):
         self.client.put("kept", "value")
         self.release.helm("uninstall", "--wait")
         wait_for(lambda: not self.release.pods(), "the pods to be deleted")
+        self.expect_rejected("data-norikv-shardhost-3 belongs to a cluster", "install")
         files = harness.make_directory("secrets")
         kubernetes.command(harness.SOURCE / "deploy/make-secrets", files,
                            f"norikv.{self.release.namespace}.svc", "127.0.0.1")

@@ -7,6 +7,11 @@ again when it rolls back.
 */ -}}
 {{- $statefulSet := print (include "norikv.name" .) "-shardhost" -}}
 {{- $replicas := int .Values.shardhost.replicas -}}
+{{- /* An installation cannot ask the cluster for its members, so it looks for retained volumes. */ -}}
+{{- $claim := printf "data-%s-%d" $statefulSet $replicas -}}
+{{- if and .Release.IsInstall (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim) -}}
+{{- fail (printf "the volume claim %s belongs to a cluster with more than %d shardhosts; set shardhost.replicas to its previous value, or delete the claim if its shardhost was decommissioned" $claim $replicas) -}}
+{{- end -}}
 {{- $current := lookup "apps/v1" "StatefulSet" .Release.Namespace $statefulSet | dig "spec" "replicas" 0 -}}
 {{- $events := gt (int $current) $replicas | ternary "pre-upgrade,pre-rollback" "pre-rollback" -}}
 {{- $nodes := list -}}
