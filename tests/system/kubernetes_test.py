@@ -211,6 +211,9 @@ class DefaultValues(ReleaseTest):
         self.install()
         self.expect_secured()
         self.expect_confined()
+        for section in ("auth", "tls"):
+            self.expect_rejected("which Helm would delete", "upgrade",
+                                 f"{section}.existingSecret=norikv-{section}")
         load = self.start_load()
         with load.during("scale from three to five"):
             self.scale_up()

@@ -6,6 +6,15 @@
 {{- if and .plaintext (or .tls.existingSecret .tls.certManager.enabled) -}}
 {{- fail "plaintext disables TLS; unset tls.existingSecret and tls.certManager.enabled" -}}
 {{- end -}}
+{{- range $section := list "auth" "tls" -}}
+{{- $generated := print (include "norikv.name" $) "-" $section -}}
+{{- if eq (get $.Values $section).existingSecret $generated -}}
+{{- $secret := lookup "v1" "Secret" $.Release.Namespace $generated -}}
+{{- if eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $secret) $.Release.Name -}}
+{{- fail (printf "%s.existingSecret names the generated Secret %s, which Helm would delete; copy the Secret to another name" $section $generated) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
 {{- if and .backup.volume.enabled .backup.s3.url -}}
 {{- fail "backup.volume.enabled and backup.s3.url are mutually exclusive" -}}
 {{- end -}}
