@@ -194,6 +194,13 @@ class Chart(unittest.TestCase):
         for seed in seeds.split(","):
             self.assertNotIn("clusterIP", services[seed.split(":")[0]])
 
+    def test_only_an_external_service_has_a_traffic_policy(self):
+        for kind, expected in (("ClusterIP", None), ("LoadBalancer", "Local")):
+            flags = ("--set", f"service.type={kind},service.externalTrafficPolicy=Local")
+            service, = (each["spec"] for each in render(flags, "Service")
+                        if each["metadata"]["name"] == "norikv")
+            self.assertEqual(service.get("externalTrafficPolicy"), expected)
+
     def test_no_port_is_open_to_all_sources(self):
         for flags in VARIANTS.values():
             for policy in render(flags, "NetworkPolicy"):

@@ -101,6 +101,9 @@ admin:
 # The Service through which clients reach the gateways.
 service:
   type: ClusterIP
+  # With "Cluster", a NodePort or LoadBalancer Service hides the addresses of external clients from
+  # networkPolicy.clients. "Local" preserves the addresses.
+  externalTrafficPolicy: Cluster
   annotations: {}
 
 networkPolicy:
