@@ -57,6 +57,9 @@ jobs:
         with:
           name: package
           path: build/dist
+      - name: Choose the location of the images
+        # Image names must be lowercase.
+        run: echo "IMAGE_PREFIX=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}" >>"$GITHUB_ENV"
       # The runner image includes Docker, Helm and the GitHub CLI.
       - name: Build the chart, the images and the checksums
         env:
@@ -69,10 +72,9 @@ jobs:
       - name: Push the images
         env:
           GH_TOKEN: ${{ github.token }}
-        # Image names must be lowercase.
         run: |
           echo "$GH_TOKEN" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
-          deploy/release push "ghcr.io/${GITHUB_REPOSITORY_OWNER,,}"
+          deploy/release push "$IMAGE_PREFIX"
       - name: Create the release
         env:
           GH_TOKEN: ${{ github.token }}

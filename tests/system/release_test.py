@@ -2,7 +2,10 @@
 
 import shutil
 import subprocess
+import tarfile
 import unittest
+
+import yaml
 
 from support import harness
 
@@ -38,6 +41,8 @@ class ReleaseScript(unittest.TestCase):
         self.write("CMakeLists.txt", "project(norikv VERSION 1.2.3 LANGUAGES C ASM)\n")
         self.write("deploy/CHANGELOG.md", CHANGELOG)
         self.write("deploy/helm/norikv/Chart.yaml", CHART)
+        shutil.copy(harness.SOURCE / "deploy/helm/norikv/values.yaml",
+                    self.root / "deploy/helm/norikv")
 
     def write(self, name, text):
         (self.root / name).write_text(text, encoding="utf-8")
@@ -89,6 +94,15 @@ class ReleaseScript(unittest.TestCase):
         self.expect_success("chart", "dist")
         self.assertEqual([path.name for path in (self.root / "dist").iterdir()],
                          ["norikv-1.2.3.tgz"])
+
+    @requires("helm", "kubernetes-helm")
+    def test_the_packaged_chart_uses_the_pushed_image(self):
+        result = run("env", "IMAGE_PREFIX=ghcr.io/owner", "deploy/release", "chart", "dist",
+                     cwd=self.root)
+        self.assertEqual(result.returncode, 0, result.stdout)
+        with tarfile.open(self.root / "dist/norikv-1.2.3.tgz") as package:
+            values = yaml.safe_load(package.extractfile("norikv/values.yaml"))
+        self.assertEqual(values["image"]["repository"], "ghcr.io/owner/norikv-server")
 
 
 if __name__ == "__main__":
