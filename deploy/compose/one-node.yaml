@@ -8,6 +8,7 @@ services:
   # Only this container mounts the volume "secrets", which holds the private key of the CA.
   secrets:
     image: norikv-secrets
+    pull_policy: never
     build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: secrets}
     command: [distribute-secrets, norikv, localhost, 127.0.0.1]
     volumes:
@@ -21,6 +22,7 @@ services:
 
   norikv:
     image: norikv-server
+    pull_policy: never
     build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: server}
     environment:
       NORIKV_NODE_ID: node0

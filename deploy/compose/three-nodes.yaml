@@ -46,6 +46,7 @@ services:
   # Only this container mounts the volume "secrets", which holds the private key of the CA.
   secrets:
     image: norikv-secrets
+    pull_policy: never
     build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: secrets}
     command: [distribute-secrets, norikv, gateway0, gateway1, gateway2, localhost, 127.0.0.1]
     volumes:

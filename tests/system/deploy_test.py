@@ -86,8 +86,7 @@ class Files(unittest.TestCase):
             self.assertCountEqual([each["image"] for each in services if "build" in each],
                                   {each["image"] for each in services}, name)
             for service in services:
-                if "build" not in service:
-                    self.assertEqual(service["pull_policy"], "never", service)
+                self.assertEqual(service.get("pull_policy"), "never", service)
 
     def test_only_the_secrets_container_mounts_the_volume_with_the_ca_key(self):
         for name in ("one-node", "three-nodes", "monitoring"):
