@@ -13,6 +13,7 @@ import subprocess
 import sys
 import threading
 import unittest
+from unittest import mock
 
 from grpc import StatusCode
 
@@ -24,6 +25,7 @@ sys.path.insert(0, str(PACKAGE))
 from norikv_client import (ABSENT, TLS, BatchError, Check, Client, ConflictError, Counter, Delete,
                            Entry, Error, EventType, Get, Increment, LockLostError,
                            LockTimeoutError, Put, TxnConflictError, UnavailableError)
+from norikv_client import kv_pb2 as pb
 
 HISTORY_MIB = 4
 
@@ -105,6 +107,22 @@ class Package(unittest.TestCase):
             [harness.program("server"), "--version"], text=True).split(),
             "update the version in proto/clients/python/pyproject.toml")
         self.assertLessEqual({"py.typed", "kv_pb2.pyi"}, set(os.listdir(target / "norikv_client")))
+
+
+class ScriptedGateway(unittest.TestCase):
+    """Tests responses that a real cluster does not produce on demand."""
+
+    def setUp(self):
+        self.channel = self.enterContext(mock.patch("grpc.insecure_channel")).return_value
+        self.sleep = self.enterContext(mock.patch("time.sleep"))
+
+    def test_a_partly_rejected_batch_backs_off(self):
+        deleted = {"delete": {"tombstoned": True}}
+        rejected = {"code": StatusCode.RESOURCE_EXHAUSTED.value[0], "message": "OVERLOADED"}
+        self.channel.unary_unary.return_value.side_effect = [
+            pb.BatchResponse(results=[deleted, rejected]), pb.BatchResponse(results=[deleted])]
+        self.assertEqual(Client().batch([Delete("a"), Delete("b")]), [True, True])
+        self.sleep.assert_called_once()
 
 
 class Cluster(secure_cluster.SecureCluster):

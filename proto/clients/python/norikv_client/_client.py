@@ -124,7 +124,9 @@ class Client:
                 outcomes[i] = outcome
                 if isinstance(outcome, UnavailableError):
                     pending[i] = attempted[i]
-            if len(pending) == len(attempted) and not backoff.wait():
+            overloaded = any(isinstance(outcome, Error) and outcome.message.startswith("OVERLOADED")
+                             for outcome in outcomes)
+            if (overloaded or len(pending) == len(attempted)) and not backoff.wait():
                 break
         return check_batch(outcomes)
 
