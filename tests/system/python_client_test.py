@@ -124,6 +124,14 @@ class ScriptedGateway(unittest.TestCase):
         self.assertEqual(Client().batch([Delete("a"), Delete("b")]), [True, True])
         self.sleep.assert_called_once()
 
+    def test_a_watch_resumes_if_its_stream_ends_without_an_error(self):
+        responses = [pb.WatchResponse(synced=True, resume_token=b"token"),
+                     pb.WatchResponse(events=[{"kv": {"key": b"a", "value": b"1"}}])]
+        self.channel.unary_stream.return_value.side_effect = [
+            iter([response.SerializeToString()]) for response in responses]
+        self.assertEqual(next_changes(Client().watch("a", initial_state=False)),
+                         (False, [("PUT", b"a", b"1")]))
+
 
 class Cluster(secure_cluster.SecureCluster):
     flags = ("--set", f"watch.history_bytes={HISTORY_MIB}MiB")

@@ -107,6 +107,9 @@ class WatchStream:
         except grpc.RpcError as status:
             error = status_error(status.code(), status.details() or "")
             raise (error if self._call.cancelled() else self._connection.report(error)) from None
+        except StopIteration:
+            error = UnavailableError(grpc.StatusCode.UNAVAILABLE, "the stream ended unexpectedly")
+            raise self._connection.report(error) from None
 
     def cancel(self) -> None:
         self._call.cancel()
