@@ -26,7 +26,20 @@ jobs:
         with:
           # The upgrade test builds the previous release from the history.
           fetch-depth: 0
+      # Debian 12 provides neither program, and the tests that need them are skipped without them.
+      - name: Install Helm and actionlint
+        id: tools
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          environment-name: tools
+          create-args: --channel conda-forge kubernetes-helm=4.2.0 actionlint=1.7.12
+          init-shell: none
       - name: Build and test
+        env:
+          TOOLS: ${{ steps.tools.outputs.environment-path }}
         run: |
+          export PATH="$PATH:$TOOLS/bin"
+          helm version
+          actionlint -version
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           .ci/run

@@ -24,7 +24,18 @@ def requires(program, package):
         f"{package}` and add DIR/bin to PATH")
 
 
+def job_text(workflow, job):
+    """Returns the scripts and the inputs of a job's steps, in order and without comments."""
+    text = (harness.SOURCE / ".github/workflows" / workflow).read_text("utf-8")
+    return "\n".join(str(step.get("run") or step.get("with"))
+                     for step in yaml.safe_load(text)["jobs"][job]["steps"])
+
+
 class Workflows(unittest.TestCase):
+    def test_ci_installs_helm_and_actionlint_before_the_tests(self):
+        for package in ("kubernetes-helm", "actionlint"):
+            self.assertRegex(job_text("ci.yml", "test"), rf"(?s){package}=.*\.ci/run")
+
     @requires("actionlint", "actionlint")
     def test_actionlint_accepts_the_workflows(self):
         workflows = sorted((harness.SOURCE / ".github/workflows").iterdir())
