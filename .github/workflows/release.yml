@@ -69,6 +69,8 @@ jobs:
           deploy/release images build/dist
           deploy/release checksums build/dist
           deploy/release notes build/notes.md
+      - name: Check that the images start
+        run: deploy/release smoke-test
       - name: Push the images
         env:
           GH_TOKEN: ${{ github.token }}

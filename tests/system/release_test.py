@@ -36,6 +36,10 @@ class Workflows(unittest.TestCase):
         for package in ("kubernetes-helm", "actionlint"):
             self.assertRegex(job_text("ci.yml", "test"), rf"(?s){package}=.*\.ci/run")
 
+    def test_the_images_are_started_before_they_are_pushed(self):
+        self.assertRegex(job_text("release.yml", "publish"),
+                         r"(?s)release images.*release smoke-test.*release push")
+
     @requires("actionlint", "actionlint")
     def test_actionlint_accepts_the_workflows(self):
         workflows = sorted((harness.SOURCE / ".github/workflows").iterdir())
@@ -99,6 +103,23 @@ class ReleaseScript(unittest.TestCase):
         self.assertEqual(run(*verify, cwd=dist).stdout.count(": OK"), 2)
         self.write("dist/norikv-1.2.3.tgz", "modified")
         self.assertEqual(run(*verify, cwd=dist).returncode, 1)
+
+    def test_the_smoke_test_rejects_a_broken_image(self):
+        for last_image, status, message in (("echo norikv-admin 1.2.3", 0, ""),
+                                            ("echo norikv-admin 1.2.2", 1, "printed"),
+                                            ("exit 127", 1, "failed to run")):
+            self.write("docker", f"""#!/bin/sh
+                for word; do
+                    case $word in
+                    norikv-admin:1.2.3) {last_image} ;;
+                    norikv-*:1.2.3) echo "${{word%:*}} 1.2.3" ;;
+                    esac
+                done
+                """)
+            (self.root / "docker").chmod(0o755)
+            result = run("env", "DOCKER=./docker", "deploy/release", "smoke-test", cwd=self.root)
+            self.assertEqual(result.returncode, status, result.stdout)
+            self.assertIn(message, result.stdout)
 
     @requires("helm", "kubernetes-helm")
     def test_the_chart_is_packaged_under_its_version(self):
