@@ -132,6 +132,28 @@ class ScriptedGateway(unittest.TestCase):
         self.assertEqual(next_changes(Client().watch("a", initial_state=False)),
                          (False, [("PUT", b"a", b"1")]))
 
+    def test_the_wait_for_a_lock_limits_the_timeout_of_its_requests(self):
+        def send(_request, timeout, **_options):
+            self.assertTrue(timeout < 2, f"the request has a timeout of {timeout} s")
+            raise UnavailableError(StatusCode.UNAVAILABLE, "no leader")
+        self.channel.unary_unary.return_value.side_effect = send
+        for wait in (0, 1):
+            self.assertRaises(LockTimeoutError, Client().lock("a", wait=wait).__enter__)
+        self.assertRaises(UnavailableError, Client(timeout=0.1).lock("a", wait=60).__enter__)
+
+    def test_the_wait_for_a_lock_ends_if_its_watch_receives_no_response(self):
+        cancelled = threading.Event()
+
+        def receive():
+            cancelled.wait()
+            raise StopIteration
+        self.channel.unary_unary.return_value.return_value = pb.TxnResponse(
+            results=[{"code": StatusCode.ALREADY_EXISTS.value[0]}])
+        stream = self.channel.unary_stream.return_value.return_value
+        stream.__next__.side_effect = receive
+        stream.cancel.side_effect = cancelled.set
+        self.assertRaises(LockTimeoutError, in_background(Client().lock("a", wait=0.2).__enter__))
+
 
 class Cluster(secure_cluster.SecureCluster):
     flags = ("--set", f"watch.history_bytes={HISTORY_MIB}MiB")

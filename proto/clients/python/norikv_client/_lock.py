@@ -17,12 +17,13 @@ from typing import TYPE_CHECKING
 
 from grpc import StatusCode
 
+from . import kv_pb2 as pb
 from ._connection import logger
 from ._errors import (ConflictError, Error, LockLostError, LockTimeoutError, TxnConflictError,
                       UnavailableError)
-from ._operations import Check, Put, Write, check_ttl_type
+from ._operations import Check, Put, Write, check_ttl_type, encode_data
 from ._values import ABSENT, Commit, Data
-from ._watch import EventType
+from ._watch import EventType, Watch
 
 if TYPE_CHECKING:
     from ._client import Client
@@ -32,6 +33,10 @@ if TYPE_CHECKING:
 _RENEWAL_INTERVAL = 0.25
 _ATTEMPT_TIMEOUT = 0.2
 _LEASE = 0.9
+
+# The number of seconds that a request may take even if the wait for the lock has ended. Without
+# this minimum, `wait=0` could not acquire a free lock.
+_MIN_REQUEST_TIMEOUT = 1.0
 
 
 class Lock:
@@ -85,30 +90,37 @@ class Lock:
         try:
             yield self
         finally:
-            held_throughout = self._release()
+            held_throughout = self._release(self._client.timeout)
         if not held_throughout:
             raise self._lost_error()
 
     def _acquire(self, deadline: float) -> None:
         while True:
+            timeout = min(max(deadline - time.monotonic(), _MIN_REQUEST_TIMEOUT),
+                          self._client.timeout)
             try:
-                self._write_key(self._client, [])
+                self._write_key(self._client.with_timeout(timeout), [])
                 # If retries have used up much of the lease, the next iteration renews it.
                 if self._remaining_lease() > self._ttl / 2:
                     return
             except ConflictError:
                 self._version, self._lease_deadline = ABSENT, -math.inf
                 self._wait_until_free(deadline)
+            except UnavailableError as error:
+                if timeout < self._client.timeout:
+                    raise self._timeout_error() from error
+                raise
             if time.monotonic() >= deadline:
-                self._release()
-                raise LockTimeoutError(StatusCode.DEADLINE_EXCEEDED,
-                                       f"failed to acquire the lock {self._key!r} in time")
+                self._release(min(_MIN_REQUEST_TIMEOUT, self._client.timeout))
+                raise self._timeout_error()
 
     def _wait_until_free(self, deadline: float) -> None:
         """Returns when the key does not exist or the deadline has passed."""
         if time.monotonic() >= deadline:
             return
-        with self._client.watch(self._key, keys_only=True) as watch:
+        request = pb.WatchRequest(key=encode_data(self._key), keys_only=True,
+                                  send_initial_state=True)
+        with Watch(self._client._endpoints, request, self._client.timeout, lazy=True) as watch:
             timer = threading.Timer(deadline - time.monotonic(), watch.close)
             if deadline < math.inf:
                 timer.start()
@@ -139,12 +151,12 @@ class Lock:
                     logger.warning("failed to renew the lock %r: %s", self._key, error)
                 return
 
-    def _release(self) -> bool:
+    def _release(self, timeout: float) -> bool:
         """Deletes the key if the lock is still held, and returns whether it was. During an outage,
-        gives up after the client's timeout and lets the key expire."""
+        gives up after `timeout` seconds and lets the key expire."""
         held = self.held
         self._released.set()
-        timeout = min(self._remaining_lease(), self._client.timeout)
+        timeout = min(self._remaining_lease(), timeout)
         if held and self._mutex.acquire(timeout=timeout):
             try:
                 self._client_for(timeout).delete(self._key, if_match=self._version)
@@ -163,6 +175,10 @@ class Lock:
         """Returns a client whose attempts are short enough to try several gateways per lease."""
         attempt_timeout = min(_ATTEMPT_TIMEOUT * self._ttl, self._client.attempt_timeout)
         return self._client.with_timeout(timeout, attempt_timeout)
+
+    def _timeout_error(self) -> LockTimeoutError:
+        return LockTimeoutError(StatusCode.DEADLINE_EXCEEDED,
+                                f"failed to acquire the lock {self._key!r} in time")
 
     def _lost_error(self) -> LockLostError:
         return LockLostError(StatusCode.ABORTED, f"the lock {self._key!r} is no longer held")

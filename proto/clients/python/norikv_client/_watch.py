@@ -47,7 +47,8 @@ class Watch:
     Only one thread may iterate, but any thread may call `close`.
     """
 
-    def __init__(self, endpoints: Endpoints, request: pb.WatchRequest, timeout: float) -> None:
+    def __init__(self, endpoints: Endpoints, request: pb.WatchRequest, timeout: float, *,
+                 lazy: bool = False) -> None:
         self._endpoints = endpoints
         self._timeout = timeout
         # The request for the next stream, which always has the latest resume token.
@@ -60,7 +61,8 @@ class Watch:
         self._mutex = threading.Lock()
         self._stream: WatchStream | None = None
         self._closed = False
-        self._first_update: Update | None = self._receive_with_retries()
+        # A lazy watch opens its stream in the first iteration, which `close` can interrupt.
+        self._first_update: Update | None = None if lazy else self._receive_with_retries()
 
     def __iter__(self) -> Self:
         return self
