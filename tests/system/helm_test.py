@@ -140,6 +140,17 @@ class Chart(unittest.TestCase):
         self.assertEqual([role for role, pod in pods(()).items() if pod != changed[role]],
                          ["gateway"])
 
+    def test_a_global_setting_that_a_default_would_override_is_rejected(self):
+        values = yaml.safe_load((manifests.CHART / "values.yaml").read_text("utf-8"))
+        for role in harness.ROLES:
+            for section, settings in values[role]["settings"].items():
+                for key in settings:
+                    name = f"settings.{section}.{key}"
+                    self.assertIn(f"{name} would be overridden by {role}.{name}",
+                                  template("--set", f"{name}=0").stderr)
+        result = template("--set", "settings.server.stop_delay_ms=10000")
+        self.assertEqual(result.returncode, 0, result.stderr)
+
     def test_the_default_requests_leave_one_of_two_cores_free(self):
         millicores = sum(
             each["spec"]["replicas"] * int(container["resources"]["requests"]["cpu"].rstrip("m"))

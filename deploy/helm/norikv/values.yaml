@@ -11,7 +11,9 @@ image:
   pullSecrets: []
 
 # NoriKV settings for all processes, nested as in norikv.yaml. Each role also has its own settings,
-# which take precedence. A change restarts only the pods that it affects.
+# which take precedence. If this file has a default for a setting under a role, change the setting
+# there, because the chart rejects a different value here. A change restarts only the pods that it
+# affects.
 settings: {}
 
 # Disables TLS and tokens for clients and for metrics. Use it only for development, or on a trusted

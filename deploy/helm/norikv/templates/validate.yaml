@@ -15,6 +15,19 @@
 {{- end -}}
 {{- end -}}
 {{- end -}}
+{{- /* values.yaml sets these settings for one role, which would hide a global value. */ -}}
+{{- range $role, $names := dict
+    "shardhost" (list "lsm.block_cache_bytes" "lsm.memtable_bytes" "lsm.write_buffer_total_bytes" "raft.snapshot_log_bytes" "watch.history_bytes")
+    "gateway" (list "server.stop_delay_ms" "limits.connection_age_ms") -}}
+{{- range $name := $names -}}
+{{- $path := splitList "." $name -}}
+{{- $global := dig (first $path) (last $path) nil $.Values.settings | toJson -}}
+{{- $own := dig "settings" (first $path) (last $path) nil (get $.Values $role) | toJson -}}
+{{- if and (ne $global "null") (ne $own "null") (ne $global $own) -}}
+{{- fail (printf "settings.%s would be overridden by %s.settings.%s, which is %s; set the value under %s.settings instead" $name $role $name $own $role) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
 {{- if and .backup.volume.enabled .backup.s3.url -}}
 {{- fail "backup.volume.enabled and backup.s3.url are mutually exclusive" -}}
 {{- end -}}
