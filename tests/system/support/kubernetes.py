@@ -9,7 +9,6 @@ import json
 import os
 import pathlib
 import shutil
-import subprocess
 import sys
 import threading
 import time
@@ -17,7 +16,8 @@ import unittest
 
 import yaml
 
-from support import harness, manifests
+from support import commands, harness, manifests
+from support.commands import report
 
 # The image that the chart uses by default, and a second image for upgrades.
 VERSION = yaml.safe_load((manifests.CHART / "Chart.yaml").read_text("utf-8"))["appVersion"]
@@ -29,20 +29,7 @@ KUBERNETES_PROGRAMS = ("coredns", "helm", "kube-apiserver", "kube-controller-man
 # Moving the replicas of 1,024 shards can take several minutes.
 TIMEOUT_S = 900
 
-_start_time = time.monotonic()
-
-
-def report(text):
-    print(f"{time.monotonic() - _start_time:4.0f} s  {text}", flush=True)
-
-
-def command(*words, check=True, **options):
-    result = subprocess.run(words, capture_output=True, text=True, check=False, timeout=TIMEOUT_S,
-                            **options)
-    if check and result.returncode != 0:
-        raise AssertionError(f"{' '.join(map(str, words))}: {result.returncode}\n"
-                             f"{result.stdout}{result.stderr}")
-    return result
+command = functools.partial(commands.command, timeout_s=TIMEOUT_S)
 
 
 def _missing_requirement():

@@ -16,13 +16,13 @@ import pathlib
 import re
 import shutil
 import socket
-import subprocess
 import sys
 import threading
 import time
 import unittest
 
 from support import harness, keys
+from support.commands import command, report
 
 TOTAL_SHARDS = 1024 if harness.LONG else 16
 FAULT_SECONDS = 60 if harness.LONG else 4
@@ -58,15 +58,6 @@ runroot = "{directory}/run"
 """
 
 
-def command(*words, check=True, **options):
-    result = subprocess.run(words, capture_output=True, text=True, check=False,
-                            timeout=4 * harness.TIMEOUT_S, **options)
-    if check and result.returncode != 0:
-        raise AssertionError(f"{' '.join(map(str, words))}: {result.returncode}\n"
-                             f"{result.stdout}{result.stderr}")
-    return result
-
-
 def run(*words, **options):
     return command("podman", *words, **options)
 
@@ -93,13 +84,6 @@ def concurrently(function, items):
     """Calls the function for each item on a thread pool and returns the results."""
     with concurrent.futures.ThreadPoolExecutor(16) as pool:
         return list(pool.map(function, items))
-
-
-_start_time = time.monotonic()
-
-
-def report(text):
-    print(f"{time.monotonic() - _start_time:4.0f} s  {text}", flush=True)
 
 
 def _deny_all_names(server):
