@@ -309,7 +309,7 @@ static enum nk_err measure_torn_tail(struct recovery *recovery, uint64_t sequenc
     uint64_t written = 0;
     struct raftlog_batch_header header;
     if (size >= RAFTLOG_BATCH_HEADER_BYTES &&
-        (offset <= end + recovery->cut_bytes ||
+        (offset <= end + raftlog_sectors(recovery->cut_bytes) ||
          raftlog_batch_header_decode(sector.data, sequence, offset, recovery->scan.file_size,
                                      &header))) {
         written =
