@@ -54,13 +54,13 @@ class Admission(unittest.TestCase):
         with self.node.paused("shardhost"):
             calls = [call for _ in range(9)
                      for call in start_calls(self.connect(), "Batch", LARGE_BATCH, 2)]
-            harness.wait_for(lambda: self.metric("inflight_requests") >= 15000
-                             and sum(call.done() for call in calls) == 3, "three rejections")
+            harness.wait_for(lambda: self.metric("inflight_requests") >= 14000
+                             and sum(call.done() for call in calls) == 4, "four rejections")
             gets = start_calls(self.client, "Get", {"key": b"key"}, 10)
-            self.wait_for_inflight(15010)
+            self.wait_for_inflight(14010)
         self.assertEqual({call.code() for call in gets}, {Code.OK})
         self.assertCountEqual([call.code() for call in calls],
-                              [Code.OK] * 15 + [Code.RESOURCE_EXHAUSTED] * 3)
+                              [Code.OK] * 14 + [Code.RESOURCE_EXHAUSTED] * 4)
 
     def test_a_batch_that_is_canceled_while_waiting_has_no_effect(self):
         with self.node.paused("shardhost"):

@@ -122,11 +122,14 @@ static size_t units_of(const struct gateway_admission_ticket *ticket)
     return nk_max_size(ticket->cost, 1);
 }
 
-/* Returns whether the ticket would use the capacity that is reserved for light connections. */
+/* Returns whether the ticket would use the capacity that is reserved for light connections. An idle
+ * gateway accepts any batch, because the batch may be larger than the unreserved capacity. */
 static bool needs_reserve(const struct gateway_admission *admission,
                           const struct gateway_admission_ticket *ticket)
 {
-    return admission->running_units >= admission->capacity - admission->capacity / 8 &&
+    return admission->running_units > 0 &&
+           admission->running_units + units_of(ticket) >
+               admission->capacity - admission->capacity / 8 &&
            ticket->connection->running_units + units_of(ticket) > ADMISSION_LIGHT_UNITS;
 }
 
@@ -136,6 +139,10 @@ static void start_or_reject(struct gateway_admission *admission,
                             struct gateway_admission_ticket *ticket, bool has_waited,
                             uint64_t now_us)
 {
+    if (needs_reserve(admission, ticket)) {
+        admission->decided(ticket, ADMISSION_REJECT_CAPACITY);
+        return;
+    }
     bool is_busy = has_waited || admission->running_by_op[ticket->op] >= ADMISSION_BUSY_COUNT;
     if (is_busy && !gateway_op_is_admin(ticket->op) &&
         !has_enough_time(admission, ticket, now_us)) {
@@ -180,8 +187,7 @@ void gateway_admission_request(struct gateway_admission *admission,
         ticket->cost > 0 && (!nk_list_empty(&connection->waiting) || !fits_into_window(ticket));
     if (connection->bytes + ticket->bytes > ADMISSION_CONNECTION_BYTES_MAX) {
         admission->decided(ticket, ADMISSION_REJECT_BYTES);
-    } else if (needs_reserve(admission, ticket) ||
-               (must_wait && admission->bytes + ticket->bytes > NK_GATEWAY_INFLIGHT_BYTES_MAX)) {
+    } else if (must_wait && admission->bytes + ticket->bytes > NK_GATEWAY_INFLIGHT_BYTES_MAX) {
         admission->decided(ticket, ADMISSION_REJECT_CAPACITY);
     } else if (!must_wait) {
         start_or_reject(admission, ticket, false, now_us);

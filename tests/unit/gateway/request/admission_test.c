@@ -222,14 +222,29 @@ Test(gateway_admission, heavy_connections_leave_capacity_for_light_connections)
         (void)request_batch(port, 1000, LONG_US);
     }
     cr_expect_eq(last_decision, ADMISSION_REJECT_CAPACITY);
-    cr_expect_eq(admission.running_count, 15);
-    cr_expect_not(starts(10, GATEWAY_OP_GET, LONG_US));
+    cr_expect_eq(admission.running_count, 14);
+    while (starts(10, GATEWAY_OP_GET, LONG_US)) {
+    }
+    cr_expect_eq(admission.running_units, CAPACITY / 8 * 7);
     for (size_t i = 0; i < ADMISSION_LIGHT_UNITS; i++) {
         cr_expect(starts(LIGHT_PORT, GATEWAY_OP_GET, LONG_US));
     }
     cr_expect_not(starts(LIGHT_PORT, GATEWAY_OP_GET, LONG_US));
     release_all(NK_OK);
     cr_expect_eq(request_batch(10, 1000, LONG_US)->state, ADMISSION_RUNNING);
+}
+
+Test(gateway_admission, a_batch_that_has_waited_does_not_use_the_reserve)
+{
+    struct gateway_admission_ticket *small = request_batch(HEAVY_PORT, 100, LONG_US);
+    (void)request_batch(HEAVY_PORT, 1000, LONG_US);
+    struct gateway_admission_ticket *waiting = request_batch(HEAVY_PORT, 1000, LONG_US);
+    for (uint16_t port = 10; port < 23; port++) {
+        cr_assert_eq(request_batch(port, 1000, LONG_US)->state, ADMISSION_RUNNING);
+    }
+    gateway_admission_release(&admission, small, NK_OK, now_us);
+    cr_expect_eq(waiting->state, ADMISSION_RELEASED);
+    cr_expect_eq(last_decision, ADMISSION_REJECT_CAPACITY);
 }
 
 Test(gateway_admission, idle_connections_are_forgotten)
