@@ -71,14 +71,14 @@ struct gateway_admission {
     gateway_admission_callback *decided;
     size_t capacity;
 
-    /* The units that the running tickets occupy, and the size of all running and waiting requests. */
+    /* The units of the running tickets, and the size of all running and waiting requests. */
     size_t running_units;
     size_t bytes;
 
     /* Maps the address of each recently active client to a struct admission_connection. */
     struct nk_map connections;
 
-    /* The sum of the numbers of recent requests of all connections, and the sum of their squares. */
+    /* The sum of the connections' numbers of recent requests, and the sum of their squares. */
     size_t arrival_count;
     size_t arrival_squares;
 
