@@ -232,8 +232,8 @@ void listener_close_idle(void);
  * queue is stalled or no descriptor is free. Called twice a second. */
 bool listener_is_healthy(void);
 
-/* Disables a debugging aid of gRPC's mutexes, which costs about 3% of the CPU time of a request.
- * Does nothing if the installed Abseil library lacks the switch. Must precede grpc_init. */
+/* Disables Abseil's deadlock detection, which costs about 3% of the CPU time of a put. Does nothing
+ * if the installed library does not export the function. Must be called before grpc_init. */
 void rpc_disable_deadlock_detection(void);
 
 /* Returns the client's address. */

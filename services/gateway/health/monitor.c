@@ -192,8 +192,8 @@ static bool is_node_suspected(const struct gateway_router *router, const char *n
     return node->listed && (node->state != NK_MEMBER_ALIVE || !node->reachable);
 }
 
-/* Replaces the list of nodes and their suspicion. The details that a node has reported, such as its
- * free disk space, are preserved as long as the node is reachable. */
+/* Replaces the list of nodes, and records which nodes are suspected. The details that a node has
+ * reported, such as its free disk space, are preserved as long as the node is reachable. */
 static void update_nodes(struct health_monitor *monitor, const struct nk_cluster *cluster,
                          const struct gateway_router *router)
 {

@@ -89,7 +89,8 @@ struct gateway_admission {
     uint64_t latency_us[GATEWAY_OP_END];
 };
 
-/* `capacity` is the number of requests and batch operations that the gateway can have in flight. */
+/* Initializes the module. `capacity` is the number of requests and batch operations that the
+ * gateway can have in flight. */
 void gateway_admission_init(struct gateway_admission *admission, size_t capacity,
                             gateway_admission_callback *decided);
 
