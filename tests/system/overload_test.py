@@ -1,6 +1,7 @@
 """Tests admission control. Most tests freeze the shardhost to keep requests in flight."""
 
 import itertools
+import pathlib
 import time
 import unittest
 
@@ -8,6 +9,7 @@ import grpc
 
 import malformed_http2_test as http2
 from support import clients, harness
+from support.keys import Keys
 
 Code = grpc.StatusCode
 SHORTEST_PAUSE_S = 0.25
@@ -17,6 +19,15 @@ LARGE_BATCH = {"ops": [{"get": {"key": b"%d" % i}} for i in range(1000)]}
 def start_calls(client, method, fields, count):
     request = client.request("Kv", method, fields)
     return [client.method("Kv", method).future(request, timeout=600) for _ in range(count)]
+
+
+def count_full_sockets(address):
+    """Returns the number of sockets on the port of `address` that have 32 KiB of unread data."""
+    port = int(address.rsplit(":", 1)[1])
+    rows = [line.split() for table in pathlib.Path("/proc/net").glob("tcp*")
+            for line in table.read_text("ascii").splitlines()[1:]]
+    return sum(row[1].endswith(f":{port:04X}") and int(row[4].split(":")[1], 16) >= 32 * 1024
+               for row in rows)
 
 
 class Admission(unittest.TestCase):
@@ -126,18 +137,6 @@ class Admission(unittest.TestCase):
         connection.sync()
         self.assertEqual(self.metric("admission_pauses_total"), 0)
 
-    def test_connections_that_take_turns_complete_all_calls(self):
-        clients_in_turn = [self.connect() for _ in range(3)]
-        for client in clients_in_turn:
-            client.get(key=b"key")
-
-        # The calls accumulate in the sockets, so that the gateway reads them in bursts.
-        with self.node.paused("gateway"):
-            calls = [call for client in clients_in_turn
-                     for call in start_calls(client, "Get", {"key": b"key"}, 1000)]
-        self.assertEqual({call.code() for call in calls}, {Code.OK})
-        self.assertEqual(self.metric("admission_pauses_total"), 0)
-
     def test_a_connection_that_cancels_its_calls_is_paused_and_resumed(self):
         connection = http2.Connection(self.node.rpc_address)
         self.addCleanup(connection.socket.close)
@@ -161,6 +160,35 @@ class Admission(unittest.TestCase):
         stream = next(streams)
         connection.send(http2.call(stream, http2.PUT, http2.message(http2.VALID_PUT)))
         self.assertEqual(connection.status(stream), http2.OK)
+
+
+class Turns(unittest.TestCase):
+    def check_that_all_calls_complete(self, open_channel, *flags):
+        node = harness.Node(harness.make_directory(self._testMethodName), "--total-shards", "2",
+                            *flags).start()
+        self.addCleanup(node.stop)
+        connections = [clients.StubClient(open_channel(node.rpc_address)) for _ in range(3)]
+        for client in connections:
+            self.addCleanup(client.close)
+            client.put(key=b"key", value=b"value")
+
+        # The calls accumulate in the sockets, so that the gateway reads them in bursts.
+        with node.paused("gateway"):
+            calls = [call for client in connections
+                     for call in start_calls(client, "Get", {"key": b"key"}, 1500)]
+            harness.wait_for(lambda: count_full_sockets(node.rpc_address) == len(connections),
+                             "the calls to reach the gateway's sockets")
+        self.assertEqual({call.code() for call in calls}, {Code.OK})
+        self.assertGreaterEqual(node.metric("gateway_admission_turns_total", "gateway"),
+                                len(connections))
+        self.assertEqual(node.metric("gateway_admission_pauses_total", "gateway"), 0)
+
+    def test_plaintext_connections_take_turns(self):
+        self.check_that_all_calls_complete(clients.channel)
+
+    def test_tls_connections_take_turns(self):
+        keys = Keys()
+        self.check_that_all_calls_complete(keys.channel, *keys.tls)
 
 
 if __name__ == "__main__":

@@ -182,7 +182,7 @@ static void handle_admission(struct gateway_admission_ticket *ticket,
     struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
     if (decision != ADMISSION_START) {
         nk_counter_add(&frontend->unary.rejected_calls, 1);
-        connections_record_rejection(call->connection);
+        connections_record_rejection(call->connection, call->request.deadline_us);
         fail_unsubmitted_call(call, NK_BUSY, reasons[decision]);
         return;
     }

@@ -99,7 +99,6 @@ static struct {
     size_t unsent_bytes;
     bool closing;
     struct throttle throttle;
-    struct nk_counter pauses;
 } port = {.lock = PTHREAD_MUTEX_INITIALIZER};
 
 static throttle_callback apply_throttle_mode;
@@ -223,7 +222,11 @@ void connections_init(const struct gateway_grpc_options *options)
     nk_registry_counter(options->metrics, "gateway_admission_pauses_total",
                         "Total number of times that the gateway stopped reading from a gRPC "
                         "connection because too many of its calls were rejected or canceled.",
-                        &port.pauses);
+                        &port.throttle.pauses);
+    nk_registry_counter(options->metrics, "gateway_admission_turns_total",
+                        "Total number of times that a gRPC connection had to wait for its turn "
+                        "after a burst of calls or a pause.",
+                        &port.throttle.turns);
     unlock();
 }
 
@@ -415,20 +418,13 @@ static bool apply_throttle_mode(struct throttle_connection *throttled)
     return unread_bytes > 0;
 }
 
-static void record_read(struct connection *connection, struct throttle_read read, uint64_t now_us)
-{
-    if (throttle_record_read(&port.throttle, &connection->throttle, read, now_us)) {
-        nk_counter_add(&port.pauses, 1);
-    }
-}
-
-void connections_record_rejection(struct connection_id id)
+void connections_record_rejection(struct connection_id id, uint64_t deadline_us)
 {
     lock();
     struct connection *connection = find_connection(id);
-    if (connection != NULL && throttle_record_rejection(&port.throttle, &connection->throttle,
-                                                        nk_mono_us(&port.options->clock))) {
-        nk_counter_add(&port.pauses, 1);
+    if (connection != NULL) {
+        throttle_record_rejection(&port.throttle, &connection->throttle, deadline_us,
+                                  nk_mono_us(&port.options->clock));
     }
     unlock();
 }
@@ -485,7 +481,8 @@ bool connections_received_tls(struct connection_id id, struct nk_bytes bytes)
     }
     if (connection != NULL) {
         /* The read ends the connection's turn even if it does not complete a TLS record. */
-        record_read(connection, (struct throttle_read){0}, nk_mono_us(&port.options->clock));
+        throttle_record_read(&port.throttle, &connection->throttle, (struct throttle_read){0},
+                             nk_mono_us(&port.options->clock));
     }
     bool allowed = connection != NULL && connection->frames.violation == NULL;
     unlock();
@@ -531,11 +528,12 @@ static void inspect_received(struct connection *connection, uint8_t *data, size_
         return;
     }
     port.stream_count += frames->stream_count - streams_before;
-    record_read(connection,
-                (struct throttle_read){.opened = frames->stream_count - streams_before,
-                                       .complete = frames->complete_count - complete_before,
-                                       .canceled = frames->canceled_count - canceled_before},
-                now_us);
+    throttle_record_read(
+        &port.throttle, &connection->throttle,
+        (struct throttle_read){.opened = frames->stream_count - streams_before,
+                               .complete = frames->complete_count - complete_before,
+                               .canceled = frames->canceled_count - canceled_before},
+        now_us);
     const struct host *host = connection->host;
     if (host->cost_bytes > COST_BYTES_MAX && !nk_endpoint_is_localhost(&connection->peer)) {
         sweep_host_connections(connection);

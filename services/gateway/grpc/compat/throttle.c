@@ -3,7 +3,10 @@
 #include "common/base/bytes.h"
 
 /* The interval between ticks during a turn. Reading canceled calls produces no gRPC event. */
-#define TURN_TICK_US NK_US_PER_MS
+#define TURN_TICK_US     NK_US_PER_MS
+
+/* Longer remaining times are reduced to this value, so that their sum cannot overflow. */
+#define REMAINING_US_MAX (3600 * NK_US_PER_SEC)
 
 void throttle_init(struct throttle *throttle, throttle_callback *mode_changed, uint64_t seed)
 {
@@ -14,7 +17,8 @@ void throttle_init(struct throttle *throttle, throttle_callback *mode_changed, u
 
 void throttle_connection_init(struct throttle_connection *connection)
 {
-    *connection = (struct throttle_connection){.mode = THROTTLE_READING};
+    *connection = (struct throttle_connection){
+        .mode = THROTTLE_READING, .periods_until_pause = THROTTLE_WASTEFUL_PERIODS_MAX};
     nk_list_init(&connection->link);
 }
 
@@ -54,81 +58,118 @@ static bool is_wasteful(const struct throttle_connection *connection, size_t was
            wasted > connection->calls.opened / 2;
 }
 
-static void start_next_period(struct throttle_connection *connection, uint64_t now_us)
+static void reset_periods_until_pause(struct throttle *throttle,
+                                      struct throttle_connection *connection)
 {
+    connection->periods_until_pause = (unsigned)nk_prng_between(
+        &throttle->prng, THROTTLE_WASTEFUL_PERIODS_MIN, THROTTLE_WASTEFUL_PERIODS_MAX);
+}
+
+static void start_next_period(struct throttle *throttle, struct throttle_connection *connection,
+                              uint64_t now_us)
+{
+    const struct throttle_calls *calls = &connection->calls;
+    uint64_t remaining_us = calls->remaining_us / nk_max_size(calls->rejected, 1);
     if (now_us - connection->period_end_us >= THROTTLE_IDLE_US) {
-        connection->wasteful_periods = 0;
+        reset_periods_until_pause(throttle, connection);
         connection->backoff_us = 0;
-    } else if (is_wasteful(connection, connection->calls.rejected + connection->calls.canceled)) {
-        connection->wasteful_periods++;
-    } else if (connection->calls.opened > 0) {
-        connection->wasteful_periods = 0;
+    } else if (is_wasteful(connection, calls->rejected + calls->canceled)) {
+        bool is_catching_up =
+            remaining_us >= connection->previous_remaining_us + THROTTLE_PROGRESS_US;
+        if (!is_catching_up && connection->periods_until_pause > 0) {
+            connection->periods_until_pause--;
+        }
+    } else if (calls->opened > 0) {
+        reset_periods_until_pause(throttle, connection);
         connection->backoff_us /= 2;
     }
+    connection->previous_remaining_us = remaining_us;
     connection->period_end_us = now_us + THROTTLE_PERIOD_US;
     connection->calls = (struct throttle_calls){0};
 }
 
-static void count_calls(struct throttle *throttle, struct throttle_connection *connection,
-                        struct throttle_calls calls, uint64_t now_us)
+static void count_wasted_calls(struct throttle *throttle, size_t count, uint64_t now_us)
 {
-    uint64_t period = nk_max_u64(now_us / THROTTLE_PERIOD_US, throttle->period);
-    throttle->wasted_count >>= nk_min_u64(period - throttle->period, 31);
-    throttle->wasted_count += calls.rejected + calls.canceled;
-    throttle->period = period;
-    if (now_us >= connection->period_end_us) {
-        start_next_period(connection, now_us);
+    if (throttle->period != now_us / THROTTLE_PERIOD_US) {
+        throttle->period = now_us / THROTTLE_PERIOD_US;
+        throttle->wasted_count = 0;
     }
-    connection->calls.opened += calls.opened;
-    connection->calls.rejected += calls.rejected;
-    connection->calls.canceled += calls.canceled;
+    throttle->wasted_count += count;
+    if (count > 0 && throttle->wasted_count >= THROTTLE_TOTAL_WASTED_MIN) {
+        throttle->overloaded_until_us = now_us + THROTTLE_PERIOD_US;
+    }
 }
 
-static bool should_pause(const struct throttle *throttle,
-                         const struct throttle_connection *connection)
+static bool is_overloaded(const struct throttle *throttle, uint64_t now_us)
 {
-    return throttle->wasted_count >= THROTTLE_TOTAL_WASTED_MIN &&
-           (connection->wasteful_periods >= THROTTLE_WASTEFUL_PERIODS ||
-            is_wasteful(connection, connection->calls.canceled));
+    return now_us < throttle->overloaded_until_us;
+}
+
+static void schedule_pause_end(struct throttle *throttle, struct throttle_connection *connection,
+                               uint64_t now_us)
+{
+    connection->pause_end_us = now_us + nk_prng_between(&throttle->prng, connection->backoff_us / 2,
+                                                        connection->backoff_us);
+    connection->period_end_us = connection->pause_end_us;
 }
 
 static void start_pause(struct throttle *throttle, struct throttle_connection *connection,
                         uint64_t now_us)
 {
     uint64_t backoff_us = nk_max_u64(2 * connection->backoff_us, THROTTLE_BACKOFF_US_MIN);
-    backoff_us = nk_min_u64(backoff_us, THROTTLE_BACKOFF_US_MAX);
-    connection->backoff_us = backoff_us;
-    connection->pause_end_us =
-        now_us + nk_prng_between(&throttle->prng, backoff_us / 2, backoff_us);
-    connection->wasteful_periods = 0;
-    connection->period_end_us = connection->pause_end_us;
+    connection->backoff_us = nk_min_u64(backoff_us, THROTTLE_BACKOFF_US_MAX);
+    connection->extension_count = 0;
     connection->calls = (struct throttle_calls){0};
+    schedule_pause_end(throttle, connection, now_us);
+    reset_periods_until_pause(throttle, connection);
     block_connection(throttle, connection);
+    nk_counter_add(&throttle->pauses, 1);
 }
 
-/* Counts calls, and returns true if they start a pause. */
-static bool record_calls(struct throttle *throttle, struct throttle_connection *connection,
+/* Extends a pause that is due to end while the gateway is overloaded. Resuming the connection would
+ * cost CPU time for its expired calls, and would only displace another connection. */
+static void extend_pause_if_overloaded(struct throttle *throttle,
+                                       struct throttle_connection *connection, uint64_t now_us)
+{
+    if (connection->pause_end_us != 0 && connection->pause_end_us <= now_us &&
+        connection->extension_count < THROTTLE_EXTENSIONS_MAX && is_overloaded(throttle, now_us)) {
+        connection->extension_count++;
+        schedule_pause_end(throttle, connection, now_us);
+    }
+}
+
+/* Counts calls, and pauses the connection if it wastes too many. */
+static void record_calls(struct throttle *throttle, struct throttle_connection *connection,
                          struct throttle_calls calls, uint64_t now_us)
 {
+    count_wasted_calls(throttle, calls.rejected + calls.canceled, now_us);
+
     /* The calls that accumulated during a pause do not show whether the client has recovered. */
     if (connection->pause_end_us != 0) {
-        return false;
+        return;
     }
-    count_calls(throttle, connection, calls, now_us);
-    if (!should_pause(throttle, connection)) {
-        return false;
+    if (now_us >= connection->period_end_us) {
+        start_next_period(throttle, connection, now_us);
     }
-    start_pause(throttle, connection, now_us);
-    return true;
+    connection->calls.opened += calls.opened;
+    connection->calls.rejected += calls.rejected;
+    connection->calls.remaining_us += calls.remaining_us;
+    connection->calls.canceled += calls.canceled;
+    if (is_overloaded(throttle, now_us) && (connection->periods_until_pause == 0 ||
+                                            is_wasteful(connection, connection->calls.canceled))) {
+        start_pause(throttle, connection, now_us);
+    }
 }
 
-bool throttle_record_rejection(struct throttle *throttle, struct throttle_connection *connection,
-                               uint64_t now_us)
+void throttle_record_rejection(struct throttle *throttle, struct throttle_connection *connection,
+                               uint64_t deadline_us, uint64_t now_us)
 {
-    return record_calls(throttle, connection, (struct throttle_calls){.rejected = 1}, now_us);
+    uint64_t remaining_us = nk_min_u64(nk_max_u64(deadline_us, now_us) - now_us, REMAINING_US_MAX);
+    record_calls(throttle, connection,
+                 (struct throttle_calls){.rejected = 1, .remaining_us = remaining_us}, now_us);
 }
 
-bool throttle_record_read(struct throttle *throttle, struct throttle_connection *connection,
+void throttle_record_read(struct throttle *throttle, struct throttle_connection *connection,
                           struct throttle_read read, uint64_t now_us)
 {
     if (throttle->turn == connection) {
@@ -145,9 +186,8 @@ bool throttle_record_read(struct throttle *throttle, struct throttle_connection 
     if (connection->burst_count >= THROTTLE_BURST_CALLS && connection->pause_end_us == 0) {
         block_connection(throttle, connection);
     }
-    return record_calls(throttle, connection,
-                        (struct throttle_calls){.opened = read.opened, .canceled = read.canceled},
-                        now_us);
+    record_calls(throttle, connection,
+                 (struct throttle_calls){.opened = read.opened, .canceled = read.canceled}, now_us);
 }
 
 /* ---- Turns ---- */
@@ -168,6 +208,7 @@ static void start_turn(struct throttle *throttle, struct throttle_connection *co
     nk_list_remove(&connection->link);
     throttle->turn = connection;
     throttle->turn_end_us = now_us + THROTTLE_PERIOD_US;
+    nk_counter_add(&throttle->turns, 1);
     if (!set_mode(throttle, connection,
                   connection->pause_end_us != 0 ? THROTTLE_DRAINING : THROTTLE_READING)) {
         end_turn(throttle);
@@ -182,6 +223,7 @@ uint64_t throttle_tick(struct throttle *throttle, uint64_t now_us)
     }
     uint64_t next_us = UINT64_MAX;
     NK_LIST_FOR_EACH_SAFE (struct throttle_connection, connection, &throttle->queue, link) {
+        extend_pause_if_overloaded(throttle, connection, now_us);
         if (connection->pause_end_us > now_us) {
             next_us = nk_min_u64(next_us, connection->pause_end_us);
         } else if (throttle->turn == NULL) {

@@ -6,7 +6,7 @@
  *   - Connections that keep delivering bursts of calls take turns, so that other connections do not
  *     wait for all of them. This resembles the priority of sparse flows in FQ-CoDel (RFC 8290).
  *   - A connection is paused if most of its calls are *wasted*, which means that admission control
- *     rejects them or the client cancels them.
+ *     rejects them or the client cancels them. A connection that is catching up is not paused.
  *
  * This module performs no I/O and is not thread-safe. Times are microseconds on the monotonic
  * clock. */
@@ -14,32 +14,44 @@
 #include "common/base/list.h"
 #include "common/base/prng.h"
 #include "common/base/units.h"
+#include "common/env/meter.h"
 
 /* A connection that delivers this many complete requests between two ticks has to wait for its next
  * turn. Incomplete requests do not count, because they cause no event that would lead to a tick. */
-#define THROTTLE_BURST_CALLS      ((size_t)128)
+#define THROTTLE_BURST_CALLS          ((size_t)128)
 
 /* Calls are counted in periods of this length. It also limits the duration of a turn. */
-#define THROTTLE_PERIOD_US        (100 * NK_US_PER_MS)
+#define THROTTLE_PERIOD_US            (100 * NK_US_PER_MS)
 
-/* No connection is paused unless all connections together have recently wasted this many calls. */
-#define THROTTLE_TOTAL_WASTED_MIN ((size_t)256)
+/* Once all connections together have wasted this many calls in a period, the gateway is
+ * *overloaded* until THROTTLE_PERIOD_US after the last of them. Pauses begin only in this state. */
+#define THROTTLE_TOTAL_WASTED_MIN     ((size_t)128)
 
 /* A period is *wasteful* for a connection if it wasted at least this many calls, and they were more
  * than half of its calls. */
-#define THROTTLE_WASTED_MIN       ((size_t)32)
+#define THROTTLE_WASTED_MIN           ((size_t)32)
 
-/* A connection is paused after this many consecutive wasteful periods, or as soon as cancellations
- * alone make a period wasteful. */
-#define THROTTLE_WASTEFUL_PERIODS 4
+/* A connection is paused after a random number of consecutive wasteful periods in this range, or as
+ * soon as cancellations alone make a period wasteful. The number is random so that connections are
+ * paused one by one, because each pause may allow the others to catch up. */
+#define THROTTLE_WASTEFUL_PERIODS_MIN 2
+#define THROTTLE_WASTEFUL_PERIODS_MAX 6
+
+/* A connection is *catching up* if its rejected calls have on average this much more time left than
+ * in the previous period. Such a period does not count toward a pause. */
+#define THROTTLE_PROGRESS_US          (5 * NK_US_PER_MS)
 
 /* A connection's wasteful periods and backoff are forgotten if it is idle for this long. */
-#define THROTTLE_IDLE_US          NK_US_PER_SEC
+#define THROTTLE_IDLE_US              NK_US_PER_SEC
 
 /* A pause lasts between half of the backoff and the whole backoff. The backoff doubles with each
  * pause and is halved by each period that is not wasteful. */
-#define THROTTLE_BACKOFF_US_MIN   (500 * NK_US_PER_MS)
-#define THROTTLE_BACKOFF_US_MAX   (1500 * NK_US_PER_MS)
+#define THROTTLE_BACKOFF_US_MIN       (500 * NK_US_PER_MS)
+#define THROTTLE_BACKOFF_US_MAX       (1500 * NK_US_PER_MS)
+
+/* If the gateway is overloaded when a pause would end, the pause is extended by a similar duration,
+ * up to this many times. */
+#define THROTTLE_EXTENSIONS_MAX       3
 
 enum throttle_mode {
     THROTTLE_READING,
@@ -65,8 +77,9 @@ struct throttle_read {
 struct throttle_calls {
     size_t opened;
 
-    /* The calls that admission control rejected. */
+    /* The calls that admission control rejected, and the total time until their deadlines. */
     size_t rejected;
+    uint64_t remaining_us;
 
     /* The calls that the client canceled before the response had begun. */
     size_t canceled;
@@ -82,6 +95,7 @@ struct throttle_connection {
     /* The end of the pause, or 0 if the connection is not paused. */
     uint64_t pause_end_us;
     uint64_t backoff_us;
+    unsigned extension_count;
 
     /* The number of complete requests since tick number `burst_tick`. */
     size_t burst_count;
@@ -91,8 +105,11 @@ struct throttle_connection {
     uint64_t period_end_us;
     struct throttle_calls calls;
 
-    /* The number of consecutive wasteful periods before the current one. */
-    unsigned wasteful_periods;
+    /* The average remaining time of the calls that were rejected in the previous period. */
+    uint64_t previous_remaining_us;
+
+    /* The number of further wasteful periods after which the connection is paused. */
+    unsigned periods_until_pause;
 };
 
 /* Applies a connection's new mode to its socket, and returns whether the socket has unread data. It
@@ -100,6 +117,9 @@ struct throttle_connection {
 typedef bool throttle_callback(struct throttle_connection *connection);
 
 struct throttle {
+    /* The numbers of pauses and turns. The caller may read these two fields. */
+    struct nk_counter pauses;
+    struct nk_counter turns;
     throttle_callback *mode_changed;
     struct nk_prng prng;
     uint64_t tick_count;
@@ -112,9 +132,10 @@ struct throttle {
     struct throttle_connection *turn;
     uint64_t turn_end_us;
 
-    /* The number of wasted calls, which is halved in each period, and the current period number. */
+    /* The number of calls that all connections have wasted in period number `period`. */
     size_t wasted_count;
     uint64_t period;
+    uint64_t overloaded_until_us;
 };
 
 /* `seed` must differ between gateways, so that they do not resume their connections together. */
@@ -126,14 +147,14 @@ void throttle_connection_init(struct throttle_connection *connection);
 /* Forgets a closed connection without calling the callback. */
 void throttle_remove(struct throttle *throttle, struct throttle_connection *connection);
 
-/* Records a read, even one without calls, which ends the connection's turn at the next tick.
- * Returns true if this starts a pause. */
-bool throttle_record_read(struct throttle *throttle, struct throttle_connection *connection,
+/* Records a read, even one without calls, which ends the connection's turn at the next tick. */
+void throttle_record_read(struct throttle *throttle, struct throttle_connection *connection,
                           struct throttle_read read, uint64_t now_us);
 
-/* Records that admission control has rejected a call. Returns true if this starts a pause. */
-bool throttle_record_rejection(struct throttle *throttle, struct throttle_connection *connection,
-                               uint64_t now_us);
+/* Records that admission control has rejected a call whose deadline is `deadline_us`, which is
+ * UINT64_MAX if the call has no deadline. */
+void throttle_record_rejection(struct throttle *throttle, struct throttle_connection *connection,
+                               uint64_t deadline_us, uint64_t now_us);
 
 /* Ends the current turn if its data has been read, and starts the next one. Call it after each
  * batch of gRPC events. Returns the time by which it must be called again, or UINT64_MAX. */

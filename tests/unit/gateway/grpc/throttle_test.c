@@ -9,6 +9,9 @@ static struct throttle_connection first, second, light;
 static bool sockets_have_data = true;
 static uint64_t now_us = NK_US_PER_SEC;
 
+/* The time until the deadlines of rejected calls. */
+static uint64_t remaining_us;
+
 static bool report_data(struct throttle_connection *connection)
 {
     (void)connection;
@@ -25,19 +28,23 @@ static void set_up(void)
 
 TestSuite(gateway_throttle, .init = set_up, .timeout = 20);
 
+/* Returns whether the read started a pause. */
 static bool read_calls(struct throttle_connection *connection, size_t opened, size_t canceled)
 {
     struct throttle_read read = {.opened = opened, .complete = opened, .canceled = canceled};
-    return throttle_record_read(&throttle, connection, read, now_us);
+    uint64_t pauses = nk_counter_get(&throttle.pauses);
+    throttle_record_read(&throttle, connection, read, now_us);
+    return nk_counter_get(&throttle.pauses) > pauses;
 }
 
+/* Returns whether the rejections started a pause. */
 static bool reject_calls(struct throttle_connection *connection, size_t count)
 {
-    bool paused = false;
+    uint64_t pauses = nk_counter_get(&throttle.pauses);
     for (size_t i = 0; i < count; i++) {
-        paused |= throttle_record_rejection(&throttle, connection, now_us);
+        throttle_record_rejection(&throttle, connection, now_us + remaining_us, now_us);
     }
-    return paused;
+    return nk_counter_get(&throttle.pauses) > pauses;
 }
 
 static uint64_t tick(void)
@@ -53,6 +60,17 @@ static bool run_period(size_t rejected)
     (void)tick();
     now_us += THROTTLE_PERIOD_US;
     return paused;
+}
+
+/* Runs periods until `first` is paused, and returns the number of periods before the pause. */
+static int count_periods_until_pause(size_t rejected)
+{
+    int count = 0;
+    while (!run_period(rejected)) {
+        count++;
+        cr_assert_leq(count, THROTTLE_WASTEFUL_PERIODS_MAX);
+    }
+    return count;
 }
 
 /* Pauses `first`, waits until it is read normally again, and returns the length of the pause. */
@@ -88,6 +106,7 @@ Test(gateway_throttle, connections_with_bursts_take_turns)
         cr_expect_eq(waiting->mode, THROTTLE_BLOCKED);
         cr_expect_not(read_calls(current, THROTTLE_BURST_CALLS, 0));
     }
+    cr_expect_eq(nk_counter_get(&throttle.turns), 4);
 }
 
 Test(gateway_throttle, a_burst_is_blocked_until_its_calls_have_been_handled)
@@ -101,30 +120,31 @@ Test(gateway_throttle, a_burst_is_blocked_until_its_calls_have_been_handled)
 Test(gateway_throttle, a_burst_of_incomplete_requests_is_not_blocked)
 {
     struct throttle_read headers = {.opened = THROTTLE_BURST_CALLS};
-    (void)throttle_record_read(&throttle, &first, headers, now_us);
+    throttle_record_read(&throttle, &first, headers, now_us);
     cr_expect_eq(first.mode, THROTTLE_READING);
 }
 
 Test(gateway_throttle, a_pause_ends_the_turn_of_its_connection)
 {
-    for (int i = 1; i < THROTTLE_WASTEFUL_PERIODS; i++) {
+    do {
         cr_assert_not(run_period(1000));
-    }
+    } while (first.periods_until_pause > 2);
     (void)read_calls(&first, 1000, 0);
+    cr_assert_eq(first.periods_until_pause, 1);
     (void)read_calls(&second, THROTTLE_BURST_CALLS, 0);
     cr_assert_not(reject_calls(&first, 1000));
     now_us += THROTTLE_PERIOD_US - 1;
     (void)tick();
     cr_assert_eq(second.mode, THROTTLE_BLOCKED);
     now_us++;
-    cr_assert(reject_calls(&first, 1));
+    cr_assert(reject_calls(&first, THROTTLE_TOTAL_WASTED_MIN));
     (void)tick();
     cr_expect_eq(second.mode, THROTTLE_READING);
 }
 
 Test(gateway_throttle, a_client_that_backs_off_after_rejections_is_not_paused)
 {
-    for (int i = 0; i < 3 * THROTTLE_WASTEFUL_PERIODS; i++) {
+    for (int i = 0; i < 3 * THROTTLE_WASTEFUL_PERIODS_MAX; i++) {
         cr_assert_not(run_period(1000));
         now_us += THROTTLE_IDLE_US;
     }
@@ -157,16 +177,63 @@ Test(gateway_throttle, a_turn_ends_if_the_connection_is_not_read_or_is_closed)
 
 Test(gateway_throttle, only_a_sustained_majority_of_rejections_causes_a_pause)
 {
-    for (int round = 0; round < 3; round++) {
-        for (int i = 1; i < THROTTLE_WASTEFUL_PERIODS; i++) {
+    for (int round = 0; round < 20; round++) {
+        for (int i = 1; i < THROTTLE_WASTEFUL_PERIODS_MIN; i++) {
             cr_assert_not(run_period(1000));
         }
         cr_assert_not(run_period(500));
     }
-    for (int i = 0; i < THROTTLE_WASTEFUL_PERIODS; i++) {
-        cr_assert_not(run_period(501));
+    cr_expect_geq(count_periods_until_pause(501), THROTTLE_WASTEFUL_PERIODS_MIN);
+}
+
+Test(gateway_throttle, equally_wasteful_connections_are_paused_at_different_times)
+{
+    int shortest = THROTTLE_WASTEFUL_PERIODS_MAX;
+    int longest = 0;
+    for (int i = 0; i < 100; i++) {
+        throttle_remove(&throttle, &first);
+        throttle_connection_init(&first);
+        int count = count_periods_until_pause(1000);
+        shortest = count < shortest ? count : shortest;
+        longest = count > longest ? count : longest;
     }
-    cr_expect(run_period(501));
+    cr_expect_eq(shortest, THROTTLE_WASTEFUL_PERIODS_MIN);
+    cr_expect_eq(longest, THROTTLE_WASTEFUL_PERIODS_MAX);
+}
+
+Test(gateway_throttle, a_connection_is_not_paused_while_it_catches_up)
+{
+    for (int i = 0; i < 5 * THROTTLE_WASTEFUL_PERIODS_MAX; i++) {
+        remaining_us += THROTTLE_PROGRESS_US;
+        cr_assert_not(run_period(1000));
+    }
+    cr_expect_geq(count_periods_until_pause(1000), THROTTLE_WASTEFUL_PERIODS_MIN);
+}
+
+Test(gateway_throttle, calls_without_a_deadline_do_not_count_as_progress)
+{
+    cr_assert_not(run_period(1000));
+    for (int i = 0; first.pause_end_us == 0; i++) {
+        cr_assert_leq(i, THROTTLE_WASTEFUL_PERIODS_MAX + 1);
+        (void)read_calls(&first, 1000, 0);
+        for (int call = 0; call < 1000 - i; call++) {
+            throttle_record_rejection(&throttle, &first, UINT64_MAX, now_us);
+        }
+        now_us += THROTTLE_PERIOD_US;
+    }
+}
+
+Test(gateway_throttle, a_pause_is_extended_a_limited_number_of_times_during_an_overload)
+{
+    cr_assert(read_calls(&first, 1000, 1000));
+    for (int i = 0; i <= THROTTLE_EXTENSIONS_MAX; i++) {
+        now_us = tick();
+        cr_assert_eq(first.mode, THROTTLE_BLOCKED);
+        cr_assert_not(reject_calls(&second, THROTTLE_TOTAL_WASTED_MIN));
+    }
+    (void)tick();
+    cr_expect_eq(first.mode, THROTTLE_DRAINING);
+    cr_expect_eq(nk_counter_get(&throttle.pauses), 1);
 }
 
 Test(gateway_throttle, harmless_cancellations_cause_no_pause)
