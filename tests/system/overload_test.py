@@ -183,10 +183,10 @@ class Turns(unittest.TestCase):
                                 len(connections))
         self.assertEqual(node.metric("gateway_admission_pauses_total", "gateway"), 0)
 
-    def test_plaintext_connections_take_turns(self):
+    def test_plaintext_connections_are_resumed_after_bursts(self):
         self.check_that_all_calls_complete(clients.channel)
 
-    def test_tls_connections_take_turns(self):
+    def test_tls_connections_are_resumed_after_bursts(self):
         keys = Keys()
         self.check_that_all_calls_complete(keys.channel, *keys.tls)
 

@@ -224,8 +224,8 @@ void connections_init(const struct gateway_grpc_options *options)
                         "connection because too many of its calls were rejected or canceled.",
                         &port.throttle.pauses);
     nk_registry_counter(options->metrics, "gateway_admission_turns_total",
-                        "Total number of times that a gRPC connection had to wait for its turn "
-                        "after a burst of calls or a pause.",
+                        "Total number of times that the gateway resumed reading from a gRPC "
+                        "connection after a burst of calls or a pause.",
                         &port.throttle.turns);
     unlock();
 }

@@ -46,7 +46,8 @@ struct connection_id connections_find_peer(const struct nk_endpoint *peer);
 void connections_begin_write(struct connection_id id);
 void connections_end_write(struct connection_id id);
 
-/* Calls throttle_record_rejection, which may pause the connection. */
+/* Records that admission control rejected a call with the given monotonic deadline, which may pause
+ * its connection (throttle.h). */
 void connections_record_rejection(struct connection_id id, uint64_t deadline_us);
 
 /* Calls throttle_tick, which unblocks connections, and returns its result. */

@@ -76,9 +76,9 @@ static void start_next_period(struct throttle *throttle, struct throttle_connect
     } else if (is_wasteful(connection, calls->rejected + calls->canceled)) {
         bool is_catching_up =
             remaining_us >= connection->previous_remaining_us + THROTTLE_PROGRESS_US;
-        if (!is_catching_up && connection->periods_until_pause > 0) {
-            connection->periods_until_pause--;
-        }
+        unsigned periods =
+            connection->periods_until_pause > 0 ? connection->periods_until_pause : 1;
+        connection->periods_until_pause = is_catching_up ? periods : periods - 1;
     } else if (calls->opened > 0) {
         reset_periods_until_pause(throttle, connection);
         connection->backoff_us /= 2;
@@ -90,10 +90,9 @@ static void start_next_period(struct throttle *throttle, struct throttle_connect
 
 static void count_wasted_calls(struct throttle *throttle, size_t count, uint64_t now_us)
 {
-    if (throttle->period != now_us / THROTTLE_PERIOD_US) {
-        throttle->period = now_us / THROTTLE_PERIOD_US;
-        throttle->wasted_count = 0;
-    }
+    uint64_t period = nk_max_u64(now_us / THROTTLE_PERIOD_US, throttle->period);
+    throttle->wasted_count >>= nk_min_u64(period - throttle->period, 31);
+    throttle->period = period;
     throttle->wasted_count += count;
     if (count > 0 && throttle->wasted_count >= THROTTLE_TOTAL_WASTED_MIN) {
         throttle->overloaded_until_us = now_us + THROTTLE_PERIOD_US;
@@ -142,12 +141,11 @@ static void extend_pause_if_overloaded(struct throttle *throttle,
 static void record_calls(struct throttle *throttle, struct throttle_connection *connection,
                          struct throttle_calls calls, uint64_t now_us)
 {
-    count_wasted_calls(throttle, calls.rejected + calls.canceled, now_us);
-
     /* The calls that accumulated during a pause do not show whether the client has recovered. */
     if (connection->pause_end_us != 0) {
         return;
     }
+    count_wasted_calls(throttle, calls.rejected + calls.canceled, now_us);
     if (now_us >= connection->period_end_us) {
         start_next_period(throttle, connection, now_us);
     }

@@ -6,7 +6,7 @@
  *   - Connections that keep delivering bursts of calls take turns, so that other connections do not
  *     wait for all of them. This resembles the priority of sparse flows in FQ-CoDel (RFC 8290).
  *   - A connection is paused if most of its calls are *wasted*, which means that admission control
- *     rejects them or the client cancels them. A connection that is catching up is not paused.
+ *     rejects them or the client cancels them.
  *
  * This module performs no I/O and is not thread-safe. Times are microseconds on the monotonic
  * clock. */
@@ -23,22 +23,23 @@
 /* Calls are counted in periods of this length. It also limits the duration of a turn. */
 #define THROTTLE_PERIOD_US            (100 * NK_US_PER_MS)
 
-/* Once all connections together have wasted this many calls in a period, the gateway is
- * *overloaded* until THROTTLE_PERIOD_US after the last of them. Pauses begin only in this state. */
-#define THROTTLE_TOTAL_WASTED_MIN     ((size_t)128)
+/* The gateway is *overloaded* for THROTTLE_PERIOD_US after any wasted call that leaves
+ * throttle.wasted_count at or above this value. Pauses begin only in this state. */
+#define THROTTLE_TOTAL_WASTED_MIN     ((size_t)256)
 
 /* A period is *wasteful* for a connection if it wasted at least this many calls, and they were more
  * than half of its calls. */
 #define THROTTLE_WASTED_MIN           ((size_t)32)
 
-/* A connection is paused after a random number of consecutive wasteful periods in this range, or as
- * soon as cancellations alone make a period wasteful. The number is random so that connections are
- * paused one by one, because each pause may allow the others to catch up. */
-#define THROTTLE_WASTEFUL_PERIODS_MIN 2
+/* A connection is paused after a random number of wasteful periods in this range, or as soon as
+ * cancellations alone make a period wasteful. A period that is not wasteful restarts the count. The
+ * number is random because pausing some of the connections may allow the others to catch up. */
+#define THROTTLE_WASTEFUL_PERIODS_MIN 3
 #define THROTTLE_WASTEFUL_PERIODS_MAX 6
 
 /* A connection is *catching up* if its rejected calls have on average this much more time left than
- * in the previous period. Such a period does not count toward a pause. */
+ * in the previous period, for which the average is 0 if no call was rejected. Such a period does
+ * not count toward a pause. */
 #define THROTTLE_PROGRESS_US          (5 * NK_US_PER_MS)
 
 /* A connection's wasteful periods and backoff are forgotten if it is idle for this long. */
@@ -49,9 +50,9 @@
 #define THROTTLE_BACKOFF_US_MIN       (500 * NK_US_PER_MS)
 #define THROTTLE_BACKOFF_US_MAX       (1500 * NK_US_PER_MS)
 
-/* If the gateway is overloaded when a pause would end, the pause is extended by a similar duration,
- * up to this many times. */
-#define THROTTLE_EXTENSIONS_MAX       3
+/* If the gateway is overloaded when a pause would end, the pause is extended by between half of
+ * the backoff and the whole backoff, up to this many times. */
+#define THROTTLE_EXTENSIONS_MAX       2
 
 enum throttle_mode {
     THROTTLE_READING,
@@ -132,7 +133,7 @@ struct throttle {
     struct throttle_connection *turn;
     uint64_t turn_end_us;
 
-    /* The number of calls that all connections have wasted in period number `period`. */
+    /* The number of calls that all connections have wasted, which is halved in each period. */
     size_t wasted_count;
     uint64_t period;
     uint64_t overloaded_until_us;

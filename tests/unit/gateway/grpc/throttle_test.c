@@ -210,35 +210,56 @@ Test(gateway_throttle, a_connection_is_not_paused_while_it_catches_up)
     cr_expect_geq(count_periods_until_pause(1000), THROTTLE_WASTEFUL_PERIODS_MIN);
 }
 
-Test(gateway_throttle, calls_without_a_deadline_do_not_count_as_progress)
+Test(gateway_throttle, slow_progress_does_not_prevent_a_pause)
 {
-    cr_assert_not(run_period(1000));
-    for (int i = 0; first.pause_end_us == 0; i++) {
-        cr_assert_leq(i, THROTTLE_WASTEFUL_PERIODS_MAX + 1);
-        (void)read_calls(&first, 1000, 0);
-        for (int call = 0; call < 1000 - i; call++) {
-            throttle_record_rejection(&throttle, &first, UINT64_MAX, now_us);
-        }
+    for (int i = 0; !run_period(1000); i++) {
+        cr_assert_lt(i, THROTTLE_WASTEFUL_PERIODS_MAX);
+        remaining_us += THROTTLE_PROGRESS_US - 1;
+    }
+}
+
+Test(gateway_throttle, progress_cancels_a_pause_that_was_due_before_the_overload)
+{
+    for (int i = 0; i < 3 * THROTTLE_WASTEFUL_PERIODS_MAX; i++) {
+        remaining_us += i < 2 * THROTTLE_WASTEFUL_PERIODS_MAX ? 0 : THROTTLE_PROGRESS_US;
+        cr_assert_not(read_calls(&first, 100, 0) || reject_calls(&first, 100));
         now_us += THROTTLE_PERIOD_US;
     }
+    cr_expect_not(run_period(1000));
 }
 
 Test(gateway_throttle, a_pause_is_extended_a_limited_number_of_times_during_an_overload)
 {
-    cr_assert(read_calls(&first, 1000, 1000));
-    for (int i = 0; i <= THROTTLE_EXTENSIONS_MAX; i++) {
-        now_us = tick();
-        cr_assert_eq(first.mode, THROTTLE_BLOCKED);
-        cr_assert_not(reject_calls(&second, THROTTLE_TOTAL_WASTED_MIN));
+    for (uint64_t pauses = 1; pauses <= 2; pauses++) {
+        cr_assert(read_calls(&first, 1000, 1000));
+        for (int i = 0; i <= THROTTLE_EXTENSIONS_MAX; i++) {
+            now_us = tick();
+            cr_assert_eq(first.mode, THROTTLE_BLOCKED);
+            cr_assert_not(reject_calls(&second, THROTTLE_TOTAL_WASTED_MIN));
+        }
+        (void)tick();
+        cr_assert_eq(first.mode, THROTTLE_DRAINING);
+        cr_assert_not(read_calls(&first, 0, 0));
+        (void)tick();
+        cr_expect_eq(nk_counter_get(&throttle.pauses), pauses);
     }
+}
+
+Test(gateway_throttle, the_expired_calls_of_one_connection_do_not_extend_another_pause)
+{
+    cr_assert(read_calls(&first, 1000, 1000));
+    cr_assert(read_calls(&second, 1000, 1000));
+    now_us += THROTTLE_BACKOFF_US_MIN;
     (void)tick();
-    cr_expect_eq(first.mode, THROTTLE_DRAINING);
-    cr_expect_eq(nk_counter_get(&throttle.pauses), 1);
+    cr_assert_eq(first.mode, THROTTLE_DRAINING);
+    cr_assert_not(read_calls(&first, 1000, 1000));
+    (void)tick();
+    cr_expect_eq(second.mode, THROTTLE_DRAINING);
 }
 
 Test(gateway_throttle, harmless_cancellations_cause_no_pause)
 {
-    cr_expect_not(read_calls(&first, 100, 100), "the gateway as a whole wastes few calls");
+    cr_expect_not(read_calls(&first, 255, 255), "the gateway as a whole wastes few calls");
     cr_expect_not(read_calls(&second, 0, 10000), "the client has stopped sending");
     cr_expect_not(read_calls(&light, THROTTLE_WASTED_MIN - 1, THROTTLE_WASTED_MIN - 1));
     now_us += THROTTLE_PERIOD_US;
