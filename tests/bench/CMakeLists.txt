@@ -10,6 +10,12 @@ if(NOT NK_SANITIZE)
   nk_program(bench_echo_server SOURCES echo_server.c SYSTEM grpc gpr)
 endif()
 
+# Generates the load for the overload benchmark without the cost of a gRPC client.
+nk_program(bench_flood
+  SOURCES flood.c http2_client.c ${ctl}/clock.c ${ctl}/credentials.c ${ctl}/options.c
+    ${ctl}/output.c
+  DEPS loadgen nk_env_posix nk_secret nk_service nk_proto nk_config nk_env nk_base)
+
 # Measures the planning time for a large cluster.
 nk_program(bench_planner
   SOURCES planner.c ${PROJECT_SOURCE_DIR}/tests/unit/placement/cluster_model.c

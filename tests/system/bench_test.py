@@ -1,9 +1,10 @@
-"""Tests norikvctl bench, and the bench_load program that shares its load generator."""
+"""Tests norikvctl bench, and the bench_load and bench_flood programs that share its code."""
 
 import json
 import os
 import re
 import signal
+import socket
 import subprocess
 
 from cli_test import LONG_TIMEOUT
@@ -90,6 +91,27 @@ class Bench(DataCtlTest):
         self.assertEqual((result.returncode, json.loads(result.stdout)["errors"]),
                          (1, {"UNAVAILABLE": 10}))
         self.assertEqual(self.output("count", "k"), "10\n")
+
+
+class Flood(DataCtlTest):
+    def flood(self, target, *words):
+        result = subprocess.run(
+            [harness.BUILD / "tests/bench/bench_flood", "--target", target, "--seconds", "1",
+             "--connections", "2", "--keys", "5", *words],
+            stdout=subprocess.PIPE, check=True, timeout=harness.TIMEOUT_S)
+        return json.loads(result.stdout)
+
+    def test_every_put_of_an_open_loop_succeeds(self):
+        # The requests exceed the initial flow control window of each connection.
+        report = self.flood(self.node.rpc_address, "--rate", "500", "--timeout", "60s")
+        self.assertEqual((report["calls"], report["succeeded"]), (500, 500))
+        self.assertEqual(self.output("count", "k"), "5\n")
+
+    def test_calls_expire_if_the_server_does_not_respond(self):
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            report = self.flood(f"127.0.0.1:{listener.getsockname()[1]}", "--rate", "500",
+                                "--timeout", "10ms")
+        self.assertEqual((report["calls"], report["unsent"]), (500, 500))
 
 
 class SecuredCluster(DataCtlTest):
