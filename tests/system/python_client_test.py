@@ -15,9 +15,10 @@ import threading
 import unittest
 from unittest import mock
 
+import grpc
 from grpc import StatusCode
 
-from support import harness, members, secure_cluster
+from support import backups, harness, members, secure_cluster
 
 PACKAGE = harness.SOURCE / "proto/clients/python"
 sys.path.insert(0, str(PACKAGE))
@@ -25,7 +26,7 @@ sys.path.insert(0, str(PACKAGE))
 from norikv_client import (ABSENT, TLS, BatchError, Check, Client, ConflictError, Counter, Delete,
                            Entry, Error, EventType, Get, Increment, LockLostError,
                            LockTimeoutError, Put, TxnConflictError, UnavailableError)
-from norikv_client import kv_pb2 as pb
+from norikv_client._connection import MAX_SILENCE, Backoff
 
 HISTORY_MIB = 4
 
@@ -74,6 +75,40 @@ class LossyProxy:
         self._server.shutdown(socket.SHUT_RDWR)
 
 
+class CallProxy(grpc.GenericRpcHandler):
+    """Forwards gRPC calls to a node, with two faults that a gateway cannot produce on demand. Calls
+    of the `ignored` method receive no response, and the first watch ends with OK after its first
+    response."""
+
+    def __init__(self, case, node, ignored=None):
+        self.call_count = 0
+        self._ignored = f"/norikv.v1.Kv/{ignored}"
+        self._response_limits = iter([1])
+        self._channel = case.enterContext(grpc.insecure_channel(node.rpc_address))
+        server = grpc.server(concurrent.futures.ThreadPoolExecutor(8), [self])
+        self.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+        server.start()
+        case.addCleanup(server.stop, None)
+
+    def service(self, handler_call_details):
+        method = handler_call_details.method
+        self.call_count += 1
+
+        # A unary call is identical to a stream with one response.
+        def forward(request, context):
+            if method == self._ignored:
+                harness.wait_for(lambda: not context.is_active(), "the client to cancel its call")
+                return
+            responses = self._channel.unary_stream(method)(request)
+            context.add_callback(responses.cancel)
+            limit = next(self._response_limits, None) if method.endswith("/Watch") else None
+            try:
+                yield from itertools.islice(responses, limit)
+            except grpc.RpcError as error:
+                context.abort(error.code(), error.details())
+        return grpc.unary_stream_rpc_method_handler(forward)
+
+
 class Package(unittest.TestCase):
     def setUp(self):
         self.directory = harness.make_directory(self._testMethodName)
@@ -109,50 +144,90 @@ class Package(unittest.TestCase):
         self.assertLessEqual({"py.typed", "kv_pb2.pyi"}, set(os.listdir(target / "norikv_client")))
 
 
-class ScriptedGateway(unittest.TestCase):
-    """Tests responses that a real cluster does not produce on demand."""
+class DegradedGateway(unittest.TestCase):
+    """Tests how the client treats a gateway that is overloaded or does not respond."""
 
-    def setUp(self):
-        self.channel = self.enterContext(mock.patch("grpc.insecure_channel")).return_value
-        self.sleep = self.enterContext(mock.patch("time.sleep"))
+    @classmethod
+    def setUpClass(cls):
+        cls.nodes = harness.make_cluster(cls.__name__, 3, "--total-shards", "1",
+                                         "--set", "raft.max_pending_read_index=1")
+        for node in cls.nodes:
+            cls.addClassCleanup(node.start(wait=False).kill)
+        for node in cls.nodes:
+            node.wait_ready()
+        cls.addresses = [node.rpc_address for node in cls.nodes]
+        cls.node = cls.nodes[0]
+
+    def client(self, addresses, **options):
+        return self.enterContext(Client(addresses, **{"timeout": harness.TIMEOUT_S, **options}))
 
     def test_a_partly_rejected_batch_backs_off(self):
-        deleted = {"delete": {"tombstoned": True}}
-        rejected = {"code": StatusCode.RESOURCE_EXHAUSTED.value[0], "message": "OVERLOADED"}
-        self.channel.unary_unary.return_value.side_effect = [
-            pb.BatchResponse(results=[deleted, rejected]), pb.BatchResponse(results=[deleted])]
-        self.assertEqual(Client().batch([Delete("a"), Delete("b")]), [True, True])
-        self.sleep.assert_called_once()
+        """The shard rejects each linearizable read that arrives while another is pending."""
+        proxy = CallProxy(self, self.node)
+        kv = self.client(proxy.address)
+        kv.put("rejected", "x")
+
+        def count_retries():
+            calls_before = proxy.call_count
+            entries = kv.batch([Get("rejected", consistency="linearizable")] * 3)
+            self.assertEqual([entry.value for entry in entries], [b"x"] * 3)
+            return proxy.call_count - calls_before - 1
+        with mock.patch.object(Backoff, "wait", autospec=True, side_effect=Backoff.wait) as wait:
+            retries = harness.wait_for(count_retries, "a batch to be retried")
+        self.assertEqual(wait.call_count, retries)
+
+    def test_a_short_pause_causes_no_failover(self):
+        kv = self.client(self.addresses[0])
+        kv.get("a")
+        with self.assertNoLogs("norikv_client"), self.node.paused("gateway"):
+            for _ in range(2):
+                self.assertRaises(UnavailableError, kv.with_timeout(0.05).get, "a")
+
+    def test_a_timeout_causes_no_failover_while_other_calls_succeed(self):
+        kv = self.client(CallProxy(self, self.node, ignored="Put").address)
+        kv.get("a")
+        with self.assertNoLogs("norikv_client"), backups.repeating(lambda: kv.get("a")):
+            self.assertRaises(UnavailableError, kv.with_timeout(MAX_SILENCE + 0.1).put, "a", "b")
+
+    def test_short_calls_eventually_leave_a_frozen_gateway(self):
+        kv = self.client(self.addresses, timeout=0.5)
+
+        def succeeds():
+            with contextlib.suppress(UnavailableError):
+                return kv.put("short", "x")
+            return None
+        harness.wait_for(succeeds, "a put to succeed")
+        with self.node.paused("gateway"):
+            harness.wait_for(succeeds, "a put to reach another gateway")
+
+    @harness.long_only("python-client")
+    def test_a_short_lock_is_renewed_although_its_gateway_is_frozen(self):
+        observer = self.client(self.addresses[1])
+        with self.client(self.addresses).lock("renewed", ttl=3) as lock:
+            with self.node.paused("gateway"):
+                version = observer.get("renewed").version
+                harness.wait_for(lambda: not lock.held or observer.get("renewed").version > version,
+                                 "a renewal")
+                self.assertTrue(lock.held)
 
     def test_a_watch_resumes_if_its_stream_ends_without_an_error(self):
-        responses = [pb.WatchResponse(synced=True, resume_token=b"token"),
-                     pb.WatchResponse(events=[{"kv": {"key": b"a", "value": b"1"}}])]
-        self.channel.unary_stream.return_value.side_effect = [
-            iter([response.SerializeToString()]) for response in responses]
-        self.assertEqual(next_changes(Client().watch("a", initial_state=False)),
-                         (False, [("PUT", b"a", b"1")]))
+        kv = self.client(CallProxy(self, self.node).address)
+        watch = kv.watch("ended", initial_state=False)
+        kv.put("ended", "1")
+        self.assertEqual(next_changes(watch), (False, [("PUT", b"ended", b"1")]))
 
     def test_the_wait_for_a_lock_limits_the_timeout_of_its_requests(self):
-        def send(_request, timeout, **_options):
-            self.assertTrue(timeout < 2, f"the request has a timeout of {timeout} s")
-            raise UnavailableError(StatusCode.UNAVAILABLE, "no leader")
-        self.channel.unary_unary.return_value.side_effect = send
-        for wait in (0, 1):
-            self.assertRaises(LockTimeoutError, Client().lock("a", wait=wait).__enter__)
-        self.assertRaises(UnavailableError, Client(timeout=0.1).lock("a", wait=60).__enter__)
+        kv = self.client(self.addresses[0], timeout=2 * harness.TIMEOUT_S,
+                         attempt_timeout=2 * harness.TIMEOUT_S)
+        with self.node.paused("gateway"):
+            for result in [in_background(kv.lock("a", wait=wait).__enter__) for wait in (0, 1)]:
+                self.assertRaises(LockTimeoutError, result)
+            self.assertRaises(UnavailableError, kv.with_timeout(0.1).lock("a", wait=60).__enter__)
 
     def test_the_wait_for_a_lock_ends_if_its_watch_receives_no_response(self):
-        cancelled = threading.Event()
-
-        def receive():
-            cancelled.wait()
-            raise StopIteration
-        self.channel.unary_unary.return_value.return_value = pb.TxnResponse(
-            results=[{"code": StatusCode.ALREADY_EXISTS.value[0]}])
-        stream = self.channel.unary_stream.return_value.return_value
-        stream.__next__.side_effect = receive
-        stream.cancel.side_effect = cancelled.set
-        self.assertRaises(LockTimeoutError, in_background(Client().lock("a", wait=0.2).__enter__))
+        kv = self.client(CallProxy(self, self.node, ignored="Watch").address)
+        kv.put("taken", "another holder")
+        self.assertRaises(LockTimeoutError, in_background(kv.lock("taken", wait=0.2).__enter__))
 
 
 class Cluster(secure_cluster.SecureCluster):

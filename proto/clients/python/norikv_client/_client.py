@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from grpc import StatusCode
 
 from . import kv_pb2 as pb
-from ._connection import TLS, Backoff, Endpoints, Response
+from ._connection import MAX_SILENCE, TLS, Backoff, Endpoints, Response
 from ._errors import Error, UnavailableError, check_batch, result_error, txn_error
 from ._lock import Lock
 from ._operations import (Check, Delete, Get, Increment, Put, Write, encode_data, encode_op,
@@ -24,9 +24,9 @@ class Client:
     """A client for one cluster. It is safe to use from several threads.
 
     `endpoints` are the gRPC addresses of gateways, as a list or separated by commas. The client
-    uses the first endpoint until a request fails, and then the next. It retries transient failures
-    for `timeout` seconds, allowing `attempt_timeout` seconds for each attempt, and then raises
-    UnavailableError.
+    uses the first endpoint until it is unavailable or stops responding, and then the next. It
+    retries transient failures for `timeout` seconds, allowing `attempt_timeout` seconds for each
+    attempt, and then raises UnavailableError.
 
     Every write has an idempotency key, so retries do not apply it twice. Pass your own
     `idempotency_key` only if you need to repeat a call, for example after your process restarts.
@@ -40,6 +40,7 @@ class Client:
         self._endpoints = Endpoints([endpoint.strip() for endpoint in endpoints], tls, token)
         self.timeout = timeout
         self.attempt_timeout = attempt_timeout
+        self._max_silence = MAX_SILENCE
 
     def with_timeout(self, timeout: float, attempt_timeout: float | None = None) -> Self:
         """Returns a client that has other timeouts but shares this client's connection."""
@@ -198,7 +199,8 @@ class Client:
         while True:
             timeout = min(self.attempt_timeout, backoff.remaining())
             try:
-                return self._endpoints.connection().call(method, request, response_type, timeout)
+                return self._endpoints.connection().call(method, request, response_type, timeout,
+                                                         self._max_silence)
             except UnavailableError:
                 if not backoff.wait():
                     raise
@@ -208,7 +210,8 @@ class Client:
         timeout = min(self.attempt_timeout, backoff.remaining())
         try:
             connection = self._endpoints.connection()
-            response = connection.call("Batch", pb.BatchRequest(ops=ops), pb.BatchResponse, timeout)
+            response = connection.call("Batch", pb.BatchRequest(ops=ops), pb.BatchResponse, timeout,
+                                       self._max_silence)
         except Error as call_error:
             yield from [call_error] * len(ops)
             return

@@ -2,6 +2,7 @@
 
 import itertools
 import logging
+import math
 import random
 import re
 import threading
@@ -21,6 +22,10 @@ from ._errors import Error, UnavailableError, status_error
 Response = TypeVar("Response", bound=Message)
 
 logger = logging.getLogger("norikv_client")
+
+# The number of seconds without a response after which a timeout causes a failover. An overloaded
+# gateway pauses a connection for up to 1.5 seconds, and reconnecting would evade the pause.
+MAX_SILENCE = 2.0
 
 _CHANNEL_OPTIONS = {
     # A new channel must not reuse the TCP connection of the channel that it replaces.
@@ -70,25 +75,58 @@ class Connection:
         self.channel = _open_channel(endpoint, tls)
         self.metadata = () if token is None else (("authorization", f"Bearer {token.strip()}"),)
         self.failed = False
+        # The mutex protects the attributes below.
+        self._mutex = threading.Lock()
+        self._responded_at = -math.inf
+        # The start of the earliest call that has timed out since the last response.
+        self._waiting_since = math.inf
 
-    def call(self, method: str, request: Message, response_type: type[Response],
-             timeout: float) -> Response:
-        """Sends a request once. Returns its response or raises Error."""
+    def call(self, method: str, request: Message, response_type: type[Response], timeout: float,
+             max_silence: float) -> Response:
+        """Sends a request once. Returns its response or raises Error.
+
+        A timeout marks the connection as failed only if its calls have had no other outcome for
+        `max_silence` seconds.
+        """
         send: Callable[..., Response] = self.channel.unary_unary(
             f"/norikv.v1.Kv/{method}", response_deserializer=response_type.FromString)
+        sent_at = time.monotonic()
         try:
-            return send(request.SerializeToString(), timeout=timeout, metadata=self.metadata)
+            response = send(request.SerializeToString(), timeout=timeout, metadata=self.metadata)
         except grpc.RpcError as status:
-            raise self.report(status_error(status.code(), status.details() or "")) from None
+            error = status_error(status.code(), status.details() or "")
+            if error.code != grpc.StatusCode.DEADLINE_EXCEEDED:
+                self._record_response()
+            elif self._record_timeout(sent_at) >= max_silence:
+                self._fail(error)
+            raise self.report(error) from None
+        self._record_response()
+        return response
 
     def report(self, error: Error) -> Error:
         """Marks the connection as failed if another gateway may avoid the error, and returns the
-        error. Overload does not count, because new connections would add to the load."""
-        if (isinstance(error, UnavailableError) and not self.failed
-                and error.code != grpc.StatusCode.RESOURCE_EXHAUSTED):
+        error. Rejections and timeouts do not count, because both occur during an overload, when
+        new connections would add to the load."""
+        if isinstance(error, UnavailableError) and error.code not in (
+                grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.DEADLINE_EXCEEDED):
+            self._fail(error)
+        return error
+
+    def _record_response(self) -> None:
+        with self._mutex:
+            self._responded_at = time.monotonic()
+            self._waiting_since = math.inf
+
+    def _record_timeout(self, sent_at: float) -> float:
+        """Returns the number of seconds for which calls have waited without any response."""
+        with self._mutex:
+            self._waiting_since = min(self._waiting_since, sent_at)
+            return time.monotonic() - max(self._waiting_since, self._responded_at)
+
+    def _fail(self, error: Error) -> None:
+        if not self.failed:
             logger.info("request to %s failed: %s", self.endpoint, error)
             self.failed = True
-        return error
 
 
 class WatchStream:

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 # is shorter than the TTL because the clocks of the client and the cluster can drift apart.
 _RENEWAL_INTERVAL = 0.25
 _ATTEMPT_TIMEOUT = 0.2
+_MAX_SILENCE = 0.1
 _LEASE = 0.9
 
 # The number of seconds that a request may take even if the wait for the lock has ended. Without
@@ -174,7 +175,9 @@ class Lock:
     def _client_for(self, timeout: float) -> Client:
         """Returns a client whose attempts are short enough to try several gateways per lease."""
         attempt_timeout = min(_ATTEMPT_TIMEOUT * self._ttl, self._client.attempt_timeout)
-        return self._client.with_timeout(timeout, attempt_timeout)
+        client = self._client.with_timeout(timeout, attempt_timeout)
+        client._max_silence = min(_MAX_SILENCE * self._ttl, client._max_silence)
+        return client
 
     def _timeout_error(self) -> LockTimeoutError:
         return LockTimeoutError(StatusCode.DEADLINE_EXCEEDED,
