@@ -21,10 +21,10 @@ import unittest
 
 import grpc
 
-from key_watch_faults_test import Watcher, WatchWorkload
 from memory_test import resident_bytes
 from support import clients, faults, harness, keys, leveling, network, operated_cluster
-from txn_faults_test import Bank
+from support.bank import Bank
+from support.watch_workload import Watcher, WatchWorkload
 
 DURATION_S = int(os.environ.get("NK_SOAK_SECONDS", 3600))
 NODES = 5
