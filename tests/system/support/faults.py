@@ -86,24 +86,49 @@ class Driver(NodeFaults):
     """Starts a cluster, and injects node faults and operator actions into it.
 
     `cluster` is the operated_cluster.Cluster. `gateways` holds a gRPC client for each node, which
-    remains usable across restarts. Replica moves require at least four nodes."""
+    remains usable across restarts. Replica moves require at least four nodes. If `credentials`, a
+    keys.Keys, is given, the cluster requires TLS and tokens. `prepare` is called with each node
+    before the node starts."""
 
-    def __init__(self, case, *flags, nodes=4, shards=4):
+    def __init__(self, case, *flags, nodes=4, shards=4, credentials=None,
+                 prepare=lambda node: None):
         self.cluster = operated_cluster.Cluster(
-            case, *keys.settings(limits__request_timeout_ms=2000), *flags, shards=shards)
-        super().__init__(case, self.cluster.bootstrap(range(nodes)))
+            case, *keys.settings(limits__request_timeout_ms=2000), *flags, shards=shards,
+            credentials=credentials)
+        super().__init__(case, self.cluster.bootstrap(range(nodes), prepare))
 
         # Rebalancing would race with move_replica.
         self.cluster.wait_for_success("placement", "pause")
-        self.gateways = [clients.StubClient(clients.channel(f"{node.address}:{network.RPC_PORT}"))
-                         for node in self.nodes]
+        self.credentials = credentials
+
+        # The token of a user who may read and write all keys, or None if no token is required.
+        self.token = credentials and credentials.user(self.nodes[0], "add", "application",
+                                                      "--read", "", "--write", "")
+        self.gateways = [self.connect(node) for node in self.nodes]
         for gateway in self.gateways:
             case.addCleanup(gateway.close)
+        if credentials:
+            for node in self.nodes:
+                self.wait_for_status(node, "missing", self.token, 404)
 
         # The shards whose leaders are the targets of faults. A test that uses only some of the
         # shards can narrow this list.
         self.shards = list(range(shards))
         self._shard = 0
+
+    def connect(self, node):
+        """Returns a client with a new connection to the node. The caller must close it."""
+        address = f"{node.address}:{network.RPC_PORT}"
+        return clients.StubClient(self.credentials.channel(address, self.token)
+                                  if self.credentials else clients.channel(address))
+
+    @staticmethod
+    def wait_for_status(node, key, token, status):
+        """Waits until a GET with the token has this HTTP status. A gateway learns of a change to
+        the users only after a delay."""
+        harness.wait_for(
+            lambda: operated_cluster.request(node, "GET", key, None, keys.bearer(token))[0]
+            == status, f"{node.node_id} to return {status} for {key}")
 
     def call(self, request):
         """Calls request(client) with random gateways until it succeeds, and returns its result.

@@ -15,7 +15,7 @@ import subprocess
 import threading
 import time
 
-from support import harness, members, network, sharding
+from support import harness, keys, members, network, sharding
 
 # The HTTP statuses after which a client retries a request. 0 stands for a connection error.
 RETRYABLE = (0, 429, 503, 504)
@@ -30,10 +30,10 @@ def request(node, method, key, value=None, headers=None):
         return 0, b""
 
 
-def page(node, role, path):
+def page(node, role, path, headers=None):
     """Returns a JSON page of one of the node's processes, or {} if the process does not respond."""
     try:
-        return json.loads(node.http(role, "GET", path).body)
+        return json.loads(node.http(role, "GET", path, headers=headers).body)
     except (OSError, http.client.HTTPException, ValueError):
         return {}
 
@@ -57,13 +57,21 @@ def log_fields(node, message, skip_lines=0):
 
 class Cluster:
     """A set of nodes that share the same flags. Also records the writes that the cluster has
-    acknowledged."""
+    acknowledged.
 
-    def __init__(self, case, *flags, shards=8, on_network=None):
+    If `credentials`, a keys.Keys, is given, the nodes require TLS and tokens, and the operator acts
+    as root. The methods that read and write keys do not support such a cluster."""
+
+    def __init__(self, case, *flags, shards=8, on_network=None, credentials=None):
         self.case = case
         self.network = on_network or network.Network(case)
         self.shards = shards
         self.flags = ("--total-shards", str(shards), *flags)
+        self._ctl_flags, self._headers = (), None
+        if credentials:
+            self.flags += credentials.secure_flags
+            self._ctl_flags = ("--ca-file", credentials.ca, "--token-file", credentials.root_file)
+            self._headers = keys.bearer(credentials.root)
         self.last_command = None
         self.nodes = []
         self.acknowledged = {}
@@ -85,10 +93,13 @@ class Cluster:
         for node in nodes:
             node.wait_ready()
 
-    def bootstrap(self, numbers=range(3)):
-        """Starts a new cluster on the given machines, and returns its nodes once it is healthy."""
+    def bootstrap(self, numbers=range(3), prepare=lambda node: None):
+        """Starts a new cluster on the given machines, and returns its nodes once it is healthy.
+        `prepare` is called with each node before the node starts."""
         nodes = [self.add_node(number, seeds=numbers if len(numbers) > 1 else ())
                  for number in numbers]
+        for node in nodes:
+            prepare(node)
         self.start(*nodes)
         self.wait_healthy()
         return nodes
@@ -119,7 +130,7 @@ class Cluster:
         """Runs norikvctl with --json. Returns the exit status and the parsed output, or {}."""
         address = f"{(via or self.running()[0]).address}:{network.RPC_PORT}"
         self.last_command = subprocess.run(
-            [members.CTL, *words, "--json", "--addr", address],
+            [members.CTL, *words, "--json", "--addr", address, *self._ctl_flags],
             capture_output=True, text=True, timeout=harness.TIMEOUT_S, check=False)
         return self.last_command.returncode, json.loads(self.last_command.stdout or "{}")
 
@@ -159,7 +170,8 @@ class Cluster:
     # ---- The cluster view ----
 
     def _view(self, via):
-        return page(via or self.running()[0], "gateway", "/meta/cluster").get("shards", [])
+        return page(via or self.running()[0], "gateway", "/meta/cluster",
+                    self._headers).get("shards", [])
 
     def replicas(self, via=None):
         """Returns the sorted node IDs of each shard's replicas."""
