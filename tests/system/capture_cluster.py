@@ -1,17 +1,16 @@
-"""Records the data of a three-node cluster as a fixture for cluster_upgrade_test.py.
+"""Records the data of a three-node cluster as the fixture of the current release.
 
-Usage, as root: NK_BUILD_DIR=DIR /usr/bin/python3 tests/system/capture_cluster.py
+Usage, as root: NK_BUILD_DIR=build/release /usr/bin/python3 -B tests/system/capture_cluster.py
 
-DIR is a build of version 0.5.0. The script writes two files to tests/golden/cluster. The archive
-holds the data directories that the nodes left after kill -9, and the backup target. The JSON
-manifest describes the contents. Fixtures are never regenerated, so this script documents how the
-committed one was made, and serves as a model for the next release.
+The script writes two files to tests/golden/cluster, and cluster_upgrade_test.py finds them there.
+VERSION.tar.xz holds the data directories that the nodes left after kill -9, and the backup target.
+VERSION.json describes the contents. A fixture is never regenerated. The script that recorded an
+earlier fixture is in the Git history.
 
-Version 0.5.0 creates a shard's Raft group on first use. The fixture therefore has shards that
-were written, a shard that was only read, unused shards, and abandoned shards. An abandoned shard
-has a record in the system shard but no group, because its first request timed out."""
+Each kind of record is written both before and after a backup. Because the backup flushes the
+memtables, the fixture has each kind in tables and in the Raft log. When a release adds persistent
+state, record it here and check it in cluster_upgrade_test.py."""
 
-import contextlib
 import json
 import os
 import pathlib
@@ -21,17 +20,19 @@ import tarfile
 import time
 import unittest
 
-import grpc
+from google.protobuf import json_format
 
-from support import clients, harness, keys, members, network, sharding
+from support import clients, harness, keys, network, operated_cluster, sharding
 
-VERSION = "0.5.0"
+VERSION = harness.version()
+GOLDEN = harness.SOURCE / "tests/golden/cluster"
 SHARDS = 16
+
+# The other shards have a Raft group, but have never been written.
 USED_SHARDS = range(8)
-ABANDONED_CANDIDATES = range(8, 12)
-READ_ONLY_SHARD = 12
 MINUTE_MS = 60 * 1000
 DAY_MS = 24 * 60 * MINUTE_MS
+CENTURY_MS = 100 * 365 * DAY_MS
 
 # Nodes record the paths of their sockets, so they run in a private mount with a neutral name.
 ROOT = pathlib.Path("/srv")
@@ -57,106 +58,176 @@ def without_machine_details(entry):
 
 class Capture(unittest.TestCase):
     def setUp(self):
+        self.assertFalse((GOLDEN / f"{VERSION}.json").exists(),
+                         f"the fixture of {VERSION} exists; raise the version and build again")
         self.keys = keys.Keys()
         subprocess.run(["mount", "-t", "tmpfs", "fixture", ROOT], check=True)
         self.target = ROOT / "backups"
         self.target.mkdir()
-        self.nodes = network.start_three_nodes(
-            self, "--total-shards", str(SHARDS), *self.keys.secret,
+        self.cluster = operated_cluster.Cluster(
+            self, *self.keys.secret,
             *keys.settings(backup__target=self.target, raft__segment_bytes="4MiB",
-                           lsm__memtable_bytes="64KiB"),
-            prepare=lambda node: setattr(node, "data_dir", ROOT / node.node_id))
-        self.client = clients.StubClient(clients.channel(self.nodes[0].rpc_address))
+                           lsm__memtable_bytes="64KiB"), shards=SHARDS)
+        self.nodes = self.cluster.bootstrap(prepare=self.set_data_dir)
+        self.client = clients.connect(self, self.nodes[0].rpc_address)
         self.entries = {}
+        self.idempotent_calls = []
 
-    def put(self, key, text, repeat=1, ttl_ms=0, idempotency_key=""):
-        version = self.client.put(key=key.encode(), value=text.encode() * repeat, ttl_ms=ttl_ms,
-                                  idempotency_key=idempotency_key).version
+    @staticmethod
+    def set_data_dir(node):
+        node.data_dir = ROOT / node.node_id
+
+    def ctl(self, *words):
+        status, output = self.cluster.ctl(*words, "--secret-file", self.keys.secret_file)
+        self.assertEqual(status, 0, self.cluster.last_command)
+        return output
+
+    def record(self, key, text, version, repeat=1, ttl_ms=0):
         self.entries[key] = {"text": text, "repeat": repeat, "ttl_ms": ttl_ms,
                              "version": [version.term, version.index]}
-        return self.entries[key]["version"]
+
+    def put(self, key, text, repeat=1, ttl_ms=0):
+        response = self.client.put(key=key.encode(), value=text.encode() * repeat, ttl_ms=ttl_ms)
+        self.record(key, text, response.version, repeat, ttl_ms)
 
     def delete(self, key):
         self.client.delete(key=key.encode())
         self.entries[key] = None
 
-    def write_backed_up_keys(self):
-        for key in key_names("app/", 24):
-            self.put(key, f"first value of {key}")
+    def call(self, method, **fields):
+        """Makes a call that has an idempotency key, and records the response for a later retry."""
+        request = self.client.request("Kv", method, fields)
+        response = self.client.method("Kv", method)(request, timeout=harness.TIMEOUT_S)
+        self.idempotent_calls.append({"method": method,
+                                      "request": json_format.MessageToDict(request),
+                                      "response": json_format.MessageToDict(response)})
+        return response
 
-        # These values exceed the memtable size, so half of the used shards flush SSTables.
-        for key in key_names("large/", 8, USED_SHARDS[:4]):
-            self.put(key, key, repeat=8000)
-        for key in key_names("deleted/", 4):
+    def write_plain_keys(self, phase):
+        for key in key_names("app/", 24 if phase == "flushed" else 8):
+            self.put(key, f"{phase} value of {key}")
+        for key in key_names(f"{phase}/deleted/", 4):
             self.put(key, "deleted")
             self.delete(key)
-        for key, ttl_ms in zip(key_names("ttl/", 2), (1, 100 * 365 * DAY_MS)):
+
+    def write_expiring_keys(self, phase):
+        ttls_ms = (1, 10 * MINUTE_MS, DAY_MS, CENTURY_MS)
+        for key, ttl_ms in zip(key_names(f"{phase}/ttl/", len(ttls_ms)), ttls_ms):
             self.put(key, "expires", ttl_ms=ttl_ms)
 
-    def write_later_keys(self):
-        """Writes the keys that are not in the backup, and returns the idempotent requests. Their
-        keys are overwritten afterward, so that a duplicate application would be visible."""
-        for key in key_names("app/", 8):
-            self.put(key, f"second value of {key}")
-        for key, ttl_ms in zip(key_names("short-ttl/", 2), (10 * MINUTE_MS, DAY_MS)):
-            self.put(key, "expires", ttl_ms=ttl_ms)
-        requests = []
-        for key in key_names("retried/", 8):
-            request = {"key": key, "value": "original", "idempotency_key": f"request for {key}"}
-            request["version"] = self.put(key, request["value"],
-                                          idempotency_key=request["idempotency_key"])
-            requests.append(request)
+        # The obsolete record in the expiration index must not delete this key.
+        key, = key_names(f"{phase}/made-permanent/", 1)
+        self.put(key, "expires", ttl_ms=10 * MINUTE_MS)
+        self.put(key, "permanent")
+
+    def write_counters(self, phase):
+        counter, expiring = key_names(f"{phase}/counter/", 2)
+        for delta in (5, -12):
+            response = self.call("Increment", key=counter.encode(), delta=delta,
+                                 idempotency_key=f"{counter} {delta}")
+        self.record(counter, "-7", response.version)
+        for ttl_ms in (DAY_MS, 0):
+            response = self.client.increment(key=expiring.encode(), delta=1, ttl_ms=ttl_ms)
+        self.record(expiring, "2", response.version, ttl_ms=DAY_MS)
+
+    def write_transactions(self, phase):
+        tag, = key_names(phase, 1)
+        put, counter, deleted, absent = (f"{{{tag}}}{name}"
+                                         for name in ("put", "counter", "deleted", "absent"))
+        self.put(deleted, "deleted")
+        response = self.call("Txn", idempotency_key=f"{phase} committed", ops=[
+            {"put": {"key": put.encode(), "value": b"committed", "ttl_ms": DAY_MS}},
+            {"increment": {"key": counter.encode(), "delta": 3}},
+            {"delete": {"key": deleted.encode()}},
+            {"check": {"key": absent.encode(), "if_match": {}}}])
+        self.assertTrue(response.succeeded, response)
+        self.record(put, "committed", response.version, ttl_ms=DAY_MS)
+        self.record(counter, "3", response.version)
+        self.entries[deleted] = self.entries[absent] = None
+
+        # This transaction would succeed if a retry executed it again.
+        response = self.call("Txn", idempotency_key=f"{phase} rejected", ops=[
+            {"check": {"key": deleted.encode()}}, {"put": {"key": absent.encode(), "value": b"x"}}])
+        self.assertFalse(response.succeeded, response)
+        self.put(deleted, "created again")
+
+    def write_idempotent_keys(self, phase):
+        """Overwrites the keys afterward, so that a duplicate application would be visible."""
+        put, deleted, *batched = names = key_names(f"{phase}/retried/", 8)
+        self.call("Put", key=put.encode(), value=b"original", idempotency_key=put)
+        self.put(deleted, "original")
+        self.call("Delete", key=deleted.encode(), idempotency_key=deleted)
+        response = self.call("Batch", ops=[
+            {"put": {"key": key.encode(), "value": b"original", "idempotency_key": key}}
+            for key in batched])
+        self.assertEqual(response.failed_count, 0, response)
+        for key in names:
             self.put(key, "overwritten")
-        return requests
 
-    def shards_with_replicas(self):
-        return {shard["id"] for node in self.nodes
-                for shard in json.loads(node.http("shardhost", "GET", "/health").body)["shards"]}
+    def write_every_kind(self, phase):
+        self.write_plain_keys(phase)
+        self.write_expiring_keys(phase)
+        self.write_counters(phase)
+        self.write_transactions(phase)
+        self.write_idempotent_keys(phase)
 
-    def abandon_shards(self):
-        """Sends a first request to each candidate while the followers of the system shard are
-        paused, so that the request expires before the shard's record is committed."""
-        for key in key_names("abandoned/", len(ABANDONED_CANDIDATES), ABANDONED_CANDIDATES):
-            with self.nodes[1].paused("shardhost"), self.nodes[2].paused("shardhost"):
-                with contextlib.suppress(grpc.RpcError):
-                    self.client.get(key=key.encode(), timeout=0.03)
-                time.sleep(0.15)
-            time.sleep(0.5)
-        time.sleep(2)
-        log = b"".join(path.read_bytes() for path in self.nodes[1].data_dir.rglob("*.log"))
-        return sorted({shard for shard in range(SHARDS) if b"shard/%05d" % shard in log} -
-                      self.shards_with_replicas())
+    def add_users(self):
+        """Returns the tokens by user name, including two tokens that are no longer valid."""
+        tokens = {name: self.ctl("user", "add", name, *permissions)["token"]
+                  for name, *permissions in (("operator", "--admin"), ("reader", "--read", "app/"),
+                                             ("writer", "--write", "scratch/"),
+                                             ("removed", "--read", ""))}
+        self.ctl("user", "remove", "removed")
+        tokens["revoked"] = tokens["writer"]
+        tokens["writer"] = self.ctl("user", "rotate", "writer")["token"]
+        self.ctl("user", "add", "certified", "--certificate", "--read", "")
+        return tokens
+
+    def add_and_decommission_node(self):
+        """Leaves membership changes in the logs, and a removed node in the registry."""
+        node = self.cluster.add_node(3)
+        self.set_data_dir(node)
+        self.cluster.start(node)
+        harness.wait_for(lambda: any(node.node_id in replicas
+                                     for replicas in self.cluster.replicas().values()),
+                         "a replica to move")
+        self.ctl("decommission", node.node_id)
+        node.kill()
+        self.cluster.nodes.remove(node)
+        self.cluster.wait_replicas_on(*self.nodes)
+        self.cluster.wait_leaders_balanced()
 
     def test_capture(self):
-        printed = subprocess.check_output([members.CTL, "--version"], text=True)
-        self.assertIn(VERSION, printed)
-        node = self.nodes[0]
-        self.write_backed_up_keys()
-        self.client.get(key=key_names("missing/", 1, [READ_ONLY_SHARD])[0].encode())
-        backup = json.loads(self.keys.ctl(node, "backup", "create", "--json").stdout)
-        manifest = {"total_shards": SHARDS, "backup_id": backup["backup_id"],
-                    "backup_keys": dict(self.entries)}
-        manifest["idempotent_requests"] = self.write_later_keys()
-        manifest["keys"] = self.entries
-        manifest["tokens"] = {
-            "operator": self.keys.user(node, "add", "operator", "--admin"),
-            "reader": self.keys.user(node, "add", "reader", "--read", "app/"),
-            "removed": self.keys.user(node, "add", "removed", "--read", "")}
-        self.keys.user(node, "remove", "removed")
-        manifest["abandoned_shards"] = self.abandon_shards()
-        self.assertTrue(manifest["abandoned_shards"])
-        manifest["unused_shards"] = sorted(set(range(SHARDS)) - self.shards_with_replicas() -
-                                           set(manifest["abandoned_shards"]))
+        # These values exceed the memtable size, so half of the used shards have several tables.
+        for key in key_names("large/", 8, USED_SHARDS[:4]):
+            self.put(key, key, repeat=8000)
+        self.add_and_decommission_node()
+        self.ctl("placement", "pause")
+        manifest = {"total_shards": SHARDS, "tokens": self.add_users()}
+
+        # An active schedule would run as soon as a test starts the cluster.
+        self.ctl("backup", "schedule", "set", "weekly", "@weekly", "--keep-last", "3")
+        self.ctl("backup", "schedule", "pause", "weekly")
+        self.write_every_kind("flushed")
+        manifest["backup_id"] = self.ctl("backup", "create")["backup_id"]
+        manifest["backup_keys"] = dict(self.entries)
+        manifest["backup_calls"] = len(self.idempotent_calls)
+        self.write_every_kind("logged")
+        manifest.update(keys=self.entries, idempotent_calls=self.idempotent_calls)
+        self.cluster.wait_healthy()
+
+        # The nodes need about a second after an election to persist the clock readings with which
+        # they will measure the outage. No metric reports when they have done so.
+        time.sleep(3)
         manifest["captured_at"] = int(time.time())
         for node in self.nodes:
             node.kill()
 
-        golden = harness.SOURCE / "tests/golden/cluster"
-        with tarfile.open(golden / f"{VERSION}.tar.xz", "w:xz") as archive:
+        with tarfile.open(GOLDEN / f"{VERSION}.tar.xz", "w:xz") as archive:
             for node in self.nodes:
                 archive.add(node.data_dir, node.node_id, filter=without_machine_details)
             archive.add(self.target, "backups", filter=without_machine_details)
-        (golden / f"{VERSION}.json").write_text(json.dumps(manifest, indent=1) + "\n", "utf-8")
+        (GOLDEN / f"{VERSION}.json").write_text(json.dumps(manifest, indent=1) + "\n", "utf-8")
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
-"""Tests upgrades of a three-node cluster from version 0.5.0, both from recorded data and as a
-rolling upgrade.
+"""Tests upgrades of a three-node cluster, both from the recorded data of each release and as a
+rolling upgrade from version 0.5.0.
 
 capture_cluster.py describes the recorded data. previous_release.py explains how the 0.5.0 binaries
 are obtained."""
@@ -9,11 +9,13 @@ import tarfile
 import time
 import unittest
 
-from support import harness, keys, network, operated_cluster, previous_release
+from google.protobuf import json_format
+
+from support import clients, harness, keys, network, operated_cluster, previous_release
 from support.operated_cluster import page, request
 
 GOLDEN = harness.SOURCE / "tests/golden/cluster"
-CURRENT_VERSION = "0.8.3"
+CURRENT_VERSION = harness.version()
 HOUR_MS = 60 * 60 * 1000
 
 
@@ -31,26 +33,30 @@ def file_contents(directory):
             if path.is_file() and path.parent.name != "run"}
 
 
-class RecordedCluster(unittest.TestCase):
-    def setUp(self):
-        self.manifest = json.loads((GOLDEN / "0.5.0.json").read_text("utf-8"))
+class Fixture(unittest.TestCase):
+    """Base class for the tests of one release's recorded data."""
+
+    def unpack(self, version):
+        self.manifest = json.loads((GOLDEN / f"{version}.json").read_text("utf-8"))
         self.recorded = harness.make_directory(f"{self._testMethodName}-recorded")
-        with tarfile.open(GOLDEN / "0.5.0.tar.xz") as archive:
+        with tarfile.open(GOLDEN / f"{version}.tar.xz") as archive:
             archive.extractall(self.recorded)
         self.keys = keys.Keys()
         self.flags = (*self.keys.secret, *keys.settings(backup__target=self.recorded / "backups"))
 
-    def start_recorded_nodes(self):
-        """Starts the nodes with the shardhost clocks set to one hour after the capture."""
+    def shift_clock(self, node):
+        """Sets the clock of the node's shardhost to one hour after the capture."""
         shift_s = self.manifest["captured_at"] + HOUR_MS // 1000 - int(time.time())
+        node.environment = {"LD_PRELOAD": str(harness.BUILD / "tests/system/libshifted_clock.so"),
+                            "NK_CLOCK_SHIFT_SECONDS": str(shift_s),
+                            "ASAN_OPTIONS": "verify_asan_link_order=0"}
+
+    def start_recorded_nodes(self):
         cluster = operated_cluster.Cluster(self, *self.flags, shards=self.manifest["total_shards"])
         for number in range(3):
             node = cluster.add_node(number)
             (self.recorded / node.node_id).rename(node.data_dir)
-            node.environment = {
-                "LD_PRELOAD": str(harness.BUILD / "tests/system/libshifted_clock.so"),
-                "NK_CLOCK_SHIFT_SECONDS": str(shift_s),
-                "ASAN_OPTIONS": "verify_asan_link_order=0"}
+            self.shift_clock(node)
         cluster.start(*cluster.nodes)
         wait_for_cluster_version(CURRENT_VERSION, cluster.nodes)
         cluster.wait_healthy()
@@ -73,6 +79,123 @@ class RecordedCluster(unittest.TestCase):
             else:
                 self.assertIsNone(remaining_ms, key)
 
+    def expect_users(self, node, *further_requests):
+        """Checks the permissions. A request is a user, a method, a key and the expected status."""
+        key = next(key for key in self.manifest["keys"] if key.startswith("app/"))
+        for user, method, path, expected in (("operator", "GET", "missing", 404),
+                                             ("reader", "GET", key, 200),
+                                             ("reader", "GET", "missing", 403),
+                                             ("reader", "DELETE", key, 403),
+                                             ("removed", "GET", key, 401), *further_requests):
+            status, body = request(node, method, path,
+                                   headers=keys.bearer(self.manifest["tokens"][user]))
+            self.assertEqual(status, expected, (user, method, path, body))
+
+    def restore_into_new_cluster(self, elapsed_ms, prepare=lambda node: None):
+        """Restores the backup, checks the keys, and returns the cluster."""
+        cluster = operated_cluster.Cluster(self, *self.flags, shards=4)
+        node, = cluster.bootstrap([0], prepare)
+        self.assertEqual(cluster.ctl("restore", self.manifest["backup_id"],
+                                     "--secret-file", self.keys.secret_file)[0], 0,
+                         cluster.last_command)
+        backed_up = self.manifest["backup_keys"]
+        later = dict.fromkeys(self.manifest["keys"].keys() - backed_up.keys())
+        self.expect_keys(node, {**backed_up, **later}, elapsed_ms, same_versions=False)
+        return cluster
+
+
+class RecordedReleases(Fixture):
+    """Tests the fixture of every release after 0.5.0."""
+
+    # The shifted clocks are accurate only to a few seconds.
+    ELAPSED_MS = HOUR_MS - 60 * 1000
+
+    def for_each_release(self, check):
+        versions = sorted({path.stem for path in GOLDEN.glob("*.json")} - {"0.5.0"})
+        if not versions:
+            self.skipTest("no release after 0.5.0 has a fixture yet; see capture_cluster.py")
+        for version in versions:
+            with self.subTest(version):
+                self.unpack(version)
+                check()
+            self.doCleanups()
+
+    def ctl(self, cluster, *words):
+        status, output = cluster.ctl(*words, "--secret-file", self.keys.secret_file)
+        self.assertEqual(status, 0, cluster.last_command)
+        return output
+
+    def expect_retries_to_be_detected(self, node, calls):
+        client = clients.connect(self, node.rpc_address)
+        for call in calls:
+            message = json_format.ParseDict(call["request"],
+                                            client.request("Kv", call["method"], {}))
+            response = client.method("Kv", call["method"])(message, timeout=harness.TIMEOUT_S)
+            self.assertEqual(response, json_format.ParseDict(call["response"], type(response)()),
+                             call)
+
+    def expect_users_and_schedules(self, cluster):
+        self.assertCountEqual([user["name"] for user in self.ctl(cluster, "user", "list")["users"]],
+                              ["anonymous", "certified", "operator", "reader", "writer"])
+        node = cluster.nodes[0]
+        harness.wait_for(lambda: request(node, "GET", "missing", headers=keys.bearer(
+            self.manifest["tokens"]["operator"]))[0] == 404, "the gateway to load the users")
+        self.expect_users(node, ("writer", "DELETE", "missing", 403),
+                          ("writer", "PUT", "scratch/key", 200),
+                          ("revoked", "PUT", "scratch/key", 401))
+        schedule, = self.ctl(cluster, "backup", "schedule")["schedules"]
+        self.assertEqual((schedule["name"], schedule["paused"]), ("weekly", True))
+
+    def check_recorded_nodes(self):
+        cluster = self.start_recorded_nodes()
+        node, entries = cluster.nodes[0], self.manifest["keys"]
+
+        # The expiration index must find these keys before any client reads them.
+        expired = [key for key, entry in entries.items()
+                   if entry and 1 < entry["ttl_ms"] <= self.ELAPSED_MS]
+        harness.wait_for(lambda: node.metric("kv_expired_keys_total") >= len(expired),
+                         "the keys to expire")
+        self.expect_keys(node, entries, self.ELAPSED_MS)
+        self.expect_retries_to_be_detected(node, self.manifest["idempotent_calls"])
+        self.expect_keys(node, entries, self.ELAPSED_MS)
+        page = clients.connect(self, node.rpc_address).scan(keys_only=True, limit=1000)
+        self.assertEqual([item.key.decode() for item in page.items],
+                         sorted(key for key, entry in entries.items()
+                                if entry and not 0 < entry["ttl_ms"] <= self.ELAPSED_MS))
+        self.expect_users_and_schedules(cluster)
+        plan = self.ctl(cluster, "placement", "plan", "--only-nodes", "n0,n1,n2")
+        self.assertTrue(plan["paused"], plan)
+        self.assertIn(self.manifest["backup_id"],
+                      [operation.get("backup_id")
+                       for operation in self.ctl(cluster, "operations")["operations"]])
+        cluster.write_every_shard()
+        cluster.expect_acknowledged_writes()
+
+        # The cluster still owns its backup.
+        self.ctl(cluster, "backup", "delete", self.manifest["backup_id"])
+
+    def check_backup(self):
+        cluster = self.restore_into_new_cluster(self.ELAPSED_MS, self.shift_clock)
+        self.expect_retries_to_be_detected(
+            cluster.nodes[0], self.manifest["idempotent_calls"][:self.manifest["backup_calls"]])
+        self.expect_users_and_schedules(cluster)
+
+    def test_all_state_survives(self):
+        self.for_each_release(self.check_recorded_nodes)
+
+    def test_the_backup_is_restored_into_a_new_cluster(self):
+        self.for_each_release(self.check_backup)
+
+
+class RecordedCluster(Fixture):
+    """Tests the fixture of version 0.5.0, which creates a shard's Raft group on first use. The
+    fixture therefore has shards that were written, a shard that was only read, unused shards, and
+    abandoned shards. An abandoned shard has a record in the system shard but no group, because its
+    first request timed out."""
+
+    def setUp(self):
+        self.unpack("0.5.0")
+
     def expect_recorded_state(self, node):
         for original in self.manifest["idempotent_requests"]:
             node.value_of(original["key"])
@@ -87,15 +210,7 @@ class RecordedCluster(unittest.TestCase):
         # ten-minute TTL still exists.
         self.expect_keys(node, self.manifest["keys"], elapsed_ms=1)
 
-        key = next(key for key in self.manifest["keys"] if key.startswith("app/"))
-        for user, method, path, expected in (("operator", "GET", "missing", 404),
-                                             ("reader", "GET", key, 200),
-                                             ("reader", "GET", "missing", 403),
-                                             ("reader", "DELETE", key, 403),
-                                             ("removed", "GET", key, 401)):
-            status, body = request(node, method, path,
-                                   headers=keys.bearer(self.manifest["tokens"][user]))
-            self.assertEqual(status, expected, (user, method, path, body))
+        self.expect_users(node)
 
     def test_all_state_survives_and_every_shard_becomes_writable(self):
         cluster = self.start_recorded_nodes()
@@ -121,14 +236,7 @@ class RecordedCluster(unittest.TestCase):
                          cluster.last_command)
 
     def test_the_backup_is_restored_into_a_new_cluster(self):
-        cluster = operated_cluster.Cluster(self, *self.flags, shards=4)
-        node, = cluster.bootstrap([0])
-        self.assertEqual(cluster.ctl("restore", self.manifest["backup_id"],
-                                     "--secret-file", self.keys.secret_file)[0], 0,
-                         cluster.last_command)
-        backed_up = self.manifest["backup_keys"]
-        later = dict.fromkeys(self.manifest["keys"].keys() - backed_up.keys())
-        self.expect_keys(node, {**backed_up, **later}, elapsed_ms=1, same_versions=False)
+        self.restore_into_new_cluster(elapsed_ms=1)
 
     def test_the_previous_release_rejects_an_upgraded_directory_without_modifying_it(self):
         previous_server = previous_release.server()

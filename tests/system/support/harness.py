@@ -122,6 +122,11 @@ def program(role):
     return str(path)
 
 
+def version():
+    """Returns the version of the programs under test, such as "1.2.3"."""
+    return subprocess.check_output([program("server"), "--version"], text=True).split()[1]
+
+
 def with_parent_death_signal(*command):
     """Wraps the command so that it is killed when the thread that started it exits.
 
