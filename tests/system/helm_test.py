@@ -67,15 +67,25 @@ def mounted_secrets(pod_spec):
             for item in source["secret"]["items"]}
 
 
-def print_config(container):
-    """Runs the container's program with --print-config, and returns its output."""
+def value_of(variable, flags):
+    """Returns the value that Kubernetes would give to an environment variable."""
+    if "value" in variable:
+        return variable["value"]
+    if reference := variable["valueFrom"].get("configMapKeyRef"):
+        data, = (each["data"] for each in render(flags, "ConfigMap")
+                 if each["metadata"]["name"] == reference["name"])
+        return data[reference["key"]]
     fields = {"metadata.name": "pod", "status.podIP": "10.0.0.1"}
+    return fields.get(variable["valueFrom"]["fieldRef"]["fieldPath"], "label")
+
+
+def print_config(flags, role):
+    """Runs the program of a role with --print-config, and returns its output."""
+    container, = pods(flags)[role]["spec"]["containers"]
     environment = {"NORIKV_DATA_DIR": "/var/lib/norikv"} | {
-        each["name"]: each.get("value") or
-        fields.get(each["valueFrom"]["fieldRef"]["fieldPath"], "label")
-        for each in container["env"]}
+        each["name"]: value_of(each, flags) for each in container["env"]}
     result = subprocess.run(
-        [harness.program(container["name"]), *container.get("args", ()), "--print-config"],
+        [harness.program(role), *container.get("args", ()), "--print-config"],
         env=environment, capture_output=True, text=True, check=False)
     assert (result.returncode, result.stderr) == (0, ""), result.stderr
     return result.stdout
@@ -121,7 +131,7 @@ class Chart(unittest.TestCase):
             for role, pod in pods(flags).items():
                 with self.subTest(name, role=role):
                     container, = pod["spec"]["containers"]
-                    config = print_config(container)
+                    config = print_config(flags, role)
                     variables = {each["name"] for each in container["env"]} - {"NORIKV_ADDR"}
                     self.assertLessEqual({each for each in variables if each.startswith("NORIKV_")},
                                          set(re.findall(r"NORIKV_\w+", config)))
@@ -132,13 +142,18 @@ class Chart(unittest.TestCase):
         values = harness.make_directory("values") / "values.yaml"
         values.write_text("settings: {raft: {snapshot_entry_count: 2000000}, log: {level: warn}}\n"
                           "admin: {settings: {log: {level: debug}}}\n")
-        for role, pod in pods(("--values", values)).items():
-            config = print_config(pod["spec"]["containers"][0])
+        for role in harness.ROLES:
+            config = print_config(("--values", values), role)
             self.assertRegex(config, r"snapshot_entry_count\W+2000000")
             self.assertRegex(config, r"level\W+" + ("debug" if role == "admin" else "warn"))
         changed = pods(("--set", "gateway.settings.log.level=warn,shardhost.replicas=5"))
         self.assertEqual([role for role, pod in pods(()).items() if pod != changed[role]],
                          ["gateway"])
+
+    def test_a_bootstrap_requires_all_shardhosts(self):
+        for count in (3, 5):
+            self.assertRegex(print_config(("--set", f"shardhost.replicas={count}"), "shardhost"),
+                             rf"bootstrap_expect\W+{count}\b")
 
     def test_a_global_setting_that_a_default_would_override_is_rejected(self):
         values = yaml.safe_load((manifests.CHART / "values.yaml").read_text("utf-8"))
@@ -239,7 +254,8 @@ class Chart(unittest.TestCase):
         rules, = render(flags, "PrometheusRule", chart=package)
         self.assertEqual(rules["spec"],
                          yaml.safe_load((DEPLOY / "prometheus/alerts.yml").read_text("utf-8")))
-        dashboards, = render(flags, "ConfigMap", chart=package)
+        dashboards, = (each for each in render(flags, "ConfigMap", chart=package)
+                       if "grafana_dashboard" in each["metadata"]["labels"])
         self.assertEqual(set(dashboards["data"]),
                          {f"norikv-{path.name}" for path in DEPLOY.glob("grafana/dashboards/*")})
         self.assertEqual({panel["datasource"]["uid"] for text in dashboards["data"].values()

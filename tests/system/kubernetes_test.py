@@ -7,7 +7,9 @@ import functools
 import http.client
 import itertools
 import json
+import os
 import re
+import signal
 import ssl
 import sys
 import threading
@@ -430,6 +432,44 @@ class Options(ReleaseTest):
                  for status in [(kubernetes.process_of(pod) / "status").read_text("utf-8")]}
         report(f"peak memory in MiB under full load: {peaks}")
         self.expect_no_restarts()
+
+
+@harness.long_only("kubernetes-outages")
+class Outages(ReleaseTest):
+    def test_missing_information_permits_nothing(self):
+        self.release.deploy("install", "plaintext=true", "settings.cluster.total_shards=64")
+        self.connect()
+        self.client.put("kept", "value")
+        self.add_shardhosts_while_the_cluster_is_offline()
+        self.assertEqual(self.client.get("kept").value, b"value")
+
+    def add_shardhosts_while_the_cluster_is_offline(self):
+        """Starts three empty shardhosts when no running process has a record of the cluster."""
+        paused = [int(kubernetes.process_of(pod).name)
+                  for pod in self.release.pods("shardhost", "gateway", "admin").values()]
+        for pid in paused:
+            harness.pause(pid)
+        self.release.kubectl("delete", "pod", *self.release.pods("gossip"))
+        self.release.helm("upgrade", manifests.CHART, "--reuse-values",
+                          "--set", "shardhost.replicas=6")
+        added = [f"norikv-shardhost-{ordinal}" for ordinal in (3, 4, 5)]
+
+        def have_found_each_other():
+            pod = self.release.pods("shardhost").get(added[0])
+            if not pod or "podIP" not in pod["status"]:
+                return False
+            try:
+                status, body = self.get("/readyz", pod=pod)
+            except ConnectionError:
+                return False
+            self.assertNotEqual(status, 200, "the empty shardhosts bootstrapped a second cluster")
+            return all(name in body for name in added) and "missing: 3 of the stores" in body
+        wait_for(have_found_each_other, "the empty shardhosts to wait for the other three")
+        for pid in paused:
+            os.kill(pid, signal.SIGCONT)
+        self.wait_until_healthy()
+        self.wait_until_balanced(6)
+        report("three empty shardhosts waited for the offline cluster, and joined it")
 
 
 if __name__ == "__main__":

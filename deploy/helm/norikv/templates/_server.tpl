@@ -124,7 +124,6 @@ would otherwise restart the pods. */}}
 - {name: NORIKV_ADVERTISE_HOST, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
 - {name: NORIKV_BUS_PORT, value: "7500"}
 - {name: NORIKV_CLUSTER_SEED_NODES, value: {{ join "," $seeds | quote }}}
-- {name: NORIKV_CLUSTER_BOOTSTRAP_EXPECT, value: "3"}
 - {name: NORIKV_CLUSTER_SECRET_FILE, value: /etc/norikv/secrets/cluster.secret}
 {{- if not .Values.plaintext }}
 - {name: NORIKV_AUTH_REQUIRED, value: "true"}
@@ -148,6 +147,8 @@ would otherwise restart the pods. */}}
 
 {{- define "norikv.shardhostEnv" -}}
 {{- include "norikv.serviceEnv" . }}
+- name: NORIKV_CLUSTER_BOOTSTRAP_EXPECT
+  valueFrom: {configMapKeyRef: {name: {{ include "norikv.name" . }}-bootstrap, key: expect}}
 {{- if .Values.zones.enabled }}
 {{- /* Kubernetes copies this label from the machine to the pod when it schedules the pod. */}}
 - name: NORIKV_NODE_ZONE
