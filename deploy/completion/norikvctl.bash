@@ -48,7 +48,7 @@ _norikvctl_candidates() {
         'status') candidates='--addr --ca-file --cert-file --help --http --json --key-file --secret-file --timeout --tls --token-file --watch' ;;
         'nodes') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file --watch' ;;
         'shards') candidates='--addr --by --ca-file --cert-file --help --json --key-file --secret-file --sort --timeout --tls --token-file --watch' ;;
-        'ok-to-stop') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --self --timeout --tls --token-file --wait' ;;
+        'ok-to-stop') candidates='--addr --ca-file --cert-file --help --json --key-file --retry-errors --secret-file --self --timeout --tls --token-file --wait' ;;
         'transfer') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --timeout --tls --to --token-file' ;;
         'move') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
         'placement') candidates='--addr --all --ca-file --cert-file --for --help --json --key-file --no-wait --only-nodes --secret-file --timeout --tls --token-file --wait --yes' ;;

@@ -200,6 +200,25 @@ class ReleaseTest(unittest.TestCase):
         self.assertNotEqual(result.returncode, 0, assignments)
         self.assertIn(message, result.stderr)
 
+    def expect_eviction_to_wait(self, name, rounds):
+        """Evicts a shardhost, and checks once per second that its shutdown hook is still running
+        and that it is still ready. A shardhost reports "stopping" once it has received SIGTERM."""
+        pod = self.release.pods("shardhost")[name]
+        process = kubernetes.process_of(pod)
+        wait_for(lambda: self.release.evict(name), "the eviction to be allowed")
+        harness.wait_for(lambda: kubernetes.runs_hook(process), "the shutdown hook to start")
+        for _ in range(rounds):
+            time.sleep(1)
+            self.assertTrue(kubernetes.runs_hook(process), "the shutdown hook has exited")
+            self.assertEqual(self.get("/readyz", pod=pod)[0], 200)
+
+    def uninstall(self):
+        """Checks that the pods do not wait for shardhost.stopTimeoutSeconds, which is 900."""
+        started = time.monotonic()
+        self.release.helm("uninstall", "--wait")
+        wait_for(lambda: not self.release.pods(), "the pods to be deleted", timeout_s=180)
+        report(f"uninstalled after {time.monotonic() - started:.0f} s")
+
     def expect_no_restarts(self):
         """Checks that no container has crashed, exceeded its memory limit or failed its probe.
         Call it before replacing pods, because a new pod starts with a restart count of zero."""
@@ -366,8 +385,7 @@ class Options(ReleaseTest):
         self.expect_scheduled_backup()
         self.use_existing_secrets()
         self.fill_all_buffers()
-        self.release.helm("uninstall", "--wait")
-        wait_for(lambda: not self.release.pods(), "the pods to be deleted")
+        self.uninstall()
         self.assertEqual(len(self.release.get("pvc")["items"]), 5, "the volumes must be retained")
 
     def evict_while_under_replicated(self):
@@ -377,12 +395,9 @@ class Options(ReleaseTest):
         self.release.kubectl("wait", "--for", "delete", "pod/norikv-shardhost-3")
         before = self.release.pods("shardhost")
         self.assertTrue(all(map(is_ready, before.values())))
-        process = kubernetes.process_of(before["norikv-shardhost-0"])
-        wait_for(lambda: self.release.evict("norikv-shardhost-0"), "the eviction to be allowed")
-        for _ in range(3):
-            check = self.release.ctl("ok-to-stop", "norikv-shardhost-0", check=False)
-            self.assertEqual(check.returncode, 1, check.stdout + check.stderr)
-        self.assertTrue(process.exists(), "the shardhost stopped although it was needed")
+        self.expect_eviction_to_wait("norikv-shardhost-0", rounds=10)
+        check = self.release.ctl("ok-to-stop", "norikv-shardhost-0", check=False)
+        self.assertEqual(check.returncode, 1, check.stdout + check.stderr)
         self.release.kubectl("scale", "statefulset/norikv-shardhost", "--replicas", "4")
         self.wait_until_replaced("norikv-shardhost-0", before)
         self.wait_until_healthy()
@@ -399,8 +414,7 @@ class Options(ReleaseTest):
     def use_existing_secrets(self):
         """Reinstalls the release on its retained volumes, with secrets from make-secrets."""
         self.client.put("kept", "value")
-        self.release.helm("uninstall", "--wait")
-        wait_for(lambda: not self.release.pods(), "the pods to be deleted")
+        self.uninstall()
         self.expect_rejected("data-norikv-shardhost-3 belongs to a cluster", "install")
         files = harness.make_directory("secrets")
         kubernetes.command(harness.SOURCE / "deploy/make-secrets", files,
@@ -442,6 +456,17 @@ class Outages(ReleaseTest):
         self.client.put("kept", "value")
         self.add_shardhosts_while_the_cluster_is_offline()
         self.assertEqual(self.client.get("kept").value, b"value")
+        self.evict_while_no_gateway_runs()
+
+    def evict_while_no_gateway_runs(self):
+        """Observes the shutdown hook for longer than the 15-second timeout of a single check."""
+        before = self.release.pods("shardhost")
+        self.release.kubectl("scale", "deployment/norikv-gateway", "--replicas", "0")
+        wait_for(lambda: not self.release.pods("gateway"), "the gateways to be deleted")
+        self.expect_eviction_to_wait("norikv-shardhost-0", rounds=20)
+        self.release.kubectl("scale", "deployment/norikv-gateway", "--replicas", "2")
+        self.wait_until_replaced("norikv-shardhost-0", before)
+        report("an evicted shardhost waited until a gateway had responded")
 
     def add_shardhosts_while_the_cluster_is_offline(self):
         """Starts three empty shardhosts when no running process has a record of the cluster."""
@@ -449,7 +474,9 @@ class Outages(ReleaseTest):
                   for pod in self.release.pods("shardhost", "gateway", "admin").values()]
         for pid in paused:
             harness.pause(pid)
-        self.release.kubectl("delete", "pod", *self.release.pods("gossip"))
+        self.release.kubectl("scale", "statefulset/norikv-gossip", "--replicas", "0")
+        wait_for(lambda: not self.release.pods("gossip"), "the gossip pods to be deleted")
+        self.release.kubectl("scale", "statefulset/norikv-gossip", "--replicas", "3")
         self.release.helm("upgrade", manifests.CHART, "--reuse-values",
                           "--set", "shardhost.replicas=6")
         added = [f"norikv-shardhost-{ordinal}" for ordinal in (3, 4, 5)]
@@ -464,7 +491,8 @@ class Outages(ReleaseTest):
                 return False
             self.assertNotEqual(status, 200, "the empty shardhosts bootstrapped a second cluster")
             return all(name in body for name in added) and "missing: 3 of the stores" in body
-        wait_for(have_found_each_other, "the empty shardhosts to wait for the other three")
+        wait_for(have_found_each_other, "the empty shardhosts to wait for the other three",
+                 timeout_s=harness.TIMEOUT_S)
         for pid in paused:
             os.kill(pid, signal.SIGCONT)
         self.wait_until_healthy()

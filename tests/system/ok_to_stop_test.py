@@ -3,6 +3,7 @@ failures."""
 
 import json
 import os
+import shutil
 import subprocess
 import unittest
 
@@ -61,7 +62,8 @@ class OkToStop(unittest.TestCase):
         self.assertIn(f"system, 0-{SHARDS - 1}\n",
                       ctl(self.nodes[0], "ok-to-stop", "n1", "n2").stdout)
         for words, error in ((("n1", "n7"), "unknown node: n7"), (("n 1",), "valid node IDs"),
-                             ((), "at least one"), (("--self",), "requires NORIKV_NODE_ID")):
+                             ((), "at least one"), (("--self",), "requires NORIKV_NODE_ID"),
+                             (("--retry-errors", "n1"), "requires --wait")):
             result = ctl(self.nodes[0], "ok-to-stop", *words)
             self.assertEqual(result.returncode, 2, words)
             self.assertIn(error, result.stderr)
@@ -125,6 +127,46 @@ class OkToStop(unittest.TestCase):
         self.expect_allowed("n1")
         isolated.wait_ready()
         self.wait_until_healthy()
+
+
+class RetryErrors(unittest.TestCase):
+    def expect_retried(self, error, repair, *words):
+        """Checks that the command reports the error, and succeeds after repair() has run."""
+        with subprocess.Popen([CTL, "ok-to-stop", "--wait", f"{harness.TIMEOUT_S}s",
+                               "--retry-errors", "n1", *words], text=True,
+                              stdout=subprocess.PIPE, stderr=subprocess.PIPE) as check:
+            self.assertRegex(check.stderr.readline(), f"{error}.*; retrying$")
+            repair()
+            output, errors = check.communicate()
+        self.assertEqual((check.returncode, output),
+                         (0, "ok to stop n1: every shard keeps a quorum\n"), errors)
+
+    def test_the_check_outlasts_wrong_credentials_and_a_stopped_gateway(self):
+        keys, wrong = Keys(), Keys()
+        node = network.start_three_nodes(self, "--total-shards", "4", *keys.secret,
+                                         "--set", "auth.required=true")[0]
+        words = ("--addr", node.rpc_address, "--secret-file", wrong.secret_file)
+        self.expect_retried("cluster secret",
+                            lambda: shutil.copy(keys.secret_file, wrong.secret_file), *words)
+        node.stop()
+        self.expect_retried("cannot connect", node.start, *words)
+
+    def test_a_missing_host_name_ends_the_wait_but_a_dns_outage_does_not(self):
+        def last_error(name_service, wait):
+            config = harness.make_directory(name_service) / "nsswitch.conf"
+            config.write_text(f"hosts: {name_service}\n", "utf-8")
+            result = subprocess.run(
+                [*harness.mount_namespace(), "sh", "-c",
+                 f'mount --bind {config} /etc/nsswitch.conf && exec "$@"', "sh", CTL, "ok-to-stop",
+                 "--addr", "norikv.example:7447", "--wait", wait, "--retry-errors", "n1"],
+                capture_output=True, text=True, check=False, timeout=harness.TIMEOUT_S)
+            self.assertEqual(result.returncode, 2, result.stderr)
+            self.assertIn("; retrying\n", result.stderr)
+            return result.stderr.splitlines()[-1]
+        self.assertIn("the host name does not exist", last_error("files", "1h"))
+
+        # No DNS server is reachable from the test's network namespace.
+        self.assertNotIn("does not exist", last_error("dns", "3s"))
 
 
 class Authorization(unittest.TestCase):

@@ -49,7 +49,8 @@ shardhost:
   replicas: 3
   # Allows at most one shardhost per machine.
   requireSeparateMachines: false
-  # How long a terminating shardhost waits for `norikvctl ok-to-stop` before it stops anyway.
+  # How long a terminating shardhost waits for `norikvctl ok-to-stop` to succeed before it stops
+  # anyway. The shardhost also waits while the check fails with an error.
   stopTimeoutSeconds: 900
   # Kubernetes does not allow these values to change after the installation.
   storage:

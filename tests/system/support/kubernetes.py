@@ -194,6 +194,12 @@ def process_of(pod):
     return pathlib.Path("/proc", pid)
 
 
+def runs_hook(process):
+    """Returns whether the shutdown hook is running in the container of the given process."""
+    return command("pgrep", "--ns", process.name, "--nslist", "mnt", "--exact", "norikvctl",
+                   check=False).returncode == 0
+
+
 def main():
     """Runs harness.main(). A long run first starts Kubernetes if the machine supports it."""
     if "K8S_WORK" in os.environ:

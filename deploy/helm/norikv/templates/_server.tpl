@@ -80,7 +80,8 @@ spec:
         terminationGracePeriodSeconds: {{ $shutdownSeconds }}
       {{- if $isShardhost }}
       # Readiness describes only this pod, so all pods can be ready while shards lack a replica. The
-      # hook delays the shutdown until every shard has a quorum without this pod.
+      # hook delays the shutdown until every shard has a quorum without this pod. Kubernetes stops the
+      # pod even if the hook fails, so the hook retries errors unless the Service has been deleted.
       lifecycle:
         preStop:
           exec:
@@ -90,8 +91,7 @@ spec:
               - --self
               - --wait
               - {{ int $values.stopTimeoutSeconds }}s
-              - --timeout
-              - 15s
+              - --retry-errors
               - --secret-file
               - /etc/norikv/secrets/cluster.secret
       {{- end }}

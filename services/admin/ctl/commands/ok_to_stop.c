@@ -1,10 +1,12 @@
 /* Implements "norikvctl ok-to-stop". */
 
+#include <netdb.h>
 #include <poll.h>
 #include <stdio.h>
 #include <stdlib.h>
 
 #include "common/base/units.h"
+#include "common/config/config.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 
 #include "services/admin/ctl/clock.h"
@@ -21,6 +23,11 @@
 /* The number of shard ranges that the text output lists for each reason. */
 #define RANGES_MAX      16
 
+/* The number of consecutive lookups that must report that a host name does not exist. One lookup is
+ * not enough, because the resolver returns the result for the unqualified name if its query for a
+ * search domain times out. */
+#define LOOKUPS_MIN     3
+
 static const char help[] =
     "Usage: " CTL_PROGRAM " ok-to-stop [OPTION...] NODE... | --self\n"
     "\n"
@@ -31,8 +38,9 @@ static const char help[] =
     "lock, so do not perform maintenance on other nodes at the same time.\n"
     "\n"
     "  --self            check the node that the variable NORIKV_NODE_ID names\n"
-    "  --wait TIME       repeat the check for up to TIME while shards are at "
-    "risk\n" CTL_ADDRESS_HELP
+    "  --wait TIME       repeat the check for up to TIME while shards are at risk\n"
+    "  --retry-errors    with --wait, also repeat the check after any error, unless DNS reports\n"
+    "                    that the host names of --addr do not exist\n" CTL_ADDRESS_HELP
     "  --timeout TIME    time limit for each check; default 15s\n" CTL_JSON_HELP
         CTL_CREDENTIALS_HELP "\n"
     "Exit status: 0 if the nodes can be stopped safely; 1 if stopping them would put shards at\n"
@@ -139,27 +147,65 @@ static void print_json(const Norikv__V1__OkToStopResponse *response)
     ctl_json_end(&json);
 }
 
+/* Returns true if the resolver reports that none of the nodes' host names exists. Returns false if
+ * a lookup fails for another reason, such as an unreachable DNS server. */
+static bool host_names_are_absent(const struct client_nodes *nodes)
+{
+    for (size_t i = 0; i < nodes->count; i++) {
+        struct nk_config_address address;
+        if (nk_config_address_parse(nodes->items[i].address, &address) != NK_OK) {
+            return false;
+        }
+        struct addrinfo *found = NULL;
+        int error = getaddrinfo(address.host, NULL, NULL, &found);
+        if (error == 0) {
+            freeaddrinfo(found);
+        }
+        if (error != EAI_NONAME) {
+            return false;
+        }
+    }
+    return true;
+}
+
 /* Repeats the check for up to `wait_ms`, until the cluster reports that the nodes can be stopped.
  * The check is also repeated if the cluster cannot evaluate it yet. Returns the last response, or
- * NULL with the error in `reason`. */
+ * NULL with the error in `reason`.
+ *
+ * `retry_errors` is intended for a shutdown hook, after which the node stops regardless of the exit
+ * status. An error must not end such a wait, because the node may still be needed. The exception is
+ * a host name that does not exist, which in Kubernetes means that the Service has been deleted. */
 static const Norikv__V1__OkToStopResponse *check_nodes(const struct client *client,
                                                        const Norikv__V1__OkToStopRequest *request,
-                                                       uint64_t wait_ms, struct nk_text *reason)
+                                                       uint64_t wait_ms, bool retry_errors,
+                                                       struct nk_text *reason)
 {
     static const struct client_method method = {
         .path = "/norikv.v1.Admin/OkToStop",
         .response = &norikv__v1__ok_to_stop_response__descriptor,
     };
     uint64_t start_us = ctl_now_us();
+    size_t absent_lookups = 0;
+    bool error_printed = false;
     for (;;) {
         ProtobufCMessage *message = NULL;
         nk_arena_reset(client->arena);
         enum client_result result = client_call(client, &method, &request->base, &message, reason);
         const Norikv__V1__OkToStopResponse *response =
             result == CLIENT_OK ? (const Norikv__V1__OkToStopResponse *)message : NULL;
-        bool retry = response != NULL ? !response->ok : result == CLIENT_CONDITION;
+        bool failed = response == NULL && result != CLIENT_CONDITION;
+        bool retry = failed ? retry_errors : response == NULL || !response->ok;
         if (!retry || (ctl_now_us() - start_us) / NK_US_PER_MS >= wait_ms) {
             return response;
+        }
+        absent_lookups = failed && host_names_are_absent(client->nodes) ? absent_lookups + 1 : 0;
+        if (absent_lookups >= LOOKUPS_MIN) {
+            nk_text_add(reason, "; not retrying, because the host name does not exist");
+            return NULL;
+        }
+        if (failed && !error_printed) {
+            error_printed = true;
+            (void)fprintf(stderr, CTL_PROGRAM " " COMMAND ": %s; retrying\n", reason->data);
         }
         (void)poll(NULL, 0, RETRY_PAUSE_MS);
     }
@@ -169,8 +215,10 @@ enum ctl_exit ctl_ok_to_stop(int argc, char **argv)
 {
     struct ctl_common common;
     uint64_t wait_ms = 0;
+    bool retry_errors = false;
     bool self = false;
     const struct ctl_option options[] = {{"--wait", CTL_OPTION_DURATION, &wait_ms},
+                                         {"--retry-errors", CTL_OPTION_FLAG, &retry_errors},
                                          {"--self", CTL_OPTION_FLAG, &self},
                                          CTL_COMMON_OPTIONS(&common)};
     char line[TEXT_BYTES_MAX];
@@ -189,6 +237,9 @@ enum ctl_exit ctl_ok_to_stop(int argc, char **argv)
     if (self && (count > 0 || own_id == NULL)) {
         return ctl_fail(COMMAND, "--self requires NORIKV_NODE_ID and accepts no other node IDs");
     }
+    if (retry_errors && wait_ms == 0) {
+        return ctl_fail(COMMAND, "--retry-errors requires --wait");
+    }
     if (!self && count == 0) {
         return ctl_fail(COMMAND, "specify at least one node ID; see --help");
     }
@@ -199,7 +250,12 @@ enum ctl_exit ctl_ok_to_stop(int argc, char **argv)
     nk_arena_init(&arena, 64 * NK_KIB, ARENA_BYTES_MAX);
     struct client client = ctl_client(&common, &arena);
     client.timeout_ms = common.timeout_ms != 0 ? common.timeout_ms : TIMEOUT_MS;
-    const Norikv__V1__OkToStopResponse *response = check_nodes(&client, &request, wait_ms, &reason);
+    if (retry_errors) {
+        /* check_nodes retries failed connections itself, and looks up the host names in between. */
+        client.connect_ms = 0;
+    }
+    const Norikv__V1__OkToStopResponse *response =
+        check_nodes(&client, &request, wait_ms, retry_errors, &reason);
     enum ctl_exit code = response == NULL ? ctl_fail(COMMAND, line)
                          : response->ok   ? CTL_OK
                                           : CTL_BAD;
