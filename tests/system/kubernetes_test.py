@@ -247,10 +247,10 @@ class DefaultValues(ReleaseTest):
         with load.during("image upgrade with a new certificate"):
             certificate = self.release.secret("norikv-tls", "tls.crt")
             self.release.kubectl("delete", "secret", "norikv-tls")
+            self.assertEqual(self.running_tags(), {kubernetes.VERSION})
             self.upgrade_all_pods(f"image.tag={kubernetes.NEXT_TAG}")
             self.assertNotEqual(self.release.secret("norikv-tls", "tls.crt"), certificate)
-            self.assertEqual({pod["status"]["containerStatuses"][0]["image"].split(":")[-1]
-                              for pod in self.release.pods().values()}, {kubernetes.NEXT_TAG})
+            self.assertEqual(self.running_tags(), {kubernetes.NEXT_TAG})
         with load.during("evictions"):
             self.evict_each_role()
         load.stop_http()
@@ -336,6 +336,9 @@ class DefaultValues(ReleaseTest):
         self.release.deploy("upgrade", assignment)
         self.wait_until_healthy()
         self.assertEqual(uids(before) & uids(self.release.pods()), set())
+
+    def running_tags(self):
+        return {kubernetes.tag_of_program(pod) for pod in self.release.pods().values()}
 
     def evict_each_role(self):
         """Evicts one pod of each role at the same time, as the drain of a machine does."""
@@ -438,13 +441,21 @@ class Options(ReleaseTest):
         # Exit status 1 means that some requests were rejected, which is expected under overload.
         result = self.release.ctl(
             "bench", "--addr", f"norikv.{self.release.namespace}.svc:7447", "--keys", "4000",
-            "--value-bytes", "65536", "--callers", "128", "--duration", "20s", "a", check=False)
+            "--value-bytes", "65536", "--callers", "128", "--duration", "20s", "--json", "a",
+            check=False)
         self.assertIn(result.returncode, (0, 1), result.stderr)
+        served = {name: summary["requests"] * 65536 >> 20
+                  for name, summary in json.loads(result.stdout)["operations"].items()}
+        report(f"MiB served under full load: {served}")
+        # The block cache and the write buffers hold 64 MiB each.
+        self.assertGreater(min(served["get"], served["put"]), 64)
         self.wait_until_healthy()
         peaks = {name: int(re.search(r"VmHWM:\s+(\d+)", status)[1]) >> 10
                  for name, pod in self.release.pods("shardhost", "gateway").items()
                  for status in [(kubernetes.process_of(pod) / "status").read_text("utf-8")]}
         report(f"peak memory in MiB under full load: {peaks}")
+        for name in self.release.pods("shardhost"):
+            self.assertGreater(peaks[name], 2 * 64, f"the buffers of {name} were not filled")
         self.expect_no_restarts()
 
 

@@ -49,10 +49,9 @@ def _missing_requirement():
 def _import_image(name, root, config):
     """Imports the files under `root` into containerd as an image with one layer."""
     directory = root.with_suffix(".image")
+    directory.mkdir(exist_ok=True)
     layer = directory / "layer.tar"
-    if not directory.exists():
-        directory.mkdir()
-        command("tar", "-C", root, "-cf", layer, ".")
+    command("tar", "-C", root, "-cf", layer, ".")
     digest = hashlib.sha256(layer.read_bytes()).hexdigest()
     (directory / "config.json").write_text(json.dumps({
         "architecture": command("dpkg", "--print-architecture").stdout.strip(), "os": "linux",
@@ -73,10 +72,13 @@ def _import_images(work):
             env={**os.environ, "DESTDIR": str(work / "programs")})
     command(harness.SOURCE / "deploy/docker/collect", work / "programs", work / "files",
             work / "tools")
-    # The label gives the images different IDs, although they contain the same programs.
     for tag in (VERSION, NEXT_TAG):
+        # The loader ignores data at the end of a program. tag_of_program() reads the last line.
+        for program in (work / "files/usr/bin").iterdir():
+            with program.open("ab") as file:
+                file.write(f"\n{tag}".encode())
         _import_image(f"docker.io/library/norikv-server:{tag}", work / "files", {
-            "Entrypoint": ["norikv-server"], "User": "10001:10001", "Labels": {"tag": tag},
+            "Entrypoint": ["norikv-server"], "User": "10001:10001",
             "Env": ["PATH=/usr/bin", "NORIKV_DATA_DIR=/var/lib/norikv"]})
 
 
@@ -192,6 +194,11 @@ def process_of(pod):
     tasks = command("ctr", "--namespace", "k8s.io", "tasks", "list").stdout
     pid, = (line.split()[1] for line in tasks.splitlines() if line.startswith(container))
     return pathlib.Path("/proc", pid)
+
+
+def tag_of_program(pod):
+    """Returns the tag of the image from which the pod's running executable was loaded."""
+    return (process_of(pod) / "exe").read_bytes().rpartition(b"\n")[2].decode()
 
 
 def runs_hook(process):
