@@ -50,6 +50,7 @@ static void draw_settings(struct sim_world *world)
     struct nk_config *config = &world->config;
     nk_config_defaults(config);
     config->data_dir = "simulated";
+    config->watch.history_bytes = SIM_WATCH_HISTORY_BYTES;
     static const uint32_t shards[] = {1, 2, 3, 8, 64, 1024};
     config->cluster.total_shards = shards[nk_prng_below(prng, NK_COUNT_OF(shards))];
     config->lsm.memtable_bytes = nk_prng_between(prng, 4, 32) * NK_KIB;

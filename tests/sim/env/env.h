@@ -5,8 +5,14 @@
  * fail, and provides the clock, the workers and the log. fs.h provides the file system. */
 
 #include "common/base/map.h"
+#include "common/base/units.h"
 #include "common/env/env.h"
 #include "common/service/service.h"
+
+/* The value of watch.history_bytes for tests that start many shardhosts and do not fill the
+ * history. AddressSanitizer initializes shadow memory for the whole buffer, even if it is never
+ * used, so the default size makes every start expensive. */
+#define SIM_WATCH_HISTORY_BYTES (4 * NK_MIB)
 
 /* ---- Connections (common/env/net.h) ---- */
 

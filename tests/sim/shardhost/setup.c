@@ -148,6 +148,7 @@ static void draw_settings(struct nk_prng *prng, struct nk_config *config)
     config->raft.segment_bytes = nk_prng_between(prng, 4, 64) * NK_KIB;
     config->raft.verify_interval_ms = 500;
     config->disk.reserve_bytes = 0;
+    config->watch.history_bytes = SIM_WATCH_HISTORY_BYTES;
 
     /* Small chunks make snapshot transfers last long enough to overlap with faults. */
     config->raft.snapshot_chunk_bytes = 2 * NK_KIB;

@@ -210,6 +210,7 @@ void fake_env_open(struct fake_env *fake)
     fake->config.node_id = "n1";
     fake->config.data_dir = "/data";
     fake->config.cluster.total_shards = 16;
+    fake->config.watch.history_bytes = SIM_WATCH_HISTORY_BYTES;
     fake->context = (struct nk_service_context){
         .env = &fake->env,
         .config = &fake->config,
