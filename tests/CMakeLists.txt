@@ -12,14 +12,18 @@ if(NOT NK_PYTHON)
 endif()
 # tests/run divides each core into slots, and a test occupies as many slots as its PROCESSORS
 # property specifies. A CPU-bound test occupies a whole core, whereas a system test occupies only
-# one or two slots. The simulator tests get one additional slot (see nk_sim_test).
+# one or two slots. The simulator tests get additional slots (see nk_sim_test), except in the tsan
+# preset, which does not run them.
 set(NK_SLOTS_PER_CORE 6)
-set(sim_slots 1)
 if(NK_SANITIZE)
   set(NK_SLOTS_PER_CORE 4)
-  set(sim_slots 0)
 endif()
-file(GENERATE OUTPUT ${PROJECT_BINARY_DIR}/slots.txt CONTENT "${NK_SLOTS_PER_CORE} ${sim_slots}\n")
+set(NK_SIM_SLOTS 2)
+set(extra_slots ${NK_SIM_SLOTS})
+if(NK_SANITIZE MATCHES "thread")
+  set(extra_slots 0)
+endif()
+file(GENERATE OUTPUT ${PROJECT_BINARY_DIR}/slots.txt CONTENT "${NK_SLOTS_PER_CORE} ${extra_slots}\n")
 add_subdirectory(script)
 add_subdirectory(sim)
 add_subdirectory(stress)

@@ -31,17 +31,17 @@ set(sim_deps gateway shardhost gossip admin archive nk_cluster nk_service nk_pro
 
 nk_program(norikv-sim OWN_ASSERT SOURCES ${sim_sources} DEPS ${sim_deps})
 
-# These tests do not depend on real time, so they start early and run one at a time at the lowest
-# priority while the system tests are waiting. Sanitizer builds have no such idle CPU time.
+# These tests do not depend on real time, so they start early and run at the lowest priority while
+# the system tests are waiting. They are assigned to NK_SIM_SLOTS locks in turn, which prevents them
+# from taking the slots of other tests. The timeout exceeds the duration of a whole run, because a
+# busy machine may give these tests almost no CPU time until the other tests have finished.
 function(nk_sim_test name)
-  if(NK_SANITIZE)
-    add_test(NAME sim.${name} COMMAND norikv-sim ${ARGN})
-    set_tests_properties(sim.${name} PROPERTIES PROCESSORS ${NK_SLOTS_PER_CORE})
-  else()
-    add_test(NAME sim.${name} COMMAND nice -n 19 $<TARGET_FILE:norikv-sim> ${ARGN})
-    set_tests_properties(sim.${name} PROPERTIES RESOURCE_LOCK simulator COST 2000)
-  endif()
-  set_tests_properties(sim.${name} PROPERTIES LABELS sim TIMEOUT 1200)
+  get_directory_property(tests TESTS)
+  list(LENGTH tests count)
+  math(EXPR slot "${count} % ${NK_SIM_SLOTS}")
+  add_test(NAME sim.${name} COMMAND nice -n 19 $<TARGET_FILE:norikv-sim> ${ARGN})
+  set_tests_properties(sim.${name} PROPERTIES
+    LABELS sim RESOURCE_LOCK simulator_${slot} COST 2000 TIMEOUT 2400)
 endfunction()
 
 # The number of seeds and the regression seed file of each tier.

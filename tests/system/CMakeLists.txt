@@ -21,7 +21,7 @@ set(threaded_subjects backup cluster contract ctl data_http http malformed_http2
   ops overload replication startup tls users watch key_watch)
 
 # These tests spend most of their time waiting for timeouts, and use less than a sixth of a core.
-# They occupy one slot instead of two, except in sanitizer builds, which need more CPU time and
+# They occupy one slot instead of two, except under ThreadSanitizer, which needs more CPU time and
 # memory.
 set(idle_subjects backup backup_target clone decommission disaster_recovery membership
   ok_to_stop routing troubleshooting)
@@ -35,7 +35,7 @@ foreach(test_file ${test_files})
     list(APPEND labels threads)
   endif()
   set(slots 2)
-  if(subject IN_LIST idle_subjects AND NOT NK_SANITIZE)
+  if(subject IN_LIST idle_subjects AND NOT NK_SANITIZE MATCHES "thread")
     set(slots 1)
   endif()
   # harness.py exits with status 77 if it skipped every test case.
