@@ -24,7 +24,7 @@ Response = TypeVar("Response", bound=Message)
 logger = logging.getLogger("norikv_client")
 
 # The number of seconds without a response after which a timeout causes a failover. An overloaded
-# gateway pauses a connection for up to 1.5 seconds, and reconnecting would evade the pause.
+# gateway normally pauses a connection for up to 1.5 seconds, and reconnecting would end the pause.
 MAX_SILENCE = 2.0
 
 _CHANNEL_OPTIONS = {
