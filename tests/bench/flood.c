@@ -3,7 +3,7 @@
  * saturates before they do. It overwrites fixed keys, so use it only on disposable clusters.
  *
  *   usage: bench_flood --target IPV4:PORT... (--rate N | --callers N) [--connections 1]
- *                      [--seconds 5] [--timeout 500ms] [--keys 100000]
+ *                      [--seconds 5] [--window 1] [--timeout 500ms] [--keys 100000]
  *
  * --rate starts N calls per second regardless of the responses (an open loop). With --callers, each
  * caller starts a call when its previous call has ended, or 10 ms later if that call failed.
@@ -20,9 +20,9 @@
  *   late       The call was sent, and it failed after that point or expired.
  *   unsent     The call expired while it was waiting for its connection.
  *
- * `successes_by_second` and its mean, `per_second`, exclude that final wait. `generator_cores` is
- * the program's CPU time divided by the elapsed time. Failed calls do not affect the exit
- * status. */
+ * The throughput and the latencies, which are also reported for each --window of seconds, exclude
+ * that final wait. `generator_cores` is the program's CPU time divided by the elapsed time. Failed
+ * calls do not affect the exit status. */
 
 #include <errno.h>
 #include <poll.h>
@@ -54,6 +54,7 @@
  * so an error after this share of the timeout is assumed to be a timeout. */
 #define LATE_PERCENT     85
 
+enum { STATUS_DEADLINE_EXCEEDED = 4, STATUS_RESOURCE_EXHAUSTED = 8 };
 enum call_state { CALL_QUEUED, CALL_SENT, CALL_HAS_RESPONSE, CALL_FINISHED };
 enum outcome { SUCCEEDED, REJECTED, LATE, UNSENT, OUTCOME_COUNT };
 
@@ -68,9 +69,11 @@ static struct {
     uint32_t callers;
     uint32_t connections;
     uint32_t seconds;
+    uint32_t window_seconds;
     uint32_t keys;
     uint64_t timeout_ms;
-} options = {.connections = 1, .seconds = 5, .keys = 100000, .timeout_ms = 500};
+} options = {
+    .connections = 1, .seconds = 5, .window_seconds = 1, .keys = 100000, .timeout_ms = 500};
 
 /* Calls are numbered from 0 in the order in which they start. A call's number determines its
  * connection and its stream ID, so no lookup table is needed. */
@@ -96,7 +99,7 @@ static struct {
     uint64_t backoffs_ended;
 
     uint64_t outcomes[OUTCOME_COUNT];
-    uint32_t successes_by_second[SECONDS_MAX];
+    struct loadgen_results results;
 } run;
 
 static struct loadgen_dataset dataset = {.prefix = "k", .value_bytes = 256};
@@ -143,14 +146,20 @@ static const char *encode_next_request(void)
 
 static void finish_call(uint64_t number, enum outcome outcome)
 {
+    /* Status codes are not decoded, so each outcome is recorded with its most likely status. */
+    static const uint32_t statuses[OUTCOME_COUNT] = {[REJECTED] = STATUS_RESOURCE_EXHAUSTED,
+                                                     [LATE] = STATUS_DEADLINE_EXCEEDED,
+                                                     [UNSENT] = LOADGEN_STATUS_NOT_SENT};
     call_at(number)->state = CALL_FINISHED;
     if (outcome != UNSENT) {
         http2_client_release_stream(client_of(number));
     }
     run.outcomes[outcome]++;
-    uint64_t second = run.now_us / NK_US_PER_SEC;
-    if (outcome == SUCCEEDED && second < options.seconds) {
-        run.successes_by_second[second]++;
+    if (run.now_us < options.seconds * NK_US_PER_SEC) {
+        struct loadgen_response response = {.status = statuses[outcome],
+                                            .key_count = outcome == SUCCEEDED};
+        loadgen_results_add(&run.results, LOADGEN_PUT, &response,
+                            run.now_us - call_at(number)->started_us);
     }
     if (options.callers > 0 && outcome == SUCCEEDED) {
         run.idle_callers++;
@@ -201,7 +210,12 @@ static void start_calls(void)
     for (uint64_t count = take_due_calls(); count > 0; count--) {
         exit_unless(run.call_count - run.oldest_call < CALLS_MAX,
                     "too many unfinished calls; reduce --rate or --timeout");
-        *call_at(run.call_count++) = (struct call){.started_us = run.now_us, .state = CALL_QUEUED};
+        uint64_t number = run.call_count++;
+
+        /* A call of an open loop starts when it was due, even if this program is running late. */
+        uint64_t started_us =
+            options.rate > 0 ? run.call_count * NK_US_PER_SEC / options.rate : run.now_us;
+        *call_at(number) = (struct call){.started_us = started_us, .state = CALL_QUEUED};
     }
 }
 
@@ -259,6 +273,15 @@ static void receive_responses(void)
     }
 }
 
+static void end_due_windows(void)
+{
+    uint64_t window_us = options.window_seconds * NK_US_PER_SEC;
+    run.results.elapsed_us = nk_min_u64(run.now_us, options.seconds * NK_US_PER_SEC);
+    while (run.results.window_start_us + window_us <= run.results.elapsed_us) {
+        loadgen_results_end_window(&run.results, run.results.window_start_us + window_us);
+    }
+}
+
 static void run_calls(void)
 {
     uint64_t started_us = ctl_now_us();
@@ -266,6 +289,7 @@ static void run_calls(void)
     do {
         (void)usleep(POLL_INTERVAL_US);
         run.now_us = ctl_now_us() - started_us;
+        end_due_windows();
         receive_responses();
         start_calls();
         expire_calls();
@@ -279,10 +303,6 @@ static void print_report(void)
 {
     static const char *const outcome_names[OUTCOME_COUNT] = {
         [SUCCEEDED] = "succeeded", [REJECTED] = "rejected", [LATE] = "late", [UNSENT] = "unsent"};
-    double successes = 0;
-    for (size_t i = 0; i < options.seconds; i++) {
-        successes += run.successes_by_second[i];
-    }
     uint64_t closed_connections = 0;
     for (size_t i = 0; i < options.connections; i++) {
         closed_connections += run.clients[i].fd < 0;
@@ -298,8 +318,7 @@ static void print_report(void)
     }
     ctl_json_number(&json, "closed_connections", closed_connections);
     loadgen_json_decimal(&json, "generator_cores", cpu_us / (double)run.now_us);
-    loadgen_json_decimal(&json, "per_second", successes / options.seconds);
-    ctl_json_numbers(&json, "successes_by_second", run.successes_by_second, options.seconds);
+    loadgen_results_write_json(&run.results, &json);
     ctl_json_end(&json);
 }
 
@@ -311,6 +330,7 @@ static void parse_options(int argc, char **argv)
         {"--callers", CTL_OPTION_COUNT, &options.callers},
         {"--connections", CTL_OPTION_COUNT, &options.connections},
         {"--seconds", CTL_OPTION_COUNT, &options.seconds},
+        {"--window", CTL_OPTION_COUNT, &options.window_seconds},
         {"--keys", CTL_OPTION_COUNT, &options.keys},
         {"--timeout", CTL_OPTION_DURATION, &options.timeout_ms},
     };
@@ -329,6 +349,7 @@ static void parse_options(int argc, char **argv)
                 "--connections must be from 1 to 256");
     exit_unless(options.seconds > 0 && options.seconds <= SECONDS_MAX,
                 "--seconds must be from 1 to 600");
+    exit_unless(options.window_seconds > 0, "--window must be positive");
     exit_unless(options.keys > 0, "--keys must be positive");
 }
 
@@ -354,6 +375,7 @@ int main(int argc, char **argv)
     for (size_t i = 0; i < options.connections; i++) {
         http2_client_deinit(&run.clients[i]);
     }
+    loadgen_results_deinit(&run.results);
     loadgen_codec_deinit(&codec);
     loadgen_dataset_deinit(&dataset);
     return 0;

@@ -99,6 +99,16 @@ def load(build, targets, pids, *args, **flags):
     return json.loads(result.stdout)
 
 
+def flood(build, targets, **flags):
+    """Sends puts with bench_flood and returns its result."""
+    command = [str(build / "tests/bench/bench_flood")]
+    for target in targets:
+        command += ["--target", target]
+    for name, value in {"keys": KEYS, **flags}.items():
+        command += [f"--{name}", str(value)]
+    return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+
+
 def fill(build, addresses, *args):
     """Writes every key. Retries after errors, because the cluster may still be bootstrapping."""
     for _ in range(10):
