@@ -125,12 +125,21 @@ static void start_pause(struct throttle *throttle, struct throttle_connection *c
     nk_counter_add(&throttle->pauses, 1);
 }
 
+/* Returns the time from which a queued connection may have its turn. */
+static uint64_t turn_due_us(const struct throttle *throttle,
+                            const struct throttle_connection *connection)
+{
+    return connection->pause_end_us != 0
+               ? nk_max_u64(connection->pause_end_us, throttle->next_resume_us)
+               : 0;
+}
+
 /* Extends a pause that is due to end while the gateway is overloaded. Resuming the connection would
  * cost CPU time for its expired calls, and would only displace another connection. */
 static void extend_pause_if_overloaded(struct throttle *throttle,
                                        struct throttle_connection *connection, uint64_t now_us)
 {
-    if (connection->pause_end_us != 0 && connection->pause_end_us <= now_us &&
+    if (connection->pause_end_us != 0 && turn_due_us(throttle, connection) <= now_us &&
         connection->extension_count < THROTTLE_EXTENSIONS_MAX && is_overloaded(throttle, now_us)) {
         connection->extension_count++;
         schedule_pause_end(throttle, connection, now_us);
@@ -190,12 +199,13 @@ void throttle_record_read(struct throttle *throttle, struct throttle_connection 
 
 /* ---- Turns ---- */
 
-static void end_turn(struct throttle *throttle)
+static void end_turn(struct throttle *throttle, uint64_t now_us)
 {
     struct throttle_connection *connection = throttle->turn;
     throttle->turn = NULL;
     if (connection->mode == THROTTLE_DRAINING) {
         connection->pause_end_us = 0;
+        throttle->next_resume_us = now_us + THROTTLE_PERIOD_US;
         (void)set_mode(throttle, connection, THROTTLE_READING);
     }
 }
@@ -209,7 +219,7 @@ static void start_turn(struct throttle *throttle, struct throttle_connection *co
     nk_counter_add(&throttle->turns, 1);
     if (!set_mode(throttle, connection,
                   connection->pause_end_us != 0 ? THROTTLE_DRAINING : THROTTLE_READING)) {
-        end_turn(throttle);
+        end_turn(throttle, now_us);
     }
 }
 
@@ -217,13 +227,14 @@ uint64_t throttle_tick(struct throttle *throttle, uint64_t now_us)
 {
     throttle->tick_count++;
     if (throttle->turn != NULL && now_us >= throttle->turn_end_us) {
-        end_turn(throttle);
+        end_turn(throttle, now_us);
     }
     uint64_t next_us = UINT64_MAX;
     NK_LIST_FOR_EACH_SAFE (struct throttle_connection, connection, &throttle->queue, link) {
         extend_pause_if_overloaded(throttle, connection, now_us);
-        if (connection->pause_end_us > now_us) {
-            next_us = nk_min_u64(next_us, connection->pause_end_us);
+        uint64_t due_us = turn_due_us(throttle, connection);
+        if (due_us > now_us) {
+            next_us = nk_min_u64(next_us, due_us);
         } else if (throttle->turn == NULL) {
             start_turn(throttle, connection, now_us);
         }

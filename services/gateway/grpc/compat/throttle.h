@@ -133,6 +133,11 @@ struct throttle {
     struct throttle_connection *turn;
     uint64_t turn_end_us;
 
+    /* The earliest time at which another pause can end. Pauses end at least one period apart,
+     * because processing the expired calls of several connections in a row would delay all other
+     * connections, including the one that has just been resumed. */
+    uint64_t next_resume_us;
+
     /* The number of calls that all connections have wasted, which is halved in each period. */
     size_t wasted_count;
     uint64_t period;

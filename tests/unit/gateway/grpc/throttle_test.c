@@ -245,7 +245,7 @@ Test(gateway_throttle, a_pause_is_extended_a_limited_number_of_times_during_an_o
     }
 }
 
-Test(gateway_throttle, the_expired_calls_of_one_connection_do_not_extend_another_pause)
+Test(gateway_throttle, pauses_end_one_period_apart_after_an_overload)
 {
     cr_assert(read_calls(&first, 1000, 1000));
     cr_assert(read_calls(&second, 1000, 1000));
@@ -253,6 +253,9 @@ Test(gateway_throttle, the_expired_calls_of_one_connection_do_not_extend_another
     (void)tick();
     cr_assert_eq(first.mode, THROTTLE_DRAINING);
     cr_assert_not(read_calls(&first, 1000, 1000));
+    cr_assert_eq(tick(), now_us + THROTTLE_PERIOD_US);
+    cr_assert_eq(second.mode, THROTTLE_BLOCKED);
+    now_us += THROTTLE_PERIOD_US;
     (void)tick();
     cr_expect_eq(second.mode, THROTTLE_DRAINING);
 }
