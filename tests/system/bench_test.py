@@ -64,6 +64,12 @@ class Bench(DataCtlTest):
         self.assertEqual(process.wait(harness.TIMEOUT_S), 2)
         self.assertEqual(self.export("norikv-bench/"), [])
 
+    def test_a_short_timeout_does_not_prevent_loading_and_deleting(self):
+        code, output, error = self.ctl(*SHORT, "--keys", "5000", "--timeout", "1ms", "--json", "c")
+        self.assertIn(code, (0, 1), error)
+        self.assertEqual(json.loads(output)["keys"], 5000)
+        self.assertEqual(self.export("norikv-bench/"), [])
+
     def test_table_and_progress(self):
         terminal = Terminal(self, (*SHORT, "a"), ("stderr",))
         code, output = terminal.finish()
@@ -74,7 +80,10 @@ class Bench(DataCtlTest):
 
     def test_invalid_arguments(self):
         for words, message in (((), "one or more of the workloads"),
-                               (("a", "g"), "one or more of the workloads"),
+                               (("a", "g"), '"g"; expected one or more of the workloads'),
+                               (("a", "--rate", "0"), "--rate must"),
+                               (("a", "--callers", "0"), "--callers must"),
+                               (("a", "--keys", "0"), "--keys must be at least 1"),
                                (("a", "--batch", "0"), "--batch must"),
                                (("a", "--batch", "9", "--keys", "8"), "--keys must"),
                                (("a", "--batch", "3", "--value-bytes", "1000000"), "2 MiB"),

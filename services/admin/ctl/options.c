@@ -142,8 +142,8 @@ static bool parse_option(const struct ctl_option *options, size_t count, const c
         reason, "%s %s%s", option->name, value,
         is_version
             ? ": invalid version; expected TERM.INDEX, such as 1.42, or none for a missing key"
-            : ": invalid duration; expected an integer with a unit, such as 500ms, 30s, 5m, 2h or "
-              "7d");
+            : ": invalid duration; expected a positive integer with a unit, such as 500ms, 30s, "
+              "5m, 2h or 7d");
     return false;
 }
 

@@ -24,6 +24,9 @@
 #define WINDOWS_MAX         100000
 #define DURATION_MS_MAX     (7 * 24 * 3600 * NK_MS_PER_SEC)
 
+/* The initial value of --callers and --rate, which shows that the option was not specified. */
+#define UNSPECIFIED         UINT32_MAX
+
 /* The prefix of a run ends with 16 hexadecimal digits and a slash. */
 #define RUN_ID_BYTES        17
 
@@ -50,14 +53,16 @@ static const char help[] =
     "  --value-bytes N   size of each value; default 256\n"
     "  --batch N         keys per request, except for scans; default 1\n"
     "  --rate N          start N requests per second\n"
-    "  --callers N       maximum number of requests in flight; default 64, or 1024 with --rate\n"
-    "  --connections N   connections to each address; default 1\n"
+    "  --callers N       maximum number of requests in flight, up to 16384; default 64, or 1024\n"
+    "                    with --rate\n"
+    "  --connections N   connections to each address, up to 64; default 1\n"
     "  --duration TIME   how long to measure each workload; default 10s\n"
     "  --warmup TIME     how long to run each workload before measuring, or 0s; default 1s\n"
     "  --interval TIME   length of the windows in the JSON output; default 1s\n"
     "  --prefix PREFIX   create the random prefix under PREFIX; default "
     "norikv-bench/\n" CTL_ADDRESS_HELP
-    "  --timeout TIME    time limit of each call; default 5s, or 30s while loading and deleting\n"
+    "  --timeout TIME    time limit of each call of a workload; default 5s. Calls that load or\n"
+    "                    delete the keys are allowed at least 30s\n"
     "  --json            print one line of JSON for each workload\n" CTL_CREDENTIALS_HELP "\n"
     "Exit status: 0 if every measured request succeeded; 1 if some failed; 2 if the command was\n"
     "interrupted, or on any other error.\n"
@@ -84,10 +89,6 @@ struct bench {
 /* Returns an error message, or NULL if the command line is valid. */
 static const char *validate_arguments(const struct bench *bench)
 {
-    bool has_workloads = bench->command.argument_count > 0;
-    for (int i = 0; i < bench->command.argument_count; i++) {
-        has_workloads &= loadgen_find_workload(bench->workloads[i]) != NULL;
-    }
     const struct loadgen_config *config = &bench->config;
     uint64_t key_bytes = strlen(bench->parent_prefix) + RUN_ID_BYTES + LOADGEN_KEY_DIGITS;
     uint64_t request_bytes =
@@ -98,11 +99,12 @@ static const char *validate_arguments(const struct bench *bench)
         bool is_valid;
         const char *error;
     } checks[] = {
-        {has_workloads, "expected one or more of the workloads put, get, a, b, c, d, e and f"},
         {config->batch > 0 && config->batch <= NK_BATCH_OPS_MAX, "--batch must be from 1 to 1000"},
+        {bench->initial_keys > 0, "--keys must be at least 1"},
         {bench->initial_keys >= config->batch, "--keys must be at least the batch size"},
         {bench->dataset.value_bytes <= NK_VALUE_BYTES_MAX, "--value-bytes must be at most 1048576"},
-        {config->callers <= LOADGEN_CALLERS_MAX, "--callers must be at most 16384"},
+        {config->callers > 0 && config->callers <= LOADGEN_CALLERS_MAX,
+         "--callers must be from 1 to 16384"},
         {config->rate <= LOADGEN_RATE_MAX, "--rate must be at most 1000000"},
         {bench->connections > 0 && bench->connections <= CONNECTIONS_MAX,
          "--connections must be from 1 to 64"},
@@ -123,10 +125,35 @@ static const char *validate_arguments(const struct bench *bench)
     return NULL;
 }
 
+/* Returns false and sets `reason` unless the arguments are one or more known workloads. */
+static bool validate_workloads(const struct bench *bench, struct nk_text *reason)
+{
+    int count = 0;
+    while (count < bench->command.argument_count &&
+           loadgen_find_workload(bench->workloads[count]) != NULL) {
+        count++;
+    }
+    if (count < bench->command.argument_count) {
+        nk_text_printf(reason, "unknown workload \"%.64s\"; ", bench->workloads[count]);
+    } else if (count > 0) {
+        return true;
+    }
+    nk_text_add(reason, "expected one or more of the workloads put, get, a, b, c, d, e and f");
+    return false;
+}
+
+/* Returns a client for the calls that are not measured. A short --timeout does not apply to them,
+ * because it would prevent the deletion of the keys after a run that overloaded the cluster. */
+static struct client unmeasured_client(const struct bench *bench, struct nk_arena *arena)
+{
+    struct client client = ctl_client(&bench->command.common, arena);
+    client.timeout_ms = nk_max_u64(client.timeout_ms, CTL_BULK_TIMEOUT_MS_DEFAULT);
+    return client;
+}
+
 /* Reads a key through every address, so that a wrong address or missing permission is reported
  * before anything is written. Returns false and sets `reason` on failure. */
-static bool probe_addresses(struct bench *bench, const struct client *client,
-                            struct nk_text *reason)
+static bool probe_addresses(struct bench *bench, struct nk_text *reason)
 {
     static const struct client_method method = {
         .path = "/norikv.v1.Kv/Get",
@@ -134,10 +161,11 @@ static bool probe_addresses(struct bench *bench, const struct client *client,
     };
     Norikv__V1__GetRequest request = NORIKV__V1__GET_REQUEST__INIT;
     request.key = nk_binary_of(loadgen_dataset_key(&bench->dataset, 0));
-    for (size_t i = 0; i < client->nodes->count; i++) {
+    const struct client client = unmeasured_client(bench, &bench->command.arena);
+    for (size_t i = 0; i < client.nodes->count; i++) {
         struct client_nodes node = {
-            .items = &client->nodes->items[i], .count = 1, .is_subset = client->nodes->count > 1};
-        struct client single = *client;
+            .items = &client.nodes->items[i], .count = 1, .is_subset = client.nodes->count > 1};
+        struct client single = client;
         single.nodes = &node;
         ProtobufCMessage *response;
         if (client_call(&single, &method, &request.base, &response, reason) != CLIENT_OK) {
@@ -181,7 +209,7 @@ static bool write_all_keys(struct bench *bench, Norikv__V1__Op__OpCase type, uin
     bool is_put = type == NORIKV__V1__OP__OP_PUT;
     struct bulk_write bulk = {.bench = bench, .key_count = key_count};
     ctl_progress_init(&bulk.progress, is_put ? "Loaded" : "Deleted", false);
-    struct client client = ctl_bulk_client(&bench->command.common, NULL);
+    struct client client = unmeasured_client(bench, NULL);
 
     /* The addresses have been probed, so refused connections indicate a restart. */
     client.connect_ms = client.timeout_ms;
@@ -276,7 +304,7 @@ static enum ctl_exit run_benchmark(struct bench *bench, const struct client *cli
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
     struct client_pool *pool = NULL;
-    if (probe_addresses(bench, client, &reason)) {
+    if (probe_addresses(bench, &reason)) {
         pool = client_pool_open(client, bench->connections * client->nodes->count, &reason);
     }
     if (pool == NULL) {
@@ -312,12 +340,19 @@ static enum ctl_exit configure_and_run(struct bench *bench)
     char message[256];
     struct nk_text reason;
     nk_text_init(&reason, message, sizeof message);
-    if (!parse_warmup(bench, &reason)) {
+    if (!validate_workloads(bench, &reason) || !parse_warmup(bench, &reason)) {
         return ctl_fail(bench->command.name, message);
     }
     struct client client = ctl_client(&bench->command.common, &bench->command.arena);
     bench->config.timeout_ms = client.timeout_ms;
-    if (bench->config.callers == 0) {
+    if (bench->config.rate == 0) {
+        return ctl_fail(bench->command.name,
+                        "--rate must be at least 1; omit it for a closed loop");
+    }
+    if (bench->config.rate == UNSPECIFIED) {
+        bench->config.rate = 0;
+    }
+    if (bench->config.callers == UNSPECIFIED) {
         bench->config.callers = bench->config.rate > 0 ? OPEN_LOOP_CALLERS : CLOSED_LOOP_CALLERS;
     }
     const char *error = validate_arguments(bench);
@@ -342,7 +377,11 @@ enum ctl_exit ctl_bench(int argc, char **argv)
         .warmup = "1s",
         .initial_keys = 100000,
         .connections = 1,
-        .config = {.batch = 1, .duration_ms = 10000, .interval_ms = 1000},
+        .config = {.batch = 1,
+                   .rate = UNSPECIFIED,
+                   .callers = UNSPECIFIED,
+                   .duration_ms = 10000,
+                   .interval_ms = 1000},
         .dataset.value_bytes = 256,
     };
     const struct ctl_option options[] = {
