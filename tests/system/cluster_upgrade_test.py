@@ -112,8 +112,7 @@ class RecordedReleases(Fixture):
 
     def for_each_release(self, check):
         versions = sorted({path.stem for path in GOLDEN.glob("*.json")} - {"0.5.0"})
-        if not versions:
-            self.skipTest("no release after 0.5.0 has a fixture yet; see capture_cluster.py")
+        self.assertIn("0.9.0", versions)
         for version in versions:
             with self.subTest(version):
                 self.unpack(version)
