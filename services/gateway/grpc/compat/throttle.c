@@ -76,6 +76,8 @@ static void start_next_period(struct throttle *throttle, struct throttle_connect
     } else if (is_wasteful(connection, calls->rejected + calls->canceled)) {
         bool is_catching_up =
             remaining_us >= connection->previous_remaining_us + THROTTLE_PROGRESS_US;
+
+        /* The count stays at 0 while the gateway is not overloaded. Progress raises it to 1. */
         unsigned periods =
             connection->periods_until_pause > 0 ? connection->periods_until_pause : 1;
         connection->periods_until_pause = is_catching_up ? periods : periods - 1;
