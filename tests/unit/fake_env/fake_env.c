@@ -201,7 +201,7 @@ void fake_env_open(struct fake_env *fake)
         .clock = {&clock_ops, fake},
         .fs = sim_fs_handle(fake->fs),
         .net = sim_net_handle(&fake->net),
-        .worker = {&worker_ops, fake},
+        .worker = {.ops = &worker_ops, .ctx = fake},
         .log = {&log_ops, fake, NK_LOG_DEBUG},
         .meta = sim_meta_handle(&fake->meta),
         .random_seed = 7,
