@@ -35,8 +35,7 @@ class OkToStop(unittest.TestCase):
 
     def wait_until_healthy(self):
         for node in self.nodes:
-            harness.wait_for(lambda node=node: health(node)["status"] == "healthy",
-                             f"{node.node_id} to report a healthy cluster")
+            harness.wait_healthy(node)
 
     def expect_allowed(self, node_id, via=0):
         result = ctl(self.nodes[via], "ok-to-stop", "--wait", "30s", node_id)

@@ -128,23 +128,20 @@ class ThreeNodes(unittest.TestCase):
         for i in range(KEYS):
             self.put(self.nodes[i % 3], f"key{i}", "first")
         # Wipe a majority of the nodes, one at a time.
-        for empty in self.nodes[:2]:
+        for empty, other in zip(self.nodes, self.nodes[1:]):
             empty.kill()
             shutil.rmtree(empty.data_dir)
             empty.start(wait=False)
             empty.wait_ready()
-            # The gateway's last reports may predate the moment at which the node became ready.
-            # This call returns after the gateway has collected new reports.
-            harness.ok_to_stop(empty)
-            self.assertEqual(self.degraded(empty), 0)
+            other.kill()
+            self.expect_values(empty, "first")
+            for i in range(KEYS):
+                self.put(empty, f"new{i}", empty.node_id)
+        self.nodes[2].start()
         for node in self.nodes:
             self.expect_values(node, "first")
+            harness.wait_healthy(node)
         self.assertEqual(len(self.bootstrapped_clusters()), 1)
-
-    @staticmethod
-    def degraded(node):
-        health = json.loads(node.http("gateway", "GET", "/health").body)
-        return sum(shard["status"] == "degraded" for shard in health["shards"])
 
     def has_grown(self, node):
         """Returns whether every shard has three voters and the leaders are evenly distributed."""

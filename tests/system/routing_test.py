@@ -36,12 +36,6 @@ def wait_relayed(gateway, count):
                      f"{gateway.node_id} to reach {count} shardhosts through relays")
 
 
-def wait_healthy(gateway):
-    harness.wait_for(
-        lambda: b'"status":"healthy"' in gateway.http("gateway", "GET", "/health").body[:100],
-        f"{gateway.node_id} to report a healthy cluster")
-
-
 class RoutingTest(unittest.TestCase):
     def start_nodes(self, count, *flags):
         """Starts a cluster in which every node leads some shards."""
@@ -53,7 +47,7 @@ class RoutingTest(unittest.TestCase):
             node.start(wait=False)
         for node in nodes:
             node.wait_ready()
-        wait_healthy(nodes[0])
+        harness.wait_healthy(nodes[0])
         self.expect_service(self.connect(nodes[0]), "no fault")
         harness.wait_for(lambda: all(node.metric("raft_leader") > 0 for node in nodes),
                          "every node to lead a shard")
@@ -104,7 +98,7 @@ class PartialPartitions(RoutingTest):
             self.expect_service(client, "through the relay")
             network.heal(first, other)
             wait_relayed(first, 0)
-            wait_healthy(first)
+            harness.wait_healthy(first)
 
     def test_a_standalone_gateway_reaches_every_shardhost_through_the_others(self):
         secret = keys.Keys()
@@ -119,7 +113,7 @@ class PartialPartitions(RoutingTest):
             "large packets lost": (lambda node: network.drop_large_packets(gateway, node),
                                    lambda node: network.pass_large_packets(gateway, node)),
         }
-        wait_healthy(gateway)
+        harness.wait_healthy(gateway)
         for situation, (inject, heal_fault) in faults.items():
             leader = max(nodes, key=lambda node: node.metric("raft_leader"))
             inject(leader)
@@ -154,7 +148,7 @@ class PartialPartitions(RoutingTest):
             self.expect_service(self.connect(gateway), "two links down from the start")
             result = secret.ctl(gateway, "user", "list")
             self.assertEqual(result.returncode, 0, result.stderr)
-            wait_healthy(gateway)
+            harness.wait_healthy(gateway)
             gateway.stop()
             network.heal(gateway, *others)
 
@@ -170,7 +164,7 @@ class SlowLinks(RoutingTest):
         gateway = self.network.add_gateway(3, *self.flags)
         network.delay(gateway, *nodes, round_trip_ms=500)
         gateway.start()
-        wait_healthy(gateway)
+        harness.wait_healthy(gateway)
         self.expect_service(self.connect(gateway), "500 ms away")
         result = secret.ctl(gateway, "user", "list")
         self.assertEqual(result.returncode, 0, result.stderr)
@@ -183,7 +177,7 @@ class SlowLinks(RoutingTest):
         flags = ("--total-shards", "1", *LONG_TIMERS)
         node = test_network.add_node(0, *flags).start()
         gateway = test_network.add_gateway(1, *network.seed_flags([0]), *flags).start()
-        wait_healthy(gateway)
+        harness.wait_healthy(gateway)
         client = self.connect(gateway)
 
         # Transferring one value takes longer than the timeout after which a link is considered

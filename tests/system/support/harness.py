@@ -393,6 +393,15 @@ class Node(Process):
                 "--set", f"server.http_port_step={self.step}")
 
 
+def wait_healthy(node):
+    """Waits for /health, which unlike `norikvctl status` does not require the cluster's secret."""
+    def is_healthy():
+        with contextlib.suppress(OSError, http.client.HTTPException):
+            return json.loads(node.http("gateway", "GET", "/health").body)["status"] == "healthy"
+        return False
+    wait_for(is_healthy, f"{node.node_id} to report a healthy cluster")
+
+
 def ok_to_stop(node):
     """Returns whether `norikvctl ok-to-stop` allows the node to be stopped."""
     command = [BUILD / "services/admin/ctl/norikvctl", "ok-to-stop", node.node_id,

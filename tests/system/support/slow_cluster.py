@@ -43,12 +43,9 @@ def wait_for_stable_leaders(nodes, stable_s=10):
 
 
 def wait_healthy(nodes):
-    """Waits for /health, which unlike `norikvctl status` does not require the cluster's secret."""
     for node in nodes:
         node.wait_ready()
-        harness.wait_for(
-            lambda node=node: operated_cluster.page(node, "gateway", "/health").get("status") ==
-            "healthy", f"{node.node_id} to report a healthy cluster")
+        harness.wait_healthy(node)
 
 
 class Requests:
