@@ -7,10 +7,9 @@ import signal
 import socket
 import subprocess
 
-from cli_test import LONG_TIMEOUT
-from data_ctl_test import DataCtlTest, Terminal, parse_jsonl, start
 from support import harness
 from support.keys import Keys
+from support.norikvctl import LONG_TIMEOUT, DataCtlTest, Terminal, parse_jsonl, start
 
 # An open loop makes the same number of requests however slow the machine is.
 SHORT = ("bench", "--keys", "200", "--rate", "1000", "--warmup", "0s", "--duration", "200ms")

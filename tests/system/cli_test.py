@@ -8,7 +8,6 @@ import json
 import os
 import re
 import shutil
-import socket
 import subprocess
 import tarfile
 import unittest
@@ -17,70 +16,11 @@ import grpc
 
 from support import harness
 from support.keys import Keys, bearer, settings
-
-PROGRAM = str(harness.BUILD / "services/admin/ctl/norikvctl")
-# This timeout only guards against hangs.
-LONG_TIMEOUT = ("--timeout", "60s")
-SHARDS = ("--total-shards", "4")
-
-
-def ctl(addresses, *words, stdin=b"", text=True):
-    """Runs norikvctl with NORIKV_ADDR set to `addresses`. Returns its exit status, stdout and
-    stderr."""
-    result = subprocess.run([PROGRAM, *LONG_TIMEOUT, *words], input=stdin, capture_output=True,
-                            check=False, timeout=harness.TIMEOUT_S,
-                            env={**os.environ, "NORIKV_ADDR": addresses})
-    return (result.returncode, result.stdout.decode() if text else result.stdout,
-            result.stderr.decode())
-
-
-def ctl_json(addresses, *words):
-    """Returns the JSON output of a command. A negative result (exit status 1) is also accepted."""
-    code, output, error = ctl(addresses, "--json", *words)
-    assert code in (0, 1) and output, (code, error)
-    return json.loads(output)
-
-
-def addresses_of(nodes):
-    return ",".join(f"127.0.0.1:{node.rpc_port}" for node in nodes)
+from support.norikvctl import LONG_TIMEOUT, PROGRAM, SHARDS, CliTest, addresses_of, ctl, ctl_json
 
 
 def wait_until_healthy(addresses, *options):
     harness.wait_for(lambda: ctl(addresses, "status", *options)[0] == 0, "a healthy cluster")
-
-
-class CliTest(unittest.TestCase):
-    def start_all(self, processes):
-        for process in processes:
-            self.addCleanup(process.kill)
-            process.start(wait=False)
-        for process in processes:
-            process.wait_ready()
-        return processes
-
-    def start_cluster(self, *flags):
-        return self.start_all(harness.make_cluster(self._testMethodName[5:25], 3, *SHARDS, *flags))
-
-    def start_separate_roles(self, *flags):
-        """Starts one node whose roles have their own addresses and data directories, as they do in
-        containers. Returns the gateway's address."""
-        port = harness.free_port()
-        seed = f"127.0.{harness.ROLES.index('gossip')}.10:{port}"
-        self.start_all([
-            harness.Role(harness.make_directory(f"{self._testMethodName[5:20]}-{role}"), role,
-                         "--seed-nodes", seed, *SHARDS, *settings(cluster__bootstrap_expect=1),
-                         *flags, host=f"127.0.{i}.10", rpc_port=port)
-            for i, role in enumerate(harness.ROLES)])
-        return f"127.0.{harness.ROLES.index('gateway')}.10:{port}"
-
-    def unused_address(self, listen=False):
-        """Returns an address that refuses connections or, if `listen` is set, never responds."""
-        listener = socket.socket()
-        self.addCleanup(listener.close)
-        listener.bind(("127.0.0.1", 0))
-        if listen:
-            listener.listen()
-        return f"127.0.0.1:{listener.getsockname()[1]}"
 
 
 class CommandLine(unittest.TestCase):

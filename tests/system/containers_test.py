@@ -10,9 +10,9 @@ import re
 import signal
 import time
 
-from leader_aware_test import LeaderAwareClient
 from support import clients, harness, podman
 from support.keys import Keys
+from support.leader_aware import LeaderAwareClient
 
 NODES = range(3)
 TARGETS = ("server", *harness.ROLES)

@@ -5,29 +5,21 @@ import json
 import os
 import pty
 import re
-import select
 import signal
 import subprocess
 import termios
 
-from cli_test import LONG_TIMEOUT, PROGRAM, CliTest, addresses_of, ctl, ctl_json
 from support import harness, operated_cluster
 from support.keys import Keys
+from support.norikvctl import (CliTest, DataCtlTest, Terminal, addresses_of, ctl, ctl_json, jsonl,
+                               parse_jsonl, start)
 
 # This many lines are more than an import has in flight.
 MANY = 12000
 
 
-def jsonl(items):
-    return "".join(json.dumps(item) + "\n" for item in items).encode()
-
-
 def numbered(prefix, count, value="v"):
     return [{"key": f"{prefix}{i:07}", "value": f"{value}{i}"} for i in range(count)]
-
-
-def parse_jsonl(text):
-    return [json.loads(line) for line in text.split("\n")[:-1]]
 
 
 def reported_lines(error, label, line_count):
@@ -36,65 +28,6 @@ def reported_lines(error, label, line_count):
     ranges = match[1].replace(" to the end", f"-{line_count}").split(", ") if match else []
     bounds = [[int(number) for number in text.split("-")] for text in ranges]
     return {line for bound in bounds for line in range(bound[0], bound[-1] + 1)}
-
-
-def start(case, addresses, *words, **streams):
-    process = subprocess.Popen([PROGRAM, "--addr", addresses, *LONG_TIMEOUT, *words], **streams)
-    case.addCleanup(process.__exit__, None, None, None)
-    case.addCleanup(process.kill)
-    return process
-
-
-class Terminal:
-    """Runs norikvctl with the given standard streams connected to a pseudoterminal."""
-
-    def __init__(self, case, words, streams):
-        self.master, slave = pty.openpty()
-        case.addCleanup(os.close, self.master)
-        defaults = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE}
-        self.process = start(case, case.node.rpc_address, *words,
-                             **{**defaults, **dict.fromkeys(streams, slave)})
-        os.close(slave)
-        self.screen = ""
-
-    def read(self):
-        """Appends output to `screen`, and returns False when the program has exited."""
-        assert select.select([self.master], [], [], harness.TIMEOUT_S)[0], self.screen
-        try:
-            self.screen += os.read(self.master, 65536).decode()
-        except OSError:
-            return False
-        return True
-
-    def answer(self, prompt, text):
-        while prompt not in self.screen:
-            assert self.read(), self.screen
-        os.write(self.master, text.encode())
-
-    def finish(self):
-        """Returns the exit status and the output that did not go to the terminal."""
-        while self.read():
-            pass
-        output = self.process.communicate()[0]
-        return self.process.returncode, (output or b"").decode()
-
-
-class DataCtlTest(harness.NodeTest):
-    flags = ("--total-shards", "8")
-
-    def ctl(self, *words, stdin=b""):
-        return ctl(self.node.rpc_address, *words, stdin=stdin)
-
-    def output(self, *words, stdin=b""):
-        code, output, error = self.ctl(*words, stdin=stdin)
-        self.assertEqual((code, error), (0, ""))
-        return output
-
-    def load(self, items):
-        self.output("import", stdin=jsonl(items))
-
-    def export(self, *words):
-        return parse_jsonl(self.output("export", *words))
 
 
 class Commands(DataCtlTest):

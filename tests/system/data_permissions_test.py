@@ -14,7 +14,7 @@ import grpc
 
 from support import harness
 from support.keys import bearer, settings
-from users_test import UsersTest
+from support.users import UsersTest
 
 ROUNDS = 200 if harness.LONG else 4
 REQUESTS_PER_ROUND = 400

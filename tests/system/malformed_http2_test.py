@@ -17,73 +17,18 @@ import unittest
 import grpc
 
 from support import clients, harness
-
-PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = (
-    0, 1, 3, 4, 6, 7, 8, 9)
-END_STREAM, END_HEADERS, ACK = 1, 4, 1
-# The identifier of SETTINGS_INITIAL_WINDOW_SIZE.
-INITIAL_WINDOW_SIZE = 4
-CANCEL = struct.pack(">I", 8)
-
-PUT = "/norikv.v1.Kv/Put"
-WATCH = "/norikv.v1.Meta/WatchCluster"
-HEALTH_WATCH = "/grpc.health.v1.Health/Watch"
-REFLECTION = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
-# A serialized PutRequest with a key and a value.
-VALID_PUT = b"\x0a\x07hostile\x12\x01v"
-
-OK, INVALID_ARGUMENT, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNIMPLEMENTED, UNAVAILABLE = (
-    "0", "3", "4", "8", "12", "14")
+from support.http2 import (ACK, CANCEL, CONTINUATION, DATA, DEADLINE_EXCEEDED, END_HEADERS,
+                           END_STREAM, HEADERS, HEALTH_WATCH, INITIAL_WINDOW_SIZE, INVALID_ARGUMENT,
+                           OK, PING, PREFACE, PUT, REFLECTION, RESOURCE_EXHAUSTED, RST_STREAM,
+                           SETTINGS, UNAVAILABLE, UNIMPLEMENTED, VALID_PUT, WATCH, WINDOW_UPDATE,
+                           Connection, call, for_streams, frame, headers, literal, message,
+                           open_stream)
 
 REQUEST_MAX = 2 << 20
 # The gateway's memory limit for gRPC.
 MEMORY_MAX = 512 << 20
 # An allowance for the gateway's other memory, allocator caches and sanitizer overhead.
 MEMORY_OVERHEAD = 1 << 30
-
-
-def frame(kind, flags, stream, body=b""):
-    return (struct.pack(">I", len(body))[1:] + bytes([kind, flags]) + struct.pack(">I", stream)
-            + body)
-
-
-def literal(name, value):
-    """Encodes an HPACK literal header field without indexing or Huffman coding."""
-    def text(data):
-        size, length = len(data), b""
-        if size < 127:
-            return bytes([size]) + data
-        size -= 127
-        while size >= 128:
-            length += bytes([size % 128 + 128])
-            size //= 128
-        return b"\x7f" + length + bytes([size]) + data
-    return b"\0" + text(name) + text(value)
-
-
-def headers(path, **more):
-    fields = {b":method": b"POST", b":scheme": b"http", b":path": path.encode(),
-              b":authority": b"x", b"te": b"trailers", b"content-type": b"application/grpc"}
-    fields.update((name.replace("_", "-").encode(), value) for name, value in more.items())
-    return b"".join(literal(name, value) for name, value in fields.items())
-
-
-def message(body, compressed=0, length=None):
-    return struct.pack(">BI", compressed, len(body) if length is None else length) + body
-
-
-def open_stream(stream, path, **more):
-    return frame(HEADERS, END_HEADERS, stream, headers(path, **more))
-
-
-def call(stream, path, body, end=True):
-    return open_stream(stream, path) + frame(DATA, END_STREAM if end else 0, stream, body)
-
-
-def for_streams(count, make):
-    return b"".join(make(2 * number + 1) for number in range(count))
-
 
 # Each entry holds the bytes to send on a new connection and the expected status of stream 1, or
 # None if no status is expected.
@@ -141,85 +86,6 @@ SESSIONS = {
     "frame of 16 MiB": (b"\xff\xff\xff\0\0\0\0\0\1", None),
     "garbage": (bytes(range(256)) * 8, None),
 }
-
-
-class Connection:
-    """An HTTP/2 connection that has completed the SETTINGS exchange. Received frames are stored as
-    (kind, flags, stream, body) tuples."""
-
-    def __init__(self, address, source=None):
-        host, port = address.rsplit(":", 1)
-        self.socket = socket.create_connection((host, int(port)), timeout=harness.TIMEOUT_S,
-                                               source_address=source and (source, 0))
-        self.socket.setblocking(False)
-        # The bytes that have not been sent yet.
-        self.unsent = PREFACE + frame(SETTINGS, 0, 0)
-        self.received = b""
-        self.frames = []
-        self.open = True
-        harness.wait_for(lambda: self.pump() or self.frames, "the server's settings")
-        self.settings = next(body for kind, _, _, body in self.frames if kind == SETTINGS)
-        self.send(frame(SETTINGS, ACK, 0))
-
-    def pump(self):
-        """Sends and receives as much as possible without blocking."""
-        try:
-            if self.unsent:
-                self.unsent = self.unsent[self.socket.send(self.unsent[:1 << 20]):]
-        except BlockingIOError:
-            pass
-        except OSError:
-            self.open = False
-        try:
-            data = self.socket.recv(1 << 18)
-            self.received += data
-            self.open = self.open and data != b""
-        except BlockingIOError:
-            pass
-        except OSError:
-            self.open = False
-        while len(self.received) >= 9:
-            size = int.from_bytes(self.received[:3], "big")
-            if len(self.received) < 9 + size:
-                return
-            kind, flags = self.received[3:5]
-            stream = int.from_bytes(self.received[5:9], "big")
-            self.frames.append((kind, flags, stream, self.received[9:9 + size]))
-            self.received = self.received[9 + size:]
-
-    def send(self, data):
-        """Blocks until all data has been sent or the peer closes the connection."""
-        self.unsent += data
-        harness.wait_for(lambda: self.pump() or not self.unsent or not self.open,
-                         "the data to be sent")
-
-    def status(self, stream):
-        """Waits for the grpc-status of a stream. Returns None if the connection closes first."""
-        def poll_status():
-            self.pump()
-            for kind, _, frame_stream, body in self.frames:
-                found = re.search(rb"grpc-status.(\d+)", body, re.DOTALL)
-                if kind == HEADERS and frame_stream == stream and found:
-                    return found.group(1).decode()
-            return None if self.open else "closed"
-        result = harness.wait_for(poll_status, f"a status of stream {stream}")
-        return None if result == "closed" else result
-
-    def sync(self):
-        """Waits for a PING acknowledgment, which shows that the server has read all prior data."""
-        self.send(frame(PING, 0, 0, b"settled?"))
-        harness.wait_for(lambda: self.pump() or not self.open or any(
-            kind == PING and flags & ACK and body == b"settled?"
-            for kind, flags, _, body in self.frames), "the PING acknowledgment")
-
-    def received_goaway(self):
-        self.pump()
-        return any(kind == GOAWAY for kind, _, _, _ in self.frames)
-
-    def close(self, reset):
-        if reset:
-            self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        self.socket.close()
 
 
 class MemoryHog(Connection):

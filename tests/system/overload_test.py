@@ -7,8 +7,7 @@ import unittest
 
 import grpc
 
-import malformed_http2_test as http2
-from support import clients, harness
+from support import clients, harness, http2
 from support.keys import Keys
 
 Code = grpc.StatusCode

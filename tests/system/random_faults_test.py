@@ -1,20 +1,19 @@
 """Injects random faults into three nodes under load.
 
 Processes are killed or paused, and nodes are silently partitioned. Most faults affect one node, but
-some affect two. The workload and invariants come from crash_test.py, and requests are sent to the
-gateways round-robin.
+some affect two. The workload and invariants come from support/history.py, and requests are sent to
+the gateways round-robin.
 
 The seed that selects the faults is printed. Set NK_SEED to use it again."""
 
 import collections
 
-import crash_test
-from support import faults, harness, network
+from support import faults, harness, history, network
 
 FAULTS = 300 if harness.LONG else 20
 
 
-class Faults(crash_test.HistoryTest):
+class Faults(history.HistoryTest):
     def setUp(self):
         self.nodes = network.start_three_nodes(self, *self.FLAGS)
         self.faults = faults.NodeFaults(self, self.nodes)
@@ -24,7 +23,7 @@ class Faults(crash_test.HistoryTest):
         kinds = (self.faults.kill_process, self.faults.kill_process, self.faults.pause_process,
                  self.faults.kill_node, self.faults.stop_node, self.faults.isolate_node,
                  self.faults.cut_one_link, self.faults.kill_two_nodes)
-        load = crash_test.Load("ipv4:" + ",".join(f"{node.address}:7447" for node in self.nodes))
+        load = history.Load("ipv4:" + ",".join(f"{node.address}:7447" for node in self.nodes))
         outages = collections.defaultdict(list)
         load.start()
         try:

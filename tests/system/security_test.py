@@ -17,10 +17,10 @@ import threading
 import time
 import unittest
 
-import malformed_http2_test as h2
-from leader_aware_test import LeaderAwareClient
 from support import harness
+from support import http2 as h2
 from support.keys import Keys, audit, rejections
+from support.leader_aware import LeaderAwareClient
 
 # The number of frames, packets or requests that are sent to each port.
 FLOOD = 1_000_000 if harness.LONG else 3000

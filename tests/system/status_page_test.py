@@ -10,8 +10,8 @@ import shutil
 import time
 import unittest
 
-from leader_aware_test import WildcardNode
 from support import harness, members
+from support.harness import WildcardNode
 from support.keys import Keys as Secrets
 
 try:

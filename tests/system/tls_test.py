@@ -16,8 +16,8 @@ import threading
 import time
 import unittest
 
-import malformed_http2_test as h2
 from support import clients, harness, manifests
+from support import http2 as h2
 from support.keys import Keys, audit, bearer, rejections, settings, status_of
 
 ROTATIONS = 20 if harness.LONG else 3

@@ -15,45 +15,16 @@ import random
 import re
 import subprocess
 import time
-import unittest
 import urllib.parse
 from base64 import b64encode
 
-from leader_aware_test import WildcardNode
 from support import clients, harness
+from support.harness import WildcardNode
 from support.keys import Keys, audit, bearer, rejections, settings, status_of
+from support.users import SHARDS, UsersTest
 
 # The number of random requests that are checked against the model.
 REQUESTS = 1_000_000 if harness.LONG else 2000
-SHARDS = ("--total-shards", "4")
-
-
-class UsersTest(unittest.TestCase):
-    def setUp(self):
-        self.keys = Keys()
-        self.name = self._testMethodName[5:25]
-
-    def start(self, *flags, name="", node_class=harness.Node):
-        node = node_class(harness.make_directory(self.name + name), *SHARDS, *flags)
-        self.addCleanup(node.kill)
-        return node.start()
-
-    def client(self, node):
-        client = clients.StubClient(clients.channel(node.rpc_address))
-        self.addCleanup(client.close)
-        return client
-
-    @staticmethod
-    def call(client, token, service, method, **fields):
-        return client.method(service, method)(client.request(service, method, fields), timeout=60,
-                                              metadata=bearer(token).items())
-
-    @staticmethod
-    def get(node, token, path="/kv/a"):
-        return node.http("gateway", "GET", path, headers=bearer(token)).status
-
-    def wait_for_status(self, node, token, status, path="/kv/a"):
-        harness.wait_for(lambda: self.get(node, token, path) == status, f"{status} for {path}")
 
 
 class Permissions(UsersTest):

@@ -393,6 +393,14 @@ class Node(Process):
                 "--set", f"server.http_port_step={self.step}")
 
 
+class WildcardNode(Node):
+    """A node that listens on all interfaces, and therefore advertises the address that the client
+    connected to."""
+
+    def address_flags(self):
+        return ("--rpc-addr", f"0.0.0.0:{self.rpc_port}", *super().address_flags()[2:])
+
+
 def wait_healthy(node):
     """Waits for /health, which unlike `norikvctl status` does not require the cluster's secret."""
     def is_healthy():
