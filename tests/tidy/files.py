@@ -91,6 +91,14 @@ def check_simulator_messages(tree):
             if re.search(r'\bstr(str|n?cmp)\(message, "', line)]
 
 
+def check_test_imports(tree):
+    """Reports imports of a system test program, because shared code belongs in support/."""
+    return [f"{file}:{number}: imports a test program; move the shared code to tests/system/support"
+            for file in tree.files if file.startswith("tests/") and file.endswith(".py")
+            for number, line in enumerate(tree.read(file).splitlines(), 1)
+            if re.match(r"\s*(from|import) ([\w.]+, )*[\w.]+_test\b", line)]
+
+
 def check_columns(tree):
     problems = []
     for file in tree.files:

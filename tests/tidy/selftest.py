@@ -407,6 +407,14 @@ class Files(TidyTest):
         self.tree.append("tests/sim/hooks.c", 'bool b = strstr(message, "joined") != NULL;\n')
         self.expect(files.check_simulator_messages, "tests/sim/hooks.c:2")
 
+    def test_an_import_of_a_test_program_is_found(self):
+        self.tree.write("tests/system/a_test.py", "from support import harness\n")
+        self.expect(files.check_test_imports)
+        for line in ("import b_test", "import os, b_test as b", "    from b_test import Client"):
+            with self.subTest(line):
+                self.tree.write("tests/system/a_test.py", f"import unittest\n{line}\n")
+                self.expect(files.check_test_imports, "tests/system/a_test.py:2")
+
     def test_a_long_line_is_found(self):
         self.tree.append("services/role/role.c", f"/* {'x' * 94} */\n")
         self.expect(files.check_columns)

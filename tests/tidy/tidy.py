@@ -20,7 +20,8 @@ CHECKS = {
     "simulator": (symbols.check_simulator, files.check_simulator_messages),
     "settings": (settings.check,),
     "links": (files.check_links,),
-    "tree": (files.check_built, files.check_git, files.check_words, files.check_columns),
+    "tree": (files.check_built, files.check_git, files.check_words, files.check_columns,
+             files.check_test_imports),
     "format": (files.check_format,),
 }
 
