@@ -38,16 +38,12 @@ def wait_for_flushes(cluster):
 
     A minute or two after the load, shardhosts flush all memtables to reclaim log space (see
     log_truncation.h). The flushes slow down puts, so they must finish before latencies with and
-    without a backup are compared."""
-    windows = []
-
-    def flushed():
-        windows.append(put_p99_ms(cluster, 10))
-        return all(node.metric("wal_segment_count") <= 2 for node in cluster.nodes)
-    harness.wait_for(flushed, "the log segments to be reclaimed", timeout_s=240)
+    without a backup are compared. No puts are sent until then, because the flushes start only
+    after a minute with few writes."""
+    harness.wait_for(lambda: all(node.metric("wal_segment_count") <= 2 for node in cluster.nodes),
+                     "the log segments to be reclaimed", timeout_s=240, interval_s=1)
     # Wait one more interval for the compactions that follow the flushes.
-    windows.append(put_p99_ms(cluster, 10))
-    print(f"put p99 per 10 s interval until the log was reclaimed: {windows} ms")
+    print(f"put p99 after the log was reclaimed: {put_p99_ms(cluster, 10)} ms")
 
 
 @contextlib.contextmanager
