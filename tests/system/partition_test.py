@@ -4,8 +4,8 @@ The leader is disconnected silently, without a FIN or RST. The other nodes must 
 requests. After the partition heals, all nodes must converge without losing an acknowledged write. A
 node in the minority must reject the requests that it cannot serve.
 
-  NK_CUTS  Number of times to disconnect a node in a cluster with 1,024 shards and print the latency
-           of the first writes to the shards that it led. The default is 0; a long run uses 50."""
+The long run repeatedly disconnects a node in a cluster with 1,024 shards, and prints the latency of
+the first writes to the shards that the node led."""
 
 import re
 import sys

@@ -1,5 +1,5 @@
-"""Tests moving replicas between nodes with norikvctl, including when a node crashes during a move.
-NK_MOVES sets the number of moves during which a random node is killed. A long run uses 50."""
+"""Tests moving replicas between nodes with norikvctl, including when a node crashes during a
+move."""
 
 import random
 import time

@@ -1,7 +1,4 @@
-"""Tests user management, permissions and the audit log, and checks that tokens are not leaked.
-
-  NK_REQUESTS  Number of random requests to check against a model. The default is 2000; a long run
-               uses 1000000."""
+"""Tests user management, permissions and the audit log, and checks that tokens are not leaked."""
 
 import collections
 import concurrent.futures
