@@ -12,6 +12,7 @@ from support.keys import Keys
 
 Code = grpc.StatusCode
 SHORTEST_PAUSE_S = 0.25
+BACKLOG_STEP_BYTES = 16 * 1024
 LARGE_BATCH = {"ops": [{"get": {"key": b"%d" % i}} for i in range(1000)]}
 
 
@@ -20,13 +21,24 @@ def start_calls(client, method, fields, count):
     return [client.method("Kv", method).future(request, timeout=600) for _ in range(count)]
 
 
-def count_full_sockets(address):
-    """Returns the number of sockets on the port of `address` that have 32 KiB of unread data."""
-    port = int(address.rsplit(":", 1)[1])
+def canceled_calls(streams):
+    return b"".join(http2.open_stream(stream, http2.PUT)
+                    + http2.frame(http2.RST_STREAM, 0, stream, http2.CANCEL) for stream in streams)
+
+
+def socket_queues(address):
+    """Returns the numbers of bytes that the server at `address` has not read yet, for each of its
+    sockets and for each socket of its clients."""
+    port = f":{int(address.rsplit(':', 1)[1]):04X}"
     rows = [line.split() for table in pathlib.Path("/proc/net").glob("tcp*")
             for line in table.read_text("ascii").splitlines()[1:]]
-    return sum(row[1].endswith(f":{port:04X}") and int(row[4].split(":")[1], 16) >= 32 * 1024
-               for row in rows)
+    return ([int(row[4].split(":")[1], 16) for row in rows if row[1].endswith(port)],
+            [int(row[4].split(":")[0], 16) for row in rows if row[2].endswith(port)])
+
+
+def count_full_sockets(address):
+    """Returns the number of sockets of the server at `address` that have 32 KiB of unread data."""
+    return sum(size >= 32 * 1024 for size in socket_queues(address)[0])
 
 
 class Admission(unittest.TestCase):
@@ -144,10 +156,7 @@ class Admission(unittest.TestCase):
         def send_canceled_calls():
             """Returns the time until the gateway responded again if it paused the connection."""
             started = time.monotonic()
-            connection.send(b"".join(
-                http2.open_stream(stream, http2.PUT)
-                + http2.frame(http2.RST_STREAM, 0, stream, http2.CANCEL)
-                for stream in itertools.islice(streams, 600)))
+            connection.send(canceled_calls(itertools.islice(streams, 600)))
             # gRPC may read the first ping together with the calls, but not the second ping.
             for _ in range(2):
                 self.assertEqual(self.client.get(key=b"key").value, b"value")
@@ -159,6 +168,42 @@ class Admission(unittest.TestCase):
         stream = next(streams)
         connection.send(http2.call(stream, http2.PUT, http2.message(http2.VALID_PUT)))
         self.assertEqual(connection.status(stream), http2.OK)
+
+    def send_long_backlog(self):
+        """Sends canceled calls until the connection is paused, and then queues 12,000 more."""
+        connection = http2.Connection(self.node.rpc_address)
+        self.addCleanup(connection.socket.close)
+        streams = itertools.count(1, 2)
+        harness.wait_for(lambda: connection.send(canceled_calls(itertools.islice(streams, 600)))
+                         or self.metric("admission_pauses_total") > 0, "a pause")
+        connection.unsent += canceled_calls(itertools.islice(streams, 12000))
+        connection.pump()
+        return connection, next(streams)
+
+    def test_other_clients_are_served_while_a_long_backlog_is_read(self):
+        connection, stream = self.send_long_backlog()
+        backlogs = set()
+
+        def get_and_check_backlog():
+            self.assertEqual(self.client.get(key=b"key").value, b"value")
+            connection.pump()
+            backlog = len(connection.unsent) + sum(map(sum, socket_queues(self.node.rpc_address)))
+            backlogs.add(backlog // BACKLOG_STEP_BYTES)
+            return backlog == 0
+
+        harness.wait_for(get_and_check_backlog, "the backlog to be read", interval_s=0.001)
+        self.assertGreaterEqual(len(backlogs), 10, "too few gets completed between the reads")
+        connection.send(http2.call(stream, http2.PUT, http2.message(http2.VALID_PUT)))
+        self.assertEqual(connection.status(stream), http2.OK)
+
+    def test_a_paused_connection_is_closed_when_its_client_disconnects(self):
+        def count_descriptors():
+            return len(list(pathlib.Path(f"/proc/{self.node.pid('gateway')}/fd").iterdir()))
+
+        connection, _ = self.send_long_backlog()
+        descriptors = count_descriptors()
+        connection.close(reset=True)
+        harness.wait_for(lambda: count_descriptors() < descriptors, "the socket to be closed")
 
 
 class Turns(unittest.TestCase):

@@ -7,6 +7,7 @@
 #include <linux/sockios.h>
 #include <netinet/in.h>
 #include <netinet/tcp.h>
+#include <poll.h>
 #include <pthread.h>
 #include <sys/ioctl.h>
 #include <sys/socket.h>
@@ -28,10 +29,6 @@
 /* The limits on unsent unary responses, which gRPC's memory quota does not cover. */
 #define UNSENT_BYTES_MAX              ((size_t)(512 * NK_MIB))
 #define HOST_UNSENT_BYTES_MAX         (UNSENT_BYTES_MAX / 2)
-
-/* A blocked socket becomes readable only if it holds this much data, which is far more than the
- * HTTP/2 flow control window allows for small requests. */
-#define BLOCKED_READ_BYTES            ((int)NK_MIB)
 
 /* The offset of the ClientHello random, after the record header, the handshake header and the
  * version (RFC 8446, sections 5.1 and 4.1.2). */
@@ -402,8 +399,8 @@ static bool owns_descriptor(const struct connection *connection)
            nk_bytes_equal(peer_key(&peer), peer_key(&connection->peer));
 }
 
-/* Implements throttle_callback by setting the amount of data at which the socket becomes readable
- * (SO_RCVLOWAT in socket(7)). Lowering the amount wakes gRPC if data is waiting. */
+/* Implements throttle_callback. After a read has been denied, gRPC waits for the socket to become
+ * readable again. Setting SO_RCVLOWAT, even to its default, makes Linux report waiting data. */
 static bool apply_throttle_mode(struct throttle_connection *throttled)
 {
     struct connection *connection = NK_CONTAINER_OF(throttled, struct connection, throttle);
@@ -413,9 +410,25 @@ static bool apply_throttle_mode(struct throttle_connection *throttled)
     update_cork(connection);
     int unread_bytes = 0;
     (void)ioctl(connection->id.fd, SIOCINQ, &unread_bytes);
-    int threshold = throttled->mode == THROTTLE_BLOCKED ? BLOCKED_READ_BYTES : 1;
+    int threshold = 1;
     (void)setsockopt(connection->id.fd, SOL_SOCKET, SO_RCVLOWAT, &threshold, sizeof threshold);
     return unread_bytes > 0;
+}
+
+enum nk_err connections_begin_read(struct connection_id id, size_t *out_bytes_max)
+{
+    lock();
+    const struct connection *connection = find_connection(id);
+    size_t bytes_max =
+        connection != NULL ? throttle_read_limit(&port.throttle, &connection->throttle) : SIZE_MAX;
+    unlock();
+    if (bytes_max == 0) {
+        /* Nothing would wake gRPC again if the connection has already been shut down. */
+        struct pollfd hangup = {.fd = id.fd, .events = POLLRDHUP};
+        return poll(&hangup, 1, 0) > 0 ? NK_UNAVAILABLE : NK_BUSY;
+    }
+    *out_bytes_max = bytes_max;
+    return NK_OK;
 }
 
 void connections_record_rejection(struct connection_id id, uint64_t deadline_us)

@@ -36,15 +36,38 @@ static struct {
 
 /* ---- System calls ---- */
 
+/* Calls the real recvmsg() within the limit that the throttle sets for the connection. */
+static ssize_t receive_throttled(struct connection_id id, struct msghdr *message, int flags)
+{
+    size_t bytes_max;
+    enum nk_err err = connections_begin_read(id, &bytes_max);
+    if (err != NK_OK) {
+        errno = err == NK_BUSY ? EAGAIN : ECONNRESET;
+        return -1;
+    }
+    struct iovec *buffers = message->msg_iov;
+    size_t buffer_count = message->msg_iovlen;
+    struct iovec first;
+    if (bytes_max != SIZE_MAX && buffer_count > 0) {
+        first = (struct iovec){buffers[0].iov_base, nk_min_size(buffers[0].iov_len, bytes_max)};
+        message->msg_iov = &first;
+        message->msg_iovlen = 1;
+    }
+    ssize_t size = syscall(SYS_recvmsg, id.fd, message, flags);
+    message->msg_iov = buffers;
+    message->msg_iovlen = buffer_count;
+    return size;
+}
+
 ssize_t recvmsg(int fd, struct msghdr *message, int flags)
 {
-    ssize_t size = syscall(SYS_recvmsg, fd, message, flags);
-    if (size <= 0 || (flags & MSG_ERRQUEUE) != 0) {
-        return size;
-    }
     bool plaintext;
     struct connection_id id = connections_find(fd, &plaintext);
-    for (size_t i = 0, remaining = (size_t)size; id.number != 0 && remaining > 0; i++) {
+    if (id.number == 0 || (flags & MSG_ERRQUEUE) != 0) {
+        return syscall(SYS_recvmsg, fd, message, flags);
+    }
+    ssize_t size = receive_throttled(id, message, flags);
+    for (size_t i = 0, remaining = size > 0 ? (size_t)size : 0; remaining > 0; i++) {
         uint8_t *data = message->msg_iov[i].iov_base;
         size_t part = nk_min_size(message->msg_iov[i].iov_len, remaining);
         remaining -= part;

@@ -8,9 +8,9 @@
 /* Longer remaining times are reduced to this value, so that their sum cannot overflow. */
 #define REMAINING_US_MAX (3600 * NK_US_PER_SEC)
 
-void throttle_init(struct throttle *throttle, throttle_callback *mode_changed, uint64_t seed)
+void throttle_init(struct throttle *throttle, throttle_callback *update_socket, uint64_t seed)
 {
-    *throttle = (struct throttle){.mode_changed = mode_changed};
+    *throttle = (struct throttle){.update_socket = update_socket};
     nk_prng_init(&throttle->prng, seed);
     nk_list_init(&throttle->queue);
 }
@@ -30,21 +30,13 @@ void throttle_remove(struct throttle *throttle, struct throttle_connection *conn
     }
 }
 
-/* Returns whether the socket has unread data. */
-static bool set_mode(struct throttle *throttle, struct throttle_connection *connection,
-                     enum throttle_mode mode)
-{
-    connection->mode = mode;
-    return throttle->mode_changed(connection);
-}
-
 /* Ends the connection's turn if it has one, and queues it for the next. */
 static void block_connection(struct throttle *throttle, struct throttle_connection *connection)
 {
     if (connection->mode != THROTTLE_BLOCKED) {
         throttle_remove(throttle, connection);
         nk_list_append(&throttle->queue, &connection->link);
-        (void)set_mode(throttle, connection, THROTTLE_BLOCKED);
+        connection->mode = THROTTLE_BLOCKED;
     }
 }
 
@@ -153,7 +145,7 @@ static void record_calls(struct throttle *throttle, struct throttle_connection *
                          struct throttle_calls calls, uint64_t now_us)
 {
     /* The calls that accumulated during a pause do not show whether the client has recovered. */
-    if (connection->pause_end_us != 0) {
+    if (connection->pause_end_us != 0 || connection->mode == THROTTLE_DRAINING) {
         return;
     }
     count_wasted_calls(throttle, calls.rejected + calls.canceled, now_us);
@@ -178,21 +170,31 @@ void throttle_record_rejection(struct throttle *throttle, struct throttle_connec
                  (struct throttle_calls){.rejected = 1, .remaining_us = remaining_us}, now_us);
 }
 
+size_t throttle_read_limit(const struct throttle *throttle,
+                           const struct throttle_connection *connection)
+{
+    if (connection->mode == THROTTLE_READING) {
+        return SIZE_MAX;
+    }
+    bool may_drain = throttle->turn == connection && connection->read_tick != throttle->tick_count;
+    return may_drain ? THROTTLE_DRAIN_BYTES : 0;
+}
+
 void throttle_record_read(struct throttle *throttle, struct throttle_connection *connection,
                           struct throttle_read read, uint64_t now_us)
 {
-    if (throttle->turn == connection) {
+    if (throttle->turn == connection && connection->mode == THROTTLE_READING) {
         throttle->turn_end_us = now_us;
     }
-    if (connection->burst_tick != throttle->tick_count) {
-        connection->burst_tick = throttle->tick_count;
+    if (connection->read_tick != throttle->tick_count) {
+        connection->read_tick = throttle->tick_count;
         connection->burst_count = 0;
     }
     connection->burst_count += read.complete;
 
     /* The connection is blocked at once, so that the gateway sends its rejections before gRPC reads
      * the client's cancellations of the same calls. Canceling a finished call costs nothing. */
-    if (connection->burst_count >= THROTTLE_BURST_CALLS && connection->pause_end_us == 0) {
+    if (connection->burst_count >= THROTTLE_BURST_CALLS && connection->mode == THROTTLE_READING) {
         block_connection(throttle, connection);
     }
     record_calls(throttle, connection,
@@ -206,9 +208,9 @@ static void end_turn(struct throttle *throttle, uint64_t now_us)
     struct throttle_connection *connection = throttle->turn;
     throttle->turn = NULL;
     if (connection->mode == THROTTLE_DRAINING) {
-        connection->pause_end_us = 0;
         throttle->next_resume_us = now_us + THROTTLE_PERIOD_US;
-        (void)set_mode(throttle, connection, THROTTLE_READING);
+        connection->mode = THROTTLE_READING;
+        (void)throttle->update_socket(connection);
     }
 }
 
@@ -219,16 +221,37 @@ static void start_turn(struct throttle *throttle, struct throttle_connection *co
     throttle->turn = connection;
     throttle->turn_end_us = now_us + THROTTLE_PERIOD_US;
     nk_counter_add(&throttle->turns, 1);
-    if (!set_mode(throttle, connection,
-                  connection->pause_end_us != 0 ? THROTTLE_DRAINING : THROTTLE_READING)) {
+    if (connection->pause_end_us != 0) {
+        connection->pause_end_us = 0;
+        connection->mode = THROTTLE_DRAINING;
+        throttle->next_resume_us = now_us + THROTTLE_PERIOD_US;
+    } else if (connection->mode == THROTTLE_BLOCKED) {
+        connection->mode = THROTTLE_READING;
+    }
+    if (!throttle->update_socket(connection)) {
         end_turn(throttle, now_us);
+    }
+}
+
+/* Allows another read in the turn of a draining connection. If the turn is over before the socket
+ * is empty, the connection is queued for another turn. */
+static void continue_drain(struct throttle *throttle, uint64_t now_us)
+{
+    struct throttle_connection *connection = throttle->turn;
+    if (!throttle->update_socket(connection)) {
+        end_turn(throttle, now_us);
+    } else if (now_us >= throttle->turn_end_us) {
+        throttle->turn = NULL;
+        nk_list_append(&throttle->queue, &connection->link);
     }
 }
 
 uint64_t throttle_tick(struct throttle *throttle, uint64_t now_us)
 {
     throttle->tick_count++;
-    if (throttle->turn != NULL && now_us >= throttle->turn_end_us) {
+    if (throttle->turn != NULL && throttle->turn->mode == THROTTLE_DRAINING) {
+        continue_drain(throttle, now_us);
+    } else if (throttle->turn != NULL && now_us >= throttle->turn_end_us) {
         end_turn(throttle, now_us);
     }
     uint64_t next_us = UINT64_MAX;

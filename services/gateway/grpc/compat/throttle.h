@@ -54,6 +54,10 @@
  * the backoff and the whole backoff, up to this many times. */
 #define THROTTLE_EXTENSIONS_MAX       2
 
+/* The number of bytes that gRPC may read from a draining connection between two ticks. They hold at
+ * most a few hundred canceled calls. */
+#define THROTTLE_DRAIN_BYTES          ((size_t)(8 * NK_KIB))
+
 enum throttle_mode {
     THROTTLE_READING,
 
@@ -61,9 +65,9 @@ enum throttle_mode {
      * control window that the client has already granted. */
     THROTTLE_BLOCKED,
 
-    /* gRPC is reading the requests that expired in the socket during a pause. Output is withheld,
-     * because the flow control update would make the client send its next requests, and they would
-     * also expire while gRPC processes the cancellations. */
+    /* gRPC is reading the requests that expired in the socket during a pause, which can take
+     * several turns. Output is withheld, because the flow control update would make the client send
+     * its next requests, and they would also expire while gRPC processes the cancellations. */
     THROTTLE_DRAINING,
 };
 
@@ -98,9 +102,9 @@ struct throttle_connection {
     uint64_t backoff_us;
     unsigned extension_count;
 
-    /* The number of complete requests since tick number `burst_tick`. */
+    /* The tick count at the last read, and the number of complete requests since that tick. */
+    uint64_t read_tick;
     size_t burst_count;
-    uint64_t burst_tick;
 
     /* The end of the current period, and the calls that have been recorded during it. */
     uint64_t period_end_us;
@@ -113,15 +117,15 @@ struct throttle_connection {
     unsigned periods_until_pause;
 };
 
-/* Applies a connection's new mode to its socket, and returns whether the socket has unread data. It
- * must not call the functions of this module. */
+/* Applies a connection's mode to its socket, makes gRPC retry a read that was denied, and returns
+ * whether the socket has unread data. It must not call the functions of this module. */
 typedef bool throttle_callback(struct throttle_connection *connection);
 
 struct throttle {
     /* The numbers of pauses and turns. The caller may read these two fields. */
     struct nk_counter pauses;
     struct nk_counter turns;
-    throttle_callback *mode_changed;
+    throttle_callback *update_socket;
     struct nk_prng prng;
     uint64_t tick_count;
 
@@ -145,7 +149,7 @@ struct throttle {
 };
 
 /* `seed` must differ between gateways, so that they do not resume their connections together. */
-void throttle_init(struct throttle *throttle, throttle_callback *mode_changed, uint64_t seed);
+void throttle_init(struct throttle *throttle, throttle_callback *update_socket, uint64_t seed);
 
 /* Initializes a connection, which must not move until it has been removed. */
 void throttle_connection_init(struct throttle_connection *connection);
@@ -153,7 +157,13 @@ void throttle_connection_init(struct throttle_connection *connection);
 /* Forgets a closed connection without calling the callback. */
 void throttle_remove(struct throttle *throttle, struct throttle_connection *connection);
 
-/* Records a read, even one without calls, which ends the connection's turn at the next tick. */
+/* Returns the number of bytes that the next read from a connection may return. The result is 0 if
+ * the connection has to wait, and SIZE_MAX if there is no limit. */
+size_t throttle_read_limit(const struct throttle *throttle,
+                           const struct throttle_connection *connection);
+
+/* Records a read, even one without calls. Unless the connection is draining, the read ends its turn
+ * at the next tick. */
 void throttle_record_read(struct throttle *throttle, struct throttle_connection *connection,
                           struct throttle_read read, uint64_t now_us);
 

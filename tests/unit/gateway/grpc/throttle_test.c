@@ -52,6 +52,15 @@ static uint64_t tick(void)
     return throttle_tick(&throttle, now_us);
 }
 
+/* Runs a tick at which the draining connection has no more data. */
+static uint64_t finish_drain(void)
+{
+    sockets_have_data = false;
+    uint64_t next_us = tick();
+    sockets_have_data = true;
+    return next_us;
+}
+
 /* Runs one period in which `first` opens 1,000 calls. Returns whether it was paused. */
 static bool run_period(size_t rejected)
 {
@@ -85,7 +94,7 @@ static uint64_t pause_and_resume(void)
     (void)tick();
     cr_assert_eq(first.mode, THROTTLE_DRAINING);
     cr_assert_not(read_calls(&first, 1000, 1000), "the expired backlog must not count");
-    cr_assert_eq(tick(), UINT64_MAX);
+    cr_assert_eq(finish_drain(), UINT64_MAX);
     cr_assert_eq(first.mode, THROTTLE_READING);
     return pause_us;
 }
@@ -240,7 +249,7 @@ Test(gateway_throttle, a_pause_is_extended_a_limited_number_of_times_during_an_o
         (void)tick();
         cr_assert_eq(first.mode, THROTTLE_DRAINING);
         cr_assert_not(read_calls(&first, 0, 0));
-        (void)tick();
+        (void)finish_drain();
         cr_expect_eq(nk_counter_get(&throttle.pauses), pauses);
     }
 }
@@ -253,11 +262,41 @@ Test(gateway_throttle, pauses_end_one_period_apart_after_an_overload)
     (void)tick();
     cr_assert_eq(first.mode, THROTTLE_DRAINING);
     cr_assert_not(read_calls(&first, 1000, 1000));
-    cr_assert_eq(tick(), now_us + THROTTLE_PERIOD_US);
+    cr_assert_eq(finish_drain(), now_us + THROTTLE_PERIOD_US);
     cr_assert_eq(second.mode, THROTTLE_BLOCKED);
     now_us += THROTTLE_PERIOD_US;
     (void)tick();
     cr_expect_eq(second.mode, THROTTLE_DRAINING);
+}
+
+Test(gateway_throttle, a_draining_connection_gets_one_short_read_per_tick)
+{
+    cr_expect_eq(throttle_read_limit(&throttle, &first), SIZE_MAX);
+    cr_assert(read_calls(&first, 1000, 1000));
+    now_us = tick();
+    cr_expect_eq(throttle_read_limit(&throttle, &first), 0);
+    for (int i = 0; i < 3; i++) {
+        (void)tick();
+        cr_expect_eq(throttle_read_limit(&throttle, &first), THROTTLE_DRAIN_BYTES);
+        cr_expect_not(read_calls(&first, 1000, 1000));
+        cr_expect_eq(throttle_read_limit(&throttle, &first), 0);
+    }
+    (void)finish_drain();
+    cr_expect_eq(throttle_read_limit(&throttle, &first), SIZE_MAX);
+}
+
+Test(gateway_throttle, a_long_drain_takes_turns_and_allows_other_pauses_to_end)
+{
+    cr_assert(read_calls(&first, 1000, 1000));
+    cr_assert(read_calls(&second, 1000, 1000));
+    now_us += THROTTLE_BACKOFF_US_MIN;
+    for (int round = 0; round < 4; round++) {
+        (void)tick();
+        cr_expect_gt(throttle_read_limit(&throttle, round % 2 == 0 ? &first : &second), 0);
+        cr_expect_eq(throttle_read_limit(&throttle, round % 2 == 0 ? &second : &first), 0);
+        cr_expect_eq(first.mode, THROTTLE_DRAINING);
+        now_us += THROTTLE_PERIOD_US;
+    }
 }
 
 Test(gateway_throttle, harmless_cancellations_cause_no_pause)
