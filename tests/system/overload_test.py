@@ -1,5 +1,6 @@
 """Tests admission control. Most tests freeze the shardhost to keep requests in flight."""
 
+import contextlib
 import itertools
 import pathlib
 import time
@@ -12,7 +13,6 @@ from support.keys import Keys
 
 Code = grpc.StatusCode
 SHORTEST_PAUSE_S = 0.25
-BACKLOG_STEP_BYTES = 16 * 1024
 LARGE_BATCH = {"ops": [{"get": {"key": b"%d" % i}} for i in range(1000)]}
 
 
@@ -26,19 +26,24 @@ def canceled_calls(streams):
                     + http2.frame(http2.RST_STREAM, 0, stream, http2.CANCEL) for stream in streams)
 
 
-def socket_queues(address):
-    """Returns the numbers of bytes that the server at `address` has not read yet, for each of its
-    sockets and for each socket of its clients."""
-    port = f":{int(address.rsplit(':', 1)[1]):04X}"
+def server_sockets(address):
+    """Returns the rows of /proc/net/tcp for the sockets on the port of `address`."""
+    port = int(address.rsplit(":", 1)[1])
     rows = [line.split() for table in pathlib.Path("/proc/net").glob("tcp*")
             for line in table.read_text("ascii").splitlines()[1:]]
-    return ([int(row[4].split(":")[1], 16) for row in rows if row[1].endswith(port)],
-            [int(row[4].split(":")[0], 16) for row in rows if row[2].endswith(port)])
+    return [row for row in rows if row[1].endswith(f":{port:04X}")]
 
 
 def count_full_sockets(address):
-    """Returns the number of sockets of the server at `address` that have 32 KiB of unread data."""
-    return sum(size >= 32 * 1024 for size in socket_queues(address)[0])
+    """Returns the number of sockets on the port of `address` that have 32 KiB of unread data."""
+    return sum(int(row[4].split(":")[1], 16) >= 32 * 1024 for row in server_sockets(address))
+
+
+def link_target(path):
+    """Returns the target of a symbolic link, or None if the link no longer exists."""
+    with contextlib.suppress(FileNotFoundError):
+        return str(path.readlink())
+    return None
 
 
 class Admission(unittest.TestCase):
@@ -169,41 +174,71 @@ class Admission(unittest.TestCase):
         connection.send(http2.call(stream, http2.PUT, http2.message(http2.VALID_PUT)))
         self.assertEqual(connection.status(stream), http2.OK)
 
-    def send_long_backlog(self):
-        """Sends canceled calls until the connection is paused, and then queues 12,000 more."""
-        connection = http2.Connection(self.node.rpc_address)
-        self.addCleanup(connection.socket.close)
-        streams = itertools.count(1, 2)
-        harness.wait_for(lambda: connection.send(canceled_calls(itertools.islice(streams, 600)))
-                         or self.metric("admission_pauses_total") > 0, "a pause")
-        connection.unsent += canceled_calls(itertools.islice(streams, 12000))
-        connection.pump()
-        return connection, next(streams)
 
-    def test_other_clients_are_served_while_a_long_backlog_is_read(self):
-        connection, stream = self.send_long_backlog()
-        backlogs = set()
+class Backlogs(unittest.TestCase):
+    """Tests paused connections whose clients continue to open and cancel streams."""
 
-        def get_and_check_backlog():
-            self.assertEqual(self.client.get(key=b"key").value, b"value")
-            connection.pump()
-            backlog = len(connection.unsent) + sum(map(sum, socket_queues(self.node.rpc_address)))
-            backlogs.add(backlog // BACKLOG_STEP_BYTES)
-            return backlog == 0
+    def start(self, *flags, tls_context=None):
+        self.node = harness.Node(harness.make_directory(self._testMethodName),
+                                 "--total-shards", "2", *flags).start()
+        self.addCleanup(self.node.stop)
+        self.connection = http2.Connection(self.node.rpc_address, tls_context=tls_context)
+        self.addCleanup(self.connection.socket.close)
 
-        harness.wait_for(get_and_check_backlog, "the backlog to be read", interval_s=0.001)
-        self.assertGreaterEqual(len(backlogs), 10, "too few gets completed between the reads")
-        connection.send(http2.call(stream, http2.PUT, http2.message(http2.VALID_PUT)))
-        self.assertEqual(connection.status(stream), http2.OK)
+    def send_canceled_calls(self, count):
+        """Opens and cancels `count` streams, and returns the next stream ID."""
+        # The gateway is frozen so that its first read includes as many calls as possible.
+        with self.node.paused("gateway"):
+            self.connection.unsent += canceled_calls(range(1, 2 * count, 2))
+            self.connection.pump()
+        return 2 * count + 1
+
+    def check_that_a_short_backlog_is_read(self):
+        stream = self.send_canceled_calls(1800)
+        self.connection.send(http2.call(stream, http2.PUT, http2.message(http2.VALID_PUT)))
+        self.assertEqual(self.connection.status(stream), http2.OK)
+        self.assertGreater(self.node.metric("gateway_admission_pauses_total", "gateway"), 0)
+
+    def check_that_a_long_backlog_is_discarded(self):
+        stream = self.send_canceled_calls(12000)
+        self.connection.send(http2.call(stream, http2.PUT, http2.message(http2.VALID_PUT)))
+        self.assertIsNone(self.connection.status(stream))
+        harness.wait_for(lambda: "canceled during a pause" in self.node.log_path.read_text("utf-8"),
+                         "the audit record")
+
+    def test_a_short_plaintext_backlog_is_read(self):
+        self.start()
+        self.check_that_a_short_backlog_is_read()
+
+    def test_a_short_tls_backlog_is_read(self):
+        keys = Keys()
+        self.start(*keys.tls, tls_context=keys.context())
+        self.check_that_a_short_backlog_is_read()
+
+    def test_a_long_plaintext_backlog_is_discarded(self):
+        self.start()
+        self.check_that_a_long_backlog_is_discarded()
+
+    def test_a_long_tls_backlog_is_discarded(self):
+        keys = Keys()
+        self.start(*keys.tls, tls_context=keys.context())
+        self.check_that_a_long_backlog_is_discarded()
 
     def test_a_paused_connection_is_closed_when_its_client_disconnects(self):
-        def count_descriptors():
-            return len(list(pathlib.Path(f"/proc/{self.node.pid('gateway')}/fd").iterdir()))
-
-        connection, _ = self.send_long_backlog()
-        descriptors = count_descriptors()
-        connection.close(reset=True)
-        harness.wait_for(lambda: count_descriptors() < descriptors, "the socket to be closed")
+        self.start()
+        port = self.connection.socket.getsockname()[1]
+        [inode] = [row[9] for row in server_sockets(self.node.rpc_address)
+                   if row[2].endswith(f":{port:04X}")]
+        descriptors = pathlib.Path(f"/proc/{self.node.pid('gateway')}/fd")
+        [descriptor] = [path for path in descriptors.iterdir()
+                        if link_target(path) == f"socket:[{inode}]"]
+        self.send_canceled_calls(1800)
+        harness.wait_for(lambda: self.node.metric("gateway_admission_pauses_total", "gateway"),
+                         "a pause")
+        self.connection.close(reset=True)
+        # The timeout is shorter than the keepalive interval, after which gRPC would notice anyway.
+        harness.wait_for(lambda: link_target(descriptor) != f"socket:[{inode}]",
+                         "the socket to be closed", timeout_s=40)
 
 
 class Turns(unittest.TestCase):

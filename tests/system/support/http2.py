@@ -2,6 +2,7 @@
 
 import re
 import socket
+import ssl
 import struct
 
 from support import harness
@@ -23,6 +24,8 @@ VALID_PUT = b"\x0a\x07hostile\x12\x01v"
 
 OK, INVALID_ARGUMENT, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNIMPLEMENTED, UNAVAILABLE = (
     "0", "3", "4", "8", "12", "14")
+
+WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
 def frame(kind, flags, stream, body=b""):
@@ -71,10 +74,13 @@ class Connection:
     """An HTTP/2 connection that has completed the SETTINGS exchange. Received frames are stored as
     (kind, flags, stream, body) tuples."""
 
-    def __init__(self, address, source=None):
+    def __init__(self, address, source=None, tls_context=None):
         host, port = address.rsplit(":", 1)
         self.socket = socket.create_connection((host, int(port)), timeout=harness.TIMEOUT_S,
                                                source_address=source and (source, 0))
+        if tls_context:
+            tls_context.set_alpn_protocols(["h2"])
+            self.socket = tls_context.wrap_socket(self.socket, server_hostname=host)
         self.socket.setblocking(False)
         # The bytes that have not been sent yet.
         self.unsent = PREFACE + frame(SETTINGS, 0, 0)
@@ -90,7 +96,7 @@ class Connection:
         try:
             if self.unsent:
                 self.unsent = self.unsent[self.socket.send(self.unsent[:1 << 20]):]
-        except BlockingIOError:
+        except WOULD_BLOCK:
             pass
         except OSError:
             self.open = False
@@ -98,7 +104,7 @@ class Connection:
             data = self.socket.recv(1 << 18)
             self.received += data
             self.open = self.open and data != b""
-        except BlockingIOError:
+        except WOULD_BLOCK:
             pass
         except OSError:
             self.open = False

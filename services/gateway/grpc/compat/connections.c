@@ -164,6 +164,17 @@ static void set_unsent_bytes(struct connection *connection, size_t bytes)
     connection->unsent_bytes = bytes;
 }
 
+/* Shuts down a connection. Reads fail from now on, which makes gRPC close the descriptor. */
+static void reject_connection(struct connection *connection, enum nk_audit_check check,
+                              const char *reason)
+{
+    connection->frames.violation = reason;
+    update_host_totals(connection);
+    set_unsent_bytes(connection, 0);
+    audit_rejection(connection, check, reason);
+    (void)shutdown(connection->id.fd, SHUT_RDWR);
+}
+
 /* Frees a connection, and also its host if this was the last connection. Accepts NULL. */
 static void remove_connection(struct connection *connection)
 {
@@ -407,6 +418,11 @@ static bool apply_throttle_mode(struct throttle_connection *throttled)
     if (!owns_descriptor(connection)) {
         return false;
     }
+    if (throttled->mode == THROTTLE_CLOSING) {
+        reject_connection(connection, NK_AUDIT_LIMIT,
+                          "too many calls were canceled during a pause");
+        return false;
+    }
     update_cork(connection);
     int unread_bytes = 0;
     (void)ioctl(connection->id.fd, SIOCINQ, &unread_bytes);
@@ -451,17 +467,6 @@ uint64_t connections_tick(uint64_t now_us)
 }
 
 /* ---- Traffic inspection ---- */
-
-/* Shuts down a connection. Reads fail from now on, which makes gRPC close the descriptor. */
-static void reject_connection(struct connection *connection, enum nk_audit_check check,
-                              const char *reason)
-{
-    connection->frames.violation = reason;
-    update_host_totals(connection);
-    set_unsent_bytes(connection, 0);
-    audit_rejection(connection, check, reason);
-    (void)shutdown(connection->id.fd, SHUT_RDWR);
-}
 
 /* Buffers the start of the ClientHello and indexes the connection by the ClientHello's random
  * field. The field must be within the first TLS record, because OpenSSL would otherwise parse a

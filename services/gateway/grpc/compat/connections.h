@@ -72,9 +72,9 @@ void connections_release_response(struct connection_id id, size_t bytes);
  * *out_plaintext if the socket carries plaintext HTTP/2 rather than TLS. */
 struct connection_id connections_find(int fd, bool *out_plaintext);
 
-/* Gets the maximum size of the next read, which is SIZE_MAX if there is no limit. Returns NK_BUSY if
- * the connection is being throttled, in which case gRPC is woken when it may read again. Returns
- * NK_UNAVAILABLE if a throttled connection has been shut down, so that its backlog is discarded. */
+/* Gets the maximum size of the next read, which is SIZE_MAX if there is no limit. Returns NK_BUSY
+ * if the connection is throttled, in which case gRPC is woken when it may read again. Returns
+ * NK_UNAVAILABLE if a throttled connection has been shut down, which discards its backlog. */
 NK_MUST_CHECK enum nk_err connections_begin_read(struct connection_id id, size_t *out_bytes_max);
 
 /* Processes TLS bytes from the client. Returns false if the connection must be closed. */

@@ -1,7 +1,7 @@
 /* Interposes the I/O functions that gRPC calls, because gRPC exposes neither its connections nor
  * their traffic (see also accept.c). Each hook calls the real function and passes the bytes to
  * connections.h. Plaintext connections use recvmsg() and sendmsg(), and TLS connections use
- * SSL_read() and SSL_write().
+ * SSL_read() and SSL_write(). The recvmsg() hook also delays the reads of throttled connections.
  *
  * gRPC does not pass descriptors to OpenSSL, so a TLS session is matched to its connection by the
  * ClientHello random that recvmsg() recorded. Reads fail on a session without a matching

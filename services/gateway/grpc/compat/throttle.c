@@ -33,7 +33,7 @@ void throttle_remove(struct throttle *throttle, struct throttle_connection *conn
 /* Ends the connection's turn if it has one, and queues it for the next. */
 static void block_connection(struct throttle *throttle, struct throttle_connection *connection)
 {
-    if (connection->mode != THROTTLE_BLOCKED) {
+    if (connection->mode == THROTTLE_READING) {
         throttle_remove(throttle, connection);
         nk_list_append(&throttle->queue, &connection->link);
         connection->mode = THROTTLE_BLOCKED;
@@ -145,7 +145,7 @@ static void record_calls(struct throttle *throttle, struct throttle_connection *
                          struct throttle_calls calls, uint64_t now_us)
 {
     /* The calls that accumulated during a pause do not show whether the client has recovered. */
-    if (connection->pause_end_us != 0 || connection->mode == THROTTLE_DRAINING) {
+    if (connection->pause_end_us != 0) {
         return;
     }
     count_wasted_calls(throttle, calls.rejected + calls.canceled, now_us);
@@ -173,28 +173,30 @@ void throttle_record_rejection(struct throttle *throttle, struct throttle_connec
 size_t throttle_read_limit(const struct throttle *throttle,
                            const struct throttle_connection *connection)
 {
-    if (connection->mode == THROTTLE_READING) {
-        return SIZE_MAX;
+    if (connection->mode == THROTTLE_DRAINING && connection->read_tick != throttle->tick_count) {
+        return THROTTLE_DRAIN_BYTES;
     }
-    bool may_drain = throttle->turn == connection && connection->read_tick != throttle->tick_count;
-    return may_drain ? THROTTLE_DRAIN_BYTES : 0;
+    return connection->mode == THROTTLE_READING ? SIZE_MAX : 0;
 }
 
 void throttle_record_read(struct throttle *throttle, struct throttle_connection *connection,
                           struct throttle_read read, uint64_t now_us)
 {
-    if (throttle->turn == connection && connection->mode == THROTTLE_READING) {
+    bool is_first_read = connection->read_tick != throttle->tick_count;
+    connection->read_tick = throttle->tick_count;
+    if (connection->mode == THROTTLE_DRAINING) {
+        connection->calls.opened += read.opened;
+        connection->calls.canceled += read.canceled;
+        return;
+    }
+    if (throttle->turn == connection) {
         throttle->turn_end_us = now_us;
     }
-    if (connection->read_tick != throttle->tick_count) {
-        connection->read_tick = throttle->tick_count;
-        connection->burst_count = 0;
-    }
-    connection->burst_count += read.complete;
+    connection->burst_count = read.complete + (is_first_read ? 0 : connection->burst_count);
 
     /* The connection is blocked at once, so that the gateway sends its rejections before gRPC reads
      * the client's cancellations of the same calls. Canceling a finished call costs nothing. */
-    if (connection->burst_count >= THROTTLE_BURST_CALLS && connection->mode == THROTTLE_READING) {
+    if (connection->burst_count >= THROTTLE_BURST_CALLS) {
         block_connection(throttle, connection);
     }
     record_calls(throttle, connection,
@@ -203,14 +205,34 @@ void throttle_record_read(struct throttle *throttle, struct throttle_connection 
 
 /* ---- Turns ---- */
 
-static void end_turn(struct throttle *throttle, uint64_t now_us)
+/* Ends the pause of the draining connection. */
+static void end_drain(struct throttle *throttle, enum throttle_mode mode, uint64_t now_us)
 {
     struct throttle_connection *connection = throttle->turn;
     throttle->turn = NULL;
-    if (connection->mode == THROTTLE_DRAINING) {
-        throttle->next_resume_us = now_us + THROTTLE_PERIOD_US;
-        connection->mode = THROTTLE_READING;
-        (void)throttle->update_socket(connection);
+    throttle->next_resume_us = now_us + THROTTLE_PERIOD_US;
+    connection->pause_end_us = 0;
+    connection->period_end_us = now_us;
+    connection->calls = (struct throttle_calls){0};
+    connection->mode = mode;
+    (void)throttle->update_socket(connection);
+}
+
+/* Allows the next read from the draining connection. Ends the drain if the socket is empty, gRPC has
+ * not read from it for a whole period, or the drain has reached its limits. */
+static void continue_drain(struct throttle *throttle, uint64_t now_us)
+{
+    struct throttle_connection *connection = throttle->turn;
+    if (connection->read_tick + 1 == throttle->tick_count) {
+        throttle->drain_read_count++;
+        throttle->turn_end_us = now_us + THROTTLE_PERIOD_US;
+    }
+    if (!throttle->update_socket(connection) || now_us >= throttle->turn_end_us) {
+        end_drain(throttle, THROTTLE_READING, now_us);
+    } else if (throttle->drain_read_count >= THROTTLE_DRAIN_READS_MAX ||
+               connection->calls.canceled >= THROTTLE_DRAIN_CANCELED_MAX) {
+        bool mostly_canceled = is_wasteful(connection, connection->calls.canceled);
+        end_drain(throttle, mostly_canceled ? THROTTLE_CLOSING : THROTTLE_READING, now_us);
     }
 }
 
@@ -222,27 +244,14 @@ static void start_turn(struct throttle *throttle, struct throttle_connection *co
     throttle->turn_end_us = now_us + THROTTLE_PERIOD_US;
     nk_counter_add(&throttle->turns, 1);
     if (connection->pause_end_us != 0) {
-        connection->pause_end_us = 0;
         connection->mode = THROTTLE_DRAINING;
-        throttle->next_resume_us = now_us + THROTTLE_PERIOD_US;
-    } else if (connection->mode == THROTTLE_BLOCKED) {
-        connection->mode = THROTTLE_READING;
+        throttle->drain_read_count = 0;
+        continue_drain(throttle, now_us);
+        return;
     }
+    connection->mode = THROTTLE_READING;
     if (!throttle->update_socket(connection)) {
-        end_turn(throttle, now_us);
-    }
-}
-
-/* Allows another read in the turn of a draining connection. If the turn is over before the socket
- * is empty, the connection is queued for another turn. */
-static void continue_drain(struct throttle *throttle, uint64_t now_us)
-{
-    struct throttle_connection *connection = throttle->turn;
-    if (!throttle->update_socket(connection)) {
-        end_turn(throttle, now_us);
-    } else if (now_us >= throttle->turn_end_us) {
         throttle->turn = NULL;
-        nk_list_append(&throttle->queue, &connection->link);
     }
 }
 
@@ -252,7 +261,7 @@ uint64_t throttle_tick(struct throttle *throttle, uint64_t now_us)
     if (throttle->turn != NULL && throttle->turn->mode == THROTTLE_DRAINING) {
         continue_drain(throttle, now_us);
     } else if (throttle->turn != NULL && now_us >= throttle->turn_end_us) {
-        end_turn(throttle, now_us);
+        throttle->turn = NULL;
     }
     uint64_t next_us = UINT64_MAX;
     NK_LIST_FOR_EACH_SAFE (struct throttle_connection, connection, &throttle->queue, link) {

@@ -58,6 +58,12 @@
  * most a few hundred canceled calls. */
 #define THROTTLE_DRAIN_BYTES          ((size_t)(8 * NK_KIB))
 
+/* A drain ends after this many reads or canceled calls, which is more than a client can send within
+ * its flow control window and stream limit unless it keeps replacing canceled calls. If the socket
+ * is still not empty and most calls were canceled, the connection is closed. */
+#define THROTTLE_DRAIN_READS_MAX      32
+#define THROTTLE_DRAIN_CANCELED_MAX   ((size_t)2048)
+
 enum throttle_mode {
     THROTTLE_READING,
 
@@ -65,10 +71,13 @@ enum throttle_mode {
      * control window that the client has already granted. */
     THROTTLE_BLOCKED,
 
-    /* gRPC is reading the requests that expired in the socket during a pause, which can take
-     * several turns. Output is withheld, because the flow control update would make the client send
-     * its next requests, and they would also expire while gRPC processes the cancellations. */
+    /* gRPC is reading the requests that expired in the socket during a pause. Output is withheld
+     * for up to 200 ms, because the flow control update would make the client send its next
+     * requests, and they would also expire while gRPC processes the cancellations. */
     THROTTLE_DRAINING,
+
+    /* The backlog was too long to drain, so the caller must close the connection. */
+    THROTTLE_CLOSING,
 };
 
 /* The numbers of calls that one read from a connection has opened, completed and canceled. */
@@ -137,6 +146,9 @@ struct throttle {
     struct throttle_connection *turn;
     uint64_t turn_end_us;
 
+    /* The number of reads in the current turn if its connection is draining. */
+    unsigned drain_read_count;
+
     /* The earliest time at which another pause can end. Pauses end at least one period apart,
      * because processing the expired calls of several connections in a row would delay all other
      * connections, including the one that has just been resumed. */
@@ -162,8 +174,8 @@ void throttle_remove(struct throttle *throttle, struct throttle_connection *conn
 size_t throttle_read_limit(const struct throttle *throttle,
                            const struct throttle_connection *connection);
 
-/* Records a read, even one without calls. Unless the connection is draining, the read ends its turn
- * at the next tick. */
+/* Records a read, even one without calls. The read ends the connection's turn at the next tick,
+ * unless the connection is draining. */
 void throttle_record_read(struct throttle *throttle, struct throttle_connection *connection,
                           struct throttle_read read, uint64_t now_us);
 
@@ -172,6 +184,6 @@ void throttle_record_read(struct throttle *throttle, struct throttle_connection 
 void throttle_record_rejection(struct throttle *throttle, struct throttle_connection *connection,
                                uint64_t deadline_us, uint64_t now_us);
 
-/* Ends the current turn if its data has been read, and starts the next one. Call it after each
- * batch of gRPC events. Returns the time by which it must be called again, or UINT64_MAX. */
+/* Continues or ends the current turn, and starts the next one. Call it after each batch of gRPC
+ * events. Returns the time by which it must be called again, or UINT64_MAX. */
 uint64_t throttle_tick(struct throttle *throttle, uint64_t now_us);

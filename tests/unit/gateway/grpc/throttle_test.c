@@ -278,25 +278,58 @@ Test(gateway_throttle, a_draining_connection_gets_one_short_read_per_tick)
     for (int i = 0; i < 3; i++) {
         (void)tick();
         cr_expect_eq(throttle_read_limit(&throttle, &first), THROTTLE_DRAIN_BYTES);
-        cr_expect_not(read_calls(&first, 1000, 1000));
+        cr_expect_not(read_calls(&first, 200, 200));
         cr_expect_eq(throttle_read_limit(&throttle, &first), 0);
     }
     (void)finish_drain();
     cr_expect_eq(throttle_read_limit(&throttle, &first), SIZE_MAX);
 }
 
-Test(gateway_throttle, a_long_drain_takes_turns_and_allows_other_pauses_to_end)
+/* Pauses `first`, and drains a backlog that never ends. Returns the number of reads. */
+static int drain_endless_backlog(size_t opened, size_t canceled)
 {
     cr_assert(read_calls(&first, 1000, 1000));
-    cr_assert(read_calls(&second, 1000, 1000));
-    now_us += THROTTLE_BACKOFF_US_MIN;
-    for (int round = 0; round < 4; round++) {
-        (void)tick();
-        cr_expect_gt(throttle_read_limit(&throttle, round % 2 == 0 ? &first : &second), 0);
-        cr_expect_eq(throttle_read_limit(&throttle, round % 2 == 0 ? &second : &first), 0);
-        cr_expect_eq(first.mode, THROTTLE_DRAINING);
-        now_us += THROTTLE_PERIOD_US;
+    now_us = tick();
+    int count = 0;
+    for ((void)tick(); first.mode == THROTTLE_DRAINING; (void)tick()) {
+        cr_assert_leq(++count, THROTTLE_DRAIN_READS_MAX);
+        cr_assert_not(read_calls(&first, opened, canceled));
+
+        /* TLS reports each read a second time after decrypting it. */
+        cr_assert_not(read_calls(&first, 0, 0));
+        now_us += THROTTLE_IDLE_US;
     }
+    return count;
+}
+
+Test(gateway_throttle, a_long_backlog_of_canceled_calls_closes_the_connection)
+{
+    cr_expect_eq(drain_endless_backlog(256, 256), THROTTLE_DRAIN_CANCELED_MAX / 256);
+    cr_expect_eq(first.mode, THROTTLE_CLOSING);
+    cr_expect_eq(throttle_read_limit(&throttle, &first), 0);
+    throttle_connection_init(&first);
+    cr_expect_eq(drain_endless_backlog(10, 10), THROTTLE_DRAIN_READS_MAX);
+    cr_expect_eq(first.mode, THROTTLE_CLOSING);
+}
+
+Test(gateway_throttle, a_long_backlog_of_live_calls_is_read_normally_and_keeps_the_backoff)
+{
+    cr_expect_eq(drain_endless_backlog(10, 5), THROTTLE_DRAIN_READS_MAX);
+    cr_expect_eq(first.mode, THROTTLE_READING);
+    cr_assert(read_calls(&first, 1000, 1000));
+    cr_expect_eq(first.backoff_us, 2 * THROTTLE_BACKOFF_US_MIN);
+}
+
+Test(gateway_throttle, a_drain_ends_if_the_connection_is_not_read)
+{
+    cr_assert(read_calls(&first, 1000, 1000));
+    now_us = tick();
+    (void)tick();
+    (void)read_calls(&second, THROTTLE_BURST_CALLS, 0);
+    now_us += THROTTLE_PERIOD_US;
+    (void)tick();
+    cr_expect_eq(first.mode, THROTTLE_READING);
+    cr_expect_eq(second.mode, THROTTLE_READING);
 }
 
 Test(gateway_throttle, harmless_cancellations_cause_no_pause)
