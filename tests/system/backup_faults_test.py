@@ -104,7 +104,7 @@ class UnderLoad(backups.Test):
 
         old.destroy()
         new = backups.Cluster(self, "new", 2, SHARDS, *self.settings, "backup.await_restore=true")
-        seeds = ",".join(f"127.0.0.1:{node.rpc_port}" for node in old.nodes[:2])
+        seeds = harness.addresses_of(old.nodes[:2])
         for node, old_node in zip(new.nodes, old.nodes):
             node.rpc_port = old_node.rpc_port
             node.flags = ("--seed-nodes", seeds, *node.flags[2:])

@@ -103,8 +103,8 @@ class Commands(backups.Test):
         cluster = self.cluster("one", 1, 4, "backup.rate_limit_bytes_per_s=8KiB")
         cluster.fill(Values(40, 100000))
         master, slave = pty.openpty()
-        with subprocess.Popen([backups.members.CTL, "backup", "create", "--addr",
-                               cluster.addresses()[0]], stderr=slave) as create:
+        with subprocess.Popen([harness.CTL, "backup", "create", "--addr", cluster.addresses()[0]],
+                              stderr=slave) as create:
             output = b""
             while not re.search(rb"copying shards \[ *\] 0/4", output):
                 output += os.read(master, 1000)

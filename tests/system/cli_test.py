@@ -16,7 +16,7 @@ import grpc
 
 from support import harness
 from support.keys import Keys, bearer, settings
-from support.norikvctl import LONG_TIMEOUT, PROGRAM, SHARDS, CliTest, addresses_of, ctl, ctl_json
+from support.norikvctl import LONG_TIMEOUT, SHARDS, CliTest, ctl, ctl_json
 
 
 def wait_until_healthy(addresses, *options):
@@ -151,7 +151,7 @@ class SingleNode(harness.NodeTest):
 class Failover(CliTest):
     def test_commands_work_while_the_first_node_is_down_or_hung(self):
         nodes = self.start_cluster()
-        addresses = addresses_of(nodes)
+        addresses = harness.addresses_of(nodes)
         wait_until_healthy(addresses)
         with nodes[0].paused("gateway"):
             self.assertEqual(ctl(addresses, "put", "--if-version", "none", "a", "1"),
@@ -211,7 +211,7 @@ class Failover(CliTest):
 
 class Status(CliTest):
     def test_counts_each_key_once(self):
-        addresses = addresses_of(self.start_cluster())
+        addresses = harness.addresses_of(self.start_cluster())
         self.expect_size(addresses)
 
     def test_reports_the_size_if_roles_run_separately(self):
@@ -237,9 +237,9 @@ class Status(CliTest):
                 first.start(wait=False)
 
                 def explained(first=first, second=second):
-                    result = ctl(addresses_of([first]), "status", "--timeout", "2s")
+                    result = ctl(harness.addresses_of([first]), "status", "--timeout", "2s")
                     return ("not-bootstrapped" in result[1] and
-                            f"seeds: {addresses_of([second])}" in result[1] and result)
+                            f"seeds: {harness.addresses_of([second])}" in result[1] and result)
                 code, output, _ = harness.wait_for(explained, "status to name the missing seed")
                 self.assertEqual(code, 1)
                 self.assertRegex(output, r"\Ahealth  \w+: not-bootstrapped\n +The cluster has not")
@@ -261,8 +261,9 @@ class Credentials(unittest.TestCase):
         def health_from(process):
             output = subprocess.run(
                 [*harness.mount_namespace(), "sh", "-ec",
-                 'mount --bind "$0" /etc/ssl/certs; exec "$@"', system_cas, PROGRAM, *LONG_TIMEOUT,
-                 "status", "--json", "--addr", node.rpc_address, "--http", process.http_address(),
+                 'mount --bind "$0" /etc/ssl/certs; exec "$@"', system_cas, harness.CTL,
+                 *LONG_TIMEOUT, "status", "--json", "--addr", node.rpc_address,
+                 "--http", process.http_address(),
                  "--ca-file", keys.ca, "--token-file", keys.root_file],
                 stdout=subprocess.PIPE, check=False, timeout=harness.TIMEOUT_S).stdout
             return json.loads(output)["health"]

@@ -11,7 +11,6 @@ import unittest
 
 from support import harness
 
-PROGRAM = str(harness.BUILD / "services/admin/ctl/norikvctl")
 # This timeout only guards against hangs.
 LONG_TIMEOUT = ("--timeout", "60s")
 
@@ -19,7 +18,7 @@ LONG_TIMEOUT = ("--timeout", "60s")
 def run(address, *words, stdin=b""):
     """Runs norikvctl and returns its exit status, stdout and stderr (at most one line)."""
     environment = {**os.environ, "NORIKV_ADDR": address}
-    done = subprocess.run([PROGRAM, *words], input=stdin, capture_output=True, check=False,
+    done = subprocess.run([harness.CTL, *words], input=stdin, capture_output=True, check=False,
                           timeout=harness.TIMEOUT_S, env=environment)
     assert done.stderr.count(b"\n") == (0 if done.stderr == b"" else 1), done.stderr
     return done.returncode, done.stdout, done.stderr.decode().removesuffix("\n")
@@ -146,7 +145,7 @@ class Commands(harness.NodeTest):
                                        r"bytes   [\d.]+ \w+\n\Z")
 
     def test_status_watch_prints_repeatedly(self):
-        with subprocess.Popen([PROGRAM, "status", "--watch", "--addr", self.node.rpc_address],
+        with subprocess.Popen([harness.CTL, "status", "--watch", "--addr", self.node.rpc_address],
                               stdout=subprocess.PIPE) as process:
             for _ in range(2):
                 while process.stdout.readline() != b"health  healthy\n":

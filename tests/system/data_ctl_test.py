@@ -11,8 +11,8 @@ import termios
 
 from support import harness, operated_cluster
 from support.keys import Keys
-from support.norikvctl import (CliTest, DataCtlTest, Terminal, addresses_of, ctl, ctl_json, jsonl,
-                               parse_jsonl, start)
+from support.norikvctl import (CliTest, DataCtlTest, Terminal, ctl, ctl_json, jsonl, parse_jsonl,
+                               start)
 
 # This many lines are more than an import has in flight.
 MANY = 12000
@@ -272,7 +272,7 @@ class Permissions(DataCtlTest):
 class Failures(CliTest):
     def test_import_and_export_survive_the_loss_of_their_node(self):
         nodes = self.start_cluster()
-        addresses = addresses_of(nodes)
+        addresses = harness.addresses_of(nodes)
         items = numbered("key/", 3 * MANY, "v" * 100)
         process = start(self, addresses, "import", stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         process.stdin.write(jsonl(items[:MANY]))
@@ -283,7 +283,7 @@ class Failures(CliTest):
         # The export blocks on the pipe after its first page.
         nodes[0].start()
         harness.wait_for(lambda: harness.ok_to_stop(nodes[1]), "the first node to catch up")
-        process = start(self, addresses_of(nodes[1:]), "export", stdout=subprocess.PIPE)
+        process = start(self, harness.addresses_of(nodes[1:]), "export", stdout=subprocess.PIPE)
         output = process.stdout.readline()
         nodes[1].kill()
         self.assertTrue(parse_jsonl((output + process.stdout.read()).decode()) == items)

@@ -40,11 +40,10 @@ class Defaults(unittest.TestCase):
         self.addCleanup(lambda: node.process and node.stop())
         node.start()
         self.assertEqual(listening_hosts(), {"127.0.0.1"})
-        ctl = harness.BUILD / "bin/norikvctl"
-        subprocess.run([ctl, "put", "key", "value"], check=True, stdout=subprocess.DEVNULL)
+        subprocess.run([harness.CTL, "put", "key", "value"], check=True, stdout=subprocess.DEVNULL)
         self.assertEqual(node.stop(), 0)
         node.start()
-        self.assertEqual(subprocess.check_output([ctl, "get", "key"]).strip(), b"value")
+        self.assertEqual(subprocess.check_output([harness.CTL, "get", "key"]).strip(), b"value")
         self.assertIn("starting a development node", node.log_path.read_text("utf-8"))
 
     def test_any_setting_disables_the_development_node(self):

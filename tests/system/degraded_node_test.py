@@ -151,8 +151,8 @@ class DegradedNode(unittest.TestCase):
 
         def is_reported():
             status = subprocess.run(
-                [harness.BUILD / "services/admin/ctl/norikvctl", "status", "--addr",
-                 self.nodes[0].rpc_address], capture_output=True, text=True, check=False).stdout
+                [harness.CTL, "status", "--addr", self.nodes[0].rpc_address],
+                capture_output=True, text=True, check=False).stdout
             return "disk stalled" in status and "risk    if a node fails now" in status
 
         @contextlib.contextmanager

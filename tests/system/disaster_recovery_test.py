@@ -26,8 +26,8 @@ class DisasterRecovery(unittest.TestCase):
 
     @staticmethod
     def text_output(node, *words):
-        return subprocess.run([harness.BUILD / "services/admin/ctl/norikvctl", *words, "--addr",
-                               node.rpc_address], stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+        return subprocess.run([harness.CTL, *words, "--addr", node.rpc_address],
+                              stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
                               text=True, check=False).stdout
 
     def expect_rejected(self, lost, text, status=1):

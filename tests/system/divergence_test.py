@@ -6,7 +6,6 @@ import unittest
 
 from support import harness
 
-CTL = harness.BUILD / "services/admin/ctl/norikvctl"
 COUNTER = 123456789012345
 
 # XORing the generator polynomial into a block does not change the block's CRC-32C.
@@ -35,8 +34,8 @@ class Divergence(unittest.TestCase):
             node.wait_ready()
 
     def ctl(self, *words, check=True):
-        return subprocess.run([CTL, *words, "--addr", self.nodes[0].rpc_address], check=check,
-                              stdout=subprocess.PIPE, text=True).stdout
+        return subprocess.run([harness.CTL, *words, "--addr", self.nodes[0].rpc_address],
+                              check=check, stdout=subprocess.PIPE, text=True).stdout
 
     def wait_for_status(self, *patterns):
         def is_shown():

@@ -12,7 +12,6 @@ import yaml
 from support import harness
 
 DOCS = harness.SOURCE / "deploy/docs"
-CTL = harness.BUILD / "services/admin/ctl/norikvctl"
 DOCUMENTS = ("README.md", ".github/*.md", "deploy/**/*.md", "deploy/prometheus/alerts.yml",
              "common/config/README.md", "services/admin/ctl/README.md")
 OTHER_PROGRAMS = r"\b(apt-get|cmake|cpack|ctest|curl|docker|etcd|helm|kubectl|norikv-sim|"\
@@ -69,8 +68,8 @@ def server_help():
 
 def manual_of(command):
     """Returns the help text of a command, followed by the help texts that it refers to."""
-    text = output(CTL, "help", command)
-    return text + "".join(output(CTL, *words.split())
+    text = output(harness.CTL, "help", command)
+    return text + "".join(output(harness.CTL, *words.split())
                           for words in re.findall(r"see (?:norikvctl )?([a-z ]*--help)", text))
 
 
@@ -86,7 +85,8 @@ class Commands(unittest.TestCase):
                     self.assertIn(option, manual)
 
     def test_each_flag_exists(self):
-        commands = re.findall(r"(?m)^  (?!help|norikvctl)([a-z][a-z-]*) ", output(CTL, "--help"))
+        commands = re.findall(r"(?m)^  (?!help|norikvctl)([a-z][a-z-]*) ",
+                              output(harness.CTL, "--help"))
         manuals = "".join((server_help(), (harness.SOURCE / "deploy/quickstart").read_text("utf-8"),
                            *map(manual_of, commands)))
         known = set(re.findall(r"--[a-z-]+", manuals)) | COMPOSE_FLAGS
@@ -148,8 +148,8 @@ class Names(unittest.TestCase):
                  if isinstance(nested, dict) for key in nested}
         self.assertEqual({key for key in used - keys if not key.endswith(files)}, set())
         variables = {"NORIKV_" + key.upper().replace(".", "_") for key in keys}
-        variables |= set(re.findall(r"NORIKV_\w+", server_help() + output(CTL, "--help")
-                                    + output(CTL, "lock", "--help")))
+        variables |= set(re.findall(r"NORIKV_\w+", server_help() + output(harness.CTL, "--help")
+                                    + output(harness.CTL, "lock", "--help")))
         self.assertEqual(named(r"\bNORIKV_[A-Z0-9_]*[A-Z0-9]\b") - variables,
                          # Kubernetes sets these variables.
                          {"NORIKV_PORT", "NORIKV_SERVICE_HOST"})

@@ -151,8 +151,8 @@ class FullDisk(unittest.TestCase):
 
     @staticmethod
     def status(node):
-        done = subprocess.run([harness.BUILD / "services/admin/ctl/norikvctl", "status", "--addr",
-                               node.rpc_address], capture_output=True, text=True, check=False)
+        done = subprocess.run([harness.CTL, "status", "--addr", node.rpc_address],
+                              capture_output=True, text=True, check=False)
         return done.returncode, done.stdout.partition("\n")[0]
 
     @staticmethod

@@ -17,7 +17,6 @@ import unittest
 
 from support import harness, sst_reader
 
-PROGRAM = harness.BUILD / "services/admin/ctl/norikvctl"
 DATABASES = harness.SOURCE / "tests/golden/lsm"
 NEWEST = "v2"
 TEXTS = harness.SOURCE / "tests/golden/inspect"
@@ -133,7 +132,8 @@ def snapshot(directory):
 
 
 def run(*words, cwd):
-    return subprocess.run([PROGRAM, *words], cwd=cwd, capture_output=True, check=False, timeout=60)
+    return subprocess.run([harness.CTL, *words], cwd=cwd, capture_output=True, check=False,
+                          timeout=60)
 
 
 class Inspect(unittest.TestCase):
@@ -240,7 +240,7 @@ class Inspect(unittest.TestCase):
 
         def inspect_with_limit(*words, limit):
             return subprocess.run(
-                [PROGRAM, "inspect", *words], cwd=work_dir, capture_output=True, check=False,
+                [harness.CTL, "inspect", *words], cwd=work_dir, capture_output=True, check=False,
                 timeout=60, preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_AS, (limit,) * 2))
 
         for limit in (256 << 20, (1 << 30) + (256 << 20)):
@@ -277,7 +277,7 @@ class Inspect(unittest.TestCase):
         work_dir = self.prepare("full", "lz4", ())
         for words in (("inspect", "shard", "shard-7"), ("--help",), ("--version",)):
             with self.subTest(words), open("/dev/full", "wb") as full:
-                done = subprocess.run([PROGRAM, *words], cwd=work_dir, stdout=full,
+                done = subprocess.run([harness.CTL, *words], cwd=work_dir, stdout=full,
                                       stderr=subprocess.PIPE, check=False, timeout=60)
                 self.assertEqual((done.returncode, done.stderr),
                                  (2, b"norikvctl: failed to write to standard output\n"))
@@ -307,5 +307,5 @@ class Inspect(unittest.TestCase):
 
 
 if __name__ == "__main__":
-    assert isinstance(PROGRAM, pathlib.Path)
+    assert isinstance(harness.CTL, pathlib.Path)
     harness.main()

@@ -96,14 +96,14 @@ class Installed(unittest.TestCase):
         self.expect_starts(root / "usr/bin/norikv-server", root / "etc/norikv/norikv.yaml")
 
     def test_man_page_and_completions_list_every_option(self):
-        program = str(harness.BUILD / "services/admin/ctl/norikvctl")
         deploy = harness.SOURCE / "deploy"
         man = (deploy / "man/norikvctl.1").read_text("utf-8").replace("\\-", "-")
         bash = (deploy / "completion/norikvctl.bash").read_text("utf-8")
         zsh = (deploy / "completion/_norikvctl").read_text("utf-8")
         for command in ("put", "get", "delete", "status", "nodes", "shards", "transfer", "move",
                         "remove", "user"):
-            options = re.findall(r"^  (--[a-z0-9-]+)", run(program, "help", command), re.MULTILINE)
+            options = re.findall(r"^  (--[a-z0-9-]+)", run(harness.CTL, "help", command),
+                                 re.MULTILINE)
             self.assertGreater(len(options), 2)
             for option in options:
                 with self.subTest((command, option)):

@@ -13,7 +13,7 @@ import unittest
 
 import grpc
 
-from support import clients, harness, keys, members, network, operated_cluster
+from support import clients, harness, keys, network, operated_cluster
 
 kv = clients.stub_module("norikv.v1.kv_pb2")
 
@@ -164,7 +164,7 @@ class Watches:
     def ctl_watch(self, *words):
         # pylint: disable-next=consider-using-with
         process = subprocess.Popen(
-            harness.with_parent_death_signal("timeout", str(harness.TIMEOUT_S), members.CTL,
+            harness.with_parent_death_signal("timeout", str(harness.TIMEOUT_S), harness.CTL,
                                              "watch", "--addr", self.node.rpc_address, "--timeout",
                                              "100s", *words),
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)

@@ -7,7 +7,7 @@ import pty
 import signal
 import subprocess
 
-from support import harness, keys, members
+from support import harness, keys
 
 # Prints the PID of a grandchild that ignores SIGTERM, and waits for it.
 STUBBORN = "trap '' TERM; sleep 1000 & echo $!; wait"
@@ -40,7 +40,7 @@ class LockCommand(harness.NodeTest):
         # pylint: disable-next=consider-using-with
         process = subprocess.Popen(
             harness.with_parent_death_signal(
-                members.CTL, "lock", "--addr", self.node.rpc_address, "--timeout", "60s", "--ttl",
+                harness.CTL, "lock", "--addr", self.node.rpc_address, "--timeout", "60s", "--ttl",
                 "1h", *options, self.key, "--", "sh", "-c", script),
             stderr=subprocess.PIPE, text=True, **streams)
         self.addCleanup(process.__exit__, None, None, None)
@@ -63,7 +63,7 @@ class LockCommand(harness.NodeTest):
     def test_a_command_that_cannot_run(self):
         for command, status in (("/no/such/program", 127), ("/", 126)):
             result = subprocess.run(
-                [members.CTL, "lock", "--addr", self.node.rpc_address, "--timeout", "60s", self.key,
+                [harness.CTL, "lock", "--addr", self.node.rpc_address, "--timeout", "60s", self.key,
                  "--", command], capture_output=True, text=True, check=False)
             self.assertEqual(result.returncode, status)
             self.assertIn(f"failed to run {command}", result.stderr)
@@ -77,7 +77,7 @@ class LockCommand(harness.NodeTest):
                                (["--wait", "1s", "--no-wait", "a", "--", "true"], "combined"),
                                (["--addr", "127.0.0.1:1", "--timeout", "100ms", "a", "--", "true"],
                                 "127.0.0.1:1")):
-            result = subprocess.run([members.CTL, "lock", *words], capture_output=True, text=True,
+            result = subprocess.run([harness.CTL, "lock", *words], capture_output=True, text=True,
                                     check=False)
             self.assertEqual(result.returncode, 2, words)
             self.assertIn(message, result.stderr)
@@ -191,7 +191,7 @@ class LockCommand(harness.NodeTest):
         self.addCleanup(os.close, terminal)
         os.write(controller, b"5\n")
         result = subprocess.run(
-            ["setsid", "--ctty", "--wait", members.CTL, "lock", "--addr", self.node.rpc_address,
+            ["setsid", "--ctty", "--wait", harness.CTL, "lock", "--addr", self.node.rpc_address,
              "--timeout", "60s", self.key, "--", "sh", "-c", "read status; exit $status"],
             stdin=terminal, stdout=terminal, timeout=harness.TIMEOUT_S, check=False)
         self.assertEqual(result.returncode, 5)

@@ -11,7 +11,7 @@ import subprocess
 import threading
 import unittest
 
-from support import faults, harness, members, network, sharding
+from support import faults, harness, network, sharding
 
 CONTENDERS = 20
 SHARDS = 4
@@ -49,7 +49,7 @@ class Contender:
         addresses = ",".join(f"{node.address}:{network.RPC_PORT}"
                              for node in nodes[first:] + nodes[:first])
         self._command = harness.with_parent_death_signal(
-            *machine.wrapper, members.CTL, "lock", "--addr", addresses, "--ttl", "3s", KEY, "--",
+            *machine.wrapper, harness.CTL, "lock", "--addr", addresses, "--ttl", "3s", KEY, "--",
             "sh", "-c", COMMAND, "sh", str(number))
         self._directory = directory
         self._is_stopping = False

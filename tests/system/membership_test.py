@@ -10,7 +10,7 @@ import unittest
 
 import grpc
 
-from support import clients, harness, keys, members, network, operated_cluster
+from support import clients, harness, keys, network, operated_cluster
 from support.operated_cluster import log_fields, page
 
 SHORT_REQUEST_TIMEOUT = keys.settings(limits__request_timeout_ms=500)
@@ -152,7 +152,7 @@ class Replacement(unittest.TestCase):
 
         def rejected():
             command = subprocess.run(
-                [members.CTL, "remove", targets[0].node_id, "--addr", sources[0].rpc_address],
+                [harness.CTL, "remove", targets[0].node_id, "--addr", sources[0].rpc_address],
                 capture_output=True, text=True, check=False)
             self.assertNotEqual(command.returncode, 0, command)
             return "no majority" in command.stdout + command.stderr

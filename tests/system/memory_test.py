@@ -16,7 +16,7 @@ import unittest
 
 import grpc
 
-from support import clients, harness
+from support import clients, harness, http2
 
 # The minimum duration of the measured load.
 SOAK_SECONDS = 600 if harness.LONG else 0
@@ -159,9 +159,8 @@ class Memory(unittest.TestCase):
                      b"PUT /kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\nhalf",
                      b"PUT /kv/a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nffff\r\n",
                      b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n"),
-            "grpc": (b"", b"PRI", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
-                     b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0",
-                     b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0\0\0\x20\1\4\0\0\0\1half",
+            "grpc": (b"", b"PRI", http2.PREFACE, http2.PREFACE + b"\0\0\0\4\0\0\0\0\0",
+                     http2.PREFACE + b"\0\0\0\4\0\0\0\0\0\0\0\x20\1\4\0\0\0\1half",
                      b"GET / HTTP/1.1\r\n\r\n"),
         }
         rng = random.Random(count)

@@ -242,8 +242,7 @@ class Misconfiguration(unittest.TestCase):
 
     @staticmethod
     def status(node):
-        program = harness.BUILD / "services/admin/ctl/norikvctl"
-        return subprocess.run([program, "status", "--addr", node.rpc_address], check=False,
+        return subprocess.run([harness.CTL, "status", "--addr", node.rpc_address], check=False,
                               capture_output=True, text=True, timeout=harness.TIMEOUT_S).stdout
 
     def test_missing_tables_quarantine_the_shard(self):

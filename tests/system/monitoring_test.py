@@ -14,7 +14,7 @@ import urllib.error
 import urllib.parse
 import urllib.request
 
-from support import harness, members
+from support import harness
 from support.keys import Keys
 
 PROMETHEUS = harness.SOURCE / "deploy/prometheus"
@@ -121,7 +121,7 @@ class Scraping(PrometheusTest):
 
     def test_dashboard_queries_and_documented_metrics_return_data(self):
         self.start(8, "1s")
-        subprocess.run([members.CTL, "backup", "create", "--addr", self.nodes[0].rpc_address,
+        subprocess.run([harness.CTL, "backup", "create", "--addr", self.nodes[0].rpc_address,
                         "--ca-file", self.keys.ca], capture_output=True, check=True)
         queries = {target["expr"] for file in DASHBOARDS
                    for panel in json.loads(file.read_text("utf-8"))["panels"]

@@ -11,11 +11,10 @@ from support import harness, network
 from support.keys import Keys
 
 SHARDS = 64
-CTL = str(harness.BUILD / "services/admin/ctl/norikvctl")
 
 
 def ctl(node, *words, **variables):
-    return subprocess.run([CTL, *words, "--addr", node.rpc_address], capture_output=True,
+    return subprocess.run([harness.CTL, *words, "--addr", node.rpc_address], capture_output=True,
                           text=True, check=False, timeout=2 * harness.TIMEOUT_S,
                           env={**os.environ, **variables})
 
@@ -131,7 +130,7 @@ class OkToStop(unittest.TestCase):
 class RetryErrors(unittest.TestCase):
     def expect_retried(self, error, repair, *words):
         """Checks that the command reports the error, and succeeds after repair() has run."""
-        with subprocess.Popen([CTL, "ok-to-stop", "--wait", f"{harness.TIMEOUT_S}s",
+        with subprocess.Popen([harness.CTL, "ok-to-stop", "--wait", f"{harness.TIMEOUT_S}s",
                                "--retry-errors", "n1", *words], text=True,
                               stdout=subprocess.PIPE, stderr=subprocess.PIPE) as check:
             self.assertRegex(check.stderr.readline(), f"{error}.*; retrying$")
@@ -156,8 +155,9 @@ class RetryErrors(unittest.TestCase):
             config.write_text(f"hosts: {name_service}\n", "utf-8")
             result = subprocess.run(
                 [*harness.mount_namespace(), "sh", "-c",
-                 f'mount --bind {config} /etc/nsswitch.conf && exec "$@"', "sh", CTL, "ok-to-stop",
-                 "--addr", "norikv.example:7447", "--wait", wait, "--retry-errors", "n1"],
+                 f'mount --bind {config} /etc/nsswitch.conf && exec "$@"', "sh", harness.CTL,
+                 "ok-to-stop", "--addr", "norikv.example:7447", "--wait", wait, "--retry-errors",
+                 "n1"],
                 capture_output=True, text=True, check=False, timeout=harness.TIMEOUT_S)
             self.assertEqual(result.returncode, 2, result.stderr)
             self.assertIn("; retrying\n", result.stderr)

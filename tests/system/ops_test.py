@@ -16,7 +16,7 @@ import unittest
 
 import grpc
 
-from support import clients, harness
+from support import clients, harness, http2
 
 # The metrics that each process is required to export.
 METRICS = {
@@ -535,8 +535,7 @@ class Lifecycle(unittest.TestCase):
         node = self.node("--set", "limits.connection_age_ms=500").start()
         host, port = node.rpc_address.rsplit(":", 1)
         with socket.create_connection((host, int(port)), harness.TIMEOUT_S) as connection:
-            connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" +
-                               bytes((0, 0, 0, 4, 0, 0, 0, 0, 0)))
+            connection.sendall(http2.PREFACE + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0)))
             frames = connection.makefile("rb")
             kind = None
             # Read until an HTTP/2 GOAWAY frame (type 7) arrives.

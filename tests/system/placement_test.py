@@ -4,7 +4,7 @@ import collections
 import itertools
 import subprocess
 
-from support import harness, keys, members, network, operated_cluster, placement
+from support import harness, keys, network, operated_cluster, placement
 from support.backups import repeating
 from support.watched_copy import WatchedCopy
 
@@ -214,13 +214,13 @@ class DeadNodes(PlacementTest):
         nodes = self.create_cluster(4)
         self.wait_settled()
         nodes[3].kill()
-        command = [members.CTL, "decommission", "n2", "--addr", nodes[0].rpc_address]
+        command = [harness.CTL, "decommission", "n2", "--addr", nodes[0].rpc_address]
         waiting = self.enterContext(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
         self.addCleanup(waiting.kill)
         self.assertRegex(waiting.stderr.readline(), r"^waiting: shard \w+ is blocked")
         self.assertEqual([node["id"] for node in self.cluster.ctl("nodes")[1]["nodes"]
                           if node["decommissioning"]], ["n2"])
-        table = subprocess.run([members.CTL, "nodes", "--addr", nodes[0].rpc_address],
+        table = subprocess.run([harness.CTL, "nodes", "--addr", nodes[0].rpc_address],
                                capture_output=True, text=True, check=False).stdout
         self.assertRegex(table, r"\nn2 +\S+ +up,decommissioning ")
         self.expect_rejected("decommission is in progress",

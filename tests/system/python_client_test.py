@@ -18,7 +18,7 @@ from unittest import mock
 import grpc
 from grpc import StatusCode
 
-from support import backups, harness, members, secure_cluster
+from support import backups, harness, secure_cluster
 
 PACKAGE = harness.SOURCE / "proto/clients/python"
 sys.path.insert(0, str(PACKAGE))
@@ -432,7 +432,7 @@ class Cluster(secure_cluster.SecureCluster):
     def test_lock_is_renewed_and_excludes_other_clients(self):
         def run_ctl_lock():
             return subprocess.run(
-                [members.CTL, "lock", "--addr", self.addresses[0], "--ca-file", self.keys.ca,
+                [harness.CTL, "lock", "--addr", self.addresses[0], "--ca-file", self.keys.ca,
                  "--token-file", self.keys.root_file, "--no-wait", "held", "--", "printenv",
                  "NORIKV_FENCING_TOKEN"], capture_output=True, text=True, check=False)
         earlier_token = run_ctl_lock().stdout.strip()

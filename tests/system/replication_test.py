@@ -202,7 +202,7 @@ class SeparateClusters(unittest.TestCase):
         return node
 
     def seeds_of(self, *nodes):
-        return ("--seed-nodes", ",".join(f"127.0.0.1:{node.rpc_port}" for node in nodes))
+        return ("--seed-nodes", harness.addresses_of(nodes))
 
     def test_nodes_of_different_clusters_reject_each_other(self):
         one, other = self.node("n1"), self.node("n2")

@@ -16,7 +16,7 @@ import unittest
 
 import grpc
 
-from support import clients, harness
+from support import clients, harness, http2
 
 EXIT_CONFIG = 78
 
@@ -312,7 +312,7 @@ class GracefulShutdown(StartupTest):
         self.assertEqual(set(codes), {grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE}, codes)
 
 
-PROBE = """
+PROBE = f"""
 import socket, sys
 def responds(host, port, request, expected):
     try:
@@ -325,7 +325,7 @@ def responds(host, port, request, expected):
 for host in sys.argv[1:]:
     http = responds(host, 8080, b"GET /healthz HTTP/1.0\\r\\n\\r\\n", lambda got: b" 200 " in got)
     settings = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])  # An empty HTTP/2 SETTINGS frame.
-    grpc = responds(host, 7447, b"PRI * HTTP/2.0\\r\\n\\r\\nSM\\r\\n\\r\\n" + settings,
+    grpc = responds(host, 7447, {http2.PREFACE!r} + settings,
                     lambda got: len(got) >= 9 and got[3] == 4)
     print(host, "http" if http else "-", "grpc" if grpc else "-")
 """

@@ -15,12 +15,11 @@ import grpc
 
 from support import clients, harness, sst_reader
 
-INSPECT = harness.BUILD / "services/admin/ctl/norikvctl"
 GOLDEN = harness.SOURCE / "tests/golden/lsm"
 
 
 def inspect(*words, code=0):
-    done = subprocess.run([INSPECT, "inspect", *words], capture_output=True, check=False)
+    done = subprocess.run([harness.CTL, "inspect", *words], capture_output=True, check=False)
     assert done.returncode == code, f"{words}: {done.returncode}: {done.stdout} {done.stderr}"
     return done.stdout.decode("ascii").splitlines()
 

@@ -216,9 +216,8 @@ class Server(unittest.TestCase):
         curl = subprocess.run(("curl", "--noproxy", "*", f"http://{self.node.http_address()}/"),
                               capture_output=True, text=True, check=False)
         self.assertRegex(curl.stderr, "Empty reply from server|Connection reset by peer")
-        ctl = subprocess.run((harness.BUILD / "bin/norikvctl", "get", "a", "--timeout", "2s",
-                              "--addr", self.node.rpc_address),
-                             capture_output=True, text=True, check=False)
+        ctl = subprocess.run((harness.CTL, "get", "a", "--timeout", "2s", "--addr",
+                              self.node.rpc_address), capture_output=True, text=True, check=False)
         self.assertIn("if the node uses TLS, specify --ca-file", ctl.stderr)
 
     def test_rejects_plaintext_and_old_tls_versions(self):

@@ -14,7 +14,6 @@ from support import harness
 from support.slow_disk import BROKEN, HANG, SlowDisk
 
 GUIDE = (harness.SOURCE / "deploy/docs/troubleshooting.md").read_text("utf-8")
-CTL = str(harness.BUILD / "services/admin/ctl/norikvctl")
 
 # Maps each symptom that is tested elsewhere to the test file and a string in that file.
 ELSEWHERE = {
@@ -110,13 +109,13 @@ class Symptoms(unittest.TestCase):
                          "run/ to be recreated")
 
         disk.set(HANG)
-        waiting = subprocess.Popen([CTL, "put", "key", "more", "--addr", node.rpc_address,
+        waiting = subprocess.Popen([harness.CTL, "put", "key", "more", "--addr", node.rpc_address,
                                     "--timeout", "60s"], stdout=subprocess.DEVNULL)
         self.addCleanup(waiting.kill)
         self.expect_reported(node, "disk stalled: an I/O call has not returned")
 
         def is_rejected():
-            put = subprocess.run([CTL, "put", "other", "x", "--addr", node.rpc_address,
+            put = subprocess.run([harness.CTL, "put", "other", "x", "--addr", node.rpc_address,
                                   "--timeout", "1s"], capture_output=True, text=True, check=False)
             return "OVERLOADED" in put.stderr
         harness.wait_for(is_rejected, "a put to be rejected")
@@ -265,7 +264,7 @@ class Symptoms(unittest.TestCase):
             self.assertIn("is responding, but its gossip process is not", GUIDE)
             harness.wait_for(
                 lambda: "is responding, but its gossip process is not" in subprocess.run(
-                    [CTL, "status", "--addr", nodes[0].rpc_address], check=False,
+                    [harness.CTL, "status", "--addr", nodes[0].rpc_address], check=False,
                     capture_output=True, text=True).stdout,
                     "norikvctl status to report the gossip failure")
         for corrupt, symptom in (
@@ -285,8 +284,8 @@ class Symptoms(unittest.TestCase):
         self.assertIn("Shards have no leader", GUIDE)
 
         def shards():
-            done = subprocess.run([CTL, "shards", "--addr", nodes[0].rpc_address], check=False,
-                                  capture_output=True, text=True)
+            done = subprocess.run([harness.CTL, "shards", "--addr", nodes[0].rpc_address],
+                                  check=False, capture_output=True, text=True)
             return done.returncode == 1 and "unavailable" in done.stdout
         harness.wait_for(shards, "norikvctl shards to report the lost quorum")
         nodes[0].kill()

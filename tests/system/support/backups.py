@@ -12,7 +12,7 @@ import unittest
 
 import grpc
 
-from support import clients, harness, members
+from support import clients, harness
 
 TRANSIENT_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED,
                    grpc.StatusCode.RESOURCE_EXHAUSTED)
@@ -95,7 +95,7 @@ class Cluster:
             return [key for key, is_same in zip(values, same) if not is_same]
 
     def ctl(self, *words, **options):
-        return subprocess.run([members.CTL, *map(str, words), "--addr", self.addresses()[-1]],
+        return subprocess.run([harness.CTL, *map(str, words), "--addr", self.addresses()[-1]],
                               text=True, timeout=10 * harness.TIMEOUT_S, check=False,
                               **{"capture_output": True, **options})
 

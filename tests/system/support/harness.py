@@ -30,6 +30,7 @@ from support import tsan
 SOURCE = pathlib.Path(os.environ.get("NK_SOURCE_DIR", pathlib.Path(__file__).parents[3])).resolve()
 BUILD = pathlib.Path(os.environ.get("NK_BUILD_DIR", SOURCE / "build/dev")).resolve()
 WORK = BUILD / "tests/system/run"
+CTL = BUILD / "services/admin/ctl/norikvctl"
 SANITIZED = re.search(r"^NK_SANITIZE:\w+=.", (BUILD / "CMakeCache.txt").read_text("utf-8"),
                       re.MULTILINE) is not None
 
@@ -412,15 +413,19 @@ def wait_healthy(node):
 
 def ok_to_stop(node):
     """Returns whether `norikvctl ok-to-stop` allows the node to be stopped."""
-    command = [BUILD / "services/admin/ctl/norikvctl", "ok-to-stop", node.node_id,
-               "--addr", node.rpc_address]
+    command = [CTL, "ok-to-stop", node.node_id, "--addr", node.rpc_address]
     return subprocess.run(command, capture_output=True, check=False).returncode == 0
+
+
+def addresses_of(nodes):
+    """Returns the comma-separated RPC addresses of nodes that have fixed ports."""
+    return ",".join(f"127.0.0.1:{node.rpc_port}" for node in nodes)
 
 
 def make_cluster(name, count, *flags, node_class=Node):
     """Returns nodes n0, n1, ... that have each other as seeds. Does not start them."""
     nodes = [node_class(make_directory(f"{name}-{i}"), keep_ports=True) for i in range(count)]
-    seeds = ",".join(f"127.0.0.1:{node.rpc_port}" for node in nodes)
+    seeds = addresses_of(nodes)
     for i, node in enumerate(nodes):
         node.node_id = f"n{i}"
         node.flags = ("--seed-nodes", seeds, *flags)

@@ -7,7 +7,7 @@ import subprocess
 
 import grpc
 
-from support import clients, harness, members
+from support import clients, harness
 
 _numbers = itertools.count()
 
@@ -87,7 +87,7 @@ class Keys:
     def ctl(self, node, *words, use_secret=True):
         """Runs norikvctl, authenticating with the cluster secret if `use_secret` is set."""
         return subprocess.run(
-            [members.CTL, *words, "--addr", node.rpc_address,
+            [harness.CTL, *words, "--addr", node.rpc_address,
              *(("--ca-file", self.ca) if node.run_file("gateway").get("tls") else ()),
              *(("--secret-file", self.secret_file) if use_secret else ())],
             capture_output=True, text=True, timeout=harness.TIMEOUT_S, check=False)

@@ -10,7 +10,6 @@ from support import harness
 
 KEYS = 60
 SHARDS = 8
-CTL = str(harness.BUILD / "services/admin/ctl/norikvctl")
 
 
 class Cluster(unittest.TestCase):
@@ -72,7 +71,7 @@ class Cluster(unittest.TestCase):
         return {shard: set(replicas) for shard, replicas in self.view().items()}
 
     def ctl(self, *words):
-        return subprocess.Popen([CTL, *words, "--addr", self.live_node().rpc_address],
+        return subprocess.Popen([harness.CTL, *words, "--addr", self.live_node().rpc_address],
                                 stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
     def run_ctl(self, *words):

@@ -11,7 +11,6 @@ import unittest
 from support import harness
 from support.keys import settings
 
-PROGRAM = str(harness.BUILD / "services/admin/ctl/norikvctl")
 # This timeout only guards against hangs.
 LONG_TIMEOUT = ("--timeout", "60s")
 SHARDS = ("--total-shards", "4")
@@ -20,7 +19,7 @@ SHARDS = ("--total-shards", "4")
 def ctl(addresses, *words, stdin=b"", text=True):
     """Runs norikvctl with NORIKV_ADDR set to `addresses`. Returns its exit status, stdout and
     stderr."""
-    result = subprocess.run([PROGRAM, *LONG_TIMEOUT, *words], input=stdin, capture_output=True,
+    result = subprocess.run([harness.CTL, *LONG_TIMEOUT, *words], input=stdin, capture_output=True,
                             check=False, timeout=harness.TIMEOUT_S,
                             env={**os.environ, "NORIKV_ADDR": addresses})
     return (result.returncode, result.stdout.decode() if text else result.stdout,
@@ -34,10 +33,6 @@ def ctl_json(addresses, *words):
     return json.loads(output)
 
 
-def addresses_of(nodes):
-    return ",".join(f"127.0.0.1:{node.rpc_port}" for node in nodes)
-
-
 def jsonl(items):
     return "".join(json.dumps(item) + "\n" for item in items).encode()
 
@@ -47,7 +42,7 @@ def parse_jsonl(text):
 
 
 def start(case, addresses, *words, **streams):
-    process = subprocess.Popen([PROGRAM, "--addr", addresses, *LONG_TIMEOUT, *words], **streams)
+    process = subprocess.Popen([harness.CTL, "--addr", addresses, *LONG_TIMEOUT, *words], **streams)
     case.addCleanup(process.__exit__, None, None, None)
     case.addCleanup(process.kill)
     return process

@@ -15,7 +15,7 @@ import subprocess
 import threading
 import time
 
-from support import harness, keys, members, network, sharding
+from support import harness, keys, network, sharding
 
 # The HTTP statuses after which a client retries a request. 0 stands for a connection error.
 RETRYABLE = (0, 429, 503, 504)
@@ -130,7 +130,7 @@ class Cluster:
         """Runs norikvctl with --json. Returns the exit status and the parsed output, or {}."""
         address = f"{(via or self.running()[0]).address}:{network.RPC_PORT}"
         self.last_command = subprocess.run(
-            [members.CTL, *words, "--json", "--addr", address, *self._ctl_flags],
+            [harness.CTL, *words, "--json", "--addr", address, *self._ctl_flags],
             capture_output=True, text=True, timeout=harness.TIMEOUT_S, check=False)
         return self.last_command.returncode, json.loads(self.last_command.stdout or "{}")
 
