@@ -110,8 +110,9 @@ class RandomOperations(unittest.TestCase):
             self.heal()
             cluster.wait_healthy()
 
-            # Adding a node does not move replicas to it, and a node can lead only the shards that
-            # it replicates. Leadership can therefore be balanced evenly only with three nodes.
+            # Shrink the cluster to three nodes, so that every node must have a replica of every
+            # shard. With more nodes, leader balance would depend on replica rebalancing, which each
+            # ok-to-stop request postpones for placement.stop_guard_ms (one minute by default).
             while len(cluster.nodes) > NODES_MIN:
                 self.remove_node(self.random.choice(cluster.nodes))
         cluster.wait_healthy()
