@@ -22,21 +22,21 @@ def start_calls(client, method, fields, count):
 
 
 def canceled_calls(streams):
-    return b"".join(http2.open_stream(stream, http2.PUT)
-                    + http2.frame(http2.RST_STREAM, 0, stream, http2.CANCEL) for stream in streams)
-
-
-def server_sockets(address):
-    """Returns the rows of /proc/net/tcp for the sockets on the port of `address`."""
-    port = int(address.rsplit(":", 1)[1])
-    rows = [line.split() for table in pathlib.Path("/proc/net").glob("tcp*")
-            for line in table.read_text("ascii").splitlines()[1:]]
-    return [row for row in rows if row[1].endswith(f":{port:04X}")]
+    """Returns the frames that open and cancel the streams. All but the first stream refer to the
+    HPACK table, so that even gRPC's first read of 8 KiB contains enough calls for a pause."""
+    fields = http2.header_fields(http2.PUT)
+    first = b"".join(http2.literal(name, value, indexed=True) for name, value in fields.items())
+    # The newest entry has index 62 (RFC 7541, section 2.3.3).
+    others = bytes(0x80 | index for index in reversed(range(62, 62 + len(fields))))
+    return b"".join(http2.frame(http2.HEADERS, http2.END_HEADERS, stream, block)
+                    + http2.frame(http2.RST_STREAM, 0, stream, http2.CANCEL)
+                    for stream, block in zip(streams, itertools.chain([first],
+                                                                      itertools.repeat(others))))
 
 
 def count_full_sockets(address):
     """Returns the number of sockets on the port of `address` that have 32 KiB of unread data."""
-    return sum(int(row[4].split(":")[1], 16) >= 32 * 1024 for row in server_sockets(address))
+    return sum(each.unread_bytes >= 32 * 1024 for each in http2.server_sockets(address))
 
 
 def link_target(path):
@@ -227,8 +227,8 @@ class Backlogs(unittest.TestCase):
     def test_a_paused_connection_is_closed_when_its_client_disconnects(self):
         self.start()
         port = self.connection.socket.getsockname()[1]
-        [inode] = [row[9] for row in server_sockets(self.node.rpc_address)
-                   if row[2].endswith(f":{port:04X}")]
+        [inode] = {each.inode for each in http2.server_sockets(self.node.rpc_address)
+                   if each.client_port == port}
         descriptors = pathlib.Path(f"/proc/{self.node.pid('gateway')}/fd")
         [descriptor] = [path for path in descriptors.iterdir()
                         if link_target(path) == f"socket:[{inode}]"]

@@ -406,15 +406,20 @@ class ResourceLimits(SecuredClusterTest):
         """While the responses are blocked, the test also opens many connections concurrently, so
         that gRPC runs TLS handshakes on multiple threads."""
         sock = self.connect_http2(small_buffer=True)
+        client_port = sock.getsockname()[1]
         streams = itertools.count(1, 2)
 
         def call_and_reset():
             batch = [*itertools.islice(streams, 400)]
             sock.sendall(b"".join(h2.call(stream, h2.PUT, h2.message(h2.VALID_PUT))
                                   for stream in batch))
-            # Send 8,000 resets per second, which is about half of FRAMES_NON_REQUEST_MAX.
+            # Send at most 8,000 resets per second, which is about half of FRAMES_NON_REQUEST_MAX.
             time.sleep(0.05)
             sock.sendall(b"".join(h2.frame(h2.RST_STREAM, 0, each, h2.CANCEL) for each in batch))
+            # A long backlog during a pause would close the connection before the memory limit.
+            harness.wait_for(lambda: not any(
+                each.unread_bytes for each in h2.server_sockets(self.node.rpc_address)
+                if each.client_port == client_port), "the gateway to read the calls")
 
         def responds_to_ping(_):
             with connect(self.node.rpc_port, tls=True) as other:

@@ -1,5 +1,7 @@
 """A raw HTTP/2 client for gRPC calls, which gives a test control over every frame."""
 
+import collections
+import pathlib
 import re
 import socket
 import ssl
@@ -27,14 +29,26 @@ OK, INVALID_ARGUMENT, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNIMPLEMENTED, UNAV
 
 WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
+ServerSocket = collections.namedtuple("ServerSocket", "client_port unread_bytes inode")
+
+
+def server_sockets(address):
+    """Returns the sockets on the port of `address`, as listed in /proc/net/tcp."""
+    port = int(address.rsplit(":", 1)[1])
+    rows = [line.split() for table in pathlib.Path("/proc/net").glob("tcp*")
+            for line in table.read_text("ascii").splitlines()[1:]]
+    return [ServerSocket(int(row[2].split(":")[1], 16), int(row[4].split(":")[1], 16), row[9])
+            for row in rows if row[1].endswith(f":{port:04X}")]
+
 
 def frame(kind, flags, stream, body=b""):
     return (struct.pack(">I", len(body))[1:] + bytes([kind, flags]) + struct.pack(">I", stream)
             + body)
 
 
-def literal(name, value):
-    """Encodes an HPACK literal header field without indexing or Huffman coding."""
+def literal(name, value, indexed=False):
+    """Encodes an HPACK literal header field without Huffman coding. If `indexed` is set, the server
+    adds the field to its dynamic table."""
     def text(data):
         size, length = len(data), b""
         if size < 127:
@@ -44,14 +58,18 @@ def literal(name, value):
             length += bytes([size % 128 + 128])
             size //= 128
         return b"\x7f" + length + bytes([size]) + data
-    return b"\0" + text(name) + text(value)
+    return (b"\x40" if indexed else b"\0") + text(name) + text(value)
 
 
-def headers(path, **more):
+def header_fields(path, **more):
     fields = {b":method": b"POST", b":scheme": b"http", b":path": path.encode(),
               b":authority": b"x", b"te": b"trailers", b"content-type": b"application/grpc"}
     fields.update((name.replace("_", "-").encode(), value) for name, value in more.items())
-    return b"".join(literal(name, value) for name, value in fields.items())
+    return fields
+
+
+def headers(path, **more):
+    return b"".join(literal(name, value) for name, value in header_fields(path, **more).items())
 
 
 def message(body, compressed=0, length=None):

@@ -412,23 +412,23 @@ static bool owns_descriptor(const struct connection *connection)
 
 /* Implements throttle_callback. After a read has been denied, gRPC waits for the socket to become
  * readable again. Setting SO_RCVLOWAT, even to its default, makes Linux report waiting data. */
-static bool apply_throttle_mode(struct throttle_connection *throttled)
+static size_t apply_throttle_mode(struct throttle_connection *throttled)
 {
     struct connection *connection = NK_CONTAINER_OF(throttled, struct connection, throttle);
     if (!owns_descriptor(connection)) {
-        return false;
+        return 0;
     }
     if (throttled->mode == THROTTLE_CLOSING) {
         reject_connection(connection, NK_AUDIT_LIMIT,
                           "too many calls were canceled during a pause");
-        return false;
+        return 0;
     }
     update_cork(connection);
     int unread_bytes = 0;
     (void)ioctl(connection->id.fd, SIOCINQ, &unread_bytes);
     int threshold = 1;
     (void)setsockopt(connection->id.fd, SOL_SOCKET, SO_RCVLOWAT, &threshold, sizeof threshold);
-    return unread_bytes > 0;
+    return (size_t)unread_bytes;
 }
 
 enum nk_err connections_begin_read(struct connection_id id, size_t *out_bytes_max)

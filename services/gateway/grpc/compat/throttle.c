@@ -218,16 +218,19 @@ static void end_drain(struct throttle *throttle, enum throttle_mode mode, uint64
     (void)throttle->update_socket(connection);
 }
 
-/* Allows the next read from the draining connection. Ends the drain if the socket is empty, gRPC has
- * not read from it for a whole period, or the drain has reached its limits. */
+/* Allows the next read from the draining connection, or ends the drain. A read that had room for
+ * all waiting data completes the drain, even if more data has arrived since then. */
 static void continue_drain(struct throttle *throttle, uint64_t now_us)
 {
     struct throttle_connection *connection = throttle->turn;
-    if (connection->read_tick + 1 == throttle->tick_count) {
+    bool was_read = connection->read_tick + 1 == throttle->tick_count;
+    if (was_read) {
         throttle->drain_read_count++;
         throttle->turn_end_us = now_us + THROTTLE_PERIOD_US;
     }
-    if (!throttle->update_socket(connection) || now_us >= throttle->turn_end_us) {
+    bool is_complete = was_read && throttle->drain_unread_bytes <= THROTTLE_DRAIN_BYTES;
+    throttle->drain_unread_bytes = throttle->update_socket(connection);
+    if (is_complete || throttle->drain_unread_bytes == 0 || now_us >= throttle->turn_end_us) {
         end_drain(throttle, THROTTLE_READING, now_us);
     } else if (throttle->drain_read_count >= THROTTLE_DRAIN_READS_MAX ||
                connection->calls.canceled >= THROTTLE_DRAIN_CANCELED_MAX) {
@@ -246,11 +249,12 @@ static void start_turn(struct throttle *throttle, struct throttle_connection *co
     if (connection->pause_end_us != 0) {
         connection->mode = THROTTLE_DRAINING;
         throttle->drain_read_count = 0;
+        throttle->drain_unread_bytes = SIZE_MAX;
         continue_drain(throttle, now_us);
         return;
     }
     connection->mode = THROTTLE_READING;
-    if (!throttle->update_socket(connection)) {
+    if (throttle->update_socket(connection) == 0) {
         throttle->turn = NULL;
     }
 }

@@ -20,7 +20,7 @@
  * turn. Incomplete requests do not count, because they cause no event that would lead to a tick. */
 #define THROTTLE_BURST_CALLS          ((size_t)128)
 
-/* Calls are counted in periods of this length. It also limits the duration of a turn. */
+/* Calls are counted in periods of this length. A turn also ends after a period without a read. */
 #define THROTTLE_PERIOD_US            (100 * NK_US_PER_MS)
 
 /* The gateway is *overloaded* for THROTTLE_PERIOD_US after any wasted call that leaves
@@ -58,10 +58,10 @@
  * most a few hundred canceled calls. */
 #define THROTTLE_DRAIN_BYTES          ((size_t)(8 * NK_KIB))
 
-/* A drain ends after this many reads or canceled calls, which is more than a client can send within
- * its flow control window and stream limit unless it keeps replacing canceled calls. If the socket
- * is still not empty and most calls were canceled, the connection is closed. */
-#define THROTTLE_DRAIN_READS_MAX      32
+/* A drain is cut short after this many reads or canceled calls. With the default flow control
+ * window, a client normally reaches these limits only if it keeps replacing canceled calls during
+ * the pause. If most of the drained calls were canceled, the connection is closed. */
+#define THROTTLE_DRAIN_READS_MAX      64
 #define THROTTLE_DRAIN_CANCELED_MAX   ((size_t)2048)
 
 enum throttle_mode {
@@ -126,9 +126,10 @@ struct throttle_connection {
     unsigned periods_until_pause;
 };
 
-/* Applies a connection's mode to its socket, makes gRPC retry a read that was denied, and returns
- * whether the socket has unread data. It must not call the functions of this module. */
-typedef bool throttle_callback(struct throttle_connection *connection);
+/* Applies a connection's mode to its socket, which closes the connection in THROTTLE_CLOSING. Makes
+ * gRPC retry a read that was denied, and returns the number of unread bytes in the socket. It must
+ * not call the functions of this module. */
+typedef size_t throttle_callback(struct throttle_connection *connection);
 
 struct throttle {
     /* The numbers of pauses and turns. The caller may read these two fields. */
@@ -142,12 +143,13 @@ struct throttle {
     struct nk_list queue;
 
     /* The connection that was unblocked last, or NULL if its turn is over. The turn ends at the
-     * first tick at or after `turn_end_us`. */
+     * first tick at or after `turn_end_us`. Each read of a drain extends its turn. */
     struct throttle_connection *turn;
     uint64_t turn_end_us;
 
-    /* The number of reads in the current turn if its connection is draining. */
+    /* The number of reads in the current drain, and the bytes that were unread at the last tick. */
     unsigned drain_read_count;
+    size_t drain_unread_bytes;
 
     /* The earliest time at which another pause can end. Pauses end at least one period apart,
      * because processing the expired calls of several connections in a row would delay all other

@@ -6,16 +6,16 @@
 
 static struct throttle throttle;
 static struct throttle_connection first, second, light;
-static bool sockets_have_data = true;
+static size_t unread_bytes = NK_MIB;
 static uint64_t now_us = NK_US_PER_SEC;
 
 /* The time until the deadlines of rejected calls. */
 static uint64_t remaining_us;
 
-static bool report_data(struct throttle_connection *connection)
+static size_t report_data(struct throttle_connection *connection)
 {
     (void)connection;
-    return sockets_have_data;
+    return unread_bytes;
 }
 
 static void set_up(void)
@@ -55,9 +55,9 @@ static uint64_t tick(void)
 /* Runs a tick at which the draining connection has no more data. */
 static uint64_t finish_drain(void)
 {
-    sockets_have_data = false;
+    unread_bytes = 0;
     uint64_t next_us = tick();
-    sockets_have_data = true;
+    unread_bytes = NK_MIB;
     return next_us;
 }
 
@@ -163,7 +163,7 @@ Test(gateway_throttle, a_connection_without_data_does_not_delay_the_next_turn)
 {
     (void)read_calls(&first, THROTTLE_BURST_CALLS, 0);
     (void)read_calls(&second, THROTTLE_BURST_CALLS, 0);
-    sockets_have_data = false;
+    unread_bytes = 0;
     cr_expect_eq(tick(), UINT64_MAX);
     cr_expect_eq(first.mode, THROTTLE_READING);
     cr_expect_eq(second.mode, THROTTLE_READING);
@@ -318,6 +318,13 @@ Test(gateway_throttle, a_long_backlog_of_live_calls_is_read_normally_and_keeps_t
     cr_expect_eq(first.mode, THROTTLE_READING);
     cr_assert(read_calls(&first, 1000, 1000));
     cr_expect_eq(first.backoff_us, 2 * THROTTLE_BACKOFF_US_MIN);
+}
+
+Test(gateway_throttle, a_trickle_of_new_calls_does_not_prolong_a_drain)
+{
+    unread_bytes = THROTTLE_DRAIN_BYTES;
+    cr_expect_eq(drain_endless_backlog(200, 200), 1);
+    cr_expect_eq(first.mode, THROTTLE_READING);
 }
 
 Test(gateway_throttle, a_drain_ends_if_the_connection_is_not_read)
