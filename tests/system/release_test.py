@@ -92,6 +92,17 @@ class ReleaseScript(unittest.TestCase):
         self.assertEqual((self.root / "notes.md").read_text("utf-8").strip(),
                          "### Fixed\n\n- New entry.")
 
+    def test_the_links_in_the_notes_refer_to_the_tag(self):
+        self.write("deploy/CHANGELOG.md",
+                   "## 1.2.3\n[a](docs/a.md#b), [c](../README.md), [d](#e), [f](https://g.test)\n")
+        result = run("env", "SOURCE_URL=https://github.com/owner/norikv", "deploy/release", "notes",
+                     "notes.md", cwd=self.root)
+        self.assertEqual(result.returncode, 0, result.stdout)
+        base = "https://github.com/owner/norikv/blob/v1.2.3/deploy"
+        self.assertEqual((self.root / "notes.md").read_text("utf-8"),
+                         f"[a]({base}/docs/a.md#b), [c]({base}/../README.md), "
+                         f"[d]({base}/CHANGELOG.md#e), [f](https://g.test)\n")
+
     def test_the_checksums_detect_a_modified_file(self):
         dist = self.root / "dist"
         dist.mkdir()
