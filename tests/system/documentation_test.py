@@ -105,8 +105,9 @@ class Commands(unittest.TestCase):
 
     def test_each_configuration_example_is_valid(self):
         directory = harness.make_directory("examples")
+        # helm_test.py checks the example of Helm values.
         examples = [block for _, text in documents()
-                    for block in re.findall(r"(?s)```yaml\n(.*?)```", text)
+                    for block in re.findall(r"(?s)```yaml\n(?!# Helm values)(.*?)```", text)
                     if "scrape_configs" not in block]
         self.assertGreater(len(examples), 4)
         for number, example in enumerate(examples):

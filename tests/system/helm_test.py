@@ -126,6 +126,44 @@ class Chart(unittest.TestCase):
         self.assertIn("zones.enabled requires",
                       template("--set", "zones.enabled=true", "--kube-version", "1.33.0").stderr)
 
+    def expect_schema_error(self, assignment, message):
+        with self.subTest(assignment):
+            result = template("--set", "backup.volume.enabled=true", "--set", assignment)
+            self.assertNotEqual(result.returncode, 0)
+            self.assertRegex(result.stderr, f"(?s)schema.*{message}")
+
+    def test_an_unknown_setting_is_rejected(self):
+        for assignment, name in (("settings.limits.max_stalenes_ms=1", "max_stalenes_ms"),
+                                 ("settings.limit.max_staleness_ms=1", "limit"),
+                                 ("settings.backup.s3.regoin=a", "regoin"),
+                                 ("settings.log=debug", "log"),
+                                 ("settings.log.level.name=debug", "level")):
+            self.expect_schema_error(assignment, name)
+        for role in harness.ROLES:
+            self.expect_schema_error(f"{role}.settings.log.levle=warn", "levle")
+
+    def test_every_documented_setting_is_accepted(self):
+        names = re.findall(r"(?m)^### `(.*)`$",
+                           (DEPLOY / "docs/reference/settings.md").read_text("utf-8"))
+        flags = ("--set", ",".join(f"admin.settings.{name}=1" for name in names))
+        container, = pods(flags)["admin"]["spec"]["containers"]
+        self.assertCountEqual(container["args"][1::2], [f"{name}=1" for name in names])
+
+    def test_the_image_repository_may_have_a_port_but_no_tag(self):
+        for repository in ("norikv:0.9.0", "reg/norikv:0.9.0", "reg:5000/norikv:0.9.0"):
+            self.expect_schema_error(f"image.repository={repository}", "repository")
+        flags = ("--set", "image.repository=reg:5000/team/norikv,image.tag=v1")
+        self.assertEqual(pods(flags)["admin"]["spec"]["containers"][0]["image"],
+                         "reg:5000/team/norikv:v1")
+
+    def test_the_backup_schedule_must_have_the_form_of_a_cron_expression(self):
+        for schedule in ("daily", "@monthly", "@every 10", "@every 0m", "30 2 * *",
+                         "0 30 2 * * *", "30 2 * * MON"):
+            self.expect_schema_error(f"backup.schedule={schedule}", "schedule")
+        for schedule in ("@hourly", "@weekly", "@every 10m", "30 2 * * *", r"*/5  0\,12 * * 1-5"):
+            result = template("--set", f"backup.volume.enabled=true,backup.schedule={schedule}")
+            self.assertEqual(result.returncode, 0, result.stderr)
+
     def test_the_programs_accept_their_settings_and_find_their_files(self):
         for name, flags in VARIANTS.items():
             for role, pod in pods(flags).items():
@@ -232,6 +270,19 @@ class Chart(unittest.TestCase):
             for policy in render(flags, "NetworkPolicy"):
                 for rule in policy["spec"]["ingress"]:
                     self.assertTrue(rule.get("from"), policy)
+
+    def test_the_example_in_the_guide_keeps_the_default_clients(self):
+        example, = re.findall(r"(?s)```yaml\n(# Helm values.*?)```",
+                              (DEPLOY / "docs/how-to/kubernetes.md").read_text("utf-8"))
+        values = harness.make_directory("example") / "values.yaml"
+        values.write_text(example)
+        default, extended = (each["spec"]["ingress"][0]["from"]
+                             for flags in ((), ("--values", values))
+                             for each in render(flags, "NetworkPolicy")
+                             if each["metadata"]["name"] == "norikv-clients")
+        self.assertEqual(extended[:-2], default)
+        self.assertEqual([list(peer) for peer in extended[-2:]],
+                         [["namespaceSelector"], ["ipBlock"]])
 
     def test_the_monitor_selects_each_pod_once_and_sends_the_metrics_token(self):
         monitor, = render(PRODUCTION, "ServiceMonitor")

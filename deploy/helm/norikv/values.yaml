@@ -2,7 +2,7 @@
 # See values-production.yaml for a larger cluster, and "Run in Kubernetes" in the manual.
 
 image:
-  # The image that the target "server" of the Dockerfile builds. All pods use it.
+  # The image that the target "server" of the Dockerfile builds, without a tag. All pods use it.
   repository: norikv-server
   # If empty, the chart's appVersion is used.
   tag: ""
