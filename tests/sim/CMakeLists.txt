@@ -68,6 +68,8 @@ foreach(tier 2 3)
   nk_sim_test(backups.tier_${tier} --tier ${tier} --backups --seeds 40 --keep-going)
   nk_sim_test(backups.same_trace.tier_${tier} --tier ${tier} --backups --first 50001 --seeds 3 --twice)
 endforeach()
+nk_sim_test(backups.regression_seeds
+  --backups --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/backups_seeds.txt)
 nk_sim_test(wrong_clock --wrong-clock --seeds 30 --keep-going)
 nk_sim_test(slow_network --slow-network --seeds 32 --keep-going)
 nk_sim_test(slow_network.regression_seeds
