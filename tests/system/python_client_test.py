@@ -224,6 +224,18 @@ class DegradedGateway(unittest.TestCase):
                 self.assertRaises(LockTimeoutError, result)
             self.assertRaises(UnavailableError, kv.with_timeout(0.1).lock("a", wait=60).__enter__)
 
+    def test_a_lock_timeout_distinguishes_contention_from_an_outage(self):
+        kv = self.client(self.addresses[0])
+        kv.put("contended", "another holder")
+        for wait in (0, 0.2):
+            with self.assertRaisesRegex(LockTimeoutError, "another client") as caught:
+                kv.lock("contended", wait=wait).__enter__()
+            self.assertIsInstance(caught.exception.__cause__, ConflictError)
+        with self.node.paused("gateway"), self.assertRaises(LockTimeoutError) as caught:
+            kv.lock("contended", wait=0).__enter__()
+        self.assertIsInstance(caught.exception.__cause__, UnavailableError)
+        self.assertIn(str(caught.exception.__cause__), caught.exception.message)
+
     def test_the_wait_for_a_lock_ends_if_its_watch_receives_no_response(self):
         kv = self.client(CallProxy(self, self.node, ignored="Watch").address)
         kv.put("taken", "another holder")
@@ -277,6 +289,38 @@ class Cluster(secure_cluster.SecureCluster):
             self.kv.put("a", bytes(3 << 20))
         with self.assert_rejected(StatusCode.INVALID_ARGUMENT):
             self.kv.watch("a", resume_token=b"corrupt")
+
+    def test_keys_values_and_prefixes_must_be_strings_or_bytes(self):
+        kv = self.kv
+        calls = [
+            kv.get, kv.delete, kv.increment, kv.snapshot, kv.watch,
+            lambda data: kv.put(data, "x"),
+            lambda data: kv.put("typed", data),
+            lambda data: kv.batch([Put("typed", "x"), Put("typed/2", data)]),
+            lambda data: kv.txn([Put("typed", data)]),
+            lambda data: kv.txn([Check(data)]),
+            lambda data: kv.lock(data).__enter__(),
+            lambda data: next(kv.follow(data)),
+            lambda data: kv.watch("typed", prefix=data),
+        ]
+        for name in ("prefix", "start", "end"):
+            calls += [lambda data, name=name: list(kv.scan(**{name: data})),
+                      lambda data, name=name: kv.watch(**{name: data})]
+        for (number, call), data in itertools.product(enumerate(calls), (None, 0, ["a"])):
+            with self.subTest(call=number, data=data):
+                self.assertRaisesRegex(TypeError, "str or bytes", call, data)
+        self.assertIsNone(kv.get("typed"))
+
+    def test_invalid_credentials_are_rejected_before_connecting(self):
+        for tls in (str(self.keys.ca), True, False):
+            self.assertRaisesRegex(TypeError, r'tls=TLS\("ca.pem"\)', self.client, tls=tls)
+        for token in (self.keys.root_file, self.keys.root.encode()):
+            self.assertRaisesRegex(TypeError, "read_text", self.client, token=token)
+        cert, key = self.keys.issue("client", "swapped")
+        for name, tls in (("ca_file", TLS(key)), ("ca_file", TLS(os.devnull)),
+                          ("cert_file", TLS(self.keys.ca, key, cert)),
+                          ("key_file", TLS(self.keys.ca, cert, cert))):
+            self.assertRaisesRegex(ValueError, f"{name} .* contains no", self.client, tls=tls)
 
     def test_credentials(self):
         with self.assert_rejected(StatusCode.UNAUTHENTICATED):
@@ -451,6 +495,12 @@ class Cluster(secure_cluster.SecureCluster):
         with self.assertRaises(KeyError), self.kv.lock("abandoned", wait=harness.TIMEOUT_S):
             raise KeyError
         self.assertIsNone(self.kv.get("abandoned"))
+
+    def test_an_invalid_lock_transaction_identifies_the_write_of_the_lock(self):
+        with self.kv.lock("{tag}lock") as lock:
+            with self.assertRaisesRegex(Error, r"hash tag.*'{tag}lock' as ops\[1\]") as caught:
+                lock.txn([Put("{other}data", "x")])
+            self.assertEqual(caught.exception.code, StatusCode.INVALID_ARGUMENT)
 
     def test_former_holder_can_neither_write_nor_release(self):
         with self.assertRaises(LockLostError), self.kv.lock("{f}1") as lock:

@@ -4,6 +4,7 @@ import copy
 import uuid
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import AbstractContextManager
+from types import EllipsisType
 from typing import Self
 
 from google.protobuf.message import Message
@@ -150,7 +151,7 @@ class Client:
                 return
             request.page_token = page.next_page_token
 
-    def watch(self, key: Data | None = None, *, prefix: Data = b"", start: Data = b"",
+    def watch(self, key: Data | EllipsisType = ..., *, prefix: Data = b"", start: Data = b"",
               end: Data = b"", keys_only: bool = False, initial_state: bool = True,
               resume_token: bytes = b"") -> Watch:
         """Watches a key or a range. Every write that follows this call is delivered.
@@ -160,8 +161,9 @@ class Client:
         """
         request = pb.WatchRequest(keys_only=keys_only, resume_token=resume_token,
                                   send_initial_state=initial_state and not resume_token)
-        if key is None:
-            request.range.CopyFrom(encode_range(prefix, start, end))
+        key_range = encode_range(prefix, start, end)
+        if isinstance(key, EllipsisType):
+            request.range.CopyFrom(key_range)
         elif prefix or start or end:
             raise ValueError("key cannot be combined with prefix, start or end")
         else:

@@ -56,6 +56,23 @@ class TLS:
             raise ValueError("cert_file and key_file must be set together")
 
 
+def _check_credentials(tls: TLS | None, token: str | None) -> None:
+    """Raises TypeError or ValueError for credentials that cannot work with any server."""
+    if not isinstance(tls, TLS | None):
+        raise TypeError('tls must be a TLS object, as in tls=TLS("ca.pem"); '
+                        f"got {type(tls).__name__}")
+    if not isinstance(token, str | None):
+        raise TypeError('token must be a str, as in token=Path("app.token").read_text(); '
+                        f"got {type(token).__name__}")
+    if tls is None:
+        return
+    for name, path, label in (("ca_file", tls.ca_file, "certificate"),
+                              ("cert_file", tls.cert_file, "certificate"),
+                              ("key_file", tls.key_file, "private key")):
+        if path is not None and f"{label.upper()}-----".encode() not in Path(path).read_bytes():
+            raise ValueError(f"{name} {str(path)!r} contains no {label} in PEM format")
+
+
 def _open_channel(endpoint: str, tls: TLS | None) -> grpc.Channel:
     options: list[tuple[str, int | str]] = list(_CHANNEL_OPTIONS.items())
     if tls is None:
@@ -163,6 +180,7 @@ class Endpoints:
             if not re.fullmatch(r"[^/]+:\d+", endpoint):
                 raise ValueError(f"invalid endpoint {endpoint!r}; expected host:port without a "
                                  "scheme, such as 127.0.0.1:7447")
+        _check_credentials(tls, token)
         self._endpoints = itertools.cycle(endpoints)
         self._tls = tls
         self._token = token

@@ -41,7 +41,11 @@ class BatchError(Error):
 
 
 class LockTimeoutError(Error):
-    """A lock was not acquired in time."""
+    """A lock was not acquired in time.
+
+    `__cause__` is a ConflictError if another client held the lock at the last attempt, and an
+    UnavailableError if that attempt failed because of an outage.
+    """
 
 
 class LockLostError(Error):

@@ -81,6 +81,11 @@ class Lock:
                     if len(ops) not in error.conflicts:
                         raise
                     self._lease_deadline = -math.inf
+                except Error as error:
+                    if error.code != StatusCode.INVALID_ARGUMENT:
+                        raise
+                    raise Error(error.code, f"{error.message} (lock.txn adds a write of the lock "
+                                            f"{self._key!r} as ops[{len(ops)}])") from None
         raise self._lost_error()
 
     @contextlib.contextmanager
@@ -99,21 +104,24 @@ class Lock:
         while True:
             timeout = min(max(deadline - time.monotonic(), _MIN_REQUEST_TIMEOUT),
                           self._client.timeout)
+            conflict = None
             try:
                 self._write_key(self._client.with_timeout(timeout), [])
                 # If retries have used up much of the lease, the next iteration renews it.
                 if self._remaining_lease() > self._ttl / 2:
                     return
-            except ConflictError:
+            except ConflictError as error:
+                conflict = error
                 self._version, self._lease_deadline = ABSENT, -math.inf
                 self._wait_until_free(deadline)
             except UnavailableError as error:
                 if timeout < self._client.timeout:
-                    raise self._timeout_error() from error
+                    raise self._timeout_error(f"the last error was {error}") from error
                 raise
             if time.monotonic() >= deadline:
                 self._release(min(_MIN_REQUEST_TIMEOUT, self._client.timeout))
-                raise self._timeout_error()
+                raise self._timeout_error("another client held the lock" if conflict
+                                          else "the cluster responded too slowly") from conflict
 
     def _wait_until_free(self, deadline: float) -> None:
         """Returns when the key does not exist or the deadline has passed."""
@@ -179,9 +187,9 @@ class Lock:
         client._max_silence = min(_MAX_SILENCE * self._ttl, client._max_silence)
         return client
 
-    def _timeout_error(self) -> LockTimeoutError:
+    def _timeout_error(self, reason: str) -> LockTimeoutError:
         return LockTimeoutError(StatusCode.DEADLINE_EXCEEDED,
-                                f"failed to acquire the lock {self._key!r} in time")
+                                f"failed to acquire the lock {self._key!r} in time; {reason}")
 
     def _lost_error(self) -> LockLostError:
         return LockLostError(StatusCode.ABORTED, f"the lock {self._key!r} is no longer held")

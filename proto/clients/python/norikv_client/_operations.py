@@ -60,6 +60,10 @@ Write = Put | Delete | Increment
 
 
 def encode_data(data: Data) -> bytes:
+    # Protobuf would treat None as empty, which as a prefix matches every key.
+    if not isinstance(data, str | bytes):
+        raise TypeError("keys, values and prefixes must be str or bytes; "
+                        f"got {type(data).__name__}")
     return data.encode() if isinstance(data, str) else data
 
 
