@@ -112,7 +112,8 @@ class Connection:
     def pump(self):
         """Sends and receives as much as possible without blocking."""
         try:
-            if self.unsent:
+            # A TLS socket accepts only one record per call.
+            while self.unsent:
                 self.unsent = self.unsent[self.socket.send(self.unsent[:1 << 20]):]
         except WOULD_BLOCK:
             pass
