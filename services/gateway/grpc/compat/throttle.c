@@ -219,7 +219,7 @@ static void end_drain(struct throttle *throttle, enum throttle_mode mode, uint64
 }
 
 /* Allows the next read from the draining connection, or ends the drain. A read that had room for
- * all waiting data completes the drain, even if more data has arrived since then. */
+ * all waiting data completes the drain, unless more than a trickle has arrived since then. */
 static void continue_drain(struct throttle *throttle, uint64_t now_us)
 {
     struct throttle_connection *connection = throttle->turn;
@@ -228,9 +228,14 @@ static void continue_drain(struct throttle *throttle, uint64_t now_us)
         throttle->drain_read_count++;
         throttle->turn_end_us = now_us + THROTTLE_PERIOD_US;
     }
-    bool is_complete = was_read && throttle->drain_unread_bytes <= THROTTLE_DRAIN_BYTES;
-    throttle->drain_unread_bytes = throttle->update_socket(connection);
-    if (is_complete || throttle->drain_unread_bytes == 0 || now_us >= throttle->turn_end_us) {
+    throttle->drain_idle_ticks = was_read ? 0 : throttle->drain_idle_ticks + 1;
+    bool is_stalled =
+        now_us >= throttle->turn_end_us && throttle->drain_idle_ticks > THROTTLE_DRAIN_IDLE_TICKS;
+    size_t unread_bytes = throttle->update_socket(connection);
+    bool is_complete =
+        was_read && nk_max_size(throttle->drain_unread_bytes, unread_bytes) <= THROTTLE_DRAIN_BYTES;
+    throttle->drain_unread_bytes = unread_bytes;
+    if (is_complete || unread_bytes == 0 || is_stalled) {
         end_drain(throttle, THROTTLE_READING, now_us);
     } else if (throttle->drain_read_count >= THROTTLE_DRAIN_READS_MAX ||
                connection->calls.canceled >= THROTTLE_DRAIN_CANCELED_MAX) {
@@ -249,6 +254,7 @@ static void start_turn(struct throttle *throttle, struct throttle_connection *co
     if (connection->pause_end_us != 0) {
         connection->mode = THROTTLE_DRAINING;
         throttle->drain_read_count = 0;
+        throttle->drain_idle_ticks = 0;
         throttle->drain_unread_bytes = SIZE_MAX;
         continue_drain(throttle, now_us);
         return;

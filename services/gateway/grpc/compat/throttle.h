@@ -64,6 +64,10 @@
 #define THROTTLE_DRAIN_READS_MAX      64
 #define THROTTLE_DRAIN_CANCELED_MAX   ((size_t)2048)
 
+/* A drain also ends if gRPC has not read for a period and for this many ticks. Time alone is not
+ * sufficient, because a slow machine can need more than a period to process one read. */
+#define THROTTLE_DRAIN_IDLE_TICKS     16
+
 enum throttle_mode {
     THROTTLE_READING,
 
@@ -147,8 +151,10 @@ struct throttle {
     struct throttle_connection *turn;
     uint64_t turn_end_us;
 
-    /* The number of reads in the current drain, and the bytes that were unread at the last tick. */
+    /* The number of reads in the current drain, the number of ticks since its last read, and the
+     * bytes that were unread at the last tick. */
     unsigned drain_read_count;
+    unsigned drain_idle_ticks;
     size_t drain_unread_bytes;
 
     /* The earliest time at which another pause can end. Pauses end at least one period apart,

@@ -334,9 +334,24 @@ Test(gateway_throttle, a_drain_ends_if_the_connection_is_not_read)
     (void)tick();
     (void)read_calls(&second, THROTTLE_BURST_CALLS, 0);
     now_us += THROTTLE_PERIOD_US;
-    (void)tick();
+    for (int i = 0; i < THROTTLE_DRAIN_IDLE_TICKS; i++) {
+        cr_assert_eq(first.mode, THROTTLE_DRAINING);
+        (void)tick();
+    }
     cr_expect_eq(first.mode, THROTTLE_READING);
     cr_expect_eq(second.mode, THROTTLE_READING);
+}
+
+Test(gateway_throttle, a_drain_continues_if_the_socket_is_refilled)
+{
+    cr_assert(read_calls(&first, 1000, 1000));
+    now_us = tick();
+    unread_bytes = THROTTLE_DRAIN_BYTES;
+    (void)tick();
+    cr_assert_not(read_calls(&first, 200, 200));
+    unread_bytes = THROTTLE_DRAIN_BYTES + 1;
+    (void)tick();
+    cr_expect_eq(first.mode, THROTTLE_DRAINING);
 }
 
 Test(gateway_throttle, harmless_cancellations_cause_no_pause)
