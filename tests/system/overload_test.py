@@ -178,7 +178,9 @@ class Admission(unittest.TestCase):
 class Backlogs(unittest.TestCase):
     """Tests paused connections whose clients continue to open and cancel streams."""
 
-    def start(self, *flags, tls_context=None):
+    def start(self, keys=None):
+        """Starts a node and connects to it, using TLS if `keys` is given."""
+        flags, tls_context = (keys.tls, keys.context()) if keys else ((), None)
         self.node = harness.Node(harness.make_directory(self._testMethodName),
                                  "--total-shards", "2", *flags).start()
         self.addCleanup(self.node.stop)
@@ -211,8 +213,7 @@ class Backlogs(unittest.TestCase):
         self.check_that_a_short_backlog_is_read()
 
     def test_a_short_tls_backlog_is_read(self):
-        keys = Keys()
-        self.start(*keys.tls, tls_context=keys.context())
+        self.start(Keys())
         self.check_that_a_short_backlog_is_read()
 
     def test_a_long_plaintext_backlog_is_discarded(self):
@@ -220,8 +221,7 @@ class Backlogs(unittest.TestCase):
         self.check_that_a_long_backlog_is_discarded()
 
     def test_a_long_tls_backlog_is_discarded(self):
-        keys = Keys()
-        self.start(*keys.tls, tls_context=keys.context())
+        self.start(Keys())
         self.check_that_a_long_backlog_is_discarded()
 
     def test_a_paused_connection_is_closed_when_its_client_disconnects(self):

@@ -218,8 +218,8 @@ static void end_drain(struct throttle *throttle, enum throttle_mode mode, uint64
     (void)throttle->update_socket(connection);
 }
 
-/* Allows the next read from the draining connection, or ends the drain. A read that had room for
- * all waiting data completes the drain, unless more than a trickle has arrived since then. */
+/* Allows the next read from the draining connection, or ends the drain. The drain is complete if
+ * the socket is empty, or if its backlog fit in one read both before and after the last read. */
 static void continue_drain(struct throttle *throttle, uint64_t now_us)
 {
     struct throttle_connection *connection = throttle->turn;

@@ -6,7 +6,8 @@
  *   - Connections that keep delivering bursts of calls take turns, so that other connections do not
  *     wait for all of them. This resembles the priority of sparse flows in FQ-CoDel (RFC 8290).
  *   - A connection is paused if most of its calls are *wasted*, which means that admission control
- *     rejects them or the client cancels them.
+ *     rejects them or the client cancels them. A pause ends with a *drain*, during which gRPC reads
+ *     the socket's backlog in small chunks. If the backlog is too long, the connection is closed.
  *
  * This module performs no I/O and is not thread-safe. Times are microseconds on the monotonic
  * clock. */
@@ -54,8 +55,8 @@
  * the backoff and the whole backoff, up to this many times. */
 #define THROTTLE_EXTENSIONS_MAX       2
 
-/* The number of bytes that gRPC may read from a draining connection between two ticks. They hold at
- * most a few hundred canceled calls. */
+/* The number of bytes that gRPC may read from a draining connection between two ticks. This
+ * corresponds to at most a few hundred canceled calls. */
 #define THROTTLE_DRAIN_BYTES          ((size_t)(8 * NK_KIB))
 
 /* A drain is cut short after this many reads or canceled calls. With the default flow control
