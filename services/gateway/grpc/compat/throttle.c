@@ -210,7 +210,9 @@ static void end_drain(struct throttle *throttle, enum throttle_mode mode, uint64
 {
     struct throttle_connection *connection = throttle->turn;
     throttle->turn = NULL;
-    throttle->next_resume_us = now_us + THROTTLE_PERIOD_US;
+    if (throttle->drain_read_count > 0) {
+        throttle->next_resume_us = now_us + THROTTLE_PERIOD_US;
+    }
     connection->pause_end_us = 0;
     connection->period_end_us = now_us;
     connection->calls = (struct throttle_calls){0};
@@ -239,8 +241,9 @@ static void continue_drain(struct throttle *throttle, uint64_t now_us)
         end_drain(throttle, THROTTLE_READING, now_us);
     } else if (throttle->drain_read_count >= THROTTLE_DRAIN_READS_MAX ||
                connection->calls.canceled >= THROTTLE_DRAIN_CANCELED_MAX) {
-        bool mostly_canceled = is_wasteful(connection, connection->calls.canceled);
-        end_drain(throttle, mostly_canceled ? THROTTLE_CLOSING : THROTTLE_READING, now_us);
+        bool must_close = connection->calls.canceled >= THROTTLE_CLOSE_CANCELED_MIN &&
+                          is_wasteful(connection, connection->calls.canceled);
+        end_drain(throttle, must_close ? THROTTLE_CLOSING : THROTTLE_READING, now_us);
     }
 }
 

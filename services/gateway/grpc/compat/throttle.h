@@ -21,7 +21,7 @@
  * turn. Incomplete requests do not count, because they cause no event that would lead to a tick. */
 #define THROTTLE_BURST_CALLS          ((size_t)128)
 
-/* Calls are counted in periods of this length. A turn also ends after a period without a read. */
+/* Calls are counted in periods of this length. An ordinary turn lasts at most one period. */
 #define THROTTLE_PERIOD_US            (100 * NK_US_PER_MS)
 
 /* The gateway is *overloaded* for THROTTLE_PERIOD_US after any wasted call that leaves
@@ -61,9 +61,14 @@
 
 /* A drain is cut short after this many reads or canceled calls. With the default flow control
  * window, a client normally reaches these limits only if it keeps replacing canceled calls during
- * the pause. If most of the drained calls were canceled, the connection is closed. */
+ * the pause. */
 #define THROTTLE_DRAIN_READS_MAX      64
 #define THROTTLE_DRAIN_CANCELED_MAX   ((size_t)2048)
+
+/* A drain that is cut short closes the connection if at least this many calls were canceled, and
+ * they were more than half of the drained calls. The minimum protects a client whose backlog
+ * consists of a few canceled calls and a large live request. */
+#define THROTTLE_CLOSE_CANCELED_MIN   ((size_t)512)
 
 /* A drain also ends if gRPC has not read for a period and for this many ticks. Time alone is not
  * sufficient, because a slow machine can need more than a period to process one read. */
@@ -76,9 +81,10 @@ enum throttle_mode {
      * control window that the client has already granted. */
     THROTTLE_BLOCKED,
 
-    /* gRPC is reading the requests that expired in the socket during a pause. Output is withheld
-     * for up to 200 ms, because the flow control update would make the client send its next
-     * requests, and they would also expire while gRPC processes the cancellations. */
+    /* gRPC is reading the requests that expired in the socket during a pause. The socket is
+     * corked, because the flow control update would make the client send its next requests, and
+     * they would also expire while gRPC processes the cancellations. Corking delays output by at
+     * most 200 ms, and only until the output fills a TCP segment. */
     THROTTLE_DRAINING,
 
     /* The backlog was too long to drain, so the caller must close the connection. */
@@ -147,8 +153,9 @@ struct throttle {
     /* The connections that are paused or need another turn, in order of arrival. */
     struct nk_list queue;
 
-    /* The connection that was unblocked last, or NULL if its turn is over. The turn ends at the
-     * first tick at or after `turn_end_us`. Each read of a drain extends its turn. */
+    /* The connection that was unblocked last, or NULL if its turn is over. An ordinary turn ends
+     * at the first tick at or after `turn_end_us`. Each read of a drain advances that time, and the
+     * drain continues after it until THROTTLE_DRAIN_IDLE_TICKS have passed without a read. */
     struct throttle_connection *turn;
     uint64_t turn_end_us;
 
@@ -158,9 +165,9 @@ struct throttle {
     unsigned drain_idle_ticks;
     size_t drain_unread_bytes;
 
-    /* The earliest time at which another pause can end. Pauses end at least one period apart,
-     * because processing the expired calls of several connections in a row would delay all other
-     * connections, including the one that has just been resumed. */
+    /* The earliest time at which another pause can end. A drain that has read any data is
+     * followed by a period without drains, because processing the expired calls of several
+     * connections in a row would delay all other connections, including the resumed connection. */
     uint64_t next_resume_us;
 
     /* The number of calls that all connections have wasted, which is halved in each period. */

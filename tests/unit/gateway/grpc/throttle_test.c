@@ -269,6 +269,17 @@ Test(gateway_throttle, pauses_end_one_period_apart_after_an_overload)
     cr_expect_eq(second.mode, THROTTLE_DRAINING);
 }
 
+Test(gateway_throttle, a_paused_connection_without_data_does_not_delay_the_end_of_other_pauses)
+{
+    cr_assert(read_calls(&first, 1000, 1000));
+    cr_assert(read_calls(&second, 1000, 1000));
+    (void)tick();
+    now_us += THROTTLE_BACKOFF_US_MIN;
+    cr_expect_eq(finish_drain(), UINT64_MAX);
+    cr_expect_eq(first.mode, THROTTLE_READING);
+    cr_expect_eq(second.mode, THROTTLE_READING);
+}
+
 Test(gateway_throttle, a_draining_connection_gets_one_short_read_per_tick)
 {
     cr_expect_eq(throttle_read_limit(&throttle, &first), SIZE_MAX);
@@ -314,10 +325,16 @@ Test(gateway_throttle, a_long_backlog_of_canceled_calls_closes_the_connection)
 
 Test(gateway_throttle, a_long_backlog_of_live_calls_is_read_normally_and_keeps_the_backoff)
 {
-    cr_expect_eq(drain_endless_backlog(10, 5), THROTTLE_DRAIN_READS_MAX);
+    cr_expect_eq(drain_endless_backlog(20, 10), THROTTLE_DRAIN_READS_MAX);
     cr_expect_eq(first.mode, THROTTLE_READING);
     cr_assert(read_calls(&first, 1000, 1000));
     cr_expect_eq(first.backoff_us, 2 * THROTTLE_BACKOFF_US_MIN);
+}
+
+Test(gateway_throttle, a_few_canceled_calls_before_a_large_request_do_not_close_the_connection)
+{
+    cr_expect_eq(drain_endless_backlog(1, 1), THROTTLE_DRAIN_READS_MAX);
+    cr_expect_eq(first.mode, THROTTLE_READING);
 }
 
 Test(gateway_throttle, a_trickle_of_new_calls_does_not_prolong_a_drain)
@@ -350,6 +367,17 @@ Test(gateway_throttle, a_drain_continues_if_the_socket_is_refilled)
     (void)tick();
     cr_assert_not(read_calls(&first, 200, 200));
     unread_bytes = THROTTLE_DRAIN_BYTES + 1;
+    (void)tick();
+    cr_expect_eq(first.mode, THROTTLE_DRAINING);
+}
+
+Test(gateway_throttle, a_drain_includes_the_last_part_of_a_long_backlog)
+{
+    cr_assert(read_calls(&first, 1000, 1000));
+    now_us = tick();
+    (void)tick();
+    cr_assert_not(read_calls(&first, 200, 200));
+    unread_bytes = THROTTLE_DRAIN_BYTES;
     (void)tick();
     cr_expect_eq(first.mode, THROTTLE_DRAINING);
 }
