@@ -191,7 +191,8 @@ class Client:
 
         The lock is not reentrant. It becomes free at most `ttl` seconds after its holder fails.
         Entering the block raises LockTimeoutError if the lock is not acquired within `wait`
-        seconds, and leaving the block raises LockLostError if the lock has been lost.
+        seconds, or UnavailableError if an outage outlasts the client's timeout before then.
+        Leaving the block raises LockLostError if the lock has been lost.
         """
         return Lock(self, key, ttl)._hold(wait)
 
