@@ -80,6 +80,8 @@ nk_sim_test(operator.regression_seeds
   --operator --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/operator/seeds.txt)
 nk_sim_test(operator.same_trace --operator --first 50001 --seeds 3 --twice)
 nk_sim_test(disaster --disaster --seeds 10 --keep-going)
+nk_sim_test(disaster.regression_seeds
+  --disaster --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/disaster/seeds.txt)
 nk_sim_test(disaster.same_trace --disaster --first 50001 --seeds 1 --twice)
 nk_sim_test(data_api --data-api --seeds 40 --keep-going)
 nk_sim_test(data_api.regression_seeds

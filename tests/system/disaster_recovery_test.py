@@ -93,7 +93,8 @@ class DisasterRecovery(unittest.TestCase):
 
         for _ in range(2):
             self.assertEqual(self.ctl(*recover, "--confirm"), {
-                "total_shards": SHARDS, "unavailable": [], "recreated_shards": [], "banned": True})
+                "total_shards": SHARDS, "unavailable": [], "recreated_shards": [], "banned": True,
+                "surviving_nodes": [survivor.node_id]})
         self.cluster.wait_healthy()
         key = self.cluster.create(0)
         self.assertGreater(self.version(survivor, key), missed_version)
@@ -134,6 +135,8 @@ class DisasterRecovery(unittest.TestCase):
                     if len(set(replicas[shard]) - set(lost_ids)) == count]
 
         plan = self.lose(*lost)
+        self.assertEqual(plan["surviving_nodes"],
+                         sorted(node.node_id for node in self.cluster.running()))
         empty = shards_with_survivors(0)
         self.assertEqual(self.shards_with(plan, "recreate"), empty)
         self.assertEqual(self.shards_with(plan, "promote"), shards_with_survivors(1) + [SHARDS])

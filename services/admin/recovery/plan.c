@@ -1,5 +1,7 @@
 #include "services/admin/recovery/plan.h"
 
+#include <stdlib.h>
+
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
@@ -285,15 +287,28 @@ static void describe_shard(const struct recovery_plan *plan, uint32_t id, struct
     nk_pack(&part.base, out);
 }
 
+static int compare_node_ids(const void *a, const void *b)
+{
+    return strcmp(*(char *const *)a, *(char *const *)b);
+}
+
 void recovery_plan_describe(const struct recovery_plan *plan, struct nk_buf *out)
 {
-    const struct nk_cluster_registry *newest = recovery_reports_registry(plan->input.current);
+    const struct recovery_reports *reports = plan->input.current;
+    const struct nk_cluster_registry *newest = recovery_reports_registry(reports);
     Norikv__V1__RecoverResponse head = NORIKV__V1__RECOVER_RESPONSE__INIT;
     head.total_shards = system_shard(plan);
     head.recreated_shards = plan->registry.recreated_shards;
     head.n_recreated_shards = plan->registry.recreated_count;
     head.banned = has_all_bans(plan, newest);
+    head.n_surviving_nodes = reports->count;
+    head.surviving_nodes = nk_alloc_zero(reports->count, sizeof *head.surviving_nodes);
+    for (size_t i = 0; i < reports->count; i++) {
+        head.surviving_nodes[i] = reports->items[i].node_id;
+    }
+    qsort(head.surviving_nodes, reports->count, sizeof *head.surviving_nodes, compare_node_ids);
     nk_pack(&head.base, out);
+    nk_free(head.surviving_nodes);
     for (uint32_t id = 0; id <= system_shard(plan); id++) {
         if (plan->shards[id].verdict != SHARD_AVAILABLE) {
             describe_shard(plan, id, out);

@@ -28,8 +28,9 @@ static const char help[] =
     "This can lose acknowledged writes, and the data directories of the lost nodes can never be\n"
     "used again. If a lost node can be repaired, start it instead.\n"
     "\n"
-    "Without --confirm, the command only prints the plan. All other nodes must be running. If\n"
-    "the command is interrupted, repeat it.\n"
+    "Without --confirm, the command only prints the plan. All other nodes must be running, so\n"
+    "check that the plan lists all of them as surviving nodes. If the command is interrupted,\n"
+    "repeat it.\n"
     "\n"
     "On a secured cluster, use the token of root (auth.admin_token_file) or the cluster secret.\n"
     "Without the system shard, a gateway accepts other users only until it restarts or its\n"
@@ -136,9 +137,19 @@ static void print_actions(const recover_response *plan)
     nk_free(printed);
 }
 
+static void print_surviving_nodes(const recover_response *plan)
+{
+    (void)fputs("\nSurviving nodes: ", stdout);
+    for (size_t i = 0; i < plan->n_surviving_nodes; i++) {
+        (void)printf("%s%s", i > 0 ? ", " : "", plan->surviving_nodes[i]);
+    }
+    (void)putchar('\n');
+}
+
 static void print_warnings(const recover_response *plan)
 {
     (void)puts("\nWarning: A recovery can lose acknowledged writes and changes to users.\n"
+               "Warning: It discards the data of every node that is not listed as surviving.\n"
                "Warning: Wipe the data directories of the lost nodes before you start them again,\n"
                "because together they may still form a quorum.");
     if (count_data_shards(plan, plan->recreated_shards, plan->n_recreated_shards) <
@@ -156,6 +167,7 @@ static void print_plan(const recover_response *plan)
         /* The warnings are omitted, because healthy replacements may now have the same node IDs. */
         (void)puts("The recovery is already complete, and every shard is available.");
     } else if (has_changes(plan) || plan->banned) {
+        print_surviving_nodes(plan);
         print_warnings(plan);
     } else if (count_action(plan, ACTION(SKIP_CORRUPT)) == 0) {
         (void)puts(

@@ -65,6 +65,9 @@ struct disaster {
     machine_set established;
     machine_set survivors;
 
+    /* The machines whose stores belonged to the cluster when they were last observed. */
+    machine_set joined;
+
     /* The lost machines that the operator names by node ID and by store ID. */
     machine_set named_nodes;
     machine_set named_stores;

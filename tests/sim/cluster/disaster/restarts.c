@@ -63,6 +63,8 @@ void disaster_observe(struct disaster *disaster, const struct machine *machine)
 {
     struct shardhost_store store;
     shardhost_inspect_store(machine_shardhost(machine), &store);
+    disaster->joined &= ~machine_bit(machine);
+    disaster->joined |= store.cluster_id != NULL ? machine_bit(machine) : 0;
     raft_term term = store.registry != NULL ? store.registry->recovery_term : 0;
     for (uint32_t id = 0; id <= disaster->total_shards; id++) {
         struct disaster_shard *shard = &disaster->shards[id];

@@ -136,13 +136,13 @@ void disaster_step(struct disaster *disaster)
 
 /* ---- Admin.Recover ---- */
 
-static struct call *call_recover(struct disaster *disaster)
+static struct call *call_recover(struct disaster *disaster, bool confirm)
 {
     struct scenario *scenario = &disaster->scenario;
     char placeholders[SIM_NODES_MAX][NK_NODE_ID_BYTES_MAX + 1];
     char *names[2 * SIM_NODES_MAX];
     Norikv__V1__RecoverRequest request = NORIKV__V1__RECOVER_REQUEST__INIT;
-    request.confirm = true;
+    request.confirm = confirm;
     request.lost_nodes = names;
     if ((disaster->named_nodes | disaster->named_stores) == 0) {
         disaster->named_nodes = machines_of_kind(scenario, SIM_NODE_LOST);
@@ -184,30 +184,66 @@ static void correct_names(struct disaster *disaster, struct nk_bytes error)
     }
 }
 
-/* Calls Recover once. Returns whether it has reported a complete recovery. */
-static bool run_recovery_round(struct disaster *disaster)
+/* Calls Recover once. Returns the response, which the caller must free, or NULL if the call has
+ * failed. */
+static Norikv__V1__RecoverResponse *await_recover(struct disaster *disaster, bool confirm)
 {
-    struct call *call = call_recover(disaster);
+    struct call *call = call_recover(disaster, confirm);
     while (call_result(call) == CALL_PENDING &&
            scenario_wait(&disaster->scenario, SCENARIO_STEP_US)) {
     }
     struct nk_bytes bytes = call_response(call);
-    bool complete = false;
+    Norikv__V1__RecoverResponse *response = NULL;
     if (call_result(call) == CALL_SUCCEEDED) {
-        Norikv__V1__RecoverResponse *response =
-            norikv__v1__recover_response__unpack(NULL, bytes.size, bytes.data);
+        response = norikv__v1__recover_response__unpack(NULL, bytes.size, bytes.data);
         NK_ASSERT(response != NULL);
         sim_trace(disaster->scenario.world, "recover", "unavailable shards",
                   response->n_unavailable);
-        complete = response->n_unavailable == 0 && has_banned_stores(disaster);
-        if (complete) {
-            restarts_check_response(disaster, response);
-        }
-        norikv__v1__recover_response__free_unpacked(response, NULL);
     } else {
         correct_names(disaster, bytes);
     }
     call_close(&call);
+    return response;
+}
+
+/* Reviews the plan, as the manual requires. Returns whether it lists all survivors. The review is
+ * omitted if Recover is certain to know them all, which is the case for established members. */
+static bool plan_lists_all_survivors(struct disaster *disaster)
+{
+    machine_set newcomers = disaster->survivors & disaster->joined & ~disaster->established;
+    if (newcomers == 0 || has_banned_stores(disaster)) {
+        return true;
+    }
+    Norikv__V1__RecoverResponse *plan = await_recover(disaster, false);
+    if (plan == NULL) {
+        return false;
+    }
+    bool all_listed = true;
+    for (struct machine *machine;
+         (machine = machines_pop(&disaster->scenario, &newcomers)) != NULL;) {
+        bool listed = false;
+        for (size_t i = 0; i < plan->n_surviving_nodes; i++) {
+            listed |= strcmp(plan->surviving_nodes[i], machine->node->node_id) == 0;
+        }
+        all_listed &= listed;
+    }
+    norikv__v1__recover_response__free_unpacked(plan, NULL);
+    return all_listed;
+}
+
+/* Confirms the plan if it is acceptable. Returns whether the recovery is complete. */
+static bool run_recovery_round(struct disaster *disaster)
+{
+    Norikv__V1__RecoverResponse *response =
+        plan_lists_all_survivors(disaster) ? await_recover(disaster, true) : NULL;
+    if (response == NULL) {
+        return false;
+    }
+    bool complete = response->n_unavailable == 0 && has_banned_stores(disaster);
+    if (complete) {
+        restarts_check_response(disaster, response);
+    }
+    norikv__v1__recover_response__free_unpacked(response, NULL);
     return complete;
 }
 
