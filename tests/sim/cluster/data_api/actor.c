@@ -3,7 +3,11 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-#define RETRY_DELAY_US_MAX (80 * NK_US_PER_MS)
+#define RETRY_DELAY_US_MAX  (80 * NK_US_PER_MS)
+
+/* The timeout of requests after the faults have stopped. Clients do not back off, so their retries
+ * could keep a slow shard overloaded indefinitely if they continued to use short timeouts. */
+#define RECOVERY_TIMEOUT_US (5 * NK_US_PER_SEC)
 
 struct actor_attempt {
     struct gateway_request request;
@@ -38,6 +42,11 @@ void actor_wake(struct actor *actor, uint64_t delay_us)
 bool actor_is_idle(const struct actor *actor)
 {
     return actor->op == GATEWAY_OP_NONE && !nk_heap_contains(&actor->step.due);
+}
+
+bool actor_awaits_default_timeout(const struct actor *actor)
+{
+    return actor->attempt != NULL && actor->attempt->request.deadline_us == UINT64_MAX;
 }
 
 /* ---- Responses ---- */
@@ -134,6 +143,9 @@ static void on_attempt_done(struct gateway_request *request)
 
 static uint64_t choose_deadline(struct data_api *api)
 {
+    if (api->phase != PHASE_LOAD) {
+        return api->world->now_us + RECOVERY_TIMEOUT_US;
+    }
     if (data_api_chance(api, 5)) {
         return UINT64_MAX;
     }

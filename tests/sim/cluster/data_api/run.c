@@ -8,13 +8,17 @@
 #include "tests/sim/cluster/data_api/items.h"
 
 /* The longest time between two requests to move a leader or a replica. */
-#define MOVE_INTERVAL_US_MAX (1500 * NK_US_PER_MS)
+#define MOVE_INTERVAL_US_MAX   (1500 * NK_US_PER_MS)
+
+/* The upper bound of a gateway's default timeout. It includes an extension of 16 round trips, and
+ * the first estimate of the round-trip time can be one second if the peer was down. */
+#define DEFAULT_TIMEOUT_US_MAX (20 * NK_US_PER_SEC)
 
 /* An isolated gateway must fail its streams within this time. */
-#define ISOLATION_US         (6 * NK_US_PER_SEC)
+#define ISOLATION_US           (6 * NK_US_PER_SEC)
 
 /* The time for which a cluster without watches is observed. It exceeds the interval of polls. */
-#define IDLE_US              (1100 * NK_US_PER_MS)
+#define IDLE_US                (1100 * NK_US_PER_MS)
 
 static const char *const event_names[EVENT_COUNT] = {
     [EVENT_LEADER_CHANGED] = "leader changed",
@@ -177,6 +181,27 @@ static void run_phase(struct data_api *api, enum data_api_phase phase, enum sim_
                       after);
 }
 
+static bool have_default_timeouts_ended(struct sim_world *world, struct nk_text *reason)
+{
+    NK_LIST_FOR_EACH (struct actor, actor, &world->data_api->actors, link) {
+        if (actor_awaits_default_timeout(actor)) {
+            nk_text_printf(reason, "the request of a %s did not time out", actor->ops->name);
+            return false;
+        }
+    }
+    return true;
+}
+
+/* Lets the clients finish their writes. A request whose frame was lost ends only at its deadline,
+ * which may be later than the end of the recovery time if the gateway has chosen the deadline. */
+static void drain_writes(struct data_api *api, const char *after)
+{
+    api->phase = PHASE_DRAIN;
+    sim_world_require(api->world, api->world->now_us + DEFAULT_TIMEOUT_US_MAX,
+                      have_default_timeouts_ended, SIM_CHECK_AVAILABILITY, after);
+    run_phase(api, PHASE_DRAIN, SIM_CHECK_AVAILABILITY, after);
+}
+
 /* Returns whether the node leads a shard without other voters, as it does briefly after two nodes
  * have bootstrapped the cluster. A partition does not affect such a shard. */
 static bool has_sole_voter(const struct sim_node *node)
@@ -285,7 +310,7 @@ void data_api_run_seed(uint64_t seed, const struct sim_options *options,
     sim_nemesis_stop(world);
     sim_cancel(world, &api->move_event);
     sim_workload_begin_verification(world);
-    run_phase(api, PHASE_DRAIN, SIM_CHECK_AVAILABILITY, "the faults stopped");
+    drain_writes(api, "the faults stopped");
     run_phase(api, PHASE_VERIFY, SIM_CHECK_STALL, "the faults stopped");
     if (!world->failed && world->node_count >= 3 && data_api_chance(api, 60)) {
         isolate_gateway(api);
