@@ -8,17 +8,13 @@
 #include "tests/sim/cluster/data_api/items.h"
 
 /* The longest time between two requests to move a leader or a replica. */
-#define MOVE_INTERVAL_US_MAX   (1500 * NK_US_PER_MS)
-
-/* The upper bound of a gateway's default timeout. It includes an extension of 16 round trips, and
- * the first estimate of the round-trip time can be one second if the peer was down. */
-#define DEFAULT_TIMEOUT_US_MAX (20 * NK_US_PER_SEC)
+#define MOVE_INTERVAL_US_MAX (1500 * NK_US_PER_MS)
 
 /* An isolated gateway must fail its streams within this time. */
-#define ISOLATION_US           (6 * NK_US_PER_SEC)
+#define ISOLATION_US         (6 * NK_US_PER_SEC)
 
 /* The time for which a cluster without watches is observed. It exceeds the interval of polls. */
-#define IDLE_US                (1100 * NK_US_PER_MS)
+#define IDLE_US              (1100 * NK_US_PER_MS)
 
 static const char *const event_names[EVENT_COUNT] = {
     [EVENT_LEADER_CHANGED] = "leader changed",
@@ -192,16 +188,6 @@ static bool have_default_timeouts_ended(struct sim_world *world, struct nk_text 
     return true;
 }
 
-/* Lets the clients finish their writes. A request whose frame was lost ends only at its deadline,
- * which may be later than the end of the recovery time if the gateway has chosen the deadline. */
-static void drain_writes(struct data_api *api, const char *after)
-{
-    api->phase = PHASE_DRAIN;
-    sim_world_require(api->world, api->world->now_us + DEFAULT_TIMEOUT_US_MAX,
-                      have_default_timeouts_ended, SIM_CHECK_AVAILABILITY, after);
-    run_phase(api, PHASE_DRAIN, SIM_CHECK_AVAILABILITY, after);
-}
-
 /* Returns whether the node leads a shard without other voters, as it does briefly after two nodes
  * have bootstrapped the cluster. A partition does not affect such a shard. */
 static bool has_sole_voter(const struct sim_node *node)
@@ -309,8 +295,10 @@ void data_api_run_seed(uint64_t seed, const struct sim_options *options,
 
     sim_nemesis_stop(world);
     sim_cancel(world, &api->move_event);
+    api->phase = PHASE_DRAIN;
     sim_workload_begin_verification(world);
-    drain_writes(api, "the faults stopped");
+    tier3_await_default_timeouts(world, have_default_timeouts_ended);
+    run_phase(api, PHASE_DRAIN, SIM_CHECK_AVAILABILITY, "the faults stopped");
     run_phase(api, PHASE_VERIFY, SIM_CHECK_STALL, "the faults stopped");
     if (!world->failed && world->node_count >= 3 && data_api_chance(api, 60)) {
         isolate_gateway(api);

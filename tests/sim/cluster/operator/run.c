@@ -269,8 +269,8 @@ static void run_maintenance(struct scenario *scenario)
 static void verify_data(struct scenario *scenario)
 {
     struct sim_world *world = scenario->world;
-    uint64_t deadline_us = world->now_us + world->options.recovery_ms * NK_US_PER_MS;
     sim_workload_begin_verification(world);
+    uint64_t deadline_us = world->now_us + world->options.recovery_ms * NK_US_PER_MS;
     while (!sim_workload_is_verified(world) && scenario_wait(scenario, SCENARIO_STEP_US)) {
         if (world->now_us >= deadline_us) {
             sim_fail(world, SIM_CHECK_AVAILABILITY, "a client was not served by a healthy cluster");

@@ -437,6 +437,11 @@ static void on_attempt_done(struct gateway_request *request)
     free_attempt(attempt);
 }
 
+bool client_awaits_default_timeout(const struct client *client)
+{
+    return client->attempt != NULL && client->attempt->request.deadline_us == UINT64_MAX;
+}
+
 /* The gateway still calls done() when it is closed, so the attempt is detached from the client. */
 void client_gateway_exiting(struct client *client)
 {

@@ -222,9 +222,21 @@ static void begin_verification(struct sim_workload *workload)
     }
 }
 
+static bool have_default_timeouts_ended(struct sim_world *world, struct nk_text *reason)
+{
+    for (size_t i = 0; i < world->workload->client_count; i++) {
+        if (client_awaits_default_timeout(&world->workload->clients[i])) {
+            nk_text_printf(reason, "the request of client %zu did not time out", i);
+            return false;
+        }
+    }
+    return true;
+}
+
 void sim_workload_begin_verification(struct sim_world *world)
 {
     begin_verification(world->workload);
+    tier3_await_default_timeouts(world, have_default_timeouts_ended);
 }
 
 void sim_workload_resume(struct sim_world *world)

@@ -350,6 +350,9 @@ void client_delivered(struct client *client, struct nk_bytes message);
 /* Aborts the current attempt because the gateway is about to exit. */
 void client_gateway_exiting(struct client *client);
 
+/* Returns whether a request without a deadline is in progress. */
+bool client_awaits_default_timeout(const struct client *client);
+
 /* ---- request.c ---- */
 
 void request_pack(const struct request *request, const struct key *key, struct nk_buf *out);
