@@ -235,7 +235,8 @@ bool nk_rpc_receive(struct nk_rpc_client *client, nk_peer from, struct nk_bytes 
         return true;
     }
     if (frame->probe != 0) {
-        nk_rpc_link_receive_probe(link, frame, now_us);
+        nk_rpc_link_receive_probe(client, link, frame, now_us);
+        report_reachability(client, link->target);
         return true;
     }
     enum nk_rpc_frame_order order = nk_rpc_link_record_frame(client, link, frame, now_us);

@@ -286,7 +286,23 @@ void nk_rpc_link_probe(struct nk_rpc_client *client, struct nk_rpc_link *link, b
     (void)send_frame(client, link, &probe);
 }
 
-void nk_rpc_link_receive_probe(struct nk_rpc_link *link,
+/* Fails over from an unresponsive direct link to the standby link, without waiting for a response
+ * to a greeting. Failover requires a successful probe that was sent after the direct link became
+ * late. Otherwise, writes could be sent to a dead shardhost, and their outcome would be unknown. */
+static void activate_standby(struct nk_rpc_client *client, struct nk_rpc_target *target,
+                             uint64_t now_us)
+{
+    struct nk_rpc_link *link = &target->relayed;
+    if (link->peer != 0 && link->incarnation == 0 && !link->draining &&
+        link->verified_us >= nk_rpc_link_late_at_us(client, &target->direct)) {
+        link->incarnation = link->probed_incarnation;
+        link->state = NK_RPC_RESPONSIVE;
+        link->received_us = now_us;
+        send_greeting(client, link, now_us);
+    }
+}
+
+void nk_rpc_link_receive_probe(struct nk_rpc_client *client, struct nk_rpc_link *link,
                                const Norikv__Internal__V1__ShardReplies *frame, uint64_t now_us)
 {
     if (frame->probe <= link->probe_sent_us && frame->incarnation != 0) {
@@ -295,22 +311,25 @@ void nk_rpc_link_receive_probe(struct nk_rpc_link *link,
         link->probed_incarnation = frame->incarnation;
         add_round_trip(link, now_us - frame->probe, now_us);
     }
+
+    /* On a low-bandwidth network, a padded probe can return after the direct link has timed out. */
+    if (link->target->direct.state == NK_RPC_SILENT) {
+        activate_standby(client, link->target, now_us);
+    }
 }
 
-/* Fails over from an unresponsive direct link to the standby link, without waiting for a response
- * to a greeting. Failover requires a successful probe that was sent after the direct link became
- * late. Otherwise, writes could be sent to a dead shardhost, and their outcome would be unknown. */
-static void activate_standby(struct nk_rpc_client *client, struct nk_rpc_target *target,
-                             uint64_t now_us)
+/* Returns whether the next greeting must be padded to detect a path that drops only large packets.
+ * Traffic must not switch back from a relay to such a path, and such a path must not be used to
+ * reach a relay. A single padded frame stalls the connection, so the link never becomes responsive.
+ * A working standby link has already sent a padded probe when the direct link became late. */
+static bool needs_padded_greeting(const struct nk_rpc_client *client, struct nk_rpc_link *link)
 {
-    struct nk_rpc_link *link = &target->relayed;
-    if (nk_rpc_link_is_standby(link) && !link->draining &&
-        link->verified_us >= nk_rpc_link_late_at_us(client, &target->direct)) {
-        link->incarnation = link->probed_incarnation;
-        link->state = NK_RPC_RESPONSIVE;
-        link->received_us = now_us;
-        send_greeting(client, link, now_us);
+    if (is_direct(link)) {
+        return nk_rpc_route(link->target) == &link->target->relayed;
     }
+    bool probed = link->verified_us != 0 &&
+                  link->probe_sent_us >= nk_rpc_link_late_at_us(client, &link->target->direct);
+    return link->sent_batch == 0 && !probed;
 }
 
 enum nk_rpc_silence nk_rpc_link_check(struct nk_rpc_client *client, struct nk_rpc_link *link,
@@ -345,8 +364,9 @@ enum nk_rpc_silence nk_rpc_link_check(struct nk_rpc_client *client, struct nk_rp
     bool connecting = link->incarnation == 0 || silence != NK_RPC_SILENCE_NONE;
     if (connecting || target->is_admin) {
         /* Send greetings frequently at first, because the connection is usually established
-         * quickly. */
-        uint64_t interval_us = nk_min_u64(connecting ? (now_us - alive_us(link)) / 4 : UINT64_MAX,
+         * quickly. Padded greetings at that rate would saturate a slow network. */
+        bool frequent = connecting && !(is_direct(link) && needs_padded_greeting(client, link));
+        uint64_t interval_us = nk_min_u64(frequent ? (now_us - alive_us(link)) / 4 : UINT64_MAX,
                                           client->timeouts.heartbeat_us);
         interval_us = nk_max_u64(interval_us, GREET_INTERVAL_US_MIN);
         if (now_us >= link->greeted_us + interval_us) {
@@ -412,12 +432,7 @@ static void send_greeting(struct nk_rpc_client *client, struct nk_rpc_link *link
 {
     shard_requests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
     link->greeted_us = now_us;
-
-    /* Pad the greeting to detect a path that drops only large packets. Traffic must not switch back
-     * from a relay to such a path, and such a path must not be used to reach a relay. A single
-     * padded frame stalls the connection, so the link never becomes responsive. */
-    if (is_direct(link) ? nk_rpc_route(link->target) == &link->target->relayed
-                        : link->sent_batch == 0) {
+    if (needs_padded_greeting(client, link)) {
         batch.padding = (ProtobufCBinaryData){sizeof padding, (uint8_t *)padding};
     }
     (void)send_requests(client, link, &batch, now_us);

@@ -187,7 +187,9 @@ bool nk_rpc_link_is_standby(const struct nk_rpc_link *link);
  * deliver large packets. */
 void nk_rpc_link_probe(struct nk_rpc_client *client, struct nk_rpc_link *link, bool padded,
                        uint64_t now_us);
-void nk_rpc_link_receive_probe(struct nk_rpc_link *link,
+
+/* Records the response to a probe. Activates the standby link if the direct link has timed out. */
+void nk_rpc_link_receive_probe(struct nk_rpc_client *client, struct nk_rpc_link *link,
                                const Norikv__Internal__V1__ShardReplies *frame, uint64_t now_us);
 
 /* Returns the time at which the link would time out, excluding the extension for its round-trip

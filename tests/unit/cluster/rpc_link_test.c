@@ -620,6 +620,50 @@ Test(rpc_link, relayed_link_has_a_send_window_from_the_start)
     nk_free(bytes);
 }
 
+/* Opens a standby link to a second target, whose direct link has timed out. */
+static struct nk_rpc_target *open_standby_link(struct fixture *fixture)
+{
+    open_distant_link(fixture, 0);
+    struct nk_rpc_endpoint endpoint = {.node_id = "n2", .address = "fake://n2"};
+    nk_rpc_set_target(fixture->client, 1, &endpoint, fixture->fake.now_us);
+    struct nk_rpc_target *target = fixture->client->targets[1];
+    nk_rpc_link_reset(fixture->client, &target->relayed, fixture->link, fixture->fake.now_us);
+    target->direct.state = NK_RPC_SILENT;
+    return target;
+}
+
+Test(rpc_link, a_probe_that_returns_after_the_timeout_activates_the_standby_link)
+{
+    struct fixture fixture;
+    struct nk_rpc_target *target = open_standby_link(&fixture);
+    uint64_t late_us = nk_rpc_link_late_at_us(fixture.client, &target->direct);
+    for (uint64_t sent_us = late_us - 1; sent_us <= late_us; sent_us++) {
+        cr_expect_null(nk_rpc_route(target));
+        nk_rpc_link_probe(fixture.client, &target->relayed, true, sent_us);
+        Norikv__Internal__V1__ShardReplies response = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+        response.probe = sent_us;
+        response.incarnation = 1;
+        nk_rpc_link_receive_probe(fixture.client, &target->relayed, &response, late_us + 1);
+    }
+    cr_expect_eq(nk_rpc_route(target), &target->relayed);
+    close_client(&fixture);
+}
+
+Test(rpc_link, sends_at_most_one_padded_greeting_per_heartbeat)
+{
+    struct fixture fixture;
+    struct nk_rpc_target *target = open_standby_link(&fixture);
+    fixture.client->timeouts = (struct nk_rpc_timeouts){100000, 400000, 1200000};
+    fixture.fake.now_us += fixture.client->timeouts.heartbeat_us;
+    nk_rpc_link_reset(fixture.client, &target->direct, &target->direct, fixture.fake.now_us);
+    nk_rpc_link_confirm(fixture.client, &target->relayed, fixture.fake.now_us);
+    for (uint64_t us = 0; us < fixture.client->timeouts.heartbeat_us; us += NK_US_PER_MS) {
+        (void)nk_rpc_link_check(fixture.client, &target->direct, fixture.fake.now_us + us);
+    }
+    cr_expect_eq(target->direct.sent_batch, 1);
+    close_client(&fixture);
+}
+
 Test(rpc_link, backoff_doubles_up_to_the_limit)
 {
     static const uint64_t delays_ms[] = {5, 10, 20, 40, 80, 160, 160, 160};

@@ -1341,7 +1341,7 @@ Test(gateway_dispatcher, standby_link_takes_over_only_after_a_new_probe)
         response.probe = relayed->probe_sent_us;
         cr_expect_eq(silence_leader(&fixture), 0);
         response.probe = probe_succeeds ? relayed->probe_sent_us : response.probe;
-        nk_rpc_link_receive_probe(relayed, &response, fixture.fake.now_us);
+        nk_rpc_link_receive_probe(rpc_of(&fixture), relayed, &response, fixture.fake.now_us);
         cr_expect_eq(nk_rpc_route(target), &target->direct);
 
         cr_expect_eq(silence_leader(&fixture), standby);
