@@ -4,13 +4,6 @@
 
 #include "limits.h"
 
-/* When a sender has the bottleneck link to itself, its window grows until it causes the full target
- * queueing delay. If several such senders start a burst at the same time, their delays add up
- * before any sender can react. After an idle period of PAUSE_US, the window is therefore reduced to
- * a size that causes a queueing delay of only RESTART_DELAY_US. */
-#define RESTART_DELAY_US   (20 * NK_US_PER_MS)
-#define PAUSE_US           (100 * NK_US_PER_MS)
-
 /* The minimum window is smaller than the minimum for a replication stream. These connections share
  * a bottleneck link with the replication streams, and the sum of all minimum windows must be small
  * enough not to delay heartbeats on a 2 Mbit/s link. The initial size is close to TCP's initial
@@ -24,10 +17,11 @@
 
 void nk_frame_window_init(struct nk_frame_window *window)
 {
-    *window = (struct nk_frame_window){.restart_bytes = INITIAL_BYTES};
+    *window = (struct nk_frame_window){0};
     nk_send_window_init(&window->limit, NK_FRAME_BYTES_MAX);
     window->limit.bytes_min = BYTES_MIN;
     window->limit.bytes = INITIAL_BYTES;
+    window->limit.restart_bytes = INITIAL_BYTES;
 }
 
 bool nk_frame_window_is_open(const struct nk_frame_window *window)
@@ -76,22 +70,6 @@ void nk_frame_window_add(struct nk_frame_window *window, uint64_t number, size_t
     }
 }
 
-static void adjust_limits(struct nk_frame_window *window, const struct nk_frame_sample *sample,
-                          uint64_t now_us)
-{
-    uint64_t round_trip_us = now_us - sample->sent_us;
-    nk_send_window_acknowledge(&window->limit, sample->in_flight, round_trip_us, now_us);
-    if (sample->in_flight < BYTES_MIN) {
-        return;
-    }
-    uint64_t permitted_us = nk_round_trip_get(&window->limit.idle) + RESTART_DELAY_US;
-    size_t bytes = round_trip_us > permitted_us
-                       ? (size_t)(sample->in_flight * permitted_us / round_trip_us)
-                       : nk_max_size(window->restart_bytes, 2 * sample->in_flight);
-    window->restart_bytes = nk_max_size(bytes, BYTES_MIN);
-    window->used_us = now_us;
-}
-
 void nk_frame_window_acknowledge(struct nk_frame_window *window, uint64_t number, uint64_t now_us)
 {
     size_t count = 0;
@@ -99,13 +77,15 @@ void nk_frame_window_acknowledge(struct nk_frame_window *window, uint64_t number
         window->in_flight -= window->samples[count].bytes;
     }
     if (count > 0) {
-        adjust_limits(window, &window->samples[count - 1], now_us);
+        const struct nk_frame_sample *sample = &window->samples[count - 1];
+        nk_send_window_acknowledge(&window->limit, sample->in_flight, now_us - sample->sent_us,
+                                   now_us);
         window->sample_count -= count;
         memmove(window->samples, window->samples + count,
                 window->sample_count * sizeof *window->samples);
     }
-    if (window->sample_count == 0 && now_us - window->used_us >= PAUSE_US) {
-        window->limit.bytes = nk_min_size(window->limit.bytes, window->restart_bytes);
+    if (window->sample_count == 0) {
+        nk_send_window_restart_if_idle(&window->limit, now_us);
     }
     if (number >= window->large_number) {
         window->large_number = 0;

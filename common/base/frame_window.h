@@ -49,11 +49,6 @@ struct nk_frame_window {
     struct nk_frame_sample samples[NK_FRAME_WINDOW_SAMPLES_MAX];
     size_t sample_count;
 
-    /* `restart_bytes` is the maximum window size after an idle period. `used_us` is the last time
-     * that a sample was acknowledged with at least the minimum window size in flight. */
-    size_t restart_bytes;
-    uint64_t used_us;
-
     /* When the newest sample was sent. */
     uint64_t sampled_us;
 };

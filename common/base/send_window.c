@@ -6,13 +6,31 @@
  * senders that share a bottleneck converge to equal window sizes. */
 #define FAIRNESS_DIVISOR 8
 
+/* When a sender has the bottleneck link to itself, its window grows until it causes the full target
+ * queueing delay. If several such senders start a burst at the same time, their delays add up
+ * before any sender can react. After an idle period of PAUSE_US, the window is therefore reduced to
+ * a size that causes a queueing delay of only RESTART_DELAY_US. */
+#define RESTART_DELAY_US (20 * NK_US_PER_MS)
+#define PAUSE_US         (100 * NK_US_PER_MS)
+
 void nk_send_window_init(struct nk_send_window *window, size_t bytes_max)
 {
     *window = (struct nk_send_window){
         .bytes = NK_SEND_WINDOW_BYTES_MIN,
         .bytes_min = NK_SEND_WINDOW_BYTES_MIN,
         .bytes_max = nk_max_size(bytes_max, NK_SEND_WINDOW_BYTES_MIN),
+        .restart_bytes = NK_SEND_WINDOW_BYTES_MIN,
     };
+}
+
+static void adjust_restart_size(struct nk_send_window *window, size_t in_flight,
+                                uint64_t round_trip_us, uint64_t now_us)
+{
+    uint64_t permitted_us = nk_round_trip_get(&window->idle) + RESTART_DELAY_US;
+    size_t bytes = round_trip_us > permitted_us ? (size_t)(in_flight * permitted_us / round_trip_us)
+                                                : nk_max_size(window->restart_bytes, 2 * in_flight);
+    window->restart_bytes = nk_max_size(bytes, window->bytes_min);
+    window->used_us = now_us;
 }
 
 void nk_send_window_acknowledge(struct nk_send_window *window, size_t in_flight,
@@ -42,4 +60,14 @@ void nk_send_window_acknowledge(struct nk_send_window *window, size_t in_flight,
                                                    : 2 * in_flight);
     }
     window->bytes = (size_t)nk_min_u64(nk_max_u64(bytes, window->bytes_min), window->bytes_max);
+    if (in_flight >= window->bytes_min) {
+        adjust_restart_size(window, in_flight, round_trip_us, now_us);
+    }
+}
+
+void nk_send_window_restart_if_idle(struct nk_send_window *window, uint64_t now_us)
+{
+    if (now_us - window->used_us >= PAUSE_US) {
+        window->bytes = nk_min_size(window->bytes, window->restart_bytes);
+    }
 }

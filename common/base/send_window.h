@@ -31,6 +31,11 @@ struct nk_send_window {
 
     /* The round-trip time of the network path while this sender is idle. */
     struct nk_round_trip idle;
+
+    /* `restart_bytes` is the maximum window size after an idle period. `used_us` is the last time
+     * that a sample was acknowledged with at least the minimum window size in flight. */
+    size_t restart_bytes;
+    uint64_t used_us;
 };
 
 /* Initializes the window to its minimum size. If `bytes_max` is below the minimum, the minimum is
@@ -43,3 +48,8 @@ void nk_send_window_init(struct nk_send_window *window, size_t bytes_max);
  * messages, because they are used to measure the idle round-trip time. */
 void nk_send_window_acknowledge(struct nk_send_window *window, size_t in_flight,
                                 uint64_t round_trip_us, uint64_t now_us);
+
+/* Reduces the window to `restart_bytes` if it has not been used recently, so that senders that
+ * start a burst together do not overload a shared bottleneck. Call it when the sender has no
+ * backlog. */
+void nk_send_window_restart_if_idle(struct nk_send_window *window, uint64_t now_us);

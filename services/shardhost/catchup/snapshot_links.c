@@ -12,6 +12,10 @@
 
 #define WINDOW_BYTES_MAX     ((size_t)(64 * NK_MIB))
 
+/* The minimum window is smaller than the minimum for a replication stream, because the sum of a
+ * leader's minimum windows must not delay its heartbeats on a 2 Mbit/s link. */
+#define WINDOW_BYTES_MIN     ((size_t)(16 * NK_KIB))
+
 /* The minimum chunk size. If less than this is free in the window, the link waits instead of
  * requesting a smaller chunk. */
 #define CHUNK_BYTES_MIN      ((size_t)(8 * NK_KIB))
@@ -209,6 +213,7 @@ static void reconnect(struct snapshot_link *link, uint64_t now_us)
     link->timeout_us = TIMEOUT_US_INITIAL;
     link->consecutive_timeouts = 0;
     nk_send_window_init(&link->window, WINDOW_BYTES_MAX);
+    link->window.bytes_min = WINDOW_BYTES_MIN;
     (void)snprintf(link->address, sizeof link->address, "%s", address_of(host, link->store));
     if (link->address[0] != '\0') {
         (void)nk_net_connect(net, link->address, nk_process_name_of("shardhost", "", link->store),

@@ -40,6 +40,12 @@ struct flight {
     uint64_t sent_us;
 };
 
+/* The longest recent delay, which is valid until `expiry_us`. */
+struct recent_delay {
+    uint64_t delay_us;
+    uint64_t expiry_us;
+};
+
 struct peer_stream {
     bool flow_control;
     bool carries_data;
@@ -58,15 +64,17 @@ struct peer_stream {
     uint64_t requested_us;
     size_t bytes_since_request;
 
-    /* When the current congestion was first observed, or 0. `delay_us` is the longest recent
-     * congestion, and is valid until `delay_expiry_us`. */
+    /* When the current congestion was first observed, or 0. */
     uint64_t congested_since_us;
-    uint64_t delay_us;
-    uint64_t delay_expiry_us;
+    struct recent_delay send_delay;
 
     /* Received fragments. The first `received_taken` bytes have been returned to the caller. */
     struct nk_buf received;
     size_t received_taken;
+
+    /* The arrival time of the first fragment since `received` last ended at a message boundary. */
+    uint64_t first_fragment_us;
+    struct recent_delay receive_delay;
 };
 
 struct peer_stream *peer_stream_new(void)
@@ -134,6 +142,19 @@ static void remove_prefix(struct nk_buf *buf, size_t size)
     if (size > 0) {
         buf->size -= size;
         memmove(buf->data, buf->data + size, buf->size);
+    }
+}
+
+static uint64_t current_delay_us(const struct recent_delay *recent, uint64_t now_us)
+{
+    return now_us < recent->expiry_us ? recent->delay_us : 0;
+}
+
+static void record_delay(struct recent_delay *recent, uint64_t since_us, uint64_t now_us)
+{
+    uint64_t delay_us = nk_min_u64(now_us - since_us, PEER_STREAM_DELAY_US_MAX);
+    if (delay_us >= current_delay_us(recent, now_us)) {
+        *recent = (struct recent_delay){delay_us, now_us + DELAY_VALID_US};
     }
 }
 
@@ -282,7 +303,7 @@ bool peer_stream_track(struct peer_stream *stream, uint64_t number, size_t size,
 
 uint64_t peer_stream_delay_us(const struct peer_stream *stream, uint64_t now_us)
 {
-    return now_us < stream->delay_expiry_us ? stream->delay_us : 0;
+    return current_delay_us(&stream->send_delay, now_us);
 }
 
 /* Updates the measured queueing delay. This is called only when data is acknowledged, so that a
@@ -290,12 +311,7 @@ uint64_t peer_stream_delay_us(const struct peer_stream *stream, uint64_t now_us)
 static void measure_delay(struct peer_stream *stream, uint64_t now_us)
 {
     if (stream->congested_since_us != 0) {
-        uint64_t delay_us =
-            nk_min_u64(now_us - stream->congested_since_us, PEER_STREAM_DELAY_US_MAX);
-        if (delay_us >= peer_stream_delay_us(stream, now_us)) {
-            stream->delay_us = delay_us;
-            stream->delay_expiry_us = now_us + DELAY_VALID_US;
-        }
+        record_delay(&stream->send_delay, stream->congested_since_us, now_us);
     }
     if (!peer_stream_has_backlog(stream)) {
         stream->congested_since_us = 0;
@@ -321,6 +337,9 @@ bool peer_stream_acknowledge(struct peer_stream *stream, uint64_t number, uint64
         nk_send_window_acknowledge(&stream->window, sample->in_flight, now_us - sample->sent_us,
                                    now_us);
     }
+    if (!peer_stream_has_backlog(stream)) {
+        nk_send_window_restart_if_idle(&stream->window, now_us);
+    }
     stream->flight_count -= count;
     memmove(stream->flights, stream->flights + count,
             stream->flight_count * sizeof *stream->flights);
@@ -330,10 +349,14 @@ bool peer_stream_acknowledge(struct peer_stream *stream, uint64_t number, uint64
 /* ---- Receiving ---- */
 
 enum nk_err peer_stream_reassemble(struct peer_stream *stream, struct nk_bytes fragment,
-                                   struct nk_bytes *out_messages)
+                                   uint64_t now_us, struct nk_bytes *out_messages)
 {
     struct nk_buf *received = &stream->received;
     remove_prefix(received, stream->received_taken);
+    if (received->size == 0) {
+        stream->first_fragment_us = now_us;
+    }
+    record_delay(&stream->receive_delay, stream->first_fragment_us, now_us);
     nk_buf_append(received, fragment);
     bool valid;
     stream->received_taken = whole_messages_size(nk_buf_bytes(received), &valid);
@@ -343,4 +366,9 @@ enum nk_err peer_stream_reassemble(struct peer_stream *stream, struct nk_bytes f
     }
     *out_messages = nk_bytes_of(received->data, stream->received_taken);
     return NK_OK;
+}
+
+uint64_t peer_stream_receive_delay_us(const struct peer_stream *stream, uint64_t now_us)
+{
+    return current_delay_us(&stream->receive_delay, now_us);
 }

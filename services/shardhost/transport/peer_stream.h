@@ -87,5 +87,9 @@ bool peer_stream_acknowledge(struct peer_stream *stream, uint64_t number, uint64
  * function or of peer_stream_reset. Returns NK_CORRUPT if the fragments are not a sequence of
  * messages, or if a message exceeds NK_FRAME_BYTES_MAX. */
 NK_MUST_CHECK enum nk_err peer_stream_reassemble(struct peer_stream *stream,
-                                                 struct nk_bytes fragment,
+                                                 struct nk_bytes fragment, uint64_t now_us,
                                                  struct nk_bytes *out_messages);
+
+/* Returns the longest recent period during which the peer was sending a backlog in fragments, which
+ * delayed its later messages. The result is at most PEER_STREAM_DELAY_US_MAX. */
+uint64_t peer_stream_receive_delay_us(const struct peer_stream *stream, uint64_t now_us);

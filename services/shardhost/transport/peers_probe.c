@@ -80,7 +80,11 @@ bool peers_next_working_link(const struct peers *peers, size_t *position,
         uint64_t silence_ms =
             now_us / NK_US_PER_MS - liveness_last_received_ms(peers->liveness, peer->store);
         uint64_t delay_us = peer_stream_delay_us(peer->stream, now_us);
-        if (peer->probed_us != 0 && now_us - peer->probed_us < PROBE_VALID_US + delay_us &&
+
+        /* A probe waits behind this host's backlog, and its response behind the peer's backlog. */
+        uint64_t valid_us =
+            PROBE_VALID_US + delay_us + peer_stream_receive_delay_us(peer->stream, now_us);
+        if (peer->probed_us != 0 && now_us - peer->probed_us < valid_us &&
             silence_ms < 2 * peers_link_timeout_ms(peers, peer)) {
             *out_link = (struct peers_link){peer->store, peer->probed_us, delay_us};
             return true;

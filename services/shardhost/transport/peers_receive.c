@@ -106,7 +106,8 @@ static bool reassemble_fragment(struct peers *peers, struct peer *peer,
 {
     struct nk_bytes fragment = nk_bytes_of(frame->fragment.data, frame->fragment.len);
     struct nk_bytes messages;
-    if (peer_stream_reassemble(peer->stream, fragment, &messages) != NK_OK) {
+    uint64_t now_us = nk_mono_us(&peers->env->clock);
+    if (peer_stream_reassemble(peer->stream, fragment, now_us, &messages) != NK_OK) {
         return false;
     }
     const Norikv__Internal__V1__PeerFrame *body = unpack_frame(peers, messages);

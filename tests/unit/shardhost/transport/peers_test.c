@@ -519,6 +519,20 @@ Test(shardhost_peers, heartbeats_bypass_large_values_on_a_link_that_has_become_s
     mesh_close(&mesh);
 }
 
+Test(shardhost_peers, the_window_of_a_slow_link_shrinks_after_an_idle_period)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    mesh.bytes_per_ms = 1000;
+    run_mesh(&mesh, 500);
+    send_value(&mesh, 0, 1, 1, NK_MIB);
+    run_mesh(&mesh, 3000);
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "1 ");
+    cr_expect_leq(peers_available_window(mesh.hosts[0].peers, store_of(1)),
+                  NK_SEND_WINDOW_BYTES_MIN);
+    mesh_close(&mesh);
+}
+
 Test(shardhost_peers, fragments_wait_for_a_full_transport)
 {
     struct mesh mesh;
@@ -804,6 +818,21 @@ static bool has_working_link(const struct mesh *mesh, size_t from, size_t to)
         }
     }
     return false;
+}
+
+Test(shardhost_peers, a_link_stays_up_while_probe_responses_wait_behind_a_large_value)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run_mesh(&mesh, 500);
+    mesh.bytes_per_ms = 125;
+    send_value(&mesh, 1, 0, 1, NK_MIB);
+    for (size_t i = 0; i < 100; i++) {
+        run_mesh(&mesh, 100);
+        cr_assert(has_working_link(&mesh, 0, 1), "after %zu ms", 100 * i);
+    }
+    cr_expect_str_eq(mesh.hosts[0].log_memory, "1 ");
+    mesh_close(&mesh);
 }
 
 Test(shardhost_peers, a_link_that_drops_large_frames_in_one_direction_is_down_at_both_ends)
