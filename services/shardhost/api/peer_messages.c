@@ -292,6 +292,19 @@ static void send_appends(struct replica *replica, uint64_t store, size_t window_
     (void)replica_step(replica, &event, NULL);
 }
 
+/* Returns whether the replica on `store` is a learner or is being promoted to a voter. */
+static bool is_new_member(const struct replica *replica, uint64_t store)
+{
+    const struct raft_configuration *configuration = raft_current_configuration(replica->raft);
+    for (size_t i = 0; i < configuration->count; i++) {
+        const struct raft_member *member = &configuration->members[i];
+        if (member->store == store && member->before != RAFT_VOTER) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* Sends the urgent appends of a replica. If a peer's send window or disk is full, no entries are
  * sent to that peer, and other messages for the peer are delayed until the next heartbeat. Returns
  * false if none of the peers with an urgent append can receive entries. */
@@ -314,6 +327,8 @@ static bool send_urgent_appends(struct replica *replica)
         size_t window_bytes = peers_available_window(replica->host->peers, stores[i]);
         if (window_bytes > 0) {
             send_appends(replica, stores[i], window_bytes);
+        } else if (is_new_member(replica, stores[i])) {
+            peers_record_catch_up(replica->host->peers);
         }
     }
     return any_reachable;

@@ -324,6 +324,7 @@ static void send_entries(struct log_stream *stream, struct replica *replica,
         group->count = skipped;
         return;
     }
+    peers_record_catch_up(host->peers);
     struct raft_event event = {.type = RAFT_EVENT_CATCHUP};
     event.u.catchup = (struct raft_catchup){
         .store = stream->store,

@@ -321,7 +321,7 @@ static void submit_deferred_reads(struct checkpoint *checkpoint)
             return;
         }
         nk_list_remove(&read->link);
-        peers_record_snapshot_chunk(host->peers);
+        peers_record_catch_up(host->peers);
 
         /* If the workers are busy, the follower repeats the request after a timeout. */
         (void)submit_read(read);

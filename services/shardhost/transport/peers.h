@@ -249,14 +249,15 @@ enum peers_saturation {
     PEERS_RECENTLY_SATURATED,
 
     /* The links to all reachable peers have been saturated almost continuously for five seconds, or
-     * for 30 seconds while the host is sending snapshots. */
+     * for 30 seconds while the host is helping a replica to catch up. */
     PEERS_SATURATED,
 };
 
 enum peers_saturation peers_saturation(const struct peers *peers);
 
-/* Reports that a snapshot chunk is about to share the network with the links to the peers. */
-void peers_record_snapshot_chunk(struct peers *peers);
+/* Reports that a snapshot chunk, or entries for a new or returning replica, are competing with
+ * ordinary replication for the network. */
+void peers_record_catch_up(struct peers *peers);
 
 /* Sends the queued messages. Call it at the end of each event loop iteration. */
 void peers_flush(struct peers *peers);

@@ -120,7 +120,7 @@ struct peers {
 
     /* The state of peers_track_saturation, which last ran at `flushed_ms`. */
     uint64_t saturation_us;
-    uint64_t snapshot_effect_end_ms;
+    uint64_t catch_up_effect_end_ms;
     uint64_t flushed_ms;
     bool saturated;
     struct condition recent_saturation;

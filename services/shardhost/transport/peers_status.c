@@ -10,11 +10,11 @@
 #define SATURATION_LIMIT_US (5 * NK_US_PER_SEC)
 #define SATURATION_DECAY    4
 
-/* The counter grows this many times more slowly for SNAPSHOT_EFFECT_MS after a snapshot chunk has
- * been sent. Snapshots are meant to use the spare bandwidth, and transferring leadership because of
- * them would make the new leaders send them again. */
-#define SNAPSHOT_DISCOUNT   6
-#define SNAPSHOT_EFFECT_MS  2000
+/* The counter grows this many times more slowly for CATCH_UP_EFFECT_MS after catch-up data has
+ * been sent. Snapshots and old log entries are meant to use the spare bandwidth, and transferring
+ * leadership because of them would only move that traffic to the new leaders. */
+#define CATCH_UP_DISCOUNT   6
+#define CATCH_UP_EFFECT_MS  2000
 
 void peers_set_local_state(struct peers *peers, struct peers_state state)
 {
@@ -137,9 +137,9 @@ static bool all_links_saturated(const struct peers *peers)
     return any;
 }
 
-void peers_record_snapshot_chunk(struct peers *peers)
+void peers_record_catch_up(struct peers *peers)
 {
-    peers->snapshot_effect_end_ms = peers_now_ms(peers) + SNAPSHOT_EFFECT_MS;
+    peers->catch_up_effect_end_ms = peers_now_ms(peers) + CATCH_UP_EFFECT_MS;
 }
 
 void peers_track_saturation(struct peers *peers)
@@ -149,7 +149,7 @@ void peers_track_saturation(struct peers *peers)
         nk_min_u64(now - peers->flushed_ms, peers->config->raft.heartbeat_ms) * NK_US_PER_MS;
     peers->flushed_ms = now;
     if (all_links_saturated(peers)) {
-        elapsed_us /= now < peers->snapshot_effect_end_ms ? SNAPSHOT_DISCOUNT : 1;
+        elapsed_us /= now < peers->catch_up_effect_end_ms ? CATCH_UP_DISCOUNT : 1;
         peers->saturation_us = nk_min_u64(peers->saturation_us + elapsed_us, SATURATION_LIMIT_US);
     } else {
         peers->saturation_us -= nk_min_u64(peers->saturation_us, SATURATION_DECAY * elapsed_us);
