@@ -283,6 +283,9 @@ void nk_rpc_link_probe(struct nk_rpc_client *client, struct nk_rpc_link *link, b
     probe.probe = now_us;
     probe.padding = (ProtobufCBinaryData){padded ? sizeof padding : 0, (uint8_t *)padding};
     link->probe_sent_us = now_us;
+    if (padded) {
+        link->padded_probe_us = now_us;
+    }
     (void)send_frame(client, link, &probe);
 }
 
@@ -321,14 +324,15 @@ void nk_rpc_link_receive_probe(struct nk_rpc_client *client, struct nk_rpc_link 
 /* Returns whether the next greeting must be padded to detect a path that drops only large packets.
  * Traffic must not switch back from a relay to such a path, and such a path must not be used to
  * reach a relay. A single padded frame stalls the connection, so the link never becomes responsive.
- * A working standby link has already sent a padded probe when the direct link became late. */
+ * A working standby link needs no padded greeting if it has sent a padded probe since the direct
+ * link became late. */
 static bool needs_padded_greeting(const struct nk_rpc_client *client, struct nk_rpc_link *link)
 {
     if (is_direct(link)) {
         return nk_rpc_route(link->target) == &link->target->relayed;
     }
     bool probed = link->verified_us != 0 &&
-                  link->probe_sent_us >= nk_rpc_link_late_at_us(client, &link->target->direct);
+                  link->padded_probe_us >= nk_rpc_link_late_at_us(client, &link->target->direct);
     return link->sent_batch == 0 && !probed;
 }
 
@@ -395,6 +399,7 @@ static void reconnect(struct nk_rpc_client *client, struct nk_rpc_link *link, ui
     link->sent_batch = 0;
     link->acknowledged_batch = 0;
     link->probe_sent_us = 0;
+    link->padded_probe_us = 0;
     link->verified_us = 0;
     nk_buf_deinit(&link->canceled);
     nk_buf_deinit(&link->fragments);

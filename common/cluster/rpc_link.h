@@ -33,7 +33,7 @@ struct nk_rpc_link {
     enum nk_rpc_link_state state;
 
     /* The target's incarnation and the number of its last frame. Both are 0 until the first frame
-     * arrives on this connection. */
+     * arrives on this connection, except that activating a standby link sets the incarnation. */
     uint64_t incarnation;
     uint64_t frame_number;
 
@@ -67,6 +67,9 @@ struct nk_rpc_link {
     uint64_t verified_us;
     uint64_t probe_received_us;
     uint64_t probed_incarnation;
+
+    /* The send time of the last padded probe, or 0. */
+    uint64_t padded_probe_us;
 
     /* The numbers of the last batch that was sent, of the last batch that was acknowledged, and of
      * the last batch that requested positions. */

@@ -99,7 +99,7 @@ static void probe_standby(struct nk_rpc_client *client, struct nk_rpc_target *ta
         interval_us = PROBE_INTERVAL_US;
     }
     if (now_us >= relayed->probe_sent_us + interval_us ||
-        (late && relayed->probe_sent_us < late_at_us)) {
+        (late && relayed->padded_probe_us < late_at_us)) {
         nk_rpc_link_probe(client, relayed, late, now_us);
     }
 }
