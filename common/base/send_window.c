@@ -29,7 +29,10 @@ static void adjust_restart_size(struct nk_send_window *window, size_t in_flight,
     uint64_t permitted_us = nk_round_trip_get(&window->idle) + RESTART_DELAY_US;
     size_t bytes = round_trip_us > permitted_us ? (size_t)(in_flight * permitted_us / round_trip_us)
                                                 : nk_max_size(window->restart_bytes, 2 * in_flight);
-    window->restart_bytes = nk_max_size(bytes, window->bytes_min);
+
+    /* One sample at most halves the size, because its delay may have been caused by jitter. */
+    window->restart_bytes =
+        nk_max_size(nk_max_size(bytes, window->restart_bytes / 2), window->bytes_min);
     window->used_us = now_us;
 }
 

@@ -94,3 +94,13 @@ Test(base_send_window, does_not_grow_when_underused)
     }
     cr_expect_eq(window.bytes, NK_SEND_WINDOW_BYTES_MIN);
 }
+
+Test(base_send_window, one_late_sample_at_most_halves_the_window_after_an_idle_period)
+{
+    struct path path = {.idle_us = 150 * NK_US_PER_MS, .bytes_per_s = NK_GIB};
+    struct nk_send_window window = open_window(&path);
+    (void)saturate(&path, &window, 1, 8);
+    nk_send_window_acknowledge(&window, 40 * NK_KIB, 175 * NK_US_PER_MS, path.now_us);
+    nk_send_window_restart_if_idle(&window, path.now_us + NK_US_PER_SEC);
+    cr_expect_eq(window.bytes, BYTES_MAX / 2);
+}
