@@ -323,11 +323,12 @@ static bool send_urgent_appends(struct replica *replica)
         if (admission_withholds_entries(replica, stores[i])) {
             continue;
         }
-        any_reachable |= peers_is_reachable(replica->host->peers, stores[i]);
+        bool reachable = peers_is_reachable(replica->host->peers, stores[i]);
+        any_reachable |= reachable;
         size_t window_bytes = peers_available_window(replica->host->peers, stores[i]);
         if (window_bytes > 0) {
             send_appends(replica, stores[i], window_bytes);
-        } else if (is_new_member(replica, stores[i])) {
+        } else if (reachable && is_new_member(replica, stores[i])) {
             peers_record_catch_up(replica->host->peers);
         }
     }

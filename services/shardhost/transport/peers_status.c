@@ -12,7 +12,8 @@
 
 /* The counter grows this many times more slowly for CATCH_UP_EFFECT_MS after catch-up data has
  * been sent. Snapshots and old log entries are meant to use the spare bandwidth, and transferring
- * leadership because of them would only move that traffic to the new leaders. */
+ * leadership because of them would only move that traffic to the new leaders. The counter
+ * shrinks at its normal rate, so only uninterrupted saturation reaches the limit. */
 #define CATCH_UP_DISCOUNT   6
 #define CATCH_UP_EFFECT_MS  2000
 
