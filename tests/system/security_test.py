@@ -408,6 +408,15 @@ class ResourceLimits(SecuredClusterTest):
         sock = self.connect_http2(small_buffer=True)
         client_port = sock.getsockname()[1]
         streams = itertools.count(1, 2)
+        last_read_at = time.monotonic()
+
+        def prevent_tcp_timeout():
+            """Discards a few responses every five seconds, because the kernel closes a connection
+            whose output has made no progress for 20 seconds."""
+            nonlocal last_read_at
+            if time.monotonic() - last_read_at >= 5:
+                last_read_at = time.monotonic()
+                os.read(sock.fileno(), 2048)
 
         def call_and_reset():
             batch = [*itertools.islice(streams, 400)]
@@ -420,6 +429,7 @@ class ResourceLimits(SecuredClusterTest):
             harness.wait_for(lambda: not any(
                 each.unread_bytes for each in h2.server_sockets(self.node.rpc_address)
                 if each.client_port == client_port), "the gateway to read the calls")
+            prevent_tcp_timeout()
 
         def responds_to_ping(_):
             with connect(self.node.rpc_port, tls=True) as other:
