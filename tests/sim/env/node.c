@@ -136,6 +136,12 @@ void sim_node_power_loss(struct sim_node *node, uint64_t restart_us)
 const char *sim_node_corrupt(struct sim_node *node, uint64_t restart_us)
 {
     struct sim_world *world = node->world;
+
+    /* A store may reset itself only if it has this marker. The shardhost updates the marker once
+     * per second, so it can still be missing when the last shard has just been replicated. */
+    if (!sim_fs_exists(node->fs, "replaceable")) {
+        sim_world_advance(world, 2 * NK_US_PER_SEC);
+    }
     sim_node_power_loss(node, restart_us);
     struct sim_corruption corruption =
         sim_corrupt_store(node->fs, &node->processes[SIM_SHARDHOST].meta,

@@ -569,7 +569,8 @@ void sim_node_set_host(struct sim_node *node, uint8_t host);
 void sim_node_power_loss(struct sim_node *node, uint64_t restart_us);
 
 /* Cuts the power of the node and corrupts or deletes a part of its store. Returns a static
- * description of the corruption, or NULL if the disk was not changed. */
+ * description of the corruption, or NULL if the disk was not changed. Simulated time may advance
+ * first, so the function must not be called from an event. */
 const char *sim_node_corrupt(struct sim_node *node, uint64_t restart_us);
 
 /* Kills all processes of the node. */
