@@ -18,10 +18,7 @@
 void nk_frame_window_init(struct nk_frame_window *window)
 {
     *window = (struct nk_frame_window){0};
-    nk_send_window_init(&window->limit, NK_FRAME_BYTES_MAX);
-    window->limit.bytes_min = BYTES_MIN;
-    window->limit.bytes = INITIAL_BYTES;
-    window->limit.restart_bytes = INITIAL_BYTES;
+    nk_send_window_init(&window->limit, BYTES_MIN, INITIAL_BYTES, NK_FRAME_BYTES_MAX);
 }
 
 bool nk_frame_window_is_open(const struct nk_frame_window *window)

@@ -1,5 +1,7 @@
 #include "send_window.h"
 
+#include "assert.h"
+
 #define IDLE_PERIOD_US   (5 * NK_US_PER_SEC)
 
 /* Each sender adds the minimum window size divided by this value to its target window, so that
@@ -13,13 +15,15 @@
 #define RESTART_DELAY_US (20 * NK_US_PER_MS)
 #define PAUSE_US         (100 * NK_US_PER_MS)
 
-void nk_send_window_init(struct nk_send_window *window, size_t bytes_max)
+void nk_send_window_init(struct nk_send_window *window, size_t bytes_min, size_t initial_bytes,
+                         size_t bytes_max)
 {
+    NK_ASSERT(0 < bytes_min && bytes_min <= initial_bytes && initial_bytes <= bytes_max);
     *window = (struct nk_send_window){
-        .bytes = NK_SEND_WINDOW_BYTES_MIN,
-        .bytes_min = NK_SEND_WINDOW_BYTES_MIN,
-        .bytes_max = nk_max_size(bytes_max, NK_SEND_WINDOW_BYTES_MIN),
-        .restart_bytes = NK_SEND_WINDOW_BYTES_MIN,
+        .bytes = initial_bytes,
+        .bytes_min = bytes_min,
+        .bytes_max = bytes_max,
+        .restart_bytes = initial_bytes,
     };
 }
 

@@ -15,12 +15,13 @@
 #include "round_trip.h"
 #include "units.h"
 
-#define NK_SEND_WINDOW_DELAY_US  (100 * NK_US_PER_MS)
-#define NK_SEND_WINDOW_BYTES_MIN ((size_t)(32 * NK_KIB))
+#define NK_SEND_WINDOW_DELAY_US      (100 * NK_US_PER_MS)
+
+/* The minimum and initial size for a sender that has no reason to choose other sizes. */
+#define NK_SEND_WINDOW_DEFAULT_BYTES ((size_t)(32 * NK_KIB))
 
 struct nk_send_window {
-    /* The current limit. bytes_min <= bytes <= bytes_max. The caller may lower `bytes_min` from its
-     * initial value, NK_SEND_WINDOW_BYTES_MIN. */
+    /* The current limit. bytes_min <= bytes <= bytes_max. */
     size_t bytes;
     size_t bytes_min;
     size_t bytes_max;
@@ -38,9 +39,9 @@ struct nk_send_window {
     uint64_t used_us;
 };
 
-/* Initializes the window to its minimum size. If `bytes_max` is below the minimum, the minimum is
- * used instead. */
-void nk_send_window_init(struct nk_send_window *window, size_t bytes_max);
+/* Initializes the window. Requires 0 < bytes_min <= initial_bytes <= bytes_max. */
+void nk_send_window_init(struct nk_send_window *window, size_t bytes_min, size_t initial_bytes,
+                         size_t bytes_max);
 
 /* Adjusts the window size based on an acknowledgment, which the receiver must have sent
  * immediately. `in_flight` is the number of unacknowledged bytes just after the acknowledged

@@ -60,7 +60,8 @@ struct throttle *throttle_new(struct admin *admin)
     pace_init(&throttle->pace);
     nk_map_init(&throttle->nodes);
     nk_list_init(&throttle->polls);
-    nk_send_window_init(&throttle->target.window, WINDOW_BYTES_MAX);
+    nk_send_window_init(&throttle->target.window, NK_SEND_WINDOW_DEFAULT_BYTES,
+                        NK_SEND_WINDOW_DEFAULT_BYTES, WINDOW_BYTES_MAX);
     return throttle;
 }
 
@@ -94,7 +95,8 @@ static struct node *find_or_add_node(struct throttle *throttle, const char *node
     struct node *node = nk_map_get(&throttle->nodes, nk_bytes_of_string(node_id));
     if (node == NULL) {
         node = nk_alloc_zero(1, sizeof *node);
-        nk_send_window_init(&node->link.window, WINDOW_BYTES_MAX);
+        nk_send_window_init(&node->link.window, NK_SEND_WINDOW_DEFAULT_BYTES,
+                            NK_SEND_WINDOW_DEFAULT_BYTES, WINDOW_BYTES_MAX);
         (void)nk_map_put(&throttle->nodes, nk_bytes_of_string(node_id), node);
     }
     return node;
@@ -214,8 +216,8 @@ bool throttle_begin_download(struct throttle *throttle, struct task *task, const
         return false;
     }
     size_t space = link->window.bytes - nk_min_size(link->in_flight, link->window.bytes);
-    *out_transfer =
-        reserve(throttle, link, nk_min_size(bytes, nk_max_size(space, NK_SEND_WINDOW_BYTES_MIN)));
+    *out_transfer = reserve(throttle, link,
+                            nk_min_size(bytes, nk_max_size(space, NK_SEND_WINDOW_DEFAULT_BYTES)));
     return true;
 }
 

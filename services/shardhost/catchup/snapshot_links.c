@@ -212,8 +212,8 @@ static void reconnect(struct snapshot_link *link, uint64_t now_us)
     link->established = false;
     link->timeout_us = TIMEOUT_US_INITIAL;
     link->consecutive_timeouts = 0;
-    nk_send_window_init(&link->window, WINDOW_BYTES_MAX);
-    link->window.bytes_min = WINDOW_BYTES_MIN;
+    nk_send_window_init(&link->window, WINDOW_BYTES_MIN, NK_SEND_WINDOW_DEFAULT_BYTES,
+                        WINDOW_BYTES_MAX);
     (void)snprintf(link->address, sizeof link->address, "%s", address_of(host, link->store));
     if (link->address[0] != '\0') {
         (void)nk_net_connect(net, link->address, nk_process_name_of("shardhost", "", link->store),

@@ -111,7 +111,8 @@ void peer_stream_set_flow_control(struct peer_stream *stream, bool enabled)
 
 void peer_stream_reconnect(struct peer_stream *stream)
 {
-    nk_send_window_init(&stream->window, NK_PEER_BYTES_MAX);
+    nk_send_window_init(&stream->window, NK_SEND_WINDOW_DEFAULT_BYTES, NK_SEND_WINDOW_DEFAULT_BYTES,
+                        NK_PEER_BYTES_MAX);
     stream->carries_data = false;
     for (size_t i = 0; i < stream->flight_count; i++) {
         stream->flights[i].large = false;

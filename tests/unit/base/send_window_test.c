@@ -36,7 +36,8 @@ static uint64_t saturate(struct path *path, struct nk_send_window *windows, size
 static struct nk_send_window open_window(const struct path *path)
 {
     struct nk_send_window window;
-    nk_send_window_init(&window, BYTES_MAX);
+    nk_send_window_init(&window, NK_SEND_WINDOW_DEFAULT_BYTES, NK_SEND_WINDOW_DEFAULT_BYTES,
+                        BYTES_MAX);
     nk_send_window_acknowledge(&window, 100, path->idle_us, path->now_us);
     return window;
 }
@@ -92,7 +93,7 @@ Test(base_send_window, does_not_grow_when_underused)
     for (uint64_t i = 0; i < 1000; i++) {
         nk_send_window_acknowledge(&window, 1000, path.idle_us, i * NK_US_PER_SEC);
     }
-    cr_expect_eq(window.bytes, NK_SEND_WINDOW_BYTES_MIN);
+    cr_expect_eq(window.bytes, NK_SEND_WINDOW_DEFAULT_BYTES);
 }
 
 Test(base_send_window, one_late_sample_at_most_halves_the_window_after_an_idle_period)

@@ -469,7 +469,7 @@ Test(shardhost_peers, limits_unacknowledged_bytes)
     /* Wait until the first probes have been acknowledged. */
     run_mesh(&mesh, 500);
     size_t window = peers_available_window(peers, 101);
-    cr_expect_leq(window, 2 * NK_SEND_WINDOW_BYTES_MIN);
+    cr_expect_leq(window, 2 * NK_SEND_WINDOW_DEFAULT_BYTES);
     send_value(&mesh, 0, 1, 1, 20 * NK_KIB);
     cr_expect_lt(peers_available_window(peers, 101), window - 20 * NK_KIB,
                  "queued bytes must count against the window");
@@ -529,7 +529,7 @@ Test(shardhost_peers, the_window_of_a_slow_link_shrinks_after_an_idle_period)
     run_mesh(&mesh, 3000);
     cr_expect_str_eq(mesh.hosts[1].log_memory, "1 ");
     cr_expect_leq(peers_available_window(mesh.hosts[0].peers, store_of(1)),
-                  NK_SEND_WINDOW_BYTES_MIN);
+                  NK_SEND_WINDOW_DEFAULT_BYTES);
     mesh_close(&mesh);
 }
 
