@@ -260,7 +260,7 @@ uint64_t nk_rpc_link_record_positions(struct nk_rpc_client *client, struct nk_rp
 
 bool nk_rpc_link_is_standby(const struct nk_rpc_link *link)
 {
-    return link->peer != 0 && link->sent_batch == 0 && link->frame_number == 0;
+    return link->peer != 0 && link->incarnation == 0 && !link->draining;
 }
 
 static enum nk_err send_frame(struct nk_rpc_client *client, const struct nk_rpc_link *link,
@@ -296,7 +296,7 @@ static void activate_standby(struct nk_rpc_client *client, struct nk_rpc_target 
                              uint64_t now_us)
 {
     struct nk_rpc_link *link = &target->relayed;
-    if (link->peer != 0 && link->incarnation == 0 && !link->draining &&
+    if (nk_rpc_link_is_standby(link) &&
         link->verified_us >= nk_rpc_link_late_at_us(client, &target->direct)) {
         link->incarnation = link->probed_incarnation;
         link->state = NK_RPC_RESPONSIVE;

@@ -183,7 +183,7 @@ struct nk_rpc_link *nk_rpc_route(struct nk_rpc_target *target);
 void nk_rpc_link_reset(struct nk_rpc_client *client, struct nk_rpc_link *link,
                        const struct nk_rpc_link *next_hop, uint64_t now_us);
 
-/* Returns true if the relayed link is open but has been used only for probes. */
+/* Returns true if the relayed link is open and is neither established nor draining. */
 bool nk_rpc_link_is_standby(const struct nk_rpc_link *link);
 
 /* Sends a probe on a standby link. If `padded` is set, the probe also verifies that the path can
