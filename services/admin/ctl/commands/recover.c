@@ -149,7 +149,7 @@ static void print_surviving_nodes(const recover_response *plan)
 static void print_warnings(const recover_response *plan)
 {
     (void)puts("\nWarning: A recovery can lose acknowledged writes and changes to users.\n"
-               "Warning: It discards the data of every node that is not listed as surviving.\n"
+               "Warning: A recovery discards the data of every node not listed as surviving.\n"
                "Warning: Wipe the data directories of the lost nodes before you start them again,\n"
                "because together they may still form a quorum.");
     if (count_data_shards(plan, plan->recreated_shards, plan->n_recreated_shards) <
