@@ -1,5 +1,6 @@
 /* A node holds the configuration, disk, wall clock and power supply that its processes share. */
 
+#include "services/shardhost/shardhost.h"
 #include "tests/sim/env/corruption.h"
 #include "tests/sim/env/world.h"
 
@@ -137,9 +138,11 @@ const char *sim_node_corrupt(struct sim_node *node, uint64_t restart_us)
 {
     struct sim_world *world = node->world;
 
-    /* A store may reset itself only if it has this marker. The shardhost updates the marker once
-     * per second, so it can still be missing when the last shard has just been replicated. */
-    if (!sim_fs_exists(node->fs, "replaceable")) {
+    /* A store may reset itself only if it is marked as replaceable. The shardhost updates the
+     * marker once per second, so the marker can still be missing when the last shard has just been
+     * replicated. */
+    struct nk_fs fs = sim_fs_handle(node->fs);
+    if (!shardhost_is_replaceable(&fs)) {
         sim_world_advance(world, 2 * NK_US_PER_SEC);
     }
     sim_node_power_loss(node, restart_us);
