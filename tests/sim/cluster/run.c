@@ -5,17 +5,13 @@
 #include "tests/sim/cluster/tier3.h"
 #include "tests/sim/env/corruption.h"
 
-#define CHURN_STEPS            5
+#define CHURN_STEPS        5
 
 /* The maximum time between two churn steps. */
-#define CHURN_US_MAX           (600 * NK_US_PER_MS)
+#define CHURN_US_MAX       (600 * NK_US_PER_MS)
 
 /* The time that a leader needs to detect an abandoned replica move and remove the learner. */
-#define LEARNER_REMOVAL_US     (3 * NK_US_PER_SEC)
-
-/* The upper bound of a gateway's default timeout. It includes an extension of 16 round trips, and
- * the first estimate of the round-trip time can be one second if the peer was down. */
-#define DEFAULT_TIMEOUT_US_MAX (20 * NK_US_PER_SEC)
+#define LEARNER_REMOVAL_US (3 * NK_US_PER_SEC)
 
 struct sim_world *tier3_open(uint64_t seed, const struct sim_options *options)
 {
@@ -29,12 +25,6 @@ struct sim_world *tier3_open(uint64_t seed, const struct sim_options *options)
         node->wall_start_ms += node->clock_error_ms;
     }
     return world;
-}
-
-void tier3_await_default_timeouts(struct sim_world *world, sim_condition *have_ended)
-{
-    sim_world_require(world, world->now_us + DEFAULT_TIMEOUT_US_MAX, have_ended,
-                      SIM_CHECK_AVAILABILITY, "the faults stopped");
 }
 
 void tier3_verify_recovery(struct sim_world *world, const char *after)

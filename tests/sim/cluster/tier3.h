@@ -20,11 +20,6 @@ void tier3_start_cluster(struct sim_world *world);
  * `after` names the preceding event for the failure message. */
 void tier3_verify_recovery(struct sim_world *world, const char *after);
 
-/* Waits until `have_ended` confirms that no request without a deadline is in progress, and fails
- * the run if such a request outlasts the gateway's default timeout. Call it before the recovery
- * time starts, because a request whose frame was lost may time out later than that. */
-void tier3_await_default_timeouts(struct sim_world *world, sim_condition *have_ended);
-
 /* Runs the default scenario: the workload, random faults, the recovery and the checks. */
 void tier3_run_seed(uint64_t seed, const struct sim_options *options,
                     struct sim_result *out_result);
@@ -78,7 +73,9 @@ void sim_workload_gateway_exiting(struct sim_process *gateway);
 void sim_workload_shardhost_starts(struct sim_world *world);
 
 /* Starts the verification phase, in which the clients finish their tasks, replay some earlier
- * writes and read every key. Returns when all earlier requests without a deadline have ended. */
+ * writes and read every key. Returns when all earlier requests without a deadline have ended,
+ * because a request whose frame was lost may time out after the permitted recovery time. Fails the
+ * run if such a request outlasts the gateway's default timeout. */
 void sim_workload_begin_verification(struct sim_world *world);
 
 /* Resumes the normal workload after sim_workload_begin_verification. */

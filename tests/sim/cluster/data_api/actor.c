@@ -44,11 +44,6 @@ bool actor_is_idle(const struct actor *actor)
     return actor->op == GATEWAY_OP_NONE && !nk_heap_contains(&actor->step.due);
 }
 
-bool actor_awaits_default_timeout(const struct actor *actor)
-{
-    return actor->attempt != NULL && actor->attempt->request.deadline_us == UINT64_MAX;
-}
-
 /* ---- Responses ---- */
 
 static enum outcome classify_result(const struct actor_attempt *attempt)
@@ -123,6 +118,7 @@ static void on_attempt_done(struct gateway_request *request)
     struct actor *actor = attempt->actor;
     struct sim_world *world = actor->api->world;
     actor->attempt = NULL;
+    workload_end_request(world->workload, request);
     sim_cancel(world, &actor->cancel);
     if (!world->closing) {
         sim_trace(world, actor->ops->name, nk_err_name(request->err), actor->op);
@@ -174,7 +170,7 @@ static void send_attempt(struct actor *actor)
                      &actor->cancel);
     }
     sim_trace(world, actor->ops->name, actor->gateway->name, actor->op);
-    gateway_submit(actor->gateway->role, &attempt->request);
+    workload_submit(world->workload, actor->gateway, &attempt->request);
 }
 
 void actor_send(struct actor *actor, enum gateway_op op, const ProtobufCMessage *request,

@@ -91,9 +91,6 @@ void actor_wake(struct actor *actor, uint64_t delay_us);
 /* Returns whether no request is in progress and no step is scheduled. */
 bool actor_is_idle(const struct actor *actor);
 
-/* Returns whether a request without a deadline is in progress. */
-bool actor_awaits_default_timeout(const struct actor *actor);
-
 /* These functions start a request, and must be called from the `step` callback. actor_send_op sends
  * the operation as a call of its own. */
 void actor_send(struct actor *actor, enum gateway_op op, const ProtobufCMessage *request,

@@ -177,17 +177,6 @@ static void run_phase(struct data_api *api, enum data_api_phase phase, enum sim_
                       after);
 }
 
-static bool have_default_timeouts_ended(struct sim_world *world, struct nk_text *reason)
-{
-    NK_LIST_FOR_EACH (struct actor, actor, &world->data_api->actors, link) {
-        if (actor_awaits_default_timeout(actor)) {
-            nk_text_printf(reason, "the request of a %s did not time out", actor->ops->name);
-            return false;
-        }
-    }
-    return true;
-}
-
 /* Returns whether the node leads a shard without other voters, as it does briefly after two nodes
  * have bootstrapped the cluster. A partition does not affect such a shard. */
 static bool has_sole_voter(const struct sim_node *node)
@@ -297,7 +286,6 @@ void data_api_run_seed(uint64_t seed, const struct sim_options *options,
     sim_cancel(world, &api->move_event);
     api->phase = PHASE_DRAIN;
     sim_workload_begin_verification(world);
-    tier3_await_default_timeouts(world, have_default_timeouts_ended);
     run_phase(api, PHASE_DRAIN, SIM_CHECK_AVAILABILITY, "the faults stopped");
     run_phase(api, PHASE_VERIFY, SIM_CHECK_STALL, "the faults stopped");
     if (!world->failed && world->node_count >= 3 && data_api_chance(api, 60)) {

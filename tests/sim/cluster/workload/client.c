@@ -145,7 +145,7 @@ static void send_attempt(struct client *client)
         !workload->verifying && nk_prng_chance(prng_of(client), workload->cancel_chance);
     uint64_t cancel_after_us = nk_prng_below(prng_of(client), 20 * NK_US_PER_MS);
     sim_trace(world, "request", gateway->name, client->number);
-    gateway_submit(gateway->role, &attempt->request);
+    workload_submit(workload, gateway, &attempt->request);
     if (client->attempt == attempt && should_cancel) {
         sim_schedule(world, world->now_us + cancel_after_us, &client->cancel);
     }
@@ -430,16 +430,12 @@ static void on_attempt_done(struct gateway_request *request)
     struct client *client = attempt->client;
     if (client != NULL) {
         client->attempt = NULL;
+        workload_end_request(workload_of(client), request);
         sim_cancel(client->world, &client->cancel);
         sim_trace(client->world, "response", nk_err_name(request->err), client->number);
         handle_response(client, attempt);
     }
     free_attempt(attempt);
-}
-
-bool client_awaits_default_timeout(const struct client *client)
-{
-    return client->attempt != NULL && client->attempt->request.deadline_us == UINT64_MAX;
 }
 
 /* The gateway still calls done() when it is closed, so the attempt is detached from the client. */
@@ -448,6 +444,7 @@ void client_gateway_exiting(struct client *client)
     if (client->attempt == NULL) {
         return;
     }
+    workload_end_request(workload_of(client), &client->attempt->request);
     client->attempt->client = NULL;
     client->attempt = NULL;
     sim_cancel(client->world, &client->cancel);

@@ -7,6 +7,10 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
+/* The upper bound of a gateway's default timeout. It includes an extension of 16 round trips, and
+ * the first estimate of the round-trip time can be one second if the peer was down. */
+#define DEFAULT_TIMEOUT_US_MAX (20 * NK_US_PER_SEC)
+
 /* ---- Setup ---- */
 
 /* Generates the name of a key. Most names are short, but a few are binary and can have the maximum
@@ -176,6 +180,18 @@ struct sim_process *workload_gateway(struct sim_workload *workload)
     return &node->processes[SIM_GATEWAY];
 }
 
+void workload_submit(struct sim_workload *workload, struct sim_process *gateway,
+                     struct gateway_request *request)
+{
+    workload->requests_without_deadline += request->deadline_us == UINT64_MAX;
+    gateway_submit(gateway->role, request);
+}
+
+void workload_end_request(struct sim_workload *workload, const struct gateway_request *request)
+{
+    workload->requests_without_deadline -= request->deadline_us == UINT64_MAX;
+}
+
 void sim_workload_shardhost_starts(struct sim_world *world)
 {
     struct sim_workload *workload = world->workload;
@@ -224,19 +240,18 @@ static void begin_verification(struct sim_workload *workload)
 
 static bool have_default_timeouts_ended(struct sim_world *world, struct nk_text *reason)
 {
-    for (size_t i = 0; i < world->workload->client_count; i++) {
-        if (client_awaits_default_timeout(&world->workload->clients[i])) {
-            nk_text_printf(reason, "the request of client %zu did not time out", i);
-            return false;
-        }
+    size_t count = world->workload->requests_without_deadline;
+    if (count > 0) {
+        nk_text_printf(reason, "%zu requests without a deadline did not time out", count);
     }
-    return true;
+    return count == 0;
 }
 
 void sim_workload_begin_verification(struct sim_world *world)
 {
     begin_verification(world->workload);
-    tier3_await_default_timeouts(world, have_default_timeouts_ended);
+    sim_world_require(world, world->now_us + DEFAULT_TIMEOUT_US_MAX, have_default_timeouts_ended,
+                      SIM_CHECK_AVAILABILITY, "the faults stopped");
 }
 
 void sim_workload_resume(struct sim_world *world)

@@ -275,6 +275,9 @@ struct sim_workload {
     size_t value_bytes_max;
     bool verifying;
 
+    /* The number of requests in progress that use the gateway's default timeout. */
+    size_t requests_without_deadline;
+
     /* Set after unrepairable corruption, when reads are allowed to fail. */
     bool corrupted;
 
@@ -292,6 +295,12 @@ struct key *workload_key(const struct client *client);
 
 /* Returns the gateway of a random member node. */
 struct sim_process *workload_gateway(struct sim_workload *workload);
+
+/* Submits a request to a running gateway. The caller must call workload_end_request once, when the
+ * request completes or is abandoned. */
+void workload_submit(struct sim_workload *workload, struct sim_process *gateway,
+                     struct gateway_request *request);
+void workload_end_request(struct sim_workload *workload, const struct gateway_request *request);
 
 /* ---- record.c ---- */
 
@@ -349,9 +358,6 @@ void client_delivered(struct client *client, struct nk_bytes message);
 
 /* Aborts the current attempt because the gateway is about to exit. */
 void client_gateway_exiting(struct client *client);
-
-/* Returns whether a request without a deadline is in progress. */
-bool client_awaits_default_timeout(const struct client *client);
 
 /* ---- request.c ---- */
 
