@@ -52,12 +52,15 @@ enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes messa
     if (err == NK_OK) {
         err = gateway_validate_idempotency_key(request.idempotency_key, text);
     }
+    if (err == NK_OK) {
+        err = gateway_validate_consistency(request.consistency, &out_checked->any_replica, text);
+    }
     if (err != NK_OK) {
         return err;
     }
     out_checked->key = request.key;
     out_checked->idempotency_key = request.idempotency_key;
-    return gateway_validate_consistency(request.consistency, &out_checked->any_replica, text);
+    return NK_OK;
 }
 
 enum nk_err gateway_validate_idempotency_key(struct nk_bytes key, struct nk_text *text)
