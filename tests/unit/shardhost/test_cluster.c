@@ -409,7 +409,6 @@ const char *test_cluster_get(struct test_cluster *cluster, size_t at, const char
 {
     uint64_t get = test_host_send_get(&cluster->hosts[at], key, consistency);
     await_response(cluster, at, get);
-    return test_host_err(&cluster->hosts[at], get) == NK_OK
-               ? test_host_value(&cluster->hosts[at], get)
-               : "";
+    enum nk_err err = test_host_err(&cluster->hosts[at], get);
+    return err == NK_OK ? test_host_value(&cluster->hosts[at], get) : nk_err_name(err);
 }

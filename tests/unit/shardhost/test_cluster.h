@@ -83,6 +83,7 @@ size_t test_cluster_leader(struct test_cluster *cluster, uint64_t span_ms);
 enum nk_err test_cluster_put(struct test_cluster *cluster, size_t at, const char *key,
                              const char *value);
 
-/* Sends a get to a host and returns the value, or "" if the key is missing or the get fails. */
+/* Sends a get to a host and returns the value, or "" if the key is missing. If the get fails,
+ * returns the name of the error, such as "not_leader". */
 const char *test_cluster_get(struct test_cluster *cluster, size_t at, const char *key,
                              const char *consistency);

@@ -1149,6 +1149,22 @@ static size_t choose_host(const struct test_cluster *cluster, struct nk_prng *pr
     return chosen;
 }
 
+static const char *value_of(size_t index, const char *key)
+{
+    return index % 8 == 0 ? test_host_long_value() : key;
+}
+
+/* Reads a key from the current leader. The leader can change after the faults have stopped, because
+ * a host that has been degraded transfers its leadership. */
+static const char *get_from_leader(struct test_cluster *cluster, const char *key)
+{
+    const char *value = test_cluster_get(cluster, test_cluster_leader(cluster, 1000), key, "");
+    if (strcmp(value, nk_err_name(NK_NOT_LEADER)) == 0) {
+        value = test_cluster_get(cluster, test_cluster_leader(cluster, 1000), key, "");
+    }
+    return value;
+}
+
 static void run_seed(uint64_t seed)
 {
     struct test_cluster cluster;
@@ -1166,8 +1182,7 @@ static void run_seed(uint64_t seed)
         (void)snprintf(key, sizeof key, "k%zu", i);
         if (cluster.running[written[i].at]) {
             written[i].incarnation = node->incarnation;
-            written[i].put =
-                test_host_send_put(node, key, i % 8 == 0 ? test_host_long_value() : key);
+            written[i].put = test_host_send_put(node, key, value_of(i, key));
         }
         test_cluster_run(&cluster, nk_prng_below(&prng, 100));
         collect_acknowledgments(&cluster, written, KEYS);
@@ -1187,9 +1202,11 @@ static void run_seed(uint64_t seed)
     test_cluster_run(&cluster, 200);
     for (size_t i = 0; i < KEYS; i++) {
         (void)snprintf(key, sizeof key, "k%zu", i);
-        const char *value = test_cluster_get(&cluster, leader, key, "");
-        cr_assert(!written[i].acknowledged || value[0] != '\0', "seed %llu: %s is lost",
-                  (unsigned long long)seed, key);
+        const char *value = get_from_leader(&cluster, key);
+        if (written[i].acknowledged || value[0] != '\0') {
+            cr_assert_str_eq(value, value_of(i, key), "seed %llu: a get of %s returned \"%.32s\"",
+                             (unsigned long long)seed, key, value);
+        }
         for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
             cr_assert_str_eq(test_cluster_get(&cluster, at, key, "stale_ok"), value,
                              "seed %llu: %s at %zu", (unsigned long long)seed, key, at);
