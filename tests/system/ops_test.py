@@ -188,7 +188,7 @@ class Routes(harness.NodeTest):
     def test_a_browser_shows_the_state_of_the_cluster(self):
         browser = shutil.which("chromium")
         if browser is None:
-            self.skipTest("chromium is not installed")
+            self.skipTest("requires Chromium; run deploy/install-deps browser")
         directory = harness.make_directory("browser")
         run = subprocess.run(
             [browser, "--headless=new", "--disable-gpu", "--disable-quic", "--no-first-run",
