@@ -90,6 +90,11 @@ nk_sim_test(data_api.same_trace --data-api --first 50001 --seeds 3 --twice)
 
 nk_sim_test(directed --tier 1 --directed --seeds 400 --keep-going)
 
+# The asan-short preset omits these tests. It still runs a few seeds of most scenarios, in the
+# tests that replay regression seeds and compare traces.
+set_property(TEST sim.seeds.tier_3 sim.backups.tier_2 sim.backups.tier_3 sim.wrong_clock
+  sim.slow_network sim.operator sim.data_api APPEND PROPERTY LABELS extended)
+
 # Every injected bug must be listed in bugs.txt, and one of the listed checks must detect it. The
 # search starts at the recorded seed.
 set(sim_bug_header ${PROJECT_SOURCE_DIR}/common/base/injected_bug.h)

@@ -26,6 +26,12 @@ set(threaded_subjects backup cluster contract ctl data_http http malformed_http2
 set(idle_subjects backup backup_target clone decommission disaster_recovery membership
   ok_to_stop routing troubleshooting)
 
+# The asan-short preset omits these tests. They either wait through cluster scenarios whose code the
+# simulator and the shorter system tests also exercise, or check packaging and documentation.
+set(extended_subjects backup_clone backup_faults bandwidth clone cluster_upgrade corruption
+  decommission degraded_node disaster_recovery install latency manual membership monitoring
+  ok_to_stop placement quickstart replication_health routing)
+
 file(GLOB test_files RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS *_test.py)
 foreach(test_file ${test_files})
   string(REPLACE "_test.py" "" subject ${test_file})
@@ -33,6 +39,9 @@ foreach(test_file ${test_files})
   set(labels system)
   if(subject IN_LIST threaded_subjects)
     list(APPEND labels threads)
+  endif()
+  if(subject IN_LIST extended_subjects)
+    list(APPEND labels extended)
   endif()
   set(slots 2)
   if(subject IN_LIST idle_subjects AND NOT NK_SANITIZE MATCHES "thread")
