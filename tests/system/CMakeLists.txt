@@ -26,8 +26,8 @@ set(threaded_subjects backup cluster contract ctl data_http http malformed_http2
 set(idle_subjects backup backup_target clone decommission disaster_recovery membership
   ok_to_stop routing troubleshooting)
 
-# The asan-short preset omits these tests. They either wait through cluster scenarios whose code the
-# simulator and the shorter system tests also exercise, or check packaging and documentation.
+# The asan-short preset omits these tests. They run long cluster scenarios, or check packaging and
+# documentation.
 set(extended_subjects backup_clone backup_faults bandwidth clone cluster_upgrade corruption
   decommission degraded_node disaster_recovery install latency manual membership monitoring
   ok_to_stop placement quickstart replication_health routing)
