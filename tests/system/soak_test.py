@@ -8,8 +8,9 @@ nodes are never restarted, although they are subject to all faults that do not e
 and file descriptors are measured for each process of these two nodes, and disk usage for every
 node. The usage is sampled after each fault, and appended to SAMPLES_FILE.
 
-NK_SOAK_SECONDS sets the duration. The default is 3600, and at least 300 are needed for the warm-up
-to end in time. The regular test suite runs only the tests of the leveling check."""
+NK_SOAK_SECONDS sets the minimum duration. The default is 3600, and at least 300 are needed for the
+warm-up to end in time. The test also injects a minimum number of faults, so it takes longer on a
+slow or busy machine. The regular test suite runs only the tests of the leveling check."""
 
 import collections
 import contextlib
@@ -34,6 +35,10 @@ from support.bank import Bank
 from support.watch_workload import Watcher, WatchWorkload
 
 DURATION_S = int(os.environ.get("NK_SOAK_SECONDS", 3600))
+# The warm-up depends on the amount of work, not on the time. The memory of a shardhost keeps rising
+# for about 700 faults, while reconnections fill its tables of NK_PEERS_MAX peers and the heap
+# fragments. A run with too few faults would report this warm-up as a leak.
+FAULTS_MIN = DURATION_S // 3
 SAMPLES_FILE = harness.BUILD / "tests/system/soak-samples.csv"
 NODES = 5
 LONG_LIVED_NODES = 2
@@ -142,8 +147,10 @@ class Usage:
 
     def __init__(self):
         self.series = collections.defaultdict(list)
+        self.sample_count = 0
 
     def add(self, sample):
+        self.sample_count += 1
         for name, value in sample.items():
             self.series[name].append(value)
 
@@ -514,7 +521,7 @@ class Soak(WatchWorkload):
         with faults.Workers(*bank.workers(), records.step, self.increment, self.write_other_keys,
                             self.use_temporary_keys, self.use_multi_watch, self.use_new_connection,
                             interval_s=0.05) as workers:
-            while time.monotonic() - started < DURATION_S:
+            while time.monotonic() - started < DURATION_S or usage.sample_count < FAULTS_MIN:
                 driver.run_round(measure_after_recovery)
                 operator.check_backups()
                 operator.change_credentials()
