@@ -8,9 +8,9 @@ nodes are never restarted, although they are subject to all faults that do not e
 and file descriptors are measured for each process of these two nodes, and disk usage for every
 node. The usage is sampled after each fault, and appended to SAMPLES_FILE.
 
-NK_SOAK_SECONDS sets the minimum duration. The default is 3600, and at least 300 are needed for the
-warm-up to end in time. The test also injects a minimum number of faults, so it takes longer on a
-slow or busy machine. The regular test suite runs only the tests of the leveling check."""
+NK_SOAK_SECONDS sets the minimum duration. The default is 3600. A shorter run may report the
+warm-up as a leak. The test also injects a minimum number of faults, so it takes longer on a slow or
+busy machine. The regular test suite runs only the tests of the leveling check."""
 
 import collections
 import contextlib
