@@ -105,6 +105,15 @@ static void open_with_cold_keys(struct test_cluster *cluster, uint64_t retained_
     write_for(cluster, "cold", COLD_KEYS, COLD_KEYS);
 }
 
+/* Checks that the third host has the value that the first host returns at the given consistency
+ * level. The length distinguishes a value from a missing key or the name of an error. */
+static void expect_cold_key_on_follower(struct test_cluster *cluster, const char *consistency)
+{
+    const char *value = test_cluster_get(cluster, 0, "cold0", consistency);
+    cr_expect_eq(strlen(value), VALUE_BYTES - 1, "%s", value);
+    cr_expect_str_eq(test_cluster_get(cluster, 2, "cold0", "stale_ok"), value);
+}
+
 /* More data is written during a full snapshot transfer than the entry cache holds. The follower can
  * therefore catch up only if later snapshots copy just the tables that have changed. */
 Test(shardhost_catchup, follower_catches_up_under_write_load)
@@ -121,8 +130,7 @@ Test(shardhost_catchup, follower_catches_up_under_write_load)
         cr_expect_leq(leader->totals.retained_bytes, LOG_BYTES + 10 * VALUE_BYTES);
     }
     cr_expect_leq(lag, 20, "%llu", (unsigned long long)lag);
-    cr_expect_str_eq(test_cluster_get(&cluster, 2, "cold0", "stale_ok"),
-                     test_cluster_get(&cluster, 0, "cold0", ""));
+    expect_cold_key_on_follower(&cluster, "");
     test_cluster_close(&cluster);
 }
 
@@ -143,8 +151,7 @@ Test(shardhost_catchup, snapshot_fetch_resumes_after_a_crash)
     test_cluster_run(&cluster, 1000);
     cr_expect_geq(kills, 3);
     cr_expect_leq(fetched, COLD_KEYS * VALUE_BYTES * 5 / 4);
-    cr_expect_str_eq(test_cluster_get(&cluster, 2, "cold0", "stale_ok"),
-                     test_cluster_get(&cluster, 0, "cold0", ""));
+    expect_cold_key_on_follower(&cluster, "");
     test_cluster_close(&cluster);
 }
 
@@ -167,8 +174,7 @@ static void expect_caught_up(struct test_cluster *cluster)
         test_cluster_run(cluster, 1);
     }
     cr_expect_eq(status_of(cluster, 2).applied, status_of(cluster, 0).commit);
-    cr_expect_str_eq(test_cluster_get(cluster, 2, "cold0", "stale_ok"),
-                     test_cluster_get(cluster, 0, "cold0", "stale_ok"));
+    expect_cold_key_on_follower(cluster, "stale_ok");
     cr_expect_eq(snapshot_received_bytes(cluster), 0);
 }
 
