@@ -13,7 +13,7 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 120
+    timeout-minutes: 180
     container:
       image: debian:12
       # The system tests create network namespaces and mount file systems.
@@ -43,3 +43,7 @@ jobs:
           actionlint -version
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           .ci/run
+      # .ci/run omits some tests from its sanitizer run to save time.
+      - name: Run all tests under the sanitizers
+        if: github.ref_type == 'tag'
+        run: tests/run asan
