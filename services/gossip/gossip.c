@@ -804,6 +804,22 @@ static void render_pages(struct gossip *gossip, uint64_t now)
     }
 }
 
+/* Ends the leases of remote processes whose cluster was accepted at first, but has been rejected in
+ * favor of a seed's cluster. SWIM does not report such a process as failed if a member of the
+ * seed's cluster has the same node ID, and a new store could then join the wrong cluster. */
+static void end_leases_of_rejected_clusters(struct gossip *gossip, uint64_t now)
+{
+    size_t position = 0;
+    struct gossip_registration *known;
+    while ((known = gossip_registry_next(&gossip->processes.registry, &position)) != NULL) {
+        bool is_local = known->seen_since_start && known->owner[0] == '\0';
+        if (!is_local && known->member.state != NK_MEMBER_FAILED &&
+            !gossip_membership_accepts_cluster(gossip->membership, known->member.cluster_id)) {
+            known->due_us = now;
+        }
+    }
+}
+
 /* Runs all timers that are due and returns the next deadline. */
 static uint64_t run_timers(struct gossip *gossip, uint64_t now)
 {
@@ -819,6 +835,9 @@ static uint64_t run_timers(struct gossip *gossip, uint64_t now)
          * the registrations that were restored from disk, so that they do not expire in the
          * meantime. */
         gossip_registry_extend_restored(&gossip->processes.registry, now + TICK_INTERVAL_MAX_US);
+    }
+    if (!nk_bus_has_cluster(gossip->bus)) {
+        end_leases_of_rejected_clusters(gossip, now);
     }
     gossip_processes_expire(&gossip->processes, now, delete_saved_registration, gossip);
     next_us = nk_min_u64(next_us, gossip_resolver_tick(gossip->resolver, now));

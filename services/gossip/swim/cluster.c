@@ -1,9 +1,10 @@
 /* Keeps members of other clusters out of the member table, even if the seed list spans two
  * clusters. Packets from such members are dropped, and reports about them are ignored.
  *
- * A process that has not joined a cluster yet accepts the first cluster that it discovers, as well
- * as the cluster of any seed that has responded. It rejects all other clusters, because it may have
- * reached them only through an address that used to belong to a member, and must not join them. */
+ * A process that has not joined a cluster yet accepts the cluster of any seed that has responded.
+ * Until a seed reports a cluster, the process accepts the first cluster that it discovers. It
+ * rejects all other clusters, because it may have reached them only through an address that used to
+ * belong to a member, and must not join them. */
 #include "internal.h"
 
 bool swim_accepts_cluster(const struct swim *swim, uint64_t cluster)
@@ -13,8 +14,7 @@ bool swim_accepts_cluster(const struct swim *swim, uint64_t cluster)
     }
 
     /* If the cluster was just set, swim_cluster_join removes foreign members at the next tick. */
-    bool accepted =
-        swim->cluster_next != 0 || swim->first_cluster == 0 || cluster == swim->first_cluster;
+    bool accepted = swim->cluster_next != 0 || swim->candidate == 0 || cluster == swim->candidate;
     for (size_t i = 0; i < swim->seed_count; i++) {
         accepted = accepted || cluster == swim->seeds[i].cluster;
     }
@@ -26,19 +26,36 @@ static bool is_foreign(const struct swim *swim, const struct swim_member *member
     return !swim_accepts_cluster(swim, member->cluster);
 }
 
+static void remove_foreign_members(struct swim *swim)
+{
+    for (size_t i = swim->entry_count; i > 0; i--) {
+        struct swim_entry *entry = swim->entries[i - 1];
+        if (entry != swim->self && is_foreign(swim, &entry->member)) {
+            swim_members_remove(swim, entry);
+        }
+    }
+}
+
 void swim_cluster_record_seed(struct swim *swim, const struct swim_header *header)
 {
     for (size_t i = 0; i < swim->seed_count; i++) {
         if (swim->seeds[i].sequence == header->sequence && header->sequence != 0) {
             swim->seeds[i].cluster = header->sender.cluster;
+
+            /* The members of the previous candidate must be removed, because they may use the same
+             * node IDs as the members of the seed's cluster, and would hide those members. */
+            if (header->sender.cluster != 0 && header->sender.cluster != swim->candidate) {
+                swim->candidate = header->sender.cluster;
+                remove_foreign_members(swim);
+            }
         }
     }
 }
 
 bool swim_cluster_rejects(struct swim *swim, const struct swim_member *member, bool direct)
 {
-    if (swim->first_cluster == 0) {
-        swim->first_cluster = member->cluster;
+    if (swim->candidate == 0) {
+        swim->candidate = member->cluster;
     }
     if (!is_foreign(swim, member)) {
         return false;
@@ -50,7 +67,8 @@ bool swim_cluster_rejects(struct swim *swim, const struct swim_member *member, b
     }
     /* The process may have been added before it joined a cluster. */
     struct swim_entry *known = swim_members_find(swim, member->node_id);
-    if (known != NULL && known != swim->self && known->member.incarnation == member->incarnation) {
+    if (known != NULL && known != swim->self && known->member.cluster == 0 &&
+        known->member.incarnation == member->incarnation) {
         swim_members_remove(swim, known);
     }
     return true;
@@ -68,10 +86,5 @@ void swim_cluster_join(struct swim *swim)
         self.refutations++;
         (void)swim_members_put(swim, &self);
     }
-    for (size_t i = swim->entry_count; i > 0; i--) {
-        struct swim_entry *entry = swim->entries[i - 1];
-        if (entry != swim->self && is_foreign(swim, &entry->member)) {
-            swim_members_remove(swim, entry);
-        }
-    }
+    remove_foreign_members(swim);
 }

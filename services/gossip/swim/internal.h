@@ -107,8 +107,9 @@ struct swim {
     uint64_t incarnation;
     uint64_t cluster;
 
-    /* The first cluster ID that was received in any packet, or 0. */
-    uint64_t first_cluster;
+    /* The cluster that this process accepts until it joins one. This is the cluster that a seed
+     * reported last, or else the first cluster that was received in any packet, or 0. */
+    uint64_t candidate;
 
     /* The cluster that takes effect at the next tick. */
     uint64_t cluster_next;
@@ -215,7 +216,8 @@ void swim_identity_handle_own_packet(struct swim *swim, const struct swim_header
 bool swim_cluster_rejects(struct swim *swim, const struct swim_member *member, bool direct);
 void swim_cluster_join(struct swim *swim);
 
-/* Records the sender's cluster if the packet is the response of a seed. */
+/* Records the sender's cluster if the packet is the response of a seed, and removes the members of
+ * any cluster that is no longer accepted as a result. */
 void swim_cluster_record_seed(struct swim *swim, const struct swim_header *header);
 
 /* ---- suspicion.c ---- */

@@ -146,8 +146,9 @@ void swim_set_seeds(struct swim *swim, const struct nk_endpoint *seeds, size_t c
 void swim_set_cluster(struct swim *swim, uint64_t cluster);
 
 /* Returns whether members of the given cluster are accepted. A `cluster` of 0 denotes processes
- * that have not joined a cluster. Until swim_set_cluster is called, the accepted clusters are the
- * first cluster seen in any packet and the clusters of the seeds. */
+ * that have not joined a cluster. Until swim_set_cluster is called, the clusters of the seeds are
+ * accepted. If no seed has reported a cluster yet, the first cluster seen in any packet is
+ * accepted. */
 bool swim_accepts_cluster(const struct swim *swim, uint64_t cluster);
 
 /* Returns the last sender that belonged to another cluster, or NULL. */

@@ -57,6 +57,9 @@ struct node {
     /* The shardhost leads shards [0, led_shards) in `term`. */
     uint32_t led_shards;
     uint64_t term;
+
+    /* The number of the node to which this node resolves the seed name. */
+    size_t seed_number;
     bool looking_up;
     struct datagram datagrams[DATAGRAMS_MAX];
     size_t datagram_count;
@@ -130,14 +133,13 @@ static enum nk_err udp_start_lookup(void *ctx, const char *const *addresses, siz
     return NK_OK;
 }
 
-/* Resolves the seed name to the first node. */
 static bool udp_collect_lookup(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
                                size_t *out_count)
 {
     struct node *node = ctx;
     cr_assert_geq(capacity, 1);
     *out_count = node->cluster->seed_known;
-    out_endpoints[0] = address_of(0);
+    out_endpoints[0] = address_of(node->seed_number);
     node->looking_up = false;
     return true;
 }
@@ -661,5 +663,55 @@ Test(gossip_nodes, new_node_reports_that_it_is_fetching_a_cluster)
     advance(cluster, 3000);
     cr_expect_not_null(shardhost_in(new_node, "n1"));
     cr_expect_not(is_fetching_cluster(new_node));
+    close_cluster(cluster);
+}
+
+/* Returns the store that the node's gossip process reports at its seed, or 0. */
+static uint64_t seed_store_of(struct node *node)
+{
+    const Norikv__Internal__V1__StateUpdate *state = state_of(node);
+    for (size_t i = 0; i < state->n_members; i++) {
+        const Norikv__Internal__V1__Member *member = state->members[i];
+        if (strcmp(member->node_id, node->node_id) == 0 && member->n_seed_stores > 0) {
+            return member->seed_stores[0];
+        }
+    }
+    return 0;
+}
+
+Test(gossip_nodes, new_node_does_not_confuse_its_seed_with_a_node_of_another_cluster)
+{
+    struct cluster *cluster = open_cluster();
+    struct node *seed = &cluster->nodes[0];
+    struct node *foreign = &cluster->nodes[1];
+    struct node *new_node = &cluster->nodes[2];
+    stop(foreign);
+    memcpy(foreign->node_id, seed->node_id, sizeof foreign->node_id);
+    foreign->seed_number = new_node->number;
+    start(foreign);
+    for (size_t i = 0; i < NODES; i++) {
+        cluster->nodes[i].data = (uint8_t)(i + 1);
+    }
+    seed->cluster_id[0] = 'A';
+    foreign->cluster_id[0] = 'B';
+
+    /* The other cluster contacts the new node before the seed responds. */
+    cluster->partitioned = true;
+    advance(cluster, 5000);
+    cr_assert_not_null(shardhost_in(new_node, "n1"));
+    cr_assert_eq(shardhost_in(new_node, "n1")->store, foreign->data);
+
+    /* The seed responds to SWIM, but its registrations do not arrive yet. */
+    cluster->partitioned = false;
+    cluster->frames_lost = SIZE_MAX;
+    advance(cluster, 3000);
+    cr_expect_eq(state_in(new_node, "n1"), NK_MEMBER_FAILED);
+    cr_expect(is_fetching_cluster(new_node));
+
+    cluster->frames_lost = 0;
+    advance(cluster, 3000);
+    cr_expect_eq(seed_store_of(new_node), seed->data);
+    cr_expect_eq(shardhost_in(new_node, "n1")->store, seed->data);
+    cr_expect_eq(state_in(new_node, "n1"), NK_MEMBER_ALIVE);
     close_cluster(cluster);
 }
