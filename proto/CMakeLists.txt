@@ -1,6 +1,6 @@
 # Builds the generated protobuf-c code and the frame codec.
-find_program(PROTOC_C protoc-c REQUIRED)
 set(proto_files
+  grpc/health/v1/health.proto grpc/reflection/v1/reflection.proto
   norikv/v1/kv.proto norikv/v1/meta.proto norikv/v1/admin.proto
   norikv/internal/v1/shard.proto norikv/internal/v1/gossip.proto norikv/internal/v1/peer.proto
   norikv/internal/v1/backup.proto norikv/internal/v1/registry.proto norikv/internal/v1/scan.proto
@@ -12,7 +12,8 @@ foreach(file ${proto_files})
   string(REPLACE ".proto" ".pb-c.h" header ${file})
   add_custom_command(
     OUTPUT ${PROJECT_BINARY_DIR}/proto/${source} ${PROJECT_BINARY_DIR}/proto/${header}
-    COMMAND ${PROTOC_C} --proto_path=${CMAKE_CURRENT_SOURCE_DIR} --c_out=${PROJECT_BINARY_DIR}/proto ${file}
+    COMMAND ${NK_PROTOC} --plugin=${NK_PROTOC_GEN_C} --proto_path=${CMAKE_CURRENT_SOURCE_DIR}
+      --c_out=${PROJECT_BINARY_DIR}/proto ${file}
     DEPENDS ${file} WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR} VERBATIM)
   list(APPEND generated ${PROJECT_BINARY_DIR}/proto/${source} ${PROJECT_BINARY_DIR}/proto/${header})
 endforeach()

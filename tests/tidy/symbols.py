@@ -55,7 +55,7 @@ PURE_SYMBOLS = {
     "memcpy", "memmove", "memset", "memcmp", "memchr", "malloc", "calloc", "realloc", "free",
     "strlen", "strcmp", "strncmp", "nk_assert_fail",
     # Formatting into memory is deterministic because no NoriKV program sets a locale.
-    "vsnprintf", "__vsnprintf_chk",
+    "vsnprintf",
     # The compiler emits these for stack protection, position-independent code and CPU detection.
     "__stack_chk_fail", "_GLOBAL_OFFSET_TABLE_", "__cpu_model",
 }
@@ -64,6 +64,8 @@ PURE_SYMBOLS = {
 INJECTED_BUG = "nk_injected_bug"
 SANITIZER_SYMBOLS = re.compile(r"__(asan|ubsan|tsan|sanitizer|sancov|odr_asan|start___sancov|"
                                r"stop___sancov)_.*|__odr_asan\..*|___asan_.*|\.LASAN.*")
+# _FORTIFY_SOURCE replaces memcpy with __memcpy_chk, open with __open_2, and so on.
+FORTIFIED_SYMBOL = re.compile(r"^__(\w+)_(?:chk|2)$")
 WRITABLE_SECTION = re.compile(r"(\.data|\.bss|\.tdata|\.tbss|\*COM\*)(\..*)?")
 # These sections are read-only after relocation.
 CONSTANT_SECTION = re.compile(r"\.data\.rel\.ro(\..*)?")
@@ -88,13 +90,14 @@ def symbols_of(paths):
     found = []
     member = None
     for line in dump.stdout.splitlines():
-        header = re.fullmatch(r"(\S+):\s+file format .*", line)
+        header = re.fullmatch(r"(.+):\s+file format .*", line)
         if header:
             member = header.group(1)
             continue
         entry = re.fullmatch(r"[0-9a-f]{8,16} .{7} (\S+)\t[0-9a-f]+(?: \.\w+)? +(\S+)", line)
         if entry:
-            found.append(Symbol(member, entry.group(1), entry.group(2)))
+            name = FORTIFIED_SYMBOL.sub(r"\1", entry.group(2))
+            found.append(Symbol(member, entry.group(1), name))
     return found
 
 

@@ -7,7 +7,8 @@ function(nk_unit_test name)
   # Criterion's assertions expand to so much code that optimizing the test cases doubles their
   # compile time. The code under test and the models that it is compared with remain optimized.
   list(FILTER T_SOURCES INCLUDE REGEX "_test\\.c$")
-  set_source_files_properties(${T_SOURCES} PROPERTIES COMPILE_OPTIONS $<$<CONFIG:Debug>:-O0>)
+  set_source_files_properties(${T_SOURCES} PROPERTIES
+    COMPILE_OPTIONS "$<$<CONFIG:Debug>:-O0;-U_FORTIFY_SOURCE>")
   add_test(NAME unit.${name} COMMAND unit_${name} -j1)
   # The output is checked as well, because Criterion exits with status 0 after a leak and when a
   # filter matches no test.

@@ -8,7 +8,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/units.h"
-#include "grpc/health/v1/health.pb-c.h"
+#include "proto/grpc/health/v1/health.pb-c.h"
 #include "proto/frame.h"
 
 /* Bounds the memory that a malicious request can use. A valid request holds only a short name. */

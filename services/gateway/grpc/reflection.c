@@ -10,7 +10,7 @@
 #include "common/base/units.h"
 #include "common/base/utf8.h"
 #include "services/gateway/grpc/batch.h"
-#include "grpc/reflection/v1/reflection.pb-c.h"
+#include "proto/grpc/reflection/v1/reflection.pb-c.h"
 #include "proto/frame.h"
 #include "services/gateway/grpc/descriptors.h"
 #include "services/gateway/request/status.h"

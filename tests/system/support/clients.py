@@ -20,11 +20,8 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
 from support import harness
 
-# This directory is installed by Debian's grpc-proto package.
-GRPC_PROTO = "/usr/share/grpc-proto"
-PUBLIC_PROTOS = ("norikv/v1/kv.proto", "norikv/v1/meta.proto", "norikv/v1/admin.proto")
-STANDARD_PROTOS = ("grpc/health/v1/health.proto", "grpc/reflection/v1/reflection.proto",
-                   "grpc/reflection/v1alpha/reflection.proto")
+PROTOS = ("norikv/v1/kv.proto", "norikv/v1/meta.proto", "norikv/v1/admin.proto",
+          "grpc/health/v1/health.proto", "grpc/reflection/v1/reflection.proto")
 
 # While calls are failing fast, only gRPC's backup poller detects that a connection has been
 # established. The poller's default interval of five seconds would dominate the outages that the
@@ -48,20 +45,16 @@ def _make_stubs():
     """Generates the stubs if necessary and returns their directory. The directory is named after a
     hash of the sources and is renamed into place, because test programs may start concurrently."""
     proto = harness.SOURCE / "proto"
-    sources = [proto / file for file in PUBLIC_PROTOS]
-    sources += [pathlib.Path(GRPC_PROTO, file) for file in STANDARD_PROTOS]
+    sources = [proto / file for file in PROTOS]
     digest = hashlib.sha256(b"".join(source.read_bytes() for source in sources)).hexdigest()
     target = harness.BUILD / "tests/system" / f"stubs-{digest[:16]}"
     if not target.exists():
         target.parent.mkdir(parents=True, exist_ok=True)
         staging = tempfile.mkdtemp(prefix="stubs-", dir=target.parent)
-        paths = [f"--proto_path={proto}", f"--proto_path={GRPC_PROTO}"]
-        subprocess.run(["/usr/bin/protoc", *paths, f"--python_out={staging}", *PUBLIC_PROTOS,
-                        *STANDARD_PROTOS],
-                       check=True)
-        subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *paths,
-                        f"--grpc_python_out={staging}", *PUBLIC_PROTOS, STANDARD_PROTOS[0]],
-                       check=True)
+        subprocess.run(["/usr/bin/protoc", f"--proto_path={proto}", f"--python_out={staging}",
+                        *PROTOS], check=True)
+        subprocess.run([sys.executable, "-m", "grpc_tools.protoc", f"--proto_path={proto}",
+                        f"--grpc_python_out={staging}", *PROTOS], check=True)
         try:
             os.rename(staging, target)
         # Another test program generated the stubs first.
@@ -197,7 +190,7 @@ class ReflectionClient(Client):
 
     def query(self, **fields):
         """Sends one request to the reflection service and returns the response."""
-        reflection = stub_module(f"grpc.reflection.{self.version}.reflection_pb2")
+        reflection = stub_module("grpc.reflection.v1.reflection_pb2")
         call = self.channel.stream_stream(
             f"/grpc.reflection.{self.version}.ServerReflection/ServerReflectionInfo",
             reflection.ServerReflectionRequest.SerializeToString,

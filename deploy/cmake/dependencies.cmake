@@ -1,0 +1,52 @@
+# Finds the libraries and code generators that the programs need, and reports all missing ones in a
+# single error. The minimum versions are those of Debian 12, the oldest tested system. Set
+# CMAKE_PREFIX_PATH to use libraries outside the compiler's default directories.
+
+find_package(PkgConfig REQUIRED)
+set(missing_dependencies)
+
+# Finds a library by its pkg-config module. Targets then link it by name.
+function(nk_require_library description module minimum_version)
+  pkg_check_modules(NK_${module} QUIET ${module}>=${minimum_version})
+  if(NK_${module}_FOUND)
+    include_directories(SYSTEM ${NK_${module}_INCLUDEDIR})
+    link_directories(${NK_${module}_LIBDIR})
+  else()
+    list(APPEND missing_dependencies
+      "${description}: pkg-config module ${module}, version ${minimum_version} or later")
+    return(PROPAGATE missing_dependencies)
+  endif()
+endfunction()
+
+nk_require_library(Abseil absl_base 20220623)
+nk_require_library(CZMQ libczmq 4.2)
+nk_require_library(Expat expat 2.5)
+nk_require_library(GnuTLS gnutls 3.7)
+nk_require_library("gRPC 1.51" grpc 29)
+nk_require_library(Jansson jansson 2.14)
+nk_require_library(libcurl libcurl 7.88)
+nk_require_library(libmicrohttpd libmicrohttpd 0.9.75)
+nk_require_library(libsodium libsodium 1.0.18)
+nk_require_library(LibYAML yaml-0.1 0.2.5)
+nk_require_library(LMDB lmdb 0.9.24)
+nk_require_library(LZ4 liblz4 1.9.4)
+nk_require_library(OpenSSL openssl 3.0)
+nk_require_library(protobuf-c libprotobuf-c 1.4)
+nk_require_library(xxHash libxxhash 0.8.1)
+nk_require_library(ZeroMQ libzmq 4.3.4)
+nk_require_library(Zstandard libzstd 1.5.4)
+
+find_program(NK_PROTOC protoc)
+if(NOT NK_PROTOC)
+  list(APPEND missing_dependencies "Protocol Buffers: program protoc, version 3.21 or later")
+endif()
+find_program(NK_PROTOC_GEN_C protoc-gen-c)
+if(NOT NK_PROTOC_GEN_C)
+  list(APPEND missing_dependencies "protobuf-c: program protoc-gen-c, version 1.4 or later")
+endif()
+
+if(missing_dependencies)
+  list(JOIN missing_dependencies "\n  " lines)
+  message(FATAL_ERROR "These dependencies are missing or too old:\n  ${lines}\n"
+    "Install them with their headers. On Debian or Ubuntu, run: deploy/install-deps build")
+endif()
