@@ -32,11 +32,12 @@ set(extended_subjects backup_clone backup_faults bandwidth clone cluster_upgrade
   decommission degraded_node disaster_recovery install latency manual membership monitoring
   ok_to_stop placement quickstart replication_health routing)
 
-file(GLOB test_files RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS *_test.py)
+file(GLOB test_files RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS */*_test.py)
 foreach(test_file ${test_files})
-  string(REPLACE "_test.py" "" subject ${test_file})
+  cmake_path(GET test_file PARENT_PATH area)
+  string(REGEX REPLACE ".*/(.*)_test.py" "\\1" subject ${test_file})
   add_test(NAME system.${subject} COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/${test_file})
-  set(labels system)
+  set(labels system ${area})
   if(subject IN_LIST threaded_subjects)
     list(APPEND labels threads)
   endif()
@@ -50,7 +51,7 @@ foreach(test_file ${test_files})
   # harness.py exits with status 77 if it skipped every test case.
   set_tests_properties(system.${subject} PROPERTIES LABELS "${labels}" TIMEOUT 900 COST 100
     PROCESSORS ${slots} SKIP_RETURN_CODE 77
-    ENVIRONMENT "NK_SOURCE_DIR=${PROJECT_SOURCE_DIR};NK_BUILD_DIR=${PROJECT_BINARY_DIR}")
+    ENVIRONMENT "PYTHONPATH=${CMAKE_CURRENT_SOURCE_DIR};NK_BUILD_DIR=${PROJECT_BINARY_DIR}")
 endforeach()
 
 # CTest starts tests in descending order of cost. The longest system tests start first, and the

@@ -27,7 +27,7 @@ import unittest
 
 from support import tsan
 
-SOURCE = pathlib.Path(os.environ.get("NK_SOURCE_DIR", pathlib.Path(__file__).parents[3])).resolve()
+SOURCE = pathlib.Path(__file__).resolve().parents[3]
 BUILD = pathlib.Path(os.environ.get("NK_BUILD_DIR", SOURCE / "build/dev")).resolve()
 WORK = BUILD / "tests/system/run"
 CTL = BUILD / "services/admin/ctl/norikvctl"
@@ -63,8 +63,8 @@ def long_only(name):
 
 def print_replay_command():
     """Prints the command that runs this test program again with the same SEED."""
-    print(f"replay: NK_SEED={SEED} NK_LONG={int(LONG)} NK_BUILD_DIR={BUILD} {sys.executable} "
-          f"{sys.argv[0]}", flush=True)
+    print(f"replay: NK_SEED={SEED} NK_LONG={int(LONG)} NK_BUILD_DIR={BUILD} "
+          f"PYTHONPATH={SOURCE}/tests/system {sys.executable} {sys.argv[0]}", flush=True)
 
 
 def wait_for(condition, description, timeout_s=TIMEOUT_S, interval_s=None):

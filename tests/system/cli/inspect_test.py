@@ -3,7 +3,7 @@ files in tests/golden/inspect, and checks that the command does not modify its i
 
 To regenerate the expected output, run:
 
-  python3 tests/system/inspect_test.py --rewrite
+  python3 tests/system/cli/inspect_test.py --rewrite
 
 Review the resulting diff, because users' scripts may parse this output."""
 

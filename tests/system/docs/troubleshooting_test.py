@@ -91,7 +91,7 @@ class Symptoms(unittest.TestCase):
         for symptom, (test, words) in ELSEWHERE.items():
             with self.subTest(symptom):
                 self.assertTrue(symptom in GUIDE, "the guide does not mention this symptom")
-                source = (harness.SOURCE / "tests/system" / test).read_text("utf-8")
+                source = next(harness.SOURCE.glob(f"tests/system/*/{test}")).read_text("utf-8")
                 self.assertTrue(words in source, f"{test} does not contain {words}")
 
     def test_a_single_node(self):
