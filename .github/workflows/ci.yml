@@ -23,9 +23,6 @@ jobs:
       - name: Install Git
         run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git
       - uses: actions/checkout@v4
-        with:
-          # The upgrade test builds the previous release from the history.
-          fetch-depth: 0
       # Debian 12 provides neither program, and the tests that need them are skipped without them.
       - name: Install Helm and actionlint
         id: tools

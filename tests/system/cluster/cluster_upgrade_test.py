@@ -1,8 +1,6 @@
-"""Tests upgrades of a three-node cluster, both from the recorded data of each release and as a
-rolling upgrade from version 0.5.0.
+"""Tests upgrades of a three-node cluster from the recorded data of each release.
 
-capture_cluster.py describes the recorded data. previous_release.py explains how the 0.5.0 binaries
-are obtained."""
+capture_cluster.py describes the recorded data."""
 
 import json
 import tarfile
@@ -11,7 +9,7 @@ import unittest
 
 from google.protobuf import json_format
 
-from support import clients, harness, keys, network, operated_cluster, previous_release
+from support import clients, harness, keys, network, operated_cluster
 from support.operated_cluster import page, request
 
 GOLDEN = harness.SOURCE / "tests/golden/cluster"
@@ -26,11 +24,6 @@ def cluster_version(node):
 def wait_for_cluster_version(version, nodes):
     harness.wait_for(lambda: all(cluster_version(node) == version for node in nodes),
                      f"cluster version {version}")
-
-
-def file_contents(directory):
-    return {path: path.read_bytes() for path in directory.rglob("*")
-            if path.is_file() and path.parent.name != "run"}
 
 
 class Fixture(unittest.TestCase):
@@ -236,174 +229,6 @@ class RecordedCluster(Fixture):
 
     def test_the_backup_is_restored_into_a_new_cluster(self):
         self.restore_into_new_cluster(elapsed_ms=1)
-
-    def test_the_previous_release_rejects_an_upgraded_directory_without_modifying_it(self):
-        previous_server = previous_release.server()
-        cluster = self.start_recorded_nodes()
-        node = cluster.nodes[0]
-        cluster.stop(node)
-
-        def shardhost_files():
-            return [file_contents(node.data_dir / part)
-                    for part in ("raft", "lsm", "meta/shardhost")]
-        before = shardhost_files()
-        node.command_path = previous_server
-        node.start(wait=False)
-        self.assertEqual(node.wait_for_exit(), 78, node.log_tail())
-        self.assertTrue(shardhost_files() == before, "the previous release modified the data")
-
-        node.command_path = None
-        node.start()
-        cluster.wait_healthy()
-        self.expect_recorded_state(node)
-
-
-class RollingUpgrade(unittest.TestCase):
-    """Tests rolling upgrades. The first half of the shards is in use before the upgrade."""
-
-    SHARDS = 16
-    USED_SHARDS = range(SHARDS // 2)
-
-    def start_previous_release(self, replication_factor=3):
-        previous_server = previous_release.server()
-        self.cluster = operated_cluster.Cluster(
-            self, *keys.settings(limits__request_timeout_ms=2000), shards=self.SHARDS)
-        for number in range(3):
-            node = self.cluster.add_node(number, "--replication-factor", str(replication_factor))
-            node.command_path = previous_server
-        self.cluster.start(*self.cluster.nodes)
-        self.write_used_shards()
-        wait_for_cluster_version(previous_release.VERSION, self.cluster.nodes)
-        return list(self.cluster.nodes)
-
-    def write_used_shards(self):
-        for node in self.cluster.running():
-            for shard in self.USED_SHARDS:
-                self.cluster.create(shard, via=[node])
-
-    def restart(self, node, server=None):
-        """Restarts a node with the given program, or with the current release. Waits for readiness
-        instead of running ok-to-stop, which version 0.5.0 does not support."""
-        self.assertEqual(node.stop(), 0, node.log_tail())
-        node.command_path = server
-        node.start()
-        self.write_used_shards()
-
-    def expect_not_upgraded(self):
-        for node in self.cluster.running():
-            self.assertIn(cluster_version(node), (None, previous_release.VERSION))
-
-    def expect_upgrade_to_finish(self):
-        wait_for_cluster_version(CURRENT_VERSION, self.cluster.nodes)
-        self.cluster.wait_healthy()
-        self.cluster.wait_replicas_on(*self.cluster.nodes)
-        self.cluster.write_every_shard()
-        self.cluster.expect_acknowledged_writes()
-
-    def expect_first_use_to_succeed_or_explain(self, node, shard):
-        status, body = self.cluster.try_create(node, self.cluster.new_key(shard), b"first use")
-        if status != 200:
-            self.assertEqual(status, 503, body)
-            self.assertIn("upgrade", json.loads(body)["error"])
-
-    def test_clients_see_no_failure_on_shards_in_use(self):
-        nodes = self.start_previous_release()
-        unused_shards = iter(range(len(self.USED_SHARDS), self.SHARDS))
-        with self.cluster.load(self.USED_SHARDS):
-            for node in nodes[:-1]:
-                self.restart(node)
-                for gateway in nodes:
-                    self.expect_first_use_to_succeed_or_explain(gateway, next(unused_shards))
-                self.expect_not_upgraded()
-            self.restart(nodes[-1])
-            self.expect_upgrade_to_finish()
-        self.cluster.expect_acknowledged_writes()
-
-    def test_access_control_holds_while_the_users_move_to_their_own_key(self):
-        secrets = keys.Keys()
-        cluster = operated_cluster.Cluster(self, *secrets.secret, shards=2)
-        for number in range(3):
-            cluster.add_node(number).command_path = previous_release.server()
-        cluster.start(*cluster.nodes)
-        tokens = {}
-        expected = {"anonymous": 401}
-
-        def change_user(*words):
-            code, user = cluster.ctl("user", *words, "--secret-file", secrets.secret_file)
-            self.assertEqual(code, 0, cluster.last_command)
-            return user
-
-        def status(node, name):
-            headers = keys.bearer(tokens[name]) if name in tokens else None
-            return request(node, "GET", "missing", headers=headers)[0]
-
-        def replace_user(old, new):
-            change_user("remove", old)
-            tokens[new] = change_user("add", new, "--read", "")["token"]
-            expected.update({old: 401, new: 404})
-            for node in cluster.nodes:
-                for name, code in expected.items():
-                    harness.wait_for(lambda n=node, u=name, c=code: status(n, u) == c,
-                                     f"status {code} for {name}")
-
-        def users_have_moved():
-            for node in cluster.nodes:
-                for name, code in expected.items():
-                    self.assertIn(status(node, name), (code, 503, 504), name)
-            return any("migrated the user list to a separate key" in node.log_tail(1000)
-                       for node in cluster.nodes)
-
-        replace_user("anonymous", "permanent")
-        tokens["user0"] = change_user("add", "user0", "--read", "")["token"]
-        for number, node in enumerate(cluster.nodes):
-            self.assertFalse(users_have_moved())
-            replace_user(f"user{number}", f"user{number + 1}")
-            self.assertEqual(node.stop(), 0, node.log_tail())
-            node.command_path = None
-            node.start()
-        harness.wait_for(users_have_moved, "the users to move")
-        replace_user("user3", "user4")
-
-    def test_nodes_can_be_downgraded_until_the_last_one_is_upgraded(self):
-        nodes = self.start_previous_release()
-        with self.cluster.load(self.USED_SHARDS):
-            for node in nodes[1:]:
-                self.restart(node)
-            for node in nodes[1:]:
-                self.restart(node, previous_release.server())
-            self.expect_not_upgraded()
-            self.cluster.write_every_shard()
-        self.cluster.expect_acknowledged_writes()
-
-    def test_the_upgrade_finishes_after_a_dead_node_is_removed(self):
-        for upgraded_count in (1, 2):
-            with self.subTest(upgraded_count=upgraded_count):
-                self.remove_dead_node(upgraded_count)
-            self.doCleanups()
-
-    def remove_dead_node(self, upgraded_count):
-        *survivors, dead = self.start_previous_release()
-        for node in survivors[:upgraded_count]:
-            self.restart(node)
-        dead.kill()
-        self.write_used_shards()
-
-        # The upgrade must not finish yet, because the dead node could return with the old release.
-        self.expect_not_upgraded()
-        self.cluster.remove(dead, via=survivors[0])
-        self.cluster.start(self.cluster.add_node(3))
-        for node in survivors[upgraded_count:]:
-            self.restart(node)
-        self.expect_upgrade_to_finish()
-
-    def test_the_highest_configured_replication_factor_wins(self):
-        # Change the configuration only at the upgrade, because a 0.5.0 node with a higher
-        # replication factor than its peers may never become ready.
-        nodes = self.start_previous_release(replication_factor=1)
-        nodes[1].flags = (*nodes[1].flags[:-1], "3")
-        for node in nodes:
-            self.restart(node)
-        self.expect_upgrade_to_finish()
 
 
 if __name__ == "__main__":

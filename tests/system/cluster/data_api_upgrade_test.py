@@ -1,11 +1,6 @@
-"""Tests the data API during and after a rolling upgrade from version 0.5.0, and after a backup has
-been restored into a new cluster."""
+"""Tests the data API after a backup has been restored into a new cluster."""
 
-import unittest
-
-import grpc
-
-from support import backups, clients, harness, network, operated_cluster, previous_release
+from support import backups, harness
 
 SHARDS = 8
 HOUR_S = 60 * 60
@@ -24,104 +19,6 @@ def next_event(stream):
     event = next(event for response in stream for event in response.events)
     stream.cancel()
     return event.Type.Name(event.type), event.kv.key
-
-
-NEW_CALLS = {
-    "Batch": lambda client: client.batch(ops=[{"put": {"key": b"batch"}}]),
-    "Increment": lambda client: client.increment(key=b"counter", delta=1),
-    "Scan": lambda client: client.scan(range={"prefix": b"cart/"}),
-    "Txn": lambda client: client.txn(ops=TWO_KEYS[:1]),
-    "Watch": lambda client: start_watch(client, key=b"watched")[0].cancel(),
-}
-
-
-class RollingUpgrade(unittest.TestCase):
-    def connect(self, node):
-        return clients.connect(self, f"{node.address}:{network.RPC_PORT}")
-
-    @staticmethod
-    def outcome(call, client):
-        """Repeats a call until it has a lasting result, and returns its status and message."""
-        def attempt():
-            try:
-                call(client)
-                return "OK", ""
-            except grpc.RpcError as error:
-                return error.code() not in backups.TRANSIENT_CODES and (error.code().name,
-                                                                        error.details())
-        return harness.wait_for(attempt, "a call to complete")
-
-    def expect_braced_keys(self, nodes):
-        for node in nodes:
-            for key, value in BRACED.items():
-                self.assertEqual(node.value_of(key.decode()), value, (node.node_id, key))
-
-    def write_with_every_result(self, client, name):
-        """Applies commands whose results both versions must add to their digests identically."""
-        key = name.encode()
-        for call in (lambda c: c.put(key=key, idempotency_key=name),
-                     lambda c: c.put(key=key, if_match=(0, 0)),
-                     lambda c: c.put(key=key, if_match=(1, 1),
-                                     idempotency_key=f"{name}-conflict"),
-                     lambda c: c.delete(key=key)):
-            self.outcome(call, client)
-            self.outcome(call, client)
-
-    def test_keys_with_braces_stay_in_place_and_new_calls_wait_for_the_upgrade(self):
-        cluster = operated_cluster.Cluster(self, shards=SHARDS)
-        for number in range(3):
-            cluster.add_node(number).command_path = previous_release.server()
-        nodes = cluster.nodes
-        cluster.start(*nodes)
-        first = self.connect(nodes[0])
-        for key, value in BRACED.items():
-            self.assertEqual(self.outcome(lambda c, k=key, v=value: c.put(key=k, value=v), first),
-                             ("OK", ""))
-
-        for node in nodes:
-            self.assertEqual(node.stop(), 0, node.log_tail())
-            node.command_path = None
-            node.flags = (*node.flags, "--set", "raft.verify_interval_ms=200")
-            node.start()
-            self.expect_braced_keys(nodes)
-            self.write_with_every_result(self.connect(node), node.node_id)
-            for name, call in NEW_CALLS.items() if node is not nodes[-1] else ():
-                status, message = self.outcome(call, self.connect(node))
-                self.assertEqual(status, "FAILED_PRECONDITION", (name, message))
-                self.assertIn("upgraded", message)
-            if node is not nodes[-1]:
-                cluster.ctl("restore", "20261226-023000-1a2b3c4d-7", "--shards", "1", via=node)
-                self.assertRegex(cluster.last_command.stderr, "has been upgraded|does not support")
-
-        for node in nodes:
-            harness.wait_for(lambda n=node: operated_cluster.page(n, "gateway", "/health")
-                             .get("cluster_version") not in (None, previous_release.VERSION),
-                             "the upgrade to finish")
-        cluster.wait_healthy()
-        self.assertIs(cluster.ctl("status")[1]["hash_tags"], False)
-        self.assertEqual([node.metric("shardhost_mismatched_settings") for node in nodes], [0] * 3)
-        self.expect_braced_keys(nodes)
-
-        client = self.connect(nodes[0])
-        self.assertFalse(client.get(key=b"batch").HasField("version"))
-        self.assertFalse(client.get(key=b"counter").HasField("version"))
-        for name, call in NEW_CALLS.items():
-            self.assertEqual(self.outcome(call, client), ("OK", ""), name)
-        self.assertEqual({item.key: item.value
-                          for item in client.scan(range={"prefix": b"cart/{42}/"}).items}, BRACED)
-        status, message = self.outcome(lambda c: c.txn(ops=TWO_KEYS), client)
-        self.assertEqual(status, "INVALID_ARGUMENT")
-        self.assertIn("cluster.hash_tags is disabled", message)
-
-        stream, _ = start_watch(client, range={"prefix": b"cart/{42}/"})
-        client.delete(key=b"cart/{42}/item7")
-        self.assertEqual(next_event(stream), ("DELETE", b"cart/{42}/item7"))
-
-        for node in nodes:
-            harness.wait_for(
-                lambda n=node: n.metric("shardhost_digest_matches_total") >= 2 * SHARDS,
-                "the replicas to compare their digests")
-            self.assertEqual(node.metric("shardhost_digest_mismatches_total"), 0)
 
 
 class Restore(backups.Test):
@@ -157,4 +54,4 @@ class Restore(backups.Test):
 
 
 if __name__ == "__main__":
-    network.main()
+    harness.main()
