@@ -1,17 +1,16 @@
 # Finds the libraries and code generators that the programs need, and reports all missing ones in a
-# single error. The minimum versions are those of Debian 12, the oldest tested system. Set
-# CMAKE_PREFIX_PATH to use libraries outside the compiler's default directories.
+# single error. The minimum versions are those of Debian 12, the oldest tested system. To use
+# libraries outside the default directories, set PKG_CONFIG_PATH, CFLAGS and LDFLAGS.
 
 find_package(PkgConfig REQUIRED)
 set(missing_dependencies)
 
-# Finds a library by its pkg-config module. Targets then link it by name.
+# Checks the version of a library, which targets link by name. pkg_check_modules would also resolve
+# the library's own dependencies, which takes pkgconf 1.8 half a minute for gRPC.
 function(nk_require_library description module minimum_version)
-  pkg_check_modules(NK_${module} QUIET ${module}>=${minimum_version})
-  if(NK_${module}_FOUND)
-    include_directories(SYSTEM ${NK_${module}_INCLUDEDIR})
-    link_directories(${NK_${module}_LIBDIR})
-  else()
+  execute_process(COMMAND ${PKG_CONFIG_EXECUTABLE} --atleast-version=${minimum_version} ${module}
+    RESULT_VARIABLE status ERROR_QUIET)
+  if(NOT status EQUAL 0)
     list(APPEND missing_dependencies
       "${description}: pkg-config module ${module}, version ${minimum_version} or later")
     return(PROPAGATE missing_dependencies)
