@@ -53,13 +53,7 @@ static struct nk_bytes get_header(struct nk_http_exchange *base, const char *nam
     if (search.count == 0) {
         return nk_bytes_of(NULL, 0);
     }
-    /* libmicrohttpd strips only leading whitespace. */
-    struct nk_bytes value = nk_bytes_of_string(search.first != NULL ? search.first : "");
-    while (value.size > 0 &&
-           (value.data[value.size - 1] == ' ' || value.data[value.size - 1] == '\t')) {
-        value.size--;
-    }
-    return value;
+    return head_trim_value(nk_bytes_of_string(search.first != NULL ? search.first : ""));
 }
 
 static void join_headers(struct nk_http_exchange *base, const char *name, struct nk_buf *out)

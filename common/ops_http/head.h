@@ -2,26 +2,37 @@
 
 /* Validates the request line and headers to prevent request smuggling.
  *
- * libmicrohttpd accepts requests that a proxy in front of it might parse differently: whitespace
- * before a colon, folded lines, NUL bytes, conflicting body lengths and a missing Host header. This
- * module rejects them, following RFC 9112, sections 2.2, 3.2, 5 and 6. It performs no I/O. */
+ * libmicrohttpd accepts some requests that a proxy in front of it might parse differently, such as
+ * those with conflicting body lengths. This module checks the parsed request against RFC 9112,
+ * sections 3, 5 and 6. It performs no I/O. */
 
 #include "common/base/bytes.h"
 
 #define HEAD_BYTES_MAX        ((size_t)8192)
 #define HEAD_TARGET_BYTES_MAX ((size_t)4096)
 
+/* The caller sets the first four members, zeroes the rest, and passes each header to
+ * head_add_field. */
 struct head {
-    /* Whether the method, target and version are adjacent in libmicrohttpd's buffer. */
-    bool line_is_contiguous;
+    const char *method;
 
-    /* The raw request target. */
+    /* The request target, before percent-decoding. */
     struct nk_bytes target;
     const char *version;
 
-    /* The bytes from the end of the version to the end of the headers. libmicrohttpd has replaced
-     * the first colon of each line, and the CR and LF that terminate it, with NULs. */
-    struct nk_bytes fields;
+    /* The size of the request line and the headers, as received. */
+    size_t size_bytes;
+
+    size_t host_count;
+    size_t length_count;
+    size_t coding_count;
+
+    /* The Content-Length, or 0 if there is none. */
+    uint64_t content_length;
+    bool is_chunked;
+
+    /* The reason for rejecting the first invalid header, or NULL. */
+    const struct head_rejection *field_rejection;
 };
 
 struct head_rejection {
@@ -29,6 +40,12 @@ struct head_rejection {
     const char *code;
     const char *message;
 };
+
+/* Removes trailing whitespace from a header value, which libmicrohttpd 0.9.75 does not do. */
+struct nk_bytes head_trim_value(struct nk_bytes value);
+
+/* Validates and records a header. `value` excludes the whitespace after the colon. */
+void head_add_field(struct head *head, struct nk_bytes name, struct nk_bytes value);
 
 /* Returns the reason for rejecting the request, or NULL if it is valid. */
 const struct head_rejection *head_check(const struct head *head);

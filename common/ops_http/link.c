@@ -71,7 +71,6 @@ void link_set_target(struct link *link, const char *target)
 {
     nk_free(link->target);
     link->target = nk_strdup(target);
-    link->target_end = target + strlen(target);
 }
 
 void link_mark_waiting(struct link *link, struct nk_list *queue, uint64_t now_us)

@@ -65,17 +65,15 @@ struct link {
     /* The result of verifying the client certificate. It is zeroed until the first check. */
     struct nk_tls_client client;
 
-    /* A copy of the target from the latest request line, or NULL. `target_end` points to the end of
-     * the original in libmicrohttpd's buffer. */
+    /* A copy of the target from the latest request line, or NULL. */
     char *target;
-    const char *target_end;
 };
 
 struct link *link_new(struct MHD_Connection *connection, struct nk_list *queue, int fd,
                       uint64_t now_us);
 void link_free(struct link **link);
 
-/* Saves the request target, which points into libmicrohttpd's buffer. */
+/* Saves a copy of the request target. */
 void link_set_target(struct link *link, const char *target);
 
 void link_mark_waiting(struct link *link, struct nk_list *queue, uint64_t now_us);

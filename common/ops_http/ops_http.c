@@ -87,10 +87,7 @@ static struct exchange *begin_exchange(struct ops_http *http, struct MHD_Connect
                                        const char *method, const char *version);
 static void close_slow_links(struct ops_http *http);
 static struct link *link_of(struct MHD_Connection *connection);
-static struct head head_of(struct MHD_Connection *connection, const struct link *link,
-                           const char *method, const char *version);
 static void route_request(struct ops_http *http, struct exchange *exchange);
-static bool read_content_length(struct exchange *exchange);
 static bool should_defer_response(const struct exchange *exchange);
 static bool consume_body(struct ops_http *http, struct exchange *exchange, struct nk_bytes chunk);
 static bool body_fits(struct ops_http *http, struct exchange *exchange, uint64_t more);
@@ -317,16 +314,40 @@ static void *save_raw_target(void *ctx, const char *target, struct MHD_Connectio
 
 /* ---- Requests (HTTP thread) ---- */
 
+static enum MHD_Result add_head_field(void *head, enum MHD_ValueKind kind, const char *name,
+                                      size_t name_size, const char *value, size_t value_size)
+{
+    (void)kind;
+    head_add_field(head, nk_bytes_of(name, name_size), nk_bytes_of(value, value_size));
+    return MHD_YES;
+}
+
+static struct head read_head(struct MHD_Connection *connection, const char *target,
+                             const char *method, const char *version)
+{
+    const union MHD_ConnectionInfo *info =
+        MHD_get_connection_info(connection, MHD_CONNECTION_INFO_REQUEST_HEADER_SIZE);
+    struct head head = {
+        .method = method,
+        .target = nk_bytes_of_string(target),
+        .version = version,
+        .size_bytes = info->header_size,
+    };
+    (void)MHD_get_connection_values_n(connection, MHD_HEADER_KIND, add_head_field, &head);
+    return head;
+}
+
 static struct exchange *begin_exchange(struct ops_http *http, struct MHD_Connection *connection,
                                        const char *method, const char *version)
 {
     close_slow_links(http);
     struct link *link = link_of(connection);
-    const struct head head = head_of(connection, link, method, version);
+    const struct head head = read_head(connection, link->target, method, version);
     const struct head_rejection *rejection = head_check(&head);
     struct exchange *exchange = exchange_new(&http->exchanges, connection, link->target);
     link->target = NULL;
     exchange->link = link;
+    exchange->content_length = head.is_chunked ? UINT64_MAX : head.content_length;
     exchange->base.method = method;
     exchange->base.peer = link->peer;
     atomic_fetch_add_explicit(&http->exchanges.count, 1, memory_order_relaxed);
@@ -393,29 +414,10 @@ static enum MHD_Result handle_request(void *ctx, struct MHD_Connection *connecti
     return exchange->stage == EXCHANGE_BODY ? dispatch_request(http, exchange) : MHD_YES;
 }
 
-/* Locates the request line and the headers in libmicrohttpd's buffer. */
-static struct head head_of(struct MHD_Connection *connection, const struct link *link,
-                           const char *method, const char *version)
-{
-    const union MHD_ConnectionInfo *info =
-        MHD_get_connection_info(connection, MHD_CONNECTION_INFO_REQUEST_HEADER_SIZE);
-    struct nk_bytes target = nk_bytes_of_string(link->target);
-    const char *fields = version + strlen(version);
-    const char *end = method + info->header_size;
-    NK_ASSERT(fields <= end);
-    return (struct head){
-        .line_is_contiguous = method + strlen(method) + 1 == link->target_end - target.size &&
-                              link->target_end + 1 == version,
-        .target = target,
-        .version = version,
-        .fields = nk_bytes_of(fields, (size_t)(end - fields)),
-    };
-}
-
 static void route_request(struct ops_http *http, struct exchange *exchange)
 {
     struct nk_http_exchange *base = &exchange->base;
-    if (!read_content_length(exchange) || !access_check(&http->options, exchange)) {
+    if (!access_check(&http->options, exchange)) {
         exchange->must_wait = !exchange_has_response(exchange);
         return;
     }
@@ -428,25 +430,6 @@ static void route_request(struct ops_http *http, struct exchange *exchange)
     } else if (!exchange_has_response(exchange) && exchange->content_length != UINT64_MAX) {
         (void)body_fits(http, exchange, exchange->content_length);
     }
-}
-
-/* Determines the length of the body. Sends an error response and returns false if it is invalid. */
-static bool read_content_length(struct exchange *exchange)
-{
-    size_t count;
-    struct nk_http_exchange *base = &exchange->base;
-    struct nk_bytes length = base->ops->header(base, MHD_HTTP_HEADER_CONTENT_LENGTH, &count);
-    if (count > 0) {
-        if (!nk_text_parse_u64(length, &exchange->content_length)) {
-            exchange_respond_error(exchange, MHD_HTTP_BAD_REQUEST, "INVALID_ARGUMENT",
-                                   "Content-Length is not a number");
-            return false;
-        }
-        return true;
-    }
-    (void)base->ops->header(base, MHD_HTTP_HEADER_TRANSFER_ENCODING, &count);
-    exchange->content_length = count > 0 ? UINT64_MAX : 0;
-    return true;
 }
 
 /* Returns whether an early response should be deferred until the whole request has been read. It is

@@ -2,7 +2,9 @@
  * If-None-Match and Idempotency-Key, and the whole input is also checked as a header block.
  *
  * An accepted ETag must round-trip. The gateway and protobuf-c must decode an accepted request
- * identically. An accepted header block must contain only names and values. */
+ * identically. An accepted header block must specify at most one body length. */
+
+#include <strings.h>
 
 #include "common/base/assert.h"
 #include "common/base/units.h"
@@ -101,37 +103,46 @@ static void check_request(enum gateway_op op, struct nk_bytes data)
     (void)http_message_read(op, data, &outcome);
 }
 
-/* Checks a header block in the form that ops_http receives, with CR, LF and the first colon of each
- * line replaced by NUL. */
+static bool has_name(struct nk_bytes line, const char *name_and_colon)
+{
+    size_t size = strlen(name_and_colon);
+    return line.size >= size && strncasecmp((const char *)line.data, name_and_colon, size) == 0;
+}
+
+/* Passes each line that contains a colon to ops_http as a header. */
 static void check_head(const char *version, struct nk_bytes lines)
 {
-    struct nk_buf fields = {0};
-    nk_buf_append(&fields, nk_bytes_of("\0\0", 2));
-    bool named = false;
-    for (size_t i = 0; i < lines.size; i++) {
-        uint8_t byte = lines.data[i];
-        bool cut = byte == '\n' || byte == '\r' || (byte == ':' && !named);
-        named = byte != '\n' && (named || byte == ':');
-        nk_buf_append_u8(&fields, cut ? 0 : byte);
-    }
-    const struct head head = {
-        .line_is_contiguous = true,
-        .target = nk_bytes_of_string("/"),
-        .version = version,
-        .fields = nk_buf_bytes(&fields),
-    };
-    if (head_check(&head) == NULL) {
-        /* The block must match NUL NUL (name NUL value NUL NUL)* NUL NUL. */
-        size_t position = 2;
-        while (fields.data[position] != 0) {
-            position += strlen((const char *)fields.data + position) + 1;
-            position += strlen((const char *)fields.data + position) + 2;
-            NK_ASSERT(position + 2 <= fields.size);
-            NK_ASSERT(fields.data[position - 1] == 0);
+    struct head head = {.method = "PUT", .target = nk_bytes_of_string("/"), .version = version};
+    size_t length_count = 0;
+    size_t coding_count = 0;
+    bool has_cr_or_nul = false;
+    while (lines.size > 0) {
+        struct nk_bytes line = take_line(&lines);
+        const uint8_t *colon = memchr(line.data, ':', line.size);
+        if (colon == NULL) {
+            continue;
         }
-        NK_ASSERT(position + 2 == fields.size);
+        if (line.data[line.size - 1] == '\r') {
+            line.size--;
+        }
+        size_t name_size = (size_t)(colon - line.data);
+        size_t start = name_size + 1;
+        while (start < line.size && line.data[start] == ' ') {
+            start++;
+        }
+        head_add_field(&head, nk_bytes_of(line.data, name_size),
+                       nk_bytes_of(line.data + start, line.size - start));
+        length_count += has_name(line, "Content-Length:");
+        coding_count += has_name(line, "Transfer-Encoding:");
+        has_cr_or_nul |=
+            memchr(line.data, '\r', line.size) != NULL || memchr(line.data, 0, line.size) != NULL;
     }
-    nk_buf_deinit(&fields);
+    if (head_check(&head) == NULL) {
+        NK_ASSERT(!has_cr_or_nul);
+        NK_ASSERT(length_count + coding_count <= 1);
+        NK_ASSERT(head.is_chunked == (coding_count == 1));
+        NK_ASSERT(head.content_length == 0 || length_count == 1);
+    }
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
