@@ -11,6 +11,8 @@ TEXT_SUFFIXES = (".c", ".h", ".S", ".py", ".sh", ".proto", ".md", ".txt", ".yaml
                  ".cmake", ".in")
 CODE_SUFFIXES = (".c", ".h", ".S", ".py", ".proto")
 GENERATED_SUFFIX = "_pb2.py"
+# The version is fixed because versions format casts and macros differently.
+CLANG_FORMAT = "clang-format-19"
 
 # The patterns are split into pieces so that this file does not match them.
 FORBIDDEN = {
@@ -111,9 +113,9 @@ def check_columns(tree):
 
 
 def check_format(tree):
-    program = shutil.which("clang-format")
+    program = shutil.which(CLANG_FORMAT)
     if program is None:
-        return ["clang-format is not installed; run deploy/install-deps"]
+        return [f"{CLANG_FORMAT} is not installed; run deploy/install-deps"]
     sources = [tree.path(file) for file in tree.files if file.endswith((".c", ".h"))]
     if not sources:
         return []
@@ -127,5 +129,5 @@ def check_format(tree):
             if "[-Wclang-format-violations]" in line:
                 path, number = line.split(":")[:2]
                 problems.setdefault(os.path.relpath(path, tree.source), number)
-    return [f"{file}:{number}: not formatted; run clang-format"
+    return [f"{file}:{number}: not formatted; run {CLANG_FORMAT} -i"
             for file, number in problems.items()]

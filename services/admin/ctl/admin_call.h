@@ -40,10 +40,7 @@ struct ctl_admin {
     CTL_ADDRESS_HELP                                                                               \
     "  --timeout TIME    timeout for each request; default 30s\n" CTL_JSON_HELP CTL_CREDENTIALS_HELP
 
-#define CTL_NO_WAIT_OPTION(command)                                                                \
-    {                                                                                              \
-        "--no-wait", CTL_OPTION_FLAG, &(command)->no_wait                                          \
-    }
+#define CTL_NO_WAIT_OPTION(command) {"--no-wait", CTL_OPTION_FLAG, &(command)->no_wait}
 #define CTL_NO_WAIT_HELP                                                                           \
     "  --no-wait         print the operation ID instead of waiting for the result\n"
 

@@ -115,7 +115,7 @@ void get_response_init(struct get_response *response, const struct lsm_sequence 
         (void)snprintf(response->ttl_text, sizeof response->ttl_text, "%llu",
                        (unsigned long long)ttl_ms);
         norikv__v1__get_response__meta_entry__init(&response->ttl_entry);
-        response->ttl_entry.key = (char *)(uintptr_t) "ttl_ms";
+        response->ttl_entry.key = (char *)(uintptr_t)"ttl_ms";
         response->ttl_entry.value = response->ttl_text;
         response->meta = &response->ttl_entry;
         response->message.meta = &response->meta;

@@ -57,7 +57,7 @@ void data_deinit(void)
 static void put_hex(uint64_t number, uint8_t out_key[DATA_KEY_BYTES])
 {
     for (size_t i = DATA_KEY_BYTES; i > 0; i--) {
-        out_key[i - 1] = (uint8_t) "0123456789abcdef"[number & 15];
+        out_key[i - 1] = (uint8_t)"0123456789abcdef"[number & 15];
         number >>= 4;
     }
 }

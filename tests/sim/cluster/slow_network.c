@@ -633,7 +633,7 @@ void slow_network_run_seed(uint64_t seed, const struct sim_options *options,
     world->slow_network = &run;
     sim_net_set_shape(world, run.shape);
 
-    static void (*const phases[])(struct slow_network * run) = {
+    static void (*const phases[])(struct slow_network *run) = {
         bootstrap_cluster, disconnect_gateway,  run_steady_load,     run_bursts,
         fail_over,         stabilize_survivors, restart_and_catch_up};
     for (size_t i = 0; i < NK_COUNT_OF(phases) && !world->failed; i++) {

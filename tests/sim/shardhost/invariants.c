@@ -12,7 +12,7 @@ struct leader_history {
         uint64_t term;
         size_t process;
         uint64_t incarnation;
-    } * list;
+    } *list;
     size_t count;
     size_t capacity;
 };

@@ -267,11 +267,11 @@ static void set_format(const struct fixture *fixture, const void *data, size_t s
     cr_assert_eq(mdb_env_open(env, fixture->directory, 0, 0640), 0);
     cr_assert_eq(mdb_txn_begin(env, NULL, 0, &txn), 0);
     cr_assert_eq(mdb_dbi_open(txn, NULL, 0, &about), 0);
-    MDB_val key = {6, (void *)(uintptr_t) "format"};
+    MDB_val key = {6, (void *)(uintptr_t)"format"};
     MDB_val value = {size, (void *)(uintptr_t)data};
     cr_assert_eq(mdb_put(txn, about, &key, &value, 0), 0);
     if (size == 4 && nk_get_u32(data) == 1) {
-        MDB_val checksum = {8, (void *)(uintptr_t) "checksum"};
+        MDB_val checksum = {8, (void *)(uintptr_t)"checksum"};
         (void)mdb_del(txn, about, &checksum, NULL);
     }
     cr_assert_eq(mdb_txn_commit(txn), 0);

@@ -45,7 +45,7 @@ struct outcome {
 
 static struct outcome load_settings(const char *first, const char *second)
 {
-    char *arguments[] = {(char *)(uintptr_t) "norikv-x", (char *)(uintptr_t)first,
+    char *arguments[] = {(char *)(uintptr_t)"norikv-x", (char *)(uintptr_t)first,
                          (char *)(uintptr_t)second, NULL};
     int count = first == NULL ? 1 : second == NULL ? 2 : 3;
     struct outcome outcome = {.base = {.name = "norikv-x", .role = "x"}};

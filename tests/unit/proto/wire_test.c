@@ -9,10 +9,7 @@
 
 TestSuite(gateway_wire, .timeout = 10);
 
-#define BYTES(text)                                                                                \
-    {                                                                                              \
-        (const uint8_t *)(text), sizeof(text) - 1                                                  \
-    }
+#define BYTES(text) {(const uint8_t *)(text), sizeof(text) - 1}
 
 Test(gateway_wire, each_type_of_field_is_read)
 {

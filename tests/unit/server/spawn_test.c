@@ -71,7 +71,7 @@ Test(server_spawn, reports_exit_codes_if_sigchld_was_ignored)
     (void)close(fd);
 }
 
-#define MASK(signal_number) (1ULL << ((signal_number)-1))
+#define MASK(signal_number) (1ULL << ((signal_number) - 1))
 
 Test(server_spawn, child_inherits_environment_but_not_signal_state)
 {

@@ -39,7 +39,7 @@ void test_cluster_gossip_subset(struct test_host *node, size_t count, const char
     registered.lease_ms = 600000;
     registered.publisher = 50;
     registered.sequence = 1;
-    registered.publish_address = (char *)(uintptr_t) "fake://state";
+    registered.publish_address = (char *)(uintptr_t)"fake://state";
     fake_env_deliver(ops, node->role, gossip, NK_FRAME_REGISTERED, &registered.base);
     Norikv__Internal__V1__Member members[TEST_CLUSTER_HOSTS];
     Norikv__Internal__V1__Member *list[TEST_CLUSTER_HOSTS];
@@ -50,7 +50,7 @@ void test_cluster_gossip_subset(struct test_host *node, size_t count, const char
         address_of(i, addresses[i]);
         norikv__internal__v1__member__init(&members[i]);
         members[i].node_id = names[i];
-        members[i].role = (char *)(uintptr_t) "shardhost";
+        members[i].role = (char *)(uintptr_t)"shardhost";
         members[i].incarnation = 1;
         members[i].bus_address = addresses[i];
         members[i].state = NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_ALIVE;
@@ -73,7 +73,7 @@ void test_cluster_gossip_subset(struct test_host *node, size_t count, const char
     system.shard = node->fake.config.cluster.total_shards;
     system.term = 1;
     system.leader_node = (char *)(uintptr_t)system_leader;
-    char *nodes[] = {names[1], names[2], (char *)(uintptr_t) "n3"};
+    char *nodes[] = {names[1], names[2], (char *)(uintptr_t)"n3"};
     system.replica_nodes = nodes;
     system.n_replica_nodes = NK_COUNT_OF(nodes);
     update.shards = shards;

@@ -197,7 +197,7 @@ void test_host_register(struct test_host *node)
     registered.incarnation = node->fake.context.incarnation;
     registered.publisher = 50;
     registered.lease_ms = 600000;
-    registered.publish_address = (char *)(uintptr_t) "fake://gossip.pub";
+    registered.publish_address = (char *)(uintptr_t)"fake://gossip.pub";
     fake_env_deliver(&shardhost_role_ops, node->role, link, NK_FRAME_REGISTERED, &registered.base);
     test_host_settle(node);
 }

@@ -41,8 +41,8 @@ static const char help[] =
     "  --wait TIME       repeat the check for up to TIME while shards are at risk\n"
     "  --retry-errors    with --wait, also repeat the check after any error, unless DNS reports\n"
     "                    that the host names of --addr do not exist\n" CTL_ADDRESS_HELP
-    "  --timeout TIME    time limit for each check; default 15s\n" CTL_JSON_HELP
-        CTL_CREDENTIALS_HELP "\n"
+    "  --timeout TIME    time limit for each check; default "
+    "15s\n" CTL_JSON_HELP CTL_CREDENTIALS_HELP "\n"
     "Exit status: 0 if the nodes can be stopped safely; 1 if stopping them would put shards at\n"
     "risk; 2 on any error, such as an unknown node or an unfinished upgrade from 0.5.0.\n"
     "\n"

@@ -15,10 +15,7 @@ TestSuite(gateway_validate_key_value, .timeout = 20);
 
 static const struct gateway_limits limits = {.key_bytes_max = 8, .value_bytes_max = 16};
 
-#define BYTES(text)                                                                                \
-    {                                                                                              \
-        (const uint8_t *)(text), sizeof(text) - 1                                                  \
-    }
+#define BYTES(text)    {(const uint8_t *)(text), sizeof(text) - 1}
 #define MALFORMED_TEXT "the request is malformed or has more than 64 fields"
 #define UNKNOWN_CONSISTENCY_TEXT                                                                   \
     "\" is not one of lease, linearizable, strong, bounded_staleness, stale_ok, eventual"

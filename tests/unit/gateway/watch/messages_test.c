@@ -7,10 +7,7 @@
 
 TestSuite(gateway_watch_messages, .timeout = 20);
 
-#define BYTES(literal)                                                                             \
-    {                                                                                              \
-        (const uint8_t *)(literal), sizeof(literal) - 1                                            \
-    }
+#define BYTES(literal) {(const uint8_t *)(literal), sizeof(literal) - 1}
 
 static char memory[256];
 static struct nk_text text;

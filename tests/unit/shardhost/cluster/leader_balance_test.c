@@ -11,7 +11,7 @@
 
 TestSuite(shardhost_leader_balance, .timeout = 60);
 
-static enum nk_err delete (struct test_cluster *cluster, size_t at, const char *key) {
+static enum nk_err delete(struct test_cluster *cluster, size_t at, const char *key) {
     uint64_t id = test_host_send_delete(&cluster->hosts[at], key); test_cluster_run(cluster, 50);
     return test_host_err(&cluster->hosts[at], id);
 }

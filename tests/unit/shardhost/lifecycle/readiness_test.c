@@ -134,10 +134,10 @@ static void gossip_new_store(struct test_host *node, uint64_t number)
     Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
     Norikv__Internal__V1__Member *members[] = {&member};
     const struct host *host = node->role;
-    member.node_id = (char *)(uintptr_t) "n2";
-    member.role = (char *)(uintptr_t) "shardhost";
+    member.node_id = (char *)(uintptr_t)"n2";
+    member.role = (char *)(uintptr_t)"shardhost";
     member.incarnation = 2;
-    member.bus_address = (char *)(uintptr_t) "fake://host2";
+    member.bus_address = (char *)(uintptr_t)"fake://host2";
     member.state = NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_ALIVE;
     member.store = 999;
     member.total_shards = host->total_shards;

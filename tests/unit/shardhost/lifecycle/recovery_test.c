@@ -593,9 +593,7 @@ Test(shardhost_recovery, quarantines_shard_if_log_and_tables_disagree)
     const struct raftlog_record state_0 = {.kind = RAFTLOG_STATE, .shard = 3, .term = 0};
     const struct raftlog_record state = {.kind = RAFTLOG_STATE, .shard = 3, .term = 9};
 #define ENTRY(t, i, k)                                                                             \
-    {                                                                                              \
-        .kind = RAFTLOG_ENTRY, .shard = 3, .term = (t), .index = (i), .entry_kind = (k)            \
-    }
+    {.kind = RAFTLOG_ENTRY, .shard = 3, .term = (t), .index = (i), .entry_kind = (k)}
     const struct {
         struct raftlog_record records[3];
         size_t count;
