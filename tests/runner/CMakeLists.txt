@@ -27,7 +27,9 @@ foreach(entry ${entries})
   elseif(NK_FUZZ)
     continue()
   elseif(program STREQUAL "sim")
-    set(command norikv-sim --jobs 2 --keep-going)
+    # The shell reads NK_FIRST_SEED when the test runs, rather than when CMake runs.
+    set(command sh -c [[exec "$0" --first "${NK_FIRST_SEED:-100001}" "$@"]]
+      $<TARGET_FILE:norikv-sim> --jobs 2 --keep-going)
   elseif(program STREQUAL "sim.finds")
     set(command ${NK_PYTHON} -B ${PROJECT_SOURCE_DIR}/tests/sim/find_bugs.py
       $<TARGET_FILE:norikv-sim>)

@@ -9,3 +9,13 @@ add_test(NAME tidy.selftest COMMAND ${NK_PYTHON} -B -m unittest selftest
   WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR})
 set_tests_properties(tidy.selftest PROPERTIES
   LABELS tidy PROCESSORS ${NK_SLOTS_PER_CORE} TIMEOUT 120)
+
+foreach(check clang_tidy shellcheck flake8)
+  add_test(NAME analysis.${check} COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/tidy.py
+    ${check} ${PROJECT_SOURCE_DIR} ${PROJECT_BINARY_DIR})
+  add_test(NAME analysis.${check}.selftest
+    COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/analyzers_selftest.py -k ${check})
+  set_tests_properties(analysis.${check} analysis.${check}.selftest PROPERTIES
+    LABELS analysis TIMEOUT 300 FAIL_REGULAR_EXPRESSION "Ran 0 tests")
+endforeach()
+set_tests_properties(analysis.clang_tidy PROPERTIES RUN_SERIAL TRUE TIMEOUT 3600)

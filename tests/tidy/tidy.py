@@ -1,4 +1,4 @@
-"""Runs one of the architecture checks.
+"""Runs one of the architecture checks or static analyzers.
 
   Usage: tidy.py CHECK SOURCE_DIRECTORY BUILD_DIRECTORY
 
@@ -6,6 +6,7 @@ Prints one line per problem, and exits with status 1 if any problem was found.""
 
 import sys
 
+import analyzers
 import files
 import layers
 import settings
@@ -23,6 +24,9 @@ CHECKS = {
     "tree": (files.check_built, files.check_git, files.check_words, files.check_columns,
              files.check_test_imports),
     "format": (files.check_format,),
+    "clang_tidy": (analyzers.check_clang_tidy,),
+    "shellcheck": (analyzers.check_shellcheck,),
+    "flake8": (analyzers.check_flake8,),
 }
 
 
