@@ -7,12 +7,18 @@
 
 static const struct head_rejection target_too_long = {414, "INVALID_ARGUMENT",
                                                       "request target exceeds 4096 bytes"};
+static const struct head_rejection too_many_parameters = {414, "INVALID_ARGUMENT",
+                                                          "query has more than 64 parameters"};
+static const struct head_rejection length_too_large = {413, "INVALID_ARGUMENT",
+                                                       "Content-Length is too large"};
 static const struct head_rejection head_too_long = {431, "INVALID_ARGUMENT",
                                                     "request headers exceed 8192 bytes"};
 static const struct head_rejection bad_method = {400, "INVALID_ARGUMENT", "malformed method"};
 static const struct head_rejection bad_target = {
     400, "INVALID_ARGUMENT", "request target contains a space or a control character"};
 static const struct head_rejection bad_field = {400, "INVALID_ARGUMENT", "malformed header line"};
+static const struct head_rejection bad_trailer = {400, "INVALID_ARGUMENT",
+                                                  "malformed or forbidden trailer field"};
 static const struct head_rejection bad_length = {400, "INVALID_ARGUMENT",
                                                  "Content-Length is not a number"};
 static const struct head_rejection bad_host = {400, "INVALID_ARGUMENT", "malformed Host header"};
@@ -22,9 +28,10 @@ static const struct head_rejection conflicting_lengths = {
     400, "INVALID_ARGUMENT", "multiple Content-Length or Transfer-Encoding headers"};
 static const struct head_rejection http_1_0_chunked = {
     400, "INVALID_ARGUMENT", "HTTP/1.0 does not support Transfer-Encoding"};
-static const struct head_rejection unknown_coding = {501, "UNIMPLEMENTED",
+static const struct head_rejection unknown_coding = {400, "INVALID_ARGUMENT",
                                                      "only chunked Transfer-Encoding is supported"};
 
+static_assert(HEAD_PARAMETERS_MAX == 64, "update the error message");
 static_assert(HEAD_BYTES_MAX == 8192, "update the error message");
 static_assert(HEAD_TARGET_BYTES_MAX == 4096, "update the error message");
 
@@ -80,6 +87,17 @@ static bool equals_ignore_case(struct nk_bytes bytes, const char *text)
            strncasecmp((const char *)bytes.data, text, bytes.size) == 0;
 }
 
+bool head_has_too_many_parameters(struct nk_bytes target)
+{
+    size_t count = 0;
+    for (size_t i = 0; i < target.size; i++) {
+        if (target.data[i] == (count == 0 ? '?' : '&')) {
+            count++;
+        }
+    }
+    return count > HEAD_PARAMETERS_MAX;
+}
+
 struct nk_bytes head_trim_value(struct nk_bytes value)
 {
     while (value.size > 0 &&
@@ -105,6 +123,9 @@ void head_add_field(struct head *head, struct nk_bytes name, struct nk_bytes val
         head->length_count++;
         if (!nk_text_parse_u64(value, &head->content_length)) {
             head->field_rejection = &bad_length;
+        } else if (head->content_length == UINT64_MAX) {
+            /* libmicrohttpd and the exchange use this value for a body of unknown length. */
+            head->field_rejection = &length_too_large;
         }
     } else if (equals_ignore_case(name, "Transfer-Encoding")) {
         /* Do not trim the value, because libmicrohttpd decodes chunks only after an exact match. */
@@ -117,6 +138,9 @@ const struct head_rejection *head_check(const struct head *head)
 {
     if (head->target.size > HEAD_TARGET_BYTES_MAX) {
         return &target_too_long;
+    }
+    if (head_has_too_many_parameters(head->target)) {
+        return &too_many_parameters;
     }
     if (head->size_bytes > HEAD_BYTES_MAX) {
         return &head_too_long;
@@ -144,4 +168,10 @@ const struct head_rejection *head_check(const struct head *head)
         return &unknown_coding;
     }
     return NULL;
+}
+
+const struct head_rejection *head_check_trailers(const struct head *trailers)
+{
+    size_t forbidden_count = trailers->host_count + trailers->length_count + trailers->coding_count;
+    return trailers->field_rejection != NULL || forbidden_count > 0 ? &bad_trailer : NULL;
 }

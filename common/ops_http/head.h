@@ -10,6 +10,7 @@
 
 #define HEAD_BYTES_MAX        ((size_t)8192)
 #define HEAD_TARGET_BYTES_MAX ((size_t)4096)
+#define HEAD_PARAMETERS_MAX   ((size_t)64)
 
 /* The caller sets the first four members, zeroes the rest, and passes each header to
  * head_add_field. */
@@ -41,6 +42,9 @@ struct head_rejection {
     const char *message;
 };
 
+/* Returns whether the query has more than HEAD_PARAMETERS_MAX parameters, counting empty ones. */
+bool head_has_too_many_parameters(struct nk_bytes target);
+
 /* Removes trailing whitespace from a header value, which libmicrohttpd 0.9.75 does not do. */
 struct nk_bytes head_trim_value(struct nk_bytes value);
 
@@ -49,3 +53,7 @@ void head_add_field(struct head *head, struct nk_bytes name, struct nk_bytes val
 
 /* Returns the reason for rejecting the request, or NULL if it is valid. */
 const struct head_rejection *head_check(const struct head *head);
+
+/* Checks the trailer fields of a chunked body, which the caller has added to a zeroed struct. They
+ * must not affect framing or routing. Returns the reason for rejecting them, or NULL. */
+const struct head_rejection *head_check_trailers(const struct head *trailers);

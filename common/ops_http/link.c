@@ -1,7 +1,5 @@
 #include "link.h"
 
-#include <stdio.h>
-#include <string.h>
 #include <sys/socket.h>
 
 #include "common/base/alloc.h"
@@ -83,29 +81,6 @@ void link_mark_waiting(struct link *link, struct nk_list *queue, uint64_t now_us
 void link_mark_busy(struct link *link)
 {
     nk_list_remove(&link->queue_node);
-}
-
-void link_reject(struct link *link, unsigned status, const char *title, const char *message)
-{
-    char body[128];
-    char response[384];
-    int body_size =
-        snprintf(body, sizeof body, "{\"error\":\"%s\",\"code\":\"INVALID_ARGUMENT\"}", message);
-    int size = snprintf(response, sizeof response,
-                        "HTTP/1.1 %u %s\r\nConnection: close\r\nContent-Type: application/json\r\n"
-                        "Content-Length: %d\r\n\r\n%s",
-                        status, title, body_size, body);
-    NK_ASSERT(body_size < (int)sizeof body);
-    NK_ASSERT(size < (int)sizeof response);
-    /* The socket buffer has space because all earlier responses have been sent. */
-    if (link->session != NULL) {
-        nk_tls_send(link->session, nk_bytes_of(response, (size_t)size));
-    } else {
-        (void)send(link->fd, response, (size_t)size, MSG_DONTWAIT | MSG_NOSIGNAL);
-    }
-    (void)shutdown(link->fd, SHUT_WR);
-    nk_free(link->target);
-    link->target = NULL;
 }
 
 static void close_link(struct link *link)

@@ -93,10 +93,6 @@ void link_reserve_chunk(struct link *link);
 /* Records that the client has accepted more of its chunk. */
 void link_record_progress(struct link *link);
 
-/* Sends an error response directly, bypassing libmicrohttpd, and shuts down the socket for writing.
- * `title` and `message` must not need escaping. */
-void link_reject(struct link *link, unsigned status, const char *title, const char *message);
-
 /* Closes the oldest waiting connection from the host with the most connections. libmicrohttpd sees
  * this as a client disconnect. */
 void link_evict_one(struct nk_list *queue);

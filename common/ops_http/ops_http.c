@@ -2,12 +2,12 @@
  *
  * libmicrohttpd calls handle_request() when the headers are complete, for each chunk of the body,
  * at the end of the request, and after a suspended connection is resumed. This file works around
- * the following behaviors of version 0.9.75, which README.md describes in more detail:
+ * the following behaviors of the library, which README.md describes in more detail:
  *
  *   - It percent-decodes the path, which loses %2F and %00 in keys. The raw target is therefore
  *     taken from the URI log callback.
- *   - It silently drops a request whose query has too many arguments. The query is therefore hidden
- *     from it, and no exchange is allocated before handle_request() is called.
+ *   - It abandons a request whose query has too many parameters without calling end_exchange().
+ *     No exchange is therefore allocated before handle_request() is called.
  *   - It aborts if it is stopped while a connection is suspended.
  *   - It does not accept a response while it is reading the body.
  *   - It closes the connection if a response is queued in the first call, and a client that is
@@ -52,8 +52,8 @@ static_assert(CONNECTION_MEMORY_BYTES >= 2 * HEAD_BYTES_MAX,
 struct ops_http {
     struct MHD_Daemon *daemon;
 
-    /* The listening socket, or -1 after ops_http_stop. */
     int listen_fd;
+    bool is_stopped;
     char address[ADDRESS_BYTES];
 
     /* The options with defaults applied. `options.handler` points to the `handler` field below. */
@@ -95,7 +95,6 @@ static enum MHD_Result dispatch_request(struct ops_http *http, struct exchange *
 static enum MHD_Result continue_exchange(struct ops_http *http, struct exchange *exchange);
 static enum MHD_Result queue_response(struct ops_http *http, struct exchange *exchange);
 static size_t skip_unescape(void *http, struct MHD_Connection *connection, char *text);
-static void reject_content_length(struct ops_http *http, bool too_large);
 static void log_library_message(void *http, const char *format, va_list arguments)
     __attribute__((format(printf, 2, 0)));
 
@@ -165,14 +164,17 @@ void ops_http_drain(struct ops_http *http)
 
 void ops_http_stop(struct ops_http *http)
 {
-    if (http->listen_fd < 0) {
+    if (http->is_stopped) {
         return;
     }
     ops_http_drain(http);
     MHD_socket listener = MHD_quiesce_daemon(http->daemon);
     NK_ASSERT(listener == http->listen_fd);
-    (void)close(listener);
-    http->listen_fd = -1;
+
+    /* libmicrohttpd may use the descriptor until the daemon has stopped, so it must remain open.
+     * Shutting it down makes the kernel refuse new connections. */
+    (void)shutdown(listener, SHUT_RDWR);
+    http->is_stopped = true;
 }
 
 void ops_http_close(struct ops_http **http_p)
@@ -186,6 +188,8 @@ void ops_http_close(struct ops_http **http_p)
         (void)poll(NULL, 0, 1);
     }
     MHD_stop_daemon(http->daemon);
+    (void)close(http->listen_fd);
+
     /* Check this only after the daemon has stopped, because until then the handler may still be
      * rejecting a late request. */
     NK_ASSERT(http->exchanges.pending_count == 0);
@@ -220,7 +224,8 @@ static enum nk_err start_daemon(struct ops_http *http)
         MHD_OPTION_CONNECTION_MEMORY_LIMIT, CONNECTION_MEMORY_BYTES, MHD_OPTION_NOTIFY_CONNECTION,
         on_connection_event, http, MHD_OPTION_URI_LOG_CALLBACK, save_raw_target, http,
         MHD_OPTION_NOTIFY_COMPLETED, end_exchange, http, MHD_OPTION_UNESCAPE_CALLBACK,
-        skip_unescape, http, MHD_OPTION_ARRAY, tls, MHD_OPTION_END);
+        skip_unescape, http, MHD_OPTION_STRICT_FOR_CLIENT, 1, MHD_OPTION_ARRAY, tls,
+        MHD_OPTION_END);
     nk_tls_release(&files);
     return http->daemon != NULL ? NK_OK : NK_IO;
 }
@@ -297,17 +302,18 @@ static struct link *link_of(struct MHD_Connection *connection)
     return info->socket_context;
 }
 
-/* Saves the raw target before libmicrohttpd parses it, and truncates the query in the library's
- * buffer so that the library does not parse the query. */
+/* Saves the raw target before libmicrohttpd parses it. */
 static void *save_raw_target(void *ctx, const char *target, struct MHD_Connection *connection)
 {
     struct ops_http *http = ctx;
     struct link *link = link_of(connection);
     link_set_target(link, target);
     link_mark_waiting(link, &http->waiting, nk_mono_us(&http->options.clock));
-    char *query = strchr((char *)(uintptr_t)target, '?');
-    if (query != NULL) {
-        query[1] = '\0';
+
+    /* If the parameters do not fit in its buffer, version 0.9.75 waits for more input instead of
+     * responding. The request is invalid in any case, so signal the end of the input. */
+    if (head_has_too_many_parameters(nk_bytes_of_string(target))) {
+        (void)shutdown(link->fd, SHUT_RD);
     }
     return NULL;
 }
@@ -387,6 +393,24 @@ static void end_exchange(void *ctx, struct MHD_Connection *connection, void **ex
     NK_ASSERT(before > 0);
 }
 
+/* Rejects a request with invalid trailer fields. Returns false if the connection must be closed
+ * instead, because the request already has a response that would keep it open. */
+static bool check_trailers(struct exchange *exchange)
+{
+    struct head trailers = {0};
+    (void)MHD_get_connection_values_n(exchange->connection, MHD_FOOTER_KIND, add_head_field,
+                                      &trailers);
+    const struct head_rejection *rejection = head_check_trailers(&trailers);
+    if (rejection == NULL) {
+        return true;
+    }
+    if (exchange_has_response(exchange)) {
+        return false;
+    }
+    exchange_reject(exchange, rejection);
+    return true;
+}
+
 static enum MHD_Result handle_request(void *ctx, struct MHD_Connection *connection, const char *url,
                                       const char *method, const char *version, const char *upload,
                                       size_t *upload_size, void **exchange_p)
@@ -407,6 +431,9 @@ static enum MHD_Result handle_request(void *ctx, struct MHD_Connection *connecti
         bool proceed = consume_body(http, exchange, nk_bytes_of(upload, *upload_size));
         *upload_size = 0;
         return proceed ? MHD_YES : MHD_NO;
+    }
+    if (exchange->stage == EXCHANGE_BODY && !check_trailers(exchange)) {
+        return MHD_NO;
     }
     if (exchange_has_response(exchange)) {
         return continue_exchange(http, exchange);
@@ -567,37 +594,11 @@ static size_t skip_unescape(void *ctx, struct MHD_Connection *connection, char *
     return strlen(text);
 }
 
-/* Sends the error response for an invalid Content-Length. libmicrohttpd rejects such a request
- * without calling handle_request(), and version 0.9.75 sends the headers of its error response
- * twice. The library logs the error before it responds, so this function is called from the log
- * callback. At that point, the offending request is the only request that has complete headers but
- * no exchange. */
-static void reject_content_length(struct ops_http *http, bool too_large)
-{
-    NK_LIST_FOR_EACH (struct link, link, &http->waiting, queue_node) {
-        const union MHD_ConnectionInfo *info =
-            MHD_get_connection_info(link->connection, MHD_CONNECTION_INFO_REQUEST_HEADER_SIZE);
-        if (link->target != NULL && info != NULL && info->header_size > 0) {
-            if (too_large) {
-                link_reject(link, MHD_HTTP_CONTENT_TOO_LARGE, "Content Too Large",
-                            "Content-Length is too large");
-            } else {
-                link_reject(link, MHD_HTTP_BAD_REQUEST, "Bad Request",
-                            "Content-Length is not a number");
-            }
-            return;
-        }
-    }
-}
-
 /* Logs a libmicrohttpd message. The level is debug because clients can trigger these messages at
  * will. */
 static void log_library_message(void *ctx, const char *format, va_list arguments)
 {
     struct ops_http *http = ctx;
-    if (strstr(format, "Content-Length") != NULL) {
-        reject_content_length(http, strstr(format, "Too large") != NULL);
-    }
     char text[256];
     int size = vsnprintf(text, sizeof text, format, arguments);
     if (size > 0) {

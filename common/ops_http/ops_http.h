@@ -4,10 +4,10 @@
  * /metrics and /settings from memory, without involving the event loop. A role can add routes on
  * the same port by providing a handler (see common/env/http.h).
  *
- * The server rejects some requests before the handler sees them: malformed headers (400),
- * unsupported transfer codings (501), targets over 4 KiB (414), headers over 8 KiB (431), bodies
- * over the handler's limit (413), and bodies that exceed the shared memory budget (429). A host
- * other than localhost may use at most half of that budget.
+ * The server rejects some requests before the handler sees them: malformed headers and unsupported
+ * transfer codings (400), targets over 4 KiB (414), headers over 8 KiB (431), bodies over the
+ * handler's limit (413), and bodies that exceed the shared memory budget (429). A host other than
+ * localhost may use at most half of that budget.
  *
  * README.md describes how slow clients are disconnected. */
 

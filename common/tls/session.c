@@ -68,11 +68,6 @@ void nk_tls_verify(void *session, struct nk_tls_client *out_client)
     gnutls_x509_crt_deinit(certificate);
 }
 
-void nk_tls_send(void *session, struct nk_bytes bytes)
-{
-    (void)gnutls_record_send(session, bytes.data, bytes.size);
-}
-
 /* Waits for the socket if `result` indicates that the call would block. Returns whether to
  * retry. */
 static bool wait_for_retry(gnutls_session_t session, ssize_t result, int timeout_ms)

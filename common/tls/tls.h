@@ -78,9 +78,6 @@ struct nk_tls_client {
 /* Verifies the client's certificate after the handshake. */
 void nk_tls_verify(void *session, struct nk_tls_client *out_client);
 
-/* Sends as much of `bytes` as possible without blocking. */
-void nk_tls_send(void *session, struct nk_bytes bytes);
-
 /* Performs a TLS handshake on a non-blocking socket, sends `request` and returns the number of
  * response bytes received. It is meant only for probing the local node, and does not verify the
  * server's certificate. */

@@ -373,7 +373,7 @@ class Bodies(HttpTest):
         for headers in ("Content-Length: 1\r\nContent-Length: 2\r\n",
                         "Transfer-Encoding: chunked\r\nContent-Length: 2\r\n",
                         "Content-Length: 2\r\nTransfer-Encoding : chunked\r\n",
-                        "X: y\r\n folded\r\nContent-Length: 2\r\n"):
+                        "X: y\r\n Content-Length: 2\r\n"):
             with self.subTest(headers):
                 head = f"PUT /kv/{path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}\r\n"
                 self.assertIn(b" 400 ", self.send_raw(head.encode() + b"1\r\na\r\n0\r\n\r\n")[:16])

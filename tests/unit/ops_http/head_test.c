@@ -36,7 +36,10 @@ struct lines_case {
     unsigned status;
 };
 
-#define CASE(text, wanted) {{(const uint8_t *)(text), sizeof(text) - 1}, wanted}
+#define CASE(text, wanted)                                                                         \
+    {                                                                                              \
+        {(const uint8_t *)(text), sizeof(text) - 1}, wanted                                        \
+    }
 
 static void check(const char *version, const struct lines_case *cases, size_t count)
 {
@@ -92,15 +95,15 @@ Test(ops_http_head, rejects_ambiguous_length_or_host)
         CASE("Host: x\r\nContent-Length: 0x1\r\n", 400),
         CASE("Host: x\r\nContent-Length: 1, 1\r\n", 400),
         CASE("Host: x\r\nContent-Length: 18446744073709551616\r\n", 400),
-        CASE("Host: x\r\nTransfer-Encoding: chunked \r\n", 501),
+        CASE("Host: x\r\nTransfer-Encoding: chunked \r\n", 400),
         CASE("Accept: x\r\n", 400),
         CASE("Host: x\r\nHost: x\r\n", 400),
         CASE("Host: x\r\nContent-Length: 1\r\nContent-Length: 1\r\n", 400),
         CASE("Host: x\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n", 400),
         CASE("Host: x\r\nTransfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n", 400),
-        CASE("Host: x\r\nTransfer-Encoding: gzip, chunked\r\n", 501),
-        CASE("Host: x\r\nTransfer-Encoding: xchunked\r\n", 501),
-        CASE("Host: x\r\nTransfer-Encoding:\r\n", 501),
+        CASE("Host: x\r\nTransfer-Encoding: gzip, chunked\r\n", 400),
+        CASE("Host: x\r\nTransfer-Encoding: xchunked\r\n", 400),
+        CASE("Host: x\r\nTransfer-Encoding:\r\n", 400),
     };
     check("HTTP/1.1", cases, NK_COUNT_OF(cases));
     static const struct lines_case old[] = {

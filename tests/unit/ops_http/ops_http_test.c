@@ -11,7 +11,10 @@
 
 TestSuite(ops_http, .timeout = 60);
 
-#define TEXT(text) {(const uint8_t *)(text), sizeof(text) - 1}
+#define TEXT(text)                                                                                 \
+    {                                                                                              \
+        (const uint8_t *)(text), sizeof(text) - 1                                                  \
+    }
 
 static struct fixture fixture;
 static struct reply reply;
@@ -41,7 +44,7 @@ Test(ops_http, passes_request_through_unchanged, .init = open_fixture, .fini = c
     send_request("GET /echo? HTTP/1.0\r\n\r\n");
     cr_expect_str_eq(reply.body, "GET\n/echo\n\n");
     send_request("PUT /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
-                 "3;x=y\r\nabc\r\n2\r\nde\r\n0\r\nTrailer: t\r\n\r\n");
+                 "3\r\nabc\r\n2\r\nde\r\n0\r\nTrailer: t\r\n\r\n");
     cr_expect_str_eq(reply.body, "PUT\n/echo\n\nabcde");
 }
 
@@ -73,121 +76,6 @@ Test(ops_http, trims_and_counts_headers, .init = open_fixture, .fini = close_fix
         cr_expect_null(reply_header(&reply, "X-Forged"));
         cr_expect_null(reply_header(&reply, "X-Broken"));
     }
-}
-
-/* Without the workaround, libmicrohttpd 0.9.75 drops such a request and never completes it. */
-Test(ops_http, accepts_many_query_arguments, .init = open_fixture, .fini = close_fixture)
-{
-    static char request[8192];
-    static const char first[] = "GET /echo?";
-    static const char last[] = " HTTP/1.1\r\nHost: x\r\n\r\n";
-    memset(request, '&', sizeof request);
-    memcpy(request, first, sizeof first - 1);
-    memcpy(request + 4000, last, sizeof last);
-    send_request(request);
-    cr_expect_eq(reply.status, 200);
-    cr_expect_eq(reply.body_size, strlen("GET\n/echo\n\n") + 4000 - (sizeof first - 1));
-}
-
-Test(ops_http, rejects_ambiguous_requests_and_closes, .init = open_fixture, .fini = close_fixture)
-{
-    static const struct {
-        struct nk_bytes request;
-        unsigned status;
-    } cases[] = {
-        {TEXT("GET /echo HTTP/1.1\r\n\r\n"), 400},
-        {TEXT("GET /echo HTTP/1.1\r\nHost: x\r\nHost: x\r\n\r\n"), 400},
-        {TEXT("GET /echo HTTP/1.1\nHost: x\n\n"), 400},
-        {TEXT("GET /ec\0ho HTTP/1.1\r\nHost: x\r\n\r\n"), 400},
-        {TEXT("GET /echo\0?&&&&& HTTP/1.1\r\nHost: x\r\n\r\n"), 400},
-        {TEXT("GET /echo\0HTTP/1.1\0?&& HTTP/1.1\r\nHost: x\r\n\r\n"), 400},
-        {TEXT("GET\0X /echo HTTP/1.1\r\nHost: x\r\n\r\n"), 400},
-        {TEXT("GET  /echo HTTP/1.1\r\nHost: x\r\n\r\n"), 400},
-        {TEXT("GET /e cho HTTP/1.1\r\nHost: x\r\n\r\n"), 400},
-        {TEXT("GET /e\tcho HTTP/1.1\r\nHost: x\r\n\r\n"), 400},
-        {TEXT("GET /echo\r\nHost: x\r\n\r\n"), 400},
-        {TEXT("GET /echo HTTP/1.1\r\nHost: x\r\nX : y\r\n\r\n"), 400},
-        {TEXT("GET /echo HTTP/1.1\r\nHost: x\r\n folded: y\r\n\r\n"), 400},
-        {TEXT("GET /echo HTTP/1.1\r\nHost: x\r\nX: y\r\n folded\r\n\r\n"), 400},
-        {TEXT("GET /echo HTTP/1.1\r\nHost: x\r\nX: a\0b\r\n\r\n"), 400},
-        {TEXT("GET /echo HTTP/1.1\r\nHost: x\r\nno colon\r\n\r\n"), 400},
-        {TEXT("GET /echo HTTP/2.0\r\nHost: x\r\n\r\n"), 505},
-        {TEXT("PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\nContent-Length: 1\r\n\r\na"),
-         400},
-        {TEXT("PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nContent-Length: 1\r\n\r\na"),
-         400},
-        {TEXT("PUT /echo HTTP/1.1\r\nHost: x\r\nContent: 1\r\n -Length\r\n\r\na"), 400},
-        {TEXT("PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: +1\r\n\r\na"), 400},
-        {TEXT("PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 1, 1\r\n\r\na"), 400},
-        {TEXT("PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length:\r\n\r\na"), 400},
-        {TEXT("PUT /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\nContent-Length: 3\r\n"
-              "\r\n1\r\na\r\n0\r\n\r\n"),
-         400},
-        {TEXT("PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\nTransfer-Encoding: chunked\r\n"
-              "\r\n1\r\na\r\n0\r\n\r\n"),
-         400},
-        {TEXT("PUT /echo HTTP/1.0\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\n"), 400},
-        {TEXT("PUT /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding : chunked\r\n\r\n0\r\n\r\n"),
-         400},
-        {TEXT("PUT /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: xchunked\r\n\r\n0\r\n\r\n"),
-         501},
-        {TEXT("PUT /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n"),
-         501},
-        {TEXT("PUT /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n"), 400},
-        {TEXT("PUT /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n-1\r\n"), 400},
-        {TEXT("PUT /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
-              "fffffffffffffffff\r\n"),
-         413},
-    };
-    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        int fd = fixture_connect(&fixture);
-        fixture_send_bytes(fd, cases[i].request);
-        fixture_receive(fd, &reply);
-        cr_expect_eq(reply.status, cases[i].status, "case %zu: %u", i, reply.status);
-        const char *connection = reply_header(&reply, "Connection");
-        cr_expect(connection != NULL && strcmp(connection, "close") == 0, "case %zu", i);
-        (void)close(fd);
-    }
-    cr_expect_eq(fixture.request_count, 0);
-}
-
-/* The invalid request follows a valid one on its connection, while another connection is in the
- * middle of a request. */
-Test(ops_http, invalid_content_length_gets_one_response, .init = open_fixture,
-     .fini = close_fixture)
-{
-    static const struct {
-        const char *value;
-        unsigned status;
-    } cases[] = {{"x", 400},
-                 {"+1", 400},
-                 {"-1", 400},
-                 {"1x", 400},
-                 {"1, 1", 400},
-                 {"", 400},
-                 {"99999999999999999999999", 413}};
-    int other = fixture_connect(&fixture);
-    fixture_send(other, "PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nh");
-    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        char request[128];
-        (void)snprintf(request, sizeof request,
-                       "PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: %s\r\n\r\n",
-                       cases[i].value);
-        int fd = fixture_connect(&fixture);
-        fixture_send(fd, "GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
-        fixture_receive(fd, &reply);
-        cr_expect_eq(reply.status, 200);
-        fixture_send(fd, request);
-        fixture_receive(fd, &reply);
-        cr_expect_eq(reply.status, cases[i].status, "%s: %u", cases[i].value, reply.status);
-        cr_expect_not_null(strstr(reply.body, "\"error\":\"Content-Length is "), "%s", reply.body);
-        cr_expect(fixture_is_closed(fd), "%s", cases[i].value);
-        (void)close(fd);
-    }
-    fixture_send(other, "i");
-    fixture_receive(other, &reply);
-    cr_expect_eq(reply.status, 200);
-    (void)close(other);
 }
 
 Test(ops_http, rejects_long_targets_and_headers_with_json, .init = open_fixture,
@@ -592,9 +480,23 @@ Test(ops_http, stop_completes_pending_requests, .init = open_fixture, .fini = cl
     (void)close(fd);
 }
 
+Test(ops_http, stop_refuses_new_connections, .init = open_fixture, .fini = close_fixture)
+{
+    int fd = fixture_connect(&fixture);
+    struct sockaddr_in server;
+    socklen_t size = sizeof server;
+    cr_assert_eq(getpeername(fd, (struct sockaddr *)&server, &size), 0);
+    ops_http_stop(fixture.http);
+    int late = socket(AF_INET, SOCK_STREAM, 0);
+    cr_assert_geq(late, 0);
+    cr_expect_eq(connect(late, (const struct sockaddr *)&server, size), -1);
+    (void)close(late);
+    (void)close(fd);
+}
+
 Test(ops_http, closes_during_partial_requests, .init = open_fixture)
 {
-    /* libmicrohttpd drops this request despite the workaround (see README.md). */
+    /* libmicrohttpd 0.9.75 abandons this request (see README.md). */
     static char dropped[4000] = "GET /echo\0?";
     memset(dropped + 11, '&', sizeof dropped - 11);
     static const char end[] = " HTTP/1.1\r\nHost: x\r\n\r\n";
