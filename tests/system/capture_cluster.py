@@ -12,17 +12,16 @@ memtables, the fixture has each kind in tables and in the Raft log. When a relea
 state, record it here and check it in cluster_upgrade_test.py."""
 
 import json
-import os
 import pathlib
 import subprocess
-import sys
 import tarfile
 import time
 import unittest
 
 from google.protobuf import json_format
 
-from support import clients, harness, keys, network, operated_cluster, sharding
+from support import clients, harness, keys, network, sharding
+from support.cluster import Cluster
 
 VERSION = harness.version()
 GOLDEN = harness.SOURCE / "tests/golden/cluster"
@@ -61,13 +60,15 @@ class Capture(unittest.TestCase):
         self.assertFalse((GOLDEN / f"{VERSION}.json").exists(),
                          f"the fixture of {VERSION} exists; raise the version and build again")
         self.keys = keys.Keys()
+        network.require_private_namespace()
         subprocess.run(["mount", "-t", "tmpfs", "fixture", ROOT], check=True)
         self.target = ROOT / "backups"
         self.target.mkdir()
-        self.cluster = operated_cluster.Cluster(
+        self.cluster = Cluster(
             self, *self.keys.secret,
             *keys.settings(backup__target=self.target, raft__segment_bytes="4MiB",
-                           lsm__memtable_bytes="64KiB"), shards=SHARDS)
+                           lsm__memtable_bytes="64KiB"),
+            shards=SHARDS, network=network.Network(self))
         self.nodes = self.cluster.bootstrap(prepare=self.set_data_dir)
         self.client = clients.connect(self, self.nodes[0].rpc_address)
         self.entries = {}
@@ -78,9 +79,7 @@ class Capture(unittest.TestCase):
         node.data_dir = ROOT / node.node_id
 
     def ctl(self, *words):
-        status, output = self.cluster.ctl(*words, "--secret-file", self.keys.secret_file)
-        self.assertEqual(status, 0, self.cluster.last_command)
-        return output
+        return self.cluster.json(*words, "--secret-file", self.keys.secret_file)
 
     def record(self, key, text, version, repeat=1, ttl_ms=0):
         self.entries[key] = {"text": text, "repeat": repeat, "ttl_ms": ttl_ms,
@@ -185,7 +184,7 @@ class Capture(unittest.TestCase):
 
     def add_and_decommission_node(self):
         """Leaves membership changes in the logs, and a removed node in the registry."""
-        node = self.cluster.add_node(3)
+        node = self.cluster.add_node()
         self.set_data_dir(node)
         self.cluster.start(node)
         harness.wait_for(lambda: any(node.node_id in replicas
@@ -231,7 +230,4 @@ class Capture(unittest.TestCase):
 
 
 if __name__ == "__main__":
-    if "--inside" not in sys.argv:
-        os.execvp("unshare", [*harness.mount_namespace(), "--net", sys.executable, "-B", *sys.argv,
-                              "--inside"])
     network.main()

@@ -4,7 +4,8 @@ import unittest
 
 import grpc
 
-from support import clients, harness, keys, operated_cluster, sharding
+from support import clients, harness, keys, sharding
+from support.cluster import Cluster
 
 MIB = 1 << 20
 RESPONSE_BYTES_MAX = 4 * MIB
@@ -64,7 +65,7 @@ class OneNode(BatchTest, harness.NodeTest):
     def test_each_operation_has_the_status_of_the_single_call(self):
         for name in (b"mixed/read", b"mixed/deleted", b"mixed/guarded"):
             self.client.put(key=name, value=b"old")
-        conflicts = operated_cluster.metric(self.node, "kv_requests_total", status="conflict")
+        conflicts = self.node.metric("kv_requests_total", "gateway", status="conflict")
         results = self.batch(self.client, [
             get(b"mixed/read", consistency="linearizable"), get(b"mixed/missing"),
             put(b"mixed/expiring", ttl_ms=600_000), delete(b"mixed/deleted"),
@@ -74,7 +75,7 @@ class OneNode(BatchTest, harness.NodeTest):
         self.assertEqual(results[0].get.value, b"old")
         self.assertFalse(results[1].get.HasField("version"))
         self.assertTrue(results[3].delete.tombstoned)
-        self.assertEqual(operated_cluster.metric(self.node, "kv_requests_total", status="conflict"),
+        self.assertEqual(self.node.metric("kv_requests_total", "gateway", status="conflict"),
                          conflicts + 1)
         with self.assertRaises(grpc.RpcError) as single:
             self.client.put(key=b"mixed/guarded", value=b"value", if_match=(99, 99))
@@ -177,20 +178,15 @@ class UnavailableShards(BatchTest):
     SHARDS = 6
 
     def setUp(self):
-        nodes = harness.make_cluster(self._testMethodName[:40], 2, "--replication-factor", "1",
-                                     "--total-shards", str(self.SHARDS))
-        operated_cluster.Cluster.start(*nodes)
-        for node in nodes:
-            self.addCleanup(node.kill)
+        cluster = Cluster(self, "--replication-factor", "1", size=2, shards=self.SHARDS).start()
+        nodes = cluster.nodes
         self.client = clients.connect(self, nodes[0].rpc_address)
         self.keys = sharding.one_key_per_shard(self.SHARDS)
         self.expect_codes(self.batch(self.client, [put(key) for key in self.keys.values()]),
                           *["OK"] * self.SHARDS)
 
         def leaders():
-            shards = operated_cluster.page(nodes[0], "gateway", "/meta/cluster")["shards"]
-            found = {shard["id"]: replica["node_id"] for shard in shards
-                     for replica in shard["replicas"] if replica["leader"]}
+            found = cluster.leaders()
             return len(found) == self.SHARDS and found
         owners = harness.wait_for(leaders, "every shard to have a leader")
         self.node, self.other = nodes
@@ -216,13 +212,13 @@ class UnavailableShards(BatchTest):
             request = self.client.request("Kv", "Batch", {"ops": [put(self.local[0]),
                                                                   get(self.remote[0])]})
             call = self.client.method("Kv", "Batch").future(request, timeout=600)
-            harness.wait_for(lambda: operated_cluster.metric(self.node, "gateway_batch_bytes") > 0,
+            harness.wait_for(lambda: self.node.metric("gateway_batch_bytes", "gateway") > 0,
                              "the batch to arrive")
             return call
 
         self.other.kill()
         start_waiting_batch().cancel()
-        harness.wait_for(lambda: operated_cluster.metric(self.node, "gateway_batch_bytes") == 0,
+        harness.wait_for(lambda: self.node.metric("gateway_batch_bytes", "gateway") == 0,
                          "the batch to be released")
 
         call = start_waiting_batch()

@@ -4,15 +4,28 @@ their first gateway is killed."""
 import os
 import shutil
 import subprocess
+import unittest
 
-from support import harness, manifests, secure_cluster
+from support import harness, manifests
+from support.cluster import Cluster
+from support.keys import Keys
 
 CLIENTS = harness.SOURCE / "proto/clients"
 GO_LIBRARIES = "/usr/share/gocode/src/google.golang.org"
 
 
 @harness.long_only("client-examples")
-class Examples(secure_cluster.SecureCluster):
+class Examples(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.keys = Keys()
+        cls.cluster = Cluster(cls, shards=4, credentials=cls.keys)
+        cls.nodes = cls.cluster.nodes
+        cls.addresses = [node.endpoint for node in cls.nodes]
+
+    def setUp(self):
+        self.cluster.restore_redundancy()
+
     def check_example(self, key, *command):
         def run():
             return subprocess.check_output(

@@ -570,9 +570,7 @@ class DegradedNode(unittest.TestCase):
     def connect(self, node):
         """Returns a new client. Call this again after a restart, because the old channel might not
         detect the restart until a call fails."""
-        client = clients.StubClient(clients.channel(node.rpc_address))
-        self.addCleanup(client.close)
-        return client
+        return clients.connect(self, node.rpc_address)
 
     def expect_error(self, code, prefix, call, **fields):
         with self.assertRaises(grpc.RpcError) as raised:

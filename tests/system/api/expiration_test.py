@@ -8,7 +8,7 @@ import time
 
 import grpc
 
-from support import backups, clients, harness, operated_cluster
+from support import backups, clients, harness
 
 kv = clients.stub_module("norikv.v1.kv_pb2")
 
@@ -30,8 +30,7 @@ class Copy:
     def __init__(self, case, node, prefix):
         self.keys = set()
         self.expired = set()
-        client = clients.StubClient(clients.channel(node.rpc_address))
-        case.addCleanup(client.close)
+        client = clients.connect(case, node.rpc_address)
         request = kv.WatchRequest(range={"prefix": prefix}, send_initial_state=True, keys_only=True)
         self._stream = client.method("Kv", "Watch")(request,
                                                     timeout=MASS_LOAD_S + 2 * harness.TIMEOUT_S)
@@ -66,13 +65,13 @@ def make_keys(prefix, count):
 
 
 def wait_for_metric(nodes, name, value):
-    harness.wait_for(lambda: all(operated_cluster.metric(node, name) == value for node in nodes),
+    harness.wait_for(lambda: all(node.metric(name, "gateway") == value for node in nodes),
                      f"{name} to be {value}")
 
 
 class Expiration(backups.Test):
     def test_only_keys_that_are_not_rewritten_expire(self):
-        cluster = self.cluster("node")
+        cluster = self.start_cluster()
         copy = Copy(self, cluster.nodes[0], b"")
         cluster.call("put", key=b"renewed", ttl_ms=TTL_MS)
         cluster.call("put", key=b"renewed", ttl_ms=3_600_000)
@@ -88,19 +87,19 @@ class Expiration(backups.Test):
         self.assertEqual(copy.keys, {b"renewed", b"permanent"})
 
     def test_replicas_that_were_rebuilt_or_elected_later_sweep_the_same_keys(self):
-        cluster = self.cluster("three", 3, 4, "raft.retained_log_bytes=0",
-                               "raft.snapshot_entry_count=1")
+        cluster = self.start_cluster(3, 4, "raft.retained_log_bytes=0",
+                                     "raft.snapshot_entry_count=1")
         first, second, rebuilt = cluster.nodes
         lasting = make_keys(b"lasting/", 50)
         put_all(cluster.client(), lasting, 3_600_000)
-        harness.wait_for(lambda: harness.ok_to_stop(rebuilt), "ok-to-stop")
+        cluster.wait_ok_to_stop(rebuilt)
         rebuilt.kill()
         shutil.rmtree(rebuilt.data_dir)
         rebuilt.start()
         wait_for_metric([rebuilt], "kv_expiration_index_records", len(lasting))
-        snapshots = operated_cluster.metric(rebuilt, "shardhost_snapshots_installed_total")
+        snapshots = rebuilt.metric("shardhost_snapshots_installed_total", "gateway")
         self.assertGreater(snapshots, 0)
-        harness.wait_for(lambda: harness.ok_to_stop(first), "ok-to-stop")
+        cluster.wait_ok_to_stop(first)
 
         copy = Copy(self, second, b"")
         expiring = make_keys(b"expiring/", 50)
@@ -112,8 +111,8 @@ class Expiration(backups.Test):
         wait_for_metric(cluster.nodes, "kv_expiration_index_records", len(lasting))
 
     def test_restored_keys_expire(self):
-        old = self.cluster("old")
-        new = self.cluster("new", 1, 3)
+        old = self.start_cluster()
+        new = self.start_cluster(1, 3)
         keys = make_keys(b"key/", 20)
         copy = Copy(self, old.nodes[0], b"copy/")
         expires = time.monotonic() + RESTORED_TTL_MS / 1000
@@ -128,8 +127,8 @@ class Expiration(backups.Test):
         wait_for_metric(new.nodes, "kv_expiration_index_records", 0)
 
     def test_mass_expiration_does_not_disturb_clients(self):
-        cluster = self.cluster("mass", 3, MASS_SHARDS)
-        harness.wait_for(lambda: harness.ok_to_stop(cluster.nodes[0]), "ok-to-stop")
+        cluster = self.start_cluster(3, MASS_SHARDS)
+        cluster.wait_ok_to_stop(cluster.nodes[0])
         client = cluster.client()
         deadline = time.monotonic() + MASS_LOAD_S
 
@@ -147,10 +146,6 @@ class Expiration(backups.Test):
             self.assertLess(time.monotonic(), deadline - 1, "the keys were written too slowly")
         time.sleep(max(0, deadline - 1 - time.monotonic()))
 
-        def count_elections():
-            return sum(operated_cluster.metric(node, "raft_elections_total")
-                       for node in cluster.nodes)
-
         serials = itertools.count()
         failures, latencies = [], []
 
@@ -165,8 +160,8 @@ class Expiration(backups.Test):
                 failures.append(f"{error.code()} {error.details()}")
             latencies.append(time.monotonic() - started)
 
-        elections = count_elections()
-        with backups.repeating(send_requests), backups.repeating(send_requests):
+        elections = harness.elections(cluster.nodes)
+        with harness.repeating(send_requests), harness.repeating(send_requests):
             copy.wait_until_expired(watched)
             wait_for_metric(cluster.nodes, "kv_expired_keys_total", MASS_KEYS)
             drained_s = time.monotonic() - deadline
@@ -176,11 +171,11 @@ class Expiration(backups.Test):
         self.assertEqual(failures, [])
         self.assertEqual(copy.keys, set())
         if harness.LONG:
-            self.assertEqual(count_elections(), elections)
+            self.assertEqual(harness.elections(cluster.nodes), elections)
 
     @harness.long_only("expiration")
     def test_events_arrive_within_a_second(self):
-        cluster = self.cluster("prompt", 3, 4)
+        cluster = self.start_cluster(3, 4)
         copy = Copy(self, cluster.nodes[0], b"")
         for key in make_keys(b"key/", 40):
             cluster.call("put", key=key, ttl_ms=100)

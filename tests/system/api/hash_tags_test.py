@@ -3,7 +3,7 @@ converts the data between clusters with different settings."""
 
 import json
 
-from support import backups, harness, operated_cluster, sharding
+from support import backups, harness, sharding
 
 SHARDS = 8
 DISABLED = "cluster.hash_tags=false"
@@ -12,8 +12,7 @@ UNTAGGED = {key: b"value of " + key for key in (b"plain", b"open{", b"}reversed{
 
 
 def written_shards(cluster):
-    return {shard["id"] for shard in
-            operated_cluster.page(cluster.nodes[0], "gateway", "/health")["shards"]}
+    return {shard["id"] for shard in cluster.nodes[0].page("gateway", "/health")["shards"]}
 
 
 def mismatched_settings(cluster):
@@ -39,7 +38,7 @@ class HashTags(backups.Test):
         node.start()
 
     def test_keys_with_one_tag_share_a_shard_which_is_listed_first_by_size(self):
-        cluster = self.cluster("tags", 1, SHARDS)
+        cluster = self.start_cluster(1, SHARDS)
         cluster.fill(TAGGED)
         self.expect_placement(cluster, TAGGED, True)
         self.assertEqual(len(written_shards(cluster)), 1)
@@ -61,7 +60,7 @@ class HashTags(backups.Test):
         self.assertEqual(mismatched_settings(cluster), 1)
 
     def test_a_cluster_without_tags_ignores_the_default(self):
-        cluster = self.cluster("no-tags", 1, SHARDS, DISABLED)
+        cluster = self.start_cluster(1, SHARDS, DISABLED)
         cluster.fill(TAGGED)
         self.restart(cluster, "cluster.hash_tags=true")
         self.assertEqual(cluster.mismatched_keys(TAGGED), [])
@@ -69,7 +68,7 @@ class HashTags(backups.Test):
         self.assertEqual(mismatched_settings(cluster), 0)
 
     def test_nodes_that_disagree_do_not_bootstrap(self):
-        cluster = backups.Cluster(self, "disagree", 2, 1)
+        cluster = self.create_cluster(2, 1)
         first, second = cluster.nodes
         second.flags = (*second.flags, "--set", DISABLED)
         for node in cluster.nodes:
@@ -80,8 +79,7 @@ class HashTags(backups.Test):
     def test_a_restore_places_the_keys_for_the_new_cluster(self):
         values = {**TAGGED, **UNTAGGED}
         for source_tags in (False, True):
-            source = self.cluster(f"source-{source_tags}", 1, SHARDS,
-                                  f"cluster.hash_tags={json.dumps(source_tags)}")
+            source = self.start_cluster(1, SHARDS, f"cluster.hash_tags={json.dumps(source_tags)}")
             source.fill(values)
             retried = [{"key": key, "value": values[key], "idempotency_key": key.decode()}
                        for key in (b"plain", b"cart/{42}/item0", b"cart/{42}/item1")]
@@ -91,8 +89,7 @@ class HashTags(backups.Test):
             source.destroy()
 
             for tags, shards in ((not source_tags, SHARDS), (source_tags, 5)):
-                target = self.cluster(f"target-{source_tags}-{tags}", 1, shards,
-                                      f"cluster.hash_tags={json.dumps(tags)}")
+                target = self.start_cluster(1, shards, f"cluster.hash_tags={json.dumps(tags)}")
                 warning = target.json("restore", backup_id).get("warning", "")
                 self.assertEqual("cluster.hash_tags differs" in warning, tags != source_tags)
                 self.assertEqual(target.mismatched_keys(values), [])

@@ -13,7 +13,7 @@ import unittest
 
 import grpc
 
-from support import clients, harness, keys, network, operated_cluster
+from support import clients, harness, keys, network
 
 kv = clients.stub_module("norikv.v1.kv_pb2")
 
@@ -173,7 +173,7 @@ class Watches:
         return process
 
     def wait_for_open_watches(self, count):
-        harness.wait_for(lambda: operated_cluster.metric(self.node, "gateway_key_watches") == count,
+        harness.wait_for(lambda: self.node.metric("gateway_key_watches", "gateway") == count,
                          f"{count} open watches")
 
 

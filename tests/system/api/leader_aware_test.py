@@ -6,7 +6,6 @@ can only reach the nodes through a TCP load balancer."""
 
 import contextlib
 import json
-import os
 import random
 import socket
 import subprocess
@@ -14,7 +13,8 @@ import sys
 import threading
 import unittest
 
-from support import harness
+from support import harness, namespaces
+from support.cluster import Cluster
 from support.leader_aware import LeaderAwareClient
 from support.sharding import shard_of
 
@@ -50,16 +50,9 @@ def run_client(seeds):
 class LeaderAware(unittest.TestCase):
     def start(self, node_class):
         """Starts the first node alone, and then starts the others with the first as their seed."""
-        self.nodes = harness.make_cluster(self._testMethodName, 3, node_class=node_class)
-        self.addCleanup(lambda: [node.kill() for node in self.nodes])
-        first, *others = self.nodes
-        first.flags = ("--total-shards", str(TOTAL_SHARDS))
-        first.start()
-        for node in others:
-            node.flags = (*first.flags, "--seed-nodes", f"127.0.0.1:{first.rpc_port}")
-            node.start(wait=False)
-        for node in others:
-            node.wait_ready()
+        cluster = Cluster(self, size=1, shards=TOTAL_SHARDS, node_class=node_class).start()
+        cluster.start(cluster.add_node(), cluster.add_node())
+        self.nodes = cluster.nodes
 
     def expect_service_during_restarts(self, process):
         self.assertEqual(process.stdout.readline(), "ready\n")
@@ -77,7 +70,7 @@ class LeaderAware(unittest.TestCase):
         self.assertEqual([shard_of(key, 1024) for key in (b"hello", b"user:123", b"")],
                          [309, 928, 332])
         self.start(harness.Node)
-        seeds = [f"127.0.0.1:{node.rpc_port}" for node in self.nodes]
+        seeds = [node.endpoint for node in self.nodes]
         with subprocess.Popen([sys.executable, "-B", __file__, "--client", *seeds],
                               stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
             self.expect_service_during_restarts(process)
@@ -92,7 +85,7 @@ class LeaderAware(unittest.TestCase):
             self.assertEqual(sorted(warned), ["anonymous", "bus", "plaintext"])
         ours, theirs = socket.socketpair(socket.AF_UNIX)
         with ours, subprocess.Popen(
-                ["unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]), "--net",
+                [*namespaces.unshare("--net"),
                  sys.executable, "-B", __file__, "--client-behind", str(theirs.fileno())],
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
                 pass_fds=(theirs.fileno(),)) as process:
@@ -147,4 +140,4 @@ if __name__ == "__main__":
     elif sys.argv[1:2] == ["--client-behind"]:
         print(json.dumps(run_client_behind_balancer(int(sys.argv[2]))))
     else:
-        harness.main()
+        namespaces.main()

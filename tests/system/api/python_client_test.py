@@ -18,15 +18,17 @@ from unittest import mock
 import grpc
 from grpc import StatusCode
 
-from support import backups, harness, secure_cluster
+from support import cluster, harness
+from support.keys import Keys
 
 PACKAGE = harness.SOURCE / "proto/clients/python"
 sys.path.insert(0, str(PACKAGE))
 
-from norikv_client import (ABSENT, TLS, BatchError, Check, Client, ConflictError, Counter, Delete,
-                           Entry, Error, EventType, Get, Increment, LockLostError,
-                           LockTimeoutError, Put, TxnConflictError, UnavailableError)
-from norikv_client._connection import MAX_SILENCE, Backoff
+# The package can be imported only after its directory has been added to the path.
+from norikv_client import (  # noqa: E402
+    ABSENT, TLS, BatchError, Check, Client, ConflictError, Counter, Delete, Entry, Error, EventType,
+    Get, Increment, LockLostError, LockTimeoutError, Put, TxnConflictError, UnavailableError)
+from norikv_client._connection import MAX_SILENCE, Backoff  # noqa: E402
 
 HISTORY_MIB = 4
 
@@ -149,12 +151,8 @@ class DegradedGateway(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls):
-        cls.nodes = harness.make_cluster(cls.__name__, 3, "--total-shards", "1",
-                                         "--set", "raft.max_pending_read_index=1")
-        for node in cls.nodes:
-            cls.addClassCleanup(node.start(wait=False).kill)
-        for node in cls.nodes:
-            node.wait_ready()
+        cls.nodes = cluster.Cluster(cls, "--set", "raft.max_pending_read_index=1",
+                                    shards=1).start().nodes
         cls.addresses = [node.rpc_address for node in cls.nodes]
         cls.node = cls.nodes[0]
 
@@ -186,7 +184,7 @@ class DegradedGateway(unittest.TestCase):
     def test_a_timeout_causes_no_failover_while_other_calls_succeed(self):
         kv = self.client(CallProxy(self, self.node, ignored="Put").address)
         kv.get("a")
-        with self.assertNoLogs("norikv_client"), backups.repeating(lambda: kv.get("a")):
+        with self.assertNoLogs("norikv_client"), harness.repeating(lambda: kv.get("a")):
             self.assertRaises(UnavailableError, kv.with_timeout(MAX_SILENCE + 0.1).put, "a", "b")
 
     def test_short_calls_eventually_leave_a_frozen_gateway(self):
@@ -242,11 +240,17 @@ class DegradedGateway(unittest.TestCase):
         self.assertRaises(LockTimeoutError, in_background(kv.lock("taken", wait=0.2).__enter__))
 
 
-class Cluster(secure_cluster.SecureCluster):
-    flags = ("--set", f"watch.history_bytes={HISTORY_MIB}MiB")
+class Cluster(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.keys = Keys()
+        cls.cluster = cluster.Cluster(cls, "--set", f"watch.history_bytes={HISTORY_MIB}MiB",
+                                      shards=4, credentials=cls.keys)
+        cls.nodes = cls.cluster.nodes
+        cls.addresses = [node.endpoint for node in cls.nodes]
 
     def setUp(self):
-        super().setUp()
+        self.cluster.restore_redundancy()
         self.kv = self.client()
 
     def client(self, addresses=None, **options):
@@ -441,7 +445,7 @@ class Cluster(secure_cluster.SecureCluster):
         self.kv.txn([Delete("{s}/a"), Put("{s}/b", "3")])
         for _ in range(HISTORY_MIB + 1):
             self.kv.put("{s}filler", bytes(1 << 20))
-        self.start_stopped_nodes()
+        self.cluster.restore_redundancy()
         # A replica that lags behind could still have the missed events in its history.
         version = self.kv.put("{s}filler", "")
         for kv in map(self.client, self.addresses):
@@ -554,7 +558,7 @@ class Cluster(secure_cluster.SecureCluster):
         watcher = in_background(record_events)
         try:
             for node in self.nodes * (10 if harness.LONG else 1):
-                for step in (node.kill, self.start_stopped_nodes):
+                for step in (node.kill, self.cluster.restore_redundancy):
                     wait_for_events({key: value + 3 for key, value in expected_values().items()})
                     step()
         finally:

@@ -40,8 +40,7 @@ class OneNode(harness.NodeTest, clients.Assertions):
     flags = ("--total-shards", str(SHARDS), *keys.settings(lsm__memtable_bytes="64KiB"))
 
     def setUp(self):
-        self.client = clients.StubClient(clients.channel(self.node.rpc_address))
-        self.addCleanup(self.client.close)
+        self.client = clients.connect(self, self.node.rpc_address)
         self.scan = self.client.scan
 
     def fill(self, values, **fields):
@@ -157,8 +156,7 @@ class Permissions(clients.Assertions):
                             *secrets.secret, *keys.settings(
                                 auth__required="true", auth__admin_token_file=secrets.root_file))
         self.addCleanup(node.kill)
-        client = clients.StubClient(clients.channel(node.start().rpc_address))
-        self.addCleanup(client.close)
+        client = clients.connect(self, node.start().rpc_address)
 
         def call(token, service, method, **fields):
             return client.method(service, method)(client.request(service, method, fields),
@@ -196,7 +194,7 @@ class Clusters(backups.Test, clients.Assertions):
     VALUES = {b"key%03d" % i: b"%d" % i * 2000 for i in range(100)}
 
     def test_three_nodes_serve_every_level_and_fail_without_a_quorum(self):
-        cluster = self.cluster("three", 3, SHARDS, "limits.request_timeout_ms=1000")
+        cluster = self.start_cluster(3, SHARDS, "limits.request_timeout_ms=1000")
         cluster.fill(self.VALUES)
 
         def scan(**fields):
@@ -221,7 +219,7 @@ class Clusters(backups.Test, clients.Assertions):
                          "the last node to serve a stale scan")
 
     def test_a_corrupt_shard_fails_only_the_scans_that_need_it(self):
-        cluster = self.cluster("corrupt", 1, 4)
+        cluster = self.start_cluster(1, 4)
         node = cluster.nodes[0]
         cluster.fill(self.VALUES)
         cluster.back_up()
@@ -241,7 +239,7 @@ class Clusters(backups.Test, clients.Assertions):
                          [key for key in self.VALUES if sharding.shard_of(key, 4) % 2 == 1])
 
     def test_scans_fail_until_a_restore_and_do_not_activate_shards(self):
-        old = self.cluster("old", 1, SHARDS)
+        old = self.start_cluster(1, SHARDS)
         self.assertEqual(keys_of(old.client().scan), [])
         old.fill({b"only": b"v"})
         self.assertEqual(keys_of(old.client().scan, consistency="linearizable"), [b"only"])
@@ -250,7 +248,7 @@ class Clusters(backups.Test, clients.Assertions):
                          {f"shard-{SHARDS}"}, {f"shard-{sharding.shard_of(b'only', SHARDS)}"})
         old.destroy()
 
-        new = backups.Cluster(self, "new", 1, SHARDS, *self.settings, "backup.await_restore=true")
+        new = self.create_cluster(1, SHARDS, *self.settings, "backup.await_restore=true")
         new.start()
         self.expect_status("UNAVAILABLE", "RESTORING", new.client().scan)
         new.json("restore", backup)

@@ -293,7 +293,7 @@ class Settings(Case):
         self.assertLess(client.put(key=b"{t}marker").version.index - before, len(cases))
 
 
-class ThreeNodes(members.Cluster):
+class ThreeNodes(members.Test):
     def test_replicates_a_transaction_of_the_maximum_size(self):
         value = bytes(range(256)) * 63 + bytes(230)
         keys = [b"{max}%03d" % i for i in range(128)]

@@ -59,8 +59,7 @@ class WatchTest(harness.NodeTest):
     keep_ports = True
 
     def setUp(self):
-        self.client = clients.StubClient(clients.channel(self.node.rpc_address))
-        self.addCleanup(self.client.close)
+        self.client = clients.connect(self, self.node.rpc_address)
 
     def watch(self, epoch=0):
         watch = Watch(self.client, epoch)

@@ -23,14 +23,14 @@ class ClonedCluster(backups.Test):
     def clone(self, original):
         """Returns a stopped cluster with a copy of the disk of `original`, which must be
         stopped."""
-        clone = backups.Cluster(self, "clone", 1, 4, *self.settings)
+        clone = self.create_cluster(1, 4, *self.settings)
         shutil.copytree(original.nodes[0].data_dir, clone.nodes[0].data_dir, dirs_exist_ok=True,
                         ignore=shutil.ignore_patterns("run"))
         return clone
 
     def start_original_and_clone(self):
         """Returns two clusters with diverged data, and a backup taken before the cloning."""
-        original = self.cluster("original")
+        original = self.start_cluster()
         original.fill(Values(20, 100))
         common = original.back_up()
         original.nodes[0].stop()
@@ -120,7 +120,7 @@ class ClonedCluster(backups.Test):
         self.expect_warning(clone)
 
     def start_slow_backup(self, rate):
-        original = self.cluster("original", 1, 4, f"backup.rate_limit_bytes_per_s={rate}")
+        original = self.start_cluster(1, 4, f"backup.rate_limit_bytes_per_s={rate}")
         original.fill(Values(20, 100))
         operation = original.admin("CreateBackup")
         harness.wait_for(lambda: self.files("*/objects/[0-9a-f]*"), "the first object")
@@ -151,7 +151,7 @@ class ClonedCluster(backups.Test):
                              set(self.files()))
 
     def test_a_clone_does_not_sweep_the_running_backup_of_the_original(self):
-        original = self.cluster("original")
+        original = self.start_cluster()
         original.fill(Values(20, 100))
         common = original.back_up()
         original.fill({b"name": b"original"})
@@ -182,7 +182,7 @@ class ClonedCluster(backups.Test):
     def test_a_backup_is_not_published_if_one_of_its_objects_was_deleted(self):
         s3 = FaultyS3(self)
         self.settings = s3.settings
-        cluster = self.cluster("original")
+        cluster = self.start_cluster()
         cluster.fill(Values(20, 100))
         first = cluster.back_up()
         reused = [key for key in s3.objects if "/objects/" in key]
@@ -206,7 +206,7 @@ class FailedClaims(backups.Test):
     def test_failed_backups_do_not_make_a_cluster_report_a_second_writer(self):
         s3 = FaultyS3(self)
         self.settings = s3.settings
-        cluster = self.cluster("original", 1, 1)
+        cluster = self.start_cluster(1, 1)
         cluster.fill({b"name": b"original"})
         backup_ids = [cluster.back_up()]
         outages = {
@@ -230,10 +230,10 @@ class FailedClaims(backups.Test):
 
 class ClonedNodes(backups.Test):
     def test_a_clone_with_its_own_seeds_does_not_contact_the_original(self):
-        original = self.cluster("original", 3)
+        original = self.start_cluster(3)
         original.fill({b"name": b"original"})
-        harness.wait_for(lambda: harness.ok_to_stop(original.nodes[0]), "full replication")
-        clone = backups.Cluster(self, "clone", 3, 4, *self.settings)
+        original.wait_ok_to_stop(original.nodes[0])
+        clone = self.create_cluster(3, 4, *self.settings)
         for node in original.nodes:
             node.stop()
         for node, copy in zip(original.nodes, clone.nodes):

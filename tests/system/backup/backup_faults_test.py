@@ -11,7 +11,7 @@ import time
 import grpc
 
 from support import backups, harness
-from support.backups import Values, repeating
+from support.backups import Values
 from support.faulty_s3 import FaultyS3
 from support.sharding import one_key_per_shard, shard_of
 
@@ -60,7 +60,7 @@ def retrying_client(cluster, values):
         with contextlib.suppress(grpc.RpcError):
             found = cluster.client().get(key=key, consistency=random.choice(("", "stale_ok")))
             results.append(found.value == values[key])
-    with repeating(attempt):
+    with harness.repeating(attempt):
         yield
         harness.wait_for(lambda: results, "a client to be served")
     assert all(results), "a client was served before the restore finished"
@@ -68,7 +68,7 @@ def retrying_client(cluster, values):
 
 class UnderLoad(backups.Test):
     def test_backup_under_load_restores_into_a_new_cluster(self):
-        old = self.cluster("old", 3, SHARDS)
+        old = self.start_cluster(3, SHARDS)
         values = Values(BYTES // VALUE_BYTES, VALUE_BYTES)
         old.fill(values)
         if harness.LONG:
@@ -80,7 +80,7 @@ class UnderLoad(backups.Test):
             old.call("put", key=key, value=key)
             late[key] = key
         seconds = 10 if harness.LONG else 0.5
-        with repeating(write):
+        with harness.repeating(write):
             before = [put_p99_ms(old, seconds) for _ in range(4 if harness.LONG else 1)]
             acknowledged = dict(late)
             started = time.monotonic()
@@ -103,11 +103,10 @@ class UnderLoad(backups.Test):
         self.assertLessEqual(second["copied_bytes"], 0.05 * first["bytes"])
 
         old.destroy()
-        new = backups.Cluster(self, "new", 2, SHARDS, *self.settings, "backup.await_restore=true")
-        seeds = harness.addresses_of(old.nodes[:2])
+        new = self.create_cluster(2, SHARDS, *self.settings, "backup.await_restore=true")
         for node, old_node in zip(new.nodes, old.nodes):
             node.rpc_port = old_node.rpc_port
-            node.flags = ("--seed-nodes", seeds, *node.flags[2:])
+            node.flags = (*old.seed_flags(old.nodes[:2]), *new.flags)
         new.start()
         with retrying_client(new, values):
             started = time.monotonic()
@@ -144,7 +143,7 @@ class Kills(backups.Test):
     def test_backups_and_restores_complete_despite_kills(self):
         self.rng = random.Random(KILLS)
         self.kills = 0
-        old = self.cluster("old", 3, 16, "backup.rate_limit_bytes_per_s=24MiB")
+        old = self.start_cluster(3, 16, "backup.rate_limit_bytes_per_s=24MiB")
         values = Values(600, VALUE_BYTES)
         backup_ids = []
         while self.kills < KILLS // 2:
@@ -160,8 +159,7 @@ class Kills(backups.Test):
         self.assertLessEqual(sum(path.stat().st_size for path in self.files("*/objects/*")), size)
         old.destroy()
         while self.kills < KILLS:
-            new = self.cluster(f"new{self.kills}", 3, self.rng.choice((16, 50)),
-                               "backup.await_restore=true")
+            new = self.start_cluster(3, self.rng.choice((16, 50)), "backup.await_restore=true")
             with retrying_client(new, values):
                 restored = self.run_with_kills(new, KILLS, "restore", backup_ids[-1])
             self.assertEqual(restored["keys"], len(values))
@@ -174,13 +172,12 @@ class ReplicaMoves(backups.Test):
     def test_backup_and_restore_continue_while_replicas_move(self):
         s3 = FaultyS3(self)
         self.settings = s3.settings
-        cluster = self.cluster("four", 4, 24, "raft.retained_log_bytes=0")
+        cluster = self.start_cluster(4, 24, "raft.retained_log_bytes=0")
         values = Values(200, 2000)
         cluster.fill(values)
 
         def decommission_last_node():
             node = cluster.nodes.pop()
-            self.addCleanup(node.kill)
             cluster.json("decommission", node.node_id)
 
         def set_factor(factor, *flags):
@@ -193,7 +190,7 @@ class ReplicaMoves(backups.Test):
         # Further replicas are being added when the backup continues.
         with s3.injecting(fail_uploads):
             operation = cluster.admin("CreateBackup").id
-            cluster.wait_until_stalled(operation, "copying shards")
+            backups.wait_until_stalled(cluster, operation, "copying shards")
             decommission_last_node()
             set_factor(1)
             set_factor(3, "--no-wait")
@@ -202,7 +199,7 @@ class ReplicaMoves(backups.Test):
 
         # Closed shards move, both before and after they have received their keys.
         cluster.json("delete", "--prefix", "key", "--yes")
-        with cluster.stalled_restore(s3, backup, after_objects=24) as operation:
+        with backups.stalled_restore(cluster, s3, backup, after_objects=24) as operation:
             set_factor(1)
             decommission_last_node()
             for key in one_key_per_shard(24).values():

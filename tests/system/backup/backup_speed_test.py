@@ -2,66 +2,59 @@
 
 These tests make no assertions about duration. Use tests/bench/backup to measure throughput."""
 
-import re
-
 from support import backups, harness, network
 from support.backups import Values
-
-
-def admin_metric(node, name):
-    page = node.http("admin", "GET", "/metrics").body.decode()
-    return float(re.search(rf"(?m)^{name} (\S+)", page)[1])
+from support.cluster import Cluster
 
 
 class Pacing(backups.Test):
     def test_a_backup_is_paced_only_while_clients_are_active(self):
         # The fixed limit keeps the backup running for a minute.
-        cluster = self.cluster("one", 1, 64, "backup.rate_limit_bytes_per_s=512KiB")
+        cluster = self.start_cluster(1, 64, "backup.rate_limit_bytes_per_s=512KiB")
         node = cluster.nodes[0]
         cluster.fill(Values(300, 100))
         operation = cluster.admin("CreateBackup")
 
         def is_paced():
-            return admin_metric(node, "backup_pace_bytes_per_second") > 0
+            return node.metric("backup_pace_bytes_per_second", "admin") > 0
 
-        harness.wait_for(lambda: admin_metric(node, "backup_copied_bytes_total"),
+        harness.wait_for(lambda: node.metric("backup_copied_bytes_total", "admin"),
                          "copying to start")
         harness.wait_for(lambda: not is_paced(), "the cluster to be measured as idle")
-        with backups.repeating(lambda: cluster.call("put", key=b"busy", value=b"x")):
+        with harness.repeating(lambda: cluster.call("put", key=b"busy", value=b"x")):
             harness.wait_for(is_paced, "the backup to be paced")
-            copied = admin_metric(node, "backup_copied_bytes_total")
-            harness.wait_for(lambda: admin_metric(node, "backup_copied_bytes_total") > copied,
+            copied = node.metric("backup_copied_bytes_total", "admin")
+            harness.wait_for(lambda: node.metric("backup_copied_bytes_total", "admin") > copied,
                              "the backup to progress under load")
         harness.wait_for(lambda: not is_paced(), "the pacing to end")
         self.assertEqual(cluster.admin("GetOperation", id=operation.id).step, "copying shards")
 
     def test_a_failed_node_does_not_keep_a_backup_paced(self):
-        cluster = self.cluster("three", 3, 64, "backup.rate_limit_bytes_per_s=512KiB")
-        harness.wait_for(lambda: harness.ok_to_stop(cluster.nodes[2]), "full replication")
+        cluster = self.start_cluster(3, 64, "backup.rate_limit_bytes_per_s=512KiB")
+        cluster.wait_ok_to_stop(cluster.nodes[2])
         cluster.fill(Values(300, 100))
         cluster.admin("CreateBackup")
         active, = harness.wait_for(
             lambda: [node for node in cluster.nodes
-                     if admin_metric(node, "backup_copied_bytes_total")], "copying to start")
+                     if node.metric("backup_copied_bytes_total", "admin")], "copying to start")
 
         def is_paced():
-            return admin_metric(active, "backup_pace_bytes_per_second") > 0
+            return active.metric("backup_pace_bytes_per_second", "admin") > 0
 
-        with backups.repeating(lambda: cluster.call("put", key=b"busy", value=b"x")):
+        with harness.repeating(lambda: cluster.call("put", key=b"busy", value=b"x")):
             harness.wait_for(is_paced, "the backup to be paced")
         next(node for node in cluster.nodes if node is not active).kill()
         harness.wait_for(lambda: not is_paced(), "the pacing to end")
-        copied = admin_metric(active, "backup_copied_bytes_total")
-        harness.wait_for(lambda: admin_metric(active, "backup_copied_bytes_total") > copied,
+        copied = active.metric("backup_copied_bytes_total", "admin")
+        harness.wait_for(lambda: active.metric("backup_copied_bytes_total", "admin") > copied,
                          "the backup to continue")
 
 
 class LowBandwidth(backups.Test):
     def test_a_backup_completes_over_a_low_bandwidth_link(self):
-        nodes = network.start_three_nodes(self, "--total-shards", "6", "--set", *self.settings)
-        cluster = backups.Cluster(self, "client", 0, 0)
-        cluster.addresses = lambda: [nodes[0].rpc_address]
-        harness.wait_for(lambda: harness.ok_to_stop(nodes[0]), "full replication")
+        cluster = Cluster(self, "--set", *self.settings, shards=6, network=network.Network(self))
+        nodes = cluster.start().nodes
+        cluster.wait_ok_to_stop(nodes[0])
         cluster.fill(Values(70, 100_000))
 
         # The first node runs the active admin process. Its link can queue two seconds of traffic,
@@ -71,10 +64,8 @@ class LowBandwidth(backups.Test):
         # A busy machine can cause an election, which restarts the backup of a shard. The test
         # therefore only checks for elections and restarts in the long run.
         def disturbances():
-            return (sum(node.metric("raft_elections_total") for node in nodes),
-                    [line["message"] for line in nodes[0].log()].count(
-                                 "retrying shard on another replica"))
-
+            return (harness.elections(nodes),
+                    len(nodes[0].log_fields("retrying shard on another replica")))
         before = disturbances()
         backup = cluster.back_up()
         if harness.LONG:

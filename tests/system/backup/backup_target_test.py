@@ -11,17 +11,16 @@ import signal
 import time
 import unittest
 
-from support import backups, faulty_s3, harness
+from support import backups, faulty_s3, harness, namespaces
 from support.backups import Values
 from support.faulty_s3 import FaultyS3
-from support.operated_cluster import metric, page
 
 # The minimum duration of the S3 outage during a backup.
 OUTAGE_SECONDS = 120 if harness.LONG else 0
 CRASHES_MAX = 5
 
-requires_fuse = unittest.skipUnless(os.geteuid() == 0 and os.path.exists("/dev/fuse"),
-                                    "requires root and FUSE")
+requires_fuse = unittest.skipUnless(os.access("/dev/fuse", os.R_OK | os.W_OK),
+                                    "requires access to /dev/fuse")
 
 
 def wait_until_retrying(cluster, operation):
@@ -34,7 +33,7 @@ def wait_until_retrying(cluster, operation):
 
 
 def wait_for_admin_health(node, status):
-    harness.wait_for(lambda: page(node, "admin", "/health").get("status") == status,
+    harness.wait_for(lambda: node.page("admin", "/health").get("status") == status,
                      f"the admin process to be {status}")
 
 
@@ -53,7 +52,7 @@ class SwitchableTarget:
         self.point_to("working")
         mount = "mount -i -c -t fuse -o fd=9,rootmode=40000,user_id=0,group_id=0 nk-test"
         node.flags += ("--set", f"backup.target={directory}/link")
-        node.wrapper = (*harness.mount_namespace(), "sh", "-ec",
+        node.wrapper = (*namespaces.unshare(), "sh", "-ec",
                         f'{mount} "$0/disconnected" 9<>/dev/fuse; '
                         f'exec 9<>/dev/fuse; {mount} "$0/hung"; exec "$@"', str(directory))
 
@@ -78,7 +77,7 @@ class S3Test(backups.Test):
 
 class SlowTarget(S3Test):
     def test_a_manifest_that_arrives_slowly_is_listed(self):
-        cluster = self.cluster("one")
+        cluster = self.start_cluster()
         cluster.fill(self.values)
         backup = cluster.back_up()
         faults = [faulty_s3.TRICKLE]
@@ -96,7 +95,7 @@ class SlowTarget(S3Test):
 
 class TransientErrors(S3Test):
     def test_a_backup_survives_an_outage(self):
-        cluster = self.cluster("one")
+        cluster = self.start_cluster()
         cluster.fill(self.values)
         puts = itertools.count()
         outage = []
@@ -109,8 +108,9 @@ class TransientErrors(S3Test):
             operation = cluster.json("backup", "create", "--no-wait")
             self.assertIn("503 SlowDown", wait_until_retrying(cluster, operation))
             self.assertRegex(cluster.ctl("operations").stdout, "running .* retrying: .* 503")
-            harness.wait_for(lambda: metric(cluster.nodes[0], "backup_target_retries_total") >= 6,
-                             "several retries")
+            harness.wait_for(
+                lambda: cluster.nodes[0].metric("backup_target_retries_total", "gateway") >= 6,
+                "several retries")
             wait_for_admin_health(cluster.nodes[0], "degraded")
             time.sleep(max(0, outage[0] + OUTAGE_SECONDS - time.monotonic()))
         result = cluster.json("operations", operation["id"])
@@ -119,7 +119,7 @@ class TransientErrors(S3Test):
         cluster.json("backup", "verify", result["backup_id"])
 
     def test_every_operation_retries_every_transient_error(self):
-        old, new = self.cluster("old", 1, 2), self.cluster("new", 1, 2)
+        old, new = self.start_cluster(1, 2), self.start_cluster(1, 2)
         old.fill(self.values)
         faults = itertools.cycle((500, 502, 503, 504, 429, 408, 400, faulty_s3.RESET,
                                   faulty_s3.TRUNCATE))
@@ -146,16 +146,16 @@ class TransientErrors(S3Test):
         self.assertEqual([key for key in self.s3.objects if "/objects/" in key], [])
 
     def test_a_permanent_error_is_not_retried(self):
-        cluster = self.cluster("one")
+        cluster = self.start_cluster()
         with self.s3.injecting(lambda *_: 403):
             self.expect_error(cluster.ctl("backup", "create"), 1,
                               "403 InvalidAccessKeyId; check backup.s3.credentials_file")
             wait_for_admin_health(cluster.nodes[0], "degraded")
-        self.assertEqual(metric(cluster.nodes[0], "backup_target_retries_total"), 0)
+        self.assertEqual(cluster.nodes[0].metric("backup_target_retries_total", "gateway"), 0)
         wait_for_admin_health(cluster.nodes[0], "healthy")
 
     def test_a_missing_directory_keeps_the_target_degraded(self):
-        cluster = backups.Cluster(self, "one", 1, 4, f"backup.target={self.target}").start()
+        cluster = self.create_cluster(1, 4, f"backup.target={self.target}").start()
         node = cluster.nodes[0]
         cluster.fill(self.values)
         cluster.json("backup", "create")
@@ -171,26 +171,23 @@ class TransientErrors(S3Test):
 
     @requires_fuse
     def test_only_transient_file_system_errors_are_retried(self):
-        cluster = backups.Cluster(self, "one", 1, 4)
+        cluster = self.create_cluster(1, 4)
         target = SwitchableTarget(self.target, cluster.nodes[0])
         cluster.start().fill(self.values)
         with target.switched_to("file"):
             self.expect_error(cluster.ctl("backup", "create"), 1, "Not a directory")
-        self.assertEqual(metric(cluster.nodes[0], "backup_target_retries_total"), 0)
+        self.assertEqual(cluster.nodes[0].metric("backup_target_retries_total", "gateway"), 0)
         with target.switched_to("disconnected"):
             operation = cluster.json("backup", "create", "--no-wait")
             self.assertIn("is not connected", wait_until_retrying(cluster, operation))
         cluster.json("backup", "verify", cluster.json("operations", operation["id"])["backup_id"])
 
     def test_a_failed_scheduled_backup_is_retried_before_the_next_run(self):
-        cluster = self.cluster("one", 1, 4, "backup.retry_timeout_ms=5000")
+        cluster = self.start_cluster(1, 4, "backup.retry_timeout_ms=5000")
         node = cluster.nodes[0]
         cluster.json("backup", "schedule", "set", "daily", "@every 24h")
         node.kill()
-        node.environment = {"LD_PRELOAD": str(harness.BUILD / "tests/system/libshifted_clock.so"),
-                            "NK_CLOCK_SHIFT_PROGRAM": "norikv-admin",
-                            "NK_CLOCK_SHIFT_SECONDS": "86400",
-                            "ASAN_OPTIONS": "verify_asan_link_order=0"}
+        node.shift_clock(86400, roles=["admin"])
 
         def operations(state):
             return [each for each in cluster.json("operations")["operations"]
@@ -225,7 +222,7 @@ class HungTarget(S3Test):
             listings = [pool.submit(cluster.ctl, "backup", "list") for _ in range(4)]
             self.assertIn("is not responding", wait_until_retrying(cluster, operation))
             wait_for_admin_health(node, "degraded")
-            self.assertEqual(metric(node, "backup_target_degraded"), 1)
+            self.assertEqual(node.metric("backup_target_degraded", "gateway"), 1)
             self.assertIn("warning: the target is not responding", cluster.ctl("status").stdout)
             for listing in listings:
                 self.expect_error(listing.result(), 1, "is not responding (timed out after")
@@ -247,14 +244,14 @@ class HungTarget(S3Test):
         return operation
 
     def test_unresponsive_s3_server(self):
-        cluster = self.cluster("one", 1, 4, self.secret_setting)
+        cluster = self.start_cluster(1, 4, self.secret_setting)
         operation = self.check_hung_target(
             cluster, lambda: self.s3.injecting(lambda *_: faulty_s3.HANG))
         cluster.start().json("operations", operation["id"])
 
     @requires_fuse
     def test_unresponsive_mount(self):
-        cluster = backups.Cluster(self, "one", 1, 4, self.secret_setting)
+        cluster = self.create_cluster(1, 4, self.secret_setting)
         target = SwitchableTarget(self.target, cluster.nodes[0])
 
         def hang():
@@ -270,10 +267,10 @@ class HungTarget(S3Test):
 class UnsharedStorage(backups.Test):
     def grow(self, cluster):
         """Adds a node whose ID sorts first, so that it becomes the active admin."""
-        node = harness.Node(harness.make_directory("joined"), "--total-shards", "4",
-                            "--seed-nodes", cluster.addresses()[0], keep_ports=True)
+        node = cluster.add_node()
+        # The node does not inherit the backup target.
+        node.flags = (*cluster.seed_flags(), "--total-shards", str(cluster.shards))
         node.node_id = "a0"
-        cluster.nodes.append(node)
         return node
 
     @staticmethod
@@ -290,7 +287,7 @@ class UnsharedStorage(backups.Test):
 
     def test_a_cluster_without_a_target_rejects_backups_and_lists_snapshots(self):
         self.settings = ()
-        cluster = self.cluster("three", 3)
+        cluster = self.start_cluster(3)
         cluster.fill(Values(20, 100))
         for words in (("backup", "create"), ("backup", "schedule", "set", "daily", "@daily")):
             self.expect_error(cluster.ctl(*words), 1, "set backup.target on every node")
@@ -313,7 +310,7 @@ class UnsharedStorage(backups.Test):
 
     def test_a_single_node_with_a_schedule_grows(self):
         self.settings = ()
-        cluster = self.cluster("one")
+        cluster = self.start_cluster()
         backup = cluster.back_up()
         cluster.json("backup", "schedule", "set", "often", "@every 1s")
         self.grow(cluster).start()
@@ -322,7 +319,7 @@ class UnsharedStorage(backups.Test):
                                            cluster.ctl("operations").stdout), "a rejected run")
 
     def test_a_node_joins_with_its_own_directory(self):
-        cluster = self.cluster("one")
+        cluster = self.start_cluster()
         deleted, retained = cluster.back_up(), cluster.back_up()
         cluster.json("backup", "delete", deleted)
         node = self.grow(cluster)
@@ -348,7 +345,7 @@ class CrashLoops(S3Test):
         return self.s3.injecting(choose_fault), killed
 
     def test_an_operation_that_keeps_crashing_fails(self):
-        cluster = self.cluster("one")
+        cluster = self.start_cluster()
         cluster.fill(self.values)
         injector, killed = self.kill_admin_on(cluster.nodes[0], "PUT")
         with injector:
@@ -358,7 +355,7 @@ class CrashLoops(S3Test):
         cluster.back_up()
 
     def test_crashes_after_publication_do_not_delete_the_backup(self):
-        cluster = self.cluster("one")
+        cluster = self.start_cluster()
         cluster.fill(self.values)
         injector, _ = self.kill_admin_on(cluster.nodes[0], "DELETE")
         with injector:
@@ -366,7 +363,7 @@ class CrashLoops(S3Test):
         cluster.json("backup", "verify", failed["backup_id"])
 
     def test_graceful_restarts_are_not_crashes(self):
-        cluster = self.cluster("one")
+        cluster = self.start_cluster()
         node = cluster.nodes[0]
         with self.s3.injecting(lambda *_: 503):
             operation = cluster.json("backup", "create", "--no-wait")
@@ -379,4 +376,4 @@ class CrashLoops(S3Test):
 
 
 if __name__ == "__main__":
-    harness.main()
+    namespaces.main()

@@ -9,11 +9,10 @@ import shutil
 import subprocess
 import sys
 import time
-import unittest
 
 import grpc
 
-from support import backups, harness
+from support import backups, harness, namespaces
 from support.backups import Values
 from support.sharding import shard_of
 from support.slow_disk import SlowDisk
@@ -21,23 +20,12 @@ from support.slow_disk import SlowDisk
 MISSING_BACKUP = "20260101-000000-00000000-1"
 
 
-def flip(path, rng):
-    data = bytearray(path.read_bytes())
-    data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
-    path.write_bytes(data)
-
-
-def metric(node, name):
-    found = re.search(rf"(?m)^{name} (\S+)", node.http("admin", "GET", "/metrics").body.decode())
-    return found and float(found[1])
-
-
 class Commands(backups.Test):
     def test_tables_json_and_errors(self):
-        cluster = self.cluster("one")
+        cluster = self.start_cluster()
         ctl = cluster.ctl
         self.assertEqual(ctl("backup", "list").stdout, f"there are no backups at {self.target}\n")
-        self.assertIsNone(metric(cluster.nodes[0], "backup_age_seconds"))
+        self.assertEqual(cluster.nodes[0].series("backup_age_seconds", "admin"), [])
         self.assertIn("nothing to verify", ctl("backup", "verify").stdout)
         cluster.fill(Values(40, 1000))
         first = re.fullmatch(r"(\S+) is complete\n", ctl("backup", "create").stdout)[1]
@@ -50,9 +38,10 @@ class Commands(backups.Test):
         self.assertRegex(shown, r"SHARD +FROM +TERM.*\n0 +n0 +1 ")
         self.assertEqual([shard["id"] for shard in cluster.json("backup", "show", one)["shards"]],
                          [2])
-        self.assertEqual(metric(cluster.nodes[0], "backup_size_bytes"),
+        self.assertEqual(cluster.nodes[0].series("backup_size_bytes", "admin")[0],
                          cluster.backups()[first]["bytes"])
-        self.assertLess(metric(cluster.nodes[0], "backup_age_seconds"), harness.TIMEOUT_S)
+        self.assertLess(cluster.nodes[0].series("backup_age_seconds", "admin")[0],
+                        harness.TIMEOUT_S)
         self.assertEqual(ctl("backup", "verify", first).stdout, f"{first} is intact\n")
         self.assertEqual(cluster.json("backup", "verify")["message"],
                          "backups verified: 2, all intact")
@@ -100,7 +89,7 @@ class Commands(backups.Test):
         self.assertEqual(cluster.json("backup", "schedule", "list"), {"schedules": []})
 
     def test_progress_bar_and_cancellation(self):
-        cluster = self.cluster("one", 1, 4, "backup.rate_limit_bytes_per_s=8KiB")
+        cluster = self.start_cluster(1, 4, "backup.rate_limit_bytes_per_s=8KiB")
         cluster.fill(Values(40, 100000))
         master, slave = pty.openpty()
         with subprocess.Popen([harness.CTL, "backup", "create", "--addr", cluster.addresses()[0]],
@@ -112,7 +101,7 @@ class Commands(backups.Test):
             self.assertEqual(cluster.json("operations", waiting["id"], "--cancel")["state"],
                              "cancelled")
             self.assertEqual(cluster.ctl("operations", 1, "--cancel").stdout,
-                         "operation canceled\n")
+                             "operation canceled\n")
             self.assertEqual(create.wait(harness.TIMEOUT_S), 1)
         os.close(master)
         os.close(slave)
@@ -120,7 +109,7 @@ class Commands(backups.Test):
 
     def test_default_target_is_under_data_dir(self):
         self.settings = ()
-        cluster = self.cluster("one")
+        cluster = self.start_cluster()
         cluster.fill(Values(20, 100))
         info = cluster.admin("SnapshotShard", id=1)
         self.assertEqual([replica.node_id for replica in info.replicas], ["n0"])
@@ -134,7 +123,7 @@ class Commands(backups.Test):
         self.assertIn("2, all intact", cluster.start().ctl("backup", "verify").stdout)
 
     def test_flush_and_compact(self):
-        cluster = self.cluster("three", 3, 1)
+        cluster = self.start_cluster(3, 1)
         values = Values(30, 10000)
 
         def table_bytes(method):
@@ -153,7 +142,7 @@ class Commands(backups.Test):
 
 class Restores(backups.Test):
     def test_restore_with_different_node_and_shard_counts(self):
-        old = self.cluster("old", 3, 4)
+        old = self.start_cluster(3, 4)
         values = Values(200, 20000)
         old.fill(values)
         first = old.call("put", key=b"once", value=b"1", idempotency_key="only once")
@@ -167,7 +156,7 @@ class Restores(backups.Test):
         backup = old.back_up()
         old.destroy()
 
-        new = self.cluster("new", 1, 7, "backup.await_restore=true")
+        new = self.start_cluster(1, 7, "backup.await_restore=true")
         harness.wait_for(lambda: "degraded: restoring" in new.ctl("status").stdout,
                          "the restoring status")
         self.expect_error(new.ctl("restore", backup, "--prefix", "key1"), 1,
@@ -192,7 +181,7 @@ class Restores(backups.Test):
         self.assertEqual(new.mismatched_keys(values), [])
 
     def test_restore_key_range_into_live_cluster(self):
-        cluster = self.cluster("one")
+        cluster = self.start_cluster()
         cluster.fill({key: key for key in (b"a", b"user/1", b"user/2", b"user/3", b"user0")})
         backup = cluster.back_up()
         for key in (b"a", b"user/1", b"user/3", b"user0"):
@@ -215,13 +204,13 @@ class Restores(backups.Test):
 
 class Interruptions(backups.Test):
     def test_canceled_restore_resumes_only_from_the_same_backup(self):
-        old = self.cluster("old", 1, 64)
+        old = self.start_cluster(1, 64)
         other = old.back_up()
         values = Values(400, 50000)
         old.fill(values)
         backup = old.back_up()
         old.destroy()
-        new = backups.Cluster(self, "new", 1, 4, *self.settings)
+        new = self.create_cluster(1, 4, *self.settings)
         node = new.nodes[0]
         disk = SlowDisk(node)
         new.start()
@@ -231,7 +220,7 @@ class Interruptions(backups.Test):
             harness.wait_for(lambda: node.metric("wal_bytes_total") > 100000, "the first keys")
             new.admin("CancelOperation", id=operation.id)
         self.assertIn("rejects clients until", new.json("operations", operation.id,
-                                                          code=1)["warning"])
+                                                        code=1)["warning"])
         self.expect_error(new.ctl("get", "key1"), 2, "RESTORING")
         harness.wait_for(lambda: "degraded: restoring" in new.ctl("status").stdout,
                          "the restoring status")
@@ -241,7 +230,7 @@ class Interruptions(backups.Test):
         self.assertEqual(new.mismatched_keys(values), [])
 
     def test_backup_waits_only_once_for_a_paused_node(self):
-        cluster = self.cluster("three", 3, 240, "backup.rate_limit_bytes_per_s=64MiB")
+        cluster = self.start_cluster(3, 240, "backup.rate_limit_bytes_per_s=64MiB")
         cluster.fill(Values(1000, 4000))
         operation = cluster.admin("CreateBackup")
         harness.wait_for(lambda: cluster.admin("GetOperation", id=operation.id).step ==
@@ -256,15 +245,15 @@ class Interruptions(backups.Test):
 
 class Corruption(backups.Test):
     def test_corruption_of_any_backup_file_is_detected(self):
-        old = self.cluster("old")
+        old = self.start_cluster()
         values = Values(100, 60000)
         old.fill(values)
         backup = old.back_up()
-        new = self.cluster("new")
+        new = self.start_cluster()
         rng = random.Random(1)
         for path in self.files():
             original = path.read_bytes()
-            for corrupt in (lambda: flip(path, rng), path.unlink):
+            for corrupt in (lambda: harness.flip_random_bit(path, rng), path.unlink):
                 corrupt()
                 self.assertEqual(old.ctl("backup", "verify", backup).returncode, 1, path)
                 self.assertEqual(new.ctl("restore", backup).returncode, 1, path)
@@ -272,10 +261,11 @@ class Corruption(backups.Test):
         self.assertEqual(old.ctl("backup", "verify").returncode, 0)
         self.assertEqual(new.mismatched_keys({b"key1": b""}), [])
 
-        flip(max(self.files("*/objects/*"), key=lambda path: path.stat().st_size), rng)
+        largest = max(self.files("*/objects/*"), key=lambda path: path.stat().st_size)
+        harness.flip_random_bit(largest, rng)
         shard, = old.json("backup", "verify", code=1)["corrupt_shards"]
         self.assertEqual(old.backups()[backup]["state"], "corrupt")
-        self.assertIsNone(metric(old.nodes[0], "backup_age_seconds"))
+        self.assertEqual(old.nodes[0].series("backup_age_seconds", "admin"), [])
         self.assertIn(f"not restored because the backup is corrupt in shard {shard}\n",
                       new.ctl("restore", backup, "--skip-corrupt").stderr)
         self.assertEqual(new.mismatched_keys(values),
@@ -286,11 +276,11 @@ class Corruption(backups.Test):
         self.assertEqual(old.ctl("backup", "verify").returncode, 0)
 
     def test_objects_of_unreadable_backup_are_retained(self):
-        cluster = self.cluster("one")
+        cluster = self.start_cluster()
         cluster.fill(Values(20, 100))
         first = cluster.back_up()
         objects = self.files("*/objects/*")
-        flip(self.files("*/backups/*")[0], random.Random(1))
+        harness.flip_random_bit(self.files("*/backups/*")[0], random.Random(1))
         cluster.json("backup", "delete", cluster.back_up())
         self.assertEqual(self.files("*/objects/*"), objects)
         self.assertRegex(cluster.ctl("backup", "list").stdout, rf"{first} +- +unreadable")
@@ -298,13 +288,13 @@ class Corruption(backups.Test):
         self.assertEqual(self.files(), [])
 
     def test_verify_reports_missing_backups(self):
-        cluster = self.cluster("one")
+        cluster = self.start_cluster()
         cluster.back_up()
         shutil.rmtree(self.files("*")[0])
         self.expect_error(cluster.ctl("backup", "verify"), 1, "are missing from the target")
 
     def test_corrupt_table_is_copied_from_another_replica(self):
-        cluster = self.cluster("three", 3, 1)
+        cluster = self.start_cluster(3, 1)
         values = Values(30, 10000)
         cluster.fill(values)
         cluster.json("operations", cluster.admin("FlushShard", id=0).id)
@@ -312,26 +302,20 @@ class Corruption(backups.Test):
         source = cluster.json("backup", "show", first)["shards"][0]["node_id"]
         cluster.json("backup", "delete", first)
         node = next(node for node in cluster.nodes if node.node_id == source)
-        flip(next(node.data_dir.glob("lsm/shard-0/*.sst")), random.Random(1))
+        harness.flip_random_bit(next(node.data_dir.glob("lsm/shard-0/*.sst")), random.Random(1))
         backup = cluster.back_up()
         self.assertNotEqual(cluster.json("backup", "show", backup)["shards"][0]["node_id"], source)
         harness.wait_for(lambda: "replica repaired from a snapshot" in node.log_tail(100),
                          "the repair")
-        new = self.cluster("new", 1, 1)
+        new = self.start_cluster(1, 1)
         new.json("restore", backup)
         self.assertEqual(new.mismatched_keys(values), [])
 
 
 class Targets(backups.Test):
-    def mount(self, directory, size):
-        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "nk-test", directory],
-                       check=True)
-        self.addCleanup(subprocess.run, ["umount", "--lazy", directory], check=True)
-
-    @unittest.skipUnless(os.geteuid() == 0, "mounting a file system requires root")
     def test_backup_fails_cleanly_when_target_is_full(self):
-        self.mount(self.target, "3m")
-        cluster = self.cluster("one")
+        namespaces.mount_tmpfs(self, self.target, "3m")
+        cluster = self.start_cluster()
         cluster.fill(Values(10, 100000))
         first = cluster.back_up()
         files = self.files()
@@ -340,13 +324,11 @@ class Targets(backups.Test):
         self.assertEqual(self.files(), files)
         cluster.json("backup", "verify", first)
 
-    @unittest.skipUnless(os.geteuid() == 0, "mounting a file system requires root")
     def test_backup_fails_before_using_the_disk_reserve(self):
-        cluster = backups.Cluster(self, "one", 1, 1, *self.settings, "disk.reserve_bytes=16MiB",
-                                  "raft.segment_bytes=4MiB")
+        cluster = self.create_cluster(1, 1, *self.settings, "disk.reserve_bytes=16MiB",
+                                      "raft.segment_bytes=4MiB")
         disk = cluster.nodes[0].data_dir
-        disk.mkdir()
-        self.mount(disk, "128m")
+        namespaces.mount_tmpfs(self, disk, "128m")
         cluster.start().fill(Values(10, 1000))
         (disk / "ballast").write_bytes(bytes(100 << 20))
         harness.wait_for(lambda: cluster.nodes[0].metric("disk_free_bytes") < 32 << 20,
@@ -355,11 +337,10 @@ class Targets(backups.Test):
                           "on n0: the node's disk is nearly full")
         cluster.fill(Values(10, 1000))
 
-    @unittest.skipUnless(os.geteuid() == 0, "mounting a file system requires root")
     def test_target_on_data_disk_preserves_the_reserve(self):
-        cluster = backups.Cluster(self, "three", 3, 1, f"backup.target={self.target}/backups",
-                                  "disk.reserve_bytes=16MiB", "raft.segment_bytes=4MiB")
-        self.mount(self.target, "128m")
+        cluster = self.create_cluster(3, 1, f"backup.target={self.target}/backups",
+                                      "disk.reserve_bytes=16MiB", "raft.segment_bytes=4MiB")
+        namespaces.mount_tmpfs(self, self.target, "128m")
         (self.target / "backups").mkdir()
         cluster.nodes[0].data_dir = self.target / "data"
         cluster.start().fill(Values(200, 100000))
@@ -369,17 +350,16 @@ class Targets(backups.Test):
             """Grows the ballast file to leave 40 MiB free. This must be repeated, because the Raft
             log releases its space some time after the flush."""
             with open(self.target / "ballast", "ab") as ballast:
-                page = cluster.nodes[0].http("admin", "GET", "/metrics").body.decode()
-                free = shutil.disk_usage(self.target).free
-                free += int(re.search(r"(?m)^backup_copied_bytes_total (\d+)", page)[1])
+                copied = cluster.nodes[0].metric("backup_copied_bytes_total", "admin")
+                free = shutil.disk_usage(self.target).free + copied
                 ballast.write(bytes(max(0, free - (40 << 20))))
         leave_40_mib()
-        with backups.repeating(leave_40_mib):
+        with harness.repeating(leave_40_mib):
             self.expect_error(cluster.ctl("backup", "create"), 1, "with the data_dir of n0")
         self.assertEqual(self.files("backups/*/*/*"), [])
 
     def test_missing_or_unshared_target_is_rejected(self):
-        cluster = backups.Cluster(self, "two", 2, 4)
+        cluster = self.create_cluster(2, 4)
         for node in cluster.nodes:
             node.flags += ("--set", f"backup.target={self.target}/{node.node_id}")
         cluster.start()
@@ -402,7 +382,7 @@ class Targets(backups.Test):
         self.settings = ("backup.target=s3://bucket/some/prefix",
                          f"backup.s3.endpoint=http://127.0.0.1:{port}",
                          f"backup.s3.credentials_file={credentials}")
-        old = self.cluster("old")
+        old = self.start_cluster()
         values = Values(100, 60000)
         old.fill(values)
         harness.wait_for(lambda: subprocess.run(
@@ -417,7 +397,7 @@ class Targets(backups.Test):
         second = old.json("backup", "create")
         self.assertLess(second["bytes"], 70000)
         old.json("backup", "delete", first)
-        new = self.cluster("new")
+        new = self.start_cluster()
         new.json("restore", second["backup_id"])
         self.assertEqual(new.mismatched_keys(values), [])
         old.json("backup", "delete", second["backup_id"])
@@ -433,7 +413,7 @@ class Targets(backups.Test):
 
 class Schedules(backups.Test):
     def test_schedules_apply_retention_and_survive_admin_failover(self):
-        cluster = self.cluster("three", 3)
+        cluster = self.start_cluster(3)
         values = Values(40, 1000)
         cluster.fill(values)
         manual_backup = cluster.back_up()
@@ -459,7 +439,7 @@ class Schedules(backups.Test):
         self.assertEqual([each["schedule"] for each in retained.values()], ["", "often", "often"])
 
         files = {path: path.stat().st_mtime_ns for path in self.files()}
-        twin = self.cluster("twin")
+        twin = self.start_cluster()
         twin.json("restore", max(retained))
         twin.json("backup", "schedule", "set", "often", "@every 1s", "--keep-last", 1)
         harness.wait_for(lambda: "older backups deleted" in twin.ctl("operations").stdout,

@@ -1,12 +1,11 @@
 """Checks `norikvctl recover` after the permanent loss of a majority of the nodes."""
 
-import json
 import os
 import shutil
-import subprocess
 import unittest
 
-from support import harness, keys, network, operated_cluster, sharding
+from support import harness, keys, network, sharding
+from support.cluster import Cluster
 
 SHARDS = 1024 if harness.LONG else 16
 BANNED = "declared lost"
@@ -14,25 +13,21 @@ BANNED = "declared lost"
 
 class DisasterRecovery(unittest.TestCase):
     def create_cluster(self, count, *flags):
-        self.cluster = operated_cluster.Cluster(self, *flags, shards=SHARDS)
-        nodes = self.cluster.bootstrap(range(count))
+        self.cluster = Cluster(self, *flags, size=count, shards=SHARDS,
+                               network=network.Network(self))
+        nodes = self.cluster.bootstrap()
         self.cluster.write_every_shard()
         return nodes
 
-    def ctl(self, *words, status=0):
-        actual, output = self.cluster.ctl(*words)
-        self.assertEqual(actual, status, self.cluster.last_command)
-        return output
-
     @staticmethod
     def text_output(node, *words):
-        return subprocess.run([harness.CTL, *words, "--addr", node.rpc_address],
-                              stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-                              text=True, check=False).stdout
+        result = node.ctl(*words)
+        return result.stdout + result.stderr
 
-    def expect_rejected(self, lost, text, status=1):
-        self.ctl("recover", "--lost", lost, "--confirm", status=status)
-        self.assertIn(text, self.cluster.last_command.stderr)
+    def expect_rejected(self, lost, text, code=1):
+        result = self.cluster.ctl("recover", "--lost", lost, "--confirm", "--json")
+        self.assertEqual(result.returncode, code, result)
+        self.assertIn(text, result.stderr)
 
     def lose(self, *nodes):
         """Kills the nodes once every replica is up to date. Returns the plan of the recovery."""
@@ -45,8 +40,8 @@ class DisasterRecovery(unittest.TestCase):
     def wait_for_plan(self, lost):
         """Waits until gossip has detected the failures and the elections have finished."""
         def settled_plan():
-            status, plan = self.cluster.ctl("recover", "--lost", lost)
-            return status == 0 and not self.shards_with(plan, "await_election") and plan
+            plan = self.cluster.wait_for_success("recover", "--lost", lost)
+            return not self.shards_with(plan, "await_election") and plan
         return harness.wait_for(settled_plan, "the plan of the recovery")
 
     @staticmethod
@@ -72,7 +67,7 @@ class DisasterRecovery(unittest.TestCase):
         secret.write_text("5a" * 32 + "\n")
         credentials = ("--secret-file", secret)
         *lost, survivor = self.create_cluster(3, *keys.settings(cluster__secret_file=secret))
-        token = self.ctl("user", "add", "reader", "--read", "key", *credentials)["token"]
+        token = self.cluster.json("user", "add", "reader", "--read", "key", *credentials)["token"]
         self.expect_rejected("n0,n1", "n0 is listed as lost, but it is reachable")
         self.cluster.wait_ok_to_stop(lost[0])
         self.cluster.wait_ok_to_stop(lost[1])
@@ -86,27 +81,26 @@ class DisasterRecovery(unittest.TestCase):
             node.kill()
         survivor.start(wait=False)
         recover = ("recover", "--lost", "n0,n1", *credentials)
-        self.cluster.wait_for_success(*recover)
-        plan = json.loads(self.cluster.last_command.stdout)
+        plan = self.cluster.wait_for_success(*recover)
         self.assertEqual(self.shards_with(plan, "promote"), list(range(SHARDS + 1)))
-        self.assertEqual(self.ctl(*recover), plan)
+        self.assertEqual(self.cluster.json(*recover), plan)
 
         for _ in range(2):
-            self.assertEqual(self.ctl(*recover, "--confirm"), {
+            self.assertEqual(self.cluster.json(*recover, "--confirm"), {
                 "total_shards": SHARDS, "unavailable": [], "recreated_shards": [], "banned": True,
                 "surviving_nodes": [survivor.node_id]})
         self.cluster.wait_healthy()
         key = self.cluster.create(0)
         self.assertGreater(self.version(survivor, key), missed_version)
         reader = {"Authorization": f"Bearer {token}"}
-        self.assertEqual(operated_cluster.request(survivor, "GET", key, None, reader)[0], 200)
-        self.assertEqual(operated_cluster.request(survivor, "PUT", key, b"", reader)[0], 403)
+        self.assertEqual(survivor.request("GET", key, None, reader)[0], 200)
+        self.assertEqual(survivor.request("PUT", key, b"", reader)[0], 403)
 
         # The ban is durable on the survivor, and then on the lost nodes, which have a quorum.
         survivor.kill()
         survivor.start()
         self.expect_banned(*lost)
-        self.assertEqual(operated_cluster.request(survivor, "GET", missed_key)[0], 404)
+        self.assertEqual(survivor.request("GET", missed_key)[0], 404)
         survivor.kill()
         self.expect_banned(*lost)
 
@@ -121,8 +115,8 @@ class DisasterRecovery(unittest.TestCase):
     def test_shards_without_survivors_are_refilled_from_a_backup(self):
         target = harness.make_directory("backups")
         nodes = self.create_cluster(5, *keys.settings(backup__target=target))
-        self.ctl("placement", "pause", "--for", "1h")
-        backup = self.ctl("backup", "create")["backup_id"]
+        self.cluster.json("placement", "pause", "--for", "1h")
+        backup = self.cluster.back_up()
         backed_up = set(self.cluster.acknowledged)
         self.cluster.write_every_shard()
         replicas = self.cluster.replicas()
@@ -143,11 +137,11 @@ class DisasterRecovery(unittest.TestCase):
         self.expect_rejected(",".join(lost_ids[:2]), f"{lost_ids[2]} is down but is not listed")
         self.expect_rejected(",".join(lost_ids[:2] + ["n9"]), "n9 is listed as lost, but it is not")
         self.expect_rejected(",".join(lost_ids + ["n9"]), "not a member of the cluster")
-        self.expect_rejected("n0,,n1", "valid node IDs", status=2)
+        self.expect_rejected("n0,,n1", "valid node IDs", code=2)
         for _ in range(2):
-            result = self.ctl("recover", "--lost", ",".join(lost_ids), "--confirm")
+            result = self.cluster.json("recover", "--lost", ",".join(lost_ids), "--confirm")
             self.assertEqual(result["recreated_shards"], empty)
-        restored = self.ctl("restore", backup, "--shards", ",".join(map(str, empty)))
+        restored = self.cluster.json("restore", backup, "--shards", ",".join(map(str, empty)))
         self.assertEqual(restored["keys"], len(empty))
         self.assertRegex(self.text_output(self.cluster.running()[0], "restore", backup),
                          r"the cluster is not empty.*--shards\n$")
@@ -169,26 +163,26 @@ class DisasterRecovery(unittest.TestCase):
     def back_up_with_shard_0_on_a_fourth_node(self, directory):
         """Puts shard 0 on n1 to n3, and all others on n0 to n2. Returns the nodes and a backup."""
         self.create_cluster(3, *keys.settings(backup__target=harness.make_directory(directory)))
-        self.ctl("placement", "pause", "--for", "1h")
-        self.cluster.start(self.cluster.add_node(3))
+        self.cluster.json("placement", "pause", "--for", "1h")
+        self.cluster.start(self.cluster.add_node())
         self.cluster.wait_for_success("move", "0", "n0", "n3")
         harness.wait_for(lambda: self.cluster.replicas()[0] == ["n1", "n2", "n3"], "the move")
-        return self.cluster.nodes, self.ctl("backup", "create")["backup_id"]
+        return self.cluster.nodes, self.cluster.back_up()
 
     def test_restores_and_backups_work_after_the_system_shard_is_lost(self):
         nodes, backup = self.back_up_with_shard_0_on_a_fourth_node("earlier-backups")
         restore = ("restore", backup, "--keep-existing", "--shards")
-        earlier_id = self.ctl(*restore, "0")["id"]
+        earlier_id = self.cluster.json(*restore, "0")["id"]
         self.lose(*nodes[:3])
-        result = self.ctl("recover", "--lost", "n0,n1,n2", "--confirm")
+        result = self.cluster.json("recover", "--lost", "n0,n1,n2", "--confirm")
         self.assertEqual(result["recreated_shards"], list(range(1, SHARDS + 1)))
 
         # Operation IDs start at 1 again, but shard 0 has recorded the ID of the first restore.
-        self.assertLess(self.ctl(*restore, f"0-{SHARDS - 1}")["id"], earlier_id)
-        self.ctl(*restore, "0")
+        self.assertLess(self.cluster.json(*restore, f"0-{SHARDS - 1}")["id"], earlier_id)
+        self.cluster.json(*restore, "0")
         self.cluster.expect_acknowledged_writes()
-        self.ctl("backup", "verify", self.ctl("backup", "create")["backup_id"])
-        self.ctl("backup", "verify", backup)
+        self.cluster.json("backup", "verify", self.cluster.back_up())
+        self.cluster.json("backup", "verify", backup)
 
     def test_restore_that_spans_a_recovery_fails_and_can_be_repeated(self):
         nodes, backup = self.back_up_with_shard_0_on_a_fourth_node("interrupted-restore")
@@ -196,14 +190,14 @@ class DisasterRecovery(unittest.TestCase):
         # The system shard keeps its quorum, so the restore starts and then waits for shard 0.
         self.lose(*nodes[2:])
         restore = ("restore", backup, "--prefix", "key")
-        operation = str(self.ctl(*restore, "--no-wait")["id"])
+        operation = str(self.cluster.json(*restore, "--no-wait")["id"])
         harness.wait_for(lambda: any(each.get("step") == "restoring shards"
-                                     for each in self.ctl("operations")["operations"]),
+                                     for each in self.cluster.json("operations")["operations"]),
                          "the import")
-        self.ctl("recover", "--lost", "n2,n3", "--confirm")
+        self.cluster.json("recover", "--lost", "n2,n3", "--confirm")
         self.assertIn("a recovery may have discarded",
-                      self.ctl("operations", operation, status=1)["message"])
-        self.assertEqual(self.ctl(*restore)["keys"], SHARDS)
+                      self.cluster.json("operations", operation, code=1)["message"])
+        self.assertEqual(self.cluster.json(*restore)["keys"], SHARDS)
 
     def test_nodes_may_already_be_running_with_empty_disks(self):
         survivor, *lost = self.create_cluster(3)
@@ -216,11 +210,11 @@ class DisasterRecovery(unittest.TestCase):
         for node in lost:
             shutil.rmtree(node.data_dir)
             node.start(wait=False)
-        harness.wait_for(lambda: self.cluster.ctl("recover", "--lost", "n1") and
-                         "n2 is running without its previous" in self.cluster.last_command.stderr,
+        harness.wait_for(lambda: "n2 is running without its previous" in
+                         self.cluster.ctl("recover", "--lost", "n1").stderr,
                          "the new store to report")
         self.wait_for_plan("n1,n2")
-        self.ctl("recover", "--lost", "n1,n2", "--confirm")
+        self.cluster.json("recover", "--lost", "n1,n2", "--confirm")
         self.cluster.wait_replicas_on(survivor, *lost)
         self.cluster.wait_healthy()
         harness.wait_for(lambda: self.text_output(survivor, "recover", "--lost", "n1,n2") ==
@@ -230,7 +224,7 @@ class DisasterRecovery(unittest.TestCase):
 
     def test_corrupt_survivor_is_discarded_only_on_request(self):
         survivor, *lost = self.create_cluster(3, *keys.settings(raft__retained_log_bytes=0))
-        self.ctl("flush", "3")
+        self.cluster.json("flush", "3")
         self.lose(*lost)
         self.assertEqual(survivor.stop(), 0)
         manifest = survivor.data_dir / "lsm/shard-3/manifest"
@@ -240,7 +234,7 @@ class DisasterRecovery(unittest.TestCase):
         self.expect_rejected("n1,n2", "add --discard-corrupt")
         self.assertTrue(manifest.exists())
         self.cluster.create(2)
-        result = self.ctl("recover", "--lost", "n1,n2", "--confirm", "--discard-corrupt")
+        result = self.cluster.json("recover", "--lost", "n1,n2", "--confirm", "--discard-corrupt")
         self.assertEqual(result["recreated_shards"], [3])
         self.cluster.create(3)
         self.cluster.wait_healthy()

@@ -20,7 +20,7 @@ class WatchRestore(backups.Test):
         self.assertEqual(caught.exception.code(), grpc.StatusCode.OUT_OF_RANGE, caught.exception)
 
     def test_a_range_restore_sends_events_and_a_full_restore_invalidates_watches(self):
-        cluster = self.cluster("old")
+        cluster = self.start_cluster()
         cluster.call("put", key=b"key", value=b"saved")
         backup = cluster.back_up()
         cluster.call("delete", key=b"key")
@@ -40,7 +40,7 @@ class WatchRestore(backups.Test):
         self.assertEqual(next_event(stream).kv.value, b"saved")
 
         cluster.destroy()
-        self.expect_out_of_range(open_watch(self.cluster("new"), resume_token=token))
+        self.expect_out_of_range(open_watch(self.start_cluster(), resume_token=token))
 
 
 if __name__ == "__main__":

@@ -34,9 +34,9 @@ def delete_keys(cluster, keys):
 
 
 class RestoreShards(backups.Test):
-    def filled_cluster(self, name, count=1):
+    def filled_cluster(self, count=1):
         """Returns a cluster that contains VALUES, and the ID of its backup."""
-        cluster = self.cluster(name, count, SHARDS)
+        cluster = self.start_cluster(count, SHARDS)
         cluster.fill(VALUES)
         return cluster, cluster.back_up()
 
@@ -44,14 +44,14 @@ class RestoreShards(backups.Test):
         secret = harness.make_directory("secret") / "secret"
         secret.write_text("5a" * 32 + "\n")
         setting, credentials = f"cluster.secret_file={secret}", ("--secret-file", secret)
-        old = self.cluster("old", 1, 3, setting)
+        old = self.start_cluster(1, 3, setting)
         old.fill(VALUES)
         old.json("backup", "schedule", "set", "daily", "@every 24h", *credentials)
         old.json("user", "add", "reader", *credentials)
         backup = old.json("backup", "create", *credentials)["backup_id"]
         old.destroy()
 
-        new = self.cluster("new", 1, SHARDS, setting)
+        new = self.start_cluster(1, SHARDS, setting)
         operation = new.json("restore", backup, "--shards", "5-7,1,6", *credentials)
         self.assertEqual(contents(new), values_in(1, 5, 6, 7))
         self.assertEqual(operation["keys"], len(values_in(1, 5, 6, 7)))
@@ -60,7 +60,7 @@ class RestoreShards(backups.Test):
         self.assertEqual(new.json("backup", "schedule", *credentials)["schedules"], [])
 
     def test_existing_keys_are_rejected_or_kept(self):
-        cluster, backup = self.filled_cluster("one")
+        cluster, backup = self.filled_cluster()
         delete_keys(cluster, VALUES)
         written = {key_in(2): b"new"}
         cluster.fill(written)
@@ -80,7 +80,7 @@ class RestoreShards(backups.Test):
         self.assertEqual(contents(cluster), values_in(1, 2) | written)
 
     def test_invalid_requests_are_rejected(self):
-        cluster, backup = self.filled_cluster("one")
+        cluster, backup = self.filled_cluster()
         for words, text in ((("--shards", ""), "requires a list"),
                             (("--shards", "0-65535"), "highest shard ID is 7"),
                             (("--shards", "1", "--prefix", ""), "cannot be combined"),
@@ -96,16 +96,14 @@ class RestoreShards(backups.Test):
             self.assertEqual(caught.exception.code(), grpc.StatusCode.INVALID_ARGUMENT, shards)
 
     def test_versions_increase_if_the_term_is_above_the_unix_time(self):
-        cluster, backup = self.filled_cluster("one")
+        cluster, backup = self.filled_cluster()
         node, = cluster.nodes
         key = key_in(3)
 
         # The first restore runs with a clock that is ahead, and raises the term accordingly.
         for shift_s in (1 << 21, 0):
             node.kill()
-            node.environment = {
-                "LD_PRELOAD": str(harness.BUILD / "tests/system/libshifted_clock.so"),
-                "NK_CLOCK_SHIFT_SECONDS": str(shift_s), "ASAN_OPTIONS": "verify_asan_link_order=0"}
+            node.shift_clock(shift_s)
             node.start()
             before = version_of(cluster.call("put", key=key, value=b"before"))
             delete_keys(cluster, values_in(3))
@@ -118,18 +116,18 @@ class RestoreShards(backups.Test):
     def test_other_shards_are_served_across_a_cancellation_and_a_failover(self):
         s3 = FaultyS3(self)
         self.settings = s3.settings
-        cluster, backup = self.filled_cluster("three", 3)
+        cluster, backup = self.filled_cluster(3)
         delete_keys(cluster, VALUES)
         written = {key_in(shard): b"new" for shard in (0, 1, 3, 4, 7)}
         words = (backup, "--shards", "2,5-6")
 
-        with cluster.stalled_restore(s3, *words) as operation:
+        with backups.stalled_restore(cluster, s3, *words) as operation:
             cluster.admin("CancelOperation", id=operation)
             self.assertIn("selected shards reject clients",
                           cluster.json("operations", operation, code=1)["warning"])
         self.expect_error(cluster.ctl("get", key_in(5).decode()), 2, "RESTORING")
 
-        with cluster.stalled_restore(s3, *words) as operation:
+        with backups.stalled_restore(cluster, s3, *words) as operation:
             cluster.fill(written)
             self.assertEqual(cluster.mismatched_keys(written), [])
             for node in cluster.nodes:

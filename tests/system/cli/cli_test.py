@@ -14,7 +14,8 @@ import unittest
 
 import grpc
 
-from support import harness
+from support import harness, namespaces
+from support.cluster import Cluster
 from support.keys import Keys, bearer, settings
 from support.norikvctl import LONG_TIMEOUT, SHARDS, CliTest, ctl, ctl_json
 
@@ -232,14 +233,13 @@ class Status(CliTest):
     def test_explains_a_cluster_that_has_not_bootstrapped(self):
         for name, flags in (("insecure", ()), ("secured", Keys().secret)):
             with self.subTest(name):
-                first, second = harness.make_cluster(name, 2, *SHARDS, *flags)
-                self.addCleanup(first.kill)
+                first, second = Cluster(self, *flags, size=2, shards=4).nodes
                 first.start(wait=False)
 
                 def explained(first=first, second=second):
-                    result = ctl(harness.addresses_of([first]), "status", "--timeout", "2s")
+                    result = ctl(first.endpoint, "status", "--timeout", "2s")
                     return ("not-bootstrapped" in result[1] and
-                            f"seeds: {harness.addresses_of([second])}" in result[1] and result)
+                            f"seeds: {second.endpoint}" in result[1] and result)
                 code, output, _ = harness.wait_for(explained, "status to name the missing seed")
                 self.assertEqual(code, 1)
                 self.assertRegex(output, r"\Ahealth  \w+: not-bootstrapped\n +The cluster has not")
@@ -260,8 +260,7 @@ class Credentials(unittest.TestCase):
 
         def health_from(process):
             output = subprocess.run(
-                [*harness.mount_namespace(), "sh", "-ec",
-                 'mount --bind "$0" /etc/ssl/certs; exec "$@"', system_cas, harness.CTL,
+                [*namespaces.bind_mount(system_cas, "/etc/ssl/certs"), harness.CTL,
                  *LONG_TIMEOUT, "status", "--json", "--addr", node.rpc_address,
                  "--http", process.http_address(),
                  "--ca-file", keys.ca, "--token-file", keys.root_file],
@@ -408,4 +407,4 @@ class DebugBundle(CliTest):
 
 
 if __name__ == "__main__":
-    harness.main()
+    namespaces.main()

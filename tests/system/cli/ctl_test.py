@@ -9,7 +9,7 @@ import subprocess
 import threading
 import unittest
 
-from support import harness
+from support import cluster, harness
 
 # This timeout only guards against hangs.
 LONG_TIMEOUT = ("--timeout", "60s")
@@ -158,12 +158,7 @@ class Cluster(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls):
-        cls.nodes = harness.make_cluster(cls.__name__, 3, "--total-shards", "1")
-        cls.addClassCleanup(lambda: [node.kill() for node in cls.nodes])
-        for node in cls.nodes:
-            node.start(wait=False)
-        for node in cls.nodes:
-            node.wait_ready()
+        cls.nodes = cluster.Cluster(cls, shards=1).start().nodes
         for i in range(20):
             assert run(cls.nodes[i % 3].rpc_address, "put", *LONG_TIMEOUT, f"key{i}", "x")[0] == 0
 

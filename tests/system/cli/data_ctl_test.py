@@ -9,7 +9,7 @@ import signal
 import subprocess
 import termios
 
-from support import harness, operated_cluster
+from support import harness
 from support.keys import Keys
 from support.norikvctl import (CliTest, DataCtlTest, Terminal, ctl, ctl_json, jsonl, parse_jsonl,
                                start)
@@ -202,7 +202,7 @@ class OnATerminal(DataCtlTest):
 
     def test_delete_prefix_deletes_nothing_without_asking(self):
         def count_scans():
-            return operated_cluster.metric(self.node, "kv_requests_total", operation="scan")
+            return self.node.metric("kv_requests_total", "gateway", operation="scan")
 
         # The command finds no keys, and then blocks when it draws its progress.
         master, slave = pty.openpty()
@@ -282,7 +282,7 @@ class Failures(CliTest):
 
         # The export blocks on the pipe after its first page.
         nodes[0].start()
-        harness.wait_for(lambda: harness.ok_to_stop(nodes[1]), "the first node to catch up")
+        harness.wait_for(lambda: nodes[1].ctl("ok-to-stop", "n1").returncode == 0, "ok-to-stop")
         process = start(self, harness.addresses_of(nodes[1:]), "export", stdout=subprocess.PIPE)
         output = process.stdout.readline()
         nodes[1].kill()

@@ -3,19 +3,19 @@ ports of a stopped node."""
 
 import unittest
 
-from support import harness, keys, network, operated_cluster
-from support.operated_cluster import log_fields, metric, request
+from support import harness, keys, network
+from support.cluster import Cluster
 
 
 class AddressReuse(unittest.TestCase):
     def check_isolation(self, *flags):
         flags = (*keys.settings(bus__port=7500, limits__request_timeout_ms=1000), *flags)
-        ours = operated_cluster.Cluster(self, *flags)
-        theirs = operated_cluster.Cluster(self, *flags, on_network=ours.network)
+        ours = Cluster(self, *flags, network=network.Network(self))
+        theirs = Cluster(self, *flags, size=1, network=ours.network)
         *survivors, stopped = ours.bootstrap()
 
         # Clusters created from the same template also have the same node IDs.
-        foreign = theirs.add_node(3, seeds=())
+        foreign, = theirs.nodes
         foreign.node_id = stopped.node_id
         foreign.start()
 
@@ -28,16 +28,16 @@ class AddressReuse(unittest.TestCase):
         self.assertEqual(foreign.stop(), 0)
         foreign.move_to(stopped.machine)
         foreign.start()
-        harness.wait_for(lambda: metric(foreign, "norikv_bus_identity_rejections_total",
-                                        reason="wrong_cluster"), "a frame to be rejected")
+        harness.wait_for(lambda: foreign.metric("norikv_bus_identity_rejections_total", "gateway",
+                                                reason="wrong_cluster"), "a frame to be rejected")
 
         for node in survivors:
             ours.expect_acknowledged_writes(via=[node])
             for key in ours.acknowledged:
-                self.assertEqual(request(node, "GET", f"{key}?consistency=stale_ok"),
+                self.assertEqual(node.request("GET", f"{key}?consistency=stale_ok"),
                                  (200, b"ours"))
         for key in ours.acknowledged:
-            harness.wait_for(lambda key=key: request(survivors[0], "PUT", key, b"ours")[0] == 200,
+            harness.wait_for(lambda key=key: survivors[0].request("PUT", key, b"ours")[0] == 200,
                              f"a write of {key}")
         theirs.expect_acknowledged_writes()
         theirs.wait_healthy()
@@ -49,7 +49,7 @@ class AddressReuse(unittest.TestCase):
 
         # The rejection is logged only once for each pair of identities, even though our nodes keep
         # sending messages.
-        rejections = log_fields(foreign, "rejected peer: cluster ID mismatch")
+        rejections = foreign.log_fields("rejected peer: cluster ID mismatch")
         self.assertTrue(rejections)
         for fields in rejections:
             self.assertNotEqual(fields["sender_cluster"], fields["local_cluster"])

@@ -3,9 +3,8 @@
 import json
 import unittest
 
-from support import clients, harness, keys, network, operated_cluster
+from support import clients, harness, keys, namespaces, network
 from support.network import HTTP_PORT, RPC_PORT, address_of
-from support.operated_cluster import log_fields, page
 
 # The source address of all incoming connections behind the simulated NAT. It is not assigned to any
 # machine.
@@ -49,10 +48,8 @@ class OnMachine:
         hosts = self.directory / "hosts"
         hosts.write_text("".join(f"{'127.0.1.1' if i == number else address_of(i)} {name_of(i)}\n"
                                  f"{address_of(i)} {alias_of(i)}\n" for i in range(3)), "utf-8")
-        script = (f"mount --bind {hosts} /etc/hosts && "
-                  f"echo {name_of(number)} >/proc/sys/kernel/hostname && exec \"$@\"")
-        self.wrapper = (*machine.wrapper, *harness.mount_namespace(), "--uts", "sh", "-c", script,
-                        "sh")
+        self.wrapper = (*machine.wrapper, *namespaces.bind_mount(hosts, "/etc/hosts", "--uts"),
+                        "sh", "-ec", 'hostname "$0"; exec "$@"', name_of(number))
         case.addCleanup(self.kill)
         return self
 
@@ -95,8 +92,7 @@ class AddressTest(unittest.TestCase):
             self.assertEqual(read(), expected)
 
     def expect_write(self, node):
-        harness.wait_for(lambda: operated_cluster.request(node, "PUT", "k", b"v")[0] == 200,
-                         "a write")
+        harness.wait_for(lambda: node.request("PUT", "k", b"v")[0] == 200, "a write")
 
 
 class AdvertisedHost(AddressTest):
@@ -104,7 +100,7 @@ class AdvertisedHost(AddressTest):
         """The audit log is exempt, because it records the source address of a connection, such as
         one that a peer closed during the handshake."""
         for process in processes:
-            for line in operated_cluster.read_log(process):
+            for line in process.log():
                 if line["target"] != "audit":
                     self.assertNotIn(PROXY_ADDRESS, str(line))
 
@@ -114,10 +110,10 @@ class AdvertisedHost(AddressTest):
                  for number, host in enumerate((address_of(0), name_of(1), name_of(2)))]
         for number in range(3):
             hide_source_addresses(self.network.machine(number))
-        operated_cluster.Cluster.start(*nodes)
+        harness.start_all(*nodes)
         for node in nodes:
             self.expect_write(node)
-            self.expect_eventually(lambda node=node: page(node, "gateway", "/health").get("status"),
+            self.expect_eventually(lambda node=node: node.page("gateway", "/health").get("status"),
                                    "healthy")
         self.expect_proxy_unused(nodes)
 
@@ -128,7 +124,7 @@ class AdvertisedHost(AddressTest):
             for number, role in enumerate(("gossip", "shardhost", "gateway"))]
         for number in range(3):
             hide_source_addresses(self.network.machine(number))
-        operated_cluster.Cluster.start(*processes)
+        harness.start_all(*processes)
         self.expect_write(processes[2])
         self.expect_proxy_unused(processes)
 
@@ -136,7 +132,7 @@ class AdvertisedHost(AddressTest):
 class ClusterView(AddressTest):
     def start_cluster(self, hosts):
         nodes = [self.node(number, *seed_flags(hosts)) for number in range(len(hosts))]
-        operated_cluster.Cluster.start(*nodes)
+        harness.start_all(*nodes)
         return nodes
 
     @staticmethod
@@ -163,7 +159,7 @@ class ClusterView(AddressTest):
                 for path in ("/meta/cluster", "/health"):
                     self.expect_eventually(lambda n=node, r=role,
                                            p=path: self.listed_addresses(n, r, p), own)
-            self.assertEqual([entry["targets"] for entry in page(node, "gateway", "/meta/targets")],
+            self.assertEqual([entry["targets"] for entry in node.page("gateway", "/meta/targets")],
                              [[f"{host}:{HTTP_PORT}"] for host in hosts])
 
         # Simulate a load balancer, and container ports published under a different or the same port
@@ -202,15 +198,11 @@ class LoopbackListener(AddressTest):
 
         def readiness():
             process.assert_running()
-            try:
-                return process.http(role, "GET", "/readyz").body.decode().split("\n")
-            except (OSError, ValueError):
-                return [""]
-
+            return process.readyz(role).split("\n")
         self.expect_eventually(lambda: readiness()[0], "loopback-only")
         self.assertIn("set rpc_addr to 0.0.0.0", readiness()[1])
         logged = harness.wait_for(
-            lambda: log_fields(process, "listening only on loopback, but the seeds are remote"),
+            lambda: process.log_fields("listening only on loopback, but the seeds are remote"),
             "the log line")
         self.assertEqual([fields["rpc_addr"] for fields in logged], [f"db0:{RPC_PORT}"])
 
@@ -228,7 +220,7 @@ class DistantGossip(AddressTest):
         for number, process in enumerate(processes):
             process.machine = self.network.machine(number)
         network.delay(*processes, round_trip_ms=500)
-        operated_cluster.Cluster.start(*processes)
+        harness.start_all(*processes)
 
 
 if __name__ == "__main__":

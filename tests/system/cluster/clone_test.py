@@ -8,7 +8,7 @@ from support import harness, members
 EXIT_CONFIGURATION = 78
 
 
-class Copies(members.Cluster):
+class Copies(members.Test):
     def setUp(self):
         super().setUp()
         self.victim = self.nodes[-1]
@@ -29,8 +29,8 @@ class Copies(members.Cluster):
         shutil.copytree(copy, node.data_dir)
 
     def overwrite_values(self, value):
-        for key in list(self.values):
-            self.put(key, value)
+        for key in list(self.cluster.acknowledged):
+            self.cluster.put(key, value)
 
     def expect_in_quorum(self, node):
         """Checks that `node` counts toward the quorum by writing while another node is stopped."""
@@ -111,10 +111,7 @@ class Rollbacks(Copies):
 
         self.assertEqual(self.victim.stop(), 0)
         shutil.rmtree(self.victim.data_dir)
-        for node in self.nodes:
-            node.start(wait=False)
-        for node in self.nodes:
-            node.wait_ready()
+        harness.start_all(*self.nodes)
         self.expect_placement()
         self.expect_values(self.victim)
 
@@ -141,8 +138,8 @@ class Rollbacks(Copies):
         copies = [self.snapshot(node, node.node_id) for node in self.nodes]
         for node in self.nodes:
             node.start(wait=False)
-        self.put("after-the-copies", "lost")
-        del self.values["after-the-copies"]
+        self.cluster.put("after-the-copies", "lost")
+        del self.cluster.acknowledged["after-the-copies"]
         for node in self.nodes:
             node.kill()
         for node, copy in zip(self.nodes, copies):
@@ -166,10 +163,8 @@ class OnlyVoter(Copies):
         self.assertEqual(voter.stop(), 0)
         self.restore(voter, copy)
         self.expect_fenced(voter.start(wait=False))
-        # Put the learner first, because the helper methods send their requests to the first node.
-        self.nodes = [learner, voter]
-        harness.wait_for(lambda: not any(any(shard.values()) for shard in self.view().values()),
-                         "the view to list no leaders")
+        self.cluster.default_via = self.nodes.index(learner)
+        harness.wait_for(lambda: not self.cluster.leaders(), "the view to list no leaders")
         self.assertEqual(self.run_ctl("shards")[0], 1)
         self.assertEqual(self.run_ctl("ok-to-stop", voter.node_id)[0], 1)
 

@@ -9,8 +9,8 @@ import unittest
 
 from google.protobuf import json_format
 
-from support import clients, harness, keys, network, operated_cluster
-from support.operated_cluster import page, request
+from support import clients, harness, keys, network
+from support.cluster import Cluster
 
 GOLDEN = harness.SOURCE / "tests/golden/cluster"
 CURRENT_VERSION = harness.version()
@@ -18,7 +18,7 @@ HOUR_MS = 60 * 60 * 1000
 
 
 def cluster_version(node):
-    return page(node, "gateway", "/health").get("cluster_version")
+    return node.page("gateway", "/health").get("cluster_version")
 
 
 def wait_for_cluster_version(version, nodes):
@@ -40,17 +40,15 @@ class Fixture(unittest.TestCase):
     def shift_clock(self, node):
         """Sets the clock of the node's shardhost to one hour after the capture."""
         shift_s = self.manifest["captured_at"] + HOUR_MS // 1000 - int(time.time())
-        node.environment = {"LD_PRELOAD": str(harness.BUILD / "tests/system/libshifted_clock.so"),
-                            "NK_CLOCK_SHIFT_SECONDS": str(shift_s),
-                            "ASAN_OPTIONS": "verify_asan_link_order=0"}
+        node.shift_clock(shift_s)
 
     def start_recorded_nodes(self):
-        cluster = operated_cluster.Cluster(self, *self.flags, shards=self.manifest["total_shards"])
-        for number in range(3):
-            node = cluster.add_node(number)
+        cluster = Cluster(self, *self.flags, shards=self.manifest["total_shards"],
+                          network=network.Network(self))
+        for node in cluster.nodes:
             (self.recorded / node.node_id).rename(node.data_dir)
             self.shift_clock(node)
-        cluster.start(*cluster.nodes)
+        cluster.start()
         wait_for_cluster_version(CURRENT_VERSION, cluster.nodes)
         cluster.wait_healthy()
         return cluster
@@ -80,17 +78,15 @@ class Fixture(unittest.TestCase):
                                              ("reader", "GET", "missing", 403),
                                              ("reader", "DELETE", key, 403),
                                              ("removed", "GET", key, 401), *further_requests):
-            status, body = request(node, method, path,
-                                   headers=keys.bearer(self.manifest["tokens"][user]))
+            status, body = node.request(method, path,
+                                        headers=keys.bearer(self.manifest["tokens"][user]))
             self.assertEqual(status, expected, (user, method, path, body))
 
     def restore_into_new_cluster(self, elapsed_ms, prepare=lambda node: None):
         """Restores the backup, checks the keys, and returns the cluster."""
-        cluster = operated_cluster.Cluster(self, *self.flags, shards=4)
-        node, = cluster.bootstrap([0], prepare)
-        self.assertEqual(cluster.ctl("restore", self.manifest["backup_id"],
-                                     "--secret-file", self.keys.secret_file)[0], 0,
-                         cluster.last_command)
+        cluster = Cluster(self, *self.flags, size=1, shards=4, network=network.Network(self))
+        node, = cluster.bootstrap(prepare)
+        cluster.json("restore", self.manifest["backup_id"], "--secret-file", self.keys.secret_file)
         backed_up = self.manifest["backup_keys"]
         later = dict.fromkeys(self.manifest["keys"].keys() - backed_up.keys())
         self.expect_keys(node, {**backed_up, **later}, elapsed_ms, same_versions=False)
@@ -113,9 +109,7 @@ class RecordedReleases(Fixture):
             self.doCleanups()
 
     def ctl(self, cluster, *words):
-        status, output = cluster.ctl(*words, "--secret-file", self.keys.secret_file)
-        self.assertEqual(status, 0, cluster.last_command)
-        return output
+        return cluster.json(*words, "--secret-file", self.keys.secret_file)
 
     def expect_retries_to_be_detected(self, node, calls):
         client = clients.connect(self, node.rpc_address)
@@ -130,7 +124,7 @@ class RecordedReleases(Fixture):
         self.assertCountEqual([user["name"] for user in self.ctl(cluster, "user", "list")["users"]],
                               ["anonymous", "certified", "operator", "reader", "writer"])
         node = cluster.nodes[0]
-        harness.wait_for(lambda: request(node, "GET", "missing", headers=keys.bearer(
+        harness.wait_for(lambda: node.request("GET", "missing", headers=keys.bearer(
             self.manifest["tokens"]["operator"]))[0] == 404, "the gateway to load the users")
         self.expect_users(node, ("writer", "DELETE", "missing", 403),
                           ("writer", "PUT", "scratch/key", 200),
@@ -191,8 +185,8 @@ class RecordedCluster(Fixture):
     def expect_recorded_state(self, node):
         for original in self.manifest["idempotent_requests"]:
             node.value_of(original["key"])
-            status, body = request(node, "PUT", original["key"], original["value"],
-                                   {"Idempotency-Key": original["idempotency_key"]})
+            status, body = node.request("PUT", original["key"], original["value"],
+                                        {"Idempotency-Key": original["idempotency_key"]})
             self.assertEqual(status, 200, body)
             version = json.loads(body)["version"]
             self.assertEqual([version["term"], version["index"]], original["version"])
@@ -212,20 +206,18 @@ class RecordedCluster(Fixture):
         self.expect_recorded_state(cluster.nodes[0])
         cluster.write_every_shard()
 
-        for node in cluster.nodes:
-            node.kill()
-        cluster.start(*cluster.nodes)
+        cluster.kill()
+        cluster.start()
         cluster.wipe(cluster.nodes[1])
         cluster.start(cluster.nodes[1])
         cluster.wait_healthy()
         self.expect_recorded_state(cluster.nodes[1])
         cluster.expect_acknowledged_writes()
-        self.assertEqual(cluster.ctl("backup", "create")[0], 0, cluster.last_command)
-        self.assertEqual(cluster.ctl("backup", "verify")[0], 0, cluster.last_command)
+        cluster.json("backup", "create")
+        cluster.json("backup", "verify")
 
         # The upgraded cluster owns the backup that version 0.5.0 created.
-        self.assertEqual(cluster.ctl("backup", "delete", self.manifest["backup_id"])[0], 0,
-                         cluster.last_command)
+        cluster.json("backup", "delete", self.manifest["backup_id"])
 
     def test_the_backup_is_restored_into_a_new_cluster(self):
         self.restore_into_new_cluster(elapsed_ms=1)

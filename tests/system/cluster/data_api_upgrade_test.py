@@ -23,14 +23,14 @@ def next_event(stream):
 
 class Restore(backups.Test):
     def test_tagged_keys_counters_and_expirations_survive(self):
-        source = self.cluster("source", 1, SHARDS)
+        source = self.start_cluster(1, SHARDS)
         source.fill(BRACED)
         increment = {"key": b"{42}/counter", "delta": 5, "idempotency_key": "increment"}
         incremented = source.call("increment", **increment)
         txn = {"ops": TWO_KEYS, "idempotency_key": "txn"}
         committed = source.call("txn", **txn)
         source.call("put", key=b"{42}/lease", ttl_ms=HOUR_S * 1000)
-        target = self.cluster("target", 1, SHARDS - 3)
+        target = self.start_cluster(1, SHARDS - 3)
         target.json("restore", source.back_up())
 
         self.assertEqual(target.mismatched_keys(BRACED), [])
@@ -44,9 +44,7 @@ class Restore(backups.Test):
         stream.cancel()
         node, = target.nodes
         node.kill()
-        node.environment = {"LD_PRELOAD": str(harness.BUILD / "tests/system/libshifted_clock.so"),
-                            "NK_CLOCK_SHIFT_SECONDS": str(2 * HOUR_S),
-                            "ASAN_OPTIONS": "verify_asan_link_order=0"}
+        node.shift_clock(2 * HOUR_S)
         node.start()
         self.assertEqual(target.mismatched_keys(BRACED), [])
         stream = target.client().watch(key=b"{42}/lease", resume_token=token)

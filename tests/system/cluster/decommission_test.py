@@ -1,20 +1,18 @@
 """Tests transferring leadership away from a node and permanently removing a node from the
 cluster."""
 
-import contextlib
-import json
 import re
 import shutil
 
 from support import harness, members
 
 
-class LeaderDraining(members.Cluster):
+class LeaderDraining(members.Test):
     def led_by(self, node_id):
-        return {shard for shard, replicas in self.view().items() if replicas.get(node_id)}
+        return {shard for shard, leader in self.cluster.leaders().items() if leader == node_id}
 
     def state_of(self, node_id):
-        nodes = json.loads(self.run_ctl("nodes", "--json")[1])["nodes"]
+        nodes = self.cluster.json("nodes", code=None)["nodes"]
         return next(node for node in nodes if node["id"] == node_id)
 
     def test_drained_node_leads_no_shards_until_reenabled_or_restarted(self):
@@ -28,7 +26,7 @@ class LeaderDraining(members.Cluster):
             harness.wait_for(lambda: "operator" in self.state_of("n1").get("degraded_reason", ""),
                              "norikvctl nodes to report the drain")
             # Leader balancing runs once per second.
-            self.put("key0", "meanwhile")
+            self.cluster.put("key0", "meanwhile")
             self.assertEqual(self.run_ctl("transfer", "--from", "n1", "--json")[0], 0)
             self.assertEqual(self.led_by("n1"), set())
             undo()
@@ -44,7 +42,7 @@ class LeaderDraining(members.Cluster):
             self.assertIn(message, self.run_ctl("transfer", *words)[1])
 
 
-class NodeRemoval(members.Cluster):
+class NodeRemoval(members.Test):
     COUNT = 4
 
     def request_removal(self, node_id):
@@ -65,7 +63,7 @@ class NodeRemoval(members.Cluster):
 
         def fully_replicated():
             return all(node_id not in nodes and len(nodes) == replicas
-                       for nodes in self.members().values())
+                       for nodes in self.cluster.replicas().values())
         harness.wait_for(fully_replicated, "the replicas to be replaced")
         harness.wait_for(lambda: self.run_ctl("status")[0] == 0, "the cluster to be healthy")
         for words in (("status",), ("nodes",), ("shards",)):
@@ -107,7 +105,7 @@ class NodeRemoval(members.Cluster):
         self.assertRegex(out, r"\d shards have no majority without n1 \(first: shard \d")
 
     def test_live_node_without_replicas_exits_when_removed(self):
-        for shard, nodes in self.members().items():
+        for shard, nodes in self.cluster.replicas().items():
             if "n3" in nodes:
                 other = next(node for node in self.by_id if node not in nodes)
                 self.assertEqual(self.run_ctl("move", str(shard), "n3", other), (0, "OK\n"))
@@ -139,11 +137,8 @@ class ThreeNodes(NodeRemoval):
         node.start(wait=False)
 
         def try_remove():
-            # The node may not have published its address yet.
-            with contextlib.suppress(FileNotFoundError):
-                code, out = self.run_ctl("remove", "n1")
-                return (code, out) if code != 2 and "is running" not in out else None
-            return None
+            code, out = self.run_ctl("remove", "n1")
+            return (code, out) if code != 2 and "is running" not in out else None
         code, out = harness.wait_for(try_remove, "a definite response")
         self.assertEqual(code, 1, out)
         self.assertRegex(out, r"\d shards have no majority without n1")
@@ -157,8 +152,7 @@ class TwoNodes(NodeRemoval):
     COUNT = 2
 
     def test_dead_node_is_replaced_and_cannot_rejoin(self):
-        leaders = {node for replicas in self.view().values()
-                   for node, leads in replicas.items() if leads}
+        leaders = set(self.cluster.leaders().values())
         self.assertEqual(len(leaders), 1)
         other = next(node for node in self.by_id if node not in leaders)
         self.by_id[other].kill()

@@ -1,6 +1,5 @@
 """Tests that a node catches up from its peers' logs after missing writes to every shard."""
 
-import contextlib
 import json
 import random
 import threading
@@ -8,6 +7,7 @@ import time
 import unittest
 
 from support import harness
+from support.cluster import Cluster
 
 WRITERS = 8
 # This exceeds the combined size of the in-memory log and the newest segment.
@@ -50,11 +50,8 @@ class Writers:
             self.bytes += self.value_bytes
 
     def put(self, key, value, idempotency_key):
-        with contextlib.suppress(OSError):
-            return self.nodes[hash(key) % 2].http(
-                "gateway", "PUT", f"/kv/{key}", value,
-                {"Idempotency-Key": idempotency_key}).status == 200
-        return False
+        node = self.nodes[hash(key) % 2]
+        return node.request("PUT", key, value, {"Idempotency-Key": idempotency_key})[0] == 200
 
     def p99_ms(self, since, until):
         times = sorted(latency for started, latency in self.times if since <= started < until)
@@ -90,14 +87,8 @@ class LogCatchUp(unittest.TestCase):
         recovers. With `outage_s`, the nodes use the default settings. Otherwise, they use a small
         log, and the outage lasts until SMALL_BYTES have been written."""
         key_count = 20 * shards
-        nodes = harness.make_cluster(self._testMethodName, 3, "--total-shards", str(shards),
-                                     *(() if outage_s else SMALL_LOG_FLAGS))
+        nodes = Cluster(self, *(() if outage_s else SMALL_LOG_FLAGS), shards=shards).start().nodes
         offline = nodes[2]
-        for node in nodes:
-            self.addCleanup(node.kill)
-            node.start(wait=False)
-        for node in nodes:
-            node.wait_ready()
         writers = Writers(nodes, key_count, value_bytes)
         self.addCleanup(writers.stop)
         harness.wait_for(lambda: len(writers.values) == key_count, "all shards to be written", 600)

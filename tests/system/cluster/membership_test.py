@@ -5,26 +5,25 @@ The tests add nodes, wipe their disks and replace them, including during network
 
 import contextlib
 import shutil
-import subprocess
 import unittest
 
 import grpc
 
-from support import clients, harness, keys, network, operated_cluster
-from support.operated_cluster import log_fields, page
+from support import clients, harness, keys, network
+from support.cluster import Cluster
 
 SHORT_REQUEST_TIMEOUT = keys.settings(limits__request_timeout_ms=500)
 
 
 class PartialConnectivity(unittest.TestCase):
     def setUp(self):
-        self.cluster = operated_cluster.Cluster(self, *SHORT_REQUEST_TIMEOUT)
+        self.cluster = Cluster(self, *SHORT_REQUEST_TIMEOUT, network=network.Network(self))
         self.nodes = self.cluster.bootstrap()
 
     def test_writes_through_a_node_that_reaches_one_peer_are_fully_replicated(self):
         cluster = self.cluster
         reachable, *unreachable = self.nodes
-        joining = cluster.add_node(3)
+        joining = cluster.add_node()
         network.cut(joining, *unreachable)
         joining.start(wait=False)
 
@@ -88,7 +87,7 @@ def backup_target(case):
 
 class Replacement(unittest.TestCase):
     def test_shards_whose_first_request_was_abandoned_survive_two_disk_replacements(self):
-        cluster = operated_cluster.Cluster(self, *backup_target(self), shards=16)
+        cluster = Cluster(self, *backup_target(self), shards=16, network=network.Network(self))
         nodes = cluster.bootstrap()
 
         # Every group exists before its first request.
@@ -110,34 +109,34 @@ class Replacement(unittest.TestCase):
         cluster.wait_healthy()
         cluster.wait_replicas_on(*nodes)
         cluster.expect_acknowledged_writes()
-        self.assertEqual(cluster.ctl("backup", "create")[0], 0, cluster.last_command)
+        cluster.json("backup", "create")
 
     def test_a_disk_that_returns_after_its_store_was_removed_leaves_the_node_failed(self):
-        cluster = operated_cluster.Cluster(self)
+        cluster = Cluster(self, network=network.Network(self))
         node = cluster.bootstrap()[2]
         cluster.write_every_shard()
         cluster.stop(node)
         node.data_dir.rename(node.directory / "unmounted")
         cluster.start(node)
-        harness.wait_for(lambda: log_fields(cluster.nodes[0], "store was removed from the cluster"),
+        harness.wait_for(lambda: cluster.nodes[0].log_fields("store was removed from the cluster"),
                          "the previous store to be removed")
         cluster.wipe(node)
         (node.directory / "unmounted").rename(node.data_dir)
         self.assertEqual(node.start(wait=False).wait_for_exit(), 78)
-        deletions = log_fields(node, "deleting replicas that were removed from their groups")
+        deletions = node.log_fields("deleting replicas that were removed from their groups")
         self.assertEqual(sum(fields["shards"] for fields in deletions), cluster.shards + 1)
         harness.wait_for(lambda: {each["id"]: each["role"] for each in
-                                  cluster.ctl("nodes")[1]["nodes"]}.get(node.node_id) == "failed",
-                         "norikvctl nodes to list the node as failed")
-        self.assertEqual(cluster.ctl("nodes")[0], 1)
+                                  cluster.json("nodes", code=None)["nodes"]}.get(node.node_id)
+                         == "failed", "norikvctl nodes to list the node as failed")
+        self.assertEqual(cluster.ctl("nodes").returncode, 1)
         cluster.remove(node)
-        harness.wait_for(lambda: cluster.ctl("ok-to-stop", node.node_id)[0] == 2,
+        harness.wait_for(lambda: cluster.ctl("ok-to-stop", node.node_id).returncode == 2,
                          "ok-to-stop to reject the removed node")
         cluster.expect_acknowledged_writes()
 
     def test_an_outdated_replica_does_not_allow_a_node_to_be_removed(self):
-        cluster = operated_cluster.Cluster(self, shards=1)
-        nodes = cluster.bootstrap(range(5))
+        cluster = Cluster(self, size=5, shards=1, network=network.Network(self))
+        nodes = cluster.bootstrap()
         harness.wait_for(lambda: len(cluster.replicas().get(0, ())) == 3, "the shard's replicas")
         *sources, outdated = (node for node in nodes if node.node_id in cluster.replicas()[0])
         targets = [node for node in nodes if node not in (*sources, outdated)]
@@ -151,9 +150,7 @@ class Replacement(unittest.TestCase):
         harness.wait_for(lambda: outdated.readyz_state() == "catching-up", "the outdated replica")
 
         def rejected():
-            command = subprocess.run(
-                [harness.CTL, "remove", targets[0].node_id, "--addr", sources[0].rpc_address],
-                capture_output=True, text=True, check=False)
+            command = sources[0].ctl("remove", targets[0].node_id)
             self.assertNotEqual(command.returncode, 0, command)
             return "no majority" in command.stdout + command.stderr
         harness.wait_for(rejected, "the removal to be rejected")
@@ -161,33 +158,33 @@ class Replacement(unittest.TestCase):
         cluster.expect_acknowledged_writes()
 
     def test_nodes_find_each_other_after_all_their_seeds_were_replaced(self):
-        cluster = operated_cluster.Cluster(self, *backup_target(self))
+        cluster = Cluster(self, *backup_target(self), network=network.Network(self))
         seeds = cluster.bootstrap()
         cluster.write_every_shard()
-        for number, seed in enumerate(seeds, len(seeds)):
-            cluster.start(cluster.add_node(number))
+        for seed in seeds:
+            cluster.start(cluster.add_node())
             cluster.stop(seed)
             cluster.remove(seed)
         cluster.wait_healthy()
 
-        for node in cluster.nodes:
-            node.kill()
-        cluster.start(*cluster.nodes)
+        cluster.kill()
+        cluster.start()
         cluster.wait_healthy()
         for node in cluster.nodes:
             def known_nodes(node=node):
-                return {peer["id"] for peer in page(node, "gossip", "/meta/cluster")["nodes"]
+                return {peer["id"] for peer in node.page("gossip", "/meta/cluster")["nodes"]
                         if peer["role"] in ("leader", "follower")}
             harness.wait_for(lambda known=known_nodes: known() == {"n3", "n4", "n5"},
                              f"the gossip process of {node.node_id} to find its peers")
         cluster.wait_replicas_on(*cluster.nodes)
         cluster.write_every_shard()
         cluster.expect_acknowledged_writes()
-        self.assertEqual(cluster.ctl("backup", "create")[0], 0, cluster.last_command)
+        cluster.json("backup", "create")
 
     def test_two_of_five_nodes_start_without_their_disks_and_get_them_back(self):
-        cluster = operated_cluster.Cluster(self, *SHORT_REQUEST_TIMEOUT, shards=32)
-        nodes = cluster.bootstrap(range(5))
+        cluster = Cluster(self, *SHORT_REQUEST_TIMEOUT, size=5, shards=32,
+                          network=network.Network(self))
+        nodes = cluster.bootstrap()
         cluster.write_every_shard()
         replicas = cluster.replicas()
         unmounted = [node for node in nodes if node.node_id in replicas[0][1:]]
@@ -207,7 +204,7 @@ class Replacement(unittest.TestCase):
         # disks.
         with_quorum = replicas.keys() - without_quorum
         for node in unmounted:
-            harness.wait_for(lambda node=node: page(node, "shardhost", "/health").get("shards"),
+            harness.wait_for(lambda node=node: node.page("shardhost", "/health").get("shards"),
                              f"the empty store of {node.node_id} to receive replicas")
         for shard in with_quorum:
             cluster.create(shard)
@@ -215,8 +212,9 @@ class Replacement(unittest.TestCase):
         self.assertIn(status, (503, 504), body)
         cluster.expect_not_healthy(via=others[0])
         self.assertLessEqual(without_quorum, cluster.shards_at_risk(others[0]))
-        self.assertEqual({node["id"] for node in cluster.ctl("status", via=others[0])[1]["nodes"]
-                          if node["previous_store_needed"]}, {node.node_id for node in unmounted})
+        listed = cluster.json("status", via=others[0], code=None)["nodes"]
+        self.assertEqual({node["id"] for node in listed if node["previous_store_needed"]},
+                         {node.node_id for node in unmounted})
 
         for node in unmounted:
             node.kill()
@@ -236,9 +234,9 @@ class Replacement(unittest.TestCase):
 
 class ClusterWideSettings(unittest.TestCase):
     def test_initial_nodes_with_different_settings_do_not_bootstrap(self):
-        cluster = operated_cluster.Cluster(self)
-        nodes = [cluster.add_node(0), cluster.add_node(1),
-                 cluster.add_node(2, "--replication-factor", "1")]
+        cluster = Cluster(self, network=network.Network(self))
+        nodes = cluster.nodes
+        nodes[2].flags += ("--replication-factor", "1")
         for node in nodes:
             node.start(wait=False)
         for node, values in zip(nodes, ("3 here, 1 on n2", "3 here, 1 on n2", "1 here, 3 on n")):
@@ -257,15 +255,15 @@ class ClusterWideSettings(unittest.TestCase):
         cluster.wait_replicas_on(*nodes)
 
     def test_a_joining_node_uses_the_replication_factor_of_the_cluster(self):
-        cluster = operated_cluster.Cluster(self)
-        first, = cluster.bootstrap([0])
+        cluster = Cluster(self, size=1, network=network.Network(self))
+        first, = cluster.bootstrap()
         cluster.write_every_shard()
-        misconfigured = cluster.add_node(1, "--replication-factor", "1", seeds=[0])
-        last = cluster.add_node(2, seeds=[0])
+        misconfigured = cluster.add_node("--replication-factor", "1")
+        last = cluster.add_node()
         cluster.start(misconfigured, last)
         self.assertEqual(
-            log_fields(misconfigured,
-                       "configured value differs from the cluster's value and is ignored"),
+            misconfigured.log_fields(
+                "configured value differs from the cluster's value and is ignored"),
             [{"setting": "cluster.replication_factor", "configured": 1, "cluster": 3}])
         self.assertEqual([node.metric("shardhost_mismatched_settings") for node in cluster.nodes],
                          [0, 1, 0])

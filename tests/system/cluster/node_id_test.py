@@ -7,7 +7,7 @@ import time
 from support import harness, members
 
 
-class SecondNode(members.Cluster):
+class SecondNode(members.Test):
     def setUp(self):
         super().setUp()
         self.first = self.nodes[2]

@@ -2,48 +2,30 @@
 failures."""
 
 import json
-import os
 import shutil
 import subprocess
 import unittest
 
-from support import harness, network
+from support import harness, namespaces, network
+from support.cluster import Cluster
 from support.keys import Keys
 
 SHARDS = 64
 
 
-def ctl(node, *words, **variables):
-    return subprocess.run([harness.CTL, *words, "--addr", node.rpc_address], capture_output=True,
-                          text=True, check=False, timeout=2 * harness.TIMEOUT_S,
-                          env={**os.environ, **variables})
-
-
-def health(node):
-    return json.loads(node.http("gateway", "GET", "/health").body)
-
-
-def events(node, message):
-    return [line["fields"] for line in node.log() if line["message"] == message]
-
-
 class OkToStop(unittest.TestCase):
     def setUp(self):
-        self.nodes = network.start_three_nodes(self, "--total-shards", str(SHARDS))
-        self.wait_until_healthy()
-
-    def wait_until_healthy(self):
-        for node in self.nodes:
-            harness.wait_healthy(node)
+        self.nodes = Cluster(self, shards=SHARDS, network=network.Network(self)).start().nodes
+        harness.wait_healthy(*self.nodes)
 
     def expect_allowed(self, node_id, via=0):
-        result = ctl(self.nodes[via], "ok-to-stop", "--wait", "30s", node_id)
+        result = self.nodes[via].ctl("ok-to-stop", "--wait", "30s", node_id)
         self.assertEqual((result.returncode, result.stdout),
                          (0, f"ok to stop {node_id}: every shard keeps a quorum\n"), result.stderr)
 
     def expect_rejected(self, *node_ids, via=0):
         """Returns the response after checking that it lists every shard."""
-        result = ctl(self.nodes[via], "ok-to-stop", "--json", *node_ids)
+        result = self.nodes[via].ctl("ok-to-stop", "--json", *node_ids)
         self.assertEqual(result.returncode, 1, result.stdout + result.stderr)
         response = json.loads(result.stdout)
         self.assertFalse(response["ok"])
@@ -55,17 +37,17 @@ class OkToStop(unittest.TestCase):
     def test_a_healthy_cluster_allows_one_node_to_stop(self):
         for node in self.nodes:
             self.expect_allowed(node.node_id)
-        self.assertIn("any one node may fail", ctl(self.nodes[0], "status").stdout)
+        self.assertIn("any one node may fail", self.nodes[0].ctl("status").stdout)
         self.expect_rejected("n1", "n2")
         self.assertIn(f"system, 0-{SHARDS - 1}\n",
-                      ctl(self.nodes[0], "ok-to-stop", "n1", "n2").stdout)
+                      self.nodes[0].ctl("ok-to-stop", "n1", "n2").stdout)
         for words, error in ((("n1", "n7"), "unknown node: n7"), (("n 1",), "valid node IDs"),
                              ((), "at least one"), (("--self",), "requires NORIKV_NODE_ID"),
                              (("--retry-errors", "n1"), "requires --wait")):
-            result = ctl(self.nodes[0], "ok-to-stop", *words)
+            result = self.nodes[0].ctl("ok-to-stop", *words)
             self.assertEqual(result.returncode, 2, words)
             self.assertIn(error, result.stderr)
-        result = ctl(self.nodes[0], "ok-to-stop", "--self", "--wait", "30s", NORIKV_NODE_ID="n2")
+        result = self.nodes[0].ctl("ok-to-stop", "--self", "--wait", "30s", NORIKV_NODE_ID="n2")
         self.assertEqual(result.stdout, "ok to stop n2: every shard keeps a quorum\n")
 
     def test_a_node_that_was_just_killed_does_not_count(self):
@@ -74,22 +56,25 @@ class OkToStop(unittest.TestCase):
         self.assertIn("n2", self.expect_rejected("n1")["lagging_nodes"])
         self.expect_allowed("n2")
         self.assertEqual([first.readyz_state(), second.readyz_state()], ["ok", "ok"])
-        lost = harness.wait_for(lambda: events(first, "redundancy lost"), "the loss to be logged")
+        lost = harness.wait_for(lambda: first.log_fields("redundancy lost"),
+                                "the loss to be logged")
         self.assertEqual(lost[-1]["nodes"], "n2")
-        harness.wait_for(lambda: sum(events(node, "shard leaders changed")[-1]["leading"]
+        harness.wait_for(lambda: sum(node.log_fields("shard leaders changed")[-1]["leading"]
                                      for node in (first, second)
-                                     if events(node, "shard leaders changed")) == SHARDS + 1,
+                                     if node.log_fields("shard leaders changed")) == SHARDS + 1,
                          "the new leaders to be logged")
         victim.start(wait=False)
         self.expect_allowed("n1")
-        harness.wait_for(lambda: events(first, "redundancy restored"), "the recovery to be logged")
-        self.assertLess(len(events(first, "shard leaders changed")), SHARDS / 8)
+        harness.wait_for(lambda: first.log_fields("redundancy restored"),
+                         "the recovery to be logged")
+        self.assertLess(len(first.log_fields("shard leaders changed")), SHARDS / 8)
 
     def test_a_partial_partition_protects_the_node_that_reaches_both_sides(self):
         first, second, third = self.nodes
         network.cut(second, third)
         self.expect_rejected("n0")
-        harness.wait_for(lambda: health(first)["status"] == "degraded", "a degraded cluster")
+        harness.wait_for(lambda: first.page("gateway", "/health")["status"] == "degraded",
+                         "a degraded cluster")
         network.heal(second, third)
         self.expect_allowed("n0")
 
@@ -116,7 +101,7 @@ class OkToStop(unittest.TestCase):
     def expect_isolated(self, isolated):
         harness.wait_for(lambda: isolated.readyz_state() == "cannot-replicate", "n2 to be unready")
         self.assertEqual([node.readyz_state() for node in self.nodes[:2]], ["ok", "ok"])
-        status = ctl(self.nodes[0], "status")
+        status = self.nodes[0].ctl("status")
         self.assertEqual(status.returncode, 1, status.stdout)
         self.assertNotIn("any one node may fail", status.stdout)
         self.expect_rejected("n1")
@@ -124,7 +109,7 @@ class OkToStop(unittest.TestCase):
         network.pass_large_packets(*self.nodes)
         self.expect_allowed("n1")
         isolated.wait_ready()
-        self.wait_until_healthy()
+        harness.wait_healthy(*self.nodes)
 
 
 class RetryErrors(unittest.TestCase):
@@ -141,8 +126,8 @@ class RetryErrors(unittest.TestCase):
 
     def test_the_check_outlasts_wrong_credentials_and_a_stopped_gateway(self):
         keys, wrong = Keys(), Keys()
-        node = network.start_three_nodes(self, "--total-shards", "4", *keys.secret,
-                                         "--set", "auth.required=true")[0]
+        node = Cluster(self, *keys.secret, "--set", "auth.required=true", shards=4,
+                       network=network.Network(self)).start().nodes[0]
         words = ("--addr", node.rpc_address, "--secret-file", wrong.secret_file)
         self.expect_retried("cluster secret",
                             lambda: shutil.copy(keys.secret_file, wrong.secret_file), *words)
@@ -150,12 +135,13 @@ class RetryErrors(unittest.TestCase):
         self.expect_retried("cannot connect", node.start, *words)
 
     def test_a_missing_host_name_ends_the_wait_but_a_dns_outage_does_not(self):
+        network.require_private_namespace()
+
         def last_error(name_service, wait):
             config = harness.make_directory(name_service) / "nsswitch.conf"
             config.write_text(f"hosts: {name_service}\n", "utf-8")
             result = subprocess.run(
-                [*harness.mount_namespace(), "sh", "-c",
-                 f'mount --bind {config} /etc/nsswitch.conf && exec "$@"', "sh", harness.CTL,
+                [*namespaces.bind_mount(config, "/etc/nsswitch.conf"), harness.CTL,
                  "ok-to-stop", "--addr", "norikv.example:7447", "--wait", wait, "--retry-errors",
                  "n1"],
                 capture_output=True, text=True, check=False, timeout=harness.TIMEOUT_S)
@@ -180,7 +166,7 @@ class Authorization(unittest.TestCase):
         keys.user(node, "remove", "anonymous")
 
         def check(*credentials):
-            return ctl(node, "ok-to-stop", node.node_id, *credentials)
+            return node.ctl("ok-to-stop", node.node_id, *credentials)
         harness.wait_for(lambda: check().returncode == 2, "anonymous callers to be rejected")
         self.assertIn("administer", check("--token-file", directory / "reader").stderr)
 

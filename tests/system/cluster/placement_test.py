@@ -1,11 +1,10 @@
 """Checks rebalancing, zones, the replacement of dead nodes and decommissioning under load."""
 
 import collections
-import itertools
 import subprocess
 
-from support import harness, keys, network, operated_cluster, placement
-from support.backups import repeating
+from support import harness, keys, namespaces, network, placement
+from support.cluster import Cluster
 from support.watched_copy import WatchedCopy
 
 SHARDS = 256 if harness.LONG else 16
@@ -13,8 +12,11 @@ SHARDS = 256 if harness.LONG else 16
 
 class PlacementTest(placement.Test):
     def create_cluster(self, count, *flags, zones=""):
-        self.cluster = operated_cluster.Cluster(self, *flags, shards=SHARDS)
-        nodes = [self.add_node(number, range(count)) for number in range(count)]
+        self.cluster = Cluster(self, *flags, size=count, shards=SHARDS,
+                               network=network.Network(self))
+        nodes = list(self.cluster.nodes)
+        for node in nodes:
+            self.mount_disk(node)
         for node, zone in zip(nodes, zones):
             node.flags += keys.settings(node__zone=zone)
         self.cluster.start(*nodes)
@@ -22,18 +24,19 @@ class PlacementTest(placement.Test):
         self.cluster.write_every_shard()
         return nodes
 
-    def add_node(self, number, seeds=range(3)):
+    def mount_disk(self, node):
         """Gives the node its own file system, because placement depends on how full a disk is."""
-        node = self.cluster.add_node(number, seeds=seeds)
-        node.data_dir.mkdir()
-        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8g", "nk-test", node.data_dir],
-                       check=True)
-        self.addCleanup(subprocess.run, ["umount", "--lazy", node.data_dir], check=True)
+        namespaces.mount_tmpfs(self, node.data_dir, "8g")
+
+    def add_node(self, seeds=None):
+        node = self.cluster.add_node(seeds=seeds)
+        self.mount_disk(node)
         return node
 
     def expect_rejected(self, text, *words):
-        self.ctl(*words, status=1)
-        self.assertIn(text, self.cluster.last_command.stderr)
+        result = self.cluster.ctl(*words, "--json")
+        self.assertEqual(result.returncode, 1, result)
+        self.assertIn(text, result.stderr)
 
 
 class Scaling(PlacementTest):
@@ -42,18 +45,18 @@ class Scaling(PlacementTest):
 
         The cluster view is sampled throughout. It does not identify voters, and a sample can miss
         a brief change, so the configurations in the leaders' debug logs are checked as well."""
-        log_lengths = {each: len(operated_cluster.read_log(each)) for each in self.cluster.nodes}
+        log_lengths = {each: len(each.log()) for each in self.cluster.nodes}
         remaining = self.cluster.nodes[-1]
         samples = []
 
         def sample():
-            view = operated_cluster.page(remaining, "gateway", "/meta/cluster")
+            view = remaining.page("gateway", "/meta/cluster")
             samples.extend((len(shard["replicas"]), shard["id"]) for shard in view["shards"])
-        with repeating(sample):
+        with harness.repeating(sample):
             self.decommission(node, via=via)
         self.assertGreaterEqual(min(samples), (factor, 0))
         voters = [(change["voters"], change["shard"]) for each, skip in log_lengths.items()
-                  for change in operated_cluster.log_fields(each, "shard membership changed", skip)
+                  for change in each.log_fields("shard membership changed", skip)
                   if change["shard"] < SHARDS]
         self.assertGreaterEqual(min(voters), (factor, 0))
 
@@ -63,19 +66,19 @@ class Scaling(PlacementTest):
         self.expect_rejected("no node with that ID", "decommission", "n9")
         copy = self.enterContext(WatchedCopy(self.cluster, {"prefix": b"key"}))
         with self.cluster.load(writers=1):
-            nodes += [self.add_node(3), self.add_node(4)]
+            nodes += [self.add_node(), self.add_node()]
             self.cluster.start(*nodes[3:])
             self.wait_balanced()
             for factor in (5, 3):
-                self.ctl("placement", "set-replication-factor", str(factor))
+                self.cluster.json("placement", "set-replication-factor", str(factor))
                 self.wait_balanced(factor)
 
             # n0 runs the active admin process, and also serves the command.
             self.decommission_keeping_voters(nodes[0], 3, via=nodes[0])
             self.wait_balanced()
-            self.assertEqual(self.ctl("decommission", "n0")["state"], "removed")
+            self.assertEqual(self.cluster.json("decommission", "n0")["state"], "removed")
             self.expect_rejected("already been removed", "decommission", "n0", "--cancel")
-            self.ctl("placement", "set-replication-factor", "1", "--yes")
+            self.cluster.json("placement", "set-replication-factor", "1", "--yes")
             for node in nodes[1:4]:
                 self.decommission_keeping_voters(node, 1, via=nodes[4])
         self.wait_settled(factor=1)
@@ -103,13 +106,13 @@ class Scaling(PlacementTest):
         nodes = self.create_cluster(3, *keys.settings(placement__stop_guard_ms=600000))
         self.cluster.wait_ok_to_stop(nodes[1])
         self.cluster.wait_ok_to_stop(nodes[2])
-        self.ctl("ok-to-stop", "n9", status=2)
-        self.cluster.start(self.add_node(3))
+        self.cluster.json("ok-to-stop", "n9", code=2)
+        self.cluster.start(self.add_node())
         self.wait_for_plan(lambda plan: plan["step_count"], "moves to be planned")
 
         # Each request starts another round of the placement loop.
         for _ in range(10):
-            plan = self.ctl("placement")
+            plan = self.cluster.json("placement")
             self.assertEqual((plan["postponed"], plan["nodes"][3]["replica_count"]), (True, 0))
 
     def test_new_node_is_ready_while_it_receives_replicas(self):
@@ -119,7 +122,7 @@ class Scaling(PlacementTest):
         for node in nodes:
             node.stop()
         self.cluster.start(*nodes)
-        node = self.add_node(3).start()
+        node = self.add_node().start()
         harness.wait_for(lambda: node.metric("shardhost_replicas"), "the first learner")
         node.kill()
         node.start()
@@ -144,20 +147,20 @@ class Kills(PlacementTest):
         self.expect_converged(factor)
 
     def change_factor(self, factor):
-        self.ctl("placement", "set-replication-factor", str(factor), "--yes", "--no-wait")
+        self.cluster.json("placement", "set-replication-factor", str(factor), "--yes", "--no-wait")
         self.converge_with_kills(f"factor {factor}", factor)
 
     def cancel_decommission(self):
         node_id = self.cluster.nodes[-1].node_id
-        self.ctl("decommission", node_id, "--no-wait")
+        self.cluster.json("decommission", node_id, "--no-wait")
         self.wait_for_plan(lambda plan: 0 < plan["step_count"] < SHARDS // 2,
                            "part of the decommission")
-        self.ctl("decommission", node_id, "--cancel")
+        self.cluster.json("decommission", node_id, "--cancel")
         self.converge_with_kills("canceled decommission", 3)
 
     def remove_last_node(self, phase, factor):
         node = self.cluster.nodes[-1]
-        self.ctl("decommission", node.node_id, "--no-wait")
+        self.cluster.json("decommission", node.node_id, "--no-wait")
         self.kill_until(phase, lambda plan: len(plan["nodes"]) < len(self.cluster.nodes))
         self.decommission(node)
         self.expect_converged(factor)
@@ -165,12 +168,11 @@ class Kills(PlacementTest):
     @harness.long_only("placement")
     def test_moves_converge_while_processes_are_killed(self):
         self.create_cluster(3)
-        numbers = itertools.count(3)
         with self.cluster.load():
             while self.kills.total() < 50 or not all(self.kills[phase] for phase in self.PHASES):
-                self.ctl("placement", "set-replication-factor", "3", "--no-wait")
+                self.cluster.json("placement", "set-replication-factor", "3", "--no-wait")
                 while len(self.cluster.nodes) < 5:
-                    self.add_node(next(numbers), seeds=[0]).start(wait=False)
+                    self.add_node(seeds=self.cluster.nodes[:1]).start(wait=False)
                 self.converge_with_kills("growth", 3)
                 self.change_factor(5)
                 self.change_factor(3)
@@ -187,7 +189,7 @@ class DeadNodes(PlacementTest):
     def test_dead_node_is_replaced_after_a_pause_and_rejoins(self):
         victim = self.create_cluster(4, *keys.settings(placement__dead_after_ms=2000))[3]
         self.wait_settled()
-        self.ctl("placement", "pause", "--for", "1h")
+        self.cluster.json("placement", "pause", "--for", "1h")
         self.wait_settled()
         before = self.cluster.replicas()
         victim.kill()
@@ -197,12 +199,11 @@ class DeadNodes(PlacementTest):
 
         # Each request starts another round of the placement loop.
         for _ in range(5):
-            self.assertTrue(all(step["queued"] for step in self.ctl("placement")["steps"]))
+            self.assertTrue(all(step["queued"] for step in self.cluster.json("placement")["steps"]))
         harness.wait_for(lambda: self.cluster.replicas() == before, "an unchanged placement")
-        self.assertEqual(operated_cluster.metric(self.cluster.nodes[0], "admin_placement_paused"),
-                         1)
+        self.assertEqual(self.cluster.nodes[0].metric("admin_placement_paused", "gateway"), 1)
 
-        self.ctl("placement", "resume")
+        self.cluster.json("placement", "resume")
         self.wait_settled()
         self.cluster.write_every_shard()
         victim.start()
@@ -218,14 +219,13 @@ class DeadNodes(PlacementTest):
         waiting = self.enterContext(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
         self.addCleanup(waiting.kill)
         self.assertRegex(waiting.stderr.readline(), r"^waiting: shard \w+ is blocked")
-        self.assertEqual([node["id"] for node in self.cluster.ctl("nodes")[1]["nodes"]
+        self.assertEqual([node["id"] for node in self.cluster.json("nodes", code=None)["nodes"]
                           if node["decommissioning"]], ["n2"])
-        table = subprocess.run([harness.CTL, "nodes", "--addr", nodes[0].rpc_address],
-                               capture_output=True, text=True, check=False).stdout
+        table = nodes[0].ctl("nodes").stdout
         self.assertRegex(table, r"\nn2 +\S+ +up,decommissioning ")
         self.expect_rejected("decommission is in progress",
                              "placement", "set-replication-factor", "4")
-        self.ctl("decommission", "n2", "--cancel")
+        self.cluster.json("decommission", "n2", "--cancel")
         self.assertIn("canceled", waiting.stderr.read())
         self.assertEqual(waiting.wait(), 1)
         self.cluster.expect_acknowledged_writes()
@@ -236,7 +236,7 @@ class DeadNodes(PlacementTest):
 
         # Without a third node, the new replicas remain learners.
         nodes[1].kill()
-        self.ctl("placement", "set-replication-factor", "3", "--no-wait")
+        self.cluster.json("placement", "set-replication-factor", "3", "--no-wait")
         harness.wait_for(lambda: nodes[2].metric("shardhost_mismatched_settings"), "the new factor")
         for shard, leader in self.cluster.leaders().items():
             if leader == "n2":
@@ -260,8 +260,8 @@ class Zones(PlacementTest):
             self.cluster.write_every_shard()
 
             # These commands write to the system shard.
-            self.ctl("placement", "pause")
-            self.ctl("placement", "resume")
+            self.cluster.json("placement", "pause")
+            self.cluster.json("placement", "resume")
             self.cluster.expect_acknowledged_writes()
             self.cluster.start(*nodes[first:first + 2])
             self.cluster.wait_healthy()

@@ -2,15 +2,16 @@
 move."""
 
 import random
+import subprocess
 import time
 
-from support import harness, members
+from support import harness, members, norikvctl
 
 # The number of moves during which a random node is killed.
 MOVES = 50 if harness.LONG else 3
 
 
-class FourNodes(members.Cluster):
+class FourNodes(members.Test):
     COUNT = 4
 
     def test_moves_a_replica_to_another_node_and_back(self):
@@ -19,8 +20,8 @@ class FourNodes(members.Cluster):
             for source, to in ((origin, target), (target, origin)):
                 self.assertEqual(self.run_ctl("move", "1", source, to), (0, "OK\n"))
                 self.expect_placement()
-                self.assertIn(to, self.members()[1])
-                self.assertNotIn(source, self.members()[1])
+                self.assertIn(to, self.cluster.replicas()[1])
+                self.assertNotIn(source, self.cluster.replicas()[1])
         for node in self.nodes:
             self.expect_values(node)
 
@@ -28,11 +29,11 @@ class FourNodes(members.Cluster):
         _, target = self.pick_source_and_target(1)
         self.assertEqual(self.run_ctl("transfer", "1", target), (0, "OK\n"))
         self.expect_placement()
-        self.assertIn(target, self.members()[1])
+        self.assertIn(target, self.cluster.replicas()[1])
 
     def test_rejects_invalid_moves(self):
         origin, target = self.pick_source_and_target(1)
-        other = next(node for node in self.members()[1] if node != origin)
+        other = next(node for node in self.cluster.replicas()[1] if node != origin)
         for words, message in (((origin, other), "already has a replica of the shard"),
                                ((target, target), "source node has no replica"),
                                ((origin, "n9"), "unknown node: n9")):
@@ -45,12 +46,13 @@ class FourNodes(members.Cluster):
         for number in range(MOVES):
             shard = rng.randrange(members.SHARDS)
             origin, target = self.pick_source_and_target(shard, leads=rng.random() < 0.5)
-            moving = self.ctl("move", str(shard), origin, target, "--timeout", "60s")
-            self.put(f"key{number % members.KEYS}", f"value{number}")
+            moving = norikvctl.start(self, self.nodes[0].endpoint, "move", str(shard), origin,
+                                     target, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+            self.cluster.put(f"key{number % members.KEYS}", f"value{number}")
             time.sleep(rng.random() * 0.3)
             dead = rng.choice(self.nodes)
             dead.kill()
-            self.put(f"key{number % members.KEYS}", f"again{number}")
+            self.cluster.put(f"key{number % members.KEYS}", f"again{number}")
             dead.start()
             moving.communicate(timeout=harness.TIMEOUT_S)
             self.expect_placement()

@@ -4,13 +4,14 @@ replication."""
 import os
 import unittest
 
-from support import harness, keys, network, operated_cluster
-from support.operated_cluster import log_fields, read_log
+from support import harness, keys, network
+from support.cluster import Cluster
 
 
 class NetworkFaults(unittest.TestCase):
     def test_a_node_that_receives_only_small_packets_does_not_count_as_a_replica(self):
-        cluster = operated_cluster.Cluster(self, *keys.settings(limits__request_timeout_ms=1000))
+        cluster = Cluster(self, *keys.settings(limits__request_timeout_ms=1000),
+                          network=network.Network(self))
         *others, impaired = cluster.bootstrap()
         network.drop_large_packets(impaired, *others)
         cluster.write_every_shard(os.urandom(3000), via=others)
@@ -35,7 +36,7 @@ class NetworkFaults(unittest.TestCase):
         cluster.expect_acknowledged_writes()
 
     def test_leaders_are_rebalanced_after_a_network_fault(self):
-        cluster = operated_cluster.Cluster(self, shards=60)
+        cluster = Cluster(self, shards=60, network=network.Network(self))
         middle, *ends = cluster.bootstrap()
         cluster.wait_leaders_balanced()
 
@@ -58,15 +59,15 @@ class NetworkFaults(unittest.TestCase):
 
 class LogEvents(unittest.TestCase):
     def test_a_node_failure_and_the_recovery_are_logged_once_as_summaries(self):
-        cluster = operated_cluster.Cluster(self, shards=300)
+        cluster = Cluster(self, shards=300, network=network.Network(self))
         *survivors, failed = cluster.bootstrap()
         cluster.wait_leaders_balanced()
         cluster.wait_ok_to_stop(failed)
         all_shards = cluster.shards + 1
-        lines_before = {node: len(read_log(node)) for node in survivors}
+        lines_before = {node: len(node.log()) for node in survivors}
 
         def events(node, message):
-            return log_fields(node, message, skip_lines=lines_before[node])
+            return node.log_fields(message, skip_lines=lines_before[node])
 
         def wait_for_event(message):
             for node in survivors:
@@ -91,7 +92,7 @@ class LogEvents(unittest.TestCase):
 
             # About 100 shards changed leaders twice, but these changes must not be logged per
             # shard.
-            lines = read_log(node)[lines_before[node]:]
+            lines = node.log()[lines_before[node]:]
             self.assertEqual([line for line in lines if "shard" in line["fields"]], [])
             self.assertLess(len(lines), 50, lines)
 

@@ -1,38 +1,23 @@
 """Tests that three servers with the same seeds form one cluster, which stores each key on a
 majority of nodes and tolerates the failure of any one node."""
 
-import contextlib
 import json
 import shutil
 import unittest
 
 from support import harness
+from support.cluster import Cluster
 
 KEYS = 60
 
 
 class ThreeNodes(unittest.TestCase):
     def setUp(self):
-        self.nodes = harness.make_cluster(self._testMethodName, 3)
-        self.addCleanup(self.kill_all)
+        self.create_cluster()
 
-    def kill_all(self):
-        for node in self.nodes:
-            node.kill()
-
-    def start_all(self):
-        for node in self.nodes:
-            node.start(wait=False)
-        for node in self.nodes:
-            node.wait_ready()
-
-    def put(self, node, key, value):
-        """Writes a key, retrying until the node's gateway can reach the shard's leader."""
-        def try_put():
-            response = node.http("gateway", "PUT", f"/kv/{key}", value,
-                                 {"Idempotency-Key": f"{key}-{value}"})
-            return response.status == 200
-        harness.wait_for(try_put, f"{node.node_id} to accept {key}")
+    def create_cluster(self, *flags, size=3, shards=1024):
+        self.cluster = Cluster(self, *flags, size=size, shards=shards)
+        self.nodes = self.cluster.nodes
 
     def expect_values(self, node, value):
         for i in range(KEYS):
@@ -44,10 +29,10 @@ class ThreeNodes(unittest.TestCase):
                 if line["message"].startswith("bootstrapped a new cluster")]
 
     def test_tolerates_the_failure_of_any_one_node(self):
-        self.start_all()
+        self.cluster.start()
         self.assertEqual(len(self.bootstrapped_clusters()), 1)
         for i in range(KEYS):
-            self.put(self.nodes[i % 3], f"key{i}", "first")
+            self.cluster.put(f"key{i}", "first", via=[self.nodes[i % 3]])
         value = "first"
         for dead in self.nodes:
             dead.kill()
@@ -56,47 +41,47 @@ class ThreeNodes(unittest.TestCase):
                 self.expect_values(node, value)
             value = f"without {dead.node_id}"
             for i in range(KEYS):
-                self.put(others[i % 2], f"key{i}", value)
+                self.cluster.put(f"key{i}", value, via=[others[i % 2]])
             dead.start()
             self.expect_values(dead, value)
 
     def test_all_nodes_restart_with_new_addresses(self):
-        self.start_all()
+        self.cluster.start()
         for i in range(KEYS):
-            self.put(self.nodes[i % 3], f"key{i}", "first")
-        self.kill_all()
-        for node, other in zip(self.nodes, harness.make_cluster("moved", 3)):
+            self.cluster.put(f"key{i}", "first", via=[self.nodes[i % 3]])
+        self.cluster.kill()
+        for node, other in zip(self.nodes, Cluster(self, shards=self.cluster.shards).nodes):
             node.flags = other.flags
             node.rpc_port, node.http_port, node.step = other.rpc_port, other.http_port, other.step
-        self.start_all()
+        self.cluster.start()
         for node in self.nodes:
             self.expect_values(node, "first")
         self.assertEqual(len(self.bootstrapped_clusters()), 1)
 
     def test_second_of_two_nodes_is_a_learner(self):
-        self.nodes = harness.make_cluster("two", 2)
-        self.start_all()
+        self.create_cluster(size=2)
+        self.cluster.start()
         for i in range(KEYS):
-            self.put(self.nodes[i % 2], f"key{i}", "first")
-        roles = {node["id"]: node["role"] for node in self.view(self.nodes[0])["nodes"]}
+            self.cluster.put(f"key{i}", "first", via=[self.nodes[i % 2]])
+        view = self.nodes[0].page("gateway", "/meta/cluster")
+        roles = {node["id"]: node["role"] for node in view["nodes"]}
         self.assertEqual(roles, {"n0": "leader", "n1": "follower"})
         first, second = self.nodes
         second.kill()
         self.expect_values(first, "first")
         # Also write keys that belong to shards that have not been used yet.
         for i in range(2 * KEYS):
-            self.put(first, f"key{i}", "second")
+            self.cluster.put(f"key{i}", "second", via=[first])
         second.start()
         self.expect_values(second, "second")
 
     def test_first_of_two_nodes_becomes_a_voter_again_after_a_repair(self):
-        self.nodes = harness.make_cluster("vote", 2, "--total-shards", "1",
-                                          "--set", "lsm.memtable_bytes=65536")
+        self.create_cluster("--set", "lsm.memtable_bytes=65536", size=2, shards=1)
         first, second = self.nodes
-        self.start_all()
+        self.cluster.start()
         for i in range(KEYS):
             self.assertEqual(first.http("gateway", "PUT", f"/kv/key{i}", b"x" * 10000).status, 200)
-        self.put(first, "key0", "second")
+        self.cluster.put("key0", "second", via=[first])
         self.assertEqual(first.stop(), 0)
         for manifest in first.data_dir.glob("lsm/shard-0/manifest*"):
             manifest.write_bytes(b"broken" * 300)
@@ -107,9 +92,9 @@ class ThreeNodes(unittest.TestCase):
         self.assertEqual(first.value_of("key0"), b"second")
 
     def test_an_empty_node_is_not_ready_while_no_shard_has_a_leader(self):
-        self.start_all()
-        self.put(self.nodes[0], "key", "first")
-        self.kill_all()
+        self.cluster.start()
+        self.cluster.put("key", "first", via=[self.nodes[0]])
+        self.cluster.kill()
         shutil.rmtree(self.nodes[2].data_dir)
         for node in self.nodes[1:]:
             node.start(wait=False)
@@ -118,15 +103,12 @@ class ThreeNodes(unittest.TestCase):
         self.nodes[0].start()
         self.nodes[2].wait_ready()
 
-    def view(self, node):
-        return json.loads(node.http("gateway", "GET", "/meta/cluster").body)
-
     def test_a_node_that_lost_its_disk_gets_its_replicas_back(self):
         """The node must not become ready before its replicas are restored, because stopping another
         node would leave its shards without a quorum."""
-        self.start_all()
+        self.cluster.start()
         for i in range(KEYS):
-            self.put(self.nodes[i % 3], f"key{i}", "first")
+            self.cluster.put(f"key{i}", "first", via=[self.nodes[i % 3]])
         # Wipe a majority of the nodes, one at a time.
         for empty, other in zip(self.nodes, self.nodes[1:]):
             empty.kill()
@@ -136,7 +118,7 @@ class ThreeNodes(unittest.TestCase):
             other.kill()
             self.expect_values(empty, "first")
             for i in range(KEYS):
-                self.put(empty, f"new{i}", empty.node_id)
+                self.cluster.put(f"new{i}", empty.node_id, via=[empty])
         self.nodes[2].start()
         for node in self.nodes:
             self.expect_values(node, "first")
@@ -145,14 +127,15 @@ class ThreeNodes(unittest.TestCase):
 
     def has_grown(self, node):
         """Returns whether every shard has three voters and the leaders are evenly distributed."""
-        shards = self.view(node)["shards"]
+        shards = node.page("gateway", "/meta/cluster")["shards"]
         leads = dict.fromkeys((each.node_id for each in self.nodes), 0)
         for shard in shards:
             for replica in shard["replicas"]:
                 leads[replica["node_id"]] += replica["leader"]
         return (all(len(shard["replicas"]) == 3 for shard in shards)
                 and max(leads.values()) - min(leads.values()) <= 1
-                and all(harness.ok_to_stop(each) for each in self.nodes))
+                and all(each.ctl("ok-to-stop", each.node_id).returncode == 0
+                        for each in self.nodes))
 
     def test_single_node_cluster_grows_to_three_nodes(self):
         """Adds two nodes to a single-node cluster that already contains data."""
@@ -160,17 +143,14 @@ class ThreeNodes(unittest.TestCase):
         first.flags = ()
         first.start()
         for i in range(KEYS):
-            self.put(first, f"key{i}", "first")
-        for node in others:
-            node.start(wait=False)
-        for node in others:
-            node.wait_ready()
+            self.cluster.put(f"key{i}", "first", via=[first])
+        harness.start_all(*others)
         harness.wait_for(lambda: self.has_grown(others[0]), "all shards to have three voters")
         first.kill()
         for node in others:
             self.expect_values(node, "first")
         for i in range(KEYS):
-            self.put(others[i % 2], f"key{i}", "second")
+            self.cluster.put(f"key{i}", "second", via=[others[i % 2]])
         self.assertEqual(len(self.bootstrapped_clusters()), 1)
 
     def test_joining_nodes_are_ready_only_when_the_first_node_can_fail(self):
@@ -179,7 +159,7 @@ class ThreeNodes(unittest.TestCase):
         first.start()
         # Use many shards, because only a few are up-replicated at a time.
         for i in range(5 * KEYS):
-            self.put(first, f"key{i}", "first")
+            self.cluster.put(f"key{i}", "first", via=[first])
         for node in others:
             node.start(wait=False)
         harness.wait_for(lambda: others[0].readyz_state() == "catching-up",
@@ -225,11 +205,7 @@ class SeparateClusters(unittest.TestCase):
         node, later = self.node("n1"), self.node("n2")
         node.flags, later.flags = self.seeds_of(node, later), self.seeds_of(later)
         node.start(wait=False)
-        def readyz():
-            with contextlib.suppress(OSError, KeyError, ValueError):
-                return node.http("shardhost", "GET", "/readyz").body.decode()
-            return ""
-        harness.wait_for(lambda: f"missing: 127.0.0.1:{later.rpc_port} (no response)" in readyz(),
+        harness.wait_for(lambda: f"missing: {later.endpoint} (no response)" in node.readyz(),
                          "/readyz to name the missing seed")
         later.start()
         node.wait_ready()

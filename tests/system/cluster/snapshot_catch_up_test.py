@@ -5,19 +5,19 @@ The long run uses the default settings, which retain 256 MiB of entries."""
 
 import contextlib
 import random
-import re
 import threading
 import time
 import unittest
 
 from support import harness
+from support.cluster import Cluster
 
 # The amount of data that is written while the node is offline.
 MISSED_BYTES = 1_000_000_000 if harness.LONG else 6_000_000
 KILLS = 20 if harness.LONG else 3
 VALUE_BYTES = 200000 if harness.LONG else 20000
 BUSY_KEYS = 50
-FLAGS = ("--total-shards", "1", "--set", "raft.retained_log_bytes=0")
+FLAGS = ("--set", "raft.retained_log_bytes=0")
 # Use small tables, and throttle the snapshot transfer so that it can be interrupted.
 if not harness.LONG:
     FLAGS += ("--set", "raft.snapshot_log_bytes=2MiB", "--set", "lsm.memtable_bytes=1MiB",
@@ -25,47 +25,23 @@ if not harness.LONG:
               "--set", "raft.snapshot_rate_limit_bytes_per_s=8MiB")
 
 
-def metric(node, name):
-    text = node.http("shardhost", "GET", "/metrics").body.decode()
-    return int(re.search(rf"^{name}(?:{{[^}}]*shard_id=\"0\"[^}}]*}})? (\d+)", text,
-                         re.MULTILINE).group(1))
-
-
 class SnapshotCatchUp(unittest.TestCase):
     def setUp(self):
-        self.nodes = harness.make_cluster(self._testMethodName, 3, *FLAGS)
-        # The last acknowledged value of each key.
-        self.values = {}
+        self.cluster = Cluster(self, *FLAGS, shards=1).start()
+        self.nodes = self.cluster.nodes
+        self.last_key = None
         self.written = 0
         self.stopping = threading.Event()
-        self.addCleanup(self.kill_all)
-        for node in self.nodes:
-            node.start(wait=False)
-        for node in self.nodes:
-            node.wait_ready()
-
-    def kill_all(self):
-        self.stopping.set()
-        for node in self.nodes:
-            node.kill()
+        self.addCleanup(self.stopping.set)
 
     def put(self, key):
-        value = random.randbytes(VALUE_BYTES)
-        headers = {"Idempotency-Key": f"{key}-{self.written}"}
-        def try_put():
-            with contextlib.suppress(OSError):
-                response = self.nodes[0].http("gateway", "PUT", f"/kv/{key}", value, headers)
-                return response.status == 200
-            return False
-        harness.wait_for(try_put, f"{key} to be written")
-        self.values.pop(key, None)
-        # Reinserting the key keeps the dictionary in write order.
-        self.values[key] = value
+        self.cluster.put(key, random.randbytes(VALUE_BYTES), via=self.nodes[:1])
+        self.last_key = key
         self.written += 1
 
     def has_value(self, node, key):
         path = f"/kv/{key}?consistency=stale_ok"
-        return node.http("gateway", "GET", path).body == self.values[key]
+        return node.http("gateway", "GET", path).body == self.cluster.acknowledged[key]
 
     def write(self):
         while not self.stopping.is_set():
@@ -75,9 +51,10 @@ class SnapshotCatchUp(unittest.TestCase):
         return sum("fetching snapshot" in line["message"] for line in node.log())
 
     def has_caught_up(self, node):
-        with contextlib.suppress(OSError, KeyError, AttributeError, ValueError):
-            behind = metric(self.nodes[0], "raft_commit_index") - metric(node, "raft_commit_index")
-            return behind < 20
+        with contextlib.suppress(OSError, KeyError, IndexError, ValueError):
+            ahead, behind = (each.series("raft_commit_index", shard_id=0)[0]
+                             for each in (self.nodes[0], node))
+            return ahead - behind < 20
         return False
 
     def test_offline_node_catches_up_from_snapshots(self):
@@ -102,18 +79,17 @@ class SnapshotCatchUp(unittest.TestCase):
         print(f"caught up after {seconds:.1f} s and {KILLS} kills, under "
               f"{(self.written - before) / seconds:.0f} puts/s of {VALUE_BYTES} bytes; "
               f"{self.snapshot_fetches(offline)} snapshot fetches; the last process received "
-              f"{metric(offline, 'shardhost_snapshot_received_bytes_total') / 1e6:.0f} MB")
+              f"{offline.metric('shardhost_snapshot_received_bytes_total') / 1e6:.0f} MB")
         self.stopping.set()
         writer.join()
         # The shardhost may have caught up before the gateway has started.
         offline.wait_ready()
         # The node cannot commit without its peers, so it must learn that the last write is
         # committed before they are killed.
-        last = next(reversed(self.values))
-        harness.wait_for(lambda: self.has_value(offline, last), "the last entry")
+        harness.wait_for(lambda: self.has_value(offline, self.last_key), "the last entry")
         for other in self.nodes[:2]:
             other.kill()
-        for key in self.values:
+        for key in self.cluster.acknowledged:
             harness.wait_for(lambda k=key: self.has_value(offline, k), f"{key} to be replicated")
 
 

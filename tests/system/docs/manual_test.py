@@ -29,7 +29,7 @@ import shlex
 import subprocess
 import unittest
 
-from support import harness
+from support import harness, namespaces
 
 DOCS = harness.SOURCE / "deploy/docs"
 PAGES = (harness.SOURCE / "README.md", DOCS / "reference/http.md",
@@ -135,8 +135,7 @@ class Shell:
         # The PID namespace needs its own /proc, which LeakSanitizer and deploy/quickstart read.
         self.process = subprocess.Popen(
             harness.with_parent_death_signal(
-                *harness.mount_namespace(), *([] if os.geteuid() == 0 else ["--map-root-user"]),
-                "--net", "--pid", "--mount-proc", "--kill-child", "bash"),
+                *namespaces.unshare("--net", "--pid", "--mount-proc", "--kill-child"), "bash"),
             cwd=self.directory, env=environment, text=True, stdin=subprocess.PIPE,
             stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
         self.count = 0
@@ -196,4 +195,4 @@ for _page in PAGES:
             lambda self, page=_page: self.run_page(page))
 
 if __name__ == "__main__":
-    harness.main()
+    namespaces.main()

@@ -10,45 +10,46 @@ import shutil
 import subprocess
 import unittest
 
-from support import harness
+from support import harness, namespaces
+from support.cluster import Cluster
 from support.slow_disk import BROKEN, HANG, SlowDisk
 
 GUIDE = (harness.SOURCE / "deploy/docs/troubleshooting.md").read_text("utf-8")
 
 # Maps each symptom that is tested elsewhere to the test file and a string in that file.
 ELSEWHERE = {
-    "Requests are slow": ("degraded_node_test.py", "test_tolerates_a_slow_disk"),
-    "One shard is much larger": ("hash_tags_test.py", "listed_first_by_size"),
-    "data.mdb: corrupt": ("metadata_test.py", ": corrupt"),
-    "DISK_FULL": ("full_disk_test.py", "DISK_FULL"),
-    "disk full; rejecting puts": ("full_disk_test.py", "disk-full"),
-    "catching-up": ("replication_test.py", "catching-up"),
-    "cannot-replicate": ("ok_to_stop_test.py", "cannot-replicate"),
-    "loopback-only": ("addresses_test.py", "loopback-only"),
-    "joining": ("replication_test.py", "joining"),
+    "Requests are slow": ("faults/degraded_node_test.py", "test_tolerates_a_slow_disk"),
+    "One shard is much larger": ("api/hash_tags_test.py", "listed_first_by_size"),
+    "data.mdb: corrupt": ("faults/metadata_test.py", ": corrupt"),
+    "DISK_FULL": ("faults/full_disk_test.py", "DISK_FULL"),
+    "disk full; rejecting puts": ("faults/full_disk_test.py", "disk-full"),
+    "catching-up": ("cluster/replication_test.py", "catching-up"),
+    "cannot-replicate": ("cluster/ok_to_stop_test.py", "cannot-replicate"),
+    "loopback-only": ("cluster/addresses_test.py", "loopback-only"),
+    "joining": ("cluster/replication_test.py", "joining"),
     "disk-full": ("../unit/shardhost/lifecycle/readiness_test.c", "disk-full"),
-    "The cluster does not bootstrap": ("replication_test.py", "(no response)"),
-    "missing: 10.0.0.3:7447 (no response)": ("replication_test.py", "(no response)"),
+    "The cluster does not bootstrap": ("cluster/replication_test.py", "(no response)"),
+    "missing: 10.0.0.3:7447 (no response)": ("cluster/replication_test.py", "(no response)"),
     "the cluster has 16 shards, but 32 are configured":
-        ("replication_test.py", "the cluster has 16 shards"),
+        ("cluster/replication_test.py", "the cluster has 16 shards"),
     "this node was removed from the cluster":
-        ("decommission_test.py", "this node was removed from the cluster"),
-    "this node was declared lost": ("disaster_recovery_test.py", "declared lost"),
+        ("cluster/decommission_test.py", "this node was removed from the cluster"),
+    "this node was declared lost": ("backup/disaster_recovery_test.py", "declared lost"),
     "written by a newer version":
         ("../unit/shardhost/lifecycle/recovery_test.c", "written by a newer version"),
-    "the shard is quarantined": ("misconfiguration_test.py", "the shard is quarantined"),
-    "slow event loop iteration": ("ops_test.py", "slow event loop iteration"),
+    "the shard is quarantined": ("node/misconfiguration_test.py", "the shard is quarantined"),
+    "slow event loop iteration": ("node/ops_test.py", "slow event loop iteration"),
     "shutdown timed out waiting for reads, flushes and compactions":
         ("../unit/shardhost/shardhost_test.c", "shutdown timed out waiting"),
-    "grpc-port": ("malformed_http2_test.py", "grpc-port"),
-    "NOT_LEADER": ("contract_test.py", "NOT_LEADER"),
-    "A clock is wrong": ("clocks_test.py", "shardhost_clock_offset_seconds"),
-    "Empty reply from server": ("tls_test.py", "Empty reply from server"),
-    "Requests fail with unknown token": ("users_test.py", "unknown token"),
-    "no-users": ("users_test.py", "no-users"),
-    "the cluster is not empty": ("backup_test.py", "the cluster is not empty"),
-    "backup.await_restore is set": ("backup_test.py", "backup.await_restore is set"),
-    "QUORUM_UNAVAILABLE": ("failover_test.py", "QUORUM_UNAVAILABLE"),
+    "grpc-port": ("security/malformed_http2_test.py", "grpc-port"),
+    "NOT_LEADER": ("api/contract_test.py", "NOT_LEADER"),
+    "A clock is wrong": ("faults/clocks_test.py", "shardhost_clock_offset_seconds"),
+    "Empty reply from server": ("security/tls_test.py", "Empty reply from server"),
+    "Requests fail with unknown token": ("security/users_test.py", "unknown token"),
+    "no-users": ("security/users_test.py", "no-users"),
+    "the cluster is not empty": ("backup/backup_test.py", "the cluster is not empty"),
+    "backup.await_restore is set": ("backup/backup_test.py", "backup.await_restore is set"),
+    "QUORUM_UNAVAILABLE": ("faults/failover_test.py", "QUORUM_UNAVAILABLE"),
 }
 
 
@@ -71,8 +72,7 @@ class Symptoms(unittest.TestCase):
 
         def is_reported():
             text = node.log_path.read_text("utf-8").replace('","fields":{"reason":"', ": ")
-            with contextlib.suppress(OSError, KeyError, ValueError):
-                text += node.http("shardhost", "GET", "/readyz").body.decode()
+            text += node.readyz()
             return all(words in text for words in (symptom, *more))
         harness.wait_for(is_reported, f"{node.log_path} to have: {symptom}")
 
@@ -91,7 +91,7 @@ class Symptoms(unittest.TestCase):
         for symptom, (test, words) in ELSEWHERE.items():
             with self.subTest(symptom):
                 self.assertTrue(symptom in GUIDE, "the guide does not mention this symptom")
-                source = next(harness.SOURCE.glob(f"tests/system/*/{test}")).read_text("utf-8")
+                source = (harness.SOURCE / "tests/system" / test).read_text("utf-8")
                 self.assertTrue(words in source, f"{test} does not contain {words}")
 
     def test_a_single_node(self):
@@ -148,13 +148,12 @@ class Symptoms(unittest.TestCase):
         self.assertIn(b'"db.example:7447"', node.http("gateway", "GET", "/meta/cluster").body)
 
     def test_different_secrets(self):
-        nodes = harness.make_cluster("secrets", 2, "--total-shards", "4")
+        nodes = Cluster(self, size=2, shards=4).nodes
         for number, node in enumerate(nodes):
             secret = node.directory / "cluster.secret"
             secret.touch(mode=0o600)
             secret.write_text(f"{number}" * 64)
             node.flags += ("--set", f"cluster.secret_file={secret}")
-            self.addCleanup(node.kill)
             node.start(wait=False)
         self.expect_reported(nodes[0], "a key from cluster.secret_file")
 
@@ -185,8 +184,7 @@ class Symptoms(unittest.TestCase):
         nodes = [self.node(f"several-n{i}") for i in range(2)]
         port, http = nodes[0].rpc_port, nodes[0].http_port
         for i, node in enumerate(nodes):
-            node.wrapper = (*harness.mount_namespace(), "sh", "-c",
-                            f'mount --bind "{hosts}" /etc/hosts && exec "$@"', "sh")
+            node.wrapper = namespaces.bind_mount(hosts, "/etc/hosts")
             node.address_flags = lambda i=i: ("--rpc-addr", f"127.0.0.{i + 1}:{port}",
                                               "--http-addr", f"127.0.0.{i + 1}:{http}")
             node.flags += ("--seed-nodes", f"db.example:{port}")
@@ -207,10 +205,9 @@ class Symptoms(unittest.TestCase):
             self.expect_reported(process, "no gossip process is reachable", reason, seeds[reason])
 
     def test_shard_count_mismatch_and_unreachable_seed(self):
-        one, other = harness.make_cluster("shards", 2, "--total-shards", "4")
+        one, other = Cluster(self, size=2, shards=4).nodes
         correct_flags, one.flags = one.flags, (*one.flags[:-1], "8")
         for node in (one, other):
-            self.addCleanup(node.kill)
             node.start(wait=False)
         for node in (one, other):
             self.expect_reported(node, "cluster.total_shards differs")
@@ -227,18 +224,12 @@ class Symptoms(unittest.TestCase):
     def test_bootstrapping_node_dies(self):
         """Starts only two of the three nodes, so that one of them commits to joining the cluster
         that the other is bootstrapping."""
-        nodes = harness.make_cluster("founder", 3, "--total-shards", "4")
+        nodes = Cluster(self, size=3, shards=4).nodes
         for node in nodes[:2]:
-            self.addCleanup(node.kill)
             node.start(wait=False)
 
-        def readiness(node):
-            with contextlib.suppress(OSError, KeyError, ValueError):
-                return node.http("shardhost", "GET", "/readyz").body.decode()
-            return ""
-
         def have_agreed():
-            return all(f"{node.node_id}, " in readiness(node) for node in nodes[:2])
+            return all(f"{node.node_id}, " in node.readyz() for node in nodes[:2])
         harness.wait_for(have_agreed, "both nodes to agree on the bootstrapping node")
         logs = "".join(node.log_path.read_text("utf-8") for node in nodes[:2])
         bootstrapper = nodes[int(re.search(r'"bootstrap_node":"n(\d)"', logs)[1])]
@@ -247,13 +238,7 @@ class Symptoms(unittest.TestCase):
                              "which must bootstrap the cluster")
 
     def test_three_nodes(self):
-        nodes = harness.make_cluster("three", 3, "--total-shards", "4",
-                                     "--set", "lsm.memtable_bytes=65536")
-        for node in nodes:
-            self.addCleanup(node.kill)
-            node.start(wait=False)
-        for node in nodes:
-            node.wait_ready()
+        nodes = Cluster(self, "--set", "lsm.memtable_bytes=65536", shards=4).start().nodes
         # Write enough data to flush tables to disk.
         for i in range(80):
             self.assertEqual(nodes[0].http("gateway", "PUT", f"/kv/{i}", f"{i}" * 8000).status, 200)
@@ -263,10 +248,9 @@ class Symptoms(unittest.TestCase):
         with victim.paused("gossip"):
             self.assertIn("is responding, but its gossip process is not", GUIDE)
             harness.wait_for(
-                lambda: "is responding, but its gossip process is not" in subprocess.run(
-                    [harness.CTL, "status", "--addr", nodes[0].rpc_address], check=False,
-                    capture_output=True, text=True).stdout,
-                    "norikvctl status to report the gossip failure")
+                lambda: "is responding, but its gossip process is not"
+                in nodes[0].ctl("status").stdout,
+                "norikvctl status to report the gossip failure")
         for corrupt, symptom in (
                 (lambda: shutil.rmtree(victim.data_dir / "raft"),
                  "other nodes have copies, so the data was moved to data_dir/lost/"),
@@ -284,8 +268,7 @@ class Symptoms(unittest.TestCase):
         self.assertIn("Shards have no leader", GUIDE)
 
         def shards():
-            done = subprocess.run([harness.CTL, "shards", "--addr", nodes[0].rpc_address],
-                                  check=False, capture_output=True, text=True)
+            done = nodes[0].ctl("shards")
             return done.returncode == 1 and "unavailable" in done.stdout
         harness.wait_for(shards, "norikvctl shards to report the lost quorum")
         nodes[0].kill()
@@ -309,4 +292,4 @@ class Symptoms(unittest.TestCase):
 
 
 if __name__ == "__main__":
-    harness.main()
+    namespaces.main()

@@ -6,7 +6,8 @@ import os
 import time
 import unittest
 
-from support import harness, network, operated_cluster, slow_cluster
+from support import harness, network, slow_cluster
+from support.cluster import Cluster
 from support.slow_cluster import MIB
 
 LOAD_SECONDS = 60
@@ -15,7 +16,7 @@ MBIT_PER_S = 20
 
 class LowBandwidth(unittest.TestCase):
     def test_a_large_value_reaches_every_replica_over_a_slow_link(self):
-        cluster = operated_cluster.Cluster(self, shards=1)
+        cluster = Cluster(self, shards=1, network=network.Network(self))
         nodes = cluster.bootstrap()
         network.limit_bandwidth(*nodes, mbit_per_s=10)
 
@@ -28,7 +29,7 @@ class LowBandwidth(unittest.TestCase):
         cluster.expect_acknowledged_writes()
 
     def test_leaders_leave_the_only_node_whose_link_is_saturated(self):
-        cluster = operated_cluster.Cluster(self, shards=6)
+        cluster = Cluster(self, shards=6, network=network.Network(self))
         *fast, slow = cluster.bootstrap()
         harness.wait_for(lambda: slow.node_id in cluster.leaders().values(), "balanced leaders")
         network.limit_bandwidth(slow, mbit_per_s=5)
@@ -41,7 +42,8 @@ class LowBandwidth(unittest.TestCase):
                              "the leaders to move to other nodes")
 
     def test_snapshots_transfer_over_a_low_bandwidth_high_latency_link(self):
-        cluster = operated_cluster.Cluster(self, *slow_cluster.snapshot_flags(1), shards=16)
+        cluster = Cluster(self, *slow_cluster.snapshot_flags(1), shards=16,
+                          network=network.Network(self))
         *serving, lagging = cluster.bootstrap()
         lagging.kill()
         for _ in range(3):
@@ -66,11 +68,11 @@ class LongRun(unittest.TestCase):
         setup = slow_cluster.SnapshotUnderLoad(self)
         nodes = setup.cluster.nodes
         setup.start_snapshots(LOAD_SECONDS, MBIT_PER_S)
-        elections, received_bytes = slow_cluster.elections(nodes), setup.received_bytes()
+        elections, received_bytes = harness.elections(nodes), setup.received_bytes()
         started = time.monotonic()
         small, large = slow_cluster.run_mixed_size_load(setup.serving, slow_cluster.put_once,
                                                         LOAD_SECONDS, MBIT_PER_S)
-        elections = slow_cluster.elections(nodes) - elections
+        elections = harness.elections(nodes) - elections
         rate = (setup.received_bytes() - received_bytes) * 8e-6 / (time.monotonic() - started)
         print(f"\nsmall puts: {small}\n1 MiB puts: {large}\nelections: {elections}\n"
               f"snapshots: {rate:.1f} Mbit/s from two nodes, "

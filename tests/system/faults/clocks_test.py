@@ -3,8 +3,8 @@
 import time
 import unittest
 
-from support import harness, keys, network, operated_cluster
-from support.operated_cluster import log_fields, metric
+from support import harness, keys, network
+from support.cluster import Cluster
 
 HOUR_S = 60 * 60
 
@@ -16,26 +16,22 @@ WARNING = "clock differs from a peer's clock; check time synchronization on both
 def shift_clocks(nodes, shifts_s):
     """Sets the offset of each node's wall clock. It takes effect when the node next starts."""
     for node, shift_s in zip(nodes, shifts_s):
-        node.environment = {
-            "LD_PRELOAD": str(harness.BUILD / "tests/system/libshifted_clock.so"),
-            "NK_CLOCK_SHIFT_PROGRAM": "norikv-shardhost norikv-admin norikv-gossip",
-            "NK_CLOCK_SHIFT_SECONDS": str(shift_s),
-            "ASAN_OPTIONS": "verify_asan_link_order=0"}
+        node.shift_clock(shift_s, roles=("shardhost", "admin", "gossip"))
 
 
 def offset_s(node, peer):
-    return metric(node, "shardhost_clock_offset_seconds", peer=peer.node_id)
+    return node.metric("shardhost_clock_offset_seconds", "gateway", peer=peer.node_id)
 
 
 class OneWrongClock(unittest.TestCase):
     def setUp(self):
         self.network = network.Network(self)
 
-    def start_cluster(self, shifts_s, *flags, numbers=range(3)):
+    def start_cluster(self, shifts_s, *flags):
         """Starts a cluster and waits until every node leads some shards and has measured the clock
         offsets of its peers."""
-        cluster = operated_cluster.Cluster(self, *flags, shards=6, on_network=self.network)
-        nodes = [cluster.add_node(number, seeds=numbers) for number in numbers]
+        cluster = Cluster(self, *flags, shards=6, network=self.network)
+        nodes = cluster.nodes
         shift_clocks(nodes, shifts_s)
         cluster.start(*nodes)
         cluster.wait_healthy()
@@ -55,8 +51,8 @@ class OneWrongClock(unittest.TestCase):
         """Writes one key with the given TTL to each shard and returns the keys."""
         names = [cluster.new_key(shard) for shard in range(cluster.shards)]
         for key in names:
-            harness.wait_for(lambda key=key: operated_cluster.request(
-                cluster.nodes[0], "PUT", f"{key}?ttl_ms={ttl_s * 1000}", b"owner")[0] == 200, key)
+            harness.wait_for(lambda key=key: cluster.nodes[0].request(
+                "PUT", f"{key}?ttl_ms={ttl_s * 1000}", b"owner")[0] == 200, key)
         return names
 
     def expect_no_early_expiry(self, node, names, earliest_expiry_s):
@@ -66,7 +62,7 @@ class OneWrongClock(unittest.TestCase):
 
             def has_response(key=key, responses=responses):
                 responses.append(node.http("gateway", "GET", f"/kv/{key}"))
-                return responses[-1].status not in operated_cluster.RETRYABLE
+                return responses[-1].status not in harness.RETRYABLE_STATUSES
             harness.wait_for(has_response, key)
             self.assertEqual(responses[-1].status, 200, key)
             self.assertGreater(int(responses[-1].headers["Norikv-Ttl-Ms"]) / 1000,
@@ -76,16 +72,16 @@ class OneWrongClock(unittest.TestCase):
         for key, value in list(cluster.acknowledged.items()):
             def has_response(key=key, value=value):
                 status, body = cluster.try_create(cluster.running()[0], key, value)
-                self.assertIn(status, (200, *operated_cluster.RETRYABLE), body)
+                self.assertIn(status, (200, *harness.RETRYABLE_STATUSES), body)
                 return status == 200
             harness.wait_for(has_response, f"the retry for {key}")
 
     def test_nothing_expires_early_when_all_nodes_restart(self):
         cluster = self.start_cluster((0, 0, -ERROR_S))
         first, second, wrong = nodes = cluster.nodes
-        harness.wait_for(lambda: log_fields(first, WARNING), "the warning")
+        harness.wait_for(lambda: first.log_fields(WARNING), "the warning")
         self.assertEqual({(fields["peer"], fields["peer_is"])
-                          for fields in log_fields(first, WARNING)}, {(wrong.node_id, "behind")})
+                          for fields in first.log_fields(WARNING)}, {(wrong.node_id, "behind")})
         expiry_s = time.monotonic() + HOUR_S
         names = self.put_in_every_shard(cluster, HOUR_S)
         cluster.write_every_shard()
@@ -121,9 +117,9 @@ class OneWrongClock(unittest.TestCase):
 
         # Simulate a two-hour outage.
         shift_clocks(cluster.nodes, (2 * HOUR_S, 2 * HOUR_S + ERROR_S, 2 * HOUR_S))
-        cluster.start(*cluster.nodes)
+        cluster.start()
         node = cluster.nodes[0]
-        harness.wait_for(lambda: all(operated_cluster.request(node, "GET", key)[0] == 404
+        harness.wait_for(lambda: all(node.request("GET", key)[0] == 404
                                      for key in short), "the short TTLs to expire")
         self.expect_no_early_expiry(node, long, expiry_s)
 
@@ -132,15 +128,13 @@ class OneWrongClock(unittest.TestCase):
         cluster = self.start_cluster((0, 0, -ERROR_S), *flags)
         expiry_s = time.monotonic() + HOUR_S
         names = self.put_in_every_shard(cluster, HOUR_S)
-        status, operation = cluster.ctl("backup", "create")
-        self.assertEqual(status, 0, cluster.last_command)
-        for node in cluster.nodes:
-            node.kill()
+        backup = cluster.back_up()
+        cluster.kill()
 
-        cluster = self.start_cluster((ERROR_S, 0, 0), *flags, numbers=range(3, 6))
-        self.assertEqual(cluster.ctl("restore", operation["backup_id"])[0], 0, cluster.last_command)
+        cluster = self.start_cluster((ERROR_S, 0, 0), *flags)
+        cluster.json("restore", backup)
         self.expect_no_early_expiry(cluster.nodes[0], names, expiry_s)
 
 
 if __name__ == "__main__":
-    harness.main()
+    network.main()

@@ -15,17 +15,7 @@ from support import harness, members
 ROUNDS = 50 if harness.LONG else 2
 
 
-def flip(rng, path):
-    size = path.stat().st_size
-    with open(path, "r+b") as file:
-        offset = rng.randrange(size)
-        file.seek(offset)
-        byte = file.read(1)[0]
-        file.seek(offset)
-        file.write(bytes([byte ^ 1 << rng.randrange(8)]))
-
-
-class ThreeNodes(members.Cluster):
+class ThreeNodes(members.Test):
     FLAGS = ("--set", "lsm.memtable_bytes=65536")
 
     def setUp(self):
@@ -33,7 +23,7 @@ class ThreeNodes(members.Cluster):
         self.rng = random.Random(ROUNDS)
         # Write enough data to flush SSTables.
         for i in range(200):
-            self.put(f"long{i}", f"{i}" * 2000)
+            self.cluster.put(f"long{i}", f"{i}" * 2000)
 
     def files(self, node, pattern):
         return sorted(path for path in node.data_dir.glob(pattern) if path.stat().st_size > 0)
@@ -44,7 +34,7 @@ class ThreeNodes(members.Cluster):
         node.kill()
         path = self.rng.choice(self.files(node, pattern))
         corrupt(path)
-        self.put("meanwhile", f"{path.name} of {node.node_id}")
+        self.cluster.put("meanwhile", f"{path.name} of {node.node_id}")
         if restart_second:
             second_node = next(each for each in self.nodes if each is not node)
             second_node.kill()
@@ -66,7 +56,7 @@ class ThreeNodes(members.Cluster):
                          "lost/ to be deleted")
 
     def flip(self, path):
-        flip(self.rng, path)
+        harness.flip_random_bit(path, self.rng)
 
     def test_recovers_from_corrupt_or_missing_table_or_manifest(self):
         for pattern in ("lsm/shard-*/*.sst", "lsm/shard-*/manifest*"):
@@ -134,8 +124,8 @@ class ThreeNodes(members.Cluster):
         offline.kill()
         # Write every key to ensure that all elections have finished.
         for i in range(members.KEYS):
-            self.put(f"key{i}", "second")
-        self.put("key0", "the very last value")
+            self.cluster.put(f"key{i}", "second")
+        self.cluster.put("key0", "the very last value")
         corrupted.kill()
         other.kill()
         newest = self.files(corrupted, "raft/*.log")[-1]

@@ -19,7 +19,8 @@ class Crash(history.HistoryTest):
     def setUp(self):
         harness.print_replay_command()
         self.rng = random.Random(harness.SEED)
-        self.node = harness.Node(harness.make_directory("node"), *self.FLAGS, keep_ports=True)
+        self.node = harness.Node(harness.make_directory("node"), *self.FLAGS,
+                                 "--total-shards", str(self.SHARDS), keep_ports=True)
         self.addCleanup(self.node.kill)
         self.node.start()
 

@@ -15,7 +15,8 @@ import threading
 import time
 import unittest
 
-from support import harness, network
+from support import harness, namespaces, network
+from support.cluster import Cluster
 from support.slow_disk import HANG, SlowDisk
 
 FAULT_SECONDS = 30 if harness.LONG else 8
@@ -23,7 +24,7 @@ FAULT_SECONDS = 30 if harness.LONG else 8
 # run enforces it, because it depends on the load of the machine and on which packets are lost.
 TRANSFER_SECONDS = 5
 SHARDS = 6
-FLAGS = ("--total-shards", str(SHARDS), "--set", "limits.request_timeout_ms=15000")
+FLAGS = ("--set", "limits.request_timeout_ms=15000")
 
 # A classic BPF program that drops a packet (TC_ACT_SHOT) with a probability of one third.
 DROP_ONE_THIRD = "4,32 0 0 4294963256,53 0 1 2863311531,6 0 0 2,6 0 0 0"
@@ -76,11 +77,11 @@ def leader_count(nodes, node):
                for shard in view["shards"] for replica in shard["replicas"])
 
 
-@unittest.skipUnless(os.geteuid() == 0, "injecting packet loss requires root")
 class DegradedNode(unittest.TestCase):
     def setUp(self):
         self.disks = {}
-        self.nodes = network.start_three_nodes(self, *FLAGS, prepare=self.prepare)
+        self.cluster = Cluster(self, *FLAGS, shards=SHARDS, network=network.Network(self))
+        self.nodes = self.cluster.bootstrap(self.prepare)
         for i in range(100):
             self.assertEqual(self.nodes[0].http("gateway", "PUT", f"/kv/k{i}", b"").status, 200)
         harness.wait_for(lambda: all(leader_count(self.nodes, node) > 0 for node in self.nodes),
@@ -92,16 +93,14 @@ class DegradedNode(unittest.TestCase):
     @contextlib.contextmanager
     def packet_loss(self, node):
         """Drops a third of the node's packets in each direction."""
-        def tc(*words):
-            subprocess.run(["tc", *words], check=True)
-        tc("qdisc", "add", "dev", node.machine.veth, "clsact")
+        network.tc("qdisc", "add", "dev", node.machine.veth, "clsact")
         for direction in ("ingress", "egress"):
-            tc("filter", "add", "dev", node.machine.veth, direction, "bpf", "da", "bytecode",
-               DROP_ONE_THIRD)
+            network.tc("filter", "add", "dev", node.machine.veth, direction, "bpf", "da",
+                       "bytecode", DROP_ONE_THIRD)
         try:
             yield
         finally:
-            tc("qdisc", "delete", "dev", node.machine.veth, "clsact")
+            network.tc("qdisc", "delete", "dev", node.machine.veth, "clsact")
 
     def run_with_fault(self, degraded, fault, clients, cooldown_s=1):
         """Injects the fault under load and checks that no request fails. The degraded node must not
@@ -109,7 +108,7 @@ class DegradedNode(unittest.TestCase):
         load = Load(clients)
         try:
             time.sleep(TRANSFER_SECONDS)
-            led, elected = degraded.metric("raft_leader"), self.elections()
+            led, elected = degraded.metric("raft_leader"), harness.elections(self.nodes)
             started = time.monotonic()
             with fault:
                 time.sleep(TRANSFER_SECONDS)
@@ -125,14 +124,11 @@ class DegradedNode(unittest.TestCase):
         print(f"{self.id().rsplit('.', 1)[-1]}: p99 {load.p99(0, started):.0f} ms before, "
               f"{load.p99(started, transferred):.0f} in the first {TRANSFER_SECONDS} s, "
               f"{load.p99(transferred, finished):.0f} after that; the node led {led} shards, "
-              f"{self.elections() - elected} elections", flush=True)
+              f"{harness.elections(self.nodes) - elected} elections", flush=True)
         self.assertEqual(load.failures(), [])
         self.assertEqual(seen, {0}, "the degraded node still leads shards")
         if harness.LONG:
             self.assertLessEqual(load.p99(transferred, finished), 3 * load.p99(0, started))
-
-    def elections(self):
-        return sum(node.metric("raft_elections_total") for node in self.nodes)
 
     def watch(self, degraded, seconds):
         seen = set()
@@ -150,9 +146,7 @@ class DegradedNode(unittest.TestCase):
         degraded = self.nodes[1]
 
         def is_reported():
-            status = subprocess.run(
-                [harness.CTL, "status", "--addr", self.nodes[0].rpc_address],
-                capture_output=True, text=True, check=False).stdout
+            status = self.nodes[0].ctl("status").stdout
             return "disk stalled" in status and "risk    if a node fails now" in status
 
         @contextlib.contextmanager
@@ -176,20 +170,17 @@ class DegradedNode(unittest.TestCase):
         self.run_with_fault(degraded, degraded.paused("shardhost"), self.nodes, cooldown_s=8)
 
 
-@unittest.skipUnless(os.geteuid() == 0, "mounting a file system requires root")
 class FullDisks(unittest.TestCase):
     """Tests a cluster in which each node has its own small disk."""
 
     def setUp(self):
-        self.nodes = network.start_three_nodes(
+        self.cluster = Cluster(
             self, *FLAGS, "--set", "disk.reserve_bytes=24MiB", "--set", "raft.segment_bytes=8MiB",
-            prepare=self.prepare)
+            shards=SHARDS, network=network.Network(self))
+        self.nodes = self.cluster.bootstrap(self.prepare)
 
     def prepare(self, node):
-        node.data_dir.mkdir()
-        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=128m", "nk-test", node.data_dir],
-                       check=True)
-        self.addCleanup(subprocess.run, ["umount", "--lazy", node.data_dir], check=True)
+        namespaces.mount_tmpfs(self, node.data_dir, "128m")
 
     @staticmethod
     def fill(node):
@@ -272,7 +263,7 @@ class FullDisks(unittest.TestCase):
         self.assertGreater(lost_bytes, 48 << 20)
         shutil.rmtree(lost)
         node.wait_ready()
-        harness.wait_for(lambda: harness.ok_to_stop(self.nodes[1]), "the repair to finish")
+        self.cluster.wait_ok_to_stop(self.nodes[1], via=self.nodes[1])
         self.nodes[1].kill()
         self.assertEqual(len(node.value_of("k139")), 500000)
 

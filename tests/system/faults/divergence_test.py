@@ -1,10 +1,10 @@
 """Makes a replica diverge, and rebuilds it as deploy/docs/troubleshooting.md describes."""
 
 import re
-import subprocess
 import unittest
 
-from support import harness
+from support import harness, keys
+from support.cluster import Cluster
 
 COUNTER = 123456789012345
 
@@ -22,24 +22,14 @@ def corrupt_counter_undetectably(node):
 
 class Divergence(unittest.TestCase):
     def setUp(self):
-        self.nodes = harness.make_cluster("divergence", 3, "--total-shards", "1",
-                                          "--set", "raft.verify_interval_ms=200",
-                                          "--set", "raft.segment_bytes=4MiB",
-                                          "--set", "raft.retained_log_bytes=0",
-                                          "--set", "lsm.compression=none")
-        for node in self.nodes:
-            self.addCleanup(node.kill)
-            node.start(wait=False)
-        for node in self.nodes:
-            node.wait_ready()
-
-    def ctl(self, *words, check=True):
-        return subprocess.run([harness.CTL, *words, "--addr", self.nodes[0].rpc_address],
-                              check=check, stdout=subprocess.PIPE, text=True).stdout
+        flags = keys.settings(raft__verify_interval_ms=200, raft__segment_bytes="4MiB",
+                              raft__retained_log_bytes=0, lsm__compression="none")
+        self.cluster = Cluster(self, *flags, shards=1).start()
+        self.nodes = self.cluster.nodes
 
     def wait_for_status(self, *patterns):
         def is_shown():
-            status = self.ctl("status", check=False)
+            status = self.cluster.ctl("status").stdout
             return all(re.search(pattern, status) for pattern in patterns)
         harness.wait_for(is_shown, f"norikvctl status to show {patterns}")
 
@@ -52,11 +42,11 @@ class Divergence(unittest.TestCase):
     def test_diverged_replica_is_reported_until_it_is_rebuilt(self):
         victim = self.nodes[2]
         self.wait_for_status("health  healthy")
-        self.ctl("put", "counter", str(COUNTER))
-        self.ctl("flush", "0")
+        self.cluster.json("put", "counter", str(COUNTER))
+        self.cluster.json("flush", "0")
         victim.stop()
         corrupt_counter_undetectably(victim)
-        self.ctl("incr", "counter")
+        self.cluster.json("incr", "counter")
         victim.start()
         self.wait_for_mismatch()
         for node in self.nodes:
@@ -67,10 +57,7 @@ class Divergence(unittest.TestCase):
         # The mismatch is found again after a restart of all nodes, without another write.
         for node in self.nodes:
             node.kill()
-        for node in self.nodes:
-            node.start(wait=False)
-        for node in self.nodes:
-            node.wait_ready()
+        harness.start_all(*self.nodes)
         self.wait_for_mismatch()
 
         # Truncate the log, so that the replica cannot be rebuilt without a snapshot.
@@ -81,18 +68,18 @@ class Divergence(unittest.TestCase):
             return not first_segment.exists()
         harness.wait_for(write_and_check_log, "the first log segment to be deleted")
 
-        self.ctl("placement", "pause", "--for", "1h")
-        self.ctl("transfer", "0", "n2")
-        harness.wait_for(lambda: harness.ok_to_stop(victim), "ok-to-stop to succeed")
+        self.cluster.json("placement", "pause", "--for", "1h")
+        self.cluster.json("transfer", "0", "n2")
+        self.cluster.wait_ok_to_stop(victim)
         victim.stop()
         (victim.data_dir / "lsm/shard-0").rename(harness.make_directory("saved") / "shard-0")
         victim.start()
         self.wait_for_status("health  healthy")
-        self.ctl("placement", "resume")
+        self.cluster.json("placement", "resume")
         self.assertTrue("repaired from a snapshot" in victim.log_path.read_text("utf-8"))
         self.assertGreater(victim.metric("shardhost_digest_matches_total"), 0)
-        self.ctl("transfer", "0", "n2")
-        self.assertEqual(int(self.ctl("incr", "counter")), COUNTER + 2)
+        self.cluster.json("transfer", "0", "n2")
+        self.assertEqual(int(self.cluster.ctl("incr", "counter").stdout), COUNTER + 2)
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ import json
 import unittest
 
 from support import harness
+from support.cluster import Cluster
 
 CONFIRMED = ("lease", "linearizable", "strong")
 ANY_REPLICA = ("bounded_staleness", "stale_ok", "eventual")
@@ -13,18 +14,13 @@ ANY_REPLICA = ("bounded_staleness", "stale_ok", "eventual")
 class Failover(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.nodes = harness.make_cluster(cls.__name__, 3, "--total-shards", "1",
-                                         "--set", "limits.request_timeout_ms=15000")
-        cls.addClassCleanup(lambda: [node.kill() for node in cls.nodes])
-        for node in cls.nodes:
-            node.start(wait=False)
+        cls.cluster = Cluster(cls, "--set", "limits.request_timeout_ms=15000", shards=1)
+        cls.nodes = cls.cluster.nodes
         cls.number = 0
 
     def setUp(self):
         """Restarts any stopped nodes and waits until every node has a voting replica."""
-        for node in self.nodes:
-            if node.process is None:
-                node.start(wait=False)
+        self.cluster.start()
         for node in self.nodes:
             node.wait_ready()
         harness.wait_for(lambda: self.put(self.nodes[0]) == 200, "the shard to be served")
@@ -32,12 +28,8 @@ class Failover(unittest.TestCase):
             harness.wait_for(lambda node=node: self.has_full_view(node),
                              f"{node.node_id} to see all nodes")
 
-    @staticmethod
-    def view(node):
-        return json.loads(node.http("gateway", "GET", "/meta/cluster").body)
-
     def has_full_view(self, node):
-        view = self.view(node)
+        view = node.page("gateway", "/meta/cluster")
         return (len(view["nodes"]) == 3 and len(view["shards"]) == 1 and
                 all(each["role"] in ("leader", "follower") for each in view["nodes"]) and
                 all(len(shard["replicas"]) == 3 and
@@ -47,9 +39,7 @@ class Failover(unittest.TestCase):
     def leader(self):
         """Returns the leader's node and the other two nodes. Waits for a leader, because a node
         that an earlier test slowed down may be transferring leadership."""
-        name = harness.wait_for(lambda: next(
-            (replica["node_id"] for replica in self.view(self.nodes[0])["shards"][0]["replicas"]
-             if replica.get("leader")), None), "a leader")
+        name = harness.wait_for(lambda: self.cluster.leaders().get(0), "a leader")
         return (next(node for node in self.nodes if node.node_id == name),
                 [node for node in self.nodes if node.node_id != name])
 

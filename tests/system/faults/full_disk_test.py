@@ -5,13 +5,12 @@ The disks are small tmpfs file systems, so the tests require root."""
 
 import contextlib
 import os
-import subprocess
 import sys
 import unittest
 
 import grpc
 
-from support import clients, harness
+from support import clients, harness, namespaces
 
 VALUE = os.urandom(100000)
 FLAGS = ("--set", "disk.reserve_bytes=16MiB", "--set", "raft.segment_bytes=8MiB")
@@ -22,14 +21,10 @@ HEALTHY_STATUS = (0, "health  healthy")
 DISK_FULL_STATUS = (1, "health  degraded: disk-full")
 
 
-@unittest.skipUnless(os.geteuid() == 0, "mounting a file system requires root")
 class FullDisk(unittest.TestCase):
     def start(self, size, *flags):
         directory = harness.make_directory(self.id().rsplit(".", 1)[-1])
-        disk = directory / "data"
-        disk.mkdir()
-        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "nk-test", disk], check=True)
-        self.addCleanup(subprocess.run, ["umount", "--lazy", disk], check=True)
+        namespaces.mount_tmpfs(self, directory / "data", size)
         self.node = harness.Node(directory, *flags)
         self.addCleanup(self.node.kill)
         return self.node.start()
@@ -157,8 +152,7 @@ class FullDisk(unittest.TestCase):
 
     @staticmethod
     def status(node):
-        done = subprocess.run([harness.CTL, "status", "--addr", node.rpc_address],
-                              capture_output=True, text=True, check=False)
+        done = node.ctl("status")
         return done.returncode, done.stdout.partition("\n")[0]
 
     @staticmethod
@@ -169,4 +163,4 @@ class FullDisk(unittest.TestCase):
 
 
 if __name__ == "__main__":
-    harness.main()
+    namespaces.main()

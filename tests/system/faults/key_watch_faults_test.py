@@ -12,7 +12,7 @@ from support.watch_workload import Watcher, WatchWorkload
 
 def start_gateway(case, cluster):
     """Starts a standalone gateway, and returns it and a client."""
-    gateway = cluster.network.add_gateway(9, *network.seed_flags(range(3)), *cluster.flags)
+    gateway = cluster.network.add_gateway(9, *cluster.seed_flags(cluster.nodes[:3]), *cluster.flags)
     cluster.start(gateway)
     return gateway, clients.connect(case, f"{gateway.address}:{network.RPC_PORT}")
 

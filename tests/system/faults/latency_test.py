@@ -8,7 +8,8 @@ import os
 import time
 import unittest
 
-from support import harness, keys, network, operated_cluster, slow_cluster
+from support import harness, keys, network, slow_cluster
+from support.cluster import Cluster
 
 LOAD_SECONDS = 120
 CONFIRMED_LEVELS = ("lease", "linearizable")
@@ -17,21 +18,21 @@ CONFIRMED_LEVELS = ("lease", "linearizable")
 def start_cluster(case, shards, round_trip_ms, one_distant=False):
     """Bootstraps a cluster with the given latency and returns it once it is healthy. If
     `one_distant` is set, only the links of the last node are delayed."""
-    cluster = operated_cluster.Cluster(case, *keys.Keys().secret, shards=shards)
-    *near, distant = nodes = [cluster.add_node(number) for number in range(3)]
+    cluster = Cluster(case, *keys.Keys().secret, shards=shards, network=network.Network(case))
+    *near, distant = nodes = cluster.nodes
     if one_distant:
         network.delay(distant, *near, round_trip_ms=round_trip_ms)
     elif round_trip_ms > 0:
         network.delay_all(nodes, round_trip_ms)
     cluster.start(*nodes)
-    slow_cluster.wait_healthy(nodes)
+    harness.wait_healthy(*nodes)
     return cluster
 
 
 def get_once(node, key, level, expected):
     """Sends one get. Returns None or a description of the error. A wrong value fails the test."""
-    status, body = operated_cluster.request(node, "GET", f"{key}?consistency={level}")
-    assert status in operated_cluster.RETRYABLE or (status, body) == (200, expected), (status, body)
+    status, body = node.request("GET", f"{key}?consistency={level}")
+    assert status in harness.RETRYABLE_STATUSES or (status, body) == (200, expected), (status, body)
     return None if status == 200 else f"{level} get through {node.node_id}: {status} {body}"
 
 
@@ -54,8 +55,8 @@ class DistantNodes(unittest.TestCase):
             for level in CONFIRMED_LEVELS:
                 harness.wait_for(lambda level=level: get_once(
                     nodes[number - 1], key, level, cluster.acknowledged[key]) is None, "a get")
-        slow_cluster.concurrently(write_and_read,
-                                  itertools.product(range(cluster.shards), range(len(nodes))))
+        harness.concurrently(write_and_read,
+                             itertools.product(range(cluster.shards), range(len(nodes))))
 
     def check_service_and_failover(self, cluster):
         self.expect_service(cluster, cluster.nodes)
@@ -81,7 +82,7 @@ class LongRun(unittest.TestCase):
     def serve_load(self, cluster):
         """Returns the puts, the gets and the number of elections."""
         nodes = cluster.nodes
-        written = slow_cluster.concurrently(cluster.create, range(0, cluster.shards, 32))
+        written = harness.concurrently(cluster.create, range(0, cluster.shards, 32))
 
         def get(number):
             key = written[number // 6 % len(written)]
@@ -91,10 +92,10 @@ class LongRun(unittest.TestCase):
             lambda number: slow_cluster.put_once(nodes[number % 3], f"load{number}", bytes(256)),
             0.025)
         gets = slow_cluster.Requests(get, 0.025)
-        before = slow_cluster.elections(nodes)
+        before = harness.elections(nodes)
         with puts.running(), gets.running():
             time.sleep(LOAD_SECONDS)
-        return puts, gets, slow_cluster.elections(nodes) - before
+        return puts, gets, harness.elections(nodes) - before
 
     def measure_failover_s(self, cluster):
         """Disconnects a node, and returns the time until a sample of the shards that it led accept
@@ -104,7 +105,7 @@ class LongRun(unittest.TestCase):
         started = time.monotonic()
         affected = [key for shard, key in sample_keys.items() if shard in shards]
         self.assertTrue(affected)
-        slow_cluster.concurrently(lambda key: harness.wait_for(
+        harness.concurrently(lambda key: harness.wait_for(
             lambda: cluster.try_create(survivors[0], key, b"value")[0] == 200, "the failover"),
             affected, len(affected))
         return time.monotonic() - started

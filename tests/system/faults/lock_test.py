@@ -46,8 +46,7 @@ class Contender:
         self.process = None
         self.statuses = []
         first = number % len(nodes)
-        addresses = ",".join(f"{node.address}:{network.RPC_PORT}"
-                             for node in nodes[first:] + nodes[:first])
+        addresses = harness.addresses_of(nodes[first:] + nodes[:first])
         self._command = harness.with_parent_death_signal(
             *machine.wrapper, harness.CTL, "lock", "--addr", addresses, "--ttl", "3s", KEY, "--",
             "sh", "-c", COMMAND, "sh", str(number))

@@ -20,7 +20,7 @@ def flip(node, role, field):
     return path
 
 
-class ThreeNodes(members.Cluster):
+class ThreeNodes(members.Test):
     def expect_repair(self, node, field):
         node.kill()
         paths = [flip(node, role, field) for role in ("gossip", "shardhost", "admin")]

@@ -15,6 +15,7 @@ import unittest
 import grpc
 
 from support import clients, harness, network, sharding
+from support.cluster import Cluster
 
 ROUNDS = 2
 CUTS = 50
@@ -22,8 +23,8 @@ CUTS = 50
 
 class Partition(unittest.TestCase):
     def setUp(self):
-        self.nodes = network.start_three_nodes(self, "--total-shards", "1",
-                                               "--set", "limits.request_timeout_ms=3000")
+        self.nodes = Cluster(self, "--set", "limits.request_timeout_ms=3000", shards=1,
+                             network=network.Network(self)).start().nodes
         self.number = 0
 
     def put(self, node):
@@ -33,11 +34,7 @@ class Partition(unittest.TestCase):
 
     def leader(self):
         """Returns the node that reports itself as the leader of shard 0, or None."""
-        for node in self.nodes:
-            for line in node.http("shardhost", "GET", "/metrics").body.decode().splitlines():
-                if line.startswith('raft_leader{shard_id="0"}') and line.endswith(" 1"):
-                    return node
-        return None
+        return next((node for node in self.nodes if node.metric("raft_leader", shard_id=0)), None)
 
     def leader_and_others(self):
         harness.wait_for(lambda: all(self.put(node) == 200 for node in self.nodes),
@@ -71,7 +68,7 @@ class Partition(unittest.TestCase):
         """Sends a write and returns the error code and leader hint if the node rejects it. Returns
         None if the write succeeded, or if its outcome is unknown because the node has not yet
         detected the partition."""
-        with clients.channel(f"{node.address}:7447") as channel:
+        with clients.channel(node.endpoint) as channel:
             try:
                 clients.StubClient(channel).put(key=b"other", value=b"", timeout=None)
             except grpc.RpcError as error:
@@ -124,8 +121,8 @@ class AllShards(unittest.TestCase):
             call.result()
 
     def test_first_write_latency_after_a_node_is_disconnected(self):
-        nodes = network.start_three_nodes(self)
-        gateways = [clients.StubClient(clients.channel(f"{node.address}:7447")) for node in nodes]
+        nodes = Cluster(self, shards=1024, network=network.Network(self)).start().nodes
+        gateways = [clients.StubClient(clients.channel(node.endpoint)) for node in nodes]
         keys = sharding.one_key_per_shard(1024)
         times = []
         for number in range(CUTS):

@@ -9,13 +9,15 @@ The seed that selects the faults is printed. Set NK_SEED to use it again."""
 import collections
 
 from support import faults, harness, history, network
+from support.cluster import Cluster
 
 FAULTS = 300 if harness.LONG else 20
 
 
 class Faults(history.HistoryTest):
     def setUp(self):
-        self.nodes = network.start_three_nodes(self, *self.FLAGS)
+        self.nodes = Cluster(self, *self.FLAGS, shards=self.SHARDS,
+                             network=network.Network(self)).start().nodes
         self.faults = faults.NodeFaults(self, self.nodes)
         self.rng = self.faults.rng
 
@@ -23,7 +25,7 @@ class Faults(history.HistoryTest):
         kinds = (self.faults.kill_process, self.faults.kill_process, self.faults.pause_process,
                  self.faults.kill_node, self.faults.stop_node, self.faults.isolate_node,
                  self.faults.cut_one_link, self.faults.kill_two_nodes)
-        load = history.Load("ipv4:" + ",".join(f"{node.address}:7447" for node in self.nodes))
+        load = history.Load("ipv4:" + harness.addresses_of(self.nodes))
         outages = collections.defaultdict(list)
         load.start()
         try:

@@ -11,7 +11,8 @@ import shutil
 import time
 import unittest
 
-from support import harness, keys, network, operated_cluster
+from support import harness, keys, network
+from support.cluster import Cluster
 
 STEPS = 30 if harness.LONG else 5
 SHARDS = 60
@@ -25,10 +26,10 @@ class RandomOperations(unittest.TestCase):
     def setUp(self):
         harness.print_replay_command()
         self.random = random.Random(harness.SEED)
-        self.cluster = operated_cluster.Cluster(
-            self, *keys.settings(limits__request_timeout_ms=1000), shards=SHARDS)
-        self.cluster.bootstrap(range(NODES_MIN))
-        self.machine_numbers = itertools.count(NODES_MIN)
+        self.cluster = Cluster(
+            self, *keys.settings(limits__request_timeout_ms=1000), size=NODES_MIN, shards=SHARDS,
+            network=network.Network(self))
+        self.cluster.bootstrap()
         self.cut_links = []
 
     def heal(self):
@@ -56,7 +57,8 @@ class RandomOperations(unittest.TestCase):
             if self.cut_links and time.monotonic() > deadline:
                 print(f"  repair the network, because {words[0]} is rejected", flush=True)
                 self.heal()
-            return self.cluster.ctl(*words, via=random.choice(self.cluster.running()))[0] == 0
+            node = random.choice(self.cluster.running())
+            return self.cluster.ctl(*words, via=node).returncode == 0
         harness.wait_for(accepted, " ".join(words))
 
     def restart(self, node):
@@ -72,7 +74,7 @@ class RandomOperations(unittest.TestCase):
 
     def add_node(self, unreachable):
         """The new node may start without a link to one of the others."""
-        node = self.cluster.add_node(next(self.machine_numbers))
+        node = self.cluster.add_node()
         if self.random.random() < 0.5:
             self.cut(node, unreachable)
         self.start(node)
@@ -89,9 +91,8 @@ class RandomOperations(unittest.TestCase):
 
     def start(self, node):
         """Starts the node with the other nodes as its seeds, and does not wait for it."""
-        seeds = ",".join(f"{other.address}:{network.RPC_PORT}" for other in self.cluster.nodes
-                         if other is not node)
-        node.flags = ("--seed-nodes", seeds, *self.cluster.flags)
+        seeds = [other for other in self.cluster.nodes if other is not node]
+        node.flags = (*self.cluster.seed_flags(seeds), *self.cluster.flags)
         node.start(wait=False)
 
     def test_no_acknowledged_write_is_lost(self):

@@ -4,7 +4,6 @@ The tests print how long the clients had to wait, but make no assertions about t
 
 import concurrent.futures
 import os
-import re
 import sys
 import time
 import unittest
@@ -12,6 +11,7 @@ import unittest
 import grpc
 
 from support import clients, harness, keys, network, sharding
+from support.cluster import Cluster
 
 SHARDS = 15
 KEYS = tuple(sharding.one_key_per_shard(SHARDS).values())
@@ -26,13 +26,8 @@ LONG_TIMERS = keys.settings(raft__election_timeout_min_ms=2000, raft__election_t
 SLOW_MBIT_PER_S = 3
 
 
-def gateway_metric(gateway, name):
-    page = gateway.http("gateway", "GET", "/metrics").body.decode()
-    return sum(int(value) for value in re.findall(rf"(?m)^{name}(?:{{[^}}]*}})? (\d+)", page))
-
-
 def wait_relayed(gateway, count):
-    harness.wait_for(lambda: gateway_metric(gateway, "gateway_shardhosts_relayed") == count,
+    harness.wait_for(lambda: gateway.metric("gateway_shardhosts_relayed", "gateway") == count,
                      f"{gateway.node_id} to reach {count} shardhosts through relays")
 
 
@@ -40,13 +35,10 @@ class RoutingTest(unittest.TestCase):
     def start_nodes(self, count, *flags):
         """Starts a cluster in which every node leads some shards."""
         self.network = network.Network(self)
-        self.flags = (*network.seed_flags(range(count)), "--total-shards", str(SHARDS), *flags)
+        cluster = Cluster(self, *flags, size=count, shards=SHARDS, network=self.network).start()
+        self.flags = (*cluster.seed_flags(), *cluster.flags)
         self.versions = {}
-        nodes = [self.network.add_node(number, *self.flags) for number in range(count)]
-        for node in nodes:
-            node.start(wait=False)
-        for node in nodes:
-            node.wait_ready()
+        nodes = cluster.nodes
         harness.wait_healthy(nodes[0])
         self.expect_service(self.connect(nodes[0]), "no fault")
         harness.wait_for(lambda: all(node.metric("raft_leader") > 0 for node in nodes),
@@ -54,9 +46,7 @@ class RoutingTest(unittest.TestCase):
         return nodes
 
     def connect(self, gateway):
-        client = clients.StubClient(clients.channel(gateway.rpc_address))
-        self.addCleanup(client.close)
-        return client
+        return clients.connect(self, gateway.rpc_address)
 
     def write_once(self, client, key, value):
         """Sends a conditional put without an idempotency key. If the gateway sent the put twice,
@@ -156,7 +146,7 @@ class PartialPartitions(RoutingTest):
 class SlowLinks(RoutingTest):
     def expect_no_disturbance(self, gateway):
         self.assertEqual(gateway.http("gateway", "GET", "/health/quick").status, 200)
-        self.assertEqual(gateway_metric(gateway, "gateway_shardhosts_lost_total"), 0)
+        self.assertEqual(gateway.metric("gateway_shardhosts_lost_total", "gateway"), 0)
 
     def test_a_distant_gateway_connects_with_a_secret_and_stays_connected(self):
         secret = keys.Keys()
@@ -187,7 +177,7 @@ class SlowLinks(RoutingTest):
         value = os.urandom(1 << 20)
         client.put(key=b"large", value=value)
         self.assertEqual(client.get(key=b"large").value, value)
-        self.assertEqual(gateway_metric(gateway, "gateway_shardhosts_lost_total"), 0)
+        self.assertEqual(gateway.metric("gateway_shardhosts_lost_total", "gateway"), 0)
 
 
 if __name__ == "__main__":

@@ -30,7 +30,7 @@ import unittest
 
 import grpc
 
-from support import clients, faults, harness, keys, leveling, network, operated_cluster, slow_disk
+from support import clients, faults, harness, keys, leveling, network, slow_disk
 from support.bank import Bank
 from support.watch_workload import Watcher, WatchWorkload
 
@@ -285,8 +285,7 @@ class Operator:
 
     def ctl(self, *words):
         """Repeats a command until it succeeds, and returns its output."""
-        self.cluster.wait_for_success(*words)
-        return json.loads(self.cluster.last_command.stdout or "{}")
+        return self.cluster.wait_for_success(*words)
 
     def check_backups(self):
         """A fault may cause a backup to fail, but not to be corrupt, and later backups succeed."""
@@ -307,13 +306,13 @@ class Operator:
         def add_user():
             # Each attempt uses a new name, because a failed attempt may have added the user.
             name = f"user{self.case.new_id()}"
-            status, user = self.cluster.ctl("user", "add", name, "--read", "permitted")
-            return status == 0 and (name, user["token"])
+            result = self.cluster.ctl("user", "add", name, "--read", "permitted", "--json")
+            return result.returncode == 0 and (name, json.loads(result.stdout)["token"])
         name, token = harness.wait_for(add_user, "a user to be added")
         for node in self.driver.nodes:
             self.driver.wait_for_status(node, "permitted", token, 404)
             self.driver.wait_for_status(node, "other", token, 403)
-        harness.wait_for(lambda: self.cluster.ctl("user", "remove", name)[0] in (0, 1),
+        harness.wait_for(lambda: self.cluster.ctl("user", "remove", name).returncode in (0, 1),
                          "a user to be removed")
         for node in self.driver.nodes:
             self.driver.wait_for_status(node, "permitted", token, 401)
@@ -444,9 +443,8 @@ class Soak(WatchWorkload):
             headers["Idempotency-Key"] = self.new_id()
 
         def attempt():
-            response = operated_cluster.request(random.choice(self.driver.nodes), method, key,
-                                                value, headers)
-            return response[0] not in operated_cluster.RETRYABLE and response
+            response = random.choice(self.driver.nodes).request(method, key, value, headers)
+            return response[0] not in harness.RETRYABLE_STATUSES and response
         return harness.wait_for(attempt, f"{method} {key} to succeed")
 
     def use_temporary_keys(self):

@@ -20,6 +20,7 @@ def listening_hosts():
 
 class Defaults(unittest.TestCase):
     def setUp(self):
+        network.require_private_namespace()
         self.directory = harness.make_directory(self.id().rsplit(".", 1)[-1][:30])
 
     def node(self, *flags, **options):

@@ -1,6 +1,5 @@
 """Tests that shards have no storage until they are written, even after backups and repairs."""
 
-import json
 import shutil
 import time
 
@@ -10,12 +9,8 @@ SHARDS = 1024
 KEYS = sharding.one_key_per_shard(SHARDS)
 
 
-def health(node, role):
-    return json.loads(node.http(role, "GET", "/health").body)
-
-
 def active_shards(node, role):
-    return {shard["id"] for shard in health(node, role)["shards"]}
+    return {shard["id"] for shard in node.page(role, "/health")["shards"]}
 
 
 def shard_directories(node):
@@ -25,7 +20,7 @@ def shard_directories(node):
 
 class LazyStorage(backups.Test):
     def test_reads_restarts_and_backups_do_not_activate_shards(self):
-        cluster = self.cluster("old", 1, SHARDS)
+        cluster = self.start_cluster(1, SHARDS)
         node = cluster.nodes[0]
         missing = {key: b"" for key in KEYS.values()}
         self.assertEqual(cluster.mismatched_keys(missing), [])
@@ -34,7 +29,7 @@ class LazyStorage(backups.Test):
         self.assertEqual(cluster.mismatched_keys(missing), [])
         cluster.back_up()
         for role in ("gateway", "shardhost"):
-            self.assertEqual(health(node, role)["active_shards"], 0, role)
+            self.assertEqual(node.page(role, "/health")["active_shards"], 0, role)
         self.assertEqual(shard_directories(node), set())
         metrics = node.http("shardhost", "GET", "/metrics").body.decode()
         series = [line for line in metrics.splitlines()
@@ -53,15 +48,15 @@ class LazyStorage(backups.Test):
         self.assertEqual({shard["id"] for shard in shown["shards"]}, written)
         cluster.destroy()
 
-        restored = self.cluster("new", 1, SHARDS)
+        restored = self.start_cluster(1, SHARDS)
         self.assertEqual(restored.mismatched_keys(missing), [])
         restored.json("restore", backup)
         self.assertEqual(restored.mismatched_keys(missing | values), [])
 
     def test_a_wiped_node_is_refilled_from_snapshots_of_small_shards(self):
         # Without a retained log, restarted leaders can only send snapshots of flushed shards.
-        cluster = self.cluster("cluster", 3, SHARDS, "raft.retained_log_bytes=0",
-                               "raft.segment_bytes=4MiB")
+        cluster = self.start_cluster(3, SHARDS, "raft.retained_log_bytes=0",
+                                     "raft.segment_bytes=4MiB")
         values = {key: b"value" for key in KEYS.values()}
         cluster.fill(values)
         values[KEYS[0]] = bytes(500_000)

@@ -5,9 +5,7 @@ Write buffers, caches and the idempotency table are configured with small limits
 before the first measurement, so any later growth indicates a leak."""
 
 import os
-import pathlib
 import random
-import re
 import resource
 import socket
 import threading
@@ -41,11 +39,6 @@ FLAGS = ("--total-shards", "8", "--set", "limits.idempotency_max_per_shard=100",
 # during the first round.
 ENVIRONMENT = {"ASAN_OPTIONS": "quarantine_size_mb=1:thread_local_quarantine_size_kb=64:"
                                + os.environ.get("ASAN_OPTIONS", "")}
-
-
-def resident_bytes(pid):
-    status = pathlib.Path(f"/proc/{pid}/status").read_text(encoding="ascii")
-    return int(re.search(r"VmRSS:\s+(\d+) kB", status).group(1)) * 1024
 
 
 def open_files(pid):
@@ -121,10 +114,10 @@ class Memory(unittest.TestCase):
         # Warm up until all buffers and caches have reached their limits.
         for _ in range(2):
             self.load(lambda serial: serial >= REQUESTS // THREADS)
-        before = self.measure(resident_bytes)
+        before = self.measure(harness.resident_bytes)
         deadline = time.monotonic() + SOAK_SECONDS
         self.load(lambda serial: serial >= REQUESTS // THREADS and time.monotonic() >= deadline)
-        self.expect_stable(before, self.measure(resident_bytes))
+        self.expect_stable(before, self.measure(harness.resident_bytes))
 
     def test_abandoned_connections_do_not_leak(self):
         """Checks that memory usage stops growing after the warm-up rounds.
@@ -135,10 +128,10 @@ class Memory(unittest.TestCase):
         for _ in range(WARMUP_ROUNDS):
             self.abandon(CONNECTIONS)
             self.wait_closed()
-        before = self.measure(resident_bytes)
+        before = self.measure(harness.resident_bytes)
         self.abandon(CONNECTIONS)
         self.wait_closed()
-        self.expect_stable(before, self.measure(resident_bytes))
+        self.expect_stable(before, self.measure(harness.resident_bytes))
         with clients.channel(self.node.rpc_address) as channel:
             client = clients.StubClient(channel)
             client.put(key=b"a", value=b"1")

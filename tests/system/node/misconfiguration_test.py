@@ -242,8 +242,7 @@ class Misconfiguration(unittest.TestCase):
 
     @staticmethod
     def status(node):
-        return subprocess.run([harness.CTL, "status", "--addr", node.rpc_address], check=False,
-                              capture_output=True, text=True, timeout=harness.TIMEOUT_S).stdout
+        return node.ctl("status").stdout
 
     def test_missing_tables_quarantine_the_shard(self):
         node = self.node_with_cold_data()

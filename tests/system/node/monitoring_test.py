@@ -15,6 +15,7 @@ import urllib.parse
 import urllib.request
 
 from support import harness
+from support.cluster import Cluster
 from support.keys import Keys
 
 PROMETHEUS = harness.SOURCE / "deploy/prometheus"
@@ -48,14 +49,9 @@ class Rules(unittest.TestCase):
 class PrometheusTest(unittest.TestCase):
     def start(self, shards, interval):
         self.keys = Keys()
-        self.nodes = harness.make_cluster("cluster", 3, "--total-shards", str(shards),
-                                          *self.keys.tls, "--set",
-                                          f"backup.target={harness.make_directory('backups')}")
-        self.addCleanup(lambda: [node.kill() for node in self.nodes])
-        for node in self.nodes:
-            node.start(wait=False)
-        for node in self.nodes:
-            node.wait_ready()
+        target = harness.make_directory("backups")
+        self.nodes = Cluster(self, *self.keys.tls, "--set", f"backup.target={target}",
+                             shards=shards).start().nodes
         self.address = f"127.0.0.1:{harness.free_port()}"
         directory = harness.make_directory("prometheus")
         text = (PROMETHEUS / "prometheus.yml").read_text("utf-8")
@@ -121,8 +117,7 @@ class Scraping(PrometheusTest):
 
     def test_dashboard_queries_and_documented_metrics_return_data(self):
         self.start(8, "1s")
-        subprocess.run([harness.CTL, "backup", "create", "--addr", self.nodes[0].rpc_address,
-                        "--ca-file", self.keys.ca], capture_output=True, check=True)
+        self.nodes[0].ctl("backup", "create", "--ca-file", self.keys.ca).check_returncode()
         queries = {target["expr"] for file in DASHBOARDS
                    for panel in json.loads(file.read_text("utf-8"))["panels"]
                    for target in panel["targets"]}
@@ -154,22 +149,19 @@ class FullLoad(PrometheusTest):
                                              "--ca-file", self.keys.ca),
             capture_output=True, check=False).stdout)
 
-    def elections(self):
-        return sum(node.metric("raft_elections_total") for node in self.nodes)
-
     def leaders_are_stable(self):
-        before = self.elections()
+        before = harness.elections(self.nodes)
         # Leader balancing runs once per second.
         time.sleep(3)
-        return self.elections() == before
+        return harness.elections(self.nodes) == before
 
     def test_full_load_causes_no_alerts_or_elections(self):
         self.start(1024, "5s")
         self.load("--fill")
         harness.wait_for(self.leaders_are_stable, "leader balancing to finish")
-        before = self.elections()
+        before = harness.elections(self.nodes)
         result = self.load("--put-percent", "50", "--seconds", str(LOAD_SECONDS))
-        elections = self.elections() - before
+        elections = harness.elections(self.nodes) - before
         fired = self.api("query", query='max_over_time(ALERTS{alertstate="firing"}[1d])')["result"]
         print(f"{result}; {elections} elections, {len(fired)} alerts")
         self.assertFalse(result["errors"])

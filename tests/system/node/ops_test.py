@@ -16,7 +16,7 @@ import unittest
 
 import grpc
 
-from support import clients, harness, http2
+from support import clients, harness, http2, namespaces
 
 # The metrics that each process is required to export.
 METRICS = {
@@ -393,10 +393,10 @@ class Lifecycle(unittest.TestCase):
 
     def test_readme_command_starts_a_working_node(self):
         node = self.node(keep_ports=True)
-        node.address_flags = lambda: ("--rpc-addr", f"127.0.0.1:{node.rpc_port}",
+        node.address_flags = lambda: ("--rpc-addr", node.endpoint,
                                       "--http-addr", f"127.0.0.1:{node.http_port}")
         node.start()
-        self.assertEqual(node.rpc_address, f"127.0.0.1:{node.rpc_port}")
+        self.assertEqual(node.rpc_address, node.endpoint)
         self.assertEqual(node.http_address(), f"127.0.0.1:{node.http_port}")
         self.put_and_get(node)
 
@@ -416,12 +416,7 @@ class Lifecycle(unittest.TestCase):
         still be readable after a restart."""
         directory = harness.make_directory(self.id().rsplit(".", 1)[-1])
         data_dir = directory / "data"
-        data_dir.mkdir()
-        mount = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", str(data_dir)],
-                               capture_output=True, check=False)
-        if mount.returncode != 0:
-            raise unittest.SkipTest("requires permission to mount a file system")
-        self.addCleanup(subprocess.run, ["umount", str(data_dir)], check=True)
+        namespaces.mount_tmpfs(self, data_dir, "64m")
         node = harness.Node(directory, "--set", "disk.reserve_bytes=0")
         self.addCleanup(node.kill)
         node.start()

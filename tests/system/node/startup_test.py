@@ -16,7 +16,7 @@ import unittest
 
 import grpc
 
-from support import clients, harness, http2
+from support import clients, harness, http2, namespaces
 
 EXIT_CONFIG = 78
 
@@ -78,7 +78,7 @@ class DataDirectoryLock(StartupTest):
         """Simulates two containers that share a volume but mount separate tmpfs file systems at
         data_dir/run."""
         node = self.node().start()
-        own_run = (*harness.mount_namespace(), "sh", "-c",
+        own_run = (*namespaces.unshare(), "sh", "-c",
                    f'mount -t tmpfs run "{node.data_dir}/run" && exec "$@"', "sh")
         self.expect_rejected(node.data_dir, wrapper=own_run)
         self.expect_rejected(node.data_dir, "raft", name="shardhost", wrapper=own_run)
@@ -93,9 +93,8 @@ class DataDirectoryLock(StartupTest):
         self.expect_rejected(other)
         bound = self.directory / "bound"
         (bound / "raft").mkdir(parents=True)
-        self.expect_rejected(bound, "raft", name="shardhost", wrapper=(
-            *harness.mount_namespace(), "sh", "-c",
-            f'mount --bind "{node.data_dir}/raft" "{bound}/raft" && exec "$@"', "sh"))
+        self.expect_rejected(bound, "raft", name="shardhost",
+                             wrapper=namespaces.bind_mount(node.data_dir / "raft", bound / "raft"))
         self.put_and_get(node.rpc_address)
 
         self.put_and_get(node.rpc_address)
@@ -220,6 +219,7 @@ class Capabilities(StartupTest):
     """The kernel clears PR_SET_PDEATHSIG when it executes a binary that has a file capability, such
     as the capability to bind ports below 1024."""
 
+    @namespaces.requires_root
     def test_roles_exit_when_the_launcher_is_killed(self):
         uid = 12345
         directory = pathlib.Path(tempfile.mkdtemp(prefix="norikv-capability-"))
@@ -270,7 +270,7 @@ telemetry: {{prometheus: {{enabled: false}}, otlp: {{enabled: false}}}}
         return node
 
     def test_several_local_nodes_run_side_by_side(self):
-        first = self.start("first", 7001, "unshare", "--net", "sh", "-c",
+        first = self.start("first", 7001, *namespaces.unshare("--net"), "sh", "-c",
                            'ip link set lo up; exec "$@"', "sh")
         second = self.start("second", 7002, "nsenter", "--net", f"--target={first.process.pid}")
         self.assertEqual(first.http_address(), "127.0.0.1:8080")
@@ -288,7 +288,7 @@ class GracefulShutdown(StartupTest):
         stopping = threading.Event()
 
         def call(number):
-            with clients.channel(f"127.0.0.1:{node.rpc_port}") as channel:
+            with clients.channel(node.endpoint) as channel:
                 client = clients.StubClient(channel)
                 while not stopping.is_set():
                     try:
@@ -336,12 +336,12 @@ class AddressFamilies(StartupTest):
     network namespace with the addresses 10.7.7.7 and fd00::7, and the host name `both` resolves to
     both addresses."""
 
-    SETUP = ('rm -rf "$0"; cp -a /etc "$0"; ip link set lo up; ip addr add 10.7.7.7/32 dev lo; '
-             'printf "%s\\n" "127.0.0.1 localhost" "::1 localhost" "10.7.7.7 both" "fd00::7 both" '
-             '>"$0/hosts"; '
-             'mount --bind "$0" /etc; ')
+    HOSTS = "127.0.0.1 localhost\n::1 localhost\n10.7.7.7 both\nfd00::7 both\n"
+    SETUP = 'ip link set lo up; ip addr add 10.7.7.7/32 dev lo; '
     IPV6 = 'ip -6 addr add fd00::7/128 dev lo nodad; '
-    NO_IPV6 = ('mount -t proc proc /proc; echo 1 >/proc/sys/net/ipv6/conf/all/disable_ipv6; ')
+    # A container may have mounted /proc/sys read-only.
+    NO_IPV6 = ('setting=/proc/sys/net/ipv6/conf/all/disable_ipv6; '
+               '[ -w $setting ] || mount -t proc proc /proc; echo 1 >$setting; ')
 
     def probe(self, host, setup, *client_hosts):
         """Starts a node that listens on `host`. Returns one line for each of `client_hosts` that
@@ -349,8 +349,10 @@ class AddressFamilies(StartupTest):
         node = self.node()
         node.address_flags = lambda: (("--rpc-addr", f"{host}:7447", "--http-addr", f"{host}:8080")
                                       if host else ())
-        node.wrapper = (*harness.mount_namespace(), "--net", "sh", "-ec",
-                        self.SETUP + setup + 'exec "$@"', str(self.directory / "etc"))
+        hosts = self.directory / "hosts"
+        hosts.write_text(self.HOSTS, "utf-8")
+        node.wrapper = (*namespaces.bind_mount(hosts, "/etc/hosts", "--net"), "sh", "-ec",
+                        self.SETUP + setup + 'exec "$@"', "sh")
         node.start(wait=False)
         harness.wait_for(node.has_run_file, f"the node; {node.log_path}")
         run = subprocess.run(["nsenter", "--net", f"--target={node.process.pid}", sys.executable,
@@ -380,4 +382,4 @@ class AddressFamilies(StartupTest):
 
 
 if __name__ == "__main__":
-    harness.main()
+    namespaces.main()

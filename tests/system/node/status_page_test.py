@@ -32,7 +32,7 @@ def setUpModule():
         raise unittest.SkipTest("requires Chromium and Selenium; run deploy/install-deps browser")
 
 
-class Page(members.Cluster):
+class Page(members.Test):
     def setUp(self):
         self.FLAGS = ("--set", f"backup.target={harness.make_directory('page-backups')}")
         super().setUp()
@@ -60,7 +60,7 @@ class Page(members.Cluster):
             self.browser.save_screenshot(f"{SCREENSHOTS}/{name}.png")
 
     def counts_requests(self):
-        self.put("key0", "again")
+        self.cluster.put("key0", "again")
         return self.text("rate") not in ("–", "0.0")
 
     def expect_narrow_and_dark(self):
@@ -109,7 +109,7 @@ class Page(members.Cluster):
         self.assertEqual(status, 0, output)
         self.wait_for_text("backup", " UTC")
         self.nodes[2].kill()
-        self.put("key0", "again")
+        self.cluster.put("key0", "again")
         self.wait_for_text("lag", " on n2")
 
     def test_shows_insecure_listeners_and_accepts_a_token_as_the_password(self):

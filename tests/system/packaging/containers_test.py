@@ -84,8 +84,8 @@ class ComposeTest(podman.Test):
         """Stops all containers concurrently and checks that they exit cleanly. A container that
         exceeds its grace period is killed and exits with status 137."""
         started = time.monotonic()
-        podman.concurrently(lambda name: podman.run("stop", "--time", self.grace, name),
-                            self.containers)
+        harness.concurrently(lambda name: podman.run("stop", "--time", self.grace, name),
+                             self.containers)
         for each in podman.inspect(*self.containers):
             self.assertEqual(each["State"]["ExitCode"], 0, each["Name"])
             self.assertEqual(each["RestartCount"], 0, f"{each['Name']} exited unexpectedly")

@@ -5,7 +5,6 @@ appropriate status, and other clients must be unaffected."""
 import contextlib
 import http.client
 import os
-import re
 import resource
 import select
 import signal
@@ -147,8 +146,7 @@ class MisbehavingClients(harness.NodeTest):
     keep_ports = True
 
     def setUp(self):
-        self.client = clients.StubClient(clients.channel(self.node.rpc_address))
-        self.addCleanup(self.client.close)
+        self.client = clients.connect(self, self.node.rpc_address)
         self.client.put(key=b"a", value=b"1")
         self.gateway = self.node.pid("gateway")
 
@@ -188,7 +186,7 @@ class MisbehavingClients(harness.NodeTest):
             for hog in hogs:
                 hog.step()
             rejected = sum(len(hog.rejected) for hog in hogs)
-            peak = max(peak, resident_bytes(self.gateway))
+            peak = max(peak, harness.resident_bytes(self.gateway))
             self.assertLess(peak, MEMORY_MAX + MEMORY_OVERHEAD)
         harness.wait_for(self.is_serving, "other clients to be served")
         for hog in hogs:
@@ -334,11 +332,6 @@ class DescriptorExhaustion(unittest.TestCase):
         resource.prlimit(self.gateway, resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
         harness.wait_for(lambda: ready() == "ok", "the port to recover")
         self.expect_service(b"later")
-
-
-def resident_bytes(pid):
-    with open(f"/proc/{pid}/status", encoding="ascii") as file:
-        return int(re.search(r"VmRSS:\s+(\d+) kB", file.read()).group(1)) * 1024
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ import unittest
 
 from support import harness
 from support import http2 as h2
+from support.cluster import Cluster
 from support.keys import Keys, audit, rejections
 from support.leader_aware import LeaderAwareClient
 
@@ -120,20 +121,13 @@ def recording(ports):
 class SecuredClusterTest(unittest.TestCase):
     def start(self, count):
         self.keys = Keys()
-        self.nodes = harness.make_cluster(self._testMethodName[5:25], count, "--total-shards",
-                                          str(SHARDS), *self.keys.secure_flags)
-        for node in self.nodes:
-            self.addCleanup(node.kill)
-            node.flags = node.flags if count > 1 else node.flags[2:]
-            node.start(wait=False)
-        for node in self.nodes:
-            node.wait_ready()
+        self.nodes = Cluster(self, size=count, shards=SHARDS, credentials=self.keys).start().nodes
         self.node = self.nodes[0]
 
     @contextlib.contextmanager
     def client_load(self):
         """Runs a client that retries with idempotency keys, and checks that no call fails."""
-        client = LeaderAwareClient([f"127.0.0.1:{node.rpc_port}" for node in self.nodes], SHARDS,
+        client = LeaderAwareClient([node.endpoint for node in self.nodes], SHARDS,
                                    self.keys.root_channel)
         stopping = threading.Event()
 

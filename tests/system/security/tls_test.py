@@ -7,7 +7,6 @@ import collections
 import contextlib
 import os
 import pathlib
-import re
 import shutil
 import socket
 import ssl
@@ -59,7 +58,7 @@ class Certificates(unittest.TestCase):
         self.invalid = {"is required": (), "has expired": (expired, self.valid[1]),
                         "unknown authority": Keys().issue("client", "shop"),
                         "not valid for client": (keys.directory / "server.pem",
-                                                   keys.directory / "server.key")}
+                                                 keys.directory / "server.key")}
 
     def expect_counted(self, attempt, outcome):
         before = rejections(self.node, "tls")
@@ -156,10 +155,6 @@ class Server(unittest.TestCase):
         self.keys = Keys()
         self.node = start(self, self.keys, self._testMethodName[5:20])
 
-    def metric(self, name):
-        page = self.node.http("gateway", "GET", "/metrics").body.decode()
-        return int(re.search(rf"(?m)^{name}\S* (\d+)", page)[1])
-
     def presented_certificates(self):
         """Returns the set of certificates presented on the gRPC and HTTP ports."""
         found = set()
@@ -198,12 +193,13 @@ class Server(unittest.TestCase):
             harness.wait_for(lambda w=wanted: self.presented_certificates() == w,
                              "the new certificate")
         # A certificate reports 365 remaining days during the first second after it is issued.
-        harness.wait_for(lambda: self.metric("tls_certificate_days_left") == 364,
+        harness.wait_for(lambda: self.node.metric("tls_certificate_days_left", "gateway") == 364,
                          "the certificate to be one second old")
 
         # Install a certificate that does not match the private key.
         shutil.copy(Keys().directory / "server.pem", file)
-        harness.wait_for(lambda: self.metric("tls_files_unusable"), "the mismatch to be reported")
+        harness.wait_for(lambda: self.node.metric("tls_files_unusable", "gateway"),
+                         "the mismatch to be reported")
         self.assertEqual(self.presented_certificates(), wanted)
         stopping.set()
         for thread in threads:

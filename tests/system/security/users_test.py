@@ -16,9 +16,10 @@ import urllib.parse
 from base64 import b64encode
 
 from support import clients, harness
+from support.cluster import Cluster
 from support.harness import WildcardNode
 from support.keys import Keys, audit, bearer, rejections, settings, status_of
-from support.users import SHARDS, UsersTest
+from support.users import UsersTest
 
 # The number of random requests that are checked against the model.
 REQUESTS = 1_000_000 if harness.LONG else 2000
@@ -300,13 +301,8 @@ class Leaks(UsersTest):
 
 class Gateways(UsersTest):
     def test_gateways_reject_removed_users_and_stale_user_lists(self):
-        nodes = harness.make_cluster("three", 3, *SHARDS, *self.keys.secret,
-                                     *settings(auth__users_max_age_ms=4000))
-        for node in nodes:
-            self.addCleanup(node.kill)
-            node.start(wait=False)
-        for node in nodes:
-            node.wait_ready()
+        nodes = Cluster(self, *self.keys.secret, *settings(auth__users_max_age_ms=4000),
+                        shards=4).start().nodes
         token, other = (self.keys.user(nodes[0], "add", name, "--admin") for name in "ab")
         streams = []
         for node in nodes:

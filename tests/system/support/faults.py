@@ -15,13 +15,13 @@ import time
 
 import grpc
 
-from support import clients, harness, keys, network, operated_cluster
+from support import clients, harness, keys, network
+from support.cluster import Cluster
 
 ROLES = ("gateway", "shardhost", "shardhost", "gossip", "admin")
 
 # The gRPC statuses that a fault may cause. Any other status is a bug.
-RETRYABLE = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED,
-             grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.CANCELLED)
+RETRYABLE = (*clients.TRANSIENT_CODES, grpc.StatusCode.CANCELLED)
 
 
 class NodeFaults:
@@ -85,17 +85,17 @@ class NodeFaults:
 class Driver(NodeFaults):
     """Starts a cluster, and injects node faults and operator actions into it.
 
-    `cluster` is the operated_cluster.Cluster. `gateways` holds a gRPC client for each node, which
+    `cluster` is the Cluster. `gateways` holds a gRPC client for each node, which
     remains usable across restarts. Replica moves require at least four nodes. If `credentials`, a
     keys.Keys, is given, the cluster requires TLS and tokens. `prepare` is called with each node
     before the node starts."""
 
     def __init__(self, case, *flags, nodes=4, shards=4, credentials=None,
                  prepare=lambda node: None):
-        self.cluster = operated_cluster.Cluster(
-            case, *keys.settings(limits__request_timeout_ms=2000), *flags, shards=shards,
-            credentials=credentials)
-        super().__init__(case, self.cluster.bootstrap(range(nodes), prepare))
+        self.cluster = Cluster(
+            case, *keys.settings(limits__request_timeout_ms=2000), *flags, size=nodes,
+            shards=shards, credentials=credentials, network=network.Network(case))
+        super().__init__(case, self.cluster.bootstrap(prepare))
 
         # Rebalancing would race with move_replica.
         self.cluster.wait_for_success("placement", "pause")
@@ -118,7 +118,7 @@ class Driver(NodeFaults):
 
     def connect(self, node):
         """Returns a client with a new connection to the node. The caller must close it."""
-        address = f"{node.address}:{network.RPC_PORT}"
+        address = node.endpoint
         return clients.StubClient(self.credentials.channel(address, self.token)
                                   if self.credentials else clients.channel(address))
 
@@ -127,21 +127,14 @@ class Driver(NodeFaults):
         """Waits until a GET with the token has this HTTP status. A gateway learns of a change to
         the users only after a delay."""
         harness.wait_for(
-            lambda: operated_cluster.request(node, "GET", key, None, keys.bearer(token))[0]
-            == status, f"{node.node_id} to return {status} for {key}")
+            lambda: node.request("GET", key, None, keys.bearer(token))[0] == status,
+            f"{node.node_id} to return {status} for {key}")
 
     def call(self, request):
         """Calls request(client) with random gateways until it succeeds, and returns its result.
         The request must be safe to repeat. Raises grpc.RpcError for a status that is not in
         RETRYABLE. Thread-safe."""
-        def attempt():
-            try:
-                return [request(random.choice(self.gateways))]
-            except grpc.RpcError as error:
-                if error.code() not in RETRYABLE:
-                    raise
-                return None
-        return harness.wait_for(attempt, "a request to succeed")[0]
+        return clients.retry(lambda: request(random.choice(self.gateways)), RETRYABLE)
 
     def transfer_leader(self, node):
         """Transfers the leadership of the target shard from `node` to another replica."""

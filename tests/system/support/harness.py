@@ -9,6 +9,7 @@ under tests/system in the build directory, and their path is printed.
 Tests wait for conditions rather than for fixed durations. Timeouts only guard against hangs."""
 
 import atexit
+import concurrent.futures
 import contextlib
 import http.client
 import json
@@ -22,6 +23,7 @@ import socket
 import ssl
 import subprocess
 import sys
+import threading
 import time
 import unittest
 
@@ -44,6 +46,8 @@ ROLES = ("gateway", "shardhost", "gossip", "admin")
 TIMEOUT_S = 120
 # CTest and tests/run report a test that exits with this status as skipped.
 EXIT_SKIPPED = 77
+# The HTTP statuses after which a client retries a request. 0 stands for a connection error.
+RETRYABLE_STATUSES = (0, 429, 503, 504)
 
 UNVERIFIED_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 UNVERIFIED_TLS.check_hostname, UNVERIFIED_TLS.verify_mode = False, ssl.CERT_NONE
@@ -80,6 +84,29 @@ def wait_for(condition, description, timeout_s=TIMEOUT_S, interval_s=None):
         if time.monotonic() > deadline:
             raise WaitTimeout(f"timed out after {timeout_s} s waiting for {description}")
         time.sleep(interval_s or min(max(2 * (time.monotonic() - started), 0.01), 0.1))
+
+
+def concurrently(function, items, threads=16):
+    """Calls the function for each item on a thread pool, and returns the results."""
+    with concurrent.futures.ThreadPoolExecutor(threads) as pool:
+        return list(pool.map(function, items))
+
+
+@contextlib.contextmanager
+def repeating(action):
+    """Calls `action` repeatedly in a background thread until the `with` block exits."""
+    stopping = threading.Event()
+
+    def repeat():
+        while not stopping.wait(0.01):
+            action()
+    thread = threading.Thread(target=repeat)
+    thread.start()
+    try:
+        yield
+    finally:
+        stopping.set()
+        thread.join()
 
 
 # Abstract Unix sockets that reserve port numbers until this program exits.
@@ -128,6 +155,38 @@ def version():
     return subprocess.check_output([program("server"), "--version"], text=True).split()[1]
 
 
+def ctl(address, *words, **variables):
+    """Runs norikvctl with additional environment variables. Returns the CompletedProcess, with the
+    output as text."""
+    # Commands such as `restore` wait for a whole operation, so they get a longer timeout.
+    return subprocess.run([CTL, "--addr", address, *map(str, words)], stdin=subprocess.DEVNULL,
+                          capture_output=True, text=True, check=False,
+                          timeout=(10 if LONG else 4) * TIMEOUT_S, env={**os.environ, **variables})
+
+
+def preload_environment(library, **variables):
+    """Returns an environment that preloads a library from this directory, and sets `variables`."""
+    # LD_PRELOAD cannot contain a path with a space.
+    search_path = (str(BUILD / "tests/system"), os.environ.get("LD_LIBRARY_PATH"))
+    return {"LD_PRELOAD": f"lib{library}.so",
+            "LD_LIBRARY_PATH": ":".join(filter(None, search_path)),
+            "ASAN_OPTIONS": "verify_asan_link_order=0", **variables}
+
+
+def flip_random_bit(path, rng):
+    """Corrupts a file in place."""
+    with open(path, "r+b") as file:
+        offset = file.seek(rng.randrange(path.stat().st_size))
+        byte = file.read(1)[0]
+        file.seek(offset)
+        file.write(bytes([byte ^ 1 << rng.randrange(8)]))
+
+
+def resident_bytes(pid):
+    status = pathlib.Path(f"/proc/{pid}/status").read_text(encoding="ascii")
+    return int(re.search(r"VmRSS:\s+(\d+) kB", status)[1]) * 1024
+
+
 def with_parent_death_signal(*command):
     """Wraps the command so that it is killed when the thread that started it exits.
 
@@ -135,14 +194,6 @@ def with_parent_death_signal(*command):
     background jobs. A preexec_fn would require a fork, and gRPC's fork handlers occasionally hang
     while other threads have calls in progress."""
     return ["env", "--default-signal=HUP,INT,TERM", "setpriv", "--pdeathsig", "KILL", *command]
-
-
-def mount_namespace():
-    """Returns a command prefix that creates a mount namespace. In a chroot, "/" is not a mount
-    point, so unshare cannot make it private."""
-    with open("/proc/self/mountinfo", encoding="utf-8") as mounts:
-        root_is_mount = any(line.split()[4] == "/" for line in mounts)
-    return ("unshare", "--mount", *(() if root_is_mount else ("--propagation", "unchanged")))
 
 
 def pause(pid):
@@ -212,6 +263,12 @@ class Process:
                 *self.address_flags(),
                 "--data-dir", str(self.data_dir), *self.flags]
 
+    def shift_clock(self, shift_s, roles=("shardhost",)):
+        """Sets the offset of the roles' wall clocks. It takes effect at the next start."""
+        self.environment = preload_environment(
+            "shifted_clock", NK_CLOCK_SHIFT_SECONDS=str(shift_s),
+            NK_CLOCK_SHIFT_PROGRAM=" ".join(f"norikv-{role}" for role in roles))
+
     def start(self, wait=True):
         assert self.process is None, "already running"
         # Remove the run files left by a previous process.
@@ -248,11 +305,15 @@ class Process:
         except (OSError, http.client.HTTPException, KeyError, ValueError):
             return False
 
+    def readyz(self, role="shardhost"):
+        """Returns the body of the role's /readyz, or "" if the request fails."""
+        with contextlib.suppress(OSError, http.client.HTTPException, KeyError, ValueError):
+            return self.http(role, "GET", "/readyz").body.decode()
+        return ""
+
     def readyz_state(self):
         """Returns the first line of the shardhost's /readyz, or None if the request fails."""
-        with contextlib.suppress(OSError, http.client.HTTPException, KeyError, ValueError):
-            return self.http("shardhost", "GET", "/readyz").body.decode().split("\n")[0]
-        return None
+        return self.readyz().split("\n")[0] or None
 
     def run_file(self, role):
         """Returns the parsed contents of the role's file in data_dir/run."""
@@ -289,19 +350,44 @@ class Process:
             response.body = response.read()
             return response
 
-    def metric(self, name, role="shardhost"):
-        """Returns the value of a metric of `role`, summed over all labels."""
-        text = self.http(role, "GET", "/metrics").body.decode()
-        return sum(int(value) for value in re.findall(rf"(?m)^{name}(?:{{[^}}]*}})? (\d+)", text))
+    def page(self, role, path, headers=None):
+        """Returns a JSON page of the role, or {} if its process does not respond."""
+        try:
+            return json.loads(self.http(role, "GET", path, headers=headers).body)
+        except (OSError, http.client.HTTPException, ValueError):
+            return {}
 
-    def value_of(self, key):
+    def series(self, name, role="shardhost", **labels):
+        """Returns the values of the metric's series that have the given labels. The gateway also
+        exports the series of the node's other roles."""
+        text = self.http(role, "GET", "/metrics").body.decode()
+        return [int(value) if value.isdigit() else float(value)
+                for found, value in re.findall(rf"(?m)^{name}({{.*}})? (\S+)$", text)
+                if all(f'{label}="{wanted}"' in found for label, wanted in labels.items())]
+
+    def metric(self, name, role="shardhost", **labels):
+        """Returns the sum of series()."""
+        return sum(self.series(name, role, **labels))
+
+    def request(self, method, key, value=None, headers=None):
+        """Sends one HTTP request for a key. Returns the status, which is 0 after a connection
+        error, and the body."""
+        try:
+            response = self.http("gateway", method, f"/kv/{key}", value, headers)
+            return response.status, response.body
+        except (OSError, http.client.HTTPException, ValueError):
+            return 0, b""
+
+    def value_of(self, key, headers=None):
         """Retries a GET of the key until it returns 200 or 404, and returns the response body."""
         def try_get():
-            with contextlib.suppress(OSError):
-                response = self.http("gateway", "GET", f"/kv/{key}")
-                return response if response.status in (200, 404) else None
-            return None
-        return wait_for(try_get, f"{self.node_id} to serve {key}").body
+            status, body = self.request("GET", key, headers=headers)
+            return status in (200, 404) and [body]
+        return wait_for(try_get, f"{self.node_id} to serve {key}")[0]
+
+    def ctl(self, *words, **variables):
+        """Runs norikvctl against this node, without credentials. Returns the CompletedProcess."""
+        return ctl(self.rpc_address, *words, **variables)
 
     def kill_role(self, role):
         """Sends SIGKILL to the role's process. Returns False if it is not running."""
@@ -366,8 +452,15 @@ class Process:
 
     def log(self):
         """Returns the parsed log lines. Raises an exception if a line is not valid JSON."""
-        return [json.loads(line) for line in
-                self.log_path.read_text(encoding="utf-8").splitlines()]
+        text = self.log_path.read_bytes()
+        if self.process is not None:
+            # The last line may be only partially written.
+            text = text.rpartition(b"\n")[0]
+        return [json.loads(line) for line in text.decode().splitlines()]
+
+    def log_fields(self, message, skip_lines=0):
+        """Returns the fields of each log line that has this message."""
+        return [line["fields"] for line in self.log()[skip_lines:] if line["message"] == message]
 
     def log_tail(self, lines=15):
         return "\n".join(self.log_path.read_text(encoding="utf-8", errors="replace")
@@ -388,8 +481,14 @@ class Node(Process):
             self.http_port, self.step = free_spaced_ports(len(ROLES) + 1)
             self.rpc_port = self.http_port + len(ROLES) * self.step
 
+    @property
+    def endpoint(self):
+        """The gRPC address of a node with fixed ports. Unlike `rpc_address`, it is also known while
+        the node is not running."""
+        return f"127.0.0.1:{self.rpc_port}"
+
     def address_flags(self):
-        return ("--rpc-addr", f"127.0.0.1:{self.rpc_port}",
+        return ("--rpc-addr", self.endpoint,
                 "--http-addr", f"127.0.0.1:{self.http_port}",
                 "--set", f"server.http_port_step={self.step}")
 
@@ -402,34 +501,29 @@ class WildcardNode(Node):
         return ("--rpc-addr", f"0.0.0.0:{self.rpc_port}", *super().address_flags()[2:])
 
 
-def wait_healthy(node):
+def start_all(*processes):
+    """Starts all processes before waiting for any, because readiness requires a quorum."""
+    for process in processes:
+        process.start(wait=False)
+    for process in processes:
+        process.wait_ready()
+
+
+def wait_healthy(*nodes):
     """Waits for /health, which unlike `norikvctl status` does not require the cluster's secret."""
-    def is_healthy():
-        with contextlib.suppress(OSError, http.client.HTTPException):
-            return json.loads(node.http("gateway", "GET", "/health").body)["status"] == "healthy"
-        return False
-    wait_for(is_healthy, f"{node.node_id} to report a healthy cluster")
+    for node in nodes:
+        wait_for(lambda node=node: node.page("gateway", "/health").get("status") == "healthy",
+                 f"{node.node_id} to report a healthy cluster")
 
 
-def ok_to_stop(node):
-    """Returns whether `norikvctl ok-to-stop` allows the node to be stopped."""
-    command = [CTL, "ok-to-stop", node.node_id, "--addr", node.rpc_address]
-    return subprocess.run(command, capture_output=True, check=False).returncode == 0
+def elections(nodes):
+    """Returns the number of elections that the nodes have won, including leader transfers."""
+    return sum(node.metric("raft_elections_total") for node in nodes)
 
 
 def addresses_of(nodes):
-    """Returns the comma-separated RPC addresses of nodes that have fixed ports."""
-    return ",".join(f"127.0.0.1:{node.rpc_port}" for node in nodes)
-
-
-def make_cluster(name, count, *flags, node_class=Node):
-    """Returns nodes n0, n1, ... that have each other as seeds. Does not start them."""
-    nodes = [node_class(make_directory(f"{name}-{i}"), keep_ports=True) for i in range(count)]
-    seeds = addresses_of(nodes)
-    for i, node in enumerate(nodes):
-        node.node_id = f"n{i}"
-        node.flags = ("--seed-nodes", seeds, *flags)
-    return nodes
+    """Returns the comma-separated gRPC addresses of nodes that have fixed ports."""
+    return ",".join(node.endpoint for node in nodes)
 
 
 class Role(Process):

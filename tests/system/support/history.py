@@ -213,8 +213,8 @@ class HistoryTest(unittest.TestCase):
     """Base class for tests that compare the final state with the writers' history."""
 
     FLAGS = ("--set", "limits.request_timeout_ms=5000", "--set", "raft.segment_bytes=4MiB",
-             "--set", "lsm.memtable_bytes=64KiB", "--set", "lsm.write_buffer_total_bytes=256KiB",
-             "--total-shards", "16")
+             "--set", "lsm.memtable_bytes=64KiB", "--set", "lsm.write_buffer_total_bytes=256KiB")
+    SHARDS = 16
 
     @staticmethod
     def wait_acknowledged(load, more):

@@ -86,11 +86,9 @@ class Keys:
 
     def ctl(self, node, *words, use_secret=True):
         """Runs norikvctl, authenticating with the cluster secret if `use_secret` is set."""
-        return subprocess.run(
-            [harness.CTL, *words, "--addr", node.rpc_address,
-             *(("--ca-file", self.ca) if node.run_file("gateway").get("tls") else ()),
-             *(("--secret-file", self.secret_file) if use_secret else ())],
-            capture_output=True, text=True, timeout=harness.TIMEOUT_S, check=False)
+        return node.ctl(*words,
+                        *(("--ca-file", self.ca) if node.run_file("gateway").get("tls") else ()),
+                        *(("--secret-file", self.secret_file) if use_secret else ()))
 
     def user(self, node, *words):
         """Runs `norikvctl user`, checks that it succeeds, and returns its output."""

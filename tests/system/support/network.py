@@ -5,16 +5,17 @@ in a new network namespace, where a bridge connects it to one additional namespa
 packets leave these namespaces.
 
 Faults affect only the traffic between machines, so the test can always reach every node, except
-after Machine.plug(False). A bandwidth limit also applies to the traffic between the machine and the
-test."""
+after Machine.set_connected(False). A bandwidth limit also applies to the traffic between the
+machine and the test."""
 
 import itertools
 import os
 import pathlib
 import subprocess
 import sys
+import unittest
 
-from support import harness
+from support import harness, namespaces
 
 RPC_PORT = 7447
 HTTP_PORT = 8080
@@ -23,6 +24,9 @@ DELAY_DEVICE = "delay"
 
 # No interface has this address, so packets that are sent to it disappear without an error.
 UNUSED_MAC_ADDRESS = "02:00:00:00:00:01"
+
+# Whether enter_private_namespace() succeeded, or None if it has not been called.
+_is_private = None
 
 
 def ip(*words):
@@ -51,6 +55,8 @@ class DelayLine:
         self._redirected = set()
 
     def _start(self):
+        if not os.access("/dev/net/tun", os.R_OK | os.W_OK):
+            raise unittest.SkipTest("delaying packets requires access to /dev/net/tun")
         program = pathlib.Path(__file__).with_name("delay_line.py")
         # pylint: disable-next=consider-using-with
         self._process = subprocess.Popen([sys.executable, "-B", program, DELAY_DEVICE], text=True,
@@ -135,9 +141,12 @@ class Node(harness.Node):
         self.address = machine.address
         self.wrapper = machine.wrapper
 
+    @property
+    def endpoint(self):
+        return f"{self.address}:{RPC_PORT}"
+
     def address_flags(self):
-        return ("--rpc-addr", f"{self.address}:{RPC_PORT}",
-                "--http-addr", f"{self.address}:{HTTP_PORT}")
+        return ("--rpc-addr", self.endpoint, "--http-addr", f"{self.address}:{HTTP_PORT}")
 
 
 class Gateway(harness.Role):
@@ -155,6 +164,7 @@ class Network:
     """The bridge, its machines and their nodes. All are destroyed when the test case ends."""
 
     def __init__(self, case):
+        require_private_namespace()
         self._name = case.id().split(".", 1)[1]
         self._machines = {}
         self._nodes = []
@@ -177,6 +187,10 @@ class Network:
         if number not in self._machines:
             self._machines[number] = Machine(number, self._delay_line)
         return self._machines[number]
+
+    def unused_number(self):
+        """Returns the lowest number that no machine has."""
+        return next(number for number in itertools.count() if number not in self._machines)
 
     def add_node(self, number, *flags):
         """Creates the node "n<number>" on the machine with that number, but does not start it."""
@@ -264,27 +278,20 @@ def limit_bandwidth(*nodes, mbit_per_s, queue_ms=30, incoming=False):
             node.machine.run("tc", "qdisc", "replace", "dev", "eth0", "root", *qdisc)
 
 
-def start_three_nodes(case, *flags, prepare=lambda node: None):
-    """Starts a cluster on a new Network, and returns its nodes once they are ready. `prepare` is
-    called with each node before the node starts."""
-    network = Network(case)
-    nodes = [network.add_node(number, *seed_flags(range(3)), *flags) for number in range(3)]
-    for node in nodes:
-        prepare(node)
-        node.start(wait=False)
-    for node in nodes:
-        node.wait_ready()
-    return nodes
-
-
 def enter_private_namespace():
-    """Re-executes this program in a new network namespace. Returns only in the re-executed
-    program."""
-    if "--inside" not in sys.argv:
-        os.execvp("unshare", ["unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]),
-                              "--net", sys.executable, "-B", *sys.argv, "--inside"])
-    sys.argv.remove("--inside")
-    ip("link", "set", "lo", "up")
+    """Re-executes this program in a new network namespace. If that is not permitted, returns
+    without doing so, and require_private_namespace() then skips the tests."""
+    global _is_private
+    _is_private = namespaces.enter("--net")
+    if _is_private:
+        ip("link", "set", "lo", "up")
+
+
+def require_private_namespace():
+    """Prevents a test from changing the network of the host."""
+    assert _is_private is not None, "the test program must call network.main()"
+    if not _is_private:
+        raise unittest.SkipTest("requires permission to create a network namespace")
 
 
 def main():

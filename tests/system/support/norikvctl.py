@@ -9,6 +9,7 @@ import subprocess
 import unittest
 
 from support import harness
+from support.cluster import Cluster
 from support.keys import settings
 
 # This timeout only guards against hangs.
@@ -86,13 +87,11 @@ class CliTest(unittest.TestCase):
     def start_all(self, processes):
         for process in processes:
             self.addCleanup(process.kill)
-            process.start(wait=False)
-        for process in processes:
-            process.wait_ready()
+        harness.start_all(*processes)
         return processes
 
     def start_cluster(self, *flags):
-        return self.start_all(harness.make_cluster(self._testMethodName[5:25], 3, *SHARDS, *flags))
+        return Cluster(self, *flags, shards=4).start().nodes
 
     def start_separate_roles(self, *flags):
         """Starts one node whose roles have their own addresses and data directories, as they do in

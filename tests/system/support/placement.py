@@ -3,7 +3,6 @@
 import contextlib
 import http.client
 import random
-import re
 import time
 import unittest
 
@@ -21,24 +20,19 @@ def is_balanced(plan):
 
 def _is_active_admin(node):
     with contextlib.suppress(OSError, http.client.HTTPException, ValueError):
-        return re.search(rb"(?m)^admin_active\S* 1$", node.http("admin", "GET", "/metrics").body)
+        return node.metric("admin_active", "admin") == 1
     return False
 
 
 class Test(unittest.TestCase):
-    """A test case whose subclass sets `cluster` to an operated_cluster.Cluster."""
+    """A test case whose subclass sets `cluster` to a Cluster."""
 
     cluster = None
     rng = random.Random(harness.SEED)
 
-    def ctl(self, *words, status=0, via=None):
-        actual, output = self.cluster.ctl(*words, via=via)
-        self.assertEqual(actual, status, self.cluster.last_command)
-        return output
-
     def wait_for_plan(self, condition, description):
         def matching_plan():
-            plan = self.ctl("placement", "plan", "--all")
+            plan = self.cluster.json("placement", "plan", "--all")
             return condition(plan) and plan
         return harness.wait_for(matching_plan, description)
 
@@ -62,7 +56,8 @@ class Test(unittest.TestCase):
                          "the replica counts to be balanced")
 
     def decommission(self, node, via=None):
-        self.assertEqual(self.ctl("decommission", node.node_id, via=via)["state"], "removed")
+        self.assertEqual(self.cluster.json("decommission", node.node_id, via=via)["state"],
+                         "removed")
         self.cluster.nodes.remove(node)
         node.wait_for_exit()
 
@@ -109,5 +104,5 @@ class Test(unittest.TestCase):
         self.cluster.write_every_shard()
 
         # These commands write to the system shard.
-        self.ctl("placement", "pause")
-        self.ctl("placement", "resume")
+        self.cluster.json("placement", "pause")
+        self.cluster.json("placement", "resume")

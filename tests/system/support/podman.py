@@ -80,12 +80,6 @@ def http_get(address, port, path, timeout, tls=False, token=None):
         return None, str(error)
 
 
-def concurrently(function, items):
-    """Calls the function for each item on a thread pool and returns the results."""
-    with concurrent.futures.ThreadPoolExecutor(16) as pool:
-        return list(pool.map(function, items))
-
-
 def _deny_all_names(server):
     """Responds to every DNS query with NXDOMAIN (RFC 1035, section 4.1.1). Podman's DNS server
     forwards the names that it cannot resolve to this server."""
@@ -167,8 +161,9 @@ def remove_all():
         if containers := run("ps", "--all", "--quiet").stdout.split():
             save_logs(*inspect(*containers))
     finally:
-        concurrently(lambda pod: run("pod", "rm", "--force", "--time", "0", pod, check=False),
-                     run("pod", "ps", "--quiet").stdout.split())
+        harness.concurrently(
+            lambda pod: run("pod", "rm", "--force", "--time", "0", pod, check=False),
+            run("pod", "ps", "--quiet").stdout.split())
         run("rm", "--force", "--all", "--time", "0", check=False)
         run("volume", "rm", "--all", check=False)
 
@@ -251,7 +246,7 @@ class Test(unittest.TestCase):
             response = self.client.call("get", key)
             self.assertIsNotNone(response, f"{key}: {self.client.counts}")
             self.assertEqual(response.value, key)
-        concurrently(check_key, self.acknowledged)
+        harness.concurrently(check_key, self.acknowledged)
         report(f"verified all {len(self.acknowledged)} acknowledged keys")
 
     def expect_secured(self, address, metrics_token=None):

@@ -7,7 +7,8 @@ import os
 import threading
 import time
 
-from support import harness, keys, network, operated_cluster
+from support import harness, keys, network
+from support.cluster import Cluster
 
 MIB = 1 << 20
 
@@ -18,16 +19,6 @@ def snapshot_flags(log_mib):
     return keys.settings(raft__retained_log_bytes=0, raft__snapshot_log_bytes=f"{log_mib}MiB")
 
 
-def concurrently(function, items, threads=16):
-    with concurrent.futures.ThreadPoolExecutor(threads) as pool:
-        return list(pool.map(function, items))
-
-
-def elections(nodes):
-    """Returns the number of elections that the nodes have won, including leader transfers."""
-    return sum(node.metric("raft_elections_total") for node in nodes)
-
-
 def wait_for_stable_leaders(nodes, stable_s=10):
     """Waits for leader balancing to finish, which is detected by a period without leader
     changes."""
@@ -36,16 +27,10 @@ def wait_for_stable_leaders(nodes, stable_s=10):
     def stable():
         nonlocal count, since
         time.sleep(0.5)
-        if (current := elections(nodes)) != count:
+        if (current := harness.elections(nodes)) != count:
             count, since = current, time.monotonic()
         return time.monotonic() - since >= stable_s
     harness.wait_for(stable, "the leaders to be stable")
-
-
-def wait_healthy(nodes):
-    for node in nodes:
-        node.wait_ready()
-        harness.wait_healthy(node)
 
 
 class Requests:
@@ -100,8 +85,8 @@ class Requests:
 
 def put_once(node, key, value):
     """Sends one put over HTTP. Returns None or a description of the error."""
-    status, body = operated_cluster.request(node, "PUT", key, value,
-                                            {"Idempotency-Key": os.urandom(8).hex()})
+    status, body = node.request("PUT", key, value,
+                                {"Idempotency-Key": os.urandom(8).hex()})
     return None if status == 200 else f"put through {node.node_id}: {status} {body}"
 
 
@@ -127,7 +112,7 @@ def fill(nodes, put, total_bytes, count):
         value = os.urandom(total_bytes // count)
         harness.wait_for(lambda: put(nodes[number % len(nodes)], f"fill{number}", value) is None,
                          "a put to succeed")
-    concurrently(write, range(count))
+    harness.concurrently(write, range(count))
 
 
 class SnapshotUnderLoad:
@@ -137,7 +122,8 @@ class SnapshotUnderLoad:
     FILL_COUNT = 8000
 
     def __init__(self, case, shards=1024):
-        self.cluster = operated_cluster.Cluster(case, *snapshot_flags(32), shards=shards)
+        self.cluster = Cluster(case, *snapshot_flags(32), shards=shards,
+                               network=network.Network(case))
         *self.serving, self.lagging = self.cluster.bootstrap()
 
     @staticmethod

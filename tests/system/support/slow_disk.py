@@ -13,9 +13,7 @@ class SlowDisk:
         """Configures the node to load the library. Must be called before the node is started."""
         self.path = node.directory / "slow-disk"
         self.path.write_bytes(bytes(4))
-        node.environment = {"LD_PRELOAD": str(harness.BUILD / "tests/system/libslow_disk.so"),
-                            "NK_SLOW_DISK": str(self.path),
-                            "ASAN_OPTIONS": "verify_asan_link_order=0"}
+        node.environment = harness.preload_environment("slow_disk", NK_SLOW_DISK=str(self.path))
 
     def set(self, delay_us):
         with open(self.path, "r+b") as file:

@@ -19,9 +19,7 @@ class UsersTest(unittest.TestCase):
         return node.start()
 
     def client(self, node):
-        client = clients.StubClient(clients.channel(node.rpc_address))
-        self.addCleanup(client.close)
-        return client
+        return clients.connect(self, node.rpc_address)
 
     @staticmethod
     def call(client, token, service, method, **fields):

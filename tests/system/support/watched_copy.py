@@ -5,12 +5,11 @@ import threading
 
 import grpc
 
-from support import clients, harness, network
+from support import clients, harness
 
 
 def _connect(node):
-    return contextlib.closing(
-        clients.StubClient(clients.channel(f"{node.address}:{network.RPC_PORT}")))
+    return contextlib.closing(clients.StubClient(clients.channel(node.endpoint)))
 
 
 def _version_of(item):
