@@ -9,13 +9,12 @@ add_custom_command(
   COMMAND ${NK_PROTOC} --proto_path=${PROJECT_SOURCE_DIR}/proto --include_imports
     --descriptor_set_out=${descriptors} ${served_protos}
   DEPENDS ${sources} VERBATIM)
-set_source_files_properties(descriptors.S PROPERTIES
-  COMPILE_DEFINITIONS DESCRIPTOR_SET="${descriptors}" OBJECT_DEPENDS ${descriptors})
 
 nk_library(gateway_grpc LAYER 6
-  SOURCES batch.c bind.c cluster_watch.c credentials.c descriptors.S descriptors.c health.c
+  SOURCES batch.c bind.c cluster_watch.c credentials.c descriptors.c health.c
     incoming.c key_watch.c reflection.c server.c stream.c unary.c unregistered.c watch_call.c
     compat/abseil.c compat/accept.c compat/connections.c compat/frames.c compat/hooks.c
     compat/log.c compat/throttle.c
   DEPS gateway nk_tls nk_secret nk_service nk_proto nk_config nk_observe nk_env nk_base
   SYSTEM grpc gpr ssl crypto dl pthread)
+nk_embed(gateway_grpc descriptor_set ${descriptors})

@@ -4,8 +4,9 @@
 #include "common/base/units.h"
 #include "proto/wire.h"
 
-extern const uint8_t descriptor_set_begin[];
-extern const uint8_t descriptor_set_end[];
+/* The build embeds the descriptors of all services as a google.protobuf.FileDescriptorSet. */
+extern const uint8_t descriptor_set[];
+extern const size_t descriptor_set_size;
 
 /* Field numbers in google.protobuf.FileDescriptorSet and FileDescriptorProto. */
 #define FIELD_FILE    1
@@ -40,8 +41,7 @@ static struct nk_bytes first_field(struct nk_bytes message, uint32_t number);
 
 bool descriptors_next(size_t *position, struct descriptor_file *out_file)
 {
-    struct nk_bytes set =
-        nk_bytes_of(descriptor_set_begin, (size_t)(descriptor_set_end - descriptor_set_begin));
+    struct nk_bytes set = nk_bytes_of(descriptor_set, descriptor_set_size);
     struct nk_bytes file;
     if (!descriptor_next_field(set, FIELD_FILE, position, &file)) {
         return false;

@@ -8,9 +8,9 @@
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/gateway/http/call.h"
 
-/* These symbols are defined in status.S. */
-extern const uint8_t http_status_page_begin[];
-extern const uint8_t http_status_page_end[];
+/* The build embeds status.html under these names. */
+extern const uint8_t http_status_html[];
+extern const size_t http_status_html_size;
 
 struct page_call {
     struct gateway_request request;
@@ -51,8 +51,7 @@ static void respond_with_status_page(struct page_call *call)
         .content_type = "text/html; charset=utf-8",
         .fields = &policy,
         .field_count = 1,
-        .body = nk_bytes_of(http_status_page_begin,
-                            (size_t)(http_status_page_end - http_status_page_begin)),
+        .body = nk_bytes_of(http_status_html, http_status_html_size),
     };
     call->exchange->ops->respond(call->exchange, &response);
 }

@@ -1,0 +1,20 @@
+# Compiles the contents of a file into a target, as `const uint8_t NAME[]` and
+# `const size_t NAME_size`.
+#
+# The file is converted to C because an assembly file lacks the ELF notes for branch protection, and
+# the linker disables that protection for the whole program if any object file lacks them.
+function(nk_embed target name file)
+  set(source ${CMAKE_CURRENT_BINARY_DIR}/${name}.c)
+  add_custom_command(OUTPUT ${source}
+    COMMAND ${CMAKE_COMMAND} -DNAME=${name} -DINPUT=${file} -DOUTPUT=${source}
+      -P ${CMAKE_CURRENT_FUNCTION_LIST_FILE}
+    DEPENDS ${file} ${CMAKE_CURRENT_FUNCTION_LIST_FILE} VERBATIM)
+  target_sources(${target} PRIVATE ${source})
+endfunction()
+
+if(CMAKE_SCRIPT_MODE_FILE)
+  file(READ ${INPUT} digits HEX)
+  string(REGEX REPLACE ".." "0x\\0,\n" bytes ${digits})
+  file(WRITE ${OUTPUT} "#include <stddef.h>\n#include <stdint.h>\n"
+    "const uint8_t ${NAME}[] = {\n${bytes}};\nconst size_t ${NAME}_size = sizeof ${NAME};\n")
+endif()
