@@ -108,7 +108,9 @@ void nk_health_set(struct nk_health *health, enum nk_health_status status, const
 void nk_health_set_ready(struct nk_health *health, bool ready, const char *reason)
 {
     atomic_store_explicit(&health->ready_reason, reason, memory_order_relaxed);
-    atomic_store_explicit(&health->ready, ready, memory_order_relaxed);
+
+    /* A thread that sees the new state must also see its reason. */
+    atomic_store_explicit(&health->ready, ready, memory_order_release);
 }
 
 void nk_health_leave(struct nk_health *health)
@@ -191,7 +193,7 @@ bool nk_health_ready(struct nk_health *health, const char **out_reason)
         *out_reason = "stopping";
         return false;
     }
-    bool ready = atomic_load_explicit(&health->ready, memory_order_relaxed);
+    bool ready = atomic_load_explicit(&health->ready, memory_order_acquire);
     *out_reason = ready ? "" : atomic_load_explicit(&health->ready_reason, memory_order_relaxed);
     if (!ready && atomic_load_explicit(&health->loopback_only, memory_order_relaxed)) {
         *out_reason = "loopback-only";

@@ -57,8 +57,12 @@ PURE_SYMBOLS = {
     # Formatting into memory is deterministic because no NoriKV program sets a locale.
     "vsnprintf",
     # The compiler emits these for stack protection, position-independent code and CPU detection.
-    "__stack_chk_fail", "_GLOBAL_OFFSET_TABLE_", "__cpu_model",
+    "__stack_chk_fail", "__stack_chk_guard", "_GLOBAL_OFFSET_TABLE_", "__cpu_model",
+    # On arm64, this function reports the features of the CPU. It makes no system call.
+    "getauxval",
 }
+# On arm64, the compiler implements atomic operations as calls to its runtime library.
+ATOMIC_SYMBOLS = re.compile(r"__aarch64_(cas|swp|ldadd|ldclr|ldeor|ldset)\d+_\w+")
 # This global is allowed because it exists only in builds with bug injection and is written once,
 # before the first thread starts.
 INJECTED_BUG = "nk_injected_bug"
@@ -179,7 +183,8 @@ def check_purity(tree):
             if sanitized and SANITIZER_SYMBOLS.fullmatch(symbol.name):
                 continue
             where = f"{library.name} ({symbol.member})"
-            if symbol.undefined and symbol.name not in known:
+            if (symbol.undefined and symbol.name not in known
+                    and not ATOMIC_SYMBOLS.fullmatch(symbol.name)):
                 problems.append(f"{where}: PURE library references {symbol.name}")
             if (_is_writable(symbol) and not symbol.name.startswith(".")
                     and symbol.name != INJECTED_BUG):

@@ -61,8 +61,10 @@ Test(base_crc32c, matches_reference_at_all_lengths_and_alignments)
     for (size_t i = 0; i < NK_COUNT_OF(lengths); i++) {
         for (size_t offset = 0; offset < 8; offset++) {
             struct nk_bytes bytes = nk_bytes_of(data + offset, lengths[i]);
-            cr_expect_eq(nk_crc32c(bytes), crc_by_definition(bytes), "%zu bytes at %zu", lengths[i],
-                         offset);
+            uint32_t expected = crc_by_definition(bytes);
+            cr_expect_eq(nk_crc32c(bytes), expected, "%zu bytes at %zu", lengths[i], offset);
+            cr_expect_eq(nk_crc32c_extend_portable(0, bytes), expected, "%zu bytes at %zu",
+                         lengths[i], offset);
         }
     }
     nk_free(data);
@@ -77,7 +79,8 @@ Test(base_crc32c, extend_equals_crc_of_concatenation)
     uint32_t whole = nk_crc32c(nk_bytes_of(data, sizeof data));
     for (size_t cut = 0; cut <= sizeof data; cut += 97) {
         uint32_t first = nk_crc32c(nk_bytes_of(data, cut));
-        cr_expect_eq(nk_crc32c_extend(first, nk_bytes_of(data + cut, sizeof data - cut)), whole,
-                     "split at %zu", cut);
+        struct nk_bytes rest = nk_bytes_of(data + cut, sizeof data - cut);
+        cr_expect_eq(nk_crc32c_extend(first, rest), whole, "split at %zu", cut);
+        cr_expect_eq(nk_crc32c_extend_portable(first, rest), whole, "split at %zu", cut);
     }
 }

@@ -445,6 +445,48 @@ Test(meta_lmdb, interrupted_commit_is_not_corruption)
     remove_directory(&fixture);
 }
 
+/* Creates an empty LMDB file, which consists of two header pages, and resizes those pages. */
+static void create_with_page_size(struct fixture *fixture, size_t page_bytes)
+{
+    make_directory(fixture);
+    MDB_env *env;
+    cr_assert_eq(mdb_env_create(&env), 0);
+    cr_assert_eq(mdb_env_open(env, fixture->directory, 0, 0600), 0);
+    mdb_env_close(env);
+    struct nk_buf native = read_data(fixture);
+    uint8_t resized[64 * NK_KIB] = {0};
+    for (size_t i = 0; i < 2; i++) {
+        memcpy(resized + i * page_bytes, native.data + i * native.size / 2, 4 * NK_KIB);
+        nk_put_u32(resized + i * page_bytes + 40, (uint32_t)page_bytes);
+    }
+    write_data(fixture, resized, 2 * page_bytes);
+    nk_buf_deinit(&native);
+}
+
+/* LMDB creates a file with the kernel's page size, up to 32 KiB, and keeps that size when the file
+ * is opened on another machine. arm64 kernels use pages of 4, 16 or 64 KiB. */
+Test(meta_lmdb, accepts_every_page_size)
+{
+    static const uint8_t zeros[40000];
+    for (size_t page_bytes = 4 * NK_KIB; page_bytes <= 32 * NK_KIB; page_bytes *= 2) {
+        struct fixture fixture;
+        create_with_page_size(&fixture, page_bytes);
+        cr_assert_eq(try_open(&fixture), NK_OK, "%s", fixture.reason);
+        for (char key[] = "a"; key[0] <= 'z'; key[0]++) {
+            size_t size = key[0] == 'c' ? sizeof zeros : page_bytes / 5;
+            cr_assert_eq(put(&fixture, key, nk_bytes_of(zeros, size)), NK_OK);
+        }
+        struct nk_buf records = list_all(&fixture);
+        reopen(&fixture);
+        cr_expect(has_records(&fixture, &records), "pages of %zu bytes", page_bytes);
+        struct nk_buf data = read_data(&fixture);
+        cr_expect_eq(nk_get_u32(data.data + 40), page_bytes);
+        nk_buf_deinit(&data);
+        nk_buf_deinit(&records);
+        remove_directory(&fixture);
+    }
+}
+
 Test(meta_lmdb, rejects_garbage_without_overwriting_it)
 {
     struct fixture fixture;
