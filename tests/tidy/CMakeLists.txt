@@ -1,5 +1,5 @@
 # These checks require a completed build, because they read archives and object files.
-foreach(check layers external_apis purity cycles simulator settings tree links format)
+foreach(check layers external_apis purity cycles simulator hardening settings tree links format)
   add_test(NAME tidy.${check} COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/tidy.py
     ${check} ${PROJECT_SOURCE_DIR} ${PROJECT_BINARY_DIR})
   set_tests_properties(tidy.${check} PROPERTIES

@@ -8,6 +8,7 @@ import textwrap
 import unittest
 
 import files
+import hardening
 import layers
 import settings
 import symbols
@@ -477,6 +478,23 @@ class Settings(TidyTest):
     def test_fails_if_no_keys_are_found(self):
         self.tree.write("common/config/table.c", "")
         self.expect(settings.check, "no keys found")
+
+
+class Hardening(unittest.TestCase):
+    def test_each_missing_protection_is_detected(self):
+        source = '#include <stdio.h>\nint main(void) { int n = 0; return printf("%p", &n); }\n'
+        hardened = ("-O1", "-fPIE", "-pie", "-fstack-protector-strong", "-D_FORTIFY_SOURCE=2",
+                    "-Wl,-z,relro,-z,now")
+        for flag, missing in (("-g", []), ("-no-pie", ["PIE"]),
+                              ("-fno-stack-protector", ["the stack protector"]),
+                              ("-U_FORTIFY_SOURCE", ["fortified calls"]),
+                              ("-Wl,-z,norelro", ["RELRO"]), ("-Wl,-z,lazy", ["BIND_NOW"]),
+                              ("-Wl,-z,execstack", ["a non-executable stack"])):
+            with self.subTest(flag), tempfile.TemporaryDirectory() as directory:
+                program = os.path.join(directory, "program")
+                subprocess.run(["gcc", *hardened, flag, "-o", program, "-xc", "-"], input=source,
+                               text=True, check=True)
+                self.assertEqual(hardening.missing_protections(program), missing)
 
 
 if __name__ == "__main__":

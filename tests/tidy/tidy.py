@@ -8,6 +8,7 @@ import sys
 
 import analyzers
 import files
+import hardening
 import layers
 import settings
 import symbols
@@ -19,6 +20,7 @@ CHECKS = {
     "purity": (symbols.check_purity,),
     "cycles": (symbols.check_cycles,),
     "simulator": (symbols.check_simulator, files.check_simulator_messages),
+    "hardening": (hardening.check,),
     "settings": (settings.check,),
     "links": (files.check_links,),
     "tree": (files.check_built, files.check_git, files.check_words, files.check_columns,

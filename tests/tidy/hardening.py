@@ -1,0 +1,29 @@
+"""Checks that the flags in deploy/cmake/hardening.cmake take effect in the installed programs."""
+
+import os
+import re
+import subprocess
+
+PROGRAMS = ("server/norikv-server", "gateway/norikv-gateway", "shardhost/norikv-shardhost",
+            "gossip/norikv-gossip", "admin/norikv-admin", "admin/ctl/norikvctl")
+
+# Maps each protection to a pattern in the output of readelf.
+PROTECTIONS = {
+    "PIE": r"\(FLAGS_1\).* PIE\b",
+    "the stack protector": r" UND __stack_chk_fail\b",
+    "fortified calls": r" UND __\w+_chk\b",
+    "RELRO": r" GNU_RELRO ",
+    "BIND_NOW": r"\(FLAGS\).* BIND_NOW\b",
+    "a non-executable stack": r" GNU_STACK .* RW +0x",
+}
+
+
+def missing_protections(program):
+    listing = subprocess.check_output(
+        ["readelf", "--wide", "--segments", "--dynamic", "--dyn-syms", program], text=True)
+    return [name for name, pattern in PROTECTIONS.items() if not re.search(pattern, listing)]
+
+
+def check(tree):
+    return [f"{os.path.basename(program)}: built without {name}" for program in PROGRAMS
+            for name in missing_protections(os.path.join(tree.build, "services", program))]
