@@ -12,10 +12,14 @@ permissions:
 
 jobs:
   test:
+    strategy:
+      fail-fast: false
+      matrix:
+        debian: [12, 13]
     runs-on: ubuntu-latest
     timeout-minutes: 180
     container:
-      image: debian:12
+      image: debian:${{ matrix.debian }}
       # The system tests create network namespaces and mount file systems.
       options: --privileged --init
     steps:
@@ -23,7 +27,7 @@ jobs:
       - name: Install Git
         run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git
       - uses: actions/checkout@v4
-      # Debian 12 provides neither program, and the tests that need them are skipped without them.
+      # Debian provides neither program, and the tests that need them are skipped without them.
       - name: Install Helm and actionlint
         id: tools
         uses: mamba-org/setup-micromamba@v2

@@ -8,6 +8,9 @@ on:
 permissions:
   contents: read
 
+env:
+  SOURCE_URL: ${{ github.server_url }}/${{ github.repository }}
+
 jobs:
   check:
     runs-on: ubuntu-latest
@@ -23,9 +26,13 @@ jobs:
 
   package:
     needs: check
-    runs-on: ubuntu-latest
+    strategy:
+      matrix:
+        architecture: [amd64, arm64]
+        debian: [12, 13]
+    runs-on: ${{ matrix.architecture == 'arm64' && 'ubuntu-24.04-arm' || 'ubuntu-24.04' }}
     timeout-minutes: 30
-    container: debian:12
+    container: debian:${{ matrix.debian }}
     steps:
       - uses: actions/checkout@v4
       - name: Build the Debian package
@@ -38,12 +45,31 @@ jobs:
           test "$(norikv-server --version)" = "norikv-server ${GITHUB_REF_NAME#v}"
       - uses: actions/upload-artifact@v4
         with:
-          name: package
+          name: dist-debian${{ matrix.debian }}-${{ matrix.architecture }}
+          path: build/dist
+          if-no-files-found: error
+
+  images:
+    needs: check
+    strategy:
+      matrix:
+        architecture: [amd64, arm64]
+    runs-on: ${{ matrix.architecture == 'arm64' && 'ubuntu-24.04-arm' || 'ubuntu-24.04' }}
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - name: Build the images
+        run: deploy/release images build/dist
+      - name: Check that the images start
+        run: deploy/release smoke-test
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist-images-${{ matrix.architecture }}
           path: build/dist
           if-no-files-found: error
 
   publish:
-    needs: [test, package]
+    needs: [test, package, images]
     runs-on: ubuntu-latest
     timeout-minutes: 60
     permissions:
@@ -55,28 +81,24 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@v4
         with:
-          name: package
+          pattern: dist-*
+          merge-multiple: true
           path: build/dist
       - name: Choose the location of the images
         # Image names must be lowercase.
         run: echo "IMAGE_PREFIX=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}" >>"$GITHUB_ENV"
       # The runner image includes Docker, Helm and the GitHub CLI.
-      - name: Build the chart, the images and the checksums
-        env:
-          SOURCE_URL: ${{ github.server_url }}/${{ github.repository }}
+      - name: Build the chart, the checksums and the notes
         run: |
           deploy/release chart build/dist
-          deploy/release images build/dist
           deploy/release checksums build/dist
           deploy/release notes build/notes.md
-      - name: Check that the images start
-        run: deploy/release smoke-test
       - name: Push the images
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
           echo "$GH_TOKEN" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
-          deploy/release push "$IMAGE_PREFIX"
+          deploy/release push build/dist "$IMAGE_PREFIX"
       - name: Create the release
         env:
           GH_TOKEN: ${{ github.token }}

@@ -10,7 +10,7 @@
 # programs and their libraries, but no shell. The separate image "secrets" runs
 # distribute-secrets for the Compose files.
 
-FROM debian:12-slim AS build
+FROM debian:13-slim AS build
 COPY deploy/install-deps /src/deploy/install-deps
 RUN /src/deploy/install-deps build && rm -rf /var/lib/apt/lists/*
 COPY . /src

@@ -24,11 +24,15 @@ def requires(program, package):
         f"{package}` and add DIR/bin to PATH")
 
 
+def jobs_of(workflow):
+    text = (harness.SOURCE / ".github/workflows" / workflow).read_text("utf-8")
+    return yaml.safe_load(text)["jobs"]
+
+
 def job_text(workflow, job):
     """Returns the scripts and the inputs of a job's steps, in order and without comments."""
-    text = (harness.SOURCE / ".github/workflows" / workflow).read_text("utf-8")
     return "\n".join(str(step.get("run") or step.get("with"))
-                     for step in yaml.safe_load(text)["jobs"][job]["steps"])
+                     for step in jobs_of(workflow)[job]["steps"])
 
 
 class Workflows(unittest.TestCase):
@@ -37,8 +41,14 @@ class Workflows(unittest.TestCase):
             self.assertRegex(job_text("ci.yml", "test"), rf"(?s){package}=.*\.ci/run")
 
     def test_the_images_are_started_before_they_are_pushed(self):
-        self.assertRegex(job_text("release.yml", "publish"),
-                         r"(?s)release images.*release smoke-test.*release push")
+        self.assertRegex(job_text("release.yml", "images"),
+                         r"(?s)release images.*release smoke-test")
+        self.assertIn("release push", job_text("release.yml", "publish"))
+        self.assertIn("images", jobs_of("release.yml")["publish"]["needs"])
+
+    def test_ci_covers_each_debian_release_that_has_a_package(self):
+        self.assertEqual(jobs_of("ci.yml")["test"]["strategy"]["matrix"]["debian"],
+                         jobs_of("release.yml")["package"]["strategy"]["matrix"]["debian"])
 
     @requires("actionlint", "actionlint")
     def test_actionlint_accepts_the_workflows(self):
@@ -53,7 +63,7 @@ class ReleaseScript(unittest.TestCase):
         self.root = harness.make_directory(self.id().rsplit(".", 1)[-1])
         (self.root / "deploy/helm/norikv/templates").mkdir(parents=True)
         shutil.copy(harness.SOURCE / "deploy/release", self.root / "deploy")
-        self.write("CMakeLists.txt", "project(norikv VERSION 1.2.3 LANGUAGES C ASM)\n")
+        self.write("CMakeLists.txt", "project(norikv VERSION 1.2.3 LANGUAGES C)\n")
         self.write("deploy/CHANGELOG.md", CHANGELOG)
         self.write("deploy/helm/norikv/Chart.yaml", CHART)
         shutil.copy(harness.SOURCE / "deploy/helm/norikv/values.yaml",
@@ -131,6 +141,27 @@ class ReleaseScript(unittest.TestCase):
             result = run("env", "DOCKER=./docker", "deploy/release", "smoke-test", cwd=self.root)
             self.assertEqual(result.returncode, status, result.stdout)
             self.assertIn(message, result.stdout)
+
+    def test_the_pushed_images_include_both_architectures(self):
+        self.write("docker", '#!/bin/sh\necho "$*" >>calls\n')
+        (self.root / "docker").chmod(0o755)
+        push = ("env", "DOCKER=./docker", "deploy/release", "push", ".", "r.test")
+        for architecture in jobs_of("release.yml")["images"]["strategy"]["matrix"]["architecture"]:
+            self.assertIn(f"{architecture}.image.tar is missing", run(*push, cwd=self.root).stdout)
+            self.assertFalse((self.root / "calls").exists())
+            for target in ("server", *harness.ROLES):
+                self.write(f"norikv-{target}-1.2.3-{architecture}.image.tar", "")
+        self.assertEqual(run(*push, cwd=self.root).returncode, 0)
+        image = "r.test/norikv-admin:1.2.3"
+        self.assertEqual((self.root / "calls").read_text("utf-8").splitlines()[-8:], [
+            "load --input ./norikv-admin-1.2.3-amd64.image.tar",
+            f"tag norikv-admin:1.2.3 {image}-amd64",
+            f"push {image}-amd64",
+            "load --input ./norikv-admin-1.2.3-arm64.image.tar",
+            f"tag norikv-admin:1.2.3 {image}-arm64",
+            f"push {image}-arm64",
+            f"manifest create {image} {image}-amd64 {image}-arm64",
+            f"manifest push --purge {image}"])
 
     @requires("helm", "kubernetes-helm")
     def test_the_chart_is_packaged_under_its_version(self):
