@@ -276,8 +276,8 @@ static const struct write *write_key(struct backup_scenario *scenario, unsigned 
 static void write_random_key(struct backup_scenario *scenario)
 {
     if (scenario->write_count < WRITES_MAX - 2 * KEYS) {
-        (void)write_key(scenario, (unsigned)nk_prng_below(&scenario->prng, KEYS),
-                        nk_prng_chance(&scenario->prng, 200000));
+        bool is_delete = nk_prng_chance(&scenario->prng, 200000);
+        (void)write_key(scenario, (unsigned)nk_prng_below(&scenario->prng, KEYS), is_delete);
     }
 }
 

@@ -106,8 +106,8 @@ static void prepare_disk(struct sim_node *node)
     node->space_faults_at_start = sim_fs_space_faults(node->fs);
     if (!node->crash_scheduled && !sim_nemesis_stopped(world) &&
         nk_prng_chance(&world->prng_faults, world->profile.startup_crash_chance)) {
-        sim_nemesis_schedule_crash(node, nk_prng_between(&world->prng_faults, 1, 30),
-                                   nk_prng_chance(&world->prng_faults, 700000));
+        bool power_loss = nk_prng_chance(&world->prng_faults, 700000);
+        sim_nemesis_schedule_crash(node, nk_prng_between(&world->prng_faults, 1, 30), power_loss);
     }
 }
 

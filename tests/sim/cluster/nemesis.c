@@ -315,37 +315,48 @@ void sim_nemesis_shardhost_starts(struct sim_node *node)
     }
 }
 
+/* At most one argument of a call may draw a random number, because the order in which arguments are
+ * evaluated depends on the compiler and the architecture. */
 static void inject_fault(struct sim_world *world, enum fault fault)
 {
     struct nk_prng *prng = &world->prng_faults;
+    uint64_t down_us;
+    uint64_t operations;
     switch (fault) {
     case FAULT_KILL_PROCESS:
-        sim_process_kill(draw_process(world), sim_nemesis_down_us(world));
+        down_us = sim_nemesis_down_us(world);
+        sim_process_kill(draw_process(world), down_us);
         break;
     case FAULT_KILL_SHARDHOST:
-        sim_process_kill(&sim_draw_node(world, prng)->processes[SIM_SHARDHOST],
-                         sim_nemesis_down_us(world));
+        down_us = sim_nemesis_down_us(world);
+        sim_process_kill(&sim_draw_node(world, prng)->processes[SIM_SHARDHOST], down_us);
         break;
     case FAULT_KILL_AT_IO:
-        sim_nemesis_schedule_crash(sim_draw_node(world, prng), draw_operations(world), false);
+        operations = draw_operations(world);
+        sim_nemesis_schedule_crash(sim_draw_node(world, prng), operations, false);
         break;
     case FAULT_KILL_AT_SEND:
         draw_process(world)->sends_until_kill = nk_prng_between(prng, 1, 20);
         break;
     case FAULT_STOP_PROCESS:
-        sim_process_stop(draw_process(world), sim_nemesis_down_us(world));
+        down_us = sim_nemesis_down_us(world);
+        sim_process_stop(draw_process(world), down_us);
         break;
     case FAULT_PAUSE_PROCESS:
-        sim_process_pause(draw_process(world), sim_nemesis_down_us(world));
+        down_us = sim_nemesis_down_us(world);
+        sim_process_pause(draw_process(world), down_us);
         break;
     case FAULT_POWER_LOSS:
-        sim_node_power_loss(sim_draw_node(world, prng), sim_nemesis_down_us(world));
+        down_us = sim_nemesis_down_us(world);
+        sim_node_power_loss(sim_draw_node(world, prng), down_us);
         break;
     case FAULT_POWER_LOSS_AT_IO:
-        sim_nemesis_schedule_crash(sim_draw_node(world, prng), draw_operations(world), true);
+        operations = draw_operations(world);
+        sim_nemesis_schedule_crash(sim_draw_node(world, prng), operations, true);
         break;
     case FAULT_DISK_ERROR:
-        sim_fs_fail_at(sim_draw_node(world, prng)->fs, draw_operations(world), NK_IO);
+        operations = draw_operations(world);
+        sim_fs_fail_at(sim_draw_node(world, prng)->fs, operations, NK_IO);
         break;
     case FAULT_DISK_FULL:
         fill_disk(sim_draw_node(world, prng));
@@ -365,7 +376,8 @@ static void inject_fault(struct sim_world *world, enum fault fault)
         }
         break;
     case FAULT_KILL_NODE:
-        sim_node_kill(sim_draw_node(world, prng), sim_nemesis_down_us(world));
+        down_us = sim_nemesis_down_us(world);
+        sim_node_kill(sim_draw_node(world, prng), down_us);
         break;
     case FAULT_BLACKOUT:
         for (size_t i = 0; i < world->node_count; i++) {

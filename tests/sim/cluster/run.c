@@ -116,7 +116,8 @@ static void run_churn(struct sim_world *world, const char *after)
         sim_transfer_leader(sim_draw_node(world, prng));
         sim_world_advance(world, nk_prng_below(prng, CHURN_US_MAX));
         if (nk_prng_chance(prng, 400000)) {
-            sim_node_kill(sim_draw_node(world, prng), sim_nemesis_down_us(world));
+            uint64_t down_us = sim_nemesis_down_us(world);
+            sim_node_kill(sim_draw_node(world, prng), down_us);
         }
     }
     tier3_verify_recovery(world, after);
