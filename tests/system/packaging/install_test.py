@@ -95,6 +95,17 @@ class Installed(unittest.TestCase):
             self.assertNotRegex((root / "DEBIAN" / script).read_text("utf-8"), r"systemctl start")
         self.expect_starts(root / "usr/bin/norikv-server", root / "etc/norikv/norikv.yaml")
 
+    @unittest.skipUnless(os.geteuid() == 0, "requires root")
+    @unittest.skipIf(harness.SANITIZED, "the container images do not support sanitizer builds")
+    def test_image_file_systems_are_self_contained(self):
+        programs, files, tools = (self.directory / name for name in ("programs", "files", "tools"))
+        run("cmake", "--install", harness.BUILD, "--prefix", "/usr", "--strip",
+            env={**os.environ, "DESTDIR": str(programs)})
+        run(harness.SOURCE / "deploy/docker/collect", programs, files, tools)
+        self.assertTrue((files / "var/lib/dpkg/status.d/libc6").is_file())
+        for name in PROGRAMS:
+            self.assertIn(harness.version(), run("chroot", files, f"/usr/bin/{name}", "--version"))
+
     def test_man_page_and_completions_list_every_option(self):
         deploy = harness.SOURCE / "deploy"
         man = (deploy / "man/norikvctl.1").read_text("utf-8").replace("\\-", "-")
