@@ -27,3 +27,12 @@ def missing_protections(program):
 def check(tree):
     return [f"{os.path.basename(program)}: built without {name}" for program in PROGRAMS
             for name in missing_protections(os.path.join(tree.build, "services", program))]
+
+
+def check_slow_disk(tree):
+    """Reports fortified reads, because they bypass the pread() in slow_disk.c. The only other
+    fortified variant of its functions, __openat_2, cannot create a file and needs no delay."""
+    listing = subprocess.check_output(["nm", "--dynamic", "--print-file-name", *PROGRAMS],
+                                      cwd=os.path.join(tree.build, "services"), text=True)
+    return [f"{program}: calls {name}, which tests/system/support/slow_disk.c does not delay"
+            for program, name in re.findall(r"(?m)^(\S+): +U (__pread\w*_chk)", listing)]
