@@ -228,7 +228,9 @@ class FullDisks(unittest.TestCase):
         small = self.nodes[0]
         for node in self.nodes:
             size = "48m" if node is small else "88m"
-            subprocess.run(["mount", "-o", f"remount,size={size}", node.data_dir], check=True)
+            # The current options may name an owner that is not mapped in the user namespace.
+            subprocess.run(["mount", "--options-mode", "ignore", "-o", f"remount,size={size}",
+                            node.data_dir], check=True)
         keys = ["first"]
         self.assertEqual(self.put_large(keys[0]), 200)
 

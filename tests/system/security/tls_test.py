@@ -49,16 +49,26 @@ class Certificates(unittest.TestCase):
         keys.user(self.node, "add", "shop", "--certificate", "--read", "shop/", "--write", "shop/",
                   *self.as_shop)
         harness.wait_for(lambda: put(keys, self.node, pair=self.valid) == "OK", "the user")
-        expired = keys.directory / "expired.pem"
-        request = subprocess.check_output(["openssl", "req", "-new", "-key", self.valid[1],
-                                           "-subj", "/CN=shop"])
-        subprocess.run(["openssl", "x509", "-req", "-days", "-1", "-out", expired, "-CA", keys.ca,
-                        "-CAkey", keys.directory / "ca.key"], input=request, capture_output=True,
-                       check=True)
+        expired = self.reissue("expired", int(time.time()) - 60)
         self.invalid = {"is required": (), "has expired": (expired, self.valid[1]),
                         "unknown authority": Keys().issue("client", "shop"),
                         "not valid for client": (keys.directory / "server.pem",
                                                  keys.directory / "server.key")}
+
+    def reissue(self, name, end):
+        """Returns a new certificate for the key of "shop" that expires at the Unix time `end`."""
+        directory = self.keys.directory
+        (directory / "index").write_bytes(b"")
+        (directory / "ca.cnf").write_text(
+            "[ca]\ndefault_ca=c\n[c]\ndatabase=index\nnew_certs_dir=.\ndefault_md=sha256\n"
+            "rand_serial=yes\npolicy=p\n[p]\ncommonName=supplied\n", "utf-8")
+        subprocess.run(
+            "openssl req -new -key shop.key -subj /CN=shop -out shop.csr && "
+            "openssl ca -batch -config ca.cnf -cert ca.pem -keyfile ca.key -in shop.csr -notext "
+            f"-out {name}.pem -startdate 200101000000Z "
+            f"-enddate {time.strftime('%y%m%d%H%M%SZ', time.gmtime(end))}",
+            shell=True, cwd=directory, capture_output=True, check=True)
+        return directory / f"{name}.pem"
 
     def expect_counted(self, attempt, outcome):
         before = rejections(self.node, "tls")
@@ -95,18 +105,8 @@ class Certificates(unittest.TestCase):
         subprocess.run([harness.program("server"), "--ready", node.data_dir], check=True)
 
     def test_a_resumed_session_does_not_outlive_its_certificate(self):
-        directory = self.keys.directory
-        (directory / "index").touch()
-        (directory / "ca.cnf").write_text(
-            "[ca]\ndefault_ca=c\n[c]\ndatabase=index\nnew_certs_dir=.\ndefault_md=sha256\n"
-            "rand_serial=yes\npolicy=p\n[p]\ncommonName=supplied\n", "utf-8")
         end = int(time.time()) + 10
-        subprocess.run(
-            "openssl req -new -key shop.key -subj /CN=shop -out brief.csr && "
-            "openssl ca -batch -config ca.cnf -cert ca.pem -keyfile ca.key -in brief.csr -notext "
-            f"-out brief.pem -enddate {time.strftime('%y%m%d%H%M%SZ', time.gmtime(end))}",
-            shell=True, cwd=directory, capture_output=True, check=True)
-        context = self.keys.context((directory / "brief.pem", self.valid[1]))
+        context = self.keys.context((self.reissue("brief", end), self.valid[1]))
         context.set_alpn_protocols(["h2"])
 
         def connect(session=None):
