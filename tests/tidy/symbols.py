@@ -19,7 +19,7 @@ EXTERNAL_APIS = (
     ExternalApi("gRPC", r"grpc/.*", r"grpc_.*|gpr_.*",
                 ("services/gateway/grpc", "services/admin/ctl/grpc", "tests")),
     ExternalApi("libmicrohttpd", r"microhttpd.h", r"MHD_.*",
-                ("common/ops_http", "services/gateway/http")),
+                ("common/ops_http", "services/gateway/http", "tests/unit/ops_http")),
     ExternalApi("libcurl", r"curl/.*", r"curl_.*",
                 ("services/gateway/node_metrics", "services/admin/backup/target",
                  "services/admin/ctl/http.c")),
