@@ -47,5 +47,6 @@ endif()
 if(missing_dependencies)
   list(JOIN missing_dependencies "\n  " lines)
   message(FATAL_ERROR "These dependencies are missing or too old:\n  ${lines}\n"
-    "Install them with their headers. On Debian or Ubuntu, run: deploy/install-deps build")
+    "Install them with their headers. deploy/install-deps does this on Debian 12, Debian 13 and "
+    "Ubuntu 24.04.")
 endif()

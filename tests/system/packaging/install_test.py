@@ -84,8 +84,9 @@ class Installed(unittest.TestCase):
         self.assertEqual((root / "DEBIAN/conffiles").read_text("utf-8"),
                          "/etc/norikv/norikv.yaml\n")
         depends = run("dpkg-deb", "--field", package, "Depends")
-        install_deps = (harness.SOURCE / "deploy/install-deps").read_text("utf-8")
-        for name in re.search(r'^run="(.*?)"', install_deps, re.MULTILINE | re.DOTALL)[1].split():
+        for name in ("ca-certificates", "openssl", "libcurl", "libczmq", "libexpat", "libgnutls",
+                     "libgrpc", "libjansson", "liblmdb", "liblz4", "libmicrohttpd", "libprotobuf-c",
+                     "libsodium", "libssl", "libyaml", "libzmq", "libzstd"):
             self.assertIn(name, depends)
         self.assertEqual(exec_start(root / "usr" / UNIT),
                          ["/usr/bin/norikv-server", "--config", "/etc/norikv/norikv.yaml"])

@@ -33,7 +33,7 @@ def blocks(readme, language):
 def readme_commands(readme):
     """Returns the lines of the shell blocks, except for install, build and test commands."""
     lines = [line.strip() for block in blocks(readme, "sh") for line in block.splitlines()]
-    return [line for line in lines if not line.startswith(("apt-get", "deploy/", "tests/"))]
+    return [line for line in lines if not line.startswith(("sudo ", "deploy/", "tests/"))]
 
 
 class Quickstart(unittest.TestCase):
@@ -115,6 +115,12 @@ class Quickstart(unittest.TestCase):
         self.assertNotIn("code 0", done.stdout)
         self.assertEqual(harness.processes_of(self.data), {})
 
+    def test_timeout_shows_why_the_node_is_not_ready(self):
+        done = self.run_script("NORIKV_SEED_NODES=127.0.0.1:1,127.0.0.1:2 $quickstart --timeout 5")
+        self.assertEqual(done.returncode, 1, done.stdout)
+        self.assertRegex(done.stdout, r"(?s)node0 is not ready after 5 seconds:.*  shardhost: \w")
+        self.assertEqual(harness.processes_of(self.data), {})
+
     def test_interruption_leaves_no_processes(self):
         """Sends a signal after a given line of output, or once the node creates its log file."""
         for signal_number, point in ((signal.SIGTERM, "== installing"),
@@ -141,6 +147,17 @@ class Quickstart(unittest.TestCase):
         self.assertEqual(process.returncode, 128 + signal_number)
         self.assertEqual(harness.processes_of(self.data), {})
         shutil.rmtree(self.data, ignore_errors=True)
+
+
+class OtherSystem(unittest.TestCase):
+    def test_cmake_names_every_missing_library(self):
+        directory = harness.make_directory("no-libraries")
+        done = subprocess.run(["cmake", "-G", "Ninja", "-S", ROOT, "-B", directory], text=True,
+                              env={**os.environ, "PKG_CONFIG_LIBDIR": directory},
+                              capture_output=True, check=False)
+        self.assertEqual(done.returncode, 1, done)
+        for module in ("grpc", "libmicrohttpd", "libzstd"):
+            self.assertRegex(done.stderr, rf"module {module}, version [\d.]+ or later")
 
 
 if __name__ == "__main__":
