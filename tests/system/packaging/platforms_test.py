@@ -1,0 +1,67 @@
+"""Follows the README in fresh Debian systems, as an ordinary user with sudo. The script first-use
+contains the user's commands.
+
+The sources are unpacked without .git into a long path that contains spaces. The systems share the
+host's network, because they download packages."""
+
+import os
+import pathlib
+import shutil
+import socket
+import subprocess
+import unittest
+
+from support import harness
+
+CHECKOUT = pathlib.Path("srv", "a directory with a long name" + ", and more" * 10, "norikv source")
+
+# Arguments: the root directory of the system, and the source directory within it.
+ENTER_SYSTEM = """
+mount -t proc proc "$1/proc"
+mount -t devpts devpts "$1/dev/pts"
+mount -t tmpfs tmpfs "$1/dev/shm"
+chroot "$1" useradd --create-home user
+chroot "$1" chown -R user: "$2"
+chroot "$1" su --login user --command "cd '$2' && tests/system/packaging/first-use"
+"""
+
+
+def run_isolated(*command):
+    """Runs a command whose mounts and processes are removed when it exits."""
+    subprocess.run(harness.with_parent_death_signal(*harness.mount_namespace(), "--pid",
+                                                    "--kill-child", *command),
+                   stdin=subprocess.DEVNULL, check=True, timeout=3600)
+
+
+def copy_sources(destination):
+    destination.mkdir(parents=True)
+    files = subprocess.check_output(["git", "ls-files", "-z"], cwd=harness.SOURCE)
+    tarball = subprocess.check_output(["tar", "-c", "--null", "-T", "-"], input=files,
+                                      cwd=harness.SOURCE)
+    subprocess.run(["tar", "-x"], input=tarball, cwd=destination, check=True)
+
+
+@harness.long_only("platforms")
+@unittest.skipUnless(os.geteuid() == 0, "debootstrap requires root")
+class FreshSystem(unittest.TestCase):
+    def follow_readme(self, suite):
+        with socket.socket() as probe:
+            self.assertNotEqual(probe.connect_ex(("127.0.0.1", 7447)), 0,
+                                "this test needs the default ports; stop the node on port 7447")
+        root = harness.make_directory(suite)
+        run_isolated("debootstrap", "--variant=minbase", "--include=sudo", suite, root)
+        shutil.copy("/etc/hosts", root / "etc")
+        (root / "etc/sudoers.d/user").write_text("user ALL=(ALL) NOPASSWD: ALL\n", "utf-8")
+        copy_sources(root / CHECKOUT)
+        run_isolated("sh", "-ec", ENTER_SYSTEM, "sh", root, f"/{CHECKOUT}")
+        shutil.rmtree(root)
+
+    def test_debian_12(self):
+        self.follow_readme("bookworm")
+
+    def test_debian_13(self):
+        self.follow_readme("trixie")
+
+
+if __name__ == "__main__":
+    harness.main()
