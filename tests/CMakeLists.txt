@@ -11,19 +11,28 @@ if(NOT NK_PYTHON)
   return()
 endif()
 # tests/run divides each core into slots, and a test occupies as many slots as its PROCESSORS
-# property specifies. A CPU-bound test occupies a whole core, whereas a system test occupies only
-# one or two slots. The simulator tests get additional slots (see nk_sim_test), except in the tsan
-# preset, which does not run them.
+# property specifies. A CPU-bound test occupies a whole core. A system test often waits, so it
+# occupies half a core. The simulator tests get additional slots (see nk_sim_test), except in the
+# tsan preset, which does not run them.
 set(NK_SLOTS_PER_CORE 6)
-if(NK_SANITIZE)
-  set(NK_SLOTS_PER_CORE 4)
-endif()
+set(NK_SYSTEM_TEST_SLOTS 3)
 set(NK_SIM_SLOTS 2)
 set(extra_slots ${NK_SIM_SLOTS})
 if(NK_SANITIZE MATCHES "thread")
   set(extra_slots 0)
 endif()
 file(GENERATE OUTPUT ${PROJECT_BINARY_DIR}/slots.txt CONTENT "${NK_SLOTS_PER_CORE} ${extra_slots}\n")
+
+# Adds tests of one kind to the quick tier. CTest starts tests in descending order of their COST, so
+# the quick tier runs before all other tests, starting with the cheapest kind.
+function(nk_quick_tests kind)
+  set(kinds script tidy unit sim system)
+  list(FIND kinds ${kind} position)
+  math(EXPR cost "10000 - ${position}")
+  set_property(TEST ${ARGN} APPEND PROPERTY LABELS quick)
+  set_property(TEST ${ARGN} PROPERTY COST ${cost})
+endfunction()
+
 add_subdirectory(script)
 add_subdirectory(sim)
 add_subdirectory(stress)

@@ -24,7 +24,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        arguments: [coverage, coverage all]
+        arguments: [coverage quick, coverage all]
     container:
       image: debian:13
       # The system tests create network namespaces and mount file systems.
@@ -44,16 +44,20 @@ jobs:
           path: build/coverage/report
           if-no-files-found: error
 
-  tsan:
+  sanitizers:
     runs-on: ubuntu-latest
-    timeout-minutes: 120
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        build: [asan, tsan]
     container:
       image: debian:13
       # ThreadSanitizer may need to disable address randomization, which Docker denies by default.
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
-      - run: tests/run tsan
+      - run: tests/run ${{ matrix.build }}
 
   fuzz:
     runs-on: ubuntu-latest

@@ -31,7 +31,22 @@ set(sim_deps gateway shardhost gossip admin archive nk_cluster nk_service nk_pro
 
 nk_program(norikv-sim OWN_ASSERT SOURCES ${sim_sources} DEPS ${sim_deps})
 
-# These tests do not depend on real time, so they start early and run at the lowest priority while
+# The quick tier runs a few seeds of each tier and scenario.
+function(nk_quick_sim_test name)
+  add_test(NAME sim.quick.${name} COMMAND norikv-sim --first 60001 ${ARGN})
+  set_tests_properties(sim.quick.${name} PROPERTIES
+    LABELS sim PROCESSORS ${NK_SLOTS_PER_CORE} TIMEOUT 300)
+  nk_quick_tests(sim sim.quick.${name})
+endfunction()
+nk_quick_sim_test(tier_1 --tier 1 --seeds 100)
+nk_quick_sim_test(tier_2 --tier 2 --seeds 10)
+nk_quick_sim_test(tier_3 --tier 3 --seeds 5)
+nk_quick_sim_test(backups --backups --seeds 2)
+nk_quick_sim_test(data_api --data-api --seeds 2)
+nk_quick_sim_test(disaster --disaster --seeds 1)
+nk_quick_sim_test(operator --operator --seeds 2)
+
+# Simulations do not depend on real time, so the remaining ones run at the lowest priority while
 # the system tests are waiting. They are assigned to NK_SIM_SLOTS locks in turn, which prevents them
 # from taking the slots of other tests. The timeout exceeds the duration of a whole run, because a
 # busy machine may give these tests almost no CPU time until the other tests have finished.
@@ -89,11 +104,6 @@ nk_sim_test(data_api.regression_seeds
 nk_sim_test(data_api.same_trace --data-api --first 50001 --seeds 3 --twice)
 
 nk_sim_test(directed --tier 1 --directed --seeds 400 --keep-going)
-
-# The asan-short preset omits these tests. It still runs a few seeds of most scenarios, in the
-# tests that replay regression seeds and compare traces.
-set_property(TEST sim.seeds.tier_3 sim.backups.tier_2 sim.backups.tier_3 sim.wrong_clock
-  sim.slow_network sim.operator sim.data_api APPEND PROPERTY LABELS extended)
 
 # Every injected bug must be listed in bugs.txt, and one of the listed checks must detect it. The
 # search starts at the recorded seed.

@@ -1,5 +1,5 @@
-# Each file SUBJECT_test.py is registered as the test system.SUBJECT. The tests require the server
-# programs.
+# Each file AREA/SUBJECT_test.py is registered as the test system.SUBJECT, with the label AREA. The
+# tests require the server programs.
 if(NOT TARGET norikv-server)
   return()
 endif()
@@ -20,18 +20,6 @@ target_compile_options(slow_disk PRIVATE -fno-sanitize=thread)
 set(threaded_subjects backup cluster contract ctl data_http http malformed_http2 misconfiguration
   ops overload replication startup tls users watch key_watch)
 
-# These tests spend most of their time waiting for timeouts, and use less than a sixth of a core.
-# They occupy one slot instead of two, except under ThreadSanitizer, which needs more CPU time and
-# memory.
-set(idle_subjects backup backup_target clone decommission disaster_recovery membership
-  ok_to_stop routing troubleshooting)
-
-# The asan-short preset omits these tests. They run long cluster scenarios, or check packaging and
-# documentation.
-set(extended_subjects backup_clone backup_faults bandwidth clone cluster_upgrade corruption
-  decommission degraded_node disaster_recovery install latency manual membership monitoring
-  ok_to_stop placement quickstart replication_health routing)
-
 file(GLOB test_files RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS */*_test.py)
 foreach(test_file ${test_files})
   cmake_path(GET test_file PARENT_PATH area)
@@ -41,21 +29,15 @@ foreach(test_file ${test_files})
   if(subject IN_LIST threaded_subjects)
     list(APPEND labels threads)
   endif()
-  if(subject IN_LIST extended_subjects)
-    list(APPEND labels extended)
-  endif()
-  set(slots 2)
-  if(subject IN_LIST idle_subjects AND NOT NK_SANITIZE MATCHES "thread")
-    set(slots 1)
-  endif()
   # harness.py exits with status 77 if it skipped every test case.
   set_tests_properties(system.${subject} PROPERTIES LABELS "${labels}" TIMEOUT 900 COST 100
-    PROCESSORS ${slots} SKIP_RETURN_CODE 77
+    PROCESSORS ${NK_SYSTEM_TEST_SLOTS} SKIP_RETURN_CODE 77
     ENVIRONMENT "PYTHONPATH=${CMAKE_CURRENT_SOURCE_DIR};NK_BUILD_DIR=${PROJECT_BINARY_DIR}")
 endforeach()
 
-# CTest starts tests in descending order of cost. The longest system tests start first, and the
-# CPU-bound unit tests start last, because they can keep every core busy until the run ends.
+nk_quick_tests(system system.smoke_data system.smoke_operations system.contract system.http)
+
+# The longest tests start first, so that they do not run alone at the end.
 set_tests_properties(system.backup system.backup_target system.cluster_upgrade system.containers
   system.corruption system.degraded_node system.membership system.security
   PROPERTIES COST 1000)

@@ -9,6 +9,8 @@ add_test(NAME tidy.selftest COMMAND ${NK_PYTHON} -B -m unittest selftest
   WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR})
 set_tests_properties(tidy.selftest PROPERTIES
   LABELS tidy PROCESSORS ${NK_SLOTS_PER_CORE} TIMEOUT 120)
+get_directory_property(tests TESTS)
+nk_quick_tests(tidy ${tests})
 
 foreach(check clang_tidy shellcheck flake8)
   add_test(NAME analysis.${check} COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/tidy.py

@@ -22,4 +22,5 @@ nk_unit_test(shardhost
     store/condition_test.c store/disk_test.c store/group_commit_test.c
     maintenance/log_truncation_test.c maintenance/sweeper_test.c
     host/metrics_test.c
-  DEPS shardhost unit_fake_env)
+  DEPS shardhost unit_fake_env
+  EXHAUSTIVE shardhost_admission/*)

@@ -5,8 +5,9 @@ nk_unit_test(lsm
     faults_test.c files_test.c filter_test.c flip_test.c golden_test.c history.c hostile_test.c job_test.c key_test.c
     manifest_file.c memtable_test.c merge_test.c model.c model_test.c names_test.c reads_test.c reclaim_test.c rig.c table_builder_test.c
     table_rig.c throttle_test.c write_test.c
-  DEPS lsm sim_fs)
+  DEPS lsm sim_fs
+  EXHAUSTIVE lsm_faults/* lsm_flip/*)
 target_compile_definitions(unit_lsm PRIVATE
   GOLDEN_DIRECTORY="${PROJECT_SOURCE_DIR}/tests/golden/lsm")
 # These tests take minutes in a sanitizer build on a busy machine.
-set_tests_properties(unit.lsm PROPERTIES TIMEOUT 900)
+set_tests_properties(unit.lsm unit.lsm.exhaustive PROPERTIES TIMEOUT 900)
