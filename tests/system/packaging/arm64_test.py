@@ -14,8 +14,11 @@ from support.commands import command
 from support.norikvctl import jsonl, parse_jsonl
 
 ARM64_BUILD = harness.BUILD / "arm64"
-# The Cortex-A72 implements ARMv8.0 with the optional CRC instructions.
-EMULATOR = ("qemu-aarch64", "-cpu", "cortex-a72", "-L", str(ARM64_BUILD / "sysroot"))
+LIBRARIES = f"{ARM64_BUILD}/sysroot/usr/lib/aarch64-linux-gnu"
+# The Cortex-A72 implements ARMv8.0 with the optional CRC instructions. The dynamic loader is run
+# explicitly, because QEMU's -L option also redirects "/", through which the admin opens backups.
+EMULATOR = ("qemu-aarch64", "-cpu", "cortex-a72", f"{LIBRARIES}/ld-linux-aarch64.so.1",
+            "--library-path", LIBRARIES)
 ARM64_CTL = (*EMULATOR, ARM64_BUILD / harness.CTL.relative_to(harness.BUILD))
 SIMULATOR = "tests/sim/norikv-sim"
 
@@ -34,13 +37,13 @@ def make_emulated_server():
     """Returns the path of a script that runs the arm64 norikv-server.
 
     An emulated program cannot execute another arm64 program unless the emulator is registered with
-    the kernel. The server is therefore copied next to scripts that stand in for the roles."""
+    the kernel. The server therefore finds a similar script for each role in its PATH."""
     directory = harness.make_directory("programs")
     for role in ("server", *harness.ROLES):
         name = f"norikv-{role}"
-        program = shutil.copy(ARM64_BUILD / "services" / role / name, directory / f"{role}.arm64")
+        words = shlex.join([*EMULATOR, str(ARM64_BUILD / "services" / role / name)])
         (directory / name).write_text(
-            f'#!/bin/bash\nexec -a {name} {shlex.join([*EMULATOR, str(program)])} "$@"\n', "utf-8")
+            f'#!/bin/bash\nPATH=${{0%/*}}:$PATH exec -a {name} {words} "$@"\n', "utf-8")
         (directory / name).chmod(0o755)
     return str(directory / "norikv-server")
 
