@@ -175,7 +175,11 @@ class Symptoms(unittest.TestCase):
         isolated.flags += ("--seed-nodes", f"127.0.0.1:{isolated.rpc_port}")
         isolated.start(wait=False)
         self.expect_reported(isolated,
-                             "missing: another store, because this node is the only seed")
+                             "missing: another store, because this node is the only seed",
+                             "to start a single-node cluster, set cluster.bootstrap_expect to 1")
+        isolated.kill()
+        isolated.flags += ("--set", "cluster.bootstrap_expect=1")
+        isolated.start()
 
     def test_seed_name_resolves_to_several_nodes(self):
         """The seed name resolves to several nodes, as that of a headless Service does."""

@@ -262,7 +262,8 @@ static void explain_seeds(const struct discovery_store *stores, size_t count, ui
     if (store == NULL) {
         nk_text_add(out, tree_size(stores, count, root) > 1
                              ? "none, the cluster is bootstrapping"
-                             : "another store, because this node is the only seed");
+                             : "another store, because this node is the only seed; to start a "
+                               "single-node cluster, set cluster.bootstrap_expect to 1");
         return;
     }
     if (!store->seeds_known) {

@@ -156,7 +156,10 @@ Test(discovery, waits_for_another_store_if_it_is_its_own_only_seed)
     struct discovery_store stores[] = {store_of(1, "n1", seeds, 1), store_of(2, "n2", seeds, 1)};
     expect_action(&seeded, stores, 1, DISCOVERY_WAIT, 0);
     expect_text(&seeded, stores, 1,
-                "found: n1; missing: another store, because this node is the only seed");
+                "found: n1; missing: another store, because this node is the only seed; to start a "
+                "single-node cluster, set cluster.bootstrap_expect to 1");
+    const struct discovery_options one = {.has_seeds = true, .bootstrap_expect = 1};
+    expect_action(&one, stores, 1, DISCOVERY_BOOTSTRAP, 0);
     stores[1].promised_to = 1;
     expect_action(&seeded, stores, 2, DISCOVERY_BOOTSTRAP, 0);
 }
