@@ -63,7 +63,7 @@ struct nk_gossip_client {
     enum nk_err fault;
 
     /* The bus address of the gossip process that shares this data_dir. */
-    char local_address[NK_PATH_BYTES_MAX];
+    char local_address[NK_ADDRESS_BYTES_MAX + 1];
 
     /* The remote gossip process in use. The port is 0 when the local one is used. */
     struct nk_endpoint gossip;

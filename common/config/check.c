@@ -102,16 +102,6 @@ static const struct rule rules[] = {
      "the largest key and value together must fit in a request"},
 };
 
-/* The maximum length of a Unix socket path, which is the size of sun_path minus the terminating
- * NUL. The longest path that NoriKV creates is the gossip publisher socket. */
-#define SOCKET_PATH_BYTES_MAX ((size_t)107)
-#define DATA_DIR_BYTES_MAX    (SOCKET_PATH_BYTES_MAX - (sizeof "/run/gossip.bus.out" - 1))
-
-static bool socket_paths_fit(const struct nk_config *config)
-{
-    return strlen(config->data_dir) <= DATA_DIR_BYTES_MAX;
-}
-
 static size_t find_key(const char *name)
 {
     size_t key = config_key_find(nk_bytes_of_string(name));
@@ -142,17 +132,6 @@ enum nk_err config_check(const struct nk_settings *settings, struct nk_config_er
         if (!rules[i].holds(&settings->values)) {
             return report_conflict(settings, &rules[i], error);
         }
-    }
-    if (!socket_paths_fit(&settings->values)) {
-        char memory[256];
-        struct nk_text message;
-        nk_text_init(&message, memory, sizeof memory);
-        nk_text_printf(&message,
-                       "is too long for data_dir; it must have at most %" PRIu64
-                       " bytes, because Unix socket paths are limited in length",
-                       DATA_DIR_BYTES_MAX);
-        return config_error_at(error, &settings->origins[find_key("data_dir")],
-                               nk_bytes_of_string(settings->values.data_dir), memory);
     }
     return NK_OK;
 }

@@ -16,6 +16,10 @@ static const char *const compression_choices[] = {"none", "lz4", "zstd", NULL};
 #define MS_MAX        ((uint64_t)10 * 60 * 1000)
 #define BYTES_MAX     (1024 * NK_GIB)
 
+/* The limit for a configured path. It leaves space for the name of a file under that path, or for
+ * the rest of an error message, in a buffer of NK_PATH_BYTES_MAX bytes. */
+#define PATH_LIMIT    (NK_PATH_BYTES_MAX - 256)
+
 static const struct config_key keys[] = {
     {.name = "node_id",
      .type = CONFIG_NODE_ID,
@@ -58,10 +62,9 @@ static const struct config_key keys[] = {
      .type = CONFIG_PATH,
      FIELD(data_dir),
      .min = 1,
-     .max = NK_PATH_BYTES_MAX / 2,
+     .max = PATH_LIMIT,
      .flag = "--data-dir",
-     .help = "Directory in which the node stores its data. It is created if it does not exist. The "
-             "path is limited to 88 bytes, because the directory contains Unix sockets"},
+     .help = "Directory in which the node stores its data. It is created if it does not exist"},
 
     {.name = "node.zone",
      .type = CONFIG_NODE_ID,
@@ -130,7 +133,7 @@ static const struct config_key keys[] = {
      FIELD(cluster.secret_file),
      .default_text = "",
      .min = 1,
-     .max = NK_PATH_BYTES_MAX / 2,
+     .max = PATH_LIMIT,
      .help = "File containing the secret that all nodes share. If empty, traffic between nodes is "
              "not authenticated"},
 
@@ -172,7 +175,7 @@ static const struct config_key keys[] = {
      .type = CONFIG_URL,
      FIELD(telemetry.otlp.endpoint),
      .default_text = "",
-     .max = NK_PATH_BYTES_MAX / 2,
+     .max = PATH_LIMIT,
      .unused = true,
      .help = "This setting is accepted for compatibility but has no effect"},
 
@@ -453,7 +456,7 @@ static const struct config_key keys[] = {
      FIELD(tls.cert_file),
      .default_text = "",
      .min = 1,
-     .max = NK_PATH_BYTES_MAX / 2,
+     .max = PATH_LIMIT,
      .help = "PEM file containing the certificate chain for the gateway's gRPC and HTTP ports. The "
              "file is reloaded when it changes. If empty, TLS is disabled"},
     {.name = "tls.key_file",
@@ -461,7 +464,7 @@ static const struct config_key keys[] = {
      FIELD(tls.key_file),
      .default_text = "",
      .min = 1,
-     .max = NK_PATH_BYTES_MAX / 2,
+     .max = PATH_LIMIT,
      .help =
          "PEM file containing the unencrypted private key for the certificate in tls.cert_file"},
     {.name = "tls.client_ca_file",
@@ -469,7 +472,7 @@ static const struct config_key keys[] = {
      FIELD(tls.client_ca_file),
      .default_text = "",
      .min = 1,
-     .max = NK_PATH_BYTES_MAX / 2,
+     .max = PATH_LIMIT,
      .help = "PEM file containing the CA certificates used to verify client certificates. If set, "
              "clients must present a certificate"},
 
@@ -484,7 +487,7 @@ static const struct config_key keys[] = {
      FIELD(auth.admin_token_file),
      .default_text = "",
      .min = 1,
-     .max = NK_PATH_BYTES_MAX / 2,
+     .max = PATH_LIMIT,
      .help = "File containing the token of the built-in administrator, root. If no file is "
              "specified, the root user is disabled"},
     {.name = "auth.metrics_token_file",
@@ -492,7 +495,7 @@ static const struct config_key keys[] = {
      FIELD(auth.metrics_token_file),
      .default_text = "",
      .min = 1,
-     .max = NK_PATH_BYTES_MAX / 2,
+     .max = PATH_LIMIT,
      .help = "File containing the token that is required to scrape metrics. If no file is "
              "specified, metrics can be scraped without authentication"},
     {.name = "auth.users_max_age_ms",
@@ -543,7 +546,7 @@ static const struct config_key keys[] = {
      FIELD(backup.target),
      .default_text = "",
      .min = 1,
-     .max = NK_PATH_BYTES_MAX / 2,
+     .max = PATH_LIMIT,
      .help = "Location where backups are stored, either a directory shared by all nodes or "
              "s3://BUCKET/PREFIX. If empty, a single-node cluster uses data_dir/backups"},
     {.name = "backup.rate_limit_bytes_per_s",
@@ -587,7 +590,7 @@ static const struct config_key keys[] = {
      FIELD(backup.s3.credentials_file),
      .default_text = "",
      .min = 1,
-     .max = NK_PATH_BYTES_MAX / 2,
+     .max = PATH_LIMIT,
      .help = "File containing the S3 access key ID and secret access key on separate lines. The "
              "file is read again for every request"},
 

@@ -128,6 +128,9 @@ struct nk_fs env_posix_fs(struct env_posix_fs *fs);
  * or NK_BUSY, if there was one. May be called on any thread. */
 void env_posix_fs_last_fault(struct env_posix_fs *fs, struct nk_text *out_text);
 
+/* Returns the descriptor of the root directory, which remains owned by `fs`. */
+int env_posix_fs_root(const struct env_posix_fs *fs);
+
 struct env_posix_lock;
 
 /* Locks the file `name`, such as "run/shardhost.lock", creating the file and its directory if

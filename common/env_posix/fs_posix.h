@@ -2,9 +2,6 @@
 
 #include "env_posix.h"
 
-/* Returns the descriptor of the root directory, which remains owned by `fs`. */
-int env_posix_fs_root(const struct env_posix_fs *fs);
-
 /* Returns the path with which `fs` was opened, for use in messages. */
 const char *env_posix_fs_root_name(const struct env_posix_fs *fs);
 

@@ -42,16 +42,17 @@
 #define IPC_PREFIX  "ipc://"
 
 static bool is_ipc(const char *address);
-static void record_socket_file(struct channel *channel, const char *address);
-static bool stat_socket_file(const char *address, struct stat *out_file);
+static char *resolve_endpoint(const char *address, int directory_fd);
+static void record_socket_file(struct channel *channel);
+static bool stat_socket_file(const char *endpoint, struct stat *out_file);
 static void set_options(const struct channel *channel, const char *address);
 static bool is_bound(const struct channel *channel);
 static void set_keys(const struct channel *channel, const char *address);
 static enum nk_err translate_error(const char *address, int error, struct nk_text *reason);
 
 enum nk_err channel_open(void *context, enum channel_kind kind, const char *address,
-                         const struct channel_keys *keys, struct channel **out_channel,
-                         struct nk_text *reason)
+                         int directory_fd, const struct channel_keys *keys,
+                         struct channel **out_channel, struct nk_text *reason)
 {
     static const int types[] = {
         [CHANNEL_ROUTER] = ZMQ_ROUTER,
@@ -70,16 +71,17 @@ enum nk_err channel_open(void *context, enum channel_kind kind, const char *addr
         nk_free(channel);
         return err;
     }
+    channel->address = nk_strdup(address);
+    channel->endpoint = resolve_endpoint(address, directory_fd);
     set_options(channel, address);
     set_keys(channel, address);
     int failed = 0;
     if (kind == CHANNEL_REQUEST_LINK) {
-        channel->address = nk_strdup(address);
         failed = !channel_open_monitor(context, channel, LINK_EVENTS);
     }
     if (failed == 0) {
-        failed = is_bound(channel) ? zmq_bind(channel->socket, address)
-                                   : zmq_connect(channel->socket, address);
+        failed = is_bound(channel) ? zmq_bind(channel->socket, channel->endpoint)
+                                   : zmq_connect(channel->socket, channel->endpoint);
     }
     if (failed != 0) {
         enum nk_err err = translate_error(address, errno, reason);
@@ -88,7 +90,7 @@ enum nk_err channel_open(void *context, enum channel_kind kind, const char *addr
     }
     channel->fd = zsock_fd(channel->socket);
     if (is_bound(channel)) {
-        record_socket_file(channel, address);
+        record_socket_file(channel);
     }
     *out_channel = channel;
     return NK_OK;
@@ -110,27 +112,28 @@ void channel_close(struct channel **channel)
     int failed = zmq_close((*channel)->socket);
     NK_ASSERT(failed == 0);
     nk_free((*channel)->address);
+    nk_free((*channel)->endpoint);
     nk_free(*channel);
     *channel = NULL;
 }
 
 /* This does not call zmq_unbind, because that would close existing connections. The old listener
  * keeps the inode of its deleted file allocated, so the inode number cannot be reused. */
-enum nk_err channel_rebind_if_deleted(struct channel *channel, const char *address,
-                                      bool *out_rebound, struct nk_text *reason)
+enum nk_err channel_rebind_if_deleted(struct channel *channel, bool *out_rebound,
+                                      struct nk_text *reason)
 {
     struct stat file;
     *out_rebound = false;
-    if (!is_ipc(address) ||
-        (stat_socket_file(address, &file) && file.st_dev == channel->file_device &&
+    if (!is_ipc(channel->address) ||
+        (stat_socket_file(channel->endpoint, &file) && file.st_dev == channel->file_device &&
          file.st_ino == channel->file_inode)) {
         return NK_OK;
     }
-    set_keys(channel, address);
-    if (zmq_bind(channel->socket, address) != 0) {
-        return translate_error(address, errno, reason);
+    set_keys(channel, channel->address);
+    if (zmq_bind(channel->socket, channel->endpoint) != 0) {
+        return translate_error(channel->address, errno, reason);
     }
-    record_socket_file(channel, address);
+    record_socket_file(channel);
     *out_rebound = true;
     return NK_OK;
 }
@@ -184,11 +187,11 @@ void channel_retry(struct channel *channel)
 {
     channel->failed = false;
     channel->key = (channel->key + 1) % nk_max_size(channel->keys->count, 1);
-    (void)zmq_disconnect(channel->socket, channel->address);
+    (void)zmq_disconnect(channel->socket, channel->endpoint);
     set_keys(channel, channel->address);
 
     /* The result is ignored, because ZeroMQ has already accepted this address once. */
-    (void)zmq_connect(channel->socket, channel->address);
+    (void)zmq_connect(channel->socket, channel->endpoint);
 }
 
 void channel_read_monitor(struct channel *channel)
@@ -212,7 +215,9 @@ enum nk_err channel_address(const struct channel *channel, const char *host, cha
     struct nk_text address;
     nk_text_init(&address, out_address, NK_ADDRESS_BYTES_MAX + 1);
     char *endpoint = zsock_last_endpoint(channel->socket);
-    if (host == NULL || is_ipc(endpoint)) {
+    if (is_ipc(endpoint)) {
+        nk_text_add(&address, channel->address);
+    } else if (host == NULL) {
         nk_text_add(&address, endpoint);
     } else {
         const char *port = strrchr(endpoint, ':');
@@ -229,19 +234,34 @@ static bool is_ipc(const char *address)
     return strncmp(address, IPC_PREFIX, strlen(IPC_PREFIX)) == 0;
 }
 
-static void record_socket_file(struct channel *channel, const char *address)
+/* Returns the endpoint that ZeroMQ must use for an address. The caller frees the result.
+ *
+ * A Unix socket path is limited to 107 bytes, and Linux has no variants of bind and connect that
+ * take a directory descriptor. The descriptor's entry in /proc has the same effect. */
+static char *resolve_endpoint(const char *address, int directory_fd)
+{
+    if (directory_fd == 0 || !is_ipc(address) || address[strlen(IPC_PREFIX)] == '/') {
+        return nk_strdup(address);
+    }
+    char endpoint[NK_ADDRESS_BYTES_MAX + 32];
+    (void)snprintf(endpoint, sizeof endpoint, IPC_PREFIX CHANNEL_FD_DIRECTORY "/%d/%s",
+                   directory_fd, address + strlen(IPC_PREFIX));
+    return nk_strdup(endpoint);
+}
+
+static void record_socket_file(struct channel *channel)
 {
     struct stat file;
-    if (stat_socket_file(address, &file)) {
+    if (stat_socket_file(channel->endpoint, &file)) {
         channel->file_device = file.st_dev;
         channel->file_inode = file.st_ino;
     }
 }
 
 /* Calls stat() on the socket file. Returns false if the address is not ipc:// or the call fails. */
-static bool stat_socket_file(const char *address, struct stat *out_file)
+static bool stat_socket_file(const char *endpoint, struct stat *out_file)
 {
-    return is_ipc(address) && stat(address + strlen(IPC_PREFIX), out_file) == 0;
+    return is_ipc(endpoint) && stat(endpoint + strlen(IPC_PREFIX), out_file) == 0;
 }
 
 static void set_options(const struct channel *channel, const char *address)

@@ -14,6 +14,9 @@
 #include "common/env/net.h"
 #include "common/secret/secret.h"
 
+/* The directory through which relative ipc:// paths are resolved. */
+#define CHANNEL_FD_DIRECTORY "/proc/self/fd"
+
 /* One key pair per line of the cluster secret. If there are any keys, TCP connections use CURVE.
  * Unix sockets rely on file permissions instead. */
 struct channel_keys {
@@ -54,8 +57,11 @@ struct channel {
     bool connected;
     const struct channel_keys *keys;
 
-    /* The remote address of a request link, or NULL. */
+    /* The address with which the channel was opened. */
     char *address;
+
+    /* The form of `address` that is passed to ZeroMQ. It is valid only in this process. */
+    char *endpoint;
 
     /* The index of the key pair in use. */
     size_t key;
@@ -78,19 +84,20 @@ struct channel {
     struct nk_list closed_link;
 };
 
-/* Binds or starts connecting, depending on `kind`. Returns NK_INVALID for an unusable address,
- * NK_CONFLICT if the address is in use, NK_BUSY if sockets or descriptors are exhausted, or NK_IO.
- * On failure, appends an explanation to `reason`. */
+/* Binds or starts connecting, depending on `kind`. Unless `directory_fd` is 0, a relative ipc://
+ * path is resolved in that directory, which must remain open until the context is terminated.
+ *
+ * Returns NK_INVALID for an unusable address, NK_CONFLICT if the address is in use, NK_BUSY if
+ * sockets or descriptors are exhausted, or NK_IO. On failure, appends the cause to `reason`. */
 NK_MUST_CHECK enum nk_err channel_open(void *context, enum channel_kind kind, const char *address,
-                                       const struct channel_keys *keys,
+                                       int directory_fd, const struct channel_keys *keys,
                                        struct channel **out_channel, struct nk_text *reason);
 void channel_close(struct channel **channel);
 
 /* Rebinds an ipc channel if its socket file was deleted or replaced, and sets *out_rebound if it
- * did. Existing connections are unaffected. `address` must come from channel_address. Returns the
- * same errors as channel_open. */
-NK_MUST_CHECK enum nk_err channel_rebind_if_deleted(struct channel *channel, const char *address,
-                                                    bool *out_rebound, struct nk_text *reason);
+ * did. Existing connections are unaffected. Returns the same errors as channel_open. */
+NK_MUST_CHECK enum nk_err channel_rebind_if_deleted(struct channel *channel, bool *out_rebound,
+                                                    struct nk_text *reason);
 
 /* Binds the channel to an additional "tcp://host:port" address. Port 0 selects a free port. Returns
  * the same errors as channel_open. */

@@ -25,6 +25,11 @@ struct env_zmq_options {
     const char *bus_bind;
     const char *publish_bind;
 
+    /* The directory in which relative ipc:// paths are resolved, both for binding and for links.
+     * Its length does not count toward the limit on Unix socket paths. The descriptor is borrowed
+     * until env_zmq_close. 0 selects the working directory. */
+    int ipc_directory_fd;
+
     /* If not NULL, replaces the host in advertised addresses. */
     const char *advertise_host;
 

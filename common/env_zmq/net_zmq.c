@@ -54,6 +54,9 @@ struct env_zmq {
     void *context;
     int epoll_fd;
 
+    /* See env_zmq_options.ipc_directory_fd. */
+    int directory_fd;
+
     /* `router` and `publisher` are NULL if they are disabled. */
     struct channel *router;
     struct channel *publisher;
@@ -144,6 +147,7 @@ enum nk_err env_zmq_open(const struct env_zmq_options *options, struct env_zmq *
                          struct nk_text *reason)
 {
     struct env_zmq *zmq = nk_alloc_zero(1, sizeof *zmq);
+    zmq->directory_fd = options->ipc_directory_fd;
     nk_list_init(&zmq->closed_links);
     nk_list_init(&zmq->hot);
     nk_list_init(&zmq->callers);
@@ -167,6 +171,13 @@ enum nk_err env_zmq_open(const struct env_zmq_options *options, struct env_zmq *
     if (err == NK_OK) {
         int failed = zmq_ctx_set(zmq->context, ZMQ_MAX_SOCKETS, (int)NK_PEERS_MAX + 2);
         NK_ASSERT(failed == 0);
+    }
+
+    /* Without this check, a link would retry forever and never report the cause. */
+    if (err == NK_OK && zmq->directory_fd != 0 && access(CHANNEL_FD_DIRECTORY, F_OK) != 0) {
+        nk_text_printf(reason, "cannot access " CHANNEL_FD_DIRECTORY ": %s; mount /proc",
+                       zmq_strerror(errno));
+        err = NK_INVALID;
     }
     if (err == NK_OK && options->bus_bind != NULL) {
         err = open_bound(zmq, CHANNEL_ROUTER, options->bus_bind, options->advertise_host, reason);
@@ -222,10 +233,10 @@ enum nk_err env_zmq_rebind_deleted(struct env_zmq *zmq, bool *out_rebound, struc
     bool publisher = false;
     enum nk_err err = NK_OK;
     if (zmq->router != NULL) {
-        err = channel_rebind_if_deleted(zmq->router, zmq->bus_address, &router, reason);
+        err = channel_rebind_if_deleted(zmq->router, &router, reason);
     }
     if (err == NK_OK && zmq->publisher != NULL) {
-        err = channel_rebind_if_deleted(zmq->publisher, zmq->publish_address, &publisher, reason);
+        err = channel_rebind_if_deleted(zmq->publisher, &publisher, reason);
     }
     *out_rebound = router || publisher;
     return err;
@@ -280,7 +291,7 @@ static enum nk_err net_open(void *ctx, const char *address, enum nk_link_kind ki
     }
     enum nk_err err = channel_open(
         zmq->context, kind == NK_LINK_REQUEST ? CHANNEL_REQUEST_LINK : CHANNEL_SUBSCRIBE_LINK,
-        address, &zmq->keys, &channel, &reason);
+        address, zmq->directory_fd, &zmq->keys, &channel, &reason);
     if (err != NK_OK) {
         return err;
     }
@@ -439,7 +450,8 @@ static enum nk_err open_bound(struct env_zmq *zmq, enum channel_kind kind, const
 {
     bool router = kind == CHANNEL_ROUTER;
     struct channel **channel = router ? &zmq->router : &zmq->publisher;
-    enum nk_err err = channel_open(zmq->context, kind, address, &zmq->keys, channel, reason);
+    enum nk_err err =
+        channel_open(zmq->context, kind, address, zmq->directory_fd, &zmq->keys, channel, reason);
     if (err != NK_OK) {
         return err;
     }

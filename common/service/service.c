@@ -3,7 +3,8 @@
 void nk_service_bus_address(const struct nk_config *config, const char *role,
                             struct nk_text *out_address)
 {
-    nk_text_printf(out_address, "ipc://%s/run/%s.bus", config->data_dir, role);
+    (void)config;
+    nk_text_printf(out_address, "ipc://run/%s.bus", role);
 }
 
 void nk_service_log_loopback_only(const struct nk_service_context *context, const char *role)

@@ -906,6 +906,7 @@ static void release_request(struct gateway *gateway, struct gateway_request *req
     if (atomic_load(&request->progress) == GATEWAY_PROGRESS_CANCELED) {
         request->err = NK_CANCELLED;
         request->response = nk_bytes_of(NULL, 0);
+        request->long_text = NULL;
         struct nk_text text;
         nk_text_init(&text, request->text, sizeof request->text);
         nk_text_add(&text, "the client canceled the request");

@@ -467,8 +467,8 @@ static void save_bus_port(struct process *process)
 static enum nk_err open_bus(struct process *process, struct nk_text *reason)
 {
     const struct nk_config *config = process->base.config;
-    char bus[NK_PATH_BYTES_MAX];
-    char publish[NK_PATH_BYTES_MAX];
+    char bus[ADDRESS_BYTES];
+    char publish[ADDRESS_BYTES];
     struct nk_text bus_text;
     struct nk_text publish_text;
     nk_text_init(&bus_text, bus, sizeof bus);
@@ -486,6 +486,7 @@ static enum nk_err open_bus(struct process *process, struct nk_text *reason)
     struct env_zmq_options options = {
         .bus_bind = process->program->has_bus ? bus : NULL,
         .publish_bind = process->program->publishes ? publish : NULL,
+        .ipc_directory_fd = env_posix_fs_root(process->base.fs),
         .node_host_count = hosts.count,
         .node_port =
             (uint16_t)(config->bus.port > 0 ? config->bus.port + process->program->bus_port_offset

@@ -45,7 +45,7 @@ static const struct nk_role_ops *const roles[] = {&gateway_role_ops, &shardhost_
                                                   &gossip_role_ops};
 
 /* The configured gossip address and two other peers. */
-static const char *const peers[] = {"ipc://memory/run/gossip.bus", SIM_CLUSTER_TEST "a",
+static const char *const peers[] = {"ipc://run/gossip.bus", SIM_CLUSTER_TEST "a",
                                     SIM_CLUSTER_TEST "b"};
 
 /* The outstanding requests with one ID. */

@@ -1,13 +1,15 @@
 #include "services/admin/backup/locations.h"
 
+#include "common/base/limits.h"
 #include "common/base/map.h"
 
 #include <stdio.h>
 
-/* Bounds the size of the admin state. The oldest records are dropped first. */
-#define RECORDS_MAX   ((size_t)256)
+/* These limits bound the size of the admin state. The oldest records are dropped first. */
+#define RECORDS_MAX              ((size_t)256)
+#define TOTAL_LOCATION_BYTES_MAX ((size_t)(64 * NK_KIB))
 
-#define LOCATION_SIZE ((size_t)256)
+#define LOCATION_SIZE            NK_PATH_BYTES_MAX
 
 static void format_own_location(const struct admin *admin, char out[LOCATION_SIZE])
 {
@@ -57,6 +59,15 @@ static size_t find_backup(Norikv__V1__Backup *const *backups, size_t count, cons
     return index;
 }
 
+static bool exceeds_record_limits(const Norikv__Internal__V1__AdminState *state)
+{
+    size_t bytes = 0;
+    for (size_t i = 0; i < state->n_located_backups; i++) {
+        bytes += strlen(state->located_backups[i]->location);
+    }
+    return state->n_located_backups > RECORDS_MAX || bytes > TOTAL_LOCATION_BYTES_MAX;
+}
+
 void locations_add(struct admin *admin, const Norikv__Internal__V1__JobRecord *entry,
                    const char *cluster_id)
 {
@@ -75,7 +86,7 @@ void locations_add(struct admin *admin, const Norikv__Internal__V1__JobRecord *e
     backup.began_ms = operation->created_ms;
     backup.location = location;
     message_append(&state->located_backups, &state->n_located_backups, message_copy(&backup.base));
-    if (state->n_located_backups > RECORDS_MAX) {
+    while (exceeds_record_limits(state)) {
         message_remove(&state->located_backups, &state->n_located_backups, 0);
     }
     (void)system_record_save(admin->state);

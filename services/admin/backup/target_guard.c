@@ -32,7 +32,7 @@
 #define ABANDONED_MAX            ((size_t)128)
 #define ABANDONED_MAX_FOR_PROBES ((size_t)32)
 
-#define REASON_SIZE              ((size_t)384)
+#define REASON_SIZE              ((size_t)1024)
 
 enum method { METHOD_PUT, METHOD_GET, METHOD_REMOVE, METHOD_LIST };
 

@@ -8,7 +8,7 @@
 #include "common/base/backoff.h"
 #include "common/base/units.h"
 
-#define TEXT_BYTES_MAX       1024
+#define TEXT_BYTES_MAX       2048
 
 /* The default timeout is long enough for an admin failover. */
 #define TIMEOUT_MS           ((uint64_t)30000)
@@ -114,7 +114,7 @@ static void print_result(struct ctl_admin *command, const Norikv__V1__Operation 
                      operation->id, operation->id);
     }
     if (failed) {
-        char text[1024];
+        char text[TEXT_BYTES_MAX];
         (void)snprintf(text, sizeof text, "%s%s",
                        command->is_cancellation ? "the operation has already finished: " : "",
                        operation->message);

@@ -17,7 +17,7 @@
 #define CLIENT_BACKOFF_MAX_MS   ((uint64_t)500)
 
 /* The size of a buffer for the error message of a call. */
-#define CLIENT_ERROR_BYTES_MAX  1024
+#define CLIENT_ERROR_BYTES_MAX  2048
 
 struct client_node {
     /* The HOST:PORT of a gateway. */

@@ -10,8 +10,8 @@
 #define STATE(name)     NORIKV__V1__OPERATION__STATE__##name
 #define SHARD_OP(name)  NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
 
-/* The buffer size for error messages and operation results, in bytes. */
-#define ADMIN_TEXT_SIZE ((size_t)512)
+/* The buffer size for error messages and operation results, in bytes. Two paths must fit. */
+#define ADMIN_TEXT_SIZE ((size_t)2048)
 
 /* Holds the shared services and one pointer per module. Only admin.c writes these fields. */
 struct admin {

@@ -6,6 +6,9 @@
 #include "common/base/utf8.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 
+/* gRPC clients accept 8 KiB of trailers, and percent-encoding can triple the size of a message. */
+#define LONG_TEXT_BYTES_MAX  ((size_t)2048)
+
 #define CALLS_MAX            ((size_t)64)
 #define REQUEST_BYTES_MAX    ((size_t)(16 * NK_KIB))
 
@@ -16,6 +19,9 @@ struct admin_proxy {
     struct admin_proxy_options options;
     struct nk_prng prng;
     size_t count;
+
+    /* The storage for `long_text` of the request that is being completed. */
+    char long_text[LONG_TEXT_BYTES_MAX];
 };
 
 struct admin_call {
@@ -47,6 +53,13 @@ static void complete_request(struct admin_proxy *proxy, struct gateway_request *
     nk_text_init(&text, request->text, sizeof request->text);
     nk_text_add(&text, message);
     nk_utf8_sanitize(request->text);
+    request->long_text = NULL;
+    if (err != NK_OK && text.truncated) {
+        nk_text_init(&text, proxy->long_text, sizeof proxy->long_text);
+        nk_text_add(&text, message);
+        nk_utf8_sanitize(proxy->long_text);
+        request->long_text = proxy->long_text;
+    }
     request->err = err;
     proxy->options.completed(proxy->options.ctx, request);
 }

@@ -50,6 +50,9 @@ struct call {
     /* Owns the bytes of request.message if they had to be copied. */
     grpc_slice message;
     grpc_byte_buffer *response;
+
+    /* A copy of request.long_text, or NULL. */
+    char *long_text;
     grpc_metadata hint;
     bool has_hint;
 
@@ -226,6 +229,8 @@ static void call_done(struct gateway_request *request)
     }
     if (request->err == NK_OK) {
         call->response = rpc_copy_to_buffer(request->response);
+    } else if (request->long_text != NULL) {
+        call->long_text = nk_strdup(request->long_text);
     }
     struct rpc_unary *unary = &call->incoming.endpoint->frontend->unary;
     if (nk_mpsc_push(&unary->responses, &call->response_node)) {
@@ -250,7 +255,8 @@ static void send_response(struct call *call)
     if (request->err == NK_OK) {
         rpc_batch_send_message(&batch, call->response);
     } else {
-        text = grpc_slice_from_copied_string(request->text);
+        text = grpc_slice_from_copied_string(call->long_text != NULL ? call->long_text
+                                                                     : request->text);
     }
     grpc_metadata *trailer = NULL;
     if (request->leader_hint[0] != '\0') {
@@ -352,6 +358,8 @@ static void call_release_if_done(struct call *call)
 
 static void call_recycle(struct gateway_grpc *frontend, struct call *call)
 {
+    nk_free(call->long_text);
+    call->long_text = NULL;
     if (frontend->unary.free_count >= FREE_CALLS_MAX) {
         nk_free(call);
         return;

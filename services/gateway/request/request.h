@@ -54,6 +54,10 @@ struct gateway_request {
     char text[GATEWAY_TEXT_BYTES_MAX];
     struct nk_bytes response;
 
+    /* The complete message if an admin error does not fit in `text`, for example because it
+     * contains a long path. Otherwise NULL. */
+    const char *long_text;
+
     /* Set if a batch has succeeded although some of its operations timed out or found no leader. */
     bool partly_unavailable;
 

@@ -41,9 +41,6 @@ void sim_nodes_share_gossip(struct sim_world *world)
     world->shared_gossip = true;
     for (size_t i = 0; i < sim_process_count(world); i++) {
         struct sim_process *process = sim_process_at(world, i);
-
-        /* A process derives the address of the gossip process from its data directory. */
-        process->node->config.data_dir = world->nodes[0].data_dir;
         process->env.udp = (struct nk_udp){0};
         process->net.bus_port = 0;
 

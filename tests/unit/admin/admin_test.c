@@ -46,7 +46,7 @@ static void close_admin(struct fixture *fixture)
 static void publish_state(struct fixture *fixture, uint64_t sequence, uint8_t id,
                           uint32_t total_shards)
 {
-    nk_peer gossip = fake_env_link(&fixture->fake, "ipc:///data/run/gossip.bus");
+    nk_peer gossip = fake_env_link(&fixture->fake, "ipc://run/gossip.bus");
     cr_assert_not_null(gossip);
     Norikv__Internal__V1__Registered response = NORIKV__INTERNAL__V1__REGISTERED__INIT;
     response.incarnation = fixture->fake.context.incarnation;
@@ -201,7 +201,7 @@ Test(admin_role, exits_if_a_duplicate_process_is_registered)
     response.incarnation = fixture.fake.context.incarnation;
     response.lease_ms = 3000;
     response.err = NK_CONFLICT;
-    fake_env_deliver(ops, fixture.role, fake_env_link(&fixture.fake, "ipc:///data/run/gossip.bus"),
+    fake_env_deliver(ops, fixture.role, fake_env_link(&fixture.fake, "ipc://run/gossip.bus"),
                      NK_FRAME_REGISTERED, &response.base);
     cr_expect_eq(ops->fault(fixture.role, &reason), NK_CONFLICT);
     cr_expect_not_null(strstr(memory, "another process"));

@@ -58,7 +58,7 @@ static void announce_cluster(struct fixture *fixture, uint32_t admin_version)
     (void)update_builder_shard(builder, 0, 1, "n2");
     struct nk_buf packed = {0};
     nk_pack(&builder->message.base, &packed);
-    nk_peer gossip = fake_env_link(&fixture->fake, "ipc:///data/run/gossip.bus");
+    nk_peer gossip = fake_env_link(&fixture->fake, "ipc://run/gossip.bus");
     cr_assert(nk_gossip_client_receive(fixture->member, gossip, NK_FRAME_STATE_UPDATE,
                                        nk_buf_bytes(&packed)));
     nk_buf_deinit(&packed);

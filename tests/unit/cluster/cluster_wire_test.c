@@ -52,7 +52,7 @@ static struct nk_cluster_member valid_member(void)
         .node_id = "n1",
         .role = "gateway",
         .incarnation = 77,
-        .bus_address = "ipc:///d/run/gateway.bus",
+        .bus_address = "ipc://run/gateway.bus",
         .rpc_address = "127.0.0.1:7447",
         .http_address = "[::1]:8080",
         .state = NK_MEMBER_SUSPECT,

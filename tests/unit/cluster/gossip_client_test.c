@@ -14,7 +14,7 @@
 
 TestSuite(gossip_client, .timeout = 10);
 
-#define GOSSIP   "ipc:///data/run/gossip.bus"
+#define GOSSIP   "ipc://run/gossip.bus"
 #define LEASE_MS ((uint32_t)3000)
 
 /* Short aliases for the protobuf-c message types. */
@@ -47,7 +47,7 @@ static void set_up(struct fixture *fixture, const char *role)
     norikv__internal__v1__registered__init(&fixture->response);
     fixture->response.incarnation = 1000;
     fixture->response.lease_ms = LEASE_MS;
-    fixture->response.publish_address = (char *)"ipc:///data/run/gossip.bus.out";
+    fixture->response.publish_address = (char *)"ipc://run/gossip.bus.out";
     fixture->response.publisher = 50;
 }
 
@@ -338,7 +338,7 @@ Test(gossip_client, uses_tcp_addresses_with_remote_gossip)
     cr_expect(receive_from(&fixture, gossip, NK_FRAME_REGISTERED, &fixture.response.base));
     struct update_builder *builder = update_builder_new(fixture.response.publisher, 1, 100, true);
     (void)update_builder_member(builder, "n2", "shardhost");
-    builder->members[0].bus_address = (char *)"ipc:///data/run/shardhost.bus";
+    builder->members[0].bus_address = (char *)"ipc://run/shardhost.bus";
     builder->members[0].bus_port = 6000;
     cr_expect(receive_from(&fixture, gossip, NK_FRAME_STATE_UPDATE, &builder->message.base));
     nk_free(builder);
@@ -751,7 +751,7 @@ Test(gossip_client, resubscribes_when_the_publish_address_changes)
     fixture.response.publish_address = (char *)"tcp://g:9";
     respond(&fixture, NK_OK);
     cr_expect_neq(fake_env_link(&fixture.fake, "tcp://g:9"), 0);
-    cr_expect_eq(fake_env_link(&fixture.fake, "ipc:///data/run/gossip.bus.out"), 0);
+    cr_expect_eq(fake_env_link(&fixture.fake, "ipc://run/gossip.bus.out"), 0);
     size_t links = fake_env_link_count(&fixture.fake);
     respond(&fixture, NK_OK);
 

@@ -231,7 +231,7 @@ Test(rpc_link, does_not_reopen_a_silent_unix_socket)
 {
     struct fixture fixture;
     open_client(&fixture);
-    set_address(&fixture, "ipc:///data/run/shardhost.bus");
+    set_address(&fixture, "ipc://run/shardhost.bus");
     cr_expect_eq(receive_frame(&fixture, 7, 1), NK_RPC_FRAME_FIRST);
     nk_peer peer = fixture.link->peer;
     fixture.fake.now_us += 100000;

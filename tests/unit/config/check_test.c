@@ -114,21 +114,20 @@ Test(config_check, flag_can_resolve_conflict_in_file)
 
 Test(config_check, limits_data_dir_length)
 {
-    char path[100] = "/";
+    char path[800] = "/";
     memset(path + 1, 'd', sizeof path - 1);
-    path[88] = '\0';
+    path[768] = '\0';
     const char *const flags[] = {"--node-id=n", "--data-dir", path, NULL};
     struct loading fits = {.flags = flags};
     loading_run(&fits);
     cr_expect_eq(fits.err, NK_OK, "%s", fits.error.text);
     loading_end(&fits);
-    path[88] = 'd';
-    path[89] = '\0';
+    path[768] = 'd';
+    path[769] = '\0';
     struct loading too_long = {.flags = flags};
     loading_run(&too_long);
     cr_expect_eq(too_long.err, NK_INVALID);
-    cr_expect_not_null(strstr(too_long.error.text, "flag --data-dir: \"/ddd"));
-    cr_expect_not_null(strstr(too_long.error.text, "is too long for data_dir"));
-    cr_expect_not_null(strstr(too_long.error.text, "at most 88 bytes"));
+    cr_expect_not_null(strstr(too_long.error.text, "flag --data-dir: data_dir: \"/ddd"));
+    cr_expect_not_null(strstr(too_long.error.text, "from 1 to 768 bytes"));
     loading_end(&too_long);
 }

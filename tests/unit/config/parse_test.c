@@ -236,14 +236,14 @@ Test(config_parse, url_settings_are_described_as_urls)
 {
     static const struct invalid_case cases[] = {
         {"backup: {target: \"a\\x01\"}\n", "n.yaml:3: backup.target: \"a\\x01\" is invalid; it "
-                                           "must be a path or a URL, from 1 to 512 "
+                                           "must be a path or a URL, from 1 to 768 "
                                            "bytes of UTF-8 without control characters"},
         {"backup: {s3: {endpoint: \"a\\x01\"}}\n",
          "n.yaml:3: backup.s3.endpoint: \"a\\x01\" is invalid; it must be a URL, from 1 to 255 "
          "bytes of UTF-8 without control characters"},
         {"telemetry: {otlp: {endpoint: \"a\\x01\"}}\n",
          "n.yaml:3: telemetry.otlp.endpoint: \"a\\x01\" is invalid; it must be a URL, from 0 to "
-         "512 "
+         "768 "
          "bytes of UTF-8 without control characters"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {

@@ -132,7 +132,7 @@ static void greet(struct fixture *fixture, uint64_t incarnation)
 /* Delivers a gossip snapshot that lists one shardhost and shard 0. */
 static void deliver_snapshot(struct fixture *fixture, uint64_t incarnation, uint32_t total_shards)
 {
-    nk_peer gossip = fake_env_link(&fixture->fake, "ipc:///data/run/gossip.bus");
+    nk_peer gossip = fake_env_link(&fixture->fake, "ipc://run/gossip.bus");
     cr_assert_not_null(gossip);
     Norikv__Internal__V1__Registered registered = NORIKV__INTERNAL__V1__REGISTERED__INIT;
     registered.incarnation = fixture->fake.context.incarnation;

@@ -230,7 +230,7 @@ static void register_shardhost(const struct node *owner, const struct node *regi
     member.node_id = text(owner->node_id);
     member.role = text("shardhost");
     member.incarnation = owner->shardhost;
-    member.bus_address = text("ipc:///data/run/shardhost.bus");
+    member.bus_address = text("ipc://run/shardhost.bus");
     member.bus_port = 9001;
     member.store = owner->data;
     member.cluster_id =
@@ -382,7 +382,7 @@ Test(gossip_nodes, publishes_reachable_addresses_on_every_node)
         for (size_t j = 0; j < NODES; j++) {
             const Norikv__Internal__V1__Member *member =
                 shardhost_in(&cluster->nodes[i], cluster->nodes[j].node_id);
-            char address[32] = "ipc:///data/run/shardhost.bus";
+            char address[32] = "ipc://run/shardhost.bus";
             if (i != j) {
                 (void)snprintf(address, sizeof address, "tcp://10.0.0.%zu:9001", j + 1);
             }

@@ -196,7 +196,7 @@ Test(gossip_wire, encodes_registration_responses)
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct gossip_wire_registered registered = {
             .incarnation = 9,
-            .publish_address = "ipc:///d/run/gossip.bus.out",
+            .publish_address = "ipc://run/gossip.bus.out",
             .publisher = 50,
             .sequence = 12,
             .err = cases[i].err,
@@ -214,7 +214,7 @@ Test(gossip_wire, encodes_registration_responses)
         cr_assert_not_null(message);
         cr_expect_eq(message->incarnation, 9);
         cr_expect_eq(message->lease_ms, GOSSIP_LEASE_MS);
-        cr_expect_str_eq(message->publish_address, "ipc:///d/run/gossip.bus.out");
+        cr_expect_str_eq(message->publish_address, "ipc://run/gossip.bus.out");
         cr_expect_eq(message->publisher, 50);
         cr_expect_eq(message->sequence, 12);
         cr_expect_eq(message->err, (uint32_t)cases[i].err, "case %zu", i);
@@ -230,7 +230,7 @@ Test(gossip_wire, saved_member_round_trips)
         .node_id = "n1",
         .role = "shardhost",
         .incarnation = 9,
-        .bus_address = "ipc:///d/run/shardhost.bus",
+        .bus_address = "ipc://run/shardhost.bus",
         .state = NK_MEMBER_ALIVE,
         .total_shards = 16,
         .cluster_id = {1},

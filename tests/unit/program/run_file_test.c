@@ -26,7 +26,7 @@ static struct sim_fs *with_leftovers(void)
 
 static enum nk_err write_gossip(const struct nk_fs *fs)
 {
-    return program_run_file_write(fs, "gossip", "node-0", &gossip, "ipc:///d/run/gossip.bus");
+    return program_run_file_write(fs, "gossip", "node-0", &gossip, "ipc://run/gossip.bus");
 }
 
 Test(program_run_file, round_trips)
@@ -59,7 +59,7 @@ Test(program_run_file, has_expected_json_fields)
     cr_expect_str_eq((const char *)contents.data,
                      "{\"role\":\"gossip\",\"node_id\":\"node-0\",\"version\":\"" NK_BUILD_VERSION
                      "\",\"pid\":4711,\"rpc_addr\":\"\",\"http_addr\":\"[::1]:8080\","
-                     "\"bus_addr\":\"ipc:///d/run/gossip.bus\"}\n");
+                     "\"bus_addr\":\"ipc://run/gossip.bus\"}\n");
     nk_buf_deinit(&contents);
     sim_fs_free(&sim);
 }

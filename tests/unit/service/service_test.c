@@ -5,7 +5,7 @@
 
 TestSuite(service, .timeout = 10);
 
-Test(service, bus_address_is_under_the_data_directory)
+Test(service, bus_address_is_relative_to_the_data_directory)
 {
     struct nk_config config;
     nk_config_defaults(&config);
@@ -14,5 +14,5 @@ Test(service, bus_address_is_under_the_data_directory)
     struct nk_text address;
     nk_text_init(&address, memory, sizeof memory);
     nk_service_bus_address(&config, "gossip", &address);
-    cr_expect_str_eq(memory, "ipc:///var/lib/norikv/run/gossip.bus");
+    cr_expect_str_eq(memory, "ipc://run/gossip.bus");
 }

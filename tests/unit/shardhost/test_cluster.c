@@ -33,7 +33,7 @@ static void address_of(size_t at, char out[24])
 
 void test_cluster_gossip_subset(struct test_host *node, size_t count, const char *system_leader)
 {
-    nk_peer gossip = fake_env_link(&node->fake, "ipc:///data/run/gossip.bus");
+    nk_peer gossip = fake_env_link(&node->fake, "ipc://run/gossip.bus");
     Norikv__Internal__V1__Registered registered = NORIKV__INTERNAL__V1__REGISTERED__INIT;
     registered.incarnation = node->fake.context.incarnation;
     registered.lease_ms = 600000;
@@ -248,7 +248,7 @@ static void send_gossip(struct test_cluster *cluster, size_t to,
         update.shards = shards;
         update.n_shards = 1;
     }
-    fake_env_deliver(ops, node->role, fake_env_link(&node->fake, "ipc:///data/run/gossip.bus"),
+    fake_env_deliver(ops, node->role, fake_env_link(&node->fake, "ipc://run/gossip.bus"),
                      NK_FRAME_STATE_UPDATE, &update.base);
 }
 

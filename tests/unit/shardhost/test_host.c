@@ -190,7 +190,7 @@ void test_host_restart(struct test_host *node)
 
 void test_host_register(struct test_host *node)
 {
-    nk_peer link = fake_env_link(&node->fake, "ipc:///data/run/gossip.bus");
+    nk_peer link = fake_env_link(&node->fake, "ipc://run/gossip.bus");
     cr_assert_not_null(link);
     Norikv__Internal__V1__Registered registered;
     norikv__internal__v1__registered__init(&registered);

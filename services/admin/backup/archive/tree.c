@@ -30,7 +30,7 @@ struct archive_tree {
 
     /* The result and the error message of the last read of an object. */
     enum nk_err err;
-    char reason[256];
+    char reason[1024];
 };
 
 /* ---- The file system ---- */

@@ -36,7 +36,7 @@ static void print_list(const Norikv__V1__ListOperationsResponse *list)
     for (size_t i = 0; i < list->n_operations; i++) {
         const Norikv__V1__Operation *operation = list->operations[i];
         char cell[CTL_CELL_SIZE];
-        char progress[640];
+        char progress[2048];
         (void)snprintf(progress, sizeof progress, "%s, %" PRIu64 " of %" PRIu64 "%s%s",
                        operation->step, operation->done, operation->total,
                        operation->retry_reason[0] != '\0' ? "; retrying: " : "",

@@ -106,8 +106,8 @@ static void send_gossip_update(struct test_host *node, uint64_t number,
     update->sequence = number;
     update->epoch = 100 + number;
     fake_env_deliver(&shardhost_role_ops, node->role,
-                     fake_env_link(&node->fake, "ipc:///data/run/gossip.bus"),
-                     NK_FRAME_STATE_UPDATE, &update->base);
+                     fake_env_link(&node->fake, "ipc://run/gossip.bus"), NK_FRAME_STATE_UPDATE,
+                     &update->base);
 }
 
 /* Makes gossip report a shard that has no replica on any of the test's hosts. */

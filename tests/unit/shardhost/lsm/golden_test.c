@@ -120,7 +120,7 @@ static void write_database(struct rig *rig)
 static void read_golden(const char *version, const char *variant, const char *name,
                         struct nk_buf *out)
 {
-    char path[512];
+    char path[sizeof GOLDEN_DIRECTORY + 128];
     (void)snprintf(path, sizeof path, "%s/%s/%s/%s", GOLDEN_DIRECTORY, version, variant, name);
     FILE *file = fopen(path, "rb");
     cr_assert_not_null(file, "%s", path);

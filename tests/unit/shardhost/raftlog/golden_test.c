@@ -140,7 +140,7 @@ static void write_log(struct sim_fs *sim)
 static void load_golden(struct sim_fs *sim)
 {
     for (size_t i = 0; i < NK_COUNT_OF(names); i++) {
-        char path[512];
+        char path[sizeof GOLDEN_DIRECTORY + 128];
         (void)snprintf(path, sizeof path, "%s/v3/%s", GOLDEN_DIRECTORY, names[i]);
         FILE *file = fopen(path, "rb");
         cr_assert_not_null(file, "%s", path);

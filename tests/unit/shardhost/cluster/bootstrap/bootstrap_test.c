@@ -97,8 +97,8 @@ Test(shardhost_bootstrap, empty_store_does_not_bootstrap_while_gossip_belongs_to
         update.members = members;
         update.n_members = 1;
         fake_env_deliver(&shardhost_role_ops, node.role,
-                         fake_env_link(&node.fake, "ipc:///data/run/gossip.bus"),
-                         NK_FRAME_STATE_UPDATE, &update.base);
+                         fake_env_link(&node.fake, "ipc://run/gossip.bus"), NK_FRAME_STATE_UPDATE,
+                         &update.base);
         test_host_settle(&node);
         fake_env_advance(&node.fake, 20000);
         test_host_settle(&node);

@@ -28,7 +28,7 @@ static void append(void *ctx, struct nk_bytes text)
 
 static void read_golden(const char *compression, const char *name, struct nk_buf *out)
 {
-    char path[512];
+    char path[sizeof GOLDEN_DIRECTORY + 128];
     (void)snprintf(path, sizeof path, "%s/v2/%s/%s", GOLDEN_DIRECTORY, compression, name);
     FILE *file = fopen(path, "rb");
     cr_assert_not_null(file, "%s", path);
