@@ -144,7 +144,7 @@ class Shell:
         """Returns the exit status and the output of a command."""
         self.count += 1
         path = self.directory / f"command-{self.count}.log"
-        print(f"eval {shlex.quote(command)} </dev/null >{path} 2>&1; echo $?",
+        print(f"eval {shlex.quote(command)} </dev/null >{shlex.quote(str(path))} 2>&1; echo $?",
               file=self.process.stdin, flush=True)
         if not select.select([self.process.stdout], [], [], harness.TIMEOUT_S)[0]:
             raise harness.WaitTimeout(f"the command did not finish: {command}")

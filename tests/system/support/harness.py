@@ -548,7 +548,6 @@ class Role(Process):
 
 
 _processes = []
-_symlinks = []
 
 
 @atexit.register
@@ -558,8 +557,6 @@ def _kill_all_processes():
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.process.pid, signal.SIGKILL)
         process.kill_leftovers()
-    for symlink in _symlinks:
-        symlink.unlink(missing_ok=True)
 
 
 def work_directory():
@@ -568,20 +565,12 @@ def work_directory():
 
 
 def make_directory(name):
-    """Creates an empty directory under WORK, which is preserved if a test fails. Returns a short
-    symbolic link to it, because the length of Unix socket paths is limited."""
+    """Creates an empty directory under WORK, which is preserved if a test fails."""
     directory = work_directory() / name
     # A failed run with the same PID may have left the directory behind.
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True)
-    # PIDs are not unique across the namespaces that podman.py creates, so use the outer PID.
-    pid = os.environ.get("NK_OUTER_PID", os.getpid())
-    symlink = pathlib.Path(f"/tmp/norikv-{pid}-{len(_symlinks)}")
-    # A killed run with the same PID may have left the link behind.
-    symlink.unlink(missing_ok=True)
-    symlink.symlink_to(directory)
-    _symlinks.append(symlink)
-    return symlink
+    return directory
 
 
 class NodeTest(unittest.TestCase):

@@ -42,4 +42,4 @@ def options(build):
     # Some tests run the binaries as a different user.
     os.chmod(file.name, 0o644)
     os.replace(file.name, path)
-    return f"suppressions={path}:" + os.environ.get("TSAN_OPTIONS", "")
+    return f'suppressions="{path}":' + os.environ.get("TSAN_OPTIONS", "")
