@@ -15,7 +15,7 @@ static const char snapshot_help[] =
     "Back up a single shard. The resulting snapshot can be listed, verified, restored and\n"
     "deleted like any other backup.\n"
     "\n" CTL_ADDRESS_HELP "  --timeout TIME    how long to wait for the snapshot; default "
-                          "1h\n" CTL_JSON_HELP CTL_CREDENTIALS_HELP "\n"
+    "1h\n" CTL_JSON_HELP CTL_CREDENTIALS_HELP "\n"
     "Exit status: 0 if the snapshot is durable; 1 if it failed; 2 on any other error.\n"
     "\n"
     "Examples:\n"

@@ -276,7 +276,7 @@ enum ctl_exit ctl_move(int argc, char **argv)
         "If the command is interrupted, run it again to resume the move. Unless you do so, the\n"
         "shard remains on the nodes that currently host it.\n"
         "\n" CTL_ADDRESS_HELP "  --timeout TIME    how long to wait for the move; default "
-                              "1h\n" CTL_JSON_HELP CTL_CREDENTIALS_HELP "\n"
+        "1h\n" CTL_JSON_HELP CTL_CREDENTIALS_HELP "\n"
         "Exit status: 0 if the replica has moved; 1 if the move was rejected; 2 on any other "
         "error.\n"
         "\n"
