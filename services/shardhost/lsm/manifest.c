@@ -81,6 +81,9 @@ enum nk_err lsm_slot_decode(const uint8_t in[LSM_SLOT_BYTES], struct lsm_slot *o
 
 enum nk_err lsm_slot_newest(struct nk_bytes bytes, struct lsm_slot *out_slot)
 {
+    if (bytes.size < LSM_RECORDS_AT) {
+        return NK_CORRUPT;
+    }
     enum nk_err result = NK_CORRUPT;
     for (size_t i = 0; i < LSM_SLOT_COUNT; i++) {
         struct lsm_slot slot;
@@ -136,9 +139,6 @@ enum nk_err lsm_manifest_decode(struct nk_bytes bytes, struct lsm_manifest_state
 {
     *out_offset = 0;
     struct lsm_slot slot = {0};
-    if (bytes.size < LSM_RECORDS_AT) {
-        return NK_CORRUPT;
-    }
     enum nk_err err = lsm_slot_newest(bytes, &slot);
     if (err != NK_OK) {
         return err;
@@ -314,6 +314,9 @@ enum nk_err lsm_manifest_sync(struct lsm_manifest *manifest)
     }
     if (err == NK_OK) {
         err = lsm_slot_newest(nk_buf_bytes(&contents), &slot);
+    }
+    if (err == NK_OK && slot.length > contents.size) {
+        err = NK_CORRUPT;
     }
     if (err == NK_OK) {
         /* Rewrite the records first, because if an earlier sync failed, syncing again would not

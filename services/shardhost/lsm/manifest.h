@@ -84,8 +84,8 @@ struct lsm_slot {
 NK_MUST_CHECK enum nk_err lsm_slot_decode(const uint8_t in[LSM_SLOT_BYTES],
                                           struct lsm_slot *out_slot);
 
-/* Finds the newest valid slot in a file of at least LSM_RECORDS_AT bytes. Returns the same errors
- * as lsm_slot_decode. */
+/* Finds the newest valid slot in a file. Returns NK_CORRUPT if the file is shorter than
+ * LSM_RECORDS_AT bytes, or an error of lsm_slot_decode. */
 NK_MUST_CHECK enum nk_err lsm_slot_newest(struct nk_bytes bytes, struct lsm_slot *out_slot);
 
 /* Decodes the record at `offset`, which must not exceed bytes.size. Returns false if the record is

@@ -87,6 +87,27 @@ Test(lsm_hostile, rejects_manifest_without_committed_record)
     nk_buf_deinit(&payload);
 }
 
+/* lsm_manifest_sync reads the file again, so it cannot rely on the checks of lsm_manifest_load. */
+Test(lsm_hostile, sync_rejects_truncated_manifest)
+{
+    struct rig rig;
+    struct lsm_options options = rig_options();
+    rig_init(&rig, 1, &options);
+    struct lsm_fault_box faults;
+    lsm_fault_init(&faults);
+    struct lsm_manifest manifest;
+    lsm_manifest_init(&manifest, &rig.fs, RIG_DIRECTORY, &faults);
+
+    /* The file ends before its committed length. */
+    manifest_file_put(rig.sim, RIG_DIRECTORY "/manifest", nk_bytes_of_string("record"), 2000);
+    cr_expect_eq(lsm_manifest_sync(&manifest), NK_IO);
+
+    sim_fs_put(rig.sim, RIG_DIRECTORY "/manifest", nk_bytes_of_string(""));
+    cr_expect_eq(lsm_manifest_sync(&manifest), NK_IO);
+    lsm_fault_deinit(&faults);
+    rig_deinit(&rig);
+}
+
 /* The next table number must exceed the number of every table file, which is impossible for this
  * file. */
 Test(lsm_hostile, ignores_file_with_maximum_number)
