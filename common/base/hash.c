@@ -7,6 +7,7 @@
 
 uint64_t nk_xxh64(struct nk_bytes bytes, uint64_t seed)
 {
+    NK_INVARIANT(bytes.data != NULL || bytes.size == 0);
     return XXH64(bytes.data, bytes.size, seed);
 }
 

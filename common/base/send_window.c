@@ -31,6 +31,9 @@ static void adjust_restart_size(struct nk_send_window *window, size_t in_flight,
                                 uint64_t round_trip_us, uint64_t now_us)
 {
     uint64_t permitted_us = nk_round_trip_get(&window->idle) + RESTART_DELAY_US;
+
+    /* The divisor is positive because it exceeds permitted_us. */
+    /* NOLINTNEXTLINE(clang-analyzer-core.DivideZero) */
     size_t bytes = round_trip_us > permitted_us ? (size_t)(in_flight * permitted_us / round_trip_us)
                                                 : nk_max_size(window->restart_bytes, 2 * in_flight);
 

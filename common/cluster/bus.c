@@ -563,7 +563,9 @@ static enum nk_err decode_state(struct nk_bus *bus, struct nk_bytes record)
     bus->identity_required = true;
     for (size_t i = 0; i < count; i++) {
         struct nk_endpoint *address = &bus->gossip_addresses[i];
-        memcpy(address->ip, nk_read_bytes(&reader, sizeof address->ip).data, sizeof address->ip);
+        struct nk_bytes ip = nk_read_bytes(&reader, sizeof address->ip);
+        NK_ASSERT(!reader.failed);
+        memcpy(address->ip, ip.data, sizeof address->ip);
         address->port = nk_read_u16(&reader);
     }
     bus->gossip_address_count = count;

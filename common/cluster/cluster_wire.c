@@ -25,6 +25,8 @@ bool nk_cluster_node_id_valid(const char *node_id)
 
 bool nk_cluster_zone_valid(const char *zone)
 {
+    /* The two limits are defined independently. */
+    /* NOLINTNEXTLINE(misc-redundant-expression) */
     static_assert(NK_ZONE_BYTES_MAX == NK_NODE_ID_BYTES_MAX, "zones have the syntax of node IDs");
     return zone[0] == '\0' || nk_cluster_node_id_valid(zone);
 }

@@ -320,7 +320,8 @@ static void set_port(struct sockaddr *candidate, uint16_t port)
 
 static uint16_t port_of(int fd)
 {
-    struct sockaddr_storage bound = {0};
+    struct sockaddr_storage bound;
+    memset(&bound, 0, sizeof bound);
     socklen_t size = sizeof bound;
     int failed = getsockname(fd, (struct sockaddr *)&bound, &size);
     NK_ASSERT(failed == 0);

@@ -147,6 +147,8 @@ static int read_numbers(const char *path, uint64_t *out_first, uint64_t *out_sec
     if (file == NULL) {
         return 0;
     }
+    /* The kernel writes these numbers, so they fit in 64 bits. */
+    /* NOLINTNEXTLINE(cert-err34-c) */
     int count = fscanf(file, "%" SCNu64 " %" SCNu64, out_first, out_second);
     (void)fclose(file);
     return count;
@@ -280,6 +282,8 @@ static bool read_stat(struct stat_line *out_line)
     text[size] = '\0';
     const char *rest = strrchr(text, ')');
     return rest != NULL &&
+           /* The kernel writes these numbers, so they fit in 64 bits. */
+           /* NOLINTNEXTLINE(cert-err34-c) */
            sscanf(rest + 1,
                   " %*c %*d %*d %*d %*d %*d %*u %*u %*u %*u %*u %" SCNu64 " %" SCNu64
                   " %*d %*d %*d %*d %*d %*d %" SCNu64 " %" SCNu64 " %" SCNu64,

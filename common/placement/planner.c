@@ -298,7 +298,7 @@ static enum planner_blocker find_better_zone(const struct planner *planner,
     if (projection_zone_peers(projection, group, to, from) <= peers) {
         return PLANNER_NOT_BLOCKED;
     }
-    for (uint16_t i = 0; i < planner->cluster->node_count; i++) {
+    for (uint16_t i = 0; i < (uint16_t)planner->cluster->node_count; i++) {
         const struct projected_node *node = node_at(planner, i);
         if (!node->dead && !node->decommissioning && !projection_has_replica(group->shard, i) &&
             projection_zone_peers(projection, group, i, from) <= peers) {
@@ -432,7 +432,7 @@ static void balance_replica_counts(struct planner *planner)
         uint16_t from = PLANNER_NO_NODE;
         size_t most = 0;
         size_t fewest = UINT32_MAX;
-        for (uint16_t i = 0; i < cluster->node_count; i++) {
+        for (uint16_t i = 0; i < (uint16_t)cluster->node_count; i++) {
             const struct projected_node *node = node_at(planner, i);
             if (node->accepts_replicas) {
                 fewest = nk_min_size(fewest, node->replica_count);
@@ -458,6 +458,7 @@ static void balance_replica_counts(struct planner *planner)
 static void schedule_steps(struct planner *planner)
 {
     const struct planner_cluster *cluster = planner->cluster;
+    NK_ASSERT(cluster->node_count > 0);
     uint32_t *sending = nk_alloc_zero(cluster->node_count, sizeof *sending);
     uint32_t *receiving = nk_alloc_zero(cluster->node_count, sizeof *receiving);
     for (size_t i = 0; i < planner->plan.step_count; i++) {

@@ -647,7 +647,7 @@ static void publish_seed_stores(struct gossip *gossip)
             add_store(&self, shardhost->member.store);
         }
     }
-    if (memcmp(&self, &gossip->processes.self, sizeof self) != 0) {
+    if (!gossip_member_unchanged(&gossip->processes.self, &self)) {
         gossip_processes_set_self(&gossip->processes, &self);
     }
 }
@@ -660,7 +660,7 @@ static void describe_network(struct gossip *gossip, uint64_t now)
     self.loopback_only = gossip_membership_loopback_only(gossip->membership);
     self.fetching_cluster = gossip_membership_sees_unknown_cluster(
         gossip->membership, gossip_view_cluster(view_of(gossip)), now);
-    if (memcmp(&self, &gossip->processes.self, sizeof self) != 0) {
+    if (!gossip_member_unchanged(&gossip->processes.self, &self)) {
         gossip_processes_set_self(&gossip->processes, &self);
     }
 }

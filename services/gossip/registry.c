@@ -75,6 +75,14 @@ static struct gossip_registration *add_registration(struct gossip_registry *regi
     return registration;
 }
 
+bool gossip_member_unchanged(const struct nk_cluster_member *known,
+                             const struct nk_cluster_member *member)
+{
+    /* Comparing bytes cannot miss a field. Different padding only causes an extra update. */
+    /* NOLINTNEXTLINE(bugprone-suspicious-memory-comparison) */
+    return memcmp(known, member, sizeof *known) == 0;
+}
+
 /* Returns the most significant difference between `member` and the existing registration. */
 static enum gossip_registered classify_change(const struct gossip_registration *registration,
                                               const struct nk_cluster_member *member)
@@ -83,7 +91,7 @@ static enum gossip_registered classify_change(const struct gossip_registration *
     if (known->incarnation != member->incarnation) {
         return GOSSIP_REGISTERED_RESTARTED;
     }
-    if (memcmp(known, member, sizeof *known) == 0) {
+    if (gossip_member_unchanged(known, member)) {
         return GOSSIP_REGISTERED_UNCHANGED;
     }
     bool recovered = known->state == NK_MEMBER_FAILED && member->state != NK_MEMBER_FAILED;

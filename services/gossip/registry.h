@@ -140,3 +140,7 @@ bool gossip_registry_incomplete(const struct gossip_registry *registry);
 /* Iterates over the registrations. `*position` must start at 0. Returns NULL at the end. */
 struct gossip_registration *gossip_registry_next(const struct gossip_registry *registry,
                                                  size_t *position);
+
+/* Returns true if `member` is an exact copy of `known`, and need not be published again. */
+bool gossip_member_unchanged(const struct nk_cluster_member *known,
+                             const struct nk_cluster_member *member);

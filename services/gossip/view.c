@@ -144,6 +144,8 @@ void gossip_view_report(struct gossip_view *view, const char *node_id,
         if (report.term == known->term) {
             report = merge_report(known, &report, node_id);
         }
+        /* Comparing bytes cannot miss a field. Different padding only causes an extra update. */
+        /* NOLINTNEXTLINE(bugprone-suspicious-memory-comparison) */
         if (memcmp(known, &report, sizeof report) == 0) {
             return;
         }
@@ -167,7 +169,7 @@ static void clear_leaders(struct gossip_view *view, const char *node_id, bool re
         if (restarted && only_replica(known, node_id)) {
             shard.term = 0;
         }
-        if (memcmp(known, &shard, sizeof shard) != 0) {
+        if (shard.term != known->term || strcmp(shard.leader_node, known->leader_node) != 0) {
             put_shard(view, &shard);
         }
     }
@@ -211,11 +213,15 @@ struct update {
 
     /* Holds NK_CLUSTER_REPLICAS_MAX entries per shard. */
     char **replicas;
+
+    /* The limit on the sum of changed and removed members. */
+    size_t member_capacity;
 };
 
 static void update_init(struct update *update, size_t member_capacity, size_t shard_capacity)
 {
     norikv__internal__v1__state_update__init(&update->message);
+    update->member_capacity = member_capacity;
     update->members = nk_alloc(member_capacity * sizeof *update->members);
     update->member_list = nk_alloc(member_capacity * sizeof *update->member_list);
     update->removed_list = nk_alloc(member_capacity * sizeof *update->removed_list);
@@ -239,7 +245,9 @@ static void update_deinit(struct update *update)
 
 static Norikv__Internal__V1__Member *update_next_member(struct update *update)
 {
-    return &update->members[update->message.n_members + update->message.n_removed];
+    size_t count = update->message.n_members + update->message.n_removed;
+    NK_ASSERT(count < update->member_capacity);
+    return &update->members[count];
 }
 
 static void update_add_member(struct update *update, const struct nk_cluster_member *member)

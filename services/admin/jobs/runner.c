@@ -401,6 +401,8 @@ static bool run_tasks(struct job *job, uint64_t *next_us)
             begin_task(job);
         }
         again = false;
+        /* The analyzer does not see that a task is unlinked before it is freed. */
+        /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc) */
         NK_LIST_FOR_EACH_SAFE (struct task, task, &job->tasks, link) {
             bool was_halting = job->halting;
             if (advance_task(task, next_us)) {

@@ -173,7 +173,8 @@ static void respond(struct batch *batch)
                       nk_bytes_of(batch->results.data + op->result_offset, op->result_bytes));
     }
     if (NK_BUG_INJECTED(batch_results_unordered)) {
-        memcpy(response.data, batch->results.data, batch->results.size);
+        nk_buf_clear(&response);
+        nk_buf_append(&response, nk_buf_bytes(&batch->results));
     }
     if (batch->failed_count > 0) {
         wire_add_header(&response, FAILED_COUNT_FIELD, WIRE_VARINT, batch->failed_count);

@@ -1,5 +1,6 @@
 #include "services/gateway/watch/resume_token.h"
 
+#include "common/base/assert.h"
 #include "services/gateway/request/token.h"
 
 /* The number of varints before the cursors. */
@@ -48,6 +49,7 @@ enum nk_err resume_token_decode(struct nk_bytes bytes, struct resume_token *out_
         .recovery = recovery,
         .shards = {(uint32_t)first, (uint32_t)count},
     };
+    NK_ASSERT(cluster_id.size == NK_CLUSTER_ID_BYTES);
     memcpy(out_token->cluster_id, cluster_id.data, NK_CLUSTER_ID_BYTES);
     *out_cursors = cursors;
     return NK_OK;

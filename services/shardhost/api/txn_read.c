@@ -14,6 +14,7 @@
 #include "services/shardhost/api/txn_read.h"
 
 #include "common/base/alloc.h"
+#include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/injected_bug.h"
 #include "proto/binary.h"
@@ -52,7 +53,9 @@ static const char too_large_text[] =
 
 static void read_struct(struct nk_reader *reader, void *out, size_t size)
 {
-    memcpy(out, nk_read_bytes(reader, size).data, size);
+    struct nk_bytes bytes = nk_read_bytes(reader, size);
+    NK_ASSERT(bytes.size == size);
+    memcpy(out, bytes.data, size);
 }
 
 /* Looks up the keys of a plan in `snapshot` or, if it is NULL, in the memory of `kv`, and appends
@@ -149,6 +152,7 @@ static void complete_txn_read(const struct request *txn, enum nk_err err, struct
 {
     if (err == NK_OK) {
         struct found_value first;
+        NK_ASSERT(values.size >= sizeof first);
         memcpy(&first, values.data, sizeof first);
         (first.key.is_check ? respond_to_checks : respond_with_values)(txn, values);
     } else if (err == NK_EXPIRED) {

@@ -23,6 +23,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/text.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/catchup/snapshot_links.h"
@@ -571,13 +572,14 @@ struct leftovers {
 static void collect_copy_directory(void *visitor, const char *name)
 {
     struct leftovers *leftovers = visitor;
-    struct leftover leftover;
-    char trailing;
-    if (sscanf(name, "%" SCNu32 "-%" SCNu64 "%c", &leftover.shard, &leftover.number, &trailing) ==
-        2) {
+    const char *dash = strchr(name, '-');
+    uint64_t shard;
+    uint64_t number;
+    if (dash != NULL && nk_text_parse_u64(nk_bytes_of(name, (size_t)(dash - name)), &shard) &&
+        shard <= UINT32_MAX && nk_text_parse_u64(nk_bytes_of_string(dash + 1), &number)) {
         leftovers->list = nk_grow(leftovers->list, leftovers->count, &leftovers->capacity,
                                   sizeof *leftovers->list);
-        leftovers->list[leftovers->count++] = leftover;
+        leftovers->list[leftovers->count++] = (struct leftover){(uint32_t)shard, number};
     }
 }
 

@@ -56,8 +56,8 @@ void joins_close(struct host *host)
     if (joins == NULL) {
         return;
     }
-    while (joins->count > 0) {
-        discard_request(joins, 0);
+    for (size_t i = 0; i < joins->count; i++) {
+        nk_free(joins->requests[i].known_stores);
     }
     nk_free(joins->requests);
     nk_free(joins->unjoined);

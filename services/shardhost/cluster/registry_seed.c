@@ -3,6 +3,7 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
+#include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/placement/placement.h"
 #include "services/shardhost/cluster/joins.h"
@@ -234,6 +235,8 @@ static void place_new_shards(const struct host *host, struct nk_cluster_registry
             stores[count++] = (struct placement_store){.id = record->store, .zone = record->zone};
         }
     }
+    /* The caller has checked that the local store is active. */
+    NK_ASSERT(count > 0);
     uint32_t factor = (uint32_t)registry->settings.replication_factor;
     for (uint32_t shard = 0; shard < host->total_shards; shard++) {
         struct nk_first_configuration *first = &registry->first_configurations[shard];

@@ -117,7 +117,7 @@ enum nk_err kv_sweep_execute(struct kv *kv, struct lsm_sequence version,
         *result = (struct kv_result){.err = NK_CONFLICT};
         return NK_OK;
     }
-    bool expired[KV_SWEEP_RECORDS_MAX];
+    bool expired[KV_SWEEP_RECORDS_MAX] = {0};
     enum nk_err err = find_expired(kv, request, expired);
     if (err != NK_OK) {
         return err;

@@ -3,6 +3,7 @@
 
 #include "services/shardhost/kv/kv.h"
 
+#include "common/base/assert.h"
 #include "common/base/codec.h"
 
 #include "state.h"
@@ -75,7 +76,9 @@ enum nk_err kv_find_provided(const struct kv *kv, struct nk_bytes key, struct ls
     struct nk_reader records = nk_reader_of(nk_buf_bytes(&kv->provided));
     while (nk_reader_remaining(&records) > 0) {
         struct copied_record record;
-        memcpy(&record, nk_read_bytes(&records, sizeof record).data, sizeof record);
+        struct nk_bytes header = nk_read_bytes(&records, sizeof record);
+        NK_ASSERT(!records.failed);
+        memcpy(&record, header.data, sizeof record);
         bool matches = nk_bytes_equal(nk_read_bytes(&records, record.key_size), key);
         struct nk_bytes value = nk_read_bytes(&records, record.value_size);
         if (!matches) {

@@ -151,6 +151,8 @@ void raft_log_truncate(struct raft_log *log, raft_index first)
     log->submitted = nk_min_u64(log->submitted, first - 1);
     log->persisted = nk_min_u64(log->persisted, first - 1);
     while (!nk_list_empty(&log->blocks)) {
+        /* The analyzer does not see that a block is unlinked before it is freed. */
+        /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc) */
         struct raft_log_block *newest = block_of(log->blocks.prev);
         if (newest->first < first) {
             newest->last = nk_min_u64(newest->last, first - 1);

@@ -207,7 +207,7 @@ enum nk_err raftlog_files_roll(struct raftlog_files *files,
 {
     NK_ASSERT(files->sequence == 0 || header->sequence == files->sequence + 1);
     struct raftlog_spare spare;
-    struct nk_file *file;
+    struct nk_file *file = NULL;
     bool recycled = files->spare_count > 0;
     enum nk_err err = open_spare(files, header->sequence, &spare, &file);
     if (err != NK_OK) {

@@ -110,11 +110,12 @@ static void configuration_free(struct raftlog_configuration *configuration)
 
 static void shard_free(struct raftlog_shard *shard)
 {
-    while (!nk_list_empty(&shard->configurations)) {
-        configuration_free(configuration_of(shard->configurations.next));
+    NK_LIST_FOR_EACH_SAFE (struct raftlog_configuration, configuration, &shard->configurations,
+                           link) {
+        configuration_free(configuration);
     }
-    while (!nk_list_empty(&shard->holds)) {
-        hold_free(hold_from_shard_link(shard->holds.next));
+    NK_LIST_FOR_EACH_SAFE (struct raftlog_hold, hold, &shard->holds, shard_link) {
+        hold_free(hold);
     }
     nk_list_remove(&shard->state);
     raftlog_spans_deinit(&shard->spans);
@@ -225,9 +226,9 @@ static void track_entry(struct raftlog_segment_index *segment_index, struct raft
         return;
     }
     struct raftlog_segment *segment = newest_segment(segment_index);
-    struct raftlog_hold *hold =
-        nk_list_empty(&shard->holds) ? NULL : hold_from_shard_link(shard->holds.prev);
-    if (hold == NULL || hold->segment != segment) {
+    bool empty = nk_list_empty(&shard->holds);
+    struct raftlog_hold *hold = empty ? NULL : hold_from_shard_link(shard->holds.prev);
+    if (empty || hold->segment != segment) {
         hold = nk_alloc_zero(1, sizeof *hold);
         hold->segment = segment;
         hold->shard = shard;
@@ -518,6 +519,8 @@ struct raftlog_segment *raftlog_index_outdated(const struct raftlog_segment_inde
 
 void raftlog_index_drop(struct raftlog_segment_index *segment_index)
 {
+    /* The analyzer does not see that a segment is unlinked before it is freed. */
+    /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc) */
     struct raftlog_segment *segment = segment_of(segment_index->segments.next);
     NK_ASSERT(nk_list_empty(&segment->holds));
     NK_ASSERT(nk_list_empty(&segment->states));

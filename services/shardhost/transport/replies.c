@@ -290,6 +290,8 @@ static void send_backlog(struct replies *replies, struct outbox *outbox)
     while (!nk_list_empty(&outbox->backlog) && nk_frame_window_is_open(&outbox->window)) {
         struct queued_message *queued =
             NK_CONTAINER_OF(outbox->backlog.next, struct queued_message, link);
+        /* The analyzer does not see that a message is unlinked before it is freed. */
+        /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc) */
         size_t size = queued->packed.size;
         Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
         message.fragment.data = queued->packed.data + queued->offset;
@@ -320,12 +322,10 @@ static void queue_reply(struct replies *replies, struct outbox *outbox,
         drop_backlog(replies, outbox);
         outbox->number++;
     }
+    bool empty = nk_list_empty(&outbox->backlog);
     struct queued_message *queued =
-        nk_list_empty(&outbox->backlog)
-            ? NULL
-            : NK_CONTAINER_OF(outbox->backlog.prev, struct queued_message, link);
-    if (queued == NULL ||
-        queued->packed.size + bytes > nk_frame_window_fragment_bytes(&outbox->window)) {
+        empty ? NULL : NK_CONTAINER_OF(outbox->backlog.prev, struct queued_message, link);
+    if (empty || queued->packed.size + bytes > nk_frame_window_fragment_bytes(&outbox->window)) {
         queued = nk_alloc_zero(1, sizeof *queued);
         nk_list_init(&queued->link);
         nk_list_append(&outbox->backlog, &queued->link);

@@ -13,6 +13,7 @@
 #include <sys/socket.h>
 
 #include "common/base/alloc.h"
+#include "common/base/assert.h"
 #include "common/base/host_table.h"
 #include "common/base/list.h"
 
@@ -524,6 +525,7 @@ static void close_costliest_connection(const struct host *host)
         costliest = costliest == NULL || connection->cost_bytes > costliest->cost_bytes ? connection
                                                                                         : costliest;
     }
+    NK_ASSERT(costliest != NULL);
     reject_connection(costliest, NK_AUDIT_LIMIT, "the host's open calls exceed the memory limit");
 }
 
