@@ -20,6 +20,7 @@ from support import harness, kubernetes, manifests
 from support.kubernetes import report
 
 sys.path.insert(0, str(harness.SOURCE / "proto/clients/python"))
+# The package can be imported only after its directory has been added to the path.
 import norikv_client  # noqa: E402
 
 # The tests poll once per second, because each call of kubectl takes CPU time from the cluster.

@@ -12,19 +12,16 @@
 
 #include "fixture.h"
 
-#define HOST        "Host: x\r\n"
-#define GET         "GET /echo HTTP/1.1\r\n" HOST
-#define PUT         "PUT /echo HTTP/1.1\r\n" HOST
-#define CHUNKED     "Transfer-Encoding: chunked\r\n"
-#define CHUNKS      "\r\n1\r\na\r\n0\r\n\r\n"
+#define HOST               "Host: x\r\n"
+#define GET                "GET /echo HTTP/1.1\r\n" HOST
+#define PUT                "PUT /echo HTTP/1.1\r\n" HOST
+#define CHUNKED            "Transfer-Encoding: chunked\r\n"
+#define CHUNKS             "\r\n1\r\na\r\n0\r\n\r\n"
 
 /* The status of a connection that is closed without a response. */
-#define NO_RESPONSE 0u
+#define NO_RESPONSE        0u
 
-#define CASE(text, status)                                                                         \
-    {                                                                                              \
-        {(const uint8_t *)(text), sizeof(text) - 1}, status                                        \
-    }
+#define CASE(text, status) {{(const uint8_t *)(text), sizeof(text) - 1}, status}
 
 struct rejection_case {
     struct nk_bytes request;

@@ -36,10 +36,7 @@ struct lines_case {
     unsigned status;
 };
 
-#define CASE(text, wanted)                                                                         \
-    {                                                                                              \
-        {(const uint8_t *)(text), sizeof(text) - 1}, wanted                                        \
-    }
+#define CASE(text, wanted) {{(const uint8_t *)(text), sizeof(text) - 1}, wanted}
 
 static void check(const char *version, const struct lines_case *cases, size_t count)
 {

@@ -11,10 +11,7 @@
 
 TestSuite(ops_http, .timeout = 60);
 
-#define TEXT(text)                                                                                 \
-    {                                                                                              \
-        (const uint8_t *)(text), sizeof(text) - 1                                                  \
-    }
+#define TEXT(text) {(const uint8_t *)(text), sizeof(text) - 1}
 
 static struct fixture fixture;
 static struct reply reply;
