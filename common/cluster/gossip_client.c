@@ -192,7 +192,7 @@ void nk_gossip_client_open(const struct nk_service_context *context,
     set_bus_identity(client);
     struct nk_text address;
     nk_text_init(&address, client->local_address, sizeof client->local_address);
-    nk_service_bus_address(context->config, "gossip", &address);
+    nk_service_bus_address("gossip", &address);
     client->attempt_started_us = now_us(client);
     nk_map_init(&client->reports);
     nk_list_init(&client->unsent);

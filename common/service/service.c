@@ -1,9 +1,7 @@
 #include "common/service/service.h"
 
-void nk_service_bus_address(const struct nk_config *config, const char *role,
-                            struct nk_text *out_address)
+void nk_service_bus_address(const char *role, struct nk_text *out_address)
 {
-    (void)config;
     nk_text_printf(out_address, "ipc://run/%s.bus", role);
 }
 

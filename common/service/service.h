@@ -99,9 +99,8 @@ struct nk_role_ops {
 };
 
 /* Appends the bus address of a role in this data directory, which is
- * "ipc://<data_dir>/run/<role>.bus". */
-void nk_service_bus_address(const struct nk_config *config, const char *role,
-                            struct nk_text *out_address);
+ * "ipc://run/<role>.bus". The transport resolves the path relative to data_dir. */
+void nk_service_bus_address(const char *role, struct nk_text *out_address);
 
 /* Logs that remote seeds are unreachable because rpc_addr is a loopback address. */
 void nk_service_log_loopback_only(const struct nk_service_context *context, const char *role);

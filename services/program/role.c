@@ -473,8 +473,8 @@ static enum nk_err open_bus(struct process *process, struct nk_text *reason)
     struct nk_text publish_text;
     nk_text_init(&bus_text, bus, sizeof bus);
     nk_text_init(&publish_text, publish, sizeof publish);
-    nk_service_bus_address(config, process->base.role, &bus_text);
-    nk_service_bus_address(config, process->base.role, &publish_text);
+    nk_service_bus_address(process->base.role, &bus_text);
+    nk_service_bus_address(process->base.role, &publish_text);
     nk_text_add(&publish_text, ".out");
     struct env_posix_hosts hosts = {.count = 0};
     if (process->program->accepts_remote_peers) {

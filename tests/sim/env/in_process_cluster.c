@@ -212,7 +212,7 @@ void *sim_cluster_add(struct sim_cluster *cluster, const struct nk_role_ops *ops
     sim_net_init(&member->net, &net_ops, member);
     struct nk_text address;
     nk_text_init(&address, member->net.bus_address, sizeof member->net.bus_address);
-    nk_service_bus_address(options->config, ops->name, &address);
+    nk_service_bus_address(ops->name, &address);
     (void)snprintf(member->net.publish_address, sizeof member->net.publish_address,
                    SCHEME "%s/state", ops->name);
     sim_meta_init(&member->meta);

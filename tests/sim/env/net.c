@@ -409,7 +409,7 @@ void sim_net_attach(struct sim_process *process)
     net->bus_port = (uint16_t)(9000 + process->role_type);
     struct nk_text address;
     nk_text_init(&address, net->bus_address, sizeof net->bus_address);
-    nk_service_bus_address(&process->node->config, process->ops->name, &address);
+    nk_service_bus_address(process->ops->name, &address);
     if (process->role_type == SIM_GOSSIP) {
         (void)snprintf(net->publish_address, sizeof net->publish_address, "ipc://%s/state",
                        process->node->data_dir);

@@ -53,7 +53,7 @@ void fixture_join(struct fixture *fixture)
     char address[NK_PATH_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, address, sizeof address);
-    nk_service_bus_address(&fixture->fake.config, "gossip", &text);
+    nk_service_bus_address("gossip", &text);
     nk_peer gossip = link_to(fixture, address);
 
     Norikv__Internal__V1__Registered registered = NORIKV__INTERNAL__V1__REGISTERED__INIT;

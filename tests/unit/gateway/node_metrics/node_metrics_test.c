@@ -83,7 +83,7 @@ static void deliver_cluster_state(struct node *node, const char *http_address)
     char address[NK_PATH_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, address, sizeof address);
-    nk_service_bus_address(&node->fake.config, "gossip", &text);
+    nk_service_bus_address("gossip", &text);
     Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
     member.node_id = (char *)"n1";
     member.role = (char *)"shardhost";
