@@ -4,14 +4,13 @@ contains the user's commands.
 The sources are unpacked without .git into a long path that contains spaces. The systems share the
 host's network, because they download packages."""
 
-import os
 import pathlib
 import shutil
 import socket
 import subprocess
 import unittest
 
-from support import harness
+from support import harness, namespaces
 
 CHECKOUT = pathlib.Path("srv", "a directory with a long name" + ", and more" * 10, "norikv source")
 
@@ -28,8 +27,8 @@ chroot "$1" su --login user --command "cd '$2' && tests/system/packaging/first-u
 
 def run_isolated(*command):
     """Runs a command whose mounts and processes are removed when it exits."""
-    subprocess.run(harness.with_parent_death_signal(*harness.mount_namespace(), "--pid",
-                                                    "--kill-child", *command),
+    subprocess.run(harness.with_parent_death_signal(*namespaces.unshare("--pid", "--kill-child"),
+                                                    *command),
                    stdin=subprocess.DEVNULL, check=True, timeout=3600)
 
 
@@ -42,7 +41,7 @@ def copy_sources(destination):
 
 
 @harness.long_only("platforms")
-@unittest.skipUnless(os.geteuid() == 0, "debootstrap requires root")
+@namespaces.requires_root
 class FreshSystem(unittest.TestCase):
     def follow_readme(self, suite):
         with socket.socket() as probe:

@@ -10,7 +10,7 @@ import signal
 import subprocess
 import unittest
 
-from support import harness
+from support import harness, namespaces
 
 ROOT = harness.SOURCE
 PRESET = harness.BUILD.name
@@ -20,8 +20,7 @@ def in_own_network(*command):
     """Wraps the command so that it runs in a new network namespace with only loopback."""
     script = 'ip link set lo up && exec "$@"'
     # Restore SIGINT and SIGHUP, which are ignored in background jobs and under nohup.
-    return ["env", "--default-signal=INT,HUP",
-            "unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]), "--net",
+    return ["env", "--default-signal=INT,HUP", *namespaces.unshare("--net"),
             "sh", "-c", script, "sh", *command]
 
 
@@ -50,24 +49,23 @@ class Quickstart(unittest.TestCase):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 
-    def command(self, script):
-        """Returns a command that runs `script` in a new network namespace, with $quickstart set to
-        the quickstart command."""
-        return in_own_network("bash", "-c", f"quickstart='deploy/quickstart {self.data}'; {script}")
-
     def run_script(self, script, path=""):
-        environment = {**os.environ, "NORIKV_PRESET": PRESET, "PATH": path + os.environ["PATH"]}
-        return subprocess.run(self.command(script), cwd=ROOT, env=environment, text=True,
+        """Runs `script` in a new network namespace. The script can use the variables $directory and
+        $data, and the function quickstart."""
+        environment = {**os.environ, "NORIKV_PRESET": PRESET, "PATH": path + os.environ["PATH"],
+                       "directory": self.directory, "data": self.data}
+        script = 'quickstart() { deploy/quickstart "$@" "$data"; }; ' + script
+        return subprocess.run(in_own_network("bash", "-c", script), cwd=ROOT, env=environment,
                               stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False,
-                              timeout=harness.TIMEOUT_S)
+                              text=True, timeout=harness.TIMEOUT_S)
 
     def test_quickstart_is_idempotent(self):
         python = self.directory / "python"
         python.mkdir()
         (python / "python3").write_text("#!/bin/sh\necho wrong python >&2; exit 1\n")
         (python / "python3").chmod(0o755)
-        pid = f"grep -o '\"pid\": *[0-9]*' {self.data}/run/server.json | tr -dc 0-9"
-        script = "\n".join(("set -ex", "$quickstart", f"pid=$({pid})", "$quickstart",
+        pid = "grep -o '\"pid\": *[0-9]*' \"$data\"/run/server.json | tr -dc 0-9"
+        script = "\n".join(("set -ex", "quickstart", f"pid=$({pid})", "quickstart",
                             f"[ \"$({pid})\" = \"$pid\" ]",
                             "kill $pid", "while kill -0 $pid; do sleep 0.1; done"))
         done = self.run_script(script, path=f"{python}:")
@@ -83,13 +81,13 @@ class Quickstart(unittest.TestCase):
             tools.mkdir()
             (tools / "cmake").write_text(f"#!/bin/sh\necho compiler output; exit {status}\n")
             (tools / "cmake").chmod(0o755)
-            done = self.run_script("$quickstart", path=f"{tools}:")
+            done = self.run_script("quickstart", path=f"{tools}:")
             self.assertEqual(done.returncode, status, done.stdout)
             self.assertEqual("compiler output" in done.stdout, status != 0, done.stdout)
 
     def test_rerun_restarts_only_the_killed_node(self):
-        pids = f"cat {self.data}*/run/server.json | grep -o '\"pid\": *[0-9]*' | tr -dc '0-9\\n'"
-        quickstart = f"deploy/quickstart --nodes 3 {self.data}"
+        pids = "cat \"$data\"*/run/server.json | grep -o '\"pid\": *[0-9]*' | tr -dc '0-9\\n'"
+        quickstart = "quickstart --nodes 3"
         done = self.run_script("\n".join((
             "set -ex", quickstart, f"pids=$({pids})", f"kill -9 $({pids} | tail -n 1)", quickstart,
             f"PATH=build/{PRESET}/bin:$PATH", "norikvctl get hello --addr 127.0.0.1:7449",
@@ -100,23 +98,23 @@ class Quickstart(unittest.TestCase):
         self.assertEqual(len(re.findall(r"(?m)^  kill( \d+){3} ", done.stdout)), 2, done.stdout)
 
     def test_python_client_example_works(self):
-        client = self.directory / "client"
-        script = "\n".join(("set -ex", "$quickstart", *readme_commands("proto/README.md"),
-                            f"cp {self.directory}/hello.py build/client",
+        client = '"$directory"/client'
+        script = "\n".join(("set -ex", "quickstart", *readme_commands("proto/README.md"),
+                            'cp "$directory/hello.py" build/client',
                             "python3 build/client/hello.py"))
         (self.directory / "hello.py").write_text(blocks("proto/README.md", "python")[0])
-        done = self.run_script(script.replace("build/client", str(client)), path="/usr/bin:")
-        self.assertRegex(done.stdout, r"hello.py\ngood morning\n$")
+        done = self.run_script(script.replace("build/client", client), path="/usr/bin:")
+        self.assertRegex(done.stdout, r"hello.py'?\ngood morning\n$")
 
     def test_failure_names_the_step_and_leaves_no_processes(self):
         self.data.write_text("not a directory")
-        done = self.run_script("$quickstart; echo code $?")
+        done = self.run_script("quickstart; echo code $?")
         self.assertRegex(done.stdout, r"quickstart: failed: starting node0")
         self.assertNotIn("code 0", done.stdout)
         self.assertEqual(harness.processes_of(self.data), {})
 
     def test_timeout_shows_why_the_node_is_not_ready(self):
-        done = self.run_script("NORIKV_SEED_NODES=127.0.0.1:1,127.0.0.1:2 $quickstart --timeout 5")
+        done = self.run_script("NORIKV_SEED_NODES=127.0.0.1:1,127.0.0.1:2 quickstart --timeout 5")
         self.assertEqual(done.returncode, 1, done.stdout)
         self.assertRegex(done.stdout, r"(?s)node0 is not ready after 5 seconds:.*  shardhost: \w")
         self.assertEqual(harness.processes_of(self.data), {})
@@ -161,4 +159,4 @@ class OtherSystem(unittest.TestCase):
 
 
 if __name__ == "__main__":
-    harness.main()
+    namespaces.main()
