@@ -14,7 +14,7 @@
 #define NK_COUNT_OF(array) (sizeof(array) / sizeof((array)[0]))
 
 #define NK_CONTAINER_OF(pointer, type, member)                                                     \
-    ((type *)(void *)((char *)(pointer)-offsetof(type, member)))
+    ((type *)(void *)((char *)(pointer) - offsetof(type, member)))
 
 static inline uint64_t nk_min_u64(uint64_t a, uint64_t b)
 {
