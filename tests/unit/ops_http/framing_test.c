@@ -9,6 +9,7 @@
 #include "common/base/buf.h"
 #include "common/base/units.h"
 #include "common/ops_http/head.h"
+#include "tests/unit/skip.h"
 
 #include "fixture.h"
 
@@ -168,7 +169,7 @@ Test(ops_http_framing, rejects_malformed_chunks_and_trailers)
 Test(ops_http_framing, rejects_ambiguities_hidden_by_older_libraries)
 {
     if (library_is_before_1_0()) {
-        cr_skip_test("requires libmicrohttpd 1.0");
+        skip_test("requires libmicrohttpd 1.0");
     }
     const struct rejection_case cases[] = {
         CASE("GET /echo\0x HTTP/1.1\r\n" HOST "\r\n", NO_RESPONSE),

@@ -3,6 +3,7 @@
  * covered by tests/script/placement. */
 
 #include "common/placement/planner.h"
+#include "tests/unit/skip.h"
 
 #include <criterion/criterion.h>
 #include <stdlib.h>
@@ -256,7 +257,7 @@ Test(planner, a_hundred_nodes_converge_from_a_random_state)
 Test(planner, a_hundred_nodes_converge_from_many_random_states, .timeout = 3600)
 {
     if (getenv("NK_LONG") == NULL) {
-        cr_skip_test("runs in `tests/run long planner-scale`");
+        skip_test("runs in `tests/run long planner-scale`");
     }
     for (uint64_t seed = 0; seed < 30; seed++) {
         struct nk_prng prng;

@@ -14,6 +14,7 @@
 
 #include "common/base/units.h"
 #include "services/program/program.h"
+#include "tests/unit/skip.h"
 
 #define TIMEOUT_MS 200
 
@@ -114,11 +115,7 @@ Test(program_probe, unresponsive_server_is_not_ready)
 Test(program_probe, tries_all_addresses_of_a_name)
 {
     if (!can_resolve_localhost()) {
-        /* Criterion does not report skipped tests, so print the line for
-         * tests/runner/summary.py. */
-        (void)fprintf(stderr, "SKIPPED %s: localhost cannot be resolved\n",
-                      criterion_current_test->name);
-        cr_skip_test();
+        skip_test("localhost cannot be resolved");
     }
     char address[32];
     char named[32];
