@@ -4,6 +4,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/text.h"
+#include "common/base/units.h"
 
 static const struct head_rejection target_too_long = {414, "INVALID_ARGUMENT",
                                                       "request target exceeds 4096 bytes"};
@@ -87,6 +88,24 @@ static bool equals_ignore_case(struct nk_bytes bytes, const char *text)
            strncasecmp((const char *)bytes.data, text, bytes.size) == 0;
 }
 
+/* Returns whether `name` appears to result from folding a header that determines the framing or the
+ * effect of a request. libmicrohttpd 0.9.75 appends a continuation line to the name instead of the
+ * value, so the header would otherwise be ignored. */
+static bool is_folded_name(struct nk_bytes name)
+{
+    static const char *const critical_names[] = {
+        "Content-Length", "Transfer-Encoding", "If-Match", "If-None-Match", "Idempotency-Key",
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(critical_names); i++) {
+        size_t size = strlen(critical_names[i]);
+        if (name.size > size &&
+            equals_ignore_case(nk_bytes_of(name.data, size), critical_names[i])) {
+            return true;
+        }
+    }
+    return false;
+}
+
 bool head_has_too_many_parameters(struct nk_bytes target)
 {
     size_t count = 0;
@@ -112,7 +131,7 @@ void head_add_field(struct head *head, struct nk_bytes name, struct nk_bytes val
     if (head->field_rejection != NULL) {
         return;
     }
-    if (!is_token(name) || !is_valid_value(value)) {
+    if (!is_token(name) || is_folded_name(name) || !is_valid_value(value)) {
         head->field_rejection = &bad_field;
     } else if (equals_ignore_case(name, "Host")) {
         head->host_count++;

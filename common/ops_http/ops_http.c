@@ -172,7 +172,7 @@ void ops_http_stop(struct ops_http *http)
     NK_ASSERT(listener == http->listen_fd);
 
     /* libmicrohttpd may use the descriptor until the daemon has stopped, so it must remain open.
-     * Shutting it down makes the kernel refuse new connections. */
+     * Shutting it down makes the kernel reject new connections. */
     (void)shutdown(listener, SHUT_RDWR);
     http->is_stopped = true;
 }
@@ -312,7 +312,7 @@ static void *save_raw_target(void *ctx, const char *target, struct MHD_Connectio
 
     /* If the parameters do not fit in its buffer, version 0.9.75 waits for more input instead of
      * responding. The request is invalid in any case, so signal the end of the input. */
-    if (head_has_too_many_parameters(nk_bytes_of_string(target))) {
+    if (MHD_get_version()[0] == '0' && head_has_too_many_parameters(nk_bytes_of_string(target))) {
         (void)shutdown(link->fd, SHUT_RD);
     }
     return NULL;

@@ -166,6 +166,17 @@ Test(ops_http_framing, rejects_malformed_chunks_and_trailers)
     expect_rejections(cases, NK_COUNT_OF(cases));
 }
 
+Test(ops_http_framing, rejects_folded_headers_that_change_the_request)
+{
+    const struct rejection_case cases[] = {
+        CASE(PUT "Content-Length:\r\n 31\r\n\r\n" GET "\r\n", 400),
+        CASE(PUT "Content-Length: 0\r\nTransfer-Encoding:\r\n chunked\r\n" CHUNKS, 400),
+        CASE(PUT "If-None-Match:\r\n *\r\n\r\n", 400),
+        CASE(PUT "Idempotency-Key:\r\n\tkey\r\n\r\n", 400),
+    };
+    expect_rejections(cases, NK_COUNT_OF(cases));
+}
+
 Test(ops_http_framing, rejects_ambiguities_hidden_by_older_libraries)
 {
     if (library_is_before_1_0()) {
