@@ -115,7 +115,7 @@ def check_columns(tree):
 def check_format(tree):
     program = shutil.which(CLANG_FORMAT)
     if program is None:
-        return [f"{CLANG_FORMAT} is not installed; run deploy/install-deps"]
+        return [f"{CLANG_FORMAT} is not installed; run deploy/install-deps test"]
     sources = [tree.path(file) for file in tree.files if file.endswith((".c", ".h"))]
     if not sources:
         return []

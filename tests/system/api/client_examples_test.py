@@ -45,7 +45,7 @@ class Examples(unittest.TestCase):
 
     def test_node(self):
         if not shutil.which("npm"):
-            self.skipTest("npm is missing; run deploy/install-deps test")
+            self.skipTest("npm is missing; run deploy/install-deps test-all")
         proto = harness.make_directory("node")
         (proto / "norikv").symlink_to(harness.SOURCE / "proto/norikv")
         directory = shutil.copytree(CLIENTS / "node", proto / "clients/node",

@@ -212,7 +212,7 @@ class Routes(harness.NodeTest):
 
     def test_promtool_accepts_the_metrics(self):
         promtool = shutil.which("promtool")
-        self.assertIsNotNone(promtool, "promtool is missing; run deploy/install-deps test")
+        self.assertIsNotNone(promtool, "promtool is missing; run deploy/install-deps test-all")
         for role in harness.ROLES:
             with self.subTest(role):
                 content_type, text = self.metrics(role)
