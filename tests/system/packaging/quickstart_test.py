@@ -113,6 +113,13 @@ class Quickstart(unittest.TestCase):
         self.assertNotIn("code 0", done.stdout)
         self.assertEqual(harness.processes_of(self.data), {})
 
+    def test_failure_of_a_later_node_is_reported(self):
+        (self.directory / "data-node1").mkdir()
+        (self.directory / "data-node1/run").write_text("not a directory")
+        done = self.run_script("quickstart --nodes 2")
+        self.assertIn("quickstart: failed: starting node1", done.stdout)
+        self.assertEqual(harness.processes_of(self.data), {})
+
     def test_timeout_shows_why_the_node_is_not_ready(self):
         done = self.run_script("NORIKV_SEED_NODES=127.0.0.1:1,127.0.0.1:2 quickstart --timeout 5")
         self.assertEqual(done.returncode, 1, done.stdout)
