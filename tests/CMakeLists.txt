@@ -23,14 +23,14 @@ if(NK_SANITIZE MATCHES "thread")
 endif()
 file(GENERATE OUTPUT ${PROJECT_BINARY_DIR}/slots.txt CONTENT "${NK_SLOTS_PER_CORE} ${extra_slots}\n")
 
-# Adds tests of one kind to the quick tier. CTest starts tests in descending order of their COST, so
-# the quick tier runs before all other tests, starting with the cheapest kind.
+# Adds tests of one kind to the quick tier, which starts with the cheapest kind. CTest starts tests in
+# descending order of their COST, provided that they all occupy the same number of slots.
 function(nk_quick_tests kind)
   set(kinds script tidy unit sim system)
   list(FIND kinds ${kind} position)
   math(EXPR cost "10000 - ${position}")
   set_property(TEST ${ARGN} APPEND PROPERTY LABELS quick)
-  set_property(TEST ${ARGN} PROPERTY COST ${cost})
+  set_tests_properties(${ARGN} PROPERTIES COST ${cost} PROCESSORS ${NK_SLOTS_PER_CORE})
 endfunction()
 
 add_subdirectory(script)

@@ -34,8 +34,7 @@ nk_program(norikv-sim OWN_ASSERT SOURCES ${sim_sources} DEPS ${sim_deps})
 # The quick tier runs a few seeds of each tier and scenario.
 function(nk_quick_sim_test name)
   add_test(NAME sim.quick.${name} COMMAND norikv-sim --first 60001 ${ARGN})
-  set_tests_properties(sim.quick.${name} PROPERTIES
-    LABELS sim PROCESSORS ${NK_SLOTS_PER_CORE} TIMEOUT 300)
+  set_tests_properties(sim.quick.${name} PROPERTIES LABELS sim TIMEOUT 300)
   nk_quick_tests(sim sim.quick.${name})
 endfunction()
 nk_quick_sim_test(tier_1 --tier 1 --seeds 100)

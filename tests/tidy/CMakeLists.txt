@@ -2,13 +2,11 @@
 foreach(check layers external_apis purity cycles simulator hardening settings tree links format)
   add_test(NAME tidy.${check} COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/tidy.py
     ${check} ${PROJECT_SOURCE_DIR} ${PROJECT_BINARY_DIR})
-  set_tests_properties(tidy.${check} PROPERTIES
-    LABELS tidy PROCESSORS ${NK_SLOTS_PER_CORE} TIMEOUT 60)
+  set_tests_properties(tidy.${check} PROPERTIES LABELS tidy TIMEOUT 60)
 endforeach()
 add_test(NAME tidy.selftest COMMAND ${NK_PYTHON} -B -m unittest selftest
   WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR})
-set_tests_properties(tidy.selftest PROPERTIES
-  LABELS tidy PROCESSORS ${NK_SLOTS_PER_CORE} TIMEOUT 120)
+set_tests_properties(tidy.selftest PROPERTIES LABELS tidy TIMEOUT 120)
 get_directory_property(tests TESTS)
 nk_quick_tests(tidy ${tests})
 

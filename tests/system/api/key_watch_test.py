@@ -162,7 +162,6 @@ class Watches:
         return stream
 
     def ctl_watch(self, *words):
-        # pylint: disable-next=consider-using-with
         process = subprocess.Popen(
             harness.with_parent_death_signal("timeout", str(harness.TIMEOUT_S), harness.CTL,
                                              "watch", "--addr", self.node.rpc_address, "--timeout",

@@ -37,7 +37,6 @@ class LockCommand(harness.NodeTest):
     def start(self, script, *options, **streams):
         """Starts a shell script under the lock. The default TTL is too long to run out."""
         streams = streams or {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        # pylint: disable-next=consider-using-with
         process = subprocess.Popen(
             harness.with_parent_death_signal(
                 harness.CTL, "lock", "--addr", self.node.rpc_address, "--timeout", "60s", "--ttl",

@@ -58,7 +58,6 @@ class Contender:
     def _repeat(self):
         with open(self._directory / "contenders.log", "ab") as log:
             while not self._is_stopping:
-                # pylint: disable-next=consider-using-with
                 self.process = subprocess.Popen(self._command, cwd=self._directory,
                                                 stdin=subprocess.DEVNULL, stdout=log, stderr=log)
                 self.statuses.append(self.process.wait())

@@ -3,6 +3,7 @@ client, HTTP and norikvctl."""
 
 import json
 import sys
+import threading
 import unittest
 
 from support import harness, keys
@@ -47,6 +48,9 @@ class SecuredCluster(unittest.TestCase):
 
     def test_watch_reports_a_write_and_its_expiration(self):
         with self.kv.watch(prefix="sessions/") as updates:
+            watchdog = threading.Timer(harness.TIMEOUT_S, updates.close)
+            watchdog.start()
+            self.addCleanup(watchdog.cancel)
             self.assertTrue(next(updates).reset)
             self.kv.put("sessions/7", "active", ttl=1)
             events = (event.type.name for update in updates for event in update.events)

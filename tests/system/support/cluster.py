@@ -361,7 +361,7 @@ class Cluster:
                     started = time.monotonic()
                     self.create(random.choice(shards or range(self.shards)))
                     durations_s.append(time.monotonic() - started)
-            except Exception as failure:  # pylint: disable=broad-except
+            except Exception as failure:
                 failures.append(failure)
         threads = [threading.Thread(target=write, daemon=True) for _ in range(writers)]
         for thread in threads:

@@ -218,7 +218,7 @@ class Workers:
             while not self._stopping.wait(self._interval_s):
                 function()
                 self.counts[number] += 1
-        except Exception as failure:  # pylint: disable=broad-except
+        except Exception as failure:
             self._failures.append(failure)
 
     def _raise_first_failure(self):

@@ -58,7 +58,6 @@ class DelayLine:
         if not os.access("/dev/net/tun", os.R_OK | os.W_OK):
             raise unittest.SkipTest("delaying packets requires access to /dev/net/tun")
         program = pathlib.Path(__file__).with_name("delay_line.py")
-        # pylint: disable-next=consider-using-with
         self._process = subprocess.Popen([sys.executable, "-B", program, DELAY_DEVICE], text=True,
                                          stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         self._wait_for_acknowledgment()
@@ -100,7 +99,6 @@ class Machine:
         self.veth = f"cable{number}"
 
         # The namespace exists as long as this process does.
-        # pylint: disable-next=consider-using-with
         self._owner = subprocess.Popen(harness.with_parent_death_signal("unshare", "--net", "sleep",
                                                                         "inf"))
         namespace = f"/proc/{self._owner.pid}/ns/net"

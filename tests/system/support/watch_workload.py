@@ -55,7 +55,7 @@ class Watcher:
         try:
             while self._open():
                 self._read()
-        except Exception as failure:  # pylint: disable=broad-except
+        except Exception as failure:
             self._failure = failure
 
     def _open(self):
