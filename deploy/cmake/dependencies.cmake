@@ -44,6 +44,16 @@ if(NOT NK_PROTOC_GEN_C)
   list(APPEND missing_dependencies "protobuf-c: program protoc-gen-c, version 1.4 or later")
 endif()
 
+if(NK_REQUIRE_TESTS)
+  nk_require_library(Criterion criterion 2.4)
+  execute_process(COMMAND /usr/bin/python3 -c "import grpc, grpc_tools, google.protobuf"
+    RESULT_VARIABLE status ERROR_QUIET)
+  if(NOT status EQUAL 0)
+    list(APPEND missing_dependencies
+      "Python: /usr/bin/python3, version 3.11 or later, with grpcio, grpcio-tools and protobuf")
+  endif()
+endif()
+
 if(missing_dependencies)
   list(JOIN missing_dependencies "\n  " lines)
   message(FATAL_ERROR "These dependencies are missing or too old:\n  ${lines}\n"

@@ -120,6 +120,13 @@ class Quickstart(unittest.TestCase):
         self.assertIn("quickstart: failed: starting node1", done.stdout)
         self.assertEqual(harness.processes_of(self.data), {})
 
+    def test_node_with_another_data_directory_is_left_alone(self):
+        done = self.run_script("\n".join((
+            "quickstart --http-port=9000", "curl -s -X PUT -d mine 127.0.0.1:9000/kv/hello",
+            'deploy/quickstart "$data-other"', "curl -s 127.0.0.1:9000/kv/hello")))
+        self.assertRegex(done.stdout,
+                         r"(?s)HTTP 127.0.0.1:9000 .*in use.*quickstart: failed.*\nmine$")
+
     def test_timeout_shows_why_the_node_is_not_ready(self):
         done = self.run_script("NORIKV_SEED_NODES=127.0.0.1:1,127.0.0.1:2 quickstart --timeout 5")
         self.assertEqual(done.returncode, 1, done.stdout)
@@ -128,7 +135,7 @@ class Quickstart(unittest.TestCase):
 
     def test_interruption_leaves_no_processes(self):
         """Sends a signal after a given line of output, or once the node creates its log file."""
-        for signal_number, point in ((signal.SIGTERM, "== installing"),
+        for signal_number, point in ((signal.SIGTERM, "== checking"),
                                      (signal.SIGINT, "== building"),
                                      (signal.SIGHUP, "== starting"), (signal.SIGTERM, "file")):
             with self.subTest((signal_number, point)):
@@ -137,7 +144,7 @@ class Quickstart(unittest.TestCase):
     def interrupt(self, signal_number, point):
         environment = {**os.environ, "NORIKV_PRESET": PRESET}
         # Without an argument, the data directory defaults to ./data.
-        data = [] if point == "== installing" else [str(self.data)]
+        data = [] if point == "== checking" else [str(self.data)]
         command = in_own_network("deploy/quickstart", *data)
         with subprocess.Popen(command, cwd=ROOT, env=environment, text=True,
                               stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
