@@ -44,6 +44,7 @@ def run_client(seeds):
     running = False
     for thread in threads:
         thread.join()
+    client.close()
     return client.counts
 
 

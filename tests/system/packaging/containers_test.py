@@ -127,6 +127,7 @@ class ThreeNodes(ComposeTest):
         self.acknowledged = []
         self.client = LeaderAwareClient([f"127.0.0.1:{7447 + node}" for node in NODES],
                                         podman.TOTAL_SHARDS, self.keys.root_channel)
+        self.addCleanup(self.client.close)
         guide = (podman.DEPLOY / "docs/how-to/containers.md").read_text("utf-8")
         quick_start = re.search(r"(?s)```sh\n(curl.*?)```", guide)[1]
         self.assertTrue(podman.command("sh", "-ec", quick_start, cwd=self.keys.directory.parent)

@@ -145,6 +145,7 @@ class SecuredClusterTest(unittest.TestCase):
             stopping.set()
             for thread in threads:
                 thread.join()
+            client.close()
         print(f"background load: {client.counts['calls']} calls, {client.counts['failed']} failed")
         self.assertEqual(client.counts["failed"], 0, client.counts)
 

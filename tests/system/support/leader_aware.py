@@ -27,7 +27,21 @@ class LeaderAwareClient:
         self.counts = {"calls": 0, "failed": 0, "attempts": 0, "to_leaders": 0, "full_views": 0}
         # Set once the client has seen a leader for every shard.
         self.has_full_view = threading.Event()
-        threading.Thread(target=self._follow, daemon=True).start()
+        self._closed = False
+        self._views = None
+        self._follower = threading.Thread(target=self._follow, daemon=True)
+        self._follower.start()
+
+    def close(self):
+        """Stops following the cluster. Must be called before the program exits, because gRPC starts
+        threads for each reconnection, and Python 3.11 can crash if one starts during its exit."""
+        with self.lock:
+            self._closed = True
+            if self._views is not None:
+                self._views.cancel()
+        self._follower.join()
+        for client in self.clients.values():
+            client.close()
 
     def client_for(self, address):
         with self.lock:
@@ -39,8 +53,12 @@ class LeaderAwareClient:
         while True:
             client = self.client_for(random.choice(self.seeds))
             request = client.request("Meta", "WatchCluster", {})
+            with self.lock:
+                if self._closed:
+                    return
+                self._views = client.method("Meta", "WatchCluster")(request)
             try:
-                for view in client.method("Meta", "WatchCluster")(request):
+                for view in self._views:
                     addresses = {node.id: node.addr for node in view.nodes}
                     self.leaders = {shard.id: addresses[replica.node_id] for shard in view.shards
                                     for replica in shard.replicas if replica.leader}
