@@ -13,7 +13,8 @@ target_compile_options(shifted_clock PRIVATE -fno-sanitize=all)
 # uninstrumented programs also load it.
 add_library(slow_disk MODULE support/slow_disk.c)
 target_link_libraries(slow_disk PRIVATE dl)
-target_compile_options(slow_disk PRIVATE -fno-sanitize=thread)
+# The fortified headers have inline definitions of functions that this library defines.
+target_compile_options(slow_disk PRIVATE -fno-sanitize=thread -U_FORTIFY_SOURCE)
 
 # These tests also run under ThreadSanitizer. The others generate too much load for it, measure
 # memory usage, or do not exercise threads.
