@@ -47,7 +47,7 @@ static void publish_state(struct fixture *fixture, uint64_t sequence, uint8_t id
                           uint32_t total_shards)
 {
     nk_peer gossip = fake_env_link(&fixture->fake, "ipc://run/gossip.bus");
-    cr_assert_not_null(gossip);
+    cr_assert_neq(gossip, 0);
     Norikv__Internal__V1__Registered response = NORIKV__INTERNAL__V1__REGISTERED__INIT;
     response.incarnation = fixture->fake.context.incarnation;
     response.lease_ms = 3000;

@@ -15,7 +15,7 @@ static void set_up(void)
         .cluster_id = {7},
         .version = {.recovery = 1, .index = 9},
         .cluster_version = NK_REGISTRY_SINCE_VERSION,
-        .settings = {SHARDS, 3, 1000, 10},
+        .settings = {SHARDS, 3, 1000, 10, false},
         .first_configurations = nk_alloc_zero(SHARDS, sizeof(struct nk_first_configuration)),
     };
     cr_assert_eq(nk_cluster_registry_join(&registry, 11, "a"), NK_OK);

@@ -133,7 +133,7 @@ static void greet(struct fixture *fixture, uint64_t incarnation)
 static void deliver_snapshot(struct fixture *fixture, uint64_t incarnation, uint32_t total_shards)
 {
     nk_peer gossip = fake_env_link(&fixture->fake, "ipc://run/gossip.bus");
-    cr_assert_not_null(gossip);
+    cr_assert_neq(gossip, 0);
     Norikv__Internal__V1__Registered registered = NORIKV__INTERNAL__V1__REGISTERED__INIT;
     registered.incarnation = fixture->fake.context.incarnation;
     registered.lease_ms = 3000;

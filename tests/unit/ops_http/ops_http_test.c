@@ -148,8 +148,8 @@ Test(ops_http, survives_client_disconnects, .init = open_fixture, .fini = close_
     held->ops->respond_error(held, 500, "INTERNAL", "", NULL, 0);
     static const char *const partial_requests[] = {
         "", "GE", "GET /echo HTTP/1.1\r\nHo",
-        "PUT /echo HTTP/1.1\r\nHost: x\r\n"
-        "Content-Length: 9\r\n\r\nhalf",
+        ("PUT /echo HTTP/1.1\r\nHost: x\r\n"
+         "Content-Length: 9\r\n\r\nhalf"),
         "PUT /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nff\r\nhalf"};
     for (size_t i = 0; i < NK_COUNT_OF(partial_requests); i++) {
         fd = fixture_connect(&fixture);

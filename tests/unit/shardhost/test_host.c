@@ -191,7 +191,7 @@ void test_host_restart(struct test_host *node)
 void test_host_register(struct test_host *node)
 {
     nk_peer link = fake_env_link(&node->fake, "ipc://run/gossip.bus");
-    cr_assert_not_null(link);
+    cr_assert_neq(link, 0);
     Norikv__Internal__V1__Registered registered;
     norikv__internal__v1__registered__init(&registered);
     registered.incarnation = node->fake.context.incarnation;

@@ -300,7 +300,7 @@ Test(shardhost_replication, former_leader_redirects_get_of_an_expired_key)
         message.consistency = (char *)(uintptr_t)cases[i].consistency;
         uint8_t packed[64];
         const struct request get = {
-            .caller = {follower->gateway, follower->id_next++},
+            .caller = {.peer = follower->gateway, .id = follower->id_next++},
             .replica = host->by_shard[TEST_HOST_SHARD],
             .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET,
             .bytes = nk_bytes_of(packed, protobuf_c_message_pack(&message.base, packed)),
