@@ -3,7 +3,10 @@
   Usage: coverage_report.py BUILD_DIRECTORY
 
 Run it in the root of the source tree. It also writes the annotated sources and the LCOV file
-coverage.info to BUILD_DIRECTORY/report. Tests and generated code are not counted."""
+coverage.info to BUILD_DIRECTORY/report. Tests and generated code are not counted.
+
+llvm-cov warns that functions "have mismatched data". These are the placeholders that Clang emits
+for inline functions in the files that do not call them."""
 
 import collections
 import os
@@ -30,8 +33,10 @@ def count_lines(lcov):
     for line in lcov.splitlines():
         kind, _, value = line.partition(":")
         if kind == "SF":
-            component = "/".join(pathlib.Path(os.path.relpath(value)).parent.parts[:2])
-        elif kind == "DA":
+            parts = pathlib.Path(os.path.relpath(value)).parent.parts
+            component = "/".join(parts[:2])
+        # llvm-cov exports every file if the paths contain "..", as they do with ccache's base_dir.
+        elif kind == "DA" and parts[0] in PRODUCT_DIRECTORIES:
             total[component] += 1
             executed[component] += int(value.split(",")[1]) > 0
     return executed, total
