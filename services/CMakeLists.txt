@@ -2,6 +2,7 @@ add_subdirectory(shardhost)
 add_subdirectory(gateway)
 add_subdirectory(gossip)
 add_subdirectory(admin)
+add_subdirectory(ctl)
 
 add_subdirectory(program)
 
@@ -26,4 +27,4 @@ add_custom_target(node
 # Link the main commands into build/<preset>/bin, which users can add to PATH.
 file(MAKE_DIRECTORY ${PROJECT_BINARY_DIR}/bin)
 file(CREATE_LINK ../services/server/norikv-server ${PROJECT_BINARY_DIR}/bin/norikv-server SYMBOLIC)
-file(CREATE_LINK ../services/admin/ctl/norikvctl ${PROJECT_BINARY_DIR}/bin/norikvctl SYMBOLIC)
+file(CREATE_LINK ../services/ctl/norikvctl ${PROJECT_BINARY_DIR}/bin/norikvctl SYMBOLIC)

@@ -36,7 +36,7 @@ struct nk_net_ops {
      * malformed, or NK_BUSY if there are too many links. */
     enum nk_err (*open)(void *ctx, const char *address, enum nk_link_kind kind, nk_peer *out_peer);
 
-    /* Sets the intended receiver of an open link. Only the bus (common/cluster/bus.h) implements
+    /* Sets the intended receiver of an open link. Only the bus (common/bus/bus.h) implements
      * this operation. Transports leave it NULL because they do not interpret frames. Call
      * nk_net_connect instead of using it directly. */
     void (*set_receiver)(void *ctx, nk_peer peer, const struct nk_process_name *receiver);

@@ -1,4 +1,4 @@
-nk_library(nk_tls LAYER 5
+nk_library(nk_tls LAYER 8
   SOURCES files.c session.c
   DEPS nk_base nk_env nk_config nk_observe
   SYSTEM gnutls)

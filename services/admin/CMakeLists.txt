@@ -1,5 +1,5 @@
 add_subdirectory(backup/archive)
-nk_library(admin LAYER 5
+nk_library(admin LAYER 8
   SOURCES admin.c api.c
     backup/create.c backup/cron.c backup/gc.c backup/locations.c backup/manager.c
     backup/ownership.c backup/pace.c backup/queue_hooks.c backup/restore.c backup/retention.c
@@ -10,8 +10,7 @@ nk_library(admin LAYER 5
     recovery/shard_plan.c
     state/admin_state.c state/identity.c state/messages.c state/system_record.c
     state/user_store.c state/users.c
-  DEPS archive kv lsm placement raft nk_secret nk_cluster nk_service nk_observe nk_config nk_proto
-    nk_env nk_base)
-nk_layers(admin .,ctl placement,recovery backup jobs state)
+  DEPS archive kv lsm placement raft nk_secret nk_rpc nk_view nk_bus nk_registry nk_service
+    nk_observe nk_config nk_proto nk_env nk_base)
+nk_layers(admin . placement,recovery backup jobs state)
 add_subdirectory(backup/target)
-add_subdirectory(ctl)

@@ -7,7 +7,7 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
-#include "common/cluster/bus.h"
+#include "common/bus/bus.h"
 #include "services/admin/api.h"
 #include "services/admin/jobs/queue.h"
 #include "services/admin/backup/ownership.h"

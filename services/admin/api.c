@@ -11,7 +11,7 @@
 #include <stdlib.h>
 
 #include "common/base/alloc.h"
-#include "common/cluster/bus.h"
+#include "common/bus/bus.h"
 #include "common/base/hash.h"
 #include "common/service/version.h"
 #include "services/admin/backup/locations.h"

@@ -1,4 +1,4 @@
-nk_library(gateway LAYER 5
+nk_library(gateway LAYER 8
   SOURCES gateway.c metrics.c
     api/admin_proxy.c api/batch.c api/cluster_watch.c api/ok_to_stop.c
     api/scan_merge.c api/scans.c
@@ -10,7 +10,8 @@ nk_library(gateway LAYER 5
     request/range.c request/scan_query.c request/token.c
     request/operations.c request/status.c
     request/admission.c request/op_list.c request/txn.c request/validation.c
-  DEPS nk_secret nk_cluster nk_service nk_proto nk_config nk_observe nk_env nk_base)
+  DEPS nk_secret nk_rpc nk_view nk_bus nk_registry nk_service nk_proto nk_config nk_observe nk_env
+    nk_base)
 add_subdirectory(grpc)
 add_subdirectory(http)
 add_subdirectory(node_metrics)

@@ -15,7 +15,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/cluster/bus.h"
+#include "common/bus/bus.h"
 #include "common/service/meta_writer.h"
 #include "common/service/shared_bytes.h"
 #include "common/service/node_id_conflict.h"

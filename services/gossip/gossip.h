@@ -4,7 +4,7 @@
  * README.md for the design. */
 
 #include "common/env/http.h"
-#include "common/cluster/cluster.h"
+#include "common/view/cluster.h"
 #include "common/service/service.h"
 
 extern const struct nk_role_ops gossip_role_ops;

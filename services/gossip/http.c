@@ -1,5 +1,5 @@
 /* Serves /meta/cluster and /meta/targets from the pages that the event loop has rendered. */
-#include "common/cluster/cluster.h"
+#include "common/view/cluster.h"
 
 #include "gossip.h"
 

@@ -1,7 +1,7 @@
 #include "membership.h"
 
 #include "common/base/alloc.h"
-#include "common/cluster/bus.h"
+#include "common/bus/bus.h"
 #include "common/service/node_id_conflict.h"
 #include "proto/locate.h"
 

@@ -4,7 +4,7 @@
  * alive. The first peers are discovered through the configured seeds, whose names are resolved
  * periodically. All functions must be called on the event loop thread. */
 
-#include "common/cluster/cluster.h"
+#include "common/view/cluster.h"
 #include "common/service/service.h"
 #include "services/gossip/swim/swim.h"
 

@@ -2,7 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/cluster/bus.h"
+#include "common/bus/bus.h"
 #include "proto/frame.h"
 
 #define REQUEST_INTERVAL_US     NK_US_PER_SEC

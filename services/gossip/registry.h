@@ -13,7 +13,7 @@
  * cluster. */
 
 #include "common/base/map.h"
-#include "common/cluster/cluster.h"
+#include "common/view/cluster.h"
 
 #define GOSSIP_LEASE_MS        ((uint32_t)3000)
 

@@ -21,7 +21,7 @@
  *
  * All functions must be called on the event loop thread, with times from the monotonic clock. */
 
-#include "common/cluster/cluster.h"
+#include "common/view/cluster.h"
 #include "common/service/service.h"
 
 struct gossip_resolver;

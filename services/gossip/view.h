@@ -7,7 +7,7 @@
  * a publisher in order reaches exactly the state of gossip_view_cluster(). */
 
 #include "common/base/buf.h"
-#include "common/cluster/cluster.h"
+#include "common/view/cluster.h"
 
 struct gossip_view;
 

@@ -4,7 +4,7 @@
  * their output is safe to store and to forward. */
 
 #include "common/base/arena.h"
-#include "common/cluster/cluster.h"
+#include "common/view/cluster.h"
 
 struct gossip_wire_register {
     /* The state is always alive, and the role is never gossip. */

@@ -1,4 +1,4 @@
-nk_library(server LAYER 5
+nk_library(server LAYER 8
   SOURCES layout.c spawn_posix.c supervise.c
   DEPS nk_config nk_env nk_base)
 nk_program(norikv-server

@@ -1,23 +1,22 @@
-add_subdirectory(lineage)
-add_subdirectory(liveness)
-add_subdirectory(raft)
-add_subdirectory(raftlog)
-add_subdirectory(lsm)
-add_subdirectory(lsm/inspect)
-add_subdirectory(kv)
-add_subdirectory(cluster/bootstrap/discovery)
+add_subdirectory(engine/lineage)
+add_subdirectory(engine/liveness)
+add_subdirectory(engine/raft)
+add_subdirectory(engine/raftlog)
+add_subdirectory(engine/lsm)
+add_subdirectory(engine/lsm/inspect)
+add_subdirectory(engine/kv)
+add_subdirectory(control/bootstrap/discovery)
 
-nk_library(shardhost LAYER 5
+nk_library(shardhost LAYER 8
   SOURCES
-    inspect.c shardhost.c
-    role/housekeeping.c role/shutdown.c
+    housekeeping.c inspect.c shardhost.c shutdown.c
     api/backup_ops.c api/dispatch.c api/get.c api/read.c api/health_report.c api/peer_messages.c
       api/operations.c api/remove_node.c api/leader_transfer.c api/watch_poll.c
       api/ownership.c api/placement_ops.c api/recovery_ops.c
       api/scan.c api/scan_shards.c api/txn_read.c api/write.c
-    cluster/bootstrap/bootstrap.c cluster/bootstrap/initial_replicas.c cluster/group_plan.c
-      cluster/joins.c cluster/leader_balance.c cluster/registry_leader.c cluster/registry_seed.c
-      cluster/replica_repair.c cluster/stop_guard.c cluster/survey.c
+    control/bootstrap/bootstrap.c control/bootstrap/initial_replicas.c control/group_plan.c
+      control/joins.c control/leader_balance.c control/registry_leader.c control/registry_seed.c
+      control/replica_repair.c control/stop_guard.c control/survey.c
     maintenance/compaction.c maintenance/log_truncation.c maintenance/scrub.c
       maintenance/sweeper.c
     lifecycle/destroy.c lifecycle/lifecycle.c lifecycle/readiness.c lifecycle/recovery.c
@@ -39,8 +38,8 @@ nk_library(shardhost LAYER 5
     store/bootstrap_record.c store/condition.c store/disk.c store/disk_stall.c
       store/group_commit.c store/identity.c store/meta_value.c store/replica_ids.c
     metrics/metrics.c
-  DEPS kv lsm raft lineage liveness discovery placement raftlog nk_cluster nk_service nk_proto nk_config nk_observe
-       nk_env nk_base)
+  DEPS kv lsm raft lineage liveness discovery placement raftlog nk_view nk_bus nk_registry
+    nk_service nk_proto nk_config nk_observe nk_env nk_base)
 
-nk_layers(shardhost . role api cluster maintenance lifecycle catchup replica membership host
-  transport store metrics kv lsm raft raftlog liveness lineage)
+nk_layers(shardhost . api control maintenance lifecycle catchup replica membership host
+  transport store metrics engine)

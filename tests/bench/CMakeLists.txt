@@ -1,5 +1,5 @@
 # The load generator, which system tests also use, and the echo server that provides a baseline.
-set(ctl ${PROJECT_SOURCE_DIR}/services/admin/ctl)
+set(ctl ${PROJECT_SOURCE_DIR}/services/ctl)
 nk_program(bench_load
   SOURCES load.c protocols.c ${ctl}/clock.c ${ctl}/credentials.c ${ctl}/interrupt.c
     ${ctl}/load_driver.c ${ctl}/options.c ${ctl}/output.c
@@ -27,7 +27,7 @@ if(TARGET norikv-sim AND NOT NK_SANITIZE)
     env/process.c env/udp.c env/worker.c env/world.c)
   list(TRANSFORM runtime PREPEND ${PROJECT_SOURCE_DIR}/tests/sim/)
   nk_program(bench_simulated_scale SOURCES simulated_scale.c ${runtime}
-    DEPS gateway shardhost gossip admin nk_cluster nk_service nk_proto nk_config nk_observe sim_env)
+    DEPS gateway shardhost gossip admin nk_rpc nk_service nk_proto nk_config nk_observe sim_env)
   target_compile_definitions(bench_simulated_scale PRIVATE SIM_NODES_MAX=100)
 endif()
 add_subdirectory(engine)

@@ -32,11 +32,11 @@
 #include <unistd.h>
 
 #include "common/base/units.h"
-#include "services/admin/ctl/clock.h"
-#include "services/admin/ctl/loadgen/protocol.h"
-#include "services/admin/ctl/loadgen/results.h"
-#include "services/admin/ctl/options.h"
-#include "services/admin/ctl/output.h"
+#include "services/ctl/clock.h"
+#include "services/ctl/loadgen/protocol.h"
+#include "services/ctl/loadgen/results.h"
+#include "services/ctl/options.h"
+#include "services/ctl/output.h"
 #include "tests/bench/http2_client.h"
 
 #define CONNECTIONS_MAX  256

@@ -27,11 +27,11 @@
 
 #include "common/base/hash.h"
 #include "common/base/units.h"
-#include "services/admin/ctl/clock.h"
-#include "services/admin/ctl/interrupt.h"
-#include "services/admin/ctl/load_driver.h"
-#include "services/admin/ctl/options.h"
-#include "services/admin/ctl/output.h"
+#include "services/ctl/clock.h"
+#include "services/ctl/interrupt.h"
+#include "services/ctl/load_driver.h"
+#include "services/ctl/options.h"
+#include "services/ctl/output.h"
 #include "tests/bench/protocols.h"
 
 static struct {

@@ -3,7 +3,7 @@
 /* The protocols that only the benchmarks need. They differ from loadgen_norikv_protocol in the
  * system that they address or in the meaning of a scan. */
 
-#include "services/admin/ctl/loadgen/loadgen.h"
+#include "services/ctl/loadgen/loadgen.h"
 
 /* Sends batches as transactions without conditions, and gets and scans as linearizable ranges. */
 extern const struct loadgen_protocol etcd_protocol;

@@ -1,4 +1,4 @@
-/* Fuzzes SSTable blocks (see "Block" in services/shardhost/lsm/FORMAT.md).
+/* Fuzzes SSTable blocks (see "Block" in services/shardhost/engine/lsm/FORMAT.md).
  *
  * If the first byte is even, the rest is a raw block. The reader must stay within its bounds, and
  * in a well-formed block, seeking must agree with a linear scan. If the first byte is odd, the rest
@@ -7,8 +7,8 @@
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/units.h"
-#include "services/shardhost/lsm/block.h"
-#include "services/shardhost/lsm/block_builder.h"
+#include "services/shardhost/engine/lsm/block.h"
+#include "services/shardhost/engine/lsm/block_builder.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

@@ -7,10 +7,11 @@
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/units.h"
-#include "services/shardhost/kv/kv.h"
+#include "services/shardhost/engine/kv/kv.h"
 #include "tests/sim/env/fs.h"
 
-/* The size of the command header in each format version (see services/shardhost/kv/FORMAT.md). */
+/* The size of the command header in each format version (see
+ * services/shardhost/engine/kv/FORMAT.md). */
 static const size_t header_bytes[] = {SIZE_MAX, SIZE_MAX, 30};
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);

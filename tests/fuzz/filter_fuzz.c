@@ -1,4 +1,4 @@
-/* Fuzzes SSTable Bloom filters (see "Filter" in services/shardhost/lsm/FORMAT.md).
+/* Fuzzes SSTable Bloom filters (see "Filter" in services/shardhost/engine/lsm/FORMAT.md).
  *
  * If the first byte is even, the rest is a hash followed by a raw filter. The reader must stay
  * within its bounds, and a malformed filter must match every hash. If the first byte is odd, the
@@ -7,7 +7,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/codec.h"
-#include "services/shardhost/lsm/filter.h"
+#include "services/shardhost/engine/lsm/filter.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

@@ -4,7 +4,7 @@
 
 #include "common/base/assert.h"
 #include "proto/frame.h"
-#include "services/admin/ctl/json/json.h"
+#include "services/ctl/json/json.h"
 #include "services/gateway/health/cluster_health.h"
 
 #define SHARDS 4

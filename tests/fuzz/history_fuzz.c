@@ -2,8 +2,8 @@
  * it reaches the decoders. A history that decodes must encode to the same bytes. */
 
 #include "common/base/assert.h"
-#include "services/shardhost/lineage/envelope.h"
-#include "services/shardhost/lineage/lineage.h"
+#include "services/shardhost/engine/lineage/envelope.h"
+#include "services/shardhost/engine/lineage/lineage.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

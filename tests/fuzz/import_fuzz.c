@@ -6,8 +6,8 @@
 
 #include "common/base/assert.h"
 #include "common/base/limits.h"
-#include "services/admin/ctl/json/json.h"
-#include "services/admin/ctl/lines.h"
+#include "services/ctl/json/json.h"
+#include "services/ctl/lines.h"
 
 /* This limit is low enough for the fuzzer to reach it. */
 #define LINE_BYTES_MAX ((size_t)2000)

@@ -1,11 +1,11 @@
 /* Runs the input as a sequence of operations against one database (see
- * tests/unit/shardhost/lsm/history.h). The first byte selects the options. Each following pair of
- * bytes selects an operation and its random seed. */
+ * tests/unit/shardhost/engine/lsm/history.h). The first byte selects the options. Each following
+ * pair of bytes selects an operation and its random seed. */
 
 #include <string.h>
 
 #include "common/base/codec.h"
-#include "tests/unit/shardhost/lsm/history.h"
+#include "tests/unit/shardhost/engine/lsm/history.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

@@ -1,5 +1,5 @@
 /* Fuzzes the manifest through lsm_open on an in-memory file system (see "Manifest" in
- * services/shardhost/lsm/FORMAT.md). The first byte selects the mode.
+ * services/shardhost/engine/lsm/FORMAT.md). The first byte selects the mode.
  *
  * In mode 0, the rest is a raw manifest. Mode 1 also fixes the checksums, so that the input reaches
  * the decoder. If the open fails, no file may have changed, and the inspector must report the
@@ -15,9 +15,9 @@
 #include "common/base/crc32c.h"
 #include "common/base/hash.h"
 #include "common/base/units.h"
-#include "services/shardhost/lsm/inspect/inspect.h"
-#include "services/shardhost/lsm/manifest.h"
-#include "services/shardhost/lsm/names.h"
+#include "services/shardhost/engine/lsm/inspect/inspect.h"
+#include "services/shardhost/engine/lsm/manifest.h"
+#include "services/shardhost/engine/lsm/names.h"
 #include "tests/sim/env/fs.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);

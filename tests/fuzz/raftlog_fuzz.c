@@ -15,8 +15,8 @@
 #include "common/base/crc32c.h"
 #include "common/base/hash.h"
 #include "common/base/units.h"
-#include "services/shardhost/raftlog/format.h"
-#include "services/shardhost/raftlog/raftlog.h"
+#include "services/shardhost/engine/raftlog/format.h"
+#include "services/shardhost/engine/raftlog/raftlog.h"
 #include "tests/sim/env/fs.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);

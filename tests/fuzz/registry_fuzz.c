@@ -2,7 +2,7 @@
  * encoder, both immediately and after each state transition. */
 
 #include "common/base/assert.h"
-#include "common/cluster/cluster_registry.h"
+#include "common/registry/cluster_registry.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

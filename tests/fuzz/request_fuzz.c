@@ -11,7 +11,7 @@
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/request/validation.h"
-#include "services/shardhost/kv/command.h"
+#include "services/shardhost/engine/kv/command.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

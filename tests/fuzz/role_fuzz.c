@@ -28,7 +28,7 @@
 #include "proto/norikv/v1/meta.pb-c.h"
 #include "services/gateway/gateway.h"
 #include "services/gossip/gossip.h"
-#include "services/shardhost/cluster/bootstrap/bootstrap.h"
+#include "services/shardhost/control/bootstrap/bootstrap.h"
 #include "services/shardhost/shardhost.h"
 #include "tests/sim/env/in_process_cluster.h"
 #include "tests/sim/env/fs.h"

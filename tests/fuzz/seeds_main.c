@@ -8,11 +8,11 @@
 
 #include "common/base/assert.h"
 #include "common/base/units.h"
-#include "services/shardhost/lsm/block_builder.h"
-#include "services/shardhost/lsm/filter.h"
-#include "services/shardhost/lsm/manifest.h"
-#include "services/shardhost/lsm/table_builder.h"
-#include "tests/unit/shardhost/lsm/table_rig.h"
+#include "services/shardhost/engine/lsm/block_builder.h"
+#include "services/shardhost/engine/lsm/filter.h"
+#include "services/shardhost/engine/lsm/manifest.h"
+#include "services/shardhost/engine/lsm/table_builder.h"
+#include "tests/unit/shardhost/engine/lsm/table_rig.h"
 
 static const char *corpus;
 

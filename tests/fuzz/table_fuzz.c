@@ -1,5 +1,5 @@
-/* Fuzzes SSTables on an in-memory file system (see "Table" in services/shardhost/lsm/FORMAT.md).
- * The first byte selects the mode.
+/* Fuzzes SSTables on an in-memory file system (see "Table" in
+ * services/shardhost/engine/lsm/FORMAT.md). The first byte selects the mode.
  *
  * In mode 0, the rest is a raw table file. Mode 1 also fixes the checksums, so that the input
  * reaches the decoders. Lookups and scans must return a result or a format error, and the inspector
@@ -11,13 +11,13 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/units.h"
-#include "services/shardhost/lsm/compress.h"
-#include "services/shardhost/lsm/filter.h"
-#include "services/shardhost/lsm/inspect/inspect.h"
-#include "services/shardhost/lsm/table_builder.h"
-#include "services/shardhost/lsm/table_format.h"
-#include "services/shardhost/lsm/table_reader.h"
-#include "tests/unit/shardhost/lsm/table_rig.h"
+#include "services/shardhost/engine/lsm/compress.h"
+#include "services/shardhost/engine/lsm/filter.h"
+#include "services/shardhost/engine/lsm/inspect/inspect.h"
+#include "services/shardhost/engine/lsm/table_builder.h"
+#include "services/shardhost/engine/lsm/table_format.h"
+#include "services/shardhost/engine/lsm/table_reader.h"
+#include "tests/unit/shardhost/engine/lsm/table_rig.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

@@ -11,7 +11,7 @@
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/request/txn.h"
-#include "services/shardhost/kv/outcome.h"
+#include "services/shardhost/engine/kv/outcome.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

@@ -1,7 +1,7 @@
 # Script tests. `run_script --rewrite LANGUAGE FILE...` regenerates the expected output.
 nk_program(run_script
   SOURCES run_script.c liveness.c lsm.c placement.c raft.c swim.c
-    ${PROJECT_SOURCE_DIR}/tests/unit/shardhost/liveness/mesh.c
+    ${PROJECT_SOURCE_DIR}/tests/unit/shardhost/engine/liveness/mesh.c
     ${PROJECT_SOURCE_DIR}/tests/unit/gossip/swim/lan.c
     ${PROJECT_SOURCE_DIR}/tests/unit/placement/cluster_model.c
   DEPS lsm placement sim_consensus swim)

@@ -1,5 +1,6 @@
-/* The commands of liveness scripts. They run on the mesh of tests/unit/shardhost/liveness/mesh.h,
- * with a one-way delay of 10 ms, heartbeats every 100 ms, 400 ms of support and a 360 ms lease.
+/* The commands of liveness scripts. They run on the mesh of
+ * tests/unit/shardhost/engine/liveness/mesh.h, with a one-way delay of 10 ms, heartbeats every 100
+ * ms, 400 ms of support and a 360 ms lease.
  *
  *   nodes N          Start N nodes, with store IDs 1 to N.
  *   frames on|off    Trace each frame as from>to, incarnations, stream.number and body.
@@ -18,7 +19,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/units.h"
-#include "tests/unit/shardhost/liveness/mesh.h"
+#include "tests/unit/shardhost/engine/liveness/mesh.h"
 
 #include "script.h"
 

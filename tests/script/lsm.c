@@ -19,7 +19,7 @@
 #include <stdlib.h>
 
 #include "common/base/alloc.h"
-#include "services/shardhost/lsm/pick.h"
+#include "services/shardhost/engine/lsm/pick.h"
 
 #include "script.h"
 

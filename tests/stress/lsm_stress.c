@@ -17,8 +17,8 @@
 #include "common/base/prng.h"
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
-#include "services/shardhost/lsm/lsm.h"
-#include "tests/unit/shardhost/lsm/checkpoint_copy.h"
+#include "services/shardhost/engine/lsm/lsm.h"
+#include "tests/unit/shardhost/engine/lsm/checkpoint_copy.h"
 #include "tests/stress/temp_dir.h"
 
 #define ENTRIES       60000u

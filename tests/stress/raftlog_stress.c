@@ -12,7 +12,7 @@
 #include "common/base/buf.h"
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
-#include "services/shardhost/raftlog/raftlog.h"
+#include "services/shardhost/engine/raftlog/raftlog.h"
 
 #define COMMITS       1500
 #define SHARDS        16

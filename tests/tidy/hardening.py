@@ -5,7 +5,7 @@ import re
 import subprocess
 
 PROGRAMS = ("server/norikv-server", "gateway/norikv-gateway", "shardhost/norikv-shardhost",
-            "gossip/norikv-gossip", "admin/norikv-admin", "admin/ctl/norikvctl")
+            "gossip/norikv-gossip", "admin/norikv-admin", "ctl/norikvctl")
 
 # Maps each protection to a pattern in the output of readelf.
 PROTECTIONS = {

@@ -17,14 +17,14 @@ EXTERNAL_APIS = (
                 r"c?zmq_.*|z(sock|msg|frame|str|poller|loop|actor|auth|cert|sys)_.*",
                 ("common/env_zmq", "tests/unit/env_zmq/secret_test.c")),
     ExternalApi("gRPC", r"grpc/.*", r"grpc_.*|gpr_.*",
-                ("services/gateway/grpc", "services/admin/ctl/grpc", "tests")),
+                ("services/gateway/grpc", "services/ctl/grpc", "tests")),
     ExternalApi("libmicrohttpd", r"microhttpd.h", r"MHD_.*",
                 ("common/ops_http", "services/gateway/http", "tests/unit/ops_http")),
     ExternalApi("libcurl", r"curl/.*", r"curl_.*",
                 ("services/gateway/node_metrics", "services/admin/backup/target",
-                 "services/admin/ctl/http.c")),
+                 "services/ctl/http.c")),
     ExternalApi("Jansson", r"jansson.h", r"json_.*",
-                ("common/data_json", "services/program/run_dir.c", "services/admin/ctl/json")),
+                ("common/data_json", "services/program/run_dir.c", "services/ctl/json")),
     ExternalApi("Expat", r"expat.h", r"XML_.*", ("services/admin/backup/target",)),
     ExternalApi("OpenSSL", r"openssl/(?!ssl|err).*", r"SHA256|EVP_.*",
                 ("services/admin/backup/archive",)),
@@ -48,7 +48,7 @@ EXTERNAL_APIS = (
                 # command of "norikvctl lock".
                 ("common/env_posix", "common/meta_lmdb", "services/server",
                  "services/gateway/grpc", "services/gateway/node_metrics",
-                 "services/admin/ctl/guard.c", "tests")),
+                 "services/ctl/guard.c", "tests")),
 )
 
 PURE_SYMBOLS = {

@@ -19,11 +19,11 @@
 #include "common/base/alloc.h"
 #include "common/base/hash.h"
 #include "common/base/injected_bug.h"
-#include "common/cluster/users.h"
+#include "common/registry/users.h"
 #include "services/admin/backup/verify.h"
 #include "services/admin/backup/schedules.h"
 #include "services/admin/state/users.h"
-#include "services/shardhost/kv/kv.h"
+#include "services/shardhost/engine/kv/kv.h"
 #include "services/admin/backup/manager.h"
 
 #define STAGE_CHECK_EMPTY   1

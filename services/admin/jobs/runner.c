@@ -5,7 +5,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/cluster/cluster_registry.h"
+#include "common/registry/cluster_registry.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 
 #define NOTIFY_TIMEOUT_US   (2 * NK_US_PER_SEC)

@@ -2,8 +2,8 @@
 
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
-#include "common/cluster/bus.h"
-#include "common/cluster/evidence.h"
+#include "common/bus/bus.h"
+#include "common/registry/evidence.h"
 #include "common/service/copy_string.h"
 #include "common/service/node_condition.h"
 #include "proto/frame.h"

@@ -8,7 +8,7 @@
  *
  * All functions must be called on the event loop thread. */
 
-#include "common/cluster/cluster_registry.h"
+#include "common/registry/cluster_registry.h"
 #include "services/admin/state/context.h"
 
 /* The state of the cluster at one time. The positions of the nodes in `cluster` are the positions

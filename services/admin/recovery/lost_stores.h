@@ -3,7 +3,7 @@
 /* Determines which stores are lost, and checks them against the nodes that the operator has named.
  * The module performs no I/O. */
 
-#include "common/cluster/cluster.h"
+#include "common/view/cluster.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/admin/recovery/reports.h"
 

@@ -4,7 +4,7 @@
  * thread-safe. */
 
 #include "common/base/arena.h"
-#include "common/cluster/cluster_registry.h"
+#include "common/registry/cluster_registry.h"
 #include "services/admin/recovery/shard_plan.h"
 
 struct recovery_report {

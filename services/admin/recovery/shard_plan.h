@@ -4,7 +4,7 @@
  * functions are pure, and may be called on any thread. */
 
 #include "proto/norikv/internal/v1/recovery.pb-c.h"
-#include "services/shardhost/raft/raft.h"
+#include "services/shardhost/engine/raft/raft.h"
 
 /* The state of one shard on one surviving store. */
 struct shard_survivor {

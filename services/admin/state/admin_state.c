@@ -1,6 +1,6 @@
 #include "services/admin/state/admin_state.h"
 
-#include "common/cluster/users.h"
+#include "common/registry/users.h"
 
 static void stamp_admin_state(void *value, uint64_t writer)
 {

@@ -2,7 +2,7 @@
 
 /* The context that all modules of the admin process share. */
 
-#include "common/cluster/calls.h"
+#include "common/rpc/calls.h"
 #include "services/admin/state/identity.h"
 
 /* Abbreviations for the enum values that protobuf-c generates. */

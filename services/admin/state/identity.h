@@ -4,7 +4,7 @@
  * once and persisted in the local metadata store. */
 
 #include "common/env/meta.h"
-#include "common/cluster/cluster.h"
+#include "common/view/cluster.h"
 
 struct admin_identity {
     const struct nk_meta *meta;

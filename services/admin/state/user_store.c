@@ -1,7 +1,7 @@
 #include "services/admin/state/user_store.h"
 
 #include "common/base/alloc.h"
-#include "common/cluster/users.h"
+#include "common/registry/users.h"
 
 #define USERS_KEY_SINCE_VERSION ((uint32_t)0x000700)
 

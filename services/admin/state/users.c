@@ -2,7 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/secret/secret.h"
-#include "common/cluster/users.h"
+#include "common/registry/users.h"
 
 /* The list is limited because every gateway reads it twice a second. */
 #define USERS_MAX       ((size_t)1024)

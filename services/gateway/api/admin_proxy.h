@@ -3,7 +3,7 @@
 /* Forwards Admin calls to the active admin process, which validates them. All functions must be
  * called on the event loop thread. */
 
-#include "common/cluster/calls.h"
+#include "common/rpc/calls.h"
 #include "services/gateway/auth/authorizer.h"
 
 struct admin_proxy;

@@ -4,7 +4,7 @@
  * thread. The JSON forms are published as immutable, reference-counted blocks, so any thread may
  * read them. */
 
-#include "common/cluster/cluster.h"
+#include "common/view/cluster.h"
 #include "services/gateway/request/request.h"
 
 struct cluster_watches;

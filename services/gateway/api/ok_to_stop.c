@@ -3,7 +3,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/list.h"
-#include "common/cluster/cluster.h"
+#include "common/view/cluster.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/gateway/health/cluster_health.h"

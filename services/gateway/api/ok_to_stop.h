@@ -11,7 +11,7 @@
  * All functions must be called on the event loop thread. */
 
 #include "services/gateway/auth/authorizer.h"
-#include "common/cluster/evidence.h"
+#include "common/registry/evidence.h"
 
 struct ok_to_stop;
 

@@ -6,7 +6,7 @@
 #include "common/base/assert.h"
 #include "common/base/hash.h"
 #include "common/service/shared_bytes.h"
-#include "common/cluster/users.h"
+#include "common/registry/users.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "proto/norikv/v1/kv.pb-c.h"

@@ -11,7 +11,7 @@
  * Functions must be called on the event loop thread unless they are marked as thread-safe. */
 
 #include "common/base/key_range.h"
-#include "common/cluster/calls.h"
+#include "common/rpc/calls.h"
 
 #include "services/gateway/request/request.h"
 #include "services/gateway/request/txn.h"

@@ -4,7 +4,7 @@
 #include <stdlib.h>
 
 #include "common/base/codec.h"
-#include "common/cluster/users.h"
+#include "common/registry/users.h"
 
 /* The header of the table. The grants are stored after the users. */
 struct table {

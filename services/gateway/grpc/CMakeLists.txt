@@ -10,7 +10,7 @@ add_custom_command(
     --descriptor_set_out=${descriptors} ${served_protos}
   DEPENDS ${sources} VERBATIM)
 
-nk_library(gateway_grpc LAYER 6
+nk_library(gateway_grpc LAYER 9
   SOURCES batch.c bind.c cluster_watch.c credentials.c descriptors.c health.c
     incoming.c key_watch.c reflection.c server.c stream.c unary.c unregistered.c watch_call.c
     compat/abseil.c compat/accept.c compat/connections.c compat/frames.c compat/hooks.c

@@ -12,7 +12,7 @@
  *
  * Missing or stale evidence never counts in favor of a replica. README.md explains the design. */
 
-#include "common/cluster/evidence.h"
+#include "common/registry/evidence.h"
 
 /* Reports older than this are stale. While the gateway's links are congested, the limit is extended
  * by twice `congestion_us`, because two reports are needed to observe a follower's progress. */

@@ -8,7 +8,7 @@
  * the gateway out of service. All functions must be called on the event loop thread. */
 
 #include "common/service/service.h"
-#include "common/cluster/evidence.h"
+#include "common/registry/evidence.h"
 #include "services/gateway/routing/router.h"
 
 struct health_monitor;

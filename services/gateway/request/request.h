@@ -8,7 +8,7 @@
 #include "common/base/list.h"
 #include "common/base/mpsc.h"
 #include "common/secret/secret.h"
-#include "common/cluster/cluster.h"
+#include "common/view/cluster.h"
 #include "common/service/service.h"
 #include "services/gateway/request/operations.h"
 

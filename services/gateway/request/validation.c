@@ -3,7 +3,7 @@
 #include "common/base/consistency.h"
 #include "common/base/limits.h"
 #include "common/base/utf8.h"
-#include "common/cluster/cluster.h"
+#include "common/view/cluster.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/meta.pb-c.h"
 #include "proto/wire.h"

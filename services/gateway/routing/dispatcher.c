@@ -1,4 +1,4 @@
-/* Write path (services/gateway/README.md): gateway.c -> this file -> common/cluster/rpc_client.c.
+/* Write path (services/gateway/README.md): gateway.c -> this file -> common/rpc/rpc_client.c.
  * Replies return through `rpc_handler`, and leave through the `completed` callback, which is
  * handle_request_completed in gateway.c. */
 

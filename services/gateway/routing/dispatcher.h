@@ -11,7 +11,7 @@
  * the sent requests. A retry skips the wait if another node may have become the leader. All
  * functions must be called on the event loop thread unless noted otherwise. */
 
-#include "common/cluster/rpc_client.h"
+#include "common/rpc/rpc_client.h"
 #include "common/observe/observe.h"
 #include "services/gateway/auth/authorizer.h"
 #include "services/gateway/request/validation.h"

@@ -11,7 +11,7 @@
  * All functions must be called on the event loop thread. */
 
 #include "common/base/heap.h"
-#include "common/cluster/rpc_client.h"
+#include "common/rpc/rpc_client.h"
 #include "services/gateway/request/request.h"
 
 struct gateway_entry {

@@ -7,7 +7,7 @@
 #include "common/base/injected_bug.h"
 #include "common/base/limits.h"
 #include "common/base/map.h"
-#include "common/cluster/cluster_registry.h"
+#include "common/registry/cluster_registry.h"
 #include "common/service/version.h"
 
 struct gateway_router {

@@ -6,7 +6,7 @@
 
 #include "common/base/key_range.h"
 #include "common/base/text.h"
-#include "common/cluster/cluster.h"
+#include "common/view/cluster.h"
 
 #define GATEWAY_NODE_NONE UINT32_MAX
 

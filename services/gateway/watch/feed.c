@@ -2,7 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/cluster/rpc_client.h"
+#include "common/rpc/rpc_client.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "services/gateway/watch/messages.h"

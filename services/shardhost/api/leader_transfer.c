@@ -3,10 +3,10 @@
 #include "common/base/assert.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/admin.pb-c.h"
-#include "services/shardhost/cluster/replica_repair.h"
-#include "services/shardhost/cluster/leader_balance.h"
+#include "services/shardhost/control/replica_repair.h"
+#include "services/shardhost/control/leader_balance.h"
 #include "services/shardhost/membership/membership.h"
-#include "services/shardhost/cluster/group_plan.h"
+#include "services/shardhost/control/group_plan.h"
 
 typedef Norikv__V1__ShardInfo shard_info;
 typedef Norikv__V1__ShardReplica shard_replica;

@@ -5,9 +5,9 @@
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/admin.pb-c.h"
-#include "services/shardhost/cluster/group_plan.h"
-#include "services/shardhost/cluster/registry_leader.h"
-#include "services/shardhost/cluster/replica_repair.h"
+#include "services/shardhost/control/group_plan.h"
+#include "services/shardhost/control/registry_leader.h"
+#include "services/shardhost/control/replica_repair.h"
 #include "services/shardhost/membership/membership.h"
 
 /* ---- Changes of the registry ---- */

@@ -3,7 +3,7 @@
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/recovery.pb-c.h"
-#include "services/shardhost/cluster/group_plan.h"
+#include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/membership/fencing.h"

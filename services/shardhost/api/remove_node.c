@@ -4,9 +4,9 @@
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/membership/peer_addresses.h"
-#include "services/shardhost/cluster/registry_leader.h"
+#include "services/shardhost/control/registry_leader.h"
 #include "services/shardhost/membership/cluster_version.h"
-#include "services/shardhost/cluster/replica_repair.h"
+#include "services/shardhost/control/replica_repair.h"
 
 #define ARENA_BYTES_MAX ((size_t)(16 * NK_KIB))
 

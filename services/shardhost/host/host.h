@@ -5,7 +5,7 @@
  * to the event loop thread. */
 
 #include "common/base/prng.h"
-#include "common/cluster/gossip_client.h"
+#include "common/view/gossip_client.h"
 #include "services/shardhost/store/group_commit.h"
 #include "services/shardhost/store/identity.h"
 #include "services/shardhost/store/meta_value.h"

@@ -13,9 +13,9 @@
  * Entry 5.1 is discarded because it conflicts with the committed entry 4.3. Entry 6.4, from a later
  * leader, replaces 6.3 and 7.3. */
 
-#include "services/shardhost/lsm/lsm.h"
-#include "services/shardhost/raft/raft.h"
-#include "services/shardhost/raftlog/raftlog.h"
+#include "services/shardhost/engine/lsm/lsm.h"
+#include "services/shardhost/engine/raft/raft.h"
+#include "services/shardhost/engine/raftlog/raftlog.h"
 
 struct replay_entry {
     raft_term term;

@@ -8,7 +8,7 @@
  * unavailable. All functions must be called on the event loop thread. */
 
 #include "common/env/worker.h"
-#include "services/shardhost/lsm/lsm.h"
+#include "services/shardhost/engine/lsm/lsm.h"
 
 struct host;
 

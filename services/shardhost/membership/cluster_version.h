@@ -8,8 +8,8 @@
  * decreases, so an older program cannot join the cluster. All functions must be called on the event
  * loop thread. */
 
-#include "common/cluster/cluster.h"
-#include "common/cluster/cluster_registry.h"
+#include "common/view/cluster.h"
+#include "common/registry/cluster_registry.h"
 
 struct host;
 

@@ -7,7 +7,7 @@
  * It stays fenced across restarts. All functions must be called on the event loop thread. */
 
 #include "common/base/text.h"
-#include "services/shardhost/lineage/lineage.h"
+#include "services/shardhost/engine/lineage/lineage.h"
 
 struct host;
 

@@ -5,7 +5,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
-#include "common/cluster/bus.h"
+#include "common/bus/bus.h"
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/membership/registry_file.h"
 #include "services/shardhost/membership/cluster_version.h"

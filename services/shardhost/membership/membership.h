@@ -1,6 +1,6 @@
 #pragma once
 
-/* This host's copy of the cluster registry (common/cluster/cluster_registry.h).
+/* This host's copy of the cluster registry (common/registry/cluster_registry.h).
  *
  * The leader of the system shard writes the registry (registry_leader.h). Committed versions then
  * spread from host to host: heartbeats carry each host's version, and a host sends its copy to any
@@ -10,7 +10,7 @@
  * A host has no registry until the cluster has bootstrapped, or has finished its upgrade from 0.5,
  * and a peer has sent the registry. All functions must be called on the event loop thread. */
 
-#include "common/cluster/cluster_registry.h"
+#include "common/registry/cluster_registry.h"
 
 struct host;
 

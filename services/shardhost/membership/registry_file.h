@@ -7,7 +7,7 @@
  * Both functions block on the disk. */
 
 #include "common/env/fs.h"
-#include "common/cluster/cluster_registry.h"
+#include "common/registry/cluster_registry.h"
 
 #define REGISTRY_FILE "registry"
 

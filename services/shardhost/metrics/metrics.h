@@ -5,9 +5,9 @@
  * them until the role is closed. */
 
 #include "common/service/service.h"
-#include "services/shardhost/lsm/lsm.h"
-#include "services/shardhost/raft/raft.h"
-#include "services/shardhost/raftlog/raftlog.h"
+#include "services/shardhost/engine/lsm/lsm.h"
+#include "services/shardhost/engine/raft/raft.h"
+#include "services/shardhost/engine/raftlog/raftlog.h"
 
 struct shard_metrics;
 

@@ -10,7 +10,7 @@
  *
  * This module performs no I/O. All functions must be called on the event loop thread. */
 
-#include "services/shardhost/kv/kv.h"
+#include "services/shardhost/engine/kv/kv.h"
 
 struct change_history;
 

@@ -12,8 +12,8 @@
  * This module performs no I/O. `now_us` is the monotonic clock, and `wall_ms` is the wall clock of
  * this node. */
 
-#include "services/shardhost/kv/kv.h"
-#include "services/shardhost/raft/raft.h"
+#include "services/shardhost/engine/kv/kv.h"
+#include "services/shardhost/engine/raft/raft.h"
 
 /* The maximum number of terms that a replica tracks between the last timestamp and the end of the
  * log. */

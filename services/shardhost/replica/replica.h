@@ -7,7 +7,7 @@
  * event loop thread. */
 
 #include "services/shardhost/host/host.h"
-#include "services/shardhost/kv/kv.h"
+#include "services/shardhost/engine/kv/kv.h"
 #include "services/shardhost/replica/log_clock.h"
 #include "services/shardhost/membership/peer_addresses.h"
 #include "services/shardhost/replica/work_queues.h"

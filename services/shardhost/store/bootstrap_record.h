@@ -14,7 +14,7 @@
  *   ..  4   CRC-32C of the preceding bytes */
 
 #include "common/service/service.h"
-#include "services/shardhost/raft/raft.h"
+#include "services/shardhost/engine/raft/raft.h"
 
 struct bootstrap_record {
     struct raft_configuration first;

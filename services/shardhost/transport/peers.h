@@ -20,13 +20,13 @@
  * Incoming events are consumed one at a time with peers_next, because handling one event may affect
  * the next. All functions must be called on the event loop thread. */
 
-#include "common/cluster/cluster_registry.h"
+#include "common/registry/cluster_registry.h"
 #include "proto/norikv/internal/v1/membership.pb-c.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/store/identity.h"
-#include "services/shardhost/lineage/lineage.h"
-#include "services/shardhost/liveness/liveness.h"
-#include "services/shardhost/raft/raft.h"
+#include "services/shardhost/engine/lineage/lineage.h"
+#include "services/shardhost/engine/liveness/liveness.h"
+#include "services/shardhost/engine/raft/raft.h"
 
 struct peers;
 

@@ -6,7 +6,7 @@
 #include <inttypes.h>
 #include <stdio.h>
 
-#include "common/cluster/bus.h"
+#include "common/bus/bus.h"
 #include "proto/frame.h"
 
 /* A warning is logged if a peer process has still not been admitted after this time. */

@@ -5,7 +5,7 @@
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "proto/wire.h"
-#include "services/shardhost/raftlog/raftlog.h"
+#include "services/shardhost/engine/raftlog/raftlog.h"
 
 /* The field numbers of PeerGroupMessage. */
 enum field {

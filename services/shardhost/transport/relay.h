@@ -7,7 +7,7 @@
  *
  * All functions must be called on the event loop thread. */
 
-#include "common/cluster/gossip_client.h"
+#include "common/view/gossip_client.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 
 /* Maximum number of tunnels. Frames that would need another one are dropped. */

@@ -20,8 +20,8 @@
 #define BURST                16
 #define CHECK_EVERY          4096
 
-/* The overheads that services/shardhost/lsm/README.md lists in addition to the write buffer and the
- * block cache. */
+/* The overheads that services/shardhost/engine/lsm/README.md lists in addition to the write buffer
+ * and the block cache. */
 #define JOB_BYTES            (4 * NK_MIB)
 #define TABLE_BYTES          512
 #define DATABASE_BYTES       (2 * NK_KIB)

@@ -31,8 +31,8 @@
 #include "common/base/codec.h"
 #include "common/base/list.h"
 #include "common/base/units.h"
-#include "services/shardhost/lsm/lsm.h"
-#include "services/shardhost/raftlog/raftlog.h"
+#include "services/shardhost/engine/lsm/lsm.h"
+#include "services/shardhost/engine/raftlog/raftlog.h"
 #include "tests/bench/engine/engine.h"
 #include "tests/bench/engine/env.h"
 

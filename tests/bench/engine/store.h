@@ -9,7 +9,7 @@
 
 #include "common/base/buf.h"
 #include "common/base/prng.h"
-#include "services/shardhost/lsm/lsm.h"
+#include "services/shardhost/engine/lsm/lsm.h"
 #include "tests/bench/engine/env.h"
 
 struct store_options {

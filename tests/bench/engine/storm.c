@@ -9,7 +9,7 @@
 #include "common/base/units.h"
 #include "tests/bench/engine/bounds.h"
 #include "tests/bench/engine/data.h"
-#include "services/admin/ctl/loadgen/latency.h"
+#include "services/ctl/loadgen/latency.h"
 #include "tests/bench/engine/process.h"
 #include "tests/bench/engine/store.h"
 

@@ -3,7 +3,7 @@
 /* The benchmark's workloads and their results. */
 
 #include "tests/bench/engine/engine.h"
-#include "services/admin/ctl/loadgen/latency.h"
+#include "services/ctl/loadgen/latency.h"
 
 enum workload_op {
     /* Writes every key once, in order. */

@@ -1,4 +1,4 @@
-/* Injects wall clock jumps and computes bounds on log time (services/shardhost/kv/kv.h).
+/* Injects wall clock jumps and computes bounds on log time (services/shardhost/engine/kv/kv.h).
  *
  * Log time normally advances with the simulated time, regardless of the wall clock. The exception
  * is a shardhost restart. A forward jump that has not been logged yet then counts as elapsed time,

@@ -11,7 +11,7 @@
  * its unsynced writes. */
 
 #include "tests/sim/raft/network.h"
-#include "services/shardhost/raft/raft.h"
+#include "services/shardhost/engine/raft/raft.h"
 
 #define CLUSTER_GROUPS_MAX ((size_t)2)
 #define CLUSTER_GROUP_IDS  ((raft_id)1000)

@@ -18,7 +18,7 @@
  * This module stores the only copy of each entry. The simulated logs store only terms. */
 
 #include "common/base/text.h"
-#include "services/shardhost/raft/raft.h"
+#include "services/shardhost/engine/raft/raft.h"
 
 struct invariants;
 

@@ -8,7 +8,7 @@
  * This module checks the stream guarantee: no frame is processed twice or out of order, and a new
  * stream begins whenever a frame is missing. */
 
-#include "services/shardhost/liveness/liveness.h"
+#include "services/shardhost/engine/liveness/liveness.h"
 
 #define NETWORK_STORES_MAX ((size_t)9)
 

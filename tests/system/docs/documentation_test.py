@@ -13,7 +13,7 @@ from support import harness
 
 DOCS = harness.SOURCE / "deploy/docs"
 DOCUMENTS = ("README.md", ".github/*.md", "deploy/**/*.md", "deploy/prometheus/alerts.yml",
-             "common/config/README.md", "services/admin/ctl/README.md")
+             "common/config/README.md", "services/ctl/README.md")
 OTHER_PROGRAMS = r"\b(apt-get|cmake|cpack|ctest|curl|docker|etcd|helm|kubectl|norikv-sim|"\
     r"podman|python3|systemctl)\b"
 # The documentation mentions these flags without their command.

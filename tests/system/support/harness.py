@@ -32,7 +32,7 @@ from support import tsan
 SOURCE = pathlib.Path(__file__).resolve().parents[3]
 BUILD = pathlib.Path(os.environ.get("NK_BUILD_DIR", SOURCE / "build/dev")).resolve()
 WORK = BUILD / "tests/system/run"
-CTL = BUILD / "services/admin/ctl/norikvctl"
+CTL = BUILD / "services/ctl/norikvctl"
 SANITIZED = re.search(r"^NK_SANITIZE:\w+=.", (BUILD / "CMakeCache.txt").read_text("utf-8"),
                       re.MULTILINE) is not None
 

@@ -1,4 +1,4 @@
-"""An independent reader for table files, based only on services/shardhost/lsm/FORMAT.md.
+"""An independent reader for table files, based only on services/shardhost/engine/lsm/FORMAT.md.
 
 `python3 sst_reader.py FILE...` prints all records in key order. Corruption raises CorruptTable
 with the file name and offset. Decompression uses the system's LZ4 and zstd libraries."""

@@ -8,12 +8,3 @@ nk_unit_test(admin
 nk_unit_test(admin_user_store SOURCES state/user_store_test.c DEPS admin unit_fake_env)
 target_link_options(unit_admin_user_store PRIVATE
   LINKER:--wrap=nk_call_begin LINKER:--wrap=nk_call_cancel)
-
-# This program replaces the gRPC and HTTP clients of norikvctl with stubs.
-set(ctl ${PROJECT_SOURCE_DIR}/services/admin/ctl)
-nk_unit_test(ctl
-  SOURCES ctl/shard_list_test.c ctl/view_test.c ${ctl}/commands/nodes.c ${ctl}/credentials.c
-    ${ctl}/options.c ${ctl}/output.c ${ctl}/clock.c ${ctl}/shard_list.c ${ctl}/view.c
-  DEPS ctl_json nk_env_posix nk_secret nk_cluster nk_service nk_proto nk_config nk_env nk_base)
-
-nk_unit_test(loadgen SOURCES ctl/loadgen_test.c DEPS loadgen)

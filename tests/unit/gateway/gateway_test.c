@@ -2,7 +2,7 @@
 
 #include <criterion/criterion.h>
 
-#include "common/cluster/rpc_link.h"
+#include "common/rpc/rpc_link.h"
 #include "common/secret/secret.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"

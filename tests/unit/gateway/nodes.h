@@ -2,7 +2,7 @@
 
 /* Builds cluster states for tests. */
 
-#include "common/cluster/cluster.h"
+#include "common/view/cluster.h"
 
 /* Adds a shardhost with the bus address "fake://<node_id>". If `gateway` is not NULL, also adds a
  * gateway with that gRPC address on the same node. */

@@ -1,17 +1,17 @@
-add_subdirectory(cluster/bootstrap/discovery)
-add_subdirectory(kv)
-add_subdirectory(lineage)
-add_subdirectory(liveness)
-add_subdirectory(lsm)
-add_subdirectory(raft)
-add_subdirectory(raftlog)
+add_subdirectory(control/bootstrap/discovery)
+add_subdirectory(engine/kv)
+add_subdirectory(engine/lineage)
+add_subdirectory(engine/liveness)
+add_subdirectory(engine/lsm)
+add_subdirectory(engine/raft)
+add_subdirectory(engine/raftlog)
 
 nk_unit_test(shardhost
   SOURCES
     test_host.c shardhost_test.c test_cluster.c test_watch.c
     api/deferred_write_test.c api/dispatch_test.c api/get_test.c api/write_test.c
       api/ownership_test.c api/scan_test.c api/watch_poll_test.c
-    cluster/bootstrap/bootstrap_test.c cluster/leader_balance_test.c
+    control/bootstrap/bootstrap_test.c control/leader_balance_test.c
     lifecycle/readiness_test.c lifecycle/recovery_test.c lifecycle/replay_test.c
     catchup/catchup_test.c catchup/snapshot_links_test.c catchup/snapshot_source_test.c
     replica/admission_test.c replica/log_clock_test.c replica/never_written_test.c

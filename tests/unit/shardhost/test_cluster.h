@@ -4,7 +4,7 @@
  * clocks are synchronized, and tests can partition the network. In each simulated millisecond, all
  * hosts tick and complete their jobs. Frames arrive in the next millisecond. */
 
-#include "common/cluster/cluster_registry.h"
+#include "common/registry/cluster_registry.h"
 
 #include "test_host.h"
 

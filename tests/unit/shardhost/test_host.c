@@ -7,7 +7,7 @@
 #include "common/base/limits.h"
 #include "proto/binary.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
-#include "services/shardhost/cluster/bootstrap/bootstrap.h"
+#include "services/shardhost/control/bootstrap/bootstrap.h"
 #include "services/shardhost/shardhost.h"
 
 static const struct nk_role_ops *const ops = &shardhost_role_ops;

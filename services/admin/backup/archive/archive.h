@@ -10,7 +10,7 @@
 #include "common/env/fs.h"
 #include "common/env/target.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
-#include "services/shardhost/lsm/lsm.h"
+#include "services/shardhost/engine/lsm/lsm.h"
 
 #define ARCHIVE_OBJECT_BYTES       ((size_t)NK_MIB)
 #define ARCHIVE_HASH_BYTES         ((size_t)32)

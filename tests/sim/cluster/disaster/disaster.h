@@ -3,7 +3,7 @@
 /* The state and the functions that the files of this directory share. */
 
 #include "proto/norikv/v1/admin.pb-c.h"
-#include "services/shardhost/raft/raft.h"
+#include "services/shardhost/engine/raft/raft.h"
 #include "tests/sim/cluster/disaster/run.h"
 #include "tests/sim/cluster/operator/calls.h"
 #include "tests/sim/cluster/operator/oracle.h"

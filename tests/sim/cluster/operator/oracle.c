@@ -3,7 +3,7 @@
 #include <inttypes.h>
 
 #include "common/base/alloc.h"
-#include "services/shardhost/raft/raft.h"
+#include "services/shardhost/engine/raft/raft.h"
 #include "services/shardhost/shardhost.h"
 
 /* The maximum time for which a gateway may continue to report a healthy cluster after a fault. A

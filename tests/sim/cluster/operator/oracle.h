@@ -6,7 +6,7 @@
  * knows about processes, disks and links. It does not use the product's replication reports or its
  * health function, because those are under test. A violation fails the run through sim_fail. */
 
-#include "common/cluster/cluster_registry.h"
+#include "common/registry/cluster_registry.h"
 #include "tests/sim/cluster/operator/scenario.h"
 
 /* The caller releases the result with oracle_close. */

@@ -5,7 +5,7 @@
 #include <criterion/criterion.h>
 
 #include "common/base/prng.h"
-#include "common/cluster/users.h"
+#include "common/registry/users.h"
 #include "common/secret/secret.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"

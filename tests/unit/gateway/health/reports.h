@@ -3,7 +3,7 @@
 /* Builds the replication reports of a small cluster. Store i has the ID 100 + i and belongs to
  * node "n<i + 1>" unless a test changes the registry. */
 
-#include "common/cluster/evidence.h"
+#include "common/registry/evidence.h"
 
 #define REPORTS_STORES_MAX 6
 #define REPORTS_SHARDS     4

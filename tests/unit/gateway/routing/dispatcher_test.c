@@ -8,7 +8,7 @@
 #include "common/base/hash.h"
 #include "common/base/limits.h"
 #include "common/base/prng.h"
-#include "common/cluster/rpc_link.h"
+#include "common/rpc/rpc_link.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "services/gateway/routing/dispatcher.h"

@@ -5,7 +5,7 @@
 
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "common/base/limits.h"
-#include "services/shardhost/liveness/node.h"
+#include "services/shardhost/engine/liveness/node.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/shardhost.h"
 

@@ -2,7 +2,7 @@
 
 #include <criterion/criterion.h>
 
-#include "services/shardhost/raftlog/raftlog.h"
+#include "services/shardhost/engine/raftlog/raftlog.h"
 #include "services/shardhost/lifecycle/readiness.h"
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/lifecycle.h"

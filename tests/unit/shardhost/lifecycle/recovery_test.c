@@ -9,8 +9,8 @@
 #include "services/shardhost/store/identity.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/replica.h"
-#include "services/shardhost/raft/raft.h"
-#include "services/shardhost/raftlog/raftlog.h"
+#include "services/shardhost/engine/raft/raft.h"
+#include "services/shardhost/engine/raftlog/raftlog.h"
 #include "services/shardhost/membership/registry_file.h"
 #include "services/shardhost/store/replica_ids.h"
 

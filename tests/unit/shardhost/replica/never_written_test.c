@@ -3,7 +3,7 @@
 
 #include <criterion/criterion.h>
 
-#include "common/cluster/cluster_registry.h"
+#include "common/registry/cluster_registry.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/shardhost.h"

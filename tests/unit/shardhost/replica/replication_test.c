@@ -8,14 +8,14 @@
 #include "common/base/limits.h"
 #include "proto/norikv/v1/meta.pb-c.h"
 #include "services/shardhost/catchup/snapshot_source.h"
-#include "services/shardhost/cluster/leader_balance.h"
+#include "services/shardhost/control/leader_balance.h"
 #include "services/shardhost/api/get.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/api/peer_messages.h"
 #include "services/shardhost/shardhost.h"
 
 #include "tests/unit/shardhost/test_cluster.h"
-#include "services/shardhost/cluster/replica_repair.h"
+#include "services/shardhost/control/replica_repair.h"
 
 TestSuite(shardhost_replication, .timeout = 60);
 

@@ -2,7 +2,7 @@
 
 #include <criterion/criterion.h>
 
-#include "services/shardhost/kv/state.h"
+#include "services/shardhost/engine/kv/state.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/replica/verification.h"
 

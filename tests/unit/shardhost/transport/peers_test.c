@@ -6,7 +6,7 @@
 #include "common/base/limits.h"
 #include "common/base/list.h"
 #include "common/base/send_window.h"
-#include "common/cluster/bus.h"
+#include "common/bus/bus.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/transport/peers.h"

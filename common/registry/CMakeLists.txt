@@ -1,0 +1,3 @@
+nk_library(nk_registry LAYER 4
+  SOURCES cluster_registry.c cluster_settings.c evidence.c
+  DEPS nk_service placement nk_config nk_proto nk_base)

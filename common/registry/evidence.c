@@ -1,0 +1,277 @@
+#include "common/registry/evidence.h"
+
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+
+/* The age of a probe is measured on the shardhost's clock. It is increased by this fraction in case
+ * that clock runs slower than the caller's. */
+#define DRIFT_DIVISOR  8
+
+/* How long reports with a lower term are ignored after a higher term was last reported. The limit
+ * prevents a single incorrect report from permanently masking a shard's real leader. */
+#define TERM_MEMORY_US (10 * NK_US_PER_SEC)
+
+#define ROLE_FLAGS     (~(uint32_t)NK_EVIDENCE_FLAG(REPLICATING) % NK_EVIDENCE_FLAG(LIMIT))
+
+typedef Norikv__Internal__V1__ReplicationReport replication_report;
+
+static_assert(NK_STORES_MAX < NK_EVIDENCE_UNKNOWN_STORE, "registry positions fit in 16 bits");
+
+void nk_evidence_init(struct nk_evidence *evidence, uint32_t total_shards)
+{
+    *evidence = (struct nk_evidence){
+        .total_shards = total_shards,
+        .shards = nk_alloc_zero(total_shards + 1, sizeof *evidence->shards),
+    };
+}
+
+static void clear_shards(struct nk_evidence *evidence)
+{
+    for (uint32_t i = 0; i <= evidence->total_shards; i++) {
+        nk_free(evidence->shards[i].members);
+        evidence->shards[i] = (struct nk_evidence_shard){0};
+    }
+}
+
+void nk_evidence_deinit(struct nk_evidence *evidence)
+{
+    while (evidence->host_count > 0) {
+        nk_evidence_forget_host(evidence, evidence->hosts[0].node_id);
+    }
+    clear_shards(evidence);
+    nk_free(evidence->shards);
+    nk_free(evidence->hosts);
+    nk_cluster_registry_deinit(&evidence->registry);
+}
+
+const struct nk_evidence_host *nk_evidence_find_host(const struct nk_evidence *evidence,
+                                                     const char *node_id)
+{
+    for (size_t i = 0; i < evidence->host_count; i++) {
+        if (strcmp(evidence->hosts[i].node_id, node_id) == 0) {
+            return &evidence->hosts[i];
+        }
+    }
+    return NULL;
+}
+
+void nk_evidence_forget_host(struct nk_evidence *evidence, const char *node_id)
+{
+    const struct nk_evidence_host *host = nk_evidence_find_host(evidence, node_id);
+    if (host != NULL) {
+        nk_free(host->links);
+        nk_free(host->corrupt_shards);
+        evidence->hosts[host - evidence->hosts] = evidence->hosts[--evidence->host_count];
+    }
+}
+
+/* Returns the position of a store in the registry, or NK_EVIDENCE_UNKNOWN_STORE. */
+static uint16_t find_store_position(const struct nk_evidence *evidence, uint64_t store)
+{
+    const struct nk_store_record *record = nk_cluster_registry_find(&evidence->registry, store);
+    return record != NULL ? (uint16_t)(record - evidence->registry.stores)
+                          : NK_EVIDENCE_UNKNOWN_STORE;
+}
+
+static bool is_well_formed(const replication_report *report, uint32_t total_shards, uint64_t now_us)
+{
+    if (report->request_sent_us > now_us || report->store == 0 ||
+        report->n_stores > NK_STORES_MAX || report->n_link_store > NK_STORES_MAX ||
+        report->n_link_age_us != report->n_link_store ||
+        report->n_link_delay_us != report->n_link_store || report->n_term != report->n_shard ||
+        report->n_last_index != report->n_shard || report->n_member_count != report->n_shard ||
+        report->n_member_lag != report->n_member) {
+        return false;
+    }
+    const Norikv__Internal__V1__PlacementReport *placement = report->placement;
+    if (placement != NULL && (placement->n_configuration_id != report->n_shard ||
+                              placement->n_size_bytes != report->n_shard)) {
+        return false;
+    }
+    size_t members = 0;
+    for (size_t i = 0; i < report->n_shard; i++) {
+        if (report->shard[i] > total_shards || report->member_count[i] == 0 ||
+            report->member_count[i] > NK_EVIDENCE_MEMBERS_MAX) {
+            return false;
+        }
+        members += report->member_count[i];
+    }
+    for (size_t i = 0; i < report->n_member; i++) {
+        if (report->member[i] / NK_EVIDENCE_FLAG(LIMIT) >= report->n_stores) {
+            return false;
+        }
+    }
+    for (size_t i = 0; i < report->n_corrupt_shards; i++) {
+        if (report->corrupt_shards[i] > total_shards ||
+            (i > 0 && report->corrupt_shards[i] <= report->corrupt_shards[i - 1])) {
+            return false;
+        }
+    }
+    return members == report->n_member;
+}
+
+/* Adopts the reported registry if it is newer. Returns false if it is malformed. */
+static bool update_registry(struct nk_evidence *evidence, struct nk_bytes bytes)
+{
+    struct nk_cluster_registry registry;
+    if (nk_cluster_registry_decode(bytes, NK_REGISTRY_SUMMARY, &registry) != NK_OK) {
+        return false;
+    }
+    const struct nk_cluster_registry *old = &evidence->registry;
+    bool valid = registry.settings.total_shards == evidence->total_shards;
+    if (!valid || nk_registry_version_compare(registry.version, old->version) <= 0) {
+        nk_cluster_registry_deinit(&registry);
+        return valid;
+    }
+    /* Shard records refer to stores by their index in the registry. These indexes change only after
+     * a recovery of the system shard, in which case the records must be discarded. */
+    bool extends = registry.store_count >= old->store_count;
+    for (size_t i = 0; extends && i < old->store_count; i++) {
+        extends = registry.stores[i].store == old->stores[i].store;
+    }
+    if (!extends) {
+        clear_shards(evidence);
+    }
+    nk_cluster_registry_deinit(&evidence->registry);
+    evidence->registry = registry;
+    return true;
+}
+
+static void record_host(struct nk_evidence *evidence, const char *node_id,
+                        const replication_report *report)
+{
+    struct nk_evidence_host host = {
+        .store = report->store,
+        .reported_us = report->request_sent_us,
+        .conditions = report->conditions,
+        .links = nk_alloc_zero(report->n_link_store + 1, sizeof *host.links),
+        .link_count = report->n_link_store,
+        .corrupt_shards = nk_alloc_zero(report->n_corrupt_shards + 1, sizeof *host.corrupt_shards),
+        .corrupt_count = report->n_corrupt_shards,
+    };
+    (void)snprintf(host.node_id, sizeof host.node_id, "%s", node_id);
+    if (report->placement != NULL) {
+        host.postpones_moves = report->placement->postpones_moves;
+        host.disk_capacity_bytes = report->placement->disk_capacity_bytes;
+        host.disk_free_bytes =
+            nk_min_u64(report->placement->disk_free_bytes, host.disk_capacity_bytes);
+        host.disk_reserve_bytes = report->placement->disk_reserve_bytes;
+    }
+    for (size_t i = 0; i < host.link_count; i++) {
+        /* The report was produced after `request_sent_us`, so subtracting the age from that time
+         * gives a lower bound on the time of the probe. */
+        uint64_t age_us = nk_min_u64(report->link_age_us[i], report->request_sent_us);
+        age_us = nk_min_u64(age_us + age_us / DRIFT_DIVISOR, report->request_sent_us);
+        host.links[i] = (struct nk_evidence_link){
+            report->link_store[i], report->request_sent_us - age_us, report->link_delay_us[i]};
+    }
+    for (size_t i = 0; i < host.corrupt_count; i++) {
+        host.corrupt_shards[i] = report->corrupt_shards[i];
+    }
+    nk_evidence_forget_host(evidence, node_id);
+    evidence->hosts = nk_grow(evidence->hosts, evidence->host_count, &evidence->host_capacity,
+                              sizeof *evidence->hosts);
+    evidence->hosts[evidence->host_count++] = host;
+}
+
+static void track_progress(struct nk_evidence_member *member, uint64_t last_index, uint64_t lag,
+                           uint64_t reported_us)
+{
+    uint64_t match = last_index - nk_min_u64(lag, last_index);
+    member->match_index = match != 0 ? match : nk_min_u64(member->match_index, last_index);
+    member->lag_entries = last_index - member->match_index;
+    if (match >= member->target_index) {
+        member->caught_up_us = lag == 0 ? reported_us : member->target_us;
+        member->target_index = last_index;
+        member->target_us = reported_us;
+    }
+}
+
+/* Replaces the members after a configuration change. A member that remains in the group keeps its
+ * progress, because the shard would otherwise appear under-replicated during every move. A learner
+ * starts again, because it may be a new replica on the same store. */
+static void replace_members(struct nk_evidence_shard *shard, const uint32_t *members, uint8_t count,
+                            const uint16_t *positions)
+{
+    uint64_t earlier_us = shard->configured_us - nk_min_u64(shard->configured_us, 1);
+    struct nk_evidence_member *next = nk_alloc_zero(count, sizeof *next);
+    for (size_t i = 0; i < count; i++) {
+        for (size_t old = 0; old < shard->member_count; old++) {
+            if (shard->members[old].store == positions[members[i] / NK_EVIDENCE_FLAG(LIMIT)] &&
+                (members[i] & NK_EVIDENCE_FLAG(LEARNER)) == 0) {
+                next[i] = shard->members[old];
+
+                /* A former leader may have reported the old configuration in the same poll. */
+                next[i].caught_up_us = nk_min_u64(next[i].caught_up_us, earlier_us);
+                next[i].target_us = nk_min_u64(next[i].target_us, earlier_us);
+            }
+        }
+    }
+    nk_free(shard->members);
+    shard->members = next;
+    shard->member_count = count;
+}
+
+/* Stores the Raft group at index `group` of the report. Its members start at index `first`.
+ * `positions` maps the report's store indexes to registry indexes. */
+static void record_group(struct nk_evidence_shard *shard, const replication_report *report,
+                         size_t group, size_t first, const uint16_t *positions)
+{
+    uint8_t count = (uint8_t)report->member_count[group];
+    const uint32_t *members = &report->member[first];
+    bool unchanged = shard->member_count == count;
+    for (size_t i = 0; unchanged && i < count; i++) {
+        unchanged = shard->members[i].store == positions[members[i] / NK_EVIDENCE_FLAG(LIMIT)] &&
+                    ((shard->members[i].flags ^ members[i]) & ROLE_FLAGS) == 0;
+    }
+    if (!unchanged) {
+        shard->configured_us = report->request_sent_us;
+        replace_members(shard, members, count, positions);
+    }
+    for (size_t i = 0; i < count; i++) {
+        struct nk_evidence_member *member = &shard->members[i];
+        member->store = positions[members[i] / NK_EVIDENCE_FLAG(LIMIT)];
+        member->flags = (uint8_t)(members[i] % NK_EVIDENCE_FLAG(LIMIT));
+        /* A new leader may have discarded uncommitted entries at the end of the previous leader's
+         * log. */
+        member->target_index = nk_min_u64(member->target_index, report->last_index[group]);
+        track_progress(member, report->last_index[group], report->member_lag[first + i],
+                       report->request_sent_us);
+    }
+    const Norikv__Internal__V1__PlacementReport *placement = report->placement;
+    shard->configuration_id = placement != NULL ? placement->configuration_id[group] : 0;
+    shard->size_bytes = placement != NULL ? placement->size_bytes[group] : 0;
+    shard->term = report->term[group];
+    shard->reported_us = report->request_sent_us;
+}
+
+bool nk_evidence_add_report(struct nk_evidence *evidence, const char *node_id,
+                            const replication_report *report, uint64_t now_us)
+{
+    struct nk_bytes registry = nk_bytes_of(report->registry.data, report->registry.len);
+    if (!is_well_formed(report, evidence->total_shards, now_us) ||
+        (registry.size > 0 && !update_registry(evidence, registry))) {
+        return false;
+    }
+    record_host(evidence, node_id, report);
+    uint16_t leader = find_store_position(evidence, report->store);
+    if (leader == NK_EVIDENCE_UNKNOWN_STORE) {
+        return true;
+    }
+    uint16_t positions[NK_STORES_MAX];
+    for (size_t i = 0; i < report->n_stores; i++) {
+        positions[i] = find_store_position(evidence, report->stores[i]);
+    }
+    size_t first = 0;
+    for (size_t i = 0; i < report->n_shard; first += report->member_count[i++]) {
+        struct nk_evidence_shard *shard = &evidence->shards[report->shard[i]];
+        /* A delayed report must not replace the report of a later leader. */
+        if (report->term[i] >= shard->term ||
+            report->request_sent_us > shard->reported_us + TERM_MEMORY_US) {
+            record_group(shard, report, i, first, positions);
+            shard->leader = leader;
+        }
+    }
+    return true;
+}

@@ -1,0 +1,92 @@
+#include "common/view/gossip_search.h"
+
+#include "common/base/limits.h"
+#include "common/bus/bus.h"
+#include "proto/locate.h"
+
+#define POLL_US       (5 * NK_US_PER_MS)
+
+/* The maximum number of seed addresses that are queried. */
+#define ADDRESSES_MAX ((size_t)64)
+
+void nk_gossip_search_begin(struct nk_gossip_search *search,
+                            const struct nk_service_context *context)
+{
+    search->bus = context->bus;
+    search->udp = &context->env->udp;
+    search->seeds = &context->config->cluster.seed_nodes;
+    search->retry_us = 0;
+    search->first_query_us = 0;
+    search->number++;
+}
+
+static void send_queries(struct nk_gossip_search *search, const struct nk_endpoint *addresses,
+                         size_t count, bool members_only, uint64_t now_us)
+{
+    if (count > 0 && search->first_query_us == 0) {
+        search->first_query_us = now_us;
+    }
+    struct nk_locate_filter filter = {.members_only = members_only};
+    memcpy(filter.cluster_id, nk_bus_cluster_id(search->bus), sizeof filter.cluster_id);
+    uint8_t query[NK_LOCATE_BYTES];
+    nk_locate_encode_request(search->number, &filter, query);
+    for (size_t i = 0; i < count; i++) {
+        search->udp->ops->send(search->udp->ctx, &addresses[i], nk_bytes_of(query, sizeof query));
+    }
+}
+
+static bool receive_response(struct nk_gossip_search *search, struct nk_endpoint *out_bus,
+                             struct nk_endpoint *out_self)
+{
+    /* The extra byte allows oversized datagrams to be detected and rejected. */
+    uint8_t datagram[NK_LOCATE_BYTES + 1];
+    struct nk_endpoint from;
+    size_t size;
+    while (search->udp->ops->receive(search->udp->ctx, &from, datagram, sizeof datagram, &size)) {
+        if (nk_locate_read(nk_bytes_of(datagram, size), &from, search->number, out_bus, out_self)) {
+            search->responder = from;
+            return true;
+        }
+    }
+    return false;
+}
+
+bool nk_gossip_search_run(struct nk_gossip_search *search, uint64_t now_us,
+                          struct nk_endpoint *out_bus, struct nk_endpoint *out_self,
+                          uint64_t *out_next_us)
+{
+    const struct nk_udp *udp = search->udp;
+    struct nk_endpoint addresses[ADDRESSES_MAX];
+    size_t count;
+    *out_next_us = UINT64_MAX;
+    if (udp->ops == NULL || search->seeds->count == 0) {
+        return false;
+    }
+    if (receive_response(search, out_bus, out_self)) {
+        search->response_us = search->first_query_us != 0 ? now_us - search->first_query_us : 0;
+        return true;
+    }
+    if (search->resolving && udp->ops->collect_lookup(udp->ctx, addresses, ADDRESSES_MAX, &count)) {
+        search->resolving = false;
+        search->seed_address_count = count;
+        search->seeds_are_remote = count > 0;
+        for (size_t i = 0; i < count; i++) {
+            search->seeds_are_remote &= !nk_endpoint_is_loopback(&addresses[i]);
+        }
+        send_queries(search, addresses, count, false, now_us);
+    }
+    if (now_us >= search->retry_us) {
+        /* A remembered address may have been reassigned to another machine, so these queries
+         * request a response only from members of this cluster. They are sent without waiting for
+         * the name lookup, which can take many seconds. */
+        const struct nk_endpoint *remembered;
+        count = nk_bus_remembered_gossip(search->bus, &remembered);
+        send_queries(search, remembered, count, true, now_us);
+        search->resolving =
+            search->resolving ||
+            udp->ops->start_lookup(udp->ctx, search->seeds->items, search->seeds->count) == NK_OK;
+        search->retry_us = now_us + NK_GOSSIP_SEARCH_RETRY_US;
+    }
+    *out_next_us = now_us + POLL_US;
+    return false;
+}

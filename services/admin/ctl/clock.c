@@ -1,9 +1,0 @@
-#include "services/admin/ctl/clock.h"
-
-#include "common/env_posix/env_posix.h"
-
-uint64_t ctl_now_us(void)
-{
-    struct nk_clock clock = env_posix_clock();
-    return nk_mono_us(&clock);
-}

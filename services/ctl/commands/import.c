@@ -1,0 +1,301 @@
+/* Implements "norikvctl import". */
+
+#include <errno.h>
+#include <stdio.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include "common/base/units.h"
+#include "common/env_posix/env_posix.h"
+
+#include "services/ctl/batcher.h"
+#include "services/ctl/interrupt.h"
+#include "services/ctl/json/json.h"
+#include "services/ctl/kv.h"
+#include "services/ctl/lines.h"
+#include "services/ctl/progress.h"
+
+#define ARENA_CHUNK_BYTES ((size_t)(16 * NK_KIB))
+#define TEXT_BYTES_MAX    1024
+
+/* The number of invalid lines after which --dry-run stops. */
+#define INVALID_LINES_MAX 100
+
+static const char help[] =
+    "Usage: norikvctl import [OPTION...] [FILE]\n"
+    "\n"
+    "Write the keys in FILE, or on standard input if FILE is omitted or is -. The format is that\n"
+    "of export: each line is a JSON object with the fields key or key_base64, value or\n"
+    "value_base64, and optionally ttl_ms. Existing keys are overwritten. If a key occurs more\n"
+    "than once, its last value is kept.\n"
+    "\n"
+    "An import is not atomic. It retries transient failures, and stops at the first invalid line\n"
+    "or failed write. It then reports which lines were not imported. An import can be repeated.\n"
+    "\n"
+    "  --dry-run         report the invalid lines, but write nothing\n" CTL_BULK_HELP "\n"
+    "Exit status: 0 if every line was imported; 2 otherwise.\n"
+    "\n"
+    "Examples:\n"
+    "  norikvctl import --dry-run users.jsonl\n"
+    "  norikvctl export users/ | norikvctl --addr other:7447 import\n";
+
+/* Ascending ranges of line numbers, such as "3, 7-12". */
+struct line_set {
+    /* The text of all ranges except the last, which is `first` to `last`. `first` is 0 while the
+     * set is empty. */
+    struct nk_buf text;
+    uint64_t first;
+    uint64_t last;
+};
+
+struct import {
+    const char *name;
+    bool dry_run;
+    struct ctl_lines lines;
+
+    /* The size of the input, or 0 if it is not a regular file. */
+    uint64_t input_bytes;
+    struct ctl_progress progress;
+
+    /* NULL in a dry run. */
+    struct ctl_batcher *batcher;
+    uint64_t imported_count;
+    uint64_t invalid_count;
+
+    /* The first line that was not passed to the batcher, or 0 if the whole input was. */
+    uint64_t stop_line;
+
+    /* The lines that were certainly not written, and those whose outcome is unknown. Only the
+     * writes that are in flight at the first failure can fail, which bounds both sets. */
+    struct line_set failed;
+    struct line_set unknown;
+
+    /* The line of the latest outcome. */
+    uint64_t previous_line;
+};
+
+/* ---- Reporting ---- */
+
+/* Appends the last range to the text. */
+static void end_line_range(struct line_set *set)
+{
+    if (set->first == 0) {
+        return;
+    }
+    nk_buf_printf(&set->text, "%s%" PRIu64, set->text.size > 0 ? ", " : "", set->first);
+    if (set->last > set->first) {
+        nk_buf_printf(&set->text, "-%" PRIu64, set->last);
+    }
+    set->first = 0;
+}
+
+/* Adds `line`. The lines between `previous_line` and `line` are blank, so a range may span them. */
+static void add_line(struct line_set *set, uint64_t line, uint64_t previous_line)
+{
+    if (set->first == 0 || set->last != previous_line) {
+        end_line_range(set);
+        set->first = line;
+    }
+    set->last = line;
+}
+
+static void report_line(struct import *import, uint64_t line, const char *message)
+{
+    ctl_progress_clear(&import->progress);
+    (void)fprintf(stderr, CTL_PROGRAM " %s: line %" PRIu64 ": %s\n", import->name, line, message);
+}
+
+static void count_imported_line(struct import *import)
+{
+    uint64_t total = import->input_bytes;
+    uint64_t consumed = nk_min_u64(import->lines.consumed_bytes, total);
+    ctl_progress_update(&import->progress, ++import->imported_count,
+                        total > 0 ? (int)(100 * consumed / total) : -1);
+}
+
+static void record_outcome(void *ctx, const struct ctl_op_outcome *outcome)
+{
+    struct import *import = ctx;
+    if (outcome->result == CLIENT_OK) {
+        count_imported_line(import);
+    } else {
+        if (import->failed.first == 0 && import->unknown.first == 0) {
+            report_line(import, outcome->tag, outcome->message);
+        }
+        add_line(outcome->result == CLIENT_UNKNOWN ? &import->unknown : &import->failed,
+                 outcome->tag, import->previous_line);
+    }
+    import->previous_line = outcome->tag;
+}
+
+static void print_line_set(const struct import *import, const char *label, struct line_set *set)
+{
+    if (set->text.size > 0) {
+        (void)fprintf(stderr, CTL_PROGRAM " %s: %s: %.*s\n", import->name, label,
+                      (int)set->text.size, (const char *)set->text.data);
+    }
+}
+
+/* Prints the lines that were not imported, and returns false if there are any. */
+static bool report_missing_lines(struct import *import)
+{
+    struct line_set *failed = &import->failed;
+    if (import->stop_line != 0) {
+        add_line(failed, import->stop_line, import->previous_line);
+        failed->last = failed->first;
+    }
+    end_line_range(failed);
+    nk_buf_append_string(&failed->text, import->stop_line != 0 ? " to the end" : "");
+    end_line_range(&import->unknown);
+    print_line_set(import, "lines not imported", failed);
+    print_line_set(import, "lines that may or may not have been imported", &import->unknown);
+    return failed->text.size == 0 && import->unknown.text.size == 0;
+}
+
+static void print_summary(const struct import *import, bool json)
+{
+    if (json) {
+        struct nk_buf memory;
+        struct nk_json object;
+        ctl_json_begin(&object, &memory);
+        ctl_json_number(&object, import->dry_run ? "valid" : "imported", import->imported_count);
+        ctl_json_end(&object);
+    } else {
+        (void)printf("%s %" PRIu64 " %s\n", import->dry_run ? "would import" : "imported",
+                     import->imported_count, import->imported_count == 1 ? "key" : "keys");
+    }
+}
+
+/* ---- Reading the input ---- */
+
+static bool is_blank(struct nk_bytes line)
+{
+    for (size_t i = 0; i < line.size; i++) {
+        if (line.data[i] != ' ' && line.data[i] != '\t' && line.data[i] != '\r') {
+            return false;
+        }
+    }
+    return true;
+}
+
+/* Returns false if the import must stop at this line. */
+static bool import_line(struct import *import, struct nk_bytes line, struct nk_arena *arena)
+{
+    char memory[TEXT_BYTES_MAX];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    const Norikv__V1__KeyValue *item = ctl_import_line_parse(line, arena, &reason);
+    if (item == NULL) {
+        report_line(import, import->lines.number, memory);
+        return ++import->invalid_count < INVALID_LINES_MAX && import->dry_run;
+    }
+    if (import->dry_run) {
+        count_imported_line(import);
+        return true;
+    }
+    Norikv__V1__PutRequest put = NORIKV__V1__PUT_REQUEST__INIT;
+    put.key = item->key;
+    put.value = item->value;
+    put.ttl_ms = item->ttl_ms;
+    Norikv__V1__Op op = NORIKV__V1__OP__INIT;
+    op.op_case = NORIKV__V1__OP__OP_PUT;
+    op.put = &put;
+    return ctl_batcher_add(import->batcher, &op, import->lines.number);
+}
+
+/* Imports lines until the end of the input, or sets `stop_line`. */
+static void import_lines(struct import *import)
+{
+    struct nk_arena arena;
+    nk_arena_init(&arena, ARENA_CHUNK_BYTES, 0);
+    while (import->stop_line == 0) {
+        uint64_t number = import->lines.number + 1;
+        struct nk_bytes line;
+        enum ctl_line_result result =
+            ctl_is_interrupted() ? CTL_LINE_ERROR : ctl_lines_next(&import->lines, &line);
+        if (result == CTL_LINE_END) {
+            break;
+        }
+        if (result != CTL_LINE_OK) {
+            report_line(import, number,
+                        ctl_is_interrupted()          ? "interrupted"
+                        : result == CTL_LINE_TOO_LONG ? "the line is longer than 8 MiB"
+                                                      : strerror(errno));
+            import->stop_line = number;
+        } else if (!is_blank(line) && !import_line(import, line, &arena)) {
+            import->stop_line = number;
+        }
+        nk_arena_reset(&arena);
+    }
+    nk_arena_deinit(&arena);
+}
+
+static enum ctl_exit import_file(struct ctl_kv *command, int fd, bool dry_run)
+{
+    struct import import = {.name = command->name, .dry_run = dry_run};
+    ctl_lines_init(&import.lines, fd, CTL_IMPORT_LINE_BYTES_MAX);
+    ctl_progress_init(&import.progress, dry_run ? "Checked" : "Imported", false);
+    struct stat status;
+    if (fstat(fd, &status) == 0 && S_ISREG(status.st_mode)) {
+        import.input_bytes = (uint64_t)status.st_size;
+    }
+    if (isatty(fd)) {
+        (void)fputs("Enter one JSON object per line, then press Ctrl-D:\n", stderr);
+    }
+    if (!dry_run) {
+        ctl_handle_interrupts();
+        struct client client = ctl_bulk_client(&command->common, NULL);
+        import.batcher = ctl_batcher_open(&client, record_outcome, &import);
+    }
+    import_lines(&import);
+    if (!dry_run) {
+        ctl_batcher_close(&import.batcher);
+    }
+    ctl_progress_clear(&import.progress);
+
+    bool complete = dry_run ? import.invalid_count == 0 && import.stop_line == 0
+                            : report_missing_lines(&import);
+    if (complete || !dry_run) {
+        print_summary(&import, command->common.json);
+    } else if (import.invalid_count == INVALID_LINES_MAX) {
+        (void)ctl_fail(command->name, "too many invalid lines; the rest was not checked");
+    }
+    nk_buf_deinit(&import.failed.text);
+    nk_buf_deinit(&import.unknown.text);
+    ctl_lines_deinit(&import.lines);
+    return complete ? CTL_OK : CTL_FAILURE;
+}
+
+static enum ctl_exit import_path(struct ctl_kv *command, const char *path, bool dry_run)
+{
+    if (strcmp(path, "-") == 0) {
+        return import_file(command, STDIN_FILENO, dry_run);
+    }
+    char memory[TEXT_BYTES_MAX];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    int fd;
+    if (env_posix_open_input(path, &fd, &reason) != NK_OK) {
+        return ctl_fail(command->name, memory);
+    }
+    enum ctl_exit code = import_file(command, fd, dry_run);
+    (void)close(fd);
+    return code;
+}
+
+enum ctl_exit ctl_import(int argc, char **argv)
+{
+    struct ctl_kv command = {0};
+    bool dry_run = false;
+    const struct ctl_option options[] = {
+        {"--dry-run", CTL_OPTION_FLAG, &dry_run},
+        CTL_COMMON_OPTIONS(&command.common),
+    };
+    enum ctl_exit code;
+    if (ctl_kv_parse(&command, "import", help, options, NK_COUNT_OF(options), argc, argv, 1,
+                     &code)) {
+        code = import_path(&command, command.argument_count > 0 ? argv[0] : "-", dry_run);
+    }
+    ctl_kv_end(&command);
+    return code;
+}

@@ -1,0 +1,110 @@
+/* Implements "norikvctl restore". */
+
+#include "common/base/units.h"
+
+#include "services/ctl/admin_call.h"
+#include "services/ctl/shard_list.h"
+
+static const char help[] =
+    "Usage: norikvctl restore [OPTION...] BACKUP\n"
+    "\n"
+    "Verify a backup that is stored in backup.target, and restore its keys into this cluster.\n"
+    "The cluster must be empty, but it may have any number of nodes and shards. If the restore\n"
+    "is interrupted, run the same command again.\n"
+    "\n"
+    "The cluster rejects client requests while the restore is in progress. To prevent clients\n"
+    "from writing to a new cluster before the restore begins, start its nodes with\n"
+    "backup.await_restore set to true.\n"
+    "\n"
+    "If --prefix, --start or --end is given, only the selected keys are restored, and the\n"
+    "cluster continues to serve clients. Such a partial restore never overwrites existing keys.\n"
+    "\n"
+    "If --shards is given, only the listed shards of this cluster are restored. They must be\n"
+    "empty, and they reject client requests until the restore is complete. The other shards,\n"
+    "the users and the backup schedules are not affected.\n"
+    "\n"
+    "  --prefix TEXT     restore the keys that start with TEXT; \"\" selects all keys\n"
+    "  --start KEY       restore the keys that are greater than or equal to KEY\n"
+    "  --end KEY         restore the keys that are less than KEY\n"
+    "  --to-prefix TEXT  replace the --prefix of each restored key with TEXT\n"
+    "  --shards LIST     restore the listed shards, such as 3,17,40-45\n"
+    "  --keep-existing   with --shards, accept shards that contain keys, and keep those keys\n"
+    "  --skip-corrupt    skip and report the shards that are corrupt in the "
+    "backup\n" CTL_NO_WAIT_HELP CTL_ADMIN_HELP "\n"
+    "Exit status: 0 on success; 1 if the restore was rejected or failed; 2 on any other error.\n"
+    "\n"
+    "Examples:\n"
+    "  norikvctl restore 20261226-023000-1a2b3c4d-7\n"
+    "  norikvctl restore --shards 3,17,40-45 20261226-023000-1a2b3c4d-7\n"
+    "  norikvctl restore --prefix app/ --to-prefix old/ 20261226-023000-1a2b3c4d-7\n";
+
+static ProtobufCBinaryData to_binary_data(const char *text)
+{
+    return (ProtobufCBinaryData){text != NULL ? strlen(text) : 0, (uint8_t *)text};
+}
+
+static void restore_shards(struct ctl_admin *command, char *backup_id, const char *list,
+                           bool skip_corrupt, bool keep_existing)
+{
+    Norikv__V1__RestoreShardsRequest request = NORIKV__V1__RESTORE_SHARDS_REQUEST__INIT;
+    if (!shard_list_parse(list, &command->arena, &request.shards, &request.n_shards)) {
+        ctl_admin_usage_error(command, "--shards requires a list of shard IDs, such as 3,17,40-45");
+        return;
+    }
+    request.idempotency_key = command->idempotency_key;
+    request.backup_id = backup_id;
+    request.skip_corrupt = skip_corrupt;
+    request.keep_existing = keep_existing;
+    ctl_admin_operate(command, "RestoreShards", &request.base);
+}
+
+enum ctl_exit ctl_restore(int argc, char **argv)
+{
+    struct ctl_admin command = {.name = "restore"};
+    const char *prefix = NULL;
+    const char *start = NULL;
+    const char *end = NULL;
+    const char *new_prefix = NULL;
+    const char *shards = NULL;
+    bool keep_existing = false;
+    bool skip_corrupt = false;
+    const struct ctl_option options[] = {
+        CTL_COMMON_OPTIONS(&command.common),
+        CTL_NO_WAIT_OPTION(&command),
+        {"--prefix", CTL_OPTION_TEXT, &prefix},
+        {"--start", CTL_OPTION_TEXT, &start},
+        {"--end", CTL_OPTION_TEXT, &end},
+        {"--to-prefix", CTL_OPTION_TEXT, &new_prefix},
+        {"--shards", CTL_OPTION_TEXT, &shards},
+        {"--keep-existing", CTL_OPTION_FLAG, &keep_existing},
+        {"--skip-corrupt", CTL_OPTION_FLAG, &skip_corrupt},
+    };
+    if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 1, 1)) {
+        return ctl_admin_end(&command);
+    }
+    bool has_range = prefix != NULL || start != NULL || end != NULL;
+    if (new_prefix != NULL && (!has_range || new_prefix[0] == '\0')) {
+        ctl_admin_usage_error(
+            &command, "--to-prefix must not be empty, and requires --prefix, --start or --end");
+    } else if (shards != NULL && has_range) {
+        ctl_admin_usage_error(&command,
+                              "--shards cannot be combined with --prefix, --start or --end");
+    } else if (shards == NULL && keep_existing) {
+        ctl_admin_usage_error(&command, "--keep-existing requires --shards");
+    } else if (shards != NULL) {
+        restore_shards(&command, argv[0], shards, skip_corrupt, keep_existing);
+    } else {
+        Norikv__V1__RestoreRange range = NORIKV__V1__RESTORE_RANGE__INIT;
+        range.prefix = to_binary_data(prefix);
+        range.start = to_binary_data(start);
+        range.end = to_binary_data(end);
+        range.new_prefix = to_binary_data(new_prefix);
+        Norikv__V1__RestoreRequest request = NORIKV__V1__RESTORE_REQUEST__INIT;
+        request.idempotency_key = command.idempotency_key;
+        request.backup_id = argv[0];
+        request.skip_corrupt = skip_corrupt;
+        request.range = has_range ? &range : NULL;
+        ctl_admin_operate(&command, "Restore", &request.base);
+    }
+    return ctl_admin_end(&command);
+}

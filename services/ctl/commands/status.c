@@ -1,0 +1,463 @@
+/* Implements "norikvctl status".
+ *
+ * Nodes and shards come from Meta.WatchCluster, backups and placement from the Admin service, and
+ * everything else from /health. The WatchCluster response includes the node's HTTP
+ * port, so the user needs to specify only the gRPC address. */
+
+#include <stdio.h>
+#include <string.h>
+
+#include "common/base/units.h"
+#include "proto/norikv/v1/admin.pb-c.h"
+
+#include "services/ctl/json/json.h"
+#include "services/ctl/output.h"
+#include "services/ctl/repair.h"
+#include "services/ctl/view.h"
+
+static const char help[] =
+    "Usage: norikvctl status [OPTION...]\n"
+    "\n"
+    "Show the health of the cluster, a summary of its nodes and shards, any repairs in\n"
+    "progress, and the approximate amount of stored data. The amount of data counts each shard\n"
+    "once, regardless of the number of replicas.\n"
+    "\n"
+    "The line labeled \"risk\" shows the largest number of shards that would lose their quorum if\n"
+    "a single node failed now. It is based on the same check as the ok-to-stop command. Counts\n"
+    "of affected shards include the system shard, which stores cluster metadata.\n"
+    "\n"
+    "Problems with the backup location are shown as warnings and do not affect the exit status.\n"
+    "\n"
+    "  --http HOST:PORT  HTTP address of the node; needed if a proxy or container maps the\n"
+    "                    HTTP port to a different number\n" CTL_WATCH_HELP CTL_COMMON_HELP "\n"
+    "Exit status: 0 if the cluster is healthy; 1 if it is unhealthy or its health is unknown; 2\n"
+    "on any error.\n"
+    "\n"
+    "Examples:\n"
+    "  norikvctl status --watch\n";
+
+struct status {
+    const Norikv__V1__ClusterView *view;
+    const struct ctl_health *health;
+
+    /* NULL if the active admin process did not respond. */
+    const Norikv__V1__BackupStatus *backup;
+    const Norikv__V1__Placement *placement;
+};
+
+static enum ctl_exit print_status(const struct ctl_view_command *command,
+                                  const struct ctl_view *view);
+static void print_text(const struct status *status);
+
+static bool is_bootstrapped(const struct ctl_health *health)
+{
+    return strcmp(health->reason, "not-bootstrapped") != 0;
+}
+
+/* Initializes `out_arena`, which holds part of the result. */
+static struct status collect_status(const struct ctl_common *common, const struct ctl_view *view,
+                                    struct nk_arena *out_arena)
+{
+    nk_arena_init(out_arena, 4 * NK_KIB, NK_MIB);
+    struct status status = {.view = &view->cluster, .health = view->health};
+    if (is_bootstrapped(view->health)) {
+        Norikv__V1__GetBackupStatusRequest request = NORIKV__V1__GET_BACKUP_STATUS_REQUEST__INIT;
+        status.backup =
+            ctl_view_query_admin(common, "/norikv.v1.Admin/GetBackupStatus", &request.base,
+                                 &norikv__v1__backup_status__descriptor, out_arena);
+    }
+    if (status.backup != NULL) {
+        Norikv__V1__GetPlacementRequest request = NORIKV__V1__GET_PLACEMENT_REQUEST__INIT;
+        status.placement =
+            ctl_view_query_admin(common, "/norikv.v1.Admin/GetPlacement", &request.base,
+                                 &norikv__v1__placement__descriptor, out_arena);
+    }
+    return status;
+}
+
+enum ctl_exit ctl_status(int argc, char **argv)
+{
+    struct ctl_view_command command = {.name = "status", .help = help, .print = print_status};
+    const struct ctl_option options[] = {
+        {"--http", CTL_OPTION_TEXT, &command.http_address},
+        CTL_VIEW_OPTIONS(&command),
+    };
+    enum ctl_exit code;
+    return ctl_view_begin(&command, options, NK_COUNT_OF(options), argc, argv, &code)
+               ? ctl_view_show(&command)
+               : code;
+}
+
+static enum ctl_exit print_status(const struct ctl_view_command *command,
+                                  const struct ctl_view *view)
+{
+    if (command->common.json) {
+        struct nk_buf json = {0};
+        ctl_status_json(&command->common, view, &json);
+        (void)fwrite(json.data, 1, json.size, stdout);
+        nk_buf_deinit(&json);
+    } else {
+        struct nk_arena arena;
+        struct status status = collect_status(&command->common, view, &arena);
+        print_text(&status);
+        nk_arena_deinit(&arena);
+    }
+    return strcmp(view->health->status, "healthy") == 0 ? CTL_OK : CTL_BAD;
+}
+
+/* ---- Output ---- */
+
+/* Returns whether a count covers all data shards and the system shard. Such a count is printed as
+ * "all", because the number would exceed the total on the "shards" line. */
+static bool covers_all_shards(const struct ctl_health *health, size_t count)
+{
+    return health->total_shards > 0 && count > health->total_shards;
+}
+
+/* Returns a number of shards as text, which is either "all" or stored in `cell`. */
+static const char *format_shard_count(const struct ctl_health *health, size_t count,
+                                      char cell[static CTL_CELL_SIZE])
+{
+    (void)snprintf(cell, CTL_CELL_SIZE, "%zu", count);
+    return covers_all_shards(health, count) ? "all" : cell;
+}
+
+static void print_repairs(const struct status *status)
+{
+    struct nk_buf lines = {0};
+    ctl_format_repairs(status->view, "repair  ", &lines);
+    if (lines.size > 0) {
+        (void)fwrite(lines.data, 1, lines.size, stdout);
+    }
+    nk_buf_deinit(&lines);
+    for (size_t i = 0; i < status->health->node_count; i++) {
+        const struct ctl_health_node *node = &status->health->nodes[i];
+        if (node->registered && !node->reporting && node->replicas_not_following == 0) {
+            (void)printf("repair  %s is not reporting: its replicas are unavailable\n", node->id);
+        } else if (node->registered && !node->reporting) {
+            char cell[CTL_CELL_SIZE];
+            (void)printf("repair  %s is not reporting: %s shards are under-replicated\n", node->id,
+                         format_shard_count(status->health, node->replicas_not_following, cell));
+        } else if (node->replicas_not_following > 0) {
+            (void)printf("repair  %s has %u replicas that are not following their leaders\n",
+                         node->id, node->replicas_not_following);
+        }
+        if (node->previous_store_needed) {
+            (void)printf("repair  %s has a new store: keep its previous disk, because shards may "
+                         "still need it\n",
+                         node->id);
+        }
+        if (node->links_down > 0) {
+            (void)printf("network %s has no working link to %u of the other nodes\n", node->id,
+                         node->links_down);
+        }
+    }
+}
+
+static void print_risk(const struct ctl_health *health)
+{
+    const struct nk_health_replication *replication = &health->replication;
+    if (!health->has_replication) {
+        (void)puts("risk    unknown: the gateway did not report the replication state");
+    } else if (covers_all_shards(health, replication->unknown)) {
+        (void)puts("risk    unknown: no replication report for any shard");
+    } else if (replication->unknown > 0) {
+        (void)printf("risk    unknown: no replication report for %u shards\n",
+                     replication->unknown);
+    } else if (replication->unavailable > health->total_shards) {
+        (void)puts("risk    every shard is unavailable");
+    } else if (replication->at_risk_if_a_node_fails == 0) {
+        (void)puts("risk    any one node may fail without a loss of quorum");
+    } else {
+        if (covers_all_shards(health, replication->at_risk_if_a_node_fails)) {
+            (void)fputs("risk    if a node fails now, all shards may become unavailable", stdout);
+        } else {
+            (void)printf("risk    if a node fails now, up to %u shards become unavailable",
+                         replication->at_risk_if_a_node_fails);
+        }
+        if (covers_all_shards(health, replication->single_copy)) {
+            (void)fputs("; every shard has only one replica", stdout);
+        } else if (replication->single_copy > 0) {
+            (void)printf("; %u have only one replica", replication->single_copy);
+        }
+        (void)putchar('\n');
+    }
+}
+
+static void print_placement(const struct status *status)
+{
+    const Norikv__V1__Placement *placement = status->placement;
+    bool has_zones = false;
+    for (size_t i = 0; i < placement->n_nodes; i++) {
+        has_zones |= placement->nodes[i]->zone[0] != '\0';
+        if (placement->nodes[i]->decommissioning) {
+            (void)printf("moves   %s is being decommissioned\n", placement->nodes[i]->node_id);
+        }
+    }
+    char cell[CTL_CELL_SIZE];
+    if (has_zones && placement->shards_at_zone_risk > 0) {
+        (void)printf("zones   %s shards would not tolerate the loss of one of their zones\n",
+                     format_shard_count(status->health, placement->shards_at_zone_risk, cell));
+    } else if (has_zones && status->health->has_replication &&
+               status->health->replication.at_risk_if_a_node_fails == 0) {
+        (void)puts("zones   any one zone may fail without a loss of quorum");
+    }
+    if (placement->paused || placement->step_count > 0) {
+        (void)printf("moves   %" PRIu32 " pending%s (see " CTL_PROGRAM " placement plan)\n",
+                     placement->step_count, placement->paused ? "; placement is paused" : "");
+    }
+}
+
+/* Returns the number of shards that have been written. */
+static size_t shards_in_use(const struct status *status)
+{
+    return status->health->total_shards > 0 ? status->health->active_shards
+                                            : status->view->n_shards;
+}
+
+static size_t shards_without_leader(const struct status *status)
+{
+    return status->health->has_replication ? status->health->replication.unavailable
+                                           : ctl_view_leaderless(status->view);
+}
+
+/* Returns whether no shard has a leader. Usage is then unknown, because only leaders report it. */
+static bool is_full_outage(const struct status *status)
+{
+    return covers_all_shards(status->health, shards_without_leader(status));
+}
+
+/* Returns whether a count of affected shards is printed as a number. */
+static bool covers_some_shards(const struct ctl_health *health, size_t count)
+{
+    return count > 0 && !covers_all_shards(health, count);
+}
+
+static void print_shards(const struct status *status)
+{
+    const struct ctl_health *health = status->health;
+    const struct nk_health_replication *replication = &health->replication;
+    char cell[CTL_CELL_SIZE];
+    if (is_full_outage(status)) {
+        (void)printf("shards  %u (usage unknown)", health->total_shards);
+    } else if (health->total_shards > 0) {
+        (void)printf("shards  %zu in use of %u", shards_in_use(status), health->total_shards);
+    } else {
+        (void)printf("shards  %zu in use", shards_in_use(status));
+    }
+    if (shards_without_leader(status) > 0) {
+        (void)printf(", %s without a leader",
+                     format_shard_count(health, shards_without_leader(status), cell));
+    }
+    size_t listed = nk_min_size(replication->unavailable, NK_HEALTH_LISTED_SHARDS_MAX);
+    for (size_t i = 0; i < listed; i++) {
+        (void)fputs(i == 0 ? " (" : ", ", stdout);
+        if (replication->first_unavailable[i] == health->total_shards) {
+            (void)fputs("system", stdout);
+        } else {
+            (void)printf("%u", replication->first_unavailable[i]);
+        }
+    }
+    (void)fputs(listed == 0 ? "" : listed < replication->unavailable ? ", ...)" : ")", stdout);
+    if (replication->under_replicated > 0) {
+        (void)printf(", %s under-replicated",
+                     format_shard_count(health, replication->under_replicated, cell));
+    }
+    (void)putchar('\n');
+    if (covers_some_shards(health, replication->unavailable) ||
+        covers_some_shards(health, replication->under_replicated)) {
+        (void)printf(
+            "        Counts of affected shards cover the %u data shards and the system shard.\n",
+            health->total_shards);
+    }
+    if (shards_without_leader(status) > 0 && !ctl_view_all_nodes_up(status->view)) {
+        (void)puts("        Start the nodes that are down. If their data is permanently lost, see\n"
+                   "        \"" CTL_PROGRAM " recover --help\".");
+    }
+}
+
+/* Prints the corrupt shards that have no other replica from which they could be repaired. */
+static void print_corrupt_shards(const struct status *status)
+{
+    for (size_t i = 0; i < status->health->node_count; i++) {
+        if (status->health->nodes[i].corrupt_shards[0] != '\0') {
+            (void)printf(
+                "corrupt %s has the only replica of these shards, and it is corrupt: %s\n"
+                "        Only their keys are unavailable. The node's shardhost log lists the "
+                "corrupt files.\n"
+                "        Restore a backup into a new cluster, or restore data_dir from a copy.\n",
+                status->health->nodes[i].id, status->health->nodes[i].corrupt_shards);
+        }
+    }
+}
+
+static void print_diverged_shards(const struct ctl_health *health)
+{
+    bool diverged = false;
+    for (size_t i = 0; i < health->node_count; i++) {
+        const struct ctl_health_node *node = &health->nodes[i];
+        if (node->diverged_shards[0] != '\0') {
+            (void)printf("digest  %s differs from other nodes in these shards: %s\n", node->id,
+                         node->diverged_shards);
+            diverged = true;
+        }
+    }
+    if (diverged) {
+        (void)puts("        See \"Replicas have diverged\" in the troubleshooting guide.");
+    }
+}
+
+static void print_backup_warnings(const Norikv__V1__BackupStatus *backup)
+{
+    if (backup == NULL) {
+        (void)puts("backup  unknown: the active admin process did not report its status");
+        return;
+    }
+    if (backup->target == NORIKV__V1__BACKUP_STATUS__TARGET_HEALTH__FAILING) {
+        (void)puts("backup  warning: the target is failing; see the log of the active admin");
+    } else if (backup->target == NORIKV__V1__BACKUP_STATUS__TARGET_HEALTH__HUNG) {
+        (void)puts("backup  warning: the target is not responding");
+    }
+    if (backup->deletion_suspended) {
+        (void)puts("backup  warning: a second writer was detected, so deletion is suspended; see "
+                   "\"Cloned clusters\" in the manual");
+    }
+}
+
+static void print_size(const struct status *status)
+{
+    const struct ctl_health *health = status->health;
+    if (is_full_outage(status)) {
+        (void)puts("keys    unknown: no shard has a leader");
+        return;
+    }
+    if (!health->has_size) {
+        (void)puts(strcmp(health->status, "unknown") == 0
+                       ? "keys    unknown: cannot fetch /health from the node (see --http)"
+                       : "keys    unknown: the gateway did not report the amount of data");
+        return;
+    }
+    char cell[CTL_CELL_SIZE];
+    const char *note = shards_without_leader(status) > 0 ? " in the shards that have a leader" : "";
+    (void)printf("keys    about %" PRIu64 "%s\nbytes   %s%s\n", health->keys, note,
+                 ctl_bytes(health->data_bytes, cell), note);
+}
+
+static void print_text(const struct status *status)
+{
+    const Norikv__V1__ClusterView *view = status->view;
+    (void)printf("health  %s%s%s\n", status->health->status,
+                 status->health->reason[0] != '\0' ? ": " : "", status->health->reason);
+    if (!is_bootstrapped(status->health)) {
+        (void)puts(
+            "        The cluster has not bootstrapped yet, so it cannot serve requests. "
+            "Bootstrap starts\n"
+            "        when all nodes in cluster.seed_nodes, or cluster.bootstrap_expect nodes, "
+            "are running.");
+    }
+    if (status->health->detail[0] != '\0') {
+        (void)printf("        %s\n", status->health->detail);
+    }
+    if (status->health->cluster_version[0] != '\0') {
+        (void)printf("version %s\n", status->health->cluster_version);
+        (void)printf("routing hash tags %s\n", status->health->hash_tags ? "enabled" : "disabled");
+    }
+    for (size_t i = 0; i < view->n_nodes; i++) {
+        const Norikv__V1__ClusterNode *node = view->nodes[i];
+        const struct ctl_health_node *state = ctl_health_node(status->health, node->id);
+        char sync[24];
+        ctl_view_sync(state, sync);
+        (void)printf("node    %s  %s  %s  sync %s%s%s\n", node->id, ctl_view_address(node),
+                     ctl_view_node_state(node), sync, state->degraded_reason[0] != '\0' ? ": " : "",
+                     state->degraded_reason);
+        if (state->described && strcmp(node->role, "failed") == 0) {
+            (void)puts("        Its shardhost is responding, but its gossip process is not.");
+        }
+    }
+    if (!is_bootstrapped(status->health)) {
+        return;
+    }
+    print_shards(status);
+    print_corrupt_shards(status);
+    print_diverged_shards(status->health);
+    print_repairs(status);
+    print_risk(status->health);
+    if (status->placement != NULL) {
+        print_placement(status);
+    }
+    print_backup_warnings(status->backup);
+    print_size(status);
+}
+
+void ctl_status_json(const struct ctl_common *common, const struct ctl_view *view,
+                     struct nk_buf *out)
+{
+    struct nk_arena arena;
+    const struct status collected = collect_status(common, view, &arena);
+    const struct status *status = &collected;
+    struct nk_json json;
+    nk_json_init(&json, out);
+    nk_json_open(&json, '{');
+    ctl_json_text(&json, "health", status->health->status);
+    ctl_json_text(&json, "reason", status->health->reason);
+    if (status->health->detail[0] != '\0') {
+        ctl_json_text(&json, "detail", status->health->detail);
+    }
+    ctl_json_text(&json, "version", status->health->cluster_version);
+    if (status->health->cluster_version[0] != '\0') {
+        nk_json_name(&json, "hash_tags");
+        nk_json_bool(&json, status->health->hash_tags);
+    }
+    nk_json_name(&json, "nodes");
+    nk_json_open(&json, '[');
+    for (size_t i = 0; i < status->view->n_nodes; i++) {
+        nk_json_open(&json, '{');
+        ctl_view_node_json(&json, view, status->view->nodes[i]);
+        nk_json_close(&json, '}');
+    }
+    nk_json_close(&json, ']');
+    nk_json_name(&json, "shards");
+    nk_json_open(&json, '{');
+    const struct nk_health_replication *replication = &status->health->replication;
+    if (status->health->total_shards > 0) {
+        ctl_json_number(&json, "total", status->health->total_shards);
+    }
+    ctl_json_number(&json, "in_use", shards_in_use(status));
+    ctl_json_number(&json, "without_leader", shards_without_leader(status));
+    if (status->health->has_replication) {
+        ctl_json_number(&json, "under_replicated", replication->under_replicated);
+        ctl_json_number(&json, "unknown", replication->unknown);
+    }
+    nk_json_close(&json, '}');
+    if (status->health->has_replication) {
+        ctl_json_number(&json, "at_risk_if_a_node_fails", replication->at_risk_if_a_node_fails);
+        ctl_json_number(&json, "single_copy", replication->single_copy);
+    }
+    if (status->placement != NULL) {
+        nk_json_name(&json, "placement");
+        nk_json_open(&json, '{');
+        ctl_json_number(&json, "step_count", status->placement->step_count);
+        ctl_json_number(&json, "shards_at_zone_risk", status->placement->shards_at_zone_risk);
+        nk_json_name(&json, "paused");
+        nk_json_bool(&json, status->placement->paused);
+        nk_json_close(&json, '}');
+    }
+    if (status->backup != NULL) {
+        char cell[CTL_CELL_SIZE];
+        nk_json_name(&json, "backup");
+        nk_json_open(&json, '{');
+        ctl_json_text(&json, "target",
+                      ctl_enum(&norikv__v1__backup_status__target_health__descriptor,
+                               (int)status->backup->target, cell));
+        nk_json_name(&json, "deletion_suspended");
+        nk_json_bool(&json, status->backup->deletion_suspended);
+        nk_json_close(&json, '}');
+    }
+    if (status->health->has_size) {
+        ctl_json_number(&json, "keys_estimated", status->health->keys);
+        ctl_json_number(&json, "data_bytes", status->health->data_bytes);
+    }
+    nk_json_close(&json, '}');
+    nk_buf_append_u8(out, '\n');
+    nk_arena_deinit(&arena);
+}

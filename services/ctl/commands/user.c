@@ -1,0 +1,264 @@
+/* Implements "norikvctl user". */
+
+#include <poll.h>
+#include <stdio.h>
+
+#include "common/base/limits.h"
+#include "common/base/utf8.h"
+#include "common/registry/users.h"
+#include "common/data_json/data_json.h"
+
+#include "services/ctl/admin_call.h"
+#include "services/ctl/clock.h"
+
+static const char help[] =
+    "Usage: norikvctl user COMMAND [OPTION...]\n"
+    "\n"
+    "  list          list the users\n"
+    "  add NAME      add a user and print its token, which cannot be shown again\n"
+    "  set NAME      replace the user's permissions with the given options\n"
+    "  rotate NAME   revoke the user's token and print a new one\n"
+    "  remove NAME   remove the user\n"
+    "\n"
+    "Clients that present no credentials are treated as the user \"anonymous\". By default, this\n"
+    "user is allowed to do everything except manage users. To restrict anonymous access, change\n"
+    "the permissions of this user or remove it. To add the first administrator, authenticate\n"
+    "with the cluster secret by passing --secret-file.\n"
+    "\n"
+    "  --read PREFIX     allow the user to read keys that start with PREFIX; an empty prefix\n"
+    "                    matches all keys; may be repeated\n"
+    "  --write PREFIX    allow the user to write and delete keys that start with PREFIX; may\n"
+    "                    be repeated\n"
+    "  --admin           grant all permissions\n"
+    "  --certificate     authenticate the user by a client certificate whose common name is\n"
+    "                    NAME\n" CTL_ADMIN_HELP "\n"
+    "Exit status: 0 on success; 1 if the user does not exist, or if the user to be added\n"
+    "already exists; 2 on any other error.\n"
+    "\n"
+    "Examples:\n"
+    "  norikvctl user add alice --admin --secret-file cluster.secret\n"
+    "  norikvctl user add app --read app/ --write app/ --token-file alice.token\n";
+
+static const struct verb {
+    const char *name;
+    const char *method;
+    bool has_permissions;
+    bool has_credentials;
+} verbs[] = {
+    {"add", "AddUser", true, true},
+    {"set", "SetUser", true, false},
+    {"rotate", "RotateUser", false, true},
+    {"remove", "RemoveUser", false, false},
+};
+
+static const char *escape_prefix(ProtobufCBinaryData prefix, char out[4 * NK_KEY_BYTES_MAX + 1])
+{
+    struct nk_text text;
+    nk_text_init(&text, out, 4 * NK_KEY_BYTES_MAX + 1);
+    nk_text_add_escaped(&text, nk_bytes_of(prefix.data, prefix.len));
+    return out;
+}
+
+static void add_prefix_cell(struct ctl_table *table, bool all, const ProtobufCBinaryData *prefixes,
+                            size_t count)
+{
+    char memory[4 * NK_KEY_BYTES_MAX + 1];
+    for (size_t i = 0; i < count && !all; i++) {
+        nk_buf_append_string(&table->cells, i > 0 ? " \"" : "\"");
+        nk_buf_append_string(&table->cells, escape_prefix(prefixes[i], memory));
+        nk_buf_append_string(&table->cells, "\"");
+    }
+    ctl_table_add(table, all ? "all" : count > 0 ? "" : "-");
+}
+
+static void print_table(Norikv__V1__User *const *users, size_t count)
+{
+    static const char *const headers[] = {"NAME", "CREDENTIAL", "ADMIN", "READS", "WRITES"};
+    struct ctl_table table;
+    ctl_table_init(&table, NK_COUNT_OF(headers));
+    for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
+        ctl_table_add(&table, headers[i]);
+    }
+    for (size_t i = 0; i < count; i++) {
+        const Norikv__V1__User *user = users[i];
+        ctl_table_add(&table, user->name);
+        ctl_table_add(&table, strcmp(user->name, NK_USER_ANONYMOUS) == 0 ? "none"
+                              : user->certificate                        ? "certificate"
+                                                                         : "token");
+        ctl_table_add(&table, user->admin ? "yes" : "no");
+        add_prefix_cell(&table, user->admin, user->read, user->n_read);
+        add_prefix_cell(&table, user->admin, user->write, user->n_write);
+    }
+    ctl_table_end(&table);
+}
+
+/* Writes the prefixes that are valid UTF-8 as `name`. Any others are written as `name`_base64. */
+static void json_prefixes(struct nk_json *json, const char *name,
+                          const ProtobufCBinaryData *prefixes, size_t count)
+{
+    size_t text_count = 0;
+    nk_json_name(json, name);
+    nk_json_open(json, '[');
+    for (size_t i = 0; i < count; i++) {
+        struct nk_bytes prefix = nk_bytes_of(prefixes[i].data, prefixes[i].len);
+        if (nk_utf8_valid(prefix)) {
+            nk_json_string(json, prefix);
+            text_count++;
+        }
+    }
+    nk_json_close(json, ']');
+    if (text_count == count) {
+        return;
+    }
+    char binary_name[CTL_CELL_SIZE];
+    (void)snprintf(binary_name, sizeof binary_name, "%s_base64", name);
+    nk_json_name(json, binary_name);
+    nk_json_open(json, '[');
+    for (size_t i = 0; i < count; i++) {
+        struct nk_bytes prefix = nk_bytes_of(prefixes[i].data, prefixes[i].len);
+        if (!nk_utf8_valid(prefix)) {
+            nk_data_json_write_base64(json, prefix);
+        }
+    }
+    nk_json_close(json, ']');
+}
+
+static void json_user(struct nk_json *json, const Norikv__V1__User *user)
+{
+    ctl_json_text(json, "name", user->name);
+    nk_json_name(json, "admin");
+    nk_json_bool(json, user->admin);
+    json_prefixes(json, "read", user->read, user->n_read);
+    json_prefixes(json, "write", user->write, user->n_write);
+    nk_json_name(json, "certificate");
+    nk_json_bool(json, user->certificate);
+}
+
+static void list_users(struct ctl_admin *command)
+{
+    Norikv__V1__ListUsersRequest request = NORIKV__V1__LIST_USERS_REQUEST__INIT;
+    const Norikv__V1__ListUsersResponse *found = ctl_admin_call(
+        command, "ListUsers", &request.base, &norikv__v1__list_users_response__descriptor);
+    if (found != NULL && command->common.json) {
+        struct nk_json json;
+        struct nk_buf memory;
+        ctl_json_begin(&json, &memory);
+        nk_json_name(&json, "users");
+        nk_json_open(&json, '[');
+        for (size_t i = 0; i < found->n_users; i++) {
+            nk_json_open(&json, '{');
+            json_user(&json, found->users[i]);
+            nk_json_close(&json, '}');
+        }
+        nk_json_close(&json, ']');
+        ctl_json_end(&json);
+    } else if (found != NULL) {
+        print_table(found->users, found->n_users);
+    }
+}
+
+/* Calls the method of `verb`. A new token is generated locally, and only its hash is sent to the
+ * cluster. */
+static void change_user(struct ctl_admin *command, const struct verb *verb,
+                        Norikv__V1__User request)
+{
+    char token[NK_TOKEN_SIZE] = "";
+    uint8_t hash[NK_TOKEN_HASH_BYTES];
+    if (verb->has_credentials && !request.certificate) {
+        nk_token_new(token);
+        nk_token_hash(nk_bytes_of_string(token), hash);
+        request.token_sha256 = (ProtobufCBinaryData){sizeof hash, hash};
+    }
+
+    /* A repeated removal would report that the user does not exist. */
+    command->at_most_once = strcmp(verb->name, "remove") == 0;
+    uint64_t start_us = ctl_now_us();
+    Norikv__V1__User *user =
+        ctl_admin_call(command, verb->method, &request.base, &norikv__v1__user__descriptor);
+    uint64_t call_us = ctl_now_us() - start_us;
+    if (user == NULL) {
+        return;
+    }
+    if (command->common.json) {
+        struct nk_json json;
+        struct nk_buf memory;
+        ctl_json_begin(&json, &memory);
+        json_user(&json, user);
+        if (token[0] != '\0') {
+            ctl_json_text(&json, "token", token);
+        }
+        ctl_json_end(&json);
+    } else if (token[0] != '\0') {
+        (void)puts(token);
+    } else if (verb->has_permissions || verb->has_credentials) {
+        print_table(&user, 1);
+    } else {
+        (void)printf("%s no longer has any access\n", user->name);
+    }
+    /* The next command in a script may depend on this change, so wait until the gateways have
+     * reloaded the user list. On a slow network, a reload takes about as long as this call did. */
+    (void)fflush(stdout);
+    uint64_t wait_us =
+        3 * NK_USERS_POLL_INTERVAL_US / 2 + nk_min_u64(call_us, NK_USERS_PROPAGATION_US);
+    (void)poll(NULL, 0, (int)(wait_us / NK_US_PER_MS));
+}
+
+static void set_prefixes(const struct ctl_texts *texts, ProtobufCBinaryData *out_prefixes)
+{
+    for (size_t i = 0; i < texts->count; i++) {
+        out_prefixes[i] =
+            (ProtobufCBinaryData){strlen(texts->items[i]), (uint8_t *)texts->items[i]};
+    }
+}
+
+enum ctl_exit ctl_user(int argc, char **argv)
+{
+    struct ctl_admin command = {.name = "user"};
+    struct ctl_texts read = {0};
+    struct ctl_texts write = {0};
+    bool admin = false;
+    bool certificate = false;
+    const struct ctl_option options[] = {
+        CTL_COMMON_OPTIONS(&command.common),
+        {"--read", CTL_OPTION_TEXTS, &read},
+        {"--write", CTL_OPTION_TEXTS, &write},
+        {"--admin", CTL_OPTION_FLAG, &admin},
+        {"--certificate", CTL_OPTION_FLAG, &certificate},
+    };
+    if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 1, 2)) {
+        return ctl_admin_end(&command);
+    }
+    const struct verb *verb = NULL;
+    for (size_t i = 0; i < NK_COUNT_OF(verbs) && command.argument_count == 2; i++) {
+        verb = strcmp(verbs[i].name, argv[0]) == 0 ? &verbs[i] : verb;
+    }
+    static const char *const subcommands[] = {"list", "add", "set", "rotate", "remove", NULL};
+    if (!ctl_is_subcommand(argv[0], subcommands)) {
+        command.exit = ctl_fail_subcommand(command.name, argv[0], subcommands);
+    } else if (verb == NULL && (command.argument_count > 1 || strcmp(argv[0], "list") != 0)) {
+        ctl_admin_usage_error(&command,
+                              "expected list, add NAME, set NAME, rotate NAME or remove NAME");
+    } else if ((admin || read.count + write.count > 0) &&
+               (verb == NULL || !verb->has_permissions)) {
+        ctl_admin_usage_error(&command, "--read, --write and --admin apply only to add and set");
+    } else if (certificate && (verb == NULL || !verb->has_credentials)) {
+        ctl_admin_usage_error(&command, "--certificate applies only to add and rotate");
+    } else if (verb == NULL) {
+        list_users(&command);
+    } else {
+        ProtobufCBinaryData reads[NK_COUNT_OF(read.items)];
+        ProtobufCBinaryData writes[NK_COUNT_OF(write.items)];
+        set_prefixes(&read, reads);
+        set_prefixes(&write, writes);
+        Norikv__V1__User request = NORIKV__V1__USER__INIT;
+        request.name = argv[1];
+        request.admin = admin;
+        request.certificate = certificate;
+        request.read = reads;
+        request.n_read = read.count;
+        request.write = writes;
+        request.n_write = write.count;
+        change_user(&command, verb, request);
+    }
+    return ctl_admin_end(&command);
+}

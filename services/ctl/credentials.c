@@ -1,0 +1,78 @@
+#include "services/ctl/credentials.h"
+
+#include <stdio.h>
+#include <stdlib.h>
+
+#include "common/base/units.h"
+#include "common/env_posix/env_posix.h"
+
+static const char *nonempty_env(const char *name)
+{
+    const char *value = getenv(name);
+    return value != NULL && value[0] != '\0' ? value : NULL;
+}
+
+void credentials_from_environment(struct credential_files *out_files)
+{
+    *out_files = (struct credential_files){
+        .ca = nonempty_env("NORIKVCTL_CA_FILE"),
+        .cert = nonempty_env("NORIKVCTL_CERT_FILE"),
+        .key = nonempty_env("NORIKVCTL_KEY_FILE"),
+        .token = nonempty_env("NORIKVCTL_TOKEN_FILE"),
+    };
+}
+
+static bool read_pem(const char *path, struct nk_buf *out, struct nk_text *reason)
+{
+    if (path == NULL) {
+        return true;
+    }
+    bool read = env_posix_read_file(path, NK_MIB, out, reason) == NK_OK;
+    nk_buf_append_u8(out, 0);
+    if (read && strstr((const char *)out->data, "-----BEGIN ") == NULL) {
+        nk_text_printf(reason, "%s: not a PEM file", path);
+        return false;
+    }
+    return read;
+}
+
+static bool read_token(const struct credential_files *files, char out_token[NK_TOKEN_SIZE],
+                       struct nk_text *reason)
+{
+    if (files->secret == NULL) {
+        return nk_token_load(env_posix_read_file, files->token, out_token, reason) == NK_OK;
+    }
+    struct nk_secret secret;
+    if (nk_secret_load(env_posix_read_file, files->secret, &secret, reason) != NK_OK) {
+        return false;
+    }
+    struct nk_clock clock = env_posix_clock();
+    nk_proof_make(&secret, nk_wall_ms(&clock), out_token);
+    return true;
+}
+
+bool credentials_read(const struct credential_files *files, struct credentials *out,
+                      struct nk_text *reason)
+{
+    *out = (struct credentials){.tls = files->tls || files->ca != NULL || files->cert != NULL};
+    if ((files->cert == NULL) != (files->key == NULL)) {
+        nk_text_add(reason, "--cert-file and --key-file must be used together");
+        return false;
+    }
+    if (files->secret != NULL || files->token != NULL) {
+        char token[NK_TOKEN_SIZE];
+        if (!read_token(files, token, reason)) {
+            return false;
+        }
+        (void)snprintf(out->authorization, sizeof out->authorization, "Bearer %s", token);
+    }
+    return read_pem(files->ca, &out->ca, reason) && read_pem(files->cert, &out->cert, reason) &&
+           read_pem(files->key, &out->key, reason);
+}
+
+void credentials_deinit(struct credentials *credentials)
+{
+    nk_buf_deinit(&credentials->ca);
+    nk_buf_deinit(&credentials->cert);
+    nk_buf_deinit(&credentials->key);
+}

@@ -1,0 +1,64 @@
+#include "services/ctl/lines.h"
+
+#include <unistd.h>
+
+#include "common/base/units.h"
+
+#define READ_BYTES ((size_t)(256 * NK_KIB))
+
+void ctl_lines_init(struct ctl_lines *lines, int fd, size_t line_bytes_max)
+{
+    *lines = (struct ctl_lines){.fd = fd, .line_bytes_max = line_bytes_max};
+    nk_buf_reserve(&lines->buffer, READ_BYTES);
+}
+
+void ctl_lines_deinit(struct ctl_lines *lines)
+{
+    nk_buf_deinit(&lines->buffer);
+}
+
+/* Discards the lines that have been returned, and reads more input. */
+static bool refill_buffer(struct ctl_lines *lines)
+{
+    struct nk_buf *buffer = &lines->buffer;
+    if (lines->position > 0) {
+        buffer->size -= lines->position;
+        memmove(buffer->data, buffer->data + lines->position, buffer->size);
+        lines->position = 0;
+    }
+    nk_buf_reserve(buffer, READ_BYTES);
+    ssize_t size = read(lines->fd, buffer->data + buffer->size, READ_BYTES);
+    if (size < 0) {
+        return false;
+    }
+    buffer->size += (size_t)size;
+    lines->at_end = size == 0;
+    return true;
+}
+
+enum ctl_line_result ctl_lines_next(struct ctl_lines *lines, struct nk_bytes *out_line)
+{
+    for (size_t searched = 0;;) {
+        const uint8_t *start = lines->buffer.data + lines->position;
+        size_t available = lines->buffer.size - lines->position;
+        const uint8_t *newline = memchr(start + searched, '\n', available - searched);
+        size_t size = newline != NULL ? (size_t)(newline - start) : available;
+        if (size > lines->line_bytes_max) {
+            return CTL_LINE_TOO_LONG;
+        }
+        if (newline != NULL || (lines->at_end && size > 0)) {
+            *out_line = nk_bytes_of(start, size);
+            lines->position += size + (newline != NULL);
+            lines->consumed_bytes += size + (newline != NULL);
+            lines->number++;
+            return CTL_LINE_OK;
+        }
+        if (lines->at_end) {
+            return CTL_LINE_END;
+        }
+        if (!refill_buffer(lines)) {
+            return CTL_LINE_ERROR;
+        }
+        searched = available;
+    }
+}

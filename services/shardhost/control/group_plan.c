@@ -1,0 +1,91 @@
+#include "services/shardhost/control/group_plan.h"
+
+#include "common/base/assert.h"
+#include "common/base/hash.h"
+#include "common/base/units.h"
+
+/* A replica is considered caught up if it lags by at most this many entries. */
+#define CAUGHT_UP_LAG_MAX    ((raft_index)100)
+
+/* The IDs of added replicas start here, as they do in release 0.5. The value must never be lowered,
+ * because a store accepts only increasing IDs. */
+#define ADDED_REPLICA_ID_MIN ((raft_id)1 << 41)
+#define IDS_PER_TERM         ((raft_id)1 << 24)
+
+raft_id group_plan_replica_id(raft_term term, uint32_t number)
+{
+    NK_ASSERT(number < IDS_PER_TERM);
+    return ADDED_REPLICA_ID_MIN + term * IDS_PER_TERM + number;
+}
+
+static struct raft_member member_of(raft_id id, const struct placement_replica *replica)
+{
+    enum raft_membership membership = replica->voter ? RAFT_VOTER : RAFT_LEARNER;
+    return (struct raft_member){id, replica->store, membership, membership};
+}
+
+struct raft_configuration group_plan_initial(const struct placement_plan *plan, raft_id id)
+{
+    struct raft_configuration configuration = {.count = plan->count};
+    for (size_t i = 0; i < plan->count; i++) {
+        configuration.members[i] = member_of(id + i, &plan->replicas[i]);
+    }
+    return configuration;
+}
+
+bool group_plan_current(const struct raft_node *raft, struct placement_plan *out_plan)
+{
+    const struct raft_configuration *members = raft_current_configuration(raft);
+    struct raft_status status;
+    raft_get_status(raft, 0, &status);
+    *out_plan = (struct placement_plan){.count = members->count};
+    if (members->count > PLACEMENT_REPLICAS_MAX) {
+        return false;
+    }
+    for (size_t i = 0; i < members->count; i++) {
+        const struct raft_member *member = &members->members[i];
+
+        /* The match index is 0 until the member has responded. */
+        raft_index match = raft_match(raft, member->id);
+        if (member->before != member->after) {
+            return false;
+        }
+        out_plan->replicas[i] = (struct placement_replica){
+            .store = member->store,
+            .voter = member->after == RAFT_VOTER,
+            .caught_up = match != 0 && match + CAUGHT_UP_LAG_MAX >= status.last,
+        };
+    }
+    return true;
+}
+
+static const struct raft_member *find_member(const struct raft_configuration *configuration,
+                                             uint64_t store)
+{
+    for (size_t i = 0; i < configuration->count; i++) {
+        if (configuration->members[i].store == store) {
+            return &configuration->members[i];
+        }
+    }
+    return NULL;
+}
+
+struct raft_configuration group_plan_next(const struct placement_plan *plan,
+                                          const struct raft_configuration *current, raft_id id)
+{
+    struct raft_configuration next = {.count = plan->count};
+    for (size_t i = 0; i < plan->count; i++) {
+        const struct raft_member *member = find_member(current, plan->replicas[i].store);
+        next.members[i] = member_of(member != NULL ? member->id : id, &plan->replicas[i]);
+    }
+    return next;
+}
+
+uint64_t group_plan_configuration_id(const struct raft_configuration *configuration)
+{
+    struct nk_buf encoded = {0};
+    raft_configuration_encode(configuration, &encoded);
+    uint64_t id = nk_xxh64(nk_buf_bytes(&encoded), 0);
+    nk_buf_deinit(&encoded);
+    return id;
+}

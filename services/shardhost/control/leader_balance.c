@@ -1,0 +1,338 @@
+#include "services/shardhost/control/leader_balance.h"
+
+#include "services/shardhost/membership/fencing.h"
+#include "common/base/injected_bug.h"
+#include "services/shardhost/replica/admission.h"
+#include "services/shardhost/membership/membership.h"
+#include "services/shardhost/control/group_plan.h"
+#include "services/shardhost/replica/replica.h"
+#include "services/shardhost/lifecycle/readiness.h"
+#include "common/base/alloc.h"
+
+#define TRANSFER_INTERVAL_US (100 * NK_US_PER_MS)
+
+/* The delay before leadership is transferred. It gives other hosts time to detect whether they are
+ * affected by the same condition. */
+#define TRANSFER_DELAY_US    NK_US_PER_SEC
+
+/* The minimum interval between leadership transfers of one shard, because a transfer blocks writes
+ * to the shard. */
+#define RETRY_US             (5 * NK_US_PER_SEC)
+
+struct leader_balance {
+    struct condition slow_loop;
+    struct leader_drain drain;
+
+    /* This host's penalty, and the value of peers_penalty_changes, at the last tick. */
+    uint32_t penalty;
+    uint64_t penalty_changes;
+
+    /* The time at which another host first had a lower penalty, or 0. */
+    uint64_t worse_since_us;
+
+    /* The earliest time of the next round of leader transfers. */
+    uint64_t transfer_due_us;
+};
+
+/* Measures event loop lag as the delay in sending heartbeats. */
+static void measure_loop_lag(struct host *host, uint64_t now_us)
+{
+    uint64_t due_us = peers_next_tick_us(host->peers);
+    uint64_t slow_us = host->config->raft.lease_ms * NK_US_PER_MS / CONDITION_LEASE_SHARE;
+
+    /* Skip the first sample, which includes the startup time. */
+    if (host->leader_balance->slow_loop.updated_us == 0) {
+        host->leader_balance->slow_loop.updated_us = now_us;
+    } else if (due_us != UINT64_MAX) {
+        condition_observe_delay(&host->leader_balance->slow_loop, now_us,
+                                now_us - nk_min_u64(due_us, now_us), slow_us);
+    }
+}
+
+/* Returns the part of the penalty that is caused by degraded conditions. */
+static uint32_t condition_penalty(const struct host *host)
+{
+    bool full = condition_is_active(&host->disk.fullness) &&
+                !NK_BUG_INJECTED(no_leader_transfer_on_full_disk);
+    bool stalled = condition_is_active(&host->disk.unwritable_log) &&
+                   !NK_BUG_INJECTED(no_leader_transfer_on_slow_disk);
+    bool slow = (condition_is_active(&host->disk.slow_log) &&
+                 !NK_BUG_INJECTED(no_leader_transfer_on_slow_disk)) ||
+                condition_is_active(&host->leader_balance->slow_loop);
+    bool saturated = peers_saturation(host->peers) != PEERS_NOT_SATURATED;
+    return peers_slow_count(host->peers) * LEADER_BALANCE_SLOW_PEER +
+           saturated * LEADER_BALANCE_SATURATED + slow * LEADER_BALANCE_SLOW +
+           full * LEADER_BALANCE_DISK_FULL + stalled * LEADER_BALANCE_STALLED;
+}
+
+/* Gets a peer's state, or returns false if the peer is unreachable. A slow link adds to the penalty
+ * of both hosts, even if the peer has not detected the slowness. Otherwise, this host could
+ * transfer leadership to the peer that it considers slow. */
+static bool effective_peer_state(const struct host *host, uint64_t store,
+                                 struct peers_state *out_state)
+{
+    bool reachable = peers_state_of(host->peers, store, out_state);
+    if (reachable && out_state->penalty == 0 && peers_is_slow(host->peers, store)) {
+        out_state->penalty = LEADER_BALANCE_SLOW_PEER;
+    }
+    return reachable;
+}
+
+/* Returns the caught-up voter with the lowest penalty below this host's, or 0. Ties are broken by
+ * shard ID to spread the load. */
+static raft_id find_better_leader(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    struct placement_plan current;
+    uint32_t lowest = host->leader_balance->penalty;
+    raft_id successor = 0;
+    if (!group_plan_current(replica->raft, &current) || !admission_may_elect(replica)) {
+        return 0;
+    }
+    for (size_t i = 0; i < current.count; i++) {
+        size_t at = (i + replica->shard_id) % current.count;
+        struct peers_state state;
+        if (current.replicas[at].voter && current.replicas[at].caught_up &&
+            effective_peer_state(host, current.replicas[at].store, &state) &&
+            state.penalty < lowest) {
+            lowest = state.penalty;
+            successor = members->members[at].id;
+        }
+    }
+    return successor;
+}
+
+/* Returns whether the hosts of all other members report that their logs are responsive. */
+static bool other_logs_are_responsive(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    for (size_t i = 0; i < members->count; i++) {
+        uint64_t store = members->members[i].store;
+        struct peers_state state;
+        if (store != host->identity.store &&
+            !(peers_state_of(host->peers, store, &state) && state.log_responsive)) {
+            return false;
+        }
+    }
+    return true;
+}
+
+/* Starts the transfers to hosts with lower penalties. If `early` is set, the other hosts may not
+ * have detected a stall of their own yet, so groups that could be affected are skipped. */
+static void evacuate_leaders(struct host *host, uint64_t now_us, bool early)
+{
+    /* On a slow link, a leadership transfer would time out while queued behind the backlog, and the
+     * leader would then accept new writes again. Repeating the request extends the transfer until
+     * the backlog has been sent. */
+    bool congested = peers_are_congested(host->peers);
+    size_t count = 0;
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
+        bool in_progress = replica->transferring;
+        if (!replica->is_leader ||
+            (in_progress ? !congested : now_us < replica->balance.retry_us) ||
+            (early && !other_logs_are_responsive(replica))) {
+            continue;
+        }
+        raft_id successor = find_better_leader(replica);
+        if (successor != 0 && replica_transfer_leadership(replica, successor) == NK_OK) {
+            replica->balance.retry_us = now_us + RETRY_US;
+            count += !in_progress;
+        }
+    }
+    if (count > 0) {
+        nk_counter_add(&host->metrics.leader_evacuations, count);
+        nk_log_warn(
+            &host->env->log, "shardhost", "transferring leadership to other nodes",
+            NK_LOG_NUMBER("shards", count),
+            NK_LOG_NUMBER("disk_full", condition_is_active(&host->disk.fullness)),
+            NK_LOG_NUMBER("log_stalled", condition_is_active(&host->disk.unwritable_log)),
+            NK_LOG_NUMBER("log_slow", condition_is_active(&host->disk.slow_log)),
+            NK_LOG_NUMBER("event_loop_slow", condition_is_active(&host->leader_balance->slow_loop)),
+            NK_LOG_NUMBER("peers_slow", peers_slow_count(host->peers)),
+            NK_LOG_NUMBER("network_saturated", peers_saturation(host->peers) == PEERS_SATURATED),
+            NK_LOG_NUMBER("drained", host->leader_balance->drain.since_us != 0));
+    }
+}
+
+/* Transfers leadership once this host's penalty has exceeded another host's for long enough.
+ * Returns the time at which that delay ends, or UINT64_MAX if it has ended.
+ *
+ * The delay grows with the round-trip time, because a distant host detects a peer's recovery later
+ * than other hosts do. It needs up to six round trips to connect to the peer and receive a reply.
+ *
+ * A stalled log blocks all writes, so it has a shorter delay. This is sufficient to recognize a
+ * shared stall, because the other hosts stop reporting a responsive log after
+ * DISK_RESPONSIVE_US. */
+static uint64_t evacuate_when_due(struct host *host, uint64_t now_us)
+{
+    struct leader_balance *balance = host->leader_balance;
+    uint64_t from_us = balance->worse_since_us +
+                       6 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
+    uint64_t due_us =
+        from_us + (disk_log_is_slow(&host->disk, now_us) ? DISK_RESPONSIVE_US : TRANSFER_DELAY_US);
+    if (now_us < due_us) {
+        return due_us;
+    }
+    if (now_us >= balance->transfer_due_us && !host->stopping) {
+        balance->transfer_due_us = now_us + TRANSFER_INTERVAL_US;
+        evacuate_leaders(host, now_us, now_us < from_us + TRANSFER_DELAY_US);
+    }
+    return UINT64_MAX;
+}
+
+/* Writes one record to a log that was slow and is now idle, to measure whether the log has
+ * recovered. Only a fast sync clears the slow-log condition, so in an idle cluster the node would
+ * otherwise never become eligible for leadership again. */
+static void probe_slow_log(struct host *host, uint64_t now_us)
+{
+    if (!condition_awaits_recovery(&host->disk.slow_log, now_us) || host->stopping ||
+        fencing_is_fenced(host) || !group_commit_idle(host->group_commit)) {
+        return;
+    }
+    for (uint32_t id = 0; id < host->shard_count; id++) {
+        const struct replica *replica = host->by_shard[id];
+        if (replica != NULL && replica_is_participating(replica) && replica->log.term_staged != 0) {
+            replica_stage_hard_state(replica);
+            return;
+        }
+    }
+}
+
+uint64_t leader_balance_tick(struct host *host)
+{
+    uint64_t now_us = host_now_us(host);
+    probe_slow_log(host, now_us);
+    measure_loop_lag(host, now_us);
+    uint32_t degradation = condition_penalty(host);
+    uint32_t penalty =
+        degradation + (host->leader_balance->drain.since_us != 0 ? LEADER_BALANCE_DRAINED : 0);
+    uint64_t changes = peers_penalty_changes(host->peers);
+    if (penalty != host->leader_balance->penalty ||
+        changes != host->leader_balance->penalty_changes) {
+        host->leader_balance->penalty = penalty;
+        host->leader_balance->penalty_changes = changes;
+
+        /* Penalties determine which hosts may lead, so the leaders may need rebalancing. */
+        host->hooks->repair_needed(host);
+    }
+    nk_gauge_set(&host->metrics.penalty, degradation);
+    uint32_t reported = penalty + !readiness_was_ready(host) * LEADER_BALANCE_NOT_READY +
+                        host->stopping * LEADER_BALANCE_STOPPING;
+    peers_set_local_state(host->peers,
+                          (struct peers_state){disk_reported_state(&host->disk, now_us), reported,
+                                               admission_replica_capacity_bytes(host),
+                                               membership_version(host),
+                                               (uint32_t)host->totals.leader_count,
+                                               disk_log_is_responsive(&host->disk, now_us)});
+
+    /* The penalty for recent saturation prevents transfers to this host, but does not cause
+     * transfers away from it. Otherwise, after a burst that saturated every host, the last host to
+     * recover would give up the leadership of all its shards. */
+    bool recovering = peers_saturation(host->peers) == PEERS_RECENTLY_SATURATED;
+    if (peers_lowest_penalty(host->peers) >= penalty - recovering * LEADER_BALANCE_SATURATED) {
+        host->leader_balance->worse_since_us = 0;
+        return UINT64_MAX;
+    }
+    if (host->leader_balance->worse_since_us == 0) {
+        host->leader_balance->worse_since_us = now_us;
+    }
+    return evacuate_when_due(host, now_us);
+}
+
+bool leader_balance_is_eligible(const struct host *host, uint64_t store)
+{
+    struct peers_state state;
+    return store == host->identity.store || (peers_state_of(host->peers, store, &state) &&
+                                             state.penalty <= host->leader_balance->penalty);
+}
+
+/* ---- Diagnostics ---- */
+
+const char *leader_balance_blocked_reason(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    struct placement_plan current;
+    if (!group_plan_current(replica->raft, &current)) {
+        return "a membership change is in progress";
+    }
+    bool has_voter = false;
+    bool reachable = false;
+    bool caught_up = false;
+    for (size_t i = 0; i < current.count; i++) {
+        const struct placement_replica *entry = &current.replicas[i];
+        struct peers_state state;
+        bool other = entry->voter && entry->store != host->identity.store;
+        bool responds = other && peers_state_of(host->peers, entry->store, &state);
+        has_voter = has_voter || other;
+        reachable = reachable || responds;
+        caught_up = caught_up || (responds && entry->caught_up);
+    }
+    return !has_voter   ? "no other node has a voting replica"
+           : !reachable ? "no other voting replica is reachable"
+           : !caught_up
+               ? "the other replicas have not caught up"
+               : "the other nodes with a replica have full disks, are degraded or are drained";
+}
+
+void leader_balance_explain(const struct host *host, struct nk_text *out)
+{
+    /* Links to peers that are down do not count as slow. */
+    uint32_t slow_links = peers_slow_count(host->peers);
+    slow_links -= (uint32_t)nk_min_size(slow_links, peers_unreachable_count(host->peers));
+    const struct {
+        bool active;
+        const char *text;
+    } reasons[] = {
+        {fencing_is_fenced(host),
+         "store fenced; once ok-to-stop allows it, restart with an empty data directory"},
+        {host->leader_balance->drain.since_us != 0, "leaders drained by an operator"},
+        {condition_is_active(&host->disk.fullness), "disk full"},
+        {condition_is_active(&host->disk.unwritable_log),
+         host->disk.log_full ? "no space for the log" : "disk stalled"},
+        {condition_is_active(&host->disk.slow_log), "disk slow"},
+        {condition_is_active(&host->leader_balance->slow_loop), "CPU overloaded"},
+        {peers_saturation(host->peers) != PEERS_NOT_SATURATED, "network saturated"},
+        {slow_links > 0, "slow links: "},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(reasons); i++) {
+        if (reasons[i].active) {
+            nk_text_printf(out, "%s%s", out->size > 0 ? "; " : "", reasons[i].text);
+        }
+    }
+    if (slow_links > 0) {
+        nk_text_add_u64(out, slow_links);
+    }
+}
+
+struct leader_drain leader_balance_drain(const struct host *host)
+{
+    return host->leader_balance->drain;
+}
+
+void leader_balance_set_draining(struct host *host, bool draining)
+{
+    struct leader_drain *drain = &host->leader_balance->drain;
+    if (!draining) {
+        *drain = (struct leader_drain){0};
+    } else if (drain->since_us == 0) {
+        *drain = (struct leader_drain){host_now_us(host), host->totals.leader_count};
+    }
+}
+
+bool leader_balance_loop_is_slow(const struct host *host)
+{
+    return condition_is_active(&host->leader_balance->slow_loop);
+}
+
+void leader_balance_open(struct host *host)
+{
+    host->leader_balance = nk_alloc_zero(1, sizeof *host->leader_balance);
+}
+
+void leader_balance_close(struct host *host)
+{
+    nk_free(host->leader_balance);
+    host->leader_balance = NULL;
+}

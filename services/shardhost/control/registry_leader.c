@@ -1,0 +1,546 @@
+#include "services/shardhost/control/registry_leader.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/injected_bug.h"
+#include "proto/frame.h"
+#include "proto/norikv/v1/kv.pb-c.h"
+#include "services/shardhost/control/joins.h"
+#include "services/shardhost/membership/membership.h"
+#include "services/shardhost/control/registry_seed.h"
+#include "services/shardhost/replica/replica.h"
+#include "services/shardhost/membership/cluster_version.h"
+
+#define REVIEW_INTERVAL_US (50 * NK_US_PER_MS)
+#define READ_RETRY_US      (200 * NK_US_PER_MS)
+
+static const char target[] = "shardhost.membership";
+static const char registry_key[] = "registry";
+
+/* The contents of the system shard at one log index. */
+struct system_state {
+    /* The applied index at which it was read, or 0 if nothing has been read. */
+    raft_index index;
+
+    /* The version of the registry key, or zero if the key does not exist. */
+    struct lsm_sequence key_version;
+
+    /* The version of the registry that is stored under the key. */
+    struct nk_registry_version registry_version;
+
+    /* Read only if the registry key does not exist. */
+    struct legacy_records legacy;
+};
+
+struct system_read {
+    struct nk_job job;
+    struct replica *system;
+    struct kv_reader reader;
+    struct system_state state;
+    struct nk_buf registry;
+    enum nk_err err;
+};
+
+struct registry_leader {
+    struct system_state state;
+    bool reading;
+
+    /* The term and index of the most recently proposed change. No other change is proposed until
+     * this change has been applied and read back. */
+    raft_term proposed_term;
+    raft_index proposed_index;
+
+    /* The earliest times for the next read and for the next search for a change. */
+    uint64_t read_due_us;
+    uint64_t review_due_us;
+
+    struct survey replaced_survey;
+    struct survey decommission_survey;
+    struct survey removal_survey;
+
+    /* The most recently logged reason why the registry cannot be updated. It is used to suppress
+     * duplicate log messages. */
+    char logged_reason[192];
+};
+
+void registry_leader_open(struct host *host)
+{
+    host->registry_leader = nk_alloc_zero(1, sizeof *host->registry_leader);
+}
+
+void registry_leader_close(struct host *host)
+{
+    struct registry_leader *leader = host->registry_leader;
+    if (leader == NULL) {
+        return;
+    }
+    NK_ASSERT(!leader->reading);
+    nk_buf_deinit(&leader->state.legacy.first_configurations);
+    survey_deinit(&leader->replaced_survey);
+    survey_deinit(&leader->decommission_survey);
+    survey_deinit(&leader->removal_survey);
+    nk_free(leader);
+    host->registry_leader = NULL;
+}
+
+static void log_blocked(struct host *host, const char *message, const char *reason)
+{
+    char *logged = host->registry_leader->logged_reason;
+    if (strcmp(logged, reason) != 0) {
+        struct nk_text text;
+        nk_text_init(&text, logged, sizeof host->registry_leader->logged_reason);
+        nk_text_add(&text, reason);
+        nk_log_warn(&host->env->log, target, message, NK_LOG_TEXT("reason", reason));
+    }
+}
+
+/* ---- Reading the system shard ---- */
+
+static void read_registry_run(struct nk_job *job)
+{
+    struct system_read *read = NK_CONTAINER_OF(job, struct system_read, job);
+    struct kv_value found;
+    read->err =
+        kv_reader_get(&read->reader, nk_bytes_of_string(registry_key), &found, &read->registry);
+    if (read->err == NK_OK) {
+        read->state.key_version = found.version;
+    } else if (read->err == NK_NOT_FOUND) {
+        read->err = registry_seed_read_legacy(&read->reader, read->system->host->total_shards,
+                                              &read->state.legacy);
+    }
+}
+
+/* The version of a registry is the index of its log entry, which is not known when the entry is
+ * proposed. It is therefore filled in here. */
+static enum nk_err adopt_stored_registry(struct host *host, struct system_read *read)
+{
+    struct nk_cluster_registry registry;
+    enum nk_err err =
+        nk_cluster_registry_decode(nk_buf_bytes(&read->registry), NK_REGISTRY_COMPLETE, &registry);
+    if (err == NK_OK) {
+        registry.version.index = read->state.key_version.index;
+        read->state.registry_version = registry.version;
+        if (nk_registry_version_compare(registry.version, membership_version(host)) != 0) {
+            /* A store may have received replicas if its decommission was briefly canceled. */
+            survey_deinit(&host->registry_leader->decommission_survey);
+        }
+        membership_adopt(host, &registry);
+    } else {
+        log_blocked(host, "failed to decode the cluster registry", nk_err_name(err));
+    }
+    return err;
+}
+
+static void free_read(struct system_read *read)
+{
+    kv_reader_release(&read->reader);
+    nk_buf_deinit(&read->state.legacy.first_configurations);
+    nk_buf_deinit(&read->registry);
+    nk_free(read);
+}
+
+static void read_registry_done(struct nk_job *job)
+{
+    struct system_read *read = NK_CONTAINER_OF(job, struct system_read, job);
+    struct replica *system = read->system;
+    struct host *host = system->host;
+    struct registry_leader *leader = host->registry_leader;
+    job_counter_end(&host->jobs);
+    replica_unpin_tables(system);
+    leader->reading = false;
+    enum nk_err err = read->err;
+    if (err != NK_OK && err != NK_BUSY) {
+        replica_quarantine(system, err, "reading the cluster registry", lsm_last_fault(system->db));
+    } else if (err == NK_OK && read->state.key_version.index != 0) {
+        err = adopt_stored_registry(host, read);
+    }
+    if (err == NK_OK) {
+        struct system_state previous = leader->state;
+        leader->state = read->state;
+        read->state = previous;
+        leader->review_due_us = 0;
+    } else {
+        leader->read_due_us = host_now_us(host) + READ_RETRY_US;
+    }
+    free_read(read);
+}
+
+static void start_read(struct replica *system, raft_index applied)
+{
+    struct host *host = system->host;
+    struct system_read *read = nk_alloc_zero(1, sizeof *read);
+    read->job = (struct nk_job){.run = read_registry_run, .done = read_registry_done};
+    read->system = system;
+    read->state.index = applied;
+    kv_reader_acquire(system->kv, &read->reader);
+    if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &read->job) != NK_OK) {
+        free_read(read);
+        host->registry_leader->read_due_us = host_now_us(host) + READ_RETRY_US;
+        return;
+    }
+    job_counter_begin(&host->jobs);
+    replica_pin_tables(system);
+    host->registry_leader->reading = true;
+}
+
+/* Returns the system shard if this host is its established leader, and NULL otherwise. */
+static struct replica *led_system_shard(const struct host *host, struct raft_status *out_status)
+{
+    struct replica *system = host->by_shard[host->total_shards];
+    if (system == NULL || !system->is_leader || host->stopping) {
+        return NULL;
+    }
+    raft_get_status(system->raft, host_now_us(host) / NK_US_PER_MS, out_status);
+    return out_status->established ? system : NULL;
+}
+
+/* Returns whether the state that was read includes everything that is committed, and this host's
+ * latest proposal. */
+static bool state_is_current(const struct registry_leader *leader, const struct raft_status *status)
+{
+    return leader->state.index == status->commit &&
+           (leader->proposed_term != status->term || leader->proposed_index <= status->commit);
+}
+
+/* ---- Changing the registry ---- */
+
+void registry_leader_propose(struct host *host, struct nk_cluster_registry *registry)
+{
+    struct replica *system = host->by_shard[host->total_shards];
+    struct registry_leader *leader = host->registry_leader;
+    struct nk_buf value = {0};
+    struct nk_buf request = {0};
+    nk_cluster_registry_encode(registry, NK_REGISTRY_COMPLETE, &value);
+    nk_cluster_registry_deinit(registry);
+    Norikv__V1__Version expected = NORIKV__V1__VERSION__INIT;
+    expected.term = leader->state.key_version.term;
+    expected.index = leader->state.key_version.index;
+    Norikv__V1__PutRequest put = NORIKV__V1__PUT_REQUEST__INIT;
+    put.key = (ProtobufCBinaryData){strlen(registry_key), (uint8_t *)registry_key};
+    put.value = (ProtobufCBinaryData){value.size, value.data};
+    put.if_match = &expected;
+    nk_pack(&put.base, &request);
+    raft_index index;
+    if (kv_request_check(system->kv, KV_OP_PUT, nk_buf_bytes(&request)) != NK_OK) {
+        log_blocked(host, "cannot update the cluster registry", "it exceeds the value size limit");
+    } else if (replica_propose_internal(system, KV_OP_PUT, nk_buf_bytes(&request), &index) ==
+               NK_OK) {
+        leader->proposed_term = system->term;
+        leader->proposed_index = index;
+    }
+    nk_buf_deinit(&request);
+    nk_buf_deinit(&value);
+}
+
+static void seed_registry(struct replica *system, const struct raft_status *status)
+{
+    struct host *host = system->host;
+    char memory[sizeof host->registry_leader->logged_reason];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    struct nk_cluster_registry registry;
+
+    /* An uncommitted entry could be the first configuration of a shard, written by release 0.5. */
+    if (status->last != status->commit) {
+        return;
+    }
+    if (registry_seed_build(host, &host->registry_leader->state.legacy, &registry, &reason)) {
+        registry_leader_propose(host, &registry);
+    } else {
+        log_blocked(host, "cannot create the cluster registry yet", memory);
+    }
+}
+
+/* Returns whether the store appears to be running. A false positive is harmless, because it only
+ * delays the replacement of the store. */
+static bool seems_alive(const struct host *host, const struct nk_store_record *record)
+{
+    const struct nk_cluster_member *member =
+        nk_cluster_member(nk_gossip_client_cluster(host->member), record->node_id, "shardhost");
+    return record->store == host->identity.store ||
+           peers_is_reachable(host->peers, record->store) ||
+           (member != NULL && member->store == record->store && member->state == NK_MEMBER_ALIVE);
+}
+
+/* Adds the stores with pending join requests to the registry. A new store replaces a node's current
+ * store only if the new store is running and the current store is not. */
+static bool record_joins(struct host *host, struct nk_cluster_registry *registry)
+{
+    size_t count;
+    const struct join_request *requests = joins_pending(host, &count);
+    bool changed = false;
+    for (size_t i = 0; i < count; i++) {
+        const struct join_request *request = &requests[i];
+        const struct nk_store_record *current =
+            nk_cluster_registry_find_node(registry, request->node_id);
+        bool running = request->store == host->identity.store ||
+                       peers_is_reachable(host->peers, request->store);
+        if (!running) {
+            continue;
+        }
+        if (current == NULL || !seems_alive(host, current)) {
+            enum nk_err err = nk_cluster_registry_join(registry, request->store, request->node_id);
+            if (err == NK_BUSY) {
+                log_blocked(host, "cannot record a new store", "the cluster registry is full");
+            }
+            changed |= err == NK_OK;
+        }
+        changed |= nk_cluster_registry_set_zone(registry, request->store, request->zone);
+    }
+    return changed;
+}
+
+/* Marks the stores in the given state as removed once the leader of every shard has confirmed that
+ * the shard is fully replicated without those stores. */
+static bool retire_stores(struct host *host, struct nk_cluster_registry *registry,
+                          enum nk_store_state state, struct survey *survey)
+{
+    uint64_t stores[NK_STORES_MAX];
+    size_t count = 0;
+    for (size_t i = 0; i < registry->store_count; i++) {
+        if (registry->stores[i].state == state) {
+            stores[count++] = registry->stores[i].store;
+        }
+    }
+    if (count == 0) {
+        survey_deinit(survey);
+        return false;
+    }
+    survey_refresh(host, survey, stores, count);
+    uint32_t first;
+    enum survey_question question =
+        state == NK_STORE_DECOMMISSIONING && NK_BUG_INJECTED(decommission_removes_early)
+            ? SURVEY_STORES_NOT_NEEDED
+            : SURVEY_STORES_REPLACED;
+    return survey_count_unconfirmed(survey, question, host->shard_count, &first) == 0 &&
+           nk_cluster_registry_retire(registry, state) > 0;
+}
+
+/* Raises the cluster version to this program's version once every store in service, and every other
+ * running process, has announced at least that version. */
+static bool raise_cluster_version(const struct host *host, struct nk_cluster_registry *registry)
+{
+    uint32_t version = cluster_version_of_build();
+    if (registry->cluster_version >= version || cluster_version_find_older(host, version) != NULL) {
+        return false;
+    }
+    for (size_t i = 0; i < registry->store_count; i++) {
+        const struct nk_store_record *record = &registry->stores[i];
+        const struct nk_cluster_member *member =
+            nk_cluster_member(nk_gossip_client_cluster(host->member), record->node_id, "shardhost");
+        if (nk_store_in_service(record->state) &&
+            (member == NULL || member->store != record->store || member->version < version)) {
+            return false;
+        }
+    }
+    registry->cluster_version = version;
+    return true;
+}
+
+static bool has_work(const struct host *host)
+{
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    size_t requests;
+    (void)joins_pending(host, &requests);
+    return registry == NULL || requests > 0 ||
+           registry->cluster_version < cluster_version_of_build() ||
+           nk_cluster_registry_count(registry, NK_STORE_REPLACED) > 0 ||
+           nk_cluster_registry_count(registry, NK_STORE_DECOMMISSIONING) > 0;
+}
+
+/* Returns whether the registry of a recovery has yet to be written to the system shard. A recovery
+ * sends its registry directly to the hosts, because the system shard may have no quorum. */
+static bool state_predates_recovery(const struct host *host)
+{
+    return host->registry_leader->state.registry_version.recovery <
+           membership_version(host).recovery;
+}
+
+static void review_registry(struct replica *system)
+{
+    struct host *host = system->host;
+    struct nk_cluster_registry registry;
+    nk_cluster_registry_copy(membership_registry(host), &registry);
+    struct registry_leader *leader = host->registry_leader;
+    if (state_predates_recovery(host) || record_joins(host, &registry) ||
+        retire_stores(host, &registry, NK_STORE_REPLACED, &leader->replaced_survey) ||
+        retire_stores(host, &registry, NK_STORE_DECOMMISSIONING, &leader->decommission_survey) ||
+        raise_cluster_version(host, &registry)) {
+        registry_leader_propose(host, &registry);
+    }
+    nk_cluster_registry_deinit(&registry);
+}
+
+/* Returns whether the host's copy of the registry has the version that was read from the system
+ * shard. The copy can be newer if this host has lost leadership but has not detected that yet. */
+static bool copy_matches_state(const struct host *host)
+{
+    return nk_registry_version_compare(membership_version(host),
+                                       host->registry_leader->state.registry_version) == 0;
+}
+
+uint64_t registry_leader_tick(struct host *host)
+{
+    struct registry_leader *leader = host->registry_leader;
+    uint64_t now_us = host_now_us(host);
+    struct raft_status status;
+    struct replica *system = led_system_shard(host, &status);
+    if (system == NULL || leader->reading) {
+        return UINT64_MAX;
+    }
+    if (leader->state.index != status.applied) {
+        if (now_us >= leader->read_due_us) {
+            start_read(system, status.applied);
+        }
+        return leader->reading ? UINT64_MAX : leader->read_due_us;
+    }
+    bool needs_review = copy_matches_state(host) ? has_work(host) : state_predates_recovery(host);
+    if (!state_is_current(leader, &status) || !needs_review) {
+        return UINT64_MAX;
+    }
+    if (now_us >= leader->review_due_us) {
+        leader->review_due_us = now_us + REVIEW_INTERVAL_US;
+        if (membership_registry(host) == NULL) {
+            seed_registry(system, &status);
+        } else {
+            review_registry(system);
+        }
+    }
+    return leader->review_due_us;
+}
+
+void registry_leader_receive_survey(struct host *host,
+                                    const Norikv__Internal__V1__SurveyResponse *response)
+{
+    survey_receive(&host->registry_leader->replaced_survey, response);
+    survey_receive(&host->registry_leader->decommission_survey, response);
+    survey_receive(&host->registry_leader->removal_survey, response);
+}
+
+/* ---- Changes that an operator requests ---- */
+
+const char *registry_leader_node(const struct host *host)
+{
+    const struct replica *system = host->by_shard[host->total_shards];
+    const struct nk_cluster_shard *gossiped =
+        nk_cluster_shard(nk_gossip_client_cluster(host->member), host->total_shards);
+    if (system != NULL && replica_is_participating(system)) {
+        return replica_leader_node(system);
+    }
+    return gossiped != NULL ? gossiped->leader_node : "";
+}
+
+enum nk_err registry_leader_check_current(const struct host *host)
+{
+    struct raft_status status;
+    if (led_system_shard(host, &status) == NULL) {
+        return NK_NOT_LEADER;
+    }
+    return membership_registry(host) != NULL && status.confirmed &&
+                   state_is_current(host->registry_leader, &status) && copy_matches_state(host)
+               ? NK_OK
+               : NK_WOULD_BLOCK;
+}
+
+/* ---- Removing a node ---- */
+
+void registry_leader_explain_replicas(const char *node_id, size_t shard_count,
+                                      struct nk_text *reason)
+{
+    nk_text_printf(reason,
+                   "%s is running and has replicas of %zu shards; stop it and wait until it is "
+                   "listed as failed, or move the replicas to other nodes",
+                   node_id, shard_count);
+}
+
+void registry_leader_explain_quorum(const char *node_id, size_t shard_count, uint32_t first,
+                                    struct nk_text *reason)
+{
+    nk_text_printf(reason,
+                   "%zu shards have no majority without %s (first: shard %" PRIu32
+                   "); start that node or other nodes that have replicas of these shards, or see "
+                   "\"norikvctl recover --help\" if their data is permanently lost",
+                   shard_count, node_id, first);
+}
+
+/* Checks whether a node can be removed. Every shard must have a quorum without the node. A running
+ * node must also have no replicas of data shards, because it exits once it has been removed. */
+static enum nk_err check_removal(struct host *host, const char *node_id, bool alive,
+                                 struct nk_text *reason)
+{
+    struct survey *survey = &host->registry_leader->removal_survey;
+    uint32_t first = 0;
+    size_t at_risk_count =
+        survey_count_unconfirmed(survey, SURVEY_STORES_NOT_NEEDED, host->shard_count, &first);
+    uint32_t first_replica;
+    size_t replica_count = alive ? survey_count_unconfirmed(survey, SURVEY_STORES_UNLISTED,
+                                                            host->total_shards, &first_replica)
+                                 : 0;
+    if (at_risk_count == 0 && replica_count == 0) {
+        return NK_OK;
+    }
+    if (!survey_timed_out(host, survey)) {
+        return NK_WOULD_BLOCK;
+    }
+    if (replica_count > 0) {
+        registry_leader_explain_replicas(node_id, replica_count, reason);
+    } else {
+        registry_leader_explain_quorum(node_id, at_risk_count, first, reason);
+    }
+    survey_deinit(survey);
+    return NK_CONFLICT;
+}
+
+enum nk_err registry_leader_remove_node(struct host *host, const char *node_id, bool alive,
+                                        struct nk_text *reason)
+{
+    struct registry_leader *leader = host->registry_leader;
+    const struct nk_cluster_registry *current = membership_registry(host);
+    enum nk_err err = registry_leader_check_current(host);
+    if (err != NK_OK) {
+        return err;
+    }
+    uint64_t stores[NK_STORES_MAX];
+    size_t count = 0;
+    bool known = false;
+    for (size_t i = 0; i < current->store_count; i++) {
+        const struct nk_store_record *record = &current->stores[i];
+        if (strcmp(record->node_id, node_id) == 0) {
+            known = true;
+            stores[count] = record->store;
+            count += record->state != NK_STORE_REMOVED;
+        }
+    }
+    uint64_t unjoined = alive || current->store_count == NK_STORES_MAX
+                            ? 0
+                            : joins_find_unjoined_store(host, node_id);
+    if (unjoined != 0) {
+        stores[count++] = unjoined;
+    } else if (!known) {
+        nk_text_add(reason, "the cluster has no node with that ID");
+        return NK_CONFLICT;
+    }
+    if (count == 0) {
+        return NK_OK;
+    }
+    const struct nk_store_record *in_service = nk_cluster_registry_find_node(current, node_id);
+    if (in_service != NULL && in_service->state == NK_STORE_ACTIVE &&
+        nk_cluster_registry_count(current, NK_STORE_ACTIVE) == 1) {
+        nk_text_add(reason, "cannot remove the only node of the cluster");
+        return NK_CONFLICT;
+    }
+    survey_refresh(host, &leader->removal_survey, stores, count);
+    err = check_removal(host, node_id, alive, reason);
+    if (err != NK_OK) {
+        return err;
+    }
+    struct nk_cluster_registry registry;
+    nk_cluster_registry_copy(current, &registry);
+    if (unjoined != 0) {
+        err = nk_cluster_registry_add(&registry, unjoined, node_id, NK_STORE_REMOVED);
+        NK_ASSERT(err == NK_OK);
+    }
+    (void)nk_cluster_registry_remove_node(&registry, node_id);
+    registry_leader_propose(host, &registry);
+    return NK_WOULD_BLOCK;
+}

@@ -1,0 +1,218 @@
+#include "services/shardhost/control/survey.h"
+
+#include "services/shardhost/membership/membership.h"
+#include "services/shardhost/replica/replica.h"
+
+#define RESPONSE_TIMEOUT_US (700 * NK_US_PER_MS)
+#define REPEAT_US           (200 * NK_US_PER_MS)
+#define ROUND_US            NK_US_PER_SEC
+
+/* The bits of SurveyResponse.findings. Only a leader that a quorum has just confirmed reports
+ * findings, because another replica may have an outdated configuration. */
+enum finding {
+    QUORUM_WITHOUT_STORES = 1,
+    UNLISTED = 2,
+    FULLY_REPLICATED = 4,
+};
+
+/* ---- Responding ---- */
+
+static bool is_surveyed(const Norikv__Internal__V1__SurveyRequest *request, uint64_t store)
+{
+    for (size_t i = 0; i < request->n_stores; i++) {
+        if (request->stores[i] == store) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static bool lists_any(const struct raft_configuration *configuration,
+                      const Norikv__Internal__V1__SurveyRequest *request)
+{
+    for (size_t i = 0; i < configuration->count; i++) {
+        if (is_surveyed(request, configuration->members[i].store)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Returns the time that a request and its response spend on the network, with a margin. */
+static uint64_t network_time_us(const struct host *host)
+{
+    return 2 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
+}
+
+static uint8_t examine_as_leader(const struct replica *replica,
+                                 const Norikv__Internal__V1__SurveyRequest *request)
+{
+    const struct host *host = replica->host;
+    struct raft_status status;
+    raft_get_status(replica->raft, host_now_us(host) / NK_US_PER_MS, &status);
+    if (!status.confirmed) {
+        return 0;
+    }
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    bool remains[RAFT_MEMBERS_MAX];
+    size_t complete = 0;
+    for (size_t i = 0; i < members->count; i++) {
+        const struct raft_member *member = &members->members[i];
+        bool reachable =
+            member->store == host->identity.store || peers_is_reachable(host->peers, member->store);
+        bool lost = replica_member_is_lost(replica, member);
+        bool current = raft_replicates_from_memory(replica->raft, member->id) &&
+                       !raft_needs_snapshot(replica->raft, member->id);
+        bool voter = member->before == RAFT_VOTER && member->after == RAFT_VOTER;
+        remains[i] = reachable && current && !is_surveyed(request, member->store);
+
+        /* In a group of two, the second replica is a permanent learner. */
+        complete += !lost && (voter || (members->count == 2 && current &&
+                                        raft_match(replica->raft, member->id) >= status.commit));
+    }
+    uint8_t findings = 0;
+    if (raft_has_quorum(members, remains)) {
+        findings |= QUORUM_WITHOUT_STORES;
+    }
+
+    /* The newest configuration may be uncommitted, so check the applied configuration as well. */
+    if (!lists_any(members, request) &&
+        !lists_any(raft_applied_configuration(replica->raft), request)) {
+        findings |= UNLISTED;
+    }
+    if (complete >=
+        nk_cluster_registry_expected_replicas(membership_registry(host), replica->shard_id)) {
+        findings |= FULLY_REPLICATED;
+    }
+    return findings;
+}
+
+static void examine_groups(const struct host *host,
+                           const Norikv__Internal__V1__SurveyRequest *request, struct nk_buf *out)
+{
+    nk_buf_clear(out);
+    uint8_t *findings = nk_buf_extend(out, host->shard_count);
+    for (uint32_t id = 0; id < host->shard_count; id++) {
+        const struct replica *replica = host->by_shard[id];
+        findings[id] =
+            replica != NULL && replica->is_leader ? examine_as_leader(replica, request) : 0;
+    }
+}
+
+void survey_respond(struct host *host, uint64_t store,
+                    const Norikv__Internal__V1__SurveyRequest *request)
+{
+    /* Do not respond if this host's registry is older than the requester's, because the host could
+     * still place replicas on the surveyed stores. */
+    struct nk_registry_version required = {request->registry_recovery, request->registry_index};
+    if (membership_registry(host) == NULL || request->n_stores > NK_STORES_MAX ||
+        nk_registry_version_compare(membership_version(host), required) < 0) {
+        return;
+    }
+    struct nk_buf findings = {0};
+    examine_groups(host, request, &findings);
+    Norikv__Internal__V1__SurveyResponse response = NORIKV__INTERNAL__V1__SURVEY_RESPONSE__INIT;
+    response.id = request->id;
+    response.findings = (ProtobufCBinaryData){findings.size, findings.data};
+    Norikv__Internal__V1__MembershipMessage message =
+        NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__INIT;
+    message.body_case = NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_SURVEY_RESPONSE;
+    message.survey_response = &response;
+    peers_send_membership(host->peers, store, &message);
+    nk_buf_deinit(&findings);
+}
+
+/* ---- Requesting ---- */
+
+void survey_deinit(struct survey *survey)
+{
+    nk_buf_deinit(&survey->stores);
+    nk_buf_deinit(&survey->findings);
+    *survey = (struct survey){0};
+}
+
+static void merge_findings(struct survey *survey, const uint8_t *findings)
+{
+    for (size_t i = 0; i < survey->findings.size; i++) {
+        if (findings[i] != 0) {
+            survey->findings.data[i] = findings[i];
+        }
+    }
+}
+
+static void send_request(struct host *host, struct survey *survey, const uint64_t *stores,
+                         size_t count)
+{
+    survey->requested_us = host_now_us(host);
+    Norikv__Internal__V1__SurveyRequest request = NORIKV__INTERNAL__V1__SURVEY_REQUEST__INIT;
+    request.id = survey->id;
+    request.stores = (uint64_t *)stores;
+    request.n_stores = count;
+    request.registry_recovery = membership_version(host).recovery;
+    request.registry_index = membership_version(host).index;
+    struct nk_buf findings = {0};
+    examine_groups(host, &request, &findings);
+    merge_findings(survey, findings.data);
+    nk_buf_deinit(&findings);
+    Norikv__Internal__V1__MembershipMessage message =
+        NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__INIT;
+    message.body_case = NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_SURVEY_REQUEST;
+    message.survey_request = &request;
+    peers_broadcast_membership(host->peers, &message);
+}
+
+void survey_refresh(struct host *host, struct survey *survey, const uint64_t *stores, size_t count)
+{
+    uint64_t now_us = host_now_us(host);
+    struct nk_bytes store_bytes = nk_bytes_of(stores, count * sizeof *stores);
+    if (survey->id == 0 || now_us >= survey->started_us + ROUND_US + network_time_us(host) ||
+        !nk_bytes_equal(store_bytes, nk_buf_bytes(&survey->stores))) {
+        survey->id = nk_prng_next(&host->prng) | 1;
+        survey->started_us = now_us;
+        nk_buf_clear(&survey->stores);
+        nk_buf_append(&survey->stores, store_bytes);
+        nk_buf_clear(&survey->findings);
+        memset(nk_buf_extend(&survey->findings, host->shard_count), 0, host->shard_count);
+    } else if (now_us < survey->requested_us + REPEAT_US) {
+        return;
+    }
+    send_request(host, survey, stores, count);
+}
+
+void survey_receive(struct survey *survey, const Norikv__Internal__V1__SurveyResponse *response)
+{
+    if (response->id == survey->id && response->findings.len == survey->findings.size) {
+        merge_findings(survey, response->findings.data);
+    }
+}
+
+static bool is_confirmed(uint8_t findings, enum survey_question question)
+{
+    switch (question) {
+    case SURVEY_STORES_NOT_NEEDED:
+        return (findings & QUORUM_WITHOUT_STORES) != 0;
+    case SURVEY_STORES_UNLISTED:
+        return (findings & UNLISTED) != 0;
+    case SURVEY_STORES_REPLACED:
+        return (findings & UNLISTED) != 0 && (findings & FULLY_REPLICATED) != 0;
+    }
+    return false;
+}
+
+size_t survey_count_unconfirmed(const struct survey *survey, enum survey_question question,
+                                uint32_t shard_limit, uint32_t *out_first)
+{
+    size_t count = 0;
+    for (uint32_t id = shard_limit; id > 0; id--) {
+        if (!is_confirmed(survey->findings.data[id - 1], question)) {
+            count++;
+            *out_first = id - 1;
+        }
+    }
+    return count;
+}
+
+bool survey_timed_out(const struct host *host, const struct survey *survey)
+{
+    return host_now_us(host) >= survey->started_us + RESPONSE_TIMEOUT_US + network_time_us(host);
+}

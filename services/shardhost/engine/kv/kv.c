@@ -1,0 +1,333 @@
+/* Opens and reads the state machine, and encodes its state image (FORMAT.md). */
+
+#include "services/shardhost/engine/kv/kv.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/codec.h"
+#include "common/base/injected_bug.h"
+#include "common/base/warm.h"
+
+#include "command.h"
+#include "expire.h"
+#include "state.h"
+
+#define STATE_VERSION      5
+#define STATE_BYTES        ((size_t)111)
+#define STATE_BYTES_4      ((size_t)79)
+#define STATE_BYTES_3      ((size_t)61)
+#define ARENA_CHUNK_BYTES  ((size_t)(64 * NK_KIB))
+
+/* A longer key is warmed by this prefix, which leads to nearly the same nodes. */
+#define WARM_KEY_BYTES_MAX ((size_t)127)
+
+static_assert(STATE_BYTES <= LSM_STATE_BYTES_MAX, "the state image must fit in a commit");
+
+/* ---- Open and close ---- */
+
+static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes image);
+
+void kv_arena_init(struct nk_arena *arena)
+{
+    nk_arena_init(arena, ARENA_CHUNK_BYTES, KV_REQUEST_ARENA_BYTES_MAX);
+}
+
+enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options, struct kv **out_kv)
+{
+    struct kv *kv = nk_alloc_zero(1, sizeof *kv);
+    kv->db = db;
+    kv->shard = options->shard;
+    kv->digest.first = 1;
+    kv->index.earliest_added_ms = UINT64_MAX;
+    kv->arena = options->arena;
+    nk_buf_init(&kv->scratch);
+    struct lsm_sequence applied;
+    struct nk_bytes image;
+    lsm_applied(db, &applied, &image);
+    enum nk_err err = NK_OK;
+    kv->written = applied.index > 0 || image.size > 0;
+    if (kv->written) {
+        err = state_decode(kv, applied.index, image);
+    }
+    if (err == NK_OK && kv->time.log_ms < lsm_applied_time_ms(db)) {
+        /* The log time in the state image is behind the log time of the LSM tree, so compaction may
+         * have dropped records that the state machine still considers live. */
+        err = NK_CORRUPT;
+    }
+    if (err != NK_OK) {
+        kv_close(&kv);
+        return err;
+    }
+    if (NK_BUG_INJECTED(idempotency_records_not_recovered)) {
+        kv->sessions_after_index = applied.index;
+    }
+    *out_kv = kv;
+    return NK_OK;
+}
+
+void kv_close(struct kv **kv)
+{
+    if (kv == NULL || *kv == NULL) {
+        return;
+    }
+    nk_buf_deinit(&(*kv)->scratch);
+    nk_buf_deinit(&(*kv)->provided);
+    nk_free(*kv);
+    *kv = NULL;
+}
+
+void kv_set_observer(struct kv *kv, struct kv_observer observer)
+{
+    kv->observer = observer;
+}
+
+enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes request)
+{
+    struct kv_command command = {.op = op};
+    nk_arena_reset(kv->arena);
+    if (!kv_request_decode(op, request, kv->arena, &command)) {
+        return NK_INVALID;
+    }
+    kv->checked_ops = command.ops;
+    kv->checked_op_count = command.op_count;
+    return !kv_op_has_request(op) || kv_request_within_limits(&command) ? NK_OK : NK_INVALID;
+}
+
+size_t kv_checked_keys(const struct kv *kv, struct nk_bytes out_keys[NK_TXN_OPS_MAX])
+{
+    NK_ASSERT(kv->checked_op_count <= NK_TXN_OPS_MAX);
+    for (size_t i = 0; i < kv->checked_op_count; i++) {
+        out_keys[i] = kv->checked_ops[i].key;
+    }
+    return kv->checked_op_count;
+}
+
+bool kv_checked_has_ttl(const struct kv *kv)
+{
+    for (size_t i = 0; i < kv->checked_op_count; i++) {
+        if (kv->checked_ops[i].ttl_ms > 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* ---- Reading ---- */
+
+bool kv_is_written(const struct kv *kv)
+{
+    return kv->written;
+}
+
+struct kv_time kv_time(const struct kv *kv)
+{
+    return kv->time;
+}
+
+uint64_t kv_expire_max_ms(const struct kv *kv)
+{
+    return kv->expire_max_ms;
+}
+
+struct kv_digest kv_digest(const struct kv *kv)
+{
+    return kv->digest;
+}
+
+uint64_t kv_user_key_count(const struct kv *kv, const struct lsm_shape *shape)
+{
+    /* Each session has a result record and a queue entry. */
+    uint64_t internal =
+        2 * (kv->queue.next - kv->queue.first) + kv->index.added - kv->index.removed;
+    return shape->key_count - nk_min_u64(shape->key_count, internal);
+}
+
+/* Converts the result of a tree lookup into the result of a get at log time `time_ms`. */
+static enum nk_err read_entry(enum nk_err err, const struct lsm_entry *entry, uint64_t time_ms,
+                              struct kv_value *out_value, struct nk_buf *out_bytes)
+{
+    if (err != NK_OK) {
+        return err;
+    }
+    if (!kv_entry_is_live(entry, time_ms)) {
+        if (out_bytes != NULL) {
+            nk_buf_clear(out_bytes);
+        }
+        return NK_NOT_FOUND;
+    }
+    out_value->version = entry->sequence;
+    out_value->expire_at_ms = entry->expire_at_ms;
+    return NK_OK;
+}
+
+static bool key_size_is_valid(struct nk_bytes key)
+{
+    return key.size >= 1 && key.size <= NK_KEY_BYTES_MAX;
+}
+
+enum nk_err kv_get(struct kv *kv, struct nk_bytes key, enum lsm_reach reach,
+                   struct kv_value *out_value, struct nk_buf *out_bytes)
+{
+    if (!key_size_is_valid(key)) {
+        return NK_NOT_FOUND;
+    }
+    struct kv_key name;
+    kv_key_make(&name, KV_SPACE_USER, key);
+    struct lsm_entry entry;
+    enum nk_err err = lsm_get(kv->db, kv_key_bytes(&name), reach, &entry, out_bytes);
+    return read_entry(err, &entry, kv->time.log_ms, out_value, out_bytes);
+}
+
+void kv_reader_acquire(struct kv *kv, struct kv_reader *out_reader)
+{
+    out_reader->snapshot = lsm_snapshot_acquire(kv->db);
+    out_reader->time_ms = kv->time.log_ms;
+}
+
+void kv_reader_release(struct kv_reader *reader)
+{
+    lsm_snapshot_release(&reader->snapshot);
+}
+
+enum nk_err kv_reader_get(const struct kv_reader *reader, struct nk_bytes key,
+                          struct kv_value *out_value, struct nk_buf *out_bytes)
+{
+    if (!key_size_is_valid(key)) {
+        return NK_NOT_FOUND;
+    }
+    struct kv_key name;
+    kv_key_make(&name, KV_SPACE_USER, key);
+    struct lsm_entry entry;
+    enum nk_err err =
+        lsm_snapshot_get(reader->snapshot, kv_key_bytes(&name), LSM_DISK, &entry, out_bytes);
+    return read_entry(err, &entry, reader->time_ms, out_value, out_bytes);
+}
+
+/* ---- Warming ---- */
+
+void kv_warm(const struct kv *kv)
+{
+    nk_warm(kv, offsetof(struct kv, queue.head));
+    nk_warm(&kv->index, sizeof *kv - offsetof(struct kv, index));
+}
+
+void kv_warm_commands(const struct kv *const *kvs, const struct nk_bytes *commands, size_t count)
+{
+    NK_ASSERT(count <= NK_WARM_GROUP_MAX);
+    uint8_t bytes[NK_WARM_GROUP_MAX][1 + WARM_KEY_BYTES_MAX];
+    struct nk_bytes keys[NK_WARM_GROUP_MAX] = {0};
+    const struct lsm_db *dbs[NK_WARM_GROUP_MAX] = {0};
+    for (size_t i = 0; i < count; i++) {
+        struct nk_bytes key = kv_command_peek_key(commands[i]);
+        size_t size = nk_min_size(key.size, WARM_KEY_BYTES_MAX);
+        bytes[i][0] = KV_SPACE_USER;
+        if (size > 0) {
+            memcpy(&bytes[i][1], key.data, size);
+        }
+        keys[i] = nk_bytes_of(bytes[i], 1 + size);
+        dbs[i] = kvs[i]->db;
+    }
+    lsm_warm_keys(dbs, keys, count);
+}
+
+/* ---- Internal record access and the state image ---- */
+
+enum nk_err kv_read(struct kv *kv, const struct kv_key *key, struct lsm_entry *out_entry,
+                    struct nk_buf *out_value)
+{
+    enum lsm_reach reach = kv->missing != NULL ? LSM_MEMORY : LSM_DISK;
+    enum nk_err err = lsm_get_truncated(kv->db, kv_key_bytes(key), reach, KV_READ_VALUE_BYTES_MAX,
+                                        out_entry, out_value);
+    if (err == NK_WOULD_BLOCK) {
+        err = kv_find_provided(kv, kv_key_bytes(key), out_entry, out_value);
+    }
+    if (err == NK_WOULD_BLOCK) {
+        kv_key_list_add(kv->missing, key);
+    }
+    return err;
+}
+
+/* Each list element is a 16-bit size followed by the key. */
+void kv_key_list_add(struct nk_buf *keys, const struct kv_key *key)
+{
+    nk_put_u16(nk_buf_extend(keys, 2), (uint16_t)key->size);
+    nk_buf_append(keys, kv_key_bytes(key));
+}
+
+void kv_write(struct kv *kv, const struct lsm_record *record)
+{
+    kv->expire_max_ms = nk_max_u64(kv->expire_max_ms, record->expire_at_ms);
+    lsm_write(kv->db, record);
+}
+
+void kv_key_make(struct kv_key *key, enum kv_space space, struct nk_bytes name)
+{
+    NK_ASSERT(name.size >= 1);
+    NK_ASSERT(name.size <= NK_KEY_BYTES_MAX);
+    key->bytes[0] = (uint8_t)space;
+    memcpy(key->bytes + 1, name.data, name.size);
+    key->size = 1 + name.size;
+}
+
+static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes image)
+{
+    if (image.size > 0 && image.data[0] > STATE_VERSION) {
+        return NK_FORMAT_TOO_NEW;
+    }
+    struct nk_reader reader = nk_reader_of(image);
+    uint8_t version = nk_read_u8(&reader);
+    uint32_t shard = nk_read_u32(&reader);
+    kv->time.log_ms = nk_read_u64(&reader);
+    kv->time.wall_ms = nk_read_u64(&reader);
+    kv->expire_max_ms = nk_read_u64(&reader);
+    kv->queue.first = nk_read_u64(&reader);
+    kv->queue.next = nk_read_u64(&reader);
+    kv->digest.first = nk_read_u64(&reader);
+    kv->digest.hash = nk_read_u64(&reader);
+    uint8_t phase = version < 4 ? KV_PHASE_OPEN : nk_read_u8(&reader);
+    kv->restore.phase = (enum kv_phase)phase;
+    kv->restore.restored = version >= 4 && nk_read_u8(&reader) != 0;
+    kv->restore.operation = version < 4 ? 0 : nk_read_u64(&reader);
+    kv->restore.backup = version < 4 ? 0 : nk_read_u64(&reader);
+    if (version >= 5) {
+        kv->index.added = nk_read_u64(&reader);
+        kv->index.removed = nk_read_u64(&reader);
+        kv->index.cursor.expire_at_ms = nk_read_u64(&reader);
+        kv->index.cursor.serial = nk_read_u64(&reader);
+    }
+    bool complete = !reader.failed && nk_reader_remaining(&reader) == 0;
+    bool valid = shard == kv->shard && kv->queue.first <= kv->queue.next && kv->digest.first > 0 &&
+                 kv->digest.first <= applied + 1 && phase <= KV_PHASE_FILLING &&
+                 kv->index.removed <= kv->index.added;
+    return version >= 3 && complete && valid ? NK_OK : NK_CORRUPT;
+}
+
+void kv_commit(struct kv *kv, struct lsm_sequence version)
+{
+    NK_ASSERT(kv->queue.first <= kv->queue.next);
+    if (kv->provided.size > 0) {
+        nk_buf_deinit(&kv->provided);
+    }
+    uint8_t image[STATE_BYTES];
+    /* Each version appends fields to the previous one. The oldest version that can hold the state
+     * is written, so that earlier releases can read it for as long as possible. */
+    static const size_t sizes[] = {[3] = STATE_BYTES_3, [4] = STATE_BYTES_4, [5] = STATE_BYTES};
+    image[0] = kv->index.added > 0 ? 5 : kv->restore.operation != 0 ? 4 : 3;
+    nk_put_u32(image + 1, kv->shard);
+    nk_put_u64(image + 5, kv->time.log_ms);
+    nk_put_u64(image + 13, kv->time.wall_ms);
+    nk_put_u64(image + 21, kv->expire_max_ms);
+    nk_put_u64(image + 29, kv->queue.first);
+    nk_put_u64(image + 37, kv->queue.next);
+    nk_put_u64(image + 45, kv->digest.first);
+    nk_put_u64(image + 53, kv->digest.hash);
+    image[61] = (uint8_t)kv->restore.phase;
+    image[62] = kv->restore.restored;
+    nk_put_u64(image + 63, kv->restore.operation);
+    nk_put_u64(image + 71, kv->restore.backup);
+    nk_put_u64(image + 79, kv->index.added);
+    nk_put_u64(image + 87, kv->index.removed);
+    nk_put_u64(image + 95, kv->index.cursor.expire_at_ms);
+    nk_put_u64(image + 103, kv->index.cursor.serial);
+    lsm_commit(kv->db, version, kv->time.log_ms, nk_bytes_of(image, sizes[image[0]]));
+}

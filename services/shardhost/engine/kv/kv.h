@@ -1,0 +1,544 @@
+#pragma once
+
+/* The key-value state machine of one shard. It applies the commands of the Raft log to the LSM tree
+ * in order, and returns a result for each. The same commands produce the same records on every
+ * replica.
+ *
+ * Keys expire according to log time, a clock that advances in real time but does not follow the
+ * wall clock. The leader stamps each command with the log time, and the state machine's time is the
+ * highest stamp that it has applied. When a leader finds that a key is past its expiry time, it
+ * commits a CLOCK command before reporting the key as missing, so that the key cannot reappear
+ * under a later leader.
+ *
+ * A session stores the result of a command that has an idempotency key. It is written to the same
+ * tree, atomically with the command's effect, and is removed when it expires or when there are too
+ * many sessions.
+ *
+ * All functions must be called on the event loop thread unless their comments say otherwise. */
+
+#include "common/base/arena.h"
+#include "common/base/buf.h"
+#include "common/base/err.h"
+#include "common/base/key_range.h"
+#include "common/base/limits.h"
+#include "services/shardhost/engine/lsm/lsm.h"
+
+enum kv_op {
+    /* The request is a norikv.v1.PutRequest. */
+    KV_OP_PUT = 1,
+    /* The request is a norikv.v1.DeleteRequest. */
+    KV_OP_DELETE = 2,
+    /* This operation has no request and only advances log time. */
+    KV_OP_CLOCK = 3,
+    /* The request is a norikv.internal.v1.RestoreCommand. */
+    KV_OP_RESTORE = 4,
+    /* The request is a norikv.v1.IncrementRequest. */
+    KV_OP_INCREMENT = 5,
+    /* The request is a norikv.v1.TxnRequest that contains no gets. */
+    KV_OP_TXN = 6,
+    /* The request comes from kv_sweep_plan. */
+    KV_OP_SWEEP = 7,
+
+    /* Restarts the digest at this entry. It has no request, and requires cluster version 0.8.2. */
+    KV_OP_RESTART_DIGEST = 8,
+};
+
+/* A log time, paired with the leader's wall clock at the same instant. */
+struct kv_time {
+    uint64_t log_ms;
+
+    /* Milliseconds since the Unix epoch. */
+    uint64_t wall_ms;
+};
+
+/* The values that the leader chooses when it proposes a command. They are stored in the log entry
+ * so that all replicas use the same values. */
+struct kv_stamp {
+    struct kv_time time;
+
+    /* The lifetime of a session, and the maximum number of sessions per shard. */
+    uint64_t session_ttl_ms;
+    uint32_t session_count_max;
+
+    /* The value of cluster.hash_tags, which determines the routing key that a session records. */
+    bool hash_tags;
+
+    /* Whether the cluster version has reached NK_DATA_API_SINCE_VERSION. Only then may a command
+     * write records that an older replica would not write, such as those of the expiration
+     * index. */
+    bool data_api;
+};
+
+/* Appends a command to `out`, consisting of a header (FORMAT.md) and the unmodified client
+ * request. */
+void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_bytes request,
+                       struct nk_buf *out);
+
+/* Advances *last to the timestamp of the command in `payload`, unless that timestamp is earlier
+ * than *last. Does nothing if the payload is not a command. */
+void kv_time_follow(struct kv_time *last, struct nk_bytes payload);
+
+/* Initializes an arena for decoding requests. All state machines on a thread share one arena, which
+ * keeps it in the CPU cache and reduces the memory used per shard. */
+void kv_arena_init(struct nk_arena *arena);
+
+enum kv_change_type {
+    KV_CHANGE_PUT,
+    KV_CHANGE_DELETE,
+    /* The key's TTL has run out. The key is not live, but it may already have been absent. */
+    KV_CHANGE_EXPIRE,
+    /* Earlier changes no longer describe the contents of the shard. Every step of a full restore
+     * reports this change, which has no key. */
+    KV_CHANGE_RESET,
+};
+
+/* A change of a user key. A failed condition, a retry and the deletion of a missing key change
+ * nothing. All replicas report the same changes in the same order. */
+struct kv_change {
+    enum kv_change_type type;
+
+    /* The term and index of the log entry that made the change. */
+    struct lsm_sequence version;
+    struct nk_bytes key;
+
+    /* For KV_CHANGE_PUT, the value and its remaining lifetime at the time of the change. A `ttl_ms`
+     * of 0 means that the key never expires. */
+    struct nk_bytes value;
+    uint64_t ttl_ms;
+};
+
+/* Receives the changes during kv_apply, once the entry can no longer fail. `changed` borrows the
+ * change and must not call the state machine. */
+struct kv_observer {
+    void (*changed)(void *ctx, const struct kv_change *change);
+    void *ctx;
+};
+
+struct kv_options {
+    uint32_t shard;
+
+    /* An arena that was initialized with kv_arena_init. It must outlive the state machine. */
+    struct nk_arena *arena;
+};
+
+struct kv;
+
+/* Opens the state machine on `db`, which must outlive it. Returns NK_CORRUPT if the state image is
+ * malformed, belongs to another shard, or has an earlier log time than the tree, and
+ * NK_FORMAT_TOO_NEW if a newer version wrote it. */
+NK_MUST_CHECK enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options,
+                                  struct kv **out_kv);
+void kv_close(struct kv **kv);
+
+/* Reports all later changes to `observer`. */
+void kv_set_observer(struct kv *kv, struct kv_observer observer);
+
+/* Returns whether the state machine has applied a command or was opened on an LSM tree with a
+ * stored log position. No-op entries are not considered commands. Once the function has returned
+ * true, it always returns true. */
+bool kv_is_written(const struct kv *kv);
+
+/* Advances the state machine to `position` without applying any entries or accessing the disk.
+ * kv_is_written must be false, which is checked with an assertion, and the caller must ensure that
+ * no entry up to `position` is a command. */
+void kv_skip_to(struct kv *kv, struct lsm_sequence position);
+
+/* Validates a request. This check must pass before the request is proposed, because a command that
+ * cannot be decoded stops the shard on every replica. Returns NK_INVALID if the request is
+ * malformed or exceeds the limits in common/base/limits.h, or if a transaction writes a key
+ * twice. */
+NK_MUST_CHECK enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes request);
+
+/* Validates a request like kv_request_check, and checks whether the records that kv_apply will read
+ * are in memory. These are the records of its keys, its session and the sessions that it will
+ * evict.
+ *
+ * Returns NK_WOULD_BLOCK if some records are not in memory, and replaces the contents of *out_keys
+ * with their keys. The caller should then run kv_reader_fetch on a worker before proposing the
+ * request, because otherwise this command and all later ones would wait for the read during
+ * apply. */
+NK_MUST_CHECK enum nk_err kv_prefetch(struct kv *kv, enum kv_op op, const struct kv_stamp *stamp,
+                                      struct nk_bytes request, struct nk_buf *out_keys);
+
+/* Lists the keys of the request that kv_request_check or kv_prefetch has just accepted, and returns
+ * their number. The keys are valid until the request is freed or the shared arena is reset. */
+size_t kv_checked_keys(const struct kv *kv, struct nk_bytes out_keys[NK_TXN_OPS_MAX]);
+
+/* Returns whether the request that has just been accepted sets a TTL. See kv_checked_keys. */
+bool kv_checked_has_ttl(const struct kv *kv);
+
+/* The operations on a single key. The values are stored in sessions. */
+enum kv_key_op_type {
+    KV_KEY_PUT = 1,
+    KV_KEY_DELETE = 2,
+    KV_KEY_INCREMENT = 3,
+    KV_KEY_CHECK = 4,
+};
+
+/* Whether an operation allows its command to succeed. The values are stored in sessions. */
+enum kv_op_status {
+    KV_STATUS_OK = 0,
+    /* The key does not have the expected version. */
+    KV_STATUS_MISMATCH = 1,
+    /* The key exists, but was expected not to. */
+    KV_STATUS_EXISTS = 2,
+    /* A check without an expected version did not find the key. */
+    KV_STATUS_MISSING = 3,
+    /* The value to increment is not a signed 64-bit decimal integer. */
+    KV_STATUS_NOT_INTEGER = 4,
+    /* The sum does not fit in a signed 64-bit integer. */
+    KV_STATUS_OVERFLOW = 5,
+};
+
+/* The result of an increment, or of one operation of a transaction. */
+struct kv_op_result {
+    enum kv_key_op_type type;
+    enum kv_op_status status;
+
+    /* The operation's if_match, or {0,0}. */
+    struct lsm_sequence expected;
+
+    /* If the command failed, the key's current version, or {0,0} if the key does not exist. */
+    struct lsm_sequence found;
+
+    /* If the command succeeded, whether a delete removed a live key. */
+    bool tombstoned;
+
+    /* If the command succeeded, the value of a counter after an increment, and the counter's
+     * remaining lifetime, which is 0 if it never expires. */
+    int64_t counter;
+    uint64_t ttl_ms;
+};
+
+/* Evaluates the condition of a put, delete or check from the `type`, `expected` and `found` fields
+ * of its result. Thread-safe. */
+enum kv_op_status kv_evaluate_condition(const struct kv_op_result *result, bool has_if_match);
+
+struct kv_result {
+    /* NK_OK, NK_CONFLICT or NK_EXISTS for a command that was evaluated. NK_INVALID if the
+     * idempotency key belongs to a different request or the request exceeds the size limits, and
+     * NK_RESTORING if the shard is closed for a restore. */
+    enum nk_err err;
+
+    /* For NK_OK, the version of the write. A retry gets the version of the first attempt. */
+    struct lsm_sequence version;
+
+    /* For a put or delete with NK_CONFLICT or NK_EXISTS, the key's current version, or {0,0} if the
+     * key does not exist. */
+    struct lsm_sequence found;
+
+    /* For a put or delete with NK_CONFLICT, the version that the command expected. */
+    struct lsm_sequence expected;
+
+    /* Whether a delete removed a live key. */
+    bool tombstoned;
+
+    /* Whether this is the stored result of an earlier attempt. */
+    bool replayed;
+
+    /* For a restore, the number of keys that were imported. */
+    uint32_t written;
+
+    /* For an increment or a transaction that was evaluated, the result of each operation. `err` is
+     * NK_CONFLICT if any operation failed. The array is valid until the next call to a state
+     * machine that uses the same arena. */
+    const struct kv_op_result *ops;
+    size_t op_count;
+};
+
+/* Applies the committed log entry at `version` and commits it to the tree. No-op entries must be
+ * applied too, with an empty payload. The state is unchanged unless the call returns NK_OK.
+ *
+ * Returns NK_WOULD_BLOCK if a required record is not in memory, and appends its key to *out_keys.
+ * The caller must run kv_reader_copy on a worker, pass the copies to kv_provide_records, and retry.
+ * Each retry gets further, regardless of the size of the block cache. If `out_keys` is NULL, the
+ * record is read from disk instead. NK_BUSY means that the process is out of file descriptors or
+ * kernel memory, and the call can be retried later.
+ *
+ * After NK_CORRUPT, NK_FORMAT_TOO_NEW or NK_IO, the shard must stop, because skipping an entry
+ * would make the replicas diverge. */
+NK_MUST_CHECK
+enum nk_err kv_apply(struct kv *kv, struct lsm_sequence version, struct nk_bytes payload,
+                     struct nk_buf *out_keys, struct kv_result *out_result);
+
+/* Appends the keys of the uncached records that a later command will probably read, so that one
+ * fetch can serve several commands. */
+void kv_prefetch_command(struct kv *kv, struct nk_bytes payload, struct nk_buf *out_keys);
+
+/* Returns the number of keys in a list that kv_prefetch_command has built. */
+size_t kv_key_list_count(struct nk_bytes keys);
+
+/* Returns the highest timestamp of all applied commands, or {0,0} if no command has been
+ * applied. */
+struct kv_time kv_time(const struct kv *kv);
+
+/* Returns the highest expire_at_ms of all records ever written, or 0 if no record had an expiry
+ * time. */
+uint64_t kv_expire_max_ms(const struct kv *kv);
+
+/* A hash of all log entries from index `first` onward, and of their results. Replicas with the same
+ * `first` must have the same hash at the same index, or else they have diverged. */
+struct kv_digest {
+    uint64_t first;
+    uint64_t hash;
+};
+struct kv_digest kv_digest(const struct kv *kv);
+
+/* Estimates the number of user keys from the current shape of the tree, whose count also includes
+ * the records of sessions and of the expiration index. */
+uint64_t kv_user_key_count(const struct kv *kv, const struct lsm_shape *shape);
+
+/* Returns the log time at which the oldest session expires, if the shard has at least `count_max`
+ * sessions and therefore evicts sessions early. Otherwise, returns 0. The result is also 0 from
+ * kv_open until the next session is created. */
+uint64_t kv_oldest_session_expiry_ms(const struct kv *kv, uint64_t count_max);
+
+struct kv_value {
+    struct lsm_sequence version;
+
+    /* The log time at which the key expires, or 0 if it never expires. */
+    uint64_t expire_at_ms;
+};
+
+/* Reads the live value of `key` at the current log time. Returns NK_NOT_FOUND if the key is
+ * missing, deleted or expired. With LSM_MEMORY, may return NK_WOULD_BLOCK, in which case the caller
+ * should repeat the read on a worker with a kv_reader. `out_bytes` may be NULL. */
+NK_MUST_CHECK
+enum nk_err kv_get(struct kv *kv, struct nk_bytes key, enum lsm_reach reach,
+                   struct kv_value *out_value, struct nk_buf *out_bytes);
+
+/* A snapshot for reads that may block on disk I/O. It must be acquired and released on the event
+ * loop thread, but can be read from any thread. */
+struct kv_reader {
+    struct lsm_snapshot *snapshot;
+    uint64_t time_ms;
+};
+void kv_reader_acquire(struct kv *kv, struct kv_reader *out_reader);
+void kv_reader_release(struct kv_reader *reader);
+NK_MUST_CHECK
+enum nk_err kv_reader_get(const struct kv_reader *reader, struct nk_bytes key,
+                          struct kv_value *out_value, struct nk_buf *out_bytes);
+
+/* Loads the records that kv_prefetch or kv_prefetch_command requested into the block cache. Returns
+ * the first read error, if any. */
+NK_MUST_CHECK
+enum nk_err kv_reader_fetch(const struct kv_reader *reader, struct nk_bytes keys);
+
+/* Appends copies of the records that kv_apply requested to `out_records`. Returns the first read
+ * error, if any. */
+NK_MUST_CHECK enum nk_err kv_reader_copy(const struct kv_reader *reader, struct nk_bytes keys,
+                                         struct nk_buf *out_records);
+
+/* Makes the result of kv_reader_copy available to kv_apply until an entry has been applied. No
+ * entry may have been applied since the reader was acquired. */
+void kv_provide_records(struct kv *kv, struct nk_bytes records);
+
+/* Determines whether the shard has any live key, scanning until it finds one. May be called on any
+ * thread. Returns NK_BUSY or a read error on failure. */
+NK_MUST_CHECK enum nk_err kv_reader_has_keys(const struct kv_reader *reader, bool *out_has);
+
+/* ---- Restores (restore.c) ---- */
+
+enum kv_phase {
+    /* The shard serves clients. */
+    KV_PHASE_OPEN = 0,
+    /* The shard rejects client requests because a restore is in progress. */
+    KV_PHASE_CLOSED = 1,
+    /* The shard rejects client requests, and the restore has already imported records into it. */
+    KV_PHASE_FILLING = 2,
+};
+
+struct kv_restore {
+    enum kv_phase phase;
+
+    /* Whether a restore has completed on this shard. */
+    bool restored;
+
+    /* The ID of the last restore operation that changed the phase, or 0. */
+    uint64_t operation;
+
+    /* A hash that identifies the backup used by that operation. */
+    uint64_t backup;
+};
+struct kv_restore kv_restore(const struct kv *kv);
+
+/* An iterator over the live records of a tree, used to restore from a backup. It returns the keys
+ * in order, followed by the sessions from oldest to newest. It blocks on disk I/O and may be used
+ * by one thread at a time. */
+struct kv_export;
+
+struct kv_exported {
+    struct nk_bytes key;
+    struct nk_bytes value;
+
+    /* The remaining time to live, or 0 if the record never expires. */
+    uint64_t ttl_ms;
+    bool session;
+
+    /* For a session, the hash of the routing key of the session's command. The hash determines
+     * the shard to which the session belongs (see nk_jump_hash). */
+    uint64_t key_hash;
+};
+
+/* Opens an export of the keys in [start, limit), where an empty key means unbounded. `db` must
+ * outlive the export. */
+void kv_export_open(struct lsm_db *db, struct nk_bytes start, struct nk_bytes limit,
+                    bool with_sessions, struct kv_export **out_export);
+void kv_export_close(struct kv_export **export);
+
+/* Returns the next record that is live at `time_ms` or at the tree's log time, whichever is later.
+ * The record is valid until the next call. Returns NK_NOT_FOUND at the end. */
+NK_MUST_CHECK enum nk_err kv_export_next(struct kv_export *export, uint64_t time_ms,
+                                         struct kv_exported *out_record);
+
+/* ---- Scans (scan.c) ----
+ *
+ * A scan merges the user keys of several shards into one page, in bytewise order.
+ *
+ * The work is divided into slices, so that the caller can share a worker thread with other jobs. It
+ * is measured in units: reading a record or seeking in a shard costs one unit, plus one unit for
+ * every 2 KiB that it loads. The functions may be called on any thread, by one thread at a time. */
+
+/* The snapshot of one shard. */
+struct kv_scan_source {
+    struct kv_reader reader;
+
+    /* The log time against which expiry is checked. It must not be less than reader.time_ms. */
+    uint64_t now_ms;
+
+    /* Set by the scan if it omitted a key that has expired at `now_ms`, but not yet at
+     * reader.time_ms. Such an expiration has not been replicated. */
+    bool omitted_live_key;
+
+    /* Set by the scan if reading this shard failed. */
+    bool failed;
+};
+
+struct kv_scan_options {
+    /* The bounds are copied. */
+    struct nk_key_range range;
+    bool reverse;
+    bool keys_only;
+
+    /* The page ends with the record at which it reaches one of these limits, so it always includes
+     * at least one record. The initial seeks do not count toward `work_max`. */
+    size_t items_max;
+    size_t bytes_max;
+    size_t work_max;
+
+    /* The memory that the open iterators may hold. Further iterators are closed, and are reopened
+     * when their next key is due. */
+    size_t iterator_bytes_max;
+};
+
+struct kv_scan;
+
+/* Creates a scan without accessing the disk. `sources` is borrowed until the scan is closed. */
+void kv_scan_open(const struct kv_scan_options *options, struct kv_scan_source *sources,
+                  size_t source_count, struct kv_scan **out_scan);
+
+/* Frees the scan and sets *scan to NULL. Does nothing if *scan is NULL. */
+void kv_scan_close(struct kv_scan **scan);
+
+/* Performs about `work` units of work, and blocks on disk I/O. Returns NK_OK if the page is
+ * complete, or NK_WOULD_BLOCK if the function must be called again. Any other result is an error of
+ * lsm_iter_next, and ends the scan. */
+NK_MUST_CHECK enum nk_err kv_scan_run(struct kv_scan *scan, size_t work);
+
+/* A complete page. The bytes belong to the scan. */
+struct kv_scan_page {
+    /* A packed norikv.v1.ScanResponse without a token. */
+    struct nk_bytes items;
+
+    /* The last key that was examined, or empty if the scan has reached the end of the range. */
+    struct nk_bytes last_key;
+
+    /* The number of records that were examined, including deleted and expired records. */
+    size_t record_count;
+};
+
+/* Returns the page after kv_scan_run has returned NK_OK. */
+struct kv_scan_page kv_scan_page(const struct kv_scan *scan);
+
+/* ---- Sweeps (sweep.c) ----
+ *
+ * Every write with a TTL adds a record to the shard's *expiration index*, which is ordered by
+ * expiration time. A *sweep* is a command that removes a bounded number of those records and
+ * reports the keys that have expired. The leader plans it from a snapshot on a worker, so that
+ * applying it does not have to search the index.
+ *
+ * A write does not remove the index record of the value that it replaces, because it would have to
+ * read that value first. Such a record is *obsolete*. It is removed without an event when it is
+ * due, or earlier by a sweep that *prunes* the index. */
+
+/* The maximum number of index records that one sweep removes. */
+#define KV_SWEEP_RECORDS_MAX ((size_t)1024)
+
+/* The key of an index record. Records are numbered in the order in which they were added. */
+struct kv_index_position {
+    uint64_t expire_at_ms;
+    uint64_t serial;
+};
+
+/* Returns the number of records in the expiration index. */
+uint64_t kv_index_record_count(const struct kv *kv);
+
+/* Returns the earliest expiration time of the index records that have been added since the last
+ * call, or UINT64_MAX if no record has been added. */
+uint64_t kv_index_take_earliest_ms(struct kv *kv);
+
+enum kv_sweep_goal {
+    /* Remove the records that are due. */
+    KV_SWEEP_EXPIRE,
+    /* Remove obsolete records, whether or not they are due. */
+    KV_SWEEP_PRUNE,
+};
+
+struct kv_sweep {
+    /* The caller sets these fields before kv_sweep_begin. `now_ms` is the current log time.
+     * KV_SWEEP_PRUNE ignores the records before `start`. */
+    enum kv_sweep_goal goal;
+    uint64_t now_ms;
+    struct kv_index_position start;
+
+    /* kv_sweep_plan sets these fields. `request` is the request of a KV_OP_SWEEP command, whose
+     * stamp must not be earlier than `now_ms`. It is empty if there is nothing to propose. */
+    struct nk_buf request;
+    size_t examined_count;
+    size_t removed_count;
+
+    /* The position at which the plan stopped, because the record there is not due or a limit was
+     * reached. Its time is UINT64_MAX at the end of the index. */
+    struct kv_index_position next;
+
+    /* Whether a limit was reached before the goal, so that another sweep should follow. */
+    bool has_more;
+
+    /* The state of the shard at kv_sweep_begin. These fields are private. */
+    struct kv_reader reader;
+    uint64_t applied;
+    uint64_t durable;
+    uint64_t removed_total;
+    struct kv_index_position cursor;
+};
+
+/* Takes a snapshot of the shard. The caller must release it with kv_sweep_end, which also frees
+ * `request`. */
+void kv_sweep_begin(struct kv *kv, struct kv_sweep *sweep);
+void kv_sweep_end(struct kv_sweep *sweep);
+
+/* Reads a bounded part of the index and of the keys that it names. The planned command has no
+ * effect, and yields NK_CONFLICT, if another sweep has removed records since the snapshot.
+ *
+ * Returns NK_BUSY if the process is out of file descriptors or kernel memory, or NK_CORRUPT or
+ * NK_IO. Blocks on disk I/O, and may be called on any thread. */
+NK_MUST_CHECK enum nk_err kv_sweep_plan(struct kv_sweep *sweep);
+
+/* ---- Warming (common/base/warm.h) ---- */
+
+/* Warms the state machine's own fields, but not its LSM tree. */
+void kv_warm(const struct kv *kv);
+
+/* Warms the memtable for the key of commands[i] in kvs[i], for up to NK_WARM_GROUP_MAX commands.
+ * Commands that are malformed or have no key are harmless. */
+void kv_warm_commands(const struct kv *const *kvs, const struct nk_bytes *commands, size_t count);

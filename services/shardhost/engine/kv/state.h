@@ -1,0 +1,155 @@
+#pragma once
+
+/* The in-memory state of the state machine. The state image (FORMAT.md), which is passed to every
+ * lsm_commit, contains the portion that survives a restart. */
+
+#include "common/base/arena.h"
+#include "common/base/assert.h"
+#include "common/base/codec.h"
+#include "common/base/limits.h"
+#include "services/shardhost/engine/kv/kv.h"
+
+/* An entry in the session queue. */
+struct kv_queue_entry {
+    /* Whether the entry has been loaded from the tree. */
+    bool known;
+    uint64_t expire_at_ms;
+    uint8_t key[NK_IDEMPOTENCY_KEY_BYTES_MAX];
+    size_t key_size;
+};
+
+/* The session queue, ordered from oldest to newest. Its entries are the tree records with positions
+ * in [first, next). */
+struct kv_queue {
+    uint64_t first;
+    uint64_t next;
+
+    /* A cached copy of the entry at `first`. It is not persisted. */
+    struct kv_queue_entry head;
+
+    /* The position up to which prefetch.c has verified that the queue entries are in memory. It is
+     * not persisted. */
+    uint64_t checked;
+};
+
+/* The expiration index (kv.h, "Sweeps"). */
+struct kv_index {
+    /* The total numbers of records that have been added and removed. */
+    uint64_t added;
+    uint64_t removed;
+
+    /* All records before this position have been removed. A sweep starts here, and therefore does
+     * not read the tombstones of earlier sweeps. */
+    struct kv_index_position cursor;
+
+    /* See kv_index_take_earliest_ms. It is not persisted. */
+    uint64_t earliest_added_ms;
+
+    /* During kv_apply, the command's kv_stamp.data_api. */
+    bool enabled;
+};
+
+struct kv {
+    struct lsm_db *db;
+    uint32_t shard;
+    struct kv_observer observer;
+
+    /* See kv_is_written. */
+    bool written;
+
+    /* The highest timestamp of all applied commands. */
+    struct kv_time time;
+
+    /* See kv_expire_max_ms. */
+    uint64_t expire_max_ms;
+    struct kv_queue queue;
+    struct kv_index index;
+    struct kv_digest digest;
+    struct kv_restore restore;
+
+    /* Sessions created at or before this log index are ignored. It is nonzero only for an injected
+     * bug. */
+    uint64_t sessions_after_index;
+
+    /* The shared arena that holds the decoded request during apply. */
+    struct nk_arena *arena;
+
+    /* The operations of the request that was validated last. They point into the arena and
+     * into that request. */
+    const struct kv_key_op *checked_ops;
+    size_t checked_op_count;
+
+    /* A buffer for the record that is being read or encoded. */
+    struct nk_buf scratch;
+
+    /* During kv_apply, receives the keys of the records that are not in memory. */
+    struct nk_buf *missing;
+
+    /* The records that kv_provide_records has received for the next entry. */
+    struct nk_buf provided;
+};
+
+/* The key spaces of the tree, identified by the first byte of a key. */
+enum kv_space {
+    KV_SPACE_USER = 'k',
+    KV_SPACE_QUEUE = 'q',
+    KV_SPACE_SESSION = 's',
+    KV_SPACE_EXPIRATION = 'x',
+};
+
+struct kv_key {
+    uint8_t bytes[1 + NK_KEY_BYTES_MAX];
+    size_t size;
+};
+
+static_assert(NK_IDEMPOTENCY_KEY_BYTES_MAX <= NK_KEY_BYTES_MAX,
+              "an idempotency key must fit in a tree key");
+
+/* Builds a tree key from a key space and `name`, which must have 1 to NK_KEY_BYTES_MAX bytes. */
+void kv_key_make(struct kv_key *key, enum kv_space space, struct nk_bytes name);
+
+static inline struct nk_bytes kv_key_bytes(const struct kv_key *key)
+{
+    return nk_bytes_of(key->bytes, key->size);
+}
+
+/* These functions encode and decode a big-endian number, so that keys sort by its value. */
+static inline void kv_put_ordered_u64(uint8_t *out, uint64_t value)
+{
+    nk_put_u64(out, __builtin_bswap64(value));
+}
+
+static inline uint64_t kv_get_ordered_u64(const uint8_t *in)
+{
+    return __builtin_bswap64(nk_get_u64(in));
+}
+
+/* The longest value that a command needs to read, which is a stored outcome. */
+#define KV_READ_VALUE_BYTES_MAX ((size_t)(4 * NK_KIB))
+
+/* Reads a record during kv_apply. Returns NK_WOULD_BLOCK if it must be fetched from disk first. A
+ * value is truncated to KV_READ_VALUE_BYTES_MAX, so that the time and the memory for applying a
+ * command do not depend on the sizes of the values that it reads. */
+NK_MUST_CHECK enum nk_err kv_read(struct kv *kv, const struct kv_key *key,
+                                  struct lsm_entry *out_entry, struct nk_buf *out_value);
+
+/* Looks up a record in kv->provided. Returns NK_WOULD_BLOCK if the record was not provided, and
+ * otherwise the result that lsm_get had. */
+NK_MUST_CHECK enum nk_err kv_find_provided(const struct kv *kv, struct nk_bytes key,
+                                           struct lsm_entry *out_entry, struct nk_buf *out_value);
+
+/* Appends a key to a list that can be passed to kv_reader_fetch. */
+void kv_key_list_add(struct nk_buf *keys, const struct kv_key *key);
+
+/* Writes a record and updates the highest expiry time. User keys are written through change.h. */
+void kv_write(struct kv *kv, const struct lsm_record *record);
+
+static inline void kv_report_change(const struct kv *kv, const struct kv_change *change)
+{
+    if (kv->observer.changed != NULL) {
+        kv->observer.changed(kv->observer.ctx, change);
+    }
+}
+
+/* Commits all records up to `version` to the tree, together with the current state image. */
+void kv_commit(struct kv *kv, struct lsm_sequence version);

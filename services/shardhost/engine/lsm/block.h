@@ -1,0 +1,49 @@
+#pragma once
+
+/* A cursor over the entries of one block (FORMAT.md, "Block"). The cursor never reads outside the
+ * block, even if the block is corrupt. Every function returns NK_CORRUPT if it encounters a
+ * malformed entry. */
+
+#include "services/shardhost/engine/lsm/key.h"
+
+struct lsm_block_cursor {
+    /* The block without its restart array. */
+    struct nk_bytes entries;
+    const uint8_t *restarts;
+    uint32_t restart_count;
+
+    /* The offsets of the current entry and the next entry. */
+    size_t offset;
+    size_t next_offset;
+    struct nk_bytes value;
+    size_t key_size;
+
+    /* The current key, padded because block.c copies short suffixes with a fixed-size memcpy. */
+    uint8_t key[LSM_KEY_BYTES_MAX + 16];
+};
+
+/* Positions the cursor before the first entry of `raw`, which must outlive the cursor. */
+NK_MUST_CHECK enum nk_err lsm_block_open(struct lsm_block_cursor *cursor, struct nk_bytes raw);
+
+/* Advances to the next entry. Returns NK_NOT_FOUND at the end of the block. */
+NK_MUST_CHECK enum nk_err lsm_block_next(struct lsm_block_cursor *cursor);
+
+/* Moves to the previous entry. Returns NK_NOT_FOUND if the cursor is at the first entry. */
+NK_MUST_CHECK enum nk_err lsm_block_prev(struct lsm_block_cursor *cursor);
+
+/* Moves to the last entry. A valid block has at least one entry. */
+NK_MUST_CHECK enum nk_err lsm_block_last(struct lsm_block_cursor *cursor);
+
+/* Moves to the first entry whose key is at or after `key`. Returns NK_NOT_FOUND if there is no such
+ * entry. */
+NK_MUST_CHECK enum nk_err lsm_block_seek(struct lsm_block_cursor *cursor, struct nk_bytes key);
+
+/* Moves to the last entry whose key is before `key`, or equal to it if `inclusive` is set. Returns
+ * NK_NOT_FOUND if there is no such entry. */
+NK_MUST_CHECK enum nk_err lsm_block_seek_back(struct lsm_block_cursor *cursor, struct nk_bytes key,
+                                              bool inclusive);
+
+static inline struct nk_bytes lsm_block_key(const struct lsm_block_cursor *cursor)
+{
+    return nk_bytes_of(cursor->key, cursor->key_size);
+}

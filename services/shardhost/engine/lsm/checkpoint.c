@@ -1,0 +1,180 @@
+#include "services/shardhost/engine/lsm/db.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/injected_bug.h"
+#include "services/shardhost/engine/lsm/table_check.h"
+#include "services/shardhost/engine/lsm/names.h"
+
+struct lsm_checkpoint {
+    struct lsm_db *db;
+
+    /* This reference prevents the table files from being deleted. */
+    struct lsm_version *version;
+    struct lsm_position position;
+    uint64_t number_next;
+};
+
+struct lsm_checkpoint *lsm_checkpoint_begin(struct lsm_db *db)
+{
+    struct lsm_checkpoint *checkpoint = nk_alloc_zero(1, sizeof *checkpoint);
+    checkpoint->db = db;
+    checkpoint->version = lsm_version_ref(db->versions.current);
+    const struct lsm_level *l0 = &db->versions.current->levels[0];
+    if (NK_BUG_INJECTED(checkpoint_lacks_table) && l0->count > 1) {
+        struct lsm_level_table oldest = {.level = 0, .table = l0->tables[l0->count - 1]};
+        lsm_version_release(&checkpoint->version);
+        lsm_version_apply(db->versions.current,
+                          &(struct lsm_change){.removed = &oldest, .removed_count = 1},
+                          &checkpoint->version);
+    }
+    checkpoint->position = db->versions.durable;
+    checkpoint->number_next = atomic_load_explicit(&db->versions.number_next, memory_order_relaxed);
+    db->snapshot_count++;
+    return checkpoint;
+}
+
+bool lsm_has_unflushed_records(const struct lsm_db *db)
+{
+    return db->memtable_bytes > 0;
+}
+
+struct lsm_checkpoint *lsm_checkpoint_begin_latest(struct lsm_db *db)
+{
+    NK_ASSERT(!lsm_has_unflushed_records(db));
+    struct lsm_checkpoint *checkpoint = lsm_checkpoint_begin(db);
+    checkpoint->position = db->position;
+    return checkpoint;
+}
+
+void lsm_checkpoint_end(struct lsm_checkpoint **checkpoint)
+{
+    if (*checkpoint == NULL) {
+        return;
+    }
+    struct lsm_db *db = (*checkpoint)->db;
+    NK_ASSERT(db->snapshot_count > 0);
+    db->snapshot_count--;
+    lsm_version_release(&(*checkpoint)->version);
+    lsm_db_changed(db);
+    nk_free(*checkpoint);
+    *checkpoint = NULL;
+}
+
+void lsm_checkpoint_applied(const struct lsm_checkpoint *checkpoint,
+                            struct lsm_sequence *out_applied, struct nk_bytes *out_state)
+{
+    *out_applied = checkpoint->position.applied;
+    *out_state = nk_bytes_of(checkpoint->position.state, checkpoint->position.state_size);
+}
+
+/* ---- Listing and reading (any thread) ---- */
+
+void lsm_checkpoint_list(const struct lsm_checkpoint *checkpoint,
+                         void (*visit)(void *visitor, const char *file, uint64_t size,
+                                       uint32_t digest),
+                         void *visitor)
+{
+    struct nk_buf manifest = {0};
+    lsm_manifest_encode(&checkpoint->position, checkpoint->number_next, checkpoint->version,
+                        &manifest);
+    visit(visitor, LSM_MANIFEST_NAME, manifest.size, 0);
+    nk_buf_deinit(&manifest);
+    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        const struct lsm_level *level = &checkpoint->version->levels[i];
+        for (size_t t = 0; t < level->count; t++) {
+            const struct lsm_table_meta *meta = lsm_table_meta(level->tables[t]);
+            char name[LSM_FILE_NAME_BYTES_MAX];
+            lsm_table_name(meta->number, name);
+            visit(visitor, name, meta->size_bytes, meta->digest);
+        }
+    }
+}
+
+static enum nk_err read_table(const struct lsm_checkpoint *checkpoint, const char *file,
+                              uint64_t offset, size_t size_max, struct nk_buf *out_data,
+                              uint64_t *out_size)
+{
+    const struct nk_fs *fs = checkpoint->db->engine->io.fs;
+    char path[NK_PATH_BYTES_MAX];
+    lsm_path(checkpoint->db->versions.directory, file, path);
+    struct nk_file *opened = NULL;
+    enum nk_err err = nk_fs_open(fs, path, NK_FS_READ, &opened);
+    if (err == NK_OK) {
+        err = nk_fs_size(fs, opened, out_size);
+    }
+    if (err == NK_OK) {
+        size_t size = (size_t)nk_min_u64(size_max, *out_size - nk_min_u64(offset, *out_size));
+        size_t got = 0;
+        err = nk_fs_pread(fs, opened, offset, nk_buf_extend(out_data, size), size, &got);
+        err = err == NK_OK && got < size ? NK_IO : err;
+    }
+    nk_fs_close(fs, &opened);
+    return err;
+}
+
+enum nk_err lsm_checkpoint_read(const struct lsm_checkpoint *checkpoint, const char *file,
+                                uint64_t offset, size_t size_max, struct nk_buf *out_data,
+                                uint64_t *out_size)
+{
+    uint64_t number;
+    if (lsm_table_name_parse(file, &number)) {
+        return read_table(checkpoint, file, offset, size_max, out_data, out_size);
+    }
+    if (strcmp(file, LSM_MANIFEST_NAME) != 0) {
+        return NK_NOT_FOUND;
+    }
+    struct nk_buf manifest = {0};
+    lsm_manifest_encode(&checkpoint->position, checkpoint->number_next, checkpoint->version,
+                        &manifest);
+    size_t start = (size_t)nk_min_u64(offset, manifest.size);
+    *out_size = manifest.size;
+    nk_buf_append(out_data,
+                  nk_bytes_of(manifest.data + start, nk_min_size(size_max, manifest.size - start)));
+    nk_buf_deinit(&manifest);
+    return NK_OK;
+}
+
+/* Verifies a table through a new table object, because the database's object may have cached blocks
+ * that were read before the file became corrupt. */
+static enum nk_err check_table(struct lsm_db *db, const struct lsm_table_meta *meta)
+{
+    struct lsm_table *table;
+    lsm_table_new(&db->engine->io, db->versions.directory, db->versions.faults, meta, &table);
+    enum nk_err err = lsm_table_check(table);
+    lsm_table_release(&table);
+    return err;
+}
+
+/* Returns the table with the highest number that does not exceed `number`, or NULL. */
+static const struct lsm_table_meta *find_table(const struct lsm_version *version, uint64_t number)
+{
+    const struct lsm_table_meta *found = NULL;
+    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        for (size_t t = 0; t < version->levels[i].count; t++) {
+            const struct lsm_table_meta *meta = lsm_table_meta(version->levels[i].tables[t]);
+            if (meta->number <= number && (found == NULL || meta->number > found->number)) {
+                found = meta;
+            }
+        }
+    }
+    return found;
+}
+
+enum nk_err lsm_checkpoint_check(const struct lsm_checkpoint *checkpoint, const char *file)
+{
+    uint64_t number;
+    const struct lsm_table_meta *meta =
+        lsm_table_name_parse(file, &number) ? find_table(checkpoint->version, number) : NULL;
+    return meta != NULL && meta->number == number ? check_table(checkpoint->db, meta) : NK_OK;
+}
+
+enum nk_err lsm_checkpoint_check_next(const struct lsm_checkpoint *checkpoint, uint64_t *number,
+                                      uint64_t *out_bytes)
+{
+    const struct lsm_table_meta *meta =
+        find_table(checkpoint->version, *number != 0 ? *number - 1 : UINT64_MAX);
+    *number = meta != NULL ? meta->number : 0;
+    *out_bytes = meta != NULL ? meta->size_bytes : 0;
+    return meta != NULL ? check_table(checkpoint->db, meta) : NK_OK;
+}

@@ -1,0 +1,351 @@
+/* Schedules the compactions of a database and applies their results. Runs on the event loop
+ * thread. */
+
+#include "services/shardhost/engine/lsm/db.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "services/shardhost/engine/lsm/reclaim.h"
+
+#define L0_TRIGGER           4
+
+/* The upper-level inputs of a compaction are limited to 1/FREE_SHARE of the free disk space. */
+#define FREE_SHARE           4
+
+/* Each subcompaction requires this many times table_bytes of free disk space. */
+#define SUBCOMPACTION_TABLES 16
+
+/* The minimum interval between the current log time and the result of lsm_reclaim_time_ms. The
+ * shorter interval applies when disk space is low. */
+#define TIME_STEP_MS         ((uint64_t)60 * 1000)
+#define TIME_STEP_SHORT_MS   ((uint64_t)5 * 1000)
+
+/* ---- Picking ---- */
+
+static struct lsm_pick_settings settings_of(const struct lsm_engine *engine)
+{
+    const struct lsm_options *options = &engine->options;
+    struct lsm_pick_settings settings = {
+        .fanout = options->fanout,
+        .level_count = options->level_count,
+        .l0_trigger = (uint32_t)nk_min_u64(L0_TRIGGER, options->l0_slowdown_files),
+        .l0_slowdown = options->l0_slowdown_files,
+        .table_bytes = options->table_bytes,
+    };
+    return settings;
+}
+
+/* Describes the database for the compaction picker. `metas` and `spans` are arrays that the caller
+ * provides as storage. If `newest` is not NULL, it is included as an additional level-0 table. */
+static void build_pick_input(const struct lsm_db *db, const struct lsm_table_meta *newest,
+                             const struct lsm_table_meta **metas, struct lsm_pick_span *spans,
+                             struct lsm_pick_input *input)
+{
+    memset(input, 0, sizeof *input);
+    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        const struct lsm_level *level = &db->versions.current->levels[i];
+        input->levels[i].tables = metas;
+        input->levels[i].count = level->count;
+        if (i == 0 && newest != NULL) {
+            *metas++ = newest;
+            input->levels[i].count++;
+        }
+        for (size_t t = 0; t < level->count; t++) {
+            *metas++ = lsm_table_meta(level->tables[t]);
+        }
+    }
+    input->running = spans;
+    NK_LIST_FOR_EACH (const struct lsm_compaction, compaction, &db->compactions, node) {
+        const struct lsm_pick *pick = &compaction->pick;
+        spans[input->running_count++] = (struct lsm_pick_span){
+            .from = pick->from,
+            .to = pick->to,
+            .smallest = pick->smallest,
+            .largest = pick->largest,
+        };
+    }
+    uint64_t flush_bytes = db->flush_bytes_mean;
+    const struct lsm_level *l0 = &db->versions.current->levels[0];
+    if (flush_bytes == 0 && l0->count > 0) {
+        for (size_t t = 0; t < l0->count; t++) {
+            flush_bytes += lsm_table_meta(l0->tables[t])->size_bytes / l0->count;
+        }
+    }
+    input->batch_bytes = flush_bytes * settings_of(db->engine).l0_trigger;
+    input->time_ms = db->versions.durable.time_ms;
+    input->subcompactions_max = 1;
+    input->request = db->request;
+    input->stagger = db->stagger;
+    input->upper_max = (db->engine->free_bytes + FREE_SHARE - 1) / FREE_SHARE;
+    input->overwrites = db->engine->space_short;
+    input->cost_max = db->engine->space_short ? LSM_RECLAIM_COST_MAX_SHORT : LSM_RECLAIM_COST_MAX;
+}
+
+static size_t count_idle_subcompaction_jobs(const struct lsm_db *db)
+{
+    size_t count = 0;
+    for (size_t i = LSM_JOB_SUBCOMPACTIONS; i < LSM_JOB_COUNT; i++) {
+        count += lsm_job_state(&db->jobs[i]) == LSM_JOB_IDLE;
+    }
+    return count;
+}
+
+/* Picks the next compaction and updates the size statistics. Returns false if no compaction is
+ * needed. */
+static bool pick_and_update_stats(struct lsm_db *db, struct lsm_pick *out_pick)
+{
+    struct lsm_pick_settings settings = settings_of(db->engine);
+    const struct lsm_table_meta **metas = nk_alloc(
+        (lsm_version_table_count(db->versions.current) + 1) * sizeof(struct lsm_table_meta *));
+    struct lsm_pick_span spans[LSM_JOB_COUNT];
+    struct lsm_pick_input input;
+    NK_ASSERT(db->compaction_count <= LSM_JOB_COUNT);
+    build_pick_input(db, NULL, metas, spans, &input);
+    size_t subcompactions_free =
+        db->engine->options.max_background_jobs - db->engine->subcompactions_open;
+    if (db->engine->free_bytes > 0) {
+        uint64_t fit = db->engine->free_bytes / (SUBCOMPACTION_TABLES * settings.table_bytes);
+        subcompactions_free = (size_t)nk_min_u64(subcompactions_free, fit);
+    }
+    input.subcompactions_max =
+        nk_max_size(nk_min_size(subcompactions_free, count_idle_subcompaction_jobs(db)), 1);
+    lsm_pick_next(&settings, &input, out_pick);
+    if (!lsm_pick_request_pending(&settings, &input)) {
+        db->request = (struct lsm_pick_request){0};
+    }
+    uint64_t level_bytes[LSM_LEVEL_COUNT];
+    struct lsm_targets targets;
+    lsm_pick_level_bytes(&input, level_bytes);
+    lsm_targets_of(&settings, level_bytes, input.batch_bytes, &targets);
+    uint64_t debt = lsm_debt_of(&settings, &targets, level_bytes, input.levels[0].count);
+    nk_gauge_add(&db->engine->stats.compaction_debt_bytes, (int64_t)debt - (int64_t)db->debt_bytes);
+    db->debt_bytes = debt;
+    uint64_t table_bytes = 0;
+    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        table_bytes += level_bytes[i];
+    }
+
+    /* Unsigned wraparound makes this correct when the size decreases. */
+    db->engine->table_bytes += table_bytes - db->table_bytes;
+    db->table_bytes = table_bytes;
+    nk_free(metas);
+    return out_pick->kind != LSM_PICK_NONE;
+}
+
+void lsm_db_update_score(struct lsm_db *db)
+{
+    struct lsm_pick pick;
+    db->due_score = pick_and_update_stats(db, &pick) ? pick.score : 0;
+    lsm_db_changed(db);
+}
+
+void lsm_request_compaction(struct lsm_db *db)
+{
+    db->request = (struct lsm_pick_request){
+        .index = db->versions.durable.applied.index,
+        .number_next = atomic_load_explicit(&db->versions.number_next, memory_order_relaxed),
+    };
+    lsm_db_update_score(db);
+}
+
+bool lsm_compaction_pending(const struct lsm_db *db)
+{
+    return db->request.index > 0;
+}
+
+void lsm_db_finish_install(struct lsm_db *db, const struct lsm_position *position,
+                           struct lsm_version **version)
+{
+    lsm_install_finish(&db->versions, position, version);
+    lsm_db_refresh_superversion(db);
+}
+
+/* Returns the metadata that the active memtable would have as a table. The memtable must not be
+ * empty. */
+static struct lsm_table_meta active_as_table(const struct lsm_db *db)
+{
+    const struct lsm_memtable_totals *totals = lsm_memtable_totals(db->active);
+    struct lsm_memtable_cursor first;
+    struct lsm_memtable_cursor last;
+    lsm_memtable_cursor_open(&first, db->active, nk_bytes_of("", 0), UINT64_MAX);
+    lsm_memtable_cursor_open_back(&last, db->active, NULL, false, UINT64_MAX);
+    return (struct lsm_table_meta){
+        .size_bytes = totals->record_bytes,
+        .record_count = lsm_memtable_count(db->active),
+        .tombstone_count = totals->tombstone_count,
+        .expire_count = totals->expire_count,
+        .expire_min_ms = totals->expire_min_ms,
+        .expire_max_ms = totals->expire_max_ms,
+        .smallest = lsm_memtable_cursor_key(&first),
+        .largest = lsm_memtable_cursor_key(&last),
+    };
+}
+
+bool lsm_db_flush_frees_space(const struct lsm_db *db, uint64_t freed_min)
+{
+    struct lsm_pick_settings settings = settings_of(db->engine);
+    const struct lsm_table_meta **metas = nk_alloc(
+        (lsm_version_table_count(db->versions.current) + 1) * sizeof(struct lsm_table_meta *));
+    struct lsm_pick_span spans[LSM_JOB_COUNT];
+    struct lsm_pick_input input;
+    struct lsm_table_meta active;
+    bool has_records = lsm_memtable_count(db->active) > 0;
+    if (has_records) {
+        active = active_as_table(db);
+    }
+    build_pick_input(db, has_records ? &active : NULL, metas, spans, &input);
+    input.time_ms = db->position.time_ms;
+    input.freed_min = freed_min;
+    bool frees = lsm_pick_frees_space(&settings, &input);
+    nk_free(metas);
+    return frees;
+}
+
+uint64_t lsm_reclaim_time_ms(const struct lsm_db *db)
+{
+    uint64_t now_ms = db->position.time_ms;
+    bool space_short = db->engine->space_short;
+    uint64_t cost_max = space_short ? LSM_RECLAIM_COST_MAX_SHORT : LSM_RECLAIM_COST_MAX;
+    const struct lsm_memtable_totals *totals = lsm_memtable_totals(db->active);
+    struct lsm_table_meta active = {
+        .record_count = lsm_memtable_count(db->active),
+        .expire_count = totals->expire_count,
+        .expire_min_ms = totals->expire_min_ms,
+        .expire_max_ms = totals->expire_max_ms,
+    };
+    uint64_t earliest_ms = lsm_reclaim_table_time_ms(&active, cost_max, now_ms);
+    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        const struct lsm_level *level = &db->versions.current->levels[i];
+        for (size_t t = 0; t < level->count; t++) {
+            const struct lsm_table_meta *meta = lsm_table_meta(level->tables[t]);
+            earliest_ms =
+                nk_min_u64(earliest_ms, lsm_reclaim_table_time_ms(meta, cost_max, now_ms));
+        }
+    }
+    if (earliest_ms == UINT64_MAX) {
+        return UINT64_MAX;
+    }
+    return nk_max_u64(earliest_ms, now_ms + (space_short ? TIME_STEP_SHORT_MS : TIME_STEP_MS));
+}
+
+/* ---- Starting and finishing ---- */
+
+bool lsm_db_start_compaction(struct lsm_db *db)
+{
+    struct lsm_pick pick;
+    if (lsm_job_idle_subcompaction(db->jobs) == NULL || !pick_and_update_stats(db, &pick)) {
+        lsm_db_update_score(db);
+        return false;
+    }
+    struct lsm_compaction *compaction = NULL;
+    lsm_compaction_new(&db->versions, &db->engine->options, &pick, db->engine->now_us, &compaction);
+    nk_list_append(&db->compactions, &compaction->node);
+    db->compaction_count++;
+    for (size_t i = 0; i < compaction->subcompaction_count; i++) {
+        struct lsm_subcompaction *sub = &compaction->subcompactions[i];
+        sub->job = lsm_job_idle_subcompaction(db->jobs);
+        NK_ASSERT(sub->job != NULL);
+        sub->job->sub = sub;
+        lsm_job_wait(sub->job);
+        sub->counted = true;
+        db->engine->subcompactions_open++;
+    }
+    lsm_db_update_score(db);
+    return true;
+}
+
+/* Applies the result of a compaction after all of its subcompactions have finished. */
+static void finish_compaction(struct lsm_db *db, struct lsm_compaction *compaction)
+{
+    bool installed = compaction->result != NULL;
+    if (installed && compaction->pick.from == 0) {
+        db->l0_compacted += compaction->pick.upper_count;
+    }
+    if (installed) {
+        nk_counter_add(&db->engine->stats.compactions, 1);
+        lsm_compaction_discard_inputs(compaction);
+        lsm_db_finish_install(db, NULL, &compaction->result);
+    }
+    nk_histogram_observe(&db->engine->stats.compaction_us[compaction->pick.to][!installed],
+                         db->engine->now_us - compaction->started_us);
+    db->compaction_count--;
+    lsm_compaction_free(&compaction, !installed);
+    lsm_db_update_score(db);
+}
+
+/* Removes a subcompaction from the engine's count of open subcompactions. Called after the
+ * subcompaction has released its buffers. */
+static void uncount_subcompaction(struct lsm_db *db, struct lsm_subcompaction *sub)
+{
+    if (sub->counted) {
+        sub->counted = false;
+        NK_ASSERT(db->engine->subcompactions_open > 0);
+        db->engine->subcompactions_open--;
+    }
+}
+
+void lsm_db_subcompaction_returned(struct lsm_db *db, struct lsm_job *job, bool done)
+{
+    struct lsm_subcompaction *sub = job->sub;
+    struct lsm_compaction *compaction = sub->compaction;
+    if (sub->result != NULL) {
+        lsm_subcompaction_discard_step(sub);
+        lsm_db_finish_install(db, NULL, &sub->result);
+        lsm_db_update_score(db);
+
+        /* This was an incremental install, so the subcompaction continues. */
+        return;
+    }
+    if (done || sub->installs) {
+        uncount_subcompaction(db, sub);
+    }
+    bool will_retry = sub->step_begun || (sub->installs && compaction->result == NULL);
+    if (!done || will_retry) {
+        return;
+    }
+    job->sub = NULL;
+    sub->job = NULL;
+    lsm_job_clear(job);
+    compaction->subcompactions_finished++;
+    if (compaction->subcompactions_finished == compaction->subcompaction_count) {
+        finish_compaction(db, compaction);
+    }
+}
+
+struct lsm_job *lsm_db_runnable_subcompaction(struct lsm_db *db, bool may_merge)
+{
+    bool installing = atomic_load_explicit(&db->versions.installing, memory_order_relaxed);
+    for (size_t i = LSM_JOB_SUBCOMPACTIONS; i < LSM_JOB_COUNT; i++) {
+        struct lsm_job *job = &db->jobs[i];
+        if (lsm_job_state(job) != LSM_JOB_WAITING) {
+            continue;
+        }
+        bool canceled = atomic_load_explicit(&job->sub->compaction->failed, memory_order_relaxed);
+        bool installs = job->sub->installs || job->sub->step_begun;
+        bool runnable = installs ? !installing : may_merge;
+        if (canceled && !installs) {
+            return job;
+        }
+        if (runnable && !db->paused) {
+            return job;
+        }
+    }
+    return NULL;
+}
+
+void lsm_db_cancel_compactions(struct lsm_db *db)
+{
+    NK_LIST_FOR_EACH (struct lsm_compaction, compaction, &db->compactions, node) {
+        atomic_store_explicit(&compaction->failed, true, memory_order_relaxed);
+    }
+}
+
+void lsm_db_free_compactions(struct lsm_db *db)
+{
+    NK_LIST_FOR_EACH_SAFE (struct lsm_compaction, compaction, &db->compactions, node) {
+        for (size_t i = 0; i < compaction->subcompaction_count; i++) {
+            uncount_subcompaction(db, &compaction->subcompactions[i]);
+        }
+        lsm_compaction_free(&compaction, false);
+    }
+}

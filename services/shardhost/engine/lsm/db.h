@@ -1,0 +1,255 @@
+#pragma once
+
+/* The internal state of the engine and its databases, for code that runs on the event loop thread.
+ * The background jobs (flush.c, compact.c and ingest.c) see only the version set and their own
+ * state.
+ *
+ * The event loop thread owns all fields, with three exceptions. The state of a running job belongs
+ * to its worker, `versions` documents its own rules, and `opened`, `database_count`,
+ * `flushing_bytes` and the statistics are atomic. */
+
+#include "common/base/list.h"
+#include "common/base/mpsc.h"
+#include "services/shardhost/engine/lsm/chunk.h"
+#include "services/shardhost/engine/lsm/compact.h"
+#include "services/shardhost/engine/lsm/flush.h"
+#include "services/shardhost/engine/lsm/ingest.h"
+#include "services/shardhost/engine/lsm/job.h"
+#include "services/shardhost/engine/lsm/snapshot.h"
+#include "services/shardhost/engine/lsm/throttle.h"
+
+/* A token bucket that limits the write rate of compactions. */
+struct lsm_rate {
+    /* Compactions wait while the credit is negative. */
+    int64_t credit_bytes;
+    uint64_t refilled_us;
+
+    /* The value of stats.compacted_bytes when the bucket was last charged. */
+    uint64_t charged_bytes;
+};
+
+struct lsm_engine {
+    struct lsm_io io;
+    struct lsm_files files;
+    _Atomic uint64_t durable_parent;
+    struct lsm_options options;
+    struct lsm_stats stats;
+    struct lsm_chunk_pool chunks;
+
+    /* Newly opened databases. Any thread may push, and the event loop moves them to `databases`. */
+    struct nk_mpsc opened;
+    _Atomic size_t database_count;
+    struct nk_list databases;
+
+    /* The number of databases that have ever been added to `databases`. */
+    uint32_t adopted_count;
+
+    /* Databases whose membership in the work queues below must be reevaluated. */
+    struct nk_list changed;
+
+    /* The total size of all memtables, and the portion that is immutable. */
+    size_t memtable_bytes;
+    size_t immutable_bytes;
+
+    /* The cumulative size of all flushed memtables. */
+    uint64_t freed_bytes;
+
+    /* The number of bytes that running flushes have already written. Updated by workers. */
+    _Atomic uint64_t flushing_bytes;
+
+    /* Slows down writers when memtables approach the memory budget. */
+    struct lsm_throttle throttle;
+
+    /* FIFO queues of the databases that have a runnable flush, obsolete files to delete, a runnable
+     * ingestion, a runnable subcompaction, or a new compaction to start. */
+    struct nk_list flushes;
+    struct nk_list purges;
+    struct nk_list ingests;
+    struct nk_list subcompactions;
+    struct nk_list due;
+
+    /* The number of busy workers, at most options.max_background_jobs. */
+    size_t workers;
+
+    /* The number of workers that are assigned to flushes. */
+    size_t flushing;
+
+    /* Whether the most recently scheduled job was a flush. */
+    bool flushed_last;
+
+    /* The number of subcompactions that hold buffers, at most options.max_background_jobs. */
+    size_t subcompactions_open;
+
+    /* The total size of the current tables of all databases. */
+    uint64_t table_bytes;
+
+    /* See lsm_engine_set_space_short and lsm_engine_set_free_bytes. */
+    bool space_short;
+    uint64_t free_bytes;
+
+    /* The time at which the memtables were last checked for reclaimable space. */
+    uint64_t swept_us;
+    uint64_t sweep_count;
+
+    /* The most recent time passed in by the caller. */
+    uint64_t now_us;
+    struct lsm_rate rate;
+};
+
+/* An immutable memtable and the log position up to which it contains records. */
+struct lsm_immutable {
+    /* NULL if the position advanced without any writes. */
+    struct lsm_memtable *memtable;
+    struct lsm_position position;
+};
+
+struct lsm_db {
+    struct lsm_engine *engine;
+    void *user;
+    struct nk_mpsc_node opened_node;
+    struct nk_list databases_node;
+    struct nk_list changed_node;
+    struct nk_list flushes_node;
+    struct nk_list purges_node;
+    struct nk_list ingests_node;
+    struct nk_list subcompactions_node;
+    struct nk_list due_node;
+
+    struct lsm_version_set versions;
+
+    struct lsm_memtable *active;
+
+    /* The position of the last commit. */
+    struct lsm_position position;
+
+    /* The log index of the last record that was written. */
+    uint64_t index_written;
+
+    /* The memtables that are waiting to be flushed, oldest first. */
+    struct lsm_immutable *immutable;
+    size_t immutable_count;
+    size_t immutable_capacity;
+
+    /* The total size of the active and immutable memtables. */
+    size_t memtable_bytes;
+    struct lsm_superversion *superversion;
+    size_t snapshot_count;
+
+    /* Storage for one snapshot, which is in use while it has a superversion. It saves an allocation
+     * per shard when a scan takes snapshots of hundreds of shards on the event loop thread. */
+    struct lsm_snapshot spare_snapshot;
+
+    /* Set if the memtable must be switched at the next commit. */
+    bool flush_requested;
+
+    /* The running compactions. */
+    struct nk_list compactions;
+    size_t compaction_count;
+
+    /* See lsm_pick_input.stagger. */
+    uint32_t stagger;
+
+    /* The pending manual compaction, if any. */
+    struct lsm_pick_request request;
+
+    /* The score of the next compaction, or 0 if no compaction is needed. */
+    uint64_t due_score;
+
+    /* The estimated number of bytes that pending compactions must write. See lsm_debt_of. */
+    uint64_t debt_bytes;
+
+    /* This database's contribution to engine->table_bytes. */
+    uint64_t table_bytes;
+
+    /* Slows down writers when level 0 has too many tables. */
+    struct lsm_throttle throttle;
+
+    /* The cumulative number of tables that compactions have removed from level 0. */
+    uint64_t l0_compacted;
+
+    /* A moving average of the size of flushed tables, or 0 if it is unknown. */
+    uint64_t flush_bytes_mean;
+
+    /* Set after a background error or by lsm_pause_work. */
+    bool paused;
+
+    /* The number of workers that are assigned to this database. */
+    size_t workers;
+
+    struct lsm_job jobs[LSM_JOB_COUNT];
+    struct lsm_flush flush;
+
+    /* This database's contribution to engine->flushing_bytes. */
+    uint64_t flushing_bytes;
+
+    /* The state of the ingestion job, or NULL if no ingestion is in progress. */
+    struct lsm_ingest *ingest;
+};
+
+/* Notes that the pending work of the database may have changed, so that the next call to
+ * lsm_engine_pick reevaluates it. */
+static inline void lsm_db_changed(struct lsm_db *db)
+{
+    if (!nk_list_linked(&db->changed_node)) {
+        nk_list_append(&db->engine->changed, &db->changed_node);
+    }
+}
+
+/* ---- read.c ---- */
+
+/* Rebuilds db->superversion after the memtables or the current version have changed. */
+void lsm_db_refresh_superversion(struct lsm_db *db);
+void lsm_superversion_release(struct lsm_superversion **superversion);
+
+/* ---- write.c ---- */
+
+/* Makes the active memtable immutable at the position of the last commit, and creates a new one.
+ * Does nothing if the position has not advanced since the last switch. The database must not have
+ * uncommitted records. */
+void lsm_db_switch_memtable(struct lsm_db *db);
+
+/* Returns whether records have been written since the last commit. */
+bool lsm_db_has_uncommitted(const struct lsm_db *db);
+
+/* Discards all memtables and their records. */
+void lsm_db_drop_memtables(struct lsm_db *db);
+
+/* ---- compactions.c ---- */
+
+/* Recomputes the compaction score after the version or the set of running compactions has
+ * changed. */
+void lsm_db_update_score(struct lsm_db *db);
+
+/* Returns whether flushing now would allow a compaction to reclaim more than `freed_min` bytes. A
+ * flush can enable this by adding tombstones or by advancing the durable log time. */
+bool lsm_db_flush_frees_space(const struct lsm_db *db, uint64_t freed_min);
+
+/* Starts the next compaction, leaving its subcompactions waiting for workers. Returns false if no
+ * compaction is needed. */
+bool lsm_db_start_compaction(struct lsm_db *db);
+
+/* Returns the job of a runnable subcompaction, or NULL. Subcompactions that would merge records are
+ * considered only if `may_merge` is set. */
+struct lsm_job *lsm_db_runnable_subcompaction(struct lsm_db *db, bool may_merge);
+
+/* Handles the result of a subcompaction job after its worker has returned. */
+void lsm_db_subcompaction_returned(struct lsm_db *db, struct lsm_job *job, bool done);
+
+/* Cancels all compactions except those that are being installed. */
+void lsm_db_cancel_compactions(struct lsm_db *db);
+
+/* Frees all compactions when the database is closed. */
+void lsm_db_free_compactions(struct lsm_db *db);
+
+/* Completes an install on the event loop thread (see version_set.h). */
+void lsm_db_finish_install(struct lsm_db *db, const struct lsm_position *position,
+                           struct lsm_version **version);
+
+/* ---- engine.c ---- */
+
+/* Moves newly opened databases to engine->databases. */
+void lsm_engine_adopt_opened(struct lsm_engine *engine);
+
+/* Limits `budget_bytes` to the number of bytes that the rate limit allows a job to write at a time,
+ * and returns the result. Thread-safe. */
+size_t lsm_rate_slice(const struct lsm_engine *engine, size_t budget_bytes);

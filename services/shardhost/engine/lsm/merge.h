@@ -1,0 +1,74 @@
+#pragma once
+
+/* A merging iterator that combines sorted sources and yields the newest record of each key, in
+ * either direction. It does not allocate per record. Its functions block on disk I/O and must be
+ * called by one thread at a time. */
+
+#include "services/shardhost/engine/lsm/memtable.h"
+#include "services/shardhost/engine/lsm/table_reader.h"
+
+/* A sorted run: a memtable, a single level-0 table, or non-overlapping tables of a deeper level. */
+struct lsm_merge_source {
+    /* Used only if `tables` is NULL. */
+    struct lsm_memtable_cursor memtable;
+    struct lsm_table *const *tables;
+    size_t table_count;
+
+    /* The index of the table that `cursor` is in. */
+    size_t at;
+
+    /* NULL until the first seek. */
+    struct lsm_table_cursor *cursor;
+    struct lsm_readahead ahead;
+
+    /* The current key and its lsm_key_prefix. */
+    struct nk_bytes key;
+    uint64_t prefix;
+};
+
+struct lsm_merge {
+    /* The sources, newest first. NULL if the merge is not initialized. */
+    struct lsm_merge_source *sources;
+    size_t source_count;
+    size_t source_max;
+
+    /* A binary heap of the indexes of the sources that are not exhausted, with the next key on
+     * top. */
+    uint32_t *heap;
+    size_t heap_count;
+    bool forward;
+
+    /* The number of records consumed so far, including shadowed versions. */
+    uint64_t passed_count;
+};
+
+/* Initializes a merge for up to `source_max` sources. If `ahead_bytes` is positive, each source
+ * reads that many bytes at a time and bypasses the block cache. Otherwise blocks are read
+ * individually through the cache. */
+void lsm_merge_init(struct lsm_merge *merge, size_t source_max, size_t ahead_bytes);
+void lsm_merge_deinit(struct lsm_merge *merge);
+
+/* Adds a source. Sources must be added from newest to oldest before the first seek, and must
+ * outlive the merge. Memtable records with an index above `index_max` are ignored. */
+void lsm_merge_add_memtable(struct lsm_merge *merge, const struct lsm_memtable *memtable,
+                            uint64_t index_max);
+void lsm_merge_add_tables(struct lsm_merge *merge, struct lsm_table *const *tables, size_t count);
+
+/* Positions the merge and sets its direction. A forward seek finds the first key at or after `key`.
+ * A backward seek finds the last key before `key`, or equal to it if `inclusive` is set, and a NULL
+ * `key` selects the last key. Returns NK_NOT_FOUND if there is no such key, or NK_IO, NK_CORRUPT or
+ * NK_FORMAT_TOO_NEW. */
+NK_MUST_CHECK enum nk_err lsm_merge_seek(struct lsm_merge *merge, const struct nk_bytes *key,
+                                         bool inclusive, bool forward);
+
+/* Advances in the direction of the last seek, which must have succeeded. Returns the same errors as
+ * lsm_merge_seek. */
+NK_MUST_CHECK enum nk_err lsm_merge_next(struct lsm_merge *merge);
+
+/* Returns the current record, which is valid until the merge moves. */
+void lsm_merge_record(const struct lsm_merge *merge, struct nk_bytes *out_key,
+                      struct lsm_entry *out_entry, struct nk_bytes *out_value);
+
+/* Records an error at the location of the current record, which must come from a table, and returns
+ * `err`. */
+enum nk_err lsm_merge_fault(const struct lsm_merge *merge, enum nk_err err, const char *what);

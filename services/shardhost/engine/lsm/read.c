@@ -1,0 +1,158 @@
+/* Point lookups search the memtables from newest to oldest, then the level-0 tables from newest to
+ * oldest, and then one table in each deeper level. The first record found is the newest. */
+
+#include "services/shardhost/engine/lsm/db.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "services/shardhost/engine/lsm/filter.h"
+#include "services/shardhost/engine/lsm/table_reader.h"
+
+static enum nk_err get_from_superversion(const struct lsm_db *db,
+                                         const struct lsm_superversion *superversion,
+                                         struct nk_bytes key, uint64_t index_max,
+                                         struct lsm_lookup lookup, struct lsm_entry *out_entry,
+                                         struct nk_buf *out_value);
+static enum nk_err get_from_tables(const struct lsm_version *version, struct nk_bytes key,
+                                   struct lsm_lookup *lookup, struct lsm_entry *out_entry,
+                                   struct nk_buf *out_value);
+
+enum nk_err lsm_get(struct lsm_db *db, struct nk_bytes key, enum lsm_reach reach,
+                    struct lsm_entry *out_entry, struct nk_buf *out_value)
+{
+    struct lsm_lookup lookup = {.reach = reach};
+    return get_from_superversion(db, db->superversion, key, UINT64_MAX, lookup, out_entry,
+                                 out_value);
+}
+
+enum nk_err lsm_get_truncated(struct lsm_db *db, struct nk_bytes key, enum lsm_reach reach,
+                              size_t value_bytes_max, struct lsm_entry *out_entry,
+                              struct nk_buf *out_value)
+{
+    struct lsm_lookup lookup = {.reach = reach, .value_bytes_max = value_bytes_max};
+    return get_from_superversion(db, db->superversion, key, UINT64_MAX, lookup, out_entry,
+                                 out_value);
+}
+
+enum nk_err lsm_snapshot_get(struct lsm_snapshot *snapshot, struct nk_bytes key,
+                             enum lsm_reach reach, struct lsm_entry *out_entry,
+                             struct nk_buf *out_value)
+{
+    struct lsm_lookup lookup = {.reach = reach};
+    return get_from_superversion(snapshot->db, snapshot->superversion, key, snapshot->index_max,
+                                 lookup, out_entry, out_value);
+}
+
+static enum nk_err get_from_superversion(const struct lsm_db *db,
+                                         const struct lsm_superversion *superversion,
+                                         struct nk_bytes key, uint64_t index_max,
+                                         struct lsm_lookup lookup, struct lsm_entry *out_entry,
+                                         struct nk_buf *out_value)
+{
+    struct nk_bytes value;
+    for (size_t i = 0; i < superversion->memtable_count; i++) {
+        if (lsm_memtable_get(superversion->memtables[i], key, index_max, out_entry, &value)) {
+            lsm_lookup_copy_value(&lookup, value, out_value);
+            return NK_OK;
+        }
+    }
+    enum nk_err err = get_from_tables(superversion->version, key, &lookup, out_entry, out_value);
+    lsm_lookup_end(&lookup, err, db->engine->io.stats);
+    return err;
+}
+
+static enum nk_err get_from_tables(const struct lsm_version *version, struct nk_bytes key,
+                                   struct lsm_lookup *lookup, struct lsm_entry *out_entry,
+                                   struct nk_buf *out_value)
+{
+    uint64_t hash = lsm_filter_hash(key);
+    for (size_t i = 0; i < version->levels[0].count; i++) {
+        enum nk_err err =
+            lsm_table_get(version->levels[0].tables[i], key, hash, lookup, out_entry, out_value);
+        if (err != NK_NOT_FOUND) {
+            return err;
+        }
+    }
+    for (size_t i = 1; i < LSM_LEVEL_COUNT; i++) {
+        const struct lsm_level *level = &version->levels[i];
+        size_t at = level->count > 0 ? lsm_table_find(level->tables, level->count, key) : 0;
+        if (at < level->count) {
+            enum nk_err err =
+                lsm_table_get(level->tables[at], key, hash, lookup, out_entry, out_value);
+            if (err != NK_NOT_FOUND) {
+                return err;
+            }
+        }
+    }
+    return NK_NOT_FOUND;
+}
+
+/* ---- Snapshots ---- */
+
+struct lsm_snapshot *lsm_snapshot_acquire(struct lsm_db *db)
+{
+    struct lsm_snapshot *snapshot =
+        db->spare_snapshot.superversion == NULL ? &db->spare_snapshot : nk_alloc(sizeof *snapshot);
+    snapshot->db = db;
+    snapshot->superversion = db->superversion;
+    snapshot->superversion->references++;
+    snapshot->index_max = db->position.applied.index;
+    db->snapshot_count++;
+    return snapshot;
+}
+
+void lsm_snapshot_release(struct lsm_snapshot **snapshot)
+{
+    if (*snapshot == NULL) {
+        return;
+    }
+    NK_ASSERT((*snapshot)->db->snapshot_count > 0);
+    struct lsm_db *db = (*snapshot)->db;
+    db->snapshot_count--;
+    if ((*snapshot)->superversion != db->superversion) {
+        /* The snapshot may hold the last reference to an obsolete table. */
+        lsm_db_changed(db);
+    }
+    lsm_superversion_release(&(*snapshot)->superversion);
+    if (*snapshot != &db->spare_snapshot) {
+        nk_free(*snapshot);
+    }
+    *snapshot = NULL;
+}
+
+/* ---- Superversions ---- */
+
+void lsm_superversion_release(struct lsm_superversion **superversion)
+{
+    if (*superversion == NULL) {
+        return;
+    }
+    NK_ASSERT((*superversion)->references > 0);
+    (*superversion)->references--;
+    if ((*superversion)->references == 0) {
+        for (size_t i = 0; i < (*superversion)->memtable_count; i++) {
+            lsm_memtable_release(&(*superversion)->memtables[i]);
+        }
+        lsm_version_release(&(*superversion)->version);
+        nk_free(*superversion);
+    }
+    *superversion = NULL;
+}
+
+void lsm_db_refresh_superversion(struct lsm_db *db)
+{
+    size_t capacity = 1 + db->immutable_count;
+    struct lsm_superversion *superversion =
+        nk_alloc_zero(1, sizeof *superversion + capacity * sizeof(struct lsm_memtable *));
+    superversion->references = 1;
+    superversion->version = lsm_version_ref(db->versions.current);
+    superversion->memtables[superversion->memtable_count++] = lsm_memtable_ref(db->active);
+    for (size_t i = db->immutable_count; i-- > 0;) {
+        if (db->immutable[i].memtable != NULL) {
+            superversion->memtables[superversion->memtable_count++] =
+                lsm_memtable_ref(db->immutable[i].memtable);
+        }
+    }
+    lsm_superversion_release(&db->superversion);
+    db->superversion = superversion;
+}

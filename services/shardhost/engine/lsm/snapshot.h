@@ -1,0 +1,24 @@
+#pragma once
+
+/* A superversion holds the memtables and the version that a read searches. References are acquired
+ * and released on the event loop thread, but any thread may read. */
+
+#include "services/shardhost/engine/lsm/memtable.h"
+#include "services/shardhost/engine/lsm/version.h"
+
+struct lsm_superversion {
+    uint32_t references;
+    struct lsm_version *version;
+    size_t memtable_count;
+
+    /* The memtables from newest to oldest, starting with the one that was active. */
+    struct lsm_memtable *memtables[];
+};
+
+struct lsm_snapshot {
+    struct lsm_db *db;
+    struct lsm_superversion *superversion;
+
+    /* Memtable records with a higher index are invisible to the snapshot. */
+    uint64_t index_max;
+};

@@ -1,0 +1,456 @@
+#include "services/shardhost/engine/lsm/table.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "services/shardhost/engine/lsm/compress.h"
+#include "services/shardhost/engine/lsm/names.h"
+#include "services/shardhost/engine/lsm/table_format.h"
+
+/* A compressed block of typical size is read into a stack buffer to avoid an allocation. */
+#define READ_BYTES_ON_STACK 8192
+
+struct lsm_table {
+    _Atomic uint32_t references;
+    const struct lsm_io *io;
+    const char *directory;
+    struct lsm_fault_box *faults;
+    uint64_t cache_id;
+
+    /* The queue to which the table is added when its last reference is released, or NULL if the
+     * file must not be deleted. */
+    struct lsm_obsolete *obsolete;
+    struct nk_mpsc_node obsolete_node;
+    struct lsm_open_file *file;
+
+    /* References to the pinned blocks, or NULL. They are held for the lifetime of the table. */
+    _Atomic(struct lsm_cached *) pinned[LSM_PINNED_COUNT];
+
+    /* NULL until the footer is first read, and immutable afterward. */
+    _Atomic(struct lsm_footer *) footer;
+
+    /* The keys of the metadata point into `keys`. */
+    struct lsm_table_meta meta;
+    uint8_t keys[];
+};
+
+/* ---- Creation and destruction ---- */
+
+void lsm_table_new(const struct lsm_io *io, const char *directory, struct lsm_fault_box *faults,
+                   const struct lsm_table_meta *meta, struct lsm_table **out_table)
+{
+    size_t key_bytes = meta->smallest.size + meta->largest.size;
+    struct lsm_table *table = nk_alloc_zero(1, sizeof *table + key_bytes);
+    atomic_init(&table->references, 1);
+    atomic_init(&table->footer, NULL);
+    for (size_t i = 0; i < LSM_PINNED_COUNT; i++) {
+        atomic_init(&table->pinned[i], NULL);
+    }
+    table->file = lsm_open_file_new();
+    table->io = io;
+    table->directory = directory;
+    table->faults = faults;
+    table->cache_id = lsm_cache_new_id(io->cache);
+    table->meta = *meta;
+    memcpy(table->keys, meta->smallest.data, meta->smallest.size);
+    memcpy(table->keys + meta->smallest.size, meta->largest.data, meta->largest.size);
+    table->meta.smallest = nk_bytes_of(table->keys, meta->smallest.size);
+    table->meta.largest = nk_bytes_of(table->keys + meta->smallest.size, meta->largest.size);
+    nk_gauge_add(&io->stats->file_bytes, (int64_t)meta->size_bytes);
+    *out_table = table;
+}
+
+struct lsm_table *lsm_table_ref(struct lsm_table *table)
+{
+    atomic_fetch_add_explicit(&table->references, 1, memory_order_relaxed);
+    return table;
+}
+
+static void close_table(struct lsm_table *table)
+{
+    for (size_t i = 0; i < LSM_PINNED_COUNT; i++) {
+        struct lsm_cached *block = atomic_load_explicit(&table->pinned[i], memory_order_relaxed);
+        if (block != NULL) {
+            lsm_cache_unreserve(table->io->cache, block->size);
+            lsm_cached_release(&block);
+        }
+    }
+    lsm_files_remove(table->io->files, &table->file);
+    nk_gauge_add(&table->io->stats->file_bytes, -(int64_t)table->meta.size_bytes);
+    nk_free(atomic_load_explicit(&table->footer, memory_order_relaxed));
+}
+
+void lsm_table_release(struct lsm_table **table)
+{
+    struct lsm_table *t = *table;
+    if (t == NULL) {
+        return;
+    }
+    *table = NULL;
+    uint32_t before = atomic_fetch_sub_explicit(&t->references, 1, memory_order_acq_rel);
+    NK_ASSERT(before > 0);
+    if (before > 1) {
+        return;
+    }
+    if (t->obsolete != NULL) {
+        (void)nk_mpsc_push(&t->obsolete->tables, &t->obsolete_node);
+    } else {
+        close_table(t);
+        nk_free(t);
+    }
+}
+
+void lsm_table_discard(struct lsm_table *table, struct lsm_obsolete *obsolete)
+{
+    NK_ASSERT(table->obsolete == NULL);
+    table->obsolete = obsolete;
+}
+
+bool lsm_obsolete_any(struct lsm_obsolete *obsolete)
+{
+    return obsolete->taken != NULL || !nk_mpsc_empty(&obsolete->tables);
+}
+
+void lsm_obsolete_remove(struct lsm_obsolete *obsolete, size_t count_max, bool remove)
+{
+    for (size_t i = 0; i < count_max && lsm_obsolete_any(obsolete); i++) {
+        if (obsolete->taken == NULL) {
+            obsolete->taken = nk_mpsc_take_all(&obsolete->tables);
+        }
+        struct lsm_table *table = NK_CONTAINER_OF(obsolete->taken, struct lsm_table, obsolete_node);
+        obsolete->taken = obsolete->taken->next;
+        close_table(table);
+        if (remove) {
+            char path[NK_PATH_BYTES_MAX];
+            char name[LSM_FILE_NAME_BYTES_MAX];
+            lsm_table_name(table->meta.number, name);
+            lsm_path(table->directory, name, path);
+            (void)!nk_fs_remove(table->io->fs, path);
+        }
+        nk_free(table);
+    }
+}
+
+const struct lsm_table_meta *lsm_table_meta(const struct lsm_table *table)
+{
+    return &table->meta;
+}
+
+size_t lsm_table_find(struct lsm_table *const *tables, size_t count, struct nk_bytes key)
+{
+    size_t first = 0;
+    size_t limit = count;
+    while (first < limit) {
+        size_t middle = first + (limit - first) / 2;
+        if (nk_bytes_compare(tables[middle]->meta.largest, key) < 0) {
+            first = middle + 1;
+        } else {
+            limit = middle;
+        }
+    }
+    return first;
+}
+
+struct lsm_stats *lsm_table_stats(const struct lsm_table *table)
+{
+    return table->io->stats;
+}
+
+/* ---- Opening ---- */
+
+enum nk_err lsm_table_fault(struct lsm_table *table, enum nk_err err, uint64_t offset,
+                            const char *what)
+{
+    char name[LSM_FILE_NAME_BYTES_MAX];
+    lsm_table_name(table->meta.number, name);
+    return lsm_fault_set(table->faults, err, table->directory, name, offset, what);
+}
+
+/* Pins the table's file, opening it if necessary. If the file cache is contended, the file is also
+ * returned in *out_own, and end_reading closes it. */
+static enum nk_err begin_reading(struct lsm_table *table, struct nk_file **out_file,
+                                 struct nk_file **out_own)
+{
+    *out_own = NULL;
+    *out_file = lsm_open_file_pin(table->file);
+    if (*out_file != NULL) {
+        return NK_OK;
+    }
+    char path[NK_PATH_BYTES_MAX];
+    char name[LSM_FILE_NAME_BYTES_MAX];
+    lsm_table_name(table->meta.number, name);
+    lsm_path(table->directory, name, path);
+    enum nk_err err = nk_fs_open(table->io->fs, path, NK_FS_READ, out_own);
+    while (err == NK_BUSY && lsm_files_close_one(table->io->files)) {
+        err = nk_fs_open(table->io->fs, path, NK_FS_READ, out_own);
+    }
+    if (err == NK_NOT_FOUND) {
+        return lsm_table_fault(table, NK_CORRUPT, 0, "table is missing");
+    }
+    if (err != NK_OK) {
+        return lsm_fault_check(table->faults, err, table->directory, name, 0, "cannot open table");
+    }
+    *out_file = lsm_files_add(table->io->files, table->file, out_own);
+    if (*out_file == NULL) {
+        *out_file = *out_own;
+    }
+    return NK_OK;
+}
+
+static void end_reading(struct lsm_table *table, struct nk_file **own)
+{
+    if (*own != NULL) {
+        nk_fs_close(table->io->fs, own);
+    } else {
+        lsm_open_file_unpin(table->file);
+    }
+}
+
+/* Reads exactly `size` bytes at `offset`. A short read means that the file is corrupt. */
+static enum nk_err read_exactly(struct lsm_table *table, uint64_t offset, uint8_t *out, size_t size)
+{
+    size_t got = 0;
+    struct nk_file *file = NULL;
+    struct nk_file *own = NULL;
+    enum nk_err err = begin_reading(table, &file, &own);
+    if (err != NK_OK) {
+        return err;
+    }
+    err = nk_fs_pread(table->io->fs, file, offset, out, size, &got);
+    end_reading(table, &own);
+    if (err != NK_OK) {
+        return nk_err_is_shortage(err) ? err
+                                       : lsm_table_fault(table, NK_IO, offset, "cannot read table");
+    }
+    return got == size ? NK_OK : lsm_table_fault(table, NK_CORRUPT, offset, "table is truncated");
+}
+
+static enum nk_err read_footer(struct lsm_table *table, struct lsm_footer *footer)
+{
+    uint64_t size = table->meta.size_bytes;
+    if (size < LSM_FOOTER_BYTES) {
+        return lsm_table_fault(table, NK_CORRUPT, 0, "table is too short");
+    }
+    uint8_t bytes[LSM_FOOTER_BYTES];
+    uint64_t offset = size - LSM_FOOTER_BYTES;
+    enum nk_err err = read_exactly(table, offset, bytes, sizeof bytes);
+    if (err != NK_OK) {
+        return err;
+    }
+    err = lsm_footer_decode(bytes, size, footer);
+    if (err != NK_OK) {
+        return lsm_table_fault(table, err, offset, "bad footer");
+    }
+    return footer->digest == table->meta.digest
+               ? NK_OK
+               : lsm_table_fault(table, NK_CORRUPT, offset,
+                                 "table digest does not match the manifest");
+}
+
+/* Publishes the footer. If several threads read it concurrently, all of them use the first
+ * result. */
+static const struct lsm_footer *set_footer(struct lsm_table *table, const struct lsm_footer *footer)
+{
+    struct lsm_footer *copy = nk_alloc(sizeof *copy);
+    struct lsm_footer *present = NULL;
+    *copy = *footer;
+    if (atomic_compare_exchange_strong_explicit(&table->footer, &present, copy,
+                                                memory_order_acq_rel, memory_order_acquire)) {
+        return copy;
+    }
+    nk_free(copy);
+    return present;
+}
+
+enum nk_err lsm_table_footer(struct lsm_table *table, enum lsm_reach reach,
+                             const struct lsm_footer **out_footer)
+{
+    *out_footer = atomic_load_explicit(&table->footer, memory_order_acquire);
+    if (*out_footer != NULL) {
+        return NK_OK;
+    }
+    if (reach == LSM_MEMORY) {
+        return NK_WOULD_BLOCK;
+    }
+    struct lsm_footer footer;
+    enum nk_err err = read_footer(table, &footer);
+    if (err == NK_OK) {
+        *out_footer = set_footer(table, &footer);
+    }
+    return err;
+}
+
+/* ---- Blocks ---- */
+
+/* Verifies `stored`, which holds the block at `handle` and its trailer. */
+static enum nk_err check_block(struct lsm_table *table, struct lsm_handle handle,
+                               const uint8_t *stored, uint8_t *out_type, uint32_t *out_raw_size)
+{
+    return lsm_trailer_decode(stored, (size_t)handle.size, handle.offset, out_type, out_raw_size)
+               ? NK_OK
+               : lsm_table_fault(table, NK_CORRUPT, handle.offset, "bad checksum");
+}
+
+static enum nk_err decompress_block(struct lsm_table *table, struct lsm_handle handle,
+                                    const uint8_t *stored, uint8_t type, uint8_t *out,
+                                    size_t raw_size)
+{
+    struct nk_bytes bytes = nk_bytes_of(stored, (size_t)handle.size);
+    return lsm_decompress(type, bytes, out, raw_size) == NK_OK
+               ? NK_OK
+               : lsm_table_fault(table, NK_CORRUPT, handle.offset, "cannot decompress");
+}
+
+static enum nk_err read_block(struct lsm_table *table, struct lsm_handle handle,
+                              struct lsm_cached **out_block)
+{
+    uint8_t on_stack[READ_BYTES_ON_STACK];
+    size_t size = handle.size + LSM_TRAILER_BYTES;
+    uint8_t *stored = size <= sizeof on_stack ? on_stack : nk_alloc(size);
+    enum nk_err err = read_exactly(table, handle.offset, stored, size);
+    uint8_t type = 0;
+    uint32_t raw_size = 0;
+    if (err == NK_OK) {
+        nk_counter_add(&table->io->stats->read_blocks, 1);
+        err = check_block(table, handle, stored, &type, &raw_size);
+    }
+    if (err == NK_OK) {
+        *out_block = lsm_cached_new(raw_size);
+        err = decompress_block(table, handle, stored, type, (*out_block)->data, raw_size);
+    }
+    if (err != NK_OK) {
+        lsm_cached_release(out_block);
+    }
+    if (stored != on_stack) {
+        nk_free(stored);
+    }
+    return err;
+}
+
+enum nk_err lsm_table_block(struct lsm_table *table, struct lsm_handle handle,
+                            enum lsm_cache_class class, struct lsm_lookup *lookup,
+                            struct lsm_cached **out_block)
+{
+    struct lsm_cache *cache = table->io->cache;
+    struct lsm_cached *block = class == LSM_CACHE_TRANSIENT
+                                   ? lsm_cache_peek(cache, table->cache_id, handle.offset)
+                                   : lsm_cache_find(cache, table->cache_id, handle.offset);
+    if (block != NULL) {
+        lookup->hits++;
+        *out_block = block;
+        return NK_OK;
+    }
+    if (lookup->reach == LSM_MEMORY) {
+        return NK_WOULD_BLOCK;
+    }
+    enum nk_err err = read_block(table, handle, &block);
+    if (err == NK_OK) {
+        lookup->misses++;
+        if (!lookup->bypass_cache) {
+            lsm_cache_insert(cache, table->cache_id, handle.offset, class, &block);
+        }
+        *out_block = block;
+    }
+    return err;
+}
+
+/* Pins a block, taking over the caller's reference. Returns false if the cache has no capacity or
+ * the block is already pinned. */
+static bool try_pin_block(struct lsm_table *table, enum lsm_pinned_block which,
+                          struct lsm_cached *block)
+{
+    struct lsm_cached *expected = NULL;
+    if (!lsm_cache_reserve(table->io->cache, block->size)) {
+        return false;
+    }
+    if (atomic_compare_exchange_strong_explicit(&table->pinned[which], &expected, block,
+                                                memory_order_acq_rel, memory_order_relaxed)) {
+        return true;
+    }
+
+    /* Another thread pinned the block first. */
+    lsm_cache_unreserve(table->io->cache, block->size);
+    return false;
+}
+
+enum nk_err lsm_table_pinned_block(struct lsm_table *table, enum lsm_pinned_block which,
+                                   struct lsm_handle handle, struct lsm_lookup *lookup,
+                                   struct lsm_cached **out_block, struct lsm_cached **out_reference)
+{
+    *out_reference = NULL;
+    *out_block = atomic_load_explicit(&table->pinned[which], memory_order_acquire);
+    if (*out_block != NULL) {
+        lookup->hits++;
+        return NK_OK;
+    }
+    enum nk_err err =
+        lsm_table_block(table, handle, LSM_CACHE_HIGH_PRIORITY, lookup, out_reference);
+    if (err != NK_OK) {
+        return err;
+    }
+    *out_block = *out_reference;
+    if (!lookup->bypass_cache && try_pin_block(table, which, *out_reference)) {
+        *out_reference = NULL;
+        lsm_cache_erase(table->io->cache, table->cache_id, handle.offset);
+    }
+    return NK_OK;
+}
+
+enum nk_err lsm_table_read(struct lsm_table *table, uint64_t offset, uint8_t *out, size_t size)
+{
+    return read_exactly(table, offset, out, size);
+}
+
+enum nk_err lsm_table_unpack(struct lsm_table *table, struct lsm_handle handle,
+                             const uint8_t *stored, struct nk_buf *buffer, struct nk_bytes *out_raw)
+{
+    uint8_t type = 0;
+    uint32_t raw_size = 0;
+    enum nk_err err = check_block(table, handle, stored, &type, &raw_size);
+    if (err != NK_OK) {
+        return err;
+    }
+    if (type == LSM_COMPRESSION_NONE && raw_size == handle.size) {
+        *out_raw = nk_bytes_of(stored, raw_size);
+        return NK_OK;
+    }
+    nk_buf_clear(buffer);
+    err = decompress_block(table, handle, stored, type, nk_buf_extend(buffer, raw_size), raw_size);
+    *out_raw = nk_buf_bytes(buffer);
+    return err;
+}
+
+void lsm_table_adopt(struct lsm_table *table, struct nk_file **file,
+                     const struct lsm_footer *footer)
+{
+    (void)lsm_files_add(table->io->files, table->file, file);
+
+    /* Unpin the file, or close it if the file cache was contended. */
+    end_reading(table, file);
+    (void)set_footer(table, footer);
+}
+
+static struct lsm_cached *copy_block(struct nk_bytes raw)
+{
+    struct lsm_cached *block = lsm_cached_new(raw.size);
+    memcpy(block->data, raw.data, raw.size);
+    return block;
+}
+
+void lsm_table_warm(struct lsm_table *table, struct lsm_handle handle, struct nk_bytes raw)
+{
+    struct lsm_cached *block = copy_block(raw);
+    lsm_cache_insert(table->io->cache, table->cache_id, handle.offset, LSM_CACHE_HIGH_PRIORITY,
+                     &block);
+    lsm_cached_release(&block);
+}
+
+void lsm_table_warm_pinned(struct lsm_table *table, enum lsm_pinned_block which,
+                           struct lsm_handle handle, struct nk_bytes raw)
+{
+    struct lsm_cached *block = copy_block(raw);
+    if (!try_pin_block(table, which, block)) {
+        lsm_cache_insert(table->io->cache, table->cache_id, handle.offset, LSM_CACHE_HIGH_PRIORITY,
+                         &block);
+        lsm_cached_release(&block);
+    }
+}

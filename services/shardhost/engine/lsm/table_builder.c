@@ -1,0 +1,394 @@
+/* A table consists of the data blocks, the filter, the index blocks, the top-level index, the
+ * properties and the footer, in that order.
+ *
+ * The index blocks and the filter are buffered in memory until all data has been written. They are
+ * also inserted into the cache, because a new table is read almost immediately. */
+
+#include "services/shardhost/engine/lsm/table_builder.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/injected_bug.h"
+#include "services/shardhost/engine/lsm/block_builder.h"
+#include "services/shardhost/engine/lsm/compress.h"
+#include "services/shardhost/engine/lsm/filter.h"
+#include "services/shardhost/engine/lsm/names.h"
+#include "services/shardhost/engine/lsm/table_format.h"
+
+/* Output is buffered and written in units of about this size. */
+#define WRITE_BYTES          ((size_t)(512 * NK_KIB))
+#define META_BLOCK_BYTES_MAX (LSM_BLOCK_RAW_BYTES_MAX / 4)
+
+struct lsm_table_builder {
+    const struct lsm_io *io;
+    const char *directory;
+    struct lsm_fault_box *faults;
+    struct lsm_options options;
+    char path[NK_PATH_BYTES_MAX];
+    struct nk_file *file;
+
+    /* The number of bytes written to the file. `output` buffers the bytes that follow. */
+    uint64_t written;
+    struct nk_buf output;
+    struct lsm_block_builder data;
+    struct lsm_block_builder index;
+    struct lsm_block_builder top;
+
+    /* The 64-bit filter hashes of all keys. */
+    struct nk_buf hashes;
+
+    /* The concatenated, uncompressed index blocks, and a struct index_block for each of them. */
+    struct nk_buf index_blocks;
+    struct nk_buf index_entries;
+
+    /* An upper bound on the size of the top-level index. */
+    size_t top_bytes;
+    struct nk_buf separator;
+    struct nk_buf smallest;
+
+    /* The last finished data block. Its index entry is deferred until the next key is known. */
+    struct lsm_handle data_block;
+    struct lsm_table_meta meta;
+};
+
+/* The location of a finished index block in index_blocks. */
+struct index_block {
+    size_t start;
+    size_t size;
+
+    /* The location of the block's last key, which is also stored in index_blocks. */
+    size_t key_start;
+    size_t key_size;
+};
+
+static struct nk_bytes no_bytes(void)
+{
+    return nk_bytes_of(NULL, 0);
+}
+
+static enum nk_err check_write(struct lsm_table_builder *builder, enum nk_err err, const char *what)
+{
+    char name[LSM_FILE_NAME_BYTES_MAX];
+    lsm_table_name(builder->meta.number, name);
+    return lsm_fault_check(builder->faults, err, builder->directory, name, builder->written, what);
+}
+
+/* ---- Writing blocks ---- */
+
+static enum nk_err write_output(struct lsm_table_builder *builder)
+{
+    enum nk_err err = nk_fs_pwrite(builder->io->fs, builder->file, builder->written,
+                                   nk_buf_bytes(&builder->output));
+    if (err == NK_OK) {
+        builder->written += builder->output.size;
+        nk_gauge_add(&builder->io->stats->file_bytes, (int64_t)builder->output.size);
+        nk_buf_clear(&builder->output);
+    }
+    return check_write(builder, err, "cannot write table");
+}
+
+static enum nk_err put_block(struct lsm_table_builder *builder, struct nk_bytes raw,
+                             enum lsm_compression wanted, struct lsm_handle *out_handle)
+{
+    NK_ASSERT(raw.size <= LSM_BLOCK_RAW_BYTES_MAX);
+    size_t start = builder->output.size;
+    enum lsm_compression type = lsm_compress(wanted, raw, &builder->output);
+    size_t size = builder->output.size - start;
+    *out_handle = (struct lsm_handle){.offset = builder->written + start, .size = size};
+    uint8_t *trailer = nk_buf_extend(&builder->output, LSM_TRAILER_BYTES);
+    lsm_trailer_encode(nk_bytes_of(builder->output.data + start, size), out_handle->offset,
+                       (uint8_t)type, (uint32_t)raw.size, trailer);
+    builder->meta.digest = lsm_digest_extend(builder->meta.digest, trailer);
+    return builder->output.size >= WRITE_BYTES ? write_output(builder) : NK_OK;
+}
+
+static void finish_index_block(struct lsm_table_builder *builder)
+{
+    struct nk_buf *blocks = &builder->index_blocks;
+    struct index_block entry = {.start = blocks->size};
+    struct nk_bytes last = nk_buf_bytes(&builder->index.last_key);
+    struct nk_bytes raw = lsm_block_builder_finish(&builder->index);
+    nk_buf_append(blocks, raw);
+    entry.size = raw.size;
+    entry.key_start = blocks->size;
+    entry.key_size = last.size;
+    nk_buf_append(blocks, last);
+    builder->top_bytes += last.size + 2 * LSM_HANDLE_BYTES_MAX;
+    nk_buf_append(&builder->index_entries, nk_bytes_of(&entry, sizeof entry));
+}
+
+/* Adds the index entry for the last finished data block. `key` must be at or after the block's last
+ * key. */
+static void add_index_entry(struct lsm_table_builder *builder, struct nk_bytes key)
+{
+    uint8_t handle[LSM_HANDLE_BYTES_MAX];
+    size_t size = lsm_handle_encode(builder->data_block, handle);
+    lsm_block_builder_add(&builder->index, key, nk_bytes_of(handle, size), no_bytes());
+    builder->data_block.size = 0;
+    if (lsm_block_builder_size(&builder->index) >= LSM_BLOCK_BYTES) {
+        finish_index_block(builder);
+    }
+}
+
+static enum nk_err finish_data_block(struct lsm_table_builder *builder)
+{
+    struct nk_bytes raw = lsm_block_builder_finish(&builder->data);
+    return put_block(builder, raw, builder->options.compression, &builder->data_block);
+}
+
+/* ---- Records ---- */
+
+static void count_record(struct lsm_table_builder *builder, const struct lsm_entry *entry)
+{
+    struct lsm_table_meta *meta = &builder->meta;
+    uint64_t index = entry->sequence.index;
+    meta->index_min = meta->record_count == 0 ? index : nk_min_u64(meta->index_min, index);
+    meta->index_max = nk_max_u64(meta->index_max, index);
+    meta->record_count++;
+    meta->tombstone_count += entry->tombstone;
+    if (entry->expire_at_ms != 0 && !entry->tombstone) {
+        uint64_t expire = entry->expire_at_ms;
+        bool first = meta->expire_count == 0;
+        meta->expire_min_ms = first ? expire : nk_min_u64(meta->expire_min_ms, expire);
+        meta->expire_max_ms = nk_max_u64(meta->expire_max_ms, expire);
+        meta->expire_count++;
+    }
+}
+
+enum nk_err lsm_table_builder_add(struct lsm_table_builder *builder, struct nk_bytes key,
+                                  const struct lsm_entry *entry, struct nk_bytes value)
+{
+    NK_ASSERT(key.size > 0);
+    if (builder->data_block.size > 0) {
+        lsm_key_separator(nk_buf_bytes(&builder->data.last_key), key, &builder->separator);
+        add_index_entry(builder, nk_buf_bytes(&builder->separator));
+    }
+    if (builder->meta.record_count == 0) {
+        nk_buf_append(&builder->smallest, key);
+    }
+    uint8_t head[LSM_ENTRY_BYTES_MAX];
+    size_t head_size = lsm_entry_encode(entry, head);
+    lsm_block_builder_add(&builder->data, key, nk_bytes_of(head, head_size), value);
+    count_record(builder, entry);
+    if (builder->options.filter_bits_per_key > 0) {
+        uint64_t hash = lsm_filter_hash(key);
+        nk_buf_append(&builder->hashes, nk_bytes_of(&hash, sizeof hash));
+    }
+    return lsm_block_builder_size(&builder->data) >= LSM_BLOCK_BYTES ? finish_data_block(builder)
+                                                                     : NK_OK;
+}
+
+uint64_t lsm_table_builder_bytes(const struct lsm_table_builder *builder)
+{
+    return builder->written + builder->output.size + lsm_block_builder_size(&builder->data);
+}
+
+bool lsm_table_builder_full(const struct lsm_table_builder *builder)
+{
+    size_t key_count = builder->hashes.size / sizeof(uint64_t);
+    return key_count * builder->options.filter_bits_per_key / 8 >= META_BLOCK_BYTES_MAX ||
+           builder->top_bytes >= META_BLOCK_BYTES_MAX;
+}
+
+/* ---- Finishing the table ---- */
+
+/* The blocks to preload into the cache, so that the first reads of the table avoid disk I/O. */
+struct warm {
+    struct lsm_handle filter;
+    struct nk_buf filter_bytes;
+
+    /* The struct lsm_handle of each index block. */
+    struct nk_buf index_handles;
+    struct lsm_handle top;
+    struct nk_bytes top_bytes;
+    struct lsm_footer footer;
+};
+
+static enum nk_err put_filter(struct lsm_table_builder *builder, struct warm *warm)
+{
+    if (builder->hashes.size == 0) {
+        return NK_OK;
+    }
+    lsm_filter_build((const uint64_t *)(const void *)builder->hashes.data,
+                     builder->hashes.size / sizeof(uint64_t), builder->options.filter_bits_per_key,
+                     &warm->filter_bytes);
+    return put_block(builder, nk_buf_bytes(&warm->filter_bytes), LSM_COMPRESSION_NONE,
+                     &warm->filter);
+}
+
+static const struct index_block *index_block_at(const struct lsm_table_builder *builder, size_t i)
+{
+    return (const struct index_block *)(const void *)builder->index_entries.data + i;
+}
+
+static enum nk_err put_index(struct lsm_table_builder *builder, struct warm *warm)
+{
+    const uint8_t *blocks = builder->index_blocks.data;
+    size_t count = builder->index_entries.size / sizeof(struct index_block);
+    for (size_t i = 0; i < count; i++) {
+        const struct index_block *block = index_block_at(builder, i);
+        struct lsm_handle handle;
+        enum nk_err err = put_block(builder, nk_bytes_of(blocks + block->start, block->size),
+                                    builder->options.compression, &handle);
+        if (err != NK_OK) {
+            return err;
+        }
+        nk_buf_append(&warm->index_handles, nk_bytes_of(&handle, sizeof handle));
+        uint8_t bytes[LSM_HANDLE_BYTES_MAX];
+        size_t size = lsm_handle_encode(handle, bytes);
+        lsm_block_builder_add(&builder->top,
+                              nk_bytes_of(blocks + block->key_start, block->key_size),
+                              nk_bytes_of(bytes, size), no_bytes());
+    }
+    warm->top_bytes = lsm_block_builder_finish(&builder->top);
+    return put_block(builder, warm->top_bytes, builder->options.compression, &warm->top);
+}
+
+static enum nk_err put_properties_and_footer(struct lsm_table_builder *builder, struct warm *warm)
+{
+    struct nk_buf properties = {0};
+    struct lsm_footer footer = {.index = warm->top, .filter = warm->filter};
+    lsm_properties_encode(&builder->meta, &properties);
+    enum nk_err err =
+        put_block(builder, nk_buf_bytes(&properties), LSM_COMPRESSION_NONE, &footer.properties);
+    nk_buf_deinit(&properties);
+    if (err != NK_OK) {
+        return err;
+    }
+    footer.file_size = builder->written + builder->output.size + LSM_FOOTER_BYTES;
+    footer.start = footer.file_size - LSM_FOOTER_BYTES;
+    footer.version = LSM_TABLE_VERSION;
+    footer.digest = builder->meta.digest;
+    builder->meta.size_bytes = footer.file_size;
+    lsm_footer_encode(&footer, nk_buf_extend(&builder->output, LSM_FOOTER_BYTES));
+    warm->footer = footer;
+    return write_output(builder);
+}
+
+static void warm_table(struct lsm_table_builder *builder, const struct warm *warm,
+                       struct lsm_table *table)
+{
+    lsm_table_adopt(table, &builder->file, &warm->footer);
+    if (warm->filter.size > 0) {
+        lsm_table_warm_pinned(table, LSM_PINNED_FILTER, warm->filter,
+                              nk_buf_bytes(&warm->filter_bytes));
+    }
+    const struct lsm_handle *handles = (const void *)warm->index_handles.data;
+    for (size_t i = 0; i < warm->index_handles.size / sizeof *handles; i++) {
+        const struct index_block *block = index_block_at(builder, i);
+        lsm_table_warm(table, handles[i],
+                       nk_bytes_of(builder->index_blocks.data + block->start, block->size));
+    }
+    lsm_table_warm_pinned(table, LSM_PINNED_TOP, warm->top, warm->top_bytes);
+}
+
+static enum nk_err write_remaining_blocks(struct lsm_table_builder *builder, struct warm *warm)
+{
+    enum nk_err err = NK_OK;
+    if (builder->data.count > 0) {
+        err = finish_data_block(builder);
+    }
+    if (err == NK_OK) {
+        add_index_entry(builder, nk_buf_bytes(&builder->data.last_key));
+        if (builder->index.count > 0) {
+            finish_index_block(builder);
+        }
+        err = put_filter(builder, warm);
+    }
+    if (err == NK_OK) {
+        err = put_index(builder, warm);
+    }
+    if (err == NK_OK) {
+        err = put_properties_and_footer(builder, warm);
+    }
+    if (err == NK_OK && !NK_BUG_INJECTED(manifest_before_tables)) {
+        err = check_write(builder, nk_fs_sync(builder->io->fs, builder->file), "cannot sync table");
+    }
+    return err;
+}
+
+enum nk_err lsm_table_builder_finish(struct lsm_table_builder **builder,
+                                     struct lsm_table **out_table)
+{
+    struct lsm_table_builder *b = *builder;
+    NK_ASSERT(b->meta.record_count > 0);
+    b->meta.smallest = nk_buf_bytes(&b->smallest);
+    b->meta.largest = nk_buf_bytes(&b->data.last_key);
+    struct warm warm = {.filter = {0}};
+    enum nk_err err = write_remaining_blocks(b, &warm);
+    if (err == NK_OK) {
+        struct lsm_table *table = NULL;
+        lsm_table_new(b->io, b->directory, b->faults, &b->meta, &table);
+        warm_table(b, &warm, table);
+        lsm_table_builder_close(builder);
+        *out_table = table;
+    }
+    nk_buf_deinit(&warm.filter_bytes);
+    nk_buf_deinit(&warm.index_handles);
+    return err;
+}
+
+/* ---- Opening and closing ---- */
+
+enum nk_err lsm_table_builder_open(const struct lsm_io *io, const char *directory,
+                                   struct lsm_fault_box *faults, uint64_t number,
+                                   const struct lsm_options *options,
+                                   struct lsm_table_builder **out_builder)
+{
+    struct lsm_table_builder *builder = nk_alloc_zero(1, sizeof *builder);
+    builder->io = io;
+    builder->directory = directory;
+    builder->faults = faults;
+    builder->options = *options;
+    builder->meta.number = number;
+    char name[LSM_FILE_NAME_BYTES_MAX];
+    lsm_table_name(number, name);
+    lsm_path(directory, name, builder->path);
+    lsm_block_builder_init(&builder->data, LSM_RESTARTS_DATA);
+    builder->data.restart_bytes = LSM_RESTART_BYTES;
+    lsm_block_builder_init(&builder->index, LSM_RESTARTS_INDEX);
+    lsm_block_builder_init(&builder->top, LSM_RESTARTS_INDEX);
+    enum nk_err err = nk_fs_open(io->fs, builder->path, NK_FS_CREATE, &builder->file);
+    err = check_write(builder, err, "cannot create table");
+    if (err != NK_OK) {
+        lsm_table_builder_close(&builder);
+        return err;
+    }
+    *out_builder = builder;
+    return NK_OK;
+}
+
+void lsm_table_builder_close(struct lsm_table_builder **builder)
+{
+    struct lsm_table_builder *b = *builder;
+    if (b == NULL) {
+        return;
+    }
+
+    /* Subtract the builder's bytes from the gauge. If the file was finished, the table object
+     * accounts for its size from now on. */
+    nk_gauge_add(&b->io->stats->file_bytes, -(int64_t)b->written);
+    nk_fs_close(b->io->fs, &b->file);
+    nk_buf_deinit(&b->output);
+    lsm_block_builder_deinit(&b->data);
+    lsm_block_builder_deinit(&b->index);
+    lsm_block_builder_deinit(&b->top);
+    nk_buf_deinit(&b->hashes);
+    nk_buf_deinit(&b->index_blocks);
+    nk_buf_deinit(&b->index_entries);
+    nk_buf_deinit(&b->separator);
+    nk_buf_deinit(&b->smallest);
+    nk_free(b);
+    *builder = NULL;
+}
+
+void lsm_table_builder_abandon(struct lsm_table_builder **builder)
+{
+    if (*builder == NULL) {
+        return;
+    }
+    nk_fs_close((*builder)->io->fs, &(*builder)->file);
+    /* If this fails, the file is deleted as an orphan at the next open. */
+    (void)!nk_fs_remove((*builder)->io->fs, (*builder)->path);
+    lsm_table_builder_close(builder);
+}

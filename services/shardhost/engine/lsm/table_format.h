@@ -1,0 +1,57 @@
+#pragma once
+
+/* Encodes and decodes the block trailers, handles, properties and footer of a table file. FORMAT.md
+ * specifies the layout. */
+
+#include "common/base/codec.h"
+#include "services/shardhost/engine/lsm/table.h"
+
+#define LSM_TABLE_MAGIC         UINT64_C(0x31656C6261744B4E) /* "NKtable1" */
+#define LSM_TABLE_VERSION       UINT32_C(2)
+#define LSM_FOOTER_BYTES        ((size_t)76)
+#define LSM_TRAILER_BYTES       ((size_t)9)
+#define LSM_HANDLE_BYTES_MAX    (2 * NK_VARINT_BYTES_MAX)
+
+/* The target size of a data or index block. */
+#define LSM_BLOCK_BYTES         ((size_t)4096)
+
+/* The maximum uncompressed size of any block. */
+#define LSM_BLOCK_RAW_BYTES_MAX ((size_t)(64 * NK_MIB))
+#define LSM_RESTARTS_DATA       16
+#define LSM_RESTARTS_INDEX      4
+
+/* A data block also gets a restart point after this many bytes, which shortens the linear scan when
+ * records are large. */
+#define LSM_RESTART_BYTES       ((size_t)1024)
+
+/* Encodes the trailer of a block that is stored at `offset`. */
+void lsm_trailer_encode(struct nk_bytes stored, uint64_t offset, uint8_t type, uint32_t raw_size,
+                        uint8_t out[LSM_TRAILER_BYTES]);
+
+/* Extends a table's digest with the next block trailer. The digest starts at 0 and covers all
+ * trailers in file order. */
+uint32_t lsm_digest_extend(uint32_t digest, const uint8_t trailer[LSM_TRAILER_BYTES]);
+
+/* Verifies a block and decodes the trailer that follows it. Returns false if the block is corrupt
+ * or was written for a different offset. */
+bool lsm_trailer_decode(const uint8_t *stored, size_t stored_size, uint64_t offset,
+                        uint8_t *out_type, uint32_t *out_raw_size);
+
+size_t lsm_handle_encode(struct lsm_handle handle, uint8_t out[LSM_HANDLE_BYTES_MAX]);
+
+/* Decodes a handle. Returns false unless it is valid in a file whose footer starts at `limit`. */
+bool lsm_handle_decode(struct nk_bytes bytes, uint64_t limit, struct lsm_handle *out_handle);
+
+void lsm_footer_encode(const struct lsm_footer *footer, uint8_t out[LSM_FOOTER_BYTES]);
+
+/* Decodes the footer from the last bytes of a file. May return NK_CORRUPT or NK_FORMAT_TOO_NEW. */
+NK_MUST_CHECK enum nk_err lsm_footer_decode(const uint8_t in[LSM_FOOTER_BYTES], uint64_t file_size,
+                                            struct lsm_footer *out_footer);
+
+/* Encodes the properties block, which contains all metadata except the number, size and digest. */
+void lsm_properties_encode(const struct lsm_table_meta *meta, struct nk_buf *out);
+
+/* Decodes the properties block, leaving the number, size and digest in *out_meta unchanged. The
+ * keys point into `bytes`. Returns NK_CORRUPT if the block is malformed. */
+NK_MUST_CHECK enum nk_err lsm_properties_decode(struct nk_bytes bytes,
+                                                struct lsm_table_meta *out_meta);

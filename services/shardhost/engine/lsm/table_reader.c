@@ -1,0 +1,333 @@
+/* A record is reached through three levels of blocks. The top-level index points to an index block,
+ * which points to a data block (FORMAT.md). Lookups, iterators and compactions share this code, and
+ * differ only in where the blocks come from and whether they are cached. */
+
+#include "services/shardhost/engine/lsm/table_reader.h"
+
+#include "services/shardhost/engine/lsm/filter.h"
+#include "services/shardhost/engine/lsm/table_format.h"
+
+static enum nk_err check_filter(struct lsm_table *table, uint64_t hash, struct lsm_lookup *lookup);
+static enum nk_err descend_to_key(struct lsm_table_cursor *cursor, struct nk_bytes key);
+static enum nk_err descend_to_last(struct lsm_table_cursor *cursor);
+static enum nk_err next_block(struct lsm_table_cursor *cursor, bool forward);
+static enum nk_err decode_record(struct lsm_table_cursor *cursor);
+
+static enum nk_err report_corruption(struct lsm_table_cursor *cursor, const char *what)
+{
+    return lsm_table_fault(cursor->table, NK_CORRUPT, cursor->block_offset, what);
+}
+
+/* Reports corruption unless `err` is NK_OK. Used where a valid table always has an entry. */
+static enum nk_err must_exist(struct lsm_table_cursor *cursor, enum nk_err err)
+{
+    return err == NK_OK ? NK_OK : report_corruption(cursor, "bad block");
+}
+
+enum nk_err lsm_table_get(struct lsm_table *table, struct nk_bytes key, uint64_t hash,
+                          struct lsm_lookup *lookup, struct lsm_entry *out_entry,
+                          struct nk_buf *out_value)
+{
+    const struct lsm_table_meta *meta = lsm_table_meta(table);
+    if (nk_bytes_compare(key, meta->smallest) < 0 || nk_bytes_compare(key, meta->largest) > 0) {
+        return NK_NOT_FOUND;
+    }
+    enum nk_err err = check_filter(table, hash, lookup);
+    if (err != NK_OK) {
+        return err;
+    }
+    struct lsm_table_cursor cursor;
+    lsm_table_cursor_init(&cursor, table);
+    cursor.lookup = lookup;
+    err = descend_to_key(&cursor, key);
+    if (err == NK_OK) {
+        err = lsm_block_seek(&cursor.at_data, key);
+        if (err == NK_CORRUPT) {
+            err = report_corruption(&cursor, "bad block");
+        } else if (err == NK_OK && !nk_bytes_equal(lsm_block_key(&cursor.at_data), key)) {
+            err = NK_NOT_FOUND;
+        }
+    }
+    if (err == NK_OK) {
+        err = decode_record(&cursor);
+    }
+    if (err == NK_OK) {
+        *out_entry = cursor.entry;
+        lsm_lookup_copy_value(lookup, cursor.value, out_value);
+    }
+    lsm_table_cursor_deinit(&cursor);
+    return err;
+}
+
+/* ---- Cursors ---- */
+
+void lsm_table_cursor_init(struct lsm_table_cursor *cursor, struct lsm_table *table)
+{
+    cursor->table = table;
+    cursor->ahead = NULL;
+    cursor->lookup = NULL;
+    cursor->has_top = false;
+    cursor->top = NULL;
+    cursor->index = NULL;
+    cursor->data = NULL;
+    cursor->block_offset = 0;
+}
+
+void lsm_table_cursor_deinit(struct lsm_table_cursor *cursor)
+{
+    lsm_cached_release(&cursor->top);
+    lsm_cached_release(&cursor->index);
+    lsm_cached_release(&cursor->data);
+}
+
+/* Completes a movement within the current data block that returned `err`. If the block is
+ * exhausted, continues with the adjacent block. */
+static enum nk_err finish_move(struct lsm_table_cursor *cursor, enum nk_err err, bool forward)
+{
+    err = err == NK_NOT_FOUND ? next_block(cursor, forward) : must_exist(cursor, err);
+    return err == NK_OK ? decode_record(cursor) : err;
+}
+
+enum nk_err lsm_table_cursor_seek(struct lsm_table_cursor *cursor, struct nk_bytes key)
+{
+    enum nk_err err = descend_to_key(cursor, key);
+    return err == NK_OK ? finish_move(cursor, lsm_block_seek(&cursor->at_data, key), true) : err;
+}
+
+enum nk_err lsm_table_cursor_seek_back(struct lsm_table_cursor *cursor, const struct nk_bytes *key,
+                                       bool inclusive)
+{
+    enum nk_err err = key == NULL ? NK_NOT_FOUND : descend_to_key(cursor, *key);
+
+    /* All keys of the table are before `key`. */
+    if (err == NK_NOT_FOUND) {
+        err = descend_to_last(cursor);
+        return err == NK_OK ? decode_record(cursor) : err;
+    }
+    return err == NK_OK
+               ? finish_move(cursor, lsm_block_seek_back(&cursor->at_data, *key, inclusive), false)
+               : err;
+}
+
+enum nk_err lsm_table_cursor_next(struct lsm_table_cursor *cursor)
+{
+    return finish_move(cursor, lsm_block_next(&cursor->at_data), true);
+}
+
+enum nk_err lsm_table_cursor_prev(struct lsm_table_cursor *cursor)
+{
+    return finish_move(cursor, lsm_block_prev(&cursor->at_data), false);
+}
+
+static enum nk_err decode_record(struct lsm_table_cursor *cursor)
+{
+    if (lsm_entry_decode(cursor->at_data.value, &cursor->entry, &cursor->value) != NK_OK) {
+        return report_corruption(cursor, "bad record");
+    }
+    return NK_OK;
+}
+
+/* ---- Loading blocks ---- */
+
+/* Returns NK_NOT_FOUND if the table's filter rules out the key. */
+static enum nk_err check_filter(struct lsm_table *table, uint64_t hash, struct lsm_lookup *lookup)
+{
+    const struct lsm_footer *footer = NULL;
+    enum nk_err err = lsm_table_footer(table, lookup->reach, &footer);
+    if (err != NK_OK || footer->filter.size == 0) {
+        return err;
+    }
+    struct lsm_cached *filter = NULL;
+    struct lsm_cached *reference = NULL;
+    err = lsm_table_pinned_block(table, LSM_PINNED_FILTER, footer->filter, lookup, &filter,
+                                 &reference);
+    if (err == NK_OK && !lsm_filter_may_contain(lsm_cached_bytes(filter), hash)) {
+        err = NK_NOT_FOUND;
+    }
+    lsm_cached_release(&reference);
+    return err;
+}
+
+static enum nk_err load_top_index(struct lsm_table_cursor *cursor)
+{
+    if (cursor->has_top) {
+        return NK_OK;
+    }
+    const struct lsm_footer *footer = NULL;
+    struct lsm_cached *block = NULL;
+    struct lsm_lookup local = {.reach = LSM_DISK, .bypass_cache = cursor->ahead != NULL};
+    struct lsm_lookup *lookup = cursor->lookup != NULL ? cursor->lookup : &local;
+    enum nk_err err = lsm_table_footer(cursor->table, lookup->reach, &footer);
+    if (err == NK_OK) {
+        cursor->block_offset = footer->index.offset;
+        err = lsm_table_pinned_block(cursor->table, LSM_PINNED_TOP, footer->index, lookup, &block,
+                                     &cursor->top);
+    }
+    lsm_lookup_end(&local, err, lsm_table_stats(cursor->table));
+    if (err == NK_OK) {
+        err = must_exist(cursor, lsm_block_open(&cursor->at_top, lsm_cached_bytes(block)));
+    }
+    cursor->has_top = err == NK_OK;
+    return err;
+}
+
+static enum nk_err decode_handle(struct lsm_table_cursor *cursor, struct nk_bytes bytes,
+                                 struct lsm_handle *out_handle)
+{
+    uint64_t limit = lsm_table_meta(cursor->table)->size_bytes - LSM_FOOTER_BYTES;
+    if (!lsm_handle_decode(bytes, limit, out_handle)) {
+        return report_corruption(cursor, "bad handle");
+    }
+    cursor->block_offset = out_handle->offset;
+    return NK_OK;
+}
+
+/* Loads the block that an index entry points to, using the block cache. */
+static enum nk_err load_block(struct lsm_table_cursor *cursor, struct nk_bytes handle_bytes,
+                              enum lsm_cache_class class, struct lsm_cached **block,
+                              struct lsm_block_cursor *at)
+{
+    struct lsm_handle handle;
+    struct lsm_lookup local = {.reach = LSM_DISK, .bypass_cache = cursor->ahead != NULL};
+    struct lsm_lookup *lookup = cursor->lookup != NULL ? cursor->lookup : &local;
+    enum nk_err err = decode_handle(cursor, handle_bytes, &handle);
+    lsm_cached_release(block);
+    if (err == NK_OK) {
+        err = lsm_table_block(cursor->table, handle, class, lookup, block);
+        lsm_lookup_end(&local, err, lsm_table_stats(cursor->table));
+    }
+    return err == NK_OK ? must_exist(cursor, lsm_block_open(at, lsm_cached_bytes(*block))) : err;
+}
+
+static enum nk_err load_index_block(struct lsm_table_cursor *cursor)
+{
+    return load_block(cursor, cursor->at_top.value, LSM_CACHE_HIGH_PRIORITY, &cursor->index,
+                      &cursor->at_index);
+}
+
+/* Returns the stored bytes of the block at `handle`. If they are not already buffered, refills the
+ * readahead buffer starting at that block. */
+static enum nk_err read_ahead(struct lsm_table_cursor *cursor, struct lsm_handle handle,
+                              const uint8_t **out_stored)
+{
+    struct lsm_readahead *ahead = cursor->ahead;
+    size_t needed = (size_t)handle.size + LSM_TRAILER_BYTES;
+    if (handle.offset < ahead->offset ||
+        handle.offset + needed > ahead->offset + ahead->stored.size) {
+        const struct lsm_footer *footer = NULL;
+        enum nk_err err = lsm_table_footer(cursor->table, LSM_DISK, &footer);
+        if (err != NK_OK) {
+            return err;
+        }
+        uint64_t data_end = footer->filter.size > 0 ? footer->filter.offset : footer->index.offset;
+        uint64_t end = nk_max_u64(handle.offset + needed, data_end);
+        size_t size =
+            (size_t)nk_min_u64(end - handle.offset, nk_max_size(ahead->size_bytes, needed));
+        nk_buf_clear(&ahead->stored);
+        err =
+            lsm_table_read(cursor->table, handle.offset, nk_buf_extend(&ahead->stored, size), size);
+        if (err != NK_OK) {
+            nk_buf_clear(&ahead->stored);
+            return err;
+        }
+        ahead->offset = handle.offset;
+    }
+    *out_stored = ahead->stored.data + (handle.offset - ahead->offset);
+    return NK_OK;
+}
+
+static enum nk_err load_data_block(struct lsm_table_cursor *cursor)
+{
+    if (cursor->ahead == NULL) {
+        /* Only point lookups have a `lookup`. */
+        enum lsm_cache_class class =
+            cursor->lookup != NULL ? LSM_CACHE_LOW_PRIORITY : LSM_CACHE_TRANSIENT;
+        return load_block(cursor, cursor->at_index.value, class, &cursor->data, &cursor->at_data);
+    }
+    struct lsm_handle handle;
+    const uint8_t *stored = NULL;
+    struct nk_bytes raw;
+    enum nk_err err = decode_handle(cursor, cursor->at_index.value, &handle);
+    if (err == NK_OK) {
+        err = read_ahead(cursor, handle, &stored);
+    }
+    if (err == NK_OK) {
+        err = lsm_table_unpack(cursor->table, handle, stored, &cursor->ahead->raw, &raw);
+    }
+    return err == NK_OK ? must_exist(cursor, lsm_block_open(&cursor->at_data, raw)) : err;
+}
+
+void lsm_readahead_deinit(struct lsm_readahead *ahead)
+{
+    nk_buf_deinit(&ahead->stored);
+    nk_buf_deinit(&ahead->raw);
+}
+
+/* ---- Index traversal ---- */
+
+/* Loads the data block that the index selects for `key`. It contains either the first key at or
+ * after `key` or the keys just before it. Returns NK_NOT_FOUND if all keys are before `key`. */
+static enum nk_err descend_to_key(struct lsm_table_cursor *cursor, struct nk_bytes key)
+{
+    enum nk_err err = load_top_index(cursor);
+    if (err == NK_OK) {
+        err = lsm_block_seek(&cursor->at_top, key);
+        if (err == NK_NOT_FOUND) {
+            return err;
+        }
+        err = must_exist(cursor, err);
+    }
+    if (err == NK_OK) {
+        err = load_index_block(cursor);
+    }
+    if (err == NK_OK) {
+        err = must_exist(cursor, lsm_block_seek(&cursor->at_index, key));
+    }
+    return err == NK_OK ? load_data_block(cursor) : err;
+}
+
+/* Moves to the last entry of the last data block. */
+static enum nk_err descend_to_last(struct lsm_table_cursor *cursor)
+{
+    enum nk_err err = load_top_index(cursor);
+    if (err == NK_OK) {
+        err = must_exist(cursor, lsm_block_last(&cursor->at_top));
+    }
+    if (err == NK_OK) {
+        err = load_index_block(cursor);
+    }
+    if (err == NK_OK) {
+        err = must_exist(cursor, lsm_block_last(&cursor->at_index));
+    }
+    if (err == NK_OK) {
+        err = load_data_block(cursor);
+    }
+    return err == NK_OK ? must_exist(cursor, lsm_block_last(&cursor->at_data)) : err;
+}
+
+/* Moves to the first entry of the next data block, or to the last entry of the previous one. */
+static enum nk_err next_block(struct lsm_table_cursor *cursor, bool forward)
+{
+    enum nk_err (*step)(struct lsm_block_cursor *) = forward ? lsm_block_next : lsm_block_prev;
+    enum nk_err (*enter_at)(struct lsm_block_cursor *) = forward ? lsm_block_next : lsm_block_last;
+    enum nk_err err = step(&cursor->at_index);
+    if (err == NK_NOT_FOUND) {
+        err = step(&cursor->at_top);
+        if (err == NK_NOT_FOUND) {
+            return err;
+        }
+        err = must_exist(cursor, err);
+        if (err == NK_OK) {
+            err = load_index_block(cursor);
+        }
+        if (err != NK_OK) {
+            return err;
+        }
+        err = enter_at(&cursor->at_index);
+    }
+    err = must_exist(cursor, err);
+    if (err == NK_OK) {
+        err = load_data_block(cursor);
+    }
+    return err == NK_OK ? must_exist(cursor, enter_at(&cursor->at_data)) : err;
+}

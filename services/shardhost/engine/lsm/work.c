@@ -1,0 +1,191 @@
+/* Runs the background jobs of a database. A worker claims a job and runs one slice of it, and the
+ * event loop applies the result after the worker returns. */
+
+#include "services/shardhost/engine/lsm/db.h"
+
+#include "common/base/assert.h"
+
+/* The maximum number of obsolete tables that one slice deletes. */
+#define PURGED_MAX 8
+
+/* The number of cached files to close after NK_BUSY. This equals the number of file descriptors
+ * that a job needs. */
+#define CLOSED_MAX 4
+
+/* ---- Any thread ---- */
+
+/* Reports the progress of the flush to the engine. Progress decreases after a failure, which
+ * unsigned wraparound handles correctly. */
+static void report_flush(struct lsm_db *db)
+{
+    uint64_t written = db->flush.written_bytes;
+    atomic_fetch_add_explicit(&db->engine->flushing_bytes, written - db->flushing_bytes,
+                              memory_order_relaxed);
+    db->flushing_bytes = written;
+}
+
+enum nk_err lsm_work(struct lsm_db *db, size_t budget_bytes, bool *out_more)
+{
+    struct lsm_job *job = lsm_job_claim(db->jobs);
+    bool done = false;
+    enum nk_err err = NK_OK;
+    *out_more = false;
+    if (job == NULL) {
+        return NK_OK;
+    }
+    switch ((size_t)(job - db->jobs)) {
+    case LSM_JOB_FLUSH:
+        err = lsm_flush_step(&db->flush, &db->versions, &db->engine->options, budget_bytes, &done);
+        report_flush(db);
+        break;
+    case LSM_JOB_PURGE:
+        lsm_obsolete_remove(&db->versions.obsolete, PURGED_MAX, true);
+        done = !lsm_obsolete_any(&db->versions.obsolete);
+        break;
+    case LSM_JOB_INGEST:
+        /* Abandon any unfinished flush, because the ingestion discards its memtable. */
+        lsm_table_builder_abandon(&db->flush.builder);
+        err = lsm_ingest_step(db->ingest, &db->versions, &done);
+        break;
+    default:
+        err = lsm_subcompaction_step(job->sub, lsm_rate_slice(db->engine, budget_bytes), &done);
+        break;
+    }
+    for (size_t i = 0; err == NK_BUSY && i < CLOSED_MAX; i++) {
+        (void)lsm_files_close_one(&db->engine->files);
+    }
+    *out_more = err == NK_OK && !done;
+    lsm_job_release(job, done || err != NK_OK, err);
+    return err;
+}
+
+/* ---- Event loop thread ---- */
+
+static void finish_flush(struct lsm_db *db);
+static void end_ingest(struct lsm_db *db, enum nk_err err);
+
+void lsm_work_ended(struct lsm_db *db, uint64_t now_us)
+{
+    struct lsm_engine *engine = db->engine;
+    NK_ASSERT(db->workers > 0);
+    NK_ASSERT(now_us >= engine->now_us);
+    engine->now_us = now_us;
+    db->workers--;
+    engine->workers--;
+    bool done = false;
+    struct lsm_job *job = lsm_job_collect(db->jobs, &done);
+    if (done && job->err != NK_OK) {
+        lsm_pause_work(db);
+    }
+    if (job >= &db->jobs[LSM_JOB_SUBCOMPACTIONS]) {
+        lsm_db_subcompaction_returned(db, job, done);
+    } else {
+        lsm_job_clear(job);
+        engine->flushing -= job == &db->jobs[LSM_JOB_FLUSH];
+        if (job == &db->jobs[LSM_JOB_FLUSH] && done && job->err == NK_OK) {
+            finish_flush(db);
+        } else if (job == &db->jobs[LSM_JOB_INGEST] && done) {
+            end_ingest(db, job->err);
+        }
+    }
+    lsm_db_changed(db);
+}
+
+void lsm_pause_work(struct lsm_db *db)
+{
+    db->paused = true;
+    lsm_db_cancel_compactions(db);
+    lsm_db_changed(db);
+}
+
+void lsm_resume_work(struct lsm_db *db)
+{
+    db->paused = false;
+    lsm_db_changed(db);
+}
+
+/* ---- Flushes ---- */
+
+/* Releases the oldest immutable memtable after it has been flushed, and installs the new
+ * version. */
+static void finish_flush(struct lsm_db *db)
+{
+    struct lsm_immutable *oldest = &db->immutable[0];
+    if (oldest->memtable != NULL) {
+        size_t bytes = lsm_memtable_bytes(oldest->memtable);
+        db->memtable_bytes -= bytes;
+        db->engine->memtable_bytes -= bytes;
+        db->engine->immutable_bytes -= bytes;
+        db->engine->freed_bytes += bytes;
+    }
+    db->flush.written_bytes = 0;
+    report_flush(db);
+    db->flush.memtable = NULL;
+    lsm_memtable_release(&oldest->memtable);
+    struct lsm_position position = oldest->position;
+    db->immutable_count--;
+    memmove(db->immutable, db->immutable + 1, db->immutable_count * sizeof *db->immutable);
+    const struct lsm_level *l0 = &db->flush.result->levels[0];
+    if (l0->count > db->versions.current->levels[0].count) {
+        uint64_t bytes = lsm_table_meta(l0->tables[0])->size_bytes;
+        db->flush_bytes_mean =
+            db->flush_bytes_mean == 0 ? bytes : (3 * db->flush_bytes_mean + bytes) / 4;
+    }
+    lsm_db_finish_install(db, &position, &db->flush.result);
+    lsm_db_update_score(db);
+}
+
+/* ---- Ingestion ---- */
+
+void lsm_ingest(struct lsm_db *db, const char *directory)
+{
+    NK_ASSERT(db->ingest == NULL);
+    NK_ASSERT(!lsm_db_has_uncommitted(db));
+    lsm_ingest_new(directory, &db->ingest);
+    lsm_db_cancel_compactions(db);
+    lsm_db_changed(db);
+}
+
+bool lsm_ingesting(const struct lsm_db *db)
+{
+    return db->ingest != NULL;
+}
+
+/* Discards all previous contents of the database and installs the ingested version. */
+static void finish_ingest(struct lsm_db *db)
+{
+    struct lsm_version_set *versions = &db->versions;
+    struct lsm_position position = db->ingest->position;
+    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        for (size_t t = 0; t < versions->current->levels[i].count; t++) {
+            lsm_table_discard(versions->current->levels[i].tables[t], &versions->obsolete);
+        }
+    }
+
+    /* A flush may have written a table that was never installed. */
+    if (db->flush.table != NULL) {
+        lsm_table_discard(db->flush.table, &versions->obsolete);
+        lsm_table_release(&db->flush.table);
+    }
+    db->flush.memtable = NULL;
+    db->flush.written_bytes = 0;
+    report_flush(db);
+    lsm_db_drop_memtables(db);
+    db->position = position;
+    db->index_written = position.applied.index;
+    db->flush_bytes_mean = 0;
+    lsm_db_finish_install(db, &position, &db->ingest->result);
+    lsm_ingest_free(&db->ingest);
+    lsm_db_update_score(db);
+}
+
+static void end_ingest(struct lsm_db *db, enum nk_err err)
+{
+    if (err == NK_OK) {
+        finish_ingest(db);
+    } else if (!db->ingest->linked) {
+        /* The database is unchanged, so cancel the ingestion. */
+        lsm_ingest_discard(db->ingest, &db->versions);
+        lsm_ingest_free(&db->ingest);
+    }
+}

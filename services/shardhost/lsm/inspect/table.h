@@ -1,9 +1,0 @@
-#pragma once
-
-/* Table inspection functions that are shared with database.c. */
-
-#include "services/shardhost/lsm/inspect/report.h"
-#include "services/shardhost/lsm/table.h"
-
-/* Reports the contents of a table file. May return NK_FORMAT_TOO_NEW. */
-NK_MUST_CHECK enum nk_err inspect_table_bytes(struct report *report, struct nk_bytes file);

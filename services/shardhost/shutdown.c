@@ -1,0 +1,126 @@
+#include "services/shardhost/shutdown.h"
+
+#include "common/base/alloc.h"
+#include "services/shardhost/api/peer_messages.h"
+#include "services/shardhost/membership/fencing.h"
+#include "services/shardhost/replica/clock_anchors.h"
+
+/* How long a graceful shutdown waits for the disk. */
+#define SHUTDOWN_TIMEOUT_US (3 * NK_US_PER_SEC)
+
+/* How long a graceful shutdown keeps redirecting gateways to the new leaders. */
+#define REDIRECT_PERIOD_US  (100 * NK_US_PER_MS)
+
+struct shutdown {
+    uint64_t started_us;
+
+    /* The last time during the shutdown at which the host led a shard or had a pending request. */
+    uint64_t busy_us;
+
+    /* Whether SHUTDOWN_TIMEOUT_US has passed. The shutdown then waits only for the log. */
+    bool timed_out;
+
+    enum nk_err fault;
+};
+
+/* Enforces the shutdown timeout. Log records that have not been written by then are a fatal error,
+ * whereas unfinished reads and flushes can be abandoned without losing data. */
+uint64_t shutdown_tick(struct host *host)
+{
+    uint64_t now_us = host->tick_us;
+    if (!host->stopping) {
+        return UINT64_MAX;
+    }
+    if (!host->shutdown->timed_out) {
+        clock_anchors_save(host);
+    }
+    if (!peer_messages_shutdown_complete(host) || host->pending.count > 0) {
+        host->shutdown->busy_us = now_us;
+    }
+    if (host->shutdown->timed_out || now_us < host->shutdown->started_us + SHUTDOWN_TIMEOUT_US) {
+        return UINT64_MAX;
+    }
+    host->shutdown->timed_out = true;
+    if (!group_commit_idle(host->group_commit)) {
+        host->shutdown->fault = group_commit_delay_cause(host->group_commit);
+    } else if (host->jobs.running > 0) {
+        const char *call;
+        uint64_t since_us = disk_stall_oldest_us(host->disk.stall, &call);
+        uint64_t running_us = since_us != 0 && since_us < now_us ? now_us - since_us : 0;
+        nk_log_warn(&host->env->log, "shardhost",
+                    "shutdown timed out waiting for reads, flushes and compactions",
+                    NK_LOG_NUMBER("jobs", host->jobs.running), NK_LOG_TEXT("call", call),
+                    NK_LOG_NUMBER("running_ms", running_us / NK_US_PER_MS));
+    }
+    return UINT64_MAX;
+}
+
+/* Returns whether the graceful shutdown is complete. The host keeps responding briefly after it has
+ * transferred leadership, because gateways continue to send it requests until they learn of the new
+ * leaders. Without a response, the outcome of such a write would be unknown. */
+bool shutdown_is_complete(const struct host *host)
+{
+    uint64_t now_us = host_now_us(host);
+
+    /* A leadership transfer takes one round trip to bring the successor's log up to date, and two
+     * more to elect the successor. */
+    uint64_t timeout_us = (host->config->raft.election_timeout_max_ms +
+                           3 * peers_measure_network(host->peers).round_trip_ms) *
+                          NK_US_PER_MS;
+    uint64_t redirect_us = peer_messages_has_remote_replicas(host) ? REDIRECT_PERIOD_US : 0;
+    bool transferred =
+        now_us - host->shutdown->started_us >= timeout_us ||
+        (peer_messages_shutdown_complete(host) && now_us - host->shutdown->busy_us >= redirect_us);
+    return transferred && group_commit_idle(host->group_commit) &&
+           (host->jobs.running == 0 || host->shutdown->timed_out);
+}
+
+void shutdown_open(struct host *host)
+{
+    host->shutdown = nk_alloc_zero(1, sizeof *host->shutdown);
+}
+
+void shutdown_close(struct host *host)
+{
+    nk_free(host->shutdown);
+    host->shutdown = NULL;
+}
+
+void shutdown_start(struct host *host)
+{
+    host->stopping = true;
+    host->shutdown->started_us = host_now_us(host);
+    host->shutdown->busy_us = host->shutdown->started_us;
+    fencing_stop(host);
+    peer_messages_begin_shutdown(host);
+}
+
+uint64_t shutdown_next_us(const struct host *host)
+{
+    const struct shutdown *shutdown = host->shutdown;
+    if (!host->stopping) {
+        return UINT64_MAX;
+    }
+    if (host_now_us(host) < shutdown->busy_us + REDIRECT_PERIOD_US) {
+        return shutdown->busy_us + REDIRECT_PERIOD_US;
+    }
+    return shutdown->timed_out ? UINT64_MAX : shutdown->started_us + SHUTDOWN_TIMEOUT_US;
+}
+
+enum nk_err shutdown_fault(const struct host *host)
+{
+    return host->shutdown->fault;
+}
+
+void shutdown_explain_fault(const struct host *host, struct nk_text *reason)
+{
+    enum nk_err fault = host->shutdown->fault;
+    const char *cause = fault == NK_NO_SPACE ? "the disk is full"
+                        : fault == NK_BUSY
+                            ? "the process is out of file descriptors or kernel memory"
+                            : "the disk is not responding";
+    nk_text_printf(reason,
+                   "failed to write the Raft log within %u s of starting the shutdown: %s; "
+                   "unacknowledged writes may be lost",
+                   (unsigned)(SHUTDOWN_TIMEOUT_US / NK_US_PER_SEC), cause);
+}

@@ -1,0 +1,1 @@
+nk_unit_test(registry SOURCES cluster_registry_test.c DEPS nk_registry)

@@ -1,0 +1,481 @@
+/* Tests leader transfers and write admission when disks are full or slow. */
+
+#include <criterion/criterion.h>
+
+#include "proto/norikv/v1/admin.pb-c.h"
+#include "services/shardhost/control/leader_balance.h"
+#include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/replica/replica.h"
+
+#include "tests/unit/shardhost/test_cluster.h"
+
+TestSuite(shardhost_leader_balance, .timeout = 60);
+
+static enum nk_err delete(struct test_cluster *cluster, size_t at, const char *key) {
+    uint64_t id = test_host_send_delete(&cluster->hosts[at], key); test_cluster_run(cluster, 50);
+    return test_host_err(&cluster->hosts[at], id);
+}
+
+static uint64_t last_index_of(const struct test_cluster *cluster, size_t at)
+{
+    const struct host *host = cluster->hosts[at].role;
+    struct raft_status status;
+    raft_get_status(host->by_shard[TEST_HOST_SHARD]->raft, host_now_us(host) / NK_US_PER_MS,
+                    &status);
+    return status.last;
+}
+
+Test(shardhost_leader_balance, full_disk_transfers_leadership_without_failing_puts)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    test_cluster_limit_disk(&cluster, 0, 75);
+
+    /* Puts must also succeed during the transfer. */
+    for (size_t i = 0; i < 25; i++) {
+        cr_expect_eq(test_cluster_put(&cluster, test_cluster_leader(&cluster, 700), "a", "2"),
+                     NK_OK);
+        test_cluster_run(&cluster, 100);
+    }
+    size_t leader = test_cluster_leader(&cluster, 0);
+    cr_expect_neq(leader, 0);
+    test_cluster_limit_disk(&cluster, 0, TEST_CLUSTER_NO_LIMIT);
+    test_cluster_run(&cluster, 1500);
+    cr_expect_eq(test_cluster_leader(&cluster, 0), leader, "the leadership must not move back");
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_leader_balance, full_quorum_rejects_puts_and_accepts_deletes)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    for (size_t full = 2; full <= 3; full++) {
+        for (size_t at = 3 - full; at < 3; at++) {
+            test_cluster_limit_disk(&cluster, at, 75);
+        }
+        test_cluster_run(&cluster, 1200);
+        size_t leader = test_cluster_leader(&cluster, 700);
+        uint64_t put = test_host_send_put(&cluster.hosts[leader], "a", "2");
+        test_cluster_run(&cluster, 5);
+        cr_expect_eq(test_host_err(&cluster.hosts[leader], put), NK_NO_SPACE, "%zu disks are full",
+                     full);
+        const char *message = test_host_reply(&cluster.hosts[leader], put)->message;
+        cr_expect_eq(strncmp(message, "DISK_FULL: ", 11), 0, "%s", message);
+        cr_expect(full == 3 || strcmp(message, "DISK_FULL: no free space on n1, n2") == 0, "%s",
+                  message);
+        cr_expect_eq(delete (&cluster, leader, "a"), NK_OK, "%zu disks are full", full);
+    }
+    test_cluster_limit_disk(&cluster, 0, TEST_CLUSTER_NO_LIMIT);
+    test_cluster_limit_disk(&cluster, 1, TEST_CLUSTER_NO_LIMIT);
+    test_cluster_run(&cluster, 1200);
+    cr_expect_eq(test_cluster_put(&cluster, test_cluster_leader(&cluster, 700), "a", "3"), NK_OK);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_leader_balance, deletes_succeed_when_the_leader_log_is_full)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        test_cluster_limit_disk(&cluster, at, 25);
+    }
+    test_cluster_run(&cluster, 1200);
+    struct host *host = cluster.hosts[test_cluster_leader(&cluster, 700)].role;
+    disk_set_log_full(&host->disk, true);
+    test_cluster_run(&cluster, 1200);
+    cr_expect_eq(delete (&cluster, test_cluster_leader(&cluster, 700), "a"), NK_OK);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_leader_balance, withholds_entries_from_a_full_follower_unless_needed)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "0"), NK_OK);
+    test_cluster_limit_disk(&cluster, 2, 25);
+    test_cluster_run(&cluster, 1200);
+    uint64_t before = last_index_of(&cluster, 2);
+    for (size_t i = 0; i < 20; i++) {
+        cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    }
+    cr_expect_eq(last_index_of(&cluster, 2), before);
+    test_cluster_kill(&cluster, 1);
+    test_cluster_run(&cluster, 2000);
+    cr_expect_eq(test_cluster_leader(&cluster, 700), 0);
+    cr_expect_eq(last_index_of(&cluster, 2), last_index_of(&cluster, 0),
+                 "the quorum needs the full follower");
+    uint64_t put = test_host_send_put(&cluster.hosts[0], "a", "2");
+    test_cluster_run(&cluster, 5);
+    cr_expect_eq(test_host_err(&cluster.hosts[0], put), NK_NO_SPACE);
+    cr_expect_eq(delete (&cluster, 0, "a"), NK_OK);
+    test_cluster_start(&cluster, 1);
+    test_cluster_run(&cluster, 1500);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "3"), NK_OK);
+    test_cluster_limit_disk(&cluster, 2, TEST_CLUSTER_NO_LIMIT);
+    test_cluster_run(&cluster, 1500);
+    cr_expect_eq(last_index_of(&cluster, 2), last_index_of(&cluster, 0));
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "3");
+    test_cluster_close(&cluster);
+}
+
+/* The new replica could never catch up, and would prevent other groups from adding replicas. */
+Test(shardhost_leader_balance, full_disk_gets_no_new_replica)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_limit_disk(&cluster, 2, 25);
+    test_cluster_run(&cluster, 1200);
+    const struct raft_configuration first = {.members = {{1, 100, RAFT_VOTER, RAFT_VOTER}},
+                                             .count = 1};
+    struct replica *replica;
+    cr_assert_eq(lifecycle_create_replica(cluster.hosts[0].role, 5, 1, &first, &replica), NK_OK);
+    replica_campaign(replica);
+    test_cluster_run(&cluster, 5000);
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    cr_expect_eq(members->count, 2);
+    cr_expect_eq(members->members[1].store, 101);
+    test_cluster_limit_disk(&cluster, 2, TEST_CLUSTER_NO_LIMIT);
+    test_cluster_run(&cluster, 35000);
+    cr_expect_eq(raft_current_configuration(replica->raft)->count, 3);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_leader_balance, restarted_host_gets_no_leaders_until_caught_up)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct host *host = cluster.hosts[0].role;
+    uint64_t restarted = 102;
+    test_cluster_run(&cluster, 500);
+    cr_expect(leader_balance_is_eligible(host, restarted));
+    test_cluster_kill(&cluster, 2);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    test_cluster_start(&cluster, 2);
+
+    /* The host cannot persist the entries that it has missed. */
+    cluster.disk_stalled[2] = true;
+    test_cluster_run(&cluster, 700);
+    cr_expect_not(leader_balance_is_eligible(host, restarted));
+
+    /* A host that has just started is not eligible for leadership, even if the current leader's
+     * host has a leader penalty. */
+    leader_balance_set_draining(host, true);
+    leader_balance_tick(host);
+    cr_expect_not(leader_balance_is_eligible(host, restarted));
+    leader_balance_set_draining(host, false);
+    cluster.disk_stalled[2] = false;
+    test_cluster_run(&cluster, 500);
+    cr_expect(leader_balance_is_eligible(host, restarted));
+    test_cluster_close(&cluster);
+}
+
+/* Creates shard 5 with a voter on host 0 and a learner on host 1, and sets "a" to "1". */
+static void open_pair(struct test_cluster *cluster)
+{
+    test_cluster_open(cluster);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cluster->hosts[at].fake.config.cluster.replication_factor = 2;
+        cluster->hosts[at].shard = 5;
+    }
+    const struct raft_configuration first = {
+        .members = {{1, 100, RAFT_VOTER, RAFT_VOTER}, {2, 101, RAFT_LEARNER, RAFT_LEARNER}},
+        .count = 2};
+    struct replica *replica;
+    cr_assert_eq(lifecycle_create_replica(cluster->hosts[0].role, 5, 1, &first, &replica), NK_OK);
+    replica_campaign(replica);
+    test_cluster_run(cluster, 500);
+
+    /* Write enough data to create tables. */
+    for (size_t i = 0; i < 6; i++) {
+        cr_assert_eq(test_cluster_put(cluster, 0, "long", test_host_long_value()), NK_OK);
+    }
+    cr_assert_eq(test_cluster_put(cluster, 0, "a", "1"), NK_OK);
+}
+
+/* Checks that host 1 has become the voter and leader, and has repaired the replica on host 0. */
+static void expect_replaced(struct test_cluster *cluster)
+{
+    test_cluster_run(cluster, 8000);
+    cr_expect_eq(test_cluster_leader(cluster, 0), 1);
+    cr_expect_str_eq(test_cluster_get(cluster, 1, "a", ""), "1");
+    cr_expect_eq(test_cluster_put(cluster, 1, "a", "2"), NK_OK);
+    test_cluster_run(cluster, 500);
+    const struct host *host = cluster->hosts[0].role;
+    cr_expect_eq(host->by_shard[5]->state, REPLICA_RUNNING);
+    cr_expect_str_eq(test_cluster_get(cluster, 0, "a", "stale_ok"), "2");
+    test_cluster_close(cluster);
+}
+
+Test(shardhost_leader_balance, moves_sole_vote_off_a_corrupt_replica)
+{
+    struct test_cluster cluster;
+    open_pair(&cluster);
+    const struct host *host = cluster.hosts[0].role;
+    const struct lsm_fault fault = {.err = NK_CORRUPT, .file = "x", .what = "bad checksum"};
+    replica_quarantine(host->by_shard[5], NK_CORRUPT, "reading", &fault);
+    expect_replaced(&cluster);
+}
+
+Test(shardhost_leader_balance, moves_sole_vote_off_a_replica_corrupt_at_startup)
+{
+    struct test_cluster cluster;
+    open_pair(&cluster);
+    test_cluster_kill(&cluster, 0);
+    static const uint8_t zeros[8192];
+    struct sim_fs *fs = cluster.hosts[0].fake.fs;
+    cr_assert(sim_fs_exists(fs, "lsm/shard-5/manifest"));
+    sim_fs_put(fs, "lsm/shard-5/manifest", nk_bytes_of(zeros, sizeof zeros));
+    test_cluster_start(&cluster, 0);
+    expect_replaced(&cluster);
+}
+
+/* Runs the cluster while every sync on host `at` takes half a second. */
+static void run_slowly(struct test_cluster *cluster, size_t at, size_t seconds)
+{
+    for (size_t i = 0; i < 2 * seconds; i++) {
+        cluster->disk_stalled[at] = true;
+        size_t leader = test_cluster_leader(cluster, 700);
+        (void)test_host_send_put(&cluster->hosts[leader], "a", "1");
+        test_cluster_run(cluster, 490);
+        cluster->disk_stalled[at] = false;
+        test_cluster_run(cluster, 10);
+    }
+}
+
+Test(shardhost_leader_balance, slow_host_loses_leaders_until_it_recovers)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    run_slowly(&cluster, 0, 4);
+    size_t leader = test_cluster_leader(&cluster, 700);
+    cr_assert_neq(leader, 0);
+    struct host *slow = cluster.hosts[0].role;
+    const struct host *other = cluster.hosts[leader].role;
+    cr_expect_eq(nk_gauge_get(&slow->metrics.penalty), LEADER_BALANCE_SLOW);
+    cr_expect_not(leader_balance_is_eligible(other, slow->identity.store));
+    cr_expect_eq(fake_env_metric(&cluster.hosts[0].fake, "shardhost_leader_evacuations_total"), 1);
+    for (size_t i = 0; i < 32; i++) {
+        cr_expect_eq(test_cluster_leader(&cluster, 0), leader);
+        cr_expect_eq(test_cluster_put(&cluster, leader, "a", "2"), NK_OK);
+        test_cluster_run(&cluster, 1000);
+    }
+    cr_expect_eq(nk_gauge_get(&slow->metrics.penalty), 0);
+    cr_expect(leader_balance_is_eligible(other, slow->identity.store));
+    test_cluster_close(&cluster);
+}
+
+/* No other replica could be elected, and the current leader can still serve reads. */
+Test(shardhost_leader_balance, stalled_leader_stays_if_no_successor_can_be_elected)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    cluster.disk_stalled[0] = cluster.disk_stalled[2] = true;
+    (void)test_host_send_put(&cluster.hosts[0], "b", "1");
+    test_cluster_run(&cluster, 4000);
+    cr_expect_eq(test_cluster_leader(&cluster, 0), 0);
+    cr_expect_str_eq(test_cluster_get(&cluster, 0, "a", ""), "1");
+    cluster.disk_stalled[2] = false;
+    test_cluster_run(&cluster, 4000);
+    cr_expect_neq(test_cluster_leader(&cluster, 700), 0);
+    test_cluster_close(&cluster);
+}
+
+/* Opens a cluster in which the leader, host 0, is blocked in a group commit. */
+static void open_with_stalled_leader(struct test_cluster *cluster)
+{
+    test_cluster_open(cluster);
+    test_cluster_run(cluster, 500);
+    cluster->disk_stalled[0] = true;
+    (void)test_host_send_put(&cluster->hosts[0], "a", "1");
+}
+
+Test(shardhost_leader_balance, stalled_leader_is_replaced_early_if_the_other_logs_respond)
+{
+    struct test_cluster cluster;
+    open_with_stalled_leader(&cluster);
+    test_cluster_run(&cluster, 1000);
+    cr_expect_eq(test_cluster_leader(&cluster, 0), 0);
+    test_cluster_run(&cluster, 200);
+    size_t leader = test_cluster_leader(&cluster, 0);
+    cr_assert_neq(leader, 0);
+    cr_expect_eq(test_cluster_put(&cluster, leader, "a", "2"), NK_OK);
+    test_cluster_close(&cluster);
+}
+
+/* Hosts that share a storage system notice its stall only when they next write. */
+Test(shardhost_leader_balance, staggered_stall_of_all_disks_causes_no_transfers)
+{
+    for (uint64_t lag_ms = 0; lag_ms <= 800; lag_ms += 200) {
+        struct test_cluster cluster;
+        open_with_stalled_leader(&cluster);
+        test_cluster_run(&cluster, lag_ms);
+        cluster.disk_stalled[1] = cluster.disk_stalled[2] = true;
+        (void)test_host_send_put(&cluster.hosts[0], "a", "2");
+        test_cluster_run(&cluster, 3000);
+        memset(cluster.disk_stalled, 0, sizeof cluster.disk_stalled);
+        test_cluster_run(&cluster, 2000);
+        cr_expect_eq(fake_env_metric(&cluster.hosts[0].fake, "shardhost_leader_evacuations_total"),
+                     0, "lag %" PRIu64 " ms", lag_ms);
+        cr_expect_eq(test_cluster_put(&cluster, 0, "a", "3"), NK_OK);
+        test_cluster_close(&cluster);
+    }
+}
+
+Test(shardhost_leader_balance, uniformly_slow_disks_cause_no_transfers)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    for (size_t i = 0; i < 20; i++) {
+        for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+            cluster.disk_stalled[at] = true;
+        }
+        (void)test_host_send_put(&cluster.hosts[0], "a", "1");
+        test_cluster_run(&cluster, 490);
+        for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+            cluster.disk_stalled[at] = false;
+        }
+        test_cluster_run(&cluster, 10);
+    }
+    cr_expect_eq(test_cluster_leader(&cluster, 0), 0);
+    test_cluster_close(&cluster);
+}
+
+/* Only the link between hosts 0 and 1 is slow, so host 2 should become the leader. */
+Test(shardhost_leader_balance, moves_leaders_away_from_a_slow_link)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    for (size_t i = 0; i < 30 && test_cluster_leader(&cluster, 700) == 0; i++) {
+        cluster.cut[0][1] = cluster.cut[1][0] = true;
+        test_cluster_run(&cluster, 150);
+        cluster.cut[0][1] = cluster.cut[1][0] = false;
+        test_cluster_run(&cluster, 150);
+    }
+    cr_expect_eq(test_cluster_leader(&cluster, 700), 2);
+    test_cluster_close(&cluster);
+}
+
+/* ---- Admin.TransferNode ---- */
+
+static uint64_t send_transfer_node(struct test_cluster *cluster, size_t at, const char *node_id,
+                                   bool may_lead)
+{
+    Norikv__V1__TransferNodeRequest request = NORIKV__V1__TRANSFER_NODE_REQUEST__INIT;
+    request.node_id = (char *)(uintptr_t)node_id;
+    request.may_lead = may_lead;
+    uint64_t id = test_host_send_message(
+        &cluster->hosts[at], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TRANSFER_NODE, &request.base);
+    test_cluster_run(cluster, 5);
+    return id;
+}
+
+static Norikv__V1__TransferNodeResponse *node_response(struct test_cluster *cluster, size_t at,
+                                                       uint64_t id)
+{
+    const Norikv__Internal__V1__ShardReply *reply = test_host_reply(&cluster->hosts[at], id);
+    cr_assert_not_null(reply);
+    cr_assert_eq(reply->err, NK_OK, "%s", reply->message);
+    return norikv__v1__transfer_node_response__unpack(NULL, reply->response.len,
+                                                      reply->response.data);
+}
+
+Test(shardhost_leader_balance, drained_host_leads_no_shards)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    test_cluster_run(&cluster, 250);
+    uint64_t elsewhere = send_transfer_node(&cluster, 1, "n0", false);
+    cr_expect_str_eq(test_host_reply(&cluster.hosts[1], elsewhere)->leader_node, "n0");
+    cr_expect_eq(test_host_err(&cluster.hosts[1], send_transfer_node(&cluster, 1, "n7", false)),
+                 NK_CONFLICT);
+    uint64_t early = send_transfer_node(&cluster, 0, "n0", false);
+    cr_expect_str_eq(test_host_reply(&cluster.hosts[0], early)->leader_node, "n0",
+                     "the caller must be asked to retry");
+    test_cluster_run(&cluster, 1500);
+    size_t leader = test_cluster_leader(&cluster, 0);
+    cr_expect_neq(leader, 0);
+    Norikv__V1__TransferNodeResponse *response =
+        node_response(&cluster, 0, send_transfer_node(&cluster, 0, "n0", false));
+    cr_expect_eq(response->transferred_count, 1);
+    cr_expect_eq(response->n_remaining, 0);
+    norikv__v1__transfer_node_response__free_unpacked(response, NULL);
+    const struct host *host = cluster.hosts[0].role;
+    cr_expect_not(leader_balance_is_eligible(cluster.hosts[leader].role, host->identity.store));
+    cr_expect_eq(fake_env_metric(&cluster.hosts[0].fake, "shardhost_leader_penalty"), 0,
+                 "a drain must not raise the reported penalty");
+    norikv__v1__transfer_node_response__free_unpacked(
+        node_response(&cluster, 0, send_transfer_node(&cluster, 0, "n0", true)), NULL);
+    test_cluster_run(&cluster, 250);
+    cr_expect(leader_balance_is_eligible(cluster.hosts[leader].role, host->identity.store));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_leader_balance, does_not_transfer_leaders_to_a_stopping_host)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct host *stopping = cluster.hosts[2].role;
+    struct host *leading = cluster.hosts[0].role;
+    test_cluster_kill(&cluster, 1);
+    stopping->stopping = true;
+    test_cluster_run(&cluster, 500);
+    leader_balance_set_draining(leading, true);
+    test_cluster_run(&cluster, 2000);
+    cr_expect_eq(test_cluster_leader(&cluster, 0), 0);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_leader_balance, drain_reports_shards_that_cannot_be_transferred)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    test_cluster_limit_disk(&cluster, 1, 75);
+    test_cluster_run(&cluster, 1200);
+    (void)send_transfer_node(&cluster, 2, "n2", false);
+    (void)send_transfer_node(&cluster, 0, "n0", false);
+    test_cluster_run(&cluster, 10000);
+    cr_expect_eq(test_cluster_leader(&cluster, 0), 0);
+    Norikv__V1__TransferNodeResponse *response =
+        node_response(&cluster, 0, send_transfer_node(&cluster, 0, "n0", false));
+    cr_expect_eq(response->transferred_count, 0);
+    cr_assert_eq(response->n_remaining, 1);
+    cr_expect_eq(response->remaining[0]->n_shards, 1);
+    cr_expect_eq(response->remaining[0]->shards[0], TEST_HOST_SHARD);
+    cr_expect_not_null(strstr(response->remaining[0]->reason, "full disks"), "%s",
+                       response->remaining[0]->reason);
+    norikv__v1__transfer_node_response__free_unpacked(response, NULL);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK, "the leader must keep serving");
+    test_cluster_close(&cluster);
+}
+
+/* The other hosts considered the peer slow while it was down, but the restarted peer reports no
+ * leader penalty. */
+Test(shardhost_leader_balance, does_not_transfer_leaders_to_a_slow_peer)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_run(&cluster, 1000);
+    test_cluster_kill(&cluster, 2);
+    test_cluster_run(&cluster, 5000);
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 5000);
+    cr_expect_eq(test_cluster_leader(&cluster, 0), 0);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_leader_balance, slow_disk_condition_ends_on_an_idle_cluster)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    run_slowly(&cluster, 0, 4);
+    cr_assert_gt(fake_env_metric(&cluster.hosts[0].fake, "shardhost_leader_penalty"), 0);
+    test_cluster_run(&cluster, 32000);
+    cr_expect_eq(fake_env_metric(&cluster.hosts[0].fake, "shardhost_leader_penalty"), 0);
+    test_cluster_close(&cluster);
+}

@@ -1,0 +1,68 @@
+/* Tests the estimate of when expired records are worth reclaiming. */
+
+#include <criterion/criterion.h>
+#include <stdio.h>
+
+#include "tests/unit/shardhost/engine/lsm/rig.h"
+
+TestSuite(lsm_reclaim, .timeout = 60);
+
+static struct rig rig;
+
+static void commit_at(uint64_t index, uint64_t time_ms)
+{
+    lsm_commit(rig.db, (struct lsm_sequence){1, index}, time_ms, nk_bytes_of(NULL, 0));
+}
+
+/* Writes 100-byte records whose expiry times are evenly distributed between the two times. */
+static void write_expiring(uint64_t count, uint64_t from_ms, uint64_t to_ms)
+{
+    static const uint8_t value[100];
+    for (uint64_t i = 0; i < count; i++) {
+        char key[16];
+        (void)snprintf(key, sizeof key, "k%06u", (unsigned)i);
+        struct lsm_record record = {
+            .key = nk_bytes_of_string(key),
+            .value = nk_bytes_of(value, sizeof value),
+            .sequence = {1, i + 1},
+            .expire_at_ms = from_ms == 0 ? 0 : from_ms + (to_ms - from_ms) * i / count,
+        };
+        lsm_write(rig.db, &record);
+        commit_at(i + 1, 0);
+    }
+}
+
+static void open_rig(void)
+{
+    struct lsm_options options = rig_options();
+    options.memtable_bytes = 4 * NK_MIB;
+    options.write_buffer_total_bytes = 16 * NK_MIB;
+    rig_init(&rig, 1, &options);
+    rig_must_open(&rig);
+}
+
+Test(lsm_reclaim, no_reclaim_time_without_expiring_records)
+{
+    open_rig();
+    cr_expect_eq(lsm_reclaim_time_ms(rig.db), UINT64_MAX);
+    write_expiring(100, 0, 0);
+    cr_expect_eq(lsm_reclaim_time_ms(rig.db), UINT64_MAX);
+    rig_flush(&rig);
+    cr_expect_eq(lsm_reclaim_time_ms(rig.db), UINT64_MAX);
+    rig_deinit(&rig);
+}
+
+Test(lsm_reclaim, reclaim_time_is_when_enough_has_expired)
+{
+    open_rig();
+    write_expiring(1000, 1000000, 2000000);
+    for (size_t flushed = 0; flushed < 2; flushed++) {
+        uint64_t time_ms = lsm_reclaim_time_ms(rig.db);
+        cr_expect_gt(time_ms, 1200000, "flushed %zu: %llu", flushed, (unsigned long long)time_ms);
+        cr_expect_lt(time_ms, 1500000, "flushed %zu: %llu", flushed, (unsigned long long)time_ms);
+        rig_flush(&rig);
+    }
+    commit_at(1001, 2000000);
+    cr_expect_eq(lsm_reclaim_time_ms(rig.db), UINT64_MAX, "all records have already expired");
+    rig_deinit(&rig);
+}
