@@ -51,7 +51,7 @@
     /* A move removes a voter before its replacement exists. */                                    \
     X(move_removes_replica_first)                                                                  \
     /* Membership changes disregard a recent ok-to-stop request. */                                \
-    X(stop_guard_ignored)                                                                          \
+    X(planned_stops_ignored)                                                                       \
     /* A decommissioning store is removed while it has replicas. */                                \
     X(decommission_removes_early)                                                                  \
     /* A decommission may leave fewer nodes than the replication factor. */                        \

@@ -333,7 +333,7 @@ static bool is_discovery(enum nk_frame_type type)
 {
     return type == NK_FRAME_REGISTER || type == NK_FRAME_REGISTERED || type == NK_FRAME_HEARTBEAT ||
            type == NK_FRAME_SHARD_REPORT || type == NK_FRAME_STATE_REQUEST ||
-           type == NK_FRAME_STATE_UPDATE || type == NK_FRAME_REGISTRY_REQUEST;
+           type == NK_FRAME_STATE_UPDATE || type == NK_FRAME_GOSSIP_STATE_REQUEST;
 }
 
 /* Returns true if a frame with this identity must be rejected. `remote` may be NULL. */

@@ -8,7 +8,7 @@
  *
  * A call returns NK_NO_SPACE if the target is full, NK_DENIED for any other permanent error, such
  * as invalid credentials, and NK_IO for an error that may be transient. A call may also hang, so
- * the admin process wraps the target in a guard that adds timeouts and retries. */
+ * the admin process wraps the target to add timeouts and retries. */
 
 #include <stdatomic.h>
 

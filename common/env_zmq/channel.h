@@ -45,7 +45,7 @@ struct channel {
     /* The socket's edge-triggered notification descriptor (ZMQ_FD). */
     int fd;
 
-    /* The monitor of a request link or a guarded router, or NULL. */
+    /* The monitor of a request link or a router with an authenticator, or NULL. */
     void *monitor;
     int monitor_fd;
 

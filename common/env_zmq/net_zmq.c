@@ -27,7 +27,7 @@
 #include "common/base/units.h"
 
 #include "channel.h"
-#include "guard.h"
+#include "authenticator.h"
 
 /* The maximum number of frames received from one socket per iteration. */
 #define FRAMES_PER_ITERATION 128
@@ -64,7 +64,7 @@ struct env_zmq {
 
     /* Non-NULL only if a cluster secret is configured and the bus accepts TCP connections from
      * other nodes. */
-    struct guard *guard;
+    struct authenticator *authenticator;
     char bus_address[NK_ADDRESS_BYTES_MAX + 1];
     char publish_address[NK_ADDRESS_BYTES_MAX + 1];
 
@@ -108,13 +108,13 @@ struct env_zmq {
 /* The data of an epoll event is a channel pointer, or is tagged with one of these low bits. */
 
 /* The event is for a channel's monitor. The remaining bits hold the channel pointer. */
-#define EVENT_MONITOR ((uint64_t)1)
+#define EVENT_MONITOR       ((uint64_t)1)
 
 /* A watched descriptor. The upper bits hold its enum env_zmq_wake value. */
-#define EVENT_WATCHED ((uint64_t)2)
+#define EVENT_WATCHED       ((uint64_t)2)
 
-/* The event is for the guard. No other bits are set. */
-#define EVENT_GUARD   ((uint64_t)4)
+/* The event is for the authenticator. No other bits are set. */
+#define EVENT_AUTHENTICATOR ((uint64_t)4)
 
 enum got {
     RECEIVED_NOTHING,
@@ -211,7 +211,7 @@ void env_zmq_close(struct env_zmq **zmq_p)
     release_closed_links(zmq);
     channel_close(&zmq->publisher);
     channel_close(&zmq->router);
-    guard_close(&zmq->guard);
+    authenticator_close(&zmq->authenticator);
     nk_map_deinit(&zmq->peers);
     nk_map_deinit(&zmq->callers_by_id);
     if (zmq->context != NULL) {
@@ -427,8 +427,8 @@ unsigned env_zmq_wait(struct env_zmq *zmq, int timeout_ms)
         struct channel *channel = (struct channel *)(uintptr_t)(data & ~EVENT_MONITOR);
         if ((data & EVENT_WATCHED) != 0) {
             wakes |= (unsigned)(data >> 8);
-        } else if (data == EVENT_GUARD) {
-            guard_serve(zmq->guard);
+        } else if (data == EVENT_AUTHENTICATOR) {
+            authenticator_serve(zmq->authenticator);
         } else if ((data & EVENT_MONITOR) != 0) {
             refresh_connected(zmq, channel);
         } else {
@@ -472,9 +472,10 @@ static enum nk_err bind_node_port(struct env_zmq *zmq, const struct env_zmq_opti
 {
     enum nk_err err = NK_OK;
     if (options->secret != NULL) {
-        zmq->guard = guard_open(zmq->context, zmq->router, options->audit);
-        if (zmq->guard == NULL || !add_to_epoll(zmq, guard_fd(zmq->guard), EVENT_GUARD) ||
-            !add_to_epoll(zmq, zmq->router->monitor_fd, EVENT_GUARD)) {
+        zmq->authenticator = authenticator_open(zmq->context, zmq->router, options->audit);
+        if (zmq->authenticator == NULL ||
+            !add_to_epoll(zmq, authenticator_fd(zmq->authenticator), EVENT_AUTHENTICATOR) ||
+            !add_to_epoll(zmq, zmq->router->monitor_fd, EVENT_AUTHENTICATOR)) {
             nk_text_add(reason, "too many open files");
             return NK_IO;
         }
@@ -558,8 +559,8 @@ static size_t drain_channel(struct env_zmq *zmq, struct channel *channel,
                 from = find_or_add_caller(
                            zmq, nk_bytes_of(zmq_msg_data(&routing_id), zmq_msg_size(&routing_id)))
                            ->number;
-                if (zmq->guard != NULL) {
-                    guard_frame_received(zmq->guard, &frame);
+                if (zmq->authenticator != NULL) {
+                    authenticator_frame_received(zmq->authenticator, &frame);
                 }
             }
             count++;

@@ -1,6 +1,6 @@
 /* The resource usage and build information metrics that every process exports. */
 
-#include "registry.h"
+#include "metrics.h"
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"

@@ -5,7 +5,7 @@
  * Values are scaled with integer arithmetic, so 1234 microseconds is rendered as exactly 1.234
  * ms. */
 
-#include "registry.h"
+#include "metrics.h"
 
 #include "common/base/assert.h"
 #include "common/base/text.h"

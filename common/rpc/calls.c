@@ -26,7 +26,7 @@ struct target {
 
 struct nk_calls {
     const struct nk_env *env;
-    const struct nk_gossip_client *member;
+    const struct nk_gossip_client *gossip_client;
     struct nk_rpc_client *rpc;
     struct nk_list calls;
     uint64_t last_id;
@@ -171,9 +171,9 @@ static uint32_t use_target(struct nk_calls *calls, const struct nk_cluster_membe
 /* Applies changes of the cluster state to the targets, and closes the idle ones. */
 static void update_targets(struct nk_calls *calls, uint64_t now_us)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(calls->member);
-    bool changed = calls->generation != nk_gossip_client_generation(calls->member);
-    calls->generation = nk_gossip_client_generation(calls->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(calls->gossip_client);
+    bool changed = calls->generation != nk_gossip_client_generation(calls->gossip_client);
+    calls->generation = nk_gossip_client_generation(calls->gossip_client);
     if (changed) {
         nk_rpc_set_cluster_version(calls->rpc, nk_cluster_version(cluster));
     }
@@ -216,7 +216,7 @@ static void start_attempt_timer(struct nk_calls *calls, struct nk_call *call, ui
  * the next tick tries again. */
 static void start_attempt(struct nk_calls *calls, struct nk_call *call, uint64_t now_us)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(calls->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(calls->gossip_client);
     const struct nk_cluster_member *callee = find_callee(cluster, call);
     if (callee == NULL) {
         set_last_error(call, call->callee >= NK_CALLEE_ADMIN ? "no admin process is available"
@@ -226,9 +226,9 @@ static void start_attempt(struct nk_calls *calls, struct nk_call *call, uint64_t
     }
     uint32_t target = use_target(calls, callee, now_us);
     enum nk_rpc_link_state state = nk_rpc_target_state(calls->rpc, target);
-    bool ignores_greetings =
+    bool ignores_pings =
         calls->targets[target].is_admin && callee->version < NK_RELAY_SINCE_VERSION;
-    if (state == NK_RPC_RESPONSIVE || ignores_greetings) {
+    if (state == NK_RPC_RESPONSIVE || ignores_pings) {
         nk_rpc_enqueue(calls->rpc, target, &call->attempt);
     } else if (state == NK_RPC_SILENT) {
         /* Connect to the shardhosts, because the RPC client picks relays among its targets. */
@@ -353,14 +353,14 @@ uint64_t nk_calls_tick(struct nk_calls *calls)
     return next_us;
 }
 
-void nk_calls_open(const struct nk_service_context *context, const struct nk_gossip_client *member,
-                   struct nk_calls **out_calls)
+void nk_calls_open(const struct nk_service_context *context,
+                   const struct nk_gossip_client *gossip_client, struct nk_calls **out_calls)
 {
     static const struct nk_rpc_handler handler = {.reply = handle_rpc_reply,
                                                   .failed = handle_rpc_failure};
     struct nk_calls *calls = nk_alloc_zero(1, sizeof *calls);
     calls->env = context->env;
-    calls->member = member;
+    calls->gossip_client = gossip_client;
     nk_list_init(&calls->calls);
     nk_rpc_open(calls->env, nk_rpc_timeouts_of(context->config), &handler, calls, &calls->rpc);
     *out_calls = calls;

@@ -56,9 +56,9 @@ struct nk_call {
 
 struct nk_calls;
 
-/* Creates a client. `context` and `member` are borrowed until nk_calls_close. */
-void nk_calls_open(const struct nk_service_context *context, const struct nk_gossip_client *member,
-                   struct nk_calls **out_calls);
+/* Creates a client. `context` and `gossip_client` are borrowed until nk_calls_close. */
+void nk_calls_open(const struct nk_service_context *context,
+                   const struct nk_gossip_client *gossip_client, struct nk_calls **out_calls);
 
 /* Fails all pending calls with NK_CANCELLED and frees the client. */
 void nk_calls_close(struct nk_calls **calls);

@@ -125,7 +125,7 @@ void nk_rpc_set_target(struct nk_rpc_client *client, uint32_t number,
     handle_link_loss(client, &target->direct, NK_RPC_CONNECTING);
     handle_link_loss(client, &target->relayed, NK_RPC_CONNECTING);
 
-    /* The next check sends the greeting. */
+    /* The next check sends the ping. */
     client->next_check_us = 0;
 }
 
@@ -251,7 +251,7 @@ bool nk_rpc_receive(struct nk_rpc_client *client, nk_peer from, struct nk_bytes 
         handle_link_loss(client, link, NK_RPC_CONNECTING);
     }
     if (order == NK_RPC_FRAME_GAP) {
-        /* The link was reopened, so the next check must send its greeting. */
+        /* The link was reopened, so the next check must send its ping. */
         client->next_check_us = 0;
     } else {
         nk_rpc_link_confirm(client, link, now_us);

@@ -16,7 +16,7 @@
 #include "common/env/env.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 
-/* The first version that supports relaying and in which admin processes respond to greetings (empty
+/* The first version that supports relaying and in which admin processes respond to pings (empty
  * batches). An older shardhost would ignore the destination of a relayed batch and execute the
  * batch itself. */
 #define NK_RELAY_SINCE_VERSION ((uint32_t)0x000700)
@@ -178,7 +178,7 @@ void nk_rpc_set_target(struct nk_rpc_client *client, uint32_t target,
 enum nk_rpc_link_state nk_rpc_target_state(const struct nk_rpc_client *client, uint32_t target);
 
 /* Queues a request for the next flush, after detaching it if necessary. The target must be
- * responsive, unless it is an admin process that is too old to respond to greetings. */
+ * responsive, unless it is an admin process that is too old to respond to pings. */
 void nk_rpc_enqueue(struct nk_rpc_client *client, uint32_t target, struct nk_rpc_request *request);
 
 /* Makes a request idle without notifying its target. */
@@ -208,7 +208,7 @@ bool nk_rpc_owns(const struct nk_rpc_client *client, nk_peer peer);
 bool nk_rpc_receive(struct nk_rpc_client *client, nk_peer from, struct nk_bytes message,
                     uint64_t now_us);
 
-/* Checks the timeouts, sends greetings and searches for relays, if a check is due. Returns the time
+/* Checks the timeouts, sends pings and searches for relays, if a check is due. Returns the time
  * of the next check, or UINT64_MAX if no target is open. Must be called on every tick. */
 uint64_t nk_rpc_check(struct nk_rpc_client *client, uint64_t now_us);
 

@@ -1,4 +1,4 @@
-/* Implements one link of the RPC client: its timeouts, greetings, batches and send window. */
+/* Implements one link of the RPC client: its timeouts, pings, batches and send window. */
 
 #include "common/rpc/rpc_link.h"
 
@@ -10,7 +10,7 @@
 /* An upper bound on the encoded size of a request, excluding its payload. */
 #define REQUEST_OVERHEAD_BYTES ((size_t)32)
 #define POSITIONS_RETRY_US     ((uint64_t)(500 * NK_US_PER_MS))
-#define GREET_INTERVAL_US_MIN  ((uint64_t)(2 * NK_US_PER_MS))
+#define PING_INTERVAL_US_MIN   ((uint64_t)(2 * NK_US_PER_MS))
 
 /* The link timeouts are extended by these multiples of the round-trip time. Network latency does
  * not affect the interval between heartbeats, but a fragment sent during TCP slow start or a
@@ -49,7 +49,7 @@ enum request_class {
 static const uint8_t padding[PADDING_BYTES];
 
 static void reconnect(struct nk_rpc_client *client, struct nk_rpc_link *link, uint64_t now_us);
-static void send_greeting(struct nk_rpc_client *client, struct nk_rpc_link *link, uint64_t now_us);
+static void send_ping(struct nk_rpc_client *client, struct nk_rpc_link *link, uint64_t now_us);
 static enum nk_err send_requests(struct nk_rpc_client *client, struct nk_rpc_link *link,
                                  shard_requests *batch, uint64_t now_us);
 static void reset_window(struct nk_rpc_link *link);
@@ -149,7 +149,7 @@ enum nk_rpc_frame_order nk_rpc_link_record_frame(struct nk_rpc_client *client,
         return NK_RPC_FRAME_GAP;
     }
     if (!link->round_trip.measured && link->sent_batch > 0) {
-        /* Take the first sample from the time since the first greeting. */
+        /* Take the first sample from the time since the first ping. */
         add_round_trip(link, now_us - link->progress_us, now_us);
     }
     measure_congestion(client, link, frame->acknowledged, now_us);
@@ -290,7 +290,7 @@ void nk_rpc_link_probe(struct nk_rpc_client *client, struct nk_rpc_link *link, b
 }
 
 /* Fails over from an unresponsive direct link to the standby link, without waiting for a response
- * to a greeting. Failover requires a successful probe that was sent after the direct link became
+ * to a ping. Failover requires a successful probe that was sent after the direct link became
  * late. Otherwise, writes could be sent to a dead shardhost, and their outcome would be unknown. */
 static void activate_standby(struct nk_rpc_client *client, struct nk_rpc_target *target,
                              uint64_t now_us)
@@ -301,7 +301,7 @@ static void activate_standby(struct nk_rpc_client *client, struct nk_rpc_target 
         link->incarnation = link->probed_incarnation;
         link->state = NK_RPC_RESPONSIVE;
         link->received_us = now_us;
-        send_greeting(client, link, now_us);
+        send_ping(client, link, now_us);
     }
 }
 
@@ -321,12 +321,12 @@ void nk_rpc_link_receive_probe(struct nk_rpc_client *client, struct nk_rpc_link 
     }
 }
 
-/* Returns whether the next greeting must be padded to detect a path that drops only large packets.
+/* Returns whether the next ping must be padded to detect a path that drops only large packets.
  * Traffic must not switch back from a relay to such a path, and such a path must not be used to
  * reach a relay. A single padded frame stalls the connection, so the link never becomes responsive.
- * A working standby link needs no padded greeting if it has sent a padded probe since the direct
+ * A working standby link needs no padded ping if it has sent a padded probe since the direct
  * link became late. */
-static bool needs_padded_greeting(const struct nk_rpc_client *client, struct nk_rpc_link *link)
+static bool needs_padded_ping(const struct nk_rpc_client *client, struct nk_rpc_link *link)
 {
     if (is_direct(link)) {
         return nk_rpc_route(link->target) == &link->target->relayed;
@@ -344,7 +344,7 @@ enum nk_rpc_silence nk_rpc_link_check(struct nk_rpc_client *client, struct nk_rp
         return NK_RPC_SILENCE_NONE;
     }
 
-    /* A standby link sends no greetings while the direct link is in use, so that leader changes
+    /* A standby link sends no pings while the direct link is in use, so that leader changes
      * arrive on only one link at a time. The standby link's timeouts do not start until the direct
      * link fails. */
     if (!is_direct(link) && link->incarnation == 0 && nk_rpc_route(target) == &target->direct) {
@@ -367,16 +367,16 @@ enum nk_rpc_silence nk_rpc_link_check(struct nk_rpc_client *client, struct nk_rp
     uint64_t due_us = silent_at_us(client, link);
     bool connecting = link->incarnation == 0 || silence != NK_RPC_SILENCE_NONE;
     if (connecting || target->is_admin) {
-        /* Send greetings frequently at first, because the connection is usually established
-         * quickly. Padded greetings at that rate would saturate a slow network. */
-        bool frequent = connecting && !(is_direct(link) && needs_padded_greeting(client, link));
+        /* Send pings frequently at first, because the connection is usually established
+         * quickly. Padded pings at that rate would saturate a slow network. */
+        bool frequent = connecting && !(is_direct(link) && needs_padded_ping(client, link));
         uint64_t interval_us = nk_min_u64(frequent ? (now_us - alive_us(link)) / 4 : UINT64_MAX,
                                           client->timeouts.heartbeat_us);
-        interval_us = nk_max_u64(interval_us, GREET_INTERVAL_US_MIN);
-        if (now_us >= link->greeted_us + interval_us) {
-            send_greeting(client, link, now_us);
+        interval_us = nk_max_u64(interval_us, PING_INTERVAL_US_MIN);
+        if (now_us >= link->pinged_us + interval_us) {
+            send_ping(client, link, now_us);
         }
-        due_us = link->greeted_us + interval_us;
+        due_us = link->pinged_us + interval_us;
     }
     due_us = nk_min_u64(due_us, now_us + client->timeouts.silent_us / 2);
     client->next_check_us = nk_min_u64(client->next_check_us, due_us);
@@ -394,7 +394,7 @@ static void reconnect(struct nk_rpc_client *client, struct nk_rpc_link *link, ui
     link->incarnation = 0;
     link->frame_number = 0;
     link->received_us = now_us;
-    link->greeted_us = 0;
+    link->pinged_us = 0;
     link->positions_sent_us = 0;
     link->sent_batch = 0;
     link->acknowledged_batch = 0;
@@ -433,11 +433,11 @@ static void reset_window(struct nk_rpc_link *link)
 
 /* Sends an empty batch. A shardhost that does not know the connection responds with frame number
  * 1. */
-static void send_greeting(struct nk_rpc_client *client, struct nk_rpc_link *link, uint64_t now_us)
+static void send_ping(struct nk_rpc_client *client, struct nk_rpc_link *link, uint64_t now_us)
 {
     shard_requests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
-    link->greeted_us = now_us;
-    if (needs_padded_greeting(client, link)) {
+    link->pinged_us = now_us;
+    if (needs_padded_ping(client, link)) {
         batch.padding = (ProtobufCBinaryData){sizeof padding, (uint8_t *)padding};
     }
     (void)send_requests(client, link, &batch, now_us);
@@ -527,7 +527,7 @@ void nk_rpc_request_positions(struct nk_rpc_client *client, struct nk_bytes mess
 {
     shard_request request = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
     request.id = NK_RPC_POSITIONS_ID;
-    request.op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_POSITIONS;
+    request.op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_HEALTH_REPORT;
     request.request = (ProtobufCBinaryData){message.size, (uint8_t *)message.data};
     request.timeout_ms = 1000;
     shard_request *requests[] = {&request};

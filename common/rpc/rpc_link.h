@@ -4,11 +4,11 @@
  * link is one connection to a target, together with the requests that are queued or in flight on
  * that connection.
  *
- * A new link sends greetings (empty batches) until the shardhost responds. The shardhost then
+ * A new link sends pings (empty batches) until the shardhost responds. The shardhost then
  * numbers its frames and sends at least one every raft.heartbeat_ms. Any frame loss is therefore
  * detected, either as a gap in the sequence, as a restart of the sequence (a new connection or
  * process), or as a timeout. An admin process neither numbers its frames nor sends heartbeats, so a
- * link to an admin process sends greetings continuously.
+ * link to an admin process sends pings continuously.
  *
  * On a link to a remote shardhost, large requests are limited by a send window so that they do not
  * fill the queues of a slow network. Small requests bypass the window. */
@@ -40,8 +40,8 @@ struct nk_rpc_link {
     /* When the last frame arrived, or when the link was opened if no frame has arrived. */
     uint64_t received_us;
 
-    /* When the last greeting was sent. */
-    uint64_t greeted_us;
+    /* When the last ping was sent. */
+    uint64_t pinged_us;
 
     /* When the outstanding request for positions was sent, or 0 if there is no such request. */
     uint64_t positions_sent_us;
@@ -231,7 +231,7 @@ enum nk_rpc_silence {
     NK_RPC_SILENCE_BROKEN,
 };
 
-/* Checks a link's timeouts, sends a greeting if one is due, and advances client->next_check_us if
+/* Checks a link's timeouts, sends a ping if one is due, and advances client->next_check_us if
  * necessary. The caller is responsible for updating the state of a silent link. */
 enum nk_rpc_silence nk_rpc_link_check(struct nk_rpc_client *client, struct nk_rpc_link *link,
                                       uint64_t now_us);

@@ -77,7 +77,7 @@ static void open_member(struct admin *admin)
     self.bus_port = net->ops->bus_port(net->ctx);
     self.incarnation = admin->context->incarnation;
     self.state = NK_MEMBER_ALIVE;
-    nk_gossip_client_open(admin->context, &self, &admin->member);
+    nk_gossip_client_open(admin->context, &self, &admin->gossip_client);
 }
 
 static void register_role_metrics(struct role *role)
@@ -111,7 +111,7 @@ static void admin_deinit(void **ctx)
     user_store_free(&admin->users);
     system_record_free(&admin->state);
     nk_calls_close(&admin->calls);
-    nk_gossip_client_close(&admin->member);
+    nk_gossip_client_close(&admin->gossip_client);
     nk_bus_close(&role->bus);
     nk_free(role);
     *ctx = NULL;
@@ -143,7 +143,7 @@ static enum nk_err admin_init(const struct nk_service_context *context, void **o
     }
     nk_bus_join(bus, admin->identity.cluster_id);
     open_member(admin);
-    nk_calls_open(admin->context, admin->member, &admin->calls);
+    nk_calls_open(admin->context, admin->gossip_client, &admin->calls);
     admin->state = system_record_new(admin, &admin_state_type);
     admin->users = user_store_new(admin);
     admin->backups = backup_manager_new(admin);
@@ -171,7 +171,7 @@ static void admin_receive(void *ctx, nk_peer from, struct nk_bytes frame)
     } else if (accepted && type == NK_FRAME_SHARD_REPLIES) {
         (void)nk_calls_receive(admin->calls, from, message);
     } else if (accepted) {
-        accepted = nk_gossip_client_receive(admin->member, from, type, message);
+        accepted = nk_gossip_client_receive(admin->gossip_client, from, type, message);
     }
     nk_counter_add(&role->dropped, !accepted);
 }
@@ -180,13 +180,13 @@ static void admin_receive(void *ctx, nk_peer from, struct nk_bytes frame)
 static void update_identity(struct role *role)
 {
     struct admin *admin = &role->admin;
-    uint64_t generation = nk_gossip_client_generation(admin->member);
+    uint64_t generation = nk_gossip_client_generation(admin->gossip_client);
     if (generation == role->generation && !nk_err_is_fault(role->identity_err) &&
         role->identity_err != NK_NO_SPACE) {
         return;
     }
     role->generation = generation;
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(admin->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(admin->gossip_client);
     enum nk_err previous_err = role->identity_err;
     role->identity_err =
         nk_bus_has_cluster(role->bus) ? admin_identity_learn(&admin->identity, cluster) : NK_OK;
@@ -214,7 +214,7 @@ static void update_active_state(struct role *role)
     struct admin *admin = &role->admin;
 
     const struct nk_cluster_member *active_admin =
-        nk_cluster_active_admin(nk_gossip_client_cluster(admin->member));
+        nk_cluster_active_admin(nk_gossip_client_cluster(admin->gossip_client));
     bool active = admin->identity.known && role->identity_err == NK_OK &&
                   !has_finished_suspending(role) && active_admin != NULL &&
                   active_admin->incarnation == admin->context->incarnation;
@@ -237,7 +237,7 @@ static void update_active_state(struct role *role)
 static void update_health(struct role *role, enum target_health target_health)
 {
     struct nk_health *health = role->admin.context->health;
-    bool registered = nk_gossip_client_registered(role->admin.member);
+    bool registered = nk_gossip_client_registered(role->admin.gossip_client);
     nk_gauge_set(&role->registered, registered);
     nk_health_heartbeat(health);
     if (!registered) {
@@ -267,7 +267,8 @@ static uint64_t admin_tick(void *ctx)
     struct role *role = ctx;
     struct admin *admin = &role->admin;
     uint64_t now_us = admin_now_us(admin);
-    uint64_t next_us = nk_min_u64(nk_gossip_client_tick(admin->member), now_us + TICK_INTERVAL_US);
+    uint64_t next_us =
+        nk_min_u64(nk_gossip_client_tick(admin->gossip_client), now_us + TICK_INTERVAL_US);
     update_identity(role);
     update_active_state(role);
     if (admin_state(admin) != NULL && !role->stopping && now_us >= role->next_schedule_check_us) {
@@ -279,7 +280,7 @@ static uint64_t admin_tick(void *ctx)
 
     /* The user store is ticked twice. The first tick may complete a migration that API requests are
      * waiting for. The second tick sends the reads and writes that those requests then issue. */
-    uint32_t cluster_version = nk_cluster_version(nk_gossip_client_cluster(admin->member));
+    uint32_t cluster_version = nk_cluster_version(nk_gossip_client_cluster(admin->gossip_client));
     (void)user_store_tick(admin->users, cluster_version);
     if (!role->stopping) {
         api_tick(admin);
@@ -302,7 +303,7 @@ static void admin_stop(void *ctx)
     role->suspend_ticket = job_queue_suspend(&role->admin);
     role->suspend_deadline_us = admin_now_us(&role->admin) + SUSPEND_TIMEOUT_US;
     update_active_state(role);
-    target_guard_stop(backup_target_guard(&role->admin));
+    retrying_target_stop(backup_retrying_target(&role->admin));
 }
 
 static bool admin_stopped(void *ctx)
@@ -310,12 +311,12 @@ static bool admin_stopped(void *ctx)
     const struct role *role = ctx;
     return has_finished_suspending(role) && !api_uses_worker(&role->admin) &&
            !job_queue_uses_worker(role->admin.queue) &&
-           !target_guard_is_probing(backup_target_guard(&role->admin));
+           !retrying_target_is_probing(backup_retrying_target(&role->admin));
 }
 
 static enum nk_err admin_fault(void *ctx, struct nk_text *reason)
 {
-    enum nk_err err = nk_gossip_client_fault(((struct role *)ctx)->admin.member);
+    enum nk_err err = nk_gossip_client_fault(((struct role *)ctx)->admin.gossip_client);
     if (err != NK_OK) {
         nk_text_add(reason, "another process with this node_id and role is running");
     }

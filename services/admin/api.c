@@ -217,8 +217,8 @@ static enum nk_err snapshot_shard(struct request *request)
     if (entry->operation->state != STATE(DONE)) {
         return reject_request(request, NK_CONFLICT, entry->operation->message);
     }
-    const struct nk_cluster_shard *known =
-        nk_cluster_shard(nk_gossip_client_cluster(request->admin->member), job_template.shard);
+    const struct nk_cluster_shard *known = nk_cluster_shard(
+        nk_gossip_client_cluster(request->admin->gossip_client), job_template.shard);
     Norikv__V1__ShardReplica replicas[NK_CLUSTER_REPLICAS_MAX];
     Norikv__V1__ShardReplica *list[NK_CLUSTER_REPLICAS_MAX];
     Norikv__V1__ShardInfo info = NORIKV__V1__SHARD_INFO__INIT;
@@ -334,7 +334,7 @@ static enum nk_err validate_shard_list(struct request *request, const uint32_t *
 static enum nk_err start_shard_restore(struct request *request)
 {
     /* An older admin process could not resume the operation after a failover. */
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(request->admin->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(request->admin->gossip_client);
     if (nk_cluster_version(cluster) < NK_PLACEMENT_SINCE_VERSION) {
         return reject_request(request, NK_CONFLICT,
                               "cannot restore individual shards until the cluster has started and "
@@ -604,7 +604,8 @@ static void add_location_hint(struct request *request)
 static enum nk_err get_placement(struct request *request)
 {
     const struct admin *admin = request->admin;
-    if (nk_cluster_version(nk_gossip_client_cluster(admin->member)) < NK_PLACEMENT_SINCE_VERSION) {
+    if (nk_cluster_version(nk_gossip_client_cluster(admin->gossip_client)) <
+        NK_PLACEMENT_SINCE_VERSION) {
         return reject_request(request, NK_CONFLICT,
                               "placement is unavailable until the cluster has started and every "
                               "node has been upgraded");
@@ -742,7 +743,7 @@ static void finish_worker_job(struct nk_job *worker_job)
 
     request->state = COMPLETE;
     if (request->err != NK_OK &&
-        target_guard_timed_out(backup_target_guard(request->admin), TARGET_CALLER_REQUEST)) {
+        retrying_target_timed_out(backup_retrying_target(request->admin), TARGET_CALLER_REQUEST)) {
         fail_after_target_timeout(request);
         fail_queued_reads(request);
     }
@@ -752,7 +753,7 @@ static void finish_worker_job(struct nk_job *worker_job)
 static bool start_read(struct request *request)
 {
     struct admin *admin = request->admin;
-    target_guard_reset(backup_target_guard(admin), TARGET_CALLER_REQUEST);
+    retrying_target_reset(backup_retrying_target(admin), TARGET_CALLER_REQUEST);
     if (nk_worker_submit(&admin->env->worker, NK_LANE_READ, &request->worker_job) != NK_OK) {
         return false;
     }

@@ -86,7 +86,7 @@ struct gateway {
 
     /* The remaining fields belong to the event loop thread unless noted otherwise. */
     uint64_t released_count;
-    struct nk_gossip_client *member;
+    struct nk_gossip_client *gossip_client;
 
     /* The generation of the cluster state that was last passed to the dispatcher and the
      * watches. */
@@ -322,7 +322,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     nk_mpsc_init(&gateway->watch_opens);
     nk_mpsc_init(&gateway->watch_closes);
     open_member(gateway);
-    nk_calls_open(&gateway->context, gateway->member, &gateway->calls);
+    nk_calls_open(&gateway->context, gateway->gossip_client, &gateway->calls);
     gateway_authorizer_open(&gateway->context, gateway->calls, &gateway->authorizer);
     struct gateway_dispatcher_options options = {
         .env = context->env,
@@ -372,7 +372,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     uint64_t poll_us = poll_interval_min_us(gateway);
     struct ok_to_stop_options checks = {
         .authorizer = gateway->authorizer,
-        .evidence = health_monitor_evidence(gateway->monitor),
+        .reports = health_monitor_reports(gateway->monitor),
         .timeout_us = options.timeouts.broken_us + SETTLE_POLLS * poll_us,
         .interval_us = poll_us,
         .completed = handle_request_completed,
@@ -407,7 +407,7 @@ static void gateway_receive(void *role, nk_peer from, struct nk_bytes frame)
             !gateway_dispatcher_receive(gateway->dispatcher, from, message, now_us(gateway))) {
             nk_counter_add(&gateway->metrics.invalid_frames, 1);
         }
-    } else if (!nk_gossip_client_receive(gateway->member, from, type, message)) {
+    } else if (!nk_gossip_client_receive(gateway->gossip_client, from, type, message)) {
         nk_counter_add(&gateway->metrics.invalid_frames, 1);
     }
 }
@@ -416,8 +416,8 @@ static uint64_t gateway_tick(void *role)
 {
     struct gateway *gateway = role;
     nk_health_heartbeat(gateway->context.health);
-    uint64_t next_us = nk_gossip_client_tick(gateway->member);
-    if (nk_gossip_client_generation(gateway->member) != gateway->generation) {
+    uint64_t next_us = nk_gossip_client_tick(gateway->gossip_client);
+    if (nk_gossip_client_generation(gateway->gossip_client) != gateway->generation) {
         apply_cluster_state(gateway);
     }
     resume_waiters(gateway);
@@ -462,12 +462,13 @@ static uint64_t gateway_tick(void *role)
         }
         gateway->routes_changed_us = now;
         size_t reachable = health_monitor_update_routes(
-            gateway->monitor, nk_gossip_client_cluster(gateway->member), router);
+            gateway->monitor, nk_gossip_client_cluster(gateway->gossip_client), router);
         nk_gauge_set(&gateway->metrics.shardhosts, (int64_t)reachable);
     }
     health_monitor_set_congestion(gateway->monitor, rpc_stats->congestion_us);
     health_monitor_set_port_healthy(gateway->monitor, is_grpc_port_healthy(gateway, now));
-    health_monitor_publish(gateway->monitor, nk_gossip_client_registered(gateway->member), now);
+    health_monitor_publish(gateway->monitor, nk_gossip_client_registered(gateway->gossip_client),
+                           now);
     next_us = nk_min_u64(next_us, ok_to_stop_tick(gateway->ok_to_stop,
                                                   health_monitor_upgrading(gateway->monitor), now));
     if (!stopping) {
@@ -498,13 +499,13 @@ static uint64_t gateway_tick(void *role)
 static uint64_t gateway_leave(void *role)
 {
     struct gateway *gateway = role;
-    if (!nk_cluster_has_other_gateway(nk_gossip_client_cluster(gateway->member),
+    if (!nk_cluster_has_other_gateway(nk_gossip_client_cluster(gateway->gossip_client),
                                       gateway->context.config->node_id)) {
         return 0;
     }
-    struct nk_cluster_member self = *nk_gossip_client_self(gateway->member);
+    struct nk_cluster_member self = *nk_gossip_client_self(gateway->gossip_client);
     self.leaving = true;
-    nk_gossip_client_set_self(gateway->member, &self);
+    nk_gossip_client_set_self(gateway->gossip_client, &self);
     return LEAVE_DELAY_US + LEAVE_ROUND_TRIPS * longest_round_trip_us(gateway);
 }
 
@@ -560,7 +561,7 @@ static void gateway_deinit(void **role)
     wait_queue_close(&gateway->waiting_watches);
     cluster_watches_close(&gateway->cluster_watches);
     nk_shared_bytes_deinit(&gateway->processes);
-    nk_gossip_client_close(&gateway->member);
+    nk_gossip_client_close(&gateway->gossip_client);
     nk_bus_close(&gateway->context.bus);
     nk_free(gateway);
     *role = NULL;
@@ -569,13 +570,14 @@ static void gateway_deinit(void **role)
 static enum nk_err gateway_fault(void *role, struct nk_text *reason)
 {
     struct gateway *gateway = role;
-    enum nk_err err = nk_gossip_client_fault(gateway->member);
+    enum nk_err err = nk_gossip_client_fault(gateway->gossip_client);
     if (err != NK_OK) {
         nk_text_printf(reason, "another running gateway already uses node_id %s",
                        gateway->context.config->node_id);
         return err;
     }
-    uint32_t cluster_shards = nk_cluster_total_shards(nk_gossip_client_cluster(gateway->member));
+    uint32_t cluster_shards =
+        nk_cluster_total_shards(nk_gossip_client_cluster(gateway->gossip_client));
     uint32_t configured_shards = gateway->context.config->cluster.total_shards;
     if (cluster_shards != 0 && cluster_shards != configured_shards) {
         nk_text_printf(reason,
@@ -610,8 +612,8 @@ static void open_member(struct gateway *gateway)
     (void)snprintf(self.rpc_address, sizeof self.rpc_address, "%s",
                    rpc_address[0] != '\0' ? rpc_address : context->rpc_address);
     (void)snprintf(self.http_address, sizeof self.http_address, "%s", context->http_address);
-    nk_gossip_client_open(context, &self, &gateway->member);
-    gateway->generation = nk_gossip_client_generation(gateway->member);
+    nk_gossip_client_open(context, &self, &gateway->gossip_client);
+    gateway->generation = nk_gossip_client_generation(gateway->gossip_client);
 }
 
 static void submit_watch_scan(void *ctx, struct gateway_request *request)
@@ -661,8 +663,8 @@ static uint64_t longest_round_trip_us(const struct gateway *gateway)
 
 static void apply_cluster_state(struct gateway *gateway)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(gateway->member);
-    gateway->generation = nk_gossip_client_generation(gateway->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(gateway->gossip_client);
+    gateway->generation = nk_gossip_client_generation(gateway->gossip_client);
     gateway_dispatcher_update_cluster(gateway->dispatcher, cluster, now_us(gateway));
     cluster_watches_publish(gateway->cluster_watches, cluster);
     publish_processes(gateway, cluster);
@@ -898,7 +900,7 @@ static void handle_shard_positions(void *ctx, const char *node_id, struct nk_byt
     if (!health_monitor_add_report(gateway->monitor, node_id, message, now_us(gateway))) {
         nk_counter_add(&gateway->metrics.invalid_frames, 1);
     }
-    nk_bus_ban_stores(gateway->context.bus, &health_monitor_evidence(gateway->monitor)->registry);
+    nk_bus_ban_stores(gateway->context.bus, &health_monitor_reports(gateway->monitor)->registry);
 }
 
 static void release_request(struct gateway *gateway, struct gateway_request *request)
@@ -978,7 +980,7 @@ static uint64_t poll_interval_min_us(const struct gateway *gateway)
 
 static void poll_reports(struct gateway *gateway, uint64_t now)
 {
-    struct nk_registry_version known = health_monitor_evidence(gateway->monitor)->registry.version;
+    struct nk_registry_version known = health_monitor_reports(gateway->monitor)->registry.version;
     Norikv__Internal__V1__ReportRequest request = NORIKV__INTERNAL__V1__REPORT_REQUEST__INIT;
     request.request_sent_us = now;
     ok_to_stop_prepare_poll(gateway->ok_to_stop, &request);

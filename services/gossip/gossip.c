@@ -1,7 +1,7 @@
 /* The gossip role receives registrations, heartbeats and shard reports, and publishes the cluster
  * view.
  *
- * Each frame updates the registry and the view and gets an immediate response. The tick that
+ * Each frame updates the process table and the view and gets an immediate response. The tick that
  * follows a burst of frames publishes all changes as one delta and then serves snapshot requests.
  * Registrations are persisted by a worker, so the event loop does not block on the disk.
  *
@@ -24,7 +24,7 @@
 #include "proto/frame.h"
 
 #include "epoch.h"
-#include "membership.h"
+#include "swim_driver.h"
 #include "metrics.h"
 #include "peers.h"
 #include "processes.h"
@@ -74,7 +74,7 @@ struct gossip {
     struct gossip_epoch epoch;
     struct nk_meta_writer meta_writer;
     struct gossip_resolver *resolver;
-    struct gossip_membership *membership;
+    struct gossip_swim_driver *membership;
     struct gossip_peers *peers;
     struct gossip_metrics metrics;
 
@@ -157,7 +157,8 @@ static void save_changed_registrations(struct gossip *gossip)
 {
     size_t position = 0;
     struct gossip_registration *registration;
-    while ((registration = gossip_registry_next(&gossip->processes.registry, &position)) != NULL) {
+    while ((registration = gossip_process_table_next(&gossip->processes.table, &position)) !=
+           NULL) {
         if (!registration->unsaved) {
             continue;
         }
@@ -203,7 +204,7 @@ static void restore_registration(void *visitor, struct nk_bytes key, struct nk_b
     struct nk_cluster_member member;
     if (gossip_wire_read_member(value, &gossip->arena, &member) != NK_OK ||
         member.state != NK_MEMBER_ALIVE ||
-        gossip_registry_find(&gossip->processes.registry, member.node_id, member.role) != NULL ||
+        gossip_process_table_find(&gossip->processes.table, member.node_id, member.role) != NULL ||
         gossip_processes_restore(&gossip->processes, &member, now_us(gossip)) != NK_OK) {
         struct nk_text name;
         char memory[MEMBER_KEY_BYTES];
@@ -264,7 +265,7 @@ static void gossip_deinit(void **role)
         return;
     }
     gossip_peers_close(&gossip->peers);
-    gossip_membership_close(&gossip->membership);
+    gossip_swim_driver_close(&gossip->membership);
     gossip_resolver_close(&gossip->resolver);
     gossip_processes_deinit(&gossip->processes);
     nk_meta_writer_deinit(&gossip->meta_writer);
@@ -305,7 +306,7 @@ static bool has_known_cluster(const struct gossip *gossip)
     size_t position = 0;
     const struct gossip_registration *known;
     static const uint8_t zero_id[sizeof known->member.cluster_id] = {0};
-    while ((known = gossip_registry_next(&gossip->processes.registry, &position)) != NULL) {
+    while ((known = gossip_process_table_next(&gossip->processes.table, &position)) != NULL) {
         if (memcmp(known->member.cluster_id, zero_id, sizeof zero_id) != 0) {
             return true;
         }
@@ -342,7 +343,7 @@ static void follow_cluster(struct gossip *gossip)
         memcpy(self.cluster_id, nk_bus_cluster_id(bus), sizeof self.cluster_id);
         gossip_processes_set_self(&gossip->processes, &self);
         gossip_processes_forget_foreign(&gossip->processes, delete_saved_registration, gossip);
-        gossip_membership_set_cluster(gossip->membership, self.cluster_id);
+        gossip_swim_driver_set_cluster(gossip->membership, self.cluster_id);
         gossip_peers_refetch(gossip->peers);
     }
     nk_bus_set_cluster_version(bus, nk_cluster_version(gossip_view_cluster(view_of(gossip))));
@@ -384,10 +385,10 @@ static enum nk_err gossip_init(const struct nk_service_context *context, void **
         gossip_deinit(out_role);
         return err;
     }
-    gossip_membership_open(context, !has_known_cluster(gossip), gossip->resolver, &gossip->metrics,
-                           &gossip->membership);
+    gossip_swim_driver_open(context, !has_known_cluster(gossip), gossip->resolver, &gossip->metrics,
+                            &gossip->membership);
     follow_cluster(gossip);
-    if (gossip_registry_incomplete(&gossip->processes.registry)) {
+    if (gossip_process_table_incomplete(&gossip->processes.table)) {
         gossip->hold_until_us = now_us(gossip) + STARTUP_HOLD_US;
     }
     gossip_metrics_init(&gossip->metrics, context->metrics);
@@ -455,8 +456,8 @@ static void receive_register(struct gossip *gossip, nk_peer from, struct nk_byte
     observe_epoch(gossip, request.epoch_seen);
     enum nk_err err =
         gossip_processes_register(&gossip->processes, &request.member, now_us(gossip));
-    const struct gossip_registration *process = gossip_registry_find(
-        &gossip->processes.registry, request.member.node_id, request.member.role);
+    const struct gossip_registration *process = gossip_process_table_find(
+        &gossip->processes.table, request.member.node_id, request.member.role);
     send_registered(gossip, from, request.member.incarnation, err, process, false);
 }
 
@@ -499,11 +500,11 @@ static void receive_heartbeat(struct gossip *gossip, nk_peer from, struct nk_byt
     observe_epoch(gossip, heartbeat.epoch_seen);
     enum nk_err err = NK_NOT_FOUND;
     if (heartbeat.publisher == gossip->context->incarnation) {
-        err = gossip_registry_heartbeat(&gossip->processes.registry, heartbeat.node_id,
-                                        heartbeat.role, heartbeat.incarnation, now_us(gossip));
+        err = gossip_process_table_heartbeat(&gossip->processes.table, heartbeat.node_id,
+                                             heartbeat.role, heartbeat.incarnation, now_us(gossip));
     }
     const struct gossip_registration *process =
-        gossip_registry_find(&gossip->processes.registry, heartbeat.node_id, heartbeat.role);
+        gossip_process_table_find(&gossip->processes.table, heartbeat.node_id, heartbeat.role);
     if (err == NK_OK) {
         refresh_bus_address(gossip, process);
     }
@@ -519,7 +520,7 @@ static void receive_report(struct gossip *gossip, struct nk_bytes message)
         return;
     }
     struct gossip_registration *reporter =
-        gossip_registry_find(&gossip->processes.registry, report.node_id, "shardhost");
+        gossip_process_table_find(&gossip->processes.table, report.node_id, "shardhost");
     if (reporter == NULL || !reporter->seen_since_start || reporter->owner[0] != '\0' ||
         reporter->member.incarnation != report.incarnation) {
         /* The report can be dropped, because the shardhost sends a full report after it has
@@ -551,7 +552,7 @@ static void receive_peer_update(struct gossip *gossip, nk_peer from, struct nk_b
     struct nk_bus *bus = gossip->context->bus;
     const struct nk_frame_identity *identity = nk_bus_last_identity(bus);
     if (!nk_bus_has_cluster(bus) &&
-        !gossip_membership_accepts_cluster(gossip->membership, identity->cluster_id)) {
+        !gossip_swim_driver_accepts_cluster(gossip->membership, identity->cluster_id)) {
         nk_bus_reject(bus, NK_BUS_WRONG_CLUSTER, identity);
     } else if (!gossip_peers_receive_update(gossip->peers, from, message, now_us(gossip))) {
         count_dropped(gossip);
@@ -581,7 +582,7 @@ static void gossip_receive(void *role, nk_peer from, struct nk_bytes frame)
     case NK_FRAME_STATE_REQUEST:
         receive_state_request(gossip, from);
         break;
-    case NK_FRAME_REGISTRY_REQUEST:
+    case NK_FRAME_GOSSIP_STATE_REQUEST:
         if (!gossip_peers_receive_request(gossip->peers, from, message, now_us(gossip))) {
             count_dropped(gossip);
         }
@@ -631,10 +632,10 @@ static void publish_seed_stores(struct gossip *gossip)
     memset(self.seeds_missing, 0, sizeof self.seeds_missing);
     nk_text_init(&missing, self.seeds_missing, sizeof self.seeds_missing);
     for (size_t i = 0; i < gossip->context->config->cluster.seed_nodes.count; i++) {
-        struct gossip_seed seed = gossip_membership_seed(gossip->membership, i);
+        struct gossip_seed seed = gossip_swim_driver_seed(gossip->membership, i);
         const struct gossip_registration *shardhost =
             seed.node_id != NULL
-                ? gossip_registry_find(&gossip->processes.registry, seed.node_id, "shardhost")
+                ? gossip_process_table_find(&gossip->processes.table, seed.node_id, "shardhost")
                 : NULL;
         if (seed.node_id == NULL) {
             add_missing_seed(&missing, seed.address, " (no response)");
@@ -655,10 +656,10 @@ static void publish_seed_stores(struct gossip *gossip)
 static void describe_network(struct gossip *gossip, uint64_t now)
 {
     struct nk_cluster_member self = gossip->processes.self;
-    self.host_ip = gossip_membership_own_ip(gossip->membership);
-    gossip_membership_seed_host(gossip->membership, self.seed_host);
-    self.loopback_only = gossip_membership_loopback_only(gossip->membership);
-    self.fetching_cluster = gossip_membership_sees_unknown_cluster(
+    self.host_ip = gossip_swim_driver_own_ip(gossip->membership);
+    gossip_swim_driver_seed_host(gossip->membership, self.seed_host);
+    self.loopback_only = gossip_swim_driver_loopback_only(gossip->membership);
+    self.fetching_cluster = gossip_swim_driver_sees_unknown_cluster(
         gossip->membership, gossip_view_cluster(view_of(gossip)), now);
     if (!gossip_member_unchanged(&gossip->processes.self, &self)) {
         gossip_processes_set_self(&gossip->processes, &self);
@@ -667,8 +668,9 @@ static void describe_network(struct gossip *gossip, uint64_t now)
 
 static bool in_startup_hold(struct gossip *gossip, uint64_t now)
 {
-    if (gossip->hold_until_us != 0 && (now >= gossip->hold_until_us ||
-                                       !gossip_registry_incomplete(&gossip->processes.registry))) {
+    if (gossip->hold_until_us != 0 &&
+        (now >= gossip->hold_until_us ||
+         !gossip_process_table_incomplete(&gossip->processes.table))) {
         gossip->hold_until_us = 0;
     }
     return gossip->hold_until_us != 0;
@@ -811,10 +813,10 @@ static void end_leases_of_rejected_clusters(struct gossip *gossip, uint64_t now)
 {
     size_t position = 0;
     struct gossip_registration *known;
-    while ((known = gossip_registry_next(&gossip->processes.registry, &position)) != NULL) {
+    while ((known = gossip_process_table_next(&gossip->processes.table, &position)) != NULL) {
         bool is_local = known->seen_since_start && known->owner[0] == '\0';
         if (!is_local && known->member.state != NK_MEMBER_FAILED &&
-            !gossip_membership_accepts_cluster(gossip->membership, known->member.cluster_id)) {
+            !gossip_swim_driver_accepts_cluster(gossip->membership, known->member.cluster_id)) {
             known->due_us = now;
         }
     }
@@ -824,17 +826,17 @@ static void end_leases_of_rejected_clusters(struct gossip *gossip, uint64_t now)
 static uint64_t run_timers(struct gossip *gossip, uint64_t now)
 {
     if (gossip->tick_due_us != 0 && now > gossip->tick_due_us + PAUSE_US) {
-        gossip_registry_extend(&gossip->processes.registry, now - gossip->tick_due_us);
+        gossip_process_table_extend(&gossip->processes.table, now - gossip->tick_due_us);
     }
-    uint64_t next_us = gossip_membership_probe_known(gossip->membership,
-                                                     gossip_view_cluster(view_of(gossip)), now);
+    uint64_t next_us = gossip_swim_driver_probe_known(gossip->membership,
+                                                      gossip_view_cluster(view_of(gossip)), now);
     next_us =
-        nk_min_u64(next_us, gossip_membership_tick(gossip->membership, now, node_changed, gossip));
+        nk_min_u64(next_us, gossip_swim_driver_tick(gossip->membership, now, node_changed, gossip));
     if (gossip_peers_connecting(gossip->peers, now)) {
         /* Connecting to a distant peer can take longer than a lease period. Extend the leases of
          * the registrations that were restored from disk, so that they do not expire in the
          * meantime. */
-        gossip_registry_extend_restored(&gossip->processes.registry, now + TICK_INTERVAL_MAX_US);
+        gossip_process_table_extend_restored(&gossip->processes.table, now + TICK_INTERVAL_MAX_US);
     }
     if (!nk_bus_has_cluster(gossip->bus)) {
         end_leases_of_rejected_clusters(gossip, now);
@@ -848,7 +850,7 @@ static uint64_t run_timers(struct gossip *gossip, uint64_t now)
         gossip_peers_refetch(gossip->peers);
     }
     next_us = nk_min_u64(next_us, gossip_peers_tick(gossip->peers, now));
-    next_us = nk_min_u64(next_us, gossip_registry_next_us(&gossip->processes.registry));
+    next_us = nk_min_u64(next_us, gossip_process_table_next_us(&gossip->processes.table));
     return nk_min_u64(next_us, now + TICK_INTERVAL_MAX_US);
 }
 
@@ -903,7 +905,7 @@ static bool gossip_stopped(void *role)
  * stale cluster view is more useful than no view. */
 static enum nk_err gossip_fault(void *role, struct nk_text *reason)
 {
-    return gossip_membership_fault(((struct gossip *)role)->membership, reason);
+    return gossip_swim_driver_fault(((struct gossip *)role)->membership, reason);
 }
 
 void gossip_cluster_json(struct gossip *gossip, const struct nk_http_client *client,

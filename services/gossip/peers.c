@@ -175,7 +175,7 @@ static bool open_link(struct gossip_peers *peers, struct peer *peer, uint64_t no
     return true;
 }
 
-static void send_registry_request(struct gossip_peers *peers, struct peer *peer, uint64_t now_us)
+static void send_state_request(struct gossip_peers *peers, struct peer *peer, uint64_t now_us)
 {
     const struct nk_net *net = &peers->env->net;
     peer->request_due_us = now_us + RETRY_INTERVAL_US;
@@ -187,13 +187,13 @@ static void send_registry_request(struct gossip_peers *peers, struct peer *peer,
         nk_cluster_free(&peer->cluster);
         nk_cluster_new(&peer->cluster);
     }
-    Norikv__Internal__V1__RegistryRequest message;
-    norikv__internal__v1__registry_request__init(&message);
+    Norikv__Internal__V1__GossipStateRequest message;
+    norikv__internal__v1__gossip_state_request__init(&message);
     message.publisher = nk_cluster_publisher(peer->cluster);
     message.sequence = nk_cluster_sequence(peer->cluster);
     message.epoch_seen = peers->epoch->last;
     nk_buf_clear(&peers->frame);
-    nk_frame_pack(&peers->frame, NK_FRAME_REGISTRY_REQUEST, &message.base);
+    nk_frame_pack(&peers->frame, NK_FRAME_GOSSIP_STATE_REQUEST, &message.base);
     if (net->ops->send(net->ctx, peer->link, nk_buf_bytes(&peers->frame)) == NK_OK) {
         peer->request_due_us = now_us + REQUEST_INTERVAL_US;
     }
@@ -342,9 +342,9 @@ bool gossip_peers_receive_update(struct gossip_peers *peers, nk_peer from, struc
 bool gossip_peers_receive_request(struct gossip_peers *peers, nk_peer from, struct nk_bytes message,
                                   uint64_t now_us)
 {
-    const Norikv__Internal__V1__RegistryRequest *request =
-        (const Norikv__Internal__V1__RegistryRequest *)nk_unpack(
-            &norikv__internal__v1__registry_request__descriptor, message, &peers->arena);
+    const Norikv__Internal__V1__GossipStateRequest *request =
+        (const Norikv__Internal__V1__GossipStateRequest *)nk_unpack(
+            &norikv__internal__v1__gossip_state_request__descriptor, message, &peers->arena);
     struct subscriber *subscriber = nk_map_get(&peers->subscribers, nk_map_key_u64(&from));
     bool accepted = request != NULL && gossip_epoch_observe(peers->epoch, request->epoch_seen) &&
                     (subscriber != NULL || peers->subscribers.count < NK_MEMBERS_MAX);
@@ -423,7 +423,7 @@ uint64_t gossip_peers_tick(struct gossip_peers *peers, uint64_t now_us)
             continue;
         }
         if (now_us >= peer->request_due_us) {
-            send_registry_request(peers, peer, now_us);
+            send_state_request(peers, peer, now_us);
         }
         next_us = nk_min_u64(next_us, peer->request_due_us);
     }

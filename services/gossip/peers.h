@@ -2,7 +2,7 @@
 
 /* Replicates registrations between the gossip processes of different nodes.
  *
- * Each gossip process keeps a link to every live peer that SWIM reports, and sends a registry
+ * Each gossip process keeps a link to every live peer that SWIM reports, and sends a state
  * request over it once per second. The peer responds to the first request with a snapshot and then
  * pushes each change as a delta. Every request carries the last sequence number received, so the
  * peer can detect a lost delta and send a new snapshot. */
@@ -38,7 +38,7 @@ bool gossip_peers_connecting(const struct gossip_peers *peers, uint64_t now_us);
 bool gossip_peers_reject_foreign(struct gossip_peers *peers,
                                  const struct nk_cluster_member *member);
 
-/* These functions handle a registry request or a state update from a peer. They return false if the
+/* These functions handle a state request or a state update from a peer. They return false if the
  * message is invalid or does not come from a peer. */
 bool gossip_peers_receive_request(struct gossip_peers *peers, nk_peer from, struct nk_bytes message,
                                   uint64_t now_us);

@@ -9,7 +9,7 @@ void gossip_processes_init(struct gossip_processes *processes, const struct nk_c
                            const struct nk_log *log, struct gossip_metrics *metrics)
 {
     *processes = (struct gossip_processes){.log = log, .metrics = metrics, .self = *self};
-    gossip_registry_init(&processes->registry);
+    gossip_process_table_init(&processes->table);
     gossip_view_new(self->incarnation, &processes->all);
     gossip_view_new(self->incarnation, &processes->own);
     gossip_processes_set_self(processes, self);
@@ -27,7 +27,7 @@ void gossip_processes_set_self(struct gossip_processes *processes,
 
 void gossip_processes_deinit(struct gossip_processes *processes)
 {
-    gossip_registry_deinit(&processes->registry);
+    gossip_process_table_deinit(&processes->table);
     gossip_view_free(&processes->all);
     gossip_view_free(&processes->own);
 }
@@ -60,8 +60,8 @@ static void stop_replicating(struct gossip_processes *processes,
     }
 }
 
-/* Copies a registration into the views. This cannot fail, because the registry has a lower size
- * limit than the views. */
+/* Copies a registration into the views. This cannot fail, because the process table has a lower
+ * size limit than the views. */
 static void update_views(struct gossip_processes *processes,
                          const struct gossip_registration *registration)
 {
@@ -166,13 +166,13 @@ enum nk_err gossip_processes_register(struct gossip_processes *processes,
                                       const struct nk_cluster_member *member, uint64_t now_us)
 {
     enum gossip_registered change;
-    enum nk_err err = gossip_registry_register(&processes->registry, member, now_us, &change);
+    enum nk_err err = gossip_process_table_register(&processes->table, member, now_us, &change);
     if (err != NK_OK) {
         log_member(processes, NK_LOG_WARN, "registration rejected", member);
         return err;
     }
     const struct gossip_registration *registration =
-        gossip_registry_find(&processes->registry, member->node_id, member->role);
+        gossip_process_table_find(&processes->table, member->node_id, member->role);
     const struct nk_cluster *own = gossip_view_cluster(processes->own);
     if (change == GOSSIP_REGISTERED_UNCHANGED &&
         nk_cluster_member(own, member->node_id, member->role) == NULL) {
@@ -186,7 +186,7 @@ enum nk_err gossip_processes_register(struct gossip_processes *processes,
 enum nk_err gossip_processes_restore(struct gossip_processes *processes,
                                      const struct nk_cluster_member *member, uint64_t now_us)
 {
-    enum nk_err err = gossip_registry_restore(&processes->registry, member, now_us);
+    enum nk_err err = gossip_process_table_restore(&processes->table, member, now_us);
     if (err == NK_OK) {
         err = gossip_view_put_member(processes->all, member);
     }
@@ -225,8 +225,8 @@ void gossip_processes_expire(struct gossip_processes *processes, uint64_t now_us
                              void *ctx)
 {
     struct expiry expiry = {processes, forget, ctx};
-    gossip_registry_mark_removed(&processes->registry, now_us);
-    gossip_registry_expire(&processes->registry, now_us, handle_expiry, &expiry);
+    gossip_process_table_mark_removed(&processes->table, now_us);
+    gossip_process_table_expire(&processes->table, now_us, handle_expiry, &expiry);
 }
 
 void gossip_processes_forget_foreign(struct gossip_processes *processes,
@@ -237,12 +237,12 @@ void gossip_processes_forget_foreign(struct gossip_processes *processes,
     struct expiry expiry = {processes, forget, ctx};
     size_t position = 0;
     struct gossip_registration *registration;
-    while ((registration = gossip_registry_next(&processes->registry, &position)) != NULL) {
+    while ((registration = gossip_process_table_next(&processes->table, &position)) != NULL) {
         const struct nk_cluster_member *member = &registration->member;
         if (nk_cluster_member_has_joined(member) &&
             memcmp(member->cluster_id, processes->self.cluster_id, NK_CLUSTER_ID_BYTES) != 0) {
             handle_expiry(&expiry, registration, true);
-            gossip_registry_remove(&processes->registry, registration);
+            gossip_process_table_remove(&processes->table, registration);
         }
     }
 }
@@ -259,12 +259,12 @@ bool gossip_processes_learn(struct gossip_processes *processes, const char *owne
         return true;
     }
     enum gossip_registered change;
-    enum nk_err err = gossip_registry_learn(&processes->registry, owner, member, now_us, &change);
+    enum nk_err err = gossip_process_table_learn(&processes->table, owner, member, now_us, &change);
     if (err != NK_OK) {
         return err != NK_CONFLICT;
     }
     const struct gossip_registration *registration =
-        gossip_registry_find(&processes->registry, member->node_id, member->role);
+        gossip_process_table_find(&processes->table, member->node_id, member->role);
     if (member->state == NK_MEMBER_FAILED && change != GOSSIP_REGISTERED_UNCHANGED) {
         mark_failed(processes, registration);
     } else {
@@ -283,7 +283,7 @@ void gossip_processes_learn_shard(struct gossip_processes *processes, const char
         nk_cluster_shard(gossip_view_cluster(processes->all), shard->shard);
     if (reporter[0] == '\0' && known != NULL && known->leader_node[0] != '\0') {
         const struct gossip_registration *leader =
-            gossip_registry_find(&processes->registry, known->leader_node, "shardhost");
+            gossip_process_table_find(&processes->table, known->leader_node, "shardhost");
         reporter = leader != NULL && strcmp(leader->owner, owner) == 0 ? known->leader_node : "";
     }
     gossip_view_report(processes->all, reporter, shard);
@@ -294,11 +294,11 @@ void gossip_processes_orphan_missing(struct gossip_processes *processes, const c
 {
     size_t position = 0;
     struct gossip_registration *registration;
-    while ((registration = gossip_registry_next(&processes->registry, &position)) != NULL) {
+    while ((registration = gossip_process_table_next(&processes->table, &position)) != NULL) {
         const struct nk_cluster_member *member = &registration->member;
         if (strcmp(registration->owner, owner) == 0 &&
             nk_cluster_member(cluster, member->node_id, member->role) == NULL) {
-            gossip_registry_orphan(registration, now_us);
+            gossip_process_table_orphan(registration, now_us);
         }
     }
 }
@@ -308,7 +308,7 @@ void gossip_processes_owner_changed(struct gossip_processes *processes, const ch
 {
     size_t position = 0;
     struct gossip_registration *registration;
-    while ((registration = gossip_registry_next(&processes->registry, &position)) != NULL) {
+    while ((registration = gossip_process_table_next(&processes->table, &position)) != NULL) {
         struct nk_cluster_member member = registration->member;
         if (strcmp(registration->owner, owner) == 0 && member.state != NK_MEMBER_FAILED &&
             member.state != state) {

@@ -9,19 +9,19 @@
 #include "common/env/log.h"
 
 #include "metrics.h"
-#include "registry.h"
+#include "process_table.h"
 #include "view.h"
 
 struct gossip_processes {
     const struct nk_log *log;
     struct gossip_metrics *metrics;
     struct nk_cluster_member self;
-    struct gossip_registry registry;
+    struct gossip_process_table table;
     struct gossip_view *all;
     struct gossip_view *own;
 };
 
-/* Initializes the registry and both views. `self` is copied. */
+/* Initializes the process table and both views. `self` is copied. */
 void gossip_processes_init(struct gossip_processes *processes, const struct nk_cluster_member *self,
                            const struct nk_log *log, struct gossip_metrics *metrics);
 void gossip_processes_deinit(struct gossip_processes *processes);
@@ -32,12 +32,12 @@ void gossip_processes_set_self(struct gossip_processes *processes,
 
 /* ---- Local processes ---- */
 
-/* Registers a local process. Returns the same errors as gossip_registry_register. */
+/* Registers a local process. Returns the same errors as gossip_process_table_register. */
 NK_MUST_CHECK enum nk_err gossip_processes_register(struct gossip_processes *processes,
                                                     const struct nk_cluster_member *member,
                                                     uint64_t now_us);
 
-/* Restores a registration saved by a previous run. Returns NK_BUSY if the registry is full. */
+/* Restores a registration saved by a previous run. Returns NK_BUSY if the process table is full. */
 NK_MUST_CHECK enum nk_err gossip_processes_restore(struct gossip_processes *processes,
                                                    const struct nk_cluster_member *member,
                                                    uint64_t now_us);

@@ -3,7 +3,7 @@
 #include "common/base/assert.h"
 #include "proto/frame.h"
 
-#include "registry.h"
+#include "process_table.h"
 
 enum nk_err gossip_wire_read_register(struct nk_bytes message, struct nk_arena *arena,
                                       struct gossip_wire_register *out_register)

@@ -15,15 +15,15 @@ nk_library(shardhost LAYER 8
       api/ownership.c api/placement_ops.c api/recovery_ops.c
       api/scan.c api/scan_shards.c api/txn_read.c api/write.c
     control/bootstrap/bootstrap.c control/bootstrap/initial_replicas.c control/group_plan.c
-      control/joins.c control/leader_balance.c control/registry_leader.c control/registry_seed.c
-      control/replica_repair.c control/stop_guard.c control/survey.c
+      control/joins.c control/evacuation.c control/registry_leader.c control/registry_seed.c
+      control/replica_repair.c control/planned_stops.c control/removal_check.c
     maintenance/compaction.c maintenance/log_truncation.c maintenance/scrub.c
       maintenance/sweeper.c
     lifecycle/destroy.c lifecycle/lifecycle.c lifecycle/readiness.c lifecycle/recovery.c
       lifecycle/data_dir.c lifecycle/replay.c lifecycle/replica_id_writer.c lifecycle/store_reset.c
     catchup/log_sender.c catchup/snapshot_links.c catchup/snapshot_installer.c
       catchup/snapshot_source.c
-    replica/admission.c replica/apply.c replica/change_history.c replica/clock_anchors.c
+    replica/disk_pressure.c replica/apply.c replica/change_history.c replica/clock_anchors.c
       replica/clock_command.c
       replica/leader_events.c replica/log_clock.c replica/propose.c replica/quarantine.c
       replica/read_index.c replica/replica.c replica/report.c replica/requests.c replica/status.c
@@ -31,7 +31,7 @@ nk_library(shardhost LAYER 8
       replica/verification.c replica/warming.c
     membership/clock_offsets.c membership/cluster_version.c membership/fencing.c
       membership/membership.c membership/peer_addresses.c membership/registry_file.c
-    transport/peer_link.c transport/peer_stream.c transport/peers.c transport/peers_admission.c
+    transport/peer_link.c transport/peer_stream.c transport/peers.c transport/peers_lineage.c
       transport/peers_connect.c transport/peers_probe.c transport/peers_receive.c
       transport/peers_send.c transport/peers_status.c transport/pending.c transport/raft_codec.c
       transport/relay.c transport/replies.c

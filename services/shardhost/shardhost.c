@@ -20,10 +20,10 @@
 #include "services/shardhost/catchup/log_sender.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/control/replica_repair.h"
-#include "services/shardhost/control/stop_guard.h"
+#include "services/shardhost/control/planned_stops.h"
 #include "services/shardhost/control/joins.h"
 #include "services/shardhost/replica/leader_events.h"
-#include "services/shardhost/control/leader_balance.h"
+#include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/lifecycle/store_reset.h"
 #include "services/shardhost/membership/membership.h"
@@ -231,10 +231,10 @@ static uint64_t update_health(struct host *host)
     } else {
         nk_health_set(health, NK_HEALTHY, "");
     }
-    uint64_t generation = nk_gossip_client_generation(host->member);
+    uint64_t generation = nk_gossip_client_generation(host->gossip_client);
     if (generation != shardhost->published_generation) {
         shardhost->published_generation = generation;
-        nk_cluster_publish_nodes(nk_gossip_client_cluster(host->member), health);
+        nk_cluster_publish_nodes(nk_gossip_client_cluster(host->gossip_client), health);
     }
     return UINT64_MAX;
 }
@@ -278,7 +278,7 @@ static uint64_t flush_replies(struct host *host)
 
 static uint64_t report_to_gossip(struct host *host)
 {
-    return nk_gossip_client_tick(host->member);
+    return nk_gossip_client_tick(host->gossip_client);
 }
 
 static uint64_t snapshots_next_us(const struct host *host)
@@ -324,7 +324,7 @@ static const struct module modules[] = {
     /* Update the state of this host before heartbeats report it and Raft timers fire. */
     {.tick = check_fencing},
     {.tick = check_disk},
-    {.open = leader_balance_open, .tick = leader_balance_tick, .close = leader_balance_close},
+    {.open = evacuation_open, .tick = evacuation_tick, .close = evacuation_close},
     {.tick = peer_messages_tick, .deadline = peer_messages_next_tick_us},
     {.tick = run_timers, .deadline = work_queues_next_timer_us, .close = lifecycle_close},
     {.open = housekeeping_open, .tick = housekeeping_tick, .close = housekeeping_close},
@@ -333,7 +333,7 @@ static const struct module modules[] = {
     {.open = bootstrap_open, .tick = bootstrap_tick, .close = bootstrap_close},
     {.open = joins_open, .tick = joins_tick, .close = joins_close},
     {.open = initial_replicas_open, .tick = initial_replicas_tick, .close = initial_replicas_close},
-    {.open = stop_guard_open, .close = stop_guard_close},
+    {.open = planned_stops_open, .close = planned_stops_close},
     {.open = replica_repair_open,
      .tick = review_groups,
      .deadline = replica_repair_next_us,
@@ -476,13 +476,13 @@ static enum nk_err shardhost_fault(void *ctx, struct nk_text *reason)
         nk_text_add(reason, bootstrap_reason);
         return err;
     }
-    if (nk_gossip_client_fault(host->member) != NK_OK) {
+    if (nk_gossip_client_fault(host->gossip_client) != NK_OK) {
         nk_text_add(reason, "another live shardhost has this node_id");
         if (nk_list_empty(&host->replicas)) {
             nk_node_id_conflict_record(host->context);
         }
     }
-    return nk_gossip_client_fault(host->member);
+    return nk_gossip_client_fault(host->gossip_client);
 }
 
 static enum nk_err shardhost_init(const struct nk_service_context *context, void **out_role,
@@ -530,7 +530,7 @@ static enum nk_err shardhost_init(const struct nk_service_context *context, void
         metrics_open(&host->metrics, context->metrics, lsm_engine_stats(host->engine));
         replies_open(context, &host->metrics, &host->replies);
         open_member(shardhost);
-        relay_open(context, host->member, &host->relay);
+        relay_open(context, host->gossip_client, &host->relay);
         cluster_version_announce(host, membership_registry(host));
         peers_open(context, &host->identity, previous_support_ms, &host->peers);
         peer_addresses_load(host);
@@ -627,7 +627,7 @@ static void open_member(struct shardhost *shardhost)
     self.promised_to = host->identity.promised_to;
     self.settings = nk_cluster_settings_of(host->config);
     (void)snprintf(self.zone, sizeof self.zone, "%s", host->config->node.zone);
-    nk_gossip_client_open(host->context, &self, &host->member);
+    nk_gossip_client_open(host->context, &self, &host->gossip_client);
 }
 
 static void shardhost_deinit(void **ctx)
@@ -652,7 +652,7 @@ static void shardhost_deinit(void **ctx)
     fencing_close(host);
     meta_value_deinit(&host->identity_value);
     relay_close(&host->relay);
-    nk_gossip_client_close(&host->member);
+    nk_gossip_client_close(&host->gossip_client);
     replies_close(&host->replies);
     replica_ids_close(&host->replica_ids);
     nk_arena_deinit(&host->decode);

@@ -31,7 +31,7 @@ static const ProtobufCMessageDescriptor *const types[] = {
     &norikv__internal__v1__shard_report__descriptor,
     &norikv__internal__v1__state_request__descriptor,
     &norikv__internal__v1__state_update__descriptor,
-    &norikv__internal__v1__registry_request__descriptor,
+    &norikv__internal__v1__gossip_state_request__descriptor,
     &norikv__internal__v1__peer_frame__descriptor,
     &norikv__internal__v1__checkpoint_request__descriptor,
     &norikv__internal__v1__checkpoint_chunk__descriptor,

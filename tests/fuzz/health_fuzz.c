@@ -12,7 +12,7 @@
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
-static void check_evidence(const struct nk_evidence *evidence)
+static void check_evidence(const struct nk_health_reports *evidence)
 {
     struct cluster_health health;
     cluster_health_evaluate(evidence, &(struct health_query){.now_us = NOW_US}, &health);
@@ -31,14 +31,14 @@ static void fuzz_report(struct nk_bytes input)
     const Norikv__Internal__V1__ReplicationReport *report =
         (const Norikv__Internal__V1__ReplicationReport *)nk_unpack(
             &norikv__internal__v1__replication_report__descriptor, input, &arena);
-    struct nk_evidence evidence;
-    nk_evidence_init(&evidence, SHARDS);
+    struct nk_health_reports evidence;
+    nk_health_reports_init(&evidence, SHARDS);
     for (int i = 0; i < 2 && report != NULL; i++) {
-        bool accepted = nk_evidence_add_report(&evidence, "n1", report, NOW_US);
+        bool accepted = nk_health_reports_add(&evidence, "n1", report, NOW_US);
         NK_ASSERT(evidence.host_count == (accepted ? 1 : 0));
         check_evidence(&evidence);
     }
-    nk_evidence_deinit(&evidence);
+    nk_health_reports_deinit(&evidence);
     nk_arena_deinit(&arena);
 }
 

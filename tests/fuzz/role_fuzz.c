@@ -106,7 +106,7 @@ static const ProtobufCMessageDescriptor *const frame_types[] = {
     [NK_FRAME_SHARD_REPORT] = &norikv__internal__v1__shard_report__descriptor,
     [NK_FRAME_STATE_REQUEST] = &norikv__internal__v1__state_request__descriptor,
     [NK_FRAME_STATE_UPDATE] = &norikv__internal__v1__state_update__descriptor,
-    [NK_FRAME_REGISTRY_REQUEST] = &norikv__internal__v1__registry_request__descriptor,
+    [NK_FRAME_GOSSIP_STATE_REQUEST] = &norikv__internal__v1__gossip_state_request__descriptor,
     [NK_FRAME_PEER] = &norikv__internal__v1__peer_frame__descriptor,
     [NK_FRAME_CHECKPOINT_REQUEST] = &norikv__internal__v1__checkpoint_request__descriptor,
     [NK_FRAME_CHECKPOINT_CHUNK] = &norikv__internal__v1__checkpoint_chunk__descriptor,
@@ -129,7 +129,7 @@ static void check_response(const Norikv__Internal__V1__ShardReply *reply,
             &norikv__v1__increment_response__descriptor,
         [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN] = &norikv__v1__txn_response__descriptor,
         [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN_READ] = &norikv__v1__txn_response__descriptor,
-        [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_POSITIONS] =
+        [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_HEALTH_REPORT] =
             &norikv__internal__v1__shard_positions__descriptor,
         [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TRANSFER] = &norikv__v1__shard_info__descriptor,
         [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TRANSFER_NODE] =

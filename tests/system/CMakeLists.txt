@@ -18,8 +18,8 @@ target_compile_options(slow_disk PRIVATE -fno-sanitize=thread -U_FORTIFY_SOURCE)
 
 # These tests also run under ThreadSanitizer. The others generate too much load for it, measure
 # memory usage, or do not exercise threads.
-set(threaded_subjects backup cluster contract ctl data_http http malformed_http2 misconfiguration
-  ops overload replication startup tls users watch key_watch)
+set(threaded_subjects backup gossip contract ctl data_http http malformed_http2 misconfiguration
+  ops overload replication startup tls users cluster_view key_watch)
 
 file(GLOB test_files RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS */*_test.py)
 foreach(test_file ${test_files})
@@ -43,7 +43,7 @@ set_tests_properties(system.backup system.backup_target system.cluster_upgrade s
   system.corruption system.degraded_node system.membership system.security
   PROPERTIES COST 1000)
 set_tests_properties(system.backup_clone system.backup_faults system.bandwidth system.clone
-  system.cluster system.decommission system.full_disk system.latency system.memory
+  system.gossip system.decommission system.full_disk system.latency system.memory
   system.monitoring system.ok_to_stop system.ops system.random_operations system.replication
   system.placement system.routing system.startup system.troubleshooting system.users
   PROPERTIES COST 500)

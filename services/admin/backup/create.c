@@ -159,7 +159,7 @@ static Norikv__Internal__V1__StorageRequest storage_request(const struct job *jo
 
 static void notify_all_shardhosts(struct job *job, Norikv__Internal__V1__ShardOp op)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(job->admin->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(job->admin->gossip_client);
     Norikv__Internal__V1__StorageRequest request = storage_request(job);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
@@ -237,7 +237,7 @@ static size_t count_admins(struct job *job)
 {
     struct backup *backup = job->state;
     const struct nk_config *config = job->admin->config;
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(job->admin->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(job->admin->gossip_client);
     size_t count = 0;
     backup->admins = nk_alloc_zero(nk_cluster_member_count(cluster) + 1, sizeof *backup->admins);
     for (size_t i = 0; i < nk_cluster_member_count(cluster) && config->backup.target[0] != '\0';
@@ -459,7 +459,7 @@ static void handle_checkpoint(struct task *task)
 static const char *choose_replica(const struct task *task, const archived_shard *previous)
 {
     const Norikv__Internal__V1__ReadPoint *point = ((struct copy *)task->state)->point;
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(task->job->admin->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(task->job->admin->gossip_client);
     const struct backup *backup = task->job->state;
     const char *candidates[NK_CLUSTER_REPLICAS_MAX];
     size_t count = 0;

@@ -23,7 +23,7 @@ static void format_own_location(const struct admin *admin, char out[LOCATION_SIZ
 /* Failed nodes are included, because they may recover and take over as the active admin. */
 static bool has_other_nodes(const struct admin *admin)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(admin->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(admin->gossip_client);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if ((strcmp(member->role, "admin") == 0 || strcmp(member->role, "shardhost") == 0) &&

@@ -11,7 +11,7 @@ struct backup_manager {
     struct archive_directory local_directory;
     char local_name[NK_PATH_BYTES_MAX];
 
-    struct target_guard *guard;
+    struct retrying_target *wrapper;
     struct nk_target target;
     struct nk_target request_target;
     enum target_health health;
@@ -42,9 +42,9 @@ static void open_guarded_target(struct backup_manager *manager)
         unguarded = archive_directory_target(&manager->local_directory);
         unguarded.on_data_disk = true;
     }
-    manager->guard = target_guard_open(admin->context, &unguarded);
-    manager->target = target_guard_target(manager->guard, TARGET_CALLER_OPERATION);
-    manager->request_target = target_guard_target(manager->guard, TARGET_CALLER_REQUEST);
+    manager->wrapper = retrying_target_open(admin->context, &unguarded);
+    manager->target = retrying_target_interface(manager->wrapper, TARGET_CALLER_OPERATION);
+    manager->request_target = retrying_target_interface(manager->wrapper, TARGET_CALLER_REQUEST);
 }
 
 static void register_backup_metrics(struct backup_manager *manager)
@@ -86,7 +86,7 @@ struct backup_manager *backup_manager_new(struct admin *admin)
 void backup_manager_free(struct backup_manager **manager)
 {
     if (*manager != NULL) {
-        target_guard_close(&(*manager)->guard);
+        retrying_target_close(&(*manager)->wrapper);
         nk_free(*manager);
         *manager = NULL;
     }
@@ -96,7 +96,7 @@ void backup_manager_tick(struct backup_manager *manager)
 {
     const struct admin *admin = manager->admin;
     bool probe = admin->active && admin->config->backup.target[0] != '\0';
-    manager->health = target_guard_tick(manager->guard, probe);
+    manager->health = retrying_target_tick(manager->wrapper, probe);
 
     const Norikv__Internal__V1__AdminState *state = admin_state(admin);
     bool has_good_backup = state != NULL && state->good_backup_ms != 0;
@@ -116,9 +116,9 @@ enum target_health backup_target_health(const struct admin *admin)
     return admin->backups->health;
 }
 
-struct target_guard *backup_target_guard(const struct admin *admin)
+struct retrying_target *backup_retrying_target(const struct admin *admin)
 {
-    return admin->backups->guard;
+    return admin->backups->wrapper;
 }
 
 const struct nk_target *backup_target(const struct admin *admin)

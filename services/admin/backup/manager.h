@@ -4,7 +4,7 @@
  * must be called on the event loop thread unless stated otherwise. */
 
 #include "services/admin/backup/archive/archive.h"
-#include "services/admin/backup/target_guard.h"
+#include "services/admin/backup/retrying_target.h"
 #include "services/admin/state/admin_state.h"
 
 /* Opens the configured target, or data_dir/backups if backup.target is not set. Borrows `admin`. */
@@ -20,12 +20,12 @@ void backup_manager_tick(struct backup_manager *manager);
 /* Returns the health of the target as of the last tick. */
 enum target_health backup_target_health(const struct admin *admin);
 
-struct target_guard *backup_target_guard(const struct admin *admin);
+struct retrying_target *backup_retrying_target(const struct admin *admin);
 
-/* Returns the guarded target for operations. May be called on any thread. */
+/* Returns the retrying target for operations. May be called on any thread. */
 const struct nk_target *backup_target(const struct admin *admin);
 
-/* Returns the guarded target for API requests, which has a shorter timeout. May be called on any
+/* Returns the retrying target for API requests, which has a shorter timeout. May be called on any
  * thread. */
 const struct nk_target *backup_request_target(const struct admin *admin);
 

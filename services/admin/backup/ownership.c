@@ -126,8 +126,8 @@ static ownership_message *derive_record(const Norikv__Internal__V1__AdminState *
 static ownership_message *writable_record(struct admin *admin)
 {
     Norikv__Internal__V1__AdminState *state = admin_state(admin);
-    if (state->ownership == NULL &&
-        nk_cluster_version(nk_gossip_client_cluster(admin->member)) >= OWNERSHIP_SINCE_VERSION) {
+    if (state->ownership == NULL && nk_cluster_version(nk_gossip_client_cluster(
+                                        admin->gossip_client)) >= OWNERSHIP_SINCE_VERSION) {
         state->ownership = derive_record(state);
     }
     return state->ownership;

@@ -20,7 +20,7 @@ static void assign_backup_id(struct admin *admin, Norikv__V1__Operation *operati
 
 static void prepare_target(struct admin *admin)
 {
-    target_guard_reset(backup_target_guard(admin), TARGET_CALLER_OPERATION);
+    retrying_target_reset(backup_retrying_target(admin), TARGET_CALLER_OPERATION);
     ownership_refresh(admin->ownership, admin);
 }
 
@@ -30,13 +30,13 @@ static void prepare_target(struct admin *admin)
 static bool track_target(struct admin *admin, struct job *job)
 {
     if (!job_is_attached(job) || (*admin_state_find_job(admin, job->operation->id))->cancelled) {
-        target_guard_expedite(backup_target_guard(admin), TARGET_CALLER_OPERATION);
+        retrying_target_expedite(backup_retrying_target(admin), TARGET_CALLER_OPERATION);
     }
     char memory[ADMIN_TEXT_SIZE];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
-    bool retrying =
-        target_guard_is_retrying(backup_target_guard(admin), TARGET_CALLER_OPERATION, &reason);
+    bool retrying = retrying_target_is_retrying(backup_retrying_target(admin),
+                                                TARGET_CALLER_OPERATION, &reason);
     if (strcmp(job->operation->retry_reason, memory) != 0) {
         message_set_text(&job->operation->retry_reason, memory);
     }

@@ -120,7 +120,7 @@ static void add_report(const struct poll *poll, const Norikv__Internal__V1__Clie
     pace_add_report(&throttle->pace, node, &report, poll->is_baseline, now_us);
 
     uint64_t oldest_us = node->measured_us;
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(throttle->admin->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(throttle->admin->gossip_client);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (is_live_shardhost(member)) {
@@ -152,7 +152,7 @@ static void poll_done(struct nk_call *call, enum nk_err err, const char *text,
 
 static void poll_shardhosts(struct throttle *throttle, bool is_baseline)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(throttle->admin->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(throttle->admin->gossip_client);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (!is_live_shardhost(member)) {

@@ -164,7 +164,7 @@ static void handle_first_configuration(struct task *task)
  * determine whether the group exists. */
 void task_read_point(struct task *task, uint32_t shard, bool find_keys, task_function *next)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(task->job->admin->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(task->job->admin->gossip_client);
     task->read_point.shard = shard;
     task->read_point.find_keys = find_keys;
     task->read_point.next = next;
@@ -427,7 +427,7 @@ static void switch_to_cleanup(struct job *job)
 
 static bool is_process_running(const struct admin *admin, uint64_t incarnation)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(admin->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(admin->gossip_client);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (member->incarnation == incarnation && member->state != NK_MEMBER_FAILED) {

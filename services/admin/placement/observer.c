@@ -3,7 +3,7 @@
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
 #include "common/bus/bus.h"
-#include "common/registry/evidence.h"
+#include "common/registry/health_reports.h"
 #include "common/service/copy_string.h"
 #include "common/service/node_condition.h"
 #include "proto/frame.h"
@@ -28,7 +28,7 @@ struct report_source {
 
 struct observer {
     struct admin *admin;
-    struct nk_evidence evidence;
+    struct nk_health_reports reports;
     struct nk_list sources;
     uint64_t polled_us;
 
@@ -41,7 +41,7 @@ struct observer *observer_new(struct admin *admin)
 {
     struct observer *observer = nk_alloc_zero(1, sizeof *observer);
     observer->admin = admin;
-    nk_evidence_init(&observer->evidence, admin->identity.total_shards);
+    nk_health_reports_init(&observer->reports, admin->identity.total_shards);
     nk_list_init(&observer->sources);
     return observer;
 }
@@ -51,7 +51,7 @@ static void free_source(struct report_source *source)
     if (source->pending) {
         nk_call_cancel(&source->call);
     }
-    nk_evidence_forget_host(&source->observer->evidence, source->call.node_id);
+    nk_health_reports_forget_host(&source->observer->reports, source->call.node_id);
     nk_list_remove(&source->link);
     nk_buf_deinit(&source->request);
     nk_free(source);
@@ -65,7 +65,7 @@ void observer_free(struct observer **observer)
     NK_LIST_FOR_EACH_SAFE (struct report_source, source, &(*observer)->sources, link) {
         free_source(source);
     }
-    nk_evidence_deinit(&(*observer)->evidence);
+    nk_health_reports_deinit(&(*observer)->reports);
     nk_free(*observer);
     *observer = NULL;
 }
@@ -80,9 +80,9 @@ static bool store_report(struct observer *observer, const char *node_id, struct 
         (const Norikv__Internal__V1__ShardPositions *)nk_unpack(
             &norikv__internal__v1__shard_positions__descriptor, response, &arena);
     bool stored = positions != NULL && positions->report != NULL &&
-                  nk_evidence_add_report(&observer->evidence, node_id, positions->report,
-                                         admin_now_us(observer->admin));
-    nk_bus_ban_stores(observer->admin->context->bus, &observer->evidence.registry);
+                  nk_health_reports_add(&observer->reports, node_id, positions->report,
+                                        admin_now_us(observer->admin));
+    nk_bus_ban_stores(observer->admin->context->bus, &observer->reports.registry);
     nk_arena_deinit(&arena);
     return stored;
 }
@@ -97,7 +97,7 @@ static void receive_report(struct nk_call *call, enum nk_err err, const char *te
         source->state = SOURCE_REPORTING;
     } else {
         source->state = SOURCE_FAILED;
-        nk_evidence_forget_host(&source->observer->evidence, call->node_id);
+        nk_health_reports_forget_host(&source->observer->reports, call->node_id);
     }
 }
 
@@ -112,7 +112,7 @@ static void add_source(struct observer *observer, const char *node_id)
     source->observer = observer;
     source->call = (struct nk_call){
         .callee = NK_CALLEE_SHARDHOST,
-        .op = SHARD_OP(POSITIONS),
+        .op = SHARD_OP(HEALTH_REPORT),
         .timeout_us = REPORT_TIMEOUT_US,
         .done = receive_report,
     };
@@ -125,8 +125,8 @@ static void request_report(struct report_source *source)
     const struct observer *observer = source->observer;
     Norikv__Internal__V1__ReportRequest request = NORIKV__INTERNAL__V1__REPORT_REQUEST__INIT;
     request.request_sent_us = observer->polled_us;
-    request.registry_recovery = observer->evidence.registry.version.recovery;
-    request.registry_index = observer->evidence.registry.version.index;
+    request.registry_recovery = observer->reports.registry.version.recovery;
+    request.registry_index = observer->reports.registry.version.index;
     request.placement = true;
     nk_buf_clear(&source->request);
     nk_pack(&request.base, &source->request);
@@ -142,7 +142,7 @@ static bool is_listed(const struct nk_cluster_member *member)
 
 void observer_poll(struct observer *observer)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(observer->admin->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(observer->admin->gossip_client);
     observer->polled_us = admin_now_us(observer->admin);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         if (is_listed(nk_cluster_member_at(cluster, i))) {
@@ -176,17 +176,17 @@ uint64_t observer_wait_until_us(const struct observer *observer)
 
 /* Returns the last report of a store, or NULL if the store is down. A full disk does not count as a
  * failure, because the planner has separate rules for it. */
-static const struct nk_evidence_host *find_working_host(const struct nk_evidence *evidence,
+static const struct nk_reported_host *find_working_host(const struct nk_health_reports *reports,
                                                         size_t position)
 {
-    const struct nk_store_record *record = &evidence->registry.stores[position];
-    const struct nk_evidence_host *host = nk_evidence_find_host(evidence, record->node_id);
+    const struct nk_store_record *record = &reports->registry.stores[position];
+    const struct nk_reported_host *host = nk_health_reports_find_host(reports, record->node_id);
     bool working = host != NULL && host->store == record->store &&
                    !nk_node_conditions_block(host->conditions & ~NK_CONDITION(DISK_FULL));
     return working ? host : NULL;
 }
 
-static bool has_link(const struct nk_evidence_host *host, uint64_t store)
+static bool has_link(const struct nk_reported_host *host, uint64_t store)
 {
     for (size_t i = 0; i < host->link_count; i++) {
         if (host->links[i].store == store) {
@@ -199,12 +199,12 @@ static bool has_link(const struct nk_evidence_host *host, uint64_t store)
 /* Returns whether healthy replicas may be moved to a store. The store must have a link to every
  * other store that is up. Its node's previous store must also have been removed, because the
  * operator may otherwise have to restore the previous disk and discard this one. */
-static bool is_reliable_target(const struct nk_evidence *evidence, const struct planner_node *nodes,
-                               size_t position)
+static bool is_reliable_target(const struct nk_health_reports *reports,
+                               const struct planner_node *nodes, size_t position)
 {
-    const struct nk_evidence_host *host = find_working_host(evidence, position);
-    for (size_t i = 0; host != NULL && i < evidence->registry.store_count; i++) {
-        const struct nk_store_record *other = &evidence->registry.stores[i];
+    const struct nk_reported_host *host = find_working_host(reports, position);
+    for (size_t i = 0; host != NULL && i < reports->registry.store_count; i++) {
+        const struct nk_store_record *other = &reports->registry.stores[i];
         if (other->state == NK_STORE_REPLACED && strcmp(other->node_id, host->node_id) == 0) {
             return false;
         }
@@ -217,7 +217,7 @@ static bool is_reliable_target(const struct nk_evidence *evidence, const struct 
 
 static void capture_node(struct observer *observer, size_t position, struct planner_node *node)
 {
-    const struct nk_evidence_host *host = find_working_host(&observer->evidence, position);
+    const struct nk_reported_host *host = find_working_host(&observer->reports, position);
     uint64_t *down_since_us = &observer->down_since_us[position];
     if (NK_BUG_INJECTED(zones_ignored)) {
         node->zone = NULL;
@@ -235,12 +235,12 @@ static void capture_node(struct observer *observer, size_t position, struct plan
 }
 
 /* Returns false if the planner cannot represent the member. */
-static bool add_replica(const struct nk_evidence_shard *reported,
-                        const struct nk_evidence_member *member, struct planner_shard *shard)
+static bool add_replica(const struct nk_reported_shard *reported,
+                        const struct nk_reported_member *member, struct planner_shard *shard)
 {
-    bool voter = (member->flags & NK_EVIDENCE_FLAG(NEW_VOTER)) != 0;
-    shard->joint |= voter != ((member->flags & NK_EVIDENCE_FLAG(OLD_VOTER)) != 0);
-    if (!voter && (member->flags & NK_EVIDENCE_FLAG(LEARNER)) == 0) {
+    bool voter = (member->flags & NK_REPORTED_FLAG(NEW_VOTER)) != 0;
+    shard->joint |= voter != ((member->flags & NK_REPORTED_FLAG(OLD_VOTER)) != 0);
+    if (!voter && (member->flags & NK_REPORTED_FLAG(LEARNER)) == 0) {
         return true;
     }
     for (size_t i = 0; i < shard->replica_count; i++) {
@@ -248,7 +248,7 @@ static bool add_replica(const struct nk_evidence_shard *reported,
             return false;
         }
     }
-    if (member->store == NK_EVIDENCE_UNKNOWN_STORE ||
+    if (member->store == NK_REPORTED_UNKNOWN_STORE ||
         shard->replica_count == PLANNER_REPLICAS_MAX) {
         return false;
     }
@@ -257,14 +257,14 @@ static bool add_replica(const struct nk_evidence_shard *reported,
     shard->replicas[shard->replica_count++] = (struct planner_replica){
         .node = member->store,
         .voter = voter,
-        .lagging = !current || (member->flags & NK_EVIDENCE_FLAG(REPLICATING)) == 0,
+        .lagging = !current || (member->flags & NK_REPORTED_FLAG(REPLICATING)) == 0,
     };
     return true;
 }
 
-static struct planner_shard capture_shard(const struct nk_evidence *evidence, uint32_t id)
+static struct planner_shard capture_shard(const struct nk_health_reports *reports, uint32_t id)
 {
-    const struct nk_evidence_shard *reported = &evidence->shards[id];
+    const struct nk_reported_shard *reported = &reports->shards[id];
     struct planner_shard shard = {
         .configuration_id = reported->configuration_id,
         .size_bytes = reported->size_bytes,
@@ -277,7 +277,7 @@ static struct planner_shard capture_shard(const struct nk_evidence *evidence, ui
     }
 
     /* The host still leads the shard only if its latest report included the shard. */
-    const struct nk_evidence_host *leader = find_working_host(evidence, reported->leader);
+    const struct nk_reported_host *leader = find_working_host(reports, reported->leader);
     if (shard.replica_count > 0 && leader != NULL && leader->reported_us == reported->reported_us) {
         shard.leader = reported->leader;
     }
@@ -286,32 +286,32 @@ static struct planner_shard capture_shard(const struct nk_evidence *evidence, ui
 
 bool observer_capture(struct observer *observer, struct observation *out_observation)
 {
-    const struct nk_evidence *evidence = &observer->evidence;
-    if (evidence->registry.store_count == 0) {
+    const struct nk_health_reports *reports = &observer->reports;
+    if (reports->registry.store_count == 0) {
         return false;
     }
-    nk_cluster_registry_copy(&evidence->registry, &out_observation->registry);
+    nk_cluster_registry_copy(&reports->registry, &out_observation->registry);
     struct planner_node *nodes = nk_cluster_registry_planner_nodes(&out_observation->registry);
-    for (size_t i = 0; i < evidence->registry.store_count; i++) {
+    for (size_t i = 0; i < reports->registry.store_count; i++) {
         capture_node(observer, i, &nodes[i]);
     }
-    for (size_t i = 0; i < evidence->registry.store_count; i++) {
-        nodes[i].repairs_only = !is_reliable_target(evidence, nodes, i);
+    for (size_t i = 0; i < reports->registry.store_count; i++) {
+        nodes[i].repairs_only = !is_reliable_target(reports, nodes, i);
     }
-    struct planner_shard *shards = nk_alloc_zero(evidence->total_shards + 1, sizeof *shards);
-    for (uint32_t id = 0; id <= evidence->total_shards; id++) {
-        shards[id] = capture_shard(evidence, id);
+    struct planner_shard *shards = nk_alloc_zero(reports->total_shards + 1, sizeof *shards);
+    for (uint32_t id = 0; id <= reports->total_shards; id++) {
+        shards[id] = capture_shard(reports, id);
     }
     out_observation->postponed = false;
-    for (size_t i = 0; i < evidence->host_count; i++) {
-        out_observation->postponed |= evidence->hosts[i].postpones_moves;
+    for (size_t i = 0; i < reports->host_count; i++) {
+        out_observation->postponed |= reports->hosts[i].postpones_moves;
     }
     out_observation->cluster = (struct planner_cluster){
         .now_ms = admin_now_us(observer->admin) / NK_US_PER_MS,
         .nodes = nodes,
-        .node_count = evidence->registry.store_count,
+        .node_count = reports->registry.store_count,
         .shards = shards,
-        .shard_count = evidence->total_shards + 1,
+        .shard_count = reports->total_shards + 1,
     };
     return true;
 }

@@ -86,7 +86,7 @@ static void call_host(struct recovery_round *round, const char *node_id,
 static void request_reports(struct recovery_round *round)
 {
     const struct admin *admin = round->admin;
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(admin->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(admin->gossip_client);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (member->store != 0 && member->state != NK_MEMBER_FAILED &&
@@ -118,7 +118,7 @@ static enum nk_err plan_and_send_steps(struct recovery_round *round, struct nk_t
         .request = round->request,
         .previous = &round->previous,
         .current = &round->current,
-        .gossip = nk_gossip_client_cluster(round->admin->member),
+        .gossip = nk_gossip_client_cluster(round->admin->gossip_client),
         .wall_ms = nk_wall_ms(&round->admin->env->clock),
     };
     struct recovery_plan plan;

@@ -18,7 +18,7 @@ struct admin {
     const struct nk_service_context *context;
     const struct nk_env *env;
     const struct nk_config *config;
-    struct nk_gossip_client *member;
+    struct nk_gossip_client *gossip_client;
     struct nk_calls *calls;
 
     /* The identity is constant once it is known, so worker threads may read it. */

@@ -132,7 +132,7 @@ void ok_to_stop_accept(struct ok_to_stop *checks, struct gateway_request *reques
     check->since_us = nk_max_u64(now_us, 1);
     check->due_us = now_us + checks->options.interval_us;
     check->deadline_us = now_us + checks->options.timeout_us +
-                         CHECK_ROUND_TRIPS * checks->options.evidence->round_trip_us;
+                         CHECK_ROUND_TRIPS * checks->options.reports->round_trip_us;
     nk_list_init(&check->link);
     nk_list_append(&checks->pending, &check->link);
     checks->count++;
@@ -144,15 +144,16 @@ void ok_to_stop_accept(struct ok_to_stop *checks, struct gateway_request *reques
 }
 
 /* Returns the first requested node that is neither a member nor joining, or NULL. */
-static const char *find_unknown_node(const struct nk_evidence *evidence,
+static const char *find_unknown_node(const struct nk_health_reports *reports,
                                      const Norikv__V1__OkToStopRequest *message)
 {
     for (size_t i = 0; i < message->n_node_ids; i++) {
-        const struct nk_evidence_host *host = nk_evidence_find_host(evidence, message->node_ids[i]);
-        bool known = host != NULL && nk_cluster_registry_state(&evidence->registry, host->store) !=
-                                         NK_STORE_REMOVED;
-        for (size_t k = 0; !known && k < evidence->registry.store_count; k++) {
-            const struct nk_store_record *record = &evidence->registry.stores[k];
+        const struct nk_reported_host *host =
+            nk_health_reports_find_host(reports, message->node_ids[i]);
+        bool known = host != NULL &&
+                     nk_cluster_registry_state(&reports->registry, host->store) != NK_STORE_REMOVED;
+        for (size_t k = 0; !known && k < reports->registry.store_count; k++) {
+            const struct nk_store_record *record = &reports->registry.stores[k];
             known = record->state != NK_STORE_REMOVED &&
                     strcmp(record->node_id, message->node_ids[i]) == 0;
         }
@@ -165,13 +166,13 @@ static const char *find_unknown_node(const struct nk_evidence *evidence,
 
 /* Returns the IDs of the nodes that have not reported recently or that host lagging replicas,
  * without duplicates. The caller must free the array. The strings are owned by the registry. */
-static char **list_lagging_nodes(const struct nk_evidence *evidence,
+static char **list_lagging_nodes(const struct nk_health_reports *reports,
                                  const struct cluster_health *health, size_t *out_count)
 {
     char **nodes = nk_alloc_zero(health->store_count + 1, sizeof *nodes);
     size_t count = 0;
     for (size_t i = 0; i < health->store_count; i++) {
-        struct nk_store_record *record = &evidence->registry.stores[i];
+        struct nk_store_record *record = &reports->registry.stores[i];
         bool add = health->stores[i].not_following > 0 ||
                    (nk_store_in_service(record->state) && !health->stores[i].reporting);
         for (size_t k = 0; add && k < count; k++) {
@@ -185,8 +186,8 @@ static char **list_lagging_nodes(const struct nk_evidence *evidence,
     return nodes;
 }
 
-static void pack_response(const struct nk_evidence *evidence, const struct cluster_health *health,
-                          struct nk_buf *out)
+static void pack_response(const struct nk_health_reports *reports,
+                          const struct cluster_health *health, struct nk_buf *out)
 {
     static const Norikv__V1__ShardsAtRisk__Reason reasons[SHARD_RISK_COUNT] = {
         [SHARD_RISK_NO_LEADER] = REASON(NO_LEADER),
@@ -203,9 +204,9 @@ static void pack_response(const struct nk_evidence *evidence, const struct clust
         Norikv__V1__ShardsAtRisk *group = &groups[risk];
         norikv__v1__shards_at_risk__init(group);
         group->reason = reasons[risk];
-        group->system_shard = health->shards[evidence->total_shards].risk == risk;
+        group->system_shard = health->shards[reports->total_shards].risk == risk;
         group->shards = next;
-        for (uint32_t id = 0; id < evidence->total_shards; id++) {
+        for (uint32_t id = 0; id < reports->total_shards; id++) {
             if (health->shards[id].risk == risk) {
                 group->shards[group->n_shards++] = id;
             }
@@ -221,7 +222,7 @@ static void pack_response(const struct nk_evidence *evidence, const struct clust
      * reported, so a successful check could list healthy nodes that are merely slower to
      * respond. */
     if (!response.ok) {
-        response.lagging_nodes = list_lagging_nodes(evidence, health, &response.n_lagging_nodes);
+        response.lagging_nodes = list_lagging_nodes(reports, health, &response.n_lagging_nodes);
     }
     nk_pack(&response.base, out);
     nk_free(response.lagging_nodes);
@@ -232,10 +233,10 @@ static void pack_response(const struct nk_evidence *evidence, const struct clust
 static void evaluate_check(struct ok_to_stop *checks, struct stop_check *check, bool upgrading,
                            bool final, uint64_t now_us)
 {
-    const struct nk_evidence *evidence = checks->options.evidence;
+    const struct nk_health_reports *reports = checks->options.reports;
     struct gateway_request *request = check->request;
-    const char *unknown = find_unknown_node(evidence, check->message);
-    if (evidence->registry.store_count == 0) {
+    const char *unknown = find_unknown_node(reports, check->message);
+    if (reports->registry.store_count == 0) {
         if (final) {
             complete_check(checks, request, NK_CONFLICT,
                            "cannot determine whether nodes may stop: ",
@@ -258,10 +259,10 @@ static void evaluate_check(struct ok_to_stop *checks, struct stop_check *check, 
         .stopping_count = check->message->n_node_ids,
     };
     struct cluster_health health;
-    cluster_health_evaluate(evidence, &query, &health);
+    cluster_health_evaluate(reports, &query, &health);
     if (health.at_risk == 0 || final) {
         struct nk_buf response = {0};
-        pack_response(evidence, &health, &response);
+        pack_response(reports, &health, &response);
         request->response = nk_buf_bytes(&response);
         complete_check(checks, request, NK_OK, "", "");
         nk_buf_deinit(&response);

@@ -11,14 +11,14 @@
  * All functions must be called on the event loop thread. */
 
 #include "services/gateway/auth/authorizer.h"
-#include "common/registry/evidence.h"
+#include "common/registry/health_reports.h"
 
 struct ok_to_stop;
 
 struct ok_to_stop_options {
     /* These pointers are borrowed until ok_to_stop_close. */
     struct gateway_authorizer *authorizer;
-    const struct nk_evidence *evidence;
+    const struct nk_health_reports *reports;
 
     /* How long a check waits for shardhost reports before it responds that it is unsafe to stop the
      * nodes. */

@@ -14,7 +14,7 @@ nk_library(gateway_grpc LAYER 9
   SOURCES batch.c bind.c cluster_watch.c credentials.c descriptors.c health.c
     incoming.c key_watch.c reflection.c server.c stream.c unary.c unregistered.c watch_call.c
     compat/abseil.c compat/accept.c compat/connections.c compat/frames.c compat/hooks.c
-    compat/log.c compat/throttle.c
+    compat/log.c compat/read_scheduler.c
   DEPS gateway nk_tls nk_secret nk_service nk_proto nk_config nk_observe nk_env nk_base
   SYSTEM grpc gpr ssl crypto dl pthread)
 nk_embed(gateway_grpc descriptor_set ${descriptors})

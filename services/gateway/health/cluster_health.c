@@ -14,7 +14,7 @@ typedef uint32_t member_set;
 
 struct store_view {
     /* The store's report, or NULL if there is no recent report. */
-    const struct nk_evidence_host *host;
+    const struct nk_reported_host *host;
 
     /* The index of the first registry record that has the same node ID as this store. */
     uint16_t node;
@@ -22,7 +22,7 @@ struct store_view {
 };
 
 struct evaluation {
-    const struct nk_evidence *evidence;
+    const struct nk_health_reports *reports;
     const struct health_query *query;
     struct cluster_health *health;
 
@@ -30,7 +30,7 @@ struct evaluation {
     uint64_t cutoff_us;
     struct store_view *stores;
 
-    /* A square matrix over evidence->hosts. Element (i, j) is set if host i has probed host j. */
+    /* A square matrix over reports->hosts. Element (i, j) is set if host i has probed host j. */
     bool *probed;
 
     /* For each node, the number of shards that are currently safe but would be at risk if that node
@@ -49,7 +49,7 @@ struct group {
 
     /* For each member that is following the leader, the set of members to which it has a working
      * link. The set includes the member itself. */
-    member_set linked[NK_EVIDENCE_MEMBERS_MAX];
+    member_set linked[NK_REPORTED_MEMBERS_MAX];
 };
 
 static size_t set_size(member_set set)
@@ -70,11 +70,12 @@ static bool contains(member_set set, size_t member)
 
 static void build_store_views(struct evaluation *evaluation)
 {
-    const struct nk_evidence *evidence = evaluation->evidence;
-    const struct nk_store_record *records = evidence->registry.stores;
-    for (size_t i = 0; i < evidence->registry.store_count; i++) {
+    const struct nk_health_reports *reports = evaluation->reports;
+    const struct nk_store_record *records = reports->registry.stores;
+    for (size_t i = 0; i < reports->registry.store_count; i++) {
         struct store_view *store = &evaluation->stores[i];
-        const struct nk_evidence_host *host = nk_evidence_find_host(evidence, records[i].node_id);
+        const struct nk_reported_host *host =
+            nk_health_reports_find_host(reports, records[i].node_id);
         if (host != NULL && host->store == records[i].store &&
             host->reported_us > evaluation->cutoff_us && records[i].state != NK_STORE_REMOVED) {
             store->host = host;
@@ -92,15 +93,15 @@ static void build_store_views(struct evaluation *evaluation)
  * working, so the age of a link probe is checked only if the query sets `since_us`. */
 static void build_link_matrix(struct evaluation *evaluation)
 {
-    const struct nk_evidence *evidence = evaluation->evidence;
+    const struct nk_health_reports *reports = evaluation->reports;
     uint64_t since_us = evaluation->query->since_us;
-    for (size_t from = 0; from < evidence->host_count; from++) {
-        const struct nk_evidence_host *host = &evidence->hosts[from];
+    for (size_t from = 0; from < reports->host_count; from++) {
+        const struct nk_reported_host *host = &reports->hosts[from];
         for (size_t i = 0; i < host->link_count; i++) {
             bool fresh = since_us == 0 || host->links[i].probed_us > since_us;
-            for (size_t to = 0; fresh && to < evidence->host_count; to++) {
-                evaluation->probed[from * evidence->host_count + to] |=
-                    evidence->hosts[to].store == host->links[i].store;
+            for (size_t to = 0; fresh && to < reports->host_count; to++) {
+                evaluation->probed[from * reports->host_count + to] |=
+                    reports->hosts[to].store == host->links[i].store;
             }
         }
     }
@@ -108,20 +109,20 @@ static void build_link_matrix(struct evaluation *evaluation)
 
 static bool are_linked(const struct evaluation *evaluation, size_t a, size_t b)
 {
-    const struct nk_evidence *evidence = evaluation->evidence;
+    const struct nk_health_reports *reports = evaluation->reports;
     if (NK_BUG_INJECTED(live_voter_assumed_replicating)) {
         return true;
     }
     if (evaluation->stores[a].host == NULL || evaluation->stores[b].host == NULL) {
         return false;
     }
-    size_t from = (size_t)(evaluation->stores[a].host - evidence->hosts);
-    size_t to = (size_t)(evaluation->stores[b].host - evidence->hosts);
-    return a == b || (evaluation->probed[from * evidence->host_count + to] &&
-                      evaluation->probed[to * evidence->host_count + from]);
+    size_t from = (size_t)(evaluation->stores[a].host - reports->hosts);
+    size_t to = (size_t)(evaluation->stores[b].host - reports->hosts);
+    return a == b || (evaluation->probed[from * reports->host_count + to] &&
+                      evaluation->probed[to * reports->host_count + from]);
 }
 
-static bool is_corrupt(const struct nk_evidence_host *host, uint32_t shard)
+static bool is_corrupt(const struct nk_reported_host *host, uint32_t shard)
 {
     size_t low = 0;
     size_t high = host->corrupt_count;
@@ -139,14 +140,14 @@ static bool is_corrupt(const struct nk_evidence_host *host, uint32_t shard)
 /* ---- Groups ---- */
 
 static bool has_recent_leader(const struct evaluation *evaluation,
-                              const struct nk_evidence_shard *shard)
+                              const struct nk_reported_shard *shard)
 {
     if (shard->reported_us <= evaluation->cutoff_us) {
         return false;
     }
-    const struct nk_evidence_host *leader = evaluation->stores[shard->leader].host;
+    const struct nk_reported_host *leader = evaluation->stores[shard->leader].host;
     uint64_t transfer_us = HEALTH_LEADER_TRANSFER_US +
-                           HEALTH_LEADER_TRANSFER_ROUND_TRIPS * evaluation->evidence->round_trip_us;
+                           HEALTH_LEADER_TRANSFER_ROUND_TRIPS * evaluation->reports->round_trip_us;
     return leader != NULL && leader->reported_us <= shard->reported_us + transfer_us;
 }
 
@@ -156,8 +157,8 @@ static bool has_recent_leader(const struct evaluation *evaluation,
 static uint64_t progress_cutoff_us(const struct evaluation *evaluation, uint32_t id,
                                    uint64_t follower)
 {
-    const struct nk_evidence_host *leader =
-        evaluation->stores[evaluation->evidence->shards[id].leader].host;
+    const struct nk_reported_host *leader =
+        evaluation->stores[evaluation->reports->shards[id].leader].host;
     uint64_t delay_us = 0;
     for (size_t i = 0; i < leader->link_count; i++) {
         if (leader->links[i].store == follower) {
@@ -170,10 +171,10 @@ static uint64_t progress_cutoff_us(const struct evaluation *evaluation, uint32_t
 }
 
 static bool is_following(const struct evaluation *evaluation, uint32_t id,
-                         const struct nk_evidence_member *member)
+                         const struct nk_reported_member *member)
 {
-    if (member->store == NK_EVIDENCE_UNKNOWN_STORE ||
-        (member->flags & NK_EVIDENCE_FLAG(REPLICATING)) == 0) {
+    if (member->store == NK_REPORTED_UNKNOWN_STORE ||
+        (member->flags & NK_REPORTED_FLAG(REPLICATING)) == 0) {
         return false;
     }
     if (NK_BUG_INJECTED(live_voter_assumed_replicating)) {
@@ -182,29 +183,29 @@ static bool is_following(const struct evaluation *evaluation, uint32_t id,
 
     /* Before nodes are stopped, the remaining members must have the current configuration. */
     if (evaluation->query->stopping_count > 0 &&
-        member->caught_up_us < evaluation->evidence->shards[id].configured_us) {
+        member->caught_up_us < evaluation->reports->shards[id].configured_us) {
         return false;
     }
-    const struct nk_evidence_host *host = evaluation->stores[member->store].host;
-    uint64_t store = evaluation->evidence->registry.stores[member->store].store;
+    const struct nk_reported_host *host = evaluation->stores[member->store].host;
+    uint64_t store = evaluation->reports->registry.stores[member->store].store;
     return member->caught_up_us > progress_cutoff_us(evaluation, id, store) &&
-           are_linked(evaluation, member->store, evaluation->evidence->shards[id].leader) &&
+           are_linked(evaluation, member->store, evaluation->reports->shards[id].leader) &&
            !nk_node_conditions_block(host->conditions) && !is_corrupt(host, id);
 }
 
 static void build_group(const struct evaluation *evaluation, uint32_t id, struct group *group)
 {
-    const struct nk_evidence *evidence = evaluation->evidence;
-    const struct nk_evidence_shard *shard = &evidence->shards[id];
+    const struct nk_health_reports *reports = evaluation->reports;
+    const struct nk_reported_shard *shard = &reports->shards[id];
     group->count = shard->member_count;
     for (size_t i = 0; i < group->count; i++) {
-        const struct nk_evidence_member *member = &shard->members[i];
+        const struct nk_reported_member *member = &shard->members[i];
         member_set bit = (member_set)1 << i;
-        bool lost = member->store != NK_EVIDENCE_UNKNOWN_STORE &&
-                    nk_store_is_lost(evidence->registry.stores[member->store].state);
-        group->old_voters |= (member->flags & NK_EVIDENCE_FLAG(OLD_VOTER)) != 0 ? bit : 0;
-        group->new_voters |= (member->flags & NK_EVIDENCE_FLAG(NEW_VOTER)) != 0 ? bit : 0;
-        group->learners |= (member->flags & NK_EVIDENCE_FLAG(LEARNER)) != 0 ? bit : 0;
+        bool lost = member->store != NK_REPORTED_UNKNOWN_STORE &&
+                    nk_store_is_lost(reports->registry.stores[member->store].state);
+        group->old_voters |= (member->flags & NK_REPORTED_FLAG(OLD_VOTER)) != 0 ? bit : 0;
+        group->new_voters |= (member->flags & NK_REPORTED_FLAG(NEW_VOTER)) != 0 ? bit : 0;
+        group->learners |= (member->flags & NK_REPORTED_FLAG(LEARNER)) != 0 ? bit : 0;
         group->lost |= lost ? bit : 0;
         group->following |= is_following(evaluation, id, member) ? bit : 0;
     }
@@ -314,13 +315,13 @@ static enum shard_risk risk_without(const struct group *group, member_set stoppe
 /* Returns the members that share a node with the given member. Returns 0 if an earlier member is on
  * that node, so that each node is considered only once. */
 static member_set members_on_node(const struct evaluation *evaluation,
-                                  const struct nk_evidence_shard *shard, size_t member_index)
+                                  const struct nk_reported_shard *shard, size_t member_index)
 {
     uint16_t node = evaluation->stores[shard->members[member_index].store].node;
     member_set members = 0;
     for (size_t i = 0; i < shard->member_count; i++) {
         uint16_t store = shard->members[i].store;
-        if (store != NK_EVIDENCE_UNKNOWN_STORE && evaluation->stores[store].node == node) {
+        if (store != NK_REPORTED_UNKNOWN_STORE && evaluation->stores[store].node == node) {
             if (i < member_index) {
                 return 0;
             }
@@ -331,14 +332,14 @@ static member_set members_on_node(const struct evaluation *evaluation,
 }
 
 static bool has_live_replica(const struct evaluation *evaluation,
-                             const struct nk_evidence_shard *shard, const char *node_id)
+                             const struct nk_reported_shard *shard, const char *node_id)
 {
     for (size_t i = 0; i < shard->member_count; i++) {
-        if (shard->members[i].store == NK_EVIDENCE_UNKNOWN_STORE) {
+        if (shard->members[i].store == NK_REPORTED_UNKNOWN_STORE) {
             continue;
         }
         const struct nk_store_record *record =
-            &evaluation->evidence->registry.stores[shard->members[i].store];
+            &evaluation->reports->registry.stores[shard->members[i].store];
         if (!nk_store_is_lost(record->state) && strcmp(record->node_id, node_id) == 0) {
             return true;
         }
@@ -352,13 +353,13 @@ static bool has_live_replica(const struct evaluation *evaluation,
 static void add_possible_learners(const struct evaluation *evaluation, uint32_t id,
                                   struct group *group)
 {
-    const struct nk_evidence *evidence = evaluation->evidence;
-    size_t factor = nk_cluster_registry_replication_factor(&evidence->registry, id);
+    const struct nk_health_reports *reports = evaluation->reports;
+    size_t factor = nk_cluster_registry_replication_factor(&reports->registry, id);
     size_t live = set_size((group->new_voters | group->learners) & ~group->lost);
     for (size_t i = 0; i < evaluation->query->stopping_count && live < factor &&
-                       group->count < NK_EVIDENCE_MEMBERS_MAX;
+                       group->count < NK_REPORTED_MEMBERS_MAX;
          i++) {
-        if (!has_live_replica(evaluation, &evidence->shards[id], evaluation->query->stopping[i])) {
+        if (!has_live_replica(evaluation, &reports->shards[id], evaluation->query->stopping[i])) {
             group->learners |= (member_set)1 << group->count++;
             live++;
             group->expected_replicas = nk_max_size(group->expected_replicas, live);
@@ -369,7 +370,7 @@ static void add_possible_learners(const struct evaluation *evaluation, uint32_t 
 static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_t id,
                                           size_t expected_replicas)
 {
-    const struct nk_evidence_shard *shard = &evaluation->evidence->shards[id];
+    const struct nk_reported_shard *shard = &evaluation->reports->shards[id];
     if (!has_recent_leader(evaluation, shard)) {
         return (struct shard_health){SHARD_REPLICATION_UNREPORTED, SHARD_RISK_NO_LEADER};
     }
@@ -378,7 +379,7 @@ static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_
     member_set stopped = 0;
     for (size_t i = 0; i < group.count; i++) {
         uint16_t store = shard->members[i].store;
-        if (store != NK_EVIDENCE_UNKNOWN_STORE) {
+        if (store != NK_REPORTED_UNKNOWN_STORE) {
             stopped |= (member_set)evaluation->stores[store].stopping << i;
             evaluation->health->stores[store].following += contains(group.following, i);
             evaluation->health->stores[store].not_following += !contains(group.following, i);
@@ -391,7 +392,7 @@ static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_
     for (size_t i = 0; i < group.count && risk == SHARD_RISK_NONE; i++) {
         uint16_t store = shard->members[i].store;
         member_set node =
-            store != NK_EVIDENCE_UNKNOWN_STORE ? members_on_node(evaluation, shard, i) : 0;
+            store != NK_REPORTED_UNKNOWN_STORE ? members_on_node(evaluation, shard, i) : 0;
         if (node != 0 && risk_without(&group, stopped | node) != SHARD_RISK_NONE) {
             evaluation->added_risk[evaluation->stores[store].node]++;
         }
@@ -406,15 +407,15 @@ static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_
  * even if its network works. */
 static bool should_be_linked(const struct evaluation *evaluation, size_t store)
 {
-    const struct nk_evidence_host *host = evaluation->stores[store].host;
-    return nk_store_in_service(evaluation->evidence->registry.stores[store].state) &&
-           host != NULL && (host->conditions & NK_CONDITION(STORE_FENCED)) == 0;
+    const struct nk_reported_host *host = evaluation->stores[store].host;
+    return nk_store_in_service(evaluation->reports->registry.stores[store].state) && host != NULL &&
+           (host->conditions & NK_CONDITION(STORE_FENCED)) == 0;
 }
 
 static void summarize_stores(const struct evaluation *evaluation)
 {
     struct cluster_health *health = evaluation->health;
-    const struct nk_store_record *records = evaluation->evidence->registry.stores;
+    const struct nk_store_record *records = evaluation->reports->registry.stores;
     health->at_risk_if_a_node_fails = health->at_risk;
     for (size_t i = 0; i < health->store_count; i++) {
         struct store_health *store = &health->stores[i];
@@ -435,35 +436,34 @@ static void summarize_stores(const struct evaluation *evaluation)
     }
 }
 
-void cluster_health_evaluate(const struct nk_evidence *evidence, const struct health_query *query,
-                             struct cluster_health *out_health)
+void cluster_health_evaluate(const struct nk_health_reports *reports,
+                             const struct health_query *query, struct cluster_health *out_health)
 {
-    const struct nk_cluster_registry *registry = &evidence->registry;
+    const struct nk_cluster_registry *registry = &reports->registry;
     struct cluster_health health = {
-        .shards = nk_alloc_zero(evidence->total_shards + 1, sizeof *health.shards),
+        .shards = nk_alloc_zero(reports->total_shards + 1, sizeof *health.shards),
         .stores = nk_alloc_zero(registry->store_count + 1, sizeof *health.stores),
         .store_count = registry->store_count,
     };
-    uint64_t age_max_us = HEALTH_STALE_US + 2 * evidence->congestion_us +
-                          HEALTH_STALE_ROUND_TRIPS * evidence->round_trip_us;
+    uint64_t age_max_us = HEALTH_STALE_US + 2 * reports->congestion_us +
+                          HEALTH_STALE_ROUND_TRIPS * reports->round_trip_us;
     uint64_t stale_us = query->now_us - nk_min_u64(query->now_us, age_max_us);
     struct evaluation evaluation = {
-        .evidence = evidence,
+        .reports = reports,
         .query = query,
         .health = &health,
         .cutoff_us = nk_max_u64(stale_us, query->since_us),
         .stores = nk_alloc_zero(registry->store_count + 1, sizeof *evaluation.stores),
-        .probed = nk_alloc_zero(evidence->host_count * evidence->host_count + 1, sizeof(bool)),
+        .probed = nk_alloc_zero(reports->host_count * reports->host_count + 1, sizeof(bool)),
         .added_risk = nk_alloc_zero(registry->store_count + 1, sizeof *evaluation.added_risk),
     };
     build_store_views(&evaluation);
     build_link_matrix(&evaluation);
     size_t data_replicas = nk_cluster_registry_expected_replicas(registry, 0);
-    size_t system_replicas =
-        nk_cluster_registry_expected_replicas(registry, evidence->total_shards);
-    for (uint32_t id = 0; id <= evidence->total_shards; id++) {
+    size_t system_replicas = nk_cluster_registry_expected_replicas(registry, reports->total_shards);
+    for (uint32_t id = 0; id <= reports->total_shards; id++) {
         struct shard_health shard = evaluate_shard(
-            &evaluation, id, id < evidence->total_shards ? data_replicas : system_replicas);
+            &evaluation, id, id < reports->total_shards ? data_replicas : system_replicas);
         health.shards[id] = shard;
         health.healthy += shard.replication == SHARD_REPLICATION_HEALTHY;
         health.under_replicated += shard.replication == SHARD_REPLICATION_UNDER_REPLICATED;

@@ -1,6 +1,6 @@
 #pragma once
 
-/* Computes the health of every shard, and whether a set of nodes may stop, from the evidence that
+/* Computes the health of every shard, and whether a set of nodes may stop, from the reports that
  * the shardhosts have reported. /health, the metrics, the log events and ok-to-stop all use this
  * one computation. It is pure: it performs no I/O, reads no clock and keeps no state.
  *
@@ -10,9 +10,9 @@
  *   - Its host has reported recently, without a condition that prevents replication.
  *   - It is not corrupt.
  *
- * Missing or stale evidence never counts in favor of a replica. README.md explains the design. */
+ * Missing or stale reports never count in favor of a replica. README.md explains the design. */
 
-#include "common/registry/evidence.h"
+#include "common/registry/health_reports.h"
 
 /* Reports older than this are stale. While the gateway's links are congested, the limit is extended
  * by twice `congestion_us`, because two reports are needed to observe a follower's progress. */
@@ -100,7 +100,7 @@ struct store_health {
 
 /* Every count of shards includes the system shard. */
 struct cluster_health {
-    /* evidence->total_shards + 1 entries. The last entry is the system shard. */
+    /* reports->total_shards + 1 entries. The last entry is the system shard. */
     struct shard_health *shards;
 
     /* One entry for each record of the registry, in the same order. */
@@ -129,8 +129,8 @@ struct cluster_health {
 /* Computes the cluster's health from the stored reports. The caller must release the result with
  * cluster_health_deinit. If no registry has been received, every shard is considered unreported and
  * at risk. */
-void cluster_health_evaluate(const struct nk_evidence *evidence, const struct health_query *query,
-                             struct cluster_health *out_health);
+void cluster_health_evaluate(const struct nk_health_reports *reports,
+                             const struct health_query *query, struct cluster_health *out_health);
 
 /* Releases a result. A zeroed struct is also accepted. */
 void cluster_health_deinit(struct cluster_health *health);

@@ -38,7 +38,7 @@ struct health_metrics {
 struct health_monitor {
     const struct nk_service_context *context;
     uint32_t total_shards;
-    struct nk_evidence evidence;
+    struct nk_health_reports reports;
     struct health_events *events;
     struct health_metrics metrics;
 
@@ -104,7 +104,7 @@ void health_monitor_open(const struct nk_service_context *context,
     monitor->changed = true;
     monitor->status = NK_DEGRADED;
     monitor->reason = "no-registry";
-    nk_evidence_init(&monitor->evidence, monitor->total_shards);
+    nk_health_reports_init(&monitor->reports, monitor->total_shards);
     health_events_open(&context->env->log, &monitor->events);
     struct health_metrics *metrics = &monitor->metrics;
     add_shard_gauge(context->metrics, "healthy", &metrics->healthy);
@@ -127,20 +127,20 @@ void health_monitor_open(const struct nk_service_context *context,
 void health_monitor_close(struct health_monitor **monitor)
 {
     health_events_close(&(*monitor)->events);
-    nk_evidence_deinit(&(*monitor)->evidence);
+    nk_health_reports_deinit(&(*monitor)->reports);
     nk_free((*monitor)->routes);
     nk_free(*monitor);
     *monitor = NULL;
 }
 
-const struct nk_evidence *health_monitor_evidence(const struct health_monitor *monitor)
+const struct nk_health_reports *health_monitor_reports(const struct health_monitor *monitor)
 {
-    return &monitor->evidence;
+    return &monitor->reports;
 }
 
 static bool has_registry(const struct health_monitor *monitor)
 {
-    return monitor->evidence.registry.store_count > 0;
+    return monitor->reports.registry.store_count > 0;
 }
 
 bool health_monitor_upgrading(const struct health_monitor *monitor)
@@ -148,8 +148,9 @@ bool health_monitor_upgrading(const struct health_monitor *monitor)
     bool has_old_version =
         monitor->cluster_version != 0 && monitor->cluster_version < NK_REGISTRY_SINCE_VERSION;
     for (size_t i = 0; i < monitor->listed_count; i++) {
-        has_old_version |= monitor->nodes[i].has_details &&
-                           nk_evidence_find_host(&monitor->evidence, monitor->nodes[i].id) == NULL;
+        has_old_version |=
+            monitor->nodes[i].has_details &&
+            nk_health_reports_find_host(&monitor->reports, monitor->nodes[i].id) == NULL;
     }
     return has_old_version && !has_registry(monitor);
 }
@@ -158,12 +159,12 @@ bool health_monitor_upgrading(const struct health_monitor *monitor)
 
 void health_monitor_set_congestion(struct health_monitor *monitor, uint64_t congestion_us)
 {
-    monitor->evidence.congestion_us = congestion_us;
+    monitor->reports.congestion_us = congestion_us;
 }
 
 void health_monitor_set_round_trip(struct health_monitor *monitor, uint64_t round_trip_us)
 {
-    monitor->evidence.round_trip_us = round_trip_us;
+    monitor->reports.round_trip_us = round_trip_us;
 }
 
 static struct nk_health_node *find_node(struct health_monitor *monitor, const char *node_id)
@@ -285,9 +286,9 @@ size_t health_monitor_update_routes(struct health_monitor *monitor,
 {
     update_nodes(monitor, cluster, router);
     update_shard_routes(monitor, cluster, router);
-    for (size_t i = monitor->evidence.host_count; i-- > 0;) {
-        if (!is_node_reachable(router, monitor->evidence.hosts[i].node_id)) {
-            nk_evidence_forget_host(&monitor->evidence, monitor->evidence.hosts[i].node_id);
+    for (size_t i = monitor->reports.host_count; i-- > 0;) {
+        if (!is_node_reachable(router, monitor->reports.hosts[i].node_id)) {
+            nk_health_reports_forget_host(&monitor->reports, monitor->reports.hosts[i].node_id);
         }
     }
     monitor->reachable_count = 0;
@@ -363,9 +364,9 @@ bool health_monitor_add_report(struct health_monitor *monitor, const char *node_
     bool valid = positions != NULL && positions->n_commit_index == positions->n_shard &&
                  positions->n_last_applied == positions->n_shard;
     if (valid && positions->report != NULL) {
-        valid = nk_evidence_add_report(&monitor->evidence, node_id, positions->report, now_us);
+        valid = nk_health_reports_add(&monitor->reports, node_id, positions->report, now_us);
     } else if (valid) {
-        nk_evidence_forget_host(&monitor->evidence, node_id);
+        nk_health_reports_forget_host(&monitor->reports, node_id);
     }
     if (valid) {
         record_positions(monitor, node_id, positions);
@@ -433,14 +434,14 @@ static struct nk_health_replication publish_shards(struct health_monitor *monito
 
 /* Returns whether the registry lists a replaced store for this node, or the node is running a store
  * that has not been added to the registry yet. */
-static bool needs_previous_store(const struct nk_evidence *evidence,
+static bool needs_previous_store(const struct nk_health_reports *reports,
                                  const struct nk_store_record *current)
 {
-    const struct nk_evidence_host *host = nk_evidence_find_host(evidence, current->node_id);
+    const struct nk_reported_host *host = nk_health_reports_find_host(reports, current->node_id);
     bool needed = host != NULL &&
-                  nk_cluster_registry_state(&evidence->registry, host->store) == NK_STORE_UNKNOWN;
-    for (size_t i = 0; i < evidence->registry.store_count; i++) {
-        const struct nk_store_record *record = &evidence->registry.stores[i];
+                  nk_cluster_registry_state(&reports->registry, host->store) == NK_STORE_UNKNOWN;
+    for (size_t i = 0; i < reports->registry.store_count; i++) {
+        const struct nk_store_record *record = &reports->registry.stores[i];
         needed |=
             record->state == NK_STORE_REPLACED && strcmp(record->node_id, current->node_id) == 0;
     }
@@ -450,9 +451,9 @@ static bool needs_previous_store(const struct nk_evidence *evidence,
 /* Returns whether a node is about to exit because it has been removed. */
 static bool runs_removed_store(const struct health_monitor *monitor, const char *node_id)
 {
-    const struct nk_evidence_host *host = nk_evidence_find_host(&monitor->evidence, node_id);
+    const struct nk_reported_host *host = nk_health_reports_find_host(&monitor->reports, node_id);
     return host != NULL &&
-           nk_cluster_registry_state(&monitor->evidence.registry, host->store) == NK_STORE_REMOVED;
+           nk_cluster_registry_state(&monitor->reports.registry, host->store) == NK_STORE_REMOVED;
 }
 
 /* Adds the state of each registered store to its node. Returns how many links are down. */
@@ -464,7 +465,7 @@ static uint32_t publish_nodes(struct health_monitor *monitor, const struct clust
     }
     uint32_t link_ends = 0;
     for (size_t i = 0; i < health->store_count; i++) {
-        const struct nk_store_record *record = &monitor->evidence.registry.stores[i];
+        const struct nk_store_record *record = &monitor->reports.registry.stores[i];
         if (!nk_store_in_service(record->state)) {
             continue;
         }
@@ -484,7 +485,7 @@ static uint32_t publish_nodes(struct health_monitor *monitor, const struct clust
             node->shards_at_risk = store->shards_at_risk;
             node->links_down = store->links_down;
             node->lag_entries = store->lag_entries;
-            node->previous_store_needed = needs_previous_store(&monitor->evidence, record);
+            node->previous_store_needed = needs_previous_store(&monitor->reports, record);
         }
     }
     nk_health_set_nodes(monitor->context->health, monitor->nodes, monitor->node_count);
@@ -555,7 +556,7 @@ static void select_status(struct health_monitor *monitor, const struct cluster_h
 static void evaluate_health(struct health_monitor *monitor, uint64_t now_us)
 {
     struct cluster_health health;
-    cluster_health_evaluate(&monitor->evidence, &(struct health_query){.now_us = now_us}, &health);
+    cluster_health_evaluate(&monitor->reports, &(struct health_query){.now_us = now_us}, &health);
     struct nk_health_replication summary = publish_shards(monitor, &health);
     uint32_t links_down = publish_nodes(monitor, &health);
     select_status(monitor, &health, &summary);

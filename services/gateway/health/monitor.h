@@ -1,14 +1,14 @@
 #pragma once
 
 /* Publishes this gateway's view of the cluster's health: /health, /readyz, the cluster_* metrics
- * and the log events about redundancy. It stores the shardhosts' reports as evidence (evidence.h)
- * and derives everything from cluster_health_evaluate.
+ * and the log events about redundancy. It stores the shardhosts' reports
+ * (health_reports.h) and derives everything from cluster_health_evaluate.
  *
  * Readiness requires only that some shardhost responds, because one unavailable shard must not take
  * the gateway out of service. All functions must be called on the event loop thread. */
 
 #include "common/service/service.h"
-#include "common/registry/evidence.h"
+#include "common/registry/health_reports.h"
 #include "services/gateway/routing/router.h"
 
 struct health_monitor;
@@ -31,7 +31,7 @@ bool health_monitor_add_report(struct health_monitor *monitor, const char *node_
                                struct nk_bytes message, uint64_t now_us);
 
 /* Returns the stored reports. The pointer is valid until health_monitor_close. */
-const struct nk_evidence *health_monitor_evidence(const struct health_monitor *monitor);
+const struct nk_health_reports *health_monitor_reports(const struct health_monitor *monitor);
 
 /* Returns whether the cluster has no registry because an upgrade from 0.5.0 is in progress. */
 bool health_monitor_upgrading(const struct health_monitor *monitor);

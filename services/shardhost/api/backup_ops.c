@@ -161,7 +161,7 @@ bool backup_ops_must_reject_clients(const struct host *host)
     /* A restore writes to every shard, so it is enough to check whether gossip has reported shard
      * 0. */
     return host->config->backup.await_restore &&
-           nk_cluster_shard(nk_gossip_client_cluster(host->member), 0) == NULL;
+           nk_cluster_shard(nk_gossip_client_cluster(host->gossip_client), 0) == NULL;
 }
 
 /* ---- Client latency ---- */

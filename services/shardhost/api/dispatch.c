@@ -71,7 +71,7 @@ void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
         nk_counter_add(&host->metrics.dropped_frames, err != NK_CONFLICT);
         return;
     }
-    if (nk_gossip_client_receive(host->member, from, type, message)) {
+    if (nk_gossip_client_receive(host->gossip_client, from, type, message)) {
         return;
     }
     if (type == NK_FRAME_PEER) {
@@ -221,7 +221,7 @@ static void dispatch_request(struct host *host, struct caller caller,
 static const char *gossiped_leader(const struct host *host, uint32_t id)
 {
     const struct nk_cluster_shard *gossiped =
-        nk_cluster_shard(nk_gossip_client_cluster(host->member), id);
+        nk_cluster_shard(nk_gossip_client_cluster(host->gossip_client), id);
     return gossiped != NULL && strcmp(gossiped->leader_node, host->config->node_id) != 0
                ? gossiped->leader_node
                : "";

@@ -6,9 +6,9 @@
 #include "proto/frame.h"
 #include "services/shardhost/api/backup_ops.h"
 #include "services/shardhost/membership/fencing.h"
-#include "services/shardhost/control/leader_balance.h"
+#include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/control/group_plan.h"
-#include "services/shardhost/control/stop_guard.h"
+#include "services/shardhost/control/planned_stops.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/replica/replica.h"
@@ -89,8 +89,8 @@ static uint32_t active_conditions(const struct host *host)
         [NK_CONDITION_DISK_STALLED] = disk_stalled(&host->disk),
         [NK_CONDITION_DISK_FULL] = host->disk.full,
         [NK_CONDITION_DISK_SLOW] = condition_is_active(&host->disk.slow_log),
-        [NK_CONDITION_EVENT_LOOP_SLOW] = leader_balance_loop_is_slow(host),
-        [NK_CONDITION_LEADERS_DRAINED] = leader_balance_drain(host).since_us != 0,
+        [NK_CONDITION_EVENT_LOOP_SLOW] = evacuation_loop_is_slow(host),
+        [NK_CONDITION_LEADERS_DRAINED] = evacuation_drain(host).since_us != 0,
         [NK_CONDITION_RESTORING] = backup_ops_must_reject_clients(host),
         [NK_CONDITION_REPLICAS_CORRUPT] = host->totals.quarantined_count > 0,
         [NK_CONDITION_ONLY_COPY_CORRUPT] = list_corrupt_only_copies(host, NULL) > 0,
@@ -121,7 +121,7 @@ static uint32_t intern_store(struct report_arrays *arrays, uint64_t store)
 
 static bool appears_alive(const struct host *host, uint64_t store)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     const struct nk_cluster_member *member =
         nk_cluster_member(cluster, nk_cluster_node_of(cluster, store), "shardhost");
     return store == host->identity.store || peers_is_reachable(host->peers, store) ||
@@ -219,7 +219,7 @@ static void build_placement_report(const struct host *host, struct report_arrays
     }
     out->configuration_id = as_u64(&arrays->configuration_id, &out->n_configuration_id);
     out->size_bytes = as_u64(&arrays->size_bytes, &out->n_size_bytes);
-    out->postpones_moves = stop_guard_is_active(host);
+    out->postpones_moves = planned_stops_exist(host);
     out->disk_capacity_bytes = host->disk.total_bytes;
     out->disk_free_bytes = host->disk.free_bytes;
     out->disk_reserve_bytes = host->disk.reserve_bytes;
@@ -280,7 +280,7 @@ static void send_positions(struct host *host, struct caller caller,
     char diverged_shards[NK_HEALTH_DIVERGED_BYTES];
     struct nk_text text;
     nk_text_init(&text, conditions, sizeof conditions);
-    leader_balance_explain(host, &text);
+    evacuation_explain(host, &text);
     nk_text_init(&text, corrupt_shards, sizeof corrupt_shards);
     (void)list_corrupt_only_copies(host, &text);
     nk_text_init(&text, diverged_shards, sizeof diverged_shards);
@@ -315,7 +315,7 @@ void health_report_serve(struct host *host, struct caller caller, struct nk_byte
         return;
     }
     if (query->n_stopping_nodes > 0) {
-        stop_guard_announce(host, query->stopping_nodes, query->n_stopping_nodes);
+        planned_stops_announce(host, query->stopping_nodes, query->n_stopping_nodes);
     }
     if (query->probe_links) {
         peers_probe_links(host->peers);

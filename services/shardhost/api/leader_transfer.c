@@ -4,7 +4,7 @@
 #include "proto/frame.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/control/replica_repair.h"
-#include "services/shardhost/control/leader_balance.h"
+#include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/control/group_plan.h"
 
@@ -87,7 +87,7 @@ static void reply_members(const struct request *request)
 static uint64_t live_store_of(const struct host *host, const char *node_id)
 {
     const struct nk_cluster_member *member =
-        nk_cluster_member(nk_gossip_client_cluster(host->member), node_id, "shardhost");
+        nk_cluster_member(nk_gossip_client_cluster(host->gossip_client), node_id, "shardhost");
     bool alive =
         member != NULL && member->state == NK_MEMBER_ALIVE &&
         memcmp(member->cluster_id, host->identity.cluster_id, sizeof member->cluster_id) == 0;
@@ -99,7 +99,8 @@ static uint64_t live_store_of(const struct host *host, const char *node_id)
 /* Returns the error message for a node that has no live store. */
 static const char *missing_store_message(const struct host *host, const char *node_id)
 {
-    return nk_cluster_member(nk_gossip_client_cluster(host->member), node_id, "shardhost") != NULL
+    return nk_cluster_member(nk_gossip_client_cluster(host->gossip_client), node_id, "shardhost") !=
+                   NULL
                ? "the node is not alive"
                : "the cluster has no node with that ID";
 }
@@ -265,14 +266,13 @@ static void reply_drain_status(const struct host *host, struct caller caller)
     Norikv__V1__TransferNodeResponse response = NORIKV__V1__TRANSFER_NODE_RESPONSE__INIT;
     size_t leader_count = host->totals.leader_count;
     response.transferred_count =
-        (uint32_t)(leader_balance_drain(host).leader_count -
-                   nk_min_size(leader_balance_drain(host).leader_count, leader_count));
+        (uint32_t)(evacuation_drain(host).leader_count -
+                   nk_min_size(evacuation_drain(host).leader_count, leader_count));
     response.remaining = pointers;
-    for (uint32_t id = 0; leader_balance_drain(host).since_us != 0 && id < host->total_shards;
-         id++) {
+    for (uint32_t id = 0; evacuation_drain(host).since_us != 0 && id < host->total_shards; id++) {
         if (host->by_shard[id] != NULL && host->by_shard[id]->is_leader) {
             add_remaining_leader(remaining, &response.n_remaining,
-                                 leader_balance_blocked_reason(host->by_shard[id]), id);
+                                 evacuation_blocked_reason(host->by_shard[id]), id);
         }
     }
     for (size_t i = 0; i < response.n_remaining; i++) {
@@ -292,9 +292,9 @@ static void reply_drain_status(const struct host *host, struct caller caller)
 static void drain_node(struct host *host, struct caller caller, bool may_lead)
 {
     uint64_t now_us = host_now_us(host);
-    leader_balance_set_draining(host, !may_lead);
+    evacuation_set_draining(host, !may_lead);
     bool finished = may_lead || host->totals.leader_count == 0 ||
-                    now_us >= leader_balance_drain(host).since_us + DRAIN_TIMEOUT_US;
+                    now_us >= evacuation_drain(host).since_us + DRAIN_TIMEOUT_US;
     if (finished) {
         reply_drain_status(host, caller);
     } else {

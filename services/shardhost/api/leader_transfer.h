@@ -18,6 +18,6 @@
 void leader_transfer_serve_shard(const struct request *request);
 
 /* Handles SHARD_OP_TRANSFER_NODE (Admin.TransferNode), which either moves the leadership of all
- * shards away from this host or allows the host to lead shards again. leader_balance.c performs the
+ * shards away from this host or allows the host to lead shards again. evacuation.c performs the
  * transfers. */
 void leader_transfer_serve_node(struct host *host, struct caller caller, struct nk_bytes message);

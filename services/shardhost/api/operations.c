@@ -81,7 +81,7 @@ static const struct operation operations[] = {
     [OP(DROP_CHECKPOINTS)] = {.serve_host = backup_ops_serve},
     [OP(WATCH_POLL)] = {.serve_host = watch_poll_serve, .always_served = true},
     [OP(WATCH_WAKE)] = {.serve_host = watch_poll_wake, .always_served = true},
-    [OP(POSITIONS)] = {.serve_host = serve_positions, .always_served = true},
+    [OP(HEALTH_REPORT)] = {.serve_host = serve_positions, .always_served = true},
     [OP(CLIENT_LATENCIES)] = {.serve_host = serve_latencies, .always_served = true},
 };
 

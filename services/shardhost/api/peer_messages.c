@@ -15,9 +15,9 @@
 
 #include "common/base/assert.h"
 #include "common/base/limits.h"
-#include "services/shardhost/replica/admission.h"
+#include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/control/joins.h"
-#include "services/shardhost/control/leader_balance.h"
+#include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/lifecycle/store_reset.h"
 #include "services/shardhost/membership/membership.h"
@@ -67,11 +67,11 @@ static void receive_membership_message(struct host *host, uint64_t store,
     case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_UNJOINED_STORE:
         valid = joins_receive_unjoined_store(host, message->unjoined_store);
         break;
-    case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_SURVEY_REQUEST:
-        survey_respond(host, store, message->survey_request);
+    case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_REMOVAL_CHECK_REQUEST:
+        removal_check_respond(host, store, message->removal_check_request);
         break;
-    case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_SURVEY_RESPONSE:
-        registry_leader_receive_survey(host, message->survey_response);
+    case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_REMOVAL_CHECK_RESPONSE:
+        registry_leader_receive_removal_check(host, message->removal_check_response);
         break;
     default:
         /* Ignore unknown message types, which a newer release may send. */
@@ -277,7 +277,7 @@ static void send_commit_indexes(struct host *host, enum work_queue queue, uint64
         work_queue_add(replica, queue);
         for (size_t i = 0; i < replica->last_step.pending_append_count; i++) {
             if (replica->last_step.pending_appends[i].store == store) {
-                bool withheld = admission_withholds_entries(replica, store);
+                bool withheld = disk_pressure_withholds_entries(replica, store);
                 send_appends(replica, store,
                              withheld ? 0 : peers_available_window(replica->host->peers, store));
                 break;
@@ -320,7 +320,7 @@ static bool send_urgent_appends(struct replica *replica)
     }
     bool any_reachable = false;
     for (size_t i = 0; i < count; i++) {
-        if (admission_withholds_entries(replica, stores[i])) {
+        if (disk_pressure_withholds_entries(replica, stores[i])) {
             continue;
         }
         bool reachable = peers_is_reachable(replica->host->peers, stores[i]);
@@ -441,7 +441,7 @@ static void transfer_or_step_down(struct replica *replica)
 void peer_messages_begin_shutdown(struct host *host)
 {
     /* Announce the shutdown first, so that peers do not transfer leadership back to this host. */
-    leader_balance_tick(host);
+    evacuation_tick(host);
     peers_request_all_heartbeats(host->peers);
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         if (replica->is_leader && replica_has_peers(replica)) {

@@ -28,7 +28,7 @@ static size_t replica_position(const struct nk_cluster_shard *shard, const char 
 static unsigned count_liveness_signals(const struct host *host, const char *node_id)
 {
     const struct nk_cluster_member *member =
-        nk_cluster_member(nk_gossip_client_cluster(host->member), node_id, "shardhost");
+        nk_cluster_member(nk_gossip_client_cluster(host->gossip_client), node_id, "shardhost");
     if (member == NULL || strcmp(node_id, host->config->node_id) == 0) {
         return member != NULL ? 2 : 0;
     }
@@ -38,9 +38,9 @@ static unsigned count_liveness_signals(const struct host *host, const char *node
 
 /* ---- Removal during an upgrade from 0.5 ----
  *
- * There is no registry yet, and hosts that run 0.5 do not respond to surveys, so the checks rely on
- * gossip. It must be possible to remove a dead node at this stage, because the upgrade cannot
- * complete while that node is a member. */
+ * There is no registry yet, and hosts that run 0.5 do not respond to removal checks, so the checks
+ * rely on gossip. It must be possible to remove a dead node at this stage, because the upgrade
+ * cannot complete while that node is a member. */
 
 /* Returns whether the shard has a quorum without the node. In a group of two, the other replica can
  * be the leader only if it is the sole voter. */
@@ -66,7 +66,7 @@ static bool has_quorum_without(const struct host *host, const struct nk_cluster_
 /* Returns whether the node can be removed safely. If not, appends the reason to `reason`. */
 static bool can_remove_node(const struct host *host, const char *node_id, struct nk_text *reason)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     size_t replica_count = 0;
     size_t at_risk_count = 0;
     uint32_t first = 0;
@@ -97,7 +97,7 @@ static bool can_remove_node(const struct host *host, const char *node_id, struct
 /* Returns another node that can handle the request, or "". */
 static const char *find_other_live_node(const struct host *host)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (member->store != 0 && member->store != host->identity.store &&
@@ -113,9 +113,9 @@ static void remove_without_registry(struct host *host, struct caller caller, con
     char memory[256];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
-    bool known =
-        nk_cluster_member(nk_gossip_client_cluster(host->member), node_id, "shardhost") != NULL ||
-        peer_addresses_knows(host, node_id);
+    bool known = nk_cluster_member(nk_gossip_client_cluster(host->gossip_client), node_id,
+                                   "shardhost") != NULL ||
+                 peer_addresses_knows(host, node_id);
     bool local = strcmp(node_id, host->config->node_id) == 0;
     if (local && find_other_live_node(host)[0] != '\0') {
         replies_not_leader(host->replies, caller, find_other_live_node(host));
@@ -188,9 +188,9 @@ void remove_node_serve(struct host *host, struct caller caller, struct nk_bytes 
 
 bool remove_node_is_complete(const struct host *host)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     if (!peer_addresses_is_removed(host, host->identity.store) ||
-        !nk_gossip_client_registered(host->member)) {
+        !nk_gossip_client_registered(host->gossip_client)) {
         return false;
     }
     NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {

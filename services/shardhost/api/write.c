@@ -14,7 +14,7 @@
 #include "common/service/version.h"
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/api/ownership.h"
-#include "services/shardhost/replica/admission.h"
+#include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/table_read.h"
 #include "common/base/alloc.h"
 
@@ -164,7 +164,7 @@ static enum nk_err check_write_admission(const struct request *write, const char
     /* Writes to the system shard are accepted even when the disk is full, as deletes are, because a
      * repair may depend on them. */
     bool is_put = op_of(write) != KV_OP_DELETE && write->replica->shard_id != host->total_shards;
-    enum nk_err err = admission_check_write(write->replica, is_put, out_message);
+    enum nk_err err = disk_pressure_check_write(write->replica, is_put, out_message);
     if (err == NK_OK) {
         err = group_commit_check_writable(host->group_commit, out_message);
     }
@@ -236,7 +236,7 @@ static void reject_inadmissible_writes(struct replica *replica)
 static void reject_deferred_writes(struct host *host)
 {
     const char *message;
-    if (host->stopping || admission_is_restricted(host) ||
+    if (host->stopping || disk_pressure_is_restricted(host) ||
         group_commit_check_writable(host->group_commit, &message) != NK_OK) {
         WORK_QUEUE_FOR_EACH (replica, host, WORK_PROPOSE) {
             reject_inadmissible_writes(replica);

@@ -21,7 +21,7 @@
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
 #include "common/base/limits.h"
-#include "services/shardhost/replica/admission.h"
+#include "services/shardhost/replica/disk_pressure.h"
 
 /* The amount of log that is read at a time. */
 #define CHUNK_BYTES      ((size_t)(4 * NK_MIB))
@@ -193,7 +193,7 @@ static bool find_missing_entries(const struct replica *replica, uint64_t store,
 {
     size_t position = 0;
     if (!work_queue_contains(replica, WORK_CATCHUP) ||
-        admission_withholds_entries(replica, store)) {
+        disk_pressure_withholds_entries(replica, store)) {
         return false;
     }
     while (raft_next_lagging_follower(replica->raft, &position, out_lagging)) {
@@ -429,7 +429,7 @@ static void start_needed_streams(struct host *host)
         struct raft_lagging_follower follower;
         while (raft_next_lagging_follower(replica->raft, &position, &follower)) {
             if (peers_is_reachable(host->peers, follower.store) &&
-                !admission_withholds_entries(replica, follower.store)) {
+                !disk_pressure_withholds_entries(replica, follower.store)) {
                 start_stream(host, follower.store);
             }
         }

@@ -187,7 +187,7 @@ void snapshot_link_release(struct snapshot_link **link_p, struct chunk_request *
 /* Returns the announced address of a store, or "" if it is unknown. */
 static const char *address_of(const struct host *host, uint64_t store)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (member->store == store) {

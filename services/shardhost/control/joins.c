@@ -132,7 +132,7 @@ static bool is_unjoined(const struct nk_cluster_registry *registry,
 static void report_unjoined_stores(struct host *host)
 {
     const struct nk_cluster_registry *registry = membership_registry(host);
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     for (size_t i = 0; registry != NULL && i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (member->state != NK_MEMBER_ALIVE && is_unjoined(registry, member)) {
@@ -182,7 +182,7 @@ uint64_t joins_find_unjoined_store(const struct host *host, const char *node_id)
 {
     const struct nk_cluster_registry *registry = membership_registry(host);
     const struct nk_cluster_member *member =
-        nk_cluster_member(nk_gossip_client_cluster(host->member), node_id, "shardhost");
+        nk_cluster_member(nk_gossip_client_cluster(host->gossip_client), node_id, "shardhost");
     if (member != NULL && is_unjoined(registry, member)) {
         return member->store;
     }

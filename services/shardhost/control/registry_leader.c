@@ -54,9 +54,9 @@ struct registry_leader {
     uint64_t read_due_us;
     uint64_t review_due_us;
 
-    struct survey replaced_survey;
-    struct survey decommission_survey;
-    struct survey removal_survey;
+    struct removal_check replaced_check;
+    struct removal_check decommission_check;
+    struct removal_check removal_check;
 
     /* The most recently logged reason why the registry cannot be updated. It is used to suppress
      * duplicate log messages. */
@@ -76,9 +76,9 @@ void registry_leader_close(struct host *host)
     }
     NK_ASSERT(!leader->reading);
     nk_buf_deinit(&leader->state.legacy.first_configurations);
-    survey_deinit(&leader->replaced_survey);
-    survey_deinit(&leader->decommission_survey);
-    survey_deinit(&leader->removal_survey);
+    removal_check_deinit(&leader->replaced_check);
+    removal_check_deinit(&leader->decommission_check);
+    removal_check_deinit(&leader->removal_check);
     nk_free(leader);
     host->registry_leader = NULL;
 }
@@ -122,7 +122,7 @@ static enum nk_err adopt_stored_registry(struct host *host, struct system_read *
         read->state.registry_version = registry.version;
         if (nk_registry_version_compare(registry.version, membership_version(host)) != 0) {
             /* A store may have received replicas if its decommission was briefly canceled. */
-            survey_deinit(&host->registry_leader->decommission_survey);
+            removal_check_deinit(&host->registry_leader->decommission_check);
         }
         membership_adopt(host, &registry);
     } else {
@@ -255,8 +255,8 @@ static void seed_registry(struct replica *system, const struct raft_status *stat
  * delays the replacement of the store. */
 static bool seems_alive(const struct host *host, const struct nk_store_record *record)
 {
-    const struct nk_cluster_member *member =
-        nk_cluster_member(nk_gossip_client_cluster(host->member), record->node_id, "shardhost");
+    const struct nk_cluster_member *member = nk_cluster_member(
+        nk_gossip_client_cluster(host->gossip_client), record->node_id, "shardhost");
     return record->store == host->identity.store ||
            peers_is_reachable(host->peers, record->store) ||
            (member != NULL && member->store == record->store && member->state == NK_MEMBER_ALIVE);
@@ -293,7 +293,7 @@ static bool record_joins(struct host *host, struct nk_cluster_registry *registry
 /* Marks the stores in the given state as removed once the leader of every shard has confirmed that
  * the shard is fully replicated without those stores. */
 static bool retire_stores(struct host *host, struct nk_cluster_registry *registry,
-                          enum nk_store_state state, struct survey *survey)
+                          enum nk_store_state state, struct removal_check *check)
 {
     uint64_t stores[NK_STORES_MAX];
     size_t count = 0;
@@ -303,16 +303,16 @@ static bool retire_stores(struct host *host, struct nk_cluster_registry *registr
         }
     }
     if (count == 0) {
-        survey_deinit(survey);
+        removal_check_deinit(check);
         return false;
     }
-    survey_refresh(host, survey, stores, count);
+    removal_check_refresh(host, check, stores, count);
     uint32_t first;
-    enum survey_question question =
+    enum removal_check_question question =
         state == NK_STORE_DECOMMISSIONING && NK_BUG_INJECTED(decommission_removes_early)
-            ? SURVEY_STORES_NOT_NEEDED
-            : SURVEY_STORES_REPLACED;
-    return survey_count_unconfirmed(survey, question, host->shard_count, &first) == 0 &&
+            ? REMOVAL_CHECK_STORES_NOT_NEEDED
+            : REMOVAL_CHECK_STORES_REPLACED;
+    return removal_check_count_unconfirmed(check, question, host->shard_count, &first) == 0 &&
            nk_cluster_registry_retire(registry, state) > 0;
 }
 
@@ -326,8 +326,8 @@ static bool raise_cluster_version(const struct host *host, struct nk_cluster_reg
     }
     for (size_t i = 0; i < registry->store_count; i++) {
         const struct nk_store_record *record = &registry->stores[i];
-        const struct nk_cluster_member *member =
-            nk_cluster_member(nk_gossip_client_cluster(host->member), record->node_id, "shardhost");
+        const struct nk_cluster_member *member = nk_cluster_member(
+            nk_gossip_client_cluster(host->gossip_client), record->node_id, "shardhost");
         if (nk_store_in_service(record->state) &&
             (member == NULL || member->store != record->store || member->version < version)) {
             return false;
@@ -363,8 +363,8 @@ static void review_registry(struct replica *system)
     nk_cluster_registry_copy(membership_registry(host), &registry);
     struct registry_leader *leader = host->registry_leader;
     if (state_predates_recovery(host) || record_joins(host, &registry) ||
-        retire_stores(host, &registry, NK_STORE_REPLACED, &leader->replaced_survey) ||
-        retire_stores(host, &registry, NK_STORE_DECOMMISSIONING, &leader->decommission_survey) ||
+        retire_stores(host, &registry, NK_STORE_REPLACED, &leader->replaced_check) ||
+        retire_stores(host, &registry, NK_STORE_DECOMMISSIONING, &leader->decommission_check) ||
         raise_cluster_version(host, &registry)) {
         registry_leader_propose(host, &registry);
     }
@@ -409,12 +409,12 @@ uint64_t registry_leader_tick(struct host *host)
     return leader->review_due_us;
 }
 
-void registry_leader_receive_survey(struct host *host,
-                                    const Norikv__Internal__V1__SurveyResponse *response)
+void registry_leader_receive_removal_check(
+    struct host *host, const Norikv__Internal__V1__RemovalCheckResponse *response)
 {
-    survey_receive(&host->registry_leader->replaced_survey, response);
-    survey_receive(&host->registry_leader->decommission_survey, response);
-    survey_receive(&host->registry_leader->removal_survey, response);
+    removal_check_receive(&host->registry_leader->replaced_check, response);
+    removal_check_receive(&host->registry_leader->decommission_check, response);
+    removal_check_receive(&host->registry_leader->removal_check, response);
 }
 
 /* ---- Changes that an operator requests ---- */
@@ -423,7 +423,7 @@ const char *registry_leader_node(const struct host *host)
 {
     const struct replica *system = host->by_shard[host->total_shards];
     const struct nk_cluster_shard *gossiped =
-        nk_cluster_shard(nk_gossip_client_cluster(host->member), host->total_shards);
+        nk_cluster_shard(nk_gossip_client_cluster(host->gossip_client), host->total_shards);
     if (system != NULL && replica_is_participating(system)) {
         return replica_leader_node(system);
     }
@@ -468,18 +468,19 @@ void registry_leader_explain_quorum(const char *node_id, size_t shard_count, uin
 static enum nk_err check_removal(struct host *host, const char *node_id, bool alive,
                                  struct nk_text *reason)
 {
-    struct survey *survey = &host->registry_leader->removal_survey;
+    struct removal_check *check = &host->registry_leader->removal_check;
     uint32_t first = 0;
-    size_t at_risk_count =
-        survey_count_unconfirmed(survey, SURVEY_STORES_NOT_NEEDED, host->shard_count, &first);
+    size_t at_risk_count = removal_check_count_unconfirmed(check, REMOVAL_CHECK_STORES_NOT_NEEDED,
+                                                           host->shard_count, &first);
     uint32_t first_replica;
-    size_t replica_count = alive ? survey_count_unconfirmed(survey, SURVEY_STORES_UNLISTED,
-                                                            host->total_shards, &first_replica)
-                                 : 0;
+    size_t replica_count =
+        alive ? removal_check_count_unconfirmed(check, REMOVAL_CHECK_STORES_UNLISTED,
+                                                host->total_shards, &first_replica)
+              : 0;
     if (at_risk_count == 0 && replica_count == 0) {
         return NK_OK;
     }
-    if (!survey_timed_out(host, survey)) {
+    if (!removal_check_timed_out(host, check)) {
         return NK_WOULD_BLOCK;
     }
     if (replica_count > 0) {
@@ -487,7 +488,7 @@ static enum nk_err check_removal(struct host *host, const char *node_id, bool al
     } else {
         registry_leader_explain_quorum(node_id, at_risk_count, first, reason);
     }
-    survey_deinit(survey);
+    removal_check_deinit(check);
     return NK_CONFLICT;
 }
 
@@ -529,7 +530,7 @@ enum nk_err registry_leader_remove_node(struct host *host, const char *node_id, 
         nk_text_add(reason, "cannot remove the only node of the cluster");
         return NK_CONFLICT;
     }
-    survey_refresh(host, &leader->removal_survey, stores, count);
+    removal_check_refresh(host, &leader->removal_check, stores, count);
     err = check_removal(host, node_id, alive, reason);
     if (err != NK_OK) {
         return err;

@@ -10,7 +10,7 @@
  * All functions must be called on the event loop thread. */
 
 #include "common/registry/cluster_registry.h"
-#include "services/shardhost/control/survey.h"
+#include "services/shardhost/control/removal_check.h"
 
 void registry_leader_open(struct host *host);
 
@@ -21,8 +21,8 @@ void registry_leader_close(struct host *host);
  * monotonic time in microseconds at which it must be called again. */
 uint64_t registry_leader_tick(struct host *host);
 
-void registry_leader_receive_survey(struct host *host,
-                                    const Norikv__Internal__V1__SurveyResponse *response);
+void registry_leader_receive_removal_check(
+    struct host *host, const Norikv__Internal__V1__RemovalCheckResponse *response);
 
 /* Returns the node that is believed to lead the system shard, or "". */
 const char *registry_leader_node(const struct host *host);

@@ -82,7 +82,7 @@ static enum nk_err add_initial_stores(const struct host *host, struct nk_cluster
         uint64_t store = members->members[i].store;
         err = add_store(registry, store, peer_addresses_resolve_node(host, store), NK_STORE_ACTIVE);
     }
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     for (size_t before = 0; before < registry->store_count;) {
         before = registry->store_count;
         for (size_t i = 0; i < nk_cluster_member_count(cluster) && err == NK_OK; i++) {
@@ -164,7 +164,7 @@ static enum nk_err add_upgraded_stores(const struct host *host,
 /* Records the zones that gossip reports. Any other store announces its zone later. */
 static void record_zones(const struct host *host, struct nk_cluster_registry *registry)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         (void)nk_cluster_registry_set_zone(registry, member->store, member->zone);

@@ -9,12 +9,12 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/hash.h"
-#include "services/shardhost/replica/admission.h"
-#include "services/shardhost/control/leader_balance.h"
+#include "services/shardhost/replica/disk_pressure.h"
+#include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/membership/peer_addresses.h"
 #include "services/shardhost/control/group_plan.h"
-#include "services/shardhost/control/stop_guard.h"
+#include "services/shardhost/control/planned_stops.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/membership/cluster_version.h"
 
@@ -180,7 +180,7 @@ static size_t plan_transfers(const struct host *host, struct stores *stores)
     size_t total = 0;
     size_t eligible = 0;
     for (size_t i = 0; i < stores->count; i++) {
-        if (leader_balance_is_eligible(host, stores->loads[i].store)) {
+        if (evacuation_is_eligible(host, stores->loads[i].store)) {
             total += stores->loads[i].leader_count;
             eligible++;
         } else {
@@ -258,11 +258,11 @@ static uint32_t copying_mask(const struct placement_plan *current)
 static bool should_replace_on_full_disk(const struct replica *replica, uint64_t store)
 {
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
-    bool allowed = admission_should_replace(replica, store);
+    bool allowed = disk_pressure_should_replace(replica, store);
     for (size_t i = 0; allowed && i < members->count; i++) {
         const struct raft_member *other = &members->members[i];
         allowed = other->store == store || other->after != RAFT_VOTER ||
-                  (leader_balance_is_eligible(replica->host, other->store) &&
+                  (evacuation_is_eligible(replica->host, other->store) &&
                    !raft_needs_snapshot(replica->raft, other->id));
     }
     return allowed && !replica->host->stopping;
@@ -299,7 +299,7 @@ static bool propose_plan(struct replica *replica, const struct placement_plan *c
                          const struct placement_plan *plan)
 {
     struct host *host = replica->host;
-    if (!stop_guard_allows(host, current, plan)) {
+    if (!planned_stops_allow(host, current, plan)) {
         return false;
     }
     if (placement_find(plan, host->identity.store) == NULL &&
@@ -397,7 +397,7 @@ static bool restore_sole_vote(struct replica *replica, const struct placement_pl
     }
     raft_id id = raft_current_configuration(replica->raft)->members[other].id;
     if (successor->caught_up && !raft_needs_snapshot(replica->raft, id) &&
-        leader_balance_is_eligible(host, successor->store)) {
+        evacuation_is_eligible(host, successor->store)) {
         move_sole_vote(replica, successor->store,
                        "making the voter of the system shard the sole voter again");
     }
@@ -439,8 +439,8 @@ static bool awaits_stop(const struct host *host, const struct placement_plan *cu
 {
     const struct placement_replica *leaving = placement_find(current, from);
     bool optional = leaving != NULL && leaving->voter && leaving->caught_up;
-    return (optional && stop_guard_affects(host, result)) ||
-           !stop_guard_allows(host, current, result);
+    return (optional && planned_stops_affect(host, result)) ||
+           !planned_stops_allow(host, current, result);
 }
 
 /* Returns whether a move could be completed once its learner has caught up. */
@@ -650,7 +650,7 @@ void replica_repair_tick(struct host *host)
         now_us < repair->join_wait_us) {
         repair->due_us = now_us + STEP_INTERVAL_US;
     } else if (busy || !balance_due || !settled || repair->unlogged[0].reason != NULL ||
-               admission_is_restricted(host)) {
+               disk_pressure_is_restricted(host)) {
         repair->due_us = repair->balance_due_us;
     } else {
         repair->due_us = now_us + IDLE_INTERVAL_US;

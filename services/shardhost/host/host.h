@@ -89,7 +89,7 @@ struct host {
     struct group_commit *group_commit;
 
     /* The services that communicate with gossip, other shardhosts and gateways. */
-    struct nk_gossip_client *member;
+    struct nk_gossip_client *gossip_client;
     struct peers *peers;
     struct replies *replies;
     struct relay *relay;
@@ -132,7 +132,7 @@ struct host {
     struct housekeeping *housekeeping;
     struct initial_replicas *initial_replicas;
     struct joins *joins;
-    struct leader_balance *leader_balance;
+    struct evacuation *evacuation;
     struct leader_events *leader_events;
     struct log_truncation *log_truncation;
     struct log_sender *log_sender;
@@ -145,7 +145,7 @@ struct host {
     struct scans *scans;
     struct scrub *scrub;
     struct shutdown *shutdown;
-    struct stop_guard *stop_guard;
+    struct planned_stops *planned_stops;
     struct snapshot_installer *snapshot_installer;
     struct snapshot_source *snapshot_source;
     struct store_reset *store_reset;

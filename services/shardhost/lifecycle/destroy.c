@@ -172,7 +172,7 @@ void destroy_close(struct host *host)
  * store. */
 static uint64_t gossiped_leader_store(const struct host *host, uint32_t shard)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     const struct nk_cluster_shard *gossiped = nk_cluster_shard(cluster, shard);
     const struct nk_cluster_member *leader =
         gossiped != NULL ? nk_cluster_member(cluster, gossiped->leader_node, "shardhost") : NULL;

@@ -80,7 +80,7 @@ static bool is_complete_elsewhere(const struct host *host, uint32_t id)
 {
     const struct nk_cluster_registry *registry = membership_registry(host);
     const struct nk_cluster_shard *shard =
-        nk_cluster_shard(nk_gossip_client_cluster(host->member), id);
+        nk_cluster_shard(nk_gossip_client_cluster(host->gossip_client), id);
     if (registry == NULL || shard == NULL || shard->leader_node[0] == '\0' || shard->lost != 0) {
         return false;
     }
@@ -152,13 +152,13 @@ static bool expects_new_replica(const struct host *host, const struct nk_cluster
 static bool knows_no_leader(const struct host *host)
 {
     const struct nk_cluster_shard *system =
-        nk_cluster_shard(nk_gossip_client_cluster(host->member), host->total_shards);
+        nk_cluster_shard(nk_gossip_client_cluster(host->gossip_client), host->total_shards);
     return !host->readiness->was_ready && nk_list_empty(&host->replicas) &&
            (system == NULL || system->leader_node[0] == '\0');
 }
 
 /* Returns whether leaders have stopped sending entries to this host because half of its reserved
- * disk space has been used (admission.h). */
+ * disk space has been used (disk_pressure.h). */
 static bool entries_are_withheld(const struct host *host)
 {
     uint64_t others[2];
@@ -174,7 +174,8 @@ static bool gossip_knows_peers(const struct host *host)
     size_t count = peer_addresses_stores(host, stores, NK_COUNT_OF(stores));
     for (size_t i = 0; i < count; i++) {
         if (peers_is_reachable(host->peers, stores[i]) &&
-            nk_cluster_node_of(nk_gossip_client_cluster(host->member), stores[i])[0] == '\0') {
+            nk_cluster_node_of(nk_gossip_client_cluster(host->gossip_client), stores[i])[0] ==
+                '\0') {
             return false;
         }
     }
@@ -196,7 +197,7 @@ static void explain_unusable_replicas(const struct host *host, size_t count, uin
 
 static const char *check_replicas(const struct host *host)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     size_t corrupt = 0;
     size_t lost = 0;
     uint32_t first = UINT32_MAX;
@@ -236,7 +237,7 @@ static bool stays_ready(const struct host *host)
     const struct readiness *readiness = host->readiness;
     return readiness->was_ready && readiness->failed_check[0] == '\0' &&
            host->totals.quarantined_count == 0 &&
-           readiness->generation == nk_gossip_client_generation(host->member) &&
+           readiness->generation == nk_gossip_client_generation(host->gossip_client) &&
            !entries_are_withheld(host);
 }
 
@@ -256,11 +257,11 @@ static bool leads_any_shard(const struct host *host)
  * until there is a registry, because hosts that run 0.5.0 do not respond to probes. */
 static bool is_isolated(const struct host *host)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     struct peers_link link;
     size_t position = 0;
     if (peers_next_working_link(host->peers, &position, &link) ||
-        !nk_gossip_client_registered(host->member) || membership_registry(host) == NULL) {
+        !nk_gossip_client_registered(host->gossip_client) || membership_registry(host) == NULL) {
         return false;
     }
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
@@ -312,7 +313,7 @@ const char *readiness_failed_check(struct host *host)
         nk_health_explain(host->context->health, fencing_explanation(host));
         return "store-fenced";
     }
-    if (!readiness->was_ready && !nk_gossip_client_registered(host->member)) {
+    if (!readiness->was_ready && !nk_gossip_client_registered(host->gossip_client)) {
         return "not-registered";
     }
     if (!identity_has_cluster(&host->identity)) {
@@ -331,7 +332,7 @@ const char *readiness_failed_check(struct host *host)
         return membership_check;
     }
     if (now_us >= readiness->check_due_us && !stays_ready(host)) {
-        readiness->generation = nk_gossip_client_generation(host->member);
+        readiness->generation = nk_gossip_client_generation(host->gossip_client);
         if (host->readiness->joined_us != 0 && knows_no_leader(host)) {
             /* Restart the wait, because the other groups elect their leaders at about the same
              * time. */

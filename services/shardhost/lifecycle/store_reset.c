@@ -336,7 +336,7 @@ static bool earlier_stores_are_replaced(const struct host *host)
     }
     for (uint32_t id = 0; any_removed && id < host->shard_count; id++) {
         const struct nk_cluster_shard *shard =
-            nk_cluster_shard(nk_gossip_client_cluster(host->member), id);
+            nk_cluster_shard(nk_gossip_client_cluster(host->gossip_client), id);
         if (shard == NULL || shard->leader_node[0] == '\0' || (shard->lost | shard->copying) != 0 ||
             shard->replica_count < nk_cluster_registry_expected_replicas(registry, id)) {
             return false;

@@ -14,7 +14,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
-#include "services/shardhost/replica/admission.h"
+#include "services/shardhost/replica/disk_pressure.h"
 
 /* The minimum time between two sweeps of a shard without a backlog, so that one log entry covers
  * many keys. It is also the retry delay. It leaves half of a second for the commit, because an
@@ -225,7 +225,7 @@ static bool may_propose(struct replica *replica)
     const char *message;
     uint64_t now_us = host_now_us(host);
     return !host->stopping && !replica->transferring &&
-           admission_check_write(replica, false, &message) == NK_OK &&
+           disk_pressure_check_write(replica, false, &message) == NK_OK &&
            group_commit_check_writable(host->group_commit, &message) == NK_OK &&
            lsm_write_wait_us(replica->db, 0, now_us) < LSM_WRITE_WAIT_US_MAX &&
            lsm_engine_write_wait_us(host->engine, 0, now_us) < LSM_WRITE_WAIT_US_MAX;

@@ -13,8 +13,8 @@ uint32_t cluster_version_of_build(void)
 
 uint32_t cluster_version_current(const struct host *host)
 {
-    uint32_t announced = nk_gossip_client_self(host->member)->cluster_version;
-    uint32_t gossiped = nk_cluster_version(nk_gossip_client_cluster(host->member));
+    uint32_t announced = nk_gossip_client_self(host->gossip_client)->cluster_version;
+    uint32_t gossiped = nk_cluster_version(nk_gossip_client_cluster(host->gossip_client));
     return announced > gossiped ? announced : gossiped;
 }
 
@@ -32,7 +32,7 @@ bool cluster_version_upgrade_in_progress(const struct host *host)
 const struct nk_cluster_member *cluster_version_find_older(const struct host *host,
                                                            uint32_t version)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (member->version < version && member->state != NK_MEMBER_FAILED) {
@@ -47,11 +47,11 @@ void cluster_version_announce(struct host *host, const struct nk_cluster_registr
     uint32_t version = registry != NULL        ? registry->cluster_version
                        : host->identity.legacy ? LEGACY_VERSION
                                                : NK_VERSION_UNKNOWN;
-    if (nk_gossip_client_self(host->member)->cluster_version < version) {
-        struct nk_cluster_member self = *nk_gossip_client_self(host->member);
+    if (nk_gossip_client_self(host->gossip_client)->cluster_version < version) {
+        struct nk_cluster_member self = *nk_gossip_client_self(host->gossip_client);
         self.cluster_version = version;
         self.hash_tags = registry != NULL && registry->settings.hash_tags != 0;
-        nk_gossip_client_set_self(host->member, &self);
+        nk_gossip_client_set_self(host->gossip_client, &self);
     }
 }
 

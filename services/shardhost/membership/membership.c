@@ -72,7 +72,7 @@ bool membership_hash_tags(const struct host *host)
 {
     const struct nk_cluster_registry *registry = membership_registry(host);
     return registry != NULL ? registry->settings.hash_tags != 0
-                            : nk_cluster_hash_tags(nk_gossip_client_cluster(host->member));
+                            : nk_cluster_hash_tags(nk_gossip_client_cluster(host->gossip_client));
 }
 
 /* ---- Adopting a version ---- */

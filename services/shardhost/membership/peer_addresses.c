@@ -154,7 +154,7 @@ static bool is_peer(const struct host *host, const struct nk_cluster_member *mem
 static uint64_t store_of(const struct host *host, const char *node)
 {
     const struct nk_cluster_member *member =
-        nk_cluster_member(nk_gossip_client_cluster(host->member), node, "shardhost");
+        nk_cluster_member(nk_gossip_client_cluster(host->gossip_client), node, "shardhost");
     return strcmp(node, host->config->node_id) == 0  ? host->identity.store
            : member != NULL && is_peer(host, member) ? member->store
                                                      : 0;
@@ -179,7 +179,7 @@ static void add_removed(const struct host *host, struct nk_buf *value, uint64_t 
     const char *node =
         store == host->identity.store ? host->config->node_id : find_entry(host, store).node;
     if (node[0] == '\0') {
-        node = nk_cluster_node_of(nk_gossip_client_cluster(host->member), store);
+        node = nk_cluster_node_of(nk_gossip_client_cluster(host->gossip_client), store);
     }
     if (store != 0 && !list_contains(value, store)) {
         add_entry(value, store, node, REMOVED);
@@ -202,7 +202,7 @@ static void add_committed_removals(const struct nk_cluster_registry *registry, s
 /* Adds the removals that this host and its peers have recorded without a registry. */
 static void add_legacy_removals(const struct host *host, struct nk_buf *value)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     struct nk_reader entries = entries_of(host);
     struct entry entry;
     while (next_entry(&entries, &entry)) {
@@ -222,7 +222,7 @@ static void add_legacy_removals(const struct host *host, struct nk_buf *value)
 static void encode_list(const struct host *host, const uint64_t *removed, size_t removed_count,
                         struct nk_buf *value)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     struct entry entry;
     nk_put_u32(nk_buf_extend(value, 4), 0);
     for (size_t i = 0; i < removed_count; i++) {
@@ -260,7 +260,7 @@ static bool needs_link(const struct host *host, const struct nk_cluster_member *
 
 static void update_connections(struct host *host)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (needs_link(host, member)) {
@@ -283,8 +283,8 @@ static void update_connections(struct host *host)
  * because their processes have yet to be notified and forgotten. */
 static void publish_removals(struct host *host)
 {
-    struct nk_cluster_member self = *nk_gossip_client_self(host->member);
-    const struct nk_cluster_member *published = nk_gossip_client_self(host->member);
+    struct nk_cluster_member self = *nk_gossip_client_self(host->gossip_client);
+    const struct nk_cluster_member *published = nk_gossip_client_self(host->gossip_client);
     self.removed_count = 0;
     memset(self.removed_stores, 0, sizeof self.removed_stores);
     for (size_t pass = 0; pass < 2; pass++) {
@@ -292,14 +292,14 @@ static void publish_removals(struct host *host)
         struct entry entry;
         while (self.removed_count < NK_CLUSTER_REMOVED_MAX && next_entry(&entries, &entry)) {
             const char *node =
-                nk_cluster_node_of(nk_gossip_client_cluster(host->member), entry.store);
+                nk_cluster_node_of(nk_gossip_client_cluster(host->gossip_client), entry.store);
             if (is_removed(&entry) && (node[0] != '\0') == (pass == 0)) {
                 self.removed_stores[self.removed_count++] = entry.store;
             }
         }
     }
     if (memcmp(self.removed_stores, published->removed_stores, sizeof self.removed_stores) != 0) {
-        nk_gossip_client_set_self(host->member, &self);
+        nk_gossip_client_set_self(host->gossip_client, &self);
     }
 }
 
@@ -315,7 +315,7 @@ static void save_list(struct host *host, const uint64_t *removed, size_t removed
 
 void peer_addresses_update(struct host *host)
 {
-    host->peer_addresses->generation = nk_gossip_client_generation(host->member);
+    host->peer_addresses->generation = nk_gossip_client_generation(host->gossip_client);
     save_list(host, NULL, 0);
     update_connections(host);
     publish_removals(host);
@@ -405,7 +405,7 @@ void peer_addresses_close(struct host *host)
 
 bool peer_addresses_are_stale(const struct host *host)
 {
-    return host->peer_addresses->generation != nk_gossip_client_generation(host->member);
+    return host->peer_addresses->generation != nk_gossip_client_generation(host->gossip_client);
 }
 
 void peer_addresses_invalidate(struct host *host)
@@ -424,6 +424,6 @@ const char *peer_addresses_resolve_node(const struct host *host, uint64_t store)
     if (record != NULL) {
         return record->node_id;
     }
-    const char *node = nk_cluster_node_of(nk_gossip_client_cluster(host->member), store);
+    const char *node = nk_cluster_node_of(nk_gossip_client_cluster(host->gossip_client), store);
     return node[0] != '\0' ? node : peer_addresses_node(host, store);
 }

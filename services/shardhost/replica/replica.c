@@ -191,7 +191,8 @@ bool replica_member_is_lost(const struct replica *replica, const struct raft_mem
     const struct host *host = replica->host;
     if (NK_BUG_INJECTED(unlisted_store_evicted) && member->store != host->identity.store &&
         !peers_is_reachable(host->peers, member->store) &&
-        nk_cluster_node_of(nk_gossip_client_cluster(host->member), member->store)[0] == '\0') {
+        nk_cluster_node_of(nk_gossip_client_cluster(host->gossip_client), member->store)[0] ==
+            '\0') {
         return true;
     }
     return raft_is_replica_missing(replica->raft, member->id) ||

@@ -140,7 +140,7 @@ struct replica_repair_state {
     uint32_t assigned_ids;
 };
 
-/* The state of leader_balance.c. */
+/* The state of evacuation.c. */
 struct replica_balance {
     /* The earliest time of the next leader transfer. */
     uint64_t retry_us;

@@ -22,7 +22,7 @@ void replica_report_leader(struct replica *replica)
     replica->reported.lost = members != NULL ? lost_member_mask(replica) : 0;
     replica_describe(replica, &info);
     replica->reported.written = info.written;
-    nk_gossip_client_report_shard(replica->host->member, &info);
+    nk_gossip_client_report_shard(replica->host->gossip_client, &info);
 }
 
 void replica_report_repair(struct replica *replica, uint32_t copying)

@@ -91,7 +91,7 @@ const char *replica_leader_node(const struct replica *replica)
         /* The local replica is corrupt and is about to transfer leadership. */
         return "";
     }
-    return nk_cluster_node_of(nk_gossip_client_cluster(host->member), replica->leader_store);
+    return nk_cluster_node_of(nk_gossip_client_cluster(host->gossip_client), replica->leader_store);
 }
 
 void replica_redirect_pending(struct replica *replica, struct pending *pending)

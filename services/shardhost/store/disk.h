@@ -12,8 +12,8 @@
 #include "services/shardhost/store/condition.h"
 #include "services/shardhost/store/job_counter.h"
 
-/* The ability of a disk to accept writes (admission.h), from best to worst. The values are sent in
- * heartbeats and must not change. */
+/* The ability of a disk to accept writes (disk_pressure.h), from best to worst. The values are sent
+ * in heartbeats and must not change. */
 enum disk_state {
     /* The disk accepts all writes. */
     DISK_AVAILABLE = 0,

@@ -13,7 +13,7 @@
  *   peers_connect.c    opening and replacing links
  *   peers_send.c       outgoing messages and frames
  *   peers_receive.c    incoming frames and events
- *   peers_admission.c  admitting one process per store
+ *   peers_lineage.c  admitting one process per store
  *   peers_probe.c      link probes
  *   peers_status.c     the state of peers and links
  *
@@ -62,10 +62,10 @@ struct peers_state {
     /* A value of enum disk_state. */
     uint32_t disk_state;
 
-    /* The leader penalty (leader_balance.h), which is 0 for a healthy host. */
+    /* The leader penalty (evacuation.h), which is 0 for a healthy host. */
     uint32_t penalty;
 
-    /* The result of admission_replica_capacity_bytes. */
+    /* The result of disk_pressure_replica_capacity_bytes. */
     uint64_t replica_capacity_bytes;
 
     /* The version of the host's copy of the cluster registry. */

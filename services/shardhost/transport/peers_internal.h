@@ -196,7 +196,7 @@ void peers_compensate_for_pause(struct peers *peers, uint64_t now);
  * gap, and neither does a backlog that is being drained steadily. */
 void peers_record_acknowledgment_gap(const struct peers *peers, struct peer *peer);
 
-/* ---- peers_admission.c ---- */
+/* ---- peers_lineage.c ---- */
 
 /* Returns whether the frame may be passed on to liveness. */
 bool peers_admit_frame(struct peers *peers, nk_peer link,

@@ -31,19 +31,19 @@ struct tunnel {
 
 struct relay {
     const struct nk_env *env;
-    const struct nk_gossip_client *member;
+    const struct nk_gossip_client *gossip_client;
     struct nk_list tunnels;
     size_t tunnel_count;
     struct nk_buf frame;
     struct nk_counter forwarded_bytes;
 };
 
-void relay_open(const struct nk_service_context *context, const struct nk_gossip_client *member,
-                struct relay **out_relay)
+void relay_open(const struct nk_service_context *context,
+                const struct nk_gossip_client *gossip_client, struct relay **out_relay)
 {
     struct relay *relay = nk_alloc_zero(1, sizeof *relay);
     relay->env = context->env;
-    relay->member = member;
+    relay->gossip_client = gossip_client;
     nk_list_init(&relay->tunnels);
     nk_registry_counter(context->metrics, "shardhost_relayed_bytes_total",
                         "Total number of bytes forwarded on behalf of processes that cannot reach "
@@ -88,8 +88,9 @@ static struct tunnel *find_tunnel(const struct relay *relay, nk_peer peer)
  * arbitrary address. Returns NULL on failure. */
 static struct tunnel *open_tunnel(struct relay *relay, nk_peer client, const shard_requests *batch)
 {
-    const struct nk_cluster_member *member = nk_cluster_member(
-        nk_gossip_client_cluster(relay->member), batch->destination_node, batch->destination_role);
+    const struct nk_cluster_member *member =
+        nk_cluster_member(nk_gossip_client_cluster(relay->gossip_client), batch->destination_node,
+                          batch->destination_role);
 
     /* Standby links may use only half of the tunnels, so that the other half remains available to
      * clients that need a relay now. */

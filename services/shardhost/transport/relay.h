@@ -15,10 +15,10 @@
 
 struct relay;
 
-/* Creates a relay and registers its metrics. `context` and `member` are borrowed until
+/* Creates a relay and registers its metrics. `context` and `gossip_client` are borrowed until
  * relay_close. */
-void relay_open(const struct nk_service_context *context, const struct nk_gossip_client *member,
-                struct relay **out_relay);
+void relay_open(const struct nk_service_context *context,
+                const struct nk_gossip_client *gossip_client, struct relay **out_relay);
 
 /* Closes all tunnels, frees the relay and sets *relay to NULL. Does nothing if it is NULL. */
 void relay_close(struct relay **relay);

@@ -258,7 +258,7 @@ class Turns(unittest.TestCase):
             harness.wait_for(lambda: count_full_sockets(node.rpc_address) == len(connections),
                              "the calls to reach the gateway's sockets")
         self.assertEqual({call.code() for call in calls}, {Code.OK})
-        self.assertGreaterEqual(node.metric("gateway_admission_turns_total", "gateway"),
+        self.assertGreaterEqual(node.metric("gateway_connection_resumes_total", "gateway"),
                                 len(connections))
         self.assertEqual(node.metric("gateway_admission_pauses_total", "gateway"), 0)
 

@@ -324,7 +324,7 @@ const ProtobufCMessage *fake_env_message(struct fake_env *fake, const struct fak
         [NK_FRAME_SHARD_REPORT] = &norikv__internal__v1__shard_report__descriptor,
         [NK_FRAME_STATE_REQUEST] = &norikv__internal__v1__state_request__descriptor,
         [NK_FRAME_STATE_UPDATE] = &norikv__internal__v1__state_update__descriptor,
-        [NK_FRAME_REGISTRY_REQUEST] = &norikv__internal__v1__registry_request__descriptor,
+        [NK_FRAME_GOSSIP_STATE_REQUEST] = &norikv__internal__v1__gossip_state_request__descriptor,
         [NK_FRAME_PEER] = &norikv__internal__v1__peer_frame__descriptor,
         [NK_FRAME_CHECKPOINT_REQUEST] = &norikv__internal__v1__checkpoint_request__descriptor,
         [NK_FRAME_CHECKPOINT_CHUNK] = &norikv__internal__v1__checkpoint_chunk__descriptor,

@@ -2,7 +2,7 @@ nk_unit_test(gateway
   SOURCES gateway_test.c metrics_test.c nodes.c
     api/batch_test.c api/cluster_watch_test.c
     api/scan_merge_test.c auth/users_test.c request/token_test.c
-    grpc/throttle_test.c ${PROJECT_SOURCE_DIR}/services/gateway/grpc/compat/throttle.c
+    grpc/read_scheduler_test.c ${PROJECT_SOURCE_DIR}/services/gateway/grpc/compat/read_scheduler.c
     health/cluster_health_test.c health/monitor_test.c health/reports.c
     routing/dispatcher_test.c routing/inflight_test.c
     routing/retry_test.c routing/router_test.c

@@ -121,7 +121,7 @@ static void deliver_replies(struct fixture *fixture, Norikv__Internal__V1__Shard
 }
 
 /* Delivers the first frame from a new incarnation of the shardhost. */
-static void greet(struct fixture *fixture, uint64_t incarnation)
+static void answer_ping(struct fixture *fixture, uint64_t incarnation)
 {
     Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
     fixture->incarnation = incarnation;
@@ -181,7 +181,7 @@ static void deliver_snapshot(struct fixture *fixture, uint64_t incarnation, uint
 static void connect_shardhost(struct fixture *fixture, uint64_t incarnation)
 {
     deliver_snapshot(fixture, incarnation, 16);
-    greet(fixture, incarnation);
+    answer_ping(fixture, incarnation);
 }
 
 /* Replies with NK_OK to every request in the last batch. */
@@ -239,7 +239,7 @@ Test(gateway_role, becomes_ready_and_probes_shard_0)
     cr_expect_str_eq(reason, "no-shardhost");
     deliver_snapshot(&fixture, 7, 16);
     cr_expect(!nk_health_ready(health, &reason));
-    greet(&fixture, 7);
+    answer_ping(&fixture, 7);
     cr_expect(nk_health_ready(health, &reason));
     const batch_message *batch =
         (const batch_message *)fake_env_sent(&fixture.fake, NK_FRAME_SHARD_REQUESTS);
@@ -282,7 +282,8 @@ static size_t count_polls(struct fixture *fixture, uint64_t span_ms, bool changi
         const struct fake_env_frame *frame = &fixture->fake.frames[i];
         const batch_message *batch = (const void *)fake_env_message(&fixture->fake, frame);
         for (size_t k = 0; frame->type == NK_FRAME_SHARD_REQUESTS && k < batch->n_requests; k++) {
-            count += batch->requests[k]->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_POSITIONS;
+            count +=
+                batch->requests[k]->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_HEALTH_REPORT;
         }
     }
     return count;

@@ -8,7 +8,7 @@
 #include "common/base/limits.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "services/gossip/gossip.h"
-#include "services/gossip/registry.h"
+#include "services/gossip/process_table.h"
 #include "tests/unit/fake_env/fake_env.h"
 
 TestSuite(gossip_nodes, .timeout = 60);

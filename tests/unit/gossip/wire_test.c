@@ -5,7 +5,7 @@
 
 #include "common/base/units.h"
 #include "proto/frame.h"
-#include "services/gossip/registry.h"
+#include "services/gossip/process_table.h"
 #include "services/gossip/wire.h"
 
 TestSuite(gossip_wire, .timeout = 10);

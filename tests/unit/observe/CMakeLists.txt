@@ -1,1 +1,1 @@
-nk_unit_test(observe SOURCES accept_test.c merge_test.c registry_test.c render_test.c DEPS nk_observe)
+nk_unit_test(observe SOURCES accept_test.c merge_test.c metrics_test.c render_test.c DEPS nk_observe)

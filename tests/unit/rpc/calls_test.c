@@ -16,7 +16,7 @@ typedef Norikv__Internal__V1__ShardRequests shard_requests;
 
 struct fixture {
     struct fake_env fake;
-    struct nk_gossip_client *member;
+    struct nk_gossip_client *gossip_client;
     struct nk_calls *calls;
     struct nk_call call;
     size_t completions;
@@ -59,7 +59,7 @@ static void announce_cluster(struct fixture *fixture, uint32_t admin_version)
     struct nk_buf packed = {0};
     nk_pack(&builder->message.base, &packed);
     nk_peer gossip = fake_env_link(&fixture->fake, "ipc://run/gossip.bus");
-    cr_assert(nk_gossip_client_receive(fixture->member, gossip, NK_FRAME_STATE_UPDATE,
+    cr_assert(nk_gossip_client_receive(fixture->gossip_client, gossip, NK_FRAME_STATE_UPDATE,
                                        nk_buf_bytes(&packed)));
     nk_buf_deinit(&packed);
     nk_free(builder);
@@ -77,10 +77,10 @@ static void start_call(struct fixture *fixture, enum nk_callee callee, uint32_t 
     cr_assert_eq(nk_bus_open(context, "gateway", &context->bus, &reason), NK_OK);
     struct nk_cluster_member self = {
         .node_id = "n1", .role = "gateway", .incarnation = 1000, .state = NK_MEMBER_ALIVE};
-    nk_gossip_client_open(context, &self, &fixture->member);
-    (void)nk_gossip_client_tick(fixture->member);
+    nk_gossip_client_open(context, &self, &fixture->gossip_client);
+    (void)nk_gossip_client_tick(fixture->gossip_client);
     announce_cluster(fixture, admin_version);
-    nk_calls_open(context, fixture->member, &fixture->calls);
+    nk_calls_open(context, fixture->gossip_client, &fixture->calls);
     nk_call_begin(fixture->calls, &fixture->call);
     advance(fixture, 0);
 }
@@ -88,21 +88,21 @@ static void start_call(struct fixture *fixture, enum nk_callee callee, uint32_t 
 static void tear_down(struct fixture *fixture)
 {
     nk_calls_close(&fixture->calls);
-    nk_gossip_client_close(&fixture->member);
+    nk_gossip_client_close(&fixture->gossip_client);
     nk_bus_close(&fixture->fake.context.bus);
     fake_env_close(&fixture->fake);
 }
 
-/* Returns the last batch sent and sets *out_peer, or returns NULL. Greetings are considered only if
- * `relayed_greeting` is set. */
-static const shard_requests *last_batch(struct fixture *fixture, bool relayed_greeting,
+/* Returns the last batch sent and sets *out_peer, or returns NULL. Pings are considered only if
+ * `relayed_ping` is set. */
+static const shard_requests *last_batch(struct fixture *fixture, bool relayed_ping,
                                         nk_peer *out_peer)
 {
     for (size_t i = fixture->fake.frame_count; i-- > 0;) {
         const struct fake_env_frame *frame = &fixture->fake.frames[i];
         const shard_requests *batch = (const void *)fake_env_message(&fixture->fake, frame);
         if (frame->type == NK_FRAME_SHARD_REQUESTS &&
-            (relayed_greeting ? batch->destination_node[0] != '\0' : batch->n_requests > 0)) {
+            (relayed_ping ? batch->destination_node[0] != '\0' : batch->n_requests > 0)) {
             *out_peer = frame->to;
             return batch;
         }
@@ -204,7 +204,7 @@ Test(cluster_calls, times_out_if_no_callee_responds)
     tear_down(&fixture);
 }
 
-Test(cluster_calls, does_not_wait_for_a_greeting_from_an_old_admin_process)
+Test(cluster_calls, does_not_wait_for_a_ping_from_an_old_admin_process)
 {
     struct fixture fixture;
     start_call(&fixture, NK_CALLEE_ACTIVE_ADMIN, 0x000500);
@@ -229,10 +229,10 @@ Test(cluster_calls, reaches_an_admin_process_through_a_relay)
     deliver_heartbeat(&fixture, "fake://n3", 1);
     advance(&fixture, 100);
     nk_peer relayed = 0;
-    const shard_requests *greeting = last_batch(&fixture, true, &relayed);
-    cr_assert_not_null(greeting);
-    cr_expect_str_eq(greeting->destination_node, "n2");
-    cr_expect_str_eq(greeting->destination_role, "admin");
+    const shard_requests *ping = last_batch(&fixture, true, &relayed);
+    cr_assert_not_null(ping);
+    cr_expect_str_eq(ping->destination_node, "n2");
+    cr_expect_str_eq(ping->destination_role, "admin");
     deliver_frame(&fixture, relayed, 0, NULL);
     advance(&fixture, 160);
     cr_expect_str_eq(last_callee(&fixture), "fake://n3");

@@ -292,7 +292,7 @@ Test(rpc_link, detects_gaps_and_restarts_in_frame_numbers)
     }
 }
 
-Test(rpc_link, greets_a_silent_shardhost_and_then_reconnects)
+Test(rpc_link, pings_a_silent_shardhost_and_then_reconnects)
 {
     struct fixture fixture;
     open_link(&fixture);
@@ -313,11 +313,11 @@ Test(rpc_link, greets_a_silent_shardhost_and_then_reconnects)
         cr_expect_eq(fixture.link->peer != peer, cases[i].after_us >= 1200, "case %zu", i);
     }
 
-    /* One greeting was sent on the old connection and one on the new connection. */
+    /* One ping was sent on the old connection and one on the new connection. */
     cr_expect_eq(fixture.fake.frame_count, 2);
-    const batch_message *greeting = sent_batch(&fixture);
-    cr_expect_eq(greeting->incarnation, 0);
-    cr_expect_eq(greeting->n_requests, 0);
+    const batch_message *ping = sent_batch(&fixture);
+    cr_expect_eq(ping->incarnation, 0);
+    cr_expect_eq(ping->n_requests, 0);
 
     /* If the local process is paused, the timeouts are extended, but the last receive time never
      * moves past the current time. */
@@ -386,7 +386,7 @@ static enum nk_rpc_frame_order receive_next_frame(struct fixture *fixture, uint6
     return nk_rpc_link_record_frame(fixture->client, fixture->link, &frame, fixture->fake.now_us);
 }
 
-/* Opens a link with the default timeouts, whose greeting is acknowledged after one round trip. */
+/* Opens a link with the default timeouts, whose ping is acknowledged after one round trip. */
 static void open_distant_link(struct fixture *fixture, uint64_t round_trip_ms)
 {
     open_client(fixture);
@@ -452,7 +452,7 @@ Test(rpc_link, detects_an_unacknowledged_batch_despite_heartbeats)
         struct fixture fixture;
         open_distant_link(&fixture, 0);
         if (cases[i].acknowledged == 0) {
-            /* Release 0.5.0 has not acknowledged the greeting either. */
+            /* Release 0.5.0 has not acknowledged the ping either. */
             fixture.link->acknowledged_batch = 0;
         }
         struct nk_rpc_request request = {.op = PUT,
@@ -649,7 +649,7 @@ Test(rpc_link, a_probe_that_returns_after_the_timeout_activates_the_standby_link
     close_client(&fixture);
 }
 
-Test(rpc_link, sends_at_most_one_padded_greeting_per_heartbeat)
+Test(rpc_link, sends_at_most_one_padded_ping_per_heartbeat)
 {
     struct fixture fixture;
     struct nk_rpc_target *target = open_standby_link(&fixture);

@@ -234,7 +234,8 @@ static void send_gossip(struct test_cluster *cluster, size_t to,
     Norikv__Internal__V1__ShardState *shards[] = {&shard_message};
     char *replicas[NK_CLUSTER_REPLICAS_MAX];
     struct test_host *node = &cluster->hosts[to];
-    const struct nk_cluster *view = nk_gossip_client_cluster(((struct host *)node->role)->member);
+    const struct nk_cluster *view =
+        nk_gossip_client_cluster(((struct host *)node->role)->gossip_client);
     Norikv__Internal__V1__StateUpdate update = NORIKV__INTERNAL__V1__STATE_UPDATE__INIT;
     update.publisher = 50;
     update.sequence = nk_cluster_sequence(view) + 1;
@@ -255,9 +256,9 @@ static void send_gossip(struct test_cluster *cluster, size_t to,
 void test_cluster_gossip_about(struct test_cluster *cluster, size_t subject, size_t to)
 {
     const struct host *host = cluster->hosts[cluster->running[subject] ? subject : to].role;
-    struct nk_cluster_member member = *nk_gossip_client_self(host->member);
+    struct nk_cluster_member member = *nk_gossip_client_self(host->gossip_client);
     if (!cluster->running[subject]) {
-        member = *nk_cluster_member(nk_gossip_client_cluster(host->member),
+        member = *nk_cluster_member(nk_gossip_client_cluster(host->gossip_client),
                                     cluster->hosts[subject].fake.config.node_id, "shardhost");
         member.state = NK_MEMBER_FAILED;
     }

@@ -25,7 +25,7 @@ typedef Norikv__Internal__V1__ShardReport report_message;
 
 struct fixture {
     struct fake_env fake;
-    struct nk_gossip_client *member;
+    struct nk_gossip_client *gossip_client;
 
     /* The response that gossip will send. Tests may modify it. */
     registered_message response;
@@ -43,7 +43,7 @@ static void set_up(struct fixture *fixture, const char *role)
     nk_text_init(&reason, memory, sizeof memory);
     struct nk_service_context *context = &fixture->fake.context;
     cr_assert_eq(nk_bus_open(context, role, &context->bus, &reason), NK_OK);
-    nk_gossip_client_open(&fixture->fake.context, &self, &fixture->member);
+    nk_gossip_client_open(&fixture->fake.context, &self, &fixture->gossip_client);
     norikv__internal__v1__registered__init(&fixture->response);
     fixture->response.incarnation = 1000;
     fixture->response.lease_ms = LEASE_MS;
@@ -53,7 +53,7 @@ static void set_up(struct fixture *fixture, const char *role)
 
 static void tear_down(struct fixture *fixture)
 {
-    nk_gossip_client_close(&fixture->member);
+    nk_gossip_client_close(&fixture->gossip_client);
     nk_bus_close(&fixture->fake.context.bus);
     fake_env_close(&fixture->fake);
 }
@@ -61,13 +61,13 @@ static void tear_down(struct fixture *fixture)
 /* Ticks the client and returns the delay until its next tick, in milliseconds. */
 static uint64_t tick(struct fixture *fixture)
 {
-    return (nk_gossip_client_tick(fixture->member) - fixture->fake.now_us) / NK_US_PER_MS;
+    return (nk_gossip_client_tick(fixture->gossip_client) - fixture->fake.now_us) / NK_US_PER_MS;
 }
 
 static void advance(struct fixture *fixture, uint64_t span_ms)
 {
     fake_env_advance(&fixture->fake, span_ms);
-    (void)nk_gossip_client_tick(fixture->member);
+    (void)nk_gossip_client_tick(fixture->gossip_client);
 }
 
 static size_t sent(const struct fixture *fixture, enum nk_frame_type type)
@@ -81,7 +81,8 @@ static bool receive_from(struct fixture *fixture, nk_peer from, enum nk_frame_ty
     struct nk_buf packed = {0};
     size_t size = protobuf_c_message_get_packed_size(message);
     (void)protobuf_c_message_pack(message, nk_buf_extend(&packed, size));
-    bool handled = nk_gossip_client_receive(fixture->member, from, type, nk_buf_bytes(&packed));
+    bool handled =
+        nk_gossip_client_receive(fixture->gossip_client, from, type, nk_buf_bytes(&packed));
     nk_buf_deinit(&packed);
     return handled;
 }
@@ -137,9 +138,9 @@ Test(gossip_client, retries_registration_until_accepted)
     cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 1);
     advance(&fixture, 1);
     cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 2);
-    cr_expect(!nk_gossip_client_registered(fixture.member));
+    cr_expect(!nk_gossip_client_registered(fixture.gossip_client));
     respond(&fixture, NK_OK);
-    cr_expect(nk_gossip_client_registered(fixture.member));
+    cr_expect(nk_gossip_client_registered(fixture.gossip_client));
     advance(&fixture, 1);
     cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 2);
     tear_down(&fixture);
@@ -176,13 +177,13 @@ Test(gossip_client, subscribes_and_requests_a_snapshot)
     cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 1);
     advance(&fixture, 1);
     cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 2);
-    uint64_t generation = nk_gossip_client_generation(fixture.member);
+    uint64_t generation = nk_gossip_client_generation(fixture.gossip_client);
     struct update_builder *builder = update_builder_new(50, 1, 100, true);
     (void)update_builder_member(builder, "n2", "shardhost");
     update(&fixture, builder);
-    cr_expect_gt(nk_gossip_client_generation(fixture.member), generation);
+    cr_expect_gt(nk_gossip_client_generation(fixture.gossip_client), generation);
     cr_expect_not_null(
-        nk_cluster_member(nk_gossip_client_cluster(fixture.member), "n2", "shardhost"));
+        nk_cluster_member(nk_gossip_client_cluster(fixture.gossip_client), "n2", "shardhost"));
     advance(&fixture, 500);
     cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 2);
     tear_down(&fixture);
@@ -219,10 +220,10 @@ Test(gossip_client, registers_again_when_the_lease_expires)
     set_up(&fixture, "gateway");
     complete_registration(&fixture, 1);
     advance(&fixture, LEASE_MS - 1);
-    cr_expect(nk_gossip_client_registered(fixture.member));
+    cr_expect(nk_gossip_client_registered(fixture.gossip_client));
     cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 0);
     advance(&fixture, 1);
-    cr_expect(!nk_gossip_client_registered(fixture.member));
+    cr_expect(!nk_gossip_client_registered(fixture.gossip_client));
     cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 1);
     tear_down(&fixture);
 }
@@ -323,9 +324,9 @@ Test(gossip_client, uses_tcp_addresses_with_remote_gossip)
     struct fixture fixture;
     struct seeds seeds;
     set_up(&fixture, "shardhost");
-    struct nk_cluster_member self = *nk_gossip_client_self(fixture.member);
+    struct nk_cluster_member self = *nk_gossip_client_self(fixture.gossip_client);
     self.bus_port = 5000;
-    nk_gossip_client_set_self(fixture.member, &self);
+    nk_gossip_client_set_self(fixture.gossip_client, &self);
     configure_seeds(&fixture, &seeds);
     for (size_t i = 0; i < 5; i++) {
         advance(&fixture, i == 0 ? 1000 : 1);
@@ -343,7 +344,8 @@ Test(gossip_client, uses_tcp_addresses_with_remote_gossip)
     cr_expect(receive_from(&fixture, gossip, NK_FRAME_STATE_UPDATE, &builder->message.base));
     nk_free(builder);
     cr_expect_str_eq(
-        nk_cluster_member(nk_gossip_client_cluster(fixture.member), "n2", "shardhost")->bus_address,
+        nk_cluster_member(nk_gossip_client_cluster(fixture.gossip_client), "n2", "shardhost")
+            ->bus_address,
         "tcp://10.0.0.9:6000");
     tear_down(&fixture);
 }
@@ -399,7 +401,7 @@ Test(gossip_client, gateway_joins_the_cluster_of_its_gossip_process)
     }
     cr_expect_arr_eq(nk_bus_cluster_id(bus), ours, sizeof ours);
     cr_expect_null(
-        nk_cluster_member(nk_gossip_client_cluster(fixture.member), "other", "shardhost"));
+        nk_cluster_member(nk_gossip_client_cluster(fixture.gossip_client), "other", "shardhost"));
     tear_down(&fixture);
 }
 
@@ -454,7 +456,7 @@ Test(gossip_client, requests_snapshots_without_a_subscription)
     (void)tick(&fixture);
     fake_env_fail(&fixture.fake, FAKE_ENV_NET_OPEN, 1, NK_BUSY);
     respond(&fixture, NK_OK);
-    cr_expect(nk_gossip_client_registered(fixture.member));
+    cr_expect(nk_gossip_client_registered(fixture.gossip_client));
     cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"), 1);
     update(&fixture, update_builder_new(50, 1, 100, true));
     /* The next response opens the subscription. */
@@ -470,7 +472,7 @@ Test(gossip_client, recovers_from_any_failed_send)
         struct fixture fixture;
         set_up(&fixture, "shardhost");
         struct nk_cluster_shard shard = {.shard = 4, .term = 2, .leader_node = "n1"};
-        nk_gossip_client_report_shard(fixture.member, &shard);
+        nk_gossip_client_report_shard(fixture.gossip_client, &shard);
         fake_env_fail(&fixture.fake, FAKE_ENV_NET_SEND, nth,
                       nth % 2 == 0 ? NK_BUSY : NK_UNAVAILABLE);
         bool reported = false;
@@ -490,12 +492,12 @@ Test(gossip_client, recovers_from_any_failed_send)
             }
             fake_env_advance(&fixture.fake, 50);
         }
-        cr_expect(nk_gossip_client_registered(fixture.member), "frame %llu",
+        cr_expect(nk_gossip_client_registered(fixture.gossip_client), "frame %llu",
                   (unsigned long long)nth);
         cr_expect(reported, "frame %llu", (unsigned long long)nth);
-        cr_expect_eq(nk_cluster_epoch(nk_gossip_client_cluster(fixture.member)), 100, "frame %llu",
-                     (unsigned long long)nth);
-        cr_expect_eq(nk_gossip_client_fault(fixture.member), NK_OK);
+        cr_expect_eq(nk_cluster_epoch(nk_gossip_client_cluster(fixture.gossip_client)), 100,
+                     "frame %llu", (unsigned long long)nth);
+        cr_expect_eq(nk_gossip_client_fault(fixture.gossip_client), NK_OK);
         tear_down(&fixture);
     }
 }
@@ -515,7 +517,7 @@ Test(gossip_client, resends_state_when_gossip_loses_it)
         struct fixture fixture;
         set_up(&fixture, "shardhost");
         struct nk_cluster_shard shard = {.shard = 4, .term = 2, .leader_node = "n1"};
-        nk_gossip_client_report_shard(fixture.member, &shard);
+        nk_gossip_client_report_shard(fixture.gossip_client, &shard);
         complete_registration(&fixture, 1);
         advance(&fixture, 25);
         fixture.response.publisher = cases[i].publisher;
@@ -547,7 +549,7 @@ Test(gossip_client, retries_a_rejection_after_a_second)
     cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 1);
     advance(&fixture, 1);
     cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 2);
-    cr_expect_eq(nk_gossip_client_fault(fixture.member), NK_OK);
+    cr_expect_eq(nk_gossip_client_fault(fixture.gossip_client), NK_OK);
     tear_down(&fixture);
 }
 
@@ -559,17 +561,17 @@ Test(gossip_client, conflict_is_fatal_only_after_the_lease_wait)
 
     /* The conflicting process may be this process's predecessor. */
     respond(&fixture, NK_CONFLICT);
-    cr_expect_eq(nk_gossip_client_fault(fixture.member), NK_OK);
+    cr_expect_eq(nk_gossip_client_fault(fixture.gossip_client), NK_OK);
 
     /* Gossip is paused, so the predecessor's lease does not expire. */
     advance(&fixture, 3 * LEASE_MS);
     for (size_t ms = 0; ms < 2 * LEASE_MS; ms++) {
         respond(&fixture, NK_CONFLICT);
-        cr_assert_eq(nk_gossip_client_fault(fixture.member), NK_OK);
+        cr_assert_eq(nk_gossip_client_fault(fixture.gossip_client), NK_OK);
         advance(&fixture, 1);
     }
     respond(&fixture, NK_CONFLICT);
-    cr_expect_eq(nk_gossip_client_fault(fixture.member), NK_CONFLICT);
+    cr_expect_eq(nk_gossip_client_fault(fixture.gossip_client), NK_CONFLICT);
     tear_down(&fixture);
 }
 
@@ -581,8 +583,8 @@ Test(gossip_client, recovers_from_a_transient_conflict)
     respond(&fixture, NK_CONFLICT);
     advance(&fixture, LEASE_MS);
     respond(&fixture, NK_OK);
-    cr_expect(nk_gossip_client_registered(fixture.member));
-    cr_expect_eq(nk_gossip_client_fault(fixture.member), NK_OK);
+    cr_expect(nk_gossip_client_registered(fixture.gossip_client));
+    cr_expect_eq(nk_gossip_client_fault(fixture.gossip_client), NK_OK);
     tear_down(&fixture);
 }
 
@@ -593,7 +595,7 @@ Test(gossip_client, conflict_after_registration_is_fatal)
     complete_registration(&fixture, 1);
     advance(&fixture, 25);
     respond(&fixture, NK_CONFLICT);
-    cr_expect_eq(nk_gossip_client_fault(fixture.member), NK_CONFLICT);
+    cr_expect_eq(nk_gossip_client_fault(fixture.gossip_client), NK_CONFLICT);
     tear_down(&fixture);
 }
 
@@ -610,7 +612,7 @@ Test(gossip_client, requests_a_snapshot_after_a_gap)
     update(&fixture, update_builder_new(50, 8, 103, false));
     (void)tick(&fixture);
     cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 1);
-    cr_expect_eq(nk_cluster_sequence(nk_gossip_client_cluster(fixture.member)), 6);
+    cr_expect_eq(nk_cluster_sequence(nk_gossip_client_cluster(fixture.gossip_client)), 6);
     update(&fixture, update_builder_new(50, 8, 103, true));
     advance(&fixture, 24);
     cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 1);
@@ -653,7 +655,7 @@ Test(gossip_client, sends_its_epoch_to_a_stale_publisher)
     (void)tick(&fixture);
     fake_env_clear_sent(&fixture.fake);
     update(&fixture, update_builder_new(51, 1, 99, true));
-    cr_expect_eq(nk_cluster_publisher(nk_gossip_client_cluster(fixture.member)), 50);
+    cr_expect_eq(nk_cluster_publisher(nk_gossip_client_cluster(fixture.gossip_client)), 50);
     (void)tick(&fixture);
     const heartbeat_message *heartbeat =
         (const heartbeat_message *)fake_env_sent(&fixture.fake, NK_FRAME_HEARTBEAT);
@@ -662,7 +664,7 @@ Test(gossip_client, sends_its_epoch_to_a_stale_publisher)
     advance(&fixture, 100);
     cr_expect_geq(sent(&fixture, NK_FRAME_STATE_REQUEST), 1);
     update(&fixture, update_builder_new(51, 2, 101, true));
-    cr_expect_eq(nk_cluster_publisher(nk_gossip_client_cluster(fixture.member)), 51);
+    cr_expect_eq(nk_cluster_publisher(nk_gossip_client_cluster(fixture.gossip_client)), 51);
     tear_down(&fixture);
 }
 
@@ -686,7 +688,7 @@ Test(gossip_client, counts_and_ignores_invalid_frames)
     nk_peer subscription = gossip_peer(&fixture, fixture.response.publish_address);
     nk_peer unknown_peer = fake_env_inbound_peer(&fixture.fake);
     uint64_t dropped = fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total");
-    uint64_t generation = nk_gossip_client_generation(fixture.member);
+    uint64_t generation = nk_gossip_client_generation(fixture.gossip_client);
     registered_message foreign = fixture.response;
     foreign.incarnation = 999;
     registered_message short_lease = fixture.response;
@@ -713,7 +715,7 @@ Test(gossip_client, counts_and_ignores_invalid_frames)
         cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"),
                      ++dropped, "case %zu", i);
     }
-    cr_expect(nk_gossip_client_receive(fixture.member, gossip, NK_FRAME_STATE_UPDATE,
+    cr_expect(nk_gossip_client_receive(fixture.gossip_client, gossip, NK_FRAME_STATE_UPDATE,
                                        nk_bytes_of_string("\xff")));
     cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"), ++dropped);
     struct update_builder *builder = update_builder_new(50, 6, 101, false);
@@ -721,9 +723,9 @@ Test(gossip_client, counts_and_ignores_invalid_frames)
     update(&fixture, builder);
     cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"), ++dropped);
     cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"), dropped);
-    cr_expect_eq(nk_gossip_client_generation(fixture.member), generation);
-    cr_expect(nk_gossip_client_registered(fixture.member));
-    cr_expect(!nk_gossip_client_receive(fixture.member, gossip, NK_FRAME_SHARD_REPLIES,
+    cr_expect_eq(nk_gossip_client_generation(fixture.gossip_client), generation);
+    cr_expect(nk_gossip_client_registered(fixture.gossip_client));
+    cr_expect(!nk_gossip_client_receive(fixture.gossip_client, gossip, NK_FRAME_SHARD_REPLIES,
                                         nk_bytes_of(NULL, 0)));
     tear_down(&fixture);
 }
@@ -739,7 +741,7 @@ Test(gossip_client, applies_deltas_from_the_subscription)
                            NK_FRAME_STATE_UPDATE, &builder->message.base));
     nk_free(builder);
     cr_expect_not_null(
-        nk_cluster_member(nk_gossip_client_cluster(fixture.member), "n2", "shardhost"));
+        nk_cluster_member(nk_gossip_client_cluster(fixture.gossip_client), "n2", "shardhost"));
     tear_down(&fixture);
 }
 
@@ -781,7 +783,7 @@ Test(gossip_client, batches_reports_after_registration)
     set_up(&fixture, "shardhost");
     for (uint32_t i = 0; i < 600; i++) {
         struct nk_cluster_shard shard = {.shard = i, .term = 1, .leader_node = "n1"};
-        nk_gossip_client_report_shard(fixture.member, &shard);
+        nk_gossip_client_report_shard(fixture.gossip_client, &shard);
     }
     (void)tick(&fixture);
     cr_expect_eq(sent(&fixture, NK_FRAME_SHARD_REPORT), 0);
@@ -809,9 +811,9 @@ Test(gossip_client, reports_only_the_latest_shard_state)
     set_up(&fixture, "shardhost");
     complete_registration(&fixture, 5);
     struct nk_cluster_shard shard = {.shard = 4, .term = 2};
-    nk_gossip_client_report_shard(fixture.member, &shard);
+    nk_gossip_client_report_shard(fixture.gossip_client, &shard);
     shard.term = 3;
-    nk_gossip_client_report_shard(fixture.member, &shard);
+    nk_gossip_client_report_shard(fixture.gossip_client, &shard);
     (void)tick(&fixture);
     cr_assert_eq(sent(&fixture, NK_FRAME_SHARD_REPORT), 1);
     const report_message *report =
@@ -837,10 +839,10 @@ Test(gossip_client, resends_all_shards_after_a_lost_report)
     struct fixture fixture;
     set_up(&fixture, "shardhost");
     struct nk_cluster_shard shard = {.shard = 1, .term = 1};
-    nk_gossip_client_report_shard(fixture.member, &shard);
+    nk_gossip_client_report_shard(fixture.gossip_client, &shard);
     complete_registration(&fixture, 1);
     shard.shard = 2;
-    nk_gossip_client_report_shard(fixture.member, &shard);
+    nk_gossip_client_report_shard(fixture.gossip_client, &shard);
     (void)tick(&fixture);
     const report_message *report =
         (const report_message *)fake_env_sent(&fixture.fake, NK_FRAME_SHARD_REPORT);

@@ -18,7 +18,7 @@
 #include "common/base/list.h"
 
 #include "services/gateway/grpc/compat/frames.h"
-#include "services/gateway/grpc/compat/throttle.h"
+#include "services/gateway/grpc/compat/read_scheduler.h"
 
 #define CONNECTIONS_WITHOUT_CALLS_MAX ((size_t)1024)
 
@@ -57,7 +57,7 @@ struct connection {
     uint8_t hello[RANDOM_OFFSET + CONNECTIONS_RANDOM_BYTES];
     size_t hello_size;
     struct frames frames;
-    struct throttle_connection throttle;
+    struct read_scheduler_connection scheduler;
 
     /* The sum of the values passed to connections_credit. */
     int64_t credit_bytes;
@@ -96,10 +96,10 @@ static struct {
     uint64_t stream_count;
     size_t unsent_bytes;
     bool closing;
-    struct throttle throttle;
+    struct read_scheduler scheduler;
 } port = {.lock = PTHREAD_MUTEX_INITIALIZER};
 
-static throttle_callback apply_throttle_mode;
+static read_scheduler_callback apply_read_scheduler_mode;
 
 static void lock(void)
 {
@@ -187,7 +187,7 @@ static void remove_connection(struct connection *connection)
     host->cost_bytes -= connection->cost_bytes;
     set_unsent_bytes(connection, 0);
     nk_list_remove(&connection->link);
-    throttle_remove(&port.throttle, &connection->throttle);
+    read_scheduler_remove(&port.scheduler, &connection->scheduler);
     nk_host_table_release(&port.hosts, &connection->peer);
     (void)nk_map_remove(&port.by_fd, fd_key(&connection->id.fd));
     if (nk_map_get(&port.by_peer, peer_key(&connection->peer)) == connection) {
@@ -227,15 +227,15 @@ void connections_init(const struct gateway_grpc_options *options)
     nk_map_init(&port.by_peer);
     nk_map_init(&port.by_random);
     nk_host_table_init(&port.hosts, sizeof(struct host));
-    throttle_init(&port.throttle, apply_throttle_mode, nk_mono_us(&options->clock));
+    read_scheduler_init(&port.scheduler, apply_read_scheduler_mode, nk_mono_us(&options->clock));
     nk_registry_counter(options->metrics, "gateway_admission_pauses_total",
                         "Total number of times that the gateway stopped reading from a gRPC "
                         "connection because too many of its calls were rejected or canceled.",
-                        &port.throttle.pauses);
-    nk_registry_counter(options->metrics, "gateway_admission_turns_total",
+                        &port.scheduler.pauses);
+    nk_registry_counter(options->metrics, "gateway_connection_resumes_total",
                         "Total number of times that the gateway resumed reading from a gRPC "
                         "connection after a burst of calls or a pause.",
-                        &port.throttle.turns);
+                        &port.scheduler.turns);
     unlock();
 }
 
@@ -282,7 +282,7 @@ static struct connection *add_connection(int fd, const struct nk_endpoint *peer)
         .host = host, .id = {fd, ++port.last_number}, .peer = *peer, .expires_us = UINT64_MAX};
     frames_init(&connection->frames);
     nk_list_init(&connection->link);
-    throttle_connection_init(&connection->throttle);
+    read_scheduler_connection_init(&connection->scheduler);
     nk_list_append(&host->connections, &connection->link);
     update_host_totals(connection);
     (void)nk_map_put(&port.by_fd, fd_key(&fd), connection);
@@ -369,7 +369,7 @@ void connections_credit(struct connection_id id, int64_t bytes)
 /* Sets or clears TCP_CORK. The call fails harmlessly if the connection has been closed. */
 static void update_cork(struct connection *connection)
 {
-    bool corked = connection->throttle.mode == THROTTLE_DRAINING ||
+    bool corked = connection->scheduler.mode == READ_SCHEDULER_DRAINING ||
                   connection->write_count > (connection->corked ? 0 : 1);
     int value = corked;
     if (connection->corked != corked) {
@@ -411,15 +411,16 @@ static bool owns_descriptor(const struct connection *connection)
            nk_bytes_equal(peer_key(&peer), peer_key(&connection->peer));
 }
 
-/* Implements throttle_callback. After a read has been denied, gRPC waits for the socket to become
- * readable again. Setting SO_RCVLOWAT, even to its default, makes Linux report waiting data. */
-static size_t apply_throttle_mode(struct throttle_connection *throttled)
+/* Implements read_scheduler_callback. After a read has been denied, gRPC waits for the socket to
+ * become readable again. Setting SO_RCVLOWAT, even to its default, makes Linux report waiting
+ * data. */
+static size_t apply_read_scheduler_mode(struct read_scheduler_connection *throttled)
 {
-    struct connection *connection = NK_CONTAINER_OF(throttled, struct connection, throttle);
+    struct connection *connection = NK_CONTAINER_OF(throttled, struct connection, scheduler);
     if (!owns_descriptor(connection)) {
         return 0;
     }
-    if (throttled->mode == THROTTLE_CLOSING) {
+    if (throttled->mode == READ_SCHEDULER_CLOSING) {
         reject_connection(connection, NK_AUDIT_LIMIT,
                           "too many calls were canceled during a pause");
         return 0;
@@ -436,8 +437,9 @@ enum nk_err connections_begin_read(struct connection_id id, size_t *out_bytes_ma
 {
     lock();
     const struct connection *connection = find_connection(id);
-    size_t bytes_max =
-        connection != NULL ? throttle_read_limit(&port.throttle, &connection->throttle) : SIZE_MAX;
+    size_t bytes_max = connection != NULL
+                           ? read_scheduler_read_limit(&port.scheduler, &connection->scheduler)
+                           : SIZE_MAX;
     unlock();
     if (bytes_max == 0) {
         /* Nothing would wake gRPC again if the connection has already been shut down. */
@@ -453,8 +455,8 @@ void connections_record_rejection(struct connection_id id, uint64_t deadline_us)
     lock();
     struct connection *connection = find_connection(id);
     if (connection != NULL) {
-        throttle_record_rejection(&port.throttle, &connection->throttle, deadline_us,
-                                  nk_mono_us(&port.options->clock));
+        read_scheduler_record_rejection(&port.scheduler, &connection->scheduler, deadline_us,
+                                        nk_mono_us(&port.options->clock));
     }
     unlock();
 }
@@ -462,7 +464,7 @@ void connections_record_rejection(struct connection_id id, uint64_t deadline_us)
 uint64_t connections_tick(uint64_t now_us)
 {
     lock();
-    uint64_t next_us = throttle_tick(&port.throttle, now_us);
+    uint64_t next_us = read_scheduler_tick(&port.scheduler, now_us);
     unlock();
     return next_us;
 }
@@ -500,8 +502,9 @@ bool connections_received_tls(struct connection_id id, struct nk_bytes bytes)
     }
     if (connection != NULL) {
         /* The read ends the connection's turn even if it does not complete a TLS record. */
-        throttle_record_read(&port.throttle, &connection->throttle, (struct throttle_read){0},
-                             nk_mono_us(&port.options->clock));
+        read_scheduler_record_read(&port.scheduler, &connection->scheduler,
+                                   (struct read_scheduler_read){0},
+                                   nk_mono_us(&port.options->clock));
     }
     bool allowed = connection != NULL && connection->frames.violation == NULL;
     unlock();
@@ -548,11 +551,11 @@ static void inspect_received(struct connection *connection, uint8_t *data, size_
         return;
     }
     port.stream_count += frames->stream_count - streams_before;
-    throttle_record_read(
-        &port.throttle, &connection->throttle,
-        (struct throttle_read){.opened = frames->stream_count - streams_before,
-                               .complete = frames->complete_count - complete_before,
-                               .canceled = frames->canceled_count - canceled_before},
+    read_scheduler_record_read(
+        &port.scheduler, &connection->scheduler,
+        (struct read_scheduler_read){.opened = frames->stream_count - streams_before,
+                                     .complete = frames->complete_count - complete_before,
+                                     .canceled = frames->canceled_count - canceled_before},
         now_us);
     const struct host *host = connection->host;
     if (host->cost_bytes > COST_BYTES_MAX && !nk_endpoint_is_localhost(&connection->peer)) {

@@ -47,10 +47,10 @@ void connections_begin_write(struct connection_id id);
 void connections_end_write(struct connection_id id);
 
 /* Records that admission control rejected a call with the given monotonic deadline, which may pause
- * its connection (throttle.h). */
+ * its connection (read_scheduler.h). */
 void connections_record_rejection(struct connection_id id, uint64_t deadline_us);
 
-/* Calls throttle_tick, which unblocks connections, and returns its result. */
+/* Calls read_scheduler_tick, which unblocks connections, and returns its result. */
 uint64_t connections_tick(uint64_t now_us);
 
 /* Subtracts `bytes` from the estimated memory of a connection. A long-lived call uses this function

@@ -36,7 +36,7 @@ static struct {
 
 /* ---- System calls ---- */
 
-/* Calls the real recvmsg() within the limit that the throttle sets for the connection. */
+/* Calls the real recvmsg() within the limit that the read scheduler sets for the connection. */
 static ssize_t receive_throttled(struct connection_id id, struct msghdr *message, int flags)
 {
     size_t bytes_max;

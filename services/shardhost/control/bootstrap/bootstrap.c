@@ -79,7 +79,7 @@ static uint64_t hash_settings(const struct nk_cluster_settings *settings)
 
 static void view_open(const struct host *host, struct view *out_view)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     size_t count = nk_cluster_member_count(cluster);
     struct view view = {.stores = nk_alloc_zero(count + 1, sizeof *view.stores), .count = 1};
     view.stores[0] = (struct discovery_store){
@@ -87,7 +87,7 @@ static void view_open(const struct host *host, struct view *out_view)
         .node_id = host->config->node_id,
         .alive = true,
         .total_shards = host->total_shards,
-        .settings_hash = hash_settings(&nk_gossip_client_self(host->member)->settings),
+        .settings_hash = hash_settings(&nk_gossip_client_self(host->gossip_client)->settings),
         .promised_to = host->identity.promised_to,
     };
     memcpy(view.stores[0].cluster_id, host->identity.cluster_id, sizeof host->identity.cluster_id);
@@ -116,10 +116,10 @@ static void view_open(const struct host *host, struct view *out_view)
 
 static void publish_identity(struct host *host)
 {
-    struct nk_cluster_member self = *nk_gossip_client_self(host->member);
+    struct nk_cluster_member self = *nk_gossip_client_self(host->gossip_client);
     memcpy(self.cluster_id, host->identity.cluster_id, sizeof self.cluster_id);
     self.promised_to = host->identity.promised_to;
-    nk_gossip_client_set_self(host->member, &self);
+    nk_gossip_client_set_self(host->gossip_client, &self);
 }
 
 static enum nk_err promise_to_join(struct host *host, const struct discovery_store *store,
@@ -202,7 +202,7 @@ static enum nk_err join_cluster(struct host *host, const struct discovery_store 
         return NK_FORMAT_TOO_NEW;
     }
     uint32_t cluster_shards =
-        nk_cluster_member(nk_gossip_client_cluster(host->member), store->node_id, target)
+        nk_cluster_member(nk_gossip_client_cluster(host->gossip_client), store->node_id, target)
             ->total_shards;
     if (cluster_shards != host->total_shards) {
         nk_text_printf(reason,
@@ -261,7 +261,7 @@ enum nk_err bootstrap_open_system_shard(struct host *host, struct nk_text *reaso
 static bool gossip_has_cluster(const struct host *host)
 {
     const struct nk_cluster_member *gossip =
-        nk_cluster_publishing_member(nk_gossip_client_cluster(host->member));
+        nk_cluster_publishing_member(nk_gossip_client_cluster(host->gossip_client));
     return gossip != NULL && nk_cluster_member_has_joined(gossip);
 }
 
@@ -270,7 +270,7 @@ static bool gossip_has_cluster(const struct host *host)
  * this node yet. */
 static bool gossip_is_fetching_cluster(const struct host *host)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (member->fetching_cluster && member->state != NK_MEMBER_FAILED) {
@@ -316,15 +316,16 @@ static void execute_decision(struct host *host, const struct view *view,
 static bool explain_settings(const struct host *host, struct nk_text *out)
 {
     static const uint8_t no_cluster[sizeof host->identity.cluster_id];
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         struct nk_setting_difference difference;
         size_t position = 0;
         if (member->settings.total_shards != 0 && member->state != NK_MEMBER_FAILED &&
             memcmp(member->cluster_id, no_cluster, sizeof no_cluster) == 0 &&
-            nk_cluster_settings_next_difference(&nk_gossip_client_self(host->member)->settings,
-                                                &member->settings, &position, &difference)) {
+            nk_cluster_settings_next_difference(
+                &nk_gossip_client_self(host->gossip_client)->settings, &member->settings, &position,
+                &difference)) {
             nk_text_printf(out, "%s differs: %" PRIu64 " here, %" PRIu64 " on %s", difference.name,
                            difference.ours, difference.theirs, member->node_id);
             return true;
@@ -370,9 +371,9 @@ static void report_wait_reason(struct host *host, const struct view *view,
 uint64_t bootstrap_tick(struct host *host)
 {
     struct bootstrap *bootstrap = host->bootstrap;
-    uint64_t generation = nk_gossip_client_generation(host->member);
+    uint64_t generation = nk_gossip_client_generation(host->gossip_client);
     if (identity_has_cluster(&host->identity) || bootstrap->fault != NK_OK ||
-        nk_cluster_publisher(nk_gossip_client_cluster(host->member)) == 0) {
+        nk_cluster_publisher(nk_gossip_client_cluster(host->gossip_client)) == 0) {
         return UINT64_MAX;
     }
     if (generation == bootstrap->generation && host_now_us(host) < bootstrap->due_us) {

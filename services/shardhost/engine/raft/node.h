@@ -16,7 +16,7 @@
 #include "common/base/prng.h"
 
 #include "log.h"
-#include "membership.h"
+#include "configuration.h"
 #include "persists.h"
 #include "progress.h"
 #include "raft.h"

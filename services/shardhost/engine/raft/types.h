@@ -47,7 +47,7 @@ struct raft_configuration {
 bool raft_has_quorum(const struct raft_configuration *configuration, const bool *counts);
 
 /* Appends the payload of a configuration entry to `out`. The format is described in
- * membership.c. */
+ * configuration.c. */
 void raft_configuration_encode(const struct raft_configuration *configuration, struct nk_buf *out);
 
 /* Decodes an untrusted payload. Returns false if it is malformed or the configuration is

@@ -10,20 +10,20 @@
 #define ALL_SHARDS (REPORTS_SHARDS + 1)
 
 static struct reports reports;
-static struct nk_evidence evidence;
+static struct nk_health_reports received;
 static struct cluster_health health;
 static uint64_t now_us;
 
 static void set_up(void)
 {
-    nk_evidence_init(&evidence, REPORTS_SHARDS);
+    nk_health_reports_init(&received, REPORTS_SHARDS);
     now_us = 100 * NK_US_PER_SEC;
 }
 
 static void tear_down(void)
 {
     cluster_health_deinit(&health);
-    nk_evidence_deinit(&evidence);
+    nk_health_reports_deinit(&received);
     reports_deinit(&reports);
 }
 
@@ -33,14 +33,14 @@ static void evaluate(struct health_query query)
 {
     query.now_us = now_us;
     cluster_health_deinit(&health);
-    cluster_health_evaluate(&evidence, &query, &health);
+    cluster_health_evaluate(&received, &query, &health);
 }
 
 /* Advances the clock by a second, delivers the reports and evaluates them. */
 static void poll(void)
 {
     now_us += NK_US_PER_SEC;
-    reports_deliver(&reports, &evidence, now_us);
+    reports_deliver(&reports, &received, now_us);
     evaluate((struct health_query){0});
 }
 
@@ -58,7 +58,7 @@ static enum shard_risk risk_of(const char *node_id)
     return risk_since(node_id, 0);
 }
 
-Test(cluster_health, every_shard_is_at_risk_without_evidence)
+Test(cluster_health, every_shard_is_at_risk_without_reports)
 {
     evaluate((struct health_query){0});
     cr_expect_eq(health.unreported, ALL_SHARDS);
@@ -76,7 +76,7 @@ Test(cluster_health, three_following_voters_tolerate_one_stop_but_not_two)
     cr_expect_eq(health.at_risk, ALL_SHARDS);
 }
 
-Test(cluster_health, a_replica_needs_every_kind_of_evidence_to_count_as_following)
+Test(cluster_health, a_replica_needs_every_kind_of_report_to_count_as_following)
 {
     static const struct reports_store faults[] = {
         {.silent = true},
@@ -162,7 +162,7 @@ Test(cluster_health, a_stop_check_ignores_progress_that_a_former_leader_reports_
     reports.term++;
     reports.last_index++;
     reports.stores[3].lag = 1;
-    reports_deliver(&reports, &evidence, evidence.shards[0].reported_us);
+    reports_deliver(&reports, &received, received.shards[0].reported_us);
     cr_expect_eq(risk_of("n2"), SHARD_RISK_NO_QUORUM);
     reports.stores[3].lag = 0;
     poll();
@@ -171,10 +171,10 @@ Test(cluster_health, a_stop_check_ignores_progress_that_a_former_leader_reports_
 
 static void delay_links_to(size_t position)
 {
-    for (size_t i = 0; i < evidence.host_count; i++) {
-        for (size_t j = 0; j < evidence.hosts[i].link_count; j++) {
-            if (evidence.hosts[i].links[j].store == evidence.registry.stores[position].store) {
-                evidence.hosts[i].links[j].delay_us = UINT64_MAX;
+    for (size_t i = 0; i < received.host_count; i++) {
+        for (size_t j = 0; j < received.hosts[i].link_count; j++) {
+            if (received.hosts[i].links[j].store == received.registry.stores[position].store) {
+                received.hosts[i].links[j].delay_us = UINT64_MAX;
             }
         }
     }
@@ -237,7 +237,7 @@ Test(cluster_health, congestion_extends_the_validity_of_reports)
 {
     reports_init(&reports, 3, 3, "VVV", "VVV");
     poll();
-    evidence.congestion_us = NK_US_PER_SEC;
+    received.congestion_us = NK_US_PER_SEC;
     now_us += HEALTH_STALE_US;
     evaluate((struct health_query){0});
     cr_expect_eq(health.healthy, ALL_SHARDS);

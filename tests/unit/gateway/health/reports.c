@@ -38,9 +38,9 @@ void reports_deinit(struct reports *reports)
 
 static uint32_t flags_of(char role)
 {
-    return (role == 'V' || role == 'O' ? NK_EVIDENCE_FLAG(OLD_VOTER) : 0) |
-           (role == 'V' || role == 'N' ? NK_EVIDENCE_FLAG(NEW_VOTER) : 0) |
-           (role == 'L' ? NK_EVIDENCE_FLAG(LEARNER) : 0);
+    return (role == 'V' || role == 'O' ? NK_REPORTED_FLAG(OLD_VOTER) : 0) |
+           (role == 'V' || role == 'N' ? NK_REPORTED_FLAG(NEW_VOTER) : 0) |
+           (role == 'L' ? NK_REPORTED_FLAG(LEARNER) : 0);
 }
 
 static void add_group(const struct reports *reports, uint32_t shard,
@@ -51,8 +51,8 @@ static void add_group(const struct reports *reports, uint32_t shard,
         if (reports->groups[shard][i] != '-') {
             report->member_lag[report->n_member_lag++] = reports->stores[i].lag;
             report->member[report->n_member++] =
-                i * NK_EVIDENCE_FLAG(LIMIT) + flags_of(reports->groups[shard][i]) +
-                (reports->stores[i].detached ? 0 : NK_EVIDENCE_FLAG(REPLICATING));
+                i * NK_REPORTED_FLAG(LIMIT) + flags_of(reports->groups[shard][i]) +
+                (reports->stores[i].detached ? 0 : NK_REPORTED_FLAG(REPLICATING));
             count++;
         }
     }
@@ -104,7 +104,8 @@ void reports_pack(const struct reports *reports, size_t store, uint64_t request_
     nk_buf_deinit(&registry);
 }
 
-void reports_deliver(const struct reports *reports, struct nk_evidence *evidence, uint64_t now_us)
+void reports_deliver(const struct reports *reports, struct nk_health_reports *received,
+                     uint64_t now_us)
 {
     for (size_t i = 0; i < reports->registry.store_count; i++) {
         if (reports->stores[i].silent) {
@@ -114,8 +115,8 @@ void reports_deliver(const struct reports *reports, struct nk_evidence *evidence
         reports_pack(reports, i, now_us, &packed);
         Norikv__Internal__V1__ShardPositions *positions =
             norikv__internal__v1__shard_positions__unpack(NULL, packed.size, packed.data);
-        cr_assert(nk_evidence_add_report(evidence, reports->registry.stores[i].node_id,
-                                         positions->report, now_us));
+        cr_assert(nk_health_reports_add(received, reports->registry.stores[i].node_id,
+                                        positions->report, now_us));
         norikv__internal__v1__shard_positions__free_unpacked(positions, NULL);
         nk_buf_deinit(&packed);
     }

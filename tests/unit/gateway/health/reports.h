@@ -3,7 +3,7 @@
 /* Builds the replication reports of a small cluster. Store i has the ID 100 + i and belongs to
  * node "n<i + 1>" unless a test changes the registry. */
 
-#include "common/registry/evidence.h"
+#include "common/registry/health_reports.h"
 
 #define REPORTS_STORES_MAX 6
 #define REPORTS_SHARDS     4
@@ -49,4 +49,5 @@ void reports_pack(const struct reports *reports, size_t store, uint64_t request_
                   struct nk_buf *out);
 
 /* Adds a report from every store that is not silent. */
-void reports_deliver(const struct reports *reports, struct nk_evidence *evidence, uint64_t now_us);
+void reports_deliver(const struct reports *reports, struct nk_health_reports *received,
+                     uint64_t now_us);

@@ -85,8 +85,8 @@ void fixture_join(struct fixture *fixture)
                      &update.base);
     tick(fixture);
     fixture->shardhost = link_to(fixture, "fake://shardhost");
-    Norikv__Internal__V1__ShardReplies greeting = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
-    deliver_replies(fixture, &greeting);
+    Norikv__Internal__V1__ShardReplies ping = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+    deliver_replies(fixture, &ping);
 }
 
 void fixture_close(struct fixture *fixture)

@@ -1350,9 +1350,9 @@ Test(gateway_dispatcher, standby_link_takes_over_only_after_a_new_probe)
     }
 }
 
-/* Only the first greeting on a relayed link is padded, so a link that has sent one must not be kept
+/* Only the first ping on a relayed link is padded, so a link that has sent one must not be kept
  * as a standby link. */
-Test(gateway_dispatcher, a_greeted_relay_is_replaced_when_the_direct_link_recovers)
+Test(gateway_dispatcher, a_pinged_relay_is_replaced_when_the_direct_link_recovers)
 {
     struct fixture fixture;
     open_three(&fixture);
@@ -1360,14 +1360,14 @@ Test(gateway_dispatcher, a_greeted_relay_is_replaced_when_the_direct_link_recove
     set_round_trip(&fixture, "n2", 100);
     uint32_t node = gateway_router_find(gateway_dispatcher_router(fixture.dispatcher), "n1");
     struct nk_rpc_target *target = rpc_of(&fixture)->targets[node];
-    nk_peer greeted = silence_leader(&fixture);
-    cr_assert_neq(greeted, 0);
-    cr_assert_eq(target->relayed.peer, greeted);
+    nk_peer pinged = silence_leader(&fixture);
+    cr_assert_neq(pinged, 0);
+    cr_assert_eq(target->relayed.peer, pinged);
 
     heartbeat(&fixture, "n1");
     advance(&fixture, 200);
     cr_assert_eq(nk_rpc_route(target), &target->direct);
-    cr_expect_neq(target->relayed.peer, greeted);
+    cr_expect_neq(target->relayed.peer, pinged);
     cr_expect(nk_rpc_link_is_standby(&target->relayed));
     cr_expect_eq(target->relayed.sent_batch, 0);
     close_dispatcher(&fixture);

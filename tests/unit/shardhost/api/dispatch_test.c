@@ -123,9 +123,8 @@ Test(shardhost_dispatch, sends_leaders_and_heartbeats_to_a_new_gateway)
     test_host_settle(&node);
     cr_expect_eq(test_host_err(&node, put), NK_OK);
     nk_peer gateway = fake_env_inbound_peer(&node.fake);
-    Norikv__Internal__V1__ShardRequests greeting = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
-    fake_env_deliver(&shardhost_role_ops, node.role, gateway, NK_FRAME_SHARD_REQUESTS,
-                     &greeting.base);
+    Norikv__Internal__V1__ShardRequests ping = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+    fake_env_deliver(&shardhost_role_ops, node.role, gateway, NK_FRAME_SHARD_REQUESTS, &ping.base);
     test_host_tick(&node);
     const Norikv__Internal__V1__ShardReplies *frame = frame_to(&node, gateway);
     cr_assert_not_null(frame);

@@ -4,7 +4,7 @@
 #include <criterion/criterion.h>
 #include <stdio.h>
 
-#include "services/shardhost/control/leader_balance.h"
+#include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/shardhost.h"
@@ -38,8 +38,8 @@ static void fill_other_shards(struct test_cluster *cluster, size_t puts)
     for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
         first.members[at] = (struct raft_member){at + 1, 100 + at, RAFT_VOTER, RAFT_VOTER};
     }
-    leader_balance_set_draining(cluster->hosts[1].role, true);
-    leader_balance_set_draining(cluster->hosts[2].role, true);
+    evacuation_set_draining(cluster->hosts[1].role, true);
+    evacuation_set_draining(cluster->hosts[2].role, true);
     for (uint32_t id = 4; id < 4 + OTHER_SHARDS; id++) {
         struct replica *replica;
         cr_assert_eq(lifecycle_create_replica(cluster->hosts[0].role, id, 1, &first, &replica),
@@ -60,7 +60,7 @@ static void fill_other_shards(struct test_cluster *cluster, size_t puts)
 static void start_follower(struct test_cluster *cluster)
 {
     test_cluster_start(cluster, 2);
-    leader_balance_set_draining(cluster->hosts[2].role, true);
+    evacuation_set_draining(cluster->hosts[2].role, true);
 }
 
 /* Returns an incompressible value. */

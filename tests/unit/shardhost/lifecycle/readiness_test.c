@@ -41,7 +41,7 @@ static void log_entry_after_a_gap(const struct nk_fs *fs)
 /* Checks the reported list of shards whose only copy is corrupt. */
 static void expect_corrupt_only_copies(struct test_host *node, const char *shards)
 {
-    uint64_t id = test_host_send(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_POSITIONS,
+    uint64_t id = test_host_send(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_HEALTH_REPORT,
                                  nk_bytes_of(NULL, 0));
     test_host_tick(node);
     const Norikv__Internal__V1__ShardReply *reply = test_host_reply(node, id);

@@ -13,7 +13,7 @@ TestSuite(shardhost_versions, .timeout = 60);
 static uint32_t announced_version(const struct test_host *node)
 {
     const struct host *host = node->role;
-    return nk_gossip_client_self(host->member)->cluster_version;
+    return nk_gossip_client_self(host->gossip_client)->cluster_version;
 }
 
 Test(shardhost_versions, single_node_cluster_uses_its_build_version)

@@ -105,7 +105,7 @@ Test(shardhost_membership, every_group_forms_at_bootstrap_without_a_request)
         cr_expect_eq(count_votes(&cluster, at, store_at(&cluster, at)), group_count(&cluster));
         cr_expect_eq(membership_store_state(host_at(&cluster, 0), store_at(&cluster, at)),
                      NK_STORE_ACTIVE);
-        cr_expect_eq(nk_gossip_client_self(host_at(&cluster, at)->member)->cluster_version,
+        cr_expect_eq(nk_gossip_client_self(host_at(&cluster, at)->gossip_client)->cluster_version,
                      cluster_version_of_build());
         leaders += host_at(&cluster, at)->totals.leader_count;
     }

@@ -34,9 +34,9 @@ static uint64_t applied_index(const struct test_host *node)
 static void set_cluster_version(struct test_host *node, uint32_t version)
 {
     const struct host *host = node->role;
-    struct nk_cluster_member self = *nk_gossip_client_self(host->member);
+    struct nk_cluster_member self = *nk_gossip_client_self(host->gossip_client);
     self.cluster_version = version;
-    nk_gossip_client_set_self(host->member, &self);
+    nk_gossip_client_set_self(host->gossip_client, &self);
 }
 
 /* Makes the host drop every segment that it has written so far. */

@@ -8,7 +8,7 @@
 #include "common/base/limits.h"
 #include "proto/norikv/v1/meta.pb-c.h"
 #include "services/shardhost/catchup/snapshot_source.h"
-#include "services/shardhost/control/leader_balance.h"
+#include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/api/get.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/api/peer_messages.h"
@@ -354,7 +354,7 @@ Test(shardhost_replication, graceful_shutdown_transfers_leadership)
     size_t leader = test_cluster_leader(&cluster, 0);
     cr_expect_neq(leader, 0);
     const struct host *stopping = cluster.hosts[0].role;
-    cr_expect_not(leader_balance_is_eligible(cluster.hosts[leader].role, stopping->identity.store));
+    cr_expect_not(evacuation_is_eligible(cluster.hosts[leader].role, stopping->identity.store));
     cr_expect_eq(test_cluster_put(&cluster, leader, "a", "2"), NK_OK);
     cr_expect_not(shardhost_role_ops.stopped(cluster.hosts[0].role));
     uint64_t later =

@@ -63,7 +63,7 @@ Test(shardhost_bootstrap, republishes_promise_after_restart)
     const char *error;
     cr_assert_eq(test_host_try_start(&node, &error), NK_OK, "%s", error);
     const struct host *host = node.role;
-    cr_expect_eq(nk_gossip_client_self(host->member)->promised_to, 1);
+    cr_expect_eq(nk_gossip_client_self(host->gossip_client)->promised_to, 1);
     test_host_connect_gateway(&node);
     test_cluster_gossip_subset(&node, 0, "");
     test_host_tick(&node);

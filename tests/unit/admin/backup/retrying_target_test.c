@@ -1,17 +1,17 @@
-/* Tests the guard with a scripted target. Waits and pauses advance the fake clock. */
+/* Tests the wrapper with a scripted target. Waits and pauses advance the fake clock. */
 
 #include <criterion/criterion.h>
 
-#include "services/admin/backup/target_guard.h"
+#include "services/admin/backup/retrying_target.h"
 #include "tests/unit/fake_env/fake_env.h"
 
-TestSuite(target_guard, .timeout = 10);
+TestSuite(retrying_target, .timeout = 10);
 
 #define RETRY_TIMEOUT_US (300 * NK_US_PER_SEC)
 
 static struct {
     struct fake_env fake;
-    struct target_guard *guard;
+    struct retrying_target *wrapper;
     struct nk_target target;
     struct nk_text reason;
     char reason_memory[512];
@@ -111,7 +111,7 @@ static void wait_for_call(void *ctx, struct nk_detached_call *call, uint64_t tim
 {
     advance_clock(ctx, timeout_us);
     if (fixture.slow_waits > 0) {
-        cr_assert_eq(target_guard_tick(fixture.guard, false), TARGET_HEALTHY);
+        cr_assert_eq(retrying_target_tick(fixture.wrapper, false), TARGET_HEALTHY);
         atomic_fetch_add(&fixture.progress->bytes, 1);
         fixture.hung = call;
         atomic_store(&call->finished, --fixture.slow_waits == 0 && !fixture.hang_next);
@@ -125,14 +125,14 @@ static void set_up(void)
         .put = scripted_put, .get = scripted_get, .remove = scripted_remove, .list = scripted_list};
     fake_env_open(&fixture.fake);
     fixture.fake.env.detached.ops = &detached_ops;
-    fixture.guard = target_guard_open(&fixture.fake.context,
-                                      &(struct nk_target){.ops = &target_ops, .name = "t"});
-    fixture.target = target_guard_target(fixture.guard, TARGET_CALLER_OPERATION);
+    fixture.wrapper = retrying_target_open(&fixture.fake.context,
+                                           &(struct nk_target){.ops = &target_ops, .name = "t"});
+    fixture.target = retrying_target_interface(fixture.wrapper, TARGET_CALLER_OPERATION);
 }
 
 static void tear_down(void)
 {
-    target_guard_close(&fixture.guard);
+    retrying_target_close(&fixture.wrapper);
     fake_env_close(&fixture.fake);
 }
 
@@ -165,35 +165,35 @@ static void count_name(void *visitor, const char *name)
     ++*(size_t *)visitor;
 }
 
-Test(target_guard, backs_off_through_a_four_minute_outage, .init = set_up, .fini = tear_down)
+Test(retrying_target, backs_off_through_a_four_minute_outage, .init = set_up, .fini = tear_down)
 {
     fail_for(240 * NK_US_PER_SEC, NK_IO);
     cr_assert_eq(put_object("a"), NK_OK);
     cr_expect_eq(fixture.reason.size, 0);
     cr_expect(fixture.attempt_count >= 30 && fixture.attempt_count <= 70, "%zu",
               fixture.attempt_count);
-    cr_expect_eq(target_guard_tick(fixture.guard, false), TARGET_HEALTHY);
+    cr_expect_eq(retrying_target_tick(fixture.wrapper, false), TARGET_HEALTHY);
     cr_expect_eq(fake_env_metric(&fixture.fake, "backup_target_retries_total"),
                  fixture.attempt_count - 1);
 }
 
-Test(target_guard, a_timeout_shortens_later_timeouts, .init = set_up, .fini = tear_down)
+Test(retrying_target, a_timeout_shortens_later_timeouts, .init = set_up, .fini = tear_down)
 {
     uint64_t start_us = fixture.fake.now_us;
     fail_for(10 * RETRY_TIMEOUT_US, NK_IO);
     cr_assert_eq(put_object("a"), NK_IO);
     cr_expect_str_eq(fixture.reason_memory, "injected error (timed out after 300 s)");
-    cr_expect(target_guard_timed_out(fixture.guard, TARGET_CALLER_OPERATION));
-    cr_expect_not(target_guard_timed_out(fixture.guard, TARGET_CALLER_REQUEST));
+    cr_expect(retrying_target_timed_out(fixture.wrapper, TARGET_CALLER_OPERATION));
+    cr_expect_not(retrying_target_timed_out(fixture.wrapper, TARGET_CALLER_REQUEST));
     cr_assert_eq(remove_object("a"), NK_IO);
     cr_expect_eq((fixture.fake.now_us - start_us) / NK_US_PER_SEC, 305);
 
-    target_guard_reset(fixture.guard, TARGET_CALLER_OPERATION);
+    retrying_target_reset(fixture.wrapper, TARGET_CALLER_OPERATION);
     fail_for(60 * NK_US_PER_SEC, NK_IO);
     cr_expect_eq(put_object("a"), NK_OK);
 }
 
-Test(target_guard, permanent_errors_are_not_retried, .init = set_up, .fini = tear_down)
+Test(retrying_target, permanent_errors_are_not_retried, .init = set_up, .fini = tear_down)
 {
     fail_for(NK_US_PER_SEC, NK_NO_SPACE);
     cr_expect_eq(put_object("a"), NK_NO_SPACE);
@@ -203,7 +203,7 @@ Test(target_guard, permanent_errors_are_not_retried, .init = set_up, .fini = tea
     cr_expect_eq(fixture.attempt_count, 2);
 }
 
-Test(target_guard, only_a_persistent_read_error_is_corruption, .init = set_up, .fini = tear_down)
+Test(retrying_target, only_a_persistent_read_error_is_corruption, .init = set_up, .fini = tear_down)
 {
     struct nk_buf data = {0};
     fail_for(60 * NK_US_PER_SEC, NK_CORRUPT);
@@ -216,7 +216,7 @@ Test(target_guard, only_a_persistent_read_error_is_corruption, .init = set_up, .
     nk_buf_deinit(&data);
 }
 
-Test(target_guard, a_retried_listing_reports_each_name_once, .init = set_up, .fini = tear_down)
+Test(retrying_target, a_retried_listing_reports_each_name_once, .init = set_up, .fini = tear_down)
 {
     size_t count = 0;
     fail_for(NK_US_PER_SEC, NK_IO);
@@ -226,7 +226,8 @@ Test(target_guard, a_retried_listing_reports_each_name_once, .init = set_up, .fi
     cr_expect_eq(count, 1);
 }
 
-Test(target_guard, a_listing_that_progresses_does_not_time_out, .init = set_up, .fini = tear_down)
+Test(retrying_target, a_listing_that_progresses_does_not_time_out, .init = set_up,
+     .fini = tear_down)
 {
     size_t count = 0;
     fixture.listings_grow = true;
@@ -236,10 +237,11 @@ Test(target_guard, a_listing_that_progresses_does_not_time_out, .init = set_up, 
         NK_OK);
 }
 
-Test(target_guard, a_slow_transfer_times_out_only_when_it_stops, .init = set_up, .fini = tear_down)
+Test(retrying_target, a_slow_transfer_times_out_only_when_it_stops, .init = set_up,
+     .fini = tear_down)
 {
     struct nk_buf data = {0};
-    fixture.target = target_guard_target(fixture.guard, TARGET_CALLER_REQUEST);
+    fixture.target = retrying_target_interface(fixture.wrapper, TARGET_CALLER_REQUEST);
     fixture.slow_waits = 600;
     cr_assert_eq(fixture.target.ops->get(fixture.target.ctx, "a", 5, &data, NULL, empty_reason()),
                  NK_OK);
@@ -255,7 +257,7 @@ Test(target_guard, a_slow_transfer_times_out_only_when_it_stops, .init = set_up,
     atomic_store(&fixture.hung->finished, 1);
 }
 
-Test(target_guard, a_remove_never_overtakes_an_abandoned_put, .init = set_up, .fini = tear_down)
+Test(retrying_target, a_remove_never_overtakes_an_abandoned_put, .init = set_up, .fini = tear_down)
 {
     fixture.hang_next = true;
     cr_assert_eq(put_object("a"), NK_IO);
@@ -264,27 +266,27 @@ Test(target_guard, a_remove_never_overtakes_an_abandoned_put, .init = set_up, .f
     cr_expect_eq(remove_object("a"), NK_IO);
     cr_expect_eq(fixture.attempt_count, 0);
     cr_expect_eq(remove_object("b"), NK_OK);
-    (void)target_guard_tick(fixture.guard, false);
+    (void)retrying_target_tick(fixture.wrapper, false);
     cr_expect_eq(fake_env_metric(&fixture.fake, "backup_target_abandoned_calls"), 1);
 
     finish_call(fixture.hung);
     cr_expect_eq(remove_object("a"), NK_OK);
-    (void)target_guard_tick(fixture.guard, false);
+    (void)retrying_target_tick(fixture.wrapper, false);
     cr_expect_eq(fake_env_metric(&fixture.fake, "backup_target_abandoned_calls"), 0);
 }
 
-Test(target_guard, probes_detect_a_hang_and_the_recovery, .init = set_up, .fini = tear_down)
+Test(retrying_target, probes_detect_a_hang_and_the_recovery, .init = set_up, .fini = tear_down)
 {
     fixture.hang_next = true;
     fake_env_advance(&fixture.fake, 30000);
-    cr_expect_eq(target_guard_tick(fixture.guard, true), TARGET_HEALTHY);
+    cr_expect_eq(retrying_target_tick(fixture.wrapper, true), TARGET_HEALTHY);
     cr_assert_eq(fake_env_run_jobs(&fixture.fake), 1);
-    cr_expect_eq(target_guard_tick(fixture.guard, true), TARGET_HUNG);
+    cr_expect_eq(retrying_target_tick(fixture.wrapper, true), TARGET_HUNG);
     cr_expect_str_eq(fixture.fake.log_message, "backup target is not responding");
 
     finish_call(fixture.hung);
     fake_env_advance(&fixture.fake, 2000);
-    cr_expect_eq(target_guard_tick(fixture.guard, false), TARGET_HUNG);
+    cr_expect_eq(retrying_target_tick(fixture.wrapper, false), TARGET_HUNG);
     cr_assert_eq(fake_env_run_jobs(&fixture.fake), 1);
-    cr_expect_eq(target_guard_tick(fixture.guard, false), TARGET_HEALTHY);
+    cr_expect_eq(retrying_target_tick(fixture.wrapper, false), TARGET_HEALTHY);
 }

@@ -50,13 +50,13 @@ struct gossip_registration {
     bool report_lost;
 };
 
-struct gossip_registry {
+struct gossip_process_table {
     /* Maps "node_id/role" to a struct gossip_registration. */
     struct nk_map registrations;
 };
 
-void gossip_registry_init(struct gossip_registry *registry);
-void gossip_registry_deinit(struct gossip_registry *registry);
+void gossip_process_table_init(struct gossip_process_table *table);
+void gossip_process_table_deinit(struct gossip_process_table *table);
 
 enum gossip_registered {
     /* The registration is identical to the existing one. */
@@ -72,74 +72,75 @@ enum gossip_registered {
 };
 
 /* Adds or renews a registration and starts its lease. Returns NK_CONFLICT if a live process with a
- * higher incarnation or on another node has the same identity, or NK_BUSY if the registry is
+ * higher incarnation or on another node has the same identity, or NK_BUSY if the table is
  * full. */
-NK_MUST_CHECK enum nk_err gossip_registry_register(struct gossip_registry *registry,
-                                                   const struct nk_cluster_member *member,
-                                                   uint64_t now_us,
-                                                   enum gossip_registered *out_change);
+NK_MUST_CHECK enum nk_err gossip_process_table_register(struct gossip_process_table *table,
+                                                        const struct nk_cluster_member *member,
+                                                        uint64_t now_us,
+                                                        enum gossip_registered *out_change);
 
 /* Renews a lease. Returns NK_NOT_FOUND if the process must register first, or NK_CONFLICT if a
  * higher incarnation has replaced it. */
-NK_MUST_CHECK enum nk_err gossip_registry_heartbeat(struct gossip_registry *registry,
-                                                    const char *node_id, const char *role,
-                                                    uint64_t incarnation, uint64_t now_us);
+NK_MUST_CHECK enum nk_err gossip_process_table_heartbeat(struct gossip_process_table *table,
+                                                         const char *node_id, const char *role,
+                                                         uint64_t incarnation, uint64_t now_us);
 
 /* Imports the state of a process that is registered with `owner`. Returns NK_CONFLICT if the record
- * is stale because the process is alive locally or with another owner, or NK_BUSY if the registry
+ * is stale because the process is alive locally or with another owner, or NK_BUSY if the table
  * is full. */
-NK_MUST_CHECK enum nk_err gossip_registry_learn(struct gossip_registry *registry, const char *owner,
-                                                const struct nk_cluster_member *member,
-                                                uint64_t now_us,
-                                                enum gossip_registered *out_change);
+NK_MUST_CHECK enum nk_err gossip_process_table_learn(struct gossip_process_table *table,
+                                                     const char *owner,
+                                                     const struct nk_cluster_member *member,
+                                                     uint64_t now_us,
+                                                     enum gossip_registered *out_change);
 
 /* Gives a process one lease period to register elsewhere. Called when the remote gossip process
  * with which it was registered no longer lists it. */
-void gossip_registry_orphan(struct gossip_registration *registration, uint64_t now_us);
+void gossip_process_table_orphan(struct gossip_registration *registration, uint64_t now_us);
 
 /* Restores a registration from a previous run. The process is considered alive for one lease
- * period. Returns NK_BUSY if the registry is full. */
-NK_MUST_CHECK enum nk_err gossip_registry_restore(struct gossip_registry *registry,
-                                                  const struct nk_cluster_member *member,
-                                                  uint64_t now_us);
+ * period. Returns NK_BUSY if the table is full. */
+NK_MUST_CHECK enum nk_err gossip_process_table_restore(struct gossip_process_table *table,
+                                                       const struct nk_cluster_member *member,
+                                                       uint64_t now_us);
 
 /* Returns the registration, or NULL if the process is unknown. */
-struct gossip_registration *gossip_registry_find(struct gossip_registry *registry,
-                                                 const char *node_id, const char *role);
+struct gossip_registration *gossip_process_table_find(struct gossip_process_table *table,
+                                                      const char *node_id, const char *role);
 
 /* Marks the failed nodes that shardhosts report as removed from the cluster, so that the next
- * gossip_registry_expire drops them. */
-void gossip_registry_mark_removed(struct gossip_registry *registry, uint64_t now_us);
+ * gossip_process_table_expire drops them. */
+void gossip_process_table_mark_removed(struct gossip_process_table *table, uint64_t now_us);
 
-/* Removes and frees a registration. It may be called while iterating over the registry. */
-void gossip_registry_remove(struct gossip_registry *registry,
-                            struct gossip_registration *registration);
+/* Removes and frees a registration. It may be called while iterating over the table. */
+void gossip_process_table_remove(struct gossip_process_table *table,
+                                 struct gossip_registration *registration);
 
 /* Expires leases. Calls `changed` for each registration that has just failed and for each
  * registration that is about to be dropped and freed. */
-void gossip_registry_expire(struct gossip_registry *registry, uint64_t now_us,
-                            void (*changed)(void *ctx,
-                                            const struct gossip_registration *registration,
-                                            bool forgotten),
-                            void *ctx);
+void gossip_process_table_expire(struct gossip_process_table *table, uint64_t now_us,
+                                 void (*changed)(void *ctx,
+                                                 const struct gossip_registration *registration,
+                                                 bool forgotten),
+                                 void *ctx);
 
 /* Extends all deadlines by `span_us` after this process was paused, because unprocessed heartbeats
  * may be queued in the socket. */
-void gossip_registry_extend(struct gossip_registry *registry, uint64_t span_us);
+void gossip_process_table_extend(struct gossip_process_table *table, uint64_t span_us);
 
 /* Extends the leases of the processes restored from a previous run to at least `until_us`.
  * Processes that have already failed are not affected. */
-void gossip_registry_extend_restored(struct gossip_registry *registry, uint64_t until_us);
+void gossip_process_table_extend_restored(struct gossip_process_table *table, uint64_t until_us);
 
 /* Returns the earliest deadline, or UINT64_MAX if there is no deadline. */
-uint64_t gossip_registry_next_us(const struct gossip_registry *registry);
+uint64_t gossip_process_table_next_us(const struct gossip_process_table *table);
 
 /* Returns whether any known shardhost has yet to register and report its shards. */
-bool gossip_registry_incomplete(const struct gossip_registry *registry);
+bool gossip_process_table_incomplete(const struct gossip_process_table *table);
 
 /* Iterates over the registrations. `*position` must start at 0. Returns NULL at the end. */
-struct gossip_registration *gossip_registry_next(const struct gossip_registry *registry,
-                                                 size_t *position);
+struct gossip_registration *gossip_process_table_next(const struct gossip_process_table *table,
+                                                      size_t *position);
 
 /* Returns true if `member` is an exact copy of `known`, and need not be published again. */
 bool gossip_member_unchanged(const struct nk_cluster_member *known,

@@ -19,87 +19,87 @@
 
 /* A connection that delivers this many complete requests between two ticks has to wait for its next
  * turn. Incomplete requests do not count, because they cause no event that would lead to a tick. */
-#define THROTTLE_BURST_CALLS          ((size_t)128)
+#define READ_SCHEDULER_BURST_CALLS          ((size_t)128)
 
 /* Calls are counted in periods of this length. An ordinary turn lasts at most one period. */
-#define THROTTLE_PERIOD_US            (100 * NK_US_PER_MS)
+#define READ_SCHEDULER_PERIOD_US            (100 * NK_US_PER_MS)
 
-/* The gateway is *overloaded* for THROTTLE_PERIOD_US after any wasted call that leaves
- * throttle.wasted_count at or above this value. Pauses begin only in this state. */
-#define THROTTLE_TOTAL_WASTED_MIN     ((size_t)256)
+/* The gateway is *overloaded* for READ_SCHEDULER_PERIOD_US after any wasted call that leaves
+ * scheduler.wasted_count at or above this value. Pauses begin only in this state. */
+#define READ_SCHEDULER_TOTAL_WASTED_MIN     ((size_t)256)
 
 /* A period is *wasteful* for a connection if it wasted at least this many calls, and they were more
  * than half of its calls. */
-#define THROTTLE_WASTED_MIN           ((size_t)32)
+#define READ_SCHEDULER_WASTED_MIN           ((size_t)32)
 
 /* A connection is paused after a random number of wasteful periods in this range, or as soon as
  * cancellations alone make a period wasteful. A period that is not wasteful restarts the count. The
  * number is random because pausing some of the connections may allow the others to catch up. */
-#define THROTTLE_WASTEFUL_PERIODS_MIN 3
-#define THROTTLE_WASTEFUL_PERIODS_MAX 6
+#define READ_SCHEDULER_WASTEFUL_PERIODS_MIN 3
+#define READ_SCHEDULER_WASTEFUL_PERIODS_MAX 6
 
 /* A connection is *catching up* if its rejected calls have on average this much more time left than
  * in the previous period, for which the average is 0 if no call was rejected. Such a period does
  * not count toward a pause. */
-#define THROTTLE_PROGRESS_US          (5 * NK_US_PER_MS)
+#define READ_SCHEDULER_PROGRESS_US          (5 * NK_US_PER_MS)
 
 /* A connection's wasteful periods and backoff are forgotten if it is idle for this long. */
-#define THROTTLE_IDLE_US              NK_US_PER_SEC
+#define READ_SCHEDULER_IDLE_US              NK_US_PER_SEC
 
 /* A pause lasts between half of the backoff and the whole backoff. The backoff doubles with each
  * pause and is halved by each period that is not wasteful. */
-#define THROTTLE_BACKOFF_US_MIN       (500 * NK_US_PER_MS)
-#define THROTTLE_BACKOFF_US_MAX       (1500 * NK_US_PER_MS)
+#define READ_SCHEDULER_BACKOFF_US_MIN       (500 * NK_US_PER_MS)
+#define READ_SCHEDULER_BACKOFF_US_MAX       (1500 * NK_US_PER_MS)
 
 /* If the gateway is overloaded when a pause would end, the pause is extended by between half of
  * the backoff and the whole backoff, up to this many times. */
-#define THROTTLE_EXTENSIONS_MAX       2
+#define READ_SCHEDULER_EXTENSIONS_MAX       2
 
 /* The number of bytes that gRPC may read from a draining connection between two ticks. This
  * corresponds to at most a few hundred canceled calls. */
-#define THROTTLE_DRAIN_BYTES          ((size_t)(8 * NK_KIB))
+#define READ_SCHEDULER_DRAIN_BYTES          ((size_t)(8 * NK_KIB))
 
 /* A drain is cut short after this many reads or canceled calls. With the default flow control
  * window, a client normally reaches these limits only if it keeps replacing canceled calls during
  * the pause. */
-#define THROTTLE_DRAIN_READS_MAX      64
-#define THROTTLE_DRAIN_CANCELED_MAX   ((size_t)2048)
+#define READ_SCHEDULER_DRAIN_READS_MAX      64
+#define READ_SCHEDULER_DRAIN_CANCELED_MAX   ((size_t)2048)
 
 /* A drain that is cut short closes the connection if at least this many calls were canceled, and
  * they were more than half of the drained calls. The minimum protects a client whose backlog
  * consists of a few canceled calls and a large live request. */
-#define THROTTLE_CLOSE_CANCELED_MIN   ((size_t)512)
+#define READ_SCHEDULER_CLOSE_CANCELED_MIN   ((size_t)512)
 
 /* A drain also ends if gRPC has not read for a period and for this many ticks. Time alone is not
  * sufficient, because a slow machine can need more than a period to process one read. */
-#define THROTTLE_DRAIN_IDLE_TICKS     16
+#define READ_SCHEDULER_DRAIN_IDLE_TICKS     16
 
-enum throttle_mode {
-    THROTTLE_READING,
+enum read_scheduler_mode {
+    READ_SCHEDULER_READING,
 
     /* The connection is paused or waiting for its turn. Responses are still sent, up to the flow
      * control window that the client has already granted. */
-    THROTTLE_BLOCKED,
+    READ_SCHEDULER_BLOCKED,
 
     /* gRPC is reading the requests that expired in the socket during a pause. The socket is
      * corked, because the flow control update would make the client send its next requests, and
      * they would also expire while gRPC processes the cancellations. Corking delays output by at
      * most 200 ms, and only until the output fills a TCP segment. */
-    THROTTLE_DRAINING,
+    READ_SCHEDULER_DRAINING,
 
     /* The backlog was too long to drain, so the caller must close the connection. */
-    THROTTLE_CLOSING,
+    READ_SCHEDULER_CLOSING,
 };
 
 /* The numbers of calls that one read from a connection has opened, completed and canceled. */
-struct throttle_read {
+struct read_scheduler_read {
     size_t opened;
     size_t complete;
     size_t canceled;
 };
 
 /* The numbers of calls on one connection during one period. */
-struct throttle_calls {
+struct read_scheduler_calls {
     size_t opened;
 
     /* The calls that admission control rejected, and the total time until their deadlines. */
@@ -111,10 +111,10 @@ struct throttle_calls {
 };
 
 /* The state of one connection. The caller owns the struct and may read `mode`. */
-struct throttle_connection {
-    enum throttle_mode mode;
+struct read_scheduler_connection {
+    enum read_scheduler_mode mode;
 
-    /* The link in throttle.queue. */
+    /* The link in scheduler.queue. */
     struct nk_list link;
 
     /* The end of the pause, or 0 if the connection is not paused. */
@@ -128,7 +128,7 @@ struct throttle_connection {
 
     /* The end of the current period, and the calls that have been recorded during it. */
     uint64_t period_end_us;
-    struct throttle_calls calls;
+    struct read_scheduler_calls calls;
 
     /* The average remaining time of the calls that were rejected in the previous period. */
     uint64_t previous_remaining_us;
@@ -137,16 +137,16 @@ struct throttle_connection {
     unsigned periods_until_pause;
 };
 
-/* Applies a connection's mode to its socket, which closes the connection in THROTTLE_CLOSING. Makes
- * gRPC retry a read that was denied, and returns the number of unread bytes in the socket. It must
- * not call the functions of this module. */
-typedef size_t throttle_callback(struct throttle_connection *connection);
+/* Applies a connection's mode to its socket, which closes the connection in READ_SCHEDULER_CLOSING.
+ * Makes gRPC retry a read that was denied, and returns the number of unread bytes in the socket. It
+ * must not call the functions of this module. */
+typedef size_t read_scheduler_callback(struct read_scheduler_connection *connection);
 
-struct throttle {
+struct read_scheduler {
     /* The numbers of pauses and turns. The caller may read these two fields. */
     struct nk_counter pauses;
     struct nk_counter turns;
-    throttle_callback *update_socket;
+    read_scheduler_callback *update_socket;
     struct nk_prng prng;
     uint64_t tick_count;
 
@@ -155,8 +155,8 @@ struct throttle {
 
     /* The connection that was unblocked last, or NULL if its turn is over. An ordinary turn ends
      * at the first tick at or after `turn_end_us`. Each read of a drain advances that time, and the
-     * drain continues after it until THROTTLE_DRAIN_IDLE_TICKS have passed without a read. */
-    struct throttle_connection *turn;
+     * drain continues after it until READ_SCHEDULER_DRAIN_IDLE_TICKS have passed without a read. */
+    struct read_scheduler_connection *turn;
     uint64_t turn_end_us;
 
     /* The number of reads in the current drain, the number of ticks since its last read, and the
@@ -177,29 +177,33 @@ struct throttle {
 };
 
 /* `seed` must differ between gateways, so that they do not resume their connections together. */
-void throttle_init(struct throttle *throttle, throttle_callback *update_socket, uint64_t seed);
+void read_scheduler_init(struct read_scheduler *scheduler, read_scheduler_callback *update_socket,
+                         uint64_t seed);
 
 /* Initializes a connection, which must not move until it has been removed. */
-void throttle_connection_init(struct throttle_connection *connection);
+void read_scheduler_connection_init(struct read_scheduler_connection *connection);
 
 /* Forgets a closed connection without calling the callback. */
-void throttle_remove(struct throttle *throttle, struct throttle_connection *connection);
+void read_scheduler_remove(struct read_scheduler *scheduler,
+                           struct read_scheduler_connection *connection);
 
 /* Returns the number of bytes that the next read from a connection may return. The result is 0 if
  * the connection has to wait, and SIZE_MAX if there is no limit. */
-size_t throttle_read_limit(const struct throttle *throttle,
-                           const struct throttle_connection *connection);
+size_t read_scheduler_read_limit(const struct read_scheduler *scheduler,
+                                 const struct read_scheduler_connection *connection);
 
 /* Records a read, even one without calls. The read ends the connection's turn at the next tick,
  * unless the connection is draining. */
-void throttle_record_read(struct throttle *throttle, struct throttle_connection *connection,
-                          struct throttle_read read, uint64_t now_us);
+void read_scheduler_record_read(struct read_scheduler *scheduler,
+                                struct read_scheduler_connection *connection,
+                                struct read_scheduler_read read, uint64_t now_us);
 
 /* Records that admission control has rejected a call whose deadline is `deadline_us`, which is
  * UINT64_MAX if the call has no deadline. */
-void throttle_record_rejection(struct throttle *throttle, struct throttle_connection *connection,
-                               uint64_t deadline_us, uint64_t now_us);
+void read_scheduler_record_rejection(struct read_scheduler *scheduler,
+                                     struct read_scheduler_connection *connection,
+                                     uint64_t deadline_us, uint64_t now_us);
 
 /* Continues or ends the current turn, and starts the next one. Call it after each batch of gRPC
  * events. Returns the time by which it must be called again, or UINT64_MAX. */
-uint64_t throttle_tick(struct throttle *throttle, uint64_t now_us);
+uint64_t read_scheduler_tick(struct read_scheduler *scheduler, uint64_t now_us);

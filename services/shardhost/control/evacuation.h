@@ -27,36 +27,36 @@ struct replica;
  * affects all hosts equally causes no transfers. */
 enum {
     /* Added once per slow peer, so that the host with the worst links has the highest penalty. */
-    LEADER_BALANCE_SLOW_PEER = 1,
+    PENALTY_SLOW_PEER = 1,
     /* The network is saturated by the traffic of the shards that this host leads. */
-    LEADER_BALANCE_SATURATED = 500,
+    PENALTY_SATURATED = 500,
     /* The log or the event loop is slow. */
-    LEADER_BALANCE_SLOW = 1000,
+    PENALTY_SLOW = 1000,
     /* An operator has drained the host. */
-    LEADER_BALANCE_DRAINED = 5000,
+    PENALTY_DRAINED = 5000,
     /* The disk is full. */
-    LEADER_BALANCE_DISK_FULL = 10000,
+    PENALTY_DISK_FULL = 10000,
     /* The host is not ready yet. */
-    LEADER_BALANCE_NOT_READY = 50000,
+    PENALTY_NOT_READY = 50000,
     /* The log is stalled. This is worse than a full disk, which still accepts deletes. */
-    LEADER_BALANCE_STALLED = 100000,
+    PENALTY_STALLED = 100000,
     /* The host is shutting down. */
-    LEADER_BALANCE_STOPPING = 1000000,
+    PENALTY_STOPPING = 1000000,
 };
 
 /* Updates the penalty and starts leader transfers. Call it in every tick, before heartbeats are
  * sent. Returns the deadline for the next call. */
-uint64_t leader_balance_tick(struct host *host);
+uint64_t evacuation_tick(struct host *host);
 
 /* Returns a human-readable reason why the shard's leadership has not been transferred yet. */
-const char *leader_balance_blocked_reason(const struct replica *replica);
+const char *evacuation_blocked_reason(const struct replica *replica);
 
 /* Appends a human-readable explanation of this host's penalty, if it has one. */
-void leader_balance_explain(const struct host *host, struct nk_text *out);
+void evacuation_explain(const struct host *host, struct nk_text *out);
 
 /* Returns whether leadership may be transferred to the store for load balancing. The store must be
  * reachable and must not have a higher penalty than this host. */
-bool leader_balance_is_eligible(const struct host *host, uint64_t store);
+bool evacuation_is_eligible(const struct host *host, uint64_t store);
 
 /* An operator's request to move the leadership of all shards away from this host. Both fields are 0
  * if there is no such request. */
@@ -67,13 +67,13 @@ struct leader_drain {
     size_t leader_count;
 };
 
-struct leader_drain leader_balance_drain(const struct host *host);
+struct leader_drain evacuation_drain(const struct host *host);
 
 /* Starts or cancels a drain. Starting a drain that is in progress has no effect. */
-void leader_balance_set_draining(struct host *host, bool draining);
+void evacuation_set_draining(struct host *host, bool draining);
 
 /* Returns whether the event loop has recently delayed heartbeats. */
-bool leader_balance_loop_is_slow(const struct host *host);
+bool evacuation_loop_is_slow(const struct host *host);
 
-void leader_balance_open(struct host *host);
-void leader_balance_close(struct host *host);
+void evacuation_open(struct host *host);
+void evacuation_close(struct host *host);

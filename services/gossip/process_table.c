@@ -1,4 +1,4 @@
-#include "registry.h"
+#include "process_table.h"
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
@@ -19,58 +19,58 @@ static struct nk_bytes format_key(const char *node_id, const char *role, char *m
     return nk_bytes_of(name.data, name.size);
 }
 
-void gossip_registry_init(struct gossip_registry *registry)
+void gossip_process_table_init(struct gossip_process_table *table)
 {
-    nk_map_init(&registry->registrations);
+    nk_map_init(&table->registrations);
 }
 
-void gossip_registry_deinit(struct gossip_registry *registry)
+void gossip_process_table_deinit(struct gossip_process_table *table)
 {
     size_t position = 0;
-    for (struct gossip_registration *registration = gossip_registry_next(registry, &position);
-         registration != NULL; registration = gossip_registry_next(registry, &position)) {
+    for (struct gossip_registration *registration = gossip_process_table_next(table, &position);
+         registration != NULL; registration = gossip_process_table_next(table, &position)) {
         nk_free(registration);
     }
-    nk_map_deinit(&registry->registrations);
+    nk_map_deinit(&table->registrations);
 }
 
-struct gossip_registration *gossip_registry_find(struct gossip_registry *registry,
-                                                 const char *node_id, const char *role)
+struct gossip_registration *gossip_process_table_find(struct gossip_process_table *table,
+                                                      const char *node_id, const char *role)
 {
     char memory[NAME_BYTES_MAX];
-    return nk_map_get(&registry->registrations, format_key(node_id, role, memory));
+    return nk_map_get(&table->registrations, format_key(node_id, role, memory));
 }
 
-struct gossip_registration *gossip_registry_next(const struct gossip_registry *registry,
-                                                 size_t *position)
+struct gossip_registration *gossip_process_table_next(const struct gossip_process_table *table,
+                                                      size_t *position)
 {
-    struct nk_map_entry *entry = nk_map_next(&registry->registrations, position);
+    struct nk_map_entry *entry = nk_map_next(&table->registrations, position);
     return entry != NULL ? entry->value : NULL;
 }
 
-void gossip_registry_remove(struct gossip_registry *registry,
-                            struct gossip_registration *registration)
+void gossip_process_table_remove(struct gossip_process_table *table,
+                                 struct gossip_registration *registration)
 {
     char memory[NAME_BYTES_MAX];
-    (void)nk_map_remove(&registry->registrations, format_key(registration->member.node_id,
-                                                             registration->member.role, memory));
+    (void)nk_map_remove(&table->registrations, format_key(registration->member.node_id,
+                                                          registration->member.role, memory));
     nk_free(registration);
 }
 
 /* ---- Registering ---- */
 
-/* Adds a registration. Returns NULL if the registry is full. */
-static struct gossip_registration *add_registration(struct gossip_registry *registry,
+/* Adds a registration. Returns NULL if the table is full. */
+static struct gossip_registration *add_registration(struct gossip_process_table *table,
                                                     const struct nk_cluster_member *member)
 {
     /* One slot in the view is reserved for this gossip process. */
-    if (registry->registrations.count >= NK_MEMBERS_MAX - 1) {
+    if (table->registrations.count >= NK_MEMBERS_MAX - 1) {
         return NULL;
     }
     struct gossip_registration *registration = nk_alloc_zero(1, sizeof *registration);
     registration->member = *member;
     char memory[NAME_BYTES_MAX];
-    (void)nk_map_put(&registry->registrations, format_key(member->node_id, member->role, memory),
+    (void)nk_map_put(&table->registrations, format_key(member->node_id, member->role, memory),
                      registration);
     return registration;
 }
@@ -151,16 +151,16 @@ static bool is_same_node(const struct nk_cluster_member *known,
            strcmp(known->http_address, member->http_address) == 0;
 }
 
-enum nk_err gossip_registry_register(struct gossip_registry *registry,
-                                     const struct nk_cluster_member *member, uint64_t now_us,
-                                     enum gossip_registered *out_change)
+enum nk_err gossip_process_table_register(struct gossip_process_table *table,
+                                          const struct nk_cluster_member *member, uint64_t now_us,
+                                          enum gossip_registered *out_change)
 {
     NK_ASSERT(member->state == NK_MEMBER_ALIVE);
     struct gossip_registration *registration =
-        gossip_registry_find(registry, member->node_id, member->role);
+        gossip_process_table_find(table, member->node_id, member->role);
     enum gossip_registered change = GOSSIP_REGISTERED_NEW;
     if (registration == NULL) {
-        registration = add_registration(registry, member);
+        registration = add_registration(table, member);
         if (registration == NULL) {
             return NK_BUSY;
         }
@@ -202,15 +202,15 @@ static bool may_move(const struct gossip_registration *registration, const char 
            (member->state != NK_MEMBER_FAILED && may_replace(&registration->member, member));
 }
 
-enum nk_err gossip_registry_learn(struct gossip_registry *registry, const char *owner,
-                                  const struct nk_cluster_member *member, uint64_t now_us,
-                                  enum gossip_registered *out_change)
+enum nk_err gossip_process_table_learn(struct gossip_process_table *table, const char *owner,
+                                       const struct nk_cluster_member *member, uint64_t now_us,
+                                       enum gossip_registered *out_change)
 {
     struct gossip_registration *registration =
-        gossip_registry_find(registry, member->node_id, member->role);
+        gossip_process_table_find(table, member->node_id, member->role);
     *out_change = GOSSIP_REGISTERED_NEW;
     if (registration == NULL) {
-        registration = add_registration(registry, member);
+        registration = add_registration(table, member);
         if (registration == NULL) {
             return NK_BUSY;
         }
@@ -238,17 +238,17 @@ enum nk_err gossip_registry_learn(struct gossip_registry *registry, const char *
     return NK_OK;
 }
 
-void gossip_registry_orphan(struct gossip_registration *registration, uint64_t now_us)
+void gossip_process_table_orphan(struct gossip_registration *registration, uint64_t now_us)
 {
     if (registration->member.state != NK_MEMBER_FAILED) {
         registration->due_us = nk_min_u64(registration->due_us, now_us + LEASE_US);
     }
 }
 
-enum nk_err gossip_registry_heartbeat(struct gossip_registry *registry, const char *node_id,
-                                      const char *role, uint64_t incarnation, uint64_t now_us)
+enum nk_err gossip_process_table_heartbeat(struct gossip_process_table *table, const char *node_id,
+                                           const char *role, uint64_t incarnation, uint64_t now_us)
 {
-    struct gossip_registration *registration = gossip_registry_find(registry, node_id, role);
+    struct gossip_registration *registration = gossip_process_table_find(table, node_id, role);
     if (registration == NULL || !registration->seen_since_start || registration->owner[0] != '\0' ||
         registration->member.state != NK_MEMBER_ALIVE ||
         registration->member.incarnation < incarnation) {
@@ -261,10 +261,10 @@ enum nk_err gossip_registry_heartbeat(struct gossip_registry *registry, const ch
     return NK_OK;
 }
 
-enum nk_err gossip_registry_restore(struct gossip_registry *registry,
-                                    const struct nk_cluster_member *member, uint64_t now_us)
+enum nk_err gossip_process_table_restore(struct gossip_process_table *table,
+                                         const struct nk_cluster_member *member, uint64_t now_us)
 {
-    struct gossip_registration *registration = add_registration(registry, member);
+    struct gossip_registration *registration = add_registration(table, member);
     if (registration == NULL) {
         return NK_BUSY;
     }
@@ -279,11 +279,11 @@ static bool is_shardhost(const struct gossip_registration *registration)
     return strcmp(registration->member.role, "shardhost") == 0;
 }
 
-static bool was_removed(const struct gossip_registry *registry, uint64_t store)
+static bool was_removed(const struct gossip_process_table *table, uint64_t store)
 {
     size_t position = 0;
-    for (const struct gossip_registration *other = gossip_registry_next(registry, &position);
-         other != NULL; other = gossip_registry_next(registry, &position)) {
+    for (const struct gossip_registration *other = gossip_process_table_next(table, &position);
+         other != NULL; other = gossip_process_table_next(table, &position)) {
         for (size_t i = 0; i < other->member.removed_count; i++) {
             if (other->member.removed_stores[i] == store) {
                 return true;
@@ -293,19 +293,19 @@ static bool was_removed(const struct gossip_registry *registry, uint64_t store)
     return false;
 }
 
-void gossip_registry_mark_removed(struct gossip_registry *registry, uint64_t now_us)
+void gossip_process_table_mark_removed(struct gossip_process_table *table, uint64_t now_us)
 {
     size_t position = 0;
-    for (struct gossip_registration *shardhost = gossip_registry_next(registry, &position);
-         shardhost != NULL; shardhost = gossip_registry_next(registry, &position)) {
+    for (struct gossip_registration *shardhost = gossip_process_table_next(table, &position);
+         shardhost != NULL; shardhost = gossip_process_table_next(table, &position)) {
         if (!is_shardhost(shardhost) || shardhost->member.state != NK_MEMBER_FAILED ||
-            shardhost->removed || !was_removed(registry, shardhost->member.store)) {
+            shardhost->removed || !was_removed(table, shardhost->member.store)) {
             continue;
         }
         shardhost->removed = true;
         size_t at = 0;
-        for (struct gossip_registration *process = gossip_registry_next(registry, &at);
-             process != NULL; process = gossip_registry_next(registry, &at)) {
+        for (struct gossip_registration *process = gossip_process_table_next(table, &at);
+             process != NULL; process = gossip_process_table_next(table, &at)) {
             if (process->member.state == NK_MEMBER_FAILED &&
                 strcmp(process->member.node_id, shardhost->member.node_id) == 0) {
                 process->due_us = now_us;
@@ -314,11 +314,11 @@ void gossip_registry_mark_removed(struct gossip_registry *registry, uint64_t now
     }
 }
 
-static bool is_offline_cluster_node(struct gossip_registry *registry, const char *node_id)
+static bool is_offline_cluster_node(struct gossip_process_table *table, const char *node_id)
 {
     static const uint8_t zero_id[sizeof((struct nk_cluster_member *)0)->cluster_id];
     const struct gossip_registration *shardhost =
-        gossip_registry_find(registry, node_id, "shardhost");
+        gossip_process_table_find(table, node_id, "shardhost");
     return shardhost != NULL && shardhost->member.state == NK_MEMBER_FAILED &&
            !shardhost->removed &&
            memcmp(shardhost->member.cluster_id, zero_id, sizeof zero_id) != 0;
@@ -326,20 +326,20 @@ static bool is_offline_cluster_node(struct gossip_registry *registry, const char
 
 /* ---- Lease expiry ---- */
 
-void gossip_registry_expire(struct gossip_registry *registry, uint64_t now_us,
-                            void (*changed)(void *ctx,
-                                            const struct gossip_registration *registration,
-                                            bool forgotten),
-                            void *ctx)
+void gossip_process_table_expire(struct gossip_process_table *table, uint64_t now_us,
+                                 void (*changed)(void *ctx,
+                                                 const struct gossip_registration *registration,
+                                                 bool forgotten),
+                                 void *ctx)
 {
     size_t position = 0;
-    for (struct gossip_registration *registration = gossip_registry_next(registry, &position);
-         registration != NULL; registration = gossip_registry_next(registry, &position)) {
+    for (struct gossip_registration *registration = gossip_process_table_next(table, &position);
+         registration != NULL; registration = gossip_process_table_next(table, &position)) {
         if (now_us < registration->due_us) {
             continue;
         }
         bool forgotten = registration->member.state == NK_MEMBER_FAILED;
-        if (forgotten && is_offline_cluster_node(registry, registration->member.node_id)) {
+        if (forgotten && is_offline_cluster_node(table, registration->member.node_id)) {
             registration->due_us = now_us + FORGET_AFTER_US;
             continue;
         }
@@ -347,49 +347,49 @@ void gossip_registry_expire(struct gossip_registry *registry, uint64_t now_us,
         registration->due_us = now_us + FORGET_AFTER_US;
         changed(ctx, registration, forgotten);
         if (forgotten) {
-            gossip_registry_remove(registry, registration);
+            gossip_process_table_remove(table, registration);
         }
     }
 }
 
-void gossip_registry_extend(struct gossip_registry *registry, uint64_t span_us)
+void gossip_process_table_extend(struct gossip_process_table *table, uint64_t span_us)
 {
     size_t position = 0;
-    for (struct gossip_registration *registration = gossip_registry_next(registry, &position);
-         registration != NULL; registration = gossip_registry_next(registry, &position)) {
+    for (struct gossip_registration *registration = gossip_process_table_next(table, &position);
+         registration != NULL; registration = gossip_process_table_next(table, &position)) {
         if (registration->due_us != UINT64_MAX) {
             registration->due_us += span_us;
         }
     }
 }
 
-void gossip_registry_extend_restored(struct gossip_registry *registry, uint64_t until_us)
+void gossip_process_table_extend_restored(struct gossip_process_table *table, uint64_t until_us)
 {
     size_t position = 0;
     struct gossip_registration *registration;
-    while ((registration = gossip_registry_next(registry, &position)) != NULL) {
+    while ((registration = gossip_process_table_next(table, &position)) != NULL) {
         if (!registration->seen_since_start && registration->member.state != NK_MEMBER_FAILED) {
             registration->due_us = nk_max_u64(registration->due_us, until_us);
         }
     }
 }
 
-uint64_t gossip_registry_next_us(const struct gossip_registry *registry)
+uint64_t gossip_process_table_next_us(const struct gossip_process_table *table)
 {
     uint64_t next_us = UINT64_MAX;
     size_t position = 0;
-    for (struct gossip_registration *registration = gossip_registry_next(registry, &position);
-         registration != NULL; registration = gossip_registry_next(registry, &position)) {
+    for (struct gossip_registration *registration = gossip_process_table_next(table, &position);
+         registration != NULL; registration = gossip_process_table_next(table, &position)) {
         next_us = nk_min_u64(next_us, registration->due_us);
     }
     return next_us;
 }
 
-bool gossip_registry_incomplete(const struct gossip_registry *registry)
+bool gossip_process_table_incomplete(const struct gossip_process_table *table)
 {
     size_t position = 0;
-    for (struct gossip_registration *registration = gossip_registry_next(registry, &position);
-         registration != NULL; registration = gossip_registry_next(registry, &position)) {
+    for (struct gossip_registration *registration = gossip_process_table_next(table, &position);
+         registration != NULL; registration = gossip_process_table_next(table, &position)) {
         if (is_shardhost(registration) && !registration->reported) {
             return true;
         }

@@ -1,7 +1,7 @@
 /* A call is one put, get, remove or list that a job makes. It consists of one or more attempts. An
  * attempt owns copies of its arguments and results, because it may outlive the call. */
 
-#include "services/admin/backup/target_guard.h"
+#include "services/admin/backup/retrying_target.h"
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
@@ -50,13 +50,13 @@ struct attempt {
     enum nk_err err;
     char reason[REASON_SIZE];
 
-    /* Links an abandoned attempt into the guard's list. */
+    /* Links an abandoned attempt into the wrapper's list. */
     struct nk_list link;
     char name[];
 };
 
 struct caller {
-    struct target_guard *guard;
+    struct retrying_target *wrapper;
     uint64_t full_timeout_us;
     _Atomic uint64_t timeout_us;
     _Atomic bool timed_out;
@@ -78,7 +78,7 @@ struct call {
      * where sleeping does not advance the clock, such as the simulator. */
     uint64_t paused_us;
 
-    /* Only the calling thread writes the remaining fields, and it holds the guard's lock to do so.
+    /* Only the calling thread writes the remaining fields, and it holds the wrapper's lock.
      */
     struct nk_list link;
 
@@ -92,7 +92,7 @@ struct call {
     char last_error[REASON_SIZE];
 };
 
-struct target_guard {
+struct retrying_target {
     /* These fields are constant or atomic. */
     const struct nk_env *env;
     struct nk_target target;
@@ -167,7 +167,7 @@ static struct attempt *new_attempt(const struct call *call)
     size_t name_size = strlen(call->name) + 1;
     struct attempt *attempt = nk_alloc_zero(1, sizeof *attempt + name_size);
     attempt->detached.run = run_attempt;
-    attempt->target = &call->caller->guard->target;
+    attempt->target = &call->caller->wrapper->target;
     attempt->method = call->method;
     attempt->size_max = call->size_max;
     nk_buf_append(&attempt->data, call->data);
@@ -181,29 +181,29 @@ static void free_attempt(struct attempt *attempt)
     nk_free(attempt);
 }
 
-static void abandon_attempt(struct target_guard *guard, struct attempt *attempt)
+static void abandon_attempt(struct retrying_target *wrapper, struct attempt *attempt)
 {
-    nk_spin_lock(&guard->lock);
-    nk_list_append(&guard->abandoned, &attempt->link);
-    guard->abandoned_count++;
-    nk_spin_unlock(&guard->lock);
+    nk_spin_lock(&wrapper->lock);
+    nk_list_append(&wrapper->abandoned, &attempt->link);
+    wrapper->abandoned_count++;
+    nk_spin_unlock(&wrapper->lock);
 }
 
 /* Frees the abandoned attempts that have finished, and returns how many are still running. */
-static size_t reap_abandoned_attempts(struct target_guard *guard)
+static size_t reap_abandoned_attempts(struct retrying_target *wrapper)
 {
     struct nk_list finished;
     nk_list_init(&finished);
-    nk_spin_lock(&guard->lock);
-    NK_LIST_FOR_EACH_SAFE (struct attempt, attempt, &guard->abandoned, link) {
+    nk_spin_lock(&wrapper->lock);
+    NK_LIST_FOR_EACH_SAFE (struct attempt, attempt, &wrapper->abandoned, link) {
         if (nk_detached_finished(&attempt->detached)) {
             nk_list_remove(&attempt->link);
             nk_list_append(&finished, &attempt->link);
-            guard->abandoned_count--;
+            wrapper->abandoned_count--;
         }
     }
-    size_t count = guard->abandoned_count;
-    nk_spin_unlock(&guard->lock);
+    size_t count = wrapper->abandoned_count;
+    nk_spin_unlock(&wrapper->lock);
     NK_LIST_FOR_EACH_SAFE (struct attempt, attempt, &finished, link) {
         free_attempt(attempt);
     }
@@ -214,44 +214,44 @@ static size_t reap_abandoned_attempts(struct target_guard *guard)
  * object, the object would reappear later, so the remove must wait. The reverse also applies. */
 static bool may_start_attempt(const struct call *call)
 {
-    struct target_guard *guard = call->caller->guard;
-    nk_spin_lock(&guard->lock);
-    bool allowed = guard->abandoned_count < ABANDONED_MAX;
-    NK_LIST_FOR_EACH (struct attempt, other, &guard->abandoned, link) {
+    struct retrying_target *wrapper = call->caller->wrapper;
+    nk_spin_lock(&wrapper->lock);
+    bool allowed = wrapper->abandoned_count < ABANDONED_MAX;
+    NK_LIST_FOR_EACH (struct attempt, other, &wrapper->abandoned, link) {
         bool opposite = (call->method == METHOD_REMOVE && other->method == METHOD_PUT) ||
                         (call->method == METHOD_PUT && other->method == METHOD_REMOVE);
         allowed &= !opposite || strcmp(other->name, call->name) != 0 ||
                    nk_detached_finished(&other->detached);
     }
-    nk_spin_unlock(&guard->lock);
+    nk_spin_unlock(&wrapper->lock);
     return allowed;
 }
 
 /* ---- Calls ---- */
 
-static uint64_t guard_now_us(const struct target_guard *guard)
+static uint64_t wrapper_now_us(const struct retrying_target *wrapper)
 {
-    return nk_mono_us(&guard->env->clock);
+    return nk_mono_us(&wrapper->env->clock);
 }
 
 static uint64_t stalled_us(const struct call *call)
 {
-    return nk_max_u64(guard_now_us(call->caller->guard) - call->progress_us, call->paused_us);
+    return nk_max_u64(wrapper_now_us(call->caller->wrapper) - call->progress_us, call->paused_us);
 }
 
 static bool has_expired(const struct call *call)
 {
-    return atomic_load(&call->caller->guard->stopping) ||
+    return atomic_load(&call->caller->wrapper->stopping) ||
            stalled_us(call) >= atomic_load(&call->caller->timeout_us);
 }
 
 static void record_error(struct call *call, const char *reason, bool hung)
 {
-    struct target_guard *guard = call->caller->guard;
-    nk_spin_lock(&guard->lock);
+    struct retrying_target *wrapper = call->caller->wrapper;
+    nk_spin_lock(&wrapper->lock);
     call->hung = hung;
     copy_reason(call->last_error, reason);
-    nk_spin_unlock(&guard->lock);
+    nk_spin_unlock(&wrapper->lock);
 }
 
 static void record_hang(struct call *call)
@@ -259,7 +259,7 @@ static void record_hang(struct call *call)
     char memory[REASON_SIZE];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
-    nk_text_printf(&reason, "the target %s is not responding", call->caller->guard->target.name);
+    nk_text_printf(&reason, "the target %s is not responding", call->caller->wrapper->target.name);
     record_error(call, memory, true);
 }
 
@@ -267,43 +267,43 @@ static void record_hang(struct call *call)
  * minutes. */
 static void record_progress(struct call *call, size_t bytes)
 {
-    struct target_guard *guard = call->caller->guard;
+    struct retrying_target *wrapper = call->caller->wrapper;
     if (bytes <= call->bytes_max) {
         return;
     }
-    uint64_t now_us = guard_now_us(guard);
+    uint64_t now_us = wrapper_now_us(wrapper);
     call->bytes_max = bytes;
     call->paused_us = 0;
-    nk_spin_lock(&guard->lock);
+    nk_spin_lock(&wrapper->lock);
     call->progress_us = now_us;
     call->hung = false;
     call->last_error[0] = '\0';
-    nk_spin_unlock(&guard->lock);
+    nk_spin_unlock(&wrapper->lock);
 }
 
 /* Makes one attempt and returns it when it has finished. Returns NULL if the attempt could not
  * start, or if the call expired and the attempt was abandoned. */
 static struct attempt *make_attempt(struct call *call)
 {
-    struct target_guard *guard = call->caller->guard;
+    struct retrying_target *wrapper = call->caller->wrapper;
     if (!may_start_attempt(call)) {
         record_hang(call);
         return NULL;
     }
     struct attempt *attempt = new_attempt(call);
-    if (nk_detached_start(&guard->env->detached, &attempt->detached) != NK_OK) {
+    if (nk_detached_start(&wrapper->env->detached, &attempt->detached) != NK_OK) {
         free_attempt(attempt);
         record_error(call, "failed to create a thread to access the target", false);
         return NULL;
     }
-    uint64_t advanced_us = guard_now_us(guard);
+    uint64_t advanced_us = wrapper_now_us(wrapper);
     size_t previous_bytes = 0;
-    while (!nk_detached_wait(&guard->env->detached, &attempt->detached, WAIT_INTERVAL_US)) {
+    while (!nk_detached_wait(&wrapper->env->detached, &attempt->detached, WAIT_INTERVAL_US)) {
         size_t bytes = atomic_load(&attempt->progress.bytes);
         record_progress(call, bytes);
-        advanced_us = bytes > previous_bytes ? guard_now_us(guard) : advanced_us;
+        advanced_us = bytes > previous_bytes ? wrapper_now_us(wrapper) : advanced_us;
         previous_bytes = bytes;
-        uint64_t silent_us = guard_now_us(guard) - advanced_us;
+        uint64_t silent_us = wrapper_now_us(wrapper) - advanced_us;
         bool expired = has_expired(call);
 
         /* If the call expires during a retry, keep the previous attempt's error, because it is more
@@ -312,7 +312,7 @@ static struct attempt *make_attempt(struct call *call)
             record_hang(call);
         }
         if (expired) {
-            abandon_attempt(guard, attempt);
+            abandon_attempt(wrapper, attempt);
             return NULL;
         }
     }
@@ -324,14 +324,14 @@ static struct attempt *make_attempt(struct call *call)
  */
 static void pause_before_retry(struct call *call, uint64_t retry)
 {
-    struct target_guard *guard = call->caller->guard;
-    nk_spin_lock(&guard->lock);
+    struct retrying_target *wrapper = call->caller->wrapper;
+    nk_spin_lock(&wrapper->lock);
     uint64_t remaining_us =
-        nk_backoff_jittered(BACKOFF_MIN_US, BACKOFF_MAX_US, retry, &guard->jitter);
-    nk_spin_unlock(&guard->lock);
+        nk_backoff_jittered(BACKOFF_MIN_US, BACKOFF_MAX_US, retry, &wrapper->jitter);
+    nk_spin_unlock(&wrapper->lock);
     while (remaining_us > 0 && !has_expired(call)) {
         uint64_t pause_us = nk_min_u64(remaining_us, WAIT_INTERVAL_US);
-        nk_detached_pause(&guard->env->detached, pause_us);
+        nk_detached_pause(&wrapper->env->detached, pause_us);
         call->paused_us += pause_us;
         remaining_us -= pause_us;
     }
@@ -348,9 +348,9 @@ static bool is_transient(enum nk_err err)
  * Returns NK_TIMEOUT if the call expires first. */
 static enum nk_err retry_call(struct call *call, struct nk_buf *out_data)
 {
-    struct target_guard *guard = call->caller->guard;
+    struct retrying_target *wrapper = call->caller->wrapper;
     enum nk_err err = NK_TIMEOUT;
-    for (uint64_t retry = 0; !atomic_load(&guard->stopping); retry++) {
+    for (uint64_t retry = 0; !atomic_load(&wrapper->stopping); retry++) {
         struct attempt *attempt = make_attempt(call);
         if (attempt != NULL) {
             err = attempt->err;
@@ -369,7 +369,7 @@ static enum nk_err retry_call(struct call *call, struct nk_buf *out_data)
         if (has_expired(call)) {
             return err == NK_CORRUPT && !call->hung ? err : NK_TIMEOUT;
         }
-        atomic_fetch_add(&guard->retry_count, 1);
+        atomic_fetch_add(&wrapper->retry_count, 1);
     }
     record_error(call, "the admin process is shutting down", false);
     return NK_TIMEOUT;
@@ -382,20 +382,20 @@ static void shorten_timeout(struct caller *caller)
 
 static enum nk_err run_call(struct call *call, struct nk_buf *out_data, struct nk_text *reason)
 {
-    struct target_guard *guard = call->caller->guard;
-    call->progress_us = guard_now_us(guard);
-    nk_spin_lock(&guard->lock);
-    nk_list_append(&guard->calls, &call->link);
-    nk_spin_unlock(&guard->lock);
+    struct retrying_target *wrapper = call->caller->wrapper;
+    call->progress_us = wrapper_now_us(wrapper);
+    nk_spin_lock(&wrapper->lock);
+    nk_list_append(&wrapper->calls, &call->link);
+    nk_spin_unlock(&wrapper->lock);
 
     enum nk_err err = retry_call(call, out_data);
     bool failed = err == NK_TIMEOUT || err == NK_DENIED;
 
-    nk_spin_lock(&guard->lock);
+    nk_spin_lock(&wrapper->lock);
     nk_list_remove(&call->link);
-    guard->last_outcome = !failed ? TARGET_HEALTHY : call->hung ? TARGET_HUNG : TARGET_FAILING;
-    copy_reason(guard->last_error, call->last_error);
-    nk_spin_unlock(&guard->lock);
+    wrapper->last_outcome = !failed ? TARGET_HEALTHY : call->hung ? TARGET_HUNG : TARGET_FAILING;
+    copy_reason(wrapper->last_error, call->last_error);
+    nk_spin_unlock(&wrapper->lock);
 
     if (err != NK_OK) {
         nk_text_add(reason, call->last_error);
@@ -409,9 +409,9 @@ static enum nk_err run_call(struct call *call, struct nk_buf *out_data, struct n
     return failed ? NK_IO : err;
 }
 
-/* ---- The guarded target ---- */
+/* ---- The retrying target ---- */
 
-static enum nk_err guarded_put(void *ctx, const char *name, struct nk_bytes data,
+static enum nk_err wrapped_put(void *ctx, const char *name, struct nk_bytes data,
                                struct nk_target_progress *progress, struct nk_text *reason)
 {
     NK_ASSERT(progress == NULL);
@@ -419,7 +419,7 @@ static enum nk_err guarded_put(void *ctx, const char *name, struct nk_bytes data
     return run_call(&call, NULL, reason);
 }
 
-static enum nk_err guarded_get(void *ctx, const char *name, size_t size_max,
+static enum nk_err wrapped_get(void *ctx, const char *name, size_t size_max,
                                struct nk_buf *out_data, struct nk_target_progress *progress,
                                struct nk_text *reason)
 {
@@ -429,13 +429,13 @@ static enum nk_err guarded_get(void *ctx, const char *name, size_t size_max,
     return run_call(&call, out_data, reason);
 }
 
-static enum nk_err guarded_remove(void *ctx, const char *name, struct nk_text *reason)
+static enum nk_err wrapped_remove(void *ctx, const char *name, struct nk_text *reason)
 {
     struct call call = {.caller = ctx, .method = METHOD_REMOVE, .name = name};
     return run_call(&call, NULL, reason);
 }
 
-static enum nk_err guarded_list(void *ctx, const char *directory,
+static enum nk_err wrapped_list(void *ctx, const char *directory,
                                 void (*visit)(void *visitor, const char *name), void *visitor,
                                 struct nk_text *reason)
 {
@@ -451,49 +451,50 @@ static enum nk_err guarded_list(void *ctx, const char *directory,
     return err;
 }
 
-struct nk_target target_guard_target(struct target_guard *guard, enum target_caller caller)
+struct nk_target retrying_target_interface(struct retrying_target *wrapper,
+                                           enum target_caller caller)
 {
     static const struct nk_target_ops ops = {
-        .put = guarded_put,
-        .get = guarded_get,
-        .remove = guarded_remove,
-        .list = guarded_list,
+        .put = wrapped_put,
+        .get = wrapped_get,
+        .remove = wrapped_remove,
+        .list = wrapped_list,
     };
-    struct nk_target guarded = guard->target;
-    guarded.ops = &ops;
-    guarded.ctx = &guard->callers[caller];
-    return guarded;
+    struct nk_target wrapped = wrapper->target;
+    wrapped.ops = &ops;
+    wrapped.ctx = &wrapper->callers[caller];
+    return wrapped;
 }
 
-void target_guard_reset(struct target_guard *guard, enum target_caller caller)
+void retrying_target_reset(struct retrying_target *wrapper, enum target_caller caller)
 {
-    atomic_store(&guard->callers[caller].timeout_us, guard->callers[caller].full_timeout_us);
-    atomic_store(&guard->callers[caller].timed_out, false);
+    atomic_store(&wrapper->callers[caller].timeout_us, wrapper->callers[caller].full_timeout_us);
+    atomic_store(&wrapper->callers[caller].timed_out, false);
 }
 
-void target_guard_expedite(struct target_guard *guard, enum target_caller caller)
+void retrying_target_expedite(struct retrying_target *wrapper, enum target_caller caller)
 {
-    shorten_timeout(&guard->callers[caller]);
+    shorten_timeout(&wrapper->callers[caller]);
 }
 
-bool target_guard_timed_out(const struct target_guard *guard, enum target_caller caller)
+bool retrying_target_timed_out(const struct retrying_target *wrapper, enum target_caller caller)
 {
-    return atomic_load(&guard->callers[caller].timed_out);
+    return atomic_load(&wrapper->callers[caller].timed_out);
 }
 
-bool target_guard_is_retrying(struct target_guard *guard, enum target_caller caller,
-                              struct nk_text *out_reason)
+bool retrying_target_is_retrying(struct retrying_target *wrapper, enum target_caller caller,
+                                 struct nk_text *out_reason)
 {
     bool retrying = false;
-    nk_spin_lock(&guard->lock);
-    NK_LIST_FOR_EACH (struct call, call, &guard->calls, link) {
-        retrying = call->caller == &guard->callers[caller] && call->last_error[0] != '\0';
+    nk_spin_lock(&wrapper->lock);
+    NK_LIST_FOR_EACH (struct call, call, &wrapper->calls, link) {
+        retrying = call->caller == &wrapper->callers[caller] && call->last_error[0] != '\0';
         if (retrying) {
             nk_text_add(out_reason, call->last_error);
             break;
         }
     }
-    nk_spin_unlock(&guard->lock);
+    nk_spin_unlock(&wrapper->lock);
     return retrying;
 }
 
@@ -501,13 +502,14 @@ bool target_guard_is_retrying(struct target_guard *guard, enum target_caller cal
 
 /* A stalled call takes precedence over the last outcome, because a target may serve some calls
  * while others hang. */
-static enum target_health assess_health(struct target_guard *guard, char out_reason[REASON_SIZE])
+static enum target_health assess_health(struct retrying_target *wrapper,
+                                        char out_reason[REASON_SIZE])
 {
-    uint64_t now_us = guard_now_us(guard);
-    nk_spin_lock(&guard->lock);
-    enum target_health health = guard->last_outcome;
-    const char *reason = guard->last_error;
-    NK_LIST_FOR_EACH (struct call, call, &guard->calls, link) {
+    uint64_t now_us = wrapper_now_us(wrapper);
+    nk_spin_lock(&wrapper->lock);
+    enum target_health health = wrapper->last_outcome;
+    const char *reason = wrapper->last_error;
+    NK_LIST_FOR_EACH (struct call, call, &wrapper->calls, link) {
         if (call->last_error[0] != '\0' && now_us >= call->progress_us + UNHEALTHY_AFTER_US) {
             health = call->hung ? TARGET_HUNG : TARGET_FAILING;
             reason = call->last_error;
@@ -515,15 +517,15 @@ static enum target_health assess_health(struct target_guard *guard, char out_rea
         }
     }
     copy_reason(out_reason, reason);
-    nk_spin_unlock(&guard->lock);
+    nk_spin_unlock(&wrapper->lock);
     return health;
 }
 
 static void run_probe(struct nk_job *job)
 {
-    struct target_guard *guard = NK_CONTAINER_OF(job, struct target_guard, probe);
+    struct retrying_target *wrapper = NK_CONTAINER_OF(job, struct retrying_target, probe);
     struct call call = {
-        .caller = &guard->callers[TARGET_CALLER_PROBE], .method = METHOD_LIST, .name = ""};
+        .caller = &wrapper->callers[TARGET_CALLER_PROBE], .method = METHOD_LIST, .name = ""};
     char memory[1];
     struct nk_text ignored;
     nk_text_init(&ignored, memory, sizeof memory);
@@ -532,110 +534,110 @@ static void run_probe(struct nk_job *job)
 
 static void finish_probe(struct nk_job *job)
 {
-    struct target_guard *guard = NK_CONTAINER_OF(job, struct target_guard, probe);
-    guard->probing = false;
-    guard->last_probe_us = guard_now_us(guard);
+    struct retrying_target *wrapper = NK_CONTAINER_OF(job, struct retrying_target, probe);
+    wrapper->probing = false;
+    wrapper->last_probe_us = wrapper_now_us(wrapper);
 }
 
 /* The probe interval grows with the number of abandoned attempts, because each abandoned attempt
  * may occupy a thread. */
-static void start_probe_if_due(struct target_guard *guard, size_t abandoned_count)
+static void start_probe_if_due(struct retrying_target *wrapper, size_t abandoned_count)
 {
-    uint64_t interval_us = guard->health == TARGET_HEALTHY
+    uint64_t interval_us = wrapper->health == TARGET_HEALTHY
                                ? PROBE_INTERVAL_US
                                : PROBE_RETRY_INTERVAL_US * (1 + abandoned_count);
-    if (guard->probing || abandoned_count >= ABANDONED_MAX_FOR_PROBES ||
-        guard_now_us(guard) < guard->last_probe_us + interval_us) {
+    if (wrapper->probing || abandoned_count >= ABANDONED_MAX_FOR_PROBES ||
+        wrapper_now_us(wrapper) < wrapper->last_probe_us + interval_us) {
         return;
     }
-    target_guard_reset(guard, TARGET_CALLER_PROBE);
-    guard->probing =
-        nk_worker_submit(&guard->env->worker, NK_LANE_BACKGROUND, &guard->probe) == NK_OK;
+    retrying_target_reset(wrapper, TARGET_CALLER_PROBE);
+    wrapper->probing =
+        nk_worker_submit(&wrapper->env->worker, NK_LANE_BACKGROUND, &wrapper->probe) == NK_OK;
 }
 
-enum target_health target_guard_tick(struct target_guard *guard, bool probe)
+enum target_health retrying_target_tick(struct retrying_target *wrapper, bool probe)
 {
-    if (atomic_load(&guard->stopping)) {
-        return guard->health;
+    if (atomic_load(&wrapper->stopping)) {
+        return wrapper->health;
     }
     char reason[REASON_SIZE];
-    enum target_health health = assess_health(guard, reason);
-    if (health != guard->health && health == TARGET_HEALTHY) {
-        nk_log_info(&guard->env->log, "admin.target", "backup target recovered",
-                    NK_LOG_TEXT("target", guard->target.name));
-    } else if (health != guard->health) {
-        nk_log_warn(&guard->env->log, "admin.target",
+    enum target_health health = assess_health(wrapper, reason);
+    if (health != wrapper->health && health == TARGET_HEALTHY) {
+        nk_log_info(&wrapper->env->log, "admin.target", "backup target recovered",
+                    NK_LOG_TEXT("target", wrapper->target.name));
+    } else if (health != wrapper->health) {
+        nk_log_warn(&wrapper->env->log, "admin.target",
                     health == TARGET_HUNG ? "backup target is not responding"
                                           : "backup target is failing",
                     NK_LOG_TEXT("reason", reason));
     }
-    guard->health = health;
-    size_t abandoned_count = reap_abandoned_attempts(guard);
-    nk_gauge_set(&guard->degraded_metric, health != TARGET_HEALTHY);
-    nk_gauge_set(&guard->abandoned_metric, (int64_t)abandoned_count);
-    nk_counter_add(&guard->retries_metric, atomic_exchange(&guard->retry_count, 0));
+    wrapper->health = health;
+    size_t abandoned_count = reap_abandoned_attempts(wrapper);
+    nk_gauge_set(&wrapper->degraded_metric, health != TARGET_HEALTHY);
+    nk_gauge_set(&wrapper->abandoned_metric, (int64_t)abandoned_count);
+    nk_counter_add(&wrapper->retries_metric, atomic_exchange(&wrapper->retry_count, 0));
     if (probe || health != TARGET_HEALTHY) {
-        start_probe_if_due(guard, abandoned_count);
+        start_probe_if_due(wrapper, abandoned_count);
     }
     return health;
 }
 
 /* ---- Lifecycle ---- */
 
-struct target_guard *target_guard_open(const struct nk_service_context *context,
-                                       const struct nk_target *target)
+struct retrying_target *retrying_target_open(const struct nk_service_context *context,
+                                             const struct nk_target *target)
 {
-    struct target_guard *guard = nk_alloc_zero(1, sizeof *guard);
-    guard->env = context->env;
-    guard->target = *target;
+    struct retrying_target *wrapper = nk_alloc_zero(1, sizeof *wrapper);
+    wrapper->env = context->env;
+    wrapper->target = *target;
     for (enum target_caller caller = 0; caller < TARGET_CALLER_COUNT; caller++) {
-        guard->callers[caller].guard = guard;
-        guard->callers[caller].full_timeout_us =
+        wrapper->callers[caller].wrapper = wrapper;
+        wrapper->callers[caller].full_timeout_us =
             caller == TARGET_CALLER_OPERATION
                 ? context->config->backup.retry_timeout_ms * NK_US_PER_MS
                 : REQUEST_TIMEOUT_US;
-        target_guard_reset(guard, caller);
+        retrying_target_reset(wrapper, caller);
     }
-    atomic_flag_clear(&guard->lock);
-    nk_list_init(&guard->calls);
-    nk_list_init(&guard->abandoned);
-    nk_prng_init(&guard->jitter, context->env->random_seed);
-    guard->probe = (struct nk_job){.run = run_probe, .done = finish_probe};
+    atomic_flag_clear(&wrapper->lock);
+    nk_list_init(&wrapper->calls);
+    nk_list_init(&wrapper->abandoned);
+    nk_prng_init(&wrapper->jitter, context->env->random_seed);
+    wrapper->probe = (struct nk_job){.run = run_probe, .done = finish_probe};
     nk_registry_gauge(
         context->metrics, "backup_target_degraded",
         "Whether the backup location is returning errors or not responding (1 if so, 0 otherwise).",
-        &guard->degraded_metric);
+        &wrapper->degraded_metric);
     nk_registry_gauge(
         context->metrics, "backup_target_abandoned_calls",
         "Number of requests to the backup location that have timed out but are still running.",
-        &guard->abandoned_metric);
+        &wrapper->abandoned_metric);
     nk_registry_counter(context->metrics, "backup_target_retries_total",
                         "Total number of requests to the backup location that were retried after a "
                         "transient error.",
-                        &guard->retries_metric);
-    return guard;
+                        &wrapper->retries_metric);
+    return wrapper;
 }
 
-void target_guard_stop(struct target_guard *guard)
+void retrying_target_stop(struct retrying_target *wrapper)
 {
-    atomic_store(&guard->stopping, true);
-    if (guard->target.ops->interrupt != NULL) {
-        guard->target.ops->interrupt(guard->target.ctx);
+    atomic_store(&wrapper->stopping, true);
+    if (wrapper->target.ops->interrupt != NULL) {
+        wrapper->target.ops->interrupt(wrapper->target.ctx);
     }
 }
 
-bool target_guard_is_probing(const struct target_guard *guard)
+bool retrying_target_is_probing(const struct retrying_target *wrapper)
 {
-    return guard->probing;
+    return wrapper->probing;
 }
 
-void target_guard_close(struct target_guard **guard)
+void retrying_target_close(struct retrying_target **wrapper)
 {
-    if (*guard == NULL) {
+    if (*wrapper == NULL) {
         return;
     }
-    size_t running_count = reap_abandoned_attempts(*guard);
-    NK_ASSERT(running_count == 0 && nk_list_empty(&(*guard)->calls));
-    nk_free(*guard);
-    *guard = NULL;
+    size_t running_count = reap_abandoned_attempts(*wrapper);
+    NK_ASSERT(running_count == 0 && nk_list_empty(&(*wrapper)->calls));
+    nk_free(*wrapper);
+    *wrapper = NULL;
 }

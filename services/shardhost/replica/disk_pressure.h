@@ -20,27 +20,28 @@
 /* Returns NK_OK if the leader may accept the write now. Otherwise, returns the error for the client
  * and sets *out_message, which is valid until the next call or proposal. NK_NOT_LEADER means that a
  * quorum has disk space but this host does not, so leadership is about to be transferred. */
-NK_MUST_CHECK enum nk_err admission_check_write(const struct replica *replica, bool is_put,
-                                                const char **out_message);
+NK_MUST_CHECK enum nk_err disk_pressure_check_write(const struct replica *replica, bool is_put,
+                                                    const char **out_message);
 
-/* Returns whether admission_check_write might reject a write to any shard. This check is cheap. */
-bool admission_is_restricted(const struct host *host);
+/* Returns whether disk_pressure_check_write might reject a write to any shard. This check is
+ * cheap. */
+bool disk_pressure_is_restricted(const struct host *host);
 
 /* Returns whether the leader is withholding entries from the replica on `store`. The entries are
  * sent with a later heartbeat, once that disk has space or the quorum needs the replica. */
-bool admission_withholds_entries(const struct replica *replica, uint64_t store);
+bool disk_pressure_withholds_entries(const struct replica *replica, uint64_t store);
 
 /* Returns the maximum average table size per replica that would fit on this host's disk without
  * using the reserve. Returns 0 unless the disk state is DISK_CRITICAL or worse, and also if the
  * disk would be full even without any tables. */
-uint64_t admission_replica_capacity_bytes(const struct host *host);
+uint64_t disk_pressure_replica_capacity_bytes(const struct host *host);
 
 /* Returns whether the leader should replace the replica on `store`. That is the case if the store
  * receives no entries because its disk is full, and this host's replicas are on average small
  * enough to fit on that disk. Average replica sizes are comparable between hosts, because keys are
  * distributed by hash. */
-bool admission_should_replace(const struct replica *replica, uint64_t store);
+bool disk_pressure_should_replace(const struct replica *replica, uint64_t store);
 
 /* Returns whether another replica could win an election. That is impossible if a quorum reports
  * that its disks cannot persist votes. */
-bool admission_may_elect(const struct replica *replica);
+bool disk_pressure_may_elect(const struct replica *replica);

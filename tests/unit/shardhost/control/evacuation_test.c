@@ -3,13 +3,13 @@
 #include <criterion/criterion.h>
 
 #include "proto/norikv/v1/admin.pb-c.h"
-#include "services/shardhost/control/leader_balance.h"
+#include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/replica/replica.h"
 
 #include "tests/unit/shardhost/test_cluster.h"
 
-TestSuite(shardhost_leader_balance, .timeout = 60);
+TestSuite(shardhost_evacuation, .timeout = 60);
 
 static enum nk_err delete(struct test_cluster *cluster, size_t at, const char *key) {
     uint64_t id = test_host_send_delete(&cluster->hosts[at], key); test_cluster_run(cluster, 50);
@@ -25,7 +25,7 @@ static uint64_t last_index_of(const struct test_cluster *cluster, size_t at)
     return status.last;
 }
 
-Test(shardhost_leader_balance, full_disk_transfers_leadership_without_failing_puts)
+Test(shardhost_evacuation, full_disk_transfers_leadership_without_failing_puts)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
@@ -46,7 +46,7 @@ Test(shardhost_leader_balance, full_disk_transfers_leadership_without_failing_pu
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_leader_balance, full_quorum_rejects_puts_and_accepts_deletes)
+Test(shardhost_evacuation, full_quorum_rejects_puts_and_accepts_deletes)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
@@ -74,7 +74,7 @@ Test(shardhost_leader_balance, full_quorum_rejects_puts_and_accepts_deletes)
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_leader_balance, deletes_succeed_when_the_leader_log_is_full)
+Test(shardhost_evacuation, deletes_succeed_when_the_leader_log_is_full)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
@@ -90,7 +90,7 @@ Test(shardhost_leader_balance, deletes_succeed_when_the_leader_log_is_full)
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_leader_balance, withholds_entries_from_a_full_follower_unless_needed)
+Test(shardhost_evacuation, withholds_entries_from_a_full_follower_unless_needed)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
@@ -122,7 +122,7 @@ Test(shardhost_leader_balance, withholds_entries_from_a_full_follower_unless_nee
 }
 
 /* The new replica could never catch up, and would prevent other groups from adding replicas. */
-Test(shardhost_leader_balance, full_disk_gets_no_new_replica)
+Test(shardhost_evacuation, full_disk_gets_no_new_replica)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
@@ -143,14 +143,14 @@ Test(shardhost_leader_balance, full_disk_gets_no_new_replica)
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_leader_balance, restarted_host_gets_no_leaders_until_caught_up)
+Test(shardhost_evacuation, restarted_host_gets_no_leaders_until_caught_up)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
     struct host *host = cluster.hosts[0].role;
     uint64_t restarted = 102;
     test_cluster_run(&cluster, 500);
-    cr_expect(leader_balance_is_eligible(host, restarted));
+    cr_expect(evacuation_is_eligible(host, restarted));
     test_cluster_kill(&cluster, 2);
     cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
     test_cluster_start(&cluster, 2);
@@ -158,17 +158,17 @@ Test(shardhost_leader_balance, restarted_host_gets_no_leaders_until_caught_up)
     /* The host cannot persist the entries that it has missed. */
     cluster.disk_stalled[2] = true;
     test_cluster_run(&cluster, 700);
-    cr_expect_not(leader_balance_is_eligible(host, restarted));
+    cr_expect_not(evacuation_is_eligible(host, restarted));
 
     /* A host that has just started is not eligible for leadership, even if the current leader's
      * host has a leader penalty. */
-    leader_balance_set_draining(host, true);
-    leader_balance_tick(host);
-    cr_expect_not(leader_balance_is_eligible(host, restarted));
-    leader_balance_set_draining(host, false);
+    evacuation_set_draining(host, true);
+    evacuation_tick(host);
+    cr_expect_not(evacuation_is_eligible(host, restarted));
+    evacuation_set_draining(host, false);
     cluster.disk_stalled[2] = false;
     test_cluster_run(&cluster, 500);
-    cr_expect(leader_balance_is_eligible(host, restarted));
+    cr_expect(evacuation_is_eligible(host, restarted));
     test_cluster_close(&cluster);
 }
 
@@ -209,7 +209,7 @@ static void expect_replaced(struct test_cluster *cluster)
     test_cluster_close(cluster);
 }
 
-Test(shardhost_leader_balance, moves_sole_vote_off_a_corrupt_replica)
+Test(shardhost_evacuation, moves_sole_vote_off_a_corrupt_replica)
 {
     struct test_cluster cluster;
     open_pair(&cluster);
@@ -219,7 +219,7 @@ Test(shardhost_leader_balance, moves_sole_vote_off_a_corrupt_replica)
     expect_replaced(&cluster);
 }
 
-Test(shardhost_leader_balance, moves_sole_vote_off_a_replica_corrupt_at_startup)
+Test(shardhost_evacuation, moves_sole_vote_off_a_replica_corrupt_at_startup)
 {
     struct test_cluster cluster;
     open_pair(&cluster);
@@ -245,7 +245,7 @@ static void run_slowly(struct test_cluster *cluster, size_t at, size_t seconds)
     }
 }
 
-Test(shardhost_leader_balance, slow_host_loses_leaders_until_it_recovers)
+Test(shardhost_evacuation, slow_host_loses_leaders_until_it_recovers)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
@@ -254,8 +254,8 @@ Test(shardhost_leader_balance, slow_host_loses_leaders_until_it_recovers)
     cr_assert_neq(leader, 0);
     struct host *slow = cluster.hosts[0].role;
     const struct host *other = cluster.hosts[leader].role;
-    cr_expect_eq(nk_gauge_get(&slow->metrics.penalty), LEADER_BALANCE_SLOW);
-    cr_expect_not(leader_balance_is_eligible(other, slow->identity.store));
+    cr_expect_eq(nk_gauge_get(&slow->metrics.penalty), PENALTY_SLOW);
+    cr_expect_not(evacuation_is_eligible(other, slow->identity.store));
     cr_expect_eq(fake_env_metric(&cluster.hosts[0].fake, "shardhost_leader_evacuations_total"), 1);
     for (size_t i = 0; i < 32; i++) {
         cr_expect_eq(test_cluster_leader(&cluster, 0), leader);
@@ -263,12 +263,12 @@ Test(shardhost_leader_balance, slow_host_loses_leaders_until_it_recovers)
         test_cluster_run(&cluster, 1000);
     }
     cr_expect_eq(nk_gauge_get(&slow->metrics.penalty), 0);
-    cr_expect(leader_balance_is_eligible(other, slow->identity.store));
+    cr_expect(evacuation_is_eligible(other, slow->identity.store));
     test_cluster_close(&cluster);
 }
 
 /* No other replica could be elected, and the current leader can still serve reads. */
-Test(shardhost_leader_balance, stalled_leader_stays_if_no_successor_can_be_elected)
+Test(shardhost_evacuation, stalled_leader_stays_if_no_successor_can_be_elected)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
@@ -293,7 +293,7 @@ static void open_with_stalled_leader(struct test_cluster *cluster)
     (void)test_host_send_put(&cluster->hosts[0], "a", "1");
 }
 
-Test(shardhost_leader_balance, stalled_leader_is_replaced_early_if_the_other_logs_respond)
+Test(shardhost_evacuation, stalled_leader_is_replaced_early_if_the_other_logs_respond)
 {
     struct test_cluster cluster;
     open_with_stalled_leader(&cluster);
@@ -307,7 +307,7 @@ Test(shardhost_leader_balance, stalled_leader_is_replaced_early_if_the_other_log
 }
 
 /* Hosts that share a storage system notice its stall only when they next write. */
-Test(shardhost_leader_balance, staggered_stall_of_all_disks_causes_no_transfers)
+Test(shardhost_evacuation, staggered_stall_of_all_disks_causes_no_transfers)
 {
     for (uint64_t lag_ms = 0; lag_ms <= 800; lag_ms += 200) {
         struct test_cluster cluster;
@@ -325,7 +325,7 @@ Test(shardhost_leader_balance, staggered_stall_of_all_disks_causes_no_transfers)
     }
 }
 
-Test(shardhost_leader_balance, uniformly_slow_disks_cause_no_transfers)
+Test(shardhost_evacuation, uniformly_slow_disks_cause_no_transfers)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
@@ -345,7 +345,7 @@ Test(shardhost_leader_balance, uniformly_slow_disks_cause_no_transfers)
 }
 
 /* Only the link between hosts 0 and 1 is slow, so host 2 should become the leader. */
-Test(shardhost_leader_balance, moves_leaders_away_from_a_slow_link)
+Test(shardhost_evacuation, moves_leaders_away_from_a_slow_link)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
@@ -383,7 +383,7 @@ static Norikv__V1__TransferNodeResponse *node_response(struct test_cluster *clus
                                                       reply->response.data);
 }
 
-Test(shardhost_leader_balance, drained_host_leads_no_shards)
+Test(shardhost_evacuation, drained_host_leads_no_shards)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
@@ -405,17 +405,17 @@ Test(shardhost_leader_balance, drained_host_leads_no_shards)
     cr_expect_eq(response->n_remaining, 0);
     norikv__v1__transfer_node_response__free_unpacked(response, NULL);
     const struct host *host = cluster.hosts[0].role;
-    cr_expect_not(leader_balance_is_eligible(cluster.hosts[leader].role, host->identity.store));
+    cr_expect_not(evacuation_is_eligible(cluster.hosts[leader].role, host->identity.store));
     cr_expect_eq(fake_env_metric(&cluster.hosts[0].fake, "shardhost_leader_penalty"), 0,
                  "a drain must not raise the reported penalty");
     norikv__v1__transfer_node_response__free_unpacked(
         node_response(&cluster, 0, send_transfer_node(&cluster, 0, "n0", true)), NULL);
     test_cluster_run(&cluster, 250);
-    cr_expect(leader_balance_is_eligible(cluster.hosts[leader].role, host->identity.store));
+    cr_expect(evacuation_is_eligible(cluster.hosts[leader].role, host->identity.store));
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_leader_balance, does_not_transfer_leaders_to_a_stopping_host)
+Test(shardhost_evacuation, does_not_transfer_leaders_to_a_stopping_host)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
@@ -424,13 +424,13 @@ Test(shardhost_leader_balance, does_not_transfer_leaders_to_a_stopping_host)
     test_cluster_kill(&cluster, 1);
     stopping->stopping = true;
     test_cluster_run(&cluster, 500);
-    leader_balance_set_draining(leading, true);
+    evacuation_set_draining(leading, true);
     test_cluster_run(&cluster, 2000);
     cr_expect_eq(test_cluster_leader(&cluster, 0), 0);
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_leader_balance, drain_reports_shards_that_cannot_be_transferred)
+Test(shardhost_evacuation, drain_reports_shards_that_cannot_be_transferred)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
@@ -456,7 +456,7 @@ Test(shardhost_leader_balance, drain_reports_shards_that_cannot_be_transferred)
 
 /* The other hosts considered the peer slow while it was down, but the restarted peer reports no
  * leader penalty. */
-Test(shardhost_leader_balance, does_not_transfer_leaders_to_a_slow_peer)
+Test(shardhost_evacuation, does_not_transfer_leaders_to_a_slow_peer)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
@@ -469,7 +469,7 @@ Test(shardhost_leader_balance, does_not_transfer_leaders_to_a_slow_peer)
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_leader_balance, slow_disk_condition_ends_on_an_idle_cluster)
+Test(shardhost_evacuation, slow_disk_condition_ends_on_an_idle_cluster)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);

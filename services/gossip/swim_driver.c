@@ -1,4 +1,4 @@
-#include "membership.h"
+#include "swim_driver.h"
 
 #include "common/base/alloc.h"
 #include "common/bus/bus.h"
@@ -34,7 +34,7 @@
 #define LOOPBACK_GRACE_US          (2 * NK_US_PER_SEC)
 
 /* How long the cluster ID of a sender is remembered while the sender's host name is being resolved.
- * See gossip_membership_sees_unknown_cluster. */
+ * See gossip_swim_driver_sees_unknown_cluster. */
 #define UNRESOLVED_SENDER_US       (5 * NK_US_PER_SEC)
 
 static const char target[] = "gossip";
@@ -44,7 +44,7 @@ struct seed {
     size_t address_count;
 };
 
-struct gossip_membership {
+struct gossip_swim_driver {
     const struct nk_service_context *context;
     const struct nk_udp *udp;
     struct gossip_metrics *metrics;
@@ -102,11 +102,11 @@ static uint64_t initial_incarnation(uint64_t incarnation)
     return ((UINT64_MAX - incarnation) >> 8) + 1;
 }
 
-void gossip_membership_open(const struct nk_service_context *context, bool is_new,
-                            struct gossip_resolver *resolver, struct gossip_metrics *metrics,
-                            struct gossip_membership **out_membership)
+void gossip_swim_driver_open(const struct nk_service_context *context, bool is_new,
+                             struct gossip_resolver *resolver, struct gossip_metrics *metrics,
+                             struct gossip_swim_driver **out_membership)
 {
-    struct gossip_membership *membership = nk_alloc_zero(1, sizeof *membership);
+    struct gossip_swim_driver *membership = nk_alloc_zero(1, sizeof *membership);
     const struct nk_net *net = &context->env->net;
     bool has_seeds = context->config->cluster.seed_nodes.count > 0;
     struct swim_options options = {
@@ -133,7 +133,7 @@ void gossip_membership_open(const struct nk_service_context *context, bool is_ne
     *out_membership = membership;
 }
 
-void gossip_membership_close(struct gossip_membership **membership)
+void gossip_swim_driver_close(struct gossip_swim_driver **membership)
 {
     if (membership != NULL && *membership != NULL) {
         swim_close(&(*membership)->swim);
@@ -143,7 +143,8 @@ void gossip_membership_close(struct gossip_membership **membership)
     }
 }
 
-static void log_member(const struct gossip_membership *membership, const struct swim_member *member)
+static void log_member(const struct gossip_swim_driver *membership,
+                       const struct swim_member *member)
 {
     static const char *const texts[] = {
         [SWIM_STATE_ALIVE] = "gossip peer is alive",
@@ -161,7 +162,7 @@ static void log_member(const struct gossip_membership *membership, const struct 
               NK_LOG_TEXT("address", memory), NK_LOG_NUMBER("incarnation", member->incarnation));
 }
 
-static void apply_swim_output(struct gossip_membership *membership,
+static void apply_swim_output(struct gossip_swim_driver *membership,
                               const struct swim_output *output)
 {
     membership->swim_due_us = output->next_tick_us;
@@ -183,7 +184,7 @@ static void apply_swim_output(struct gossip_membership *membership,
 
 /* Responds to a locate request, which standalone processes send to discover gossip. Returns false
  * for any other datagram. */
-static bool handle_locate_request(const struct gossip_membership *membership,
+static bool handle_locate_request(const struct gossip_swim_driver *membership,
                                   const struct nk_endpoint *from, struct nk_bytes datagram)
 {
     const struct nk_net *net = &membership->context->env->net;
@@ -211,7 +212,7 @@ static bool handle_locate_request(const struct gossip_membership *membership,
 }
 
 /* Reports the SWIM packet from another cluster that was just dropped. */
-static void report_foreign_packet(const struct gossip_membership *membership)
+static void report_foreign_packet(const struct gossip_swim_driver *membership)
 {
     const struct swim_member *foreign = swim_foreign(membership->swim);
     uint8_t cluster_id[NK_CLUSTER_ID_BYTES] = {0};
@@ -224,7 +225,7 @@ static void report_foreign_packet(const struct gossip_membership *membership)
 
 /* Passes a packet to SWIM. If the sender advertises an address, SWIM records that address instead
  * of the packet's source address. */
-static void receive_swim_packet(struct gossip_membership *membership,
+static void receive_swim_packet(struct gossip_swim_driver *membership,
                                 const struct nk_endpoint *from, struct nk_bytes packet,
                                 uint64_t now_us, struct swim_output *out_output)
 {
@@ -243,7 +244,7 @@ static void receive_swim_packet(struct gossip_membership *membership,
 
 /* Contacts the senders whose host names have just been resolved, so that they are added to the
  * member table immediately. */
-static void contact_resolved_senders(struct gossip_membership *membership, uint64_t now_us)
+static void contact_resolved_senders(struct gossip_swim_driver *membership, uint64_t now_us)
 {
     struct nk_endpoint source;
     while (gossip_resolver_next_waiting(membership->resolver, &source)) {
@@ -253,7 +254,7 @@ static void contact_resolved_senders(struct gossip_membership *membership, uint6
     }
 }
 
-static void receive_datagrams(struct gossip_membership *membership, uint64_t now_us)
+static void receive_datagrams(struct gossip_swim_driver *membership, uint64_t now_us)
 {
     /* The extra byte makes an oversized datagram detectable, so that it is rejected. */
     uint8_t datagram[SWIM_PACKET_BYTES_MAX + 1];
@@ -287,7 +288,7 @@ static void receive_datagrams(struct gossip_membership *membership, uint64_t now
 
 /* ---- Known peers ---- */
 
-static bool is_swim_member(const struct gossip_membership *membership, const char *node_id)
+static bool is_swim_member(const struct gossip_swim_driver *membership, const char *node_id)
 {
     for (size_t i = 0; i < swim_member_count(membership->swim); i++) {
         if (strcmp(swim_member_at(membership->swim, i)->node_id, node_id) == 0) {
@@ -304,7 +305,7 @@ static bool is_swim_member(const struct gossip_membership *membership, const cha
  *
  * Peers that are SWIM members need no probe. However, until this process is a member itself, it
  * probes all known peers, because it needs a response before it can claim its node ID. */
-static void send_known_probes(struct gossip_membership *membership, const struct nk_cluster *known)
+static void send_known_probes(struct gossip_swim_driver *membership, const struct nk_cluster *known)
 {
     const struct nk_bus *bus = membership->context->bus;
     bool joined = is_swim_member(membership, membership->context->config->node_id);
@@ -322,13 +323,13 @@ static void send_known_probes(struct gossip_membership *membership, const struct
     }
 }
 
-static bool in_initial_probes(const struct gossip_membership *membership)
+static bool in_initial_probes(const struct gossip_swim_driver *membership)
 {
     return membership->known_rounds < INITIAL_PROBE_ROUNDS;
 }
 
-uint64_t gossip_membership_probe_known(struct gossip_membership *membership,
-                                       const struct nk_cluster *known, uint64_t now_us)
+uint64_t gossip_swim_driver_probe_known(struct gossip_swim_driver *membership,
+                                        const struct nk_cluster *known, uint64_t now_us)
 {
     const struct nk_bus *bus = membership->context->bus;
     if (membership->udp->ops == NULL || !nk_bus_has_cluster(bus)) {
@@ -348,7 +349,7 @@ uint64_t gossip_membership_probe_known(struct gossip_membership *membership,
 /* ---- Seeds ---- */
 
 /* Returns the number of live members, including this process. */
-static size_t count_alive(const struct gossip_membership *membership)
+static size_t count_alive(const struct gossip_swim_driver *membership)
 {
     size_t alive = 0;
     for (size_t i = 0; i < swim_member_count(membership->swim); i++) {
@@ -358,7 +359,7 @@ static size_t count_alive(const struct gossip_membership *membership)
 }
 
 /* Passes all resolved seed addresses to SWIM. Returns false if any seed has no address. */
-static bool set_seeds(struct gossip_membership *membership)
+static bool set_seeds(struct gossip_swim_driver *membership)
 {
     struct nk_endpoint addresses[SWIM_SEEDS_MAX];
     size_t count = 0;
@@ -375,7 +376,7 @@ static bool set_seeds(struct gossip_membership *membership)
     return all;
 }
 
-static void resolve_seeds(struct gossip_membership *membership, uint64_t now_us)
+static void resolve_seeds(struct gossip_swim_driver *membership, uint64_t now_us)
 {
     const struct nk_config_list *names = &membership->context->config->cluster.seed_nodes;
     const struct nk_udp *udp = membership->udp;
@@ -405,7 +406,7 @@ static void resolve_seeds(struct gossip_membership *membership, uint64_t now_us)
     }
 }
 
-struct gossip_seed gossip_membership_seed(const struct gossip_membership *membership, size_t i)
+struct gossip_seed gossip_swim_driver_seed(const struct gossip_swim_driver *membership, size_t i)
 {
     const struct seed *seed = &membership->seeds[i];
     struct gossip_seed response = {.address =
@@ -426,7 +427,7 @@ struct gossip_seed gossip_membership_seed(const struct gossip_membership *member
     return response;
 }
 
-static bool has_unreachable_remote_seed(const struct gossip_membership *membership)
+static bool has_unreachable_remote_seed(const struct gossip_swim_driver *membership)
 {
     for (size_t i = 0; i < membership->context->config->cluster.seed_nodes.count; i++) {
         const struct seed *seed = &membership->seeds[i];
@@ -434,14 +435,14 @@ static bool has_unreachable_remote_seed(const struct gossip_membership *membersh
         for (size_t j = 0; j < seed->address_count; j++) {
             remote &= !nk_endpoint_is_loopback(&seed->addresses[j]);
         }
-        if (remote && gossip_membership_seed(membership, i).node_id == NULL) {
+        if (remote && gossip_swim_driver_seed(membership, i).node_id == NULL) {
             return true;
         }
     }
     return false;
 }
 
-static void check_loopback_only(struct gossip_membership *membership, uint64_t now_us)
+static void check_loopback_only(struct gossip_swim_driver *membership, uint64_t now_us)
 {
     bool loopback_only = membership->context->loopback_only &&
                          now_us >= membership->opened_us + LOOPBACK_GRACE_US &&
@@ -452,12 +453,12 @@ static void check_loopback_only(struct gossip_membership *membership, uint64_t n
     membership->loopback_only = loopback_only;
 }
 
-bool gossip_membership_loopback_only(const struct gossip_membership *membership)
+bool gossip_swim_driver_loopback_only(const struct gossip_swim_driver *membership)
 {
     return membership->loopback_only;
 }
 
-struct nk_endpoint gossip_membership_own_ip(const struct gossip_membership *membership)
+struct nk_endpoint gossip_swim_driver_own_ip(const struct gossip_swim_driver *membership)
 {
     return swim_own_ip(membership->swim);
 }
@@ -465,7 +466,7 @@ struct nk_endpoint gossip_membership_own_ip(const struct gossip_membership *memb
 /* Returns whether seed `i` refers to this process. This process must have received the request that
  * was sent to the seed, and the seed must resolve to this machine rather than to a load balancer in
  * front of it. */
-static bool is_own_seed(const struct gossip_membership *membership, size_t i)
+static bool is_own_seed(const struct gossip_swim_driver *membership, size_t i)
 {
     const struct seed *seed = &membership->seeds[i];
     struct nk_endpoint own_ip = swim_own_ip(membership->swim);
@@ -474,13 +475,13 @@ static bool is_own_seed(const struct gossip_membership *membership, size_t i)
         is_local |= nk_endpoint_same_host(&seed->addresses[j], &own_ip) ||
                     nk_endpoint_is_loopback(&seed->addresses[j]);
     }
-    struct gossip_seed state = gossip_membership_seed(membership, i);
+    struct gossip_seed state = gossip_swim_driver_seed(membership, i);
     return is_local && nk_endpoint_has_ip(&own_ip) && !state.ambiguous && state.node_id != NULL &&
            strcmp(state.node_id, membership->context->config->node_id) == 0;
 }
 
-void gossip_membership_seed_host(const struct gossip_membership *membership,
-                                 char out_host[NK_ADDRESS_BYTES_MAX + 1])
+void gossip_swim_driver_seed_host(const struct gossip_swim_driver *membership,
+                                  char out_host[NK_ADDRESS_BYTES_MAX + 1])
 {
     const struct nk_config_list *names = &membership->context->config->cluster.seed_nodes;
     memset(out_host, 0, NK_ADDRESS_BYTES_MAX + 1);
@@ -498,7 +499,7 @@ void gossip_membership_seed_host(const struct gossip_membership *membership,
 
 /* Warns once after startup if no peer has responded. New nodes do not warn, because their shardhost
  * already logs which seeds it is waiting for. */
-static void warn_if_isolated(struct gossip_membership *membership, uint64_t now_us)
+static void warn_if_isolated(struct gossip_swim_driver *membership, uint64_t now_us)
 {
     if (now_us < membership->isolation_warning_us) {
         return;
@@ -508,7 +509,7 @@ static void warn_if_isolated(struct gossip_membership *membership, uint64_t now_
     struct nk_text unreachable;
     nk_text_init(&unreachable, memory, sizeof memory);
     for (size_t i = 0; i < membership->context->config->cluster.seed_nodes.count; i++) {
-        struct gossip_seed seed = gossip_membership_seed(membership, i);
+        struct gossip_seed seed = gossip_swim_driver_seed(membership, i);
         if (seed.node_id == NULL) {
             nk_text_printf(&unreachable, "%s%s", unreachable.size > 0 ? ", " : "", seed.address);
         }
@@ -533,8 +534,8 @@ static uint64_t swim_cluster_of(const uint8_t cluster_id[16])
     return cluster;
 }
 
-bool gossip_membership_accepts_cluster(const struct gossip_membership *membership,
-                                       const uint8_t cluster_id[16])
+bool gossip_swim_driver_accepts_cluster(const struct gossip_swim_driver *membership,
+                                        const uint8_t cluster_id[16])
 {
     return swim_accepts_cluster(membership->swim, swim_cluster_of(cluster_id));
 }
@@ -549,8 +550,8 @@ static bool is_unknown_cluster(const struct nk_cluster *known, uint64_t cluster)
     return cluster != 0;
 }
 
-bool gossip_membership_sees_unknown_cluster(const struct gossip_membership *membership,
-                                            const struct nk_cluster *known, uint64_t now_us)
+bool gossip_swim_driver_sees_unknown_cluster(const struct gossip_swim_driver *membership,
+                                             const struct nk_cluster *known, uint64_t now_us)
 {
     if (membership->cluster != 0) {
         return false;
@@ -565,8 +566,8 @@ bool gossip_membership_sees_unknown_cluster(const struct gossip_membership *memb
            is_unknown_cluster(known, membership->unresolved_cluster);
 }
 
-void gossip_membership_set_cluster(struct gossip_membership *membership,
-                                   const uint8_t cluster_id[16])
+void gossip_swim_driver_set_cluster(struct gossip_swim_driver *membership,
+                                    const uint8_t cluster_id[16])
 {
     uint64_t cluster = swim_cluster_of(cluster_id);
     if (cluster != membership->cluster) {
@@ -585,8 +586,8 @@ static void describe_conflict(const struct swim_member *holder, struct nk_text *
     nk_text_add(out, ")");
 }
 
-enum nk_err gossip_membership_fault(const struct gossip_membership *membership,
-                                    struct nk_text *reason)
+enum nk_err gossip_swim_driver_fault(const struct gossip_swim_driver *membership,
+                                     struct nk_text *reason)
 {
     const struct swim_member *holder = swim_conflict(membership->swim);
     if (holder == NULL || membership->was_member) {
@@ -608,7 +609,7 @@ enum nk_err gossip_membership_fault(const struct gossip_membership *membership,
 /* Logs an error if another process has taken over the node ID of this cluster member. This process
  * keeps running, because its node may have data and the operator may decide to stop the other node
  * instead. */
-static void log_conflict(struct gossip_membership *membership)
+static void log_conflict(struct gossip_swim_driver *membership)
 {
     const struct swim_member *holder = swim_conflict(membership->swim);
     membership->was_member |= membership->cluster != 0 && swim_holds_node_id(membership->swim);
@@ -626,7 +627,7 @@ static void log_conflict(struct gossip_membership *membership)
 
 /* ---- Tick ---- */
 
-static void update_metrics(const struct gossip_membership *membership, uint64_t rtt_count)
+static void update_metrics(const struct gossip_swim_driver *membership, uint64_t rtt_count)
 {
     const struct swim_counts *counts = swim_counts(membership->swim);
     struct gossip_metrics *metrics = membership->metrics;
@@ -639,9 +640,9 @@ static void update_metrics(const struct gossip_membership *membership, uint64_t 
     }
 }
 
-uint64_t gossip_membership_tick(struct gossip_membership *membership, uint64_t now_us,
-                                void (*changed)(void *ctx, const struct swim_member *member),
-                                void *ctx)
+uint64_t gossip_swim_driver_tick(struct gossip_swim_driver *membership, uint64_t now_us,
+                                 void (*changed)(void *ctx, const struct swim_member *member),
+                                 void *ctx)
 {
     uint64_t rtt_count = swim_counts(membership->swim)->rtt_count;
     membership->changed = changed;

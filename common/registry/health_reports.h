@@ -2,8 +2,8 @@
 
 /* Validates and stores the shardhosts' replication reports: the newest registry, the last report
  * from each shardhost, and the last report from each shard's leader. Gateways derive the cluster's
- * health from this evidence, and the admin process plans replica moves with it. The module performs
- * no I/O and is not thread-safe.
+ * health from these reports, and the admin process plans replica moves with them. The module
+ * performs no I/O and is not thread-safe.
  *
  * Timestamps are in microseconds on the caller's monotonic clock. Each timestamp is a lower bound,
  * so the information is never older than its timestamp indicates. A timestamp of 0 means that
@@ -13,14 +13,14 @@
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 
 /* The maximum number of members in a Raft group, including both halves of a joint configuration. */
-#define NK_EVIDENCE_MEMBERS_MAX   ((size_t)16)
+#define NK_REPORTED_MEMBERS_MAX   ((size_t)16)
 
 /* The index used for a store that is not in the registry. */
-#define NK_EVIDENCE_UNKNOWN_STORE UINT16_MAX
+#define NK_REPORTED_UNKNOWN_STORE UINT16_MAX
 
-#define NK_EVIDENCE_FLAG(name)    ((uint8_t)NORIKV__INTERNAL__V1__MEMBER_FLAG__MEMBER_FLAG_##name)
+#define NK_REPORTED_FLAG(name)    ((uint8_t)NORIKV__INTERNAL__V1__MEMBER_FLAG__MEMBER_FLAG_##name)
 
-struct nk_evidence_link {
+struct nk_reported_link {
     uint64_t store;
 
     /* When the last successful probe of the link started. */
@@ -30,7 +30,7 @@ struct nk_evidence_link {
     uint64_t delay_us;
 };
 
-struct nk_evidence_host {
+struct nk_reported_host {
     char node_id[NK_NODE_ID_BYTES_MAX + 1];
     uint64_t store;
     uint64_t reported_us;
@@ -39,7 +39,7 @@ struct nk_evidence_host {
     uint32_t conditions;
 
     /* The working links to other stores. */
-    struct nk_evidence_link *links;
+    struct nk_reported_link *links;
     size_t link_count;
 
     /* The shards whose replica on this host is corrupt, in ascending order. */
@@ -53,11 +53,11 @@ struct nk_evidence_host {
     bool postpones_moves;
 };
 
-struct nk_evidence_member {
-    /* The position of the store in the registry, or NK_EVIDENCE_UNKNOWN_STORE. */
+struct nk_reported_member {
+    /* The position of the store in the registry, or NK_REPORTED_UNKNOWN_STORE. */
     uint16_t store;
 
-    /* A set of NK_EVIDENCE_FLAG values. */
+    /* A set of NK_REPORTED_FLAG values. */
     uint8_t flags;
 
     /* The number of the leader's entries that the member was not known to have persisted. */
@@ -77,7 +77,7 @@ struct nk_evidence_member {
     uint64_t target_us;
 };
 
-struct nk_evidence_shard {
+struct nk_reported_shard {
     uint64_t term;
     uint64_t reported_us;
 
@@ -88,14 +88,14 @@ struct nk_evidence_shard {
     /* The position of the leader's store in the registry. */
     uint16_t leader;
     uint8_t member_count;
-    struct nk_evidence_member *members;
+    struct nk_reported_member *members;
 
     /* These values are 0 unless the report had a PlacementReport. */
     uint64_t configuration_id;
     uint64_t size_bytes;
 };
 
-struct nk_evidence {
+struct nk_health_reports {
     uint32_t total_shards;
 
     /* The longest round-trip time between the caller and a shardhost. The caller keeps this field
@@ -109,27 +109,27 @@ struct nk_evidence {
     /* A summary of the newest registry that any host has reported. It is empty until the first
      * registry is received. */
     struct nk_cluster_registry registry;
-    struct nk_evidence_host *hosts;
+    struct nk_reported_host *hosts;
     size_t host_count;
     size_t host_capacity;
 
     /* total_shards + 1 entries. The last entry is the system shard. */
-    struct nk_evidence_shard *shards;
+    struct nk_reported_shard *shards;
 };
 
-void nk_evidence_init(struct nk_evidence *evidence, uint32_t total_shards);
-void nk_evidence_deinit(struct nk_evidence *evidence);
+void nk_health_reports_init(struct nk_health_reports *reports, uint32_t total_shards);
+void nk_health_reports_deinit(struct nk_health_reports *reports);
 
 /* Stores an untrusted report from the shardhost of a node, copying everything that it needs.
  * Returns false, and changes nothing, if the report is malformed. */
-NK_MUST_CHECK bool nk_evidence_add_report(struct nk_evidence *evidence, const char *node_id,
-                                          const Norikv__Internal__V1__ReplicationReport *report,
-                                          uint64_t now_us);
+NK_MUST_CHECK bool nk_health_reports_add(struct nk_health_reports *reports, const char *node_id,
+                                         const Norikv__Internal__V1__ReplicationReport *report,
+                                         uint64_t now_us);
 
 /* Discards a node's report, if any. Called when the node's shardhost stops responding. */
-void nk_evidence_forget_host(struct nk_evidence *evidence, const char *node_id);
+void nk_health_reports_forget_host(struct nk_health_reports *reports, const char *node_id);
 
-/* Returns the last report from a node, or NULL. The pointer is valid until `evidence` is
+/* Returns the last report from a node, or NULL. The pointer is valid until `reports` is
  * modified. */
-const struct nk_evidence_host *nk_evidence_find_host(const struct nk_evidence *evidence,
-                                                     const char *node_id);
+const struct nk_reported_host *nk_health_reports_find_host(const struct nk_health_reports *reports,
+                                                           const char *node_id);

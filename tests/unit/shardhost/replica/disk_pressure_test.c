@@ -114,7 +114,7 @@ static void check_scenario(const struct scenario *scenario)
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_admission, writes_complete_under_all_disk_and_link_faults)
+Test(shardhost_disk_pressure, writes_complete_under_all_disk_and_link_faults)
 {
     for (size_t i = 0; i < (size_t)DISK_FAULT_COUNT * DISK_FAULT_COUNT * DISK_FAULT_COUNT; i++) {
         struct scenario scenario = {

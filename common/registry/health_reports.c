@@ -1,4 +1,4 @@
-#include "common/registry/evidence.h"
+#include "common/registry/health_reports.h"
 
 #include <stdio.h>
 
@@ -12,66 +12,66 @@
  * prevents a single incorrect report from permanently masking a shard's real leader. */
 #define TERM_MEMORY_US (10 * NK_US_PER_SEC)
 
-#define ROLE_FLAGS     (~(uint32_t)NK_EVIDENCE_FLAG(REPLICATING) % NK_EVIDENCE_FLAG(LIMIT))
+#define ROLE_FLAGS     (~(uint32_t)NK_REPORTED_FLAG(REPLICATING) % NK_REPORTED_FLAG(LIMIT))
 
 typedef Norikv__Internal__V1__ReplicationReport replication_report;
 
-static_assert(NK_STORES_MAX < NK_EVIDENCE_UNKNOWN_STORE, "registry positions fit in 16 bits");
+static_assert(NK_STORES_MAX < NK_REPORTED_UNKNOWN_STORE, "registry positions fit in 16 bits");
 
-void nk_evidence_init(struct nk_evidence *evidence, uint32_t total_shards)
+void nk_health_reports_init(struct nk_health_reports *reports, uint32_t total_shards)
 {
-    *evidence = (struct nk_evidence){
+    *reports = (struct nk_health_reports){
         .total_shards = total_shards,
-        .shards = nk_alloc_zero(total_shards + 1, sizeof *evidence->shards),
+        .shards = nk_alloc_zero(total_shards + 1, sizeof *reports->shards),
     };
 }
 
-static void clear_shards(struct nk_evidence *evidence)
+static void clear_shards(struct nk_health_reports *reports)
 {
-    for (uint32_t i = 0; i <= evidence->total_shards; i++) {
-        nk_free(evidence->shards[i].members);
-        evidence->shards[i] = (struct nk_evidence_shard){0};
+    for (uint32_t i = 0; i <= reports->total_shards; i++) {
+        nk_free(reports->shards[i].members);
+        reports->shards[i] = (struct nk_reported_shard){0};
     }
 }
 
-void nk_evidence_deinit(struct nk_evidence *evidence)
+void nk_health_reports_deinit(struct nk_health_reports *reports)
 {
-    while (evidence->host_count > 0) {
-        nk_evidence_forget_host(evidence, evidence->hosts[0].node_id);
+    while (reports->host_count > 0) {
+        nk_health_reports_forget_host(reports, reports->hosts[0].node_id);
     }
-    clear_shards(evidence);
-    nk_free(evidence->shards);
-    nk_free(evidence->hosts);
-    nk_cluster_registry_deinit(&evidence->registry);
+    clear_shards(reports);
+    nk_free(reports->shards);
+    nk_free(reports->hosts);
+    nk_cluster_registry_deinit(&reports->registry);
 }
 
-const struct nk_evidence_host *nk_evidence_find_host(const struct nk_evidence *evidence,
-                                                     const char *node_id)
+const struct nk_reported_host *nk_health_reports_find_host(const struct nk_health_reports *reports,
+                                                           const char *node_id)
 {
-    for (size_t i = 0; i < evidence->host_count; i++) {
-        if (strcmp(evidence->hosts[i].node_id, node_id) == 0) {
-            return &evidence->hosts[i];
+    for (size_t i = 0; i < reports->host_count; i++) {
+        if (strcmp(reports->hosts[i].node_id, node_id) == 0) {
+            return &reports->hosts[i];
         }
     }
     return NULL;
 }
 
-void nk_evidence_forget_host(struct nk_evidence *evidence, const char *node_id)
+void nk_health_reports_forget_host(struct nk_health_reports *reports, const char *node_id)
 {
-    const struct nk_evidence_host *host = nk_evidence_find_host(evidence, node_id);
+    const struct nk_reported_host *host = nk_health_reports_find_host(reports, node_id);
     if (host != NULL) {
         nk_free(host->links);
         nk_free(host->corrupt_shards);
-        evidence->hosts[host - evidence->hosts] = evidence->hosts[--evidence->host_count];
+        reports->hosts[host - reports->hosts] = reports->hosts[--reports->host_count];
     }
 }
 
-/* Returns the position of a store in the registry, or NK_EVIDENCE_UNKNOWN_STORE. */
-static uint16_t find_store_position(const struct nk_evidence *evidence, uint64_t store)
+/* Returns the position of a store in the registry, or NK_REPORTED_UNKNOWN_STORE. */
+static uint16_t find_store_position(const struct nk_health_reports *reports, uint64_t store)
 {
-    const struct nk_store_record *record = nk_cluster_registry_find(&evidence->registry, store);
-    return record != NULL ? (uint16_t)(record - evidence->registry.stores)
-                          : NK_EVIDENCE_UNKNOWN_STORE;
+    const struct nk_store_record *record = nk_cluster_registry_find(&reports->registry, store);
+    return record != NULL ? (uint16_t)(record - reports->registry.stores)
+                          : NK_REPORTED_UNKNOWN_STORE;
 }
 
 static bool is_well_formed(const replication_report *report, uint32_t total_shards, uint64_t now_us)
@@ -92,13 +92,13 @@ static bool is_well_formed(const replication_report *report, uint32_t total_shar
     size_t members = 0;
     for (size_t i = 0; i < report->n_shard; i++) {
         if (report->shard[i] > total_shards || report->member_count[i] == 0 ||
-            report->member_count[i] > NK_EVIDENCE_MEMBERS_MAX) {
+            report->member_count[i] > NK_REPORTED_MEMBERS_MAX) {
             return false;
         }
         members += report->member_count[i];
     }
     for (size_t i = 0; i < report->n_member; i++) {
-        if (report->member[i] / NK_EVIDENCE_FLAG(LIMIT) >= report->n_stores) {
+        if (report->member[i] / NK_REPORTED_FLAG(LIMIT) >= report->n_stores) {
             return false;
         }
     }
@@ -112,14 +112,14 @@ static bool is_well_formed(const replication_report *report, uint32_t total_shar
 }
 
 /* Adopts the reported registry if it is newer. Returns false if it is malformed. */
-static bool update_registry(struct nk_evidence *evidence, struct nk_bytes bytes)
+static bool update_registry(struct nk_health_reports *reports, struct nk_bytes bytes)
 {
     struct nk_cluster_registry registry;
     if (nk_cluster_registry_decode(bytes, NK_REGISTRY_SUMMARY, &registry) != NK_OK) {
         return false;
     }
-    const struct nk_cluster_registry *old = &evidence->registry;
-    bool valid = registry.settings.total_shards == evidence->total_shards;
+    const struct nk_cluster_registry *old = &reports->registry;
+    bool valid = registry.settings.total_shards == reports->total_shards;
     if (!valid || nk_registry_version_compare(registry.version, old->version) <= 0) {
         nk_cluster_registry_deinit(&registry);
         return valid;
@@ -131,17 +131,17 @@ static bool update_registry(struct nk_evidence *evidence, struct nk_bytes bytes)
         extends = registry.stores[i].store == old->stores[i].store;
     }
     if (!extends) {
-        clear_shards(evidence);
+        clear_shards(reports);
     }
-    nk_cluster_registry_deinit(&evidence->registry);
-    evidence->registry = registry;
+    nk_cluster_registry_deinit(&reports->registry);
+    reports->registry = registry;
     return true;
 }
 
-static void record_host(struct nk_evidence *evidence, const char *node_id,
+static void record_host(struct nk_health_reports *reports, const char *node_id,
                         const replication_report *report)
 {
-    struct nk_evidence_host host = {
+    struct nk_reported_host host = {
         .store = report->store,
         .reported_us = report->request_sent_us,
         .conditions = report->conditions,
@@ -163,19 +163,19 @@ static void record_host(struct nk_evidence *evidence, const char *node_id,
          * gives a lower bound on the time of the probe. */
         uint64_t age_us = nk_min_u64(report->link_age_us[i], report->request_sent_us);
         age_us = nk_min_u64(age_us + age_us / DRIFT_DIVISOR, report->request_sent_us);
-        host.links[i] = (struct nk_evidence_link){
+        host.links[i] = (struct nk_reported_link){
             report->link_store[i], report->request_sent_us - age_us, report->link_delay_us[i]};
     }
     for (size_t i = 0; i < host.corrupt_count; i++) {
         host.corrupt_shards[i] = report->corrupt_shards[i];
     }
-    nk_evidence_forget_host(evidence, node_id);
-    evidence->hosts = nk_grow(evidence->hosts, evidence->host_count, &evidence->host_capacity,
-                              sizeof *evidence->hosts);
-    evidence->hosts[evidence->host_count++] = host;
+    nk_health_reports_forget_host(reports, node_id);
+    reports->hosts = nk_grow(reports->hosts, reports->host_count, &reports->host_capacity,
+                             sizeof *reports->hosts);
+    reports->hosts[reports->host_count++] = host;
 }
 
-static void track_progress(struct nk_evidence_member *member, uint64_t last_index, uint64_t lag,
+static void track_progress(struct nk_reported_member *member, uint64_t last_index, uint64_t lag,
                            uint64_t reported_us)
 {
     uint64_t match = last_index - nk_min_u64(lag, last_index);
@@ -191,15 +191,15 @@ static void track_progress(struct nk_evidence_member *member, uint64_t last_inde
 /* Replaces the members after a configuration change. A member that remains in the group keeps its
  * progress, because the shard would otherwise appear under-replicated during every move. A learner
  * starts again, because it may be a new replica on the same store. */
-static void replace_members(struct nk_evidence_shard *shard, const uint32_t *members, uint8_t count,
+static void replace_members(struct nk_reported_shard *shard, const uint32_t *members, uint8_t count,
                             const uint16_t *positions)
 {
     uint64_t earlier_us = shard->configured_us - nk_min_u64(shard->configured_us, 1);
-    struct nk_evidence_member *next = nk_alloc_zero(count, sizeof *next);
+    struct nk_reported_member *next = nk_alloc_zero(count, sizeof *next);
     for (size_t i = 0; i < count; i++) {
         for (size_t old = 0; old < shard->member_count; old++) {
-            if (shard->members[old].store == positions[members[i] / NK_EVIDENCE_FLAG(LIMIT)] &&
-                (members[i] & NK_EVIDENCE_FLAG(LEARNER)) == 0) {
+            if (shard->members[old].store == positions[members[i] / NK_REPORTED_FLAG(LIMIT)] &&
+                (members[i] & NK_REPORTED_FLAG(LEARNER)) == 0) {
                 next[i] = shard->members[old];
 
                 /* A former leader may have reported the old configuration in the same poll. */
@@ -215,14 +215,14 @@ static void replace_members(struct nk_evidence_shard *shard, const uint32_t *mem
 
 /* Stores the Raft group at index `group` of the report. Its members start at index `first`.
  * `positions` maps the report's store indexes to registry indexes. */
-static void record_group(struct nk_evidence_shard *shard, const replication_report *report,
+static void record_group(struct nk_reported_shard *shard, const replication_report *report,
                          size_t group, size_t first, const uint16_t *positions)
 {
     uint8_t count = (uint8_t)report->member_count[group];
     const uint32_t *members = &report->member[first];
     bool unchanged = shard->member_count == count;
     for (size_t i = 0; unchanged && i < count; i++) {
-        unchanged = shard->members[i].store == positions[members[i] / NK_EVIDENCE_FLAG(LIMIT)] &&
+        unchanged = shard->members[i].store == positions[members[i] / NK_REPORTED_FLAG(LIMIT)] &&
                     ((shard->members[i].flags ^ members[i]) & ROLE_FLAGS) == 0;
     }
     if (!unchanged) {
@@ -230,9 +230,9 @@ static void record_group(struct nk_evidence_shard *shard, const replication_repo
         replace_members(shard, members, count, positions);
     }
     for (size_t i = 0; i < count; i++) {
-        struct nk_evidence_member *member = &shard->members[i];
-        member->store = positions[members[i] / NK_EVIDENCE_FLAG(LIMIT)];
-        member->flags = (uint8_t)(members[i] % NK_EVIDENCE_FLAG(LIMIT));
+        struct nk_reported_member *member = &shard->members[i];
+        member->store = positions[members[i] / NK_REPORTED_FLAG(LIMIT)];
+        member->flags = (uint8_t)(members[i] % NK_REPORTED_FLAG(LIMIT));
         /* A new leader may have discarded uncommitted entries at the end of the previous leader's
          * log. */
         member->target_index = nk_min_u64(member->target_index, report->last_index[group]);
@@ -246,26 +246,26 @@ static void record_group(struct nk_evidence_shard *shard, const replication_repo
     shard->reported_us = report->request_sent_us;
 }
 
-bool nk_evidence_add_report(struct nk_evidence *evidence, const char *node_id,
-                            const replication_report *report, uint64_t now_us)
+bool nk_health_reports_add(struct nk_health_reports *reports, const char *node_id,
+                           const replication_report *report, uint64_t now_us)
 {
     struct nk_bytes registry = nk_bytes_of(report->registry.data, report->registry.len);
-    if (!is_well_formed(report, evidence->total_shards, now_us) ||
-        (registry.size > 0 && !update_registry(evidence, registry))) {
+    if (!is_well_formed(report, reports->total_shards, now_us) ||
+        (registry.size > 0 && !update_registry(reports, registry))) {
         return false;
     }
-    record_host(evidence, node_id, report);
-    uint16_t leader = find_store_position(evidence, report->store);
-    if (leader == NK_EVIDENCE_UNKNOWN_STORE) {
+    record_host(reports, node_id, report);
+    uint16_t leader = find_store_position(reports, report->store);
+    if (leader == NK_REPORTED_UNKNOWN_STORE) {
         return true;
     }
     uint16_t positions[NK_STORES_MAX];
     for (size_t i = 0; i < report->n_stores; i++) {
-        positions[i] = find_store_position(evidence, report->stores[i]);
+        positions[i] = find_store_position(reports, report->stores[i]);
     }
     size_t first = 0;
     for (size_t i = 0; i < report->n_shard; first += report->member_count[i++]) {
-        struct nk_evidence_shard *shard = &evidence->shards[report->shard[i]];
+        struct nk_reported_shard *shard = &reports->shards[report->shard[i]];
         /* A delayed report must not replace the report of a later leader. */
         if (report->term[i] >= shard->term ||
             report->request_sent_us > shard->reported_us + TERM_MEMORY_US) {

@@ -1,4 +1,4 @@
-#include "services/shardhost/replica/admission.h"
+#include "services/shardhost/replica/disk_pressure.h"
 
 #include "common/base/injected_bug.h"
 
@@ -55,7 +55,7 @@ static bool has_quorum(const struct replica *replica, enum disk_state worst)
     return has_quorum_by(replica, disk_state_for_entries, worst);
 }
 
-bool admission_is_restricted(const struct host *host)
+bool disk_pressure_is_restricted(const struct host *host)
 {
     return disk_state(&host->disk) != DISK_AVAILABLE || peers_any_disk_restricted(host->peers);
 }
@@ -89,11 +89,11 @@ static const char *describe_full_disks(const struct replica *replica)
     return message;
 }
 
-enum nk_err admission_check_write(const struct replica *replica, bool is_put,
-                                  const char **out_message)
+enum nk_err disk_pressure_check_write(const struct replica *replica, bool is_put,
+                                      const char **out_message)
 {
     struct disk *disk = &replica->host->disk;
-    if (!admission_is_restricted(replica->host)) {
+    if (!disk_pressure_is_restricted(replica->host)) {
         return NK_OK;
     }
     bool local_accepts = disk_state(disk) < (is_put ? DISK_CRITICAL : DISK_EXHAUSTED);
@@ -113,7 +113,7 @@ enum nk_err admission_check_write(const struct replica *replica, bool is_put,
     return NK_NO_SPACE;
 }
 
-bool admission_withholds_entries(const struct replica *replica, uint64_t store)
+bool disk_pressure_withholds_entries(const struct replica *replica, uint64_t store)
 {
     struct peers_state state;
     return peers_any_disk_restricted(replica->host->peers) &&
@@ -122,7 +122,7 @@ bool admission_withholds_entries(const struct replica *replica, uint64_t store)
            has_quorum(replica, DISK_FULL);
 }
 
-uint64_t admission_replica_capacity_bytes(const struct host *host)
+uint64_t disk_pressure_replica_capacity_bytes(const struct host *host)
 {
     const struct disk *disk = &host->disk;
     if (disk_state(disk) < DISK_CRITICAL || host->replica_count == 0) {
@@ -132,12 +132,12 @@ uint64_t admission_replica_capacity_bytes(const struct host *host)
     return (usable - nk_min_u64(disk->reserve_bytes, usable)) / host->replica_count;
 }
 
-bool admission_should_replace(const struct replica *replica, uint64_t store)
+bool disk_pressure_should_replace(const struct replica *replica, uint64_t store)
 {
     const struct host *host = replica->host;
     struct peers_state state;
     if (replica->shard_id == host->total_shards || !peers_state_of(host->peers, store, &state) ||
-        !admission_withholds_entries(replica, store)) {
+        !disk_pressure_withholds_entries(replica, store)) {
         return false;
     }
     struct lsm_space space = lsm_engine_space(host->engine);
@@ -145,7 +145,7 @@ bool admission_should_replace(const struct replica *replica, uint64_t store)
     return bytes + bytes / SIZE_MARGIN_DIVISOR < state.replica_capacity_bytes;
 }
 
-bool admission_may_elect(const struct replica *replica)
+bool disk_pressure_may_elect(const struct replica *replica)
 {
     return has_quorum_by(replica, disk_state_for_votes, DISK_CRITICAL);
 }

@@ -1,7 +1,7 @@
 /* Registers families and series. Labels are escaped once here, so that rendering only copies
  * them. */
 
-#include "registry.h"
+#include "metrics.h"
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"

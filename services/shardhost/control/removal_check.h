@@ -1,8 +1,8 @@
 #pragma once
 
-/* A survey queries the leader of every shard to determine whether the shard's Raft group depends on
- * a set of stores. The leader of the system shard runs a survey to verify that a store can safely
- * be marked as removed.
+/* A removal check queries the leader of every shard to determine whether the shard's Raft group
+ * depends on a set of stores. The leader of the system shard runs a removal check to verify that a
+ * store can safely be marked as removed.
  *
  * Responses to earlier rounds are ignored, so a shard whose leader does not respond to the current
  * round is treated as unconfirmed. All functions must be called on the event loop thread. */
@@ -12,21 +12,22 @@
 
 struct host;
 
-enum survey_question {
+enum removal_check_question {
     /* The group can make progress without the stores, because the other members follow the leader
      * and form a quorum. */
-    SURVEY_STORES_NOT_NEEDED,
+    REMOVAL_CHECK_STORES_NOT_NEEDED,
 
     /* None of the stores is a member of the group. */
-    SURVEY_STORES_UNLISTED,
+    REMOVAL_CHECK_STORES_UNLISTED,
 
     /* None of the stores is a member, and the group has its expected number of complete
      * replicas. */
-    SURVEY_STORES_REPLACED,
+    REMOVAL_CHECK_STORES_REPLACED,
 };
 
-/* The zero value is a survey that has not started. Only survey.c accesses the fields. */
-struct survey {
+/* The zero value is a removal check that has not started. Only removal_check.c accesses the
+ * fields. */
+struct removal_check {
     uint64_t id;
     uint64_t started_us;
     uint64_t requested_us;
@@ -38,24 +39,27 @@ struct survey {
     struct nk_buf findings;
 };
 
-void survey_deinit(struct survey *survey);
+void removal_check_deinit(struct removal_check *check);
 
 /* Starts a new round unless a recent round for exactly these stores is in progress. Must be called
  * periodically, because the request is resent within a round to reach shards that were changing
  * leaders. The host must have a registry. */
-void survey_refresh(struct host *host, struct survey *survey, const uint64_t *stores, size_t count);
+void removal_check_refresh(struct host *host, struct removal_check *check, const uint64_t *stores,
+                           size_t count);
 
 /* Returns the number of shards below `shard_limit` whose leaders have not confirmed the condition
  * `question`. If there is such a shard, *out_first is set to the lowest such shard ID. */
-size_t survey_count_unconfirmed(const struct survey *survey, enum survey_question question,
-                                uint32_t shard_limit, uint32_t *out_first);
+size_t removal_check_count_unconfirmed(const struct removal_check *check,
+                                       enum removal_check_question question, uint32_t shard_limit,
+                                       uint32_t *out_first);
 
 /* Returns whether the leaders have had enough time to respond to the current round. */
-bool survey_timed_out(const struct host *host, const struct survey *survey);
+bool removal_check_timed_out(const struct host *host, const struct removal_check *check);
 
 /* Responds to the request of the peer `store`. */
-void survey_respond(struct host *host, uint64_t store,
-                    const Norikv__Internal__V1__SurveyRequest *request);
+void removal_check_respond(struct host *host, uint64_t store,
+                           const Norikv__Internal__V1__RemovalCheckRequest *request);
 
-/* Adds a response to the survey. A response to another round is ignored. */
-void survey_receive(struct survey *survey, const Norikv__Internal__V1__SurveyResponse *response);
+/* Adds a response to the removal check. A response to another round is ignored. */
+void removal_check_receive(struct removal_check *check,
+                           const Norikv__Internal__V1__RemovalCheckResponse *response);

@@ -5,8 +5,8 @@
  * Suppose that nodes A and B share no shard, so that ok-to-stop allows both to stop. A move that
  * starts afterward could give them two of a shard's three voters. The gateway therefore names the
  * nodes in its report requests, and leaders postpone such a change. The 16 most recent sets of
- * nodes are protected, each for placement.stop_guard_ms. The protection does not survive a restart
- * of this host.
+ * nodes are protected, each for placement.stop_guard_ms. The protection does not survive a
+ * restart of this host.
  *
  * All functions must be called on the event loop thread. */
 
@@ -14,21 +14,21 @@
 
 struct host;
 
-void stop_guard_open(struct host *host);
-void stop_guard_close(struct host *host);
+void planned_stops_open(struct host *host);
+void planned_stops_close(struct host *host);
 
 /* Records that an operator is about to stop the nodes. The IDs are copied. */
-void stop_guard_announce(struct host *host, char *const *node_ids, size_t count);
+void planned_stops_announce(struct host *host, char *const *node_ids, size_t count);
 
 /* Returns false if `current` has a quorum without an announced set of nodes and `next` might not.
  * The check is made both for the links that currently work and for a network without failures. */
-bool stop_guard_allows(const struct host *host, const struct placement_plan *current,
-                       const struct placement_plan *next);
+bool planned_stops_allow(const struct host *host, const struct placement_plan *current,
+                         const struct placement_plan *next);
 
 /* Returns whether a voter of the plan is on an announced node. Optional changes must not produce
  * such a group, because its quorum would depend on links between followers, which the leader cannot
  * observe. */
-bool stop_guard_affects(const struct host *host, const struct placement_plan *plan);
+bool planned_stops_affect(const struct host *host, const struct placement_plan *plan);
 
 /* Returns whether any set of nodes is currently protected. */
-bool stop_guard_is_active(const struct host *host);
+bool planned_stops_exist(const struct host *host);

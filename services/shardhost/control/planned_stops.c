@@ -1,4 +1,4 @@
-#include "services/shardhost/control/stop_guard.h"
+#include "services/shardhost/control/planned_stops.h"
 
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
@@ -16,30 +16,31 @@ struct announcement {
     uint64_t until_us;
 };
 
-struct stop_guard {
+struct planned_stops {
     struct announcement announcements[ANNOUNCEMENTS_MAX];
 };
 
-void stop_guard_open(struct host *host)
+void planned_stops_open(struct host *host)
 {
-    host->stop_guard = nk_alloc_zero(1, sizeof *host->stop_guard);
+    host->planned_stops = nk_alloc_zero(1, sizeof *host->planned_stops);
 }
 
-void stop_guard_close(struct host *host)
+void planned_stops_close(struct host *host)
 {
     for (size_t i = 0; i < ANNOUNCEMENTS_MAX; i++) {
-        nk_buf_deinit(&host->stop_guard->announcements[i].node_ids);
+        nk_buf_deinit(&host->planned_stops->announcements[i].node_ids);
     }
-    nk_free(host->stop_guard);
-    host->stop_guard = NULL;
+    nk_free(host->planned_stops);
+    host->planned_stops = NULL;
 }
 
 /* Returns the entry for the nodes. If there is none, returns the oldest entry after expiring it. */
-static struct announcement *claim_announcement(struct stop_guard *guard, struct nk_bytes node_ids)
+static struct announcement *claim_announcement(struct planned_stops *stops,
+                                               struct nk_bytes node_ids)
 {
-    struct announcement *oldest = &guard->announcements[0];
+    struct announcement *oldest = &stops->announcements[0];
     for (size_t i = 0; i < ANNOUNCEMENTS_MAX; i++) {
-        struct announcement *announcement = &guard->announcements[i];
+        struct announcement *announcement = &stops->announcements[i];
         if (nk_bytes_equal(nk_buf_bytes(&announcement->node_ids), node_ids)) {
             return announcement;
         }
@@ -51,17 +52,17 @@ static struct announcement *claim_announcement(struct stop_guard *guard, struct 
 
 static bool is_in_effect(const struct host *host, const struct announcement *announcement)
 {
-    return host_now_us(host) < announcement->until_us && !NK_BUG_INJECTED(stop_guard_ignored);
+    return host_now_us(host) < announcement->until_us && !NK_BUG_INJECTED(planned_stops_ignored);
 }
 
-void stop_guard_announce(struct host *host, char *const *node_ids, size_t count)
+void planned_stops_announce(struct host *host, char *const *node_ids, size_t count)
 {
     struct nk_buf announced = {0};
     for (size_t i = 0; i < count; i++) {
         nk_buf_append(&announced, nk_bytes_of(node_ids[i], strlen(node_ids[i]) + 1));
     }
     struct announcement *announcement =
-        claim_announcement(host->stop_guard, nk_buf_bytes(&announced));
+        claim_announcement(host->planned_stops, nk_buf_bytes(&announced));
     if (!is_in_effect(host, announcement)) {
         announcement->since_us = host_now_us(host);
     }
@@ -129,11 +130,11 @@ static bool depends_on_announced(const struct host *host, const struct announcem
 
 /* The new configuration may rely only on stores that have responded since the announcement, because
  * the operator may have stopped another node immediately before it. */
-bool stop_guard_allows(const struct host *host, const struct placement_plan *current,
-                       const struct placement_plan *next)
+bool planned_stops_allow(const struct host *host, const struct placement_plan *current,
+                         const struct placement_plan *next)
 {
     for (size_t i = 0; i < ANNOUNCEMENTS_MAX; i++) {
-        const struct announcement *announcement = &host->stop_guard->announcements[i];
+        const struct announcement *announcement = &host->planned_stops->announcements[i];
         if (!is_in_effect(host, announcement)) {
             continue;
         }
@@ -151,10 +152,10 @@ bool stop_guard_allows(const struct host *host, const struct placement_plan *cur
     return true;
 }
 
-bool stop_guard_affects(const struct host *host, const struct placement_plan *plan)
+bool planned_stops_affect(const struct host *host, const struct placement_plan *plan)
 {
     for (size_t i = 0; i < ANNOUNCEMENTS_MAX; i++) {
-        const struct announcement *announcement = &host->stop_guard->announcements[i];
+        const struct announcement *announcement = &host->planned_stops->announcements[i];
         for (size_t k = 0; k < plan->count && is_in_effect(host, announcement); k++) {
             if (plan->replicas[k].voter &&
                 is_announced(host, announcement, plan->replicas[k].store)) {
@@ -165,11 +166,11 @@ bool stop_guard_affects(const struct host *host, const struct placement_plan *pl
     return false;
 }
 
-bool stop_guard_is_active(const struct host *host)
+bool planned_stops_exist(const struct host *host)
 {
     bool active = false;
     for (size_t i = 0; i < ANNOUNCEMENTS_MAX; i++) {
-        active |= is_in_effect(host, &host->stop_guard->announcements[i]);
+        active |= is_in_effect(host, &host->planned_stops->announcements[i]);
     }
     return active;
 }

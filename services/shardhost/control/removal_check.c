@@ -1,4 +1,4 @@
-#include "services/shardhost/control/survey.h"
+#include "services/shardhost/control/removal_check.h"
 
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/replica.h"
@@ -7,7 +7,7 @@
 #define REPEAT_US           (200 * NK_US_PER_MS)
 #define ROUND_US            NK_US_PER_SEC
 
-/* The bits of SurveyResponse.findings. Only a leader that a quorum has just confirmed reports
+/* The bits of RemovalCheckResponse.findings. Only a leader that a quorum has just confirmed reports
  * findings, because another replica may have an outdated configuration. */
 enum finding {
     QUORUM_WITHOUT_STORES = 1,
@@ -17,7 +17,7 @@ enum finding {
 
 /* ---- Responding ---- */
 
-static bool is_surveyed(const Norikv__Internal__V1__SurveyRequest *request, uint64_t store)
+static bool is_checked(const Norikv__Internal__V1__RemovalCheckRequest *request, uint64_t store)
 {
     for (size_t i = 0; i < request->n_stores; i++) {
         if (request->stores[i] == store) {
@@ -28,10 +28,10 @@ static bool is_surveyed(const Norikv__Internal__V1__SurveyRequest *request, uint
 }
 
 static bool lists_any(const struct raft_configuration *configuration,
-                      const Norikv__Internal__V1__SurveyRequest *request)
+                      const Norikv__Internal__V1__RemovalCheckRequest *request)
 {
     for (size_t i = 0; i < configuration->count; i++) {
-        if (is_surveyed(request, configuration->members[i].store)) {
+        if (is_checked(request, configuration->members[i].store)) {
             return true;
         }
     }
@@ -45,7 +45,7 @@ static uint64_t network_time_us(const struct host *host)
 }
 
 static uint8_t examine_as_leader(const struct replica *replica,
-                                 const Norikv__Internal__V1__SurveyRequest *request)
+                                 const Norikv__Internal__V1__RemovalCheckRequest *request)
 {
     const struct host *host = replica->host;
     struct raft_status status;
@@ -64,7 +64,7 @@ static uint8_t examine_as_leader(const struct replica *replica,
         bool current = raft_replicates_from_memory(replica->raft, member->id) &&
                        !raft_needs_snapshot(replica->raft, member->id);
         bool voter = member->before == RAFT_VOTER && member->after == RAFT_VOTER;
-        remains[i] = reachable && current && !is_surveyed(request, member->store);
+        remains[i] = reachable && current && !is_checked(request, member->store);
 
         /* In a group of two, the second replica is a permanent learner. */
         complete += !lost && (voter || (members->count == 2 && current &&
@@ -88,7 +88,8 @@ static uint8_t examine_as_leader(const struct replica *replica,
 }
 
 static void examine_groups(const struct host *host,
-                           const Norikv__Internal__V1__SurveyRequest *request, struct nk_buf *out)
+                           const Norikv__Internal__V1__RemovalCheckRequest *request,
+                           struct nk_buf *out)
 {
     nk_buf_clear(out);
     uint8_t *findings = nk_buf_extend(out, host->shard_count);
@@ -99,11 +100,11 @@ static void examine_groups(const struct host *host,
     }
 }
 
-void survey_respond(struct host *host, uint64_t store,
-                    const Norikv__Internal__V1__SurveyRequest *request)
+void removal_check_respond(struct host *host, uint64_t store,
+                           const Norikv__Internal__V1__RemovalCheckRequest *request)
 {
     /* Do not respond if this host's registry is older than the requester's, because the host could
-     * still place replicas on the surveyed stores. */
+     * still place replicas on the checked stores. */
     struct nk_registry_version required = {request->registry_recovery, request->registry_index};
     if (membership_registry(host) == NULL || request->n_stores > NK_STORES_MAX ||
         nk_registry_version_compare(membership_version(host), required) < 0) {
@@ -111,100 +112,105 @@ void survey_respond(struct host *host, uint64_t store,
     }
     struct nk_buf findings = {0};
     examine_groups(host, request, &findings);
-    Norikv__Internal__V1__SurveyResponse response = NORIKV__INTERNAL__V1__SURVEY_RESPONSE__INIT;
+    Norikv__Internal__V1__RemovalCheckResponse response =
+        NORIKV__INTERNAL__V1__REMOVAL_CHECK_RESPONSE__INIT;
     response.id = request->id;
     response.findings = (ProtobufCBinaryData){findings.size, findings.data};
     Norikv__Internal__V1__MembershipMessage message =
         NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__INIT;
-    message.body_case = NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_SURVEY_RESPONSE;
-    message.survey_response = &response;
+    message.body_case = NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_REMOVAL_CHECK_RESPONSE;
+    message.removal_check_response = &response;
     peers_send_membership(host->peers, store, &message);
     nk_buf_deinit(&findings);
 }
 
 /* ---- Requesting ---- */
 
-void survey_deinit(struct survey *survey)
+void removal_check_deinit(struct removal_check *check)
 {
-    nk_buf_deinit(&survey->stores);
-    nk_buf_deinit(&survey->findings);
-    *survey = (struct survey){0};
+    nk_buf_deinit(&check->stores);
+    nk_buf_deinit(&check->findings);
+    *check = (struct removal_check){0};
 }
 
-static void merge_findings(struct survey *survey, const uint8_t *findings)
+static void merge_findings(struct removal_check *check, const uint8_t *findings)
 {
-    for (size_t i = 0; i < survey->findings.size; i++) {
+    for (size_t i = 0; i < check->findings.size; i++) {
         if (findings[i] != 0) {
-            survey->findings.data[i] = findings[i];
+            check->findings.data[i] = findings[i];
         }
     }
 }
 
-static void send_request(struct host *host, struct survey *survey, const uint64_t *stores,
+static void send_request(struct host *host, struct removal_check *check, const uint64_t *stores,
                          size_t count)
 {
-    survey->requested_us = host_now_us(host);
-    Norikv__Internal__V1__SurveyRequest request = NORIKV__INTERNAL__V1__SURVEY_REQUEST__INIT;
-    request.id = survey->id;
+    check->requested_us = host_now_us(host);
+    Norikv__Internal__V1__RemovalCheckRequest request =
+        NORIKV__INTERNAL__V1__REMOVAL_CHECK_REQUEST__INIT;
+    request.id = check->id;
     request.stores = (uint64_t *)stores;
     request.n_stores = count;
     request.registry_recovery = membership_version(host).recovery;
     request.registry_index = membership_version(host).index;
     struct nk_buf findings = {0};
     examine_groups(host, &request, &findings);
-    merge_findings(survey, findings.data);
+    merge_findings(check, findings.data);
     nk_buf_deinit(&findings);
     Norikv__Internal__V1__MembershipMessage message =
         NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__INIT;
-    message.body_case = NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_SURVEY_REQUEST;
-    message.survey_request = &request;
+    message.body_case = NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_REMOVAL_CHECK_REQUEST;
+    message.removal_check_request = &request;
     peers_broadcast_membership(host->peers, &message);
 }
 
-void survey_refresh(struct host *host, struct survey *survey, const uint64_t *stores, size_t count)
+void removal_check_refresh(struct host *host, struct removal_check *check, const uint64_t *stores,
+                           size_t count)
 {
     uint64_t now_us = host_now_us(host);
     struct nk_bytes store_bytes = nk_bytes_of(stores, count * sizeof *stores);
-    if (survey->id == 0 || now_us >= survey->started_us + ROUND_US + network_time_us(host) ||
-        !nk_bytes_equal(store_bytes, nk_buf_bytes(&survey->stores))) {
-        survey->id = nk_prng_next(&host->prng) | 1;
-        survey->started_us = now_us;
-        nk_buf_clear(&survey->stores);
-        nk_buf_append(&survey->stores, store_bytes);
-        nk_buf_clear(&survey->findings);
-        memset(nk_buf_extend(&survey->findings, host->shard_count), 0, host->shard_count);
-    } else if (now_us < survey->requested_us + REPEAT_US) {
+    if (check->id == 0 || now_us >= check->started_us + ROUND_US + network_time_us(host) ||
+        !nk_bytes_equal(store_bytes, nk_buf_bytes(&check->stores))) {
+        check->id = nk_prng_next(&host->prng) | 1;
+        check->started_us = now_us;
+        nk_buf_clear(&check->stores);
+        nk_buf_append(&check->stores, store_bytes);
+        nk_buf_clear(&check->findings);
+        memset(nk_buf_extend(&check->findings, host->shard_count), 0, host->shard_count);
+    } else if (now_us < check->requested_us + REPEAT_US) {
         return;
     }
-    send_request(host, survey, stores, count);
+    send_request(host, check, stores, count);
 }
 
-void survey_receive(struct survey *survey, const Norikv__Internal__V1__SurveyResponse *response)
+void removal_check_receive(struct removal_check *check,
+                           const Norikv__Internal__V1__RemovalCheckResponse *response)
 {
-    if (response->id == survey->id && response->findings.len == survey->findings.size) {
-        merge_findings(survey, response->findings.data);
+    if (response->id == check->id && response->findings.len == check->findings.size) {
+        merge_findings(check, response->findings.data);
     }
 }
 
-static bool is_confirmed(uint8_t findings, enum survey_question question)
+static bool is_confirmed(uint8_t findings, enum removal_check_question question)
 {
     switch (question) {
-    case SURVEY_STORES_NOT_NEEDED:
+    case REMOVAL_CHECK_STORES_NOT_NEEDED:
         return (findings & QUORUM_WITHOUT_STORES) != 0;
-    case SURVEY_STORES_UNLISTED:
+    case REMOVAL_CHECK_STORES_UNLISTED:
         return (findings & UNLISTED) != 0;
-    case SURVEY_STORES_REPLACED:
+    case REMOVAL_CHECK_STORES_REPLACED:
         return (findings & UNLISTED) != 0 && (findings & FULLY_REPLICATED) != 0;
     }
     return false;
 }
 
-size_t survey_count_unconfirmed(const struct survey *survey, enum survey_question question,
-                                uint32_t shard_limit, uint32_t *out_first)
+size_t removal_check_count_unconfirmed(const struct removal_check *check,
+                                       enum removal_check_question question, uint32_t shard_limit,
+                                       uint32_t *out_first)
 {
     size_t count = 0;
     for (uint32_t id = shard_limit; id > 0; id--) {
-        if (!is_confirmed(survey->findings.data[id - 1], question)) {
+        if (!is_confirmed(check->findings.data[id - 1], question)) {
             count++;
             *out_first = id - 1;
         }
@@ -212,7 +218,7 @@ size_t survey_count_unconfirmed(const struct survey *survey, enum survey_questio
     return count;
 }
 
-bool survey_timed_out(const struct host *host, const struct survey *survey)
+bool removal_check_timed_out(const struct host *host, const struct removal_check *check)
 {
-    return host_now_us(host) >= survey->started_us + RESPONSE_TIMEOUT_US + network_time_us(host);
+    return host_now_us(host) >= check->started_us + RESPONSE_TIMEOUT_US + network_time_us(host);
 }

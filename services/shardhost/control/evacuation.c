@@ -1,8 +1,8 @@
-#include "services/shardhost/control/leader_balance.h"
+#include "services/shardhost/control/evacuation.h"
 
 #include "services/shardhost/membership/fencing.h"
 #include "common/base/injected_bug.h"
-#include "services/shardhost/replica/admission.h"
+#include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/replica/replica.h"
@@ -19,7 +19,7 @@
  * to the shard. */
 #define RETRY_US             (5 * NK_US_PER_SEC)
 
-struct leader_balance {
+struct evacuation {
     struct condition slow_loop;
     struct leader_drain drain;
 
@@ -41,10 +41,10 @@ static void measure_loop_lag(struct host *host, uint64_t now_us)
     uint64_t slow_us = host->config->raft.lease_ms * NK_US_PER_MS / CONDITION_LEASE_SHARE;
 
     /* Skip the first sample, which includes the startup time. */
-    if (host->leader_balance->slow_loop.updated_us == 0) {
-        host->leader_balance->slow_loop.updated_us = now_us;
+    if (host->evacuation->slow_loop.updated_us == 0) {
+        host->evacuation->slow_loop.updated_us = now_us;
     } else if (due_us != UINT64_MAX) {
-        condition_observe_delay(&host->leader_balance->slow_loop, now_us,
+        condition_observe_delay(&host->evacuation->slow_loop, now_us,
                                 now_us - nk_min_u64(due_us, now_us), slow_us);
     }
 }
@@ -58,11 +58,10 @@ static uint32_t condition_penalty(const struct host *host)
                    !NK_BUG_INJECTED(no_leader_transfer_on_slow_disk);
     bool slow = (condition_is_active(&host->disk.slow_log) &&
                  !NK_BUG_INJECTED(no_leader_transfer_on_slow_disk)) ||
-                condition_is_active(&host->leader_balance->slow_loop);
+                condition_is_active(&host->evacuation->slow_loop);
     bool saturated = peers_saturation(host->peers) != PEERS_NOT_SATURATED;
-    return peers_slow_count(host->peers) * LEADER_BALANCE_SLOW_PEER +
-           saturated * LEADER_BALANCE_SATURATED + slow * LEADER_BALANCE_SLOW +
-           full * LEADER_BALANCE_DISK_FULL + stalled * LEADER_BALANCE_STALLED;
+    return peers_slow_count(host->peers) * PENALTY_SLOW_PEER + saturated * PENALTY_SATURATED +
+           slow * PENALTY_SLOW + full * PENALTY_DISK_FULL + stalled * PENALTY_STALLED;
 }
 
 /* Gets a peer's state, or returns false if the peer is unreachable. A slow link adds to the penalty
@@ -73,7 +72,7 @@ static bool effective_peer_state(const struct host *host, uint64_t store,
 {
     bool reachable = peers_state_of(host->peers, store, out_state);
     if (reachable && out_state->penalty == 0 && peers_is_slow(host->peers, store)) {
-        out_state->penalty = LEADER_BALANCE_SLOW_PEER;
+        out_state->penalty = PENALTY_SLOW_PEER;
     }
     return reachable;
 }
@@ -85,9 +84,9 @@ static raft_id find_better_leader(const struct replica *replica)
     const struct host *host = replica->host;
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
     struct placement_plan current;
-    uint32_t lowest = host->leader_balance->penalty;
+    uint32_t lowest = host->evacuation->penalty;
     raft_id successor = 0;
-    if (!group_plan_current(replica->raft, &current) || !admission_may_elect(replica)) {
+    if (!group_plan_current(replica->raft, &current) || !disk_pressure_may_elect(replica)) {
         return 0;
     }
     for (size_t i = 0; i < current.count; i++) {
@@ -149,10 +148,10 @@ static void evacuate_leaders(struct host *host, uint64_t now_us, bool early)
             NK_LOG_NUMBER("disk_full", condition_is_active(&host->disk.fullness)),
             NK_LOG_NUMBER("log_stalled", condition_is_active(&host->disk.unwritable_log)),
             NK_LOG_NUMBER("log_slow", condition_is_active(&host->disk.slow_log)),
-            NK_LOG_NUMBER("event_loop_slow", condition_is_active(&host->leader_balance->slow_loop)),
+            NK_LOG_NUMBER("event_loop_slow", condition_is_active(&host->evacuation->slow_loop)),
             NK_LOG_NUMBER("peers_slow", peers_slow_count(host->peers)),
             NK_LOG_NUMBER("network_saturated", peers_saturation(host->peers) == PEERS_SATURATED),
-            NK_LOG_NUMBER("drained", host->leader_balance->drain.since_us != 0));
+            NK_LOG_NUMBER("drained", host->evacuation->drain.since_us != 0));
     }
 }
 
@@ -167,7 +166,7 @@ static void evacuate_leaders(struct host *host, uint64_t now_us, bool early)
  * DISK_RESPONSIVE_US. */
 static uint64_t evacuate_when_due(struct host *host, uint64_t now_us)
 {
-    struct leader_balance *balance = host->leader_balance;
+    struct evacuation *balance = host->evacuation;
     uint64_t from_us = balance->worse_since_us +
                        6 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
     uint64_t due_us =
@@ -200,29 +199,27 @@ static void probe_slow_log(struct host *host, uint64_t now_us)
     }
 }
 
-uint64_t leader_balance_tick(struct host *host)
+uint64_t evacuation_tick(struct host *host)
 {
     uint64_t now_us = host_now_us(host);
     probe_slow_log(host, now_us);
     measure_loop_lag(host, now_us);
     uint32_t degradation = condition_penalty(host);
-    uint32_t penalty =
-        degradation + (host->leader_balance->drain.since_us != 0 ? LEADER_BALANCE_DRAINED : 0);
+    uint32_t penalty = degradation + (host->evacuation->drain.since_us != 0 ? PENALTY_DRAINED : 0);
     uint64_t changes = peers_penalty_changes(host->peers);
-    if (penalty != host->leader_balance->penalty ||
-        changes != host->leader_balance->penalty_changes) {
-        host->leader_balance->penalty = penalty;
-        host->leader_balance->penalty_changes = changes;
+    if (penalty != host->evacuation->penalty || changes != host->evacuation->penalty_changes) {
+        host->evacuation->penalty = penalty;
+        host->evacuation->penalty_changes = changes;
 
         /* Penalties determine which hosts may lead, so the leaders may need rebalancing. */
         host->hooks->repair_needed(host);
     }
     nk_gauge_set(&host->metrics.penalty, degradation);
-    uint32_t reported = penalty + !readiness_was_ready(host) * LEADER_BALANCE_NOT_READY +
-                        host->stopping * LEADER_BALANCE_STOPPING;
+    uint32_t reported = penalty + !readiness_was_ready(host) * PENALTY_NOT_READY +
+                        host->stopping * PENALTY_STOPPING;
     peers_set_local_state(host->peers,
                           (struct peers_state){disk_reported_state(&host->disk, now_us), reported,
-                                               admission_replica_capacity_bytes(host),
+                                               disk_pressure_replica_capacity_bytes(host),
                                                membership_version(host),
                                                (uint32_t)host->totals.leader_count,
                                                disk_log_is_responsive(&host->disk, now_us)});
@@ -231,26 +228,26 @@ uint64_t leader_balance_tick(struct host *host)
      * transfers away from it. Otherwise, after a burst that saturated every host, the last host to
      * recover would give up the leadership of all its shards. */
     bool recovering = peers_saturation(host->peers) == PEERS_RECENTLY_SATURATED;
-    if (peers_lowest_penalty(host->peers) >= penalty - recovering * LEADER_BALANCE_SATURATED) {
-        host->leader_balance->worse_since_us = 0;
+    if (peers_lowest_penalty(host->peers) >= penalty - recovering * PENALTY_SATURATED) {
+        host->evacuation->worse_since_us = 0;
         return UINT64_MAX;
     }
-    if (host->leader_balance->worse_since_us == 0) {
-        host->leader_balance->worse_since_us = now_us;
+    if (host->evacuation->worse_since_us == 0) {
+        host->evacuation->worse_since_us = now_us;
     }
     return evacuate_when_due(host, now_us);
 }
 
-bool leader_balance_is_eligible(const struct host *host, uint64_t store)
+bool evacuation_is_eligible(const struct host *host, uint64_t store)
 {
     struct peers_state state;
     return store == host->identity.store || (peers_state_of(host->peers, store, &state) &&
-                                             state.penalty <= host->leader_balance->penalty);
+                                             state.penalty <= host->evacuation->penalty);
 }
 
 /* ---- Diagnostics ---- */
 
-const char *leader_balance_blocked_reason(const struct replica *replica)
+const char *evacuation_blocked_reason(const struct replica *replica)
 {
     const struct host *host = replica->host;
     struct placement_plan current;
@@ -276,7 +273,7 @@ const char *leader_balance_blocked_reason(const struct replica *replica)
                : "the other nodes with a replica have full disks, are degraded or are drained";
 }
 
-void leader_balance_explain(const struct host *host, struct nk_text *out)
+void evacuation_explain(const struct host *host, struct nk_text *out)
 {
     /* Links to peers that are down do not count as slow. */
     uint32_t slow_links = peers_slow_count(host->peers);
@@ -287,12 +284,12 @@ void leader_balance_explain(const struct host *host, struct nk_text *out)
     } reasons[] = {
         {fencing_is_fenced(host),
          "store fenced; once ok-to-stop allows it, restart with an empty data directory"},
-        {host->leader_balance->drain.since_us != 0, "leaders drained by an operator"},
+        {host->evacuation->drain.since_us != 0, "leaders drained by an operator"},
         {condition_is_active(&host->disk.fullness), "disk full"},
         {condition_is_active(&host->disk.unwritable_log),
          host->disk.log_full ? "no space for the log" : "disk stalled"},
         {condition_is_active(&host->disk.slow_log), "disk slow"},
-        {condition_is_active(&host->leader_balance->slow_loop), "CPU overloaded"},
+        {condition_is_active(&host->evacuation->slow_loop), "CPU overloaded"},
         {peers_saturation(host->peers) != PEERS_NOT_SATURATED, "network saturated"},
         {slow_links > 0, "slow links: "},
     };
@@ -306,14 +303,14 @@ void leader_balance_explain(const struct host *host, struct nk_text *out)
     }
 }
 
-struct leader_drain leader_balance_drain(const struct host *host)
+struct leader_drain evacuation_drain(const struct host *host)
 {
-    return host->leader_balance->drain;
+    return host->evacuation->drain;
 }
 
-void leader_balance_set_draining(struct host *host, bool draining)
+void evacuation_set_draining(struct host *host, bool draining)
 {
-    struct leader_drain *drain = &host->leader_balance->drain;
+    struct leader_drain *drain = &host->evacuation->drain;
     if (!draining) {
         *drain = (struct leader_drain){0};
     } else if (drain->since_us == 0) {
@@ -321,18 +318,18 @@ void leader_balance_set_draining(struct host *host, bool draining)
     }
 }
 
-bool leader_balance_loop_is_slow(const struct host *host)
+bool evacuation_loop_is_slow(const struct host *host)
 {
-    return condition_is_active(&host->leader_balance->slow_loop);
+    return condition_is_active(&host->evacuation->slow_loop);
 }
 
-void leader_balance_open(struct host *host)
+void evacuation_open(struct host *host)
 {
-    host->leader_balance = nk_alloc_zero(1, sizeof *host->leader_balance);
+    host->evacuation = nk_alloc_zero(1, sizeof *host->evacuation);
 }
 
-void leader_balance_close(struct host *host)
+void evacuation_close(struct host *host)
 {
-    nk_free(host->leader_balance);
-    host->leader_balance = NULL;
+    nk_free(host->evacuation);
+    host->evacuation = NULL;
 }

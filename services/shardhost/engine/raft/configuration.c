@@ -13,7 +13,7 @@
  *
  * Adding or removing a learner takes only one entry, because learners do not affect the quorum. */
 
-#include "membership.h"
+#include "configuration.h"
 
 #include "common/base/assert.h"
 #include "common/base/codec.h"
