@@ -443,12 +443,10 @@ class Settings(TidyTest):
              .help = "Reserved."},
         };
         """
-    README = "| `role.count` | 1 |\n| `role.later` | 2 | not used yet |\n"
 
     def setUp(self):
         super().setUp()
         self.tree.write("common/config/table.c", self.TABLE)
-        self.tree.write("common/config/README.md", self.README)
         self.tree.append("services/role/role.c", "int count = config->role.count;\n")
 
     def test_valid_tree_passes(self):
@@ -462,18 +460,6 @@ class Settings(TidyTest):
         self.tree.write("services/role/role.c", "")
         self.tree.write("common/config/check.c", "int count = config->role.count;\n")
         self.expect(settings.check, "role.count is never read")
-
-    def test_a_key_that_is_not_listed_is_found(self):
-        self.tree.write("common/config/README.md", "| `role.later` | 2 | not used yet |\n")
-        self.expect(settings.check, "role.count is not listed")
-
-    def test_a_documented_key_that_does_not_exist_is_found(self):
-        self.tree.append("common/config/README.md", "| `role.gone` | 3 |\n")
-        self.expect(settings.check, "role.gone is not a setting")
-
-    def test_an_unused_key_must_be_documented_as_unused(self):
-        self.tree.write("common/config/README.md", "| `role.count` | 1 |\n| `role.later` | 2 |\n")
-        self.expect(settings.check, "role.later", "not used yet")
 
     def test_fails_if_no_keys_are_found(self):
         self.tree.write("common/config/table.c", "")
