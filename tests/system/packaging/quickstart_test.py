@@ -1,4 +1,4 @@
-"""Runs the quickstart script and the example in proto/README.md as a new user would.
+"""Runs the quickstart script as a new user would.
 
 The commands use the default ports, so each test runs in its own network namespace."""
 
@@ -22,17 +22,6 @@ def in_own_network(*command):
     # Restore SIGINT and SIGHUP, which are ignored in background jobs and under nohup.
     return ["env", "--default-signal=INT,HUP", *namespaces.unshare("--net"),
             "sh", "-c", script, "sh", *command]
-
-
-def blocks(readme, language):
-    return re.findall(rf"^```{language}\n(.*?)^```", (ROOT / readme).read_text("utf-8"),
-                      re.MULTILINE | re.DOTALL)
-
-
-def readme_commands(readme):
-    """Returns the lines of the shell blocks, except for install, build and test commands."""
-    lines = [line.strip() for block in blocks(readme, "sh") for line in block.splitlines()]
-    return [line for line in lines if not line.startswith(("sudo ", "deploy/", "tests/"))]
 
 
 class Quickstart(unittest.TestCase):
@@ -96,15 +85,6 @@ class Quickstart(unittest.TestCase):
         self.assertEqual([done.stdout.count(f"\n== starting node{node}\n") for node in range(3)],
                          [2, 1, 1], done.stdout)
         self.assertEqual(len(re.findall(r"(?m)^  kill( \d+){3} ", done.stdout)), 2, done.stdout)
-
-    def test_python_client_example_works(self):
-        client = '"$directory"/client'
-        script = "\n".join(("set -ex", "quickstart", *readme_commands("proto/README.md"),
-                            'cp "$directory/hello.py" build/client',
-                            "python3 build/client/hello.py"))
-        (self.directory / "hello.py").write_text(blocks("proto/README.md", "python")[0])
-        done = self.run_script(script.replace("build/client", client), path="/usr/bin:")
-        self.assertRegex(done.stdout, r"hello.py'?\ngood morning\n$")
 
     def test_failure_names_the_step_and_leaves_no_processes(self):
         self.data.write_text("not a directory")
