@@ -12,11 +12,13 @@ nk_library(shardhost LAYER 8
     housekeeping.c inspect.c shardhost.c shutdown.c
     api/backup_ops.c api/dispatch.c api/get.c api/read.c api/health_report.c api/peer_messages.c
       api/operations.c api/remove_node.c api/leader_transfer.c api/watch_poll.c
-      api/ownership.c api/placement_ops.c api/recovery_ops.c
+      api/manual_move.c api/ownership.c api/placement_ops.c api/recovery_ops.c
       api/scan.c api/scan_shards.c api/txn_read.c api/write.c
     control/bootstrap/bootstrap.c control/bootstrap/initial_replicas.c control/group_plan.c
       control/joins.c control/evacuation.c control/registry_leader.c control/registry_seed.c
       control/replica_repair.c control/planned_stops.c control/removal_check.c
+      control/group_change.c control/group_review.c control/leader_balance.c control/replica_move.c
+      control/store_list.c
     maintenance/compaction.c maintenance/log_truncation.c maintenance/scrub.c
       maintenance/sweeper.c
     lifecycle/destroy.c lifecycle/lifecycle.c lifecycle/readiness.c lifecycle/recovery.c

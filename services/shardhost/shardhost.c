@@ -19,6 +19,10 @@
 #include "services/shardhost/membership/clock_offsets.h"
 #include "services/shardhost/catchup/log_sender.h"
 #include "services/shardhost/membership/fencing.h"
+#include "services/shardhost/control/group_change.h"
+#include "services/shardhost/control/group_review.h"
+#include "services/shardhost/control/leader_balance.h"
+#include "services/shardhost/control/replica_move.h"
 #include "services/shardhost/control/replica_repair.h"
 #include "services/shardhost/control/planned_stops.h"
 #include "services/shardhost/control/joins.h"
@@ -92,12 +96,12 @@ static_assert((int)NK_CONFIG_COMPRESSION_NONE == (int)LSM_COMPRESSION_NONE &&
 static void handle_registry_change(struct host *host)
 {
     peer_addresses_invalidate(host);
-    replica_repair_wake_now(host);
+    group_review_wake_now(host);
 }
 
 static const struct host_hooks hooks = {
-    .leadership_changed = replica_repair_leadership_changed,
-    .repair_needed = replica_repair_wake,
+    .leadership_changed = group_review_leadership_changed,
+    .repair_needed = group_review_wake,
     .stopped_serving = compaction_clear_disk_full,
     .replica_closed = verification_forget,
     .write_completed = backup_ops_record_latency,
@@ -263,14 +267,6 @@ static uint64_t check_disk(struct host *host)
     return disk_next_check_us(&host->disk, host->tick_us);
 }
 
-static uint64_t review_groups(struct host *host)
-{
-    if (host->tick_us >= replica_repair_next_us(host)) {
-        replica_repair_tick(host);
-    }
-    return UINT64_MAX;
-}
-
 static uint64_t flush_replies(struct host *host)
 {
     return replies_flush(host->replies, host->tick_us, peers_next_tick_us(host->peers));
@@ -334,10 +330,14 @@ static const struct module modules[] = {
     {.open = joins_open, .tick = joins_tick, .close = joins_close},
     {.open = initial_replicas_open, .tick = initial_replicas_tick, .close = initial_replicas_close},
     {.open = planned_stops_open, .close = planned_stops_close},
-    {.open = replica_repair_open,
-     .tick = review_groups,
-     .deadline = replica_repair_next_us,
-     .close = replica_repair_close},
+    {.open = group_change_open, .close = group_change_close},
+    {.open = replica_move_open, .close = replica_move_close},
+    {.open = replica_repair_open, .close = replica_repair_close},
+    {.open = leader_balance_open, .close = leader_balance_close},
+    {.open = group_review_open,
+     .tick = group_review_tick,
+     .deadline = group_review_next_us,
+     .close = group_review_close},
     {.open = snapshot_source_open, .close = snapshot_source_close},
     {.open = snapshot_installer_open, .close = snapshot_installer_close},
     {.tick = run_snapshots, .deadline = snapshots_next_us},

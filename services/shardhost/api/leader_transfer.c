@@ -3,10 +3,8 @@
 #include "common/base/assert.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/admin.pb-c.h"
-#include "services/shardhost/control/replica_repair.h"
+#include "services/shardhost/api/manual_move.h"
 #include "services/shardhost/control/evacuation.h"
-#include "services/shardhost/membership/membership.h"
-#include "services/shardhost/control/group_plan.h"
 
 typedef Norikv__V1__ShardInfo shard_info;
 typedef Norikv__V1__ShardReplica shard_replica;
@@ -105,63 +103,6 @@ static const char *missing_store_message(const struct host *host, const char *no
                : "the cluster has no node with that ID";
 }
 
-/* Returns the group member on the node, ignoring the store `except`, or NULL. */
-static const struct raft_member *find_member_on_node(const struct replica *replica,
-                                                     const char *node_id, uint64_t except)
-{
-    const struct raft_configuration *members = raft_current_configuration(replica->raft);
-    for (size_t i = 0; i < members->count; i++) {
-        const struct raft_member *member = &members->members[i];
-        if (member->store != except && node_id[0] != '\0' &&
-            strcmp(peer_addresses_resolve_node(replica->host, member->store), node_id) == 0) {
-            return member;
-        }
-    }
-    return NULL;
-}
-
-static const struct raft_member *find_member_on_store(const struct replica *replica, uint64_t store)
-{
-    const struct raft_configuration *members = raft_current_configuration(replica->raft);
-    for (size_t i = 0; i < members->count; i++) {
-        if (members->members[i].store == store) {
-            return &members->members[i];
-        }
-    }
-    return NULL;
-}
-
-/* Selects the replica to remove. An unreachable voter is preferred, because removing it does not
- * reduce availability. */
-static uint64_t choose_leaving(const struct replica *replica, uint64_t to,
-                               const struct placement_plan *current)
-{
-    const struct host *host = replica->host;
-    for (size_t i = 0; i < current->count; i++) {
-        uint64_t store = current->replicas[i].store;
-        if (current->replicas[i].voter && store != host->identity.store &&
-            !peers_is_reachable(host->peers, store)) {
-            return store;
-        }
-    }
-    return placement_displaced(replica->shard_id, to, current->replicas, current->count);
-}
-
-/* Moves a replica to the store `to`, replacing `leaving`, or any member if `leaving` is NULL. */
-static void move_replica(const struct request *request, uint64_t to,
-                         const struct raft_member *leaving)
-{
-    struct replica *replica = request->replica;
-    struct placement_plan current;
-
-    /* Do nothing while a configuration change is in progress. */
-    if (group_plan_current(replica->raft, &current)) {
-        replica_repair_move(
-            replica, leaving != NULL ? leaving->store : choose_leaving(replica, to, &current), to);
-    }
-    redirect_transfer(request, replica->host->config->node_id);
-}
-
 /* Transfers leadership to the voter `target_member` if the request calls for it. */
 static void transfer_leadership(const struct request *request, const struct transfer_target *target,
                                 const struct raft_member *target_member)
@@ -177,42 +118,25 @@ static void transfer_leadership(const struct request *request, const struct tran
 
 static void advance_transfer(const struct request *request, const struct transfer_target *target)
 {
-    const struct replica *replica = request->replica;
-    const struct host *host = replica->host;
-    uint64_t to = live_store_of(host, target->to);
-    const struct raft_member *target_member = to != 0 ? find_member_on_store(replica, to) : NULL;
-    const struct raft_member *leaving = find_member_on_node(replica, target->from, to);
-    size_t count = raft_current_configuration(replica->raft)->count;
-    /* Determine whether the target replica was added to reach the replication factor rather than to
-     * replace another replica. */
-    bool is_up_replication =
-        target_member != NULL && leaving == NULL && count <= replica_replication_factor(replica);
-    if (to == 0) {
+    const struct host *host = request->replica->host;
+    const struct manual_move move = {
+        .to = live_store_of(host, target->to),
+        .from_node = target->from,
+        .becomes_leader = target->becomes_leader,
+    };
+    if (move.to == 0) {
         reject_transfer(request, missing_store_message(host, target->to));
-    } else if (target_member != NULL && target_member->before == RAFT_VOTER &&
-               target_member->after == RAFT_VOTER) {
-        if (leaving != NULL) {
-            reject_transfer(request, "the node already has a replica of the shard");
-        } else {
-            transfer_leadership(request, target, target_member);
-        }
-    } else if (is_up_replication && target->becomes_leader && count == 2) {
-        reject_transfer(request, "the node has no voting replica of the shard");
-    } else if (is_up_replication) {
-        /* The learner is promoted when it has caught up. */
-        redirect_transfer(request, host->config->node_id);
-    } else if (target_member == NULL && membership_registry(host) != NULL &&
-               membership_store_state(host, to) != NK_STORE_ACTIVE) {
-        reject_transfer(request, "the node is not an active member of the cluster");
-    } else if (target_member == NULL && leaving == NULL && target->from[0] != '\0') {
-        reject_transfer(request, "the source node has no replica of the shard");
-    } else if (target_member == NULL && leaving == NULL &&
-               count < replica_replication_factor(replica)) {
-        /* Wait until the group has been repaired. A move would evict a healthy voter from a group
-         * that is already under-replicated. */
-        redirect_transfer(request, host->config->node_id);
+        return;
+    }
+    const struct raft_member *voter;
+    const char *message;
+    enum nk_err err = manual_move_advance(request->replica, &move, &voter, &message);
+    if (err == NK_OK) {
+        transfer_leadership(request, target, voter);
+    } else if (err == NK_CONFLICT) {
+        reject_transfer(request, message);
     } else {
-        move_replica(request, to, leaving);
+        redirect_transfer(request, host->config->node_id);
     }
 }
 

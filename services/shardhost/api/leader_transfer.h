@@ -8,8 +8,7 @@
  * group's configuration alone, so the request is idempotent and any leader can continue the
  * transfer.
  *
- * raft/leader.c implements the leadership transfer itself, and control/replica_repair.c performs
- * the membership changes that move a replica. */
+ * raft/leader.c implements the leadership transfer itself, and manual_move.c moves the replica. */
 
 #include "services/shardhost/replica/replica.h"
 

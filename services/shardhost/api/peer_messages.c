@@ -25,7 +25,7 @@
 #include "services/shardhost/control/registry_leader.h"
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
-#include "services/shardhost/control/replica_repair.h"
+#include "services/shardhost/control/group_review.h"
 #include "services/shardhost/replica/verification.h"
 #include "services/shardhost/replica/warming.h"
 
@@ -109,7 +109,7 @@ static void process_peer_events(struct host *host)
             break;
         case PEERS_STREAM_BEGAN:
             nk_counter_add(&host->metrics.peer_losses, 1);
-            replica_repair_wake(host);
+            group_review_wake(host);
             step_all_replicas(host, RAFT_EVENT_STREAM_BEGAN, event.store);
             break;
         case PEERS_SUPPORT_GIVEN_ENDED:
@@ -229,7 +229,7 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
         follow_leader_clock(replica, event);
         if (message->not_found) {
             /* A member may have to be replaced. */
-            replica_repair_wake(host);
+            group_review_wake(host);
         }
     } else if (raft_reply_for_absent_replica(message, exists || is_for_successor(replica, message),
                                              &reply)) {
@@ -477,7 +477,7 @@ uint64_t peer_messages_tick(struct host *host)
     if (peer_addresses_are_stale(host)) {
         peer_addresses_update(host);
         store_reset_update_marker(host);
-        replica_repair_wake(host);
+        group_review_wake(host);
     }
     peers_tick(host->peers);
     process_peer_events(host);

@@ -7,7 +7,7 @@
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/control/registry_leader.h"
-#include "services/shardhost/control/replica_repair.h"
+#include "services/shardhost/control/replica_move.h"
 #include "services/shardhost/membership/membership.h"
 
 /* ---- Changes of the registry ---- */
@@ -164,7 +164,7 @@ static void execute_step(struct host *host, const Norikv__Internal__V1__Placemen
         !replica->transferring &&
         step->configuration_id ==
             group_plan_configuration_id(raft_current_configuration(replica->raft))) {
-        replica_repair_step(replica, step->from_store, step->to_store);
+        replica_move_step(replica, step->from_store, step->to_store);
     }
 }
 

@@ -6,7 +6,7 @@
 #include "services/shardhost/membership/peer_addresses.h"
 #include "services/shardhost/control/registry_leader.h"
 #include "services/shardhost/membership/cluster_version.h"
-#include "services/shardhost/control/replica_repair.h"
+#include "services/shardhost/control/group_review.h"
 
 #define ARENA_BYTES_MAX ((size_t)(16 * NK_KIB))
 
@@ -134,7 +134,7 @@ static void remove_without_registry(struct host *host, struct caller caller, con
                 NK_LOG_TEXT("node_id", node_id));
     peer_addresses_remove(host, node_id);
     peer_addresses_invalidate(host);
-    replica_repair_wake_now(host);
+    group_review_wake_now(host);
     Norikv__V1__RemoveNodeResponse response = NORIKV__V1__REMOVE_NODE_RESPONSE__INIT;
     replies_add(host->replies, caller, NK_OK, NULL, &response.base);
 }

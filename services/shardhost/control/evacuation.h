@@ -1,8 +1,8 @@
 #pragma once
 
 /* Transfers shard leadership away from hosts that are degraded (condition.h) or drained by an
- * operator (leader_transfer.h). rebalance_leader in replica_repair.c evens out the number of
- * leaders among the healthy hosts.
+ * operator (leader_transfer.h). leader_balance.h evens out the number of leaders among the healthy
+ * hosts.
  *
  * Each host computes a penalty, which is higher the less suitable the host is as a leader, and
  * reports the penalty in its heartbeats. A leader transfers leadership to a replica that is nearly

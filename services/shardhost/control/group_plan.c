@@ -59,6 +59,16 @@ bool group_plan_current(const struct raft_node *raft, struct placement_plan *out
     return true;
 }
 
+uint32_t group_plan_copying_mask(const struct placement_plan *current)
+{
+    uint32_t bits = 0;
+    for (size_t i = 0; i < current->count; i++) {
+        const struct placement_replica *replica = &current->replicas[i];
+        bits |= (uint32_t)(!replica->voter && (!replica->caught_up || current->count > 2)) << i;
+    }
+    return bits;
+}
+
 static const struct raft_member *find_member(const struct raft_configuration *configuration,
                                              uint64_t store)
 {

@@ -16,6 +16,10 @@ struct raft_configuration group_plan_initial(const struct placement_plan *plan, 
  * configuration change is in progress, or if the group has more members than a plan can hold. */
 bool group_plan_current(const struct raft_node *raft, struct placement_plan *out_plan);
 
+/* Returns a mask in which bit i is set if replica i is still catching up or waiting for promotion.
+ * In a group of two, the second replica is a permanent learner and does not wait for promotion. */
+uint32_t group_plan_copying_mask(const struct placement_plan *current);
+
 /* Returns the configuration that results from applying `plan` to `current`. The plan may add at
  * most one replica, which receives the ID `id`. */
 struct raft_configuration group_plan_next(const struct placement_plan *plan,

@@ -1,56 +1,49 @@
 #pragma once
 
-/* Each leader maintains its own group: it replaces lost replicas, adds replicas up to the
- * replication factor, carries out moves, and transfers leadership to even out the load.
- *
- * The module is level-triggered. It reviews all groups that this host leads at regular intervals
- * and derives the next step from their present state, so a missed event only causes a delay. All
- * functions must be called on the event loop thread. */
+/* Replaces the lost replicas of the groups that this host leads, adds replicas up to the
+ * replication factor, and removes surplus learners. The periodic review (group_review.h) calls
+ * these functions on the event loop thread. */
 
-#include <stdbool.h>
-#include <stddef.h>
-#include <stdint.h>
+#include "services/shardhost/control/store_list.h"
 
-#include "common/base/units.h"
-
-struct host;
 struct replica;
 
-#define REPLICA_REPAIR_JOIN_WAIT_US (3 * NK_US_PER_SEC)
+/* The number and total size of the shard copies that are in progress, including the copies started
+ * by the current check. */
+struct copies {
+    size_t count;
+    uint64_t bytes;
+};
 
-/* Reviews the groups and sets due_us. Call it when due_us has passed. */
-void replica_repair_tick(struct host *host);
+/* The state of the repairs during one review. */
+struct replica_repair_pass {
+    struct store_list *stores;
+    struct copies copies;
 
-/* Requests that a replica of the shard be moved from the store `from` to the store `to`. This host
- * must lead the shard. The request expires after REPLICA_MOVE_US unless it is repeated, and an
- * incomplete new replica is then removed. A move therefore does not have to be persisted, and is
- * abandoned when the caller stops repeating the request. */
-void replica_repair_move(struct replica *replica, uint64_t from, uint64_t to);
+    /* Set if no replica may be placed, because a new store is not reachable yet. */
+    bool awaits_store;
 
-/* Advances a step of the placement loop by at most one configuration change. The step moves the
- * replica on the store `from` to the store `to`, or removes it if `to` is 0. This host must lead
- * the shard. Nothing happens if the change would reduce the group's redundancy below the
- * replication factor or endanger its quorum. A new learner is removed after REPLICA_MOVE_US unless
- * the step is repeated. */
-void replica_repair_step(struct replica *replica, uint64_t from, uint64_t to);
-
-/* Reports that the registry has a new active store. Replica placement is paused until this host has
- * a link to the store or REPLICA_REPAIR_JOIN_WAIT_US has passed, so that the new store receives its
- * share of the replicas. */
-void replica_repair_await_store(struct host *host);
-
-/* Schedules a check of all groups within a second. Called after an event that may require a
- * repair. */
-void replica_repair_wake(struct host *host);
-
-/* Schedules a check of all groups for the next event loop iteration. */
-void replica_repair_wake_now(struct host *host);
+    /* Set if a configuration change is in progress or has yet to be proposed. */
+    bool changing;
+};
 
 void replica_repair_open(struct host *host);
 void replica_repair_close(struct host *host);
 
-/* Returns the monotonic time in microseconds of the next review, or UINT64_MAX during shutdown. */
-uint64_t replica_repair_next_us(const struct host *host);
+/* Starts a review. */
+struct replica_repair_pass replica_repair_begin(const struct host *host, struct store_list *stores);
 
-/* Resets the replica's repair state after a change of term or leadership. */
-void replica_repair_leadership_changed(struct replica *replica, bool new_term);
+/* Proposes the next configuration change of the replica's group, if it needs one. Returns true if
+ * this host leads the group and may transfer its leadership without disturbing a repair.
+ * `out_current` then describes the group. */
+bool replica_repair_review(struct replica_repair_pass *pass, struct replica *replica,
+                           struct placement_plan *out_current);
+
+/* Returns whether the next step of a repair is likely to become possible at any moment, because a
+ * change was proposed recently or a new store is about to connect. */
+bool replica_repair_expects_progress(const struct host *host);
+
+/* Reports that the registry has a new active store. Replica placement is paused until this host has
+ * a link to the store or three seconds have passed, so that the new store receives its
+ * share of the replicas. */
+void replica_repair_await_store(struct host *host);

@@ -129,10 +129,13 @@ struct host {
     struct clock_offsets *clock_offsets;
     struct destroy *destroy;
     struct fencing *fencing;
+    struct group_change *group_change;
+    struct group_review *group_review;
     struct housekeeping *housekeeping;
     struct initial_replicas *initial_replicas;
     struct joins *joins;
     struct evacuation *evacuation;
+    struct leader_balance *leader_balance;
     struct leader_events *leader_events;
     struct log_truncation *log_truncation;
     struct log_sender *log_sender;
@@ -141,6 +144,7 @@ struct host {
     struct readiness *readiness;
     struct registry_leader *registry_leader;
     struct replica_id_writer *replica_id_writer;
+    struct replica_moves *replica_moves;
     struct replica_repair *replica_repair;
     struct scans *scans;
     struct scrub *scrub;

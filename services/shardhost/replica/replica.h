@@ -129,7 +129,7 @@ struct replica_backup {
     uint64_t compacted_for;
 };
 
-/* The state of replica_repair.c. */
+/* The state of replica_move.c and group_change.c. */
 struct replica_repair_state {
     struct replica_move move;
 

@@ -15,7 +15,7 @@
 #include "services/shardhost/shardhost.h"
 
 #include "tests/unit/shardhost/test_cluster.h"
-#include "services/shardhost/control/replica_repair.h"
+#include "services/shardhost/control/group_review.h"
 
 TestSuite(shardhost_replication, .timeout = 60);
 
@@ -869,7 +869,7 @@ Test(shardhost_replication, added_replica_id_exceeds_a_high_existing_id)
     test_cluster_run(&cluster, 300);
 
     /* Trigger a repair check, as a gossip update would. */
-    replica_repair_wake_now(host);
+    group_review_wake_now(host);
     test_cluster_run(&cluster, 3000);
     const struct host *other = cluster.hosts[2].role;
     cr_assert_not_null(other->by_shard[5]);

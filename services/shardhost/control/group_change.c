@@ -1,0 +1,83 @@
+#include "services/shardhost/control/group_change.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "services/shardhost/control/group_plan.h"
+#include "services/shardhost/control/planned_stops.h"
+#include "services/shardhost/replica/replica.h"
+
+#define LOG_INTERVAL_US (2 * NK_US_PER_SEC)
+#define REASONS_MAX     ((size_t)16)
+
+struct group_change {
+    /* The configuration changes since the last summary in the log, counted by reason. */
+    struct {
+        const char *reason;
+        size_t count;
+    } unlogged[REASONS_MAX];
+    uint64_t log_due_us;
+};
+
+void group_change_open(struct host *host)
+{
+    host->group_change = nk_alloc_zero(1, sizeof *host->group_change);
+}
+
+void group_change_close(struct host *host)
+{
+    nk_free(host->group_change);
+    host->group_change = NULL;
+}
+
+void group_change_record(struct host *host, const char *reason)
+{
+    struct group_change *changes = host->group_change;
+    if (changes->unlogged[0].reason == NULL) {
+        changes->log_due_us = host_now_us(host) + LOG_INTERVAL_US;
+    }
+    size_t i = 0;
+    while (changes->unlogged[i].reason != NULL && changes->unlogged[i].reason != reason) {
+        i++;
+        NK_ASSERT(i < REASONS_MAX);
+    }
+    changes->unlogged[i].reason = reason;
+    changes->unlogged[i].count++;
+}
+
+bool group_change_log_summary(struct host *host)
+{
+    struct group_change *changes = host->group_change;
+    if (host_now_us(host) < changes->log_due_us) {
+        return changes->unlogged[0].reason != NULL;
+    }
+    for (size_t i = 0; i < REASONS_MAX && changes->unlogged[i].reason != NULL; i++) {
+        nk_log_info(&host->env->log, "shardhost", changes->unlogged[i].reason,
+                    NK_LOG_NUMBER("shards", changes->unlogged[i].count));
+    }
+    memset(changes->unlogged, 0, sizeof changes->unlogged);
+    return false;
+}
+
+bool group_change_propose(struct replica *replica, const struct placement_plan *current,
+                          const struct placement_plan *plan)
+{
+    struct host *host = replica->host;
+    if (!planned_stops_allow(host, current, plan)) {
+        return false;
+    }
+    if (placement_find(plan, host->identity.store) == NULL &&
+        replica_transfer_leadership(replica, 0) == NK_OK) {
+        /* Transfer leadership before removing this replica, so that clients do not wait for an
+         * election. */
+        return false;
+    }
+    struct raft_configuration configuration =
+        group_plan_next(plan, raft_current_configuration(replica->raft),
+                        group_plan_replica_id(replica->term, replica->repair.assigned_ids));
+    if (replica_configure(replica, &configuration) != NK_OK) {
+        return false;
+    }
+    replica->repair.assigned_ids++;
+    group_change_record(host, plan->reason);
+    return true;
+}

@@ -1,0 +1,24 @@
+#pragma once
+
+/* Proposes the configuration changes of repairs and moves, and summarizes them in the log. All
+ * functions must be called on the event loop thread. */
+
+#include "common/placement/placement.h"
+
+struct host;
+struct replica;
+
+void group_change_open(struct host *host);
+void group_change_close(struct host *host);
+
+/* Proposes `plan` as the configuration of a group that this host leads. Returns false if the caller
+ * must retry later, for example because the change would invalidate the result of ok-to-stop. If
+ * the plan omits the local replica, the function first transfers leadership to another voter. */
+bool group_change_propose(struct replica *replica, const struct placement_plan *current,
+                          const struct placement_plan *plan);
+
+/* Counts a configuration change for the next summary. `reason` must be a static string. */
+void group_change_record(struct host *host, const char *reason);
+
+/* Logs the summary if it is due. Returns whether any change has yet to be logged. */
+bool group_change_log_summary(struct host *host);

@@ -1,0 +1,89 @@
+#include "services/shardhost/control/store_list.h"
+
+#include "services/shardhost/membership/cluster_version.h"
+#include "services/shardhost/membership/membership.h"
+#include "services/shardhost/membership/peer_addresses.h"
+#include "services/shardhost/replica/replica.h"
+
+bool store_list_has_disk_space(const struct host *host, uint64_t store)
+{
+    struct peers_state state;
+    return !peers_state_of(host->peers, store, &state) || state.disk_state == DISK_AVAILABLE;
+}
+
+bool store_list_is_active(const struct host *host, uint64_t store)
+{
+    return membership_registry(host) != NULL
+               ? membership_store_state(host, store) == NK_STORE_ACTIVE
+               : cluster_version_upgrade_in_progress(host) &&
+                     !peer_addresses_is_removed(host, store);
+}
+
+struct placement_load *store_list_find_load(struct store_list *stores, uint64_t store)
+{
+    for (size_t i = 0; i < stores->count; i++) {
+        if (stores->loads[i].store == store) {
+            return &stores->loads[i];
+        }
+    }
+    return NULL;
+}
+
+/* Sets the zones of the listed stores, and appends the other stores that are in service. */
+static void add_zones(const struct nk_cluster_registry *registry, struct store_list *stores)
+{
+    for (size_t i = 0; registry != NULL && i < registry->store_count; i++) {
+        const struct nk_store_record *record = &registry->stores[i];
+        const struct placement_load *load = store_list_find_load(stores, record->store);
+        if (load != NULL) {
+            stores->all[load - stores->loads].zone = record->zone;
+        } else if (nk_store_in_service(record->state)) {
+            stores->all[stores->all_count++] = (struct placement_store){
+                .id = record->store, .zone = record->zone, .excluded = true};
+        }
+    }
+}
+
+static void list_stores(const struct host *host, struct store_list *out_stores)
+{
+    size_t peer_count = peers_count(host->peers);
+    out_stores->count = 0;
+    for (size_t i = 0; i <= peer_count && out_stores->count < NK_MEMBERS_MAX; i++) {
+        uint64_t store = i < peer_count ? peers_store_at(host->peers, i) : host->identity.store;
+        struct peers_state state = {.leader_count = (uint32_t)host->totals.leader_count};
+        if (store_list_is_active(host, store) &&
+            (i == peer_count || peers_state_of(host->peers, store, &state))) {
+            out_stores->loads[out_stores->count] =
+                (struct placement_load){store, state.leader_count};
+            out_stores->all[out_stores->count++] = (struct placement_store){
+                .id = store, .excluded = !store_list_has_disk_space(host, store)};
+        }
+    }
+    out_stores->all_count = out_stores->count;
+    add_zones(membership_registry(host), out_stores);
+}
+
+void store_list_count_replica(struct store_list *stores, uint64_t store)
+{
+    const struct placement_load *load = store_list_find_load(stores, store);
+    if (load != NULL) {
+        stores->all[load - stores->loads].replica_count++;
+    }
+}
+
+static void count_replicas(const struct host *host, struct store_list *stores)
+{
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
+        const struct raft_configuration *members =
+            replica_is_participating(replica) ? raft_current_configuration(replica->raft) : NULL;
+        for (size_t i = 0; members != NULL && i < members->count; i++) {
+            store_list_count_replica(stores, members->members[i].store);
+        }
+    }
+}
+
+void store_list_init(struct store_list *stores, const struct host *host)
+{
+    list_stores(host, stores);
+    count_replicas(host, stores);
+}

@@ -1,0 +1,36 @@
+#pragma once
+
+/* Describes the stores of the cluster, as this host sees them, for the decisions in
+ * common/placement/placement.h. All functions must be called on the event loop thread. */
+
+#include "common/placement/placement.h"
+
+struct host;
+
+struct store_list {
+    /* The active stores that this host can reach, including itself. */
+    struct placement_load loads[NK_MEMBERS_MAX];
+    size_t count;
+
+    /* The stores of `loads` in the same order, followed by the other stores in service. The replica
+     * counts cover only the groups that also have a replica on this host. */
+    struct placement_store all[NK_STORES_MAX];
+    size_t all_count;
+};
+
+/* Lists the stores with their current leader and replica counts. */
+void store_list_init(struct store_list *stores, const struct host *host);
+
+/* Returns the load of a store, or NULL if the store is not both active and reachable. */
+struct placement_load *store_list_find_load(struct store_list *stores, uint64_t store);
+
+/* Adds one to the replica count of a store, if the store is active and reachable. */
+void store_list_count_replica(struct store_list *stores, uint64_t store);
+
+/* Returns whether the store has disk space for a new replica. A replica on a full disk would never
+ * catch up, because leaders send it no entries. */
+bool store_list_has_disk_space(const struct host *host, uint64_t store);
+
+/* Returns whether the store is an active member of the cluster. During an upgrade from 0.5, there
+ * is no registry yet, and every store that has not been removed is considered active. */
+bool store_list_is_active(const struct host *host, uint64_t store);
