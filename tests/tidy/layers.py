@@ -45,15 +45,16 @@ def _check_include(tree, file, target):
         owner = tree.library_of(target)
     if target.startswith("tests/"):
         return None if file.startswith("tests/") else "only tests may include test headers"
-    if owner is None:
-        return "belongs to no library"
     if file.startswith(WHITE_BOX_TESTS):
         return None
+    if owner is None:
+        program = tree.program_of(target)
+        return None if program and program is tree.program_of(file) else "belongs to no library"
     return _check_dependency(tree, file, target, owner)
 
 
 def _check_dependency(tree, file, target, owner):
-    program = tree.program_of_source.get(file)
+    program = tree.program_of(file)
     library = None if program else tree.library_of(file)
     if library is owner or (program and os.path.dirname(target) == program.directory):
         return None

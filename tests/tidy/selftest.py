@@ -200,6 +200,15 @@ class Layers(TidyTest):
         self.tree.append("services/role/main.c", '#include "services/role/engine/engine.h"\n')
         self.expect(layers.check, "role-main does not declare engine")
 
+    def test_program_without_a_library_owns_its_headers(self):
+        self.tree._write(os.path.join(self.tree.build, "programs.txt"),
+                         PROGRAMS + "tool|services/tool|main.c|nk_base\n")
+        self.tree.write("services/tool/main.c", '#include "services/tool/commands/run.h"\n')
+        self.tree.write("services/tool/commands/run.h", '#include "common/base/base.h"\n')
+        self.expect(layers.check)
+        self.tree.append("services/role/role.c", '#include "services/tool/commands/run.h"\n')
+        self.expect(layers.check, "belongs to no library")
+
     def test_library_source_reused_by_a_program_is_checked_as_library_code(self):
         self.tree._write(os.path.join(self.tree.build, "programs.txt"),
                          PROGRAMS + "broken|tests/sim|../../services/role/role.c|role;other\n")

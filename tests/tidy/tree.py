@@ -63,6 +63,16 @@ class Tree:
             directory = os.path.dirname(directory)
         return None
 
+    def program_of(self, relative):
+        """Returns the program that compiles the file, or None. A header outside every library
+        belongs to the program whose main.c is in the same directory or the nearest one above it."""
+        if relative in self.program_of_source or self.library_of(relative):
+            return self.program_of_source.get(relative)
+        directory = os.path.dirname(relative)
+        while directory and f"{directory}/main.c" not in self.program_of_source:
+            directory = os.path.dirname(directory)
+        return self.program_of_source.get(f"{directory}/main.c")
+
     def archive_of(self, library):
         return os.path.join(self.build, library.directory, f"lib{library.name}.a")
 
