@@ -23,8 +23,8 @@ nk_library(shardhost LAYER 8
       maintenance/sweeper.c
     lifecycle/destroy.c lifecycle/lifecycle.c lifecycle/readiness.c lifecycle/recovery.c
       lifecycle/data_dir.c lifecycle/replay.c lifecycle/replica_id_writer.c lifecycle/store_reset.c
-    catchup/log_sender.c catchup/snapshot_links.c catchup/snapshot_installer.c
-      catchup/snapshot_source.c
+    catchup/entry_cache.c catchup/log_sender.c catchup/snapshot_links.c
+      catchup/snapshot_installer.c catchup/snapshot_source.c
     replica/disk_pressure.c replica/apply.c replica/change_history.c replica/clock_anchors.c
       replica/clock_command.c
       replica/leader_events.c replica/log_clock.c replica/propose.c replica/quarantine.c

@@ -133,7 +133,7 @@ static uint64_t run_timers(struct host *host)
 {
     struct replica *replica;
     while ((replica = work_queues_pop_due_timer(host, host->tick_us)) != NULL) {
-        if (replica->may_lead || peer_messages_may_campaign(host)) {
+        if (replica_may_tick(replica)) {
             replica_tick(replica);
         } else {
             work_queues_set_timer(replica, host->tick_us + CAMPAIGN_RETRY_US);

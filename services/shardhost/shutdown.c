@@ -1,9 +1,10 @@
 #include "services/shardhost/shutdown.h"
 
 #include "common/base/alloc.h"
-#include "services/shardhost/api/peer_messages.h"
+#include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/replica/clock_anchors.h"
+#include "services/shardhost/replica/replica.h"
 
 /* How long a graceful shutdown waits for the disk. */
 #define SHUTDOWN_TIMEOUT_US (3 * NK_US_PER_SEC)
@@ -23,6 +24,51 @@ struct shutdown {
     enum nk_err fault;
 };
 
+static void transfer_or_step_down(struct replica *replica)
+{
+    /* Step down if no other voter can take over. */
+    if (replica_transfer_leadership(replica, 0) == NK_INVALID) {
+        struct raft_event event = {.type = RAFT_EVENT_RESIGN};
+        (void)replica_step(replica, &event, NULL);
+    }
+}
+
+/* Starts transferring the leadership of all shards, so that clients do not have to wait for
+ * elections. */
+static void start_leader_transfers(struct host *host)
+{
+    /* Announce the shutdown first, so that peers do not transfer leadership back to this host. */
+    evacuation_tick(host);
+    peers_request_all_heartbeats(host->peers);
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
+        if (replica->is_leader && replica_has_peers(replica)) {
+            transfer_or_step_down(replica);
+        }
+    }
+}
+
+/* Returns whether any local shard also has a replica on another host. */
+static bool has_remote_replicas(const struct host *host)
+{
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
+        if (replica_has_peers(replica)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Returns whether every group that has other members also has another leader. */
+static bool leaders_are_transferred(const struct host *host)
+{
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
+        if (replica_has_peers(replica) && (replica->is_leader || replica->leader_store == 0)) {
+            return false;
+        }
+    }
+    return true;
+}
+
 /* Enforces the shutdown timeout. Log records that have not been written by then are a fatal error,
  * whereas unfinished reads and flushes can be abandoned without losing data. */
 uint64_t shutdown_tick(struct host *host)
@@ -34,7 +80,7 @@ uint64_t shutdown_tick(struct host *host)
     if (!host->shutdown->timed_out) {
         clock_anchors_save(host);
     }
-    if (!peer_messages_shutdown_complete(host) || host->pending.count > 0) {
+    if (!leaders_are_transferred(host) || host->pending.count > 0) {
         host->shutdown->busy_us = now_us;
     }
     if (host->shutdown->timed_out || now_us < host->shutdown->started_us + SHUTDOWN_TIMEOUT_US) {
@@ -67,10 +113,10 @@ bool shutdown_is_complete(const struct host *host)
     uint64_t timeout_us = (host->config->raft.election_timeout_max_ms +
                            3 * peers_measure_network(host->peers).round_trip_ms) *
                           NK_US_PER_MS;
-    uint64_t redirect_us = peer_messages_has_remote_replicas(host) ? REDIRECT_PERIOD_US : 0;
+    uint64_t redirect_us = has_remote_replicas(host) ? REDIRECT_PERIOD_US : 0;
     bool transferred =
         now_us - host->shutdown->started_us >= timeout_us ||
-        (peer_messages_shutdown_complete(host) && now_us - host->shutdown->busy_us >= redirect_us);
+        (leaders_are_transferred(host) && now_us - host->shutdown->busy_us >= redirect_us);
     return transferred && group_commit_idle(host->group_commit) &&
            (host->jobs.running == 0 || host->shutdown->timed_out);
 }
@@ -92,7 +138,7 @@ void shutdown_start(struct host *host)
     host->shutdown->started_us = host_now_us(host);
     host->shutdown->busy_us = host->shutdown->started_us;
     fencing_stop(host);
-    peer_messages_begin_shutdown(host);
+    start_leader_transfers(host);
 }
 
 uint64_t shutdown_next_us(const struct host *host)

@@ -17,7 +17,7 @@
 #include "common/base/limits.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/control/joins.h"
-#include "services/shardhost/control/evacuation.h"
+#include "services/shardhost/catchup/entry_cache.h"
 #include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/lifecycle/store_reset.h"
 #include "services/shardhost/membership/membership.h"
@@ -41,7 +41,6 @@ static void step_all_replicas(struct host *host, enum raft_event_type type, uint
 static void step_unconfirmed_leaders(struct host *host, uint64_t store);
 static void send_commit_indexes(struct host *host, enum work_queue queue, uint64_t store);
 static void send_appends(struct replica *replica, uint64_t store, size_t window_bytes);
-static void trim_entry_cache(struct host *host);
 
 void peer_messages_receive(struct host *host, nk_peer from, struct nk_bytes content)
 {
@@ -144,15 +143,6 @@ static bool should_create_replica(const struct host *host, const struct peers_ev
             type == RAFT_MESSAGE_PRE_VOTE);
 }
 
-/* Performs one Raft step with temporary memory limits, which enforce the host-wide budget. */
-static void step_with_budget(struct replica *replica, size_t unapplied_bytes, size_t retained_bytes,
-                             const struct raft_event *event)
-{
-    raft_set_budget(replica->raft, unapplied_bytes, retained_bytes);
-    (void)replica_step(replica, event, NULL);
-    raft_set_budget(replica->raft, REPLICA_ENTRY_BYTES_MAX, SIZE_MAX);
-}
-
 static bool carries_log_time(const struct peers_event *event)
 {
     return event->time.log_ms != 0 && event->time.log_ms < LOG_MS_LIMIT;
@@ -225,7 +215,8 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
         /* Limit the unapplied entries of a follower with a slow disk to the host's request
          * budget. */
         bool within_budget = host_bytes(host) < NK_SHARDHOST_BYTES_MAX / 2;
-        step_with_budget(replica, within_budget ? REPLICA_ENTRY_BYTES_MAX : 1, SIZE_MAX, &received);
+        replica_step_with_budget(replica, within_budget ? REPLICA_ENTRY_BYTES_MAX : 1, SIZE_MAX,
+                                 &received);
         follow_leader_clock(replica, event);
         if (message->not_found) {
             /* A member may have to be replaced. */
@@ -337,7 +328,7 @@ static bool send_urgent_appends(struct replica *replica)
 
 uint64_t peer_messages_flush(struct host *host)
 {
-    trim_entry_cache(host);
+    entry_cache_trim(host);
     struct work_batch batch;
     work_queue_take_all(host, WORK_SEND, &batch);
     struct replica *replica;
@@ -357,117 +348,6 @@ uint64_t peer_messages_flush(struct host *host)
                    sent_bytes - nk_counter_get(&host->metrics.peer_sent_bytes));
     nk_counter_add(&host->metrics.unadmitted_frames, peers_take_unadmitted_frames(host->peers));
     return UINT64_MAX;
-}
-
-/* ---- Entry cache ---- */
-
-/* Returns the total cache size of the groups whose entries_awaited equals `awaited`, if each group
- * were limited to `limit` bytes. */
-static size_t cached_bytes_with_limit(const struct host *host, bool awaited, size_t limit)
-{
-    size_t sum = 0;
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
-        if (replica_is_participating(replica) && replica->retention.entries_awaited == awaited) {
-            sum += nk_min_size(replica->log.retained_bytes, limit);
-        }
-    }
-    return sum;
-}
-
-/* Returns the highest per-group limit at which the caches of the groups selected by `awaited` use
- * at most `bytes` in total. */
-static size_t find_cache_limit(const struct host *host, bool awaited, size_t bytes)
-{
-    size_t limit = 0;
-    for (size_t step = SIZE_MAX / 4 + 1; step > 0; step /= 2) {
-        if (step <= bytes + 1 && cached_bytes_with_limit(host, awaited, limit + step) <= bytes) {
-            limit += step;
-        }
-    }
-    return limit;
-}
-
-static void trim_replica_cache(struct replica *replica, size_t limit)
-{
-    bool may_step = replica->may_lead || peer_messages_may_campaign(replica->host);
-    if (replica->log.retained_bytes > limit && may_step) {
-        const struct raft_event event = {.type = RAFT_EVENT_TICK};
-        step_with_budget(replica, REPLICA_ENTRY_BYTES_MAX, limit, &event);
-    }
-}
-
-/* Evicts an eighth of the entry cache when the cache exceeds raft.snapshot_log_bytes. Entries that
- * no replica is waiting for are evicted first. Leaders cache such entries for offline replicas, and
- * followers cache them in case they are elected. Within each of the two categories, the groups with
- * the largest caches are trimmed first. */
-static void trim_entry_cache(struct host *host)
-{
-    size_t budget_bytes = (size_t)host->config->raft.snapshot_log_bytes;
-    if (host->totals.retained_bytes <= budget_bytes) {
-        return;
-    }
-    budget_bytes -= budget_bytes / 8;
-    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
-        replica->retention.entries_awaited =
-            replica_is_participating(replica) && raft_has_lagging_follower(replica->raft);
-    }
-    size_t awaited_limit = find_cache_limit(host, true, budget_bytes);
-    size_t awaited_bytes = cached_bytes_with_limit(host, true, awaited_limit);
-    size_t other_limit = find_cache_limit(host, false, budget_bytes - awaited_bytes);
-    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
-        if (replica_is_participating(replica)) {
-            trim_replica_cache(replica,
-                               replica->retention.entries_awaited ? awaited_limit : other_limit);
-        }
-    }
-}
-
-/* ---- Leader transfer at shutdown ---- */
-
-bool peer_messages_may_campaign(const struct host *host)
-{
-    return !host->stopping && !disk_log_is_slow(&host->disk, host_now_us(host));
-}
-
-static void transfer_or_step_down(struct replica *replica)
-{
-    /* Step down if no other voter can take over. */
-    if (replica_transfer_leadership(replica, 0) == NK_INVALID) {
-        struct raft_event event = {.type = RAFT_EVENT_RESIGN};
-        (void)replica_step(replica, &event, NULL);
-    }
-}
-
-void peer_messages_begin_shutdown(struct host *host)
-{
-    /* Announce the shutdown first, so that peers do not transfer leadership back to this host. */
-    evacuation_tick(host);
-    peers_request_all_heartbeats(host->peers);
-    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
-        if (replica->is_leader && replica_has_peers(replica)) {
-            transfer_or_step_down(replica);
-        }
-    }
-}
-
-bool peer_messages_has_remote_replicas(const struct host *host)
-{
-    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
-        if (replica_has_peers(replica)) {
-            return true;
-        }
-    }
-    return false;
-}
-
-bool peer_messages_shutdown_complete(const struct host *host)
-{
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
-        if (replica_has_peers(replica) && (replica->is_leader || replica->leader_store == 0)) {
-            return false;
-        }
-    }
-    return true;
 }
 
 /* ---- Timers ---- */

@@ -348,12 +348,21 @@ void replica_record_commit(struct replica *replica, uint64_t now_us);
 enum nk_err replica_step(struct replica *replica, const struct raft_event *event,
                          raft_index *out_proposed);
 
+/* Performs one Raft step with temporary memory limits, which enforce the host-wide budget. */
+void replica_step_with_budget(struct replica *replica, size_t unapplied_bytes,
+                              size_t retained_bytes, const struct raft_event *event);
+
 /* Adds the replica's current term and vote to the next group commit. It is safe to call this when
  * they have not changed. */
 void replica_stage_hard_state(const struct replica *replica);
 
 /* Reports to Raft that the log is durable up to `persist_id`. */
 void replica_persisted(struct replica *replica, uint64_t persist_id);
+
+/* Returns whether the replica may receive ticks. A tick can make a follower start an election, so
+ * followers receive no ticks during shutdown, or while a log sync has been in progress for a second
+ * or more. */
+bool replica_may_tick(const struct replica *replica);
 
 /* Advances the Raft timers. */
 void replica_tick(struct replica *replica);

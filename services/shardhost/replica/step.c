@@ -56,6 +56,14 @@ enum nk_err replica_step(struct replica *replica, const struct raft_event *event
     return err;
 }
 
+void replica_step_with_budget(struct replica *replica, size_t unapplied_bytes,
+                              size_t retained_bytes, const struct raft_event *event)
+{
+    raft_set_budget(replica->raft, unapplied_bytes, retained_bytes);
+    (void)replica_step(replica, event, NULL);
+    raft_set_budget(replica->raft, REPLICA_ENTRY_BYTES_MAX, SIZE_MAX);
+}
+
 static void stage_records(struct replica *replica, const struct raft_ready *ready)
 {
     struct raftlog *log = replica->host->log;
@@ -113,6 +121,13 @@ void replica_persisted(struct replica *replica, uint64_t persist_id)
     if (replica_is_participating(replica)) {
         (void)replica_step(replica, &event, NULL);
     }
+}
+
+bool replica_may_tick(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    return replica->may_lead ||
+           (!host->stopping && !disk_log_is_slow(&host->disk, host_now_us(host)));
 }
 
 void replica_tick(struct replica *replica)
