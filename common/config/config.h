@@ -106,8 +106,8 @@ struct nk_config {
         uint32_t election_timeout_max_ms;
         uint32_t lease_ms;
         uint32_t max_entries_per_append;
-        uint64_t snapshot_log_bytes;
-        uint64_t snapshot_entry_count;
+        uint64_t entry_cache_bytes;
+        uint64_t entry_cache_entries_per_shard;
         uint64_t retained_log_bytes;
         uint64_t snapshot_chunk_bytes;
         uint64_t snapshot_rate_limit_bytes_per_s;

@@ -141,6 +141,9 @@ static void append_key(struct nk_buf *out, const struct config_key *key)
         nk_buf_printf(out, " (default %s",
                       key->default_text[0] == '\0' ? "empty" : key->default_text);
     }
+    if (key->name_alias != NULL) {
+        nk_buf_printf(out, "; alias %s", key->name_alias);
+    }
     if (key->flag != NULL) {
         nk_buf_printf(out, "; flag %s", key->flag);
     }

@@ -218,20 +218,24 @@ static const struct config_key keys[] = {
      .min = 1,
      .max = 100000,
      .help = "Maximum number of log entries that a leader sends to a follower in one message"},
-    {.name = "raft.snapshot_log_bytes",
+    {.name = "raft.entry_cache_bytes",
      .type = CONFIG_BYTES,
-     FIELD(raft.snapshot_log_bytes),
+     FIELD(raft.entry_cache_bytes),
      .default_text = "256MiB",
      .min = NK_MIB,
      .max = BYTES_MAX,
+     .name_alias = "raft.snapshot_log_bytes",
+     .variable_alias = "NORIKV_RAFT_SNAPSHOT_LOG_BYTES",
      .help = "Maximum amount of memory, across all shards, used to cache log entries for lagging "
              "followers. Older entries are read from the log on disk"},
-    {.name = "raft.snapshot_entry_count",
+    {.name = "raft.entry_cache_entries_per_shard",
      .type = CONFIG_NUMBER,
-     FIELD(raft.snapshot_entry_count),
+     FIELD(raft.entry_cache_entries_per_shard),
      .default_text = "1000000",
      .min = 1,
      .max = UINT32_MAX,
+     .name_alias = "raft.snapshot_entry_count",
+     .variable_alias = "NORIKV_RAFT_SNAPSHOT_ENTRY_COUNT",
      .help =
          "Maximum number of log entries that each shard caches in memory for lagging followers"},
     {.name = "raft.retained_log_bytes",
@@ -628,10 +632,16 @@ const struct config_key *config_key_at(size_t i)
     return &keys[i];
 }
 
+static bool has_name(const struct config_key *key, struct nk_bytes name)
+{
+    return nk_bytes_equal(name, nk_bytes_of_string(key->name)) ||
+           (key->name_alias != NULL && nk_bytes_equal(name, nk_bytes_of_string(key->name_alias)));
+}
+
 size_t config_key_find(struct nk_bytes name)
 {
     size_t i = 0;
-    while (i < NK_COUNT_OF(keys) && !nk_bytes_equal(name, nk_bytes_of_string(keys[i].name))) {
+    while (i < NK_COUNT_OF(keys) && !has_name(&keys[i], name)) {
         i++;
     }
     return i;

@@ -47,6 +47,9 @@ struct config_key {
     const char *flag;
     const char *flag_alias;
 
+    /* An additional name in the file and in --set, or NULL. It must be in the key's section. */
+    const char *name_alias;
+
     /* An additional environment variable name, or NULL. */
     const char *variable_alias;
 
@@ -58,7 +61,7 @@ struct config_key {
 size_t config_key_count(void);
 const struct config_key *config_key_at(size_t i);
 
-/* Returns the index of a key, or config_key_count() if the name is unknown. */
+/* Returns the index of the key with this name or alias, or config_key_count() if there is none. */
 size_t config_key_find(struct nk_bytes name);
 
 /* Returns the key that is most similar to an unknown name, or NULL if no key is close. */

@@ -4,7 +4,7 @@ shardhost:
   storage: {size: 200Gi}
   settings:
     lsm: {block_cache_bytes: 256MiB, memtable_bytes: 64MiB, write_buffer_total_bytes: 256MiB}
-    raft: {snapshot_log_bytes: 256MiB}
+    raft: {entry_cache_bytes: 256MiB}
     watch: {history_bytes: 64MiB}
   resources:
     requests: {cpu: "1", memory: 1Gi}

@@ -60,7 +60,7 @@ shardhost:
   # If you enlarge these caches and buffers, also raise the memory limit.
   settings:
     lsm: {block_cache_bytes: 64MiB, memtable_bytes: 16MiB, write_buffer_total_bytes: 64MiB}
-    raft: {snapshot_log_bytes: 64MiB}
+    raft: {entry_cache_bytes: 64MiB}
     watch: {history_bytes: 16MiB}
   resources:
     requests: {cpu: 200m, memory: 256Mi}

@@ -38,7 +38,7 @@ static void trim_replica_cache(struct replica *replica, size_t limit)
 
 void entry_cache_trim(struct host *host)
 {
-    size_t budget_bytes = (size_t)host->config->raft.snapshot_log_bytes;
+    size_t budget_bytes = (size_t)host->config->raft.entry_cache_bytes;
     if (host->totals.retained_bytes <= budget_bytes) {
         return;
     }

@@ -45,7 +45,7 @@ void replica_open_raft(struct replica *replica, raft_id replica_id,
         .unapplied_bytes_max = REPLICA_ENTRY_BYTES_MAX,
         /* peer_messages.c enforces a host-wide limit instead. */
         .retained_bytes_max = SIZE_MAX,
-        .retained_entries_max = config->raft.snapshot_entry_count,
+        .retained_entries_max = config->raft.entry_cache_entries_per_shard,
         .catchup_from_disk = config->raft.retained_log_bytes > 0,
     };
     raft_open(&options, state, host_now_us(host) / NK_US_PER_MS, &replica->raft);

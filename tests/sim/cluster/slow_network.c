@@ -536,13 +536,13 @@ static void stabilize_survivors(struct slow_network *run)
 {
     struct sim_world *world = run->world;
     for (size_t i = 0; i < world->node_count && run->source != SOURCE_MEMORY; i++) {
-        world->nodes[i].config.raft.snapshot_log_bytes = 0;
+        world->nodes[i].config.raft.entry_cache_bytes = 0;
     }
     run->term_changed_us = world->now_us;
     wait_for(run, leaders_are_stable, HANG_TIMEOUT_US, SIM_CHECK_ELECTION,
              "stable leaders of two nodes");
     for (size_t i = 0; i < world->node_count; i++) {
-        world->nodes[i].config.raft.snapshot_log_bytes = world->config.raft.snapshot_log_bytes;
+        world->nodes[i].config.raft.entry_cache_bytes = world->config.raft.entry_cache_bytes;
     }
 }
 

@@ -154,7 +154,7 @@ static void draw_settings(struct nk_prng *prng, struct nk_config *config)
     config->raft.snapshot_chunk_bytes = 2 * NK_KIB;
     if (nk_prng_below(prng, 2) == 0) {
         /* A follower that was offline must catch up from the log or from a snapshot. */
-        config->raft.snapshot_log_bytes = 0;
+        config->raft.entry_cache_bytes = 0;
 
         /* Retain no segments, a few segments or effectively all of them. */
         uint64_t retained = nk_prng_below(prng, 3);

@@ -88,7 +88,7 @@ class Expiration(backups.Test):
 
     def test_replicas_that_were_rebuilt_or_elected_later_sweep_the_same_keys(self):
         cluster = self.start_cluster(3, 4, "raft.retained_log_bytes=0",
-                                     "raft.snapshot_entry_count=1")
+                                     "raft.entry_cache_entries_per_shard=1")
         first, second, rebuilt = cluster.nodes
         lasting = make_keys(b"lasting/", 50)
         put_all(cluster.client(), lasting, 3_600_000)

@@ -12,7 +12,7 @@ from support.cluster import Cluster
 WRITERS = 8
 # This exceeds the combined size of the in-memory log and the newest segment.
 SMALL_BYTES = 32_000_000
-SMALL_LOG_FLAGS = ("--set", "raft.snapshot_log_bytes=1MiB", "--set", "raft.segment_bytes=4MiB",
+SMALL_LOG_FLAGS = ("--set", "raft.entry_cache_bytes=1MiB", "--set", "raft.segment_bytes=4MiB",
                    "--set", "lsm.memtable_bytes=1MiB")
 
 

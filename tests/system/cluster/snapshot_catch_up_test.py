@@ -20,7 +20,7 @@ BUSY_KEYS = 50
 FLAGS = ("--set", "raft.retained_log_bytes=0")
 # Use small tables, and throttle the snapshot transfer so that it can be interrupted.
 if not harness.LONG:
-    FLAGS += ("--set", "raft.snapshot_log_bytes=2MiB", "--set", "lsm.memtable_bytes=1MiB",
+    FLAGS += ("--set", "raft.entry_cache_bytes=2MiB", "--set", "lsm.memtable_bytes=1MiB",
               "--set", "lsm.table_bytes=256KiB",
               "--set", "raft.snapshot_rate_limit_bytes_per_s=8MiB")
 

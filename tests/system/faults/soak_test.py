@@ -54,7 +54,7 @@ FLAGS = keys.settings(
     limits__idempotency_max_per_shard=2000, lsm__memtable_bytes="256KiB",
     lsm__write_buffer_total_bytes="2MiB", lsm__block_cache_bytes="2MiB",
     raft__segment_bytes=f"{SEGMENT_MIB}MiB", raft__retained_log_bytes=f"{RETAINED_LOG_MIB}MiB",
-    raft__snapshot_log_bytes="2MiB", watch__history_bytes="1MiB")
+    raft__entry_cache_bytes="2MiB", watch__history_bytes="1MiB")
 
 # The first pattern that matches the name of a series determines its limits. File descriptors are
 # counted, and all other resources are in MiB. In a run of one hour, a steady leak fails the check

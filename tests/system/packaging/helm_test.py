@@ -178,15 +178,22 @@ class Chart(unittest.TestCase):
 
     def test_the_settings_of_a_role_take_precedence_and_affect_only_its_pods(self):
         values = harness.make_directory("values") / "values.yaml"
-        values.write_text("settings: {raft: {snapshot_entry_count: 2000000}, log: {level: warn}}\n"
+        values.write_text("settings: {raft: {entry_cache_entries_per_shard: 2000000},\n"
+                          "           log: {level: warn}}\n"
                           "admin: {settings: {log: {level: debug}}}\n")
         for role in harness.ROLES:
             config = print_config(("--values", values), role)
-            self.assertRegex(config, r"snapshot_entry_count\W+2000000")
+            self.assertRegex(config, r"entry_cache_entries_per_shard\W+2000000")
             self.assertRegex(config, r"level\W+" + ("debug" if role == "admin" else "warn"))
         changed = pods(("--set", "gateway.settings.log.level=warn,shardhost.replicas=5"))
         self.assertEqual([role for role, pod in pods(()).items() if pod != changed[role]],
                          ["gateway"])
+
+    def test_the_alias_of_a_setting_replaces_the_default(self):
+        alias = "settings.raft.snapshot_log_bytes=32MiB"
+        self.assertRegex(print_config(("--set", f"shardhost.{alias}"), "shardhost"),
+                         r"entry_cache_bytes\W+32MiB")
+        self.assertIn("affects only shardhosts", template("--set", alias).stderr)
 
     def test_a_bootstrap_requires_all_shardhosts(self):
         for count in (3, 5):

@@ -16,7 +16,7 @@ MIB = 1 << 20
 def snapshot_flags(log_mib):
     """Returns flags that force a node to catch up from snapshots if it has missed more than
     `log_mib` MiB of log entries."""
-    return keys.settings(raft__retained_log_bytes=0, raft__snapshot_log_bytes=f"{log_mib}MiB")
+    return keys.settings(raft__retained_log_bytes=0, raft__entry_cache_bytes=f"{log_mib}MiB")
 
 
 def wait_for_stable_leaders(nodes, stable_s=10):

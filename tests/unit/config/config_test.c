@@ -30,8 +30,8 @@ Test(config, has_documented_defaults)
     cr_expect_eq(config.raft.election_timeout_max_ms, 600);
     cr_expect_eq(config.raft.lease_ms, 360);
     cr_expect_eq(config.raft.max_entries_per_append, 1000);
-    cr_expect_eq(config.raft.snapshot_log_bytes, 256 * NK_MIB);
-    cr_expect_eq(config.raft.snapshot_entry_count, 1000000);
+    cr_expect_eq(config.raft.entry_cache_bytes, 256 * NK_MIB);
+    cr_expect_eq(config.raft.entry_cache_entries_per_shard, 1000000);
     cr_expect_eq(config.raft.snapshot_chunk_bytes, NK_MIB);
     cr_expect_eq(config.raft.max_pending_read_index, 1000);
     cr_expect_eq(config.raft.apply_batch_size, 100);
@@ -180,6 +180,35 @@ Test(config, accepts_variable_aliases)
     expect_variable_rejected("NORIKV_TOTAL_SHARDS=0",
                              "environment NORIKV_TOTAL_SHARDS: cluster.total_shards: \"0\" is "
                              "invalid; it must be an integer from 1 to 65536");
+}
+
+Test(config, a_name_alias_sets_the_same_key_in_every_source)
+{
+    static const char *const environment[] = {"NORIKV_RAFT_SNAPSHOT_LOG_BYTES=3MiB",
+                                              "NORIKV_RAFT_SNAPSHOT_ENTRY_COUNT=3", NULL};
+    static const char *const flags[] = {"--set", "raft.snapshot_log_bytes=4MiB", NULL};
+    struct loading loading = {0};
+    loading_yaml(&loading, "raft: {snapshot_log_bytes: 2MiB, snapshot_entry_count: 2}\n");
+    cr_expect_eq(loading.config->raft.entry_cache_bytes, 2 * NK_MIB);
+    cr_expect_eq(loading.config->raft.entry_cache_entries_per_shard, 2);
+    loading_end(&loading);
+
+    loading = (struct loading){.environment = environment};
+    loading_yaml(&loading, "raft: {entry_cache_bytes: 2MiB, entry_cache_entries_per_shard: 2}\n");
+    cr_expect_eq(loading.config->raft.entry_cache_bytes, 3 * NK_MIB);
+    cr_expect_eq(loading.config->raft.entry_cache_entries_per_shard, 3);
+    loading_end(&loading);
+
+    loading = (struct loading){.environment = environment, .flags = flags};
+    loading_yaml(&loading, "");
+    cr_expect_eq(loading.config->raft.entry_cache_bytes, 4 * NK_MIB);
+    loading_end(&loading);
+}
+
+Test(config, rejects_a_name_and_its_alias_in_one_source)
+{
+    expect_rejected("raft.entry_cache_bytes: 2MiB\nraft.snapshot_log_bytes: 2MiB\n",
+                    "n.yaml:4: raft.entry_cache_bytes is set twice; it is also set at n.yaml:3");
 }
 
 /* norikv-server passes its own arguments to each role and appends the role's HTTP address. */

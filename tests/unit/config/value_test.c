@@ -62,8 +62,8 @@ Test(config_value, numbers_must_be_decimal_and_in_range)
         {"cluster.total_shards", " 1", false},
         {"cluster.total_shards", "1k", false},
         {"cluster.total_shards", "", false},
-        {"raft.snapshot_entry_count", "4294967295", true},
-        {"raft.snapshot_entry_count", "18446744073709551616", false},
+        {"raft.entry_cache_entries_per_shard", "4294967295", true},
+        {"raft.entry_cache_entries_per_shard", "18446744073709551616", false},
         {"server.http_port_step", "0", true},
     };
     check(cases, NK_COUNT_OF(cases));

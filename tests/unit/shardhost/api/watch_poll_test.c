@@ -183,7 +183,7 @@ Test(shardhost_watch, the_history_of_a_follower_restarts_at_a_snapshot)
     cr_assert_gt(before, 0);
 
     /* The leader does not retain the entries that the follower misses. */
-    cluster.hosts[0].fake.config.raft.snapshot_log_bytes = 1;
+    cluster.hosts[0].fake.config.raft.entry_cache_bytes = 1;
     test_cluster_isolate(&cluster, 2, true);
     test_cluster_run(&cluster, 2000);
     for (size_t i = 0; i < 10; i++) {

@@ -17,7 +17,7 @@ TestSuite(shardhost_catchup, .timeout = 60);
 #define HOT_KEYS     30
 #define VALUE_BYTES  4000
 
-/* The value of raft.snapshot_log_bytes. */
+/* The value of raft.entry_cache_bytes. */
 #define LOG_BYTES    (600 * NK_KIB)
 #define OTHER_SHARDS 12
 
@@ -97,7 +97,7 @@ static void open_with_cold_keys(struct test_cluster *cluster, uint64_t retained_
 {
     test_cluster_open_retaining(cluster, retained_log_bytes);
     for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
-        cluster->hosts[at].fake.config.raft.snapshot_log_bytes = LOG_BYTES;
+        cluster->hosts[at].fake.config.raft.entry_cache_bytes = LOG_BYTES;
         cluster->hosts[at].fake.config.raft.snapshot_chunk_bytes = 16 * NK_KIB;
     }
     fill_other_shards(cluster, 10);
