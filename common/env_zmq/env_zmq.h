@@ -66,7 +66,7 @@ NK_MUST_CHECK enum nk_err env_zmq_rebind_deleted(struct env_zmq *zmq, bool *out_
 /* Returns the network interface. Once nk_run has started, only the event loop thread may use it. */
 struct nk_net env_zmq_net(struct env_zmq *zmq);
 
-/* Registers the norikv_bus_* and norikv_loop_iteration_seconds metrics. */
+/* Registers the metrics that README.md lists. */
 void env_zmq_register(struct env_zmq *zmq, struct nk_registry *metrics);
 
 /* ---- Event loop ---- */

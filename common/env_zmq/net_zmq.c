@@ -248,13 +248,8 @@ void env_zmq_register(struct env_zmq *zmq, struct nk_registry *metrics)
                         "Number of frames received from other processes.", &zmq->received);
     nk_registry_counter(metrics, "norikv_bus_frames_sent_total",
                         "Number of frames queued for sending to other processes.", &zmq->sent);
-    nk_registry_counter(
-        metrics, "norikv_bus_frames_unsent_total",
-        "Number of frames dropped because the peer was disconnected or its queue was full.",
-        &zmq->unsent);
-    nk_registry_counter(metrics, "norikv_bus_messages_malformed_total",
-                        "Number of messages dropped because they had the wrong number of parts.",
-                        &zmq->malformed);
+    nk_registry_dropped_frames(metrics, "unsent", &zmq->unsent);
+    nk_registry_dropped_frames(metrics, "invalid_envelope", &zmq->malformed);
     nk_registry_gauge(metrics, "norikv_bus_links",
                       "Number of outgoing connections to other processes, including those that are "
                       "currently disconnected.",

@@ -102,6 +102,22 @@ void nk_registry_latency(struct nk_registry *registry, const char *name, const c
     (void)nk_registry_add_histogram(registry, &metric, latency);
 }
 
+void nk_registry_dropped_frames(struct nk_registry *registry, const char *reason,
+                                struct nk_counter *counter)
+{
+    struct nk_metric metric = {
+        .name = "norikv_frames_dropped_total",
+        .help = "Number of frames between processes that were dropped, by reason: the frame was "
+                "corrupt, malformed or unexpected (invalid), it had the wrong number of parts "
+                "(invalid_envelope), it was an invalid response or update from the gossip process "
+                "(invalid_gossip), it was a malformed SWIM packet (invalid_swim), its sender was "
+                "not the recognized owner of a data directory, as with a cloned disk (unadmitted), "
+                "or its receiver was disconnected or had a full queue (unsent).",
+        .labels = {{"reason", reason}},
+    };
+    (void)nk_registry_add_counter(registry, &metric, counter);
+}
+
 void nk_series_show(struct nk_series *series, bool shown)
 {
     atomic_store_explicit(&series->shown, shown, memory_order_relaxed);

@@ -81,6 +81,11 @@ void nk_registry_gauge(struct nk_registry *registry, const char *name, const cha
 void nk_registry_latency(struct nk_registry *registry, const char *name, const char *help,
                          struct nk_histogram *latency);
 
+/* Adds the series of norikv_frames_dropped_total with the label `reason`. The help text in
+ * metrics.c must describe every reason. */
+void nk_registry_dropped_frames(struct nk_registry *registry, const char *reason,
+                                struct nk_counter *counter);
+
 /* Shows or hides a series. A family with no visible series is omitted. May be called on any
  * thread. */
 void nk_series_show(struct nk_series *series, bool shown);

@@ -198,9 +198,7 @@ void nk_gossip_client_open(const struct nk_service_context *context,
     nk_list_init(&client->unsent);
     nk_arena_init(&client->arena, 64 * NK_KIB, UPDATE_MEMORY_MAX);
     nk_buf_init(&client->frame);
-    nk_registry_counter(context->metrics, "norikv_member_frames_dropped_total",
-                        "Total number of invalid frames received from the gossip process.",
-                        &client->dropped);
+    nk_registry_dropped_frames(context->metrics, "invalid_gossip", &client->dropped);
     *out_client = client;
 }
 

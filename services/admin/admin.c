@@ -87,9 +87,7 @@ static void register_role_metrics(struct role *role)
         registry, "admin_registered",
         "Whether this process is registered with a gossip process (1 if it is, 0 otherwise).",
         &role->registered);
-    nk_registry_counter(registry, "admin_frames_dropped_total",
-                        "Total number of corrupt, malformed or unexpected frames received.",
-                        &role->dropped);
+    nk_registry_dropped_frames(registry, "invalid", &role->dropped);
     nk_registry_gauge(
         registry, "admin_active",
         "Whether this process is the cluster's active admin process (1 if it is, 0 otherwise).",

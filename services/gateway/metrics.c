@@ -72,9 +72,7 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
                       "Number of shardhosts that this gateway can reach only by relaying through "
                       "another shardhost.",
                       &metrics->relayed);
-    nk_registry_counter(registry, "gateway_invalid_frames_total",
-                        "Total number of received frames that were dropped as invalid.",
-                        &metrics->invalid_frames);
+    nk_registry_dropped_frames(registry, "invalid", &metrics->invalid_frames);
 }
 
 void gateway_metrics_count(struct gateway_metrics *metrics, const struct gateway_request *request,

@@ -9,8 +9,7 @@ void gossip_metrics_init(struct gossip_metrics *metrics, struct nk_registry *reg
                         &metrics->swim_failed_members);
     nk_registry_counter(registry, "swim_probes_total",
                         "Number of probes sent to other gossip processes.", &metrics->swim_probes);
-    nk_registry_counter(registry, "swim_packets_malformed_total",
-                        "Number of malformed SWIM packets dropped.", &metrics->swim_malformed);
+    nk_registry_dropped_frames(registry, "invalid_swim", &metrics->swim_malformed);
     nk_registry_latency(registry, "swim_rtt_ms", "Round-trip time of SWIM probes in milliseconds.",
                         &metrics->swim_rtt);
     nk_registry_latency(
@@ -30,6 +29,5 @@ void gossip_metrics_init(struct gossip_metrics *metrics, struct nk_registry *reg
     (void)nk_registry_add_gauge(registry, &epoch, &metrics->cluster_view_epoch);
     nk_registry_gauge(registry, "gossip_processes",
                       "Number of processes in the published cluster view.", &metrics->processes);
-    nk_registry_counter(registry, "gossip_frames_dropped_total",
-                        "Number of malformed or unexpected frames dropped.", &metrics->dropped);
+    nk_registry_dropped_frames(registry, "invalid", &metrics->dropped);
 }

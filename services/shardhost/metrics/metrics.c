@@ -122,8 +122,7 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
                         "Total number of records that scans have examined, including deleted and "
                         "expired keys.",
                         &metrics->scanned_records);
-    nk_registry_counter(registry, "shardhost_dropped_frames_total",
-                        "Number of malformed frames that were dropped.", &metrics->dropped_frames);
+    nk_registry_dropped_frames(registry, "invalid", &metrics->dropped_frames);
     nk_registry_counter(registry, "shardhost_dropped_replies_total",
                         "Number of responses dropped because the gateway was disconnected or was "
                         "not reading from its connection.",
@@ -151,11 +150,7 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
     nk_registry_gauge(registry, "shardhost_peer_queued_bytes",
                       "Number of bytes queued for sending to other shardhosts.",
                       &metrics->peer_queued_bytes);
-    nk_registry_counter(
-        registry, "shardhost_unadmitted_frames_total",
-        "Number of frames dropped because the sender was not the process that is recognized as the "
-        "owner of its data directory, for example because it runs on a cloned disk.",
-        &metrics->unadmitted_frames);
+    nk_registry_dropped_frames(registry, "unadmitted", &metrics->unadmitted_frames);
     nk_registry_gauge(registry, "shardhost_store_fenced",
                       "Whether this node is excluded from replication because its data directory "
                       "was cloned or restored from an older copy (1 if so, 0 otherwise).",

@@ -77,7 +77,7 @@ class Clones(Copies):
         self.assertIn("is a copy of a running node", clone.log_path.read_text("utf-8"))
         self.assertTrue(any("another process with the same store ID is alive"
                             in node.log_path.read_text("utf-8") for node in self.nodes[:2]))
-        self.assertGreater(sum(node.metric("shardhost_unadmitted_frames_total")
+        self.assertGreater(sum(node.metric("norikv_frames_dropped_total", reason="unadmitted")
                                for node in self.nodes[:2]), 0)
 
         self.assertEqual(self.victim.stop(), 0)

@@ -153,8 +153,7 @@ class SecuredClusterTest(unittest.TestCase):
         """Checks that no unauthenticated frame or packet has reached a role's message handlers."""
         page = self.node.http("gateway", "GET", "/metrics").body.decode()
         self.assertEqual(set(re.findall(
-            r"(?m)^(?:swim_packets_malformed|norikv_bus_messages_malformed|shardhost_dropped_frames"
-            r"|gossip_frames_dropped|admin_frames_dropped)_total\S* (\d+)", page)), {"0"})
+            r'(?m)^norikv_frames_dropped_total{reason="invalid\S* (\d+)', page)), {"0"})
         self.assertIn(f"\nswim_cluster_size {len(self.nodes)}\n", page)
 
     def expect_cannot_join(self, *flags):

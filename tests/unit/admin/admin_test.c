@@ -171,7 +171,8 @@ Test(admin_role, counts_unexpected_frames)
     ops->receive(fixture.role, peer, nk_bytes_of_string("garbage"));
     Norikv__Internal__V1__StateRequest request = NORIKV__INTERNAL__V1__STATE_REQUEST__INIT;
     fake_env_deliver(ops, fixture.role, peer, NK_FRAME_STATE_REQUEST, &request.base);
-    cr_expect_eq(fake_env_metric(&fixture.fake, "admin_frames_dropped_total"), 2);
+    cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_frames_dropped_total{reason=\"invalid\"}"),
+                 2);
     close_admin(&fixture);
 }
 

@@ -481,13 +481,16 @@ Test(gateway_role, counts_invalid_frames)
     open_gateway(&fixture);
     nk_peer unknown_peer = fake_env_inbound_peer(&fixture.fake);
     ops->receive(fixture.role, unknown_peer, nk_bytes_of_string("garbage"));
-    cr_expect_eq(fake_env_metric(&fixture.fake, "gateway_invalid_frames_total"), 1);
+    cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_frames_dropped_total{reason=\"invalid\"}"),
+                 1);
     Norikv__Internal__V1__Heartbeat misplaced = NORIKV__INTERNAL__V1__HEARTBEAT__INIT;
     misplaced.node_id = text("n1");
     fake_env_deliver(ops, fixture.role, unknown_peer, NK_FRAME_HEARTBEAT, &misplaced.base);
-    cr_expect_eq(fake_env_metric(&fixture.fake, "gateway_invalid_frames_total"), 2);
+    cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_frames_dropped_total{reason=\"invalid\"}"),
+                 2);
     fake_env_deliver(ops, fixture.role, unknown_peer, NK_FRAME_SHARD_REPLIES, &misplaced.base);
-    cr_expect_eq(fake_env_metric(&fixture.fake, "gateway_invalid_frames_total"), 3);
+    cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_frames_dropped_total{reason=\"invalid\"}"),
+                 3);
     close_gateway(&fixture);
 }
 

@@ -13,7 +13,7 @@ TestSuite(gossip_role, .timeout = 20);
 
 static const struct nk_role_ops *const ops = &gossip_role_ops;
 
-#define DROPPED "gossip_frames_dropped_total"
+#define DROPPED "norikv_frames_dropped_total{reason=\"invalid\"}"
 
 typedef Norikv__Internal__V1__StateUpdate update_message;
 typedef Norikv__Internal__V1__Registered registered_message;

@@ -457,7 +457,9 @@ Test(gossip_client, requests_snapshots_without_a_subscription)
     fake_env_fail(&fixture.fake, FAKE_ENV_NET_OPEN, 1, NK_BUSY);
     respond(&fixture, NK_OK);
     cr_expect(nk_gossip_client_registered(fixture.gossip_client));
-    cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"), 1);
+    cr_expect_eq(
+        fake_env_metric(&fixture.fake, "norikv_frames_dropped_total{reason=\"invalid_gossip\"}"),
+        1);
     update(&fixture, update_builder_new(50, 1, 100, true));
     /* The next response opens the subscription. */
     respond(&fixture, NK_OK);
@@ -687,7 +689,8 @@ Test(gossip_client, counts_and_ignores_invalid_frames)
     nk_peer gossip = gossip_peer(&fixture, GOSSIP);
     nk_peer subscription = gossip_peer(&fixture, fixture.response.publish_address);
     nk_peer unknown_peer = fake_env_inbound_peer(&fixture.fake);
-    uint64_t dropped = fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total");
+    uint64_t dropped =
+        fake_env_metric(&fixture.fake, "norikv_frames_dropped_total{reason=\"invalid_gossip\"}");
     uint64_t generation = nk_gossip_client_generation(fixture.gossip_client);
     registered_message foreign = fixture.response;
     foreign.incarnation = 999;
@@ -712,17 +715,24 @@ Test(gossip_client, counts_and_ignores_invalid_frames)
         cr_expect(
             receive_from(&fixture, cases[i].from, NK_FRAME_REGISTERED, &cases[i].message->base),
             "case %zu", i);
-        cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"),
+        cr_expect_eq(fake_env_metric(&fixture.fake,
+                                     "norikv_frames_dropped_total{reason=\"invalid_gossip\"}"),
                      ++dropped, "case %zu", i);
     }
     cr_expect(nk_gossip_client_receive(fixture.gossip_client, gossip, NK_FRAME_STATE_UPDATE,
                                        nk_bytes_of_string("\xff")));
-    cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"), ++dropped);
+    cr_expect_eq(
+        fake_env_metric(&fixture.fake, "norikv_frames_dropped_total{reason=\"invalid_gossip\"}"),
+        ++dropped);
     struct update_builder *builder = update_builder_new(50, 6, 101, false);
     update_builder_member(builder, "n2", "shardhost")->incarnation = 0;
     update(&fixture, builder);
-    cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"), ++dropped);
-    cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"), dropped);
+    cr_expect_eq(
+        fake_env_metric(&fixture.fake, "norikv_frames_dropped_total{reason=\"invalid_gossip\"}"),
+        ++dropped);
+    cr_expect_eq(
+        fake_env_metric(&fixture.fake, "norikv_frames_dropped_total{reason=\"invalid_gossip\"}"),
+        dropped);
     cr_expect_eq(nk_gossip_client_generation(fixture.gossip_client), generation);
     cr_expect(nk_gossip_client_registered(fixture.gossip_client));
     cr_expect(!nk_gossip_client_receive(fixture.gossip_client, gossip, NK_FRAME_SHARD_REPLIES,

@@ -67,7 +67,7 @@ Test(shardhost_dispatch, invalid_and_stale_requests_have_no_effect)
     test_host_open(&node);
     cr_assert_eq(test_host_put_many(&node, 1), 1);
     shardhost_role_ops.receive(node.role, node.gateway, nk_bytes_of_string("garbage"));
-    cr_expect_eq(fake_env_metric(&node.fake, "shardhost_dropped_frames_total"), 1);
+    cr_expect_eq(fake_env_metric(&node.fake, "norikv_frames_dropped_total{reason=\"invalid\"}"), 1);
     uint64_t unknown =
         test_host_send(&node, (Norikv__Internal__V1__ShardOp)77, nk_bytes_of(NULL, 0));
     /* A request addressed to an earlier incarnation receives no response. */
