@@ -556,10 +556,12 @@ static const struct config_key keys[] = {
     {.name = "backup.rate_limit_bytes_per_s",
      .type = CONFIG_BYTES,
      FIELD(backup.rate_limit_bytes_per_s),
-     .default_text = "0",
+     .default_text = "256MiB",
      .max = BYTES_MAX,
-     .help = "Maximum rate at which data is read and written when creating or verifying a backup. "
-             "If 0, these operations are throttled only when client latency rises"},
+     .help = "Maximum rate at which the backup target is written and read when creating or "
+             "verifying a backup. A backup reads back the data that it writes, so it copies data "
+             "at half "
+             "this rate. If 0, the rate is unlimited"},
     {.name = "backup.await_restore",
      .type = CONFIG_BOOL,
      FIELD(backup.await_restore),

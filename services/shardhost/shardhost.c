@@ -13,7 +13,6 @@
 #include "common/bus/bus.h"
 #include "common/service/node_id_conflict.h"
 #include "services/shardhost/replica/apply.h"
-#include "services/shardhost/api/backup_ops.h"
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/replica/clock_anchors.h"
 #include "services/shardhost/membership/clock_offsets.h"
@@ -104,7 +103,6 @@ static const struct host_hooks hooks = {
     .repair_needed = group_review_wake,
     .stopped_serving = compaction_clear_disk_full,
     .replica_closed = verification_forget,
-    .write_completed = backup_ops_record_latency,
     .entries_applied = sweeper_schedule,
     .change_recorded = watch_poll_observe,
     .store_activated = replica_repair_await_store,
@@ -381,7 +379,6 @@ static const struct module modules[] = {
     {.tick = report_to_gossip},
 
     /* These modules run only when other modules call them. */
-    {.open = backup_ops_open, .close = backup_ops_close},
     {.open = peer_addresses_open, .close = peer_addresses_close},
     {.open = store_reset_open, .close = store_reset_close},
     {.close = clock_anchors_close},

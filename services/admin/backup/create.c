@@ -46,10 +46,6 @@
 #define RESPONSE_TIMEOUT_US   (5 * NK_US_PER_SEC)
 #define RENEW_INTERVAL_S      5
 
-/* The cost of a checkpoint for rate limiting, in bytes. A checkpoint has a cost because its flush
- * needs up to six syncs. */
-#define CHECKPOINT_COST_BYTES (128 * NK_KIB)
-
 typedef Norikv__Internal__V1__ArchivedFile archived_file;
 typedef Norikv__Internal__V1__ArchivedShard archived_shard;
 
@@ -527,11 +523,10 @@ static void handle_read_point(struct task *task)
     task_call(task, call, &request.base, handle_checkpoint);
 }
 
+/* Checkpoints are not rate limited, so that all shards are captured within a short interval. */
 static void take_checkpoint(struct task *task)
 {
-    if (throttle_admit(throttle_of(task), task, CHECKPOINT_COST_BYTES, take_checkpoint)) {
-        task_read_point(task, shard_of(task), false, handle_read_point);
-    }
+    task_read_point(task, shard_of(task), false, handle_read_point);
 }
 
 static void renew_checkpoints(struct job *job)
@@ -681,9 +676,7 @@ static void begin_object(struct task *task)
 {
     struct copy *copy = task->state;
     nk_buf_clear(&copy->data);
-    if (throttle_admit(throttle_of(task), task, object_size(file_of(task)), begin_object)) {
-        fetch_chunk(task);
-    }
+    fetch_chunk(task);
 }
 
 /* Verifies one table per worker call, so that shutdown and cancellation are not delayed for
@@ -712,25 +705,14 @@ static void handle_replica_check(struct task *task)
 
 static void handle_read_back(struct task *task);
 
-static void start_read_back(struct task *task)
+static void begin_read_back(struct task *task)
 {
     struct copy *copy = task->state;
     uint64_t size = source_of(task)->entry->files[copy->verified_count]->size;
     if (throttle_begin_target_job(throttle_of(task), task,
                                   (size_t)nk_min_u64(size, ARCHIVE_OBJECT_BYTES), &copy->transfer,
-                                  start_read_back)) {
+                                  begin_read_back)) {
         task_run_on_worker(task, read_back_run, handle_read_back);
-    }
-}
-
-/* Reading a table back does not involve a shardhost, so the throttle charges only a quarter of the
- * table's size. */
-static void begin_read_back(struct task *task)
-{
-    const struct copy *copy = task->state;
-    uint64_t size = source_of(task)->entry->files[copy->verified_count]->size;
-    if (throttle_admit(throttle_of(task), task, size / 4, begin_read_back)) {
-        start_read_back(task);
     }
 }
 

@@ -18,7 +18,6 @@ struct backup_manager {
 
     struct nk_counter copied_bytes;
     struct nk_gauge deletion_suspended;
-    struct nk_gauge pace_bytes_per_s;
 
     /* These series are exported only while the cluster has a good backup. */
     struct nk_gauge age_seconds;
@@ -57,10 +56,6 @@ static void register_backup_metrics(struct backup_manager *manager)
                       "Whether the deletion of backups is suspended because another cluster "
                       "appears to be writing to the same backup directory (1 if so, 0 otherwise).",
                       &manager->deletion_suspended);
-    nk_registry_gauge(registry, "backup_pace_bytes_per_second",
-                      "Current rate limit of the running backup in bytes per second, or 0 if the "
-                      "rate is unlimited.",
-                      &manager->pace_bytes_per_s);
     struct nk_metric age = {.name = "backup_age_seconds",
                             .help = "Number of seconds since the most recent good backup started. "
                                     "Only backups that include all shards are considered."};
@@ -134,9 +129,4 @@ const struct nk_target *backup_request_target(const struct admin *admin)
 void backup_count_copied_bytes(const struct admin *admin, uint64_t bytes)
 {
     nk_counter_add(&admin->backups->copied_bytes, bytes);
-}
-
-void backup_report_pace(const struct admin *admin, uint64_t bytes_per_s)
-{
-    nk_gauge_set(&admin->backups->pace_bytes_per_s, (int64_t)bytes_per_s);
 }

@@ -31,6 +31,3 @@ const struct nk_target *backup_request_target(const struct admin *admin);
 
 /* Adds to the metric backup_copied_bytes_total. */
 void backup_count_copied_bytes(const struct admin *admin, uint64_t bytes);
-
-/* Sets the metric backup_pace_bytes_per_second. */
-void backup_report_pace(const struct admin *admin, uint64_t bytes_per_s);

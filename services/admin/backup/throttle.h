@@ -1,10 +1,8 @@
 #pragma once
 
-/* Keeps a backup or a verification from disturbing the cluster, in two ways.
- *
- * It polls the shardhosts for the latency of client requests and admits work at the rate that
- * pace.h derives from those measurements. It also limits the bytes in flight from each shardhost
- * and to the target, so that a slow link builds no queue that would delay Raft heartbeats.
+/* Limits the bytes that a backup has in flight from each shardhost and to the target, so that a
+ * slow link builds no queue that would delay Raft heartbeats. Each link has its own window, which
+ * adapts to the measured delay (common/base/send_window.h).
  *
  * Each function that takes `retry` either returns true, or pauses the task and arranges
  * for `retry` to be called. All functions must be called on the event loop thread. */
@@ -25,14 +23,10 @@ struct transfer {
 };
 
 /* Borrows `admin`. The caller frees the result. */
-struct throttle *throttle_new(struct admin *admin);
+struct throttle *throttle_new(const struct admin *admin);
 
-/* Cancels the polls in progress and sets *throttle to NULL. Freeing NULL is a no-op. */
+/* Frees the windows and sets *throttle to NULL. Freeing NULL is a no-op. */
 void throttle_free(struct throttle **throttle);
-
-/* Returns true if client latency allows work that is equivalent to copying `bytes`. */
-bool throttle_admit(struct throttle *throttle, struct task *task, uint64_t bytes,
-                    task_function *retry);
 
 /* Reserves a download of at most `bytes` from a node's shardhost. Returns true and sets
  * out_transfer->bytes to the size that may be requested. */

@@ -18,7 +18,6 @@ void verifier_deinit(struct verifier *verifier)
         nk_free(verifier->objects.entries[i].value);
     }
     nk_map_deinit(&verifier->objects);
-    throttle_free(&verifier->throttle);
 }
 
 static struct checked_object *find_checked_object(const struct verifier *verifier,
@@ -63,13 +62,6 @@ static void read_run(struct task *task)
     checked_object->size = task->response.size;
 }
 
-static void wait_for_throttle(struct task *task)
-{
-    const struct verifier *verifier = task->job->state;
-    (void)throttle_admit(verifier->throttle, task, checked_object_of(task)->size,
-                         wait_for_throttle);
-}
-
 static void handle_object_read(struct task *task)
 {
     struct verifier *verifier = task->job->state;
@@ -82,8 +74,8 @@ static void handle_object_read(struct task *task)
     } else if (task_succeeded(task)) {
         task->job->operation->bytes += checked_object->size;
     }
-    if (verifier->throttle != NULL) {
-        task_pace(task, checked_object->size, wait_for_throttle);
+    if (verifier->rate_limited) {
+        task_pace(task, checked_object->size, task_finish);
     }
 }
 
@@ -209,7 +201,7 @@ static void collect_objects_run(struct task *task)
 
 static void collect_objects(struct task *task)
 {
-    ((struct verify *)task->job->state)->verifier.throttle = throttle_new(task->job->admin);
+    ((struct verify *)task->job->state)->verifier.rate_limited = true;
     task_run_on_worker(task, collect_objects_run, task_finish);
 }
 

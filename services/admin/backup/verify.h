@@ -4,8 +4,8 @@
  * checked when the backup was created, so this detects all corruption that has occurred since
  * then. */
 
-#include "services/admin/backup/throttle.h"
 #include "services/admin/backup/archive/archive.h"
+#include "services/admin/jobs/runner.h"
 
 #define VERIFIER_PARALLELISM ((size_t)4)
 
@@ -13,8 +13,8 @@
 struct verifier {
     const struct archive *archive;
 
-    /* Owned by the verifier. NULL if verification is not throttled. */
-    struct throttle *throttle;
+    /* Whether backup.rate_limit_bytes_per_s applies. It does not apply to a restore. */
+    bool rate_limited;
 
     /* Maps each distinct struct archive_object to its verification result. */
     struct nk_map objects;

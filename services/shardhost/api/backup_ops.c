@@ -6,7 +6,6 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
-#include "common/base/latency.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/shardhost/api/ownership.h"
@@ -16,11 +15,6 @@
 #include "services/shardhost/replica/table_read.h"
 
 #define OP(name) NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
-
-struct backup_ops {
-    /* The latencies of client requests, which are used to throttle backups. */
-    struct nk_latencies client_latencies;
-};
 
 static ProtobufCMessage *unpack_request(struct host *host, const ProtobufCMessageDescriptor *type,
                                         struct nk_bytes bytes)
@@ -162,27 +156,6 @@ bool backup_ops_must_reject_clients(const struct host *host)
      * 0. */
     return host->config->backup.await_restore &&
            nk_cluster_shard(nk_gossip_client_cluster(host->gossip_client), 0) == NULL;
-}
-
-/* ---- Client latency ---- */
-
-void backup_ops_record_latency(const struct request *request)
-{
-    struct host *host = request->replica->host;
-    if (request->caller.is_client) {
-        nk_latencies_add(&host->backup_ops->client_latencies,
-                         host_now_us(host) - request->received_us);
-    }
-}
-
-void backup_ops_report_latencies(struct host *host, struct caller caller)
-{
-    Norikv__Internal__V1__ClientLatencies message = NORIKV__INTERNAL__V1__CLIENT_LATENCIES__INIT;
-    message.counts = host->backup_ops->client_latencies.counts;
-    message.n_counts = NK_LATENCY_BUCKETS;
-    message.rejected = replies_rejected_count(host->replies);
-    message.pending = host->pending.client_count;
-    replies_add(host->replies, caller, NK_OK, NULL, &message.base);
 }
 
 /* ---- Flushes and compactions ---- */
@@ -327,15 +300,4 @@ void backup_ops_serve(struct host *host, struct caller caller,
     } else if (request->op != OP(READ_CHECKPOINT) && request->op != OP(TAKE_CHECKPOINT)) {
         replies_add(host->replies, caller, NK_OK, NULL, NULL);
     }
-}
-
-void backup_ops_open(struct host *host)
-{
-    host->backup_ops = nk_alloc_zero(1, sizeof *host->backup_ops);
-}
-
-void backup_ops_close(struct host *host)
-{
-    nk_free(host->backup_ops);
-    host->backup_ops = NULL;
 }

@@ -18,15 +18,5 @@ void backup_ops_respond_read_point(const struct request *request);
  * been sent. */
 bool backup_ops_admit_restore(const struct request *request);
 
-/* Records the latency of a request that waited for the disk and has just completed. Requests that
- * do not come from clients are ignored. */
-void backup_ops_record_latency(const struct request *request);
-
-/* Responds to SHARD_OP_CLIENT_LATENCIES. */
-void backup_ops_report_latencies(struct host *host, struct caller caller);
-
-void backup_ops_open(struct host *host);
-void backup_ops_close(struct host *host);
-
 /* Returns whether client requests must be rejected because a restore is pending or in progress. */
 bool backup_ops_must_reject_clients(const struct host *host);

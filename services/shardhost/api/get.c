@@ -69,7 +69,6 @@ static void read_value_done(struct nk_job *job)
     const struct request *get = table_read_request(read);
     if (get != NULL) {
         complete_get(get, read->err, &read->found, nk_buf_bytes(&read->value));
-        backup_ops_record_latency(get);
     }
     table_read_end(read);
 }

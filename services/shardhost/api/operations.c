@@ -25,13 +25,6 @@ static void serve_positions(struct host *host, struct caller caller,
     health_report_serve(host, caller, body_of(request));
 }
 
-static void serve_latencies(struct host *host, struct caller caller,
-                            const Norikv__Internal__V1__ShardRequest *request)
-{
-    (void)request;
-    backup_ops_report_latencies(host, caller);
-}
-
 static void serve_remove_node(struct host *host, struct caller caller,
                               const Norikv__Internal__V1__ShardRequest *request)
 {
@@ -82,7 +75,6 @@ static const struct operation operations[] = {
     [OP(WATCH_POLL)] = {.serve_host = watch_poll_serve, .always_served = true},
     [OP(WATCH_WAKE)] = {.serve_host = watch_poll_wake, .always_served = true},
     [OP(HEALTH_REPORT)] = {.serve_host = serve_positions, .always_served = true},
-    [OP(CLIENT_LATENCIES)] = {.serve_host = serve_latencies, .always_served = true},
 };
 
 const struct operation *operation_of(Norikv__Internal__V1__ShardOp op)

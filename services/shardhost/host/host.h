@@ -32,9 +32,6 @@ struct host_hooks {
     /* A replica has been closed and is about to be freed. */
     void (*replica_closed)(struct replica *replica);
 
-    /* A write was applied, and its response was queued. */
-    void (*write_completed)(const struct request *write);
-
     /* A replica has applied a batch of entries. */
     void (*entries_applied)(struct replica *replica);
 
@@ -123,7 +120,6 @@ struct host {
 
     /* The private state of the modules. */
     struct apply *apply;
-    struct backup_ops *backup_ops;
     struct bootstrap *bootstrap;
     struct clock_anchors *clock_anchors;
     struct clock_offsets *clock_offsets;

@@ -289,9 +289,6 @@ static void complete_waiting_requests(struct replica *replica, const struct raft
         }
         if (pending->index == entry->index && pending->term == entry->term) {
             write_response_send(&pending->request, result);
-
-            /* The hook only records the latency (backup_ops_record_latency). */
-            replica->host->hooks->write_completed(&pending->request);
         } else {
             replies_not_leader(host->replies, pending->request.caller,
                                replica_leader_node(replica));

@@ -6,7 +6,6 @@
 void pending_open(struct pending_table *table)
 {
     table->count = 0;
-    table->client_count = 0;
     table->bytes = 0;
     for (size_t i = 0; i < PENDING_BUCKETS; i++) {
         nk_list_init(&table->buckets[i]);
@@ -33,7 +32,6 @@ struct pending *pending_new(struct pending_table *table, const struct request *r
     }
     pending->request.bytes = nk_bytes_of(pending->copy, size);
     table->count++;
-    table->client_count += request->caller.is_client;
     table->bytes += size;
     return pending;
 }
@@ -47,7 +45,6 @@ void pending_free(struct pending_table *table, struct pending **pending)
     NK_ASSERT(table->count > 0);
     NK_ASSERT(table->bytes >= freed->request.bytes.size);
     table->count--;
-    table->client_count -= freed->request.caller.is_client;
     table->bytes -= freed->request.bytes.size;
     pending_resume(freed);
     nk_heap_remove(&table->deferred, &freed->defer);

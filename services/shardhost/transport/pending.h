@@ -91,9 +91,6 @@ struct pending_table {
     /* The deferred writes, ordered by the time at which they will be rejected. */
     struct nk_heap deferred;
     struct nk_list buckets[PENDING_BUCKETS];
-
-    /* How many of the waiting requests come from clients. */
-    size_t client_count;
 };
 
 void pending_open(struct pending_table *table);

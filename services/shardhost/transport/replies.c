@@ -66,7 +66,6 @@ struct shard_term {
 struct replies {
     const struct nk_service_context *context;
     struct metrics *metrics;
-    uint64_t rejected_count;
 
     /* Maps each gateway's nk_peer to its outbox. */
     struct nk_map outboxes;
@@ -102,7 +101,6 @@ void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
     norikv__internal__v1__shard_reply__init(reply);
     reply->id = caller.id;
     reply->err = (uint32_t)err;
-    replies->rejected_count += caller.is_client && err == NK_BUSY;
     if (message != NULL) {
         reply->message = copy_text(&replies->arena, message);
     }
@@ -132,11 +130,6 @@ void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
         nk_grow(outbox->replies, outbox->count, &outbox->capacity, sizeof *outbox->replies);
     outbox->replies[outbox->count++] = reply;
     outbox->bytes += bytes;
-}
-
-uint64_t replies_rejected_count(const struct replies *replies)
-{
-    return replies->rejected_count;
 }
 
 void replies_not_leader(struct replies *replies, struct caller caller, const char *leader_node)

@@ -43,9 +43,6 @@ void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
  * that it does not delay later replies. */
 void replies_cancel(struct replies *replies, struct caller caller);
 
-/* Returns how many client requests have received NK_BUSY since the process started. */
-uint64_t replies_rejected_count(const struct replies *replies);
-
 /* Responds with NK_NOT_LEADER, which guarantees that the request will never take effect.
  * `leader_node` is the node of the last known leader, or "" if the leader is unknown. */
 void replies_not_leader(struct replies *replies, struct caller caller, const char *leader_node);

@@ -1,10 +1,9 @@
-"""Tests backups and restores under load, while processes are killed, and while replicas move. Only
-the long run checks the effect of a backup on latency."""
+"""Tests backups and restores under load, while processes are killed, and while replicas move. The
+effect of a backup on latency is reported, but not checked."""
 
 import contextlib
 import json
 import random
-import statistics
 import subprocess
 import time
 
@@ -113,8 +112,6 @@ class UnderLoad(backups.Test):
             restored = new.json("restore", first["backup_id"])
             print(f"{restored['keys']} keys were restored in {time.monotonic() - started:.0f} s")
         self.assertEqual(new.mismatched_keys(values) + new.mismatched_keys(acknowledged), [])
-        if harness.LONG:
-            self.assertLessEqual(statistics.mean(during), 1.5 * statistics.mean(before))
 
 
 class Kills(backups.Test):

@@ -1,53 +1,30 @@
-"""Tests that backups adapt to client activity and to the bandwidth between nodes.
+"""Tests that backups respect the rate limit and adapt to the bandwidth between nodes.
 
-These tests make no assertions about duration. Use tests/bench/backup to measure throughput."""
+These tests do not check how fast a backup is. Use tests/bench/backup to measure throughput."""
+
+import time
 
 from support import backups, harness, network
 from support.backups import Values
 from support.cluster import Cluster
 
 
-class Pacing(backups.Test):
-    def test_a_backup_is_paced_only_while_clients_are_active(self):
-        # The fixed limit keeps the backup running for a minute.
-        cluster = self.start_cluster(1, 64, "backup.rate_limit_bytes_per_s=512KiB")
-        node = cluster.nodes[0]
-        cluster.fill(Values(300, 100))
-        operation = cluster.admin("CreateBackup")
+class RateLimit(backups.Test):
+    def test_backups_and_verifications_do_not_exceed_the_rate_limit(self):
+        limit = 8 << 20
+        cluster = self.start_cluster(1, 4, f"backup.rate_limit_bytes_per_s={limit}")
+        cluster.fill(Values(80, 100_000))
 
-        def is_paced():
-            return node.metric("backup_pace_bytes_per_second", "admin") > 0
+        # A busy machine cannot violate these lower bounds. They exclude one object, because the
+        # first or the last transfer does not wait for the limit.
+        started = time.monotonic()
+        backup = cluster.json("backup", "create")
+        limited_bytes = backup["bytes"] - (1 << 20)
+        self.assertGreaterEqual(time.monotonic() - started, 2 * limited_bytes / limit)
 
-        harness.wait_for(lambda: node.metric("backup_copied_bytes_total", "admin"),
-                         "copying to start")
-        harness.wait_for(lambda: not is_paced(), "the cluster to be measured as idle")
-        with harness.repeating(lambda: cluster.call("put", key=b"busy", value=b"x")):
-            harness.wait_for(is_paced, "the backup to be paced")
-            copied = node.metric("backup_copied_bytes_total", "admin")
-            harness.wait_for(lambda: node.metric("backup_copied_bytes_total", "admin") > copied,
-                             "the backup to progress under load")
-        harness.wait_for(lambda: not is_paced(), "the pacing to end")
-        self.assertEqual(cluster.admin("GetOperation", id=operation.id).step, "copying shards")
-
-    def test_a_failed_node_does_not_keep_a_backup_paced(self):
-        cluster = self.start_cluster(3, 64, "backup.rate_limit_bytes_per_s=512KiB")
-        cluster.wait_ok_to_stop(cluster.nodes[2])
-        cluster.fill(Values(300, 100))
-        cluster.admin("CreateBackup")
-        active, = harness.wait_for(
-            lambda: [node for node in cluster.nodes
-                     if node.metric("backup_copied_bytes_total", "admin")], "copying to start")
-
-        def is_paced():
-            return active.metric("backup_pace_bytes_per_second", "admin") > 0
-
-        with harness.repeating(lambda: cluster.call("put", key=b"busy", value=b"x")):
-            harness.wait_for(is_paced, "the backup to be paced")
-        next(node for node in cluster.nodes if node is not active).kill()
-        harness.wait_for(lambda: not is_paced(), "the pacing to end")
-        copied = active.metric("backup_copied_bytes_total", "admin")
-        harness.wait_for(lambda: active.metric("backup_copied_bytes_total", "admin") > copied,
-                         "the backup to continue")
+        started = time.monotonic()
+        cluster.json("backup", "verify", backup["backup_id"])
+        self.assertGreaterEqual(time.monotonic() - started, limited_bytes / limit)
 
 
 class LowBandwidth(backups.Test):

@@ -260,36 +260,6 @@ Test(shardhost_writes, rejects_write_when_the_worker_queue_is_full)
     test_host_close(&node);
 }
 
-static void expect_client_requests(struct test_host *node, uint64_t pending, uint64_t rejected)
-{
-    uint64_t poll = test_host_send(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_CLIENT_LATENCIES,
-                                   nk_bytes_of(NULL, 0));
-    test_host_tick(node);
-    cr_assert_eq(test_host_err(node, poll), NK_OK);
-    ProtobufCBinaryData response = test_host_reply(node, poll)->response;
-    Norikv__Internal__V1__ClientLatencies *report =
-        norikv__internal__v1__client_latencies__unpack(NULL, response.len, response.data);
-    cr_expect_eq(report->pending, pending);
-    cr_expect_eq(report->rejected, rejected);
-    norikv__internal__v1__client_latencies__free_unpacked(report, NULL);
-}
-
-Test(shardhost_writes, pending_and_rejected_writes_are_reported_for_backup_pacing)
-{
-    struct test_host node;
-    open_cold(&node);
-    expect_client_requests(&node, 0, 0);
-    fake_env_fail(&node.fake, FAKE_ENV_WORKER_SUBMIT, 1, NK_BUSY);
-    (void)send_write(&node, &delete_cold);
-    test_host_settle(&node);
-    expect_client_requests(&node, 0, 1);
-    (void)send_write(&node, &delete_cold);
-    expect_client_requests(&node, 1, 1);
-    test_host_settle(&node);
-    expect_client_requests(&node, 0, 1);
-    test_host_close(&node);
-}
-
 /* A write counts against the memory limit while its blocks are being prefetched. */
 Test(shardhost_writes, prefetching_writes_count_against_the_memory_limit)
 {
