@@ -3,7 +3,7 @@ nk_library(admin LAYER 8
   SOURCES admin.c api.c
     backup/create.c backup/cron.c backup/gc.c backup/locations.c backup/manager.c
     backup/ownership.c backup/queue_hooks.c backup/restore.c backup/retention.c
-    backup/schedules.c backup/retrying_target.c backup/throttle.c backup/verify.c
+    backup/schedules.c backup/retrying_target.c backup/transfer_windows.c backup/verify.c
     jobs/maintenance.c jobs/queue.c jobs/runner.c
     placement/describe.c placement/loop.c placement/observer.c
     recovery/lost_stores.c recovery/plan.c recovery/reports.c recovery/round.c

@@ -26,7 +26,7 @@
 #include "services/admin/backup/locations.h"
 #include "services/admin/backup/ownership.h"
 #include "services/admin/backup/schedules.h"
-#include "services/admin/backup/throttle.h"
+#include "services/admin/backup/transfer_windows.h"
 #include "services/admin/backup/gc.h"
 #include "services/admin/backup/manager.h"
 
@@ -91,7 +91,7 @@ struct backup {
     struct nk_buf manifest;
     uint8_t manifest_sha256[ARCHIVE_HASH_BYTES];
     struct gc gc;
-    struct throttle *throttle;
+    struct transfer_windows *windows;
     uint32_t elapsed_seconds;
 };
 
@@ -128,9 +128,9 @@ static const struct archive *archive_of(const struct task *task)
     return ownership_archive(task->job->admin->ownership);
 }
 
-static struct throttle *throttle_of(const struct task *task)
+static struct transfer_windows *windows_of(const struct task *task)
 {
-    return ((struct backup *)task->job->state)->throttle;
+    return ((struct backup *)task->job->state)->windows;
 }
 
 static uint32_t shard_of(const struct task *task)
@@ -357,7 +357,7 @@ static size_t count_shards(struct job *job)
 {
     struct backup *backup = job->state;
     if (backup->sources == NULL) {
-        backup->throttle = throttle_new(job->admin);
+        backup->windows = transfer_windows_new(job->admin);
         backup->began_ms = nk_wall_ms(&job->admin->env->clock);
         backup->source_count = job->record->one_shard ? 1 : job->admin->identity.total_shards;
         backup->sources = nk_alloc_zero(backup->source_count, sizeof *backup->sources);
@@ -610,7 +610,7 @@ static void store_run(struct task *task)
 static void handle_object_stored(struct task *task)
 {
     struct copy *copy = task->state;
-    throttle_end_target_job(throttle_of(task), &copy->transfer,
+    transfer_end_target_job(windows_of(task), &copy->transfer,
                             task->err == NK_OK && copy->uploaded);
     if (!task_succeeded(task)) {
         return;
@@ -630,7 +630,7 @@ static void handle_object_stored(struct task *task)
 static void store_object(struct task *task)
 {
     struct copy *copy = task->state;
-    if (throttle_begin_target_job(throttle_of(task), task, copy->data.size, &copy->transfer,
+    if (transfer_begin_target_job(windows_of(task), task, copy->data.size, &copy->transfer,
                                   store_object)) {
         task_run_on_worker(task, store_run, handle_object_stored);
     }
@@ -645,7 +645,7 @@ static void handle_chunk(struct task *task)
         task->err == NK_OK
             ? task_response(task, &norikv__internal__v1__read_checkpoint_response__descriptor)
             : NULL;
-    throttle_end_download(throttle_of(task), &copy->transfer, chunk != NULL,
+    transfer_end_download(windows_of(task), &copy->transfer, chunk != NULL,
                           chunk != NULL ? chunk->service_us : 0);
     if (chunk == NULL || chunk->data.len != copy->transfer.bytes) {
         nk_text_add(&task->reason, chunk != NULL ? "a table has an unexpected size" : "");
@@ -665,7 +665,7 @@ static void fetch_chunk(struct task *task)
 {
     struct copy *copy = task->state;
     archived_file *file = file_of(task);
-    if (throttle_begin_download(throttle_of(task), task, copy->node_id,
+    if (transfer_begin_download(windows_of(task), task, copy->node_id,
                                 object_size(file) - copy->data.size, &copy->transfer,
                                 fetch_chunk)) {
         request_chunk(task, file, false, handle_chunk);
@@ -709,7 +709,7 @@ static void begin_read_back(struct task *task)
 {
     struct copy *copy = task->state;
     uint64_t size = source_of(task)->entry->files[copy->verified_count]->size;
-    if (throttle_begin_target_job(throttle_of(task), task,
+    if (transfer_begin_target_job(windows_of(task), task,
                                   (size_t)nk_min_u64(size, ARCHIVE_OBJECT_BYTES), &copy->transfer,
                                   begin_read_back)) {
         task_run_on_worker(task, read_back_run, handle_read_back);
@@ -720,7 +720,7 @@ static void handle_read_back(struct task *task)
 {
     struct copy *copy = task->state;
     struct source *source = source_of(task);
-    throttle_end_target_job(throttle_of(task), &copy->transfer, false);
+    transfer_end_target_job(windows_of(task), &copy->transfer, false);
     if (task->err == NK_CORRUPT) {
         request_chunk(task, source->entry->files[copy->verified_count], true, handle_replica_check);
         return;
@@ -1027,7 +1027,7 @@ static void release_backup(struct job *job)
     }
     nk_free(backup->sources);
     nk_free(backup->admins);
-    throttle_free(&backup->throttle);
+    transfer_windows_free(&backup->windows);
     nk_map_deinit(&backup->reusable);
     archive_catalog_deinit(&backup->catalog);
     nk_buf_deinit(&backup->manifest);

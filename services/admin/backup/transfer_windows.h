@@ -9,7 +9,7 @@
 
 #include "services/admin/jobs/runner.h"
 
-struct throttle;
+struct transfer_windows;
 
 /* The bytes reserved for one request or job. The task holds this reservation until the transfer
  * finishes. */
@@ -23,25 +23,27 @@ struct transfer {
 };
 
 /* Borrows `admin`. The caller frees the result. */
-struct throttle *throttle_new(const struct admin *admin);
+struct transfer_windows *transfer_windows_new(const struct admin *admin);
 
-/* Frees the windows and sets *throttle to NULL. Freeing NULL is a no-op. */
-void throttle_free(struct throttle **throttle);
+/* Frees the windows and sets *windows to NULL. Freeing NULL is a no-op. */
+void transfer_windows_free(struct transfer_windows **windows);
 
 /* Reserves a download of at most `bytes` from a node's shardhost. Returns true and sets
  * out_transfer->bytes to the size that may be requested. */
-bool throttle_begin_download(struct throttle *throttle, struct task *task, const char *node_id,
-                             size_t bytes, struct transfer *out_transfer, task_function *retry);
+bool transfer_begin_download(struct transfer_windows *windows, struct task *task,
+                             const char *node_id, size_t bytes, struct transfer *out_transfer,
+                             task_function *retry);
 
 /* Ends a download. `service_us` is the time that the shardhost spent reading. */
-void throttle_end_download(struct throttle *throttle, struct transfer *transfer, bool succeeded,
-                           uint64_t service_us);
+void transfer_end_download(struct transfer_windows *windows, struct transfer *transfer,
+                           bool succeeded, uint64_t service_us);
 
 /* Reserves `bytes` for a job that writes to the target or reads from it. Returns true if the job
  * may start. */
-bool throttle_begin_target_job(struct throttle *throttle, struct task *task, size_t bytes,
+bool transfer_begin_target_job(struct transfer_windows *windows, struct task *task, size_t bytes,
                                struct transfer *out_transfer, task_function *retry);
 
 /* Releases a job's reservation. Set `is_sample` if the job successfully transferred exactly the
  * reserved number of bytes, in which case its duration is used as a measurement of the link. */
-void throttle_end_target_job(struct throttle *throttle, struct transfer *transfer, bool is_sample);
+void transfer_end_target_job(struct transfer_windows *windows, struct transfer *transfer,
+                             bool is_sample);

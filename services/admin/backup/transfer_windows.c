@@ -1,4 +1,4 @@
-#include "services/admin/backup/throttle.h"
+#include "services/admin/backup/transfer_windows.h"
 
 #include "common/base/alloc.h"
 #include "common/base/map.h"
@@ -20,7 +20,7 @@ struct link_window {
     bool failing;
 };
 
-struct throttle {
+struct transfer_windows {
     const struct admin *admin;
 
     /* Maps node IDs to struct link_window. */
@@ -34,18 +34,18 @@ static void init_link(struct link_window *link)
                         WINDOW_BYTES_MAX);
 }
 
-struct throttle *throttle_new(const struct admin *admin)
+struct transfer_windows *transfer_windows_new(const struct admin *admin)
 {
-    struct throttle *throttle = nk_alloc_zero(1, sizeof *throttle);
-    throttle->admin = admin;
-    nk_map_init(&throttle->nodes);
-    init_link(&throttle->target);
-    return throttle;
+    struct transfer_windows *windows = nk_alloc_zero(1, sizeof *windows);
+    windows->admin = admin;
+    nk_map_init(&windows->nodes);
+    init_link(&windows->target);
+    return windows;
 }
 
-void throttle_free(struct throttle **throttle)
+void transfer_windows_free(struct transfer_windows **windows)
 {
-    struct throttle *freed = *throttle;
+    struct transfer_windows *freed = *windows;
     if (freed == NULL) {
         return;
     }
@@ -54,16 +54,16 @@ void throttle_free(struct throttle **throttle)
     }
     nk_map_deinit(&freed->nodes);
     nk_free(freed);
-    *throttle = NULL;
+    *windows = NULL;
 }
 
-static struct link_window *find_or_add_link(struct throttle *throttle, const char *node_id)
+static struct link_window *find_or_add_link(struct transfer_windows *windows, const char *node_id)
 {
-    struct link_window *link = nk_map_get(&throttle->nodes, nk_bytes_of_string(node_id));
+    struct link_window *link = nk_map_get(&windows->nodes, nk_bytes_of_string(node_id));
     if (link == NULL) {
         link = nk_alloc_zero(1, sizeof *link);
         init_link(link);
-        (void)nk_map_put(&throttle->nodes, nk_bytes_of_string(node_id), link);
+        (void)nk_map_put(&windows->nodes, nk_bytes_of_string(node_id), link);
     }
     return link;
 }
@@ -77,29 +77,31 @@ static bool has_space(const struct link_window *link, struct task *task, task_fu
     return false;
 }
 
-static struct transfer reserve(struct throttle *throttle, struct link_window *link, size_t bytes)
+static struct transfer reserve(struct transfer_windows *windows, struct link_window *link,
+                               size_t bytes)
 {
     link->in_flight += bytes;
-    return (struct transfer){link, bytes, link->in_flight, admin_now_us(throttle->admin)};
+    return (struct transfer){link, bytes, link->in_flight, admin_now_us(windows->admin)};
 }
 
-bool throttle_begin_download(struct throttle *throttle, struct task *task, const char *node_id,
-                             size_t bytes, struct transfer *out_transfer, task_function *retry)
+bool transfer_begin_download(struct transfer_windows *windows, struct task *task,
+                             const char *node_id, size_t bytes, struct transfer *out_transfer,
+                             task_function *retry)
 {
-    struct link_window *link = find_or_add_link(throttle, node_id);
+    struct link_window *link = find_or_add_link(windows, node_id);
     if (!has_space(link, task, retry)) {
         return false;
     }
     size_t space = link->window.bytes - nk_min_size(link->in_flight, link->window.bytes);
-    *out_transfer = reserve(throttle, link,
+    *out_transfer = reserve(windows, link,
                             nk_min_size(bytes, nk_max_size(space, NK_SEND_WINDOW_DEFAULT_BYTES)));
     return true;
 }
 
-void throttle_end_download(struct throttle *throttle, struct transfer *transfer, bool succeeded,
-                           uint64_t service_us)
+void transfer_end_download(struct transfer_windows *windows, struct transfer *transfer,
+                           bool succeeded, uint64_t service_us)
 {
-    uint64_t now_us = admin_now_us(throttle->admin);
+    uint64_t now_us = admin_now_us(windows->admin);
     uint64_t elapsed_us = now_us - transfer->began_us;
     transfer->link->in_flight -= transfer->bytes;
     transfer->link->failing = !succeeded;
@@ -109,19 +111,20 @@ void throttle_end_download(struct throttle *throttle, struct transfer *transfer,
     }
 }
 
-bool throttle_begin_target_job(struct throttle *throttle, struct task *task, size_t bytes,
+bool transfer_begin_target_job(struct transfer_windows *windows, struct task *task, size_t bytes,
                                struct transfer *out_transfer, task_function *retry)
 {
-    if (!has_space(&throttle->target, task, retry)) {
+    if (!has_space(&windows->target, task, retry)) {
         return false;
     }
-    *out_transfer = reserve(throttle, &throttle->target, bytes);
+    *out_transfer = reserve(windows, &windows->target, bytes);
     return true;
 }
 
-void throttle_end_target_job(struct throttle *throttle, struct transfer *transfer, bool is_sample)
+void transfer_end_target_job(struct transfer_windows *windows, struct transfer *transfer,
+                             bool is_sample)
 {
-    uint64_t now_us = admin_now_us(throttle->admin);
+    uint64_t now_us = admin_now_us(windows->admin);
     transfer->link->in_flight -= transfer->bytes;
     if (is_sample) {
         nk_send_window_acknowledge(&transfer->link->window, transfer->in_flight,
