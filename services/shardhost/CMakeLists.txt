@@ -1,5 +1,6 @@
 add_subdirectory(engine/lineage)
 add_subdirectory(engine/liveness)
+add_subdirectory(engine/raft/configuration)
 add_subdirectory(engine/raft)
 add_subdirectory(engine/raftlog)
 add_subdirectory(engine/lsm)

@@ -10,7 +10,7 @@
 #include "proto/frame.h"
 
 /* The lost replicas are assumed to be fewer than this many terms ahead of the survivors. */
-#define TERM_MARGIN  ((raft_term)1 << 20)
+#define TERM_MARGIN  ((uint64_t)1 << 20)
 
 #define STEP(name)   NORIKV__INTERNAL__V1__RECOVERY_STEP__ACTION__ACTION_##name
 #define ACTION(name) NORIKV__V1__UNAVAILABLE_SHARD__ACTION__##name
@@ -131,13 +131,13 @@ static void activate_survivors(struct nk_cluster_registry *registry)
 static enum nk_err issue_registry(struct recovery_plan *plan, struct nk_text *reason)
 {
     struct nk_cluster_registry *registry = &plan->registry;
-    raft_term highest = registry->recovery_term;
+    uint64_t highest = registry->recovery_term;
     for (uint32_t id = 0; id <= system_shard(plan); id++) {
         highest = nk_max_u64(highest, plan->shards[id].highest_term);
     }
 
     /* A restore raises terms to the Unix time, which the survivors may not have seen. */
-    raft_term term =
+    uint64_t term =
         nk_max_u64(plan->input.wall_ms / 1000, nk_min_u64(highest, UINT32_MAX) + TERM_MARGIN);
     if (NK_BUG_INJECTED(recovery_term_not_raised)) {
         term = highest + 2;

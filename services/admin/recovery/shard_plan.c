@@ -53,13 +53,7 @@ static bool can_win_election(const recovery_replica *candidate,
 static bool is_voter(const recovery_replica *replica)
 {
     struct raft_configuration configuration = shard_plan_configuration(replica);
-    for (size_t i = 0; i < configuration.count; i++) {
-        const struct raft_member *member = &configuration.members[i];
-        if (member->id == replica->id) {
-            return member->before == RAFT_VOTER || member->after == RAFT_VOTER;
-        }
-    }
-    return false;
+    return raft_is_voter(&configuration, replica->id);
 }
 
 /* Ties are broken by the replica ID, so that every admin process chooses the same replica. */

@@ -4,7 +4,7 @@
  * functions are pure, and may be called on any thread. */
 
 #include "proto/norikv/internal/v1/recovery.pb-c.h"
-#include "services/shardhost/engine/raft/raft.h"
+#include "services/shardhost/engine/raft/configuration/configuration.h"
 
 /* The state of one shard on one surviving store. */
 struct shard_survivor {
@@ -44,7 +44,7 @@ struct shard_plan {
     bool best_is_voter;
 
     /* The highest term that any survivor has reached. */
-    raft_term highest_term;
+    uint64_t highest_term;
 
     /* A hash of the survivors' replica IDs and logs. */
     uint64_t fingerprint;

@@ -16,7 +16,6 @@
 #include "common/base/prng.h"
 
 #include "log.h"
-#include "configuration.h"
 #include "persists.h"
 #include "progress.h"
 #include "raft.h"

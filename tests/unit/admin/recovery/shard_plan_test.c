@@ -12,8 +12,8 @@ struct store {
     /* The role of members 1, 2 and so on: 'v' for a voter, 'l' for a learner, 'o' or 'n' for an old
      * or new voter of a joint configuration, and '-' for none. NULL if the store has no replica. */
     const char *roles;
-    raft_term last_term;
-    raft_index last_index;
+    uint64_t last_term;
+    uint64_t last_index;
     enum { INTACT, CORRUPT, NEVER_CREATED } state;
 };
 

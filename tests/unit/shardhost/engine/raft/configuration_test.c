@@ -1,7 +1,7 @@
 #include <criterion/criterion.h>
 
 #include "common/base/units.h"
-#include "services/shardhost/engine/raft/configuration.h"
+#include "services/shardhost/engine/raft/configuration/configuration.h"
 
 TestSuite(raft_membership, .timeout = 5);
 

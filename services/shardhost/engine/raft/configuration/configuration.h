@@ -1,9 +1,58 @@
 #pragma once
 
 /* Configurations and quorum calculations (dissertation sections 3.4 and 4.3). Arrays of per-member
- * values are indexed by the member's position in the configuration. */
+ * values are indexed by the member's position in the configuration.
+ *
+ * This is a separate library so that the admin process, which plans recoveries, can apply the same
+ * quorum rules as the replicas without depending on the rest of Raft. */
 
-#include "types.h"
+#include "common/base/buf.h"
+#include "common/base/err.h"
+
+/* Replica IDs start at 1 and are never reused. 0 means "none". */
+typedef uint64_t raft_id;
+
+/* The maximum number of voters in each half of a configuration, and of members in total, including
+ * learners. */
+#define RAFT_VOTERS_MAX  ((size_t)7)
+#define RAFT_MEMBERS_MAX ((size_t)16)
+
+enum raft_membership {
+    RAFT_NO_MEMBER,
+    /* A learner receives the log but does not vote. */
+    RAFT_LEARNER,
+    RAFT_VOTER,
+};
+
+/* A member of a configuration. In a joint configuration (dissertation section 4.3), `before` and
+ * `after` differ for some members, and decisions require separate majorities of the old and the new
+ * voters. */
+struct raft_member {
+    raft_id id;
+
+    /* The ID of the store (data directory) that holds the replica. */
+    uint64_t store;
+    enum raft_membership before;
+    enum raft_membership after;
+};
+
+struct raft_configuration {
+    struct raft_member members[RAFT_MEMBERS_MAX];
+    size_t count;
+};
+
+/* Returns whether the members for which `counts` is true form a quorum. `counts` is indexed by
+ * position in the configuration. */
+bool raft_has_quorum(const struct raft_configuration *configuration, const bool *counts);
+
+/* Appends the payload of a configuration entry to `out`. The format is described in
+ * configuration.c. */
+void raft_configuration_encode(const struct raft_configuration *configuration, struct nk_buf *out);
+
+/* Decodes an untrusted payload. Returns false if it is malformed or the configuration is
+ * invalid. */
+NK_MUST_CHECK bool raft_configuration_decode(struct nk_bytes payload,
+                                             struct raft_configuration *out_configuration);
 
 /* Returns whether each half of the configuration has between 1 and RAFT_VOTERS_MAX voters, and all
  * members are well formed and distinct. The input may be untrusted. */

@@ -1,0 +1,1 @@
+nk_library(raft_configuration LAYER 2 PURE SOURCES configuration.c DEPS nk_base)
