@@ -10,7 +10,7 @@ nk_library(admin LAYER 8
     recovery/shard_plan.c
     state/admin_state.c state/identity.c state/messages.c state/system_record.c
     state/user_store.c state/users.c
-  DEPS archive kv lsm placement raft_configuration nk_secret nk_rpc nk_view nk_bus nk_registry nk_service
-    nk_observe nk_config nk_proto nk_env nk_base)
+  DEPS archive checkpoint_reader raft_configuration placement nk_secret nk_rpc nk_view nk_bus
+    nk_registry nk_service nk_observe nk_config nk_proto nk_env nk_base)
 nk_layers(admin . placement,recovery backup jobs state)
 add_subdirectory(backup/target)

@@ -6,6 +6,7 @@ add_subdirectory(engine/raftlog)
 add_subdirectory(engine/lsm)
 add_subdirectory(engine/lsm/inspect)
 add_subdirectory(engine/kv)
+add_subdirectory(engine/checkpoint_reader)
 add_subdirectory(control/bootstrap/discovery)
 
 nk_library(shardhost LAYER 8

@@ -23,8 +23,8 @@
 #include "services/admin/backup/verify.h"
 #include "services/admin/backup/schedules.h"
 #include "services/admin/state/users.h"
-#include "services/shardhost/engine/kv/kv.h"
 #include "services/admin/backup/manager.h"
+#include "services/shardhost/engine/checkpoint_reader/checkpoint_reader.h"
 
 #define STAGE_CHECK_EMPTY   1
 #define STAGE_CLOSE         2
@@ -86,7 +86,6 @@ struct item {
 /* The state of a task that imports one shard of the backup. */
 struct import {
     struct archive_tree *tree;
-    struct kv_export *export;
 
     /* The cluster's wall time when the current batch was read. */
     uint64_t wall_ms;
@@ -460,7 +459,7 @@ static uint32_t shard_of_key(const struct task *task, struct nk_bytes key)
 
 /* A session holds the hash of its routing key, but not the key. If only one of the two clusters
  * uses hash tags, the session of a tagged key therefore cannot follow the key to its new shard. */
-static uint32_t shard_of_session(const struct task *task, const struct kv_exported *session)
+static uint32_t shard_of_session(const struct task *task, const struct checkpoint_record *session)
 {
     const Norikv__Internal__V1__Manifest *manifest = ((struct restore *)task->job->state)->manifest;
     uint32_t total_shards = task->job->admin->identity.total_shards;
@@ -471,7 +470,7 @@ static uint32_t shard_of_session(const struct task *task, const struct kv_export
 
 /* Adds a record to the batch, unless its shard is not selected. Returns NK_TOO_LARGE if the key is
  * too long with its new prefix. */
-static enum nk_err add_item(struct task *task, const struct kv_exported *exported)
+static enum nk_err add_item(struct task *task, const struct checkpoint_record *exported)
 {
     const struct restore *restore = task->job->state;
     const Norikv__V1__RestoreRange *range = range_of(task->job);
@@ -510,7 +509,7 @@ static int compare_items_by_shard(const void *a, const void *b)
                : (left->order > right->order) - (left->order < right->order);
 }
 
-static enum nk_err open_export(struct task *task)
+static enum nk_err open_tree(struct task *task)
 {
     const struct restore *restore = task->job->state;
     struct import *import = task->state;
@@ -522,8 +521,8 @@ static enum nk_err open_export(struct task *task)
     if (err == NK_OK) {
         bool with_sessions =
             range_of(task->job) == NULL && !NK_BUG_INJECTED(idempotency_records_not_restored);
-        kv_export_open(archive_tree_db(import->tree), nk_buf_bytes(&restore->start),
-                       nk_buf_bytes(&restore->limit), with_sessions, &import->export);
+        checkpoint_reader_select(archive_tree_reader(import->tree), nk_buf_bytes(&restore->start),
+                                 nk_buf_bytes(&restore->limit), with_sessions);
     }
     return err;
 }
@@ -535,7 +534,7 @@ static void read_run(struct task *task)
     const struct restore *restore = task->job->state;
     const Norikv__V1__BackupShard *shard = restore->manifest->shards[manifest_index(task)]->summary;
     struct import *import = task->state;
-    if (import->tree == NULL && (task->err = open_export(task)) != NK_OK) {
+    if (import->tree == NULL && (task->err = open_tree(task)) != NK_OK) {
         return;
     }
     uint64_t elapsed_ms = import->wall_ms - nk_min_u64(shard->wall_ms, import->wall_ms);
@@ -547,8 +546,8 @@ static void read_run(struct task *task)
     enum nk_err err = NK_OK;
     while (err == NK_OK && import->count < BATCH_RECORDS_MAX &&
            import->arena.used_bytes < BATCH_BYTES) {
-        struct kv_exported exported;
-        err = kv_export_next(import->export, time_ms, &exported);
+        struct checkpoint_record exported;
+        err = checkpoint_reader_next(archive_tree_reader(import->tree), time_ms, &exported);
         err = err == NK_OK ? add_item(task, &exported) : err;
     }
     import->at_end = err == NK_NOT_FOUND;
@@ -776,7 +775,6 @@ static void release_task(struct task *task)
 {
     struct import *import = task->state;
     if (import->tree != NULL) {
-        kv_export_close(&import->export);
         archive_tree_close(&import->tree);
         nk_arena_deinit(&import->arena);
         nk_free(import->items);

@@ -7,10 +7,11 @@
 
 #include "common/base/arena.h"
 #include "common/base/map.h"
+#include "common/base/units.h"
 #include "common/env/fs.h"
 #include "common/env/target.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
-#include "services/shardhost/engine/lsm/lsm.h"
+#include "services/shardhost/engine/checkpoint_reader/checkpoint_reader.h"
 
 #define ARCHIVE_OBJECT_BYTES       ((size_t)NK_MIB)
 #define ARCHIVE_HASH_BYTES         ((size_t)32)
@@ -258,9 +259,9 @@ NK_MUST_CHECK enum nk_err archive_tree_open(const struct archive *archive,
 /* Frees the tree and sets *tree to NULL. Does not block. */
 void archive_tree_close(struct archive_tree **tree);
 
-/* Returns the read-only database. Use archive_tree_explain to translate its errors to those
- * described above. */
-struct lsm_db *archive_tree_db(const struct archive_tree *tree);
+/* Returns the reader, which the tree owns. Use archive_tree_explain to translate its errors to
+ * those described above. */
+struct checkpoint_reader *archive_tree_reader(const struct archive_tree *tree);
 NK_MUST_CHECK enum nk_err archive_tree_explain(const struct archive_tree *tree, enum nk_err err,
                                                struct nk_text *reason);
 

@@ -1,13 +1,12 @@
-/* Presents a shard of a backup to the LSM engine as a read-only file system, so that no local disk
- * is needed. The manifest provides the file list. File contents are fetched from the target one
- * object at a time, and each object is verified against its hash. */
+/* Presents a shard of a backup to a checkpoint reader as a read-only file system, so that no local
+ * disk is needed. The manifest provides the file list. File contents are fetched from the target
+ * one object at a time, and each object is verified against its hash. */
 
 #include "services/admin/backup/archive/archive.h"
 
 #include "common/base/alloc.h"
 
-#define DIRECTORY    "shard"
-#define BLOCKS_BYTES ((size_t)(4 * NK_MIB))
+#define DIRECTORY "shard"
 
 typedef Norikv__Internal__V1__ArchivedFile archived_file;
 
@@ -22,8 +21,7 @@ struct archive_tree {
     const struct archive *archive;
     const Norikv__Internal__V1__ArchivedShard *shard;
     struct nk_fs fs;
-    struct lsm_engine *engine;
-    struct lsm_db *db;
+    struct checkpoint_reader *reader;
     struct cache_slot *cache;
     size_t cache_size;
     uint64_t use_count;
@@ -120,8 +118,7 @@ static enum nk_err view_list(void *ctx, const char *directory,
     return NK_OK;
 }
 
-/* Opening a database syncs its directory and removes unreferenced files, so these stubs must
- * exist. */
+/* checkpoint_reader_open requires these stubs. */
 static enum nk_err view_sync_dir(void *ctx, const char *directory)
 {
     (void)ctx;
@@ -158,11 +155,6 @@ enum nk_err archive_tree_open(const struct archive *archive,
         .remove = view_remove,
         .rename = view_rename,
     };
-    static const struct lsm_options options = {
-        .memtable_bytes = NK_MIB,
-        .write_buffer_total_bytes = NK_MIB,
-        .block_cache_bytes = BLOCKS_BYTES,
-    };
     struct archive_tree *tree = nk_alloc_zero(1, sizeof *tree);
     tree->archive = archive;
     tree->shard = shard;
@@ -170,11 +162,8 @@ enum nk_err archive_tree_open(const struct archive *archive,
     tree->cache_size = cache_size;
     tree->fs = (struct nk_fs){&ops, tree};
     *out_tree = tree;
-    lsm_engine_open(&tree->fs, &options, &tree->engine);
-    enum nk_err err = lsm_open(tree->engine, DIRECTORY, &tree->db, NULL);
-    if (err == NK_OK && lsm_durable(tree->db).index != shard->summary->index) {
-        err = NK_CORRUPT;
-    }
+    enum nk_err err =
+        checkpoint_reader_open(&tree->fs, DIRECTORY, shard->summary->index, &tree->reader);
     return archive_tree_explain(tree, err, reason);
 }
 
@@ -183,8 +172,7 @@ void archive_tree_close(struct archive_tree **tree)
     if (*tree == NULL) {
         return;
     }
-    lsm_close(&(*tree)->db);
-    lsm_engine_close(&(*tree)->engine);
+    checkpoint_reader_close(&(*tree)->reader);
     for (size_t i = 0; i < (*tree)->cache_size; i++) {
         nk_buf_deinit(&(*tree)->cache[i].data);
     }
@@ -193,9 +181,9 @@ void archive_tree_close(struct archive_tree **tree)
     *tree = NULL;
 }
 
-struct lsm_db *archive_tree_db(const struct archive_tree *tree)
+struct checkpoint_reader *archive_tree_reader(const struct archive_tree *tree)
 {
-    return tree->db;
+    return tree->reader;
 }
 
 enum nk_err archive_tree_explain(const struct archive_tree *tree, enum nk_err err,
@@ -215,8 +203,5 @@ enum nk_err archive_tree_explain(const struct archive_tree *tree, enum nk_err er
 
 enum nk_err archive_tree_check(struct archive_tree *tree, const char *file, struct nk_text *reason)
 {
-    struct lsm_checkpoint *tables = lsm_checkpoint_begin(tree->db);
-    enum nk_err err = lsm_checkpoint_check(tables, file);
-    lsm_checkpoint_end(&tables);
-    return archive_tree_explain(tree, err, reason);
+    return archive_tree_explain(tree, checkpoint_reader_check(tree->reader, file), reason);
 }

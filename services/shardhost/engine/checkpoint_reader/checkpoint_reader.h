@@ -1,0 +1,54 @@
+#pragma once
+
+/* Reads a copy of a shard's checkpoint outside a shardhost. The admin process verifies and restores
+ * backups through this interface, so this header must not expose the types of the LSM engine or the
+ * state machine.
+ *
+ * A reader may be used by one thread at a time. The functions that return an error block on the
+ * file system. Besides its errors, they return NK_CORRUPT if a file fails a checksum, and
+ * NK_FORMAT_TOO_NEW if a newer release wrote the file. */
+
+#include "common/base/buf.h"
+#include "common/env/fs.h"
+
+struct checkpoint_reader;
+
+/* A user key or an idempotency record (a session). */
+struct checkpoint_record {
+    struct nk_bytes key;
+    struct nk_bytes value;
+
+    /* The remaining time to live, or 0 if the record never expires. */
+    uint64_t ttl_ms;
+    bool session;
+
+    /* For a session, the hash of the routing key, which determines its shard (see nk_jump_hash). */
+    uint64_t key_hash;
+};
+
+/* Opens the checkpoint in `directory`, borrowing `fs` until the reader is closed. Returns
+ * NK_CORRUPT unless the checkpoint ends at the log entry `index`.
+ *
+ * Opening syncs the directory and tries to remove unreferenced files, so a read-only file system
+ * must accept sync_dir, and fail remove and rename. */
+NK_MUST_CHECK enum nk_err checkpoint_reader_open(const struct nk_fs *fs, const char *directory,
+                                                 uint64_t index,
+                                                 struct checkpoint_reader **out_reader);
+
+/* Frees the reader and sets *reader to NULL. Closing NULL is a no-op. */
+void checkpoint_reader_close(struct checkpoint_reader **reader);
+
+/* Reads an entire table and verifies its checksums. Returns NK_OK if `file` is not a table of the
+ * checkpoint. */
+NK_MUST_CHECK enum nk_err checkpoint_reader_check(struct checkpoint_reader *reader,
+                                                  const char *file);
+
+/* Starts to iterate over the keys in [start, limit), where an empty key means unbounded. With
+ * `with_sessions`, the sessions follow the keys, from oldest to newest. May be called only once. */
+void checkpoint_reader_select(struct checkpoint_reader *reader, struct nk_bytes start,
+                              struct nk_bytes limit, bool with_sessions);
+
+/* Returns the next selected record that is live at `time_ms` or at the checkpoint's log time,
+ * whichever is later. The record is valid until the next call. Returns NK_NOT_FOUND at the end. */
+NK_MUST_CHECK enum nk_err checkpoint_reader_next(struct checkpoint_reader *reader, uint64_t time_ms,
+                                                 struct checkpoint_record *out_record);
