@@ -42,13 +42,15 @@ def free_ports(count):
     return ports
 
 
-def start_node(build, directory, number, address, seeds, *flags, log_level="warn", env=None):
+def start_node(build, directory, number, address, seeds, *flags, log_level="warn", env=None,
+               output=None):
     """Starts a node. Without seeds, it bootstraps a single-node cluster."""
     seed_flags = ["--seed-nodes", ",".join(seeds)] if seeds else []
     return subprocess.Popen(
         [str(build / "services/server/norikv-server"), "--node-id", f"n{number}",
          "--rpc-addr", address, "--http-addr", "127.0.0.1:0", "--log-level", log_level,
-         "--data-dir", str(directory / f"n{number}"), *seed_flags, *flags], env=env)
+         "--data-dir", str(directory / f"n{number}"), *seed_flags, *flags],
+        env=env, stdout=output, stderr=output)
 
 
 def role_pids(data_dir):

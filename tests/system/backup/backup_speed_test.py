@@ -1,6 +1,6 @@
 """Tests that backups respect the rate limit and adapt to the bandwidth between nodes.
 
-These tests do not check how fast a backup is. Use tests/bench/backup to measure throughput."""
+These tests do not check how fast a backup is. Use tests/bench/data_movement for that."""
 
 import time
 
