@@ -39,7 +39,9 @@ bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *
     }
     uint64_t now_us = host_now_us(host);
     if (replica->is_leader && members->count > replica_replication_factor(replica)) {
-        out_replica->move_wait_us = nk_max_u64(replica->repair.move.until_us, now_us) - now_us;
+        uint64_t until_us =
+            nk_max_u64(replica->move.learner_until_us, replica->move.manual_until_us);
+        out_replica->move_wait_us = nk_max_u64(until_us, now_us) - now_us;
     }
     return true;
 }

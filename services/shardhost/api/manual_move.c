@@ -1,7 +1,6 @@
 #include "services/shardhost/api/manual_move.h"
 
 #include "services/shardhost/control/group_plan.h"
-#include "services/shardhost/control/group_review.h"
 #include "services/shardhost/control/replica_move.h"
 #include "services/shardhost/membership/membership.h"
 
@@ -54,9 +53,9 @@ static void move_replica(struct replica *replica, uint64_t to, const struct raft
 
     /* Do nothing while a configuration change is in progress. */
     if (group_plan_current(replica->raft, &current)) {
-        replica_move_request(
-            replica, leaving != NULL ? leaving->store : choose_leaving(replica, to, &current), to);
-        group_review_wake_soon(replica->host);
+        uint64_t from = leaving != NULL ? leaving->store : choose_leaving(replica, to, &current);
+        replica_move_advance(replica,
+                             (struct replica_move){.from = from, .to = to, .manual = true});
     }
 }
 

@@ -160,11 +160,11 @@ void placement_ops_pause(struct host *host, struct caller caller,
 static void execute_step(struct host *host, const Norikv__Internal__V1__PlacementStep *step)
 {
     struct replica *replica = step->shard < host->shard_count ? host->by_shard[step->shard] : NULL;
-    if (replica != NULL && replica->state == REPLICA_RUNNING && replica->is_leader &&
-        !replica->transferring &&
+    if (replica != NULL && replica->is_leader &&
         step->configuration_id ==
             group_plan_configuration_id(raft_current_configuration(replica->raft))) {
-        replica_move_step(replica, step->from_store, step->to_store);
+        replica_move_advance(replica,
+                             (struct replica_move){.from = step->from_store, .to = step->to_store});
     }
 }
 

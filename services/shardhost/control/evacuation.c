@@ -130,13 +130,13 @@ static void evacuate_leaders(struct host *host, uint64_t now_us, bool early)
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         bool in_progress = replica->transferring;
         if (!replica->is_leader ||
-            (in_progress ? !congested : now_us < replica->balance.retry_us) ||
+            (in_progress ? !congested : now_us < replica->evacuation.retry_us) ||
             (early && !other_logs_are_responsive(replica))) {
             continue;
         }
         raft_id successor = find_better_leader(replica);
         if (successor != 0 && replica_transfer_leadership(replica, successor) == NK_OK) {
-            replica->balance.retry_us = now_us + RETRY_US;
+            replica->evacuation.retry_us = now_us + RETRY_US;
             count += !in_progress;
         }
     }

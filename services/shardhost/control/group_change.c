@@ -73,11 +73,16 @@ bool group_change_propose(struct replica *replica, const struct placement_plan *
     }
     struct raft_configuration configuration =
         group_plan_next(plan, raft_current_configuration(replica->raft),
-                        group_plan_replica_id(replica->term, replica->repair.assigned_ids));
+                        group_plan_replica_id(replica->term, replica->group_change.assigned_ids));
     if (replica_configure(replica, &configuration) != NK_OK) {
         return false;
     }
-    replica->repair.assigned_ids++;
+    replica->group_change.assigned_ids++;
     group_change_record(host, plan->reason);
     return true;
+}
+
+void group_change_enter_term(struct replica *replica)
+{
+    replica->group_change.assigned_ids = 0;
 }

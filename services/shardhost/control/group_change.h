@@ -22,3 +22,6 @@ void group_change_record(struct host *host, const char *reason);
 
 /* Logs the summary if it is due. Returns whether any change has yet to be logged. */
 bool group_change_log_summary(struct host *host);
+
+/* Restarts the numbering of added replicas. Must be called when the replica's term changes. */
+void group_change_enter_term(struct replica *replica);

@@ -3,6 +3,7 @@
 #include "common/base/alloc.h"
 #include "services/shardhost/control/group_change.h"
 #include "services/shardhost/control/leader_balance.h"
+#include "services/shardhost/control/replica_move.h"
 #include "services/shardhost/control/replica_repair.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/replica.h"
@@ -76,12 +77,6 @@ void group_review_wake(struct host *host)
         nk_min_u64(host->group_review->due_us, leader_balance_next_us(host));
 }
 
-void group_review_wake_soon(struct host *host)
-{
-    host->group_review->due_us =
-        nk_min_u64(host->group_review->due_us, host_now_us(host) + STEP_INTERVAL_US);
-}
-
 void group_review_wake_now(struct host *host)
 {
     host->group_review->due_us = 0;
@@ -90,12 +85,10 @@ void group_review_wake_now(struct host *host)
 void group_review_leadership_changed(struct replica *replica, bool new_term)
 {
     if (new_term) {
-        replica->repair.assigned_ids = 0;
+        group_change_enter_term(replica);
     }
     if (replica->is_leader) {
-        replica->repair.elected_us = host_now_us(replica->host);
-        replica->repair.move =
-            (struct replica_move){.until_us = host_now_us(replica->host) + REPLICA_MOVE_US};
+        replica_move_inherit(replica);
         group_review_wake(replica->host);
     }
 }

@@ -25,9 +25,6 @@ uint64_t group_review_next_us(const struct host *host);
 /* Schedules a review within a second. Call it after an event that may require a repair. */
 void group_review_wake(struct host *host);
 
-/* Schedules a review within the interval between the steps of a repair. */
-void group_review_wake_soon(struct host *host);
-
 /* Schedules a review for the next event loop iteration. */
 void group_review_wake_now(struct host *host);
 

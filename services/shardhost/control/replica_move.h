@@ -1,31 +1,46 @@
 #pragma once
 
 /* Moves a replica from one store to another, at the request of an operator (api/manual_move.h) or
- * of the placement loop (api/placement_ops.h). All functions must be called on the event loop
- * thread. */
+ * of the placement loop (api/placement_ops.h).
+ *
+ * A move consists of two configuration changes. The first adds a learner, and the second replaces
+ * the old replica with that learner. Each request causes at most one change, so the requester must
+ * repeat the request until the move is complete. If no request arrives for ten seconds, the move is
+ * abandoned, and replica_repair.h removes the learner.
+ *
+ * All functions must be called on the event loop thread. */
 
 #include "common/placement/placement.h"
 
 struct host;
 struct replica;
 
+struct replica_move {
+    /* The store that gives up its replica, and the store that receives a replacement. `to` is 0 if
+     * the replica is surplus. */
+    uint64_t from;
+    uint64_t to;
+
+    /* Set if an operator has requested the move. */
+    bool manual;
+};
+
 void replica_move_open(struct host *host);
 void replica_move_close(struct host *host);
 
-/* Requests that a replica of the shard be moved from the store `from` to the store `to`. This host
- * must lead the shard. The request expires after REPLICA_MOVE_US unless it is repeated, and an
- * incomplete new replica is then removed. A move therefore does not have to be persisted, and is
- * abandoned when the caller stops repeating the request. */
-void replica_move_request(struct replica *replica, uint64_t from, uint64_t to);
+/* Proposes the next configuration change of a move. Does nothing if this host does not lead the
+ * shard, if the group is being changed or repaired, or if the change would reduce the group's
+ * redundancy below the replication factor or endanger its quorum. A manual move takes precedence,
+ * so other moves of the shard are ignored until ten seconds after its last request. */
+void replica_move_advance(struct replica *replica, struct replica_move move);
 
-/* Advances a step of the placement loop by at most one configuration change. The step moves the
- * replica on the store `from` to the store `to`, or removes it if `to` is 0. This host must lead
- * the shard. Nothing happens if the change would reduce the group's redundancy below the
- * replication factor or endanger its quorum. A new learner is removed after REPLICA_MOVE_US unless
- * the step is repeated. */
-void replica_move_step(struct replica *replica, uint64_t from, uint64_t to);
-
-/* Returns whether a replica move may be in progress. A new leader cannot know whether its
- * predecessor had started a move, so it waits for the move request to be repeated before it removes
- * a surplus replica. */
+/* Returns whether a move may be in progress, in which case the group must keep its members. */
 bool replica_move_in_progress(const struct replica *replica, const struct placement_plan *current);
+
+/* Abandons the group's move, if it has one. */
+void replica_move_cancel(struct replica *replica);
+
+/* Must be called when the replica becomes the leader. A new leader cannot know whether its
+ * predecessor had started a move, so it keeps a surplus learner until the request can have been
+ * repeated. */
+void replica_move_inherit(struct replica *replica);

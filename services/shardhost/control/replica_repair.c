@@ -28,8 +28,7 @@
 
 /* Times are on the monotonic clock. */
 struct replica_repair {
-    /* The time at which a review last proposed a configuration change. Steps of the placement loop
-     * do not count, because the admin process initiates the change that follows. */
+    /* The time at which a repair last proposed a configuration change. */
     uint64_t changed_us;
 
     /* Until this time, no replica is placed while an active store is unreachable. */
@@ -68,19 +67,11 @@ static struct placement_plan plan_next(const struct replica *replica,
                                        const struct placement_plan *current,
                                        const struct store_list *stores)
 {
-    const struct replica_move *move = &replica->repair.move;
-    const struct host *host = replica->host;
-    uint32_t factor = replica_replication_factor(replica);
-    struct placement_plan plan = {0};
-    if (host_now_us(host) < move->until_us && move->to != 0 &&
-        store_list_is_active(host, move->to)) {
-        plan = placement_move(move->from, move->to, current->replicas, current->count);
+    if (replica_move_in_progress(replica, current)) {
+        return (struct placement_plan){0};
     }
-    if (plan.reason == NULL && !replica_move_in_progress(replica, current)) {
-        plan = placement_grow(replica->shard_id, factor, stores->all, stores->all_count,
-                              current->replicas, current->count);
-    }
-    return plan;
+    return placement_grow(replica->shard_id, replica_replication_factor(replica), stores->all,
+                          stores->all_count, current->replicas, current->count);
 }
 
 /* Returns whether to replace the replica on a full disk. The group may need all its other voters
@@ -254,11 +245,10 @@ bool replica_repair_review(struct replica_repair_pass *pass, struct replica *rep
     }
     if (replica->reported.lost != 0) {
         /* Cancel the move, because repair takes priority. */
-        replica->repair.move = (struct replica_move){0};
+        replica_move_cancel(replica);
     }
     if (has_learner_catching_up(replica->host, out_current, pass->stores)) {
-        if (out_current->count > replica_replication_factor(replica) &&
-            !replica_move_in_progress(replica, out_current)) {
+        if (out_current->count > replica_replication_factor(replica)) {
             /* Remove a surplus learner without waiting for it to catch up. */
             (void)propose_next_change(replica, out_current, pass->stores);
         }

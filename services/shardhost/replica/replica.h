@@ -26,16 +26,6 @@ enum replica_state {
     REPLICA_REMOVED,
 };
 
-/* An operator's request to move a replica between two stores, which expires at `until_us`. If `to`
- * is 0, the leader only retains a surplus learner until then. That applies to the moves of the
- * placement loop, and to a new leader, which cannot know whether a move is in progress. */
-struct replica_move {
-    uint64_t from;
-    uint64_t to;
-    uint64_t until_us;
-};
-#define REPLICA_MOVE_US (10 * NK_US_PER_SEC)
-
 /* The wait lists of the pending requests. Only the functions in this header add requests. A request
  * is removed from its list when it is resumed or freed (pending.h). */
 struct replica_requests {
@@ -129,19 +119,23 @@ struct replica_backup {
     uint64_t compacted_for;
 };
 
-/* The state of replica_move.c and group_change.c. */
-struct replica_repair_state {
-    struct replica_move move;
+/* The state of replica_move.c. Times are on the monotonic clock. */
+struct replica_move_state {
+    /* Until this time, the leader keeps a surplus learner, because a move may need the learner. */
+    uint64_t learner_until_us;
 
-    /* The monotonic time at which this replica last became the leader. */
-    uint64_t elected_us;
+    /* Until this time, the group is reserved for an operator's move. */
+    uint64_t manual_until_us;
+};
 
+/* The state of group_change.c. */
+struct replica_group_change {
     /* The number of replica IDs that were assigned in this term. */
     uint32_t assigned_ids;
 };
 
 /* The state of evacuation.c. */
-struct replica_balance {
+struct replica_evacuation {
     /* The earliest time of the next leader transfer. */
     uint64_t retry_us;
 };
@@ -237,8 +231,9 @@ struct replica {
     struct replica_readers readers;
     struct replica_retention retention;
     struct replica_backup backup;
-    struct replica_repair_state repair;
-    struct replica_balance balance;
+    struct replica_move_state move;
+    struct replica_group_change group_change;
+    struct replica_evacuation evacuation;
     struct replica_compaction compaction;
     struct replica_id_writer_state id_writer;
     struct replica_source source;

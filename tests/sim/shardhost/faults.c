@@ -1,11 +1,16 @@
 /* Injects the random faults of tier 2, and requests replica moves and leadership transfers. */
 
+#include "common/base/alloc.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "services/shardhost/shardhost.h"
 #include "tests/sim/cluster/workload/workload.h"
 #include "tests/sim/shardhost/tier2.h"
 
 #define DOWN_MS_MAX          1500
+
+/* How often, and for how long at most, a move request is repeated. */
+#define MOVE_RETRY_US        (100 * NK_US_PER_MS)
+#define MOVE_US_MAX          (3 * NK_US_PER_SEC)
 
 /* A request ID that no client is waiting for. */
 #define UNTRACKED_REQUEST_ID (UINT64_MAX << 8)
@@ -155,7 +160,27 @@ static void broadcast_move(struct tier2 *tier2, const struct move_request *move)
     nk_buf_deinit(&bytes);
 }
 
-void tier2_move_replica(struct tier2 *tier2)
+/* A move request that is repeated until its deadline, as a gateway would repeat it. */
+struct repeated_move {
+    struct sim_event retry;
+    struct sim_world *world;
+    struct move_request request;
+    uint64_t deadline_us;
+};
+
+static void repeat_move(struct sim_event *event)
+{
+    struct repeated_move *move = NK_CONTAINER_OF(event, struct repeated_move, retry);
+    struct sim_world *world = move->world;
+    if (world->closing || world->now_us >= move->deadline_us) {
+        nk_free(move);
+        return;
+    }
+    broadcast_move(world->tier2, &move->request);
+    sim_schedule(world, world->now_us + MOVE_RETRY_US, event);
+}
+
+void tier2_move_replica(struct tier2 *tier2, uint64_t end_us)
 {
     struct nk_prng *prng = &tier2->world->prng_faults;
 
@@ -168,6 +193,14 @@ void tier2_move_replica(struct tier2 *tier2)
     }
     if (move.from != move.to) {
         sim_trace(tier2->world, "move", move.to, move.shard);
-        broadcast_move(tier2, &move);
+        uint64_t deadline_us = tier2->world->now_us + nk_prng_between(prng, 1, MOVE_US_MAX);
+        struct repeated_move *repeated = nk_alloc(sizeof *repeated);
+        *repeated = (struct repeated_move){
+            .retry = {.name = "move-retry", .fire = repeat_move},
+            .world = tier2->world,
+            .request = move,
+            .deadline_us = nk_min_u64(deadline_us, end_us),
+        };
+        repeat_move(&repeated->retry);
     }
 }

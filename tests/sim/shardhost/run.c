@@ -48,7 +48,7 @@ static void run_faults(struct tier2 *tier2, uint64_t duration_us)
         sim_world_advance(world, nk_prng_between(prng, 1, 2 * mean_interval_us));
         tier2_inject_fault(tier2, tier2_draw_victim(tier2));
         if (world->now_us >= move_us) {
-            tier2_move_replica(tier2);
+            tier2_move_replica(tier2, end_us);
             move_us = world->now_us + nk_prng_between(prng, 1, MOVE_MS_MAX) * NK_US_PER_MS;
         }
     }

@@ -93,8 +93,9 @@ void tier2_stop_faults(struct tier2 *tier2);
 void tier2_fill_disk(struct sim_node *node, uint64_t percent);
 void tier2_free_disk_space(struct tier2 *tier2);
 
-/* Requests a random replica move or leader transfer, which may involve a node that is down. */
-void tier2_move_replica(struct tier2 *tier2);
+/* Requests a random replica move or leader transfer, which may involve a node that is down. The
+ * request is repeated for a random time, but not after `end_us`. */
+void tier2_move_replica(struct tier2 *tier2, uint64_t end_us);
 
 /* ---- invariants.c ---- */
 

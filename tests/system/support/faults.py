@@ -154,7 +154,7 @@ class Driver(NodeFaults):
     def move(self, source, target):
         """Moves the replica of the target shard between the nodes with these IDs."""
         def moved():
-            # A move continues after its command has timed out, and repeating it then fails.
+            # A move may complete although its command fails, and repeating it then fails too.
             self.cluster.ctl("move", str(self._shard), source, target)
             return source not in self._replicas()
         harness.wait_for(moved, f"shard {self._shard} to move from {source} to {target}")

@@ -1,0 +1,134 @@
+/* Tests replica moves in a cluster of three hosts. */
+
+#include <criterion/criterion.h>
+
+#include "services/shardhost/control/replica_move.h"
+#include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/replica/replica.h"
+
+#include "tests/unit/shardhost/test_cluster.h"
+
+#define SHARD 5
+
+/* The stores of hosts 0, 1 and 2. */
+enum { STORE_0 = 100, STORE_1, STORE_2 };
+
+TestSuite(shardhost_replica_move, .timeout = 60);
+
+static struct replica *replica_at(struct test_cluster *cluster, size_t at)
+{
+    return ((struct host *)cluster->hosts[at].role)->by_shard[SHARD];
+}
+
+static void set_replication_factor_to_two(struct nk_cluster_registry *registry)
+{
+    registry->settings.replication_factor = 2;
+}
+
+/* Creates a group that host 0 leads, with a second replica on host 1. */
+static void open_group(struct test_cluster *cluster, enum raft_membership second)
+{
+    test_cluster_open(cluster);
+    test_cluster_change_registry(cluster, set_replication_factor_to_two);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cluster->hosts[at].shard = SHARD;
+    }
+    const struct raft_configuration first = {
+        .members = {{1, STORE_0, RAFT_VOTER, RAFT_VOTER}, {2, STORE_1, second, second}},
+        .count = 2,
+    };
+    struct replica *replica;
+    cr_assert_eq(lifecycle_create_replica(cluster->hosts[0].role, SHARD, 1, &first, &replica),
+                 NK_OK);
+    replica_campaign(replica);
+    cr_assert_eq(test_cluster_put(cluster, 0, "a", "1"), NK_OK);
+    test_cluster_run(cluster, 100);
+}
+
+static void advance(struct test_cluster *cluster, size_t at, struct replica_move move)
+{
+    replica_move_advance(replica_at(cluster, at), move);
+    test_cluster_run(cluster, 150);
+}
+
+static size_t member_count(struct test_cluster *cluster, size_t at)
+{
+    return raft_current_configuration(replica_at(cluster, at)->raft)->count;
+}
+
+static bool has_member(struct test_cluster *cluster, size_t at, uint64_t store)
+{
+    const struct raft_configuration *members =
+        raft_current_configuration(replica_at(cluster, at)->raft);
+    bool found = false;
+    for (size_t i = 0; i < members->count; i++) {
+        found |= members->members[i].store == store;
+    }
+    return found;
+}
+
+Test(shardhost_replica_move, each_request_causes_one_change)
+{
+    for (int manual = 0; manual <= 1; manual++) {
+        struct test_cluster cluster;
+        open_group(&cluster, RAFT_LEARNER);
+        const struct replica_move move = {.from = STORE_1, .to = STORE_2, .manual = manual};
+        advance(&cluster, 0, move);
+        test_cluster_run(&cluster, 2000);
+        cr_expect_eq(member_count(&cluster, 0), 3);
+        advance(&cluster, 0, move);
+        cr_expect(has_member(&cluster, 0, STORE_2) && !has_member(&cluster, 0, STORE_1));
+        cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "1");
+        test_cluster_close(&cluster);
+    }
+}
+
+Test(shardhost_replica_move, move_is_abandoned_unless_it_is_repeated)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_LEARNER);
+    advance(&cluster, 0, (struct replica_move){.from = STORE_1, .to = STORE_2, .manual = true});
+    cr_expect(has_member(&cluster, 0, STORE_2));
+    test_cluster_run(&cluster, 12000);
+    cr_expect(has_member(&cluster, 0, STORE_1) && !has_member(&cluster, 0, STORE_2));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_replica_move, manual_move_takes_precedence)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_LEARNER);
+    const struct replica_move manual = {.from = STORE_1, .to = STORE_2, .manual = true};
+    advance(&cluster, 0, manual);
+    advance(&cluster, 0, (struct replica_move){.from = STORE_0, .to = STORE_2});
+    cr_assert(replica_at(&cluster, 0) != NULL && member_count(&cluster, 0) == 3);
+    advance(&cluster, 0, manual);
+    cr_expect(has_member(&cluster, 0, STORE_0) && !has_member(&cluster, 0, STORE_1));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_replica_move, manual_move_waits_for_an_unreachable_target)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_LEARNER);
+    test_cluster_isolate(&cluster, 2, true);
+    test_cluster_run(&cluster, 3000);
+    advance(&cluster, 0, (struct replica_move){.from = STORE_1, .to = STORE_2, .manual = true});
+    cr_expect_not(has_member(&cluster, 0, STORE_2));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_replica_move, manual_move_of_the_leader_begins_with_a_leader_transfer)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_VOTER);
+    cr_assert(replica_at(&cluster, 0)->is_leader);
+    const struct replica_move move = {.from = STORE_0, .to = STORE_2, .manual = true};
+    advance(&cluster, 0, move);
+    cr_assert(replica_at(&cluster, 1)->is_leader);
+    cr_expect_not(has_member(&cluster, 1, STORE_2));
+    advance(&cluster, 1, move);
+    advance(&cluster, 1, move);
+    cr_expect(has_member(&cluster, 1, STORE_2) && !has_member(&cluster, 1, STORE_0));
+    test_cluster_close(&cluster);
+}
