@@ -28,7 +28,7 @@
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/catchup/snapshot_links.h"
 #include "services/shardhost/membership/cluster_version.h"
-#include "services/shardhost/catchup/snapshot_budget.h"
+#include "services/shardhost/catchup/copy_budget.h"
 
 #define DIRECTORY                  "pulled"
 #define BUDGET_BYTES               (4 * SNAPSHOT_CHARGE_BYTES_MAX)
@@ -40,7 +40,7 @@
 #define FIRST_MANIFEST_CHUNK_BYTES NK_KIB
 
 struct snapshot_installer {
-    struct snapshot_budget budget;
+    struct copy_budget budget;
     struct snapshot_links *links;
 };
 
@@ -135,7 +135,7 @@ static bool can_start_fetch(const struct replica *replica)
     return replica->last_step.offered_snapshot != NULL && !leads && replica->leader_store != 0 &&
            !host->stopping &&
            (can_skip(replica) ||
-            snapshot_budget_admits(&host->snapshot_installer->budget, BUDGET_BYTES));
+            copy_budget_admits(&host->snapshot_installer->budget, BUDGET_BYTES));
 }
 
 static void start_snapshot_fetch(struct snapshot_fetch *fetch)
@@ -147,7 +147,7 @@ static void start_snapshot_fetch(struct snapshot_fetch *fetch)
     fetch->snapshot = *replica->last_step.offered_snapshot;
     fetch->link = snapshot_link_acquire(host->snapshot_installer->links, replica->leader_store);
     fetch->charge =
-        snapshot_budget_acquire(&host->snapshot_installer->budget, fetch->snapshot.size_bytes);
+        copy_budget_acquire(&host->snapshot_installer->budget, fetch->snapshot.size_bytes);
     fetch->retry_us = 0;
     fetch->commit = 0;
     directory_of(replica->shard_id, ++fetch->number, directory);
@@ -162,7 +162,7 @@ static void retain_copy(struct snapshot_fetch *fetch)
 {
     struct host *host = fetch->replica->host;
     snapshot_link_release(&fetch->link, &fetch->request);
-    snapshot_budget_release(&host->snapshot_installer->budget, &fetch->charge);
+    copy_budget_release(&host->snapshot_installer->budget, &fetch->charge);
     fetch->stage = STAGE_RETAIN;
     fetch->retained_us = host_now_us(host);
 }

@@ -5,7 +5,7 @@
  *   release  Raft withdraws the checkpoint, the follower goes idle, or leadership is lost.
  *
  * From the start of the flush, the leader retains the entries that follow the checkpoint. Because
- * this uses memory, a host limits its concurrent checkpoints (snapshot_budget.h). A backup retains
+ * this uses memory, a host limits its concurrent checkpoints (copy_budget.h). A backup retains
  * no entries, and the admin process polls until the flush is complete. */
 
 #include "services/shardhost/catchup/snapshot_source.h"
@@ -16,7 +16,7 @@
 #include "common/bus/bus.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
-#include "services/shardhost/catchup/snapshot_budget.h"
+#include "services/shardhost/catchup/copy_budget.h"
 
 #define FILE_NAME_SIZE         ((size_t)64)
 #define BACKUP_CHUNK_BYTES_MAX ((size_t)NK_MIB)
@@ -31,7 +31,7 @@
 
 struct snapshot_source {
     struct nk_list checkpoints;
-    struct snapshot_budget budget;
+    struct copy_budget budget;
 };
 
 struct checkpoint {
@@ -152,7 +152,7 @@ static void release_checkpoint(struct checkpoint *checkpoint)
     if (checkpoint->read_count == 0) {
         struct replica *replica = checkpoint->replica;
         *(is_for_backup(checkpoint) ? &replica->source.backup : &replica->source.checkpoint) = NULL;
-        snapshot_budget_release(&replica->host->snapshot_source->budget, &checkpoint->charge);
+        copy_budget_release(&replica->host->snapshot_source->budget, &checkpoint->charge);
         lsm_checkpoint_end(&checkpoint->tables);
         nk_list_remove(&checkpoint->link);
         nk_free(checkpoint);
@@ -260,7 +260,7 @@ static void mark_active(struct checkpoint *checkpoint)
         struct lsm_shape shape;
         lsm_get_shape(checkpoint->replica->db, &shape);
         uint64_t size_bytes = nk_max_u64(shape.table_bytes + shape.memtable_bytes, 1);
-        checkpoint->charge = snapshot_budget_acquire(&host->snapshot_source->budget, size_bytes);
+        checkpoint->charge = copy_budget_acquire(&host->snapshot_source->budget, size_bytes);
     }
 }
 
@@ -338,7 +338,7 @@ void snapshot_source_run(struct replica *replica)
         release_checkpoint(checkpoint);
     } else if (checkpoint == NULL) {
         if (wanted && raft_has_snapshot_waiter(replica->raft) &&
-            snapshot_budget_admits(&host->snapshot_source->budget, BUDGET_BYTES)) {
+            copy_budget_admits(&host->snapshot_source->budget, BUDGET_BYTES)) {
             start_follower_checkpoint(replica);
         } else if (!wanted && offered != NULL) {
             /* Withdraw the released checkpoint. Raft requests a new one if it is still needed. */
@@ -354,7 +354,7 @@ void snapshot_source_run(struct replica *replica)
         }
         submit_deferred_reads(checkpoint);
         if (host_now_us(host) - checkpoint->active_us >= CHARGE_TIMEOUT_US) {
-            snapshot_budget_release(&host->snapshot_source->budget, &checkpoint->charge);
+            copy_budget_release(&host->snapshot_source->budget, &checkpoint->charge);
         }
     }
 }

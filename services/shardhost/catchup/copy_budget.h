@@ -12,21 +12,21 @@
  * never uses up the whole budget. */
 #define SNAPSHOT_CHARGE_BYTES_MAX ((uint64_t)(16 * NK_MIB))
 
-struct snapshot_budget {
+struct copy_budget {
     size_t count;
     uint64_t bytes;
 };
 
 /* Returns whether another snapshot may start. The result does not depend on the size of that
  * snapshot, because a steady supply of small snapshots would otherwise starve a large one. */
-static inline bool snapshot_budget_admits(const struct snapshot_budget *budget, uint64_t bytes_max)
+static inline bool copy_budget_admits(const struct copy_budget *budget, uint64_t bytes_max)
 {
     return budget->count < SNAPSHOT_COUNT_MAX && budget->bytes < bytes_max;
 }
 
 /* Charges a snapshot to the budget and returns the number of bytes charged, which is never 0. A
  * `size_bytes` of 0 means that the size is unknown, in which case the maximum is charged. */
-static inline uint64_t snapshot_budget_acquire(struct snapshot_budget *budget, uint64_t size_bytes)
+static inline uint64_t copy_budget_acquire(struct copy_budget *budget, uint64_t size_bytes)
 {
     uint64_t charge = size_bytes == 0 ? SNAPSHOT_CHARGE_BYTES_MAX
                                       : nk_min_u64(size_bytes, SNAPSHOT_CHARGE_BYTES_MAX);
@@ -36,7 +36,7 @@ static inline uint64_t snapshot_budget_acquire(struct snapshot_budget *budget, u
 }
 
 /* Releases the amount in *charge and sets it to 0. Does nothing if it is 0 already. */
-static inline void snapshot_budget_release(struct snapshot_budget *budget, uint64_t *charge)
+static inline void copy_budget_release(struct copy_budget *budget, uint64_t *charge)
 {
     budget->count -= *charge != 0;
     budget->bytes -= *charge;
