@@ -148,6 +148,7 @@ struct nk_config {
     } watch;
     struct {
         uint64_t dead_after_ms;
+        uint32_t max_concurrent_copies;
         uint32_t stop_guard_ms;
     } placement;
     struct {

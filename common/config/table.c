@@ -528,6 +528,15 @@ static const struct config_key keys[] = {
      .max = (uint64_t)30 * 24 * 60 * 60 * 1000,
      .help = "How long a node must be down before its replicas are re-created on other nodes. The "
              "value of the active admin process applies"},
+    {.name = "placement.max_concurrent_copies",
+     .type = CONFIG_NUMBER,
+     FIELD(placement.max_concurrent_copies),
+     .default_text = "8",
+     .min = 1,
+     .max = 32,
+     .help = "Maximum number of shards that a node sends concurrently, and the maximum number that "
+             "it receives. A higher value speeds up rebalancing and repairs, but increases request "
+             "latency. Use the same value on all nodes"},
     {.name = "placement.stop_guard_ms",
      .type = CONFIG_MS,
      FIELD(placement.stop_guard_ms),

@@ -468,8 +468,8 @@ static void schedule_steps(struct planner *planner)
             uint16_t leader = cluster->shards[step->shard].leader;
             sending[leader]++;
             receiving[step->to]++;
-            within_limits = sending[leader] <= cluster->settings.copies_per_source &&
-                            receiving[step->to] <= cluster->settings.copies_per_target;
+            within_limits = sending[leader] <= cluster->settings.max_concurrent_copies &&
+                            receiving[step->to] <= cluster->settings.max_concurrent_copies;
         }
         if (step->reason == PLANNER_REASON_COMPLETE_LEARNER) {
             step->state = PLANNER_STEP_RUNNING;
@@ -511,8 +511,7 @@ void planner_plan(const struct planner_cluster *cluster, struct planner_plan *ou
     NK_ASSERT(cluster->shard_count > 0);
     NK_ASSERT(cluster->settings.replication_factor > 0);
     NK_ASSERT(cluster->settings.replication_factor <= NK_REPLICAS_MAX);
-    NK_ASSERT(cluster->settings.copies_per_source > 0);
-    NK_ASSERT(cluster->settings.copies_per_target > 0);
+    NK_ASSERT(cluster->settings.max_concurrent_copies > 0);
 
     struct planner planner = {.cluster = cluster};
     planner.plan.steps = nk_alloc_zero(cluster->shard_count, sizeof *planner.plan.steps);

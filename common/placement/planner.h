@@ -98,10 +98,9 @@ struct planner_settings {
     /* While placement is paused, steps in progress are completed, and new steps remain queued. */
     bool paused;
 
-    /* The maximum number of shards that a node sends and receives concurrently. The source of a
-     * copy is the shard's leader. Both limits must be positive. */
-    uint32_t copies_per_source;
-    uint32_t copies_per_target;
+    /* The maximum number of shards that a node sends concurrently, and the maximum number that it
+     * receives. The source of a copy is the shard's leader. The limit must be positive. */
+    uint32_t max_concurrent_copies;
 };
 
 struct planner_cluster {

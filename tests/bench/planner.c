@@ -57,8 +57,7 @@ static struct model *build_cluster(const struct scenario *scenario, uint32_t fac
     }
     model_elect_leaders(model);
     if (scenario->converged) {
-        model->cluster.settings.copies_per_source = SHARDS;
-        model->cluster.settings.copies_per_target = SHARDS;
+        model->cluster.settings.max_concurrent_copies = SHARDS;
         model_converge(model, NULL, 1000);
         NK_ASSERT(model->violation == NULL);
     }

@@ -1,7 +1,7 @@
 /* A script language that describes a cluster and prints the placement planner's decisions.
  *
  *   cluster shards=4 factor=3        Creates a cluster with no nodes and unreported shards.
- *   set factor=5 paused=1            Changes settings. Also `per_source` and `per_target`.
+ *   set factor=5 paused=1            Changes settings. Also `max_copies`.
  *   node n1 n2 zone=a                Adds or changes nodes. Each disk holds 1000 GiB.
  *   node n1 used=850                 Sets the disk use or `capacity` in GiB. The reserve is 20.
  *   node n1 down                     Also `up`, `active`, `decommissioning` and `lost`.
@@ -82,10 +82,8 @@ static bool run_set(struct script *script, struct arguments arguments)
             settings->replication_factor = (uint32_t)value;
         } else if (script_parse_option(arguments.words[i], "paused=", &value)) {
             settings->paused = value != 0;
-        } else if (script_parse_option(arguments.words[i], "per_source=", &value)) {
-            settings->copies_per_source = (uint32_t)value;
-        } else if (script_parse_option(arguments.words[i], "per_target=", &value)) {
-            settings->copies_per_target = (uint32_t)value;
+        } else if (script_parse_option(arguments.words[i], "max_copies=", &value)) {
+            settings->max_concurrent_copies = (uint32_t)value;
         } else {
             return false;
         }

@@ -13,11 +13,9 @@
 #define BUSY_US_PER_SHARD ((uint64_t)100)
 #define IDLE_INTERVAL_US  (2 * NK_US_PER_SEC)
 
-/* The number of shards that a node may send, and may receive, at the same time. */
-#define COPIES_PER_NODE   ((uint32_t)6)
-
 /* The number of steps that a leader's host receives in one round. This limit paces removals, which
- * copy no data. */
+ * copy no data. It is not below the highest placement.max_concurrent_copies, so that every running
+ * move is repeated. */
 #define STEPS_PER_HOST    ((size_t)32)
 
 #define STEPS_TIMEOUT_US  NK_US_PER_SEC
@@ -202,8 +200,7 @@ static void finish_round(struct placement_loop *loop)
         .replication_factor = (uint32_t)observation->registry.settings.replication_factor,
         .dead_after_ms = admin->config->placement.dead_after_ms,
         .paused = nk_wall_ms(&admin->env->clock) < observation->registry.paused_until_ms,
-        .copies_per_source = COPIES_PER_NODE,
-        .copies_per_target = COPIES_PER_NODE,
+        .max_concurrent_copies = admin->config->placement.max_concurrent_copies,
     };
     planner_plan(&observation->cluster, &loop->plan);
     for (size_t i = 0; i < observation->cluster.node_count; i++) {

@@ -1,44 +1,43 @@
 #pragma once
 
-/* Limits the number and the total size of the snapshots that a host sends or fetches concurrently.
- * Hundreds of small shards can therefore be copied at once, but only a few large shards. A
- * zero-initialized budget is empty. A budget must be used only on the event loop thread. */
+/* Enforces placement.max_concurrent_copies for the repairs that a host starts, the snapshots that
+ * it sends, and the snapshots that it fetches. Each of the three has its own budget.
+ *
+ * A large shard counts as one copy. A smaller shard counts as a fraction of a copy, because round
+ * trips rather than bandwidth determine how long its copy takes. A zero-initialized budget is
+ * empty. A budget must be used only on the event loop thread. */
 
 #include "common/base/units.h"
+#include "common/config/config.h"
 
-#define SNAPSHOT_COUNT_MAX        ((size_t)256)
-
-/* The maximum number of bytes that one snapshot is charged to the budget, so that a large snapshot
- * never uses up the whole budget. */
-#define SNAPSHOT_CHARGE_BYTES_MAX ((uint64_t)(16 * NK_MIB))
+/* A shard is charged its size, clamped to this range. The maximum corresponds to one copy. */
+#define COPY_CHARGE_BYTES_MIN ((uint64_t)(512 * NK_KIB))
+#define COPY_CHARGE_BYTES_MAX ((uint64_t)(16 * NK_MIB))
 
 struct copy_budget {
-    size_t count;
-    uint64_t bytes;
+    uint64_t charged_bytes;
 };
 
-/* Returns whether another snapshot may start. The result does not depend on the size of that
- * snapshot, because a steady supply of small snapshots would otherwise starve a large one. */
-static inline bool copy_budget_admits(const struct copy_budget *budget, uint64_t bytes_max)
+/* Returns whether another copy may start. The result does not depend on the size of that copy,
+ * because a steady supply of small shards would otherwise starve a large one. */
+static inline bool copy_budget_admits(const struct copy_budget *budget,
+                                      const struct nk_config *config)
 {
-    return budget->count < SNAPSHOT_COUNT_MAX && budget->bytes < bytes_max;
+    return budget->charged_bytes < config->placement.max_concurrent_copies * COPY_CHARGE_BYTES_MAX;
 }
 
-/* Charges a snapshot to the budget and returns the number of bytes charged, which is never 0. A
- * `size_bytes` of 0 means that the size is unknown, in which case the maximum is charged. */
+/* Charges a copy to the budget and returns the charge, which is never 0. */
 static inline uint64_t copy_budget_acquire(struct copy_budget *budget, uint64_t size_bytes)
 {
-    uint64_t charge = size_bytes == 0 ? SNAPSHOT_CHARGE_BYTES_MAX
-                                      : nk_min_u64(size_bytes, SNAPSHOT_CHARGE_BYTES_MAX);
-    budget->count++;
-    budget->bytes += charge;
+    uint64_t charge =
+        nk_min_u64(nk_max_u64(size_bytes, COPY_CHARGE_BYTES_MIN), COPY_CHARGE_BYTES_MAX);
+    budget->charged_bytes += charge;
     return charge;
 }
 
-/* Releases the amount in *charge and sets it to 0. Does nothing if it is 0 already. */
+/* Releases the amount in *charge and sets it to 0. */
 static inline void copy_budget_release(struct copy_budget *budget, uint64_t *charge)
 {
-    budget->count -= *charge != 0;
-    budget->bytes -= *charge;
+    budget->charged_bytes -= *charge;
     *charge = 0;
 }

@@ -31,7 +31,6 @@
 #include "services/shardhost/catchup/copy_budget.h"
 
 #define DIRECTORY                  "pulled"
-#define BUDGET_BYTES               (4 * SNAPSHOT_CHARGE_BYTES_MAX)
 #define RETRY_US                   NK_US_PER_SEC
 #define RETAIN_US                  (60 * NK_US_PER_SEC)
 
@@ -68,7 +67,7 @@ struct snapshot_fetch {
     /* The link to the leader. It is NULL unless files are being fetched or installed. */
     struct snapshot_link *link;
 
-    /* The amount charged to the snapshot budget, which is 0 whenever `link` is NULL. */
+    /* The amount charged to the copy budget, which is 0 whenever `link` is NULL. */
     uint64_t charge;
 
     /* The sequence number in the name of the copy's directory. */
@@ -135,7 +134,7 @@ static bool can_start_fetch(const struct replica *replica)
     return replica->last_step.offered_snapshot != NULL && !leads && replica->leader_store != 0 &&
            !host->stopping &&
            (can_skip(replica) ||
-            copy_budget_admits(&host->snapshot_installer->budget, BUDGET_BYTES));
+            copy_budget_admits(&host->snapshot_installer->budget, host->config));
 }
 
 static void start_snapshot_fetch(struct snapshot_fetch *fetch)

@@ -20,7 +20,6 @@
 
 #define FILE_NAME_SIZE         ((size_t)64)
 #define BACKUP_CHUNK_BYTES_MAX ((size_t)NK_MIB)
-#define BUDGET_BYTES           (8 * SNAPSHOT_CHARGE_BYTES_MAX)
 #define CHARGE_TIMEOUT_US      (5 * NK_US_PER_SEC)
 #define FOLLOWER_IDLE_US       (60 * NK_US_PER_SEC)
 #define BACKUP_IDLE_US         (30 * NK_US_PER_SEC)
@@ -249,7 +248,7 @@ static enum nk_err submit_read(struct chunk_read *read)
 
 /* ---- Followers ---- */
 
-/* Records activity on the checkpoint and charges it to the snapshot budget. The charge is released
+/* Records activity on the checkpoint and charges it to the copy budget. The charge is released
  * after a period of inactivity, so that a follower that does not fetch its checkpoint cannot block
  * the snapshots of other shards. */
 static void mark_active(struct checkpoint *checkpoint)
@@ -259,7 +258,7 @@ static void mark_active(struct checkpoint *checkpoint)
     if (checkpoint->charge == 0) {
         struct lsm_shape shape;
         lsm_get_shape(checkpoint->replica->db, &shape);
-        uint64_t size_bytes = nk_max_u64(shape.table_bytes + shape.memtable_bytes, 1);
+        uint64_t size_bytes = shape.table_bytes + shape.memtable_bytes;
         checkpoint->charge = copy_budget_acquire(&host->snapshot_source->budget, size_bytes);
     }
 }
@@ -338,7 +337,7 @@ void snapshot_source_run(struct replica *replica)
         release_checkpoint(checkpoint);
     } else if (checkpoint == NULL) {
         if (wanted && raft_has_snapshot_waiter(replica->raft) &&
-            copy_budget_admits(&host->snapshot_source->budget, BUDGET_BYTES)) {
+            copy_budget_admits(&host->snapshot_source->budget, host->config)) {
             start_follower_checkpoint(replica);
         } else if (!wanted && offered != NULL) {
             /* Withdraw the released checkpoint. Raft requests a new one if it is still needed. */

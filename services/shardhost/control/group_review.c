@@ -43,7 +43,7 @@ static bool review_groups(struct host *host)
         }
     }
     nk_free(stores);
-    return repair.copies.count > 0 || repair.changing || balance.transfer_count > 0 ||
+    return repair.copies.charged_bytes > 0 || repair.changing || balance.transfer_count > 0 ||
            balance.postponed;
 }
 

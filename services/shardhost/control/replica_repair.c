@@ -2,7 +2,8 @@
  * depend on another process. Every step is an entry in the group's log, so a new leader continues
  * where its predecessor stopped.
  *
- * A new replica must copy all data of its shard, so the concurrent copies are limited by size. */
+ * A new replica must copy all data of its shard, so the concurrent copies are limited
+ * (catchup/copy_budget.h). */
 
 #include "services/shardhost/control/replica_repair.h"
 
@@ -15,16 +16,10 @@
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/replica.h"
 
-/* Limits on the number and total size of the shards that this host copies to new replicas
- * concurrently. Up to COPIES_MIN shards may be copied regardless of their size. */
-#define COPIES_MIN     ((size_t)8)
-#define COPIES_MAX     ((size_t)1024)
-#define COPY_BYTES_MAX ((uint64_t)(64 * NK_MIB))
-
-#define JOIN_WAIT_US   (3 * NK_US_PER_SEC)
+#define JOIN_WAIT_US (3 * NK_US_PER_SEC)
 
 /* How long after a configuration change the next change is expected. */
-#define FOLLOW_UP_US   (1 * NK_US_PER_SEC)
+#define FOLLOW_UP_US (1 * NK_US_PER_SEC)
 
 /* Times are on the monotonic clock. */
 struct replica_repair {
@@ -176,25 +171,18 @@ static bool restore_sole_vote(struct replica *replica, const struct placement_pl
 
 /* ---- Periodic review ---- */
 
-static void add_copy(struct copies *copies, const struct replica *replica)
+static void add_copy(struct copy_budget *copies, const struct replica *replica)
 {
     struct lsm_shape shape;
     lsm_get_shape(replica->db, &shape);
-    copies->count++;
-    copies->bytes += shape.table_bytes + shape.memtable_bytes;
+    (void)copy_budget_acquire(copies, shape.table_bytes + shape.memtable_bytes);
 }
 
-static bool may_start_copy(const struct copies *copies)
-{
-    return copies->count < COPIES_MIN ||
-           (copies->count < COPIES_MAX && copies->bytes < COPY_BYTES_MAX);
-}
-
-/* Counts the copies in progress before the review starts any, so that the limits hold regardless of
+/* Counts the copies in progress before the review starts any, so that the limit holds regardless of
  * the order of the shards. */
-static struct copies count_copies(const struct host *host, struct store_list *stores)
+static struct copy_budget count_copies(const struct host *host, struct store_list *stores)
 {
-    struct copies copies = {0};
+    struct copy_budget copies = {0};
     NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
         struct placement_plan current;
         if (replica->is_leader && group_plan_current(replica->raft, &current) &&
@@ -258,7 +246,7 @@ bool replica_repair_review(struct replica_repair_pass *pass, struct replica *rep
     }
     pass->changing = pass->changing || replica_move_in_progress(replica, out_current);
     pass->changing |= restore_sole_vote(replica, out_current);
-    if (!pass->awaits_store && may_start_copy(&pass->copies) &&
+    if (!pass->awaits_store && copy_budget_admits(&pass->copies, replica->host->config) &&
         propose_next_change(replica, out_current, pass->stores)) {
         add_copy(&pass->copies, replica);
         return false;

@@ -4,21 +4,17 @@
  * replication factor, and removes surplus learners. The periodic review (group_review.h) calls
  * these functions on the event loop thread. */
 
+#include "services/shardhost/catchup/copy_budget.h"
 #include "services/shardhost/control/store_list.h"
 
 struct replica;
 
-/* The number and total size of the shard copies that are in progress, including the copies started
- * by the current check. */
-struct copies {
-    size_t count;
-    uint64_t bytes;
-};
-
 /* The state of the repairs during one review. */
 struct replica_repair_pass {
     struct store_list *stores;
-    struct copies copies;
+
+    /* The copies in progress, including the copies that this review has started. */
+    struct copy_budget copies;
 
     /* Set if no replica may be placed, because a new store is not reachable yet. */
     bool awaits_store;

@@ -13,8 +13,7 @@ struct model *model_new(size_t data_shards, uint32_t replication_factor)
     model->cluster = (struct planner_cluster){
         .settings = {.replication_factor = replication_factor,
                      .dead_after_ms = 600 * NK_MS_PER_SEC,
-                     .copies_per_source = 16,
-                     .copies_per_target = 16},
+                     .max_concurrent_copies = 16},
         .nodes = model->nodes,
         .shards = model->shards,
         .shard_count = data_shards + 1,
@@ -269,8 +268,9 @@ static void check_schedule(struct model *model, const struct planner_plan *plan)
         uint32_t received = ++receiving[step->to];
         if (step->state == PLANNER_STEP_READY) {
             require(model, !settings->paused, "a copy starts during a pause");
-            require(model, sent <= settings->copies_per_source, "a source exceeds its limit");
-            require(model, received <= settings->copies_per_target, "a target exceeds its limit");
+            require(model, sent <= settings->max_concurrent_copies, "a source exceeds its limit");
+            require(model, received <= settings->max_concurrent_copies,
+                    "a target exceeds its limit");
         }
     }
 }

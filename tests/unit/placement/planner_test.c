@@ -141,8 +141,7 @@ static struct model *new_random_cluster(struct nk_prng *prng)
     size_t zone_count = nk_prng_below(prng, NK_COUNT_OF(zone_names) + 1);
     uint32_t factor = (uint32_t)nk_prng_between(prng, 1, nk_min_size(node_count, NK_REPLICAS_MAX));
     struct model *model = model_new(nk_prng_between(prng, 1, 60), factor);
-    model->cluster.settings.copies_per_source = (uint32_t)nk_prng_between(prng, 1, 16);
-    model->cluster.settings.copies_per_target = (uint32_t)nk_prng_between(prng, 1, 16);
+    model->cluster.settings.max_concurrent_copies = (uint32_t)nk_prng_between(prng, 1, 16);
     size_t filled_count = nk_prng_between(prng, 1, node_count);
     for (size_t i = 0; i < node_count; i++) {
         bool has_zone = zone_count > 0 && nk_prng_below(prng, 10) > 0;
@@ -243,8 +242,7 @@ Test(planner, a_hundred_nodes_converge_from_a_random_state)
     add_nodes(model, 10, 5);
     model->nodes[0].state = PLANNER_NODE_DECOMMISSIONING;
     model->nodes[1].state = PLANNER_NODE_LOST;
-    model->cluster.settings.copies_per_source = 1024;
-    model->cluster.settings.copies_per_target = 1024;
+    model->cluster.settings.max_concurrent_copies = 1024;
     model_elect_leaders(model);
     converge(model, NULL, 1);
     assert_well_placed(model, 1);
@@ -263,8 +261,7 @@ Test(planner, a_hundred_nodes_converge_from_many_random_states, .timeout = 3600)
         struct nk_prng prng;
         nk_prng_init(&prng, seed);
         struct model *model = model_new(16384, (uint32_t)(seed + 2) % NK_REPLICAS_MAX + 1);
-        model->cluster.settings.copies_per_source = seed % 10 == 0 ? 8 : 1024;
-        model->cluster.settings.copies_per_target = model->cluster.settings.copies_per_source;
+        model->cluster.settings.max_concurrent_copies = seed % 10 == 0 ? 8 : 1024;
         add_nodes(model, nk_prng_between(&prng, 30, 95), nk_prng_between(&prng, 3, 5));
         for (size_t id = 0; id < model->cluster.shard_count; id++) {
             model->shards[id].size_bytes = nk_prng_below(&prng, 32) * NK_MIB;
@@ -296,8 +293,7 @@ Test(planner, growth_needs_at_most_ten_percent_more_moves_than_the_minimum)
         struct nk_prng prng;
         nk_prng_init(&prng, i);
         struct model *model = new_cluster(&prng, cases[i].before, cases[i].zones, 1024);
-        model->cluster.settings.copies_per_source = cases[i].limit;
-        model->cluster.settings.copies_per_target = cases[i].limit;
+        model->cluster.settings.max_concurrent_copies = cases[i].limit;
         converge(model, NULL, i);
         model->copy_count = 0;
         add_nodes(model, cases[i].after - cases[i].before, cases[i].zones);

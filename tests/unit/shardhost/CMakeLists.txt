@@ -13,7 +13,8 @@ nk_unit_test(shardhost
       api/ownership_test.c api/scan_test.c api/watch_poll_test.c
     control/bootstrap/bootstrap_test.c control/evacuation_test.c control/replica_move_test.c
     lifecycle/readiness_test.c lifecycle/recovery_test.c lifecycle/replay_test.c
-    catchup/catchup_test.c catchup/snapshot_links_test.c catchup/snapshot_source_test.c
+    catchup/catchup_test.c catchup/copy_budget_test.c catchup/snapshot_links_test.c
+      catchup/snapshot_source_test.c
     replica/disk_pressure_test.c replica/log_clock_test.c replica/never_written_test.c
       replica/replica_test.c replica/replication_test.c replica/ttl_test.c
       replica/wrong_clock_test.c replica/change_history_test.c replica/verification_test.c

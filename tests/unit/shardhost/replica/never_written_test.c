@@ -10,7 +10,6 @@
 
 #include "tests/unit/shardhost/test_cluster.h"
 #include "services/shardhost/maintenance/log_truncation.h"
-#include "services/shardhost/catchup/copy_budget.h"
 
 TestSuite(shardhost_never_written, .timeout = 60);
 
@@ -312,24 +311,4 @@ Test(shardhost_never_written, a_checkpoint_needs_no_flush_for_entries_without_re
     cr_expect_eq(position.index, applied_index(&node));
     lsm_checkpoint_end(&checkpoint);
     test_host_close(&node);
-}
-
-Test(shardhost_copy_budget, admits_many_small_snapshots_but_few_large_ones)
-{
-    static const struct {
-        uint64_t size_bytes;
-        size_t admitted;
-    } cases[] = {{2 * NK_KIB, SNAPSHOT_COUNT_MAX}, {NK_MIB, 64}, {NK_GIB, 4}, {0, 4}};
-    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct copy_budget budget = {0};
-        uint64_t charge = 0;
-        while (copy_budget_admits(&budget, 64 * NK_MIB)) {
-            charge = copy_budget_acquire(&budget, cases[i].size_bytes);
-        }
-        cr_expect_eq(budget.count, cases[i].admitted);
-        copy_budget_release(&budget, &charge);
-        copy_budget_release(&budget, &charge);
-        cr_expect_eq(budget.count, cases[i].admitted - 1);
-        cr_expect(copy_budget_admits(&budget, 64 * NK_MIB));
-    }
 }

@@ -1,0 +1,31 @@
+#include <criterion/criterion.h>
+
+#include "services/shardhost/catchup/copy_budget.h"
+
+Test(shardhost_copy_budget, admits_many_small_shards_but_few_large_ones)
+{
+    static const struct {
+        uint32_t limit;
+        uint64_t size_bytes;
+        size_t admitted;
+    } cases[] = {
+        {8, 0, 256}, {8, 2 * NK_KIB, 256}, {8, NK_MIB, 128}, {8, NK_GIB, 8}, {1, NK_GIB, 1},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        const struct nk_config config = {.placement.max_concurrent_copies = cases[i].limit};
+        struct copy_budget budget = {0};
+        uint64_t charge = 0;
+        size_t admitted = 0;
+        for (; copy_budget_admits(&budget, &config); admitted++) {
+            charge = copy_budget_acquire(&budget, cases[i].size_bytes);
+        }
+        cr_expect_eq(admitted, cases[i].admitted);
+
+        /* Releasing a charge twice frees the capacity for only one copy. */
+        copy_budget_release(&budget, &charge);
+        copy_budget_release(&budget, &charge);
+        cr_expect(copy_budget_admits(&budget, &config));
+        (void)copy_budget_acquire(&budget, cases[i].size_bytes);
+        cr_expect_not(copy_budget_admits(&budget, &config));
+    }
+}
