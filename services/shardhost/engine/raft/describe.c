@@ -60,15 +60,15 @@ static void add_progress(const struct raft_progress *follower, struct nk_text *o
 {
     nk_text_printf(out, " [%" PRIu64 " match=%" PRIu64 " next=%" PRIu64, follower->id,
                    follower->match, follower->next);
-    add_flag(out, !follower->responded, " no-response");
-    add_flag(out, follower->probing, " probing");
+    add_flag(out, follower->last_reply == RAFT_REPLY_NONE, " no-response");
+    add_flag(out, follower->state != RAFT_PROGRESS_REPLICATE, " probing");
     add_flag(out, follower->follower_full, " full");
-    add_flag(out, follower->catching_up, " catching-up");
-    add_flag(out, follower->log_unavailable, " log-unavailable");
+    add_flag(out, follower->source == RAFT_SOURCE_DISK, " catching-up");
+    add_flag(out, follower->source == RAFT_SOURCE_SNAPSHOT, " log-unavailable");
     if (follower->snapshot_min_index != 0) {
         add_number(out, " needs-snapshot=", follower->snapshot_min_index);
     }
-    add_flag(out, follower->not_found, " not-found");
+    add_flag(out, follower->last_reply == RAFT_REPLY_NOT_FOUND, " not-found");
     nk_text_add(out, "]");
 }
 

@@ -65,7 +65,7 @@ void raft_resign(struct raft_node *node, raft_id successor)
     for (size_t i = 0; i < node->leading.count && !NK_BUG_INJECTED(resignation_not_announced);
          i++) {
         const struct raft_progress *follower = &node->leading.followers[i];
-        if (!follower->not_found) {
+        if (follower->last_reply != RAFT_REPLY_NOT_FOUND) {
             struct raft_replica to = {follower->id, follower->store};
             raft_send(node, RAFT_MESSAGE_RESIGN, to)->successor = successor;
         }

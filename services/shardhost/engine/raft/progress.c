@@ -20,15 +20,16 @@ void raft_progress_restart(struct raft_progress *progress, uint64_t stream, raft
      * probe at the start of the log would succeed, and the leader would then resend every entry. */
     progress->next = progress->match > 0 ? progress->match + 1 : nk_min_u64(progress->next, first);
     progress->sent_commit = 0;
-    progress->responded = false;
-    progress->probing = true;
-    progress->probe_sent = true;
+    progress->state = RAFT_PROGRESS_PROBE_SENT;
     progress->probe_last = 0;
     progress->follower_full = false;
-    progress->catching_up = false;
+    if (progress->source == RAFT_SOURCE_DISK) {
+        progress->source = RAFT_SOURCE_MEMORY;
+    }
 
-    /* The follower's store may have restarted and created the replica in the meantime. */
-    progress->not_found = false;
+    /* Forget RAFT_REPLY_NOT_FOUND too, because the follower's store may have restarted and created
+     * the replica in the meantime. */
+    progress->last_reply = RAFT_REPLY_NONE;
 }
 
 void raft_progress_sent(struct raft_progress *progress, raft_index previous, size_t count)
@@ -38,19 +39,18 @@ void raft_progress_sent(struct raft_progress *progress, raft_index previous, siz
     /* The next entry is no longer in memory, so this append probes whether the follower has the
      * entry at the base of the log. */
     if (previous >= progress->next) {
-        progress->probing = true;
-        progress->probe_sent = true;
-    } else if (progress->probing) {
-        progress->probe_sent |= count > 0;
-        progress->probe_last = count > 0 ? previous + count : progress->probe_last;
-    } else {
+        progress->state = RAFT_PROGRESS_PROBE_SENT;
+    } else if (progress->state == RAFT_PROGRESS_REPLICATE) {
         progress->next += count;
+    } else if (count > 0) {
+        progress->state = RAFT_PROGRESS_PROBE_SENT;
+        progress->probe_last = previous + count;
     }
 }
 
 void raft_progress_matched(struct raft_progress *progress, raft_index index)
 {
-    bool is_stale = progress->probing && index + 1 < progress->next;
+    bool is_stale = progress->state != RAFT_PROGRESS_REPLICATE && index + 1 < progress->next;
     progress->next = nk_max_u64(progress->next, index + 1);
     if (!is_stale) {
         /* Even if this reply belongs to an earlier append, the follower will accept the outstanding
@@ -74,37 +74,41 @@ void raft_progress_resume(struct raft_progress *progress, raft_index index)
  * snapshot. */
 static void stop_probing(struct raft_progress *progress, raft_index index)
 {
-    if (progress->log_unavailable && index < progress->snapshot_min_index) {
+    if (progress->source == RAFT_SOURCE_SNAPSHOT && index < progress->snapshot_min_index) {
         return;
     }
-    progress->probing = false;
+    progress->state = RAFT_PROGRESS_REPLICATE;
     progress->probe_last = 0;
-    progress->snapshot_min_index = progress->log_unavailable ? 0 : progress->snapshot_min_index;
-    progress->log_unavailable = false;
+    if (progress->source == RAFT_SOURCE_SNAPSHOT) {
+        progress->source = RAFT_SOURCE_MEMORY;
+        progress->snapshot_min_index = 0;
+    }
 }
 
 void raft_progress_rejected(struct raft_progress *progress, raft_index rejected_index,
                             raft_index hint, raft_index base, bool can_catch_up)
 {
-    bool is_stale = progress->probing
+    bool is_stale = progress->state != RAFT_PROGRESS_REPLICATE
                         ? rejected_index != progress->previous
                         : rejected_index <= progress->match ||
-                              rejected_index > progress->previous || progress->catching_up;
-    if (progress->log_unavailable && hint >= progress->snapshot_min_index) {
+                              rejected_index > progress->previous ||
+                              progress->source == RAFT_SOURCE_DISK;
+    if (progress->source == RAFT_SOURCE_SNAPSHOT && hint >= progress->snapshot_min_index) {
         /* The follower did not need the offered snapshot, but the leader has released more entries
          * since then. */
         progress->snapshot_min_index = base;
         progress->append_requested = true;
     }
-    if (progress->catching_up && progress->probe_sent && hint >= progress->previous) {
+    if (progress->source == RAFT_SOURCE_DISK && progress->state == RAFT_PROGRESS_PROBE_SENT &&
+        hint >= progress->previous) {
         /* The rejection is for a different append, and the probe may never be acknowledged. The
          * follower may have accepted the probe and lost its leader before replying, or it may have
          * been closed when the probe arrived. Allow a new probe. */
-        progress->probe_sent = false;
+        progress->state = RAFT_PROGRESS_PROBE;
         progress->probe_last = 0;
         return;
     }
-    if (progress->log_unavailable || is_stale) {
+    if (progress->source == RAFT_SOURCE_SNAPSHOT || is_stale) {
         /* This is a duplicate rejection of an append that was already in flight. */
         return;
     }
@@ -115,15 +119,14 @@ void raft_progress_rejected(struct raft_progress *progress, raft_index rejected_
         progress->match = 0;
     }
     progress->next = nk_max_u64(hint, progress->match) + 1;
-    progress->probing = true;
-    progress->probe_sent = false;
+    progress->state = RAFT_PROGRESS_PROBE;
     progress->probe_last = 0;
     progress->previous = 0;
     if (rejected_index > base) {
         progress->append_requested = true;
     } else if (can_catch_up) {
         /* Even the oldest entry in memory did not match, so continue with the log on disk. */
-        progress->catching_up = true;
+        progress->source = RAFT_SOURCE_DISK;
     } else {
         raft_progress_require_snapshot(progress, base);
     }
@@ -131,8 +134,14 @@ void raft_progress_rejected(struct raft_progress *progress, raft_index rejected_
 
 void raft_progress_require_snapshot(struct raft_progress *progress, raft_index base)
 {
-    progress->catching_up = false;
-    progress->log_unavailable = true;
+    progress->source = RAFT_SOURCE_SNAPSHOT;
     progress->snapshot_min_index = base;
     progress->append_requested = true;
+}
+
+void raft_progress_finish_catchup(struct raft_progress *progress, raft_index base)
+{
+    if (progress->source == RAFT_SOURCE_DISK && progress->next > base) {
+        progress->source = RAFT_SOURCE_MEMORY;
+    }
 }

@@ -11,16 +11,54 @@
 
 #include "types.h"
 
+/* How the leader paces its appends to the follower. */
+enum raft_progress_state {
+    /* The leader assumes that the follower's log matches up to `next` - 1. It pipelines appends,
+     * and advances `next` as it sends them. */
+    RAFT_PROGRESS_REPLICATE,
+
+    /* The leader does not know where the logs diverge. It may send one probe, which does not
+     * advance `next`. */
+    RAFT_PROGRESS_PROBE,
+
+    /* The leader sends no entries until the follower replies to the probe or requests an append. A
+     * new stream begins in this state. */
+    RAFT_PROGRESS_PROBE_SENT,
+};
+
+/* Where the leader finds the data that the follower needs next. The source is independent of the
+ * state, because entries from disk are probed and pipelined like entries from memory. */
+enum raft_progress_source {
+    RAFT_SOURCE_MEMORY,
+
+    /* The host must read the entries from the log on disk. */
+    RAFT_SOURCE_DISK,
+
+    /* The entries are neither in memory nor on disk, so the leader sends none. The source changes
+     * when the follower's log matches up to `snapshot_min_index`. */
+    RAFT_SOURCE_SNAPSHOT,
+};
+
+/* The last reply from the follower's store in the current stream. */
+enum raft_progress_reply {
+    RAFT_REPLY_NONE,
+    RAFT_REPLY_RECEIVED,
+
+    /* The replica does not exist. The leader sends it no more messages until a new stream
+     * begins. */
+    RAFT_REPLY_NOT_FOUND,
+};
+
 struct raft_progress {
     raft_id id;
     uint64_t store;
 
-    /* The number of the current stream to the follower's store. All other fields except `match` and
-     * `epoch` are valid only for this stream. */
+    /* The number of the current stream to the follower's store. A new stream preserves `match`,
+     * `epoch` and the need for a snapshot. */
     uint64_t stream;
 
-    /* The follower has persisted the log up to `match`, and `next` is the next entry to send. 0 <=
-     * match < next. */
+    /* The follower has persisted the log up to `match`, and `next` is the next entry to send.
+     * Invariant: 0 <= match < next. */
     raft_index match;
     raft_index next;
 
@@ -33,38 +71,25 @@ struct raft_progress {
     /* The highest support epoch in the follower's replies during this term. */
     uint64_t epoch;
 
-    /* Set once the follower has replied to an append. */
-    bool responded;
+    enum raft_progress_state state;
+    enum raft_progress_source source;
+    enum raft_progress_reply last_reply;
 
-    /* Set while the leader does not know where the logs diverge. It then sends one probe at a time
-     * and does not advance `next`. `probe_sent` is set while a probe is outstanding. */
-    bool probing;
-    bool probe_sent;
-
-    /* The last entry of the outstanding probe, or 0. */
+    /* The last entry of the outstanding probe, or 0.
+     * Invariant: probe_last == 0 unless the state is RAFT_PROGRESS_PROBE_SENT. */
     raft_index probe_last;
 
-    /* Set if an append must be sent even if it is empty. */
-    bool append_requested;
-
-    /* Set if the follower has reported that it cannot accept more entries. Replication is paused
-     * until the follower requests an append. */
-    bool follower_full;
-
-    /* Set if the follower needs entries that must be read from the log on disk. */
-    bool catching_up;
-
-    /* Set if the entries that the follower needs are neither in memory nor on disk. */
-    bool log_unavailable;
-
-    /* If nonzero, the follower needs a snapshot that ends at or after this index. Either
-     * `log_unavailable` is set, or the follower's state machine is corrupt, in which case it still
+    /* If nonzero, the follower needs a snapshot that ends at or after this index. Either the source
+     * is RAFT_SOURCE_SNAPSHOT, or the follower's state machine is corrupt, in which case it still
      * accepts entries. */
     raft_index snapshot_min_index;
 
-    /* Set if the follower's store has reported that the replica does not exist. The leader sends no
-     * more messages to the replica until a new stream begins. */
-    bool not_found;
+    /* Set if an append must be sent even if it is empty. This can happen in any state. */
+    bool append_requested;
+
+    /* Set if the follower has reported that it cannot accept more entries. Replication is paused,
+     * in any state, until the follower requests an append. */
+    bool follower_full;
 };
 
 /* Initializes the progress on the assumption that the follower has all entries before `next`, the
@@ -97,9 +122,13 @@ void raft_progress_rejected(struct raft_progress *progress, raft_index rejected_
  * on disk. */
 void raft_progress_require_snapshot(struct raft_progress *progress, raft_index base);
 
+/* Ends the catch-up from disk if the follower's next entry follows `base`, the base of the leader's
+ * in-memory log. */
+void raft_progress_finish_catchup(struct raft_progress *progress, raft_index base);
+
 /* Returns whether entries may be sent to the follower now, from memory or from disk. */
 static inline bool raft_progress_can_send(const struct raft_progress *progress)
 {
-    return !progress->not_found && !progress->follower_full && !progress->log_unavailable &&
-           !(progress->probing && progress->probe_sent);
+    return progress->last_reply != RAFT_REPLY_NOT_FOUND && !progress->follower_full &&
+           progress->source != RAFT_SOURCE_SNAPSHOT && progress->state != RAFT_PROGRESS_PROBE_SENT;
 }

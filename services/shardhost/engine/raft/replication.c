@@ -111,16 +111,18 @@ raft_index raft_match(const struct raft_node *node, raft_id id)
 bool raft_replicates_from_memory(const struct raft_node *node, raft_id id)
 {
     const struct raft_progress *follower = raft_follower(node, id);
-    return id == node->options.id || (follower != NULL && !follower->not_found &&
-                                      !follower->log_unavailable && !follower->catching_up);
+    return id == node->options.id ||
+           (follower != NULL && follower->last_reply != RAFT_REPLY_NOT_FOUND &&
+            follower->source == RAFT_SOURCE_MEMORY);
 }
 
 bool raft_is_replicating(const struct raft_node *node, raft_id id)
 {
     const struct raft_progress *follower = raft_follower(node, id);
-    return id == node->options.id || (raft_replicates_from_memory(node, id) &&
-                                      follower->responded && follower->snapshot_min_index == 0 &&
-                                      follower->stream == raft_stream(node, follower->store));
+    return id == node->options.id ||
+           (raft_replicates_from_memory(node, id) && follower->last_reply != RAFT_REPLY_NONE &&
+            follower->snapshot_min_index == 0 &&
+            follower->stream == raft_stream(node, follower->store));
 }
 
 bool raft_needs_snapshot(const struct raft_node *node, raft_id id)
@@ -132,7 +134,7 @@ bool raft_needs_snapshot(const struct raft_node *node, raft_id id)
 bool raft_is_replica_missing(const struct raft_node *node, raft_id id)
 {
     const struct raft_progress *follower = raft_follower(node, id);
-    return follower != NULL && follower->not_found;
+    return follower != NULL && follower->last_reply == RAFT_REPLY_NOT_FOUND;
 }
 
 /* ---- Appends ---- */
@@ -142,8 +144,8 @@ size_t raft_leader_collect_appends(const struct raft_node *node)
     size_t count = 0;
     for (size_t i = 0; i < node->leading.count; i++) {
         const struct raft_progress *follower = &node->leading.followers[i];
-        bool now =
-            !follower->not_found && (follower->append_requested || has_entries_for(node, follower));
+        bool now = follower->last_reply != RAFT_REPLY_NOT_FOUND &&
+                   (follower->append_requested || has_entries_for(node, follower));
         if (now || must_send_commit(node, follower)) {
             node->leading.pending_appends[count++] =
                 (struct raft_pending_append){follower->store, now};
@@ -156,7 +158,7 @@ size_t raft_leader_collect_appends(const struct raft_node *node)
  * follower. */
 static bool has_entries_for(const struct raft_node *node, const struct raft_progress *follower)
 {
-    return raft_progress_can_send(follower) && !follower->catching_up &&
+    return raft_progress_can_send(follower) && follower->source != RAFT_SOURCE_DISK &&
            follower->next <= raft_log_last(&node->log);
 }
 
@@ -164,15 +166,16 @@ static bool has_entries_for(const struct raft_node *node, const struct raft_prog
  * not have the current commit index or has not replied in this stream and term. */
 static bool must_send_commit(const struct raft_node *node, const struct raft_progress *follower)
 {
-    return !follower->not_found && !NK_BUG_INJECTED(commit_index_not_sent) &&
-           (follower->sent_commit < node->log.commit || !follower->responded);
+    return follower->last_reply != RAFT_REPLY_NOT_FOUND &&
+           !NK_BUG_INJECTED(commit_index_not_sent) &&
+           (follower->sent_commit < node->log.commit || follower->last_reply == RAFT_REPLY_NONE);
 }
 
 void raft_leader_send(struct raft_node *node, uint64_t store, size_t bytes_max)
 {
     for (size_t i = 0; i < node->leading.count; i++) {
         struct raft_progress *follower = &node->leading.followers[i];
-        if (follower->store != store || follower->not_found) {
+        if (follower->store != store || follower->last_reply == RAFT_REPLY_NOT_FOUND) {
             continue;
         }
         check_stream(node, follower);
@@ -192,7 +195,7 @@ static const struct raft_configuration *members_for(const struct raft_node *node
 {
     const struct raft_configuration *members = &node->configuration;
     bool is_member = raft_member_position(members, follower->id) < members->count;
-    if (is_member && follower->responded) {
+    if (is_member && follower->last_reply != RAFT_REPLY_NONE) {
         return NULL;
     }
     if (NK_BUG_INJECTED(replica_removed_by_stale_configuration)) {
@@ -210,7 +213,8 @@ static raft_index last_replicated_index(const struct raft_node *node)
     raft_index index = node->log.persisted;
     for (size_t i = 0; i < node->leading.count; i++) {
         const struct raft_progress *follower = &node->leading.followers[i];
-        index = follower->not_found ? index : nk_min_u64(index, follower->match);
+        index = follower->last_reply == RAFT_REPLY_NOT_FOUND ? index
+                                                             : nk_min_u64(index, follower->match);
     }
     return index;
 }
@@ -219,9 +223,9 @@ static raft_index last_replicated_index(const struct raft_node *node)
  * waiting for any change in the follower's state. */
 static bool is_in_steady_state(const struct raft_progress *follower)
 {
-    return follower->responded && !follower->probing && !follower->append_requested &&
-           !follower->catching_up && follower->snapshot_min_index == 0 &&
-           raft_progress_can_send(follower);
+    return follower->last_reply != RAFT_REPLY_NONE && follower->state == RAFT_PROGRESS_REPLICATE &&
+           !follower->append_requested && follower->source != RAFT_SOURCE_DISK &&
+           follower->snapshot_min_index == 0 && raft_progress_can_send(follower);
 }
 
 /* Queues an append with `count` entries that follow the entry at `previous`. */
@@ -258,7 +262,7 @@ static void send_append_to(struct raft_node *node, struct raft_progress *followe
 
     /* During catch-up from disk, this append only carries the commit index, and the follower will
      * reject it. */
-    if (!follower->catching_up) {
+    if (follower->source != RAFT_SOURCE_DISK) {
         raft_progress_sent(follower, previous, count);
     }
 }
@@ -288,7 +292,7 @@ static void check_stream(const struct raft_node *node, struct raft_progress *fol
  * their store may hold a new replica that needs different entries. */
 static bool needs_disk_entries(const struct raft_node *node, const struct raft_progress *follower)
 {
-    return follower->catching_up && !follower->not_found &&
+    return follower->source == RAFT_SOURCE_DISK && follower->last_reply != RAFT_REPLY_NOT_FOUND &&
            raft_member_position(&node->configuration, follower->id) < node->configuration.count;
 }
 
@@ -343,7 +347,7 @@ void raft_leader_send_catchup(struct raft_node *node, const struct raft_catchup 
     append->entries = catchup->entries;
     append->snapshot = snapshot_for(node, follower);
     raft_progress_sent(follower, append->index, count);
-    follower->catching_up = follower->next <= node->log.base;
+    raft_progress_finish_catchup(follower, node->log.base);
 }
 
 static struct raft_progress *find_catchup_follower(const struct raft_node *node, uint64_t store)
@@ -386,8 +390,7 @@ void raft_receive_append_reply(struct raft_node *node, const struct raft_message
 static void update_progress(struct raft_node *node, struct raft_progress *follower,
                             const struct raft_message *reply)
 {
-    follower->responded = true;
-    follower->not_found = reply->not_found;
+    follower->last_reply = reply->not_found ? RAFT_REPLY_NOT_FOUND : RAFT_REPLY_RECEIVED;
     follower->epoch = nk_max_u64(follower->epoch, reply->epoch);
     if (reply->rejected_index != 0) {
         raft_index hint = raft_log_last_not_after(
@@ -405,8 +408,8 @@ static void update_progress(struct raft_node *node, struct raft_progress *follow
     if (reply->send_append) {
         raft_progress_resume(follower, reply->index);
     }
-    follower->catching_up = follower->catching_up && follower->next <= node->log.base;
-    if (!follower->log_unavailable) {
+    raft_progress_finish_catchup(follower, node->log.base);
+    if (follower->source != RAFT_SOURCE_SNAPSHOT) {
         follower->append_requested |=
             follower->snapshot_min_index == 0 && reply->snapshot_min_index != 0;
         follower->snapshot_min_index = reply->snapshot_min_index;
@@ -426,7 +429,7 @@ static void update_progress(struct raft_node *node, struct raft_progress *follow
 static bool should_offer_snapshot(const struct raft_node *node,
                                   const struct raft_progress *follower)
 {
-    return follower->snapshot_min_index != 0 && !follower->not_found &&
+    return follower->snapshot_min_index != 0 && follower->last_reply != RAFT_REPLY_NOT_FOUND &&
            !NK_BUG_INJECTED(snapshot_not_offered) &&
            raft_member_position(&node->configuration, follower->id) < node->configuration.count;
 }
@@ -482,7 +485,7 @@ static void release_unused_snapshot(struct raft_node *node)
 static raft_index last_unneeded_index(const struct raft_node *node,
                                       const struct raft_progress *follower)
 {
-    if (!follower->log_unavailable) {
+    if (follower->source != RAFT_SOURCE_SNAPSHOT) {
         return follower->match;
     }
     if (node->leading.pending_snapshot_index != 0) {
@@ -506,7 +509,9 @@ void raft_release_entries(struct raft_node *node)
     for (size_t i = 0; i < node->leading.count; i++) {
         const struct raft_progress *follower = &node->leading.followers[i];
         raft_index last_unneeded = last_unneeded_index(node, follower);
-        unneeded = follower->not_found ? unneeded : nk_min_u64(unneeded, last_unneeded);
+        unneeded = follower->last_reply == RAFT_REPLY_NOT_FOUND
+                       ? unneeded
+                       : nk_min_u64(unneeded, last_unneeded);
     }
     uint64_t entries_max = node->options.retained_entries_max;
     if (entries_max != 0 && log->applied > entries_max) {
@@ -520,8 +525,8 @@ bool raft_has_lagging_follower(const struct raft_node *node)
     bool awaited = false;
     for (size_t i = 0; i < node->leading.count; i++) {
         const struct raft_progress *follower = &node->leading.followers[i];
-        awaited |= !follower->not_found && follower->match < node->log.applied &&
-                   raft_supported_by(node, follower->id);
+        awaited |= follower->last_reply != RAFT_REPLY_NOT_FOUND &&
+                   follower->match < node->log.applied && raft_supported_by(node, follower->id);
     }
     return awaited;
 }

@@ -57,10 +57,10 @@ Test(raft_progress, new_stream_pauses_until_follower_requests_append)
     struct raft_progress progress = new_progress(5);
     progress.match = 4;
     raft_progress_sent(&progress, 4, 6);
-    progress.responded = true;
+    progress.last_reply = RAFT_REPLY_RECEIVED;
     raft_progress_restart(&progress, 2, 1);
     cr_assert_eq(progress.next, 5, "appends in flight must be treated as lost");
-    cr_assert_not(progress.responded);
+    cr_assert_eq(progress.last_reply, RAFT_REPLY_NONE);
     cr_assert_not(raft_progress_can_send(&progress));
     raft_progress_resume(&progress, 7);
     cr_assert(progress.append_requested);
@@ -77,7 +77,7 @@ Test(raft_progress, ignores_rejection_from_before_append_request)
     raft_progress_sent(&progress, 7, 0);
     raft_progress_resume(&progress, 1);
     raft_progress_rejected(&progress, 7, 1, 0, false);
-    cr_assert_not(progress.probing, "probing would send the entries twice");
+    cr_assert_eq(progress.state, RAFT_PROGRESS_REPLICATE, "probing would send the entries twice");
     raft_progress_sent(&progress, 1, 5);
     cr_assert_eq(progress.next, 7);
 }
@@ -87,8 +87,8 @@ Test(raft_progress, probes_oldest_entry_before_snapshot)
     struct raft_progress progress = new_progress(30);
     raft_progress_sent(&progress, 29, 1);
     raft_progress_rejected(&progress, 29, 3, 20, false);
-    cr_assert_not(progress.log_unavailable,
-                  "the follower may have more entries than the hint suggests");
+    cr_assert_eq(progress.source, RAFT_SOURCE_MEMORY,
+                 "the follower may have more entries than the hint suggests");
     raft_progress_sent(&progress, 20, 0);
     cr_assert_not(raft_progress_can_send(&progress));
     struct raft_progress other = progress;
@@ -96,7 +96,7 @@ Test(raft_progress, probes_oldest_entry_before_snapshot)
     cr_assert(raft_progress_can_send(&other));
     cr_assert_eq(other.next, 21);
     raft_progress_rejected(&progress, 20, 3, 20, false);
-    cr_assert(progress.log_unavailable);
+    cr_assert_eq(progress.source, RAFT_SOURCE_SNAPSHOT);
     cr_assert_not(raft_progress_can_send(&progress));
     progress.append_requested = false;
     raft_progress_rejected(&progress, 20, 3, 20, false);
@@ -107,7 +107,7 @@ Test(raft_progress, raises_snapshot_index_when_log_base_advances)
 {
     struct raft_progress progress = new_progress(30);
     raft_progress_sent(&progress, 20, 0);
-    progress.probing = true;
+    progress.state = RAFT_PROGRESS_PROBE;
     raft_progress_rejected(&progress, 20, 3, 20, false);
     cr_assert_eq(progress.snapshot_min_index, 20);
 
@@ -137,7 +137,7 @@ Test(raft_progress, resends_catchup_probe_that_closed_replica_missed)
     raft_progress_init(&progress, 2, 2, 1, 5);
     raft_progress_sent(&progress, 4, 1);
     raft_progress_rejected(&progress, 4, 3, 4, true);
-    cr_assert(progress.catching_up && raft_progress_can_send(&progress));
+    cr_assert(progress.source == RAFT_SOURCE_DISK && raft_progress_can_send(&progress));
     raft_progress_sent(&progress, 3, 1);
     cr_assert_not(raft_progress_can_send(&progress));
     raft_progress_rejected(&progress, 8, 3, 8, true);
