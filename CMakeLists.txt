@@ -1,5 +1,5 @@
 cmake_minimum_required(VERSION 3.25)
-project(norikv VERSION 0.9.0 LANGUAGES C)
+project(norikv VERSION 0.10.0 LANGUAGES C)
 
 option(NK_INVARIANTS "check expensive invariants (NK_INVARIANT)" OFF)
 option(NK_INJECT_BUGS "let norikv-sim enable the bugs in common/base/injected_bug.h" OFF)
@@ -22,7 +22,7 @@ include(deploy/cmake/dependencies.cmake)
 include(deploy/cmake/embed.cmake)
 include(deploy/cmake/hardening.cmake)
 
-add_compile_definitions(_GNU_SOURCE NK_BUILD_VERSION="${PROJECT_VERSION}")
+add_compile_definitions(_GNU_SOURCE)
 add_compile_options(-Wall -Wextra -Wpedantic -Wshadow -Wstrict-prototypes -Wmissing-prototypes
   -Wpointer-arith -Wwrite-strings -Wvla -fno-omit-frame-pointer -fno-common)
 if(NK_INVARIANTS)

@@ -2,7 +2,7 @@
 
 uint32_t nk_version_current(void)
 {
-    return nk_version_parse(NK_BUILD_VERSION);
+    return nk_version_parse(nk_version_text());
 }
 
 uint32_t nk_version_parse(const char *text)

@@ -14,8 +14,9 @@
  * of a majority and the comparison of replicas. */
 #define NK_PLACEMENT_SINCE_VERSION ((uint32_t)0x000802)
 
-/* Returns the version of this program. */
+/* Return the version of this program as a number and as a static string. */
 uint32_t nk_version_current(void);
+const char *nk_version_text(void);
 
 /* Parses a version such as "0.3.1". Returns NK_VERSION_UNKNOWN if the text is malformed. */
 uint32_t nk_version_parse(const char *text);

@@ -10,6 +10,7 @@
 #include "common/env_zmq/env_zmq.h"
 #include "common/meta_lmdb/meta_lmdb.h"
 #include "common/ops_http/ops_http.h"
+#include "common/service/version.h"
 
 /* Opens, runs and closes a role. Closing a component that was never opened does nothing, so a
  * failed startup uses the same cleanup path as a graceful shutdown. */
@@ -515,7 +516,7 @@ static void open_observability(struct process *process)
     nk_registry_open(&process->metrics);
     env_posix_process_init(&process->usage);
     process->usage_source = env_posix_process(&process->usage);
-    nk_registry_add_build_info(process->metrics, NK_BUILD_VERSION, role);
+    nk_registry_add_build_info(process->metrics, nk_version_text(), role);
     nk_registry_add_process(process->metrics, &process->usage_source);
     nk_audit_open(&process->env.log, process->metrics, &process->audit);
     nk_health_open(&process->env.clock, role, config->node_id, config->cluster.total_shards,
@@ -762,7 +763,7 @@ static enum nk_err run_event_loop(struct process *process, struct nk_text *reaso
                 NK_LOG_TEXT("node_id", process->context.config->node_id),
                 NK_LOG_TEXT("rpc_addr", process->rpc_bound),
                 NK_LOG_TEXT("http_addr", ops_http_address(process->http)),
-                NK_LOG_TEXT("version", NK_BUILD_VERSION));
+                NK_LOG_TEXT("version", nk_version_text()));
     enum nk_err err = nk_run(&options, &process->stuck, reason);
     if (err == NK_OK && process->stuck) {
         nk_text_add(reason, "a worker job did not finish");

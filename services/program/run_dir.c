@@ -16,6 +16,7 @@
 #include "common/base/limits.h"
 #include "common/base/units.h"
 #include "common/service/json.h"
+#include "common/service/version.h"
 
 #define NAME_BYTES_MAX     64
 #define RUN_FILE_BYTES_MAX ((size_t)4096)
@@ -47,7 +48,7 @@ enum nk_err program_run_file_write(const struct nk_fs *fs, const char *role, con
     nk_json_name(&json, "node_id");
     nk_json_text(&json, node_id);
     nk_json_name(&json, "version");
-    nk_json_text(&json, NK_BUILD_VERSION);
+    nk_json_text(&json, nk_version_text());
     nk_json_name(&json, "pid");
     nk_json_number(&json, file->pid);
     nk_json_name(&json, "rpc_addr");

@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include "common/base/units.h"
+#include "common/service/version.h"
 
 #define EXIT_CONFIG  78
 #define DEFAULT_FILE "norikv.yaml"
@@ -32,7 +33,9 @@ enum nk_err program_settings(struct program_base *base, int argc, char **argv, b
         nk_config_help(base->name, &output);
     } else if (err == NK_OK && command.version) {
         nk_buf_append_string(&output, base->name);
-        nk_buf_append_string(&output, " " NK_BUILD_VERSION "\n");
+        nk_buf_append_u8(&output, ' ');
+        nk_buf_append_string(&output, nk_version_text());
+        nk_buf_append_u8(&output, '\n');
     } else if (err == NK_OK && command.ready_dir != NULL) {
         *out_done = true;
         return program_ready(base->role, command.ready_dir) ? NK_OK : NK_UNAVAILABLE;

@@ -19,6 +19,7 @@
 #include "common/base/backoff.h"
 #include "common/base/limits.h"
 #include "common/base/units.h"
+#include "common/service/version.h"
 #include "services/program/program.h"
 
 #include "layout.h"
@@ -410,7 +411,7 @@ static void announce_ready(struct children *children)
     nk_log_info(&options->log, target, "ready", NK_LOG_TEXT("node_id", options->config->node_id),
                 NK_LOG_TEXT("rpc_addr", gateway->rpc_addr),
                 NK_LOG_TEXT("http_addr", gateway->http_addr),
-                NK_LOG_TEXT("version", NK_BUILD_VERSION));
+                NK_LOG_TEXT("version", nk_version_text()));
 }
 
 static enum nk_err write_server_file(struct children *children)

@@ -12,6 +12,7 @@
 #include "common/base/hash.h"
 #include "common/bus/bus.h"
 #include "common/service/node_id_conflict.h"
+#include "common/service/version.h"
 #include "services/shardhost/replica/apply.h"
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/replica/clock_anchors.h"
@@ -619,7 +620,7 @@ static void open_member(struct shardhost *shardhost)
     self.state = NK_MEMBER_ALIVE;
     self.total_shards = host->total_shards;
     self.store = host->identity.store;
-    self.version = cluster_version_of_build();
+    self.version = nk_version_current();
     memcpy(self.cluster_id, host->identity.cluster_id, sizeof self.cluster_id);
     self.promised_to = host->identity.promised_to;
     self.settings = nk_cluster_settings_of(host->config);

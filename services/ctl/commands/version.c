@@ -4,6 +4,7 @@
 
 #include "common/base/units.h"
 
+#include "common/service/version.h"
 #include "services/ctl/admin_call.h"
 
 static const char help[] =
@@ -20,8 +21,8 @@ enum ctl_exit ctl_print_version(int argc, char **argv)
     struct ctl_admin command = {.name = "version"};
     const struct ctl_option options[] = {CTL_COMMON_OPTIONS(&command.common)};
     if (ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 0, 0)) {
-        (void)puts(command.common.json ? "{\"version\":\"" NK_BUILD_VERSION "\"}"
-                                       : CTL_PROGRAM " " NK_BUILD_VERSION);
+        (void)printf(command.common.json ? "{\"version\":\"%s\"}\n" : CTL_PROGRAM " %s\n",
+                     nk_version_text());
     }
     return ctl_admin_end(&command);
 }

@@ -3,6 +3,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
+#include "common/service/version.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/shardhost/control/joins.h"
@@ -320,7 +321,7 @@ static bool retire_stores(struct host *host, struct nk_cluster_registry *registr
  * running process, has announced at least that version. */
 static bool raise_cluster_version(const struct host *host, struct nk_cluster_registry *registry)
 {
-    uint32_t version = cluster_version_of_build();
+    uint32_t version = nk_version_current();
     if (registry->cluster_version >= version || cluster_version_find_older(host, version) != NULL) {
         return false;
     }
@@ -342,8 +343,7 @@ static bool has_work(const struct host *host)
     const struct nk_cluster_registry *registry = membership_registry(host);
     size_t requests;
     (void)joins_pending(host, &requests);
-    return registry == NULL || requests > 0 ||
-           registry->cluster_version < cluster_version_of_build() ||
+    return registry == NULL || requests > 0 || registry->cluster_version < nk_version_current() ||
            nk_cluster_registry_count(registry, NK_STORE_REPLACED) > 0 ||
            nk_cluster_registry_count(registry, NK_STORE_DECOMMISSIONING) > 0;
 }

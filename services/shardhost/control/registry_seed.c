@@ -6,6 +6,7 @@
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/placement/placement.h"
+#include "common/service/version.h"
 #include "services/shardhost/control/joins.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/membership/cluster_version.h"
@@ -266,8 +267,7 @@ static void place_new_shards(const struct host *host, struct nk_cluster_registry
 static enum nk_err fill_registry(const struct host *host, const struct legacy_records *legacy,
                                  struct nk_cluster_registry *registry, struct nk_text *reason)
 {
-    const struct nk_cluster_member *older =
-        cluster_version_find_older(host, cluster_version_of_build());
+    const struct nk_cluster_member *older = cluster_version_find_older(host, nk_version_current());
     if (older != NULL) {
         nk_text_printf(reason, "the %s process of node %s runs an older release", older->role,
                        older->node_id);
@@ -296,7 +296,7 @@ bool registry_seed_build(const struct host *host, const struct legacy_records *l
                          struct nk_cluster_registry *out_registry, struct nk_text *reason)
 {
     struct nk_cluster_registry registry = {
-        .cluster_version = cluster_version_of_build(),
+        .cluster_version = nk_version_current(),
         .settings = nk_cluster_settings_of(host->config),
     };
     if (legacy->found || cluster_version_upgrade_in_progress(host)) {

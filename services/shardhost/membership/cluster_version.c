@@ -6,11 +6,6 @@
 /* The only release without a registry from which an upgrade is supported. */
 #define LEGACY_VERSION ((uint32_t)0x000500)
 
-uint32_t cluster_version_of_build(void)
-{
-    return nk_version_parse(NK_BUILD_VERSION);
-}
-
 uint32_t cluster_version_current(const struct host *host)
 {
     uint32_t announced = nk_gossip_client_self(host->gossip_client)->cluster_version;

@@ -13,9 +13,6 @@
 
 struct host;
 
-/* Returns the version of this program. */
-uint32_t cluster_version_of_build(void);
-
 /* Returns the cluster version as far as this host knows it, or 0 if it is unknown. */
 uint32_t cluster_version_current(const struct host *host);
 

@@ -3,6 +3,7 @@
 #include <stdio.h>
 
 #include "common/base/units.h"
+#include "common/service/version.h"
 #include "services/program/program.h"
 #include "tests/sim/env/fs.h"
 
@@ -56,10 +57,13 @@ Test(program_run_file, has_expected_json_fields)
     struct nk_buf contents = {0};
     sim_fs_read(sim, "run/gossip.json", &contents);
     nk_buf_append_u8(&contents, '\0');
-    cr_expect_str_eq((const char *)contents.data,
-                     "{\"role\":\"gossip\",\"node_id\":\"node-0\",\"version\":\"" NK_BUILD_VERSION
-                     "\",\"pid\":4711,\"rpc_addr\":\"\",\"http_addr\":\"[::1]:8080\","
-                     "\"bus_addr\":\"ipc://run/gossip.bus\"}\n");
+    char expected[256];
+    (void)snprintf(expected, sizeof expected,
+                   "{\"role\":\"gossip\",\"node_id\":\"node-0\",\"version\":\"%s\",\"pid\":4711,"
+                   "\"rpc_addr\":\"\",\"http_addr\":\"[::1]:8080\","
+                   "\"bus_addr\":\"ipc://run/gossip.bus\"}\n",
+                   nk_version_text());
+    cr_expect_str_eq((const char *)contents.data, expected);
     nk_buf_deinit(&contents);
     sim_fs_free(&sim);
 }

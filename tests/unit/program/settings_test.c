@@ -6,6 +6,7 @@
 #include <unistd.h>
 
 #include "common/base/units.h"
+#include "common/service/version.h"
 #include "services/program/program.h"
 
 TestSuite(program_settings, .timeout = 10);
@@ -110,7 +111,9 @@ Test(program_settings, help_and_version_do_not_load_settings, .init = enter_temp
 Test(program_settings, prints_version, .init = enter_temp_dir, .fini = leave_temp_dir)
 {
     (void)load_settings("--version", NULL);
-    cr_expect_stdout_eq_str("norikv-x " NK_BUILD_VERSION "\n");
+    char expected[32];
+    (void)snprintf(expected, sizeof expected, "norikv-x %s\n", nk_version_text());
+    cr_expect_stdout_eq_str(expected);
 }
 
 Test(program_settings, printed_settings_are_loadable, .init = enter_temp_dir,

@@ -4,6 +4,7 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
+#include "common/service/version.h"
 #include "services/shardhost/store/bootstrap_record.h"
 #include "services/shardhost/store/identity.h"
 #include "services/shardhost/membership/membership.h"
@@ -55,7 +56,7 @@ void test_cluster_gossip_subset(struct test_host *node, size_t count, const char
         members[i].bus_address = addresses[i];
         members[i].state = NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_ALIVE;
         members[i].store = store_of(i);
-        members[i].version = cluster_version_of_build();
+        members[i].version = nk_version_current();
         members[i].total_shards = node->fake.config.cluster.total_shards;
         members[i].cluster_id =
             (ProtobufCBinaryData){sizeof cluster_id, (uint8_t *)(uintptr_t)cluster_id};
@@ -125,7 +126,7 @@ static void save_registry(struct fake_env *fake)
 {
     struct nk_cluster_registry registry = {
         .version = {.index = 1},
-        .cluster_version = cluster_version_of_build(),
+        .cluster_version = nk_version_current(),
         .settings = nk_cluster_settings_of(&fake->config),
     };
     memcpy(registry.cluster_id, cluster_id, sizeof cluster_id);

@@ -195,10 +195,10 @@ static enum nk_err bootstrap_cluster(struct host *host, const struct view *view,
 static enum nk_err join_cluster(struct host *host, const struct discovery_store *store,
                                 struct nk_text *reason)
 {
-    if (cluster_version_current(host) > cluster_version_of_build()) {
+    if (cluster_version_current(host) > nk_version_current()) {
         nk_text_add(reason, "the cluster runs version ");
         nk_version_format(reason, cluster_version_current(host));
-        nk_text_add(reason, ", which is newer than this binary: " NK_BUILD_VERSION);
+        nk_text_printf(reason, ", which is newer than this binary: %s", nk_version_text());
         return NK_FORMAT_TOO_NEW;
     }
     uint32_t cluster_shards =

@@ -2,6 +2,7 @@
 
 #include <criterion/criterion.h>
 
+#include "common/service/version.h"
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/shardhost.h"
 #include "services/shardhost/membership/cluster_version.h"
@@ -23,7 +24,7 @@ Test(shardhost_versions, single_node_cluster_uses_its_build_version)
     cr_assert_eq(test_host_put_many(&node, 1), 1);
     fake_env_advance(&node.fake, 1000);
     test_host_tick(&node);
-    cr_expect_gt(cluster_version_of_build(), 0);
-    cr_expect_eq(announced_version(&node), cluster_version_of_build());
+    cr_expect_gt(nk_version_current(), 0);
+    cr_expect_eq(announced_version(&node), nk_version_current());
     test_host_close(&node);
 }

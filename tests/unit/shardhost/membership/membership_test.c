@@ -3,6 +3,7 @@
 #include <criterion/criterion.h>
 #include <stdio.h>
 
+#include "common/service/version.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/membership/registry_file.h"
@@ -106,7 +107,7 @@ Test(shardhost_membership, every_group_forms_at_bootstrap_without_a_request)
         cr_expect_eq(membership_store_state(host_at(&cluster, 0), store_at(&cluster, at)),
                      NK_STORE_ACTIVE);
         cr_expect_eq(nk_gossip_client_self(host_at(&cluster, at)->gossip_client)->cluster_version,
-                     cluster_version_of_build());
+                     nk_version_current());
         leaders += host_at(&cluster, at)->totals.leader_count;
     }
     cr_expect_eq(leaders, host_at(&cluster, 0)->total_shards);

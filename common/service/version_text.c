@@ -1,0 +1,9 @@
+/* This is the only file that depends on the version number. The rolling upgrade test replaces it
+ * in order to link a second set of programs. */
+
+#include "common/service/version.h"
+
+const char *nk_version_text(void)
+{
+    return NK_BUILD_VERSION;
+}
