@@ -153,11 +153,10 @@ enum nk_err nk_frame_decode(struct nk_bytes frame, struct nk_frame *out_frame)
         nk_get_u32(frame.data + 8) != frame_crc(frame.data, message)) {
         return NK_CORRUPT;
     }
-    if (frame.data[2] > NK_FRAME_VERSION) {
-        return NK_FORMAT_TOO_NEW;
+    if (frame.data[2] != NK_FRAME_VERSION) {
+        return frame.data[2] > NK_FRAME_VERSION ? NK_FORMAT_TOO_NEW : NK_UNSUPPORTED;
     }
-    if (frame.data[2] != NK_FRAME_VERSION || frame.data[3] == 0 ||
-        frame.data[3] >= NK_FRAME_TYPE_LIMIT) {
+    if (frame.data[3] == 0 || frame.data[3] >= NK_FRAME_TYPE_LIMIT) {
         return NK_CORRUPT;
     }
     struct nk_frame decoded = {.type = (enum nk_frame_type)frame.data[3], .message = message};

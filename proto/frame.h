@@ -4,16 +4,16 @@
  * header and one protobuf message:
  *
  *   0  u16  magic number 0x4B4E ("NK")
- *   2  u8   version of the frame and its messages, currently 1
+ *   2  u8   version of the frame and its messages, currently 2
  *   3  u8   enum nk_frame_type
  *   4  u32  length of the message
  *   8  u32  CRC-32C of bytes 0 to 7 and the message
  *
- * Decoding returns NK_FORMAT_TOO_NEW for a higher version, and NK_CORRUPT for any other invalid
- * frame. Within a version, messages may only gain fields.
+ * Decoding returns NK_FORMAT_TOO_NEW for a higher version, NK_UNSUPPORTED for a lower version, and
+ * NK_CORRUPT for any other invalid frame. Within a version, messages may only gain fields.
  *
- * Since 0.6.0, the message starts with an identity. It is encoded as the length-delimited protobuf
- * field 2047, which earlier releases skip. No message may use that field number. The field holds:
+ * The bus inserts an identity at the start of the message, encoded as the length-delimited protobuf
+ * field 2047. No message may use that field number. The field holds:
  *
  *   16   cluster ID of the sender, or zeros if the sender has not joined a cluster
  *        the sender and then the intended receiver, each as:
@@ -31,7 +31,7 @@
 #include "common/base/process_name.h"
 
 #define NK_FRAME_HEADER_BYTES       ((size_t)12)
-#define NK_FRAME_VERSION            1
+#define NK_FRAME_VERSION            2
 
 /* Upper bound of the bytes that nk_frame_add_identity adds to a frame. */
 #define NK_FRAME_IDENTITY_BYTES_MAX ((size_t)200)
@@ -62,7 +62,7 @@ struct nk_frame_identity {
 
 struct nk_frame {
     enum nk_frame_type type;
-    /* False for a frame from a release before 0.6.0. `identity` is then all zeros. */
+    /* False for a frame that has not passed through a bus. `identity` is then all zeros. */
     bool has_identity;
     struct nk_frame_identity identity;
     /* The message without the identity. It is borrowed from the bytes of the frame. */
@@ -85,7 +85,7 @@ void nk_frame_seal(struct nk_buf *frame, enum nk_frame_type type);
 void nk_frame_add_identity(struct nk_bytes frame, const struct nk_frame_identity *identity,
                            struct nk_buf *out);
 
-/* Validates and decodes a frame. Returns NK_FORMAT_TOO_NEW or NK_CORRUPT as described above.
+/* Validates and decodes a frame. Returns one of the errors described above on failure.
  * Roles must use nk_bus_accept instead, which also checks the identity. */
 NK_MUST_CHECK enum nk_err nk_frame_decode(struct nk_bytes frame, struct nk_frame *out_frame);
 

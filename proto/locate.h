@@ -21,7 +21,7 @@
 
 #define NK_LOCATE_BYTES ((size_t)32)
 
-/* Selects the gossip processes that may respond. Releases before 0.6.0 ignore it. */
+/* Selects the gossip processes that may respond. */
 struct nk_locate_filter {
     /* Only processes in this cluster, or in no cluster, respond. An ID of all zeros matches every
      * cluster. */

@@ -5,8 +5,8 @@
  *    1  16   cluster ID
  *   17       for each remembered gossip process: 16 bytes of IP address and a u16 UDP port
  *
- * The record is written only when the cluster version is at least 0.6.0, so its presence also means
- * that frames must have an identity. */
+ * The record is written only once the cluster version is known, because a bootstrap can be
+ * abandoned until then. */
 
 #include "common/bus/bus.h"
 
@@ -20,6 +20,7 @@
 #include "common/secret/secret.h"
 #include "common/service/meta_writer.h"
 #include "common/service/relocation.h"
+#include "common/service/version.h"
 #include "proto/norikv/internal/v1/recovery.pb-c.h"
 
 #define STATE_VERSION 1
@@ -43,7 +44,9 @@ struct nk_bus {
 
     /* The cluster ID and name of this process. The receiver is set for each outgoing frame. */
     struct nk_frame_identity self;
-    bool identity_required;
+
+    /* Set once the cluster is known to have finished its bootstrap. */
+    bool bootstrapped;
     struct nk_frame_identity last_accepted;
 
     /* The set of banned store IDs. */
@@ -83,8 +86,8 @@ static const struct {
                                "rejected peer: frame is addressed to another process"},
     [NK_BUS_WRONG_SENDER] = {"wrong_sender", NK_LOG_WARN,
                              "rejected peer: unexpected process at this address"},
-    [NK_BUS_NO_IDENTITY] = {"no_identity", NK_LOG_WARN,
-                            "rejected peer: frame has no identity; upgrade the sender"},
+    [NK_BUS_OLD_VERSION] = {"old_version", NK_LOG_WARN,
+                            "rejected peer: it runs a version before 0.10.0"},
     [NK_BUS_BANNED_STORE] = {"banned_store", NK_LOG_WARN,
                              "rejected peer: its store was declared lost; wipe its data directory"},
     [NK_BUS_NOT_JOINED] = {"not_joined", NK_LOG_INFO,
@@ -131,15 +134,14 @@ void nk_bus_set_store(struct nk_bus *bus, uint64_t store,
     bus->self.sender.store = store;
     if (memcmp(bus->self.cluster_id, cluster_id, NK_CLUSTER_ID_BYTES) != 0) {
         memcpy(bus->self.cluster_id, cluster_id, NK_CLUSTER_ID_BYTES);
-        bus->identity_required = false;
+        bus->bootstrapped = false;
     }
 }
 
 void nk_bus_set_cluster_version(struct nk_bus *bus, uint32_t version)
 {
-    if (!bus->identity_required && version >= NK_REGISTRY_SINCE_VERSION &&
-        nk_bus_has_cluster(bus)) {
-        bus->identity_required = true;
+    if (!bus->bootstrapped && version != NK_VERSION_UNKNOWN && nk_bus_has_cluster(bus)) {
+        bus->bootstrapped = true;
         bus->unsaved = true;
     }
 }
@@ -394,18 +396,19 @@ enum nk_err nk_bus_accept(struct nk_bus *bus, nk_peer from, struct nk_bytes fram
 {
     struct nk_frame parsed;
     enum nk_err err = nk_frame_decode(frame, &parsed);
-    if (err != NK_OK) {
-        return err;
-    }
     struct remote *remote = find_remote(bus, from);
-    enum nk_bus_rejection rejection = NK_BUS_NO_IDENTITY;
-    bool rejected = parsed.has_identity
-                        ? find_mismatch(bus, remote, parsed.type, &parsed.identity, &rejection)
-                        : bus->identity_required;
-    if (rejected && !NK_BUG_INJECTED(foreign_cluster_accepted)) {
-        if (!parsed.has_identity && remote != NULL) {
-            parsed.identity.sender = remote->name;
-        }
+    if (err == NK_UNSUPPORTED) {
+        struct nk_frame_identity claimed = {.cluster_id = {0}};
+        claimed.sender = remote != NULL ? remote->name : claimed.sender;
+        nk_bus_reject(bus, NK_BUS_OLD_VERSION, &claimed);
+        return NK_CONFLICT;
+    }
+    if (err != NK_OK || !parsed.has_identity) {
+        return err != NK_OK ? err : NK_CORRUPT;
+    }
+    enum nk_bus_rejection rejection;
+    if (find_mismatch(bus, remote, parsed.type, &parsed.identity, &rejection) &&
+        !NK_BUG_INJECTED(foreign_cluster_accepted)) {
         nk_bus_reject(bus, rejection, &parsed.identity);
 
         /* Two stores that have banned each other must not exchange notices forever. */
@@ -414,9 +417,7 @@ enum nk_err nk_bus_accept(struct nk_bus *bus, nk_peer from, struct nk_bytes fram
         }
         return NK_CONFLICT;
     }
-    if (parsed.has_identity) {
-        record_sender(bus, from, remote, &parsed.identity.sender);
-    }
+    record_sender(bus, from, remote, &parsed.identity.sender);
     bus->last_accepted = parsed.identity;
     *out_type = parsed.type;
     *out_message = parsed.message;
@@ -533,7 +534,7 @@ static void encode_state(struct nk_bus *bus)
 
 void nk_bus_tick(struct nk_bus *bus)
 {
-    if (!bus->unsaved || !bus->identity_required || nk_meta_writer_busy(&bus->writer) ||
+    if (!bus->unsaved || !bus->bootstrapped || nk_meta_writer_busy(&bus->writer) ||
         nk_mono_us(&bus->env.clock) < bus->save_retry_us) {
         return;
     }
@@ -560,7 +561,7 @@ static enum nk_err decode_state(struct nk_bus *bus, struct nk_bytes record)
         return NK_OK;
     }
     nk_bus_join(bus, cluster_id.data);
-    bus->identity_required = true;
+    bus->bootstrapped = true;
     for (size_t i = 0; i < count; i++) {
         struct nk_endpoint *address = &bus->gossip_addresses[i];
         struct nk_bytes ip = nk_read_bytes(&reader, sizeof address->ip);

@@ -26,8 +26,8 @@ enum nk_bus_rejection {
     NK_BUS_WRONG_RECEIVER,
     /* The sender is not the process that the link was opened to. */
     NK_BUS_WRONG_SENDER,
-    /* The frame has no identity, and the cluster version requires one. */
-    NK_BUS_NO_IDENTITY,
+    /* The sender uses the wire formats of a version before 0.10.0. */
+    NK_BUS_OLD_VERSION,
     /* The sending store was declared lost in a recovery. */
     NK_BUS_BANNED_STORE,
     /* The sender or the receiver has not joined a cluster yet, and the frame is not a discovery
@@ -61,13 +61,13 @@ const struct nk_service_context *nk_bus_context(const struct nk_bus *bus);
 
 /* Parses a received frame and checks its identity. *out_message is borrowed from `frame`.
  *
- * Returns NK_CONFLICT if the identity was rejected, in which case the rejection is counted and
- * logged. Otherwise, returns the result of nk_frame_decode. */
+ * Returns NK_CONFLICT if the sender was rejected, in which case the rejection is counted and
+ * logged. Returns NK_FORMAT_TOO_NEW or NK_CORRUPT if the frame cannot be decoded or has no
+ * identity. */
 NK_MUST_CHECK enum nk_err nk_bus_accept(struct nk_bus *bus, nk_peer from, struct nk_bytes frame,
                                         enum nk_frame_type *out_type, struct nk_bytes *out_message);
 
-/* Returns the identity of the most recently accepted frame, or all zeros if that frame had no
- * identity. */
+/* Returns the identity of the most recently accepted frame. */
 const struct nk_frame_identity *nk_bus_last_identity(const struct nk_bus *bus);
 
 /* Counts a message that the role itself rejects because of its identity, and logs the first
@@ -96,9 +96,8 @@ void nk_bus_join(struct nk_bus *bus, const uint8_t cluster_id[NK_CLUSTER_ID_BYTE
 void nk_bus_set_store(struct nk_bus *bus, uint64_t store,
                       const uint8_t cluster_id[NK_CLUSTER_ID_BYTES]);
 
-/* Updates the cluster version. Once the process has joined a cluster and the version is 0.6.0 or
- * later, the bus rejects frames without an identity and starts persisting its state. A later call
- * with a lower version does not revert this. */
+/* Reports the cluster version, or 0 if it is unknown. The bus starts persisting its state once the
+ * process has joined a cluster and the version is known. */
 void nk_bus_set_cluster_version(struct nk_bus *bus, uint32_t version);
 
 /* Rejects all further frames from the stores that `registry` bans. The bus responds to each of

@@ -24,7 +24,6 @@
 #define KEY_BYTES_MAX   ((size_t)255)
 #define VALUE_BYTES_MAX ((size_t)(64 * NK_KIB))
 #define MAP_BYTES_FIRST ((size_t)(1 * NK_MIB))
-#define MAP_BYTES_MAX   ((size_t)(1 * NK_GIB))
 #define FILE_MODE       0640
 
 struct nk_meta_lmdb {
@@ -37,7 +36,7 @@ struct nk_meta_lmdb {
     /* The sum of meta_fact_crc over all committed records. */
     uint32_t sum;
 
-    /* A power of two between MAP_BYTES_FIRST and MAP_BYTES_MAX. */
+    /* A power of two between MAP_BYTES_FIRST and NK_META_LMDB_BYTES_MAX. */
     size_t map_bytes;
 
     /* The errno value or LMDB error code of a failed open. */
@@ -76,10 +75,10 @@ static struct nk_bytes bytes_of(MDB_val val)
     return nk_bytes_of(val.mv_data, val.mv_size);
 }
 
-/* Doubles the size of the map, up to MAP_BYTES_MAX. No transaction may be open. */
+/* Doubles the size of the map, up to NK_META_LMDB_BYTES_MAX. No transaction may be open. */
 static int grow_map(struct nk_meta_lmdb *lmdb)
 {
-    if (lmdb->map_bytes >= MAP_BYTES_MAX) {
+    if (lmdb->map_bytes >= NK_META_LMDB_BYTES_MAX) {
         return MDB_MAP_FULL;
     }
     int code = mdb_env_set_mapsize(lmdb->env, lmdb->map_bytes * 2);
@@ -132,7 +131,7 @@ static int read_file(const char *directory, struct nk_buf *out)
     }
     uint8_t part[16 * NK_KIB];
     size_t size;
-    while (out->size < MAP_BYTES_MAX && (size = fread(part, 1, sizeof part, file)) > 0) {
+    while (out->size < NK_META_LMDB_BYTES_MAX && (size = fread(part, 1, sizeof part, file)) > 0) {
         nk_buf_append(out, nk_bytes_of(part, size));
     }
     int code = ferror(file) ? errno : 0;
@@ -227,7 +226,7 @@ static void describe_open_error(const struct nk_meta_lmdb *lmdb, enum nk_err err
         nk_text_add(reason, "written by a newer version of NoriKV; the file was not modified");
         break;
     case NK_UNSUPPORTED:
-        nk_text_add(reason, "written by a version before 0.5.0, which is no longer supported");
+        nk_text_add(reason, "written by a version before 0.10.0; the file was not modified");
         break;
     case NK_NO_SPACE:
         nk_text_add(reason, "no space left");

@@ -4,7 +4,11 @@
  * FORMAT.md describes the file format. */
 
 #include "common/base/text.h"
+#include "common/base/units.h"
 #include "common/env/meta.h"
+
+/* The maximum size of data.mdb. */
+#define NK_META_LMDB_BYTES_MAX ((size_t)NK_GIB)
 
 struct nk_meta_lmdb;
 
@@ -20,3 +24,7 @@ void nk_meta_lmdb_close(struct nk_meta_lmdb **lmdb);
 
 /* Returns the nk_meta interface, which is valid until the store is closed. */
 struct nk_meta nk_meta_lmdb_interface(struct nk_meta_lmdb *lmdb);
+
+/* Returns whether the contents of a data.mdb file have a format that is too old to be opened. Does
+ * not call LMDB, and may be called from any thread. */
+bool nk_meta_lmdb_is_unsupported(struct nk_bytes file);

@@ -2,6 +2,7 @@
 
 #include "common/base/codec.h"
 #include "common/base/crc32c.h"
+#include "common/meta_lmdb/meta_lmdb.h"
 #include "common/meta_lmdb/pages.h"
 
 enum { CHECKSUM_TRANSACTION = 4, CHECKSUM_SUM = 12 };
@@ -72,9 +73,8 @@ static enum nk_err verify_snapshot(struct meta_snapshot *snapshot, struct meta_v
     if (unnamed.version > META_FORMAT_VERSION) {
         return checksum_is_current || unnamed.checksum.size == 0 ? NK_CORRUPT : NK_FORMAT_TOO_NEW;
     }
-    if (unnamed.version == 1) {
-        /* Version 1 had no checksum record. */
-        return unnamed.checksum.size == 0 ? NK_UNSUPPORTED : NK_CORRUPT;
+    if (unnamed.version != 0 && unnamed.version < META_FORMAT_VERSION) {
+        return checksum_is_current ? NK_CORRUPT : NK_UNSUPPORTED;
     }
     verified->version = unnamed.version;
     bool valid = unnamed.version == 0
@@ -120,4 +120,10 @@ enum nk_err meta_verify(struct nk_bytes file, struct meta_verified *out_verified
     meta_snapshot_close(&newer);
     meta_snapshot_close(&older);
     return err;
+}
+
+bool nk_meta_lmdb_is_unsupported(struct nk_bytes file)
+{
+    struct meta_verified verified;
+    return meta_verify(file, &verified) == NK_UNSUPPORTED;
 }

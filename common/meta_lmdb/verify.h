@@ -6,7 +6,7 @@
 #include "common/base/bytes.h"
 #include "common/base/err.h"
 
-#define META_FORMAT_VERSION 2
+#define META_FORMAT_VERSION 3
 #define META_FORMAT_KEY     "format"
 #define META_FACTS_KEY      "facts"
 #define META_CHECKSUM_KEY   "checksum"
@@ -21,7 +21,7 @@ struct meta_verified {
 };
 
 /* Verifies the contents of a file. A missing file is passed as empty. Returns NK_CORRUPT,
- * NK_FORMAT_TOO_NEW, or NK_UNSUPPORTED for format version 1. */
+ * NK_FORMAT_TOO_NEW, or NK_UNSUPPORTED for an earlier format. */
 NK_MUST_CHECK enum nk_err meta_verify(struct nk_bytes file, struct meta_verified *out_verified);
 
 uint32_t meta_fact_crc(struct nk_bytes key, struct nk_bytes value);

@@ -403,7 +403,7 @@ static void rewrite_local_addresses(struct nk_gossip_client *client,
 }
 
 /* Removes the processes of other clusters from an update before it is applied. A gossip process may
- * list such processes if it has not joined a cluster or if it runs 0.5.0. */
+ * list such processes if it has not joined a cluster. */
 static void remove_foreign_members(struct nk_bus *bus, Norikv__Internal__V1__StateUpdate *update)
 {
     size_t retained = 0;
@@ -420,17 +420,12 @@ static void remove_foreign_members(struct nk_bus *bus, Norikv__Internal__V1__Sta
     update->n_members = retained;
 }
 
-/* Sets the cluster ID of a gateway or admin process to the cluster ID of its gossip process. Gossip
- * processes older than 0.6.0 do not report a cluster ID, so in that case the ID is taken from the
- * shardhosts. */
+/* Sets the cluster ID of a gateway or admin process to the cluster ID of its gossip process. */
 static void join_cluster(const struct nk_gossip_client *client)
 {
     const struct nk_cluster_member *gossip = nk_cluster_publishing_member(client->cluster);
-    const uint8_t *cluster_id = gossip != NULL && gossip->version >= NK_REGISTRY_SINCE_VERSION
-                                    ? gossip->cluster_id
-                                    : nk_cluster_unanimous_id(client->cluster);
-    if (cluster_id != NULL) {
-        nk_bus_join(client->context->bus, cluster_id);
+    if (gossip != NULL) {
+        nk_bus_join(client->context->bus, gossip->cluster_id);
     }
 }
 

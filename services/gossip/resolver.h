@@ -17,8 +17,6 @@
  *     4  u64  the xxHash64 of the name
  *    12  256  response: the name, padded with zeros; request: zeros
  *
- * Versions before 0.7.0 send no tags, so they never receive these datagrams.
- *
  * All functions must be called on the event loop thread, with times from the monotonic clock. */
 
 #include "common/view/cluster.h"

@@ -182,6 +182,17 @@ static void apply_swim_output(struct gossip_swim_driver *membership,
     }
 }
 
+/* Returns an identity that names the sender of a datagram by its address, because its node ID is
+ * unknown. */
+static struct nk_frame_identity identity_of_address(const struct nk_endpoint *from)
+{
+    struct nk_frame_identity identity = {.cluster_id = {0}};
+    struct nk_text address;
+    nk_text_init(&address, identity.sender.node_id, sizeof identity.sender.node_id);
+    nk_endpoint_add(&address, from);
+    return identity;
+}
+
 /* Responds to a locate request, which standalone processes send to discover gossip. Returns false
  * for any other datagram. */
 static bool handle_locate_request(const struct gossip_swim_driver *membership,
@@ -197,11 +208,7 @@ static bool handle_locate_request(const struct gossip_swim_driver *membership,
     }
     bool foreign = nk_bus_is_foreign(bus, filter.cluster_id);
     if (foreign || (filter.members_only && !nk_bus_has_cluster(bus))) {
-        /* The datagram contains no node ID, so identify the sender by its address instead. */
-        struct nk_frame_identity claimed = {.cluster_id = {0}};
-        struct nk_text address;
-        nk_text_init(&address, claimed.sender.node_id, sizeof claimed.sender.node_id);
-        nk_endpoint_add(&address, from);
+        struct nk_frame_identity claimed = identity_of_address(from);
         memcpy(claimed.cluster_id, filter.cluster_id, sizeof claimed.cluster_id);
         nk_bus_reject(bus, foreign ? NK_BUS_WRONG_CLUSTER : NK_BUS_NOT_JOINED, &claimed);
     } else {
@@ -229,6 +236,10 @@ static void receive_swim_packet(struct gossip_swim_driver *membership,
                                 const struct nk_endpoint *from, struct nk_bytes packet,
                                 uint64_t now_us, struct swim_output *out_output)
 {
+    if (swim_is_old_packet(packet)) {
+        struct nk_frame_identity claimed = identity_of_address(from);
+        nk_bus_reject(membership->context->bus, NK_BUS_OLD_VERSION, &claimed);
+    }
     struct swim_member sender;
     struct nk_endpoint address = *from;
     bool resolving = swim_read_sender(packet, &sender) &&

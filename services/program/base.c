@@ -5,6 +5,10 @@
 #include <stdio.h>
 #include <unistd.h>
 
+#include "common/base/buf.h"
+#include "common/meta_lmdb/meta_lmdb.h"
+
+static enum nk_err check_data_format(struct env_posix_fs *fs, struct nk_text *reason);
 static void open_log(struct program_base *base);
 static void warn_about_telemetry(const struct program_base *base);
 
@@ -27,6 +31,9 @@ enum nk_err program_open(struct program_base *base, struct nk_text *reason)
         warn_about_telemetry(base);
     }
     err = env_posix_fs_open(base->config->data_dir, &base->fs, reason);
+    if (err == NK_OK) {
+        err = check_data_format(base->fs, reason);
+    }
     if (err == NK_OK) {
         err = program_lock(base->fs, base->role, &base->lock, reason);
     }
@@ -54,6 +61,43 @@ void program_report_error(const struct program_base *base, const char *what, con
     } else {
         (void)fprintf(stderr, "%s: %s: %s\n", base->name, what, reason);
     }
+}
+
+/* Returns false if the file cannot be read, because its role reports that error when it starts. */
+static bool has_unsupported_metadata(const struct nk_fs *fs, const char *role)
+{
+    char name[64];
+    (void)snprintf(name, sizeof name, "meta/%s/data.mdb", role);
+    struct nk_file *file = NULL;
+    struct nk_buf contents = {0};
+    uint64_t size = 0;
+    size_t got = 0;
+    bool unsupported =
+        nk_fs_open(fs, name, NK_FS_READ, &file) == NK_OK && nk_fs_size(fs, file, &size) == NK_OK &&
+        size > 0 && size <= NK_META_LMDB_BYTES_MAX &&
+        nk_fs_pread(fs, file, 0, nk_buf_extend(&contents, size), size, &got) == NK_OK &&
+        nk_meta_lmdb_is_unsupported(nk_bytes_of(contents.data, got));
+    nk_fs_close(fs, &file);
+    nk_buf_deinit(&contents);
+    return unsupported;
+}
+
+/* Rejects a data directory in which any role has metadata from a version before 0.10.0. The check
+ * precedes the locks, because taking them creates files. */
+static enum nk_err check_data_format(struct env_posix_fs *fs, struct nk_text *reason)
+{
+    static const char *const roles[] = {"shardhost", "gossip", "admin", "gateway"};
+    struct nk_fs files = env_posix_fs(fs);
+    for (size_t i = 0; i < NK_COUNT_OF(roles); i++) {
+        if (has_unsupported_metadata(&files, roles[i])) {
+            nk_text_add(reason, "data_dir was written by a version before 0.10.0 and was not "
+                                "modified; back it up with that version and restore the backup "
+                                "into a new cluster; see \"Migrate from 0.9.0\" in the manual "
+                                "(docs/how-to/migrate.md)");
+            return NK_INVALID;
+        }
+    }
+    return NK_OK;
 }
 
 static void open_log(struct program_base *base)

@@ -296,9 +296,6 @@ static enum nk_err open_meta(struct process *process, struct nk_text *reason)
 
         /* Report a configuration error, because a restart would fail in the same way. */
         err = NK_INVALID;
-    } else if (err == NK_UNSUPPORTED) {
-        nk_text_add(reason, line);
-        err = NK_INVALID;
     } else {
         nk_text_add(reason, line);
     }

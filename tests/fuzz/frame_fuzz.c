@@ -168,7 +168,9 @@ static void check_sealed(struct nk_bytes bytes)
         expected = NK_CORRUPT;
     } else if (frame[2] > NK_FRAME_VERSION) {
         expected = NK_FORMAT_TOO_NEW;
-    } else if (frame[2] < NK_FRAME_VERSION || frame[3] == 0 || frame[3] >= NK_FRAME_TYPE_LIMIT) {
+    } else if (frame[2] < NK_FRAME_VERSION) {
+        expected = NK_UNSUPPORTED;
+    } else if (frame[3] == 0 || frame[3] >= NK_FRAME_TYPE_LIMIT) {
         expected = NK_CORRUPT;
     }
     bool identified = bytes.size >= NK_FRAME_HEADER_BYTES + 2 &&

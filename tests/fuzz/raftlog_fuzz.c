@@ -115,7 +115,7 @@ static void fuzz_files(struct nk_reader *input, bool sealed)
     struct raftlog_fault fault = {0};
     enum nk_err err = raftlog_open(&fs, "raft", &options, hash_record, &first, &log, &fault);
     if (err != NK_OK) {
-        NK_ASSERT(err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW || err == NK_UNSUPPORTED);
+        NK_ASSERT(err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW);
         NK_ASSERT(fault.err == err);
         NK_ASSERT(digest_of_files(sim) == before);
         sim_fs_free(&sim);

@@ -16,6 +16,18 @@ target_link_libraries(slow_disk PRIVATE dl)
 # The fortified headers have inline definitions of functions that this library defines.
 target_compile_options(slow_disk PRIVATE -fno-sanitize=thread -U_FORTIFY_SOURCE)
 
+# The rolling upgrade test uses a second set of programs with a higher version. Their object file
+# takes precedence over the version in the nk_service library.
+add_library(next_version OBJECT ${PROJECT_SOURCE_DIR}/common/service/version_text.c)
+target_compile_definitions(next_version PRIVATE NK_BUILD_VERSION="255.0.0")
+foreach(name server gateway shardhost gossip admin)
+  add_executable(next-${name} $<TARGET_OBJECTS:norikv-${name}> $<TARGET_OBJECTS:next_version>)
+  get_target_property(libraries norikv-${name} LINK_LIBRARIES)
+  target_link_libraries(next-${name} PRIVATE ${libraries})
+  set_target_properties(next-${name} PROPERTIES OUTPUT_NAME norikv-${name} LINKER_LANGUAGE C
+    RUNTIME_OUTPUT_DIRECTORY ${CMAKE_CURRENT_BINARY_DIR}/next)
+endforeach()
+
 # These tests also run under ThreadSanitizer. The others generate too much load for it, measure
 # memory usage, or do not exercise threads.
 set(threaded_subjects backup gossip contract ctl data_http http malformed_http2 misconfiguration

@@ -92,8 +92,6 @@ static const char *describe_inspect_error(enum nk_err err, enum subject subject)
         return subject == SUBJECT_SHARD ? "no database found" : "no such file";
     case NK_FORMAT_TOO_NEW:
         return "written by a newer version";
-    case NK_UNSUPPORTED:
-        return "it was written by a version before 0.5.0, which is not supported";
     case NK_NO_SPACE:
         return "not enough memory to inspect the file";
     case NK_TOO_LARGE:

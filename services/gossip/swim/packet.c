@@ -4,7 +4,7 @@
 #include "common/base/crc32c.h"
 
 #define MAGIC            0x534E
-#define VERSION          1
+#define VERSION          2
 #define CRC_OFFSET       4
 #define SEQUENCE_OFFSET  8
 #define MORE_OFFSET      12
@@ -94,6 +94,12 @@ static bool checksum_valid(struct nk_bytes packet)
         nk_bytes_of(packet.data + SEQUENCE_OFFSET, packet.size - SEQUENCE_OFFSET);
     uint32_t crc = nk_crc32c_extend(nk_crc32c(nk_bytes_of(packet.data, CRC_OFFSET)), rest);
     return nk_get_u32(packet.data + CRC_OFFSET) == crc;
+}
+
+bool swim_is_old_packet(struct nk_bytes packet)
+{
+    return packet.size >= SENDER_OFFSET && nk_get_u16(packet.data) == MAGIC &&
+           packet.data[2] < VERSION && checksum_valid(packet);
 }
 
 bool swim_packet_decode(struct nk_bytes packet, struct swim_header *out_header,

@@ -3,7 +3,7 @@
 /* The SWIM wire format. Integers are little-endian.
  *
  *    0  u16  magic 0x534E ("NS")
- *    2  u8   version: 1
+ *    2  u8   version: 2
  *    3  u8   enum swim_packet_type
  *    4  u32  CRC-32C of all other bytes
  *    8  u32  sequence number of the probe or exchange, echoed in the response
@@ -17,8 +17,8 @@
  *    u8 state, u8 length and node ID, u64 incarnation, u32 refutations,
  *    16 bytes IP address, u16 port, u16 bus port, u64 cluster
  *
- * The sender's address is swim_options.advertised, which may be zeros. Versions before 0.7.0 write
- * zeros and ignore it. All other members have an address. */
+ * The sender's address is swim_options.advertised, which may be zeros. All other members have an
+ * address. */
 
 #include "common/base/codec.h"
 

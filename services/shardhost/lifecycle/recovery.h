@@ -6,7 +6,7 @@
 
 /* Loads host->identity, or creates it on the first start, and persists the new incarnation. Returns
  * NK_INVALID if the data belongs to another node, has a different total_shards, or lacks its
- * identity or Raft log. Returns NK_UNSUPPORTED if a version before 0.5.0 wrote the identity. */
+ * identity or Raft log. */
 NK_MUST_CHECK enum nk_err recovery_identify(struct host *host, uint32_t *out_previous_support_ms,
                                             struct nk_text *reason);
 

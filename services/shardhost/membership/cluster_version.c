@@ -3,9 +3,6 @@
 #include "common/service/version.h"
 #include "services/shardhost/host/host.h"
 
-/* The only release without a registry from which an upgrade is supported. */
-#define LEGACY_VERSION ((uint32_t)0x000500)
-
 uint32_t cluster_version_current(const struct host *host)
 {
     uint32_t announced = nk_gossip_client_self(host->gossip_client)->cluster_version;
@@ -39,21 +36,11 @@ const struct nk_cluster_member *cluster_version_find_older(const struct host *ho
 
 void cluster_version_announce(struct host *host, const struct nk_cluster_registry *registry)
 {
-    uint32_t version = registry != NULL        ? registry->cluster_version
-                       : host->identity.legacy ? LEGACY_VERSION
-                                               : NK_VERSION_UNKNOWN;
+    uint32_t version = registry != NULL ? registry->cluster_version : NK_VERSION_UNKNOWN;
     if (nk_gossip_client_self(host->gossip_client)->cluster_version < version) {
         struct nk_cluster_member self = *nk_gossip_client_self(host->gossip_client);
         self.cluster_version = version;
         self.hash_tags = registry != NULL && registry->settings.hash_tags != 0;
         nk_gossip_client_set_self(host->gossip_client, &self);
-    }
-}
-
-void cluster_version_prevent_downgrade(struct host *host)
-{
-    if (host->identity.legacy) {
-        identity_clear_legacy(&host->identity);
-        identity_write_async(host->config, &host->identity, &host->identity_value);
     }
 }

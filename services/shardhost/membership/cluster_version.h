@@ -32,7 +32,3 @@ const struct nk_cluster_member *cluster_version_find_older(const struct host *ho
 /* Announces the cluster version and the value of cluster.hash_tags through gossip. `registry` is
  * the host's copy, or NULL. */
 void cluster_version_announce(struct host *host, const struct nk_cluster_registry *registry);
-
-/* Upgrades the format of the identity in the background, so that release 0.5 rejects the data
- * directory from now on. Call it once the host has a registry. */
-void cluster_version_prevent_downgrade(struct host *host);

@@ -248,7 +248,6 @@ uint64_t membership_tick(struct host *host)
     if (membership_registry(host) == NULL) {
         return UINT64_MAX;
     }
-    cluster_version_prevent_downgrade(host);
     if (now_us >= membership->send_due_us) {
         send_to_outdated_peers(membership, now_us);
     }

@@ -6,12 +6,8 @@
 #include "common/base/limits.h"
 #include "common/base/units.h"
 
-#define VERSION         ((uint32_t)5)
-#define LEGACY_VERSION  ((uint32_t)4)
-#define HEADER_BYTES    ((size_t)54)
-
-/* Version 1 had neither a version number nor a checksum, so only its size identifies it. */
-#define VERSION_1_BYTES ((size_t)20)
+#define VERSION      ((uint32_t)5)
+#define HEADER_BYTES ((size_t)54)
 
 /* The stored fields that are validated against the configuration. */
 struct owner {
@@ -50,11 +46,6 @@ void identity_promise(struct identity *identity, uint64_t store)
 void identity_mark_log_created(struct identity *identity)
 {
     identity->log_created = true;
-}
-
-void identity_clear_legacy(struct identity *identity)
-{
-    identity->legacy = false;
 }
 
 bool identity_has_cluster(const struct identity *identity)
@@ -106,7 +97,7 @@ static void encode_identity(const struct nk_config *config, const struct identit
     NK_ASSERT(id_size <= NK_NODE_ID_BYTES_MAX);
     size_t size = HEADER_BYTES + id_size;
     uint8_t *image = nk_buf_extend(out, size + 4);
-    nk_put_u32(image, identity->legacy ? LEGACY_VERSION : VERSION);
+    nk_put_u32(image, VERSION);
     memcpy(image + 4, identity->cluster_id, sizeof identity->cluster_id);
     nk_put_u32(image + 20, config->cluster.total_shards);
     image[24] = identity->log_created;
@@ -145,9 +136,6 @@ static enum nk_err decode_identity(struct nk_bytes image, struct identity *out_i
 {
     *out_identity = (struct identity){0};
     *out_owner = (struct owner){0};
-    if (image.size == VERSION_1_BYTES) {
-        return NK_UNSUPPORTED;
-    }
     if (image.size < 2 * sizeof(uint32_t) ||
         nk_get_u32(image.data + image.size - 4) !=
             nk_crc32c(nk_bytes_of(image.data, image.size - 4))) {
@@ -157,11 +145,8 @@ static enum nk_err decode_identity(struct nk_bytes image, struct identity *out_i
     if (version > VERSION) {
         return NK_FORMAT_TOO_NEW;
     }
-    if (version < LEGACY_VERSION) {
-        return NK_UNSUPPORTED;
-    }
     size_t id_size = image.size > HEADER_BYTES ? image.data[25] : 0;
-    if (id_size == 0 || id_size > NK_NODE_ID_BYTES_MAX ||
+    if (version != VERSION || id_size == 0 || id_size > NK_NODE_ID_BYTES_MAX ||
         image.size != HEADER_BYTES + id_size + 4 ||
         memchr(image.data + HEADER_BYTES, '\0', id_size) != NULL) {
         return NK_CORRUPT;
@@ -173,7 +158,6 @@ static enum nk_err decode_identity(struct nk_bytes image, struct identity *out_i
     out_identity->promised_to = nk_get_u64(image.data + 46);
     memcpy(out_identity->cluster_id, image.data + 4, sizeof out_identity->cluster_id);
     out_identity->log_created = image.data[24] != 0;
-    out_identity->legacy = version == LEGACY_VERSION && identity_has_cluster(out_identity);
     out_owner->total_shards = nk_get_u32(image.data + 20);
     memcpy(out_owner->node_id, image.data + HEADER_BYTES, id_size);
     return NK_OK;
@@ -206,9 +190,6 @@ static enum nk_err explain_identity_error(enum nk_err err, struct nk_text *reaso
     if (err == NK_FORMAT_TOO_NEW) {
         nk_text_add(reason, "data_dir was written by a newer version of NoriKV (meta/shardhost); "
                             "start the node with that version or a later one");
-    } else if (err == NK_UNSUPPORTED) {
-        nk_text_add(reason, "data_dir was written by a version before 0.5.0, which is not "
-                            "supported; start with an empty data_dir");
     } else if (err != NK_OK && err != NK_NOT_FOUND) {
         nk_text_printf(reason, "failed to read or write the node's identity (meta/shardhost): %s",
                        nk_err_name(err));

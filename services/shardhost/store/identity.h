@@ -4,11 +4,9 @@
  * to. It is a single value in meta/shardhost and is rewritten at every start. A new store does not
  * belong to a cluster yet (bootstrap.h).
  *
- * Version 5 has the same layout as version 4, which release 0.5 writes. A store keeps version 4
- * until it has a cluster registry, so that it can be downgraded until then. The encoding is
- * little-endian:
+ * The encoding is little-endian:
  *
- *   0    4   version
+ *   0    4   version (5)
  *   4   16   cluster ID, or zero
  *   20   4   total_shards
  *   24   1   1 if the Raft log has been created
@@ -53,9 +51,6 @@ struct identity {
 
     /* Set once the Raft log has been created. A missing log then indicates data loss. */
     bool log_created;
-
-    /* Set if the store joined its cluster under release 0.5 and has no cluster registry yet. */
-    bool legacy;
 };
 
 /* Initializes the identity of a new store without a cluster. Does not persist it. */
@@ -67,11 +62,9 @@ void identity_create_cluster(struct identity *identity, struct nk_prng *prng);
 /* Makes the store a member of an existing cluster. Does not persist the identity. */
 void identity_join_cluster(struct identity *identity, const uint8_t cluster_id[16]);
 
-/* These functions set `promised_to`, set `log_created` and clear `legacy`, respectively. They do
- * not persist the identity. */
+/* These functions set `promised_to` and `log_created`. They do not persist the identity. */
 void identity_promise(struct identity *identity, uint64_t store);
 void identity_mark_log_created(struct identity *identity);
-void identity_clear_legacy(struct identity *identity);
 
 bool identity_has_cluster(const struct identity *identity);
 

@@ -80,13 +80,11 @@ static void net_close(void *ctx, nk_peer number)
 void sim_net_add_identity(const struct sim_net *net, struct nk_buf *frame)
 {
     struct nk_frame_identity identity = {.cluster_id = {0}};
-    if (memcmp(identity.cluster_id, net->cluster_id, NK_CLUSTER_ID_BYTES) != 0) {
-        struct nk_buf identified = {0};
-        memcpy(identity.cluster_id, net->cluster_id, NK_CLUSTER_ID_BYTES);
-        nk_frame_add_identity(nk_buf_bytes(frame), &identity, &identified);
-        nk_buf_deinit(frame);
-        *frame = identified;
-    }
+    struct nk_buf identified = {0};
+    memcpy(identity.cluster_id, net->cluster_id, NK_CLUSTER_ID_BYTES);
+    nk_frame_add_identity(nk_buf_bytes(frame), &identity, &identified);
+    nk_buf_deinit(frame);
+    *frame = identified;
 }
 
 static void record_cluster_id(struct sim_net *net, struct nk_bytes frame)

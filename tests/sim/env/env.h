@@ -89,8 +89,8 @@ nk_peer sim_net_inbound(struct sim_net *net, const void *from, uint64_t from_inc
                         nk_peer from_number);
 
 /* Adds an identity header to a frame that a test has packed, so that the frame appears to come from
- * an anonymous process in the same cluster as the process that uses `net`. The frame is left
- * unchanged if that process has not yet sent a frame with a cluster ID. */
+ * an anonymous process in the same cluster as the process that uses `net`. The cluster ID is
+ * zero until that process has sent a frame with a cluster ID. */
 void sim_net_add_identity(const struct sim_net *net, struct nk_buf *frame);
 
 /* Closes the inbound connections from `from`, or all connections if `from` is NULL. */

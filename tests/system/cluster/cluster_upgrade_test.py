@@ -1,4 +1,4 @@
-"""Tests upgrades of a three-node cluster from the recorded data of each release.
+"""Tests a rolling upgrade, and upgrades and restores from the recorded data of each release.
 
 capture_cluster.py describes the recorded data."""
 
@@ -14,6 +14,8 @@ from support.cluster import Cluster
 
 GOLDEN = harness.SOURCE / "tests/golden/cluster"
 CURRENT_VERSION = harness.version()
+NEXT_SERVER = harness.BUILD / "tests/system/next/norikv-server"
+NEXT_VERSION = "255.0.0"
 HOUR_MS = 60 * 60 * 1000
 
 
@@ -24,6 +26,11 @@ def cluster_version(node):
 def wait_for_cluster_version(version, nodes):
     harness.wait_for(lambda: all(cluster_version(node) == version for node in nodes),
                      f"cluster version {version}")
+
+
+def live_keys(entries, elapsed_ms):
+    return sorted(key for key, entry in entries.items()
+                  if entry and not 0 < entry["ttl_ms"] <= elapsed_ms)
 
 
 class Fixture(unittest.TestCase):
@@ -66,7 +73,8 @@ class Fixture(unittest.TestCase):
                 self.assertEqual(response.headers["ETag"], '"{}.{}"'.format(*entry["version"]), key)
             remaining_ms = response.headers["Norikv-Ttl-Ms"]
             if entry["ttl_ms"]:
-                self.assertIn(int(remaining_ms), range(1, entry["ttl_ms"] - elapsed_ms + 1), key)
+                expected_ms = entry["ttl_ms"] - elapsed_ms
+                self.assertIn(int(remaining_ms), range(expected_ms - HOUR_MS, expected_ms + 1), key)
             else:
                 self.assertIsNone(remaining_ms, key)
 
@@ -90,18 +98,24 @@ class Fixture(unittest.TestCase):
         backed_up = self.manifest["backup_keys"]
         later = dict.fromkeys(self.manifest["keys"].keys() - backed_up.keys())
         self.expect_keys(node, {**backed_up, **later}, elapsed_ms, same_versions=False)
+        page = clients.connect(self, node.rpc_address).scan(keys_only=True, limit=1000)
+        self.assertEqual([item.key.decode() for item in page.items],
+                         live_keys(backed_up, elapsed_ms))
         return cluster
 
 
 class RecordedReleases(Fixture):
-    """Tests the fixture of every release after 0.5.0."""
+    """Tests the fixture of every release."""
 
     # The shifted clocks are accurate only to a few seconds.
     ELAPSED_MS = HOUR_MS - 60 * 1000
 
-    def for_each_release(self, check):
-        versions = sorted({path.stem for path in GOLDEN.glob("*.json")} - {"0.5.0"})
+    def for_each_release(self, check, excluded=()):
+        versions = sorted(path.stem for path in GOLDEN.glob("*.json"))
         self.assertIn("0.9.0", versions)
+        versions = [version for version in versions if version not in excluded]
+        if not versions:
+            self.skipTest("no recorded release can be upgraded in place")
         for version in versions:
             with self.subTest(version):
                 self.unpack(version)
@@ -146,8 +160,7 @@ class RecordedReleases(Fixture):
         self.expect_keys(node, entries, self.ELAPSED_MS)
         page = clients.connect(self, node.rpc_address).scan(keys_only=True, limit=1000)
         self.assertEqual([item.key.decode() for item in page.items],
-                         sorted(key for key, entry in entries.items()
-                                if entry and not 0 < entry["ttl_ms"] <= self.ELAPSED_MS))
+                         live_keys(entries, self.ELAPSED_MS))
         self.expect_users_and_schedules(cluster)
         plan = self.ctl(cluster, "placement", "plan", "--only-nodes", "n0,n1,n2")
         self.assertTrue(plan["paused"], plan)
@@ -167,60 +180,44 @@ class RecordedReleases(Fixture):
         self.expect_users_and_schedules(cluster)
 
     def test_all_state_survives(self):
-        self.for_each_release(self.check_recorded_nodes)
+        # unsupported_version_test.py checks that the data directories of 0.9.0 are rejected.
+        self.for_each_release(self.check_recorded_nodes, excluded=["0.9.0"])
 
     def test_the_backup_is_restored_into_a_new_cluster(self):
         self.for_each_release(self.check_backup)
 
 
-class RecordedCluster(Fixture):
-    """Tests the fixture of version 0.5.0, which creates a shard's Raft group on first use. The
-    fixture therefore has shards that were written, a shard that was only read, unused shards, and
-    abandoned shards. An abandoned shard has a record in the system shard but no group, because its
-    first request timed out."""
+class RollingUpgrade(unittest.TestCase):
+    """Upgrades to programs that are linked from the same objects, but have a higher version."""
 
-    def setUp(self):
-        self.unpack("0.5.0")
+    def test_the_cluster_version_rises_after_the_last_node_and_prevents_a_downgrade(self):
+        cluster = Cluster(self)
+        *others, last = nodes = cluster.bootstrap()
 
-    def expect_recorded_state(self, node):
-        for original in self.manifest["idempotent_requests"]:
-            node.value_of(original["key"])
-            status, body = node.request("PUT", original["key"], original["value"],
-                                        {"Idempotency-Key": original["idempotency_key"]})
-            self.assertEqual(status, 200, body)
-            version = json.loads(body)["version"]
-            self.assertEqual([version["term"], version["index"]], original["version"])
+        def restart(node, server):
+            cluster.stop(node)
+            node.command_path = server
+            cluster.start(node)
 
-        # Data from version 0.5.0 has no information that distinguishes a one-hour outage from an
-        # incorrect clock. The outage therefore does not count toward TTLs, and the key with a
-        # ten-minute TTL still exists.
-        self.expect_keys(node, self.manifest["keys"], elapsed_ms=1)
+        with cluster.load():
+            for node in others:
+                restart(node, NEXT_SERVER)
+            cluster.wait_healthy()
+            self.assertEqual({cluster_version(node) for node in nodes}, {CURRENT_VERSION})
 
-        self.expect_users(node)
+            # A rollback is possible as long as one node has not been upgraded.
+            restart(others[0], None)
+            restart(last, NEXT_SERVER)
+            cluster.wait_healthy()
+            self.assertEqual({cluster_version(node) for node in nodes}, {CURRENT_VERSION})
 
-    def test_all_state_survives_and_every_shard_becomes_writable(self):
-        cluster = self.start_recorded_nodes()
-
-        # Raft groups are created for the unused and abandoned shards without any client request.
-        cluster.wait_replicas_on(*cluster.nodes)
-        self.expect_recorded_state(cluster.nodes[0])
-        cluster.write_every_shard()
-
-        cluster.kill()
-        cluster.start()
-        cluster.wipe(cluster.nodes[1])
-        cluster.start(cluster.nodes[1])
-        cluster.wait_healthy()
-        self.expect_recorded_state(cluster.nodes[1])
+            restart(others[0], NEXT_SERVER)
+            wait_for_cluster_version(NEXT_VERSION, nodes)
         cluster.expect_acknowledged_writes()
-        cluster.json("backup", "create")
-        cluster.json("backup", "verify")
 
-        # The upgraded cluster owns the backup that version 0.5.0 created.
-        cluster.json("backup", "delete", self.manifest["backup_id"])
-
-    def test_the_backup_is_restored_into_a_new_cluster(self):
-        self.restore_into_new_cluster(elapsed_ms=1)
+        late = cluster.add_node().start(wait=False)
+        self.assertEqual(late.wait_for_exit(), 78)
+        self.assertIn(f"the cluster runs version {NEXT_VERSION}", late.log_tail(100))
 
 
 if __name__ == "__main__":

@@ -1,34 +1,62 @@
-"""Checks that data from before version 0.5.0 is rejected. Each archive in tests/golden/data is the
-data directory of a node with eight shards that ran the named version."""
+"""Checks that the data directories and the nodes of version 0.9.0 are rejected."""
 
+import hashlib
+import socket
+import struct
+import subprocess
 import tarfile
 import unittest
 
-from support import harness
+from support import harness, sst_reader
 
-GOLDEN = harness.SOURCE / "tests/golden/data"
+FIXTURE = harness.SOURCE / "tests/golden/cluster/0.9.0.tar.xz"
+GUIDE = "docs/how-to/migrate.md"
 
 
-def read_data_files(node):
-    return {path: path.read_bytes() for name in ("raft", "lsm", "meta/shardhost")
-            for path in (node.data_dir / name).rglob("*") if path.is_file()}
+def describe_tree(root):
+    """Returns the mode, the modification time and the hash of every file and directory."""
+    return {path: (path.stat().st_mode, path.stat().st_mtime_ns,
+                   path.is_file() and hashlib.sha256(path.read_bytes()).digest())
+            for path in (root, *root.rglob("*"))}
+
+
+def old_swim_ping():
+    """Returns a ping in packet format 1 from the node "old" to the node "node0"."""
+    head = struct.pack("<HBB", 0x534E, 1, 1)
+    body = struct.pack("<IB", 1, 0) + b"\1\3old" + struct.pack("<QI28x", 1, 0) + b"\5node0"
+    return head + struct.pack("<I", sst_reader.crc32c(head + body)) + body
 
 
 class UnsupportedVersion(unittest.TestCase):
-    def test_rejects_data_from_before_0_5(self):
-        archives = sorted(GOLDEN.glob("*.tar.xz"))
-        self.assertTrue(archives)
-        for archive in archives:
-            with self.subTest(archive.name):
-                node = harness.Node(harness.make_directory(archive.name), "--total-shards", "8")
-                with tarfile.open(archive) as files:
-                    files.extractall(node.directory)
-                before = read_data_files(node)
-                self.assertTrue(before)
-                node.start(wait=False)
-                self.assertNotEqual(node.wait_for_exit(), 0)
-                self.assertIn("before 0.5.0", str(node.log()))
-                self.assertEqual(read_data_files(node), before)
+    def test_every_program_rejects_the_data_directory_without_modifying_it(self):
+        directory = harness.make_directory("data")
+        with tarfile.open(FIXTURE) as archive:
+            archive.extractall(directory)
+        before = describe_tree(directory)
+        self.assertIn(directory / "n1/meta/shardhost/data.mdb", before)
+        for name in ("server", *harness.ROLES):
+            with self.subTest(name):
+                result = subprocess.run(
+                    [harness.program(name), "--node-id", "n1", "--total-shards", "16",
+                     "--data-dir", directory / "n1", "--rpc-addr", "127.0.0.1:0",
+                     "--http-addr", "127.0.0.1:0"],
+                    capture_output=True, text=True, check=False, timeout=harness.TIMEOUT_S)
+                self.assertEqual(result.returncode, 78, result)
+                self.assertIn(GUIDE, result.stderr)
+                self.assertEqual(describe_tree(directory), before)
+        self.assertTrue((harness.SOURCE / "deploy" / GUIDE).exists())
+
+    def test_a_node_is_reported_and_does_not_join(self):
+        node = harness.Node(harness.make_directory("node"), "--total-shards", "1",
+                            keep_ports=True).start()
+        self.addCleanup(node.kill)
+        with socket.socket(type=socket.SOCK_DGRAM) as old:
+            old.sendto(old_swim_ping(), ("127.0.0.1", node.rpc_port))
+            rejection, = harness.wait_for(
+                lambda: node.log_fields("rejected peer: it runs a version before 0.10.0"),
+                "the rejection to be logged")
+            self.assertIn(f"127.0.0.1:{old.getsockname()[1]}", rejection["sender"])
+        self.assertEqual(node.metric("swim_cluster_size", "gossip"), 1)
 
 
 if __name__ == "__main__":

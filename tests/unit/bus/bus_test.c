@@ -1,8 +1,11 @@
 #include <criterion/criterion.h>
 #include <stdio.h>
 
+#include "common/base/codec.h"
+#include "common/base/crc32c.h"
 #include "common/bus/bus.h"
 #include "common/registry/cluster_registry.h"
+#include "common/service/version.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "tests/unit/fake_env/fake_env.h"
 
@@ -76,7 +79,7 @@ static void pack(enum nk_frame_type type, struct nk_buf *out)
     nk_frame_pack(out, type, &batch.base);
 }
 
-/* If `identity` is NULL, the frame has no identity header, as in version 0.5.0. */
+/* If `identity` is NULL, the frame has no identity. */
 static enum nk_err receive(struct fixture *fixture, nk_peer from, enum nk_frame_type type,
                            const struct nk_frame_identity *identity)
 {
@@ -190,23 +193,6 @@ Test(bus, addresses_responses_after_the_peer_table_overflows)
     tear_down(&fixture);
 }
 
-Test(bus, identity_is_an_unknown_field_to_older_parsers)
-{
-    struct fixture fixture;
-    set_up(&fixture, ours);
-    struct nk_bytes frame = send_to(&fixture, fixture.caller);
-    cr_expect_eq(frame.data[2], 1, "0.5.0 rejects a higher frame version");
-    const Norikv__Internal__V1__ShardRequests *batch =
-        (const Norikv__Internal__V1__ShardRequests *)nk_unpack(
-            &norikv__internal__v1__shard_requests__descriptor,
-            nk_bytes_of(frame.data + NK_FRAME_HEADER_BYTES, frame.size - NK_FRAME_HEADER_BYTES),
-            &fixture.fake.unpacked);
-    cr_assert_not_null(batch);
-    cr_expect_eq(batch->incarnation, 7);
-    cr_expect_eq(batch->base.n_unknown_fields, 1);
-    tear_down(&fixture);
-}
-
 Test(bus, accepts_only_discovery_frames_before_joining)
 {
     struct fixture fixture;
@@ -224,23 +210,45 @@ Test(bus, accepts_only_discovery_frames_before_joining)
     tear_down(&fixture);
 }
 
-Test(bus, requires_an_identity_after_upgrade_and_restart)
+Test(bus, rejects_a_frame_without_an_identity)
 {
     struct fixture fixture;
     set_up(&fixture, ours);
-    nk_bus_set_cluster_version(fixture.bus, 0x000500);
+    cr_expect_eq(request(&fixture, NULL), NK_CORRUPT);
+    tear_down(&fixture);
+}
+
+Test(bus, reports_a_frame_of_an_earlier_version)
+{
+    struct fixture fixture;
+    set_up(&fixture, no_cluster);
+    struct nk_buf frame = {0};
+    pack(NK_FRAME_REGISTER, &frame);
+    frame.data[2] = NK_FRAME_VERSION - 1;
+    struct nk_bytes message =
+        nk_bytes_of(frame.data + NK_FRAME_HEADER_BYTES, frame.size - NK_FRAME_HEADER_BYTES);
+    nk_put_u32(frame.data + 8, nk_crc32c_extend(nk_crc32c(nk_bytes_of(frame.data, 8)), message));
+    enum nk_frame_type type;
+    cr_expect_eq(nk_bus_accept(fixture.bus, fixture.caller, nk_buf_bytes(&frame), &type, &message),
+                 NK_CONFLICT);
+    cr_expect_eq(rejected(&fixture, "old_version"), 1);
+    nk_buf_deinit(&frame);
+    tear_down(&fixture);
+}
+
+Test(bus, saves_the_cluster_id_once_the_cluster_version_is_known)
+{
+    struct fixture fixture;
+    set_up(&fixture, ours);
+    nk_bus_set_cluster_version(fixture.bus, NK_VERSION_UNKNOWN);
     save(&fixture);
-    cr_expect_eq(request(&fixture, NULL), NK_OK);
-    cr_expect_eq(fixture.fake.calls[FAKE_ENV_META_PUT], 0, "the node can still be downgraded");
-    nk_bus_set_cluster_version(fixture.bus, NK_REGISTRY_SINCE_VERSION);
-    nk_bus_set_cluster_version(fixture.bus, 0);
-    cr_expect_eq(request(&fixture, NULL), NK_CONFLICT);
+    cr_expect_eq(fixture.fake.calls[FAKE_ENV_META_PUT], 0);
+    nk_bus_set_cluster_version(fixture.bus, nk_version_current());
+    nk_bus_set_cluster_version(fixture.bus, NK_VERSION_UNKNOWN);
     save(&fixture);
     cr_expect_eq(fixture.fake.loop_calls[FAKE_ENV_META_PUT], 0);
     cr_assert_eq(restart(&fixture), NK_OK);
     cr_expect_arr_eq(nk_bus_cluster_id(fixture.bus), ours, sizeof ours);
-    cr_expect_eq(request(&fixture, NULL), NK_CONFLICT);
-    cr_expect_eq(rejected(&fixture, "no_identity"), 1);
     tear_down(&fixture);
 }
 
@@ -250,7 +258,7 @@ Test(bus, retries_a_failed_save_of_gossip_addresses)
     set_up(&fixture, ours);
     const struct nk_endpoint addresses[] = {{{10}, 7447}, {{11}, 7448}};
     nk_bus_remember_gossip(fixture.bus, addresses, NK_COUNT_OF(addresses));
-    nk_bus_set_cluster_version(fixture.bus, NK_REGISTRY_SINCE_VERSION);
+    nk_bus_set_cluster_version(fixture.bus, nk_version_current());
     fake_env_fail(&fixture.fake, FAKE_ENV_META_PUT, 1, NK_NO_SPACE);
     save(&fixture);
     fake_env_advance(&fixture.fake, 5000);

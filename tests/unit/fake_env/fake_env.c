@@ -361,9 +361,8 @@ void fake_env_deliver(const struct nk_role_ops *ops, void *role, nk_peer from,
 {
     struct nk_buf frame = {0};
     nk_frame_pack(&frame, type, message);
-    if (last_sender != NULL) {
-        sim_net_add_identity(last_sender, &frame);
-    }
+    static const struct sim_net no_cluster;
+    sim_net_add_identity(last_sender != NULL ? last_sender : &no_cluster, &frame);
     ops->receive(role, from, nk_buf_bytes(&frame));
     nk_buf_deinit(&frame);
 }

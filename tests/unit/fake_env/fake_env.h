@@ -118,7 +118,7 @@ const ProtobufCMessage *fake_env_message(struct fake_env *fake, const struct fak
 void fake_env_clear_sent(struct fake_env *fake);
 
 /* Packs `message` and passes it to `ops->receive` as a frame from `from`. The frame carries the
- * cluster ID of the role that sent a frame last, or no identity if that role had no cluster. */
+ * cluster ID of the role that sent a frame last. */
 void fake_env_deliver(const struct nk_role_ops *ops, void *role, nk_peer from,
                       enum nk_frame_type type, const ProtobufCMessage *message);
 

@@ -270,10 +270,6 @@ static void set_format(const struct fixture *fixture, const void *data, size_t s
     MDB_val key = {6, (void *)(uintptr_t)"format"};
     MDB_val value = {size, (void *)(uintptr_t)data};
     cr_assert_eq(mdb_put(txn, about, &key, &value, 0), 0);
-    if (size == 4 && nk_get_u32(data) == 1) {
-        MDB_val checksum = {8, (void *)(uintptr_t)"checksum"};
-        (void)mdb_del(txn, about, &checksum, NULL);
-    }
     cr_assert_eq(mdb_txn_commit(txn), 0);
     mdb_env_close(env);
 }
@@ -301,10 +297,10 @@ Test(meta_lmdb, rejects_other_formats_without_modifying_file)
         enum nk_err err;
         const char *words;
     } cases[] = {
-        {"\x03\x00\x00\x00", 4, NK_FORMAT_TOO_NEW, "newer version"},
+        {"\x04\x00\x00\x00", 4, NK_FORMAT_TOO_NEW, "newer version"},
         {"\x00\x00\x00\x00", 4, NK_CORRUPT, "corrupt"},
         {"\x01\x00\x00", 3, NK_CORRUPT, "corrupt"},
-        {"\x01\x00\x00\x00", 4, NK_UNSUPPORTED, "before 0.5.0"},
+        {"\x02\x00\x00\x00", 4, NK_UNSUPPORTED, "before 0.10.0"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct fixture fixture;

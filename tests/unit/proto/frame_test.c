@@ -133,7 +133,7 @@ Test(proto_frame, checks_version_and_type)
     static const struct header_case cases[] = {
         {2, NK_FRAME_VERSION + 1, NK_FORMAT_TOO_NEW},
         {2, 255, NK_FORMAT_TOO_NEW},
-        {2, 0, NK_CORRUPT},
+        {2, NK_FRAME_VERSION - 1, NK_UNSUPPORTED},
         {3, 0, NK_CORRUPT},
         {3, NK_FRAME_TYPE_LIMIT, NK_CORRUPT},
         {3, 255, NK_CORRUPT},

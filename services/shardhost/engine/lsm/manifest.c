@@ -174,17 +174,6 @@ static enum nk_err read_file(struct lsm_manifest *manifest, struct nk_file *file
     return check_io(manifest, err == NK_OK && got != size ? NK_IO : err, "cannot read manifest");
 }
 
-static const char *describe_decode_error(enum nk_err err, struct nk_bytes bytes)
-{
-    if (err == NK_FORMAT_TOO_NEW) {
-        return "written by a newer version";
-    }
-    bool is_version_1 = bytes.size >= LSM_SLOT_BYTES && nk_get_u32(bytes.data + 8) == 1 &&
-                        nk_get_u32(bytes.data + 12) == slot_crc(bytes.data);
-    return is_version_1 ? "written by a version before 0.5.0, which is not supported"
-                        : "bad record";
-}
-
 enum nk_err lsm_manifest_load(struct lsm_manifest *manifest, struct lsm_manifest_state *state,
                               bool *out_committed)
 {
@@ -202,7 +191,8 @@ enum nk_err lsm_manifest_load(struct lsm_manifest *manifest, struct lsm_manifest
         err = lsm_manifest_decode(nk_buf_bytes(&bytes), state, out_committed, &offset);
         if (err != NK_OK) {
             (void)report_fault(manifest, err, offset,
-                               describe_decode_error(err, nk_buf_bytes(&bytes)));
+                               err == NK_FORMAT_TOO_NEW ? "written by a newer version"
+                                                        : "bad record");
         }
     }
     nk_buf_deinit(&bytes);

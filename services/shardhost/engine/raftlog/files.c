@@ -77,7 +77,7 @@ enum nk_err raftlog_files_fault(struct raftlog_files *files, enum nk_err err, co
 {
     struct raftlog_fault *fault = &files->fault;
     memset(fault, 0, sizeof *fault);
-    bool expected = nk_err_is_fault(err) || nk_err_is_shortage(err) || err == NK_UNSUPPORTED;
+    bool expected = nk_err_is_fault(err) || nk_err_is_shortage(err);
     fault->err = expected ? err : NK_IO;
     fault->offset = offset;
     fault->what = reason;

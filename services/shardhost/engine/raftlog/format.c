@@ -59,7 +59,7 @@ enum nk_err raftlog_segment_header_decode(const uint8_t in[RAFTLOG_SECTOR_BYTES]
         return NK_FORMAT_TOO_NEW;
     }
     if (version < RAFTLOG_FORMAT_VERSION) {
-        return version == 0 ? NK_CORRUPT : NK_UNSUPPORTED;
+        return NK_CORRUPT;
     }
     struct raftlog_segment_header header = {
         .version = version,
@@ -172,8 +172,7 @@ bool raftlog_batch_intact(struct nk_bytes batch)
 #define RECORD_TERM              12
 #define RECORD_INDEX             20
 
-/* A STATE record with `never_written` set has a separate kind, so that earlier versions reject the
- * log as too new instead of mistaking the missing tables for data loss. */
+/* The kind of a STATE record with `never_written` set. */
 #define KIND_NEVER_WRITTEN       4
 
 /* Field offsets in the payload of a STATE record. The configurations follow the STATE_BYTES of

@@ -52,8 +52,8 @@ static inline uint64_t raftlog_sectors(uint64_t size)
 void raftlog_segment_header_encode(const struct raftlog_segment_header *header,
                                    uint8_t out[RAFTLOG_SECTOR_BYTES]);
 
-/* Decodes a segment header. Returns NK_CORRUPT if it is invalid, NK_FORMAT_TOO_NEW if a later
- * version wrote it, or NK_UNSUPPORTED if a version before 0.5.0 wrote it. */
+/* Decodes a segment header. Returns NK_CORRUPT if it is invalid, or NK_FORMAT_TOO_NEW if a later
+ * version wrote it. */
 NK_MUST_CHECK enum nk_err raftlog_segment_header_decode(const uint8_t in[RAFTLOG_SECTOR_BYTES],
                                                         struct raftlog_segment_header *out_header);
 

@@ -118,8 +118,7 @@ enum nk_err raftlog_inspect(const struct raftlog_inspect *inspect, const char *n
     nk_fs_close(inspect->fs, &inspector.file);
     nk_buf_deinit(&inspector.bytes);
     *out_corruption_count = inspector.corruption_count;
-    bool expected =
-        err == NK_OK || err == NK_NOT_FOUND || err == NK_FORMAT_TOO_NEW || err == NK_UNSUPPORTED;
+    bool expected = err == NK_OK || err == NK_NOT_FOUND || err == NK_FORMAT_TOO_NEW;
     return expected ? err : NK_IO;
 }
 
@@ -136,7 +135,7 @@ static enum nk_err inspect_header(struct inspector *inspector)
         }
         err = raftlog_segment_header_decode(inspector->bytes.data, &header);
     }
-    if (err == NK_FORMAT_TOO_NEW || err == NK_UNSUPPORTED) {
+    if (err == NK_FORMAT_TOO_NEW) {
         return err;
     }
     (void)raftlog_segment_name_parse(inspector->name, &inspector->sequence);

@@ -135,9 +135,9 @@ NK_MUST_CHECK enum nk_err raftlog_exists(const struct nk_fs *fs, const char *dir
  * at the end. Entries that follow the last entry in the tables but have a lower term are obsolete
  * too. See "Conflicts with a snapshot" in FORMAT.md.
  *
- * Returns NK_CORRUPT if synced data is invalid or a segment is missing, NK_FORMAT_TOO_NEW if a
- * later version wrote the log, and NK_UNSUPPORTED if a version before 0.5.0 wrote it. The files are
- * not modified in these cases. On any failure, fills in *out_fault unless it is NULL. */
+ * Returns NK_CORRUPT if synced data is invalid or a segment is missing, and NK_FORMAT_TOO_NEW if a
+ * later version wrote the log. The files are not modified in these cases. On any failure, fills in
+ * *out_fault unless it is NULL. */
 NK_MUST_CHECK
 enum nk_err raftlog_open(const struct nk_fs *fs, const char *directory,
                          const struct raftlog_options *options,
@@ -188,7 +188,7 @@ void raftlog_release(struct raftlog *log, uint32_t shard, uint64_t index, uint64
 /* Releases the entries of `shard` up to `index` like raftlog_release, for a replica that has no
  * tables because none of these entries was a command. The shard's STATE records carry
  * `never_written` until raftlog_release is called with a higher index. `term` must not be 0 unless
- * `index` is 0. Versions before 0.6.0 reject a log with such records. */
+ * `index` is 0. */
 void raftlog_release_never_written(struct raftlog *log, uint32_t shard, uint64_t index,
                                    uint64_t term);
 
@@ -311,7 +311,7 @@ struct raftlog_inspect {
 
 /* Prints the contents of the segment file `name` in the format that README.md describes, continuing
  * past corrupt data. The file is only read, so it may belong to a running process. Blocks on I/O.
- * Returns NK_NOT_FOUND, NK_FORMAT_TOO_NEW, NK_UNSUPPORTED or NK_IO on failure. */
+ * Returns NK_NOT_FOUND, NK_FORMAT_TOO_NEW or NK_IO on failure. */
 NK_MUST_CHECK enum nk_err raftlog_inspect(const struct raftlog_inspect *inspect, const char *name,
                                           uint64_t *out_corruption_count);
 

@@ -178,11 +178,6 @@ static enum nk_err read_headers(struct recovery *recovery)
         if (err == NK_FORMAT_TOO_NEW) {
             return recovery_fault(recovery, err, 0, "segment was written by a newer version");
         }
-        if (err == NK_UNSUPPORTED) {
-            return recovery_fault(
-                recovery, err, 0,
-                "segment was written by a version before 0.5.0, which is not supported");
-        }
         if (err != NK_OK || header.sequence != found->sequence) {
             return recovery_fault(recovery, NK_CORRUPT, 0, "segment header is corrupt");
         }

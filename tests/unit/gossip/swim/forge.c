@@ -29,7 +29,7 @@ void forge_begin(struct forged *packet, uint8_t type, uint32_t number,
                  const struct swim_member *sender, const char *node_id)
 {
     nk_put_u16(packet->bytes, 0x534E);
-    packet->bytes[2] = 1;
+    packet->bytes[2] = 2;
     packet->bytes[3] = type;
     nk_put_u32(packet->bytes + 8, number);
     packet->bytes[12] = 0;

@@ -216,35 +216,6 @@ static struct identity stored_identity(struct test_host *node)
     return identity;
 }
 
-Test(shardhost_recovery, rejects_identity_from_before_0_5_without_modifying_it)
-{
-    for (uint32_t version = 1; version <= 3; version++) {
-        struct test_host node;
-        open_with_data(&node);
-        struct nk_buf image = {0};
-        get_identity(&node, &image);
-        if (version == 1) {
-            memmove(image.data, image.data + 4, 20);
-            image.size = 20;
-        } else {
-            /* Format versions 2 and 3 do not have the fields from the store ID through
-             * `promised_to`. */
-            nk_put_u32(image.data, version);
-            memmove(image.data + 26, image.data + 54, image.size - 54);
-            image.size -= 28;
-            update_checksum(&image);
-        }
-        set_identity(&node, nk_buf_bytes(&image));
-        nk_buf_deinit(&image);
-        uint64_t puts = node.fake.calls[FAKE_ENV_META_PUT];
-        uint64_t used_bytes = sim_fs_used_bytes(node.fake.fs);
-        expect_start_fails(&node, NK_UNSUPPORTED, "before 0.5.0");
-        cr_expect_eq(node.fake.calls[FAKE_ENV_META_PUT], puts, "version %u", version);
-        cr_expect_eq(sim_fs_used_bytes(node.fake.fs), used_bytes, "version %u", version);
-        fake_env_close(&node.fake);
-    }
-}
-
 Test(shardhost_recovery, restart_increments_the_incarnation)
 {
     struct test_host node;

@@ -298,5 +298,5 @@ Test(lsm_golden, rejects_newer_version)
 
 Test(lsm_golden, rejects_version_1)
 {
-    check_rejected(1, NK_CORRUPT, "written by a version before 0.5.0, which is not supported");
+    check_rejected(1, NK_CORRUPT, "bad record");
 }

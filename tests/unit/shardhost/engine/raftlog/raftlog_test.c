@@ -864,10 +864,9 @@ Test(raftlog, rejects_newer_format_without_modifying_it)
     expect_version_rejected(RAFTLOG_FORMAT_VERSION + 1, NK_FORMAT_TOO_NEW, "newer version");
 }
 
-Test(raftlog, rejects_formats_before_0_5_without_modifying_them)
+Test(raftlog, rejects_older_format_without_modifying_it)
 {
-    expect_version_rejected(1, NK_UNSUPPORTED, "before 0.5.0");
-    expect_version_rejected(2, NK_UNSUPPORTED, "before 0.5.0");
+    expect_version_rejected(RAFTLOG_FORMAT_VERSION - 1, NK_CORRUPT, "corrupt");
 }
 
 /* Creates a log with one group commit, whose second record has the given kind. */
