@@ -4,11 +4,10 @@
 #include "proto/frame.h"
 #include "common/service/copy_string.h"
 
-#define FORMAT               ((uint32_t)1)
-#define DECODE_BYTES_MAX     ((size_t)(32 * NK_MIB))
+#define FORMAT           ((uint32_t)1)
+#define DECODE_BYTES_MAX ((size_t)(32 * NK_MIB))
 
 /* Higher replica IDs are reserved for the replicas that leaders add later. */
-#define FIRST_REPLICA_ID_MAX ((uint64_t)1 << 59)
 
 void nk_cluster_registry_deinit(struct nk_cluster_registry *registry)
 {
@@ -279,7 +278,6 @@ static void encode_first_configuration(const struct nk_first_configuration *firs
     message.n_voters = first->voter_count;
     message.learners = positions + first->voter_count;
     message.n_learners = first->member_count - first->voter_count;
-    message.first_replica_id = first->first_replica_id;
     Norikv__Internal__V1__FirstConfiguration *list[] = {&message};
     Norikv__Internal__V1__ClusterRegistry part = NORIKV__INTERNAL__V1__CLUSTER_REGISTRY__INIT;
     part.first_configurations = list;
@@ -347,8 +345,7 @@ static bool decode_first_configuration(const Norikv__Internal__V1__FirstConfigur
                                        size_t store_count, struct nk_first_configuration *out_first)
 {
     size_t count = message->n_voters + message->n_learners;
-    if (message->n_voters == 0 || count > NK_REPLICAS_MAX || message->first_replica_id == 0 ||
-        message->first_replica_id > FIRST_REPLICA_ID_MAX) {
+    if (message->n_voters == 0 || count > NK_REPLICAS_MAX) {
         return false;
     }
     for (size_t i = 0; i < count; i++) {
@@ -364,7 +361,6 @@ static bool decode_first_configuration(const Norikv__Internal__V1__FirstConfigur
         }
         out_first->members[i] = (uint16_t)position;
     }
-    out_first->first_replica_id = message->first_replica_id;
     out_first->member_count = (uint8_t)count;
     out_first->voter_count = (uint8_t)message->n_voters;
     return true;

@@ -65,10 +65,8 @@ struct nk_registry_version {
 };
 
 /* The configuration with which a Raft group starts. The first `voter_count` members are voters,
- * and the others are learners. Member i has the replica ID first_replica_id + i. */
+ * and the others are learners. Member i has the replica ID i + 1. */
 struct nk_first_configuration {
-    uint64_t first_replica_id;
-
     /* Positions in the registry's `stores`. */
     uint16_t members[NK_REPLICAS_MAX];
     uint8_t member_count;

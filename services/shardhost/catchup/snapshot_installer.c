@@ -27,7 +27,6 @@
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/catchup/snapshot_links.h"
-#include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/catchup/copy_budget.h"
 
 #define DIRECTORY                  "pulled"
@@ -119,7 +118,7 @@ static bool can_skip(const struct replica *replica)
 {
     return replica->last_step.offered_snapshot->never_written &&
            replica->state == REPLICA_RUNNING && !replica_is_written(replica) &&
-           cluster_version_allow_never_written(replica->host) &&
+
            raft_may_install(replica->raft, replica->last_step.offered_snapshot->index);
 }
 

@@ -7,8 +7,8 @@
 /* A replica is considered caught up if it lags by at most this many entries. */
 #define CAUGHT_UP_LAG_MAX    ((raft_index)100)
 
-/* The IDs of added replicas start here, as they do in release 0.5. The value must never be lowered,
- * because a store accepts only increasing IDs. */
+/* The IDs of added replicas start here. The value must never be lowered, because a store accepts
+ * only increasing IDs. */
 #define ADDED_REPLICA_ID_MIN ((raft_id)1 << 41)
 #define IDS_PER_TERM         ((raft_id)1 << 24)
 

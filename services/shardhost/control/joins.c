@@ -5,9 +5,7 @@
 #include "common/base/alloc.h"
 #include "common/base/backoff.h"
 #include "services/shardhost/membership/membership.h"
-#include "services/shardhost/membership/peer_addresses.h"
 #include "services/shardhost/replica/replica.h"
-#include "services/shardhost/membership/cluster_version.h"
 
 /* A request is repeated quickly at first, because links to the peers are still being set up. */
 #define INTERVAL_MIN_US (25 * NK_US_PER_MS)
@@ -46,7 +44,6 @@ void joins_open(struct host *host)
 
 static void discard_request(struct joins *joins, size_t position)
 {
-    nk_free(joins->requests[position].known_stores);
     joins->requests[position] = joins->requests[--joins->count];
 }
 
@@ -55,9 +52,6 @@ void joins_close(struct host *host)
     struct joins *joins = host->joins;
     if (joins == NULL) {
         return;
-    }
-    for (size_t i = 0; i < joins->count; i++) {
-        nk_free(joins->requests[i].known_stores);
     }
     nk_free(joins->requests);
     nk_free(joins->unjoined);
@@ -73,41 +67,16 @@ const struct join_request *joins_pending(const struct host *host, size_t *out_co
 
 /* ---- Receiving ---- */
 
-static bool known_stores_are_valid(const Norikv__Internal__V1__JoinRequest *message)
-{
-    for (size_t i = 0; i < message->n_known_stores; i++) {
-        const Norikv__Internal__V1__StoreRecord *known = message->known_stores[i];
-        if (known->store == 0 ||
-            (known->node_id[0] != '\0' && !nk_cluster_node_id_valid(known->node_id))) {
-            return false;
-        }
-    }
-    return message->n_known_stores <= NK_STORES_MAX;
-}
-
 bool joins_receive(struct host *host, uint64_t store,
                    const Norikv__Internal__V1__JoinRequest *message)
 {
     struct joins *joins = host->joins;
     struct join_request request = {.store = store, .received_us = host_now_us(host)};
-    if (!nk_cluster_node_id_valid(message->node_id) || !known_stores_are_valid(message) ||
-        !nk_cluster_zone_valid(message->zone) ||
-        !nk_cluster_settings_read(message->settings, &request.settings)) {
+    if (!nk_cluster_node_id_valid(message->node_id) || !nk_cluster_zone_valid(message->zone)) {
         return false;
     }
     (void)snprintf(request.node_id, sizeof request.node_id, "%s", message->node_id);
     (void)snprintf(request.zone, sizeof request.zone, "%s", message->zone);
-    request.known_store_count = message->n_known_stores;
-    request.known_stores = nk_alloc_zero(message->n_known_stores, sizeof *request.known_stores);
-    for (size_t i = 0; i < message->n_known_stores; i++) {
-        const Norikv__Internal__V1__StoreRecord *known = message->known_stores[i];
-        struct nk_store_record *record = &request.known_stores[i];
-        record->store = known->store;
-        record->state = known->state == NORIKV__INTERNAL__V1__STORE_STATE__STORE_STATE_REMOVED
-                            ? NK_STORE_REMOVED
-                            : NK_STORE_ACTIVE;
-        (void)snprintf(record->node_id, sizeof record->node_id, "%s", known->node_id);
-    }
     for (size_t i = 0; i < joins->count; i++) {
         if (joins->requests[i].store == store) {
             discard_request(joins, i);
@@ -198,58 +167,17 @@ uint64_t joins_find_unjoined_store(const struct host *host, const char *node_id)
 
 /* ---- Sending ---- */
 
-/* Lists the stores in the peer list and in the configurations of the local replicas. */
-static size_t list_known_stores(const struct host *host, uint64_t stores[NK_STORES_MAX])
-{
-    size_t count = peer_addresses_all_stores(host, stores, NK_STORES_MAX);
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
-        const struct raft_configuration *members =
-            replica_is_participating(replica) ? raft_current_configuration(replica->raft) : NULL;
-        for (size_t i = 0; members != NULL && i < members->count; i++) {
-            size_t position = 0;
-            while (position < count && stores[position] != members->members[i].store) {
-                position++;
-            }
-            if (position == count && count < NK_STORES_MAX) {
-                stores[count++] = members->members[i].store;
-            }
-        }
-    }
-    return count;
-}
-
 static void send_request(struct host *host)
 {
-    uint64_t stores[NK_STORES_MAX];
-    size_t count = membership_registry(host) == NULL ? list_known_stores(host, stores) : 0;
-    Norikv__Internal__V1__StoreRecord *records = nk_alloc_zero(count, sizeof *records);
-    Norikv__Internal__V1__StoreRecord **list = nk_alloc_zero(count, sizeof *list);
-    for (size_t i = 0; i < count; i++) {
-        norikv__internal__v1__store_record__init(&records[i]);
-        records[i].store = stores[i];
-        records[i].node_id = (char *)peer_addresses_resolve_node(host, stores[i]);
-        records[i].state = peer_addresses_is_removed(host, stores[i])
-                               ? NORIKV__INTERNAL__V1__STORE_STATE__STORE_STATE_REMOVED
-                               : NORIKV__INTERNAL__V1__STORE_STATE__STORE_STATE_ACTIVE;
-        list[i] = &records[i];
-    }
-    struct nk_cluster_settings configured = nk_cluster_settings_of(host->config);
-    Norikv__Internal__V1__ClusterSettings settings;
-    nk_cluster_settings_write(&configured, &settings);
     Norikv__Internal__V1__JoinRequest request = NORIKV__INTERNAL__V1__JOIN_REQUEST__INIT;
     request.node_id = (char *)host->config->node_id;
     request.zone = (char *)host->config->node.zone;
-    request.settings = &settings;
-    request.known_stores = list;
-    request.n_known_stores = count;
     Norikv__Internal__V1__MembershipMessage message =
         NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__INIT;
     message.body_case = NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_JOIN_REQUEST;
     message.join_request = &request;
     peers_broadcast_membership(host->peers, &message);
     (void)joins_receive(host, host->identity.store, &request);
-    nk_free(list);
-    nk_free(records);
 }
 
 static bool needs_to_join(const struct host *host)
@@ -292,7 +220,7 @@ uint64_t joins_tick(struct host *host)
         joins->send_due_us =
             now_us + nk_backoff(INTERVAL_MIN_US, INTERVAL_MAX_US, joins->attempts++);
     }
-    if (now_us >= joins->warn_due_us && !cluster_version_upgrade_in_progress(host)) {
+    if (now_us >= joins->warn_due_us) {
         joins->warn_due_us = UINT64_MAX;
         nk_log_warn(&host->env->log, "shardhost.membership",
                     "waiting to join the cluster; the system shard needs a quorum, and its leader "

@@ -6,9 +6,6 @@
  * host retains the latest request from each store, and the leader processes the requests
  * (registry_leader.h). A store announces a change of its zone in the same way.
  *
- * While a cluster is being upgraded from 0.5, no store is listed yet. The requests then show which
- * stores run this release, and carry the information from which the registry is initialized.
- *
  * All functions must be called on the event loop thread. */
 
 #include "common/registry/cluster_registry.h"
@@ -20,11 +17,6 @@ struct join_request {
     uint64_t store;
     char node_id[NK_NODE_ID_BYTES_MAX + 1];
     char zone[NK_ZONE_BYTES_MAX + 1];
-    struct nk_cluster_settings settings;
-
-    /* The stores that the sender knows, as described in membership.proto. */
-    struct nk_store_record *known_stores;
-    size_t known_store_count;
 
     /* The monotonic time at which the request arrived. */
     uint64_t received_us;

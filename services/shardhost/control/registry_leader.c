@@ -28,9 +28,6 @@ struct system_state {
 
     /* The version of the registry that is stored under the key. */
     struct nk_registry_version registry_version;
-
-    /* Read only if the registry key does not exist. */
-    struct legacy_records legacy;
 };
 
 struct system_read {
@@ -76,7 +73,6 @@ void registry_leader_close(struct host *host)
         return;
     }
     NK_ASSERT(!leader->reading);
-    nk_buf_deinit(&leader->state.legacy.first_configurations);
     removal_check_deinit(&leader->replaced_check);
     removal_check_deinit(&leader->decommission_check);
     removal_check_deinit(&leader->removal_check);
@@ -106,8 +102,7 @@ static void read_registry_run(struct nk_job *job)
     if (read->err == NK_OK) {
         read->state.key_version = found.version;
     } else if (read->err == NK_NOT_FOUND) {
-        read->err = registry_seed_read_legacy(&read->reader, read->system->host->total_shards,
-                                              &read->state.legacy);
+        read->err = NK_OK;
     }
 }
 
@@ -135,7 +130,6 @@ static enum nk_err adopt_stored_registry(struct host *host, struct system_read *
 static void free_read(struct system_read *read)
 {
     kv_reader_release(&read->reader);
-    nk_buf_deinit(&read->state.legacy.first_configurations);
     nk_buf_deinit(&read->registry);
     nk_free(read);
 }
@@ -156,9 +150,7 @@ static void read_registry_done(struct nk_job *job)
         err = adopt_stored_registry(host, read);
     }
     if (err == NK_OK) {
-        struct system_state previous = leader->state;
         leader->state = read->state;
-        read->state = previous;
         leader->review_due_us = 0;
     } else {
         leader->read_due_us = host_now_us(host) + READ_RETRY_US;
@@ -233,19 +225,13 @@ void registry_leader_propose(struct host *host, struct nk_cluster_registry *regi
     nk_buf_deinit(&value);
 }
 
-static void seed_registry(struct replica *system, const struct raft_status *status)
+static void seed_registry(struct host *host)
 {
-    struct host *host = system->host;
     char memory[sizeof host->registry_leader->logged_reason];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
     struct nk_cluster_registry registry;
-
-    /* An uncommitted entry could be the first configuration of a shard, written by release 0.5. */
-    if (status->last != status->commit) {
-        return;
-    }
-    if (registry_seed_build(host, &host->registry_leader->state.legacy, &registry, &reason)) {
+    if (registry_seed_build(host, &registry, &reason)) {
         registry_leader_propose(host, &registry);
     } else {
         log_blocked(host, "cannot create the cluster registry yet", memory);
@@ -401,7 +387,7 @@ uint64_t registry_leader_tick(struct host *host)
     if (now_us >= leader->review_due_us) {
         leader->review_due_us = now_us + REVIEW_INTERVAL_US;
         if (membership_registry(host) == NULL) {
-            seed_registry(system, &status);
+            seed_registry(host);
         } else {
             review_registry(system);
         }
@@ -444,8 +430,7 @@ enum nk_err registry_leader_check_current(const struct host *host)
 
 /* ---- Removing a node ---- */
 
-void registry_leader_explain_replicas(const char *node_id, size_t shard_count,
-                                      struct nk_text *reason)
+static void explain_replicas(const char *node_id, size_t shard_count, struct nk_text *reason)
 {
     nk_text_printf(reason,
                    "%s is running and has replicas of %zu shards; stop it and wait until it is "
@@ -453,8 +438,8 @@ void registry_leader_explain_replicas(const char *node_id, size_t shard_count,
                    node_id, shard_count);
 }
 
-void registry_leader_explain_quorum(const char *node_id, size_t shard_count, uint32_t first,
-                                    struct nk_text *reason)
+static void explain_quorum(const char *node_id, size_t shard_count, uint32_t first,
+                           struct nk_text *reason)
 {
     nk_text_printf(reason,
                    "%zu shards have no majority without %s (first: shard %" PRIu32
@@ -484,9 +469,9 @@ static enum nk_err check_removal(struct host *host, const char *node_id, bool al
         return NK_WOULD_BLOCK;
     }
     if (replica_count > 0) {
-        registry_leader_explain_replicas(node_id, replica_count, reason);
+        explain_replicas(node_id, replica_count, reason);
     } else {
-        registry_leader_explain_quorum(node_id, at_risk_count, first, reason);
+        explain_quorum(node_id, at_risk_count, first, reason);
     }
     removal_check_deinit(check);
     return NK_CONFLICT;

@@ -43,12 +43,3 @@ void registry_leader_propose(struct host *host, struct nk_cluster_registry *regi
  * removed. In the last case, `reason` explains why. */
 NK_MUST_CHECK enum nk_err registry_leader_remove_node(struct host *host, const char *node_id,
                                                       bool alive, struct nk_text *reason);
-
-/* Appends the error message for removing a running node that still has replicas. */
-void registry_leader_explain_replicas(const char *node_id, size_t shard_count,
-                                      struct nk_text *reason);
-
-/* Appends the error message for removing a node that `shard_count` shards need for a quorum.
- * `first` is the lowest of their IDs. */
-void registry_leader_explain_quorum(const char *node_id, size_t shard_count, uint32_t first,
-                                    struct nk_text *reason);

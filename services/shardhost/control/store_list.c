@@ -1,8 +1,6 @@
 #include "services/shardhost/control/store_list.h"
 
-#include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/membership/membership.h"
-#include "services/shardhost/membership/peer_addresses.h"
 #include "services/shardhost/replica/replica.h"
 
 bool store_list_has_disk_space(const struct host *host, uint64_t store)
@@ -13,10 +11,7 @@ bool store_list_has_disk_space(const struct host *host, uint64_t store)
 
 bool store_list_is_active(const struct host *host, uint64_t store)
 {
-    return membership_registry(host) != NULL
-               ? membership_store_state(host, store) == NK_STORE_ACTIVE
-               : cluster_version_upgrade_in_progress(host) &&
-                     !peer_addresses_is_removed(host, store);
+    return membership_store_state(host, store) == NK_STORE_ACTIVE;
 }
 
 struct placement_load *store_list_find_load(struct store_list *stores, uint64_t store)

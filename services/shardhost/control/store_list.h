@@ -31,6 +31,5 @@ void store_list_count_replica(struct store_list *stores, uint64_t store);
  * catch up, because leaders send it no entries. */
 bool store_list_has_disk_space(const struct host *host, uint64_t store);
 
-/* Returns whether the store is an active member of the cluster. During an upgrade from 0.5, there
- * is no registry yet, and every store that has not been removed is considered active. */
+/* Returns whether the store is an active member of the cluster. */
 bool store_list_is_active(const struct host *host, uint64_t store);

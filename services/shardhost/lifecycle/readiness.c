@@ -135,12 +135,6 @@ static bool is_replica_missing(const struct host *host, const struct nk_cluster_
 /* Returns whether the group is under-replicated and is about to add a replica on this host. */
 static bool expects_new_replica(const struct host *host, const struct nk_cluster_shard *shard)
 {
-    /* Until the upgrade from 0.5 has finished, each leader applies its own replication factor. A
-     * group with a single replica may therefore not grow before then, and waiting for it would
-     * block the upgrade. */
-    if (membership_registry(host) == NULL && shard->replica_count == 1) {
-        return false;
-    }
     return shard->shard < host->shard_count && host->by_shard[shard->shard] == NULL &&
            shard->leader_node[0] != '\0' &&
            shard->replica_count <
@@ -254,7 +248,7 @@ static bool leads_any_shard(const struct host *host)
 /* Returns whether other hosts are running but this host has no working link to any of them. Gossip
  * is used only to distinguish isolation from the failure of the other hosts. A host that still
  * leads a shard is not considered isolated, because it is serving requests. The check is skipped
- * until there is a registry, because hosts that run 0.5.0 do not respond to probes. */
+ * until there is a registry, because a joining host is still setting up its links. */
 static bool is_isolated(const struct host *host)
 {
     const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);

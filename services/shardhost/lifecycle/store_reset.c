@@ -11,9 +11,6 @@
 #include "services/shardhost/lifecycle/readiness.h"
 
 #define DIRECTORY              "lost"
-
-/* The file `replicated` of release 0.5 is ignored, because that release creates it regardless of
- * the replication factor. */
 #define MARKER_FILE            "replaceable"
 
 /* The deepest directory has the form lost/1/lsm/shard-7. */
@@ -79,8 +76,8 @@ static void update_marker_done(struct nk_job *job)
     nk_free(update);
 }
 
-/* Returns whether the cluster keeps enough replicas on other stores. During an upgrade from 0.5,
- * there is no registry, so the peer list is used instead. */
+/* Returns whether the cluster keeps enough replicas on other stores. A store that has not received
+ * the registry yet uses the peer list instead. */
 static bool has_other_copies(const struct host *host)
 {
     const struct nk_cluster_registry *registry = membership_registry(host);

@@ -3,7 +3,6 @@
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
 #include "services/shardhost/replica/replica.h"
-#include "services/shardhost/membership/cluster_version.h"
 #include "common/base/alloc.h"
 
 /* The size limit of the log, and the amount of log growth over which the flushes of all shards are
@@ -83,7 +82,7 @@ static uint64_t release_never_written(struct replica *replica)
 {
     bool written = NK_BUG_INJECTED(log_truncated_before_flush) ? lsm_durable(replica->db).index > 0
                                                                : replica_is_written(replica);
-    if (written || !cluster_version_allow_never_written(replica->host)) {
+    if (written) {
         return 0;
     }
     struct lsm_sequence applied;

@@ -10,17 +10,6 @@ uint32_t cluster_version_current(const struct host *host)
     return announced > gossiped ? announced : gossiped;
 }
 
-bool cluster_version_allow_never_written(const struct host *host)
-{
-    return cluster_version_current(host) >= NK_REGISTRY_SINCE_VERSION;
-}
-
-bool cluster_version_upgrade_in_progress(const struct host *host)
-{
-    uint32_t version = cluster_version_current(host);
-    return version != NK_VERSION_UNKNOWN && version < NK_REGISTRY_SINCE_VERSION;
-}
-
 const struct nk_cluster_member *cluster_version_find_older(const struct host *host,
                                                            uint32_t version)
 {

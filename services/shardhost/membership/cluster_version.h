@@ -16,14 +16,6 @@ struct host;
 /* Returns the cluster version as far as this host knows it, or 0 if it is unknown. */
 uint32_t cluster_version_current(const struct host *host);
 
-/* Returns whether the cluster version allows the log to record that a replica has never been
- * written to. If not, such a replica has to be flushed like any other replica, so that the node can
- * still be downgraded to 0.5.0. */
-bool cluster_version_allow_never_written(const struct host *host);
-
-/* Returns whether the cluster was created by release 0.5 and has no registry yet. */
-bool cluster_version_upgrade_in_progress(const struct host *host);
-
 /* Returns a running process of any role that is older than `version` according to gossip, or NULL
  * if there is none. The pointer is valid until the next update from gossip. */
 const struct nk_cluster_member *cluster_version_find_older(const struct host *host,

@@ -50,7 +50,7 @@ static enum nk_err explain_failure(enum nk_err err, const char *what, struct nk_
     return err == NK_CORRUPT || err == NK_NOT_FOUND ? NK_INVALID : err;
 }
 
-/* A store that is new, or that only version 0.5 has used, has an empty history. */
+/* A new store has an empty history. */
 static enum nk_err read_history(const struct host *host, struct history *out_history)
 {
     const struct nk_meta *meta = &host->env->meta;

@@ -279,9 +279,6 @@ const char *membership_readiness(const struct host *host, struct nk_text *explan
     case NK_STORE_UNKNOWN:
         break;
     }
-    if (membership_registry(host) == NULL && cluster_version_upgrade_in_progress(host)) {
-        return "";
-    }
     nk_text_add(explanation,
                 "The cluster registry does not list this store yet. Joining requires a quorum of "
                 "the system shard and a connection to its leader.\n");

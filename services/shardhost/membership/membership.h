@@ -7,8 +7,8 @@
  * peer that has an older one. Each host saves its copy in data_dir/registry, so that a restart does
  * not need the system shard.
  *
- * A host has no registry until the cluster has bootstrapped, or has finished its upgrade from 0.5,
- * and a peer has sent the registry. All functions must be called on the event loop thread. */
+ * A host has no registry until the cluster has bootstrapped and a peer has sent the registry.
+ * All functions must be called on the event loop thread. */
 
 #include "common/registry/cluster_registry.h"
 
@@ -56,6 +56,5 @@ struct nk_cluster_settings membership_settings(const struct host *host);
 bool membership_hash_tags(const struct host *host);
 
 /* Returns the name of the readiness check that fails because this store is not a member of the
- * cluster, and adds the reason and the remedy to `explanation`. Returns "" for a member, and while
- * the cluster is being upgraded from 0.5. */
+ * cluster, and adds the reason and the remedy to `explanation`. Returns "" for a member. */
 const char *membership_readiness(const struct host *host, struct nk_text *explanation);

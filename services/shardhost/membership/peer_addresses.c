@@ -174,18 +174,6 @@ static bool list_contains(const struct nk_buf *value, uint64_t store)
     return false;
 }
 
-static void add_removed(const struct host *host, struct nk_buf *value, uint64_t store)
-{
-    const char *node =
-        store == host->identity.store ? host->config->node_id : find_entry(host, store).node;
-    if (node[0] == '\0') {
-        node = nk_cluster_node_of(nk_gossip_client_cluster(host->gossip_client), store);
-    }
-    if (store != 0 && !list_contains(value, store)) {
-        add_entry(value, store, node, REMOVED);
-    }
-}
-
 /* Adds the stores that the registry marks as removed, newest first. */
 static void add_committed_removals(const struct nk_cluster_registry *registry, struct nk_buf *value)
 {
@@ -199,39 +187,14 @@ static void add_committed_removals(const struct nk_cluster_registry *registry, s
     }
 }
 
-/* Adds the removals that this host and its peers have recorded without a registry. */
-static void add_legacy_removals(const struct host *host, struct nk_buf *value)
-{
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
-    struct nk_reader entries = entries_of(host);
-    struct entry entry;
-    while (next_entry(&entries, &entry)) {
-        if (is_removed(&entry)) {
-            add_removed(host, value, entry.store);
-        }
-    }
-    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
-        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
-        for (size_t j = 0; is_peer(host, member) && j < member->removed_count; j++) {
-            add_removed(host, value, member->removed_stores[j]);
-        }
-    }
-}
-
-/* Encodes the updated list. `removed` contains additional stores to mark as removed. */
-static void encode_list(const struct host *host, const uint64_t *removed, size_t removed_count,
-                        struct nk_buf *value)
+/* Encodes the updated list. */
+static void encode_list(const struct host *host, struct nk_buf *value)
 {
     const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     struct entry entry;
     nk_put_u32(nk_buf_extend(value, 4), 0);
-    for (size_t i = 0; i < removed_count; i++) {
-        add_removed(host, value, removed[i]);
-    }
     if (membership_registry(host) != NULL) {
         add_committed_removals(membership_registry(host), value);
-    } else {
-        add_legacy_removals(host, value);
     }
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
@@ -255,7 +218,8 @@ static void encode_list(const struct host *host, const uint64_t *removed, size_t
 static bool needs_link(const struct host *host, const struct nk_cluster_member *member)
 {
     return is_peer(host, member) &&
-           (member->state == NK_MEMBER_ALIVE || !peer_addresses_is_removed(host, member->store));
+           (member->state == NK_MEMBER_ALIVE ||
+            membership_store_state(host, member->store) != NK_STORE_REMOVED);
 }
 
 static void update_connections(struct host *host)
@@ -303,10 +267,10 @@ static void publish_removals(struct host *host)
     }
 }
 
-static void save_list(struct host *host, const uint64_t *removed, size_t removed_count)
+static void save_list(struct host *host)
 {
     struct nk_buf value = {0};
-    encode_list(host, removed, removed_count, &value);
+    encode_list(host, &value);
     if (value.size > 4) {
         meta_value_put(&host->peer_addresses->stored, nk_buf_bytes(&value));
     }
@@ -316,39 +280,9 @@ static void save_list(struct host *host, const uint64_t *removed, size_t removed
 void peer_addresses_update(struct host *host)
 {
     host->peer_addresses->generation = nk_gossip_client_generation(host->gossip_client);
-    save_list(host, NULL, 0);
+    save_list(host);
     update_connections(host);
     publish_removals(host);
-}
-
-void peer_addresses_remove(struct host *host, const char *node_id)
-{
-    uint64_t stores[NK_MEMBERS_MAX];
-    size_t count = 0;
-    uint64_t current = store_of(host, node_id);
-    if (current != 0) {
-        stores[count++] = current;
-    }
-    struct nk_reader entries = entries_of(host);
-    struct entry entry;
-    while (count < NK_COUNT_OF(stores) && next_entry(&entries, &entry)) {
-        if (strcmp(entry.node, node_id) == 0) {
-            stores[count++] = entry.store;
-        }
-    }
-    save_list(host, stores, count);
-}
-
-bool peer_addresses_knows(const struct host *host, const char *node_id)
-{
-    struct nk_reader entries = entries_of(host);
-    struct entry entry;
-    while (next_entry(&entries, &entry)) {
-        if (strcmp(entry.node, node_id) == 0) {
-            return true;
-        }
-    }
-    return false;
 }
 
 /* ---- Stores ---- */
@@ -369,26 +303,6 @@ size_t peer_addresses_stores(const struct host *host, uint64_t *out_stores, size
 const char *peer_addresses_node(const struct host *host, uint64_t store)
 {
     return find_entry(host, store).node;
-}
-
-size_t peer_addresses_all_stores(const struct host *host, uint64_t *out_stores, size_t capacity)
-{
-    struct nk_reader entries = entries_of(host);
-    struct entry entry;
-    size_t count = 0;
-    while (count < capacity && next_entry(&entries, &entry)) {
-        out_stores[count++] = entry.store;
-    }
-    return count;
-}
-
-bool peer_addresses_is_removed(const struct host *host, uint64_t store)
-{
-    if (membership_registry(host) != NULL) {
-        return membership_store_state(host, store) == NK_STORE_REMOVED;
-    }
-    struct entry entry = find_entry(host, store);
-    return is_removed(&entry);
 }
 
 void peer_addresses_open(struct host *host)

@@ -3,9 +3,7 @@
 /* The peer list contains the node ID and the last known address of each store in this cluster. It
  * is saved in meta/shardhost, so that a restarted host can reach its peers without gossip.
  *
- * The list is built from gossip, so it must not be used to conclude that a store is lost. The one
- * exception is the upgrade from 0.5. Until the cluster registry exists, the list also records the
- * stores that an operator has removed, and hosts exchange those records through gossip.
+ * The list is built from gossip, so it must not be used to conclude that a store is lost.
  *
  * The value is little-endian. It starts with a CRC-32C of the remaining bytes (4 bytes). For each
  * store, it then has the store ID (8 bytes), the node ID and the address. Each string ends with a
@@ -27,24 +25,12 @@ void peer_addresses_connect(struct host *host);
  * stores to gossip so that it forgets their processes. */
 void peer_addresses_update(struct host *host);
 
-/* These functions write store IDs to `out_stores` and return their number. The first function lists
- * the other stores that have an address, and the second lists every store. */
+/* Writes the IDs of the other stores that have an address to `out_stores`. Returns their number. */
 size_t peer_addresses_stores(const struct host *host, uint64_t *out_stores, size_t capacity);
-size_t peer_addresses_all_stores(const struct host *host, uint64_t *out_stores, size_t capacity);
 
 /* Returns the node ID of a store, or "" if the list does not have it. The result is valid until
  * the list is updated. */
 const char *peer_addresses_node(const struct host *host, uint64_t store);
-
-/* Returns whether any store in the list belongs to the node. */
-bool peer_addresses_knows(const struct host *host, const char *node_id);
-
-/* Returns whether a store, which may be the local store, was removed from the cluster. The registry
- * is authoritative if the host has one. */
-bool peer_addresses_is_removed(const struct host *host, uint64_t store);
-
-/* Records that an operator has removed a node while the cluster has no registry. */
-void peer_addresses_remove(struct host *host, const char *node_id);
 
 void peer_addresses_open(struct host *host);
 void peer_addresses_close(struct host *host);

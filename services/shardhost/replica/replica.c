@@ -197,7 +197,7 @@ bool replica_member_is_lost(const struct replica *replica, const struct raft_mem
     }
     return raft_is_replica_missing(replica->raft, member->id) ||
            membership_store_state(host, member->store) == NK_STORE_REPLACED ||
-           peer_addresses_is_removed(host, member->store);
+           membership_store_state(host, member->store) == NK_STORE_REMOVED;
 }
 
 uint32_t replica_replication_factor(const struct replica *replica)

@@ -287,7 +287,7 @@ struct lsm_checkpoint *replica_begin_checkpoint(struct replica *replica);
 
 /* Returns false only if this replica is known never to have applied a command. Such a replica has
  * no directory, no per-shard metrics and no row in /health. Returns true if the replica's tables
- * cannot be opened, or if the replica was flushed before the cluster version reached 0.6.0. */
+ * cannot be opened. */
 bool replica_is_written(const struct replica *replica);
 
 /* Returns the error message for clients if a restore is in progress or expected, or NULL

@@ -102,7 +102,7 @@ class NodeRemoval(members.Test):
         self.by_id["n2"].kill()
         code, out = self.request_removal("n1")
         self.assertEqual(code, 1)
-        self.assertRegex(out, r"\d shards have no majority without n1 \(first: shard \d")
+        self.assertRegex(out, "system shard has no leader.*norikvctl recover")
 
     def test_live_node_without_replicas_exits_when_removed(self):
         for shard, nodes in self.cluster.replicas().items():
@@ -129,7 +129,7 @@ class ThreeNodes(NodeRemoval):
         self.expect_fully_removed("n1", replicas=2)
 
     def test_rejects_removal_that_would_lose_the_quorum(self):
-        """Shards that have had no leader since the last restart do not appear in the view."""
+        """The system shard has had no leader since the last restart."""
         node = self.by_id["n0"]
         for other in ("n1", "n2"):
             self.by_id[other].kill()
@@ -141,7 +141,7 @@ class ThreeNodes(NodeRemoval):
             return (code, out) if code != 2 and "is running" not in out else None
         code, out = harness.wait_for(try_remove, "a definite response")
         self.assertEqual(code, 1, out)
-        self.assertRegex(out, r"\d shards have no majority without n1")
+        self.assertRegex(out, "system shard has no leader.*norikvctl recover")
 
     test_live_node_without_replicas_exits_when_removed = None
 

@@ -23,7 +23,7 @@ static void set_up(void)
     cr_assert_eq(nk_cluster_registry_join(&registry, 13, "c"), NK_OK);
     for (size_t i = 0; i < SHARDS; i++) {
         registry.first_configurations[i] = (struct nk_first_configuration){
-            .first_replica_id = 1 + i, .members = {2, 0, 1}, .member_count = 3, .voter_count = 2};
+            .members = {2, 0, 1}, .member_count = 3, .voter_count = 2};
     }
 }
 
@@ -137,7 +137,6 @@ Test(cluster_registry, round_trips_a_registry)
     cr_expect_eq(read.cluster_version, registry.cluster_version);
     cr_expect_arr_eq(&read.settings, &registry.settings, sizeof read.settings);
     cr_expect_str_eq(nk_cluster_registry_find(&read, 12)->zone, "west");
-    cr_expect_eq(read.first_configurations[3].first_replica_id, 4);
     cr_expect_eq(read.first_configurations[3].members[2], 1);
     cr_expect_eq(read.first_configurations[3].voter_count, 2);
     nk_cluster_registry_deinit(&read);

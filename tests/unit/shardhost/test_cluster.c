@@ -139,8 +139,8 @@ static void save_registry(struct fake_env *fake)
     size_t shards = fake->config.cluster.total_shards;
     registry.first_configurations = nk_alloc_zero(shards, sizeof *registry.first_configurations);
     for (size_t i = 0; i < shards; i++) {
-        registry.first_configurations[i] = (struct nk_first_configuration){
-            .first_replica_id = 1, .member_count = 1, .voter_count = 1};
+        registry.first_configurations[i] =
+            (struct nk_first_configuration){.member_count = 1, .voter_count = 1};
     }
     struct nk_buf encoded = {0};
     nk_cluster_registry_encode(&registry, NK_REGISTRY_COMPLETE, &encoded);

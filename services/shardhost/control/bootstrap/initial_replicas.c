@@ -26,7 +26,7 @@ static struct raft_configuration configuration_of(const struct host *host, uint3
             continue;
         }
         configuration.members[configuration.count++] =
-            (struct raft_member){first->first_replica_id + i, store, role, role};
+            (struct raft_member){i + 1, store, role, role};
     }
     return configuration;
 }

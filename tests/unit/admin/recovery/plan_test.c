@@ -33,8 +33,7 @@ static size_t count_recreated_shards(uint64_t registry_index, bool names_n3)
         {.store = 3, .node_id = "n3", .state = NK_STORE_REMOVED, .banned = true},
         {.store = 4, .node_id = "n2", .state = NK_STORE_REMOVED, .banned = true},
     };
-    struct nk_first_configuration first = {
-        .first_replica_id = 1, .member_count = 1, .voter_count = 1};
+    struct nk_first_configuration first = {.member_count = 1, .voter_count = 1};
     struct recovery_report report = {.node_id = "n1", .message = &message};
     report.registry = (struct nk_cluster_registry){
         .version = {.recovery = 1, .index = registry_index},

@@ -3,7 +3,6 @@
 
 #include <criterion/criterion.h>
 
-#include "common/registry/cluster_registry.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/shardhost.h"
@@ -13,8 +12,7 @@
 
 TestSuite(shardhost_never_written, .timeout = 60);
 
-#define DIRECTORY   "lsm/shard-3"
-#define VERSION_0_5 ((uint32_t)0x000500)
+#define DIRECTORY "lsm/shard-3"
 
 static struct replica *replica_of(const struct test_host *node)
 {
@@ -27,15 +25,6 @@ static uint64_t applied_index(const struct test_host *node)
     struct shardhost_replica replica;
     cr_assert(shardhost_inspect(node->role, TEST_HOST_SHARD, &replica));
     return replica.applied;
-}
-
-/* Overrides the cluster version that the host knows. */
-static void set_cluster_version(struct test_host *node, uint32_t version)
-{
-    const struct host *host = node->role;
-    struct nk_cluster_member self = *nk_gossip_client_self(host->gossip_client);
-    self.cluster_version = version;
-    nk_gossip_client_set_self(host->gossip_client, &self);
 }
 
 /* Makes the host drop every segment that it has written so far. */
@@ -67,16 +56,9 @@ static void put(struct test_host *node, const char *key, const char *value)
     cr_assert_eq(test_host_err(node, id), NK_OK);
 }
 
-static void restart(struct test_host *node)
-{
-    test_host_restart(node);
-    set_cluster_version(node, NK_REGISTRY_SINCE_VERSION);
-}
-
 static void open_released(struct test_host *node)
 {
     test_host_open(node);
-    set_cluster_version(node, NK_REGISTRY_SINCE_VERSION);
     cr_assert_str_eq(get(node, "key"), "");
     truncate_log(node);
 }
@@ -110,7 +92,7 @@ Test(shardhost_never_written, log_truncation_and_restarts_create_no_directory)
     open_released(&node);
     for (size_t round = 0; round < 3; round++) {
         uint64_t applied = applied_index(&node);
-        restart(&node);
+        test_host_restart(&node);
         cr_expect_str_eq(get(&node, "key"), "");
         cr_expect_gt(applied_index(&node), applied);
         if (round != 1) {
@@ -128,11 +110,11 @@ Test(shardhost_never_written, the_first_write_after_a_release_survives_restarts)
     put(&node, "key", "value");
     cr_expect(replica_is_written(replica_of(&node)));
     cr_expect_not_null(replica_of(&node)->metrics);
-    restart(&node);
+    test_host_restart(&node);
     cr_expect_str_eq(get(&node, "key"), "value");
     truncate_log(&node);
     cr_expect(sim_fs_exists(node.fake.fs, DIRECTORY));
-    restart(&node);
+    test_host_restart(&node);
     cr_expect_str_eq(get(&node, "key"), "value");
     test_host_close(&node);
 }
@@ -222,28 +204,25 @@ Test(shardhost_never_written, admin_requests_create_no_directory)
 
 /* Stops host 2, appends entries that are not commands, and removes those entries from the memory
  * and the logs of the other hosts, so that host 2 needs a snapshot. */
-static void open_with_lagging_follower(struct test_cluster *cluster, uint32_t version)
+static void open_with_lagging_follower(struct test_cluster *cluster)
 {
     test_cluster_open(cluster);
     test_cluster_run(cluster, 200);
     test_cluster_kill(cluster, 2);
     for (size_t round = 0; round < 2; round++) {
         for (size_t at = 0; at < 2; at++) {
-            set_cluster_version(&cluster->hosts[at], version);
             truncate_log(&cluster->hosts[at]);
             test_cluster_kill(cluster, at);
             test_cluster_start(cluster, at);
-            set_cluster_version(&cluster->hosts[at], version);
         }
         (void)test_cluster_leader(cluster, 5000);
         test_cluster_run(cluster, 200);
     }
 }
 
-static void rejoin(struct test_cluster *cluster, uint32_t version)
+static void rejoin(struct test_cluster *cluster)
 {
     test_cluster_start(cluster, 2);
-    set_cluster_version(&cluster->hosts[2], version);
     test_cluster_run(cluster, 1000);
     struct host *host = cluster->hosts[2].role;
     cr_expect_eq(nk_counter_get(&host->metrics.installed_checkpoints), 1);
@@ -263,35 +242,13 @@ static void expect_write_reaches_follower_after_restart(struct test_cluster *clu
 Test(shardhost_never_written, a_snapshot_is_installed_without_files)
 {
     struct test_cluster cluster;
-    open_with_lagging_follower(&cluster, NK_REGISTRY_SINCE_VERSION);
-    rejoin(&cluster, NK_REGISTRY_SINCE_VERSION);
+    open_with_lagging_follower(&cluster);
+    rejoin(&cluster);
     for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
         expect_never_written(&cluster.hosts[at]);
     }
     cr_expect_not(sim_fs_exists(cluster.hosts[2].fake.fs, "pulled"));
     expect_write_reaches_follower_after_restart(&cluster);
-    test_cluster_close(&cluster);
-}
-
-Test(shardhost_never_written, a_follower_that_cannot_skip_fetches_a_manifest)
-{
-    struct test_cluster cluster;
-    open_with_lagging_follower(&cluster, NK_REGISTRY_SINCE_VERSION);
-    rejoin(&cluster, VERSION_0_5);
-    expect_never_written(&cluster.hosts[0]);
-    expect_never_written(&cluster.hosts[1]);
-    cr_expect(sim_fs_exists(cluster.hosts[2].fake.fs, DIRECTORY));
-    expect_write_reaches_follower_after_restart(&cluster);
-    test_cluster_close(&cluster);
-}
-
-Test(shardhost_never_written, before_version_0_6_a_release_requires_a_flush)
-{
-    struct test_cluster cluster;
-    open_with_lagging_follower(&cluster, VERSION_0_5);
-    cr_expect(sim_fs_exists(cluster.hosts[0].fake.fs, DIRECTORY));
-    cr_expect(replica_is_written(replica_of(&cluster.hosts[0])));
-    rejoin(&cluster, VERSION_0_5);
     test_cluster_close(&cluster);
 }
 
@@ -301,7 +258,7 @@ Test(shardhost_never_written, a_checkpoint_needs_no_flush_for_entries_without_re
     open_released(&node);
     put(&node, "key", "value");
     truncate_log(&node);
-    restart(&node);
+    test_host_restart(&node);
     cr_assert_str_eq(get(&node, "key"), "value");
     cr_assert_lt(lsm_durable(replica_of(&node)->db).index, applied_index(&node));
     struct lsm_checkpoint *checkpoint = replica_begin_checkpoint(replica_of(&node));
