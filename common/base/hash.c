@@ -26,9 +26,9 @@ uint32_t nk_jump_hash(uint64_t key, uint32_t bucket_count)
     return (uint32_t)bucket;
 }
 
-struct nk_bytes nk_routing_key(struct nk_bytes key, bool hash_tags)
+struct nk_bytes nk_routing_key(struct nk_bytes key)
 {
-    const uint8_t *open = hash_tags && key.size > 0 ? memchr(key.data, '{', key.size) : NULL;
+    const uint8_t *open = key.size > 0 ? memchr(key.data, '{', key.size) : NULL;
     if (open == NULL) {
         return key;
     }
@@ -37,14 +37,13 @@ struct nk_bytes nk_routing_key(struct nk_bytes key, bool hash_tags)
     return close != NULL && close > tag ? nk_bytes_of(tag, (size_t)(close - tag)) : key;
 }
 
-bool nk_routing_key_of_range(struct nk_key_range range, bool hash_tags,
-                             struct nk_bytes *out_routing_key)
+bool nk_routing_key_of_range(struct nk_key_range range, struct nk_bytes *out_routing_key)
 {
     if (range.end.size == 0 || range.start.size > NK_KEY_BYTES_MAX) {
         return false;
     }
     /* Build the largest range that starts with `range.start` and has only one routing key. */
-    struct nk_bytes routing_key = nk_routing_key(range.start, hash_tags);
+    struct nk_bytes routing_key = nk_routing_key(range.start);
     struct nk_key_bound storage;
     struct nk_key_range largest;
     if (routing_key.size < range.start.size) {

@@ -63,7 +63,6 @@ struct nk_config {
         uint32_t bootstrap_expect;
         uint32_t total_shards;
         uint32_t replication_factor;
-        bool hash_tags;
         const char *secret_file;
     } cluster;
     struct {

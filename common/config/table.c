@@ -111,13 +111,6 @@ static const struct config_key keys[] = {
      .variable_alias = "NORIKV_TOTAL_SHARDS",
      .help = "Number of shards into which the keys are partitioned. A new cluster can have at most "
              "8192 shards. Cannot be changed after the cluster is bootstrapped"},
-    {.name = "cluster.hash_tags",
-     .type = CONFIG_BOOL,
-     FIELD(cluster.hash_tags),
-     .default_text = "true",
-     .help = "Store keys that have the same text between { and } in the same shard. Cannot be "
-             "changed after the cluster is bootstrapped, and is always disabled in a cluster that "
-             "was created before version 0.8"},
     {.name = "cluster.replication_factor",
      .type = CONFIG_NUMBER,
      FIELD(cluster.replication_factor),

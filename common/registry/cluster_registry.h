@@ -19,9 +19,6 @@
 #include "common/registry/cluster_settings.h"
 #include "common/placement/placement.h"
 
-/* The first release that has a registry, in the format of version.h. */
-#define NK_REGISTRY_SINCE_VERSION ((uint32_t)0x000600)
-
 enum nk_store_state {
     /* The registry has no record of the store. */
     NK_STORE_UNKNOWN = 0,

@@ -9,7 +9,6 @@ struct nk_cluster_settings nk_cluster_settings_of(const struct nk_config *config
         .replication_factor = config->cluster.replication_factor,
         .idempotency_ttl_ms = config->limits.idempotency_ttl_ms,
         .idempotency_max_per_shard = config->limits.idempotency_max_per_shard,
-        .hash_tags = config->cluster.hash_tags,
     };
 }
 
@@ -23,7 +22,6 @@ bool nk_cluster_settings_next_difference(const struct nk_cluster_settings *ours,
         {"limits.idempotency_ttl_ms", ours->idempotency_ttl_ms, theirs->idempotency_ttl_ms},
         {"limits.idempotency_max_per_shard", ours->idempotency_max_per_shard,
          theirs->idempotency_max_per_shard},
-        {"cluster.hash_tags", ours->hash_tags, theirs->hash_tags},
     };
     while (*position < NK_COUNT_OF(pairs)) {
         const struct nk_setting_difference *pair = &pairs[(*position)++];
@@ -48,7 +46,6 @@ bool nk_cluster_settings_read(const Norikv__Internal__V1__ClusterSettings *messa
         .replication_factor = message->replication_factor,
         .idempotency_ttl_ms = message->idempotency_ttl_ms,
         .idempotency_max_per_shard = message->idempotency_max_per_shard,
-        .hash_tags = message->hash_tags != 0,
     };
     return true;
 }
@@ -61,5 +58,4 @@ void nk_cluster_settings_write(const struct nk_cluster_settings *settings,
     out_message->replication_factor = (uint32_t)settings->replication_factor;
     out_message->idempotency_ttl_ms = settings->idempotency_ttl_ms;
     out_message->idempotency_max_per_shard = settings->idempotency_max_per_shard;
-    out_message->hash_tags = settings->hash_tags != 0;
 }

@@ -17,9 +17,6 @@ struct nk_cluster_settings {
     uint64_t replication_factor;
     uint64_t idempotency_ttl_ms;
     uint64_t idempotency_max_per_shard;
-
-    /* 1 if enabled, otherwise 0. */
-    uint64_t hash_tags;
 };
 
 /* A setting that has different values in two sets of settings. */

@@ -174,9 +174,6 @@ static void update_targets(struct nk_calls *calls, uint64_t now_us)
     const struct nk_cluster *cluster = nk_gossip_client_cluster(calls->gossip_client);
     bool changed = calls->generation != nk_gossip_client_generation(calls->gossip_client);
     calls->generation = nk_gossip_client_generation(calls->gossip_client);
-    if (changed) {
-        nk_rpc_set_cluster_version(calls->rpc, nk_cluster_version(cluster));
-    }
     for (uint32_t i = 0; i < calls->target_count; i++) {
         const struct target *target = &calls->targets[i];
         bool idle = now_us >= target->used_us + TARGET_IDLE_US +
@@ -226,9 +223,7 @@ static void start_attempt(struct nk_calls *calls, struct nk_call *call, uint64_t
     }
     uint32_t target = use_target(calls, callee, now_us);
     enum nk_rpc_link_state state = nk_rpc_target_state(calls->rpc, target);
-    bool ignores_pings =
-        calls->targets[target].is_admin && callee->version < NK_RELAY_SINCE_VERSION;
-    if (state == NK_RPC_RESPONSIVE || ignores_pings) {
+    if (state == NK_RPC_RESPONSIVE) {
         nk_rpc_enqueue(calls->rpc, target, &call->attempt);
     } else if (state == NK_RPC_SILENT) {
         /* Connect to the shardhosts, because the RPC client picks relays among its targets. */

@@ -90,12 +90,6 @@ static void handle_link_loss(struct nk_rpc_client *client, struct nk_rpc_link *l
     nk_rpc_fail_all(client, &link->queued, NK_RPC_LINK_DOWN);
 }
 
-void nk_rpc_set_cluster_version(struct nk_rpc_client *client, uint32_t version)
-{
-    client->may_relay = version >= NK_RELAY_SINCE_VERSION;
-    client->next_check_us = 0;
-}
-
 void nk_rpc_set_target(struct nk_rpc_client *client, uint32_t number,
                        const struct nk_rpc_endpoint *endpoint, uint64_t now_us)
 {

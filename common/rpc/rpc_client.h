@@ -16,11 +16,6 @@
 #include "common/env/env.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 
-/* The first version that supports relaying and in which admin processes respond to pings (empty
- * batches). An older shardhost would ignore the destination of a relayed batch and execute the
- * batch itself. */
-#define NK_RELAY_SINCE_VERSION ((uint32_t)0x000700)
-
 struct nk_rpc_client;
 struct nk_rpc_link;
 
@@ -164,9 +159,6 @@ void nk_rpc_open(const struct nk_env *env, struct nk_rpc_timeouts timeouts,
 
 /* Closes all connections and frees the client. All requests must be idle. */
 void nk_rpc_close(struct nk_rpc_client **client);
-
-/* Enables relaying if the cluster version supports it. */
-void nk_rpc_set_cluster_version(struct nk_rpc_client *client, uint32_t version);
 
 /* Adds, updates or closes a target. If the endpoint names a different process than before, the
  * links are reopened and their requests fail. The strings are copied. */

@@ -144,7 +144,6 @@ struct nk_rpc_client {
     struct nk_rpc_timeouts timeouts;
     const struct nk_rpc_handler *handler;
     void *ctx;
-    bool may_relay;
 
     /* The targets, indexed by number. No element is NULL. */
     struct nk_rpc_target **targets;

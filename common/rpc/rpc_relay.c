@@ -135,7 +135,7 @@ void nk_rpc_relay_check(struct nk_rpc_client *client, struct nk_rpc_target *targ
     bool needed = target->is_admin
                       ? !direct_in_use
                       : !on_time || client->stats.remote_round_trip_us > NK_LAN_ROUND_TRIP_US;
-    if (!needed || direct->next_hop == NULL || nk_rpc_link_is_local(direct) || !client->may_relay) {
+    if (!needed || direct->next_hop == NULL || nk_rpc_link_is_local(direct)) {
         *search = (struct nk_rpc_relay_search){.state = target->state};
         nk_rpc_link_reset(client, relayed, NULL, now_us);
         return;

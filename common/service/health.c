@@ -34,7 +34,6 @@ struct nk_health {
     /* An enum nk_health_status value. */
     _Atomic int status;
     _Atomic uint32_t cluster_version;
-    _Atomic bool hash_tags;
     _Atomic(const char *) reason;
     _Atomic bool ready;
     _Atomic(const char *) ready_reason;
@@ -139,9 +138,8 @@ struct nk_health_row *nk_health_row(struct nk_health *health, uint32_t shard)
     return &health->rows[shard];
 }
 
-void nk_health_set_cluster_version(struct nk_health *health, uint32_t version, bool hash_tags)
+void nk_health_set_cluster_version(struct nk_health *health, uint32_t version)
 {
-    atomic_store(&health->hash_tags, hash_tags);
     atomic_store(&health->cluster_version, version);
 }
 
@@ -293,10 +291,9 @@ void nk_health_write_nodes(struct nk_json *json, const struct nk_health_node *no
         if (nodes[i].has_details) {
             nk_json_name(json, "sync_us");
             nk_json_number(json, nodes[i].sync_us);
-            if (nodes[i].has_disk_free) {
-                nk_json_name(json, "disk_free_bytes");
-                nk_json_number(json, nodes[i].disk_free_bytes);
-            }
+
+            nk_json_name(json, "disk_free_bytes");
+            nk_json_number(json, nodes[i].disk_free_bytes);
             nk_json_name(json, "degraded_reason");
             nk_json_text(json, nodes[i].degraded_reason);
             nk_json_name(json, "corrupt_shards");
@@ -315,17 +312,14 @@ void nk_health_write_nodes(struct nk_json *json, const struct nk_health_node *no
     nk_json_close(json, ']');
 }
 
-/* Writes the estimated size of the cluster's data. Nothing is written if any responding node omits
- * its size estimate. Shards without a leader are not counted. */
+/* Writes the estimated size of the cluster's data. Nothing is written until a node has reported.
+ * Shards without a leader are not counted. */
 static void write_data_size(struct nk_json *json, const struct nk_health_node *nodes, size_t count)
 {
     bool known = false;
     uint64_t keys = 0;
     uint64_t bytes = 0;
     for (size_t i = 0; i < count; i++) {
-        if (nodes[i].has_details && !nodes[i].leader_size.known) {
-            return;
-        }
         known |= nodes[i].has_details;
         keys += nodes[i].leader_size.keys;
         bytes += nodes[i].leader_size.bytes;
@@ -408,8 +402,6 @@ static void write_version(struct nk_json *json, struct nk_health *health)
     if (version != NK_VERSION_UNKNOWN) {
         nk_json_name(json, "cluster_version");
         nk_json_text(json, memory);
-        nk_json_name(json, "hash_tags");
-        nk_json_bool(json, atomic_load(&health->hash_tags));
     }
 }
 

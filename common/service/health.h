@@ -53,9 +53,7 @@ struct nk_health_node {
     /* The average latency of a log sync on the node. */
     uint32_t sync_us;
 
-    /* The free space on the data directory's file system. Nodes running version 0.5.0 do not report
-     * it. */
-    bool has_disk_free;
+    /* The free space on the data directory's file system. */
     uint64_t disk_free_bytes;
 
     /* Why the node is degraded and should not lead shards, or an empty string. */
@@ -71,10 +69,8 @@ struct nk_health_node {
     /* A set of conditions (node_condition.h). Valid if `has_details` is set. */
     uint32_t conditions;
 
-    /* The estimated total size of the data shards that the node leads. Nodes running version 0.5.0
-     * do not report it. */
+    /* The estimated total size of the data shards that the node leads. */
     struct {
-        bool known;
         uint64_t keys;
         uint64_t bytes;
     } leader_size;
@@ -151,8 +147,8 @@ void nk_health_set_shard0(struct nk_health *health, bool responsive);
 /* Returns the row of a shard. `shard` must be less than total_shards. */
 struct nk_health_row *nk_health_row(struct nk_health *health, uint32_t shard);
 
-/* Sets the cluster version and cluster.hash_tags. Neither is reported if `version` is 0. */
-void nk_health_set_cluster_version(struct nk_health *health, uint32_t version, bool hash_tags);
+/* Sets the cluster version, which is not reported if it is 0. */
+void nk_health_set_cluster_version(struct nk_health *health, uint32_t version);
 void nk_health_set_nodes(struct nk_health *health, const struct nk_health_node *nodes,
                          size_t count);
 

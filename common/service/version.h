@@ -4,15 +4,7 @@
 
 #include "common/base/text.h"
 
-#define NK_VERSION_UNKNOWN         ((uint32_t)0)
-
-/* The first version that supports hash tags, Increment, Txn, Scan, Watch and expiration events.
- * These features require the cluster version to have reached it. */
-#define NK_DATA_API_SINCE_VERSION  ((uint32_t)0x000800)
-
-/* The first version that supports automatic placement, decommissioning, the recovery from the loss
- * of a majority and the comparison of replicas. */
-#define NK_PLACEMENT_SINCE_VERSION ((uint32_t)0x000802)
+#define NK_VERSION_UNKNOWN ((uint32_t)0)
 
 /* Return the version of this program as a number and as a static string. */
 uint32_t nk_version_current(void);

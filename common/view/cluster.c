@@ -336,16 +336,6 @@ uint32_t nk_cluster_version(const struct nk_cluster *cluster)
     return version;
 }
 
-bool nk_cluster_hash_tags(const struct nk_cluster *cluster)
-{
-    for (size_t i = 0; i < cluster->member_count; i++) {
-        if (cluster->members[i]->hash_tags) {
-            return true;
-        }
-    }
-    return false;
-}
-
 /* ---- Publisher interface ---- */
 
 enum nk_err nk_cluster_put_member(struct nk_cluster *cluster,

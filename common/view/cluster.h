@@ -65,9 +65,6 @@ struct nk_cluster_member {
     /* The cluster version known to a shardhost, or 0 if unknown. */
     uint32_t cluster_version;
 
-    /* The cluster's value of cluster.hash_tags. It is valid if `cluster_version` is not 0. */
-    bool hash_tags;
-
     /* The IDs of removed stores, as reported by a shardhost. Stores that still appear in the gossip
      * state are listed first. */
     uint64_t removed_stores[NK_CLUSTER_REMOVED_MAX];
@@ -116,8 +113,7 @@ struct nk_cluster_member {
      * store. */
     char seeds_missing[128];
 
-    /* The cluster settings from a shardhost's local configuration. They are zero for other roles
-     * and for older releases. */
+    /* The cluster settings from a shardhost's local configuration. They are zero for other roles. */
     struct nk_cluster_settings settings;
 
     /* A shardhost's node.zone setting, or "". */
@@ -141,8 +137,7 @@ struct nk_cluster_shard {
     uint32_t copying;
 
     /* Set when the leader reports that the shard has applied at least one command. A shard is
-     * considered active only if this flag is set. The flag is always set in reports from a version
-     * 0.5.0 leader. */
+     * considered active only if this flag is set. */
     bool written;
 };
 
@@ -202,10 +197,6 @@ bool nk_cluster_member_has_joined(const struct nk_cluster_member *member);
 /* Returns the cluster version, which is the oldest release that any shardhost runs, or 0 if it is
  * unknown. */
 uint32_t nk_cluster_version(const struct nk_cluster *cluster);
-
-/* Returns whether the cluster uses hash tags. Shardhosts announce the value together with the
- * cluster version, so the result is valid only if nk_cluster_version does not return 0. */
-bool nk_cluster_hash_tags(const struct nk_cluster *cluster);
 
 /* ---- External views (cluster_view.c) ---- */
 

@@ -252,8 +252,7 @@ size_t nk_cluster_nodes(const struct nk_cluster *cluster,
 void nk_cluster_publish_nodes(const struct nk_cluster *cluster, struct nk_health *health)
 {
     static const struct nk_cluster_view_client unknown_client = {.node_id = "", .address = ""};
-    nk_health_set_cluster_version(health, nk_cluster_version(cluster),
-                                  nk_cluster_hash_tags(cluster));
+    nk_health_set_cluster_version(health, nk_cluster_version(cluster));
     struct nk_health_node nodes[NK_HEALTH_NODES_MAX];
     nk_health_set_nodes(health, nodes,
                         nk_cluster_nodes(cluster, &unknown_client, nodes, NK_COUNT_OF(nodes)));

@@ -124,7 +124,6 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
     out_member->revision = message->revision;
     out_member->version = message->version;
     out_member->cluster_version = message->cluster_version;
-    out_member->hash_tags = message->hash_tags;
     out_member->promised_to = message->promised_to;
     nk_copy_string(out_member->zone, sizeof out_member->zone, message->zone);
     if (message->n_settings > 0) {
@@ -213,7 +212,6 @@ void nk_cluster_member_write(const struct nk_cluster_member *member,
     out_message->revision = member->revision;
     out_message->version = member->version;
     out_message->cluster_version = member->cluster_version;
-    out_message->hash_tags = member->hash_tags;
     out_message->promised_to = member->promised_to;
     out_message->settings = (uint64_t *)&member->settings;
     out_message->n_settings = member->settings.total_shards != 0 ? SETTING_COUNT : 0;

@@ -333,13 +333,6 @@ static enum nk_err validate_shard_list(struct request *request, const uint32_t *
 
 static enum nk_err start_shard_restore(struct request *request)
 {
-    /* An older admin process could not resume the operation after a failover. */
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(request->admin->gossip_client);
-    if (nk_cluster_version(cluster) < NK_PLACEMENT_SINCE_VERSION) {
-        return reject_request(request, NK_CONFLICT,
-                              "cannot restore individual shards until the cluster has started and "
-                              "every node has been upgraded");
-    }
     Norikv__V1__RestoreShardsRequest *parameters = (void *)request->message;
     enum nk_err err = validate_backup_id(request, parameters->backup_id);
     if (err == NK_OK) {
@@ -604,11 +597,9 @@ static void add_location_hint(struct request *request)
 static enum nk_err get_placement(struct request *request)
 {
     const struct admin *admin = request->admin;
-    if (nk_cluster_version(nk_gossip_client_cluster(admin->gossip_client)) <
-        NK_PLACEMENT_SINCE_VERSION) {
+    if (nk_cluster_version(nk_gossip_client_cluster(admin->gossip_client)) == NK_VERSION_UNKNOWN) {
         return reject_request(request, NK_CONFLICT,
-                              "placement is unavailable until the cluster has started and every "
-                              "node has been upgraded");
+                              "placement is unavailable until the cluster has bootstrapped");
     }
     const Norikv__V1__GetPlacementRequest *parameters = (void *)request->message;
     return placement_loop_describe(admin->placement, request->ticket, parameters->limit,

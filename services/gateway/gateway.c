@@ -469,8 +469,7 @@ static uint64_t gateway_tick(void *role)
     health_monitor_set_port_healthy(gateway->monitor, is_grpc_port_healthy(gateway, now));
     health_monitor_publish(gateway->monitor, nk_gossip_client_registered(gateway->gossip_client),
                            now);
-    next_us = nk_min_u64(next_us, ok_to_stop_tick(gateway->ok_to_stop,
-                                                  health_monitor_upgrading(gateway->monitor), now));
+    next_us = nk_min_u64(next_us, ok_to_stop_tick(gateway->ok_to_stop, now));
     if (!stopping) {
         next_us = nk_min_u64(next_us, poll_reports_if_due(gateway, now));
     }

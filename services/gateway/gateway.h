@@ -75,7 +75,6 @@ void gateway_report_fault(struct gateway *gateway, enum nk_err err, const char *
  *
  * - NK_INVALID or NK_TOO_LARGE if the request or its resume token is malformed. A request must not
  *   have both a resume token and `send_initial_state`.
- * - NK_CONFLICT if the cluster has not been upgraded to a version that supports watches.
  * - NK_INTERRUPTED at shutdown, or if a watched shard is unavailable. The client can resume with
  *   its last token.
  * - NK_OUT_OF_RANGE if events have been lost. The client must start again without a token. */

@@ -53,8 +53,7 @@ static void check_accepted(struct nk_bytes message, const struct gateway_validat
                            const struct gateway_txn *txn)
 {
     for (size_t i = 0; i < txn->count; i++) {
-        NK_ASSERT(nk_bytes_equal(nk_routing_key(txn->ops[i].key, true),
-                                 nk_routing_key(checked->key, true)));
+        NK_ASSERT(nk_bytes_equal(nk_routing_key(txn->ops[i].key), nk_routing_key(checked->key)));
     }
     struct nk_arena arena;
     kv_arena_init(&arena);
@@ -76,7 +75,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     nk_text_init(&text, memory, sizeof memory);
     struct gateway_validated_request checked;
     struct gateway_txn txn;
-    enum nk_err err = gateway_validate_txn(input, &limits, true, &checked, &txn, &text);
+    enum nk_err err = gateway_validate_txn(input, &limits, &checked, &txn, &text);
     NK_ASSERT(err == NK_OK || err == NK_INVALID || err == NK_TOO_LARGE);
     NK_ASSERT((err == NK_OK) == (text.size == 0));
     NK_ASSERT(!text.truncated && nk_utf8_valid(nk_bytes_of_string(memory)));

@@ -677,7 +677,6 @@ components:
         node_id: {type: string}
         uptime_seconds: {type: integer}
         cluster_version: {type: string, description: The release that every node is known to run.}
-        hash_tags: {type: boolean, description: Whether the cluster uses hash tags.}
         total_shards: {type: integer}
         active_shards: {type: integer, description: The number of shards that have been written.}
         keys_estimated: {type: integer, description: The estimated number of keys.}

@@ -70,7 +70,6 @@ struct source {
 struct backup {
     uint64_t began_ms;
     uint64_t cut_ms;
-    bool hash_tags;
     struct archive_catalog catalog;
 
     /* The reusable objects. See archive_read_reusable_objects. */
@@ -498,7 +497,6 @@ static void handle_read_point(struct task *task)
         job_fail(task->job, "cannot back up a cluster with an unfinished restore");
         return;
     }
-    ((struct backup *)task->job->state)->hash_tags = point->hash_tags;
     if (point->never_written) {
         set_empty(task);
         return;
@@ -815,7 +813,7 @@ static void encode_manifest(struct task *task)
     summary.cut_ms = nk_max_u64(backup->cut_ms, backup->began_ms);
     summary.ended_ms = nk_wall_ms(&admin->env->clock);
     summary.total_shards = admin->identity.total_shards;
-    summary.hash_tags = backup->hash_tags;
+    summary.hash_tags = true;
     summary.copied_bytes = job->operation->bytes;
     Norikv__Internal__V1__Manifest manifest = NORIKV__INTERNAL__V1__MANIFEST__INIT;
     manifest.summary = &summary;

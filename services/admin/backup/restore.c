@@ -61,9 +61,6 @@ struct restore {
     uint64_t cluster_wall_ms;
     uint64_t cluster_wall_at_us;
 
-    /* Whether this cluster uses hash tags. The cluster that made the backup may differ. */
-    bool hash_tags;
-
     /* The bounds of the key range, intersected with its prefix. */
     struct nk_buf start;
     struct nk_buf limit;
@@ -154,9 +151,8 @@ static void receive_cluster_time(struct task *task)
         task_succeeded(task) ? task_response(task, &norikv__internal__v1__read_point__descriptor)
                              : NULL;
     if (point != NULL) {
-        restore->cluster_wall_ms = point->wall_low_ms != 0 ? point->wall_low_ms : point->wall_ms;
+        restore->cluster_wall_ms = point->wall_low_ms;
         restore->cluster_wall_at_us = nk_mono_us(&task->job->admin->env->clock);
-        restore->hash_tags = point->hash_tags;
 
         /* A resumed job keeps its counter, so that the shards reject it after a recovery. */
         if (task->job->record->stage == STAGE_CHECK_EMPTY) {
@@ -203,8 +199,7 @@ static bool has_same_sharding(const struct job *job)
 {
     const struct restore *restore = job->state;
     const Norikv__V1__Backup *summary = restore->manifest->summary;
-    return summary->total_shards == job->admin->identity.total_shards &&
-           summary->hash_tags == restore->hash_tags;
+    return summary->total_shards == job->admin->identity.total_shards && summary->hash_tags;
 }
 
 /* Removes the shards that are not selected from the loaded manifest, so that they are neither
@@ -261,11 +256,10 @@ static void handle_manifest_loaded(struct task *task)
         job_fail(task->job, "%s contains only one shard; restore it as a range with --prefix \"\"",
                  summary->id);
     }
-    if (summary->hash_tags != restore->hash_tags && range_of(task->job) == NULL) {
-        message_set_text(
-            &task->job->operation->warning,
-            "cluster.hash_tags differs from the backup, so earlier writes to keys that "
-            "contain braces are no longer safe to retry with their idempotency keys");
+    if (!summary->hash_tags && range_of(task->job) == NULL) {
+        message_set_text(&task->job->operation->warning,
+                         "the backup was made without hash tags, so earlier writes to keys that "
+                         "contain braces are no longer safe to retry with their idempotency keys");
     }
 
     /* This is only a lower bound. A shard whose term is already higher keeps its term and its log,
@@ -452,13 +446,11 @@ static ProtobufCBinaryData concatenate(struct nk_arena *arena, struct nk_bytes h
 
 static uint32_t shard_of_key(const struct task *task, struct nk_bytes key)
 {
-    const struct restore *restore = task->job->state;
-    return nk_shard_of_key(nk_routing_key(key, restore->hash_tags),
-                           task->job->admin->identity.total_shards);
+    return nk_shard_of_key(nk_routing_key(key), task->job->admin->identity.total_shards);
 }
 
-/* A session holds the hash of its routing key, but not the key. If only one of the two clusters
- * uses hash tags, the session of a tagged key therefore cannot follow the key to its new shard. */
+/* A session holds the hash of its routing key, but not the key. If the backup was made without
+ * hash tags, the session of a tagged key therefore cannot follow the key to its new shard. */
 static uint32_t shard_of_session(const struct task *task, const struct checkpoint_record *session)
 {
     const Norikv__Internal__V1__Manifest *manifest = ((struct restore *)task->job->state)->manifest;
@@ -591,7 +583,6 @@ static void send_items(struct task *task)
     struct import *import = task->state;
     Norikv__Internal__V1__RestoredRecord *records[COMMAND_RECORDS_MAX];
     restore_command command = command_of(task->job, STEP(IMPORT));
-    command.wall_ms = UINT64_MAX;
     command.records = records;
     uint32_t shard = import->items[import->sent].shard;
     size_t bytes = 0;

@@ -102,80 +102,15 @@ void *task_response(struct task *task, const ProtobufCMessageDescriptor *type)
     return response;
 }
 
-static struct nk_call make_leader_call(uint32_t shard, Norikv__Internal__V1__ShardOp op)
-{
-    return (struct nk_call){
-        .callee = NK_CALLEE_LEADER, .shard = shard, .op = op, .timeout_us = JOB_CALL_TIMEOUT_US};
-}
-
-static void request_read_point(struct task *task)
-{
-    Norikv__Internal__V1__ReadPointRequest request = NORIKV__INTERNAL__V1__READ_POINT_REQUEST__INIT;
-    request.find_keys = task->read_point.find_keys;
-    task_call(task, make_leader_call(task->read_point.shard, SHARD_OP(READ_POINT)), &request.base,
-              task->read_point.next);
-}
-
-static void get_system_key(struct task *task, char *key, task_function *next)
-{
-    Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
-    get.key = (ProtobufCBinaryData){strlen(key), (uint8_t *)key};
-    task_call(task, make_leader_call(task->job->admin->identity.total_shards, SHARD_OP(GET)),
-              &get.base, next);
-}
-
-/* A missing key results in an empty GetResponse. */
-static bool key_was_found(const struct task *task)
-{
-    return task->err == NK_OK && task->response.size > 0;
-}
-
-/* The initial configuration of a Raft group is committed to the system shard before any replica is
- * created, either under a separate key or in the cluster registry. If the configuration is in
- * neither place, the shard has no group and has never been written. */
-static void handle_registry(struct task *task)
-{
-    if (key_was_found(task)) {
-        request_read_point(task);
-        return;
-    }
-    if (task->err == NK_OK) {
-        Norikv__Internal__V1__ReadPoint point = NORIKV__INTERNAL__V1__READ_POINT__INIT;
-        point.never_written = true;
-        nk_pack(&point.base, &task->response);
-    }
-    task->read_point.next(task);
-}
-
-static void handle_first_configuration(struct task *task)
-{
-    if (key_was_found(task)) {
-        request_read_point(task);
-    } else if (task->err == NK_OK) {
-        char key[] = "registry";
-        get_system_key(task, key, handle_registry);
-    } else {
-        task->read_point.next(task);
-    }
-}
-
-/* Before version 0.6.0, a shard may have no Raft group, and sending it a request would create one.
- * The cluster version from gossip may be unknown or out of date, so the system shard is read to
- * determine whether the group exists. */
 void task_read_point(struct task *task, uint32_t shard, bool find_keys, task_function *next)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(task->job->admin->gossip_client);
-    task->read_point.shard = shard;
-    task->read_point.find_keys = find_keys;
-    task->read_point.next = next;
-    if (nk_cluster_version(cluster) >= NK_REGISTRY_SINCE_VERSION ||
-        shard == task->job->admin->identity.total_shards) {
-        request_read_point(task);
-        return;
-    }
-    char key[24];
-    (void)snprintf(key, sizeof key, "shard/%05u", shard);
-    get_system_key(task, key, handle_first_configuration);
+    Norikv__Internal__V1__ReadPointRequest request = NORIKV__INTERNAL__V1__READ_POINT_REQUEST__INIT;
+    request.find_keys = find_keys;
+    struct nk_call call = {.callee = NK_CALLEE_LEADER,
+                           .shard = shard,
+                           .op = SHARD_OP(READ_POINT),
+                           .timeout_us = JOB_CALL_TIMEOUT_US};
+    task_call(task, call, &request.base, next);
 }
 
 /* ---- Worker calls and pauses ---- */

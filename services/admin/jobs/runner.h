@@ -134,11 +134,6 @@ struct task {
     task_function *next;
     const struct system_record *record;
     task_function *after_users;
-    struct {
-        uint32_t shard;
-        bool find_keys;
-        task_function *next;
-    } read_point;
     struct nk_arena arena;
     char reason_memory[ADMIN_TEXT_SIZE];
 };

@@ -239,8 +239,8 @@ static uint64_t next_event_us(const struct placement_loop *loop)
 uint64_t placement_loop_tick(struct placement_loop *loop)
 {
     struct admin *admin = loop->admin;
-    if (!admin->active || nk_cluster_version(nk_gossip_client_cluster(admin->gossip_client)) <
-                              NK_PLACEMENT_SINCE_VERSION) {
+    if (!admin->active ||
+        nk_cluster_version(nk_gossip_client_cluster(admin->gossip_client)) == NK_VERSION_UNKNOWN) {
         stop_loop(loop);
         return UINT64_MAX;
     }

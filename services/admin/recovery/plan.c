@@ -5,7 +5,6 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
-#include "common/service/version.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 
@@ -232,9 +231,9 @@ enum nk_err recovery_plan_init(const struct recovery_input *input, struct recove
                                struct nk_text *reason)
 {
     const struct nk_cluster_registry *newest = recovery_reports_registry(input->current);
-    if (newest == NULL || newest->cluster_version < NK_PLACEMENT_SINCE_VERSION) {
+    if (newest == NULL) {
         nk_text_add(reason, "recovery requires a running node of a cluster that has finished its "
-                            "bootstrap or upgrade");
+                            "bootstrap");
         return NK_CONFLICT;
     }
     struct recovery_plan plan = {.input = *input};

@@ -210,7 +210,9 @@ static void print_backup(const Norikv__V1__Backup *backup)
     } else {
         (void)puts("shards    one empty shard");
     }
-    (void)printf("routing   hash tags %s\n", backup->hash_tags ? "enabled" : "disabled");
+    if (!backup->hash_tags) {
+        (void)puts("routing   hash tags disabled");
+    }
     (void)printf("size      %s (%s newly copied)\n", ctl_bytes(backup->bytes, a),
                  ctl_bytes(backup->copied_bytes, b));
     (void)printf("schedule  %s\n", backup->schedule[0] != '\0' ? backup->schedule : "-");

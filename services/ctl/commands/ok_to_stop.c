@@ -44,7 +44,7 @@ static const char help[] =
     "  --timeout TIME    time limit for each check; default "
     "15s\n" CTL_JSON_HELP CTL_CREDENTIALS_HELP "\n"
     "Exit status: 0 if the nodes can be stopped safely; 1 if stopping them would put shards at\n"
-    "risk; 2 on any error, such as an unknown node or an unfinished upgrade from 0.5.0.\n"
+    "risk; 2 on any error, such as an unknown node.\n"
     "\n"
     "Examples:\n"
     "  " CTL_PROGRAM " ok-to-stop n2 n3\n"

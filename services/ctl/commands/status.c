@@ -360,7 +360,6 @@ static void print_text(const struct status *status)
     }
     if (status->health->cluster_version[0] != '\0') {
         (void)printf("version %s\n", status->health->cluster_version);
-        (void)printf("routing hash tags %s\n", status->health->hash_tags ? "enabled" : "disabled");
     }
     for (size_t i = 0; i < view->n_nodes; i++) {
         const Norikv__V1__ClusterNode *node = view->nodes[i];
@@ -404,10 +403,6 @@ void ctl_status_json(const struct ctl_common *common, const struct ctl_view *vie
         ctl_json_text(&json, "detail", status->health->detail);
     }
     ctl_json_text(&json, "version", status->health->cluster_version);
-    if (status->health->cluster_version[0] != '\0') {
-        nk_json_name(&json, "hash_tags");
-        nk_json_bool(&json, status->health->hash_tags);
-    }
     nk_json_name(&json, "nodes");
     nk_json_open(&json, '[');
     for (size_t i = 0; i < status->view->n_nodes; i++) {

@@ -46,17 +46,15 @@ struct ctl_health {
     const char *node_id;
     const char *cluster_version;
 
-    /* Valid if `cluster_version` is not empty. */
-    bool hash_tags;
     uint32_t total_shards;
     uint32_t active_shards;
 
-    /* The size is unknown if the gateway or any shardhost runs 0.5.0. */
+    /* The size is unknown until a shardhost has reported to the gateway. */
     bool has_size;
     uint64_t keys;
     uint64_t data_bytes;
 
-    /* A 0.5.0 gateway does not report the replication state. */
+    /* Unset if the page has no valid replication state. */
     bool has_replication;
     struct nk_health_replication replication;
 

@@ -317,12 +317,7 @@ static enum nk_err create_batch(struct gateway_batches *batches, struct gateway_
                                 struct nk_text *text, struct batch **out_batch)
 {
     struct gateway_op_list list;
-    enum nk_err err =
-        gateway_router_check_version(gateway_dispatcher_router(batches->options.dispatcher),
-                                     gateway_operation_of(request->op)->since_version, text);
-    if (err == NK_OK) {
-        err = gateway_op_list_open(request->message, NK_BATCH_OPS_MAX, &list, text);
-    }
+    enum nk_err err = gateway_op_list_open(request->message, NK_BATCH_OPS_MAX, &list, text);
     if (err != NK_OK) {
         return err;
     }

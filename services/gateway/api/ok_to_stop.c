@@ -230,8 +230,8 @@ static void pack_response(const struct nk_health_reports *reports,
 }
 
 /* Completes the check if the nodes may stop, or if `final` is set. */
-static void evaluate_check(struct ok_to_stop *checks, struct stop_check *check, bool upgrading,
-                           bool final, uint64_t now_us)
+static void evaluate_check(struct ok_to_stop *checks, struct stop_check *check, bool final,
+                           uint64_t now_us)
 {
     const struct nk_health_reports *reports = checks->options.reports;
     struct gateway_request *request = check->request;
@@ -240,9 +240,7 @@ static void evaluate_check(struct ok_to_stop *checks, struct stop_check *check, 
         if (final) {
             complete_check(checks, request, NK_CONFLICT,
                            "cannot determine whether nodes may stop: ",
-                           upgrading ? "an upgrade is in progress, and nodes that run 0.5.0 do not "
-                                       "report their replication state"
-                                     : "no shardhost has reported a cluster registry yet");
+                           "no shardhost has reported a cluster registry yet");
         }
         return;
     }
@@ -270,7 +268,7 @@ static void evaluate_check(struct ok_to_stop *checks, struct stop_check *check, 
     cluster_health_deinit(&health);
 }
 
-uint64_t ok_to_stop_tick(struct ok_to_stop *checks, bool upgrading, uint64_t now_us)
+uint64_t ok_to_stop_tick(struct ok_to_stop *checks, uint64_t now_us)
 {
     uint64_t next_us = UINT64_MAX;
     NK_LIST_FOR_EACH_SAFE (struct stop_check, check, &checks->pending, link) {
@@ -283,7 +281,7 @@ uint64_t ok_to_stop_tick(struct ok_to_stop *checks, bool upgrading, uint64_t now
         check->due_us = due ? now_us + checks->options.interval_us : check->due_us;
         next_us = nk_min_u64(next_us, nk_min_u64(check->due_us, check->request->deadline_us));
         if (due) {
-            evaluate_check(checks, check, upgrading, now_us >= check->deadline_us, now_us);
+            evaluate_check(checks, check, now_us >= check->deadline_us, now_us);
         }
     }
     return next_us;

@@ -54,7 +54,6 @@ bool ok_to_stop_pending(const struct ok_to_stop *checks);
 void ok_to_stop_prepare_poll(const struct ok_to_stop *checks,
                              Norikv__Internal__V1__ReportRequest *request);
 
-/* Evaluates the checks that are due. `upgrading` is true if any shardhost runs an older release
- * that does not send replication reports. Returns the time of the next evaluation, or UINT64_MAX if
- * no check is pending. */
-uint64_t ok_to_stop_tick(struct ok_to_stop *checks, bool upgrading, uint64_t now_us);
+/* Evaluates the checks that are due. Returns the time of the next evaluation, or UINT64_MAX if no
+ * check is pending. */
+uint64_t ok_to_stop_tick(struct ok_to_stop *checks, uint64_t now_us);

@@ -326,10 +326,6 @@ static enum nk_err admit_scan(struct scan *scan, struct nk_text *text)
         err = gateway_authorizer_check_range(scans->options.authorizer, &request->caller,
                                              scan->query.range, text);
     }
-    if (err == NK_OK) {
-        err = gateway_router_check_version(gateway_dispatcher_router(scans->options.dispatcher),
-                                           gateway_operation_of(request->op)->since_version, text);
-    }
     if (err == NK_OK &&
         (scans->count > NK_GATEWAY_SCANS_MAX || scans->bytes > NK_GATEWAY_SCAN_BYTES_MAX)) {
         nk_text_add(text, overloaded_text);

@@ -55,7 +55,6 @@ struct health_monitor {
 
     /* For each of `nodes`, whether gossip suspects it or its shardhost does not respond. */
     bool suspected[NK_HEALTH_NODES_MAX];
-    uint32_t cluster_version;
 
     /* Set once gossip has listed a shardhost that belongs to a cluster. */
     bool bootstrapped;
@@ -143,18 +142,6 @@ static bool has_registry(const struct health_monitor *monitor)
     return monitor->reports.registry.store_count > 0;
 }
 
-bool health_monitor_upgrading(const struct health_monitor *monitor)
-{
-    bool has_old_version =
-        monitor->cluster_version != 0 && monitor->cluster_version < NK_REGISTRY_SINCE_VERSION;
-    for (size_t i = 0; i < monitor->listed_count; i++) {
-        has_old_version |=
-            monitor->nodes[i].has_details &&
-            nk_health_reports_find_host(&monitor->reports, monitor->nodes[i].id) == NULL;
-    }
-    return has_old_version && !has_registry(monitor);
-}
-
 /* ---- Inputs ---- */
 
 void health_monitor_set_congestion(struct health_monitor *monitor, uint64_t congestion_us)
@@ -209,7 +196,6 @@ static void update_nodes(struct health_monitor *monitor, const struct nk_cluster
         monitor->urgent |= suspected[i] && !was_suspected;
         if (previous != NULL && is_node_reachable(router, nodes[i].id)) {
             nodes[i].has_details = previous->has_details;
-            nodes[i].has_disk_free = previous->has_disk_free;
             nodes[i].disk_free_bytes = previous->disk_free_bytes;
             nodes[i].sync_us = previous->sync_us;
             nodes[i].conditions = previous->conditions;
@@ -295,23 +281,9 @@ size_t health_monitor_update_routes(struct health_monitor *monitor,
     for (uint32_t i = 0; i < gateway_router_node_count(router); i++) {
         monitor->reachable_count += gateway_router_node(router, i)->reachable ? 1 : 0;
     }
-    monitor->cluster_version = nk_cluster_version(cluster);
-    nk_health_set_cluster_version(monitor->context->health, monitor->cluster_version,
-                                  nk_cluster_hash_tags(cluster));
+    nk_health_set_cluster_version(monitor->context->health, nk_cluster_version(cluster));
     monitor->changed = true;
     return monitor->reachable_count;
-}
-
-/* A 0.5.0 shardhost sends no report, and describes its conditions in separate fields. */
-static uint32_t conditions_of(const Norikv__Internal__V1__ShardPositions *positions)
-{
-    if (positions->report != NULL) {
-        return positions->report->conditions;
-    }
-    return (positions->disk_full ? NK_CONDITION(DISK_FULL) : 0) |
-           (positions->disk_stalled ? NK_CONDITION(DISK_STALLED) : 0) |
-           (positions->restoring ? NK_CONDITION(RESTORING) : 0) |
-           (positions->corrupt_shards[0] != '\0' ? NK_CONDITION(ONLY_COPY_CORRUPT) : 0);
 }
 
 static void record_positions(struct health_monitor *monitor, const char *node_id,
@@ -333,12 +305,10 @@ static void record_positions(struct health_monitor *monitor, const char *node_id
     struct nk_health_node *node = find_node(monitor, node_id);
     if (node != NULL) {
         node->has_details = true;
-        node->has_disk_free = positions->report != NULL;
         node->disk_free_bytes = positions->disk_free_bytes;
         node->sync_us = positions->sync_us;
-        node->conditions = conditions_of(positions);
+        node->conditions = positions->report->conditions;
         const Norikv__Internal__V1__DataSize *size = positions->leader_size;
-        node->leader_size.known = size != NULL;
         node->leader_size.keys = size != NULL ? size->keys : 0;
         node->leader_size.bytes = size != NULL ? size->bytes : 0;
         (void)snprintf(node->degraded_reason, sizeof node->degraded_reason, "%s",
@@ -362,12 +332,8 @@ bool health_monitor_add_report(struct health_monitor *monitor, const char *node_
         (const Norikv__Internal__V1__ShardPositions *)nk_unpack(
             &norikv__internal__v1__shard_positions__descriptor, message, &arena);
     bool valid = positions != NULL && positions->n_commit_index == positions->n_shard &&
-                 positions->n_last_applied == positions->n_shard;
-    if (valid && positions->report != NULL) {
-        valid = nk_health_reports_add(&monitor->reports, node_id, positions->report, now_us);
-    } else if (valid) {
-        nk_health_reports_forget_host(&monitor->reports, node_id);
-    }
+                 positions->n_last_applied == positions->n_shard && positions->report != NULL &&
+                 nk_health_reports_add(&monitor->reports, node_id, positions->report, now_us);
     if (valid) {
         record_positions(monitor, node_id, positions);
         monitor->changed = true;
@@ -395,8 +361,7 @@ void health_monitor_stop(struct health_monitor *monitor)
 
 /* Updates the per-shard entries of /health and counts the shards by state. If a shard has no report
  * and the gateway has no route to its leader, the shard is unavailable. If it has a route but no
- * report, its state is unknown. A 0.5.0 cluster has no Raft groups for unused shards, so the state
- * of those shards is also unknown. */
+ * report, its state is unknown. The state is also unknown before the cluster has bootstrapped. */
 static struct nk_health_replication publish_shards(struct health_monitor *monitor,
                                                    const struct cluster_health *health)
 {
@@ -534,7 +499,6 @@ static void select_status(struct health_monitor *monitor, const struct cluster_h
         {node_down, NK_DEGRADED, "node-down"},
         {(conditions & NK_CONDITION(DISK_STALLED)) != 0, NK_DEGRADED, "disk-stalled"},
         {(conditions & NK_CONDITION(DISK_FULL)) != 0, NK_DEGRADED, "disk-full"},
-        {health_monitor_upgrading(monitor), NK_DEGRADED, "upgrade-in-progress"},
         {!monitor->bootstrapped && !has_registry(monitor), NK_DEGRADED, "not-bootstrapped"},
         {!has_registry(monitor), NK_DEGRADED, "no-registry"},
         {summary->unavailable > 0, NK_DEGRADED, "shards-unavailable"},

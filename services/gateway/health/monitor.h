@@ -33,9 +33,6 @@ bool health_monitor_add_report(struct health_monitor *monitor, const char *node_
 /* Returns the stored reports. The pointer is valid until health_monitor_close. */
 const struct nk_health_reports *health_monitor_reports(const struct health_monitor *monitor);
 
-/* Returns whether the cluster has no registry because an upgrade from 0.5.0 is in progress. */
-bool health_monitor_upgrading(const struct health_monitor *monitor);
-
 /* Records the longest round-trip time to a shardhost. Some timeouts are extended in proportion to
  * this value. */
 void health_monitor_set_round_trip(struct health_monitor *monitor, uint64_t round_trip_us);

@@ -7,7 +7,6 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "common/service/version.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 
 enum gateway_permission {
@@ -106,9 +105,6 @@ struct gateway_operation {
     /* The HTTP method under /kv/, or NULL if the operation is available only through gRPC. */
     const char *http_method;
 
-    /* The cluster version that the operation requires, or 0 if every cluster supports it. */
-    uint32_t since_version;
-
     enum gateway_validation validation;
     struct gateway_request_fields fields;
     enum gateway_routing routing;
@@ -146,33 +142,32 @@ struct gateway_operation {
         .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(DELETE), .metric_label = "delete", \
         .found_field = 1) \
     ROW(INCREMENT, READ_WRITE, NEEDS_KEY, DISPATCHER, GATEWAY_METHOD(Kv, Increment), \
-        .since_version = NK_DATA_API_SINCE_VERSION, .validation = GATEWAY_VALIDATE_KEY_VALUE, \
-        .http_method = "POST", \
+        .validation = GATEWAY_VALIDATE_KEY_VALUE, .http_method = "POST", \
         .fields = {.key = 1, .delta = 2, .ttl_ms = 3, .idempotency_key = 4}, \
         .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(INCREMENT), .metric_label = "increment") \
     \
     /* Each operation of a Txn is authorized by its own row. The dispatcher serves a Txn that */ \
     /* stores nothing as a TXN_READ, which clients cannot submit directly. */ \
     ROW(TXN, READ_WRITE, NEEDS_KEY, DISPATCHER, GATEWAY_METHOD(Kv, Txn), \
-        .since_version = NK_DATA_API_SINCE_VERSION, .validation = GATEWAY_VALIDATE_TXN, \
+        .validation = GATEWAY_VALIDATE_TXN, \
         .fields = {.idempotency_key = 2}, .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(TXN), \
         .metric_label = "txn") \
     ROW(TXN_READ, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(TXN_READ)) \
     \
     /* Each operation of a batch has the permission and the retry class of its own row. */ \
     ROW(BATCH, VIEW, NEEDS_KEY, BATCH, GATEWAY_METHOD(Kv, Batch), \
-        .since_version = NK_DATA_API_SINCE_VERSION, .metric_label = "batch") \
+        .metric_label = "batch") \
     \
     /* A check occurs only inside a Txn, and is never submitted as a request. */ \
     ROW(CHECK, READ, IDEMPOTENT, DISPATCHER, .fields = {.key = 1, .if_match = 2}) \
     \
     /* A scan reads the shards of each shardhost with one internal SCAN_SHARDS request. */ \
     ROW(SCAN, READ, IDEMPOTENT, SCAN, GATEWAY_METHOD(Kv, Scan), \
-        .since_version = NK_DATA_API_SINCE_VERSION, .metric_label = "scan", .found_field = 1) \
+        .metric_label = "scan", .found_field = 1) \
     ROW(SCAN_SHARDS, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(SCAN)) \
     \
     /* Key watches (watch/feed.h) submit polls as internal requests. */ \
-    ROW(WATCH_POLL, READ, IDEMPOTENT, DISPATCHER, .since_version = NK_DATA_API_SINCE_VERSION, \
+    ROW(WATCH_POLL, READ, IDEMPOTENT, DISPATCHER, \
         GATEWAY_SHARD_OP(WATCH_POLL)) \
     ROW(WATCH_WAKE, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(WATCH_WAKE)) \
     \
@@ -195,13 +190,13 @@ struct gateway_operation {
     ROW(OK_TO_STOP, ADMIN, IDEMPOTENT, OK_TO_STOP, GATEWAY_METHOD(Admin, OkToStop)) \
     \
     ROW(DECOMMISSION_NODE, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, DecommissionNode), \
-        .since_version = NK_PLACEMENT_SINCE_VERSION, .validation = GATEWAY_VALIDATE_NODE, \
+        .validation = GATEWAY_VALIDATE_NODE, \
         .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(DECOMMISSION_NODE), .audit_field = 1) \
     ROW(SET_REPLICATION_FACTOR, ADMIN, IDEMPOTENT, DISPATCHER, \
-        GATEWAY_METHOD(Admin, SetReplicationFactor), .since_version = NK_PLACEMENT_SINCE_VERSION, \
+        GATEWAY_METHOD(Admin, SetReplicationFactor), \
         .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(SET_REPLICATION_FACTOR), .audit_field = 1) \
     ROW(PAUSE_PLACEMENT, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, PausePlacement), \
-        .since_version = NK_PLACEMENT_SINCE_VERSION, .routing = GATEWAY_ROUTE_ANY, \
+        .routing = GATEWAY_ROUTE_ANY, \
         GATEWAY_SHARD_OP(PAUSE_PLACEMENT), .audit_field = 1) \
     ROW(GET_PLACEMENT, VIEW, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, GetPlacement)) \
     ROW(RECOVER, ADMIN, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, Recover)) \

@@ -36,8 +36,7 @@ bool gateway_txn_writes_keys(const struct gateway_txn *txn)
 }
 
 /* Checks whether the last operation of `txn` may be combined with the earlier operations. */
-static enum nk_err check_combination(const struct gateway_txn *txn, bool hash_tags,
-                                     struct nk_text *text)
+static enum nk_err check_combination(const struct gateway_txn *txn, struct nk_text *text)
 {
     size_t last = txn->count - 1;
     struct nk_bytes key = txn->ops[last].key;
@@ -49,13 +48,10 @@ static enum nk_err check_combination(const struct gateway_txn *txn, bool hash_ta
 
     /* Keys that merely hash to the same shard are rejected too, so that an application does not
      * depend on the number of shards. */
-    if (!nk_bytes_equal(nk_routing_key(key, hash_tags),
-                        nk_routing_key(txn->ops[0].key, hash_tags))) {
-        nk_text_add(text, hash_tags ? "the key does not have the same hash tag as ops[0]; all keys "
-                                      "of a transaction must have the same text in braces, as in "
-                                      "cart/{42}/items and cart/{42}/total"
-                                    : "the key differs from that of ops[0]; a transaction can use "
-                                      "only one key, because cluster.hash_tags is disabled");
+    if (!nk_bytes_equal(nk_routing_key(key), nk_routing_key(txn->ops[0].key))) {
+        nk_text_add(text, "the key does not have the same hash tag as ops[0]; all keys "
+                          "of a transaction must have the same text in braces, as in "
+                          "cart/{42}/items and cart/{42}/total");
         return NK_INVALID;
     }
     for (size_t i = 0; i < last && writes_key(txn->ops[last].op); i++) {
@@ -73,7 +69,7 @@ static enum nk_err check_combination(const struct gateway_txn *txn, bool hash_ta
 /* Validates an operation and appends it to `txn`. Clears *any_replica unless a follower may serve
  * the operation. */
 static enum nk_err add_op(struct gateway_txn *txn, const struct gateway_nested_op *op,
-                          const struct gateway_limits *limits, bool hash_tags, bool *any_replica,
+                          const struct gateway_limits *limits, bool *any_replica,
                           struct nk_text *text)
 {
     struct gateway_validated_request checked = {0};
@@ -89,11 +85,11 @@ static enum nk_err add_op(struct gateway_txn *txn, const struct gateway_nested_o
     txn->ops[txn->count].op = op->op;
     txn->ops[txn->count].key = checked.key;
     txn->count++;
-    return check_combination(txn, hash_tags, text);
+    return check_combination(txn, text);
 }
 
 enum nk_err gateway_validate_txn(struct nk_bytes message, const struct gateway_limits *limits,
-                                 bool hash_tags, struct gateway_validated_request *out_checked,
+                                 struct gateway_validated_request *out_checked,
                                  struct gateway_txn *out_txn, struct nk_text *text)
 {
     struct gateway_validated_request checked = {.any_replica = true};
@@ -111,7 +107,7 @@ enum nk_err gateway_validate_txn(struct nk_bytes message, const struct gateway_l
         char reason[GATEWAY_TEXT_BYTES_MAX];
         struct nk_text reason_text;
         nk_text_init(&reason_text, reason, sizeof reason);
-        err = add_op(out_txn, &op, limits, hash_tags, &checked.any_replica, &reason_text);
+        err = add_op(out_txn, &op, limits, &checked.any_replica, &reason_text);
         if (err != NK_OK) {
             nk_text_printf(text, "ops[%zu]: %s", i, reason);
             return err;

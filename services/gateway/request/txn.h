@@ -13,13 +13,13 @@ struct gateway_txn {
     } ops[NK_TXN_OPS_MAX];
 };
 
-/* Validates a TxnRequest and each of its operations. `hash_tags` is the value of cluster.hash_tags.
+/* Validates a TxnRequest and each of its operations.
  *
  * In *out_checked, `key` is the first key, which has the same routing key as all others. A
  * read-only transaction has no idempotency key, because its response is not stored. Errors are
  * reported as in gateway_validate_key_value. */
 NK_MUST_CHECK enum nk_err gateway_validate_txn(struct nk_bytes message,
-                                               const struct gateway_limits *limits, bool hash_tags,
+                                               const struct gateway_limits *limits,
                                                struct gateway_validated_request *out_checked,
                                                struct gateway_txn *out_txn, struct nk_text *text);
 

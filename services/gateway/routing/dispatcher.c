@@ -257,7 +257,7 @@ void gateway_dispatcher_submit(struct gateway_dispatcher *dispatcher,
     entry->rpc.shard = internal->shard;
     entry->rpc.response_bytes_max = internal->response_bytes_max;
     if (internal->destination == GATEWAY_TO_KEY) {
-        entry->unrouted_key = internal->key;
+        entry->rpc.shard = gateway_router_shard_of_key(dispatcher->router, internal->key);
     }
     entry->has_idempotency_key = internal->has_idempotency_key;
     entry->any_replica = internal->any_replica;
@@ -280,7 +280,6 @@ void gateway_dispatcher_update_cluster(struct gateway_dispatcher *dispatcher,
 {
     dispatcher->now_us = now_us;
     gateway_router_update(dispatcher->router, cluster);
-    nk_rpc_set_cluster_version(dispatcher->rpc, nk_cluster_version(cluster));
     for (uint32_t i = 0; i < gateway_router_node_count(dispatcher->router); i++) {
         const struct gateway_node *node = gateway_router_node(dispatcher->router, i);
         struct nk_rpc_endpoint endpoint = {
@@ -425,8 +424,7 @@ static enum nk_err validate_and_route(struct gateway_dispatcher *dispatcher,
                                          out_checked, text);
         break;
     case GATEWAY_VALIDATE_TXN:
-        err = gateway_validate_txn(request->message, &dispatcher->options.limits,
-                                   gateway_router_hash_tags(dispatcher->router), out_checked,
+        err = gateway_validate_txn(request->message, &dispatcher->options.limits, out_checked,
                                    &dispatcher->txn, text);
         break;
     case GATEWAY_VALIDATE_TRANSFER:
@@ -446,7 +444,7 @@ static enum nk_err validate_and_route(struct gateway_dispatcher *dispatcher,
         NK_ASSERT(!"a dispatched operation must specify its routing");
         break;
     case GATEWAY_ROUTE_KEY:
-        /* The shard is selected by dispatch_entry, because the request may have to wait for it. */
+        *out_shard = gateway_router_shard_of_key(dispatcher->router, out_checked->key);
         break;
     case GATEWAY_ROUTE_SHARD:
         *out_shard = named_shard;
@@ -497,9 +495,6 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
         gateway_entry_set_op(entry, GATEWAY_OP_TXN_READ);
     }
     entry->rpc.shard = shard;
-    if (gateway_operation_of(request->op)->routing == GATEWAY_ROUTE_KEY) {
-        entry->unrouted_key = checked.key;
-    }
     entry->has_idempotency_key = checked.idempotency_key.size > 0;
     entry->any_replica = checked.any_replica;
     start_entry(dispatcher, entry);
@@ -510,11 +505,6 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
 static enum nk_err add_entry(struct gateway_dispatcher *dispatcher, struct gateway_request *request,
                              struct nk_text *text, struct gateway_entry **out_entry)
 {
-    enum nk_err err = gateway_router_check_version(
-        dispatcher->router, gateway_operation_of(request->op)->since_version, text);
-    if (err != NK_OK) {
-        return err;
-    }
     if (dispatcher->stopping) {
         nk_text_add(text, stopping_text);
         return NK_UNAVAILABLE;
@@ -523,7 +513,7 @@ static enum nk_err add_entry(struct gateway_dispatcher *dispatcher, struct gatew
     if (deadline_us == UINT64_MAX) {
         deadline_us = dispatcher->now_us + gateway_dispatcher_default_timeout_us(dispatcher);
     }
-    err = gateway_inflight_add(&dispatcher->inflight, request, deadline_us, out_entry);
+    enum nk_err err = gateway_inflight_add(&dispatcher->inflight, request, deadline_us, out_entry);
     if (err != NK_OK) {
         nk_text_add(text, "too many requests in flight on this gateway");
         return err;
@@ -548,12 +538,6 @@ static void start_entry(struct gateway_dispatcher *dispatcher, struct gateway_en
 static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
     const struct gateway_router *router = dispatcher->router;
-    if (entry->unrouted_key.size > 0 &&
-        !gateway_router_shard_of_key(router, entry->unrouted_key, &entry->rpc.shard)) {
-        schedule_retry(dispatcher, entry);
-        return;
-    }
-    entry->unrouted_key.size = 0;
     uint32_t target = GATEWAY_NODE_NONE;
     if (entry->any_replica && entry->attempt_count == 0) {
         target = gateway_router_nearest(router, entry->rpc.shard);
@@ -788,12 +772,6 @@ static void expire_entry(struct gateway_dispatcher *dispatcher, struct gateway_e
                        "deadline exceeded before a response arrived; no changes were made");
     } else if (err == NK_NO_QUORUM) {
         complete_entry(dispatcher, entry, err, no_quorum_text);
-    } else if (gateway_router_upgrading(dispatcher->router) &&
-               gateway_router_route(dispatcher->router, entry->rpc.shard)->replica_count == 0) {
-        complete_entry(
-            dispatcher, entry, err,
-            "the key's shard has no leader; a shard that was never used becomes available when "
-            "every process has been upgraded; the request was not executed");
     } else {
         set_leader_hint(dispatcher, entry);
         complete_entry(dispatcher, entry, err,

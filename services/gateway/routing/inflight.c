@@ -87,7 +87,6 @@ enum nk_err gateway_inflight_add(struct gateway_inflight *inflight, struct gatew
     entry->rpc.message = request->message;
     entry->rpc.response_bytes_max = 0;
     entry->internal = NULL;
-    entry->unrouted_key = (struct nk_bytes){0};
     entry->hint = GATEWAY_NODE_NONE;
     entry->attempt_count = 0;
     entry->rejected = false;

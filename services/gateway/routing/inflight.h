@@ -39,9 +39,6 @@ struct gateway_entry {
     struct nk_rpc_request rpc;
     uint64_t accepted_us;
 
-    /* The request's key until its shard has been determined, and empty from then on. */
-    struct nk_bytes unrouted_key;
-
     /* The most recent leader hint from a shardhost, or GATEWAY_NODE_NONE. */
     uint32_t hint;
 

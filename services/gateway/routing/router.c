@@ -8,7 +8,6 @@
 #include "common/base/limits.h"
 #include "common/base/map.h"
 #include "common/registry/cluster_registry.h"
-#include "common/service/version.h"
 
 struct gateway_router {
     /* The ID of the local node. It is borrowed. */
@@ -29,15 +28,6 @@ struct gateway_router {
     struct gateway_route *routes;
     uint32_t total_shards;
     uint64_t generation;
-    bool upgrading;
-
-    /* The newest release whose features may be used, or UINT32_MAX if no shardhost is known. */
-    uint32_t usable_version;
-
-    /* The cluster's value of cluster.hash_tags. It is retained when a restarted gossip process
-     * briefly reports an empty member list. */
-    bool hash_tags_known;
-    bool hash_tags;
 };
 
 static void remove_unlisted_nodes(struct gateway_router *router, const struct nk_cluster *cluster);
@@ -59,7 +49,6 @@ void gateway_router_open(const char *node_id, uint32_t total_shards,
         .sorted_nodes = nk_alloc_zero(NK_MEMBERS_MAX, sizeof *router->sorted_nodes),
         .routes = nk_alloc_zero(total_shards, sizeof *router->routes),
         .total_shards = total_shards,
-        .usable_version = UINT32_MAX,
     };
     nk_map_init(&router->nodes_by_id);
     for (uint32_t i = 0; i < total_shards; i++) {
@@ -81,36 +70,8 @@ void gateway_router_close(struct gateway_router **router)
     *router = NULL;
 }
 
-/* Returns the cluster version. Until a shardhost has announced it, returns the release of the
- * oldest shardhost, because neither a bootstrapping cluster nor release 0.5 announces a version. */
-static uint32_t usable_version_of(const struct nk_cluster *cluster)
-{
-    uint32_t version = nk_cluster_version(cluster);
-    if (version != NK_VERSION_UNKNOWN) {
-        return version;
-    }
-    version = UINT32_MAX;
-    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
-        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
-        if (strcmp(member->role, "shardhost") == 0 && member->version < version) {
-            version = member->version;
-        }
-    }
-    return version;
-}
-
 void gateway_router_update(struct gateway_router *router, const struct nk_cluster *cluster)
 {
-    uint32_t version = nk_cluster_version(cluster);
-    router->upgrading = version != 0 && version < NK_REGISTRY_SINCE_VERSION;
-    router->usable_version = usable_version_of(cluster);
-    if (version != 0) {
-        router->hash_tags_known = true;
-        router->hash_tags = nk_cluster_hash_tags(cluster);
-    } else if (router->usable_version < NK_DATA_API_SINCE_VERSION) {
-        /* An older shardhost announces nothing, but its cluster cannot use hash tags. */
-        router->hash_tags_known = true;
-    }
     remove_unlisted_nodes(router, cluster);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
@@ -178,31 +139,22 @@ void gateway_router_record_round_trip(struct gateway_router *router, uint32_t no
     }
 }
 
-bool gateway_router_hash_tags(const struct gateway_router *router)
+uint32_t gateway_router_shard_of_key(const struct gateway_router *router, struct nk_bytes key)
 {
-    return router->hash_tags || !router->hash_tags_known;
-}
-
-bool gateway_router_shard_of_key(const struct gateway_router *router, struct nk_bytes key,
-                                 uint32_t *out_shard)
-{
-    if (!router->hash_tags_known && nk_routing_key(key, true).size != key.size) {
-        return false;
-    }
-    *out_shard = nk_shard_of_key(nk_routing_key(key, router->hash_tags), router->total_shards);
-    return true;
+    return nk_shard_of_key(nk_routing_key(key), router->total_shards);
 }
 
 bool gateway_router_shard_of_range(const struct gateway_router *router, struct nk_key_range range,
                                    uint32_t *out_shard)
 {
     struct nk_bytes routing_key;
-    if (NK_BUG_INJECTED(range_routed_by_first_tag) &&
-        nk_routing_key(range.start, router->hash_tags).size < range.start.size) {
-        return gateway_router_shard_of_key(router, range.start, out_shard);
+    bool has_one_shard = nk_routing_key_of_range(range, &routing_key) ||
+                         (NK_BUG_INJECTED(range_routed_by_first_tag) &&
+                          nk_routing_key(range.start).size < range.start.size);
+    if (has_one_shard) {
+        *out_shard = gateway_router_shard_of_key(router, range.start);
     }
-    return nk_routing_key_of_range(range, router->hash_tags, &routing_key) &&
-           gateway_router_shard_of_key(router, range.start, out_shard);
+    return has_one_shard;
 }
 
 uint32_t gateway_router_pick(const struct gateway_router *router, uint32_t shard, uint32_t hint,
@@ -305,23 +257,6 @@ const struct gateway_route *gateway_router_route(const struct gateway_router *ro
 uint64_t gateway_router_generation(const struct gateway_router *router)
 {
     return router->generation;
-}
-
-bool gateway_router_upgrading(const struct gateway_router *router)
-{
-    return router->upgrading;
-}
-
-enum nk_err gateway_router_check_version(const struct gateway_router *router,
-                                         uint32_t since_version, struct nk_text *text)
-{
-    if (router->usable_version >= since_version) {
-        return NK_OK;
-    }
-    nk_text_add(text, "this operation requires cluster version ");
-    nk_version_format(text, since_version);
-    nk_text_add(text, "; it becomes available when every node has been upgraded");
-    return NK_CONFLICT;
 }
 
 /* Removes the nodes that gossip no longer lists. Reachable nodes are retained, because a restarted

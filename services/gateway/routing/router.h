@@ -74,18 +74,11 @@ void gateway_router_clear_leaders(struct gateway_router *router, uint32_t node);
 void gateway_router_record_round_trip(struct gateway_router *router, uint32_t node,
                                       uint64_t round_trip_us);
 
-/* Returns false if the cluster is known not to use hash tags. The router learns the value together
- * with the cluster version. Use the result for validation only, and route with the next two
- * functions. */
-bool gateway_router_hash_tags(const struct gateway_router *router);
-
-/* Finds the shard that owns a key. Returns false if the key has a hash tag and the router does not
- * know yet whether the cluster uses hash tags. */
-NK_MUST_CHECK bool gateway_router_shard_of_key(const struct gateway_router *router,
-                                               struct nk_bytes key, uint32_t *out_shard);
+/* Returns the shard that owns a key. */
+uint32_t gateway_router_shard_of_key(const struct gateway_router *router, struct nk_bytes key);
 
 /* Finds the only shard that can hold keys of `range`. Returns false if the keys may be in several
- * shards, or if the shard depends on a value of cluster.hash_tags that is not known yet. */
+ * shards. */
 NK_MUST_CHECK bool gateway_router_shard_of_range(const struct gateway_router *router,
                                                  struct nk_key_range range, uint32_t *out_shard);
 
@@ -125,14 +118,3 @@ const struct gateway_route *gateway_router_route(const struct gateway_router *ro
 
 /* Returns a counter that increases whenever the nodes or routes change. */
 uint64_t gateway_router_generation(const struct gateway_router *router);
-
-/* Returns true while the cluster is being upgraded from 0.5. During that time, shards that were
- * never used have no Raft group. */
-bool gateway_router_upgrading(const struct gateway_router *router);
-
-/* Checks that the cluster supports a feature that was added in `since_version`. Returns NK_CONFLICT
- * and appends an explanation to `text` if the cluster version is older. The check succeeds while
- * the gateway knows of no shardhost, so shardhosts must check their own writes as well. */
-NK_MUST_CHECK enum nk_err gateway_router_check_version(const struct gateway_router *router,
-                                                       uint32_t since_version,
-                                                       struct nk_text *text);

@@ -458,10 +458,6 @@ static enum nk_err admit_watch(struct key_watches *watches, const struct gateway
         err = gateway_authorizer_check_range(watches->options.authorizer, &watch->caller,
                                              out_request->range, text);
     }
-    if (err == NK_OK) {
-        uint32_t since_version = gateway_operation_of(GATEWAY_OP_WATCH_POLL)->since_version;
-        err = gateway_router_check_version(watches->context.feeds.router, since_version, text);
-    }
     if (err == NK_OK && watches->count == watches->options.count_max) {
         nk_text_printf(text, "this gateway already has %zu watches", watches->count);
         err = NK_BUSY;

@@ -23,22 +23,6 @@ void token_issuer_deinit(struct token_issuer *issuer)
     nk_buf_deinit(&issuer->shared_token);
 }
 
-/* Fails a watch whose token does not cover its shards. Until a gateway knows the value of
- * cluster.hash_tags, it watches all shards for a tagged range, so the token may still be valid. */
-static void fail_with_other_shards(const struct token_issuer *issuer,
-                                   struct subscription *subscription)
-{
-    uint32_t shard;
-    if (gateway_router_shard_of_key(issuer->context->feeds.router,
-                                    subscription->request.range.start, &shard)) {
-        subscription_fail(subscription, NK_INVALID,
-                          "resume_token was issued for a different key or range");
-    } else {
-        subscription_fail(subscription, NK_INTERRUPTED,
-                          "the gateway has not received the cluster's settings yet");
-    }
-}
-
 void token_issuer_resume(struct token_issuer *issuer, struct subscription *subscription)
 {
     static const char foreign_text[] = "resume_token is from another cluster, or from before a "
@@ -54,7 +38,8 @@ void token_issuer_resume(struct token_issuer *issuer, struct subscription *subsc
     uint32_t token_limit = token->shards.first + token->shards.count;
     if (token->shards.first > shards.first || token_limit < shards.first + shards.count ||
         token_limit > issuer->context->feeds.total_shards) {
-        fail_with_other_shards(issuer, subscription);
+        subscription_fail(subscription, NK_INVALID,
+                          "resume_token was issued for a different key or range");
         return;
     }
     struct nk_reader cursors = subscription->request.cursors;

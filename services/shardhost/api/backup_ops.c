@@ -48,7 +48,6 @@ static void reply_read_point(const struct request *request, bool has_keys)
     point.n_nodes = info.replica_count;
     point.history = kv_digest(replica->kv).hash;
     point.has_keys = has_keys;
-    point.hash_tags = membership_hash_tags(replica->host);
     point.never_written = !replica_is_written(replica);
     point.closed = replica_restore_error(replica) != NULL;
     point.restoring_backup = restore.phase == KV_PHASE_FILLING ? restore.backup : 0;
@@ -86,9 +85,6 @@ static void find_keys_done(struct nk_job *job)
 void backup_ops_respond_read_point(const struct request *request)
 {
     struct host *host = request->replica->host;
-    if (!ownership_require_settings(request)) {
-        return;
-    }
     const Norikv__Internal__V1__ReadPointRequest *query =
         (const Norikv__Internal__V1__ReadPointRequest *)unpack_request(
             host, &norikv__internal__v1__read_point_request__descriptor, request->bytes);

@@ -268,11 +268,7 @@ static void send_positions(struct host *host, struct caller caller,
     positions.commit_index = as_u64(&committed, &positions.n_commit_index);
     positions.last_applied = as_u64(&applied, &positions.n_last_applied);
     positions.data_bytes = as_u64(&sizes, &positions.n_data_bytes);
-    positions.disk_full = host->disk.full;
     positions.disk_free_bytes = host->disk.free_bytes;
-    positions.disk_stalled = disk_stalled(&host->disk);
-    positions.restoring = report != NULL ? (report->conditions & NK_CONDITION(RESTORING)) != 0
-                                         : backup_ops_must_reject_clients(host);
     positions.sync_us =
         (uint32_t)nk_min_u64(disk_commit_us(&host->disk, host_now_us(host)), UINT32_MAX);
     char conditions[NK_HEALTH_DETAIL_BYTES];
@@ -302,10 +298,6 @@ static void send_positions(struct host *host, struct caller caller,
 
 void health_report_serve(struct host *host, struct caller caller, struct nk_bytes request)
 {
-    if (request.size == 0) {
-        send_positions(host, caller, NULL);
-        return;
-    }
     nk_arena_reset(&host->decode);
     const Norikv__Internal__V1__ReportRequest *query =
         (const Norikv__Internal__V1__ReportRequest *)nk_unpack(

@@ -9,6 +9,5 @@
 
 struct host;
 
-/* Responds to SHARD_OP_HEALTH_REPORT. `request` is an untrusted, packed ReportRequest. A 0.5.0
- * gateway sends an empty request, in which case the response contains no replication report. */
+/* Responds to SHARD_OP_HEALTH_REPORT. `request` is an untrusted, packed ReportRequest. */
 void health_report_serve(struct host *host, struct caller caller, struct nk_bytes request);

@@ -11,8 +11,6 @@
 
 #include "common/base/limits.h"
 #include "common/base/round_trip.h"
-#include "common/service/version.h"
-#include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/api/ownership.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/table_read.h"
@@ -149,14 +147,6 @@ static enum nk_err check_write_admission(const struct request *write, const char
         *out_message = "NOT_LEADER";
         return NK_NOT_LEADER;
     }
-
-    /* An older replica could not apply these commands. The gateway checks the version too, so this
-     * host normally lags behind only briefly, and the gateway should retry. */
-    if ((op_of(write) == KV_OP_INCREMENT || op_of(write) == KV_OP_TXN) &&
-        cluster_version_current(host) < NK_DATA_API_SINCE_VERSION) {
-        *out_message = "the cluster version does not support increments and transactions yet";
-        return NK_UNAVAILABLE;
-    }
     *out_message = replica_restore_error(write->replica);
     if (*out_message != NULL && op_of(write) != KV_OP_RESTORE) {
         return NK_RESTORING;
@@ -268,14 +258,6 @@ static void propose_write(const struct request *write)
     struct nk_bytes keys[NK_TXN_OPS_MAX];
     if (err != NK_INVALID &&
         !ownership_require_keys(write, keys, kv_checked_keys(replica->kv, keys))) {
-        return;
-    }
-
-    /* The cluster version determines whether a TTL is added to the expiration index. If the host
-     * guessed the version, the key could expire without an event. */
-    bool may_set_ttl =
-        op == KV_OP_RESTORE || (err != NK_INVALID && kv_checked_has_ttl(replica->kv));
-    if (may_set_ttl && !ownership_require_settings(write)) {
         return;
     }
     if (err == NK_OK) {

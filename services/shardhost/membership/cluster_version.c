@@ -29,7 +29,6 @@ void cluster_version_announce(struct host *host, const struct nk_cluster_registr
     if (nk_gossip_client_self(host->gossip_client)->cluster_version < version) {
         struct nk_cluster_member self = *nk_gossip_client_self(host->gossip_client);
         self.cluster_version = version;
-        self.hash_tags = registry != NULL && registry->settings.hash_tags != 0;
         nk_gossip_client_set_self(host->gossip_client, &self);
     }
 }

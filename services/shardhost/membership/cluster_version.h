@@ -21,6 +21,5 @@ uint32_t cluster_version_current(const struct host *host);
 const struct nk_cluster_member *cluster_version_find_older(const struct host *host,
                                                            uint32_t version);
 
-/* Announces the cluster version and the value of cluster.hash_tags through gossip. `registry` is
- * the host's copy, or NULL. */
+/* Announces the cluster version through gossip. `registry` is the host's copy, or NULL. */
 void cluster_version_announce(struct host *host, const struct nk_cluster_registry *registry);

@@ -68,23 +68,12 @@ struct nk_cluster_settings membership_settings(const struct host *host)
                : nk_cluster_settings_of(host->config);
 }
 
-bool membership_hash_tags(const struct host *host)
-{
-    const struct nk_cluster_registry *registry = membership_registry(host);
-    return registry != NULL ? registry->settings.hash_tags != 0
-                            : nk_cluster_hash_tags(nk_gossip_client_cluster(host->gossip_client));
-}
-
 /* ---- Adopting a version ---- */
 
 static void warn_about_settings(struct membership *membership)
 {
     const struct host *host = membership->host;
     struct nk_cluster_settings configured = nk_cluster_settings_of(host->config);
-
-    /* Hash tags are enabled by default but disabled in every upgraded cluster, so that difference
-     * is not a configuration mistake. */
-    configured.hash_tags &= membership->registry.settings.hash_tags;
     struct nk_setting_difference difference;
     size_t position = 0;
     int64_t count = 0;

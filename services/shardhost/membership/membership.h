@@ -50,11 +50,6 @@ enum nk_store_state membership_store_state(const struct host *host, uint64_t sto
  * configuration if there is no registry. */
 struct nk_cluster_settings membership_settings(const struct host *host);
 
-/* Returns whether the cluster uses hash tags, according to the registry or else to gossip. The
- * local configuration is never used. The result is valid only if the cluster version is known
- * (cluster_version_current), and is false until then. */
-bool membership_hash_tags(const struct host *host);
-
 /* Returns the name of the readiness check that fails because this store is not a member of the
  * cluster, and adds the reason and the remedy to `explanation`. Returns "" for a member. */
 const char *membership_readiness(const struct host *host, struct nk_text *explanation);

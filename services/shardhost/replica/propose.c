@@ -5,8 +5,6 @@
 #include "services/shardhost/replica/replica_internal.h"
 
 #include "common/base/injected_bug.h"
-#include "common/service/version.h"
-#include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/membership/membership.h"
 
 static enum nk_err propose_command(struct replica *replica, enum kv_op op,
@@ -72,8 +70,6 @@ struct kv_stamp replica_stamp(const struct replica *replica)
         .time = {log_ms, wall_ms},
         .session_ttl_ms = settings.idempotency_ttl_ms,
         .session_count_max = (uint32_t)settings.idempotency_max_per_shard,
-        .hash_tags = membership_hash_tags(host),
-        .data_api = cluster_version_current(host) >= NK_DATA_API_SINCE_VERSION,
     };
 }
 

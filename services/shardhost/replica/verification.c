@@ -7,8 +7,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
-#include "common/service/version.h"
-#include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/metrics/log_messages.h"
 #include "services/shardhost/replica/replica.h"
 
@@ -303,8 +301,7 @@ static void verify_replica(struct replica *replica)
 uint64_t verification_tick(struct host *host)
 {
     struct verification *verification = host->verification;
-    if (host->tick_us < verification->due_us || host->stopping ||
-        cluster_version_current(host) < NK_PLACEMENT_SINCE_VERSION) {
+    if (host->tick_us < verification->due_us || host->stopping) {
         return UINT64_MAX;
     }
 

@@ -184,7 +184,6 @@ static void draw_for_data_api(struct sim_world *world, struct nk_prng *prng)
     config->limits.idempotency_ttl_ms = defaults.limits.idempotency_ttl_ms;
     config->limits.idempotency_max_per_shard = defaults.limits.idempotency_max_per_shard;
 
-    config->cluster.hash_tags = nk_prng_chance(prng, 900000);
     if (nk_prng_chance(prng, 400000)) {
         config->watch.history_bytes = nk_prng_between(prng, 4, 16) * NK_KIB;
     }

@@ -198,14 +198,6 @@ class Retries(Case):
 
 
 class Settings(Case):
-    def test_a_transaction_has_one_key_without_hash_tags(self):
-        node = self.start(*settings(cluster__hash_tags="false"))
-        client = clients.connect(self, node.rpc_address)
-        self.assertTrue(client.txn(ops=[op("check", b"{t}a", if_match=(0, 0)),
-                                        op("increment", b"{t}a", delta=1)]).succeeded)
-        self.expect_status("INVALID_ARGUMENT", "cluster.hash_tags is disabled", client.txn,
-                           ops=[op("put", b"{t}a"), op("put", b"{t}b")])
-
     def test_authorizes_every_operation_and_scopes_idempotency_keys(self):
         keys = Keys()
         node = self.start(*keys.secret)

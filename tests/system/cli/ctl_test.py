@@ -136,7 +136,6 @@ class Commands(harness.NodeTest):
         code, out, _ = self.ctl("status")
         self.assertEqual(code, 0)
         self.assertRegex(out.decode(), r"\Ahealth  healthy\nversion [\d.]+\n"
-                                       r"routing hash tags enabled\n"
                                        r"node    node0  \S+  up  sync [\d.]+ ms(: .+)?\n"
                                        r"shards  \d+ in use of 1024\n"
                                        r"risk    if a node fails now, all shards may "

@@ -33,8 +33,8 @@ def routing_key(key):
     return tag if closed and tag else key
 
 
-def shard_of(key, total, hash_tags=True):
-    number, shard, next_shard = xxhash64(routing_key(key) if hash_tags else key), 0, 0
+def shard_of(key, total):
+    number, shard, next_shard = xxhash64(routing_key(key)), 0, 0
     while next_shard < total:
         shard = next_shard
         number = (number * 2862933555777941757 + 1) & MASK

@@ -88,9 +88,8 @@ Test(base_hash, routing_key_is_the_first_tag)
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct nk_bytes key = nk_bytes_of_string(cases[i][0]);
-        cr_expect(nk_bytes_equal(nk_routing_key(key, true), nk_bytes_of_string(cases[i][1])), "%s",
+        cr_expect(nk_bytes_equal(nk_routing_key(key), nk_bytes_of_string(cases[i][1])), "%s",
                   cases[i][0]);
-        cr_expect(nk_bytes_equal(nk_routing_key(key, false), key), "%s", cases[i][0]);
     }
 }
 
@@ -106,9 +105,7 @@ Test(base_hash, range_within_a_tagged_prefix_has_one_routing_key)
         struct nk_key_range range = {nk_bytes_of_string(cases[i][0]),
                                      nk_bytes_of_string(cases[i][1])};
         struct nk_bytes found;
-        cr_expect_not(nk_routing_key_of_range(range, false, &found), "case %zu", i);
-        cr_assert_eq(nk_routing_key_of_range(range, true, &found), cases[i][2] != NULL, "case %zu",
-                     i);
+        cr_assert_eq(nk_routing_key_of_range(range, &found), cases[i][2] != NULL, "case %zu", i);
         cr_expect(cases[i][2] == NULL || nk_bytes_equal(found, nk_bytes_of_string(cases[i][2])));
     }
 }
@@ -119,8 +116,6 @@ Test(base_hash, range_of_one_key_has_its_routing_key)
     struct nk_key_bound storage;
     struct nk_key_range range = nk_key_range_of_key(key, &storage);
     struct nk_bytes found;
-    cr_assert(nk_routing_key_of_range(range, false, &found));
-    cr_expect(nk_bytes_equal(found, key));
-    cr_assert(nk_routing_key_of_range(range, true, &found));
+    cr_assert(nk_routing_key_of_range(range, &found));
     cr_expect(nk_bytes_equal(found, nk_bytes_of_string("42")));
 }

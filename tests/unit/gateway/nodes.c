@@ -16,7 +16,7 @@ void nodes_put(struct nk_cluster *cluster, const char *node_id, uint64_t incarna
     struct nk_cluster_member member = {.incarnation = incarnation,
                                        .state = state,
                                        .role = "shardhost",
-                                       .version = NK_DATA_API_SINCE_VERSION};
+                                       .version = nk_version_current()};
     (void)snprintf(member.node_id, sizeof member.node_id, "%s", node_id);
     (void)snprintf(member.bus_address, sizeof member.bus_address, "fake://%s", node_id);
     put(cluster, &member);

@@ -3,6 +3,7 @@
 #include <criterion/criterion.h>
 
 #include "common/base/alloc.h"
+#include "common/service/version.h"
 
 #define SHARDS 4
 
@@ -14,8 +15,8 @@ static void set_up(void)
     registry = (struct nk_cluster_registry){
         .cluster_id = {7},
         .version = {.recovery = 1, .index = 9},
-        .cluster_version = NK_REGISTRY_SINCE_VERSION,
-        .settings = {SHARDS, 3, 1000, 10, false},
+        .cluster_version = nk_version_current(),
+        .settings = {SHARDS, 3, 1000, 10},
         .first_configurations = nk_alloc_zero(SHARDS, sizeof(struct nk_first_configuration)),
     };
     cr_assert_eq(nk_cluster_registry_join(&registry, 11, "a"), NK_OK);

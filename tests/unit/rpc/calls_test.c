@@ -41,7 +41,7 @@ static void advance(struct fixture *fixture, uint64_t span_ms)
 
 /* Announces the shardhosts n2 and n3 and an admin process on n2, all with incarnation 1. The leader
  * of shard 0 is n2. */
-static void announce_cluster(struct fixture *fixture, uint32_t admin_version)
+static void announce_cluster(struct fixture *fixture)
 {
     struct update_builder *builder = update_builder_new(50, 1, 100, true);
     static const char *const hosts[][2] = {{"n2", "fake://n2"}, {"n3", "fake://n3"}};
@@ -50,11 +50,9 @@ static void announce_cluster(struct fixture *fixture, uint32_t admin_version)
             update_builder_member(builder, hosts[i][0], "shardhost");
         host->bus_address = (char *)hosts[i][1];
         host->store = i + 1;
-        host->cluster_version = NK_RELAY_SINCE_VERSION;
     }
     Norikv__Internal__V1__Member *admin = update_builder_member(builder, "n2", "admin");
     admin->bus_address = (char *)"fake://admin";
-    admin->version = admin_version;
     (void)update_builder_shard(builder, 0, 1, "n2");
     struct nk_buf packed = {0};
     nk_pack(&builder->message.base, &packed);
@@ -65,7 +63,7 @@ static void announce_cluster(struct fixture *fixture, uint32_t admin_version)
     nk_free(builder);
 }
 
-static void start_call(struct fixture *fixture, enum nk_callee callee, uint32_t admin_version)
+static void start_call(struct fixture *fixture, enum nk_callee callee)
 {
     *fixture = (struct fixture){
         .call = {.callee = callee, .timeout_us = 10 * NK_US_PER_SEC, .done = record_completion}};
@@ -79,7 +77,7 @@ static void start_call(struct fixture *fixture, enum nk_callee callee, uint32_t 
         .node_id = "n1", .role = "gateway", .incarnation = 1000, .state = NK_MEMBER_ALIVE};
     nk_gossip_client_open(context, &self, &fixture->gossip_client);
     (void)nk_gossip_client_tick(fixture->gossip_client);
-    announce_cluster(fixture, admin_version);
+    announce_cluster(fixture);
     nk_calls_open(context, fixture->gossip_client, &fixture->calls);
     nk_call_begin(fixture->calls, &fixture->call);
     advance(fixture, 0);
@@ -159,7 +157,7 @@ static void expect_completion(const struct fixture *fixture, enum nk_err err)
 Test(cluster_calls, follows_a_leader_hint_and_closes_idle_connections)
 {
     struct fixture fixture;
-    start_call(&fixture, NK_CALLEE_LEADER, 0);
+    start_call(&fixture, NK_CALLEE_LEADER);
     cr_expect_str_eq(last_callee(&fixture), "");
     deliver_heartbeat(&fixture, "fake://n2", 1);
     cr_expect_str_eq(last_callee(&fixture), "fake://n2");
@@ -180,7 +178,7 @@ Test(cluster_calls, follows_a_leader_hint_and_closes_idle_connections)
 Test(cluster_calls, retries_after_a_lost_frame)
 {
     struct fixture fixture;
-    start_call(&fixture, NK_CALLEE_LEADER, 0);
+    start_call(&fixture, NK_CALLEE_LEADER);
     deliver_heartbeat(&fixture, "fake://n2", 1);
     fake_env_clear_sent(&fixture.fake);
     deliver_heartbeat(&fixture, "fake://n2", 3);
@@ -194,7 +192,7 @@ Test(cluster_calls, retries_after_a_lost_frame)
 Test(cluster_calls, times_out_if_no_callee_responds)
 {
     struct fixture fixture;
-    start_call(&fixture, NK_CALLEE_LEADER, 0);
+    start_call(&fixture, NK_CALLEE_LEADER);
     for (size_t i = 0; i < 99; i++) {
         advance(&fixture, 100);
     }
@@ -204,25 +202,10 @@ Test(cluster_calls, times_out_if_no_callee_responds)
     tear_down(&fixture);
 }
 
-Test(cluster_calls, does_not_wait_for_a_ping_from_an_old_admin_process)
-{
-    struct fixture fixture;
-    start_call(&fixture, NK_CALLEE_ACTIVE_ADMIN, 0x000500);
-    nk_peer peer;
-    cr_assert_str_eq(last_callee(&fixture), "fake://admin");
-    cr_expect_eq(last_batch(&fixture, false, &peer)->incarnation, 1);
-    for (size_t i = 0; i < 9; i++) {
-        advance(&fixture, 100);
-    }
-    reply_to_last(&fixture, 0, NK_OK, "");
-    expect_completion(&fixture, NK_OK);
-    tear_down(&fixture);
-}
-
 Test(cluster_calls, reaches_an_admin_process_through_a_relay)
 {
     struct fixture fixture;
-    start_call(&fixture, NK_CALLEE_ACTIVE_ADMIN, NK_RELAY_SINCE_VERSION);
+    start_call(&fixture, NK_CALLEE_ACTIVE_ADMIN);
     for (size_t i = 0; i < 5; i++) {
         advance(&fixture, 100);
     }

@@ -182,6 +182,7 @@ Test(service_health, json_includes_all_fields)
                 "\"node_id\":\"n1\",\"uptime_seconds\":64,\"total_shards\":4,\"active_shards\":3,"
                 "\"nodes\":[{\"id\":\"n1\",\"addr\":\"g1:7447\",\"role\":\"leader\"},"
                 "{\"id\":\"n2\",\"addr\":\"\",\"role\":\"follower\",\"sync_us\":9000,"
+                "\"disk_free_bytes\":0,"
                 "\"degraded_reason\":\"disk slow\",\"corrupt_shards\":\"1, 7\",\"conditions\":[]}],"
                 "\"shards\":[{\"id\":0,\"status\":\"healthy\",\"is_leader\":false,\"raft_term\":10,"
                 "\"commit_index\":20,\"last_applied\":30,\"data_bytes\":0},"

@@ -244,8 +244,7 @@ uint64_t test_host_send_message(struct test_host *node, Norikv__Internal__V1__Sh
 uint32_t test_host_owner_of(const struct test_host *node, struct nk_bytes key)
 {
     const struct nk_config *config = &node->fake.config;
-    return nk_shard_of_key(nk_routing_key(key, config->cluster.hash_tags),
-                           config->cluster.total_shards);
+    return nk_shard_of_key(nk_routing_key(key), config->cluster.total_shards);
 }
 
 ProtobufCBinaryData test_host_key(struct test_host *node, const char *name)

@@ -168,14 +168,6 @@ Test(cluster_wire, round_trips_a_shard)
     cr_expect_eq(memcmp(&decoded, &shard, sizeof decoded), 0);
 }
 
-Test(cluster_wire, a_shard_reported_by_version_0_5_counts_as_written)
-{
-    Norikv__Internal__V1__ShardState message = NORIKV__INTERNAL__V1__SHARD_STATE__INIT;
-    struct nk_cluster_shard shard;
-    cr_assert_eq(nk_cluster_shard_read(&message, &shard), NK_OK);
-    cr_expect(shard.written);
-}
-
 Test(cluster_wire, rejects_a_shard_with_an_invalid_field)
 {
     static const char *const replicas[] = {"n1", "n2", "n3", "n4", "n5", "n6", "n7", "n8"};

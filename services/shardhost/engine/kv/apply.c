@@ -49,7 +49,6 @@ enum nk_err kv_apply(struct kv *kv, struct lsm_sequence version, struct nk_bytes
         }
         struct kv_time before = kv->time;
         kv_time_raise(&kv->time, command.stamp.time);
-        kv->index.enabled = command.stamp.data_api;
         err = execute_once(kv, version, &command, &result);
         if (err != NK_OK) {
             NK_ASSERT(nk_err_is_fault(err) || err == NK_BUSY || err == NK_WOULD_BLOCK);

@@ -24,7 +24,7 @@ void kv_put_key(struct kv *kv, struct lsm_sequence version, struct nk_bytes key,
 {
     uint64_t expire_at_ms = ttl_ms > 0 ? kv_expire_at(kv->time.log_ms, ttl_ms) : 0;
     kv_update_key(kv, version, key, value, expire_at_ms);
-    if (ttl_ms > 0 && kv->index.enabled) {
+    if (ttl_ms > 0) {
         kv_index_add(kv, version, key, expire_at_ms);
     }
 }

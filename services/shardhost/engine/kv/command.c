@@ -2,8 +2,8 @@
  * request verbatim, so that a put is copied rather than encoded again. FORMAT.md specifies the
  * encoding.
  *
- * Commands persist in the Raft log across upgrades, so every released version must remain
- * readable. */
+ * Commands persist in the Raft log across upgrades, so a release must be able to read the commands
+ * of every release that it can upgrade. */
 
 #include "command.h"
 
@@ -20,10 +20,6 @@
 #define COMMAND_VERSION      2
 #define COMMAND_HEADER_BYTES ((size_t)30)
 
-/* These bits of the operation byte hold kv_stamp.hash_tags and kv_stamp.data_api. */
-#define COMMAND_HASH_TAGS    0x80
-#define COMMAND_DATA_API     0x40
-
 /* The field numbers of PutRequest. Every request for a single key has the same key field. */
 #define FIELD_KEY            1
 #define FIELD_VALUE          2
@@ -37,8 +33,7 @@ void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_by
     nk_buf_reserve(out, COMMAND_HEADER_BYTES + request.size);
     uint8_t *header = nk_buf_extend(out, COMMAND_HEADER_BYTES);
     header[0] = COMMAND_VERSION;
-    header[1] = (uint8_t)(op | (stamp->hash_tags ? COMMAND_HASH_TAGS : 0) |
-                          (stamp->data_api ? COMMAND_DATA_API : 0));
+    header[1] = (uint8_t)op;
     nk_put_u64(header + 2, stamp->time.log_ms);
     nk_put_u64(header + 10, stamp->time.wall_ms);
     nk_put_u64(header + 18, stamp->session_ttl_ms);
@@ -82,11 +77,8 @@ static enum nk_err decode_header(struct nk_bytes payload, struct kv_command *out
     if (version > COMMAND_VERSION) {
         return NK_FORMAT_TOO_NEW;
     }
-    uint8_t op = nk_read_u8(&reader);
-    out_command->op = (enum kv_op)(op & ~(COMMAND_HASH_TAGS | COMMAND_DATA_API));
+    out_command->op = (enum kv_op)nk_read_u8(&reader);
     struct kv_stamp *stamp = &out_command->stamp;
-    stamp->hash_tags = (op & COMMAND_HASH_TAGS) != 0;
-    stamp->data_api = (op & COMMAND_DATA_API) != 0;
     stamp->time.log_ms = nk_read_u64(&reader);
     stamp->time.wall_ms = nk_read_u64(&reader);
     stamp->session_ttl_ms = nk_read_u64(&reader);

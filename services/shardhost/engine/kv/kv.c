@@ -14,8 +14,6 @@
 
 #define STATE_VERSION      5
 #define STATE_BYTES        ((size_t)111)
-#define STATE_BYTES_4      ((size_t)79)
-#define STATE_BYTES_3      ((size_t)61)
 #define ARENA_CHUNK_BYTES  ((size_t)(64 * NK_KIB))
 
 /* A longer key is warmed by this prefix, which leads to nearly the same nodes. */
@@ -100,16 +98,6 @@ size_t kv_checked_keys(const struct kv *kv, struct nk_bytes out_keys[NK_TXN_OPS_
         out_keys[i] = kv->checked_ops[i].key;
     }
     return kv->checked_op_count;
-}
-
-bool kv_checked_has_ttl(const struct kv *kv)
-{
-    for (size_t i = 0; i < kv->checked_op_count; i++) {
-        if (kv->checked_ops[i].ttl_ms > 0) {
-            return true;
-        }
-    }
-    return false;
 }
 
 /* ---- Reading ---- */
@@ -284,22 +272,21 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
     kv->queue.next = nk_read_u64(&reader);
     kv->digest.first = nk_read_u64(&reader);
     kv->digest.hash = nk_read_u64(&reader);
-    uint8_t phase = version < 4 ? KV_PHASE_OPEN : nk_read_u8(&reader);
+    uint8_t phase = nk_read_u8(&reader);
     kv->restore.phase = (enum kv_phase)phase;
-    kv->restore.restored = version >= 4 && nk_read_u8(&reader) != 0;
-    kv->restore.operation = version < 4 ? 0 : nk_read_u64(&reader);
-    kv->restore.backup = version < 4 ? 0 : nk_read_u64(&reader);
-    if (version >= 5) {
-        kv->index.added = nk_read_u64(&reader);
-        kv->index.removed = nk_read_u64(&reader);
-        kv->index.cursor.expire_at_ms = nk_read_u64(&reader);
-        kv->index.cursor.serial = nk_read_u64(&reader);
-    }
+    kv->restore.restored = nk_read_u8(&reader) != 0;
+    kv->restore.operation = nk_read_u64(&reader);
+    kv->restore.backup = nk_read_u64(&reader);
+
+    kv->index.added = nk_read_u64(&reader);
+    kv->index.removed = nk_read_u64(&reader);
+    kv->index.cursor.expire_at_ms = nk_read_u64(&reader);
+    kv->index.cursor.serial = nk_read_u64(&reader);
     bool complete = !reader.failed && nk_reader_remaining(&reader) == 0;
     bool valid = shard == kv->shard && kv->queue.first <= kv->queue.next && kv->digest.first > 0 &&
                  kv->digest.first <= applied + 1 && phase <= KV_PHASE_FILLING &&
                  kv->index.removed <= kv->index.added;
-    return version >= 3 && complete && valid ? NK_OK : NK_CORRUPT;
+    return version == STATE_VERSION && complete && valid ? NK_OK : NK_CORRUPT;
 }
 
 void kv_commit(struct kv *kv, struct lsm_sequence version)
@@ -309,10 +296,7 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
         nk_buf_deinit(&kv->provided);
     }
     uint8_t image[STATE_BYTES];
-    /* Each version appends fields to the previous one. The oldest version that can hold the state
-     * is written, so that earlier releases can read it for as long as possible. */
-    static const size_t sizes[] = {[3] = STATE_BYTES_3, [4] = STATE_BYTES_4, [5] = STATE_BYTES};
-    image[0] = kv->index.added > 0 ? 5 : kv->restore.operation != 0 ? 4 : 3;
+    image[0] = STATE_VERSION;
     nk_put_u32(image + 1, kv->shard);
     nk_put_u64(image + 5, kv->time.log_ms);
     nk_put_u64(image + 13, kv->time.wall_ms);
@@ -329,5 +313,5 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
     nk_put_u64(image + 87, kv->index.removed);
     nk_put_u64(image + 95, kv->index.cursor.expire_at_ms);
     nk_put_u64(image + 103, kv->index.cursor.serial);
-    lsm_commit(kv->db, version, kv->time.log_ms, nk_bytes_of(image, sizes[image[0]]));
+    lsm_commit(kv->db, version, kv->time.log_ms, nk_bytes_of(image, sizeof image));
 }

@@ -39,7 +39,7 @@ enum kv_op {
     /* The request comes from kv_sweep_plan. */
     KV_OP_SWEEP = 7,
 
-    /* Restarts the digest at this entry. It has no request, and requires cluster version 0.8.2. */
+    /* Restarts the digest at this entry. It has no request. */
     KV_OP_RESTART_DIGEST = 8,
 };
 
@@ -59,14 +59,6 @@ struct kv_stamp {
     /* The lifetime of a session, and the maximum number of sessions per shard. */
     uint64_t session_ttl_ms;
     uint32_t session_count_max;
-
-    /* The value of cluster.hash_tags, which determines the routing key that a session records. */
-    bool hash_tags;
-
-    /* Whether the cluster version has reached NK_DATA_API_SINCE_VERSION. Only then may a command
-     * write records that an older replica would not write, such as those of the expiration
-     * index. */
-    bool data_api;
 };
 
 /* Appends a command to `out`, consisting of a header (FORMAT.md) and the unmodified client
@@ -163,9 +155,6 @@ NK_MUST_CHECK enum nk_err kv_prefetch(struct kv *kv, enum kv_op op, const struct
 /* Lists the keys of the request that kv_request_check or kv_prefetch has just accepted, and returns
  * their number. The keys are valid until the request is freed or the shared arena is reset. */
 size_t kv_checked_keys(const struct kv *kv, struct nk_bytes out_keys[NK_TXN_OPS_MAX]);
-
-/* Returns whether the request that has just been accepted sets a TTL. See kv_checked_keys. */
-bool kv_checked_has_ttl(const struct kv *kv);
 
 /* The operations on a single key. The values are stored in sessions. */
 enum kv_key_op_type {

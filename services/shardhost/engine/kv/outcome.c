@@ -104,7 +104,7 @@ void kv_outcome_encode(const struct kv_command *command, const struct kv_result 
     put_version(header + 20, result->version);
     put_version(header + 36, result->found);
     put_version(header + 52, result->expected);
-    struct nk_bytes routing_key = nk_routing_key(command->ops[0].key, command->stamp.hash_tags);
+    struct nk_bytes routing_key = nk_routing_key(command->ops[0].key);
     nk_put_u64(header + KEY_HASH_OFFSET, nk_xxh64(routing_key, 0));
     for (size_t i = 0; i < result->op_count; i++) {
         encode_op_result(&result->ops[i], result->err == NK_OK, out);
@@ -184,9 +184,4 @@ bool kv_outcome_check(struct nk_bytes record, uint64_t *out_key_hash)
     }
     *out_key_hash = nk_get_u64(record.data + KEY_HASH_OFFSET);
     return true;
-}
-
-bool kv_outcome_requires_data_api(struct nk_bytes record)
-{
-    return record.data[0] >= OUTCOME_VERSION_OPS;
 }

@@ -21,6 +21,3 @@ NK_MUST_CHECK enum nk_err kv_outcome_decode(struct nk_bytes record,
 /* Validates an outcome and extracts the hash of its routing key. Returns false if the record is
  * malformed. */
 bool kv_outcome_check(struct nk_bytes record, uint64_t *out_key_hash);
-
-/* Returns whether a valid outcome has a format that was introduced with the data API. */
-bool kv_outcome_requires_data_api(struct nk_bytes record);

@@ -67,18 +67,8 @@ static void write_record(struct kv *kv, struct lsm_sequence version, const resto
     }
 }
 
-/* An older replica skips an outcome that it cannot decode. While such replicas may exist, all other
- * replicas must skip that outcome too, because the replicas would otherwise diverge. */
-static bool may_import_outcome(struct nk_bytes outcome, const struct kv_stamp *stamp)
-{
-    uint64_t key_hash;
-    return kv_outcome_check(outcome, &key_hash) &&
-           (stamp->data_api || !kv_outcome_requires_data_api(outcome));
-}
-
 static enum nk_err import_records(struct kv *kv, struct lsm_sequence version,
-                                  const restore_command *command, const struct kv_stamp *stamp,
-                                  struct kv_result *result)
+                                  const restore_command *command, struct kv_result *result)
 {
     bool is_open = kv->restore.phase == KV_PHASE_OPEN;
     if (command->operation == 0 && !is_open) {
@@ -94,17 +84,13 @@ static enum nk_err import_records(struct kv *kv, struct lsm_sequence version,
     if (err != NK_OK) {
         return err;
     }
-
-    /* The elapsed time is nonzero only for commands that an admin process of version 0.5 proposed.
-     * It must still be taken into account, so that all replicas apply those commands
-     * identically. */
-    uint64_t elapsed_ms = stamp->time.wall_ms - nk_min_u64(command->wall_ms, stamp->time.wall_ms);
     for (size_t i = 0; i < command->n_records; i++) {
         const restored_record *record = command->records[i];
+        uint64_t key_hash;
         bool valid =
-            !record->session || may_import_outcome(nk_bytes_of_binary(record->value), stamp);
-        if (missing[i] && valid && (record->ttl_ms == 0 || record->ttl_ms > elapsed_ms)) {
-            write_record(kv, version, record, record->ttl_ms > 0 ? record->ttl_ms - elapsed_ms : 0);
+            !record->session || kv_outcome_check(nk_bytes_of_binary(record->value), &key_hash);
+        if (missing[i] && valid) {
+            write_record(kv, version, record, record->ttl_ms);
             result->written += !record->session;
         }
     }
@@ -145,7 +131,7 @@ enum nk_err kv_restore_execute(struct kv *kv, struct lsm_sequence version,
     const restore_command *restore = command->restore;
     bool was_open = kv->restore.phase == KV_PHASE_OPEN;
     if (restore->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__IMPORT) {
-        enum nk_err err = import_records(kv, version, restore, &command->stamp, result);
+        enum nk_err err = import_records(kv, version, restore, result);
         if (err != NK_OK) {
             return err;
         }

@@ -44,9 +44,6 @@ struct kv_index {
 
     /* See kv_index_take_earliest_ms. It is not persisted. */
     uint64_t earliest_added_ms;
-
-    /* During kv_apply, the command's kv_stamp.data_api. */
-    bool enabled;
 };
 
 struct kv {

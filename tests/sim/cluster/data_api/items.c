@@ -69,8 +69,7 @@ void items_open(struct data_api *api)
         struct nk_text name;
         nk_text_init(&name, item->name, sizeof item->name);
         nk_text_add_escaped(&name, item->key);
-        item->shard = nk_shard_of_key(nk_routing_key(item->key, config->cluster.hash_tags),
-                                      config->cluster.total_shards);
+        item->shard = nk_shard_of_key(nk_routing_key(item->key), config->cluster.total_shards);
         (void)append_change(item);
     }
 }

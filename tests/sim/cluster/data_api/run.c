@@ -104,9 +104,7 @@ static struct data_api *open_scenario(struct sim_world *world, struct sim_covera
     world->data_api = api;
     replicas_open(api);
     items_open(api);
-    if (world->config.cluster.hash_tags) {
-        bank_open(api);
-    }
+    bank_open(api);
     counters_open(api);
     batchers_open(api);
     writers_open(api);

@@ -47,11 +47,9 @@ struct writer {
 
 /* ---- Requests ---- */
 
-static bool have_same_routing_key(const struct data_api *api, const struct item *a,
-                                  const struct item *b)
+static bool have_same_routing_key(const struct item *a, const struct item *b)
 {
-    bool hash_tags = api->world->config.cluster.hash_tags;
-    return nk_bytes_equal(nk_routing_key(a->key, hash_tags), nk_routing_key(b->key, hash_tags));
+    return nk_bytes_equal(nk_routing_key(a->key), nk_routing_key(b->key));
 }
 
 static void add_write(struct writer *writer, struct item *item)
@@ -103,7 +101,7 @@ static void choose_writes(struct writer *writer)
     for (size_t i = 0; i < items->count && writer->count < wanted; i++) {
         struct item *item = &items->list[(first + i) % items->count];
         bool fits = writer->method != METHOD_TXN || writer->count == 0 ||
-                    have_same_routing_key(api, writer->writes[0].item, item);
+                    have_same_routing_key(writer->writes[0].item, item);
         if (fits && !item_is_being_written(item)) {
             add_write(writer, item);
         }

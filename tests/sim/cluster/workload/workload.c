@@ -101,8 +101,7 @@ void sim_workload_open(struct sim_world *world)
         struct key *key = &workload->keys[i];
         generate_key(key, i, prng);
         struct nk_bytes name = nk_bytes_of(key->name, key->name_size);
-        key->shard =
-            nk_shard_of_key(nk_routing_key(name, world->config.cluster.hash_tags), total_shards);
+        key->shard = nk_shard_of_key(nk_routing_key(name), total_shards);
     }
     if (world->node_count > 1) {
         /* The verification phase needs one subscriber per gateway. */

@@ -37,7 +37,7 @@ static size_t count_recreated_shards(uint64_t registry_index, bool names_n3)
     struct recovery_report report = {.node_id = "n1", .message = &message};
     report.registry = (struct nk_cluster_registry){
         .version = {.recovery = 1, .index = registry_index},
-        .cluster_version = NK_PLACEMENT_SINCE_VERSION,
+        .cluster_version = nk_version_current(),
         .settings.total_shards = 1,
         .recreated_shards = (uint32_t[]){0},
         .recreated_count = 1,

@@ -86,20 +86,15 @@ static void deliver(struct fixture *fixture, Norikv__Internal__V1__ShardReply *r
     }
 }
 
-static void announce_cluster(struct fixture *fixture, uint32_t cluster_version, bool hash_tags)
+static void announce_cluster(struct fixture *fixture)
 {
     struct nk_cluster *cluster = nodes_single(SHARDS);
-    struct nk_cluster_member member = *nk_cluster_member(cluster, "n1", "shardhost");
-    member.version = NK_DATA_API_SINCE_VERSION;
-    member.cluster_version = cluster_version;
-    member.hash_tags = hash_tags;
-    cr_assert_eq(nk_cluster_put_member(cluster, &member), NK_OK);
     gateway_dispatcher_update_cluster(fixture->dispatcher, cluster, fixture->fake.now_us);
     nk_cluster_free(&cluster);
     deliver(fixture, NULL);
 }
 
-static void open_fixture(struct fixture *fixture, size_t bytes_max, uint32_t cluster_version)
+static void open_fixture(struct fixture *fixture, size_t bytes_max)
 {
     *fixture = (struct fixture){0};
     fake_env_open(&fixture->fake);
@@ -124,12 +119,12 @@ static void open_fixture(struct fixture *fixture, size_t bytes_max, uint32_t clu
         .ctx = fixture,
     };
     gateway_batches_open(&batches, &fixture->batches);
-    announce_cluster(fixture, cluster_version, false);
+    announce_cluster(fixture);
 }
 
 static void open_default(struct fixture *fixture)
 {
-    open_fixture(fixture, NK_GATEWAY_BATCH_BYTES_MAX, NK_DATA_API_SINCE_VERSION);
+    open_fixture(fixture, NK_GATEWAY_BATCH_BYTES_MAX);
 }
 
 static void close_fixture(struct fixture *fixture)
@@ -291,7 +286,7 @@ Test(gateway_batch, repeats_a_get_whose_value_has_grown)
 Test(gateway_batch, memory_limit_rejects_batches_and_values_but_not_the_results_of_writes)
 {
     struct fixture fixture;
-    open_fixture(&fixture, 64 * NK_KIB, NK_DATA_API_SINCE_VERSION);
+    open_fixture(&fixture, 64 * NK_KIB);
     add_op(&fixture, GATEWAY_OP_GET, "a");
     add_op(&fixture, GATEWAY_OP_PUT, "b");
     submit(&fixture, UINT64_MAX);
@@ -309,37 +304,15 @@ Test(gateway_batch, memory_limit_rejects_batches_and_values_but_not_the_results_
     close_fixture(&fixture);
 }
 
-Test(gateway_batch, requires_the_cluster_version)
+Test(gateway_batch, routes_a_tagged_key_by_its_tag)
 {
     struct fixture fixture;
-    open_fixture(&fixture, NK_GATEWAY_BATCH_BYTES_MAX, NK_DATA_API_SINCE_VERSION - 1);
-    add_op(&fixture, GATEWAY_OP_GET, "a");
+    open_default(&fixture);
+    add_op(&fixture, GATEWAY_OP_PUT, "cart/{42}/items");
     submit(&fixture, UINT64_MAX);
-    cr_expect_eq(fixture.request.err, NK_CONFLICT);
-    cr_expect_eq(fixture.sent_count, 0);
+    cr_assert_eq(fixture.sent_count, 1);
+    cr_expect_eq(fixture.sent[0]->shard, nk_shard_of_key(nk_bytes_of_string("42"), SHARDS));
+    gateway_dispatcher_abort_all(fixture.dispatcher);
+    expect_result(&fixture, 0, NK_TIMEOUT);
     close_fixture(&fixture);
-}
-
-Test(gateway_batch, tagged_keys_wait_until_the_cluster_announces_its_setting)
-{
-    static const char tagged[] = "cart/{42}/items";
-    for (int hash_tags = 0; hash_tags <= 1; hash_tags++) {
-        struct fixture fixture;
-        open_fixture(&fixture, NK_GATEWAY_BATCH_BYTES_MAX, NK_VERSION_UNKNOWN);
-        add_op(&fixture, GATEWAY_OP_PUT, tagged);
-        add_op(&fixture, GATEWAY_OP_PUT, "plain");
-        submit(&fixture, UINT64_MAX);
-        fake_env_advance(&fixture.fake, 500);
-        deliver(&fixture, NULL);
-        cr_assert_eq(fixture.sent_count, 1);
-        cr_expect_eq(fixture.sent[0]->shard, nk_shard_of_key(nk_bytes_of_string("plain"), SHARDS));
-
-        announce_cluster(&fixture, NK_DATA_API_SINCE_VERSION, hash_tags);
-        cr_assert_eq(fixture.sent_count, 2);
-        cr_expect_eq(fixture.sent[1]->shard,
-                     nk_shard_of_key(nk_bytes_of_string(hash_tags ? "42" : tagged), SHARDS));
-        gateway_dispatcher_abort_all(fixture.dispatcher);
-        expect_result(&fixture, 0, NK_TIMEOUT);
-        close_fixture(&fixture);
-    }
 }

@@ -263,20 +263,6 @@ Test(health_monitor, a_failed_node_that_never_joined_does_not_degrade_the_cluste
     close_monitor(&fixture);
 }
 
-Test(health_monitor, an_upgrade_degrades_the_cluster_and_leaves_the_gateway_ready)
-{
-    struct fixture fixture;
-    open_monitor(&fixture, 1);
-    struct nk_cluster *cluster = nodes_single(2);
-    update_routes(&fixture, cluster);
-    cr_expect(health_monitor_add_report(fixture.monitor, "n1", nk_bytes_of(NULL, 0), 0));
-    expect_health(&fixture, "upgrade-in-progress", true);
-    expect_health(&fixture, "\"unavailable\":0,\"unknown\":5", true);
-    expect(&fixture, NK_DEGRADED, "", "upgrading");
-    nk_cluster_free(&cluster);
-    close_monitor(&fixture);
-}
-
 Test(health_monitor, the_loss_and_the_return_of_redundancy_are_each_logged_once)
 {
     struct fixture fixture;
@@ -307,7 +293,10 @@ Test(health_monitor, validates_reported_shard_positions)
     uint32_t shards[] = {2, SHARDS};
     uint64_t committed[] = {17, 18};
     uint64_t applied[] = {15, 16};
+    Norikv__Internal__V1__ReplicationReport report = NORIKV__INTERNAL__V1__REPLICATION_REPORT__INIT;
+    report.store = 1;
     Norikv__Internal__V1__ShardPositions positions = NORIKV__INTERNAL__V1__SHARD_POSITIONS__INIT;
+    positions.report = &report;
     positions.shard = shards;
     positions.n_shard = 2;
     positions.commit_index = committed;
@@ -332,15 +321,18 @@ Test(health_monitor, shows_node_details_only_while_reachable)
     open_monitor(&fixture, 1);
     struct nk_cluster *cluster = nodes_single(2);
     update_routes(&fixture, cluster);
+    Norikv__Internal__V1__ReplicationReport report = NORIKV__INTERNAL__V1__REPLICATION_REPORT__INIT;
+    report.store = 1;
     Norikv__Internal__V1__ShardPositions positions = NORIKV__INTERNAL__V1__SHARD_POSITIONS__INIT;
+    positions.report = &report;
     positions.sync_us = 85000;
     positions.degraded_reason = (char *)"disk slow";
     positions.corrupt_shards = (char *)"1, 7";
     uint8_t packed[64];
     size_t size = norikv__internal__v1__shard_positions__pack(&positions, packed);
     cr_expect(health_monitor_add_report(fixture.monitor, "n1", nk_bytes_of(packed, size), 0));
-    static const char expected[] =
-        "\"sync_us\":85000,\"degraded_reason\":\"disk slow\",\"corrupt_shards\":\"1, 7\"";
+    static const char expected[] = "\"sync_us\":85000,\"disk_free_bytes\":0,"
+                                   "\"degraded_reason\":\"disk slow\",\"corrupt_shards\":\"1, 7\"";
     expect_health(&fixture, expected, true);
     expect_health(&fixture, "\"reason\":\"shard-quarantined\"", true);
     update_routes(&fixture, cluster);

@@ -2,6 +2,7 @@
 
 #include <criterion/criterion.h>
 
+#include "common/service/version.h"
 #include "proto/frame.h"
 
 #define FIRST_STORE ((uint64_t)100)
@@ -15,7 +16,7 @@ void reports_init(struct reports *reports, size_t store_count, uint64_t replicat
     *reports = (struct reports){
         .registry = {.cluster_id = {1},
                      .version = {.index = 1},
-                     .cluster_version = NK_REGISTRY_SINCE_VERSION,
+                     .cluster_version = nk_version_current(),
                      .settings = nk_cluster_settings_of(&config)},
         .term = 3,
         .last_index = 1000,

@@ -26,7 +26,7 @@ struct outcome {
 };
 
 /* Validates a transaction of two operations, followed by the fields in `trailer`. */
-static struct outcome validate(const struct op ops[static 2], const char *trailer, bool hash_tags)
+static struct outcome validate(const struct op ops[static 2], const char *trailer)
 {
     static const struct gateway_limits limits = {.key_bytes_max = 8, .value_bytes_max = 4};
     struct nk_buf message = {0};
@@ -46,8 +46,7 @@ static struct outcome validate(const struct op ops[static 2], const char *traile
     nk_text_init(&text, outcome.text, sizeof outcome.text);
     struct gateway_validated_request checked = {0};
     struct gateway_txn txn;
-    outcome.err =
-        gateway_validate_txn(nk_buf_bytes(&message), &limits, hash_tags, &checked, &txn, &text);
+    outcome.err = gateway_validate_txn(nk_buf_bytes(&message), &limits, &checked, &txn, &text);
     cr_expect_not(text.truncated);
     outcome.any_replica = checked.any_replica;
     outcome.idempotency_key_size = checked.idempotency_key.size;
@@ -77,28 +76,26 @@ Test(gateway_validate_txn, checks_each_operation_and_their_combination)
         {{{CHECK, "a", NULL}, {INCREMENT, "a", "\x22\x01x"}}, NK_INVALID, "not on an operation"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct outcome outcome = validate(cases[i].ops, "", true);
+        struct outcome outcome = validate(cases[i].ops, "");
         cr_expect_eq(outcome.err, cases[i].err, "case %zu", i);
         cr_expect(strstr(outcome.text, cases[i].text) != NULL, "case %zu: %s", i, outcome.text);
     }
-    cr_expect(strstr(validate(cases[0].ops, "", false).text, "hash_tags is disabled") != NULL);
-    cr_expect_eq(validate(cases[1].ops, "", false).err, NK_OK);
 }
 
 Test(gateway_validate_txn, only_a_write_has_an_idempotency_key)
 {
     static const struct op writes[] = {{CHECK, "a", NULL}, {PUT, "a", NULL}};
     static const struct op gets[] = {{GET, "a", NULL}, {GET, "a", NULL}};
-    cr_expect_eq(validate(writes, "\x12\x01x\x12\x02id", true).idempotency_key_size, 2);
-    cr_expect_eq(validate(gets, "\x12\x02id", true).idempotency_key_size, 0);
-    cr_expect_eq(validate(writes, "\x12\x01\xff", true).err, NK_INVALID);
-    cr_expect_eq(validate(writes, "\x10\x01", true).err, NK_INVALID);
+    cr_expect_eq(validate(writes, "\x12\x01x\x12\x02id").idempotency_key_size, 2);
+    cr_expect_eq(validate(gets, "\x12\x02id").idempotency_key_size, 0);
+    cr_expect_eq(validate(writes, "\x12\x01\xff").err, NK_INVALID);
+    cr_expect_eq(validate(writes, "\x10\x01").err, NK_INVALID);
 }
 
 Test(gateway_validate_txn, a_follower_serves_it_only_if_every_get_allows_that)
 {
     static const struct op gets[] = {
         {GET, "a", NULL}, {GET, "a", "\x12\x08stale_ok"}, {GET, "a", "\x12\x08stale_ok"}};
-    cr_expect_not(validate(&gets[0], "", true).any_replica);
-    cr_expect(validate(&gets[1], "", true).any_replica);
+    cr_expect_not(validate(&gets[0], "").any_replica);
+    cr_expect(validate(&gets[1], "").any_replica);
 }

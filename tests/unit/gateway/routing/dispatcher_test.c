@@ -1303,14 +1303,6 @@ static void deliver_relayed(struct fixture *fixture, nk_peer relayed, uint64_t n
     nk_buf_deinit(&packed);
 }
 
-Test(gateway_dispatcher, no_relay_is_used_before_the_upgrade_is_complete)
-{
-    struct fixture fixture;
-    open_three(&fixture);
-    cr_expect_eq(silence_leader(&fixture), 0);
-    close_dispatcher(&fixture);
-}
-
 static void set_round_trip(struct fixture *fixture, const char *node_id, uint64_t span_ms)
 {
     uint32_t node = gateway_router_find(gateway_dispatcher_router(fixture->dispatcher), node_id);
@@ -1324,7 +1316,6 @@ Test(gateway_dispatcher, standby_link_takes_over_only_after_a_new_probe)
     for (int probe_succeeds = 0; probe_succeeds <= 1; probe_succeeds++) {
         struct fixture fixture;
         open_three(&fixture);
-        nk_rpc_set_cluster_version(rpc_of(&fixture), NK_RELAY_SINCE_VERSION);
         set_round_trip(&fixture, "n1", 100);
         uint32_t node = gateway_router_find(gateway_dispatcher_router(fixture.dispatcher), "n1");
         struct nk_rpc_target *target = rpc_of(&fixture)->targets[node];
@@ -1356,7 +1347,6 @@ Test(gateway_dispatcher, a_pinged_relay_is_replaced_when_the_direct_link_recover
 {
     struct fixture fixture;
     open_three(&fixture);
-    nk_rpc_set_cluster_version(rpc_of(&fixture), NK_RELAY_SINCE_VERSION);
     set_round_trip(&fixture, "n2", 100);
     uint32_t node = gateway_router_find(gateway_dispatcher_router(fixture.dispatcher), "n1");
     struct nk_rpc_target *target = rpc_of(&fixture)->targets[node];
@@ -1377,7 +1367,6 @@ Test(gateway_dispatcher, a_write_stays_on_its_link_when_the_route_changes)
 {
     struct fixture fixture;
     open_three(&fixture);
-    nk_rpc_set_cluster_version(rpc_of(&fixture), NK_RELAY_SINCE_VERSION);
     struct test_request direct_write = put_request(false);
     dispatch(&fixture, &direct_write);
     uint64_t direct_id = last_batch(&fixture)->requests[0]->id;
@@ -1413,7 +1402,6 @@ Test(gateway_dispatcher, does_not_resend_a_write_lost_by_a_relay)
 {
     struct fixture fixture;
     open_three(&fixture);
-    nk_rpc_set_cluster_version(rpc_of(&fixture), NK_RELAY_SINCE_VERSION);
     nk_peer relayed = silence_leader(&fixture);
     deliver_relayed(&fixture, relayed, 1, 0);
     struct test_request write = put_request(false);

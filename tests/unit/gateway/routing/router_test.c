@@ -329,37 +329,6 @@ Test(gateway_router, hint_is_the_gateway_address_of_the_node)
     nk_cluster_free(&cluster);
 }
 
-static enum nk_err check_version(uint32_t release, uint32_t cluster_version)
-{
-    struct nk_cluster *cluster = nodes_single(1);
-    struct nk_cluster_member member = *nk_cluster_member(cluster, "n1", "shardhost");
-    member.version = release;
-    member.cluster_version = cluster_version;
-    cr_assert_eq(nk_cluster_put_member(cluster, &member), NK_OK);
-    struct gateway_router *router;
-    gateway_router_open("n1", 1, &router);
-    char memory[128];
-    struct nk_text text;
-    nk_text_init(&text, memory, sizeof memory);
-    cr_expect_eq(gateway_router_check_version(router, 0x000800, &text), NK_OK);
-    gateway_router_update(router, cluster);
-    enum nk_err err = gateway_router_check_version(router, 0x000800, &text);
-    cr_expect_eq(strstr(memory, "requires cluster version 0.8.0") != NULL, err != NK_OK);
-    gateway_router_close(&router);
-    nk_cluster_free(&cluster);
-    return err;
-}
-
-Test(gateway_router, features_require_the_cluster_version)
-{
-    cr_expect_eq(check_version(0x000800, 0x000800), NK_OK);
-    cr_expect_eq(check_version(0x000800, 0x000700), NK_CONFLICT);
-
-    /* Neither a bootstrapping cluster nor release 0.5 announces a cluster version. */
-    cr_expect_eq(check_version(0x000800, 0), NK_OK);
-    cr_expect_eq(check_version(0, 0), NK_CONFLICT);
-}
-
 Test(gateway_router, ignores_out_of_range_shards)
 {
     struct gateway_router *router;

@@ -126,21 +126,6 @@ Test(gateway_key_watches, resumes_after_the_token)
     finish(&second);
 }
 
-/* The rig's shardhosts do not announce the value of cluster.hash_tags. */
-Test(gateway_key_watches, a_token_for_a_tagged_range_is_retried_until_the_settings_are_known)
-{
-    struct resume_token issued = {.cluster_id = {1}, .shards = {rig_shard_of("a"), 1}};
-    struct nk_buf token = {0};
-    resume_token_encode(&issued, &(uint64_t){0}, &token);
-    struct client client;
-    client_open(&client, &rig, OPTIONS(.prefix = "{a}", .token = nk_buf_bytes(&token)));
-    rig_settle(&rig);
-    cr_expect_eq(client.err, NK_INTERRUPTED);
-    client_close(&client);
-    nk_buf_deinit(&token);
-    rig_close(&rig);
-}
-
 Test(gateway_key_watches, rejects_tokens_that_the_cluster_did_not_issue)
 {
     uint32_t shard = rig_shard_of("a");

@@ -404,9 +404,6 @@ static void announce_cluster(struct rig *rig)
     static const char *const nodes[RIG_HOSTS] = {"n1", "n2", "n3"};
     for (size_t i = 0; i < RIG_HOSTS; i++) {
         nodes_put(cluster, nodes[i], 7, NK_MEMBER_ALIVE, NULL);
-        struct nk_cluster_member member = *nk_cluster_member(cluster, nodes[i], "shardhost");
-        member.version = NK_DATA_API_SINCE_VERSION;
-        cr_assert_eq(nk_cluster_put_member(cluster, &member), NK_OK);
     }
     for (uint32_t i = 0; i < RIG_SHARDS; i++) {
         nodes_shard(cluster, i, "", "n1,n2,n3");

@@ -7,10 +7,9 @@
 
 TestSuite(shardhost_ownership, .timeout = 20);
 
-static void open_host(struct test_host *node, bool hash_tags)
+static void open_host(struct test_host *node)
 {
     test_host_open_without_groups(node);
-    node->fake.config.cluster.hash_tags = hash_tags;
     test_host_settle(node);
     node->sends_exact_keys = true;
 }
@@ -31,26 +30,23 @@ static void expect_owner(struct test_host *node, const char *key, const char *ro
     }
 }
 
-Test(shardhost_ownership, follows_the_registry_and_not_the_configuration)
+Test(shardhost_ownership, a_key_belongs_to_the_shard_of_its_routing_key)
 {
     static const char tagged[] = "cart/{42}/items";
-    for (int hash_tags = 0; hash_tags <= 1; hash_tags++) {
-        struct test_host node;
-        open_host(&node, hash_tags);
-        node.fake.config.cluster.hash_tags = !hash_tags;
-        uint32_t total_shards = node.fake.config.cluster.total_shards;
-        cr_assert_neq(nk_shard_of_key(nk_bytes_of_string(tagged), total_shards),
-                      nk_shard_of_key(nk_bytes_of_string("42"), total_shards));
-        expect_owner(&node, "plain", "plain");
-        expect_owner(&node, tagged, hash_tags ? "42" : tagged);
-        test_host_close(&node);
-    }
+    struct test_host node;
+    open_host(&node);
+    uint32_t total_shards = node.fake.config.cluster.total_shards;
+    cr_assert_neq(nk_shard_of_key(nk_bytes_of_string(tagged), total_shards),
+                  nk_shard_of_key(nk_bytes_of_string("42"), total_shards));
+    expect_owner(&node, "plain", "plain");
+    expect_owner(&node, tagged, "42");
+    test_host_close(&node);
 }
 
 Test(shardhost_ownership, system_shard_accepts_any_key)
 {
     struct test_host node;
-    open_host(&node, true);
+    open_host(&node);
     node.shard = node.fake.config.cluster.total_shards;
     uint64_t put = test_host_send_put(&node, "any/{key}", "value");
     test_host_settle(&node);
@@ -93,13 +89,11 @@ static enum nk_err run_txn(struct test_host *node, bool writes, const char *firs
 
 Test(shardhost_ownership, transaction_needs_one_routing_key)
 {
-    for (int hash_tags = 0; hash_tags <= 1; hash_tags++) {
-        struct test_host node;
-        open_host(&node, hash_tags);
-        for (int writes = 0; writes <= 1; writes++) {
-            cr_expect_eq(run_txn(&node, writes, "{a}1", "{a}2"), hash_tags ? NK_OK : NK_INVALID);
-            cr_expect_eq(run_txn(&node, writes, "{a}1", "{b}1"), NK_INVALID);
-        }
-        test_host_close(&node);
+    struct test_host node;
+    open_host(&node);
+    for (int writes = 0; writes <= 1; writes++) {
+        cr_expect_eq(run_txn(&node, writes, "{a}1", "{a}2"), NK_OK);
+        cr_expect_eq(run_txn(&node, writes, "{a}1", "{b}1"), NK_INVALID);
     }
+    test_host_close(&node);
 }

@@ -103,10 +103,10 @@ static enum nk_err open_with_image(struct nk_bytes image, uint32_t shard, uint64
 }
 
 /* A state image with log time 1000, wall clock time 2000, a highest expiry time of 1500, the
- * session queue [2, 5) and a digest that starts at index 1. */
+ * session queue [2, 5) and a digest that starts at index 1. The remaining fields are 0. */
 /* clang-format off */
-static const uint8_t golden[61] = {
-    3,
+static const uint8_t golden[111] = {
+    5,
     STORE_SHARD, 0, 0, 0,
     0xe8, 3, 0, 0, 0, 0, 0, 0,
     0xd0, 7, 0, 0, 0, 0, 0, 0,
@@ -115,26 +115,6 @@ static const uint8_t golden[61] = {
     5, 0, 0, 0, 0, 0, 0, 0,
     1, 0, 0, 0, 0, 0, 0, 0,
     0x59, 0x8b, 0xef, 0x6c, 0xa0, 0x3a, 0x69, 0xfd,
-};
-
-/* The same state in format version 2, which is no longer supported. */
-static const uint8_t golden_2[45] = {
-    2,
-    STORE_SHARD, 0, 0, 0,
-    0xe8, 3, 0, 0, 0, 0, 0, 0,
-    0xd0, 7, 0, 0, 0, 0, 0, 0,
-    0xdc, 5, 0, 0, 0, 0, 0, 0,
-    2, 0, 0, 0, 0, 0, 0, 0,
-    5, 0, 0, 0, 0, 0, 0, 0,
-};
-
-/* The same state in format version 1, which is no longer supported. */
-static const uint8_t golden_1[29] = {
-    1,
-    STORE_SHARD, 0, 0, 0,
-    0xe8, 3, 0, 0, 0, 0, 0, 0,
-    2, 0, 0, 0, 0, 0, 0, 0,
-    5, 0, 0, 0, 0, 0, 0, 0,
 };
 /* clang-format on */
 
@@ -156,6 +136,9 @@ Test(kv, validates_state_image)
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
     image[0] = 0;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
+    memcpy(image, golden, sizeof golden);
+    image[0] = 4;
+    cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
     image[0] = 6;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0),
                  NK_FORMAT_TOO_NEW);
@@ -166,14 +149,6 @@ Test(kv, validates_state_image)
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
     image[45] = 0;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
-}
-
-Test(kv, rejects_state_images_before_version_3)
-{
-    cr_expect_eq(open_with_image(nk_bytes_of(golden_1, sizeof golden_1), STORE_SHARD, 0),
-                 NK_CORRUPT);
-    cr_expect_eq(open_with_image(nk_bytes_of(golden_2, sizeof golden_2), STORE_SHARD, 0),
-                 NK_CORRUPT);
 }
 
 Test(kv, rejects_image_with_earlier_time_than_tree)

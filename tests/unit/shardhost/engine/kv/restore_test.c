@@ -42,9 +42,8 @@ static enum nk_err step(struct store *store, int which, uint64_t operation)
     return apply_restore(store, &command).err;
 }
 
-/* Imports one record whose TTL was computed `age_ms` ago. */
 static struct kv_result import_record(struct store *store, uint64_t operation,
-                                      const struct kv_exported *exported, uint64_t age_ms)
+                                      const struct kv_exported *exported)
 {
     Norikv__Internal__V1__RestoredRecord record = NORIKV__INTERNAL__V1__RESTORED_RECORD__INIT;
     record.key = (ProtobufCBinaryData){exported->key.size, (uint8_t *)exported->key.data};
@@ -55,14 +54,13 @@ static struct kv_result import_record(struct store *store, uint64_t operation,
     restore_command command = command_of(STEP(IMPORT), operation);
     command.records = records;
     command.n_records = 1;
-    command.wall_ms = store->stamp.time.wall_ms - age_ms;
     return apply_restore(store, &command);
 }
 
 static struct kv_result import_key(struct store *store, uint64_t operation, const char *key)
 {
     struct kv_exported record = {nk_bytes_of_string(key), nk_bytes_of_string("old"), 0, false, 0};
-    return import_record(store, operation, &record, 0);
+    return import_record(store, operation, &record);
 }
 
 Test(kv_restore, closed_shard_rejects_writes_after_restart)
@@ -121,7 +119,7 @@ Test(kv_restore, partially_restored_shard_rejects_other_backup_and_stays_closed)
     store_stop(&store);
 }
 
-Test(kv_restore, import_keeps_existing_keys_and_deducts_elapsed_ttl)
+Test(kv_restore, import_keeps_existing_keys_and_starts_the_ttl)
 {
     struct store store;
     store_start(&store);
@@ -129,11 +127,10 @@ Test(kv_restore, import_keeps_existing_keys_and_deducts_elapsed_ttl)
     cr_expect_eq(import_key(&store, 0, "a").written, 0);
     cr_expect_str_eq(store_get(&store, "a"), "new");
     struct kv_exported record = {nk_bytes_of_string("b"), nk_bytes_of_string("x"), 100, false, 0};
-    cr_expect_eq(import_record(&store, 0, &record, 100).written, 0);
-    cr_expect_eq(import_record(&store, 0, &record, 60).written, 1);
-    store_clock(&store, 1039);
+    cr_expect_eq(import_record(&store, 0, &record).written, 1);
+    store_clock(&store, 1099);
     cr_expect_str_eq(store_get(&store, "b"), "x");
-    store_clock(&store, 1040);
+    store_clock(&store, 1100);
     cr_expect_str_eq(store_get(&store, "b"), "");
     store_stop(&store);
 }
@@ -155,7 +152,7 @@ Test(kv_restore, exports_and_imports_live_keys_and_sessions)
         size_t count = 0;
         kv_export_open(old.db, (struct nk_bytes){0}, (struct nk_bytes){0}, true, &export);
         for (; kv_export_next(export, 1050, &record) == NK_OK; count++) {
-            cr_expect_eq(import_record(&new, 0, &record, 0).err, NK_OK);
+            cr_expect_eq(import_record(&new, 0, &record).err, NK_OK);
         }
         kv_export_close(&export);
         cr_expect_eq(count, 2);
@@ -173,29 +170,6 @@ Test(kv_restore, exports_and_imports_live_keys_and_sessions)
     store_stop(&new);
 }
 
-Test(kv_restore, skips_outcomes_that_older_replicas_cannot_decode)
-{
-    struct store old;
-    struct store new;
-    store_start(&old);
-    store_start(&new);
-    (void)store_apply(&old, &(struct request){KV_OP_INCREMENT, "n", .idempotency_key = "x"});
-    struct kv_export *export;
-    struct kv_exported record = {0};
-    kv_export_open(old.db, (struct nk_bytes){0}, (struct nk_bytes){0}, true, &export);
-    while (!record.session) {
-        cr_assert_eq(kv_export_next(export, 1000, &record), NK_OK);
-    }
-    cr_expect_eq(import_record(&new, 0, &record, 0).err, NK_OK);
-    cr_expect_eq(store_count(&new, 's'), 0);
-    new.stamp.data_api = true;
-    cr_expect_eq(import_record(&new, 0, &record, 0).err, NK_OK);
-    cr_expect_eq(store_count(&new, 's'), 1);
-    kv_export_close(&export);
-    store_stop(&old);
-    store_stop(&new);
-}
-
 static void append_change_type(void *ctx, const struct kv_change *change)
 {
     char *types = ctx;
@@ -207,14 +181,13 @@ Test(kv_restore, range_restore_reports_puts_and_full_restore_reports_resets)
     struct store store;
     char types[16] = "";
     store_start(&store);
-    store.stamp.data_api = true;
     kv_set_observer(store.kv, (struct kv_observer){append_change_type, types});
     cr_expect_eq(import_key(&store, 0, "a").written, 1);
     cr_expect_eq(import_key(&store, 0, "a").written, 0);
     cr_expect_str_eq(types, "P");
     struct kv_exported expiring = {.key = nk_bytes_of_string("b"), .ttl_ms = 100};
     cr_expect_eq(step(&store, STEP(CLOSE), 1), NK_OK);
-    cr_expect_eq(import_record(&store, 1, &expiring, 0).written, 1);
+    cr_expect_eq(import_record(&store, 1, &expiring).written, 1);
     cr_expect_eq(step(&store, STEP(OPEN), 1), NK_OK);
     cr_expect_eq(step(&store, STEP(OPEN), 1), NK_OK);
     cr_expect_str_eq(types, "PRRR");
@@ -227,29 +200,25 @@ Test(kv_restore, restores_the_outcome_of_a_transaction_with_its_routing_key)
     static const struct request ops[] = {{.op = KV_OP_INCREMENT, .key = "a{tag}", .delta = 4},
                                          {.op = KV_OP_PUT, .key = "b{tag}", .value = "1"}};
     struct request txn = {.op = KV_OP_TXN, .ops = ops, .op_count = 2, .idempotency_key = "x"};
-    for (int hash_tags = 0; hash_tags <= 1; hash_tags++) {
-        struct store source;
-        struct store target;
-        store_start(&source);
-        store_start(&target);
-        source.stamp.hash_tags = hash_tags;
-        target.stamp.data_api = true;
-        struct kv_result original = store_apply(&source, &txn);
-        struct kv_export *export;
-        struct kv_exported record;
-        kv_export_open(source.db, (struct nk_bytes){0}, (struct nk_bytes){0}, true, &export);
-        uint64_t key_hash = 0;
-        while (kv_export_next(export, 0, &record) == NK_OK) {
-            cr_expect_eq(import_record(&target, 0, &record, 0).err, NK_OK);
-            key_hash = record.key_hash;
-        }
-        kv_export_close(&export);
-        cr_expect_eq(key_hash, nk_xxh64(nk_bytes_of_string(hash_tags ? "tag" : "a{tag}"), 0));
-        struct kv_result retry = store_apply(&target, &txn);
-        original.replayed = true;
-        cr_expect(result_equal(&retry, &original));
-        cr_expect_str_eq(store_get(&target, "a{tag}"), "4");
-        store_stop(&source);
-        store_stop(&target);
+    struct store source;
+    struct store target;
+    store_start(&source);
+    store_start(&target);
+    struct kv_result original = store_apply(&source, &txn);
+    struct kv_export *export;
+    struct kv_exported record;
+    kv_export_open(source.db, (struct nk_bytes){0}, (struct nk_bytes){0}, true, &export);
+    uint64_t key_hash = 0;
+    while (kv_export_next(export, 0, &record) == NK_OK) {
+        cr_expect_eq(import_record(&target, 0, &record).err, NK_OK);
+        key_hash = record.key_hash;
     }
+    kv_export_close(&export);
+    cr_expect_eq(key_hash, nk_xxh64(nk_bytes_of_string("tag"), 0));
+    struct kv_result retry = store_apply(&target, &txn);
+    original.replayed = true;
+    cr_expect(result_equal(&retry, &original));
+    cr_expect_str_eq(store_get(&target, "a{tag}"), "4");
+    store_stop(&source);
+    store_stop(&target);
 }

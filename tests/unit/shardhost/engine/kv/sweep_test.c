@@ -33,7 +33,6 @@ static void observe(struct observed *observed)
 static struct store *start_observed(struct observed *observed)
 {
     store_start(&observed->store);
-    observed->store.stamp.data_api = true;
     nk_buf_init(&observed->changes);
     observe(observed);
     return &observed->store;
@@ -199,19 +198,6 @@ Test(kv_sweep, reports_a_key_whose_expired_record_has_become_a_tombstone)
     cr_expect_eq(sweep_at(store, 1100), UINT64_MAX);
     cr_expect_str_eq(take_changes(&observed), "EXPIRE 500;");
     stop_observed(&observed);
-}
-
-Test(kv_sweep, a_command_from_before_the_upgrade_leaves_the_format_unchanged)
-{
-    struct store store;
-    store_start(&store);
-    put_with_ttl(&store, "a", 100);
-    struct lsm_sequence applied;
-    struct nk_bytes image;
-    lsm_applied(store.db, &applied, &image);
-    cr_expect_eq(image.data[0], 3);
-    cr_expect_eq(store_count(&store, 'x'), 0);
-    store_stop(&store);
 }
 
 Test(kv_sweep, index_records_are_neither_counted_nor_exported)
