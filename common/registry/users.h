@@ -5,8 +5,7 @@
 
 #include "common/base/units.h"
 
-/* The keys of norikv.internal.v1.AdminState and norikv.internal.v1.UserList in the system shard. */
-#define NK_ADMIN_STATE_KEY        "admin"
+/* The key of norikv.internal.v1.UserList in the system shard. */
 #define NK_USERS_KEY              "users"
 
 /* The interval at which gateways poll the user list. */

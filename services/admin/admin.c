@@ -17,7 +17,7 @@
 #include "services/admin/jobs/maintenance.h"
 #include "services/admin/backup/queue_hooks.h"
 #include "services/admin/placement/loop.h"
-#include "services/admin/state/user_store.h"
+#include "services/admin/state/users.h"
 
 /* The maximum interval between ticks, which update the health and check the schedules. */
 #define TICK_INTERVAL_US    (500 * NK_US_PER_MS)
@@ -106,7 +106,7 @@ static void admin_deinit(void **ctx)
     job_queue_free(&admin->queue);
     ownership_free(&admin->ownership);
     backup_manager_free(&admin->backups);
-    user_store_free(&admin->users);
+    system_record_free(&admin->users);
     system_record_free(&admin->state);
     nk_calls_close(&admin->calls);
     nk_gossip_client_close(&admin->gossip_client);
@@ -143,7 +143,7 @@ static enum nk_err admin_init(const struct nk_service_context *context, void **o
     open_member(admin);
     nk_calls_open(admin->context, admin->gossip_client, &admin->calls);
     admin->state = system_record_new(admin, &admin_state_type);
-    admin->users = user_store_new(admin);
+    admin->users = system_record_new(admin, &users_record_type);
     admin->backups = backup_manager_new(admin);
     admin->ownership = ownership_new();
     admin->queue = job_queue_new(admin, job_types, &backup_queue_hooks);
@@ -218,7 +218,7 @@ static void update_active_state(struct role *role)
                   active_admin->incarnation == admin->context->incarnation;
     if (!active && admin->active) {
         system_record_unload(admin->state);
-        user_store_unload(admin->users);
+        system_record_unload(admin->users);
     }
     if (active && (!admin->active || (role->refresh_generation != role->generation &&
                                       admin_now_us(admin) >= role->next_refresh_us))) {
@@ -275,16 +275,11 @@ static uint64_t admin_tick(void *ctx)
     }
 
     next_us = nk_min_u64(next_us, placement_loop_tick(admin->placement));
-
-    /* The user store is ticked twice. The first tick may complete a migration that API requests are
-     * waiting for. The second tick sends the reads and writes that those requests then issue. */
-    uint32_t cluster_version = nk_cluster_version(nk_gossip_client_cluster(admin->gossip_client));
-    (void)user_store_tick(admin->users, cluster_version);
     if (!role->stopping) {
         api_tick(admin);
     }
     next_us = nk_min_u64(next_us, job_queue_tick(admin));
-    next_us = nk_min_u64(next_us, user_store_tick(admin->users, cluster_version));
+    next_us = nk_min_u64(next_us, system_record_tick(admin->users));
     next_us = nk_min_u64(next_us, system_record_tick(admin->state));
     next_us = nk_min_u64(next_us, nk_calls_tick(admin->calls));
     backup_manager_tick(admin->backups);

@@ -52,7 +52,6 @@ struct request {
     const struct method *method;
     ProtobufCMessage *message;
     enum { NEW, CHECKING, SAVING, READING, COMPLETE } state;
-    struct system_record *record;
     uint64_t ticket;
     uint64_t epoch;
     struct nk_job worker_job;
@@ -768,31 +767,20 @@ static bool accesses_users(const struct method *method)
     return method->type == &norikv__v1__user__descriptor || method->run == list_users;
 }
 
-static void refresh_record(struct request *request, struct system_record *record)
-{
-    request->record = record;
-    request->ticket = system_record_refresh(record);
-    request->state = CHECKING;
-}
-
 /* Runs the method once the cached system record is up to date, and completes the request once the
- * record has been saved. Every request refreshes the admin state first, because the admin state
- * determines which record holds the user list. */
+ * record has been saved. */
 static void advance_state_request(struct request *request)
 {
     struct admin *admin = request->admin;
+    struct system_record *record = accesses_users(request->method) ? admin->users : admin->state;
     if (request->state == NEW ||
-        (request->state == SAVING && request->epoch != system_record_epoch(request->record))) {
-        refresh_record(request, admin->state);
+        (request->state == SAVING && request->epoch != system_record_epoch(record))) {
+        request->ticket = system_record_refresh(record);
+        request->state = CHECKING;
     }
-    if (request->state == CHECKING && system_record_is_complete(request->record, request->ticket)) {
-        struct system_record *record =
-            accesses_users(request->method) ? user_store_record(admin->users) : admin->state;
-        if (record == NULL) {
-            return;
-        }
-        if (record != request->record || system_record_value(record) == NULL) {
-            refresh_record(request, record);
+    if (request->state == CHECKING && system_record_is_complete(record, request->ticket)) {
+        if (system_record_value(record) == NULL) {
+            request->ticket = system_record_refresh(record);
             return;
         }
         run_method(request);
@@ -803,7 +791,7 @@ static void advance_state_request(struct request *request)
         request->epoch = system_record_epoch(record);
         request->state = SAVING;
     }
-    if (request->state == SAVING && system_record_is_complete(request->record, request->ticket)) {
+    if (request->state == SAVING && system_record_is_complete(record, request->ticket)) {
         request->state = COMPLETE;
     }
 }

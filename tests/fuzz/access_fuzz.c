@@ -65,12 +65,12 @@ static void try_packet(struct nk_bytes bytes)
     nk_seal_close(&seal);
 }
 
-static bool any_may_read(const Norikv__Internal__V1__AdminState *journal, const char *name,
+static bool any_may_read(const Norikv__Internal__V1__UserList *list, const char *name,
                          struct nk_bytes key)
 {
     bool may = false;
-    for (size_t i = 0; i < journal->n_users; i++) {
-        const Norikv__V1__User *user = journal->users[i];
+    for (size_t i = 0; i < list->n_users; i++) {
+        const Norikv__V1__User *user = list->users[i];
         bool is_named = user->certificate && strcmp(user->name, name) == 0;
         may = may || (is_named && user->admin);
         for (size_t k = 0; k < user->n_read && is_named; k++) {
@@ -85,16 +85,16 @@ static void try_users(struct nk_bytes bytes)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, 4 * NK_KIB, 16 * NK_MIB);
-    const Norikv__Internal__V1__AdminState *journal =
-        (const void *)nk_unpack(&norikv__internal__v1__admin_state__descriptor, bytes, &arena);
-    if (journal != NULL) {
+    const Norikv__Internal__V1__UserList *list =
+        (const void *)nk_unpack(&norikv__internal__v1__user_list__descriptor, bytes, &arena);
+    if (list != NULL) {
         const struct gateway_caller caller = {.certificate_name = "a"};
         const struct nk_bytes key = nk_bytes_of_string("key");
         struct nk_buf table = {0};
-        gateway_users_build(journal->users, journal->n_users, true, &table);
+        gateway_users_build(list->users, list->n_users, true, &table);
         const struct gateway_user *user = gateway_users_find(nk_buf_bytes(&table), &caller);
         NK_ASSERT(!gateway_user_has_permission(user, GATEWAY_PERMISSION_READ, key) ||
-                  any_may_read(journal, "a", key));
+                  any_may_read(list, "a", key));
         nk_buf_deinit(&table);
     }
     nk_arena_deinit(&arena);

@@ -29,6 +29,7 @@
 #include "services/admin/backup/transfer_windows.h"
 #include "services/admin/backup/gc.h"
 #include "services/admin/backup/manager.h"
+#include "services/admin/state/users.h"
 
 #define STAGE_COPY            1
 #define STAGE_PUBLISH         2
@@ -819,12 +820,10 @@ static void encode_manifest(struct task *task)
     manifest.summary = &summary;
     manifest.schedules = admin_state(admin)->schedules;
     manifest.n_schedules = admin_state(admin)->n_schedules;
-    struct user_list users = user_store_list(admin->users);
-    manifest.users = *users.items;
-    manifest.n_users = *users.count;
+    manifest.users = users_stored(admin)->users;
+    manifest.n_users = users_stored(admin)->n_users;
     manifest.shards = nk_alloc(backup->source_count * sizeof *manifest.shards);
     manifest.empty_shards = nk_alloc(backup->source_count * sizeof *manifest.empty_shards);
-    manifest.lists_empty_shards = true;
     for (size_t i = 0; i < backup->source_count; i++) {
         archived_shard *entry = backup->sources[i].entry;
         NK_ASSERT(backup->sources[i].empty || backup->sources[i].complete);

@@ -6,19 +6,14 @@
 #include "services/admin/backup/locations.h"
 #include "services/admin/backup/manager.h"
 
-/* Admin processes from earlier releases do not maintain the ownership record. Until the cluster
- * reaches this version, the record is derived from the operations in the admin state and is not
- * saved. */
-#define OWNERSHIP_SINCE_VERSION 0x000700
-
 /* The number of recent tokens that are recognized as this cluster's own. Past tokens must be
  * recognized because a delayed write from a former active admin process may still reach the
  * target. */
-#define TOKENS_MAX              ((size_t)64)
+#define TOKENS_MAX        ((size_t)64)
 
 /* The maximum number of backup IDs in the ownership record, which bounds the size of the admin
  * state. Older backups are identified by an operation number of at most `unnamed_through`. */
-#define NAMED_BACKUPS_MAX       ((size_t)1024)
+#define NAMED_BACKUPS_MAX ((size_t)1024)
 
 #define SUSPENDED_TEXT                                                                             \
     "deletion is suspended because a copy of this cluster has used the same backup directory; "    \
@@ -100,35 +95,14 @@ static void add_backup(ownership_message *record, const char *id)
     }
 }
 
-/* Builds the initial ownership record from the operations that remain in the admin state. A backup
- * that predates all of these operations is assumed to belong to this cluster. */
-static ownership_message *derive_record(const Norikv__Internal__V1__AdminState *state)
-{
-    ownership_message empty = NORIKV__INTERNAL__V1__BACKUP_OWNERSHIP__INIT;
-    ownership_message *record = message_copy(&empty.base);
-    record->unnamed_through =
-        state->n_jobs > 0 ? state->jobs[0]->operation->id - 1 : state->operation_last;
-    record->written_through = record->unnamed_through;
-    for (size_t i = 0; i < state->n_jobs; i++) {
-        const Norikv__Internal__V1__JobRecord *entry = state->jobs[i];
-        if (entry->operation->kind != KIND(BACKUP) || entry->stage == 0) {
-            continue;
-        }
-        record->written_through = entry->operation->id;
-        if (entry->manifest_sha256.len > 0) {
-            add_backup(record, entry->operation->backup_id);
-        }
-    }
-    return record;
-}
+static const ownership_message empty_record = NORIKV__INTERNAL__V1__BACKUP_OWNERSHIP__INIT;
 
-/* Returns the ownership record, creating it if necessary, or NULL during a rolling upgrade. */
+/* Returns the ownership record in the admin state, creating it if necessary. */
 static ownership_message *writable_record(struct admin *admin)
 {
     Norikv__Internal__V1__AdminState *state = admin_state(admin);
-    if (state->ownership == NULL && nk_cluster_version(nk_gossip_client_cluster(
-                                        admin->gossip_client)) >= OWNERSHIP_SINCE_VERSION) {
-        state->ownership = derive_record(state);
+    if (state->ownership == NULL) {
+        state->ownership = message_copy(&empty_record.base);
     }
     return state->ownership;
 }
@@ -149,7 +123,7 @@ void ownership_refresh(struct ownership *ownership, const struct admin *admin)
     const Norikv__Internal__V1__AdminState *state = admin_state(admin);
     message_free(ownership->record);
     ownership->record =
-        state->ownership != NULL ? message_copy(&state->ownership->base) : derive_record(state);
+        message_copy(state->ownership != NULL ? &state->ownership->base : &empty_record.base);
     ownership->archive = ownership_current_archive(admin);
     ownership->deletion_suspended = state->deletion_suspended;
     ownership->uses_tokens = admin->config->backup.target[0] != '\0';
@@ -382,10 +356,8 @@ void ownership_record(struct task *task, task_function *next)
     ownership->saved_err = task->err;
     memcpy(ownership->saved_reason, task->reason_memory, sizeof ownership->saved_reason);
     ownership_message *record = writable_record(admin);
-    if (record != NULL) {
-        record->confirmed_token = ownership->confirmed_token;
-    }
-    for (size_t at = 0; record != NULL && at < ownership->removed.size;) {
+    record->confirmed_token = ownership->confirmed_token;
+    for (size_t at = 0; at < ownership->removed.size;) {
         const char *id = (const char *)ownership->removed.data + at;
         size_t position = find_backup(record, id);
         if (position < record->n_backups) {
@@ -399,9 +371,9 @@ void ownership_record(struct task *task, task_function *next)
         return;
     }
     admin_state(admin)->deletion_suspended = true;
-    if (record != NULL && ownership->finding == FINDING_DISPLACED) {
+    if (ownership->finding == FINDING_DISPLACED) {
         move_to_new_directory(admin);
-    } else if (record != NULL) {
+    } else {
         record->notice_seen = ownership->notice;
     }
     task_save(task, report_second_writer);
@@ -451,10 +423,6 @@ static void finish_claim(struct task *task)
     struct admin *admin = task->job->admin;
     if (task->err == NK_OK && admin->ownership->finding != FINDING_DISPLACED) {
         admin->ownership->has_claimed_directory = true;
-    } else if (task->err == NK_OK && writable_record(admin) == NULL) {
-        task->err = NK_CONFLICT;
-        nk_text_add(&task->reason, "a copy of this cluster has used the same backup directory; "
-                                   "finish the upgrade to 0.7.0 or set another backup.target");
     }
     ownership_record(task, claim_recorded);
 }
@@ -482,19 +450,15 @@ static void save_new_token(struct task *task)
         return;
     }
     ownership_message *record = writable_record(job->admin);
-    if (record != NULL) {
-        record->confirmed_token = ownership->confirmed_token;
-        if (record->n_tokens >= TOKENS_MAX) {
-            memmove(record->tokens, record->tokens + 1,
-                    --record->n_tokens * sizeof *record->tokens);
-        }
-        record->tokens =
-            nk_realloc(record->tokens, (record->n_tokens + 1) * sizeof *record->tokens);
-        record->tokens[record->n_tokens++] = generate_token(job->admin, 0);
-        record->written_through = job->operation->id;
-        if (ownership->publish) {
-            add_backup(record, job->operation->backup_id);
-        }
+    record->confirmed_token = ownership->confirmed_token;
+    if (record->n_tokens >= TOKENS_MAX) {
+        memmove(record->tokens, record->tokens + 1, --record->n_tokens * sizeof *record->tokens);
+    }
+    record->tokens = nk_realloc(record->tokens, (record->n_tokens + 1) * sizeof *record->tokens);
+    record->tokens[record->n_tokens++] = generate_token(job->admin, 0);
+    record->written_through = job->operation->id;
+    if (ownership->publish) {
+        add_backup(record, job->operation->backup_id);
     }
     task_save(task, token_saved);
 }

@@ -669,17 +669,15 @@ static size_t count_user_restores(struct job *job)
     return is_full_restore(job) && restore->manifest->n_users > 0;
 }
 
-/* Adds the users from the backup exactly once. If the user list is stored in the admin state, it is
- * saved atomically with the transition to the next stage. If the list has its own key, it is saved
- * together with the ID of this operation, so that a repeated attempt can be detected. */
+/* Adds the users from the backup exactly once. The list is saved together with the ID of this
+ * operation, so that a repeated attempt can be detected. */
 static void add_restored_users(struct task *task)
 {
     struct job *job = task->job;
     const struct restore *restore = job->state;
-    struct system_record *record = user_store_record(job->admin->users);
-    Norikv__Internal__V1__UserList *list =
-        record != job->admin->state ? system_record_value(record) : NULL;
-    if (list != NULL && list->restored_through >= job->operation->id) {
+    struct system_record *record = job->admin->users;
+    Norikv__Internal__V1__UserList *list = users_stored(job->admin);
+    if (list->restored_through >= job->operation->id) {
         return;
     }
     for (size_t i = 0; i < restore->manifest->n_users; i++) {
@@ -690,12 +688,11 @@ static void add_restored_users(struct task *task)
             &job->operation->warning,
             "the backup contains users, but access control requires cluster.secret_file");
     }
-    if (list != NULL) {
-        /* A write conflict discards the changes, so this function runs again after the save to
-         * check whether it succeeded. */
-        list->restored_through = job->operation->id;
-        task_await_record(task, record, system_record_save(record), add_restored_users);
-    }
+
+    /* A write conflict discards the changes, so this function runs again after the save to
+     * check whether it succeeded. */
+    list->restored_through = job->operation->id;
+    task_await_record(task, record, system_record_save(record), add_restored_users);
 }
 
 static void restore_users(struct task *task)
@@ -710,7 +707,7 @@ static size_t count_waits(struct job *job)
 
 static void pause_if_users_exist(struct task *task)
 {
-    if (*user_store_list(task->job->admin->users).count > 0) {
+    if (users_stored(task->job->admin)->n_users > 0) {
         task_pause(task, NK_USERS_PROPAGATION_US, task_finish);
     }
 }

@@ -13,7 +13,6 @@
 /* The minimum charge against the rate limit, because even a small object costs syncs or a round
  * trip. */
 #define PACE_BYTES_MIN      (256 * NK_KIB)
-#define MIGRATION_POLL_US   (50 * NK_US_PER_MS)
 #define LISTED_MAX          ((size_t)12)
 
 /* An operation fails after the admin process has crashed this many times without making progress.
@@ -149,23 +148,10 @@ void task_await_record(struct task *task, const struct system_record *record, ui
     task->next = next;
 }
 
-static void retry_load_users(struct task *task)
-{
-    task_load_users(task, task->after_users);
-}
-
 void task_load_users(struct task *task, task_function *next)
 {
-    const struct admin *admin = task->job->admin;
-    struct system_record *record = user_store_record(admin->users);
-    if (record == NULL) {
-        task->after_users = next;
-        task_pause(task, MIGRATION_POLL_US, retry_load_users);
-    } else if (record == admin->state) {
-        task->next = next;
-    } else {
-        task_await_record(task, record, system_record_refresh(record), next);
-    }
+    struct system_record *users = task->job->admin->users;
+    task_await_record(task, users, system_record_refresh(users), next);
 }
 
 void task_pause(struct task *task, uint64_t pause_us, task_function *next)

@@ -18,7 +18,7 @@
  * Everything runs on the event loop thread, except for functions passed to task_run_on_worker as
  * `run`. */
 
-#include "services/admin/state/user_store.h"
+#include "services/admin/state/admin_state.h"
 
 /* How long an operation waits for a shard that has no leader. */
 #define JOB_CALL_TIMEOUT_US (60 * NK_US_PER_SEC)
@@ -133,7 +133,6 @@ struct task {
     uint64_t ticket;
     task_function *next;
     const struct system_record *record;
-    task_function *after_users;
     struct nk_arena arena;
     char reason_memory[ADMIN_TEXT_SIZE];
 };

@@ -29,7 +29,7 @@ struct admin {
     uint64_t active_since_us;
 
     struct system_record *state;
-    struct user_store *users;
+    struct system_record *users;
     struct job_queue *queue;
     struct backup_manager *backups;
     struct ownership *ownership;

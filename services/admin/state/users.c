@@ -10,6 +10,25 @@
 #define PREFIXES_MAX    ((size_t)64)
 
 typedef Norikv__V1__User user_message;
+typedef Norikv__Internal__V1__UserList user_list;
+
+static void stamp_user_list(void *value, uint64_t writer)
+{
+    user_list *list = value;
+    list->writer = writer;
+    list->serial++;
+}
+
+const struct system_record_type users_record_type = {
+    .key = NK_USERS_KEY,
+    .descriptor = &norikv__internal__v1__user_list__descriptor,
+    .stamp = stamp_user_list,
+};
+
+user_list *users_stored(const struct admin *admin)
+{
+    return system_record_value(admin->users);
+}
 
 static enum nk_err reject_request(struct nk_text *reason, enum nk_err err, const char *text)
 {
@@ -28,10 +47,10 @@ static struct nk_bytes token_of(const user_message *user)
 }
 
 /* Returns the index of the named user, or the number of users if there is no such user. */
-static size_t find_user_index(struct user_list list, const char *name)
+static size_t find_user_index(const user_list *list, const char *name)
 {
     size_t at = 0;
-    while (at < *list.count && strcmp((*list.items)[at]->name, name) != 0) {
+    while (at < list->n_users && strcmp(list->users[at]->name, name) != 0) {
         at++;
     }
     return at;
@@ -39,9 +58,9 @@ static size_t find_user_index(struct user_list list, const char *name)
 
 static const user_message *find_user(const struct admin *admin, const char *name)
 {
-    struct user_list list = user_store_list(admin->users);
+    user_list *list = users_stored(admin);
     size_t at = find_user_index(list, name);
-    return at < *list.count ? (*list.items)[at] : NULL;
+    return at < list->n_users ? list->users[at] : NULL;
 }
 
 static user_message anonymous(bool is_admin)
@@ -102,15 +121,15 @@ static enum nk_err validate_user(const user_message *user, struct nk_text *reaso
 static enum nk_err store_user(struct admin *admin, user_message user, struct nk_buf *response,
                               struct nk_text *reason)
 {
-    struct user_list list = user_store_list(admin->users);
+    user_list *list = users_stored(admin);
     user.base.n_unknown_fields = 0;
     enum nk_err err = validate_user(&user, reason);
     size_t at = find_user_index(list, user.name);
     size_t bytes = protobuf_c_message_get_packed_size(&user.base);
-    for (size_t i = 0; i < *list.count && err == NK_OK; i++) {
-        bytes += i != at ? protobuf_c_message_get_packed_size(&(*list.items)[i]->base) : 0;
+    for (size_t i = 0; i < list->n_users && err == NK_OK; i++) {
+        bytes += i != at ? protobuf_c_message_get_packed_size(&list->users[i]->base) : 0;
         if (i != at && user.token_sha256.len > 0 &&
-            nk_bytes_equal(token_of(&user), token_of((*list.items)[i]))) {
+            nk_bytes_equal(token_of(&user), token_of(list->users[i]))) {
             err = reject_request(reason, NK_EXISTS, "another user already has this token");
         }
     }
@@ -118,7 +137,7 @@ static enum nk_err store_user(struct admin *admin, user_message user, struct nk_
     /* Disabling anonymous access must succeed even if the list is full. */
     bool disables_anonymous = is_anonymous(&user) && user.n_read + user.n_write == 0;
     if (err == NK_OK && !disables_anonymous &&
-        (bytes > USERS_BYTES_MAX || (at == *list.count && at >= USERS_MAX))) {
+        (bytes > USERS_BYTES_MAX || (at == list->n_users && at >= USERS_MAX))) {
         err = reject_request(reason, NK_CONFLICT,
                              "a cluster can have at most 1024 users with a total size of 256 KiB");
     }
@@ -126,13 +145,13 @@ static enum nk_err store_user(struct admin *admin, user_message user, struct nk_
         return err;
     }
     user_message *copy = message_copy(&user.base);
-    if (at < *list.count) {
-        message_free((*list.items)[at]);
-        (*list.items)[at] = copy;
+    if (at < list->n_users) {
+        message_free(list->users[at]);
+        list->users[at] = copy;
     } else {
-        message_append(list.items, list.count, copy);
+        message_append(&list->users, &list->n_users, copy);
     }
-    (void)system_record_save(user_store_record(admin->users));
+    (void)system_record_save(admin->users);
     return encode_user(copy, response);
 }
 
@@ -193,33 +212,33 @@ enum nk_err users_rotate(struct admin *admin, const user_message *parameters,
 enum nk_err users_remove(struct admin *admin, const user_message *parameters,
                          struct nk_buf *response, struct nk_text *reason)
 {
-    struct user_list list = user_store_list(admin->users);
+    user_list *list = users_stored(admin);
     if (is_anonymous(parameters)) {
         return store_user(admin, anonymous(false), response, reason);
     }
     size_t at = find_user_index(list, parameters->name);
-    if (at == *list.count) {
+    if (at == list->n_users) {
         return no_such_user(reason);
     }
-    (void)encode_user((*list.items)[at], response);
-    message_remove(list.items, list.count, at);
-    (void)system_record_save(user_store_record(admin->users));
+    (void)encode_user(list->users[at], response);
+    message_remove(&list->users, &list->n_users, at);
+    (void)system_record_save(admin->users);
     return NK_OK;
 }
 
 void users_list(const struct admin *admin, struct nk_buf *response)
 {
-    struct user_list list = user_store_list(admin->users);
+    user_list *list = users_stored(admin);
     bool required = admin->config->auth.required;
-    user_message *users = nk_alloc((*list.count + 1) * sizeof *users);
+    user_message *users = nk_alloc((list->n_users + 1) * sizeof *users);
     Norikv__V1__ListUsersResponse listing = NORIKV__V1__LIST_USERS_RESPONSE__INIT;
-    listing.users = nk_alloc((*list.count + 1) * sizeof *listing.users);
+    listing.users = nk_alloc((list->n_users + 1) * sizeof *listing.users);
     users[listing.n_users++] = anonymous(!required);
-    for (size_t i = 0; i < *list.count; i++) {
-        if (!is_anonymous((*list.items)[i])) {
-            users[listing.n_users++] = without_token((*list.items)[i]);
+    for (size_t i = 0; i < list->n_users; i++) {
+        if (!is_anonymous(list->users[i])) {
+            users[listing.n_users++] = without_token(list->users[i]);
         } else if (!required) {
-            users[0] = *(*list.items)[i];
+            users[0] = *list->users[i];
         }
     }
     for (size_t i = 0; i < listing.n_users; i++) {

@@ -1,10 +1,16 @@
 #pragma once
 
 /* Implements the user methods of admin.proto. Each function encodes its result into `response`, or
- * appends an error message to `reason`. The record that user_store_record returns must be
- * loaded. */
+ * appends an error message to `reason`. The record admin->users must be loaded. */
 
-#include "services/admin/state/user_store.h"
+#include "services/admin/state/admin_state.h"
+
+/* The users have their own key in the system shard, so that gateways need not poll the much larger
+ * admin state. */
+extern const struct system_record_type users_record_type;
+
+/* Returns the value of admin->users. */
+Norikv__Internal__V1__UserList *users_stored(const struct admin *admin);
 
 typedef enum nk_err users_method(struct admin *admin, const Norikv__V1__User *parameters,
                                  struct nk_buf *response, struct nk_text *reason);

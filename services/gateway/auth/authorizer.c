@@ -49,8 +49,6 @@ struct gateway_authorizer {
     struct nk_buf request;
     bool poll_in_progress;
 
-    /* Set if `request` reads the users key instead of the admin state. */
-    bool users_moved;
     uint64_t poll_started_us;
     uint64_t next_poll_us;
 };
@@ -90,18 +88,6 @@ static void publish_user_table(struct gateway_authorizer *authorizer,
     authorizer->generation++;
 }
 
-/* Selects the key from which the user list is polled. The list is stored in the admin state until
- * it has been migrated to a separate key, which the admin state then records. */
-static void select_users_source(struct gateway_authorizer *authorizer, bool users_moved)
-{
-    const char *key = users_moved ? NK_USERS_KEY : NK_ADMIN_STATE_KEY;
-    Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
-    get.key = (ProtobufCBinaryData){strlen(key), (uint8_t *)key};
-    nk_buf_clear(&authorizer->request);
-    nk_pack(&get.base, &authorizer->request);
-    authorizer->users_moved = users_moved;
-}
-
 void gateway_authorizer_open(const struct nk_service_context *context, struct nk_calls *calls,
                              struct gateway_authorizer **out_authorizer)
 {
@@ -114,7 +100,9 @@ void gateway_authorizer_open(const struct nk_service_context *context, struct nk
         authorizer->next_poll_us = UINT64_MAX;
         authorizer->current = true;
     }
-    select_users_source(authorizer, false);
+    Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
+    get.key = (ProtobufCBinaryData){strlen(NK_USERS_KEY), (uint8_t *)NK_USERS_KEY};
+    nk_pack(&get.base, &authorizer->request);
     *out_authorizer = authorizer;
 }
 
@@ -145,12 +133,6 @@ static bool update_users(struct gateway_authorizer *authorizer, struct nk_bytes 
     if (found == NULL) {
         return false;
     }
-    if (authorizer->users_moved && found->version == NULL) {
-        /* A missing key must not be treated as an empty list, which would disable access
-         * control. */
-        select_users_source(authorizer, false);
-        return false;
-    }
     uint64_t term = found->version != NULL ? found->version->term : 0;
     uint64_t index = found->version != NULL ? found->version->index : 0;
     if (atomic_load(&authorizer->fresh_until_us) != 0 && term == authorizer->term &&
@@ -158,26 +140,12 @@ static bool update_users(struct gateway_authorizer *authorizer, struct nk_bytes 
         return true;
     }
     struct nk_bytes value = nk_bytes_of(found->value.data, found->value.len);
-    if (authorizer->users_moved) {
-        const Norikv__Internal__V1__UserList *list =
-            (const void *)nk_unpack(&norikv__internal__v1__user_list__descriptor, value, arena);
-        if (list == NULL) {
-            return false;
-        }
-        publish_user_table(authorizer, list->users, list->n_users);
-    } else {
-        const Norikv__Internal__V1__AdminState *state =
-            (const void *)nk_unpack(&norikv__internal__v1__admin_state__descriptor, value, arena);
-        if (state == NULL) {
-            return false;
-        }
-        if (state->users_moved) {
-            select_users_source(authorizer, true);
-            authorizer->next_poll_us = 0;
-            return false;
-        }
-        publish_user_table(authorizer, state->users, state->n_users);
+    const Norikv__Internal__V1__UserList *list =
+        (const void *)nk_unpack(&norikv__internal__v1__user_list__descriptor, value, arena);
+    if (list == NULL) {
+        return false;
     }
+    publish_user_table(authorizer, list->users, list->n_users);
     authorizer->term = term;
     authorizer->index = index;
     return true;

@@ -5,6 +5,6 @@ nk_unit_test(admin
   DEPS admin sim_fs unit_fake_env)
 
 # This program replaces the RPC client with an in-memory system shard.
-nk_unit_test(admin_user_store SOURCES state/user_store_test.c DEPS admin unit_fake_env)
-target_link_options(unit_admin_user_store PRIVATE
+nk_unit_test(admin_users SOURCES state/users_test.c DEPS admin unit_fake_env)
+target_link_options(unit_admin_users PRIVATE
   LINKER:--wrap=nk_call_begin LINKER:--wrap=nk_call_cancel)

@@ -107,7 +107,7 @@ static bool manifest_valid(const Norikv__Internal__V1__Manifest *manifest)
             valid = file_valid(shard->files[k]);
         }
     }
-    return valid && (!manifest->lists_empty_shards || accounts_for_all_shards(manifest));
+    return valid && accounts_for_all_shards(manifest);
 }
 
 enum nk_err archive_manifest_decode(struct nk_bytes bytes, struct nk_arena *arena,

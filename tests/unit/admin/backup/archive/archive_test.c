@@ -79,25 +79,17 @@ static void publish(struct fixture *fixture, uint64_t operation, struct archive_
     nk_buf_deinit(&bytes);
 }
 
-Test(admin_archive, a_manifest_that_lists_empty_shards_must_account_for_every_shard)
+Test(admin_archive, a_manifest_must_account_for_every_shard)
 {
     static struct {
         uint32_t empty[3];
         size_t empty_count;
         bool whole;
-        bool lists_empty_shards;
         enum nk_err err;
     } cases[] = {
-        {{0, 2}, 2, true, true, NK_OK},
-        {{0}, 1, true, true, NK_CORRUPT},
-        {{0}, 0, true, true, NK_CORRUPT},
-        {{0, 1}, 2, true, true, NK_CORRUPT},
-        {{0, 0}, 2, true, true, NK_CORRUPT},
-        {{0, 3}, 2, true, true, NK_CORRUPT},
-        {{0}, 0, false, true, NK_OK},
-        {{0}, 1, false, true, NK_CORRUPT},
-        /* Version 0.5.0 does not list empty shards. */
-        {{0}, 0, true, false, NK_OK},
+        {{0, 2}, 2, true, NK_OK},      {{0}, 1, true, NK_CORRUPT},    {{0}, 0, true, NK_CORRUPT},
+        {{0, 1}, 2, true, NK_CORRUPT}, {{0, 0}, 2, true, NK_CORRUPT}, {{0, 3}, 2, true, NK_CORRUPT},
+        {{0}, 0, false, NK_OK},        {{0}, 1, false, NK_CORRUPT},
     };
     char id[] = "20261226-023000-1a2b3c4d-7";
     struct nk_buf bytes = {0};
@@ -110,7 +102,6 @@ Test(admin_archive, a_manifest_that_lists_empty_shards_must_account_for_every_sh
     manifest->shards[0]->summary->id = 1;
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         manifest->summary->whole = cases[i].whole;
-        manifest->lists_empty_shards = cases[i].lists_empty_shards;
         manifest->empty_shards = cases[i].empty;
         manifest->n_empty_shards = cases[i].empty_count;
         struct nk_buf changed = {0};

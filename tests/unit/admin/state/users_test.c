@@ -1,6 +1,6 @@
 /* Runs two admin processes that both consider themselves active against an in-memory system shard.
- * A seeded scheduler delays requests, loses responses and crashes the processes. The last
- * tests check that a restore finds the users in either location. */
+ * A seeded scheduler delays requests, loses responses and crashes the processes. The last test
+ * checks that a resumed restore finds the users. */
 
 #include <criterion/criterion.h>
 
@@ -13,7 +13,7 @@
 #include "services/admin/state/users.h"
 #include "tests/unit/fake_env/fake_env.h"
 
-TestSuite(admin_user_store, .timeout = 120);
+TestSuite(admin_users, .timeout = 120);
 
 #define USER_COUNT   8
 #define MESSAGES_MAX 64
@@ -21,7 +21,6 @@ TestSuite(admin_user_store, .timeout = 120);
 struct process {
     struct admin admin;
     struct nk_env env;
-    uint32_t version;
 
     /* The removal that is in progress, if `record` is not NULL. */
     struct system_record *record;
@@ -119,30 +118,30 @@ static void deliver_random_message(bool with_faults)
     nk_buf_deinit(&message.request);
 }
 
-static void start_process(struct process *process, uint32_t version)
+static void start_process(struct process *process)
 {
-    *process = (struct process){.env = fixture.fake.env, .version = version};
+    *process = (struct process){.env = fixture.fake.env};
     process->env.random_seed = nk_prng_between(&fixture.prng, 1, UINT64_MAX - 1);
     process->admin = (struct admin){.context = &fixture.fake.context, .env = &process->env};
     process->admin.state = system_record_new(&process->admin, &admin_state_type);
-    process->admin.users = user_store_new(&process->admin);
+    process->admin.users = system_record_new(&process->admin, &users_record_type);
     (void)system_record_refresh(process->admin.state);
 }
 
 static void crash_process(struct process *process)
 {
-    user_store_free(&process->admin.users);
+    system_record_free(&process->admin.users);
     system_record_free(&process->admin.state);
 }
 
 static void advance_removal(struct process *process, bool may_start)
 {
-    struct system_record *record = user_store_record(process->admin.users);
+    struct system_record *record = process->admin.users;
     if (process->record != NULL && system_record_is_complete(process->record, process->ticket)) {
         fixture.removal_acknowledged[process->user] |=
             process->epoch == system_record_epoch(process->record);
         process->record = NULL;
-    } else if (process->record == NULL && record != NULL && may_start) {
+    } else if (process->record == NULL && may_start) {
         if (system_record_value(record) == NULL) {
             (void)system_record_refresh(record);
             return;
@@ -165,7 +164,7 @@ static void advance_removal(struct process *process, bool may_start)
     }
 }
 
-static void expect_access_control(Norikv__V1__User *const *users, size_t count, bool is_complete)
+static void expect_access_control(Norikv__V1__User *const *users, size_t count)
 {
     bool present[USER_COUNT] = {false};
     bool anonymous_is_denied = false;
@@ -178,80 +177,64 @@ static void expect_access_control(Norikv__V1__User *const *users, size_t count, 
     }
     bool valid = anonymous_is_denied;
     for (size_t i = 0; i < USER_COUNT; i++) {
-        valid &= present[i] ? !fixture.removal_acknowledged[i]
-                            : fixture.removal_started[i] || !is_complete;
+        valid &= present[i] ? !fixture.removal_acknowledged[i] : fixture.removal_started[i];
     }
     if (!valid) {
         cr_assert_fail("a user was lost or reappeared, or anonymous access was enabled");
     }
 }
 
-/* Checks the user list as both an old and a new gateway would read it. Returns whether the users
- * have been migrated to the users key. */
-static bool check_stored_users(void)
+static void check_stored_users(void)
 {
-    Norikv__Internal__V1__AdminState *state = norikv__internal__v1__admin_state__unpack(
-        NULL, fixture.values[0].size, fixture.values[0].data);
-    bool moved = state->users_moved;
-    expect_access_control(state->users, state->n_users, !moved);
-    if (moved) {
-        Norikv__Internal__V1__UserList *list = norikv__internal__v1__user_list__unpack(
-            NULL, fixture.values[1].size, fixture.values[1].data);
-        expect_access_control(list->users, list->n_users, true);
-        message_free(list);
-    }
-    message_free(state);
-    return moved;
+    Norikv__Internal__V1__UserList *list = norikv__internal__v1__user_list__unpack(
+        NULL, fixture.values[1].size, fixture.values[1].data);
+    expect_access_control(list->users, list->n_users);
+    message_free(list);
 }
 
-static void store_legacy_users(void)
+static void store_users(void)
 {
-    Norikv__Internal__V1__AdminState empty = NORIKV__INTERNAL__V1__ADMIN_STATE__INIT;
-    Norikv__Internal__V1__AdminState *state = message_copy(&empty.base);
+    Norikv__Internal__V1__UserList empty = NORIKV__INTERNAL__V1__USER_LIST__INIT;
+    Norikv__Internal__V1__UserList *list = message_copy(&empty.base);
     for (size_t i = 0; i <= USER_COUNT; i++) {
         char name[] = {(char)('0' + i), '\0'};
         Norikv__V1__User user = NORIKV__V1__USER__INIT;
         user.name = i < USER_COUNT ? name : (char *)"anonymous";
-        message_append(&state->users, &state->n_users, message_copy(&user.base));
+        message_append(&list->users, &list->n_users, message_copy(&user.base));
     }
-    nk_pack(&state->base, &fixture.values[0]);
-    fixture.versions[0] = ++fixture.last_version;
-    message_free(state);
+    nk_pack(&list->base, &fixture.values[1]);
+    fixture.versions[1] = ++fixture.last_version;
+    message_free(list);
 }
 
-/* Each process initially sees either version 0.5.0 or `version`. Returns whether the users key was
- * written. */
-static bool run_scenario(uint64_t seed, uint32_t version)
+static void run_scenario(uint64_t seed)
 {
     memset(&fixture, 0, sizeof fixture);
     fake_env_open(&fixture.fake);
     fixture.fake.context.secret = &fixture.secret;
     nk_prng_init(&fixture.prng, seed);
-    store_legacy_users();
-    start_process(&fixture.processes[0], version);
-    start_process(&fixture.processes[1], one_in(2) ? 0x000500 : version);
+    store_users();
+    start_process(&fixture.processes[0]);
+    start_process(&fixture.processes[1]);
     for (size_t step = 0; step < 300; step++) {
         bool with_faults = step < 150;
         struct process *process = &fixture.processes[with_faults && one_in(2)];
         if (with_faults && one_in(30)) {
             crash_process(process);
-            start_process(process, one_in(3) ? 0x000500 : version);
+            start_process(process);
         }
-        process->version = with_faults ? process->version : version;
         fixture.fake.now_us += NK_US_PER_SEC;
         if (with_faults && one_in(3)) {
-            (void)system_record_refresh(process->admin.state);
+            (void)system_record_refresh(process->admin.users);
         }
         advance_removal(process, with_faults && one_in(3));
-        (void)user_store_tick(process->admin.users, process->version);
+        (void)system_record_tick(process->admin.users);
         (void)system_record_tick(process->admin.state);
         if (fixture.message_count > 0 && (!with_faults || !one_in(4))) {
             deliver_random_message(with_faults);
         }
-        (void)check_stored_users();
+        check_stored_users();
     }
-    bool written = fixture.versions[1] != 0;
-    cr_assert_eq(check_stored_users(), written, "seed %" PRIu64, seed);
     crash_process(&fixture.processes[0]);
     crash_process(&fixture.processes[1]);
     while (fixture.message_count > 0) {
@@ -260,20 +243,12 @@ static bool run_scenario(uint64_t seed, uint32_t version)
     nk_buf_deinit(&fixture.values[0]);
     nk_buf_deinit(&fixture.values[1]);
     fake_env_close(&fixture.fake);
-    return written;
 }
 
-Test(admin_user_store, migration_survives_crashes_and_a_concurrent_admin)
+Test(admin_users, removals_survive_crashes_and_a_concurrent_admin)
 {
     for (uint64_t seed = 1; seed <= 1000; seed++) {
-        cr_assert(run_scenario(seed, 0x000700), "seed %" PRIu64, seed);
-    }
-}
-
-Test(admin_user_store, does_not_write_the_users_key_before_the_cluster_is_upgraded)
-{
-    for (uint64_t seed = 1; seed <= 20; seed++) {
-        cr_assert_not(run_scenario(seed, 0x000500), "seed %" PRIu64, seed);
+        run_scenario(seed);
     }
 }
 
@@ -286,9 +261,9 @@ static bool is_opening_shard(void)
     return fixture.message_count > 0 && fixture.messages[0].call->op == SHARD_OP(RESTORE);
 }
 
-/* Resumes a restore in its last stage, with `state_users` users in the admin state and `key_users`
- * users under the users key. Returns whether it waited for the gateways before opening a shard. */
-static bool restore_waits(bool users_moved, size_t state_users, size_t key_users)
+/* Resumes a restore in its last stage, with `user_count` stored users. Returns whether it waited
+ * for the gateways before opening a shard. */
+static bool restore_waits(size_t user_count)
 {
     memset(&fixture, 0, sizeof fixture);
     fake_env_open(&fixture.fake);
@@ -307,19 +282,16 @@ static bool restore_waits(bool users_moved, size_t state_users, size_t key_users
     Norikv__Internal__V1__AdminState state = NORIKV__INTERNAL__V1__ADMIN_STATE__INIT;
     state.jobs = records;
     state.n_jobs = 1;
-    state.users = users;
-    state.n_users = state_users;
-    state.users_moved = users_moved;
     Norikv__Internal__V1__UserList list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
     list.users = users;
-    list.n_users = key_users;
+    list.n_users = user_count;
     nk_pack(&state.base, &fixture.values[0]);
     nk_pack(&list.base, &fixture.values[1]);
     fixture.versions[0] = ++fixture.last_version;
     fixture.versions[1] = ++fixture.last_version;
 
     struct process *process = &fixture.processes[0];
-    start_process(process, users_moved ? 0x000700 : 0x000500);
+    start_process(process);
     process->admin.config = &fixture.fake.config;
     process->admin.identity.total_shards = 1;
     uint64_t started_us = fixture.fake.now_us;
@@ -334,7 +306,7 @@ static bool restore_waits(bool users_moved, size_t state_users, size_t key_users
         }
         uint64_t next_us = UINT64_MAX;
         cr_assert(job == NULL || !job_tick(job, &next_us));
-        (void)user_store_tick(process->admin.users, process->version);
+        (void)system_record_tick(process->admin.users);
         (void)system_record_tick(process->admin.state);
     }
     cr_assert(is_opening_shard());
@@ -350,14 +322,8 @@ static bool restore_waits(bool users_moved, size_t state_users, size_t key_users
     return waited;
 }
 
-Test(admin_user_store, restore_checks_the_admin_state_before_the_migration)
+Test(admin_users, a_restore_waits_for_the_gateways_only_if_users_exist)
 {
-    cr_expect(restore_waits(false, 1, 0));
-    cr_expect_not(restore_waits(false, 0, 1));
-}
-
-Test(admin_user_store, restore_checks_the_users_key_after_the_migration)
-{
-    cr_expect(restore_waits(true, 0, 1));
-    cr_expect_not(restore_waits(true, 1, 0));
+    cr_expect(restore_waits(1));
+    cr_expect_not(restore_waits(0));
 }
