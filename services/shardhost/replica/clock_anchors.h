@@ -5,7 +5,7 @@
  * clock time that has elapsed since the anchor. Both readings come from the same clock, so a
  * constant error in that clock has no effect.
  *
- * Anchors are stored in meta/shardhost under keys that version 0.5 ignores. A missing or corrupt
+ * Anchors are stored in meta/shardhost. A missing or corrupt
  * anchor can only delay expiry, so read and write errors are ignored. All functions run on the
  * event loop thread. */
 

@@ -18,10 +18,6 @@
 struct log_time_report {
     raft_id from;
     struct running_log_time time;
-
-    /* Set if the member reported no term. The term in `time` is then the last term in this
-     * replica's log. */
-    bool unverified;
 };
 
 /* ---- The log ---- */
@@ -170,21 +166,12 @@ void log_clock_receive_report(struct log_clock *clock, const struct raft_configu
         discard_reports(clock);
         return;
     }
-
-    /* Only version 0.5 reports no term. Several such members can compute the same incorrect time
-     * from one timestamp, so their reports must not override a valid clock during a rolling
-     * upgrade. */
-    bool unverified = time.term == 0;
-    if (unverified && log_clock_synced(clock, now_us).term != 0) {
-        return;
-    }
-    time.term = unverified ? clock->terms[0] : time.term;
     for (size_t i = 0; i < members->count; i++) {
         if (members->members[i].id == from && log_clock_accepts_term(clock, time.term)) {
             if (clock->reports == NULL) {
                 clock->reports = nk_alloc_zero(RAFT_MEMBERS_MAX, sizeof *clock->reports);
             }
-            clock->reports[i] = (struct log_time_report){from, {time, now_us}, unverified};
+            clock->reports[i] = (struct log_time_report){from, {time, now_us}};
         }
     }
 }
@@ -234,18 +221,13 @@ void log_clock_lead(struct log_clock *clock, const struct raft_configuration *me
     uint64_t log_ms = nk_max_u64(log_clock_synced(clock, now_us).log_ms,
                                  majority_time_ms(clock, members, self, now_us));
 
-    /* If the shard has no timestamp yet, its log time can start at any value. Start at the wall
-     * clock time, because replicas that run version 0.5 expect that. */
+    /* If the shard has no timestamp yet, its log time can start at any value other than 0, which
+     * means that there is no value. */
     if (log_ms == 0 && clock->last.log_ms == 0) {
         log_ms = wall_ms;
     }
     set_synced(clock, log_ms, now_us);
     clock->advanced = false;
-    for (size_t i = 0; clock->reports != NULL && i < RAFT_MEMBERS_MAX; i++) {
-        if (clock->reports[i].unverified) {
-            clock->reports[i] = (struct log_time_report){0};
-        }
-    }
 }
 
 /* The follower adopts the leader's time even if its own time is higher, because monotonic clocks

@@ -20,9 +20,7 @@
 #define LOG_CLOCK_TERMS_MAX 8
 
 /* A log time, together with the term of the leader whose clock it is derived from. Both fields are
- * 0 if there is no value. In a report from version 0.5, `log_ms` is set but `term` is 0. Such a
- * time may have been computed from the wall clocks of two different nodes, so it is used only when
- * no better time is known. */
+ * 0 if there is no value. */
 struct log_time {
     uint64_t log_ms;
     raft_term term;

@@ -188,8 +188,7 @@ static void update_log_clock(struct replica *replica, const struct raft_event *e
 static struct peers_time log_time_for_message(const struct replica *replica,
                                               enum raft_message_type type, uint64_t now_us)
 {
-    struct log_time synced = log_clock_synced(&replica->clock, now_us);
-    struct log_time time =
-        type == RAFT_MESSAGE_APPEND ? synced : log_clock_report(&replica->clock, now_us);
-    return (struct peers_time){time.log_ms, time.term, time.log_ms == synced.log_ms};
+    struct log_time time = type == RAFT_MESSAGE_APPEND ? log_clock_synced(&replica->clock, now_us)
+                                                       : log_clock_report(&replica->clock, now_us);
+    return (struct peers_time){time.log_ms, time.term};
 }

@@ -71,10 +71,10 @@ struct peers_state {
     /* The version of the host's copy of the cluster registry. */
     struct nk_registry_version registry;
 
-    /* The number of data shards that the host leads. Release 0.5 does not send it. */
+    /* The number of data shards that the host leads. */
     uint32_t leader_count;
 
-    /* The result of disk_log_is_responsive. It is always false for release 0.5. */
+    /* The result of disk_log_is_responsive. */
     bool log_responsive;
 };
 
@@ -133,15 +133,14 @@ struct peers_clock_reading {
 };
 
 /* Returns the reading from the last probe that the peer completed. `wall_ms` is 0 if there is no
- * such probe, or if the peer runs version 0.5. */
+ * such probe. */
 struct peers_clock_reading peers_clock_reading(const struct peers *peers, uint64_t store);
 
-/* Log time at the sender of a message: the fields log_ms, log_ms_term and log_ms_known of
+/* Log time at the sender of a message: the fields log_ms and log_ms_term of
  * PeerGroupMessage in peer.proto. */
 struct peers_time {
     uint64_t log_ms;
     raft_term term;
-    bool known;
 };
 
 /* ---- Receiving ---- */

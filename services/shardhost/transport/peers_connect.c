@@ -40,7 +40,6 @@ void peers_disconnect(struct peers *peers, uint64_t store)
     if (peer != NULL && peer->address[0] != '\0') {
         peer_link_close(&peer->link, &peers->env->net);
         set_address(peers, peer, "");
-        liveness_retire_peer(peers->liveness, store);
         peer->slow = (struct condition){0};
     }
 }

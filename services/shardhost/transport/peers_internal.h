@@ -13,7 +13,7 @@
 
 /* The latest process that sent frames for a store without being admitted. */
 struct claimant {
-    /* Both are 0 if there is no such process. Version 0.5 has no run ID. */
+    /* Both are 0 if there is no such process. */
     uint64_t incarnation;
     uint64_t run;
 

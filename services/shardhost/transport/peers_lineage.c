@@ -22,8 +22,7 @@ bool peers_admit_frame(struct peers *peers, nk_peer link,
 {
     struct peer *peer = peers_find(peers, frame->from);
     if (peer == NULL || frame->to != peers->store) {
-        /* The bus cannot perform this check, because it cannot read the receiver of a frame from
-         * 0.5.0 and has no list of peer stores. */
+        /* The bus cannot perform this check, because it has no list of peer stores. */
         struct nk_frame_identity claimed = *nk_bus_last_identity(peers->bus);
         claimed.sender = nk_process_name_of("shardhost", claimed.sender.node_id, frame->from);
         claimed.receiver = nk_process_name_of("shardhost", "", frame->to);
@@ -145,7 +144,7 @@ static struct lineage_header unpack_lineage(const Norikv__Internal__V1__PeerFram
 {
     const Norikv__Internal__V1__PeerLineage *lineage = frame->lineage;
     if (lineage == NULL) {
-        return (struct lineage_header){.sender.incarnation = frame->from_incarnation};
+        return (struct lineage_header){0};
     }
     return (struct lineage_header){
         .sender = unpack_point(lineage->sender),

@@ -288,7 +288,6 @@ static void receive_heartbeat(struct peers *peers, uint64_t from,
         .sent_ms = message->sent_ms,
         .receives_from_peer = message->receives_from_peer,
         .express = peers->frame->express,
-        .ignores_lapse = !peers->frame->adaptive,
     };
     prepare_liveness_call(peers);
     liveness_receive_heartbeat(peers->liveness, from, &heartbeat, peers_now_ms(peers),

@@ -255,12 +255,10 @@ static void seal_frame(struct peers *peers, struct peer *peer, const struct live
     part->received = header->received;
     part->adaptive = true;
 
-    /* A fenced store sends only its lineage header. The incarnation is cleared so that version 0.5,
-     * which does not read that header, ignores the frame. */
+    /* A fenced store sends only its lineage header. */
     struct lineage_header lineage = lineage_send(peers->lineage, peer->store, peers_now_ms(peers));
     if (lineage.fenced) {
         nk_buf_clear(frame);
-        part->from_incarnation = 0;
         part->n_messages = 0;
     }
     peers_append_lineage(frame, &lineage);

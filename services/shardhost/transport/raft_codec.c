@@ -31,7 +31,6 @@ enum field {
     FIELD_CHECKPOINT = 20,
     FIELD_ENTRIES = 21,
     FIELD_LOG_MS = 22,
-    FIELD_LOG_MS_KNOWN = 23,
     FIELD_MEMBERS = 24,
     FIELD_REPLICATED = 25,
     FIELD_REPLY_OPTIONAL = 26,
@@ -81,7 +80,6 @@ static void encode_numbers(struct raft_codec *codec, uint32_t shard,
         [FIELD_SEND_APPEND] = message->send_append,
         [FIELD_SNAPSHOT_MIN_INDEX] = message->snapshot_min_index,
         [FIELD_LOG_MS] = time.log_ms,
-        [FIELD_LOG_MS_KNOWN] = time.known,
         [FIELD_REPLICATED] = message->replicated,
         [FIELD_REPLY_OPTIONAL] = message->reply_optional,
         [FIELD_LOG_MS_TERM] = time.term,
@@ -230,8 +228,7 @@ static void store_numbers(struct raft_codec *codec, const uint64_t numbers[FIELD
 {
     struct raft_message *message = &codec->message;
     codec->shard = (uint32_t)numbers[FIELD_SHARD];
-    codec->time = (struct peers_time){numbers[FIELD_LOG_MS], numbers[FIELD_LOG_MS_TERM],
-                                      numbers[FIELD_LOG_MS_KNOWN]};
+    codec->time = (struct peers_time){numbers[FIELD_LOG_MS], numbers[FIELD_LOG_MS_TERM]};
     message->type = (enum raft_message_type)numbers[FIELD_TYPE];
     message->from = numbers[FIELD_FROM];
     message->to = numbers[FIELD_TO];

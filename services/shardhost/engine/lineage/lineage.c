@@ -19,9 +19,6 @@ struct record {
     /* The incarnation that this process admitted last, or 0 if it has not admitted any. */
     uint64_t incarnation;
 
-    /* Set if that incarnation runs version 0.5. `seen` then belongs to an earlier incarnation. */
-    bool legacy;
-
     /* The admitted process is considered alive until this time. */
     uint64_t alive_until_ms;
 
@@ -157,24 +154,6 @@ static void check_own_history(struct lineage *lineage, struct record *record,
 
 /* ---- Other stores ---- */
 
-/* Handles a frame from a process that runs version 0.5, which sends no history. As in version 0.5,
- * a process with a higher incarnation is admitted, unless it would displace a live process that
- * runs a later version. */
-static struct lineage_decision receive_legacy(struct lineage *lineage, struct record *record,
-                                              uint64_t incarnation, uint64_t now_ms)
-{
-    bool is_admitted = record->legacy && incarnation == record->incarnation;
-    bool may_succeed =
-        incarnation > record->incarnation && (record->legacy || now_ms >= record->alive_until_ms);
-    if (!is_admitted && !may_succeed) {
-        return (struct lineage_decision){.outcome = LINEAGE_NOT_ADMITTED};
-    }
-    record->legacy = true;
-    record->incarnation = incarnation;
-    record->alive_until_ms = now_ms + lineage->silence_ms;
-    return (struct lineage_decision){.outcome = LINEAGE_ACCEPTED, .newly_admitted = !is_admitted};
-}
-
 /* Returns whether a new process may be admitted for a store. The new process must echo a frame that
  * this process sent after the store's previous process had timed out. The echo proves that the new
  * process is running now, that it receives the frames sent to its store, and that it has checked
@@ -189,16 +168,15 @@ static bool may_admit(const struct lineage *lineage, const struct record *record
     return record->incarnation == 0 || header->sender.incarnation > record->incarnation;
 }
 
-static struct lineage_decision receive_current(struct lineage *lineage, struct record *record,
-                                               const struct lineage_header *header, uint64_t now_ms)
+static struct lineage_decision admit_sender(struct lineage *lineage, struct record *record,
+                                            const struct lineage_header *header, uint64_t now_ms)
 {
     struct lineage_decision decision = {.outcome = LINEAGE_NOT_ADMITTED};
-    if (record->legacy || header->sender.run != record->seen.run) {
+    if (header->sender.run != record->seen.run) {
         if (!may_admit(lineage, record, header, now_ms)) {
             return decision;
         }
         record->seen = header->sender;
-        record->legacy = false;
         lineage->admissions_unsaved = true;
         decision.newly_admitted = true;
     }
@@ -218,20 +196,18 @@ struct lineage_decision lineage_receive(struct lineage *lineage, uint64_t store,
     if (NK_BUG_INJECTED(highest_incarnation_wins)) {
         return (struct lineage_decision){.outcome = LINEAGE_ACCEPTED};
     }
-    struct record *record = ensure_record(lineage, store);
-    if (header->sender.run != 0) {
-        check_own_history(lineage, record, header);
+    if (header->sender.run == 0) {
+        return (struct lineage_decision){.outcome = LINEAGE_NOT_ADMITTED};
     }
+    struct record *record = ensure_record(lineage, store);
+    check_own_history(lineage, record, header);
     if (lineage->history.verdict != HISTORY_INTACT) {
         return (struct lineage_decision){.outcome = LINEAGE_SELF_FENCED};
-    }
-    if (header->sender.run == 0) {
-        return receive_legacy(lineage, record, header->sender.incarnation, now_ms);
     }
     if (header->fenced) {
         return (struct lineage_decision){.outcome = LINEAGE_SENDER_FENCED};
     }
-    struct lineage_decision decision = receive_current(lineage, record, header, now_ms);
+    struct lineage_decision decision = admit_sender(lineage, record, header, now_ms);
     decision.respond = decision.newly_admitted ||
                        (decision.outcome != LINEAGE_ACCEPTED && now_ms >= record->next_response_ms);
     if (decision.respond) {
@@ -256,7 +232,7 @@ struct lineage_header lineage_send(struct lineage *lineage, uint64_t store, uint
 bool lineage_is_alive(const struct lineage *lineage, uint64_t store, uint64_t now_ms)
 {
     const struct record *record = find_record(lineage, store);
-    return record != NULL && !record->legacy && now_ms < record->alive_until_ms;
+    return record != NULL && now_ms < record->alive_until_ms;
 }
 
 /* ---- Persistence ---- */

@@ -17,7 +17,7 @@
 #define LINEAGE_RECORDS_MAX ((size_t)1024)
 
 struct lineage_header {
-    /* Version 0.5 sends no header. For its frames, only sender.incarnation is set. */
+    /* A header whose run is 0 is never admitted. */
     struct history_point sender;
 
     /* The latest state of the receiver's store that the sender has seen from an admitted run. */

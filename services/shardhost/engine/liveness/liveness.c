@@ -96,7 +96,7 @@ uint64_t liveness_next_tick_ms(const struct liveness *liveness)
             next_ms = peer->given_until_ms;
         }
         if (peer->support.active) {
-            next_ms = nk_min_u64(next_ms, liveness_active_until_ms(liveness, peer));
+            next_ms = nk_min_u64(next_ms, liveness_active_until_ms(peer));
         }
     }
     return next_ms;

@@ -68,9 +68,6 @@ struct liveness_heartbeat {
     /* Set if this heartbeat is a duplicate that was sent over a second connection in order to
      * bypass a backlog on the main connection. */
     bool express;
-
-    /* Set if the sender runs release 0.5, which ignores `lapse_ms` in replies. */
-    bool ignores_lapse;
 };
 
 struct liveness_heartbeat_reply {
@@ -183,11 +180,6 @@ void liveness_close(struct liveness **liveness);
  * not be the local store or an existing peer. Unless documented otherwise, the functions below
  * assert that `store` is a peer. */
 void liveness_add_peer(struct liveness *liveness, uint64_t store);
-
-/* Records that the peer has left the cluster. While any peer runs release 0.5, local leaders must
- * resign as soon as their leases expire. A retired peer no longer imposes this restriction, unless
- * it sends another heartbeat. */
-void liveness_retire_peer(struct liveness *liveness, uint64_t store);
 
 /* ---- Frames ---- */
 

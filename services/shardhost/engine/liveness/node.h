@@ -38,9 +38,6 @@ struct liveness_peer {
     struct liveness_support support;
     struct nk_round_trip round_trip_ms;
 
-    /* Copied from the peer's latest heartbeat. */
-    bool ignores_lapse;
-
     /* The number of the last heartbeat sent to the peer. That heartbeat is still unacknowledged if
      * this number is greater than support.heartbeat. */
     uint64_t heartbeat;
@@ -60,7 +57,6 @@ struct liveness {
     struct liveness_peer *peers;
     size_t peer_count;
     size_t peer_capacity;
-    int peers_ignoring_lapse;
 
     /* The output of the current call. */
     struct liveness_event *events;
@@ -99,8 +95,7 @@ void liveness_support_end(struct liveness *liveness, struct liveness_peer *peer)
 /* Returns the time at which the peer's support for this node becomes inactive if no further frame
  * arrives. Returns UINT64_MAX if the support stays active for as long as this node keeps receiving
  * the peer's heartbeats. */
-uint64_t liveness_active_until_ms(const struct liveness *liveness,
-                                  const struct liveness_peer *peer);
+uint64_t liveness_active_until_ms(const struct liveness_peer *peer);
 
 /* Reports the peers whose support has become inactive since the last call. */
 void liveness_check_received_support(struct liveness *liveness);

@@ -55,17 +55,6 @@ uint64_t liveness_give_support(struct liveness *liveness, uint64_t store, uint64
     return to->given_epoch;
 }
 
-static void set_ignores_lapse(struct liveness *liveness, struct liveness_peer *peer, bool ignores)
-{
-    liveness->peers_ignoring_lapse += ignores - peer->ignores_lapse;
-    peer->ignores_lapse = ignores;
-}
-
-void liveness_retire_peer(struct liveness *liveness, uint64_t store)
-{
-    set_ignores_lapse(liveness, liveness_peer(liveness, store), false);
-}
-
 void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
                                 const struct liveness_heartbeat *heartbeat, uint64_t now_ms,
                                 struct liveness_ready *out_ready)
@@ -77,7 +66,6 @@ void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
     if (heartbeat->receives_from_peer || NK_BUG_INJECTED(support_without_inbound_link)) {
         struct liveness_peer *from = liveness_peer(liveness, store);
         extend_support(liveness, from);
-        set_ignores_lapse(liveness, from, heartbeat->ignores_lapse);
 
         /* Local leaders that are no longer supported by a quorum must resign before the reply is
          * sent, because followers treat the reply as proof that their leader has not been
@@ -174,7 +162,7 @@ static void renew_support(struct liveness *liveness, struct liveness_peer *from,
     support->epoch = reply->epoch;
     support->heartbeat = reply->number;
     support->until_ms = lease_end_ms(liveness, reply);
-    support->active = support->active || now_ms < liveness_active_until_ms(liveness, from);
+    support->active = support->active || now_ms < liveness_active_until_ms(from);
     nk_round_trip_add(&from->round_trip_ms, now_ms - reply->sent_ms, now_ms, ROUND_TRIP_PERIOD_MS);
     if (from->heartbeat_requested && reply->number == from->heartbeat) {
         liveness_heartbeat_send(liveness, from);
@@ -217,21 +205,17 @@ static uint64_t lease_end_ms(const struct liveness *liveness,
     return from_ms + nk_min_u64(liveness->options.lease_ms, support_duration_ms);
 }
 
-uint64_t liveness_active_until_ms(const struct liveness *liveness, const struct liveness_peer *peer)
+uint64_t liveness_active_until_ms(const struct liveness_peer *peer)
 {
-    /* Followers that run release 0.5 treat every heartbeat reply as proof that their leader holds a
-     * lease. If any peer runs that release, support must therefore become inactive as soon as the
-     * lease expires. */
-    bool needs_lease =
-        liveness->peers_ignoring_lapse > 0 || NK_BUG_INJECTED(resigns_on_lease_expiry);
-    return peer->given && !needs_lease ? UINT64_MAX : peer->support.until_ms;
+    return peer->given && !NK_BUG_INJECTED(resigns_on_lease_expiry) ? UINT64_MAX
+                                                                    : peer->support.until_ms;
 }
 
 void liveness_check_received_support(struct liveness *liveness)
 {
     for (size_t i = 0; i < liveness->peer_count; i++) {
         struct liveness_peer *peer = &liveness->peers[i];
-        if (peer->support.active && liveness->now_ms >= liveness_active_until_ms(liveness, peer)) {
+        if (peer->support.active && liveness->now_ms >= liveness_active_until_ms(peer)) {
             peer->support.active = false;
             liveness_report(liveness, LIVENESS_SUPPORT_RECEIVED_ENDED, peer);
         }

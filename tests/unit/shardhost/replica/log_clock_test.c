@@ -206,8 +206,6 @@ Test(log_clock, an_estimate_is_dropped_a_minute_after_the_first_contact_with_a_l
     cr_expect_eq(log_clock_report(&clock, 60 * NK_US_PER_SEC).log_ms, 65000);
 }
 
-/* Nodes that run version 0.5 compute their log times from the same logged timestamp, and report
- * them without a term. */
 Test(log_clock, reports_without_a_term_do_not_override_a_running_clock)
 {
     struct log_clock clock;

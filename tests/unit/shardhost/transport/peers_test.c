@@ -154,7 +154,7 @@ static void start_host(struct mesh *mesh, size_t at, uint64_t incarnation)
     }
 }
 
-/* The bus only counts rejections here. Frames bypass it, as if they came from 0.5.0. */
+/* The bus only counts rejections here. Frames bypass it. */
 static void open_bus(struct mesh_host *host)
 {
     char memory[128];
@@ -336,12 +336,12 @@ Test(shardhost_peers, messages_survive_a_round_trip)
         .entries = entries,
         .entry_count = 2,
     };
-    peers_send(mesh.hosts[0].peers, 9, &sent, (struct peers_time){5, 2, true});
+    peers_send(mesh.hosts[0].peers, 9, &sent, (struct peers_time){5, 2});
     struct raft_message first = {.type = RAFT_MESSAGE_VOTE,
                                  .to_store = 101,
                                  .leader_resigned = true,
                                  .first_configuration = &members};
-    peers_send(mesh.hosts[0].peers, 10, &first, (struct peers_time){5, 2, true});
+    peers_send(mesh.hosts[0].peers, 10, &first, (struct peers_time){5, 2});
     struct raft_message reply = {.type = RAFT_MESSAGE_APPEND_REPLY,
                                  .to_store = 101,
                                  .rejected_index = 1,
@@ -351,7 +351,7 @@ Test(shardhost_peers, messages_survive_a_round_trip)
                                  .not_found = true,
                                  .send_append = true,
                                  .snapshot_min_index = 4};
-    peers_send(mesh.hosts[0].peers, 11, &reply, (struct peers_time){5, 2, true});
+    peers_send(mesh.hosts[0].peers, 11, &reply, (struct peers_time){5, 2});
     peers_flush(mesh.hosts[0].peers);
     struct frame *frame = NK_CONTAINER_OF(mesh.frames.prev, struct frame, link);
     cr_assert_eq(frame->to, &mesh.hosts[1], "the messages must share one frame");
@@ -361,7 +361,7 @@ Test(shardhost_peers, messages_survive_a_round_trip)
     struct peers_event event;
     cr_assert(peers_next(mesh.hosts[1].peers, &event));
     const struct raft_message *got = event.message;
-    cr_expect(event.time.log_ms == 5 && event.time.term == 2 && event.time.known);
+    cr_expect(event.time.log_ms == 5 && event.time.term == 2);
     cr_expect_eq(event.type, PEERS_MESSAGE);
     cr_expect_eq(event.store, 100);
     cr_expect_eq(event.shard, 9);

@@ -49,7 +49,6 @@ static void expect_same_fields(const Norikv__Internal__V1__PeerGroupMessage *pac
     cr_assert_eq(packed->type, message->type);
     cr_assert_eq(packed->log_ms, time.log_ms);
     cr_assert_eq(packed->log_ms_term, time.term);
-    cr_assert_eq(packed->log_ms_known, time.known);
     cr_assert_eq(packed->entries.len > 0, message->entry_count > 0);
     cr_assert_eq(packed->members.len > 0, message->members != NULL);
     cr_assert_eq(packed->first_configuration.len > 0, message->first_configuration != NULL);
@@ -63,7 +62,7 @@ Test(raft_codec, agrees_with_protobuf_c_in_both_directions)
     struct raft_codec codec = {0};
     for (uint32_t shard = 0; shard < 200; shard++) {
         struct raft_message message = random_message(&prng);
-        struct peers_time time = {random_number(&prng), random_number(&prng), shard % 2 == 0};
+        struct peers_time time = {random_number(&prng), random_number(&prng)};
         struct nk_bytes encoded = raft_codec_encode(&codec, shard, &message, time);
         Norikv__Internal__V1__PeerGroupMessage *packed =
             norikv__internal__v1__peer_group_message__unpack(NULL, encoded.size, encoded.data);

@@ -56,12 +56,6 @@ static enum lineage_outcome handshake(struct lineage *process)
     return outcome;
 }
 
-static enum lineage_outcome receive_legacy(uint64_t incarnation)
-{
-    struct lineage_header header = {.sender.incarnation = incarnation};
-    return lineage_receive(peer, STORE, &header, now_ms).outcome;
-}
-
 static void write_log(struct lineage *process, uint64_t position)
 {
     lineage_set_position(process, position);
@@ -202,23 +196,11 @@ Test(lineage, duplicate_report_applies_only_to_the_named_process)
     cr_expect_eq(verdict_of(second), HISTORY_DUPLICATE);
 }
 
-Test(lineage, store_may_be_downgraded_and_upgraded_again)
+Test(lineage, frame_without_a_run_is_never_admitted)
 {
-    cr_expect_eq(receive_legacy(2), LINEAGE_NOT_ADMITTED);
+    struct lineage_header header = {.sender.incarnation = 2};
     now_ms += SILENCE_MS;
-    cr_expect_eq(receive_legacy(2), LINEAGE_ACCEPTED);
-    cr_expect_eq(receive_legacy(3), LINEAGE_ACCEPTED);
-    cr_expect_eq(receive_legacy(2), LINEAGE_NOT_ADMITTED);
-    cr_expect_eq(transmit(original, peer), LINEAGE_NOT_ADMITTED);
-
-    struct history history = *lineage_history(original);
-    history_start_run(&history, 4, ++last_run, 70);
-    lineage_open(&history, nk_bytes_of(NULL, 0), SILENCE_MS, &second);
-    cr_expect_eq(handshake(second), LINEAGE_NOT_ADMITTED);
-    now_ms += SILENCE_MS;
-    cr_expect_eq(handshake(second), LINEAGE_ACCEPTED);
-    now_ms += SILENCE_MS;
-    cr_expect_eq(receive_legacy(3), LINEAGE_NOT_ADMITTED);
+    cr_expect_eq(lineage_receive(peer, STORE, &header, now_ms).outcome, LINEAGE_NOT_ADMITTED);
 }
 
 Test(lineage, final_position_of_a_silent_peer_is_reported_as_unsaved)

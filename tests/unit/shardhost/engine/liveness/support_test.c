@@ -243,25 +243,6 @@ Test(liveness_support, support_stays_active_without_a_lease_while_heartbeats_arr
     solo_close(&solo);
 }
 
-Test(liveness_support, checks_leases_before_replying_to_release_0_5)
-{
-    struct solo solo;
-    open_with_expired_lease(&solo);
-    struct liveness_heartbeat heartbeat = {
-        .number = 1, .receives_from_peer = true, .ignores_lapse = true};
-    liveness_receive_heartbeat(solo.liveness, SOLO_PEER, &heartbeat, solo.now_ms, &solo.ready);
-    cr_assert(solo_has_event(&solo, LIVENESS_SUPPORT_RECEIVED_ENDED));
-    cr_assert_eq(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT_REPLY)->u.reply.lapse_ms, 0);
-
-    /* Once the peer has been removed from the cluster, even a delayed heartbeat reply is enough to
-     * make its support active. */
-    liveness_retire_peer(solo.liveness, SOLO_PEER);
-    solo_tick(&solo, 0);
-    solo_reply(&solo, 2, solo.now_ms - SOLO_LEASE_MS, EPOCH(1, 0));
-    cr_assert(liveness_received_support(solo.liveness, SOLO_PEER).active);
-    solo_close(&solo);
-}
-
 Test(liveness_support, support_lasts_two_round_trips_longer_than_promised)
 {
     struct solo solo;
