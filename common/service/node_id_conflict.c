@@ -1,6 +1,6 @@
 #include "common/service/node_id_conflict.h"
 
-static const char key[] = "refused";
+static const char key[] = "node_id_conflict";
 
 void nk_node_id_conflict_record(const struct nk_service_context *context)
 {

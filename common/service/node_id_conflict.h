@@ -5,7 +5,7 @@
  * Service managers restart a rejected process repeatedly. Without this record, a restart that
  * coincides with a restart of the live node would be mistaken for a disk replacement, and the new
  * process would take over the live node's replicas. The record is stored in the role's metadata
- * under the key "refused", and its value is the node ID. */
+ * under the key "node_id_conflict", and its value is the node ID. */
 
 #include "common/service/service.h"
 

@@ -260,7 +260,7 @@ static bool quarantine_meta(const struct process *process, const char *reason)
     const char *role = process->base.role;
     struct nk_fs fs = env_posix_fs(process->base.fs);
     (void)snprintf(file, sizeof file, "meta/%s/data.mdb", role);
-    (void)snprintf(renamed, sizeof renamed, "meta/%s/damaged.mdb", role);
+    (void)snprintf(renamed, sizeof renamed, "meta/%s/corrupt.mdb", role);
     const struct program *program = process->program;
     if ((program->meta_is_replaceable != NULL && !program->meta_is_replaceable(&fs)) ||
         nk_fs_rename(&fs, file, renamed) != NK_OK) {

@@ -26,7 +26,7 @@ class ThreeNodes(members.Test):
         paths = [flip(node, role, field) for role in ("gossip", "shardhost", "admin")]
         node.start()
         for path in paths:
-            path.with_name("damaged.mdb").unlink()
+            path.with_name("corrupt.mdb").unlink()
         self.expect_placement()
         self.expect_values(node)
 
