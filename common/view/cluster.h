@@ -113,7 +113,8 @@ struct nk_cluster_member {
      * store. */
     char seeds_missing[128];
 
-    /* The cluster settings from a shardhost's local configuration. They are zero for other roles. */
+    /* The cluster settings from a shardhost's local configuration. They are zero for other
+     * roles. */
     struct nk_cluster_settings settings;
 
     /* A shardhost's node.zone setting, or "". */

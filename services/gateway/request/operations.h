@@ -149,14 +149,12 @@ struct gateway_operation {
     /* Each operation of a Txn is authorized by its own row. The dispatcher serves a Txn that */ \
     /* stores nothing as a TXN_READ, which clients cannot submit directly. */ \
     ROW(TXN, READ_WRITE, NEEDS_KEY, DISPATCHER, GATEWAY_METHOD(Kv, Txn), \
-        .validation = GATEWAY_VALIDATE_TXN, \
-        .fields = {.idempotency_key = 2}, .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(TXN), \
-        .metric_label = "txn") \
+        .validation = GATEWAY_VALIDATE_TXN, .fields = {.idempotency_key = 2}, \
+        .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(TXN), .metric_label = "txn") \
     ROW(TXN_READ, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(TXN_READ)) \
     \
     /* Each operation of a batch has the permission and the retry class of its own row. */ \
-    ROW(BATCH, VIEW, NEEDS_KEY, BATCH, GATEWAY_METHOD(Kv, Batch), \
-        .metric_label = "batch") \
+    ROW(BATCH, VIEW, NEEDS_KEY, BATCH, GATEWAY_METHOD(Kv, Batch), .metric_label = "batch") \
     \
     /* A check occurs only inside a Txn, and is never submitted as a request. */ \
     ROW(CHECK, READ, IDEMPOTENT, DISPATCHER, .fields = {.key = 1, .if_match = 2}) \
@@ -167,8 +165,7 @@ struct gateway_operation {
     ROW(SCAN_SHARDS, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(SCAN)) \
     \
     /* Key watches (watch/feed.h) submit polls as internal requests. */ \
-    ROW(WATCH_POLL, READ, IDEMPOTENT, DISPATCHER, \
-        GATEWAY_SHARD_OP(WATCH_POLL)) \
+    ROW(WATCH_POLL, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(WATCH_POLL)) \
     ROW(WATCH_WAKE, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(WATCH_WAKE)) \
     \
     /* Only the gateway itself submits the probe of shard 0, so the probe skips authorization. */ \
@@ -196,8 +193,7 @@ struct gateway_operation {
         GATEWAY_METHOD(Admin, SetReplicationFactor), \
         .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(SET_REPLICATION_FACTOR), .audit_field = 1) \
     ROW(PAUSE_PLACEMENT, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, PausePlacement), \
-        .routing = GATEWAY_ROUTE_ANY, \
-        GATEWAY_SHARD_OP(PAUSE_PLACEMENT), .audit_field = 1) \
+        .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(PAUSE_PLACEMENT), .audit_field = 1) \
     ROW(GET_PLACEMENT, VIEW, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, GetPlacement)) \
     ROW(RECOVER, ADMIN, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, Recover)) \
     \

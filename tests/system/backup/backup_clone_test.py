@@ -109,7 +109,6 @@ class ClonedCluster(backups.Test):
             self.expect_name(cluster, own_backups(cluster)[-1], name)
 
     def test_a_writer_that_leaves_no_token_is_detected_by_its_manifest(self):
-        """Version 0.5.0 does not write a token."""
         original, clone, common = self.start_original_and_clone()
         original.back_up()
         for path in (*self.files("*/writer"), *self.files("*/candidate")):

@@ -1,4 +1,4 @@
-/* Checks the handwritten codec against protobuf-c, which earlier releases use. */
+/* Checks the handwritten codec against protobuf-c. */
 
 #include "services/shardhost/transport/raft_codec.h"
 
