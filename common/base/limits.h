@@ -33,7 +33,13 @@
 
 #define NK_USER_NAME_BYTES_MAX        NK_NODE_ID_BYTES_MAX
 
+/* The number of shards that the formats can describe. A backup of 0.9.0 may have this many. */
 #define NK_SHARDS_MAX                 ((uint32_t)65536)
+
+/* The maximum value of cluster.total_shards. The Raft groups of all shards are created at
+ * bootstrap. With many more groups than this, their simultaneous elections can delay heartbeats so
+ * much that no election completes. */
+#define NK_CLUSTER_SHARDS_MAX         ((uint32_t)8192)
 
 /* The highest replication factor. */
 #define NK_REPLICAS_MAX               ((size_t)7)

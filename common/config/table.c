@@ -106,11 +106,11 @@ static const struct config_key keys[] = {
      FIELD(cluster.total_shards),
      .default_text = "1024",
      .min = 1,
-     .max = NK_SHARDS_MAX,
+     .max = NK_CLUSTER_SHARDS_MAX,
      .flag = "--total-shards",
      .variable_alias = "NORIKV_TOTAL_SHARDS",
-     .help = "Number of shards into which the keys are partitioned. A new cluster can have at most "
-             "8192 shards. Cannot be changed after the cluster is bootstrapped"},
+     .help = "Number of shards into which the keys are partitioned. Cannot be changed after the "
+             "cluster is bootstrapped"},
     {.name = "cluster.replication_factor",
      .type = CONFIG_NUMBER,
      FIELD(cluster.replication_factor),

@@ -42,13 +42,9 @@ class Misconfiguration(unittest.TestCase):
         for word in words:
             self.assertIn(word, lines[0])
 
-    def test_a_new_cluster_has_at_most_8192_shards(self):
-        node = harness.Node(self.directory, "--total-shards", "8193")
+    def test_a_cluster_can_have_8192_shards(self):
+        node = harness.Node(self.directory, "--total-shards", "8192")
         self.addCleanup(node.kill)
-        self.assertEqual(node.start(wait=False).wait_for_exit(), EXIT_CONFIG)
-        self.assertIn("a new cluster can have at most 8192 shards",
-                      node.log_path.read_text("utf-8"))
-        node.flags = ("--total-shards", "8192")
         node.start()
         harness.wait_for(
             lambda: len(json.loads(node.http("gateway", "GET", "/meta/cluster").body)["shards"])
@@ -79,7 +75,7 @@ class Misconfiguration(unittest.TestCase):
              "data_dir", "from 1 to 768 bytes"),
             (self.base_flags() + ["--config", str(truncated)], "cut.yaml:", "invalid YAML"),
             (self.base_flags(**{"--total-shards": "0"}), "total_shards", '"0"'),
-            (self.base_flags(**{"--total-shards": "65537"}), "total_shards", "65536"),
+            (self.base_flags(**{"--total-shards": "8193"}), "total_shards", "8192"),
             (self.base_flags(**{"--log-level": "loud"}), "log.level", "loud"),
             (self.base_flags() + ["--set", "raft.lease_ms=2000"], "lease_ms",
              "election_timeout_min_ms"),

@@ -179,7 +179,7 @@ Test(config, accepts_variable_aliases)
     loading_end(&loading);
     expect_variable_rejected("NORIKV_TOTAL_SHARDS=0",
                              "environment NORIKV_TOTAL_SHARDS: cluster.total_shards: \"0\" is "
-                             "invalid; it must be an integer from 1 to 65536");
+                             "invalid; it must be an integer from 1 to 8192");
 }
 
 Test(config, a_name_alias_sets_the_same_key_in_every_source)
@@ -339,7 +339,7 @@ Test(config, reports_invalid_flags)
         {{"--help=1"}, "flag --help: takes no value"},
         {{"--total-shards", "0"},
          "flag --total-shards: cluster.total_shards: \"0\" is invalid; it must be an integer from "
-         "1 to 65536"},
+         "1 to 8192"},
         {{"--set", "log.level"}, "flag --set: \"log.level\" is invalid; it must be key=value"},
         {{"--set", "log.levle=info"},
          "flag --set: \"log.levle\" (value \"info\") is not a known key; did you mean log.level?"},

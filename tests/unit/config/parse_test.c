@@ -105,11 +105,11 @@ Test(config_parse, rejects_values_of_wrong_type)
 {
     static const struct invalid_case cases[] = {
         {"cluster:\n  total_shards: 0\n",
-         "n.yaml:4: cluster.total_shards: \"0\" is invalid; it must be an integer from 1 to 65536"},
+         "n.yaml:4: cluster.total_shards: \"0\" is invalid; it must be an integer from 1 to 8192"},
         {"cluster:\n  total_shards:\n",
-         "n.yaml:4: cluster.total_shards: \"\" is invalid; it must be an integer from 1 to 65536"},
+         "n.yaml:4: cluster.total_shards: \"\" is invalid; it must be an integer from 1 to 8192"},
         {"cluster:\n  total_shards: [1]\n", "n.yaml:4: cluster.total_shards: \"[...]\" is invalid; "
-                                            "it must be an integer from 1 to 65536"},
+                                            "it must be an integer from 1 to 8192"},
         {"advertise_host: {a: [1, {b: c}]}\n",
          "n.yaml:3: advertise_host: \"{...}\" is invalid; it must be a host name or an IP address, "
          "without a port"},

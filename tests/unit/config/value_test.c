@@ -53,9 +53,9 @@ Test(config_value, numbers_must_be_decimal_and_in_range)
 {
     static const struct value_case cases[] = {
         {"cluster.total_shards", "1", true},
-        {"cluster.total_shards", "65536", true},
+        {"cluster.total_shards", "8192", true},
         {"cluster.total_shards", "0", false},
-        {"cluster.total_shards", "65537", false},
+        {"cluster.total_shards", "8193", false},
         {"cluster.total_shards", "-1", false},
         {"cluster.total_shards", "1.0", false},
         {"cluster.total_shards", "0x10", false},

@@ -46,11 +46,7 @@ struct bootstrap {
 
 static const char target[] = "shardhost";
 
-#define WARN_AFTER_US          (10 * NK_US_PER_SEC)
-
-/* The Raft groups of all shards are created at bootstrap. With many more groups than this, their
- * simultaneous elections can delay heartbeats so much that no election completes. */
-#define NEW_CLUSTER_SHARDS_MAX 8192
+#define WARN_AFTER_US (10 * NK_US_PER_SEC)
 
 /* ---- Input from gossip ---- */
 
@@ -175,11 +171,6 @@ static void log_cluster(const struct host *host, const char *message, const char
 static enum nk_err bootstrap_cluster(struct host *host, const struct view *view,
                                      struct nk_text *reason)
 {
-    if (host->total_shards > NEW_CLUSTER_SHARDS_MAX) {
-        nk_text_printf(reason, "cluster.total_shards: a new cluster can have at most %d shards",
-                       NEW_CLUSTER_SHARDS_MAX);
-        return NK_INVALID;
-    }
     uint64_t followers[NK_MEMBERS_MAX];
     size_t count =
         discovery_followers(view->stores, view->count, followers, NK_COUNT_OF(followers));

@@ -8,7 +8,7 @@ bus:
   port: 7000
 cluster:
   seed_nodes: [a:1, "[::1]:2"]
-  total_shards: 65536
+  total_shards: 8192
   replication_factor: 1
 server: {http_port_step: 0}
 telemetry:
