@@ -62,9 +62,10 @@ class HashTags(backups.Test):
         directory = harness.make_directory("recorded")
         with tarfile.open(BACKUP_WITHOUT_TAGS) as archive:
             archive.extractall(directory)
+        self.settings = (f"backup.target={directory / 'backups'}",)
         shard = sharding.shard_of(b"42", SHARDS)
         for options, values in (((), VALUES), (("--shards", str(shard)), TAGGED)):
-            cluster = self.start_cluster(1, SHARDS, f"backup.target={directory / 'backups'}")
+            cluster = self.start_cluster(1, SHARDS)
             backup_id, = cluster.backups()
             self.assertIn("without hash tags",
                           cluster.json("restore", backup_id, *options)["warning"])

@@ -42,7 +42,8 @@ static void close_admin(struct fixture *fixture)
     fake_env_close(&fixture->fake);
 }
 
-/* Acknowledges the registration, and publishes a state with one shardhost of cluster `id`. */
+/* Acknowledges the registration, and publishes a state with one shardhost of cluster `id`. The
+ * gossip process belongs to cluster 7. */
 static void publish_state(struct fixture *fixture, uint64_t sequence, uint8_t id,
                           uint32_t total_shards)
 {
@@ -63,14 +64,16 @@ static void publish_state(struct fixture *fixture, uint64_t sequence, uint8_t id
     member.state = NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_ALIVE;
     member.total_shards = total_shards;
     member.cluster_id = (ProtobufCBinaryData){sizeof cluster_id, cluster_id};
-    Norikv__Internal__V1__Member *members[] = {&member};
+    uint8_t gossip_cluster_id[16] = {7};
+    Norikv__Internal__V1__Member publisher = fake_env_gossip_member(50, gossip_cluster_id);
+    Norikv__Internal__V1__Member *members[] = {&publisher, &member};
     Norikv__Internal__V1__StateUpdate update = NORIKV__INTERNAL__V1__STATE_UPDATE__INIT;
     update.publisher = 50;
     update.sequence = sequence;
     update.epoch = 100 + sequence;
     update.snapshot = true;
     update.members = members;
-    update.n_members = 1;
+    update.n_members = NK_COUNT_OF(members);
     fake_env_deliver(ops, fixture->role, gossip, NK_FRAME_STATE_UPDATE, &update.base);
     (void)ops->tick(fixture->role);
 }

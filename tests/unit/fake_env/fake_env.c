@@ -356,6 +356,17 @@ void fake_env_clear_sent(struct fake_env *fake)
     fake->frame_count = 0;
 }
 
+Norikv__Internal__V1__Member fake_env_gossip_member(uint64_t publisher, uint8_t cluster_id[16])
+{
+    Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
+    member.node_id = (char *)"n1";
+    member.role = (char *)"gossip";
+    member.incarnation = publisher;
+    member.state = NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_ALIVE;
+    member.cluster_id = (ProtobufCBinaryData){NK_CLUSTER_ID_BYTES, cluster_id};
+    return member;
+}
+
 void fake_env_deliver(const struct nk_role_ops *ops, void *role, nk_peer from,
                       enum nk_frame_type type, const ProtobufCMessage *message)
 {

@@ -8,6 +8,7 @@
 #include "common/base/units.h"
 #include "common/service/service.h"
 #include "proto/frame.h"
+#include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "tests/sim/env/env.h"
 #include "tests/sim/env/fs.h"
 
@@ -132,3 +133,7 @@ size_t fake_env_run_jobs(struct fake_env *fake);
 
 /* Alternates between ticking the role and running its jobs until a tick submits no job. */
 void fake_env_settle(struct fake_env *fake, const struct nk_role_ops *ops, void *role);
+
+/* Returns the entry of the gossip process `publisher` in its own snapshot. A gateway or an admin
+ * process joins the cluster that this entry names. Borrows `cluster_id`. */
+Norikv__Internal__V1__Member fake_env_gossip_member(uint64_t publisher, uint8_t cluster_id[16]);

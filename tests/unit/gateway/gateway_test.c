@@ -156,7 +156,8 @@ static void deliver_snapshot(struct fixture *fixture, uint64_t incarnation, uint
     other.incarnation = 1;
     other.rpc_address = text("g2:7447");
     other.state = NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_ALIVE;
-    Norikv__Internal__V1__Member *members[] = {&member, &other};
+    Norikv__Internal__V1__Member publisher = fake_env_gossip_member(50, cluster_id);
+    Norikv__Internal__V1__Member *members[] = {&publisher, &member, &other};
     Norikv__Internal__V1__ShardState shard = NORIKV__INTERNAL__V1__SHARD_STATE__INIT;
     shard.term = 3;
     shard.leader_node = text("n1");
@@ -170,7 +171,7 @@ static void deliver_snapshot(struct fixture *fixture, uint64_t incarnation, uint
     update.epoch = 100 + incarnation;
     update.snapshot = true;
     update.members = members;
-    update.n_members = fixture->has_other_gateway ? 2 : 1;
+    update.n_members = fixture->has_other_gateway ? 3 : 2;
     update.shards = shards;
     update.n_shards = 1;
     fake_env_deliver(ops, fixture->role, gossip, NK_FRAME_STATE_UPDATE, &update.base);
@@ -479,6 +480,7 @@ Test(gateway_role, counts_invalid_frames)
 {
     struct fixture fixture;
     open_gateway(&fixture);
+    deliver_snapshot(&fixture, 7, fixture.fake.config.cluster.total_shards);
     nk_peer unknown_peer = fake_env_inbound_peer(&fixture.fake);
     ops->receive(fixture.role, unknown_peer, nk_bytes_of_string("garbage"));
     cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_frames_dropped_total{reason=\"invalid\"}"),

@@ -478,13 +478,20 @@ Test(gossip_role, drops_and_counts_invalid_frames)
     uint64_t dropped = 2;
     static const enum nk_frame_type types[] = {
         NK_FRAME_REGISTER,     NK_FRAME_HEARTBEAT,  NK_FRAME_SHARD_REPORT,
-        NK_FRAME_STATE_UPDATE, NK_FRAME_REGISTERED, NK_FRAME_SHARD_REQUESTS,
+        NK_FRAME_STATE_UPDATE, NK_FRAME_REGISTERED,
     };
     for (size_t i = 0; i < NK_COUNT_OF(types); i++) {
         Norikv__Internal__V1__StateRequest empty = NORIKV__INTERNAL__V1__STATE_REQUEST__INIT;
         fake_env_deliver(ops, gossip.role, gossip.peer, types[i], &empty.base);
         cr_expect_eq(fake_env_metric(&gossip.fake, DROPPED), ++dropped, "case %zu", i);
     }
+
+    /* The bus rejects this frame, because the process has not joined a cluster. */
+    Norikv__Internal__V1__StateRequest empty = NORIKV__INTERNAL__V1__STATE_REQUEST__INIT;
+    fake_env_deliver(ops, gossip.role, gossip.peer, NK_FRAME_SHARD_REQUESTS, &empty.base);
+    cr_expect_eq(fake_env_metric(&gossip.fake,
+                                 "norikv_bus_identity_rejections_total{reason=\"not_joined\"}"),
+                 1);
     tick(&gossip);
     cr_expect_eq(gossip.fake.frame_count, 0);
     close_gossip(&gossip);

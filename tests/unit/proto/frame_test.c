@@ -68,7 +68,7 @@ Test(proto_frame, header_layout_is_stable)
     Norikv__Internal__V1__StateRequest request = NORIKV__INTERNAL__V1__STATE_REQUEST__INIT;
     nk_frame_pack(&frame, NK_FRAME_STATE_REQUEST, &request.base);
     cr_assert_eq(frame.size, NK_FRAME_HEADER_BYTES);
-    cr_expect_arr_eq(frame.data, ((uint8_t[]){'N', 'K', 1, 7, 0, 0, 0, 0}), 8);
+    cr_expect_arr_eq(frame.data, ((uint8_t[]){'N', 'K', 2, 7, 0, 0, 0, 0}), 8);
     cr_expect_eq(nk_get_u32(frame.data + 8), nk_crc32c(nk_bytes_of(frame.data, 8)));
     cr_expect_eq(parse(nk_buf_bytes(&frame)), NK_OK, "an empty message is valid");
     nk_buf_deinit(&frame);

@@ -180,6 +180,7 @@ Test(service_health, json_includes_all_fields)
     expect_json(health,
                 "{\"status\":\"degraded\",\"reason\":\"no-gossip\",\"role\":\"gateway\","
                 "\"node_id\":\"n1\",\"uptime_seconds\":64,\"total_shards\":4,\"active_shards\":3,"
+                "\"keys_estimated\":0,\"data_bytes\":0,"
                 "\"nodes\":[{\"id\":\"n1\",\"addr\":\"g1:7447\",\"role\":\"leader\"},"
                 "{\"id\":\"n2\",\"addr\":\"\",\"role\":\"follower\",\"sync_us\":9000,"
                 "\"disk_free_bytes\":0,"

@@ -325,6 +325,7 @@ Test(health_monitor, shows_node_details_only_while_reachable)
     report.store = 1;
     Norikv__Internal__V1__ShardPositions positions = NORIKV__INTERNAL__V1__SHARD_POSITIONS__INIT;
     positions.report = &report;
+    report.conditions = NK_CONDITION(ONLY_COPY_CORRUPT);
     positions.sync_us = 85000;
     positions.degraded_reason = (char *)"disk slow";
     positions.corrupt_shards = (char *)"1, 7";

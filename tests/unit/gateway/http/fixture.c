@@ -73,14 +73,16 @@ void fixture_join(struct fixture *fixture)
     member.http_address = (char *)"127.0.0.1:8180";
     member.state = NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_ALIVE;
     member.total_shards = fixture->fake.config.cluster.total_shards;
-    Norikv__Internal__V1__Member *members[] = {&member};
+    uint8_t cluster_id[NK_CLUSTER_ID_BYTES] = {1};
+    Norikv__Internal__V1__Member publisher = fake_env_gossip_member(GOSSIP_PUBLISHER, cluster_id);
+    Norikv__Internal__V1__Member *members[] = {&publisher, &member};
     Norikv__Internal__V1__StateUpdate update = NORIKV__INTERNAL__V1__STATE_UPDATE__INIT;
     update.publisher = GOSSIP_PUBLISHER;
     update.sequence = 1;
     update.epoch = 77;
     update.snapshot = true;
     update.members = members;
-    update.n_members = 1;
+    update.n_members = NK_COUNT_OF(members);
     fake_env_deliver(&gateway_role_ops, fixture->gateway, gossip, NK_FRAME_STATE_UPDATE,
                      &update.base);
     tick(fixture);

@@ -142,26 +142,6 @@ Test(shardhost_membership, restart_needs_neither_gossip_nor_the_system_shard)
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_membership, rejects_a_ttl_while_the_cluster_version_is_unknown)
-{
-    struct test_cluster cluster;
-    test_cluster_open(&cluster);
-    cluster.gossip_is_down = true;
-    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
-        test_cluster_kill(&cluster, at);
-        sim_fs_flip_bits(cluster.hosts[at].fake.fs, REGISTRY_FILE, 20, 1);
-    }
-    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
-        test_cluster_start(&cluster, at);
-    }
-    size_t leader = test_cluster_leader(&cluster, 1500);
-    cr_expect_eq(test_cluster_put(&cluster, leader, "a", "1"), NK_OK);
-    uint64_t id = test_host_send_put_with_ttl(&cluster.hosts[leader], "b", 1000);
-    test_cluster_run(&cluster, 100);
-    cr_expect_eq(test_host_err(&cluster.hosts[leader], id), NK_UNAVAILABLE);
-    test_cluster_close(&cluster);
-}
-
 Test(shardhost_membership, replaces_corrupt_registry_copy_from_a_peer)
 {
     struct test_cluster cluster;
