@@ -24,4 +24,4 @@ nk_unit_test(shardhost
     maintenance/log_truncation_test.c maintenance/sweeper_test.c
     host/metrics_test.c
   DEPS shardhost unit_fake_env
-  EXHAUSTIVE shardhost_admission/*)
+  EXHAUSTIVE shardhost_disk_pressure/*)

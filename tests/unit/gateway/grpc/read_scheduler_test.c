@@ -26,7 +26,7 @@ static void set_up(void)
     read_scheduler_connection_init(&light);
 }
 
-TestSuite(gateway_throttle, .init = set_up, .timeout = 20);
+TestSuite(read_scheduler, .init = set_up, .timeout = 20);
 
 /* Returns whether the read started a pause. */
 static bool read_calls(struct read_scheduler_connection *connection, size_t opened, size_t canceled)

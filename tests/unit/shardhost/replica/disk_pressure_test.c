@@ -7,7 +7,7 @@
 
 #include "tests/unit/shardhost/test_cluster.h"
 
-TestSuite(shardhost_admission, .timeout = 400);
+TestSuite(shardhost_disk_pressure, .timeout = 400);
 
 enum disk_fault {
     HEALTHY,
