@@ -296,7 +296,7 @@ class Inspect(unittest.TestCase):
         text = run("inspect", "--help", cwd="/").stdout.decode()
         shardhost = harness.SOURCE / "services/shardhost"
         readme = "".join((shardhost / directory / "README.md").read_text("utf-8")
-                         for directory in ("lsm/inspect", "raftlog"))
+                         for directory in ("engine/lsm/inspect", "engine/raftlog"))
         for option in set(word for word in text.replace("]", " ").replace("[", " ").split()
                           if word.startswith("--")):
             self.assertIn(f"`{option}`", readme)
