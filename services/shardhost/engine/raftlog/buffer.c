@@ -37,7 +37,7 @@ void raftlog_buffer_clear(struct raftlog_buffer *buffer)
 }
 
 static void add_part(struct raftlog_buffer *buffer, uint64_t previous_length,
-                     const struct raftlog_end_group_commit *end)
+                     const struct raftlog_end *end)
 {
     NK_ASSERT(buffer->batch_start == NO_BATCH);
     buffer->parts =
@@ -50,7 +50,7 @@ static void add_part(struct raftlog_buffer *buffer, uint64_t previous_length,
 }
 
 /* Pads the open batch to a sector boundary and writes its header, except for the checksum. */
-static void close_batch(struct raftlog_buffer *buffer, struct raftlog_end_group_commit *end)
+static void close_batch(struct raftlog_buffer *buffer, struct raftlog_end *end)
 {
     if (buffer->batch_start == NO_BATCH) {
         return;
@@ -74,7 +74,7 @@ static void close_batch(struct raftlog_buffer *buffer, struct raftlog_end_group_
 
 /* Closes the open batch, and then the segment, if the next record does not fit. */
 static void advance_for_record(struct raftlog_buffer *buffer, size_t record_size,
-                               uint64_t segment_bytes, struct raftlog_end_group_commit *end)
+                               uint64_t segment_bytes, struct raftlog_end *end)
 {
     size_t open_size =
         buffer->batch_start == NO_BATCH ? 0 : buffer->bytes.size - buffer->batch_start;
@@ -98,7 +98,7 @@ static void advance_for_record(struct raftlog_buffer *buffer, size_t record_size
 }
 
 void raftlog_buffer_add(struct raftlog_buffer *buffer, const struct raftlog_record *record,
-                        uint64_t segment_bytes, struct raftlog_end_group_commit *end)
+                        uint64_t segment_bytes, struct raftlog_end *end)
 {
     NK_ASSERT(end->offset % RAFTLOG_SECTOR_BYTES == 0);
     advance_for_record(buffer, raftlog_record_size(record), segment_bytes, end);
@@ -121,7 +121,7 @@ void raftlog_buffer_add_drop(struct raftlog_buffer *buffer, uint64_t sequence)
     buffer->drops[buffer->drop_count++] = sequence;
 }
 
-void raftlog_buffer_finish(struct raftlog_buffer *buffer, struct raftlog_end_group_commit *end)
+void raftlog_buffer_finish(struct raftlog_buffer *buffer, struct raftlog_end *end)
 {
     close_batch(buffer, end);
 }

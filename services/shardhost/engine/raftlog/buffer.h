@@ -7,7 +7,7 @@
 #include "services/shardhost/engine/raftlog/format.h"
 
 /* The position at which the log will end once all staged records are written. */
-struct raftlog_end_group_commit {
+struct raftlog_end {
     uint64_t sequence;
 
     /* The offset within segment `sequence`. It is always a multiple of the sector size. */
@@ -61,12 +61,12 @@ void raftlog_buffer_clear(struct raftlog_buffer *buffer);
 /* Appends a record and advances *end. If the segment would exceed `segment_bytes`, the record
  * starts the next segment. */
 void raftlog_buffer_add(struct raftlog_buffer *buffer, const struct raftlog_record *record,
-                        uint64_t segment_bytes, struct raftlog_end_group_commit *end);
+                        uint64_t segment_bytes, struct raftlog_end *end);
 
 void raftlog_buffer_add_drop(struct raftlog_buffer *buffer, uint64_t sequence);
 
 /* Closes the open batch. No records may be added until the buffer is cleared. */
-void raftlog_buffer_finish(struct raftlog_buffer *buffer, struct raftlog_end_group_commit *end);
+void raftlog_buffer_finish(struct raftlog_buffer *buffer, struct raftlog_end *end);
 
 /* Computes the checksums of one part of a finished group commit and returns its bytes. */
 struct nk_bytes raftlog_buffer_seal(struct raftlog_buffer *buffer, size_t part);

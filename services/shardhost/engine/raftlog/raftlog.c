@@ -21,9 +21,9 @@ struct raftlog {
 
     /* The end of the log after all staged records, after the running group commit, and after the
      * last completed group commit, respectively. */
-    struct raftlog_end_group_commit end;
-    struct raftlog_end_group_commit begun;
-    struct raftlog_end_group_commit durable;
+    struct raftlog_end end;
+    struct raftlog_end begun;
+    struct raftlog_end durable;
     struct raftlog_buffer buffers[2];
     struct raftlog_buffer *staged;
 

@@ -410,7 +410,7 @@ static enum nk_err rewrite_tail(struct recovery *recovery, uint64_t commit_start
 }
 
 static enum nk_err read_newest_segment(struct recovery *recovery, const struct segment_file *found,
-                                       struct raftlog_end_group_commit *out_end)
+                                       struct raftlog_end *out_end)
 {
     enum nk_err err = open_segment(recovery, found->sequence, NK_FS_WRITE);
     if (err != NK_OK) {
@@ -447,8 +447,7 @@ static enum nk_err read_newest_segment(struct recovery *recovery, const struct s
     return NK_OK;
 }
 
-static enum nk_err read_segments(struct recovery *recovery,
-                                 struct raftlog_end_group_commit *out_end)
+static enum nk_err read_segments(struct recovery *recovery, struct raftlog_end *out_end)
 {
     enum nk_err err = read_headers(recovery);
     for (size_t i = 0; err == NK_OK && i < recovery->segment_count; i++) {
@@ -481,8 +480,7 @@ enum nk_err raftlog_exists(const struct nk_fs *fs, const char *directory, bool *
     return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
-static enum nk_err create_first_segment(struct recovery *recovery,
-                                        struct raftlog_end_group_commit *out_end)
+static enum nk_err create_first_segment(struct recovery *recovery, struct raftlog_end *out_end)
 {
     struct raftlog_segment_header header = {.sequence = 1, .previous_length = 0};
     raftlog_index_add_segment(recovery->segment_index, header.sequence, 0);
@@ -494,7 +492,7 @@ static enum nk_err create_first_segment(struct recovery *recovery,
 enum nk_err raftlog_recover(struct raftlog_files *files,
                             struct raftlog_segment_index *segment_index,
                             void (*visit)(void *visitor, const struct raftlog_record *record),
-                            void *visitor, struct raftlog_end_group_commit *out_end)
+                            void *visitor, struct raftlog_end *out_end)
 {
     struct recovery recovery = {
         .files = files, .segment_index = segment_index, .visit = visit, .visitor = visitor};

@@ -12,4 +12,4 @@ NK_MUST_CHECK
 enum nk_err raftlog_recover(struct raftlog_files *files,
                             struct raftlog_segment_index *segment_index,
                             void (*visit)(void *visitor, const struct raftlog_record *record),
-                            void *visitor, struct raftlog_end_group_commit *out_end);
+                            void *visitor, struct raftlog_end *out_end);
