@@ -90,7 +90,6 @@ int main(int argc, char **argv)
     static const struct program program = {
         .name = "norikv-gateway",
         .role = &gateway_role_ops,
-        .uses_meta = true,
         .frontend = &frontend,
         .http_handler = http_handler,
         .serves_node_metrics = true,

@@ -16,8 +16,6 @@ int main(int argc, char **argv)
         .has_bus = true,
         .publishes = true,
         .receives_datagrams = true,
-        .accepts_remote_peers = true,
-        .uses_meta = true,
         .http_handler = http_handler,
     };
     return program_main(&program, argc, argv);

@@ -166,8 +166,10 @@ struct program {
     const char *name;
     const struct nk_role_ops *role;
 
-    /* Whether the role accepts requests from other processes on the message bus. */
+    /* Whether the role accepts requests on the bus, from local processes and from other nodes. Its
+     * port is bus.port + bus_port_offset. */
     bool has_bus;
+    uint16_t bus_port_offset;
 
     /* Whether the role accepts subscribers on a second address. */
     bool publishes;
@@ -175,12 +177,6 @@ struct program {
     /* Whether the role receives UDP datagrams on the port of rpc_addr. */
     bool receives_datagrams;
 
-    /* Whether other nodes connect to the role's bus. Its port is bus.port + bus_port_offset. */
-    bool accepts_remote_peers;
-    uint16_t bus_port_offset;
-
-    /* Whether the role needs a metadata store in data_dir/meta/<role>. */
-    bool uses_meta;
     /* Returns whether corrupt metadata can be discarded because the cluster can rebuild it. If this
      * is NULL, the metadata can always be discarded. */
     bool (*meta_is_replaceable)(const struct nk_fs *fs);

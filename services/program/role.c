@@ -170,7 +170,7 @@ static enum nk_err open_all(struct process *process, struct nk_text *reason)
     if (err == NK_OK) {
         err = open_workers(process, reason);
     }
-    if (err == NK_OK && program->uses_meta) {
+    if (err == NK_OK) {
         err = open_meta(process, reason);
     }
     if (err == NK_OK && program->open_env != NULL) {
@@ -421,7 +421,7 @@ static uint16_t last_bus_port(const struct process *process)
     const struct nk_meta *meta = &process->env.meta;
     struct nk_buf value = {0};
     uint16_t port = 0;
-    if (process->program->uses_meta && process->program->accepts_remote_peers &&
+    if (process->program->has_bus &&
         meta->ops->get(meta->ctx, nk_bytes_of_string("bus-port"), &value) == NK_OK &&
         value.size == 2) {
         port = nk_get_u16(value.data);
@@ -453,7 +453,7 @@ static void save_bus_port(struct process *process)
 {
     const struct nk_meta *meta = &process->env.meta;
     uint16_t port = process->env.net.ops->bus_port(process->env.net.ctx);
-    if (process->program->uses_meta && port != 0 && port != last_bus_port(process)) {
+    if (port != 0 && port != last_bus_port(process)) {
         uint8_t value[2];
         nk_put_u16(value, port);
         /* A failure is harmless because peers also learn the port through gossip. */
@@ -475,7 +475,7 @@ static enum nk_err open_bus(struct process *process, struct nk_text *reason)
     nk_service_bus_address(process->base.role, &publish_text);
     nk_text_add(&publish_text, ".out");
     struct env_posix_hosts hosts = {.count = 0};
-    if (process->program->accepts_remote_peers) {
+    if (process->program->has_bus) {
         enum nk_err err = env_posix_hosts(config->rpc_addr, &hosts, reason);
         if (err != NK_OK) {
             return err;

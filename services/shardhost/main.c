@@ -9,9 +9,7 @@ int main(int argc, char **argv)
         .name = "norikv-shardhost",
         .role = &shardhost_role_ops,
         .has_bus = true,
-        .accepts_remote_peers = true,
         .bus_port_offset = 1,
-        .uses_meta = true,
         .meta_is_replaceable = shardhost_is_replaceable,
         .scales_workers = true,
     };
