@@ -233,21 +233,17 @@ static enum nk_err set_from_flag(struct nk_settings *settings, const struct flag
         return config_set(settings, iterator->key, &origin, iterator->flag.value, error);
     }
     struct config_origin origin = {CONFIG_FROM_FLAG, "--set", 0};
-    struct nk_bytes text = iterator->flag.value;
-    size_t name_size = 0;
-    while (name_size < text.size && text.data[name_size] != '=') {
-        name_size++;
+
+    /* The value is NUL-terminated because it extends to the end of an argument. */
+    struct flag setting = flag_split((const char *)iterator->flag.value.data);
+    if (setting.value.data == NULL) {
+        return config_error_at(error, &origin, setting.name, "is invalid; it must be key=value");
     }
-    struct nk_bytes name = nk_bytes_of(text.data, name_size);
-    if (name_size == text.size) {
-        return config_error_at(error, &origin, text, "is invalid; it must be key=value");
-    }
-    struct nk_bytes value = nk_bytes_of(text.data + name_size + 1, text.size - name_size - 1);
-    size_t key = config_key_find(name);
+    size_t key = config_key_find(setting.name);
     if (key == config_key_count()) {
-        return config_unknown_key(error, &origin, name, &value);
+        return config_unknown_key(error, &origin, setting.name, &setting.value);
     }
-    return config_set(settings, key, &origin, value, error);
+    return config_set(settings, key, &origin, setting.value, error);
 }
 
 /* ---- Environment ---- */

@@ -78,8 +78,6 @@ static enum nk_err record_origin(struct nk_settings *settings, size_t key,
     }
     *recorded = *origin;
     settings->rejections[key] = NULL;
-    if (origin->source != CONFIG_FROM_DEFAULT) {
-        recorded->name = config_copy_text(&settings->arena, nk_bytes_of_string(origin->name));
-    }
+    recorded->name = config_copy_text(&settings->arena, nk_bytes_of_string(origin->name));
     return NK_OK;
 }

@@ -5,6 +5,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/limits.h"
+#include "common/base/utf8.h"
 
 #include "address.h"
 
@@ -197,8 +198,7 @@ static bool node_id_valid(struct nk_bytes text)
     return true;
 }
 
-/* Decodes the code point at *position and advances past it. Returns UINT32_MAX for invalid
- * UTF-8. */
+/* Decodes the code point at *position and advances past it. `text` must be valid UTF-8. */
 static uint32_t next_code_point(struct nk_bytes text, size_t *position)
 {
     uint8_t lead = text.data[(*position)++];
@@ -206,31 +206,24 @@ static uint32_t next_code_point(struct nk_bytes text, size_t *position)
         return lead;
     }
     size_t more = lead >= 0xf0 ? 3 : lead >= 0xe0 ? 2 : 1;
-    static const uint32_t least[] = {0, 0x80, 0x800, 0x10000};
-    if (lead < 0xc0 || lead > 0xf7 || more > text.size - *position) {
-        return UINT32_MAX;
-    }
     uint32_t point = lead & (0x3fu >> more);
     for (size_t i = 0; i < more; i++) {
-        uint8_t byte = text.data[(*position)++];
-        if ((byte & 0xc0) != 0x80) {
-            return UINT32_MAX;
-        }
-        point = point << 6 | (byte & 0x3fu);
+        point = point << 6 | (text.data[(*position)++] & 0x3fu);
     }
-    bool surrogate = point >= 0xd800 && point <= 0xdfff;
-    return point < least[more] || point > 0x10ffff || surrogate ? UINT32_MAX : point;
+    return point;
 }
 
 /* Returns whether `text` can appear unchanged in a log line and in a quoted YAML string. It must be
  * UTF-8 without control characters, line separators or noncharacters. */
 static bool is_printable(struct nk_bytes text)
 {
+    if (!nk_utf8_valid(text)) {
+        return false;
+    }
     for (size_t i = 0; i < text.size;) {
         uint32_t point = next_code_point(text, &i);
         if (point < 0x20 || (point >= 0x7f && point <= 0x9f) || point == 0x2028 ||
-            point == 0x2029 || point == 0xfeff || point == 0xfffe || point == 0xffff ||
-            point == UINT32_MAX) {
+            point == 0x2029 || point == 0xfeff || point == 0xfffe || point == 0xffff) {
             return false;
         }
     }
