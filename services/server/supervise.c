@@ -161,7 +161,6 @@ static struct supervise_action next_kill(struct supervise *supervise)
         struct supervise_process *process = &supervise->children[i];
         if (process->state == SUPERVISE_RUNNING || process->state == SUPERVISE_STOPPING) {
             process->state = SUPERVISE_KILLED;
-            supervise->forced = true;
             mark_failed(supervise);
             return action_of(SUPERVISE_KILL, (enum supervise_child)i);
         }

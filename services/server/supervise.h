@@ -79,9 +79,6 @@ struct supervise {
     struct supervise_process children[SUPERVISE_CHILD_COUNT];
     bool stopping;
 
-    /* Whether any child had to be killed. */
-    bool forced;
-
     /* The server's exit status. */
     int exit_code;
 

@@ -44,7 +44,6 @@ struct node_metrics {
 /* The scrape of one process. */
 struct role_scrape {
     struct scrape *scrape;
-    CURL *transfer;
     struct nk_buf text;
     bool complete;
 };
@@ -293,7 +292,6 @@ static void start_transfer(struct node_metrics *scraper, struct role_scrape *rol
     (void)curl_easy_setopt(transfer, CURLOPT_PRIVATE, role_scrape);
     CURLMcode result = curl_multi_add_handle(scraper->transfers, transfer);
     NK_ASSERT(result == CURLM_OK);
-    role_scrape->transfer = transfer;
     role_scrape->scrape->running++;
 }
 

@@ -63,7 +63,6 @@ struct contents {
     /* The NUL-terminated names of the tables and of manifest.new. */
     struct nk_buf names;
     bool has_manifest;
-    bool has_dropped;
 };
 
 static void collect_entry(void *visitor, const char *name)
@@ -72,8 +71,6 @@ static void collect_entry(void *visitor, const char *name)
     uint64_t number = 0;
     if (strcmp(name, LSM_MANIFEST_NAME) == 0) {
         contents->has_manifest = true;
-    } else if (strcmp(name, LSM_DROPPED_NAME) == 0) {
-        contents->has_dropped = true;
     } else if (strcmp(name, LSM_MANIFEST_NEW_NAME) == 0 || lsm_table_name_parse(name, &number)) {
         nk_buf_append(&contents->names, nk_bytes_of(name, strlen(name) + 1));
     }

@@ -205,8 +205,7 @@ static void end_reading(struct lsm_table *table, struct nk_file **own)
     }
 }
 
-/* Reads exactly `size` bytes at `offset`. A short read means that the file is corrupt. */
-static enum nk_err read_exactly(struct lsm_table *table, uint64_t offset, uint8_t *out, size_t size)
+enum nk_err lsm_table_read(struct lsm_table *table, uint64_t offset, uint8_t *out, size_t size)
 {
     size_t got = 0;
     struct nk_file *file = NULL;
@@ -232,7 +231,7 @@ static enum nk_err read_footer(struct lsm_table *table, struct lsm_footer *foote
     }
     uint8_t bytes[LSM_FOOTER_BYTES];
     uint64_t offset = size - LSM_FOOTER_BYTES;
-    enum nk_err err = read_exactly(table, offset, bytes, sizeof bytes);
+    enum nk_err err = lsm_table_read(table, offset, bytes, sizeof bytes);
     if (err != NK_OK) {
         return err;
     }
@@ -306,7 +305,7 @@ static enum nk_err read_block(struct lsm_table *table, struct lsm_handle handle,
     uint8_t on_stack[READ_BYTES_ON_STACK];
     size_t size = handle.size + LSM_TRAILER_BYTES;
     uint8_t *stored = size <= sizeof on_stack ? on_stack : nk_alloc(size);
-    enum nk_err err = read_exactly(table, handle.offset, stored, size);
+    enum nk_err err = lsm_table_read(table, handle.offset, stored, size);
     uint8_t type = 0;
     uint32_t raw_size = 0;
     if (err == NK_OK) {
@@ -393,11 +392,6 @@ enum nk_err lsm_table_pinned_block(struct lsm_table *table, enum lsm_pinned_bloc
         lsm_cache_erase(table->io->cache, table->cache_id, handle.offset);
     }
     return NK_OK;
-}
-
-enum nk_err lsm_table_read(struct lsm_table *table, uint64_t offset, uint8_t *out, size_t size)
-{
-    return read_exactly(table, offset, out, size);
 }
 
 enum nk_err lsm_table_unpack(struct lsm_table *table, struct lsm_handle handle,

@@ -182,7 +182,8 @@ lsm_table_pinned_block(struct lsm_table *table, enum lsm_pinned_block which,
                        struct lsm_handle handle, struct lsm_lookup *lookup,
                        struct lsm_cached **out_block, struct lsm_cached **out_reference);
 
-/* Reads exactly `size` bytes at `offset`. Blocks on disk I/O. */
+/* Reads exactly `size` bytes at `offset`. A short read means that the file is corrupt. Blocks on
+ * disk I/O. */
 NK_MUST_CHECK enum nk_err lsm_table_read(struct lsm_table *table, uint64_t offset, uint8_t *out,
                                          size_t size);
 
