@@ -138,15 +138,14 @@ static struct votes count_votes(const struct planner *planner, const struct plan
     return votes;
 }
 
-/* Records the failures that the group would not survive, and blocks the group if it cannot commit
- * a configuration change. */
+/* Records whether the group would survive the loss of a zone, and blocks the group if it cannot
+ * commit a configuration change. */
 static void check_quorum(struct planner *planner, struct group *group)
 {
     const struct planner_shard *shard = group->shard;
     struct votes votes = count_votes(planner, shard);
     bool has_leader = shard->leader != PLANNER_NO_NODE && node_at(planner, shard->leader)->up;
     bool available = has_leader && votes.live >= votes.quorum;
-    planner->plan.shards_at_node_risk += !available || votes.live - 1 < votes.quorum;
     planner->plan.shards_at_zone_risk +=
         !available || votes.live - votes.live_in_one_zone < votes.quorum;
 
@@ -496,7 +495,6 @@ static void report_drain(struct planner *planner, size_t node)
             continue;
         }
         drain->remaining_count++;
-        drain->remaining_bytes += shard->size_bytes;
         if (blocker != PLANNER_NOT_BLOCKED && drain->blocked_count++ == 0) {
             drain->blocked_shard = (uint32_t)i;
             drain->blocker = blocker;

@@ -186,10 +186,9 @@ enum planner_blocker {
 
 /* The progress of a node's decommission. The node can be removed when no replica remains. */
 struct planner_drain {
-    /* The number and total size of the shards that have a replica on the node. Shards that are
-     * unreported or in a joint configuration are included, because they may have one. */
+    /* The number of shards that have a replica on the node. Shards that are unreported or in
+     * a joint configuration are included, because they may have one. */
     uint32_t remaining_count;
-    uint64_t remaining_bytes;
 
     /* The number of those shards that are blocked, and the ID and blocker of the first one. */
     uint32_t blocked_count;
@@ -209,10 +208,8 @@ struct planner_plan {
     /* One entry per node. The entry is zero unless the node is being decommissioned. */
     struct planner_drain *drains;
 
-    /* The number of shards that would be without a quorum after the loss of some node, or of some
-     * zone. A shard without a leader is counted too. The cluster tolerates the loss of any single
-     * node or zone if the respective count is 0. */
-    size_t shards_at_node_risk;
+    /* The number of shards that would be without a quorum after the loss of some zone. A shard
+     * without a leader is counted too. */
     size_t shards_at_zone_risk;
 };
 

@@ -261,8 +261,8 @@ static void print_step(const struct script *script, const struct planner_step *s
 
 static void print_drain(const struct script *script, size_t node, const struct planner_drain *drain)
 {
-    nk_buf_printf(script->out, "decommission %s: %" PRIu32 " remaining, %" PRIu64 " GiB",
-                  script->names[node], drain->remaining_count, drain->remaining_bytes / NK_GIB);
+    nk_buf_printf(script->out, "decommission %s: %" PRIu32 " remaining", script->names[node],
+                  drain->remaining_count);
     if (drain->blocked_count > 0) {
         nk_buf_printf(script->out, ", %" PRIu32 " blocked (%s)", drain->blocked_count,
                       planner_blocker_name(drain->blocker));
@@ -353,8 +353,8 @@ static void print_tolerance(struct script *script)
 {
     struct planner_plan plan;
     planner_plan(&script->model->cluster, &plan);
-    nk_buf_printf(script->out, "shards at risk: %zu from a node failure, %zu from a zone failure\n",
-                  plan.shards_at_node_risk, plan.shards_at_zone_risk);
+    nk_buf_printf(script->out, "shards at risk: %zu from a zone failure\n",
+                  plan.shards_at_zone_risk);
     planner_plan_deinit(&plan);
 }
 
