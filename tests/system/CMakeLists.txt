@@ -30,8 +30,8 @@ endforeach()
 
 # These tests also run under ThreadSanitizer. The others generate too much load for it, measure
 # memory usage, or do not exercise threads.
-set(threaded_subjects backup gossip contract ctl data_http http malformed_http2 misconfiguration
-  ops overload replication startup tls users cluster_view key_watch)
+set(threaded_subjects backup gossip contract key_commands data_http http malformed_http2
+  misconfiguration ops overload replication startup tls users cluster_view key_watch)
 
 file(GLOB test_files RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS */*_test.py)
 foreach(test_file ${test_files})

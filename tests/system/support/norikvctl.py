@@ -34,6 +34,20 @@ def ctl_json(addresses, *words):
     return json.loads(output)
 
 
+def ctl_bytes(address, *words, stdin=b""):
+    """Runs norikvctl without a --timeout option. Returns its exit status, stdout as bytes, and
+    stderr, which must be at most one line."""
+    environment = {**os.environ, "NORIKV_ADDR": address}
+    done = subprocess.run([harness.CTL, *words], input=stdin, capture_output=True, check=False,
+                          timeout=harness.TIMEOUT_S, env=environment)
+    assert done.stderr.count(b"\n") == (0 if done.stderr == b"" else 1), done.stderr
+    return done.returncode, done.stdout, done.stderr.decode().removesuffix("\n")
+
+
+def wait_until_healthy(addresses, *options):
+    harness.wait_for(lambda: ctl(addresses, "status", *options)[0] == 0, "a healthy cluster")
+
+
 def jsonl(items):
     return "".join(json.dumps(item) + "\n" for item in items).encode()
 
@@ -113,6 +127,18 @@ class CliTest(unittest.TestCase):
         if listen:
             listener.listen()
         return f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+class CtlBytesTest(harness.NodeTest):
+    """Runs norikvctl against one node with default settings. Output is returned as bytes."""
+
+    def ctl(self, *words, stdin=b""):
+        return ctl_bytes(self.node.rpc_address, words[0], *LONG_TIMEOUT, *words[1:], stdin=stdin)
+
+    def json(self, *words):
+        code, out, error = self.ctl(words[0], "--json", *words[1:])
+        self.assertEqual((code, error), (0, ""))
+        return json.loads(out)
 
 
 class DataCtlTest(harness.NodeTest):
