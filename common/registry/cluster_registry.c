@@ -7,8 +7,6 @@
 #define FORMAT           ((uint32_t)1)
 #define DECODE_BYTES_MAX ((size_t)(32 * NK_MIB))
 
-/* Higher replica IDs are reserved for the replicas that leaders add later. */
-
 void nk_cluster_registry_deinit(struct nk_cluster_registry *registry)
 {
     nk_free(registry->stores);

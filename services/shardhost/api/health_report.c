@@ -246,7 +246,7 @@ static void free_arrays(struct report_arrays *arrays)
     }
 }
 
-/* Sends the ShardPositions with the given report, which may be NULL. */
+/* Sends the ShardPositions with the given report. */
 static void send_positions(struct host *host, struct caller caller,
                            Norikv__Internal__V1__ReplicationReport *report)
 {

@@ -118,7 +118,6 @@ static bool can_skip(const struct replica *replica)
 {
     return replica->last_step.offered_snapshot->never_written &&
            replica->state == REPLICA_RUNNING && !replica_is_written(replica) &&
-
            raft_may_install(replica->raft, replica->last_step.offered_snapshot->index);
 }
 
