@@ -516,6 +516,9 @@ static enum nk_err shardhost_init(const struct nk_service_context *context, void
     uint32_t previous_support_ms = 0;
     err = recovery_identify(host, &previous_support_ms, reason);
     membership_open(host);
+    if (err == NK_OK && membership_registry(host) != NULL) {
+        err = cluster_version_check(membership_registry(host)->cluster_version, reason);
+    }
     if (err == NK_OK) {
         err = nk_node_id_conflict_check(context, reason);
     }

@@ -10,6 +10,17 @@ uint32_t cluster_version_current(const struct host *host)
     return announced > gossiped ? announced : gossiped;
 }
 
+enum nk_err cluster_version_check(uint32_t version, struct nk_text *reason)
+{
+    if (version <= nk_version_current()) {
+        return NK_OK;
+    }
+    nk_text_add(reason, "the cluster runs version ");
+    nk_version_format(reason, version);
+    nk_text_printf(reason, ", which is newer than this binary: %s", nk_version_text());
+    return NK_FORMAT_TOO_NEW;
+}
+
 const struct nk_cluster_member *cluster_version_find_older(const struct host *host,
                                                            uint32_t version)
 {

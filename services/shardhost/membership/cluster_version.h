@@ -16,6 +16,10 @@ struct host;
 /* Returns the cluster version as far as this host knows it, or 0 if it is unknown. */
 uint32_t cluster_version_current(const struct host *host);
 
+/* Checks that this program may run in a cluster of the given version. Returns NK_FORMAT_TOO_NEW and
+ * writes a message to `reason` if the program is older. */
+NK_MUST_CHECK enum nk_err cluster_version_check(uint32_t version, struct nk_text *reason);
+
 /* Returns a running process of any role that is older than `version` according to gossip, or NULL
  * if there is none. The pointer is valid until the next update from gossip. */
 const struct nk_cluster_member *cluster_version_find_older(const struct host *host,

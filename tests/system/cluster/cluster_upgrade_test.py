@@ -215,9 +215,15 @@ class RollingUpgrade(unittest.TestCase):
             wait_for_cluster_version(NEXT_VERSION, nodes)
         cluster.expect_acknowledged_writes()
 
-        late = cluster.add_node().start(wait=False)
-        self.assertEqual(late.wait_for_exit(), 78)
-        self.assertIn(f"the cluster runs version {NEXT_VERSION}", late.log_tail(100))
+        harness.wait_for(
+            lambda: len({node.metric("shardhost_registry_index", "shardhost")
+                         for node in nodes}) == 1, "every node to have the new registry")
+        cluster.stop(last)
+        last.command_path = None
+        for node in (last, cluster.add_node()):
+            node.start(wait=False)
+            self.assertEqual(node.wait_for_exit(), 78)
+            self.assertIn(f"the cluster runs version {NEXT_VERSION}", node.log_tail(100))
 
 
 if __name__ == "__main__":

@@ -186,11 +186,9 @@ static enum nk_err bootstrap_cluster(struct host *host, const struct view *view,
 static enum nk_err join_cluster(struct host *host, const struct discovery_store *store,
                                 struct nk_text *reason)
 {
-    if (cluster_version_current(host) > nk_version_current()) {
-        nk_text_add(reason, "the cluster runs version ");
-        nk_version_format(reason, cluster_version_current(host));
-        nk_text_printf(reason, ", which is newer than this binary: %s", nk_version_text());
-        return NK_FORMAT_TOO_NEW;
+    enum nk_err err = cluster_version_check(cluster_version_current(host), reason);
+    if (err != NK_OK) {
+        return err;
     }
     uint32_t cluster_shards =
         nk_cluster_member(nk_gossip_client_cluster(host->gossip_client), store->node_id, target)
@@ -202,7 +200,7 @@ static enum nk_err join_cluster(struct host *host, const struct discovery_store 
                        cluster_shards, host->total_shards);
         return NK_INVALID;
     }
-    enum nk_err err = bootstrap_record_remove(&host->env->meta);
+    err = bootstrap_record_remove(&host->env->meta);
     if (err != NK_OK) {
         nk_text_printf(reason,
                        "failed to delete the record of an aborted bootstrap (meta/shardhost): %s",
