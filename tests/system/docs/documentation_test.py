@@ -18,6 +18,8 @@ OTHER_PROGRAMS = r"\b(apt-get|cmake|cpack|ctest|curl|docker|etcd|helm|kubectl|no
     r"podman|python3|systemctl)\b"
 # The documentation mentions these flags without their command.
 COMPOSE_FLAGS = {"--volumes", "--wait"}
+# The changelog and the migration guide mention these settings.
+REMOVED_SETTINGS = {"cluster.hash_tags"}
 
 
 def without_former_names(text):
@@ -140,6 +142,7 @@ class Links(unittest.TestCase):
 class Names(unittest.TestCase):
     def test_each_setting_exists(self):
         keys = set(re.findall(r"(?m)^  ([a-z_]+(?:\.[a-z_0-9]+)*) ", server_help()))
+        keys |= set(re.findall(r"; alias ([\w.]+)", server_help()))
         sections = "|".join({key.split(".")[0] for key in keys if "." in key})
         used = named(rf"(?<![\w./-])(?:{sections})\.[a-z_0-9]+(?![\w./-])")
         self.assertGreater(len(used), 20)
@@ -147,7 +150,7 @@ class Names(unittest.TestCase):
         values = yaml.safe_load((DOCS.parent / "helm/norikv/values.yaml").read_text("utf-8"))
         used -= {f"{section}.{key}" for section, nested in values.items()
                  if isinstance(nested, dict) for key in nested}
-        self.assertEqual({key for key in used - keys if not key.endswith(files)}, set())
+        self.assertEqual({key for key in used - keys if not key.endswith(files)}, REMOVED_SETTINGS)
         variables = {"NORIKV_" + key.upper().replace(".", "_") for key in keys}
         variables |= set(re.findall(r"NORIKV_\w+", server_help() + output(harness.CTL, "--help")
                                     + output(harness.CTL, "lock", "--help")))
