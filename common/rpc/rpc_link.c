@@ -90,7 +90,8 @@ void nk_rpc_link_reset(struct nk_rpc_client *client, struct nk_rpc_link *link,
     reconnect(client, link, now_us);
 }
 
-/* A shardhost of release 0.5.0 does not acknowledge batches. */
+/* An admin process does not acknowledge batches, so the result is false until the first
+ * acknowledgment. */
 static bool awaits_acknowledgment(const struct nk_rpc_link *link)
 {
     return link->acknowledged_batch != 0 && link->acknowledged_batch < link->sent_batch;
@@ -547,10 +548,9 @@ void nk_rpc_request_positions(struct nk_rpc_client *client, struct nk_bytes mess
     }
 }
 
-/* Returns true if the link uses a send window. A version 0.5.0 shardhost neither acknowledges
- * batches nor reassembles fragments, so a direct link enables the window only after the first
- * acknowledgment. Relaying is never used with version 0.5.0, so a relayed link enables the window
- * immediately. */
+/* Returns true if the link uses a send window. A direct link enables the window when its ping has
+ * been acknowledged. A relayed link can carry requests before that, because it may be activated on
+ * the basis of a probe. An admin process neither acknowledges batches nor reassembles fragments. */
 static bool has_send_window(const struct nk_rpc_link *link)
 {
     return (link->acknowledged_batch != 0 || !is_direct(link)) && !link->target->is_admin &&

@@ -47,7 +47,6 @@ struct recent_delay {
 };
 
 struct peer_stream {
-    bool flow_control;
     bool carries_data;
     struct nk_send_window window;
 
@@ -102,11 +101,6 @@ void peer_stream_reset(struct peer_stream *stream)
     stream->congested_since_us = 0;
     nk_buf_clear(&stream->received);
     stream->received_taken = 0;
-}
-
-void peer_stream_set_flow_control(struct peer_stream *stream, bool enabled)
-{
-    stream->flow_control = enabled && !NK_BUG_INJECTED(fixed_send_window);
 }
 
 void peer_stream_reconnect(struct peer_stream *stream)
@@ -190,16 +184,20 @@ void peer_stream_discard_queue(struct peer_stream *stream)
     stream->queue_sent = 0;
 }
 
+static size_t window_bytes(const struct peer_stream *stream)
+{
+    return NK_BUG_INJECTED(fixed_send_window) ? NK_PEER_BYTES_MAX : stream->window.bytes;
+}
+
 size_t peer_stream_available_window(const struct peer_stream *stream)
 {
-    size_t window = stream->flow_control ? stream->window.bytes : NK_PEER_BYTES_MAX;
+    size_t window = window_bytes(stream);
     return window - nk_min_size(window, stream->in_flight + peer_stream_queued_bytes(stream));
 }
 
 bool peer_stream_is_congested(const struct peer_stream *stream)
 {
-    return stream->flow_control && peer_stream_available_window(stream) == 0 &&
-           stream->window.bytes < stream->window.bytes_max;
+    return peer_stream_available_window(stream) == 0 && window_bytes(stream) < NK_PEER_BYTES_MAX;
 }
 
 bool peer_stream_is_saturated(const struct peer_stream *stream)
@@ -229,7 +227,7 @@ static size_t fragment_bytes(const struct peer_stream *stream)
 static void take_fragment(struct peer_stream *stream, struct nk_buf *frame)
 {
     size_t bytes_max =
-        nk_min_size(fragment_bytes(stream), nk_max_size(stream->window.bytes - stream->in_flight,
+        nk_min_size(fragment_bytes(stream), nk_max_size(window_bytes(stream) - stream->in_flight,
                                                         fragment_bytes(stream) / 4));
     Norikv__Internal__V1__PeerFrame part = NORIKV__INTERNAL__V1__PEER_FRAME__INIT;
     part.fragment.data = stream->queue.data + stream->queue_sent;
@@ -259,12 +257,12 @@ bool peer_stream_take(struct peer_stream *stream, struct nk_buf *frame)
     /* A short queue is sent regardless of the window, so that votes and replies are not delayed.
      * Log entries cannot bypass flow control this way, because they are queued only while the
      * window has space. */
-    if (stream->queue_sent == 0 && (queued <= fragment_bytes(stream) || !stream->flow_control)) {
+    if (stream->queue_sent == 0 && queued <= fragment_bytes(stream)) {
         nk_frame_add_bytes(frame, nk_buf_bytes(&stream->queue));
         nk_buf_clear(&stream->queue);
         return true;
     }
-    if (stream->in_flight >= stream->window.bytes) {
+    if (stream->in_flight >= window_bytes(stream)) {
         return false;
     }
     take_fragment(stream, frame);
@@ -279,9 +277,8 @@ bool peer_stream_track(struct peer_stream *stream, uint64_t number, size_t size,
                         stream->in_flight + size >= stream->window.bytes;
     stream->in_flight += size;
     stream->bytes_since_request += size;
-    bool request = stream->flow_control &&
-                   (fills_window || stream->bytes_since_request >= fragment_bytes(stream) ||
-                    now_us - stream->requested_us >= SAMPLE_INTERVAL_US);
+    bool request = fills_window || stream->bytes_since_request >= fragment_bytes(stream) ||
+                   now_us - stream->requested_us >= SAMPLE_INTERVAL_US;
     if (request) {
         stream->requested_us = now_us;
         stream->bytes_since_request = 0;

@@ -24,10 +24,6 @@ void peer_stream_free(struct peer_stream **stream);
 /* Discards all queued, unacknowledged and partly received data. Call it when frames were lost. */
 void peer_stream_reset(struct peer_stream *stream);
 
-/* Sets whether the peer accepts fragments and acknowledges frames on request. Release 0.5 does
- * neither, so it receives whole messages within a fixed window. The initial value is false. */
-void peer_stream_set_flow_control(struct peer_stream *stream, bool enabled);
-
 /* Resets the measurements of the network path. Call it when the connection is replaced. */
 void peer_stream_reconnect(struct peer_stream *stream);
 

@@ -120,7 +120,7 @@ static void replace_unresponsive_links(struct peers *peers, struct peer *peer)
     }
     struct express *express = &peer->express;
     bool silent = express->waiting_since_ms != 0 && now - express->waiting_since_ms >= timeout_ms;
-    if (peer->adaptive &&
+    if (peer->incarnation != 0 &&
         (express->link.number == 0 || (silent && !peer_link_in_setup(&express->link, now)))) {
         connect_link(peers, peer, &express->link);
         express->waiting_since_ms = 0;

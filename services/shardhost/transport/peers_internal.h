@@ -51,10 +51,6 @@ struct peer {
     /* Set if peers_request_heartbeat has requested a heartbeat. */
     bool heartbeat_requested;
 
-    /* Whether the peer supports flow control and express frames. It is false for release 0.5, and
-     * until the peer has sent a frame. */
-    bool adaptive;
-
     struct peer_link link;
     struct peer_stream *stream;
     struct express express;

@@ -35,8 +35,6 @@ bool peers_receive(struct peers *peers, nk_peer link, struct nk_bytes content)
         return true;
     }
     struct peer *peer = peers_find(peers, frame->from);
-    peer->adaptive = frame->adaptive;
-    peer_stream_set_flow_control(peer->stream, frame->adaptive);
     if (!accept_header(peers, peer, frame)) {
         return true;
     }

@@ -210,8 +210,7 @@ static void flush_express(struct peers *peers, struct peer *peer)
     struct express *express = &peer->express;
     bool heartbeat_queued = express->heartbeat_queued;
     express->heartbeat_queued = false;
-    if (!peer->adaptive || !peer_stream_carries_data(peer->stream) ||
-        NK_BUG_INJECTED(no_express_heartbeats)) {
+    if (!peer_stream_carries_data(peer->stream) || NK_BUG_INJECTED(no_express_heartbeats)) {
         return;
     }
     bool backlog = peer_stream_has_backlog(peer->stream);
@@ -253,7 +252,6 @@ static void seal_frame(struct peers *peers, struct peer *peer, const struct live
     part->stream = header->stream;
     part->number = header->number;
     part->received = header->received;
-    part->adaptive = true;
 
     /* A fenced store sends only its lineage header. */
     struct lineage_header lineage = lineage_send(peers->lineage, peer->store, peers_now_ms(peers));

@@ -35,7 +35,7 @@ struct outbox {
     uint64_t number;
     uint64_t acknowledged;
 
-    /* Set if the gateway reassembles fragments and acknowledges frames. Release 0.5.0 does not. */
+    /* Set if the gateway is remote. A gateway on a Unix socket receives whole messages. */
     bool has_send_window;
 
     /* Set while the gateway waits for an acknowledgment that it has requested. */

@@ -443,7 +443,7 @@ Test(rpc_link, detects_an_unacknowledged_batch_despite_heartbeats)
         /* The acknowledgment may be queued behind replies. */
         {1, 1, "data", UINT64_MAX},
 
-        /* Release 0.5.0 does not acknowledge batches. */
+        /* An admin process does not acknowledge batches. */
         {1, 0, "", UINT64_MAX},
         {1, 2, "", UINT64_MAX},
     };
@@ -452,7 +452,7 @@ Test(rpc_link, detects_an_unacknowledged_batch_despite_heartbeats)
         struct fixture fixture;
         open_distant_link(&fixture, 0);
         if (cases[i].acknowledged == 0) {
-            /* Release 0.5.0 has not acknowledged the ping either. */
+            /* An admin process has not acknowledged the ping either. */
             fixture.link->acknowledged_batch = 0;
         }
         struct nk_rpc_request request = {.op = PUT,
