@@ -4,91 +4,117 @@
 
 #include "limits.h"
 
-/* The minimum window is smaller than the minimum for a replication stream. These connections share
- * a bottleneck link with the replication streams, and the sum of all minimum windows must be small
- * enough not to delay heartbeats on a 2 Mbit/s link. The initial size is close to TCP's initial
- * window (RFC 6928). */
-#define BYTES_MIN          ((size_t)(8 * NK_KIB))
-#define INITIAL_BYTES      ((size_t)(16 * NK_KIB))
+/* An RPC link has a smaller minimum window than a replication stream. Both share a bottleneck link,
+ * and the sum of all minimum windows must be small enough not to delay heartbeats on a 2 Mbit/s
+ * link. The initial size is close to TCP's initial window (RFC 6928). */
+#define RPC_BYTES_MIN      ((size_t)(8 * NK_KIB))
+#define RPC_INITIAL_BYTES  ((size_t)(16 * NK_KIB))
 
 /* On a connection with little traffic, the round-trip time is sampled at this interval to measure
  * the latency of the unloaded network path. */
 #define SAMPLE_INTERVAL_US NK_US_PER_SEC
 
-void nk_frame_window_init(struct nk_frame_window *window)
+void nk_frame_window_init(struct nk_frame_window *window, enum nk_frame_window_kind kind)
 {
-    *window = (struct nk_frame_window){0};
-    nk_send_window_init(&window->limit, BYTES_MIN, INITIAL_BYTES, NK_FRAME_BYTES_MAX);
+    *window = (struct nk_frame_window){.kind = kind};
+    nk_frame_window_reset_limit(window);
+}
+
+void nk_frame_window_reset_limit(struct nk_frame_window *window)
+{
+    if (window->kind == NK_FRAME_WINDOW_RPC) {
+        nk_send_window_init(&window->limit, RPC_BYTES_MIN, RPC_INITIAL_BYTES, NK_FRAME_BYTES_MAX);
+    } else {
+        nk_send_window_init(&window->limit, NK_SEND_WINDOW_DEFAULT_BYTES,
+                            NK_SEND_WINDOW_DEFAULT_BYTES, NK_PEER_BYTES_MAX);
+    }
+    for (size_t i = 0; i < window->flight_count; i++) {
+        window->flights[i].in_flight = 0;
+    }
+}
+
+void nk_frame_window_discard(struct nk_frame_window *window)
+{
+    window->flight_count = 0;
+    window->in_flight = 0;
+    window->large_number = 0;
+    window->sample_number = 0;
 }
 
 bool nk_frame_window_is_open(const struct nk_frame_window *window)
 {
     /* Without a sample, no acknowledgment would arrive to open the window. */
-    return window->sample_count == 0 || window->large_number == 0 ||
-           (window->in_flight < window->limit.bytes &&
-            window->sample_count < NK_FRAME_WINDOW_SAMPLES_MAX);
+    return window->in_flight < window->limit.bytes || window->sample_number == 0 ||
+           window->large_number == 0;
 }
 
 size_t nk_frame_window_fragment_bytes(const struct nk_frame_window *window)
 {
-    return nk_min_size(window->limit.bytes / 4, NK_FRAME_WINDOW_FRAME_BYTES);
+    return nk_max_size(window->limit.bytes_min / 2,
+                       nk_min_size(window->limit.bytes / 4, NK_FRAME_WINDOW_FRAME_BYTES));
+}
+
+size_t nk_frame_window_next_fragment_bytes(const struct nk_frame_window *window)
+{
+    size_t normal_bytes = nk_frame_window_fragment_bytes(window);
+    size_t free_bytes = window->limit.bytes - nk_min_size(window->limit.bytes, window->in_flight);
+    return nk_min_size(normal_bytes, nk_max_size(free_bytes, normal_bytes / 4));
 }
 
 bool nk_frame_window_needs_acknowledgment(const struct nk_frame_window *window, size_t bytes,
                                           uint64_t now_us)
 {
-    return bytes > 0 && window->sample_count < NK_FRAME_WINDOW_SAMPLES_MAX &&
-           (window->unsampled + bytes >= window->limit.bytes / 4 ||
-            now_us - window->sampled_us >= SAMPLE_INTERVAL_US);
+    /* The frame that fills the window is always sampled, even if it is short, because the window
+     * grows in proportion to the sampled bytes in flight. */
+    bool fills_window =
+        window->in_flight < window->limit.bytes && window->in_flight + bytes >= window->limit.bytes;
+    return fills_window || window->unsampled + bytes >= nk_frame_window_fragment_bytes(window) ||
+           now_us - window->sampled_us >= SAMPLE_INTERVAL_US;
 }
 
 void nk_frame_window_add(struct nk_frame_window *window, uint64_t number, size_t bytes, bool large,
                          uint64_t now_us)
 {
-    if (bytes == 0) {
-        return;
-    }
     bool sampled = nk_frame_window_needs_acknowledgment(window, bytes, now_us);
-    window->last_number = number;
+    struct nk_frame_flight flight = {.number = number, .sent_us = now_us, .bytes = bytes};
+    window->in_flight += bytes;
+    window->unsampled += bytes;
     if (large) {
         window->large_number = number;
     }
-    window->in_flight += bytes;
-    window->unsampled += bytes;
     if (sampled) {
-        window->samples[window->sample_count++] = (struct nk_frame_sample){
-            .number = number,
-            .sent_us = now_us,
-            .bytes = window->unsampled,
-            .in_flight = window->in_flight,
-        };
-        window->unsampled = 0;
+        flight.in_flight = window->in_flight;
+        window->sample_number = number;
         window->sampled_us = now_us;
+        window->unsampled = 0;
     }
+    if (window->flight_count == NK_FRAME_WINDOW_FLIGHTS_MAX) {
+        flight.bytes += window->flights[--window->flight_count].bytes;
+    }
+    window->flights[window->flight_count++] = flight;
 }
 
 void nk_frame_window_acknowledge(struct nk_frame_window *window, uint64_t number, uint64_t now_us)
 {
+    const struct nk_frame_flight *sample = NULL;
     size_t count = 0;
-    for (; count < window->sample_count && window->samples[count].number <= number; count++) {
-        window->in_flight -= window->samples[count].bytes;
+    for (; count < window->flight_count && window->flights[count].number <= number; count++) {
+        const struct nk_frame_flight *flight = &window->flights[count];
+        window->in_flight -= flight->bytes;
+        sample = flight->in_flight != 0 ? flight : sample;
     }
-    if (count > 0) {
-        const struct nk_frame_sample *sample = &window->samples[count - 1];
+    if (sample != NULL) {
         nk_send_window_acknowledge(&window->limit, sample->in_flight, now_us - sample->sent_us,
                                    now_us);
-        window->sample_count -= count;
-        memmove(window->samples, window->samples + count,
-                window->sample_count * sizeof *window->samples);
     }
-    if (window->sample_count == 0) {
-        nk_send_window_restart_if_idle(&window->limit, now_us);
-    }
+    window->flight_count -= count;
+    memmove(window->flights, window->flights + count,
+            window->flight_count * sizeof *window->flights);
     if (number >= window->large_number) {
         window->large_number = 0;
     }
-    if (number >= window->last_number) {
-        window->in_flight = 0;
-        window->unsampled = 0;
+    if (number >= window->sample_number) {
+        window->sample_number = 0;
+        nk_send_window_restart_if_idle(&window->limit, now_us);
     }
 }

@@ -425,7 +425,7 @@ static void reconnect(struct nk_rpc_client *client, struct nk_rpc_link *link, ui
  * must not be delivered to another incarnation of the target. */
 static void reset_window(struct nk_rpc_link *link)
 {
-    nk_frame_window_init(&link->window);
+    nk_frame_window_init(&link->window, NK_FRAME_WINDOW_RPC);
     nk_buf_deinit(&link->outgoing);
     link->outgoing_offset = 0;
     link->timed_batch = 0;
@@ -589,7 +589,7 @@ static enum nk_err send_requests(struct nk_rpc_client *client, struct nk_rpc_lin
     message.acknowledged = message.accepts_fragments ? link->frame_number : 0;
     size_t bytes = has_send_window(link) ? payload_bytes(batch) : 0;
     message.acknowledgment_requested =
-        nk_frame_window_needs_acknowledgment(&link->window, bytes, now_us);
+        bytes > 0 && nk_frame_window_needs_acknowledgment(&link->window, bytes, now_us);
     enum nk_err err = send_frame(client, link, &message);
     if (err != NK_OK) {
         return err;
@@ -599,7 +599,9 @@ static enum nk_err send_requests(struct nk_rpc_client *client, struct nk_rpc_lin
     }
     link->sent_batch++;
     link->acknowledgment_due = false;
-    nk_frame_window_add(&link->window, link->sent_batch, bytes, is_large(batch), now_us);
+    if (bytes > 0) {
+        nk_frame_window_add(&link->window, link->sent_batch, bytes, is_large(batch), now_us);
+    }
     return NK_OK;
 }
 
@@ -610,7 +612,7 @@ static enum nk_err send_fragment(struct nk_rpc_client *client, struct nk_rpc_lin
     size_t remaining = link->outgoing.size - link->outgoing_offset;
     shard_requests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
     batch.fragment.data = link->outgoing.data + link->outgoing_offset;
-    batch.fragment.len = nk_min_size(remaining, nk_frame_window_fragment_bytes(&link->window));
+    batch.fragment.len = nk_min_size(remaining, nk_frame_window_next_fragment_bytes(&link->window));
     batch.fragment_offset = (uint32_t)link->outgoing_offset;
     batch.more_fragments = batch.fragment.len < remaining;
     enum nk_err err = send_requests(client, link, &batch, now_us);

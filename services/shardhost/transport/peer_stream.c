@@ -2,43 +2,24 @@
 
 #include "common/base/alloc.h"
 #include "common/base/codec.h"
+#include "common/base/frame_window.h"
 #include "common/base/injected_bug.h"
 #include "common/base/limits.h"
-#include "common/base/send_window.h"
 #include "proto/frame.h"
 #include "proto/wire.h"
 
-/* A fragment is a quarter of the window, within these limits. */
-#define FRAGMENT_BYTES_MIN ((size_t)(16 * NK_KIB))
-#define FRAGMENT_BYTES_MAX ((size_t)(64 * NK_KIB))
+/* More than this amount of queued and unacknowledged data might delay a new message. */
+#define BACKLOG_BYTES     ((size_t)(16 * NK_KIB))
 
 /* A frame of this size is larger than an Ethernet jumbo frame, so it spans several packets. */
-#define LARGE_FRAME_BYTES  ((size_t)(10 * NK_KIB))
-
-/* An idle stream requests an acknowledgment at this interval, to measure the round-trip time. */
-#define SAMPLE_INTERVAL_US NK_US_PER_SEC
+#define LARGE_FRAME_BYTES ((size_t)(10 * NK_KIB))
 
 /* How long a measured delay remains valid. */
-#define DELAY_VALID_US     (10 * NK_US_PER_SEC)
-
-#define FLIGHTS_MAX        256
+#define DELAY_VALID_US    (10 * NK_US_PER_SEC)
 
 /* The field number and the protobuf key of PeerFrame.messages. */
-#define MESSAGE_FIELD      8
-#define MESSAGE_KEY        (MESSAGE_FIELD << 3 | WIRE_BYTES)
-
-/* An unacknowledged frame. If more than FLIGHTS_MAX frames are in flight, the newest frames are
- * merged into one entry. */
-struct flight {
-    uint64_t number;
-    size_t bytes;
-    bool large;
-
-    /* For a frame that requested an acknowledgment: the bytes in flight including this frame, and
-     * the time at which it was sent. `in_flight` is 0 for other frames. */
-    size_t in_flight;
-    uint64_t sent_us;
-};
+#define MESSAGE_FIELD     8
+#define MESSAGE_KEY       (MESSAGE_FIELD << 3 | WIRE_BYTES)
 
 /* The longest recent delay, which is valid until `expiry_us`. */
 struct recent_delay {
@@ -47,21 +28,17 @@ struct recent_delay {
 };
 
 struct peer_stream {
+    struct nk_frame_window window;
+
+    /* The number of the first frame of at least LARGE_FRAME_BYTES on the current connection, or 0,
+     * and whether the peer has acknowledged such a frame. */
+    uint64_t first_large_number;
     bool carries_data;
-    struct nk_send_window window;
 
     /* The outgoing messages. The first `queue_sent` bytes have already been sent. `queue_sent` is 0
      * unless the queue is being sent in fragments. */
     struct nk_buf queue;
     size_t queue_sent;
-
-    struct flight flights[FLIGHTS_MAX];
-    size_t flight_count;
-    size_t in_flight;
-
-    /* When an acknowledgment was last requested, and the bytes sent since then. */
-    uint64_t requested_us;
-    size_t bytes_since_request;
 
     /* When the current congestion was first observed, or 0. */
     uint64_t congested_since_us;
@@ -79,7 +56,7 @@ struct peer_stream {
 struct peer_stream *peer_stream_new(void)
 {
     struct peer_stream *stream = nk_alloc_zero(1, sizeof *stream);
-    peer_stream_reconnect(stream);
+    nk_frame_window_init(&stream->window, NK_FRAME_WINDOW_REPLICATION);
     return stream;
 }
 
@@ -96,8 +73,8 @@ void peer_stream_free(struct peer_stream **stream)
 void peer_stream_reset(struct peer_stream *stream)
 {
     peer_stream_discard_queue(stream);
-    stream->flight_count = 0;
-    stream->in_flight = 0;
+    nk_frame_window_discard(&stream->window);
+    stream->first_large_number = 0;
     stream->congested_since_us = 0;
     nk_buf_clear(&stream->received);
     stream->received_taken = 0;
@@ -105,13 +82,9 @@ void peer_stream_reset(struct peer_stream *stream)
 
 void peer_stream_reconnect(struct peer_stream *stream)
 {
-    nk_send_window_init(&stream->window, NK_SEND_WINDOW_DEFAULT_BYTES, NK_SEND_WINDOW_DEFAULT_BYTES,
-                        NK_PEER_BYTES_MAX);
+    nk_frame_window_reset_limit(&stream->window);
+    stream->first_large_number = 0;
     stream->carries_data = false;
-    for (size_t i = 0; i < stream->flight_count; i++) {
-        stream->flights[i].large = false;
-        stream->flights[i].in_flight = 0;
-    }
 }
 
 /* Returns the length of the longest prefix of `bytes` that consists of whole messages. Sets
@@ -186,13 +159,14 @@ void peer_stream_discard_queue(struct peer_stream *stream)
 
 static size_t window_bytes(const struct peer_stream *stream)
 {
-    return NK_BUG_INJECTED(fixed_send_window) ? NK_PEER_BYTES_MAX : stream->window.bytes;
+    return NK_BUG_INJECTED(fixed_send_window) ? NK_PEER_BYTES_MAX : stream->window.limit.bytes;
 }
 
 size_t peer_stream_available_window(const struct peer_stream *stream)
 {
     size_t window = window_bytes(stream);
-    return window - nk_min_size(window, stream->in_flight + peer_stream_queued_bytes(stream));
+    return window -
+           nk_min_size(window, stream->window.in_flight + peer_stream_queued_bytes(stream));
 }
 
 bool peer_stream_is_congested(const struct peer_stream *stream)
@@ -202,12 +176,12 @@ bool peer_stream_is_congested(const struct peer_stream *stream)
 
 bool peer_stream_is_saturated(const struct peer_stream *stream)
 {
-    return peer_stream_available_window(stream) == 0 && stream->window.queueing;
+    return peer_stream_available_window(stream) == 0 && stream->window.limit.queueing;
 }
 
 bool peer_stream_has_backlog(const struct peer_stream *stream)
 {
-    return stream->in_flight + peer_stream_queued_bytes(stream) > FRAGMENT_BYTES_MIN;
+    return stream->window.in_flight + peer_stream_queued_bytes(stream) > BACKLOG_BYTES;
 }
 
 bool peer_stream_carries_data(const struct peer_stream *stream)
@@ -215,20 +189,9 @@ bool peer_stream_carries_data(const struct peer_stream *stream)
     return stream->carries_data;
 }
 
-static size_t fragment_bytes(const struct peer_stream *stream)
-{
-    return nk_max_size(FRAGMENT_BYTES_MIN,
-                       nk_min_size(stream->window.bytes / 4, FRAGMENT_BYTES_MAX));
-}
-
-/* Takes the next fragment. The fragment is shortened to fit into the window, but not below a
- * quarter of its normal size. On a slow link, heartbeats could time out if several streams each
- * exceeded their window by a whole fragment. */
 static void take_fragment(struct peer_stream *stream, struct nk_buf *frame)
 {
-    size_t bytes_max =
-        nk_min_size(fragment_bytes(stream), nk_max_size(window_bytes(stream) - stream->in_flight,
-                                                        fragment_bytes(stream) / 4));
+    size_t bytes_max = nk_frame_window_next_fragment_bytes(&stream->window);
     Norikv__Internal__V1__PeerFrame part = NORIKV__INTERNAL__V1__PEER_FRAME__INIT;
     part.fragment.data = stream->queue.data + stream->queue_sent;
     part.fragment.len = nk_min_size(peer_stream_queued_bytes(stream), bytes_max);
@@ -257,12 +220,12 @@ bool peer_stream_take(struct peer_stream *stream, struct nk_buf *frame)
     /* A short queue is sent regardless of the window, so that votes and replies are not delayed.
      * Log entries cannot bypass flow control this way, because they are queued only while the
      * window has space. */
-    if (stream->queue_sent == 0 && queued <= fragment_bytes(stream)) {
+    if (stream->queue_sent == 0 && queued <= nk_frame_window_fragment_bytes(&stream->window)) {
         nk_frame_add_bytes(frame, nk_buf_bytes(&stream->queue));
         nk_buf_clear(&stream->queue);
         return true;
     }
-    if (stream->in_flight >= window_bytes(stream)) {
+    if (stream->window.in_flight >= window_bytes(stream)) {
         return false;
     }
     take_fragment(stream, frame);
@@ -271,31 +234,11 @@ bool peer_stream_take(struct peer_stream *stream, struct nk_buf *frame)
 
 bool peer_stream_track(struct peer_stream *stream, uint64_t number, size_t size, uint64_t now_us)
 {
-    /* The frame that fills the window is always sampled, even if it is a shortened fragment,
-     * because the window grows in proportion to the sampled bytes in flight. */
-    bool fills_window = stream->in_flight < stream->window.bytes &&
-                        stream->in_flight + size >= stream->window.bytes;
-    stream->in_flight += size;
-    stream->bytes_since_request += size;
-    bool request = fills_window || stream->bytes_since_request >= fragment_bytes(stream) ||
-                   now_us - stream->requested_us >= SAMPLE_INTERVAL_US;
-    if (request) {
-        stream->requested_us = now_us;
-        stream->bytes_since_request = 0;
+    if (size >= LARGE_FRAME_BYTES && stream->first_large_number == 0) {
+        stream->first_large_number = number;
     }
-    struct flight flight = {
-        .number = number,
-        .bytes = size,
-        .large = size >= LARGE_FRAME_BYTES,
-        .in_flight = request ? stream->in_flight : 0,
-        .sent_us = now_us,
-    };
-    if (stream->flight_count == FLIGHTS_MAX) {
-        const struct flight *newest = &stream->flights[--stream->flight_count];
-        flight.bytes += newest->bytes;
-        flight.large |= newest->large;
-    }
-    stream->flights[stream->flight_count++] = flight;
+    bool request = nk_frame_window_needs_acknowledgment(&stream->window, size, now_us);
+    nk_frame_window_add(&stream->window, number, size, false, now_us);
     return request;
 }
 
@@ -320,28 +263,13 @@ static void measure_delay(struct peer_stream *stream, uint64_t now_us)
 
 bool peer_stream_acknowledge(struct peer_stream *stream, uint64_t number, uint64_t now_us)
 {
-    if (stream->flight_count > 0 && stream->flights[0].number <= number) {
+    bool progress = stream->window.flight_count > 0 && stream->window.flights[0].number <= number;
+    if (progress) {
         measure_delay(stream, now_us);
     }
-    const struct flight *sample = NULL;
-    size_t count = 0;
-    for (; count < stream->flight_count && stream->flights[count].number <= number; count++) {
-        const struct flight *flight = &stream->flights[count];
-        stream->in_flight -= flight->bytes;
-        stream->carries_data |= flight->large;
-        sample = flight->in_flight != 0 ? flight : sample;
-    }
-    if (sample != NULL) {
-        nk_send_window_acknowledge(&stream->window, sample->in_flight, now_us - sample->sent_us,
-                                   now_us);
-    }
-    if (!peer_stream_has_backlog(stream)) {
-        nk_send_window_restart_if_idle(&stream->window, now_us);
-    }
-    stream->flight_count -= count;
-    memmove(stream->flights, stream->flights + count,
-            stream->flight_count * sizeof *stream->flights);
-    return count > 0;
+    stream->carries_data |= stream->first_large_number != 0 && stream->first_large_number <= number;
+    nk_frame_window_acknowledge(&stream->window, number, now_us);
+    return progress;
 }
 
 /* ---- Receiving ---- */

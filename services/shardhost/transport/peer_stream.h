@@ -4,9 +4,9 @@
  *
  * Outgoing messages wait in a queue, encoded as the `messages` field of a PeerFrame. A short queue
  * is sent at once in a single frame. A longer queue is cut into fragments, regardless of message
- * boundaries, and only as many fragments are in flight as the send window allows. A large value
- * therefore cannot fill the buffers of a slow link, and the receiver sees steady progress while the
- * value arrives.
+ * boundaries, and only as many fragments are in flight as the send window allows
+ * (common/base/frame_window.h). A large value therefore cannot fill the buffers of a slow link, and
+ * the receiver sees steady progress while the value arrives.
  *
  * The module performs no I/O. liveness/ numbers the frames and detects losses. Times are in
  * microseconds on the monotonic clock. All functions must be called on the event loop thread. */

@@ -145,7 +145,7 @@ static struct outbox *outbox_of(struct replies *replies, nk_peer peer)
     if (outbox == NULL) {
         outbox = nk_alloc_zero(1, sizeof *outbox);
         outbox->peer = peer;
-        nk_frame_window_init(&outbox->window);
+        nk_frame_window_init(&outbox->window, NK_FRAME_WINDOW_RPC);
         nk_list_init(&outbox->backlog);
         (void)nk_map_put(&replies->outboxes, nk_map_key_u64(&peer), outbox);
     }
@@ -224,7 +224,7 @@ static enum nk_err send_numbered(struct replies *replies, struct outbox *outbox,
     /* The number is consumed even if the send fails, so that the gateway detects the loss. */
     message->number = ++outbox->number;
     outbox->acknowledgment_due = false;
-    if (outbox->has_send_window) {
+    if (outbox->has_send_window && payload_bytes > 0) {
         uint64_t now_us = nk_mono_us(&replies->context->env->clock);
         message->acknowledgment_requested =
             nk_frame_window_needs_acknowledgment(&outbox->window, payload_bytes, now_us);
@@ -288,10 +288,10 @@ static void send_backlog(struct replies *replies, struct outbox *outbox)
         size_t size = queued->packed.size;
         Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
         message.fragment.data = queued->packed.data + queued->offset;
-        message.fragment.len = size <= NK_FRAME_WINDOW_FRAME_BYTES
-                                   ? size
-                                   : nk_min_size(size - queued->offset,
-                                                 nk_frame_window_fragment_bytes(&outbox->window));
+        size_t bytes_max = size <= NK_FRAME_WINDOW_FRAME_BYTES
+                               ? size
+                               : nk_frame_window_next_fragment_bytes(&outbox->window);
+        message.fragment.len = nk_min_size(size - queued->offset, bytes_max);
         queued->offset += message.fragment.len;
         message.more_fragments = queued->offset < size;
         if (send_numbered(replies, outbox, &message, message.fragment.len) != NK_OK) {

@@ -13,7 +13,7 @@ struct sender {
 static struct sender open_sender(void)
 {
     struct sender sender = {.now_us = NK_US_PER_SEC};
-    nk_frame_window_init(&sender.window);
+    nk_frame_window_init(&sender.window, NK_FRAME_WINDOW_RPC);
     return sender;
 }
 
@@ -23,7 +23,7 @@ static size_t send_round(struct sender *sender, uint64_t bytes_per_s)
 {
     size_t sent = 0;
     while (nk_frame_window_is_open(&sender->window)) {
-        size_t bytes = nk_frame_window_fragment_bytes(&sender->window);
+        size_t bytes = nk_frame_window_next_fragment_bytes(&sender->window);
         nk_frame_window_add(&sender->window, ++sender->number, bytes, true, sender->now_us);
         sent += bytes;
     }
@@ -86,4 +86,29 @@ Test(base_frame_window, small_frames_do_not_starve_large_ones)
     }
     nk_frame_window_acknowledge(&sender.window, 101, sender.now_us + NK_US_PER_SEC);
     cr_expect(nk_frame_window_is_open(&sender.window));
+}
+
+Test(base_frame_window, an_acknowledgment_releases_exactly_the_frames_that_it_covers)
+{
+    struct sender sender = open_sender();
+    for (uint64_t number = 1; number <= 1000; number++) {
+        nk_frame_window_add(&sender.window, number, 10, false, sender.now_us);
+    }
+    nk_frame_window_acknowledge(&sender.window, 7, sender.now_us);
+    cr_expect_eq(sender.window.in_flight, 9930);
+    nk_frame_window_acknowledge(&sender.window, 1000, sender.now_us);
+    cr_expect_eq(sender.window.in_flight, 0);
+}
+
+Test(base_frame_window, frames_on_an_old_path_do_not_grow_the_window)
+{
+    struct sender sender = open_sender();
+    size_t initial_bytes = sender.window.limit.bytes;
+    (void)send_round(&sender, NK_GIB);
+    cr_assert_gt(sender.window.limit.bytes, initial_bytes);
+    nk_frame_window_add(&sender.window, ++sender.number, 64 * NK_KIB, true, sender.now_us);
+    nk_frame_window_reset_limit(&sender.window);
+    cr_expect_not(nk_frame_window_is_open(&sender.window));
+    nk_frame_window_acknowledge(&sender.window, sender.number, sender.now_us + 100);
+    cr_expect_eq(sender.window.limit.bytes, initial_bytes);
 }
