@@ -562,8 +562,7 @@ static const struct config_key keys[] = {
      .max = BYTES_MAX,
      .help = "Maximum rate at which the backup target is written and read when creating or "
              "verifying a backup. A backup reads back the data that it writes, so it copies data "
-             "at half "
-             "this rate. If 0, the rate is unlimited"},
+             "at half this rate. If 0, the rate is unlimited"},
     {.name = "backup.await_restore",
      .type = CONFIG_BOOL,
      FIELD(backup.await_restore),

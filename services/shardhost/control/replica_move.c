@@ -28,9 +28,9 @@ void replica_move_close(struct host *host)
     host->replica_moves = NULL;
 }
 
-/* Describes the group for a move. A replica counts as caught up only if it is also
- * reachable and intact, because a failed replica of an idle shard never falls behind. Returns false
- * if the group is being changed or repaired. */
+/* Describes the group for a move. A replica counts as caught up only if it is also reachable and
+ * intact, because a failed replica of an idle shard never falls behind. Returns false if the group
+ * is being changed or repaired. */
 static bool describe_group(const struct replica *replica, struct placement_plan *out_current)
 {
     const struct host *host = replica->host;

@@ -43,7 +43,7 @@ void replica_open_raft(struct replica *replica, raft_id replica_id,
         .election_timeout_max_ms = config->raft.election_timeout_max_ms,
         .entries_per_append_max = config->raft.max_entries_per_append,
         .unapplied_bytes_max = REPLICA_ENTRY_BYTES_MAX,
-        /* peer_messages.c enforces a host-wide limit instead. */
+        /* catchup/entry_cache.c enforces a host-wide limit instead. */
         .retained_bytes_max = SIZE_MAX,
         .retained_entries_max = config->raft.entry_cache_entries_per_shard,
         .catchup_from_disk = config->raft.retained_log_bytes > 0,
