@@ -29,7 +29,7 @@
 #include "services/shardhost/catchup/snapshot_links.h"
 #include "services/shardhost/catchup/copy_budget.h"
 
-#define DIRECTORY                  "pulled"
+#define DIRECTORY                  "fetched"
 #define RETRY_US                   NK_US_PER_SEC
 #define RETAIN_US                  (60 * NK_US_PER_SEC)
 

@@ -185,7 +185,7 @@ static enum nk_err copy_metadata(const struct nk_fs *fs, const char *directory)
 
 static enum nk_err move_files(const struct nk_fs *fs, const char *directory)
 {
-    static const char *const names[] = {"raft", "lsm", "pulled"};
+    static const char *const names[] = {"raft", "lsm", "fetched"};
     enum nk_err err = NK_OK;
     for (size_t i = 0; i < NK_COUNT_OF(names) && err == NK_OK; i++) {
         char path[80];

@@ -137,7 +137,7 @@ def measure_process(name, pid):
 
 def measure_data_dir(name, directory):
     """Measures the parts separately, because the variation of the log would hide a leak."""
-    parts = {"log": "raft", "tables": "lsm", "snapshots": "pulled"}
+    parts = {"log": "raft", "tables": "lsm", "snapshots": "fetched"}
     return {**{f"{resource} {name}": disk_bytes(directory / part) / MIB
                for resource, part in parts.items()},
             f"metadata {name}": disk_bytes(directory, excluded=parts.values()) / MIB}
@@ -594,7 +594,7 @@ class LevelingCheck(unittest.TestCase):
         with contextlib.ExitStack() as files:
             for number in range(leveling.SAMPLES_MIN):
                 memory.append(random.randbytes(MIB))
-                for part, size in (("raft", MIB), ("lsm", MIB // 8), ("pulled", MIB // 2),
+                for part, size in (("raft", MIB), ("lsm", MIB // 8), ("fetched", MIB // 2),
                                    ("meta", MIB // 64)):
                     (directory / part).mkdir(exist_ok=True)
                     file = files.enter_context(open(directory / part / str(number), "wb", 0))

@@ -247,7 +247,7 @@ Test(shardhost_never_written, a_snapshot_is_installed_without_files)
     for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
         expect_never_written(&cluster.hosts[at]);
     }
-    cr_expect_not(sim_fs_exists(cluster.hosts[2].fake.fs, "pulled"));
+    cr_expect_not(sim_fs_exists(cluster.hosts[2].fake.fs, "fetched"));
     expect_write_reaches_follower_after_restart(&cluster);
     test_cluster_close(&cluster);
 }
