@@ -8,7 +8,10 @@
 #include "services/shardhost/replica/replica.h"
 
 /* A move is abandoned unless its request is repeated within this time. */
-#define REQUEST_TIMEOUT_US (10 * NK_US_PER_SEC)
+#define REQUEST_TIMEOUT_US  (10 * NK_US_PER_SEC)
+
+/* A gateway repeats a manual move at a new leader within this time, which exceeds its backoff. */
+#define REDIRECT_TIMEOUT_US (500 * NK_US_PER_MS)
 
 struct replica_moves {
     struct nk_counter completed;
@@ -99,14 +102,6 @@ void replica_move_advance(struct replica *replica, struct replica_move move)
         replica->move.learner_until_us = now_us + REQUEST_TIMEOUT_US;
     }
     bool adds_learner = plan.count > current.count;
-
-    /* Before a manual move of the leader's own replica, transfer leadership. After a later
-     * transfer, the placement loop could reach the new leader first, and complete the move by
-     * removing a different replica. */
-    if (adds_learner && move.manual && move.from == host->identity.store &&
-        replica_transfer_leadership(replica, 0) == NK_OK) {
-        return;
-    }
     if (plan.reason != NULL && group_change_propose(replica, &current, &plan)) {
         nk_counter_add(&host->replica_moves->completed, move.to != 0 && !adds_learner);
         replica_report_repair(replica, adds_learner ? group_plan_copying_mask(&plan) : 0);
@@ -129,7 +124,11 @@ void replica_move_cancel(struct replica *replica)
 
 void replica_move_inherit(struct replica *replica)
 {
+    uint64_t now_us = host_now_us(replica->host);
+    bool has_surplus =
+        raft_current_configuration(replica->raft)->count > replica_replication_factor(replica);
     replica->move = (struct replica_move_state){
-        .learner_until_us = host_now_us(replica->host) + REQUEST_TIMEOUT_US,
+        .learner_until_us = now_us + REQUEST_TIMEOUT_US,
+        .manual_until_us = has_surplus ? now_us + REDIRECT_TIMEOUT_US : 0,
     };
 }

@@ -42,5 +42,5 @@ void replica_move_cancel(struct replica *replica);
 
 /* Must be called when the replica becomes the leader. A new leader cannot know whether its
  * predecessor had started a move, so it keeps a surplus learner until the request can have been
- * repeated. */
+ * repeated, and lets a manual move resume before any other move of that learner. */
 void replica_move_inherit(struct replica *replica);

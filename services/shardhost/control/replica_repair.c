@@ -179,14 +179,15 @@ static void add_copy(struct copy_budget *copies, const struct replica *replica)
 }
 
 /* Counts the copies in progress before the review starts any, so that the limit holds regardless of
- * the order of the shards. */
+ * the order of the shards. Moves are not counted, because they would delay repairs. */
 static struct copy_budget count_copies(const struct host *host, struct store_list *stores)
 {
     struct copy_budget copies = {0};
     NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
         struct placement_plan current;
         if (replica->is_leader && group_plan_current(replica->raft, &current) &&
-            has_learner_catching_up(host, &current, stores)) {
+            has_learner_catching_up(host, &current, stores) &&
+            !replica_move_in_progress(replica, &current)) {
             add_copy(&copies, replica);
         }
     }
@@ -240,6 +241,7 @@ bool replica_repair_review(struct replica_repair_pass *pass, struct replica *rep
             /* Remove a surplus learner without waiting for it to catch up. */
             (void)propose_next_change(replica, out_current, pass->stores);
         }
+        pass->changing = true;
 
         /* Keep the leadership, because the learner would have to start over under a new leader. */
         return false;

@@ -3,6 +3,8 @@
 #include <criterion/criterion.h>
 
 #include "services/shardhost/control/replica_move.h"
+#include "services/shardhost/control/replica_repair.h"
+#include "services/shardhost/control/store_list.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/replica/replica.h"
 
@@ -118,17 +120,46 @@ Test(shardhost_replica_move, manual_move_waits_for_an_unreachable_target)
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_replica_move, manual_move_of_the_leader_begins_with_a_leader_transfer)
+Test(shardhost_replica_move, manual_move_takes_precedence_after_a_leader_change)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_VOTER);
+    const struct replica_move manual = {.from = STORE_1, .to = STORE_2, .manual = true};
+    advance(&cluster, 0, manual);
+    cr_assert_eq(member_count(&cluster, 0), 3);
+    cr_assert_eq(replica_transfer_leadership(replica_at(&cluster, 0), 2), NK_OK);
+    test_cluster_run(&cluster, 100);
+    cr_assert(replica_at(&cluster, 1)->is_leader);
+    advance(&cluster, 1, (struct replica_move){.from = STORE_0, .to = STORE_2});
+    cr_expect(has_member(&cluster, 1, STORE_0), "the placement loop removed the wrong replica");
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_replica_move, leader_transfers_leadership_before_its_replica_is_removed)
 {
     struct test_cluster cluster;
     open_group(&cluster, RAFT_VOTER);
     cr_assert(replica_at(&cluster, 0)->is_leader);
     const struct replica_move move = {.from = STORE_0, .to = STORE_2, .manual = true};
     advance(&cluster, 0, move);
+    advance(&cluster, 0, move);
     cr_assert(replica_at(&cluster, 1)->is_leader);
-    cr_expect_not(has_member(&cluster, 1, STORE_2));
-    advance(&cluster, 1, move);
+    cr_expect(has_member(&cluster, 1, STORE_0));
     advance(&cluster, 1, move);
     cr_expect(has_member(&cluster, 1, STORE_2) && !has_member(&cluster, 1, STORE_0));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_replica_move, move_does_not_use_the_budget_for_repairs)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_VOTER);
+    cluster.disk_stalled[2] = true;
+    advance(&cluster, 0, (struct replica_move){.from = STORE_1, .to = STORE_2});
+    cr_assert_eq(member_count(&cluster, 0), 3);
+    static struct store_list stores;
+    store_list_init(&stores, cluster.hosts[0].role);
+    cr_expect_eq(replica_repair_begin(cluster.hosts[0].role, &stores).copies.charged_bytes, 0);
+    cluster.disk_stalled[2] = false;
     test_cluster_close(&cluster);
 }
