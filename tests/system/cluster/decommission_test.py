@@ -99,10 +99,16 @@ class NodeRemoval(members.Test):
 
     def test_rejects_removal_that_would_lose_the_quorum(self):
         self.by_id["n1"].kill()
-        self.by_id["n2"].kill()
+
+        def is_needed_only_by_data_shards(node):
+            shards = self.cluster.shards_at_risk(node)
+            return shards and self.cluster.shards not in shards
+        others = [node for node in self.nodes if node.node_id != "n1"]
+        harness.wait_for(lambda: next(filter(is_needed_only_by_data_shards, others), None),
+                         "a node that the system shard does not need").kill()
         code, out = self.request_removal("n1")
         self.assertEqual(code, 1)
-        self.assertRegex(out, "system shard has no leader.*norikvctl recover")
+        self.assertRegex(out, r"\d shards have no majority without n1 \(first: shard \d")
 
     def test_live_node_without_replicas_exits_when_removed(self):
         for shard, nodes in self.cluster.replicas().items():
