@@ -86,7 +86,7 @@ def block_steps(block, options):
 def included_steps(page, link):
     path, anchor = link.split("#")
     other = page.parent / path
-    section = next(section for section in other.read_text("utf-8").split("\n## ")
+    section = next(section for section in re.split("\n###? ", other.read_text("utf-8"))
                    if section.split("\n")[0].lower().replace(" ", "-") == anchor)
     # The section only sets up a cluster for this page, so fewer shards suffice and save time.
     setup = [] if RECORD else [Step("export NORIKV_TOTAL_SHARDS=16")]
