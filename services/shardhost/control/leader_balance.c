@@ -1,6 +1,7 @@
 #include "services/shardhost/control/leader_balance.h"
 
 #include "common/base/alloc.h"
+#include "common/base/assert.h"
 #include "common/base/hash.h"
 #include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/membership/membership.h"
@@ -74,6 +75,9 @@ static size_t plan_transfers(const struct host *host, struct store_list *stores)
     if (own == NULL || membership_registry(host) == NULL) {
         return 0;
     }
+
+    /* This host is always eligible. */
+    NK_ASSERT(eligible > 0);
     size_t mean = total / eligible;
     return own->leader_count > mean ? nk_min_size(own->leader_count - mean, TRANSFERS_MAX) : 1;
 }
