@@ -5,7 +5,7 @@ nk_library(gateway LAYER 8
     watch/backfill.c watch/feed.c watch/key_watches.c watch/messages.c watch/range_cover.c
     watch/range_index.c watch/resume_token.c watch/subscription.c watch/token_issuer.c watch/usage.c
     health/cluster_health.c health/health_events.c health/monitor.c
-    routing/dispatcher.c routing/inflight.c routing/retry.c routing/router.c
+    routing/dispatcher.c routing/inflight.c routing/retry_policy.c routing/router.c
     auth/authorizer.c auth/users.c auth/wait_queue.c
     request/range.c request/scan_query.c request/token.c
     request/operations.c request/status.c

@@ -22,8 +22,8 @@ nk_library(shardhost LAYER 8
       control/group_change.c control/group_review.c control/leader_balance.c control/replica_move.c
       control/store_list.c
     maintenance/compaction.c maintenance/log_truncation.c maintenance/scrub.c
-      maintenance/sweeper.c
-    lifecycle/destroy.c lifecycle/lifecycle.c lifecycle/readiness.c lifecycle/recovery.c
+      maintenance/expiration.c
+    lifecycle/destroy.c lifecycle/lifecycle.c lifecycle/readiness.c lifecycle/startup.c
       lifecycle/data_dir.c lifecycle/replay.c lifecycle/replica_id_writer.c lifecycle/store_reset.c
     catchup/entry_cache.c catchup/log_sender.c catchup/snapshot_links.c
       catchup/snapshot_installer.c catchup/snapshot_source.c
@@ -32,7 +32,7 @@ nk_library(shardhost LAYER 8
       replica/leader_events.c replica/log_clock.c replica/propose.c replica/quarantine.c
       replica/read_index.c replica/replica.c replica/report.c replica/requests.c replica/status.c
       replica/step.c replica/table_read.c replica/work_queues.c replica/write_response.c
-      replica/verification.c replica/warming.c
+      replica/digest_comparison.c replica/warming.c
     membership/clock_offsets.c membership/cluster_version.c membership/fencing.c
       membership/membership.c membership/peer_addresses.c membership/registry_file.c
     transport/peer_link.c transport/peer_stream.c transport/peers.c transport/peers_lineage.c

@@ -8,7 +8,7 @@
 #include "services/shardhost/lifecycle/store_reset.h"
 #include "services/shardhost/maintenance/compaction.h"
 #include "services/shardhost/maintenance/log_truncation.h"
-#include "services/shardhost/maintenance/sweeper.h"
+#include "services/shardhost/maintenance/expiration.h"
 #include "services/shardhost/membership/clock_offsets.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/membership/membership.h"

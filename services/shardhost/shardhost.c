@@ -33,7 +33,7 @@
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/membership/peer_addresses.h"
 #include "services/shardhost/catchup/snapshot_installer.h"
-#include "services/shardhost/lifecycle/recovery.h"
+#include "services/shardhost/lifecycle/startup.h"
 #include "services/shardhost/control/registry_leader.h"
 #include "services/shardhost/transport/relay.h"
 #include "services/shardhost/lifecycle/destroy.h"
@@ -52,10 +52,10 @@
 #include "services/shardhost/control/bootstrap/initial_replicas.h"
 #include "services/shardhost/lifecycle/readiness.h"
 #include "services/shardhost/maintenance/scrub.h"
-#include "services/shardhost/maintenance/sweeper.h"
+#include "services/shardhost/maintenance/expiration.h"
 #include "services/shardhost/housekeeping.h"
 #include "services/shardhost/shutdown.h"
-#include "services/shardhost/replica/verification.h"
+#include "services/shardhost/replica/digest_comparison.h"
 #include "services/shardhost/replica/warming.h"
 
 /* The delay before retrying an election that is currently not allowed. */

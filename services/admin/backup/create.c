@@ -27,7 +27,7 @@
 #include "services/admin/backup/ownership.h"
 #include "services/admin/backup/schedules.h"
 #include "services/admin/backup/transfer_windows.h"
-#include "services/admin/backup/gc.h"
+#include "services/admin/backup/deletion.h"
 #include "services/admin/backup/manager.h"
 #include "services/admin/state/users.h"
 

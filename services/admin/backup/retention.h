@@ -1,6 +1,6 @@
 #pragma once
 
-/* Evaluates the retention policy of a schedule, which admin.proto specifies. gc.c deletes the
+/* Evaluates the retention policy of a schedule, which admin.proto specifies. deletion.c deletes the
  * expired backups. Days and weeks are in UTC, and weeks start on Monday. */
 
 #include <stdbool.h>

@@ -3,7 +3,7 @@
 #include "common/base/alloc.h"
 #include "services/admin/backup/job_types.h"
 #include "services/admin/backup/ownership.h"
-#include "services/admin/backup/gc.h"
+#include "services/admin/backup/deletion.h"
 #include "services/admin/backup/manager.h"
 
 struct checked_object {

@@ -16,7 +16,7 @@
 #include "common/service/copy_string.h"
 #include "services/gateway/request/status.h"
 #include "services/gateway/routing/inflight.h"
-#include "services/gateway/routing/retry.h"
+#include "services/gateway/routing/retry_policy.h"
 
 /* Limits the memory for one decoded request. */
 #define ARENA_BYTES_MAX      (2 * NK_FRAME_BYTES_MAX)

@@ -13,7 +13,7 @@
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
-#include "services/shardhost/replica/verification.h"
+#include "services/shardhost/replica/digest_comparison.h"
 
 /* The maximum number of corrupt shards that a report lists by ID. */
 #define LISTED_MAX        ((size_t)12)

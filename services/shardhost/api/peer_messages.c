@@ -26,7 +26,7 @@
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/control/group_review.h"
-#include "services/shardhost/replica/verification.h"
+#include "services/shardhost/replica/digest_comparison.h"
 #include "services/shardhost/replica/warming.h"
 
 /* Higher replica IDs are rejected, so that the ID space cannot be exhausted. */

@@ -11,7 +11,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
-#include "services/shardhost/replica/verification.h"
+#include "services/shardhost/replica/digest_comparison.h"
 #include "services/shardhost/replica/warming.h"
 #include "services/shardhost/replica/write_response.h"
 

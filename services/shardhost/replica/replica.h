@@ -177,7 +177,7 @@ struct replica_installer {
     bool installing;
 };
 
-/* The state of verification.c. */
+/* The state of digest_comparison.c. */
 struct replica_verification {
     /* The replica publishes its digest when it applies the entry at this index. */
     raft_index requested_index;

@@ -36,7 +36,7 @@ ELSEWHERE = {
         ("cluster/decommission_test.py", "this node was removed from the cluster"),
     "this node was declared lost": ("backup/disaster_recovery_test.py", "declared lost"),
     "written by a newer version":
-        ("../unit/shardhost/lifecycle/recovery_test.c", "written by a newer version"),
+        ("../unit/shardhost/lifecycle/startup_test.c", "written by a newer version"),
     "the shard is quarantined": ("node/misconfiguration_test.py", "the shard is quarantined"),
     "slow event loop iteration": ("node/ops_test.py", "slow event loop iteration"),
     "shutdown timed out waiting for reads, flushes and compactions":

@@ -5,7 +5,7 @@ nk_unit_test(gateway
     grpc/read_scheduler_test.c ${PROJECT_SOURCE_DIR}/services/gateway/grpc/compat/read_scheduler.c
     health/cluster_health_test.c health/monitor_test.c health/reports.c
     routing/dispatcher_test.c routing/inflight_test.c
-    routing/retry_test.c routing/router_test.c
+    routing/retry_policy_test.c routing/router_test.c
     request/admission_test.c request/status_test.c
     request/op_list_test.c request/txn_test.c request/validation_test.c
     watch/key_watches_test.c watch/messages_test.c watch/ranges_test.c watch/rig.c

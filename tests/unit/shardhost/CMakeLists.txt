@@ -12,16 +12,16 @@ nk_unit_test(shardhost
     api/deferred_write_test.c api/dispatch_test.c api/get_test.c api/write_test.c
       api/ownership_test.c api/scan_test.c api/watch_poll_test.c
     control/bootstrap/bootstrap_test.c control/evacuation_test.c control/replica_move_test.c
-    lifecycle/readiness_test.c lifecycle/recovery_test.c lifecycle/replay_test.c
+    lifecycle/readiness_test.c lifecycle/startup_test.c lifecycle/replay_test.c
     catchup/catchup_test.c catchup/copy_budget_test.c catchup/snapshot_links_test.c
       catchup/snapshot_source_test.c
     replica/disk_pressure_test.c replica/log_clock_test.c replica/never_written_test.c
       replica/replica_test.c replica/replication_test.c replica/ttl_test.c
-      replica/wrong_clock_test.c replica/change_history_test.c replica/verification_test.c
+      replica/wrong_clock_test.c replica/change_history_test.c replica/digest_comparison_test.c
     membership/cluster_version_test.c membership/fencing_test.c membership/membership_test.c
     transport/peers_test.c transport/raft_codec_test.c transport/replies_test.c
     store/condition_test.c store/disk_test.c store/group_commit_test.c
-    maintenance/log_truncation_test.c maintenance/sweeper_test.c
+    maintenance/log_truncation_test.c maintenance/expiration_test.c
     host/metrics_test.c
   DEPS shardhost unit_fake_env
   EXHAUSTIVE shardhost_disk_pressure/*)

@@ -10,7 +10,7 @@
  * Nothing here is persisted. A new leader assumes that its index has a record that is due, and its
  * first plan finds the actual time without writing to the log. */
 
-#include "services/shardhost/maintenance/sweeper.h"
+#include "services/shardhost/maintenance/expiration.h"
 
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"

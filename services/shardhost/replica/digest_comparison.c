@@ -3,7 +3,7 @@
  * history of digests. If a message is lost or a snapshot skips the index, a later visit starts
  * another round. */
 
-#include "services/shardhost/replica/verification.h"
+#include "services/shardhost/replica/digest_comparison.h"
 
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"

@@ -19,7 +19,7 @@
  * replica and the log still has all its entries, its tables are rebuilt instead. A corrupt log
  * makes startup fail. */
 
-#include "services/shardhost/lifecycle/recovery.h"
+#include "services/shardhost/lifecycle/startup.h"
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"

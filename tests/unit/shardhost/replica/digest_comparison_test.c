@@ -4,7 +4,7 @@
 
 #include "services/shardhost/engine/kv/state.h"
 #include "services/shardhost/replica/replica.h"
-#include "services/shardhost/replica/verification.h"
+#include "services/shardhost/replica/digest_comparison.h"
 
 #include "tests/unit/shardhost/test_cluster.h"
 

@@ -1,4 +1,4 @@
-#include "services/admin/backup/gc.h"
+#include "services/admin/backup/deletion.h"
 
 #include "common/base/alloc.h"
 #include "services/admin/backup/job_types.h"

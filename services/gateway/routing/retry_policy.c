@@ -1,4 +1,4 @@
-#include "services/gateway/routing/retry.h"
+#include "services/gateway/routing/retry_policy.h"
 
 #include "common/base/injected_bug.h"
 

@@ -4,7 +4,7 @@
 #include <criterion/criterion.h>
 
 #include "common/base/units.h"
-#include "services/gateway/routing/retry.h"
+#include "services/gateway/routing/retry_policy.h"
 
 TestSuite(gateway_retry, .timeout = 10);
 
