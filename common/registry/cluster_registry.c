@@ -123,7 +123,42 @@ size_t nk_cluster_registry_expected_replicas(const struct nk_cluster_registry *r
                            nk_cluster_registry_count(registry, NK_STORE_DECOMMISSIONING));
 }
 
+size_t nk_cluster_registry_missing_nodes(const struct nk_cluster_registry *registry)
+{
+    size_t expected = nk_cluster_registry_expected_replicas(registry, 0);
+    return registry->reached_replicas - nk_min_size(registry->reached_replicas, expected);
+}
+
+size_t nk_cluster_registry_missing_zones(const struct nk_cluster_registry *registry)
+{
+    size_t with_zone = 0;
+    size_t without_zone = 0;
+    for (size_t i = 0; i < registry->store_count; i++) {
+        const struct nk_store_record *record = &registry->stores[i];
+        if (nk_store_in_service(record->state)) {
+            with_zone += record->zone[0] != '\0';
+            without_zone += record->zone[0] == '\0';
+        }
+    }
+    return with_zone > 0 ? without_zone : 0;
+}
+
 /* ---- State transitions ---- */
+
+void nk_cluster_registry_set_replication_factor(struct nk_cluster_registry *registry,
+                                                uint32_t factor)
+{
+    registry->settings.replication_factor = factor;
+    registry->reached_replicas = (uint32_t)nk_min_size(registry->reached_replicas, factor);
+}
+
+/* Removes a store, after recording the redundancy that the cluster had with it. */
+static void remove_store(struct nk_cluster_registry *registry, struct nk_store_record *record)
+{
+    registry->reached_replicas = (uint32_t)nk_max_size(
+        registry->reached_replicas, nk_cluster_registry_expected_replicas(registry, 0));
+    record->state = NK_STORE_REMOVED;
+}
 
 enum nk_err nk_cluster_registry_add(struct nk_cluster_registry *registry, uint64_t store,
                                     const char *node_id, enum nk_store_state state)
@@ -210,7 +245,7 @@ size_t nk_cluster_registry_remove_node(struct nk_cluster_registry *registry, con
     for (size_t i = 0; i < registry->store_count; i++) {
         struct nk_store_record *record = &registry->stores[i];
         if (record->state != NK_STORE_REMOVED && strcmp(record->node_id, node_id) == 0) {
-            record->state = NK_STORE_REMOVED;
+            remove_store(registry, record);
             changed++;
         }
     }
@@ -222,7 +257,7 @@ size_t nk_cluster_registry_retire(struct nk_cluster_registry *registry, enum nk_
     size_t changed = 0;
     for (size_t i = 0; i < registry->store_count; i++) {
         if (registry->stores[i].state == state) {
-            registry->stores[i].state = NK_STORE_REMOVED;
+            remove_store(registry, &registry->stores[i]);
             changed++;
         }
     }
@@ -238,7 +273,7 @@ enum nk_err nk_cluster_registry_ban(struct nk_cluster_registry *registry, uint64
     }
     struct nk_store_record *record =
         &registry->stores[nk_cluster_registry_find(registry, store) - registry->stores];
-    record->state = NK_STORE_REMOVED;
+    remove_store(registry, record);
     record->banned = true;
     return NK_OK;
 }
@@ -295,6 +330,7 @@ void nk_cluster_registry_encode(const struct nk_cluster_registry *registry,
     head.recovery = registry->version.recovery;
     head.index = registry->version.index;
     head.cluster_version = registry->cluster_version;
+    head.reached_replicas = registry->reached_replicas;
     head.paused_until_ms = registry->paused_until_ms;
     head.recovery_term = registry->recovery_term;
     head.recreated_shards = registry->recreated_shards;
@@ -368,12 +404,14 @@ static bool decode_message(const Norikv__Internal__V1__ClusterRegistry *message,
                            enum nk_registry_extent extent, struct nk_cluster_registry *registry)
 {
     if (message->format != FORMAT || message->cluster_id.len != sizeof registry->cluster_id ||
-        !nk_cluster_settings_read(message->settings, &registry->settings)) {
+        !nk_cluster_settings_read(message->settings, &registry->settings) ||
+        message->reached_replicas > registry->settings.replication_factor) {
         return false;
     }
     memcpy(registry->cluster_id, message->cluster_id.data, sizeof registry->cluster_id);
     registry->version = (struct nk_registry_version){message->recovery, message->index};
     registry->cluster_version = message->cluster_version;
+    registry->reached_replicas = message->reached_replicas;
     registry->paused_until_ms = message->paused_until_ms;
     registry->recovery_term = message->recovery_term;
     for (size_t i = 0; i < message->n_stores; i++) {

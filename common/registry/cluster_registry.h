@@ -79,6 +79,10 @@ struct nk_cluster_registry {
     uint32_t cluster_version;
     struct nk_cluster_settings settings;
 
+    /* The highest number of replicas per data shard that the cluster had nodes for before it lost a
+     * node. It never exceeds the replication factor. */
+    uint32_t reached_replicas;
+
     /* Placement is paused until this time, in milliseconds since the Unix epoch. */
     uint64_t paused_until_ms;
 
@@ -155,7 +159,20 @@ size_t nk_cluster_registry_replication_factor(const struct nk_cluster_registry *
 size_t nk_cluster_registry_expected_replicas(const struct nk_cluster_registry *registry,
                                              uint32_t shard);
 
+/* Returns how many nodes must be added before the data shards can regain the number of replicas
+ * that they had earlier. The result is 0 in a cluster that is smaller than its replication factor
+ * but has never been larger. */
+size_t nk_cluster_registry_missing_nodes(const struct nk_cluster_registry *registry);
+
+/* Returns the number of stores in service that have no zone, or 0 if no store in service has a
+ * zone. */
+size_t nk_cluster_registry_missing_zones(const struct nk_cluster_registry *registry);
+
 /* ---- State transitions ---- */
+
+/* Changes the replication factor of the data shards. Lowering it accepts the lower redundancy. */
+void nk_cluster_registry_set_replication_factor(struct nk_cluster_registry *registry,
+                                                uint32_t factor);
 
 /* Appends a record without changing any other. Returns NK_EXISTS if the store already has a record,
  * NK_BUSY if the registry has NK_STORES_MAX records, or NK_INVALID if the store ID is 0, the node

@@ -81,7 +81,8 @@ static bool is_well_formed(const replication_report *report, uint32_t total_shar
         report->n_link_age_us != report->n_link_store ||
         report->n_link_delay_us != report->n_link_store || report->n_term != report->n_shard ||
         report->n_last_index != report->n_shard || report->n_member_count != report->n_shard ||
-        report->n_member_lag != report->n_member) {
+        report->n_member_lag != report->n_member ||
+        (report->n_condition != 0 && report->n_condition != report->n_shard)) {
         return false;
     }
     const Norikv__Internal__V1__PlacementReport *placement = report->placement;
@@ -96,6 +97,11 @@ static bool is_well_formed(const replication_report *report, uint32_t total_shar
             return false;
         }
         members += report->member_count[i];
+    }
+    for (size_t i = 0; i < report->n_condition; i++) {
+        if (report->condition[i] >= NK_SHARD_CONDITION_COUNT) {
+            return false;
+        }
     }
     for (size_t i = 0; i < report->n_member; i++) {
         if (report->member[i] / NK_REPORTED_FLAG(LIMIT) >= report->n_stores) {
@@ -242,6 +248,7 @@ static void record_group(struct nk_reported_shard *shard, const replication_repo
     const Norikv__Internal__V1__PlacementReport *placement = report->placement;
     shard->configuration_id = placement != NULL ? placement->configuration_id[group] : 0;
     shard->size_bytes = placement != NULL ? placement->size_bytes[group] : 0;
+    shard->condition = report->n_condition > 0 ? report->condition[group] : NK_SHARD_SERVING;
     shard->term = report->term[group];
     shard->reported_us = report->request_sent_us;
 }

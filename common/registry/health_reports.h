@@ -10,6 +10,7 @@
  * nothing has been reported. Callers may read the structs but must not modify them. */
 
 #include "common/registry/cluster_registry.h"
+#include "common/service/shard_condition.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 
 /* The maximum number of members in a Raft group, including both halves of a joint configuration. */
@@ -80,6 +81,7 @@ struct nk_reported_member {
 struct nk_reported_shard {
     uint64_t term;
     uint64_t reported_us;
+    enum nk_shard_condition condition;
 
     /* The time of the first report of the current configuration. A member whose `caught_up_us` is
      * earlier may not have persisted that configuration. */

@@ -219,6 +219,14 @@ enum nk_health_status nk_health_status(struct nk_health *health)
     return (enum nk_health_status)atomic_load_explicit(&health->status, memory_order_relaxed);
 }
 
+const char *nk_health_reason(struct nk_health *health)
+{
+    const char *reason;
+    return nk_health_live(health, &reason)
+               ? atomic_load_explicit(&health->reason, memory_order_relaxed)
+               : reason;
+}
+
 static void write_count(struct nk_json *json, const char *name, uint32_t count)
 {
     nk_json_name(json, name);
@@ -265,6 +273,12 @@ static void write_replication(struct nk_json *json, struct nk_health *health)
         write_count(json, "unknown", state->unknown);
         write_count(json, "single_copy", state->single_copy);
         write_count(json, "at_risk_if_a_node_fails", state->at_risk_if_a_node_fails);
+        for (enum nk_shard_condition condition = NK_SHARD_SERVING + 1;
+             condition < NK_SHARD_CONDITION_COUNT; condition++) {
+            write_count(json, nk_shard_condition_code(condition), state->conditions[condition]);
+        }
+        write_count(json, "missing_nodes", state->missing_nodes);
+        write_count(json, "nodes_without_zone", state->nodes_without_zone);
         nk_json_name(json, "first_unavailable");
         nk_json_open(json, '[');
         for (size_t i = 0; i < nk_min_size(state->unavailable, NK_HEALTH_LISTED_SHARDS_MAX); i++) {
@@ -357,6 +371,11 @@ static void write_row(struct nk_json *json, uint32_t shard, struct nk_health_row
     nk_json_number(json, shard);
     nk_json_name(json, "status");
     nk_json_text(json, shard_names[status]);
+    enum nk_shard_condition condition = atomic_load_explicit(&row->condition, memory_order_relaxed);
+    if (condition != NK_SHARD_SERVING) {
+        nk_json_name(json, "condition");
+        nk_json_text(json, nk_shard_condition_code(condition));
+    }
     nk_json_name(json, "is_leader");
     nk_json_bool(json, atomic_load_explicit(&row->is_leader, memory_order_relaxed));
     nk_json_name(json, "raft_term");
@@ -407,10 +426,7 @@ static void write_version(struct nk_json *json, struct nk_health *health)
 
 void nk_health_json(struct nk_health *health, struct nk_buf *out)
 {
-    const char *reason;
-    if (nk_health_live(health, &reason)) {
-        reason = atomic_load_explicit(&health->reason, memory_order_relaxed);
-    }
+    const char *reason = nk_health_reason(health);
     struct nk_shared_bytes_block *block;
     struct nk_bytes nodes = nk_shared_bytes_ref(&health->nodes, &block);
     struct nk_json json;

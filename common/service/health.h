@@ -8,6 +8,7 @@
 
 #include "common/base/buf.h"
 #include "common/env/clock.h"
+#include "common/service/shard_condition.h"
 
 #include <stdatomic.h>
 
@@ -28,6 +29,9 @@ enum nk_shard_health {
 struct nk_health_row {
     /* An enum nk_shard_health value. */
     _Atomic int status;
+
+    /* An enum nk_shard_condition value. Only gateways set it. */
+    _Atomic int condition;
     _Atomic bool is_leader;
     _Atomic uint64_t raft_term;
     _Atomic uint64_t commit_index;
@@ -104,6 +108,13 @@ struct nk_health_replication {
     uint32_t single_copy;
     uint32_t at_risk_if_a_node_fails;
 
+    /* The number of shards in each condition, according to the last report of their leaders. */
+    uint32_t conditions[NK_SHARD_CONDITION_COUNT];
+
+    /* The results of nk_cluster_registry_missing_nodes and nk_cluster_registry_missing_zones. */
+    uint32_t missing_nodes;
+    uint32_t nodes_without_zone;
+
     /* The IDs of the first unavailable shards. The system shard's ID is total_shards. */
     uint32_t first_unavailable[NK_HEALTH_LISTED_SHARDS_MAX];
 };
@@ -168,6 +179,9 @@ bool nk_health_live(struct nk_health *health, const char **out_reason);
 bool nk_health_ready(struct nk_health *health, const char **out_reason);
 void nk_health_explanation(struct nk_health *health, struct nk_buf *out);
 enum nk_health_status nk_health_status(struct nk_health *health);
+
+/* Returns the reason for the status as a static string, which is empty if the status is healthy. */
+const char *nk_health_reason(struct nk_health *health);
 
 /* Writes the "nodes" array that /health and /meta/cluster share. */
 struct nk_json;

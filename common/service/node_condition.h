@@ -16,7 +16,6 @@
     X(DISK_SLOW, "disk-slow", false)                                                               \
     X(EVENT_LOOP_SLOW, "event-loop-slow", false)                                                   \
     X(LEADERS_DRAINED, "leaders-drained", false)                                                   \
-    X(RESTORING, "restoring", false)                                                               \
     X(REPLICAS_CORRUPT, "replicas-corrupt", false)                                                 \
     X(ONLY_COPY_CORRUPT, "only-copy-corrupt", false)                                               \
     X(STORE_FENCED, "store-fenced", true)                                                          \

@@ -33,6 +33,24 @@ groups:
           action: "Run `norikvctl status`, and start the nodes that are down."
           runbook: deploy/docs/troubleshooting.md#shards-have-no-leader
 
+      - alert: NorikvShardsAwaitingRestore
+        expr: max(cluster_shard_conditions{condition="awaiting_restore"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} shards reject requests until they are restored"
+          action: "Run `norikvctl status`, which lists the shards and the commands that reopen them."
+          runbook: deploy/docs/troubleshooting.md#shards-are-awaiting-a-restore
+
+      - alert: NorikvNodesWithoutZone
+        expr: max(cluster_nodes_without_zone) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} nodes have no zone, although other nodes have one"
+          action: "Set `node.zone` on these nodes, and restart them one at a time. `norikvctl placement plan` lists the zones."
+          runbook: deploy/docs/troubleshooting.md#some-nodes-have-no-zone
+
       - alert: NorikvShardsUnderReplicated
         expr: max(cluster_shards{state="under_replicated"}) > 0
         for: 10m

@@ -35,6 +35,39 @@ tests:
               runbook: deploy/docs/troubleshooting.md#shards-have-no-leader
 
   - interval: 1m
+    name: NorikvShardsAwaitingRestore
+    input_series:
+      - {series: 'cluster_shard_conditions{condition="awaiting_restore",node_id="node0"}', values: '0x4 2x60'}
+      - {series: 'cluster_shard_conditions{condition="serving",node_id="node0"}', values: '1023x64'}
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: NorikvShardsAwaitingRestore
+      - eval_time: 40m
+        alertname: NorikvShardsAwaitingRestore
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: "2 shards reject requests until they are restored"
+              action: "Run `norikvctl status`, which lists the shards and the commands that reopen them."
+              runbook: deploy/docs/troubleshooting.md#shards-are-awaiting-a-restore
+
+  - interval: 1m
+    name: NorikvNodesWithoutZone
+    input_series:
+      - {series: 'cluster_nodes_without_zone{node_id="node0"}', values: '0x4 2x60'}
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: NorikvNodesWithoutZone
+      - eval_time: 40m
+        alertname: NorikvNodesWithoutZone
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "2 nodes have no zone, although other nodes have one"
+              action: "Set `node.zone` on these nodes, and restart them one at a time. `norikvctl placement plan` lists the zones."
+              runbook: deploy/docs/troubleshooting.md#some-nodes-have-no-zone
+
+  - interval: 1m
     name: NorikvShardsUnderReplicated
     input_series:
       - {series: 'cluster_shards{state="under_replicated",node_id="node0"}', values: '342x40'}

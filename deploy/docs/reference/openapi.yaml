@@ -686,7 +686,8 @@ components:
           type: array
           items: {$ref: "#/components/schemas/Node"}
         shards:
-          description: The shards that have been written. Indexes may be up to a second old.
+          description: >-
+            The shards that have been written or are not serving. Indexes may be up to a second old.
           type: array
           items: {$ref: "#/components/schemas/ShardHealth"}
     Replication:
@@ -703,6 +704,15 @@ components:
         at_risk_if_a_node_fails:
           type: integer
           description: The most shards that the failure of one more node could make unavailable.
+        awaiting_restore: {type: integer, description: Shards that must be restored or accepted.}
+        restoring: {type: integer, description: Shards whose restore has not finished.}
+        diverged: {type: integer, description: Shards whose replicas have different contents.}
+        missing_nodes:
+          type: integer
+          description: The nodes that must be added to regain the cluster's earlier redundancy.
+        nodes_without_zone:
+          type: integer
+          description: The nodes without a zone, or 0 if no node has a zone.
         first_unavailable:
           description: The first unavailable shards. The system shard has the ID total_shards.
           type: array
@@ -747,6 +757,9 @@ components:
       properties:
         id: {type: integer}
         status: {enum: [healthy, degraded, unavailable]}
+        condition:
+          description: Omitted if the shard is serving. Only gateways report it.
+          enum: [awaiting_restore, restoring, diverged]
         is_leader: {type: boolean, description: Whether the responding node leads the shard.}
         raft_term: {type: integer}
         commit_index: {type: integer}

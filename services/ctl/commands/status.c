@@ -7,12 +7,14 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "common/base/alloc.h"
 #include "common/base/units.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 
 #include "services/ctl/json/json.h"
 #include "services/ctl/output.h"
 #include "services/ctl/repair.h"
+#include "services/ctl/shard_list.h"
 #include "services/ctl/view.h"
 
 static const char help[] =
@@ -184,23 +186,61 @@ static void print_risk(const struct ctl_health *health)
     }
 }
 
+static void print_missing_nodes(const struct ctl_health *health)
+{
+    uint32_t missing = health->replication.missing_nodes;
+    size_t present = 0;
+    for (size_t i = 0; i < health->node_count; i++) {
+        present += health->nodes[i].registered;
+    }
+    if (missing > 0) {
+        (void)printf("repair  the shards had %zu replicas, but only %zu %s\n"
+                     "        Add %" PRIu32 " %s, or accept the lower redundancy with\n"
+                     "          " CTL_PROGRAM " placement set-replication-factor %zu\n",
+                     present + missing, present, present == 1 ? "node remains" : "nodes remain",
+                     missing, missing == 1 ? "node" : "nodes", present);
+    }
+}
+
+/* Prints the effect of a zone failure. The effect is unknown if only some nodes have a zone,
+ * because a node without a zone may share a failure domain with any other node. */
+static void print_zones(const struct status *status)
+{
+    const Norikv__V1__Placement *placement = status->placement;
+    size_t without_zone = 0;
+    const char *example = "";
+    for (size_t i = placement->n_nodes; i-- > 0;) {
+        if (placement->nodes[i]->zone[0] == '\0') {
+            without_zone++;
+            example = placement->nodes[i]->node_id;
+        }
+    }
+    if (without_zone == placement->n_nodes) {
+        return;
+    }
+    char cell[CTL_CELL_SIZE];
+    if (without_zone > 0) {
+        (void)snprintf(cell, sizeof cell, " and %zu more", without_zone - 1);
+        (void)printf("zones   warning: node.zone is not set on %s%s, so the effect of a zone "
+                     "failure is unknown\n",
+                     example, without_zone > 1 ? cell : "");
+    } else if (placement->shards_at_zone_risk > 0) {
+        (void)printf("zones   %s shards would not tolerate the loss of one of their zones\n",
+                     format_shard_count(status->health, placement->shards_at_zone_risk, cell));
+    } else if (status->health->has_replication &&
+               status->health->replication.at_risk_if_a_node_fails == 0) {
+        (void)puts("zones   any one zone may fail without a loss of quorum");
+    }
+}
+
 static void print_placement(const struct status *status)
 {
     const Norikv__V1__Placement *placement = status->placement;
-    bool has_zones = false;
+    print_zones(status);
     for (size_t i = 0; i < placement->n_nodes; i++) {
-        has_zones |= placement->nodes[i]->zone[0] != '\0';
         if (placement->nodes[i]->decommissioning) {
             (void)printf("moves   %s is being decommissioned\n", placement->nodes[i]->node_id);
         }
-    }
-    char cell[CTL_CELL_SIZE];
-    if (has_zones && placement->shards_at_zone_risk > 0) {
-        (void)printf("zones   %s shards would not tolerate the loss of one of their zones\n",
-                     format_shard_count(status->health, placement->shards_at_zone_risk, cell));
-    } else if (has_zones && status->health->has_replication &&
-               status->health->replication.at_risk_if_a_node_fails == 0) {
-        (void)puts("zones   any one zone may fail without a loss of quorum");
     }
     if (placement->paused || placement->step_count > 0) {
         (void)printf("moves   %" PRIu32 " pending%s (see " CTL_PROGRAM " placement plan)\n",
@@ -274,6 +314,46 @@ static void print_shards(const struct status *status)
         (void)puts("        Start the nodes that are down. If their data is permanently lost, see\n"
                    "        \"" CTL_PROGRAM " recover --help\".");
     }
+}
+
+/* Returns the data shards that are in a condition, in ascending order. The caller must free the
+ * array. */
+static uint32_t *find_shards(const struct ctl_health *health, enum nk_shard_condition condition,
+                             size_t *out_count)
+{
+    uint32_t *shards = nk_alloc_zero(health->total_shards + 1, sizeof *shards);
+    *out_count = 0;
+    for (uint32_t id = 0; id < health->total_shards; id++) {
+        if (ctl_health_shard_condition(health, id) == condition) {
+            shards[(*out_count)++] = id;
+        }
+    }
+    return shards;
+}
+
+/* Prints the shards that are in a closed condition, and the commands that reopen them. */
+static void print_closed_shards(const struct ctl_health *health, enum nk_shard_condition condition)
+{
+    size_t count;
+    uint32_t *shards = find_shards(health, condition, &count);
+    struct nk_buf text = {0};
+    shard_list_format(&text, shards, count);
+    const char *list = (const char *)text.data;
+    if (count > 0) {
+        (void)printf(
+            condition == NK_SHARD_RESTORING
+                ? "closed  these shards reject requests until their restore completes: %s\n"
+                  "        If \"" CTL_PROGRAM " operations\" lists no running restore, run\n"
+                : "closed  these shards reject requests and are awaiting a restore: %s\n"
+                  "        Choose a backup from \"" CTL_PROGRAM " backup list\", and run\n",
+            list);
+        (void)printf("          " CTL_PROGRAM " restore BACKUP --shards %s --replace\n"
+                     "        To reopen the shards with their current contents instead, run\n"
+                     "          " CTL_PROGRAM " accept --shards %s\n",
+                     list, list);
+    }
+    nk_buf_deinit(&text);
+    nk_free(shards);
 }
 
 /* Prints the corrupt shards that have no other replica from which they could be repaired. */
@@ -377,15 +457,35 @@ static void print_text(const struct status *status)
         return;
     }
     print_shards(status);
+    print_closed_shards(status->health, NK_SHARD_AWAITING_RESTORE);
+    print_closed_shards(status->health, NK_SHARD_RESTORING);
     print_corrupt_shards(status);
     print_diverged_shards(status->health);
     print_repairs(status);
+    print_missing_nodes(status->health);
     print_risk(status->health);
     if (status->placement != NULL) {
         print_placement(status);
     }
     print_backup_warnings(status->backup);
     print_size(status);
+}
+
+/* Writes one array of shard IDs for each condition other than serving. */
+static void write_conditions(struct nk_json *json, const struct ctl_health *health)
+{
+    for (enum nk_shard_condition condition = NK_SHARD_SERVING + 1;
+         condition < NK_SHARD_CONDITION_COUNT; condition++) {
+        size_t count;
+        uint32_t *shards = find_shards(health, condition, &count);
+        nk_json_name(json, nk_shard_condition_code(condition));
+        nk_json_open(json, '[');
+        for (size_t i = 0; i < count; i++) {
+            nk_json_number(json, shards[i]);
+        }
+        nk_json_close(json, ']');
+        nk_free(shards);
+    }
 }
 
 void ctl_status_json(const struct ctl_common *common, const struct ctl_view *view,
@@ -422,11 +522,14 @@ void ctl_status_json(const struct ctl_common *common, const struct ctl_view *vie
     if (status->health->has_replication) {
         ctl_json_number(&json, "under_replicated", replication->under_replicated);
         ctl_json_number(&json, "unknown", replication->unknown);
+        write_conditions(&json, status->health);
     }
     nk_json_close(&json, '}');
     if (status->health->has_replication) {
         ctl_json_number(&json, "at_risk_if_a_node_fails", replication->at_risk_if_a_node_fails);
         ctl_json_number(&json, "single_copy", replication->single_copy);
+        ctl_json_number(&json, "missing_nodes", replication->missing_nodes);
+        ctl_json_number(&json, "nodes_without_zone", replication->nodes_without_zone);
     }
     if (status->placement != NULL) {
         nk_json_name(&json, "placement");

@@ -62,10 +62,22 @@ static bool parse_replication(const json_t *object, struct nk_health_replication
          i++) {
         valid = read_count(json_array_get(listed, i), &state.first_unavailable[i]);
     }
+    state.missing_nodes = count_field(object, "missing_nodes");
+    state.nodes_without_zone = count_field(object, "nodes_without_zone");
     if (valid) {
         *out = state;
     }
     return valid;
+}
+
+static enum nk_shard_condition parse_condition(const char *code)
+{
+    for (enum nk_shard_condition condition = 0; condition < NK_SHARD_CONDITION_COUNT; condition++) {
+        if (strcmp(code, nk_shard_condition_code(condition)) == 0) {
+            return condition;
+        }
+    }
+    return NK_SHARD_SERVING;
 }
 
 void ctl_health_parse(struct nk_bytes page, struct ctl_health *out_health)
@@ -96,12 +108,15 @@ void ctl_health_parse(struct nk_bytes page, struct ctl_health *out_health)
         health.nodes[i] = parse_node(json_array_get(nodes, i));
     }
     health.shard_statuses = nk_alloc_zero(health.total_shards + 1, sizeof *health.shard_statuses);
+    health.shard_conditions =
+        nk_alloc_zero(health.total_shards + 1, sizeof *health.shard_conditions);
     health.shard_bytes = nk_alloc_zero(health.total_shards + 1, sizeof *health.shard_bytes);
     for (size_t i = 0; i < json_array_size(shards); i++) {
         const json_t *shard = json_array_get(shards, i);
         uint32_t id;
         if (read_count(json_object_get(shard, "id"), &id) && id < health.total_shards) {
             health.shard_statuses[id] = text_field(shard, "status", NULL);
+            health.shard_conditions[id] = parse_condition(text_field(shard, "condition", ""));
             health.shard_bytes[id] =
                 (uint64_t)json_integer_value(json_object_get(shard, "data_bytes"));
         }
@@ -114,6 +129,7 @@ void ctl_health_deinit(struct ctl_health *health)
     json_decref(health->document);
     nk_free(health->nodes);
     nk_free(health->shard_statuses);
+    nk_free(health->shard_conditions);
     nk_free(health->shard_bytes);
     *health = (struct ctl_health){0};
 }
@@ -152,6 +168,11 @@ const char *ctl_health_shard_status(const struct ctl_health *health, uint32_t sh
 {
     const char *status = shard < health->total_shards ? health->shard_statuses[shard] : NULL;
     return status != NULL ? status : "-";
+}
+
+enum nk_shard_condition ctl_health_shard_condition(const struct ctl_health *health, uint32_t shard)
+{
+    return shard < health->total_shards ? health->shard_conditions[shard] : NK_SHARD_SERVING;
 }
 
 uint64_t ctl_health_shard_bytes(const struct ctl_health *health, uint32_t shard)

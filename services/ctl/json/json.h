@@ -63,6 +63,7 @@ struct ctl_health {
 
     /* Private to health_page.c. */
     const char **shard_statuses;
+    enum nk_shard_condition *shard_conditions;
     uint64_t *shard_bytes;
     void *document;
 };
@@ -81,6 +82,9 @@ void ctl_health_node_write(const struct ctl_health_node *node, struct nk_json *j
 
 /* Returns "healthy", "degraded" or "unavailable", or "-" if the shard is not listed. */
 const char *ctl_health_shard_status(const struct ctl_health *health, uint32_t shard);
+
+/* Returns the condition of a shard, or NK_SHARD_SERVING if the document does not report one. */
+enum nk_shard_condition ctl_health_shard_condition(const struct ctl_health *health, uint32_t shard);
 
 /* Returns the size of one replica of a shard, or 0 if the shard is empty or its size is unknown. */
 uint64_t ctl_health_shard_bytes(const struct ctl_health *health, uint32_t shard);

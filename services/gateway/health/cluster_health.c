@@ -461,9 +461,14 @@ void cluster_health_evaluate(const struct nk_health_reports *reports,
     build_link_matrix(&evaluation);
     size_t data_replicas = nk_cluster_registry_expected_replicas(registry, 0);
     size_t system_replicas = nk_cluster_registry_expected_replicas(registry, reports->total_shards);
+    bool has_too_few_nodes = nk_cluster_registry_missing_nodes(registry) > 0;
     for (uint32_t id = 0; id <= reports->total_shards; id++) {
         struct shard_health shard = evaluate_shard(
             &evaluation, id, id < reports->total_shards ? data_replicas : system_replicas);
+        if (has_too_few_nodes && shard.replication == SHARD_REPLICATION_HEALTHY) {
+            shard.replication = SHARD_REPLICATION_UNDER_REPLICATED;
+            health.awaiting_nodes++;
+        }
         health.shards[id] = shard;
         health.healthy += shard.replication == SHARD_REPLICATION_HEALTHY;
         health.under_replicated += shard.replication == SHARD_REPLICATION_UNDER_REPLICATED;

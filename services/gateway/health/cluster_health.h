@@ -111,6 +111,10 @@ struct cluster_health {
     uint32_t under_replicated;
     uint32_t unreported;
 
+    /* The number of under-replicated shards that have a following replica on every node. Only a new
+     * node can restore their redundancy. */
+    uint32_t awaiting_nodes;
+
     /* The number of shards that have only one up-to-date replica. */
     uint32_t single_copy;
 

@@ -33,6 +33,9 @@ struct health_metrics {
     struct nk_gauge at_risk;
     struct nk_gauge absent_nodes;
     struct nk_gauge links_down;
+    struct nk_gauge conditions[NK_SHARD_CONDITION_COUNT];
+    struct nk_gauge missing_nodes;
+    struct nk_gauge nodes_without_zone;
 };
 
 struct health_monitor {
@@ -93,6 +96,19 @@ static void add_shard_gauge(struct nk_registry *registry, const char *state, str
     (void)nk_registry_add_gauge(registry, &metric, gauge);
 }
 
+static void add_condition_gauges(struct nk_registry *registry, struct health_metrics *metrics)
+{
+    for (enum nk_shard_condition condition = 0; condition < NK_SHARD_CONDITION_COUNT; condition++) {
+        struct nk_metric metric = {
+            .name = "cluster_shard_conditions",
+            .help = "Number of shards by the condition that their leader last reported, including "
+                    "the system shard.",
+            .labels = {{"condition", nk_shard_condition_code(condition)}},
+        };
+        (void)nk_registry_add_gauge(registry, &metric, &metrics->conditions[condition]);
+    }
+}
+
 void health_monitor_open(const struct nk_service_context *context,
                          struct health_monitor **out_monitor)
 {
@@ -120,6 +136,14 @@ void health_monitor_open(const struct nk_service_context *context,
     nk_registry_gauge(context->metrics, "cluster_links_down",
                       "Number of pairs of running nodes that cannot exchange large packets.",
                       &metrics->links_down);
+    add_condition_gauges(context->metrics, metrics);
+    nk_registry_gauge(context->metrics, "cluster_missing_nodes",
+                      "Number of nodes that must be added before every shard can have as many "
+                      "replicas as it had earlier.",
+                      &metrics->missing_nodes);
+    nk_registry_gauge(context->metrics, "cluster_nodes_without_zone",
+                      "Number of nodes that have no zone although other nodes have one.",
+                      &metrics->nodes_without_zone);
     *out_monitor = monitor;
 }
 
@@ -359,6 +383,23 @@ void health_monitor_stop(struct health_monitor *monitor)
 
 /* ---- Results ---- */
 
+/* Updates a data shard's entry in /health. A shard that is not serving is never shown as healthy,
+ * and is listed even if it has not been written. */
+static void publish_row(struct health_monitor *monitor, uint32_t id, enum nk_shard_health status)
+{
+    enum nk_shard_condition condition = monitor->reports.shards[id].condition;
+    if (nk_shard_is_closed(condition)) {
+        status = NK_SHARD_UNAVAILABLE;
+    } else if (condition != NK_SHARD_SERVING) {
+        status = status == NK_SHARD_HEALTHY ? NK_SHARD_DEGRADED : status;
+    } else if (!monitor->routes[id].written) {
+        status = NK_SHARD_UNUSED;
+    }
+    struct nk_health_row *row = nk_health_row(monitor->context->health, id);
+    atomic_store_explicit(&row->condition, (int)condition, memory_order_relaxed);
+    atomic_store_explicit(&row->status, (int)status, memory_order_relaxed);
+}
+
 /* Updates the per-shard entries of /health and counts the shards by state. If a shard has no report
  * and the gateway has no route to its leader, the shard is unavailable. If it has a route but no
  * report, its state is unknown. The state is also unknown before the cluster has bootstrapped. */
@@ -370,6 +411,9 @@ static struct nk_health_replication publish_shards(struct health_monitor *monito
         .under_replicated = health->under_replicated,
         .single_copy = health->single_copy,
         .at_risk_if_a_node_fails = health->at_risk_if_a_node_fails,
+        .missing_nodes = (uint32_t)nk_cluster_registry_missing_nodes(&monitor->reports.registry),
+        .nodes_without_zone =
+            (uint32_t)nk_cluster_registry_missing_zones(&monitor->reports.registry),
     };
     for (uint32_t id = 0; id <= monitor->total_shards; id++) {
         const struct shard_route *route = &monitor->routes[id];
@@ -387,10 +431,9 @@ static struct nk_health_replication publish_shards(struct health_monitor *monito
                 summary.unavailable++;
             }
         }
+        summary.conditions[monitor->reports.shards[id].condition]++;
         if (id < monitor->total_shards) {
-            atomic_store_explicit(&nk_health_row(monitor->context->health, id)->status,
-                                  (int)(route->written ? status : NK_SHARD_UNUSED),
-                                  memory_order_relaxed);
+            publish_row(monitor, id, status);
         }
     }
     nk_health_set_replication(monitor->context->health, &summary);
@@ -486,6 +529,8 @@ static void select_status(struct health_monitor *monitor, const struct cluster_h
         joining |= !monitor->suspected[i] && !registered &&
                    !runs_removed_store(monitor, monitor->nodes[i].id);
     }
+    bool diverged = summary->conditions[NK_SHARD_DIVERGED] > 0 ||
+                    (conditions & NK_CONDITION(REPLICAS_DIVERGED)) != 0;
     const struct {
         bool applies;
         enum nk_health_status status;
@@ -493,7 +538,8 @@ static void select_status(struct health_monitor *monitor, const struct cluster_h
     } rules[] = {
         {(conditions & NK_CONDITION(ONLY_COPY_CORRUPT)) != 0, NK_DEGRADED, "shard-quarantined"},
         {is_leaderless(monitor), NK_UNHEALTHY, "no-leaders"},
-        {(conditions & NK_CONDITION(RESTORING)) != 0, NK_DEGRADED, "restoring"},
+        {summary->conditions[NK_SHARD_RESTORING] > 0, NK_DEGRADED, "restoring"},
+        {summary->conditions[NK_SHARD_AWAITING_RESTORE] > 0, NK_DEGRADED, "awaiting-restore"},
         {!monitor->registered, NK_DEGRADED, "no-gossip"},
         {(conditions & NK_CONDITION(STORE_FENCED)) != 0, NK_DEGRADED, "store-fenced"},
         {node_down, NK_DEGRADED, "node-down"},
@@ -502,11 +548,12 @@ static void select_status(struct health_monitor *monitor, const struct cluster_h
         {!monitor->bootstrapped && !has_registry(monitor), NK_DEGRADED, "not-bootstrapped"},
         {!has_registry(monitor), NK_DEGRADED, "no-registry"},
         {summary->unavailable > 0, NK_DEGRADED, "shards-unavailable"},
-        {(conditions & NK_CONDITION(REPLICAS_DIVERGED)) != 0, NK_DEGRADED, "replicas-diverged"},
+        {diverged, NK_DEGRADED, "replicas-diverged"},
         {health->links_down, NK_DEGRADED, "link-down"},
-        {summary->under_replicated > 0, NK_DEGRADED, "under-replicated"},
+        {summary->under_replicated > health->awaiting_nodes, NK_DEGRADED, "under-replicated"},
         {summary->unknown > 0, NK_DEGRADED, "replication-unknown"},
         {joining, NK_DEGRADED, "node-not-joined"},
+        {summary->missing_nodes > 0, NK_DEGRADED, "too-few-nodes"},
         {true, NK_HEALTHY, ""},
     };
     size_t first = 0;
@@ -532,6 +579,11 @@ static void evaluate_health(struct health_monitor *monitor, uint64_t now_us)
     nk_gauge_set(&metrics->at_risk, summary.at_risk_if_a_node_fails);
     nk_gauge_set(&metrics->absent_nodes, health.absent_stores);
     nk_gauge_set(&metrics->links_down, links_down);
+    nk_gauge_set(&metrics->missing_nodes, summary.missing_nodes);
+    nk_gauge_set(&metrics->nodes_without_zone, summary.nodes_without_zone);
+    for (size_t i = 0; i < NK_SHARD_CONDITION_COUNT; i++) {
+        nk_gauge_set(&metrics->conditions[i], summary.conditions[i]);
+    }
     if (has_registry(monitor) && !monitor->stopping) {
         health_events_observe(monitor->events, &summary, monitor->nodes, monitor->node_count,
                               now_us);

@@ -141,19 +141,6 @@ bool backup_ops_admit_restore(const struct request *request)
     return true;
 }
 
-bool backup_ops_must_reject_clients(const struct host *host)
-{
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
-        if (replica->state == REPLICA_RUNNING && replica_restore_error(replica) != NULL) {
-            return true;
-        }
-    }
-    /* A restore writes to every shard, so it is enough to check whether gossip has reported shard
-     * 0. */
-    return host->config->backup.await_restore &&
-           nk_cluster_shard(nk_gossip_client_cluster(host->gossip_client), 0) == NULL;
-}
-
 /* ---- Flushes and compactions ---- */
 
 static enum nk_err ensure_compacted(struct replica *replica,

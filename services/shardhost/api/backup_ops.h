@@ -17,6 +17,3 @@ void backup_ops_respond_read_point(const struct request *request);
 /* Returns whether the leader may propose a SHARD_OP_RESTORE now. If not, the response has already
  * been sent. */
 bool backup_ops_admit_restore(const struct request *request);
-
-/* Returns whether client requests must be rejected because a restore is pending or in progress. */
-bool backup_ops_must_reject_clients(const struct host *host);

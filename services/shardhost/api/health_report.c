@@ -4,7 +4,6 @@
 #include "common/base/injected_bug.h"
 #include "common/service/node_condition.h"
 #include "proto/frame.h"
-#include "services/shardhost/api/backup_ops.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/control/group_plan.h"
@@ -12,6 +11,7 @@
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/replica/replica.h"
+#include "services/shardhost/replica/shard_condition.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
 #include "services/shardhost/replica/digest_comparison.h"
 
@@ -29,6 +29,7 @@ struct report_arrays {
     struct nk_buf corrupt_shards;
     struct nk_buf shard;
     struct nk_buf term;
+    struct nk_buf condition;
     struct nk_buf last_index;
     struct nk_buf member_count;
     struct nk_buf member;
@@ -36,6 +37,9 @@ struct report_arrays {
     struct nk_buf registry;
     struct nk_buf configuration_id;
     struct nk_buf size_bytes;
+
+    /* Set if a shard in `condition` is not serving. */
+    bool has_conditions;
 };
 
 static void append_u32(struct nk_buf *array, uint32_t value)
@@ -91,7 +95,6 @@ static uint32_t active_conditions(const struct host *host)
         [NK_CONDITION_DISK_SLOW] = condition_is_active(&host->disk.slow_log),
         [NK_CONDITION_EVENT_LOOP_SLOW] = evacuation_loop_is_slow(host),
         [NK_CONDITION_LEADERS_DRAINED] = evacuation_drain(host).since_us != 0,
-        [NK_CONDITION_RESTORING] = backup_ops_must_reject_clients(host),
         [NK_CONDITION_REPLICAS_CORRUPT] = host->totals.quarantined_count > 0,
         [NK_CONDITION_ONLY_COPY_CORRUPT] = list_corrupt_only_copies(host, NULL) > 0,
         [NK_CONDITION_STORE_FENCED] = fencing_is_fenced(host),
@@ -141,6 +144,9 @@ static void add_group(const struct replica *replica, uint64_t now_ms, struct rep
     const struct raft_configuration *configuration = raft_current_configuration(replica->raft);
     append_u32(&arrays->shard, replica->shard_id);
     append_u64(&arrays->term, status.term);
+    enum nk_shard_condition condition = replica_shard_condition(replica);
+    append_u32(&arrays->condition, condition);
+    arrays->has_conditions |= condition != NK_SHARD_SERVING;
     append_u64(&arrays->last_index, status.last);
     append_u32(&arrays->member_count, (uint32_t)configuration->count);
     for (size_t i = 0; i < configuration->count; i++) {
@@ -197,6 +203,9 @@ static void build_report(const struct host *host,
     out->corrupt_shards = as_u32(&arrays->corrupt_shards, &out->n_corrupt_shards);
     out->shard = as_u32(&arrays->shard, &out->n_shard);
     out->term = as_u64(&arrays->term, &out->n_term);
+    if (arrays->has_conditions) {
+        out->condition = as_u32(&arrays->condition, &out->n_condition);
+    }
     out->last_index = as_u64(&arrays->last_index, &out->n_last_index);
     out->member_count = as_u32(&arrays->member_count, &out->n_member_count);
     out->member = as_u32(&arrays->member, &out->n_member);
@@ -227,20 +236,11 @@ static void build_placement_report(const struct host *host, struct report_arrays
 
 static void free_arrays(struct report_arrays *arrays)
 {
-    struct nk_buf *all[] = {&arrays->stores,
-                            &arrays->link_store,
-                            &arrays->link_age_us,
-                            &arrays->link_delay_us,
-                            &arrays->corrupt_shards,
-                            &arrays->shard,
-                            &arrays->term,
-                            &arrays->last_index,
-                            &arrays->member_count,
-                            &arrays->member,
-                            &arrays->member_lag,
-                            &arrays->registry,
-                            &arrays->configuration_id,
-                            &arrays->size_bytes};
+    struct nk_buf *all[] = {&arrays->stores,        &arrays->link_store,       &arrays->link_age_us,
+                            &arrays->link_delay_us, &arrays->corrupt_shards,   &arrays->shard,
+                            &arrays->term,          &arrays->condition,        &arrays->last_index,
+                            &arrays->member_count,  &arrays->member,           &arrays->member_lag,
+                            &arrays->registry,      &arrays->configuration_id, &arrays->size_bytes};
     for (size_t i = 0; i < NK_COUNT_OF(all); i++) {
         nk_buf_deinit(all[i]);
     }

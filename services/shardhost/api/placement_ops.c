@@ -130,7 +130,7 @@ void placement_ops_set_replication_factor(struct host *host, struct caller calle
                     NULL);
     } else {
         struct nk_cluster_registry next = copy_registry(host);
-        next.settings.replication_factor = factor;
+        nk_cluster_registry_set_replication_factor(&next, factor);
         propose_change(host, caller, &next);
     }
 }

@@ -317,7 +317,8 @@ void store_reset_load(struct host *host)
 static bool earlier_stores_are_replaced(const struct host *host)
 {
     const struct nk_cluster_registry *registry = membership_registry(host);
-    if (membership_store_state(host, host->identity.store) != NK_STORE_ACTIVE) {
+    if (membership_store_state(host, host->identity.store) != NK_STORE_ACTIVE ||
+        nk_cluster_registry_missing_nodes(registry) > 0) {
         return false;
     }
     bool any_removed = false;

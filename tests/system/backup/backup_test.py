@@ -157,7 +157,7 @@ class Restores(backups.Test):
         old.destroy()
 
         new = self.start_cluster(1, 7, "backup.await_restore=true")
-        harness.wait_for(lambda: "degraded: restoring" in new.ctl("status").stdout,
+        harness.wait_for(lambda: "degraded: awaiting-restore" in new.ctl("status").stdout,
                          "the restoring status")
         self.expect_error(new.ctl("restore", backup, "--prefix", "key1"), 1,
                           "cannot restore a key range")

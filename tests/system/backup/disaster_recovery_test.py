@@ -89,7 +89,7 @@ class DisasterRecovery(unittest.TestCase):
             self.assertEqual(self.cluster.json(*recover, "--confirm"), {
                 "total_shards": SHARDS, "unavailable": [], "recreated_shards": [], "banned": True,
                 "surviving_nodes": [survivor.node_id]})
-        self.cluster.wait_healthy()
+        self.cluster.wait_too_few_nodes()
         key = self.cluster.create(0)
         self.assertGreater(self.version(survivor, key), missed_version)
         reader = {"Authorization": f"Bearer {token}"}
@@ -145,7 +145,7 @@ class DisasterRecovery(unittest.TestCase):
         self.assertEqual(restored["keys"], len(empty))
         self.assertRegex(self.text_output(self.cluster.running()[0], "restore", backup),
                          r"the cluster is not empty.*--shards\n$")
-        self.cluster.wait_healthy()
+        self.cluster.wait_too_few_nodes()
 
         survivors = self.cluster.running()
         self.expect_banned(*lost)
@@ -237,7 +237,7 @@ class DisasterRecovery(unittest.TestCase):
         result = self.cluster.json("recover", "--lost", "n1,n2", "--confirm", "--discard-corrupt")
         self.assertEqual(result["recreated_shards"], [3])
         self.cluster.create(3)
-        self.cluster.wait_healthy()
+        self.cluster.wait_too_few_nodes()
 
 
 if __name__ == "__main__":

@@ -65,6 +65,12 @@ class NodeRemoval(members.Test):
             return all(node_id not in nodes and len(nodes) == replicas
                        for nodes in self.cluster.replicas().values())
         harness.wait_for(fully_replicated, "the replicas to be replaced")
+        if replicas < 3:
+            self.cluster.wait_too_few_nodes()
+            self.assertEqual(others[0].metric("cluster_missing_nodes", role="gateway"), 1)
+            advice = re.search(r"norikvctl (placement .*)", self.run_ctl("status")[1])[1]
+            self.assertEqual(advice, f"placement set-replication-factor {replicas}")
+            self.cluster.json(*advice.split(), "--yes")
         harness.wait_for(lambda: self.run_ctl("status")[0] == 0, "the cluster to be healthy")
         for words in (("status",), ("nodes",), ("shards",)):
             harness.wait_for(lambda words=words: f"{node_id} " not in self.run_ctl(*words)[1],

@@ -271,6 +271,13 @@ class Zones(PlacementTest):
 
     def test_existing_cluster_converges_after_zones_are_assigned(self):
         nodes = self.create_cluster(6)
+        nodes[0].kill()
+        nodes[0].flags += keys.settings(node__zone="a")
+        self.cluster.start(nodes[0])
+        harness.wait_for(lambda: "zones   warning: node.zone is not set on n" in
+                         self.cluster.ctl("status").stdout and
+                         self.cluster.json("status", code=None)["nodes_without_zone"] == 5,
+                         "a warning about the other nodes")
         for node, zone in zip(nodes, "aabbcc"):
             node.kill()
             node.flags += keys.settings(node__zone=zone)

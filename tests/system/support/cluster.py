@@ -216,6 +216,14 @@ class Cluster:
             node.wait_ready()
             self.wait_for_success("status", via=node)
 
+    def wait_too_few_nodes(self):
+        """Waits until every running node reports no problem except that the cluster has fewer
+        nodes than its shards had replicas."""
+        for node in self.running():
+            node.wait_ready()
+            harness.wait_for(lambda node=node: self.json("status", code=None, via=node).get(
+                "reason") == "too-few-nodes", f"{node.node_id} to report too few nodes")
+
     def expect_not_healthy(self, via=None):
         """Waits until both /health and `norikvctl status` report a problem."""
         node = self._gateway(via)

@@ -101,6 +101,31 @@ Test(cluster_registry, removing_a_node_removes_all_of_its_stores)
     cr_expect_eq(nk_cluster_registry_expected_replicas(&registry, 0), 2);
 }
 
+Test(cluster_registry, nodes_are_missing_until_they_are_added_or_the_factor_is_lowered)
+{
+    cr_expect_eq(nk_cluster_registry_missing_nodes(&registry), 0);
+    cr_assert_eq(nk_cluster_registry_remove_node(&registry, "b"), 1);
+    cr_assert_eq(nk_cluster_registry_ban(&registry, registry.stores[2].store, "c"), NK_OK);
+    cr_expect_eq(nk_cluster_registry_missing_nodes(&registry), 2);
+    cr_assert_eq(nk_cluster_registry_join(&registry, 14, "d"), NK_OK);
+    cr_expect_eq(nk_cluster_registry_missing_nodes(&registry), 1);
+    nk_cluster_registry_set_replication_factor(&registry, 2);
+    cr_expect_eq(nk_cluster_registry_missing_nodes(&registry), 0);
+
+    /* The cluster has not reached the higher factor since the operator accepted the lower one. */
+    nk_cluster_registry_set_replication_factor(&registry, 5);
+    cr_expect_eq(nk_cluster_registry_missing_nodes(&registry), 0);
+}
+
+Test(cluster_registry, zones_are_missing_only_if_another_node_in_service_has_one)
+{
+    cr_expect_eq(nk_cluster_registry_missing_zones(&registry), 0);
+    cr_assert(nk_cluster_registry_set_zone(&registry, registry.stores[1].store, "east"));
+    cr_expect_eq(nk_cluster_registry_missing_zones(&registry), 2);
+    cr_assert_eq(nk_cluster_registry_remove_node(&registry, "b"), 1);
+    cr_expect_eq(nk_cluster_registry_missing_zones(&registry), 0);
+}
+
 Test(cluster_registry, the_system_shard_has_its_own_replication_factor)
 {
     cr_assert_eq(nk_cluster_registry_join(&registry, 14, "d"), NK_OK);

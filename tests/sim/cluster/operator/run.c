@@ -153,7 +153,9 @@ bool scenario_wait_random(struct scenario *scenario, uint64_t min_ms, uint64_t m
     return scenario_wait(scenario, nk_prng_between(scenario->prng, min_ms, max_ms) * NK_US_PER_MS);
 }
 
-static bool member_is_healthy(struct machine *machine, struct nk_text *reason)
+/* Returns whether a member is ready, and its gateway reports the given reason for the cluster's
+ * health. The reason of a healthy cluster is empty. */
+static bool member_is_healthy(struct machine *machine, const char *expected, struct nk_text *reason)
 {
     for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
         struct sim_process *process = &machine->node->processes[role_type];
@@ -163,10 +165,11 @@ static bool member_is_healthy(struct machine *machine, struct nk_text *reason)
             return false;
         }
     }
-    if (!call_reports_healthy(machine)) {
-        nk_text_printf(reason, "%s does not report a healthy cluster: ", machine->node->node_id);
+    struct nk_health *health = machine->node->processes[SIM_GATEWAY].context.health;
+    if (strcmp(nk_health_reason(health), expected) != 0) {
+        nk_text_printf(reason, "%s reports an unexpected health: ", machine->node->node_id);
         struct nk_buf json = {0};
-        nk_health_json(machine->node->processes[SIM_GATEWAY].context.health, &json);
+        nk_health_json(health, &json);
         nk_text_add_bytes(reason, nk_buf_bytes(&json));
         nk_buf_deinit(&json);
         return false;
@@ -181,10 +184,11 @@ static bool cluster_is_healthy(struct scenario *scenario, struct nk_text *reason
         return false;
     }
     bool healthy = oracle_fully_replicated(scenario->oracle, reason);
+    bool has_shrunk = nk_cluster_registry_missing_nodes(oracle_registry(scenario->oracle)) > 0;
     machine_set members = machines_of_kind(scenario, SIM_NODE_MEMBER);
     for (struct machine *machine;
          healthy && (machine = machines_pop(scenario, &members)) != NULL;) {
-        healthy = member_is_healthy(machine, reason);
+        healthy = member_is_healthy(machine, has_shrunk ? "too-few-nodes" : "", reason);
     }
     return healthy;
 }

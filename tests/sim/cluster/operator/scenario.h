@@ -70,7 +70,8 @@ bool scenario_wait(struct scenario *scenario, uint64_t duration_us);
 /* Waits for a random time between the two bounds. Returns false if a check has failed. */
 bool scenario_wait_random(struct scenario *scenario, uint64_t min_ms, uint64_t max_ms);
 
-/* Waits until every shard is fully replicated and every member reports a healthy cluster. Fails
+/* Waits until every shard is fully replicated and every member reports a healthy cluster, or
+ * only that nodes are missing if the cluster has shrunk below its replication factor. Fails
  * `check` if that takes longer than --recovery-ms. No fault may be in effect. `after` names the
  * preceding event for the failure message. Returns false if any check has failed. */
 bool scenario_await_health(struct scenario *scenario, enum sim_check check, const char *after);

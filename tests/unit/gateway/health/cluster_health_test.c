@@ -76,6 +76,20 @@ Test(cluster_health, three_following_voters_tolerate_one_stop_but_not_two)
     cr_expect_eq(health.at_risk, ALL_SHARDS);
 }
 
+Test(cluster_health, a_cluster_that_has_lost_nodes_is_under_replicated)
+{
+    reports_init(&reports, 3, 3, "V--", "V--");
+    cr_assert_eq(nk_cluster_registry_remove_node(&reports.registry, "n2"), 1);
+    cr_assert_eq(nk_cluster_registry_remove_node(&reports.registry, "n3"), 1);
+    poll();
+    cr_expect_eq(health.under_replicated, ALL_SHARDS);
+    cr_expect_eq(health.awaiting_nodes, ALL_SHARDS);
+    nk_cluster_registry_set_replication_factor(&reports.registry, 1);
+    reports.registry.version.index++;
+    poll();
+    cr_expect_eq(health.healthy, ALL_SHARDS);
+}
+
 Test(cluster_health, a_replica_needs_every_kind_of_report_to_count_as_following)
 {
     static const struct reports_store faults[] = {
