@@ -4,6 +4,7 @@
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/control/registry_leader.h"
+#include "services/shardhost/replica/replica.h"
 
 #define ARENA_BYTES_MAX ((size_t)(16 * NK_KIB))
 
@@ -28,6 +29,30 @@ static bool appears_alive(const struct host *host, const char *node_id)
             peers_is_reachable(host->peers, member->store));
 }
 
+/* Returns whether the system shard cannot elect a leader because too many of its nodes are down.
+ * Otherwise, the absence of a leader means only that an election is in progress. */
+static bool system_shard_lacks_quorum(const struct host *host)
+{
+    const struct replica *system = host->by_shard[host->total_shards];
+    if (system != NULL && replica_is_participating(system)) {
+        const struct raft_configuration *members = raft_current_configuration(system->raft);
+        bool reachable[RAFT_MEMBERS_MAX];
+        for (size_t i = 0; i < members->count; i++) {
+            uint64_t store = members->members[i].store;
+            reachable[i] = store == host->identity.store || peers_is_reachable(host->peers, store);
+        }
+        return !raft_has_quorum(members, reachable);
+    }
+    const struct nk_cluster_shard *gossiped =
+        nk_cluster_shard(nk_gossip_client_cluster(host->gossip_client), host->total_shards);
+    size_t count = gossiped != NULL ? gossiped->replica_count : 0;
+    size_t alive = 0;
+    for (size_t i = 0; i < count; i++) {
+        alive += appears_alive(host, gossiped->replica_nodes[i]);
+    }
+    return 2 * alive <= count;
+}
+
 /* Removes a node by updating the cluster registry. While the removal is in progress, the response
  * redirects the gateway to the leader of the system shard, and the gateway retries until the
  * removal is committed or rejected. */
@@ -43,7 +68,8 @@ static void remove_node(struct host *host, struct caller caller, const char *nod
         replies_add(host->replies, caller, NK_OK, NULL, &response.base);
     } else if (err == NK_CONFLICT) {
         replies_add(host->replies, caller, err, memory, NULL);
-    } else if (registry_leader_node(host)[0] == '\0' && peers_unreachable_count(host->peers) > 0) {
+    } else if (registry_leader_node(host)[0] == '\0' && peers_unreachable_count(host->peers) > 0 &&
+               system_shard_lacks_quorum(host)) {
         replies_add(host->replies, caller, NK_CONFLICT,
                     "the system shard has no leader, so the removal cannot be recorded; start the "
                     "nodes that are down until it has a majority, or see \"norikvctl recover "
