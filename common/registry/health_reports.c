@@ -56,6 +56,17 @@ const struct nk_reported_host *nk_health_reports_find_host(const struct nk_healt
     return NULL;
 }
 
+const struct nk_reported_link *nk_reported_host_link(const struct nk_reported_host *host,
+                                                     uint64_t store)
+{
+    for (size_t i = 0; i < host->link_count; i++) {
+        if (host->links[i].store == store) {
+            return &host->links[i];
+        }
+    }
+    return NULL;
+}
+
 void nk_health_reports_forget_host(struct nk_health_reports *reports, const char *node_id)
 {
     const struct nk_reported_host *host = nk_health_reports_find_host(reports, node_id);

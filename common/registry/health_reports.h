@@ -131,6 +131,10 @@ NK_MUST_CHECK bool nk_health_reports_add(struct nk_health_reports *reports, cons
 /* Discards a node's report, if any. Called when the node's shardhost stops responding. */
 void nk_health_reports_forget_host(struct nk_health_reports *reports, const char *node_id);
 
+/* Returns the host's link to a store, or NULL if the host has not reported it as working. */
+const struct nk_reported_link *nk_reported_host_link(const struct nk_reported_host *host,
+                                                     uint64_t store);
+
 /* Returns the last report from a node, or NULL. The pointer is valid until `reports` is
  * modified. */
 const struct nk_reported_host *nk_health_reports_find_host(const struct nk_health_reports *reports,

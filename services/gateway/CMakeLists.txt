@@ -11,7 +11,7 @@ nk_library(gateway LAYER 8
     request/operations.c request/status.c
     request/admission.c request/op_list.c request/txn.c request/validation.c
   DEPS nk_secret nk_rpc nk_view nk_bus nk_registry nk_service nk_proto nk_config nk_observe nk_env
-    nk_base)
+    placement nk_base)
 add_subdirectory(grpc)
 add_subdirectory(http)
 add_subdirectory(node_metrics)

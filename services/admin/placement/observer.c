@@ -3,6 +3,7 @@
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
 #include "common/bus/bus.h"
+#include "common/placement/caught_up.h"
 #include "common/registry/health_reports.h"
 #include "common/service/copy_string.h"
 #include "common/service/node_condition.h"
@@ -12,9 +13,6 @@
 
 /* After this time, a plan uses a host's previous report instead of waiting for the new one. */
 #define REPORT_WAIT_US    NK_US_PER_SEC
-
-/* A replica is lagging if it lacks entries that its leader had this long before the report. */
-#define LAG_US_MAX        (5 * NK_US_PER_SEC)
 
 /* The polling of one shardhost, whose node ID is in `call`. */
 struct report_source {
@@ -188,12 +186,7 @@ static const struct nk_reported_host *find_working_host(const struct nk_health_r
 
 static bool has_link(const struct nk_reported_host *host, uint64_t store)
 {
-    for (size_t i = 0; i < host->link_count; i++) {
-        if (host->links[i].store == store) {
-            return true;
-        }
-    }
-    return store == host->store;
+    return store == host->store || nk_reported_host_link(host, store) != NULL;
 }
 
 /* Returns whether healthy replicas may be moved to a store. The store must have a link to every
@@ -234,8 +227,26 @@ static void capture_node(struct observer *observer, size_t position, struct plan
     node->disk_reserve_bytes = host->disk_reserve_bytes;
 }
 
+static bool is_caught_up(const struct nk_health_reports *reports,
+                         const struct nk_reported_shard *reported,
+                         const struct nk_reported_member *member)
+{
+    uint64_t lag_us =
+        reported->reported_us - nk_min_u64(member->caught_up_us, reported->reported_us);
+    if (member->caught_up_us == 0 || lag_us == 0) {
+        return member->caught_up_us != 0;
+    }
+    const struct nk_reported_host *leader = find_working_host(reports, reported->leader);
+    const struct nk_reported_link *link =
+        leader != NULL
+            ? nk_reported_host_link(leader, reports->registry.stores[member->store].store)
+            : NULL;
+    return caught_up_within_limit(lag_us, link != NULL ? link->delay_us : 0);
+}
+
 /* Returns false if the planner cannot represent the member. */
-static bool add_replica(const struct nk_reported_shard *reported,
+static bool add_replica(const struct nk_health_reports *reports,
+                        const struct nk_reported_shard *reported,
                         const struct nk_reported_member *member, struct planner_shard *shard)
 {
     bool voter = (member->flags & NK_REPORTED_FLAG(NEW_VOTER)) != 0;
@@ -252,12 +263,11 @@ static bool add_replica(const struct nk_reported_shard *reported,
         shard->replica_count == PLANNER_REPLICAS_MAX) {
         return false;
     }
-    bool current =
-        member->caught_up_us != 0 && member->caught_up_us + LAG_US_MAX >= reported->reported_us;
     shard->replicas[shard->replica_count++] = (struct planner_replica){
         .node = member->store,
         .voter = voter,
-        .lagging = !current || (member->flags & NK_REPORTED_FLAG(REPLICATING)) == 0,
+        .lagging = !is_caught_up(reports, reported, member) ||
+                   (member->flags & NK_REPORTED_FLAG(REPLICATING)) == 0,
     };
     return true;
 }
@@ -271,7 +281,7 @@ static struct planner_shard capture_shard(const struct nk_health_reports *report
         .leader = PLANNER_NO_NODE,
     };
     for (size_t i = 0; i < reported->member_count; i++) {
-        if (!add_replica(reported, &reported->members[i], &shard)) {
+        if (!add_replica(reports, reported, &reported->members[i], &shard)) {
             return (struct planner_shard){.leader = PLANNER_NO_NODE};
         }
     }

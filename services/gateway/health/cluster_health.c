@@ -159,13 +159,8 @@ static uint64_t progress_cutoff_us(const struct evaluation *evaluation, uint32_t
 {
     const struct nk_reported_host *leader =
         evaluation->stores[evaluation->reports->shards[id].leader].host;
-    uint64_t delay_us = 0;
-    for (size_t i = 0; i < leader->link_count; i++) {
-        if (leader->links[i].store == follower) {
-            delay_us = leader->links[i].delay_us;
-        }
-    }
-    uint64_t allowance_us = 2 * nk_min_u64(delay_us, HEALTH_LINK_DELAY_US_MAX);
+    const struct nk_reported_link *link = nk_reported_host_link(leader, follower);
+    uint64_t allowance_us = link != NULL ? caught_up_link_allowance_us(link->delay_us) : 0;
     return nk_max_u64(evaluation->cutoff_us - nk_min_u64(allowance_us, evaluation->cutoff_us),
                       evaluation->query->since_us);
 }

@@ -5,25 +5,22 @@
  * one computation. It is pure: it performs no I/O, reads no clock and keeps no state.
  *
  * A replica is *following* if all of these hold:
- *   - Its leader sends it entries, and it has persisted everything that the leader recently had.
+ *   - Its leader sends it entries, and it is caught up (common/placement/caught_up.h).
  *   - Large probes pass in both directions between its host and the leader's host.
  *   - Its host has reported recently, without a condition that prevents replication.
  *   - It is not corrupt.
  *
  * Missing or stale reports never count in favor of a replica. README.md explains the design. */
 
+#include "common/placement/caught_up.h"
 #include "common/registry/health_reports.h"
 
 /* Reports older than this are stale. While the gateway's links are congested, the limit is extended
  * by twice `congestion_us`, because two reports are needed to observe a follower's progress. */
-#define HEALTH_STALE_US                    (5 * NK_US_PER_SEC)
+#define HEALTH_STALE_US                    CAUGHT_UP_LAG_US
 
 /* On a high-latency network, the staleness limit is also extended by this many round trips. */
 #define HEALTH_STALE_ROUND_TRIPS           4
-
-/* A follower may lag by twice the link delay that the leader's host has measured. The measured
- * delay is capped at this value. */
-#define HEALTH_LINK_DELAY_US_MAX           (5 * NK_US_PER_SEC)
 
 /* How long a leader's report remains valid after its host has stopped reporting the shard. During a
  * leadership transfer, neither the old nor the new leader reports the shard. The period is extended

@@ -52,7 +52,7 @@ static void move_replica(struct replica *replica, uint64_t to, const struct raft
     struct placement_plan current;
 
     /* Do nothing while a configuration change is in progress. */
-    if (group_plan_current(replica->raft, &current)) {
+    if (group_plan_current(replica, &current)) {
         uint64_t from = leaving != NULL ? leaving->store : choose_leaving(replica, to, &current);
         replica_move_advance(replica,
                              (struct replica_move){.from = from, .to = to, .manual = true});

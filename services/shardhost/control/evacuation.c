@@ -86,7 +86,7 @@ static raft_id find_better_leader(const struct replica *replica)
     struct placement_plan current;
     uint32_t lowest = host->evacuation->penalty;
     raft_id successor = 0;
-    if (!group_plan_current(replica->raft, &current) || !disk_pressure_may_elect(replica)) {
+    if (!group_plan_current(replica, &current) || !disk_pressure_may_elect(replica)) {
         return 0;
     }
     for (size_t i = 0; i < current.count; i++) {
@@ -251,7 +251,7 @@ const char *evacuation_blocked_reason(const struct replica *replica)
 {
     const struct host *host = replica->host;
     struct placement_plan current;
-    if (!group_plan_current(replica->raft, &current)) {
+    if (!group_plan_current(replica, &current)) {
         return "a membership change is in progress";
     }
     bool has_voter = false;

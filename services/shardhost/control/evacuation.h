@@ -5,7 +5,7 @@
  * hosts.
  *
  * Each host computes a penalty, which is higher the less suitable the host is as a leader, and
- * reports the penalty in its heartbeats. A leader transfers leadership to a replica that is nearly
+ * reports the penalty in its heartbeats. A leader transfers leadership to a replica that is
  * caught up and whose host is reachable and has a lower penalty. If there is no such replica,
  * leadership does not move. To prevent flapping, a condition stays active for some time after its
  * last symptom.

@@ -2,10 +2,8 @@
 
 #include "common/base/assert.h"
 #include "common/base/hash.h"
-#include "common/base/units.h"
-
-/* A replica is considered caught up if it lags by at most this many entries. */
-#define CAUGHT_UP_LAG_MAX    ((raft_index)100)
+#include "common/placement/caught_up.h"
+#include "services/shardhost/replica/replica.h"
 
 /* The IDs of added replicas start here. The value must never be lowered, because a store accepts
  * only increasing IDs. */
@@ -33,27 +31,33 @@ struct raft_configuration group_plan_initial(const struct placement_plan *plan, 
     return configuration;
 }
 
-bool group_plan_current(const struct raft_node *raft, struct placement_plan *out_plan)
+static bool is_caught_up(const struct replica *replica, const struct raft_member *member,
+                         uint64_t now_ms)
 {
-    const struct raft_configuration *members = raft_current_configuration(raft);
-    struct raft_status status;
-    raft_get_status(raft, 0, &status);
+    uint64_t lag_ms;
+    return raft_lag(replica->raft, member->id, now_ms, &lag_ms) &&
+           (lag_ms == 0 ||
+            caught_up_within_limit(lag_ms * NK_US_PER_MS,
+                                   peers_link_delay_us(replica->host->peers, member->store)));
+}
+
+bool group_plan_current(const struct replica *replica, struct placement_plan *out_plan)
+{
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    uint64_t now_ms = host_now_us(replica->host) / NK_US_PER_MS;
     *out_plan = (struct placement_plan){.count = members->count};
     if (members->count > PLACEMENT_REPLICAS_MAX) {
         return false;
     }
     for (size_t i = 0; i < members->count; i++) {
         const struct raft_member *member = &members->members[i];
-
-        /* The match index is 0 until the member has responded. */
-        raft_index match = raft_match(raft, member->id);
         if (member->before != member->after) {
             return false;
         }
         out_plan->replicas[i] = (struct placement_replica){
             .store = member->store,
             .voter = member->after == RAFT_VOTER,
-            .caught_up = match != 0 && match + CAUGHT_UP_LAG_MAX >= status.last,
+            .caught_up = is_caught_up(replica, member, now_ms),
         };
     }
     return true;

@@ -5,6 +5,8 @@
 #include "common/placement/placement.h"
 #include "services/shardhost/engine/raft/raft.h"
 
+struct replica;
+
 /* Returns the ID for the replica with the given sequence number among those added in `term`. The ID
  * is unique because a term has only one leader. */
 raft_id group_plan_replica_id(raft_term term, uint32_t number);
@@ -14,7 +16,7 @@ struct raft_configuration group_plan_initial(const struct placement_plan *plan, 
 
 /* Converts the configuration of a group that this host leads into a plan. Returns false if a
  * configuration change is in progress, or if the group has more members than a plan can hold. */
-bool group_plan_current(const struct raft_node *raft, struct placement_plan *out_plan);
+bool group_plan_current(const struct replica *replica, struct placement_plan *out_plan);
 
 /* Returns a mask in which bit i is set if replica i is still catching up or waiting for promotion.
  * In a group of two, the second replica is a permanent learner and does not wait for promotion. */

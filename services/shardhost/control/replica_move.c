@@ -38,7 +38,7 @@ static bool describe_group(const struct replica *replica, struct placement_plan 
 {
     const struct host *host = replica->host;
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
-    bool settled = group_plan_current(replica->raft, out_current);
+    bool settled = group_plan_current(replica, out_current);
     for (size_t i = 0; settled && i < members->count; i++) {
         const struct raft_member *member = &members->members[i];
         bool reachable =

@@ -121,7 +121,7 @@ static void move_sole_vote(struct replica *replica, uint64_t successor, const ch
 static bool move_vote_off_corrupt_replica(struct replica *replica)
 {
     struct placement_plan current;
-    bool settled = group_plan_current(replica->raft, &current);
+    bool settled = group_plan_current(replica, &current);
     uint64_t successor = 0;
     for (size_t i = 0; settled && i < current.count; i++) {
         const struct placement_replica *entry = &current.replicas[i];
@@ -152,7 +152,7 @@ static bool restore_sole_vote(struct replica *replica, const struct placement_pl
     const struct replica *system = host->by_shard[host->total_shards];
     struct placement_plan system_plan;
     if (sole_voter(current) == 0 || system == NULL || !replica_is_participating(system) ||
-        !group_plan_current(system->raft, &system_plan)) {
+        !group_plan_current(system, &system_plan)) {
         return false;
     }
     size_t other = current->replicas[0].voter;
@@ -185,7 +185,7 @@ static struct copy_budget count_copies(const struct host *host, struct store_lis
     struct copy_budget copies = {0};
     NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
         struct placement_plan current;
-        if (replica->is_leader && group_plan_current(replica->raft, &current) &&
+        if (replica->is_leader && group_plan_current(replica, &current) &&
             has_learner_catching_up(host, &current, stores) &&
             !replica_move_in_progress(replica, &current)) {
             add_copy(&copies, replica);
@@ -220,7 +220,7 @@ bool replica_repair_review(struct replica_repair_pass *pass, struct replica *rep
     if (!replica->is_leader || replica->state == REPLICA_QUARANTINED) {
         return false;
     }
-    bool settled = group_plan_current(replica->raft, out_current);
+    bool settled = group_plan_current(replica, out_current);
     replica_report_repair(replica, settled ? group_plan_copying_mask(out_current)
                                            : replica->reported.copying);
     if (!settled) {

@@ -95,6 +95,12 @@ size_t peers_available_window(const struct peers *peers, uint64_t store)
     return peer_stream_available_window(peer->stream);
 }
 
+uint64_t peers_link_delay_us(const struct peers *peers, uint64_t store)
+{
+    const struct peer *peer = peers_find(peers, store);
+    return peer != NULL ? peer_stream_delay_us(peer->stream, nk_mono_us(&peers->env->clock)) : 0;
+}
+
 bool peers_are_congested(const struct peers *peers)
 {
     for (size_t i = 0; i < peers->count; i++) {

@@ -48,6 +48,15 @@ void raft_progress_sent(struct raft_progress *progress, raft_index previous, siz
     }
 }
 
+void raft_progress_measure_lag(struct raft_progress *progress, raft_index last, uint64_t now_ms)
+{
+    if (progress->match >= progress->round_last) {
+        progress->reached_ms = progress->match >= last ? now_ms : progress->round_ms;
+        progress->round_last = last;
+        progress->round_ms = now_ms;
+    }
+}
+
 void raft_progress_matched(struct raft_progress *progress, raft_index index)
 {
     bool is_stale = progress->state != RAFT_PROGRESS_REPLICATE && index + 1 < progress->next;

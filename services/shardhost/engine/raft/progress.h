@@ -62,6 +62,14 @@ struct raft_progress {
     raft_index match;
     raft_index next;
 
+    /* The lag is measured in rounds (dissertation section 4.2.1). `round_last` is the leader's last
+     * entry at `round_ms`, and the round ends when the follower has persisted that entry. The
+     * follower has all entries that the leader had at `reached_ms`, which is 0 until the first
+     * round has ended. */
+    raft_index round_last;
+    uint64_t round_ms;
+    uint64_t reached_ms;
+
     /* The index of the entry that preceded the last append. */
     raft_index previous;
 
@@ -104,6 +112,10 @@ void raft_progress_restart(struct raft_progress *progress, uint64_t stream, raft
 
 /* Records that an append with `count` entries following index `previous` was sent. */
 void raft_progress_sent(struct raft_progress *progress, raft_index previous, size_t count);
+
+/* Starts the next round of the lag measurement if the current round has ended. `last` is the
+ * leader's last entry. Must be called before the leader's log grows. */
+void raft_progress_measure_lag(struct raft_progress *progress, raft_index last, uint64_t now_ms);
 
 /* Records that the follower's log matches up to `index`. */
 void raft_progress_matched(struct raft_progress *progress, raft_index index);

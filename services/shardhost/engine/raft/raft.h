@@ -417,6 +417,12 @@ bool raft_next_lagging_follower(const struct raft_node *node, size_t *position,
  * persisted. Returns 0 if it is unknown or this replica is not the leader. */
 raft_index raft_match(const struct raft_node *node, raft_id id);
 
+/* Gets an upper bound on the age of the oldest entry that the given member has not persisted, or 0
+ * if the member has all entries or is the leader. Returns false if the lag is unknown, because this
+ * replica is not the leader or the member has not yet persisted the entries that existed when the
+ * leader began to replicate to it. `now_ms` must not precede the time of the last step. */
+bool raft_lag(const struct raft_node *node, raft_id id, uint64_t now_ms, uint64_t *out_lag_ms);
+
 /* Returns whether this leader can send the given replica its entries from memory. A follower that
  * needs entries from disk or a snapshot may take minutes to acknowledge a new entry. Returns true
  * for the leader itself. */

@@ -108,6 +108,25 @@ raft_index raft_match(const struct raft_node *node, raft_id id)
     return id == node->options.id ? node->log.persisted : follower != NULL ? follower->match : 0;
 }
 
+bool raft_lag(const struct raft_node *node, raft_id id, uint64_t now_ms, uint64_t *out_lag_ms)
+{
+    const struct raft_progress *follower = raft_follower(node, id);
+    if (raft_match(node, id) == 0) {
+        return false;
+    }
+    if (follower == NULL) {
+        *out_lag_ms = 0;
+        return true;
+    }
+    struct raft_progress current = *follower;
+    raft_progress_measure_lag(&current, raft_log_last(&node->log), now_ms);
+    if (current.reached_ms == 0) {
+        return false;
+    }
+    *out_lag_ms = now_ms - current.reached_ms;
+    return true;
+}
+
 bool raft_replicates_from_memory(const struct raft_node *node, raft_id id)
 {
     const struct raft_progress *follower = raft_follower(node, id);

@@ -50,6 +50,9 @@ static void begin_step(struct raft_node *node, uint64_t now_ms)
         node->message_capacity = 0;
     }
     raft_release_entries(node);
+    for (size_t i = 0; i < node->leading.count; i++) {
+        raft_progress_measure_lag(&node->leading.followers[i], raft_log_last(&node->log), now_ms);
+    }
     if (node->following.must_request_append) {
         node->following.must_request_append = false;
 

@@ -42,6 +42,38 @@ Test(raft_leader, batches_proposals_into_one_append_before_persisting)
     solo_close(&solo);
 }
 
+static uint64_t lag_ms_of(const struct solo *solo, raft_id id)
+{
+    uint64_t lag_ms;
+    return raft_lag(solo->node, id, solo->now_ms, &lag_ms) ? lag_ms : UINT64_MAX;
+}
+
+Test(raft_leader, lag_is_measured_in_time_instead_of_entries)
+{
+    struct solo solo;
+    solo_open(&solo, 3);
+    solo_lead(&solo);
+    cr_expect_eq(lag_ms_of(&solo, 2), UINT64_MAX);
+    solo_close(&solo);
+
+    solo_open(&solo, 3);
+    solo_establish(&solo);
+    solo_tick(&solo, 50);
+    cr_expect_eq(lag_ms_of(&solo, 1), 0);
+    cr_expect_eq(lag_ms_of(&solo, 3), 0, "idle time is not lag");
+
+    /* Replica 2 is always 20 ms behind, and replica 3 has stopped responding. */
+    for (size_t i = 0; i < 10; i++) {
+        raft_index previous_last = solo_status(&solo).last;
+        cr_assert_eq(solo_propose(&solo, 8, 1), NK_OK);
+        solo_acked(&solo, 2, previous_last);
+        solo_tick(&solo, 20);
+        cr_expect_leq(lag_ms_of(&solo, 2), 60);
+    }
+    cr_expect_eq(lag_ms_of(&solo, 3), 200);
+    solo_close(&solo);
+}
+
 Test(raft_leader, append_respects_size_limits)
 {
     struct raft_options options = solo_options();
