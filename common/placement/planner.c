@@ -83,11 +83,14 @@ static uint16_t choose_removable_source(const struct planner *planner, const str
 }
 
 /* Returns why an active node cannot receive a replica. */
-static enum planner_blocker explain_ineligible_node(const struct planner *planner, size_t node)
+static enum planner_blocker explain_ineligible_node(const struct planner *planner,
+                                                    const struct group *group, size_t node)
 {
-    return node_at(planner, node)->up && !planner->cluster->nodes[node].repairs_only
-               ? PLANNER_BLOCKED_NO_SPACE
-               : PLANNER_BLOCKED_TARGETS_DOWN;
+    if (!node_at(planner, node)->up || planner->cluster->nodes[node].repairs_only) {
+        return PLANNER_BLOCKED_TARGETS_DOWN;
+    }
+    return projection_avoids(&planner->projection, group, node) ? PLANNER_BLOCKED_COPIES_STALLED
+                                                                : PLANNER_BLOCKED_NO_SPACE;
 }
 
 static enum planner_blocker explain_missing_target(const struct planner *planner,
@@ -97,7 +100,7 @@ static enum planner_blocker explain_missing_target(const struct planner *planner
     for (size_t i = 0; i < planner->cluster->node_count; i++) {
         if (planner->cluster->nodes[i].state == PLANNER_NODE_ACTIVE &&
             !projection_has_replica(group->shard, i)) {
-            blocker = explain_ineligible_node(planner, i);
+            blocker = explain_ineligible_node(planner, group, i);
             if (blocker == PLANNER_BLOCKED_NO_SPACE) {
                 break;
             }
@@ -301,7 +304,7 @@ static enum planner_blocker find_better_zone(const struct planner *planner,
         const struct projected_node *node = node_at(planner, i);
         if (!node->dead && !node->decommissioning && !projection_has_replica(group->shard, i) &&
             projection_zone_peers(projection, group, i, from) <= peers) {
-            return explain_ineligible_node(planner, i);
+            return explain_ineligible_node(planner, group, i);
         }
     }
     return PLANNER_NOT_BLOCKED;
@@ -585,6 +588,7 @@ const char *planner_blocker_name(enum planner_blocker blocker)
         [PLANNER_BLOCKED_TOO_FEW_NODES] = "too_few_nodes",
         [PLANNER_BLOCKED_TARGETS_DOWN] = "targets_down",
         [PLANNER_BLOCKED_NO_SPACE] = "no_space",
+        [PLANNER_BLOCKED_COPIES_STALLED] = "copies_stalled",
         [PLANNER_BLOCKED_PAUSED] = "paused",
     };
     NK_ASSERT((size_t)blocker < NK_COUNT_OF(names));

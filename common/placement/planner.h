@@ -111,6 +111,10 @@ struct planner_cluster {
     const struct planner_node *nodes;
     size_t node_count;
 
+    /* A square matrix over the nodes, or NULL. Element (i, j) is set if the shards that node i
+     * leads must not be copied to node j, because such a copy would make no progress. */
+    const bool *avoided_targets;
+
     /* The data shards in the order of their IDs, followed by the system shard. */
     const struct planner_shard *shards;
     size_t shard_count;
@@ -179,6 +183,9 @@ enum planner_blocker {
     PLANNER_BLOCKED_TOO_FEW_NODES,
     PLANNER_BLOCKED_TARGETS_DOWN,
     PLANNER_BLOCKED_NO_SPACE,
+
+    /* The shard needs a target, but its leader avoids the nodes that could receive the replica. */
+    PLANNER_BLOCKED_COPIES_STALLED,
 
     /* The shard has a step, but placement is paused. */
     PLANNER_BLOCKED_PAUSED,

@@ -103,6 +103,13 @@ bool projection_has_replica(const struct planner_shard *shard, size_t node)
     return false;
 }
 
+bool projection_avoids(const struct projection *projection, const struct group *group, size_t node)
+{
+    const struct planner_cluster *cluster = projection->cluster;
+    return cluster->avoided_targets != NULL && group->shard->leader != PLANNER_NO_NODE &&
+           cluster->avoided_targets[group->shard->leader * cluster->node_count + node];
+}
+
 static void add_member(const struct projection *projection, struct group *group,
                        struct planner_replica replica)
 {
@@ -298,7 +305,8 @@ uint16_t projection_choose_target(const struct projection *projection, const str
             purpose == COPY_FOR_REPAIR ? node->repair_space_bytes : node->move_space_bytes;
         uint64_t rank = target_rank(node, peers_in_zone[node->zone], size_bytes);
         if (rank < best_rank && size_bytes < space_bytes &&
-            !projection_has_replica(group->shard, position)) {
+            !projection_has_replica(group->shard, position) &&
+            !projection_avoids(projection, group, position)) {
             best = position;
             best_rank = rank;
         }

@@ -79,6 +79,9 @@ bool projection_is_live(const struct projection *projection, struct planner_repl
 /* Returns whether the shard has a voter or a learner on the node. */
 bool projection_has_replica(const struct planner_shard *shard, size_t node);
 
+/* Returns whether the shard's leader must not copy the shard to the node. */
+bool projection_avoids(const struct projection *projection, const struct group *group, size_t node);
+
 /* Returns the number of members in the zone of `node`, ignoring dead members and the member on
  * `except`. */
 size_t projection_zone_peers(const struct projection *projection, const struct group *group,

@@ -73,6 +73,7 @@ void nk_health_reports_forget_host(struct nk_health_reports *reports, const char
     if (host != NULL) {
         nk_free(host->links);
         nk_free(host->corrupt_shards);
+        nk_free(host->avoided_stores);
         reports->hosts[host - reports->hosts] = reports->hosts[--reports->host_count];
     }
 }
@@ -98,7 +99,8 @@ static bool is_well_formed(const replication_report *report, uint32_t total_shar
     }
     const Norikv__Internal__V1__PlacementReport *placement = report->placement;
     if (placement != NULL && (placement->n_configuration_id != report->n_shard ||
-                              placement->n_size_bytes != report->n_shard)) {
+                              placement->n_size_bytes != report->n_shard ||
+                              placement->n_avoided_stores > NK_STORES_MAX)) {
         return false;
     }
     size_t members = 0;
@@ -174,6 +176,11 @@ static void record_host(struct nk_health_reports *reports, const char *node_id,
         host.disk_free_bytes =
             nk_min_u64(report->placement->disk_free_bytes, host.disk_capacity_bytes);
         host.disk_reserve_bytes = report->placement->disk_reserve_bytes;
+        host.avoided_count = report->placement->n_avoided_stores;
+        host.avoided_stores = nk_alloc_zero(host.avoided_count + 1, sizeof *host.avoided_stores);
+        for (size_t i = 0; i < host.avoided_count; i++) {
+            host.avoided_stores[i] = report->placement->avoided_stores[i];
+        }
     }
     for (size_t i = 0; i < host.link_count; i++) {
         /* The report was produced after `request_sent_us`, so subtracting the age from that time

@@ -52,6 +52,10 @@ struct nk_reported_host {
     uint64_t disk_free_bytes;
     uint64_t disk_reserve_bytes;
     bool postpones_moves;
+
+    /* The stores to which the host's copies have recently stalled. */
+    uint64_t *avoided_stores;
+    size_t avoided_count;
 };
 
 struct nk_reported_member {

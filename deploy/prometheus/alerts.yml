@@ -96,6 +96,16 @@ groups:
           action: "Run norikvctl placement plan, which lists the shards and the reasons."
           runbook: deploy/docs/troubleshooting.md#replicas-are-not-moving
 
+      # A target is retried at least every ten minutes, so a single stalled attempt does not fire.
+      - alert: NorikvCopiesStall
+        expr: increase(shardhost_stalled_copies_total[15m]) > 0
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: "copies from {{ $labels.node_id }} to another node make no progress"
+          action: "Run norikvctl placement plan, and check the log of the node that is marked as stalled."
+          runbook: deploy/docs/troubleshooting.md#copies-to-a-node-stall
+
       - alert: NorikvPlacementPaused
         expr: admin_placement_paused > 0
         for: 6h

@@ -170,6 +170,23 @@ tests:
               runbook: deploy/docs/troubleshooting.md#replicas-are-not-moving
 
   - interval: 1m
+    name: NorikvCopiesStall
+    input_series:
+      - {series: 'shardhost_stalled_copies_total{node_id="node0"}', values: '0x4 1x9 2x9 3x9 4x9'}
+      - {series: 'shardhost_stalled_copies_total{node_id="node1"}', values: '0x4 8x40'}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: NorikvCopiesStall
+      - eval_time: 30m
+        alertname: NorikvCopiesStall
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node0}
+            exp_annotations:
+              summary: "copies from node0 to another node make no progress"
+              action: "Run norikvctl placement plan, and check the log of the node that is marked as stalled."
+              runbook: deploy/docs/troubleshooting.md#copies-to-a-node-stall
+
+  - interval: 1m
     name: NorikvPlacementPaused
     input_series:
       - {series: 'admin_placement_paused{node_id="node0"}', values: '1x450'}

@@ -54,6 +54,8 @@ const char *ctl_placement_explain(const char *reason)
                           "or cancel the decommission"},
         {"targets_down",
          "the nodes that could receive the replica are down, partitioned or being rebuilt"},
+        {"copies_stalled", "copies to the nodes that could receive the replica made no progress; "
+                           "check the logs of those nodes"},
         {"no_space", "the nodes that could receive the replica have too little disk space"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(explanations); i++) {

@@ -20,7 +20,7 @@ nk_library(shardhost LAYER 8
       control/joins.c control/evacuation.c control/registry_leader.c control/registry_seed.c
       control/replica_repair.c control/planned_stops.c control/removal_check.c
       control/group_change.c control/group_review.c control/leader_balance.c control/replica_move.c
-      control/store_list.c
+      control/stalled_copies.c control/store_list.c
     maintenance/compaction.c maintenance/log_truncation.c maintenance/scrub.c
       maintenance/expiration.c
     lifecycle/destroy.c lifecycle/lifecycle.c lifecycle/readiness.c lifecycle/startup.c

@@ -24,6 +24,7 @@
 #include "services/shardhost/control/leader_balance.h"
 #include "services/shardhost/control/replica_move.h"
 #include "services/shardhost/control/replica_repair.h"
+#include "services/shardhost/control/stalled_copies.h"
 #include "services/shardhost/control/planned_stops.h"
 #include "services/shardhost/control/joins.h"
 #include "services/shardhost/replica/leader_events.h"
@@ -329,6 +330,7 @@ static const struct module modules[] = {
     {.open = joins_open, .tick = joins_tick, .close = joins_close},
     {.open = initial_replicas_open, .tick = initial_replicas_tick, .close = initial_replicas_close},
     {.open = planned_stops_open, .close = planned_stops_close},
+    {.open = stalled_copies_open, .close = stalled_copies_close},
     {.open = group_change_open, .close = group_change_close},
     {.open = replica_move_open, .close = replica_move_close},
     {.open = replica_repair_open, .close = replica_repair_close},

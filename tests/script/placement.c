@@ -9,6 +9,7 @@
  *   shard 1-3 n1 n2:lagging          Sets a range of shards. Also `system` and `all`.
  *   shard 0 n1 n2:learner n3:copying A learner that has caught up, and a learner that has not.
  *   shard 0 n1 n2 n3 joint           Marks the configuration as joint. Also `leaderless`.
+ *   avoid n1 n4                      Makes the shards that n1 leads avoid n4. Add all nodes first.
  *   wait 600s                        Advances the clock. A node is dead after 600 seconds.
  *   plan                             Prints the steps, the blockers and the decommissions.
  *   round                            Advances every step that is not queued by one stage.
@@ -218,6 +219,22 @@ static bool run_shard(struct script *script, struct arguments arguments)
     return true;
 }
 
+static bool run_avoid(struct script *script, struct arguments arguments)
+{
+    struct model *model = script->model;
+    if (arguments.count != 2) {
+        return false;
+    }
+    uint16_t leader = find_node(script, arguments.words[0]);
+    uint16_t target = find_node(script, arguments.words[1]);
+    if (leader == PLANNER_NO_NODE || target == PLANNER_NO_NODE) {
+        return false;
+    }
+    model->avoided_targets[leader * model->cluster.node_count + target] = true;
+    model->cluster.avoided_targets = model->avoided_targets;
+    return true;
+}
+
 static bool run_wait(struct script *script, struct arguments arguments)
 {
     uint64_t span_ms;
@@ -373,6 +390,7 @@ static bool placement_command(void *ctx, char *const *words, size_t word_count,
         {"node", .run_with = run_node},
         {"shard", .run_with = run_shard},
         {"wait", .run_with = run_wait},
+        {"avoid", .run_with = run_avoid},
         {"can-decommission", .run_with = run_can_decommission},
         {"plan", .run = print_plan},
         {"round", .run = run_round},

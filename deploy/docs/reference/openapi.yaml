@@ -827,6 +827,7 @@ components:
               zone: {type: string}
               decommissioning: {type: boolean}
               down: {type: boolean}
+              copies_stalled: {type: boolean}
               replica_count: {type: integer}
               leader_count: {type: integer}
               replica_bytes: {type: integer}

@@ -81,6 +81,7 @@ static void pack_nodes(const struct observation *observation, const struct plann
         node->zone = record->zone;
         node->decommissioning = record->state == NK_STORE_DECOMMISSIONING;
         node->down = cluster->nodes[i].down;
+        node->copies_stalled = observation->stalled_senders[i] > 0;
         node->blocked_count = drain->blocked_count;
         node->first_blocked = drain->blocked_count > 0 ? &first : NULL;
         Norikv__V1__Placement part = NORIKV__V1__PLACEMENT__INIT;

@@ -73,8 +73,9 @@ static void print_nodes(const Norikv__V1__Placement *placement)
     for (size_t i = 0; i < placement->n_nodes; i++) {
         const Norikv__V1__PlacementNode *node = placement->nodes[i];
         char cell[CTL_CELL_SIZE];
-        (void)snprintf(cell, sizeof cell, "%s%s", node->down ? "down" : "up",
-                       node->decommissioning ? ",decommissioning" : "");
+        (void)snprintf(cell, sizeof cell, "%s%s%s", node->down ? "down" : "up",
+                       node->decommissioning ? ",decommissioning" : "",
+                       node->copies_stalled ? ",stalled" : "");
         ctl_table_add(&table, node->node_id);
         ctl_table_add(&table, or_dash(node->zone));
         ctl_table_add(&table, cell);
@@ -139,6 +140,12 @@ static void print_plan(const struct ctl_admin *command, const Norikv__V1__Placem
     }
     if (placement->postponed && placement->step_count > 0) {
         (void)puts(CTL_POSTPONED_TEXT);
+    }
+    for (size_t i = 0; i < placement->n_nodes; i++) {
+        if (placement->nodes[i]->copies_stalled) {
+            (void)printf("copies to %s have stalled and will be retried later; check its log\n",
+                         placement->nodes[i]->node_id);
+        }
     }
     print_nodes(placement);
     if (placement->step_count + placement->blocked_count > 0) {

@@ -8,6 +8,7 @@
 #include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/control/planned_stops.h"
+#include "services/shardhost/control/stalled_copies.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/replica/replica.h"
@@ -37,6 +38,7 @@ struct report_arrays {
     struct nk_buf registry;
     struct nk_buf configuration_id;
     struct nk_buf size_bytes;
+    struct nk_buf avoided_stores;
 
     /* Set if a shard in `condition` is not serving. */
     bool has_conditions;
@@ -228,6 +230,13 @@ static void build_placement_report(const struct host *host, struct report_arrays
     }
     out->configuration_id = as_u64(&arrays->configuration_id, &out->n_configuration_id);
     out->size_bytes = as_u64(&arrays->size_bytes, &out->n_size_bytes);
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    for (size_t i = 0; registry != NULL && i < registry->store_count; i++) {
+        if (stalled_copies_avoid(host, registry->stores[i].store)) {
+            append_u64(&arrays->avoided_stores, registry->stores[i].store);
+        }
+    }
+    out->avoided_stores = as_u64(&arrays->avoided_stores, &out->n_avoided_stores);
     out->postpones_moves = planned_stops_exist(host);
     out->disk_capacity_bytes = host->disk.total_bytes;
     out->disk_free_bytes = host->disk.free_bytes;
@@ -240,7 +249,8 @@ static void free_arrays(struct report_arrays *arrays)
                             &arrays->link_delay_us, &arrays->corrupt_shards,   &arrays->shard,
                             &arrays->term,          &arrays->condition,        &arrays->last_index,
                             &arrays->member_count,  &arrays->member,           &arrays->member_lag,
-                            &arrays->registry,      &arrays->configuration_id, &arrays->size_bytes};
+                            &arrays->registry,      &arrays->configuration_id, &arrays->size_bytes,
+                            &arrays->avoided_stores};
     for (size_t i = 0; i < NK_COUNT_OF(all); i++) {
         nk_buf_deinit(all[i]);
     }

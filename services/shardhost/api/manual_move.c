@@ -2,6 +2,7 @@
 
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/control/replica_move.h"
+#include "services/shardhost/control/stalled_copies.h"
 #include "services/shardhost/membership/membership.h"
 
 /* Returns the group member on the node, ignoring the store `except`, or NULL. */
@@ -89,6 +90,11 @@ enum nk_err manual_move_advance(struct replica *replica, const struct manual_mov
     if (target == NULL && membership_registry(host) != NULL &&
         membership_store_state(host, move->to) != NK_STORE_ACTIVE) {
         return reject_move("the node is not an active member of the cluster", out_message);
+    }
+    if (target == NULL && stalled_copies_avoid(host, move->to)) {
+        return reject_move(
+            "a recent copy to the node made no progress; check the node's log, and try again later",
+            out_message);
     }
     if (target == NULL && leaving == NULL && move->from_node[0] != '\0') {
         return reject_move("the source node has no replica of the shard", out_message);

@@ -23,6 +23,7 @@
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/membership/peer_addresses.h"
 #include "services/shardhost/control/registry_leader.h"
+#include "services/shardhost/control/stalled_copies.h"
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/control/group_review.h"
@@ -71,6 +72,9 @@ static void receive_membership_message(struct host *host, uint64_t store,
         break;
     case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_REMOVAL_CHECK_RESPONSE:
         registry_leader_receive_removal_check(host, message->removal_check_response);
+        break;
+    case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_SNAPSHOT_PROGRESS:
+        stalled_copies_receive_progress(host, store, message->snapshot_progress->shard);
         break;
     default:
         /* Ignore unknown message types, which a newer release may send. */

@@ -82,6 +82,9 @@ struct log_stream {
     /* When the chunk was read or an entry was last sent. */
     uint64_t progress_us;
 
+    /* When an entry was last sent, or all groups last finished a chunk. */
+    uint64_t advanced_us;
+
     /* The worker owns the following fields while `reading` is set. */
     bool reading;
     enum nk_err err;
@@ -339,7 +342,7 @@ static void send_entries(struct log_stream *stream, struct replica *replica,
     }
     nk_counter_add(&host->metrics.catchup_sent_bytes, sent_bytes);
     stream->idle_passes = 0;
-    stream->progress_us = host_now_us(host);
+    stream->progress_us = stream->advanced_us = host_now_us(host);
     (void)replica_step(replica, &event, NULL);
 }
 
@@ -391,6 +394,7 @@ static bool advance_stream(struct log_stream *stream)
         return true;
     }
     stream->skips_stalled_groups |= !all_sent;
+    stream->advanced_us = all_sent ? now_us : stream->advanced_us;
     return advance_to_next_chunk(stream);
 }
 
@@ -462,6 +466,16 @@ uint64_t log_sender_next_us(const struct host *host)
         next_us = stream->reading ? next_us : nk_min_u64(next_us, stream->poll_due_us);
     }
     return next_us;
+}
+
+uint64_t log_sender_advanced_us(const struct host *host, uint64_t store)
+{
+    NK_LIST_FOR_EACH (const struct log_stream, stream, &host->log_sender->streams, link) {
+        if (stream->store == store) {
+            return stream->advanced_us;
+        }
+    }
+    return 0;
 }
 
 void log_sender_close(struct host *host)

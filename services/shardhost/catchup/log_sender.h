@@ -19,3 +19,8 @@ void log_sender_open(struct host *host);
 
 /* Releases the module's state. No job may be running. */
 void log_sender_close(struct host *host);
+
+/* Returns the monotonic time at which the stream to a store last sent entries or finished a chunk,
+ * or 0 if there is no such stream. The time does not advance while the stream waits for a
+ * follower. */
+uint64_t log_sender_advanced_us(const struct host *host, uint64_t store);

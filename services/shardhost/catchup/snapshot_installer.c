@@ -23,6 +23,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/backoff.h"
 #include "common/base/text.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
@@ -30,8 +31,15 @@
 #include "services/shardhost/catchup/copy_budget.h"
 
 #define DIRECTORY                  "fetched"
-#define RETRY_US                   NK_US_PER_SEC
 #define RETAIN_US                  (60 * NK_US_PER_SEC)
+
+/* The delay before a failed step is retried. It doubles with each consecutive failure. */
+#define RETRY_US_MIN               NK_US_PER_SEC
+#define RETRY_US_MAX               (4 * NK_US_PER_SEC)
+
+/* The maximum delay before a discarded file or snapshot is fetched again. It exceeds the leader's
+ * timeout for stalled copies, so that a copy cannot repeat the same transfer forever. */
+#define REFETCH_US_MAX             (6 * SNAPSHOT_PROGRESS_INTERVAL_US)
 
 /* The size of the first chunk requested from a manifest. It is large enough for the entire manifest
  * of a small shard. */
@@ -66,7 +74,8 @@ struct snapshot_fetch {
     /* The link to the leader. It is NULL unless files are being fetched or installed. */
     struct snapshot_link *link;
 
-    /* The amount charged to the copy budget, which is 0 whenever `link` is NULL. */
+    /* The amount charged to the copy budget, which is 0 if `link` is NULL or the fetch has
+     * stalled. */
     uint64_t charge;
 
     /* The sequence number in the name of the copy's directory. */
@@ -75,8 +84,10 @@ struct snapshot_fetch {
     /* The local copy of `snapshot`. In STAGE_RETAIN, it is the most recent copy. */
     struct lsm_copy *copy;
     struct chunk_request request;
+    uint64_t requested_us;
 
-    /* After an error, copying pauses until this time. */
+    /* The number of consecutive failures, and the time at which the failed step is retried. */
+    uint32_t failure_count;
     uint64_t retry_us;
 
     /* The received chunk. If it is empty, the worker only links files from the previous copy. */
@@ -99,6 +110,74 @@ static void submit_stage_job(struct snapshot_fetch *fetch, enum stage stage,
 static void directory_of(uint32_t shard, uint64_t number, char out[64])
 {
     (void)snprintf(out, 64, DIRECTORY "/%u-%" PRIu64, shard, number);
+}
+
+/* ---- Failures and progress ---- */
+
+static void retry_later(struct snapshot_fetch *fetch)
+{
+    fetch->retry_us = host_now_us(fetch->replica->host) +
+                      nk_backoff(RETRY_US_MIN, RETRY_US_MAX, fetch->failure_count++);
+}
+
+/* Delays the next request after fetched data has been discarded. */
+static void refetch_later(struct replica *replica)
+{
+    replica->installer.retry_us =
+        host_now_us(replica->host) +
+        nk_backoff(RETRY_US_MIN, REFETCH_US_MAX, replica->installer.discard_count++);
+}
+
+static bool is_stalled(const struct snapshot_fetch *fetch)
+{
+    const struct replica *replica = fetch->replica;
+    if (fetch->stage == STAGE_INSTALL) {
+        return replica->compaction.paused;
+    }
+    return fetch->failure_count > 0 ||
+           (fetch->request.state != CHUNK_REQUEST_IDLE &&
+            host_now_us(replica->host) >=
+                nk_max_u64(fetch->requested_us, snapshot_link_active_us(fetch->link)) +
+                    SNAPSHOT_PROGRESS_INTERVAL_US);
+}
+
+/* Returns whether the replica is fetching or installing its snapshot without errors, or is waiting
+ * for the copy budget. Stalled fetches do not use the budget, so such a wait comes to an end. */
+static bool is_making_progress(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    const struct snapshot_fetch *fetch = replica->installer.fetch;
+    if (host_now_us(host) < replica->installer.retry_us || disk_stalled(&host->disk)) {
+        return false;
+    }
+    bool needs_budget = fetch == NULL || fetch->stage == STAGE_RETAIN ||
+                        (fetch->stage == STAGE_COPY && fetch->charge == 0 &&
+                         fetch->request.state == CHUNK_REQUEST_IDLE);
+    return (needs_budget && !copy_budget_admits(&host->snapshot_installer->budget, host->config)) ||
+           (fetch != NULL && !is_stalled(fetch));
+}
+
+/* The first report is sent only after a full interval, so a process that keeps crashing at the
+ * start of a fetch never reports progress. */
+static void report_progress(struct replica *replica)
+{
+    struct host *host = replica->host;
+    uint64_t due_us = replica->installer.report_due_us;
+    if (replica->last_step.offered_snapshot == NULL || replica->is_leader ||
+        host_now_us(host) < due_us || (due_us != 0 && !is_making_progress(replica))) {
+        return;
+    }
+    replica->installer.report_due_us = host_now_us(host) + SNAPSHOT_PROGRESS_INTERVAL_US;
+    if (due_us != 0) {
+        Norikv__Internal__V1__SnapshotProgress progress =
+            NORIKV__INTERNAL__V1__SNAPSHOT_PROGRESS__INIT;
+        progress.shard = replica->shard_id;
+        Norikv__Internal__V1__MembershipMessage message =
+            NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__INIT;
+        message.body_case = NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_SNAPSHOT_PROGRESS;
+        message.snapshot_progress = &progress;
+        peers_send_membership(host->peers, replica->leader_store, &message);
+    }
 }
 
 /* ---- Starting and finishing a transfer ---- */
@@ -132,7 +211,8 @@ static bool can_start_fetch(const struct replica *replica)
     return replica->last_step.offered_snapshot != NULL && !leads && replica->leader_store != 0 &&
            !host->stopping &&
            (can_skip(replica) ||
-            copy_budget_admits(&host->snapshot_installer->budget, host->config));
+            (host_now_us(host) >= replica->installer.retry_us &&
+             copy_budget_admits(&host->snapshot_installer->budget, host->config)));
 }
 
 static void start_snapshot_fetch(struct snapshot_fetch *fetch)
@@ -211,11 +291,15 @@ static void append_chunk_done(struct nk_job *job)
     fetch->stage = STAGE_COPY;
     if (fetch->err == NK_OK) {
         fetch->retry_us = 0;
+        fetch->failure_count = 0;
         return;
     }
     /* The disk is full, file descriptors are exhausted, or the file is corrupt. Retry later. */
     const struct lsm_fault *fault = lsm_copy_fault(fetch->copy);
-    fetch->retry_us = host_now_us(host) + RETRY_US;
+    retry_later(fetch);
+    if (fetch->err == NK_CORRUPT) {
+        refetch_later(fetch->replica);
+    }
     nk_log_warn(&host->env->log, "shardhost.snapshot", "failed to store snapshot chunk",
                 NK_LOG_NUMBER("shard", fetch->replica->shard_id),
                 NK_LOG_TEXT("error", nk_err_name(fetch->err)), NK_LOG_TEXT("file", fault->file),
@@ -237,9 +321,18 @@ static void request_next_chunk(struct snapshot_fetch *fetch)
 {
     uint64_t offset;
     const char *file;
+    struct host *host = fetch->replica->host;
+    struct copy_budget *budget = &host->snapshot_installer->budget;
+    if (is_stalled(fetch)) {
+        copy_budget_release(budget, &fetch->charge);
+    }
     if (fetch->request.state != CHUNK_REQUEST_IDLE ||
-        host_now_us(fetch->replica->host) < fetch->retry_us) {
+        host_now_us(host) < nk_max_u64(fetch->retry_us, fetch->replica->installer.retry_us) ||
+        (fetch->charge == 0 && !copy_budget_admits(budget, host->config))) {
         return;
+    }
+    if (fetch->charge == 0) {
+        fetch->charge = copy_budget_acquire(budget, fetch->snapshot.size_bytes);
     }
     if (lsm_copy_links(fetch->copy)) {
         submit_stage_job(fetch, STAGE_APPEND, append_chunk_run, append_chunk_done);
@@ -252,6 +345,7 @@ static void request_next_chunk(struct snapshot_fetch *fetch)
             .max_bytes = next_chunk_bytes_max(fetch, offset),
             .failed_verification = fetch->err == NK_CORRUPT,
         };
+        fetch->requested_us = host_now_us(host);
         snapshot_link_submit(fetch->link, &fetch->request);
     } else {
         fetch->stage = STAGE_LOG;
@@ -267,13 +361,15 @@ static void receive_chunk(struct snapshot_fetch *fetch,
         return;
     }
 
-    /* Unless a worker appends the chunk successfully, request the chunk again after a delay. The
+    /* Unless a worker is appending the chunk, request the chunk again after a delay. The
      * retries continue until Raft requests a different snapshot. */
-    fetch->retry_us = host_now_us(host) + RETRY_US;
     if (chunk->err == NK_OK && chunk->data.len > 0) {
         fetch->size = chunk->size;
         nk_buf_append(&fetch->data, nk_bytes_of(chunk->data.data, chunk->data.len));
         submit_stage_job(fetch, STAGE_APPEND, append_chunk_run, append_chunk_done);
+    }
+    if (fetch->stage != STAGE_APPEND) {
+        retry_later(fetch);
     }
 }
 
@@ -340,7 +436,10 @@ static void replace_tables_done(struct nk_job *job)
     /* After an error, STAGE_LOG submits the job again. */
     fetch->stage = STAGE_LOG;
     if (fetch->err == NK_OK) {
+        fetch->failure_count = 0;
         replica_attach_tables(fetch->replica, fetch->db);
+    } else {
+        retry_later(fetch);
     }
 }
 
@@ -350,7 +449,9 @@ static void advance_install(struct snapshot_fetch *fetch)
 
     /* The replica has no tree if its tables were corrupt at startup. */
     if (replica->db == NULL) {
-        submit_stage_job(fetch, STAGE_REPLACE, replace_tables_run, replace_tables_done);
+        if (host_now_us(replica->host) >= fetch->retry_us) {
+            submit_stage_job(fetch, STAGE_REPLACE, replace_tables_run, replace_tables_done);
+        }
     } else if (fetch->commit == 0) {
         log_snapshot_position(fetch);
     } else if (group_commit_written(replica->host->group_commit, fetch->commit) &&
@@ -378,6 +479,7 @@ static void notify_installed(struct snapshot_fetch *fetch)
         (void)replica_step(replica, &resign, NULL);
     }
     (void)replica_step(replica, &event, NULL);
+    replica->installer.discard_count = 0;
     nk_counter_add(&replica->host->metrics.installed_checkpoints, 1);
 }
 
@@ -399,6 +501,7 @@ static void finish_install(struct snapshot_fetch *fetch)
 
         /* Discard the copy, because its files may have caused the failure. */
         fetch->stage = STAGE_REMOVE;
+        refetch_later(replica);
         if (replica->state == REPLICA_REPAIRING) {
             /* Request the repair again, because a flush may have completed after the corruption was
              * detected. */
@@ -522,6 +625,7 @@ static void run_stage(struct snapshot_fetch *fetch)
 void snapshot_installer_run(struct replica *replica)
 {
     struct snapshot_fetch *fetch = replica->installer.fetch;
+    report_progress(replica);
     if (fetch == NULL) {
         if (!can_start_fetch(replica)) {
             return;

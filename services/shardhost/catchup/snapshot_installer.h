@@ -5,6 +5,9 @@
 
 #include "services/shardhost/replica/replica.h"
 
+/* While a fetch is making progress, the follower reports this to the leader at this interval. */
+#define SNAPSHOT_PROGRESS_INTERVAL_US (5 * NK_US_PER_SEC)
+
 /* Finds the partial snapshots left by a previous process, so that their transfers can resume. Call
  * it after all shards have been opened. May block on the disk. */
 void snapshot_installer_recover(struct host *host);

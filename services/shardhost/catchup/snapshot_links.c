@@ -60,6 +60,9 @@ struct snapshot_link {
     /* No request is sent before this time, because the transport rejected the last one. */
     uint64_t send_retry_us;
 
+    /* When the last chunk arrived. */
+    uint64_t received_us;
+
     /* Both lists hold struct chunk_request, oldest first. */
     struct nk_list queued;
     struct nk_list sent;
@@ -376,6 +379,7 @@ bool snapshot_link_receive(struct snapshot_link *link, struct chunk_request *req
     link->received_bytes += chunk->data.len + CHUNK_OVERHEAD_BYTES;
     link->established = link->peer != 0;
     link->consecutive_timeouts = 0;
+    link->received_us = now_us;
     if (request->state == CHUNK_REQUEST_IDLE || chunk->checkpoint != request->checkpoint ||
         chunk->offset != request->offset || strcmp(chunk->file, request->file) != 0) {
         return false;
@@ -390,4 +394,12 @@ bool snapshot_link_receive(struct snapshot_link *link, struct chunk_request *req
     }
     make_idle(link, request);
     return true;
+}
+
+uint64_t snapshot_link_active_us(const struct snapshot_link *link)
+{
+    /* A sent request is not waiting for the rate limit, which the other links may keep renewing. */
+    bool paced = link->queued_count > 0 && nk_list_empty(&link->sent) &&
+                 link->links->paced_until_us > host_now_us(link->links->host);
+    return paced ? host_now_us(link->links->host) : link->received_us;
 }

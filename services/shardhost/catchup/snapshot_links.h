@@ -67,3 +67,7 @@ void snapshot_link_submit(struct snapshot_link *link, struct chunk_request *requ
  * chunk. */
 bool snapshot_link_receive(struct snapshot_link *link, struct chunk_request *request,
                            const Norikv__Internal__V1__CheckpointChunk *chunk);
+
+/* Returns the monotonic time at which the link last received a chunk, or the current time if the
+ * link is only waiting for the rate limit. */
+uint64_t snapshot_link_active_us(const struct snapshot_link *link);

@@ -5,6 +5,7 @@
 #include "services/shardhost/control/leader_balance.h"
 #include "services/shardhost/control/replica_move.h"
 #include "services/shardhost/control/replica_repair.h"
+#include "services/shardhost/control/stalled_copies.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/replica.h"
 
@@ -84,6 +85,7 @@ void group_review_wake_now(struct host *host)
 
 void group_review_leadership_changed(struct replica *replica, bool new_term)
 {
+    stalled_copies_reset(replica);
     if (new_term) {
         group_change_enter_term(replica);
     }

@@ -4,6 +4,7 @@
 #include "services/shardhost/control/group_change.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/control/planned_stops.h"
+#include "services/shardhost/control/stalled_copies.h"
 #include "services/shardhost/control/store_list.h"
 #include "services/shardhost/replica/replica.h"
 
@@ -75,7 +76,9 @@ static bool can_complete_move(const struct host *host, const struct placement_pl
     const struct placement_replica *existing = placement_find(current, move.to);
     return move.to != move.from && (existing == NULL || !existing->voter) &&
            store_list_is_active(host, move.to) && store_list_has_disk_space(host, move.to) &&
-           peers_is_reachable(host->peers, move.to) && !awaits_stop(host, current, move, &result);
+           peers_is_reachable(host->peers, move.to) &&
+           (existing != NULL || !stalled_copies_avoid(host, move.to)) &&
+           !awaits_stop(host, current, move, &result);
 }
 
 void replica_move_advance(struct replica *replica, struct replica_move move)

@@ -12,6 +12,7 @@
 #include "services/shardhost/control/group_change.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/control/replica_move.h"
+#include "services/shardhost/control/stalled_copies.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/replica.h"
@@ -96,6 +97,44 @@ static bool propose_next_change(struct replica *replica, const struct placement_
         }
     }
     return plan.reason != NULL;
+}
+
+static bool has_other_target(const struct placement_plan *current, const struct store_list *stores)
+{
+    for (size_t i = 0; i < stores->all_count; i++) {
+        if (!stores->all[i].excluded && placement_find(current, stores->all[i].id) == NULL) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Removes the group's learner if its copy has stalled. Returns whether the change was proposed.
+ *
+ * The learner in a group of two may hold the only other copy of the data. It is therefore kept if
+ * its node is merely down, or if no other store could take its place. */
+static bool cancel_stalled_copy(struct replica *replica, const struct placement_plan *current,
+                                struct store_list *stores)
+{
+    uint64_t stalled = stalled_copies_review(replica, current);
+    if (stalled == 0 || (current->count == 2 && (store_list_find_load(stores, stalled) == NULL ||
+                                                 !has_other_target(current, stores)))) {
+        return false;
+    }
+    struct placement_plan plan = {.reason = "canceling a copy that makes no progress"};
+    for (size_t i = 0; i < current->count; i++) {
+        if (current->replicas[i].store != stalled) {
+            plan.replicas[plan.count++] = current->replicas[i];
+        }
+    }
+    if (!group_change_propose(replica, current, &plan)) {
+        return false;
+    }
+    replica->host->replica_repair->changed_us = host_now_us(replica->host);
+    replica_move_cancel(replica);
+    stalled_copies_record_cancellation(replica, stalled);
+    store_list_exclude(stores, stalled);
+    return true;
 }
 
 /* Makes the replica on the store `successor` the sole voter, in place of the local replica. */
@@ -235,6 +274,10 @@ bool replica_repair_review(struct replica_repair_pass *pass, struct replica *rep
     if (replica->reported.lost != 0) {
         /* Cancel the move, because repair takes priority. */
         replica_move_cancel(replica);
+    }
+    if (cancel_stalled_copy(replica, out_current, pass->stores)) {
+        pass->changing = true;
+        return false;
     }
     if (has_learner_catching_up(replica->host, out_current, pass->stores)) {
         if (out_current->count > replica_replication_factor(replica)) {

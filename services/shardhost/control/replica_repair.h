@@ -1,8 +1,8 @@
 #pragma once
 
 /* Replaces the lost replicas of the groups that this host leads, adds replicas up to the
- * replication factor, and removes surplus learners. The periodic review (group_review.h) calls
- * these functions on the event loop thread. */
+ * replication factor, and removes surplus or stalled learners. The periodic review (group_review.h)
+ * calls these functions on the event loop thread. */
 
 #include "services/shardhost/catchup/copy_budget.h"
 #include "services/shardhost/control/store_list.h"

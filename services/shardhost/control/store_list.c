@@ -1,5 +1,6 @@
 #include "services/shardhost/control/store_list.h"
 
+#include "services/shardhost/control/stalled_copies.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/replica.h"
 
@@ -50,8 +51,10 @@ static void list_stores(const struct host *host, struct store_list *out_stores)
             (i == peer_count || peers_state_of(host->peers, store, &state))) {
             out_stores->loads[out_stores->count] =
                 (struct placement_load){store, state.leader_count};
-            out_stores->all[out_stores->count++] = (struct placement_store){
-                .id = store, .excluded = !store_list_has_disk_space(host, store)};
+            out_stores->all[out_stores->count++] =
+                (struct placement_store){.id = store,
+                                         .excluded = !store_list_has_disk_space(host, store) ||
+                                                     stalled_copies_avoid(host, store)};
         }
     }
     out_stores->all_count = out_stores->count;
@@ -63,6 +66,14 @@ void store_list_count_replica(struct store_list *stores, uint64_t store)
     const struct placement_load *load = store_list_find_load(stores, store);
     if (load != NULL) {
         stores->all[load - stores->loads].replica_count++;
+    }
+}
+
+void store_list_exclude(struct store_list *stores, uint64_t store)
+{
+    const struct placement_load *load = store_list_find_load(stores, store);
+    if (load != NULL) {
+        stores->all[load - stores->loads].excluded = true;
     }
 }
 

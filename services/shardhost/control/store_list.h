@@ -27,6 +27,9 @@ struct placement_load *store_list_find_load(struct store_list *stores, uint64_t 
 /* Adds one to the replica count of a store, if the store is active and reachable. */
 void store_list_count_replica(struct store_list *stores, uint64_t store);
 
+/* Prevents the store from receiving a replica during the rest of this review. */
+void store_list_exclude(struct store_list *stores, uint64_t store);
+
 /* Returns whether the store has disk space for a new replica. A replica on a full disk would never
  * catch up, because leaders send it no entries. */
 bool store_list_has_disk_space(const struct host *host, uint64_t store);

@@ -146,6 +146,7 @@ struct host {
     struct scrub *scrub;
     struct shutdown *shutdown;
     struct planned_stops *planned_stops;
+    struct stalled_copies *stalled_copies;
     struct snapshot_installer *snapshot_installer;
     struct snapshot_source *snapshot_source;
     struct store_reset *store_reset;

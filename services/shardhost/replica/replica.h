@@ -128,6 +128,16 @@ struct replica_move_state {
     uint64_t manual_until_us;
 };
 
+/* The state of stalled_copies.c. All fields are 0 unless a learner is catching up. */
+struct replica_copy_progress {
+    raft_id learner;
+    uint64_t store;
+
+    /* The learner's highest match index, and the monotonic time of its last progress. */
+    raft_index match;
+    uint64_t progress_us;
+};
+
 /* The state of group_change.c. */
 struct replica_group_change {
     /* The number of replica IDs that were assigned in this term. */
@@ -175,6 +185,14 @@ struct replica_installer {
 
     /* No entry is applied while this is set. */
     bool installing;
+
+    /* The number of files and snapshots that were fetched in vain since the last successful
+     * installation. Nothing is fetched before `retry_us`. */
+    uint32_t discard_count;
+    uint64_t retry_us;
+
+    /* The time of the next progress report to the leader, or 0 before the first snapshot. */
+    uint64_t report_due_us;
 };
 
 /* The state of digest_comparison.c. */
@@ -232,6 +250,7 @@ struct replica {
     struct replica_retention retention;
     struct replica_backup backup;
     struct replica_move_state move;
+    struct replica_copy_progress copy_progress;
     struct replica_group_change group_change;
     struct replica_evacuation evacuation;
     struct replica_compaction compaction;

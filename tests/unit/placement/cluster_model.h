@@ -15,6 +15,7 @@ struct model {
     struct planner_cluster cluster;
     struct planner_node nodes[MODEL_NODES_MAX];
     struct planner_shard *shards;
+    bool avoided_targets[MODEL_NODES_MAX * MODEL_NODES_MAX];
 
     /* The number of learners that were added, and of the replicas that were removed without a
      * replacement. */

@@ -335,7 +335,8 @@ static void deliver_from(struct test_cluster *cluster, size_t from)
         }
         size_t to = receiver_of(cluster, from, frame);
         cluster->frame_count++;
-        if (cluster->running[to] && !cluster->cut[from][to]) {
+        if (cluster->running[to] && !cluster->cut[from][to] &&
+            !(cluster->drops_snapshots && frame->type == NK_FRAME_CHECKPOINT_CHUNK)) {
             ops->receive(cluster->hosts[to].role, cluster->inbound[to][from],
                          nk_buf_bytes(&frame->bytes));
         }

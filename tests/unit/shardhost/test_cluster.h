@@ -23,6 +23,9 @@ struct test_cluster {
     /* If cut[a][b] is set, frames from a to b are dropped. */
     bool cut[TEST_CLUSTER_HOSTS][TEST_CLUSTER_HOSTS];
 
+    /* If set, all snapshot chunks are dropped. */
+    bool drops_snapshots;
+
     /* inbound[a][b] is host a's handle for the link from host b. */
     nk_peer inbound[TEST_CLUSTER_HOSTS][TEST_CLUSTER_HOSTS];
 

@@ -4,6 +4,7 @@
 
 #include "services/shardhost/control/replica_move.h"
 #include "services/shardhost/control/replica_repair.h"
+#include "services/shardhost/control/stalled_copies.h"
 #include "services/shardhost/control/store_list.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/replica/replica.h"
@@ -161,5 +162,38 @@ Test(shardhost_replica_move, move_does_not_use_the_budget_for_repairs)
     store_list_init(&stores, cluster.hosts[0].role);
     cr_expect_eq(replica_repair_begin(cluster.hosts[0].role, &stores).copies.charged_bytes, 0);
     cluster.disk_stalled[2] = false;
+    test_cluster_close(&cluster);
+}
+
+/* ---- Stalled copies ---- */
+
+/* Repeats a request to host 0, as the placement loop does. */
+static void repeat_move(struct test_cluster *cluster, struct replica_move move, size_t seconds)
+{
+    for (size_t i = 0; i < seconds; i++) {
+        replica_move_advance(replica_at(cluster, 0), move);
+        test_cluster_run(cluster, 1000);
+    }
+}
+
+Test(shardhost_replica_move, copy_that_waits_for_the_rate_limit_has_not_stalled)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_VOTER);
+    cluster.hosts[2].fake.config.raft.snapshot_rate_limit_bytes_per_s = 1;
+    repeat_move(&cluster, (struct replica_move){.from = STORE_1, .to = STORE_2}, 35);
+    cr_expect(has_member(&cluster, 0, STORE_1) && has_member(&cluster, 0, STORE_2));
+    cr_expect_not(stalled_copies_avoid(cluster.hosts[0].role, STORE_2));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_replica_move, only_learner_is_kept_while_its_node_is_down)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_LEARNER);
+    test_cluster_kill(&cluster, 1);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK);
+    test_cluster_run(&cluster, 40000);
+    cr_expect(has_member(&cluster, 0, STORE_1));
     test_cluster_close(&cluster);
 }
