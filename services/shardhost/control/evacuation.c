@@ -49,6 +49,24 @@ static void measure_loop_lag(struct host *host, uint64_t now_us)
     }
 }
 
+/* Counts the slow links, except for the links to peers that are down. Only the hosts that knew a
+ * peer before it failed consider its link slow, so counting that link would move all leaders to a
+ * host that has joined or restarted since. A broken link to a peer that is alive does count. */
+static uint32_t count_slow_links(const struct host *host)
+{
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
+    uint32_t count = peers_slow_count(host->peers);
+    for (size_t i = 0; count > 0 && i < peers_count(host->peers); i++) {
+        uint64_t store = peers_store_at(host->peers, i);
+        if (peers_is_slow(host->peers, store) && !peers_is_reachable(host->peers, store)) {
+            const struct nk_cluster_member *member =
+                nk_cluster_member(cluster, nk_cluster_node_of(cluster, store), "shardhost");
+            count -= member == NULL || member->state != NK_MEMBER_ALIVE;
+        }
+    }
+    return count;
+}
+
 /* Returns the part of the penalty that is caused by degraded conditions. */
 static uint32_t condition_penalty(const struct host *host)
 {
@@ -60,7 +78,7 @@ static uint32_t condition_penalty(const struct host *host)
                  !NK_BUG_INJECTED(no_leader_transfer_on_slow_disk)) ||
                 condition_is_active(&host->evacuation->slow_loop);
     bool saturated = peers_saturation(host->peers) != PEERS_NOT_SATURATED;
-    return peers_slow_count(host->peers) * PENALTY_SLOW_PEER + saturated * PENALTY_SATURATED +
+    return count_slow_links(host) * PENALTY_SLOW_PEER + saturated * PENALTY_SATURATED +
            slow * PENALTY_SLOW + full * PENALTY_DISK_FULL + stalled * PENALTY_STALLED;
 }
 
@@ -149,7 +167,7 @@ static void evacuate_leaders(struct host *host, uint64_t now_us, bool early)
             NK_LOG_NUMBER("log_stalled", condition_is_active(&host->disk.unwritable_log)),
             NK_LOG_NUMBER("log_slow", condition_is_active(&host->disk.slow_log)),
             NK_LOG_NUMBER("event_loop_slow", condition_is_active(&host->evacuation->slow_loop)),
-            NK_LOG_NUMBER("peers_slow", peers_slow_count(host->peers)),
+            NK_LOG_NUMBER("peers_slow", count_slow_links(host)),
             NK_LOG_NUMBER("network_saturated", peers_saturation(host->peers) == PEERS_SATURATED),
             NK_LOG_NUMBER("drained", host->evacuation->drain.since_us != 0));
     }
@@ -275,7 +293,7 @@ const char *evacuation_blocked_reason(const struct replica *replica)
 
 void evacuation_explain(const struct host *host, struct nk_text *out)
 {
-    /* Links to peers that are down do not count as slow. */
+    /* Broken links are reported separately, so they are not listed as slow. */
     uint32_t slow_links = peers_slow_count(host->peers);
     slow_links -= (uint32_t)nk_min_size(slow_links, peers_unreachable_count(host->peers));
     const struct {

@@ -26,7 +26,8 @@ struct replica;
 /* The components of a host's penalty. Penalties are compared between hosts, so a condition that
  * affects all hosts equally causes no transfers. */
 enum {
-    /* Added once per slow peer, so that the host with the worst links has the highest penalty. */
+    /* Added once per slow peer that is alive, so that the host with the worst links has the highest
+     * penalty. */
     PENALTY_SLOW_PEER = 1,
     /* The network is saturated by the traffic of the shards that this host leads. */
     PENALTY_SATURATED = 500,

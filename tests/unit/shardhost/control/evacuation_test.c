@@ -359,6 +359,22 @@ Test(shardhost_evacuation, moves_leaders_away_from_a_slow_link)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_evacuation, dead_peer_causes_no_penalty)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_run(&cluster, 1000);
+    test_cluster_kill(&cluster, 2);
+    test_cluster_run(&cluster, 5000);
+    struct host *survivor = cluster.hosts[0].role;
+    cr_expect_eq(nk_gauge_get(&survivor->metrics.penalty), PENALTY_SLOW_PEER,
+                 "the link may be broken as long as gossip reports the peer as alive");
+    test_cluster_gossip(&cluster);
+    test_cluster_run(&cluster, 100);
+    cr_expect_eq(nk_gauge_get(&survivor->metrics.penalty), 0);
+    test_cluster_close(&cluster);
+}
+
 /* ---- Admin.TransferNode ---- */
 
 static uint64_t send_transfer_node(struct test_cluster *cluster, size_t at, const char *node_id,
