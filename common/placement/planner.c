@@ -466,7 +466,11 @@ static void schedule_steps(struct planner *planner)
     for (size_t i = 0; i < planner->plan.step_count; i++) {
         struct planner_step *step = &planner->plan.steps[i];
         bool within_limits = true;
-        if (step->to != PLANNER_NO_NODE) {
+        if (cluster->shards[step->shard].postponed && step->to != PLANNER_NO_NODE &&
+            step->reason > PLANNER_REASON_UNDER_REPLICATED) {
+            /* The step must not take the slot of a move that ok-to-stop is waiting for. */
+            within_limits = false;
+        } else if (step->to != PLANNER_NO_NODE) {
             uint16_t leader = cluster->shards[step->shard].leader;
             sending[leader]++;
             receiving[step->to]++;

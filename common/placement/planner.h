@@ -83,6 +83,9 @@ struct planner_shard {
     /* Set if the group is in a joint configuration. `replicas` then describes the new half. */
     bool joint;
 
+    /* Set if the leader currently declines to start moves, because nodes are about to stop. */
+    bool postponed;
+
     /* The node that leads the shard, or PLANNER_NO_NODE if there is no current report from a
      * leader. */
     uint16_t leader;
@@ -147,7 +150,8 @@ enum planner_step_state {
     /* The caller should start the step. */
     PLANNER_STEP_READY,
 
-    /* The step must wait, because placement is paused or earlier steps exhaust a copy limit. */
+    /* The step must wait, because placement is paused, the leader has postponed it, or earlier
+     * steps exhaust a copy limit. */
     PLANNER_STEP_QUEUED,
 };
 

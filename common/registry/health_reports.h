@@ -99,6 +99,7 @@ struct nk_reported_shard {
     /* These values are 0 unless the report had a PlacementReport. */
     uint64_t configuration_id;
     uint64_t size_bytes;
+    bool postponed;
 };
 
 struct nk_health_reports {

@@ -8,6 +8,7 @@
 #include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/control/planned_stops.h"
+#include "services/shardhost/control/replica_move.h"
 #include "services/shardhost/control/stalled_copies.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
@@ -39,6 +40,7 @@ struct report_arrays {
     struct nk_buf configuration_id;
     struct nk_buf size_bytes;
     struct nk_buf avoided_stores;
+    struct nk_buf postponed;
 
     /* Set if a shard in `condition` is not serving. */
     bool has_conditions;
@@ -227,7 +229,11 @@ static void build_placement_report(const struct host *host, struct report_arrays
         append_u64(&arrays->size_bytes, shape.table_bytes + shape.memtable_bytes);
         append_u64(&arrays->configuration_id,
                    group_plan_configuration_id(raft_current_configuration(replica->raft)));
+        protobuf_c_boolean postponed = replica_move_is_postponed(replica);
+        nk_buf_append(&arrays->postponed, nk_bytes_of(&postponed, sizeof postponed));
     }
+    out->postponed = (protobuf_c_boolean *)(void *)arrays->postponed.data;
+    out->n_postponed = count;
     out->configuration_id = as_u64(&arrays->configuration_id, &out->n_configuration_id);
     out->size_bytes = as_u64(&arrays->size_bytes, &out->n_size_bytes);
     const struct nk_cluster_registry *registry = membership_registry(host);
@@ -245,12 +251,13 @@ static void build_placement_report(const struct host *host, struct report_arrays
 
 static void free_arrays(struct report_arrays *arrays)
 {
-    struct nk_buf *all[] = {&arrays->stores,        &arrays->link_store,       &arrays->link_age_us,
-                            &arrays->link_delay_us, &arrays->corrupt_shards,   &arrays->shard,
-                            &arrays->term,          &arrays->condition,        &arrays->last_index,
-                            &arrays->member_count,  &arrays->member,           &arrays->member_lag,
-                            &arrays->registry,      &arrays->configuration_id, &arrays->size_bytes,
-                            &arrays->avoided_stores};
+    struct nk_buf *all[] = {
+        &arrays->stores,         &arrays->link_store,       &arrays->link_age_us,
+        &arrays->link_delay_us,  &arrays->corrupt_shards,   &arrays->shard,
+        &arrays->term,           &arrays->condition,        &arrays->last_index,
+        &arrays->member_count,   &arrays->member,           &arrays->member_lag,
+        &arrays->registry,       &arrays->configuration_id, &arrays->size_bytes,
+        &arrays->avoided_stores, &arrays->postponed};
     for (size_t i = 0; i < NK_COUNT_OF(all); i++) {
         nk_buf_deinit(all[i]);
     }

@@ -152,13 +152,34 @@ bool planned_stops_allow(const struct host *host, const struct placement_plan *c
     return true;
 }
 
-bool planned_stops_affect(const struct host *host, const struct placement_plan *plan)
+/* Returns whether ok-to-stop must fail for the announced nodes because of this group. The check
+ * assumes that a learner may replace any voter. */
+static bool prevents_stop(const struct host *host, const struct announcement *announcement,
+                          const struct placement_plan *plan)
+{
+    bool prevents = depends_on_announced(host, announcement, plan);
+    for (size_t learner = 0; learner < plan->count; learner++) {
+        for (size_t k = 0; k < plan->count && plan->count > 2 && !plan->replicas[learner].voter;
+             k++) {
+            struct placement_plan moved = *plan;
+            moved.replicas[k].store = plan->replicas[learner].store;
+            prevents |= depends_on_announced(host, announcement, &moved);
+        }
+    }
+    return prevents;
+}
+
+bool planned_stops_postpone(const struct host *host, const struct placement_plan *current,
+                            const struct placement_plan *next)
 {
     for (size_t i = 0; i < ANNOUNCEMENTS_MAX; i++) {
         const struct announcement *announcement = &host->planned_stops->announcements[i];
-        for (size_t k = 0; k < plan->count && is_in_effect(host, announcement); k++) {
-            if (plan->replicas[k].voter &&
-                is_announced(host, announcement, plan->replicas[k].store)) {
+        if (!is_in_effect(host, announcement) || prevents_stop(host, announcement, current)) {
+            continue;
+        }
+        for (size_t k = 0; k < next->count; k++) {
+            if (next->replicas[k].voter &&
+                is_announced(host, announcement, next->replicas[k].store)) {
                 return true;
             }
         }

@@ -25,10 +25,12 @@ void planned_stops_announce(struct host *host, char *const *node_ids, size_t cou
 bool planned_stops_allow(const struct host *host, const struct placement_plan *current,
                          const struct placement_plan *next);
 
-/* Returns whether a voter of the plan is on an announced node. Optional changes must not produce
- * such a group, because its quorum would depend on links between followers, which the leader cannot
- * observe. */
-bool planned_stops_affect(const struct host *host, const struct placement_plan *plan);
+/* Returns whether an optional change must wait, because a voter of `next` is on an announced node.
+ * The quorum of such a group would depend on links between followers, which the leader cannot
+ * observe. A set of nodes is ignored if `current` makes its check fail, because there is then no
+ * result to protect, and the check may be waiting for this very change. */
+bool planned_stops_postpone(const struct host *host, const struct placement_plan *current,
+                            const struct placement_plan *next);
 
 /* Returns whether any set of nodes is currently protected. */
 bool planned_stops_exist(const struct host *host);

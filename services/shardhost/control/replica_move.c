@@ -59,13 +59,13 @@ static bool awaits_stop(const struct host *host, const struct placement_plan *cu
 {
     const struct placement_replica *leaving = placement_find(current, move.from);
     bool optional = !move.manual && leaving != NULL && leaving->voter && leaving->caught_up;
-    return (optional && planned_stops_affect(host, result)) ||
+    return (optional && planned_stops_postpone(host, current, result)) ||
            !planned_stops_allow(host, current, result);
 }
 
-/* Returns whether a move could be completed once its learner has caught up. */
-static bool can_complete_move(const struct host *host, const struct placement_plan *current,
-                              struct replica_move move)
+/* Returns the group as it would be after a move that has a target. */
+static struct placement_plan group_after(const struct placement_plan *current,
+                                         struct replica_move move)
 {
     struct placement_plan result = *current;
     for (size_t i = 0; i < result.count; i++) {
@@ -73,6 +73,14 @@ static bool can_complete_move(const struct host *host, const struct placement_pl
             result.replicas[i].store = move.to;
         }
     }
+    return result;
+}
+
+/* Returns whether a move could be completed once its learner has caught up. */
+static bool can_complete_move(const struct host *host, const struct placement_plan *current,
+                              struct replica_move move)
+{
+    struct placement_plan result = group_after(current, move);
     const struct placement_replica *existing = placement_find(current, move.to);
     return move.to != move.from && (existing == NULL || !existing->voter) &&
            store_list_is_active(host, move.to) && store_list_has_disk_space(host, move.to) &&
@@ -95,6 +103,8 @@ void replica_move_advance(struct replica *replica, struct replica_move move)
     } else if (now_us < replica->move.manual_until_us) {
         return;
     }
+    replica->move.requested_from = move.manual ? 0 : move.from;
+    replica->move.requested_to = move.manual ? 0 : move.to;
     struct placement_plan plan = {0};
     if (move.to == 0) {
         plan = placement_shrink(move.from, replica_replication_factor(replica),
@@ -110,6 +120,26 @@ void replica_move_advance(struct replica *replica, struct replica_move move)
         replica_report_repair(replica, adds_learner ? group_plan_copying_mask(&plan) : 0);
         host->hooks->repair_needed(host);
     }
+}
+
+bool replica_move_is_postponed(const struct replica *replica)
+{
+    struct replica_move move = {.from = replica->move.requested_from,
+                                .to = replica->move.requested_to};
+    struct placement_plan current;
+    if (move.to == 0 || !describe_group(replica, &current) ||
+        placement_find(&current, move.to) != NULL) {
+        return false;
+    }
+
+    /* If a replica has failed since the request, the planner may have chosen a different move. */
+    for (size_t i = 0; i < current.count; i++) {
+        if (!current.replicas[i].caught_up) {
+            return false;
+        }
+    }
+    struct placement_plan result = group_after(&current, move);
+    return awaits_stop(replica->host, &current, move, &result);
 }
 
 bool replica_move_in_progress(const struct replica *replica, const struct placement_plan *current)

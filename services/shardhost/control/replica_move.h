@@ -34,6 +34,10 @@ void replica_move_close(struct host *host);
  * so other moves of the shard are ignored until ten seconds after its last request. */
 void replica_move_advance(struct replica *replica, struct replica_move move);
 
+/* Returns whether the move that the placement loop last requested is waiting because nodes are
+ * about to stop (planned_stops.h). This host must lead the shard. */
+bool replica_move_is_postponed(const struct replica *replica);
+
 /* Returns whether a move may be in progress, in which case the group must keep its members. */
 bool replica_move_in_progress(const struct replica *replica, const struct placement_plan *current);
 

@@ -2,6 +2,7 @@
 
 #include <criterion/criterion.h>
 
+#include "services/shardhost/control/planned_stops.h"
 #include "services/shardhost/control/replica_move.h"
 #include "services/shardhost/control/replica_repair.h"
 #include "services/shardhost/control/stalled_copies.h"
@@ -162,6 +163,60 @@ Test(shardhost_replica_move, move_does_not_use_the_budget_for_repairs)
     store_list_init(&stores, cluster.hosts[0].role);
     cr_expect_eq(replica_repair_begin(cluster.hosts[0].role, &stores).copies.charged_bytes, 0);
     cluster.disk_stalled[2] = false;
+    test_cluster_close(&cluster);
+}
+
+/* ---- Planned stops ---- */
+
+static void announce_stop(struct test_cluster *cluster, const char *first, const char *second)
+{
+    char *node_ids[] = {(char *)(uintptr_t)first, (char *)(uintptr_t)second};
+    planned_stops_announce(cluster->hosts[0].role, node_ids, second != NULL ? 2 : 1);
+}
+
+Test(shardhost_replica_move, failing_stop_check_does_not_postpone_the_move_that_it_needs)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    const struct host *host = cluster.hosts[0].role;
+    const uint64_t other = 200;
+    const struct placement_plan crowded = {
+        .replicas = {{.store = STORE_0, .voter = true},
+                     {.store = STORE_1, .voter = true},
+                     {.store = STORE_2, .voter = true}},
+        .count = 3,
+    };
+    struct placement_plan spread = crowded;
+    spread.replicas[1].store = other;
+    struct placement_plan still_spread = spread;
+    still_spread.replicas[2].store = other + 1;
+    announce_stop(&cluster, "n0", "n1");
+    cr_expect_not(planned_stops_postpone(host, &crowded, &spread));
+    cr_expect(planned_stops_postpone(host, &spread, &still_spread));
+
+    /* The check also fails while a learner on n1 could replace a voter other than n0. */
+    struct placement_plan copying = spread;
+    copying.replicas[copying.count++] = (struct placement_replica){.store = STORE_1};
+    struct placement_plan moved = spread;
+    moved.replicas[0].store = STORE_1;
+    cr_expect_not(planned_stops_postpone(host, &copying, &moved));
+
+    /* The result of another check remains protected. */
+    announce_stop(&cluster, "n2", NULL);
+    cr_expect(planned_stops_postpone(host, &crowded, &spread));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_replica_move, postponed_move_is_reported_until_the_guard_ends)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_LEARNER);
+    cluster.hosts[0].fake.config.placement.stop_guard_ms = 1000;
+    announce_stop(&cluster, "n2", NULL);
+    advance(&cluster, 0, (struct replica_move){.from = STORE_0, .to = STORE_2});
+    cr_expect(replica_move_is_postponed(replica_at(&cluster, 0)));
+    test_cluster_run(&cluster, 1000);
+    cr_expect_not(replica_move_is_postponed(replica_at(&cluster, 0)));
     test_cluster_close(&cluster);
 }
 
