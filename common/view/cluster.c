@@ -256,15 +256,17 @@ const char *nk_cluster_node_of(const struct nk_cluster *cluster, uint64_t store)
 
 const struct nk_cluster_member *nk_cluster_active_admin(const struct nk_cluster *cluster)
 {
+    const struct nk_cluster_member *active = NULL;
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (strcmp(member->role, "admin") == 0 && member->state != NK_MEMBER_FAILED &&
             /* An admin process without a bus address cannot receive calls. */
-            member->bus_address[0] != '\0') {
-            return member;
+            member->bus_address[0] != '\0' &&
+            (active == NULL || member->instability < active->instability)) {
+            active = member;
         }
     }
-    return NULL;
+    return active;
 }
 
 size_t nk_cluster_shard_count(const struct nk_cluster *cluster)

@@ -100,6 +100,9 @@ struct nk_cluster_member {
      * has not yet received any of that cluster's member records. */
     bool fetching_cluster;
 
+    /* For an admin process, the number of its recent restarts and lost leases. */
+    uint32_t instability;
+
     /* The next five fields are used for bootstrap (see services/shardhost/control/bootstrap). Only
      * shardhosts set `promised_to`. It is the ID of the store whose new cluster this shardhost has
      * committed to joining, or 0 if there is no such store. */
@@ -172,8 +175,8 @@ const struct nk_cluster_member *nk_cluster_member(const struct nk_cluster *clust
 const char *nk_cluster_node_of(const struct nk_cluster *cluster, uint64_t store);
 
 /* Returns the active admin process, which handles admin calls and runs operations, or NULL if there
- * is none. Among the admin processes that have not failed, the one with the lowest node ID is
- * active. */
+ * is none. Among the admin processes that have not failed, the one with the lowest
+ * `instability` is active. Ties are broken in favor of the lowest node ID. */
 const struct nk_cluster_member *nk_cluster_active_admin(const struct nk_cluster *cluster);
 
 size_t nk_cluster_shard_count(const struct nk_cluster *cluster);

@@ -17,6 +17,7 @@
 #include "services/admin/jobs/maintenance.h"
 #include "services/admin/backup/queue_hooks.h"
 #include "services/admin/placement/loop.h"
+#include "services/admin/state/stability.h"
 #include "services/admin/state/users.h"
 
 /* The maximum interval between ticks, which update the health and check the schedules. */
@@ -34,6 +35,10 @@ static const char log_target[] = "admin";
 struct role {
     struct admin admin;
     struct nk_bus *bus;
+    struct stability stability;
+
+    /* Whether the process had a gossip lease at the last tick. */
+    bool had_lease;
 
     /* The result of the last attempt to update the identity, and the cluster state generation at
      * the time of that attempt. */
@@ -65,7 +70,7 @@ static const struct job_type *const job_types[JOB_KIND_COUNT] = {
     [KIND(FLUSH)] = &maintenance_job_type, [KIND(COMPACT)] = &maintenance_job_type,
 };
 
-static void open_member(struct admin *admin)
+static void open_member(struct admin *admin, uint32_t instability)
 {
     const struct nk_net *net = &admin->env->net;
     struct nk_cluster_member self = {0};
@@ -77,6 +82,7 @@ static void open_member(struct admin *admin)
     self.bus_port = net->ops->bus_port(net->ctx);
     self.incarnation = admin->context->incarnation;
     self.state = NK_MEMBER_ALIVE;
+    self.instability = instability;
     nk_gossip_client_open(admin->context, &self, &admin->gossip_client);
 }
 
@@ -140,7 +146,8 @@ static enum nk_err admin_init(const struct nk_service_context *context, void **o
         return err;
     }
     nk_bus_join(bus, admin->identity.cluster_id);
-    open_member(admin);
+    stability_record_start(&role->stability, &admin->env->meta, nk_wall_ms(&admin->env->clock));
+    open_member(admin, stability_rank(&role->stability));
     nk_calls_open(admin->context, admin->gossip_client, &admin->calls);
     admin->state = system_record_new(admin, &admin_state_type);
     admin->users = system_record_new(admin, &users_record_type);
@@ -196,6 +203,25 @@ static void update_identity(struct role *role)
                      NK_LOG_TEXT("err", nk_err_name(role->identity_err)));
     }
     nk_cluster_publish_nodes(cluster, admin->context->health);
+}
+
+/* Advertises how suitable this process is as the active one. A process without a valid identity
+ * cannot become active, so it must not be preferred to any other process. */
+static void update_instability(struct role *role)
+{
+    struct nk_gossip_client *client = role->admin.gossip_client;
+    bool has_lease = nk_gossip_client_registered(client);
+    if (role->had_lease && !has_lease) {
+        stability_record_interruption(&role->stability, nk_wall_ms(&role->admin.env->clock));
+    }
+    role->had_lease = has_lease;
+    uint32_t instability =
+        role->identity_err == NK_OK ? stability_rank(&role->stability) : UINT32_MAX;
+    if (instability != nk_gossip_client_self(client)->instability) {
+        struct nk_cluster_member self = *nk_gossip_client_self(client);
+        self.instability = instability;
+        nk_gossip_client_set_self(client, &self);
+    }
 }
 
 static bool has_finished_suspending(const struct role *role)
@@ -265,6 +291,7 @@ static uint64_t admin_tick(void *ctx)
     struct role *role = ctx;
     struct admin *admin = &role->admin;
     uint64_t now_us = admin_now_us(admin);
+    update_instability(role);
     uint64_t next_us =
         nk_min_u64(nk_gossip_client_tick(admin->gossip_client), now_us + TICK_INTERVAL_US);
     update_identity(role);

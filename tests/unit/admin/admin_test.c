@@ -166,6 +166,31 @@ Test(admin_role, fails_to_start_if_the_identity_is_unreadable)
     fake_env_close(&fixture.fake);
 }
 
+/* Restarts the process after a delay, and returns the instability that it advertises. */
+static uint32_t restart_after(struct fixture *fixture, uint64_t delay_ms)
+{
+    ops->deinit(&fixture->role);
+    fake_env_restart(&fixture->fake);
+    fake_env_advance(&fixture->fake, delay_ms);
+    cr_assert_eq(start(fixture), NK_OK);
+    (void)ops->tick(fixture->role);
+    const Norikv__Internal__V1__Register *message =
+        (const Norikv__Internal__V1__Register *)fake_env_sent(&fixture->fake, NK_FRAME_REGISTER);
+    cr_assert_not_null(message);
+    return message->member->instability;
+}
+
+Test(admin_role, advertises_repeated_restarts)
+{
+    struct fixture fixture;
+    open_admin(&fixture);
+    cr_expect_eq(restart_after(&fixture, 5000), 0);
+    cr_expect_eq(restart_after(&fixture, 5000), 1);
+    cr_expect_eq(restart_after(&fixture, 300000), 2);
+    cr_expect_eq(restart_after(&fixture, 3600000), 0);
+    close_admin(&fixture);
+}
+
 Test(admin_role, counts_unexpected_frames)
 {
     struct fixture fixture;

@@ -45,6 +45,23 @@ Test(cluster_state, starts_empty)
     nk_cluster_free(NULL);
 }
 
+Test(cluster_state, active_admin_is_the_first_of_the_most_stable_processes)
+{
+    static const char *const node_ids[] = {"n1", "n2", "n3", "n4"};
+    struct nk_cluster *cluster;
+    nk_cluster_new(&cluster);
+    struct update_builder *builder = update_builder_new(50, 10, 100, true);
+    for (size_t i = 0; i < NK_COUNT_OF(node_ids); i++) {
+        update_builder_member(builder, node_ids[i], "admin")->bus_address = (char *)"ipc://admin";
+    }
+    builder->members[0].instability = 2;
+    builder->members[1].state = NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_FAILED;
+    builder->members[2].instability = builder->members[3].instability = 1;
+    cr_assert_eq(update_builder_apply(builder, cluster), NK_OK);
+    cr_expect_str_eq(nk_cluster_active_admin(cluster)->node_id, "n3");
+    nk_cluster_free(&cluster);
+}
+
 Test(cluster_state, members_are_sorted_by_node_and_role_and_shards_by_number)
 {
     struct nk_cluster *cluster = sample_cluster();
