@@ -5,7 +5,7 @@ nk_library(admin LAYER 8
     backup/ownership.c backup/queue_hooks.c backup/restore.c backup/retention.c
     backup/schedules.c backup/retrying_target.c backup/transfer_windows.c backup/verify.c
     jobs/maintenance.c jobs/queue.c jobs/runner.c
-    placement/describe.c placement/loop.c placement/observer.c
+    placement/describe.c placement/downtime.c placement/loop.c placement/observer.c
     recovery/lost_stores.c recovery/plan.c recovery/reports.c recovery/round.c
     recovery/shard_plan.c
     state/admin_state.c state/identity.c state/messages.c state/system_record.c

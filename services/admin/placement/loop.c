@@ -256,7 +256,7 @@ uint64_t placement_loop_tick(struct placement_loop *loop)
             observer_poll(loop->observer);
         }
     }
-    return next_event_us(loop);
+    return nk_min_u64(next_event_us(loop), observer_tick(loop->observer));
 }
 
 uint64_t placement_loop_refresh(struct placement_loop *loop)

@@ -3,8 +3,9 @@
 /* The placement loop, which runs while this process is the active admin process.
  *
  * Each round collects the shardhosts' reports, computes a plan (common/placement/planner.h) and
- * sends its steps to the shards' leaders. Nothing is stored and no result is awaited, because the
- * next round observes what has happened. All functions must be called on the event loop thread. */
+ * sends its steps to the shards' leaders. The plan is not stored and no result is awaited, because
+ * the next round observes what has happened. All functions must be called on the event loop
+ * thread. */
 
 #include "services/admin/state/context.h"
 

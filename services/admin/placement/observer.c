@@ -8,6 +8,7 @@
 #include "common/service/copy_string.h"
 #include "common/service/node_condition.h"
 #include "proto/frame.h"
+#include "services/admin/placement/downtime.h"
 
 #define REPORT_TIMEOUT_US   (5 * NK_US_PER_SEC)
 
@@ -35,9 +36,11 @@ struct observer {
     struct nk_list sources;
     uint64_t polled_us;
 
-    /* For each position in the registry, the monotonic time at which the store was first found to
-     * be down, or 0 if it is up. */
-    uint64_t down_since_us[NK_STORES_MAX];
+    struct downtime downtime;
+
+    /* The saved downtime, and the epoch of the last value that was merged into `downtime`. */
+    struct system_record *record;
+    uint64_t loaded_epoch;
 };
 
 struct observer *observer_new(struct admin *admin)
@@ -46,6 +49,8 @@ struct observer *observer_new(struct admin *admin)
     observer->admin = admin;
     nk_health_reports_init(&observer->reports, admin->identity.total_shards);
     nk_list_init(&observer->sources);
+    observer->record = system_record_new(admin, &downtime_record_type);
+    (void)system_record_refresh(observer->record);
     return observer;
 }
 
@@ -69,8 +74,14 @@ void observer_free(struct observer **observer)
         free_source(source);
     }
     nk_health_reports_deinit(&(*observer)->reports);
+    system_record_free(&(*observer)->record);
     nk_free(*observer);
     *observer = NULL;
+}
+
+uint64_t observer_tick(struct observer *observer)
+{
+    return system_record_tick(observer->record);
 }
 
 /* ---- Polling ---- */
@@ -165,7 +176,10 @@ void observer_poll(struct observer *observer)
  * appear to be down, and the plan would cancel the copies that it is receiving. */
 uint64_t observer_wait_until_us(const struct observer *observer)
 {
-    uint64_t until_us = 0;
+    /* A process that is about to crash again may complete only one round, so that round should
+     * include the saved downtime. */
+    bool loading = observer->downtime.count == 0 && system_record_value(observer->record) == NULL;
+    uint64_t until_us = loading ? observer->polled_us + REPORT_WAIT_US : 0;
     NK_LIST_FOR_EACH (const struct report_source, source, &observer->sources, link) {
         if (source->pending && source->state != SOURCE_FAILED) {
             uint64_t wait_us = source->state == SOURCE_NEW ? REPORT_TIMEOUT_US : REPORT_WAIT_US;
@@ -216,20 +230,36 @@ static bool is_reliable_target(const struct nk_health_reports *reports,
 static void capture_node(struct observer *observer, size_t position, struct planner_node *node)
 {
     const struct nk_reported_host *host = find_working_host(&observer->reports, position);
-    uint64_t *down_since_us = &observer->down_since_us[position];
     if (NK_BUG_INJECTED(zones_ignored)) {
         node->zone = NULL;
     }
     if (host == NULL) {
-        *down_since_us = *down_since_us != 0 ? *down_since_us : admin_now_us(observer->admin);
         node->down = true;
-        node->down_since_ms = *down_since_us / NK_US_PER_MS;
         return;
     }
-    *down_since_us = 0;
     node->disk_capacity_bytes = host->disk_capacity_bytes;
     node->disk_used_bytes = host->disk_capacity_bytes - host->disk_free_bytes;
     node->disk_reserve_bytes = host->disk_reserve_bytes;
+}
+
+/* Placement does not wait for the record, because the system shard may be unavailable. */
+static void capture_downtime(struct observer *observer, struct planner_node *nodes)
+{
+    const struct admin *admin = observer->admin;
+    const struct nk_cluster_registry *registry = &observer->reports.registry;
+    uint64_t dead_after_ms = admin->config->placement.dead_after_ms;
+    uint64_t wall_ms = nk_wall_ms(&admin->env->clock);
+    downtime_observe(&observer->downtime, registry->stores, nodes, registry->store_count,
+                     admin_now_us(admin) / NK_US_PER_MS, dead_after_ms);
+    Norikv__Internal__V1__DowntimeList *saved = system_record_value(observer->record);
+    if (saved != NULL && observer->loaded_epoch != system_record_epoch(observer->record)) {
+        observer->loaded_epoch = system_record_epoch(observer->record);
+        downtime_load(&observer->downtime, saved, wall_ms, dead_after_ms);
+    }
+    if (saved != NULL && downtime_save(&observer->downtime, saved, wall_ms, dead_after_ms)) {
+        (void)system_record_save(observer->record);
+    }
+    downtime_describe(&observer->downtime, dead_after_ms, nodes);
 }
 
 /* Determines the targets to which each leader cannot copy its shards. */
@@ -344,6 +374,7 @@ bool observer_capture(struct observer *observer, struct observation *out_observa
     for (size_t i = 0; i < reports->registry.store_count; i++) {
         nodes[i].repairs_only = !is_reliable_target(reports, nodes, i);
     }
+    capture_downtime(observer, nodes);
     struct planner_shard *shards = nk_alloc_zero(reports->total_shards + 1, sizeof *shards);
     for (uint32_t id = 0; id <= reports->total_shards; id++) {
         shards[id] = capture_shard(reports, id);
@@ -353,7 +384,7 @@ bool observer_capture(struct observer *observer, struct observation *out_observa
         out_observation->postponed |= reports->hosts[i].postpones_moves;
     }
     out_observation->cluster = (struct planner_cluster){
-        .now_ms = admin_now_us(observer->admin) / NK_US_PER_MS,
+        .now_ms = DOWNTIME_NOW_MS,
         .nodes = nodes,
         .node_count = reports->registry.store_count,
         .shards = shards,

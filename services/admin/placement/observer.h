@@ -3,8 +3,8 @@
 /* Collects the shardhosts' reports and converts them into the planner's input.
  *
  * A node is down if gossip considers it failed, if a request for its report has timed out, or if it
- * reports that it cannot replicate. Downtime is measured only while the observer exists, so a
- * failover of the admin process can delay the replacement of a dead node but never hastens it.
+ * reports that it cannot replicate. The observer saves and restores the
+ * downtime of each node (downtime.h).
  *
  * All functions must be called on the event loop thread. */
 
@@ -28,12 +28,16 @@ struct observation {
 struct observer *observer_new(struct admin *admin);
 void observer_free(struct observer **observer);
 
+/* Reads or writes the saved downtime if necessary. Returns the monotonic time in microseconds of
+ * the next call. */
+uint64_t observer_tick(struct observer *observer);
+
 /* Requests a report from every shardhost that has no request pending. */
 void observer_poll(struct observer *observer);
 
 /* Returns the monotonic time in microseconds until which the caller should wait for the reports.
  * The time is 0 if no report is outstanding, except from nodes that are already known to be
- * down. */
+ * down. The first round also waits briefly for the saved downtime. */
 uint64_t observer_wait_until_us(const struct observer *observer);
 
 /* Describes the cluster, leaving the planner's settings at zero. Returns false if no registry has

@@ -2,6 +2,7 @@
 
 import collections
 import subprocess
+import time
 
 from support import harness, keys, namespaces, network, placement
 from support.cluster import Cluster
@@ -210,6 +211,25 @@ class DeadNodes(PlacementTest):
         self.wait_balanced()
         self.cluster.wait_healthy()
         self.cluster.expect_acknowledged_writes()
+
+    def test_dead_node_is_replaced_while_the_admin_processes_keep_restarting(self):
+        *survivors, victim = self.create_cluster(4, *keys.settings(placement__dead_after_ms=10000))
+        self.wait_settled()
+        victim.kill()
+
+        def is_replaced():
+            return not any(victim.node_id in nodes for nodes in self.cluster.replicas().values())
+
+        # No admin process runs for as long as placement.dead_after_ms.
+        def run_admins_briefly():
+            old_pids = [node.pid("admin") for node in survivors]
+            for node in survivors:
+                node.kill_role("admin")
+            harness.wait_for(lambda: all(node.pid("admin") not in (None, pid)
+                                         for node, pid in zip(survivors, old_pids)), "restarts")
+            time.sleep(4)
+            return is_replaced()
+        harness.wait_for(run_admins_briefly, "the replicas of the dead node to be replaced")
 
     def test_stalled_decommission_is_explained_and_can_be_canceled(self):
         nodes = self.create_cluster(4)
