@@ -7,6 +7,7 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
+#include "common/base/backoff.h"
 #include "common/bus/bus.h"
 #include "services/admin/api.h"
 #include "services/admin/jobs/queue.h"
@@ -21,14 +22,17 @@
 #include "services/admin/state/users.h"
 
 /* The maximum interval between ticks, which update the health and check the schedules. */
-#define TICK_INTERVAL_US    (500 * NK_US_PER_MS)
+#define TICK_INTERVAL_US      (500 * NK_US_PER_MS)
 
 /* The minimum interval between checks that the cached admin state is current. */
-#define REFRESH_INTERVAL_US NK_US_PER_SEC
+#define REFRESH_INTERVAL_US   NK_US_PER_SEC
 
 /* How long a graceful shutdown waits for the admin state to record that the operation was
  * suspended. */
-#define SUSPEND_TIMEOUT_US  NK_US_PER_SEC
+#define SUSPEND_TIMEOUT_US    NK_US_PER_SEC
+
+/* The maximum delay before a failure to save the identity is retried. */
+#define IDENTITY_RETRY_US_MAX (8 * NK_US_PER_SEC)
 
 static const char log_target[] = "admin";
 
@@ -44,6 +48,10 @@ struct role {
      * the time of that attempt. */
     enum nk_err identity_err;
     uint64_t generation;
+
+    /* The number of consecutive failures to save the identity, and the time of the next attempt. */
+    uint32_t identity_failure_count;
+    uint64_t identity_retry_us;
 
     /* The generation of the cluster state when the admin state was last refreshed. */
     uint64_t refresh_generation;
@@ -181,13 +189,19 @@ static void admin_receive(void *ctx, nk_peer from, struct nk_bytes frame)
     nk_counter_add(&role->dropped, !accepted);
 }
 
-/* Updates the identity if the cluster state has changed or the last attempt to save it failed. */
+static bool is_save_failure(enum nk_err err)
+{
+    return nk_err_is_fault(err) || err == NK_NO_SPACE;
+}
+
+/* Updates the identity if the cluster state has changed, or if a failed save is due to be
+ * retried. */
 static void update_identity(struct role *role)
 {
     struct admin *admin = &role->admin;
     uint64_t generation = nk_gossip_client_generation(admin->gossip_client);
-    if (generation == role->generation && !nk_err_is_fault(role->identity_err) &&
-        role->identity_err != NK_NO_SPACE) {
+    if (is_save_failure(role->identity_err) ? admin_now_us(admin) < role->identity_retry_us
+                                            : generation == role->generation) {
         return;
     }
     role->generation = generation;
@@ -195,6 +209,11 @@ static void update_identity(struct role *role)
     enum nk_err previous_err = role->identity_err;
     role->identity_err =
         nk_bus_has_cluster(role->bus) ? admin_identity_learn(&admin->identity, cluster) : NK_OK;
+    if (is_save_failure(role->identity_err)) {
+        role->identity_retry_us =
+            admin_now_us(admin) +
+            nk_backoff(TICK_INTERVAL_US, IDENTITY_RETRY_US_MAX, role->identity_failure_count++);
+    }
     if (role->identity_err != previous_err && role->identity_err != NK_OK) {
         nk_log_error(&admin->env->log, log_target,
                      role->identity_err == NK_CONFLICT

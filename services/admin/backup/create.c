@@ -21,6 +21,7 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
+#include "common/base/backoff.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
 #include "services/admin/backup/locations.h"
@@ -45,6 +46,10 @@
 #define CHECKPOINT_TIMEOUT_US (15 * NK_US_PER_SEC)
 
 #define RESPONSE_TIMEOUT_US   (5 * NK_US_PER_SEC)
+
+/* The pause before a shard is retried on its next replica. It doubles with each attempt. */
+#define RETRY_US_MIN          (10 * NK_US_PER_MS)
+#define RETRY_US_MAX          (500 * NK_US_PER_MS)
 #define RENEW_INTERVAL_S      5
 
 typedef Norikv__Internal__V1__ArchivedFile archived_file;
@@ -388,7 +393,8 @@ static void try_next_replica(struct task *task)
     }
     nk_log_info(&task->job->admin->env->log, "admin.backup", "retrying shard on another replica",
                 NK_LOG_NUMBER("shard", shard_of(task)), NK_LOG_TEXT("error", task->reason.data));
-    take_checkpoint(task);
+    task_pause(task, nk_backoff(RETRY_US_MIN, RETRY_US_MAX, source_of(task)->attempts - 1),
+               take_checkpoint);
 }
 
 static void set_entry(struct task *task, const archived_shard *entry, bool complete)

@@ -1,15 +1,18 @@
 #include "services/admin/jobs/queue.h"
 
 #include "common/base/alloc.h"
+#include "common/base/backoff.h"
 
-#define UNFINISHED_MAX    ((size_t)16)
-#define FINISHED_MAX      ((size_t)64)
+#define UNFINISHED_MAX        ((size_t)16)
+#define FINISHED_MAX          ((size_t)64)
 
 /* Finished operations are pruned early if the admin state exceeds this size. */
-#define RECORD_BYTES_MAX  ((size_t)(256 * NK_KIB))
+#define RECORD_BYTES_MAX      ((size_t)(256 * NK_KIB))
 
-/* How long to wait before starting an operation after another admin process has taken one over. */
-#define TAKEOVER_DELAY_US NK_US_PER_SEC
+/* How long to wait before starting an operation after another admin process has taken one over. The
+ * delay doubles with each takeover, so that one of two competing processes can finish. */
+#define TAKEOVER_DELAY_US_MIN NK_US_PER_SEC
+#define TAKEOVER_DELAY_US_MAX (16 * NK_US_PER_SEC)
 
 typedef Norikv__Internal__V1__JobRecord job_record;
 
@@ -26,6 +29,9 @@ struct job_queue {
 
     /* No operation starts before this time. */
     uint64_t next_start_us;
+
+    /* The number of takeovers since this process last finished an operation. */
+    uint32_t takeover_count;
 
     struct nk_counter done[JOB_KIND_COUNT];
     struct nk_counter failed[JOB_KIND_COUNT];
@@ -227,9 +233,12 @@ static void advance_job(struct admin *admin, struct job **job, uint64_t *next_us
     }
     if (job_is_attached(*job)) {
         finish_job(admin, *job);
+        admin->queue->takeover_count = 0;
     } else {
+        uint64_t delay_us = nk_backoff(TAKEOVER_DELAY_US_MIN, TAKEOVER_DELAY_US_MAX,
+                                       admin->queue->takeover_count++);
         admin->queue->next_start_us =
-            nk_max_u64(admin->queue->next_start_us, admin_now_us(admin) + TAKEOVER_DELAY_US);
+            nk_max_u64(admin->queue->next_start_us, admin_now_us(admin) + delay_us);
     }
     job_free(job);
 }

@@ -1,6 +1,7 @@
 #include "services/admin/placement/loop.h"
 
 #include "common/base/alloc.h"
+#include "common/base/hash.h"
 #include "common/observe/observe.h"
 #include "common/service/copy_string.h"
 #include "common/service/version.h"
@@ -12,6 +13,10 @@
 #define BUSY_INTERVAL_US  (100 * NK_US_PER_MS)
 #define BUSY_US_PER_SHARD ((uint64_t)100)
 #define IDLE_INTERVAL_US  (2 * NK_US_PER_SEC)
+
+/* While the same steps are repeated without a result, the pause is at least this fraction of the
+ * time since they last changed. */
+#define BACKOFF_DIVISOR   8
 
 /* The number of steps that a leader's host receives in one round. This limit paces removals, which
  * copy no data. It is not below the highest placement.max_concurrent_copies, so that every running
@@ -42,6 +47,10 @@ struct placement_loop {
 
     /* Rounds up to this number start after the shorter pause. */
     uint64_t urgent_round;
+
+    /* A hash of the steps of the last plan, and the time at which it last changed. */
+    uint64_t steps_hash;
+    uint64_t changed_us;
 
     /* The result of the last finished round, or zero if it had no registry. */
     struct observation observation;
@@ -186,6 +195,20 @@ static void log_progress(const struct placement_loop *loop, bool had_steps)
     }
 }
 
+static void track_changes(struct placement_loop *loop)
+{
+    uint64_t hash = 0;
+    for (size_t i = 0; i < loop->plan.step_count; i++) {
+        const struct planner_step *step = &loop->plan.steps[i];
+        const uint64_t fields[] = {step->shard, step->configuration_id, step->to, step->state};
+        hash = nk_xxh64(nk_bytes_of(fields, sizeof fields), hash);
+    }
+    if (hash != loop->steps_hash) {
+        loop->steps_hash = hash;
+        loop->changed_us = admin_now_us(loop->admin);
+    }
+}
+
 static void finish_round(struct placement_loop *loop)
 {
     const struct admin *admin = loop->admin;
@@ -208,6 +231,7 @@ static void finish_round(struct placement_loop *loop)
             send_steps(loop, i);
         }
     }
+    track_changes(loop);
     log_progress(loop, had_steps);
     update_metrics(loop);
 }
@@ -229,9 +253,9 @@ static uint64_t next_event_us(const struct placement_loop *loop)
     if (loop->finished_round < loop->started_round) {
         return observer_wait_until_us(loop->observer);
     }
-    uint64_t busy_us =
-        nk_min_u64(BUSY_INTERVAL_US + BUSY_US_PER_SHARD * loop->admin->identity.total_shards,
-                   IDLE_INTERVAL_US);
+    uint64_t unchanged_us = loop->finished_us - nk_min_u64(loop->changed_us, loop->finished_us);
+    uint64_t busy_us = BUSY_INTERVAL_US + BUSY_US_PER_SHARD * loop->admin->identity.total_shards;
+    busy_us = nk_min_u64(nk_max_u64(busy_us, unchanged_us / BACKOFF_DIVISOR), IDLE_INTERVAL_US);
     return loop->finished_us +
            (loop->finished_round < loop->urgent_round ? busy_us : IDLE_INTERVAL_US);
 }
@@ -261,6 +285,7 @@ uint64_t placement_loop_tick(struct placement_loop *loop)
 
 uint64_t placement_loop_refresh(struct placement_loop *loop)
 {
+    loop->changed_us = admin_now_us(loop->admin);
     loop->urgent_round = nk_max_u64(loop->urgent_round, loop->started_round + 1);
     return loop->started_round + 1;
 }

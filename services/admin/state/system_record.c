@@ -1,12 +1,14 @@
 #include "services/admin/state/system_record.h"
 
 #include "common/base/alloc.h"
+#include "common/base/backoff.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/admin/state/messages.h"
 
 #define CALL_TIMEOUT_US (10 * NK_US_PER_SEC)
-#define RETRY_DELAY_US  (200 * NK_US_PER_MS)
+#define RETRY_US_MIN    (200 * NK_US_PER_MS)
+#define RETRY_US_MAX    (2 * NK_US_PER_SEC)
 
 struct system_record {
     const struct admin *admin;
@@ -27,6 +29,7 @@ struct system_record {
     struct nk_call call;
     bool call_in_progress;
     struct nk_buf request;
+    uint32_t failure_count;
     uint64_t retry_us;
 
     /* The encoded value of a write whose outcome is unknown. Empty if there is no such write. */
@@ -164,7 +167,9 @@ static void handle_record_response(struct nk_call *call, enum nk_err err, const 
         record->write_rejected = true;
         progressed = true;
     }
-    record->retry_us = progressed ? 0 : admin_now_us(record->admin) + RETRY_DELAY_US;
+    uint64_t delay_us = nk_backoff(RETRY_US_MIN, RETRY_US_MAX, record->failure_count);
+    record->retry_us = progressed ? 0 : admin_now_us(record->admin) + delay_us;
+    record->failure_count = progressed ? 0 : record->failure_count + 1;
 }
 
 static void call_system_shard(struct system_record *record, Norikv__Internal__V1__ShardOp op,

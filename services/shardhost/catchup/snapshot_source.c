@@ -437,7 +437,7 @@ enum nk_err snapshot_source_pin_backup(struct replica *replica, uint64_t operati
                                        const struct lsm_checkpoint **out_tables)
 {
     if (lacks_space(replica->host)) {
-        /* The measurement can be a second old, which is longer than the admin process retries. */
+        /* The measurement can be a second old, so refresh it for the next attempt. */
         disk_check_space(&replica->host->disk);
         return NK_NO_SPACE;
     }

@@ -139,16 +139,21 @@ Test(admin_role, a_shard_count_that_differs_from_the_saved_one_is_reported)
     close_admin(&fixture);
 }
 
-Test(admin_role, retries_saving_the_identity_on_each_tick)
+Test(admin_role, retries_saving_the_identity_with_backoff)
 {
     struct fixture fixture;
     open_admin(&fixture);
     fake_env_fail_from(&fixture.fake, FAKE_ENV_META_PUT, 1, NK_NO_SPACE);
     publish_state(&fixture, 1, 7, 16);
     expect_health(&fixture, NK_DEGRADED, "");
+    fake_env_advance(&fixture.fake, 500);
     (void)ops->tick(fixture.role);
     cr_expect_eq(fixture.fake.log_counts[NK_LOG_ERROR], 1);
     fake_env_clear_fault(&fixture.fake, FAKE_ENV_META_PUT);
+    fake_env_advance(&fixture.fake, 500);
+    (void)ops->tick(fixture.role);
+    expect_health(&fixture, NK_DEGRADED, "");
+    fake_env_advance(&fixture.fake, 500);
     (void)ops->tick(fixture.role);
     expect_health(&fixture, NK_HEALTHY, "");
     close_admin(&fixture);
