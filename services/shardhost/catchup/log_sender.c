@@ -19,6 +19,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/backoff.h"
 #include "common/base/injected_bug.h"
 #include "common/base/limits.h"
 #include "services/shardhost/replica/disk_pressure.h"
@@ -33,6 +34,10 @@
 
 /* How long a chunk is retained for groups that make no progress. */
 #define STALL_TIMEOUT_US (5 * NK_US_PER_SEC)
+
+/* The delay after a failed read. It doubles with each consecutive failure. */
+#define RETRY_US_MIN     NK_US_PER_SEC
+#define RETRY_US_MAX     (8 * NK_US_PER_SEC)
 
 /* After this many passes without progress, the remaining followers receive snapshots. */
 #define IDLE_PASSES_MAX  2
@@ -77,6 +82,8 @@ struct log_stream {
 
     /* The number of passes since an entry was last sent. */
     size_t idle_passes;
+
+    uint32_t failed_reads;
     uint64_t poll_due_us;
 
     /* When the chunk was read or an entry was last sent. */
@@ -171,7 +178,9 @@ static void read_log_done(struct nk_job *job)
     if (stream->err != NK_OK) {
         stream->shard_count = 0;
         stream->cursor.place.segment = 0;
-        stream->poll_due_us += NK_US_PER_SEC;
+        stream->poll_due_us += nk_backoff(RETRY_US_MIN, RETRY_US_MAX, stream->failed_reads++);
+    } else {
+        stream->failed_reads = 0;
     }
 }
 

@@ -8,6 +8,7 @@
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/lifecycle/readiness.h"
 #include "common/base/alloc.h"
+#include "common/base/backoff.h"
 
 #define TRANSFER_INTERVAL_US (100 * NK_US_PER_MS)
 
@@ -16,8 +17,9 @@
 #define TRANSFER_DELAY_US    NK_US_PER_SEC
 
 /* The minimum interval between leadership transfers of one shard, because a transfer blocks writes
- * to the shard. */
-#define RETRY_US             (5 * NK_US_PER_SEC)
+ * to the shard. The interval doubles while the transfers fail. */
+#define RETRY_US_MIN         (5 * NK_US_PER_SEC)
+#define RETRY_US_MAX         (20 * NK_US_PER_SEC)
 
 struct evacuation {
     struct condition slow_loop;
@@ -153,8 +155,15 @@ static void evacuate_leaders(struct host *host, uint64_t now_us, bool early)
             continue;
         }
         raft_id successor = find_better_leader(replica);
+        struct replica_evacuation *state = &replica->evacuation;
+        uint32_t failure_count =
+            state->term == replica->term ? state->failure_count + !in_progress : 0;
         if (successor != 0 && replica_transfer_leadership(replica, successor) == NK_OK) {
-            replica->evacuation.retry_us = now_us + RETRY_US;
+            *state = (struct replica_evacuation){
+                .retry_us = now_us + nk_backoff(RETRY_US_MIN, RETRY_US_MAX, failure_count),
+                .term = replica->term,
+                .failure_count = failure_count,
+            };
             count += !in_progress;
         }
     }

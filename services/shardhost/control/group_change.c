@@ -2,12 +2,17 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/backoff.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/control/planned_stops.h"
 #include "services/shardhost/replica/replica.h"
 
-#define LOG_INTERVAL_US (2 * NK_US_PER_SEC)
-#define REASONS_MAX     ((size_t)16)
+#define LOG_INTERVAL_US       (2 * NK_US_PER_SEC)
+#define REASONS_MAX           ((size_t)16)
+
+/* The time from the start of a failed leader transfer to the next attempt. */
+#define TRANSFER_RETRY_US_MIN NK_US_PER_SEC
+#define TRANSFER_RETRY_US_MAX (16 * NK_US_PER_SEC)
 
 struct group_change {
     /* The configuration changes since the last summary in the log, counted by reason. */
@@ -58,6 +63,21 @@ bool group_change_log_summary(struct host *host)
     return false;
 }
 
+enum nk_err group_change_transfer_leadership(struct replica *replica, raft_id successor)
+{
+    struct replica_group_change *state = &replica->group_change;
+    uint64_t now_us = host_now_us(replica->host);
+    if (now_us < state->transfer_retry_us) {
+        return NK_BUSY;
+    }
+    enum nk_err err = replica_transfer_leadership(replica, successor);
+    if (err == NK_OK) {
+        state->transfer_retry_us = now_us + nk_backoff(TRANSFER_RETRY_US_MIN, TRANSFER_RETRY_US_MAX,
+                                                       state->transfer_count++);
+    }
+    return err;
+}
+
 bool group_change_propose(struct replica *replica, const struct placement_plan *current,
                           const struct placement_plan *plan)
 {
@@ -66,7 +86,7 @@ bool group_change_propose(struct replica *replica, const struct placement_plan *
         return false;
     }
     if (placement_find(plan, host->identity.store) == NULL &&
-        replica_transfer_leadership(replica, 0) == NK_OK) {
+        group_change_transfer_leadership(replica, 0) != NK_INVALID) {
         /* Transfer leadership before removing this replica, so that clients do not wait for an
          * election. */
         return false;
@@ -82,7 +102,9 @@ bool group_change_propose(struct replica *replica, const struct placement_plan *
     return true;
 }
 
-void group_change_enter_term(struct replica *replica)
+void group_change_leadership_changed(struct replica *replica, bool new_term)
 {
-    replica->group_change.assigned_ids = 0;
+    replica->group_change = (struct replica_group_change){
+        .assigned_ids = new_term ? 0 : replica->group_change.assigned_ids,
+    };
 }

@@ -86,9 +86,7 @@ void group_review_wake_now(struct host *host)
 void group_review_leadership_changed(struct replica *replica, bool new_term)
 {
     stalled_copies_reset(replica);
-    if (new_term) {
-        group_change_enter_term(replica);
-    }
+    group_change_leadership_changed(replica, new_term);
     if (replica->is_leader) {
         replica_move_inherit(replica);
         group_review_wake(replica->host);

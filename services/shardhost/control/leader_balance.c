@@ -4,6 +4,7 @@
 #include "common/base/assert.h"
 #include "common/base/hash.h"
 #include "services/shardhost/control/evacuation.h"
+#include "services/shardhost/control/group_change.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/replica.h"
 
@@ -125,7 +126,7 @@ static bool rebalance_leader(struct replica *replica, const struct placement_pla
         /* A failed transfer is retried in a later review. */
         if (members->members[i].store == to &&
             can_take_over_quickly(replica, &members->members[i]) &&
-            replica_transfer_leadership(replica, members->members[i].id) == NK_OK) {
+            group_change_transfer_leadership(replica, members->members[i].id) == NK_OK) {
             store_list_find_load(stores, from)->leader_count--;
             store_list_find_load(stores, to)->leader_count++;
         }

@@ -1,6 +1,7 @@
 #include "services/shardhost/control/registry_leader.h"
 
 #include "common/base/alloc.h"
+#include "common/base/backoff.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
 #include "common/service/version.h"
@@ -13,7 +14,8 @@
 #include "services/shardhost/membership/cluster_version.h"
 
 #define REVIEW_INTERVAL_US (50 * NK_US_PER_MS)
-#define READ_RETRY_US      (200 * NK_US_PER_MS)
+#define READ_RETRY_US_MIN  (200 * NK_US_PER_MS)
+#define READ_RETRY_US_MAX  (2 * NK_US_PER_SEC)
 
 static const char target[] = "shardhost.membership";
 static const char registry_key[] = "registry";
@@ -50,6 +52,7 @@ struct registry_leader {
 
     /* The earliest times for the next read and for the next search for a change. */
     uint64_t read_due_us;
+    uint32_t failed_reads;
     uint64_t review_due_us;
 
     struct removal_check replaced_check;
@@ -134,6 +137,13 @@ static void free_read(struct system_read *read)
     nk_free(read);
 }
 
+static void retry_read_later(struct host *host)
+{
+    struct registry_leader *leader = host->registry_leader;
+    leader->read_due_us = host_now_us(host) +
+                          nk_backoff(READ_RETRY_US_MIN, READ_RETRY_US_MAX, leader->failed_reads++);
+}
+
 static void read_registry_done(struct nk_job *job)
 {
     struct system_read *read = NK_CONTAINER_OF(job, struct system_read, job);
@@ -151,9 +161,10 @@ static void read_registry_done(struct nk_job *job)
     }
     if (err == NK_OK) {
         leader->state = read->state;
+        leader->failed_reads = 0;
         leader->review_due_us = 0;
     } else {
-        leader->read_due_us = host_now_us(host) + READ_RETRY_US;
+        retry_read_later(host);
     }
     free_read(read);
 }
@@ -168,7 +179,7 @@ static void start_read(struct replica *system, raft_index applied)
     kv_reader_acquire(system->kv, &read->reader);
     if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &read->job) != NK_OK) {
         free_read(read);
-        host->registry_leader->read_due_us = host_now_us(host) + READ_RETRY_US;
+        retry_read_later(host);
         return;
     }
     job_counter_begin(&host->jobs);

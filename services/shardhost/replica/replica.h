@@ -146,12 +146,21 @@ struct replica_copy_progress {
 struct replica_group_change {
     /* The number of replica IDs that were assigned in this term. */
     uint32_t assigned_ids;
+
+    /* The number of leader transfers since the leadership last changed, and the earliest time of
+     * the next one. */
+    uint32_t transfer_count;
+    uint64_t transfer_retry_us;
 };
 
 /* The state of evacuation.c. */
 struct replica_evacuation {
     /* The earliest time of the next leader transfer. */
     uint64_t retry_us;
+
+    /* The term of the last transfer, and the number of earlier transfers in that term. */
+    raft_term term;
+    uint32_t failure_count;
 };
 
 /* The state of compaction.c. */
