@@ -26,6 +26,20 @@ static inline bool copy_budget_admits(const struct copy_budget *budget,
     return budget->charged_bytes < config->placement.max_concurrent_copies * COPY_CHARGE_BYTES_MAX;
 }
 
+/* Returns the budget to charge for a new copy, or NULL if the copy must wait. A move waits for all
+ * other copies, but a repair waits only for other repairs. The moves in progress are not
+ * interrupted for a repair, because they would lose their work. */
+static inline struct copy_budget *copy_budget_select(struct copy_budget *repairs,
+                                                     struct copy_budget *moves, bool is_move,
+                                                     const struct nk_config *config)
+{
+    struct copy_budget used = {repairs->charged_bytes + (is_move ? moves->charged_bytes : 0)};
+    if (!copy_budget_admits(&used, config)) {
+        return NULL;
+    }
+    return is_move ? moves : repairs;
+}
+
 /* Charges a copy to the budget and returns the charge, which is never 0. */
 static inline uint64_t copy_budget_acquire(struct copy_budget *budget, uint64_t size_bytes)
 {

@@ -30,7 +30,11 @@
 
 struct snapshot_source {
     struct nk_list checkpoints;
-    struct copy_budget budget;
+
+    /* The charges of the checkpoints that restore redundancy, and of those that only move
+     * replicas. */
+    struct copy_budget repairs;
+    struct copy_budget moves;
 };
 
 struct checkpoint {
@@ -51,9 +55,10 @@ struct checkpoint {
     /* The admin operation that owns a backup's checkpoint. */
     uint64_t operation;
 
-    /* A checkpoint for followers must include `min_index`. `charge` is its share of the budget,
+    /* A checkpoint for followers must include `min_index`. `charge` is its share of `budget`,
      * and `deferred` lists the chunk reads that have not been submitted yet, oldest first. */
     raft_index min_index;
+    struct copy_budget *budget;
     uint64_t charge;
     struct nk_list deferred;
 };
@@ -151,7 +156,9 @@ static void release_checkpoint(struct checkpoint *checkpoint)
     if (checkpoint->read_count == 0) {
         struct replica *replica = checkpoint->replica;
         *(is_for_backup(checkpoint) ? &replica->source.backup : &replica->source.checkpoint) = NULL;
-        copy_budget_release(&replica->host->snapshot_source->budget, &checkpoint->charge);
+        if (checkpoint->budget != NULL) {
+            copy_budget_release(checkpoint->budget, &checkpoint->charge);
+        }
         lsm_checkpoint_end(&checkpoint->tables);
         nk_list_remove(&checkpoint->link);
         nk_free(checkpoint);
@@ -248,6 +255,30 @@ static enum nk_err submit_read(struct chunk_read *read)
 
 /* ---- Followers ---- */
 
+/* Returns whether the group has all its replicas without the one that needs a snapshot. */
+static bool is_only_moving(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    size_t intact = 0;
+    for (size_t i = 0; i < members->count; i++) {
+        const struct raft_member *member = &members->members[i];
+        intact += !raft_needs_snapshot(replica->raft, member->id) &&
+                  !replica_member_is_lost(replica, member) &&
+                  (member->store == host->identity.store ||
+                   peers_is_reachable(host->peers, member->store));
+    }
+    return intact >= replica_replication_factor(replica);
+}
+
+/* Returns the budget that admits a new checkpoint of the replica, or NULL. */
+static struct copy_budget *find_budget(const struct replica *replica)
+{
+    struct snapshot_source *source = replica->host->snapshot_source;
+    return copy_budget_select(&source->repairs, &source->moves, is_only_moving(replica),
+                              replica->host->config);
+}
+
 /* Records activity on the checkpoint and charges it to the copy budget. The charge is released
  * after a period of inactivity, so that a follower that does not fetch its checkpoint cannot block
  * the snapshots of other shards. */
@@ -259,7 +290,7 @@ static void mark_active(struct checkpoint *checkpoint)
         struct lsm_shape shape;
         lsm_get_shape(checkpoint->replica->db, &shape);
         uint64_t size_bytes = shape.table_bytes + shape.memtable_bytes;
-        checkpoint->charge = copy_budget_acquire(&host->snapshot_source->budget, size_bytes);
+        checkpoint->charge = copy_budget_acquire(checkpoint->budget, size_bytes);
     }
 }
 
@@ -295,12 +326,13 @@ static void offer_when_flushed(struct checkpoint *checkpoint)
     (void)replica_step(replica, &event, NULL);
 }
 
-static void start_follower_checkpoint(struct replica *replica)
+static void start_follower_checkpoint(struct replica *replica, struct copy_budget *budget)
 {
     struct raft_status status;
     raft_get_status(replica->raft, host_now_us(replica->host) / NK_US_PER_MS, &status);
     struct checkpoint *checkpoint = create_checkpoint(replica);
     checkpoint->min_index = status.applied;
+    checkpoint->budget = budget;
     replica->source.checkpoint = checkpoint;
     mark_active(checkpoint);
     (void)replica_step(replica, &(struct raft_event){.type = RAFT_EVENT_SNAPSHOT_STARTED}, NULL);
@@ -336,9 +368,10 @@ void snapshot_source_run(struct replica *replica)
     if (replica->state != REPLICA_RUNNING || !replica->is_leader || host->stopping) {
         release_checkpoint(checkpoint);
     } else if (checkpoint == NULL) {
-        if (wanted && raft_has_snapshot_waiter(replica->raft) &&
-            copy_budget_admits(&host->snapshot_source->budget, host->config)) {
-            start_follower_checkpoint(replica);
+        struct copy_budget *budget =
+            wanted && raft_has_snapshot_waiter(replica->raft) ? find_budget(replica) : NULL;
+        if (budget != NULL) {
+            start_follower_checkpoint(replica, budget);
         } else if (!wanted && offered != NULL) {
             /* Withdraw the released checkpoint. Raft requests a new one if it is still needed. */
             (void)replica_step(replica, &(struct raft_event){.type = RAFT_EVENT_SNAPSHOT_CREATED},
@@ -353,7 +386,7 @@ void snapshot_source_run(struct replica *replica)
         }
         submit_deferred_reads(checkpoint);
         if (host_now_us(host) - checkpoint->active_us >= CHARGE_TIMEOUT_US) {
-            copy_budget_release(&host->snapshot_source->budget, &checkpoint->charge);
+            copy_budget_release(checkpoint->budget, &checkpoint->charge);
         }
     }
 }

@@ -89,6 +89,34 @@ static bool can_complete_move(const struct host *host, const struct placement_pl
            !awaits_stop(host, current, move, &result);
 }
 
+/* Returns whether a manual move may start a copy. The planner applies the limit to its own moves.
+ * The target's copies are counted from gossip, so moves that start at the same moment on different
+ * leaders can exceed the limit. The target then queues their snapshots. */
+static bool is_within_copy_limit(const struct host *host, uint64_t to)
+{
+    size_t sending = 0;
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
+        struct placement_plan current;
+        bool settled = replica->is_leader && group_plan_current(replica, &current);
+        for (size_t i = 0; settled && i < current.count; i++) {
+            const struct placement_replica *member = &current.replicas[i];
+            sending += !member->voter && !member->caught_up &&
+                       peers_is_reachable(host->peers, member->store);
+        }
+    }
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
+    const char *node_id = peer_addresses_resolve_node(host, to);
+    size_t receiving = 0;
+    for (size_t k = 0; k < nk_cluster_shard_count(cluster); k++) {
+        const struct nk_cluster_shard *shard = nk_cluster_shard_at(cluster, k);
+        for (size_t i = 0; shard->leader_node[0] != '\0' && i < shard->replica_count; i++) {
+            receiving +=
+                (shard->copying >> i & 1) != 0 && strcmp(shard->replica_nodes[i], node_id) == 0;
+        }
+    }
+    return nk_max_size(sending, receiving) < host->config->placement.max_concurrent_copies;
+}
+
 void replica_move_advance(struct replica *replica, struct replica_move move)
 {
     struct host *host = replica->host;
@@ -115,6 +143,9 @@ void replica_move_advance(struct replica *replica, struct replica_move move)
         replica->move.learner_until_us = now_us + REQUEST_TIMEOUT_US;
     }
     bool adds_learner = plan.count > current.count;
+    if (adds_learner && move.manual && !is_within_copy_limit(host, move.to)) {
+        return;
+    }
     if (plan.reason != NULL && group_change_propose(replica, &current, &plan)) {
         nk_counter_add(&host->replica_moves->completed, move.to != 0 && !adds_learner);
         replica_report_repair(replica, adds_learner ? group_plan_copying_mask(&plan) : 0);

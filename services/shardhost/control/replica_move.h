@@ -30,8 +30,9 @@ void replica_move_close(struct host *host);
 
 /* Proposes the next configuration change of a move. Does nothing if this host does not lead the
  * shard, if the group is being changed or repaired, or if the change would reduce the group's
- * redundancy below the replication factor or endanger its quorum. A manual move takes precedence,
- * so other moves of the shard are ignored until ten seconds after its last request. */
+ * redundancy below the replication factor or endanger its quorum. A manual move waits for
+ * placement.max_concurrent_copies. It takes precedence, so other moves of the shard are ignored
+ * until ten seconds after its last request. */
 void replica_move_advance(struct replica *replica, struct replica_move move);
 
 /* Returns whether the move that the placement loop last requested is waiting because nodes are

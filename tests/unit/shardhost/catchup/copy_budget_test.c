@@ -29,3 +29,18 @@ Test(shardhost_copy_budget, admits_many_small_shards_but_few_large_ones)
         cr_expect_not(copy_budget_admits(&budget, &config));
     }
 }
+
+Test(shardhost_copy_budget, moves_wait_for_repairs_but_not_the_reverse)
+{
+    const struct nk_config config = {.placement.max_concurrent_copies = 1};
+    struct copy_budget repairs = {0};
+    struct copy_budget moves = {0};
+    cr_expect_eq(copy_budget_select(&repairs, &moves, true, &config), &moves);
+    uint64_t charge = copy_budget_acquire(&moves, NK_GIB);
+    cr_expect_null(copy_budget_select(&repairs, &moves, true, &config));
+    cr_expect_eq(copy_budget_select(&repairs, &moves, false, &config), &repairs);
+    (void)copy_budget_acquire(&repairs, NK_GIB);
+    copy_budget_release(&moves, &charge);
+    cr_expect_null(copy_budget_select(&repairs, &moves, true, &config));
+    cr_expect_null(copy_budget_select(&repairs, &moves, false, &config));
+}

@@ -2,6 +2,7 @@
 
 #include <criterion/criterion.h>
 
+#include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/control/planned_stops.h"
 #include "services/shardhost/control/replica_move.h"
 #include "services/shardhost/control/replica_repair.h"
@@ -163,6 +164,43 @@ Test(shardhost_replica_move, move_does_not_use_the_budget_for_repairs)
     store_list_init(&stores, cluster.hosts[0].role);
     cr_expect_eq(replica_repair_begin(cluster.hosts[0].role, &stores).copies.charged_bytes, 0);
     cluster.disk_stalled[2] = false;
+    test_cluster_close(&cluster);
+}
+
+/* ---- Copy limits ---- */
+
+/* Creates another group with voters on the first `count` hosts, led by host 0. */
+static struct replica *open_second_group(struct test_cluster *cluster, size_t count)
+{
+    evacuation_set_draining(cluster->hosts[1].role, true);
+    evacuation_set_draining(cluster->hosts[2].role, true);
+    struct raft_configuration first = {.count = count};
+    for (size_t i = 0; i < count; i++) {
+        first.members[i] = (struct raft_member){i + 1, STORE_0 + i, RAFT_VOTER, RAFT_VOTER};
+    }
+    struct replica *replica;
+    cr_assert_eq(lifecycle_create_replica(cluster->hosts[0].role, SHARD + 1, 1, &first, &replica),
+                 NK_OK);
+    replica_campaign(replica);
+    test_cluster_run(cluster, 200);
+    return replica;
+}
+
+Test(shardhost_replica_move, manual_move_waits_for_the_copy_limit)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_VOTER);
+    struct replica *second = open_second_group(&cluster, 2);
+    cluster.hosts[0].fake.config.placement.max_concurrent_copies = 1;
+    const struct replica_move move = {.from = STORE_1, .to = STORE_2, .manual = true};
+    cluster.drops_snapshots = true;
+    advance(&cluster, 0, move);
+    replica_move_advance(second, move);
+    cr_expect_eq(raft_current_configuration(second->raft)->count, 2);
+    cluster.drops_snapshots = false;
+    test_cluster_run(&cluster, 4000);
+    replica_move_advance(second, move);
+    cr_expect_eq(raft_current_configuration(second->raft)->count, 3);
     test_cluster_close(&cluster);
 }
 
