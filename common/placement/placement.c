@@ -179,6 +179,7 @@ struct placement_plan placement_move(uint64_t from, uint64_t to,
     if (joining == NULL && leaving != NULL && next.count < PLACEMENT_REPLICAS_MAX) {
         next.count -= NK_BUG_INJECTED(move_removes_replica_first) && next.count > 2;
         next.replicas[next.count++] = (struct placement_replica){.store = to};
+        next.leaving = from;
         next.reason = "adding a learner for a replica move";
     } else if (joining != NULL && leaving != NULL && joining->caught_up) {
         next.replicas[joining - current].voter |= leaving->voter;

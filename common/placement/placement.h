@@ -46,6 +46,9 @@ struct placement_plan {
     struct placement_replica replicas[PLACEMENT_REPLICAS_MAX];
     size_t count;
 
+    /* The store whose replica the group's new learner is to replace, or 0. */
+    uint64_t leaving;
+
     /* A human-readable reason for the change, or NULL if no change is needed. */
     const char *reason;
 };

@@ -173,8 +173,7 @@ static void cancel_learner(struct planner *planner, struct group *group)
     }
 }
 
-/* The configuration does not record which member a learner was meant to replace, so the source is
- * chosen again. */
+/* The learner replaces the member that it was added for, unless another member has failed. */
 static void complete_learner(struct planner *planner, struct group *group)
 {
     if (group->learner == PLANNER_NO_NODE) {

@@ -66,6 +66,9 @@ struct planner_replica {
     /* Set if the replica is not following the leader, for example because it is still copying the
      * shard's data. */
     bool lagging;
+
+    /* Set if the shard's learner was added to replace this replica. */
+    bool leaving;
 };
 
 /* The most recent report about a shard. */

@@ -240,6 +240,17 @@ size_t projection_zone_peers(const struct projection *projection, const struct g
     return count;
 }
 
+static bool is_leaving(const struct group *group, uint16_t node)
+{
+    const struct planner_shard *shard = group->shard;
+    for (size_t i = 0; group->learner != PLANNER_NO_NODE && i < shard->replica_count; i++) {
+        if (shard->replicas[i].node == node) {
+            return shard->replicas[i].leaving;
+        }
+    }
+    return false;
+}
+
 /* The member with the highest rank is removed first. Because unavailable members outrank live
  * members, a live member is chosen only if all members are live. */
 static uint64_t source_rank(const struct projection *projection, const struct group *group,
@@ -253,6 +264,7 @@ static uint64_t source_rank(const struct projection *projection, const struct gr
     }
     uint64_t rank = node->dead;
     rank = rank << 1 | !group->live[index];
+    rank = rank << 1 | is_leaving(group, position);
     rank = rank << 1 | node->decommissioning;
     rank = rank << RANK_PEERS_BITS | peers;
     rank = rank << 1 | (node->excess_bytes > 0);

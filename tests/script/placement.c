@@ -8,6 +8,7 @@
  *   shard 0 n1 n2 n3 size=10         Sets the replicas and the size in GiB. The first voter leads.
  *   shard 1-3 n1 n2:lagging          Sets a range of shards. Also `system` and `all`.
  *   shard 0 n1 n2:learner n3:copying A learner that has caught up, and a learner that has not.
+ *   shard 0 n1:leaving n2:copying    The learner was added to replace n1.
  *   shard 0 n1 n2 n3 joint           Marks the configuration as joint. Also `leaderless`.
  *   shard 0 n1 n2 n3 postponed       The leader postpones moves because of ok-to-stop.
  *   avoid n1 n4                      Makes the shards that n1 leads avoid n4. Add all nodes first.
@@ -163,8 +164,10 @@ static bool add_replica(struct script *script, size_t id, const char *word)
         .node = find_node(script, word),
         .voter = !copying && strcmp(role, ":learner") != 0,
         .lagging = copying || strcmp(role, ":lagging") == 0,
+        .leaving = strcmp(role, ":leaving") == 0,
     };
-    if (replica.node == PLANNER_NO_NODE || (role[0] != '\0' && replica.voter && !replica.lagging)) {
+    if (replica.node == PLANNER_NO_NODE ||
+        (role[0] != '\0' && replica.voter && !replica.lagging && !replica.leaving)) {
         return false;
     }
     model_add_replica(script->model, id, replica);

@@ -331,6 +331,7 @@ static bool add_replica(const struct nk_health_reports *reports,
     shard->replicas[shard->replica_count++] = (struct planner_replica){
         .node = member->store,
         .voter = voter,
+        .leaving = (size_t)(member - reported->members) + 1 == reported->leaving_member,
         .lagging = !is_caught_up(reports, reported, member) ||
                    (member->flags & NK_REPORTED_FLAG(REPLICATING)) == 0,
     };

@@ -41,6 +41,7 @@ struct report_arrays {
     struct nk_buf size_bytes;
     struct nk_buf avoided_stores;
     struct nk_buf postponed;
+    struct nk_buf leaving_member;
 
     /* Set if a shard in `condition` is not serving. */
     bool has_conditions;
@@ -227,13 +228,16 @@ static void build_placement_report(const struct host *host, struct report_arrays
         struct lsm_shape shape;
         lsm_get_shape(replica->db, &shape);
         append_u64(&arrays->size_bytes, shape.table_bytes + shape.memtable_bytes);
-        append_u64(&arrays->configuration_id,
-                   group_plan_configuration_id(raft_current_configuration(replica->raft)));
+        const struct raft_configuration *members = raft_current_configuration(replica->raft);
+        append_u64(&arrays->configuration_id, group_plan_configuration_id(members));
+        size_t leaving = raft_member_position(members, members->leaving);
+        append_u32(&arrays->leaving_member, leaving < members->count ? (uint32_t)leaving + 1 : 0);
         protobuf_c_boolean postponed = replica_move_is_postponed(replica);
         nk_buf_append(&arrays->postponed, nk_bytes_of(&postponed, sizeof postponed));
     }
     out->postponed = (protobuf_c_boolean *)(void *)arrays->postponed.data;
     out->n_postponed = count;
+    out->leaving_member = as_u32(&arrays->leaving_member, &out->n_leaving_member);
     out->configuration_id = as_u64(&arrays->configuration_id, &out->n_configuration_id);
     out->size_bytes = as_u64(&arrays->size_bytes, &out->n_size_bytes);
     const struct nk_cluster_registry *registry = membership_registry(host);
@@ -257,7 +261,7 @@ static void free_arrays(struct report_arrays *arrays)
         &arrays->term,           &arrays->condition,        &arrays->last_index,
         &arrays->member_count,   &arrays->member,           &arrays->member_lag,
         &arrays->registry,       &arrays->configuration_id, &arrays->size_bytes,
-        &arrays->avoided_stores, &arrays->postponed};
+        &arrays->avoided_stores, &arrays->postponed,        &arrays->leaving_member};
     for (size_t i = 0; i < NK_COUNT_OF(all); i++) {
         nk_buf_deinit(all[i]);
     }

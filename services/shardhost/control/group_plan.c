@@ -54,6 +54,7 @@ bool group_plan_current(const struct replica *replica, struct placement_plan *ou
         if (member->before != member->after) {
             return false;
         }
+        out_plan->leaving = member->id == members->leaving ? member->store : out_plan->leaving;
         out_plan->replicas[i] = (struct placement_replica){
             .store = member->store,
             .voter = member->after == RAFT_VOTER,
@@ -91,6 +92,7 @@ struct raft_configuration group_plan_next(const struct placement_plan *plan,
     for (size_t i = 0; i < plan->count; i++) {
         const struct raft_member *member = find_member(current, plan->replicas[i].store);
         next.members[i] = member_of(member != NULL ? member->id : id, &plan->replicas[i]);
+        next.leaving = plan->replicas[i].store == plan->leaving ? next.members[i].id : next.leaving;
     }
     return next;
 }

@@ -9,10 +9,7 @@
 #include "services/shardhost/replica/replica.h"
 
 /* A move is abandoned unless its request is repeated within this time. */
-#define REQUEST_TIMEOUT_US  (10 * NK_US_PER_SEC)
-
-/* A gateway repeats a manual move at a new leader within this time, which exceeds its backoff. */
-#define REDIRECT_TIMEOUT_US (500 * NK_US_PER_MS)
+#define REQUEST_TIMEOUT_US (10 * NK_US_PER_SEC)
 
 struct replica_moves {
     struct nk_counter completed;
@@ -128,11 +125,13 @@ void replica_move_advance(struct replica *replica, struct replica_move move)
     }
     if (move.manual) {
         replica->move.manual_until_us = now_us + REQUEST_TIMEOUT_US;
-    } else if (now_us < replica->move.manual_until_us) {
+    } else if (now_us < replica->move.manual_until_us &&
+               (move.from != replica->move.requested_from ||
+                move.to != replica->move.requested_to)) {
         return;
     }
-    replica->move.requested_from = move.manual ? 0 : move.from;
-    replica->move.requested_to = move.manual ? 0 : move.to;
+    replica->move.requested_from = move.from;
+    replica->move.requested_to = move.to;
     struct placement_plan plan = {0};
     if (move.to == 0) {
         plan = placement_shrink(move.from, replica_replication_factor(replica),
@@ -140,7 +139,7 @@ void replica_move_advance(struct replica *replica, struct replica_move move)
         plan.reason = awaits_stop(host, &current, move, &plan) ? NULL : plan.reason;
     } else if (can_complete_move(host, &current, move)) {
         plan = placement_move(move.from, move.to, current.replicas, current.count);
-        replica->move.learner_until_us = now_us + REQUEST_TIMEOUT_US;
+        replica_move_extend(replica);
     }
     bool adds_learner = plan.count > current.count;
     if (adds_learner && move.manual && !is_within_copy_limit(host, move.to)) {
@@ -181,6 +180,11 @@ bool replica_move_in_progress(const struct replica *replica, const struct placem
             current->count > replica_replication_factor(replica));
 }
 
+void replica_move_extend(struct replica *replica)
+{
+    replica->move.learner_until_us = host_now_us(replica->host) + REQUEST_TIMEOUT_US;
+}
+
 void replica_move_cancel(struct replica *replica)
 {
     replica->move = (struct replica_move_state){0};
@@ -188,11 +192,6 @@ void replica_move_cancel(struct replica *replica)
 
 void replica_move_inherit(struct replica *replica)
 {
-    uint64_t now_us = host_now_us(replica->host);
-    bool has_surplus =
-        raft_current_configuration(replica->raft)->count > replica_replication_factor(replica);
-    replica->move = (struct replica_move_state){
-        .learner_until_us = now_us + REQUEST_TIMEOUT_US,
-        .manual_until_us = has_surplus ? now_us + REDIRECT_TIMEOUT_US : 0,
-    };
+    replica->move = (struct replica_move_state){0};
+    replica_move_extend(replica);
 }

@@ -5,8 +5,9 @@
  *
  * A move consists of two configuration changes. The first adds a learner, and the second replaces
  * the old replica with that learner. Each request causes at most one change, so the requester must
- * repeat the request until the move is complete. If no request arrives for ten seconds, the move is
- * abandoned, and replica_repair.h removes the learner.
+ * repeat the request until the move is complete. The first change also records the old replica, so
+ * that the placement loop can complete any move. If no request arrives for ten seconds after the
+ * learner has caught up, the move is abandoned, and replica_repair.h removes the learner.
  *
  * All functions must be called on the event loop thread. */
 
@@ -35,17 +36,19 @@ void replica_move_close(struct host *host);
  * until ten seconds after its last request. */
 void replica_move_advance(struct replica *replica, struct replica_move move);
 
-/* Returns whether the move that the placement loop last requested is waiting because nodes are
- * about to stop (planned_stops.h). This host must lead the shard. */
+/* Returns whether the move that was last requested is waiting because nodes are about
+ * to stop (planned_stops.h). This host must lead the shard. */
 bool replica_move_is_postponed(const struct replica *replica);
 
 /* Returns whether a move may be in progress, in which case the group must keep its members. */
 bool replica_move_in_progress(const struct replica *replica, const struct placement_plan *current);
 
+/* Restarts the time after which the group's move is abandoned. */
+void replica_move_extend(struct replica *replica);
+
 /* Abandons the group's move, if it has one. */
 void replica_move_cancel(struct replica *replica);
 
-/* Must be called when the replica becomes the leader. A new leader cannot know whether its
- * predecessor had started a move, so it keeps a surplus learner until the request can have been
- * repeated, and lets a manual move resume before any other move of that learner. */
+/* Must be called when the replica becomes the leader. A new leader keeps a surplus learner until
+ * the request for a move can have been repeated. */
 void replica_move_inherit(struct replica *replica);

@@ -11,6 +11,7 @@
 #include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/control/group_change.h"
 #include "services/shardhost/control/group_plan.h"
+#include "services/shardhost/control/planned_stops.h"
 #include "services/shardhost/control/replica_move.h"
 #include "services/shardhost/control/stalled_copies.h"
 #include "services/shardhost/membership/membership.h"
@@ -280,7 +281,12 @@ bool replica_repair_review(struct replica_repair_pass *pass, struct replica *rep
         return false;
     }
     if (has_learner_catching_up(replica->host, out_current, pass->stores)) {
-        if (out_current->count > replica_replication_factor(replica)) {
+        if (out_current->leaving != 0 && replica->reported.lost == 0 &&
+            !planned_stops_exist(replica->host)) {
+            /* Do not discard the copy of a move merely because the admin process is unavailable. A
+             * stop check may be waiting for the learner to be removed, however. */
+            replica_move_extend(replica);
+        } else if (out_current->count > replica_replication_factor(replica)) {
             /* Remove a surplus learner without waiting for it to catch up. */
             (void)propose_next_change(replica, out_current, pass->stores);
         }

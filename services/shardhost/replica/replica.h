@@ -127,7 +127,7 @@ struct replica_move_state {
     /* Until this time, the group is reserved for an operator's move. */
     uint64_t manual_until_us;
 
-    /* The stores of the move that the placement loop last requested, or 0. */
+    /* The stores of the move that was last requested, or 0. */
     uint64_t requested_from;
     uint64_t requested_to;
 };

@@ -74,7 +74,7 @@ void model_place_randomly(struct model *model, struct nk_prng *prng, size_t id, 
         bool voter = shard->replica_count < voters;
         if (find_replica(shard, node) == NULL) {
             bool lagging = !voter && nk_prng_below(prng, 2) == 0;
-            model_add_replica(model, id, (struct planner_replica){node, voter, lagging});
+            model_add_replica(model, id, (struct planner_replica){node, voter, lagging, false});
         }
     }
 }

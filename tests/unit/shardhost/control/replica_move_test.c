@@ -3,6 +3,7 @@
 #include <criterion/criterion.h>
 
 #include "services/shardhost/control/evacuation.h"
+#include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/control/planned_stops.h"
 #include "services/shardhost/control/replica_move.h"
 #include "services/shardhost/control/replica_repair.h"
@@ -99,6 +100,17 @@ Test(shardhost_replica_move, move_is_abandoned_unless_it_is_repeated)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_replica_move, copy_in_progress_is_kept_without_requests)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_VOTER);
+    cluster.hosts[2].fake.config.raft.snapshot_rate_limit_bytes_per_s = 1;
+    advance(&cluster, 0, (struct replica_move){.from = STORE_1, .to = STORE_2});
+    test_cluster_run(&cluster, 15000);
+    cr_expect(has_member(&cluster, 0, STORE_2));
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_replica_move, manual_move_takes_precedence)
 {
     struct test_cluster cluster;
@@ -123,7 +135,7 @@ Test(shardhost_replica_move, manual_move_waits_for_an_unreachable_target)
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_replica_move, manual_move_takes_precedence_after_a_leader_change)
+Test(shardhost_replica_move, source_of_a_move_survives_a_leader_change)
 {
     struct test_cluster cluster;
     open_group(&cluster, RAFT_VOTER);
@@ -133,8 +145,12 @@ Test(shardhost_replica_move, manual_move_takes_precedence_after_a_leader_change)
     cr_assert_eq(replica_transfer_leadership(replica_at(&cluster, 0), 2), NK_OK);
     test_cluster_run(&cluster, 100);
     cr_assert(replica_at(&cluster, 1)->is_leader);
-    advance(&cluster, 1, (struct replica_move){.from = STORE_0, .to = STORE_2});
-    cr_expect(has_member(&cluster, 1, STORE_0), "the placement loop removed the wrong replica");
+    struct placement_plan current;
+    cr_assert(group_plan_current(replica_at(&cluster, 1), &current));
+    cr_expect_eq(current.leaving, STORE_1);
+    test_cluster_run(&cluster, 12000);
+    const struct replica *replica = replica_at(&cluster, 1);
+    cr_expect_eq(raft_current_configuration(replica->raft)->leaving, 0, "the move was abandoned");
     test_cluster_close(&cluster);
 }
 

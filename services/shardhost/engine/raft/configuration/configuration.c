@@ -1,5 +1,6 @@
 /* A configuration entry consists of a version (1 byte) and a member count (1), followed by the ID
- * (8), store (8), `before` (1) and `after` (1) of each member. Integers are little-endian.
+ * (8), store (8), `before` (1) and `after` (1) of each member. If `leaving` is not 0, it follows
+ * (8). Integers are little-endian.
  *
  * Changing the voters takes two entries (joint consensus, dissertation section 4.3). While the
  * joint configuration is in effect, every decision requires a majority of both the old and the new
@@ -45,6 +46,9 @@ void raft_configuration_encode(const struct raft_configuration *configuration, s
         bytes[16] = (uint8_t)member->before;
         bytes[17] = (uint8_t)member->after;
     }
+    if (configuration->leaving != 0) {
+        nk_put_u64(nk_buf_extend(out, 8), configuration->leaving);
+    }
 }
 
 bool raft_configuration_decode(struct nk_bytes payload,
@@ -63,8 +67,10 @@ bool raft_configuration_decode(struct nk_bytes payload,
         member->before = (enum raft_membership)nk_read_u8(&reader);
         member->after = (enum raft_membership)nk_read_u8(&reader);
     }
+    bool has_leaving = nk_reader_remaining(&reader) > 0;
+    configuration.leaving = has_leaving ? nk_read_u64(&reader) : 0;
     if (reader.failed || nk_reader_remaining(&reader) > 0 ||
-        !raft_configuration_valid(&configuration)) {
+        (has_leaving && configuration.leaving == 0) || !raft_configuration_valid(&configuration)) {
         return false;
     }
     *out_configuration = configuration;
@@ -200,6 +206,7 @@ bool raft_configuration_change(const struct raft_configuration *current,
     if (!voters_change) {
         raft_configuration_leave_joint(&next, &next);
     }
+    next.leaving = voters_change ? 0 : wanted->leaving;
     *out_next = next;
     return true;
 }

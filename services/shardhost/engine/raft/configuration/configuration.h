@@ -39,6 +39,10 @@ struct raft_member {
 struct raft_configuration {
     struct raft_member members[RAFT_MEMBERS_MAX];
     size_t count;
+
+    /* The member that a learner was added to replace, or 0. Raft only replicates this field, and
+     * clears it when the voters change. */
+    raft_id leaving;
 };
 
 /* Returns whether the members for which `counts` is true form a quorum. `counts` is indexed by

@@ -160,3 +160,27 @@ Test(raft_membership, encoding_round_trips_and_rejects_corruption)
     }
     nk_buf_deinit(&buf);
 }
+
+Test(raft_membership, leaving_member_is_encoded_and_is_cleared_when_the_voters_change)
+{
+    const struct raft_configuration initial = {
+        .members = {{1, 101, RAFT_VOTER, RAFT_VOTER}},
+        .count = 1,
+    };
+    struct raft_configuration wanted = initial;
+    wanted.members[wanted.count++] = (struct raft_member){2, 102, RAFT_LEARNER, RAFT_LEARNER};
+    wanted.leaving = 1;
+    struct raft_configuration copying;
+    cr_assert(raft_configuration_change(&initial, &wanted, &copying));
+    struct nk_buf encoded = {0};
+    raft_configuration_encode(&copying, &encoded);
+    struct raft_configuration decoded;
+    cr_assert(raft_configuration_decode(nk_buf_bytes(&encoded), &decoded));
+    cr_expect_eq(decoded.leaving, 1);
+    nk_buf_deinit(&encoded);
+
+    wanted.members[1].after = RAFT_VOTER;
+    struct raft_configuration joint;
+    cr_assert(raft_configuration_change(&copying, &wanted, &joint));
+    cr_expect_eq(joint.leaving, 0);
+}
