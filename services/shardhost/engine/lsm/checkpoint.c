@@ -36,7 +36,7 @@ struct lsm_checkpoint *lsm_checkpoint_begin(struct lsm_db *db)
 
 bool lsm_has_unflushed_records(const struct lsm_db *db)
 {
-    return db->memtable_bytes > 0;
+    return db->memtable_bytes > 0 || lsm_db_is_clearing(db);
 }
 
 struct lsm_checkpoint *lsm_checkpoint_begin_latest(struct lsm_db *db)

@@ -101,6 +101,10 @@ struct lsm_immutable {
     /* NULL if the position advanced without any writes. */
     struct lsm_memtable *memtable;
     struct lsm_position position;
+
+    /* Set if the database was cleared at `position`. This memtable, all older memtables and all
+     * tables are then invisible to reads. */
+    bool clears;
 };
 
 struct lsm_db {
@@ -141,6 +145,9 @@ struct lsm_db {
 
     /* Set if the memtable must be switched at the next commit. */
     bool flush_requested;
+
+    /* Set between lsm_clear and the next commit. */
+    bool clear_requested;
 
     /* The running compactions. */
     struct nk_list compactions;
@@ -210,6 +217,9 @@ void lsm_db_switch_memtable(struct lsm_db *db);
 
 /* Returns whether records have been written since the last commit. */
 bool lsm_db_has_uncommitted(const struct lsm_db *db);
+
+/* Returns whether the tables still contain the records that lsm_clear has deleted. */
+bool lsm_db_is_clearing(const struct lsm_db *db);
 
 /* Discards all memtables and their records. */
 void lsm_db_drop_memtables(struct lsm_db *db);

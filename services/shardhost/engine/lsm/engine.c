@@ -158,7 +158,13 @@ static bool can_flush(const struct lsm_db *db)
         lsm_job_state(&db->jobs[LSM_JOB_FLUSH]) != LSM_JOB_IDLE) {
         return false;
     }
-    bool only_install = flush->table != NULL || db->immutable[0].memtable == NULL;
+
+    /* A compaction must not install tables after its inputs have been removed. */
+    const struct lsm_immutable *oldest = &db->immutable[0];
+    if (oldest->clears && !nk_list_empty(&db->compactions)) {
+        return false;
+    }
+    bool only_install = flush->table != NULL || oldest->memtable == NULL || oldest->clears;
     return !only_install || !atomic_load_explicit(&db->versions.installing, memory_order_relaxed);
 }
 
@@ -187,8 +193,8 @@ static void update_lists(struct lsm_db *db)
     set_queued(&engine->ingests, &db->ingests_node, can_ingest(db));
     set_queued(&engine->subcompactions, &db->subcompactions_node,
                lsm_db_runnable_subcompaction(db, true) != NULL);
-    bool may_start =
-        !db->paused && db->ingest == NULL && lsm_job_idle_subcompaction(db->jobs) != NULL;
+    bool may_start = !db->paused && db->ingest == NULL && !lsm_db_is_clearing(db) &&
+                     lsm_job_idle_subcompaction(db->jobs) != NULL;
     set_queued(&engine->due, &db->due_node, db->due_score > 0 && may_start);
 }
 
@@ -264,7 +270,8 @@ static struct lsm_db *start_flush(struct lsm_engine *engine)
         return NULL;
     }
     struct lsm_db *db = NK_CONTAINER_OF(engine->flushes.next, struct lsm_db, flushes_node);
-    db->flush.memtable = db->immutable[0].memtable;
+    db->flush.clears = db->immutable[0].clears;
+    db->flush.memtable = db->flush.clears ? NULL : db->immutable[0].memtable;
     db->flush.position = db->immutable[0].position;
     return schedule_job(db, &db->jobs[LSM_JOB_FLUSH]);
 }

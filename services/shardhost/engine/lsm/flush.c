@@ -43,7 +43,9 @@ static enum nk_err install_flush(struct lsm_flush *flush, struct lsm_version_set
 {
     struct lsm_level_table added = {.level = 0, .table = flush->table};
     struct lsm_change change = {.added = &added, .added_count = flush->table != NULL};
-    enum nk_err err = lsm_install(versions, &flush->position, &change, &flush->result);
+    enum nk_err err =
+        flush->clears ? lsm_install_replacement(versions, &flush->position, NULL, 0, &flush->result)
+                      : lsm_install(versions, &flush->position, &change, &flush->result);
     if (err == NK_OK) {
         lsm_table_release(&flush->table);
     }

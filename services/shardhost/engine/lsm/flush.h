@@ -8,10 +8,11 @@
 #include "services/shardhost/engine/lsm/version_set.h"
 
 struct lsm_flush {
-    /* The event loop sets these two fields when it schedules the flush. `memtable` is NULL if the
-     * position advanced without any writes. */
+    /* The event loop sets these three fields when it schedules the flush. `memtable` is NULL if there
+     * are no records to write. If `clears` is set, the flush removes all tables (lsm_clear). */
     struct lsm_memtable *memtable;
     struct lsm_position position;
+    bool clears;
 
     /* The remaining fields belong to the worker. */
     struct lsm_table_builder *builder;

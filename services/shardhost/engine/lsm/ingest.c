@@ -10,7 +10,6 @@
 #include "services/shardhost/engine/lsm/names.h"
 
 static enum nk_err link_checkpoint(struct lsm_ingest *ingest, struct lsm_version_set *versions);
-static enum nk_err install_checkpoint(struct lsm_ingest *ingest, struct lsm_version_set *versions);
 
 void lsm_ingest_new(const char *directory, struct lsm_ingest **out_ingest)
 {
@@ -51,7 +50,8 @@ enum nk_err lsm_ingest_step(struct lsm_ingest *ingest, struct lsm_version_set *v
     }
 
     /* On failure, this call releases the install token. */
-    err = install_checkpoint(ingest, versions);
+    err = lsm_install_replacement(versions, &ingest->position, ingest->added, ingest->added_count,
+                                  &ingest->result);
     *out_done = err == NK_OK;
     return err;
 }
@@ -61,24 +61,6 @@ void lsm_ingest_discard(struct lsm_ingest *ingest, struct lsm_version_set *versi
     for (size_t i = 0; i < ingest->added_count; i++) {
         lsm_table_discard(ingest->added[i].table, &versions->obsolete);
     }
-}
-
-static enum nk_err install_checkpoint(struct lsm_ingest *ingest, struct lsm_version_set *versions)
-{
-    size_t count = lsm_version_table_count(versions->current);
-    struct lsm_level_table *removed = nk_alloc_zero(count, sizeof *removed);
-    struct lsm_change change = {
-        .removed = removed, .added = ingest->added, .added_count = ingest->added_count};
-    for (uint32_t i = 0; i < LSM_LEVEL_COUNT; i++) {
-        for (size_t t = 0; t < versions->current->levels[i].count; t++) {
-            removed[change.removed_count++] =
-                (struct lsm_level_table){i, versions->current->levels[i].tables[t]};
-        }
-    }
-    NK_ASSERT(change.removed_count == count);
-    enum nk_err err = lsm_install(versions, &ingest->position, &change, &ingest->result);
-    nk_free(removed);
-    return err;
 }
 
 static enum nk_err report_corruption(struct lsm_ingest *ingest, struct lsm_version_set *versions,

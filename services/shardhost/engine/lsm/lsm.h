@@ -189,6 +189,11 @@ struct lsm_record {
  * and index, the one that was written later wins. */
 void lsm_write(struct lsm_db *db, const struct lsm_record *record);
 
+/* Deletes all records, with effect from the next commit, whose log index must be higher than that
+ * of the last commit. Existing snapshots and checkpoints are not affected. The commit requests a
+ * flush, which removes all tables atomically with the new position. */
+void lsm_clear(struct lsm_db *db);
+
 /* Warms the memory that reads, writes and commits use (common/base/warm.h). */
 void lsm_warm(const struct lsm_db *db, unsigned depth);
 
@@ -424,7 +429,7 @@ size_t lsm_iter_memory_bytes(const struct lsm_iter *iter);
 struct lsm_checkpoint;
 struct lsm_checkpoint *lsm_checkpoint_begin(struct lsm_db *db);
 
-/* Returns whether any record is only in a memtable. */
+/* Returns whether any record is only in a memtable, or the flush of lsm_clear is pending. */
 bool lsm_has_unflushed_records(const struct lsm_db *db);
 
 /* Begins a checkpoint at the position and state of the last commit. The database must not have

@@ -145,9 +145,13 @@ void lsm_db_refresh_superversion(struct lsm_db *db)
     struct lsm_superversion *superversion =
         nk_alloc_zero(1, sizeof *superversion + capacity * sizeof(struct lsm_memtable *));
     superversion->references = 1;
-    superversion->version = lsm_version_ref(db->versions.current);
+    if (lsm_db_is_clearing(db)) {
+        lsm_version_new(&superversion->version);
+    } else {
+        superversion->version = lsm_version_ref(db->versions.current);
+    }
     superversion->memtables[superversion->memtable_count++] = lsm_memtable_ref(db->active);
-    for (size_t i = db->immutable_count; i-- > 0;) {
+    for (size_t i = db->immutable_count; i-- > 0 && !db->immutable[i].clears;) {
         if (db->immutable[i].memtable != NULL) {
             superversion->memtables[superversion->memtable_count++] =
                 lsm_memtable_ref(db->immutable[i].memtable);

@@ -118,6 +118,26 @@ enum nk_err lsm_install(struct lsm_version_set *versions, const struct lsm_posit
     return err;
 }
 
+enum nk_err lsm_install_replacement(struct lsm_version_set *versions,
+                                    const struct lsm_position *position,
+                                    const struct lsm_level_table *added, size_t added_count,
+                                    struct lsm_version **out_version)
+{
+    size_t count = lsm_version_table_count(versions->current);
+    struct lsm_level_table *removed = nk_alloc_zero(count, sizeof *removed);
+    struct lsm_change change = {.removed = removed, .added = added, .added_count = added_count};
+    for (uint32_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        for (size_t t = 0; t < versions->current->levels[i].count; t++) {
+            removed[change.removed_count++] =
+                (struct lsm_level_table){i, versions->current->levels[i].tables[t]};
+        }
+    }
+    NK_ASSERT(change.removed_count == count);
+    enum nk_err err = lsm_install(versions, position, &change, out_version);
+    nk_free(removed);
+    return err;
+}
+
 void lsm_install_finish(struct lsm_version_set *versions, const struct lsm_position *position,
                         struct lsm_version **version)
 {

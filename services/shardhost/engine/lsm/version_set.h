@@ -80,6 +80,13 @@ NK_MUST_CHECK enum nk_err lsm_install(struct lsm_version_set *versions,
                                       const struct lsm_change *change,
                                       struct lsm_version **out_version);
 
+/* Works like lsm_install, for the change that replaces all current tables with `added`. */
+NK_MUST_CHECK enum nk_err lsm_install_replacement(struct lsm_version_set *versions,
+                                                  const struct lsm_position *position,
+                                                  const struct lsm_level_table *added,
+                                                  size_t added_count,
+                                                  struct lsm_version **out_version);
+
 /* ---- Event loop thread ---- */
 
 /* Makes *version the current version, taking ownership of it, and releases the install token.

@@ -104,6 +104,15 @@ void lsm_resume_work(struct lsm_db *db)
     lsm_db_changed(db);
 }
 
+static void discard_current_tables(struct lsm_version_set *versions)
+{
+    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        for (size_t t = 0; t < versions->current->levels[i].count; t++) {
+            lsm_table_discard(versions->current->levels[i].tables[t], &versions->obsolete);
+        }
+    }
+}
+
 /* ---- Flushes ---- */
 
 /* Releases the oldest immutable memtable after it has been flushed, and installs the new
@@ -111,6 +120,9 @@ void lsm_resume_work(struct lsm_db *db)
 static void finish_flush(struct lsm_db *db)
 {
     struct lsm_immutable *oldest = &db->immutable[0];
+    if (oldest->clears) {
+        discard_current_tables(&db->versions);
+    }
     if (oldest->memtable != NULL) {
         size_t bytes = lsm_memtable_bytes(oldest->memtable);
         db->memtable_bytes -= bytes;
@@ -156,11 +168,7 @@ static void finish_ingest(struct lsm_db *db)
 {
     struct lsm_version_set *versions = &db->versions;
     struct lsm_position position = db->ingest->position;
-    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
-        for (size_t t = 0; t < versions->current->levels[i].count; t++) {
-            lsm_table_discard(versions->current->levels[i].tables[t], &versions->obsolete);
-        }
-    }
+    discard_current_tables(versions);
 
     /* A flush may have written a table that was never installed. */
     if (db->flush.table != NULL) {

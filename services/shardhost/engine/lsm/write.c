@@ -28,6 +28,22 @@ void lsm_write(struct lsm_db *db, const struct lsm_record *record)
     db->index_written = record->sequence.index;
 }
 
+void lsm_clear(struct lsm_db *db)
+{
+    db->clear_requested = true;
+    db->flush_requested = true;
+}
+
+bool lsm_db_is_clearing(const struct lsm_db *db)
+{
+    for (size_t i = 0; i < db->immutable_count; i++) {
+        if (db->immutable[i].clears) {
+            return true;
+        }
+    }
+    return false;
+}
+
 void lsm_warm(const struct lsm_db *db, unsigned depth)
 {
     if (depth == 0) {
@@ -70,18 +86,23 @@ void lsm_db_switch_memtable(struct lsm_db *db)
     NK_ASSERT(!lsm_db_has_uncommitted(db));
     db->flush_requested = false;
     if (db->position.applied.index == immutable_index(db)) {
-        NK_ASSERT(lsm_memtable_count(db->active) == 0);
+        NK_ASSERT(lsm_memtable_count(db->active) == 0 && !db->clear_requested);
         return;
     }
     db->immutable =
         nk_grow(db->immutable, db->immutable_count, &db->immutable_capacity, sizeof *db->immutable);
     struct lsm_immutable *immutable = &db->immutable[db->immutable_count++];
-    immutable->memtable = NULL;
-    immutable->position = db->position;
+    *immutable = (struct lsm_immutable){.position = db->position, .clears = db->clear_requested};
+    db->clear_requested = false;
     if (lsm_memtable_count(db->active) > 0) {
         immutable->memtable = db->active;
         db->engine->immutable_bytes += lsm_memtable_bytes(db->active);
         lsm_memtable_new(&db->engine->chunks, &db->active);
+    }
+    if (immutable->clears) {
+        lsm_db_cancel_compactions(db);
+    }
+    if (immutable->clears || immutable->memtable != NULL) {
         lsm_db_refresh_superversion(db);
     }
     lsm_db_changed(db);
