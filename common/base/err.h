@@ -53,6 +53,9 @@ enum nk_err {
     NK_RESPONSE_FULL = 21,
     /* A stream cannot continue on this server. The client may resume it. */
     NK_INTERRUPTED = 22,
+    /* A recovery has closed the shard until an operator restores or accepts it. The request had no
+     * effect. */
+    NK_AWAITING_RESTORE = 23,
     NK_IO = 100,
     NK_CORRUPT = 101,
     NK_FORMAT_TOO_NEW = 102,

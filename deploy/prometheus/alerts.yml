@@ -282,8 +282,8 @@ groups:
         expr: max(backup_deletion_suspended) == 1
         labels: {severity: warning}
         annotations:
-          summary: "a copy of this cluster has used the same backup directory, so deletion is suspended"
-          action: "Stop the clone or give it another target, and then run `norikvctl backup resume-deletion`."
+          summary: "backup deletion is suspended because of a second writer or a recovery"
+          action: "Stop any clone or give it another target, and then run `norikvctl backup resume-deletion`."
           runbook: deploy/docs/troubleshooting.md#backup-deletion-is-suspended
 
       - alert: NorikvBackupTargetDegraded

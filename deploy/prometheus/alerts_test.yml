@@ -548,8 +548,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: "a copy of this cluster has used the same backup directory, so deletion is suspended"
-              action: "Stop the clone or give it another target, and then run `norikvctl backup resume-deletion`."
+              summary: "backup deletion is suspended because of a second writer or a recovery"
+              action: "Stop any clone or give it another target, and then run `norikvctl backup resume-deletion`."
               runbook: deploy/docs/troubleshooting.md#backup-deletion-is-suspended
 
   - interval: 1m

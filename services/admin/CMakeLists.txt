@@ -6,8 +6,8 @@ nk_library(admin LAYER 8
     backup/schedules.c backup/retrying_target.c backup/transfer_windows.c backup/verify.c
     jobs/maintenance.c jobs/queue.c jobs/runner.c
     placement/describe.c placement/downtime.c placement/loop.c placement/observer.c
-    recovery/lost_stores.c recovery/plan.c recovery/reports.c recovery/round.c
-    recovery/shard_plan.c
+    recovery/closure.c recovery/lost_stores.c recovery/newest_backups.c recovery/plan.c
+    recovery/reports.c recovery/round.c recovery/shard_plan.c
     state/admin_state.c state/identity.c state/messages.c state/system_record.c
     state/stability.c state/users.c
   DEPS archive checkpoint_reader raft_configuration placement nk_secret nk_rpc nk_view nk_bus

@@ -337,6 +337,11 @@ static enum nk_err start_shard_restore(struct request *request)
     if (err == NK_OK) {
         err = validate_shard_list(request, parameters->shards, parameters->n_shards);
     }
+    if (err == NK_OK && parameters->replace &&
+        (parameters->keep_existing || parameters->skip_corrupt)) {
+        return reject_request(request, NK_INVALID,
+                              "replace cannot be combined with keep_existing or skip_corrupt");
+    }
     job_record job_template = NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
     job_template.restore_shards = parameters;
     return err == NK_OK ? start_operation(request, KIND(RESTORE), parameters->idempotency_key,
@@ -571,6 +576,7 @@ static void add_ownership(struct request *request)
     ownership_refresh(ownership, admin);
     for (size_t i = 0; i < count; i++) {
         backups[i]->own = ownership_includes(ownership, backups[i]->cluster_id, backups[i]->id);
+        backups[i]->retained = backups[i]->own && ownership_retains(ownership, backups[i]->id);
     }
     ownership_free(&ownership);
     nk_buf_clear(&request->response);
@@ -607,10 +613,14 @@ static enum nk_err get_placement(struct request *request)
                : NK_WOULD_BLOCK;
 }
 
+/* The first call runs on a worker thread and reads the backups. The later calls run on the event
+ * loop thread and poll the shardhosts. */
 static enum nk_err recover_cluster(struct request *request)
 {
     if (request->recovery == NULL) {
-        request->recovery = recovery_round_new(request->admin, (const void *)request->message);
+        request->recovery = recovery_round_new(request->admin, (const void *)request->message,
+                                               backup_request_target(request->admin));
+        return NK_WOULD_BLOCK;
     }
     return recovery_round_advance(request->recovery, &request->response, &request->text);
 }
@@ -730,7 +740,10 @@ static void fail_queued_reads(const struct request *timed_out)
 static void finish_worker_job(struct nk_job *worker_job)
 {
     struct request *request = NK_CONTAINER_OF(worker_job, struct request, worker_job);
-
+    if (request->method->run == recover_cluster) {
+        request->state = CHECKING;
+        return;
+    }
     request->state = COMPLETE;
     if (request->err != NK_OK &&
         retrying_target_timed_out(backup_retrying_target(request->admin), TARGET_CALLER_REQUEST)) {
@@ -815,6 +828,8 @@ void api_tick(struct admin *admin)
         bool reads_target = request->method->reads_target;
         if (reads_target && request->state == NEW && !reading && !awaits_admin_state(admin)) {
             reading = start_read(request);
+        } else if (request->method->run == recover_cluster && request->state != CHECKING) {
+            reading = reading || start_read(request);
         } else if (request->method->run == get_backup_status && admin_state(admin) != NULL) {
             /* The cached state is sufficient, and is available even if the system shard is not. */
             run_method(request);

@@ -52,6 +52,19 @@ void ctl_admin_usage_error(struct ctl_admin *command, const char *message)
     command->exit = ctl_fail(command->name, message);
 }
 
+bool ctl_admin_confirm(struct ctl_admin *command, bool yes, const char *consequence)
+{
+    if (yes || !isatty(STDIN_FILENO)) {
+        return true;
+    }
+    (void)fprintf(stderr, "%s Continue? [y/N] ", consequence);
+    bool agreed = ctl_read_confirmation();
+    if (!agreed) {
+        ctl_admin_usage_error(command, "canceled; nothing was changed");
+    }
+    return agreed;
+}
+
 void *ctl_admin_call(struct ctl_admin *command, const char *name, const ProtobufCMessage *request,
                      const ProtobufCMessageDescriptor *type)
 {

@@ -55,6 +55,10 @@ enum ctl_exit ctl_admin_end(struct ctl_admin *command);
 /* Prints a usage error and sets the exit status. */
 void ctl_admin_usage_error(struct ctl_admin *command, const char *message);
 
+/* Asks the user to confirm a destructive action, unless `yes` is set or standard input is not a
+ * terminal. If the user declines, prints an error, sets the exit status and returns false. */
+bool ctl_admin_confirm(struct ctl_admin *command, bool yes, const char *consequence);
+
 /* Calls a method of the Admin service. The response is allocated from the command's arena. On
  * failure, prints the error and returns NULL. */
 void *ctl_admin_call(struct ctl_admin *command, const char *method, const ProtobufCMessage *request,

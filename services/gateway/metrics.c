@@ -114,6 +114,7 @@ static enum gateway_outcome outcome_of(enum nk_err err)
     case NK_NO_QUORUM:
     case NK_QUARANTINED:
     case NK_RESTORING:
+    case NK_AWAITING_RESTORE:
         return GATEWAY_OUTCOME_UNAVAILABLE;
     case NK_TIMEOUT:
     case NK_EXPIRED:

@@ -13,7 +13,7 @@ enum gateway_outcome {
     GATEWAY_OUTCOME_CONFLICT,
     /* No leader was available, and nothing was proposed. */
     GATEWAY_OUTCOME_NOT_LEADER,
-    /* The shard has no quorum, is quarantined or is being restored. */
+    /* The shard has no quorum, is quarantined, or is closed for a restore. */
     GATEWAY_OUTCOME_UNAVAILABLE,
     GATEWAY_OUTCOME_TIMEOUT,
     GATEWAY_OUTCOME_OVERLOADED,

@@ -845,7 +845,7 @@ components:
         target: {enum: [healthy, failing, hung, unknown]}
         deletion_suspended:
           type: boolean
-          description: Whether a second writer has been detected at the target.
+          description: Whether the deletion of backups is suspended.
         last_backup:
           description: The last good backup of all shards, if there is one.
           type: object

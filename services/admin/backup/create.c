@@ -14,7 +14,7 @@
  *
  * Each shard is copied from a single checkpoint. If the checkpoint is lost or corrupt, the copy
  * restarts from a new checkpoint on the next replica and reuses the objects that it has already
- * written. */
+ * written. A shard that is not serving is omitted, which makes the backup incomplete. */
 
 #include "services/admin/backup/job_types.h"
 
@@ -55,13 +55,18 @@
 typedef Norikv__Internal__V1__ArchivedFile archived_file;
 typedef Norikv__Internal__V1__ArchivedShard archived_shard;
 
+/* The reason why the manifest has no files for a shard. */
+enum omission {
+    OMISSION_NONE,
+    OMISSION_NEVER_WRITTEN,
+    OMISSION_NOT_SERVING,
+};
+
 struct source {
     /* The shard's entry in the manifest. NULL if there is no checkpoint yet or the shard is
-     * empty. */
+     * omitted. */
     archived_shard *entry;
-
-    /* Set if the read point shows that the shard has never been written. */
-    bool empty;
+    enum omission omission;
 
     /* The ID of the checkpoint on the node entry->summary->node_id. */
     uint64_t checkpoint;
@@ -76,6 +81,9 @@ struct source {
 struct backup {
     uint64_t began_ms;
     uint64_t cut_ms;
+
+    /* The highest recovery counter that a leader or a source replica has reported. */
+    uint64_t recovery;
     struct archive_catalog catalog;
 
     /* The reusable objects. See archive_read_reusable_objects. */
@@ -413,14 +421,20 @@ static void set_entry(struct task *task, const archived_shard *entry, bool compl
     }
 }
 
-static void set_empty(struct task *task)
+static void omit_shard(struct task *task, enum omission omission)
 {
     struct backup *backup = task->job->state;
     struct source *source = source_of(task);
     message_free(source->entry);
     source->entry = NULL;
-    source->empty = true;
+    source->omission = omission;
     backup->cut_ms = nk_wall_ms(&task->job->admin->env->clock);
+}
+
+static void observe_recovery(struct task *task, uint64_t recovery)
+{
+    struct backup *backup = task->job->state;
+    backup->recovery = nk_max_u64(backup->recovery, recovery);
 }
 
 static void handle_checkpoint(struct task *task)
@@ -451,6 +465,7 @@ static void handle_checkpoint(struct task *task)
     entry.files = checkpoint->files;
     entry.n_files = checkpoint->n_files;
     source_of(task)->checkpoint = checkpoint->id;
+    observe_recovery(task, checkpoint->recovery);
     set_entry(task, &entry, false);
 }
 
@@ -500,12 +515,9 @@ static void handle_read_point(struct task *task)
     if (point == NULL) {
         return;
     }
-    if (point->closed) {
-        job_fail(task->job, "cannot back up a cluster with an unfinished restore");
-        return;
-    }
-    if (point->never_written) {
-        set_empty(task);
+    observe_recovery(task, point->recovery);
+    if (!point->serving || point->never_written) {
+        omit_shard(task, point->serving ? OMISSION_NEVER_WRITTEN : OMISSION_NOT_SERVING);
         return;
     }
     message_free(copy->point);
@@ -806,6 +818,41 @@ static void omit_old_table(struct task *task, archived_shard *entry)
     }
 }
 
+/* Adds the shards that are not serving to the summary and to the operation's result. The caller
+ * must free summary->missing_shards. */
+static void list_missing_shards(struct job *job, Norikv__V1__Backup *summary)
+{
+    const struct backup *backup = job->state;
+    summary->missing_shards = nk_alloc(backup->source_count * sizeof *summary->missing_shards);
+    for (uint32_t i = 0; i < backup->source_count; i++) {
+        if (backup->sources[i].omission == OMISSION_NOT_SERVING) {
+            summary->missing_shards[summary->n_missing_shards++] = i;
+        }
+    }
+    job->record->missing_shard_count = (uint32_t)summary->n_missing_shards;
+    if (summary->n_missing_shards > 0) {
+        char memory[ADMIN_TEXT_SIZE];
+        struct nk_text text;
+        nk_text_init(&text, memory, sizeof memory);
+        nk_text_add(&text, "the backup omits ");
+        job_format_shards(summary->missing_shards, summary->n_missing_shards, &text);
+        nk_text_add(&text, ", because only serving shards are backed up; see norikvctl status");
+        message_set_text(&job->operation->warning, memory);
+    }
+}
+
+static void require_serving_shard(struct job *job)
+{
+    const struct backup *backup = job->state;
+    for (size_t i = 0; i < backup->source_count; i++) {
+        if (backup->sources[i].omission != OMISSION_NOT_SERVING) {
+            return;
+        }
+    }
+    job_fail(job, "cannot back up shards with an unfinished restore, shards that await a restore "
+                  "or diverged shards; see norikvctl status");
+}
+
 static void encode_manifest(struct task *task)
 {
     struct job *job = task->job;
@@ -822,8 +869,12 @@ static void encode_manifest(struct task *task)
     summary.total_shards = admin->identity.total_shards;
     summary.hash_tags = true;
     summary.copied_bytes = job->operation->bytes;
+    summary.recovery = backup->recovery;
+    list_missing_shards(job, &summary);
     Norikv__Internal__V1__Manifest manifest = NORIKV__INTERNAL__V1__MANIFEST__INIT;
     manifest.summary = &summary;
+    manifest.origin =
+        (ProtobufCBinaryData){sizeof admin->identity.cluster_id, admin->identity.cluster_id};
     manifest.schedules = admin_state(admin)->schedules;
     manifest.n_schedules = admin_state(admin)->n_schedules;
     manifest.users = users_stored(admin)->users;
@@ -832,11 +883,11 @@ static void encode_manifest(struct task *task)
     manifest.empty_shards = nk_alloc(backup->source_count * sizeof *manifest.empty_shards);
     for (size_t i = 0; i < backup->source_count; i++) {
         archived_shard *entry = backup->sources[i].entry;
-        NK_ASSERT(backup->sources[i].empty || backup->sources[i].complete);
-        if (backup->sources[i].empty) {
+        NK_ASSERT(backup->sources[i].omission != OMISSION_NONE || backup->sources[i].complete);
+        if (backup->sources[i].omission == OMISSION_NEVER_WRITTEN) {
             manifest.empty_shards[manifest.n_empty_shards++] =
                 summary.whole ? (uint32_t)i : job->record->shard;
-        } else {
+        } else if (backup->sources[i].omission == OMISSION_NONE) {
             if (NK_BUG_INJECTED(file_not_in_manifest)) {
                 omit_old_table(task, entry);
             }
@@ -848,6 +899,7 @@ static void encode_manifest(struct task *task)
     archive_manifest_encode(&manifest, &backup->manifest);
     nk_free(manifest.shards);
     nk_free(manifest.empty_shards);
+    nk_free(summary.missing_shards);
 }
 
 static struct archive_object manifest_object(const struct task *task)
@@ -966,7 +1018,7 @@ static void collect_garbage_run(struct task *task)
 }
 
 /* Reports the result. A failure to delete older backups is only a warning, because the new backup
- * is complete. */
+ * has been published. */
 static void report_backup_result(struct task *task)
 {
     struct job *job = task->job;
@@ -977,11 +1029,12 @@ static void report_backup_result(struct task *task)
                        task->reason.data);
         message_set_text(&job->operation->warning, text);
     }
+    const char *outcome = job->record->missing_shard_count > 0 ? "incomplete" : "complete";
     if (backup->gc.expired_count > 0) {
-        job_set_message(job, "%s is complete; older backups deleted: %zu",
-                        job->operation->backup_id, backup->gc.expired_count);
+        job_set_message(job, "%s is %s; older backups deleted: %zu", job->operation->backup_id,
+                        outcome, backup->gc.expired_count);
     } else {
-        job_set_message(job, "%s is complete", job->operation->backup_id);
+        job_set_message(job, "%s is %s", job->operation->backup_id, outcome);
     }
 }
 
@@ -1044,7 +1097,7 @@ static const struct step steps[] = {
      NULL},
     {.name = "reading the catalog", .stage = STAGE_COPY, .begin = load_catalog},
     {"taking checkpoints", STAGE_COPY, count_shards, CHECKPOINT_PARALLEL, take_checkpoint, NULL},
-    {"copying shards", STAGE_COPY, count_shards, COPY_PARALLEL, copy_shard, NULL},
+    {"copying shards", STAGE_COPY, count_shards, COPY_PARALLEL, copy_shard, require_serving_shard},
     {.name = "writing the manifest", .stage = STAGE_COPY, .begin = stage_manifest},
     {.name = "writing the manifest", .stage = STAGE_PUBLISH, .begin = claim_for_publishing},
     {.name = "deleting old files", .stage = STAGE_GC, .begin = collect_garbage},
@@ -1052,7 +1105,7 @@ static const struct step steps[] = {
 };
 
 static const struct step cleanup[] = {
-    {.name = "deleting the incomplete backup", .begin = discard_backup},
+    {.name = "deleting the unfinished backup", .begin = discard_backup},
     {0},
 };
 

@@ -28,9 +28,10 @@ static enum nk_err remove_expired(struct task *task, struct gc *gc)
         }
     }
     bool *expired = nk_alloc_zero(count + 1, sizeof *expired);
+    ownership_retain_before_recoveries(ownership, catalog.backups, count);
     retention_select_expired(gc->schedule, catalog.backups, count, expired);
     for (size_t i = 0; i < count && err == NK_OK; i++) {
-        if (expired[i]) {
+        if (expired[i] && !ownership_retains(ownership, catalog.backups[i]->id)) {
             err = ownership_remove_backup(ownership, catalog.backups[i]->id, &task->reason);
             gc->expired_count += err == NK_OK;
         }

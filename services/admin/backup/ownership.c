@@ -5,6 +5,7 @@
 #include "common/base/hash.h"
 #include "services/admin/backup/locations.h"
 #include "services/admin/backup/manager.h"
+#include "services/admin/backup/retention.h"
 
 /* The number of recent tokens that are recognized as this cluster's own. Past tokens must be
  * recognized because a delayed write from a former active admin process may still reach the
@@ -16,8 +17,9 @@
 #define NAMED_BACKUPS_MAX ((size_t)1024)
 
 #define SUSPENDED_TEXT                                                                             \
-    "deletion is suspended because a copy of this cluster has used the same backup directory; "    \
-    "see \"Cloned clusters\" in the manual, then run norikvctl backup resume-deletion"
+    "deletion is suspended because a copy of this cluster has used the same backup directory, or " \
+    "because a recovery has lost the system shard; see \"Resume deletion\" in the manual, then "   \
+    "run norikvctl backup resume-deletion"
 
 typedef Norikv__Internal__V1__BackupOwnership ownership_message;
 
@@ -66,32 +68,38 @@ struct ownership {
 
 /* ---- The record ---- */
 
-static size_t find_backup(const ownership_message *record, const char *id)
+static size_t find_id(char *const *ids, size_t count, const char *id)
 {
     size_t at = 0;
-    while (at < record->n_backups && strcmp(record->backups[at], id) != 0) {
+    while (at < count && strcmp(ids[at], id) != 0) {
         at++;
     }
     return at;
 }
 
-static void remove_backup_id(ownership_message *record, size_t at)
+static void add_id(char ***ids, size_t *count, const char *id)
 {
-    nk_free(record->backups[at]);
-    memmove(record->backups + at, record->backups + at + 1,
-            (--record->n_backups - at) * sizeof *record->backups);
+    if (find_id(*ids, *count, id) == *count) {
+        message_append(ids, count, nk_strdup(id));
+    }
+}
+
+static void remove_id(char **ids, size_t *count, const char *id)
+{
+    size_t at = find_id(ids, *count, id);
+    if (at < *count) {
+        nk_free(ids[at]);
+        memmove(ids + at, ids + at + 1, (--*count - at) * sizeof *ids);
+    }
 }
 
 static void add_backup(ownership_message *record, const char *id)
 {
-    if (find_backup(record, id) < record->n_backups) {
-        return;
-    }
-    message_append(&record->backups, &record->n_backups, nk_strdup(id));
+    add_id(&record->backups, &record->n_backups, id);
     if (record->n_backups > NAMED_BACKUPS_MAX) {
         record->unnamed_through =
             nk_max_u64(record->unnamed_through, archive_operation_of(record->backups[0]));
-        remove_backup_id(record, 0);
+        remove_id(record->backups, &record->n_backups, record->backups[0]);
     }
 }
 
@@ -168,7 +176,29 @@ bool ownership_includes(const struct ownership *ownership, const char *directory
     const ownership_message *record = ownership->record;
     return strcmp(directory, ownership->archive.cluster_id) == 0 &&
            (archive_operation_of(id) <= record->unnamed_through ||
-            find_backup(record, id) < record->n_backups);
+            find_id(record->backups, record->n_backups, id) < record->n_backups);
+}
+
+void ownership_retain_before_recoveries(struct ownership *ownership,
+                                        Norikv__V1__Backup *const *backups, size_t count)
+{
+    ownership_message *record = ownership->record;
+    bool *retained = nk_alloc_zero(count + 1, sizeof *retained);
+    record->retained_through_recovery = retention_select_before_recoveries(
+        backups, count, record->retained_through_recovery, retained);
+    for (size_t i = 0; i < count; i++) {
+        if (retained[i]) {
+            add_id(&record->retained_backups, &record->n_retained_backups, backups[i]->id);
+        }
+    }
+    nk_free(retained);
+}
+
+bool ownership_retains(const struct ownership *ownership, const char *id)
+{
+    const ownership_message *record = ownership->record;
+    return find_id(record->retained_backups, record->n_retained_backups, id) <
+           record->n_retained_backups;
 }
 
 uint64_t ownership_sweep_limit(const struct ownership *ownership, uint64_t published_through)
@@ -357,12 +387,15 @@ void ownership_record(struct task *task, task_function *next)
     memcpy(ownership->saved_reason, task->reason_memory, sizeof ownership->saved_reason);
     ownership_message *record = writable_record(admin);
     record->confirmed_token = ownership->confirmed_token;
+    record->retained_through_recovery = ownership->record->retained_through_recovery;
+    for (size_t i = 0; i < ownership->record->n_retained_backups; i++) {
+        add_id(&record->retained_backups, &record->n_retained_backups,
+               ownership->record->retained_backups[i]);
+    }
     for (size_t at = 0; at < ownership->removed.size;) {
         const char *id = (const char *)ownership->removed.data + at;
-        size_t position = find_backup(record, id);
-        if (position < record->n_backups) {
-            remove_backup_id(record, position);
-        }
+        remove_id(record->backups, &record->n_backups, id);
+        remove_id(record->retained_backups, &record->n_retained_backups, id);
         locations_remove(admin, id);
         at += strlen(id) + 1;
     }

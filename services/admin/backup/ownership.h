@@ -41,6 +41,15 @@ const struct archive *ownership_archive(const struct ownership *ownership);
  * `directory`. */
 bool ownership_includes(const struct ownership *ownership, const char *directory, const char *id);
 
+/* Exempts the last backups from before each new recovery from retention. `backups` must be the
+ * cluster's backups, sorted from oldest to newest. The choice is recorded, so that deleting such a
+ * backup does not exempt its predecessor. ownership_record passes it to the admin state. */
+void ownership_retain_before_recoveries(struct ownership *ownership,
+                                        Norikv__V1__Backup *const *backups, size_t count);
+
+/* Returns whether the backup is exempt from retention. */
+bool ownership_retains(const struct ownership *ownership, const char *id);
+
 /* Reads the catalog of the cluster's directory, including recorded backups that the target does
  * not list yet. May block. The caller deinitializes the catalog even after an error. */
 NK_MUST_CHECK enum nk_err ownership_read_catalog(const struct ownership *ownership,
@@ -71,6 +80,6 @@ uint64_t ownership_sweep_limit(const struct ownership *ownership, uint64_t publi
  * target returns an error, the operation fails and `next` is not called. */
 void ownership_claim(struct task *task, bool publish, task_function *next);
 
-/* Writes the removed backups and the result of the last inspection to the admin state, then
+/* Writes the removed and retained backups and the result of the last inspection to the admin state, then
  * continues with `next`. The outcome in task->err and task->reason is passed on to `next`. */
 void ownership_record(struct task *task, task_function *next);

@@ -8,7 +8,8 @@
  *   4. Wait until the gateways have loaded the users, and open the shards.
  *
  * A restore of selected shards applies these stages to those shards only, and omits the users and
- * schedules. A restore of a key range only verifies and imports. */
+ * schedules. If it replaces the shards, it ignores their keys, and deletes them at the beginning of
+ * stage 3. A restore of a key range only verifies and imports. */
 
 #include "proto/binary.h"
 #include "services/admin/backup/job_types.h"
@@ -111,6 +112,11 @@ static const Norikv__V1__RestoreShardsRequest *selection_of(const struct job *jo
 static bool is_full_restore(const struct job *job)
 {
     return range_of(job) == NULL && selection_of(job) == NULL;
+}
+
+static bool replaces_shards(const struct job *job)
+{
+    return selection_of(job) != NULL && selection_of(job)->replace;
 }
 
 static bool skips_corrupt_shards(const struct job *job)
@@ -245,6 +251,34 @@ static bool backup_covers_destinations(const struct job *job)
            manifest->n_shards == selection_of(job)->n_shards;
 }
 
+/* Fails the job if it needs a shard that an incomplete backup omits, unless the operator has chosen
+ * to skip such shards. */
+static void report_missing_shards(struct job *job)
+{
+    const Norikv__V1__Backup *summary = ((struct restore *)job->state)->manifest->summary;
+    uint32_t *needed = nk_alloc_zero(summary->n_missing_shards + 1, sizeof *needed);
+    size_t count = 0;
+    for (size_t i = 0; i < summary->n_missing_shards; i++) {
+        if (!has_same_sharding(job) || is_destination(job, summary->missing_shards[i])) {
+            needed[count++] = summary->missing_shards[i];
+        }
+    }
+    char memory[ADMIN_TEXT_SIZE];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    nk_text_printf(&text, "%s is incomplete and lacks ", summary->id);
+    job_format_shards(needed, count, &text);
+    nk_free(needed);
+    if (count > 0 && skips_corrupt_shards(job)) {
+        message_set_text(&job->operation->warning, memory);
+    } else if (count > 0) {
+        job_fail(job,
+                 "%s; restore a complete backup, select other shards with --shards, or use "
+                 "--skip-corrupt to restore the remaining keys",
+                 memory);
+    }
+}
+
 static void handle_manifest_loaded(struct task *task)
 {
     struct restore *restore = task->job->state;
@@ -261,6 +295,7 @@ static void handle_manifest_loaded(struct task *task)
                          "the backup was made without hash tags, so earlier writes to keys that "
                          "contain braces are no longer safe to retry with their idempotency keys");
     }
+    report_missing_shards(task->job);
 
     /* This is only a lower bound. A shard whose term is already higher keeps its term and its log,
      * so its versions continue to increase. */
@@ -348,32 +383,36 @@ static void handle_empty_check(struct task *task)
         job->record->previous_restore_operation =
             nk_max_u64(job->record->previous_restore_operation, point->restore_operation);
     }
+    if (replaces_shards(job)) {
+        return;
+    }
     job->record->resumes |= point->restoring_backup != 0;
     bool has_other_backup =
         point->restoring_backup != 0 && point->restoring_backup != restore->backup_hash;
     bool has_client_keys = point->restoring_backup == 0 && point->has_keys;
     if (has_other_backup && is_full_restore(job)) {
         job_fail(job, "an unfinished restore of another backup has written keys; restore that "
-                      "backup again, or restart the nodes with empty data directories");
+                      "backup again, or use --shards with --replace");
     } else if (has_other_backup) {
         job_fail(job,
                  "an unfinished restore of another backup has written keys to shard %" PRIu32
-                 "; restore that backup again",
+                 "; restore that backup again, or use --replace",
                  shard_of_task(task));
     } else if (has_client_keys && is_full_restore(job)) {
         job_fail(job, "the cluster is not empty; restore into a new cluster, restore a range with "
                       "--prefix, or restore individual shards with --shards");
     } else if (has_client_keys && !selection_of(job)->keep_existing) {
         job_fail(job,
-                 "shard %" PRIu32 " is not empty; check the list of shards, or use --keep-existing "
-                 "to restore only the missing keys",
+                 "shard %" PRIu32
+                 " is not empty; check the list of shards, and then use --replace to delete its "
+                 "keys first, or --keep-existing to restore only the missing keys",
                  shard_of_task(task));
     }
 }
 
 static void check_shard_is_empty(struct task *task)
 {
-    task_read_point(task, shard_of_task(task), true, handle_empty_check);
+    task_read_point(task, shard_of_task(task), !replaces_shards(task->job), handle_empty_check);
 }
 
 /* Returns the number by which the shards order this restore after all earlier restores. The
@@ -392,6 +431,12 @@ static restore_command command_of(const struct job *job,
     command.step = step;
     command.operation = range_of(job) == NULL ? fencing_number(job) : 0;
     command.backup = restore->backup_hash;
+    if (replaces_shards(job)) {
+        /* The shard belongs to this backup only from CLEAR on, which has its own number. */
+        bool precedes_clear = step == STEP(CLOSE) || step == STEP(ABANDON);
+        command.operation += !precedes_clear;
+        command.backup = precedes_clear ? 0 : command.backup;
+    }
     command.recovery = job->record->recovery;
     command.term_min = step == STEP(CLOSE) ? restore->term_min : 0;
     return command;
@@ -415,6 +460,17 @@ static void send_command(struct task *task, uint32_t shard, const restore_comman
 static void close_shard(struct task *task)
 {
     restore_command command = command_of(task->job, STEP(CLOSE));
+    send_command(task, shard_of_task(task), &command, task_finish);
+}
+
+static size_t count_shards_to_clear(struct job *job)
+{
+    return replaces_shards(job) ? count_shards(job) : 0;
+}
+
+static void clear_shard(struct task *task)
+{
+    restore_command command = command_of(task->job, STEP(CLEAR));
     send_command(task, shard_of_task(task), &command, task_finish);
 }
 
@@ -742,21 +798,29 @@ static size_t count_shards_to_reopen(struct job *job)
 {
     bool may_have_imported = job->record->resumes || job->record->stage > STAGE_CLOSE;
     if (selection_of(job) != NULL && may_have_imported) {
+        message_set_text(&job->operation->warning,
+                         "the selected shards reject clients until you repeat the command, restore "
+                         "them from another backup with --replace, or run norikvctl accept");
+    } else if (is_full_restore(job) && may_have_imported) {
         message_set_text(
             &job->operation->warning,
-            "the selected shards reject clients until you restore them from the same backup again");
-    } else if (is_full_restore(job) && may_have_imported) {
-        message_set_text(&job->operation->warning,
-                         "the cluster rejects clients until you restore the same backup again or "
-                         "restart its nodes with empty data directories");
+            "the cluster rejects clients until you restore the same backup again, restore its "
+            "shards from another backup with --shards and --replace, or run norikvctl accept");
     }
     return job->record->stage == STAGE_CLOSE && !may_have_imported ? count_shards(job) : 0;
+}
+
+/* A shard that rejects the command, for example because an operator has accepted it, must not
+ * prevent the other shards from being reopened. */
+static void ignore_result(struct task *task)
+{
+    (void)task;
 }
 
 static void abandon_shard(struct task *task)
 {
     restore_command command = command_of(task->job, STEP(ABANDON));
-    send_command(task, shard_of_task(task), &command, task_finish);
+    send_command(task, shard_of_task(task), &command, ignore_result);
 }
 
 static void release_task(struct task *task)
@@ -791,6 +855,8 @@ static const struct step steps[] = {
      NULL},
     {"verifying files", STAGE_CLOSE, verifier_count_tasks, VERIFIER_PARALLELISM,
      verifier_start_task, report_corruption},
+    {"deleting existing keys", STAGE_IMPORT, count_shards_to_clear, SHARDS_PARALLEL, clear_shard,
+     NULL},
     {"restoring shards", STAGE_IMPORT, count_imports, IMPORT_PARALLEL, import_shard, NULL},
     {"restoring users", STAGE_IMPORT, count_user_restores, 1, restore_users, restore_schedules},
     {"waiting for gateways", STAGE_OPEN, count_waits, 1, wait_for_gateways, NULL},

@@ -1,5 +1,6 @@
 #include "services/admin/backup/retention.h"
 
+#include <stdlib.h>
 #include <string.h>
 
 #define MS_PER_DAY ((uint64_t)24 * 3600 * 1000)
@@ -21,33 +22,108 @@ static bool rule_retains(struct rule *rule, uint64_t period)
     return true;
 }
 
-/* Only intact backups count toward the limits, so a corrupt backup never causes an intact one to be
- * deleted. A corrupt backup expires at the same time as it would if it were intact. */
+/* The state of a policy while it visits the backups from newest to oldest. */
+struct policy {
+    struct rule last;
+    struct rule daily;
+    struct rule weekly;
+};
+
+static bool policy_retains(struct policy *policy, const Norikv__V1__Backup *backup, size_t position)
+{
+    uint64_t day = backup->began_ms / MS_PER_DAY;
+    bool retained = rule_retains(&policy->last, position);
+    retained |= rule_retains(&policy->daily, day);
+
+    /* The offset aligns weeks to Monday, because January 1, 1970 was a Thursday. */
+    retained |= rule_retains(&policy->weekly, (day + 3) / 7);
+    return retained;
+}
+
+static int compare_shard_ids(const void *a, const void *b)
+{
+    uint32_t left = *(const uint32_t *)a;
+    uint32_t right = *(const uint32_t *)b;
+    return (left > right) - (left < right);
+}
+
+static bool is_intact(const Norikv__V1__Backup *backup)
+{
+    return backup->whole && (backup->state == NORIKV__V1__BACKUP__STATE__GOOD ||
+                             backup->state == NORIKV__V1__BACKUP__STATE__INCOMPLETE);
+}
+
+static bool contains_shard(const Norikv__V1__Backup *backup, uint32_t shard)
+{
+    return is_intact(backup) && (backup->n_missing_shards == 0 ||
+                                 bsearch(&shard, backup->missing_shards, backup->n_missing_shards,
+                                         sizeof shard, compare_shard_ids) == NULL);
+}
+
+/* Returns whether backups[position] contains a shard that no later backup before `end` contains. */
+static bool is_newest_for_a_shard(Norikv__V1__Backup *const *backups, size_t position, size_t end)
+{
+    size_t next = position + 1;
+    while (next < end && !is_intact(backups[next])) {
+        next++;
+    }
+    if (next == end) {
+        return is_intact(backups[position]);
+    }
+    for (size_t i = 0; i < backups[next]->n_missing_shards; i++) {
+        uint32_t shard = backups[next]->missing_shards[i];
+        bool newest = contains_shard(backups[position], shard);
+        for (size_t later = next + 1; newest && later < end; later++) {
+            newest = !contains_shard(backups[later], shard);
+        }
+        if (newest) {
+            return true;
+        }
+    }
+    return false;
+}
+
+uint64_t retention_select_before_recoveries(Norikv__V1__Backup *const *backups, size_t count,
+                                            uint64_t through_recovery, bool *out_retained)
+{
+    for (size_t end = 0; end < count; end++) {
+        out_retained[end] = false;
+        if (backups[end]->recovery > through_recovery) {
+            through_recovery = backups[end]->recovery;
+            for (size_t i = 0; i < end; i++) {
+                out_retained[i] |= is_newest_for_a_shard(backups, i, end);
+            }
+        }
+    }
+    return through_recovery;
+}
+
+/* Only good backups count toward the limits for good backups, so a corrupt or incomplete backup
+ * never displaces a good one. Incomplete backups count toward the limits for each other, so that
+ * they do not accumulate while a shard is closed. A corrupt backup expires at the same time as it
+ * would if it were intact. */
 void retention_select_expired(const Norikv__V1__Schedule *schedule,
                               Norikv__V1__Backup *const *backups, size_t count, bool *out_expired)
 {
-    struct rule last = {schedule->keep_last, UINT64_MAX};
-    struct rule daily = {schedule->keep_daily, UINT64_MAX};
-    struct rule weekly = {schedule->keep_weekly, UINT64_MAX};
-    bool has_policy = (last.remaining | daily.remaining | weekly.remaining) != 0;
+    struct policy for_complete = {{schedule->keep_last, UINT64_MAX},
+                                  {schedule->keep_daily, UINT64_MAX},
+                                  {schedule->keep_weekly, UINT64_MAX}};
+    struct policy for_incomplete = for_complete;
+    bool has_policy = (schedule->keep_last | schedule->keep_daily | schedule->keep_weekly) != 0;
     for (size_t i = count; i-- > 0;) {
         const Norikv__V1__Backup *backup = backups[i];
         out_expired[i] = false;
         if (!has_policy || strcmp(backup->schedule, schedule->name) != 0) {
             continue;
         }
-        struct rule rules[] = {last, daily, weekly};
-        uint64_t day = backup->began_ms / MS_PER_DAY;
-        bool retained = rule_retains(&rules[0], i);
-        retained |= rule_retains(&rules[1], day);
-
-        /* The offset aligns weeks to Monday, because January 1, 1970 was a Thursday. */
-        retained |= rule_retains(&rules[2], (day + 3) / 7);
-        out_expired[i] = !retained;
+        struct policy trial = backup->n_missing_shards > 0 ? for_incomplete : for_complete;
+        out_expired[i] =
+            !policy_retains(&trial, backup, i) && !is_newest_for_a_shard(backups, i, count);
         if (backup->state == NORIKV__V1__BACKUP__STATE__GOOD) {
-            last = rules[0];
-            daily = rules[1];
-            weekly = rules[2];
+            for_complete = trial;
+        }
+        if (is_intact(backup)) {
+            (void)policy_retains(&for_incomplete, backup, i);
         }
     }
 }

@@ -4,9 +4,13 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/codec.h"
+#include "common/base/hash.h"
 #include "common/base/injected_bug.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
+#include "services/admin/recovery/closure.h"
+#include "services/admin/state/admin_state.h"
 
 /* The lost replicas are assumed to be fewer than this many terms ahead of the survivors. */
 #define TERM_MARGIN  ((uint64_t)1 << 20)
@@ -32,6 +36,22 @@ static bool is_recreated(const struct recovery_plan *plan, uint32_t shard)
 static bool needs_restart(const struct recovery_plan *plan, uint32_t shard)
 {
     return plan->shards[shard].verdict == SHARD_QUORUM_LOST || is_recreated(plan, shard);
+}
+
+/* Returns whether the shard is closed after the recovery, and if so, fills in *out_closure. The
+ * system shard is never closed, because a restore depends on it. */
+static bool find_closure(const struct recovery_plan *plan, uint32_t id, struct closure *out_closure)
+{
+    const struct closure_input input = {plan->input.current, &plan->registry, plan->input.backups};
+    const struct shard_plan *shard = &plan->shards[id];
+    if (id == system_shard(plan)) {
+        return false;
+    }
+    if (needs_restart(plan, id)) {
+        return closure_of_restart(&input, id, is_recreated(plan, id) ? NULL : &shard->best,
+                                  out_closure);
+    }
+    return shard->leader != NULL && closure_of_leader(&input, shard->leader, out_closure);
 }
 
 /* The hosts report at different times, so a live group that is moving can appear to have no
@@ -286,6 +306,17 @@ static void describe_shard(const struct recovery_plan *plan, uint32_t id, struct
     nk_pack(&part.base, out);
 }
 
+static void describe_closed_shard(const struct recovery_plan *plan, uint32_t id, struct nk_buf *out)
+{
+    struct closure closure;
+    if (find_closure(plan, id, &closure)) {
+        Norikv__V1__RecoverResponse part = NORIKV__V1__RECOVER_RESPONSE__INIT;
+        part.closed_shards = (Norikv__V1__ClosedShard *[]){&closure.description};
+        part.n_closed_shards = 1;
+        nk_pack(&part.base, out);
+    }
+}
+
 static int compare_node_ids(const void *a, const void *b)
 {
     return strcmp(*(char *const *)a, *(char *const *)b);
@@ -300,6 +331,7 @@ void recovery_plan_describe(const struct recovery_plan *plan, struct nk_buf *out
     head.recreated_shards = plan->registry.recreated_shards;
     head.n_recreated_shards = plan->registry.recreated_count;
     head.banned = has_all_bans(plan, newest);
+    head.backup_error = (char *)plan->input.backups->error;
     head.n_surviving_nodes = reports->count;
     head.surviving_nodes = nk_alloc_zero(reports->count, sizeof *head.surviving_nodes);
     for (size_t i = 0; i < reports->count; i++) {
@@ -312,6 +344,7 @@ void recovery_plan_describe(const struct recovery_plan *plan, struct nk_buf *out
         if (plan->shards[id].verdict != SHARD_AVAILABLE) {
             describe_shard(plan, id, out);
         }
+        describe_closed_shard(plan, id, out);
     }
 }
 
@@ -329,13 +362,15 @@ static uint64_t choose_new_store(const struct nk_cluster_registry *registry, uin
     return record->store;
 }
 
-/* `replica` is NULL if the store has no replica of the shard. */
+/* `replica` is NULL if the store has no replica of the shard. `first_command` may be NULL. */
 static void encode_step(uint32_t shard, Norikv__Internal__V1__RecoveryStep__Action action,
-                        const Norikv__Internal__V1__RecoveryReplica *replica, struct nk_buf *out)
+                        const Norikv__Internal__V1__RecoveryReplica *replica,
+                        Norikv__Internal__V1__RestoreCommand *first_command, struct nk_buf *out)
 {
     Norikv__Internal__V1__RecoveryStep step = NORIKV__INTERNAL__V1__RECOVERY_STEP__INIT;
     step.shard = shard;
     step.action = action;
+    step.first_command = first_command;
     if (replica != NULL) {
         step.replica_id = replica->id;
         step.last_term = replica->last_term;
@@ -347,6 +382,48 @@ static void encode_step(uint32_t shard, Norikv__Internal__V1__RecoveryStep__Acti
     nk_pack(&part.base, out);
 }
 
+/* Appends the admin state with which a re-created system shard starts. The record of the cluster's
+ * backups is lost and operation IDs start again, so deletion is suspended, and new backups are
+ * written to a new directory. */
+static void encode_initial_admin_state(const struct nk_cluster_registry *registry,
+                                       struct nk_buf *out)
+{
+    uint8_t directory[ARCHIVE_DIRECTORY_ID_BYTES];
+    struct nk_bytes cluster_id = nk_bytes_of(registry->cluster_id, sizeof registry->cluster_id);
+    nk_put_u64(directory, nk_xxh64(cluster_id, registry->recovery_term));
+    nk_put_u64(directory + 8, nk_xxh64(cluster_id, nk_get_u64(directory)));
+    Norikv__Internal__V1__BackupOwnership ownership = NORIKV__INTERNAL__V1__BACKUP_OWNERSHIP__INIT;
+    ownership.directory = (ProtobufCBinaryData){sizeof directory, directory};
+    Norikv__Internal__V1__AdminState state = NORIKV__INTERNAL__V1__ADMIN_STATE__INIT;
+    state.ownership = &ownership;
+    state.deletion_suspended = true;
+    nk_pack(&state.base, out);
+}
+
+static void encode_promotion(const struct recovery_plan *plan, uint32_t id, struct nk_buf *out)
+{
+    const Norikv__Internal__V1__RecoveryReplica *replica = plan->shards[id].best.replica;
+    Norikv__Internal__V1__RestoreCommand command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
+    struct closure closure;
+    if (find_closure(plan, id, &closure)) {
+        command.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__AWAIT;
+        command.survivor = &closure.survivor;
+        encode_step(id, STEP(PROMOTE), replica, &command, out);
+    } else if (id == system_shard(plan) && is_recreated(plan, id)) {
+        struct nk_buf state = {0};
+        encode_initial_admin_state(&plan->registry, &state);
+        Norikv__Internal__V1__RestoredRecord record = NORIKV__INTERNAL__V1__RESTORED_RECORD__INIT;
+        record.key = nk_binary_of(nk_bytes_of_string(admin_state_type.key));
+        record.value = nk_binary_of(nk_buf_bytes(&state));
+        command.records = (Norikv__Internal__V1__RestoredRecord *[]){&record};
+        command.n_records = 1;
+        encode_step(id, STEP(PROMOTE), replica, &command, out);
+        nk_buf_deinit(&state);
+    } else {
+        encode_step(id, STEP(PROMOTE), replica, NULL, out);
+    }
+}
+
 /* A discarded shard is re-created by a later plan, once its corrupt replicas have been deleted. */
 static void encode_restart_steps(const struct recovery_plan *plan,
                                  const Norikv__Internal__V1__RecoveryReport *report,
@@ -355,7 +432,7 @@ static void encode_restart_steps(const struct recovery_plan *plan,
     for (size_t i = 0; i < report->n_replicas; i++) {
         const Norikv__Internal__V1__RecoveryReplica *replica = report->replicas[i];
         if (replica->corrupt && is_discarded(plan, replica->shard)) {
-            encode_step(replica->shard, STEP(DISCARD), replica, out);
+            encode_step(replica->shard, STEP(DISCARD), replica, NULL, out);
         }
     }
     for (uint32_t id = 0; id <= system_shard(plan); id++) {
@@ -363,7 +440,7 @@ static void encode_restart_steps(const struct recovery_plan *plan,
         if (needs_restart(plan, id) && !is_discarded(plan, id) &&
             report->store ==
                 (best->replica != NULL ? best->store : choose_new_store(&plan->registry, id))) {
-            encode_step(id, STEP(PROMOTE), best->replica, out);
+            encode_promotion(plan, id, out);
         }
     }
 }

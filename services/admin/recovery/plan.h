@@ -4,6 +4,7 @@
  * The module performs no I/O and reads no clock. */
 
 #include "services/admin/recovery/lost_stores.h"
+#include "services/admin/recovery/newest_backups.h"
 
 /* The pointers are borrowed for the lifetime of the plan. */
 struct recovery_input {
@@ -14,6 +15,7 @@ struct recovery_input {
     const struct recovery_reports *previous;
     const struct recovery_reports *current;
     const struct nk_cluster *gossip;
+    const struct newest_backups *backups;
 
     /* The time in milliseconds since the Unix epoch. */
     uint64_t wall_ms;

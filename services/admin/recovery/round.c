@@ -15,6 +15,7 @@ struct recovery_round {
     struct nk_list calls;
     char failure[ADMIN_TEXT_SIZE];
 
+    struct newest_backups backups;
     struct recovery_reports previous;
     struct recovery_reports current;
     struct nk_buf response;
@@ -119,6 +120,7 @@ static enum nk_err plan_and_send_steps(struct recovery_round *round, struct nk_t
         .previous = &round->previous,
         .current = &round->current,
         .gossip = nk_gossip_client_cluster(round->admin->gossip_client),
+        .backups = &round->backups,
         .wall_ms = nk_wall_ms(&round->admin->env->clock),
     };
     struct recovery_plan plan;
@@ -177,7 +179,8 @@ enum nk_err recovery_round_advance(struct recovery_round *round, struct nk_buf *
 }
 
 struct recovery_round *recovery_round_new(struct admin *admin,
-                                          const Norikv__V1__RecoverRequest *request)
+                                          const Norikv__V1__RecoverRequest *request,
+                                          const struct nk_target *target)
 {
     struct recovery_round *round = nk_alloc_zero(1, sizeof *round);
     round->admin = admin;
@@ -185,6 +188,7 @@ struct recovery_round *recovery_round_new(struct admin *admin,
     round->previous.total_shards = admin->identity.total_shards;
     round->current.total_shards = admin->identity.total_shards;
     nk_list_init(&round->calls);
+    newest_backups_read(target, &admin->identity, &round->backups);
     return round;
 }
 
@@ -197,6 +201,7 @@ void recovery_round_free(struct recovery_round **round)
         nk_call_cancel(&call->call);
         free_host_call(call);
     }
+    newest_backups_deinit(&(*round)->backups);
     recovery_reports_clear(&(*round)->previous);
     recovery_reports_clear(&(*round)->current);
     nk_buf_deinit(&(*round)->response);

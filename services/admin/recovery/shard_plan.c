@@ -79,7 +79,6 @@ static uint64_t hash_survivor(const struct shard_survivor *survivor)
 struct shard_plan shard_plan_make(const struct shard_survivor *survivors, size_t count)
 {
     struct shard_plan plan = {0};
-    bool has_leader = false;
     bool has_corrupt = false;
     bool electable = false;
     for (size_t i = 0; i < count; i++) {
@@ -89,7 +88,9 @@ struct shard_plan shard_plan_make(const struct shard_survivor *survivors, size_t
             continue;
         }
         plan.highest_term = nk_max_u64(plan.highest_term, replica->term);
-        has_leader |= replica->leads;
+        if (replica->leads && (plan.leader == NULL || replica->term > plan.leader->term)) {
+            plan.leader = replica;
+        }
         has_corrupt |= replica->corrupt;
         electable = electable || can_win_election(replica, survivors, count);
         if (!replica->corrupt && is_better_survivor(replica, plan.best.replica)) {
@@ -99,7 +100,7 @@ struct shard_plan shard_plan_make(const struct shard_survivor *survivors, size_t
     electable = electable && !NK_BUG_INJECTED(recovery_restarts_electable_group);
     bool has_data = plan.best.replica != NULL && plan.best.replica->last_index > 0;
     plan.best_is_voter = has_data && is_voter(plan.best.replica);
-    plan.verdict = has_leader                 ? SHARD_AVAILABLE
+    plan.verdict = plan.leader != NULL        ? SHARD_AVAILABLE
                    : has_corrupt && !has_data ? SHARD_CORRUPT
                    : electable                ? SHARD_ELECTABLE
                    : has_data                 ? SHARD_QUORUM_LOST

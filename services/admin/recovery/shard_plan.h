@@ -43,6 +43,9 @@ struct shard_plan {
     /* Whether that replica is a voter in its own configuration. */
     bool best_is_voter;
 
+    /* For SHARD_AVAILABLE, the leader, which is borrowed. */
+    const Norikv__Internal__V1__RecoveryReplica *leader;
+
     /* The highest term that any survivor has reached. */
     uint64_t highest_term;
 

@@ -6,6 +6,7 @@
 #include "common/base/units.h"
 
 #include "services/ctl/admin_call.h"
+#include "services/ctl/shard_list.h"
 
 #define SNAPSHOT_TIMEOUT_MS ((uint64_t)3600 * 1000)
 
@@ -31,7 +32,8 @@ static const char help[] =
     "                    cluster's backups\n"
     "  delete BACKUP     delete a backup and the files that no other backup needs\n"
     "  resume-deletion   allow backups to be deleted again; deletion is suspended when another\n"
-    "                    cluster appears to be writing to the same backup directory\n"
+    "                    cluster appears to be writing to the same backup directory, and when a\n"
+    "                    recovery loses the system shard\n"
     "  schedule ...      create or verify backups periodically; see backup schedule --help\n"
     "\n"
     "The create, verify and delete operations run on the server, so they continue even if this\n"
@@ -112,7 +114,12 @@ static void print_list(const Norikv__V1__ListBackupsResponse *list)
         ctl_table_add(&table, backup->id);
         ctl_table_add(&table, ctl_time(backup->began_ms, cell));
         ctl_table_add(&table, format_backup_state(backup, cell));
-        ctl_table_add(&table, !known ? "-" : backup->whole ? "all" : "one");
+        (void)snprintf(cell, sizeof cell, "%zu/%u", backup->total_shards - backup->n_missing_shards,
+                       backup->total_shards);
+        ctl_table_add(&table, !known                         ? "-"
+                              : backup->n_missing_shards > 0 ? cell
+                              : backup->whole                ? "all"
+                                                             : "one");
         ctl_table_add(&table, has_sizes ? ctl_bytes(backup->bytes, cell) : "-");
         ctl_table_add(&table, has_sizes ? ctl_bytes(backup->copied_bytes, cell) : "-");
         ctl_table_add(&table, backup->schedule[0] != '\0' ? backup->schedule : "-");
@@ -126,6 +133,11 @@ static void print_list(const Norikv__V1__ListBackupsResponse *list)
             (void)fprintf(stderr,
                           "warning: %s is not at the current target; it was written to %s\n",
                           backup->id, backup->location);
+        }
+        if (backup->retained) {
+            (void)fprintf(stderr,
+                          "note: %s precedes a recovery, so it is kept until you delete it\n",
+                          backup->id);
         }
     }
 }
@@ -145,8 +157,8 @@ static void list_backups(struct ctl_admin *command)
     if (found != NULL && found->deletion_suspended && !command->common.json) {
         (void)fputs(
             "warning: deletion is suspended because a copy of this cluster has used the same "
-            "backup directory.\nSee \"Cloned clusters\" in the manual, then run " CTL_PROGRAM
-            " backup resume-deletion.\n",
+            "backup directory,\nor because a recovery has lost the system shard.\nSee \"Resume "
+            "deletion\" in the manual, then run " CTL_PROGRAM " backup resume-deletion.\n",
             stderr);
     }
 }
@@ -200,8 +212,14 @@ static void print_backup(const Norikv__V1__Backup *backup)
                  " ms); each shard reflects one instant in this interval\n",
                  ctl_time(backup->began_ms, a), ctl_time(backup->cut_ms, b),
                  backup->cut_ms - backup->began_ms);
-    (void)printf("complete  %s UTC\n", ctl_time(backup->ended_ms, a));
-    if (backup->whole) {
+    (void)printf("finished  %s UTC\n", ctl_time(backup->ended_ms, a));
+    if (backup->n_missing_shards > 0) {
+        struct nk_buf list = {0};
+        shard_list_format(&list, backup->missing_shards, backup->n_missing_shards);
+        (void)printf("shards    all except %s (%u of %u contain data)\n", (const char *)list.data,
+                     backup->shard_count, backup->total_shards);
+        nk_buf_deinit(&list);
+    } else if (backup->whole) {
         (void)printf("shards    all (%u of %u contain data)\n", backup->shard_count,
                      backup->total_shards);
     } else if (backup->n_shards > 0) {
@@ -234,7 +252,9 @@ static void show_backup(struct ctl_admin *command, const Norikv__V1__BackupReque
     if (shards && !command->common.json) {
         print_shards(backup);
     }
-    command->exit = backup->state == NORIKV__V1__BACKUP__STATE__GOOD ? CTL_OK : CTL_BAD;
+    bool intact = backup->state == NORIKV__V1__BACKUP__STATE__GOOD ||
+                  backup->state == NORIKV__V1__BACKUP__STATE__INCOMPLETE;
+    command->exit = intact ? CTL_OK : CTL_BAD;
 }
 
 enum ctl_exit ctl_backup(int argc, char **argv)

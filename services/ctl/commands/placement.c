@@ -252,14 +252,10 @@ static void set_replication_factor(struct ctl_admin *command, const char *text, 
         ctl_admin_usage_error(command, "the replication factor must be from 1 to 7");
         return;
     }
-    if (factor < 3 && !yes && isatty(STDIN_FILENO)) {
-        (void)fputs(
-            "With fewer than 3 replicas, the loss of one disk can lose data. Continue? [y/N] ",
-            stderr);
-        if (!ctl_read_confirmation()) {
-            ctl_admin_usage_error(command, "canceled; nothing was changed");
-            return;
-        }
+    if (factor < 3 &&
+        !ctl_admin_confirm(command, yes,
+                           "With fewer than 3 replicas, the loss of one disk can lose data.")) {
+        return;
     }
     Norikv__V1__SetReplicationFactorRequest request =
         NORIKV__V1__SET_REPLICATION_FACTOR_REQUEST__INIT;

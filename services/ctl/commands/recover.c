@@ -3,6 +3,7 @@
 #include <limits.h>
 #include <poll.h>
 #include <stdio.h>
+#include <time.h>
 
 #include "common/base/alloc.h"
 #include "common/base/units.h"
@@ -17,8 +18,11 @@
 #define STALL_TIMEOUT_US (60 * NK_US_PER_SEC)
 
 #define ACTION(name)     NORIKV__V1__UNAVAILABLE_SHARD__ACTION__##name
+#define REASON(name)     NORIKV__V1__CLOSED_SHARD__REASON__##name
+#define REMEDY(name)     NORIKV__V1__CLOSED_SHARD__REMEDY__##name
 
 typedef Norikv__V1__RecoverResponse recover_response;
+typedef Norikv__V1__ClosedShard closed_shard;
 
 static const char help[] =
     "Usage: norikvctl recover [OPTION...] --lost NODE[,NODE...]\n"
@@ -27,6 +31,9 @@ static const char help[] =
     "restarts from its most up-to-date surviving replica, or empty if no replica has survived.\n"
     "This can lose acknowledged writes, and the data directories of the lost nodes can never be\n"
     "used again. If a lost node can be repaired, start it instead.\n"
+    "\n"
+    "A shard without a current survivor, or whose survivor is older than a backup, rejects\n"
+    "clients until you restore or accept it. The command prints the commands for these shards.\n"
     "\n"
     "Without --confirm, the command only prints the plan. All other nodes must be running, so\n"
     "check that the plan lists all of them as surviving nodes. If the command is interrupted,\n"
@@ -37,7 +44,7 @@ static const char help[] =
     "cached user list expires, which takes ten minutes by default (auth.users_max_age_ms).\n"
     "\n"
     "  --lost NODES      the comma-separated IDs of the nodes whose data is lost\n"
-    "  --confirm         carry out the plan, and wait until the shards are available\n"
+    "  --confirm         carry out the plan, and wait until every shard has a leader\n"
     "  --discard-corrupt\n"
     "                    if all surviving replicas of a shard are corrupt, delete them and\n"
     "                    re-create the shard empty\n" CTL_ADMIN_HELP "\n"
@@ -137,6 +144,162 @@ static void print_actions(const recover_response *plan)
     nk_free(printed);
 }
 
+static const char *describe_reason(Norikv__V1__ClosedShard__Reason reason)
+{
+    switch (reason) {
+    case REASON(NO_SURVIVOR):
+        return "no survivor";
+    case REASON(REPLACED):
+        return "survivor was replaced";
+    case REASON(BEHIND_BACKUP):
+        return "survivor is behind the backup";
+    case REASON(MEMBERS_UNKNOWN):
+        return "survivor may have been replaced";
+    case REASON(BACKUPS_UNREADABLE):
+        return "backups are unreadable";
+    default:
+        return "already closed";
+    }
+}
+
+static void add_age(struct ctl_table *table, uint64_t wall_ms)
+{
+    static const struct {
+        uint64_t seconds;
+        char suffix;
+    } units[] = {{86400, 'd'}, {3600, 'h'}, {60, 'm'}, {1, 's'}};
+    uint64_t now_s = (uint64_t)time(NULL);
+    uint64_t age_s = now_s - nk_min_u64(wall_ms / NK_MS_PER_SEC, now_s);
+    size_t unit = 0;
+    while (unit + 1 < NK_COUNT_OF(units) && age_s < 2 * units[unit].seconds) {
+        unit++;
+    }
+    char cell[CTL_CELL_SIZE];
+    (void)snprintf(cell, sizeof cell, "%" PRIu64 "%c ago", age_s / units[unit].seconds,
+                   units[unit].suffix);
+    ctl_table_add(table, wall_ms != 0 ? cell : "-");
+}
+
+/* Collects the shards from closed_shards[first] onward that are in the same group as that shard,
+ * and marks them as printed. Returns their number, and the time of their latest write. */
+static size_t collect_group(const recover_response *plan, size_t first,
+                            bool (*same_group)(const closed_shard *a, const closed_shard *b),
+                            bool *printed, uint32_t *out_shards, uint64_t *out_last_write_ms)
+{
+    size_t count = 0;
+    *out_last_write_ms = 0;
+    for (size_t i = first; i < plan->n_closed_shards; i++) {
+        const closed_shard *shard = plan->closed_shards[i];
+        if (same_group(plan->closed_shards[first], shard)) {
+            printed[i] = true;
+            out_shards[count++] = shard->shard;
+            *out_last_write_ms = nk_max_u64(*out_last_write_ms, shard->last_write_ms);
+        }
+    }
+    return count;
+}
+
+static bool has_same_row(const closed_shard *a, const closed_shard *b)
+{
+    return a->reason == b->reason && a->remedy == b->remedy &&
+           strcmp(a->backup_id, b->backup_id) == 0;
+}
+
+static void print_closed_shards(const recover_response *plan)
+{
+    static const char *const headers[] = {"REASON", "SURVIVOR'S LAST WRITE", "NEWEST BACKUP",
+                                          "REMEDY", "SHARDS"};
+    if (plan->n_closed_shards == 0) {
+        return;
+    }
+    (void)puts(
+        "\nAfter the recovery, these shards reject clients until you restore or accept them:");
+    struct ctl_table table;
+    ctl_table_init(&table, NK_COUNT_OF(headers));
+    for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
+        ctl_table_add(&table, headers[i]);
+    }
+    bool *printed = nk_alloc_zero(plan->n_closed_shards, sizeof *printed);
+    uint32_t *shards = nk_alloc_zero(plan->n_closed_shards, sizeof *shards);
+    for (size_t first = 0; first < plan->n_closed_shards; first++) {
+        if (printed[first]) {
+            continue;
+        }
+        const closed_shard *shard = plan->closed_shards[first];
+        uint64_t last_write_ms;
+        size_t count = collect_group(plan, first, has_same_row, printed, shards, &last_write_ms);
+        ctl_table_add(&table, describe_reason(shard->reason));
+        add_age(&table, last_write_ms);
+        add_age(&table, shard->backup_ms);
+        ctl_table_add(&table, shard->remedy == REMEDY(READ_BACKUPS) ? "unknown"
+                              : shard->remedy == REMEDY(ACCEPT)     ? "accept"
+                                                                    : "restore");
+        ctl_table_add_ranges(&table, shards, count);
+    }
+    ctl_table_end(&table);
+    nk_free(shards);
+    nk_free(printed);
+}
+
+static bool has_same_command(const closed_shard *a, const closed_shard *b)
+{
+    bool names_backup = a->remedy == REMEDY(RESTORE) || a->remedy == REMEDY(REPLACE);
+    return a->remedy == b->remedy && (!names_backup || strcmp(a->backup_id, b->backup_id) == 0);
+}
+
+static void print_remedy(const closed_shard *shard, const char *list)
+{
+    switch (shard->remedy) {
+    case REMEDY(RESTORE):
+        (void)printf("To refill the empty shards from their newest backup, run:\n"
+                     "  norikvctl restore %s --shards %s\n",
+                     shard->backup_id, list);
+        break;
+    case REMEDY(REPLACE):
+        (void)printf("To replace the shards whose newest backup is ahead of their data, run:\n"
+                     "  norikvctl restore %s --shards %s --replace\n",
+                     shard->backup_id, list);
+        break;
+    case REMEDY(ACCEPT):
+        (void)printf("To reopen the shards for which this cluster has no newer backup, run:\n"
+                     "  norikvctl accept --shards %s\n",
+                     list);
+        break;
+    case REMEDY(REPEAT_RESTORE):
+        (void)printf(
+            "A restore of shards %s is unfinished. Unless it is still running, repeat it, or\n"
+            "see \"Finish an interrupted restore\" in the manual.\n",
+            list);
+        break;
+    default:
+        (void)printf(
+            "Make the backup target readable, and repeat this command to see whether shards %s\n"
+            "need a restore. If the backups are lost, reopen the shards with the accept command.\n",
+            list);
+        break;
+    }
+}
+
+static void print_remedies(const recover_response *result)
+{
+    bool *printed = nk_alloc_zero(result->n_closed_shards + 1, sizeof *printed);
+    uint32_t *shards = nk_alloc_zero(result->n_closed_shards + 1, sizeof *shards);
+    for (size_t first = 0; first < result->n_closed_shards; first++) {
+        if (!printed[first]) {
+            uint64_t last_write_ms;
+            size_t count =
+                collect_group(result, first, has_same_command, printed, shards, &last_write_ms);
+            struct nk_buf list = {0};
+            shard_list_format(&list, shards, count);
+            (void)putchar('\n');
+            print_remedy(result->closed_shards[first], (const char *)list.data);
+            nk_buf_deinit(&list);
+        }
+    }
+    nk_free(shards);
+    nk_free(printed);
+}
+
 static void print_surviving_nodes(const recover_response *plan)
 {
     (void)fputs("\nSurviving nodes: ", stdout);
@@ -156,8 +319,15 @@ static void print_warnings(const recover_response *plan)
         plan->n_recreated_shards) {
         (void)puts(
             "Warning: All users and backup schedules are lost with the system shard. Unless\n"
-            "auth.required is set, anonymous clients have full access after the recovery.");
+            "auth.required is set, anonymous clients have full access after the recovery.\n"
+            "No backups are deleted until you run \"norikvctl backup resume-deletion\".");
     }
+}
+
+static const char *describe_availability(const recover_response *result)
+{
+    return result->n_closed_shards > 0 ? "but some shards are closed"
+                                       : "and every shard is available";
 }
 
 static void print_plan(const recover_response *plan)
@@ -165,13 +335,18 @@ static void print_plan(const recover_response *plan)
     print_actions(plan);
     if (is_complete(plan)) {
         /* The warnings are omitted, because healthy replacements may now have the same node IDs. */
-        (void)puts("The recovery is already complete, and every shard is available.");
+        (void)printf("The recovery is already complete, %s.\n", describe_availability(plan));
+        print_closed_shards(plan);
     } else if (has_changes(plan) || plan->banned) {
+        print_closed_shards(plan);
         print_surviving_nodes(plan);
         print_warnings(plan);
     } else if (count_action(plan, ACTION(SKIP_CORRUPT)) == 0) {
         (void)puts(
             "No shard has lost its quorum. Use \"norikvctl remove\" to remove the lost nodes.");
+    }
+    if (plan->backup_error[0] != '\0' && plan->n_closed_shards > 0) {
+        (void)printf("Warning: The backups cannot be read: %s\n", plan->backup_error);
     }
     (void)fflush(stdout);
 }
@@ -182,16 +357,9 @@ static void print_outcome(const recover_response *result, bool was_complete)
         return;
     }
     if (is_complete(result) && !was_complete) {
-        (void)puts("\nThe recovery is complete, and every shard is available.");
+        (void)printf("\nThe recovery is complete, %s.\n", describe_availability(result));
     }
-    size_t count = count_data_shards(result, result->recreated_shards, result->n_recreated_shards);
-    if (count > 0) {
-        (void)fputs("If you have not yet refilled the shards without survivors, run:\n"
-                    "  norikvctl restore BACKUP --shards ",
-                    stdout);
-        print_shard_ids(result->recreated_shards, count);
-        (void)putchar('\n');
-    }
+    print_remedies(result);
 }
 
 /* ---- Requests ---- */

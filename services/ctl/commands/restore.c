@@ -20,8 +20,9 @@ static const char help[] =
     "cluster continues to serve clients. Such a partial restore never overwrites existing keys.\n"
     "\n"
     "If --shards is given, only the listed shards of this cluster are restored. They must be\n"
-    "empty, and they reject client requests until the restore is complete. The other shards,\n"
-    "the users and the backup schedules are not affected.\n"
+    "empty unless --replace or --keep-existing is given, and they reject client requests until\n"
+    "the restore is complete. The other shards, the users and the backup schedules are not\n"
+    "affected.\n"
     "\n"
     "  --prefix TEXT     restore the keys that start with TEXT; \"\" selects all keys\n"
     "  --start KEY       restore the keys that are greater than or equal to KEY\n"
@@ -29,13 +30,17 @@ static const char help[] =
     "  --to-prefix TEXT  replace the --prefix of each restored key with TEXT\n"
     "  --shards LIST     restore the listed shards, such as 3,17,40-45\n"
     "  --keep-existing   with --shards, accept shards that contain keys, and keep those keys\n"
-    "  --skip-corrupt    skip and report the shards that are corrupt in the "
+    "  --replace         with --shards, delete all keys in the shards once the backup has been\n"
+    "                    verified; on a terminal, the command asks for confirmation\n"
+    "  --yes             do not ask for confirmation\n"
+    "  --skip-corrupt    skip and report the shards that are corrupt or missing in the "
     "backup\n" CTL_NO_WAIT_HELP CTL_ADMIN_HELP "\n"
     "Exit status: 0 on success; 1 if the restore was rejected or failed; 2 on any other error.\n"
     "\n"
     "Examples:\n"
     "  norikvctl restore 20261226-023000-1a2b3c4d-7\n"
     "  norikvctl restore --shards 3,17,40-45 20261226-023000-1a2b3c4d-7\n"
+    "  norikvctl restore --shards 3 --replace 20261226-023000-1a2b3c4d-7\n"
     "  norikvctl restore --prefix app/ --to-prefix old/ 20261226-023000-1a2b3c4d-7\n";
 
 static ProtobufCBinaryData to_binary_data(const char *text)
@@ -43,19 +48,18 @@ static ProtobufCBinaryData to_binary_data(const char *text)
     return (ProtobufCBinaryData){text != NULL ? strlen(text) : 0, (uint8_t *)text};
 }
 
-static void restore_shards(struct ctl_admin *command, char *backup_id, const char *list,
-                           bool skip_corrupt, bool keep_existing)
+/* Adds the shards in `list` to the request, and sends it. */
+static void restore_shards(struct ctl_admin *command, Norikv__V1__RestoreShardsRequest *request,
+                           const char *list, bool yes)
 {
-    Norikv__V1__RestoreShardsRequest request = NORIKV__V1__RESTORE_SHARDS_REQUEST__INIT;
-    if (!shard_list_parse(list, &command->arena, &request.shards, &request.n_shards)) {
+    if (!shard_list_parse(list, &command->arena, &request->shards, &request->n_shards)) {
         ctl_admin_usage_error(command, "--shards requires a list of shard IDs, such as 3,17,40-45");
-        return;
+    } else if (!request->replace ||
+               ctl_admin_confirm(command, yes,
+                                 "All keys in the listed shards will be deleted, including those "
+                                 "that are newer than the backup.")) {
+        ctl_admin_operate(command, "RestoreShards", &request->base);
     }
-    request.idempotency_key = command->idempotency_key;
-    request.backup_id = backup_id;
-    request.skip_corrupt = skip_corrupt;
-    request.keep_existing = keep_existing;
-    ctl_admin_operate(command, "RestoreShards", &request.base);
 }
 
 enum ctl_exit ctl_restore(int argc, char **argv)
@@ -67,6 +71,8 @@ enum ctl_exit ctl_restore(int argc, char **argv)
     const char *new_prefix = NULL;
     const char *shards = NULL;
     bool keep_existing = false;
+    bool replace = false;
+    bool yes = false;
     bool skip_corrupt = false;
     const struct ctl_option options[] = {
         CTL_COMMON_OPTIONS(&command.common),
@@ -77,6 +83,8 @@ enum ctl_exit ctl_restore(int argc, char **argv)
         {"--to-prefix", CTL_OPTION_TEXT, &new_prefix},
         {"--shards", CTL_OPTION_TEXT, &shards},
         {"--keep-existing", CTL_OPTION_FLAG, &keep_existing},
+        {"--replace", CTL_OPTION_FLAG, &replace},
+        {"--yes", CTL_OPTION_FLAG, &yes},
         {"--skip-corrupt", CTL_OPTION_FLAG, &skip_corrupt},
     };
     if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 1, 1)) {
@@ -91,8 +99,17 @@ enum ctl_exit ctl_restore(int argc, char **argv)
                               "--shards cannot be combined with --prefix, --start or --end");
     } else if (shards == NULL && keep_existing) {
         ctl_admin_usage_error(&command, "--keep-existing requires --shards");
+    } else if (replace && (shards == NULL || keep_existing || skip_corrupt)) {
+        ctl_admin_usage_error(&command, "--replace requires --shards, and cannot be combined with "
+                                        "--keep-existing or --skip-corrupt");
     } else if (shards != NULL) {
-        restore_shards(&command, argv[0], shards, skip_corrupt, keep_existing);
+        Norikv__V1__RestoreShardsRequest request = NORIKV__V1__RESTORE_SHARDS_REQUEST__INIT;
+        request.idempotency_key = command.idempotency_key;
+        request.backup_id = argv[0];
+        request.skip_corrupt = skip_corrupt;
+        request.keep_existing = keep_existing;
+        request.replace = replace;
+        restore_shards(&command, &request, shards, yes);
     } else {
         Norikv__V1__RestoreRange range = NORIKV__V1__RESTORE_RANGE__INIT;
         range.prefix = to_binary_data(prefix);

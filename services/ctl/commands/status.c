@@ -352,6 +352,10 @@ static void print_closed_shards(const struct ctl_health *health, enum nk_shard_c
                      "          " CTL_PROGRAM " accept --shards %s\n",
                      list, list);
     }
+    if (count > 0 && condition == NK_SHARD_AWAITING_RESTORE) {
+        (void)puts("        After a recovery, repeat \"" CTL_PROGRAM
+                   " recover\" to see which choice preserves more data.");
+    }
     nk_buf_deinit(&text);
     nk_free(shards);
 }
@@ -399,8 +403,8 @@ static void print_backup_warnings(const Norikv__V1__BackupStatus *backup)
         (void)puts("backup  warning: the target is not responding");
     }
     if (backup->deletion_suspended) {
-        (void)puts("backup  warning: a second writer was detected, so deletion is suspended; see "
-                   "\"Cloned clusters\" in the manual");
+        (void)puts("backup  warning: deletion is suspended, because a second writer was detected "
+                   "or a recovery lost the system shard; see \"Resume deletion\" in the manual");
     }
 }
 

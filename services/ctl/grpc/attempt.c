@@ -20,10 +20,11 @@ static const struct {
     const char *text;
     enum failure failure;
 } failure_texts[] = {
-    {"NOT_LEADER", FAILURE_TRANSIENT},      {"QUORUM_UNAVAILABLE", FAILURE_TRANSIENT},
-    {"OVERLOADED", FAILURE_TRANSIENT},      {"SHARD_QUARANTINED", FAILURE_PERMANENT},
-    {"RESTORING", FAILURE_PERMANENT},       {BAD_TLS_FILES, FAILURE_PERMANENT},
-    {"failed to connect", FAILURE_CONNECT}, {"DNS resolution failed", FAILURE_CONNECT},
+    {"NOT_LEADER", FAILURE_TRANSIENT},          {"QUORUM_UNAVAILABLE", FAILURE_TRANSIENT},
+    {"OVERLOADED", FAILURE_TRANSIENT},          {"SHARD_QUARANTINED", FAILURE_PERMANENT},
+    {"RESTORING", FAILURE_PERMANENT},           {BAD_TLS_FILES, FAILURE_PERMANENT},
+    {"AWAITING_RESTORE", FAILURE_PERMANENT},    {"failed to connect", FAILURE_CONNECT},
+    {"DNS resolution failed", FAILURE_CONNECT},
 };
 
 /* ---- Making the call ---- */

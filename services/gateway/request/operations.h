@@ -63,6 +63,7 @@ enum gateway_validation {
     GATEWAY_VALIDATE_KEY_VALUE,
     GATEWAY_VALIDATE_TXN,
     GATEWAY_VALIDATE_TRANSFER,
+    GATEWAY_VALIDATE_ACCEPT,
     GATEWAY_VALIDATE_NODE,
 };
 
@@ -196,6 +197,9 @@ struct gateway_operation {
         .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(PAUSE_PLACEMENT), .audit_field = 1) \
     ROW(GET_PLACEMENT, VIEW, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, GetPlacement)) \
     ROW(RECOVER, ADMIN, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, Recover)) \
+    ROW(ACCEPT_SHARD, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, AcceptShard), \
+        .validation = GATEWAY_VALIDATE_ACCEPT, .routing = GATEWAY_ROUTE_SHARD, \
+        GATEWAY_SHARD_OP(ACCEPT), .audit_field = 1) \
     \
     ROW(SNAPSHOT_SHARD, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, SnapshotShard), .audit_field = 1) \

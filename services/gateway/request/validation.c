@@ -5,6 +5,7 @@
 #include "common/base/utf8.h"
 #include "common/view/cluster.h"
 #include "proto/frame.h"
+#include "proto/norikv/v1/admin.pb-c.h"
 #include "proto/norikv/v1/meta.pb-c.h"
 #include "proto/wire.h"
 
@@ -77,6 +78,37 @@ enum nk_err gateway_validate_idempotency_key(struct nk_bytes key, struct nk_text
     return NK_OK;
 }
 
+static enum nk_err check_shard_id(uint32_t shard, uint32_t total_shards, struct nk_text *text)
+{
+    if (shard < total_shards) {
+        return NK_OK;
+    }
+    nk_text_printf(text, "there is no shard %u; the highest shard ID is %u", shard,
+                   total_shards - 1);
+    return NK_INVALID;
+}
+
+enum nk_err gateway_validate_accept(struct nk_bytes message, uint32_t total_shards,
+                                    struct nk_arena *arena, uint32_t *out_shard,
+                                    struct nk_text *text)
+{
+    enum nk_err err = check_size("the request", message.size, TRANSFER_BYTES_MAX, text);
+    if (err != NK_OK) {
+        return err;
+    }
+    const Norikv__V1__AcceptShardRequest *request =
+        (const void *)nk_unpack(&norikv__v1__accept_shard_request__descriptor, message, arena);
+    if (request == NULL) {
+        nk_text_add(text, "the request is not a valid AcceptShardRequest message");
+        return NK_INVALID;
+    }
+    err = check_shard_id(request->shard, total_shards, text);
+    if (err == NK_OK) {
+        *out_shard = request->shard;
+    }
+    return err;
+}
+
 enum nk_err gateway_validate_transfer(struct nk_bytes message, uint32_t total_shards,
                                       struct nk_arena *arena, uint32_t *out_shard,
                                       struct nk_text *text)
@@ -91,9 +123,7 @@ enum nk_err gateway_validate_transfer(struct nk_bytes message, uint32_t total_sh
         nk_text_add(text, "the request is not a valid ShardInfo message");
         return NK_INVALID;
     }
-    if (shard->id >= total_shards) {
-        nk_text_printf(text, "there is no shard %u; the highest shard ID is %u", shard->id,
-                       total_shards - 1);
+    if (check_shard_id(shard->id, total_shards, text) != NK_OK) {
         return NK_INVALID;
     }
     size_t leaders = 0;

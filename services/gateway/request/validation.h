@@ -56,6 +56,12 @@ enum nk_err gateway_validate_transfer(struct nk_bytes message, uint32_t total_sh
                                       struct nk_arena *arena, uint32_t *out_shard,
                                       struct nk_text *text);
 
+/* Works like gateway_validate_transfer, for an AcceptShard request. */
+NK_MUST_CHECK
+enum nk_err gateway_validate_accept(struct nk_bytes message, uint32_t total_shards,
+                                    struct nk_arena *arena, uint32_t *out_shard,
+                                    struct nk_text *text);
+
 /* Validates a request whose first field is a node ID. Errors are reported as in
  * gateway_validate_key_value. */
 NK_MUST_CHECK enum nk_err gateway_validate_node(struct nk_bytes message, struct nk_text *text);

@@ -432,6 +432,11 @@ static enum nk_err validate_and_route(struct gateway_dispatcher *dispatcher,
         err = gateway_validate_transfer(request->message, total_shards, &dispatcher->arena,
                                         &named_shard, text);
         break;
+    case GATEWAY_VALIDATE_ACCEPT:
+        nk_arena_reset(&dispatcher->arena);
+        err = gateway_validate_accept(request->message, total_shards, &dispatcher->arena,
+                                      &named_shard, text);
+        break;
     case GATEWAY_VALIDATE_NODE:
         err = gateway_validate_node(request->message, text);
         break;

@@ -31,6 +31,7 @@ gateway_decide_after_response(const struct gateway_retry_state *retry_state, enu
     case NK_NO_SPACE:
     case NK_NO_QUORUM:
     case NK_RESTORING:
+    case NK_AWAITING_RESTORE:
     case NK_EXPIRED:
     case NK_CANCELLED:
         break;

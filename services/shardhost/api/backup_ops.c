@@ -12,6 +12,7 @@
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/membership/clock_offsets.h"
+#include "services/shardhost/replica/shard_condition.h"
 #include "services/shardhost/replica/table_read.h"
 
 #define OP(name) NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
@@ -49,7 +50,7 @@ static void reply_read_point(const struct request *request, bool has_keys)
     point.history = kv_digest(replica->kv).hash;
     point.has_keys = has_keys;
     point.never_written = !replica_is_written(replica);
-    point.closed = replica_restore_error(replica) != NULL;
+    point.serving = replica_shard_condition(replica) == NK_SHARD_SERVING;
     point.restoring_backup = restore.phase == KV_PHASE_FILLING ? restore.backup : 0;
     point.restore_operation = restore.operation;
     point.recovery = membership_version(replica->host).recovery;
@@ -126,10 +127,9 @@ bool backup_ops_admit_restore(const struct request *request)
             return false;
         }
     }
-    if (command->operation == 0 && replica_restore_error(replica) != NULL) {
+    if (command->operation == 0 && replica_check_open(replica, NULL) != NK_OK) {
         replies_add(host->replies, request->caller, NK_RESTORING,
-                    "cannot restore a key range while the cluster is waiting for a full restore",
-                    NULL);
+                    "cannot restore a key range into a shard that is waiting for a restore", NULL);
         return false;
     }
     if (replica->term < command->term_min && !NK_BUG_INJECTED(restore_does_not_advance_term)) {
@@ -190,12 +190,18 @@ static enum nk_err take_checkpoint(struct replica *replica, struct caller caller
     if (err != NK_OK) {
         return err;
     }
+
+    /* A recovery may have closed the shard since the leader returned the read point. */
+    if (replica_check_open(replica, NULL) != NK_OK) {
+        return NK_RESTORING;
+    }
     struct lsm_sequence applied;
     struct nk_bytes state;
     lsm_checkpoint_applied(tables, &applied, &state);
     listing.message.term = applied.term;
     listing.message.index = applied.index;
     listing.message.replica = replica->replica_id;
+    listing.message.recovery = membership_version(replica->host).recovery;
     nk_arena_init(&listing.arena, 4 * NK_KIB, 0);
     lsm_checkpoint_list(tables, list_file, &listing);
     replies_add(replica->host->replies, caller, NK_OK, NULL, &listing.message.base);

@@ -56,6 +56,7 @@ static const struct operation operations[] = {
     [OP(PROBE)] = {.serve_replica = get_serve},
     [OP(READ_POINT)] = {.serve_replica = get_serve},
     [OP(RESTORE)] = {.serve_replica = serve_restore},
+    [OP(ACCEPT)] = {.serve_replica = recovery_ops_accept},
     [OP(TRANSFER)] = {.serve_replica = leader_transfer_serve_shard},
     [OP(TRANSFER_NODE)] = {.serve_host = serve_transfer_node},
     [OP(REMOVE_NODE)] = {.serve_host = serve_remove_node},

@@ -83,9 +83,10 @@ bool read_ensure_consistent(const struct request *read, enum nk_consistency mode
 
 bool read_ensure_open(const struct request *read)
 {
-    const char *restore_error = replica_restore_error(read->replica);
-    if (restore_error != NULL && !NK_BUG_INJECTED(read_served_during_restore)) {
-        read_reject(read, NK_RESTORING, restore_error);
+    const char *message;
+    enum nk_err err = replica_check_open(read->replica, &message);
+    if (err != NK_OK && !NK_BUG_INJECTED(read_served_during_restore)) {
+        read_reject(read, err, message);
         return false;
     }
     return true;

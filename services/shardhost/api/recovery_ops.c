@@ -1,8 +1,10 @@
 #include "services/shardhost/api/recovery_ops.h"
 
+#include "common/base/hash.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/recovery.pb-c.h"
+#include "services/shardhost/api/write.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
@@ -33,6 +35,31 @@ static ProtobufCBinaryData move_to_arena(struct nk_buf *buffer, struct nk_arena 
     return copy;
 }
 
+static void describe_restore_phase(const struct replica *replica, struct nk_arena *arena,
+                                   Norikv__Internal__V1__RecoveryReplica *message)
+{
+    struct kv_restore restore = kv_restore(replica->kv);
+    message->restoring = kv_phase_error(restore.phase) == NK_RESTORING;
+    if (restore.phase == KV_PHASE_AWAITING) {
+        Norikv__Internal__V1__SurvivorPosition *position = nk_arena_alloc(arena, sizeof *position);
+        norikv__internal__v1__survivor_position__init(position);
+        position->term = restore.survivor.term;
+        position->index = restore.survivor.index;
+        position->wall_ms = restore.survivor_wall_ms;
+        message->awaiting_restore = position;
+    }
+}
+
+/* Returns whether the state machine reflects all entries of earlier terms, which include the
+ * command with which a recovery has closed the shard. */
+static bool has_applied_current_term(const struct replica *replica)
+{
+    struct lsm_sequence applied;
+    struct nk_bytes state;
+    lsm_applied(replica->db, &applied, &state);
+    return applied.term == replica->term;
+}
+
 static Norikv__Internal__V1__RecoveryReplica *describe_replica(const struct replica *replica,
                                                                struct nk_arena *arena)
 {
@@ -46,7 +73,11 @@ static Norikv__Internal__V1__RecoveryReplica *describe_replica(const struct repl
     message->last_index = status.last;
     message->corrupt = replica->state != REPLICA_RUNNING;
     message->may_vote = replica_is_participating(replica);
-    message->leads = replica->is_leader && status.confirmed;
+    message->leads = replica->is_leader && status.confirmed && has_applied_current_term(replica);
+    message->last_write_ms = log_clock_last_stamp(&replica->clock).wall_ms;
+    if (message->leads) {
+        describe_restore_phase(replica, arena, message);
+    }
     if (message->may_vote && raft_current_configuration(replica->raft)->count > 0) {
         struct nk_buf encoded = {0};
         raft_configuration_encode(raft_current_configuration(replica->raft), &encoded);
@@ -54,6 +85,23 @@ static Norikv__Internal__V1__RecoveryReplica *describe_replica(const struct repl
         message->may_campaign = raft_may_campaign(replica->raft);
     }
     return message;
+}
+
+static Norikv__Internal__V1__GossipedGroup *describe_group(const struct nk_cluster_shard *shard,
+                                                           struct nk_arena *arena)
+{
+    Norikv__Internal__V1__GossipedGroup *group = nk_arena_alloc(arena, sizeof *group);
+    norikv__internal__v1__gossiped_group__init(group);
+    group->shard = shard->shard;
+    group->term = shard->term;
+    group->node_hashes = nk_arena_alloc(arena, (shard->replica_count + 1) * sizeof(uint32_t));
+    for (size_t i = 0; i < shard->replica_count; i++) {
+        if ((shard->lost >> i & 1) == 0) {
+            group->node_hashes[group->n_node_hashes++] =
+                (uint32_t)nk_xxh64(nk_bytes_of_string(shard->replica_nodes[i]), 0);
+        }
+    }
+    return group;
 }
 
 void recovery_ops_report(struct host *host, struct caller caller,
@@ -89,6 +137,13 @@ void recovery_ops_report(struct host *host, struct caller caller,
             report.replicas[report.n_replicas++] = describe_replica(replica, &arena);
         }
     }
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
+    report.groups =
+        nk_arena_alloc(&arena, (nk_cluster_shard_count(cluster) + 1) * sizeof *report.groups);
+    for (; report.n_groups < nk_cluster_shard_count(cluster); report.n_groups++) {
+        report.groups[report.n_groups] =
+            describe_group(nk_cluster_shard_at(cluster, report.n_groups), &arena);
+    }
     replies_add(host->replies, caller, NK_OK, NULL, &report.base);
     nk_arena_deinit(&arena);
 }
@@ -115,11 +170,33 @@ static struct replica *create_empty_replica(struct host *host, uint32_t shard, r
                : NULL;
 }
 
-static bool promote_replica(struct replica *replica, raft_term term)
+/* Appends the log entry for a restore command. Returns false if the command is invalid. */
+static bool encode_command(struct replica *replica,
+                           const Norikv__Internal__V1__RestoreCommand *command, struct nk_buf *out)
 {
-    const struct raft_event event = {.type = RAFT_EVENT_FORCE_SOLE_VOTER, .u.term = term};
-    return replica != NULL && replica->state == REPLICA_RUNNING &&
-           replica_step(replica, &event, NULL) == NK_OK;
+    struct nk_buf request = {0};
+    nk_pack(&command->base, &request);
+    struct kv_stamp stamp = replica_stamp(replica);
+    kv_command_encode(KV_OP_RESTORE, &stamp, nk_buf_bytes(&request), out);
+    enum nk_err err = kv_request_check(replica->kv, KV_OP_RESTORE, nk_buf_bytes(&request));
+    nk_buf_deinit(&request);
+    return err == NK_OK;
+}
+
+/* `replica` and `first_command` may be NULL. */
+static bool promote_replica(struct replica *replica, raft_term term,
+                            const Norikv__Internal__V1__RestoreCommand *first_command)
+{
+    if (replica == NULL || replica->state != REPLICA_RUNNING) {
+        return false;
+    }
+    struct nk_buf command = {0};
+    bool valid = first_command == NULL || encode_command(replica, first_command, &command);
+    const struct raft_event event = {.type = RAFT_EVENT_FORCE_SOLE_VOTER,
+                                     .u.force = {term, nk_buf_bytes(&command)}};
+    bool promoted = valid && replica_step(replica, &event, NULL) == NK_OK;
+    nk_buf_deinit(&command);
+    return promoted;
 }
 
 /* Returns whether the step has restarted a group. */
@@ -134,8 +211,9 @@ static bool execute_recovery_step(struct host *host, const Norikv__Internal__V1_
         return false;
     }
     if (step->action == ACTION(PROMOTE)) {
-        return promote_replica(
-            replica != NULL ? replica : create_empty_replica(host, step->shard, term), term);
+        return promote_replica(replica != NULL ? replica
+                                               : create_empty_replica(host, step->shard, term),
+                               term, step->first_command);
     }
     if (step->action == ACTION(DISCARD) && replica != NULL && replica->state != REPLICA_RUNNING) {
         nk_log_warn(&host->env->log, log_target, "discarding a corrupt replica for a recovery",
@@ -184,4 +262,21 @@ void recovery_ops_execute_steps(struct host *host, struct caller caller,
     }
     nk_cluster_registry_deinit(&registry);
     nk_arena_deinit(&arena);
+}
+
+/* ---- Accepting a shard ---- */
+
+/* The request is served as a restore command. Its RestoreOutcome has no fields set, and is
+ * therefore a valid AcceptShardResponse. */
+void recovery_ops_accept(const struct request *request)
+{
+    Norikv__Internal__V1__RestoreCommand command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
+    command.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__ACCEPT;
+    struct nk_buf packed = {0};
+    nk_pack(&command.base, &packed);
+    struct request write = *request;
+    write.op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE;
+    write.bytes = nk_buf_bytes(&packed);
+    write_serve(&write);
+    nk_buf_deinit(&packed);
 }

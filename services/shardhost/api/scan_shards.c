@@ -169,12 +169,13 @@ static struct replica *readable_replica(struct scan_shards *set, struct shard *s
     if (replica == NULL) {
         return NULL;
     }
-    const char *restore_error = replica_restore_error(replica);
+    const char *closed_message;
+    enum nk_err closed = replica_check_open(replica, &closed_message);
     if (applied_index(replica) < shard->read.index) {
         /* The replica was repaired or recreated after the shard had become ready. */
         exclude_shard(set, shard, NK_NOT_LEADER, NULL);
-    } else if (restore_error != NULL && !NK_BUG_INJECTED(read_served_during_restore)) {
-        exclude_shard(set, shard, NK_RESTORING, restore_error);
+    } else if (closed != NK_OK && !NK_BUG_INJECTED(read_served_during_restore)) {
+        exclude_shard(set, shard, closed, closed_message);
     }
     return shard->state != SHARD_EXCLUDED ? replica : NULL;
 }

@@ -298,7 +298,7 @@ static void add_shard(struct response *response, const struct poll *poll,
         add_report(response, shard->id, STATE(HISTORY_LOST), 0);
         return;
     }
-    if (replica_restore_error(replica) != NULL) {
+    if (replica_check_open(replica, NULL) != NK_OK) {
         add_report(response, shard->id, STATE(UNAVAILABLE), 0);
         return;
     }

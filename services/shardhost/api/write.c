@@ -147,14 +147,14 @@ static enum nk_err check_write_admission(const struct request *write, const char
         *out_message = "NOT_LEADER";
         return NK_NOT_LEADER;
     }
-    *out_message = replica_restore_error(write->replica);
-    if (*out_message != NULL && op_of(write) != KV_OP_RESTORE) {
-        return NK_RESTORING;
+    enum nk_err err = replica_check_open(write->replica, out_message);
+    if (err != NK_OK && op_of(write) != KV_OP_RESTORE) {
+        return err;
     }
     /* Writes to the system shard are accepted even when the disk is full, as deletes are, because a
      * repair may depend on them. */
     bool is_put = op_of(write) != KV_OP_DELETE && write->replica->shard_id != host->total_shards;
-    enum nk_err err = disk_pressure_check_write(write->replica, is_put, out_message);
+    err = disk_pressure_check_write(write->replica, is_put, out_message);
     if (err == NK_OK) {
         err = group_commit_check_writable(host->group_commit, out_message);
     }

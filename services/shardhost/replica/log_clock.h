@@ -108,6 +108,12 @@ bool log_clock_is_stamped(const struct log_clock *clock);
 void log_clock_catch_up(struct log_clock *clock, const struct raft_configuration *members,
                         raft_id self, uint64_t now_us);
 
+/* Returns the highest timestamp in the log, which is zero if the log has no command. */
+static inline struct kv_time log_clock_last_stamp(const struct log_clock *clock)
+{
+    return clock->last;
+}
+
 /* Returns the current log time. If the replica is not synchronized with a leader's clock, returns
  * the last applied timestamp. */
 uint64_t log_clock_now_ms(const struct log_clock *clock, uint64_t now_us);

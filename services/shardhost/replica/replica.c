@@ -144,18 +144,21 @@ bool replica_is_written(const struct replica *replica)
            lsm_durable(replica->db).index > 0 || lsm_flush_pending(replica->db);
 }
 
-const char *replica_restore_error(const struct replica *replica)
+enum nk_err replica_check_open(const struct replica *replica, const char **out_message)
 {
     const struct host *host = replica->host;
     struct kv_restore restore = kv_restore(replica->kv);
-    if (restore.phase != KV_PHASE_OPEN) {
-        return SHARD_RESTORING_TEXT;
+    enum nk_err err = kv_phase_error(restore.phase);
+    const char *message = err == NK_RESTORING ? SHARD_RESTORING_TEXT : SHARD_AWAITING_RESTORE_TEXT;
+    if (err == NK_OK && host->config->backup.await_restore && !restore.restored &&
+        replica->shard_id < host->total_shards) {
+        err = NK_RESTORING;
+        message = "RESTORING: backup.await_restore is set, and no backup has been restored";
     }
-    bool awaiting_restore = host->config->backup.await_restore && !restore.restored &&
-                            replica->shard_id < host->total_shards;
-    return awaiting_restore
-               ? "RESTORING: backup.await_restore is set, and no backup has been restored"
-               : NULL;
+    if (err != NK_OK && out_message != NULL) {
+        *out_message = message;
+    }
+    return err;
 }
 
 /* ---- Membership ---- */

@@ -278,6 +278,9 @@ struct replica {
 
 #define SHARD_QUARANTINED_TEXT  "SHARD_QUARANTINED: the shard's data is corrupt"
 #define SHARD_RESTORING_TEXT    "RESTORING: a backup is being restored into this cluster"
+#define SHARD_AWAITING_RESTORE_TEXT                                                                \
+    "AWAITING_RESTORE: a recovery has closed the shard because it may have lost data; an "         \
+    "operator must run norikvctl restore --shards or norikvctl accept"
 
 /* ---- Creation, tables and membership (replica.c) ---- */
 
@@ -322,9 +325,11 @@ struct lsm_checkpoint *replica_begin_checkpoint(struct replica *replica);
  * cannot be opened. */
 bool replica_is_written(const struct replica *replica);
 
-/* Returns the error message for clients if a restore is in progress or expected, or NULL
- * otherwise. */
-const char *replica_restore_error(const struct replica *replica);
+/* Returns NK_AWAITING_RESTORE or NK_RESTORING if the shard is closed to clients, and NK_OK
+ * otherwise. For a closed shard, sets *out_message to the error message unless `out_message` is
+ * NULL. */
+NK_MUST_CHECK enum nk_err replica_check_open(const struct replica *replica,
+                                             const char **out_message);
 
 /* Returns whether the replica participates in its Raft group, which means that it is running or
  * repairing. */

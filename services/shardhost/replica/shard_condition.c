@@ -4,10 +4,10 @@
 
 enum nk_shard_condition replica_shard_condition(const struct replica *replica)
 {
-    if (kv_restore(replica->kv).phase != KV_PHASE_OPEN) {
+    if (kv_phase_error(kv_restore(replica->kv).phase) == NK_RESTORING) {
         return NK_SHARD_RESTORING;
     }
-    if (replica_restore_error(replica) != NULL) {
+    if (replica_check_open(replica, NULL) != NK_OK) {
         return NK_SHARD_AWAITING_RESTORE;
     }
     return NK_SHARD_SERVING;

@@ -172,14 +172,22 @@ void write_response_send_txn(const struct request *write, const struct kv_result
     nk_free(storage);
 }
 
+/* Returns NULL unless `err` means that the shard is closed. */
+static const char *closed_shard_text(enum nk_err err)
+{
+    return err == NK_RESTORING          ? SHARD_RESTORING_TEXT
+           : err == NK_AWAITING_RESTORE ? SHARD_AWAITING_RESTORE_TEXT
+                                        : NULL;
+}
+
 static void respond_to_restore(const struct request *write, const struct kv_result *result)
 {
     Norikv__Internal__V1__RestoreOutcome outcome = NORIKV__INTERNAL__V1__RESTORE_OUTCOME__INIT;
     outcome.written = result->written;
-    const char *message = result->err == NK_OK ? NULL
-                          : result->err == NK_RESTORING
-                              ? SHARD_RESTORING_TEXT
-                              : "the shard is reserved for a different restore operation";
+    const char *message = result->err == NK_CONFLICT
+                              ? "an operator has accepted the shard, or it is reserved for a "
+                                "different restore operation"
+                              : closed_shard_text(result->err);
     send_reply(write, result->err, message, &outcome.base);
 }
 
@@ -190,8 +198,8 @@ void write_response_send(const struct request *write, const struct kv_result *re
     } else if (result->err == NK_INVALID) {
         send_reply(write, NK_INVALID, "idempotency_key was already used with a different request",
                    NULL);
-    } else if (result->err == NK_RESTORING) {
-        send_reply(write, NK_RESTORING, SHARD_RESTORING_TEXT, NULL);
+    } else if (closed_shard_text(result->err) != NULL) {
+        send_reply(write, result->err, closed_shard_text(result->err), NULL);
     } else {
         NK_ASSERT(result->err == NK_OK || result->err == NK_CONFLICT || result->err == NK_EXISTS);
         bool is_txn = write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN;

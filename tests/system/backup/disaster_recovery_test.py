@@ -1,6 +1,7 @@
 """Checks `norikvctl recover` after the permanent loss of a majority of the nodes."""
 
 import os
+import re
 import shutil
 import unittest
 
@@ -54,6 +55,14 @@ class DisasterRecovery(unittest.TestCase):
         tag = node.http("gateway", "GET", f"/kv/{key}").headers["ETag"]
         return tuple(map(int, tag.strip('"').split(".")))
 
+    def follow_advice(self, lost):
+        """Runs the commands that `recover` prints, and returns them."""
+        output = self.text_output(self.cluster.running()[0], "recover", "--lost", lost, "--confirm")
+        commands = re.findall(r"(?m)^  norikvctl (.*)", output)
+        for command in commands:
+            self.cluster.json(*command.split())
+        return commands
+
     def expect_banned(self, *nodes):
         earlier_counts = [node.log_path.read_text().count(BANNED) for node in nodes]
         for node in nodes:
@@ -88,7 +97,7 @@ class DisasterRecovery(unittest.TestCase):
         for _ in range(2):
             self.assertEqual(self.cluster.json(*recover, "--confirm"), {
                 "total_shards": SHARDS, "unavailable": [], "recreated_shards": [], "banned": True,
-                "surviving_nodes": [survivor.node_id]})
+                "surviving_nodes": [survivor.node_id], "closed_shards": [], "backup_error": ""})
         self.cluster.wait_too_few_nodes()
         key = self.cluster.create(0)
         self.assertGreater(self.version(survivor, key), missed_version)
@@ -141,6 +150,9 @@ class DisasterRecovery(unittest.TestCase):
         for _ in range(2):
             result = self.cluster.json("recover", "--lost", ",".join(lost_ids), "--confirm")
             self.assertEqual(result["recreated_shards"], empty)
+            self.assertEqual([(shard["shard"], shard["remedy"], shard["backup_id"])
+                              for shard in result["closed_shards"]],
+                             [(shard, "restore", backup) for shard in empty])
         restored = self.cluster.json("restore", backup, "--shards", ",".join(map(str, empty)))
         self.assertEqual(restored["keys"], len(empty))
         self.assertRegex(self.text_output(self.cluster.running()[0], "restore", backup),
@@ -176,6 +188,7 @@ class DisasterRecovery(unittest.TestCase):
         self.lose(*nodes[:3])
         result = self.cluster.json("recover", "--lost", "n0,n1,n2", "--confirm")
         self.assertEqual(result["recreated_shards"], list(range(1, SHARDS + 1)))
+        self.assertTrue(self.cluster.json("backup", "list")["deletion_suspended"])
 
         # Operation IDs start at 1 again, but shard 0 has recorded the ID of the first restore.
         self.assertLess(self.cluster.json(*restore, f"0-{SHARDS - 1}")["id"], earlier_id)
@@ -183,6 +196,67 @@ class DisasterRecovery(unittest.TestCase):
         self.cluster.expect_acknowledged_writes()
         self.cluster.json("backup", "verify", self.cluster.back_up())
         self.cluster.json("backup", "verify", backup)
+        self.cluster.json("backup", "resume-deletion")
+        self.cluster.json("backup", "delete", self.cluster.back_up())
+
+    def test_closed_shard_is_replicated_but_is_neither_served_nor_backed_up(self):
+        nodes, manual = self.back_up_with_shard_0_on_a_fourth_node("closed-shard")
+        self.cluster.json("backup", "delete", manual)
+        schedule = ("backup", "schedule")
+        self.cluster.json(*schedule, "set", "often", "@every 1s", "--keep-last", "1")
+
+        def backups():
+            return self.cluster.wait_for_success("backup", "list")["backups"]
+
+        def wait_for_backups(*expected):
+            harness.wait_for(lambda: expected == tuple((each["state"], each["retained"])
+                                                       for each in backups()), str(expected))
+
+        wait_for_backups(("good", False))
+        self.lose(*nodes[1:])
+        self.cluster.json("recover", "--lost", "n1,n2,n3", "--confirm")
+        for node in nodes[1:3]:
+            shutil.rmtree(node.data_dir)
+        self.cluster.start(*nodes[1:3])
+        self.cluster.wait_replicas_on(*nodes[:3])
+        self.cluster.wait_ok_to_stop(nodes[0])
+        nodes[0].wait_ready()
+        key = next(key for key in self.cluster.acknowledged
+                   if sharding.shard_of(key.encode(), SHARDS) == 0)
+        for method, body in (("GET", None), ("PUT", b"value")):
+            status, text = nodes[1].request(method, key, body)[:2]
+            self.assertEqual(status, 503)
+            self.assertIn(b"AWAITING_RESTORE", text)
+
+        wait_for_backups(("good", True), ("incomplete", False))
+        complete = backups()[0]["id"]
+        incomplete = self.cluster.back_up()
+        self.assertIn("is incomplete and lacks shard 0",
+                      self.cluster.json("restore", incomplete, "--shards", "0", code=1)["message"])
+        self.cluster.json("backup", "delete", incomplete)
+        self.assertEqual(self.follow_advice("n1,n2,n3"), [f"restore {complete} --shards 0"])
+        self.cluster.expect_acknowledged_writes()
+        wait_for_backups(("good", True), ("good", False))
+
+    def test_survivor_that_is_behind_a_backup_is_replaced(self):
+        target = harness.make_directory("behind-backup")
+        *lost, survivor = self.create_cluster(3, *keys.settings(backup__target=target))
+        self.cluster.wait_ok_to_stop(lost[0])
+        self.cluster.wait_ok_to_stop(survivor)
+        survivor.kill()
+        key = self.cluster.create(0)
+        version = self.version(lost[0], key)
+        backup = self.cluster.back_up()
+        for node in lost:
+            node.kill()
+        survivor.start(wait=False)
+        self.wait_for_plan("n0,n1")
+        self.assertRegex(self.text_output(survivor, "recover", "--lost", "n0,n1"),
+                         r"survivor is behind the backup +\d+s ago +\d+s ago +restore +0")
+        command, = self.follow_advice("n0,n1")
+        self.assertRegex(command, rf"restore {backup} --shards 0\S* --replace")
+        self.cluster.expect_acknowledged_writes()
+        self.assertGreater(self.version(survivor, key), version)
 
     def test_restore_that_spans_a_recovery_fails_and_can_be_repeated(self):
         nodes, backup = self.back_up_with_shard_0_on_a_fourth_node("interrupted-restore")
@@ -236,6 +310,7 @@ class DisasterRecovery(unittest.TestCase):
         self.cluster.create(2)
         result = self.cluster.json("recover", "--lost", "n1,n2", "--confirm", "--discard-corrupt")
         self.assertEqual(result["recreated_shards"], [3])
+        self.assertEqual(self.follow_advice("n1,n2"), ["accept --shards 3"])
         self.cluster.create(3)
         self.cluster.wait_too_few_nodes()
 

@@ -79,13 +79,50 @@ class RestoreShards(backups.Test):
         cluster.json("restore", snapshot, "--shards", "1")
         self.assertEqual(contents(cluster), values_in(1, 2) | written)
 
+    def test_replace_deletes_newer_keys_and_resets_watches(self):
+        cluster, backup = self.filled_cluster()
+        extra = next(key for key in (b"key-%d" % i for i in range(99))
+                     if shard_of(key, SHARDS) == 2)
+        cluster.fill({key_in(1): b"new", extra: b"new"})
+        before = version_of(cluster.call("put", key=key_in(2), value=b"new"))
+        watch = cluster.client().watch(range={"prefix": b"key"})
+        next(watch)
+        cluster.json("restore", backup, "--shards", "2", "--replace")
+        self.assertEqual(contents(cluster), VALUES | {key_in(1): b"new"})
+        self.assertGreater(version_of(cluster.call("get", key=key_in(2))), before)
+        with self.assertRaises(grpc.RpcError) as caught:
+            list(watch)
+        self.assertEqual(caught.exception.code(), grpc.StatusCode.OUT_OF_RANGE)
+
+    def test_interrupted_restore_of_a_deleted_backup_is_replaced_or_accepted(self):
+        s3 = FaultyS3(self)
+        self.settings = s3.settings
+        cluster, other = self.filled_cluster()
+        cluster.fill({key_in(2): b"new"})
+        backup = cluster.back_up()
+        with backups.stalled_restore(cluster, s3, backup, "--shards", "2,5",
+                                     "--replace") as operation:
+            cluster.admin("CancelOperation", id=operation)
+            cluster.json("operations", operation, code=1)
+        cluster.json("backup", "delete", backup)
+        cluster.nodes[0].kill()
+        cluster.start()
+        self.expect_error(cluster.ctl("get", key_in(5).decode()), 2, "RESTORING")
+        self.expect_error(cluster.ctl("restore", other, "--shards", "2"), 1, "use --replace")
+        cluster.json("restore", other, "--shards", "2", "--replace")
+        self.assertEqual(cluster.json("accept", "--shards", "4-5"), {"accepted": [4, 5]})
+        self.assertEqual(contents(cluster), values_in(0, 1, 2, 3, 4, 6, 7))
+        cluster.wait_healthy()
+
     def test_invalid_requests_are_rejected(self):
         cluster, backup = self.filled_cluster()
         for words, text in ((("--shards", ""), "requires a list"),
                             (("--shards", "0-65535"), "highest shard ID is 7"),
                             (("--shards", "1", "--prefix", ""), "cannot be combined"),
+                            (("--shards", "1", "--replace", "--skip-corrupt"), "be combined"),
                             (("--keep-existing",), "requires --shards")):
             self.expect_error(cluster.ctl("restore", backup, *words), 2, text)
+        self.expect_error(cluster.ctl("accept", "--shards", "0-8"), 2, "highest shard ID is 7")
 
         request = {"backup_id": backup, "shards": [1], "idempotency_key": "once"}
         self.assertEqual(cluster.admin("RestoreShards", **request).id,

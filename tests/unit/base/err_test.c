@@ -37,6 +37,7 @@ static const struct err_case cases[] = {
     {NK_OUT_OF_RANGE, 20, "out_of_range"},
     {NK_RESPONSE_FULL, 21, "response_full"},
     {NK_INTERRUPTED, 22, "interrupted"},
+    {NK_AWAITING_RESTORE, 23, "awaiting_restore"},
     {NK_IO, 100, "io"},
     {NK_CORRUPT, 101, "corrupt"},
     {NK_FORMAT_TOO_NEW, 102, "format_too_new"},

@@ -17,7 +17,7 @@ import grpc
 from google.protobuf.message import Message
 
 from . import kv_pb2 as pb
-from ._errors import Error, UnavailableError, status_error
+from ._errors import AwaitingRestoreError, Error, UnavailableError, status_error
 
 Response = TypeVar("Response", bound=Message)
 
@@ -124,6 +124,8 @@ class Connection:
         """Marks the connection as failed if another gateway may avoid the error, and returns the
         error. Rejections and timeouts do not count, because both occur during an overload, when
         new connections would add to the load."""
+        if isinstance(error, AwaitingRestoreError):
+            return error
         if isinstance(error, UnavailableError) and error.code not in (
                 grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.DEADLINE_EXCEEDED):
             self._fail(error)

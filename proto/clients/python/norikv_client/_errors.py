@@ -22,6 +22,10 @@ class UnavailableError(Error):
     """A transient failure outlasted the timeout. A write may or may not have been applied."""
 
 
+class AwaitingRestoreError(UnavailableError):
+    """A recovery has closed the shard until an operator restores or accepts it."""
+
+
 class ConflictError(Error):
     """A condition was not met, and nothing was written."""
 
@@ -61,6 +65,8 @@ _TRANSIENT_CODES = {StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, Status
 
 def status_error(code: StatusCode, message: str) -> Error:
     """Returns the exception for a status. The message prefixes are a stable part of the API."""
+    if message.startswith("AWAITING_RESTORE"):
+        return AwaitingRestoreError(code, message)
     if code in _TRANSIENT_CODES or message.startswith(("OVERLOADED", "DISK_FULL")):
         return UnavailableError(code, message)
     if code == StatusCode.ALREADY_EXISTS or message.startswith("version mismatch"):

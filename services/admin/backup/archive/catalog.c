@@ -183,8 +183,9 @@ static enum nk_err read_backup(const struct archive *archive, char *id,
     if (err == NK_OK) {
         archive_manifest_visit(manifest, add_object, &manifest_scan);
         summary = *manifest->summary;
-        summary.state = manifest_scan.corrupt ? NORIKV__V1__BACKUP__STATE__CORRUPT
-                                              : NORIKV__V1__BACKUP__STATE__GOOD;
+        summary.state = manifest_scan.corrupt          ? NORIKV__V1__BACKUP__STATE__CORRUPT
+                        : summary.n_missing_shards > 0 ? NORIKV__V1__BACKUP__STATE__INCOMPLETE
+                                                       : NORIKV__V1__BACKUP__STATE__GOOD;
         add_backup(catalog, &summary);
     } else if (err == NK_NOT_FOUND) {
         /* The backup was deleted concurrently. A newer backup that is not listed yet may reuse its

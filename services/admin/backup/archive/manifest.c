@@ -6,6 +6,7 @@
 #include <stdio.h>
 #include <time.h>
 
+#include "common/base/alloc.h"
 #include "common/base/codec.h"
 #include "common/base/limits.h"
 #include "proto/frame.h"
@@ -74,22 +75,36 @@ static bool file_valid(const Norikv__Internal__V1__ArchivedFile *file)
     return valid;
 }
 
-/* Returns whether the manifest lists each shard that it covers exactly once, either with files or
- * as empty. The shards with files must have been validated. */
+/* Marks the shards as listed. Returns false unless the IDs are valid, ascending and unmarked. */
+static bool mark_listed(const uint32_t *ids, size_t count, uint32_t total_shards, bool *listed)
+{
+    for (size_t i = 0; i < count; i++) {
+        if (ids[i] >= total_shards || listed[ids[i]] || (i > 0 && ids[i - 1] > ids[i])) {
+            return false;
+        }
+        listed[ids[i]] = true;
+    }
+    return true;
+}
+
+/* Returns whether the manifest lists each shard that it covers exactly once: with files, as empty or
+ * as missing. The shards with files must have been validated. */
 static bool accounts_for_all_shards(const Norikv__Internal__V1__Manifest *manifest)
 {
     const Norikv__V1__Backup *summary = manifest->summary;
     size_t expected = summary->whole ? summary->total_shards : 1;
-    bool valid = manifest->n_shards + manifest->n_empty_shards == expected;
-    size_t written = 0;
-    for (size_t i = 0; i < manifest->n_empty_shards && valid; i++) {
-        uint32_t id = manifest->empty_shards[i];
-        while (written < manifest->n_shards && manifest->shards[written]->summary->id < id) {
-            written++;
-        }
-        valid = id < summary->total_shards && (i == 0 || manifest->empty_shards[i - 1] < id) &&
-                (written == manifest->n_shards || manifest->shards[written]->summary->id != id);
+    if (manifest->n_shards + manifest->n_empty_shards + summary->n_missing_shards != expected) {
+        return false;
     }
+    bool *listed = nk_alloc_zero(summary->total_shards, sizeof *listed);
+    for (size_t i = 0; i < manifest->n_shards; i++) {
+        listed[manifest->shards[i]->summary->id] = true;
+    }
+    bool valid = mark_listed(manifest->empty_shards, manifest->n_empty_shards,
+                             summary->total_shards, listed) &&
+                 mark_listed(summary->missing_shards, summary->n_missing_shards,
+                             summary->total_shards, listed);
+    nk_free(listed);
     return valid;
 }
 

@@ -100,7 +100,7 @@ static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
         return kv_restore_execute(kv, version, command, result);
     }
     if (kv->restore.phase != KV_PHASE_OPEN) {
-        *result = (struct kv_result){.err = NK_RESTORING};
+        *result = (struct kv_result){.err = kv_phase_error(kv->restore.phase)};
         return NK_OK;
     }
     if (!kv_session_wanted(command) ||

@@ -257,9 +257,12 @@ bool kv_request_decode(enum kv_op op, struct nk_bytes request, struct nk_arena *
 
 static bool restore_within_limits(const Norikv__Internal__V1__RestoreCommand *command)
 {
-    bool imports = command->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__IMPORT;
-    bool within = (uint32_t)command->step <= NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__ABANDON &&
-                  (imports || command->operation > 0) &&
+    bool needs_operation = command->step != KV_RESTORE_STEP(IMPORT) &&
+                           command->step != KV_RESTORE_STEP(AWAIT) &&
+                           command->step != KV_RESTORE_STEP(ACCEPT);
+    bool within = (uint32_t)command->step <= KV_RESTORE_STEP(ACCEPT) &&
+                  (!needs_operation || command->operation > 0) &&
+                  (command->step != KV_RESTORE_STEP(AWAIT) || command->survivor != NULL) &&
                   command->n_records <= KV_RESTORE_RECORDS_MAX;
     for (size_t i = 0; i < command->n_records && within; i++) {
         const Norikv__Internal__V1__RestoredRecord *record = command->records[i];

@@ -46,6 +46,8 @@ struct kv_command {
     struct kv_sweep_request sweep;
 };
 
+#define KV_RESTORE_STEP(name)      NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__##name
+
 /* The maximum number of records in one restore command. */
 #define KV_RESTORE_RECORDS_MAX     ((size_t)1024)
 

@@ -14,12 +14,14 @@
 
 #define STATE_VERSION      5
 #define STATE_BYTES        ((size_t)111)
+#define SURVIVOR_BYTES     ((size_t)24)
 #define ARENA_CHUNK_BYTES  ((size_t)(64 * NK_KIB))
 
 /* A longer key is warmed by this prefix, which leads to nearly the same nodes. */
 #define WARM_KEY_BYTES_MAX ((size_t)127)
 
-static_assert(STATE_BYTES <= LSM_STATE_BYTES_MAX, "the state image must fit in a commit");
+static_assert(STATE_BYTES + SURVIVOR_BYTES <= LSM_STATE_BYTES_MAX,
+              "the state image must fit in a commit");
 
 /* ---- Open and close ---- */
 
@@ -282,9 +284,14 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
     kv->index.removed = nk_read_u64(&reader);
     kv->index.cursor.expire_at_ms = nk_read_u64(&reader);
     kv->index.cursor.serial = nk_read_u64(&reader);
+    if (phase == KV_PHASE_AWAITING) {
+        kv->restore.survivor.term = nk_read_u64(&reader);
+        kv->restore.survivor.index = nk_read_u64(&reader);
+        kv->restore.survivor_wall_ms = nk_read_u64(&reader);
+    }
     bool complete = !reader.failed && nk_reader_remaining(&reader) == 0;
     bool valid = shard == kv->shard && kv->queue.first <= kv->queue.next && kv->digest.first > 0 &&
-                 kv->digest.first <= applied + 1 && phase <= KV_PHASE_FILLING &&
+                 kv->digest.first <= applied + 1 && phase <= KV_PHASE_AWAITING &&
                  kv->index.removed <= kv->index.added;
     return version == STATE_VERSION && complete && valid ? NK_OK : NK_CORRUPT;
 }
@@ -295,7 +302,7 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
     if (kv->provided.size > 0) {
         nk_buf_deinit(&kv->provided);
     }
-    uint8_t image[STATE_BYTES];
+    uint8_t image[STATE_BYTES + SURVIVOR_BYTES];
     image[0] = STATE_VERSION;
     nk_put_u32(image + 1, kv->shard);
     nk_put_u64(image + 5, kv->time.log_ms);
@@ -313,5 +320,12 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
     nk_put_u64(image + 87, kv->index.removed);
     nk_put_u64(image + 95, kv->index.cursor.expire_at_ms);
     nk_put_u64(image + 103, kv->index.cursor.serial);
-    lsm_commit(kv->db, version, kv->time.log_ms, nk_bytes_of(image, sizeof image));
+    size_t size = STATE_BYTES;
+    if (kv->restore.phase == KV_PHASE_AWAITING) {
+        nk_put_u64(image + 111, kv->restore.survivor.term);
+        nk_put_u64(image + 119, kv->restore.survivor.index);
+        nk_put_u64(image + 127, kv->restore.survivor_wall_ms);
+        size += SURVIVOR_BYTES;
+    }
+    lsm_commit(kv->db, version, kv->time.log_ms, nk_bytes_of(image, size));
 }

@@ -206,7 +206,7 @@ enum kv_op_status kv_evaluate_condition(const struct kv_op_result *result, bool 
 struct kv_result {
     /* NK_OK, NK_CONFLICT or NK_EXISTS for a command that was evaluated. NK_INVALID if the
      * idempotency key belongs to a different request or the request exceeds the size limits, and
-     * NK_RESTORING if the shard is closed for a restore. */
+     * the result of kv_phase_error if the shard is closed. */
     enum nk_err err;
 
     /* For NK_OK, the version of the write. A retry gets the version of the first attempt. */
@@ -333,14 +333,24 @@ enum kv_phase {
     KV_PHASE_OPEN = 0,
     /* The shard rejects client requests because a restore is in progress. */
     KV_PHASE_CLOSED = 1,
-    /* The shard rejects client requests, and the restore has already imported records into it. */
+    /* The shard rejects client requests, and the restore has already changed its contents. */
     KV_PHASE_FILLING = 2,
+    /* A recovery has closed the shard, and no restore has changed its contents since. */
+    KV_PHASE_AWAITING = 3,
 };
+
+/* Returns NK_OK for KV_PHASE_OPEN, and otherwise the error with which clients are rejected. */
+static inline enum nk_err kv_phase_error(enum kv_phase phase)
+{
+    return phase == KV_PHASE_OPEN       ? NK_OK
+           : phase == KV_PHASE_AWAITING ? NK_AWAITING_RESTORE
+                                        : NK_RESTORING;
+}
 
 struct kv_restore {
     enum kv_phase phase;
 
-    /* Whether a restore has completed on this shard. */
+    /* Whether a restore has completed on this shard, or an operator has accepted the shard. */
     bool restored;
 
     /* The ID of the last restore operation that changed the phase, or 0. */
@@ -348,6 +358,12 @@ struct kv_restore {
 
     /* A hash that identifies the backup used by that operation. */
     uint64_t backup;
+
+    /* In KV_PHASE_AWAITING, the end of the log that the recovery found, and the wall clock time of
+     * its last command. The log itself continues in a higher term, so only this position can be
+     * compared with backups. */
+    struct lsm_sequence survivor;
+    uint64_t survivor_wall_ms;
 };
 struct kv_restore kv_restore(const struct kv *kv);
 

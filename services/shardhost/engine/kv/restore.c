@@ -1,8 +1,12 @@
 /* A restore exports the records of a backup with kv_export, and imports them into a shard as
  * commands in its Raft log. The shard goes through these phases:
  *
- *   OPEN --close--> CLOSED --import--> FILLING --open--> OPEN, restored
- *     ^--abandon------'
+ *   OPEN --close--> CLOSED --import or clear--> FILLING --open--> OPEN, restored
+ *     ^--abandon------'                           ^
+ *   OPEN --await--> AWAITING --import or clear----'
+ *
+ * "Accept" leads from every phase to OPEN. "Close" and "abandon" do not leave AWAITING, so that a
+ * restore that fails early does not open a shard that a recovery has closed.
  *
  * An import writes only missing records, so every command is idempotent. Commands can also arrive
  * late from an admin process that has been replaced. Operation IDs increase, so the shard ignores
@@ -72,7 +76,7 @@ static enum nk_err import_records(struct kv *kv, struct lsm_sequence version,
 {
     bool is_open = kv->restore.phase == KV_PHASE_OPEN;
     if (command->operation == 0 && !is_open) {
-        result->err = NK_RESTORING;
+        result->err = kv_phase_error(kv->restore.phase);
         return NK_OK;
     }
     if (command->operation != 0 && (is_open || command->operation != kv->restore.operation)) {
@@ -98,31 +102,80 @@ static enum nk_err import_records(struct kv *kv, struct lsm_sequence version,
     return NK_OK;
 }
 
-/* Applies a phase transition. Returns false if the command is not allowed in the current state. */
+/* Applies a close, open or abandon step. Returns false if it is not allowed in the current state. */
 static bool change_phase(struct kv_restore *restore, const restore_command *command)
 {
     bool is_new = command->operation > restore->operation;
-    bool filling = restore->phase == KV_PHASE_FILLING;
     if (command->operation < restore->operation) {
         return false;
     }
-    if (command->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__OPEN) {
+    if (command->step == KV_RESTORE_STEP(OPEN)) {
         if (!is_new && restore->phase != KV_PHASE_OPEN) {
             restore->phase = KV_PHASE_OPEN;
             restore->restored = true;
         }
         return !is_new;
     }
-    if (command->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__ABANDON) {
-        restore->phase = filling ? KV_PHASE_FILLING : KV_PHASE_OPEN;
-    } else if (filling && command->backup != restore->backup) {
-        return false;
+    if (command->step == KV_RESTORE_STEP(ABANDON)) {
+        restore->phase = restore->phase == KV_PHASE_CLOSED ? KV_PHASE_OPEN : restore->phase;
+    } else if (restore->phase == KV_PHASE_FILLING) {
+        /* The records of two backups must not be mixed. */
+        if (command->backup != 0 && command->backup != restore->backup) {
+            return false;
+        }
     } else if (is_new) {
-        restore->phase = filling ? KV_PHASE_FILLING : KV_PHASE_CLOSED;
+        restore->phase = restore->phase == KV_PHASE_OPEN ? KV_PHASE_CLOSED : restore->phase;
         restore->backup = command->backup;
     }
     restore->operation = command->operation;
     return true;
+}
+
+/* Deletes all records. The command advances the operation ID, so that a late duplicate cannot
+ * delete the records that have been imported since. Returns false if the shard is not closed for
+ * this restore.
+ *
+ * The resulting state does not depend on the previous records, counters or digest, so replicas
+ * that had diverged are identical afterward. */
+static bool clear_shard(struct kv *kv, struct lsm_sequence version, const restore_command *command)
+{
+    struct kv_restore *restore = &kv->restore;
+    if (restore->phase == KV_PHASE_OPEN || command->operation != restore->operation + 1) {
+        return restore->phase == KV_PHASE_FILLING && command->operation == restore->operation;
+    }
+    restore->phase = KV_PHASE_FILLING;
+    restore->operation = command->operation;
+    restore->backup = command->backup;
+    lsm_clear(kv->db);
+    kv->queue = (struct kv_queue){0};
+    kv->digest = (struct kv_digest){.first = version.index};
+
+    /* A sweep that was planned earlier applies only if the total of removed records is unchanged.
+     * No entry adds more than KV_RESTORE_RECORDS_MAX records, so this total is a new one. */
+    uint64_t total = version.index * KV_RESTORE_RECORDS_MAX;
+    kv->index =
+        (struct kv_index){.added = total, .removed = total, .earliest_added_ms = UINT64_MAX};
+    return true;
+}
+
+/* A shard that an earlier recovery has closed keeps its position, and a shard with an unfinished
+ * restore remains closed for that restore. */
+static void await_restore(struct kv_restore *restore, const restore_command *command)
+{
+    if (restore->phase == KV_PHASE_OPEN || restore->phase == KV_PHASE_CLOSED) {
+        restore->phase = KV_PHASE_AWAITING;
+        restore->survivor =
+            (struct lsm_sequence){command->survivor->term, command->survivor->index};
+        restore->survivor_wall_ms = command->survivor->wall_ms;
+    }
+}
+
+/* Advancing the operation ID rejects the remaining commands of a restore in progress. */
+static void accept_contents(struct kv_restore *restore)
+{
+    restore->operation += restore->phase != KV_PHASE_OPEN;
+    restore->phase = KV_PHASE_OPEN;
+    restore->restored = true;
 }
 
 enum nk_err kv_restore_execute(struct kv *kv, struct lsm_sequence version,
@@ -130,11 +183,17 @@ enum nk_err kv_restore_execute(struct kv *kv, struct lsm_sequence version,
 {
     const restore_command *restore = command->restore;
     bool was_open = kv->restore.phase == KV_PHASE_OPEN;
-    if (restore->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__IMPORT) {
+    if (restore->step == KV_RESTORE_STEP(IMPORT)) {
         enum nk_err err = import_records(kv, version, restore, result);
         if (err != NK_OK) {
             return err;
         }
+    } else if (restore->step == KV_RESTORE_STEP(CLEAR)) {
+        result->err = clear_shard(kv, version, restore) ? NK_OK : NK_CONFLICT;
+    } else if (restore->step == KV_RESTORE_STEP(AWAIT)) {
+        await_restore(&kv->restore, restore);
+    } else if (restore->step == KV_RESTORE_STEP(ACCEPT)) {
+        accept_contents(&kv->restore);
     } else {
         result->err = change_phase(&kv->restore, restore) ? NK_OK : NK_CONFLICT;
     }

@@ -221,7 +221,7 @@ void raft_skip_terms(struct raft_node *node, raft_term term)
 
 /* The new configuration is an ordinary entry, as if a leader of `term` - 1 had appended it. It
  * therefore survives a restart and reaches later members like any other membership change. */
-enum nk_err raft_force_sole_voter(struct raft_node *node, raft_term term)
+enum nk_err raft_force_sole_voter(struct raft_node *node, raft_term term, struct nk_bytes command)
 {
     if (term <= node->term + 1 || term >= RAFT_NUMBER_LIMIT) {
         return NK_INVALID;
@@ -232,6 +232,9 @@ enum nk_err raft_force_sole_voter(struct raft_node *node, raft_term term)
     };
     raft_enter_term(node, term - 1);
     raft_set_snapshot(node, NULL);
+    if (command.size > 0) {
+        raft_log_append_payloads(&node->log, node->term, RAFT_ENTRY_COMMAND, &command, 1);
+    }
     raft_configuration_append(node, &sole_voter);
     become_candidate(node, false);
     return NK_OK;

@@ -134,7 +134,7 @@ enum raft_event_type {
     RAFT_EVENT_RESIGN,
     /* Makes a leader whose term is below u.term resign and campaign in that term. */
     RAFT_EVENT_SKIP_TERMS,
-    /* Makes this replica the only member of its group, and campaigns in u.term. Its whole log is
+    /* Makes this replica the only member of its group, and campaigns in u.force.term. Its whole log is
      * then committed. This gives up Raft's guarantees, because entries that only other replicas
      * had are lost. The host must ensure that the old group can never elect a leader again. */
     RAFT_EVENT_FORCE_SOLE_VOTER,
@@ -193,6 +193,13 @@ struct raft_event {
         /* The desired membership, given by the `after` field of each member. */
         const struct raft_configuration *configuration;
         raft_term term;
+        struct {
+            raft_term term;
+
+            /* If not empty, a command that is appended before the new configuration, so that the
+             * new group cannot exist without it. */
+            struct nk_bytes command;
+        } force;
 
         /* The target of the leadership transfer, or 0 to let the leader choose the most up-to-date
          * voter. */

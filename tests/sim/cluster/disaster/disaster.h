@@ -46,6 +46,9 @@ struct shard_restart {
 struct disaster_shard {
     struct observed_replica replicas[SIM_NODES_MAX];
     struct shard_restart restart;
+
+    /* Set while the shard awaits the operator's decision, according to Recover. */
+    bool closed;
 };
 
 struct disaster {

@@ -242,6 +242,9 @@ static bool run_recovery_round(struct disaster *disaster)
     bool complete = response->n_unavailable == 0 && has_banned_stores(disaster);
     if (complete) {
         restarts_check_response(disaster, response);
+        for (size_t i = 0; i < response->n_closed_shards; i++) {
+            disaster->shards[response->closed_shards[i]->shard].closed = true;
+        }
     }
     norikv__v1__recover_response__free_unpacked(response, NULL);
     return complete;
@@ -340,6 +343,29 @@ static void recover_shards(struct disaster *disaster)
     disaster->phase = DISASTER_NORMAL;
 }
 
+/* Accepts the shards that the recovery has closed, because the scenario has no backups. */
+static void accept_closed_shards(struct disaster *disaster)
+{
+    struct scenario *scenario = &disaster->scenario;
+    struct sim_world *world = scenario->world;
+    uint64_t deadline_us = world->now_us + world->options.recovery_ms * NK_US_PER_MS;
+    for (uint32_t id = 0; id < disaster->total_shards; id++) {
+        while (disaster->shards[id].closed && scenario_wait(scenario, SCENARIO_STEP_US)) {
+            Norikv__V1__AcceptShardRequest request = NORIKV__V1__ACCEPT_SHARD_REQUEST__INIT;
+            request.shard = id;
+            struct call *call = call_submit(machines_draw_running(scenario),
+                                            GATEWAY_OP_ACCEPT_SHARD, &request.base);
+            while (call_result(call) == CALL_PENDING && scenario_wait(scenario, SCENARIO_STEP_US)) {
+            }
+            disaster->shards[id].closed = call_result(call) != CALL_SUCCEEDED;
+            call_close(&call);
+            if (disaster->shards[id].closed && world->now_us >= deadline_us) {
+                sim_fail(world, SIM_CHECK_RECOVERY, "shard %u cannot be accepted", id);
+            }
+        }
+    }
+}
+
 /* Starts all banned stores at once, so that they may form a quorum, and waits until they exit. */
 static void check_banned_stores_exit(struct disaster *disaster)
 {
@@ -395,6 +421,7 @@ static void run_disaster(struct disaster *disaster)
     while (machine_set_size(machines_of_kind(scenario, SIM_NODE_MEMBER)) < SCENARIO_MEMBERS_MIN) {
         machine_start(machine_provision(scenario, SIM_NODE_MEMBER));
     }
+    accept_closed_shards(disaster);
     if (scenario_await_health(scenario, SIM_CHECK_REPAIR, "the recovery")) {
         shard_writers_verify(disaster);
     }

@@ -119,6 +119,81 @@ Test(kv_restore, partially_restored_shard_rejects_other_backup_and_stays_closed)
     store_stop(&store);
 }
 
+static void close_for_recovery(struct store *store, uint64_t index)
+{
+    Norikv__Internal__V1__SurvivorPosition survivor = NORIKV__INTERNAL__V1__SURVIVOR_POSITION__INIT;
+    survivor.index = index;
+    restore_command command = command_of(STEP(AWAIT), 0);
+    command.survivor = &survivor;
+    cr_assert_eq(apply_restore(store, &command).err, NK_OK);
+}
+
+Test(kv_restore, awaiting_shard_stays_closed_until_a_restore_completes)
+{
+    struct store store;
+    store_start(&store);
+    close_for_recovery(&store, 5);
+    cr_expect_eq(step(&store, STEP(CLOSE), 1), NK_OK);
+    cr_expect_eq(step(&store, STEP(ABANDON), 1), NK_OK);
+    close_for_recovery(&store, 9);
+    store_flush(&store);
+    store_close(&store);
+    store_recover(&store);
+    cr_expect_eq(store_put(&store, "a", "1").err, NK_AWAITING_RESTORE);
+    cr_expect_eq(import_key(&store, 0, "a").err, NK_AWAITING_RESTORE);
+    cr_expect_eq(kv_restore(store.kv).survivor.index, 5);
+    cr_expect_eq(step(&store, STEP(CLOSE), 2), NK_OK);
+    cr_expect_eq(step(&store, STEP(OPEN), 2), NK_OK);
+    cr_expect_eq(store_put(&store, "a", "1").err, NK_OK);
+    store_stop(&store);
+}
+
+Test(kv_restore, accept_opens_the_shard_and_rejects_the_rest_of_the_restore)
+{
+    struct store store;
+    store_start(&store);
+    cr_expect_eq(step(&store, STEP(CLOSE), 1), NK_OK);
+    cr_expect_eq(import_key(&store, 1, "a").written, 1);
+    cr_expect_eq(step(&store, STEP(ACCEPT), 0), NK_OK);
+    cr_expect_eq(import_key(&store, 1, "b").err, NK_CONFLICT);
+    cr_expect_eq(step(&store, STEP(OPEN), 1), NK_CONFLICT);
+    cr_expect_eq(step(&store, STEP(CLEAR), 2), NK_CONFLICT);
+    cr_expect_eq(step(&store, STEP(CLEAR), 3), NK_CONFLICT);
+    cr_expect_str_eq(store_get(&store, "a"), "old");
+    cr_expect_eq(store_put(&store, "b", "1").err, NK_OK);
+    store_stop(&store);
+}
+
+Test(kv_restore, clear_deletes_keys_and_sessions_exactly_once)
+{
+    struct store store;
+    store_start(&store);
+    struct request keyed = {KV_OP_PUT, "a", "new", .idempotency_key = "x", .ttl_ms = 900};
+    (void)store_apply(&store, &keyed);
+    store_flush(&store);
+
+    /* An unfinished restore of another backup does not prevent the replacement. */
+    cr_expect_eq(step(&store, STEP(CLOSE), 1), NK_OK);
+    cr_expect_eq(import_key(&store, 1, "b").written, 1);
+    restore_command close = command_of(STEP(CLOSE), 2);
+    close.backup = 0;
+    cr_expect_eq(apply_restore(&store, &close).err, NK_OK);
+    cr_expect_eq(step(&store, STEP(CLEAR), 3), NK_OK);
+    cr_expect_eq(import_key(&store, 3, "a").written, 1);
+    cr_expect_eq(step(&store, STEP(CLEAR), 3), NK_OK);
+    cr_expect_eq(step(&store, STEP(OPEN), 3), NK_OK);
+
+    /* The tables still have the old records, so the restart must repeat the deletion. */
+    store_close(&store);
+    store_recover(&store);
+    cr_expect_str_eq(store_get(&store, "a"), "old");
+    cr_expect_eq(store_count(&store, 'k'), 1);
+    cr_expect_eq(store_count(&store, 'x'), 0);
+    cr_expect_eq(kv_index_record_count(store.kv), 0);
+    cr_expect_not(store_apply(&store, &keyed).replayed);
+    store_stop(&store);
+}
+
 Test(kv_restore, import_keeps_existing_keys_and_starts_the_ttl)
 {
     struct store store;

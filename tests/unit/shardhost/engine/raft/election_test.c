@@ -464,9 +464,10 @@ Test(raft_election, forced_sole_voter_commits_its_whole_log_once_it_is_durable)
     cr_assert_eq(solo_step(&solo, &propose), NK_OK);
     struct raft_status before = solo_status(&solo);
 
-    struct raft_event force = {.type = RAFT_EVENT_FORCE_SOLE_VOTER, .u.term = before.term + 1};
+    struct raft_event force = {.type = RAFT_EVENT_FORCE_SOLE_VOTER,
+                               .u.force = {before.term + 1, nk_bytes_of_string("first")}};
     cr_assert_eq(solo_step(&solo, &force), NK_INVALID);
-    force.u.term = 1000;
+    force.u.force.term = 1000;
     cr_assert_eq(solo_step(&solo, &force), NK_OK);
     cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_CANDIDATE);
     cr_assert_eq(solo_status(&solo).commit, before.commit);
@@ -474,7 +475,7 @@ Test(raft_election, forced_sole_voter_commits_its_whole_log_once_it_is_durable)
     solo_persisted(&solo);
     cr_assert(solo_status(&solo).established);
     cr_assert_eq(solo_status(&solo).term, 1000);
-    cr_assert_eq(solo_status(&solo).commit, before.last + 2);
+    cr_assert_eq(solo_status(&solo).commit, before.last + 3);
     cr_assert_eq(solo_step(&solo, &force), NK_INVALID, "a repeated event must have no effect");
     solo_close(&solo);
 }

@@ -1,0 +1,124 @@
+#include "services/admin/recovery/newest_backups.h"
+
+#include <stdlib.h>
+
+#include "common/base/alloc.h"
+#include "proto/binary.h"
+
+static void add_candidate(struct shard_backup *newest, struct shard_backup candidate)
+{
+    bool is_newer = candidate.term != newest->term     ? candidate.term > newest->term
+                    : candidate.index != newest->index ? candidate.index > newest->index
+                                                       : candidate.began_ms > newest->began_ms;
+    if (newest->id == NULL || is_newer) {
+        *newest = candidate;
+    }
+}
+
+static void add_manifest(const Norikv__Internal__V1__Manifest *manifest,
+                         struct newest_backups *backups)
+{
+    const Norikv__V1__Backup *summary = manifest->summary;
+    size_t id_size = strlen(summary->id) + 1;
+    struct shard_backup candidate = {
+        .id = memcpy(nk_arena_alloc(&backups->arena, id_size), summary->id, id_size),
+        .began_ms = summary->began_ms,
+    };
+    for (size_t i = 0; summary->whole && i < manifest->n_empty_shards; i++) {
+        add_candidate(&backups->shards[manifest->empty_shards[i]], candidate);
+    }
+    for (size_t i = 0; i < manifest->n_shards; i++) {
+        const Norikv__V1__BackupShard *shard = manifest->shards[i]->summary;
+        candidate.term = shard->term;
+        candidate.index = shard->index;
+        add_candidate(&backups->shards[shard->id], candidate);
+    }
+}
+
+/* Adds one backup, and sets *out_done if the older backups in its directory are irrelevant, because
+ * it is complete or belongs to another cluster. A manifest that cannot be restored is ignored. */
+static enum nk_err read_backup(const struct archive *archive, const char *id,
+                               const struct admin_identity *identity,
+                               struct newest_backups *backups, bool *out_done,
+                               struct nk_text *reason)
+{
+    struct nk_arena arena;
+    nk_arena_init(&arena, 64 * NK_KIB, 4 * ARCHIVE_MANIFEST_BYTES_MAX);
+    Norikv__Internal__V1__Manifest *manifest;
+    enum nk_err err = archive_manifest_get(archive, id, &arena, &manifest, reason);
+    if (err == NK_OK) {
+        const Norikv__V1__Backup *summary = manifest->summary;
+        bool is_own =
+            summary->total_shards == identity->total_shards &&
+            nk_bytes_equal(nk_bytes_of_binary(manifest->origin),
+                           nk_bytes_of(identity->cluster_id, sizeof identity->cluster_id));
+        if (is_own) {
+            add_manifest(manifest, backups);
+        }
+        *out_done = !is_own || (summary->whole && summary->n_missing_shards == 0);
+    } else if (err == NK_NOT_FOUND || err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
+        nk_text_init(reason, reason->data, reason->capacity);
+        err = NK_OK;
+    }
+    nk_arena_deinit(&arena);
+    return err;
+}
+
+static int compare_newest_first(const void *a, const void *b)
+{
+    uint64_t left = archive_operation_of(*(const char *const *)a);
+    uint64_t right = archive_operation_of(*(const char *const *)b);
+    return (left < right) - (left > right);
+}
+
+static enum nk_err read_directory(const struct archive *archive,
+                                  const struct admin_identity *identity,
+                                  struct newest_backups *backups, struct nk_text *reason)
+{
+    struct nk_buf names = {0};
+    enum nk_err err = archive_list_backups(archive, &names, reason);
+    const char **ids = NULL;
+    size_t count = 0;
+    size_t capacity = 0;
+    for (size_t at = 0; at < names.size; at += strlen(ids[count - 1]) + 1) {
+        ids = nk_grow(ids, count, &capacity, sizeof *ids);
+        ids[count++] = (const char *)names.data + at;
+    }
+    if (count > 0) {
+        qsort(ids, count, sizeof *ids, compare_newest_first);
+    }
+    bool done = false;
+    for (size_t i = 0; i < count && err == NK_OK && !done; i++) {
+        err = read_backup(archive, ids[i], identity, backups, &done, reason);
+    }
+    nk_free(ids);
+    nk_buf_deinit(&names);
+    return err;
+}
+
+void newest_backups_read(const struct nk_target *target, const struct admin_identity *identity,
+                         struct newest_backups *out_backups)
+{
+    size_t size = identity->total_shards * sizeof *out_backups->shards;
+    nk_arena_init(&out_backups->arena, 4 * NK_KIB, 0);
+    out_backups->shards = memset(nk_arena_alloc(&out_backups->arena, size), 0, size);
+    struct nk_text reason;
+    nk_text_init(&reason, out_backups->error, sizeof out_backups->error);
+    struct archive *archives;
+    size_t count;
+    enum nk_err err = archive_list(target, &archives, &count, &reason);
+    for (size_t i = 0; i < count && err == NK_OK; i++) {
+        err = read_directory(&archives[i], identity, out_backups, &reason);
+    }
+    nk_free(archives);
+    if (err == NK_OK) {
+        out_backups->error[0] = '\0';
+    } else if (reason.size == 0) {
+        nk_text_add(&reason, nk_err_name(err));
+    }
+}
+
+void newest_backups_deinit(struct newest_backups *backups)
+{
+    nk_arena_deinit(&backups->arena);
+}
