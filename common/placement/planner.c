@@ -160,6 +160,8 @@ static void check_quorum(struct planner *planner, struct group *group)
         block_group(planner, group, PLANNER_BLOCKED_NO_LEADER);
     } else if (shard->joint) {
         block_group(planner, group, PLANNER_BLOCKED_JOINT_CONFIGURATION);
+    } else if (shard->diverged) {
+        block_group(planner, group, PLANNER_BLOCKED_DIVERGED);
     }
 }
 
@@ -587,6 +589,7 @@ const char *planner_blocker_name(enum planner_blocker blocker)
         [PLANNER_BLOCKED_NO_QUORUM] = "no_quorum",
         [PLANNER_BLOCKED_NO_LEADER] = "no_leader",
         [PLANNER_BLOCKED_JOINT_CONFIGURATION] = "joint_configuration",
+        [PLANNER_BLOCKED_DIVERGED] = "diverged",
         [PLANNER_BLOCKED_REPLICA_UNAVAILABLE] = "replica_unavailable",
         [PLANNER_BLOCKED_TOO_FEW_NODES] = "too_few_nodes",
         [PLANNER_BLOCKED_TARGETS_DOWN] = "targets_down",

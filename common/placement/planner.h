@@ -89,6 +89,9 @@ struct planner_shard {
     /* Set if the leader currently declines to start moves, because nodes are about to stop. */
     bool postponed;
 
+    /* Set if the replicas differ, and it is not known which of them are correct. */
+    bool diverged;
+
     /* The node that leads the shard, or PLANNER_NO_NODE if there is no current report from a
      * leader. */
     uint16_t leader;
@@ -181,6 +184,7 @@ enum planner_blocker {
     PLANNER_BLOCKED_NO_QUORUM,
     PLANNER_BLOCKED_NO_LEADER,
     PLANNER_BLOCKED_JOINT_CONFIGURATION,
+    PLANNER_BLOCKED_DIVERGED,
 
     /* A healthy replica must be removed, but another replica is down or lagging. */
     PLANNER_BLOCKED_REPLICA_UNAVAILABLE,

@@ -53,6 +53,7 @@ _norikvctl_candidates() {
         'move') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
         'placement') candidates='--addr --all --ca-file --cert-file --for --help --json --key-file --no-wait --only-nodes --secret-file --timeout --tls --token-file --wait --yes' ;;
         'recover') candidates='--addr --ca-file --cert-file --confirm --discard-corrupt --help --json --key-file --lost --secret-file --timeout --tls --token-file' ;;
+        'accept') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --shards --timeout --tls --token-file --yes' ;;
         'decommission') candidates='--addr --ca-file --cancel --cert-file --help --json --key-file --no-wait --secret-file --timeout --tls --token-file' ;;
         'remove') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
         'flush') candidates='--addr --all --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
@@ -60,7 +61,7 @@ _norikvctl_candidates() {
         'snapshot') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
         'backup') candidates='--addr --ca-file --cert-file --help --json --key-file --no-wait --secret-file --shards --timeout --tls --token-file' ;;
         'backup schedule') candidates='--addr --ca-file --cert-file --help --json --keep-daily --keep-last --keep-weekly --key-file --secret-file --timeout --tls --token-file --verify' ;;
-        'restore') candidates='--addr --ca-file --cert-file --end --help --json --keep-existing --key-file --no-wait --prefix --secret-file --shards --skip-corrupt --start --timeout --tls --to-prefix --token-file' ;;
+        'restore') candidates='--addr --ca-file --cert-file --end --help --json --keep-existing --key-file --no-wait --prefix --replace --secret-file --shards --skip-corrupt --start --timeout --tls --to-prefix --token-file --yes' ;;
         'operations') candidates='--addr --ca-file --cancel --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
         'user') candidates='--addr --admin --ca-file --cert-file --certificate --help --json --key-file --read --secret-file --timeout --tls --token-file --write' ;;
         'bench') candidates='--addr --batch --ca-file --callers --cert-file --connections --duration --help --interval --json --key-file --keys --prefix --rate --secret-file --timeout --tls --token-file --value-bytes --warmup' ;;
@@ -71,8 +72,8 @@ _norikvctl_candidates() {
         esac
     elif [ -z "$has_arguments" ]; then
         case $command in
-        '') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement recover decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version help' ;;
-        'help') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement recover decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version' ;;
+        '') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version help' ;;
+        'help') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version' ;;
         'placement') candidates='plan pause resume set-replication-factor' ;;
         'backup') candidates='create list show verify delete resume-deletion schedule' ;;
         'user') candidates='list add set rotate remove' ;;

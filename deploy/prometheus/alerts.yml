@@ -173,9 +173,17 @@ groups:
         expr: shardhost_diverged_shards > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} replicas on {{ $labels.node_id }} differ from other replicas"
-          action: "Run `norikvctl status`, and rebuild the replica that differs from the majority."
+          summary: "{{ $value }} replicas on {{ $labels.node_id }} belong to diverged shards"
+          action: "Run `norikvctl status`. If it reports no majority, choose the data to keep with `norikvctl accept --shards N --from NODE`."
           runbook: deploy/docs/troubleshooting.md#replicas-have-diverged
+
+      - alert: NorikvDivergedDataSetAside
+        expr: shardhost_set_aside_replicas > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node_id }} keeps the data of {{ $value }} diverged replicas"
+          action: "Test the node's memory and disk, and delete data_dir/diverged when you no longer need it."
+          runbook: deploy/docs/troubleshooting.md#the-data-of-a-diverged-replica-was-set-aside
 
       - alert: NorikvStoreFenced
         expr: shardhost_store_fenced > 0

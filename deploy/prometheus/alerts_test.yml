@@ -300,9 +300,24 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, node_id: node0}
             exp_annotations:
-              summary: "2 replicas on node0 differ from other replicas"
-              action: "Run `norikvctl status`, and rebuild the replica that differs from the majority."
+              summary: "2 replicas on node0 belong to diverged shards"
+              action: "Run `norikvctl status`. If it reports no majority, choose the data to keep with `norikvctl accept --shards N --from NODE`."
               runbook: deploy/docs/troubleshooting.md#replicas-have-diverged
+
+  - interval: 1m
+    name: NorikvDivergedDataSetAside
+    input_series:
+      - {series: 'shardhost_set_aside_replicas{node_id="node0"}', values: '2x20'}
+      - {series: 'shardhost_set_aside_replicas{node_id="node1"}', values: '0x20'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: NorikvDivergedDataSetAside
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node0}
+            exp_annotations:
+              summary: "node0 keeps the data of 2 diverged replicas"
+              action: "Test the node's memory and disk, and delete data_dir/diverged when you no longer need it."
+              runbook: deploy/docs/troubleshooting.md#the-data-of-a-diverged-replica-was-set-aside
 
   - interval: 1m
     name: NorikvStoreFenced

@@ -41,7 +41,7 @@ static const struct command {
      ctl_placement},
     {"recover", "--lost NODES", "recover shards that have lost a majority of their replicas",
      ctl_recover},
-    {"accept", "--shards LIST", "reopen closed shards with their current contents", ctl_accept},
+    {"accept", "--shards LIST", "keep the contents of closed or diverged shards", ctl_accept},
     {"decommission", "NODE", "move all replicas off a node, and remove it", ctl_decommission},
     {"remove", "NODE", "permanently remove a node from the cluster", ctl_remove},
     {"flush", "SHARD...", "write the memtables of shards to disk", ctl_flush},

@@ -49,6 +49,8 @@ const char *ctl_placement_explain(const char *reason)
         {"no_quorum", "too few replicas are available for a quorum"},
         {"no_leader", "the shard has no leader"},
         {"joint_configuration", "a membership change is in progress"},
+        {"diverged",
+         "the replicas have diverged; run " CTL_PROGRAM " accept --shards N --from NODE"},
         {"replica_unavailable", "another replica is down or lagging"},
         {"too_few_nodes", "no other node can take the replica; add a node, or remove the dead node "
                           "or cancel the decommission"},

@@ -32,8 +32,8 @@ nk_library(shardhost LAYER 8
       replica/leader_events.c replica/log_clock.c replica/propose.c replica/quarantine.c
       replica/read_index.c replica/replica.c replica/report.c replica/requests.c replica/status.c
       replica/step.c replica/table_read.c replica/work_queues.c replica/write_response.c
-      replica/digest_comparison.c replica/warming.c
       replica/shard_condition.c
+      replica/digest_comparison.c replica/rebuild.c replica/set_aside.c replica/warming.c
     membership/clock_offsets.c membership/cluster_version.c membership/fencing.c
       membership/membership.c membership/peer_addresses.c membership/registry_file.c
     transport/peer_link.c transport/peer_stream.c transport/peers.c transport/peers_lineage.c

@@ -57,6 +57,8 @@
 #include "services/shardhost/housekeeping.h"
 #include "services/shardhost/shutdown.h"
 #include "services/shardhost/replica/digest_comparison.h"
+#include "services/shardhost/replica/rebuild.h"
+#include "services/shardhost/replica/set_aside.h"
 #include "services/shardhost/replica/warming.h"
 
 /* The delay before retrying an election that is currently not allowed. */
@@ -230,7 +232,7 @@ static uint64_t update_health(struct host *host)
         nk_health_set(health, NK_DEGRADED, "disk-stalled");
     } else if (host->disk.full) {
         nk_health_set(health, NK_DEGRADED, "disk-full");
-    } else if (verification_mismatch_count(host) > 0) {
+    } else if (verification_diverged_count(host) > 0) {
         nk_health_set(health, NK_DEGRADED, "replicas-diverged");
     } else {
         nk_health_set(health, NK_HEALTHY, "");
@@ -345,6 +347,8 @@ static const struct module modules[] = {
 
     /* Verification can propose a command, so it precedes the group commit. */
     {.open = verification_open, .tick = verification_tick, .close = verification_close},
+    {.open = rebuild_open, .tick = rebuild_tick, .close = rebuild_close},
+    {.open = set_aside_open, .tick = set_aside_tick, .close = set_aside_close},
 
     /* Commit, apply and propose. `advance_replicas` runs these modules in a loop, because each can
      * create work for the others. */
@@ -559,6 +563,7 @@ static enum nk_err shardhost_init(const struct nk_service_context *context, void
     }
     if (err == NK_OK) {
         store_reset_load(host);
+        set_aside_load(host);
         disk_measure_space(&host->disk);
     } else {
         shardhost_deinit(out_role);

@@ -9,7 +9,7 @@
  *   shard 1-3 n1 n2:lagging          Sets a range of shards. Also `system` and `all`.
  *   shard 0 n1 n2:learner n3:copying A learner that has caught up, and a learner that has not.
  *   shard 0 n1:leaving n2:copying    The learner was added to replace n1.
- *   shard 0 n1 n2 n3 joint           Marks the configuration as joint. Also `leaderless`.
+ *   shard 0 n1 n2 n3 joint           Marks the group as joint. Also `leaderless`, `diverged`.
  *   shard 0 n1 n2 n3 postponed       The leader postpones moves because of ok-to-stop.
  *   avoid n1 n4                      Makes the shards that n1 leads avoid n4. Add all nodes first.
  *   wait 600s                        Advances the clock. A node is dead after 600 seconds.
@@ -185,12 +185,15 @@ static bool set_shard(struct script *script, size_t id, struct arguments argumen
     shard->size_bytes = size_gib * NK_GIB;
     shard->configuration_id = 1;
     shard->joint = false;
+    shard->diverged = false;
     shard->postponed = false;
     for (size_t i = 1; i < arguments.count; i++) {
         if (strcmp(arguments.words[i], "joint") == 0) {
             shard->joint = true;
         } else if (strcmp(arguments.words[i], "postponed") == 0) {
             shard->postponed = true;
+        } else if (strcmp(arguments.words[i], "diverged") == 0) {
+            shard->diverged = true;
         } else if (strcmp(arguments.words[i], "leaderless") == 0) {
             shard->leader = PLANNER_NO_NODE;
         } else if (!add_replica(script, id, arguments.words[i])) {

@@ -733,7 +733,13 @@ components:
         corrupt_shards: {type: string, description: Text for display.}
         diverged_shards:
           type: string
-          description: Text for display. Present only with the condition replicas-diverged.
+          description: Text for display. Present only if a shard on the node has an unresolved divergence.
+        rebuilding_shards:
+          type: string
+          description: Text for display. Present only if a diverged replica on the node must be rebuilt.
+        set_aside_replicas:
+          type: integer
+          description: The number of diverged replicas whose data is in data_dir/diverged. Present only if it is not 0.
         conditions:
           description: Codes such as disk-full, disk-slow, disk-stalled or store-fenced.
           type: array

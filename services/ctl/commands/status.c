@@ -377,17 +377,38 @@ static void print_corrupt_shards(const struct status *status)
 
 static void print_diverged_shards(const struct ctl_health *health)
 {
-    bool diverged = false;
+    bool unresolved = false;
     for (size_t i = 0; i < health->node_count; i++) {
         const struct ctl_health_node *node = &health->nodes[i];
         if (node->diverged_shards[0] != '\0') {
-            (void)printf("digest  %s differs from other nodes in these shards: %s\n", node->id,
-                         node->diverged_shards);
-            diverged = true;
+            (void)printf("digest  %s has diverged shards (and differs from these nodes): %s\n",
+                         node->id, node->diverged_shards);
+            unresolved = true;
         }
     }
-    if (diverged) {
-        (void)puts("        See \"Replicas have diverged\" in the troubleshooting guide.");
+    if (unresolved) {
+        (void)puts("        No majority of independent replicas agrees, so these shards are not "
+                   "moved or repaired.\n"
+                   "        To keep one node's data, run: norikvctl accept --shards N --from NODE\n"
+                   "        To use a backup instead, run: norikvctl restore BACKUP --shards N "
+                   "--replace\n"
+                   "        See \"Replicas have diverged\" in the troubleshooting guide.");
+    }
+    for (size_t i = 0; i < health->node_count; i++) {
+        const struct ctl_health_node *node = &health->nodes[i];
+        if (node->rebuilding_shards[0] != '\0') {
+            (void)printf("digest  %s has diverged from the other replicas of these shards: %s\n"
+                         "        Its replicas do not serve requests, and are rebuilt "
+                         "automatically.\n",
+                         node->id, node->rebuilding_shards);
+        }
+        if (node->set_aside_replicas > 0) {
+            (void)printf("digest  %s keeps the data of diverged replicas in data_dir/diverged: "
+                         "%" PRIu32 "\n"
+                         "        Test the node's memory and disk, and delete that directory when "
+                         "you no longer need it.\n",
+                         node->id, node->set_aside_replicas);
+        }
     }
 }
 

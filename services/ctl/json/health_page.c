@@ -37,6 +37,8 @@ static struct ctl_health_node parse_node(json_t *object)
         .degraded_reason = text_field(object, "degraded_reason", ""),
         .corrupt_shards = text_field(object, "corrupt_shards", ""),
         .diverged_shards = text_field(object, "diverged_shards", ""),
+        .rebuilding_shards = text_field(object, "rebuilding_shards", ""),
+        .set_aside_replicas = count_field(object, "set_aside_replicas"),
         .registered = json_is_boolean(json_object_get(object, "reporting")),
         .reporting = json_is_true(json_object_get(object, "reporting")),
         .replicas_not_following = count_field(object, "replicas_not_following"),
@@ -136,8 +138,11 @@ void ctl_health_deinit(struct ctl_health *health)
 
 const struct ctl_health_node *ctl_health_node(const struct ctl_health *health, const char *node_id)
 {
-    static const struct ctl_health_node unknown = {
-        .id = "", .degraded_reason = "", .corrupt_shards = "", .diverged_shards = ""};
+    static const struct ctl_health_node unknown = {.id = "",
+                                                   .degraded_reason = "",
+                                                   .corrupt_shards = "",
+                                                   .diverged_shards = "",
+                                                   .rebuilding_shards = ""};
     for (size_t i = 0; i < health->node_count; i++) {
         if (strcmp(health->nodes[i].id, node_id) == 0) {
             return &health->nodes[i];

@@ -21,6 +21,8 @@ struct ctl_health_node {
     const char *degraded_reason;
     const char *corrupt_shards;
     const char *diverged_shards;
+    const char *rebuilding_shards;
+    uint32_t set_aside_replicas;
 
     /* Whether the cluster registry lists the node. If not, the next fields are zero. */
     bool registered;

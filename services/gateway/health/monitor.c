@@ -230,6 +230,9 @@ static void update_nodes(struct health_monitor *monitor, const struct nk_cluster
                    sizeof previous->corrupt_shards);
             memcpy(nodes[i].diverged_shards, previous->diverged_shards,
                    sizeof previous->diverged_shards);
+            memcpy(nodes[i].rebuilding_shards, previous->rebuilding_shards,
+                   sizeof previous->rebuilding_shards);
+            nodes[i].set_aside_replicas = previous->set_aside_replicas;
         }
     }
     memcpy(monitor->nodes, nodes, count * sizeof *nodes);
@@ -344,6 +347,10 @@ static void record_positions(struct health_monitor *monitor, const char *node_id
         (void)snprintf(node->diverged_shards, sizeof node->diverged_shards, "%s",
                        positions->diverged_shards);
         nk_utf8_sanitize(node->diverged_shards);
+        (void)snprintf(node->rebuilding_shards, sizeof node->rebuilding_shards, "%s",
+                       positions->rebuilding_shards);
+        nk_utf8_sanitize(node->rebuilding_shards);
+        node->set_aside_replicas = positions->set_aside_replicas;
     }
 }
 

@@ -102,6 +102,11 @@ enum nk_err gateway_validate_accept(struct nk_bytes message, uint32_t total_shar
         nk_text_add(text, "the request is not a valid AcceptShardRequest message");
         return NK_INVALID;
     }
+    if (request->shard == total_shards && request->from_node_id[0] != '\0') {
+        /* The router does not track the system shard, so a shardhost redirects the request. */
+        *out_shard = 0;
+        return NK_OK;
+    }
     err = check_shard_id(request->shard, total_shards, text);
     if (err == NK_OK) {
         *out_shard = request->shard;

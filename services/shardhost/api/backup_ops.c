@@ -191,8 +191,8 @@ static enum nk_err take_checkpoint(struct replica *replica, struct caller caller
         return err;
     }
 
-    /* A recovery may have closed the shard since the leader returned the read point. */
-    if (replica_check_open(replica, NULL) != NK_OK) {
+    /* The condition may have changed since the leader returned the read point. */
+    if (replica_shard_condition(replica) != NK_SHARD_SERVING) {
         return NK_RESTORING;
     }
     struct lsm_sequence applied;

@@ -183,7 +183,9 @@ static void dispatch_request(struct host *host, struct caller caller,
         operation->serve_host(host, caller, request);
         return;
     }
-    if (operation->serve_replica == NULL || request->shard >= host->shard_count) {
+    uint32_t shard =
+        operation->find_shard != NULL ? operation->find_shard(host, request) : request->shard;
+    if (operation->serve_replica == NULL || shard >= host->shard_count) {
         replies_add(host->replies, caller, NK_INVALID, "unknown operation or shard", NULL);
         return;
     }
@@ -204,12 +206,11 @@ static void dispatch_request(struct host *host, struct caller caller,
         .deadline_us = now_us + (uint64_t)request->timeout_ms * NK_US_PER_MS,
         .bytes = nk_bytes_of(request->request.data, request->request.len),
     };
-    const char *leader =
-        host->by_shard[request->shard] == NULL ? gossiped_leader(host, request->shard) : "";
+    const char *leader = host->by_shard[shard] == NULL ? gossiped_leader(host, shard) : "";
     if (leader[0] == '\0') {
-        initial_replicas_create(host, request->shard);
+        initial_replicas_create(host, shard);
     }
-    accepted.replica = host->by_shard[request->shard];
+    accepted.replica = host->by_shard[shard];
     if (accepted.replica != NULL) {
         dispatch_to_replica(&accepted);
     } else {

@@ -16,6 +16,7 @@
 #include "services/shardhost/replica/shard_condition.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
 #include "services/shardhost/replica/digest_comparison.h"
+#include "services/shardhost/replica/set_aside.h"
 
 /* The maximum number of corrupt shards that a report lists by ID. */
 #define LISTED_MAX        ((size_t)12)
@@ -103,7 +104,7 @@ static uint32_t active_conditions(const struct host *host)
         [NK_CONDITION_REPLICAS_CORRUPT] = host->totals.quarantined_count > 0,
         [NK_CONDITION_ONLY_COPY_CORRUPT] = list_corrupt_only_copies(host, NULL) > 0,
         [NK_CONDITION_STORE_FENCED] = fencing_is_fenced(host),
-        [NK_CONDITION_REPLICAS_DIVERGED] = verification_mismatch_count(host) > 0,
+        [NK_CONDITION_REPLICAS_DIVERGED] = verification_diverged_count(host) > 0,
     };
     uint32_t conditions = 0;
     for (size_t i = 0; i < NK_CONDITION_COUNT; i++) {
@@ -295,14 +296,19 @@ static void send_positions(struct host *host, struct caller caller,
     char conditions[NK_HEALTH_DETAIL_BYTES];
     char corrupt_shards[NK_HEALTH_DETAIL_BYTES];
     char diverged_shards[NK_HEALTH_DIVERGED_BYTES];
+    char rebuilding_shards[NK_HEALTH_DETAIL_BYTES];
     struct nk_text text;
     nk_text_init(&text, conditions, sizeof conditions);
     evacuation_explain(host, &text);
     nk_text_init(&text, corrupt_shards, sizeof corrupt_shards);
     (void)list_corrupt_only_copies(host, &text);
     nk_text_init(&text, diverged_shards, sizeof diverged_shards);
-    verification_list_mismatches(host, &text);
+    verification_list_unresolved(host, &text);
+    nk_text_init(&text, rebuilding_shards, sizeof rebuilding_shards);
+    verification_list_rebuilds(host, &text);
     positions.diverged_shards = diverged_shards;
+    positions.rebuilding_shards = rebuilding_shards;
+    positions.set_aside_replicas = set_aside_count(host);
     positions.degraded_reason = conditions;
     positions.corrupt_shards = corrupt_shards;
     positions.report = report;

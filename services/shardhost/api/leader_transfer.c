@@ -109,6 +109,9 @@ static void transfer_leadership(const struct request *request, const struct tran
 {
     if (!target->becomes_leader || target_member->store == request->replica->host->identity.store) {
         reply_members(request);
+    } else if (raft_needs_snapshot(request->replica->raft, target_member->id)) {
+        /* The replica cannot lead until it has been repaired or has caught up. */
+        redirect_transfer(request, request->replica->host->config->node_id);
     } else {
         /* If the transfer fails, the gateway's next attempt repeats it. */
         (void)!replica_transfer_leadership(request->replica, target_member->id);

@@ -80,6 +80,10 @@ enum nk_err manual_move_advance(struct replica *replica, const struct manual_mov
         *out_voter = target;
         return NK_OK;
     }
+    if (replica->verification.diverged) {
+        return reject_move("the shard's replicas have diverged; see `norikvctl status`",
+                           out_message);
+    }
     if (target != NULL && leaving == NULL && count <= replica_replication_factor(replica)) {
         /* The learner was added to reach the replication factor rather than to replace another
          * replica. It is promoted when it has caught up, except in a group of two. */

@@ -19,6 +19,9 @@ struct operation {
 
     /* Whether the operation counts as client load when it addresses a data shard. */
     bool from_client;
+
+    /* If set, returns the shard for `serve_replica`, in place of the shard of the request. */
+    uint32_t (*find_shard)(struct host *host, const Norikv__Internal__V1__ShardRequest *request);
 };
 
 /* Returns the entry for `op`, which may be any number. The entry of an unknown operation has no

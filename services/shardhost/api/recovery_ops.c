@@ -4,12 +4,15 @@
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/recovery.pb-c.h"
+#include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/api/write.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/membership/membership.h"
+#include "services/shardhost/replica/digest_comparison.h"
+#include "services/shardhost/replica/shard_condition.h"
 
 #define ACTION(name) NORIKV__INTERNAL__V1__RECOVERY_STEP__ACTION__ACTION_##name
 
@@ -268,7 +271,51 @@ void recovery_ops_execute_steps(struct host *host, struct caller caller,
 
 /* The request is served as a restore command. Its RestoreOutcome has no fields set, and is
  * therefore a valid AcceptShardResponse. */
-void recovery_ops_accept(const struct request *request)
+static const struct raft_member *find_member_on_node(const struct replica *replica,
+                                                     const char *node_id)
+{
+    const struct raft_configuration *group = raft_current_configuration(replica->raft);
+    for (size_t i = 0; i < group->count; i++) {
+        const struct raft_member *member = &group->members[i];
+        if (strcmp(peer_addresses_resolve_node(replica->host, member->store), node_id) == 0 &&
+            !replica_member_is_lost(replica, member)) {
+            return member;
+        }
+    }
+    return NULL;
+}
+
+/* Resolves a divergence in favor of the replica on `node_id`, which is "" if the operator has named
+ * no node. Returns NK_OK if nothing remains to be resolved, NK_BUSY if the caller must retry, or
+ * NK_CONFLICT with a message. */
+static enum nk_err accept_replica(struct replica *replica, const char *node_id,
+                                  const char **out_message)
+{
+    if (!has_applied_current_term(replica)) {
+        return NK_BUSY;
+    }
+    if (node_id[0] == '\0') {
+        *out_message = "the shard's replicas have diverged; use --from to choose the node whose "
+                       "replica is kept";
+        return replica_shard_condition(replica) == NK_SHARD_DIVERGED ? NK_CONFLICT : NK_OK;
+    }
+    const struct raft_member *member = find_member_on_node(replica, node_id);
+    if (member == NULL) {
+        *out_message = "the node has no replica of the shard";
+        return NK_CONFLICT;
+    }
+    if (raft_needs_snapshot(replica->raft, member->id)) {
+        *out_message = "the node's replica is corrupt, too far behind or being rebuilt";
+        return NK_CONFLICT;
+    }
+    if (!replica->verification.diverged) {
+        return NK_OK;
+    }
+    return verification_keep_member(replica, member, out_message) == NK_CONFLICT ? NK_CONFLICT
+                                                                                 : NK_BUSY;
+}
+
+static void reopen_shard(const struct request *request)
 {
     Norikv__Internal__V1__RestoreCommand command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
     command.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__ACCEPT;
@@ -279,4 +326,43 @@ void recovery_ops_accept(const struct request *request)
     write.bytes = nk_buf_bytes(&packed);
     write_serve(&write);
     nk_buf_deinit(&packed);
+}
+
+static const Norikv__V1__AcceptShardRequest *unpack_accept(struct host *host, struct nk_bytes bytes)
+{
+    nk_arena_reset(&host->decode);
+    return (const void *)nk_unpack(&norikv__v1__accept_shard_request__descriptor, bytes,
+                                   &host->decode);
+}
+
+uint32_t recovery_ops_accepted_shard(struct host *host,
+                                     const Norikv__Internal__V1__ShardRequest *request)
+{
+    const Norikv__V1__AcceptShardRequest *accept =
+        unpack_accept(host, nk_bytes_of_binary(request->request));
+    return accept != NULL && accept->shard == host->total_shards ? accept->shard : request->shard;
+}
+
+void recovery_ops_accept(const struct request *request)
+{
+    struct replica *replica = request->replica;
+    struct host *host = replica->host;
+    const Norikv__V1__AcceptShardRequest *accept = unpack_accept(host, request->bytes);
+    const char *message = "malformed AcceptShardRequest";
+    enum nk_err err = accept == NULL ? NK_INVALID
+                      : !replica->is_leader
+                          ? NK_BUSY
+                          : accept_replica(replica, accept->from_node_id, &message);
+    if (err == NK_BUSY) {
+        replies_not_leader(host->replies, request->caller,
+                           replica->is_leader ? host->config->node_id
+                                              : replica_leader_node(replica));
+    } else if (err != NK_OK) {
+        replies_add(host->replies, request->caller, err, message, NULL);
+    } else if (replica->shard_id == host->total_shards) {
+        /* The system shard is never closed. */
+        replies_add(host->replies, request->caller, NK_OK, NULL, NULL);
+    } else {
+        reopen_shard(request);
+    }
 }

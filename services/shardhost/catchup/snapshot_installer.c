@@ -29,6 +29,9 @@
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/catchup/snapshot_links.h"
 #include "services/shardhost/catchup/copy_budget.h"
+#include "services/shardhost/replica/digest_comparison.h"
+#include "services/shardhost/replica/rebuild.h"
+#include "services/shardhost/replica/set_aside.h"
 
 #define DIRECTORY                  "fetched"
 #define RETAIN_US                  (60 * NK_US_PER_SEC)
@@ -209,7 +212,7 @@ static bool can_start_fetch(const struct replica *replica)
     /* A corrupt leader must transfer leadership before it can fetch a snapshot. */
     bool leads = replica->is_leader || replica->leader_store == host->identity.store;
     return replica->last_step.offered_snapshot != NULL && !leads && replica->leader_store != 0 &&
-           !host->stopping &&
+           !host->stopping && !rebuild_is_waiting(replica) &&
            (can_skip(replica) ||
             (host_now_us(host) >= replica->installer.retry_us &&
              copy_budget_admits(&host->snapshot_installer->budget, host->config)));
@@ -453,7 +456,9 @@ static void advance_install(struct snapshot_fetch *fetch)
             submit_stage_job(fetch, STAGE_REPLACE, replace_tables_run, replace_tables_done);
         }
     } else if (fetch->commit == 0) {
-        log_snapshot_position(fetch);
+        if (set_aside_advance(replica)) {
+            log_snapshot_position(fetch);
+        }
     } else if (group_commit_written(replica->host->group_commit, fetch->commit) &&
                !replica->apply.fetching) {
         char directory[64];
@@ -515,7 +520,9 @@ static void finish_install(struct snapshot_fetch *fetch)
     if (replica_reopen(replica, fetch->snapshot.index) != NK_OK) {
         return;
     }
+    verification_forget(replica);
     notify_installed(fetch);
+    verification_review(replica);
     nk_log_info(&host->env->log, "shardhost.snapshot", "snapshot installed",
                 NK_LOG_NUMBER("shard", replica->shard_id),
                 NK_LOG_NUMBER("index", fetch->snapshot.index));

@@ -365,11 +365,15 @@ void snapshot_source_run(struct replica *replica)
     struct checkpoint *checkpoint = replica->source.checkpoint;
     const struct raft_snapshot *offered = replica->last_step.offered_snapshot;
     bool wanted = replica->last_step.snapshot_wanted;
+
+    /* While a divergence is unresolved, a snapshot could overwrite the only correct replica. */
+    bool may_copy = !replica->verification.diverged;
     if (replica->state != REPLICA_RUNNING || !replica->is_leader || host->stopping) {
         release_checkpoint(checkpoint);
     } else if (checkpoint == NULL) {
-        struct copy_budget *budget =
-            wanted && raft_has_snapshot_waiter(replica->raft) ? find_budget(replica) : NULL;
+        struct copy_budget *budget = wanted && may_copy && raft_has_snapshot_waiter(replica->raft)
+                                         ? find_budget(replica)
+                                         : NULL;
         if (budget != NULL) {
             start_follower_checkpoint(replica, budget);
         } else if (!wanted && offered != NULL) {
@@ -377,8 +381,9 @@ void snapshot_source_run(struct replica *replica)
             (void)replica_step(replica, &(struct raft_event){.type = RAFT_EVENT_SNAPSHOT_CREATED},
                                NULL);
         }
-    } else if (checkpoint->tables != NULL &&
-               (wanted || offered == NULL || offered->id != checkpoint->snapshot.id)) {
+    } else if (!may_copy ||
+               (checkpoint->tables != NULL &&
+                (wanted || offered == NULL || offered->id != checkpoint->snapshot.id))) {
         release_checkpoint(checkpoint);
     } else {
         if (checkpoint->tables == NULL) {

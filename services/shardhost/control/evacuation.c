@@ -3,6 +3,7 @@
 #include "services/shardhost/membership/fencing.h"
 #include "common/base/injected_bug.h"
 #include "services/shardhost/replica/disk_pressure.h"
+#include "services/shardhost/replica/rebuild.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/replica/replica.h"
@@ -244,12 +245,12 @@ uint64_t evacuation_tick(struct host *host)
     nk_gauge_set(&host->metrics.penalty, degradation);
     uint32_t reported = penalty + !readiness_was_ready(host) * PENALTY_NOT_READY +
                         host->stopping * PENALTY_STOPPING;
-    peers_set_local_state(host->peers,
-                          (struct peers_state){disk_reported_state(&host->disk, now_us), reported,
-                                               disk_pressure_replica_capacity_bytes(host),
-                                               membership_version(host),
-                                               (uint32_t)host->totals.leader_count,
-                                               disk_log_is_responsive(&host->disk, now_us)});
+    peers_set_local_state(
+        host->peers,
+        (struct peers_state){disk_reported_state(&host->disk, now_us), reported,
+                             disk_pressure_replica_capacity_bytes(host), membership_version(host),
+                             (uint32_t)host->totals.leader_count,
+                             disk_log_is_responsive(&host->disk, now_us), rebuild_turn(host)});
 
     /* The penalty for recent saturation prevents transfers to this host, but does not cause
      * transfers away from it. Otherwise, after a burst that saturated every host, the last host to

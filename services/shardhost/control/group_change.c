@@ -5,6 +5,7 @@
 #include "common/base/backoff.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/control/planned_stops.h"
+#include "services/shardhost/replica/digest_comparison.h"
 #include "services/shardhost/replica/replica.h"
 
 #define LOG_INTERVAL_US       (2 * NK_US_PER_SEC)
@@ -78,11 +79,29 @@ enum nk_err group_change_transfer_leadership(struct replica *replica, raft_id su
     return err;
 }
 
+/* Returns whether the digests of the members that the plan removes have been compared. A member
+ * that is lost or lagging cannot send a current digest. */
+static bool may_remove_members(struct replica *replica, const struct placement_plan *current,
+                               const struct placement_plan *plan)
+{
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    for (size_t i = 0; i < members->count; i++) {
+        const struct raft_member *member = &members->members[i];
+        const struct placement_replica *entry = placement_find(current, member->store);
+        if (placement_find(plan, member->store) == NULL && entry->caught_up && !entry->lost &&
+            !verification_permits_removal(replica, member)) {
+            return false;
+        }
+    }
+    return true;
+}
+
 bool group_change_propose(struct replica *replica, const struct placement_plan *current,
                           const struct placement_plan *plan)
 {
     struct host *host = replica->host;
-    if (!planned_stops_allow(host, current, plan)) {
+    if (replica->verification.diverged || !planned_stops_allow(host, current, plan) ||
+        !may_remove_members(replica, current, plan)) {
         return false;
     }
     if (placement_find(plan, host->identity.store) == NULL &&
@@ -98,6 +117,7 @@ bool group_change_propose(struct replica *replica, const struct placement_plan *
         return false;
     }
     replica->group_change.assigned_ids++;
+    verification_prepare_removal(replica);
     group_change_record(host, plan->reason);
     return true;
 }

@@ -125,6 +125,7 @@ static bool rebalance_leader(struct replica *replica, const struct placement_pla
     for (size_t i = 0; reachable && i < members->count; i++) {
         /* A failed transfer is retried in a later review. */
         if (members->members[i].store == to &&
+            !raft_needs_snapshot(replica->raft, members->members[i].id) &&
             can_take_over_quickly(replica, &members->members[i]) &&
             group_change_transfer_leadership(replica, members->members[i].id) == NK_OK) {
             store_list_find_load(stores, from)->leader_count--;

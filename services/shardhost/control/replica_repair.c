@@ -64,7 +64,7 @@ static struct placement_plan plan_next(const struct replica *replica,
                                        const struct placement_plan *current,
                                        const struct store_list *stores)
 {
-    if (replica_move_in_progress(replica, current)) {
+    if (replica_move_in_progress(replica, current) || replica->verification.diverged) {
         return (struct placement_plan){0};
     }
     return placement_grow(replica->shard_id, replica_replication_factor(replica), stores->all,
@@ -168,7 +168,10 @@ static bool move_vote_off_corrupt_replica(struct replica *replica)
         if (entry->store != replica->host->identity.store && entry->voter) {
             return false;
         }
-        successor = !entry->voter && entry->caught_up ? entry->store : successor;
+        raft_id id = raft_current_configuration(replica->raft)->members[i].id;
+        if (!entry->voter && entry->caught_up && !raft_needs_snapshot(replica->raft, id)) {
+            successor = entry->store;
+        }
     }
     if (successor != 0) {
         move_sole_vote(replica, successor, "replacing a corrupt sole voter");

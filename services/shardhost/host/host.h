@@ -138,12 +138,14 @@ struct host {
     struct membership *membership;
     struct peer_addresses *peer_addresses;
     struct readiness *readiness;
+    struct rebuild *rebuild;
     struct registry_leader *registry_leader;
     struct replica_id_writer *replica_id_writer;
     struct replica_moves *replica_moves;
     struct replica_repair *replica_repair;
     struct scans *scans;
     struct scrub *scrub;
+    struct set_aside *set_aside;
     struct shutdown *shutdown;
     struct planned_stops *planned_stops;
     struct stalled_copies *stalled_copies;

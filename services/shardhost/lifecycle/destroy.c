@@ -1,7 +1,7 @@
 /* A replica is destroyed in three steps:
  *
  *   1. Wait for the jobs that use it and for the group commit that contains its last records.
- *   2. Delete its tables on a worker.
+ *   2. Delete its tables on a worker, after setting them aside if the shard has diverged.
  *   3. Invalidate its records in the log, and free the replica.
  *
  * The tables are deleted first, because recovery assumes that the log has been lost if it finds
@@ -18,6 +18,7 @@
 #include "services/shardhost/lifecycle/readiness.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
+#include "services/shardhost/replica/set_aside.h"
 
 #define RETRY_US NK_US_PER_SEC
 
@@ -115,6 +116,9 @@ static void delete_tables_done(struct nk_job *job)
 static void start_table_deletion(struct destruction *destruction)
 {
     struct host *host = destruction->replica->host;
+
+    /* The flush that precedes setting the tables aside may have found the disk full. */
+    host->hooks->stopped_serving(destruction->replica);
     replica_close_tables(destruction->replica);
     destruction->job = (struct nk_job){.run = delete_tables_run, .done = delete_tables_done};
     if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &destruction->job) == NK_OK) {
@@ -137,7 +141,8 @@ uint64_t destroy_tick(struct host *host)
             lifecycle_free_replica(destruction->replica);
             free_destruction(destruction);
         } else if (!destruction->deleting && !host->stopping && !is_replica_in_use(destruction) &&
-                   host_now_us(host) >= destruction->retry_us) {
+                   host_now_us(host) >= destruction->retry_us &&
+                   set_aside_advance(destruction->replica)) {
             start_table_deletion(destruction);
         }
     }

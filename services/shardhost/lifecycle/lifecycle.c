@@ -9,6 +9,7 @@
 #include "services/shardhost/lifecycle/replica_id_writer.h"
 #include "services/shardhost/catchup/snapshot_installer.h"
 #include "services/shardhost/replica/clock_anchors.h"
+#include "services/shardhost/replica/digest_comparison.h"
 
 static struct replica *add_replica(struct host *host, uint32_t id)
 {
@@ -40,7 +41,7 @@ static void stage_initial_state(const struct replica *replica, const struct raft
 static enum nk_err open_replica(struct host *host, uint32_t id, struct lsm_db **db,
                                 raft_id replica_id, const struct raft_restore *state, bool is_new)
 {
-    struct kv_options kv_options = {.shard = id, .arena = &host->commands};
+    struct kv_options kv_options = {.shard = id, .replica = replica_id, .arena = &host->commands};
     struct kv *kv;
     enum nk_err err = kv_open(*db, &kv_options, &kv);
     if (err != NK_OK) {
@@ -58,6 +59,7 @@ static enum nk_err open_replica(struct host *host, uint32_t id, struct lsm_db **
     if (is_new) {
         stage_initial_state(replica, state);
     }
+    verification_review(replica);
     replica_tick(replica);
     return NK_OK;
 }

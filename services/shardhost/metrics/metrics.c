@@ -177,7 +177,8 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
         &metrics->digest_mismatches);
     nk_registry_gauge(
         registry, "shardhost_diverged_shards",
-        "Number of shards whose local replica differs from at least one other replica.",
+        "Number of local replicas that are being rebuilt because they have diverged, or whose "
+        "shard has an unresolved divergence.",
         &metrics->diverged_shards);
     nk_registry_counter(
         registry, "shardhost_log_sent_bytes_total",

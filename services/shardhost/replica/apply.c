@@ -122,6 +122,10 @@ static void apply_batch(struct replica *replica)
     while (done < count && bytes < BATCH_BYTES_MAX &&
            (err = apply_entry(replica, &entries[done])) == NK_OK) {
         bytes += entries[done++].payload.size;
+        if (kv_divergence(replica->kv).state == KV_DIVERGENCE_REBUILD) {
+            /* The replica must be quarantined before it responds to any later write. */
+            break;
+        }
     }
     if (err == NK_WOULD_BLOCK) {
         start_prefetch(replica, &entries[done + 1],
@@ -140,6 +144,7 @@ static void apply_batch(struct replica *replica)
                                      .u.applied = entries[done - 1].index};
         (void)replica_step(replica, &applied, NULL);
         host->hooks->entries_applied(replica);
+        verification_review(replica);
     }
 }
 

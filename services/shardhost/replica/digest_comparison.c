@@ -6,16 +6,28 @@
 #include "services/shardhost/replica/digest_comparison.h"
 
 #include "common/base/alloc.h"
+#include "common/base/backoff.h"
 #include "common/base/injected_bug.h"
 #include "services/shardhost/metrics/log_messages.h"
+#include "services/shardhost/replica/disk_pressure.h"
+#include "services/shardhost/replica/rebuild.h"
 #include "services/shardhost/replica/replica.h"
 
 /* A pass over the shards is divided into this many slices. The slices spread the work over the
  * interval, and the messages of one slice share a frame. */
-#define SLICE_COUNT      ((uint32_t)32)
+#define SLICE_COUNT          ((uint32_t)32)
 
-/* No further shard is added to a list of mismatches that has reached this size. */
-#define LISTED_BYTES_MAX ((size_t)80)
+/* No further shard is added to a list that has reached this size. */
+#define LISTED_BYTES_MAX     ((size_t)80)
+
+/* The backoff with which an incomplete round is repeated. */
+#define ROUND_TIMEOUT_US     NK_US_PER_SEC
+#define ROUND_TIMEOUT_US_MAX (16 * NK_US_PER_SEC)
+
+/* A requested round is recent for this long after its timeout, so that the requester can retry. */
+#define RECENT_US            (4 * NK_US_PER_SEC)
+
+static_assert(RAFT_MEMBERS_MAX <= KV_REBUILD_REPLICAS_MAX, "a request can list every member");
 
 typedef Norikv__Internal__V1__PeerDigest peer_digest;
 
@@ -24,8 +36,8 @@ struct verification {
     uint32_t slice;
     uint64_t due_us;
 
-    /* The number of replicas for which replica_verification.mismatch is set. */
-    size_t mismatch_count;
+    /* The number of replicas for which replica_verification.diverged is set. */
+    size_t diverged_count;
 };
 
 /* The last digest that a member has published. The local replica also has a sample. */
@@ -36,6 +48,9 @@ struct digest_sample {
     /* The last entry that the digest covers. The index is 0 if the digest has been discarded. */
     struct lsm_sequence last;
     struct kv_digest digest;
+
+    /* The member's result of kv_digest_is_independent. */
+    bool independent;
 
     /* The result of the last comparison with the local replica, which may precede this digest. */
     bool differs;
@@ -64,19 +79,33 @@ static struct digest_sample *find_sample(const struct replica *replica, raft_id 
     return NULL;
 }
 
-static void update_mismatch(struct replica *replica)
+static void set_diverged(struct replica *replica, bool diverged)
 {
-    struct replica_verification *state = &replica->verification;
-    bool mismatch = false;
-    for (size_t i = 0; i < state->sample_count; i++) {
-        mismatch |= state->samples[i].differs;
-    }
-    if (mismatch != state->mismatch) {
-        size_t *count = &replica->host->verification->mismatch_count;
-        *count = mismatch ? *count + 1 : *count - 1;
-        state->mismatch = mismatch;
+    if (diverged != replica->verification.diverged) {
+        size_t *count = &replica->host->verification->diverged_count;
+        *count = diverged ? *count + 1 : *count - 1;
+        replica->verification.diverged = diverged;
         nk_gauge_set(&replica->host->metrics.diverged_shards, (int64_t)*count);
     }
+}
+
+static void update_diverged(struct replica *replica)
+{
+    const struct replica_verification *state = &replica->verification;
+    bool diverged = state->reviewed.state != KV_DIVERGENCE_NONE;
+    for (size_t i = 0; i < state->sample_count; i++) {
+        diverged |= state->samples[i].differs;
+    }
+    set_diverged(replica, diverged);
+}
+
+static void drop_samples(struct replica_verification *state)
+{
+    nk_free(state->samples);
+    state->samples = NULL;
+    state->sample_count = 0;
+    state->retry_us = 0;
+    state->incomplete_rounds = 0;
 }
 
 static void drop_former_members(struct replica *replica)
@@ -87,7 +116,7 @@ static void drop_former_members(struct replica *replica)
             state->samples[i] = state->samples[--state->sample_count];
         }
     }
-    update_mismatch(replica);
+    update_diverged(replica);
 }
 
 /* Returns whether the digest covers no entry, as in a replica that has never been written to. */
@@ -105,6 +134,12 @@ static bool cover_same_entries(const struct digest_sample *a, const struct diges
            a->last.term == b->last.term &&
            (a->last.index == b->last.index ||
             NK_BUG_INJECTED(digests_of_different_ranges_compared));
+}
+
+static bool samples_match(const struct digest_sample *a, const struct digest_sample *b)
+{
+    return a != NULL && b != NULL &&
+           (a == b || (cover_same_entries(a, b) && a->digest.hash == b->digest.hash));
 }
 
 static void compare_samples(const struct replica *replica, const struct digest_sample *local,
@@ -142,6 +177,8 @@ static void record_sample(struct replica *replica, uint64_t store, const peer_di
     }
     sample->last = (struct lsm_sequence){message->index_term, message->index};
     sample->digest = (struct kv_digest){message->first_index, message->hash};
+    sample->independent = message->independent;
+    state->has_new_sample = true;
     const struct digest_sample *local = find_sample(replica, replica->replica_id);
     for (size_t i = 0; local != NULL && i < state->sample_count; i++) {
         struct digest_sample *remote = &state->samples[i];
@@ -150,7 +187,7 @@ static void record_sample(struct replica *replica, uint64_t store, const peer_di
             compare_samples(replica, local, remote);
         }
     }
-    update_mismatch(replica);
+    update_diverged(replica);
 }
 
 /* ---- Messages ---- */
@@ -160,6 +197,14 @@ static void record_sample(struct replica *replica, uint64_t store, const peer_di
 static bool can_verify(const struct replica *replica)
 {
     return replica != NULL && replica->state == REPLICA_RUNNING && !replica->installer.installing;
+}
+
+/* Returns whether a divergence was resolved against this replica. If a recovery has made it the
+ * only member, there is no source for a rebuild, and the divergence counts as unresolved again. */
+static bool must_be_rebuilt(const struct replica *replica)
+{
+    return kv_divergence(replica->kv).state == KV_DIVERGENCE_REBUILD &&
+           !replica_is_sole_member(replica);
 }
 
 static struct lsm_sequence applied_position(const struct replica *replica)
@@ -186,6 +231,9 @@ static void send_to_members(const struct replica *replica, peer_digest *message)
 
 void verification_publish_digest(struct replica *replica)
 {
+    if (must_be_rebuilt(replica)) {
+        return;
+    }
     struct lsm_sequence applied = applied_position(replica);
     struct kv_digest digest = kv_digest(replica->kv);
     peer_digest message = NORIKV__INTERNAL__V1__PEER_DIGEST__INIT;
@@ -193,6 +241,7 @@ void verification_publish_digest(struct replica *replica)
     message.index_term = applied.term;
     message.first_index = digest.first;
     message.hash = digest.hash;
+    message.independent = kv_digest_is_independent(replica->kv);
     send_to_members(replica, &message);
     record_sample(replica, replica->host->identity.store, &message);
 }
@@ -218,12 +267,70 @@ void verification_receive(struct host *host, uint64_t store, const peer_digest *
     }
     if (message->request) {
         publish_digest_at(replica, message->index);
-    } else {
+    } else if (message->index >= kv_divergence(replica->kv).resolved_index) {
         record_sample(replica, store, message);
     }
+    verification_review(replica);
 }
 
 /* ---- Rounds ---- */
+
+static raft_index commit_index(const struct replica *replica)
+{
+    struct raft_status status;
+    raft_get_status_without_lease(replica->raft, &status);
+    return status.commit;
+}
+
+/* Returns whether a leader can expect a digest from the member. */
+static bool is_responsive(const struct replica *replica, const struct raft_member *member)
+{
+    return member->id == replica->replica_id ||
+           (peers_is_reachable(replica->host->peers, member->store) &&
+            raft_is_replicating(replica->raft, member->id) &&
+            !disk_pressure_withholds_entries(replica, member->store));
+}
+
+/* Returns whether the member's last digest ends at the same index as the local one. */
+static bool has_responded(const struct replica *replica, raft_id id)
+{
+    const struct digest_sample *local = find_sample(replica, replica->replica_id);
+    const struct digest_sample *sample = find_sample(replica, id);
+    return local != NULL && sample != NULL && local->last.index != 0 &&
+           sample->last.index == local->last.index;
+}
+
+static bool round_is_complete(const struct replica *replica)
+{
+    const struct raft_configuration *group = raft_current_configuration(replica->raft);
+    for (size_t i = 0; i < group->count; i++) {
+        if (is_responsive(replica, &group->members[i]) &&
+            !has_responded(replica, group->members[i].id)) {
+            return false;
+        }
+    }
+    return true;
+}
+
+/* Returns whether the last round is complete or has timed out. A new round must not start earlier,
+ * because on a slow link it would replace the local digest before the others arrive. */
+static bool round_has_ended(const struct replica *replica)
+{
+    return host_now_us(replica->host) >= replica->verification.retry_us;
+}
+
+static void start_round(struct replica *replica)
+{
+    struct replica_verification *state = &replica->verification;
+    state->retry_us =
+        host_now_us(replica->host) +
+        nk_backoff(ROUND_TIMEOUT_US, ROUND_TIMEOUT_US_MAX, state->incomplete_rounds++);
+    peer_digest request = NORIKV__INTERNAL__V1__PEER_DIGEST__INIT;
+    request.request = true;
+    request.index = commit_index(replica);
+    send_to_members(replica, &request);
+    publish_digest_at(replica, request.index);
+}
 
 /* Returns whether a leader lacks the digest at `commit` of a member that is able to send it. An
  * offline member does not cause rounds in an idle shard until it returns. */
@@ -233,9 +340,8 @@ static bool has_unverified_member(const struct replica *replica, raft_index comm
     for (size_t i = 0; i < group->count; i++) {
         const struct raft_member *member = &group->members[i];
         const struct digest_sample *sample = find_sample(replica, member->id);
-        if ((sample == NULL || sample->last.index != commit) &&
-            peers_is_reachable(replica->host->peers, member->store) &&
-            raft_is_replicating(replica->raft, member->id)) {
+        if ((sample == NULL || sample->last.index != commit) && member->id != replica->replica_id &&
+            is_responsive(replica, member)) {
             return true;
         }
     }
@@ -276,25 +382,277 @@ static void propose_digest_restart(struct replica *replica)
     }
 }
 
+/* ---- Decisions ---- */
+
+static enum nk_err propose_divergence(struct replica *replica,
+                                      const struct kv_divergence_request *request)
+{
+    const char *message;
+    enum nk_err err = group_commit_check_writable(replica->host->group_commit, &message);
+    if (err == NK_OK) {
+        struct nk_buf encoded = {0};
+        kv_divergence_request_encode(request, &encoded);
+        err = replica_propose_internal(replica, KV_OP_DIVERGENCE, nk_buf_bytes(&encoded), NULL);
+        nk_buf_deinit(&encoded);
+    }
+    return err;
+}
+
+/* Proposes to rebuild every member that is not known to match `kept`. That includes the members
+ * that are offline, because the replica that caused the divergence may be among them. */
+static enum nk_err propose_resolution(struct replica *replica, const struct digest_sample *kept)
+{
+    const struct raft_configuration *group = raft_current_configuration(replica->raft);
+    struct kv_divergence_request request = {.compared_index = kept->last.index, .resolved = true};
+    for (size_t i = 0; i < group->count; i++) {
+        if (!samples_match(kept, find_sample(replica, group->members[i].id))) {
+            request.rebuild[request.rebuild_count++] = group->members[i].id;
+        }
+    }
+    return propose_divergence(replica, &request);
+}
+
+/* Returns a digest of the last round that a majority of the voters have computed independently, or
+ * NULL. At least two voters must agree, because the only voter in a group of two is no more likely
+ * to be correct than the learner. */
+static const struct digest_sample *find_majority(const struct replica *replica)
+{
+    const struct raft_configuration *group = raft_current_configuration(replica->raft);
+    for (size_t i = 0; i < group->count; i++) {
+        const struct digest_sample *candidate = find_sample(replica, group->members[i].id);
+        bool witnesses[RAFT_MEMBERS_MAX] = {false};
+        size_t count = 0;
+        for (size_t k = 0; k < group->count; k++) {
+            raft_id id = group->members[k].id;
+            const struct digest_sample *sample = find_sample(replica, id);
+            witnesses[k] = has_responded(replica, id) && samples_match(candidate, sample) &&
+                           sample->independent && raft_is_voter(group, id);
+            count += witnesses[k];
+        }
+        if (count >= 2 && raft_has_quorum(group, witnesses)) {
+            return candidate;
+        }
+    }
+    return NULL;
+}
+
+/* Returns whether any two members are known to differ. */
+static bool has_mismatch(const struct replica *replica)
+{
+    const struct replica_verification *state = &replica->verification;
+    bool mismatch = false;
+    for (size_t i = 0; i < state->sample_count; i++) {
+        const struct digest_sample *a = &state->samples[i];
+        mismatch |= a->differs;
+        for (size_t k = 0; k < i; k++) {
+            mismatch |= cover_same_entries(a, &state->samples[k]) &&
+                        a->digest.hash != state->samples[k].digest.hash;
+        }
+    }
+    return mismatch;
+}
+
+/* Records or resolves a divergence on the leader. If the proposal is rejected or lost, the next
+ * visit repeats it. */
+static void decide_divergence(struct replica *replica)
+{
+    struct kv_divergence divergence = kv_divergence(replica->kv);
+    if (divergence.state == KV_DIVERGENCE_NONE && !has_mismatch(replica)) {
+        return;
+    }
+
+    /* Wait for the slower members, which would otherwise be rebuilt needlessly. */
+    const struct digest_sample *majority = round_has_ended(replica) ? find_majority(replica) : NULL;
+    if (majority != NULL) {
+        (void)propose_resolution(replica, majority);
+    } else if (divergence.state == KV_DIVERGENCE_NONE) {
+        /* All samples are newer than the last resolution. */
+        (void)propose_divergence(
+            replica, &(struct kv_divergence_request){.compared_index = divergence.resolved_index});
+    }
+}
+
+static bool all_members_agree(const struct replica *replica)
+{
+    const struct raft_configuration *group = raft_current_configuration(replica->raft);
+    const struct digest_sample *local = find_sample(replica, replica->replica_id);
+    bool agree = local != NULL && !replica->verification.diverged;
+    for (size_t i = 0; agree && i < group->count; i++) {
+        agree = samples_match(local, find_sample(replica, group->members[i].id));
+    }
+    return agree;
+}
+
+static void review_recorded_divergence(struct replica *replica, struct kv_divergence divergence)
+{
+    struct replica_verification *state = &replica->verification;
+    if (divergence.resolved_index != state->reviewed.resolved_index) {
+        drop_samples(state);
+    }
+
+    /* Flush the change, because a restarted replica would otherwise be unaware of it until a leader
+     * has confirmed the commit index. */
+    if (lsm_durable(replica->db).index < applied_position(replica).index) {
+        lsm_request_flush(replica->db);
+    }
+    state->reviewed = divergence;
+    update_diverged(replica);
+}
+
+void verification_review(struct replica *replica)
+{
+    struct replica_verification *state = &replica->verification;
+    if (!can_verify(replica)) {
+        return;
+    }
+    struct kv_divergence divergence = kv_divergence(replica->kv);
+    if (divergence.state != state->reviewed.state ||
+        divergence.resolved_index != state->reviewed.resolved_index) {
+        review_recorded_divergence(replica, divergence);
+    }
+    if (must_be_rebuilt(replica)) {
+        rebuild_begin(replica);
+        return;
+    }
+    if (!state->has_new_sample) {
+        return;
+    }
+    state->has_new_sample = false;
+    if (round_is_complete(replica)) {
+        state->retry_us = 0;
+        state->incomplete_rounds = 0;
+    }
+    if (all_members_agree(replica)) {
+        kv_confirm_digest(replica->kv);
+    }
+    if (replica->is_leader) {
+        decide_divergence(replica);
+    }
+}
+
+/* ---- Requests to the leader ---- */
+
+static void request_recent_round(struct replica *replica)
+{
+    struct replica_verification *state = &replica->verification;
+    if (round_has_ended(replica)) {
+        state->recent_index = commit_index(replica);
+        start_round(replica);
+        state->recent_until_us = state->retry_us + RECENT_US;
+    }
+}
+
+/* Returns whether the member took part in the last round, and that round covers all committed
+ * entries or is no older than a recent request. */
+static bool has_recent_sample(const struct replica *replica, raft_id id)
+{
+    const struct replica_verification *state = &replica->verification;
+    if (!has_responded(replica, id)) {
+        return false;
+    }
+    raft_index index = find_sample(replica, id)->last.index;
+    return index == commit_index(replica) ||
+           (index >= state->recent_index && host_now_us(replica->host) < state->recent_until_us);
+}
+
+/* Returns whether the member has recently been compared with another member. */
+static bool has_recent_comparison(const struct replica *replica, raft_id id)
+{
+    const struct raft_configuration *group = raft_current_configuration(replica->raft);
+    bool compared = id != replica->replica_id && has_recent_sample(replica, id);
+    for (size_t i = 0; id == replica->replica_id && i < group->count; i++) {
+        compared |= group->members[i].id != id && has_recent_sample(replica, group->members[i].id);
+    }
+    return compared;
+}
+
+bool verification_permits_removal(struct replica *replica, const struct raft_member *member)
+{
+    if (!kv_is_written(replica->kv) || !is_responsive(replica, member) ||
+        has_recent_comparison(replica, member->id)) {
+        return true;
+    }
+    request_recent_round(replica);
+    verification_review(replica);
+    return false;
+}
+
+void verification_prepare_removal(struct replica *replica)
+{
+    replica->verification.recent_until_us = 0;
+    if (replica->is_leader && kv_is_written(replica->kv)) {
+        request_recent_round(replica);
+    }
+}
+
+/* Returns whether a member that matches `kept` could lead while the others are rebuilt. A sole
+ * voter that must be rebuilt makes a learner the voter (replica_repair.c). */
+static bool can_lead_rebuild(const struct replica *replica, const struct digest_sample *kept)
+{
+    const struct raft_configuration *group = raft_current_configuration(replica->raft);
+    bool can_lead = replica_is_sole_voter(replica);
+    for (size_t i = 0; i < group->count; i++) {
+        can_lead |= group->members[i].after == RAFT_VOTER &&
+                    samples_match(kept, find_sample(replica, group->members[i].id));
+    }
+    return can_lead;
+}
+
+enum nk_err verification_keep_member(struct replica *replica, const struct raft_member *member,
+                                     const char **out_message)
+{
+    if (!peers_is_reachable(replica->host->peers, member->store) &&
+        member->id != replica->replica_id) {
+        *out_message = "the node is unreachable; start it, or choose another node";
+        return NK_CONFLICT;
+    }
+    if (!round_has_ended(replica) || !has_recent_sample(replica, member->id)) {
+        request_recent_round(replica);
+        verification_review(replica);
+        return NK_BUSY;
+    }
+    const struct digest_sample *kept = find_sample(replica, member->id);
+    if (!can_lead_rebuild(replica, kept)) {
+        *out_message = "the node's replica is not a voter; choose another node";
+        return NK_CONFLICT;
+    }
+    return propose_resolution(replica, kept) == NK_OK ? NK_OK : NK_BUSY;
+}
+
+/* ---- Periodic visits ---- */
+
+static bool needs_round(const struct replica *replica)
+{
+    const struct replica_verification *state = &replica->verification;
+    if (replica->is_leader) {
+        /* A diverged shard is compared even while it is idle, because a restart can correct a
+         * replica without a new log entry. */
+        return state->diverged || has_unverified_member(replica, commit_index(replica));
+    }
+
+    /* A follower starts a round only if the leader may see no reason for one. Either the leader has
+     * not recorded a mismatch, or a snapshot or a restart has left an unconfirmed copy. */
+    return (state->diverged && state->reviewed.state == KV_DIVERGENCE_NONE) ||
+           (!kv_digest_is_independent(replica->kv) &&
+            find_sample(replica, replica->replica_id) == NULL);
+}
+
 static void verify_replica(struct replica *replica)
 {
     drop_former_members(replica);
-    if (replica->is_leader && needs_digest_restart(replica)) {
-        propose_digest_restart(replica);
+    if (!round_has_ended(replica)) {
         return;
     }
-    struct raft_status status;
-    raft_get_status(replica->raft, replica->host->tick_us / NK_US_PER_MS, &status);
-
-    /* Every replica that knows of a mismatch starts rounds, even in an idle shard, because a
-     * replica can be restarted or rebuilt without a new log entry. */
-    if (replica->verification.mismatch ||
-        (replica->is_leader && has_unverified_member(replica, status.commit))) {
-        peer_digest request = NORIKV__INTERNAL__V1__PEER_DIGEST__INIT;
-        request.request = true;
-        request.index = status.commit;
-        send_to_members(replica, &request);
-        publish_digest_at(replica, status.commit);
+    if (replica->is_leader) {
+        if (!replica->verification.diverged && needs_digest_restart(replica)) {
+            propose_digest_restart(replica);
+            return;
+        }
+        decide_divergence(replica);
+    }
+    if (needs_round(replica)) {
+        start_round(replica);
+        verification_review(replica);
     }
 }
 
@@ -323,50 +681,63 @@ uint64_t verification_tick(struct host *host)
 
 /* ---- Reports ---- */
 
-size_t verification_mismatch_count(const struct host *host)
+size_t verification_diverged_count(const struct host *host)
 {
-    return host->verification->mismatch_count;
+    return host->verification->diverged_count;
 }
 
 static void list_differing_nodes(const struct replica *replica, struct nk_text *out)
 {
-    const char *separator = "";
+    size_t count = 0;
     for (size_t i = 0; i < replica->verification.sample_count; i++) {
         const struct digest_sample *sample = &replica->verification.samples[i];
         if (sample->differs) {
-            nk_text_printf(out, "%s%s", separator,
+            nk_text_printf(out, "%s%s", count++ > 0 ? ", " : " (",
                            peer_addresses_resolve_node(replica->host, sample->store));
-            separator = ", ";
         }
+    }
+    nk_text_add(out, count > 0 ? ")" : "");
+}
+
+static void list_diverged_shards(const struct host *host, bool rebuilding, struct nk_text *out)
+{
+    size_t unlisted = 0;
+    for (uint32_t id = 0; verification_diverged_count(host) > 0 && id < host->shard_count; id++) {
+        const struct replica *replica = host->by_shard[id];
+        if (replica == NULL || !replica->verification.diverged ||
+            replica->rebuild.pending != rebuilding) {
+            continue;
+        }
+        if (out->size >= LISTED_BYTES_MAX) {
+            unlisted++;
+        } else {
+            nk_text_printf(out, "%s%" PRIu32, out->size > 0 ? ", " : "", id);
+            list_differing_nodes(replica, out);
+        }
+    }
+    if (unlisted > 0) {
+        nk_text_printf(out, " and %zu more", unlisted);
     }
 }
 
-void verification_list_mismatches(const struct host *host, struct nk_text *out)
+void verification_list_unresolved(const struct host *host, struct nk_text *out)
 {
-    size_t count = verification_mismatch_count(host);
-    size_t listed = 0;
-    for (uint32_t id = 0; id < host->shard_count && listed < count; id++) {
-        const struct replica *replica = host->by_shard[id];
-        if (out->size >= LISTED_BYTES_MAX) {
-            nk_text_printf(out, " and %zu more", count - listed);
-            return;
-        }
-        if (replica != NULL && replica->verification.mismatch) {
-            nk_text_printf(out, "%s%" PRIu32 " (", listed++ > 0 ? ", " : "", id);
-            list_differing_nodes(replica, out);
-            nk_text_add(out, ")");
-        }
-    }
+    list_diverged_shards(host, false, out);
+}
+
+void verification_list_rebuilds(const struct host *host, struct nk_text *out)
+{
+    list_diverged_shards(host, true, out);
 }
 
 /* ---- Life cycle ---- */
 
 void verification_forget(struct replica *replica)
 {
-    nk_free(replica->verification.samples);
-    replica->verification.samples = NULL;
-    replica->verification.sample_count = 0;
-    update_mismatch(replica);
+    drop_samples(&replica->verification);
+    replica->verification.reviewed = (struct kv_divergence){0};
+    set_diverged(replica, false);
+    rebuild_end(replica);
 }
 
 void verification_open(struct host *host)

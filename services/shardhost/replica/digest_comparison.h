@@ -1,16 +1,19 @@
 #pragma once
 
-/* Detects replicas that have diverged, by comparing the digests of their state machines (kv.h).
+/* Detects replicas that have diverged, by comparing the digests of their state machines (kv.h), and
+ * decides which replicas must be rebuilt.
  *
  * Each replica is visited once per raft.verify_interval_ms. A leader that has committed new entries
  * then starts a round, in which every member sends its digest at the leader's commit index to all
- * other members. Each member compares the digests with its own, so a mismatch remains known when
- * the leader changes. A mismatch is only reported, and the replicas continue to serve requests.
+ * other members. The leader records a mismatch in the log. It resolves the divergence with another
+ * entry when a majority of independent voters agree, or when an operator chooses a replica. The
+ * replicas that this entry lists are rebuilt (rebuild.h).
  *
  * All functions must be called on the event loop thread. */
 
 #include "common/base/text.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
+#include "services/shardhost/engine/raft/raft.h"
 
 struct host;
 struct replica;
@@ -30,12 +33,41 @@ void verification_receive(struct host *host, uint64_t store,
  * entry at replica->verification.requested_index. It does not step Raft. */
 void verification_publish_digest(struct replica *replica);
 
-/* Releases the state of a replica that is about to be freed. */
+/* Acts on the divergence that the state machine has recorded, which may quarantine the replica.
+ * Call it after opening a running replica, and after reporting applied entries to Raft. */
+void verification_review(struct replica *replica);
+
+/* Discards the results of all comparisons. Call it when a snapshot has replaced the replica's
+ * tables, and before the replica is freed. */
 void verification_forget(struct replica *replica);
 
-/* Returns the number of local replicas that differ from at least one other member. */
-size_t verification_mismatch_count(const struct host *host);
+/* ---- Requests to the leader ---- */
 
-/* Appends the shards of those replicas, each with the nodes from which it differs, as in
- * "1 (node0, node2), 7 (node2) and 3 more". */
-void verification_list_mismatches(const struct host *host, struct nk_text *out);
+/* Returns whether the digests permit the removal of a member of a shard that has not
+ * diverged. If the member can respond, its digest must have been compared since the change was
+ * first requested, because the member may have the last correct copy. Otherwise, the function
+ * starts a round, and the caller must retry. */
+bool verification_permits_removal(struct replica *replica, const struct raft_member *member);
+
+/* Starts a round for the removal that may follow a configuration change. */
+void verification_prepare_removal(struct replica *replica);
+
+/* Proposes to resolve a divergence by keeping the contents of `member`, and of the members that
+ * have the same digest. Returns NK_OK or NK_BUSY, after which the caller must retry until the shard
+ * is no longer diverged. Returns NK_CONFLICT, and sets *out_message, if the member cannot be the
+ * source of a rebuild. */
+NK_MUST_CHECK enum nk_err verification_keep_member(struct replica *replica,
+                                                   const struct raft_member *member,
+                                                   const char **out_message);
+
+/* ---- Reports ---- */
+
+/* Returns the number of local replicas that are known to be affected by a divergence. */
+size_t verification_diverged_count(const struct host *host);
+
+/* Appends the shards whose divergence is unresolved, each with the nodes from which the local
+ * replica is known to differ, as in "1 (node0, node2), 7 and 3 more". */
+void verification_list_unresolved(const struct host *host, struct nk_text *out);
+
+/* Appends the shards whose local replica must be rebuilt, as in "1, 7 and 3 more". */
+void verification_list_rebuilds(const struct host *host, struct nk_text *out);

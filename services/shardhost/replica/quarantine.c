@@ -12,6 +12,14 @@ static void stop_serving(struct replica *replica);
 static void leave_group(struct replica *replica);
 static void set_quarantined_count(struct host *host, size_t count);
 
+/* Returns whether host->totals.quarantined_count includes the replica. A diverged replica is
+ * reported separately, and does not make the host unready, because a bug in the digest could affect
+ * all hosts at once. */
+static bool is_corrupt(const struct replica *replica)
+{
+    return replica->state != REPLICA_RUNNING && !replica->rebuild.pending;
+}
+
 void replica_quarantine(struct replica *replica, enum nk_err err, const char *activity,
                         const struct lsm_fault *fault)
 {
@@ -19,11 +27,7 @@ void replica_quarantine(struct replica *replica, enum nk_err err, const char *ac
     if (replica->state != REPLICA_RUNNING) {
         return;
     }
-    const struct raft_configuration *members = replica_members(replica);
-    bool sole_member =
-        members == NULL || (members->count == 1 && members->members[0].id == replica->replica_id);
-    replica->state = sole_member ? REPLICA_QUARANTINED : REPLICA_REPAIRING;
-    if (err == NK_NOT_FOUND && !sole_member) {
+    if (err == NK_NOT_FOUND && !replica_is_sole_member(replica)) {
         nk_log_warn(&host->env->log, "shardhost.shard",
                     "replica has no tables; requesting a snapshot",
                     NK_LOG_NUMBER("shard", replica->shard_id), NK_LOG_TEXT("file", fault->file));
@@ -34,9 +38,23 @@ void replica_quarantine(struct replica *replica, enum nk_err err, const char *ac
                      NK_LOG_TEXT("file", fault->file), NK_LOG_NUMBER("offset", fault->offset),
                      NK_LOG_TEXT("detail", fault->what != NULL ? fault->what : ""));
     }
+    set_quarantined_count(host, host->totals.quarantined_count + 1);
+    replica_stop_for_repair(replica);
+}
+
+bool replica_is_sole_member(const struct replica *replica)
+{
+    const struct raft_configuration *members = replica_members(replica);
+    return members == NULL ||
+           (members->count == 1 && members->members[0].id == replica->replica_id);
+}
+
+void replica_stop_for_repair(struct replica *replica)
+{
+    struct host *host = replica->host;
+    replica->state = replica_is_sole_member(replica) ? REPLICA_QUARANTINED : REPLICA_REPAIRING;
     replica_set_leader(replica, false);
     replica_report_leader(replica);
-    set_quarantined_count(host, host->totals.quarantined_count + 1);
     replica_open_metrics(replica);
     metrics_shard_quarantined(replica->metrics);
     stop_serving(replica);
@@ -56,13 +74,18 @@ void replica_request_repair(struct replica *replica)
 {
     struct raft_event event = {.type = RAFT_EVENT_CORRUPTED};
     event.u.snapshot_min_index = replica->db != NULL ? lsm_durable(replica->db).index : 0;
+    if (replica->rebuild.pending) {
+        /* After an older snapshot, the replica would apply the order to rebuild it again. */
+        event.u.snapshot_min_index = kv_divergence(replica->kv).resolved_index;
+    }
     (void)replica_step(replica, &event, NULL);
 }
 
 enum nk_err replica_reopen(struct replica *replica, raft_index index)
 {
     struct host *host = replica->host;
-    struct kv_options options = {.shard = replica->shard_id, .arena = &host->commands};
+    struct kv_options options = {
+        .shard = replica->shard_id, .replica = replica->replica_id, .arena = &host->commands};
     struct kv *kv;
     enum nk_err err = kv_open(replica->db, &options, &kv);
     if (err != NK_OK) {
@@ -71,12 +94,12 @@ enum nk_err replica_reopen(struct replica *replica, raft_index index)
     }
     replica_attach_state_machine(replica, kv);
     if (replica->state == REPLICA_REPAIRING) {
+        set_quarantined_count(host, host->totals.quarantined_count - is_corrupt(replica));
         replica->state = REPLICA_RUNNING;
         if (!NK_BUG_INJECTED(apply_not_resumed_after_repair)) {
             /* Applying is still paused if a prefetch detected the corruption. */
             apply_unpause(replica);
         }
-        set_quarantined_count(host, host->totals.quarantined_count - 1);
         nk_log_info(&host->env->log, "shardhost.shard", "replica repaired from a snapshot",
                     NK_LOG_NUMBER("shard", replica->shard_id));
     }
@@ -88,7 +111,7 @@ void replica_mark_removed(struct replica *replica)
 {
     struct host *host = replica->host;
     NK_ASSERT(!replica->is_leader);
-    if (replica->state != REPLICA_RUNNING) {
+    if (is_corrupt(replica)) {
         set_quarantined_count(host, host->totals.quarantined_count - 1);
     }
     replica->state = REPLICA_REMOVED;

@@ -18,8 +18,8 @@ enum replica_state {
     /* The tables or the log are corrupt, and the replica does not participate in its Raft group. */
     REPLICA_QUARANTINED,
 
-    /* The tables are corrupt, but the group has other replicas. The replica votes and accepts
-     * entries while it waits for a snapshot. */
+    /* The tables are corrupt or have diverged, but the group has other replicas. The replica votes
+     * and accepts entries while it waits for a snapshot. */
     REPLICA_REPAIRING,
 
     /* The replica has been removed from its group and is being deleted. */
@@ -217,8 +217,48 @@ struct replica_verification {
     struct digest_sample *samples;
     size_t sample_count;
 
-    /* Whether this replica differs from at least one other member. */
-    bool mismatch;
+    /* The state machine's divergence at the last review. */
+    struct kv_divergence reviewed;
+
+    /* Set if the state machine has recorded a divergence, or if this replica differs from another
+     * member. The replica must then not be copied, and its group must not change. */
+    bool diverged;
+
+    /* Set if a digest has been recorded since the last review. */
+    bool has_new_sample;
+
+    /* No round starts before this monotonic time, because the last round is incomplete. */
+    uint64_t retry_us;
+    uint32_t incomplete_rounds;
+
+    /* Until the monotonic time `recent_until_us`, a removal or an operator's choice may rely on
+     * the digests at `recent_index` or later. */
+    raft_index recent_index;
+    uint64_t recent_until_us;
+};
+
+/* The state of rebuild.c. */
+struct replica_rebuild {
+    /* Set while the replica is quarantined because it has diverged. */
+    bool pending;
+};
+
+enum set_aside_stage {
+    SET_ASIDE_NOT_STARTED,
+    SET_ASIDE_FLUSHING,
+    SET_ASIDE_SAVING,
+    SET_ASIDE_SAVED,
+};
+
+/* The state of set_aside.c. */
+struct replica_set_aside {
+    /* The progress of saving the data that the replica had at the applied index `index`. */
+    enum set_aside_stage stage;
+    raft_index index;
+
+    /* The monotonic time before which a failed attempt is not repeated. */
+    uint64_t retry_us;
+    uint32_t failures;
 };
 
 struct replica {
@@ -271,6 +311,8 @@ struct replica {
     struct replica_source source;
     struct replica_installer installer;
     struct replica_verification verification;
+    struct replica_rebuild rebuild;
+    struct replica_set_aside set_aside;
 };
 
 /* Proposals are rejected while a replica has this many bytes of unapplied entries. */
@@ -495,6 +537,12 @@ void replica_describe(const struct replica *replica, struct nk_cluster_shard *ou
  * usually lsm_last_fault. */
 void replica_quarantine(struct replica *replica, enum nk_err err, const char *activity,
                         const struct lsm_fault *fault);
+
+/* Returns whether the group has no other member from which the replica could be repaired. */
+bool replica_is_sole_member(const struct replica *replica);
+
+/* Quarantines a running replica like replica_quarantine, but does not report a corruption. */
+void replica_stop_for_repair(struct replica *replica);
 
 /* Requests a snapshot for a repairing replica. The snapshot must not be older than its tables. */
 void replica_request_repair(struct replica *replica);

@@ -10,5 +10,5 @@ enum nk_shard_condition replica_shard_condition(const struct replica *replica)
     if (replica_check_open(replica, NULL) != NK_OK) {
         return NK_SHARD_AWAITING_RESTORE;
     }
-    return NK_SHARD_SERVING;
+    return replica->verification.diverged ? NK_SHARD_DIVERGED : NK_SHARD_SERVING;
 }

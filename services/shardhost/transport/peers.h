@@ -76,6 +76,9 @@ struct peers_state {
 
     /* The result of disk_log_is_responsive. */
     bool log_responsive;
+
+    /* A value of enum rebuild_turn. */
+    uint32_t rebuild_turn;
 };
 
 /* Sets the state that this host reports in its heartbeats. */

@@ -278,7 +278,8 @@ static void receive_heartbeat(struct peers *peers, uint64_t from,
                                            message->replica_capacity_bytes,
                                            {message->registry_recovery, message->registry_index},
                                            message->leader_count,
-                                           message->log_responsive};
+                                           message->log_responsive,
+                                           message->rebuild_turn};
         peer->state_known = true;
     }
     struct liveness_heartbeat heartbeat = {

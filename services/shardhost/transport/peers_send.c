@@ -130,6 +130,7 @@ static void send_heartbeat(struct peers *peers, struct peer *peer,
     heartbeat.registry_index = peers->state.registry.index;
     heartbeat.leader_count = peers->state.leader_count;
     heartbeat.log_responsive = peers->state.log_responsive;
+    heartbeat.rebuild_turn = peers->state.rebuild_turn;
     Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
     packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT;
     packed.heartbeat = &heartbeat;

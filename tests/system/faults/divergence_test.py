@@ -1,6 +1,7 @@
-"""Makes a replica diverge, and rebuilds it as deploy/docs/troubleshooting.md describes."""
+"""Makes a replica diverge, and resolves it as the troubleshooting guide describes."""
 
 import re
+import shutil
 import unittest
 
 from support import harness, keys
@@ -21,11 +22,22 @@ def corrupt_counter_undetectably(node):
 
 
 class Divergence(unittest.TestCase):
-    def setUp(self):
-        flags = keys.settings(raft__verify_interval_ms=200, raft__segment_bytes="4MiB",
-                              raft__retained_log_bytes=0, lsm__compression="none")
-        self.cluster = Cluster(self, *flags, shards=1).start()
-        self.nodes = self.cluster.nodes
+    def start_and_diverge(self, size):
+        """Starts a cluster in which the last node's replica diverges, and returns that node."""
+        flags = keys.settings(raft__verify_interval_ms=200, lsm__compression="none",
+                              backup__target=harness.make_directory("backups"))
+        self.cluster = Cluster(self, *flags, size=size, shards=1).start()
+        self.wait_for_status("health  healthy")
+        self.cluster.json("put", "counter", str(COUNTER))
+        self.backup = self.cluster.back_up()
+        self.cluster.json("flush", "0")
+        victim = self.cluster.nodes[-1]
+        victim.stop()
+        corrupt_counter_undetectably(victim)
+        victim.start()
+        self.wait_for_status("health  healthy")
+        self.cluster.ctl("incr", "counter")
+        return victim
 
     def wait_for_status(self, *patterns):
         def is_shown():
@@ -33,53 +45,45 @@ class Divergence(unittest.TestCase):
             return all(re.search(pattern, status) for pattern in patterns)
         harness.wait_for(is_shown, f"norikvctl status to show {patterns}")
 
-    def wait_for_mismatch(self):
+    def test_minority_is_set_aside_and_rebuilt(self):
+        victim = self.start_and_diverge(3)
         self.wait_for_status("health  degraded: replicas-diverged",
-                             r"n0 differs from other nodes in these shards: 0 \(n2\)",
-                             r"n1 differs from other nodes in these shards: 0 \(n2\)",
-                             r"n2 differs from other nodes in these shards: 0 \((n0, n1|n1, n0)\)")
-
-    def test_diverged_replica_is_reported_until_it_is_rebuilt(self):
-        victim = self.nodes[2]
-        self.wait_for_status("health  healthy")
-        self.cluster.json("put", "counter", str(COUNTER))
-        self.cluster.json("flush", "0")
-        victim.stop()
-        corrupt_counter_undetectably(victim)
-        self.cluster.json("incr", "counter")
-        victim.start()
-        self.wait_for_mismatch()
-        for node in self.nodes:
-            self.assertEqual(node.metric("shardhost_diverged_shards"), 1)
-            self.assertGreater(node.metric("shardhost_digest_mismatches_total"), 0)
-            self.assertIn("replica digests differ", node.log_path.read_text("utf-8"))
-
-        # The mismatch is found again after a restart of all nodes, without another write.
-        for node in self.nodes:
-            node.kill()
-        harness.start_all(*self.nodes)
-        self.wait_for_mismatch()
-
-        # Truncate the log, so that the replica cannot be rebuilt without a snapshot.
-        first_segment = min(victim.data_dir.glob("raft/*.log"))
-
-        def write_and_check_log():
-            victim.http("gateway", "PUT", "/kv/filler", "x" * 1000000)
-            return not first_segment.exists()
-        harness.wait_for(write_and_check_log, "the first log segment to be deleted")
-
-        self.cluster.json("placement", "pause", "--for", "1h")
-        self.cluster.json("transfer", "0", "n2")
-        self.cluster.wait_ok_to_stop(victim)
-        victim.stop()
-        (victim.data_dir / "lsm/shard-0").rename(harness.make_directory("saved") / "shard-0")
-        victim.start()
-        self.wait_for_status("health  healthy")
-        self.cluster.json("placement", "resume")
-        self.assertTrue("repaired from a snapshot" in victim.log_path.read_text("utf-8"))
-        self.assertGreater(victim.metric("shardhost_digest_matches_total"), 0)
+                             "n2 has diverged from the other replicas of these shards: 0")
+        self.wait_for_status("health  healthy", "n2 keeps the data of diverged replicas")
         self.cluster.json("transfer", "0", "n2")
         self.assertEqual(int(self.cluster.ctl("incr", "counter").stdout), COUNTER + 2)
+
+        saved, = victim.data_dir.glob("diverged/shard-0-*")
+        self.assertEqual(self.cluster.ctl("inspect", "shard", "--check", saved).returncode, 0)
+        self.assertEqual(victim.metric("shardhost_set_aside_replicas"), 1)
+        shutil.rmtree(saved.parent)
+        harness.wait_for(lambda: victim.metric("shardhost_set_aside_replicas") == 0,
+                         "the node to notice the deletion")
+
+    def test_operator_chooses_a_replica_in_a_group_of_two(self):
+        self.start_and_diverge(2)
+        self.wait_for_status("health  degraded: replicas-diverged", "accept --shards N --from NODE",
+                             r"n0 has diverged shards .*: 0 \(n1\)")
+        self.cluster.json("placement", "set-replication-factor", "1", "--yes", "--no-wait")
+        harness.wait_for(lambda: "diverged" in self.cluster.ctl("placement", "plan").stdout,
+                         "the plan to be blocked")
+        self.assertNotEqual(self.cluster.ctl("backup", "create").returncode, 0)
+        self.assertIn("use --from", self.cluster.ctl("accept", "--shards", "0").stderr)
+        self.assertIn("no replica",
+                      self.cluster.ctl("accept", "--shards", "0", "--from", "n7").stderr)
+        self.assertEqual(len(self.cluster.replicas()[0]), 2)
+
+        # Shard 1 is the system shard, which has not diverged.
+        self.cluster.json("accept", "--shards", "0-1", "--from", "n0")
+        self.wait_for_status("health  healthy", "n1 keeps the data of diverged replicas")
+        self.assertEqual(int(self.cluster.ctl("get", "counter").stdout), COUNTER + 1)
+
+    def test_replacing_the_contents_clears_the_divergence(self):
+        self.start_and_diverge(2)
+        self.wait_for_status("health  degraded: replicas-diverged")
+        self.cluster.json("restore", self.backup, "--shards", "0", "--replace")
+        self.wait_for_status("health  healthy")
+        self.assertEqual(int(self.cluster.ctl("get", "counter").stdout), COUNTER)
 
 
 if __name__ == "__main__":

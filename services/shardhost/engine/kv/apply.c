@@ -21,6 +21,7 @@
 #include "common/base/injected_bug.h"
 
 #include "command.h"
+#include "divergence.h"
 #include "expiration_index.h"
 #include "expire.h"
 #include "key_ops.h"
@@ -86,6 +87,10 @@ static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
     }
     if (command->op == KV_OP_RESTART_DIGEST) {
         kv->digest = (struct kv_digest){.first = version.index};
+        return NK_OK;
+    }
+    if (command->op == KV_OP_DIVERGENCE) {
+        result->err = kv_divergence_execute(kv, version, command->divergence);
         return NK_OK;
     }
     if (!kv_request_within_limits(command)) {

@@ -15,6 +15,7 @@
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "proto/wire.h"
 
+#include "divergence.h"
 #include "expire.h"
 
 #define COMMAND_VERSION      2
@@ -247,6 +248,9 @@ bool kv_request_decode(enum kv_op op, struct nk_bytes request, struct nk_arena *
         return request.size == 0;
     case KV_OP_SWEEP:
         return kv_sweep_request_decode(request, &command->sweep);
+    case KV_OP_DIVERGENCE:
+        command->divergence = request;
+        return kv_divergence_request_decode(request, &(struct kv_divergence_request){0});
     case KV_OP_RESTORE:
         command->restore = (const Norikv__Internal__V1__RestoreCommand *)nk_unpack(
             &norikv__internal__v1__restore_command__descriptor, request, arena);
@@ -287,8 +291,8 @@ static bool writes_key_again(const struct kv_key_op *ops, size_t i)
 
 bool kv_request_within_limits(const struct kv_command *command)
 {
-    if (command->op == KV_OP_SWEEP) {
-        /* The limits of a sweep are part of its encoding. */
+    if (command->op == KV_OP_SWEEP || command->op == KV_OP_DIVERGENCE) {
+        /* The limits of these requests are part of their encodings. */
         return true;
     }
     if (command->restore != NULL) {

@@ -44,6 +44,9 @@ struct kv_command {
 
     /* Valid only if the operation is KV_OP_SWEEP. It points into the payload. */
     struct kv_sweep_request sweep;
+
+    /* The request, if the operation is KV_OP_DIVERGENCE. It points into the payload. */
+    struct nk_bytes divergence;
 };
 
 #define KV_RESTORE_STEP(name)      NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__##name

@@ -12,8 +12,8 @@
 #include "expire.h"
 #include "state.h"
 
-#define STATE_VERSION      5
-#define STATE_BYTES        ((size_t)111)
+#define STATE_VERSION      6
+#define STATE_BYTES        ((size_t)128)
 #define SURVIVOR_BYTES     ((size_t)24)
 #define ARENA_CHUNK_BYTES  ((size_t)(64 * NK_KIB))
 
@@ -37,6 +37,8 @@ enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options, struct 
     struct kv *kv = nk_alloc_zero(1, sizeof *kv);
     kv->db = db;
     kv->shard = options->shard;
+    kv->replica = options->replica;
+    kv->digest_owner = options->replica;
     kv->digest.first = 1;
     kv->index.earliest_added_ms = UINT64_MAX;
     kv->arena = options->arena;
@@ -284,6 +286,10 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
     kv->index.removed = nk_read_u64(&reader);
     kv->index.cursor.expire_at_ms = nk_read_u64(&reader);
     kv->index.cursor.serial = nk_read_u64(&reader);
+    kv->digest_owner = nk_read_u64(&reader);
+    kv->divergence.resolved_index = nk_read_u64(&reader);
+    uint8_t divergence = nk_read_u8(&reader);
+    kv->divergence.state = (enum kv_divergence_state)divergence;
     if (phase == KV_PHASE_AWAITING) {
         kv->restore.survivor.term = nk_read_u64(&reader);
         kv->restore.survivor.index = nk_read_u64(&reader);
@@ -292,7 +298,8 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
     bool complete = !reader.failed && nk_reader_remaining(&reader) == 0;
     bool valid = shard == kv->shard && kv->queue.first <= kv->queue.next && kv->digest.first > 0 &&
                  kv->digest.first <= applied + 1 && phase <= KV_PHASE_AWAITING &&
-                 kv->index.removed <= kv->index.added;
+                 kv->index.removed <= kv->index.added && divergence <= KV_DIVERGENCE_REBUILD &&
+                 kv->divergence.resolved_index <= applied;
     return version == STATE_VERSION && complete && valid ? NK_OK : NK_CORRUPT;
 }
 
@@ -320,11 +327,14 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
     nk_put_u64(image + 87, kv->index.removed);
     nk_put_u64(image + 95, kv->index.cursor.expire_at_ms);
     nk_put_u64(image + 103, kv->index.cursor.serial);
+    nk_put_u64(image + 111, kv->digest_owner);
+    nk_put_u64(image + 119, kv->divergence.resolved_index);
+    image[127] = (uint8_t)kv->divergence.state;
     size_t size = STATE_BYTES;
     if (kv->restore.phase == KV_PHASE_AWAITING) {
-        nk_put_u64(image + 111, kv->restore.survivor.term);
-        nk_put_u64(image + 119, kv->restore.survivor.index);
-        nk_put_u64(image + 127, kv->restore.survivor_wall_ms);
+        nk_put_u64(image + 128, kv->restore.survivor.term);
+        nk_put_u64(image + 136, kv->restore.survivor.index);
+        nk_put_u64(image + 144, kv->restore.survivor_wall_ms);
         size += SURVIVOR_BYTES;
     }
     lsm_commit(kv->db, version, kv->time.log_ms, nk_bytes_of(image, size));

@@ -41,6 +41,9 @@ enum kv_op {
 
     /* Restarts the digest at this entry. It has no request. */
     KV_OP_RESTART_DIGEST = 8,
+
+    /* The request comes from kv_divergence_request_encode. */
+    KV_OP_DIVERGENCE = 9,
 };
 
 /* A log time, paired with the leader's wall clock at the same instant. */
@@ -108,6 +111,9 @@ struct kv_observer {
 
 struct kv_options {
     uint32_t shard;
+
+    /* The Raft ID of the replica that runs the state machine. */
+    uint64_t replica;
 
     /* An arena that was initialized with kv_arena_init. It must outlive the state machine. */
     struct nk_arena *arena;
@@ -325,6 +331,52 @@ void kv_provide_records(struct kv *kv, struct nk_bytes records);
 /* Determines whether the shard has any live key, scanning until it finds one. May be called on any
  * thread. Returns NK_BUSY or a read error on failure. */
 NK_MUST_CHECK enum nk_err kv_reader_has_keys(const struct kv_reader *reader, bool *out_has);
+
+/* ---- Divergence (divergence.c) ---- */
+
+/* Returns false if the state came from a snapshot of another replica, and kv_confirm_digest has not
+ * been called since. The digest then repeats any error of that replica. */
+bool kv_digest_is_independent(const struct kv *kv);
+
+/* Records that all replicas had the same digest at an index that this state machine has reached.
+ * The record is persisted with the next applied entry. */
+void kv_confirm_digest(struct kv *kv);
+
+/* The values are stored in the state image. */
+enum kv_divergence_state {
+    KV_DIVERGENCE_NONE = 0,
+    /* The replicas differ, and it is not known which of them are correct. */
+    KV_DIVERGENCE_UNRESOLVED = 1,
+    /* The divergence was resolved in favor of other replicas, so this one must be rebuilt. */
+    KV_DIVERGENCE_REBUILD = 2,
+};
+
+struct kv_divergence {
+    enum kv_divergence_state state;
+
+    /* The index of the last entry that resolved a divergence, or 0. Digests that end before this
+     * index are obsolete. */
+    uint64_t resolved_index;
+};
+struct kv_divergence kv_divergence(const struct kv *kv);
+
+#define KV_REBUILD_REPLICAS_MAX ((size_t)16)
+
+struct kv_divergence_request {
+    /* The last index of the digests on which the request is based. The command yields NK_CONFLICT
+     * if they are obsolete, so that two decisions cannot discard each other's replicas. */
+    uint64_t compared_index;
+
+    /* If false, the request only records that the replicas differ. */
+    bool resolved;
+
+    /* If the divergence is resolved, the IDs of the replicas that must be rebuilt. */
+    uint64_t rebuild[KV_REBUILD_REPLICAS_MAX];
+    size_t rebuild_count;
+};
+
+/* Appends the request of a KV_OP_DIVERGENCE command to `out`. */
+void kv_divergence_request_encode(const struct kv_divergence_request *request, struct nk_buf *out);
 
 /* ---- Restores (restore.c) ---- */
 

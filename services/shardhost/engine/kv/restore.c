@@ -149,6 +149,8 @@ static bool clear_shard(struct kv *kv, struct lsm_sequence version, const restor
     lsm_clear(kv->db);
     kv->queue = (struct kv_queue){0};
     kv->digest = (struct kv_digest){.first = version.index};
+    kv->digest_owner = kv->replica;
+    kv->divergence = (struct kv_divergence){KV_DIVERGENCE_NONE, version.index};
 
     /* A sweep that was planned earlier applies only if the total of removed records is unchanged.
      * No entry adds more than KV_RESTORE_RECORDS_MAX records, so this total is a new one. */

@@ -63,6 +63,12 @@ struct kv {
     struct kv_index index;
     struct kv_digest digest;
     struct kv_restore restore;
+    struct kv_divergence divergence;
+
+    /* The ID of the local replica, and the ID of the replica that was the first to compute the
+     * digest since all replicas last agreed. A snapshot carries the latter to its receiver. */
+    uint64_t replica;
+    uint64_t digest_owner;
 
     /* Sessions created at or before this log index are ignored. It is nonzero only for an injected
      * bug. */

@@ -3,6 +3,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
+#include "services/shardhost/engine/lsm/directory.h"
 #include "services/shardhost/engine/lsm/table_check.h"
 #include "services/shardhost/engine/lsm/names.h"
 
@@ -134,6 +135,72 @@ enum nk_err lsm_checkpoint_read(const struct lsm_checkpoint *checkpoint, const c
     nk_buf_deinit(&manifest);
     return NK_OK;
 }
+
+/* ---- Saving (any thread) ---- */
+
+static enum nk_err link_saved_tables(const struct lsm_checkpoint *checkpoint, const char *directory)
+{
+    const struct nk_fs *fs = checkpoint->db->engine->io.fs;
+    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        const struct lsm_level *level = &checkpoint->version->levels[i];
+        for (size_t t = 0; t < level->count; t++) {
+            char name[LSM_FILE_NAME_BYTES_MAX];
+            char from[NK_PATH_BYTES_MAX];
+            char to[NK_PATH_BYTES_MAX];
+            lsm_table_name(lsm_table_meta(level->tables[t])->number, name);
+            lsm_path(checkpoint->db->versions.directory, name, from);
+            lsm_path(directory, name, to);
+            enum nk_err err = nk_fs_link(fs, from, to);
+            if (err != NK_OK && err != NK_CONFLICT && err != NK_NOT_FOUND) {
+                return err;
+            }
+        }
+    }
+    return nk_fs_sync_dir(fs, directory);
+}
+
+static enum nk_err write_saved_manifest(const struct lsm_checkpoint *checkpoint,
+                                        const char *directory)
+{
+    const struct nk_fs *fs = checkpoint->db->engine->io.fs;
+    char temporary[NK_PATH_BYTES_MAX];
+    char path[NK_PATH_BYTES_MAX];
+    lsm_path(directory, LSM_MANIFEST_NEW_NAME, temporary);
+    lsm_path(directory, LSM_MANIFEST_NAME, path);
+    struct nk_buf manifest = {0};
+    lsm_manifest_encode(&checkpoint->position, checkpoint->number_next, checkpoint->version,
+                        &manifest);
+    struct nk_file *file = NULL;
+    enum nk_err err = nk_fs_remove(fs, temporary);
+    if (err == NK_OK || err == NK_NOT_FOUND) {
+        err = nk_fs_open(fs, temporary, NK_FS_CREATE, &file);
+    }
+    if (err == NK_OK) {
+        err = nk_fs_pwrite(fs, file, 0, nk_buf_bytes(&manifest));
+    }
+    if (err == NK_OK) {
+        err = nk_fs_sync(fs, file);
+    }
+    nk_fs_close(fs, &file);
+    nk_buf_deinit(&manifest);
+    if (err == NK_OK) {
+        err = nk_fs_rename(fs, temporary, path);
+    }
+    return err == NK_OK ? nk_fs_sync_dir(fs, directory) : err;
+}
+
+enum nk_err lsm_checkpoint_save(const struct lsm_checkpoint *checkpoint, const char *directory)
+{
+    _Atomic uint64_t durable_parent = 0;
+    enum nk_err err =
+        lsm_directory_make_cached(checkpoint->db->engine->io.fs, directory, &durable_parent);
+    if (err == NK_OK) {
+        err = link_saved_tables(checkpoint, directory);
+    }
+    return err == NK_OK ? write_saved_manifest(checkpoint, directory) : err;
+}
+
+/* ---- Verifying (any thread) ---- */
 
 /* Verifies a table through a new table object, because the database's object may have cached blocks
  * that were read before the file became corrupt. */

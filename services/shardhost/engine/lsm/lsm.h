@@ -325,6 +325,7 @@ struct lsm_space lsm_engine_space(struct lsm_engine *engine);
  * canceled compactions. An error from lsm_work also pauses the database. */
 void lsm_pause_work(struct lsm_db *db);
 void lsm_resume_work(struct lsm_db *db);
+bool lsm_work_is_paused(const struct lsm_db *db);
 
 /* The next two functions return how long a writer should wait before writing, in microseconds. A
  * writer should honor both. lsm_write_wait_us throttles writes as level 0 of the database
@@ -458,6 +459,12 @@ void lsm_checkpoint_list(const struct lsm_checkpoint *checkpoint,
 NK_MUST_CHECK enum nk_err lsm_checkpoint_read(const struct lsm_checkpoint *checkpoint,
                                               const char *file, uint64_t offset, size_t size_max,
                                               struct nk_buf *out_data, uint64_t *out_size);
+
+/* Durably saves the checkpoint as a database in `directory`, by linking its tables. A table whose
+ * file is missing is skipped. After an error or a crash, the call can be repeated with a checkpoint
+ * of the same database. Blocks on disk I/O, and may be called on any thread. */
+NK_MUST_CHECK enum nk_err lsm_checkpoint_save(const struct lsm_checkpoint *checkpoint,
+                                              const char *directory);
 
 /* Verifies the checksums of the table named `file`. Returns NK_OK if the checkpoint has no such
  * table. May return NK_BUSY, or NK_CORRUPT or NK_IO with details in lsm_last_fault. Blocks on disk

@@ -104,6 +104,11 @@ void lsm_resume_work(struct lsm_db *db)
     lsm_db_changed(db);
 }
 
+bool lsm_work_is_paused(const struct lsm_db *db)
+{
+    return db->paused;
+}
+
 static void discard_current_tables(struct lsm_version_set *versions)
 {
     for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {

@@ -163,6 +163,9 @@ Test(shardhost_replica_move, leader_transfers_leadership_before_its_replica_is_r
     advance(&cluster, 0, move);
     advance(&cluster, 0, move);
     cr_assert(replica_at(&cluster, 1)->is_leader);
+
+    /* The first request to the new leader starts a comparison of the digests. */
+    advance(&cluster, 1, move);
     cr_expect(has_member(&cluster, 1, STORE_0));
     advance(&cluster, 1, move);
     cr_expect(has_member(&cluster, 1, STORE_2) && !has_member(&cluster, 1, STORE_0));

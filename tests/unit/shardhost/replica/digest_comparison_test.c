@@ -2,8 +2,12 @@
 
 #include <criterion/criterion.h>
 
+#include "services/shardhost/control/group_change.h"
+#include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/engine/kv/state.h"
+#include "services/shardhost/replica/rebuild.h"
 #include "services/shardhost/replica/replica.h"
+#include "services/shardhost/replica/set_aside.h"
 #include "services/shardhost/replica/digest_comparison.h"
 
 #include "tests/unit/shardhost/test_cluster.h"
@@ -11,6 +15,9 @@
 TestSuite(shardhost_verification, .timeout = 60);
 
 #define INTERVAL_MS ((uint64_t)200)
+
+/* The time within which a host takes its turn and rebuilds a replica. */
+#define REBUILD_MS  ((uint64_t)5000)
 
 static struct test_cluster cluster;
 
@@ -40,18 +47,30 @@ static void write_and_verify(void)
     run_rounds();
 }
 
+static void set_interval(uint64_t interval_ms)
+{
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cluster.hosts[at].fake.config.raft.verify_interval_ms = interval_ms;
+    }
+}
+
+static void restart_host(size_t at)
+{
+    test_cluster_kill(&cluster, at);
+    test_cluster_start(&cluster, at);
+    set_interval(INTERVAL_MS);
+}
+
 static void open_written_cluster(void)
 {
-    test_cluster_open(&cluster);
-    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
-        cluster.hosts[at].fake.config.raft.verify_interval_ms = INTERVAL_MS;
-    }
+    test_cluster_open_retaining(&cluster, 64 * NK_MIB);
+    set_interval(INTERVAL_MS);
     run_rounds();
     cr_assert_eq(match_count(0), 0, "a shard that has never been written to must be skipped");
     write_and_verify();
 }
 
-/* The arguments are the lists of mismatches that the three hosts must report. */
+/* The arguments are the lists of unresolved shards that the three hosts must report. */
 static void expect_mismatches(const char *first, const char *second, const char *third)
 {
     const char *expected[] = {first, second, third};
@@ -59,27 +78,100 @@ static void expect_mismatches(const char *first, const char *second, const char 
         char memory[NK_HEALTH_DIVERGED_BYTES];
         struct nk_text text;
         nk_text_init(&text, memory, sizeof memory);
-        verification_list_mismatches(host_at(at), &text);
+        verification_list_unresolved(host_at(at), &text);
         cr_expect_str_eq(memory, expected[at], "host %zu reports \"%s\"", at, memory);
-        cr_expect_eq(nk_gauge_get(&host_at(at)->metrics.diverged_shards), memory[0] != '\0');
     }
 }
 
-static void expect_last_replica_diverged(void)
+/* Checks which hosts have a diverged replica out of service. Bit i of `hosts` stands for host i. */
+static void expect_rebuilding(unsigned hosts)
 {
-    expect_mismatches("3 (n2)", "3 (n2)", "3 (n0, n1)");
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        bool expected = (hosts >> at & 1) != 0;
+        cr_expect_eq(replica_at(at)->state, expected ? REPLICA_REPAIRING : REPLICA_RUNNING,
+                     "host %zu", at);
+        cr_expect_eq(nk_gauge_get(&host_at(at)->metrics.diverged_shards), expected, "host %zu", at);
+    }
 }
 
-static void diverge_last_replica(void)
+/* Checks that the replicas agree, and that the hosts in `hosts` have set data aside. */
+static void expect_rebuilt(unsigned hosts)
 {
-    replica_at(2)->kv->digest.hash++;
-    write_and_verify();
+    expect_rebuilding(0);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cr_expect_eq(kv_digest(replica_at(at)->kv).hash, kv_digest(replica_at(0)->kv).hash);
+        cr_expect_eq(set_aside_count(host_at(at)), hosts >> at & 1, "host %zu", at);
+    }
 }
 
-static void rebuild_last_replica(void)
+static void diverge(size_t at)
 {
-    replica_quarantine(replica_at(2), NK_NOT_FOUND, "opening", &(struct lsm_fault){0});
+    replica_at(at)->kv->digest.hash += 1 + at;
+}
+
+static void replace_with_snapshot(size_t at)
+{
+    replica_quarantine(replica_at(at), NK_NOT_FOUND, "opening", &(struct lsm_fault){0});
     test_cluster_run(&cluster, 3000);
+}
+
+static const struct raft_member *member_at(size_t leader, size_t at)
+{
+    const struct raft_configuration *group = raft_current_configuration(replica_at(leader)->raft);
+    size_t i = 0;
+    while (group->members[i].store != host_at(at)->identity.store) {
+        i++;
+    }
+    return &group->members[i];
+}
+
+/* Repeats a request to remove a host's replica for a second. Returns whether it was proposed. */
+static bool try_to_remove(size_t at)
+{
+    struct replica *leader = replica_at(test_cluster_leader(&cluster, 5000));
+    for (size_t attempt = 0; attempt < 10; attempt++) {
+        struct placement_plan current;
+        struct placement_plan plan = {.reason = "removing a replica"};
+        cr_assert(group_plan_current(leader, &current));
+        for (size_t i = 0; i < current.count; i++) {
+            if (current.replicas[i].store != host_at(at)->identity.store) {
+                plan.replicas[plan.count++] = current.replicas[i];
+            }
+        }
+        if (group_change_propose(leader, &current, &plan)) {
+            return true;
+        }
+        test_cluster_run(&cluster, 100);
+    }
+    return false;
+}
+
+/* Repeats an operator's request to keep a host's replica until it is proposed or rejected. */
+static enum nk_err keep(size_t at)
+{
+    size_t leader = test_cluster_leader(&cluster, 5000);
+    enum nk_err err = NK_BUSY;
+    for (size_t attempt = 0; attempt < 100 && err == NK_BUSY; attempt++) {
+        const char *message;
+        err = verification_keep_member(replica_at(leader), member_at(leader, at), &message);
+        test_cluster_run(&cluster, 50);
+    }
+    return err;
+}
+
+/* Makes the leader on host 0 diverge, and copies it to host 1 while host 2 is cut off. */
+static void open_cluster_with_copied_divergence(void)
+{
+    open_written_cluster();
+    test_cluster_isolate(&cluster, 2, true);
+    diverge(0);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK);
+    replace_with_snapshot(1);
+    cr_assert_eq(kv_digest(replica_at(1)->kv).hash, kv_digest(replica_at(0)->kv).hash);
+    test_cluster_isolate(&cluster, 2, false);
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    cr_assert_eq(nk_counter_get(&host_at(2)->metrics.installed_checkpoints), 0);
+    expect_mismatches("3 (n2)", "3 (n2)", "3 (n0, n1)");
 }
 
 Test(shardhost_verification, compares_only_after_new_entries)
@@ -122,32 +214,162 @@ Test(shardhost_verification, offline_member_is_compared_when_it_returns)
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_verification, mismatch_survives_leader_change_until_replica_is_rebuilt)
+Test(shardhost_verification, minority_is_set_aside_and_rebuilt_with_its_raft_state)
 {
     open_written_cluster();
-    diverge_last_replica();
-    cr_assert_eq(replica_transfer_leadership(replica_at(0), replica_at(1)->replica_id), NK_OK);
-    for (uint64_t i = 0; i < INTERVAL_MS; i++) {
-        expect_last_replica_diverged();
-        test_cluster_run(&cluster, 2);
-    }
-    cr_expect_gt(nk_counter_get(&host_at(1)->metrics.elections), 0);
-    cr_expect_eq(replica_at(2)->state, REPLICA_RUNNING);
-    rebuild_last_replica();
-    expect_mismatches("", "", "");
+    raft_id id = replica_at(2)->replica_id;
+    raft_term term = replica_at(2)->term;
+    raft_id vote = replica_at(2)->log.vote_staged;
+    diverge(2);
+    write_and_verify();
+    expect_rebuilding(1 << 2);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "not_leader");
+    cr_expect_not(raft_is_replicating(replica_at(0)->raft, id));
+
+    /* The replica is out of service before it has contacted the leader. */
+    restart_host(2);
+    expect_rebuilding(1 << 2);
+    test_cluster_run(&cluster, REBUILD_MS);
+    expect_rebuilt(1 << 2);
+    cr_expect_eq(replica_at(2)->replica_id, id);
+    cr_expect_eq(replica_at(2)->term, term);
+    cr_expect_eq(replica_at(2)->log.vote_staged, vote);
+    restart_host(2);
+    test_cluster_run(&cluster, REBUILD_MS);
+    expect_rebuilt(1 << 2);
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_verification, mismatch_clears_when_member_is_removed)
+Test(shardhost_verification, diverged_leader_steps_down)
 {
     open_written_cluster();
-    diverge_last_replica();
-    expect_last_replica_diverged();
+    diverge(0);
+    write_and_verify();
+    expect_rebuilding(1 << 0);
+    cr_expect_neq(test_cluster_leader(&cluster, 0), 0);
+    test_cluster_run(&cluster, REBUILD_MS);
+    expect_rebuilt(1 << 0);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, data_is_set_aside_if_diverged_replica_is_removed)
+{
+    open_written_cluster();
+    diverge(2);
+    write_and_verify();
+    raft_id id = replica_at(2)->replica_id;
+    cr_assert(try_to_remove(2));
+
+    /* The leader restores the replication factor with a new replica on the same host. */
+    test_cluster_run(&cluster, 5000);
+    cr_expect_neq(replica_at(2)->replica_id, id);
+    cr_expect_eq(set_aside_count(host_at(2)), 1);
+    cr_expect_eq(verification_diverged_count(host_at(2)), 0);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, removal_waits_for_a_comparison)
+{
+    open_written_cluster();
+    set_interval(3600 * 1000);
+    run_rounds();
+    diverge(0);
+    diverge(1);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK);
+    cr_expect_not(try_to_remove(2));
+    expect_mismatches("3 (n1, n2)", "3 (n0, n2)", "3 (n0, n1)");
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, copy_is_not_a_witness_until_all_replicas_agree)
+{
+    open_cluster_with_copied_divergence();
+    cr_expect_not(kv_digest_is_independent(replica_at(1)->kv));
+    cr_assert_eq(keep(0), NK_OK);
+    test_cluster_run(&cluster, REBUILD_MS);
+    expect_rebuilt(1 << 2);
+    diverge(0);
+    write_and_verify();
+    expect_rebuilding(1 << 0);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, unresolved_divergence_survives_restarts_and_blocks_changes)
+{
+    open_cluster_with_copied_divergence();
+    restart_host(0);
+    restart_host(1);
+    test_cluster_kill(&cluster, 2);
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    cr_expect_eq(verification_diverged_count(host_at(0)), 1);
+    cr_expect_eq(verification_diverged_count(host_at(1)), 1);
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, REBUILD_MS);
+    cr_expect_not(try_to_remove(2));
+
+    /* Not even a corrupt replica is overwritten. */
+    size_t follower = test_cluster_leader(&cluster, 0) == 0 ? 1 : 0;
+    replace_with_snapshot(follower);
+    cr_expect_eq(replica_at(follower)->state, REPLICA_REPAIRING);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, operator_keeps_minority_and_hosts_rebuild_in_turn)
+{
+    open_cluster_with_copied_divergence();
+    cr_assert_eq(keep(2), NK_OK);
+    expect_rebuilding(1 << 0 | 1 << 1);
+    for (uint64_t ms = 0; ms < 2 * REBUILD_MS; ms++) {
+        test_cluster_run(&cluster, 1);
+        cr_assert(rebuild_turn(host_at(0)) != REBUILD_ACTIVE ||
+                  rebuild_turn(host_at(1)) != REBUILD_ACTIVE);
+        for (size_t at = 0; at < 2; at++) {
+            cr_assert(!replica_at(at)->installer.installing ||
+                      rebuild_turn(host_at(at)) == REBUILD_ACTIVE);
+        }
+    }
+    expect_rebuilt(1 << 0 | 1 << 1);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, operator_decides_in_a_group_of_two)
+{
+    open_written_cluster();
     struct raft_configuration group = *raft_current_configuration(replica_at(0)->raft);
+    group.members[1].after = RAFT_LEARNER;
     group.members[2].after = RAFT_NO_MEMBER;
     cr_assert_eq(replica_configure(replica_at(0), &group), NK_OK);
-    test_cluster_run(&cluster, 5000);
-    expect_mismatches("", "", "");
+    test_cluster_run(&cluster, 100);
+    test_cluster_kill(&cluster, 2);
+    diverge(0);
+    write_and_verify();
+    test_cluster_run(&cluster, REBUILD_MS);
+    cr_expect_eq(kv_divergence(replica_at(1)->kv).state, KV_DIVERGENCE_UNRESOLVED);
+    cr_assert_eq(keep(1), NK_OK);
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    for (size_t at = 0; at < 2; at++) {
+        cr_expect_eq(verification_diverged_count(host_at(at)), 0);
+        cr_expect_eq(set_aside_count(host_at(at)), at == 0);
+    }
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, second_decision_on_the_same_digests_is_ignored)
+{
+    open_written_cluster();
+    struct kv_divergence_request request = {
+        .compared_index = 1, .resolved = true, .rebuild_count = 1};
+    for (size_t at = 1; at <= 2; at++) {
+        struct nk_buf encoded = {0};
+        request.rebuild[0] = replica_at(at)->replica_id;
+        kv_divergence_request_encode(&request, &encoded);
+        cr_assert_eq(
+            replica_propose_internal(replica_at(0), KV_OP_DIVERGENCE, nk_buf_bytes(&encoded), NULL),
+            NK_OK);
+        nk_buf_deinit(&encoded);
+    }
+    run_rounds();
+    expect_rebuilding(1 << 1);
     test_cluster_close(&cluster);
 }
 
@@ -158,8 +380,9 @@ Test(shardhost_verification, restarts_digests_that_begin_at_different_indexes)
     write_and_verify();
     cr_expect_eq(kv_digest(replica_at(1)->kv).first, kv_digest(replica_at(0)->kv).first);
     cr_expect_eq(nk_counter_get(&host_at(1)->metrics.digest_mismatches), 0);
-    diverge_last_replica();
-    expect_last_replica_diverged();
+    diverge(2);
+    write_and_verify();
+    expect_rebuilding(1 << 2);
     test_cluster_close(&cluster);
 }
 
@@ -167,10 +390,12 @@ Test(shardhost_verification, does_not_restart_digests_while_followers_differ)
 {
     open_written_cluster();
     replica_at(0)->kv->digest = (struct kv_digest){.first = 1, .hash = 7};
-    diverge_last_replica();
-    expect_mismatches("", "3 (n2)", "3 (n1)");
-    rebuild_last_replica();
-    expect_mismatches("", "", "");
+    diverge(2);
+    write_and_verify();
+    expect_mismatches("3", "3 (n2)", "3 (n1)");
+    cr_assert_eq(keep(1), NK_OK);
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    expect_rebuilt(1 << 0 | 1 << 2);
     test_cluster_close(&cluster);
 }
 

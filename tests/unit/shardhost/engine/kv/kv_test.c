@@ -105,8 +105,8 @@ static enum nk_err open_with_image(struct nk_bytes image, uint32_t shard, uint64
 /* A state image with log time 1000, wall clock time 2000, a highest expiry time of 1500, the
  * session queue [2, 5) and a digest that starts at index 1. The remaining fields are 0. */
 /* clang-format off */
-static const uint8_t golden[111] = {
-    5,
+static const uint8_t golden[128] = {
+    6,
     STORE_SHARD, 0, 0, 0,
     0xe8, 3, 0, 0, 0, 0, 0, 0,
     0xd0, 7, 0, 0, 0, 0, 0, 0,
@@ -137,9 +137,9 @@ Test(kv, validates_state_image)
     image[0] = 0;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
     memcpy(image, golden, sizeof golden);
-    image[0] = 4;
+    image[0] = 5;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
-    image[0] = 6;
+    image[0] = 7;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0),
                  NK_FORMAT_TOO_NEW);
     memcpy(image, golden, sizeof golden);

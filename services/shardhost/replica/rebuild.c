@@ -1,0 +1,126 @@
+#include "services/shardhost/replica/rebuild.h"
+
+#include "common/base/alloc.h"
+#include "services/shardhost/replica/replica.h"
+
+/* A host announces that it is waiting for this long, plus two round trips, before it takes its
+ * turn. Of two hosts that want a turn, at least one therefore knows of the other. */
+#define ANNOUNCE_US (3 * NK_US_PER_SEC)
+
+/* A host that receives no snapshot data for STALL_US gives up its turn for YIELD_US, so that a
+ * shard without a leader or a full disk cannot block the other hosts. */
+#define STALL_US    (60 * NK_US_PER_SEC)
+#define YIELD_US    (10 * NK_US_PER_SEC)
+
+/* Times are on the monotonic clock. */
+struct rebuild {
+    /* The number of replicas for which replica_rebuild.pending is set. */
+    size_t pending_count;
+
+    /* The time at which the host may leave the current state. */
+    enum rebuild_turn turn;
+    uint64_t until_us;
+
+    /* The number of snapshot bytes that the host had received when it last made progress. */
+    uint64_t received_bytes;
+};
+
+void rebuild_open(struct host *host)
+{
+    host->rebuild = nk_alloc_zero(1, sizeof *host->rebuild);
+}
+
+void rebuild_close(struct host *host)
+{
+    nk_free(host->rebuild);
+    host->rebuild = NULL;
+}
+
+/* ---- Turns ---- */
+
+/* Returns whether a reachable peer has the turn, or is waiting and has a lower store ID. */
+static bool peer_has_precedence(const struct host *host)
+{
+    for (size_t i = 0; i < peers_count(host->peers); i++) {
+        uint64_t store = peers_store_at(host->peers, i);
+        struct peers_state state;
+        if (peers_state_of(host->peers, store, &state) &&
+            (state.rebuild_turn == REBUILD_ACTIVE ||
+             (state.rebuild_turn == REBUILD_WAITING && store < host->identity.store))) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static void enter_turn_state(struct host *host, enum rebuild_turn turn, uint64_t duration_us)
+{
+    host->rebuild->turn = turn;
+    host->rebuild->until_us = host->tick_us + duration_us;
+    host->rebuild->received_bytes = nk_counter_get(&host->metrics.snapshot_received_bytes);
+}
+
+uint64_t rebuild_tick(struct host *host)
+{
+    struct rebuild *rebuild = host->rebuild;
+    if (rebuild->pending_count == 0) {
+        *rebuild = (struct rebuild){0};
+        return UINT64_MAX;
+    }
+    bool due = host->tick_us >= rebuild->until_us;
+    switch (rebuild->turn) {
+    case REBUILD_IDLE:
+        if (due) {
+            uint64_t round_trip_us =
+                peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
+            uint64_t heartbeat_us = host->config->raft.heartbeat_ms * NK_US_PER_MS;
+            enter_turn_state(host, REBUILD_WAITING,
+                             nk_max_u64(ANNOUNCE_US, 2 * heartbeat_us) + 2 * round_trip_us);
+        }
+        break;
+    case REBUILD_WAITING:
+        if (due && !peer_has_precedence(host)) {
+            enter_turn_state(host, REBUILD_ACTIVE, STALL_US);
+        }
+        break;
+    case REBUILD_ACTIVE:
+        if (rebuild->received_bytes != nk_counter_get(&host->metrics.snapshot_received_bytes)) {
+            enter_turn_state(host, REBUILD_ACTIVE, STALL_US);
+        } else if (due) {
+            enter_turn_state(host, REBUILD_IDLE, YIELD_US);
+        }
+        break;
+    }
+    return UINT64_MAX;
+}
+
+enum rebuild_turn rebuild_turn(const struct host *host)
+{
+    return host->rebuild->turn;
+}
+
+/* ---- Replicas ---- */
+
+void rebuild_begin(struct replica *replica)
+{
+    struct host *host = replica->host;
+    replica->rebuild.pending = true;
+    host->rebuild->pending_count++;
+    nk_log_error(&host->env->log, "shardhost.shard", "replica has diverged and will be rebuilt",
+                 NK_LOG_NUMBER("shard", replica->shard_id));
+    replica_stop_for_repair(replica);
+
+    /* The tables are intact, so a requested flush can finish. */
+    lsm_resume_work(replica->db);
+}
+
+void rebuild_end(struct replica *replica)
+{
+    replica->host->rebuild->pending_count -= replica->rebuild.pending;
+    replica->rebuild.pending = false;
+}
+
+bool rebuild_is_waiting(const struct replica *replica)
+{
+    return replica->rebuild.pending && replica->host->rebuild->turn != REBUILD_ACTIVE;
+}
