@@ -288,6 +288,34 @@ static void repeat_move(struct test_cluster *cluster, struct replica_move move, 
     }
 }
 
+Test(shardhost_replica_move, stalled_copy_is_canceled_and_its_target_is_avoided_with_backoff)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_VOTER);
+    const struct host *leader = cluster.hosts[0].role;
+    const struct replica_move move = {.from = STORE_1, .to = STORE_2};
+
+    /* Keep the leadership on host 0 between the attempts. */
+    evacuation_set_draining(cluster.hosts[1].role, true);
+    evacuation_set_draining(cluster.hosts[2].role, true);
+    cluster.drops_snapshots = true;
+    repeat_move(&cluster, move, 15);
+    cr_expect(has_member(&cluster, 0, STORE_2));
+    repeat_move(&cluster, move, 15);
+    cr_expect_not(has_member(&cluster, 0, STORE_2));
+    cr_expect_eq(fake_env_metric(&cluster.hosts[0].fake, "shardhost_stalled_copies_total"), 1);
+
+    /* The second attempt starts after one minute, and the third after two more. */
+    repeat_move(&cluster, move, 60);
+    cr_expect(has_member(&cluster, 0, STORE_2));
+    repeat_move(&cluster, move, 90);
+    cr_expect(stalled_copies_avoid(leader, STORE_2));
+    cluster.drops_snapshots = false;
+    repeat_move(&cluster, move, 60);
+    cr_expect(has_member(&cluster, 0, STORE_2) && !has_member(&cluster, 0, STORE_1));
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_replica_move, copy_that_waits_for_the_rate_limit_has_not_stalled)
 {
     struct test_cluster cluster;
