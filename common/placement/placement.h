@@ -9,6 +9,7 @@
  * replica would block writes. */
 
 #include "common/base/bytes.h"
+#include "common/placement/caught_up.h"
 #include "common/placement/planner.h"
 
 #define PLACEMENT_REPLICAS_MAX    PLANNER_REPLICAS_MAX

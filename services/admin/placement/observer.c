@@ -3,7 +3,7 @@
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
 #include "common/bus/bus.h"
-#include "common/placement/caught_up.h"
+#include "common/placement/placement.h"
 #include "common/registry/health_reports.h"
 #include "common/service/copy_string.h"
 #include "common/service/node_condition.h"

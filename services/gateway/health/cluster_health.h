@@ -12,7 +12,7 @@
  *
  * Missing or stale reports never count in favor of a replica. README.md explains the design. */
 
-#include "common/placement/caught_up.h"
+#include "common/placement/placement.h"
 #include "common/registry/health_reports.h"
 
 /* Reports older than this are stale. While the gateway's links are congested, the limit is extended

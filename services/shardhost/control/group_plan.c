@@ -2,7 +2,6 @@
 
 #include "common/base/assert.h"
 #include "common/base/hash.h"
-#include "common/placement/caught_up.h"
 #include "services/shardhost/replica/replica.h"
 
 /* The IDs of added replicas start here. The value must never be lowered, because a store accepts

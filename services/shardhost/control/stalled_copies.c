@@ -2,7 +2,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/backoff.h"
-#include "common/placement/caught_up.h"
 #include "services/shardhost/catchup/log_sender.h"
 #include "services/shardhost/catchup/snapshot_installer.h"
 #include "services/shardhost/replica/replica.h"
