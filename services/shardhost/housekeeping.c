@@ -115,7 +115,7 @@ static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t 
     compaction_retry(host);
     update_size_metrics(host);
     update_idempotency_window(host);
-    sweeper_update_metrics(host);
+    expiration_update_metrics(host);
 }
 
 /* Returns whether per-shard housekeeping is due. It is skipped while the host is idle, because

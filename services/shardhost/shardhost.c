@@ -107,7 +107,7 @@ static const struct host_hooks hooks = {
     .repair_needed = group_review_wake,
     .stopped_serving = compaction_clear_disk_full,
     .replica_closed = verification_forget,
-    .entries_applied = sweeper_schedule,
+    .entries_applied = expiration_schedule,
     .change_recorded = watch_poll_observe,
     .store_activated = replica_repair_await_store,
     .registry_changed = handle_registry_change,
@@ -372,7 +372,7 @@ static const struct module modules[] = {
      .close = log_sender_close},
     {.tick = compaction_begin, .deadline = compaction_next_us},
     {.open = scrub_open, .tick = scrub_tick, .close = scrub_close},
-    {.open = sweeper_open, .tick = sweeper_tick, .close = sweeper_close},
+    {.open = expiration_open, .tick = expiration_tick, .close = expiration_close},
 
     /* Send the messages that this tick has produced, and publish the state. */
     {.tick = peer_messages_flush},
@@ -520,7 +520,7 @@ static enum nk_err shardhost_init(const struct nk_service_context *context, void
     open_modules(host);
 
     uint32_t previous_support_ms = 0;
-    err = recovery_identify(host, &previous_support_ms, reason);
+    err = startup_load_identity(host, &previous_support_ms, reason);
     membership_open(host);
     if (err == NK_OK && membership_registry(host) != NULL) {
         err = cluster_version_check(membership_registry(host)->cluster_version, reason);
@@ -544,7 +544,7 @@ static enum nk_err shardhost_init(const struct nk_service_context *context, void
         peer_addresses_connect(host);
         clock_anchors_open(host);
         clock_offsets_open(host);
-        err = recovery_run(host, reason);
+        err = startup_open_replicas(host, reason);
     }
     if (err == NK_OK) {
         err = fencing_open(host, reason);

@@ -152,7 +152,7 @@ struct host {
     struct snapshot_installer *snapshot_installer;
     struct snapshot_source *snapshot_source;
     struct store_reset *store_reset;
-    struct sweeper *sweeper;
+    struct expiration *expiration;
     struct verification *verification;
     struct watch_poll *watch_poll;
     struct work_queues *work_queues;

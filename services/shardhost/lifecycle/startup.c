@@ -1,4 +1,4 @@
-/* Recovery reads the identity, replays the Raft log and opens the shards.
+/* Startup reads the identity, replays the Raft log and opens the shards.
  *
  * The log is read from its beginning. It always contains the term and vote of every replica, so it
  * also serves as the list of shards. When the first record of a shard is read, the shard's LSM tree
@@ -44,7 +44,7 @@ struct recovered {
     bool reread;
 };
 
-struct recovery {
+struct startup {
     struct host *host;
     struct recovered **by_shard;
 
@@ -57,22 +57,22 @@ struct recovery {
     struct lsm_fault fault;
 };
 
-static enum nk_err open_log(struct recovery *recovery, struct nk_text *reason);
-static enum nk_err read_log(struct recovery *recovery, struct raftlog_fault *fault);
-static enum nk_err reread_log(struct recovery *recovery,
-                              bool (*restart_replay)(struct recovery *recovery, uint32_t id),
+static enum nk_err open_log(struct startup *startup, struct nk_text *reason);
+static enum nk_err read_log(struct startup *startup, struct raftlog_fault *fault);
+static enum nk_err reread_log(struct startup *startup,
+                              bool (*restart_replay)(struct startup *startup, uint32_t id),
                               struct raftlog_fault *fault);
-static bool skip_never_written(struct recovery *recovery, uint32_t id);
-static bool discard_outdated_tables(struct recovery *recovery, uint32_t id);
+static bool skip_never_written(struct startup *startup, uint32_t id);
+static bool discard_outdated_tables(struct startup *startup, uint32_t id);
 static void warn_about_truncated_log(const struct host *host);
 static void explain_log_fault(const struct raftlog_fault *fault, struct nk_text *reason);
-static void explain_shard_fault(const struct recovery *recovery, struct nk_text *reason);
+static void explain_shard_fault(const struct startup *startup, struct nk_text *reason);
 static void free_recovered(struct recovered **by_shard, uint32_t total);
 static void recover_record(void *visitor, const struct raftlog_record *record);
-static struct recovered *recovered_shard(struct recovery *recovery, uint32_t id);
+static struct recovered *recovered_shard(struct startup *startup, uint32_t id);
 static bool is_shard_corruption(enum nk_err err);
-static void find_orphaned_trees(struct recovery *recovery);
-static void drop_empty(struct recovery *recovery, uint32_t id);
+static void find_orphaned_trees(struct startup *startup);
+static void drop_empty(struct startup *startup, uint32_t id);
 static enum nk_err start_recovered(struct host *host, uint32_t id, struct recovered *recovered);
 static void warn_about_inconsistency(const struct host *host, uint32_t id,
                                      const struct replay *replay, const char *what);
@@ -84,8 +84,8 @@ static bool needs_new_store(const struct host *host, uint32_t id,
 static struct raft_entry *build_raft_restore(const struct replay *replay,
                                              struct raft_restore *restore);
 
-enum nk_err recovery_identify(struct host *host, uint32_t *out_previous_support_ms,
-                              struct nk_text *reason)
+enum nk_err startup_load_identity(struct host *host, uint32_t *out_previous_support_ms,
+                                  struct nk_text *reason)
 {
     struct identity *identity = &host->identity;
     enum nk_err err = identity_read(host->context, identity, reason);
@@ -128,36 +128,36 @@ static enum nk_err check_log_owner(const struct host *host, struct nk_text *reas
     return NK_OK;
 }
 
-enum nk_err recovery_run(struct host *host, struct nk_text *reason)
+enum nk_err startup_open_replicas(struct host *host, struct nk_text *reason)
 {
-    struct recovery recovery = {.host = host};
-    recovery.by_shard = nk_alloc_zero(host->shard_count, sizeof *recovery.by_shard);
-    enum nk_err err = open_log(&recovery, reason);
-    if (err == NK_OK && recovery.err == NK_OK) {
-        find_orphaned_trees(&recovery);
+    struct startup startup = {.host = host};
+    startup.by_shard = nk_alloc_zero(host->shard_count, sizeof *startup.by_shard);
+    enum nk_err err = open_log(&startup, reason);
+    if (err == NK_OK && startup.err == NK_OK) {
+        find_orphaned_trees(&startup);
     }
-    if (err == NK_OK && recovery.err != NK_OK) {
-        err = recovery.err;
-        explain_shard_fault(&recovery, reason);
+    if (err == NK_OK && startup.err != NK_OK) {
+        err = startup.err;
+        explain_shard_fault(&startup, reason);
     }
     for (uint32_t id = 0; err == NK_OK && id < host->shard_count; id++) {
-        if (recovery.by_shard[id] != NULL && recovery.by_shard[id]->replay.forgotten) {
-            drop_empty(&recovery, id);
+        if (startup.by_shard[id] != NULL && startup.by_shard[id]->replay.forgotten) {
+            drop_empty(&startup, id);
         }
-        if (recovery.by_shard[id] != NULL) {
-            err = start_recovered(host, id, recovery.by_shard[id]);
+        if (startup.by_shard[id] != NULL) {
+            err = start_recovered(host, id, startup.by_shard[id]);
             if (err == NK_CORRUPT) {
-                recovery.err = err;
-                recovery.shard = id;
-                recovery.fault = recovery.by_shard[id]->fault;
-                explain_shard_fault(&recovery, reason);
+                startup.err = err;
+                startup.shard = id;
+                startup.fault = startup.by_shard[id]->fault;
+                explain_shard_fault(&startup, reason);
             } else if (err != NK_OK) {
                 nk_text_printf(reason, "failed to read the state of shard %" PRIu32 ": %s", id,
                                nk_err_name(err));
             }
         }
     }
-    free_recovered(recovery.by_shard, host->shard_count);
+    free_recovered(startup.by_shard, host->shard_count);
     if (err == NK_OK) {
         err = check_log_owner(host, reason);
     }
@@ -167,16 +167,16 @@ enum nk_err recovery_run(struct host *host, struct nk_text *reason)
     return err;
 }
 
-static enum nk_err open_log(struct recovery *recovery, struct nk_text *reason)
+static enum nk_err open_log(struct startup *startup, struct nk_text *reason)
 {
-    struct host *host = recovery->host;
+    struct host *host = startup->host;
     struct raftlog_fault fault = {0};
-    enum nk_err err = read_log(recovery, &fault);
-    if (err == NK_OK && recovery->err == NK_OK) {
-        err = reread_log(recovery, skip_never_written, &fault);
+    enum nk_err err = read_log(startup, &fault);
+    if (err == NK_OK && startup->err == NK_OK) {
+        err = reread_log(startup, skip_never_written, &fault);
     }
-    if (err == NK_OK && recovery->err == NK_OK) {
-        err = reread_log(recovery, discard_outdated_tables, &fault);
+    if (err == NK_OK && startup->err == NK_OK) {
+        err = reread_log(startup, discard_outdated_tables, &fault);
     }
     if (err != NK_OK) {
         explain_log_fault(&fault, reason);
@@ -191,9 +191,9 @@ static enum nk_err open_log(struct recovery *recovery, struct nk_text *reason)
     return identity_write(host->context, &host->identity, reason);
 }
 
-static enum nk_err read_log(struct recovery *recovery, struct raftlog_fault *fault)
+static enum nk_err read_log(struct startup *startup, struct raftlog_fault *fault)
 {
-    struct host *host = recovery->host;
+    struct host *host = startup->host;
     struct raftlog_options options = {
         .segment_bytes = host->config->raft.segment_bytes,
         /* log_truncation.c raises the limit under load. */
@@ -203,7 +203,7 @@ static enum nk_err read_log(struct recovery *recovery, struct raftlog_fault *fau
         .sync_markers = true,
     };
     enum nk_err err = raftlog_open(&host->env->fs, DATA_LOG_DIRECTORY, &options, recover_record,
-                                   recovery, &host->log, fault);
+                                   startup, &host->log, fault);
     if (err == NK_OK) {
         raftlog_set_retained_max(host->log, host->config->raft.retained_log_bytes);
         warn_about_truncated_log(host);
@@ -213,29 +213,29 @@ static enum nk_err read_log(struct recovery *recovery, struct raftlog_fault *fau
 
 /* Calls `restart_replay` for each shard, and reads the log again for the shards for which it
  * returns true. Does nothing if there is no such shard. */
-static enum nk_err reread_log(struct recovery *recovery,
-                              bool (*restart_replay)(struct recovery *recovery, uint32_t id),
+static enum nk_err reread_log(struct startup *startup,
+                              bool (*restart_replay)(struct startup *startup, uint32_t id),
                               struct raftlog_fault *fault)
 {
     bool any = false;
-    for (uint32_t id = 0; id < recovery->host->shard_count; id++) {
-        struct recovered *shard = recovery->by_shard[id];
+    for (uint32_t id = 0; id < startup->host->shard_count; id++) {
+        struct recovered *shard = startup->by_shard[id];
         if (shard != NULL) {
-            shard->reread = restart_replay(recovery, id);
+            shard->reread = restart_replay(startup, id);
             any |= shard->reread;
         }
     }
     if (!any) {
         return NK_OK;
     }
-    raftlog_close(&recovery->host->log);
-    recovery->rereading = true;
-    return read_log(recovery, fault);
+    raftlog_close(&startup->host->log);
+    startup->rereading = true;
+    return read_log(startup, fault);
 }
 
-static bool skip_never_written(struct recovery *recovery, uint32_t id)
+static bool skip_never_written(struct startup *startup, uint32_t id)
 {
-    struct recovered *shard = recovery->by_shard[id];
+    struct recovered *shard = startup->by_shard[id];
     struct lsm_sequence position = replay_empty_position(&shard->replay);
     if (shard->db == NULL || lsm_durable(shard->db).index > 0 || position.index == 0) {
         return false;
@@ -245,10 +245,10 @@ static bool skip_never_written(struct recovery *recovery, uint32_t id)
     return true;
 }
 
-static bool discard_outdated_tables(struct recovery *recovery, uint32_t id)
+static bool discard_outdated_tables(struct startup *startup, uint32_t id)
 {
-    struct host *host = recovery->host;
-    struct recovered *shard = recovery->by_shard[id];
+    struct host *host = startup->host;
+    struct recovered *shard = startup->by_shard[id];
     const char *what;
     bool behind = shard->db != NULL && replay_tables_behind(&shard->replay) &&
                   replay_check(&shard->replay, &what) == NK_CORRUPT;
@@ -292,11 +292,11 @@ static void explain_log_fault(const struct raftlog_fault *fault, struct nk_text 
                    fault->what != NULL ? fault->what : "");
 }
 
-static void explain_shard_fault(const struct recovery *recovery, struct nk_text *reason)
+static void explain_shard_fault(const struct startup *startup, struct nk_text *reason)
 {
-    nk_text_printf(reason, "shard %" PRIu32 " cannot be opened: %s, %s: %s", recovery->shard,
-                   nk_err_name(recovery->err), recovery->fault.file,
-                   recovery->fault.what != NULL ? recovery->fault.what : "");
+    nk_text_printf(reason, "shard %" PRIu32 " cannot be opened: %s, %s: %s", startup->shard,
+                   nk_err_name(startup->err), startup->fault.file,
+                   startup->fault.what != NULL ? startup->fault.what : "");
 }
 
 static void free_recovered(struct recovered **by_shard, uint32_t total)
@@ -316,36 +316,36 @@ static void free_recovered(struct recovered **by_shard, uint32_t total)
 
 static void recover_record(void *visitor, const struct raftlog_record *record)
 {
-    struct recovery *recovery = visitor;
-    if (recovery->err != NK_OK) {
+    struct startup *startup = visitor;
+    if (startup->err != NK_OK) {
         return;
     }
-    if (record->shard >= recovery->host->shard_count) {
-        recovery->err = NK_CORRUPT;
-        recovery->shard = record->shard;
-        recovery->fault.what = "the log contains an invalid shard ID";
+    if (record->shard >= startup->host->shard_count) {
+        startup->err = NK_CORRUPT;
+        startup->shard = record->shard;
+        startup->fault.what = "the log contains an invalid shard ID";
         return;
     }
-    struct recovered *shard = recovered_shard(recovery, record->shard);
-    if (shard != NULL && (!recovery->rereading || shard->reread)) {
+    struct recovered *shard = recovered_shard(startup, record->shard);
+    if (shard != NULL && (!startup->rereading || shard->reread)) {
         replay_add(&shard->replay, record);
     }
 }
 
-static struct recovered *recovered_shard(struct recovery *recovery, uint32_t id)
+static struct recovered *recovered_shard(struct startup *startup, uint32_t id)
 {
-    if (recovery->by_shard[id] != NULL) {
-        return recovery->by_shard[id];
+    if (startup->by_shard[id] != NULL) {
+        return startup->by_shard[id];
     }
     char directory[64];
     replica_directory(id, directory, sizeof directory);
     struct lsm_db *db = NULL;
     struct lsm_fault fault = {0};
-    enum nk_err err = lsm_open(recovery->host->engine, directory, &db, &fault);
+    enum nk_err err = lsm_open(startup->host->engine, directory, &db, &fault);
     if (err != NK_OK && !is_shard_corruption(err)) {
-        recovery->err = err;
-        recovery->shard = id;
-        recovery->fault = fault;
+        startup->err = err;
+        startup->shard = id;
+        startup->fault = fault;
         return NULL;
     }
     struct recovered *shard = nk_alloc_zero(1, sizeof *shard);
@@ -359,7 +359,7 @@ static struct recovered *recovered_shard(struct recovery *recovery, uint32_t id)
         shard->fault = fault;
         replay_init_lost(&shard->replay);
     }
-    recovery->by_shard[id] = shard;
+    startup->by_shard[id] = shard;
     return shard;
 }
 
@@ -374,33 +374,33 @@ static bool is_shard_corruption(enum nk_err err)
 
 /* Finds trees that the log has no records for. If such a tree contains data, the log has lost
  * records. */
-static void find_orphaned_trees(struct recovery *recovery)
+static void find_orphaned_trees(struct startup *startup)
 {
     struct data_trees trees;
-    recovery->err = data_dir_list_trees(recovery->host, &trees);
-    recovery->fault =
+    startup->err = data_dir_list_trees(startup->host, &trees);
+    startup->fault =
         (struct lsm_fault){.file = DATA_TREES_DIRECTORY, .what = "cannot list directory"};
-    for (uint32_t id = 0; recovery->err == NK_OK && id < trees.shard_count; id++) {
-        if (!trees.seen[id] || recovery->by_shard[id] != NULL) {
+    for (uint32_t id = 0; startup->err == NK_OK && id < trees.shard_count; id++) {
+        if (!trees.seen[id] || startup->by_shard[id] != NULL) {
             continue;
         }
-        if (recovered_shard(recovery, id) != NULL) {
+        if (recovered_shard(startup, id) != NULL) {
             /* The replica is recreated on demand. */
-            drop_empty(recovery, id);
+            drop_empty(startup, id);
         }
     }
     nk_free(trees.seen);
 }
 
 /* Discards a recovered shard unless its tables contain data. */
-static void drop_empty(struct recovery *recovery, uint32_t id)
+static void drop_empty(struct startup *startup, uint32_t id)
 {
-    struct recovered *shard = recovery->by_shard[id];
+    struct recovered *shard = startup->by_shard[id];
     if (shard->db != NULL && shard->replay.applied.index == 0) {
         lsm_close(&shard->db);
         replay_deinit(&shard->replay);
         nk_free(shard);
-        recovery->by_shard[id] = NULL;
+        startup->by_shard[id] = NULL;
     }
 }
 

@@ -48,7 +48,7 @@ struct shard_sweeps {
     raft_term term;
     enum sweep_state state;
 
-    /* The node in sweeper->timers while the shard is waiting for a sweep that will be needed. */
+    /* The node in expiration->timers while the shard is waiting for a sweep that will be needed. */
     struct nk_heap_node timer;
 
     /* The log time of the first index record, or an earlier time. */
@@ -67,7 +67,7 @@ struct shard_sweeps {
     /* The number of index records at which to check whether pruning is needed. */
     uint64_t prune_check_count;
 
-    /* The sweep in progress. `link` is its node in sweeper->proposed. */
+    /* The sweep in progress. `link` is its node in expiration->proposed. */
     struct {
         struct nk_list link;
         enum kv_sweep_goal goal;
@@ -78,7 +78,7 @@ struct shard_sweeps {
     } current;
 };
 
-struct sweeper {
+struct expiration {
     /* Indexed by shard ID. */
     struct shard_sweeps *shards;
     struct nk_heap timers;
@@ -144,19 +144,19 @@ static uint64_t expiration_time_us(const struct shard_sweeps *shard, const struc
 }
 
 /* Sets the shard's timer, unless it is already set to an earlier time. */
-static void set_timer(struct sweeper *sweeper, struct shard_sweeps *shard, uint64_t due_us)
+static void set_timer(struct expiration *expiration, struct shard_sweeps *shard, uint64_t due_us)
 {
     if (!nk_heap_contains(&shard->timer) || due_us < shard->timer.order) {
-        nk_heap_remove(&sweeper->timers, &shard->timer);
+        nk_heap_remove(&expiration->timers, &shard->timer);
         shard->timer.order = due_us;
-        nk_heap_push(&sweeper->timers, &shard->timer);
+        nk_heap_push(&expiration->timers, &shard->timer);
     }
 }
 
-void sweeper_schedule(struct replica *replica)
+void expiration_schedule(struct replica *replica)
 {
     struct host *host = replica->host;
-    struct shard_sweeps *shard = &host->sweeper->shards[replica->shard_id];
+    struct shard_sweeps *shard = &host->expiration->shards[replica->shard_id];
     if (!replica->is_leader || kv_index_record_count(replica->kv) == 0) {
         return;
     }
@@ -179,7 +179,7 @@ void sweeper_schedule(struct replica *replica)
     if (shard->state == SWEEP_WAITING) {
         uint64_t now_us = host_now_us(host);
         check_need_for_pruning(shard, replica);
-        set_timer(host->sweeper, shard,
+        set_timer(host->expiration, shard,
                   shard->pruning ? now_us : expiration_time_us(shard, replica, now_us));
     }
 }
@@ -189,14 +189,14 @@ static void end_sweep(struct host *host, struct shard_sweeps *shard)
 {
     shard->state = SWEEP_WAITING;
     if (host->by_shard[shard->id] != NULL) {
-        sweeper_schedule(host->by_shard[shard->id]);
+        expiration_schedule(host->by_shard[shard->id]);
     }
 }
 
 static void retry_sweep_later(struct host *host, struct shard_sweeps *shard)
 {
     shard->state = SWEEP_WAITING;
-    set_timer(host->sweeper, shard, host_now_us(host) + SWEEP_INTERVAL_US);
+    set_timer(host->expiration, shard, host_now_us(host) + SWEEP_INTERVAL_US);
 }
 
 /* Ends a sweep that has been applied or had nothing to remove. */
@@ -253,8 +253,8 @@ static void propose_sweep(struct replica *replica, struct shard_sweeps *shard,
         shard->not_before_us = host_now_us(host) + SWEEP_INTERVAL_US;
     }
     shard->state = SWEEP_PROPOSED;
-    nk_list_append(&host->sweeper->proposed, &shard->current.link);
-    host->sweeper->proposed_record_count += sweep->removed_count;
+    nk_list_append(&host->expiration->proposed, &shard->current.link);
+    host->expiration->proposed_record_count += sweep->removed_count;
     nk_counter_add(&host->metrics.sweeps, 1);
 }
 
@@ -273,7 +273,7 @@ static void finish_plan(struct planned_sweep *planned, bool was_planned)
 {
     struct replica *replica = planned->replica;
     struct host *host = replica->host;
-    struct shard_sweeps *shard = &host->sweeper->shards[replica->shard_id];
+    struct shard_sweeps *shard = &host->expiration->shards[replica->shard_id];
     if (planned->err == NK_BUSY) {
         disk_report_shortage(&host->disk, "read");
     } else if (planned->err != NK_OK) {
@@ -289,7 +289,7 @@ static void finish_plan(struct planned_sweep *planned, bool was_planned)
     } else {
         /* The job ended before the shard's turn, so the shard retains its place in the queue. */
         shard->state = SWEEP_WAITING;
-        set_timer(host->sweeper, shard, shard->timer.order);
+        set_timer(host->expiration, shard, shard->timer.order);
     }
     kv_sweep_end(&planned->sweep);
     replica_unpin_tables(replica);
@@ -301,7 +301,7 @@ static void plan_sweeps_done(struct nk_job *nk_job)
     for (size_t i = 0; i < job->count; i++) {
         finish_plan(&job->sweeps[i], i < job->planned_count);
     }
-    job->host->sweeper->job_count--;
+    job->host->expiration->job_count--;
     job_counter_end(&job->host->jobs);
     nk_free(job);
 }
@@ -338,31 +338,31 @@ static void add_sweep_to_job(struct sweep_job *job, struct shard_sweeps *shard)
 
 static struct nk_heap_node *first_due_timer(const struct host *host)
 {
-    struct nk_heap_node *first = nk_heap_peek(&host->sweeper->timers);
+    struct nk_heap_node *first = nk_heap_peek(&host->expiration->timers);
     return first != NULL && first->order <= host->tick_us ? first : NULL;
 }
 
 static void start_job(struct host *host)
 {
-    struct sweeper *sweeper = host->sweeper;
+    struct expiration *expiration = host->expiration;
     struct sweep_job *job = nk_alloc_zero(1, sizeof *job);
     job->job = (struct nk_job){.run = plan_sweeps_run, .done = plan_sweeps_done};
     job->host = host;
     struct nk_heap_node *timer;
     while (job->count < JOB_SHARDS_MAX && (timer = first_due_timer(host)) != NULL) {
-        nk_heap_remove(&sweeper->timers, timer);
+        nk_heap_remove(&expiration->timers, timer);
         add_sweep_to_job(job, NK_CONTAINER_OF(timer, struct shard_sweeps, timer));
     }
     if (job->count > 0 && nk_worker_submit(&host->env->worker, NK_LANE_READ, &job->job) == NK_OK) {
         job_counter_begin(&host->jobs);
-        sweeper->job_count++;
+        expiration->job_count++;
         return;
     }
     for (size_t i = 0; i < job->count; i++) {
         struct replica *replica = job->sweeps[i].replica;
         kv_sweep_end(&job->sweeps[i].sweep);
         replica_unpin_tables(replica);
-        retry_sweep_later(host, &sweeper->shards[replica->shard_id]);
+        retry_sweep_later(host, &expiration->shards[replica->shard_id]);
     }
     nk_free(job);
 }
@@ -370,14 +370,14 @@ static void start_job(struct host *host)
 /* Ends the proposed sweeps that have been applied, or whose leader has stepped down. */
 static void review_proposed_sweeps(struct host *host)
 {
-    struct sweeper *sweeper = host->sweeper;
-    NK_LIST_FOR_EACH_SAFE (struct shard_sweeps, shard, &sweeper->proposed, current.link) {
+    struct expiration *expiration = host->expiration;
+    NK_LIST_FOR_EACH_SAFE (struct shard_sweeps, shard, &expiration->proposed, current.link) {
         struct replica *replica = leading_replica(host, shard);
         if (replica != NULL && applied_position(replica).index < shard->current.index) {
             continue;
         }
         nk_list_remove(&shard->current.link);
-        sweeper->proposed_record_count -= shard->current.record_count;
+        expiration->proposed_record_count -= shard->current.record_count;
         if (replica != NULL) {
             complete_sweep(replica, shard);
         } else {
@@ -386,31 +386,31 @@ static void review_proposed_sweeps(struct host *host)
     }
 }
 
-static bool window_is_open(const struct sweeper *sweeper)
+static bool window_is_open(const struct expiration *expiration)
 {
-    return sweeper->job_count < JOBS_MAX &&
-           sweeper->proposed_record_count + sweeper->job_count * JOB_RECORDS < WINDOW_RECORDS;
+    return expiration->job_count < JOBS_MAX &&
+           expiration->proposed_record_count + expiration->job_count * JOB_RECORDS < WINDOW_RECORDS;
 }
 
-uint64_t sweeper_tick(struct host *host)
+uint64_t expiration_tick(struct host *host)
 {
-    struct sweeper *sweeper = host->sweeper;
+    struct expiration *expiration = host->expiration;
     review_proposed_sweeps(host);
-    while (window_is_open(sweeper) && first_due_timer(host) != NULL) {
+    while (window_is_open(expiration) && first_due_timer(host) != NULL) {
         start_job(host);
     }
 
     /* The window opens only when a job ends or a replica makes progress, which causes a tick. */
-    const struct nk_heap_node *first = nk_heap_peek(&sweeper->timers);
-    return first != NULL && window_is_open(sweeper) ? first->order : UINT64_MAX;
+    const struct nk_heap_node *first = nk_heap_peek(&expiration->timers);
+    return first != NULL && window_is_open(expiration) ? first->order : UINT64_MAX;
 }
 
-void sweeper_update_metrics(struct host *host)
+void expiration_update_metrics(struct host *host)
 {
     uint64_t record_count = 0;
     uint64_t lag_ms = 0;
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
-        const struct shard_sweeps *shard = &host->sweeper->shards[replica->shard_id];
+        const struct shard_sweeps *shard = &host->expiration->shards[replica->shard_id];
         uint64_t count = replica->kv != NULL ? kv_index_record_count(replica->kv) : 0;
         record_count += count;
         if (count > 0 && leading_replica(host, shard) != NULL) {
@@ -422,22 +422,22 @@ void sweeper_update_metrics(struct host *host)
     nk_gauge_set(&host->metrics.expiration_lag, (int64_t)(lag_ms * NK_US_PER_MS));
 }
 
-void sweeper_open(struct host *host)
+void expiration_open(struct host *host)
 {
-    struct sweeper *sweeper = nk_alloc_zero(1, sizeof *sweeper);
-    sweeper->shards = nk_alloc_zero(host->shard_count, sizeof *sweeper->shards);
+    struct expiration *expiration = nk_alloc_zero(1, sizeof *expiration);
+    expiration->shards = nk_alloc_zero(host->shard_count, sizeof *expiration->shards);
     for (uint32_t id = 0; id < host->shard_count; id++) {
-        sweeper->shards[id].id = id;
+        expiration->shards[id].id = id;
     }
-    nk_heap_init(&sweeper->timers);
-    nk_list_init(&sweeper->proposed);
-    host->sweeper = sweeper;
+    nk_heap_init(&expiration->timers);
+    nk_list_init(&expiration->proposed);
+    host->expiration = expiration;
 }
 
-void sweeper_close(struct host *host)
+void expiration_close(struct host *host)
 {
-    nk_heap_deinit(&host->sweeper->timers);
-    nk_free(host->sweeper->shards);
-    nk_free(host->sweeper);
-    host->sweeper = NULL;
+    nk_heap_deinit(&host->expiration->timers);
+    nk_free(host->expiration->shards);
+    nk_free(host->expiration);
+    host->expiration = NULL;
 }

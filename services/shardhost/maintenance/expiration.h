@@ -6,18 +6,18 @@
 
 #include "services/shardhost/replica/replica.h"
 
-void sweeper_open(struct host *host);
+void expiration_open(struct host *host);
 
 /* No job may be running. */
-void sweeper_close(struct host *host);
+void expiration_close(struct host *host);
 
 /* Schedules the next sweep of a replica, if it is the leader. Must be called whenever the replica
  * has applied entries. */
-void sweeper_schedule(struct replica *replica);
+void expiration_schedule(struct replica *replica);
 
 /* Starts planning the sweeps that are due. Returns the monotonic time in microseconds at which the
  * function must be called again, or UINT64_MAX if no timer is needed. */
-uint64_t sweeper_tick(struct host *host);
+uint64_t expiration_tick(struct host *host);
 
 /* Updates the gauges of the expiration indexes. Visits every replica. */
-void sweeper_update_metrics(struct host *host);
+void expiration_update_metrics(struct host *host);

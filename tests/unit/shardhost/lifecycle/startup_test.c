@@ -16,7 +16,7 @@
 
 #include "tests/unit/shardhost/test_host.h"
 
-TestSuite(shardhost_recovery, .timeout = 60);
+TestSuite(shardhost_startup, .timeout = 60);
 
 static void put_many(struct test_host *node, size_t count)
 {
@@ -117,7 +117,7 @@ static void must_start(struct test_host *node)
     test_host_connect_gateway(node);
 }
 
-Test(shardhost_recovery, rejects_data_without_its_log)
+Test(shardhost_startup, rejects_data_without_its_log)
 {
     struct test_host node;
     open_with_data(&node);
@@ -131,7 +131,7 @@ Test(shardhost_recovery, rejects_data_without_its_log)
     fake_env_close(&node.fake);
 }
 
-Test(shardhost_recovery, rejects_missing_log_even_without_tables)
+Test(shardhost_startup, rejects_missing_log_even_without_tables)
 {
     struct test_host node;
     test_host_open(&node);
@@ -141,7 +141,7 @@ Test(shardhost_recovery, rejects_missing_log_even_without_tables)
     fake_env_close(&node.fake);
 }
 
-Test(shardhost_recovery, rejects_data_without_its_identity)
+Test(shardhost_startup, rejects_data_without_its_identity)
 {
     struct test_host node;
     open_with_data(&node);
@@ -155,7 +155,7 @@ Test(shardhost_recovery, rejects_data_without_its_identity)
     fake_env_close(&node.fake);
 }
 
-Test(shardhost_recovery, rejects_data_of_another_node)
+Test(shardhost_startup, rejects_data_of_another_node)
 {
     struct test_host node;
     open_with_data(&node);
@@ -167,7 +167,7 @@ Test(shardhost_recovery, rejects_data_of_another_node)
     test_host_close(&node);
 }
 
-Test(shardhost_recovery, rejects_corrupt_or_truncated_identity)
+Test(shardhost_startup, rejects_corrupt_or_truncated_identity)
 {
     struct test_host node;
     open_with_data(&node);
@@ -192,7 +192,7 @@ static void update_checksum(struct nk_buf *image)
     nk_put_u32(image->data + image->size - 4, nk_crc32c(nk_bytes_of(image->data, image->size - 4)));
 }
 
-Test(shardhost_recovery, rejects_identity_from_a_newer_version)
+Test(shardhost_startup, rejects_identity_from_a_newer_version)
 {
     struct test_host node;
     open_with_data(&node);
@@ -216,7 +216,7 @@ static struct identity stored_identity(struct test_host *node)
     return identity;
 }
 
-Test(shardhost_recovery, restart_increments_the_incarnation)
+Test(shardhost_startup, restart_increments_the_incarnation)
 {
     struct test_host node;
     test_host_open(&node);
@@ -232,7 +232,7 @@ Test(shardhost_recovery, restart_increments_the_incarnation)
 
 /* A peer may still hold a lease that is based on support from an earlier incarnation of this store,
  * which used a longer timeout. */
-Test(shardhost_recovery, keeps_the_longer_support_duration_until_it_expires)
+Test(shardhost_startup, keeps_the_longer_support_duration_until_it_expires)
 {
     struct test_host node;
     test_host_open(&node);
@@ -307,7 +307,7 @@ static const char *const tree_files[] = {"manifest", ".sst"};
 
 /* The other shards must keep serving. Restoring the file recovers all data, because the log has
  * retained the shard's entries. */
-Test(shardhost_recovery, corruption_quarantines_only_the_affected_shard)
+Test(shardhost_startup, corruption_quarantines_only_the_affected_shard)
 {
     for (size_t i = 0; i < NK_COUNT_OF(tree_files); i++) {
         struct test_host node;
@@ -348,7 +348,7 @@ Test(shardhost_recovery, corruption_quarantines_only_the_affected_shard)
 }
 
 /* No backup is needed as long as the log has every entry. */
-Test(shardhost_recovery, rebuilds_corrupt_tables_from_a_complete_log)
+Test(shardhost_startup, rebuilds_corrupt_tables_from_a_complete_log)
 {
     for (size_t i = 0; i < NK_COUNT_OF(tree_files); i++) {
         struct test_host node;
@@ -398,7 +398,7 @@ static void expect_replica_reported(struct test_host *node, uint32_t shard)
     cr_expect_str_eq(report->shards[i]->replica_nodes[0], "n1");
 }
 
-Test(shardhost_recovery, quarantines_missing_tree_if_the_log_is_truncated)
+Test(shardhost_startup, quarantines_missing_tree_if_the_log_is_truncated)
 {
     struct test_host node;
     open_with_cold_data(&node);
@@ -423,7 +423,7 @@ Test(shardhost_recovery, quarantines_missing_tree_if_the_log_is_truncated)
 }
 
 /* No data is lost as long as the log has every entry. */
-Test(shardhost_recovery, rebuilds_missing_tree_from_a_complete_log)
+Test(shardhost_startup, rebuilds_missing_tree_from_a_complete_log)
 {
     struct test_host node;
     open_with_data(&node);
@@ -437,7 +437,7 @@ Test(shardhost_recovery, rebuilds_missing_tree_from_a_complete_log)
 
 /* Fails each I/O call of the startup in turn. A log error aborts the startup, and a table error
  * quarantines the shard. In both cases, the next start finds all data intact. */
-Test(shardhost_recovery, read_error_quarantines_only_the_affected_shard)
+Test(shardhost_startup, read_error_quarantines_only_the_affected_shard)
 {
     struct test_host node;
     open_with_data(&node);
@@ -479,7 +479,7 @@ Test(shardhost_recovery, read_error_quarantines_only_the_affected_shard)
 }
 
 /* An older program must not modify the data. */
-Test(shardhost_recovery, rejects_tree_from_a_newer_version)
+Test(shardhost_startup, rejects_tree_from_a_newer_version)
 {
     struct test_host node;
     open_with_data(&node);
@@ -498,7 +498,7 @@ Test(shardhost_recovery, rejects_tree_from_a_newer_version)
     fake_env_close(&node.fake);
 }
 
-Test(shardhost_recovery, rejects_log_without_its_newest_segment)
+Test(shardhost_startup, rejects_log_without_its_newest_segment)
 {
     struct test_host node;
     test_host_open(&node);
@@ -559,7 +559,7 @@ static void replace_log(struct test_host *node, const struct raftlog_record *rec
     nk_buf_deinit(&ids);
 }
 
-Test(shardhost_recovery, quarantines_shard_if_log_and_tables_disagree)
+Test(shardhost_startup, quarantines_shard_if_log_and_tables_disagree)
 {
     const struct raftlog_record state_0 = {.kind = RAFTLOG_STATE, .shard = 3, .term = 0};
     const struct raftlog_record state = {.kind = RAFTLOG_STATE, .shard = 3, .term = 9};
@@ -591,7 +591,7 @@ Test(shardhost_recovery, quarantines_shard_if_log_and_tables_disagree)
     }
 }
 
-Test(shardhost_recovery, quarantines_shard_with_invalid_entries)
+Test(shardhost_startup, quarantines_shard_with_invalid_entries)
 {
     const struct raftlog_record state = {.kind = RAFTLOG_STATE, .shard = 3, .term = 4};
     const struct {
@@ -612,7 +612,7 @@ Test(shardhost_recovery, quarantines_shard_with_invalid_entries)
     }
 }
 
-Test(shardhost_recovery, rejects_entry_from_a_newer_version)
+Test(shardhost_startup, rejects_entry_from_a_newer_version)
 {
     const struct raftlog_record records[] = {{.kind = RAFTLOG_STATE, .shard = 3, .term = 4},
                                              ENTRY(2, 1, 77)};
@@ -627,7 +627,7 @@ Test(shardhost_recovery, rejects_entry_from_a_newer_version)
 
 /* The replica must be quarantined, because generating a new ID and configuration could create a
  * second Raft group for the shard. */
-Test(shardhost_recovery, quarantines_replica_without_an_id)
+Test(shardhost_startup, quarantines_replica_without_an_id)
 {
     const struct raftlog_record state = {.kind = RAFTLOG_STATE, .shard = 3, .term = 4};
     struct test_host node;
@@ -641,7 +641,7 @@ Test(shardhost_recovery, quarantines_replica_without_an_id)
 
 /* The shard has moved to other nodes, so recreating the replica here would create a second
  * group. */
-Test(shardhost_recovery, does_not_recreate_a_destroyed_replica)
+Test(shardhost_startup, does_not_recreate_a_destroyed_replica)
 {
     const struct raftlog_record records[] = {
         {.kind = RAFTLOG_STATE, .shard = 3, .term = 4, .state = {.replica = 1}},
@@ -683,7 +683,7 @@ static void open_before_shard_exists(struct test_host *node)
 
 /* The replica cannot vote for itself until its ID is durable, so it cannot become the leader and
  * requests fail until then. */
-Test(shardhost_recovery, new_replica_votes_only_after_its_id_is_durable)
+Test(shardhost_startup, new_replica_votes_only_after_its_id_is_durable)
 {
     struct test_host node;
     open_before_shard_exists(&node);
@@ -705,7 +705,7 @@ Test(shardhost_recovery, new_replica_votes_only_after_its_id_is_durable)
     test_host_close(&node);
 }
 
-Test(shardhost_recovery, writes_replica_ids_off_the_event_loop)
+Test(shardhost_startup, writes_replica_ids_off_the_event_loop)
 {
     struct test_host node;
     open_before_shard_exists(&node);
@@ -717,7 +717,7 @@ Test(shardhost_recovery, writes_replica_ids_off_the_event_loop)
 }
 
 /* If the log has no record of the shard, the old replica's vote has been lost. */
-Test(shardhost_recovery, never_reuses_a_replica_id)
+Test(shardhost_startup, never_reuses_a_replica_id)
 {
     struct test_host node;
     test_host_open(&node);
@@ -732,7 +732,7 @@ Test(shardhost_recovery, never_reuses_a_replica_id)
     test_host_close(&node);
 }
 
-Test(shardhost_recovery, replica_id_write_error_is_fatal)
+Test(shardhost_startup, replica_id_write_error_is_fatal)
 {
     struct test_host node;
     open_before_shard_exists(&node);
@@ -745,7 +745,7 @@ Test(shardhost_recovery, replica_id_write_error_is_fatal)
     test_host_close(&node);
 }
 
-Test(shardhost_recovery, logs_a_truncated_log_tail)
+Test(shardhost_startup, logs_a_truncated_log_tail)
 {
     struct test_host node;
     test_host_open(&node);

@@ -7,7 +7,7 @@
 #include "tests/unit/shardhost/test_cluster.h"
 #include "tests/unit/shardhost/test_watch.h"
 
-TestSuite(shardhost_sweeper, .timeout = 120);
+TestSuite(shardhost_expiration, .timeout = 120);
 
 #define DAY_MS ((uint64_t)86400000)
 
@@ -31,7 +31,7 @@ static uint64_t last_index(const struct test_host *node)
     return replica.last;
 }
 
-Test(shardhost_sweeper, an_idle_shard_logs_one_entry_when_a_key_expires)
+Test(shardhost_expiration, an_idle_shard_logs_one_entry_when_a_key_expires)
 {
     struct test_host node;
     test_host_open(&node);
@@ -51,7 +51,7 @@ Test(shardhost_sweeper, an_idle_shard_logs_one_entry_when_a_key_expires)
     test_host_close(&node);
 }
 
-Test(shardhost_sweeper, keys_that_expire_in_quick_succession_share_a_sweep)
+Test(shardhost_expiration, keys_that_expire_in_quick_succession_share_a_sweep)
 {
     struct test_host node;
     test_host_open(&node);
@@ -67,7 +67,7 @@ Test(shardhost_sweeper, keys_that_expire_in_quick_succession_share_a_sweep)
     test_host_close(&node);
 }
 
-Test(shardhost_sweeper, a_flushed_key_expires_after_a_restart_without_blocking_reads)
+Test(shardhost_expiration, a_flushed_key_expires_after_a_restart_without_blocking_reads)
 {
     struct test_host node;
     test_host_open_tables(&node);
@@ -82,7 +82,7 @@ Test(shardhost_sweeper, a_flushed_key_expires_after_a_restart_without_blocking_r
     test_host_close(&node);
 }
 
-Test(shardhost_sweeper, a_corrupt_index_quarantines_the_replica)
+Test(shardhost_expiration, a_corrupt_index_quarantines_the_replica)
 {
     struct test_host node;
     test_host_open_tables(&node);
@@ -94,7 +94,7 @@ Test(shardhost_sweeper, a_corrupt_index_quarantines_the_replica)
     test_host_close(&node);
 }
 
-Test(shardhost_sweeper, renewing_a_long_ttl_does_not_grow_the_index)
+Test(shardhost_expiration, renewing_a_long_ttl_does_not_grow_the_index)
 {
     struct test_host node;
     test_host_open(&node);
@@ -114,7 +114,7 @@ Test(shardhost_sweeper, renewing_a_long_ttl_does_not_grow_the_index)
     test_host_close(&node);
 }
 
-Test(shardhost_sweeper, the_lag_shows_a_sweep_that_cannot_commit)
+Test(shardhost_expiration, the_lag_shows_a_sweep_that_cannot_commit)
 {
     struct test_host node;
     test_host_open(&node);
@@ -130,7 +130,7 @@ Test(shardhost_sweeper, the_lag_shows_a_sweep_that_cannot_commit)
     test_host_close(&node);
 }
 
-Test(shardhost_sweeper, a_new_leader_expires_the_keys_of_its_predecessor)
+Test(shardhost_expiration, a_new_leader_expires_the_keys_of_its_predecessor)
 {
     static struct test_cluster cluster;
     test_cluster_open_bootstrapped(&cluster);
