@@ -35,7 +35,7 @@ nk_library(shardhost LAYER 8
       replica/shard_condition.c
       replica/digest_comparison.c replica/rebuild.c replica/set_aside.c replica/warming.c
     membership/clock_offsets.c membership/cluster_version.c membership/fencing.c
-      membership/membership.c membership/peer_addresses.c membership/registry_file.c
+      membership/membership.c membership/peer_addresses.c
     transport/peer_link.c transport/peer_stream.c transport/peers.c transport/peers_lineage.c
       transport/peers_connect.c transport/peers_probe.c transport/peers_receive.c
       transport/peers_send.c transport/peers_status.c transport/pending.c transport/raft_codec.c

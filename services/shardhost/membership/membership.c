@@ -1,3 +1,4 @@
+#include "common/registry/registry_file.h"
 #include "services/shardhost/membership/membership.h"
 
 #include <stdio.h>
@@ -7,7 +8,6 @@
 #include "common/base/injected_bug.h"
 #include "common/bus/bus.h"
 #include "services/shardhost/host/host.h"
-#include "services/shardhost/membership/registry_file.h"
 #include "services/shardhost/membership/cluster_version.h"
 
 #define RESEND_US     (500 * NK_US_PER_MS)
@@ -173,7 +173,7 @@ static void save_run(struct nk_job *job)
 {
     struct membership *membership = NK_CONTAINER_OF(job, struct membership, save_job);
     membership->save_result =
-        registry_file_write(&membership->host->env->fs, nk_buf_bytes(&membership->save_input));
+        nk_registry_file_write(&membership->host->env->fs, nk_buf_bytes(&membership->save_input));
 }
 
 static void save_done(struct nk_job *job)
@@ -284,7 +284,7 @@ static void load_saved_registry(struct membership *membership)
 {
     const struct host *host = membership->host;
     struct nk_cluster_registry registry = {0};
-    enum nk_err err = registry_file_read(&host->env->fs, &registry);
+    enum nk_err err = nk_registry_file_read(&host->env->fs, &registry);
     if (err == NK_OK && belongs_to_cluster(host, &registry)) {
         install_registry(membership, &registry);
     } else if (err != NK_OK && err != NK_NOT_FOUND) {

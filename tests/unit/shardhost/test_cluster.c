@@ -4,11 +4,11 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
+#include "common/registry/registry_file.h"
 #include "common/service/version.h"
 #include "services/shardhost/store/bootstrap_record.h"
 #include "services/shardhost/store/identity.h"
 #include "services/shardhost/membership/membership.h"
-#include "services/shardhost/membership/registry_file.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/shardhost.h"
 #include "services/shardhost/membership/cluster_version.h"
@@ -144,7 +144,7 @@ static void save_registry(struct fake_env *fake)
     }
     struct nk_buf encoded = {0};
     nk_cluster_registry_encode(&registry, NK_REGISTRY_COMPLETE, &encoded);
-    cr_assert_eq(registry_file_write(&fake->env.fs, nk_buf_bytes(&encoded)), NK_OK);
+    cr_assert_eq(nk_registry_file_write(&fake->env.fs, nk_buf_bytes(&encoded)), NK_OK);
     nk_buf_deinit(&encoded);
     nk_cluster_registry_deinit(&registry);
 }

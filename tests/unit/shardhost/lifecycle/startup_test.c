@@ -5,13 +5,13 @@
 
 #include "common/base/codec.h"
 #include "common/base/crc32c.h"
+#include "common/registry/registry_file.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "services/shardhost/store/identity.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/engine/raft/raft.h"
 #include "services/shardhost/engine/raftlog/raftlog.h"
-#include "services/shardhost/membership/registry_file.h"
 #include "services/shardhost/store/replica_ids.h"
 
 #include "tests/unit/shardhost/test_host.h"

@@ -3,10 +3,10 @@
 #include <criterion/criterion.h>
 #include <stdio.h>
 
+#include "common/registry/registry_file.h"
 #include "common/service/version.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/membership/membership.h"
-#include "services/shardhost/membership/registry_file.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/shardhost.h"
 #include "services/shardhost/membership/cluster_version.h"
@@ -147,12 +147,12 @@ Test(shardhost_membership, replaces_corrupt_registry_copy_from_a_peer)
     struct test_cluster cluster;
     test_cluster_open_bootstrapped(&cluster);
     test_cluster_kill(&cluster, 1);
-    sim_fs_flip_bits(cluster.hosts[1].fake.fs, REGISTRY_FILE, 20, 1);
+    sim_fs_flip_bits(cluster.hosts[1].fake.fs, NK_REGISTRY_FILE, 20, 1);
     test_cluster_start(&cluster, 1);
     cr_expect_null(membership_registry(host_at(&cluster, 1)));
     test_cluster_run(&cluster, 1500);
     struct nk_cluster_registry saved;
-    cr_assert_eq(registry_file_read(&cluster.hosts[1].fake.env.fs, &saved), NK_OK);
+    cr_assert_eq(nk_registry_file_read(&cluster.hosts[1].fake.env.fs, &saved), NK_OK);
     cr_expect_eq(saved.version.index, membership_version(host_at(&cluster, 0)).index);
     nk_cluster_registry_deinit(&saved);
     test_cluster_close(&cluster);

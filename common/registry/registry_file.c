@@ -1,16 +1,16 @@
-#include "services/shardhost/membership/registry_file.h"
+#include "common/registry/registry_file.h"
 
 #include "common/base/codec.h"
 #include "common/base/crc32c.h"
 
-#define TEMPORARY_FILE REGISTRY_FILE ".tmp"
+#define TEMPORARY_FILE NK_REGISTRY_FILE ".tmp"
 #define CRC_BYTES      ((size_t)4)
 
 static enum nk_err read_contents(const struct nk_fs *fs, struct nk_buf *out)
 {
     struct nk_file *file = NULL;
     uint64_t size = 0;
-    enum nk_err err = nk_fs_open(fs, REGISTRY_FILE, NK_FS_READ, &file);
+    enum nk_err err = nk_fs_open(fs, NK_REGISTRY_FILE, NK_FS_READ, &file);
     if (err == NK_OK) {
         err = nk_fs_size(fs, file, &size);
     }
@@ -26,7 +26,7 @@ static enum nk_err read_contents(const struct nk_fs *fs, struct nk_buf *out)
     return err;
 }
 
-enum nk_err registry_file_read(const struct nk_fs *fs, struct nk_cluster_registry *out_registry)
+enum nk_err nk_registry_file_read(const struct nk_fs *fs, struct nk_cluster_registry *out_registry)
 {
     struct nk_buf contents = {0};
     enum nk_err err = read_contents(fs, &contents);
@@ -40,7 +40,7 @@ enum nk_err registry_file_read(const struct nk_fs *fs, struct nk_cluster_registr
     return err;
 }
 
-enum nk_err registry_file_write(const struct nk_fs *fs, struct nk_bytes encoded)
+enum nk_err nk_registry_file_write(const struct nk_fs *fs, struct nk_bytes encoded)
 {
     uint8_t crc[CRC_BYTES];
     nk_put_u32(crc, nk_crc32c(encoded));
@@ -60,7 +60,7 @@ enum nk_err registry_file_write(const struct nk_fs *fs, struct nk_bytes encoded)
     }
     nk_fs_close(fs, &file);
     if (err == NK_OK) {
-        err = nk_fs_rename(fs, TEMPORARY_FILE, REGISTRY_FILE);
+        err = nk_fs_rename(fs, TEMPORARY_FILE, NK_REGISTRY_FILE);
     }
     return err == NK_OK ? nk_fs_sync_dir(fs, "") : err;
 }
