@@ -7,6 +7,10 @@
 
 #include "common/base/buf.h"
 #include "common/meta_lmdb/meta_lmdb.h"
+#include "common/registry/registry_file.h"
+#include "common/service/version.h"
+
+#define OLDEST_SUPPORTED_VERSION "0.10.0"
 
 static enum nk_err check_data_format(struct env_posix_fs *fs, struct nk_text *reason);
 static void open_log(struct program_base *base);
@@ -82,22 +86,35 @@ static bool has_unsupported_metadata(const struct nk_fs *fs, const char *role)
     return unsupported;
 }
 
-/* Rejects a data directory in which any role has metadata from a version before 0.10.0. The check
- * precedes the locks, because taking them creates files. */
+/* Returns false if the file cannot be read, because the shardhost then fetches a new copy. */
+static bool has_unsupported_registry(const struct nk_fs *fs)
+{
+    struct nk_cluster_registry registry = {0};
+    bool unsupported = nk_registry_file_read(fs, &registry) == NK_OK &&
+                       registry.cluster_version < nk_version_parse(OLDEST_SUPPORTED_VERSION);
+    nk_cluster_registry_deinit(&registry);
+    return unsupported;
+}
+
+/* Rejects a data directory from a version before 0.10.0. One intact file is enough to recognize it,
+ * so that corrupt or missing metadata does not lead to a reset of the store. The check precedes the
+ * locks, because taking them creates files. */
 static enum nk_err check_data_format(struct env_posix_fs *fs, struct nk_text *reason)
 {
     static const char *const roles[] = {"shardhost", "gossip", "admin", "gateway"};
     struct nk_fs files = env_posix_fs(fs);
-    for (size_t i = 0; i < NK_COUNT_OF(roles); i++) {
-        if (has_unsupported_metadata(&files, roles[i])) {
-            nk_text_add(reason, "data_dir was written by a version before 0.10.0 and was not "
-                                "modified; back it up with that version and restore the backup "
-                                "into a new cluster; see \"Migrate from 0.9.0\" in the manual "
-                                "(docs/how-to/migrate.md)");
-            return NK_INVALID;
-        }
+    bool unsupported = has_unsupported_registry(&files);
+    for (size_t i = 0; i < NK_COUNT_OF(roles) && !unsupported; i++) {
+        unsupported = has_unsupported_metadata(&files, roles[i]);
     }
-    return NK_OK;
+    if (!unsupported) {
+        return NK_OK;
+    }
+    nk_text_add(reason, "data_dir was written by a version before 0.10.0 and was not "
+                        "modified; back it up with that version and restore the backup "
+                        "into a new cluster; see \"Migrate from 0.9.0\" in the manual "
+                        "(docs/how-to/migrate.md)");
+    return NK_INVALID;
 }
 
 static void open_log(struct program_base *base)

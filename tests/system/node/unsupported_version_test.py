@@ -1,6 +1,7 @@
 """Checks that the data directories and the nodes of version 0.9.0 are rejected."""
 
 import hashlib
+import shutil
 import socket
 import struct
 import subprocess
@@ -28,23 +29,43 @@ def old_swim_ping():
 
 
 class UnsupportedVersion(unittest.TestCase):
-    def test_every_program_rejects_the_data_directory_without_modifying_it(self):
-        directory = harness.make_directory("data")
+    def unpack(self):
+        """Returns a copy of the data directory of the recorded node n1."""
+        directory = harness.make_directory(self._testMethodName)
         with tarfile.open(FIXTURE) as archive:
             archive.extractall(directory)
+        self.assertTrue((directory / "n1/meta/shardhost/data.mdb").exists())
+        return directory / "n1"
+
+    def expect_rejection(self, directory):
         before = describe_tree(directory)
-        self.assertIn(directory / "n1/meta/shardhost/data.mdb", before)
         for name in ("server", *harness.ROLES):
             with self.subTest(name):
                 result = subprocess.run(
                     [harness.program(name), "--node-id", "n1", "--total-shards", "16",
-                     "--data-dir", directory / "n1", "--rpc-addr", "127.0.0.1:0",
+                     "--data-dir", directory, "--rpc-addr", "127.0.0.1:0",
                      "--http-addr", "127.0.0.1:0"],
                     capture_output=True, text=True, check=False, timeout=harness.TIMEOUT_S)
                 self.assertEqual(result.returncode, 78, result)
                 self.assertIn(GUIDE, result.stderr)
                 self.assertEqual(describe_tree(directory), before)
+
+    def test_every_program_rejects_the_data_directory_without_modifying_it(self):
+        self.expect_rejection(self.unpack())
         self.assertTrue((harness.SOURCE / "deploy" / GUIDE).exists())
+
+    def test_a_data_directory_with_corrupt_or_missing_metadata_is_not_reset(self):
+        directory = self.unpack()
+        for file in directory.glob("meta/*/data.mdb"):
+            file.write_bytes(b"corrupt")
+        self.expect_rejection(directory)
+        shutil.rmtree(directory / "meta")
+        self.expect_rejection(directory)
+
+    def test_a_data_directory_without_a_registry_is_rejected(self):
+        directory = self.unpack()
+        (directory / "registry").unlink()
+        self.expect_rejection(directory)
 
     def test_a_node_is_reported_and_does_not_join(self):
         node = harness.Node(harness.make_directory("node"), "--total-shards", "1",
