@@ -447,6 +447,15 @@ static void shardhost_receive(void *ctx, nk_peer from, struct nk_bytes frame)
     dispatch_frame(&shardhost->host, from, frame);
 }
 
+/* Checks that this program is not older than the cluster version. The check is repeated after every
+ * tick, because a node can be downgraded before it has received the registry that raised the
+ * version. */
+static enum nk_err check_cluster_version(const struct host *host, struct nk_text *reason)
+{
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    return registry != NULL ? cluster_version_check(registry->cluster_version, reason) : NK_OK;
+}
+
 static enum nk_err shardhost_fault(void *ctx, struct nk_text *reason)
 {
     const struct shardhost *shardhost = ctx;
@@ -468,6 +477,9 @@ static enum nk_err shardhost_fault(void *ctx, struct nk_text *reason)
     }
     if (fencing_fault(host, reason) != NK_OK) {
         return NK_CONFLICT;
+    }
+    if (check_cluster_version(host, reason) != NK_OK) {
+        return NK_FORMAT_TOO_NEW;
     }
     if (housekeeping_store_is_removed(host)) {
         nk_text_add(reason, "this node was removed from the cluster; to rejoin as a new node, "
@@ -522,8 +534,8 @@ static enum nk_err shardhost_init(const struct nk_service_context *context, void
     uint32_t previous_support_ms = 0;
     err = startup_load_identity(host, &previous_support_ms, reason);
     membership_open(host);
-    if (err == NK_OK && membership_registry(host) != NULL) {
-        err = cluster_version_check(membership_registry(host)->cluster_version, reason);
+    if (err == NK_OK) {
+        err = check_cluster_version(host, reason);
     }
     if (err == NK_OK) {
         err = nk_node_id_conflict_check(context, reason);

@@ -28,3 +28,20 @@ Test(shardhost_versions, single_node_cluster_uses_its_build_version)
     cr_expect_eq(announced_version(&node), nk_version_current());
     test_host_close(&node);
 }
+
+static void raise_version(struct nk_cluster_registry *registry)
+{
+    registry->cluster_version = nk_version_current() + 1;
+}
+
+Test(shardhost_versions, a_running_host_exits_when_it_receives_a_newer_cluster_version)
+{
+    struct test_cluster cluster;
+    const char *reason;
+    test_cluster_open_bootstrapped(&cluster);
+    cr_expect_eq(test_host_fault(&cluster.hosts[0], &reason), NK_OK);
+    test_cluster_change_registry(&cluster, raise_version);
+    cr_assert_eq(test_host_fault(&cluster.hosts[0], &reason), NK_FORMAT_TOO_NEW);
+    cr_expect_not_null(strstr(reason, "the cluster runs version"), "%s", reason);
+    test_cluster_close(&cluster);
+}
