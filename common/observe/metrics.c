@@ -107,12 +107,13 @@ void nk_registry_dropped_frames(struct nk_registry *registry, const char *reason
 {
     struct nk_metric metric = {
         .name = "norikv_frames_dropped_total",
-        .help = "Number of frames between processes that were dropped, by reason: the frame was "
-                "corrupt, malformed or unexpected (invalid), it had the wrong number of parts "
-                "(invalid_envelope), it was an invalid response or update from the gossip process "
-                "(invalid_gossip), it was a malformed SWIM packet (invalid_swim), its sender was "
-                "not the recognized owner of a data directory, as with a cloned disk (unadmitted), "
-                "or its receiver was disconnected or had a full queue (unsent).",
+        .help = "Number of dropped frames between processes, by reason. A frame can be corrupt, "
+                "malformed or unexpected (invalid), or have the wrong number of parts "
+                "(invalid_envelope). Invalid messages from the gossip process (invalid_gossip) and "
+                "malformed SWIM packets (invalid_swim) are counted separately. A frame is also "
+                "dropped if its sender is not the recognized owner of a data directory, as with a "
+                "cloned disk (unadmitted), or if its receiver is disconnected or has a full queue "
+                "(unsent).",
         .labels = {{"reason", reason}},
     };
     (void)nk_registry_add_counter(registry, &metric, counter);

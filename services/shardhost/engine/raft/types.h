@@ -42,7 +42,7 @@ struct raft_snapshot {
     raft_term term;
     struct raft_configuration configuration;
 
-    /* `size_bytes` is the total size of the snapshot files, or 0 if it is unknown. `never_written`
+    /* `size_bytes` is the total size of the snapshot files, including the manifest. `never_written`
      * is set if the log contains no command up to `index`. Raft passes both fields from the
      * leader's host to the follower's host without interpreting them. */
     uint64_t size_bytes;
