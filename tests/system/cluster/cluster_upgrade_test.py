@@ -191,7 +191,8 @@ class RollingUpgrade(unittest.TestCase):
     """Upgrades to programs that are linked from the same objects, but have a higher version."""
 
     def test_the_cluster_version_rises_after_the_last_node_and_prevents_a_downgrade(self):
-        cluster = Cluster(self)
+        target = harness.make_directory("upgrade-backups")
+        cluster = Cluster(self, *keys.settings(backup__target=target))
         *others, last = nodes = cluster.bootstrap()
 
         def restart(node, server):
@@ -214,6 +215,14 @@ class RollingUpgrade(unittest.TestCase):
             restart(others[0], NEXT_SERVER)
             wait_for_cluster_version(NEXT_VERSION, nodes)
         cluster.expect_acknowledged_writes()
+
+        # The upgraded cluster survives a crash, and can be backed up.
+        cluster.wait_ok_to_stop(last)
+        last.kill()
+        cluster.write_every_shard()
+        cluster.start(last).wait_healthy()
+        cluster.expect_acknowledged_writes(via=[last])
+        cluster.json("backup", "verify", cluster.back_up())
 
         harness.wait_for(
             lambda: len({node.metric("shardhost_registry_index", "shardhost")
