@@ -534,6 +534,13 @@ class StandardServices(ContractTest):
             client = make(self.client.channel)
             self.assertEqual(set(client.services()), self.SERVICES, make.name)
 
+    def test_reflection_reports_that_a_message_has_no_extensions(self):
+        client = clients.ReflectionClient(self.client.channel)
+        response = client.query(all_extension_numbers_of_type="norikv.v1.PutRequest")
+        numbers = response.all_extension_numbers_response
+        self.assertEqual((numbers.base_type_name, list(numbers.extension_number)),
+                         ("norikv.v1.PutRequest", []))
+
     def test_reflection_finds_files_and_symbols_or_returns_not_found(self):
         for make in (clients.ReflectionClient, clients.V1AlphaReflectionClient):
             client = make(self.client.channel)
@@ -546,7 +553,8 @@ class StandardServices(ContractTest):
                                  "file_descriptor_response",
                                  query)
             for query in ({"file_by_filename": "nope.proto"},
-                          {"file_containing_symbol": "norikv.v1.Nope"}):
+                          {"file_containing_symbol": "norikv.v1.Nope"},
+                          {"all_extension_numbers_of_type": "norikv.v1.Nope"}):
                 response = client.query(**query)
                 self.assertEqual(response.error_response.error_code, Code.NOT_FOUND.value[0],
                                  query)
