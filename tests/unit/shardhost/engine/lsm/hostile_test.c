@@ -192,6 +192,61 @@ Test(lsm_hostile, rejects_version_1_table)
     rig_deinit(&rig);
 }
 
+/* Opens a database whose only table holds the keys "a" and "b". The byte at `offset` in the data
+ * block is replaced, and the block gets a valid checksum. The key "a" is at offset 3, and the flags
+ * of its record follow. */
+static void open_with_modified_block(struct rig *rig, size_t offset, uint8_t byte)
+{
+    struct lsm_options options = rig_options();
+    options.compression = LSM_COMPRESSION_NONE;
+    rig_init(rig, 1, &options);
+    rig_must_open(rig);
+    rig_put(rig, 1, "a", "value");
+    rig_put(rig, 2, "b", "value");
+    rig_flush(rig);
+    rig_close(rig);
+    struct nk_buf file = {0};
+    sim_fs_read(rig->sim, RIG_DIRECTORY "/0000000001.sst", &file);
+    size_t size = offset + 1;
+    uint8_t type;
+    uint32_t raw_size;
+    while (!lsm_trailer_decode(file.data, size, 0, &type, &raw_size)) {
+        size++;
+        cr_assert_leq(size + LSM_TRAILER_BYTES, file.size);
+    }
+    file.data[offset] = byte;
+    lsm_trailer_encode(nk_bytes_of(file.data, size), 0, type, raw_size, file.data + size);
+    sim_fs_put(rig->sim, RIG_DIRECTORY "/0000000001.sst", nk_buf_bytes(&file));
+    nk_buf_deinit(&file);
+    rig_must_open(rig);
+}
+
+Test(lsm_hostile, rejects_record_with_unknown_flags)
+{
+    struct rig rig;
+    open_with_modified_block(&rig, 4, 0x80);
+    cr_expect_str_eq(rig_get(&rig, "a"), nk_err_name(NK_CORRUPT));
+    cr_expect_str_eq(lsm_last_fault(rig.db)->what, "bad record");
+    rig_deinit(&rig);
+}
+
+Test(lsm_hostile, compaction_rejects_unsorted_table)
+{
+    struct rig rig;
+    open_with_modified_block(&rig, 3, 'c');
+    enum nk_err err = NK_OK;
+    for (uint64_t index = 3; index < 40 && err == NK_OK; index += 2) {
+        rig_put(&rig, index, "a", "value");
+        rig_put(&rig, index + 1, "z", "value");
+        lsm_request_flush(rig.db);
+        err = rig_work(&rig, SIZE_MAX);
+    }
+    cr_assert_eq(err, NK_CORRUPT);
+    cr_expect_str_eq(lsm_last_fault(rig.db)->file, RIG_DIRECTORY "/0000000001.sst");
+    cr_expect_str_eq(lsm_last_fault(rig.db)->what, "keys are out of order");
+    rig_deinit(&rig);
+}
+
 /* Opens a database next to a stray table file with the given number, writes to it and reopens it
  * twice. `ours` is whether the file should be treated as an orphan of the database. */
 static void run_with_stray_table(uint64_t number, bool ours)
