@@ -2,8 +2,7 @@
 
 #include "common/base/assert.h"
 
-/* Returns the length of the first character in `bytes`, or 0 if it is invalid. */
-static size_t character_size(struct nk_bytes bytes)
+size_t nk_utf8_character_size(struct nk_bytes bytes)
 {
     if (bytes.size == 0) {
         return 0;
@@ -31,7 +30,7 @@ static size_t character_size(struct nk_bytes bytes)
 bool nk_utf8_valid(struct nk_bytes bytes)
 {
     while (bytes.size > 0) {
-        size_t size = bytes.data[0] < 0x80 ? 1 : character_size(bytes);
+        size_t size = bytes.data[0] < 0x80 ? 1 : nk_utf8_character_size(bytes);
         if (size == 0) {
             return false;
         }
@@ -44,7 +43,7 @@ void nk_utf8_sanitize(char *text)
 {
     size_t remaining = strlen(text);
     while (remaining > 0) {
-        size_t size = character_size(nk_bytes_of(text, remaining));
+        size_t size = nk_utf8_character_size(nk_bytes_of(text, remaining));
         if (size == 0 || (size == 1 && ((unsigned char)*text < 0x20 || *text == 0x7F))) {
             *text = '?';
             size = 1;

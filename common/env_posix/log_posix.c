@@ -25,6 +25,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/units.h"
+#include "common/base/utf8.h"
 
 #define LINE_BYTES_MAX   ((size_t)PIPE_BUF)
 
@@ -61,7 +62,6 @@ static void add_name(const struct env_posix_log *log, struct nk_text *line, bool
 static void add_time(struct nk_text *line, uint64_t wall_ms);
 static void add_plain(struct nk_text *line, const char *string, size_t size_max);
 static void add_quoted(struct nk_text *line, const char *string, size_t size_max);
-static size_t utf8_size(const uint8_t *at);
 static void write_line(struct env_posix_log *log, const struct nk_text *line);
 
 static const char *const level_names[] = {[NK_LOG_DEBUG] = "DEBUG",
@@ -200,10 +200,11 @@ static void add_quoted(struct nk_text *line, const char *string, size_t size_max
     size_t limit = line->size + size_max - strlen("...\"");
     nk_text_add(line, "\"");
     const uint8_t *at = (const uint8_t *)string;
-    while (*at != '\0') {
+    const uint8_t *end = at + strlen(string);
+    while (at < end) {
         char escaped[8] = {'\\', 'u', '0', '0', digits[*at >> 4], digits[*at & 15], '\0'};
         struct nk_bytes sequence = nk_bytes_of(escaped, 6);
-        size_t size = utf8_size(at);
+        size_t size = nk_utf8_character_size(nk_bytes_of(at, (size_t)(end - at)));
         if (size == 0) {
             sequence = nk_bytes_of("\\ufffd", 6);
             size = 1;
@@ -221,30 +222,6 @@ static void add_quoted(struct nk_text *line, const char *string, size_t size_max
         at += size;
     }
     nk_text_add(line, "\"");
-}
-
-/* Returns the length of the UTF-8 sequence at `at`, or 0 if it is invalid according to RFC 3629. It
- * never reads past the end of the string, because NUL is not a continuation byte. */
-static size_t utf8_size(const uint8_t *at)
-{
-    if (at[0] < 0x80) {
-        return 1;
-    }
-    size_t size = at[0] >= 0xf0 ? 4 : at[0] >= 0xe0 ? 3 : 2;
-    if (at[0] < 0xc2 || at[0] > 0xf4) {
-        return 0;
-    }
-    uint8_t second_min = at[0] == 0xe0 ? 0xa0 : at[0] == 0xf0 ? 0x90 : 0x80;
-    uint8_t second_max = at[0] == 0xed ? 0x9f : at[0] == 0xf4 ? 0x8f : 0xbf;
-    if (at[1] < second_min || at[1] > second_max) {
-        return 0;
-    }
-    for (size_t i = 2; i < size; i++) {
-        if (at[i] < 0x80 || at[i] > 0xbf) {
-            return 0;
-        }
-    }
-    return size;
 }
 
 static void write_line(struct env_posix_log *log, const struct nk_text *line)

@@ -39,8 +39,6 @@ union address {
     struct sockaddr_in6 ipv6;
 };
 
-static const uint8_t ipv4_prefix[12] = {[10] = 0xff, [11] = 0xff};
-
 /* ---- Lookups ---- */
 
 /* Each lookup runs on its own thread, because getaddrinfo cannot be canceled and blocks for many
@@ -200,7 +198,7 @@ int env_posix_udp_fd(const struct env_posix_udp *udp)
 static void udp_send(void *ctx, const struct nk_endpoint *to, struct nk_bytes datagram)
 {
     const struct env_posix_udp *udp = ctx;
-    bool ipv4 = memcmp(to->ip, ipv4_prefix, sizeof ipv4_prefix) == 0;
+    bool ipv4 = nk_endpoint_is_ipv4(to);
     size_t i = 0;
     while (i < udp->sockets.count - 1 && udp->families[i] != (ipv4 ? AF_INET : AF_INET6)) {
         i++;
@@ -209,7 +207,7 @@ static void udp_send(void *ctx, const struct nk_endpoint *to, struct nk_bytes da
     socklen_t size = sizeof address.ipv6;
     if (udp->families[i] == AF_INET) {
         address.ipv4 = (struct sockaddr_in){.sin_family = AF_INET, .sin_port = htons(to->port)};
-        memcpy(&address.ipv4.sin_addr, to->ip + sizeof ipv4_prefix, 4);
+        memcpy(&address.ipv4.sin_addr, to->ip + sizeof to->ip - 4, 4);
         size = sizeof address.ipv4;
     } else {
         address.ipv6 = (struct sockaddr_in6){.sin6_family = AF_INET6, .sin6_port = htons(to->port)};

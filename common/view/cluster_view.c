@@ -6,6 +6,7 @@
 #include "common/base/alloc.h"
 #include "common/config/config.h"
 #include "common/view/cluster.h"
+#include "proto/frame.h"
 #include "proto/norikv/v1/meta.pb-c.h"
 #include "common/service/copy_string.h"
 #include "common/service/json.h"
@@ -356,9 +357,7 @@ void nk_cluster_view_pack(const struct nk_cluster *cluster,
     for (size_t i = 0; i < view.n_shards; i++) {
         fill_shard(&parts, i, nk_cluster_shard_at(cluster, i));
     }
-    size_t size = norikv__v1__cluster_view__get_packed_size(&view);
-    size_t packed = norikv__v1__cluster_view__pack(&view, nk_buf_extend(out, size));
-    NK_ASSERT(packed == size);
+    nk_pack(&view.base, out);
     view_parts_deinit(&parts);
 }
 

@@ -225,17 +225,12 @@ void nk_gossip_client_close(struct nk_gossip_client **client)
 
 /* ---- Receiving ---- */
 
-static void schedule_state_request(struct nk_gossip_client *client)
-{
-    client->state_due = true;
-}
-
 /* Requests a snapshot if a published delta has not arrived, because it may have been lost. */
 static void request_state_if_behind(struct nk_gossip_client *client)
 {
     if (nk_cluster_publisher(client->cluster) == client->publisher &&
         nk_cluster_sequence(client->cluster) < client->sequence_seen) {
-        schedule_state_request(client);
+        client->state_due = true;
     }
 }
 
@@ -327,7 +322,7 @@ static void handle_acceptance(struct nk_gossip_client *client,
         client->heartbeat_us = FIRST_HEARTBEAT_US;
         client->send_due_us = client->renewed_us + client->heartbeat_us;
         queue_all_reports(client);
-        schedule_state_request(client);
+        client->state_due = true;
     } else if (response->report_missing) {
         queue_all_reports(client);
     }
@@ -505,14 +500,14 @@ static void receive_update(struct nk_gossip_client *client,
         client->state_due_us = 0;
         break;
     case NK_NOT_FOUND:
-        schedule_state_request(client);
+        client->state_due = true;
         break;
     case NK_CONFLICT:
         if (update->snapshot && update->publisher != nk_cluster_publisher(client->cluster)) {
             /* The new publisher's epoch is too low. Send the local epoch in a heartbeat, and then
              * request the snapshot again. */
             client->send_due_us = 0;
-            schedule_state_request(client);
+            client->state_due = true;
         }
         break;
     default:
