@@ -74,7 +74,7 @@ struct gossip {
     struct gossip_epoch epoch;
     struct nk_meta_writer meta_writer;
     struct gossip_resolver *resolver;
-    struct gossip_swim_driver *membership;
+    struct gossip_swim_driver *swim_driver;
     struct gossip_peers *peers;
     struct gossip_metrics metrics;
 
@@ -265,7 +265,7 @@ static void gossip_deinit(void **role)
         return;
     }
     gossip_peers_close(&gossip->peers);
-    gossip_swim_driver_close(&gossip->membership);
+    gossip_swim_driver_close(&gossip->swim_driver);
     gossip_resolver_close(&gossip->resolver);
     gossip_processes_deinit(&gossip->processes);
     nk_meta_writer_deinit(&gossip->meta_writer);
@@ -305,9 +305,8 @@ static bool has_known_cluster(const struct gossip *gossip)
 {
     size_t position = 0;
     const struct gossip_registration *known;
-    static const uint8_t zero_id[sizeof known->member.cluster_id] = {0};
     while ((known = gossip_process_table_next(&gossip->processes.table, &position)) != NULL) {
-        if (memcmp(known->member.cluster_id, zero_id, sizeof zero_id) != 0) {
+        if (nk_cluster_member_has_joined(&known->member)) {
             return true;
         }
     }
@@ -343,7 +342,7 @@ static void follow_cluster(struct gossip *gossip)
         memcpy(self.cluster_id, nk_bus_cluster_id(bus), sizeof self.cluster_id);
         gossip_processes_set_self(&gossip->processes, &self);
         gossip_processes_forget_foreign(&gossip->processes, delete_saved_registration, gossip);
-        gossip_swim_driver_set_cluster(gossip->membership, self.cluster_id);
+        gossip_swim_driver_set_cluster(gossip->swim_driver, self.cluster_id);
         gossip_peers_refetch(gossip->peers);
     }
     nk_bus_set_cluster_version(bus, nk_cluster_version(gossip_view_cluster(view_of(gossip))));
@@ -386,7 +385,7 @@ static enum nk_err gossip_init(const struct nk_service_context *context, void **
         return err;
     }
     gossip_swim_driver_open(context, !has_known_cluster(gossip), gossip->resolver, &gossip->metrics,
-                            &gossip->membership);
+                            &gossip->swim_driver);
     follow_cluster(gossip);
     if (gossip_process_table_incomplete(&gossip->processes.table)) {
         gossip->hold_until_us = now_us(gossip) + STARTUP_HOLD_US;
@@ -552,7 +551,7 @@ static void receive_peer_update(struct gossip *gossip, nk_peer from, struct nk_b
     struct nk_bus *bus = gossip->context->bus;
     const struct nk_frame_identity *identity = nk_bus_last_identity(bus);
     if (!nk_bus_has_cluster(bus) &&
-        !gossip_swim_driver_accepts_cluster(gossip->membership, identity->cluster_id)) {
+        !gossip_swim_driver_accepts_cluster(gossip->swim_driver, identity->cluster_id)) {
         nk_bus_reject(bus, NK_BUS_WRONG_CLUSTER, identity);
     } else if (!gossip_peers_receive_update(gossip->peers, from, message, now_us(gossip))) {
         count_dropped(gossip);
@@ -632,7 +631,7 @@ static void publish_seed_stores(struct gossip *gossip)
     memset(self.seeds_missing, 0, sizeof self.seeds_missing);
     nk_text_init(&missing, self.seeds_missing, sizeof self.seeds_missing);
     for (size_t i = 0; i < gossip->context->config->cluster.seed_nodes.count; i++) {
-        struct gossip_seed seed = gossip_swim_driver_seed(gossip->membership, i);
+        struct gossip_seed seed = gossip_swim_driver_seed(gossip->swim_driver, i);
         const struct gossip_registration *shardhost =
             seed.node_id != NULL
                 ? gossip_process_table_find(&gossip->processes.table, seed.node_id, "shardhost")
@@ -656,11 +655,11 @@ static void publish_seed_stores(struct gossip *gossip)
 static void describe_network(struct gossip *gossip, uint64_t now)
 {
     struct nk_cluster_member self = gossip->processes.self;
-    self.host_ip = gossip_swim_driver_own_ip(gossip->membership);
-    gossip_swim_driver_seed_host(gossip->membership, self.seed_host);
-    self.loopback_only = gossip_swim_driver_loopback_only(gossip->membership);
+    self.host_ip = gossip_swim_driver_own_ip(gossip->swim_driver);
+    gossip_swim_driver_seed_host(gossip->swim_driver, self.seed_host);
+    self.loopback_only = gossip_swim_driver_loopback_only(gossip->swim_driver);
     self.fetching_cluster = gossip_swim_driver_sees_unknown_cluster(
-        gossip->membership, gossip_view_cluster(view_of(gossip)), now);
+        gossip->swim_driver, gossip_view_cluster(view_of(gossip)), now);
     if (!gossip_member_unchanged(&gossip->processes.self, &self)) {
         gossip_processes_set_self(&gossip->processes, &self);
     }
@@ -816,7 +815,7 @@ static void end_leases_of_rejected_clusters(struct gossip *gossip, uint64_t now)
     while ((known = gossip_process_table_next(&gossip->processes.table, &position)) != NULL) {
         bool is_local = known->seen_since_start && known->owner[0] == '\0';
         if (!is_local && known->member.state != NK_MEMBER_FAILED &&
-            !gossip_swim_driver_accepts_cluster(gossip->membership, known->member.cluster_id)) {
+            !gossip_swim_driver_accepts_cluster(gossip->swim_driver, known->member.cluster_id)) {
             known->due_us = now;
         }
     }
@@ -828,10 +827,10 @@ static uint64_t run_timers(struct gossip *gossip, uint64_t now)
     if (gossip->tick_due_us != 0 && now > gossip->tick_due_us + PAUSE_US) {
         gossip_process_table_extend(&gossip->processes.table, now - gossip->tick_due_us);
     }
-    uint64_t next_us = gossip_swim_driver_probe_known(gossip->membership,
+    uint64_t next_us = gossip_swim_driver_probe_known(gossip->swim_driver,
                                                       gossip_view_cluster(view_of(gossip)), now);
-    next_us =
-        nk_min_u64(next_us, gossip_swim_driver_tick(gossip->membership, now, node_changed, gossip));
+    next_us = nk_min_u64(next_us,
+                         gossip_swim_driver_tick(gossip->swim_driver, now, node_changed, gossip));
     if (gossip_peers_connecting(gossip->peers, now)) {
         /* Connecting to a distant peer can take longer than a lease period. Extend the leases of
          * the registrations that were restored from disk, so that they do not expire in the
@@ -905,7 +904,7 @@ static bool gossip_stopped(void *role)
  * stale cluster view is more useful than no view. */
 static enum nk_err gossip_fault(void *role, struct nk_text *reason)
 {
-    return gossip_swim_driver_fault(((struct gossip *)role)->membership, reason);
+    return gossip_swim_driver_fault(((struct gossip *)role)->swim_driver, reason);
 }
 
 void gossip_cluster_json(struct gossip *gossip, const struct nk_http_client *client,

@@ -316,12 +316,10 @@ void gossip_process_table_mark_removed(struct gossip_process_table *table, uint6
 
 static bool is_offline_cluster_node(struct gossip_process_table *table, const char *node_id)
 {
-    static const uint8_t zero_id[sizeof((struct nk_cluster_member *)0)->cluster_id];
     const struct gossip_registration *shardhost =
         gossip_process_table_find(table, node_id, "shardhost");
     return shardhost != NULL && shardhost->member.state == NK_MEMBER_FAILED &&
-           !shardhost->removed &&
-           memcmp(shardhost->member.cluster_id, zero_id, sizeof zero_id) != 0;
+           !shardhost->removed && nk_cluster_member_has_joined(&shardhost->member);
 }
 
 /* ---- Lease expiry ---- */

@@ -104,9 +104,9 @@ static uint64_t initial_incarnation(uint64_t incarnation)
 
 void gossip_swim_driver_open(const struct nk_service_context *context, bool is_new,
                              struct gossip_resolver *resolver, struct gossip_metrics *metrics,
-                             struct gossip_swim_driver **out_membership)
+                             struct gossip_swim_driver **out_driver)
 {
-    struct gossip_swim_driver *membership = nk_alloc_zero(1, sizeof *membership);
+    struct gossip_swim_driver *driver = nk_alloc_zero(1, sizeof *driver);
     const struct nk_net *net = &context->env->net;
     bool has_seeds = context->config->cluster.seed_nodes.count > 0;
     struct swim_options options = {
@@ -118,33 +118,32 @@ void gossip_swim_driver_open(const struct nk_service_context *context, bool is_n
         .advertised = gossip_resolver_advertised(resolver),
         .first_response_us = 2 * nk_service_first_contact_us(context),
     };
-    membership->resolver = resolver;
-    membership->opened_us = nk_mono_us(&context->env->clock);
-    membership->context = context;
-    membership->is_new = is_new;
-    membership->seeds =
-        nk_alloc_zero(context->config->cluster.seed_nodes.count + 1, sizeof *membership->seeds);
-    membership->udp = &context->env->udp;
-    membership->metrics = metrics;
-    membership->lookup_due_us = has_seeds && membership->udp->ops != NULL ? 0 : UINT64_MAX;
-    membership->isolation_warning_us =
+    driver->resolver = resolver;
+    driver->opened_us = nk_mono_us(&context->env->clock);
+    driver->context = context;
+    driver->is_new = is_new;
+    driver->seeds =
+        nk_alloc_zero(context->config->cluster.seed_nodes.count + 1, sizeof *driver->seeds);
+    driver->udp = &context->env->udp;
+    driver->metrics = metrics;
+    driver->lookup_due_us = has_seeds && driver->udp->ops != NULL ? 0 : UINT64_MAX;
+    driver->isolation_warning_us =
         has_seeds && !is_new ? nk_mono_us(&context->env->clock) + ISOLATION_WARNING_US : UINT64_MAX;
-    swim_open(&options, &membership->swim);
-    *out_membership = membership;
+    swim_open(&options, &driver->swim);
+    *out_driver = driver;
 }
 
-void gossip_swim_driver_close(struct gossip_swim_driver **membership)
+void gossip_swim_driver_close(struct gossip_swim_driver **driver)
 {
-    if (membership != NULL && *membership != NULL) {
-        swim_close(&(*membership)->swim);
-        nk_free((*membership)->seeds);
-        nk_free(*membership);
-        *membership = NULL;
+    if (driver != NULL && *driver != NULL) {
+        swim_close(&(*driver)->swim);
+        nk_free((*driver)->seeds);
+        nk_free(*driver);
+        *driver = NULL;
     }
 }
 
-static void log_member(const struct gossip_swim_driver *membership,
-                       const struct swim_member *member)
+static void log_member(const struct gossip_swim_driver *driver, const struct swim_member *member)
 {
     static const char *const texts[] = {
         [SWIM_STATE_ALIVE] = "gossip peer is alive",
@@ -157,27 +156,26 @@ static void log_member(const struct gossip_swim_driver *membership,
     nk_text_init(&address, memory, sizeof memory);
     nk_endpoint_add(&address, &member->address);
     bool is_info = member->state == SWIM_STATE_ALIVE || member->state == SWIM_STATE_REMOVED;
-    NK_LOG_AT(&membership->context->env->log, is_info ? NK_LOG_INFO : NK_LOG_WARN, target,
+    NK_LOG_AT(&driver->context->env->log, is_info ? NK_LOG_INFO : NK_LOG_WARN, target,
               texts[member->state], NK_LOG_TEXT("node_id", member->node_id),
               NK_LOG_TEXT("address", memory), NK_LOG_NUMBER("incarnation", member->incarnation));
 }
 
-static void apply_swim_output(struct gossip_swim_driver *membership,
-                              const struct swim_output *output)
+static void apply_swim_output(struct gossip_swim_driver *driver, const struct swim_output *output)
 {
-    membership->swim_due_us = output->next_tick_us;
+    driver->swim_due_us = output->next_tick_us;
     for (size_t i = 0; i < output->packet_count; i++) {
         const struct swim_packet *packet = &output->packets[i];
-        if (membership->udp->ops != NULL) {
-            membership->udp->ops->send(membership->udp->ctx, &packet->to,
-                                       nk_bytes_of(packet->bytes, packet->size));
+        if (driver->udp->ops != NULL) {
+            driver->udp->ops->send(driver->udp->ctx, &packet->to,
+                                   nk_bytes_of(packet->bytes, packet->size));
         }
     }
     for (size_t i = 0; i < output->event_count; i++) {
         const struct swim_member *member = &output->events[i];
-        if (strcmp(member->node_id, membership->context->config->node_id) != 0) {
-            log_member(membership, member);
-            membership->changed(membership->ctx, member);
+        if (strcmp(member->node_id, driver->context->config->node_id) != 0) {
+            log_member(driver, member);
+            driver->changed(driver->ctx, member);
         }
     }
 }
@@ -195,11 +193,11 @@ static struct nk_frame_identity identity_of_address(const struct nk_endpoint *fr
 
 /* Responds to a locate request, which standalone processes send to discover gossip. Returns false
  * for any other datagram. */
-static bool handle_locate_request(const struct gossip_swim_driver *membership,
+static bool handle_locate_request(const struct gossip_swim_driver *driver,
                                   const struct nk_endpoint *from, struct nk_bytes datagram)
 {
-    const struct nk_net *net = &membership->context->env->net;
-    struct nk_bus *bus = membership->context->bus;
+    const struct nk_net *net = &driver->context->env->net;
+    struct nk_bus *bus = driver->context->bus;
     struct nk_locate_filter filter;
     uint8_t response[NK_LOCATE_BYTES];
     if (!nk_locate_read_filter(datagram, &filter) ||
@@ -212,97 +210,94 @@ static bool handle_locate_request(const struct gossip_swim_driver *membership,
         memcpy(claimed.cluster_id, filter.cluster_id, sizeof claimed.cluster_id);
         nk_bus_reject(bus, foreign ? NK_BUS_WRONG_CLUSTER : NK_BUS_NOT_JOINED, &claimed);
     } else {
-        membership->udp->ops->send(membership->udp->ctx, from,
-                                   nk_bytes_of(response, sizeof response));
+        driver->udp->ops->send(driver->udp->ctx, from, nk_bytes_of(response, sizeof response));
     }
     return true;
 }
 
 /* Reports the SWIM packet from another cluster that was just dropped. */
-static void report_foreign_packet(const struct gossip_swim_driver *membership)
+static void report_foreign_packet(const struct gossip_swim_driver *driver)
 {
-    const struct swim_member *foreign = swim_foreign(membership->swim);
+    const struct swim_member *foreign = swim_foreign(driver->swim);
     uint8_t cluster_id[NK_CLUSTER_ID_BYTES] = {0};
     for (size_t i = 0; i < sizeof foreign->cluster; i++) {
         cluster_id[i] = (uint8_t)(foreign->cluster >> (56 - 8 * i));
     }
-    nk_bus_reject_process(membership->context->bus, cluster_id,
+    nk_bus_reject_process(driver->context->bus, cluster_id,
                           nk_process_name_of("gossip", foreign->node_id, 0));
 }
 
 /* Passes a packet to SWIM. If the sender advertises an address, SWIM records that address instead
  * of the packet's source address. */
-static void receive_swim_packet(struct gossip_swim_driver *membership,
-                                const struct nk_endpoint *from, struct nk_bytes packet,
-                                uint64_t now_us, struct swim_output *out_output)
+static void receive_swim_packet(struct gossip_swim_driver *driver, const struct nk_endpoint *from,
+                                struct nk_bytes packet, uint64_t now_us,
+                                struct swim_output *out_output)
 {
     if (swim_is_old_packet(packet)) {
         struct nk_frame_identity claimed = identity_of_address(from);
-        nk_bus_reject(membership->context->bus, NK_BUS_OLD_VERSION, &claimed);
+        nk_bus_reject(driver->context->bus, NK_BUS_OLD_VERSION, &claimed);
     }
     struct swim_member sender;
     struct nk_endpoint address = *from;
-    bool resolving = swim_read_sender(packet, &sender) &&
-                     swim_accepts_cluster(membership->swim, sender.cluster) &&
-                     gossip_resolver_sender(membership->resolver, &sender.address, from, now_us,
-                                            &address) == GOSSIP_RESOLVING;
+    bool resolving =
+        swim_read_sender(packet, &sender) && swim_accepts_cluster(driver->swim, sender.cluster) &&
+        gossip_resolver_sender(driver->resolver, &sender.address, from, now_us, &address) ==
+            GOSSIP_RESOLVING;
     if (resolving && sender.cluster != 0) {
-        membership->unresolved_cluster = sender.cluster;
-        membership->unresolved_until_us = now_us + UNRESOLVED_SENDER_US;
+        driver->unresolved_cluster = sender.cluster;
+        driver->unresolved_until_us = now_us + UNRESOLVED_SENDER_US;
     }
-    swim_receive(membership->swim, from, resolving ? NULL : &address, packet, now_us, out_output);
+    swim_receive(driver->swim, from, resolving ? NULL : &address, packet, now_us, out_output);
 }
 
 /* Contacts the senders whose host names have just been resolved, so that they are added to the
  * member table immediately. */
-static void contact_resolved_senders(struct gossip_swim_driver *membership, uint64_t now_us)
+static void contact_resolved_senders(struct gossip_swim_driver *driver, uint64_t now_us)
 {
     struct nk_endpoint source;
-    while (gossip_resolver_next_waiting(membership->resolver, &source)) {
+    while (gossip_resolver_next_waiting(driver->resolver, &source)) {
         struct swim_output output;
-        swim_contact(membership->swim, &source, now_us, &output);
-        apply_swim_output(membership, &output);
+        swim_contact(driver->swim, &source, now_us, &output);
+        apply_swim_output(driver, &output);
     }
 }
 
-static void receive_datagrams(struct gossip_swim_driver *membership, uint64_t now_us)
+static void receive_datagrams(struct gossip_swim_driver *driver, uint64_t now_us)
 {
     /* The extra byte makes an oversized datagram detectable, so that it is rejected. */
     uint8_t datagram[SWIM_PACKET_BYTES_MAX + 1];
     struct nk_endpoint from;
     size_t size;
-    for (size_t i = 0; membership->udp->ops != NULL && i < DATAGRAMS_PER_TICK; i++) {
-        if (!membership->udp->ops->receive(membership->udp->ctx, &from, datagram, sizeof datagram,
-                                           &size)) {
+    for (size_t i = 0; driver->udp->ops != NULL && i < DATAGRAMS_PER_TICK; i++) {
+        if (!driver->udp->ops->receive(driver->udp->ctx, &from, datagram, sizeof datagram, &size)) {
             return;
         }
-        if (handle_locate_request(membership, &from, nk_bytes_of(datagram, size)) ||
-            gossip_resolver_receive(membership->resolver, &from, nk_bytes_of(datagram, size))) {
+        if (handle_locate_request(driver, &from, nk_bytes_of(datagram, size)) ||
+            gossip_resolver_receive(driver->resolver, &from, nk_bytes_of(datagram, size))) {
             continue;
         }
         struct swim_output output;
         struct nk_endpoint unused;
-        uint64_t foreign_count = swim_counts(membership->swim)->foreign;
-        if (membership->known_probe != 0 &&
-            nk_locate_read(nk_bytes_of(datagram, size), &from, membership->known_probe, &unused,
-                           &unused)) {
-            swim_contact(membership->swim, &from, now_us, &output);
+        uint64_t foreign_count = swim_counts(driver->swim)->foreign;
+        if (driver->known_probe != 0 && nk_locate_read(nk_bytes_of(datagram, size), &from,
+                                                       driver->known_probe, &unused, &unused)) {
+            swim_contact(driver->swim, &from, now_us, &output);
         } else {
-            receive_swim_packet(membership, &from, nk_bytes_of(datagram, size), now_us, &output);
+            receive_swim_packet(driver, &from, nk_bytes_of(datagram, size), now_us, &output);
         }
-        apply_swim_output(membership, &output);
-        if (swim_counts(membership->swim)->foreign != foreign_count) {
-            report_foreign_packet(membership);
+        apply_swim_output(driver, &output);
+        if (swim_counts(driver->swim)->foreign != foreign_count) {
+            report_foreign_packet(driver);
         }
     }
 }
 
 /* ---- Known peers ---- */
 
-static bool is_swim_member(const struct gossip_swim_driver *membership, const char *node_id)
+static bool is_swim_member(const struct gossip_swim_driver *driver, const char *node_id)
 {
-    for (size_t i = 0; i < swim_member_count(membership->swim); i++) {
-        if (strcmp(swim_member_at(membership->swim, i)->node_id, node_id) == 0) {
+    for (size_t i = 0; i < swim_member_count(driver->swim); i++) {
+        if (strcmp(swim_member_at(driver->swim, i)->node_id, node_id) == 0) {
             return true;
         }
     }
@@ -316,120 +311,117 @@ static bool is_swim_member(const struct gossip_swim_driver *membership, const ch
  *
  * Peers that are SWIM members need no probe. However, until this process is a member itself, it
  * probes all known peers, because it needs a response before it can claim its node ID. */
-static void send_known_probes(struct gossip_swim_driver *membership, const struct nk_cluster *known)
+static void send_known_probes(struct gossip_swim_driver *driver, const struct nk_cluster *known)
 {
-    const struct nk_bus *bus = membership->context->bus;
-    bool joined = is_swim_member(membership, membership->context->config->node_id);
+    const struct nk_bus *bus = driver->context->bus;
+    bool joined = is_swim_member(driver, driver->context->config->node_id);
     struct nk_locate_filter filter = {.members_only = true};
     memcpy(filter.cluster_id, nk_bus_cluster_id(bus), sizeof filter.cluster_id);
     uint8_t request[NK_LOCATE_BYTES];
-    nk_locate_encode_request(membership->known_probe, &filter, request);
+    nk_locate_encode_request(driver->known_probe, &filter, request);
     for (size_t i = 0; i < nk_cluster_member_count(known); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(known, i);
         if (member->gossip_address.port != 0 &&
-            !(joined && is_swim_member(membership, member->node_id))) {
-            membership->udp->ops->send(membership->udp->ctx, &member->gossip_address,
-                                       nk_bytes_of(request, sizeof request));
+            !(joined && is_swim_member(driver, member->node_id))) {
+            driver->udp->ops->send(driver->udp->ctx, &member->gossip_address,
+                                   nk_bytes_of(request, sizeof request));
         }
     }
 }
 
-static bool in_initial_probes(const struct gossip_swim_driver *membership)
+static bool in_initial_probes(const struct gossip_swim_driver *driver)
 {
-    return membership->known_rounds < INITIAL_PROBE_ROUNDS;
+    return driver->known_rounds < INITIAL_PROBE_ROUNDS;
 }
 
-uint64_t gossip_swim_driver_probe_known(struct gossip_swim_driver *membership,
+uint64_t gossip_swim_driver_probe_known(struct gossip_swim_driver *driver,
                                         const struct nk_cluster *known, uint64_t now_us)
 {
-    const struct nk_bus *bus = membership->context->bus;
-    if (membership->udp->ops == NULL || !nk_bus_has_cluster(bus)) {
+    const struct nk_bus *bus = driver->context->bus;
+    if (driver->udp->ops == NULL || !nk_bus_has_cluster(bus)) {
         return UINT64_MAX;
     }
-    if (now_us >= membership->known_due_us) {
+    if (now_us >= driver->known_due_us) {
         /* The initial probes share one number, so that slow responses are still accepted. */
-        membership->known_probe += membership->known_rounds == 0 || !in_initial_probes(membership);
-        membership->known_rounds++;
-        membership->known_due_us =
-            now_us + (in_initial_probes(membership) ? INITIAL_PROBE_INTERVAL_US : SWIM_PERIOD_US);
-        send_known_probes(membership, known);
+        driver->known_probe += driver->known_rounds == 0 || !in_initial_probes(driver);
+        driver->known_rounds++;
+        driver->known_due_us =
+            now_us + (in_initial_probes(driver) ? INITIAL_PROBE_INTERVAL_US : SWIM_PERIOD_US);
+        send_known_probes(driver, known);
     }
-    return in_initial_probes(membership) ? membership->known_due_us : UINT64_MAX;
+    return in_initial_probes(driver) ? driver->known_due_us : UINT64_MAX;
 }
 
 /* ---- Seeds ---- */
 
 /* Returns the number of live members, including this process. */
-static size_t count_alive(const struct gossip_swim_driver *membership)
+static size_t count_alive(const struct gossip_swim_driver *driver)
 {
     size_t alive = 0;
-    for (size_t i = 0; i < swim_member_count(membership->swim); i++) {
-        alive += swim_member_at(membership->swim, i)->state == SWIM_STATE_ALIVE;
+    for (size_t i = 0; i < swim_member_count(driver->swim); i++) {
+        alive += swim_member_at(driver->swim, i)->state == SWIM_STATE_ALIVE;
     }
     return alive;
 }
 
 /* Passes all resolved seed addresses to SWIM. Returns false if any seed has no address. */
-static bool set_seeds(struct gossip_swim_driver *membership)
+static bool set_seeds(struct gossip_swim_driver *driver)
 {
     struct nk_endpoint addresses[SWIM_SEEDS_MAX];
     size_t count = 0;
     bool all = true;
-    for (size_t i = 0; i < membership->context->config->cluster.seed_nodes.count; i++) {
-        const struct seed *seed = &membership->seeds[i];
+    for (size_t i = 0; i < driver->context->config->cluster.seed_nodes.count; i++) {
+        const struct seed *seed = &driver->seeds[i];
         all &= seed->address_count > 0;
         for (size_t j = 0; j < seed->address_count && count < SWIM_SEEDS_MAX; j++) {
             addresses[count++] = seed->addresses[j];
         }
     }
-    swim_set_seeds(membership->swim, addresses, count);
-    membership->swim_due_us = 0;
+    swim_set_seeds(driver->swim, addresses, count);
+    driver->swim_due_us = 0;
     return all;
 }
 
-static void resolve_seeds(struct gossip_swim_driver *membership, uint64_t now_us)
+static void resolve_seeds(struct gossip_swim_driver *driver, uint64_t now_us)
 {
-    const struct nk_config_list *names = &membership->context->config->cluster.seed_nodes;
-    const struct nk_udp *udp = membership->udp;
-    struct seed *seed = &membership->seeds[membership->seed_next];
-    if (membership->looking_up &&
-        udp->ops->collect_lookup(udp->ctx, seed->addresses, SEED_ADDRESSES_MAX,
-                                 &seed->address_count)) {
-        membership->looking_up = false;
-        membership->seed_next++;
-        membership->lookup_due_us = now_us;
-        if (membership->seed_next == names->count) {
-            membership->seed_next = 0;
-            bool found = set_seeds(membership) && count_alive(membership) > 1;
-            membership->lookup_due_us += found ? LOOKUP_INTERVAL_US : LOOKUP_INITIAL_INTERVAL_US;
+    const struct nk_config_list *names = &driver->context->config->cluster.seed_nodes;
+    const struct nk_udp *udp = driver->udp;
+    struct seed *seed = &driver->seeds[driver->seed_next];
+    if (driver->looking_up && udp->ops->collect_lookup(udp->ctx, seed->addresses,
+                                                       SEED_ADDRESSES_MAX, &seed->address_count)) {
+        driver->looking_up = false;
+        driver->seed_next++;
+        driver->lookup_due_us = now_us;
+        if (driver->seed_next == names->count) {
+            driver->seed_next = 0;
+            bool found = set_seeds(driver) && count_alive(driver) > 1;
+            driver->lookup_due_us += found ? LOOKUP_INTERVAL_US : LOOKUP_INITIAL_INTERVAL_US;
         }
     }
-    if (!membership->looking_up && now_us >= membership->lookup_due_us) {
-        const char *const *name = &names->items[membership->seed_next];
-        membership->looking_up = udp->ops->start_lookup(udp->ctx, name, 1) == NK_OK;
+    if (!driver->looking_up && now_us >= driver->lookup_due_us) {
+        const char *const *name = &names->items[driver->seed_next];
+        driver->looking_up = udp->ops->start_lookup(udp->ctx, name, 1) == NK_OK;
 
         /* The lookup cannot start while the resolver has another lookup in progress, so retry
          * shortly. */
-        membership->lookup_due_us = now_us + LOOKUP_POLL_US;
+        driver->lookup_due_us = now_us + LOOKUP_POLL_US;
     }
-    if (membership->looking_up) {
-        membership->lookup_due_us = now_us + LOOKUP_POLL_US;
+    if (driver->looking_up) {
+        driver->lookup_due_us = now_us + LOOKUP_POLL_US;
     }
 }
 
-struct gossip_seed gossip_swim_driver_seed(const struct gossip_swim_driver *membership, size_t i)
+struct gossip_seed gossip_swim_driver_seed(const struct gossip_swim_driver *driver, size_t i)
 {
-    const struct seed *seed = &membership->seeds[i];
-    struct gossip_seed response = {.address =
-                                       membership->context->config->cluster.seed_nodes.items[i]};
+    const struct seed *seed = &driver->seeds[i];
+    struct gossip_seed response = {.address = driver->context->config->cluster.seed_nodes.items[i]};
     for (size_t j = 0; j < seed->address_count; j++) {
-        const char *node_id = swim_seed_node(membership->swim, &seed->addresses[j]);
+        const char *node_id = swim_seed_node(driver->swim, &seed->addresses[j]);
 
         /* Many NAT devices do not forward a node's packets to its own public address. */
-        if (node_id == NULL &&
-            gossip_resolver_is_own(membership->resolver, &seed->addresses[j],
-                                   nk_mono_us(&membership->context->env->clock))) {
-            node_id = membership->context->config->node_id;
+        if (node_id == NULL && gossip_resolver_is_own(driver->resolver, &seed->addresses[j],
+                                                      nk_mono_us(&driver->context->env->clock))) {
+            node_id = driver->context->config->node_id;
         }
         response.ambiguous |=
             node_id != NULL && response.node_id != NULL && strcmp(node_id, response.node_id) != 0;
@@ -438,70 +430,69 @@ struct gossip_seed gossip_swim_driver_seed(const struct gossip_swim_driver *memb
     return response;
 }
 
-static bool has_unreachable_remote_seed(const struct gossip_swim_driver *membership)
+static bool has_unreachable_remote_seed(const struct gossip_swim_driver *driver)
 {
-    for (size_t i = 0; i < membership->context->config->cluster.seed_nodes.count; i++) {
-        const struct seed *seed = &membership->seeds[i];
+    for (size_t i = 0; i < driver->context->config->cluster.seed_nodes.count; i++) {
+        const struct seed *seed = &driver->seeds[i];
         bool remote = seed->address_count > 0;
         for (size_t j = 0; j < seed->address_count; j++) {
             remote &= !nk_endpoint_is_loopback(&seed->addresses[j]);
         }
-        if (remote && gossip_swim_driver_seed(membership, i).node_id == NULL) {
+        if (remote && gossip_swim_driver_seed(driver, i).node_id == NULL) {
             return true;
         }
     }
     return false;
 }
 
-static void check_loopback_only(struct gossip_swim_driver *membership, uint64_t now_us)
+static void check_loopback_only(struct gossip_swim_driver *driver, uint64_t now_us)
 {
-    bool loopback_only = membership->context->loopback_only &&
-                         now_us >= membership->opened_us + LOOPBACK_GRACE_US &&
-                         count_alive(membership) <= 1 && has_unreachable_remote_seed(membership);
-    if (loopback_only && !membership->loopback_only) {
-        nk_service_log_loopback_only(membership->context, target);
+    bool loopback_only = driver->context->loopback_only &&
+                         now_us >= driver->opened_us + LOOPBACK_GRACE_US &&
+                         count_alive(driver) <= 1 && has_unreachable_remote_seed(driver);
+    if (loopback_only && !driver->loopback_only) {
+        nk_service_log_loopback_only(driver->context, target);
     }
-    membership->loopback_only = loopback_only;
+    driver->loopback_only = loopback_only;
 }
 
-bool gossip_swim_driver_loopback_only(const struct gossip_swim_driver *membership)
+bool gossip_swim_driver_loopback_only(const struct gossip_swim_driver *driver)
 {
-    return membership->loopback_only;
+    return driver->loopback_only;
 }
 
-struct nk_endpoint gossip_swim_driver_own_ip(const struct gossip_swim_driver *membership)
+struct nk_endpoint gossip_swim_driver_own_ip(const struct gossip_swim_driver *driver)
 {
-    return swim_own_ip(membership->swim);
+    return swim_own_ip(driver->swim);
 }
 
 /* Returns whether seed `i` refers to this process. This process must have received the request that
  * was sent to the seed, and the seed must resolve to this machine rather than to a load balancer in
  * front of it. */
-static bool is_own_seed(const struct gossip_swim_driver *membership, size_t i)
+static bool is_own_seed(const struct gossip_swim_driver *driver, size_t i)
 {
-    const struct seed *seed = &membership->seeds[i];
-    struct nk_endpoint own_ip = swim_own_ip(membership->swim);
+    const struct seed *seed = &driver->seeds[i];
+    struct nk_endpoint own_ip = swim_own_ip(driver->swim);
     bool is_local = false;
     for (size_t j = 0; j < seed->address_count; j++) {
         is_local |= nk_endpoint_same_host(&seed->addresses[j], &own_ip) ||
                     nk_endpoint_is_loopback(&seed->addresses[j]);
     }
-    struct gossip_seed state = gossip_swim_driver_seed(membership, i);
+    struct gossip_seed state = gossip_swim_driver_seed(driver, i);
     return is_local && nk_endpoint_has_ip(&own_ip) && !state.ambiguous && state.node_id != NULL &&
-           strcmp(state.node_id, membership->context->config->node_id) == 0;
+           strcmp(state.node_id, driver->context->config->node_id) == 0;
 }
 
-void gossip_swim_driver_seed_host(const struct gossip_swim_driver *membership,
+void gossip_swim_driver_seed_host(const struct gossip_swim_driver *driver,
                                   char out_host[NK_ADDRESS_BYTES_MAX + 1])
 {
-    const struct nk_config_list *names = &membership->context->config->cluster.seed_nodes;
+    const struct nk_config_list *names = &driver->context->config->cluster.seed_nodes;
     memset(out_host, 0, NK_ADDRESS_BYTES_MAX + 1);
     for (size_t i = 0; i < names->count && out_host[0] == '\0'; i++) {
         struct nk_config_address seed;
         struct nk_endpoint ip;
-        if (is_own_seed(membership, i) &&
-            nk_config_address_parse(names->items[i], &seed) == NK_OK && !seed.ipv6 &&
-            !nk_config_host_ip(seed.host, &ip) && nk_config_host_valid(seed.host) &&
+        if (is_own_seed(driver, i) && nk_config_address_parse(names->items[i], &seed) == NK_OK &&
+            !seed.ipv6 && !nk_config_host_ip(seed.host, &ip) && nk_config_host_valid(seed.host) &&
             strcmp(seed.host, "localhost") != 0) {
             memcpy(out_host, seed.host, strlen(seed.host));
         }
@@ -510,23 +501,23 @@ void gossip_swim_driver_seed_host(const struct gossip_swim_driver *membership,
 
 /* Warns once after startup if no peer has responded. New nodes do not warn, because their shardhost
  * already logs which seeds it is waiting for. */
-static void warn_if_isolated(struct gossip_swim_driver *membership, uint64_t now_us)
+static void warn_if_isolated(struct gossip_swim_driver *driver, uint64_t now_us)
 {
-    if (now_us < membership->isolation_warning_us) {
+    if (now_us < driver->isolation_warning_us) {
         return;
     }
-    membership->isolation_warning_us = UINT64_MAX;
+    driver->isolation_warning_us = UINT64_MAX;
     char memory[512];
     struct nk_text unreachable;
     nk_text_init(&unreachable, memory, sizeof memory);
-    for (size_t i = 0; i < membership->context->config->cluster.seed_nodes.count; i++) {
-        struct gossip_seed seed = gossip_swim_driver_seed(membership, i);
+    for (size_t i = 0; i < driver->context->config->cluster.seed_nodes.count; i++) {
+        struct gossip_seed seed = gossip_swim_driver_seed(driver, i);
         if (seed.node_id == NULL) {
             nk_text_printf(&unreachable, "%s%s", unreachable.size > 0 ? ", " : "", seed.address);
         }
     }
-    if (unreachable.size > 0 && count_alive(membership) <= 1 && !membership->loopback_only) {
-        nk_log_warn(&membership->context->env->log, target,
+    if (unreachable.size > 0 && count_alive(driver) <= 1 && !driver->loopback_only) {
+        nk_log_warn(&driver->context->env->log, target,
                     "no seed is reachable; start the other nodes, or check cluster.seed_nodes and "
                     "cluster.secret_file",
                     NK_LOG_TEXT("seeds", memory));
@@ -545,10 +536,10 @@ static uint64_t swim_cluster_of(const uint8_t cluster_id[16])
     return cluster;
 }
 
-bool gossip_swim_driver_accepts_cluster(const struct gossip_swim_driver *membership,
+bool gossip_swim_driver_accepts_cluster(const struct gossip_swim_driver *driver,
                                         const uint8_t cluster_id[16])
 {
-    return swim_accepts_cluster(membership->swim, swim_cluster_of(cluster_id));
+    return swim_accepts_cluster(driver->swim, swim_cluster_of(cluster_id));
 }
 
 static bool is_unknown_cluster(const struct nk_cluster *known, uint64_t cluster)
@@ -561,30 +552,29 @@ static bool is_unknown_cluster(const struct nk_cluster *known, uint64_t cluster)
     return cluster != 0;
 }
 
-bool gossip_swim_driver_sees_unknown_cluster(const struct gossip_swim_driver *membership,
+bool gossip_swim_driver_sees_unknown_cluster(const struct gossip_swim_driver *driver,
                                              const struct nk_cluster *known, uint64_t now_us)
 {
-    if (membership->cluster != 0) {
+    if (driver->cluster != 0) {
         return false;
     }
-    for (size_t i = 0; i < swim_member_count(membership->swim); i++) {
-        const struct swim_member *member = swim_member_at(membership->swim, i);
+    for (size_t i = 0; i < swim_member_count(driver->swim); i++) {
+        const struct swim_member *member = swim_member_at(driver->swim, i);
         if (member->state != SWIM_STATE_FAILED && is_unknown_cluster(known, member->cluster)) {
             return true;
         }
     }
-    return now_us < membership->unresolved_until_us &&
-           is_unknown_cluster(known, membership->unresolved_cluster);
+    return now_us < driver->unresolved_until_us &&
+           is_unknown_cluster(known, driver->unresolved_cluster);
 }
 
-void gossip_swim_driver_set_cluster(struct gossip_swim_driver *membership,
-                                    const uint8_t cluster_id[16])
+void gossip_swim_driver_set_cluster(struct gossip_swim_driver *driver, const uint8_t cluster_id[16])
 {
     uint64_t cluster = swim_cluster_of(cluster_id);
-    if (cluster != membership->cluster) {
-        membership->cluster = cluster;
-        membership->swim_due_us = 0;
-        swim_set_cluster(membership->swim, cluster);
+    if (cluster != driver->cluster) {
+        driver->cluster = cluster;
+        driver->swim_due_us = 0;
+        swim_set_cluster(driver->swim, cluster);
     }
 }
 
@@ -597,18 +587,18 @@ static void describe_conflict(const struct swim_member *holder, struct nk_text *
     nk_text_add(out, ")");
 }
 
-enum nk_err gossip_swim_driver_fault(const struct gossip_swim_driver *membership,
+enum nk_err gossip_swim_driver_fault(const struct gossip_swim_driver *driver,
                                      struct nk_text *reason)
 {
-    const struct swim_member *holder = swim_conflict(membership->swim);
-    if (holder == NULL || membership->was_member) {
+    const struct swim_member *holder = swim_conflict(driver->swim);
+    if (holder == NULL || driver->was_member) {
         return NK_OK;
     }
     describe_conflict(holder, reason);
-    if (membership->is_new) {
+    if (driver->is_new) {
         nk_text_add(reason,
                     "; start this node with a different node_id and an empty data directory");
-        nk_node_id_conflict_record(membership->context);
+        nk_node_id_conflict_record(driver->context);
     } else {
         nk_text_add(reason,
                     "; run only one of the two nodes, and do not empty this data directory while "
@@ -620,29 +610,29 @@ enum nk_err gossip_swim_driver_fault(const struct gossip_swim_driver *membership
 /* Logs an error if another process has taken over the node ID of this cluster member. This process
  * keeps running, because its node may have data and the operator may decide to stop the other node
  * instead. */
-static void log_conflict(struct gossip_swim_driver *membership)
+static void log_conflict(struct gossip_swim_driver *driver)
 {
-    const struct swim_member *holder = swim_conflict(membership->swim);
-    membership->was_member |= membership->cluster != 0 && swim_holds_node_id(membership->swim);
-    if (holder != NULL && membership->was_member && !membership->conflict_logged) {
+    const struct swim_member *holder = swim_conflict(driver->swim);
+    driver->was_member |= driver->cluster != 0 && swim_holds_node_id(driver->swim);
+    if (holder != NULL && driver->was_member && !driver->conflict_logged) {
         char memory[256];
         struct nk_text reason;
         nk_text_init(&reason, memory, sizeof memory);
         describe_conflict(holder, &reason);
-        nk_log_error(&membership->context->env->log, target,
+        nk_log_error(&driver->context->env->log, target,
                      "another node has taken over this node_id; stop one of the two nodes",
                      NK_LOG_TEXT("reason", memory));
     }
-    membership->conflict_logged = holder != NULL;
+    driver->conflict_logged = holder != NULL;
 }
 
 /* ---- Tick ---- */
 
-static void update_metrics(const struct gossip_swim_driver *membership, uint64_t rtt_count)
+static void update_metrics(const struct gossip_swim_driver *driver, uint64_t rtt_count)
 {
-    const struct swim_counts *counts = swim_counts(membership->swim);
-    struct gossip_metrics *metrics = membership->metrics;
-    nk_gauge_set(&metrics->swim_cluster_size, (int64_t)count_alive(membership));
+    const struct swim_counts *counts = swim_counts(driver->swim);
+    struct gossip_metrics *metrics = driver->metrics;
+    nk_gauge_set(&metrics->swim_cluster_size, (int64_t)count_alive(driver));
     nk_counter_add(&metrics->swim_probes, counts->probes - nk_counter_get(&metrics->swim_probes));
     nk_counter_add(&metrics->swim_malformed,
                    counts->malformed - nk_counter_get(&metrics->swim_malformed));
@@ -651,26 +641,26 @@ static void update_metrics(const struct gossip_swim_driver *membership, uint64_t
     }
 }
 
-uint64_t gossip_swim_driver_tick(struct gossip_swim_driver *membership, uint64_t now_us,
+uint64_t gossip_swim_driver_tick(struct gossip_swim_driver *driver, uint64_t now_us,
                                  void (*changed)(void *ctx, const struct swim_member *member),
                                  void *ctx)
 {
-    uint64_t rtt_count = swim_counts(membership->swim)->rtt_count;
-    membership->changed = changed;
-    membership->ctx = ctx;
-    receive_datagrams(membership, now_us);
-    contact_resolved_senders(membership, now_us);
-    if (membership->lookup_due_us != UINT64_MAX) {
-        resolve_seeds(membership, now_us);
+    uint64_t rtt_count = swim_counts(driver->swim)->rtt_count;
+    driver->changed = changed;
+    driver->ctx = ctx;
+    receive_datagrams(driver, now_us);
+    contact_resolved_senders(driver, now_us);
+    if (driver->lookup_due_us != UINT64_MAX) {
+        resolve_seeds(driver, now_us);
     }
-    if (now_us >= membership->swim_due_us) {
+    if (now_us >= driver->swim_due_us) {
         struct swim_output output;
-        swim_tick(membership->swim, now_us, &output);
-        apply_swim_output(membership, &output);
+        swim_tick(driver->swim, now_us, &output);
+        apply_swim_output(driver, &output);
     }
-    log_conflict(membership);
-    check_loopback_only(membership, now_us);
-    warn_if_isolated(membership, now_us);
-    update_metrics(membership, rtt_count);
-    return nk_min_u64(membership->swim_due_us, membership->lookup_due_us);
+    log_conflict(driver);
+    check_loopback_only(driver, now_us);
+    warn_if_isolated(driver, now_us);
+    update_metrics(driver, rtt_count);
+    return nk_min_u64(driver->swim_due_us, driver->lookup_due_us);
 }

@@ -1,6 +1,5 @@
 #include "wire.h"
 
-#include "common/base/assert.h"
 #include "proto/frame.h"
 
 #include "process_table.h"
@@ -98,9 +97,7 @@ void gossip_wire_write_member(const struct nk_cluster_member *member, struct nk_
 {
     Norikv__Internal__V1__Member message;
     nk_cluster_member_write(member, &message);
-    size_t size = norikv__internal__v1__member__get_packed_size(&message);
-    size_t packed = norikv__internal__v1__member__pack(&message, nk_buf_extend(out, size));
-    NK_ASSERT(packed == size);
+    nk_pack(&message.base, out);
 }
 
 enum nk_err gossip_wire_read_member(struct nk_bytes bytes, struct nk_arena *arena,

@@ -88,12 +88,17 @@ static bool members_valid(struct nk_reader members)
     return !members.failed;
 }
 
-static bool checksum_valid(struct nk_bytes packet)
+/* Returns the checksum of a packet, which covers everything except the checksum's own field. */
+static uint32_t compute_checksum(struct nk_bytes packet)
 {
     struct nk_bytes rest =
         nk_bytes_of(packet.data + SEQUENCE_OFFSET, packet.size - SEQUENCE_OFFSET);
-    uint32_t crc = nk_crc32c_extend(nk_crc32c(nk_bytes_of(packet.data, CRC_OFFSET)), rest);
-    return nk_get_u32(packet.data + CRC_OFFSET) == crc;
+    return nk_crc32c_extend(nk_crc32c(nk_bytes_of(packet.data, CRC_OFFSET)), rest);
+}
+
+static bool checksum_valid(struct nk_bytes packet)
+{
+    return nk_get_u32(packet.data + CRC_OFFSET) == compute_checksum(packet);
 }
 
 bool swim_is_old_packet(struct nk_bytes packet)
@@ -194,8 +199,6 @@ void swim_packet_end(struct swim_writer *writer, bool pad)
         memset(packet->bytes + packet->size, 0, SWIM_PACKET_BYTES_MAX - packet->size);
         packet->size = SWIM_PACKET_BYTES_MAX;
     }
-    struct nk_bytes rest =
-        nk_bytes_of(packet->bytes + SEQUENCE_OFFSET, packet->size - SEQUENCE_OFFSET);
-    uint32_t crc = nk_crc32c_extend(nk_crc32c(nk_bytes_of(packet->bytes, CRC_OFFSET)), rest);
-    nk_put_u32(packet->bytes + CRC_OFFSET, crc);
+    nk_put_u32(packet->bytes + CRC_OFFSET,
+               compute_checksum(nk_bytes_of(packet->bytes, packet->size)));
 }

@@ -44,7 +44,7 @@ static bool is_burst_receiver(const struct swim *swim, const struct swim_entry *
     return entry != swim->self && entry->member.state != SWIM_STATE_FAILED;
 }
 
-/* A burst consists of acks that match no probe, because every release applies the updates in such
+/* A burst consists of acks that match no probe, because a receiver applies the updates in such
  * an ack and sends no response. */
 void swim_send_burst(struct swim *swim)
 {
