@@ -61,6 +61,50 @@ static void warm_requests(const struct host *host, const Norikv__Internal__V1__S
     warming_load_shards(host, shards, count, parts);
 }
 
+/* Relays or executes a batch of requests. `arena` holds the batch that a fragment completes. */
+static void dispatch_batch(struct host *host, nk_peer from,
+                           const Norikv__Internal__V1__ShardRequests *batch, struct nk_arena *arena)
+{
+    if (batch->destination_node[0] != '\0') {
+        relay_forward_requests(host->relay, from, batch);
+        return;
+    }
+    if (batch->probe != 0) {
+        replies_echo_probe(host->replies, from, batch->probe);
+        return;
+    }
+    replies_accept_batch(host->replies, from, batch);
+    uint64_t incarnation = batch->incarnation;
+    if (batch->fragment.len > 0) {
+        batch = reassemble_batch(host, from, batch, arena);
+    }
+    if (batch == NULL) {
+        return;
+    }
+    if (incarnation == host->context->incarnation || NK_BUG_INJECTED(stale_batch_executed)) {
+        for (size_t i = 0; i < batch->n_cancelled; i++) {
+            struct caller caller = {.peer = from, .id = batch->cancelled[i]};
+            struct pending *pending = pending_find(&host->pending, caller);
+            pending_free(&host->pending, &pending);
+            watch_poll_cancel(host, caller);
+            replies_cancel(host->replies, caller);
+        }
+        for (size_t i = 0; i < batch->n_requests; i++) {
+            if (i % NK_WARM_GROUP_MAX == 0) {
+                warm_requests(host, batch, i);
+            }
+            const Norikv__Internal__V1__ShardRequest *request = batch->requests[i];
+            bool is_client =
+                operation_of(request->op)->from_client && request->shard < host->total_shards;
+            struct caller caller = {from, request->id, is_client, request->response_bytes_max};
+            dispatch_request(host, caller, request);
+        }
+    } else if (batch->n_requests > 0) {
+        struct nk_bus *bus = host->context->bus;
+        nk_bus_reject(bus, NK_BUS_STALE_INCARNATION, nk_bus_last_identity(bus));
+    }
+}
+
 void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
 {
     enum nk_frame_type type;
@@ -103,50 +147,10 @@ void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
         batch = (const Norikv__Internal__V1__ShardRequests *)nk_unpack(
             &norikv__internal__v1__shard_requests__descriptor, message, &arena);
     }
-    if (batch == NULL) {
+    if (batch != NULL) {
+        dispatch_batch(host, from, batch, &arena);
+    } else {
         nk_counter_add(&host->metrics.dropped_frames, 1);
-        nk_arena_deinit(&arena);
-        return;
-    }
-    if (batch->destination_node[0] != '\0') {
-        relay_forward_requests(host->relay, from, batch);
-        nk_arena_deinit(&arena);
-        return;
-    }
-    if (batch->probe != 0) {
-        replies_echo_probe(host->replies, from, batch->probe);
-        nk_arena_deinit(&arena);
-        return;
-    }
-    replies_accept_batch(host->replies, from, batch);
-    uint64_t incarnation = batch->incarnation;
-    if (batch->fragment.len > 0) {
-        batch = reassemble_batch(host, from, batch, &arena);
-    }
-    if (batch == NULL) {
-        nk_arena_deinit(&arena);
-        return;
-    }
-    if (incarnation == host->context->incarnation || NK_BUG_INJECTED(stale_batch_executed)) {
-        for (size_t i = 0; i < batch->n_cancelled; i++) {
-            struct caller caller = {.peer = from, .id = batch->cancelled[i]};
-            struct pending *pending = pending_find(&host->pending, caller);
-            pending_free(&host->pending, &pending);
-            watch_poll_cancel(host, caller);
-            replies_cancel(host->replies, caller);
-        }
-        for (size_t i = 0; i < batch->n_requests; i++) {
-            if (i % NK_WARM_GROUP_MAX == 0) {
-                warm_requests(host, batch, i);
-            }
-            const Norikv__Internal__V1__ShardRequest *request = batch->requests[i];
-            bool is_client =
-                operation_of(request->op)->from_client && request->shard < host->total_shards;
-            struct caller caller = {from, request->id, is_client, request->response_bytes_max};
-            dispatch_request(host, caller, request);
-        }
-    } else if (batch->n_requests > 0) {
-        nk_bus_reject(bus, NK_BUS_STALE_INCARNATION, nk_bus_last_identity(bus));
     }
     nk_arena_deinit(&arena);
 }

@@ -74,14 +74,6 @@ static struct replica *running_replica(struct scan_shards *set, struct shard *sh
     return replica;
 }
 
-static raft_index applied_index(const struct replica *replica)
-{
-    struct lsm_sequence applied;
-    struct nk_bytes state;
-    lsm_applied(replica->db, &applied, &state);
-    return applied.index;
-}
-
 /* ---- Waiting ---- */
 
 static void begin_shard(struct scan_shards *set, struct shard *shard)
@@ -95,7 +87,7 @@ static void begin_shard(struct scan_shards *set, struct shard *shard)
     switch (unchecked ? READ_WAIT_NONE : read_wait_of(replica, set->mode)) {
     case READ_WAIT_NONE:
         shard->state = SHARD_READY;
-        shard->read.index = applied_index(replica);
+        shard->read.index = replica_applied(replica).index;
         break;
     case READ_WAIT_APPLY:
         shard->state = SHARD_APPLYING;
@@ -144,7 +136,7 @@ static bool poll_shard(struct scan_shards *set, struct shard *shard)
     if (err == NK_NOT_LEADER) {
         exclude_shard(set, shard, err, NULL);
     }
-    if ((shard->state == SHARD_APPLYING && applied_index(replica) >= shard->read.index) ||
+    if ((shard->state == SHARD_APPLYING && replica_applied(replica).index >= shard->read.index) ||
         (shard->state == SHARD_EXPIRING && poll_clock(set, shard, replica))) {
         shard->state = SHARD_READY;
     }
@@ -171,7 +163,7 @@ static struct replica *readable_replica(struct scan_shards *set, struct shard *s
     }
     const char *closed_message;
     enum nk_err closed = replica_check_open(replica, &closed_message);
-    if (applied_index(replica) < shard->read.index) {
+    if (replica_applied(replica).index < shard->read.index) {
         /* The replica was repaired or recreated after the shard had become ready. */
         exclude_shard(set, shard, NK_NOT_LEADER, NULL);
     } else if (closed != NK_OK && !NK_BUG_INJECTED(read_served_during_restore)) {

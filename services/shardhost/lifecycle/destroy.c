@@ -4,7 +4,7 @@
  *   2. Delete its tables on a worker, after setting them aside if the shard has diverged.
  *   3. Invalidate its records in the log, and free the replica.
  *
- * The tables are deleted first, because recovery assumes that the log has been lost if it finds
+ * The tables are deleted first, because startup assumes that the log has been lost if it finds
  * tables of a shard that has no log records. A crash between the last two steps leaves a replica
  * without tables. That replica requests a snapshot, learns that it is not a member, and is
  * destroyed again. */

@@ -21,7 +21,7 @@ bool store_reset_has_copies(const struct host *host);
  * data was left in place, because it may be the only copy or because of an I/O error. */
 bool store_reset_set_aside(struct host *host, struct nk_text *reason);
 
-/* Initializes the module after a successful recovery. */
+/* Initializes the module after a successful startup. */
 void store_reset_load(struct host *host);
 
 /* Creates or removes the marker file `replaceable` on a worker. The file exists while other stores

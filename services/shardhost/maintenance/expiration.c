@@ -103,14 +103,6 @@ struct sweep_job {
     size_t planned_count;
 };
 
-static struct lsm_sequence applied_position(const struct replica *replica)
-{
-    struct lsm_sequence applied;
-    struct nk_bytes state;
-    lsm_applied(replica->db, &applied, &state);
-    return applied;
-}
-
 /* Returns the replica of the shard if it is still the leader in shard->term, or NULL. */
 static struct replica *leading_replica(const struct host *host, const struct shard_sweeps *shard)
 {
@@ -163,7 +155,7 @@ void expiration_schedule(struct replica *replica)
     if (shard->term != replica->term) {
         /* Wait until the sweeps of earlier leaders have been applied. From then on, no sweep of
          * this term can conflict with another. */
-        if (shard->state != SWEEP_WAITING || applied_position(replica).term != replica->term) {
+        if (shard->state != SWEEP_WAITING || replica_applied(replica).term != replica->term) {
             return;
         }
         shard->term = replica->term;
@@ -373,7 +365,7 @@ static void review_proposed_sweeps(struct host *host)
     struct expiration *expiration = host->expiration;
     NK_LIST_FOR_EACH_SAFE (struct shard_sweeps, shard, &expiration->proposed, current.link) {
         struct replica *replica = leading_replica(host, shard);
-        if (replica != NULL && applied_position(replica).index < shard->current.index) {
+        if (replica != NULL && replica_applied(replica).index < shard->current.index) {
             continue;
         }
         nk_list_remove(&shard->current.link);

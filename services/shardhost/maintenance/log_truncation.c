@@ -85,9 +85,7 @@ static uint64_t release_never_written(struct replica *replica)
     if (written) {
         return 0;
     }
-    struct lsm_sequence applied;
-    struct nk_bytes state;
-    lsm_applied(replica->db, &applied, &state);
+    struct lsm_sequence applied = replica_applied(replica);
     raftlog_release_never_written(replica->host->log, replica->shard_id, applied.index,
                                   applied.term);
     return applied.index;

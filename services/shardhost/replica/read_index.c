@@ -74,10 +74,7 @@ static void finish_read_index(struct replica *replica, struct pending *get, enum
         return;
     }
     nk_histogram_observe(&host->metrics.read_index, host_now_us(host) - get->read_started_us);
-    struct lsm_sequence applied;
-    struct nk_bytes state;
-    lsm_applied(replica->db, &applied, &state);
-    if (applied.index >= get->read.index) {
+    if (replica_applied(replica).index >= get->read.index) {
         replica_resume_read(replica, get);
     } else {
         pending_resume(get);

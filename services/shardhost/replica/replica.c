@@ -110,8 +110,7 @@ void replica_attach_state_machine(struct replica *replica, struct kv *kv)
     /* A shard that has never been written to has had no changes, so its history is complete. */
     struct kv_change reset = {.type = KV_CHANGE_RESET};
     if (kv_is_written(kv)) {
-        struct nk_bytes state;
-        lsm_applied(replica->db, &reset.version, &state);
+        reset.version = replica_applied(replica);
     }
     record_change(replica, &reset);
 }
@@ -136,6 +135,14 @@ struct lsm_checkpoint *replica_begin_checkpoint(struct replica *replica)
 {
     return lsm_has_unflushed_records(replica->db) ? lsm_checkpoint_begin(replica->db)
                                                   : lsm_checkpoint_begin_latest(replica->db);
+}
+
+struct lsm_sequence replica_applied(const struct replica *replica)
+{
+    struct lsm_sequence applied;
+    struct nk_bytes state;
+    lsm_applied(replica->db, &applied, &state);
+    return applied;
 }
 
 bool replica_is_written(const struct replica *replica)

@@ -367,6 +367,9 @@ struct lsm_checkpoint *replica_begin_checkpoint(struct replica *replica);
  * cannot be opened. */
 bool replica_is_written(const struct replica *replica);
 
+/* Returns the term and index of the last applied entry. The replica must have tables. */
+struct lsm_sequence replica_applied(const struct replica *replica);
+
 /* Returns NK_AWAITING_RESTORE or NK_RESTORING if the shard is closed to clients, and NK_OK
  * otherwise. For a closed shard, sets *out_message to the error message unless `out_message` is
  * NULL. */

@@ -4,7 +4,7 @@
 #include "common/base/crc32c.h"
 
 #define VERSION      ((uint32_t)1)
-#define HEADER_BYTES ((size_t)5)
+#define HEADER_BYTES ((size_t)4)
 
 static const char key[] = "system-shard";
 
@@ -36,9 +36,7 @@ enum nk_err bootstrap_record_write(const struct nk_meta *meta,
                                    const struct bootstrap_record *record)
 {
     struct nk_buf image = {0};
-    uint8_t *header = nk_buf_extend(&image, HEADER_BYTES);
-    nk_put_u32(header, VERSION);
-    header[4] = 0;
+    nk_put_u32(nk_buf_extend(&image, HEADER_BYTES), VERSION);
     raft_configuration_encode(&record->first, &image);
     uint32_t crc = nk_crc32c(nk_buf_bytes(&image));
     nk_put_u32(nk_buf_extend(&image, 4), crc);

@@ -9,8 +9,7 @@
  * The encoding is little-endian:
  *
  *   0   4   version, 1
- *   4   1   unused
- *   5   n   the configuration (raft_configuration_encode)
+ *   4   n   the configuration (raft_configuration_encode)
  *   ..  4   CRC-32C of the preceding bytes */
 
 #include "common/service/service.h"
