@@ -9,6 +9,7 @@
 #include "common/base/text.h"
 #include "common/base/units.h"
 #include "common/base/utf8.h"
+#include "services/ctl/shard_list.h"
 
 void ctl_json_begin(struct nk_json *json, struct nk_buf *memory)
 {
@@ -47,10 +48,13 @@ void ctl_json_numbers(struct nk_json *json, const char *name, const uint32_t *nu
     nk_json_close(json, ']');
 }
 
-void ctl_table_init(struct ctl_table *table, size_t column_count)
+void ctl_table_init(struct ctl_table *table, const char *const *headers, size_t column_count)
 {
     table->column_count = column_count;
     nk_buf_init(&table->cells);
+    for (size_t i = 0; i < column_count; i++) {
+        ctl_table_add(table, headers[i]);
+    }
 }
 
 void ctl_table_add(struct ctl_table *table, const char *text)
@@ -69,20 +73,7 @@ void ctl_table_add_number(struct ctl_table *table, uint64_t number)
 
 void ctl_table_add_ranges(struct ctl_table *table, const uint32_t *numbers, size_t count)
 {
-    for (size_t i = 0; i < count; i++) {
-        size_t first = i;
-        while (i + 1 < count && numbers[i + 1] == numbers[i] + 1) {
-            i++;
-        }
-        char memory[32];
-        struct nk_text text;
-        nk_text_init(&text, memory, sizeof memory);
-        nk_text_printf(&text, "%s%" PRIu64, first > 0 ? "," : "", (uint64_t)numbers[first]);
-        if (i > first) {
-            nk_text_printf(&text, "-%" PRIu64, (uint64_t)numbers[i]);
-        }
-        nk_buf_append(&table->cells, nk_bytes_of(text.data, text.size));
-    }
+    shard_list_format(&table->cells, numbers, count);
 
     /* This call also terminates the cell. */
     ctl_table_add(table, count > 0 ? "" : "-");

@@ -39,8 +39,7 @@ const char *ctl_bytes(uint64_t bytes, char out[CTL_CELL_SIZE]);
 const char *ctl_time(uint64_t wall_ms, char out[CTL_CELL_SIZE]);
 const char *ctl_enum(const ProtobufCEnumDescriptor *type, int value, char out[CTL_CELL_SIZE]);
 
-/* A table whose cells are added row by row, starting with the header. Each column is as wide as its
- * widest cell. */
+/* A table whose cells are added row by row. Each column is as wide as its widest cell. */
 struct ctl_table {
     size_t column_count;
 
@@ -48,7 +47,7 @@ struct ctl_table {
     struct nk_buf cells;
 };
 
-void ctl_table_init(struct ctl_table *table, size_t column_count);
+void ctl_table_init(struct ctl_table *table, const char *const *headers, size_t column_count);
 void ctl_table_add(struct ctl_table *table, const char *text);
 void ctl_table_add_number(struct ctl_table *table, uint64_t number);
 

@@ -102,10 +102,7 @@ static void print_list(const Norikv__V1__ListBackupsResponse *list)
     static const char *const headers[] = {"BACKUP", "STARTED (UTC)", "STATE",    "SHARDS",
                                           "SIZE",   "COPIED",        "SCHEDULE", "CLUSTER"};
     struct ctl_table table;
-    ctl_table_init(&table, NK_COUNT_OF(headers));
-    for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
-        ctl_table_add(&table, headers[i]);
-    }
+    ctl_table_init(&table, headers, NK_COUNT_OF(headers));
     for (size_t i = 0; i < list->n_backups; i++) {
         const Norikv__V1__Backup *backup = list->backups[i];
         bool known = backup->state != NORIKV__V1__BACKUP__STATE__UNREADABLE;
@@ -182,10 +179,7 @@ static void print_shards(const Norikv__V1__Backup *backup)
     static const char *const headers[] = {"SHARD",       "FROM",  "TERM", "INDEX",
                                           "TAKEN (UTC)", "FILES", "SIZE"};
     struct ctl_table table;
-    ctl_table_init(&table, NK_COUNT_OF(headers));
-    for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
-        ctl_table_add(&table, headers[i]);
-    }
+    ctl_table_init(&table, headers, NK_COUNT_OF(headers));
     for (size_t i = 0; i < backup->n_shards; i++) {
         const Norikv__V1__BackupShard *shard = backup->shards[i];
         char cell[CTL_CELL_SIZE];

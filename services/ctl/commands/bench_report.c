@@ -50,10 +50,7 @@ static void print_operations(const struct bench_report *report)
                                           "P50",       "P90", "P99",    "P99.9", "MAX"};
     const struct loadgen_results *results = report->results;
     struct ctl_table table;
-    ctl_table_init(&table, NK_COUNT_OF(headers));
-    for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
-        ctl_table_add(&table, headers[i]);
-    }
+    ctl_table_init(&table, headers, NK_COUNT_OF(headers));
     size_t row_count = 0;
     for (enum loadgen_operation i = 0; i < LOADGEN_OPERATION_COUNT; i++) {
         if (report->config->workload.percent[i] > 0) {

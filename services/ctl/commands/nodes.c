@@ -88,10 +88,7 @@ static void print_table(const struct ctl_view *view, const Norikv__V1__Placement
     static const char *const headers[] = {"NODE",     "ADDRESS", "STATE",   "LEADERS",
                                           "REPLICAS", "SYNC",    "DEGRADED"};
     struct ctl_table table;
-    ctl_table_init(&table, NK_COUNT_OF(headers));
-    for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
-        ctl_table_add(&table, headers[i]);
-    }
+    ctl_table_init(&table, headers, NK_COUNT_OF(headers));
     for (size_t i = 0; i < cluster->n_nodes; i++) {
         const Norikv__V1__ClusterNode *node = cluster->nodes[i];
         size_t leads;

@@ -29,10 +29,7 @@ static void print_list(const Norikv__V1__ListOperationsResponse *list)
 {
     static const char *const headers[] = {"ID", "KIND", "STATE", "CREATED (UTC)", "NODE", "RESULT"};
     struct ctl_table table;
-    ctl_table_init(&table, NK_COUNT_OF(headers));
-    for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
-        ctl_table_add(&table, headers[i]);
-    }
+    ctl_table_init(&table, headers, NK_COUNT_OF(headers));
     for (size_t i = 0; i < list->n_operations; i++) {
         const Norikv__V1__Operation *operation = list->operations[i];
         char cell[CTL_CELL_SIZE];

@@ -44,15 +44,6 @@ static const char help[] =
 
 /* ---- Plans ---- */
 
-static void begin_table(struct ctl_table *table, const char *const *headers, size_t count)
-{
-    (void)putchar('\n');
-    ctl_table_init(table, count);
-    for (size_t i = 0; i < count; i++) {
-        ctl_table_add(table, headers[i]);
-    }
-}
-
 static const char *or_dash(const char *text)
 {
     return text[0] != '\0' ? text : "-";
@@ -69,7 +60,8 @@ static void print_nodes(const Norikv__V1__Placement *placement)
     static const char *const headers[] = {"NODE", "ZONE", "STATE", "REPLICAS", "LEADERS", "SIZE"};
     struct ctl_table table;
     qsort(placement->nodes, placement->n_nodes, sizeof *placement->nodes, compare_nodes);
-    begin_table(&table, headers, NK_COUNT_OF(headers));
+    (void)putchar('\n');
+    ctl_table_init(&table, headers, NK_COUNT_OF(headers));
     for (size_t i = 0; i < placement->n_nodes; i++) {
         const Norikv__V1__PlacementNode *node = placement->nodes[i];
         char cell[CTL_CELL_SIZE];
@@ -91,7 +83,8 @@ static void print_steps(const Norikv__V1__Placement *placement)
     static const char *const headers[] = {"SHARD", "FROM", "TO", "STATE", "REASON"};
     struct ctl_table table;
     char cell[CTL_CELL_SIZE];
-    begin_table(&table, headers, NK_COUNT_OF(headers));
+    (void)putchar('\n');
+    ctl_table_init(&table, headers, NK_COUNT_OF(headers));
     for (size_t i = 0; i < placement->n_steps; i++) {
         const Norikv__V1__PlannedStep *step = placement->steps[i];
         ctl_table_add(&table, ctl_placement_shard(placement, step->shard, cell));

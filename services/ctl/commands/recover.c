@@ -215,10 +215,7 @@ static void print_closed_shards(const recover_response *plan)
     (void)puts(
         "\nAfter the recovery, these shards reject clients until you restore or accept them:");
     struct ctl_table table;
-    ctl_table_init(&table, NK_COUNT_OF(headers));
-    for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
-        ctl_table_add(&table, headers[i]);
-    }
+    ctl_table_init(&table, headers, NK_COUNT_OF(headers));
     bool *printed = nk_alloc_zero(plan->n_closed_shards, sizeof *printed);
     uint32_t *shards = nk_alloc_zero(plan->n_closed_shards, sizeof *shards);
     for (size_t first = 0; first < plan->n_closed_shards; first++) {

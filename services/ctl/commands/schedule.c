@@ -45,10 +45,7 @@ static void print_schedules(Norikv__V1__Schedule *const *schedules, size_t count
 {
     static const char *const headers[] = {"NAME", "CRON", "ACTION", "RETENTION", "NEXT (UTC)"};
     struct ctl_table table;
-    ctl_table_init(&table, NK_COUNT_OF(headers));
-    for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
-        ctl_table_add(&table, headers[i]);
-    }
+    ctl_table_init(&table, headers, NK_COUNT_OF(headers));
     for (size_t i = 0; i < count; i++) {
         const Norikv__V1__Schedule *schedule = schedules[i];
         char cell[CTL_CELL_SIZE];

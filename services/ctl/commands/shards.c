@@ -90,13 +90,9 @@ static void print_shards_json(const Norikv__V1__ClusterView *cluster,
 
 static void print_shards(const Norikv__V1__ClusterView *cluster, const struct ctl_health *health)
 {
+    static const char *const headers[] = {"SHARD", "HEALTH", "SIZE", "LEADER", "REPLICAS"};
     struct ctl_table table;
-    ctl_table_init(&table, 5);
-    ctl_table_add(&table, "SHARD");
-    ctl_table_add(&table, "HEALTH");
-    ctl_table_add(&table, "SIZE");
-    ctl_table_add(&table, "LEADER");
-    ctl_table_add(&table, "REPLICAS");
+    ctl_table_init(&table, headers, NK_COUNT_OF(headers));
     struct nk_buf replicas;
     nk_buf_init(&replicas);
     for (size_t i = 0; i < cluster->n_shards; i++) {
@@ -187,11 +183,9 @@ static void print_nodes_json(const Norikv__V1__ClusterView *cluster)
 
 static void print_nodes(const Norikv__V1__ClusterView *cluster)
 {
+    static const char *const headers[] = {"NODE", "LEADS", "FOLLOWS"};
     struct ctl_table table;
-    ctl_table_init(&table, 3);
-    ctl_table_add(&table, "NODE");
-    ctl_table_add(&table, "LEADS");
-    ctl_table_add(&table, "FOLLOWS");
+    ctl_table_init(&table, headers, NK_COUNT_OF(headers));
     struct nk_buf ids = {0};
     for (size_t i = 0; i < cluster->n_nodes; i++) {
         const char *node_id = cluster->nodes[i]->id;

@@ -144,10 +144,9 @@ static void print_node(const char *node, const Norikv__V1__TransferNodeResponse 
     if (response->n_remaining == 0) {
         return;
     }
+    static const char *const headers[] = {"SHARDS", "REASON"};
     struct ctl_table table;
-    ctl_table_init(&table, 2);
-    ctl_table_add(&table, "SHARDS");
-    ctl_table_add(&table, "REASON");
+    ctl_table_init(&table, headers, NK_COUNT_OF(headers));
     for (size_t i = 0; i < response->n_remaining; i++) {
         const Norikv__V1__RemainingShards *group = response->remaining[i];
         ctl_table_add_ranges(&table, group->shards, group->n_shards);

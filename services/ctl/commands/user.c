@@ -75,10 +75,7 @@ static void print_table(Norikv__V1__User *const *users, size_t count)
 {
     static const char *const headers[] = {"NAME", "CREDENTIAL", "ADMIN", "READS", "WRITES"};
     struct ctl_table table;
-    ctl_table_init(&table, NK_COUNT_OF(headers));
-    for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
-        ctl_table_add(&table, headers[i]);
-    }
+    ctl_table_init(&table, headers, NK_COUNT_OF(headers));
     for (size_t i = 0; i < count; i++) {
         const Norikv__V1__User *user = users[i];
         ctl_table_add(&table, user->name);

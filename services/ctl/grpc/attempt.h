@@ -65,8 +65,9 @@ grpc_slice attempt_pack(const ProtobufCMessage *message);
 
 #define ATTEMPT_REQUEST_OPS 5
 
-/* Prepares the operations that send a request and receive the response into `attempt`. Takes
- * ownership of `authorization`, which is the value of the header or empty. */
+/* Prepares the operations that send a request and receive the response into `attempt`. The
+ * last operation receives the response. Takes ownership of `authorization`, which is the value of
+ * the header or empty. */
 void attempt_prepare_request(struct attempt *attempt, grpc_slice authorization, grpc_slice request,
                              grpc_op out_ops[ATTEMPT_REQUEST_OPS]);
 

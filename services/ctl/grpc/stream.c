@@ -12,15 +12,10 @@ struct client_stream {
     struct client_nodes nodes;
     const struct client_method *method;
     struct credentials credentials;
-    grpc_completion_queue *queue;
     grpc_channel *channel;
-    grpc_call *call;
-    grpc_byte_buffer *request;
-    grpc_metadata authorization;
-    grpc_metadata_array initial;
     grpc_metadata_array trailing;
 
-    /* Receives each message, and the final status. */
+    /* Holds the call, and receives each message and the final status. */
     struct attempt attempt;
     bool is_receiving;
     bool has_status;
@@ -29,7 +24,7 @@ struct client_stream {
 static void start_stream_batch(struct client_stream *stream, const grpc_op *ops, size_t count,
                                void *tag)
 {
-    grpc_call_error error = grpc_call_start_batch(stream->call, ops, count, tag, NULL);
+    grpc_call_error error = grpc_call_start_batch(stream->attempt.call, ops, count, tag, NULL);
     NK_ASSERT(error == GRPC_CALL_OK);
 }
 
@@ -52,33 +47,22 @@ struct client_stream *client_stream_open(const struct client *client,
     stream->client.nodes = &stream->nodes;
     stream->method = method;
     attempt_init_grpc();
-    stream->queue = grpc_completion_queue_create_for_next(NULL);
+    stream->attempt.queue = grpc_completion_queue_create_for_next(NULL);
     stream->channel =
         attempt_open_channel(client_current_node(client)->address, &stream->credentials);
-    stream->call =
-        grpc_channel_create_call(stream->channel, NULL, GRPC_PROPAGATE_DEFAULTS, stream->queue,
-                                 grpc_slice_from_static_string(method->path), NULL,
-                                 gpr_inf_future(GPR_CLOCK_REALTIME), NULL);
+    stream->attempt.call =
+        grpc_channel_create_call(stream->channel, NULL, GRPC_PROPAGATE_DEFAULTS,
+                                 stream->attempt.queue, grpc_slice_from_static_string(method->path),
+                                 NULL, gpr_inf_future(GPR_CLOCK_REALTIME), NULL);
     grpc_slice bytes = attempt_pack(request);
-    stream->request = grpc_raw_byte_buffer_create(&bytes, 1);
+    grpc_op ops[ATTEMPT_REQUEST_OPS];
+    attempt_prepare_request(&stream->attempt,
+                            grpc_slice_from_static_string(stream->credentials.authorization), bytes,
+                            ops);
     grpc_slice_unref(bytes);
-    stream->authorization.key = grpc_slice_from_static_string("authorization");
-    stream->authorization.value = grpc_slice_from_static_string(stream->credentials.authorization);
 
-    /* This batch completes when the call has ended, because it also receives the status. */
-    const grpc_op ops[] = {
-        {.op = GRPC_OP_SEND_INITIAL_METADATA,
-         .data.send_initial_metadata = {.count = stream->credentials.authorization[0] != '\0',
-                                        .metadata = &stream->authorization}},
-        {.op = GRPC_OP_SEND_MESSAGE, .data.send_message.send_message = stream->request},
-        {.op = GRPC_OP_SEND_CLOSE_FROM_CLIENT},
-        {.op = GRPC_OP_RECV_INITIAL_METADATA,
-         .data.recv_initial_metadata.recv_initial_metadata = &stream->initial},
-        {.op = GRPC_OP_RECV_STATUS_ON_CLIENT,
-         .data.recv_status_on_client = {.trailing_metadata = &stream->trailing,
-                                        .status = &stream->attempt.status,
-                                        .status_details = &stream->attempt.details}},
-    };
+    /* The batch receives the status instead of a response, so it completes when the call ends. */
+    ops[ATTEMPT_REQUEST_OPS - 1] = attempt_status_op(&stream->attempt, &stream->trailing);
     start_stream_batch(stream, ops, NK_COUNT_OF(ops), &stream->has_status);
     return stream;
 }
@@ -86,7 +70,7 @@ struct client_stream *client_stream_open(const struct client *client,
 /* Waits for one of the two batches of a stream, and returns false on timeout. */
 static bool poll_stream(struct client_stream *stream, gpr_timespec deadline)
 {
-    grpc_event event = grpc_completion_queue_next(stream->queue, deadline, NULL);
+    grpc_event event = grpc_completion_queue_next(stream->attempt.queue, deadline, NULL);
     if (event.type != GRPC_OP_COMPLETE) {
         return false;
     }
@@ -147,17 +131,14 @@ void client_stream_close(struct client_stream **stream_pointer)
     if (stream == NULL) {
         return;
     }
-    (void)grpc_call_cancel(stream->call, NULL);
-    grpc_completion_queue_shutdown(stream->queue);
+    (void)grpc_call_cancel(stream->attempt.call, NULL);
+    grpc_completion_queue_shutdown(stream->attempt.queue);
     while (poll_stream(stream, gpr_inf_future(GPR_CLOCK_REALTIME))) {
     }
     attempt_release(&stream->attempt);
-    grpc_byte_buffer_destroy(stream->request);
-    grpc_metadata_array_destroy(&stream->initial);
-    grpc_metadata_array_destroy(&stream->trailing);
-    grpc_call_unref(stream->call);
+    attempt_destroy_call(&stream->attempt, &stream->trailing);
     grpc_channel_destroy(stream->channel);
-    grpc_completion_queue_destroy(stream->queue);
+    grpc_completion_queue_destroy(stream->attempt.queue);
     credentials_deinit(&stream->credentials);
     grpc_shutdown_blocking();
     nk_free(stream);
