@@ -26,7 +26,7 @@ struct backup_manager {
     struct nk_series *size_series;
 };
 
-static void open_guarded_target(struct backup_manager *manager)
+static void open_target(struct backup_manager *manager)
 {
     const struct admin *admin = manager->admin;
     (void)snprintf(manager->local_name, sizeof manager->local_name, "%s/backups of %s",
@@ -36,12 +36,12 @@ static void open_guarded_target(struct backup_manager *manager)
     manager->local_directory.display_name = manager->local_name;
     manager->local_directory.create_if_missing = true;
     manager->local_directory.nonce = admin->env->random_seed;
-    struct nk_target unguarded = admin->env->target;
-    if (unguarded.ops == NULL) {
-        unguarded = archive_directory_target(&manager->local_directory);
-        unguarded.on_data_disk = true;
+    struct nk_target underlying = admin->env->target;
+    if (underlying.ops == NULL) {
+        underlying = archive_directory_target(&manager->local_directory);
+        underlying.on_data_disk = true;
     }
-    manager->wrapper = retrying_target_open(admin->context, &unguarded);
+    manager->wrapper = retrying_target_open(admin->context, &underlying);
     manager->target = retrying_target_interface(manager->wrapper, TARGET_CALLER_OPERATION);
     manager->request_target = retrying_target_interface(manager->wrapper, TARGET_CALLER_REQUEST);
 }
@@ -74,7 +74,7 @@ struct backup_manager *backup_manager_new(struct admin *admin)
 {
     struct backup_manager *manager = nk_alloc_zero(1, sizeof *manager);
     manager->admin = admin;
-    open_guarded_target(manager);
+    open_target(manager);
     register_backup_metrics(manager);
     return manager;
 }

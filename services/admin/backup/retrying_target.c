@@ -320,8 +320,7 @@ static struct attempt *make_attempt(struct call *call)
     return attempt;
 }
 
-/* Pauses for a jittered exponential backoff, or until the call expires.
- */
+/* Pauses for a jittered exponential backoff, or until the call expires. */
 static void pause_before_retry(struct call *call, uint64_t retry)
 {
     struct retrying_target *wrapper = call->caller->wrapper;

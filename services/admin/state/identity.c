@@ -59,9 +59,8 @@ static enum nk_err save_identity(struct admin_identity *identity,
 /* Returns whether the member is a live shardhost that has joined a cluster. */
 static bool is_joined_shardhost(const struct nk_cluster_member *member)
 {
-    static const uint8_t unknown[CLUSTER_ID_BYTES] = {0};
     return strcmp(member->role, "shardhost") == 0 && member->state == NK_MEMBER_ALIVE &&
-           member->total_shards > 0 && memcmp(member->cluster_id, unknown, CLUSTER_ID_BYTES) != 0;
+           member->total_shards > 0 && nk_cluster_member_has_joined(member);
 }
 
 enum nk_err admin_identity_learn(struct admin_identity *identity, const struct nk_cluster *cluster)
