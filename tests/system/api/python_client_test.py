@@ -26,8 +26,9 @@ sys.path.insert(0, str(PACKAGE))
 
 # The package can be imported only after its directory has been added to the path.
 from norikv_client import (  # noqa: E402
-    ABSENT, TLS, BatchError, Check, Client, ConflictError, Counter, Delete, Entry, Error, EventType,
-    Get, Increment, LockLostError, LockTimeoutError, Put, TxnConflictError, UnavailableError)
+    ABSENT, TLS, AwaitingRestoreError, BatchError, Check, Client, ConflictError, Counter, Delete,
+    Entry, Error, EventType, Get, Increment, LockLostError, LockTimeoutError, Put, TxnConflictError,
+    UnavailableError)
 from norikv_client._connection import MAX_SILENCE, Backoff  # noqa: E402
 
 HISTORY_MIB = 4
@@ -78,12 +79,13 @@ class LossyProxy:
 
 
 class CallProxy(grpc.GenericRpcHandler):
-    """Forwards gRPC calls to a node, with two faults that a gateway cannot produce on demand. Calls
-    of the `ignored` method receive no response, and the first watch ends with OK after its first
-    response."""
+    """Forwards gRPC calls to a node, with faults that a gateway cannot produce on demand. Calls of
+    the `ignored` method receive no response, and the first watch ends with OK after its first
+    response. If `unavailable` is set, all calls fail with that message."""
 
-    def __init__(self, case, node, ignored=None):
+    def __init__(self, case, node, ignored=None, unavailable=None):
         self.call_count = 0
+        self._unavailable = unavailable
         self._ignored = f"/norikv.v1.Kv/{ignored}"
         self._response_limits = iter([1])
         self._channel = case.enterContext(grpc.insecure_channel(node.rpc_address))
@@ -98,6 +100,8 @@ class CallProxy(grpc.GenericRpcHandler):
 
         # A unary call is identical to a stream with one response.
         def forward(request, context):
+            if self._unavailable:
+                context.abort(StatusCode.UNAVAILABLE, self._unavailable)
             if method == self._ignored:
                 harness.wait_for(lambda: not context.is_active(), "the client to cancel its call")
                 return
@@ -173,6 +177,14 @@ class DegradedGateway(unittest.TestCase):
         with mock.patch.object(Backoff, "wait", autospec=True, side_effect=Backoff.wait) as wait:
             retries = harness.wait_for(count_retries, "a batch to be retried")
         self.assertEqual(wait.call_count, retries)
+
+    def test_a_closed_shard_causes_neither_retries_nor_a_failover(self):
+        proxy = CallProxy(self, self.node, unavailable="AWAITING_RESTORE: closed")
+        kv = self.client(proxy.address)
+        with self.assertNoLogs("norikv_client"):
+            self.assertRaises(AwaitingRestoreError, kv.put, "a", "b")
+            self.assertRaises(BatchError, kv.batch, [Get("a")])
+        self.assertEqual(proxy.call_count, 2)
 
     def test_a_short_pause_causes_no_failover(self):
         kv = self.client(self.addresses[0])

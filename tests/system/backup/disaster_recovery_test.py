@@ -253,6 +253,14 @@ class DisasterRecovery(unittest.TestCase):
         self.wait_for_plan("n0,n1")
         self.assertRegex(self.text_output(survivor, "recover", "--lost", "n0,n1"),
                          r"survivor is behind the backup +\d+s ago +\d+s ago +restore +0")
+
+        # Without the backups, no survivor is known to be the best copy.
+        hidden = target.rename(harness.make_directory("hidden") / "backups")
+        plan = self.cluster.json("recover", "--lost", "n0,n1")
+        self.assertEqual([shard["reason"] for shard in plan["closed_shards"]],
+                         ["backups_unreadable"] * SHARDS)
+        hidden.rename(target)
+
         command, = self.follow_advice("n0,n1")
         self.assertRegex(command, rf"restore {backup} --shards 0\S* --replace")
         self.cluster.expect_acknowledged_writes()

@@ -12,7 +12,8 @@ from grpc import StatusCode
 
 from . import kv_pb2 as pb
 from ._connection import MAX_SILENCE, TLS, Backoff, Endpoints, Response
-from ._errors import Error, UnavailableError, check_batch, result_error, txn_error
+from ._errors import (AwaitingRestoreError, Error, UnavailableError, check_batch, result_error,
+                      txn_error)
 from ._lock import Lock
 from ._operations import (Check, Delete, Get, Increment, Put, Write, encode_data, encode_op,
                           encode_range)
@@ -124,7 +125,7 @@ class Client:
             attempted, pending = pending, {}
             for i, outcome in zip(attempted, self._try_batch(list(attempted.values()), backoff)):
                 outcomes[i] = outcome
-                if isinstance(outcome, UnavailableError):
+                if _is_retried(outcome):
                     pending[i] = attempted[i]
             overloaded = any(isinstance(outcome, Error) and outcome.message.startswith("OVERLOADED")
                              for outcome in outcomes)
@@ -204,8 +205,8 @@ class Client:
             try:
                 return self._endpoints.connection().call(method, request, response_type, timeout,
                                                          self._max_silence)
-            except UnavailableError:
-                if not backoff.wait():
+            except UnavailableError as error:
+                if not _is_retried(error) or not backoff.wait():
                     raise
 
     def _try_batch(self, ops: list[pb.Op], backoff: Backoff) -> Iterator[Result | Error]:
@@ -227,6 +228,11 @@ class Client:
             if op.HasField("get") and error.code == StatusCode.RESOURCE_EXHAUSTED:
                 error = UnavailableError(error.code, error.message)
             yield connection.report(error)
+
+
+def _is_retried(outcome: Result | Error) -> bool:
+    """A closed shard needs an operator, so retrying would only delay the error."""
+    return isinstance(outcome, UnavailableError) and not isinstance(outcome, AwaitingRestoreError)
 
 
 def _new_id() -> str:
