@@ -36,7 +36,8 @@ enum read_wait read_wait_of(const struct replica *replica, enum nk_consistency m
  * been rejected, or it waits and is passed to its handler again later. */
 bool read_ensure_consistent(const struct request *read, enum nk_consistency mode);
 
-/* Returns true if the shard serves clients. Otherwise, rejects the request with the error of replica_check_open. */
+/* Returns true if the shard serves clients. Otherwise, rejects the request with the error of
+ * replica_check_open. */
 bool read_ensure_open(const struct request *read);
 
 /* The time against which a read checks the expiry of the values that it found. */

@@ -87,8 +87,8 @@ static bool mark_listed(const uint32_t *ids, size_t count, uint32_t total_shards
     return true;
 }
 
-/* Returns whether the manifest lists each shard that it covers exactly once: with files, as empty or
- * as missing. The shards with files must have been validated. */
+/* Returns whether the manifest lists each shard that it covers exactly once: with files, as empty
+ * or as missing. The shards with files must have been validated. */
 static bool accounts_for_all_shards(const Norikv__Internal__V1__Manifest *manifest)
 {
     const Norikv__V1__Backup *summary = manifest->summary;

@@ -102,7 +102,7 @@ static enum nk_err import_records(struct kv *kv, struct lsm_sequence version,
     return NK_OK;
 }
 
-/* Applies a close, open or abandon step. Returns false if it is not allowed in the current state. */
+/* Applies a close, open or abandon step. Returns false if the current state forbids it. */
 static bool change_phase(struct kv_restore *restore, const restore_command *command)
 {
     bool is_new = command->operation > restore->operation;

@@ -202,6 +202,17 @@ static inline void lsm_db_changed(struct lsm_db *db)
     }
 }
 
+/* Returns whether the tables still contain the records that lsm_clear has deleted. */
+static inline bool lsm_db_is_clearing(const struct lsm_db *db)
+{
+    for (size_t i = 0; i < db->immutable_count; i++) {
+        if (db->immutable[i].clears) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* ---- read.c ---- */
 
 /* Rebuilds db->superversion after the memtables or the current version have changed. */
@@ -217,9 +228,6 @@ void lsm_db_switch_memtable(struct lsm_db *db);
 
 /* Returns whether records have been written since the last commit. */
 bool lsm_db_has_uncommitted(const struct lsm_db *db);
-
-/* Returns whether the tables still contain the records that lsm_clear has deleted. */
-bool lsm_db_is_clearing(const struct lsm_db *db);
 
 /* Discards all memtables and their records. */
 void lsm_db_drop_memtables(struct lsm_db *db);

@@ -8,8 +8,8 @@
 #include "services/shardhost/engine/lsm/version_set.h"
 
 struct lsm_flush {
-    /* The event loop sets these three fields when it schedules the flush. `memtable` is NULL if there
-     * are no records to write. If `clears` is set, the flush removes all tables (lsm_clear). */
+    /* The event loop sets these three fields when it schedules the flush. `memtable` is NULL if
+     * there are no records to write. With `clears`, the flush removes all tables (lsm_clear). */
     struct lsm_memtable *memtable;
     struct lsm_position position;
     bool clears;

@@ -34,16 +34,6 @@ void lsm_clear(struct lsm_db *db)
     db->flush_requested = true;
 }
 
-bool lsm_db_is_clearing(const struct lsm_db *db)
-{
-    for (size_t i = 0; i < db->immutable_count; i++) {
-        if (db->immutable[i].clears) {
-            return true;
-        }
-    }
-    return false;
-}
-
 void lsm_warm(const struct lsm_db *db, unsigned depth)
 {
     if (depth == 0) {

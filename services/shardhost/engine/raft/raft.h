@@ -134,8 +134,8 @@ enum raft_event_type {
     RAFT_EVENT_RESIGN,
     /* Makes a leader whose term is below u.term resign and campaign in that term. */
     RAFT_EVENT_SKIP_TERMS,
-    /* Makes this replica the only member of its group, and campaigns in u.force.term. Its whole log is
-     * then committed. This gives up Raft's guarantees, because entries that only other replicas
+    /* Makes this replica the only member of its group, and campaigns in u.force.term. Its whole log
+     * is then committed. This gives up Raft's guarantees, because entries that only other replicas
      * had are lost. The host must ensure that the old group can never elect a leader again. */
     RAFT_EVENT_FORCE_SOLE_VOTER,
 

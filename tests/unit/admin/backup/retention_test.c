@@ -76,7 +76,7 @@ Test(admin_retention, combines_rules_and_counts_only_good_backups_of_the_schedul
     }
 }
 
-/* Each digit of `recoveries` is the recovery counter of a backup. Retained backups are shown as R. */
+/* Each digit of `recoveries` is the recovery counter of a backup. R marks a retained backup. */
 Test(admin_retention, retains_the_last_backups_from_before_each_new_recovery)
 {
     static const struct {
