@@ -298,7 +298,8 @@ class Zones(PlacementTest):
                          self.cluster.ctl("status").stdout and
                          self.cluster.json("status", code=None)["nodes_without_zone"] == 5,
                          "a warning about the other nodes")
-        for node, zone in zip(nodes, "aabbcc"):
+        nodes[0].kill()
+        for node, zone in zip(nodes[1:], "abbcc"):
             node.kill()
             node.flags += keys.settings(node__zone=zone)
         self.cluster.start(*nodes)
