@@ -222,13 +222,15 @@ static void add_copy(struct copy_budget *copies, const struct replica *replica)
 }
 
 /* Counts the copies in progress before the review starts any, so that the limit holds regardless of
- * the order of the shards. Moves are not counted, because they would delay repairs. */
+ * the order of the shards. Moves are not counted, because they would delay repairs. Neither are the
+ * copies of a diverged shard, which wait for an operator. */
 static struct copy_budget count_copies(const struct host *host, struct store_list *stores)
 {
     struct copy_budget copies = {0};
     NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
         struct placement_plan current;
-        if (replica->is_leader && group_plan_current(replica, &current) &&
+        if (replica->is_leader && !replica->verification.diverged &&
+            group_plan_current(replica, &current) &&
             has_learner_catching_up(host, &current, stores) &&
             !replica_move_in_progress(replica, &current)) {
             add_copy(&copies, replica);
