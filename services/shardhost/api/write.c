@@ -11,6 +11,7 @@
 
 #include "common/base/limits.h"
 #include "common/base/round_trip.h"
+#include "proto/wire.h"
 #include "services/shardhost/api/ownership.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/table_read.h"
@@ -18,15 +19,18 @@
 
 /* How far writes may run ahead of the LSM rate limit, so that a group commit can batch several of
  * them. */
-#define WRITE_AHEAD_US     (20 * NK_US_PER_MS)
+#define WRITE_AHEAD_US        (20 * NK_US_PER_MS)
 
 /* New writes are rejected once a proposal has waited this long for a quorum or a disk. */
-#define COMMIT_TIMEOUT_US  (5 * NK_US_PER_SEC)
+#define COMMIT_TIMEOUT_US     (5 * NK_US_PER_SEC)
 
 /* COMMIT_TIMEOUT_US is extended by this many round trips, because the send window needs that long
  * to grow to the size of a large entry. Only the round-trip time in excess of a LAN's is
  * counted. */
-#define COMMIT_ROUND_TRIPS 16
+#define COMMIT_ROUND_TRIPS    16
+
+/* The field number of RestoreCommand.records. */
+#define RESTORE_RECORDS_FIELD 5
 
 struct write {
     /* Whether writes are waiting for the log or for memory, so that new writes must wait too. */
@@ -131,6 +135,18 @@ static bool commit_is_overdue(const struct replica *replica)
     return now_us >= lan_deadline_us + COMMIT_ROUND_TRIPS * round_trip_us;
 }
 
+static bool imports_records(struct nk_bytes restore_command)
+{
+    size_t position = 0;
+    struct wire_field field;
+    while (wire_next(restore_command, &position, &field) == NK_OK) {
+        if (field.number == RESTORE_RECORDS_FIELD) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* Returns NK_OK, or the error with which the write must be rejected immediately. */
 static enum nk_err check_write_admission(const struct request *write, const char **out_message)
 {
@@ -148,12 +164,16 @@ static enum nk_err check_write_admission(const struct request *write, const char
         return NK_NOT_LEADER;
     }
     enum nk_err err = replica_check_open(write->replica, out_message);
-    if (err != NK_OK && op_of(write) != KV_OP_RESTORE) {
+    bool is_closed = err != NK_OK;
+    if (is_closed && op_of(write) != KV_OP_RESTORE) {
         return err;
     }
     /* Writes to the system shard are accepted even when the disk is full, as deletes are, because a
-     * repair may depend on them. */
-    bool is_put = op_of(write) != KV_OP_DELETE && write->replica->shard_id != host->total_shards;
+     * repair may depend on them. The commands that clear or reopen a closed shard are also accepted,
+     * because its keys cannot be deleted in any other way. */
+    bool is_put =
+        is_closed ? imports_records(write->bytes)
+                  : op_of(write) != KV_OP_DELETE && write->replica->shard_id != host->total_shards;
     err = disk_pressure_check_write(write->replica, is_put, out_message);
     if (err == NK_OK) {
         err = group_commit_check_writable(host->group_commit, out_message);

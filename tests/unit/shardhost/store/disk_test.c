@@ -4,6 +4,8 @@
 #include <stdio.h>
 
 #include "common/base/prng.h"
+#include "proto/norikv/internal/v1/backup.pb-c.h"
+#include "services/shardhost/engine/kv/command.h"
 #include "services/shardhost/store/disk.h"
 
 #include "tests/unit/shardhost/test_host.h"
@@ -57,6 +59,48 @@ Test(shardhost_disk, rejects_only_puts_below_the_reserve)
     test_host_settle(&node);
     cr_expect_eq(test_host_err(&node, put), NK_OK);
     cr_expect_eq(nk_health_status(node.fake.context.health), NK_HEALTHY);
+    test_host_close(&node);
+}
+
+/* Sends one step of a restore, and returns the result. An import contains one record. */
+static enum nk_err run_restore_step(struct test_host *node,
+                                    Norikv__Internal__V1__RestoreCommand__Step step,
+                                    uint64_t operation)
+{
+    uint8_t key[] = "key";
+    Norikv__Internal__V1__RestoredRecord record = NORIKV__INTERNAL__V1__RESTORED_RECORD__INIT;
+    record.key = (ProtobufCBinaryData){sizeof key, key};
+    record.session = true;
+    Norikv__Internal__V1__RestoreCommand command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
+    command.step = step;
+    command.operation = operation;
+    command.records = (Norikv__Internal__V1__RestoredRecord *[]){&record};
+    command.n_records = step == KV_RESTORE_STEP(IMPORT);
+    uint64_t id = test_host_send_message(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE,
+                                         &command.base);
+    test_host_settle(node);
+    return test_host_err(node, id);
+}
+
+Test(shardhost_disk, closed_shard_can_be_accepted_below_the_reserve)
+{
+    struct test_host node;
+    test_host_open(&node);
+    cr_assert_eq(test_host_put_many(&node, 1), 1);
+    cr_assert_eq(run_restore_step(&node, KV_RESTORE_STEP(CLOSE), 1), NK_OK);
+    uint64_t used = sim_fs_used_bytes(node.fake.fs);
+    node.fake.config.disk.reserve_bytes = used / 2;
+    sim_fs_limit_space(node.fake.fs, used + used / 2 - 1);
+    fake_env_advance(&node.fake, 1000);
+    test_host_settle(&node);
+    cr_expect_eq(run_restore_step(&node, KV_RESTORE_STEP(IMPORT), 1), NK_NO_SPACE);
+    uint64_t accept = test_host_send(&node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_ACCEPT,
+                                     (struct nk_bytes){0});
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, accept), NK_OK);
+
+    /* A restore that could not write its keys does not close a serving shard. */
+    cr_expect_eq(run_restore_step(&node, KV_RESTORE_STEP(CLOSE), 3), NK_NO_SPACE);
     test_host_close(&node);
 }
 
