@@ -55,12 +55,14 @@ static bool is_intact(const Norikv__V1__Backup *backup)
 
 static bool contains_shard(const Norikv__V1__Backup *backup, uint32_t shard)
 {
-    return is_intact(backup) && (backup->n_missing_shards == 0 ||
-                                 bsearch(&shard, backup->missing_shards, backup->n_missing_shards,
-                                         sizeof shard, compare_shard_ids) == NULL);
+    return backup->whole && (backup->n_missing_shards == 0 ||
+                             bsearch(&shard, backup->missing_shards, backup->n_missing_shards,
+                                     sizeof shard, compare_shard_ids) == NULL);
 }
 
-/* Returns whether backups[position] contains a shard that no later backup before `end` contains. */
+/* Returns whether backups[position] contains a shard that no later intact backup before `end`
+ * contains. A corrupt backup qualifies, because its other shards can still be restored. Backups share
+ * files, so one corrupt file can affect all of them. */
 static bool is_newest_for_a_shard(Norikv__V1__Backup *const *backups, size_t position, size_t end)
 {
     size_t next = position + 1;
@@ -68,13 +70,13 @@ static bool is_newest_for_a_shard(Norikv__V1__Backup *const *backups, size_t pos
         next++;
     }
     if (next == end) {
-        return is_intact(backups[position]);
+        return backups[position]->whole;
     }
     for (size_t i = 0; i < backups[next]->n_missing_shards; i++) {
         uint32_t shard = backups[next]->missing_shards[i];
         bool newest = contains_shard(backups[position], shard);
         for (size_t later = next + 1; newest && later < end; later++) {
-            newest = !contains_shard(backups[later], shard);
+            newest = !is_intact(backups[later]) || !contains_shard(backups[later], shard);
         }
         if (newest) {
             return true;

@@ -83,8 +83,9 @@ Test(admin_retention, retains_the_last_backups_from_before_each_new_recovery)
         uint64_t through;
         const char *kinds, *recoveries, *after;
     } cases[] = {
-        {0, "ggg", "000", "ggg"},       {0, "gggg", "0011", "gRgg"}, {0, "gcg", "002", "Rcg"},
-        {0, "gg00g", "00112", "gR0Rg"}, {1, "ggg", "012", "gRg"},
+        {0, "ggg", "000", "ggg"},       {0, "gggg", "0011", "gRgg"}, {0, "gcg", "002", "RRg"},
+        {0, "gg00g", "00112", "gR0Rg"}, {1, "ggg", "012", "gRg"},    {0, "cc0g", "0011", "RR0g"},
+        {0, "cgg", "001", "cRg"},
     };
     for (size_t c = 0; c < NK_COUNT_OF(cases); c++) {
         Norikv__V1__Backup backups[BACKUPS_MAX];
