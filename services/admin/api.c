@@ -57,6 +57,11 @@ struct request {
     struct nk_job worker_job;
     struct recovery_round *recovery;
 
+    /* A restore request first reads the cluster's recovery counter with this call. */
+    struct nk_call counter_call;
+    enum { COUNTER_UNKNOWN, COUNTER_REQUESTED, COUNTER_KNOWN } counter_state;
+    uint64_t recovery_counter;
+
     enum nk_err err;
     struct nk_text text;
     struct nk_buf response;
@@ -172,6 +177,7 @@ static enum nk_err find_or_add_job(struct request *request, Norikv__V1__Operatio
     if (job_template != NULL) {
         entry->one_shard = job_template->one_shard;
         entry->shard = job_template->shard;
+        entry->recovery = request->recovery_counter;
         entry->restore =
             job_template->restore != NULL ? message_copy(&job_template->restore->base) : NULL;
         entry->restore_shards = selection != NULL ? message_copy(&selection->base) : NULL;
@@ -697,6 +703,9 @@ static void send_reply(const struct admin *admin, nk_peer peer, uint64_t id, enu
 static void free_request(struct request *request)
 {
     nk_list_remove(&request->link);
+    if (request->counter_state == COUNTER_REQUESTED) {
+        nk_call_cancel(&request->counter_call);
+    }
     recovery_round_free(&request->recovery);
     message_free(request->message);
     nk_buf_deinit(&request->response);
@@ -780,6 +789,47 @@ static bool accesses_users(const struct method *method)
     return method->type == &norikv__v1__user__descriptor || method->run == list_users;
 }
 
+static void receive_recovery_counter(struct nk_call *call, enum nk_err err, const char *text,
+                                     struct nk_bytes response)
+{
+    struct request *request = NK_CONTAINER_OF(call, struct request, counter_call);
+    Norikv__Internal__V1__ReadPoint *point =
+        err == NK_OK ? norikv__internal__v1__read_point__unpack(NULL, response.size, response.data)
+                     : NULL;
+    request->counter_state = point != NULL ? COUNTER_KNOWN : COUNTER_UNKNOWN;
+    if (point != NULL) {
+        request->recovery_counter = point->recovery;
+    } else {
+        nk_text_init(&request->text, request->text_memory, sizeof request->text_memory);
+        nk_text_printf(&request->text, "cannot read the system shard: %s", text);
+        request->err = NK_UNAVAILABLE;
+        request->state = COMPLETE;
+    }
+    message_free(point);
+}
+
+/* Returns whether a restore request must wait for the recovery counter, and requests the counter if
+ * necessary. The counter is saved together with the new operation, because a recovery can roll the
+ * system shard back to a state in which a finished or canceled restore is still queued. */
+static bool awaits_recovery_counter(struct request *request)
+{
+    if (request->method->run != start_restore && request->method->run != start_shard_restore) {
+        return false;
+    }
+    if (request->counter_state == COUNTER_UNKNOWN && request->state == NEW) {
+        request->counter_state = COUNTER_REQUESTED;
+        request->counter_call = (struct nk_call){
+            .callee = NK_CALLEE_LEADER,
+            .shard = request->admin->identity.total_shards,
+            .op = SHARD_OP(READ_POINT),
+            .timeout_us = UINT64_MAX,
+            .done = receive_recovery_counter,
+        };
+        nk_call_begin(request->admin->calls, &request->counter_call);
+    }
+    return request->counter_state != COUNTER_KNOWN;
+}
+
 /* Runs the method once the cached system record is up to date, and completes the request once the
  * record has been saved. */
 static void advance_state_request(struct request *request)
@@ -839,7 +889,7 @@ void api_tick(struct admin *admin)
             /* These methods poll the shardhosts, and do not need the system shard. */
             run_method(request);
             request->state = request->err == NK_WOULD_BLOCK ? CHECKING : COMPLETE;
-        } else if (!reads_target && admin->active) {
+        } else if (!reads_target && admin->active && !awaits_recovery_counter(request)) {
             advance_state_request(request);
         }
         if (request->state == COMPLETE && request->method->run == list_backups && !admin->active) {

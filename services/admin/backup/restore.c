@@ -160,9 +160,11 @@ static void receive_cluster_time(struct task *task)
         restore->cluster_wall_ms = point->wall_low_ms;
         restore->cluster_wall_at_us = nk_mono_us(&task->job->admin->env->clock);
 
-        /* A resumed job keeps its counter, so that the shards reject it after a recovery. */
-        if (task->job->record->stage == STAGE_CHECK_EMPTY) {
-            task->job->record->recovery = point->recovery;
+        /* In the later stages, the shards reject the commands of such a restore. */
+        if (task->job->record->stage == STAGE_CHECK_EMPTY &&
+            task->job->record->recovery < point->recovery) {
+            job_fail(task->job, "the restore was requested before a recovery, and may already have "
+                                "run or been canceled; repeat it if it is still needed");
         }
     }
 }

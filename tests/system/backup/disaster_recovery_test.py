@@ -276,10 +276,15 @@ class DisasterRecovery(unittest.TestCase):
         harness.wait_for(lambda: any(each.get("step") == "restoring shards"
                                      for each in self.cluster.json("operations")["operations"]),
                          "the import")
+        queued = self.cluster.json("restore", backup, "--shards", "1", "--replace", "--no-wait")
+        self.cluster.create(1)
         self.cluster.json("recover", "--lost", "n2,n3", "--confirm")
         self.assertIn("a recovery may have discarded",
                       self.cluster.json("operations", operation, code=1)["message"])
+        self.assertIn("requested before a recovery",
+                      self.cluster.json("operations", str(queued["id"]), code=1)["message"])
         self.assertEqual(self.cluster.json(*restore)["keys"], SHARDS)
+        self.cluster.expect_acknowledged_writes()
 
     def test_nodes_may_already_be_running_with_empty_disks(self):
         survivor, *lost = self.create_cluster(3)
