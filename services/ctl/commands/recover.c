@@ -238,10 +238,16 @@ static void print_closed_shards(const recover_response *plan)
     nk_free(printed);
 }
 
+static bool lacks_backup(const closed_shard *shard)
+{
+    return shard->remedy == REMEDY(ACCEPT) && shard->backup_id[0] == '\0';
+}
+
 static bool has_same_command(const closed_shard *a, const closed_shard *b)
 {
     bool names_backup = a->remedy == REMEDY(RESTORE) || a->remedy == REMEDY(REPLACE);
-    return a->remedy == b->remedy && (!names_backup || strcmp(a->backup_id, b->backup_id) == 0);
+    return a->remedy == b->remedy && (names_backup ? strcmp(a->backup_id, b->backup_id) == 0
+                                                   : lacks_backup(a) == lacks_backup(b));
 }
 
 static void print_remedy(const closed_shard *shard, const char *list)
@@ -258,9 +264,18 @@ static void print_remedy(const closed_shard *shard, const char *list)
                      shard->backup_id, list);
         break;
     case REMEDY(ACCEPT):
-        (void)printf("To reopen the shards for which this cluster has no newer backup, run:\n"
-                     "  norikvctl accept --shards %s\n",
-                     list);
+        if (lacks_backup(shard)) {
+            (void)printf(
+                "Warning: No backup of this cluster contains shards %s.\n"
+                "If you expected one, check backup.target and repeat this command. If this "
+                "cluster\n"
+                "was created from a backup, you can restore the shards without survivors from it.\n"
+                "To reopen the shards with their current contents, which may be empty, run:\n",
+                list);
+        } else {
+            (void)puts("To reopen the shards for which this cluster has no newer backup, run:");
+        }
+        (void)printf("  norikvctl accept --shards %s\n", list);
         break;
     case REMEDY(REPEAT_RESTORE):
         (void)printf(

@@ -345,16 +345,16 @@ static void print_closed_shards(const struct ctl_health *health, enum nk_shard_c
                 ? "closed  these shards reject requests until their restore completes: %s\n"
                   "        If \"" CTL_PROGRAM " operations\" lists no running restore, run\n"
                 : "closed  these shards reject requests and are awaiting a restore: %s\n"
-                  "        Choose a backup from \"" CTL_PROGRAM " backup list\", and run\n",
+                  "        After a recovery, repeat \"" CTL_PROGRAM
+                  " recover\" and run the commands that it\n"
+                  "        prints, because a shard may be newer than every backup. Otherwise, "
+                  "choose a\n"
+                  "        backup from \"" CTL_PROGRAM " backup list\", and run\n",
             list);
         (void)printf("          " CTL_PROGRAM " restore BACKUP --shards %s --replace\n"
                      "        To reopen the shards with their current contents instead, run\n"
                      "          " CTL_PROGRAM " accept --shards %s\n",
                      list, list);
-    }
-    if (count > 0 && condition == NK_SHARD_AWAITING_RESTORE) {
-        (void)puts("        After a recovery, repeat \"" CTL_PROGRAM
-                   " recover\" to see which choice preserves more data.");
     }
     nk_buf_deinit(&text);
     nk_free(shards);

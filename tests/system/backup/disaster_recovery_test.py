@@ -323,6 +323,8 @@ class DisasterRecovery(unittest.TestCase):
         self.cluster.create(2)
         result = self.cluster.json("recover", "--lost", "n1,n2", "--confirm", "--discard-corrupt")
         self.assertEqual(result["recreated_shards"], [3])
+        self.assertIn("No backup of this cluster contains shards 3.",
+                      self.text_output(survivor, "recover", "--lost", "n1,n2", "--confirm"))
         self.assertEqual(self.follow_advice("n1,n2"), ["accept --shards 3"])
         self.cluster.create(3)
         self.cluster.wait_too_few_nodes()
