@@ -61,8 +61,8 @@ static bool contains_shard(const Norikv__V1__Backup *backup, uint32_t shard)
 }
 
 /* Returns whether backups[position] contains a shard that no later intact backup before `end`
- * contains. A corrupt backup qualifies, because its other shards can still be restored. Backups share
- * files, so one corrupt file can affect all of them. */
+ * contains. A corrupt backup qualifies, because its other shards can still be restored. Backups
+ * share files, so one corrupt file can affect all of them. */
 static bool is_newest_for_a_shard(Norikv__V1__Backup *const *backups, size_t position, size_t end)
 {
     size_t next = position + 1;

@@ -169,8 +169,8 @@ static enum nk_err check_write_admission(const struct request *write, const char
         return err;
     }
     /* Writes to the system shard are accepted even when the disk is full, as deletes are, because a
-     * repair may depend on them. The commands that clear or reopen a closed shard are also accepted,
-     * because its keys cannot be deleted in any other way. */
+     * repair may depend on them. The commands that clear or reopen a closed shard are also
+     * accepted, because its keys cannot be deleted in any other way. */
     bool is_put =
         is_closed ? imports_records(write->bytes)
                   : op_of(write) != KV_OP_DELETE && write->replica->shard_id != host->total_shards;
