@@ -152,6 +152,7 @@ struct nk_config {
     } placement;
     struct {
         uint64_t reserve_bytes;
+        uint32_t high_watermark_percent;
     } disk;
     struct {
         const char *target;

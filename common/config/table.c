@@ -546,6 +546,14 @@ static const struct config_key keys[] = {
      .max = BYTES_MAX,
      .help = "Amount of disk space to keep free. Puts fail with DISK_FULL if less is available. At "
              "least 64 MiB or one eighth of the disk is reserved, whichever is smaller"},
+    {.name = "disk.high_watermark_percent",
+     .type = CONFIG_NUMBER,
+     FIELD(disk.high_watermark_percent),
+     .default_text = "85",
+     .min = 10,
+     .max = 100,
+     .help = "Disk usage above which the node declines new replicas, and its replicas are moved to "
+             "nodes that have free space. The watermark does not limit writes"},
 
     {.name = "backup.target",
      .type = CONFIG_PATH_OR_URL,

@@ -61,9 +61,9 @@ static uint64_t store_rank(const struct placement_store *store, uint32_t shard,
            ~rendezvous_weight(shard, store->id) >> 32;
 }
 
-/* Adds a replica on the best store that does not have one. Returns false if there is no such
- * store. */
-static bool add_best_store(struct placement_plan *plan, uint32_t shard,
+/* Adds a replica on the best store that does not have one and has space for it. Returns false if
+ * there is no such store. */
+static bool add_best_store(struct placement_plan *plan, uint32_t shard, uint64_t size_bytes,
                            const struct placement_store *stores, size_t store_count, bool voter)
 {
     struct zones zones = list_zones(plan, stores, store_count);
@@ -71,7 +71,8 @@ static bool add_best_store(struct placement_plan *plan, uint32_t shard,
     uint64_t best_rank = UINT64_MAX;
     for (size_t i = 0; i < store_count; i++) {
         uint64_t rank = store_rank(&stores[i], shard, &zones);
-        if (rank < best_rank && !stores[i].excluded && placement_find(plan, stores[i].id) == NULL) {
+        if (rank < best_rank && !stores[i].excluded && size_bytes <= stores[i].space_bytes &&
+            placement_find(plan, stores[i].id) == NULL) {
             best = stores[i].id;
             best_rank = rank;
         }
@@ -93,7 +94,7 @@ struct placement_plan placement_initial(uint32_t shard, uint32_t factor, size_t 
 {
     struct placement_plan plan = {.replicas = {{stores[first].id, true, true, false}}, .count = 1};
     while (plan.count < target_count(factor) &&
-           add_best_store(&plan, shard, stores, store_count, true)) {
+           add_best_store(&plan, shard, 0, stores, store_count, true)) {
     }
     if (plan.count == 2) {
         plan.replicas[1].voter = false;
@@ -105,7 +106,7 @@ struct placement_plan placement_initial(uint32_t shard, uint32_t factor, size_t 
     return plan;
 }
 
-struct placement_plan placement_grow(uint32_t shard, uint32_t factor,
+struct placement_plan placement_grow(uint32_t shard, uint64_t size_bytes, uint32_t factor,
                                      const struct placement_store *stores, size_t store_count,
                                      const struct placement_replica *current, size_t current_count)
 {
@@ -135,7 +136,7 @@ struct placement_plan placement_grow(uint32_t shard, uint32_t factor,
         return all;
     }
     if (live.count < target_count(factor) && all.count < PLACEMENT_REPLICAS_MAX &&
-        add_best_store(&all, shard, stores, store_count, false)) {
+        add_best_store(&all, shard, size_bytes, stores, store_count, false)) {
         all.reason = "adding a replica to reach cluster.replication_factor";
         return all;
     }

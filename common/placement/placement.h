@@ -28,6 +28,9 @@ struct placement_store {
     /* Set if the store cannot accept a replica now, for example because it is unreachable. Its zone
      * still counts in the groups that it belongs to. */
     bool excluded;
+
+    /* The size of the largest replica that the store would accept. */
+    uint64_t space_bytes;
 };
 
 struct placement_replica {
@@ -65,12 +68,13 @@ struct placement_plan placement_initial(uint32_t shard, uint32_t factor, size_t 
 
 /* Returns the next membership change needed to bring a group from its `current` replicas to
  * `factor` replicas. `current_count` is at most PLACEMENT_REPLICAS_MAX. The caller must commit each
- * change before requesting the next one.
+ * change before requesting the next one. A replica is added only on a store that has space for
+ * `size_bytes`.
  *
  * A lost voter is removed after a replacement has been added. If no store is available for a
  * replacement, the lost voter is still removed, provided that the remaining voters form a quorum.
  * Surplus learners, such as those left behind by an interrupted move, are also removed. */
-struct placement_plan placement_grow(uint32_t shard, uint32_t factor,
+struct placement_plan placement_grow(uint32_t shard, uint64_t size_bytes, uint32_t factor,
                                      const struct placement_store *stores, size_t store_count,
                                      const struct placement_replica *current, size_t current_count);
 

@@ -9,6 +9,7 @@
 #include "common/base/assert.h"
 #include "common/base/heap.h"
 #include "common/placement/projection.h"
+#include "common/placement/spare_capacity.h"
 
 /* Two nodes are balanced if their replica counts differ by at most the larger of these amounts. */
 #define BALANCE_SLACK_REPLICAS 2
@@ -77,30 +78,33 @@ static uint16_t choose_removable_source(const struct planner *planner, const str
 {
     size_t index = projection_choose_source(&planner->projection, group);
     const struct projected_node *node = node_at(planner, group->members[index]);
-    bool removable =
-        group->live[index] || node->dead || node->decommissioning || (node->up && node->disk_full);
+    bool removable = group->live[index] || node->dead || node->decommissioning ||
+                     (node->up && node->above_watermark);
     return removable ? group->members[index] : PLANNER_NO_NODE;
 }
 
 /* Returns why an active node cannot receive a replica. */
 static enum planner_blocker explain_ineligible_node(const struct planner *planner,
-                                                    const struct group *group, size_t node)
+                                                    const struct group *group, size_t node,
+                                                    enum copy_purpose purpose)
 {
-    if (!node_at(planner, node)->up || planner->cluster->nodes[node].repairs_only) {
+    bool avoided = projection_avoids(&planner->projection, group, node);
+    bool unreliable = planner->cluster->nodes[node].repairs_only;
+    if (!node_at(planner, node)->up || (unreliable && (avoided || purpose == COPY_FOR_MOVE))) {
         return PLANNER_BLOCKED_TARGETS_DOWN;
     }
-    return projection_avoids(&planner->projection, group, node) ? PLANNER_BLOCKED_COPIES_STALLED
-                                                                : PLANNER_BLOCKED_NO_SPACE;
+    return avoided ? PLANNER_BLOCKED_COPIES_STALLED : PLANNER_BLOCKED_NO_SPACE;
 }
 
 static enum planner_blocker explain_missing_target(const struct planner *planner,
-                                                   const struct group *group)
+                                                   const struct group *group,
+                                                   enum copy_purpose purpose)
 {
     enum planner_blocker blocker = PLANNER_BLOCKED_TOO_FEW_NODES;
     for (size_t i = 0; i < planner->cluster->node_count; i++) {
         if (planner->cluster->nodes[i].state == PLANNER_NODE_ACTIVE &&
             !projection_has_replica(group->shard, i)) {
-            blocker = explain_ineligible_node(planner, group, i);
+            blocker = explain_ineligible_node(planner, group, i, purpose);
             if (blocker == PLANNER_BLOCKED_NO_SPACE) {
                 break;
             }
@@ -216,7 +220,7 @@ static void repair_group(struct planner *planner, struct group *group)
 
     /* A cluster may have fewer nodes than its replication factor. A shard is then complete when
      * every node has a replica. */
-    enum planner_blocker blocker = explain_missing_target(planner, group);
+    enum planner_blocker blocker = explain_missing_target(planner, group, COPY_FOR_REPAIR);
     if (replaces_dead || blocker != PLANNER_BLOCKED_TOO_FEW_NODES) {
         block_group(planner, group, blocker);
     }
@@ -305,7 +309,7 @@ static enum planner_blocker find_better_zone(const struct planner *planner,
         const struct projected_node *node = node_at(planner, i);
         if (!node->dead && !node->decommissioning && !projection_has_replica(group->shard, i) &&
             projection_zone_peers(projection, group, i, from) <= peers) {
-            return explain_ineligible_node(planner, group, i);
+            return explain_ineligible_node(planner, group, i, COPY_FOR_MOVE);
         }
     }
     return PLANNER_NOT_BLOCKED;
@@ -324,8 +328,8 @@ static void drain_member(struct planner *planner, struct group *group)
     uint16_t to = projection_choose_target(&planner->projection, group, from, COPY_FOR_MOVE);
     enum planner_blocker blocker =
         !node_at(planner, from)->decommissioning ? PLANNER_BLOCKED_REPLICA_UNAVAILABLE
-        : to == PLANNER_NO_NODE                  ? explain_missing_target(planner, group)
-                                                 : find_better_zone(planner, group, from, to);
+        : to == PLANNER_NO_NODE ? explain_missing_target(planner, group, COPY_FOR_MOVE)
+                                : find_better_zone(planner, group, from, to);
     if (blocker != PLANNER_NOT_BLOCKED) {
         block_group(planner, group, blocker);
     } else {
@@ -348,17 +352,34 @@ static uint16_t choose_equivalent_target(const struct planner *planner, const st
     return keeps_spread ? to : PLANNER_NO_NODE;
 }
 
-/* Returns whether the member should leave a full disk. The member itself may be lagging, because a
- * full disk accepts no entries, but all other members must be live. */
-static bool should_shed(const struct planner *planner, const struct group *group, size_t index)
+/* Returns whether the member should leave its node for `reason`, which is PLANNER_REASON_DISK_FULL
+ * or PLANNER_REASON_DISK_BALANCE. A member above the watermark may be lagging, because a full disk
+ * accepts no entries, but all other members must be live. */
+static bool should_shed(const struct planner *planner, const struct group *group, size_t index,
+                        enum planner_reason reason)
 {
     const struct projected_node *node = node_at(planner, group->members[index]);
-    return !group->decided && node->excess_bytes > 0 && node->up && group->shard->size_bytes > 0 &&
+    bool needed = reason == PLANNER_REASON_DISK_FULL
+                      ? node->excess_bytes > 0
+                      : node->replica_bytes > node->overload_bytes && group->live[index];
+    return needed && !group->decided && node->up && !node->receiving &&
+           group->shard->size_bytes > 0 &&
            group->live_count + !group->live[index] == group->member_count;
 }
 
-/* Moves replicas off full disks, starting with the largest shard. */
-static void shed_full_disks(struct planner *planner)
+static void shed_member(struct planner *planner, struct group *group, size_t index,
+                        enum planner_reason reason)
+{
+    uint16_t from = group->members[index];
+    uint16_t to = choose_equivalent_target(planner, group, from);
+    if (to != PLANNER_NO_NODE && (reason == PLANNER_REASON_DISK_FULL ||
+                                  projection_evens_usage(&planner->projection, group, from, to))) {
+        add_step(planner, group, from, to, reason);
+    }
+}
+
+/* Moves replicas off the nodes that hold too much data, starting with the largest shard. */
+static void shed_replicas(struct planner *planner, enum planner_reason reason)
 {
     struct group *groups = planner->projection.groups;
     struct nk_heap_node *entries = nk_alloc_zero(planner->cluster->shard_count, sizeof *entries);
@@ -366,7 +387,7 @@ static void shed_full_disks(struct planner *planner)
     nk_heap_init(&largest_first);
     for (size_t id = 0; id < planner->cluster->shard_count; id++) {
         for (size_t i = 0; i < groups[id].member_count; i++) {
-            if (should_shed(planner, &groups[id], i)) {
+            if (should_shed(planner, &groups[id], i, reason)) {
                 entries[id].order = UINT64_MAX - groups[id].shard->size_bytes;
                 nk_heap_push(&largest_first, &entries[id]);
                 break;
@@ -378,11 +399,8 @@ static void shed_full_disks(struct planner *planner)
         nk_heap_remove(&largest_first, entry);
         struct group *group = &groups[entry - entries];
         for (size_t i = 0; i < group->member_count; i++) {
-            uint16_t to = should_shed(planner, group, i)
-                              ? choose_equivalent_target(planner, group, group->members[i])
-                              : PLANNER_NO_NODE;
-            if (to != PLANNER_NO_NODE) {
-                add_step(planner, group, group->members[i], to, PLANNER_REASON_DISK_FULL);
+            if (should_shed(planner, group, i, reason)) {
+                shed_member(planner, group, i, reason);
             }
         }
     }
@@ -406,12 +424,13 @@ static void balance_node(struct planner *planner, uint16_t from, size_t *cursor)
             continue;
         }
         if (node_at(planner, from)->excess_bytes > 0 && group->shard->size_bytes > 0) {
-            /* shed_full_disks has already failed to find a target for this replica. */
+            /* shed_replicas has already failed to find a target for this replica. */
             continue;
         }
         uint16_t to = choose_equivalent_target(planner, group, from);
-        if (to != PLANNER_NO_NODE && is_imbalanced(node_at(planner, from)->replica_count,
-                                                   node_at(planner, to)->replica_count)) {
+        if (to != PLANNER_NO_NODE && projection_fits_share(&planner->projection, group, to) &&
+            is_imbalanced(node_at(planner, from)->replica_count,
+                          node_at(planner, to)->replica_count)) {
             add_step(planner, group, from, to, PLANNER_REASON_BALANCE);
             return;
         }
@@ -533,9 +552,11 @@ void planner_plan(const struct planner_cluster *cluster, struct planner_plan *ou
     run_pass(&planner, remove_surplus_member);
     run_pass(&planner, spread_across_zones);
     run_pass(&planner, drain_member);
-    shed_full_disks(&planner);
+    shed_replicas(&planner, PLANNER_REASON_DISK_FULL);
+    shed_replicas(&planner, PLANNER_REASON_DISK_BALANCE);
     balance_replica_counts(&planner);
 
+    spare_capacity_assess(&planner.projection, &planner.plan);
     schedule_steps(&planner);
     for (size_t i = 0; i < cluster->node_count; i++) {
         if (node_at(&planner, i)->decommissioning) {
@@ -575,6 +596,7 @@ const char *planner_reason_name(enum planner_reason reason)
         [PLANNER_REASON_ZONE_SPREAD] = "zone_spread",
         [PLANNER_REASON_DECOMMISSION] = "decommission",
         [PLANNER_REASON_DISK_FULL] = "disk_full",
+        [PLANNER_REASON_DISK_BALANCE] = "disk_balance",
         [PLANNER_REASON_BALANCE] = "balance",
     };
     NK_ASSERT((size_t)reason < NK_COUNT_OF(names));
@@ -599,4 +621,16 @@ const char *planner_blocker_name(enum planner_blocker blocker)
     };
     NK_ASSERT((size_t)blocker < NK_COUNT_OF(names));
     return names[blocker];
+}
+
+const char *planner_spare_capacity_name(enum planner_spare_capacity spare)
+{
+    static const char *const names[] = {
+        [PLANNER_SPARE_UNKNOWN] = "unknown",
+        [PLANNER_SPARE_SUFFICIENT] = "sufficient",
+        [PLANNER_SPARE_INSUFFICIENT] = "insufficient",
+        [PLANNER_SPARE_NO_NODE] = "no_spare_node",
+    };
+    NK_ASSERT((size_t)spare < NK_COUNT_OF(names));
+    return names[spare];
 }

@@ -49,12 +49,13 @@ struct planner_node {
      * then receives replicas only for repairs. */
     bool repairs_only;
 
-    /* A node whose capacity is unknown (0) keeps its learners but receives no new replicas. */
-    uint64_t disk_capacity_bytes;
-    uint64_t disk_used_bytes;
+    /* The size that the node's replicas may reach before its disk is above the high watermark, and
+     * their current size. */
+    uint64_t capacity_bytes;
+    uint64_t used_bytes;
 
-    /* The space that must remain free even after a repair. */
-    uint64_t disk_reserve_bytes;
+    /* Set if the disk has reached its reserve, so that a learner on it cannot catch up. */
+    bool disk_full;
 };
 
 struct planner_replica {
@@ -146,6 +147,7 @@ enum planner_reason {
     PLANNER_REASON_ZONE_SPREAD,
     PLANNER_REASON_DECOMMISSION,
     PLANNER_REASON_DISK_FULL,
+    PLANNER_REASON_DISK_BALANCE,
     PLANNER_REASON_BALANCE,
 };
 
@@ -214,6 +216,17 @@ struct planner_drain {
     enum planner_blocker blocker;
 };
 
+/* Whether the replicas of any one node would fit on the other nodes. */
+enum planner_spare_capacity {
+    /* Some replicas are missing or unreported, so the final disk usage is not known. */
+    PLANNER_SPARE_UNKNOWN,
+    PLANNER_SPARE_SUFFICIENT,
+    PLANNER_SPARE_INSUFFICIENT,
+
+    /* Every node has a replica of every shard, so only a new node can replace a failed node. */
+    PLANNER_SPARE_NO_NODE,
+};
+
 struct planner_plan {
     /* The steps in order of priority. A shard has at most one step, so a shard that needs several
      * changes receives the others from later plans. */
@@ -229,6 +242,12 @@ struct planner_plan {
     /* The number of shards that would be without a quorum after the loss of some zone. A shard
      * without a leader is counted too. */
     size_t shards_at_zone_risk;
+
+    /* The shortfall is the size of the replicas that would not fit after the failure of the node
+     * for which that size is largest, including the replicas that are blocked for lack of space
+     * now. It is nonzero exactly if the spare capacity is insufficient. */
+    enum planner_spare_capacity spare_capacity;
+    uint64_t capacity_shortfall_bytes;
 };
 
 /* Computes the next steps. The same input always produces the same plan. The caller must release
@@ -247,3 +266,4 @@ bool planner_can_decommission(const struct planner_cluster *cluster, uint16_t no
 /* Return stable identifiers for machine-readable output, such as "zone_spread". */
 const char *planner_reason_name(enum planner_reason reason);
 const char *planner_blocker_name(enum planner_blocker blocker);
+const char *planner_spare_capacity_name(enum planner_spare_capacity spare);

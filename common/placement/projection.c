@@ -4,26 +4,45 @@
 #include "common/base/assert.h"
 #include "common/base/map.h"
 
-/* A move must leave the target's disk below the first threshold, and a node sheds replicas above
- * the second. The gap prevents a replica from being moved back and forth. */
-#define MOVE_DISK_PERCENT 80
-#define SHED_DISK_PERCENT 90
+/* The *usage* of a node is the size of its replicas in thousandths of its capacity, so a usage of
+ * USAGE_FULL is the high watermark. */
+#define USAGE_FULL         ((uint64_t)1000)
+
+/* The distance between the usage at which a node gives up replicas and the usage up to which it
+ * receives them. The gap prevents a replica from being moved back and forth. */
+#define USAGE_GAP          ((uint64_t)50)
+
+/* A node's fair share is never below this usage. While the disks have plenty of space, the replica
+ * counts are balanced instead, because they determine the distribution of the requests. */
+#define USAGE_SHARE_MIN    ((uint64_t)500)
+
+/* Larger capacities are truncated, so that their sum does not overflow. */
+#define CAPACITY_BYTES_MAX ((uint64_t)1 << 50)
 
 /* A rank packs several criteria into one integer, with the most significant criterion first. This
  * is the width of a criterion that holds a replica count. */
-#define RANK_COUNT_BITS   32
+#define RANK_COUNT_BITS    32
 
 /* The width of a criterion that holds a number of zone peers. */
-#define RANK_PEERS_BITS   4
+#define RANK_PEERS_BITS    4
+
+/* The width of a criterion that holds a usage. */
+#define RANK_USAGE_BITS    16
 
 static uint64_t saturating_subtract(uint64_t a, uint64_t b)
 {
     return a > b ? a - b : 0;
 }
 
-static uint64_t percent_of(uint64_t bytes, uint64_t percent)
+static uint64_t usage_of(uint64_t bytes, uint64_t capacity_bytes)
 {
-    return bytes / 100 * percent + bytes % 100 * percent / 100;
+    uint64_t usage = bytes / nk_max_u64(capacity_bytes / USAGE_FULL, 1);
+    return nk_min_u64(usage, ((uint64_t)1 << RANK_USAGE_BITS) - 1);
+}
+
+static uint64_t bytes_at_usage(uint64_t usage, uint64_t capacity_bytes)
+{
+    return capacity_bytes / USAGE_FULL * usage;
 }
 
 /* ---- Nodes ---- */
@@ -39,25 +58,21 @@ bool projection_node_is_dead(const struct planner_cluster *cluster, size_t node)
 static struct projected_node project_node(const struct planner_cluster *cluster, size_t position)
 {
     const struct planner_node *input = &cluster->nodes[position];
-    uint64_t capacity = input->disk_capacity_bytes;
-    uint64_t used = input->disk_used_bytes;
+    uint64_t capacity = nk_min_u64(input->capacity_bytes, CAPACITY_BYTES_MAX);
+    uint64_t move_limit =
+        input->repairs_only ? 0 : bytes_at_usage(USAGE_FULL - USAGE_GAP, capacity);
     struct projected_node node = {
         .zone = (uint16_t)position,
         .up = !input->down && input->state != PLANNER_NODE_LOST,
         .dead = projection_node_is_dead(cluster, position),
         .decommissioning = input->state == PLANNER_NODE_DECOMMISSIONING,
-        .repair_space_bytes =
-            saturating_subtract(saturating_subtract(capacity, used), input->disk_reserve_bytes),
+        .capacity_bytes = capacity,
+        .move_space_bytes = saturating_subtract(move_limit, input->used_bytes),
+        .repair_space_bytes = saturating_subtract(capacity, input->used_bytes),
+        .above_watermark = input->used_bytes > capacity,
+        .excess_bytes = saturating_subtract(input->used_bytes, capacity),
     };
-    bool at_reserve = capacity > 0 && node.repair_space_bytes == 0;
-    node.accepts_replicas = node.up && !node.decommissioning && !at_reserve;
-    node.move_space_bytes =
-        input->repairs_only
-            ? 0
-            : nk_min_u64(saturating_subtract(percent_of(capacity, MOVE_DISK_PERCENT), used),
-                         node.repair_space_bytes);
-    node.disk_full = capacity > 0 && used > percent_of(capacity, SHED_DISK_PERCENT);
-    node.excess_bytes = node.disk_full ? used - percent_of(capacity, SHED_DISK_PERCENT) : 0;
+    node.accepts_replicas = node.up && !node.decommissioning && !input->disk_full;
     return node;
 }
 
@@ -155,6 +170,7 @@ static struct group project_group(struct projection *projection, const struct pl
     for (size_t i = 0; i < shard->replica_count; i++) {
         NK_ASSERT(shard->replicas[i].node < node_count);
         projection->nodes[shard->replicas[i].node].replica_count++;
+        projection->nodes[shard->replicas[i].node].replica_bytes += shard->size_bytes;
         if (shard->replicas[i].voter) {
             add_member(projection, &group, shard->replicas[i]);
         }
@@ -168,9 +184,33 @@ static struct group project_group(struct projection *projection, const struct pl
             add_member(projection, &group, *replica);
         } else if (!replica->voter && group.learner == PLANNER_NO_NODE) {
             group.learner = replica->node;
+            projection->nodes[replica->node].receiving = true;
         }
     }
     return group;
+}
+
+/* Derives the fair shares from the average usage. The average does not depend on where the replicas
+ * are, so moves do not change the shares. */
+static void assign_shares(struct projection *projection)
+{
+    const struct planner_cluster *cluster = projection->cluster;
+    uint64_t data_bytes = 0;
+    uint64_t capacity_bytes = 0;
+    for (size_t i = 0; i < cluster->shard_count; i++) {
+        data_bytes += cluster->shards[i].size_bytes * projection->groups[i].wanted_count;
+    }
+    for (size_t i = 0; i < cluster->node_count; i++) {
+        const struct projected_node *node = &projection->nodes[i];
+        capacity_bytes += node->up && !node->decommissioning ? node->capacity_bytes : 0;
+    }
+    uint64_t average = nk_min_u64(usage_of(data_bytes, capacity_bytes), USAGE_FULL);
+    uint64_t share = nk_max_u64(average + USAGE_GAP, USAGE_SHARE_MIN);
+    for (size_t i = 0; i < cluster->node_count; i++) {
+        struct projected_node *node = &projection->nodes[i];
+        node->share_bytes = bytes_at_usage(share, node->capacity_bytes);
+        node->overload_bytes = bytes_at_usage(share + USAGE_GAP, node->capacity_bytes);
+    }
 }
 
 void projection_init(struct projection *projection, const struct planner_cluster *cluster)
@@ -188,6 +228,7 @@ void projection_init(struct projection *projection, const struct planner_cluster
                                   : planner_system_replicas(cluster->nodes, cluster->node_count);
         projection->groups[i] = project_group(projection, &cluster->shards[i], wanted_count);
     }
+    assign_shares(projection);
 }
 
 void projection_deinit(struct projection *projection)
@@ -240,6 +281,35 @@ size_t projection_zone_peers(const struct projection *projection, const struct g
     return count;
 }
 
+static uint64_t usage_with(const struct projected_node *node, uint64_t size_bytes)
+{
+    return usage_of(node->replica_bytes + size_bytes, node->capacity_bytes);
+}
+
+static uint64_t usage_without(const struct projected_node *node, uint64_t size_bytes)
+{
+    return usage_of(node->replica_bytes - size_bytes, node->capacity_bytes);
+}
+
+bool projection_fits_share(const struct projection *projection, const struct group *group,
+                           uint16_t to)
+{
+    const struct projected_node *target = &projection->nodes[to];
+    return target->replica_bytes + group->shard->size_bytes <= target->share_bytes;
+}
+
+/* A target may exceed its share, because the zones can force several nodes to hold more than the
+ * average. It must then remain the less used of the two nodes. */
+bool projection_evens_usage(const struct projection *projection, const struct group *group,
+                            uint16_t from, uint16_t to)
+{
+    const struct projected_node *source = &projection->nodes[from];
+    uint64_t target_usage = usage_with(&projection->nodes[to], group->shard->size_bytes);
+    return projection_fits_share(projection, group, to) ||
+           (target_usage <= usage_without(source, group->shard->size_bytes) &&
+            target_usage + USAGE_GAP <= usage_with(source, 0));
+}
+
 static bool is_leaving(const struct group *group, uint16_t node)
 {
     const struct planner_shard *shard = group->shard;
@@ -268,6 +338,7 @@ static uint64_t source_rank(const struct projection *projection, const struct gr
     rank = rank << 1 | node->decommissioning;
     rank = rank << RANK_PEERS_BITS | peers;
     rank = rank << 1 | (node->excess_bytes > 0);
+    rank = rank << 1 | (node->replica_bytes > node->overload_bytes);
     rank = rank << RANK_COUNT_BITS | node->replica_count;
     return rank << 1 | (position != group->shard->leader);
 }
@@ -292,6 +363,8 @@ static uint64_t target_rank(const struct projected_node *node, size_t peers, uin
 {
     uint64_t rank = peers;
     rank = rank << 1 | (size_bytes >= node->move_space_bytes);
+    bool exceeds_share = node->replica_bytes + size_bytes > node->share_bytes;
+    rank = rank << RANK_USAGE_BITS | (exceeds_share ? usage_with(node, size_bytes) : 0);
     return rank << RANK_COUNT_BITS | node->replica_count;
 }
 
@@ -308,6 +381,10 @@ uint16_t projection_choose_target(const struct projection *projection, const str
     }
 
     uint64_t size_bytes = group->shard->size_bytes;
+
+    /* The high watermark does not apply to a repair of the system shard. */
+    bool exempt = purpose == COPY_FOR_REPAIR &&
+                  group == &projection->groups[projection->cluster->shard_count - 1];
     uint16_t best = PLANNER_NO_NODE;
     uint64_t best_rank = UINT64_MAX;
     for (size_t i = 0; i < projection->target_count; i++) {
@@ -316,7 +393,7 @@ uint16_t projection_choose_target(const struct projection *projection, const str
         uint64_t space_bytes =
             purpose == COPY_FOR_REPAIR ? node->repair_space_bytes : node->move_space_bytes;
         uint64_t rank = target_rank(node, peers_in_zone[node->zone], size_bytes);
-        if (rank < best_rank && size_bytes < space_bytes &&
+        if (rank < best_rank && (size_bytes < space_bytes || exempt) &&
             !projection_has_replica(group->shard, position) &&
             !projection_avoids(projection, group, position)) {
             best = position;
@@ -333,6 +410,7 @@ void projection_apply(struct projection *projection, const struct group *group, 
     if (from != PLANNER_NO_NODE) {
         struct projected_node *source = &projection->nodes[from];
         source->replica_count--;
+        source->replica_bytes -= size_bytes;
         source->excess_bytes = saturating_subtract(source->excess_bytes, size_bytes);
     }
     if (to != PLANNER_NO_NODE) {
@@ -340,6 +418,7 @@ void projection_apply(struct projection *projection, const struct group *group, 
          * because the amount that it has copied is unknown. */
         struct projected_node *target = &projection->nodes[to];
         target->replica_count += to != group->learner;
+        target->replica_bytes += to != group->learner ? size_bytes : 0;
         target->move_space_bytes = saturating_subtract(target->move_space_bytes, size_bytes);
         target->repair_space_bytes = saturating_subtract(target->repair_space_bytes, size_bytes);
     }

@@ -14,20 +14,33 @@ struct projected_node {
     bool dead;
     bool decommissioning;
 
-    /* Set if the node is active and up, and is not known to have reached its disk reserve. */
+    /* Set if the node is active and up, and its disk is not full. */
     bool accepts_replicas;
 
     /* The number of replicas, including learners. */
     uint32_t replica_count;
 
-    /* The space that remains below the limit for moves and below the disk reserve. Planned removals
-     * do not increase these values, because a copy could start before the space is freed. */
+    /* Set if the node has a learner that is not a member. Its capacity is then too low, because the
+     * shardhost counts an unfinished snapshot as other files. */
+    bool receiving;
+
+    /* The total size of the replicas, including learners, as their leaders measure them. */
+    uint64_t replica_bytes;
+    uint64_t capacity_bytes;
+
+    /* The node's fair share of the data, and the size above which the node is overloaded. */
+    uint64_t share_bytes;
+    uint64_t overload_bytes;
+
+    /* The space that remains below the limit for moves and below the high watermark. Planned
+     * removals do not increase these values, because a copy could start before the space is
+     * freed. */
     uint64_t move_space_bytes;
     uint64_t repair_space_bytes;
 
-    /* Whether the disk is above the shedding threshold now, and the amount that the node must still
+    /* Whether the disk is above the high watermark now, and the amount that the node must still
      * shed after the planned removals. */
-    bool disk_full;
+    bool above_watermark;
     uint64_t excess_bytes;
 };
 
@@ -86,6 +99,15 @@ bool projection_avoids(const struct projection *projection, const struct group *
  * `except`. */
 size_t projection_zone_peers(const struct projection *projection, const struct group *group,
                              uint16_t node, uint16_t except);
+
+/* Returns whether a node stays within its fair share if it receives a replica of the group. */
+bool projection_fits_share(const struct projection *projection, const struct group *group,
+                           uint16_t to);
+
+/* Returns whether moving the group's replica from an overloaded node to `to` makes the disk usage
+ * more even. */
+bool projection_evens_usage(const struct projection *projection, const struct group *group,
+                            uint16_t from, uint16_t to);
 
 /* Returns the index in group->members of the member that the group should give up first. */
 size_t projection_choose_source(const struct projection *projection, const struct group *group);

@@ -174,10 +174,8 @@ static void record_host(struct nk_health_reports *reports, const char *node_id,
     (void)snprintf(host.node_id, sizeof host.node_id, "%s", node_id);
     if (report->placement != NULL) {
         host.postpones_moves = report->placement->postpones_moves;
-        host.disk_capacity_bytes = report->placement->disk_capacity_bytes;
-        host.disk_free_bytes =
-            nk_min_u64(report->placement->disk_free_bytes, host.disk_capacity_bytes);
-        host.disk_reserve_bytes = report->placement->disk_reserve_bytes;
+        host.data_limit_bytes = report->placement->data_limit_bytes;
+        host.data_bytes = report->placement->data_bytes;
         host.avoided_count = report->placement->n_avoided_stores;
         host.avoided_stores = nk_alloc_zero(host.avoided_count + 1, sizeof *host.avoided_stores);
         for (size_t i = 0; i < host.avoided_count; i++) {

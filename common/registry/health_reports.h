@@ -48,9 +48,8 @@ struct nk_reported_host {
     size_t corrupt_count;
 
     /* These values are 0 unless the report had a PlacementReport. */
-    uint64_t disk_capacity_bytes;
-    uint64_t disk_free_bytes;
-    uint64_t disk_reserve_bytes;
+    uint64_t data_limit_bytes;
+    uint64_t data_bytes;
     bool postpones_moves;
 
     /* The stores to which the host's copies have recently stalled. */

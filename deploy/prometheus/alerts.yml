@@ -106,6 +106,15 @@ groups:
           action: "Run norikvctl placement plan, and check the log of the node that is marked as stalled."
           runbook: deploy/docs/troubleshooting.md#copies-to-a-node-stall
 
+      - alert: NorikvNoSpareCapacity
+        expr: admin_placement_capacity_shortfall_bytes > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "the cluster has too little disk space to repair the loss of a node"
+          action: "Add a node, enlarge the disks or delete keys."
+          runbook: deploy/docs/troubleshooting.md#the-cluster-has-no-spare-capacity
+
       - alert: NorikvPlacementPaused
         expr: admin_placement_paused > 0
         for: 6h

@@ -187,6 +187,23 @@ tests:
               runbook: deploy/docs/troubleshooting.md#copies-to-a-node-stall
 
   - interval: 1m
+    name: NorikvNoSpareCapacity
+    input_series:
+      - {series: 'admin_placement_capacity_shortfall_bytes{node_id="node0"}', values: '4096x60'}
+      - {series: 'admin_placement_capacity_shortfall_bytes{node_id="node1"}', values: '0x60'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: NorikvNoSpareCapacity
+      - eval_time: 40m
+        alertname: NorikvNoSpareCapacity
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node0}
+            exp_annotations:
+              summary: "the cluster has too little disk space to repair the loss of a node"
+              action: "Add a node, enlarge the disks or delete keys."
+              runbook: deploy/docs/troubleshooting.md#the-cluster-has-no-spare-capacity
+
+  - interval: 1m
     name: NorikvPlacementPaused
     input_series:
       - {series: 'admin_placement_paused{node_id="node0"}', values: '1x450'}

@@ -55,10 +55,13 @@ const char *ctl_placement_explain(const char *reason)
         {"too_few_nodes", "no other node can take the replica; add a node, or remove the dead node "
                           "or cancel the decommission"},
         {"targets_down",
-         "the nodes that could receive the replica are down, partitioned or being rebuilt"},
+         "the nodes that could receive the replica are down, partitioned or being rebuilt; start "
+         "them or add a node"},
+        {"no_space",
+         "the nodes that could receive the replica have too little disk space; add a node, "
+         "enlarge the disks or delete data"},
         {"copies_stalled", "copies to the nodes that could receive the replica made no progress; "
                            "check the logs of those nodes"},
-        {"no_space", "the nodes that could receive the replica have too little disk space"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(explanations); i++) {
         if (strcmp(explanations[i][0], reason) == 0) {

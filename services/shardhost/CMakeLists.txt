@@ -28,7 +28,7 @@ nk_library(shardhost LAYER 8
     catchup/entry_cache.c catchup/log_sender.c catchup/snapshot_links.c
       catchup/snapshot_installer.c catchup/snapshot_source.c
     replica/disk_pressure.c replica/apply.c replica/change_history.c replica/clock_anchors.c
-      replica/clock_command.c
+      replica/clock_command.c replica/copy_space.c
       replica/leader_events.c replica/log_clock.c replica/propose.c replica/quarantine.c
       replica/read_index.c replica/replica.c replica/report.c replica/requests.c replica/status.c
       replica/step.c replica/table_read.c replica/work_queues.c replica/write_response.c

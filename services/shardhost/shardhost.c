@@ -48,6 +48,7 @@
 #include "services/shardhost/api/scan.h"
 #include "services/shardhost/api/write.h"
 #include "services/shardhost/replica/change_history.h"
+#include "services/shardhost/replica/copy_space.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
 #include "services/shardhost/control/bootstrap/bootstrap.h"
 #include "services/shardhost/control/bootstrap/initial_replicas.h"
@@ -209,9 +210,8 @@ static void estimate_space(struct host *host)
 {
     struct lsm_space space = lsm_engine_space(host->engine);
     uint64_t obsolete_bytes = space.file_bytes - nk_min_u64(space.table_bytes, space.file_bytes);
-    disk_set_pending_work(&host->disk, space.memtable_bytes,
-                          log_truncation_reclaimable_bytes(host, space.memtable_bytes) +
-                              obsolete_bytes);
+    disk_set_usage(&host->disk, space.table_bytes + space.memtable_bytes, space.memtable_bytes,
+                   log_truncation_reclaimable_bytes(host, space.memtable_bytes) + obsolete_bytes);
 }
 
 static uint64_t update_health(struct host *host)
@@ -266,6 +266,7 @@ static uint64_t check_disk(struct host *host)
 {
     disk_check_calls(&host->disk, host->tick_us);
     estimate_space(host);
+    copy_space_release_finished(host);
     return disk_next_check_us(&host->disk, host->tick_us);
 }
 
@@ -576,6 +577,7 @@ static enum nk_err shardhost_init(const struct nk_service_context *context, void
     if (err == NK_OK) {
         store_reset_load(host);
         set_aside_load(host);
+        estimate_space(host);
         disk_measure_space(&host->disk);
     } else {
         shardhost_deinit(out_role);

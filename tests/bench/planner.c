@@ -53,7 +53,7 @@ static struct model *build_cluster(const struct scenario *scenario, uint32_t fac
         model->nodes[i].state = scenario->first_zone_state;
     }
     for (size_t i = 0; scenario->disks_full && i < NODES; i++) {
-        model->nodes[i].disk_used_bytes = MODEL_DISK_BYTES / 100 * 95;
+        model->nodes[i].used_bytes = MODEL_DISK_BYTES / 100 * 105;
     }
     model_elect_leaders(model);
     if (scenario->converged) {

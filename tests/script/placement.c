@@ -2,9 +2,9 @@
  *
  *   cluster shards=4 factor=3        Creates a cluster with no nodes and unreported shards.
  *   set factor=5 paused=1            Changes settings. Also `max_copies`.
- *   node n1 n2 zone=a                Adds or changes nodes. Each disk holds 1000 GiB.
- *   node n1 used=850                 Sets the disk use or `capacity` in GiB. The reserve is 20.
- *   node n1 down                     Also `up`, `active`, `decommissioning` and `lost`.
+ *   node n1 n2 zone=a                Adds or changes nodes. The watermark is at 1000 GiB.
+ *   node n1 used=850                 Sets the size of the replicas or the `capacity` in GiB.
+ *   node n1 down                     Also `up`, `active`, `decommissioning`, `lost` and `full`.
  *   shard 0 n1 n2 n3 size=10         Sets the replicas and the size in GiB. The first voter leads.
  *   shard 1-3 n1 n2:lagging          Sets a range of shards. Also `system` and `all`.
  *   shard 0 n1 n2:learner n3:copying A learner that has caught up, and a learner that has not.
@@ -17,6 +17,7 @@
  *   round                            Advances every step that is not queued by one stage.
  *   converge                         Runs rounds until no step can run.
  *   can-decommission n1              Prints whether the request would be accepted.
+ *   spare                            Prints whether the loss of a node could be repaired.
  *   nodes | shards | tolerance       Prints the state of the cluster.
  *
  * A script fails if a step violates one of the safety rules in cluster_model.c. */
@@ -114,9 +115,12 @@ static bool set_node_attribute(struct script *script, uint16_t position, const c
         (void)snprintf(script->zones[position], NAME_BYTES, "%s", word + strlen("zone="));
         node->zone = script->zones[position];
     } else if (script_parse_option(word, "used=", &gib)) {
-        node->disk_used_bytes = gib * NK_GIB;
+        node->used_bytes = gib * NK_GIB;
+        node->disk_full = false;
+    } else if (strcmp(word, "full") == 0) {
+        node->disk_full = true;
     } else if (script_parse_option(word, "capacity=", &gib)) {
-        node->disk_capacity_bytes = gib * NK_GIB;
+        node->capacity_bytes = gib * NK_GIB;
     } else if (strcmp(word, "down") == 0 || strcmp(word, "up") == 0) {
         node->down = strcmp(word, "down") == 0;
         node->down_since_ms = script->model->cluster.now_ms;
@@ -385,6 +389,16 @@ static void print_tolerance(struct script *script)
     planner_plan_deinit(&plan);
 }
 
+static void print_spare_capacity(struct script *script)
+{
+    struct planner_plan plan;
+    planner_plan(&script->model->cluster, &plan);
+    nk_buf_printf(script->out, "spare capacity: %s, shortfall=%" PRIu64 "\n",
+                  planner_spare_capacity_name(plan.spare_capacity),
+                  plan.capacity_shortfall_bytes / NK_GIB);
+    planner_plan_deinit(&plan);
+}
+
 static bool placement_command(void *ctx, char *const *words, size_t word_count,
                               struct nk_text *problem)
 {
@@ -407,6 +421,7 @@ static bool placement_command(void *ctx, char *const *words, size_t word_count,
         {"converge", .run = run_converge},
         {"nodes", .run = print_nodes},
         {"shards", .run = print_shards},
+        {"spare", .run = print_spare_capacity},
         {"tolerance", .run = print_tolerance},
     };
     struct script *script = ctx;

@@ -823,6 +823,15 @@ components:
         postponed: {type: boolean}
         steps: {type: array, maxItems: 0}
         blocked: {type: array, maxItems: 0}
+        blocked_counts:
+          type: array
+          items:
+            type: object
+            properties:
+              reason: {type: string}
+              count: {type: integer}
+        spare_capacity: {type: string, enum: [sufficient, insufficient, no_spare_node, unknown]}
+        capacity_shortfall_bytes: {type: integer}
         nodes:
           type: array
           items:
@@ -837,6 +846,8 @@ components:
               replica_count: {type: integer}
               leader_count: {type: integer}
               replica_bytes: {type: integer}
+              capacity_bytes: {type: integer}
+              above_watermark: {type: boolean}
               blocked_count: {type: integer}
               first_blocked:
                 type: object

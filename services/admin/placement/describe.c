@@ -82,6 +82,8 @@ static void pack_nodes(const struct observation *observation, const struct plann
         node->decommissioning = record->state == NK_STORE_DECOMMISSIONING;
         node->down = cluster->nodes[i].down;
         node->copies_stalled = observation->stalled_senders[i] > 0;
+        node->capacity_bytes = cluster->nodes[i].capacity_bytes;
+        node->above_watermark = cluster->nodes[i].used_bytes > cluster->nodes[i].capacity_bytes;
         node->blocked_count = drain->blocked_count;
         node->first_blocked = drain->blocked_count > 0 ? &first : NULL;
         Norikv__V1__Placement part = NORIKV__V1__PLACEMENT__INIT;
@@ -113,6 +115,22 @@ static void pack_step(const struct observation *observation, const struct planne
     nk_pack(&part.base, out);
 }
 
+static void pack_blocked_counts(const struct observation *observation,
+                                const struct planner_plan *plan, struct nk_buf *out)
+{
+    for (enum planner_blocker blocker = 0; blocker <= PLANNER_BLOCKED_PAUSED; blocker++) {
+        Norikv__V1__BlockedCount message = NORIKV__V1__BLOCKED_COUNT__INIT;
+        message.reason = (char *)planner_blocker_name(blocker);
+        for (size_t id = 0; is_blocked(blocker) && id < observation->cluster.shard_count; id++) {
+            message.count += plan->blockers[id] == blocker;
+        }
+        Norikv__V1__Placement part = NORIKV__V1__PLACEMENT__INIT;
+        part.blocked_counts = (Norikv__V1__BlockedCount *[]){&message};
+        part.n_blocked_counts = message.count > 0;
+        nk_pack(&part.base, out);
+    }
+}
+
 void describe_placement(const struct observation *observation, const struct planner_plan *plan,
                         uint32_t limit, struct nk_buf *out)
 {
@@ -129,7 +147,10 @@ void describe_placement(const struct observation *observation, const struct plan
     head.registry_index = observation->registry.version.index;
     head.postponed = observation->postponed;
     head.replica_difference = count_replica_difference(observation);
+    head.spare_capacity = (char *)planner_spare_capacity_name(plan->spare_capacity);
+    head.capacity_shortfall_bytes = plan->capacity_shortfall_bytes;
     nk_pack(&head.base, out);
+    pack_blocked_counts(observation, plan, out);
     pack_nodes(observation, plan, out);
     for (size_t i = 0; i < plan->step_count && i < limit; i++) {
         pack_step(observation, &plan->steps[i], out);

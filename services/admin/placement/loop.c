@@ -61,6 +61,7 @@ struct placement_loop {
     struct nk_gauge blocked_shards;
     struct nk_gauge paused;
     struct nk_gauge zone_risk;
+    struct nk_gauge capacity_shortfall;
 };
 
 struct placement_loop *placement_loop_new(struct admin *admin)
@@ -85,6 +86,10 @@ struct placement_loop *placement_loop_new(struct admin *admin)
         metrics, "admin_placement_shards_at_zone_risk",
         "Number of shards that would be left without a quorum if one of their zones failed.",
         &loop->zone_risk);
+    nk_registry_gauge(metrics, "admin_placement_capacity_shortfall_bytes",
+                      "Size in bytes of the replicas that could not be re-created for lack of disk "
+                      "space if a node failed, for the node whose failure would be worst.",
+                      &loop->capacity_shortfall);
     return loop;
 }
 
@@ -94,6 +99,7 @@ static void update_metrics(struct placement_loop *loop)
     nk_gauge_set(&loop->blocked_shards, describe_count_blocked(&loop->observation, &loop->plan));
     nk_gauge_set(&loop->paused, loop->observation.cluster.settings.paused);
     nk_gauge_set(&loop->zone_risk, (int64_t)loop->plan.shards_at_zone_risk);
+    nk_gauge_set(&loop->capacity_shortfall, (int64_t)loop->plan.capacity_shortfall_bytes);
 }
 
 /* ---- Sending steps ---- */

@@ -237,9 +237,9 @@ static void capture_node(struct observer *observer, size_t position, struct plan
         node->down = true;
         return;
     }
-    node->disk_capacity_bytes = host->disk_capacity_bytes;
-    node->disk_used_bytes = host->disk_capacity_bytes - host->disk_free_bytes;
-    node->disk_reserve_bytes = host->disk_reserve_bytes;
+    node->capacity_bytes = host->data_limit_bytes;
+    node->used_bytes = host->data_bytes;
+    node->disk_full = (host->conditions & NK_CONDITION(DISK_FULL)) != 0;
 }
 
 /* Placement does not wait for the record, because the system shard may be unavailable. */

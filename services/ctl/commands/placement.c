@@ -65,12 +65,14 @@ static void print_nodes(const Norikv__V1__Placement *placement)
     for (size_t i = 0; i < placement->n_nodes; i++) {
         const Norikv__V1__PlacementNode *node = placement->nodes[i];
         char cell[CTL_CELL_SIZE];
-        (void)snprintf(cell, sizeof cell, "%s%s%s", node->down ? "down" : "up",
+        char state[2 * CTL_CELL_SIZE];
+        (void)snprintf(state, sizeof state, "%s%s%s%s", node->down ? "down" : "up",
                        node->decommissioning ? ",decommissioning" : "",
-                       node->copies_stalled ? ",stalled" : "");
+                       node->copies_stalled ? ",stalled" : "",
+                       node->above_watermark ? ",above-watermark" : "");
         ctl_table_add(&table, node->node_id);
         ctl_table_add(&table, or_dash(node->zone));
-        ctl_table_add(&table, cell);
+        ctl_table_add(&table, state);
         ctl_table_add_number(&table, node->replica_count);
         ctl_table_add_number(&table, node->leader_count);
         ctl_table_add(&table, ctl_bytes(node->replica_bytes, cell));

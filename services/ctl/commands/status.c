@@ -13,6 +13,7 @@
 
 #include "services/ctl/json/json.h"
 #include "services/ctl/output.h"
+#include "services/ctl/placement_wait.h"
 #include "services/ctl/repair.h"
 #include "services/ctl/shard_list.h"
 #include "services/ctl/view.h"
@@ -28,7 +29,10 @@ static const char help[] =
     "a single node failed now. It is based on the same check as the ok-to-stop command. Counts\n"
     "of affected shards include the system shard, which stores cluster metadata.\n"
     "\n"
-    "Problems with the backup location are shown as warnings and do not affect the exit status.\n"
+    "If the cluster has more nodes than its replication factor, the line labeled \"space\" shows\n"
+    "whether the other nodes have the disk space to re-create the replicas of a failed node.\n"
+    "\n"
+    "Warnings about disk space and the backup location do not affect the exit status.\n"
     "\n"
     "  --http HOST:PORT  HTTP address of the node; needed if a proxy or container maps the\n"
     "                    HTTP port to a different number\n" CTL_WATCH_HELP CTL_COMMON_HELP "\n"
@@ -230,6 +234,44 @@ static void print_zones(const struct status *status)
     } else if (status->health->has_replication &&
                status->health->replication.at_risk_if_a_node_fails == 0) {
         (void)puts("zones   any one zone may fail without a loss of quorum");
+    }
+}
+
+/* Prints the shards whose repair or move needs an operator's action. The other reasons are either
+ * transient or reported on the "shards" line. */
+static void print_blocked_shards(const struct status *status)
+{
+    for (size_t i = 0; i < status->placement->n_blocked_counts; i++) {
+        const Norikv__V1__BlockedCount *blocked = status->placement->blocked_counts[i];
+        if (strcmp(blocked->reason, "no_space") == 0 ||
+            strcmp(blocked->reason, "too_few_nodes") == 0 ||
+            strcmp(blocked->reason, "copies_stalled") == 0 ||
+            strcmp(blocked->reason, "targets_down") == 0) {
+            char cell[CTL_CELL_SIZE];
+            (void)printf("blocked %s shards cannot be repaired or moved: %s\n",
+                         format_shard_count(status->health, blocked->count, cell),
+                         ctl_placement_explain(blocked->reason));
+        }
+    }
+}
+
+static void print_space(const Norikv__V1__Placement *placement)
+{
+    char cell[CTL_CELL_SIZE];
+    for (size_t i = 0; i < placement->n_nodes; i++) {
+        if (placement->nodes[i]->above_watermark) {
+            (void)printf("space   %s is above its high watermark and accepts no new replicas\n",
+                         placement->nodes[i]->node_id);
+        }
+    }
+    if (strcmp(placement->spare_capacity, "sufficient") == 0) {
+        (void)puts("space   the replicas of any one node would fit on the other nodes");
+    } else if (strcmp(placement->spare_capacity, "insufficient") == 0) {
+        (void)printf("space   warning: too little disk space to repair the loss of a node (%s "
+                     "short); add a node or enlarge the disks\n",
+                     ctl_bytes(placement->capacity_shortfall_bytes, cell));
+    } else if (strcmp(placement->spare_capacity, "unknown") == 0) {
+        (void)puts("space   unknown: some replicas are unavailable or being moved");
     }
 }
 
@@ -491,6 +533,8 @@ static void print_text(const struct status *status)
     print_risk(status->health);
     if (status->placement != NULL) {
         print_placement(status);
+        print_blocked_shards(status);
+        print_space(status->placement);
     }
     print_backup_warnings(status->backup);
     print_size(status);
@@ -561,6 +605,10 @@ void ctl_status_json(const struct ctl_common *common, const struct ctl_view *vie
         nk_json_open(&json, '{');
         ctl_json_number(&json, "step_count", status->placement->step_count);
         ctl_json_number(&json, "shards_at_zone_risk", status->placement->shards_at_zone_risk);
+        ctl_json_number(&json, "blocked_count", status->placement->blocked_count);
+        ctl_json_text(&json, "spare_capacity", status->placement->spare_capacity);
+        ctl_json_number(&json, "capacity_shortfall_bytes",
+                        status->placement->capacity_shortfall_bytes);
         nk_json_name(&json, "paused");
         nk_json_bool(&json, status->placement->paused);
         nk_json_close(&json, '}');

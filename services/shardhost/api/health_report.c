@@ -226,9 +226,7 @@ static void build_placement_report(const struct host *host, struct report_arrays
     const uint32_t *shards = as_u32(&arrays->shard, &count);
     for (size_t i = 0; i < count; i++) {
         const struct replica *replica = host->by_shard[shards[i]];
-        struct lsm_shape shape;
-        lsm_get_shape(replica->db, &shape);
-        append_u64(&arrays->size_bytes, shape.table_bytes + shape.memtable_bytes);
+        append_u64(&arrays->size_bytes, replica_size_bytes(replica));
         const struct raft_configuration *members = raft_current_configuration(replica->raft);
         append_u64(&arrays->configuration_id, group_plan_configuration_id(members));
         size_t leaving = raft_member_position(members, members->leaving);
@@ -249,9 +247,8 @@ static void build_placement_report(const struct host *host, struct report_arrays
     }
     out->avoided_stores = as_u64(&arrays->avoided_stores, &out->n_avoided_stores);
     out->postpones_moves = planned_stops_exist(host);
-    out->disk_capacity_bytes = host->disk.total_bytes;
-    out->disk_free_bytes = host->disk.free_bytes;
-    out->disk_reserve_bytes = host->disk.reserve_bytes;
+    out->data_limit_bytes = disk_data_limit_bytes(&host->disk);
+    out->data_bytes = host->disk.data_bytes;
 }
 
 static void free_arrays(struct report_arrays *arrays)

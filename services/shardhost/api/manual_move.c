@@ -3,6 +3,7 @@
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/control/replica_move.h"
 #include "services/shardhost/control/stalled_copies.h"
+#include "services/shardhost/control/store_list.h"
 #include "services/shardhost/membership/membership.h"
 
 /* Returns the group member on the node, ignoring the store `except`, or NULL. */
@@ -102,6 +103,11 @@ enum nk_err manual_move_advance(struct replica *replica, const struct manual_mov
     }
     if (target == NULL && leaving == NULL && move->from_node[0] != '\0') {
         return reject_move("the source node has no replica of the shard", out_message);
+    }
+    if (target == NULL && !store_list_accepts_copy(replica, move->to)) {
+        return reject_move("the replica does not fit below the node's disk.high_watermark_percent; "
+                           "free disk space or choose another node",
+                           out_message);
     }
     if (target == NULL && leaving == NULL && count < replica_replication_factor(replica)) {
         /* Wait until the group has been repaired. A move would evict a healthy voter from a group

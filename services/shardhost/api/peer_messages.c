@@ -15,6 +15,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/limits.h"
+#include "services/shardhost/replica/copy_space.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/control/joins.h"
 #include "services/shardhost/catchup/entry_cache.h"
@@ -147,6 +148,23 @@ static bool should_create_replica(const struct host *host, const struct peers_ev
             type == RAFT_MESSAGE_PRE_VOTE);
 }
 
+/* Returns whether the disk has space for the replica that the message would create. */
+static bool admit_copy(struct host *host, const struct raft_message *message)
+{
+    bool fits = message->copy_bytes == 0 || message->copy_bytes <= copy_space_available_bytes(host);
+    nk_counter_add(&host->metrics.declined_copies, !fits);
+    return fits;
+}
+
+/* Reserves space for the part of the shard that a learner has yet to receive. */
+static void reserve_copy(struct replica *replica, const struct raft_message *message)
+{
+    if (message->copy_bytes > 0 && !copy_space_is_reserved(replica)) {
+        uint64_t copied_bytes = nk_min_u64(replica_size_bytes(replica), message->copy_bytes);
+        copy_space_reserve(replica, message->copy_bytes - copied_bytes, message->commit);
+    }
+}
+
 static bool carries_log_time(const struct peers_event *event)
 {
     return event->time.log_ms != 0 && event->time.log_ms < LOG_MS_LIMIT;
@@ -202,7 +220,7 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
          * replica ID. */
         copy.to = replica->replica_id;
     }
-    if (should_create_replica(host, event) &&
+    if (should_create_replica(host, event) && admit_copy(host, message) &&
         lifecycle_create_replica(host, event->shard, message->to, message->first_configuration,
                                  &replica) != NK_OK) {
         /* The sender retries on the next stream or election. */
@@ -215,6 +233,7 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
     struct raft_message reply;
     if (exists && replica_is_participating(replica)) {
         struct raft_event received = {.type = RAFT_EVENT_MESSAGE, .u.message = message};
+        reserve_copy(replica, message);
         receive_log_time_report(replica, event);
         /* Limit the unapplied entries of a follower with a slow disk to the host's request
          * budget. */

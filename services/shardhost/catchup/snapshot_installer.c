@@ -29,6 +29,7 @@
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/catchup/snapshot_links.h"
 #include "services/shardhost/catchup/copy_budget.h"
+#include "services/shardhost/replica/copy_space.h"
 #include "services/shardhost/replica/digest_comparison.h"
 #include "services/shardhost/replica/rebuild.h"
 #include "services/shardhost/replica/set_aside.h"
@@ -203,6 +204,19 @@ static bool can_skip(const struct replica *replica)
            raft_may_install(replica->raft, replica->last_step.offered_snapshot->index);
 }
 
+/* Returns whether the disk has space for the offered snapshot. A member of the group cannot decline
+ * a snapshot, because the shard would then lack a replica indefinitely. The snapshot needs its
+ * space only until it has replaced the old tables, so snapshots that exceed the high watermark are
+ * fetched one at a time. The rebuild of a diverged replica must fit, because it keeps the old
+ * tables. */
+static bool has_space_for_fetch(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    bool is_only_fetch = host->snapshot_installer->budget.charged_bytes == 0;
+    return copy_space_is_reserved(replica) || (is_only_fetch && !replica->rebuild.pending) ||
+           replica->last_step.offered_snapshot->size_bytes <= copy_space_available_bytes(host);
+}
+
 static bool can_start_fetch(const struct replica *replica)
 {
     const struct host *host = replica->host;
@@ -215,7 +229,8 @@ static bool can_start_fetch(const struct replica *replica)
            !host->stopping && !rebuild_is_waiting(replica) &&
            (can_skip(replica) ||
             (host_now_us(host) >= replica->installer.retry_us &&
-             copy_budget_admits(&host->snapshot_installer->budget, host->config)));
+             copy_budget_admits(&host->snapshot_installer->budget, host->config) &&
+             has_space_for_fetch(replica)));
 }
 
 static void start_snapshot_fetch(struct snapshot_fetch *fetch)
@@ -228,6 +243,9 @@ static void start_snapshot_fetch(struct snapshot_fetch *fetch)
     fetch->link = snapshot_link_acquire(host->snapshot_installer->links, replica->leader_store);
     fetch->charge =
         copy_budget_acquire(&host->snapshot_installer->budget, fetch->snapshot.size_bytes);
+    if (!copy_space_is_reserved(replica)) {
+        copy_space_reserve(replica, fetch->snapshot.size_bytes, fetch->snapshot.index);
+    }
     fetch->retry_us = 0;
     fetch->commit = 0;
     directory_of(replica->shard_id, ++fetch->number, directory);

@@ -2,6 +2,7 @@
 
 #include "services/shardhost/membership/fencing.h"
 #include "common/base/injected_bug.h"
+#include "services/shardhost/replica/copy_space.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/rebuild.h"
 #include "services/shardhost/membership/membership.h"
@@ -250,7 +251,8 @@ uint64_t evacuation_tick(struct host *host)
         (struct peers_state){disk_reported_state(&host->disk, now_us), reported,
                              disk_pressure_replica_capacity_bytes(host), membership_version(host),
                              (uint32_t)host->totals.leader_count,
-                             disk_log_is_responsive(&host->disk, now_us), rebuild_turn(host)});
+                             disk_log_is_responsive(&host->disk, now_us), rebuild_turn(host),
+                             copy_space_available_bytes(host), disk_is_reclaiming(&host->disk)});
 
     /* The penalty for recent saturation prevents transfers to this host, but does not cause
      * transfers away from it. Otherwise, after a burst that saturated every host, the last host to

@@ -137,7 +137,9 @@ void replica_move_advance(struct replica *replica, struct replica_move move)
         plan = placement_shrink(move.from, replica_replication_factor(replica),
                                 host->identity.store, &current);
         plan.reason = awaits_stop(host, &current, move, &plan) ? NULL : plan.reason;
-    } else if (can_complete_move(host, &current, move)) {
+    } else if (can_complete_move(host, &current, move) &&
+               (placement_find(&current, move.to) != NULL ||
+                store_list_accepts_copy(replica, move.to))) {
         plan = placement_move(move.from, move.to, current.replicas, current.count);
         replica_move_extend(replica);
     }

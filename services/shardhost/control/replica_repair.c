@@ -15,6 +15,7 @@
 #include "services/shardhost/control/replica_move.h"
 #include "services/shardhost/control/stalled_copies.h"
 #include "services/shardhost/membership/membership.h"
+#include "services/shardhost/replica/copy_space.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/replica.h"
 
@@ -67,8 +68,16 @@ static struct placement_plan plan_next(const struct replica *replica,
     if (replica_move_in_progress(replica, current) || replica->verification.diverged) {
         return (struct placement_plan){0};
     }
-    return placement_grow(replica->shard_id, replica_replication_factor(replica), stores->all,
-                          stores->all_count, current->replicas, current->count);
+
+    /* Most groups need no new replica, so their size is not computed. */
+    uint32_t factor = replica_replication_factor(replica);
+    bool may_grow = current->count < factor;
+    for (size_t i = 0; i < current->count; i++) {
+        may_grow |= current->replicas[i].lost;
+    }
+    return placement_grow(replica->shard_id, may_grow ? copy_space_needed_bytes(replica) : 0,
+                          factor, stores->all, stores->all_count, current->replicas,
+                          current->count);
 }
 
 /* Returns whether to replace the replica on a full disk. The group may need all its other voters
@@ -94,7 +103,8 @@ static bool propose_next_change(struct replica *replica, const struct placement_
     if (plan.reason != NULL && group_change_propose(replica, current, &plan)) {
         replica->host->replica_repair->changed_us = host_now_us(replica->host);
         if (plan.count > current->count) {
-            store_list_count_replica(stores, plan.replicas[plan.count - 1].store);
+            store_list_count_replica(stores, plan.replicas[plan.count - 1].store,
+                                     copy_space_needed_bytes(replica));
         }
     }
     return plan.reason != NULL;
@@ -216,9 +226,7 @@ static bool restore_sole_vote(struct replica *replica, const struct placement_pl
 
 static void add_copy(struct copy_budget *copies, const struct replica *replica)
 {
-    struct lsm_shape shape;
-    lsm_get_shape(replica->db, &shape);
-    (void)copy_budget_acquire(copies, shape.table_bytes + shape.memtable_bytes);
+    (void)copy_budget_acquire(copies, replica_size_bytes(replica));
 }
 
 /* Counts the copies in progress before the review starts any, so that the limit holds regardless of

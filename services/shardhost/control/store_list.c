@@ -2,12 +2,19 @@
 
 #include "services/shardhost/control/stalled_copies.h"
 #include "services/shardhost/membership/membership.h"
-#include "services/shardhost/replica/replica.h"
+#include "services/shardhost/replica/copy_space.h"
 
 bool store_list_has_disk_space(const struct host *host, uint64_t store)
 {
     struct peers_state state;
     return !peers_state_of(host->peers, store, &state) || state.disk_state == DISK_AVAILABLE;
+}
+
+bool store_list_accepts_copy(const struct replica *leader, uint64_t store)
+{
+    struct peers_state state;
+    return !peers_state_of(leader->host->peers, store, &state) ||
+           copy_space_needed_bytes(leader) <= state.copy_space_bytes;
 }
 
 bool store_list_is_active(const struct host *host, uint64_t store)
@@ -51,21 +58,25 @@ static void list_stores(const struct host *host, struct store_list *out_stores)
             (i == peer_count || peers_state_of(host->peers, store, &state))) {
             out_stores->loads[out_stores->count] =
                 (struct placement_load){store, state.leader_count};
-            out_stores->all[out_stores->count++] =
-                (struct placement_store){.id = store,
-                                         .excluded = !store_list_has_disk_space(host, store) ||
-                                                     stalled_copies_avoid(host, store)};
+            out_stores->all[out_stores->count++] = (struct placement_store){
+                .id = store,
+                .excluded =
+                    !store_list_has_disk_space(host, store) || stalled_copies_avoid(host, store),
+                .space_bytes = state.copy_space_bytes,
+            };
         }
     }
     out_stores->all_count = out_stores->count;
     add_zones(membership_registry(host), out_stores);
 }
 
-void store_list_count_replica(struct store_list *stores, uint64_t store)
+void store_list_count_replica(struct store_list *stores, uint64_t store, uint64_t size_bytes)
 {
     const struct placement_load *load = store_list_find_load(stores, store);
     if (load != NULL) {
-        stores->all[load - stores->loads].replica_count++;
+        struct placement_store *entry = &stores->all[load - stores->loads];
+        entry->replica_count++;
+        entry->space_bytes -= nk_min_u64(size_bytes, entry->space_bytes);
     }
 }
 
@@ -83,7 +94,7 @@ static void count_replicas(const struct host *host, struct store_list *stores)
         const struct raft_configuration *members =
             replica_is_participating(replica) ? raft_current_configuration(replica->raft) : NULL;
         for (size_t i = 0; members != NULL && i < members->count; i++) {
-            store_list_count_replica(stores, members->members[i].store);
+            store_list_count_replica(stores, members->members[i].store, 0);
         }
     }
 }

@@ -111,6 +111,9 @@ static void delete_tables_done(struct nk_job *job)
     destruction->deleting = false;
     destruction->deleted = destruction->err == NK_OK;
     destruction->retry_us = host_now_us(host) + RETRY_US;
+
+    /* A measurement during the deletion would have counted the tables as other files. */
+    disk_check_space(&host->disk);
 }
 
 static void start_table_deletion(struct destruction *destruction)

@@ -3,6 +3,7 @@
 #include "common/base/limits.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/membership/membership.h"
+#include "services/shardhost/replica/copy_space.h"
 #include "services/shardhost/membership/peer_addresses.h"
 #include "services/shardhost/replica/replica.h"
 #include "common/base/alloc.h"
@@ -141,6 +142,17 @@ static bool expects_new_replica(const struct host *host, const struct nk_cluster
                nk_min_size(membership_settings(host).replication_factor, SAFE_GROUP_SIZE);
 }
 
+/* Returns whether the disk is probably too close to its high watermark for another replica. Only
+ * the leader knows the size of a missing replica, so the local replicas serve as an estimate. */
+static bool lacks_space_for_replica(const struct host *host)
+{
+    uint64_t largest_bytes = 0;
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
+        largest_bytes = nk_max_u64(largest_bytes, replica_size_bytes(replica));
+    }
+    return copy_space_available_bytes(host) <= 2 * largest_bytes;
+}
+
 /* Returns whether the store is empty and the system shard has no known leader. Only leaders publish
  * their group's members, so the store cannot yet determine which groups it belongs to. */
 static bool knows_no_leader(const struct host *host)
@@ -156,7 +168,7 @@ static bool knows_no_leader(const struct host *host)
 static bool entries_are_withheld(const struct host *host)
 {
     uint64_t others[2];
-    return disk_state(&host->disk) >= DISK_CRITICAL &&
+    return host->disk.full && disk_state(&host->disk) >= DISK_CRITICAL &&
            peer_addresses_stores(host, others, NK_COUNT_OF(others)) == NK_COUNT_OF(others);
 }
 
@@ -194,6 +206,7 @@ static const char *check_replicas(const struct host *host)
     const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
     size_t corrupt = 0;
     size_t lost = 0;
+    bool expects_replica = false;
     uint32_t first = UINT32_MAX;
     bool caught_up = host->readiness->joined_us == 0 || host->readiness->was_ready ||
                      host_now_us(host) >= host->readiness->joined_us + JOIN_WAIT_US;
@@ -212,10 +225,17 @@ static const char *check_replicas(const struct host *host)
             lost++;
             first = shard->shard < first ? shard->shard : first;
         }
-        caught_up = caught_up && (host->readiness->in_sync || !expects_new_replica(host, shard));
+        expects_replica |= !host->readiness->in_sync && expects_new_replica(host, shard);
     }
+
+    /* A new store is not ready without its replicas. A store that has only restarted does not wait
+     * for a repair that is blocked, because no node of such a cluster could become ready again. */
+    bool is_blocked = expects_replica && lacks_space_for_replica(host);
+    bool awaits_space = is_blocked && (host->disk.full || host->readiness->joined_us != 0);
+    caught_up = caught_up && (!expects_replica || is_blocked);
     explain_unusable_replicas(host, corrupt + lost, first);
-    bool needs_space = entries_are_withheld(host) || (host->disk.full && (lost > 0 || !caught_up));
+    bool needs_space =
+        awaits_space || entries_are_withheld(host) || (host->disk.full && (lost > 0 || !caught_up));
     return corrupt > 0             ? "replicas-corrupt"
            : needs_space           ? "disk-full"
            : lost > 0              ? "replicas-lost"

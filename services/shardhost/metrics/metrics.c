@@ -191,6 +191,10 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
     nk_registry_counter(registry, "shardhost_snapshots_installed_total",
                         "Number of snapshots installed by lagging or corrupt replicas.",
                         &metrics->installed_checkpoints);
+    nk_registry_counter(registry, "shardhost_copies_declined_total",
+                        "Number of times that this node declined a new replica because its disk "
+                        "would have exceeded the high watermark.",
+                        &metrics->declined_copies);
     nk_registry_gauge(registry, "shardhost_retained_bytes",
                       "Total size in bytes of the applied log entries that are cached in memory "
                       "for lagging followers.",

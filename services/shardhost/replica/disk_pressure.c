@@ -7,6 +7,8 @@
 
 #define MESSAGE_BYTES_MAX   ((size_t)128)
 
+#define RECLAIMING_TEXT     "OVERLOADED: waiting for flushes to free disk space"
+
 /* Returns the disk state of a member for the purpose of replication. A member that is unreachable
  * or far behind is treated as DISK_UNRESPONSIVE, because it will not acknowledge entries soon. */
 static enum disk_state disk_state_for_entries(const struct replica *replica,
@@ -34,6 +36,19 @@ static enum disk_state disk_state_for_votes(const struct replica *replica,
     }
     (void)peers_state_of(host->peers, member->store, &state);
     return (enum disk_state)state.disk_state;
+}
+
+/* Works like disk_state_for_entries, but disregards a shortage that pending flushes will end. */
+static enum disk_state disk_state_after_flushes(const struct replica *replica,
+                                                const struct raft_member *member)
+{
+    const struct host *host = replica->host;
+    struct peers_state state = {.disk_reclaiming = disk_is_reclaiming(&host->disk)};
+    enum disk_state current = disk_state_for_entries(replica, member);
+    bool known =
+        member->store == host->identity.store || peers_state_of(host->peers, member->store, &state);
+    return known && state.disk_reclaiming && current != DISK_UNRESPONSIVE ? DISK_AVAILABLE
+                                                                          : current;
 }
 
 static bool has_quorum_by(const struct replica *replica,
@@ -98,16 +113,20 @@ enum nk_err disk_pressure_check_write(const struct replica *replica, bool is_put
     }
     bool local_accepts = disk_state(disk) < (is_put ? DISK_CRITICAL : DISK_EXHAUSTED);
     if (has_quorum(replica, is_put ? DISK_AVAILABLE : DISK_CRITICAL)) {
-        *out_message = "NOT_LEADER";
-
-        /* If this disk cannot accept the write, leadership is about to be transferred. */
-        return local_accepts ? NK_OK : NK_NOT_LEADER;
+        /* If this disk is full, leadership is about to be transferred. */
+        *out_message = disk->full ? "NOT_LEADER" : RECLAIMING_TEXT;
+        return local_accepts ? NK_OK : disk->full ? NK_NOT_LEADER : NK_BUSY;
     }
     /* If the responsive members do not form a quorum regardless of disk space, do not report the
      * disks as full, because that is not why writes fail to commit. */
     if (local_accepts &&
         (!has_quorum(replica, DISK_EXHAUSTED) || NK_BUG_INJECTED(put_accepted_with_full_quorum))) {
         return NK_OK;
+    }
+    if ((!disk->full && !has_quorum(replica, DISK_EXHAUSTED)) ||
+        has_quorum_by(replica, disk_state_after_flushes, DISK_AVAILABLE)) {
+        *out_message = RECLAIMING_TEXT;
+        return NK_BUSY;
     }
     *out_message = disk->full ? disk_full_message(disk) : describe_full_disks(replica);
     return NK_NO_SPACE;
@@ -125,11 +144,16 @@ bool disk_pressure_withholds_entries(const struct replica *replica, uint64_t sto
 uint64_t disk_pressure_replica_capacity_bytes(const struct host *host)
 {
     const struct disk *disk = &host->disk;
-    if (disk_state(disk) < DISK_CRITICAL || host->replica_count == 0) {
+    if (!disk->full || disk_state(disk) < DISK_CRITICAL || host->replica_count == 0) {
         return 0;
     }
     uint64_t usable = disk->free_bytes + lsm_engine_space(host->engine).table_bytes;
-    return (usable - nk_min_u64(disk->reserve_bytes, usable)) / host->replica_count;
+    usable -= nk_min_u64(disk->reserve_bytes, usable);
+
+    /* The host would decline replacements that exceed the high watermark. The leader adds the
+     * margin to the size of the replicas, so it is added to the watermark too. */
+    uint64_t limit = nk_min_u64(disk_data_limit_bytes(disk), usable);
+    return nk_min_u64(usable, limit + limit / SIZE_MARGIN_DIVISOR) / host->replica_count;
 }
 
 bool disk_pressure_should_replace(const struct replica *replica, uint64_t store)

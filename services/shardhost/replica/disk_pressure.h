@@ -12,6 +12,8 @@
  *     compactions.
  *   - Such a follower also misses deletes. Once the data has shrunk enough to fit on its disk, its
  *     replicas are replaced (replica_repair.c), which frees the space of their old tables.
+ *   - A put that needs a disk on which flushes are about to free space is rejected with OVERLOADED
+ *     instead of DISK_FULL, because a retry will succeed without an operator's action.
  *
  * All functions must be called on the event loop thread. */
 
@@ -32,8 +34,8 @@ bool disk_pressure_is_restricted(const struct host *host);
 bool disk_pressure_withholds_entries(const struct replica *replica, uint64_t store);
 
 /* Returns the maximum average table size per replica that would fit on this host's disk without
- * using the reserve. Returns 0 unless the disk state is DISK_CRITICAL or worse, and also if the
- * disk would be full even without any tables. */
+ * using the reserve or exceeding the high watermark. Returns 0 unless the disk is full and its
+ * state is DISK_CRITICAL or worse, and also if the disk would be full even without any tables. */
 uint64_t disk_pressure_replica_capacity_bytes(const struct host *host);
 
 /* Returns whether the leader should replace the replica on `store`. That is the case if the store

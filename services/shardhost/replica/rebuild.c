@@ -1,7 +1,7 @@
 #include "services/shardhost/replica/rebuild.h"
 
 #include "common/base/alloc.h"
-#include "services/shardhost/replica/replica.h"
+#include "services/shardhost/replica/copy_space.h"
 
 /* A host announces that it is waiting for this long, plus two round trips, before it takes its
  * turn. Of two hosts that want a turn, at least one therefore knows of the other. */
@@ -87,6 +87,10 @@ uint64_t rebuild_tick(struct host *host)
         if (rebuild->received_bytes != nk_counter_get(&host->metrics.snapshot_received_bytes)) {
             enter_turn_state(host, REBUILD_ACTIVE, STALL_US);
         } else if (due) {
+            nk_log_warn(&host->env->log, "shardhost",
+                        "rebuild needs a leader and disk space below the high watermark",
+                        NK_LOG_NUMBER("shards", rebuild->pending_count),
+                        NK_LOG_NUMBER("available_bytes", copy_space_available_bytes(host)));
             enter_turn_state(host, REBUILD_IDLE, YIELD_US);
         }
         break;

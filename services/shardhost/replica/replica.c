@@ -80,6 +80,15 @@ void replica_directory(uint32_t shard, char *out, size_t size)
     (void)snprintf(out, size, "lsm/shard-%u", shard);
 }
 
+uint64_t replica_size_bytes(const struct replica *replica)
+{
+    struct lsm_shape shape = {0};
+    if (replica->db != NULL) {
+        lsm_get_shape(replica->db, &shape);
+    }
+    return shape.table_bytes + shape.memtable_bytes;
+}
+
 void replica_attach_tables(struct replica *replica, struct lsm_db *db)
 {
     replica->db = db;

@@ -184,6 +184,14 @@ struct replica_id_writer_state {
     uint64_t persist_id;
 };
 
+/* The state of copy_space.c. It is valid while the replica is in WORK_RESERVATION. */
+struct replica_reservation {
+    uint64_t bytes;
+
+    /* The copy is complete when the entry at this index has been applied. */
+    raft_index index;
+};
+
 /* The state of snapshot_source.c. */
 struct replica_source {
     /* The checkpoints for this leader's followers and for a backup. Either may be NULL. */
@@ -308,6 +316,7 @@ struct replica {
     struct replica_evacuation evacuation;
     struct replica_compaction compaction;
     struct replica_id_writer_state id_writer;
+    struct replica_reservation reservation;
     struct replica_source source;
     struct replica_installer installer;
     struct replica_verification verification;
@@ -351,6 +360,10 @@ void replica_attach_state_machine(struct replica *replica, struct kv *kv);
 
 /* Closes the LSM tree and the state machine. No job may be using them. */
 void replica_close_tables(struct replica *replica);
+
+/* Returns the size of the replica's tables and memtables, or 0 if it has no LSM tree. The cost is
+ * proportional to the number of tables. */
+uint64_t replica_size_bytes(const struct replica *replica);
 
 /* Records that a worker is reading the replica's tables. The replica is not deleted until the
  * matching call of replica_unpin_tables. */

@@ -46,6 +46,9 @@ void replica_describe(const struct replica *replica, struct nk_cluster_shard *ou
     const struct host *host = replica->host;
     const struct raft_configuration *members = replica_members(replica);
     uint32_t lost = members != NULL ? lost_member_mask(replica) : 0;
+
+    /* A store that has declined a copy has not lost any data. */
+    lost &= ~replica->reported.copying;
     *out_info = (struct nk_cluster_shard){.shard = replica->shard_id, .term = replica->term};
     out_info->written = replica_is_written(replica);
     for (size_t i = 0; members != NULL && i < members->count; i++) {

@@ -14,6 +14,7 @@
 #include "services/shardhost/replica/replica_internal.h"
 
 #include "common/base/assert.h"
+#include "services/shardhost/replica/copy_space.h"
 
 static void stage_records(struct replica *replica, const struct raft_ready *ready);
 static void queue_pending_appends(struct replica *replica, const struct raft_ready *ready);
@@ -35,8 +36,10 @@ enum nk_err replica_step(struct replica *replica, const struct raft_event *event
     }
     update_log_clock(replica, event, &ready, now_us);
     for (size_t i = 0; i < ready.message_count; i++) {
-        peers_send(host->peers, replica->shard_id, &ready.messages[i],
-                   log_time_for_message(replica, ready.messages[i].type, now_us));
+        struct raft_message message = ready.messages[i];
+        message.copy_bytes = copy_space_announced_bytes(replica, &message);
+        peers_send(host->peers, replica->shard_id, &message,
+                   log_time_for_message(replica, message.type, now_us));
     }
     if (ready.persist_id != 0) {
         stage_records(replica, &ready);

@@ -33,6 +33,9 @@ enum work_queue {
     /* Replicas that are creating, sending or fetching a snapshot (run_snapshots). */
     WORK_SNAPSHOT,
 
+    /* Replicas that have reserved disk space for a copy (copy_space_release_finished). */
+    WORK_RESERVATION,
+
     WORK_QUEUE_COUNT,
 };
 

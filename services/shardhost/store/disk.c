@@ -23,6 +23,14 @@
 /* The disk is DISK_CRITICAL when less than the reserve divided by this value is free. */
 #define CRITICAL_DIVISOR       2
 
+/* If flushes have not freed their space after this time, for example because a quarantined replica
+ * pins the log, the disk is reported as full. */
+#define RECLAIM_TIMEOUT_US     (30 * NK_US_PER_SEC)
+
+/* Even if other files fill the disk beyond the high watermark, replicas may use the remaining space
+ * divided by this value. A small cluster can therefore run on a large disk that is 90% full. */
+#define SHARED_DISK_DIVISOR    10
+
 /* The approximate number of group commits in the moving average. */
 #define MEAN_SAMPLES           ((uint64_t)32)
 
@@ -82,6 +90,23 @@ void disk_measure_space(struct disk *disk)
     apply_space_measurement(disk);
 }
 
+static uint64_t saturating_subtract(uint64_t a, uint64_t b)
+{
+    return a > b ? a - b : 0;
+}
+
+/* Updates `reclaim_deadline_us`, and returns whether the deadline has passed. */
+static bool track_pending_flushes(struct disk *disk)
+{
+    uint64_t now_us = nk_mono_us(&disk->context->env->clock);
+    if (disk->free_bytes >= disk->flush_bytes + disk->reserve_bytes / 4) {
+        disk->reclaim_deadline_us = 0;
+    } else if (disk->reclaim_deadline_us == 0) {
+        disk->reclaim_deadline_us = now_us + RECLAIM_TIMEOUT_US;
+    }
+    return disk->reclaim_deadline_us != 0 && now_us >= disk->reclaim_deadline_us;
+}
+
 static void apply_space_measurement(struct disk *disk)
 {
     if (disk->space_err != NK_OK) {
@@ -90,8 +115,12 @@ static void apply_space_measurement(struct disk *disk)
     disk->free_bytes = disk->space_free_bytes;
     disk->total_bytes = disk->space_total_bytes;
     set_reserve(disk, disk->space_total_bytes);
-    disk->below_reserve = disk->free_bytes + disk->reclaimable_bytes < disk->reserve_bytes ||
-                          disk->free_bytes < disk->flush_bytes + disk->reserve_bytes / 4;
+    disk->other_bytes =
+        saturating_subtract(saturating_subtract(disk->total_bytes, disk->free_bytes),
+                            disk->data_bytes + disk->reclaimable_bytes);
+    bool flushes_overdue = track_pending_flushes(disk);
+    disk->below_reserve =
+        disk->free_bytes + disk->reclaimable_bytes < disk->reserve_bytes || flushes_overdue;
     update_full_state(disk);
     disk->nearly_full = is_nearly_full(disk);
     nk_gauge_set(&disk->metrics->disk_free_bytes, (int64_t)disk->free_bytes);
@@ -125,7 +154,26 @@ enum disk_state disk_state(const struct disk *disk)
         return DISK_EXHAUSTED;
     }
     bool critical = disk->free_bytes < disk->reserve_bytes / CRITICAL_DIVISOR;
-    return !disk->full ? DISK_AVAILABLE : critical ? DISK_CRITICAL : DISK_FULL;
+    bool restricted = disk->full || disk_is_reclaiming(disk);
+    return !restricted ? DISK_AVAILABLE : critical ? DISK_CRITICAL : DISK_FULL;
+}
+
+uint64_t disk_data_limit_bytes(const struct disk *disk)
+{
+    if (disk->total_bytes == 0) {
+        return UINT64_MAX;
+    }
+    uint64_t usable_bytes = disk->total_bytes - disk->other_bytes;
+    uint32_t free_percent = 100 - disk->context->config->disk.high_watermark_percent;
+    uint64_t below_watermark =
+        saturating_subtract(usable_bytes, disk->total_bytes / 100 * free_percent);
+
+    /* On a small disk, the reserve can be larger than the space above the watermark. A margin
+     * leaves space for writes after the last copy. */
+    uint64_t below_reserve =
+        saturating_subtract(usable_bytes, disk->reserve_bytes + disk->reserve_bytes / 4);
+    return nk_min_u64(nk_max_u64(below_watermark, below_reserve / SHARED_DISK_DIVISOR),
+                      below_reserve);
 }
 
 enum disk_state disk_reported_state(const struct disk *disk, uint64_t now_us)
@@ -181,8 +229,10 @@ void disk_count_full_tree(struct disk *disk, bool full)
     update_full_state(disk);
 }
 
-void disk_set_pending_work(struct disk *disk, uint64_t flush_bytes, uint64_t reclaimable_bytes)
+void disk_set_usage(struct disk *disk, uint64_t data_bytes, uint64_t flush_bytes,
+                    uint64_t reclaimable_bytes)
 {
+    disk->data_bytes = data_bytes;
     disk->flush_bytes = flush_bytes;
     disk->reclaimable_bytes = reclaimable_bytes;
 }
@@ -242,7 +292,8 @@ void disk_report_shortage(struct disk *disk, const char *operation)
 static bool is_nearly_full(const struct disk *disk)
 {
     uint64_t margin = nk_max_u64(disk->reserve_bytes / 4, NEARLY_FULL_BYTES);
-    return disk->full || disk->free_bytes + disk->reclaimable_bytes < disk->reserve_bytes + margin;
+    return disk_state(disk) != DISK_AVAILABLE ||
+           disk->free_bytes + disk->reclaimable_bytes < disk->reserve_bytes + margin;
 }
 
 /* Individual calls are timed rather than whole jobs, because a large compaction can legitimately

@@ -67,11 +67,21 @@ struct disk {
     uint64_t flush_bytes;
     uint64_t reclaimable_bytes;
 
+    /* The current size of the replicas' tables and memtables. */
+    uint64_t data_bytes;
+
+    /* The space that was neither used by replicas nor about to be reclaimed at the last
+     * measurement. It includes the files of other programs and unfinished snapshots. */
+    uint64_t other_bytes;
+
+    /* While pending flushes need nearly all of the free space, the time by which they are expected
+     * to have freed the log segments that they replace. Otherwise 0. */
+    uint64_t reclaim_deadline_us;
+
     /* Set if puts are rejected because of `below_reserve`, `log_full` or `trees_full`. */
     bool full;
 
-    /* Set if free space will drop below the reserve, or if pending flushes need nearly all of the
-     * free space. */
+    /* Set if free space will drop below the reserve, or if `reclaim_deadline_us` has passed. */
     bool below_reserve;
 
     /* Set if the last group commit failed for lack of space. */
@@ -114,7 +124,19 @@ static inline bool disk_stalled(const struct disk *disk)
     return disk->log_stalled_us != 0 || disk->trees_stalled_us != 0;
 }
 
+/* Returns whether the disk lacks space only until the pending flushes have finished. disk_state
+ * then restricts writes as for a full disk, but the disk is not reported as full. */
+static inline bool disk_is_reclaiming(const struct disk *disk)
+{
+    return disk->reclaim_deadline_us != 0 && !disk->full;
+}
+
 enum disk_state disk_state(const struct disk *disk);
+
+/* Returns the value of `data_bytes` at which the disk reaches its high watermark, or UINT64_MAX if
+ * the disk has not been measured. The watermark is always below the usage at which puts are
+ * rejected. Adding or removing a replica does not change the result. */
+uint64_t disk_data_limit_bytes(const struct disk *disk);
 
 /* Returns the disk state to report to peers. */
 enum disk_state disk_reported_state(const struct disk *disk, uint64_t now_us);
@@ -154,8 +176,9 @@ void disk_set_log_full(struct disk *disk, bool full);
  * that they no longer fail. The caller must report each change once. */
 void disk_count_full_tree(struct disk *disk, bool full);
 
-/* Sets `flush_bytes` and `reclaimable_bytes`, which take effect at the next measurement. */
-void disk_set_pending_work(struct disk *disk, uint64_t flush_bytes, uint64_t reclaimable_bytes);
+/* Sets the fields of the same names. The last two take effect at the next measurement. */
+void disk_set_usage(struct disk *disk, uint64_t data_bytes, uint64_t flush_bytes,
+                    uint64_t reclaimable_bytes);
 
 /* Returns the DISK_FULL message for rejected requests, which includes the free space and the
  * reserve. The message is valid until the next call. */

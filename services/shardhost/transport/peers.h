@@ -79,6 +79,10 @@ struct peers_state {
 
     /* A value of enum rebuild_turn. */
     uint32_t rebuild_turn;
+
+    /* The results of copy_space_available_bytes and disk_is_reclaiming. */
+    uint64_t copy_space_bytes;
+    bool disk_reclaiming;
 };
 
 /* Sets the state that this host reports in its heartbeats. */

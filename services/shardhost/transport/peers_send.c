@@ -131,6 +131,8 @@ static void send_heartbeat(struct peers *peers, struct peer *peer,
     heartbeat.leader_count = peers->state.leader_count;
     heartbeat.log_responsive = peers->state.log_responsive;
     heartbeat.rebuild_turn = peers->state.rebuild_turn;
+    heartbeat.copy_space_bytes = peers->state.copy_space_bytes;
+    heartbeat.disk_reclaiming = peers->state.disk_reclaiming;
     Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
     packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT;
     packed.heartbeat = &heartbeat;

@@ -201,7 +201,8 @@ class RunningNode(harness.NodeTest):
     def test_each_metric_is_exported(self):
         self.assertEqual(self.node.http("gateway", "PUT", "/kv/a", b"x").status, 200)
         used = named(r"^(?:admin|disk|gateway|gossip|kv|lsm|norikv|process|raft|shardhost|swim|wal)"
-                     r"_[a-z_]+(?=$|\{)") - {"disk_full", "gateway_grpc", "norikv_client"}
+                     r"_[a-z_]+(?=$|\{)")
+        used -= {"disk_balance", "disk_full", "gateway_grpc", "norikv_client"}
 
         # A single node has no peer, so monitoring_test.py checks this metric on three nodes.
         used.remove("shardhost_clock_offset_seconds")

@@ -260,7 +260,9 @@ class FullDisks(unittest.TestCase):
         node.start(wait=False)
         lost = node.data_dir / "lost"
         harness.wait_for(lambda: lost.exists() and node.readyz_state() == "disk-full",
-                         "the new replicas to fill the disk")
+                         "the new replicas to reach the high watermark")
+        harness.wait_for(lambda: "have too little disk space" in self.cluster.ctl("status").stdout,
+                         "the repair to be reported as blocked")
         lost_bytes = sum(path.stat().st_size for path in lost.rglob("*"))
         self.assertGreater(lost_bytes, 48 << 20)
         shutil.rmtree(lost)

@@ -32,16 +32,10 @@ class FullDisk(unittest.TestCase):
     def call(self, method, key, body=None):
         return self.node.http("gateway", method, f"/kv/{key}", body).status
 
-    def fill(self, query="", count_max=sys.maxsize, wait_for_flushes=False):
-        """Writes until the disk is full and returns the number of accepted puts.
-
-        A node also rejects puts temporarily if its flushes fall far behind, which depends on the
-        load of the machine. `wait_for_flushes` excludes this case."""
+    def fill(self, query="", count_max=sys.maxsize):
+        """Writes until the disk is full and returns the number of accepted puts."""
         count = 0
         while count < count_max:
-            if wait_for_flushes and count % 50 == 0:
-                harness.wait_for(lambda: self.node.metric("wal_segment_count") == 1,
-                                 "the closed log segments to be released")
             status = harness.wait_for(lambda: self.put_unless_overloaded(f"k{count}{query}"),
                                       "the node to stop throttling puts", 30)
             if status != 200:
@@ -90,9 +84,9 @@ class FullDisk(unittest.TestCase):
                              f"a put of k{i} to succeed", 60)
 
     def test_puts_are_accepted_until_live_data_fills_the_disk(self):
-        """The 128 MiB log segments must release their space before any put is rejected."""
+        """The 128 MiB log segments must release their space before the disk counts as full."""
         self.start("200m", "--set", "disk.reserve_bytes=40MiB")
-        self.assertGreater(self.fill(wait_for_flushes=True) * len(VALUE), 0.9 * (160 << 20))
+        self.assertGreater(self.fill() * len(VALUE), 0.9 * (160 << 20))
 
     def test_expiry_frees_space(self):
         self.start("96m", *FLAGS)

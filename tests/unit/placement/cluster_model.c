@@ -34,8 +34,7 @@ uint16_t model_add_node(struct model *model, const char *zone)
     NK_ASSERT(model->cluster.node_count < MODEL_NODES_MAX);
     model->nodes[model->cluster.node_count] = (struct planner_node){
         .zone = zone,
-        .disk_capacity_bytes = MODEL_DISK_BYTES,
-        .disk_reserve_bytes = MODEL_DISK_BYTES / 50,
+        .capacity_bytes = MODEL_DISK_BYTES,
     };
     return (uint16_t)model->cluster.node_count++;
 }
@@ -58,7 +57,7 @@ void model_add_replica(struct model *model, size_t id, struct planner_replica re
     NK_ASSERT(shard->replica_count < PLANNER_REPLICAS_MAX);
     NK_ASSERT(find_replica(shard, replica.node) == NULL);
     shard->replicas[shard->replica_count++] = replica;
-    model->nodes[replica.node].disk_used_bytes += shard->size_bytes;
+    model->nodes[replica.node].used_bytes += shard->size_bytes;
     if (shard->leader == PLANNER_NO_NODE && replica.voter) {
         shard->leader = replica.node;
     }
@@ -84,7 +83,7 @@ static void remove_replica(struct model *model, struct planner_shard *shard, siz
     struct planner_replica *replica = find_replica(shard, node);
     NK_ASSERT(replica != NULL);
     *replica = shard->replicas[--shard->replica_count];
-    uint64_t *used_bytes = &model->nodes[node].disk_used_bytes;
+    uint64_t *used_bytes = &model->nodes[node].used_bytes;
     *used_bytes -= nk_min_u64(*used_bytes, shard->size_bytes);
     if (shard->leader == node) {
         shard->leader = PLANNER_NO_NODE;
@@ -96,6 +95,15 @@ void model_clear_shard(struct model *model, size_t id)
     struct planner_shard *shard = &model->shards[id];
     while (shard->replica_count > 0) {
         remove_replica(model, shard, shard->replicas[0].node);
+    }
+}
+
+void model_grow_shard(struct model *model, size_t id, uint64_t bytes)
+{
+    struct planner_shard *shard = &model->shards[id];
+    shard->size_bytes += bytes;
+    for (size_t i = 0; i < shard->replica_count; i++) {
+        model->nodes[shard->replicas[i].node].used_bytes += bytes;
     }
 }
 
@@ -177,14 +185,19 @@ static void start_copy(struct model *model, const struct planner_step *step)
     require(model, target->state == PLANNER_NODE_ACTIVE && !target->down,
             "the target is down or not active");
     model_add_replica(model, step->shard, (struct planner_replica){step->to, .lagging = true});
+    struct planner_shard *shard = &model->shards[step->shard];
+    for (size_t i = 0; i < shard->replica_count; i++) {
+        shard->replicas[i].leaving = shard->replicas[i].node == step->from;
+    }
     model->copy_count++;
-    require(model,
-            target->disk_used_bytes + target->disk_reserve_bytes < target->disk_capacity_bytes,
-            "a copy uses the disk reserve");
+    require(model, !target->disk_full, "a copy goes to a full disk");
     if (step->reason != PLANNER_REASON_DEAD_NODE &&
         step->reason != PLANNER_REASON_UNDER_REPLICATED) {
-        require(model, target->disk_used_bytes * 100 < target->disk_capacity_bytes * 80,
-                "a move fills the target's disk to 80%");
+        require(model, target->used_bytes * 100 < target->capacity_bytes * 95,
+                "a move uses 95% of the target's capacity");
+    } else if (step->shard + 1 < model->cluster.shard_count) {
+        require(model, target->used_bytes <= target->capacity_bytes,
+                "a repair exceeds the high watermark");
     }
 }
 

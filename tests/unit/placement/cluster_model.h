@@ -43,6 +43,9 @@ void model_place_randomly(struct model *model, struct nk_prng *prng, size_t id, 
 /* Removes all replicas of a shard. */
 void model_clear_shard(struct model *model, size_t shard);
 
+/* Adds data to every replica of a shard. */
+void model_grow_shard(struct model *model, size_t id, uint64_t bytes);
+
 /* Replaces the leaders that are down, if their shards have a quorum. */
 void model_elect_leaders(struct model *model);
 

@@ -65,15 +65,15 @@ Test(placement, initial_replicas_cover_all_zones)
 
 Test(placement, repair_prefers_the_zone_of_the_lost_replica_to_an_emptier_store)
 {
-    const struct placement_store stores[] = {{11, "a", 9, false},
-                                             {22, "b", 9, true},
-                                             {33, "c", 9, true},
-                                             {44, "b", 0, false},
-                                             {55, "c", 9, false}};
+    const struct placement_store stores[] = {{11, "a", 9, false, 0},
+                                             {22, "b", 9, true, 0},
+                                             {33, "c", 9, true, 0},
+                                             {44, "b", 0, false, 0},
+                                             {55, "c", 9, false, 0}};
     const struct placement_replica group[] = {
         {11, true, true, false}, {22, true, true, false}, {33, true, true, true}};
-    cr_expect_eq(placement_grow(7, 3, stores, 5, group, 3).replicas[3].store, 55);
-    cr_expect_eq(placement_grow(7, 3, stores, 4, group, 3).replicas[3].store, 44,
+    cr_expect_eq(placement_grow(7, 0, 3, stores, 5, group, 3).replicas[3].store, 55);
+    cr_expect_eq(placement_grow(7, 0, 3, stores, 4, group, 3).replicas[3].store, 44,
                  "a repair takes precedence over the zone spread");
 }
 
@@ -82,7 +82,7 @@ static size_t grow(struct placement_plan *group, uint32_t factor, size_t stores)
 {
     for (size_t steps = 0;; steps++) {
         struct placement_plan next =
-            placement_grow(7, factor, five, stores, group->replicas, group->count);
+            placement_grow(7, 0, factor, five, stores, group->replicas, group->count);
         if (next.reason == NULL) {
             return steps;
         }
@@ -112,12 +112,12 @@ Test(placement, does_not_promote_lagging_learner)
 {
     const struct placement_replica now[] = {
         {11, true, true, false}, {22, false, true, false}, {33, false, false, false}};
-    cr_expect_null(placement_grow(7, 3, five, 3, now, 3).reason);
+    cr_expect_null(placement_grow(7, 0, 3, five, 3, now, 3).reason);
     const struct placement_replica more[] = {{11, true, true, false},
                                              {22, true, true, false},
                                              {33, false, false, false},
                                              {44, false, true, false}};
-    struct placement_plan plan = placement_grow(7, 4, five, 4, more, 4);
+    struct placement_plan plan = placement_grow(7, 0, 4, five, 4, more, 4);
     cr_expect_not(plan.replicas[2].voter);
     cr_expect(plan.replicas[3].voter, "a lagging learner must not delay the promotion of another");
 }
@@ -134,13 +134,13 @@ Test(placement, replaces_lost_replica)
     cr_expect_eq(grow(&smaller, 3, 3), 2, "a new store must restore the third replica");
     cr_expect_eq(voters_in(&smaller), 3);
     const struct placement_store stores[] = {{.id = 11}, {.id = 22}, {.id = 44}};
-    struct placement_plan plan = placement_grow(7, 3, stores, 3, group.replicas, 3);
+    struct placement_plan plan = placement_grow(7, 0, 3, stores, 3, group.replicas, 3);
     cr_assert_eq(plan.count, 4);
     cr_expect_eq(plan.replicas[3].store, 44);
     cr_expect_not(plan.replicas[3].voter);
-    cr_expect_null(placement_grow(7, 3, stores, 3, plan.replicas, 4).reason, "44 is behind");
+    cr_expect_null(placement_grow(7, 0, 3, stores, 3, plan.replicas, 4).reason, "44 is behind");
     plan.replicas[3].caught_up = true;
-    plan = placement_grow(7, 3, stores, 3, plan.replicas, 4);
+    plan = placement_grow(7, 0, 3, stores, 3, plan.replicas, 4);
     cr_assert_eq(plan.count, 3);
     cr_expect_eq(plan.replicas[2].store, 44);
     cr_expect_eq(voters_in(&plan), 3);
@@ -149,7 +149,7 @@ Test(placement, replaces_lost_replica)
 Test(placement, removes_lost_learner_immediately)
 {
     const struct placement_replica now[] = {{11, true, true, false}, {22, false, false, true}};
-    struct placement_plan plan = placement_grow(7, 3, five, 1, now, 2);
+    struct placement_plan plan = placement_grow(7, 0, 3, five, 1, now, 2);
     cr_expect_eq(plan.count, 1);
     cr_expect_not_null(plan.reason);
 }
@@ -212,7 +212,7 @@ Test(placement, removes_learner_of_abandoned_move)
     struct placement_plan group = placement_initial(7, 3, 0, five, 3);
     struct placement_plan more = placement_move(22, 55, group.replicas, group.count);
     more.replicas[3].caught_up = true;
-    struct placement_plan plan = placement_grow(7, 3, five, 5, more.replicas, more.count);
+    struct placement_plan plan = placement_grow(7, 0, 3, five, 5, more.replicas, more.count);
     cr_assert_eq(plan.count, 3);
     cr_expect_eq(voters_in(&plan), 3);
 }

@@ -195,10 +195,9 @@ static void inject_event(struct model *model, struct nk_prng *prng)
         cluster->settings.paused = !cluster->settings.paused;
         break;
     default:
-        /* The disk becomes between 70% and 100% full. */
-        node->disk_capacity_bytes =
-            (node->disk_used_bytes + NK_GIB) * 100 / nk_prng_between(prng, 70, 100);
-        node->disk_reserve_bytes = node->disk_capacity_bytes / 50;
+        /* The node ends up between 20% below and 20% above its high watermark. */
+        node->capacity_bytes = (node->used_bytes + NK_GIB) * 100 / nk_prng_between(prng, 80, 120);
+        node->disk_full = node->used_bytes > node->capacity_bytes / 100 * 115;
         break;
     }
     model_elect_leaders(model);
@@ -223,7 +222,8 @@ Test(planner, steps_are_safe_and_converge_despite_failures_and_full_disks)
         for (size_t i = 0; i < model->cluster.node_count; i++) {
             model->nodes[i].state = PLANNER_NODE_ACTIVE;
             model->nodes[i].down = false;
-            model->nodes[i].disk_capacity_bytes = MODEL_DISK_BYTES;
+            model->nodes[i].capacity_bytes = MODEL_DISK_BYTES;
+            model->nodes[i].disk_full = false;
         }
         model->cluster.settings.replication_factor = (uint32_t)nk_min_size(
             model->cluster.settings.replication_factor, model->cluster.node_count);
@@ -274,6 +274,106 @@ Test(planner, a_hundred_nodes_converge_from_many_random_states, .timeout = 3600)
         }
         converge(model, &prng, seed);
         assert_well_placed(model, seed);
+        model_free(model);
+    }
+}
+
+/* ---- Disk space ---- */
+
+static size_t count_steps(const struct model *model)
+{
+    struct planner_plan plan;
+    planner_plan(&model->cluster, &plan);
+    size_t count = plan.step_count;
+    planner_plan_deinit(&plan);
+    return count;
+}
+
+/* Returns whether some replica on the node could move to a node that has space for it. The cluster
+ * must not have zones. */
+static bool can_shed(const struct model *model, size_t from)
+{
+    for (size_t id = 0; id < model->cluster.shard_count; id++) {
+        const struct planner_shard *shard = &model->shards[id];
+        for (size_t to = 0; to < model->cluster.node_count; to++) {
+            const struct planner_node *target = &model->nodes[to];
+            if (shard->size_bytes > 0 && has_replica(shard, from) && !has_replica(shard, to) &&
+                target->used_bytes + shard->size_bytes < target->capacity_bytes / 100 * 94) {
+                return true;
+            }
+        }
+    }
+    return false;
+}
+
+/* The rules for bytes and for counts pull in different directions here, because the disks and the
+ * shards both differ in size by an order of magnitude. */
+Test(planner, unequal_disks_and_shards_converge)
+{
+    for (uint64_t seed = 0; seed < 2000; seed++) {
+        struct nk_prng prng;
+        nk_prng_init(&prng, seed);
+        struct model *model = new_random_cluster(&prng);
+        const struct planner_cluster *cluster = &model->cluster;
+        uint64_t data_bytes = 0;
+        for (size_t id = 0; id + 1 < cluster->shard_count; id++) {
+            model_grow_shard(model, id, nk_prng_below(&prng, 8) == 0 ? 50 * NK_GIB : 0);
+            data_bytes += model->shards[id].size_bytes * cluster->settings.replication_factor;
+        }
+        uint64_t mean_bytes =
+            data_bytes / cluster->node_count * nk_prng_between(&prng, 90, 250) / 100;
+        bool has_zones = false;
+        for (size_t i = 0; i < cluster->node_count; i++) {
+            model->nodes[i].capacity_bytes =
+                NK_GIB + mean_bytes * nk_prng_between(&prng, 20, 200) / 100;
+            has_zones |= model->nodes[i].zone != NULL;
+        }
+        converge(model, seed % 2 == 0 ? &prng : NULL, seed);
+        cr_assert_leq(model->copy_count,
+                      3 * cluster->shard_count * cluster->settings.replication_factor + 5,
+                      "seed %llu: %zu copies", (unsigned long long)seed, model->copy_count);
+        for (size_t i = 0; !has_zones && i < cluster->node_count; i++) {
+            const struct planner_node *node = &model->nodes[i];
+            cr_assert(node->used_bytes <= node->capacity_bytes || !can_shed(model, i),
+                      "seed %llu: node %zu stays above its watermark", (unsigned long long)seed, i);
+        }
+        model_free(model);
+    }
+}
+
+/* Two of five disks are half as large as the others, and a few shards grow ten times as fast as the
+ * rest. The watermark is at 85% of each disk, and no disk may reach its reserve of one eighth. */
+Test(planner, unequal_disks_fill_evenly_and_the_plan_stays_empty)
+{
+    static const uint64_t disk_gib[] = {1000, 1000, 1000, 500, 500};
+    for (uint64_t seed = 0; seed < 100; seed++) {
+        struct nk_prng prng;
+        nk_prng_init(&prng, seed);
+        size_t shard_count = nk_prng_between(&prng, 32, 128);
+        size_t large_count = nk_prng_between(&prng, 2, 5);
+        struct model *model = new_cluster(&prng, NK_COUNT_OF(disk_gib), 0, shard_count);
+        for (size_t i = 0; i < NK_COUNT_OF(disk_gib); i++) {
+            model->nodes[i].capacity_bytes = disk_gib[i] * NK_GIB / 100 * 85;
+        }
+        converge(model, &prng, seed);
+
+        /* Each iteration fills one percent of the cluster. */
+        uint64_t unit_bytes = 4000 * NK_GIB / 100 / 3 / (shard_count + 9 * large_count);
+        for (size_t percent = 1; percent <= 75; percent++) {
+            for (size_t id = 0; id < shard_count; id++) {
+                model_grow_shard(model, id, id < large_count ? 10 * unit_bytes : unit_bytes);
+            }
+            for (size_t i = 0; i < NK_COUNT_OF(disk_gib); i++) {
+                cr_assert_lt(model->nodes[i].used_bytes, disk_gib[i] * NK_GIB / 8 * 7,
+                             "seed %llu: node %zu is full when the cluster is at %zu%%",
+                             (unsigned long long)seed, i, percent);
+            }
+            for (size_t round = 0; round < 6; round++) {
+                model_run_round(model, &prng);
+            }
+        }
+        converge(model, &prng, seed);
+        cr_assert_eq(count_steps(model), 0);
         model_free(model);
     }
 }

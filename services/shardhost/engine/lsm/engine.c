@@ -117,6 +117,7 @@ void lsm_engine_set_free_bytes(struct lsm_engine *engine, uint64_t free_bytes)
 
 struct lsm_space lsm_engine_space(struct lsm_engine *engine)
 {
+    lsm_engine_adopt_opened(engine);
     return (struct lsm_space){
         .table_bytes = engine->table_bytes,
         .file_bytes = (uint64_t)nk_gauge_get(&engine->stats.file_bytes),

@@ -102,6 +102,10 @@ struct raft_message {
      * only if it has something new to report. */
     bool reply_optional;
 
+    /* In an append, the disk space that the recipient needs for its copy of the data, or 0. Only
+     * the hosts set and read this field. */
+    uint64_t copy_bytes;
+
     /* In an append reply, the index of the append's preceding entry if the follower's log does not
      * contain that entry, and otherwise 0. */
     raft_index rejected_index;

@@ -114,6 +114,27 @@ static void check_scenario(const struct scenario *scenario)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_disk_pressure, followers_that_wait_for_flushes_are_not_reported_as_full)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    for (size_t at = 1; at < TEST_CLUSTER_HOSTS; at++) {
+        struct disk *disk = &((struct host *)cluster.hosts[at].role)->disk;
+        sim_fs_limit_space(cluster.hosts[at].fake.fs, 100 * NK_MIB);
+        disk_set_usage(disk, 0, 100 * NK_MIB, 0);
+        disk_measure_space(disk);
+
+        /* Keep the result of that measurement. */
+        cluster.disk_stalled[at] = true;
+    }
+    test_cluster_run(&cluster, 400);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_BUSY);
+    cluster.disk_stalled[1] = cluster.disk_stalled[2] = false;
+    test_cluster_run(&cluster, 2000);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_disk_pressure, writes_complete_under_all_disk_and_link_faults)
 {
     for (size_t i = 0; i < (size_t)DISK_FAULT_COUNT * DISK_FAULT_COUNT * DISK_FAULT_COUNT; i++) {

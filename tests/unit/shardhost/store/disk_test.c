@@ -6,7 +6,7 @@
 #include "common/base/prng.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/shardhost/engine/kv/command.h"
-#include "services/shardhost/store/disk.h"
+#include "services/shardhost/host/host.h"
 
 #include "tests/unit/shardhost/test_host.h"
 
@@ -164,6 +164,57 @@ Test(shardhost_disk, disk_full_message_explains_the_shortage)
     disk.free_bytes = 40;
     cr_expect_str_eq(disk_full_message(&disk),
                      "DISK_FULL: 40 bytes are free, the reserve is 30, flushes need 50");
+}
+
+Test(shardhost_disk, the_data_limit_respects_the_watermark_the_reserve_and_other_files)
+{
+    static const struct {
+        uint64_t total_bytes, other_bytes, reserve_bytes, limit_bytes;
+    } cases[] = {
+        {1000, 0, 20, 850},
+        {1000, 300, 20, 550},
+
+        /* The reserve and its margin exceed the space above the watermark. */
+        {1000, 0, 200, 750},
+
+        /* Other files exceed the watermark, so a tenth of the remaining space is available. */
+        {1000, 900, 16, 8},
+        {1000, 990, 16, 0},
+    };
+    struct nk_config config = {.disk.high_watermark_percent = 85};
+    const struct nk_service_context context = {.config = &config};
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct disk disk = {.context = &context,
+                            .total_bytes = cases[i].total_bytes,
+                            .other_bytes = cases[i].other_bytes,
+                            .reserve_bytes = cases[i].reserve_bytes};
+        cr_expect_eq(disk_data_limit_bytes(&disk), cases[i].limit_bytes, "case %zu", i);
+    }
+}
+
+/* Measures the disk as if a flush needed all of the free space, and sends a put. */
+static enum nk_err put_before_large_flush(struct test_host *node)
+{
+    struct disk *disk = &((struct host *)node->role)->disk;
+    disk_set_usage(disk, 0, 40 * NK_MIB, 0);
+    disk_measure_space(disk);
+    uint64_t put = test_host_send_put(node, "a", "1");
+    test_host_tick(node);
+    return test_host_err(node, put);
+}
+
+Test(shardhost_disk, a_disk_is_not_full_while_flushes_are_about_to_free_space)
+{
+    struct test_host node;
+    open_small_disk(&node, 16 * NK_MIB);
+    cr_expect_eq(put_before_large_flush(&node), NK_BUSY);
+    cr_expect_eq(nk_health_status(node.fake.context.health), NK_HEALTHY);
+
+    /* The flush never finishes. */
+    fake_env_advance(&node.fake, 30000);
+    cr_expect_eq(put_before_large_flush(&node), NK_NO_SPACE);
+    cr_expect_eq(nk_health_status(node.fake.context.health), NK_DEGRADED);
+    test_host_close(&node);
 }
 
 /* The clock does not advance, so the periodic space check never runs. The log must still free its

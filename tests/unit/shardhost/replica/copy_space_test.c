@@ -1,0 +1,176 @@
+/* Tests that a host accepts only the copies that fit below its high watermark. */
+
+#include <criterion/criterion.h>
+#include <stdio.h>
+
+#include "common/base/prng.h"
+#include "services/shardhost/api/manual_move.h"
+#include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/replica/copy_space.h"
+
+#include "tests/unit/shardhost/test_cluster.h"
+
+TestSuite(shardhost_copy_space, .timeout = 60);
+
+/* Each of two shards holds VALUE_COUNT incompressible values. */
+#define FIRST_SHARD 5
+#define VALUE_BYTES ((size_t)(64 * NK_KIB))
+#define VALUE_COUNT ((size_t)16)
+#define SHARD_BYTES ((uint64_t)(VALUE_COUNT * VALUE_BYTES))
+
+enum { STORE_0 = 100, STORE_1, STORE_2 };
+
+static struct host *host_at(struct test_cluster *cluster, size_t at)
+{
+    return cluster->hosts[at].role;
+}
+
+static void set_factor_to_one(struct nk_cluster_registry *registry)
+{
+    registry->settings.replication_factor = 1;
+}
+
+static void set_factor_to_three(struct nk_cluster_registry *registry)
+{
+    registry->settings.replication_factor = 3;
+}
+
+/* Creates a shard whose only replica is on host `at`, and fills it. */
+static void create_shard(struct test_cluster *cluster, size_t at)
+{
+    static char value[VALUE_BYTES];
+    struct nk_prng prng;
+    nk_prng_init(&prng, at);
+    const struct raft_configuration first = {
+        .members = {{1, STORE_0 + at, RAFT_VOTER, RAFT_VOTER}},
+        .count = 1,
+    };
+    struct replica *replica;
+    cluster->hosts[at].shard = (uint32_t)(FIRST_SHARD + at);
+    cr_assert_eq(lifecycle_create_replica(host_at(cluster, at), cluster->hosts[at].shard, 1, &first,
+                                          &replica),
+                 NK_OK);
+    replica_campaign(replica);
+    for (size_t i = 0; i < VALUE_COUNT; i++) {
+        char key[16];
+        (void)snprintf(key, sizeof key, "k%zu", i);
+        for (size_t j = 0; j + 1 < sizeof value; j++) {
+            value[j] = (char)nk_prng_between(&prng, 1, 255);
+        }
+        cr_assert_eq(test_cluster_put(cluster, at, key, value), NK_OK);
+    }
+}
+
+/* Gives hosts 0 and 1 a shard each, and leaves host 2 with about `space_bytes` below its watermark.
+ * The disk of host 2 has much more free space than that. */
+static void open_cluster(struct test_cluster *cluster, uint64_t space_bytes)
+{
+    test_cluster_open(cluster);
+    test_cluster_change_registry(cluster, set_factor_to_one);
+    create_shard(cluster, 0);
+    create_shard(cluster, 1);
+    struct fake_env *fake = &cluster->hosts[2].fake;
+    fake->config.disk.high_watermark_percent = 25;
+    sim_fs_limit_space(fake->fs, 4 * (sim_fs_used_bytes(fake->fs) + space_bytes));
+    test_cluster_run(cluster, 1500);
+}
+
+static size_t count_copies_on_host_2(struct test_cluster *cluster)
+{
+    const struct host *host = host_at(cluster, 2);
+    return (size_t)(host->by_shard[FIRST_SHARD] != NULL) +
+           (host->by_shard[FIRST_SHARD + 1] != NULL);
+}
+
+static uint64_t count_declined(struct test_cluster *cluster)
+{
+    return nk_counter_get(&host_at(cluster, 2)->metrics.declined_copies);
+}
+
+static void add_learner_on_host_2(struct test_cluster *cluster, size_t at)
+{
+    struct replica *leader = host_at(cluster, at)->by_shard[FIRST_SHARD + at];
+    const struct manual_move move = {.from_node = "", .to = STORE_2};
+    const struct raft_member *voter;
+    const char *message;
+    cr_assert_eq(manual_move_advance(leader, &move, &voter, &message), NK_BUSY);
+    cr_assert_eq(raft_current_configuration(leader->raft)->count, 2);
+}
+
+static size_t count_members(struct test_cluster *cluster, size_t at)
+{
+    return raft_current_configuration(host_at(cluster, at)->by_shard[FIRST_SHARD + at]->raft)
+        ->count;
+}
+
+/* Both leaders have received a heartbeat that reports enough space for one shard. */
+Test(shardhost_copy_space, the_second_of_two_competing_copies_is_declined)
+{
+    struct test_cluster cluster;
+    open_cluster(&cluster, SHARD_BYTES * 3 / 2);
+    add_learner_on_host_2(&cluster, 0);
+    add_learner_on_host_2(&cluster, 1);
+    test_cluster_run(&cluster, 2000);
+    cr_expect_gt(count_declined(&cluster), 0);
+    cr_expect_eq(count_copies_on_host_2(&cluster), 1);
+    cr_expect_eq(count_members(&cluster, 0) + count_members(&cluster, 1), 3,
+                 "the declined learner was not removed");
+    cr_expect(work_queue_is_empty(host_at(&cluster, 2), WORK_RESERVATION));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_copy_space, a_repair_waits_for_space_without_trying)
+{
+    struct test_cluster cluster;
+    open_cluster(&cluster, SHARD_BYTES / 2);
+    test_cluster_change_registry(&cluster, set_factor_to_three);
+    test_cluster_run(&cluster, 7000);
+    cr_expect_eq(count_copies_on_host_2(&cluster), 0);
+    cr_expect_eq(count_declined(&cluster), 0);
+    cluster.hosts[2].fake.config.disk.high_watermark_percent = 85;
+    sim_fs_limit_space(cluster.hosts[2].fake.fs, 64 * SHARD_BYTES);
+    test_cluster_run(&cluster, 7000);
+    cr_expect_eq(count_copies_on_host_2(&cluster), 2);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_copy_space, a_manual_move_that_does_not_fit_is_rejected)
+{
+    struct test_cluster cluster;
+    open_cluster(&cluster, SHARD_BYTES / 2);
+    const struct manual_move move = {.from_node = "", .to = STORE_2};
+    const struct raft_member *voter;
+    const char *message;
+    cr_assert_eq(
+        manual_move_advance(host_at(&cluster, 0)->by_shard[FIRST_SHARD], &move, &voter, &message),
+        NK_CONFLICT);
+    cr_expect_not_null(strstr(message, "disk.high_watermark_percent"));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_copy_space, a_voter_above_the_watermark_still_receives_a_snapshot)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct fake_env *fake = &cluster.hosts[2].fake;
+    test_cluster_kill(&cluster, 2);
+    struct replica *leader = host_at(&cluster, 0)->by_shard[TEST_HOST_SHARD];
+    cluster.hosts[0].fake.config.raft.entry_cache_bytes = 0;
+    for (size_t i = 0; i < 200; i++) {
+        cr_assert_eq(test_cluster_put(&cluster, 0, "a", test_host_long_value()), NK_OK);
+    }
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "last"), NK_OK);
+    test_cluster_start(&cluster, 2);
+
+    /* The reservation stands for other copies that have taken all of the space. */
+    struct host *host = host_at(&cluster, 2);
+    struct replica *other;
+    cr_assert_eq(lifecycle_create_replica(host, FIRST_SHARD, 1, NULL, &other), NK_OK);
+    copy_space_reserve(other, UINT64_MAX, UINT64_MAX);
+    test_cluster_run(&cluster, 5000);
+    cr_expect_eq(copy_space_available_bytes(host), 0);
+    cr_expect_gt(fake_env_metric(fake, "shardhost_snapshots_installed_total"), 0);
+    cr_expect_eq(raft_current_configuration(leader->raft)->count, 3);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "last");
+    test_cluster_close(&cluster);
+}
