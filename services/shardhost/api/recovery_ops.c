@@ -269,8 +269,6 @@ void recovery_ops_execute_steps(struct host *host, struct caller caller,
 
 /* ---- Accepting a shard ---- */
 
-/* The request is served as a restore command. Its RestoreOutcome has no fields set, and is
- * therefore a valid AcceptShardResponse. */
 static const struct raft_member *find_member_on_node(const struct replica *replica,
                                                      const char *node_id)
 {
@@ -291,6 +289,9 @@ static const struct raft_member *find_member_on_node(const struct replica *repli
 static enum nk_err accept_replica(struct replica *replica, const char *node_id,
                                   const char **out_message)
 {
+    if (strcmp(node_id, replica->host->config->node_id) == 0) {
+        verification_choose_leader(replica);
+    }
     if (!has_applied_current_term(replica)) {
         return NK_BUSY;
     }
@@ -315,6 +316,8 @@ static enum nk_err accept_replica(struct replica *replica, const char *node_id,
                                                                                  : NK_BUSY;
 }
 
+/* The request is served as a restore command. Its RestoreOutcome has no fields set, and is
+ * therefore a valid AcceptShardResponse. */
 static void reopen_shard(const struct request *request)
 {
     Norikv__Internal__V1__RestoreCommand command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;

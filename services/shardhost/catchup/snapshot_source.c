@@ -17,6 +17,7 @@
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/catchup/copy_budget.h"
+#include "services/shardhost/replica/digest_comparison.h"
 
 #define FILE_NAME_SIZE         ((size_t)64)
 #define BACKUP_CHUNK_BYTES_MAX ((size_t)NK_MIB)
@@ -365,9 +366,7 @@ void snapshot_source_run(struct replica *replica)
     struct checkpoint *checkpoint = replica->source.checkpoint;
     const struct raft_snapshot *offered = replica->last_step.offered_snapshot;
     bool wanted = replica->last_step.snapshot_wanted;
-
-    /* While a divergence is unresolved, a snapshot could overwrite the only correct replica. */
-    bool may_copy = !replica->verification.diverged;
+    bool may_copy = verification_permits_copy(replica);
     if (replica->state != REPLICA_RUNNING || !replica->is_leader || host->stopping) {
         release_checkpoint(checkpoint);
     } else if (checkpoint == NULL) {

@@ -85,6 +85,7 @@ static void set_diverged(struct replica *replica, bool diverged)
         size_t *count = &replica->host->verification->diverged_count;
         *count = diverged ? *count + 1 : *count - 1;
         replica->verification.diverged = diverged;
+        replica->verification.chosen_term = 0;
         nk_gauge_set(&replica->host->metrics.diverged_shards, (int64_t)*count);
     }
 }
@@ -583,6 +584,16 @@ void verification_prepare_removal(struct replica *replica)
     if (replica->is_leader && kv_is_written(replica->kv)) {
         request_recent_round(replica);
     }
+}
+
+void verification_choose_leader(struct replica *replica)
+{
+    replica->verification.chosen_term = replica->term;
+}
+
+bool verification_permits_copy(const struct replica *replica)
+{
+    return !replica->verification.diverged || replica->verification.chosen_term == replica->term;
 }
 
 /* Returns whether a member that matches `kept` could lead while the others are rebuilt. A sole

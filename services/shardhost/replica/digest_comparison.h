@@ -52,6 +52,15 @@ bool verification_permits_removal(struct replica *replica, const struct raft_mem
 /* Starts a round for the removal that may follow a configuration change. */
 void verification_prepare_removal(struct replica *replica);
 
+/* Records that an operator has chosen the leader's own replica. The leader may then be copied
+ * before the resolution is committed, because the quorum may depend on a follower that needs a
+ * snapshot. The choice expires with the term, and does not apply to a later divergence. */
+void verification_choose_leader(struct replica *replica);
+
+/* Returns whether the leader may send snapshots. While a divergence is unresolved, a snapshot could
+ * overwrite the only correct replica. */
+bool verification_permits_copy(const struct replica *replica);
+
 /* Proposes to resolve a divergence by keeping the contents of `member`, and of the members that
  * have the same digest. Returns NK_OK or NK_BUSY, after which the caller must retry until the shard
  * is no longer diverged. Returns NK_CONFLICT, and sets *out_message, if the member cannot be the

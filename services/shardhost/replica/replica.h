@@ -243,6 +243,9 @@ struct replica_verification {
      * the digests at `recent_index` or later. */
     raft_index recent_index;
     uint64_t recent_until_us;
+
+    /* The term in which an operator chose to keep this replica while it was the leader, or 0. */
+    raft_term chosen_term;
 };
 
 /* The state of rebuild.c. */

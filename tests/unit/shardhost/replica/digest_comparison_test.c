@@ -2,6 +2,7 @@
 
 #include <criterion/criterion.h>
 
+#include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/control/group_change.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/engine/kv/state.h"
@@ -174,6 +175,28 @@ static void open_cluster_with_copied_divergence(void)
     expect_mismatches("3 (n2)", "3 (n2)", "3 (n0, n1)");
 }
 
+/* Makes hosts 0 and 1 differ while host 2 is too far behind to catch up from the log. */
+static void open_diverged_cluster_with_lagging_host(void)
+{
+    test_cluster_open(&cluster);
+    set_interval(INTERVAL_MS);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cluster.hosts[at].fake.config.raft.entry_cache_bytes = 600 * NK_KIB;
+    }
+    write_and_verify();
+    test_cluster_kill(&cluster, 2);
+    for (size_t i = 0; i < 400; i++) {
+        (void)test_host_send_put(&cluster.hosts[0], "b", test_host_long_value());
+        test_cluster_run(&cluster, 2);
+    }
+    diverge(1);
+    write_and_verify();
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 3000);
+    cr_assert_eq(kv_divergence(replica_at(0)->kv).state, KV_DIVERGENCE_UNRESOLVED);
+    cr_assert(raft_needs_snapshot(replica_at(0)->raft, replica_at(2)->replica_id));
+}
+
 Test(shardhost_verification, compares_only_after_new_entries)
 {
     open_written_cluster();
@@ -329,6 +352,44 @@ Test(shardhost_verification, operator_keeps_minority_and_hosts_rebuild_in_turn)
         }
     }
     expect_rebuilt(1 << 0 | 1 << 1);
+    test_cluster_close(&cluster);
+}
+
+/* Repeats `accept --from n0`, as a gateway would, and checks that the shard is writable again. */
+static void expect_accept_to_restore_quorum(void)
+{
+    cr_assert(replica_at(0)->is_leader);
+    cr_assert_eq(nk_counter_get(&host_at(2)->metrics.installed_checkpoints), 0);
+    Norikv__V1__AcceptShardRequest request = NORIKV__V1__ACCEPT_SHARD_REQUEST__INIT;
+    request.shard = TEST_HOST_SHARD;
+    request.from_node_id = (char *)"n0";
+    for (size_t attempt = 0; attempt < 20 && replica_at(0)->verification.diverged; attempt++) {
+        (void)test_host_send_message(
+            &cluster.hosts[0], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_ACCEPT, &request.base);
+        test_cluster_run(&cluster, 250);
+    }
+    cr_assert_not(replica_at(0)->verification.diverged);
+    test_cluster_run(&cluster, REBUILD_MS);
+    cr_expect_eq(verification_diverged_count(host_at(2)), 0);
+    cr_expect_eq(test_cluster_put(&cluster, test_cluster_leader(&cluster, 5000), "a", "3"), NK_OK);
+}
+
+Test(shardhost_verification, operator_decides_although_the_quorum_needs_a_snapshot)
+{
+    open_diverged_cluster_with_lagging_host();
+    test_cluster_kill(&cluster, 1);
+    test_cluster_run(&cluster, REBUILD_MS);
+    expect_accept_to_restore_quorum();
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, operator_decides_although_a_new_leader_cannot_commit)
+{
+    open_diverged_cluster_with_lagging_host();
+    test_cluster_kill(&cluster, 1);
+    restart_host(0);
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    expect_accept_to_restore_quorum();
     test_cluster_close(&cluster);
 }
 
