@@ -94,7 +94,8 @@ static bool is_within_copy_limit(const struct host *host, uint64_t to)
     size_t sending = 0;
     NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
         struct placement_plan current;
-        bool settled = replica->is_leader && group_plan_current(replica, &current);
+        bool settled = replica->is_leader && !replica->verification.diverged &&
+                       group_plan_current(replica, &current);
         for (size_t i = 0; settled && i < current.count; i++) {
             const struct placement_replica *member = &current.replicas[i];
             sending += !member->voter && !member->caught_up &&

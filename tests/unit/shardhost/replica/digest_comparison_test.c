@@ -5,6 +5,7 @@
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/control/group_change.h"
 #include "services/shardhost/control/group_plan.h"
+#include "services/shardhost/control/replica_repair.h"
 #include "services/shardhost/engine/kv/state.h"
 #include "services/shardhost/replica/rebuild.h"
 #include "services/shardhost/replica/replica.h"
@@ -390,6 +391,19 @@ Test(shardhost_verification, operator_decides_although_a_new_leader_cannot_commi
     restart_host(0);
     test_cluster_run(&cluster, 2 * REBUILD_MS);
     expect_accept_to_restore_quorum();
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, blocked_copy_does_not_delay_other_repairs)
+{
+    open_diverged_cluster_with_lagging_host();
+    struct raft_configuration group = *raft_current_configuration(replica_at(0)->raft);
+    group.members[2].after = RAFT_LEARNER;
+    cr_assert_eq(replica_configure(replica_at(0), &group), NK_OK);
+    run_rounds();
+    static struct store_list stores;
+    store_list_init(&stores, host_at(0));
+    cr_expect_eq(replica_repair_begin(host_at(0), &stores).copies.charged_bytes, 0);
     test_cluster_close(&cluster);
 }
 
