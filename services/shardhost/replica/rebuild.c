@@ -7,8 +7,8 @@
  * turn. Of two hosts that want a turn, at least one therefore knows of the other. */
 #define ANNOUNCE_US (3 * NK_US_PER_SEC)
 
-/* A host that receives no snapshot data for STALL_US gives up its turn for YIELD_US, so that a
- * shard without a leader or a full disk cannot block the other hosts. */
+/* A host that receives no snapshot data for STALL_US gives up its turn for at least YIELD_US, so
+ * that a shard without a leader or a full disk cannot block the other hosts. */
 #define STALL_US    (60 * NK_US_PER_SEC)
 #define YIELD_US    (10 * NK_US_PER_SEC)
 
@@ -53,6 +53,21 @@ static bool peer_has_precedence(const struct host *host)
     return false;
 }
 
+/* Returns how long a host that has stalled gives up its turn. Every waiting peer may stall as well.
+ * With less time, the two stalled hosts with the lowest store IDs would alternate forever. */
+static uint64_t yield_duration_us(const struct host *host)
+{
+    uint64_t duration_us = YIELD_US;
+    for (size_t i = 0; i < peers_count(host->peers); i++) {
+        struct peers_state state;
+        if (peers_state_of(host->peers, peers_store_at(host->peers, i), &state) &&
+            state.rebuild_turn == REBUILD_WAITING) {
+            duration_us += STALL_US;
+        }
+    }
+    return duration_us;
+}
+
 static void enter_turn_state(struct host *host, enum rebuild_turn turn, uint64_t duration_us)
 {
     host->rebuild->turn = turn;
@@ -91,7 +106,7 @@ uint64_t rebuild_tick(struct host *host)
                         "rebuild needs a leader and disk space below the high watermark",
                         NK_LOG_NUMBER("shards", rebuild->pending_count),
                         NK_LOG_NUMBER("available_bytes", copy_space_available_bytes(host)));
-            enter_turn_state(host, REBUILD_IDLE, YIELD_US);
+            enter_turn_state(host, REBUILD_IDLE, yield_duration_us(host));
         }
         break;
     }

@@ -407,6 +407,26 @@ Test(shardhost_verification, blocked_copy_does_not_delay_other_repairs)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_verification, two_stalled_hosts_do_not_starve_a_third)
+{
+    open_written_cluster();
+
+    /* No rebuild can make progress, because no replica remains as a source. */
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        rebuild_begin(replica_at(at));
+    }
+    unsigned hosts_with_turn = 0;
+    for (uint64_t ms = 0; ms < 140 * 1000; ms += 10) {
+        for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+            fake_env_advance(&cluster.hosts[at].fake, 9);
+            hosts_with_turn |= (unsigned)(rebuild_turn(host_at(at)) == REBUILD_ACTIVE) << at;
+        }
+        test_cluster_run(&cluster, 1);
+    }
+    cr_expect_eq(hosts_with_turn, 1 << 0 | 1 << 1 | 1 << 2);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_verification, operator_decides_in_a_group_of_two)
 {
     open_written_cluster();
