@@ -120,16 +120,33 @@ static bool has_other_target(const struct placement_plan *current, const struct 
     return false;
 }
 
-/* Removes the group's learner if its copy has stalled. Returns whether the change was proposed.
- *
- * The learner in a group of two may hold the only other copy of the data. It is therefore kept if
- * its node is merely down, or if no other store could take its place. */
+/* Returns whether a group of two must keep its learner even if the learner makes no progress. The
+ * learner is kept if it holds the only other copy of the data, if it may hold that copy and its
+ * node is down, or if no other store could take its place. */
+static bool must_keep_learner(const struct replica *replica, const struct placement_plan *current,
+                              struct store_list *stores)
+{
+    if (current->count != 2 || replica_replication_factor(replica) < 2) {
+        return false;
+    }
+    const struct raft_member *learner =
+        &raft_current_configuration(replica->raft)->members[current->replicas[0].voter];
+    return raft_match(replica->raft, learner->id) != 0 ||
+           store_list_find_load(stores, learner->store) == NULL ||
+           !has_other_target(current, stores);
+}
+
+/* Removes the group's learner if its copy has stalled. Returns whether the change was proposed. */
 static bool cancel_stalled_copy(struct replica *replica, const struct placement_plan *current,
                                 struct store_list *stores)
 {
+    if (must_keep_learner(replica, current, stores)) {
+        /* A learner whose node returns needs the whole timeout to resume its copy. */
+        stalled_copies_reset(replica);
+        return false;
+    }
     uint64_t stalled = stalled_copies_review(replica, current);
-    if (stalled == 0 || (current->count == 2 && (store_list_find_load(stores, stalled) == NULL ||
-                                                 !has_other_target(current, stores)))) {
+    if (stalled == 0) {
         return false;
     }
     struct placement_plan plan = {.reason = "canceling a copy that makes no progress"};

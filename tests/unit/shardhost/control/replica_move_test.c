@@ -337,3 +337,58 @@ Test(shardhost_replica_move, only_learner_is_kept_while_its_node_is_down)
     cr_expect(has_member(&cluster, 0, STORE_1));
     test_cluster_close(&cluster);
 }
+
+Test(shardhost_replica_move, only_learner_is_kept_while_its_disk_stalls)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_LEARNER);
+    cluster.disk_stalled[1] = true;
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK);
+    test_cluster_run(&cluster, 35000);
+    cr_expect(has_member(&cluster, 0, STORE_1));
+    cluster.disk_stalled[1] = false;
+    test_cluster_close(&cluster);
+}
+
+/* The restart of the leader discards its knowledge of the learner's log. */
+Test(shardhost_replica_move, only_learner_has_time_to_catch_up_after_its_node_returns)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_LEARNER);
+    test_cluster_kill(&cluster, 1);
+    for (size_t i = 0; i < 6; i++) {
+        cr_assert_eq(test_cluster_put(&cluster, 0, "long", test_host_long_value()), NK_OK);
+    }
+    test_cluster_kill(&cluster, 0);
+    test_cluster_start(&cluster, 0);
+    test_cluster_run(&cluster, 30000);
+    cr_assert(replica_at(&cluster, 0)->is_leader && has_member(&cluster, 0, STORE_1));
+    cluster.drops_snapshots = true;
+    test_cluster_start(&cluster, 1);
+    test_cluster_run(&cluster, 8000);
+    cr_expect(has_member(&cluster, 0, STORE_1));
+    cr_expect_not(stalled_copies_avoid(cluster.hosts[0].role, STORE_1));
+    test_cluster_close(&cluster);
+}
+
+static void set_replication_factor_to_one(struct nk_cluster_registry *registry)
+{
+    registry->settings.replication_factor = 1;
+}
+
+Test(shardhost_replica_move, stalled_move_of_a_sole_replica_is_canceled_without_another_target)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_change_registry(&cluster, set_replication_factor_to_one);
+    struct replica *replica = open_second_group(&cluster, 1);
+    cluster.hosts[0].shard = SHARD + 1;
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    test_cluster_kill(&cluster, 1);
+    cluster.drops_snapshots = true;
+    replica_move_advance(replica, (struct replica_move){.from = STORE_0, .to = STORE_2});
+    cr_assert_eq(raft_current_configuration(replica->raft)->count, 2);
+    test_cluster_run(&cluster, 35000);
+    cr_expect_eq(raft_current_configuration(replica->raft)->count, 1);
+    test_cluster_close(&cluster);
+}
