@@ -136,7 +136,7 @@ static bool is_stalled(const struct snapshot_fetch *fetch)
 {
     const struct replica *replica = fetch->replica;
     if (fetch->stage == STAGE_INSTALL) {
-        return replica->compaction.paused;
+        return host_now_us(replica->host) < fetch->retry_us;
     }
     return fetch->failure_count > 0 ||
            (fetch->request.state != CHUNK_REQUEST_IDLE &&
@@ -511,6 +511,11 @@ static void finish_install(struct snapshot_fetch *fetch)
     struct replica *replica = fetch->replica;
     struct host *host = replica->host;
     if (lsm_ingesting(replica->db)) {
+        if (replica->compaction.paused) {
+            /* The engine retries every second, and a retry is not progress until it succeeds. */
+            fetch->retry_us = host_now_us(host) + SNAPSHOT_PROGRESS_INTERVAL_US;
+            copy_budget_release(&host->snapshot_installer->budget, &fetch->charge);
+        }
         return;
     }
     replica->installer.installing = false;

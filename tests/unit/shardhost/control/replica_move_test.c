@@ -392,3 +392,47 @@ Test(shardhost_replica_move, stalled_move_of_a_sole_replica_is_canceled_without_
     cr_expect_eq(raft_current_configuration(replica->raft)->count, 1);
     test_cluster_close(&cluster);
 }
+
+static const struct nk_fs_ops *intact_fs;
+static bool has_linked_table;
+
+static enum nk_err record_link(void *ctx, const char *from, const char *to)
+{
+    has_linked_table = true;
+    return intact_fs->link(ctx, from, to);
+}
+
+/* Fails the last step of an installation, as if the process had no file descriptors left. */
+static enum nk_err fail_manifest_update(void *ctx, const char *name, enum nk_fs_open mode,
+                                        struct nk_file **out_file)
+{
+    if (has_linked_table && mode != NK_FS_READ && strstr(name, "lsm/shard-5/") != NULL) {
+        *out_file = NULL;
+        return NK_BUSY;
+    }
+    return intact_fs->open(ctx, name, mode, out_file);
+}
+
+Test(shardhost_replica_move, installation_that_keeps_failing_has_stalled)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_VOTER);
+    evacuation_set_draining(cluster.hosts[1].role, true);
+    test_cluster_kill(&cluster, 2);
+    intact_fs = cluster.hosts[2].fake.env.fs.ops;
+    struct nk_fs_ops failing = *intact_fs;
+    failing.link = record_link;
+    failing.open = fail_manifest_update;
+    cluster.hosts[2].fake.env.fs.ops = &failing;
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 2000);
+    repeat_move(&cluster, (struct replica_move){.from = STORE_1, .to = STORE_2}, 3);
+    cr_assert(has_member(&cluster, 0, STORE_2) && replica_at(&cluster, 0)->is_leader);
+    cr_assert(has_linked_table);
+    cr_assert(replica_at(&cluster, 2)->installer.installing);
+    test_cluster_run(&cluster, 30000);
+    cr_expect(stalled_copies_avoid(cluster.hosts[0].role, STORE_2));
+    has_linked_table = false;
+    test_cluster_run(&cluster, 2000);
+    test_cluster_close(&cluster);
+}
