@@ -89,8 +89,12 @@ struct log_stream {
     /* When the chunk was read or an entry was last sent. */
     uint64_t progress_us;
 
-    /* When an entry was last sent, or all groups last finished a chunk. */
+    /* When an entry was last sent, or all groups last finished a chunk. Finished chunks do not
+     * count while `stalled` is set, because each new pass reads the same chunks again. */
     uint64_t advanced_us;
+
+    /* Set if a chunk has timed out since an entry was last sent. */
+    bool stalled;
 
     /* The worker owns the following fields while `reading` is set. */
     bool reading;
@@ -351,6 +355,7 @@ static void send_entries(struct log_stream *stream, struct replica *replica,
     }
     nk_counter_add(&host->metrics.catchup_sent_bytes, sent_bytes);
     stream->idle_passes = 0;
+    stream->stalled = false;
     stream->progress_us = stream->advanced_us = host_now_us(host);
     (void)replica_step(replica, &event, NULL);
 }
@@ -403,7 +408,8 @@ static bool advance_stream(struct log_stream *stream)
         return true;
     }
     stream->skips_stalled_groups |= !all_sent;
-    stream->advanced_us = all_sent ? now_us : stream->advanced_us;
+    stream->stalled |= !all_sent;
+    stream->advanced_us = stream->stalled ? stream->advanced_us : now_us;
     return advance_to_next_chunk(stream);
 }
 

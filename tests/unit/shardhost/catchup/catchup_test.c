@@ -4,6 +4,7 @@
 #include <criterion/criterion.h>
 #include <stdio.h>
 
+#include "services/shardhost/catchup/log_sender.h"
 #include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
@@ -270,5 +271,28 @@ Test(shardhost_catchup, retained_copy_does_not_delay_the_destruction_of_its_repl
     test_cluster_run(&cluster, 20);
     const struct host *host = cluster.hosts[2].role;
     cr_expect_null(host->by_shard[TEST_HOST_SHARD]);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_catchup, stream_to_a_stalled_follower_does_not_advance)
+{
+    struct test_cluster cluster;
+    test_cluster_open_retaining(&cluster, 64 * NK_MIB);
+    const struct host *leader = cluster.hosts[0].role;
+    cluster.hosts[0].fake.config.raft.entry_cache_bytes = LOG_BYTES;
+
+    /* The first chunk of each pass contains no entry that the follower needs. */
+    write_for(&cluster, "hot", HOT_KEYS, 1200);
+    test_cluster_kill(&cluster, 2);
+    write_for(&cluster, "hot", HOT_KEYS, 2400);
+    start_follower(&cluster);
+    cluster.disk_stalled[2] = true;
+    test_cluster_run(&cluster, 3000);
+    cr_assert_neq(log_sender_advanced_us(leader, 102), 0);
+    test_cluster_run(&cluster, 17000);
+    uint64_t stalled_us = host_now_us(leader);
+    test_cluster_run(&cluster, 20000);
+    cr_expect_lt(log_sender_advanced_us(leader, 102), stalled_us);
+    cluster.disk_stalled[2] = false;
     test_cluster_close(&cluster);
 }
