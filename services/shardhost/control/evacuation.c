@@ -99,14 +99,14 @@ static bool effective_peer_state(const struct host *host, uint64_t store,
     return reachable;
 }
 
-/* Returns the caught-up voter with the lowest penalty below this host's, or 0. Ties are broken by
- * shard ID to spread the load. */
+/* Returns the caught-up voter with the lowest penalty below this host's, or 0. Ties are broken in
+ * favor of a voter that can take over quickly, and then by shard ID to spread the load. */
 static raft_id find_better_leader(const struct replica *replica)
 {
     const struct host *host = replica->host;
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
     struct placement_plan current;
-    uint32_t lowest = host->evacuation->penalty;
+    uint64_t lowest_rank = (uint64_t)host->evacuation->penalty << 1;
     raft_id successor = 0;
     if (!group_plan_current(replica, &current) || !disk_pressure_may_elect(replica)) {
         return 0;
@@ -114,10 +114,14 @@ static raft_id find_better_leader(const struct replica *replica)
     for (size_t i = 0; i < current.count; i++) {
         size_t at = (i + replica->shard_id) % current.count;
         struct peers_state state;
-        if (current.replicas[at].voter && current.replicas[at].caught_up &&
-            effective_peer_state(host, current.replicas[at].store, &state) &&
-            state.penalty < lowest) {
-            lowest = state.penalty;
+        if (!current.replicas[at].voter || !current.replicas[at].caught_up ||
+            !effective_peer_state(host, current.replicas[at].store, &state)) {
+            continue;
+        }
+        uint64_t rank = (uint64_t)state.penalty << 1 |
+                        !group_plan_can_take_over_quickly(replica, members->members[at].id);
+        if (rank < lowest_rank) {
+            lowest_rank = rank;
             successor = members->members[at].id;
         }
     }

@@ -63,6 +63,15 @@ bool group_plan_current(const struct replica *replica, struct placement_plan *ou
     return true;
 }
 
+bool group_plan_can_take_over_quickly(const struct replica *replica, raft_id id)
+{
+    const struct host *host = replica->host;
+    uint64_t lag_ms;
+    return raft_lag(replica->raft, id, host_now_us(host) / NK_US_PER_MS, &lag_ms) &&
+           lag_ms <= host->config->raft.election_timeout_max_ms +
+                         2 * peers_measure_network(host->peers).round_trip_ms;
+}
+
 uint32_t group_plan_copying_mask(const struct placement_plan *current)
 {
     uint32_t bits = 0;

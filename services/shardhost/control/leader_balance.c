@@ -5,6 +5,7 @@
 #include "common/base/hash.h"
 #include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/control/group_change.h"
+#include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/replica.h"
 
@@ -98,17 +99,6 @@ struct leader_balance_pass leader_balance_begin(struct host *host, struct store_
     };
 }
 
-/* Returns whether the member is close enough to the leader for a transfer to finish in time. Writes
- * wait during a transfer, even if the transfer then times out. */
-static bool can_take_over_quickly(const struct replica *replica, const struct raft_member *member)
-{
-    const struct host *host = replica->host;
-    uint64_t lag_ms;
-    return raft_lag(replica->raft, member->id, host_now_us(host) / NK_US_PER_MS, &lag_ms) &&
-           lag_ms <= host->config->raft.election_timeout_max_ms +
-                         2 * peers_measure_network(host->peers).round_trip_ms;
-}
-
 /* Transfers leadership if that evens out the load. Returns true if another store should lead. */
 static bool rebalance_leader(struct replica *replica, const struct placement_plan *current,
                              struct store_list *stores)
@@ -126,7 +116,7 @@ static bool rebalance_leader(struct replica *replica, const struct placement_pla
         /* A failed transfer is retried in a later review. */
         if (members->members[i].store == to &&
             !raft_needs_snapshot(replica->raft, members->members[i].id) &&
-            can_take_over_quickly(replica, &members->members[i]) &&
+            group_plan_can_take_over_quickly(replica, members->members[i].id) &&
             group_change_transfer_leadership(replica, members->members[i].id) == NK_OK) {
             store_list_find_load(stores, from)->leader_count--;
             store_list_find_load(stores, to)->leader_count++;

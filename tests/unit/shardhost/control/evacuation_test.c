@@ -495,3 +495,20 @@ Test(shardhost_evacuation, slow_disk_condition_ends_on_an_idle_cluster)
     cr_expect_eq(fake_env_metric(&cluster.hosts[0].fake, "shardhost_leader_penalty"), 0);
     test_cluster_close(&cluster);
 }
+
+Test(shardhost_evacuation, prefers_a_successor_that_can_take_over_quickly)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_run(&cluster, 500);
+    evacuation_set_draining(cluster.hosts[0].role, true);
+    test_cluster_run(&cluster, 200);
+
+    /* When the transfer starts, host 1 lags but does not have a penalty yet. */
+    cluster.disk_stalled[1] = true;
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    test_cluster_run(&cluster, 1500);
+    cr_expect_eq(test_cluster_leader(&cluster, 700), 2);
+    cluster.disk_stalled[1] = false;
+    test_cluster_close(&cluster);
+}
