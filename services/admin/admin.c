@@ -155,7 +155,7 @@ static enum nk_err admin_init(const struct nk_service_context *context, void **o
     }
     nk_bus_join(bus, admin->identity.cluster_id);
     stability_record_start(&role->stability, &admin->env->meta, nk_wall_ms(&admin->env->clock));
-    open_member(admin, stability_rank(&role->stability));
+    open_member(admin, stability_rank(&role->stability, nk_wall_ms(&admin->env->clock)));
     nk_calls_open(admin->context, admin->gossip_client, &admin->calls);
     admin->state = system_record_new(admin, &admin_state_type);
     admin->users = system_record_new(admin, &users_record_type);
@@ -230,12 +230,13 @@ static void update_instability(struct role *role)
 {
     struct nk_gossip_client *client = role->admin.gossip_client;
     bool has_lease = nk_gossip_client_registered(client);
+    uint64_t wall_ms = nk_wall_ms(&role->admin.env->clock);
     if (role->had_lease && !has_lease) {
-        stability_record_interruption(&role->stability, nk_wall_ms(&role->admin.env->clock));
+        stability_record_interruption(&role->stability, wall_ms);
     }
     role->had_lease = has_lease;
     uint32_t instability =
-        role->identity_err == NK_OK ? stability_rank(&role->stability) : UINT32_MAX;
+        role->identity_err == NK_OK ? stability_rank(&role->stability, wall_ms) : UINT32_MAX;
     if (instability != nk_gossip_client_self(client)->instability) {
         struct nk_cluster_member self = *nk_gossip_client_self(client);
         self.instability = instability;

@@ -34,18 +34,26 @@ void stability_record_start(struct stability *stability, const struct nk_meta *m
                           nk_bytes_of(value, sizeof value));
 }
 
-void stability_record_interruption(struct stability *stability, uint64_t wall_ms)
+static bool series_has_ended(const struct stability *stability, uint64_t wall_ms)
 {
     uint64_t gap_ms = nk_max_u64(wall_ms, stability->interrupted_ms) -
                       nk_min_u64(wall_ms, stability->interrupted_ms);
-    uint64_t earlier = gap_ms <= SERIES_GAP_MS ? stability->interruptions : 0;
+    return gap_ms > SERIES_GAP_MS;
+}
+
+void stability_record_interruption(struct stability *stability, uint64_t wall_ms)
+{
+    uint64_t earlier = series_has_ended(stability, wall_ms) ? 0 : stability->interruptions;
     stability->interruptions = (uint32_t)nk_min_u64(earlier + 1, INTERRUPTIONS_MAX);
     stability->interrupted_ms = wall_ms;
 }
 
-uint32_t stability_rank(const struct stability *stability)
+uint32_t stability_rank(const struct stability *stability, uint64_t wall_ms)
 {
-    return stability->interruptions > TOLERATED_INTERRUPTIONS
-               ? stability->interruptions - TOLERATED_INTERRUPTIONS
-               : 0;
+    if (stability->interruptions <= TOLERATED_INTERRUPTIONS) {
+        return 0;
+    }
+    return series_has_ended(stability, wall_ms)
+               ? 1
+               : stability->interruptions - TOLERATED_INTERRUPTIONS;
 }

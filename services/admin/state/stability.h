@@ -21,5 +21,6 @@ void stability_record_start(struct stability *stability, const struct nk_meta *m
 void stability_record_interruption(struct stability *stability, uint64_t wall_ms);
 
 /* Returns the value for nk_cluster_member.instability. The first start and a single restart count
- * as 0, so that routine maintenance does not change which process is active. */
-uint32_t stability_rank(const struct stability *stability);
+ * as 0, so that routine maintenance does not change which process is active. A longer series
+ * counts as 1 once it has ended. */
+uint32_t stability_rank(const struct stability *stability, uint64_t wall_ms);

@@ -196,6 +196,23 @@ Test(admin_role, advertises_repeated_restarts)
     close_admin(&fixture);
 }
 
+Test(admin_role, long_series_of_restarts_counts_as_one_after_it_has_ended)
+{
+    struct fixture fixture;
+    open_admin(&fixture);
+    for (uint32_t i = 0; i < 5; i++) {
+        cr_expect_eq(restart_after(&fixture, 5000), i);
+    }
+    fake_env_advance(&fixture.fake, 3600000);
+    fake_env_clear_sent(&fixture.fake);
+    (void)ops->tick(fixture.role);
+    const Norikv__Internal__V1__Register *message =
+        (const Norikv__Internal__V1__Register *)fake_env_sent(&fixture.fake, NK_FRAME_REGISTER);
+    cr_assert_not_null(message);
+    cr_expect_eq(message->member->instability, 1);
+    close_admin(&fixture);
+}
+
 Test(admin_role, counts_unexpected_frames)
 {
     struct fixture fixture;
