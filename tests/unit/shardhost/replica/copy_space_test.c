@@ -30,6 +30,11 @@ static void set_factor_to_one(struct nk_cluster_registry *registry)
     registry->settings.replication_factor = 1;
 }
 
+static void set_factor_to_two(struct nk_cluster_registry *registry)
+{
+    registry->settings.replication_factor = 2;
+}
+
 static void set_factor_to_three(struct nk_cluster_registry *registry)
 {
     registry->settings.replication_factor = 3;
@@ -172,5 +177,27 @@ Test(shardhost_copy_space, a_voter_above_the_watermark_still_receives_a_snapshot
     cr_expect_gt(fake_env_metric(fake, "shardhost_snapshots_installed_total"), 0);
     cr_expect_eq(raft_current_configuration(leader->raft)->count, 3);
     cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "last");
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_copy_space, a_permanent_learner_reserves_its_whole_snapshot)
+{
+    struct test_cluster cluster;
+    open_cluster(&cluster, 64 * SHARD_BYTES);
+    add_learner_on_host_2(&cluster, 0);
+    test_cluster_change_registry(&cluster, set_factor_to_two);
+    test_cluster_run(&cluster, 3000);
+    test_cluster_kill(&cluster, 2);
+    cluster.hosts[0].fake.config.raft.entry_cache_bytes = 0;
+    for (size_t i = 0; i < 200; i++) {
+        cr_assert_eq(test_cluster_put(&cluster, 0, "a", test_host_long_value()), NK_OK);
+    }
+    cluster.drops_snapshots = true;
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 3000);
+    const struct replica *learner = host_at(&cluster, 2)->by_shard[FIRST_SHARD];
+    cr_assert(learner != NULL && learner->installer.fetch != NULL);
+    cr_expect(copy_space_is_reserved(learner));
+    cr_expect_gt(learner->reservation.bytes, SHARD_BYTES * 9 / 10);
     test_cluster_close(&cluster);
 }
