@@ -157,8 +157,8 @@ static bool admit_copy(struct host *host, const struct raft_message *message)
 }
 
 /* Reserves space for the part of the shard that a learner has yet to receive. The permanent
- * learner of a group of two is not a new copy. Like a voter, it reserves the whole size of a snapshot
- * when it starts the fetch. */
+ * learner of a group of two is not a new copy. Like a voter, it reserves the whole size of a
+ * snapshot when it starts the fetch. */
 static void reserve_copy(struct replica *replica, const struct raft_message *message)
 {
     if (message->copy_bytes > 0 && !copy_space_is_reserved(replica) &&

@@ -18,8 +18,8 @@ struct raft_configuration group_plan_initial(const struct placement_plan *plan, 
  * configuration change is in progress, or if the group has more members than a plan can hold. */
 bool group_plan_current(const struct replica *replica, struct placement_plan *out_plan);
 
-/* Returns whether the member is close enough to this leader for a leader transfer to finish in time.
- * Writes wait during a transfer, even if the transfer then times out. */
+/* Returns whether the member is close enough to this leader for a leader transfer to finish in
+ * time. Writes wait during a transfer, even if the transfer then times out. */
 bool group_plan_can_take_over_quickly(const struct replica *replica, raft_id id);
 
 /* Returns a mask in which bit i is set if replica i is still catching up or waiting for promotion.
