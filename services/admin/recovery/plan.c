@@ -332,6 +332,9 @@ void recovery_plan_describe(const struct recovery_plan *plan, struct nk_buf *out
     head.n_recreated_shards = plan->registry.recreated_count;
     head.banned = has_all_bans(plan, newest);
     head.backup_error = (char *)plan->input.backups->error;
+    for (uint32_t id = 0; id < system_shard(plan); id++) {
+        head.has_backup |= plan->input.backups->shards[id].id != NULL;
+    }
     head.n_surviving_nodes = reports->count;
     head.surviving_nodes = nk_alloc_zero(reports->count, sizeof *head.surviving_nodes);
     for (size_t i = 0; i < reports->count; i++) {

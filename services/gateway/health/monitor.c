@@ -102,7 +102,7 @@ static void add_condition_gauges(struct nk_registry *registry, struct health_met
         struct nk_metric metric = {
             .name = "cluster_shard_conditions",
             .help = "Number of shards by the condition that their leader last reported, including "
-                    "the system shard.",
+                    "the system shard. A shard without a recent report does not count as serving.",
             .labels = {{"condition", nk_shard_condition_code(condition)}},
         };
         (void)nk_registry_add_gauge(registry, &metric, &metrics->conditions[condition]);
@@ -438,7 +438,11 @@ static struct nk_health_replication publish_shards(struct health_monitor *monito
                 summary.unavailable++;
             }
         }
-        summary.conditions[monitor->reports.shards[id].condition]++;
+
+        /* A shard counts as serving only while its leader confirms that. */
+        enum nk_shard_condition condition = monitor->reports.shards[id].condition;
+        summary.conditions[condition] +=
+            condition != NK_SHARD_SERVING || replication != SHARD_REPLICATION_UNREPORTED;
         if (id < monitor->total_shards) {
             publish_row(monitor, id, status);
         }

@@ -97,7 +97,8 @@ class DisasterRecovery(unittest.TestCase):
         for _ in range(2):
             self.assertEqual(self.cluster.json(*recover, "--confirm"), {
                 "total_shards": SHARDS, "unavailable": [], "recreated_shards": [], "banned": True,
-                "surviving_nodes": [survivor.node_id], "closed_shards": [], "backup_error": ""})
+                "surviving_nodes": [survivor.node_id], "closed_shards": [], "backup_error": "",
+                "has_backup": False})
         self.cluster.wait_too_few_nodes()
         key = self.cluster.create(0)
         self.assertGreater(self.version(survivor, key), missed_version)
@@ -318,6 +319,8 @@ class DisasterRecovery(unittest.TestCase):
         manifest.write_bytes(b"corrupt" * 100)
         survivor.start(wait=False)
         self.assertEqual(self.shards_with(self.wait_for_plan("n1,n2"), "skip_corrupt"), [3])
+        self.assertIn("No backup of this cluster was found",
+                      self.text_output(survivor, "recover", "--lost", "n1,n2"))
         self.expect_rejected("n1,n2", "add --discard-corrupt")
         self.assertTrue(manifest.exists())
         self.cluster.create(2)
