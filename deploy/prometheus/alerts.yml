@@ -295,7 +295,7 @@ groups:
           action: "Raise the limit on open files with LimitNOFILE or ulimit -n."
           runbook: deploy/docs/troubleshooting.md#a-process-is-running-out-of-file-descriptors
 
-      - alert: NorikvBackupSecondWriter
+      - alert: NorikvBackupDeletionSuspended
         expr: max(backup_deletion_suspended) == 1
         labels: {severity: warning}
         annotations:

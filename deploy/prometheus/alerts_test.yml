@@ -568,15 +568,15 @@ tests:
               runbook: deploy/docs/troubleshooting.md#there-is-no-recent-backup
 
   - interval: 1m
-    name: NorikvBackupSecondWriter
+    name: NorikvBackupDeletionSuspended
     input_series:
       - {series: 'backup_deletion_suspended{node_id="n0"}', values: '0x5 1x5'}
       - {series: 'backup_deletion_suspended{node_id="n1"}', values: '0x10'}
     alert_rule_test:
       - eval_time: 4m
-        alertname: NorikvBackupSecondWriter
+        alertname: NorikvBackupDeletionSuspended
       - eval_time: 10m
-        alertname: NorikvBackupSecondWriter
+        alertname: NorikvBackupDeletionSuspended
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:

@@ -295,7 +295,7 @@ static void update_health(struct role *role, enum target_health target_health)
                       target_health == TARGET_HUNG ? "backup-target-hung"
                                                    : "backup-target-failing");
     } else if (admin_state(&role->admin) != NULL && admin_state(&role->admin)->deletion_suspended) {
-        nk_health_set(health, NK_DEGRADED, "backup-second-writer");
+        nk_health_set(health, NK_DEGRADED, "backup-deletion-suspended");
     } else {
         nk_health_set(health, NK_HEALTHY, "");
     }

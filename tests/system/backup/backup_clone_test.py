@@ -56,7 +56,7 @@ class ClonedCluster(backups.Test):
 
     def expect_warning(self, cluster):
         node = cluster.nodes[0]
-        harness.wait_for(lambda: "backup-second-writer" in admin_health(cluster),
+        harness.wait_for(lambda: "backup-deletion-suspended" in admin_health(cluster),
                          "the health warning")
         self.assertEqual(json.loads(admin_health(cluster))["status"], "degraded")
         self.assertIn(b"\nbackup_deletion_suspended 1", node.http("admin", "GET", "/metrics").body)
@@ -97,7 +97,7 @@ class ClonedCluster(backups.Test):
         self.run_schedule(original, clone)
         self.assertEqual(len(original.backups()), 3)
         for cluster, name in ((original, b"original"), (clone, b"clone")):
-            self.assertNotIn("backup-second-writer", admin_health(cluster))
+            self.assertNotIn("backup-deletion-suspended", admin_health(cluster))
             self.expect_name(cluster, own_backups(cluster)[-1], name)
 
     def test_simultaneous_schedules_do_not_collide(self):
