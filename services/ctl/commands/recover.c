@@ -212,8 +212,7 @@ static void print_closed_shards(const recover_response *plan)
     if (plan->n_closed_shards == 0) {
         return;
     }
-    (void)puts(
-        "\nAfter the recovery, these shards reject clients until you restore or accept them:");
+    (void)puts("\nThe recovery closes these shards until you restore or accept them:");
     struct ctl_table table;
     ctl_table_init(&table, headers, NK_COUNT_OF(headers));
     bool *printed = nk_alloc_zero(plan->n_closed_shards, sizeof *printed);
@@ -374,6 +373,7 @@ static void print_outcome(const recover_response *result, bool was_complete)
     }
     if (is_complete(result) && !was_complete) {
         (void)printf("\nThe recovery is complete, %s.\n", describe_availability(result));
+        (void)puts("To restore redundancy, start replacement nodes with empty data directories.");
     }
     print_remedies(result);
 }

@@ -373,6 +373,29 @@ static uint32_t *find_shards(const struct ctl_health *health, enum nk_shard_cond
     return shards;
 }
 
+static void print_reopening_advice(enum nk_shard_condition condition, bool all_shards,
+                                   const char *list)
+{
+    if (condition == NK_SHARD_RESTORING) {
+        (void)puts("        Wait while \"" CTL_PROGRAM " operations\" lists a running restore.");
+    } else {
+        (void)puts("        After a recovery, repeat \"" CTL_PROGRAM
+                   " recover\" with the same --lost list and run the\n"
+                   "        commands that it prints, because a shard may be newer than every "
+                   "backup.");
+    }
+    if (all_shards) {
+        (void)puts("        To restore a new cluster, including its users and schedules, run\n"
+                   "          " CTL_PROGRAM " restore BACKUP");
+    }
+    (void)printf("        To restore only the keys from a backup in \"" CTL_PROGRAM
+                 " backup list\", run\n"
+                 "          " CTL_PROGRAM " restore BACKUP --shards %s --replace\n"
+                 "        To reopen the shards with their current contents instead, run\n"
+                 "          " CTL_PROGRAM " accept --shards %s\n",
+                 list, list);
+}
+
 /* Prints the shards that are in a closed condition, and the commands that reopen them. */
 static void print_closed_shards(const struct ctl_health *health, enum nk_shard_condition condition)
 {
@@ -382,21 +405,11 @@ static void print_closed_shards(const struct ctl_health *health, enum nk_shard_c
     shard_list_format(&text, shards, count);
     const char *list = (const char *)text.data;
     if (count > 0) {
-        (void)printf(
-            condition == NK_SHARD_RESTORING
-                ? "closed  these shards reject requests until their restore completes: %s\n"
-                  "        If \"" CTL_PROGRAM " operations\" lists no running restore, run\n"
-                : "closed  these shards reject requests and are awaiting a restore: %s\n"
-                  "        After a recovery, repeat \"" CTL_PROGRAM
-                  " recover\" and run the commands that it\n"
-                  "        prints, because a shard may be newer than every backup. Otherwise, "
-                  "choose a\n"
-                  "        backup from \"" CTL_PROGRAM " backup list\", and run\n",
-            list);
-        (void)printf("          " CTL_PROGRAM " restore BACKUP --shards %s --replace\n"
-                     "        To reopen the shards with their current contents instead, run\n"
-                     "          " CTL_PROGRAM " accept --shards %s\n",
-                     list, list);
+        (void)printf("closed  these shards reject requests %s: %s\n",
+                     condition == NK_SHARD_RESTORING ? "until their restore completes"
+                                                     : "and are awaiting a restore",
+                     list);
+        print_reopening_advice(condition, count == health->total_shards, list);
     }
     nk_buf_deinit(&text);
     nk_free(shards);
