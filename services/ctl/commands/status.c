@@ -454,7 +454,8 @@ static void print_diverged_shards(const struct ctl_health *health)
         if (node->rebuilding_shards[0] != '\0') {
             (void)printf("digest  %s has diverged from the other replicas of these shards: %s\n"
                          "        Its replicas do not serve requests, and are rebuilt "
-                         "automatically.\n",
+                         "automatically as soon as\n"
+                         "        a second copy of them fits below the disk's high watermark.\n",
                          node->id, node->rebuilding_shards);
         }
         if (node->set_aside_replicas > 0) {
