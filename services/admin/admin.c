@@ -368,6 +368,11 @@ bool admin_is_active(const void *role)
     return ((const struct role *)role)->admin.active;
 }
 
+const Norikv__Internal__V1__AdminState *admin_inspect_state(const void *role)
+{
+    return admin_state(&((const struct role *)role)->admin);
+}
+
 const struct nk_role_ops admin_role_ops = {
     .name = "admin",
     .init = admin_init,

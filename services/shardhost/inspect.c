@@ -1,5 +1,6 @@
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/replica.h"
+#include "services/shardhost/replica/shard_condition.h"
 #include "services/shardhost/shardhost.h"
 
 static_assert(SHARDHOST_MEMBERS_MAX == RAFT_MEMBERS_MAX, "the member limits must match");
@@ -28,6 +29,7 @@ bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *
         .digest_first = digest.first,
         .digest = digest.hash,
         .commit = status.commit,
+        .condition = replica_shard_condition(replica),
         .configuration = raft_current_configuration(replica->raft),
     };
     const struct raft_configuration *members = raft_current_configuration(replica->raft);

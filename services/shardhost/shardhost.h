@@ -3,6 +3,7 @@
 /* The shardhost role, which hosts the replicas of a node. */
 
 #include "common/service/service.h"
+#include "common/service/shard_condition.h"
 #include "services/shardhost/metrics/log_messages.h"
 
 extern const struct nk_role_ops shardhost_role_ops;
@@ -45,6 +46,7 @@ struct shardhost_replica {
     /* Bit i is set if this replica is the leader and considers the data of member i lost. */
     uint32_t lost;
     uint64_t commit;
+    enum nk_shard_condition condition;
 
     /* The last configuration in the log. It is valid until the role runs again. */
     const struct raft_configuration *configuration;

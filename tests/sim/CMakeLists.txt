@@ -13,8 +13,10 @@ set(sim_sources
   check/visited_set.c check/wire.c cluster/backups.c cluster/hooks.c cluster/nemesis.c
   cluster/operator/calls.c cluster/operator/faults.c cluster/operator/incidents.c
   cluster/operator/machines.c cluster/operator/operator.c cluster/operator/oracle.c
-  cluster/operator/placement.c cluster/disaster/restarts.c cluster/disaster/run.c
-  cluster/disaster/writers.c
+  cluster/operator/placement.c cluster/swarm/actions.c cluster/swarm/advice.c
+  cluster/swarm/catalog.c cluster/swarm/disaster.c cluster/swarm/divergence.c
+  cluster/swarm/interruptions.c cluster/swarm/jobs.c cluster/swarm/replicas.c cluster/swarm/run.c
+  cluster/swarm/writers.c
   cluster/operator/run.c cluster/partial_partition.c cluster/profile.c cluster/leader_transfers.c
   cluster/run.c cluster/slow_network.c cluster/wall_clock.c cluster/workload/bulk_keys.c
   cluster/workload/client.c cluster/workload/generator.c cluster/workload/idempotency.c
@@ -42,7 +44,7 @@ nk_quick_sim_test(tier_2 --tier 2 --seeds 10)
 nk_quick_sim_test(tier_3 --tier 3 --seeds 5)
 nk_quick_sim_test(backups --backups --seeds 2)
 nk_quick_sim_test(data_api --data-api --seeds 2)
-nk_quick_sim_test(disaster --disaster --seeds 1)
+nk_quick_sim_test(swarm --swarm --seeds 1)
 nk_quick_sim_test(operator --operator --seeds 2)
 
 # Simulations do not depend on real time, so the remaining ones run at the lowest priority while
@@ -93,10 +95,10 @@ nk_sim_test(operator --operator --seeds 50 --keep-going)
 nk_sim_test(operator.regression_seeds
   --operator --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/operator/seeds.txt)
 nk_sim_test(operator.same_trace --operator --first 50001 --seeds 3 --twice)
-nk_sim_test(disaster --disaster --seeds 10 --keep-going)
-nk_sim_test(disaster.regression_seeds
-  --disaster --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/disaster/seeds.txt)
-nk_sim_test(disaster.same_trace --disaster --first 50001 --seeds 1 --twice)
+nk_sim_test(swarm --swarm --seeds 30 --keep-going)
+nk_sim_test(swarm.regression_seeds
+  --swarm --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/swarm/seeds.txt)
+nk_sim_test(swarm.same_trace --swarm --first 50001 --seeds 3 --twice)
 nk_sim_test(data_api --data-api --seeds 40 --keep-going)
 nk_sim_test(data_api.regression_seeds
   --data-api --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/data_api/seeds.txt)

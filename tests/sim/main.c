@@ -14,7 +14,7 @@ static const char usage[] =
     "  --directed       run hand-written partition scenarios (tier 1)\n"
     "  --backups        create backups and restore one into a new cluster (tiers 2 and 3)\n"
     "  --operator       stop, wipe, replace and add nodes, relying on ok-to-stop (tier 3)\n"
-    "  --disaster       lose several nodes permanently and recover the cluster (tier 3)\n"
+    "  --swarm          combine backups, restores, recoveries, moves and divergence (tier 3)\n"
     "  --slow-network   use high-latency or low-bandwidth links as the only fault (tier 3)\n"
     "  --wrong-clock    give one of three nodes an incorrect wall clock (tier 3)\n"
     "  --data-api       run transactions, batches, scans, watches and locks under faults (tier 3)\n"
@@ -31,7 +31,7 @@ static const char usage[] =
     "                   exit with status 0 only if one of these checks fails\n"
     "  --nodes N        use N nodes, from 1 to 5 (default: random)\n"
     "  --run-ms N       inject faults for N simulated ms (default 6000, or 15000 with\n"
-    "                   --operator or --wrong-clock)\n"
+    "                   --operator, --swarm or --wrong-clock)\n"
     "  --recovery-ms N  allow N simulated ms for recovery (default 15000)\n"
     "  --trace          print every event\n"
     "\n"
@@ -114,7 +114,7 @@ int main(int argc, char **argv)
                                          &command.options.slow_network) &&
                    !parse_boolean_option(argv[i], "--wrong-clock", &command.options.wrong_clock) &&
                    !parse_boolean_option(argv[i], "--data-api", &command.options.data_api) &&
-                   !parse_boolean_option(argv[i], "--disaster", &command.options.disaster) &&
+                   !parse_boolean_option(argv[i], "--swarm", &command.options.swarm) &&
                    !parse_boolean_option(argv[i], "--directed", &command.directed) &&
                    !parse_boolean_option(argv[i], "--twice", &command.twice) &&
                    !parse_boolean_option(argv[i], "--hashes", &command.print_hashes) &&
@@ -147,10 +147,10 @@ int main(int argc, char **argv)
             "norikv-sim: --backups requires tier 2 or 3 and cannot be combined with --nodes\n");
         return 2;
     }
-    command.options.with_operator |= command.options.disaster;
+    command.options.with_operator |= command.options.swarm;
     if (command.options.with_operator && (command.tier != 3 || command.backups)) {
         (void)fprintf(stderr,
-                      "norikv-sim: --operator and --disaster require tier 3 and cannot be combined "
+                      "norikv-sim: --operator and --swarm require tier 3 and cannot be combined "
                       "with --backups\n");
         return 2;
     }

@@ -16,8 +16,8 @@
 #include "tests/sim/raft/directed.h"
 #include "tests/sim/raft/run.h"
 #include "tests/sim/cluster/data_api/run.h"
-#include "tests/sim/cluster/disaster/run.h"
 #include "tests/sim/cluster/operator/run.h"
+#include "tests/sim/cluster/swarm/run.h"
 #include "tests/sim/shardhost/tier2.h"
 #include "tests/sim/cluster/slow_network.h"
 
@@ -26,7 +26,8 @@
 /* A seed that uses more CPU time than this is assumed to hang. */
 #define SEED_CPU_SECONDS_MAX 120
 
-/* A batch with at least this many seeds fails unless every event of its scenario has occurred. */
+/* A batch with at least this many seeds fails unless every event of its scenario has occurred. The
+ * swarm scenario has its own limit. */
 #define COVERAGE_SEEDS_MIN   40
 
 struct job {
@@ -66,7 +67,7 @@ static void print_command(void)
         (void)printf(" --backups");
     }
     if (command->options.with_operator) {
-        (void)printf(command->options.disaster ? " --disaster" : " --operator");
+        (void)printf(command->options.swarm ? " --swarm" : " --operator");
     }
     if (command->options.slow_network) {
         (void)printf(" --slow-network");
@@ -154,8 +155,8 @@ static bool run_once(uint64_t seed, const struct run_command *command,
         tier1_run_seed(seed, command->options.trace, &result);
     } else if (command->tier == 2) {
         tier2_run_seed(seed, &command->options, &result);
-    } else if (command->options.disaster) {
-        disaster_run_seed(seed, &command->options, coverage, &result);
+    } else if (command->options.swarm) {
+        swarm_run_seed(seed, &command->options, coverage, &result);
     } else if (command->options.with_operator) {
         scenario_run_seed(seed, &command->options, coverage, &result);
     } else if (command->options.data_api) {
@@ -270,11 +271,12 @@ static bool run_jobs(const struct run_command *command)
 }
 
 /* Prints how often each of a scenario's `event_count` events occurred. Returns false if an event
- * never occurred in a batch that is large enough to cover all events. */
+ * never occurred in a batch of at least `seeds_min` seeds. */
 static bool report_coverage(const struct run_command *command, uint64_t seeds_run,
-                            size_t event_count, const char *(*name_of)(size_t event))
+                            uint64_t seeds_min, size_t event_count,
+                            const char *(*name_of)(size_t event))
 {
-    bool required = seeds_run >= COVERAGE_SEEDS_MIN && command->options.nodes == 0;
+    bool required = seeds_run >= seeds_min && command->options.nodes == 0;
     bool covered = true;
     for (size_t event = 0; event < event_count; event++) {
         uint64_t total = 0;
@@ -300,13 +302,17 @@ static int print_summary(const struct run_command *command)
         failed += current_results->jobs[i].failed;
     }
     bool passed = command->expected == NULL ? failed == 0 : current_results->found > 0;
-    if (command->options.disaster && command->expected == NULL) {
-        passed = report_coverage(command, seeds_run, DISASTER_EVENT_COUNT, disaster_event_name) &&
+    if (command->options.swarm && command->expected == NULL) {
+        passed = report_coverage(command, seeds_run, SWARM_COVERAGE_SEEDS_MIN, swarm_event_count(),
+                                 swarm_event_name) &&
                  passed;
     } else if (command->options.with_operator && command->expected == NULL) {
-        passed = report_coverage(command, seeds_run, ACTION_COUNT, scenario_action_name) && passed;
+        passed = report_coverage(command, seeds_run, COVERAGE_SEEDS_MIN, ACTION_COUNT,
+                                 scenario_action_name) &&
+                 passed;
     } else if (command->options.data_api && command->expected == NULL) {
-        passed = report_coverage(command, seeds_run, data_api_event_count(), data_api_event_name) &&
+        passed = report_coverage(command, seeds_run, COVERAGE_SEEDS_MIN, data_api_event_count(),
+                                 data_api_event_name) &&
                  passed;
     }
     const char *verdict = command->expected == NULL ? (passed ? "PASSED" : "FAILED")

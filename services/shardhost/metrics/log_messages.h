@@ -10,3 +10,4 @@
     "the shard is quarantined because its data is corrupt or unreadable"
 #define SHARDHOST_LOG_DISK_STALLED "disk stalled: an I/O call has not returned"
 #define SHARDHOST_LOG_DIVERGED     "replica digests differ"
+#define SHARDHOST_LOG_REBUILDING   "replica has diverged and will be rebuilt"

@@ -1,6 +1,7 @@
 #include "services/shardhost/replica/rebuild.h"
 
 #include "common/base/alloc.h"
+#include "services/shardhost/metrics/log_messages.h"
 #include "services/shardhost/replica/copy_space.h"
 
 /* A host announces that it is waiting for this long, plus two round trips, before it takes its
@@ -125,7 +126,7 @@ void rebuild_begin(struct replica *replica)
     struct host *host = replica->host;
     replica->rebuild.pending = true;
     host->rebuild->pending_count++;
-    nk_log_error(&host->env->log, "shardhost.shard", "replica has diverged and will be rebuilt",
+    nk_log_error(&host->env->log, "shardhost.shard", SHARDHOST_LOG_REBUILDING,
                  NK_LOG_NUMBER("shard", replica->shard_id));
     replica_stop_for_repair(replica);
 

@@ -14,7 +14,6 @@
 #include "common/base/prng.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
-#include "services/admin/backup/archive/archive.h"
 #include "tests/sim/env/fs.h"
 
 #define KEYS                    24
@@ -61,8 +60,7 @@ struct backup_scenario {
     struct sim_world *world;
     struct sim_options options;
     struct nk_prng prng;
-    struct sim_fs *target;
-    struct archive_directory directory;
+    struct backups_target target;
     struct backups_settings settings;
 
     /* The shard count of the first cluster. */
@@ -104,6 +102,21 @@ void backups_configure(const struct backups_settings *settings, struct nk_config
     config->backup.await_restore = settings->await_restore;
 }
 
+void backups_target_init(struct backups_target *target, uint64_t seed)
+{
+    *target = (struct backups_target){.fs = sim_fs_new(seed)};
+    target->directory.fs = sim_fs_handle(target->fs);
+    target->directory.path = "target";
+    target->directory.display_name = "/target";
+    target->directory.create_if_missing = true;
+    target->handle = archive_directory_target(&target->directory);
+}
+
+void backups_target_deinit(struct backups_target *target)
+{
+    sim_fs_free(&target->fs);
+}
+
 __attribute__((format(printf, 3, 4))) static void
 fail_scenario(struct backup_scenario *scenario, const char *check, const char *format, ...)
 {
@@ -125,8 +138,8 @@ static void stop_faults(struct backup_scenario *scenario)
     if (!scenario->faults_stopped) {
         scenario->faults_stopped = true;
         scenario->faults_end_us = scenario->world->now_us;
-        sim_fs_limit_space(scenario->target, UINT64_MAX);
-        sim_fs_fail_at(scenario->target, 0, NK_IO);
+        sim_fs_limit_space(scenario->target.fs, UINT64_MAX);
+        sim_fs_fail_at(scenario->target.fs, 0, NK_IO);
         scenario->tier->stop_faults(scenario->world);
     }
 }
@@ -366,10 +379,11 @@ static void write_during_backup(struct backup_scenario *scenario, void *ctx)
 static void inject_target_fault(struct backup_scenario *scenario)
 {
     uint64_t draw = nk_prng_below(&scenario->prng, 10);
-    sim_fs_limit_space(scenario->target, draw == 0 ? sim_fs_used_bytes(scenario->target) +
-                                                         nk_prng_below(&scenario->prng, 32 * NK_KIB)
-                                                   : UINT64_MAX);
-    sim_fs_fail_at(scenario->target, draw == 1 ? nk_prng_between(&scenario->prng, 1, 200) : 0,
+    sim_fs_limit_space(scenario->target.fs, draw == 0
+                                                ? sim_fs_used_bytes(scenario->target.fs) +
+                                                      nk_prng_below(&scenario->prng, 32 * NK_KIB)
+                                                : UINT64_MAX);
+    sim_fs_fail_at(scenario->target.fs, draw == 1 ? nk_prng_between(&scenario->prng, 1, 200) : 0,
                    NK_IO);
 }
 
@@ -384,7 +398,7 @@ static void create_backup(struct backup_scenario *scenario)
         inject_target_fault(scenario);
     } else {
         /* Transient errors must not cause a backup to fail. */
-        sim_fs_fail_at(scenario->target, nk_prng_between(&scenario->prng, 1, 40), NK_IO);
+        sim_fs_fail_at(scenario->target.fs, nk_prng_between(&scenario->prng, 1, 40), NK_IO);
     }
     const operation *result =
         run_operation(scenario, GATEWAY_OP_CREATE_BACKUP, &request.base, write_during_backup, NULL);
@@ -402,7 +416,7 @@ static void delete_backup(struct backup_scenario *scenario)
     Norikv__V1__BackupRequest request = NORIKV__V1__BACKUP_REQUEST__INIT;
     request.idempotency_key = next_idempotency_key(scenario, key);
     request.backup_id = scenario->backups[index].id;
-    sim_fs_fail_at(scenario->target, 0, NK_IO);
+    sim_fs_fail_at(scenario->target.fs, 0, NK_IO);
     if (has_succeeded(
             run_operation(scenario, GATEWAY_OP_DELETE_BACKUP, &request.base, NULL, NULL))) {
         scenario->backups[index] = scenario->backups[--scenario->backup_count];
@@ -629,18 +643,14 @@ void backups_run_seed(const struct backups_tier *tier, uint64_t seed, bool trace
     scenario->options = (struct sim_options){.trace = trace, .backups = &scenario->settings};
     nk_prng_init(&scenario->prng, seed);
     nk_arena_init(&scenario->arena, 4 * NK_KIB, NK_MIB);
-    scenario->target = sim_fs_new(seed);
-    scenario->directory.fs = sim_fs_handle(scenario->target);
-    scenario->directory.path = "target";
-    scenario->directory.display_name = "/target";
-    scenario->directory.create_if_missing = true;
-    scenario->options.target = archive_directory_target(&scenario->directory);
+    backups_target_init(&scenario->target, seed);
+    scenario->options.target = scenario->target.handle;
     scenario->source_shard_count = (uint32_t)nk_prng_between(&scenario->prng, 1, 3);
     scenario->settings.total_shards = scenario->source_shard_count;
     run_cluster(scenario, run_backup_phase);
     if (!scenario->failed) {
-        sim_fs_fail_at(scenario->target, 0, NK_IO);
-        sim_fs_crash(scenario->target, &scenario->prng);
+        sim_fs_fail_at(scenario->target.fs, 0, NK_IO);
+        sim_fs_crash(scenario->target.fs, &scenario->prng);
         check_target(scenario);
     }
     if (!scenario->failed) {
@@ -652,7 +662,7 @@ void backups_run_seed(const struct backups_tier *tier, uint64_t seed, bool trace
         run_cluster(scenario, run_restore_phase);
     }
     *out_result = scenario->result;
-    sim_fs_free(&scenario->target);
+    backups_target_deinit(&scenario->target);
     nk_buf_deinit(&scenario->message);
     nk_buf_deinit(&scenario->response);
     nk_arena_deinit(&scenario->arena);

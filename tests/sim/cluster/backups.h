@@ -5,6 +5,7 @@
  * backup is restored into a new cluster. ../README.md describes the checks. */
 
 #include "common/env/target.h"
+#include "services/admin/backup/archive/archive.h"
 #include "services/gateway/gateway.h"
 #include "tests/sim/env/world.h"
 
@@ -16,6 +17,16 @@ struct backups_settings {
 
 /* Overrides the configuration that a tier has drawn with the scenario's settings. */
 void backups_configure(const struct backups_settings *settings, struct nk_config *config);
+
+/* A backup directory on a simulated disk that all nodes share. The struct must not be moved. */
+struct backups_target {
+    struct sim_fs *fs;
+    struct archive_directory directory;
+    struct nk_target handle;
+};
+
+void backups_target_init(struct backups_target *target, uint64_t seed);
+void backups_target_deinit(struct backups_target *target);
 
 /* The operations that differ between the tiers. Faults are injected from `open` until
  * `stop_faults`. */

@@ -82,6 +82,11 @@ static void on_logged(struct sim_process *process, enum nk_log_level level, cons
     }
 }
 
+static bool accept_mismatch(struct sim_process *process, uint64_t shard)
+{
+    return process->world->scenario != NULL && scenario_accept_mismatch(process, shard);
+}
+
 static bool accept_exit(struct sim_process *process, bool starting, enum nk_err err,
                         uint64_t *out_restart_us)
 {
@@ -123,8 +128,8 @@ static void on_starting(struct sim_process *process)
 
 static void on_ticked(struct sim_process *process)
 {
-    if (process->world->scenario != NULL && process->role_type == SIM_SHARDHOST) {
-        scenario_observe_shardhost(process);
+    if (process->world->scenario != NULL) {
+        scenario_observe(process);
     }
     if (process->world->data_api != NULL && process->role_type == SIM_SHARDHOST) {
         data_api_observe_shardhost(process);
@@ -183,6 +188,7 @@ const struct sim_hooks tier3_hooks = {
     .ticked = on_ticked,
     .exiting = on_exiting,
     .logged = on_logged,
+    .accept_mismatch = accept_mismatch,
     .accept_exit = accept_exit,
     .frame_sent = on_frame_sent,
     .frame_delivered = sim_wire_delivered,

@@ -117,7 +117,7 @@ static void draw_for_operator(struct sim_world *world, struct nk_prng *prng)
     struct sim_profile *profile = &world->profile;
     world->config.cluster.total_shards = (uint32_t)nk_prng_between(prng, 2, 6);
     world->config.cluster.replication_factor =
-        nk_prng_chance(prng, world->options.disaster ? 400000 : 150000) ? 5 : 3;
+        nk_prng_chance(prng, world->options.swarm ? 400000 : 150000) ? 5 : 3;
     world->config.placement.stop_guard_ms = 4000;
     profile->seed_node_count = 0;
     profile->focus_clocks = false;

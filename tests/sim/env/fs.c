@@ -29,6 +29,7 @@ struct sim_fs {
     uint64_t incarnation;
     size_t open_count;
     uint64_t space_limit;
+    uint64_t foreign_bytes;
     uint64_t operations;
 
     /* The number of the operation that will fail, or 0. */
@@ -389,7 +390,7 @@ static enum nk_err fs_space(void *ctx, uint64_t *out_free, uint64_t *out_total)
         return fault;
     }
     uint64_t used = space_used(fs);
-    *out_total = fs->space_limit;
+    *out_total = fs->space_limit + fs->foreign_bytes;
     *out_free = used < fs->space_limit ? fs->space_limit - used : 0;
     return NK_OK;
 }
@@ -514,6 +515,11 @@ uint64_t sim_fs_used_bytes(const struct sim_fs *fs)
 void sim_fs_limit_space(struct sim_fs *fs, uint64_t bytes)
 {
     fs->space_limit = bytes;
+}
+
+void sim_fs_set_foreign_bytes(struct sim_fs *fs, uint64_t bytes)
+{
+    fs->foreign_bytes = bytes;
 }
 
 bool sim_fs_exists(const struct sim_fs *fs, const char *name)

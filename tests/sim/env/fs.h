@@ -82,6 +82,9 @@ uint64_t sim_fs_used_bytes(const struct sim_fs *fs);
 /* Limits the total size of all files. The default, UINT64_MAX, means no limit. */
 void sim_fs_limit_space(struct sim_fs *fs, uint64_t bytes);
 
+/* Adds space that other users of a limited disk occupy to the capacity that it reports. */
+void sim_fs_set_foreign_bytes(struct sim_fs *fs, uint64_t bytes);
+
 /* ---- Direct access ---- */
 
 /* The following functions bypass fault injection and do not count as operations. A file that is

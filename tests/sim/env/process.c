@@ -36,6 +36,19 @@ static uint64_t clock_wall_ms(void *ctx)
 
 static const struct nk_clock_ops clock_ops = {clock_mono_us, clock_wall_ms};
 
+static void check_mismatch(struct sim_process *process, const struct nk_log_field *fields,
+                           size_t field_count)
+{
+    const struct sim_hooks *hooks = process->world->hooks;
+    uint64_t shard = UINT64_MAX;
+    for (size_t i = 0; i < field_count; i++) {
+        shard = strcmp(fields[i].name, "shard") == 0 ? fields[i].number : shard;
+    }
+    if (hooks->accept_mismatch == NULL || !hooks->accept_mismatch(process, shard)) {
+        sim_fail(process->world, SIM_CHECK_DIGEST, "%s: %s", process->name, SHARDHOST_LOG_DIVERGED);
+    }
+}
+
 static void log_event(void *ctx, enum nk_log_level level, const char *target, const char *message,
                       const struct nk_log_field *fields, size_t field_count)
 {
@@ -50,9 +63,9 @@ static void log_event(void *ctx, enum nk_log_level level, const char *target, co
     }
     if (process->node->corrupted && strcmp(message, SHARDHOST_LOG_FENCED) == 0) {
         process->node->wipe_pending = true;
-    } else if (strcmp(message, SHARDHOST_LOG_DIVERGED) == 0) {
-        /* No injected fault may cause a mismatch, in any scenario. */
-        sim_fail(process->world, SIM_CHECK_DIGEST, "%s: %s", process->name, message);
+    } else if (strcmp(message, SHARDHOST_LOG_DIVERGED) == 0 ||
+               strcmp(message, SHARDHOST_LOG_REBUILDING) == 0) {
+        check_mismatch(process, fields, field_count);
     } else {
         process->world->hooks->logged(process, level, message, fields, field_count);
     }

@@ -76,10 +76,14 @@ enum sim_check {
     SIM_CHECK_CLONE,
     SIM_CHECK_ROLLBACK,
 
-    /* These checks run only with --disaster. */
+    /* These checks run only with --swarm. */
     SIM_CHECK_DURABILITY,
     SIM_CHECK_RECOVERY,
     SIM_CHECK_BAN,
+    SIM_CHECK_BACKUP,
+    SIM_CHECK_RETENTION,
+    SIM_CHECK_ADVICE,
+    SIM_CHECK_SPACE,
 
     /* These checks run only with --slow-network. */
     SIM_CHECK_ELECTION,
@@ -299,8 +303,9 @@ struct sim_options {
     bool wrong_clock;
     bool data_api;
 
-    /* Selects the disaster variant of the operator scenario. Requires `with_operator`. */
-    bool disaster;
+    /* Selects the swarm scenario, which builds on the operator scenario. Requires
+     * `with_operator`. */
+    bool swarm;
 };
 
 /* The parameters of one seed. Probabilities are in parts per million. */
@@ -399,6 +404,10 @@ struct sim_hooks {
     /* Called for every log message, except when a store is fenced after injected corruption. */
     void (*logged)(struct sim_process *process, enum nk_log_level level, const char *message,
                    const struct nk_log_field *fields, size_t field_count);
+
+    /* Called when a shardhost logs a digest mismatch. Returns whether an injected fault explains
+     * it. Otherwise, the run fails. */
+    bool (*accept_mismatch)(struct sim_process *process, uint64_t shard);
 
     /* Called when a role fails to start or reports a fatal error. Returns true and stores the delay
      * before the restart if an injected fault explains the error. Otherwise, the run fails. */

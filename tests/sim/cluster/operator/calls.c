@@ -12,6 +12,7 @@ struct call {
     struct sim_process *gateway;
     struct nk_buf message;
     enum call_result result;
+    enum nk_err err;
     struct nk_buf response;
 
     /* Set if the caller has closed a pending call, which is then freed when it completes. */
@@ -44,9 +45,8 @@ static void complete_call(struct gateway_request *request)
     }
     nk_buf_append(&call->response,
                   request->err == NK_OK ? request->response : nk_bytes_of_string(request->text));
-    if (request->op == GATEWAY_OP_GET && request->err == NK_NOT_FOUND) {
-        call->result = CALL_NOT_FOUND;
-    } else if (request->err != NK_OK) {
+    call->err = request->err;
+    if (request->err != NK_OK) {
         call->result = CALL_FAILED;
     } else if (request->op == GATEWAY_OP_OK_TO_STOP) {
         call->result = read_stop_response(request->response);
@@ -59,11 +59,12 @@ static void complete_call(struct gateway_request *request)
 struct call *call_submit(struct machine *via, enum gateway_op op, const ProtobufCMessage *message)
 {
     struct call *call = nk_alloc_zero(1, sizeof *call);
-    call->gateway = &via->node->processes[SIM_GATEWAY];
-    if (call->gateway->role == NULL) {
+    if (via == NULL || via->node->processes[SIM_GATEWAY].role == NULL) {
         call->result = CALL_FAILED;
+        call->err = NK_UNAVAILABLE;
         return call;
     }
+    call->gateway = &via->node->processes[SIM_GATEWAY];
     nk_pack(message, &call->message);
     call->request.op = op;
     call->request.message = nk_buf_bytes(&call->message);
@@ -115,6 +116,22 @@ enum call_result call_result(const struct call *call)
 struct nk_bytes call_response(const struct call *call)
 {
     return nk_buf_bytes(&call->response);
+}
+
+enum nk_err call_error(const struct call *call)
+{
+    return call->err;
+}
+
+void *call_unpack(const struct call *call, const ProtobufCMessageDescriptor *type,
+                  struct nk_arena *arena)
+{
+    if (call->result != CALL_SUCCEEDED) {
+        return NULL;
+    }
+    ProtobufCMessage *response = nk_unpack(type, call_response(call), arena);
+    NK_ASSERT(response != NULL);
+    return response;
 }
 
 void call_close(struct call **call)

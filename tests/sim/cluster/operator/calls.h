@@ -18,13 +18,10 @@ enum call_result {
 
     /* The request was rejected, canceled or timed out, or the gateway is not running. */
     CALL_FAILED,
-
-    /* The key of a get does not exist. */
-    CALL_NOT_FOUND,
 };
 
-/* Each of these functions submits a request to the gateway of the machine `via`. The caller
- * releases the result with call_close. */
+/* Each of these functions submits a request to the gateway of the machine `via`. The call fails
+ * if `via` is NULL. The caller releases the result with call_close. */
 struct call *call_submit(struct machine *via, enum gateway_op op, const ProtobufCMessage *message);
 struct call *call_ok_to_stop(struct machine *via, machine_set targets);
 struct call *call_remove_node(struct machine *via, const char *node_id);
@@ -36,6 +33,13 @@ enum call_result call_result(const struct call *call);
 /* Returns the encoded response, or the error message if the call has failed. The result is valid
  * until call_close. */
 struct nk_bytes call_response(const struct call *call);
+
+/* Returns the error of a call that has completed. */
+enum nk_err call_error(const struct call *call);
+
+/* Decodes the response into `arena`. Returns NULL unless the call has succeeded. */
+void *call_unpack(const struct call *call, const ProtobufCMessageDescriptor *type,
+                  struct nk_arena *arena);
 
 /* Cancels the request if it is pending, and sets *call to NULL. Does nothing if it is NULL. */
 void call_close(struct call **call);

@@ -6,11 +6,6 @@
 #include "services/shardhost/engine/raft/raft.h"
 #include "services/shardhost/shardhost.h"
 
-/* The maximum time for which a gateway may continue to report a healthy cluster after a fault. A
- * link probe is valid for six seconds, and the gateway detects the expiry when it receives the next
- * report. */
-#define HEALTH_DELAY_US (8 * NK_US_PER_SEC)
-
 /* The observed state of one shard's Raft group. */
 struct group {
     /* The highest term in which a leader was seen, or 0, and the store of that leader. */
@@ -525,7 +520,7 @@ void oracle_check_healthy_report(struct oracle *oracle, const struct machine *re
 {
     for (uint32_t shard = 0; shard < oracle->group_count; shard++) {
         uint64_t healthy_us = oracle->groups[shard].healthy_us;
-        if (healthy_us == 0 || oracle->world->now_us - healthy_us > HEALTH_DELAY_US) {
+        if (healthy_us == 0 || oracle->world->now_us - healthy_us > ORACLE_HEALTH_DELAY_US) {
             sim_fail(oracle->world, SIM_CHECK_HEALTH,
                      "%s reports a healthy cluster, but shard %u has been degraded since %" PRIu64
                      " ms",
@@ -534,17 +529,31 @@ void oracle_check_healthy_report(struct oracle *oracle, const struct machine *re
     }
 }
 
+/* The replicas on a lost machine are not observed, but they count if the machine has returned. */
+static bool is_lost_machine_running(const struct oracle *oracle)
+{
+    machine_set lost = machines_of_kind(oracle->scenario, SIM_NODE_LOST);
+    for (struct machine *machine; (machine = machines_pop(oracle->scenario, &lost)) != NULL;) {
+        if (machine_shardhost(machine) != NULL) {
+            return true;
+        }
+    }
+    return false;
+}
+
 void oracle_sample(struct oracle *oracle)
 {
     record_working_links(oracle);
+    uint64_t possibly_healthy_us = is_lost_machine_running(oracle) ? oracle->world->now_us : 0;
     for (uint32_t shard = 0; shard < oracle->group_count; shard++) {
         struct group *group = &oracle->groups[shard];
         if (group->term == 0) {
             continue;
         }
-        if (oracle->scenario->disaster == NULL) {
+        if (oracle->scenario->swarm == NULL) {
             check_operator_preserves_quorum(oracle, shard);
         }
+        group->healthy_us = nk_max_u64(group->healthy_us, possibly_healthy_us);
         group->healthy_us = nk_max_u64(group->healthy_us, find_healthy_us(oracle, shard));
     }
 }
@@ -615,7 +624,8 @@ static const char *find_placement_defect(const struct oracle *oracle, uint32_t s
             return " has an orphaned replica";
         }
     }
-    return count_zones(oracle, hosts) < possible_zones ? " is in too few zones" : NULL;
+    bool spread = count_zones(oracle, hosts) >= possible_zones;
+    return spread || oracle->scenario->has_small_disks ? NULL : " is in too few zones";
 }
 
 bool oracle_fully_replicated(struct oracle *oracle, struct nk_text *reason)

@@ -9,6 +9,11 @@
 #include "common/registry/cluster_registry.h"
 #include "tests/sim/cluster/operator/scenario.h"
 
+/* The maximum time for which a gateway may continue to report a healthy cluster after a fault. A
+ * link probe is valid for six seconds, and the gateway detects the expiry when it receives the next
+ * report. */
+#define ORACLE_HEALTH_DELAY_US (8 * NK_US_PER_SEC)
+
 /* The caller releases the result with oracle_close. */
 struct oracle *oracle_open(struct scenario *scenario);
 void oracle_close(struct oracle **oracle);

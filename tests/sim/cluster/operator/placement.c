@@ -17,10 +17,9 @@ void placement_configure(struct machine *machine)
     }
 }
 
-void placement_request_factor(struct machine *via)
+void placement_request_factor(struct scenario *scenario, struct machine *via)
 {
     static const uint32_t factors[] = {1, 2, 3, 3, 3, 4, 5};
-    struct scenario *scenario = via->scenario;
     uint32_t factor = factors[nk_prng_below(scenario->prng, NK_COUNT_OF(factors))];
     scenario->requested_factors |= (uint32_t)1 << factor;
     call_close(&scenario->placement_call);
@@ -42,7 +41,7 @@ void placement_request_change(struct scenario *scenario)
             machines_draw(scenario, machines_of_kind(scenario, SIM_NODE_MEMBER));
         scenario->placement_call = call_decommission(via, target->node->node_id, false);
     } else {
-        placement_request_factor(via);
+        placement_request_factor(scenario, via);
     }
 }
 

@@ -4,11 +4,11 @@
 
 #include <inttypes.h>
 
-#include "tests/sim/cluster/disaster/run.h"
 #include "tests/sim/cluster/operator/calls.h"
 #include "tests/sim/cluster/operator/faults.h"
 #include "tests/sim/cluster/operator/scenario.h"
 #include "tests/sim/cluster/operator/oracle.h"
+#include "tests/sim/cluster/swarm/run.h"
 
 static const char *const action_names[ACTION_COUNT] = {
     [ACTION_STOP_ALLOWED] = "ok-to-stop succeeded",
@@ -88,16 +88,24 @@ static bool may_be_rejected(const struct sim_process *process)
            nk_cluster_registry_state(registry, machine->store) == NK_STORE_REMOVED;
 }
 
-void scenario_observe_shardhost(struct sim_process *shardhost)
+void scenario_observe(struct sim_process *process)
 {
-    struct scenario *scenario = shardhost->world->scenario;
-    if (shardhost->node->kind == SIM_NODE_LOST) {
+    struct scenario *scenario = process->world->scenario;
+    if (process->node->kind == SIM_NODE_LOST) {
         return;
     }
-    if (scenario->disaster != NULL) {
-        disaster_observe(scenario->disaster, machine_of(shardhost));
+    if (scenario->swarm != NULL) {
+        swarm_observe(scenario->swarm, process);
     }
-    oracle_observe(scenario->oracle, machine_of(shardhost));
+    if (process->role_type == SIM_SHARDHOST) {
+        oracle_observe(scenario->oracle, machine_of(process));
+    }
+}
+
+bool scenario_accept_mismatch(struct sim_process *process, uint64_t shard)
+{
+    struct swarm *swarm = process->world->scenario->swarm;
+    return swarm != NULL && swarm_explains_mismatch(swarm, shard);
 }
 
 bool scenario_expects_errors(const struct sim_process *process)
@@ -121,7 +129,7 @@ bool scenario_accept_exit(struct sim_process *process)
 static void check_one_health_report(struct scenario *scenario)
 {
     struct machine *machine = machines_draw_running(scenario);
-    if (scenario->disaster == NULL && machine != NULL && call_reports_healthy(machine)) {
+    if (machine != NULL && call_reports_healthy(machine)) {
         scenario_count(scenario, ACTION_HEALTHY_REPORT);
         oracle_check_healthy_report(scenario->oracle, machine);
     }
@@ -133,12 +141,12 @@ bool scenario_wait(struct scenario *scenario, uint64_t duration_us)
     uint64_t end_us = world->now_us + duration_us;
     while (!world->failed && world->now_us < end_us) {
         machines_step(scenario);
-        if (scenario->disaster != NULL) {
-            disaster_step(scenario->disaster);
+        if (scenario->swarm != NULL) {
+            swarm_step(scenario->swarm);
         } else {
             operator_step(scenario);
+            placement_step(scenario);
         }
-        placement_step(scenario);
         faults_step(scenario->faults);
         oracle_sample(scenario->oracle);
         sim_world_advance(world, SCENARIO_STEP_US);
@@ -177,7 +185,7 @@ static bool member_is_healthy(struct machine *machine, const char *expected, str
     return true;
 }
 
-static bool cluster_is_healthy(struct scenario *scenario, struct nk_text *reason)
+bool scenario_is_healthy(struct scenario *scenario, struct nk_text *reason)
 {
     if (scenario->placement_call != NULL) {
         nk_text_add(reason, "a placement request is pending");
@@ -201,7 +209,7 @@ bool scenario_await_health(struct scenario *scenario, enum sim_check check, cons
         char buffer[1024];
         struct nk_text reason;
         nk_text_init(&reason, buffer, sizeof buffer);
-        if (cluster_is_healthy(scenario, &reason)) {
+        if (scenario_is_healthy(scenario, &reason)) {
             return true;
         }
         if (world->now_us >= deadline_us) {

@@ -67,8 +67,11 @@ void scenario_run_seed(uint64_t seed, const struct sim_options *options,
 
 /* ---- Hooks for ../hooks.c, which calls them only if world->scenario is set ---- */
 
-/* Checks the replicas of a running shardhost. Must be called after each of its ticks. */
-void scenario_observe_shardhost(struct sim_process *shardhost);
+/* Checks the state of a running process. Must be called after each of its ticks. */
+void scenario_observe(struct sim_process *process);
+
+/* Returns whether the scenario has caused the digest mismatch that the process has logged. */
+bool scenario_accept_mismatch(struct sim_process *process, uint64_t shard);
 
 /* Returns whether errors logged by the process are expected in the current state of the
  * scenario. */

@@ -26,8 +26,8 @@ struct scenario {
     struct oracle *oracle;
     struct faults *faults;
 
-    /* The state of --disaster, or NULL. */
-    struct disaster *disaster;
+    /* The state of --swarm, or NULL. */
+    struct swarm *swarm;
 
     /* The pending `norikvctl remove`, or NULL. */
     struct call *removal;
@@ -35,6 +35,9 @@ struct scenario {
     /* Set in the seeds in which the operator also assigns zones, decommissions nodes and changes
      * the replication factor. */
     bool changes_placement;
+
+    /* Set while a lack of space may prevent the shards from being spread over the zones. */
+    bool has_small_disks;
 
     /* The pending request of placement.c, or NULL. */
     struct call *placement_call;
@@ -76,6 +79,9 @@ bool scenario_wait_random(struct scenario *scenario, uint64_t min_ms, uint64_t m
  * preceding event for the failure message. Returns false if any check has failed. */
 bool scenario_await_health(struct scenario *scenario, enum sim_check check, const char *after);
 
+/* Returns whether the condition of scenario_await_health holds. If not, appends the reason. */
+bool scenario_is_healthy(struct scenario *scenario, struct nk_text *reason);
+
 /* ---- operator.c ---- */
 
 /* Performs one random maintenance action, or nothing if ok-to-stop denies it. */
@@ -108,7 +114,7 @@ void placement_configure(struct machine *machine);
 void placement_request_change(struct scenario *scenario);
 
 /* Requests a random replication factor through `via`, without waiting for the result. */
-void placement_request_factor(struct machine *via);
+void placement_request_factor(struct scenario *scenario, struct machine *via);
 
 /* Cancels the decommissions that cannot finish, and some others. Must be called at every step. */
 void placement_step(struct scenario *scenario);

@@ -1,0 +1,240 @@
+/* The actions that change the placement of the replicas, or that force the cluster to change it. */
+
+#include "tests/sim/cluster/operator/faults.h"
+#include "tests/sim/cluster/swarm/swarm.h"
+
+/* The space that the clients' writes, the log and the compactions may need on one disk. */
+#define WORKLOAD_BYTES (384 * NK_KIB)
+
+/* On a small disk, the reserve is an eighth of the capacity. Copies stop when 85% is used, which
+ * leaves a fortieth of the capacity to the workload. */
+#define CAPACITY_BYTES (40 * WORKLOAD_BYTES)
+#define RESERVE_BYTES  (CAPACITY_BYTES / 8)
+
+/* The time for which the operator waits for a move or a decommission. */
+#define MOVE_WAIT_MS   3000
+
+/* The time within which the replicas of an offline node are normally replaced. */
+#define OUTAGE_MS      10000
+
+bool actions_add_node(struct swarm *swarm)
+{
+    struct scenario *scenario = &swarm->scenario;
+    if (machine_set_size(swarm_members(swarm)) >= SCENARIO_MEMBERS_MAX ||
+        machines_of_kind(scenario, SIM_NODE_SPARE) == 0) {
+        return false;
+    }
+    machine_start(machine_provision(scenario, SIM_NODE_MEMBER));
+    return true;
+}
+
+/* ---- Moves ---- */
+
+void actions_request_move(struct swarm *swarm, uint32_t shard, struct machine *from,
+                          struct machine *to, bool transfers_leader)
+{
+    Norikv__V1__ShardReplica target = NORIKV__V1__SHARD_REPLICA__INIT;
+    target.node_id = to->node->node_id;
+    target.leader = transfers_leader;
+    Norikv__V1__ShardReplica source = NORIKV__V1__SHARD_REPLICA__INIT;
+    source.leaving = true;
+    Norikv__V1__ShardReplica *replicas[] = {&target, &source};
+    Norikv__V1__ShardInfo request = NORIKV__V1__SHARD_INFO__INIT;
+    request.id = shard;
+    request.replicas = replicas;
+    request.n_replicas = 1;
+    if (from != NULL) {
+        source.node_id = from->node->node_id;
+        request.n_replicas++;
+    }
+    sim_trace(swarm->scenario.world, "move", target.node_id, shard);
+    call_close(&swarm->move);
+    swarm->move =
+        call_submit(machines_draw_running(&swarm->scenario), GATEWAY_OP_TRANSFER, &request.base);
+}
+
+bool actions_move_has_ended(struct swarm *swarm)
+{
+    return swarm->move == NULL || call_result(swarm->move) != CALL_PENDING;
+}
+
+/* Returns a running member without a replica of the shard and outside `excluded`, after adding a
+ * node if there is none. Returns NULL if that is impossible. */
+static struct machine *obtain_target(struct swarm *swarm, uint32_t shard, machine_set excluded)
+{
+    struct scenario *scenario = &swarm->scenario;
+    excluded |= replicas_hosts(swarm, shard);
+    if ((machines_members_in(scenario, MACHINE_ON) & ~excluded) == 0 && actions_add_node(swarm)) {
+        (void)scenario_wait_random(scenario, 500, 1500);
+    }
+    return machines_draw(scenario, machines_members_in(scenario, MACHINE_ON) & ~excluded);
+}
+
+void actions_move_replica(struct swarm *swarm)
+{
+    uint32_t shard = swarm_draw_shard(swarm);
+    struct machine *to = obtain_target(swarm, shard, 0);
+    if (to == NULL) {
+        return;
+    }
+    interruptions_plan(swarm, PHASE_MOVE_COPYING, PHASE_MOVE_SWITCHING);
+    swarm->trap.shard = shard;
+    swarm->trap.subject = to;
+    actions_request_move(swarm, shard,
+                         machines_draw(&swarm->scenario, replicas_hosts(swarm, shard)), to,
+                         swarm_chance(swarm, 30));
+    interruptions_run(swarm, MOVE_WAIT_MS / 2);
+}
+
+bool actions_request_decommission(struct swarm *swarm, struct machine *machine, bool cancel)
+{
+    Norikv__V1__DecommissionNodeRequest request = NORIKV__V1__DECOMMISSION_NODE_REQUEST__INIT;
+    request.node_id = machine->node->node_id;
+    request.cancel = cancel;
+    swarm->leaving |= machine_bit(machine);
+    return swarm_call(swarm, GATEWAY_OP_DECOMMISSION_NODE, &request.base,
+                      &norikv__v1__decommission_node_response__descriptor) != NULL;
+}
+
+void actions_decommission(struct swarm *swarm)
+{
+    struct scenario *scenario = &swarm->scenario;
+    const struct nk_cluster_registry *registry = oracle_registry(scenario->oracle);
+    if (nk_cluster_registry_count(registry, NK_STORE_ACTIVE) <=
+            registry->settings.replication_factor &&
+        actions_add_node(swarm)) {
+        (void)scenario_wait_random(scenario, 500, 1500);
+    }
+    struct machine *machine = machines_draw(scenario, swarm_members(swarm));
+    if (actions_request_decommission(swarm, machine, false)) {
+        interruptions_plan(swarm, PHASE_DECOMMISSION_DRAINING, PHASE_DECOMMISSION_DRAINED);
+        swarm->trap.subject = machine;
+        interruptions_run(swarm, MOVE_WAIT_MS);
+    }
+}
+
+void actions_vacate(struct swarm *swarm, uint32_t shard, struct machine *leader)
+{
+    struct scenario *scenario = &swarm->scenario;
+    machine_set hosts = replicas_hosts(swarm, shard);
+    machine_set remaining = hosts & ~machine_bit(leader);
+    for (struct machine *from; (from = machines_pop(scenario, &remaining)) != NULL;) {
+        struct machine *to = obtain_target(swarm, shard, hosts);
+        if (to == NULL) {
+            return;
+        }
+        actions_request_move(swarm, shard, NULL, leader, true);
+        (void)swarm_await(swarm, MOVE_WAIT_MS / 3, actions_move_has_ended);
+        if (swarm_has(swarm, FEATURE_DECOMMISSIONS) && swarm_chance(swarm, 30)) {
+            (void)actions_request_decommission(swarm, from, false);
+            (void)scenario_wait_random(scenario, 1, MOVE_WAIT_MS);
+        } else {
+            actions_request_move(swarm, shard, from, to, false);
+            (void)swarm_await(swarm, MOVE_WAIT_MS, actions_move_has_ended);
+        }
+    }
+}
+
+void actions_change_factor(struct swarm *swarm)
+{
+    placement_request_factor(&swarm->scenario, machines_draw_running(&swarm->scenario));
+}
+
+void actions_churn(struct swarm *swarm)
+{
+    struct scenario *scenario = &swarm->scenario;
+    for (uint64_t count = nk_prng_between(scenario->prng, 1, 4); count > 0; count--) {
+        struct machine *via = machines_draw_running(scenario);
+        uint64_t kind = via != NULL ? nk_prng_below(scenario->prng, 6) : UINT64_MAX;
+        if (kind == 0 && swarm_has(swarm, FEATURE_FACTORS)) {
+            actions_change_factor(swarm);
+        } else if (kind == 1) {
+            (void)actions_add_node(swarm);
+        } else if (kind == 2 && swarm_has(swarm, FEATURE_PARTITIONS)) {
+            faults_inject(scenario->faults);
+        } else if (kind == 3) {
+            for (size_t i = 0; i < 20 && scenario_wait(scenario, 3 * SCENARIO_STEP_US); i++) {
+                sim_transfer_leader(via->node);
+            }
+        } else if (via != NULL && swarm_has(swarm, FEATURE_MOVES)) {
+            sim_move_replica(via->node);
+        }
+        (void)scenario_wait_random(scenario, 1, swarm_chance(swarm, 60) ? 50 : 1500);
+    }
+}
+
+/* ---- Failures ---- */
+
+void actions_crash(struct swarm *swarm)
+{
+    struct machine *victim = machines_draw_running(&swarm->scenario);
+    if (victim != NULL) {
+        faults_crash(swarm->scenario.faults, victim);
+    }
+}
+
+static bool is_outage_repaired(struct swarm *swarm)
+{
+    machine_set offline = machines_members_in(&swarm->scenario, MACHINE_OFF);
+    return offline == 0 || !replicas_exist_on(swarm, machines_pop(&swarm->scenario, &offline));
+}
+
+void actions_cause_outage(struct swarm *swarm)
+{
+    struct scenario *scenario = &swarm->scenario;
+    if (machines_members_in(scenario, MACHINE_OFF) != 0) {
+        scenario_start_members(scenario);
+        return;
+    }
+    if (machine_set_size(swarm_members(swarm)) <=
+        oracle_registry(scenario->oracle)->settings.replication_factor) {
+        (void)actions_add_node(swarm);
+    }
+    struct machine *victim = machines_draw(scenario, swarm->established & swarm_members(swarm));
+    if (victim == NULL || machine_set_size(swarm_members(swarm)) < 2) {
+        return;
+    }
+    sim_trace(scenario->world, "outage", victim->node->node_id, 0);
+    machine_power_off(victim);
+    if (!swarm_await(swarm, OUTAGE_MS, is_outage_repaired)) {
+        return;
+    }
+    swarm_count(swarm, EVENT_OUTAGE_REPAIRED);
+    if (swarm_has(swarm, FEATURE_BACKUPS) && swarm_chance(swarm, 60)) {
+        jobs_create_backup(swarm);
+    }
+    if (swarm_has(swarm, FEATURE_DISASTERS) && swarm_chance(swarm, 60)) {
+        disaster_strike(swarm);
+    }
+}
+
+/* ---- Disks ---- */
+
+/* Other data occupies most of each disk, because the simulator could not afford to write it. */
+void actions_shrink_disks(struct swarm *swarm)
+{
+    struct scenario *scenario = &swarm->scenario;
+    machine_set members = swarm_members(swarm);
+    swarm->scenario.has_small_disks = true;
+    for (struct machine *machine; (machine = machines_pop(scenario, &members)) != NULL;) {
+        struct sim_fs *fs = machine->node->fs;
+        uint64_t limit = sim_fs_used_bytes(fs) + RESERVE_BYTES + WORKLOAD_BYTES +
+                         nk_prng_below(scenario->prng, WORKLOAD_BYTES);
+        if (limit < CAPACITY_BYTES && swarm_chance(swarm, 90)) {
+            sim_trace(scenario->world, "small-disk", machine->node->node_id, limit);
+            sim_fs_limit_space(fs, limit);
+            sim_fs_set_foreign_bytes(fs, CAPACITY_BYTES - limit);
+        }
+    }
+
+    /* The shardhosts measure their disks once per second. */
+    (void)scenario_wait_random(scenario, 1100, 1500);
+}
+
+void actions_enlarge_disks(struct swarm *swarm)
+{
+    swarm->scenario.has_small_disks = false;
+    for (size_t i = 0; i < SIM_NODES_MAX; i++) {
+        sim_fs_limit_space(swarm->scenario.machines[i].node->fs, 16 * NK_GIB);
+    }
+}

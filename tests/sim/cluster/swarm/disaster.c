@@ -1,0 +1,475 @@
+/* The phases of a disaster: the loss, the recovery and the replacement of the lost nodes. The
+ * shards that await a restore afterward are left to advice.c. */
+
+#include "tests/sim/cluster/operator/faults.h"
+#include "tests/sim/cluster/swarm/swarm.h"
+
+/* A shard that is available this long after the loss does not depend on a lost node. */
+#define SETTLE_US     (2 * NK_US_PER_SEC)
+
+/* A run has at most this many disasters, because they take most of its time. */
+#define DISASTERS_MAX 2
+
+/* ---- Lost machines ---- */
+
+static bool is_banned(const struct machine *machine)
+{
+    return nk_cluster_registry_is_banned(oracle_registry(machine->scenario->oracle),
+                                         machine->store);
+}
+
+static bool has_banned_stores(const struct swarm *swarm)
+{
+    return oracle_registry(swarm->scenario.oracle)->recovery_term > swarm->disaster.previous_term;
+}
+
+/* Returns whether Recover would reject the running machine instead of using it as a survivor. This
+ * requires that the operator names the node, and that the name does not also match a store that an
+ * earlier recovery has banned. */
+static bool is_recognized_as_lost(const struct swarm *swarm, const struct machine *machine)
+{
+    const struct nk_cluster_registry *registry = oracle_registry(swarm->scenario.oracle);
+    bool recognized = (swarm->established & machine_bit(machine)) != 0;
+    for (size_t i = 0; i < registry->store_count; i++) {
+        recognized &= !registry->stores[i].banned ||
+                      strcmp(registry->stores[i].node_id, machine->node->node_id) != 0;
+    }
+    return recognized || is_banned(machine);
+}
+
+static void start_lost_machine(struct swarm *swarm, struct machine *machine)
+{
+    swarm_count(swarm, is_banned(machine) ? EVENT_RETURN_AFTER_BAN : EVENT_RETURN_BEFORE_BAN);
+    machine_start(machine);
+}
+
+/* Applies `action` to every lost machine. */
+static void for_each_lost(struct scenario *scenario, void (*action)(struct machine *machine))
+{
+    machine_set lost = machines_of_kind(scenario, SIM_NODE_LOST);
+    for (struct machine *machine; (machine = machines_pop(scenario, &lost)) != NULL;) {
+        action(machine);
+    }
+}
+
+/* Sometimes starts an empty node with the ID of the lost machine, at another address. */
+static void replace_lost_machine(struct machine *lost)
+{
+    struct scenario *scenario = lost->scenario;
+    if ((scenario->swarm->established & machine_bit(lost)) != 0 &&
+        machines_of_kind(scenario, SIM_NODE_SPARE) != 0 && nk_prng_chance(scenario->prng, 600000)) {
+        struct machine *replacement = machine_provision(scenario, SIM_NODE_MEMBER);
+        memcpy(replacement->node->node_id, lost->node->node_id, sizeof lost->node->node_id);
+        machine_start(replacement);
+    }
+}
+
+/* Faults are more frequent between the ban and the end of the recovery, because that period is
+ * short. */
+static void inject_recovery_faults(struct swarm *swarm)
+{
+    struct scenario *scenario = &swarm->scenario;
+    uint32_t factor = has_banned_stores(swarm) ? 10 : 1;
+    if (nk_prng_chance(scenario->prng, factor * swarm->disaster.crash_chance)) {
+        swarm_count(swarm, EVENT_RECOVERY_CRASH);
+        actions_crash(swarm);
+    }
+    if (swarm->disaster.partitioned && has_banned_stores(swarm) &&
+        nk_prng_chance(scenario->prng, 50000)) {
+        swarm->disaster.partitioned = false;
+        faults_suspend(scenario->faults);
+    }
+    uint32_t return_chance =
+        swarm->disaster.partitioned ? 100000 : factor * factor * swarm->disaster.return_chance;
+    machine_set lost = machines_of_kind(scenario, SIM_NODE_LOST);
+    for (struct machine *machine; (machine = machines_pop(scenario, &lost)) != NULL;) {
+        if (machine->state != MACHINE_OFF) {
+            if (!swarm->disaster.partitioned && nk_prng_chance(scenario->prng, 10000)) {
+                machine_power_off(machine);
+            }
+        } else if (nk_prng_chance(scenario->prng, return_chance) &&
+                   is_recognized_as_lost(swarm, machine)) {
+            start_lost_machine(swarm, machine);
+        }
+    }
+}
+
+/* As in norikv-server, the fatal error of one process stops the whole node. */
+static void power_off_if_rejected(struct machine *machine)
+{
+    if (machine->state == MACHINE_REJECTED) {
+        machine_power_off(machine);
+    }
+}
+
+static void mark_as_lost(struct machine *machine)
+{
+    sim_trace(machine->scenario->world, "lost", machine->node->node_id, machine->store);
+    machine_power_off(machine);
+    machine->node->kind = SIM_NODE_LOST;
+    oracle_record_detached(machine->scenario->oracle, machine->store);
+}
+
+/* A decommissioned machine counts as lost until the cluster is healthy, because a recovery may
+ * return to a registry that still lists its store. */
+static void power_off_decommissioned(struct swarm *swarm)
+{
+    struct scenario *scenario = &swarm->scenario;
+    const struct nk_cluster_registry *registry = oracle_registry(scenario->oracle);
+    machine_set stopped = swarm->leaving & (machines_members_in(scenario, MACHINE_REJECTED) |
+                                            machines_members_in(scenario, MACHINE_OFF));
+    swarm->established &= ~machines_members_in(scenario, MACHINE_REJECTED);
+    for (struct machine *machine; (machine = machines_pop(scenario, &stopped)) != NULL;) {
+        if (nk_cluster_registry_state(registry, machine->store) == NK_STORE_REMOVED) {
+            swarm_count(swarm, EVENT_DECOMMISSIONED);
+            swarm->established &= ~machine_bit(machine);
+            mark_as_lost(machine);
+        }
+    }
+}
+
+void disaster_step(struct swarm *swarm)
+{
+    for_each_lost(&swarm->scenario, power_off_if_rejected);
+    power_off_decommissioned(swarm);
+    operator_wipe_rejected(&swarm->scenario);
+    if (swarm->disaster.phase == DISASTER_FAULTY_RECOVERY) {
+        inject_recovery_faults(swarm);
+    }
+}
+
+/* ---- Admin.Recover ---- */
+
+static struct call *call_recover(struct swarm *swarm, bool confirm)
+{
+    struct scenario *scenario = &swarm->scenario;
+    char placeholders[SIM_NODES_MAX][NK_NODE_ID_BYTES_MAX + 1];
+    char *names[2 * SIM_NODES_MAX];
+    Norikv__V1__RecoverRequest request = NORIKV__V1__RECOVER_REQUEST__INIT;
+    request.confirm = confirm;
+    request.discard_corrupt = swarm->disaster.discard_corrupt;
+    request.lost_nodes = names;
+    if ((swarm->disaster.named_nodes | swarm->disaster.named_stores) == 0) {
+        swarm->disaster.named_nodes = machines_of_kind(scenario, SIM_NODE_LOST);
+    }
+    for (size_t i = 0; i < SIM_NODES_MAX; i++) {
+        if ((swarm->disaster.named_nodes >> i & 1) != 0) {
+            names[request.n_lost_nodes++] = scenario->machines[i].node->node_id;
+        }
+        if ((swarm->disaster.named_stores >> i & 1) != 0) {
+            nk_store_placeholder_name(scenario->machines[i].store, placeholders[i]);
+            names[request.n_lost_nodes++] = placeholders[i];
+        }
+    }
+    return call_submit(machines_draw_running(scenario), GATEWAY_OP_RECOVER, &request.base);
+}
+
+static bool starts_with_name(struct nk_bytes text, const char *name)
+{
+    size_t size = strlen(name);
+    return text.size > size && memcmp(text.data, name, size) == 0 && text.data[size] == ' ';
+}
+
+/* The survivors may not know a node that has just joined, or may know only its store ID. As in the
+ * manual, the operator adds or removes the name with which the error message begins. */
+static void correct_names(struct swarm *swarm, struct nk_bytes error)
+{
+    machine_set lost = machines_of_kind(&swarm->scenario, SIM_NODE_LOST);
+    if (swarm->disaster.phase == DISASTER_FAULTY_RECOVERY) {
+        lost &= ~swarm->established;
+    }
+    for (struct machine *machine; (machine = machines_pop(&swarm->scenario, &lost)) != NULL;) {
+        char placeholder[NK_NODE_ID_BYTES_MAX + 1];
+        nk_store_placeholder_name(machine->store, placeholder);
+        if (starts_with_name(error, machine->node->node_id)) {
+            swarm->disaster.named_nodes ^= machine_bit(machine);
+        } else if (starts_with_name(error, placeholder)) {
+            swarm->disaster.named_stores ^= machine_bit(machine);
+        }
+    }
+}
+
+static enum operation_phase current_phase(const struct swarm *swarm)
+{
+    for (uint32_t id = 0; id <= swarm->total_shards; id++) {
+        if (swarm->shards[id].restart.term > swarm->disaster.previous_term) {
+            return PHASE_RECOVERY_RESTARTED;
+        }
+    }
+    return has_banned_stores(swarm)               ? PHASE_RECOVERY_BANNED
+           : replicas_all_shards_available(swarm) ? PHASE_NONE
+                                                  : PHASE_RECOVERY_PLANNING;
+}
+
+/* Loses another survivor. Returns false if there is no such machine to spare. */
+static bool lose_survivor(struct swarm *swarm)
+{
+    struct disaster *disaster = &swarm->disaster;
+    struct machine *victim =
+        machines_draw(&swarm->scenario, swarm_members(swarm) & ~machine_bit(disaster->survivor));
+    if (victim != NULL) {
+        mark_as_lost(victim);
+        swarm->established &= ~machine_bit(victim);
+        disaster->named_nodes |= machine_bit(victim);
+        disaster->loss_us = swarm->scenario.world->now_us;
+    }
+    return victim != NULL;
+}
+
+/* Performs the planned interruption while a call is in progress. Returns whether the operator
+ * abandons the call. */
+static bool interrupt_recovery(struct swarm *swarm)
+{
+    struct trap trap = swarm->trap;
+    if (trap.phase == PHASE_NONE || trap.phase != current_phase(swarm) ||
+        (trap.phase == PHASE_RECOVERY_PLANNING && !swarm_chance(swarm, trap.chance))) {
+        return false;
+    }
+    swarm->trap = (struct trap){0};
+    if (trap.interruption == INTERRUPTION_CRASH) {
+        actions_crash(swarm);
+    }
+    if (trap.interruption != INTERRUPTION_DELETE_INPUT || lose_survivor(swarm)) {
+        interruptions_record(swarm, trap);
+    }
+    return trap.interruption == INTERRUPTION_CANCEL;
+}
+
+/* Calls Recover once. Returns the response, or NULL if the call has failed. */
+static const Norikv__V1__RecoverResponse *await_recover(struct swarm *swarm, bool confirm)
+{
+    struct call *call = call_recover(swarm, confirm);
+    while (call_result(call) == CALL_PENDING && !interrupt_recovery(swarm) &&
+           scenario_wait(&swarm->scenario, SCENARIO_STEP_US)) {
+    }
+    const Norikv__V1__RecoverResponse *response =
+        call_unpack(call, &norikv__v1__recover_response__descriptor, &swarm->responses);
+    if (response != NULL) {
+        sim_trace(swarm->scenario.world, "recover", "unavailable shards", response->n_unavailable);
+        for (size_t i = 0; i < response->n_unavailable; i++) {
+            swarm->disaster.discard_corrupt |= response->unavailable[i]->action ==
+                                               NORIKV__V1__UNAVAILABLE_SHARD__ACTION__SKIP_CORRUPT;
+        }
+    } else {
+        correct_names(swarm, call_response(call));
+    }
+    call_close(&call);
+    return response;
+}
+
+/* Reviews the plan, as the manual requires. Returns whether it lists all survivors. The review is
+ * omitted if Recover is certain to know them all, which is the case for established members. */
+static bool plan_lists_all_survivors(struct swarm *swarm)
+{
+    machine_set newcomers = swarm_members(swarm) & swarm->joined & ~swarm->established;
+    if (newcomers == 0 || has_banned_stores(swarm)) {
+        return true;
+    }
+    const Norikv__V1__RecoverResponse *plan = await_recover(swarm, false);
+    bool all_listed = plan != NULL;
+    for (struct machine *machine;
+         all_listed && (machine = machines_pop(&swarm->scenario, &newcomers)) != NULL;) {
+        all_listed = false;
+        for (size_t i = 0; i < plan->n_surviving_nodes; i++) {
+            all_listed |= strcmp(plan->surviving_nodes[i], machine->node->node_id) == 0;
+        }
+    }
+    return all_listed;
+}
+
+/* Confirms the plan if it is acceptable. Returns whether the recovery is complete or
+ * unnecessary. */
+static bool run_recovery_round(struct swarm *swarm)
+{
+    const Norikv__V1__RecoverResponse *response =
+        plan_lists_all_survivors(swarm) ? await_recover(swarm, true) : NULL;
+    if (swarm->scenario.world->now_us < swarm->disaster.loss_us + SETTLE_US) {
+        return false;
+    }
+    if (!has_banned_stores(swarm)) {
+        return replicas_all_shards_available(swarm);
+    }
+    if (response == NULL || response->n_unavailable > 0) {
+        return false;
+    }
+    replicas_check_recovery(swarm, response);
+    advice_note_remedies(swarm, response);
+    return true;
+}
+
+/* Returns true if the recovery completes or proves unnecessary within `timeout_ms`. */
+static bool recover_within(struct swarm *swarm, uint64_t timeout_ms)
+{
+    struct scenario *scenario = &swarm->scenario;
+    uint64_t deadline_us = scenario->world->now_us + timeout_ms * NK_US_PER_MS;
+    while (scenario->world->now_us < deadline_us && scenario_wait_random(scenario, 1, 300)) {
+        if (run_recovery_round(swarm)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+void disaster_finish_recovery(struct swarm *swarm)
+{
+    struct sim_world *world = swarm->scenario.world;
+    swarm->disaster.phase = DISASTER_FINAL_RECOVERY;
+    if (!recover_within(swarm, 2 * world->options.recovery_ms)) {
+        sim_fail(world, SIM_CHECK_RECOVERY, "the recovery did not finish without faults");
+    }
+    swarm->disaster.phase = DISASTER_NONE;
+}
+
+/* ---- Phases ---- */
+
+static void recover_shards(struct swarm *swarm)
+{
+    struct scenario *scenario = &swarm->scenario;
+    struct disaster *disaster = &swarm->disaster;
+    uint64_t run_ms = scenario->world->options.run_ms;
+    disaster->crash_chance =
+        swarm_has(swarm, FEATURE_CRASHES) ? (uint32_t)nk_prng_below(scenario->prng, 2000) : 0;
+    disaster->return_chance = (uint32_t)nk_prng_below(scenario->prng, 1000);
+    disaster->partitioned = swarm_chance(swarm, 40);
+    if (disaster->partitioned) {
+        faults_isolate(scenario->faults, machines_of_kind(scenario, SIM_NODE_LOST));
+    }
+    disaster->phase = DISASTER_FAULTY_RECOVERY;
+    interruptions_plan(swarm, PHASE_RECOVERY_PLANNING, PHASE_RECOVERY_RESTARTED);
+    bool complete = recover_within(swarm, nk_prng_between(scenario->prng, run_ms / 3, run_ms));
+    swarm->trap = (struct trap){0};
+    if (complete && has_banned_stores(swarm)) {
+        /* The faults continue while the restarted groups add replicas. */
+        (void)scenario_wait_random(scenario, 1, 1000);
+    }
+    disaster->phase = DISASTER_NONE;
+    faults_suspend(scenario->faults);
+    for_each_lost(scenario, machine_power_off);
+    if (!complete || !replicas_all_shards_available(swarm)) {
+        disaster_finish_recovery(swarm);
+    }
+}
+
+/* Starts all banned stores at once, so that they may form a quorum, and waits until they exit. */
+static void check_banned_stores_exit(struct swarm *swarm)
+{
+    struct scenario *scenario = &swarm->scenario;
+    struct sim_world *world = scenario->world;
+    machine_set lost = machines_of_kind(scenario, SIM_NODE_LOST);
+    machine_set remaining = lost;
+    for (struct machine *machine; (machine = machines_pop(scenario, &remaining)) != NULL;) {
+        if (is_banned(machine)) {
+            start_lost_machine(swarm, machine);
+        }
+    }
+    uint64_t deadline_us = world->now_us + world->options.recovery_ms * NK_US_PER_MS;
+    for (struct machine *machine; (machine = machines_pop(scenario, &lost)) != NULL;) {
+        while (machine->state == MACHINE_ON && scenario_wait(scenario, SCENARIO_STEP_US)) {
+            if (world->now_us >= deadline_us) {
+                sim_fail(world, SIM_CHECK_BAN, "the banned store of %s did not exit",
+                         machine->node->node_id);
+            }
+        }
+    }
+}
+
+static void retire_if_banned(struct machine *machine)
+{
+    if (is_banned(machine)) {
+        machine_retire(machine);
+    }
+}
+
+static void run_disaster(struct swarm *swarm, machine_set victims)
+{
+    struct scenario *scenario = &swarm->scenario;
+    struct disaster *disaster = &swarm->disaster;
+    if (disaster->count++ > 0) {
+        swarm_count(swarm, EVENT_SECOND_DISASTER);
+    }
+    machine_set offline = machines_members_in(scenario, MACHINE_OFF) & ~victims;
+    if (offline != 0 && !replicas_exist_on(swarm, machines_pop(scenario, &offline))) {
+        swarm_count(swarm, EVENT_OBSOLETE_SURVIVOR);
+    }
+    disaster->previous_term = oracle_registry(scenario->oracle)->recovery_term;
+    disaster->loss_us = scenario->world->now_us;
+    for (struct machine *machine; (machine = machines_pop(scenario, &victims)) != NULL;) {
+        mark_as_lost(machine);
+    }
+    faults_suspend(scenario->faults);
+
+    /* The manual requires that all other nodes are running. */
+    scenario_start_members(scenario);
+    disaster->named_nodes = machines_of_kind(scenario, SIM_NODE_LOST);
+    disaster->named_stores = 0;
+    disaster->discard_corrupt = false;
+
+    /* Recover would also ban an unreachable replacement, because its node is named as lost. Early
+     * replacements are therefore not combined with partitions. */
+    bool replace_early = swarm_chance(swarm, 30);
+    if (replace_early) {
+        swarm_count(swarm, EVENT_EARLY_REPLACEMENT);
+        for_each_lost(scenario, replace_lost_machine);
+    } else if (swarm_has(swarm, FEATURE_PARTITIONS)) {
+        faults_resume(scenario->faults);
+    }
+    recover_shards(swarm);
+    if (!replace_early) {
+        for_each_lost(scenario, replace_lost_machine);
+    }
+    (void)scenario_wait_random(scenario, 1, 1000);
+    check_banned_stores_exit(swarm);
+    swarm->established &= swarm_members(swarm);
+    swarm->leaving &= swarm_members(swarm);
+    for_each_lost(scenario, retire_if_banned);
+}
+
+/* Chooses an established member outside `excluded` that will survive. Returns false if there is no
+ * such member, or if the run must not have another disaster. */
+static bool choose_survivor(struct swarm *swarm, machine_set excluded)
+{
+    swarm->disaster.survivor = machines_draw(
+        &swarm->scenario, swarm->established & swarm_members(swarm) & ~swarm->leaving & ~excluded);
+    return swarm->disaster.survivor != NULL && swarm->disaster.count < DISASTERS_MAX &&
+           !swarm->scenario.world->failed;
+}
+
+bool disaster_lose_node(struct swarm *swarm, struct machine *victim)
+{
+    if (victim->node->kind != SIM_NODE_MEMBER || !choose_survivor(swarm, machine_bit(victim))) {
+        return false;
+    }
+    run_disaster(swarm, machine_bit(victim));
+    return true;
+}
+
+/* In half of the disasters, all replicas of one shard are lost, provided that a member remains. */
+void disaster_strike(struct swarm *swarm)
+{
+    struct scenario *scenario = &swarm->scenario;
+    uint32_t shard = swarm_draw_shard(swarm);
+    bool loses_shard =
+        swarm_chance(swarm, 50) && choose_survivor(swarm, replicas_hosts(swarm, shard));
+    if (!loses_shard && !choose_survivor(swarm, 0)) {
+        return;
+    }
+    machine_set survivor = machine_bit(swarm->disaster.survivor);
+    if (swarm_chance(swarm, 40)) {
+        swarm_count(swarm, EVENT_STALE_SURVIVOR);
+        faults_isolate(scenario->faults, survivor);
+    }
+    if (swarm_chance(swarm, 60)) {
+        actions_churn(swarm);
+    }
+    machine_set others = swarm_members(swarm) & ~survivor;
+    machine_set victims = loses_shard ? replicas_hosts(swarm, shard) & others : 0;
+    for (struct machine *machine;
+         !loses_shard && (machine = machines_pop(scenario, &others)) != NULL;) {
+        victims |= swarm_chance(swarm, 65) ? machine_bit(machine) : 0;
+    }
+    if (victims != 0) {
+        run_disaster(swarm, victims);
+    } else {
+        faults_suspend(scenario->faults);
+    }
+}

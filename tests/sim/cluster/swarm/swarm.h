@@ -1,0 +1,597 @@
+#pragma once
+
+/* The state and the functions that the files of this directory share.
+ *
+ * As in ../operator, the operator is sequential code, and simulated time passes only inside
+ * scenario_wait. The functions whose names end in "_step" run inside scenario_wait, so they must
+ * not wait. */
+
+#include "common/base/arena.h"
+#include "common/service/shard_condition.h"
+#include "proto/norikv/v1/admin.pb-c.h"
+#include "services/shardhost/engine/raft/raft.h"
+#include "tests/sim/cluster/operator/calls.h"
+#include "tests/sim/cluster/operator/oracle.h"
+#include "tests/sim/cluster/swarm/run.h"
+
+#define SWARM_SHARDS_MAX 6
+
+/* The number of keys after which the client of a shard only reads. */
+#define SWARM_WRITES_MAX 1000
+
+/* A set of data shards. Bit i stands for shard i. */
+typedef uint32_t shard_set;
+
+enum swarm_feature {
+    FEATURE_BACKUPS,
+    FEATURE_SCHEDULES,
+    FEATURE_DELETIONS,
+    FEATURE_RESTORES,
+    FEATURE_MAINTENANCE,
+    FEATURE_CANCELLATIONS,
+    FEATURE_DISASTERS,
+    FEATURE_OUTAGES,
+    FEATURE_DECOMMISSIONS,
+    FEATURE_MOVES,
+    FEATURE_ZONES,
+    FEATURE_FACTORS,
+    FEATURE_DIVERGENCE,
+    FEATURE_SMALL_DISKS,
+    FEATURE_CRASHES,
+    FEATURE_PARTITIONS,
+    FEATURE_COUNT,
+};
+
+/* The events that a batch of seeds must cover, in addition to the interruptions. */
+enum swarm_event {
+    EVENT_STALE_SURVIVOR,
+    EVENT_OBSOLETE_SURVIVOR,
+    EVENT_SECOND_DISASTER,
+    EVENT_EARLY_REPLACEMENT,
+    EVENT_RECOVERY_CRASH,
+    EVENT_RETURN_BEFORE_BAN,
+    EVENT_RETURN_AFTER_BAN,
+    EVENT_SHARD_KEPT,
+    EVENT_SHARD_PROMOTED,
+    EVENT_SHARD_RECREATED,
+    EVENT_WRITE_VERIFIED,
+    EVENT_WRITE_LOST,
+    EVENT_WRITE_ONLY_IN_BACKUP,
+    EVENT_BACKUP_PUBLISHED,
+    EVENT_BACKUP_INCOMPLETE,
+    EVENT_BACKUP_EXPIRED,
+    EVENT_BACKUP_DELETED,
+    EVENT_RANGE_RESTORED,
+    EVENT_SHARD_REFILLED,
+    EVENT_SHARD_REPLACED,
+    EVENT_OUTAGE_REPAIRED,
+    EVENT_DECOMMISSIONED,
+    EVENT_DIVERGENCE_DETECTED,
+    EVENT_DIVERGENCE_REPAIRED,
+    EVENT_ADVICE_START_NODE,
+    EVENT_ADVICE_REMOVE_NODE,
+    EVENT_ADVICE_ADD_NODE,
+    EVENT_ADVICE_LOWER_FACTOR,
+    EVENT_ADVICE_ENLARGE_DISKS,
+    EVENT_ADVICE_RESTORE,
+    EVENT_ADVICE_ACCEPT,
+    EVENT_ADVICE_CHOOSE_REPLICA,
+    EVENT_ADVICE_RESUME_DELETION,
+    EVENT_COUNT,
+};
+
+/* The phases of the long-running operations. The phases of one operation are consecutive. */
+enum operation_phase {
+    PHASE_NONE,
+    PHASE_BACKUP_WAITING,
+    PHASE_BACKUP_COPYING,
+    PHASE_BACKUP_PUBLISHING,
+    PHASE_BACKUP_COLLECTING,
+    PHASE_BACKUP_CLEANUP,
+    PHASE_VERIFY_WAITING,
+    PHASE_VERIFY_READING,
+    PHASE_DELETE_WAITING,
+    PHASE_DELETE_LOCATING,
+    PHASE_DELETE_DELETING,
+    PHASE_RESTORE_WAITING,
+    PHASE_RESTORE_CHECKING,
+    PHASE_RESTORE_CLOSING,
+    PHASE_RESTORE_IMPORTING,
+    PHASE_RESTORE_OPENING,
+    PHASE_RESTORE_CLEANUP,
+    PHASE_FLUSH_WAITING,
+    PHASE_FLUSH_RUNNING,
+    PHASE_COMPACT_WAITING,
+    PHASE_COMPACT_RUNNING,
+    PHASE_MOVE_COPYING,
+    PHASE_MOVE_SWITCHING,
+    PHASE_DECOMMISSION_DRAINING,
+    PHASE_DECOMMISSION_DRAINED,
+    PHASE_REBUILD_DETECTED,
+    PHASE_REBUILD_WAITING,
+    PHASE_REBUILD_COPYING,
+    PHASE_RECOVERY_PLANNING,
+    PHASE_RECOVERY_BANNED,
+    PHASE_RECOVERY_RESTARTED,
+    PHASE_COUNT,
+};
+
+enum interruption {
+    INTERRUPTION_CANCEL,
+    INTERRUPTION_CRASH,
+    INTERRUPTION_DELETE_INPUT,
+    INTERRUPTION_COUNT,
+};
+
+/* An interruption that waits for an operation to reach a phase. */
+struct trap {
+    /* PHASE_NONE if no interruption is planned. */
+    enum operation_phase phase;
+    enum interruption interruption;
+
+    /* The probability in percent that a tick in the phase triggers the trap. */
+    uint32_t chance;
+
+    /* The shard that the operation reads, and the machine that receives a replica, is
+     * decommissioned or has diverged. */
+    uint32_t shard;
+    struct machine *subject;
+
+    /* The process that has reached the phase and is paused, or NULL. */
+    struct sim_process *process;
+
+    /* The ID of the operation that an admin process is running, or 0. */
+    uint64_t operation;
+};
+
+/* The position of a log entry, which is also the version of a write. */
+struct position {
+    raft_term term;
+    raft_index index;
+};
+
+/* The last observed state of a replica. All fields are zero if the machine has no replica. */
+struct observed_replica {
+    raft_id id;
+    struct position last;
+
+    /* The highest index that the replica has ever applied and that its log still reaches. */
+    raft_index applied_max;
+    raft_index applied;
+    uint64_t digest_first;
+    uint64_t digest;
+    bool lease_valid;
+    enum nk_shard_condition condition;
+    struct raft_configuration configuration;
+};
+
+/* The last time that a recovery restarted a shard. */
+struct shard_restart {
+    /* The term in which the shard was restarted, or 0 if it was never restarted. */
+    raft_term term;
+
+    /* The highest applied index and the highest last index of any survivor at that time. */
+    raft_index applied;
+    raft_index last;
+};
+
+enum divergence_state {
+    DIVERGENCE_NONE,
+
+    /* A replica is corrupt, but no shardhost has detected a mismatch. */
+    DIVERGENCE_LATENT,
+
+    /* The mismatch was detected before the corruption was copied, so the correct value must
+     * prevail. */
+    DIVERGENCE_DETECTED,
+
+    /* The correct value has prevailed, and was read from a healthy cluster. */
+    DIVERGENCE_REPAIRED,
+
+    /* The corrupt value may prevail, because it was copied before it was detected, or because of a
+     * recovery or a decision of the operator. */
+    DIVERGENCE_EXEMPT,
+};
+
+struct divergence {
+    enum divergence_state state;
+    struct machine *victim;
+
+    /* The members of the group when the replica was corrupted. */
+    machine_set hosts;
+    uint64_t detected_ms;
+
+    /* The number of consecutive rounds in which the operator has seen the shard as diverged. */
+    size_t reported_rounds;
+};
+
+struct swarm_shard {
+    struct observed_replica replicas[SIM_NODES_MAX];
+    struct shard_restart restart;
+    struct divergence divergence;
+
+    /* The remedy and the backup that Recover has recommended, until the operator has tried them. */
+    bool has_remedy;
+    Norikv__V1__ClosedShard__Remedy remedy;
+    char remedy_backup[ARCHIVE_NAME_SIZE];
+
+    /* The times since which the shard has had fewer replicas than it once had, has not been
+     * serving, and has had replicas with different digests. Each is 0 if that is not the case. */
+    uint64_t shrunk_us;
+    uint64_t closed_us;
+    uint64_t mismatch_us;
+};
+
+/* The contents of one shard in a backup. */
+struct archived_shard {
+    bool present;
+    struct position position;
+    bool has_corrupt_counter;
+    bool writes[SWARM_WRITES_MAX];
+};
+
+struct archived_backup {
+    char id[ARCHIVE_NAME_SIZE];
+    struct archive archive;
+    uint64_t published_us;
+    bool exists;
+
+    /* Set once the operator has requested the deletion of the backup. */
+    bool discarded;
+    struct archived_shard shards[SWARM_SHARDS_MAX];
+};
+
+enum restore_mode {
+    RESTORE_RANGE,
+    RESTORE_EMPTY_SHARDS,
+    RESTORE_KEEP_EXISTING,
+    RESTORE_REPLACE,
+    RESTORE_MODE_COUNT,
+};
+
+/* An operation that the operator has requested from the admin process. */
+struct operator_job {
+    /* GATEWAY_OP_NONE once the operation is known to have finished. */
+    enum gateway_op op;
+
+    /* The backup to verify, delete or restore. */
+    struct archived_backup *backup;
+    shard_set shards;
+    enum restore_mode mode;
+
+    /* Set for a restore from an arbitrary backup, which may lack the writes in newer backups. */
+    bool overrides_backups;
+
+    /* The remaining fields are private to jobs.c. */
+    unsigned number;
+    uint64_t recovery;
+    struct call *call;
+    uint64_t next_poll_us;
+};
+
+enum disaster_phase {
+    DISASTER_NONE,
+
+    /* The operator calls Recover while survivors crash and lost nodes return. */
+    DISASTER_FAULTY_RECOVERY,
+
+    /* The faults have stopped, so the recovery must finish. */
+    DISASTER_FINAL_RECOVERY,
+};
+
+/* The current or last disaster. */
+struct disaster {
+    enum disaster_phase phase;
+    unsigned count;
+    uint64_t loss_us;
+
+    /* The registry's recovery term before the disaster. */
+    raft_term previous_term;
+
+    /* The shards that any recovery has re-created. */
+    shard_set recreated;
+
+    /* The member that is certain to survive. */
+    struct machine *survivor;
+
+    /* The lost machines that the operator names by node ID and by store ID. */
+    machine_set named_nodes;
+    machine_set named_stores;
+
+    /* Set once a plan has reported a shard whose only survivors are waiting to be rebuilt. */
+    bool discard_corrupt;
+
+    /* Set while the lost nodes run behind a partition, which heals soon after the ban. */
+    bool partitioned;
+
+    /* The probabilities per step that a survivor crashes and that a lost node starts. */
+    uint32_t crash_chance;
+    uint32_t return_chance;
+};
+
+struct swarm {
+    struct scenario scenario;
+    struct sim_coverage *coverage;
+
+    /* Bit i is set if the seed enables feature i. */
+    uint32_t features;
+
+    /* The number of data shards. `shards` has one more element for the system shard. */
+    uint32_t total_shards;
+    struct swarm_shard *shards;
+    struct shard_writer *writers;
+
+    /* The machines that have been members since the cluster was last healthy, so that every member
+     * knows their stores. */
+    machine_set established;
+
+    /* The machines whose stores belonged to the cluster when they were last observed. */
+    machine_set joined;
+
+    /* The machines whose decommission was requested since the cluster was last healthy. */
+    machine_set leaving;
+
+    /* The number of replicas that a data shard must have for the cluster to be called healthy. */
+    size_t redundancy;
+
+    /* Set if something other than a copy of a replica may have filled a disk. */
+    bool may_lack_space;
+
+    /* Set while the operator is returning the cluster to health. */
+    bool faults_stopped;
+
+    struct backups_target target;
+    uint64_t target_operations;
+
+    /* Every backup that has been published, oldest first. */
+    struct archived_backup **backups;
+    size_t backup_count;
+    size_t backup_capacity;
+
+    struct operator_job job;
+    struct disaster disaster;
+    struct trap trap;
+
+    /* The pending TransferShard call, or NULL. */
+    struct call *move;
+
+    /* Holds the responses that swarm_call returns. It is reset between actions. */
+    struct nk_arena responses;
+};
+
+static inline bool swarm_has(const struct swarm *swarm, enum swarm_feature feature)
+{
+    return (swarm->features >> feature & 1) != 0;
+}
+
+static inline machine_set swarm_members(const struct swarm *swarm)
+{
+    return machines_of_kind(&swarm->scenario, SIM_NODE_MEMBER);
+}
+
+static inline bool position_precedes(struct position a, struct position b)
+{
+    return a.term != b.term ? a.term < b.term : a.index < b.index;
+}
+
+/* ---- run.c ---- */
+
+void swarm_count(struct swarm *swarm, enum swarm_event event);
+
+/* Returns true with the given probability in percent. */
+bool swarm_chance(struct swarm *swarm, uint32_t percent);
+uint32_t swarm_draw_shard(struct swarm *swarm);
+
+/* Sends a request through a random gateway and waits for the response, which is valid until the
+ * current action ends. Returns NULL if the call fails or takes too long. */
+void *swarm_call(struct swarm *swarm, enum gateway_op op, const ProtobufCMessage *request,
+                 const ProtobufCMessageDescriptor *response_type);
+
+/* Waits until `condition` holds. Returns false after `timeout_ms`, or if a check has failed. */
+bool swarm_await(struct swarm *swarm, uint64_t timeout_ms, bool (*condition)(struct swarm *swarm));
+
+/* ---- actions.c ---- */
+
+/* Starts a new node. Returns false if the cluster has reached its maximum size. */
+bool actions_add_node(struct swarm *swarm);
+
+/* Requests a replica move or a leader transfer, without waiting for it. `from` may be NULL. */
+void actions_request_move(struct swarm *swarm, uint32_t shard, struct machine *from,
+                          struct machine *to, bool transfers_leader);
+
+bool actions_move_has_ended(struct swarm *swarm);
+
+/* Requests or cancels a decommission. Returns whether the request has succeeded. */
+bool actions_request_decommission(struct swarm *swarm, struct machine *machine, bool cancel);
+
+/* Makes `leader` the leader of a shard and moves all other replicas to new machines, as in a
+ * hardware refresh. */
+void actions_vacate(struct swarm *swarm, uint32_t shard, struct machine *leader);
+
+/* Starts a few placement changes and elections, without waiting for them to finish. */
+void actions_churn(struct swarm *swarm);
+
+void actions_move_replica(struct swarm *swarm);
+void actions_decommission(struct swarm *swarm);
+void actions_change_factor(struct swarm *swarm);
+void actions_crash(struct swarm *swarm);
+
+/* Powers a member off until its replicas have been replaced. The member may remain off. */
+void actions_cause_outage(struct swarm *swarm);
+
+/* Leaves most members only slightly more free space than the clients need. */
+void actions_shrink_disks(struct swarm *swarm);
+void actions_enlarge_disks(struct swarm *swarm);
+
+/* ---- jobs.c ---- */
+
+/* Requests an operation after the previous one has finished, and sometimes interrupts it. Returns
+ * whether the new operation has finished within a few seconds. If not, jobs_step keeps polling
+ * it. */
+bool jobs_run(struct swarm *swarm, struct operator_job job);
+
+/* Polls the operation, and applies its result to the expected contents of the shards. */
+void jobs_step(struct swarm *swarm);
+bool jobs_are_finished(struct swarm *swarm);
+
+void jobs_set_schedule(struct swarm *swarm);
+void jobs_create_backup(struct swarm *swarm);
+void jobs_verify_backup(struct swarm *swarm);
+void jobs_delete_backup(struct swarm *swarm);
+void jobs_restore_backup(struct swarm *swarm);
+void jobs_maintain_shard(struct swarm *swarm);
+
+/* ---- disaster.c ---- */
+
+/* Loses a random set of members permanently, and recovers the shards that have no quorum. */
+void disaster_strike(struct swarm *swarm);
+
+/* Like disaster_strike, but loses only `victim`. Returns false, and does nothing, if no other
+ * member could take the role of the survivor. */
+bool disaster_lose_node(struct swarm *swarm, struct machine *victim);
+
+/* Calls Recover until every shard is available. No fault may be in effect. */
+void disaster_finish_recovery(struct swarm *swarm);
+
+/* Injects the faults of a recovery, and powers off the nodes that have exited. */
+void disaster_step(struct swarm *swarm);
+
+/* ---- divergence.c ---- */
+
+/* The initial value of each shard's counter. */
+#define DIVERGENCE_COUNTER "10000000000000"
+
+/* Corrupts the counter in one replica and increments it, so that the digests differ. */
+void divergence_inject(struct swarm *swarm);
+
+/* Returns whether a value of the counter derives from the corruption. */
+bool divergence_is_corrupt(struct nk_bytes counter);
+
+/* Allows the corrupt value of the shard's counter to prevail, if the shard has one. */
+void divergence_exempt(struct swarm *swarm, uint32_t shard);
+
+/* Checks the value of the counter that a healthy cluster has returned. */
+void divergence_check_counter(struct swarm *swarm, uint32_t shard, struct nk_bytes counter);
+
+/* ---- interruptions.c ---- */
+
+/* Return the number of combinations of a phase and an interruption, and a description that is valid
+ * until the next call. */
+size_t interruptions_count(void);
+const char *interruptions_name(size_t combination);
+
+/* Usually plans an interruption in one of the phases from `first` to `last`, if the features of the
+ * seed permit it. Must be called before the operation starts. */
+void interruptions_plan(struct swarm *swarm, enum operation_phase first, enum operation_phase last);
+
+/* Returns whether the planned interruption needs the operation to wait in the queue. */
+bool interruptions_need_queue(const struct swarm *swarm);
+
+/* Pauses the process if its last tick has reached the planned phase. */
+void interruptions_observe(struct swarm *swarm, struct sim_process *process);
+
+/* Waits for the planned phase and interrupts the operation. Gives up after `timeout_ms`. */
+void interruptions_run(struct swarm *swarm, uint64_t timeout_ms);
+
+/* Counts an interruption that the caller has performed. */
+void interruptions_record(struct swarm *swarm, struct trap trap);
+
+/* ---- advice.c ---- */
+
+/* Saves the remedies that the final response of a recovery recommends for the closed shards. */
+void advice_note_remedies(struct swarm *swarm, const Norikv__V1__RecoverResponse *response);
+
+/* Performs the remedies for the problems that the cluster reports now. */
+void advice_follow_once(struct swarm *swarm);
+
+/* Follows the advice until the cluster is healthy, or fails the run. No fault may be in effect. */
+void advice_reach_health(struct swarm *swarm);
+
+/* ---- writers.c ---- */
+
+/* Creates one client per data shard. shard_writers_close must be called before the world is
+ * closed. */
+void shard_writers_open(struct swarm *swarm);
+void shard_writers_close(struct swarm *swarm);
+
+/* Handles the completed requests and sends new requests. */
+void writers_step(struct swarm *swarm);
+
+/* Makes the client of a shard write about `bytes` of values that are never read. */
+void writers_add_ballast(struct swarm *swarm, uint32_t shard, uint64_t bytes);
+
+/* Returns whether the clients have written their counters and their ballast. */
+bool writers_are_idle(struct swarm *swarm);
+
+/* Returns the key of a shard's counter, which is also the prefix of the client's other keys. */
+struct nk_bytes writers_prefix(const struct swarm *swarm, uint32_t shard);
+
+/* Returns the number of the write that created `key`, or SIZE_MAX for the counter. The key must
+ * start with the shard's prefix. */
+size_t writers_number_of(const struct swarm *swarm, uint32_t shard, struct nk_bytes key);
+
+/* Reads every shard of a healthy cluster, and checks its contents. */
+void writers_verify(struct swarm *swarm);
+
+/* Each of these functions updates the writes that a shard must contain. */
+void writers_shard_restarted(struct swarm *swarm, uint32_t shard);
+void writers_restore_requested(struct swarm *swarm, uint32_t shard);
+void writers_restore_succeeded(struct swarm *swarm, uint32_t shard);
+
+/* Allows the loss of the writes that only backups contain, because the operator has chosen other
+ * contents for the shard. */
+void writers_abandon_backups(struct swarm *swarm, uint32_t shard);
+
+/* Returns the number of acknowledged writes that the shard has lost and that no backup contains any
+ * longer, and allows their loss. */
+size_t writers_drop_unrecoverable(struct swarm *swarm, uint32_t shard);
+
+/* ---- catalog.c ---- */
+
+/* Reads the backups that have appeared at the target, and checks those that have disappeared. */
+void catalog_step(struct swarm *swarm);
+
+/* Return an existing backup, or NULL. */
+struct archived_backup *catalog_find(const struct swarm *swarm, const char *id);
+struct archived_backup *catalog_draw(struct swarm *swarm);
+
+/* Returns whether a backup that the operator has not discarded contains a write, at or after the
+ * given position, and was published no later than `published_us`. */
+bool catalog_has_write(const struct swarm *swarm, uint32_t shard, size_t number,
+                       struct position position, uint64_t published_us);
+
+/* Records that the operator no longer wants a backup. */
+void catalog_discard(struct swarm *swarm, struct archived_backup *backup);
+
+/* Discards a backup and deletes its manifest from the target, bypassing the cluster. With
+ * `with_objects`, also deletes the objects that no other backup references. */
+void catalog_destroy(struct swarm *swarm, struct archived_backup *backup, bool with_objects);
+
+/* ---- replicas.c ---- */
+
+/* Records and checks the replicas of a member whose shardhost is running. */
+void replicas_observe(struct swarm *swarm, const struct machine *machine);
+
+/* Fails the run if a gateway reports a healthy cluster long after a shard has been impaired. */
+void replicas_step(struct swarm *swarm);
+
+/* Returns the running member that holds the shard's lease, or NULL. */
+struct machine *replicas_leader(struct swarm *swarm, uint32_t shard);
+
+/* Returns the members that the shard's newest configuration lists. */
+machine_set replicas_hosts(const struct swarm *swarm, uint32_t shard);
+
+/* Returns the position of the newest entry of the shard on any member. */
+struct position replicas_last_position(const struct swarm *swarm, uint32_t shard);
+
+/* Returns whether any shard lists the machine. */
+bool replicas_exist_on(const struct swarm *swarm, const struct machine *machine);
+
+/* Returns whether every shard has a leader with a lease and a quorum on the members. */
+bool replicas_all_shards_available(const struct swarm *swarm);
+
+/* Returns whether every data shard is serving and has no replicas with different digests. */
+bool replicas_are_intact(const struct swarm *swarm);
+
+/* Checks that the final response of a recovery lists the shards without survivors. */
+void replicas_check_recovery(struct swarm *swarm, const Norikv__V1__RecoverResponse *response);
