@@ -198,6 +198,16 @@ static void complete_learner(struct planner *planner, struct group *group)
 
 /* ---- Priority 1: the replication factor ---- */
 
+static bool omits_decommissioning_node(const struct planner *planner, const struct group *group)
+{
+    bool omits = false;
+    for (size_t i = 0; i < planner->cluster->node_count; i++) {
+        omits |= planner->cluster->nodes[i].state == PLANNER_NODE_DECOMMISSIONING &&
+                 !projection_has_replica(group->shard, i);
+    }
+    return omits;
+}
+
 /* Replaces a dead member or adds a missing member. */
 static void repair_group(struct planner *planner, struct group *group)
 {
@@ -219,9 +229,11 @@ static void repair_group(struct planner *planner, struct group *group)
     }
 
     /* A cluster may have fewer nodes than its replication factor. A shard is then complete when
-     * every node has a replica. */
+     * every node has a replica, including the nodes that are being decommissioned, which cannot be
+     * removed before the shard has enough replicas without them. */
     enum planner_blocker blocker = explain_missing_target(planner, group, COPY_FOR_REPAIR);
-    if (replaces_dead || blocker != PLANNER_BLOCKED_TOO_FEW_NODES) {
+    if (replaces_dead || blocker != PLANNER_BLOCKED_TOO_FEW_NODES ||
+        omits_decommissioning_node(planner, group)) {
         block_group(planner, group, blocker);
     }
 }
