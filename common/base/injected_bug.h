@@ -68,6 +68,14 @@
     X(recreated_shards_forgotten)                                                                  \
     /* The bus accepts frames from banned stores. */                                               \
     X(ban_not_enforced)                                                                            \
+    /* Retention treats an incomplete backup after a recovery like any other backup. */            \
+    X(retention_ignores_recovery)                                                                  \
+    /* A recovery opens a shard whose survivor was replaced or is behind a backup. */              \
+    X(outdated_survivor_opened)                                                                    \
+    /* A digest mismatch is only logged, so a diverged replica can be copied. */                   \
+    X(divergence_only_logged)                                                                      \
+    /* Copies of replicas may use all space up to the disk reserve. */                             \
+    X(copies_ignore_watermark)                                                                     \
     /* An installed snapshot is mistaken for corruption at startup. */                             \
     X(snapshot_mistaken_for_corruption)                                                            \
     /* Log catch-up sends entries that were overwritten. */                                        \

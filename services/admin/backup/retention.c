@@ -3,6 +3,8 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "common/base/injected_bug.h"
+
 #define MS_PER_DAY ((uint64_t)24 * 3600 * 1000)
 
 struct rule {
@@ -65,6 +67,9 @@ static bool contains_shard(const Norikv__V1__Backup *backup, uint32_t shard)
  * share files, so one corrupt file can affect all of them. */
 static bool is_newest_for_a_shard(Norikv__V1__Backup *const *backups, size_t position, size_t end)
 {
+    if (NK_BUG_INJECTED(retention_ignores_recovery)) {
+        return false;
+    }
     size_t next = position + 1;
     while (next < end && !is_intact(backups[next])) {
         next++;
@@ -121,7 +126,8 @@ void retention_select_expired(const Norikv__V1__Schedule *schedule,
         struct policy trial = backup->n_missing_shards > 0 ? for_incomplete : for_complete;
         out_expired[i] =
             !policy_retains(&trial, backup, i) && !is_newest_for_a_shard(backups, i, count);
-        if (backup->state == NORIKV__V1__BACKUP__STATE__GOOD) {
+        if (backup->state == NORIKV__V1__BACKUP__STATE__GOOD ||
+            NK_BUG_INJECTED(retention_ignores_recovery)) {
             for_complete = trial;
         }
         if (is_intact(backup)) {

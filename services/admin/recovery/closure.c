@@ -3,6 +3,7 @@
 #include <stdlib.h>
 
 #include "common/base/hash.h"
+#include "common/base/injected_bug.h"
 
 #define REASON(name) NORIKV__V1__CLOSED_SHARD__REASON__##name
 #define REMEDY(name) NORIKV__V1__CLOSED_SHARD__REMEDY__##name
@@ -175,6 +176,8 @@ bool closure_of_restart(const struct closure_input *input, uint32_t shard,
     Norikv__V1__ClosedShard__Reason *reason = &closure.description.reason;
     if (replica == NULL) {
         *reason = REASON(NO_SURVIVOR);
+    } else if (NK_BUG_INJECTED(outdated_survivor_opened)) {
+        return false;
     } else if (standing == STANDING_REPLACED) {
         *reason = REASON(REPLACED);
     } else if (is_behind(&closure.survivor, &input->backups->shards[shard])) {

@@ -97,7 +97,7 @@ static void update_diverged(struct replica *replica)
     for (size_t i = 0; i < state->sample_count; i++) {
         diverged |= state->samples[i].differs;
     }
-    set_diverged(replica, diverged);
+    set_diverged(replica, diverged && !NK_BUG_INJECTED(divergence_only_logged));
 }
 
 static void drop_samples(struct replica_verification *state)
@@ -526,7 +526,7 @@ void verification_review(struct replica *replica)
     if (all_members_agree(replica)) {
         kv_confirm_digest(replica->kv);
     }
-    if (replica->is_leader) {
+    if (replica->is_leader && !NK_BUG_INJECTED(divergence_only_logged)) {
         decide_divergence(replica);
     }
 }

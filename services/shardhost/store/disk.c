@@ -2,6 +2,7 @@
 
 #include <inttypes.h>
 
+#include "common/base/injected_bug.h"
 #include "common/base/text.h"
 #include "common/base/units.h"
 #include "services/shardhost/metrics/log_messages.h"
@@ -164,6 +165,9 @@ uint64_t disk_data_limit_bytes(const struct disk *disk)
         return UINT64_MAX;
     }
     uint64_t usable_bytes = disk->total_bytes - disk->other_bytes;
+    if (NK_BUG_INJECTED(copies_ignore_watermark)) {
+        return saturating_subtract(usable_bytes, disk->reserve_bytes);
+    }
     uint32_t free_percent = 100 - disk->context->config->disk.high_watermark_percent;
     uint64_t below_watermark =
         saturating_subtract(usable_bytes, disk->total_bytes / 100 * free_percent);
