@@ -19,7 +19,8 @@
     X(REPLICAS_CORRUPT, "replicas-corrupt", false)                                                 \
     X(ONLY_COPY_CORRUPT, "only-copy-corrupt", false)                                               \
     X(STORE_FENCED, "store-fenced", true)                                                          \
-    X(REPLICAS_DIVERGED, "replicas-diverged", false)
+    X(REPLICAS_DIVERGED, "replicas-diverged", false)                                               \
+    X(REBUILD_NEEDS_SPACE, "rebuild-needs-space", false)
 
 #define NK_CONDITION_MEMBER(name, code, blocks) NK_CONDITION_##name,
 enum nk_node_condition { NK_NODE_CONDITIONS(NK_CONDITION_MEMBER) NK_CONDITION_COUNT };

@@ -559,6 +559,7 @@ static void select_status(struct health_monitor *monitor, const struct cluster_h
         {!monitor->bootstrapped && !has_registry(monitor), NK_DEGRADED, "not-bootstrapped"},
         {!has_registry(monitor), NK_DEGRADED, "no-registry"},
         {summary->unavailable > 0, NK_DEGRADED, "shards-unavailable"},
+        {(conditions & NK_CONDITION(REBUILD_NEEDS_SPACE)) != 0, NK_DEGRADED, "rebuild-needs-space"},
         {diverged, NK_DEGRADED, "replicas-diverged"},
         {health->links_down, NK_DEGRADED, "link-down"},
         {summary->under_replicated > health->awaiting_nodes, NK_DEGRADED, "under-replicated"},

@@ -16,6 +16,7 @@
 #include "services/shardhost/replica/shard_condition.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
 #include "services/shardhost/replica/digest_comparison.h"
+#include "services/shardhost/replica/rebuild.h"
 #include "services/shardhost/replica/set_aside.h"
 
 /* The maximum number of corrupt shards that a report lists by ID. */
@@ -105,6 +106,7 @@ static uint32_t active_conditions(const struct host *host)
         [NK_CONDITION_ONLY_COPY_CORRUPT] = list_corrupt_only_copies(host, NULL) > 0,
         [NK_CONDITION_STORE_FENCED] = fencing_is_fenced(host),
         [NK_CONDITION_REPLICAS_DIVERGED] = verification_diverged_count(host) > 0,
+        [NK_CONDITION_REBUILD_NEEDS_SPACE] = rebuild_needs_space(host),
     };
     uint32_t conditions = 0;
     for (size_t i = 0; i < NK_CONDITION_COUNT; i++) {

@@ -144,3 +144,19 @@ bool rebuild_is_waiting(const struct replica *replica)
 {
     return replica->rebuild.pending && replica->host->rebuild->turn != REBUILD_ACTIVE;
 }
+
+bool rebuild_needs_space(const struct host *host)
+{
+    if (host->rebuild->pending_count == 0) {
+        return false;
+    }
+    uint64_t available_bytes = copy_space_available_bytes(host);
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
+        const struct raft_snapshot *offered = replica->last_step.offered_snapshot;
+        if (replica->rebuild.pending && replica->state == REPLICA_REPAIRING && offered != NULL &&
+            !copy_space_is_reserved(replica) && offered->size_bytes > available_bytes) {
+            return true;
+        }
+    }
+    return false;
+}

@@ -38,3 +38,7 @@ void rebuild_end(struct replica *replica);
 
 /* Returns whether the replica must be rebuilt, but it is not this host's turn. */
 bool rebuild_is_waiting(const struct replica *replica);
+
+/* Returns whether a replica cannot be rebuilt because its snapshot does not fit below the high
+ * watermark. */
+bool rebuild_needs_space(const struct host *host);

@@ -117,7 +117,8 @@ static bool remedy_placement(struct swarm *swarm)
     for (size_t i = 0; i < plan->n_nodes; i++) {
         remedy_node(swarm, plan, plan->nodes[i]);
     }
-    if (is_blocked_by(plan, "no_space") || reports_reason(swarm, "disk-full")) {
+    if (is_blocked_by(plan, "no_space") || reports_reason(swarm, "disk-full") ||
+        reports_reason(swarm, "rebuild-needs-space")) {
         swarm_count(swarm, EVENT_ADVICE_ENLARGE_DISKS);
         actions_enlarge_disks(swarm);
     }

@@ -264,6 +264,28 @@ Test(shardhost_verification, minority_is_set_aside_and_rebuilt_with_its_raft_sta
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_verification, rebuild_reports_that_it_needs_space)
+{
+    open_written_cluster();
+
+    /* The disk is not full, but it is above the high watermark. */
+    struct sim_fs *fs = cluster.hosts[2].fake.fs;
+    cluster.hosts[2].fake.config.disk.reserve_bytes = 64 * NK_MIB;
+    sim_fs_limit_space(fs, sim_fs_used_bytes(fs) + 68 * NK_MIB);
+    sim_fs_set_foreign_bytes(fs, NK_GIB);
+    diverge(2);
+    write_and_verify();
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    expect_rebuilding(1 << 2);
+    cr_expect(rebuild_needs_space(host_at(2)));
+
+    sim_fs_limit_space(fs, NK_GIB);
+    test_cluster_run(&cluster, REBUILD_MS);
+    expect_rebuilt(1 << 2);
+    cr_expect_not(rebuild_needs_space(host_at(2)));
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_verification, diverged_leader_steps_down)
 {
     open_written_cluster();
