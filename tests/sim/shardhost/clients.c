@@ -43,6 +43,10 @@ struct tier2_client {
     uint64_t target_incarnation;
     uint64_t sent_us;
 
+    /* A store that has not joined the cluster drops requests, and a gateway would not route any to
+     * it. After a wipe, the join waits for the previous store's registration to expire. */
+    bool target_had_joined;
+
     /* The next key to read in the verification phase. */
     size_t next_read;
 };
@@ -227,6 +231,8 @@ static void send_attempt(struct tier2_client *client)
     message.timeout_ms = (uint32_t)timeout_ms;
     clients_send(tier2, client->host, &message);
     nk_buf_deinit(&bytes);
+    static const uint8_t no_cluster[NK_CLUSTER_ID_BYTES];
+    client->target_had_joined = memcmp(process->net.cluster_id, no_cluster, sizeof no_cluster) != 0;
     client->target_incarnation = process->incarnation;
     client->sent_us = tier2->world->now_us;
     sim_schedule(tier2->world, tier2->world->now_us + (timeout_ms + 100) * NK_US_PER_MS,
@@ -285,6 +291,7 @@ static void on_timeout_event(struct sim_event *event)
     struct tier2 *tier2 = client->tier2;
     sim_trace(tier2->world, "timeout", tier2->world->nodes[client->host].node_id, client->number);
     if (tier2->clients->verifying && client->sent_us > tier2->clients->must_serve_after_us &&
+        client->target_had_joined &&
         client->target_incarnation == tier2_process(tier2, client->host)->incarnation) {
         sim_fail(tier2->world, SIM_CHECK_AVAILABILITY,
                  "a request to node%zu timed out after the faults had stopped", client->host);
