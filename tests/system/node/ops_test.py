@@ -292,7 +292,7 @@ class Routes(harness.NodeTest):
 
     def test_no_label_contains_a_key_client_or_address(self):
         allowed = {"operation", "status", "result", "level", "shard_id", "node_id", "le", "version",
-                   "commit", "compiler", "role", "check", "reason", "state"}
+                   "commit", "compiler", "role", "check", "reason", "state", "condition"}
         for role in harness.ROLES:
             with self.subTest(role):
                 _, text = self.metrics(role)
