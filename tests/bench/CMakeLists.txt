@@ -30,4 +30,12 @@ if(TARGET norikv-sim AND NOT NK_SANITIZE)
     DEPS gateway shardhost gossip admin nk_rpc nk_service nk_proto nk_config nk_observe sim_env)
   target_compile_definitions(bench_simulated_scale PRIVATE SIM_NODES_MAX=100)
 endif()
+
+# Runs the mixed benchmark for a few seconds. Its fixed request rates are too high for sanitizers.
+if(TARGET norikv-server AND NOT NK_SANITIZE)
+  add_test(NAME bench.mixed COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/mixed_test.py)
+  set_tests_properties(bench.mixed PROPERTIES
+    LABELS bench PROCESSORS ${NK_SLOTS_PER_CORE} TIMEOUT 600
+    ENVIRONMENT "PYTHONPATH=${PROJECT_SOURCE_DIR}/tests/system;NK_BUILD_DIR=${PROJECT_BINARY_DIR}")
+endif()
 add_subdirectory(engine)
