@@ -71,7 +71,8 @@ def start_nodes(build, directory, processes, *flags):
 
 def start_etcd(program, directory, processes):
     """Starts three etcd members with default timeouts. Returns their addresses and PIDs."""
-    clients, peers = free_ports(NODES), free_ports(NODES)
+    ports = free_ports(2 * NODES)
+    clients, peers = ports[:NODES], ports[NODES:]
     members = ",".join(f"e{i}=http://127.0.0.1:{port}" for i, port in enumerate(peers))
     with open(directory / "etcd.log", "wb") as log:
         for i in range(NODES):
