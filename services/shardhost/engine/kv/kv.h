@@ -575,6 +575,7 @@ struct kv_sweep {
     struct kv_reader reader;
     uint64_t applied;
     uint64_t durable;
+    uint64_t durable_ms;
     uint64_t removed_total;
     struct kv_index_position cursor;
 };

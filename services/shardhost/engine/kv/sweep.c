@@ -2,6 +2,8 @@
 
 #include "services/shardhost/engine/kv/kv.h"
 
+#include "common/base/map.h"
+
 #include "expiration_index.h"
 
 /* A plan also stops after it has skipped this many tombstones, has read values of this total size,
@@ -19,6 +21,9 @@ struct plan {
     /* The encoded records to remove. */
     struct nk_buf records;
 
+    /* The set of the keys that the sweep reports as expired. */
+    struct nk_map reported;
+
     /* The cursor of the index after the sweep. */
     struct kv_index_position cursor;
 };
@@ -31,6 +36,7 @@ void kv_sweep_begin(struct kv *kv, struct kv_sweep *sweep)
     kv_reader_acquire(kv, &sweep->reader);
     sweep->applied = applied.index;
     sweep->durable = lsm_durable(kv->db).index;
+    sweep->durable_ms = lsm_durable_time_ms(kv->db);
     sweep->removed_total = kv->index.removed;
     sweep->cursor = kv->index.cursor;
     nk_buf_init(&sweep->request);
@@ -56,9 +62,9 @@ static enum nk_err check_obsolete(struct plan *plan, const struct kv_swept_recor
         lsm_snapshot_get(reader->snapshot, kv_key_bytes(&key), LSM_DISK, &entry, &plan->value);
     if (err == NK_NOT_FOUND ||
         (err == NK_OK && entry.tombstone && entry.sequence.index <= plan->sweep->durable)) {
-        /* Compaction drops an expired record or replaces it with a tombstone. Once the index record
-         * is due, the result cannot be told apart from a deletion, so the key is reported. */
-        *out_obsolete = record->position.expire_at_ms > reader->time_ms;
+        /* Compaction drops an expired record or replaces it with a tombstone. If it may have done
+         * so, the result cannot be told apart from a deletion, and the key is reported. */
+        *out_obsolete = record->position.expire_at_ms > plan->sweep->durable_ms;
         return NK_OK;
     }
     if (err == NK_OK) {
@@ -78,6 +84,8 @@ static enum nk_err examine_record(struct plan *plan, struct kv_swept_record reco
     enum nk_err err = check_obsolete(plan, &record, &obsolete);
     sweep->examined_count++;
     if (err == NK_OK && (obsolete || sweep->goal == KV_SWEEP_EXPIRE)) {
+        /* A key has one record for each renewal, and several of them can appear to be current. */
+        obsolete = obsolete || nk_map_put(&plan->reported, record.key, plan) != NULL;
         record.key.size = obsolete ? 0 : record.key.size;
         kv_swept_record_encode(&record, &plan->records);
         sweep->removed_count++;
@@ -132,6 +140,7 @@ static enum nk_err walk_index(struct plan *plan, struct lsm_iter *iter)
 enum nk_err kv_sweep_plan(struct kv_sweep *sweep)
 {
     struct plan plan = {.sweep = sweep, .cursor = sweep->cursor};
+    nk_map_init(&plan.reported);
     bool prunes = sweep->goal == KV_SWEEP_PRUNE;
     bool skips = prunes && kv_index_is_before(sweep->cursor, sweep->start);
     struct kv_key start;
@@ -160,5 +169,6 @@ enum nk_err kv_sweep_plan(struct kv_sweep *sweep)
     }
     nk_buf_deinit(&plan.value);
     nk_buf_deinit(&plan.records);
+    nk_map_deinit(&plan.reported);
     return err;
 }

@@ -227,6 +227,9 @@ uint64_t lsm_applied_time_ms(const struct lsm_db *db);
  * log up to this position. */
 struct lsm_sequence lsm_durable(const struct lsm_db *db);
 
+/* Returns the log time of that position. Compaction has dropped no record that expires later. */
+uint64_t lsm_durable_time_ms(const struct lsm_db *db);
+
 /* Returns the earliest log time at which enough additional data will have expired to justify a
  * compaction, or UINT64_MAX if there is no such time. The result is at least several seconds after
  * lsm_applied_time_ms.

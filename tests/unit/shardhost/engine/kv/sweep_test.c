@@ -165,6 +165,32 @@ Test(kv_sweep, reports_only_keys_that_end_by_expiring)
     stop_observed(&observed);
 }
 
+Test(kv_sweep, a_renewed_key_is_reported_at_most_once)
+{
+    struct observed observed;
+    struct store *store = start_observed(&observed);
+    for (uint64_t ttl_ms = 100; ttl_ms < 105; ttl_ms++) {
+        put_with_ttl(store, "deleted", ttl_ms);
+        put_with_ttl(store, "dropped", 100 + ttl_ms);
+        put_with_ttl(store, "same time", 100);
+    }
+    (void)store_delete(store, "deleted");
+    compact(store);
+    (void)take_changes(&observed);
+
+    /* No compaction has run since these records became due, so the missing key was deleted. */
+    store_clock(store, 1102);
+    (void)sweep_at(store, 1102);
+    store_clock(store, 1104);
+    (void)sweep_at(store, 1104);
+    cr_expect_str_eq(take_changes(&observed), "EXPIRE same time;");
+    store_clock(store, 1300);
+    compact(store);
+    cr_expect_eq(sweep_at(store, 1300), UINT64_MAX);
+    cr_expect_str_eq(take_changes(&observed), "EXPIRE dropped;");
+    stop_observed(&observed);
+}
+
 /* Compaction must leave a tombstone for an expired record if a deeper level may have the key. */
 Test(kv_sweep, reports_a_key_whose_expired_record_has_become_a_tombstone)
 {
