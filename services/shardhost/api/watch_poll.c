@@ -1,7 +1,8 @@
 /* A poll is held only if all of its cursors are at the applied index. From then on, every change is
  * tested against the poll when it is applied. The poll therefore knows without reading the history
  * that a shard has had no matching change, and its cursor advances even if the changes of other
- * keys have been evicted in the meantime.
+ * keys have been evicted in the meantime. A live poll continues to test changes after its response,
+ * until the gateway's next poll takes over the result.
  *
  * Held polls are not in the table of pending requests, because an idle watch must not keep the host
  * from being idle, or delay a graceful shutdown. */
@@ -27,6 +28,15 @@
 /* The longest time for which a poll is held, which limits the lifetime of an abandoned poll. */
 #define WAIT_MS_MAX          ((uint64_t)10000)
 
+/* How long an answered poll waits for its successor. A gateway that takes longer has stalled. */
+#define SUCCESSOR_WAIT_US    ((uint64_t)(5 * NK_US_PER_SEC))
+
+#define HISTORY_STEPS        ((uint64_t)NORIKV__INTERNAL__V1__WATCH_HISTORY__WATCH_HISTORY_STEPS)
+
+/* A held poll is answered when the history has advanced this far, so that the gateway can issue
+ * resume tokens with recent cursors. */
+#define REPORT_STEPS         (HISTORY_STEPS / 16)
+
 /* The approximate size of a WatchEntry, excluding its events. */
 #define ENTRY_OVERHEAD_BYTES ((size_t)24)
 
@@ -36,23 +46,29 @@ typedef Norikv__Internal__V1__WatchShardState shard_state;
 struct polled_shard {
     uint32_t id;
 
-    /* Whether the gateway has sent a cursor, and the value that it sent. */
+    /* Whether the gateway has sent a cursor, and the value that it sent. In an answered poll,
+     * `sent_cursor` is the cursor at the time of the response. */
     bool has_cursor;
     uint64_t sent_cursor;
 
     /* The shard has no unreported matching change up to this index. */
     uint64_t cursor;
 
-    /* Set while the poll is held and no matching change has been applied after `cursor`. */
+    /* Set if every change after `cursor` has been tested, and none has matched. */
     bool quiet;
 };
 
 struct poll {
     struct nk_list link;
     struct caller caller;
+    bool is_live;
 
-    /* When the response is due. It is 0 once a change has matched. */
+    /* For a held poll, when the response is due, which is 0 once a change has matched. For an
+     * answered poll, when it is dropped. */
     uint64_t due_us;
+
+    /* The position of the history when the poll was last evaluated. */
+    uint64_t history_position;
 
     /* The bounds of the ranges point into `bounds`. */
     struct nk_key_range ranges[NK_WATCH_RANGES_MAX];
@@ -70,7 +86,11 @@ struct watch_poll {
     struct nk_list held;
     size_t held_count;
 
-    /* The earliest `due_us` of the held polls, or an earlier time. */
+    /* The live polls that have been answered and wait for their successors. */
+    struct nk_list answered;
+    size_t answered_count;
+
+    /* The earliest `due_us` of all polls, or an earlier time. */
     uint64_t due_us;
 
     /* Holds the response that is being built. */
@@ -286,14 +306,15 @@ static void add_shard(struct response *response, const struct poll *poll,
 {
     struct host *host = response->host;
     const struct replica *replica = host->by_shard[shard->id];
+    bool reads_history = shard->has_cursor && !shard->quiet;
+    shard->quiet = false;
     if (replica == NULL || replica->state != REPLICA_RUNNING || fencing_is_fenced(host)) {
         add_report(response, shard->id, STATE(UNAVAILABLE), 0);
         return;
     }
     struct raft_status status;
     raft_get_status(replica->raft, host_now_us(host) / NK_US_PER_MS, &status);
-    if (shard->has_cursor && !shard->quiet &&
-        shard->cursor < change_history_floor(host->change_history, shard->id)) {
+    if (reads_history && shard->cursor < change_history_floor(host->change_history, shard->id)) {
         nk_counter_add(&host->metrics.watch_history_misses, 1);
         add_report(response, shard->id, STATE(HISTORY_LOST), 0);
         return;
@@ -302,9 +323,9 @@ static void add_shard(struct response *response, const struct poll *poll,
         add_report(response, shard->id, STATE(UNAVAILABLE), 0);
         return;
     }
-    shard->cursor = shard->has_cursor && !shard->quiet
-                        ? add_entries(response, poll, shard, status.applied)
-                        : nk_max_u64(shard->cursor, status.applied);
+    shard->cursor = reads_history ? add_entries(response, poll, shard, status.applied)
+                                  : nk_max_u64(shard->cursor, status.applied);
+    shard->quiet = shard->cursor >= status.applied;
     if (shard->has_cursor ? shard->cursor > shard->sent_cursor : status.confirmed) {
         add_cursor(response, shard);
     }
@@ -333,6 +354,8 @@ static bool respond_to_poll(struct host *host, struct poll *poll, bool may_hold)
     message->cursor = nk_arena_alloc(arena, poll->shard_count * sizeof *message->cursor);
     message->reports = nk_arena_alloc(arena, poll->shard_count * sizeof *message->reports);
     message->recovery = membership_version(host).recovery;
+    message->history_position = change_history_position(host->change_history, HISTORY_STEPS);
+    poll->history_position = message->history_position;
     for (size_t i = 0; i < poll->shard_count; i++) {
         add_shard(&response, poll, &poll->shards[i]);
     }
@@ -345,25 +368,85 @@ static bool respond_to_poll(struct host *host, struct poll *poll, bool may_hold)
     return responds;
 }
 
+/* ---- Answered polls ---- */
+
+/* Takes ownership of a poll that has been answered, and keeps it if it will have a successor. */
+static void retire_poll(struct host *host, struct poll *poll)
+{
+    struct watch_poll *polls = host->watch_poll;
+    if (!poll->is_live || polls->answered_count == HELD_POLLS_MAX) {
+        free_poll(poll);
+        return;
+    }
+    for (size_t i = 0; i < poll->shard_count; i++) {
+        poll->shards[i].sent_cursor = poll->shards[i].cursor;
+    }
+    poll->due_us = host_now_us(host) + SUCCESSOR_WAIT_US;
+    polls->due_us = nk_min_u64(polls->due_us, poll->due_us);
+    nk_list_append(&polls->answered, &poll->link);
+    polls->answered_count++;
+}
+
+static void drop_answered_poll(struct watch_poll *polls, struct poll *poll)
+{
+    nk_list_remove(&poll->link);
+    polls->answered_count--;
+    free_poll(poll);
+}
+
+static bool have_same_ranges(const struct poll *a, const struct poll *b)
+{
+    bool same = a->range_count == b->range_count;
+    for (size_t i = 0; same && i < a->range_count; i++) {
+        same = nk_bytes_equal(a->ranges[i].start, b->ranges[i].start) &&
+               nk_bytes_equal(a->ranges[i].end, b->ranges[i].end);
+    }
+    return same;
+}
+
+/* Advances the cursors of `poll` past the changes that `previous` has tested since its response. */
+static void inherit_cursors(struct poll *poll, const struct poll *previous)
+{
+    for (size_t i = 0; i < poll->shard_count; i++) {
+        struct polled_shard *shard = &poll->shards[i];
+        uint32_t slot = previous->slots[shard->id];
+        const struct polled_shard *tested = slot != 0 ? &previous->shards[slot - 1] : NULL;
+        if (tested != NULL && shard->has_cursor && shard->cursor >= tested->sent_cursor) {
+            shard->cursor = nk_max_u64(shard->cursor, tested->cursor);
+            shard->quiet = tested->quiet;
+        }
+    }
+}
+
+/* Lets a live poll replace the answered poll of the same gateway, if there is one. */
+static void succeed_answered_poll(struct watch_poll *polls, struct poll *poll)
+{
+    NK_LIST_FOR_EACH (struct poll, previous, &polls->answered, link) {
+        if (previous->caller.peer == poll->caller.peer) {
+            if (have_same_ranges(poll, previous)) {
+                inherit_cursors(poll, previous);
+            }
+            drop_answered_poll(polls, previous);
+            return;
+        }
+    }
+}
+
 /* ---- Held polls ---- */
 
 static void hold_poll(struct host *host, struct poll *poll, uint64_t wait_ms)
 {
     struct watch_poll *polls = host->watch_poll;
-    for (size_t i = 0; i < poll->shard_count; i++) {
-        poll->shards[i].quiet = true;
-    }
     poll->due_us = host_now_us(host) + wait_ms * NK_US_PER_MS;
     polls->due_us = nk_min_u64(polls->due_us, poll->due_us);
     nk_list_append(&polls->held, &poll->link);
     nk_gauge_set(&host->metrics.watch_polls, (int64_t)++polls->held_count);
 }
 
-static void release_poll(struct host *host, struct poll *poll)
+static void remove_held_poll(struct host *host, struct poll *poll)
 {
     nk_list_remove(&poll->link);
     nk_gauge_set(&host->metrics.watch_polls, (int64_t)--host->watch_poll->held_count);
-    free_poll(poll);
 }
 
 void watch_poll_serve(struct host *host, struct caller caller,
@@ -377,15 +460,22 @@ void watch_poll_serve(struct host *host, struct caller caller,
     poll->caller = caller;
     if (message == NULL || !parse_ranges(message, poll) || !parse_shards(host, message, poll)) {
         replies_add(host->replies, caller, NK_INVALID, "malformed WatchPoll", NULL);
-    } else if (!respond_to_poll(host, poll, message->wait_ms > 0 && message->n_new_shard == 0)) {
-        if (host->watch_poll->held_count < HELD_POLLS_MAX) {
-            hold_poll(host, poll, nk_min_u64(message->wait_ms, WAIT_MS_MAX));
-            return;
-        }
+        free_poll(poll);
+        return;
+    }
+    poll->is_live = message->live;
+    if (poll->is_live) {
+        succeed_answered_poll(host->watch_poll, poll);
+    }
+    if (respond_to_poll(host, poll, message->wait_ms > 0 && message->n_new_shard == 0)) {
+        retire_poll(host, poll);
+    } else if (host->watch_poll->held_count < HELD_POLLS_MAX) {
+        hold_poll(host, poll, nk_min_u64(message->wait_ms, WAIT_MS_MAX));
+    } else {
         replies_add(host->replies, caller, NK_BUSY, "OVERLOADED: too many pending watch polls",
                     NULL);
+        free_poll(poll);
     }
-    free_poll(poll);
 }
 
 void watch_poll_wake(struct host *host, struct caller caller,
@@ -405,30 +495,52 @@ void watch_poll_cancel(struct host *host, struct caller caller)
 {
     NK_LIST_FOR_EACH (struct poll, poll, &host->watch_poll->held, link) {
         if (poll->caller.peer == caller.peer && poll->caller.id == caller.id) {
-            release_poll(host, poll);
+            remove_held_poll(host, poll);
+            free_poll(poll);
             return;
         }
     }
 }
 
+/* Tests a change against a poll. Returns true if the shard was quiet and no longer is. */
+static bool test_change(struct poll *poll, uint32_t shard_id, const struct kv_change *change)
+{
+    uint32_t slot = poll->slots[shard_id];
+    if (slot == 0 || !poll->shards[slot - 1].quiet) {
+        return false;
+    }
+    struct polled_shard *shard = &poll->shards[slot - 1];
+    if (change->type != KV_CHANGE_RESET) {
+        if (change->version.index <= shard->cursor || !poll_contains_key(poll, change->key)) {
+            return false;
+        }
+        shard->cursor = change->version.index - 1;
+    }
+    shard->quiet = false;
+    return true;
+}
+
 void watch_poll_observe(const struct replica *replica, const struct kv_change *change)
 {
     struct watch_poll *polls = replica->host->watch_poll;
+    NK_LIST_FOR_EACH (struct poll, poll, &polls->answered, link) {
+        (void)test_change(poll, replica->shard_id, change);
+
+        /* The log of the shard may have been replaced, so forget the earlier tests as well. */
+        if (change->type == KV_CHANGE_RESET) {
+            poll->slots[replica->shard_id] = 0;
+        }
+    }
+    if (nk_list_empty(&polls->held)) {
+        return;
+    }
+    uint64_t position = change_history_position(replica->host->change_history, HISTORY_STEPS);
     NK_LIST_FOR_EACH (struct poll, poll, &polls->held, link) {
-        uint32_t slot = poll->slots[replica->shard_id];
-        if (slot == 0 || !poll->shards[slot - 1].quiet) {
-            continue;
+        if (test_change(poll, replica->shard_id, change) ||
+            position - poll->history_position >= REPORT_STEPS) {
+            poll->due_us = 0;
+            polls->due_us = 0;
         }
-        struct polled_shard *shard = &poll->shards[slot - 1];
-        if (change->type != KV_CHANGE_RESET) {
-            if (change->version.index <= shard->cursor || !poll_contains_key(poll, change->key)) {
-                continue;
-            }
-            shard->cursor = change->version.index - 1;
-        }
-        shard->quiet = false;
-        poll->due_us = 0;
-        polls->due_us = 0;
     }
 }
 
@@ -439,10 +551,18 @@ uint64_t watch_poll_tick(struct host *host)
         return polls->due_us;
     }
     polls->due_us = UINT64_MAX;
+    NK_LIST_FOR_EACH_SAFE (struct poll, poll, &polls->answered, link) {
+        if (poll->due_us <= host->tick_us) {
+            drop_answered_poll(polls, poll);
+        } else {
+            polls->due_us = nk_min_u64(polls->due_us, poll->due_us);
+        }
+    }
     NK_LIST_FOR_EACH_SAFE (struct poll, poll, &polls->held, link) {
         if (poll->due_us <= host->tick_us) {
             (void)respond_to_poll(host, poll, false);
-            release_poll(host, poll);
+            remove_held_poll(host, poll);
+            retire_poll(host, poll);
         } else {
             polls->due_us = nk_min_u64(polls->due_us, poll->due_us);
         }
@@ -454,6 +574,7 @@ void watch_poll_open(struct host *host)
 {
     struct watch_poll *polls = nk_alloc_zero(1, sizeof *polls);
     nk_list_init(&polls->held);
+    nk_list_init(&polls->answered);
     polls->due_us = UINT64_MAX;
     nk_arena_init(&polls->arena, 64 * NK_KIB, 0);
     host->watch_poll = polls;
@@ -462,7 +583,11 @@ void watch_poll_open(struct host *host)
 void watch_poll_close(struct host *host)
 {
     NK_LIST_FOR_EACH_SAFE (struct poll, poll, &host->watch_poll->held, link) {
-        release_poll(host, poll);
+        remove_held_poll(host, poll);
+        free_poll(poll);
+    }
+    NK_LIST_FOR_EACH_SAFE (struct poll, poll, &host->watch_poll->answered, link) {
+        drop_answered_poll(host->watch_poll, poll);
     }
     nk_arena_deinit(&host->watch_poll->arena);
     nk_free(host->watch_poll);

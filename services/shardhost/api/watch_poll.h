@@ -31,5 +31,5 @@ void watch_poll_cancel(struct host *host, struct caller caller);
 void watch_poll_observe(const struct replica *replica, const struct kv_change *change);
 
 /* Responds to the held polls that have matched a change or timed out. Returns the monotonic time in
- * microseconds of the next timeout, or UINT64_MAX if no poll is held. */
+ * microseconds of the next timeout, or UINT64_MAX if there is no poll. */
 uint64_t watch_poll_tick(struct host *host);

@@ -87,7 +87,8 @@ static void add_watch_metrics(struct metrics *metrics, struct nk_registry *regis
                       &metrics->watch_history_bytes);
     nk_registry_gauge(registry, "shardhost_watch_history_age_seconds",
                       "Age of the oldest event in the watch history, in seconds. Once the history "
-                      "is full, a watch that is interrupted for longer may be unable to resume.",
+                      "is full, a watch that is interrupted for less than half of this time can "
+                      "resume.",
                       &metrics->watch_history_age);
     nk_registry_counter(registry, "shardhost_watch_history_misses_total",
                         "Number of times that a gateway requested events of a shard that were no "

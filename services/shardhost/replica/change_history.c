@@ -61,6 +61,9 @@ struct change_history {
      * began, or NO_POSITION. */
     uint64_t gap;
 
+    /* The total size of the changes that were too large to record. */
+    uint64_t skipped_bytes;
+
     struct shard_history *shards;
 
     /* The current read returns the changes after the log index `after`. `runs` holds the positions
@@ -163,6 +166,7 @@ void change_history_record(struct change_history *history, uint32_t shard_id,
     history->run_count = 0;
     history->unread_count = 0;
     if (change->type == KV_CHANGE_RESET || size > history->capacity) {
+        history->skipped_bytes += change->type != KV_CHANGE_RESET ? size : 0;
         *shard = empty_shard_history(change->version.index, history->head);
         return;
     }
@@ -247,6 +251,11 @@ bool change_history_next(struct change_history *history, struct kv_change *out_c
         .ttl_ms = record->ttl_ms,
     };
     return true;
+}
+
+uint64_t change_history_position(const struct change_history *history, uint64_t steps)
+{
+    return (history->head + history->skipped_bytes) * steps / history->capacity;
 }
 
 struct change_history_usage change_history_usage(const struct change_history *history,

@@ -37,6 +37,9 @@ bool change_history_seek(struct change_history *history, uint32_t shard, uint64_
  * the next change is recorded. */
 bool change_history_next(struct change_history *history, struct kv_change *out_change);
 
+/* Returns a counter that advances by `steps` each time the whole buffer is overwritten. */
+uint64_t change_history_position(const struct change_history *history, uint64_t steps);
+
 struct change_history_usage {
     size_t bytes;
 

@@ -5,8 +5,8 @@
 #include "common/base/key_range.h"
 #include "proto/frame.h"
 
-uint64_t test_watch_send(struct test_host *node, const char *prefix, uint64_t cursor,
-                         uint32_t wait_ms)
+static uint64_t send_poll(struct test_host *node, const char *prefix, uint64_t cursor,
+                          uint32_t wait_ms, bool live)
 {
     struct nk_key_bound bound;
     struct nk_key_range keys = nk_key_range_of_prefix(nk_bytes_of_string(prefix), &bound);
@@ -20,8 +20,23 @@ uint64_t test_watch_send(struct test_host *node, const char *prefix, uint64_t cu
     poll.cursor = &cursor;
     poll.n_ranges = poll.n_shard = poll.n_cursor = 1;
     poll.wait_ms = wait_ms;
+    poll.live = live;
     return test_host_send_message(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_WATCH_POLL,
                                   &poll.base);
+}
+
+uint64_t test_watch_send(struct test_host *node, const char *prefix, uint64_t cursor,
+                         uint32_t wait_ms)
+{
+    return send_poll(node, prefix, cursor, wait_ms, false);
+}
+
+struct test_watch_result test_watch_poll_live(struct test_host *node, const char *prefix,
+                                              uint64_t cursor)
+{
+    uint64_t id = send_poll(node, prefix, cursor, 0, true);
+    test_host_tick(node);
+    return test_watch_result(node, id);
 }
 
 static void describe_entry(const Norikv__Internal__V1__WatchEntry *entry, struct nk_arena *arena,

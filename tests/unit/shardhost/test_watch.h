@@ -30,3 +30,7 @@ struct test_watch_result test_watch_result(struct test_host *node, uint64_t id);
 /* Sends a poll that does not wait, runs one tick, and returns the result. */
 struct test_watch_result test_watch_poll(struct test_host *node, const char *prefix,
                                          uint64_t cursor);
+
+/* Like test_watch_poll, but announces that another poll will follow. */
+struct test_watch_result test_watch_poll_live(struct test_host *node, const char *prefix,
+                                              uint64_t cursor);

@@ -84,13 +84,46 @@ Test(shardhost_watch, a_held_poll_survives_the_eviction_of_other_keys)
     open_with_small_history(&node);
     uint64_t matched = test_watch_send(&node, "quiet", 0, 1000);
     uint64_t unmatched = test_watch_send(&node, "silent", 0, 1000);
-    cr_assert_eq(test_host_put_many(&node, 10), 10);
+    test_host_tick(&node);
+    (void)test_host_send_put(&node, "other", test_host_large_value());
     put_key(&node, "quiet", "x");
     cr_expect_str_eq(test_watch_result(&node, matched).events, "PUT quiet");
     fake_env_advance(&node.fake, 1000);
     test_host_settle(&node);
     cr_expect_eq(test_watch_result(&node, unmatched).state, WATCH_STATE(CURRENT));
     cr_expect_eq(test_watch_poll(&node, "quiet", 0).state, WATCH_STATE(HISTORY_LOST));
+    test_host_close(&node);
+}
+
+Test(shardhost_watch, a_held_poll_reports_its_cursor_while_the_history_is_overwritten)
+{
+    static char value[600];
+    memset(value, 'v', sizeof value - 1);
+    struct test_host node;
+    open_with_small_history(&node);
+    uint64_t held = test_watch_send(&node, "quiet", 0, 1000);
+    put_key(&node, "other", value);
+    cr_expect_null(test_host_reply(&node, held));
+    put_key(&node, "other", value);
+    cr_expect_eq(test_watch_result(&node, held).cursor, test_watch_poll(&node, "quiet", 0).cursor);
+    test_host_close(&node);
+}
+
+Test(shardhost_watch, a_live_cursor_survives_the_eviction_of_other_keys_between_polls)
+{
+    struct test_host node;
+    open_with_small_history(&node);
+    put_key(&node, "quiet", "x");
+    uint64_t cursor = test_watch_poll_live(&node, "quiet", 0).cursor;
+    cr_assert_eq(test_host_put_many(&node, 10), 10);
+    put_key(&node, "quiet", "x");
+    struct test_watch_result next = test_watch_poll_live(&node, "quiet", cursor);
+    cr_expect_str_eq(next.events, "PUT quiet");
+
+    /* The earlier poll proves nothing about other ranges or older cursors. */
+    put_key(&node, "other", "x");
+    cr_expect_str_eq(test_watch_poll_live(&node, "other", next.cursor).events, "PUT other");
+    cr_expect_str_eq(test_watch_poll_live(&node, "other", next.cursor).events, "PUT other");
     test_host_close(&node);
 }
 
