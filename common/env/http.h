@@ -35,13 +35,12 @@ struct nk_http_response {
 struct nk_http_stream_source {
     /* Appends the next chunk to `out`, or nothing if no data is available, in which case the server
      * waits for wake(). Returns false if the body is complete after this chunk. The server asks for
-     * a chunk only when it has sent the previous one. If clients have left too much data unread, a
-     * large chunk makes the server close the connection. */
+     * a chunk only when it has sent the previous one. Chunks count toward no budget, so they should
+     * not exceed 64 KiB. */
     bool (*read)(void *ctx, struct nk_buf *out);
 
     /* The final callback. It is called when the body is complete, the client has disconnected or
-     * the server is closed. A disconnect is detected only after wake(), so the handler must produce
-     * data periodically. */
+     * the server is closed. */
     void (*closed)(void *ctx);
     void *ctx;
 };

@@ -91,18 +91,17 @@ static struct nk_http_stream *respond_stream(struct nk_http_exchange *base,
                                              const struct nk_http_stream_source *source)
 {
     struct exchange *exchange = (struct exchange *)base;
-    struct exchanges *all = exchange->all;
     NK_ASSERT(exchange->stage == EXCHANGE_SERVED);
-    if (atomic_fetch_add(&all->stream_count, 1) >= all->stream_max) {
-        atomic_fetch_sub(&all->stream_count, 1);
+    struct nk_http_stream *stream = NULL;
+    struct MHD_Response *response =
+        stream_create_response(exchange->all->streams, exchange->link, source, &stream);
+    if (response == NULL) {
         exchange_respond_error(exchange, MHD_HTTP_TOO_MANY_REQUESTS, "RESOURCE_EXHAUSTED",
                                "OVERLOADED: too many HTTP streams are open");
         return NULL;
     }
     exchange->is_streamed = true;
-    struct nk_http_stream *stream = NULL;
-    send_reply(exchange, reply,
-               stream_create_response(exchange->link, source, &all->stream_count, &stream));
+    send_reply(exchange, reply, response);
     return stream;
 }
 

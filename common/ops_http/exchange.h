@@ -52,10 +52,7 @@ struct exchanges {
 
     /* The number of exchanges that are waiting for the handler to respond. */
     _Atomic size_t pending_count;
-
-    /* The number of open streamed responses, and its constant limit. */
-    _Atomic size_t stream_count;
-    size_t stream_max;
+    struct streams *streams;
 };
 
 struct exchange {

@@ -16,7 +16,6 @@ struct link *link_new(struct MHD_Connection *connection, struct nk_list *queue, 
     link->connection = connection;
     link->fd = fd;
     nk_list_init(&link->queue_node);
-    nk_list_init(&link->holder_node);
     link_mark_waiting(link, queue, now_us);
     return link;
 }
@@ -52,7 +51,6 @@ bool link_reserve_response(struct link *link, size_t size)
     link->reserved_bytes = size;
     budget->bytes += size;
     link->host->response_bytes += size;
-    nk_list_append(&budget->holders, &link->holder_node);
     return true;
 }
 
@@ -61,8 +59,6 @@ void link_release_response(struct link *link)
     link->budget->bytes -= link->reserved_bytes;
     link->host->response_bytes -= link->reserved_bytes;
     link->reserved_bytes = 0;
-    nk_list_remove(&link->holder_node);
-    nk_buf_deinit(&link->chunk);
 }
 
 void link_set_target(struct link *link, const char *target)
@@ -88,36 +84,6 @@ static void close_link(struct link *link)
     /* Dequeue the connection so that it is not chosen again. */
     nk_list_remove(&link->queue_node);
     (void)shutdown(link->fd, SHUT_RDWR);
-}
-
-/* Returns the least recently active holder of the limit that `link` has reached. */
-static struct link *find_stalled_holder(const struct link *link)
-{
-    NK_LIST_FOR_EACH (struct link, holder, &link->budget->holders, holder_node) {
-        if (holder->host == link->host || !host_budget_is_full(link)) {
-            return holder;
-        }
-    }
-    return NULL;
-}
-
-void link_reserve_chunk(struct link *link)
-{
-    while (!link_reserve_response(link, link->chunk.size)) {
-        struct link *stalled = find_stalled_holder(link);
-        NK_ASSERT(stalled != NULL);
-        stalled->is_evicted = true;
-        link_release_response(stalled);
-        close_link(stalled);
-    }
-}
-
-void link_record_progress(struct link *link)
-{
-    if (link->reserved_bytes > 0) {
-        nk_list_remove(&link->holder_node);
-        nk_list_append(&link->budget->holders, &link->holder_node);
-    }
 }
 
 void link_evict_one(struct nk_list *queue)

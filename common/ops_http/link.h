@@ -29,9 +29,6 @@ struct host {
 struct response_budget {
     size_t bytes;
     size_t bytes_max;
-
-    /* The connections that hold part of the budget, ordered by their last progress. */
-    struct nk_list holders;
 };
 
 struct link {
@@ -50,12 +47,6 @@ struct link {
     /* The server's budget, and the part of it that this connection holds. */
     struct response_budget *budget;
     size_t reserved_bytes;
-    struct nk_list holder_node;
-
-    /* The current chunk of a streamed response. It is freed as soon as the connection is evicted
-     * from the budget, because libmicrohttpd notices the closed socket only later. */
-    struct nk_buf chunk;
-    bool is_evicted;
 
     /* The TLS session, or NULL without TLS. libmicrohttpd frees it before the link is freed. */
     void *session;
@@ -82,16 +73,7 @@ void link_mark_busy(struct link *link);
 /* Charges `size` bytes of response data to the budget until link_release_response is called.
  * Returns false if the data is large, and the budget or the host's half of it is exhausted. */
 bool link_reserve_response(struct link *link, size_t size);
-
-/* Releases the charge and frees `link->chunk`. */
 void link_release_response(struct link *link);
-
-/* Charges `link->chunk` like link_reserve_response. If the budget is exhausted, first closes the
- * connections that have held a part of it for the longest time without progress. */
-void link_reserve_chunk(struct link *link);
-
-/* Records that the client has accepted more of its chunk. */
-void link_record_progress(struct link *link);
 
 /* Closes the oldest waiting connection from the host with the most connections. libmicrohttpd sees
  * this as a client disconnect. */

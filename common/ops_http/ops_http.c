@@ -35,6 +35,7 @@
 #include "head.h"
 #include "link.h"
 #include "routes.h"
+#include "stream.h"
 
 /* The per-connection buffer for request and response headers. */
 #define CONNECTION_MEMORY_BYTES ((size_t)(16 * NK_KIB))
@@ -119,18 +120,18 @@ enum nk_err ops_http_open(const struct ops_http_options *options, struct ops_htt
     if (options->body_total_bytes_max == 0) {
         http->options.body_total_bytes_max = OPS_HTTP_BODY_TOTAL_BYTES;
     }
-    nk_list_init(&http->response_budget.holders);
     http->response_budget.bytes_max = options->response_total_bytes_max != 0
                                           ? options->response_total_bytes_max
                                           : OPS_HTTP_RESPONSE_TOTAL_BYTES;
 
     /* Streams are never evicted, so they must leave connections for probes and other requests. */
-    http->exchanges.stream_max = http->options.connection_max / 2;
+    http->exchanges.streams = streams_open(http->options.connection_max / 2);
     nk_host_table_init(&http->hosts, sizeof(struct host));
     nk_list_init(&http->waiting);
     enum nk_err err = start_daemon(http);
     if (err != NK_OK) {
         nk_text_printf(reason, "%s: failed to start the HTTP server", http->address);
+        streams_close(&http->exchanges.streams);
         nk_host_table_deinit(&http->hosts);
         nk_free(http);
         return err;
@@ -188,6 +189,7 @@ void ops_http_close(struct ops_http **http_p)
         (void)poll(NULL, 0, 1);
     }
     MHD_stop_daemon(http->daemon);
+    streams_close(&http->exchanges.streams);
     (void)close(http->listen_fd);
 
     /* Check this only after the daemon has stopped, because until then the handler may still be

@@ -4,19 +4,28 @@
  *
  * The connection is suspended whenever the handler has supplied no data, so an idle stream costs no
  * CPU time. The handler holds one reference until it releases the stream, and libmicrohttpd holds
- * another until it destroys the response. */
+ * another until it destroys the response.
+ *
+ * libmicrohttpd does not poll a suspended connection. A *monitor* thread therefore waits for the
+ * clients of all streams to disconnect, and wakes their streams. It starts with the first
+ * stream. */
 
 #include <microhttpd.h>
-#include <stdatomic.h>
 
 #include "common/env/http.h"
 
 #include "link.h"
 
+/* The streams of one server. */
+struct streams;
+
+struct streams *streams_open(size_t count_max);
+
+/* Frees the set and sets *streams to NULL. libmicrohttpd must have destroyed all responses. */
+void streams_close(struct streams **streams);
+
 /* Returns a response that reads its body from `source`, and sets *out_stream to the handler's
- * reference. *open_count is decremented when the response is
- * destroyed. May be called on any thread. */
-struct MHD_Response *stream_create_response(struct link *link,
+ * reference. Returns NULL if too many streams are open. May be called on any thread. */
+struct MHD_Response *stream_create_response(struct streams *streams, const struct link *link,
                                             const struct nk_http_stream_source *source,
-                                            _Atomic size_t *open_count,
                                             struct nk_http_stream **out_stream);

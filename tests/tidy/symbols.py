@@ -45,10 +45,11 @@ EXTERNAL_APIS = (
                 # gateway/grpc runs a thread that waits for gRPC events, and node_metrics runs a
                 # thread that fetches the metrics of other processes. meta_lmdb must serialize LMDB
                 # calls, because both the event loop and a worker use it. ctl/guard.c runs the
-                # command of "norikvctl lock".
+                # command of "norikvctl lock". ops_http/stream.c runs a thread that waits for
+                # clients to disconnect.
                 ("common/env_posix", "common/meta_lmdb", "services/server",
                  "services/gateway/grpc", "services/gateway/node_metrics",
-                 "services/ctl/guard.c", "tests")),
+                 "services/ctl/guard.c", "common/ops_http/stream.c", "tests")),
 )
 
 PURE_SYMBOLS = {

@@ -112,7 +112,7 @@ Test(stream, chunks_arrive_in_order_and_the_connection_is_reusable)
     (void)close(subject.fd);
 }
 
-Test(stream, one_chunk_detects_a_disconnect)
+Test(stream, an_idle_stream_is_closed_when_its_client_disconnects)
 {
     fixture_open(&fixture, &(struct fixture_limits){0});
     struct subject subject;
@@ -120,7 +120,6 @@ Test(stream, one_chunk_detects_a_disconnect)
     expect_bytes(subject.fd, "3\r\none\r\n");
     await_count(&subject.chunk_count, 1);
     (void)close(subject.fd);
-    write_chunk(&subject, "two");
     await_count(&subject.closed_count, 1);
     end_stream(&subject, "discarded");
 }
@@ -158,44 +157,6 @@ Test(stream, an_idle_stream_outlives_the_request_timeout)
     expect_bytes(subject.fd, "4\r\nlast\r\n");
     await_count(&subject.closed_count, 1);
     (void)close(subject.fd);
-}
-
-Test(stream, a_stalled_stream_is_closed_when_another_needs_the_budget)
-{
-    fixture_open(&fixture, &(struct fixture_limits){.response_total_bytes_max = NK_MIB});
-
-    /* This is more than the socket buffers can hold, so the chunk stays in the server's memory. */
-    size_t size = 32 * NK_MIB;
-    char *chunk = memset(nk_alloc_zero(size + 1, 1), 'x', size);
-    struct subject stalled, healthy, small, later;
-    cr_assert_eq(start_stream(&stalled, chunk), 200);
-    await_count(&stalled.chunk_count, 1);
-    cr_assert_eq(start_stream(&healthy, chunk), 200);
-    await_count(&stalled.closed_count, 1);
-    cr_assert_eq(start_stream(&small, "one"), 200);
-    expect_bytes(small.fd, "3\r\none\r\n");
-
-    /* The budget is released when a chunk has been sent, although its stream remains open. */
-    char byte = 0;
-    write_chunk(&healthy, "!");
-    while (byte != '!') {
-        ssize_t received = recv(healthy.fd, chunk, size, 0);
-        cr_assert_gt(received, 0);
-        byte = memchr(chunk, '!', (size_t)received) != NULL ? '!' : 0;
-    }
-    cr_assert_eq(start_stream(&later, memset(chunk, 'x', size)), 200);
-    cr_assert_eq(recv(later.fd, &byte, 1, 0), 1);
-    write_chunk(&healthy, "open");
-    await_count(&healthy.chunk_count, 3);
-    cr_assert_eq(healthy.closed_count, 0);
-
-    struct subject *subjects[] = {&stalled, &healthy, &small, &later};
-    for (size_t i = 0; i < NK_COUNT_OF(subjects); i++) {
-        (void)close(subjects[i]->fd);
-        end_stream(subjects[i], "");
-    }
-    ops_http_close(&fixture.http);
-    nk_free(chunk);
 }
 
 Test(stream, a_client_that_does_not_read_cannot_block_shutdown)
