@@ -260,6 +260,10 @@
     X(follower_confirms_watch)                                                                     \
     /* A resume token ignores the events that a slow client has not received. */                   \
     X(resume_token_skips_backlog)                                                                  \
+    /* Resume tokens are not replaced while other keys overwrite the history. */                   \
+    X(resume_token_ignores_history)                                                                \
+    /* The events for a slow client are left in the history, where other keys overwrite them. */   \
+    X(watch_backlog_left_in_history)                                                               \
     /* A watch delivers events during its initial scan, whose older values then follow. */         \
     X(initial_state_overwrites_events)                                                             \
     /* A watch that is catching up receives entries that the live feed will repeat. */             \

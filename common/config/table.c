@@ -510,8 +510,10 @@ static const struct config_key keys[] = {
      .default_text = "64MiB",
      .min = 4 * NK_KIB,
      .max = 1024 * NK_MIB,
-     .help = "Memory for the recent events of all shards in the process. A watch fails with "
-             "OUT_OF_RANGE if it needs an event that no replica still has"},
+     .help =
+         "Memory for the recent events of all shards in the process. A watch fails with "
+         "OUT_OF_RANGE if it needs an event that no replica still has. A gateway also queues up "
+         "to this amount of events for a slow watch"},
 
     {.name = "placement.dead_after_ms",
      .type = CONFIG_MS,

@@ -641,6 +641,8 @@ static void open_key_watches(struct gateway *gateway)
         .total_shards = context->config->cluster.total_shards,
         .key_bytes_max = context->config->limits.max_key_bytes,
         .count_max = NK_KEY_WATCHES_MAX,
+        .bytes_max = NK_KEY_WATCH_BYTES_MAX,
+        .queue_bytes_max = context->config->watch.history_bytes,
         .random_seed = context->env->random_seed,
         .submit = submit_watch_scan,
         .cancel = cancel_watch_scan,

@@ -77,13 +77,14 @@ void gateway_report_fault(struct gateway *gateway, enum nk_err err, const char *
  *   have both a resume token and `send_initial_state`.
  * - NK_INTERRUPTED at shutdown, or if a watched shard is unavailable. The client can resume with
  *   its last token.
+ * - NK_BUSY if the gateway needs the memory of the watch. The client can resume in the same way.
  * - NK_OUT_OF_RANGE if events have been lost. The client must start again without a token. */
 void gateway_watch_open(struct gateway *gateway, struct gateway_watch *watch);
 
 /* Reports that the frontend has sent and freed responses of a key watch. `size` is the total size
- * that they had when they were passed to `changed`. While a watch has `window_bytes` of unconsumed
- * responses, the gateway delivers no more, and it later reads the missed events from the
- * shardhosts. The frontend therefore needs no limit on its queue.
+ * that they had when they were passed to `responded`. While a watch has `window_bytes` of
+ * unconsumed responses, the gateway holds back further events. The frontend therefore needs no
+ * limit on its queue.
  *
  * Thread-safe. The call may run concurrently with `closed` or after it, as long as the watch and
  * the gateway are still valid, and then has no effect. */

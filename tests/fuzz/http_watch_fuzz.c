@@ -37,8 +37,20 @@ static void check_response(struct nk_bytes packed, struct nk_arena *arena)
     if (response == NULL) {
         return;
     }
+
+    /* The writer accepts only the canonical encoding that the gateway produces. */
+    struct nk_buf canonical = {0};
+    nk_pack(&response->base, &canonical);
+    struct watch_buffer *part = watch_buffer_new(nk_buf_bytes(&canonical));
+    nk_buf_deinit(&canonical);
+    const struct watch_response parts = {&part, 1, part->size};
+    struct http_watch_writer writer;
+    http_watch_writer_init(&writer, &parts, false);
     struct nk_buf event = {0};
-    http_watch_write_response(packed, false, &event);
+    for (bool is_complete = false; !is_complete;) {
+        is_complete = http_watch_write_chunk(&writer, &event);
+    }
+    watch_buffer_unref(part);
     size_t line_count = 0;
     for (size_t i = 0; i < event.size; i++) {
         NK_ASSERT(event.data[i] >= ' ' || event.data[i] == '\n');

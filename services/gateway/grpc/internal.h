@@ -107,6 +107,9 @@ struct gateway_grpc {
 
     /* The total size of the unsent responses of key watches that have ended. See watch_call.c. */
     _Atomic size_t orphaned_bytes;
+
+    /* The number of watch calls whose watches have ended, but whose status has not been sent. */
+    _Atomic size_t draining_watch_call_count;
     struct rpc_unary unary;
 
     /* The following fields belong to the completion queue thread. */

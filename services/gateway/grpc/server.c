@@ -62,6 +62,9 @@
  * immediately, but gRPC reports nothing if the client dies in between. */
 #define PARTIAL_CALL_TIMEOUT_MS 250
 
+/* How long shutdown waits for watching clients to accept their final resume tokens. */
+#define FINAL_TOKEN_TIMEOUT_MS  1000
+
 /* The number of calls to request from gRPC in advance for each method. Further calls wait
  * inside gRPC until they are requested. Higher values increase the CPU time per call. */
 #define PREFETCH_MANY           8
@@ -204,6 +207,11 @@ void gateway_grpc_close(struct gateway_grpc **frontend_pointer)
     /* Wait until the completion queue thread has sent the queued responses, because canceling the
      * calls would discard them. */
     while (atomic_load(&frontend->unary.unanswered_count) > 0) {
+        sleep_one_ms();
+    }
+    for (int ms = 0;
+         ms < FINAL_TOKEN_TIMEOUT_MS && atomic_load(&frontend->draining_watch_call_count) > 0;
+         ms++) {
         sleep_one_ms();
     }
     grpc_server_cancel_all_calls(frontend->server);

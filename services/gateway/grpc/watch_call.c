@@ -16,8 +16,8 @@
 #include "proto/wire.h"
 
 /* A response is orphaned if its watch has ended, so that it no longer counts toward the gateway's
- * memory limit. Once the orphaned responses of all calls exceed the first limit, each call that
- * exceeds the second limit is canceled. */
+ * memory limit. Once the orphaned responses of all calls exceed the first limit, a watch that ends
+ * loses its queued responses, and each call that exceeds the second limit is canceled. */
 #define ORPHANED_BYTES_MAX      ((size_t)(64 * NK_MIB))
 #define CALL_ORPHANED_BYTES_MAX ((size_t)(16 * NK_KIB))
 
@@ -31,7 +31,10 @@
 
 struct response {
     struct nk_list link;
-    grpc_slice message;
+
+    /* The message consists of `prefix` followed by `body`. Either may be empty. */
+    grpc_slice prefix;
+    struct watch_response body;
 
     /* The watch, or NULL if the response is orphaned. */
     struct key_watch *watch;
@@ -57,6 +60,8 @@ struct key_watch {
 
 enum call_state {
     CALL_OPEN,
+    /* The status will be sent when all watches have ended and their responses have been sent. */
+    CALL_DRAINING,
     /* The status will be sent as soon as no response is in flight. */
     CALL_FINISHING,
     CALL_FINISHED,
@@ -96,7 +101,7 @@ struct watch_call {
     /* The watches that have queued responses, in the order of their turns. */
     struct nk_list ready;
 
-    /* The final responses of ended watches, which are sent first. */
+    /* The remaining responses of ended watches, which are sent first. */
     struct nk_list endings;
     size_t orphaned_bytes;
 
@@ -105,6 +110,9 @@ struct watch_call {
     grpc_byte_buffer *buffer;
     bool metadata_sent;
     enum call_state state;
+
+    /* Set if the call is counted in frontend->draining_watch_call_count. */
+    bool has_drained;
     enum nk_err status_err;
     grpc_slice status_text;
 };
@@ -116,33 +124,58 @@ static void lock_call(struct watch_call *call)
 
 /* ---- Responses ---- */
 
-static struct response *new_response(size_t message_size)
+static struct response *new_response(size_t prefix_size)
 {
     struct response *response = nk_alloc_zero(1, sizeof *response);
     nk_list_init(&response->link);
-    response->message = grpc_slice_malloc(message_size);
+    response->prefix = grpc_slice_malloc(prefix_size);
     return response;
 }
 
-/* Copies a packed WatchResponse, and wraps it in a MultiWatchResponse if necessary. */
-static struct response *new_watch_response(struct key_watch *watch, struct nk_bytes packed)
+/* References a WatchResponse, and wraps it in a MultiWatchResponse if necessary. */
+static struct response *new_watch_response(struct key_watch *watch,
+                                           const struct watch_response *body)
 {
     uint8_t header[2 * WIRE_HEADER_BYTES_MAX];
     size_t header_size = 0;
     if (watch->call->is_multiplexed) {
         header_size = wire_put_header(header, FIELD_WATCH_ID, WIRE_VARINT, watch->id);
         header_size +=
-            wire_put_header(header + header_size, FIELD_RESPONSE, WIRE_BYTES, packed.size);
+            wire_put_header(header + header_size, FIELD_RESPONSE, WIRE_BYTES, body->size);
     }
-    struct response *response = new_response(header_size + packed.size);
-    uint8_t *out = GRPC_SLICE_START_PTR(response->message);
-    memcpy(out, header, header_size);
-    if (packed.size > 0) {
-        memcpy(out + header_size, packed.data, packed.size);
-    }
+    struct response *response = new_response(header_size);
+    memcpy(GRPC_SLICE_START_PTR(response->prefix), header, header_size);
+    response->body = watch_response_clone(body);
     response->watch = watch;
-    response->size = packed.size;
+    response->size = body->size;
     return response;
+}
+
+static void unref_slice_buffer(void *buffer)
+{
+    watch_buffer_unref(buffer);
+}
+
+/* Returns the message for gRPC without copying the body. Each slice holds a reference, because gRPC
+ * may use it after the send has completed. */
+static grpc_byte_buffer *new_byte_buffer(const struct response *response)
+{
+    grpc_slice *slices = nk_alloc((1 + response->body.part_count) * sizeof *slices);
+    size_t count = 0;
+    if (!GRPC_SLICE_IS_EMPTY(response->prefix)) {
+        slices[count++] = grpc_slice_ref(response->prefix);
+    }
+    for (size_t i = 0; i < response->body.part_count; i++) {
+        struct watch_buffer *part = watch_buffer_ref(response->body.parts[i]);
+        slices[count++] =
+            grpc_slice_new_with_user_data(part->data, part->size, unref_slice_buffer, part);
+    }
+    grpc_byte_buffer *buffer = grpc_raw_byte_buffer_create(slices, count);
+    for (size_t i = 0; i < count; i++) {
+        grpc_slice_unref(slices[i]);
+    }
+    nk_free(slices);
+    return buffer;
 }
 
 static struct response *new_ending(uint64_t id, enum nk_err err, const char *text)
@@ -157,8 +190,8 @@ static struct response *new_ending(uint64_t id, enum nk_err err, const char *tex
     message.update_case = NORIKV__V1__MULTI_WATCH_RESPONSE__UPDATE_END;
     message.end = &end;
     struct response *response = new_response(protobuf_c_message_get_packed_size(&message.base));
-    response->size = sizeof *response + protobuf_c_message_pack(
-                                            &message.base, GRPC_SLICE_START_PTR(response->message));
+    response->size = sizeof *response +
+                     protobuf_c_message_pack(&message.base, GRPC_SLICE_START_PTR(response->prefix));
     return response;
 }
 
@@ -178,7 +211,8 @@ static void free_response(struct watch_call *call, struct response *response)
         atomic_fetch_sub(&call->frontend->orphaned_bytes, response->size);
     }
     nk_list_remove(&response->link);
-    grpc_slice_unref(response->message);
+    grpc_slice_unref(response->prefix);
+    watch_response_deinit(&response->body);
     nk_free(response);
 }
 
@@ -217,17 +251,35 @@ static void cancel_watch(struct key_watch *watch)
     }
 }
 
+static void set_status(struct watch_call *call, enum nk_err err, const char *text)
+{
+    call->status_err = err;
+    grpc_slice_unref(call->status_text);
+    call->status_text = grpc_slice_from_copied_string(text);
+}
+
+/* Finishes the call without sending the queued responses. */
 static void finish_call(struct watch_call *call, enum nk_err err, const char *text)
 {
-    if (call->state != CALL_OPEN) {
+    if (call->state != CALL_OPEN && call->state != CALL_DRAINING) {
         return;
     }
     call->state = CALL_FINISHING;
-    call->status_err = err;
-    call->status_text = grpc_slice_from_copied_string(text);
+    set_status(call, err, text);
     free_responses(call, &call->endings);
     NK_LIST_FOR_EACH (struct key_watch, watch, &call->watches, link) {
         cancel_watch(watch);
+    }
+}
+
+/* Finishes the call after the last response of its watches, all of which must be about to end. */
+static void drain_call(struct watch_call *call, enum nk_err err, const char *text)
+{
+    if (call->state == CALL_OPEN) {
+        call->state = CALL_DRAINING;
+        set_status(call, err, text);
+        call->has_drained = true;
+        atomic_fetch_add(&call->frontend->draining_watch_call_count, 1);
     }
 }
 
@@ -237,14 +289,19 @@ static void send_next(struct watch_call *call)
     if (call->is_sending || call->state == CALL_FINISHED) {
         return;
     }
-    if (call->is_released && nk_list_empty(&call->watches) && nk_list_empty(&call->endings)) {
-        finish_call(call, NK_OK, "");
+    if (nk_list_empty(&call->watches) && nk_list_empty(&call->endings)) {
+        if (call->state == CALL_DRAINING) {
+            call->state = CALL_FINISHING;
+        } else if (call->is_released) {
+            finish_call(call, NK_OK, "");
+        }
     }
-    call->current = call->state == CALL_OPEN ? take_next_response(call) : NULL;
+    bool sends_status = call->state == CALL_FINISHING;
+    call->current = sends_status ? NULL : take_next_response(call);
 
     /* Some clients of a bidirectional call send nothing until they have received the metadata. */
     bool needs_metadata = call->is_multiplexed && !call->metadata_sent;
-    if (call->state == CALL_OPEN && call->current == NULL && !needs_metadata) {
+    if (!sends_status && call->current == NULL && !needs_metadata) {
         return;
     }
     struct rpc_batch batch = {0};
@@ -253,9 +310,9 @@ static void send_next(struct watch_call *call)
         call->metadata_sent = true;
     }
     if (call->current != NULL) {
-        call->buffer = grpc_raw_byte_buffer_create(&call->current->message, 1);
+        call->buffer = new_byte_buffer(call->current);
         rpc_batch_send_message(&batch, call->buffer);
-    } else if (call->state == CALL_FINISHING) {
+    } else if (sends_status) {
         rpc_batch_send_status(&batch, call->status_err, &call->status_text, NULL);
         call->state = CALL_FINISHED;
     }
@@ -309,17 +366,20 @@ static void call_closed(struct rpc_tag *tag, bool ok)
     call->frontend->watch_call_count--;
     lock_call(call);
     call->is_closed = true;
+    if (call->has_drained) {
+        atomic_fetch_sub(&call->frontend->draining_watch_call_count, 1);
+    }
     finish_call(call, NK_CANCELLED, "the client canceled the call");
     flush_and_unlock(call);
 }
 
 /* ---- Callbacks of the watches (event loop thread) ---- */
 
-static void watch_changed(struct gateway_watch *base, struct nk_bytes packed)
+static void queue_response(struct gateway_watch *base, const struct watch_response *body)
 {
     struct key_watch *watch = NK_CONTAINER_OF(base, struct key_watch, base);
     struct watch_call *call = watch->call;
-    struct response *response = new_watch_response(watch, packed);
+    struct response *response = new_watch_response(watch, body);
     lock_call(call);
     nk_list_append(&watch->responses, &response->link);
     if (!nk_list_linked(&watch->ready_link)) {
@@ -328,13 +388,20 @@ static void watch_changed(struct gateway_watch *base, struct nk_bytes packed)
     flush_and_unlock(call);
 }
 
+/* Returns whether orphaned responses use too much memory. The limit does not apply at shutdown,
+ * because the process is about to exit and the responses end with the final tokens. */
+static bool has_too_many_orphans(struct gateway_grpc *frontend)
+{
+    return atomic_load(&frontend->orphaned_bytes) > ORPHANED_BYTES_MAX &&
+           !atomic_load(&frontend->stopping);
+}
+
 /* Cancels the call if its client has left too many orphaned responses unread. Only cancellation
  * makes gRPC release a response that it has partly sent. */
 static void limit_orphaned_bytes(struct watch_call *call)
 {
     static const char text[] = "OVERLOADED: the client is not reading the stream";
-    if (call->orphaned_bytes > CALL_ORPHANED_BYTES_MAX &&
-        atomic_load(&call->frontend->orphaned_bytes) > ORPHANED_BYTES_MAX) {
+    if (call->orphaned_bytes > CALL_ORPHANED_BYTES_MAX && has_too_many_orphans(call->frontend)) {
         finish_call(call, NK_BUSY, text);
         (void)grpc_call_cancel_with_status(call->call, GRPC_STATUS_RESOURCE_EXHAUSTED, text, NULL);
     }
@@ -350,6 +417,14 @@ static void watch_closed(struct gateway_watch *base, enum nk_err err)
     nk_list_remove(&watch->ready_link);
     uint64_t key = watch->id ^ call->id_salt;
     (void)nk_map_remove(&call->by_id, nk_map_key_u64(&key));
+    if (gateway_watch_is_resumable(err) && call->state < CALL_FINISHING &&
+        !has_too_many_orphans(call->frontend)) {
+        NK_LIST_FOR_EACH_SAFE (struct response, response, &watch->responses, link) {
+            orphan_response(call, response);
+            nk_list_remove(&response->link);
+            nk_list_append(&call->endings, &response->link);
+        }
+    }
     free_responses(call, &watch->responses);
     if (call->current != NULL && call->current->watch == watch) {
         orphan_response(call, call->current);
@@ -358,7 +433,7 @@ static void watch_closed(struct gateway_watch *base, enum nk_err err)
     /* At shutdown, one status replaces the endings of all watches of a multiplexed call. */
     if (!call->is_multiplexed ||
         (err == NK_INTERRUPTED && atomic_load(&call->frontend->stopping))) {
-        finish_call(call, err, text);
+        drain_call(call, err, text);
     } else if (call->state == CALL_OPEN) {
         struct response *ending = new_ending(watch->id, err, text);
         orphan_response(call, ending);
@@ -416,7 +491,7 @@ void watch_call_add(struct watch_call *call, uint64_t id, const struct gateway_c
         watch->base.message = nk_bytes_of(watch->request, request.size);
         watch->base.deadline_us = call->deadline_us;
         watch->base.caller = *caller;
-        watch->base.changed = watch_changed;
+        watch->base.responded = queue_response;
         watch->base.closed = watch_closed;
         watch->call = call;
         watch->id = id;

@@ -1,6 +1,6 @@
-/* The event loop thread only queues the packed responses. The HTTP thread encodes one at a time,
- * when the client is ready for it, so JSON encoding never delays the event loop and a slow client
- * holds only one encoded response. */
+/* The event loop thread only queues references to the responses. The HTTP thread encodes one small
+ * chunk at a time, when the client is ready for it, so JSON encoding never delays the event loop
+ * and no client holds its own copy of a large value. */
 
 #include "services/gateway/http/watch.h"
 
@@ -12,8 +12,7 @@
 
 struct queued_response {
     struct nk_mpsc_node node;
-    size_t size;
-    uint8_t packed[];
+    struct watch_response body;
 };
 
 struct event_stream {
@@ -35,6 +34,10 @@ struct event_stream {
     /* The responses that the HTTP thread has taken from `queue`, oldest first. */
     struct nk_mpsc_node *taken;
 
+    /* The response that the HTTP thread is encoding with `writer`, or NULL. */
+    struct queued_response *current;
+    struct http_watch_writer writer;
+
     /* Set when the watch has closed, after `err` and `text` have been written. */
     _Atomic bool has_ended;
     enum nk_err err;
@@ -53,6 +56,14 @@ static struct queued_response *dequeue_response(struct event_stream *events)
     return NK_CONTAINER_OF(node, struct queued_response, node);
 }
 
+static void free_response(struct queued_response *response)
+{
+    if (response != NULL) {
+        watch_response_deinit(&response->body);
+        nk_free(response);
+    }
+}
+
 static void unref_event_stream(struct event_stream *events)
 {
     if (atomic_fetch_sub(&events->ref_count, 1) > 1) {
@@ -60,27 +71,37 @@ static void unref_event_stream(struct event_stream *events)
     }
     struct queued_response *response;
     while ((response = dequeue_response(events)) != NULL) {
-        nk_free(response);
+        free_response(response);
     }
+    free_response(events->current);
     nk_buf_deinit(&events->request);
     nk_free(events);
 }
 
 /* ---- Callbacks of the HTTP stream (HTTP thread) ---- */
 
-static bool read_next_event(void *ctx, struct nk_buf *out)
+static bool read_next_chunk(void *ctx, struct nk_buf *out)
 {
     struct event_stream *events = ctx;
-    if (atomic_load(&events->has_ended)) {
-        http_watch_write_error(events->err, events->text, out);
-        return false;
+
+    /* Load the flag first, so that the queue is complete if the flag is set. */
+    bool has_ended = atomic_load(&events->has_ended);
+    if (events->current == NULL && (!has_ended || gateway_watch_is_resumable(events->err))) {
+        events->current = dequeue_response(events);
+        if (events->current != NULL) {
+            http_watch_writer_init(&events->writer, &events->current->body, events->keys_only);
+        }
     }
-    struct queued_response *response = dequeue_response(events);
-    if (response != NULL) {
-        http_watch_write_response(nk_bytes_of(response->packed, response->size), events->keys_only,
-                                  out);
-        gateway_watch_consumed(events->gateway, &events->watch, response->size);
-        nk_free(response);
+    if (events->current == NULL) {
+        if (has_ended) {
+            http_watch_write_error(events->err, events->text, out);
+        }
+        return !has_ended;
+    }
+    if (http_watch_write_chunk(&events->writer, out)) {
+        gateway_watch_consumed(events->gateway, &events->watch, events->current->body.size);
+        free_response(events->current);
+        events->current = NULL;
     }
     return true;
 }
@@ -103,7 +124,7 @@ static void start_event_stream(struct event_stream *events)
                                               .content_type = "text/event-stream",
                                               .fields = fields,
                                               .field_count = NK_COUNT_OF(fields)};
-    const struct nk_http_stream_source source = {read_next_event, handle_stream_closed, events};
+    const struct nk_http_stream_source source = {read_next_chunk, handle_stream_closed, events};
     atomic_fetch_add(&events->ref_count, 1);
     events->stream = events->exchange->ops->respond_stream(events->exchange, &response, &source);
     events->exchange = NULL;
@@ -113,14 +134,11 @@ static void start_event_stream(struct event_stream *events)
     }
 }
 
-static void queue_watch_response(struct gateway_watch *watch, struct nk_bytes packed)
+static void queue_watch_response(struct gateway_watch *watch, const struct watch_response *body)
 {
     struct event_stream *events = NK_CONTAINER_OF(watch, struct event_stream, watch);
-    struct queued_response *response = nk_alloc(sizeof *response + packed.size);
-    response->size = packed.size;
-    if (packed.size > 0) {
-        memcpy(response->packed, packed.data, packed.size);
-    }
+    struct queued_response *response = nk_alloc(sizeof *response);
+    response->body = watch_response_clone(body);
     (void)nk_mpsc_push(&events->queue, &response->node);
     if (events->exchange != NULL) {
         start_event_stream(events);
@@ -163,7 +181,7 @@ void http_watch_serve(struct gateway *gateway, struct nk_http_exchange *exchange
     events->exchange = exchange;
     events->watch.kind = GATEWAY_WATCH_KEYS;
     events->watch.message = nk_buf_bytes(&events->request);
-    events->watch.changed = queue_watch_response;
+    events->watch.responded = queue_watch_response;
     events->watch.closed = handle_watch_closed;
     http_call_read_caller(exchange, &events->watch.caller);
     gateway_watch_open(gateway, &events->watch);

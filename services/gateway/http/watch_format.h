@@ -5,6 +5,7 @@
  * I/O. */
 
 #include "services/gateway/http/request.h"
+#include "services/gateway/request/watch_response.h"
 
 /* Appends the packed WatchRequest for a query and a Last-Event-ID header, and sets *out_keys_only.
  * Returns false and appends the cause to `reason` if either is malformed. The gateway validates the
@@ -13,9 +14,30 @@ bool http_watch_read_request(struct nk_bytes query, const struct http_header *la
                              struct nk_buf *out_message, bool *out_keys_only,
                              struct nk_text *reason);
 
-/* Appends one event for a packed WatchResponse, which the gateway must have produced. The event's
- * ID is the resume token, if the response has one. */
-void http_watch_write_response(struct nk_bytes packed, bool keys_only, struct nk_buf *out);
+/* Encodes a WatchResponse as one server-sent event, whose ID is the resume token if the response
+ * has one. The fields are private. */
+struct http_watch_writer {
+    const struct watch_response *response;
+    bool keys_only;
+    bool has_started;
+    bool has_events;
+
+    /* The position of the next field. */
+    size_t part;
+    size_t offset;
+
+    /* The rest of a large value, and whether it is written as text instead of base64. */
+    struct nk_bytes value;
+    bool value_is_text;
+};
+
+/* Starts encoding a response, which the gateway must have produced and which is borrowed. */
+void http_watch_writer_init(struct http_watch_writer *writer, const struct watch_response *response,
+                            bool keys_only);
+
+/* Appends the next chunk, which has less than 64 KiB in addition to the token. Returns true if the
+ * event is complete. */
+bool http_watch_write_chunk(struct http_watch_writer *writer, struct nk_buf *out);
 
 /* Appends an event of type "error", whose data has the form of an HTTP error body. */
 void http_watch_write_error(enum nk_err err, const char *text, struct nk_buf *out);

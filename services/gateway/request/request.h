@@ -11,6 +11,7 @@
 #include "common/view/cluster.h"
 #include "common/service/service.h"
 #include "services/gateway/request/operations.h"
+#include "services/gateway/request/watch_response.h"
 
 #define GATEWAY_TEXT_BYTES_MAX ((size_t)256)
 
@@ -97,9 +98,9 @@ enum gateway_watch_kind {
      * immediately if the current epoch is greater than `epoch`. Epochs strictly increase. */
     GATEWAY_WATCH_CLUSTER = 0,
 
-    /* Kv.Watch. `changed` receives packed norikv.v1.WatchResponse messages of at most
+    /* Kv.Watch. `responded` receives norikv.v1.WatchResponse messages of at most
      * NK_RESPONSE_BYTES_MAX. The frontend must send all of them in order, and report each one to
-     * gateway_watch_consumed. The response with `synced` has the first resume token. */
+     * gateway_watch_consumed. */
     GATEWAY_WATCH_KEYS,
 };
 
@@ -129,13 +130,17 @@ struct gateway_watch {
     uint64_t deadline_us;
     struct gateway_caller caller;
 
-    /* Delivers a response, which is valid during the call. It runs on the event loop thread and
-     * must not block. It may call gateway_watch_consumed and gateway_watch_close. */
+    /* These callbacks deliver a response of a cluster watch and of a key watch, which is valid
+     * during the call. They run on the event loop thread and must not block. They may call
+     * gateway_watch_consumed and gateway_watch_close. */
     void (*changed)(struct gateway_watch *watch, struct nk_bytes response);
+    void (*responded)(struct gateway_watch *watch, const struct watch_response *response);
 
     /* The final callback. It may free the watch, subject to the rules of gateway_watch_close and
-     * gateway_watch_consumed. The frontend should discard the responses that it has not sent yet,
-     * because they no longer count toward the gateway's memory limit. */
+     * gateway_watch_consumed. The responses that the frontend has not sent yet no longer count
+     * toward the gateway's memory limit. The frontend should still send them if
+     * gateway_watch_is_resumable(err), because the last one has the final resume token, and must
+     * otherwise discard them. */
     void (*closed)(struct gateway_watch *watch, enum nk_err err);
 
     /* The reason why the gateway closed the watch, which is valid during `closed`. For a key watch,
@@ -153,3 +158,10 @@ struct gateway_watch {
     /* The total size of the responses of a key watch that have not been consumed. */
     _Atomic int64_t backlog_bytes;
 };
+
+/* Returns whether a client should continue with its last token after a key watch has ended with
+ * this error. */
+static inline bool gateway_watch_is_resumable(enum nk_err err)
+{
+    return err == NK_INTERRUPTED || err == NK_BUSY;
+}

@@ -2,21 +2,28 @@
 
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
+#include "common/rpc/rpc_client.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "proto/wire.h"
 
+/* The limit applies separately to each kind of job. */
 #define JOBS_MAX          ((size_t)32)
 
-/* How often throttled subscriptions check whether the gateway's budget has space again. */
+/* How long a page of the initial state is retried if the cluster is overloaded. The live feed
+ * reports an unavailable shard much earlier. */
+#define SCAN_RETRY_US     ((uint64_t)(60 * NK_US_PER_SEC))
+
+/* How often consumed responses are released, and throttled subscriptions therefore check whether
+ * the gateway's budget has space again. */
 #define BUDGET_RECHECK_US ((uint64_t)(20 * NK_US_PER_MS))
 
 /* The field numbers of norikv.v1.ScanResponse. */
 enum scan_response_field { SCAN_ITEMS = 1, SCAN_NEXT_PAGE_TOKEN };
 
 /* A job either scans one page, or reads entries with its own feed until the subscription has caught
- * up or its window is full. */
+ * up or can accept no more entries. */
 struct backfill_job {
     /* NULL if the job was stopped while its scan was in progress. The job then frees itself when
      * the scan completes. */
@@ -29,9 +36,19 @@ struct backfill_job {
     /* Set once an entry has been rejected. The rest of the poll response must then be ignored. */
     bool window_full;
 
+    /* The value of subscription.overflowed at the start. An overflow moves the subscription's
+     * cursors back, so the job cannot continue after one. */
+    bool overflowed;
+
     struct gateway_request scan;
     struct nk_buf scan_message;
     bool scan_in_progress;
+
+    /* The time of the first attempt of the scan, the number of retries, and the time of the next
+     * retry, which is 0 unless the job is waiting for it. */
+    uint64_t started_us;
+    uint32_t retry_count;
+    uint64_t retry_us;
 };
 
 static void free_job(struct backfill_job *job)
@@ -53,8 +70,7 @@ static void deliver_page(struct subscription *subscription, struct nk_bytes page
     struct wire_field field;
     while (wire_next(page, &position, &field) == NK_OK) {
         if (field.number == SCAN_ITEMS) {
-            subscription_begin_entry(subscription);
-            subscription_add_event(subscription, &(struct watch_event){.key_value = field.bytes});
+            subscription_add_initial_key(subscription, field.bytes);
         } else if (field.number == SCAN_NEXT_PAGE_TOKEN) {
             nk_buf_append(&subscription->page_token, field.bytes);
         }
@@ -110,6 +126,7 @@ static void start_scan(struct backfill *backfill, struct backfill_job *job)
     request.keys_only = subscription->request.keys_only;
     request.limit = NK_SCAN_ITEMS_MAX;
     nk_pack(&request.base, &job->scan_message);
+    job->retry_us = 0;
     job->scan = (struct gateway_request){
         .op = GATEWAY_OP_SCAN,
         .caller = subscription->watch->caller,
@@ -121,16 +138,26 @@ static void start_scan(struct backfill *backfill, struct backfill_job *job)
     backfill->options->submit(backfill->options->ctx, &job->scan);
 }
 
-/* Delivers the result of a scan. Returns false if the scan is still in progress. */
-static bool run_scan(struct backfill_job *job)
+/* Delivers the result of a scan, or retries it. Returns true if the job is finished. */
+static bool run_scan(struct backfill *backfill, struct backfill_job *job)
 {
-    if (job->scan_in_progress) {
+    uint64_t now_us = backfill->context->feeds.now_us;
+    if (job->retry_us != 0 && now_us >= job->retry_us) {
+        start_scan(backfill, job);
+    }
+    if (job->scan_in_progress || job->retry_us != 0) {
+        return false;
+    }
+    enum nk_err err = job->scan.err;
+    if ((err == NK_BUSY || err == NK_TIMEOUT || err == NK_EXPIRED) &&
+        now_us < job->started_us + SCAN_RETRY_US) {
+        job->retry_us = now_us + nk_rpc_backoff_us(job->retry_count++);
         return false;
     }
 
     /* A throttled subscription discards its page and reads it again later, because the concurrent
      * scans of one client could otherwise fill the reserved part of the budget. */
-    if (job->scan.err != NK_OK) {
+    if (err != NK_OK) {
         fail_scan(job->subscription, &job->scan);
     } else if (!subscription_is_throttled(job->subscription)) {
         deliver_page(job->subscription, nk_buf_bytes(&job->scan_message));
@@ -142,7 +169,8 @@ static bool run_scan(struct backfill_job *job)
 
 static bool accepts_entries(const struct backfill_job *job)
 {
-    return !job->window_full && job->subscription->state != SUBSCRIPTION_FAILED;
+    return !job->window_full && job->overflowed == job->subscription->overflowed &&
+           job->subscription->state != SUBSCRIPTION_FAILED;
 }
 
 /* Records that the subscription has received a shard's entries up to `cursor`. Attaches the shard
@@ -165,19 +193,21 @@ static void deliver_entry(void *ctx, uint32_t shard, uint64_t index, struct nk_b
                                   !NK_BUG_INJECTED(backfill_overtakes_live_feed))) {
         return;
     }
-    if (subscription_is_full(subscription)) {
+    if (!subscription_begin_entry(subscription)) {
         job->window_full = true;
         return;
     }
-    subscription_begin_entry(subscription);
     size_t position = 0;
-    struct watch_event event;
-    while (watch_event_next(events, &position, &event) == NK_OK) {
-        if (nk_key_range_contains(subscription->request.range, event.key)) {
-            subscription_add_event(subscription, &event);
+    struct offered_event offered = {.shard = shard, .index = index};
+    while (accepts_entries(job) && watch_event_next(events, &position, &offered.event) == NK_OK) {
+        if (nk_key_range_contains(subscription->request.range, offered.event.key)) {
+            subscription_add_event(subscription, &offered);
+            offered_event_release(subscription->context, &offered);
         }
     }
-    (void)move_cursor(subscription, shard, index);
+    if (accepts_entries(job)) {
+        (void)move_cursor(subscription, shard, index);
+    }
 }
 
 static void advance_shard(void *ctx, uint32_t shard, uint64_t cursor)
@@ -222,7 +252,7 @@ static void start_feed(struct backfill *backfill, struct backfill_job *job)
 static bool run_feed(struct backfill_job *job)
 {
     (void)feed_tick(job->feed);
-    return job->window_full || feed_shard_count(job->feed) == 0;
+    return !accepts_entries(job) || feed_shard_count(job->feed) == 0;
 }
 
 /* ---- Scheduling ---- */
@@ -232,8 +262,9 @@ void backfill_init(struct backfill *backfill, struct subscription_context *conte
 {
     *backfill = (struct backfill){.context = context, .options = options};
     nk_list_init(&backfill->paused);
-    nk_list_init(&backfill->ready);
     nk_list_init(&backfill->throttled);
+    nk_list_init(&backfill->scans.ready);
+    nk_list_init(&backfill->feeds.ready);
     nk_list_init(&backfill->running);
 }
 
@@ -242,24 +273,48 @@ static bool is_client_ready(const struct subscription *subscription)
     return subscription_backlog_bytes(subscription) < watch_resume_bytes(subscription->watch);
 }
 
+/* Returns whether the subscription's next job has to wait for space in its output, because the job
+ * cannot queue its results. */
+static bool job_must_wait(const struct subscription *subscription)
+{
+    return (subscription->state == SUBSCRIPTION_SCANNING || subscription->overflowed) &&
+           (!is_client_ready(subscription) || subscription_is_throttled(subscription));
+}
+
 void backfill_schedule(struct backfill *backfill, struct subscription *subscription)
 {
-    if ((subscription->state == SUBSCRIPTION_SCANNING || subscription->detached_count > 0) &&
+    bool is_scanning = subscription->state == SUBSCRIPTION_SCANNING;
+    bool has_token_to_send = subscription->token_is_stale && !subscription_is_lagging(subscription);
+    bool waits = has_token_to_send || (!is_scanning && !fifo_is_empty(&subscription->queue));
+    if ((is_scanning || subscription->detached_count > 0) &&
         !nk_list_linked(&subscription->backfill_link)) {
-        nk_list_append(is_client_ready(subscription) ? &backfill->ready : &backfill->paused,
-                       &subscription->backfill_link);
+        if (job_must_wait(subscription)) {
+            waits = true;
+        } else {
+            nk_list_append(is_scanning ? &backfill->scans.ready : &backfill->feeds.ready,
+                           &subscription->backfill_link);
+        }
+    }
+
+    /* The frontend reports only the moment at which a client becomes ready. If that moment has
+     * passed, the subscription needs the timer of the throttled subscriptions. */
+    nk_list_remove(&subscription->wait_link);
+    if (waits) {
+        nk_list_append(is_client_ready(subscription) ? &backfill->throttled : &backfill->paused,
+                       &subscription->wait_link);
     }
 }
 
 void backfill_remove(struct backfill *backfill, struct subscription *subscription)
 {
     nk_list_remove(&subscription->backfill_link);
+    nk_list_remove(&subscription->wait_link);
     struct backfill_job *job = subscription->job;
     if (job == NULL) {
         return;
     }
     subscription->job = NULL;
-    backfill->running_count--;
+    (job->feed != NULL ? &backfill->feeds : &backfill->scans)->running_count--;
     if (job->scan_in_progress) {
         job->subscription = NULL;
         backfill->options->cancel(backfill->options->ctx, &job->scan);
@@ -268,75 +323,79 @@ void backfill_remove(struct backfill *backfill, struct subscription *subscriptio
     }
 }
 
+void backfill_wake(struct backfill *backfill)
+{
+    uint64_t now_us = backfill->context->feeds.now_us;
+    if (now_us >= backfill->recheck_us) {
+        backfill->recheck_us = now_us + BUDGET_RECHECK_US;
+        subscriptions_release_consumed(backfill->context);
+        NK_LIST_FOR_EACH (struct subscription, throttled, &backfill->throttled, wait_link) {
+            if (!subscription_is_throttled(throttled)) {
+                subscription_mark_changed(throttled);
+            }
+        }
+    }
+    if (atomic_exchange(&backfill->backlog_consumed, false)) {
+        NK_LIST_FOR_EACH (struct subscription, paused, &backfill->paused, wait_link) {
+            if (is_client_ready(paused)) {
+                subscription_mark_changed(paused);
+            }
+        }
+    }
+}
+
 void backfill_run_jobs(struct backfill *backfill)
 {
     NK_LIST_FOR_EACH_SAFE (struct subscription, subscription, &backfill->running, backfill_link) {
         struct backfill_job *job = subscription->job;
         if (subscription->state == SUBSCRIPTION_FAILED ||
-            (job->feed != NULL ? run_feed(job) : run_scan(job))) {
+            (job->feed != NULL ? run_feed(job) : run_scan(backfill, job))) {
             backfill_remove(backfill, subscription);
             subscription_mark_changed(subscription);
         }
     }
 }
 
-static void recheck_throttled(struct backfill *backfill)
+static void start_jobs_of_kind(struct backfill *backfill, struct backfill_jobs *jobs)
 {
-    uint64_t now_us = backfill->context->feeds.now_us;
-    if (nk_list_empty(&backfill->throttled) || now_us < backfill->recheck_us) {
-        return;
-    }
-    backfill->recheck_us = now_us + BUDGET_RECHECK_US;
-    usage_refresh(&backfill->context->usage);
-    NK_LIST_FOR_EACH_SAFE (struct subscription, subscription, &backfill->throttled, backfill_link) {
-        if (!subscription_is_throttled(subscription)) {
-            nk_list_remove(&subscription->backfill_link);
-            nk_list_append(&backfill->ready, &subscription->backfill_link);
+    struct subscription *subscription;
+    while (jobs->running_count < JOBS_MAX &&
+           (subscription = NK_LIST_FIRST(struct subscription, &jobs->ready, backfill_link)) !=
+               NULL) {
+        nk_list_remove(&subscription->backfill_link);
+        if (job_must_wait(subscription)) {
+            backfill_schedule(backfill, subscription);
+            continue;
+        }
+        nk_list_append(&backfill->running, &subscription->backfill_link);
+        jobs->running_count++;
+        struct backfill_job *job = subscription->job = nk_alloc_zero(1, sizeof *job);
+        job->subscription = subscription;
+        job->overflowed = subscription->overflowed;
+        job->started_us = backfill->context->feeds.now_us;
+        if (jobs == &backfill->scans) {
+            start_scan(backfill, job);
+        } else {
+            start_feed(backfill, job);
         }
     }
 }
 
 void backfill_start_jobs(struct backfill *backfill)
 {
-    recheck_throttled(backfill);
-    if (atomic_exchange(&backfill->backlog_consumed, false)) {
-        NK_LIST_FOR_EACH_SAFE (struct subscription, paused, &backfill->paused, backfill_link) {
-            if (is_client_ready(paused)) {
-                nk_list_remove(&paused->backfill_link);
-                nk_list_append(&backfill->ready, &paused->backfill_link);
-            }
-        }
-    }
-    NK_LIST_FOR_EACH_SAFE (struct subscription, subscription, &backfill->ready, backfill_link) {
-        if (backfill->running_count == JOBS_MAX) {
-            break;
-        }
-        nk_list_remove(&subscription->backfill_link);
-        if (subscription_is_throttled(subscription)) {
-            nk_list_append(&backfill->throttled, &subscription->backfill_link);
-            continue;
-        }
-        nk_list_append(&backfill->running, &subscription->backfill_link);
-        backfill->running_count++;
-        subscription->job = nk_alloc_zero(1, sizeof *subscription->job);
-        subscription->job->subscription = subscription;
-        if (subscription->state == SUBSCRIPTION_SCANNING) {
-            start_scan(backfill, subscription->job);
-        } else {
-            start_feed(backfill, subscription->job);
-        }
-    }
+    start_jobs_of_kind(backfill, &backfill->feeds);
+    start_jobs_of_kind(backfill, &backfill->scans);
 }
 
 uint64_t backfill_next_us(const struct backfill *backfill)
 {
     uint64_t next_us = nk_list_empty(&backfill->throttled) ? UINT64_MAX : backfill->recheck_us;
-    if (!nk_list_empty(&backfill->ready) && backfill->running_count < JOBS_MAX) {
-        next_us = nk_min_u64(next_us, backfill->context->feeds.now_us + BUDGET_RECHECK_US);
-    }
     NK_LIST_FOR_EACH (struct subscription, subscription, &backfill->running, backfill_link) {
-        if (subscription->job->feed != NULL) {
-            next_us = nk_min_u64(next_us, feed_next_us(subscription->job->feed));
+        const struct backfill_job *job = subscription->job;
+        if (job->feed != NULL) {
+            next_us = nk_min_u64(next_us, feed_next_us(job->feed));
+        } else if (job->retry_us != 0) {
+            next_us = nk_min_u64(next_us, job->retry_us);
         }
     }
     return next_us;

@@ -16,6 +16,11 @@
  * applies an entry, and because another replica can usually respond at once. */
 #define IMMEDIATE_RETRIES 2
 
+/* A quarter of the history. A shardhost reports its position after every sixteenth, so a client's
+ * token is at most 5/16 of the history old when it disconnects. If another half is overwritten
+ * before it resumes, 3/16 remain for the gateway to read the missed events. */
+#define TURNOVER_STEPS    ((uint64_t)NORIKV__INTERNAL__V1__WATCH_HISTORY__WATCH_HISTORY_STEPS / 4)
+
 /* In feed_shard.without_history, this bit represents the leader. The lower bits represent the
  * positions in the shard's list of replicas, which may not include a new leader yet. */
 #define LEADER_BIT        ((uint64_t)1 << 63)
@@ -77,6 +82,10 @@ struct poll {
 
     /* The request message while the poll is sent, and then the response. */
     struct nk_buf message;
+
+    /* The latest WatchPollResponse.history_position, and its value at the last turnover. */
+    uint64_t history_position;
+    uint64_t turnover_position;
 };
 
 struct feed {
@@ -102,6 +111,9 @@ struct feed {
      * at which a shard can have stalled. */
     uint64_t due_us;
     uint64_t stall_check_us;
+
+    /* Set if a history has advanced by TURNOVER_STEPS since the last turnover. */
+    bool turnover_due;
 };
 
 static uint32_t number_of(const struct feed *feed, const struct feed_shard *shard)
@@ -187,8 +199,8 @@ static void restart_shard(struct feed *feed, uint32_t shard)
 
 static void fail_shard(struct feed *feed, struct feed_shard *shard, enum nk_err err)
 {
-    restart_shard(feed, number_of(feed, shard));
     feed->options.failed(feed->options.ctx, number_of(feed, shard), err);
+    restart_shard(feed, number_of(feed, shard));
 }
 
 void feed_restart(struct feed *feed)
@@ -217,6 +229,18 @@ uint64_t feed_start_barrier(struct feed *feed)
 uint64_t feed_last_barrier(const struct feed *feed, uint32_t shard)
 {
     return feed->shards[shard].passed_stamp;
+}
+
+bool feed_take_history_turnover(struct feed *feed)
+{
+    if (!feed->turnover_due) {
+        return false;
+    }
+    feed->turnover_due = false;
+    for (size_t node = 0; node < feed->poll_count; node++) {
+        feed->polls[node]->turnover_position = feed->polls[node]->history_position;
+    }
+    return true;
 }
 
 /* ---- Responses ---- */
@@ -375,6 +399,10 @@ static void finish_poll(struct feed *feed, struct poll *poll)
     uint64_t lease_age_us = 0;
     if (response != NULL) {
         apply_response(feed, poll, response);
+
+        /* If the shardhost has restarted, the difference wraps around and causes a turnover. */
+        poll->history_position = response->history_position;
+        feed->turnover_due |= poll->history_position - poll->turnover_position >= TURNOVER_STEPS;
         lease_age_us = (uint64_t)response->lease_age_ms * NK_US_PER_MS;
 
         /* Double the age of the lease to allow for the drift between the two clocks. */
@@ -451,6 +479,7 @@ static void encode_poll(struct feed *feed, struct poll *poll)
     message.shard = nk_arena_alloc(arena, total_shards * sizeof *message.shard);
     message.cursor = nk_arena_alloc(arena, total_shards * sizeof *message.cursor);
     message.new_shard = nk_arena_alloc(arena, total_shards * sizeof *message.new_shard);
+    message.live = feed->options.live;
     poll->waits = feed->options.live;
     NK_LIST_FOR_EACH (struct feed_shard, shard, &poll->shards, link) {
         if (shard->cursor == FEED_CURSOR_NONE) {

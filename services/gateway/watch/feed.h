@@ -59,7 +59,7 @@ struct feed_options {
     void (*advanced)(void *ctx, uint32_t shard, uint64_t cursor);
 
     /* Reports NK_OUT_OF_RANGE if no replica has the events after the cursor, or NK_INTERRUPTED if
-     * the shard has stalled. The feed has discarded the cursor and starts again from the leader's
+     * the shard has stalled. The feed then discards the cursor and starts again from the leader's
      * position. The callback must not add or remove shards. */
     void (*failed)(void *ctx, uint32_t shard, enum nk_err err);
     void *ctx;
@@ -92,6 +92,10 @@ uint64_t feed_cursor(const struct feed *feed, uint32_t shard);
  * had at this call or later. */
 uint64_t feed_start_barrier(struct feed *feed);
 uint64_t feed_last_barrier(const struct feed *feed, uint32_t shard);
+
+/* Returns true if writes have overwritten a quarter of the history of any shardhost since the last
+ * call that returned true. Positions from before that call should then be replaced. */
+bool feed_take_history_turnover(struct feed *feed);
 
 /* Processes the responses and timeouts, and sends the polls that are due. Returns true if it has
  * processed a response. Takes constant time if there is nothing to do. */

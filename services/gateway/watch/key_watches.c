@@ -8,7 +8,7 @@
 #include "services/gateway/watch/backfill.h"
 #include "services/gateway/watch/token_issuer.h"
 
-/* The interval between searches for stalled clients while the budget is more than half full. */
+/* The interval between searches for stalled clients while responses are throttled. */
 #define BUDGET_CHECK_US    ((uint64_t)NK_US_PER_SEC)
 
 /* The longest time for which the live feed continues to read the range of a closed watch. */
@@ -75,16 +75,21 @@ static void register_metrics(struct key_watches *watches, struct nk_registry *re
     nk_registry_gauge(registry, "gateway_key_watches", "Number of open watches of keys or ranges.",
                       &watches->open_gauge);
     nk_registry_gauge(registry, "gateway_key_watches_lagging",
-                      "Number of key watches that have missed events and must catch up.",
+                      "Number of key watches that have events waiting because the client reads "
+                      "slowly, is receiving its initial state or has resumed.",
                       &watches->context.lagging);
     nk_registry_gauge(registry, "gateway_key_watch_buffered_bytes",
-                      "Total size of the watch responses that have not been sent to clients yet, "
-                      "in bytes.",
+                      "Memory used by the events that have not been sent to watching clients yet, "
+                      "in bytes. An event that several watches share counts once.",
                       &watches->bytes_gauge);
     nk_registry_counter(registry, "gateway_key_watch_events_total",
                         "Total number of events delivered to key watches, including their initial "
                         "state.",
                         &watches->context.events);
+    nk_registry_counter(registry, "gateway_key_watch_overflows_total",
+                        "Total number of times that the gateway discarded the waiting events of a "
+                        "key watch, which must then read them from the history.",
+                        &watches->context.overflows);
     nk_registry_counter(registry, "gateway_key_watch_polls_total",
                         "Total number of requests for events sent to shardhosts.",
                         &watches->context.feeds.polls);
@@ -120,15 +125,9 @@ static void count_failure(struct key_watches *watches, enum nk_err err)
  * cannot accept the entry, detaches the shard just before the entry. */
 static void offer_entry(struct subscription *subscription, uint32_t shard, uint64_t index)
 {
-    if (subscription_cursor(subscription, shard) != FEED_CURSOR_NONE) {
-        return;
-    }
-    if ((subscription->state == SUBSCRIPTION_SCANNING &&
-         !NK_BUG_INJECTED(initial_state_overwrites_events)) ||
-        subscription_is_full(subscription)) {
+    if (subscription_cursor(subscription, shard) == FEED_CURSOR_NONE &&
+        !subscription_begin_entry(subscription)) {
         subscription_set_cursor(subscription, shard, index - 1);
-    } else {
-        subscription_begin_entry(subscription);
     }
 }
 
@@ -144,10 +143,11 @@ static void deliver_entry(void *ctx, uint32_t shard, uint64_t index, struct nk_b
     struct key_watches *watches = ctx;
     uint64_t entry_number = ++watches->context.entry_number;
     size_t position = 0;
-    struct watch_event event;
-    while (watch_event_next(events, &position, &event) == NK_OK) {
-        for (struct range_node *node = range_index_first(&watches->index, event.key); node != NULL;
-             node = range_index_next(node, event.key)) {
+    struct offered_event offered = {.shard = shard, .index = index};
+    while (watch_event_next(events, &position, &offered.event) == NK_OK) {
+        struct nk_bytes key = offered.event.key;
+        for (struct range_node *node = range_index_first(&watches->index, key); node != NULL;
+             node = range_index_next(node, key)) {
             struct subscription *subscription =
                 NK_CONTAINER_OF(node, struct subscription, index_node);
             if (follows_shard(subscription, shard) && subscription->entry_number != entry_number) {
@@ -156,9 +156,10 @@ static void deliver_entry(void *ctx, uint32_t shard, uint64_t index, struct nk_b
             }
             if (follows_shard(subscription, shard) &&
                 subscription_cursor(subscription, shard) == FEED_CURSOR_NONE) {
-                subscription_add_event(subscription, &event);
+                subscription_add_event(subscription, &offered);
             }
         }
+        offered_event_release(&watches->context, &offered);
     }
 }
 
@@ -315,26 +316,39 @@ static void complete_barriers(struct key_watches *watches)
 
 /* ---- Ticks ---- */
 
-/* While more than half of the budget is in use, fails the subscriptions that hold more than an
- * equal share of it and have not consumed the output that they had at the previous check.
- * Otherwise, stalled clients could fill the budget and delay all other clients. */
+/* While subscriptions are waiting for the budget for responses, tries to free half of it. Fails the
+ * subscriptions that hold at least an equal share of that half, and have not consumed the output
+ * that they had at the previous check. Otherwise, stalled clients could delay the waiting
+ * subscriptions indefinitely. */
 static void evict_stalled_clients(struct key_watches *watches)
 {
-    uint64_t now_us = watches->context.feeds.now_us;
-    if (atomic_load(&watches->context.response_bytes) < RESPONSES_BYTES_MAX / 2 ||
-        now_us < watches->budget_check_us) {
+    struct subscription_context *context = &watches->context;
+    if (nk_list_empty(&watches->backfill.throttled) ||
+        context->feeds.now_us < watches->budget_check_us) {
         return;
     }
-    watches->budget_check_us = now_us + BUDGET_CHECK_US;
+    watches->budget_check_us = context->feeds.now_us + BUDGET_CHECK_US;
+    size_t holder_count = 0;
+    NK_LIST_FOR_EACH (struct watch_usage, usage, &context->usage.charged, link) {
+        holder_count++;
+    }
+    size_t target_bytes = context->response_bytes_max / 2;
+    size_t remaining_bytes = subscriptions_response_bytes(context);
     NK_LIST_FOR_EACH (struct subscription, subscription, &watches->subscriptions, link) {
         uint64_t backlog_bytes = (uint64_t)subscription_backlog_bytes(subscription);
-        if (backlog_bytes * watches->count >= (uint64_t)RESPONSES_BYTES_MAX / 2 &&
-            backlog_bytes > subscription->output_bytes - subscription->checked_output_bytes) {
-            subscription_fail(subscription, NK_OUT_OF_RANGE,
-                              "the client is reading too slowly, and the gateway has no more "
-                              "memory for its events; start a new watch with send_initial_state");
-        }
+        bool is_stalled =
+            backlog_bytes > subscription->output_bytes - subscription->checked_output_bytes;
         subscription->checked_output_bytes = subscription->output_bytes;
+        if (!is_stalled || remaining_bytes <= target_bytes) {
+            continue;
+        }
+        size_t share_bytes = subscription_response_share(subscription);
+        if (share_bytes * holder_count >= target_bytes) {
+            remaining_bytes -= nk_min_size(remaining_bytes, share_bytes);
+            subscription_fail(subscription, NK_BUSY,
+                              "the client is reading too slowly, and the gateway needs the memory "
+                              "of its events; resume the watch with its last token");
+        }
     }
 }
 
@@ -352,6 +366,7 @@ static void process_changes(struct key_watches *watches)
             watches->options.failed(watches->options.ctx, watch, err);
             continue;
         }
+        subscription_drain_queue(subscription);
         token_issuer_update(&watches->tokens, subscription);
         subscription_flush(subscription);
         backfill_schedule(&watches->backfill, subscription);
@@ -366,6 +381,7 @@ void key_watches_tick(struct key_watches *watches, uint64_t now_us)
     context->feeds.tick_due = false;
     watches->all_shards_err = NK_OK;
     rebuild_cover_if_due(watches);
+    backfill_wake(&watches->backfill);
 
     /* The jobs run first, because a shard is attached when its job has reached the live feed. */
     backfill_run_jobs(&watches->backfill);
@@ -378,7 +394,7 @@ void key_watches_tick(struct key_watches *watches, uint64_t now_us)
     evict_stalled_clients(watches);
     process_changes(watches);
     backfill_start_jobs(&watches->backfill);
-    nk_gauge_set(&watches->bytes_gauge, atomic_load(&context->response_bytes));
+    nk_gauge_set(&watches->bytes_gauge, (int64_t)context->buffers.total_bytes);
 }
 
 uint64_t key_watches_next_us(const struct key_watches *watches)
@@ -406,6 +422,13 @@ void key_watches_open(const struct key_watches_options *options, struct key_watc
     nk_arena_init(&context->feeds.arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
     nk_list_init(&context->awaiting_barrier);
     nk_list_init(&context->changed);
+    nk_list_init(&context->with_queue);
+    context->cluster_id = options->cluster_id;
+    context->response_bytes_max = options->bytes_max / 2;
+    context->queued_bytes_max = options->bytes_max / 4;
+    context->cursor_bytes_max = options->bytes_max / 4;
+    context->queue_bytes_max = options->queue_bytes_max;
+    buffer_pool_init(&context->buffers, options->random_seed);
     usage_init(&context->usage);
     struct feed_options live = {
         .context = &context->feeds,
@@ -424,7 +447,7 @@ void key_watches_open(const struct key_watches_options *options, struct key_watc
     for (uint32_t shard = 0; shard < options->total_shards; shard++) {
         nk_list_init(&watches->in_one_shard[shard]);
     }
-    token_issuer_init(&watches->tokens, context, options->cluster_id);
+    token_issuer_init(&watches->tokens, context);
     register_metrics(watches, options->metrics);
     *out_watches = watches;
 }
@@ -435,6 +458,7 @@ void key_watches_close(struct key_watches **watches)
     feed_close(&(*watches)->context.live);
     nk_arena_deinit(&(*watches)->context.feeds.arena);
     usage_deinit(&(*watches)->context.usage);
+    buffer_pool_deinit(&(*watches)->context.buffers);
     range_cover_clear(&(*watches)->cover);
     token_issuer_deinit(&(*watches)->tokens);
     nk_free((*watches)->in_one_shard);
@@ -482,7 +506,9 @@ static struct subscription *new_subscription(struct subscription_context *contex
     nk_list_init(&subscription->barrier_link);
     nk_list_init(&subscription->changed_link);
     nk_list_init(&subscription->shard_link);
+    nk_list_init(&subscription->queue_link);
     nk_list_init(&subscription->backfill_link);
+    nk_list_init(&subscription->wait_link);
     return subscription;
 }
 
@@ -539,11 +565,6 @@ bool key_watches_consumed(struct key_watches *watches, struct gateway_watch *wat
 {
     int64_t resume_bytes = watch_resume_bytes(watch);
     int64_t previous = atomic_fetch_sub(&watch->backlog_bytes, (int64_t)size);
-    if (previous <= 0) {
-        /* The watch has been removed, and its backlog was returned to the budget then. */
-        return false;
-    }
-    atomic_fetch_sub(&watches->context.response_bytes, (int64_t)size);
     if (previous < resume_bytes || previous - (int64_t)size >= resume_bytes) {
         return false;
     }

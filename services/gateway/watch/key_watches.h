@@ -16,6 +16,11 @@ struct key_watches_options {
     uint32_t total_shards;
     size_t key_bytes_max;
     size_t count_max;
+
+    /* The memory for the responses, queued events and cursors of all watches, and the total size of
+     * the events that one watch may queue. */
+    size_t bytes_max;
+    size_t queue_bytes_max;
     uint64_t random_seed;
 
     /* These callbacks behave like gateway_submit and gateway_cancel, and are used for scans. */
@@ -49,7 +54,8 @@ bool key_watches_consumed(struct key_watches *watches, struct gateway_watch *wat
 /* Fails the watches whose callers are no longer allowed to read their ranges. */
 void key_watches_reauthorize(struct key_watches *watches);
 
-/* Fails all watches with NK_INTERRUPTED, because the gateway is shutting down. */
+/* Sends the final tokens and fails all watches with NK_INTERRUPTED, because the gateway is shutting
+ * down. */
 void key_watches_stop(struct key_watches *watches);
 
 /* Sets the message of a watch that was opened during shutdown, and returns its error.

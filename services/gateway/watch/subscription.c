@@ -5,23 +5,32 @@
 #include "common/base/injected_bug.h"
 #include "services/gateway/request/status.h"
 
-#define DEFAULT_WINDOW_BYTES     ((int64_t)NK_MIB)
+#define DEFAULT_WINDOW_BYTES ((int64_t)NK_MIB)
 
-/* The last quarter of the budget is reserved for connections whose backlog is less than
- * SMALL_BACKLOG_BYTES, and the last eighth for such hosts. A client that stops reading therefore
- * cannot fill the budget, regardless of its number of watches. */
-#define CONNECTION_RESERVE_BYTES (RESPONSES_BYTES_MAX / 4)
-#define HOST_RESERVE_BYTES       (RESPONSES_BYTES_MAX / 8)
-#define SMALL_BACKLOG_BYTES      ((int64_t)NK_MIB)
+/* The last quarter of the budget for responses is reserved for connections whose backlog is less
+ * than this size, and the last eighth for such hosts. A client that stops reading therefore cannot
+ * fill the budget, regardless of its number of watches. */
+#define SMALL_BACKLOG_BYTES  ((int64_t)NK_MIB)
 
 /* A response of this size is sent before another entry is added. */
-#define RESPONSE_BYTES_SOFT      ((size_t)(256 * NK_KIB))
+#define RESPONSE_BYTES_SOFT  ((size_t)(256 * NK_KIB))
+
+/* An event of this size is a part of its own in a response. Consecutive smaller events are combined
+ * into one part, because copying them is cheaper than sending them separately. */
+#define LARGE_EVENT_BYTES    ((size_t)NK_KIB)
 
 /* The largest token and the framing around it. */
-#define TOKEN_BYTES_MAX          (NK_SHARDS_MAX * NK_VARINT_BYTES_MAX + NK_KIB)
+#define TOKEN_BYTES_MAX      (NK_SHARDS_MAX * NK_VARINT_BYTES_MAX + NK_KIB)
 static_assert(RESPONSE_BYTES_SOFT + NK_WATCH_ENTRY_BYTES_MAX + TOKEN_BYTES_MAX <=
                   NK_RESPONSE_BYTES_MAX,
               "a response must have space for an entry and a token");
+
+/* An element of subscription.queue. */
+struct queued_event {
+    struct watch_buffer *buffer;
+    uint64_t index;
+    uint32_t shard;
+};
 
 void subscription_mark_changed(struct subscription *subscription)
 {
@@ -34,6 +43,13 @@ void subscription_fail(struct subscription *subscription, enum nk_err err, const
 {
     if (subscription->state == SUBSCRIPTION_FAILED) {
         return;
+    }
+    if (gateway_watch_is_resumable(err) && subscription_can_issue_token(subscription)) {
+        struct nk_buf token = {0};
+        subscription_encode_token(subscription, &token);
+        subscription_add_token(subscription, nk_buf_bytes(&token), false);
+        subscription_flush(subscription);
+        nk_buf_deinit(&token);
     }
     struct nk_text text;
     nk_text_init(&text, subscription->watch->text, sizeof subscription->watch->text);
@@ -83,7 +99,6 @@ static void allocate_cursors(struct subscription *subscription)
         subscription->cursors[i] = FEED_CURSOR_NONE;
     }
     subscription->context->cursor_bytes += cursors_size(subscription);
-    nk_gauge_add(&subscription->context->lagging, 1);
 }
 
 static void free_cursors(struct subscription *subscription)
@@ -92,7 +107,6 @@ static void free_cursors(struct subscription *subscription)
         nk_free(subscription->cursors);
         subscription->cursors = NULL;
         subscription->context->cursor_bytes -= cursors_size(subscription);
-        nk_gauge_add(&subscription->context->lagging, -1);
     }
 }
 
@@ -110,7 +124,8 @@ void subscription_set_cursor(struct subscription *subscription, uint32_t shard, 
         return;
     }
     if (subscription->cursors == NULL) {
-        if (subscription->context->cursor_bytes + cursors_size(subscription) > CURSORS_BYTES_MAX) {
+        const struct subscription_context *context = subscription->context;
+        if (context->cursor_bytes + cursors_size(subscription) > context->cursor_bytes_max) {
             subscription_fail(subscription, NK_BUSY,
                               "too many watches are catching up on this gateway");
             return;
@@ -122,8 +137,44 @@ void subscription_set_cursor(struct subscription *subscription, uint32_t shard, 
         subscription->detached_count++;
     } else if (cursor == FEED_CURSOR_NONE && --subscription->detached_count == 0) {
         free_cursors(subscription);
+        subscription->overflowed = false;
     }
     subscription_mark_changed(subscription);
+}
+
+bool subscription_is_lagging(const struct subscription *subscription)
+{
+    return subscription->detached_count > 0 || !fifo_is_empty(&subscription->queue);
+}
+
+bool subscription_can_issue_token(const struct subscription *subscription)
+{
+    return subscription->state == SUBSCRIPTION_SYNCED ||
+           (subscription->state == SUBSCRIPTION_SYNCING && subscription->request.resumes &&
+            subscription->has_new_events);
+}
+
+void subscription_encode_token(const struct subscription *subscription, struct nk_buf *out)
+{
+    const struct subscription_context *context = subscription->context;
+    struct resume_token token = {.recovery = context->recovery, .shards = subscription->shards};
+    memcpy(token.cluster_id, context->cluster_id, sizeof token.cluster_id);
+    uint64_t *cursors = nk_alloc(token.shards.count * sizeof *cursors);
+    for (uint32_t i = 0; i < token.shards.count; i++) {
+        cursors[i] = feed_cursor(context->live, token.shards.first + i);
+    }
+    if (!NK_BUG_INJECTED(resume_token_skips_backlog)) {
+        for (uint32_t i = 0; subscription->cursors != NULL && i < token.shards.count; i++) {
+            cursors[i] = nk_min_u64(cursors[i], subscription->cursors[i]);
+        }
+        const struct queued_event *queued = fifo_first(&subscription->queue);
+        for (size_t i = 0; i < fifo_count(&subscription->queue, sizeof *queued); i++) {
+            uint64_t *cursor = &cursors[queued[i].shard - token.shards.first];
+            *cursor = nk_min_u64(*cursor, queued[i].index - 1);
+        }
+    }
+    resume_token_encode(&token, cursors, out);
+    nk_free(cursors);
 }
 
 /* ---- Output ---- */
@@ -143,27 +194,55 @@ int64_t subscription_backlog_bytes(const struct subscription *subscription)
     return atomic_load(&subscription->watch->backlog_bytes);
 }
 
-/* Counts the bytes that have been appended to the response since it had `previous_size`. */
-static void count_output(struct subscription *subscription, size_t previous_size)
+size_t subscriptions_response_bytes(const struct subscription_context *context)
 {
-    size_t size = subscription->response.size - previous_size;
-    subscription->output_bytes += size;
-    atomic_fetch_add(&subscription->watch->backlog_bytes, (int64_t)size);
-    atomic_fetch_add(&subscription->context->response_bytes, (int64_t)size);
+    return context->buffers.bytes[WATCH_BUFFER_SENT] + context->tail_bytes;
+}
+
+size_t subscription_response_share(const struct subscription *subscription)
+{
+    size_t bytes = subscription->tail.size;
+    struct watch_buffer *const *parts = fifo_first(&subscription->parts);
+    for (size_t i = 0; i < fifo_count(&subscription->parts, sizeof *parts); i++) {
+        bytes += buffer_pool_share(parts[i], WATCH_BUFFER_SENT);
+    }
+    return bytes;
+}
+
+/* Releases the parts within the first `end_bytes` of the output. */
+static void release_parts(struct subscription *subscription, uint64_t end_bytes)
+{
+    struct watch_buffer **part;
+    while ((part = fifo_first(&subscription->parts)) != NULL &&
+           subscription->released_bytes + (*part)->size <= end_bytes) {
+        subscription->released_bytes += (*part)->size;
+        buffer_pool_release(&subscription->context->buffers, *part, WATCH_BUFFER_SENT);
+        fifo_pop(&subscription->parts, sizeof *part);
+    }
+}
+
+static void release_consumed_parts(struct subscription *subscription)
+{
     usage_update(&subscription->context->usage, &subscription->usage);
-    subscription_mark_changed(subscription);
+    release_parts(subscription, subscription->output_bytes - (uint64_t)subscription->usage.bytes);
+}
+
+void subscriptions_release_consumed(struct subscription_context *context)
+{
+    NK_LIST_FOR_EACH_SAFE (struct watch_usage, usage, &context->usage.charged, link) {
+        release_consumed_parts(NK_CONTAINER_OF(usage, struct subscription, usage));
+    }
 }
 
 bool subscription_is_throttled(const struct subscription *subscription)
 {
-    int64_t reserved_bytes = 0;
+    size_t bytes_max = subscription->context->response_bytes_max;
     if (subscription->usage.connection->bytes >= SMALL_BACKLOG_BYTES) {
-        reserved_bytes = CONNECTION_RESERVE_BYTES;
+        bytes_max -= bytes_max / 4;
     } else if (subscription->usage.host->bytes >= SMALL_BACKLOG_BYTES) {
-        reserved_bytes = HOST_RESERVE_BYTES;
+        bytes_max -= bytes_max / 8;
     }
-    return atomic_load(&subscription->context->response_bytes) >=
-           RESPONSES_BYTES_MAX - reserved_bytes;
+    return subscriptions_response_bytes(subscription->context) >= bytes_max;
 }
 
 bool subscription_is_full(const struct subscription *subscription)
@@ -172,52 +251,293 @@ bool subscription_is_full(const struct subscription *subscription)
            subscription_is_throttled(subscription);
 }
 
-void subscription_begin_entry(struct subscription *subscription)
+/* Counts bytes that have been appended to the response. */
+static void count_output(struct subscription *subscription, size_t size)
 {
-    if (subscription->response.size >= RESPONSE_BYTES_SOFT) {
-        subscription_flush(subscription);
-    }
+    subscription->response_size += size;
+    subscription->output_bytes += size;
+    atomic_fetch_add(&subscription->watch->backlog_bytes, (int64_t)size);
+    usage_update(&subscription->context->usage, &subscription->usage);
+    subscription_mark_changed(subscription);
 }
 
-void subscription_add_event(struct subscription *subscription, const struct watch_event *event)
+/* Counts the bytes that have been appended to the tail since it had `previous_size`. */
+static void count_tail(struct subscription *subscription, size_t previous_size)
 {
-    if (NK_BUG_INJECTED(txn_events_split)) {
-        subscription_flush(subscription);
-    }
-    size_t previous_size = subscription->response.size;
-    watch_response_add_event(&subscription->response, event, subscription->request.keys_only);
-    count_output(subscription, previous_size);
-    subscription->has_new_events = true;
-    nk_counter_add(&subscription->context->events, 1);
+    subscription->context->tail_bytes += subscription->tail.size - previous_size;
+    count_output(subscription, subscription->tail.size - previous_size);
 }
 
-void subscription_add_token(struct subscription *subscription, struct nk_bytes token, bool synced)
+static void append_part(struct subscription *subscription, struct watch_buffer *part)
 {
-    size_t previous_size = subscription->response.size;
-    if (synced) {
-        watch_response_add_synced(&subscription->response);
+    fifo_push(&subscription->parts, &part, sizeof part);
+    subscription->response_part_count++;
+}
+
+static void free_tail(struct subscription *subscription)
+{
+    subscription->context->tail_bytes -= subscription->tail.size;
+    nk_buf_deinit(&subscription->tail);
+}
+
+/* Turns the tail into a part, which watches with the same events then share. */
+static void seal_tail(struct subscription *subscription)
+{
+    if (subscription->tail.size > 0) {
+        append_part(subscription,
+                    buffer_pool_intern(&subscription->context->buffers,
+                                       nk_buf_bytes(&subscription->tail), WATCH_BUFFER_SENT));
+        free_tail(subscription);
     }
-    watch_response_add_token(&subscription->response, token);
-    count_output(subscription, previous_size);
-    subscription->has_new_events = false;
 }
 
 void subscription_flush(struct subscription *subscription)
 {
-    if (subscription->response.size > 0) {
-        subscription->watch->changed(subscription->watch, nk_buf_bytes(&subscription->response));
-        nk_buf_deinit(&subscription->response);
+    if (subscription->response_size == 0) {
+        return;
     }
+    seal_tail(subscription);
+    struct watch_buffer *const *parts = fifo_first(&subscription->parts);
+    const struct watch_response response = {
+        .parts = parts + fifo_count(&subscription->parts, sizeof *parts) -
+                 subscription->response_part_count,
+        .part_count = subscription->response_part_count,
+        .size = subscription->response_size,
+    };
+    subscription->response_part_count = 0;
+    subscription->response_size = 0;
+    subscription->watch->responded(subscription->watch, &response);
+    release_consumed_parts(subscription);
+}
+
+static void flush_if_large(struct subscription *subscription)
+{
+    if (subscription->response_size >= RESPONSE_BYTES_SOFT) {
+        subscription_flush(subscription);
+    }
+}
+
+static void count_event(struct subscription *subscription)
+{
+    subscription->has_new_events = true;
+    nk_counter_add(&subscription->context->events, 1);
+    if (NK_BUG_INJECTED(txn_events_split)) {
+        subscription_flush(subscription);
+    }
+}
+
+static void send_buffer(struct subscription *subscription, struct watch_buffer *buffer)
+{
+    if (buffer->size >= LARGE_EVENT_BYTES) {
+        seal_tail(subscription);
+        buffer_pool_acquire(&subscription->context->buffers, buffer, WATCH_BUFFER_SENT);
+        append_part(subscription, buffer);
+        count_output(subscription, buffer->size);
+    } else {
+        size_t previous_size = subscription->tail.size;
+        nk_buf_append(&subscription->tail, watch_buffer_bytes(buffer));
+        count_tail(subscription, previous_size);
+    }
+    count_event(subscription);
+}
+
+/* Returns the encoding of the event that the subscription needs. */
+static struct watch_buffer *buffer_of_event(const struct subscription *subscription,
+                                            struct offered_event *offered)
+{
+    bool keys_only = subscription->request.keys_only;
+    if (offered->buffers[keys_only] == NULL) {
+        struct nk_buf encoded = {0};
+        watch_response_add_event(&encoded, &offered->event, keys_only);
+        offered->buffers[keys_only] = buffer_pool_intern(
+            &subscription->context->buffers, nk_buf_bytes(&encoded), WATCH_BUFFER_OFFERED);
+        nk_buf_deinit(&encoded);
+    }
+    return offered->buffers[keys_only];
+}
+
+void offered_event_release(struct subscription_context *context, struct offered_event *offered)
+{
+    for (size_t i = 0; i < NK_COUNT_OF(offered->buffers); i++) {
+        if (offered->buffers[i] != NULL) {
+            buffer_pool_release(&context->buffers, offered->buffers[i], WATCH_BUFFER_OFFERED);
+            offered->buffers[i] = NULL;
+        }
+    }
+}
+
+static void send_event(struct subscription *subscription, struct offered_event *offered)
+{
+    if (offered->event.key_value.size >= LARGE_EVENT_BYTES) {
+        send_buffer(subscription, buffer_of_event(subscription, offered));
+        return;
+    }
+    size_t previous_size = subscription->tail.size;
+    watch_response_add_event(&subscription->tail, &offered->event, subscription->request.keys_only);
+    count_tail(subscription, previous_size);
+    count_event(subscription);
+}
+
+void subscription_add_initial_key(struct subscription *subscription, struct nk_bytes key_value)
+{
+    struct offered_event offered = {.event.key_value = key_value};
+    flush_if_large(subscription);
+    send_event(subscription, &offered);
+    offered_event_release(subscription->context, &offered);
+}
+
+void subscription_add_token(struct subscription *subscription, struct nk_bytes token, bool synced)
+{
+    size_t previous_size = subscription->tail.size;
+    if (synced) {
+        watch_response_add_synced(&subscription->tail);
+    }
+    watch_response_add_token(&subscription->tail, token);
+    count_tail(subscription, previous_size);
+    subscription->has_new_events = false;
+}
+
+/* ---- The queue ---- */
+
+static void pop_queued_event(struct subscription *subscription)
+{
+    const struct queued_event *queued = fifo_first(&subscription->queue);
+    subscription->queued_bytes -= queued->buffer->size;
+    buffer_pool_release(&subscription->context->buffers, queued->buffer, WATCH_BUFFER_QUEUED);
+    fifo_pop(&subscription->queue, sizeof *queued);
+    if (fifo_is_empty(&subscription->queue)) {
+        nk_list_remove(&subscription->queue_link);
+    }
+}
+
+/* Discards the queued events, and detaches their shards so that the events are read from the
+ * history later. */
+static void overflow_queue(struct subscription *subscription)
+{
+    nk_counter_add(&subscription->context->overflows, 1);
+    subscription->overflowed = true;
+    const struct queued_event *queued;
+    while ((queued = fifo_first(&subscription->queue)) != NULL) {
+        uint64_t cursor = subscription_cursor(subscription, queued->shard);
+        subscription_set_cursor(subscription, queued->shard, nk_min_u64(cursor, queued->index - 1));
+        pop_queued_event(subscription);
+    }
+}
+
+/* Overflows the longest queues until all queues fit into their budget. A client that is only
+ * slightly behind therefore keeps its events, however many other clients have stopped reading. */
+static void enforce_queue_budget(struct subscription_context *context)
+{
+    const size_t *queued_bytes = &context->buffers.bytes[WATCH_BUFFER_QUEUED];
+    while (*queued_bytes > context->queued_bytes_max) {
+        size_t longest_bytes = 0;
+        NK_LIST_FOR_EACH (struct subscription, subscription, &context->with_queue, queue_link) {
+            longest_bytes = nk_max_size(longest_bytes, subscription->queued_bytes);
+        }
+
+        /* Free more than is necessary, so that the next event does not repeat this search. */
+        size_t target_bytes = context->queued_bytes_max - context->queued_bytes_max / 8;
+        NK_LIST_FOR_EACH_SAFE (struct subscription, subscription, &context->with_queue,
+                               queue_link) {
+            if (*queued_bytes > target_bytes && subscription->queued_bytes >= longest_bytes / 2) {
+                overflow_queue(subscription);
+            }
+        }
+    }
+}
+
+static void queue_event(struct subscription *subscription, struct offered_event *offered)
+{
+    struct subscription_context *context = subscription->context;
+    struct queued_event queued = {buffer_of_event(subscription, offered), offered->index,
+                                  offered->shard};
+    if (fifo_is_empty(&subscription->queue)) {
+        nk_list_append(&context->with_queue, &subscription->queue_link);
+    }
+    buffer_pool_acquire(&context->buffers, queued.buffer, WATCH_BUFFER_QUEUED);
+    fifo_push(&subscription->queue, &queued, sizeof queued);
+    subscription->queued_bytes += queued.buffer->size;
+    subscription_mark_changed(subscription);
+    if (subscription->queued_bytes > context->queue_bytes_max ||
+        NK_BUG_INJECTED(watch_backlog_left_in_history)) {
+        overflow_queue(subscription);
+    }
+    enforce_queue_budget(context);
+}
+
+static bool waits_for_initial_state(const struct subscription *subscription)
+{
+    return subscription->state == SUBSCRIPTION_SCANNING &&
+           !NK_BUG_INJECTED(initial_state_overwrites_events);
+}
+
+bool subscription_begin_entry(struct subscription *subscription)
+{
+    subscription->queues_entry = waits_for_initial_state(subscription) ||
+                                 !fifo_is_empty(&subscription->queue) ||
+                                 subscription_is_full(subscription);
+    if (subscription->queues_entry) {
+        return !subscription->overflowed;
+    }
+    flush_if_large(subscription);
+    return true;
+}
+
+void subscription_add_event(struct subscription *subscription, struct offered_event *offered)
+{
+    if (subscription->queues_entry) {
+        queue_event(subscription, offered);
+    } else {
+        send_event(subscription, offered);
+    }
+}
+
+static void send_queued_entry(struct subscription *subscription)
+{
+    const struct queued_event *queued = fifo_first(&subscription->queue);
+    const struct queued_event first = *queued;
+    flush_if_large(subscription);
+    while (queued != NULL && queued->shard == first.shard && queued->index == first.index) {
+        send_buffer(subscription, queued->buffer);
+        pop_queued_event(subscription);
+        queued = fifo_first(&subscription->queue);
+    }
+}
+
+static void set_counted_as_lagging(struct subscription *subscription, bool lagging)
+{
+    nk_gauge_add(&subscription->context->lagging,
+                 (int64_t)lagging - (int64_t)subscription->counted_as_lagging);
+    subscription->counted_as_lagging = lagging;
+}
+
+void subscription_drain_queue(struct subscription *subscription)
+{
+    while (!fifo_is_empty(&subscription->queue) && !waits_for_initial_state(subscription)) {
+        /* A flush can free space, because the response may turn out to be shared. */
+        if (subscription_is_full(subscription)) {
+            subscription_flush(subscription);
+        }
+        if (subscription_is_full(subscription)) {
+            break;
+        }
+        send_queued_entry(subscription);
+    }
+    set_counted_as_lagging(subscription, subscription_is_lagging(subscription));
 }
 
 void subscription_release(struct subscription *subscription)
 {
     free_cursors(subscription);
-    nk_buf_deinit(&subscription->response);
+    while (!fifo_is_empty(&subscription->queue)) {
+        pop_queued_event(subscription);
+    }
+    set_counted_as_lagging(subscription, false);
+    free_tail(subscription);
+    release_parts(subscription, UINT64_MAX);
     nk_buf_deinit(&subscription->page_token);
     usage_remove(&subscription->context->usage, &subscription->usage);
 
-    /* From now on, key_watches_consumed finds no backlog and leaves the budget unchanged. */
-    int64_t backlog_bytes = atomic_exchange(&subscription->watch->backlog_bytes, 0);
-    atomic_fetch_sub(&subscription->context->response_bytes, backlog_bytes);
+    /* From now on, key_watches_consumed finds no backlog and has no effect. */
+    atomic_store(&subscription->watch->backlog_bytes, 0);
 }

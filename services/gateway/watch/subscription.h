@@ -3,31 +3,28 @@
 /* The state of one key watch, and the delivery of its responses. This header is private to the
  * watch directory.
  *
- * A subscription is normally *attached* to the live feed in all of its shards. Its position is then
- * the feed's position, so it needs no state per shard. If it cannot accept a matching entry, it is
- * *detached* from that shard and gets its own cursor, which is always behind the live feed.
- * backfill.c reads the missed entries and attaches the shard again. */
+ * A subscription is normally *attached* to the live feed in all of its shards, and needs no state
+ * per shard. Events that it cannot send yet wait in its *queue*. A shard is *detached* if the
+ * subscription resumes from a token or its queue has overflowed. The shard then has its own cursor,
+ * which is always behind the live feed, until backfill.c has read the missed entries. */
 
 #include "common/base/heap.h"
+#include "services/gateway/watch/buffer_pool.h"
 #include "services/gateway/watch/feed.h"
+#include "services/gateway/watch/fifo.h"
 #include "services/gateway/watch/messages.h"
 #include "services/gateway/watch/range_index.h"
 #include "services/gateway/watch/usage.h"
-
-/* Responses and cursors have separate budgets, because a subscription needs cursors precisely when
- * there is no memory for its responses. */
-#define RESPONSES_BYTES_MAX ((int64_t)NK_KEY_WATCH_BYTES_MAX / 2)
-#define CURSORS_BYTES_MAX   (NK_KEY_WATCH_BYTES_MAX / 2)
 
 enum subscription_state {
     /* The subscription has no position until the live feed has passed its first barrier. */
     SUBSCRIPTION_OPENING,
 
-    /* The initial state is being sent. Matching entries detach their shards. */
+    /* The initial state is being sent. Events are queued. */
     SUBSCRIPTION_SCANNING,
 
-    /* Events are delivered. `synced` is sent when no barrier is pending and no shard is
-     * detached. */
+    /* Events are delivered. `synced` is sent when no barrier is pending and the subscription is
+     * not lagging. */
     SUBSCRIPTION_SYNCING,
     SUBSCRIPTION_SYNCED,
 
@@ -40,7 +37,8 @@ struct subscription_context {
     struct feed_context feeds;
     struct feed *live;
 
-    /* The recovery counter under which the positions of the subscriptions are valid. */
+    /* The cluster ID and the recovery counter under which the positions are valid. */
+    const uint8_t *cluster_id;
     uint64_t recovery;
 
     /* The subscriptions that wait for a barrier, and those whose output, state or cursors have
@@ -51,12 +49,37 @@ struct subscription_context {
     /* Numbers the entries that the feeds deliver. */
     uint64_t entry_number;
 
-    /* The sum of the backlogs. Frontend threads decrease it. */
-    _Atomic int64_t response_bytes;
-    struct usage_table usage;
+    /* Responses, queues and cursors have separate budgets, because a subscription needs its queue
+     * when there is no memory for its responses, and cursors when there is none for its queue. */
+    size_t response_bytes_max;
+    size_t queued_bytes_max;
+    size_t cursor_bytes_max;
+
+    /* The limit of subscription.queued_bytes. */
+    size_t queue_bytes_max;
+    struct buffer_pool buffers;
+
+    /* The total size of subscription.tail, and of subscription.cursors. */
+    size_t tail_bytes;
     size_t cursor_bytes;
+    struct usage_table usage;
+
+    /* The subscriptions whose queue is not empty. */
+    struct nk_list with_queue;
     struct nk_counter events;
+    struct nk_counter overflows;
     struct nk_gauge lagging;
+};
+
+/* An event that is being offered to one or more subscriptions. The caller sets the first three
+ * fields, zeroes `buffers`, and finally calls offered_event_release. */
+struct offered_event {
+    struct watch_event event;
+    uint32_t shard;
+    uint64_t index;
+
+    /* The encoded event with and without its value. Each is created when it is first needed. */
+    struct watch_buffer *buffers[2];
 };
 
 struct subscription {
@@ -82,12 +105,34 @@ struct subscription {
     uint64_t *cursors;
     uint32_t detached_count;
 
-    /* The response that is being built, and the number of the last entry that matched. */
-    struct nk_buf response;
+    /* The number of the last entry that matched, and whether its events are queued. */
     uint64_t entry_number;
+    bool queues_entry;
 
-    /* The total size of the output so far, and whether it has had events since the last token. */
+    /* The events that precede the cursors but have not been sent, and their total size. */
+    struct fifo queue;
+    size_t queued_bytes;
+    struct nk_list queue_link;
+
+    /* Set from an overflow of the queue until all shards are attached again. During that time, the
+     * queue is not used, and the history is read only as fast as the client consumes events. */
+    bool overflowed;
+
+    /* Whether the subscription is counted in subscription_context.lagging. */
+    bool counted_as_lagging;
+
+    /* The buffers of the unconsumed responses. The response that is being built has `response_size`
+     * bytes, and consists of the last `response_part_count` buffers followed by `tail`. */
+    struct fifo parts;
+    size_t response_part_count;
+    size_t response_size;
+    struct nk_buf tail;
+
+    /* The total size of the output so far, and of the output that has been removed from `parts`. */
     uint64_t output_bytes;
+    uint64_t released_bytes;
+
+    /* Whether the output has had events since the last token. */
     bool has_new_events;
 
     /* The fields in this group belong to key_watches.c. */
@@ -100,8 +145,13 @@ struct subscription {
     struct nk_heap_node token_timer;
     uint64_t token_sent_us;
 
+    /* Set if the last token may soon leave the history. token_issuer.c replaces the token as soon
+     * as the subscription has caught up and has space for it. */
+    bool token_is_stale;
+
     /* The fields in this group belong to backfill.c. */
     struct nk_list backfill_link;
+    struct nk_list wait_link;
     struct backfill_job *job;
     struct nk_buf page_token;
 
@@ -111,8 +161,9 @@ struct subscription {
 /* Adds the subscription to the list `changed`, so that it is examined at the end of the tick. */
 void subscription_mark_changed(struct subscription *subscription);
 
-/* Records an error, unless the subscription has already failed. The watch is closed at the end of
- * the tick, so this function is safe to call during any iteration. */
+/* Records an error, unless the subscription has already failed. If the client can resume after the
+ * error, first sends a final token. The watch is closed at the end of the tick, so this function is
+ * safe to call during any iteration. */
 void subscription_fail(struct subscription *subscription, enum nk_err err, const char *message);
 
 /* Fails a subscription with an error from feed_options.failed. */
@@ -130,6 +181,17 @@ uint64_t subscription_cursor(const struct subscription *subscription, uint32_t s
  * Fails the subscription if the budget for cursors is exhausted. */
 void subscription_set_cursor(struct subscription *subscription, uint32_t shard, uint64_t cursor);
 
+/* Returns whether the subscription has queued events or detached shards. */
+bool subscription_is_lagging(const struct subscription *subscription);
+
+/* Returns whether a token would be of use to the client. That is the case after `synced`, and
+ * whenever a resumed watch has sent events. */
+bool subscription_can_issue_token(const struct subscription *subscription);
+
+/* Appends the resume token for the end of the output so far. Takes time proportional to the number
+ * of shards and the length of the queue. */
+void subscription_encode_token(const struct subscription *subscription, struct nk_buf *out);
+
 /* ---- Output ---- */
 
 /* Returns the backlog at which a watch accepts no more events, and the backlog below which it
@@ -140,15 +202,38 @@ int64_t watch_resume_bytes(const struct gateway_watch *watch);
 /* Returns the size of the output that the frontend has not consumed. */
 int64_t subscription_backlog_bytes(const struct subscription *subscription);
 
-/* Returns whether the gateway's budget is full, or its remainder is reserved for other clients. */
+/* Returns the memory that the unconsumed responses of all subscriptions occupy. */
+size_t subscriptions_response_bytes(const struct subscription_context *context);
+
+/* Returns the subscription's part of that memory. A shared buffer is divided among its users. */
+size_t subscription_response_share(const struct subscription *subscription);
+
+/* Releases the responses that the frontends have consumed. */
+void subscriptions_release_consumed(struct subscription_context *context);
+
+/* Returns whether the budget for responses is full, or its remainder is reserved for other
+ * clients. */
 bool subscription_is_throttled(const struct subscription *subscription);
 
 /* Returns whether the subscription's window is full or the subscription is throttled. */
 bool subscription_is_full(const struct subscription *subscription);
 
-/* These functions add the events of one entry, which are sent in one response. */
-void subscription_begin_entry(struct subscription *subscription);
-void subscription_add_event(struct subscription *subscription, const struct watch_event *event);
+/* Starts a log entry, whose events are sent in one response. Returns false if the subscription can
+ * neither send nor queue the entry. */
+bool subscription_begin_entry(struct subscription *subscription);
+
+/* Sends or queues an event of the current entry. This may overflow the queue of any subscription.
+ * The cursors of that subscription then move back to before its queued events, and the caller must
+ * not add the rest of the entry to it. */
+void subscription_add_event(struct subscription *subscription, struct offered_event *offered);
+void offered_event_release(struct subscription_context *context, struct offered_event *offered);
+
+/* Sends a packed KeyValue of the initial state as a PUT event. */
+void subscription_add_initial_key(struct subscription *subscription, struct nk_bytes key_value);
+
+/* Sends queued entries until the subscription is full, and updates the number of lagging
+ * subscriptions. Must not be called while an entry is being added. */
+void subscription_drain_queue(struct subscription *subscription);
 
 /* Adds a resume token, and the `synced` flag if `synced` is set. */
 void subscription_add_token(struct subscription *subscription, struct nk_bytes token, bool synced);
@@ -156,5 +241,5 @@ void subscription_add_token(struct subscription *subscription, struct nk_bytes t
 /* Passes the response to the frontend, unless it is empty. */
 void subscription_flush(struct subscription *subscription);
 
-/* Frees the cursors and the buffers, and returns the backlog to the gateway's budget. */
+/* Frees the cursors, the queue and the responses, and returns their memory to the budgets. */
 void subscription_release(struct subscription *subscription);

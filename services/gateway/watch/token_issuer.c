@@ -1,6 +1,5 @@
 #include "services/gateway/watch/token_issuer.h"
 
-#include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
 
 /* A stream that has had events gets a token after the short interval, and an idle stream after the
@@ -10,10 +9,9 @@
 #define TOKEN_INTERVAL_IDLE_US ((uint64_t)(9500 * NK_US_PER_MS))
 #define TOKEN_GRANULARITY_US   ((uint64_t)(250 * NK_US_PER_MS))
 
-void token_issuer_init(struct token_issuer *issuer, const struct subscription_context *context,
-                       const uint8_t *cluster_id)
+void token_issuer_init(struct token_issuer *issuer, const struct subscription_context *context)
 {
-    *issuer = (struct token_issuer){.context = context, .cluster_id = cluster_id};
+    *issuer = (struct token_issuer){.context = context};
     nk_heap_init(&issuer->timers);
 }
 
@@ -29,7 +27,7 @@ void token_issuer_resume(struct token_issuer *issuer, struct subscription *subsc
                                        "restore or recovery; start a new watch with "
                                        "send_initial_state";
     const struct resume_token *token = &subscription->request.token;
-    if (memcmp(token->cluster_id, issuer->cluster_id, NK_CLUSTER_ID_BYTES) != 0 ||
+    if (memcmp(token->cluster_id, issuer->context->cluster_id, NK_CLUSTER_ID_BYTES) != 0 ||
         token->recovery != issuer->context->recovery) {
         subscription_fail(subscription, NK_OUT_OF_RANGE, foreign_text);
         return;
@@ -42,6 +40,7 @@ void token_issuer_resume(struct token_issuer *issuer, struct subscription *subsc
                           "resume_token was issued for a different key or range");
         return;
     }
+    subscription->token_sent_us = issuer->context->feeds.now_us;
     struct nk_reader cursors = subscription->request.cursors;
     for (uint32_t shard = token->shards.first; shard < token_limit; shard++) {
         uint64_t cursor = nk_read_varint(&cursors);
@@ -57,39 +56,31 @@ void token_issuer_resume(struct token_issuer *issuer, struct subscription *subsc
     }
 }
 
-static void encode_token(const struct token_issuer *issuer, const struct subscription *subscription,
-                         struct nk_buf *out)
-{
-    struct resume_token token = {.recovery = issuer->context->recovery,
-                                 .shards = subscription->shards};
-    memcpy(token.cluster_id, issuer->cluster_id, sizeof token.cluster_id);
-    uint64_t *cursors = nk_alloc(token.shards.count * sizeof *cursors);
-    for (uint32_t i = 0; i < token.shards.count; i++) {
-        uint32_t shard = token.shards.first + i;
-        cursors[i] = nk_min_u64(subscription_cursor(subscription, shard),
-                                feed_cursor(issuer->context->live, shard));
-        if (NK_BUG_INJECTED(resume_token_skips_backlog)) {
-            cursors[i] = feed_cursor(issuer->context->live, shard);
-        }
-    }
-    resume_token_encode(&token, cursors, out);
-    nk_free(cursors);
-}
-
 static void add_token(struct token_issuer *issuer, struct subscription *subscription, bool synced)
 {
     struct nk_buf own_token = {0};
-    bool is_shared = subscription->shards.count > 1 && subscription->detached_count == 0;
+    bool is_shared = subscription->shards.count > 1 && !subscription_is_lagging(subscription);
     struct nk_buf *token = is_shared ? &issuer->shared_token : &own_token;
     if (token->size == 0) {
-        encode_token(issuer, subscription, token);
+        subscription_encode_token(subscription, token);
     }
     subscription_add_token(subscription, nk_buf_bytes(token), synced);
     nk_buf_deinit(&own_token);
 }
 
+/* Returns false if the client has stopped reading, because tokens must not accumulate for it. */
+static bool accepts_token(const struct subscription *subscription)
+{
+    return subscription->has_new_events || subscription_backlog_bytes(subscription) == 0 ||
+           !subscription_is_full(subscription);
+}
+
 static uint64_t token_due_us(const struct subscription *subscription)
 {
+    if (subscription->token_is_stale && !subscription_is_lagging(subscription) &&
+        accepts_token(subscription)) {
+        return 0;
+    }
     if (subscription->has_new_events) {
         return subscription->token_sent_us + TOKEN_INTERVAL_MIN_US;
     }
@@ -100,22 +91,22 @@ static uint64_t token_due_us(const struct subscription *subscription)
 void token_issuer_update(struct token_issuer *issuer, struct subscription *subscription)
 {
     uint64_t now_us = issuer->context->feeds.now_us;
-    if (subscription->state == SUBSCRIPTION_SYNCING && subscription->detached_count == 0 &&
-        !nk_list_linked(&subscription->barrier_link)) {
+    bool becomes_synced = subscription->state == SUBSCRIPTION_SYNCING &&
+                          !subscription_is_lagging(subscription) &&
+                          !nk_list_linked(&subscription->barrier_link);
+    if (becomes_synced) {
         subscription->state = SUBSCRIPTION_SYNCED;
-        subscription->token_sent_us = now_us;
-        add_token(issuer, subscription, true);
     }
-    if (subscription->state != SUBSCRIPTION_SYNCED) {
+    if (!subscription_can_issue_token(subscription)) {
         return;
     }
-    if (now_us >= token_due_us(subscription)) {
+    if (becomes_synced || now_us >= token_due_us(subscription)) {
         subscription->token_sent_us = now_us;
+        if (becomes_synced || accepts_token(subscription)) {
+            add_token(issuer, subscription, becomes_synced);
 
-        /* Tokens must not accumulate for a client that has stopped reading. */
-        if (subscription->has_new_events ||
-            subscription_backlog_bytes(subscription) < watch_window_bytes(subscription->watch)) {
-            add_token(issuer, subscription, false);
+            /* The token of a lagging subscription is as old as the first event that it lacks. */
+            subscription->token_is_stale = subscription_is_lagging(subscription);
         }
     }
     struct nk_heap_node *timer = &subscription->token_timer;
@@ -134,9 +125,14 @@ void token_issuer_remove(struct token_issuer *issuer, struct subscription *subsc
 void token_issuer_tick(struct token_issuer *issuer)
 {
     nk_buf_clear(&issuer->shared_token);
-    while (token_issuer_next_us(issuer) <= issuer->context->feeds.now_us) {
+    bool all_stale = feed_take_history_turnover(issuer->context->live) &&
+                     !NK_BUG_INJECTED(resume_token_ignores_history);
+    struct nk_heap_node *timer;
+    while ((timer = nk_heap_peek(&issuer->timers)) != NULL &&
+           (all_stale || timer->order <= issuer->context->feeds.now_us)) {
         struct subscription *subscription =
-            NK_CONTAINER_OF(nk_heap_peek(&issuer->timers), struct subscription, token_timer);
+            NK_CONTAINER_OF(timer, struct subscription, token_timer);
+        subscription->token_is_stale = subscription->token_is_stale || all_stale;
         token_issuer_remove(issuer, subscription);
         subscription_mark_changed(subscription);
     }

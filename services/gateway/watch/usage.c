@@ -74,10 +74,3 @@ void usage_update(struct usage_table *table, struct watch_usage *usage)
 {
     set_usage_bytes(table, usage, atomic_load(&usage->watch->backlog_bytes));
 }
-
-void usage_refresh(struct usage_table *table)
-{
-    NK_LIST_FOR_EACH_SAFE (struct watch_usage, usage, &table->charged, link) {
-        usage_update(table, usage);
-    }
-}

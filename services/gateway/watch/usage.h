@@ -3,7 +3,7 @@
 /* Estimates the size of the unconsumed watch responses of each client connection and client host.
  *
  * Frontend threads consume responses without updating the estimates, so that the records need no
- * locking. An estimate is therefore an upper bound, which usage_refresh makes exact. */
+ * locking. An estimate is therefore an upper bound, which usage_update makes exact. */
 
 #include "common/base/map.h"
 #include "services/gateway/request/request.h"
@@ -40,6 +40,3 @@ void usage_remove(struct usage_table *table, struct watch_usage *usage);
 
 /* Records the current backlog of one watch. Must be called whenever the backlog has grown. */
 void usage_update(struct usage_table *table, struct watch_usage *usage);
-
-/* Records the current backlogs of all watches. */
-void usage_refresh(struct usage_table *table);

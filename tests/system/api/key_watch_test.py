@@ -55,6 +55,15 @@ def final_status(stream):
     return keys.status_of(list, stream)
 
 
+def final_token(stream):
+    """Reads a stream until it fails, and returns the token of its last response."""
+    token = b""
+    with contextlib.suppress(grpc.RpcError):
+        for response in stream:
+            token = response.resume_token
+    return token
+
+
 class MultiWatch:
     """A MultiWatch call whose responses are sorted by watch."""
 
@@ -308,7 +317,6 @@ class Frontends(Watches, harness.NodeTest):
         stream.until_synced()
         self.wait_for_open_watches(1)
         stream.close()
-        self.client.put(key=b"disconnected")
         self.wait_for_open_watches(0)
 
     def add_user(self, name, *grants):
@@ -318,19 +326,51 @@ class Frontends(Watches, harness.NodeTest):
                          "the gateway to load the user")
         return token
 
-    def test_the_unread_responses_of_ended_watches_are_limited(self):
+    def test_stalled_watches_share_one_copy_of_an_event(self):
         client = self.connect(SMALL_WINDOW)
-        streams = [self.watch(client, key=b"unread") for _ in range(80)]
+        streams = [self.watch(client, key=b"shared") for _ in range(150)]
+        for stream in streams:
+            read_until_synced(stream)
+        value = b"v" * MIB
+        self.client.put(key=b"shared", value=value)
+        harness.wait_for(lambda: MIB < self.node.metric("gateway_key_watch_buffered_bytes",
+                                                        "gateway") < 2 * MIB, "one copy")
+        for stream in streams:
+            self.assertEqual(read_events(stream, 1), [("PUT", b"shared", value)])
+
+    def test_watches_that_lose_their_memory_can_resume(self):
+        client = self.connect(SMALL_WINDOW)
+        names = [b"unread/%d" % number for number in range(100)]
+        streams = [self.watch(client, key=name) for name in names]
         for stream in streams:
             read_until_synced(stream)
 
-        # The gateway ends these watches, because they hold more than half of its budget for events.
-        self.client.put(key=b"unread", value=bytes(MIB))
+        # One connection may fill 96 MiB, so the last watches wait until the first ones have ended.
+        for name in names:
+            self.client.put(key=name, value=bytes(MIB))
+        self.assertEqual(len(read_events(streams[-1], 1)), 1)
+        self.assertEqual(len(read_events(streams[0], 1)), 1)
+        token = final_token(streams[0])
+        self.assertEqual(streams[0].code().name, "RESOURCE_EXHAUSTED")
+        self.assertIn("resume the watch", streams[0].details())
+        self.assertTrue(token)
+
+    def test_the_unread_responses_of_ended_watches_are_limited(self):
+        client = self.connect(SMALL_WINDOW)
+        token = self.add_user("stalled", "--read", "ended")
+        streams = [self.watch(client, token, key=b"ended") for _ in range(80)]
+        for stream in streams:
+            read_until_synced(stream)
+        event_count = self.node.metric("gateway_key_watch_events_total", "gateway")
+        self.client.put(key=b"ended", value=bytes(MIB))
+        harness.wait_for(lambda: self.node.metric("gateway_key_watch_events_total", "gateway") ==
+                         event_count + len(streams), "the event to be sent")
+        self.secrets.user(self.node, "set", "stalled", "--read", "other")
         self.wait_for_open_watches(0)
 
         # The limit of 64 MiB has room for 63 responses.
         self.assertEqual(sorted(map(final_status, streams)),
-                         ["OUT_OF_RANGE"] * 63 + ["RESOURCE_EXHAUSTED"] * 17)
+                         ["PERMISSION_DENIED"] * 63 + ["RESOURCE_EXHAUSTED"] * 17)
 
     def test_watches_need_and_can_lose_permission(self):
         token = self.add_user("alice", "--read", "a/", "--read", "b/")
@@ -472,6 +512,46 @@ class Interruptions(Watches, unittest.TestCase):
         self.assertEqual(events.error_code(), "OUT_OF_RANGE")
         self.assertIn("use --initial-state", command.communicate()[1])
         self.assertEqual(command.returncode, 2)
+
+    def test_a_stalled_watch_outlasts_writes_to_other_keys(self):
+        stream, multi, events = self.open_stalled_watches()
+        self.write_large_values(14)
+        for _ in range(20):
+            self.client.put(key=b"other", value=bytes(MIB // 2))
+        for values in ([value for _, _, value in read_events(stream, 14)],
+                       [value for _, _, value in read_events(multi.responses(1), 14)],
+                       [event["kv"]["value"] for event in events.events(14)]):
+            self.assertEqual([int(value[:8]) for value in values], list(range(14)))
+
+    def test_a_stopping_gateway_sends_final_tokens(self):
+        stream, multi = self.watch(key=b"final"), self.multi_watch()
+        for watch_id in (1, 2):
+            multi.send(watch_id, create={"key": b"final"})
+        responses = [stream, multi.responses(1), multi.responses(2)]
+        for each in responses:
+            read_until_synced(each)
+        events = self.event_stream("key=final")
+        events.until_synced()
+        command = self.ctl_watch("final")
+        self.assertEqual(command.stdout.readline(), "SYNCED\n")
+        self.client.put(key=b"final", value=b"1")
+        self.assertEqual(command.stdout.readline(), "PUT final 1\n")
+
+        gateway = self.node.pid("gateway")
+        os.kill(gateway, signal.SIGTERM)
+        tokens = [final_token(each) for each in responses]
+        while (fields := events.next()).get("event") != "error":
+            last_id = fields.get("id", "")
+        tokens.append(base64.urlsafe_b64decode(last_id + "=="))
+        harness.wait_for(lambda: self.node.pid("gateway") not in (None, gateway),
+                         "the gateway to restart")
+        self.node.wait_ready()
+        self.client = self.connect()
+        for token in tokens:
+            self.assertTrue(token)
+            self.assertEqual(read_until_synced(self.watch(key=b"final", resume_token=token))[0], [])
+        self.client.put(key=b"final", value=b"2")
+        self.assertEqual(command.stdout.readline(), "PUT final 2\n")
 
     def test_shutdown_ends_all_streams_even_if_clients_do_not_read(self):
         self.open_stalled_watches()

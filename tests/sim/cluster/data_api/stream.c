@@ -2,15 +2,18 @@
 
 #include "common/base/assert.h"
 
-static void on_response(struct gateway_watch *watch, struct nk_bytes packed)
+static void on_response(struct gateway_watch *watch, const struct watch_response *parts)
 {
     struct stream *stream = NK_CONTAINER_OF(watch, struct stream, watch);
     if (stream->state != STREAM_OPEN || stream->gateway->terminating) {
         return;
     }
-    stream->unconsumed_bytes += packed.size;
+    stream->unconsumed_bytes += parts->size;
+    struct nk_buf packed = {0};
+    watch_response_copy(parts, &packed);
     const Norikv__V1__WatchResponse *response =
-        message_unpack(stream->api, &norikv__v1__watch_response__descriptor, packed);
+        message_unpack(stream->api, &norikv__v1__watch_response__descriptor, nk_buf_bytes(&packed));
+    nk_buf_deinit(&packed);
     if (response != NULL) {
         stream->received(stream, response);
     }
@@ -52,7 +55,7 @@ bool stream_open(struct stream *stream, const Norikv__V1__WatchRequest *request)
         .kind = GATEWAY_WATCH_KEYS,
         .message = nk_buf_bytes(&stream->request),
         .window_bytes = stream->window_bytes,
-        .changed = on_response,
+        .responded = on_response,
         .closed = on_closed,
     };
     stream->state = STREAM_OPEN;

@@ -37,6 +37,36 @@ static void finish(struct client *client)
     rig_close(&rig);
 }
 
+static uint64_t metric(const char *name)
+{
+    return fake_env_metric(&rig.fake, name);
+}
+
+/* Discards the history of all hosts, as writes to other keys would. */
+static void overwrite_history(void)
+{
+    for (size_t host = 0; host < RIG_HOSTS; host++) {
+        rig_discard_history(&rig, host);
+    }
+}
+
+static void continue_reading(struct client *client)
+{
+    client->stalled = false;
+    client_consume(client);
+    rig_settle(&rig);
+}
+
+/* Resumes a watch of `key` with the last token of `previous`, and checks its output. */
+static void expect_resumed(const struct client *previous, const char *key, const char *trace)
+{
+    struct client resumed;
+    client_open(&resumed, &rig, OPTIONS(.key = key, .token = nk_buf_bytes(&previous->token)));
+    rig_settle(&rig);
+    client_expect(&resumed, trace);
+    client_close(&resumed);
+}
+
 Test(gateway_key_watches, delivers_matching_writes_that_follow_synced)
 {
     struct client first;
@@ -173,7 +203,7 @@ Test(gateway_key_watches, replays_the_writes_that_raced_with_the_initial_state)
     (void)rig_write(&rig, "a ab", 1);
     rig_complete_scan(&rig, "ab", 3, true);
     rig_run(&rig, 500);
-    client_expect(&client, "ab@3 | a@2 |");
+    client_expect(&client, "ab@3 a@2 |");
     rig.hosts[0].unapplied[rig_shard_of("a")] = 0;
     rig_run(&rig, 200);
     client_expect(&client, "a@3 ab@3 synced |");
@@ -197,6 +227,24 @@ Test(gateway_key_watches, a_failed_scan_interrupts_the_watch)
     client_close(&client);
     cr_expect_null(rig.scan);
     rig_close(&rig);
+}
+
+Test(gateway_key_watches, the_initial_state_outlasts_the_history_and_an_overload)
+{
+    struct client client;
+    client_open(&client, &rig, OPTIONS(.prefix = "a", .send_initial_state = true));
+    rig_settle(&rig);
+    write_and_settle("a", 1);
+    overwrite_history();
+    rig.scan->err = NK_BUSY;
+    rig_complete_scan(&rig, NULL, 0, true);
+    rig_settle(&rig);
+    cr_expect_null(rig.scan, "the scan was retried without a delay");
+    rig_run(&rig, 500);
+    rig_complete_scan(&rig, "ab", 0, true);
+    rig_settle(&rig);
+    client_expect(&client, "ab@0 a@1 | synced |");
+    finish(&client);
 }
 
 Test(gateway_key_watches, an_expired_lease_delays_synced)
@@ -397,23 +445,98 @@ Test(gateway_key_watches, a_stalled_client_has_a_bounded_backlog_and_catches_up)
     finish(&fast);
 }
 
+Test(gateway_key_watches, a_slow_client_outlasts_the_history)
+{
+    struct client client;
+    open_synced(&client, OPTIONS(.key = "a", .window_bytes = 1));
+    client.stalled = true;
+    write_and_settle("a", 1);
+    write_and_settle("a", 1);
+    write_and_settle("a", 1);
+    overwrite_history();
+    continue_reading(&client);
+    client_expect(&client, "a@1 | a@2 | a@3 |");
+    finish(&client);
+}
+
+Test(gateway_key_watches, a_resumed_watch_reads_the_history_without_waiting_for_its_client)
+{
+    struct client first;
+    struct client second;
+    open_synced(&first, OPTIONS(.key = "a"));
+    for (size_t i = 0; i < 3; i++) {
+        write_and_settle("a", 1);
+    }
+    client_open(&second, &rig,
+                OPTIONS(.key = "a", .token = nk_buf_bytes(&first.token), .window_bytes = 1));
+    second.stalled = true;
+
+    /* The watch receives a token for its progress although it is not synced yet. */
+    rig_run(&rig, 1100);
+    client_expect(&second, "a@1 |");
+    expect_resumed(&second, "a", "a@2 a@3 synced |");
+    overwrite_history();
+    continue_reading(&second);
+    client_expect(&second, "a@2 | a@3 synced |");
+    client_close(&first);
+    finish(&second);
+}
+
+Test(gateway_key_watches, tokens_advance_as_the_history_is_overwritten)
+{
+    struct client reading;
+    struct client stalled;
+    open_synced(&reading, OPTIONS(.prefix = "quiet"));
+    open_synced(&stalled, OPTIONS(.prefix = "quiet", .window_bytes = 1));
+    stalled.stalled = true;
+    rig.hosts[0].history_position = 255;
+    rig_run(&rig, 1000);
+    cr_expect_eq(reading.token_count, 1);
+    for (size_t quarter = 1; quarter <= 2; quarter++) {
+        (void)rig_write(&rig, "a", 1);
+        rig.hosts[0].history_position = 256 * quarter;
+        rig_run(&rig, 1000);
+        cr_expect_eq(reading.token_count, 1 + quarter);
+    }
+
+    /* A client that has stopped reading receives the token as soon as it continues. */
+    cr_expect_eq(stalled.token_count, 2);
+    continue_reading(&stalled);
+    overwrite_history();
+    expect_resumed(&reading, "a", "synced |");
+    expect_resumed(&stalled, "a", "synced |");
+    client_close(&stalled);
+    finish(&reading);
+}
+
+/* Writes to a key until the queue of a stalled watch has overflowed. */
+static void overflow_queue(const char *key)
+{
+    uint64_t overflow_count = metric("gateway_key_watch_overflows_total");
+    for (size_t i = 0; i < 10; i++) {
+        write_and_settle(key, NK_MIB);
+    }
+    cr_assert_eq(metric("gateway_key_watch_overflows_total"), overflow_count + 1);
+}
+
 Test(gateway_key_watches, a_shard_that_has_caught_up_is_attached_even_if_the_window_is_full)
 {
     struct client client;
     open_synced(&client, OPTIONS(.prefix = "", .window_bytes = 1));
     client.stalled = true;
-    write_and_settle("a", 1);
-    write_and_settle("a", 1);
+    overflow_queue("a");
     write_and_settle("b", 1);
 
-    /* The window is full again after the last entry of the first shard. */
-    client_consume(&client);
-    rig_settle(&rig);
-    client.stalled = false;
-    client_consume(&client);
+    /* The window is full again after each entry, including the last entry of a shard. */
+    for (size_t i = 0; i < 10; i++) {
+        client_consume(&client);
+        rig_settle(&rig);
+    }
+    continue_reading(&client);
     rig_run(&rig, 6000);
     cr_expect_eq(client.err, NK_OK);
-    cr_expect_eq(fake_env_metric(&rig.fake, "gateway_key_watch_events_total"), 3);
+    cr_expect_eq(metric("gateway_key_watch_events_total"), 11);
+    cr_expect_eq(metric("gateway_key_watches_lagging"), 0);
     finish(&client);
 }
 
@@ -424,37 +547,109 @@ Test(gateway_key_watches, a_client_that_falls_out_of_the_history_fails_alone)
     open_synced(&slow, OPTIONS(.key = "a", .window_bytes = 1));
     open_synced(&fast, OPTIONS(.key = "a"));
     slow.stalled = true;
-    write_and_settle("a", 1);
-    write_and_settle("a", 1);
-    for (size_t host = 0; host < RIG_HOSTS; host++) {
-        rig_discard_history(&rig, host);
-    }
+    overflow_queue("a");
+    overwrite_history();
     client_consume(&slow);
     rig_run(&rig, 100);
     cr_expect_eq(slow.err, NK_OUT_OF_RANGE);
-    client_expect(&fast, "a@1 | a@2 |");
+    cr_expect_eq(fast.err, NK_OK);
+    cr_expect_eq(fast.value_bytes, 10 * NK_MIB);
     client_close(&slow);
     finish(&fast);
 }
 
-Test(gateway_key_watches, stalled_clients_cannot_keep_the_budget)
+Test(gateway_key_watches, the_longest_queues_overflow_first)
 {
-    enum { STALLED_COUNT = 140 };
-    struct client *stalled = nk_alloc_zero(STALLED_COUNT, sizeof *stalled);
-    for (size_t i = 0; i < STALLED_COUNT; i++) {
-        open_synced(&stalled[i], OPTIONS(.key = "a"));
-        stalled[i].stalled = true;
+    static const char *const keys[] = {"a", "b", "c", "d"};
+    struct client clients[NK_COUNT_OF(keys)];
+    for (size_t i = 0; i < NK_COUNT_OF(keys); i++) {
+        open_synced(&clients[i], OPTIONS(.key = keys[i], .window_bytes = 1));
+        clients[i].stalled = true;
+        for (size_t count = 0; count < (i == 0 ? 2 : 8); count++) {
+            write_and_settle(keys[i], NK_MIB);
+        }
     }
-    struct client healthy;
-    open_synced(&healthy, OPTIONS(.key = "b"));
+    cr_expect_gt(metric("gateway_key_watch_overflows_total"), 0);
+    cr_expect_leq(metric("gateway_key_watch_buffered_bytes"), RIG_BYTES_MAX / 4 + 5 * NK_MIB);
+    for (size_t i = NK_COUNT_OF(keys) - 1; i > 0; i--) {
+        continue_reading(&clients[i]);
+        cr_expect_eq(clients[i].value_bytes, 8 * NK_MIB);
+        client_close(&clients[i]);
+    }
+    overwrite_history();
+    continue_reading(&clients[0]);
+    client_expect(&clients[0], "a@1 | a@2 |");
+    finish(&clients[0]);
+}
+
+Test(gateway_key_watches, watches_share_the_memory_of_an_event)
+{
+    enum { COUNT = 100 };
+    struct client *clients = nk_alloc_zero(COUNT, sizeof *clients);
+    open_synced(&clients[0], OPTIONS(.key = "a"));
+    struct nk_buf token = {0};
+    nk_buf_append(&token, nk_buf_bytes(&clients[0].token));
+
+    /* Half of the watches receive the first event from the history. */
+    for (size_t i = 1; i < COUNT; i++) {
+        if (i == COUNT / 2) {
+            write_and_settle("a", NK_MIB);
+        }
+        client_open(&clients[i], &rig, OPTIONS(.key = "a", .token = nk_buf_bytes(&token)));
+        clients[i].stalled = true;
+        rig_settle(&rig);
+    }
     write_and_settle("a", NK_MIB);
-    cr_expect_leq(fake_env_metric(&rig.fake, "gateway_key_watch_buffered_bytes"), 130 * NK_MIB);
-    write_and_settle("b", 1);
-    rig_run(&rig, 1100);
-    client_expect(&healthy, "b@1 |");
-    cr_expect_eq(stalled[0].err, NK_OUT_OF_RANGE);
+    rig_run(&rig, 3000);
+    cr_expect_leq(metric("gateway_key_watch_buffered_bytes"), 2 * NK_MIB + 64 * NK_KIB);
+    for (size_t i = 0; i < COUNT; i++) {
+        continue_reading(&clients[i]);
+        cr_expect(clients[i].err == NK_OK && clients[i].value_bytes == 2 * NK_MIB, "client %zu", i);
+        client_close(&clients[i]);
+    }
+    nk_buf_deinit(&token);
+    nk_free(clients);
+    rig_close(&rig);
+}
+
+/* This many stalled watches, each with a value of its own, need more than the budget. */
+enum { STALLED_COUNT = 35 };
+
+struct stalled_client {
+    struct client client;
+    char key[8];
+};
+
+/* Opens stalled watches on `connection_count` connections of one host, and writes their keys. */
+static struct stalled_client *fill_budget(size_t connection_count)
+{
+    struct stalled_client *stalled = nk_alloc_zero(STALLED_COUNT, sizeof *stalled);
     for (size_t i = 0; i < STALLED_COUNT; i++) {
-        client_close(&stalled[i]);
+        uint16_t port = (uint16_t)(1 + i % connection_count);
+        (void)snprintf(stalled[i].key, sizeof stalled[i].key, "a%zu", i);
+        open_synced(&stalled[i].client, OPTIONS(.key = stalled[i].key, .address.port = port));
+        stalled[i].client.stalled = true;
+        write_and_settle(stalled[i].key, NK_MIB);
+    }
+    return stalled;
+}
+
+Test(gateway_key_watches, stalled_clients_cannot_keep_the_budget_but_can_resume)
+{
+    struct stalled_client *stalled = fill_budget(1);
+    struct client healthy;
+    client_open(&healthy, &rig, OPTIONS(.key = "b", .address.port = 1));
+    rig_settle(&rig);
+    write_and_settle("b", 1);
+    client_expect(&healthy, "synced |");
+
+    /* The other stalled watches take the memory that the first check frees. */
+    rig_run(&rig, 2100);
+    cr_expect_eq(healthy.value_bytes, 1);
+    cr_expect_eq(stalled[0].client.err, NK_BUSY);
+    expect_resumed(&stalled[0].client, stalled[0].key, "synced |");
+    for (size_t i = 0; i < STALLED_COUNT; i++) {
+        client_close(&stalled[i].client);
     }
     nk_free(stalled);
     finish(&healthy);
@@ -464,28 +659,22 @@ Test(gateway_key_watches, stalled_clients_cannot_keep_the_budget)
  * receives an event while the clock stands still. */
 static void expect_no_delay(size_t connection_count, struct nk_endpoint address)
 {
-    enum { STALLED_COUNT = 140 };
-    struct client *stalled = nk_alloc_zero(STALLED_COUNT, sizeof *stalled);
-    for (size_t i = 0; i < STALLED_COUNT; i++) {
-        uint16_t port = (uint16_t)(1 + i % connection_count);
-        open_synced(&stalled[i], OPTIONS(.key = "a", .address.port = port));
-        stalled[i].stalled = true;
-    }
+    struct stalled_client *stalled = fill_budget(connection_count);
+    cr_expect_eq(stalled[STALLED_COUNT - 1].client.value_bytes, 0);
     struct client healthy;
     open_synced(&healthy, OPTIONS(.key = "b", .address = address));
-    write_and_settle("a", NK_MIB);
     write_and_settle("b", 1);
-    client_expect(&healthy, "b@1 |");
+    cr_expect_eq(healthy.value_bytes, 1);
 
     /* The throttled watches catch up when their client reads again. */
     for (size_t i = 0; i < STALLED_COUNT; i++) {
-        stalled[i].stalled = false;
-        client_consume(&stalled[i]);
+        continue_reading(&stalled[i].client);
     }
     rig_run(&rig, 100);
     for (size_t i = 0; i < STALLED_COUNT; i++) {
-        client_expect(&stalled[i], "a@1 |");
-        client_close(&stalled[i]);
+        cr_expect_eq(stalled[i].client.err, NK_OK);
+        cr_expect_eq(stalled[i].client.value_bytes, NK_MIB);
+        client_close(&stalled[i].client);
     }
     nk_free(stalled);
     finish(&healthy);
@@ -512,6 +701,22 @@ Test(gateway_key_watches, shutdown_interrupts_all_watches)
     cr_expect_eq(opening.err, NK_INTERRUPTED);
     client_close(&opening);
     finish(&synced);
+}
+
+Test(gateway_key_watches, the_final_token_follows_the_last_event_that_was_sent)
+{
+    struct client fast;
+    struct client slow;
+    open_synced(&fast, OPTIONS(.key = "a"));
+    open_synced(&slow, OPTIONS(.key = "a", .window_bytes = 1));
+    slow.stalled = true;
+    write_and_settle("a", 1);
+    write_and_settle("a", 1);
+    key_watches_stop(rig.watches);
+    expect_resumed(&fast, "a", "synced |");
+    expect_resumed(&slow, "a", "a@2 synced |");
+    client_close(&slow);
+    finish(&fast);
 }
 
 /* Checks that a client has received exactly the entries of a shard whose key starts with "a". */

@@ -232,6 +232,7 @@ static bool serve_poll(struct rig *rig, size_t host, struct rig_poll *held)
         watch_poll_response part = NORIKV__INTERNAL__V1__WATCH_POLL_RESPONSE__INIT;
         part.recovery = rig->recovery;
         part.full = is_full(&response);
+        part.history_position = rig->hosts[host].history_position;
         part.lease_age_ms = rig->hosts[host].lease_age_ms;
         nk_pack(&part.base, &response.packed);
         send_reply(rig, host, held->request->id, nk_buf_bytes(&response.packed));
@@ -436,6 +437,8 @@ void rig_open(struct rig *rig)
         .total_shards = RIG_SHARDS,
         .key_bytes_max = NK_KEY_BYTES_MAX,
         .count_max = 1000,
+        .bytes_max = RIG_BYTES_MAX,
+        .queue_bytes_max = RIG_QUEUE_BYTES_MAX,
         .submit = submit_scan,
         .cancel = cancel_scan,
         .failed = record_failure,
@@ -463,9 +466,12 @@ void rig_close(struct rig *rig)
 
 /* ---- Clients ---- */
 
-static void record_response(struct gateway_watch *watch, struct nk_bytes packed)
+static void record_response(struct gateway_watch *watch, const struct watch_response *parts)
 {
     struct client *client = NK_CONTAINER_OF(watch, struct client, watch);
+    struct nk_buf packed = {0};
+    watch_response_copy(parts, &packed);
+    cr_assert_eq(packed.size, parts->size);
     Norikv__V1__WatchResponse *response =
         norikv__v1__watch_response__unpack(NULL, packed.size, packed.data);
     cr_assert(response != NULL && packed.size <= NK_RESPONSE_BYTES_MAX);
@@ -481,14 +487,15 @@ static void record_response(struct gateway_watch *watch, struct nk_bytes packed)
     }
     client->synced_count += response->synced ? 1 : 0;
     if (response->resume_token.len > 0) {
-        cr_assert_eq(client->synced_count, 1);
+        cr_assert(client->synced_count == 1 || client->resumes);
         nk_buf_clear(&client->token);
         nk_buf_append(&client->token,
                       nk_bytes_of(response->resume_token.data, response->resume_token.len));
         client->token_count++;
     }
     norikv__v1__watch_response__free_unpacked(response, NULL);
-    client->backlog_bytes += packed.size;
+    nk_buf_deinit(&packed);
+    client->backlog_bytes += parts->size;
     if (!client->stalled) {
         client_consume(client);
     }
@@ -510,13 +517,13 @@ void client_open(struct client *client, struct rig *rig, struct client_options o
     request.send_initial_state = options.send_initial_state;
     request.keys_only = options.keys_only;
     request.resume_token = nk_binary_of(options.token);
-    *client = (struct client){.rig = rig};
+    *client = (struct client){.rig = rig, .resumes = options.token.size > 0};
     nk_pack(&request.base, &client->request);
     client->watch.kind = GATEWAY_WATCH_KEYS;
     client->watch.message = nk_buf_bytes(&client->request);
     client->watch.window_bytes = options.window_bytes;
     client->watch.caller.address = options.address;
-    client->watch.changed = record_response;
+    client->watch.responded = record_response;
     client->err = key_watches_add(rig->watches, &client->watch, rig->fake.now_us);
 }
 

@@ -7,9 +7,13 @@
 #include "services/gateway/watch/key_watches.h"
 #include "tests/unit/fake_env/fake_env.h"
 
-#define RIG_SHARDS 4
-#define RIG_HOSTS  3
-#define RIG_POLLS  256
+#define RIG_SHARDS          4
+#define RIG_HOSTS           3
+#define RIG_POLLS           256
+
+/* The gateway has 32 MiB for responses and 16 MiB for queues, of which a watch may use half. */
+#define RIG_BYTES_MAX       (64 * NK_MIB)
+#define RIG_QUEUE_BYTES_MAX (8 * NK_MIB)
 
 /* A log entry that writes the same value to one or more keys. */
 struct rig_entry {
@@ -36,6 +40,7 @@ struct rig_host {
     bool silent;
     bool without_lease;
     uint32_t lease_age_ms;
+    uint64_t history_position;
 
     /* For each shard, the number of committed entries that the replica has not applied, and the
      * lowest cursor that its history can serve. */
@@ -73,6 +78,7 @@ struct client {
     struct gateway_watch watch;
     struct rig *rig;
     struct nk_buf request;
+    bool resumes;
 
     /* The output as text, for example "a@1 b@2 | synced |". Each response that has events or
      * `synced` ends with "|". */
