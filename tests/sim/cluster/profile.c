@@ -187,6 +187,7 @@ static void draw_for_data_api(struct sim_world *world, struct nk_prng *prng)
     if (nk_prng_chance(prng, 400000)) {
         config->watch.history_bytes = nk_prng_between(prng, 4, 16) * NK_KIB;
     }
+    config->backup.target = "/target";
 
     /* Every operation of a batch counts toward the in-flight limit. */
     config->limits.inflight_max = (uint32_t)nk_max_u64(config->limits.inflight_max, 12);

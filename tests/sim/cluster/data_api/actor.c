@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "proto/norikv/v1/admin.pb-c.h"
 
 #define RETRY_DELAY_US_MAX  (80 * NK_US_PER_MS)
 
@@ -22,6 +23,9 @@ static const ProtobufCMessageDescriptor *const response_types[GATEWAY_OP_END] = 
     [GATEWAY_OP_BATCH] = &norikv__v1__batch_response__descriptor,
     [GATEWAY_OP_TXN] = &norikv__v1__txn_response__descriptor,
     [GATEWAY_OP_SCAN] = &norikv__v1__scan_response__descriptor,
+    [GATEWAY_OP_CREATE_BACKUP] = &norikv__v1__operation__descriptor,
+    [GATEWAY_OP_RESTORE] = &norikv__v1__operation__descriptor,
+    [GATEWAY_OP_GET_OPERATION] = &norikv__v1__operation__descriptor,
 };
 
 /* Schedules the next step or attempt after a random delay. */

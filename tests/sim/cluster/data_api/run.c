@@ -1,5 +1,5 @@
 /* The phases of a data API run: load under faults, recovery, the isolation of a gateway, a power
- * loss, and the check for leaks. */
+ * loss, the check for leaks, and watches beside unrelated writes. */
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
@@ -15,6 +15,12 @@
 
 /* The time for which a cluster without watches is observed. It exceeds the interval of polls. */
 #define IDLE_US              (1100 * NK_US_PER_MS)
+
+/* The largest history that a run can afford to overwrite several times. */
+#define SMALL_HISTORY_BYTES  (64 * NK_KIB)
+
+/* The additional time for the writes of PHASE_UNWATCHED, which only detects a hang. */
+#define UNWATCHED_US         (120 * NK_US_PER_SEC)
 
 static const char *const event_names[EVENT_COUNT] = {
     [EVENT_LEADER_CHANGED] = "leader changed",
@@ -44,6 +50,9 @@ static const char *const event_names[EVENT_COUNT] = {
     [EVENT_WATCH_WINDOW_FULL] = "slow reader filled its window",
     [EVENT_WATCH_OUT_OF_RANGE] = "watch failed because its history was lost",
     [EVENT_WATCH_INTERRUPTED] = "watch interrupted by a running gateway",
+    [EVENT_WATCH_FINAL_TOKEN] = "interrupted watch received a final token",
+    [EVENT_WATCH_OUTLASTED_HISTORY] = "slow reader paused while the history was overwritten",
+    [EVENT_WATCH_BESIDE_RESTORE] = "range restored beside watches",
     [EVENT_GATEWAY_ISOLATED] = "isolated gateway failed its streams",
     [EVENT_LOCK_ACQUIRED] = "lock acquired",
     [EVENT_LOCK_RENEWED] = "lock renewed",
@@ -171,8 +180,9 @@ static void run_phase(struct data_api *api, enum data_api_phase phase, enum sim_
         actor->verified = false;
         actor_wake(actor, 0);
     }
-    sim_world_require(api->world, recovery_deadline_us(api->world), is_phase_complete, check,
-                      after);
+    uint64_t deadline_us =
+        recovery_deadline_us(api->world) + (phase == PHASE_UNWATCHED ? UNWATCHED_US : 0);
+    sim_world_require(api->world, deadline_us, is_phase_complete, check, after);
 }
 
 /* Returns whether the node leads a shard without other voters, as it does briefly after two nodes
@@ -272,10 +282,28 @@ static void check_for_leaks(struct data_api *api, const char *after)
     }
 }
 
+/* Checks that writes to other keys cause no watch to fail or to miss an event. The cluster must be
+ * idle. */
+static void watch_beside_unwatched_writes(struct data_api *api)
+{
+    static const char after[] = "the unwatched writes";
+    subscribers_prepare_for_unwatched(api);
+    unwatched_open(api);
+    run_phase(api, PHASE_UNWATCHED, SIM_CHECK_AVAILABILITY, "the unwatched writes started");
+    run_phase(api, PHASE_VERIFY, SIM_CHECK_STALL, after);
+    run_phase(api, PHASE_DISCONNECT, SIM_CHECK_QUIESCENCE, after);
+    sim_world_require(api->world, recovery_deadline_us(api->world), has_no_watches,
+                      SIM_CHECK_QUIESCENCE, after);
+}
+
 void data_api_run_seed(uint64_t seed, const struct sim_options *options,
                        struct sim_coverage *coverage, struct sim_result *out_result)
 {
-    struct sim_world *world = tier3_open(seed, options);
+    struct backups_target target;
+    backups_target_init(&target, seed);
+    struct sim_options with_target = *options;
+    with_target.target = target.handle;
+    struct sim_world *world = tier3_open(seed, &with_target);
     tier3_start_cluster(world);
     struct data_api *api = open_scenario(world, coverage);
     sim_world_advance(world, world->options.run_ms * NK_US_PER_MS);
@@ -297,8 +325,12 @@ void data_api_run_seed(uint64_t seed, const struct sim_options *options,
     }
     run_phase(api, PHASE_VERIFY, SIM_CHECK_STALL, "the final power loss");
     check_for_leaks(api, "the final power loss");
+    if (!world->failed && world->config.watch.history_bytes <= SMALL_HISTORY_BYTES) {
+        watch_beside_unwatched_writes(api);
+    }
     if (!world->failed) {
         sim_workload_check(world);
     }
     sim_world_close(&world, out_result);
+    backups_target_deinit(&target);
 }

@@ -14,6 +14,7 @@
  *   writer.c       writes of those keys
  *   scanner.c      paginated scans of those keys
  *   subscriber.c   watches of those keys
+ *   unwatched.c    bulk writes and a restore beside the watches
  *   locks.c        contenders for a lock
  *   replicas.c     the comparison of replicas
  *

@@ -18,6 +18,10 @@ enum data_api_phase {
 
     /* Clients close their watches. */
     PHASE_DISCONNECT,
+
+    /* No faults are injected. Subscribers pause and reconnect while unwatched.c overwrites the
+     * history. */
+    PHASE_UNWATCHED,
 };
 
 /* The events that every large batch of seeds must exercise, in addition to each kind of fault. */
@@ -49,6 +53,9 @@ enum data_api_event {
     EVENT_WATCH_WINDOW_FULL,
     EVENT_WATCH_OUT_OF_RANGE,
     EVENT_WATCH_INTERRUPTED,
+    EVENT_WATCH_FINAL_TOKEN,
+    EVENT_WATCH_OUTLASTED_HISTORY,
+    EVENT_WATCH_BESIDE_RESTORE,
     EVENT_GATEWAY_ISOLATED,
     EVENT_LOCK_ACQUIRED,
     EVENT_LOCK_RENEWED,
@@ -76,6 +83,9 @@ struct data_api {
     struct sim_event move_event;
     struct items *items;
     struct replicas *replicas;
+
+    /* The space that the writes of PHASE_UNWATCHED have needed in a history, at most. */
+    uint64_t history_bytes_written;
 };
 
 static inline void data_api_count(struct data_api *api, enum data_api_event event)
@@ -104,6 +114,16 @@ void writers_open(struct data_api *api);
 void scanners_open(struct data_api *api);
 void subscribers_open(struct data_api *api);
 void locks_open(struct data_api *api);
+void unwatched_open(struct data_api *api);
+
+/* Returns an upper bound on the part of any history that has been overwritten since
+ * api->history_bytes_written had the given value. */
+uint64_t unwatched_bytes_since(const struct data_api *api, uint64_t earlier_bytes_written);
+
+/* Discards the tokens of all subscribers, and makes half of them slow and the others reconnect
+ * often. Their streams must be
+ * closed. */
+void subscribers_prepare_for_unwatched(struct data_api *api);
 
 /* Returns the number of subscribers whose watch is open at `gateway` and has been synced. */
 size_t subscribers_synced_at(struct data_api *api, const struct sim_process *gateway);

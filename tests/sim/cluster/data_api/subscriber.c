@@ -20,6 +20,9 @@
 /* The longest interval between two resume tokens. */
 #define TOKEN_US_MAX      (10 * NK_US_PER_SEC)
 
+/* The time that a subscriber needs after a pause to receive its events and a new token. */
+#define CATCH_UP_US       (3 * STEP_US_MAX)
+
 /* What a subscriber knows about one item. */
 struct copy_entry {
     /* The position of the last change that was received, or 0. */
@@ -72,6 +75,10 @@ struct subscriber {
     struct nk_buf token;
     struct copy copy_at_token;
     uint64_t token_us;
+
+    /* The value of data_api.history_bytes_written when the subscriber was last connected and had
+     * caught up. */
+    uint64_t caught_up_bytes;
 
     /* The subscriber does not consume responses before this time. */
     uint64_t paused_until_us;
@@ -288,14 +295,47 @@ static void on_response(struct stream *stream, const Norikv__V1__WatchResponse *
     }
 }
 
+/* Checks a failure with NK_OUT_OF_RANGE in PHASE_UNWATCHED. It is allowed only for a watch that
+ * resumes after half of the history has been overwritten. */
+static void check_loss_is_justified(struct subscriber *subscriber)
+{
+    const struct data_api *api = subscriber->actor.api;
+    uint64_t overwritten_bytes = unwatched_bytes_since(api, subscriber->caught_up_bytes);
+    if (subscriber->state != SUBSCRIBER_RESUMING) {
+        fail_subscriber(subscriber, SIM_CHECK_WATCH,
+                        "unwatched writes made a connected watch fail with OUT_OF_RANGE");
+    } else if (overwritten_bytes < api->world->config.watch.history_bytes / 2) {
+        fail_subscriber(subscriber, SIM_CHECK_WATCH,
+                        "a token expired although at most %" PRIu64 " bytes were overwritten",
+                        overwritten_bytes);
+    }
+}
+
+/* Checks that a synced stream ended with a token when a running gateway interrupted it. */
+static void check_final_token(struct subscriber *subscriber)
+{
+    struct data_api *api = subscriber->actor.api;
+    if (subscriber->state != SUBSCRIBER_SYNCED) {
+        return;
+    }
+    data_api_count(api, EVENT_WATCH_FINAL_TOKEN);
+    if (subscriber->token_us != api->world->now_us) {
+        fail_subscriber(subscriber, SIM_CHECK_WATCH, "the stream ended without a final token");
+    }
+}
+
 static void on_closed(struct stream *stream, enum nk_err err)
 {
     struct subscriber *subscriber = NK_CONTAINER_OF(stream, struct subscriber, stream);
     if (err == NK_OUT_OF_RANGE) {
+        if (stream->api->phase == PHASE_UNWATCHED) {
+            check_loss_is_justified(subscriber);
+        }
         data_api_count(stream->api, EVENT_WATCH_OUT_OF_RANGE);
         nk_buf_clear(&subscriber->token);
     } else if (err == NK_INTERRUPTED && !stream->gateway->terminating) {
         data_api_count(stream->api, EVENT_WATCH_INTERRUPTED);
+        check_final_token(subscriber);
     }
 }
 
@@ -380,14 +420,21 @@ static void step_subscriber(struct actor *actor)
     }
     if (stream->state == STREAM_OPEN && subscriber->state == SUBSCRIBER_SYNCED) {
         check_progress(subscriber);
+        if (api->world->now_us >= subscriber->paused_until_us + CATCH_UP_US) {
+            subscriber->caught_up_bytes = api->history_bytes_written;
+        }
     }
     if (api->world->now_us >= subscriber->paused_until_us) {
         if (stream->window_bytes != 0 && stream->unconsumed_bytes >= stream->window_bytes) {
             data_api_count(api, EVENT_WATCH_WINDOW_FULL);
+            if (api->history_bytes_written - subscriber->caught_up_bytes >
+                api->world->config.watch.history_bytes) {
+                data_api_count(api, EVENT_WATCH_OUTLASTED_HISTORY);
+            }
         }
         stream_consume(stream);
     }
-    if (api->phase == PHASE_LOAD) {
+    if (api->phase == PHASE_LOAD || api->phase == PHASE_UNWATCHED) {
         disturb_stream(subscriber);
     }
 }
@@ -416,7 +463,7 @@ static bool is_subscriber_done(struct actor *actor, struct nk_text *reason)
     const struct subscriber *subscriber = (struct subscriber *)actor;
     const struct items *items = actor->api->items;
     if (actor->api->phase != PHASE_VERIFY) {
-        return actor->api->phase == PHASE_DRAIN || subscriber->stream.state == STREAM_CLOSED;
+        return actor->api->phase != PHASE_DISCONNECT || subscriber->stream.state == STREAM_CLOSED;
     }
     nk_text_printf(reason, ": subscriber %zu has not received ", subscriber->number);
     if (subscriber->stream.state != STREAM_OPEN || subscriber->state != SUBSCRIBER_SYNCED) {
@@ -470,6 +517,20 @@ void subscribers_open(struct data_api *api)
         if (data_api_chance(api, 40)) {
             subscriber->pause_percent = 10;
             subscriber->stream.window_bytes = nk_prng_between(api->prng, 1, 2 * NK_KIB);
+        }
+    }
+}
+
+void subscribers_prepare_for_unwatched(struct data_api *api)
+{
+    NK_LIST_FOR_EACH (struct actor, actor, &api->actors, link) {
+        if (actor->ops == &subscriber_ops) {
+            struct subscriber *subscriber = (struct subscriber *)actor;
+            bool is_slow = subscriber->number % 2 == 0;
+            nk_buf_clear(&subscriber->token);
+            subscriber->reconnect_percent = is_slow ? 1 : 10;
+            subscriber->pause_percent = is_slow ? 10 : 0;
+            subscriber->stream.window_bytes = is_slow ? nk_prng_between(api->prng, 1, 64) : 0;
         }
     }
 }
