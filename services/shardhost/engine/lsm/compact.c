@@ -299,9 +299,13 @@ static enum nk_err begin_table(struct lsm_subcompaction *sub)
     struct lsm_version_set *versions = sub->compaction->versions;
     sub->grandparent_bytes = 0;
     sub->passed_grandparent = false;
-    return lsm_table_builder_open(versions->io, versions->directory, versions->faults,
-                                  lsm_new_table_number(versions), sub->compaction->options,
-                                  &sub->builder);
+    enum nk_err err = lsm_table_builder_open(versions->io, versions->directory, versions->faults,
+                                             lsm_new_table_number(versions),
+                                             sub->compaction->options, &sub->builder);
+    if (err == NK_OK) {
+        lsm_table_builder_set_time(sub->builder, sub->compaction->time_ms);
+    }
+    return err;
 }
 
 static enum nk_err put_record(struct lsm_subcompaction *sub, struct nk_bytes key,
@@ -322,7 +326,8 @@ static enum nk_err merge_record(struct lsm_subcompaction *sub, struct nk_bytes k
 {
     bool expired = entry->expire_at_ms != 0 && entry->expire_at_ms <= sub->compaction->time_ms;
     if (entry->tombstone || expired) {
-        if (!key_may_exist_below(sub, key)) {
+        /* An older version of an ephemeral record expired before this one was written. */
+        if (lsm_key_is_ephemeral(sub->compaction->options, key) || !key_may_exist_below(sub, key)) {
             return NK_OK;
         }
         entry->tombstone = true;

@@ -176,6 +176,7 @@ static struct lsm_table_meta active_as_table(const struct lsm_db *db)
         .expire_count = totals->expire_count,
         .expire_min_ms = totals->expire_min_ms,
         .expire_max_ms = totals->expire_max_ms,
+        .ephemeral = totals->ephemeral,
         .smallest = lsm_memtable_cursor_key(&first),
         .largest = lsm_memtable_cursor_key(&last),
     };
@@ -212,6 +213,7 @@ uint64_t lsm_reclaim_time_ms(const struct lsm_db *db)
         .expire_count = totals->expire_count,
         .expire_min_ms = totals->expire_min_ms,
         .expire_max_ms = totals->expire_max_ms,
+        .ephemeral = totals->ephemeral,
     };
     uint64_t earliest_ms = lsm_reclaim_table_time_ms(&active, cost_max, now_ms);
     for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {

@@ -19,6 +19,14 @@ static uint64_t estimate_keys(const struct lsm_db *db)
     return count > 0 ? (uint64_t)count : 0;
 }
 
+static void add_ephemeral_records(const struct lsm_memtable *memtable, struct lsm_shape *shape)
+{
+    if (memtable != NULL) {
+        shape->ephemeral_count += lsm_memtable_totals(memtable)->ephemeral.count;
+        shape->ephemeral_bytes += lsm_memtable_totals(memtable)->ephemeral.bytes;
+    }
+}
+
 void lsm_get_shape(const struct lsm_db *db, struct lsm_shape *out_shape)
 {
     struct lsm_shape shape = {
@@ -32,9 +40,17 @@ void lsm_get_shape(const struct lsm_db *db, struct lsm_shape *out_shape)
         const struct lsm_level *level = &db->versions.current->levels[i];
         shape.levels[i].table_count = level->count;
         for (size_t t = 0; t < level->count; t++) {
-            shape.levels[i].bytes += lsm_table_meta(level->tables[t])->size_bytes;
+            const struct lsm_table_meta *meta = lsm_table_meta(level->tables[t]);
+            shape.levels[i].bytes += meta->size_bytes;
+            shape.ephemeral_count += meta->ephemeral.count;
+            shape.ephemeral_bytes += meta->ephemeral.bytes;
         }
     }
+    add_ephemeral_records(db->active, &shape);
+    for (size_t i = 0; i < db->immutable_count; i++) {
+        add_ephemeral_records(db->immutable[i].memtable, &shape);
+    }
     shape.key_count = estimate_keys(db);
+    shape.key_count -= nk_min_u64(shape.key_count, shape.ephemeral_count);
     *out_shape = shape;
 }

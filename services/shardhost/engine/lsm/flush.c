@@ -58,6 +58,7 @@ static enum nk_err write_records(struct lsm_flush *flush, size_t budget_bytes)
 {
     struct lsm_memtable_cursor *cursor = &flush->cursor;
     size_t written = 0;
+    lsm_table_builder_set_time(flush->builder, flush->position.time_ms);
     while (cursor->node != NULL && written < budget_bytes) {
         struct nk_bytes key = lsm_memtable_cursor_key(cursor);
         struct nk_bytes value = lsm_memtable_cursor_value(cursor);

@@ -58,6 +58,12 @@ struct lsm_options {
     uint32_t filter_bits_per_key;
     enum lsm_compression compression;
 
+    /* If not 0, the records whose keys start with this byte are ephemeral. The caller must give
+     * each of them an expiry time, and must neither delete it nor overwrite it before that time.
+     * Compaction then drops it without leaving a tombstone, and lsm_get_shape reports it
+     * separately. */
+    uint8_t ephemeral_prefix;
+
     /* The remaining options control compaction. Zero selects the default. */
 
     /* The target size of an output table. Default: 16 MiB. */
@@ -562,9 +568,14 @@ struct lsm_shape {
     /* An estimate of the number of bytes that pending compactions must write. */
     uint64_t debt_bytes;
 
-    /* An estimate of the number of live keys. It is exact if the database is fully compacted and no
-     * record has expired. */
+    /* An estimate of the number of live keys, excluding ephemeral records. It is exact if the
+     * database is fully compacted and no record has expired. */
     uint64_t key_count;
+
+    /* The number of ephemeral records, including expired ones, and their approximate share of
+     * `memtable_bytes` and `table_bytes`. */
+    uint64_t ephemeral_count;
+    uint64_t ephemeral_bytes;
     struct {
         size_t table_count;
         uint64_t bytes;

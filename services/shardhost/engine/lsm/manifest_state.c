@@ -56,7 +56,7 @@ void lsm_manifest_state_put_add(struct nk_buf *out, uint32_t level,
                                 const struct lsm_table_meta *meta)
 {
     NK_ASSERT(level < LSM_LEVEL_COUNT);
-    put_varint(out, LSM_EDIT_ADD);
+    put_varint(out, meta->ephemeral.count > 0 ? LSM_EDIT_ADD_EPHEMERAL : LSM_EDIT_ADD);
     put_varint(out, level);
     put_varint(out, meta->number);
     put_varint(out, meta->size_bytes);
@@ -70,6 +70,12 @@ void lsm_manifest_state_put_add(struct nk_buf *out, uint32_t level,
     put_varint(out, meta->expire_max_ms);
     put_bytes(out, meta->smallest);
     put_bytes(out, meta->largest);
+    if (meta->ephemeral.count > 0) {
+        put_varint(out, meta->ephemeral.count);
+        put_varint(out, meta->ephemeral.bytes);
+        put_varint(out, meta->ephemeral.short_count);
+        put_varint(out, meta->ephemeral.short_expire_ms);
+    }
 }
 
 void lsm_manifest_state_put_remove(struct nk_buf *out, uint32_t level, uint64_t number)
@@ -110,7 +116,7 @@ static bool read_position(struct nk_reader *reader, struct lsm_position *positio
     return true;
 }
 
-static void read_meta(struct nk_reader *reader, struct lsm_table_meta *meta)
+static void read_meta(struct nk_reader *reader, bool has_ephemeral, struct lsm_table_meta *meta)
 {
     meta->number = nk_read_varint(reader);
     meta->size_bytes = nk_read_varint(reader);
@@ -126,6 +132,13 @@ static void read_meta(struct nk_reader *reader, struct lsm_table_meta *meta)
     meta->expire_max_ms = nk_read_varint(reader);
     meta->smallest = nk_read_bytes(reader, nk_read_varint(reader));
     meta->largest = nk_read_bytes(reader, nk_read_varint(reader));
+    meta->ephemeral = (struct lsm_ephemeral){0};
+    if (has_ephemeral) {
+        meta->ephemeral.count = nk_read_varint(reader);
+        meta->ephemeral.bytes = nk_read_varint(reader);
+        meta->ephemeral.short_count = nk_read_varint(reader);
+        meta->ephemeral.short_expire_ms = nk_read_varint(reader);
+    }
 }
 
 enum nk_err lsm_edit_next(struct nk_reader *payload, struct lsm_edit *out_edit)
@@ -144,8 +157,10 @@ enum nk_err lsm_edit_next(struct nk_reader *payload, struct lsm_edit *out_edit)
         out_edit->number_next = nk_read_varint(payload);
         break;
     case LSM_EDIT_ADD:
+    case LSM_EDIT_ADD_EPHEMERAL:
         out_edit->level = nk_read_varint(payload);
-        read_meta(payload, &out_edit->meta);
+        read_meta(payload, kind == LSM_EDIT_ADD_EPHEMERAL, &out_edit->meta);
+        kind = LSM_EDIT_ADD;
         break;
     case LSM_EDIT_REMOVE:
         out_edit->level = nk_read_varint(payload);
@@ -214,7 +229,9 @@ static bool meta_is_valid(const struct lsm_table_meta *meta)
 {
     return meta->size_bytes > 0 && meta->size_bytes <= LSM_TABLE_BYTES_MAX &&
            meta->record_count > 0 && meta->tombstone_count <= meta->record_count &&
-           meta->index_min <= meta->index_max &&
+           meta->index_min <= meta->index_max && meta->ephemeral.count <= meta->record_count &&
+           meta->ephemeral.bytes <= meta->size_bytes &&
+           meta->ephemeral.short_count <= meta->expire_count &&
            meta->expire_count <= meta->record_count - meta->tombstone_count &&
            meta->expire_min_ms <= meta->expire_max_ms && key_is_valid(meta->smallest) &&
            key_is_valid(meta->largest) && nk_bytes_compare(meta->smallest, meta->largest) <= 0;

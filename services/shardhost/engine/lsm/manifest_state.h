@@ -55,6 +55,9 @@ enum lsm_edit_kind {
     LSM_EDIT_ADD = 5,
 };
 
+/* The stored kind of an LSM_EDIT_ADD whose table has ephemeral records. */
+#define LSM_EDIT_ADD_EPHEMERAL 6
+
 /* One decoded edit of a record, before it has been validated against the state. */
 struct lsm_edit {
     enum lsm_edit_kind kind;

@@ -522,6 +522,14 @@ static void add_to_totals(struct lsm_memtable_totals *totals, const struct lsm_r
     totals->expire_max_ms = nk_max_u64(totals->expire_max_ms, record->expire_at_ms);
 }
 
+void lsm_memtable_count_ephemeral(struct lsm_memtable *memtable, const struct lsm_record *record,
+                                  uint64_t time_ms)
+{
+    lsm_ephemeral_count(&memtable->totals.ephemeral, record->expire_at_ms, time_ms);
+    memtable->totals.ephemeral.bytes +=
+        sizeof(struct lsm_memtable_node) + record->key.size + record->value.size;
+}
+
 /* Returns the record's contribution to totals.keys_added. `splice` is the insertion point on level
  * 0, so its successor is the previous version of the key, if there is one. */
 static int64_t key_count_delta(const struct lsm_memtable *memtable, const struct splice *splice,

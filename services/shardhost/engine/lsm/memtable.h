@@ -8,6 +8,7 @@
  * freed. */
 
 #include "services/shardhost/engine/lsm/chunk.h"
+#include "services/shardhost/engine/lsm/ephemeral.h"
 #include "services/shardhost/engine/lsm/lsm.h"
 
 struct lsm_memtable;
@@ -23,6 +24,10 @@ void lsm_memtable_release(struct lsm_memtable **memtable);
 
 /* Inserts a copy of the record. Must be called by the writer. */
 void lsm_memtable_add(struct lsm_memtable *memtable, const struct lsm_record *record);
+
+/* Adds a record that has just been inserted at the log time `time_ms` to totals.ephemeral. */
+void lsm_memtable_count_ephemeral(struct lsm_memtable *memtable, const struct lsm_record *record,
+                                  uint64_t time_ms);
 
 /* Finds the newest record of `key` with an index of at most `index_max`, and returns false if there
  * is no such record. The value is valid for the lifetime of the memtable. */
@@ -56,6 +61,7 @@ struct lsm_memtable_totals {
     /* The estimated net change in the number of live keys. A key is assumed to exist in the tables
      * if its oldest record in the memtable is a tombstone, and to be new otherwise. */
     int64_t keys_added;
+    struct lsm_ephemeral ephemeral;
 };
 const struct lsm_memtable_totals *lsm_memtable_totals(const struct lsm_memtable *memtable);
 

@@ -11,7 +11,7 @@
 #define LSM_RECLAIM_COST_MAX_SHORT 30
 
 /* Estimates the number of records in the table that have expired at `time_ms`, assuming that expiry
- * times are uniformly distributed. */
+ * times are uniformly distributed, except for those of short-lived ephemeral records. */
 uint64_t lsm_reclaim_expired(const struct lsm_table_meta *meta, uint64_t time_ms);
 
 /* Returns the earliest time after `after_ms` at which enough of the table has expired to justify a

@@ -8,6 +8,7 @@
 #include "common/base/mpsc.h"
 #include "services/shardhost/engine/lsm/block.h"
 #include "services/shardhost/engine/lsm/cache.h"
+#include "services/shardhost/engine/lsm/ephemeral.h"
 #include "services/shardhost/engine/lsm/fault.h"
 #include "services/shardhost/engine/lsm/files.h"
 
@@ -46,6 +47,7 @@ struct lsm_table_meta {
     /* The earliest and latest expiry times, or 0 if no record expires. */
     uint64_t expire_min_ms;
     uint64_t expire_max_ms;
+    struct lsm_ephemeral ephemeral;
     struct nk_bytes smallest;
     struct nk_bytes largest;
 };

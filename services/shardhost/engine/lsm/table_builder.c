@@ -48,6 +48,10 @@ struct lsm_table_builder {
 
     /* The last finished data block. Its index entry is deferred until the next key is known. */
     struct lsm_handle data_block;
+
+    /* The uncompressed size of the ephemeral records in the current data block. */
+    size_t block_ephemeral_bytes;
+    uint64_t time_ms;
     struct lsm_table_meta meta;
 };
 
@@ -133,7 +137,11 @@ static void add_index_entry(struct lsm_table_builder *builder, struct nk_bytes k
 static enum nk_err finish_data_block(struct lsm_table_builder *builder)
 {
     struct nk_bytes raw = lsm_block_builder_finish(&builder->data);
-    return put_block(builder, raw, builder->options.compression, &builder->data_block);
+    enum nk_err err = put_block(builder, raw, builder->options.compression, &builder->data_block);
+    builder->meta.ephemeral.bytes +=
+        builder->data_block.size * builder->block_ephemeral_bytes / raw.size;
+    builder->block_ephemeral_bytes = 0;
+    return err;
 }
 
 /* ---- Records ---- */
@@ -155,6 +163,11 @@ static void count_record(struct lsm_table_builder *builder, const struct lsm_ent
     }
 }
 
+void lsm_table_builder_set_time(struct lsm_table_builder *builder, uint64_t time_ms)
+{
+    builder->time_ms = time_ms;
+}
+
 enum nk_err lsm_table_builder_add(struct lsm_table_builder *builder, struct nk_bytes key,
                                   const struct lsm_entry *entry, struct nk_bytes value)
 {
@@ -168,7 +181,12 @@ enum nk_err lsm_table_builder_add(struct lsm_table_builder *builder, struct nk_b
     }
     uint8_t head[LSM_ENTRY_BYTES_MAX];
     size_t head_size = lsm_entry_encode(entry, head);
+    size_t size_before = lsm_block_builder_size(&builder->data);
     lsm_block_builder_add(&builder->data, key, nk_bytes_of(head, head_size), value);
+    if (lsm_key_is_ephemeral(&builder->options, key)) {
+        lsm_ephemeral_count(&builder->meta.ephemeral, entry->expire_at_ms, builder->time_ms);
+        builder->block_ephemeral_bytes += lsm_block_builder_size(&builder->data) - size_before;
+    }
     count_record(builder, entry);
     if (builder->options.filter_bits_per_key > 0) {
         uint64_t hash = lsm_filter_hash(key);

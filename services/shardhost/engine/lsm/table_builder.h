@@ -39,3 +39,6 @@ void lsm_table_builder_close(struct lsm_table_builder **builder);
 
 /* Frees the builder and deletes the unfinished file. Does nothing if *builder is NULL. */
 void lsm_table_builder_abandon(struct lsm_table_builder **builder);
+
+/* Sets the log time against which later ephemeral records are classified as short-lived. */
+void lsm_table_builder_set_time(struct lsm_table_builder *builder, uint64_t time_ms);

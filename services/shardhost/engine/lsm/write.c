@@ -20,6 +20,9 @@ void lsm_write(struct lsm_db *db, const struct lsm_record *record)
     NK_ASSERT(record->value.size <= (record->tombstone ? 0 : LSM_VALUE_BYTES_MAX));
     size_t before = lsm_memtable_bytes(db->active);
     lsm_memtable_add(db->active, record);
+    if (lsm_key_is_ephemeral(&db->engine->options, record->key)) {
+        lsm_memtable_count_ephemeral(db->active, record, db->position.time_ms);
+    }
     size_t grown = lsm_memtable_bytes(db->active) - before;
     db->memtable_bytes += grown;
     db->engine->memtable_bytes += grown;
