@@ -45,6 +45,8 @@ const char *nk_err_name(enum nk_err err)
         return "restoring";
     case NK_AWAITING_RESTORE:
         return "awaiting_restore";
+    case NK_RETRY_WINDOW:
+        return "retry_window";
     case NK_OUT_OF_RANGE:
         return "out_of_range";
     case NK_RESPONSE_FULL:

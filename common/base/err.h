@@ -56,6 +56,8 @@ enum nk_err {
     /* A recovery has closed the shard until an operator restores or accepts it. The request had no
      * effect. */
     NK_AWAITING_RESTORE = 23,
+    /* The retry window of a write has ended or is too long. The attempt had no effect. */
+    NK_RETRY_WINDOW = 24,
     NK_IO = 100,
     NK_CORRUPT = 101,
     NK_FORMAT_TOO_NEW = 102,

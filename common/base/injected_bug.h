@@ -12,6 +12,10 @@
     X(torn_tail_accepted)                                                                          \
     /* Idempotency records are not recovered after a restart. */                                   \
     X(idempotency_records_not_recovered)                                                           \
+    /* Later writes to the shard displace an idempotency record. */                                \
+    X(idempotency_records_displaced)                                                               \
+    /* A leader accepts an attempt after the end of its retry window. */                           \
+    X(late_attempt_accepted)                                                                       \
     /* The manifest references a table that has not been synced. */                                \
     X(manifest_before_tables)                                                                      \
     /* A replica forgets its term when it restarts. */                                             \

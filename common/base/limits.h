@@ -9,6 +9,7 @@
 #define NK_VALUE_BYTES_MAX            ((size_t)(1 * NK_MIB))
 #define NK_REQUEST_BYTES_MAX          ((size_t)(2 * NK_MIB))
 #define NK_IDEMPOTENCY_KEY_BYTES_MAX  ((size_t)128)
+#define NK_IDEMPOTENCY_TTL_MS_MAX     ((uint64_t)366 * 24 * 3600 * 1000)
 #define NK_CLUSTER_ID_BYTES           ((size_t)16)
 #define NK_NODE_ID_BYTES_MAX          ((size_t)64)
 #define NK_ADDRESS_BYTES_MAX          ((size_t)255)

@@ -399,17 +399,16 @@ static const struct config_key keys[] = {
      FIELD(limits.idempotency_ttl_ms),
      .default_text = "86400000",
      .min = 1,
-     .max = (uint64_t)366 * 24 * 3600 * 1000,
-     .help = "How long a shard retains an idempotency key in order to detect retried writes. "
-             "Cannot be changed after the cluster is bootstrapped"},
+     .max = NK_IDEMPOTENCY_TTL_MS_MAX,
+     .help = "Default and maximum time for which a write with an idempotency key can be retried. "
+             "After the cluster is bootstrapped, change it with norikvctl idempotency --set-ttl"},
     {.name = "limits.idempotency_max_per_shard",
      .type = CONFIG_NUMBER,
      FIELD(limits.idempotency_max_per_shard),
-     .default_text = "100000",
-     .min = 1,
+     .default_text = "0",
      .max = 100000000,
-     .help = "Maximum number of idempotency keys that a shard retains. Cannot be changed after the "
-             "cluster is bootstrapped"},
+     .help = "This setting is accepted for compatibility but has no effect. Idempotency records "
+             "expire by time only"},
     {.name = "limits.request_timeout_ms",
      .type = CONFIG_MS,
      FIELD(limits.request_timeout_ms),

@@ -8,7 +8,6 @@ struct nk_cluster_settings nk_cluster_settings_of(const struct nk_config *config
         .total_shards = config->cluster.total_shards,
         .replication_factor = config->cluster.replication_factor,
         .idempotency_ttl_ms = config->limits.idempotency_ttl_ms,
-        .idempotency_max_per_shard = config->limits.idempotency_max_per_shard,
     };
 }
 
@@ -20,8 +19,6 @@ bool nk_cluster_settings_next_difference(const struct nk_cluster_settings *ours,
         {"cluster.total_shards", ours->total_shards, theirs->total_shards},
         {"cluster.replication_factor", ours->replication_factor, theirs->replication_factor},
         {"limits.idempotency_ttl_ms", ours->idempotency_ttl_ms, theirs->idempotency_ttl_ms},
-        {"limits.idempotency_max_per_shard", ours->idempotency_max_per_shard,
-         theirs->idempotency_max_per_shard},
     };
     while (*position < NK_COUNT_OF(pairs)) {
         const struct nk_setting_difference *pair = &pairs[(*position)++];
@@ -38,14 +35,13 @@ bool nk_cluster_settings_read(const Norikv__Internal__V1__ClusterSettings *messa
 {
     if (message == NULL || message->total_shards == 0 || message->total_shards > NK_SHARDS_MAX ||
         message->replication_factor == 0 || message->replication_factor > NK_REPLICAS_MAX ||
-        message->idempotency_max_per_shard > UINT32_MAX) {
+        message->idempotency_ttl_ms > NK_IDEMPOTENCY_TTL_MS_MAX) {
         return false;
     }
     *out_settings = (struct nk_cluster_settings){
         .total_shards = message->total_shards,
         .replication_factor = message->replication_factor,
         .idempotency_ttl_ms = message->idempotency_ttl_ms,
-        .idempotency_max_per_shard = message->idempotency_max_per_shard,
     };
     return true;
 }
@@ -57,5 +53,4 @@ void nk_cluster_settings_write(const struct nk_cluster_settings *settings,
     out_message->total_shards = (uint32_t)settings->total_shards;
     out_message->replication_factor = (uint32_t)settings->replication_factor;
     out_message->idempotency_ttl_ms = settings->idempotency_ttl_ms;
-    out_message->idempotency_max_per_shard = settings->idempotency_max_per_shard;
 }

@@ -16,7 +16,6 @@ struct nk_cluster_settings {
     uint64_t total_shards;
     uint64_t replication_factor;
     uint64_t idempotency_ttl_ms;
-    uint64_t idempotency_max_per_shard;
 };
 
 /* A setting that has different values in two sets of settings. */

@@ -11,7 +11,7 @@ _norikvctl_candidates() {
         fi
         case $word in
         :) pending=$word ;;
-        --addr|--batch|--by|--ca-file|--callers|--cert-file|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--limit|--lost|--metrics-token-file|--only-nodes|--output|--prefix|--rate|--read|--secret-file|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value-bytes|--wait|--warmup|--write) pending=$word ;;
+        --addr|--batch|--by|--ca-file|--callers|--cert-file|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--limit|--lost|--metrics-token-file|--only-nodes|--output|--prefix|--rate|--read|--secret-file|--set-ttl|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value-bytes|--wait|--warmup|--write) pending=$word ;;
         -*) ;;
         *)
             if [ -z "$command" ]; then
@@ -52,6 +52,7 @@ _norikvctl_candidates() {
         'transfer') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --timeout --tls --to --token-file' ;;
         'move') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
         'placement') candidates='--addr --all --ca-file --cert-file --for --help --json --key-file --no-wait --only-nodes --secret-file --timeout --tls --token-file --wait --yes' ;;
+        'idempotency') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --set-ttl --timeout --tls --token-file' ;;
         'recover') candidates='--addr --ca-file --cert-file --confirm --discard-corrupt --help --json --key-file --lost --secret-file --timeout --tls --token-file' ;;
         'accept') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --shards --timeout --tls --token-file --yes' ;;
         'decommission') candidates='--addr --ca-file --cancel --cert-file --help --json --key-file --no-wait --secret-file --timeout --tls --token-file' ;;
@@ -72,8 +73,8 @@ _norikvctl_candidates() {
         esac
     elif [ -z "$has_arguments" ]; then
         case $command in
-        '') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version help' ;;
-        'help') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version' ;;
+        '') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement idempotency recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version help' ;;
+        'help') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement idempotency recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version' ;;
         'placement') candidates='plan pause resume set-replication-factor' ;;
         'backup') candidates='create list show verify delete resume-deletion schedule' ;;
         'user') candidates='list add set rotate remove' ;;

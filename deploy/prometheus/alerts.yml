@@ -152,14 +152,14 @@ groups:
           action: "Check time synchronization on that node. It is safe to set the clock while the node runs."
           runbook: deploy/docs/troubleshooting.md#a-clock-is-wrong
 
-      - alert: NorikvIdempotencyWindowShort
-        expr: kv_idempotency_window_seconds < 60
-        for: 5m
+      - alert: NorikvIdempotencyRecordsLarge
+        expr: kv_idempotency_bytes / (kv_data_bytes + disk_free_bytes) > 0.2
+        for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "a shard on {{ $labels.node_id }} detects retried writes for less than a minute"
-          action: "Spread the writes with idempotency keys over more shards, or shorten the clients' retry period."
-          runbook: deploy/docs/troubleshooting.md#the-idempotency-window-is-short
+          summary: "idempotency records use {{ $value | humanizePercentage }} of the space for data on {{ $labels.node_id }}"
+          action: "Make clients request short retry windows, or run norikvctl idempotency --set-ttl."
+          runbook: deploy/docs/troubleshooting.md#idempotency-records-use-much-space
 
       - alert: NorikvNodeMissing
         expr: max(cluster_absent_nodes) > 0

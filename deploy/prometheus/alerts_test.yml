@@ -260,21 +260,25 @@ tests:
               runbook: deploy/docs/troubleshooting.md#a-clock-is-wrong
 
   - interval: 1m
-    name: NorikvIdempotencyWindowShort
+    name: NorikvIdempotencyRecordsLarge
     input_series:
-      - {series: 'kv_idempotency_window_seconds{node_id="node0"}', values: '86400x5 12x15'}
-      - {series: 'kv_idempotency_window_seconds{node_id="node1"}', values: '100x20'}
+      - {series: 'kv_idempotency_bytes{node_id="node0"}', values: '100x5 250x25'}
+      - {series: 'kv_data_bytes{node_id="node0"}', values: '400x30'}
+      - {series: 'disk_free_bytes{node_id="node0"}', values: '600x30'}
+      - {series: 'kv_idempotency_bytes{node_id="node1"}', values: '90x30'}
+      - {series: 'kv_data_bytes{node_id="node1"}', values: '100x30'}
+      - {series: 'disk_free_bytes{node_id="node1"}', values: '900x30'}
     alert_rule_test:
-      - eval_time: 8m
-        alertname: NorikvIdempotencyWindowShort
-      - eval_time: 15m
-        alertname: NorikvIdempotencyWindowShort
+      - eval_time: 18m
+        alertname: NorikvIdempotencyRecordsLarge
+      - eval_time: 25m
+        alertname: NorikvIdempotencyRecordsLarge
         exp_alerts:
           - exp_labels: {severity: warning, node_id: node0}
             exp_annotations:
-              summary: "a shard on node0 detects retried writes for less than a minute"
-              action: "Spread the writes with idempotency keys over more shards, or shorten the clients' retry period."
-              runbook: deploy/docs/troubleshooting.md#the-idempotency-window-is-short
+              summary: "idempotency records use 25% of the space for data on node0"
+              action: "Make clients request short retry windows, or run norikvctl idempotency --set-ttl."
+              runbook: deploy/docs/troubleshooting.md#idempotency-records-use-much-space
 
   - interval: 1m
     name: NorikvNodeMissing

@@ -12,6 +12,7 @@
 #include "common/env_posix/env_posix.h"
 #include "proto/frame.h"
 #include "services/ctl/clock.h"
+#include "services/ctl/retry_window.h"
 
 /* The packed size of a batch that has more than one operation. */
 #define BATCH_BYTES_MAX         ((size_t)(512 * NK_KIB))
@@ -24,6 +25,9 @@
 
 /* Two 64-bit numbers in hexadecimal, and a NUL. */
 #define IDEMPOTENCY_KEY_BYTES   33
+
+/* The packed size of `retry_until_ms`. */
+#define RETRY_UNTIL_BYTES       7
 
 /* The status of a get whose value did not fit into the response. */
 #define GRPC_RESOURCE_EXHAUSTED 8
@@ -164,6 +168,31 @@ static void prepare_attempt(struct batch *batch, struct batch_attempt *attempt)
     attempt->request.n_ops = count;
 }
 
+/* Starts a new retry window for each write that cannot have been applied yet. Returns false and
+ * sets `reason` if the cluster's time is unavailable. */
+static bool open_retry_windows(const struct ctl_batcher *batcher, const struct client *client,
+                               const struct batch_attempt *attempt, struct nk_text *reason)
+{
+    if (batcher->omits_idempotency_keys || !is_write(attempt->ops[0])) {
+        return true;
+    }
+
+    /* The retries of a batch start only when those of the earlier batches have ended. */
+    struct ctl_retry_window window = {.duration_ms = 2 * batcher->client.timeout_ms};
+    if (!ctl_retry_window_open(client, &window, reason)) {
+        return false;
+    }
+    for (size_t i = 0; i < attempt->request.n_ops; i++) {
+        Norikv__V1__Op *op = attempt->ops[i];
+        uint64_t *until_ms = op->op_case == NORIKV__V1__OP__OP_PUT ? &op->put->retry_until_ms
+                                                                   : &op->delete_->retry_until_ms;
+        if (!attempt->queued[i]->may_be_applied) {
+            *until_ms = window.until_ms;
+        }
+    }
+    return true;
+}
+
 static void record_result(struct queued_op *queued, enum client_result result, const char *message)
 {
     queued->result = result;
@@ -203,6 +232,10 @@ static bool record_response(struct ctl_batcher *batcher, const struct batch_atte
             !is_write(queued->op)) {
             result = CLIENT_UNAVAILABLE;
             is_full = true;
+        }
+        if (result == CLIENT_REJECTED && ctl_retry_window_handle_error(op_result->message) &&
+            !queued->may_be_applied) {
+            result = CLIENT_UNAVAILABLE;
         }
         has_success |= result == CLIENT_OK;
         record_result(queued, result, op_result->message);
@@ -252,7 +285,10 @@ static void complete_batch(struct ctl_batcher *batcher, struct batch *batch)
             client_select_next_node(&client);
         }
         client.timeout_ms = client_attempt_timeout_ms(&client, client.timeout_ms - elapsed_ms);
-        result = client_call(&client, &batch_method, &attempt.request.base, &response, &reason);
+        result =
+            open_retry_windows(batcher, &client, &attempt, &reason)
+                ? client_call(&client, &batch_method, &attempt.request.base, &response, &reason)
+                : CLIENT_UNAVAILABLE;
     }
 }
 
@@ -277,6 +313,7 @@ static void report_batch(struct ctl_batcher *batcher, struct batch *batch)
             .result = !is_settled && sent->may_be_applied ? CLIENT_UNKNOWN : sent->result,
             .response = sent->response,
             .message = sent->message,
+            .was_repeated = sent->may_be_applied,
         };
         if (is_write(queued->op)) {
             (void)nk_map_remove(&batcher->written_keys, outcome.key);
@@ -297,11 +334,32 @@ static void finish_oldest_batch(struct ctl_batcher *batcher)
     report_batch(batcher, batch);
 }
 
+void ctl_batcher_wait(struct ctl_batcher *batcher)
+{
+    while (batcher->finished < batcher->filling) {
+        finish_oldest_batch(batcher);
+    }
+}
+
 /* Sends the batch that is being filled, and makes sure that the next batch in the ring is free. */
 static void send_batch(struct ctl_batcher *batcher)
 {
+    char error[CLIENT_ERROR_BYTES_MAX];
+    struct nk_text reason;
+    nk_text_init(&reason, error, sizeof error);
+    struct batch *batch = batch_at(batcher, batcher->filling);
     struct batch_attempt attempt;
-    prepare_attempt(batch_at(batcher, batcher->filling++), &attempt);
+    prepare_attempt(batch, &attempt);
+    if (!open_retry_windows(batcher, &batcher->client, &attempt, &reason)) {
+        /* The batch fails without being sent, after the earlier batches have been reported. */
+        batcher->has_timed_out = true;
+        ctl_batcher_wait(batcher);
+        record_failed_call(batcher, &attempt, CLIENT_UNAVAILABLE, error);
+        report_batch(batcher, batch);
+        batcher->finished = ++batcher->filling;
+        return;
+    }
+    batcher->filling++;
     client_pipeline_send(batcher->pipeline, &attempt.request.base);
     if (batcher->filling - batcher->finished == CLIENT_PIPELINE_DEPTH) {
         finish_oldest_batch(batcher);
@@ -342,7 +400,7 @@ bool ctl_batcher_add(struct ctl_batcher *batcher, const Norikv__V1__Op *op, uint
 {
     nk_buf_clear(&batcher->scratch);
     nk_pack(&op->base, &batcher->scratch);
-    size_t packed_bytes = batcher->scratch.size + IDEMPOTENCY_KEY_BYTES;
+    size_t packed_bytes = batcher->scratch.size + IDEMPOTENCY_KEY_BYTES + RETRY_UNTIL_BYTES;
     struct batch *batch = batch_at(batcher, batcher->filling);
     bool is_full = batch->count == (is_write(op) ? NK_BATCH_OPS_MAX : BATCH_GETS_MAX) ||
                    (batch->count > 0 && batch->packed_bytes + packed_bytes > BATCH_BYTES_MAX);
@@ -388,9 +446,7 @@ void ctl_batcher_close(struct ctl_batcher **batcher_pointer)
     if (batch_at(batcher, batcher->filling)->count > 0 && !batcher->is_stopped) {
         send_batch(batcher);
     }
-    while (batcher->finished < batcher->filling) {
-        finish_oldest_batch(batcher);
-    }
+    ctl_batcher_wait(batcher);
 
     /* This batch is empty unless the batcher stopped before it could be sent. */
     report_batch(batcher, batch_at(batcher, batcher->filling));

@@ -22,6 +22,9 @@ struct ctl_op_outcome {
     /* The server's result if `result` is CLIENT_OK, and the error message otherwise. */
     const Norikv__V1__OpResult *response;
     const char *message;
+
+    /* Set if an earlier attempt of a write had an unknown outcome. */
+    bool was_repeated;
 };
 
 /* Receives exactly one outcome for each accepted operation, in the order of the operations. It is
@@ -31,8 +34,8 @@ typedef void ctl_op_done_fn(void *ctx, const struct ctl_op_outcome *outcome);
 /* The batcher does not use the client's arena. */
 struct ctl_batcher *ctl_batcher_open(const struct client *client, ctl_op_done_fn *done, void *ctx);
 
-/* Sends writes without idempotency keys, so that they do not evict the idempotency records of other
- * clients. A retried write may then be applied twice or out of order. */
+/* Sends writes without idempotency keys, so that they leave no idempotency records. A retried write
+ * may then be applied twice or out of order, unless it is conditional. */
 void ctl_batcher_omit_idempotency_keys(struct ctl_batcher *batcher);
 
 /* Queues a copy of `op`, and blocks while the pipeline is full. Once a write has failed for a
@@ -42,6 +45,10 @@ void ctl_batcher_omit_idempotency_keys(struct ctl_batcher *batcher);
  * If a queued put has not been sent when another put of the same key is added, only the later put
  * is sent, and its outcome is reported for both. */
 bool ctl_batcher_add(struct ctl_batcher *batcher, const Norikv__V1__Op *op, uint64_t tag);
+
+/* Completes the batches that have been sent. Call it before a long pause, during which the retry
+ * windows of their writes would end. */
+void ctl_batcher_wait(struct ctl_batcher *batcher);
 
 /* Completes all accepted operations, frees the batcher and sets *batcher to NULL. */
 void ctl_batcher_close(struct ctl_batcher **batcher);

@@ -6,6 +6,7 @@
 #include "common/base/units.h"
 #include "common/data_json/data_json.h"
 #include "common/secret/secret.h"
+#include "services/ctl/retry_window.h"
 
 /* The arena holds the keys of the command line and one response. */
 #define ARENA_CHUNK_BYTES ((size_t)(64 * NK_KIB))
@@ -72,14 +73,19 @@ void ctl_kv_end(struct ctl_kv *command)
 }
 
 ProtobufCMessage *ctl_kv_call(struct ctl_kv *command, const struct client_method *method,
-                              const ProtobufCMessage *request, enum ctl_exit *out_exit)
+                              const ProtobufCMessage *request, uint64_t *retry_until_ms,
+                              enum ctl_exit *out_exit)
 {
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
     struct client client = ctl_client(&command->common, &command->arena);
     ProtobufCMessage *response = NULL;
-    enum client_result result = client_call(&client, method, request, &response, &reason);
+    struct ctl_retry_window window = {.duration_ms = client.timeout_ms};
+    enum client_result result = retry_until_ms != NULL
+                                    ? ctl_retry_window_call(&client, &window, method, request,
+                                                            retry_until_ms, &response, &reason)
+                                    : client_call(&client, method, request, &response, &reason);
     if (result == CLIENT_OK) {
         return response;
     }

@@ -76,6 +76,9 @@ void ctl_kv_print_json(const ProtobufCMessage *message);
 void ctl_kv_format_item(const struct ctl_kv *command, const Norikv__V1__KeyValue *item,
                         bool keys_only, struct nk_buf *out);
 
-/* Calls a method of norikv.v1.Kv. On failure, prints the error, sets *out_exit and returns NULL. */
+/* Calls a method of norikv.v1.Kv. For a write with command->idempotency_key, `retry_until_ms`
+ * points to that field of `request`, and otherwise it is NULL. On failure, prints the error, sets
+ * *out_exit and returns NULL. */
 ProtobufCMessage *ctl_kv_call(struct ctl_kv *command, const struct client_method *method,
-                              const ProtobufCMessage *request, enum ctl_exit *out_exit);
+                              const ProtobufCMessage *request, uint64_t *retry_until_ms,
+                              enum ctl_exit *out_exit);

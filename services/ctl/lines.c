@@ -1,10 +1,13 @@
 #include "services/ctl/lines.h"
 
+#include <errno.h>
+#include <poll.h>
 #include <unistd.h>
 
 #include "common/base/units.h"
 
 #define READ_BYTES ((size_t)(256 * NK_KIB))
+#define IDLE_MS    100
 
 void ctl_lines_init(struct ctl_lines *lines, int fd, size_t line_bytes_max)
 {
@@ -17,6 +20,17 @@ void ctl_lines_deinit(struct ctl_lines *lines)
     nk_buf_deinit(&lines->buffer);
 }
 
+/* Calls `on_idle` unless input arrives soon. Returns false and sets errno after an interruption. */
+static bool report_idle_input(const struct ctl_lines *lines)
+{
+    int ready = poll(&(struct pollfd){.fd = lines->fd, .events = POLLIN}, 1, IDLE_MS);
+    if (ready == 0 && !lines->on_idle(lines->ctx)) {
+        errno = EINTR;
+        return false;
+    }
+    return ready >= 0;
+}
+
 /* Discards the lines that have been returned, and reads more input. */
 static bool refill_buffer(struct ctl_lines *lines)
 {
@@ -27,6 +41,9 @@ static bool refill_buffer(struct ctl_lines *lines)
         lines->position = 0;
     }
     nk_buf_reserve(buffer, READ_BYTES);
+    if (lines->on_idle != NULL && !report_idle_input(lines)) {
+        return false;
+    }
     ssize_t size = read(lines->fd, buffer->data + buffer->size, READ_BYTES);
     if (size < 0) {
         return false;

@@ -14,6 +14,11 @@ struct ctl_lines {
     /* The number of bytes in the lines that have been returned, including their newlines. */
     uint64_t consumed_bytes;
 
+    /* If set, this function is called before a read that would wait for slow input. If it returns
+     * false, the read fails with EINTR. */
+    bool (*on_idle)(void *ctx);
+    void *ctx;
+
     /* The input that has been read. The next line starts at `position`. */
     struct nk_buf buffer;
     size_t position;

@@ -39,6 +39,8 @@ static const struct command {
     {"move", "SHARD FROM TO", "move a replica to another node", ctl_move},
     {"placement", "plan|pause|resume|set-replication-factor", "control the placement of replicas",
      ctl_placement},
+    {"idempotency", "[--set-ttl TIME]", "show or change how long writes can be retried",
+     ctl_idempotency},
     {"recover", "--lost NODES", "recover shards that have lost a majority of their replicas",
      ctl_recover},
     {"accept", "--shards LIST", "keep the contents of closed or diverged shards", ctl_accept},

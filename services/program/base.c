@@ -14,7 +14,7 @@
 
 static enum nk_err check_data_format(struct env_posix_fs *fs, struct nk_text *reason);
 static void open_log(struct program_base *base);
-static void warn_about_telemetry(const struct program_base *base);
+static void warn_about_obsolete_settings(const struct program_base *base);
 
 enum nk_err program_open(struct program_base *base, struct nk_text *reason)
 {
@@ -32,7 +32,7 @@ enum nk_err program_open(struct program_base *base, struct nk_text *reason)
      * them. */
     if (!base->config->server.supervised) {
         program_warn_about_variables(base);
-        warn_about_telemetry(base);
+        warn_about_obsolete_settings(base);
     }
     err = env_posix_fs_open(base->config->data_dir, &base->fs, reason);
     if (err == NK_OK) {
@@ -135,7 +135,7 @@ static void open_log(struct program_base *base)
 }
 
 /* Warns about settings that are accepted for compatibility but have no effect. */
-static void warn_about_telemetry(const struct program_base *base)
+static void warn_about_obsolete_settings(const struct program_base *base)
 {
     const struct nk_config *config = base->config;
     if (config->telemetry.otlp.enabled) {
@@ -147,5 +147,11 @@ static void warn_about_telemetry(const struct program_base *base)
         nk_log_warn(&base->log, base->role,
                     "telemetry.prometheus.port has no effect; /metrics is served at http_addr",
                     NK_LOG_TEXT("http_addr", config->http_addr));
+    }
+    if (config->limits.idempotency_max_per_shard != 0) {
+        nk_log_warn(&base->log, base->role,
+                    "limits.idempotency_max_per_shard has no effect; idempotency records expire by "
+                    "time only",
+                    NK_LOG_NUMBER("configured", config->limits.idempotency_max_per_shard));
     }
 }

@@ -59,6 +59,8 @@ static void update_size_metrics(struct host *host)
     uint64_t data_bytes = 0;
     uint64_t leader_keys = 0;
     uint64_t leader_data_bytes = 0;
+    uint64_t idempotency_records = 0;
+    uint64_t idempotency_bytes = 0;
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         /* A replica that was quarantined at startup has no state machine until it is repaired. */
         if (replica->kv != NULL && replica->metrics != NULL) {
@@ -75,6 +77,8 @@ static void update_size_metrics(struct host *host)
                 }
             }
             data_bytes += shape.table_bytes + shape.memtable_bytes;
+            idempotency_records += shape.ephemeral_count;
+            idempotency_bytes += shape.ephemeral_bytes;
             metrics_shard_tree(replica->metrics, &shape);
         }
     }
@@ -82,25 +86,8 @@ static void update_size_metrics(struct host *host)
     nk_gauge_set(&host->metrics.data_bytes, (int64_t)data_bytes);
     nk_gauge_set(&host->metrics.leader_keys, (int64_t)leader_keys);
     nk_gauge_set(&host->metrics.leader_data_bytes, (int64_t)leader_data_bytes);
-}
-
-/* Exports the shortest time for which a shard retains the outcomes of writes. */
-static void update_idempotency_window(struct host *host)
-{
-    struct nk_cluster_settings settings = membership_settings(host);
-    uint64_t window_ms = settings.idempotency_ttl_ms;
-    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
-        if (replica->state != REPLICA_RUNNING) {
-            continue;
-        }
-        uint64_t expiry_ms =
-            kv_oldest_session_expiry_ms(replica->kv, settings.idempotency_max_per_shard);
-        uint64_t remaining_ms = expiry_ms - nk_min_u64(replica_time_ms(replica), expiry_ms);
-        uint64_t age_ms =
-            settings.idempotency_ttl_ms - nk_min_u64(remaining_ms, settings.idempotency_ttl_ms);
-        window_ms = nk_min_u64(window_ms, age_ms);
-    }
-    nk_gauge_set(&host->metrics.idempotency_window, (int64_t)(window_ms * NK_US_PER_MS));
+    nk_gauge_set(&host->metrics.idempotency_records, (int64_t)idempotency_records);
+    nk_gauge_set(&host->metrics.idempotency_bytes, (int64_t)idempotency_bytes);
 }
 
 static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t wall_ms)
@@ -114,7 +101,6 @@ static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t 
     }
     compaction_retry(host);
     update_size_metrics(host);
-    update_idempotency_window(host);
     expiration_update_metrics(host);
 }
 
@@ -157,6 +143,8 @@ static void run_periodic_tasks(struct host *host, uint64_t now_us)
         clock_anchors_save(host);
         destroy_probe_leaders(host);
     }
+    nk_gauge_set(&host->metrics.idempotency_window,
+                 (int64_t)(membership_settings(host).idempotency_ttl_ms * NK_US_PER_MS));
     nk_gauge_set(&host->metrics.missing_peers, (int64_t)peers_unreachable_count(host->peers));
     struct peers_network network = peers_measure_network(host->peers);
     nk_gauge_set(&host->metrics.peer_round_trip, (int64_t)(network.round_trip_ms * NK_US_PER_MS));

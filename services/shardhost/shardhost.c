@@ -616,6 +616,7 @@ static void open_engine(struct host *host)
         .block_cache_bytes = config->lsm.block_cache_bytes,
         .filter_bits_per_key = config->lsm.filter_bits_per_key,
         .compression = (enum lsm_compression)config->lsm.compression,
+        .ephemeral_prefix = KV_SESSION_PREFIX,
         .open_files_max = tables_open_max(host->env),
         .table_bytes = cap_to_disk_size(host, config->lsm.table_bytes, TABLES_ON_DISK),
         .fanout = config->lsm.fanout,

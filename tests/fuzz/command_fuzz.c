@@ -12,7 +12,7 @@
 
 /* The size of the command header in each format version (see
  * services/shardhost/engine/kv/FORMAT.md). */
-static const size_t header_bytes[] = {SIZE_MAX, SIZE_MAX, 30};
+static const size_t header_bytes[] = {SIZE_MAX, SIZE_MAX, SIZE_MAX, 26};
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
@@ -25,7 +25,7 @@ static bool validate_request(struct kv *kv, struct nk_bytes payload)
     enum kv_op op = (enum kv_op)(payload.data[1] & 0x3F);
     struct nk_bytes request =
         nk_bytes_of(payload.data + header_bytes[version], payload.size - header_bytes[version]);
-    struct kv_stamp stamp = {.time = kv_time(kv), .session_count_max = 1};
+    struct kv_stamp stamp = {.time = kv_time(kv)};
     struct nk_buf cold = {0};
     enum nk_err prefetched = kv_prefetch(kv, op, &stamp, request, &cold);
     nk_buf_deinit(&cold);

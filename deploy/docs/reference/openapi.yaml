@@ -67,6 +67,7 @@ paths:
           description: Requires that the key not exist. Cannot be combined with If-Match.
           schema: {const: "*"}
         - $ref: "#/components/parameters/IdempotencyKey"
+        - $ref: "#/components/parameters/RetryUntil"
       requestBody:
         description: The value, which may be empty and is limited to 1 MiB.
         content:
@@ -95,6 +96,7 @@ paths:
           description: The key's lifetime in milliseconds, if the request creates the key.
           schema: {type: integer, minimum: 0, default: 0}
         - $ref: "#/components/parameters/IdempotencyKey"
+        - $ref: "#/components/parameters/RetryUntil"
       responses:
         "200":
           description: The new value.
@@ -115,6 +117,7 @@ paths:
       parameters:
         - $ref: "#/components/parameters/IfMatch"
         - $ref: "#/components/parameters/IdempotencyKey"
+        - $ref: "#/components/parameters/RetryUntil"
       responses:
         "200":
           description: The key no longer exists.
@@ -172,6 +175,18 @@ paths:
           content:
             application/json:
               schema: {$ref: "#/components/schemas/ScanResponse"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /time:
+    get:
+      operationId: getTime
+      summary: Get the time from which retry_until_ms is derived
+      responses:
+        "200":
+          description: The cluster time and the maximum length of a retry window.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/GetTimeResponse"}
         default: {$ref: "#/components/responses/Error"}
 
   /batch:
@@ -431,6 +446,11 @@ components:
       in: header
       description: A retry with the same key returns the original response. At most 128 bytes.
       schema: {type: string, minLength: 1, maxLength: 128}
+    RetryUntil:
+      name: retry_until_ms
+      in: query
+      description: The cluster time after which attempts are rejected. Requires Idempotency-Key.
+      schema: {type: integer, minimum: 0}
 
   headers:
     ETag:
@@ -556,6 +576,7 @@ components:
         value_base64: {$ref: "#/components/schemas/Base64"}
         ttl_ms: {type: integer, minimum: 0}
         idempotency_key: {type: string, maxLength: 128}
+        retry_until_ms: {type: integer, minimum: 0}
         if_match: {$ref: "#/components/schemas/Condition"}
     PutResponse:
       type: object
@@ -568,6 +589,7 @@ components:
         key: {$ref: "#/components/schemas/Text"}
         key_base64: {$ref: "#/components/schemas/Base64"}
         idempotency_key: {type: string, maxLength: 128}
+        retry_until_ms: {type: integer, minimum: 0}
         if_match: {$ref: "#/components/schemas/Condition"}
     DeleteResponse:
       type: object
@@ -583,6 +605,7 @@ components:
         delta: {type: [integer, string], format: int64}
         ttl_ms: {type: integer, minimum: 0}
         idempotency_key: {type: string, maxLength: 128}
+        retry_until_ms: {type: integer, minimum: 0}
     IncrementResponse:
       type: object
       required: [value, version]
@@ -644,6 +667,13 @@ components:
           maxItems: 128
           items: {$ref: "#/components/schemas/Op"}
         idempotency_key: {type: string, maxLength: 128}
+        retry_until_ms: {type: integer, minimum: 0}
+    GetTimeResponse:
+      type: object
+      required: [time_ms, idempotency_ttl_ms]
+      properties:
+        time_ms: {type: integer, description: Milliseconds since the Unix epoch.}
+        idempotency_ttl_ms: {type: integer}
     TxnResponse:
       type: object
       required: [succeeded, results]

@@ -51,10 +51,18 @@ static bool confirm_deletion(const struct ctl_kv *command, const Norikv__V1__Sca
     return agreed;
 }
 
+/* Returns whether the key was missing when a delete was repeated, which means that the first
+ * attempt has probably deleted it. kv.proto specifies the message. */
+static bool was_deleted_earlier(const struct ctl_op_outcome *outcome)
+{
+    return outcome->result == CLIENT_CONDITION && outcome->was_repeated &&
+           strstr(outcome->message, "found 0.0") != NULL;
+}
+
 static void record_deletion(void *ctx, const struct ctl_op_outcome *outcome)
 {
     struct deletion *deletion = ctx;
-    if (outcome->result == CLIENT_OK) {
+    if (outcome->result == CLIENT_OK || was_deleted_earlier(outcome)) {
         ctl_progress_update(&deletion->progress, ++deletion->deleted_count, -1);
     } else if (outcome->result == CLIENT_CONDITION) {
         deletion->skipped_count++;
@@ -107,6 +115,9 @@ static enum ctl_exit delete_keys(const struct ctl_kv *command,
     ctl_progress_init(&deletion.progress, "Deleted", false);
     struct client client = ctl_bulk_client(&command->common, NULL);
     struct ctl_batcher *batcher = ctl_batcher_open(&client, record_deletion, &deletion);
+
+    /* A conditional delete cannot be applied twice, because versions are never reused. */
+    ctl_batcher_omit_idempotency_keys(batcher);
     struct ctl_scanner *scanner = ctl_scanner_open(&command->common, request, 0);
     const Norikv__V1__ScanResponse *page = ctl_scanner_next(scanner);
     while (page != NULL && delete_page(batcher, page)) {

@@ -41,7 +41,7 @@ static enum ctl_exit get_key(struct ctl_kv *command, const Norikv__V1__GetReques
     };
     enum ctl_exit code = CTL_OK;
     const Norikv__V1__GetResponse *response =
-        (const Norikv__V1__GetResponse *)ctl_kv_call(command, &method, &request->base, &code);
+        (const Norikv__V1__GetResponse *)ctl_kv_call(command, &method, &request->base, NULL, &code);
     if (response == NULL) {
         return code;
     }

@@ -203,11 +203,19 @@ static bool import_line(struct import *import, struct nk_bytes line, struct nk_a
     return ctl_batcher_add(import->batcher, &op, import->lines.number);
 }
 
+static bool wait_for_batches(void *batcher)
+{
+    ctl_batcher_wait(batcher);
+    return !ctl_is_interrupted();
+}
+
 /* Imports lines until the end of the input, or sets `stop_line`. */
 static void import_lines(struct import *import)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, ARENA_CHUNK_BYTES, 0);
+    import->lines.on_idle = import->dry_run ? NULL : wait_for_batches;
+    import->lines.ctx = import->batcher;
     while (import->stop_line == 0) {
         uint64_t number = import->lines.number + 1;
         struct nk_bytes line;

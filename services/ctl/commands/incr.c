@@ -41,7 +41,8 @@ static enum ctl_exit increment_key(struct ctl_kv *command, uint64_t ttl_ms)
     }
 
     enum ctl_exit code = CTL_OK;
-    const ProtobufCMessage *response = ctl_kv_call(command, &method, &request.base, &code);
+    const ProtobufCMessage *response =
+        ctl_kv_call(command, &method, &request.base, &request.retry_until_ms, &code);
     if (response != NULL && command->common.json) {
         ctl_kv_print_json(response);
     } else if (response != NULL) {

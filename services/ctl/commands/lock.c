@@ -14,6 +14,7 @@
 #include "services/ctl/clock.h"
 #include "services/ctl/guard.h"
 #include "services/ctl/kv.h"
+#include "services/ctl/retry_window.h"
 #include "services/ctl/watcher.h"
 
 #define TTL_MS_DEFAULT    ((uint64_t)20000)
@@ -75,8 +76,10 @@ struct lock {
     uint64_t written_us;
 
     /* The time at which a write with an unknown outcome was first sent, or 0 if there is no such
-     * write. It is retried with the same idempotency key until its outcome is known. */
+     * write. It is retried with the same idempotency key until its outcome is known or its window
+     * ends. */
     uint64_t pending_us;
+    struct ctl_retry_window window;
 
     /* The last error. */
     char error[TEXT_BYTES_MAX];
@@ -110,9 +113,13 @@ static enum client_result write_lock(struct lock *lock, uint64_t timeout_ms)
         .writes = true,
     };
     struct ctl_kv *command = &lock->command;
-    if (lock->pending_us == 0) {
+    struct client client = ctl_client(&command->common, &command->arena);
+
+    /* A new write is safe even if the previous write was applied, because both are conditional. */
+    if (lock->pending_us == 0 || ctl_now_us() >= lock->window.end_us) {
         ctl_new_idempotency_key(command->idempotency_key);
         lock->pending_us = ctl_now_us();
+        lock->window = (struct ctl_retry_window){.duration_ms = lock->ttl_ms + client.timeout_ms};
     }
     Norikv__V1__PutRequest request = NORIKV__V1__PUT_REQUEST__INIT;
     request.key = (ProtobufCBinaryData){command->key.size, command->key.data};
@@ -122,11 +129,11 @@ static enum client_result write_lock(struct lock *lock, uint64_t timeout_ms)
     request.if_match = &lock->version;
 
     nk_arena_reset(&command->arena);
-    struct client client = ctl_client(&command->common, &command->arena);
     client.timeout_ms = nk_min_u64(client.timeout_ms, timeout_ms);
     ProtobufCMessage *message = NULL;
     enum client_result result =
-        client_call(&client, &method, &request.base, &message, &lock->reason);
+        ctl_retry_window_call(&client, &lock->window, &method, &request.base,
+                              &request.retry_until_ms, &message, &lock->reason);
     const Norikv__V1__PutResponse *response = (const Norikv__V1__PutResponse *)message;
     if (result == CLIENT_OK && response->version != NULL) {
         lock->version.term = response->version->term;
@@ -167,7 +174,9 @@ static enum client_result release_lock(struct lock *lock)
     request.if_match = &lock->version;
     struct client client = ctl_client(&command->common, &command->arena);
     ProtobufCMessage *response = NULL;
-    return client_call(&client, &method, &request.base, &response, &lock->reason);
+    struct ctl_retry_window window = {.duration_ms = client.timeout_ms};
+    return ctl_retry_window_call(&client, &window, &method, &request.base, &request.retry_until_ms,
+                                 &response, &lock->reason);
 }
 
 /* ---- Acquiring ---- */

@@ -43,8 +43,8 @@ static enum ctl_exit put_key(struct ctl_kv *command, uint64_t ttl_ms,
     request.if_match = if_version->given ? &version : NULL;
 
     enum ctl_exit code = CTL_OK;
-    const Norikv__V1__PutResponse *response =
-        (const Norikv__V1__PutResponse *)ctl_kv_call(command, &method, &request.base, &code);
+    const Norikv__V1__PutResponse *response = (const Norikv__V1__PutResponse *)ctl_kv_call(
+        command, &method, &request.base, &request.retry_until_ms, &code);
     if (response != NULL && command->common.json) {
         ctl_kv_print_json(&response->base);
     } else if (response != NULL) {

@@ -51,12 +51,14 @@ static enum ctl_exit execute_transaction(struct ctl_kv *command, Norikv__V1__Txn
         .response = &norikv__v1__txn_response__descriptor,
         .writes = request->n_ops > 0 && request->ops[0]->op_case != NORIKV__V1__OP__OP_GET,
     };
-    if (method.writes && request->idempotency_key[0] == '\0') {
+    uint64_t *retry_until_ms = NULL;
+    if (method.writes && request->idempotency_key[0] == '\0' && request->retry_until_ms == 0) {
         request->idempotency_key = command->idempotency_key;
+        retry_until_ms = &request->retry_until_ms;
     }
     enum ctl_exit code;
-    const Norikv__V1__TxnResponse *response =
-        (const Norikv__V1__TxnResponse *)ctl_kv_call(command, &method, &request->base, &code);
+    const Norikv__V1__TxnResponse *response = (const Norikv__V1__TxnResponse *)ctl_kv_call(
+        command, &method, &request->base, retry_until_ms, &code);
     if (response == NULL) {
         /* Exit status 1 is reserved for a response that did not succeed. */
         return CTL_FAILURE;

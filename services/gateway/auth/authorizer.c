@@ -576,7 +576,7 @@ enum nk_err gateway_authorizer_check_txn(struct gateway_authorizer *authorizer,
     if (err == NK_OK && idempotency_key->size > 0) {
         if (!may_write) {
             /* The transaction consists of checks, so it is safe to repeat. Storing its outcome
-             * would let a reader evict the outcomes of writes, whose retries would apply twice. */
+             * would let a reader fill the disk. */
             *idempotency_key = (struct nk_bytes){0};
         } else if (!identity.user->anonymous) {
             scope_idempotency_key(request, identity.user->name, *idempotency_key);

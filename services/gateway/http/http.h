@@ -18,6 +18,7 @@
  *   POST   /batch      body: a BatchRequest; 200, a BatchResponse
  *   POST   /txn        body: a TxnRequest; Idempotency-Key
  *                      200, a TxnResponse; 412 with the same body if it did not succeed
+ *   GET    /time       200, a GetTimeResponse
  *   GET    /watch      ?key= or ?prefix=&start=&end=; Last-Event-ID
  *                      200, server-sent events
  *   GET    /meta/cluster, /meta/targets, /meta/backup, /meta/placement   JSON
@@ -25,7 +26,8 @@
  *
  * {key} is the path after "/kv/", percent-decoded once. It may contain any bytes, including '/' and
  * "..". An ETag is the key's version as "term.index", and If-Match accepts exactly one ETag. Reads
- * ignore If-Match and idempotency keys. Unknown and duplicate query parameters are rejected.
+ * ignore If-Match and idempotency keys. Writes also accept ?retry_until_ms=. Unknown and duplicate
+ * query parameters are rejected.
  *
  * Messages are encoded as described in common/data_json/README.md.
  *

@@ -10,6 +10,7 @@ const struct http_json_route *http_json_route_find(const char *path)
 {
     static const struct http_json_route routes[] = {
         {"/kv", GATEWAY_OP_SCAN, NULL, &norikv__v1__scan_response__descriptor},
+        {"/time", GATEWAY_OP_GET_TIME, NULL, &norikv__v1__get_time_response__descriptor},
         {"/batch", GATEWAY_OP_BATCH, &norikv__v1__batch_request__descriptor,
          &norikv__v1__batch_response__descriptor},
         {"/txn", GATEWAY_OP_TXN, &norikv__v1__txn_request__descriptor,
@@ -96,7 +97,9 @@ bool http_json_request_read(const struct http_json_route *route, const struct ht
     struct nk_arena arena;
     nk_arena_init(&arena, ARENA_CHUNK_BYTES, 0);
     bool valid = route->body_type != NULL ? read_body(parts, body, &arena, out_request, reason)
-                                          : read_scan(parts->query, &arena, out_request, reason);
+                 : route->op == GATEWAY_OP_SCAN
+                     ? read_scan(parts->query, &arena, out_request, reason)
+                     : http_query_read(parts->query, NULL, 0, &arena, reason);
     nk_arena_deinit(&arena);
     return valid;
 }

@@ -29,6 +29,7 @@ void http_message_write(const struct http_request *request, struct nk_bytes valu
         put.value.len = value.size;
         put.ttl_ms = request->ttl_ms;
         put.idempotency_key = idempotency_key;
+        put.retry_until_ms = request->retry_until_ms;
         put.if_match = if_match;
         nk_pack(&put.base, out_message);
     } else if (request->op == GATEWAY_OP_GET) {
@@ -40,11 +41,13 @@ void http_message_write(const struct http_request *request, struct nk_bytes valu
         increment.delta = request->delta;
         increment.ttl_ms = request->ttl_ms;
         increment.idempotency_key = idempotency_key;
+        increment.retry_until_ms = request->retry_until_ms;
         nk_pack(&increment.base, out_message);
     } else {
         NK_ASSERT(request->op == GATEWAY_OP_DELETE);
         delete.key = key;
         delete.idempotency_key = idempotency_key;
+        delete.retry_until_ms = request->retry_until_ms;
         delete.if_match = if_match;
         nk_pack(&delete.base, out_message);
     }

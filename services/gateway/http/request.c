@@ -72,6 +72,11 @@ static enum nk_err read_query(struct nk_bytes query, struct http_request *reques
         parameters[count++] = (struct http_query_field){
             .name = "ttl_ms", .type = HTTP_QUERY_MILLISECONDS, .value = &request->ttl_ms};
     }
+    if (fields->retry_until_ms != 0) {
+        parameters[count++] = (struct http_query_field){.name = "retry_until_ms",
+                                                        .type = HTTP_QUERY_MILLISECONDS,
+                                                        .value = &request->retry_until_ms};
+    }
     if (fields->consistency != 0) {
         parameters[count++] = (struct http_query_field){
             .name = "consistency", .type = HTTP_QUERY_WORD, .value = &consistency};

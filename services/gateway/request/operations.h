@@ -90,6 +90,7 @@ struct gateway_request_fields {
     uint8_t delta;
     uint8_t ttl_ms;
     uint8_t idempotency_key;
+    uint8_t retry_until_ms;
     uint8_t if_match;
     uint8_t consistency;
 };
@@ -131,7 +132,8 @@ struct gateway_operation {
 #define GATEWAY_OPERATIONS(ROW) \
     ROW(PUT, WRITE, NEEDS_KEY, DISPATCHER, GATEWAY_METHOD(Kv, Put), .http_method = "PUT", \
         .validation = GATEWAY_VALIDATE_KEY_VALUE, \
-        .fields = {.key = 1, .value = 2, .ttl_ms = 3, .idempotency_key = 4, .if_match = 5}, \
+        .fields = {.key = 1, .value = 2, .ttl_ms = 3, .idempotency_key = 4, .if_match = 5, \
+                   .retry_until_ms = 6}, \
         .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(PUT), .metric_label = "put") \
     ROW(GET, READ, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Kv, Get), .http_method = "GET", \
         .validation = GATEWAY_VALIDATE_KEY_VALUE, .fields = {.key = 1, .consistency = 2}, \
@@ -139,20 +141,23 @@ struct gateway_operation {
         .found_field = 2) \
     ROW(DELETE, WRITE, NEEDS_KEY, DISPATCHER, GATEWAY_METHOD(Kv, Delete), .http_method = "DELETE", \
         .validation = GATEWAY_VALIDATE_KEY_VALUE, \
-        .fields = {.key = 1, .idempotency_key = 2, .if_match = 3}, \
+        .fields = {.key = 1, .idempotency_key = 2, .if_match = 3, .retry_until_ms = 4}, \
         .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(DELETE), .metric_label = "delete", \
         .found_field = 1) \
     ROW(INCREMENT, READ_WRITE, NEEDS_KEY, DISPATCHER, GATEWAY_METHOD(Kv, Increment), \
         .validation = GATEWAY_VALIDATE_KEY_VALUE, .http_method = "POST", \
-        .fields = {.key = 1, .delta = 2, .ttl_ms = 3, .idempotency_key = 4}, \
+        .fields = {.key = 1, .delta = 2, .ttl_ms = 3, .idempotency_key = 4, .retry_until_ms = 5}, \
         .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(INCREMENT), .metric_label = "increment") \
     \
     /* Each operation of a Txn is authorized by its own row. The dispatcher serves a Txn that */ \
     /* stores nothing as a TXN_READ, which clients cannot submit directly. */ \
     ROW(TXN, READ_WRITE, NEEDS_KEY, DISPATCHER, GATEWAY_METHOD(Kv, Txn), \
-        .validation = GATEWAY_VALIDATE_TXN, .fields = {.idempotency_key = 2}, \
+        .validation = GATEWAY_VALIDATE_TXN, .fields = {.idempotency_key = 2, .retry_until_ms = 3}, \
         .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(TXN), .metric_label = "txn") \
     ROW(TXN_READ, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(TXN_READ)) \
+    \
+    ROW(GET_TIME, VIEW, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Kv, GetTime), \
+        .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(GET_TIME)) \
     \
     /* Each operation of a batch has the permission and the retry class of its own row. */ \
     ROW(BATCH, VIEW, NEEDS_KEY, BATCH, GATEWAY_METHOD(Kv, Batch), .metric_label = "batch") \
@@ -193,6 +198,9 @@ struct gateway_operation {
     ROW(SET_REPLICATION_FACTOR, ADMIN, IDEMPOTENT, DISPATCHER, \
         GATEWAY_METHOD(Admin, SetReplicationFactor), \
         .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(SET_REPLICATION_FACTOR), .audit_field = 1) \
+    ROW(SET_IDEMPOTENCY_TTL, ADMIN, IDEMPOTENT, DISPATCHER, \
+        GATEWAY_METHOD(Admin, SetIdempotencyTtl), \
+        .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(SET_IDEMPOTENCY_TTL), .audit_field = 1) \
     ROW(PAUSE_PLACEMENT, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, PausePlacement), \
         .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(PAUSE_PLACEMENT), .audit_field = 1) \
     ROW(GET_PLACEMENT, VIEW, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, GetPlacement)) \

@@ -6,18 +6,26 @@
 static enum nk_err read_idempotency_key(struct nk_bytes message, struct nk_bytes *out_key,
                                         struct nk_text *text)
 {
-    uint32_t number = gateway_operation_of(GATEWAY_OP_TXN)->fields.idempotency_key;
+    const struct gateway_request_fields *numbers = &gateway_operation_of(GATEWAY_OP_TXN)->fields;
     size_t position = 0;
     struct wire_field field;
+    uint64_t retry_until_ms = 0;
     *out_key = (struct nk_bytes){0};
     while (wire_next(message, &position, &field) == NK_OK) {
-        if (field.number == number && field.type != WIRE_BYTES) {
+        bool valid = true;
+        if (field.number == numbers->idempotency_key) {
+            *out_key = field.bytes;
+            valid = field.type == WIRE_BYTES;
+        } else if (field.number == numbers->retry_until_ms) {
+            retry_until_ms = field.value;
+            valid = field.type == WIRE_VARINT;
+        }
+        if (!valid) {
             nk_text_add(text, GATEWAY_MALFORMED_TEXT);
             return NK_INVALID;
         }
-        *out_key = field.number == number ? field.bytes : *out_key;
     }
-    return gateway_validate_idempotency_key(*out_key, text);
+    return gateway_validate_idempotency_key(*out_key, retry_until_ms, text);
 }
 
 static bool writes_key(enum gateway_op op)

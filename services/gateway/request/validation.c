@@ -16,6 +16,7 @@ struct request_fields {
     struct nk_bytes key;
     struct nk_bytes value;
     struct nk_bytes idempotency_key;
+    uint64_t retry_until_ms;
     struct nk_bytes consistency;
 };
 
@@ -51,7 +52,8 @@ enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes messa
         err = check_size("value", request.value.size, limits->value_bytes_max, text);
     }
     if (err == NK_OK) {
-        err = gateway_validate_idempotency_key(request.idempotency_key, text);
+        err =
+            gateway_validate_idempotency_key(request.idempotency_key, request.retry_until_ms, text);
     }
     if (err == NK_OK) {
         err = gateway_validate_consistency(request.consistency, &out_checked->any_replica, text);
@@ -64,8 +66,13 @@ enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes messa
     return NK_OK;
 }
 
-enum nk_err gateway_validate_idempotency_key(struct nk_bytes key, struct nk_text *text)
+enum nk_err gateway_validate_idempotency_key(struct nk_bytes key, uint64_t retry_until_ms,
+                                             struct nk_text *text)
 {
+    if (key.size == 0 && retry_until_ms != 0) {
+        nk_text_add(text, "retry_until_ms requires an idempotency key");
+        return NK_INVALID;
+    }
     enum nk_err err = check_size("idempotency_key", key.size, NK_IDEMPOTENCY_KEY_BYTES_MAX, text);
     if (err != NK_OK) {
         return err;
@@ -204,6 +211,9 @@ static bool read_request(enum gateway_op op, struct nk_bytes message,
             out_request->value = field.bytes;
         } else if (field.number == numbers->idempotency_key) {
             out_request->idempotency_key = field.bytes;
+        } else if (field.number == numbers->retry_until_ms) {
+            out_request->retry_until_ms = field.value;
+            valid = field.type == WIRE_VARINT;
         } else if (field.number == numbers->consistency) {
             out_request->consistency = field.bytes;
         } else if (field.number == numbers->if_match) {

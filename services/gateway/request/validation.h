@@ -40,9 +40,10 @@ enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes messa
 NK_MUST_CHECK enum nk_err gateway_validate_consistency(struct nk_bytes name, bool *out_any_replica,
                                                        struct nk_text *text);
 
-/* Validates an idempotency key, which may be empty. Errors are reported as in
- * gateway_validate_key_value. */
+/* Validates an idempotency key, which may be empty unless `retry_until_ms` is set. Errors are
+ * reported as in gateway_validate_key_value. */
 NK_MUST_CHECK enum nk_err gateway_validate_idempotency_key(struct nk_bytes key,
+                                                           uint64_t retry_until_ms,
                                                            struct nk_text *text);
 
 /* Validates the size of a key. Errors are reported as in gateway_validate_key_value. */

@@ -32,6 +32,7 @@ gateway_decide_after_response(const struct gateway_retry_state *retry_state, enu
     case NK_NO_QUORUM:
     case NK_RESTORING:
     case NK_AWAITING_RESTORE:
+    case NK_RETRY_WINDOW:
     case NK_EXPIRED:
     case NK_CANCELLED:
         break;

@@ -6,6 +6,7 @@
 #include "services/shardhost/api/placement_ops.h"
 #include "services/shardhost/api/recovery_ops.h"
 #include "services/shardhost/api/remove_node.h"
+#include "services/shardhost/api/retry_window.h"
 #include "services/shardhost/api/scan.h"
 #include "services/shardhost/api/leader_transfer.h"
 #include "services/shardhost/api/watch_poll.h"
@@ -63,6 +64,8 @@ static const struct operation operations[] = {
     [OP(REMOVE_NODE)] = {.serve_host = serve_remove_node},
     [OP(DECOMMISSION_NODE)] = {.serve_host = placement_ops_decommission},
     [OP(SET_REPLICATION_FACTOR)] = {.serve_host = placement_ops_set_replication_factor},
+    [OP(SET_IDEMPOTENCY_TTL)] = {.serve_host = placement_ops_set_idempotency_ttl},
+    [OP(GET_TIME)] = {.serve_host = retry_window_serve_time},
     [OP(PAUSE_PLACEMENT)] = {.serve_host = placement_ops_pause},
     [OP(PLACEMENT_STEPS)] = {.serve_host = placement_ops_execute_steps},
     [OP(RECOVERY_REPORT)] = {.serve_host = recovery_ops_report, .always_served = true},

@@ -135,6 +135,27 @@ void placement_ops_set_replication_factor(struct host *host, struct caller calle
     }
 }
 
+void placement_ops_set_idempotency_ttl(struct host *host, struct caller caller,
+                                       const Norikv__Internal__V1__ShardRequest *request)
+{
+    const Norikv__V1__SetIdempotencyTtlRequest *message =
+        begin_change(host, caller, request, &norikv__v1__set_idempotency_ttl_request__descriptor);
+    if (message == NULL) {
+        return;
+    }
+    uint64_t ttl_ms = message->idempotency_ttl_ms;
+    if (ttl_ms == 0 || ttl_ms > NK_IDEMPOTENCY_TTL_MS_MAX) {
+        replies_add(host->replies, caller, NK_INVALID,
+                    "the idempotency TTL must be from 1 millisecond to 366 days", NULL);
+    } else if (ttl_ms == membership_registry(host)->settings.idempotency_ttl_ms) {
+        replies_add(host->replies, caller, NK_OK, NULL, NULL);
+    } else {
+        struct nk_cluster_registry next = copy_registry(host);
+        next.settings.idempotency_ttl_ms = ttl_ms;
+        propose_change(host, caller, &next);
+    }
+}
+
 void placement_ops_pause(struct host *host, struct caller caller,
                          const Norikv__Internal__V1__ShardRequest *request)
 {

@@ -1,7 +1,7 @@
 #pragma once
 
-/* Serves the requests that control placement (shard.proto). All functions must be called on the
- * event loop thread, and respond before they return. */
+/* Serves the requests that control placement and change cluster-wide settings (shard.proto). All
+ * functions must be called on the event loop thread, and respond before they return. */
 
 #include "services/shardhost/replica/replica.h"
 
@@ -11,6 +11,8 @@ void placement_ops_decommission(struct host *host, struct caller caller,
                                 const Norikv__Internal__V1__ShardRequest *request);
 void placement_ops_set_replication_factor(struct host *host, struct caller caller,
                                           const Norikv__Internal__V1__ShardRequest *request);
+void placement_ops_set_idempotency_ttl(struct host *host, struct caller caller,
+                                       const Norikv__Internal__V1__ShardRequest *request);
 void placement_ops_pause(struct host *host, struct caller caller,
                          const Norikv__Internal__V1__ShardRequest *request);
 

@@ -13,6 +13,7 @@
 #include "common/base/round_trip.h"
 #include "proto/wire.h"
 #include "services/shardhost/api/ownership.h"
+#include "services/shardhost/api/retry_window.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/table_read.h"
 #include "common/base/alloc.h"
@@ -281,6 +282,10 @@ static void propose_write(const struct request *write)
         return;
     }
     if (err == NK_OK) {
+        uint64_t retry_until_ms = kv_checked_retry_until_ms(replica->kv);
+        if (retry_until_ms != 0 && !retry_window_admit(write, retry_until_ms, &stamp)) {
+            return;
+        }
         err = replica_propose(write, op, &stamp);
 
         /* The caller has already checked that the shard has capacity for the entry. */

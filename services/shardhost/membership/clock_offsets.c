@@ -13,6 +13,8 @@
 /* A reading is ignored when the peer has not completed a probe for this long. */
 #define READING_VALID_US    (30 * NK_US_PER_SEC)
 
+#define MEDIAN_VALID_US     (100 * NK_US_PER_MS)
+
 /* Readings are capped so that an offset in microseconds fits in a gauge. */
 #define WALL_MS_MAX         ((uint64_t)1 << 52)
 
@@ -39,6 +41,11 @@ struct own_reading {
 
 struct clock_offsets {
     struct peer_offset *first;
+
+    /* The last result of clock_offsets_median, or zero, and the times around that call. */
+    struct median_wall_time median;
+    uint64_t median_before_us;
+    uint64_t median_after_us;
 };
 
 void clock_offsets_open(struct host *host)
@@ -166,4 +173,21 @@ struct median_wall_time clock_offsets_median(const struct host *host)
     struct median_wall_time median = {times_ms[(count - 1) / 2], times_ms[count / 2]};
     nk_free(times_ms);
     return median;
+}
+
+struct median_wall_time clock_offsets_recent_median(const struct host *host, uint64_t *out_now_us)
+{
+    struct clock_offsets *offsets = host->clock_offsets;
+    uint64_t now_us = host_now_us(host);
+    if (offsets->median.high_ms == 0 || now_us - offsets->median_before_us >= MEDIAN_VALID_US) {
+        offsets->median_before_us = now_us;
+        offsets->median = clock_offsets_median(host);
+        now_us = host_now_us(host);
+        offsets->median_after_us = now_us;
+    }
+    *out_now_us = now_us;
+    return (struct median_wall_time){
+        .low_ms = offsets->median.low_ms + (now_us - offsets->median_after_us) / NK_US_PER_MS,
+        .high_ms = offsets->median.high_ms + (now_us - offsets->median_before_us) / NK_US_PER_MS,
+    };
 }

@@ -246,13 +246,21 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
         &metrics->leader_data_bytes);
     struct nk_metric window = {
         .name = "kv_idempotency_window_seconds",
-        .help = "Shortest time for which a replica on this process detects retried writes, in "
-                "seconds. This is the age of the oldest retained outcome in a shard that has "
-                "reached limits.idempotency_max_per_shard, and limits.idempotency_ttl_ms "
-                "otherwise.",
+        .help =
+            "Default and maximum time for which a write with an idempotency key can be retried, "
+            "in seconds. This is the cluster's current value of limits.idempotency_ttl_ms.",
         .scale = NK_SCALE_US_AS_SECONDS,
     };
     (void)nk_registry_add_gauge(registry, &window, &metrics->idempotency_window);
+    nk_registry_gauge(registry, "kv_idempotency_records",
+                      "Number of idempotency records in the replicas hosted by this process, "
+                      "including expired records that compaction has not yet removed.",
+                      &metrics->idempotency_records);
+    nk_registry_gauge(
+        registry, "kv_idempotency_bytes",
+        "Approximate size in bytes of the idempotency records stored by this process. "
+        "It is included in kv_data_bytes.",
+        &metrics->idempotency_bytes);
     nk_registry_counter(registry, "lsm_block_cache_hits_total", "Number of block cache hits.",
                         &lsm->cache_hits);
     nk_registry_counter(registry, "lsm_block_cache_misses_total", "Number of block cache misses.",

@@ -48,6 +48,8 @@ struct metrics {
 
     /* The part of `keys` and `data_bytes` that belongs to the data shards that this host leads. */
     struct nk_gauge idempotency_window;
+    struct nk_gauge idempotency_records;
+    struct nk_gauge idempotency_bytes;
     struct nk_gauge leader_keys;
     struct nk_gauge leader_data_bytes;
     struct nk_gauge pending_requests;

@@ -65,11 +65,9 @@ struct kv_stamp replica_stamp(const struct replica *replica)
     if (NK_BUG_INJECTED(log_time_by_wall_clock)) {
         log_ms = nk_max_u64(wall_ms, kv_time(replica->kv).log_ms);
     }
-    struct nk_cluster_settings settings = membership_settings(host);
     return (struct kv_stamp){
         .time = {log_ms, wall_ms},
-        .session_ttl_ms = settings.idempotency_ttl_ms,
-        .session_count_max = (uint32_t)settings.idempotency_max_per_shard,
+        .session_ttl_ms = membership_settings(host).idempotency_ttl_ms,
     };
 }
 

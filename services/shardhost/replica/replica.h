@@ -424,7 +424,7 @@ NK_MUST_CHECK enum nk_err replica_propose_internal(struct replica *replica, enum
                                                    struct nk_bytes request, raft_index *out_index);
 
 /* Returns the header (struct kv_stamp) for a command that is proposed now. It consists of the
- * current log time and the limits on idempotency keys. */
+ * current log time and the default lifetime of an idempotency record. */
 struct kv_stamp replica_stamp(const struct replica *replica);
 
 /* Returns the current log time. The state machine's time lags behind the result, because it is the

@@ -10,6 +10,7 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
+#include "common/base/assert.h"
 #include "common/base/hash.h"
 #include "common/base/prng.h"
 #include "proto/frame.h"
@@ -19,6 +20,7 @@
 #define KEYS                    24
 #define WRITES_MAX              400
 #define BACKUPS_MAX             8
+#define BULK_WRITES             64
 #define FAULT_PHASE_SECONDS_MAX 20
 
 /* The maximum time for which the scenario may continue after the faults stop. This timeout only
@@ -94,7 +96,6 @@ void backups_configure(const struct backups_settings *settings, struct nk_config
     nk_config_defaults(&defaults);
     config->cluster.total_shards = settings->total_shards;
     config->limits.idempotency_ttl_ms = defaults.limits.idempotency_ttl_ms;
-    config->limits.idempotency_max_per_shard = defaults.limits.idempotency_max_per_shard;
     config->backup.target = "/target";
 
     /* The rate limit makes backups last long enough to overlap with faults. */
@@ -549,7 +550,7 @@ static void check_restored_shard(struct backup_scenario *scenario, const struct 
                   backup->id, backup->writes_min, backup->writes_max);
 }
 
-/* Checks that replaying a write from before the backup returns its original version. */
+/* Checks that replaying a write from before a restore returns its original version. */
 static void check_idempotent_replay(struct backup_scenario *scenario, size_t number)
 {
     const struct write *write = &scenario->writes[number];
@@ -569,6 +570,46 @@ static void check_new_version(struct backup_scenario *scenario, unsigned key, si
                           "term %" PRIu64 " does not exceed the terms of the first cluster",
                           write->term);
         }
+    }
+}
+
+/* Writes other keys to the shard of `key`, each with an idempotency key of its own. */
+static void write_bulk_keys(struct backup_scenario *scenario, unsigned key)
+{
+    char tag[16];
+    ProtobufCBinaryData routing_key = key_of(key, tag);
+    for (size_t i = 0; i < BULK_WRITES && !scenario->failed; i++) {
+        char name[48];
+        (void)snprintf(name, sizeof name, "{%.*s}%zu", (int)routing_key.len, tag, i);
+        Norikv__V1__PutRequest request = NORIKV__V1__PUT_REQUEST__INIT;
+        request.key = (ProtobufCBinaryData){strlen(name), (uint8_t *)name};
+        request.idempotency_key = name;
+        (void)call_with_retries(scenario, GATEWAY_OP_PUT, &request.base,
+                                &norikv__v1__put_response__descriptor);
+    }
+}
+
+/* Checks that neither a restore that keeps the existing keys nor bulk traffic displaces the
+ * idempotency records of the writes from number `first` onward. */
+static void check_records_survive(struct backup_scenario *scenario, struct backup *backup,
+                                  size_t first)
+{
+    char key[24];
+    uint32_t shards[] = {0, 1, 2};
+    Norikv__V1__RestoreShardsRequest request = NORIKV__V1__RESTORE_SHARDS_REQUEST__INIT;
+    request.backup_id = backup->id;
+    request.shards = shards;
+    request.n_shards = scenario->settings.total_shards;
+    request.keep_existing = true;
+    NK_ASSERT(request.n_shards <= NK_COUNT_OF(shards));
+    do {
+        request.idempotency_key = next_idempotency_key(scenario, key);
+    } while (!has_succeeded(
+                 run_operation(scenario, GATEWAY_OP_RESTORE_SHARDS, &request.base, NULL, NULL)) &&
+             !scenario->failed);
+    write_bulk_keys(scenario, scenario->writes[first].key);
+    for (size_t number = first; number < scenario->write_count; number++) {
+        check_idempotent_replay(scenario, number);
     }
 }
 
@@ -610,6 +651,7 @@ static void run_restore_phase(struct backup_scenario *scenario)
                           key);
         }
     }
+    check_records_survive(scenario, backup, old_count);
 }
 
 /* ---- Scenario ---- */

@@ -84,9 +84,6 @@ static void draw_settings(struct sim_world *world)
     if (nk_prng_chance(prng, 300000)) {
         config->limits.idempotency_ttl_ms = nk_prng_between(prng, 200, 5000);
     }
-    if (nk_prng_chance(prng, 300000)) {
-        config->limits.idempotency_max_per_shard = (uint32_t)nk_prng_between(prng, 1, 24);
-    }
 }
 
 /* Adjusts the settings for a multi-node cluster. The shard count is low, because a seed would
@@ -100,7 +97,6 @@ static void draw_cluster(struct sim_world *world, struct nk_prng *prng)
     nk_config_defaults(&defaults);
     config->cluster.total_shards = (uint32_t)nk_prng_between(prng, 1, 4);
     config->limits.idempotency_ttl_ms = defaults.limits.idempotency_ttl_ms;
-    config->limits.idempotency_max_per_shard = defaults.limits.idempotency_max_per_shard;
     profile->fault_free_bootstrap = nk_prng_chance(prng, 700000);
     profile->seed_node_count = nk_prng_chance(prng, 500000)
                                    ? world->node_count
@@ -182,7 +178,6 @@ static void draw_for_data_api(struct sim_world *world, struct nk_prng *prng)
         config->cluster.total_shards = (uint32_t)nk_prng_between(prng, 1, 32);
     }
     config->limits.idempotency_ttl_ms = defaults.limits.idempotency_ttl_ms;
-    config->limits.idempotency_max_per_shard = defaults.limits.idempotency_max_per_shard;
 
     if (nk_prng_chance(prng, 400000)) {
         config->watch.history_bytes = nk_prng_between(prng, 4, 16) * NK_KIB;

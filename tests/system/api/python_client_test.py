@@ -404,6 +404,8 @@ class Cluster(unittest.TestCase):
             proxy = LossyProxy(self.nodes[0])
             kv = self.client([proxy.address, self.addresses[1]], attempt_timeout=harness.TIMEOUT_S)
             before = kv.get("lost")
+            # The first write requests the cluster's time, and that response must not be lost.
+            kv.delete("missing")
             proxy.lossy = True
             result = in_background(write, kv)
             harness.wait_for(lambda: self.kv.get("lost") != before, "the write to be applied")

@@ -1,7 +1,5 @@
 """Tests Increment and Txn over gRPC: their results, retries, validation, limits and permissions."""
 
-import re
-
 from support import clients, harness, members, sharding
 from support.keys import Keys, bearer, settings
 
@@ -180,22 +178,6 @@ class Retries(Case):
         self.expect_status("INVALID_ARGUMENT", "a different request", client.increment,
                            **{**requests[0][1], "delta": 3}, idempotency_key="request 0")
 
-    def test_exports_the_shortened_idempotency_window(self):
-        node = self.start(*settings(limits__idempotency_max_per_shard=3))
-        client = clients.connect(self, node.rpc_address)
-
-        def window_s():
-            page = node.http("shardhost", "GET", "/metrics").body.decode()
-            return float(re.search(r"(?m)^kv_idempotency_window_seconds\S* (\S+)$", page)[1])
-        harness.wait_for(lambda: window_s() == 86400, "the configured window")
-        for number in range(4):
-            client.increment(key=b"hot", delta=1, idempotency_key=str(number))
-        harness.wait_for(lambda: window_s() < 3600, "the window to shrink")
-
-        # The outcome of request 0 has been evicted, so its retry counts again.
-        self.assertEqual([client.increment(key=b"hot", delta=1, idempotency_key=key).value
-                          for key in ("3", "0")], [4, 5])
-
 
 class Settings(Case):
     def test_authorizes_every_operation_and_scopes_idempotency_keys(self):
@@ -233,9 +215,9 @@ class Settings(Case):
         self.assertEqual([call("Increment", user, **add["increment"], idempotency_key="b").value
                           for user in ("alice", "bob", "alice")], [3, 4, 3])
 
-    def test_a_reader_cannot_evict_the_outcomes_of_writers(self):
+    def test_only_the_outcomes_of_writers_are_stored(self):
         keys = Keys()
-        node = self.start(*keys.secret, *settings(limits__idempotency_max_per_shard=2))
+        node = self.start(*keys.secret)
         client = clients.connect(self, node.rpc_address)
         writer = keys.user(node, "add", "writer", "--read", "{t}", "--write", "{t}")
         reader = keys.user(node, "add", "reader", "--read", "{t}")
@@ -249,10 +231,9 @@ class Settings(Case):
                                               metadata=bearer(token).items())
         check, add = op("check", b"{t}n"), op("increment", b"{t}n", delta=1)
         self.assertFalse(txn(writer, "check", check).succeeded)
-        added = txn(writer, "add", add)
-        for number in range(3):
-            self.assertTrue(txn(reader, str(number), check).succeeded)
-        self.assertEqual(txn(writer, "add", add), added)
+        self.assertFalse(txn(reader, "check", check).succeeded)
+        txn(writer, "add", add)
+        self.assertTrue(txn(reader, "check", check).succeeded)
         self.assertFalse(txn(writer, "check", check).succeeded)
 
     def test_the_checks_of_a_reader_create_no_log_entry(self):

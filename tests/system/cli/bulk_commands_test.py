@@ -297,8 +297,8 @@ class Failures(CliTest):
             code, output, error = ctl(node.rpc_address, "import", "--timeout", "500ms",
                                       stdin=jsonl(items))
         self.assertEqual((code, output), (2, "imported 0 keys\n"))
-        self.assertIn("lines not imported: 8001 to the end\n", error)
-        self.assertIn("lines that may or may not have been imported: 1-8000\n", error)
+        # No batch is sent, because the node does not report its time.
+        self.assertRegex(error, r"line 1: no response.*\n.*lines not imported: 1 to the end\n\Z")
 
         code, _, error = ctl(self.unused_address(), "import", "--timeout", "200ms",
                              stdin=jsonl(items))

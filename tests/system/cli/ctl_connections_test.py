@@ -11,7 +11,7 @@ import unittest
 
 import grpc
 
-from support import harness, namespaces
+from support import clients, harness, namespaces
 from support.keys import Keys
 from support.norikvctl import (LONG_TIMEOUT, SHARDS, CliTest, ctl, ctl_bytes, ctl_json,
                                wait_until_healthy)
@@ -42,6 +42,8 @@ class Failover(CliTest):
         """Starts a gRPC server that fails the first call with `code` and denies all further calls.
         Returns a list that contains its address twice, and the list of received requests."""
         requests = []
+        time_response = clients.stub_module("norikv.v1.kv_pb2").GetTimeResponse(
+            time_ms=1, idempotency_ttl_ms=60_000).SerializeToString()
 
         def fail(request, context):
             requests.append(request)
@@ -49,6 +51,8 @@ class Failover(CliTest):
 
         class Handler(grpc.GenericRpcHandler):
             def service(self, handler_call_details):
+                if handler_call_details.method.endswith("/GetTime"):
+                    return grpc.unary_unary_rpc_method_handler(lambda *_: time_response)
                 return grpc.unary_unary_rpc_method_handler(fail)
         server = grpc.server(concurrent.futures.ThreadPoolExecutor(1), handlers=[Handler()])
         address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"

@@ -103,6 +103,12 @@ class Responses(harness.NodeTest):
         self.check(200, "GET", "/kv?start=a&end=~&reverse=true&keys_only=true")
         self.check(200, "GET", "/kv?segment=0&total_segments=2")
 
+    def test_retry_windows(self):
+        until_ms = json.loads(self.check(200, "GET", "/time").body)["time_ms"] + 3600000
+        for method, query in (("PUT", ""), ("DELETE", ""), ("POST", "&increment=1")):
+            self.check(200, method, f"/kv/retried?retry_until_ms={until_ms}{query}", None,
+                       {"Idempotency-Key": method})
+
     def test_watches(self):
         self.check(200, "PUT", "/kv/watched?ttl_ms=3600000", b"1")
         self.check(400, "GET",

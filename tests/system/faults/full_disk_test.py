@@ -55,7 +55,10 @@ class FullDisk(unittest.TestCase):
         self.start("96m", *FLAGS)
         for restart in (False, True):
             for i in range(self.fill()):
-                self.assertEqual(self.call("DELETE", f"k{i}"), 200)
+                # A delete is accepted although its idempotency record takes space.
+                response = self.node.http("gateway", "DELETE", f"/kv/k{i}", None,
+                                          {"Idempotency-Key": f"{restart}/{i}"})
+                self.assertEqual(response.status, 200)
             if restart:
                 self.assertEqual(self.node.stop(), 0)
                 self.node.start()

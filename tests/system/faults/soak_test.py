@@ -51,7 +51,7 @@ RETAINED_LOG_MIB = 8
 
 # Nodes are offline so often that the other nodes always retain as much of their log as they may.
 FLAGS = keys.settings(
-    limits__idempotency_max_per_shard=2000, lsm__memtable_bytes="256KiB",
+    limits__idempotency_ttl_ms=300_000, lsm__memtable_bytes="256KiB",
     lsm__write_buffer_total_bytes="2MiB", lsm__block_cache_bytes="2MiB",
     raft__segment_bytes=f"{SEGMENT_MIB}MiB", raft__retained_log_bytes=f"{RETAINED_LOG_MIB}MiB",
     raft__entry_cache_bytes="2MiB", watch__history_bytes="1MiB")

@@ -1,7 +1,7 @@
 """Checks that memory usage is stable under a mixed load and when clients abandon connections,
 including in the middle of a request.
 
-Write buffers, caches and the idempotency table are configured with small limits and are filled
+Write buffers, caches and idempotency records are configured with small limits and are filled
 before the first measurement, so any later growth indicates a leak."""
 
 import os
@@ -31,7 +31,7 @@ MAX_OPEN = 200
 # The number of warm-up rounds of connections before memory usage is measured.
 WARMUP_ROUNDS = 3
 
-FLAGS = ("--total-shards", "8", "--set", "limits.idempotency_max_per_shard=100",
+FLAGS = ("--total-shards", "8", "--set", "limits.idempotency_ttl_ms=100",
          "--set", "lsm.memtable_bytes=256KiB", "--set", "lsm.write_buffer_total_bytes=2MiB",
          "--set", "lsm.block_cache_bytes=4MiB", "--set", "raft.segment_bytes=4MiB",
          "--set", "watch.history_bytes=1MiB", "--log-level", "warn")

@@ -11,15 +11,18 @@ from google.protobuf.message import Message
 from grpc import StatusCode
 
 from . import kv_pb2 as pb
-from ._connection import MAX_SILENCE, TLS, Backoff, Endpoints, Response
+from ._connection import MAX_SILENCE, TLS, Backoff, Connection, Endpoints, Response
 from ._errors import (AwaitingRestoreError, Error, UnavailableError, check_batch, result_error,
                       txn_error)
 from ._lock import Lock
 from ._operations import (Check, Delete, Get, Increment, Put, Write, encode_data, encode_op,
                           encode_range)
+from ._retry_window import ClusterClock, RetryWindow
 from ._values import (Commit, Consistency, Counter, Data, Entry, Result, Version, decode_counter,
                       decode_entry, decode_get, decode_result, decode_version)
 from ._watch import EventType, Watch
+
+WriteRequest = pb.PutRequest | pb.DeleteRequest | pb.IncrementRequest | pb.TxnRequest
 
 
 class Client:
@@ -32,6 +35,7 @@ class Client:
 
     Every write has an idempotency key, so retries do not apply it twice. Pass your own
     `idempotency_key` only if you need to repeat a call, for example after your process restarts.
+    The cluster retains such a key for 24 hours by default, and a generated key only for `timeout`.
     """
 
     def __init__(self, endpoints: str | Iterable[str] = "127.0.0.1:7447", *,
@@ -40,6 +44,7 @@ class Client:
         if isinstance(endpoints, str):
             endpoints = endpoints.split(",")
         self._endpoints = Endpoints([endpoint.strip() for endpoint in endpoints], tls, token)
+        self._clock = ClusterClock()
         self.timeout = timeout
         self.attempt_timeout = attempt_timeout
         self._max_silence = MAX_SILENCE
@@ -73,14 +78,14 @@ class Client:
         Raises ConflictError if `if_match` is given and the key has another version. To create a
         key only if it does not exist, pass `if_match=ABSENT`.
         """
-        op = encode_op(Put(key, value, ttl=ttl, if_match=if_match), idempotency_key or _new_id())
-        return decode_version(self._call("Put", op.put, pb.PutResponse).version)
+        op = encode_op(Put(key, value, ttl=ttl, if_match=if_match))
+        return decode_version(self._write("Put", op.put, pb.PutResponse, idempotency_key).version)
 
     def delete(self, key: Data, *, if_match: Version | None = None,
                idempotency_key: str | None = None) -> bool:
         """Deletes a key and returns whether it existed. See `put` for `if_match`."""
-        op = encode_op(Delete(key, if_match=if_match), idempotency_key or _new_id())
-        return self._call("Delete", op.delete, pb.DeleteResponse).tombstoned
+        op = encode_op(Delete(key, if_match=if_match))
+        return self._write("Delete", op.delete, pb.DeleteResponse, idempotency_key).tombstoned
 
     def increment(self, key: Data, delta: int = 1, *, ttl: float | None = None,
                   idempotency_key: str | None = None) -> Counter:
@@ -88,17 +93,17 @@ class Client:
 
         The `ttl` applies only if this call creates the key.
         """
-        op = encode_op(Increment(key, delta, ttl=ttl), idempotency_key or _new_id())
-        return decode_counter(self._call("Increment", op.increment, pb.IncrementResponse))
+        op = encode_op(Increment(key, delta, ttl=ttl))
+        return decode_counter(
+            self._write("Increment", op.increment, pb.IncrementResponse, idempotency_key))
 
     def txn(self, ops: Iterable[Write | Check], *, idempotency_key: str | None = None) -> Commit:
         """Atomically applies up to 128 operations on keys that have the same hash tag.
 
         Raises TxnConflictError if a condition is not met.
         """
-        request = pb.TxnRequest(ops=[encode_op(op) for op in ops],
-                                idempotency_key=idempotency_key or _new_id())
-        response = self._call("Txn", request, pb.TxnResponse)
+        request = pb.TxnRequest(ops=[encode_op(op) for op in ops])
+        response = self._write("Txn", request, pb.TxnResponse, idempotency_key)
         if not response.succeeded:
             raise txn_error(request, response)
         results = list(map(decode_result, request.ops, response.results))
@@ -121,15 +126,21 @@ class Client:
         pending = {i: encode_op(op, f"{batch_id}/{i}") for i, op in enumerate(ops)}
         outcomes: list[Result | Error] = [None] * len(pending)
         backoff = Backoff(self.timeout)
+        window = None if idempotency_key else RetryWindow(self._clock, backoff)
         while pending:
             attempted, pending = pending, {}
-            for i, outcome in zip(attempted, self._try_batch(list(attempted.values()), backoff)):
+            errors = []
+            results = self._try_batch(list(attempted.values()), backoff, window)
+            for i, outcome in zip(attempted, results):
                 outcomes[i] = outcome
-                if _is_retried(outcome):
+                if isinstance(outcome, Error) and _is_retried(outcome):
                     pending[i] = attempted[i]
-            overloaded = any(isinstance(outcome, Error) and outcome.message.startswith("OVERLOADED")
-                             for outcome in outcomes)
-            if (overloaded or len(pending) == len(attempted)) and not backoff.wait():
+                    errors.append(outcome)
+            if window is not None:
+                window.record(errors)
+            rejected = any(error.message.startswith(("OVERLOADED", "RETRY_WINDOW"))
+                           for error in errors)
+            if (rejected or len(pending) == len(attempted)) and not backoff.wait():
                 break
         return check_batch(outcomes)
 
@@ -201,21 +212,52 @@ class Client:
         """Sends a request, and resends it unchanged after each transient failure."""
         backoff = Backoff(self.timeout)
         while True:
-            timeout = min(self.attempt_timeout, backoff.remaining())
             try:
-                return self._endpoints.connection().call(method, request, response_type, timeout,
-                                                         self._max_silence)
+                return self._attempt(self._endpoints.connection(), method, request, response_type,
+                                     backoff)
             except UnavailableError as error:
                 if not _is_retried(error) or not backoff.wait():
                     raise
 
-    def _try_batch(self, ops: list[pb.Op], backoff: Backoff) -> Iterator[Result | Error]:
-        """Sends a batch once, and yields the outcome of each operation."""
+    def _write(self, method: str, request: WriteRequest, response_type: type[Response],
+               idempotency_key: str | None) -> Response:
+        """Sends a write like `_call`, with the caller's idempotency key or a generated one."""
+        request.idempotency_key = idempotency_key or _new_id()
+        if idempotency_key:
+            return self._call(method, request, response_type)
+        backoff = Backoff(self.timeout)
+        window = RetryWindow(self._clock, backoff)
+        while True:
+            try:
+                connection = self._endpoints.connection()
+                request.retry_until_ms = self._retry_until_ms(connection, window, backoff)
+                return self._attempt(connection, method, request, response_type, backoff)
+            except UnavailableError as error:
+                window.record([error])
+                if not _is_retried(error) or not backoff.wait():
+                    raise
+
+    def _attempt(self, connection: Connection, method: str, request: Message,
+                 response_type: type[Response], backoff: Backoff) -> Response:
         timeout = min(self.attempt_timeout, backoff.remaining())
+        return connection.call(method, request, response_type, timeout, self._max_silence)
+
+    def _retry_until_ms(self, connection: Connection, window: RetryWindow, backoff: Backoff) -> int:
+        return window.until_ms(lambda: self._attempt(connection, "GetTime", pb.GetTimeRequest(),
+                                                     pb.GetTimeResponse, backoff))
+
+    def _try_batch(self, ops: list[pb.Op], backoff: Backoff,
+                   window: RetryWindow | None) -> Iterator[Result | Error]:
+        """Sends a batch once, and yields the outcome of each operation."""
         try:
             connection = self._endpoints.connection()
-            response = connection.call("Batch", pb.BatchRequest(ops=ops), pb.BatchResponse, timeout,
-                                       self._max_silence)
+            for op in ops:
+                kind = op.WhichOneof("op")
+                if window is not None and kind in ("put", "delete", "increment"):
+                    until_ms = self._retry_until_ms(connection, window, backoff)
+                    getattr(op, str(kind)).retry_until_ms = until_ms
+            response = self._attempt(connection, "Batch", pb.BatchRequest(ops=ops),
+                                     pb.BatchResponse, backoff)
         except Error as call_error:
             yield from [call_error] * len(ops)
             return

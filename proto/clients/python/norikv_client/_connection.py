@@ -127,7 +127,8 @@ class Connection:
         if isinstance(error, AwaitingRestoreError):
             return error
         if isinstance(error, UnavailableError) and error.code not in (
-                grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.DEADLINE_EXCEEDED):
+                grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.DEADLINE_EXCEEDED,
+                grpc.StatusCode.OUT_OF_RANGE):
             self._fail(error)
         return error
 
@@ -219,6 +220,10 @@ class Backoff:
 
     def remaining(self) -> float:
         return self._deadline - time.monotonic()
+
+    def limit(self, timeout: float) -> None:
+        """Ends the retries after at most `timeout` more seconds."""
+        self._deadline = min(self._deadline, time.monotonic() + timeout)
 
     def wait(self) -> bool:
         """Sleeps until the next attempt is due. Returns False if no time would remain for it."""

@@ -67,7 +67,7 @@ def status_error(code: StatusCode, message: str) -> Error:
     """Returns the exception for a status. The message prefixes are a stable part of the API."""
     if message.startswith("AWAITING_RESTORE"):
         return AwaitingRestoreError(code, message)
-    if code in _TRANSIENT_CODES or message.startswith(("OVERLOADED", "DISK_FULL")):
+    if code in _TRANSIENT_CODES or message.startswith(("OVERLOADED", "DISK_FULL", "RETRY_WINDOW")):
         return UnavailableError(code, message)
     if code == StatusCode.ALREADY_EXISTS or message.startswith("version mismatch"):
         return ConflictError(code, message)

@@ -33,14 +33,16 @@ class CheckResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class DeleteRequest(_message.Message):
-    __slots__ = ["idempotency_key", "if_match", "key"]
+    __slots__ = ["idempotency_key", "if_match", "key", "retry_until_ms"]
     IDEMPOTENCY_KEY_FIELD_NUMBER: _ClassVar[int]
     IF_MATCH_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
+    RETRY_UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
     idempotency_key: str
     if_match: Version
     key: bytes
-    def __init__(self, key: _Optional[bytes] = ..., idempotency_key: _Optional[str] = ..., if_match: _Optional[_Union[Version, _Mapping]] = ...) -> None: ...
+    retry_until_ms: int
+    def __init__(self, key: _Optional[bytes] = ..., idempotency_key: _Optional[str] = ..., if_match: _Optional[_Union[Version, _Mapping]] = ..., retry_until_ms: _Optional[int] = ...) -> None: ...
 
 class DeleteResponse(_message.Message):
     __slots__ = ["tombstoned", "version"]
@@ -88,17 +90,31 @@ class GetResponse(_message.Message):
     version: Version
     def __init__(self, value: _Optional[bytes] = ..., version: _Optional[_Union[Version, _Mapping]] = ..., meta: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
+class GetTimeRequest(_message.Message):
+    __slots__ = []
+    def __init__(self) -> None: ...
+
+class GetTimeResponse(_message.Message):
+    __slots__ = ["idempotency_ttl_ms", "time_ms"]
+    IDEMPOTENCY_TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    idempotency_ttl_ms: int
+    time_ms: int
+    def __init__(self, time_ms: _Optional[int] = ..., idempotency_ttl_ms: _Optional[int] = ...) -> None: ...
+
 class IncrementRequest(_message.Message):
-    __slots__ = ["delta", "idempotency_key", "key", "ttl_ms"]
+    __slots__ = ["delta", "idempotency_key", "key", "retry_until_ms", "ttl_ms"]
     DELTA_FIELD_NUMBER: _ClassVar[int]
     IDEMPOTENCY_KEY_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
+    RETRY_UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     delta: int
     idempotency_key: str
     key: bytes
+    retry_until_ms: int
     ttl_ms: int
-    def __init__(self, key: _Optional[bytes] = ..., delta: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., idempotency_key: _Optional[str] = ...) -> None: ...
+    def __init__(self, key: _Optional[bytes] = ..., delta: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., idempotency_key: _Optional[str] = ..., retry_until_ms: _Optional[int] = ...) -> None: ...
 
 class IncrementResponse(_message.Message):
     __slots__ = ["ttl_ms", "value", "version"]
@@ -187,18 +203,20 @@ class OpResult(_message.Message):
     def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., increment: _Optional[_Union[IncrementResponse, _Mapping]] = ..., check: _Optional[_Union[CheckResponse, _Mapping]] = ..., current_version: _Optional[_Union[Version, _Mapping]] = ...) -> None: ...
 
 class PutRequest(_message.Message):
-    __slots__ = ["idempotency_key", "if_match", "key", "ttl_ms", "value"]
+    __slots__ = ["idempotency_key", "if_match", "key", "retry_until_ms", "ttl_ms", "value"]
     IDEMPOTENCY_KEY_FIELD_NUMBER: _ClassVar[int]
     IF_MATCH_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
+    RETRY_UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     idempotency_key: str
     if_match: Version
     key: bytes
+    retry_until_ms: int
     ttl_ms: int
     value: bytes
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., idempotency_key: _Optional[str] = ..., if_match: _Optional[_Union[Version, _Mapping]] = ...) -> None: ...
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., idempotency_key: _Optional[str] = ..., if_match: _Optional[_Union[Version, _Mapping]] = ..., retry_until_ms: _Optional[int] = ...) -> None: ...
 
 class PutResponse(_message.Message):
     __slots__ = ["meta", "version"]
@@ -244,12 +262,14 @@ class ScanResponse(_message.Message):
     def __init__(self, items: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., next_page_token: _Optional[bytes] = ...) -> None: ...
 
 class TxnRequest(_message.Message):
-    __slots__ = ["idempotency_key", "ops"]
+    __slots__ = ["idempotency_key", "ops", "retry_until_ms"]
     IDEMPOTENCY_KEY_FIELD_NUMBER: _ClassVar[int]
     OPS_FIELD_NUMBER: _ClassVar[int]
+    RETRY_UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
     idempotency_key: str
     ops: _containers.RepeatedCompositeFieldContainer[Op]
-    def __init__(self, ops: _Optional[_Iterable[_Union[Op, _Mapping]]] = ..., idempotency_key: _Optional[str] = ...) -> None: ...
+    retry_until_ms: int
+    def __init__(self, ops: _Optional[_Iterable[_Union[Op, _Mapping]]] = ..., idempotency_key: _Optional[str] = ..., retry_until_ms: _Optional[int] = ...) -> None: ...
 
 class TxnResponse(_message.Message):
     __slots__ = ["results", "succeeded", "version"]

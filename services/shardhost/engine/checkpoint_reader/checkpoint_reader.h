@@ -44,7 +44,7 @@ NK_MUST_CHECK enum nk_err checkpoint_reader_check(struct checkpoint_reader *read
                                                   const char *file);
 
 /* Starts to iterate over the keys in [start, limit), where an empty key means unbounded. With
- * `with_sessions`, the sessions follow the keys, from oldest to newest. May be called only once. */
+ * `with_sessions`, the sessions follow the keys. May be called only once. */
 void checkpoint_reader_select(struct checkpoint_reader *reader, struct nk_bytes start,
                               struct nk_bytes limit, bool with_sessions);
 

@@ -108,11 +108,11 @@ static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
         *result = (struct kv_result){.err = kv_phase_error(kv->restore.phase)};
         return NK_OK;
     }
-    if (!kv_session_wanted(command) ||
+    if (command->idempotency_key.size == 0 ||
         (command->op == KV_OP_TXN && NK_BUG_INJECTED(txn_outcome_not_stored))) {
         return kv_key_ops_execute(kv, version, command, result);
     }
-    enum nk_err err = kv_session_find(kv, command, result);
+    enum nk_err err = kv_session_find(kv, version, command, result);
     if (err == NK_INVALID) {
         struct kv_result rejected = {.err = NK_INVALID};
         *result = rejected;
@@ -122,13 +122,9 @@ static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
         /* Return the stored result of the first attempt, or a read error. */
         return err;
     }
-    struct kv_eviction eviction;
-    err = kv_session_plan_eviction(kv, command, &eviction);
+    err = kv_key_ops_execute(kv, version, command, result);
     if (err == NK_OK) {
-        err = kv_key_ops_execute(kv, version, command, result);
-    }
-    if (err == NK_OK) {
-        kv_session_store(kv, version, command, result, &eviction);
+        kv_session_store(kv, version, command, result);
     }
     return err;
 }

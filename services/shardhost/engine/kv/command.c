@@ -18,12 +18,14 @@
 #include "divergence.h"
 #include "expire.h"
 
-#define COMMAND_VERSION      2
-#define COMMAND_HEADER_BYTES ((size_t)30)
+#define COMMAND_VERSION       3
+#define COMMAND_HEADER_BYTES  ((size_t)26)
 
 /* The field numbers of PutRequest. Every request for a single key has the same key field. */
-#define FIELD_KEY            1
-#define FIELD_VALUE          2
+#define FIELD_KEY             1
+#define FIELD_VALUE           2
+#define FIELD_IDEMPOTENCY_KEY 4
+#define FIELD_RETRY_UNTIL_MS  6
 
 void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_bytes request,
                        struct nk_buf *out)
@@ -38,7 +40,6 @@ void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_by
     nk_put_u64(header + 2, stamp->time.log_ms);
     nk_put_u64(header + 10, stamp->time.wall_ms);
     nk_put_u64(header + 18, stamp->session_ttl_ms);
-    nk_put_u32(header + 26, stamp->session_count_max);
     nk_buf_append(out, request);
 }
 
@@ -83,7 +84,6 @@ static enum nk_err decode_header(struct nk_bytes payload, struct kv_command *out
     stamp->time.log_ms = nk_read_u64(&reader);
     stamp->time.wall_ms = nk_read_u64(&reader);
     stamp->session_ttl_ms = nk_read_u64(&reader);
-    stamp->session_count_max = nk_read_u32(&reader);
     *out_request = nk_read_bytes(&reader, nk_reader_remaining(&reader));
     return reader.failed || version != COMMAND_VERSION ? NK_CORRUPT : NK_OK;
 }
@@ -139,10 +139,8 @@ static struct kv_key_op txn_op(const Norikv__V1__Op *op)
 }
 
 /* Allocates `count` operations and their results. Returns false if the arena is exhausted. */
-static bool allocate_ops(struct kv_command *command, size_t count, const char *idempotency_key,
-                         struct nk_arena *arena)
+static bool allocate_ops(struct kv_command *command, size_t count, struct nk_arena *arena)
 {
-    command->idempotency_key = nk_bytes_of_string(idempotency_key);
     command->op_count = count;
     command->ops = nk_arena_try(arena, count * sizeof *command->ops);
     command->results = nk_arena_try(arena, count * sizeof *command->results);
@@ -155,49 +153,87 @@ static void set_op(struct kv_command *command, size_t i, struct kv_key_op op)
     command->results[i] = (struct kv_op_result){.type = op.type, .expected = op.if_match};
 }
 
-static bool set_only_op(struct kv_command *command, struct kv_key_op op,
-                        const char *idempotency_key, struct nk_arena *arena)
+static bool set_only_op(struct kv_command *command, struct kv_key_op op, struct nk_arena *arena)
 {
-    if (!allocate_ops(command, 1, idempotency_key, arena)) {
+    if (!allocate_ops(command, 1, arena)) {
         return false;
     }
     set_op(command, 0, op);
     return true;
 }
 
-/* Reads the field at *position. Returns false unless it is the length-delimited field `number`. */
-static bool read_bytes_field(struct nk_bytes request, size_t *position, uint32_t number,
-                             struct nk_bytes *out_bytes)
+static void set_retry_fields(struct kv_command *command, const char *idempotency_key,
+                             uint64_t retry_until_ms)
 {
+    command->idempotency_key = nk_bytes_of_string(idempotency_key);
+    command->retry_until_ms = retry_until_ms;
+}
+
+/* A put that has neither a TTL nor a condition. The fields point into the request. */
+struct simple_put {
+    struct nk_bytes key;
+    struct nk_bytes value;
+    struct nk_bytes idempotency_key;
+    uint64_t retry_until_ms;
+};
+
+/* Reads fields until the end of the request. Returns false if it stops earlier, at a field that
+ * struct simple_put does not have. */
+static bool read_simple_put(struct nk_bytes request, struct simple_put *put)
+{
+    size_t position = 0;
     struct wire_field field;
-    if (wire_next(request, position, &field) != NK_OK || field.number != number ||
-        field.type != WIRE_BYTES) {
-        return false;
+    while (position < request.size) {
+        if (wire_next(request, &position, &field) != NK_OK) {
+            return false;
+        }
+        if (field.type == WIRE_BYTES && field.number == FIELD_KEY) {
+            put->key = field.bytes;
+        } else if (field.type == WIRE_BYTES && field.number == FIELD_VALUE) {
+            put->value = field.bytes;
+        } else if (field.type == WIRE_BYTES && field.number == FIELD_IDEMPOTENCY_KEY) {
+            /* Like protobuf-c, treat a NUL as the end of the string. */
+            put->idempotency_key = nk_bytes_of(
+                field.bytes.data, strnlen((const char *)field.bytes.data, field.bytes.size));
+        } else if (field.type == WIRE_VARINT && field.number == FIELD_RETRY_UNTIL_MS) {
+            put->retry_until_ms = field.value;
+        } else {
+            return false;
+        }
     }
-    *out_bytes = field.bytes;
     return true;
 }
 
-struct nk_bytes kv_command_peek_key(struct nk_bytes payload)
+void kv_command_peek_keys(struct nk_bytes payload, struct nk_bytes *out_key,
+                          struct nk_bytes *out_idempotency_key)
 {
-    struct nk_bytes key = {0};
-    size_t position = nk_min_size(COMMAND_HEADER_BYTES, payload.size);
-    (void)read_bytes_field(payload, &position, FIELD_KEY, &key);
-    return key;
+    struct simple_put put = {0};
+    if (payload.size > COMMAND_HEADER_BYTES) {
+        (void)read_simple_put(
+            nk_bytes_of(payload.data + COMMAND_HEADER_BYTES, payload.size - COMMAND_HEADER_BYTES),
+            &put);
+    }
+    *out_key = put.key;
+    *out_idempotency_key = put.idempotency_key;
 }
 
 static bool decode_put(struct nk_bytes request, struct nk_arena *arena, struct kv_command *command)
 {
-    /* Most puts consist of only a key and a value, which need not be copied. */
-    struct kv_key_op op = {.type = KV_KEY_PUT};
-    size_t position = 0;
-    if (read_bytes_field(request, &position, FIELD_KEY, &op.key) &&
-        read_bytes_field(request, &position, FIELD_VALUE, &op.value) && position == request.size) {
-        return set_only_op(command, op, "", arena);
+    /* Most puts are simple, and their fields need not be copied. */
+    struct simple_put simple = {0};
+    if (read_simple_put(request, &simple)) {
+        command->idempotency_key = simple.idempotency_key;
+        command->retry_until_ms = simple.retry_until_ms;
+        struct kv_key_op op = {.type = KV_KEY_PUT, .key = simple.key, .value = simple.value};
+        return set_only_op(command, op, arena);
     }
     const Norikv__V1__PutRequest *put = (const Norikv__V1__PutRequest *)nk_unpack(
         &norikv__v1__put_request__descriptor, request, arena);
-    return put != NULL && set_only_op(command, put_op(put), put->idempotency_key, arena);
+    if (put == NULL) {
+        return false;
+    }
+    set_retry_fields(command, put->idempotency_key, put->retry_until_ms);
+    return set_only_op(command, put_op(put), arena);
 }
 
 static bool decode_delete(struct nk_bytes request, struct nk_arena *arena,
@@ -205,8 +241,11 @@ static bool decode_delete(struct nk_bytes request, struct nk_arena *arena,
 {
     const Norikv__V1__DeleteRequest *delete_request = (const Norikv__V1__DeleteRequest *)nk_unpack(
         &norikv__v1__delete_request__descriptor, request, arena);
-    return delete_request != NULL &&
-           set_only_op(command, delete_op(delete_request), delete_request->idempotency_key, arena);
+    if (delete_request == NULL) {
+        return false;
+    }
+    set_retry_fields(command, delete_request->idempotency_key, delete_request->retry_until_ms);
+    return set_only_op(command, delete_op(delete_request), arena);
 }
 
 static bool decode_increment(struct nk_bytes request, struct nk_arena *arena,
@@ -214,17 +253,21 @@ static bool decode_increment(struct nk_bytes request, struct nk_arena *arena,
 {
     const Norikv__V1__IncrementRequest *increment = (const Norikv__V1__IncrementRequest *)nk_unpack(
         &norikv__v1__increment_request__descriptor, request, arena);
-    return increment != NULL &&
-           set_only_op(command, increment_op(increment), increment->idempotency_key, arena);
+    if (increment == NULL) {
+        return false;
+    }
+    set_retry_fields(command, increment->idempotency_key, increment->retry_until_ms);
+    return set_only_op(command, increment_op(increment), arena);
 }
 
 static bool decode_txn(struct nk_bytes request, struct nk_arena *arena, struct kv_command *command)
 {
     const Norikv__V1__TxnRequest *txn = (const Norikv__V1__TxnRequest *)nk_unpack(
         &norikv__v1__txn_request__descriptor, request, arena);
-    if (txn == NULL || !allocate_ops(command, txn->n_ops, txn->idempotency_key, arena)) {
+    if (txn == NULL || !allocate_ops(command, txn->n_ops, arena)) {
         return false;
     }
+    set_retry_fields(command, txn->idempotency_key, txn->retry_until_ms);
     for (size_t i = 0; i < txn->n_ops; i++) {
         set_op(command, i, txn_op(txn->ops[i]));
     }

@@ -38,6 +38,7 @@ struct kv_command {
 
     /* Empty if the request has no idempotency key. */
     struct nk_bytes idempotency_key;
+    uint64_t retry_until_ms;
 
     /* NULL unless the operation is KV_OP_RESTORE. */
     const Norikv__Internal__V1__RestoreCommand *restore;
@@ -90,6 +91,7 @@ static inline bool kv_op_has_request(enum kv_op op)
     return op != KV_OP_CLOCK && op != KV_OP_RESTART_DIGEST;
 }
 
-/* Returns the first field of a command's request without validating the command. For a command on
- * a single key, that is normally the key. The result is only a hint, and may be empty. */
-struct nk_bytes kv_command_peek_key(struct nk_bytes payload);
+/* Extracts the key of a command on a single key, and the idempotency key of a put, without
+ * validating the command. The results are only hints, and may be empty. */
+void kv_command_peek_keys(struct nk_bytes payload, struct nk_bytes *out_key,
+                          struct nk_bytes *out_idempotency_key);

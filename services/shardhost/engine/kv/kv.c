@@ -12,8 +12,8 @@
 #include "expire.h"
 #include "state.h"
 
-#define STATE_VERSION      6
-#define STATE_BYTES        ((size_t)128)
+#define STATE_VERSION      7
+#define STATE_BYTES        ((size_t)112)
 #define SURVIVOR_BYTES     ((size_t)24)
 #define ARENA_CHUNK_BYTES  ((size_t)(64 * NK_KIB))
 
@@ -92,6 +92,7 @@ enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes reque
     }
     kv->checked_ops = command.ops;
     kv->checked_op_count = command.op_count;
+    kv->checked_retry_until_ms = command.retry_until_ms;
     return !kv_op_has_request(op) || kv_request_within_limits(&command) ? NK_OK : NK_INVALID;
 }
 
@@ -102,6 +103,11 @@ size_t kv_checked_keys(const struct kv *kv, struct nk_bytes out_keys[NK_TXN_OPS_
         out_keys[i] = kv->checked_ops[i].key;
     }
     return kv->checked_op_count;
+}
+
+uint64_t kv_checked_retry_until_ms(const struct kv *kv)
+{
+    return kv->checked_retry_until_ms;
 }
 
 /* ---- Reading ---- */
@@ -128,10 +134,7 @@ struct kv_digest kv_digest(const struct kv *kv)
 
 uint64_t kv_user_key_count(const struct kv *kv, const struct lsm_shape *shape)
 {
-    /* Each session has a result record and a queue entry. */
-    uint64_t internal =
-        2 * (kv->queue.next - kv->queue.first) + kv->index.added - kv->index.removed;
-    return shape->key_count - nk_min_u64(shape->key_count, internal);
+    return shape->key_count - nk_min_u64(shape->key_count, kv_index_record_count(kv));
 }
 
 /* Converts the result of a tree lookup into the result of a get at log time `time_ms`. */
@@ -199,27 +202,41 @@ enum nk_err kv_reader_get(const struct kv_reader *reader, struct nk_bytes key,
 
 void kv_warm(const struct kv *kv)
 {
-    nk_warm(kv, offsetof(struct kv, queue.head));
-    nk_warm(&kv->index, sizeof *kv - offsetof(struct kv, index));
+    nk_warm(kv, sizeof *kv);
+}
+
+/* Warms the search path of names[i] in a key space of kvs[i]. Skips empty names. */
+static void warm_names(const struct kv *const *kvs, enum kv_space space,
+                       const struct nk_bytes *names, size_t count)
+{
+    uint8_t bytes[NK_WARM_GROUP_MAX][1 + WARM_KEY_BYTES_MAX];
+    struct nk_bytes keys[NK_WARM_GROUP_MAX] = {0};
+    const struct lsm_db *dbs[NK_WARM_GROUP_MAX] = {0};
+    size_t found = 0;
+    for (size_t i = 0; i < count; i++) {
+        size_t size = nk_min_size(names[i].size, WARM_KEY_BYTES_MAX);
+        if (size > 0) {
+            bytes[found][0] = (uint8_t)space;
+            memcpy(&bytes[found][1], names[i].data, size);
+            keys[found] = nk_bytes_of(bytes[found], 1 + size);
+            dbs[found++] = kvs[i]->db;
+        }
+    }
+    if (found > 0) {
+        lsm_warm_keys(dbs, keys, found);
+    }
 }
 
 void kv_warm_commands(const struct kv *const *kvs, const struct nk_bytes *commands, size_t count)
 {
     NK_ASSERT(count <= NK_WARM_GROUP_MAX);
-    uint8_t bytes[NK_WARM_GROUP_MAX][1 + WARM_KEY_BYTES_MAX];
     struct nk_bytes keys[NK_WARM_GROUP_MAX] = {0};
-    const struct lsm_db *dbs[NK_WARM_GROUP_MAX] = {0};
+    struct nk_bytes idempotency_keys[NK_WARM_GROUP_MAX] = {0};
     for (size_t i = 0; i < count; i++) {
-        struct nk_bytes key = kv_command_peek_key(commands[i]);
-        size_t size = nk_min_size(key.size, WARM_KEY_BYTES_MAX);
-        bytes[i][0] = KV_SPACE_USER;
-        if (size > 0) {
-            memcpy(&bytes[i][1], key.data, size);
-        }
-        keys[i] = nk_bytes_of(bytes[i], 1 + size);
-        dbs[i] = kvs[i]->db;
+        kv_command_peek_keys(commands[i], &keys[i], &idempotency_keys[i]);
     }
-    lsm_warm_keys(dbs, keys, count);
+    warm_names(kvs, KV_SPACE_USER, keys, count);
+    warm_names(kvs, KV_SPACE_SESSION, idempotency_keys, count);
 }
 
 /* ---- Internal record access and the state image ---- */
@@ -272,8 +289,6 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
     kv->time.log_ms = nk_read_u64(&reader);
     kv->time.wall_ms = nk_read_u64(&reader);
     kv->expire_max_ms = nk_read_u64(&reader);
-    kv->queue.first = nk_read_u64(&reader);
-    kv->queue.next = nk_read_u64(&reader);
     kv->digest.first = nk_read_u64(&reader);
     kv->digest.hash = nk_read_u64(&reader);
     uint8_t phase = nk_read_u8(&reader);
@@ -296,16 +311,14 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
         kv->restore.survivor_wall_ms = nk_read_u64(&reader);
     }
     bool complete = !reader.failed && nk_reader_remaining(&reader) == 0;
-    bool valid = shard == kv->shard && kv->queue.first <= kv->queue.next && kv->digest.first > 0 &&
-                 kv->digest.first <= applied + 1 && phase <= KV_PHASE_AWAITING &&
-                 kv->index.removed <= kv->index.added && divergence <= KV_DIVERGENCE_REBUILD &&
-                 kv->divergence.resolved_index <= applied;
+    bool valid = shard == kv->shard && kv->digest.first > 0 && kv->digest.first <= applied + 1 &&
+                 phase <= KV_PHASE_AWAITING && kv->index.removed <= kv->index.added &&
+                 divergence <= KV_DIVERGENCE_REBUILD && kv->divergence.resolved_index <= applied;
     return version == STATE_VERSION && complete && valid ? NK_OK : NK_CORRUPT;
 }
 
 void kv_commit(struct kv *kv, struct lsm_sequence version)
 {
-    NK_ASSERT(kv->queue.first <= kv->queue.next);
     if (kv->provided.size > 0) {
         nk_buf_deinit(&kv->provided);
     }
@@ -315,26 +328,24 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
     nk_put_u64(image + 5, kv->time.log_ms);
     nk_put_u64(image + 13, kv->time.wall_ms);
     nk_put_u64(image + 21, kv->expire_max_ms);
-    nk_put_u64(image + 29, kv->queue.first);
-    nk_put_u64(image + 37, kv->queue.next);
-    nk_put_u64(image + 45, kv->digest.first);
-    nk_put_u64(image + 53, kv->digest.hash);
-    image[61] = (uint8_t)kv->restore.phase;
-    image[62] = kv->restore.restored;
-    nk_put_u64(image + 63, kv->restore.operation);
-    nk_put_u64(image + 71, kv->restore.backup);
-    nk_put_u64(image + 79, kv->index.added);
-    nk_put_u64(image + 87, kv->index.removed);
-    nk_put_u64(image + 95, kv->index.cursor.expire_at_ms);
-    nk_put_u64(image + 103, kv->index.cursor.serial);
-    nk_put_u64(image + 111, kv->digest_owner);
-    nk_put_u64(image + 119, kv->divergence.resolved_index);
-    image[127] = (uint8_t)kv->divergence.state;
+    nk_put_u64(image + 29, kv->digest.first);
+    nk_put_u64(image + 37, kv->digest.hash);
+    image[45] = (uint8_t)kv->restore.phase;
+    image[46] = kv->restore.restored;
+    nk_put_u64(image + 47, kv->restore.operation);
+    nk_put_u64(image + 55, kv->restore.backup);
+    nk_put_u64(image + 63, kv->index.added);
+    nk_put_u64(image + 71, kv->index.removed);
+    nk_put_u64(image + 79, kv->index.cursor.expire_at_ms);
+    nk_put_u64(image + 87, kv->index.cursor.serial);
+    nk_put_u64(image + 95, kv->digest_owner);
+    nk_put_u64(image + 103, kv->divergence.resolved_index);
+    image[111] = (uint8_t)kv->divergence.state;
     size_t size = STATE_BYTES;
     if (kv->restore.phase == KV_PHASE_AWAITING) {
-        nk_put_u64(image + 128, kv->restore.survivor.term);
-        nk_put_u64(image + 136, kv->restore.survivor.index);
-        nk_put_u64(image + 144, kv->restore.survivor_wall_ms);
+        nk_put_u64(image + 112, kv->restore.survivor.term);
+        nk_put_u64(image + 120, kv->restore.survivor.index);
+        nk_put_u64(image + 128, kv->restore.survivor_wall_ms);
         size += SURVIVOR_BYTES;
     }
     lsm_commit(kv->db, version, kv->time.log_ms, nk_bytes_of(image, size));

@@ -11,8 +11,7 @@
  * under a later leader.
  *
  * A session stores the result of a command that has an idempotency key. It is written to the same
- * tree, atomically with the command's effect, and is removed when it expires or when there are too
- * many sessions.
+ * tree, atomically with the command's effect, and compaction removes it after it has expired.
  *
  * All functions must be called on the event loop thread unless their comments say otherwise. */
 
@@ -22,6 +21,9 @@
 #include "common/base/key_range.h"
 #include "common/base/limits.h"
 #include "services/shardhost/engine/lsm/lsm.h"
+
+/* The first byte of the tree keys of sessions. It must be the engine's `ephemeral_prefix`. */
+#define KV_SESSION_PREFIX 's'
 
 enum kv_op {
     /* The request is a norikv.v1.PutRequest. */
@@ -59,9 +61,8 @@ struct kv_time {
 struct kv_stamp {
     struct kv_time time;
 
-    /* The lifetime of a session, and the maximum number of sessions per shard. */
+    /* The lifetime of the session that the command creates. */
     uint64_t session_ttl_ms;
-    uint32_t session_count_max;
 };
 
 /* Appends a command to `out`, consisting of a header (FORMAT.md) and the unmodified client
@@ -148,8 +149,7 @@ void kv_skip_to(struct kv *kv, struct lsm_sequence position);
 NK_MUST_CHECK enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes request);
 
 /* Validates a request like kv_request_check, and checks whether the records that kv_apply will read
- * are in memory. These are the records of its keys, its session and the sessions that it will
- * evict.
+ * are in memory. These are the records of its keys and its session.
  *
  * Returns NK_WOULD_BLOCK if some records are not in memory, and replaces the contents of *out_keys
  * with their keys. The caller should then run kv_reader_fetch on a worker before proposing the
@@ -161,6 +161,10 @@ NK_MUST_CHECK enum nk_err kv_prefetch(struct kv *kv, enum kv_op op, const struct
 /* Lists the keys of the request that kv_request_check or kv_prefetch has just accepted, and returns
  * their number. The keys are valid until the request is freed or the shared arena is reset. */
 size_t kv_checked_keys(const struct kv *kv, struct nk_bytes out_keys[NK_TXN_OPS_MAX]);
+
+/* Returns the `retry_until_ms` field of the same request, or 0. The state machine ignores the
+ * field, because the leader enforces it and derives the stamp from it. */
+uint64_t kv_checked_retry_until_ms(const struct kv *kv);
 
 /* The operations on a single key. The values are stored in sessions. */
 enum kv_key_op_type {
@@ -280,13 +284,8 @@ struct kv_digest {
 struct kv_digest kv_digest(const struct kv *kv);
 
 /* Estimates the number of user keys from the current shape of the tree, whose count also includes
- * the records of sessions and of the expiration index. */
+ * the records of the expiration index. */
 uint64_t kv_user_key_count(const struct kv *kv, const struct lsm_shape *shape);
-
-/* Returns the log time at which the oldest session expires, if the shard has at least `count_max`
- * sessions and therefore evicts sessions early. Otherwise, returns 0. The result is also 0 from
- * kv_open until the next session is created. */
-uint64_t kv_oldest_session_expiry_ms(const struct kv *kv, uint64_t count_max);
 
 struct kv_value {
     struct lsm_sequence version;
@@ -420,8 +419,8 @@ struct kv_restore {
 struct kv_restore kv_restore(const struct kv *kv);
 
 /* An iterator over the live records of a tree, used to restore from a backup. It returns the keys
- * in order, followed by the sessions from oldest to newest. It blocks on disk I/O and may be used
- * by one thread at a time. */
+ * in order, followed by the sessions. It blocks on disk I/O and may be used by one thread at a
+ * time. */
 struct kv_export;
 
 struct kv_exported {
@@ -597,6 +596,6 @@ NK_MUST_CHECK enum nk_err kv_sweep_plan(struct kv_sweep *sweep);
 /* Warms the state machine's own fields, but not its LSM tree. */
 void kv_warm(const struct kv *kv);
 
-/* Warms the memtable for the key of commands[i] in kvs[i], for up to NK_WARM_GROUP_MAX commands.
- * Commands that are malformed or have no key are harmless. */
+/* Warms the memtable for the key and the session of commands[i] in kvs[i], for up to
+ * NK_WARM_GROUP_MAX commands. Commands that are malformed or have no key are harmless. */
 void kv_warm_commands(const struct kv *const *kvs, const struct nk_bytes *commands, size_t count);

@@ -1,7 +1,7 @@
 /* Checks whether the records that a command will read are in memory. Commands are applied on the
  * event loop thread, which must not read from disk.
  *
- * The result is only a hint. Earlier commands have not been applied yet and may add or remove
+ * The result is only a hint. Earlier commands have not been applied yet and may add
  * sessions, and a cached block may be evicted. If a record is still missing during apply, kv_apply
  * reports its key, and a worker copies the record itself. A copy cannot be evicted, so a command
  * can be applied even if its blocks do not fit in the cache together. */
@@ -13,22 +13,13 @@
 #include "command.h"
 #include "expire.h"
 #include "restore.h"
-#include "session.h"
 #include "state.h"
 
-/* The number of session queue entries to check ahead. Each command evicts about one session, and a
- * group commit rarely contains this many commands. */
-#define QUEUE_AHEAD ((uint64_t)512)
-#define QUEUE_STEP  8
-
 static_assert(1 + NK_KEY_BYTES_MAX <= UINT16_MAX, "a key size must fit in 16 bits");
-static_assert(QUEUE_STEP * (NK_IDEMPOTENCY_KEY_BYTES_MAX + 64) < 4 * NK_KIB,
-              "a block must hold more than QUEUE_STEP queue entries");
 
 static void check_command(struct kv *kv, const struct kv_command *command, struct nk_buf *out_keys);
 static enum nk_err check_record(struct kv *kv, const struct kv_key *key,
                                 struct lsm_entry *out_entry, struct nk_buf *out_keys);
-static void check_queue(struct kv *kv, const struct kv_stamp *stamp, struct nk_buf *out_keys);
 
 enum nk_err kv_prefetch(struct kv *kv, enum kv_op op, const struct kv_stamp *stamp,
                         struct nk_bytes request, struct nk_buf *out_keys)
@@ -41,6 +32,7 @@ enum nk_err kv_prefetch(struct kv *kv, enum kv_op op, const struct kv_stamp *sta
     }
     kv->checked_ops = command.ops;
     kv->checked_op_count = command.op_count;
+    kv->checked_retry_until_ms = command.retry_until_ms;
     if (!kv_op_has_request(op)) {
         return NK_OK;
     }
@@ -69,14 +61,13 @@ static void check_command(struct kv *kv, const struct kv_command *command, struc
         kv_restore_key(&key, command->restore->records[i]);
         (void)check_record(kv, &key, &entry, out_keys);
     }
-    if (kv_session_wanted(command)) {
+    if (command->idempotency_key.size > 0) {
         kv_key_make(&key, KV_SPACE_SESSION, command->idempotency_key);
         if (check_record(kv, &key, &entry, out_keys) == NK_OK &&
             kv_entry_is_live(&entry, command->stamp.time.log_ms)) {
             /* The request is a retry, so applying it reads only the stored session. */
             return;
         }
-        check_queue(kv, &command->stamp, out_keys);
     }
     for (size_t i = 0; i < command->op_count; i++) {
         if (kv_depends_on_record(&command->ops[i])) {
@@ -97,53 +88,4 @@ static enum nk_err check_record(struct kv *kv, const struct kv_key *key,
         kv_key_list_add(out_keys, key);
     }
     return err;
-}
-
-static bool check_queue_entry(struct kv *kv, uint64_t position, struct nk_buf *out_keys)
-{
-    struct kv_key key;
-    struct lsm_entry entry;
-    kv_session_queue_key(&key, position);
-    enum nk_err err = check_record(kv, &key, &entry, out_keys);
-    return err == NK_OK || err == NK_NOT_FOUND;
-}
-
-/* Checks whether the sessions that this command and earlier proposals may evict are in memory.
- * Queue entries are adjacent in the tables, so it is sufficient to probe every QUEUE_STEP-th entry
- * to find out whether each block is cached. The probes can miss only the first or last block of a
- * table, which may contain fewer entries. */
-static void check_queue(struct kv *kv, const struct kv_stamp *stamp, struct nk_buf *out_keys)
-{
-    struct kv_queue *queue = &kv->queue;
-    uint64_t first = queue->first;
-    if (queue->head.known) {
-        if (queue->head.expire_at_ms > stamp->time.log_ms &&
-            queue->next - queue->first < stamp->session_count_max) {
-            /* No session will be evicted. */
-            return;
-        }
-        first++;
-    }
-    uint64_t limit = nk_min_u64(queue->next, first + QUEUE_AHEAD);
-    if (first >= limit) {
-        return;
-    }
-
-    /* Always check the first entry, because its block may have been evicted since the last
-     * check. */
-    (void)check_queue_entry(kv, first, out_keys);
-    bool all = true;
-    uint64_t position = nk_max_u64(first + 1, queue->checked);
-    for (; position < limit; position += QUEUE_STEP) {
-        all = check_queue_entry(kv, position, out_keys) && all;
-        if (all) {
-            queue->checked = position + QUEUE_STEP;
-        }
-    }
-
-    /* The last entry may be in a block that the probes above did not reach. */
-    uint64_t last = queue->next - 1;
-    if (last < limit && last > first && last + QUEUE_STEP != position) {
-        (void)check_queue_entry(kv, last, out_keys);
-    }
 }

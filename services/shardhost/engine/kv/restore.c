@@ -64,7 +64,7 @@ static void write_record(struct kv *kv, struct lsm_sequence version, const resto
 {
     if (record->session) {
         kv_session_add(kv, version, nk_bytes_of_binary(record->key),
-                       nk_bytes_of_binary(record->value), kv_expire_at(kv->time.log_ms, ttl_ms));
+                       nk_bytes_of_binary(record->value), ttl_ms);
     } else {
         kv_put_key(kv, version, nk_bytes_of_binary(record->key), nk_bytes_of_binary(record->value),
                    ttl_ms);
@@ -147,7 +147,6 @@ static bool clear_shard(struct kv *kv, struct lsm_sequence version, const restor
     restore->operation = command->operation;
     restore->backup = command->backup;
     lsm_clear(kv->db);
-    kv->queue = (struct kv_queue){0};
     kv->digest = (struct kv_digest){.first = version.index};
     kv->digest_owner = kv->replica;
     kv->divergence = (struct kv_divergence){KV_DIVERGENCE_NONE, version.index};
@@ -214,10 +213,8 @@ struct kv_export {
     uint64_t tree_time_ms;
     bool with_sessions;
 
-    /* Set once all user keys have been returned and the iterator is in the session queue. */
-    bool in_queue;
-    struct kv_queue_entry session;
-    struct nk_buf outcome;
+    /* Set once all user keys have been returned and the iterator is among the sessions. */
+    bool in_sessions;
 };
 
 /* Opens an iterator over the range [start, limit) within one key space. */
@@ -283,53 +280,28 @@ void kv_export_close(struct kv_export **export)
     }
     lsm_iter_close(&(*export)->iter);
     lsm_snapshot_release(&(*export)->snapshot);
-    nk_buf_deinit(&(*export)->outcome);
     nk_free(*export);
     *export = NULL;
-}
-
-/* Returns the next live session. A session that is in the queue and has not expired must have a
- * result record. */
-static enum nk_err next_session(struct kv_export *export, uint64_t time_ms, struct kv_exported *out)
-{
-    struct kv_queue_entry *session = &export->session;
-    do {
-        enum nk_err err = next_live(export->iter, time_ms, out);
-        err = err == NK_OK ? kv_session_decode_queue(out->value, session) : err;
-        if (err != NK_OK) {
-            return err;
-        }
-    } while (session->expire_at_ms <= time_ms);
-    *out = (struct kv_exported){
-        .key = nk_bytes_of(session->key, session->key_size),
-        .ttl_ms = session->expire_at_ms - time_ms,
-        .session = true,
-    };
-    struct kv_key key;
-    struct lsm_entry entry;
-    kv_key_make(&key, KV_SPACE_SESSION, out->key);
-    enum nk_err err =
-        lsm_snapshot_get(export->snapshot, kv_key_bytes(&key), LSM_DISK, &entry, &export->outcome);
-    out->value = nk_buf_bytes(&export->outcome);
-    if (err == NK_NOT_FOUND || (err == NK_OK && !kv_outcome_check(out->value, &out->key_hash))) {
-        return NK_CORRUPT;
-    }
-    return err;
 }
 
 enum nk_err kv_export_next(struct kv_export *export, uint64_t time_ms,
                            struct kv_exported *out_record)
 {
     time_ms = nk_max_u64(time_ms, export->tree_time_ms);
-    if (!export->in_queue) {
+    if (!export->in_sessions) {
         enum nk_err err = next_live(export->iter, time_ms, out_record);
         if (err != NK_NOT_FOUND || !export->with_sessions) {
             return err;
         }
         lsm_iter_close(&export->iter);
-        open_space(export->snapshot, KV_SPACE_QUEUE, (struct nk_bytes){0}, (struct nk_bytes){0},
+        open_space(export->snapshot, KV_SPACE_SESSION, (struct nk_bytes){0}, (struct nk_bytes){0},
                    &export->iter);
-        export->in_queue = true;
+        export->in_sessions = true;
     }
-    return next_session(export, time_ms, out_record);
+    enum nk_err err = next_live(export->iter, time_ms, out_record);
+    if (err != NK_OK) {
+        return err;
+    }
+    out_record->session = true;
+    return kv_outcome_check(out_record->value, &out_record->key_hash) ? NK_OK : NK_CORRUPT;
 }

@@ -9,29 +9,6 @@
 #include "common/base/limits.h"
 #include "services/shardhost/engine/kv/kv.h"
 
-/* An entry in the session queue. */
-struct kv_queue_entry {
-    /* Whether the entry has been loaded from the tree. */
-    bool known;
-    uint64_t expire_at_ms;
-    uint8_t key[NK_IDEMPOTENCY_KEY_BYTES_MAX];
-    size_t key_size;
-};
-
-/* The session queue, ordered from oldest to newest. Its entries are the tree records with positions
- * in [first, next). */
-struct kv_queue {
-    uint64_t first;
-    uint64_t next;
-
-    /* A cached copy of the entry at `first`. It is not persisted. */
-    struct kv_queue_entry head;
-
-    /* The position up to which prefetch.c has verified that the queue entries are in memory. It is
-     * not persisted. */
-    uint64_t checked;
-};
-
 /* The expiration index (kv.h, "Sweeps"). */
 struct kv_index {
     /* The total numbers of records that have been added and removed. */
@@ -59,7 +36,6 @@ struct kv {
 
     /* See kv_expire_max_ms. */
     uint64_t expire_max_ms;
-    struct kv_queue queue;
     struct kv_index index;
     struct kv_digest digest;
     struct kv_restore restore;
@@ -77,10 +53,11 @@ struct kv {
     /* The shared arena that holds the decoded request during apply. */
     struct nk_arena *arena;
 
-    /* The operations of the request that was validated last. They point into the arena and
-     * into that request. */
+    /* The fields of the request that was validated last. The operations point into the arena
+     * and into that request. */
     const struct kv_key_op *checked_ops;
     size_t checked_op_count;
+    uint64_t checked_retry_until_ms;
 
     /* A buffer for the record that is being read or encoded. */
     struct nk_buf scratch;
@@ -95,8 +72,7 @@ struct kv {
 /* The key spaces of the tree, identified by the first byte of a key. */
 enum kv_space {
     KV_SPACE_USER = 'k',
-    KV_SPACE_QUEUE = 'q',
-    KV_SPACE_SESSION = 's',
+    KV_SPACE_SESSION = KV_SESSION_PREFIX,
     KV_SPACE_EXPIRATION = 'x',
 };
 

@@ -69,27 +69,9 @@ static void free_attempt(struct attempt *attempt)
     nk_free(attempt);
 }
 
-/* Counts the idempotent writes that other clients have in progress. These writes started earlier,
- * but may add their idempotency records after this client's write does. */
-static uint64_t count_concurrent_idempotent_writes(const struct client *client)
-{
-    const struct sim_workload *workload = workload_of(client);
-    uint64_t count = 0;
-    for (size_t i = 0; i < workload->client_count; i++) {
-        const struct client *other = &workload->clients[i];
-        bool writes = other->task != TASK_NONE && other->task != TASK_INVALID;
-        count += other != client && writes && has_idempotency_key(&other->request) &&
-                 idempotency_counters_of(other) == idempotency_counters_of(client);
-    }
-    return count;
-}
-
 static void begin_task(struct client *client)
 {
     client->uncertain_attempts = 0;
-    client->attempted_before =
-        idempotency_counters_of(client)->attempted - count_concurrent_idempotent_writes(client);
-    client->added_before = idempotency_counters_of(client)->added;
     client->deliveries = 0;
     client->record = record_begin(workload_of(client), &client->request);
 }
@@ -135,7 +117,6 @@ static void send_attempt(struct client *client)
     } else {
         attempt->request.op = request_operation(&client->request);
         request_pack(&client->request, workload_key(client), &attempt->message);
-        idempotency_counters_of(client)->attempted += has_idempotency_key(&client->request);
     }
     attempt->request.message = nk_buf_bytes(&attempt->message);
     attempt->request.deadline_us = choose_deadline(client);
@@ -242,7 +223,6 @@ static void finish_operation(struct client *client)
             record_add_unknown(workload_of(client), client->request.key, &client->record,
                                client->deliveries - 1);
         } else {
-            idempotency_counters_of(client)->added++;
             idempotency_save_write(client);
         }
     }
@@ -263,7 +243,7 @@ static void finish_replay(struct client *client)
     if (same_response(&saved->op, current)) {
         if (current->outcome == HISTORY_OK && idempotency_key_must_have_expired(client, saved)) {
             sim_fail(client->world, SIM_CHECK_IDEMPOTENCY,
-                     "an idempotency key was retained beyond its limits: %s",
+                     "an idempotency key was retained beyond its expiration: %s",
                      client->request.idempotency_key);
         }
         if (!idempotency_key_must_exist(client, saved)) {
@@ -372,7 +352,7 @@ static void handle_invalid(struct client *client, const struct attempt *attempt)
     if (client->task == TASK_REUSE_KEY &&
         idempotency_key_must_have_expired(client, client->saved)) {
         sim_fail(client->world, SIM_CHECK_IDEMPOTENCY,
-                 "an idempotency key was retained beyond its limits: %s",
+                 "an idempotency key was retained beyond its expiration: %s",
                  client->request.idempotency_key);
     }
     if (client->uncertain_attempts > 0) {

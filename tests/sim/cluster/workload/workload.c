@@ -96,7 +96,6 @@ void sim_workload_open(struct sim_world *world)
     draw_parameters(workload, prng);
     nk_map_init(&workload->views);
     nk_map_init(&workload->versions);
-    workload->idempotency = nk_alloc_zero(total_shards, sizeof *workload->idempotency);
     for (size_t i = 0; i < workload->key_count; i++) {
         struct key *key = &workload->keys[i];
         generate_key(key, i, prng);
@@ -148,7 +147,6 @@ void sim_workload_close(struct sim_world *world)
     nk_map_deinit(&workload->views);
     nk_map_deinit(&workload->versions);
     nk_buf_deinit(&workload->timestamps_us);
-    nk_free(workload->idempotency);
     nk_free(workload);
     world->workload = NULL;
 }
@@ -202,10 +200,6 @@ void sim_workload_shardhost_starts(struct sim_world *world)
          * afterward. */
         struct history_op *op = &workload->clients[i].record.op;
         op->invoked_ms = nk_min_u64(op->invoked_ms, sim_slow_clock_ms(world));
-    }
-    for (size_t i = 0; i < world->config.cluster.total_shards; i++) {
-        /* The gateway may resend every pending request. */
-        workload->idempotency[i].attempted += workload->client_count;
     }
 }
 

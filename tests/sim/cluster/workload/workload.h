@@ -106,26 +106,11 @@ struct bulk_key {
     size_t unknown_count;
 };
 
-/* Bounds on the number of records that were added to a shard's idempotency table. */
-struct idempotency_counters {
-    /* The number of attempts that may have added a record. */
-    uint64_t attempted;
-
-    /* The number of operations that certainly added a record. */
-    uint64_t added;
-};
-
 /* A completed write with an idempotency key. */
 struct saved_write {
     bool valid;
     struct request request;
     struct history_op op;
-
-    /* The shard's `attempted` counter when the write started. */
-    uint64_t attempted_before;
-
-    /* The shard's `added` counter when the write completed. */
-    uint64_t added_after;
 
     /* The value of sim_fast_clock_ms when the write started. */
     uint64_t invoked_fast_ms;
@@ -184,10 +169,6 @@ struct client {
 
     /* The number of attempts that may have taken effect. */
     size_t uncertain_attempts;
-
-    /* The shard's counters when the task started. `attempted_before` excludes concurrent writes. */
-    uint64_t attempted_before;
-    uint64_t added_before;
 
     /* The number of times that the request with this idempotency key was delivered to a
      * shardhost. */
@@ -248,9 +229,6 @@ struct sim_workload {
 
     /* Maps a node and an epoch to the hash of the view. */
     struct nk_map views;
-
-    /* The counters of each shard's idempotency table. */
-    struct idempotency_counters *idempotency;
 
     /* The simulated time of each logical timestamp, as an array of uint64_t. */
     struct nk_buf timestamps_us;
@@ -404,9 +382,6 @@ bool idempotency_key_may_have_expired(const struct client *client);
 bool idempotency_key_must_exist(const struct client *client, const struct saved_write *saved);
 bool idempotency_key_must_have_expired(const struct client *client,
                                        const struct saved_write *saved);
-
-/* Returns the counters of the shard that holds the key of the client's current request. */
-struct idempotency_counters *idempotency_counters_of(const struct client *client);
 
 /* Saves the completed write, so that the client can reuse its idempotency key later. */
 void idempotency_save_write(struct client *client);

@@ -47,7 +47,7 @@ Test(gateway_validate_key_value, extracts_the_key_from_a_valid_request)
         {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x22\x02id\x22\x00"), "k", false},
         {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x2a\x00"), "k", false},
         /* Unknown fields from a newer client are ignored. */
-        {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x7a\x03new\x30\x01"), "k", false},
+        {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x7a\x03new\x38\x01"), "k", false},
         {GATEWAY_OP_GET, BYTES("\x0a\x01k"), "k", false},
         {GATEWAY_OP_GET, BYTES("\x0a\x01k\x12\x08stale_ok"), "k", false},
         /* A get has no idempotency key, so field 3 is ignored. */

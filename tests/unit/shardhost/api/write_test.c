@@ -1,6 +1,7 @@
 /* Tests writes that depend on records which are not in memory. */
 
 #include <criterion/criterion.h>
+#include <inttypes.h>
 #include <stdio.h>
 
 #include "proto/norikv/internal/v1/backup.pb-c.h"
@@ -28,6 +29,7 @@ struct write {
 
     /* The expected index, in the term of `first`. 0 means that the key must not exist. */
     uint64_t if_match_index;
+    uint64_t retry_until_ms;
 };
 
 static ProtobufCBinaryData data_of(const char *text)
@@ -58,6 +60,7 @@ static uint64_t send_write(struct test_host *node, const struct write *write)
     Norikv__V1__PutRequest message = NORIKV__V1__PUT_REQUEST__INIT;
     message.key = test_host_key(node, write->key);
     message.value = data_of(write->value);
+    message.retry_until_ms = write->retry_until_ms;
     message.idempotency_key = idempotency_key;
     message.if_match = write->has_if_match ? &if_match : NULL;
     return test_host_send_message(node, PUT, &message.base);
@@ -81,7 +84,6 @@ static const struct write delete_cold = {DELETE, "cold", .idempotency_key = NULL
 static void open_cold(struct test_host *node)
 {
     test_host_open_tables(node);
-    node->fake.config.limits.idempotency_max_per_shard = 2;
 
     /* A full group commit must fit in one segment, so that it causes no flush. */
     node->fake.config.raft.segment_bytes = 2 * NK_GROUP_COMMIT_BYTES_MAX;
@@ -115,8 +117,6 @@ Test(shardhost_writes, writes_do_not_read_tables_on_the_event_loop)
         {{PUT, "cold", "1", .idempotency_key = "once"}, NK_OK, "1"},
         {{PUT, "cold", "2", .idempotency_key = "once"}, NK_INVALID, "1"},
         {{DELETE, "cold", .idempotency_key = "twice"}, NK_OK, ""},
-        /* This write reads the oldest idempotency record. */
-        {{PUT, "cold", "2", .idempotency_key = "twice"}, NK_OK, "2"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct test_host node;
@@ -137,7 +137,7 @@ Test(shardhost_writes, concurrent_retry_is_applied_once)
 {
     struct test_host node;
     open_cold(&node);
-    struct write swap = {PUT, "cold", "2", "swap", true, first.index};
+    struct write swap = {PUT, "cold", "2", "swap", true, .if_match_index = first.index};
     uint64_t attempts[2] = {send_write(&node, &swap), send_write(&node, &swap)};
     test_host_settle(&node);
     Norikv__V1__Version versions[2] = {version_of(&node, attempts[0]),
@@ -364,12 +364,11 @@ static uint64_t send_named(struct test_host *node, const char *name, size_t numb
     return send_write(node, &write);
 }
 
-/* Each write evicts an old idempotency record, and those records span several blocks. */
+/* Each write is a retry, and the idempotency records span several blocks. */
 Test(shardhost_writes, prefetches_for_a_burst_of_idempotency_keys)
 {
     struct test_host node;
     test_host_open_tables(&node);
-    node.fake.config.limits.idempotency_max_per_shard = 1000;
     for (size_t i = 0; i < 1000; i++) {
         (void)send_named(&node, "old", i);
         if (i % 20 == 0) {
@@ -384,7 +383,7 @@ Test(shardhost_writes, prefetches_for_a_burst_of_idempotency_keys)
     for (size_t burst = 0; burst < 3; burst++) {
         uint64_t writes[300];
         for (size_t i = 0; i < NK_COUNT_OF(writes); i++) {
-            writes[i] = send_named(&node, "new", burst * 1000 + i);
+            writes[i] = send_named(&node, "old", burst * 300 + i);
         }
         test_host_settle(&node);
         for (size_t i = 0; i < NK_COUNT_OF(writes); i++) {
@@ -393,6 +392,54 @@ Test(shardhost_writes, prefetches_for_a_burst_of_idempotency_keys)
         cr_expect_eq(node.tables.loop_calls, 0, "burst %zu: %zu", burst, node.tables.loop_calls);
         cr_expect_gt(node.tables.worker_calls, 0);
     }
+    test_host_close(&node);
+}
+
+static enum nk_err send_with_window(struct test_host *node, uint64_t retry_until_ms)
+{
+    const struct write write = {PUT, "k", "1", "once", .retry_until_ms = retry_until_ms};
+    uint64_t id = send_write(node, &write);
+    test_host_settle(node);
+    return test_host_err(node, id);
+}
+
+Test(shardhost_writes, record_outlives_its_retry_window_by_the_margin)
+{
+    struct test_host node;
+    test_host_open_tables(&node);
+    const struct replica *replica = ((struct host *)node.role)->by_shard[node.shard];
+    uint64_t now_ms = node.fake.wall_ms;
+    uint64_t ttl_ms = node.fake.config.limits.idempotency_ttl_ms;
+    cr_expect_eq(send_with_window(&node, now_ms - 1), NK_RETRY_WINDOW);
+    cr_expect_eq(send_with_window(&node, now_ms + ttl_ms + 5000), NK_RETRY_WINDOW);
+    cr_expect_eq(send_with_window(&node, UINT64_MAX), NK_RETRY_WINDOW);
+    cr_expect_eq(kv_expire_max_ms(replica->kv), 0, "a rejected attempt stores no record");
+
+    cr_expect_eq(send_with_window(&node, now_ms + 30000), NK_OK);
+    uint64_t lifetime_ms = kv_expire_max_ms(replica->kv) - kv_time(replica->kv).log_ms;
+    cr_expect(lifetime_ms > 39900 && lifetime_ms < 40100, "%" PRIu64, lifetime_ms);
+    test_host_close(&node);
+}
+
+Test(shardhost_writes, idle_shard_reclaims_expired_records_beside_a_long_lived_record)
+{
+    struct test_host node;
+    test_host_open_tables(&node);
+    (void)send_named(&node, "long", 0);
+    for (char name[] = "a"; name[0] <= 'e'; name[0]++) {
+        const struct write write = {PUT, "k", "1", name,
+                                    .retry_until_ms = node.fake.wall_ms + 30000};
+        (void)send_write(&node, &write);
+    }
+    test_host_settle(&node);
+    for (size_t seconds = 5; seconds <= 600; seconds += 5) {
+        fake_env_advance(&node.fake, 5000);
+        test_host_settle(&node);
+        if (seconds < 40) {
+            cr_expect_eq(fake_env_metric(&node.fake, "kv_idempotency_records"), 6);
+        }
+    }
+    cr_expect_eq(fake_env_metric(&node.fake, "kv_idempotency_records"), 1);
     test_host_close(&node);
 }
 

@@ -278,7 +278,7 @@ Test(kv_apply, oversized_request_is_rejected_without_effect)
         cr_expect_eq(result.err, NK_INVALID, "case %zu", i);
         cr_expect_not(result.replayed);
     }
-    cr_expect_eq(store_count(&store, 'k') + store_count(&store, 's') + store_count(&store, 'q'), 0);
+    cr_expect_eq(store_count(&store, 'k') + store_count(&store, 's'), 0);
     cr_expect_eq(store_put(&store, "a", "1").err, NK_OK);
     nk_free(key);
     nk_free(value);

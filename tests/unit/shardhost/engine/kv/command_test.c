@@ -11,16 +11,15 @@
 
 TestSuite(kv_command, .timeout = 10);
 
-#define HEADER_BYTES 30
+#define HEADER_BYTES 26
 
 /* The log payload of a put of a=1 at log time 1000 and wall clock time 2000, with a session TTL of
- * 500 ms and a limit of 100 sessions. */
+ * 500 ms. */
 /* clang-format off */
 static const uint8_t golden[] = {
-    2,    KV_OP_PUT, 0xe8, 3,    0, 0,   0, 0, 0, 0,
+    3,    KV_OP_PUT, 0xe8, 3,    0, 0,   0, 0, 0, 0,
     0xd0, 7,         0,    0,    0, 0,   0, 0,
     0xf4, 1,         0,    0,    0, 0,   0, 0,
-    100,  0,         0,    0,
     0x0a, 1,         'a',  0x12, 1, '1',
 };
 
@@ -33,8 +32,7 @@ static const uint8_t golden_1[] = {
 
 Test(kv_command, encoding_matches_format)
 {
-    static const struct kv_stamp stamp = {
-        .time = {1000, 2000}, .session_ttl_ms = 500, .session_count_max = 100};
+    static const struct kv_stamp stamp = {.time = {1000, 2000}, .session_ttl_ms = 500};
     static const uint8_t request[] = {0x0a, 1, 'a', 0x12, 1, '1'};
     struct nk_buf out = {0};
     kv_command_encode(KV_OP_PUT, &stamp, nk_bytes_of(request, sizeof request), &out);
@@ -44,8 +42,7 @@ Test(kv_command, encoding_matches_format)
 
 Test(kv_command, encoding_appends)
 {
-    static const struct kv_stamp stamp = {
-        .time = {1, 2}, .session_ttl_ms = 3, .session_count_max = 4};
+    static const struct kv_stamp stamp = {.time = {1, 2}, .session_ttl_ms = 3};
     struct nk_buf out = {0};
     nk_buf_append_u8(&out, 'x');
     kv_command_encode(KV_OP_CLOCK, &stamp, nk_bytes_of(NULL, 0), &out);
@@ -86,14 +83,14 @@ Test(kv_command, rejects_malformed_commands)
     cr_expect_eq(try_changed(HEADER_BYTES, 0x0b, sizeof golden), NK_CORRUPT, "wire type");
     cr_expect_eq(try_changed(HEADER_BYTES + 4, 200, sizeof golden), NK_CORRUPT, "length");
     for (size_t size = 1; size < HEADER_BYTES; size++) {
-        cr_expect_eq(try_changed(0, 2, size), NK_CORRUPT, "truncated at %zu", size);
+        cr_expect_eq(try_changed(0, 3, size), NK_CORRUPT, "truncated at %zu", size);
     }
-    cr_expect_eq(try_changed(0, 2, sizeof golden - 1), NK_CORRUPT, "truncated request");
+    cr_expect_eq(try_changed(0, 3, sizeof golden - 1), NK_CORRUPT, "truncated request");
 }
 
 Test(kv_command, rejects_newer_version)
 {
-    cr_expect_eq(try_changed(0, 3, sizeof golden), NK_FORMAT_TOO_NEW);
+    cr_expect_eq(try_changed(0, 4, sizeof golden), NK_FORMAT_TOO_NEW);
     cr_expect_eq(try_changed(0, 255, 1), NK_FORMAT_TOO_NEW);
 }
 
@@ -135,8 +132,7 @@ Test(kv_command, unknown_fields_use_bounded_memory)
 
 Test(kv_command, aborts_on_clock_command_with_request, .signal = SIGABRT)
 {
-    static const struct kv_stamp stamp = {
-        .time = {1, 2}, .session_ttl_ms = 3, .session_count_max = 4};
+    static const struct kv_stamp stamp = {.time = {1, 2}, .session_ttl_ms = 3};
     struct nk_buf out = {0};
     kv_command_encode(KV_OP_CLOCK, &stamp, nk_bytes_of_string("x"), &out);
 }

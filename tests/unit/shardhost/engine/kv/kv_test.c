@@ -102,19 +102,17 @@ static enum nk_err open_with_image(struct nk_bytes image, uint32_t shard, uint64
     return err;
 }
 
-/* A state image with log time 1000, wall clock time 2000, a highest expiry time of 1500, the
- * session queue [2, 5) and a digest that starts at index 1. The remaining fields are 0. */
+/* A state image with log time 1000, wall clock time 2000, a highest expiry time of 1500 and a
+ * digest that starts at index 1. The remaining fields are 0. */
 /* clang-format off */
-static const uint8_t golden[128] = {
-    6,
+static const uint8_t golden[112] = {
+    7,
     STORE_SHARD, 0, 0, 0,
     0xe8, 3, 0, 0, 0, 0, 0, 0,
     0xd0, 7, 0, 0, 0, 0, 0, 0,
     0xdc, 5, 0, 0, 0, 0, 0, 0,
-    2, 0, 0, 0, 0, 0, 0, 0,
-    5, 0, 0, 0, 0, 0, 0, 0,
     1, 0, 0, 0, 0, 0, 0, 0,
-    0x59, 0x8b, 0xef, 0x6c, 0xa0, 0x3a, 0x69, 0xfd,
+    0xd0, 0x44, 0xae, 0xe5, 0x6c, 0xc7, 0x57, 0x67,
 };
 /* clang-format on */
 
@@ -130,24 +128,20 @@ Test(kv, validates_state_image)
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden + 1), STORE_SHARD, 0),
                  NK_CORRUPT);
     cr_expect_eq(open_with_image(nk_bytes_of(NULL, 0), STORE_SHARD, 0), NK_CORRUPT, "empty image");
-
-    /* Move the start of the queue past its end. */
-    image[29] = 6;
-    cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
     image[0] = 0;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
     memcpy(image, golden, sizeof golden);
-    image[0] = 5;
+    image[0] = 6;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
-    image[0] = 7;
+    image[0] = 8;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0),
                  NK_FORMAT_TOO_NEW);
     memcpy(image, golden, sizeof golden);
 
     /* Move the start of the digest past the next entry. */
-    image[45] = 3;
+    image[29] = 3;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
-    image[45] = 0;
+    image[29] = 0;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
 }
 
@@ -163,7 +157,6 @@ Test(kv, state_image_matches_format)
 {
     struct store store;
     store_start(&store);
-    store.stamp.session_count_max = 3;
     for (char name[] = "a"; name[0] <= 'e'; name[0]++) {
         struct request request = {
             .op = KV_OP_PUT, .key = "k", .value = "v", .idempotency_key = name};
@@ -194,19 +187,16 @@ static void overwrite_record(struct store *store, struct nk_bytes key, struct nk
     lsm_commit(store->db, version, kv_time(store->kv).log_ms, nk_bytes_of(copy, image.size));
 }
 
-/* Overwrites `key` with `value`, applies a put with the given idempotency key, and returns its
+/* Overwrites `key` with `value`, retries a put with the idempotency key "x", and returns its
  * error code. */
-static enum nk_err apply_with_record(struct nk_bytes key, struct nk_bytes value,
-                                     const char *session)
+static enum nk_err apply_with_record(struct nk_bytes key, struct nk_bytes value)
 {
     struct store store;
     store_start(&store);
-    store.stamp.session_count_max = 1;
     struct request request = {.op = KV_OP_PUT, .key = "k", .value = "v", .idempotency_key = "x"};
     (void)store_apply(&store, &request);
     struct store_entry first = store.entries[0];
     overwrite_record(&store, key, value);
-    request.idempotency_key = session;
     struct nk_buf packed = {0};
     struct nk_buf payload = {0};
     request_pack(&request, &packed);
@@ -224,38 +214,22 @@ Test(kv, rejects_corrupt_session_records)
 {
     uint8_t record[77] = {2};
     struct nk_bytes key = nk_bytes_of_string("sx");
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 75), "x"), NK_CORRUPT, "short");
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 77), "x"), NK_CORRUPT, "long");
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 0), "x"), NK_CORRUPT, "empty");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 75)), NK_CORRUPT, "short");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 77)), NK_CORRUPT, "long");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 0)), NK_CORRUPT, "empty");
     record[1] = 2;
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 76), "x"), NK_CORRUPT, "unknown flag");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 76)), NK_CORRUPT, "unknown flag");
     record[1] = 0;
     record[2] = NK_NOT_LEADER;
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 76), "x"), NK_CORRUPT,
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 76)), NK_CORRUPT,
                  "invalid result code");
     record[2] = NK_OK;
     record[0] = 1;
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 68), "x"), NK_CORRUPT, "version 1");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 68)), NK_CORRUPT, "version 1");
     record[0] = 4;
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 76), "x"), NK_FORMAT_TOO_NEW);
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 76)), NK_FORMAT_TOO_NEW);
     record[0] = 0;
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 76), "x"), NK_CORRUPT, "version 0");
-}
-
-Test(kv, rejects_corrupt_queue_entries)
-{
-    static const uint8_t name[] = {'q', 0, 0, 0, 0, 0, 0, 0, 0};
-    struct nk_bytes key = nk_bytes_of(name, sizeof name);
-    uint8_t record[9 + 129] = {1, 0xff, 0xff, 0xff, 0xff};
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 9), "y"), NK_CORRUPT, "no key");
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, sizeof record), "y"), NK_CORRUPT,
-                 "long");
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 0), "y"), NK_CORRUPT, "empty");
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 10), "y"), NK_OK);
-    record[0] = 0;
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 10), "y"), NK_CORRUPT, "version 0");
-    record[0] = 2;
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 10), "y"), NK_FORMAT_TOO_NEW);
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 76)), NK_CORRUPT, "version 0");
 }
 
 Test(kv, close_accepts_null)

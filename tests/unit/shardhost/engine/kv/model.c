@@ -38,9 +38,9 @@ static bool request_equal(const struct request *a, const struct request *b)
 
 static struct model_session *find_session(struct model *model, const char *name)
 {
-    for (size_t i = model->first; i < model->limit; i++) {
+    for (size_t i = 0; i < model->session_count; i++) {
         struct model_session *session = &model->sessions[i];
-        if (text_equal(session->request.idempotency_key, name) && !session->evicted &&
+        if (text_equal(session->request.idempotency_key, name) &&
             session->expire_at_ms > model->time_ms) {
             return session;
         }
@@ -170,20 +170,6 @@ static struct kv_result execute(struct model *model, const struct request *reque
                                           : execute_put_or_delete(model, request, version);
 }
 
-/* Evicts up to eight sessions from the front of the queue, as long as they have expired or the
- * queue is full. */
-static void evict_sessions(struct model *model, uint32_t count_max)
-{
-    for (size_t i = 0; i < 8 && model->first < model->limit; i++) {
-        bool expired = model->sessions[model->first].expire_at_ms <= model->time_ms;
-        if (!expired && model->limit - model->first < count_max) {
-            return;
-        }
-        model->sessions[model->first].evicted = true;
-        model->first++;
-    }
-}
-
 struct kv_result model_apply(struct model *model, const struct request *request,
                              const struct kv_stamp *stamp, struct lsm_sequence version)
 {
@@ -193,8 +179,7 @@ struct kv_result model_apply(struct model *model, const struct request *request,
     if (request->op == KV_OP_CLOCK) {
         return (struct kv_result){.err = NK_OK, .version = version};
     }
-    bool keyed = request->idempotency_key != NULL && stamp->session_count_max > 0;
-    if (!keyed) {
+    if (request->idempotency_key == NULL) {
         return execute(model, request, version);
     }
     const struct model_session *session = find_session(model, request->idempotency_key);
@@ -207,13 +192,12 @@ struct kv_result model_apply(struct model *model, const struct request *request,
         return replayed_result;
     }
     struct kv_result result = execute(model, request, version);
-    evict_sessions(model, stamp->session_count_max);
-    cr_assert_lt(model->limit, MODEL_QUEUE);
+    cr_assert_lt(model->session_count, MODEL_RECORDS);
     struct model_session created = {
         .request = *request,
         .result = result,
         .expire_at_ms = model->time_ms + stamp->session_ttl_ms,
     };
-    model->sessions[model->limit++] = created;
+    model->sessions[model->session_count++] = created;
     return result;
 }

@@ -7,7 +7,7 @@
 
 #define MODEL_KEYS     8
 #define MODEL_SESSIONS 12
-#define MODEL_QUEUE    4096
+#define MODEL_RECORDS  4096
 #define MODEL_OPS      8192
 
 struct model_key {
@@ -23,7 +23,6 @@ struct model_session {
     struct request request;
     struct kv_result result;
     uint64_t expire_at_ms;
-    bool evicted;
 };
 
 struct model {
@@ -31,9 +30,8 @@ struct model {
     struct model_key keys[MODEL_KEYS];
 
     /* The sessions in order of creation. */
-    struct model_session sessions[MODEL_QUEUE];
-    size_t first;
-    size_t limit;
+    struct model_session sessions[MODEL_RECORDS];
+    size_t session_count;
 
     /* Storage for the operations of transactions and for their results. It is never reused. */
     struct request ops[MODEL_OPS];

@@ -42,14 +42,13 @@ static void store_reopen_cold(struct store *store)
     store_recover(store);
 }
 
-/* Starts a store with a cold cache and a full queue of two sessions. The value is large enough to
- * push the other records into separate blocks. */
+/* Starts a store with a cold cache and two sessions. The value is large enough to push
+ * the other records into separate blocks. */
 static void start_cold(struct store *store)
 {
     static char value[9000];
     memset(value, 'v', sizeof value - 1);
     store_start(store);
-    store->stamp.session_count_max = 2;
     struct request put = {.op = KV_OP_PUT, .key = "a", .value = value, .idempotency_key = "x"};
     (void)store_apply(store, &put);
     put.idempotency_key = "y";
@@ -66,8 +65,8 @@ Test(kv_prefetch, requests_records_that_apply_reads)
         {{.op = KV_OP_PUT, .key = "a", .value = "2"}, ""},
         {{.op = KV_OP_PUT, .key = "a", .value = "2", .has_if_match = true}, "k"},
         {{.op = KV_OP_DELETE, .key = "a"}, "k"},
-        {{.op = KV_OP_PUT, .key = "a", .value = "1", .idempotency_key = "x"}, "sqq"},
-        {{.op = KV_OP_DELETE, .key = "a", .idempotency_key = "xx"}, "sqqk"},
+        {{.op = KV_OP_PUT, .key = "a", .value = "1", .idempotency_key = "x"}, "s"},
+        {{.op = KV_OP_DELETE, .key = "a", .idempotency_key = "xx"}, "sk"},
         {{.op = KV_OP_CLOCK}, ""},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
@@ -103,25 +102,6 @@ Test(kv_prefetch, cached_retry_needs_no_other_records)
 
     /* By now the session has expired. */
     cr_expect_eq(prefetch(&store, &removal, &cold), NK_WOULD_BLOCK);
-    nk_buf_deinit(&cold);
-    store_stop(&store);
-}
-
-/* The head of the queue is read once. The other entries are not read as long as the head is live
- * and the queue is not full. */
-Test(kv_prefetch, reads_queue_only_for_eviction)
-{
-    struct store store;
-    start_cold(&store);
-    store.stamp.session_count_max = 100;
-    struct request put = {.op = KV_OP_PUT, .key = "a", .value = "1", .idempotency_key = "z"};
-    struct nk_buf cold = {0};
-    cr_expect_eq(prefetch(&store, &put, &cold), NK_WOULD_BLOCK);
-    (void)store_apply(&store, &put);
-    store_flush(&store);
-    put.idempotency_key = "other";
-    (void)prefetch(&store, &put, &cold);
-    cr_expect_null(strchr(spaces(&cold), 'q'), "%s", spaces(&cold));
     nk_buf_deinit(&cold);
     store_stop(&store);
 }

@@ -25,7 +25,6 @@ static void apply_numbered_command(struct store *store, size_t number)
     struct request request = {.op = KV_OP_PUT, .key = key, .value = "v"};
     store->stamp.time.log_ms = 1000 + 10 * number;
     store->stamp.session_ttl_ms = 300;
-    store->stamp.session_count_max = 6;
     switch (number % 6) {
     case 0:
         request.has_if_match = true;
@@ -242,16 +241,14 @@ static void start_cold(struct store *store)
     store_recover(store);
 }
 
-/* Deletes "a" in a new session, which evicts other sessions. File descriptors are exhausted after
- * `opens` files have been opened, and the command is then retried. Returns the number of
- * retries. */
+/* Deletes "a" in a new session. File descriptors are exhausted after `opens` files have been
+ * opened, and the command is then retried. Returns the number of retries. */
 static size_t delete_with(struct store *store, size_t opens, struct nk_buf *out_dump)
 {
-    struct request request = {.op = KV_OP_DELETE, .key = "a", .idempotency_key = "new"};
+    struct request request = {.op = KV_OP_DELETE, .key = "a", .idempotency_key = "s1x"};
     struct nk_buf packed = {0};
     struct nk_buf payload = {0};
     request_pack(&request, &packed);
-    store->stamp.session_count_max = 2;
     store->stamp.time.log_ms += 10;
     kv_command_encode(KV_OP_DELETE, &store->stamp, nk_buf_bytes(&packed), &payload);
     size_t retries = 0;
@@ -261,6 +258,7 @@ static size_t delete_with(struct store *store, size_t opens, struct nk_buf *out_
         retries++;
     }
     cr_assert_eq(err, NK_OK);
+    opens_left = SIZE_MAX;
     store_dump(store, out_dump);
     nk_buf_deinit(&packed);
     nk_buf_deinit(&payload);

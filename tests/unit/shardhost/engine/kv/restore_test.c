@@ -233,7 +233,7 @@ Test(kv_restore, exports_and_imports_live_keys_and_sessions)
         cr_expect_eq(count, 2);
     }
     cr_expect_eq(store_count(&new, 'k'), 1);
-    cr_expect_eq(store_count(&new, 'q'), 1);
+    cr_expect_eq(store_count(&new, 's'), 1);
     struct kv_result again = store_apply(&new, &keyed);
     cr_expect(again.replayed);
     cr_expect(version_equal(again.version, first.version));

@@ -147,14 +147,9 @@ Test(kv_session, accepts_longest_idempotency_key)
     store_start(&store);
     char session[NK_IDEMPOTENCY_KEY_BYTES_MAX + 1] = {0};
     memset(session, 's', sizeof session - 1);
-    store.stamp.session_count_max = 1;
     (void)put_keyed(&store, session, "1");
     cr_expect(put_keyed(&store, session, "1").replayed);
-    session[0] = 'z';
-
-    /* This evicts the first session. */
-    (void)put_keyed(&store, session, "1");
-    session[0] = 's';
+    session[sizeof session - 2] = 'z';
     cr_expect_not(put_keyed(&store, session, "1").replayed);
     store_stop(&store);
 }
@@ -177,46 +172,19 @@ Test(kv_session, ignores_expired_session)
     store_stop(&store);
 }
 
-Test(kv_session, evicting_expired_entry_keeps_new_session)
+Test(kv_session, other_sessions_do_not_shorten_a_session)
 {
     struct store store;
     store_start(&store);
-    /* A long-lived session at the head prevents the expired one behind it from being evicted. */
-    store.stamp.session_ttl_ms = 100000;
-    (void)put_keyed(&store, "long", "0");
-    store.stamp.session_ttl_ms = 10;
     (void)put_keyed(&store, "x", "1");
-    store.stamp.time.log_ms = 2000;
-    store.stamp.session_ttl_ms = 100000;
-    cr_expect_not(put_keyed(&store, "x", "2").replayed);
-    cr_expect_eq(store_count(&store, 'q'), 3);
-    /* Overflow the queue to evict the head, followed by the expired entry of "x". */
-    store.stamp.session_count_max = 3;
-    (void)put_keyed(&store, "y", "3");
-    (void)put_keyed(&store, "z", "4");
-    cr_expect_eq(store_count(&store, 'q'), 3);
-    cr_expect(put_keyed(&store, "x", "2").replayed);
-    cr_expect_not(put_keyed(&store, "long", "0").replayed);
-    store_stop(&store);
-}
-
-Test(kv_session, evicts_oldest_sessions_first)
-{
-    struct store store;
-    store_start(&store);
-    store.stamp.session_count_max = 3;
+    store.stamp.session_ttl_ms = 1;
     char session[16];
-    for (int i = 0; i < 10; i++) {
+    for (int i = 0; i < 400; i++) {
         (void)snprintf(session, sizeof session, "s%d", i);
-        (void)put_keyed(&store, session, "1");
-        cr_expect_leq(store_count(&store, 's'), 3);
-        cr_expect_leq(store_count(&store, 'q'), 3);
+        store.stamp.time.log_ms++;
+        (void)put_keyed(&store, session, "2");
     }
-    for (int i = 9; i >= 7; i--) {
-        (void)snprintf(session, sizeof session, "s%d", i);
-        cr_expect(put_keyed(&store, session, "1").replayed, "%s", session);
-    }
-    cr_expect_not(put_keyed(&store, "s6", "1").replayed);
+    cr_expect(put_keyed(&store, "x", "1").replayed);
     store_stop(&store);
 }
 
@@ -224,61 +192,61 @@ Test(kv_session, retry_does_not_refresh_session)
 {
     struct store store;
     store_start(&store);
-    store.stamp.session_count_max = 2;
     (void)put_keyed(&store, "x", "1");
-    (void)put_keyed(&store, "y", "1");
+    store.stamp.time.log_ms = 1499;
     cr_expect(put_keyed(&store, "x", "1").replayed);
-    (void)put_keyed(&store, "z", "1");
+    store.stamp.time.log_ms = 1500;
     cr_expect_not(put_keyed(&store, "x", "1").replayed);
     store_stop(&store);
 }
 
-Test(kv_session, lowered_limit_is_reached_gradually)
+static struct lsm_shape shape_of(const struct store *store)
 {
-    struct store store;
-    store_start(&store);
-    char session[16];
-    for (int i = 0; i < 50; i++) {
-        (void)snprintf(session, sizeof session, "s%d", i);
-        (void)put_keyed(&store, session, "1");
-    }
-    cr_expect_eq(store_count(&store, 'q'), 50);
-    store.stamp.session_count_max = 1;
-    size_t before = 50;
-    for (int i = 0; i < 10; i++) {
-        (void)snprintf(session, sizeof session, "t%d", i);
-        (void)put_keyed(&store, session, "1");
-        size_t count = store_count(&store, 'q');
-        cr_expect(count == 1 || count < before);
-        before = count;
-    }
-    cr_expect_eq(before, 1);
-    cr_expect_eq(store_count(&store, 's'), 1);
-    store_stop(&store);
+    struct lsm_shape shape;
+    lsm_get_shape(store->db, &shape);
+    return shape;
 }
 
-Test(kv_session, evicts_expired_sessions)
+Test(kv_session, sessions_are_reported_separately_from_keys)
 {
     struct store store;
     store_start(&store);
     (void)put_keyed(&store, "x", "1");
-    (void)put_keyed(&store, "y", "1");
-    store.stamp.time.log_ms = 3000;
-    (void)put_keyed(&store, "z", "1");
-    cr_expect_eq(store_count(&store, 'q'), 1);
+    (void)put_keyed(&store, "y", "2");
+    for (int restarts = 0; restarts < 2; restarts++) {
+        struct lsm_shape shape = shape_of(&store);
+        cr_expect_eq(kv_user_key_count(store.kv, &shape), 1);
+        cr_expect_eq(shape.ephemeral_count, 2);
+        cr_expect(shape.ephemeral_bytes > 2 * 76 && shape.ephemeral_bytes < 4 * 76);
+        store_flush(&store);
+        store_close(&store);
+        store_recover(&store);
+    }
     store_stop(&store);
 }
 
-Test(kv_session, zero_limit_disables_sessions)
+Test(kv_session, compaction_removes_sessions_without_changing_the_digest)
 {
-    struct store store;
-    store_start(&store);
-    store.stamp.session_count_max = 0;
-    (void)put_keyed(&store, "x", "1");
-    cr_expect_not(put_keyed(&store, "x", "1").replayed);
-    cr_expect_eq(put_keyed(&store, "x", "2").err, NK_OK);
-    cr_expect_eq(store_count(&store, 'q') + store_count(&store, 's'), 0);
-    store_stop(&store);
+    struct store stores[2];
+    for (size_t i = 0; i < NK_COUNT_OF(stores); i++) {
+        struct store *store = &stores[i];
+        store_start(store);
+        (void)put_keyed(store, "x", "1");
+        store->stamp.session_ttl_ms = 24 * 3600 * 1000;
+        (void)put_keyed(store, "y", "2");
+        store_clock(store, 1500);
+        if (i == 0) {
+            store_flush(store);
+            lsm_request_compaction(store->db);
+            store_flush(store);
+        }
+        cr_expect_eq(shape_of(store).ephemeral_count, i == 0 ? 1 : 2);
+        cr_expect_not(put_keyed(store, "x", "1").replayed);
+        cr_expect(put_keyed(store, "y", "2").replayed);
+    }
+    cr_expect_eq(kv_digest(stores[0].kv).hash, kv_digest(stores[1].kv).hash);
+    store_stop(&stores[0]);
+    store_stop(&stores[1]);
 }
 
 Test(kv_session, session_ttl_overflow_saturates)
@@ -306,23 +274,6 @@ Test(kv_session, retry_is_recognized_after_restart_and_leader_change)
     struct kv_result again = put_keyed(&store, "x", "1");
     expect_replay(&first, &again);
     cr_expect_eq(put_keyed(&store, "x", "2").err, NK_INVALID);
-    store_stop(&store);
-}
-
-Test(kv_session, queue_survives_restart)
-{
-    struct store store;
-    store_start(&store);
-    store.stamp.session_count_max = 2;
-    (void)put_keyed(&store, "x", "1");
-    (void)put_keyed(&store, "y", "1");
-    store_flush(&store);
-    store_close(&store);
-    store_recover(&store);
-    (void)put_keyed(&store, "z", "1");
-    cr_expect_eq(store_count(&store, 's'), 2);
-    cr_expect(put_keyed(&store, "y", "1").replayed);
-    cr_expect_not(put_keyed(&store, "x", "1").replayed);
     store_stop(&store);
 }
 
@@ -355,8 +306,6 @@ Test(kv_session, records_match_format)
                                   "\x09\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0"
                                   "\x5b\x6e\x8c\xa9\xf1\xc4\x4e\xd2";
     static_assert(sizeof outcome == 77, "76 and a NUL");
-    static const uint8_t queue_key[] = {'q', 0, 0, 0, 0, 0, 0, 0, 0};
-    static const uint8_t entry[] = {1, 0xdc, 5, 0, 0, 0, 0, 0, 0, 'x', 'y'};
     struct store store;
     store_start(&store);
     (void)store_put(&store, "a", "1");
@@ -366,7 +315,5 @@ Test(kv_session, records_match_format)
     cr_assert_eq(store_apply(&store, &request).err, NK_CONFLICT);
     expect_record(&store, nk_bytes_of_string("sxy"), nk_bytes_of(outcome, sizeof outcome - 1),
                   1500);
-    expect_record(&store, nk_bytes_of(queue_key, sizeof queue_key),
-                  nk_bytes_of(entry, sizeof entry), 0);
     store_stop(&store);
 }

@@ -27,10 +27,10 @@ void store_start(struct store *store)
     store->options.block_cache_bytes = NK_MIB;
     store->options.filter_bits_per_key = 10;
     store->options.compression = LSM_COMPRESSION_NONE;
+    store->options.ephemeral_prefix = KV_SESSION_PREFIX;
     store->term = 3;
     store->stamp.time = (struct kv_time){.log_ms = 1000, .wall_ms = 2000};
     store->stamp.session_ttl_ms = 500;
-    store->stamp.session_count_max = 100;
     kv_arena_init(&store->arena);
     open_all(store);
 }

@@ -55,8 +55,8 @@ struct store {
     size_t entry_capacity;
 };
 
-/* Opens an empty store in term 3, with log time 1000, wall clock time 2000, a session TTL of 500 ms
- * and a limit of 100 sessions. */
+/* Opens an empty store in term 3, with log time 1000, wall clock time 2000 and a session TTL of
+ * 500 ms. */
 void store_start(struct store *store);
 void store_stop(struct store *store);
 
