@@ -1,5 +1,5 @@
 /* The phases of a data API run: load under faults, recovery, the isolation of a gateway, a power
- * loss, the check for leaks, and watches beside unrelated writes. */
+ * loss, the check for leaks, watches beside unrelated writes, and a frozen gateway. */
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
@@ -34,6 +34,7 @@ static const char *const event_names[EVENT_COUNT] = {
     [EVENT_INCREMENT_KEYED] = "increment with an idempotency key",
     [EVENT_INCREMENT_UNKEYED] = "increment without an idempotency key",
     [EVENT_INCREMENT_UNKNOWN] = "increment with an unknown outcome",
+    [EVENT_LATE_ATTEMPT_REJECTED] = "attempt from a frozen gateway rejected",
     [EVENT_BATCH_OP_DEFINITE] = "batch operation executed",
     [EVENT_BATCH_OP_NO_EFFECT] = "batch operation failed without effect",
     [EVENT_BATCH_OP_UNKNOWN] = "batch operation with an unknown outcome",
@@ -327,6 +328,9 @@ void data_api_run_seed(uint64_t seed, const struct sim_options *options,
     check_for_leaks(api, "the final power loss");
     if (!world->failed && world->config.watch.history_bytes <= SMALL_HISTORY_BYTES) {
         watch_beside_unwatched_writes(api);
+    }
+    if (!world->failed && data_api_chance(api, 50)) {
+        frozen_gateway_check(api);
     }
     if (!world->failed) {
         sim_workload_check(world);

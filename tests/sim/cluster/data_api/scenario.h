@@ -37,6 +37,7 @@ enum data_api_event {
     EVENT_INCREMENT_KEYED,
     EVENT_INCREMENT_UNKEYED,
     EVENT_INCREMENT_UNKNOWN,
+    EVENT_LATE_ATTEMPT_REJECTED,
     EVENT_BATCH_OP_DEFINITE,
     EVENT_BATCH_OP_NO_EFFECT,
     EVENT_BATCH_OP_UNKNOWN,
@@ -124,6 +125,10 @@ uint64_t unwatched_bytes_since(const struct data_api *api, uint64_t earlier_byte
  * often. Their streams must be
  * closed. */
 void subscribers_prepare_for_unwatched(struct data_api *api);
+
+/* Checks that a gateway cannot repeat an increment after a long pause. All processes must be
+ * running. */
+void frozen_gateway_check(struct data_api *api);
 
 /* Returns the number of subscribers whose watch is open at `gateway` and has been synced. */
 size_t subscribers_synced_at(struct data_api *api, const struct sim_process *gateway);
