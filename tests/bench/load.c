@@ -7,7 +7,7 @@
  *               [--seconds 5] [--warmup 1] [--interval TIME] [--timeout 10s] [--seed 1]
  *               [--pid N]... [--ca-file FILE] [--token-file FILE]
  *               [--batch N] [--ttl-ms N] [--tagged | --scattered] [--list | --scan]
- *               [--first-key 0]
+ *               [--first-key 0] [--retry-until-ms TIME]
  *
  * Requests are sent over the connections round-robin. The number of connections is rounded down so
  * that each target has the same number, but at least one. --fill writes every key once, in order,
@@ -16,6 +16,8 @@
  *
  * --first-key makes --fill skip the keys that an earlier run has written. --scattered hashes the
  * key numbers, so that --fill inserts keys in random order.
+ *
+ * --retry-until-ms gives every put an idempotency key and that retry window.
  *
  * --batch sends N operations per request, in a Batch or an etcd transaction. --list makes each read
  * list the 100 keys that share a random prefix, and --tagged makes those prefixes hash tags. --scan
@@ -41,6 +43,7 @@ static struct {
     const char *workload;
     const char *seconds;
     const char *warmup;
+    const char *retry_until_ms;
     uint32_t connections;
     uint32_t put_percent;
     uint32_t keys;
@@ -174,6 +177,7 @@ static void parse_options(int argc, char **argv, struct nk_text *reason)
         {"--keys", CTL_OPTION_COUNT, &options.keys},
         {"--first-key", CTL_OPTION_COUNT, &options.first_key},
         {"--ttl-ms", CTL_OPTION_COUNT, &options.ttl_ms},
+        {"--retry-until-ms", CTL_OPTION_TEXT, &options.retry_until_ms},
         {"--seed", CTL_OPTION_COUNT, &options.seed},
         {"--etcd", CTL_OPTION_FLAG, &options.etcd},
         {"--fill", CTL_OPTION_FLAG, &options.fill},
@@ -194,8 +198,9 @@ static void parse_options(int argc, char **argv, struct nk_text *reason)
                 "--batch must be from 1 to --keys");
     exit_unless(options.first_key < options.keys, "--first-key must be less than --keys");
     exit_unless(options.put_percent <= 100, "invalid --put-percent");
-    exit_unless(!options.etcd || (!options.scan && options.ttl_ms == 0),
-                "--etcd supports neither --scan nor --ttl-ms");
+    exit_unless(!options.etcd ||
+                    (!options.scan && options.ttl_ms == 0 && options.retry_until_ms == NULL),
+                "--etcd does not support --scan, --ttl-ms or --retry-until-ms");
 }
 
 static void format_tagged_key(uint64_t number, struct nk_buf *out)
@@ -252,6 +257,10 @@ static const struct loadgen_protocol *select_protocol(void)
 static bool run_load(struct client_pool *pool)
 {
     struct loadgen_codec codec = {.dataset = &dataset, .ttl_ms = options.ttl_ms};
+    exit_unless(
+        options.retry_until_ms == NULL ||
+            nk_text_parse_u64(nk_bytes_of_string(options.retry_until_ms), &codec.retry_until_ms),
+        "invalid --retry-until-ms");
     struct ctl_load_driver driver = {
         .generator = loadgen_new(&config, &dataset, ctl_now_us()),
         .pool = pool,

@@ -3,10 +3,13 @@
 
 #include "protocol.h"
 
+#include "common/base/hash.h"
+#include "common/base/text.h"
 #include "proto/wire.h"
 
 /* The field numbers of kv.proto. */
 enum { REQUEST_KEY = 1, REQUEST_VALUE = 2, REQUEST_TTL_MS = 3 };
+enum { PUT_IDEMPOTENCY_KEY = 4, PUT_RETRY_UNTIL_MS = 6 };
 enum { OP_GET = 1, OP_PUT = 2 };
 enum { BATCH_OPS = 1 };
 enum { RANGE_PREFIX = 1, RANGE_START = 2 };
@@ -26,6 +29,21 @@ void loadgen_append_field(struct nk_buf *out, uint32_t number, struct nk_bytes b
     nk_buf_append(out, bytes);
 }
 
+/* Appends an idempotency key that has the size and the random order of a UUID. */
+static void encode_retry_fields(struct loadgen_codec *codec, struct nk_buf *out)
+{
+    char key[33];
+    struct nk_text text;
+    nk_text_init(&text, key, sizeof key);
+    for (uint64_t half = 0; half < 2; half++) {
+        const uint64_t words[] = {codec->retry_until_ms, codec->idempotency_key_count};
+        nk_text_add_hex(&text, nk_xxh64(nk_bytes_of(words, sizeof words), half), 16);
+    }
+    codec->idempotency_key_count++;
+    loadgen_append_field(out, PUT_IDEMPOTENCY_KEY, nk_bytes_of_string(key));
+    wire_add_header(out, PUT_RETRY_UNTIL_MS, WIRE_VARINT, codec->retry_until_ms);
+}
+
 static void encode_key(struct loadgen_codec *codec, bool is_put, uint64_t key, struct nk_buf *out)
 {
     loadgen_append_field(out, REQUEST_KEY, loadgen_dataset_key(codec->dataset, key));
@@ -34,6 +52,9 @@ static void encode_key(struct loadgen_codec *codec, bool is_put, uint64_t key, s
     }
     if (is_put && codec->ttl_ms > 0) {
         wire_add_header(out, REQUEST_TTL_MS, WIRE_VARINT, codec->ttl_ms);
+    }
+    if (is_put && codec->retry_until_ms > 0) {
+        encode_retry_fields(codec, out);
     }
 }
 

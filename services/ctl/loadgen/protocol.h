@@ -40,6 +40,10 @@ struct loadgen_codec {
     /* The lifetime of written keys, or 0 if they do not expire. */
     uint64_t ttl_ms;
 
+    /* If not 0, every put has this retry window and a new idempotency key. */
+    uint64_t retry_until_ms;
+    uint64_t idempotency_key_count;
+
     /* The most recently encoded request. */
     struct nk_buf request;
 
