@@ -44,8 +44,13 @@ void nk_host_table_release(struct nk_host_table *table, const struct nk_endpoint
     }
 }
 
+void *nk_host_table_find(const struct nk_host_table *table, const struct nk_endpoint *peer)
+{
+    return nk_map_get(&table->by_ip, ip_key(peer));
+}
+
 size_t nk_host_table_count(const struct nk_host_table *table, const struct nk_endpoint *peer)
 {
-    const struct nk_host *host = nk_map_get(&table->by_ip, ip_key(peer));
+    const struct nk_host *host = nk_host_table_find(table, peer);
     return host != NULL ? host->count : 0;
 }

@@ -31,5 +31,8 @@ void *nk_host_table_acquire(struct nk_host_table *table, const struct nk_endpoin
 /* Decrements the count of the peer's host, which must be positive, and frees the record at zero. */
 void nk_host_table_release(struct nk_host_table *table, const struct nk_endpoint *peer);
 
+/* Returns the record of the peer's host, or NULL. */
+void *nk_host_table_find(const struct nk_host_table *table, const struct nk_endpoint *peer);
+
 /* Returns the count of the peer's host, or 0 if the host has no record. */
 size_t nk_host_table_count(const struct nk_host_table *table, const struct nk_endpoint *peer);

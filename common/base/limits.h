@@ -1,7 +1,8 @@
 #pragma once
 
 /* System-wide hard limits. Settings can only choose values within these limits. Every queue that is
- * not bounded by a setting has its limit here. */
+ * not bounded by a setting has its limit here. The limits on memory are upper bounds, which
+ * common/config/memory.c reduces to fit into memory.limit_bytes. */
 
 #include "common/base/units.h"
 
@@ -28,7 +29,8 @@
 #define NK_SCAN_ITEMS_MAX             ((size_t)10000)
 #define NK_SCAN_PAGE_BYTES            ((size_t)(1 * NK_MIB))
 
-/* The number of scans in progress on a gateway, and the memory for their unmerged responses. */
+/* The number of multi-shard scans in progress on a gateway, and the memory for the unmerged
+ * responses of all scans. */
 #define NK_GATEWAY_SCANS_MAX          ((size_t)1024)
 #define NK_GATEWAY_SCAN_BYTES_MAX     ((size_t)(128 * NK_MIB))
 
@@ -62,6 +64,13 @@
 #define NK_GATEWAY_INFLIGHT_BYTES_MAX ((size_t)(256 * NK_MIB))
 #define NK_GATEWAY_WATCHERS_MAX       ((size_t)4096)
 
+/* The memory for the responses that a gateway is fetching or has not sent yet. */
+#define NK_GATEWAY_RESPONSE_BYTES_MAX ((size_t)(512 * NK_MIB))
+
+/* The number of open gRPC calls, including streams, and the memory that each call needs. */
+#define NK_GATEWAY_CALLS_MAX          ((size_t)38912)
+#define NK_GATEWAY_CALL_BYTES         ((size_t)(16 * NK_KIB))
+
 /* The memory that a gateway uses for the requests, state and results of incomplete Batch calls. */
 #define NK_GATEWAY_BATCH_BYTES_MAX    ((size_t)(256 * NK_MIB))
 
@@ -88,12 +97,24 @@
 /* The total payload size of the requests that a shardhost has not yet applied. */
 #define NK_SHARDHOST_BYTES_MAX        ((size_t)(256 * NK_MIB))
 
+/* The size of the responses that wait in a shardhost for the send windows of remote gateways. */
+#define NK_SHARDHOST_REPLY_BYTES_MAX  ((size_t)(256 * NK_MIB))
+
+/* The memory for the iterators of the scans that a shardhost is running. */
+#define NK_SHARDHOST_SCAN_BYTES_MAX   ((size_t)(256 * NK_MIB))
+
+/* The memory for the data that a backup or a restore is transferring. */
+#define NK_ADMIN_BACKUP_BYTES_MAX     ((size_t)(64 * NK_MIB))
+
 /* The size of a group commit. Writes that do not fit are deferred. */
-#define NK_GROUP_COMMIT_BYTES_MAX     ((size_t)(32 * NK_MIB))
+#define NK_GROUP_COMMIT_DIVISOR       8
+#define NK_GROUP_COMMIT_BYTES_MAX     (NK_SHARDHOST_BYTES_MAX / NK_GROUP_COMMIT_DIVISOR)
+
 /* The maximum number and total size of deferred writes. These limits reserve the remaining capacity
  * of the shardhost and the gateways for reads. */
 #define NK_DEFER_REQUESTS_MAX         (NK_GATEWAY_INFLIGHT_MAX / 2)
-#define NK_DEFER_BYTES_MAX            (NK_SHARDHOST_BYTES_MAX / 2)
+#define NK_DEFER_DIVISOR              2
+#define NK_DEFER_BYTES_MAX            (NK_SHARDHOST_BYTES_MAX / NK_DEFER_DIVISOR)
 
 /* The number of peers of one process. */
 #define NK_PEERS_MAX                  ((size_t)4096)

@@ -18,6 +18,7 @@ void nk_config_defaults(struct nk_config *out_config)
     for (size_t i = 0; i < config_key_count(); i++) {
         config_value_default(config_key_at(i), out_config);
     }
+    config_memory_defaults(out_config);
 }
 
 enum nk_err nk_settings_load(const struct nk_config_input *input, struct nk_settings **out_settings,
@@ -36,6 +37,9 @@ enum nk_err nk_settings_load(const struct nk_config_input *input, struct nk_sett
     }
     if (err == NK_OK) {
         err = config_check(settings, &error);
+    }
+    if (err == NK_OK) {
+        err = config_apply_memory_limit(settings, input, &error);
     }
     if (err != NK_OK) {
         NK_ASSERT(error.text[0] != '\0');

@@ -59,6 +59,36 @@ struct nk_config {
         uint32_t port;
     } bus;
     struct {
+        /* After loading, 0 means that the limit is unknown. */
+        uint64_t limit_bytes;
+
+        /* The remaining fields are not configurable keys. memory.c derives them from the limit. */
+
+        /* The memory that the cgroup or the machine provides, or 0 if it is unknown. */
+        uint64_t available_bytes;
+
+        /* The limit that the effective settings need. It exceeds `limit_bytes` only if explicit
+         * settings do not fit. */
+        uint64_t needed_bytes;
+
+        /* This process's part of the budget, without the headroom, or 0 if there is no limit. */
+        uint64_t process_bytes;
+
+        /* The gateway's limits on open gRPC calls, requests, responses and key watches. */
+        uint64_t call_count;
+        uint64_t request_bytes;
+        uint64_t response_bytes;
+        uint64_t watch_bytes;
+
+        /* The shardhost's limits on unapplied requests, unsent responses and scan iterators. */
+        uint64_t pending_bytes;
+        uint64_t reply_bytes;
+        uint64_t scan_bytes;
+
+        /* The admin process's limit on the data that a backup or a restore is transferring. */
+        uint64_t backup_bytes;
+    } memory;
+    struct {
         struct nk_config_list seed_nodes;
         uint32_t bootstrap_expect;
         uint32_t total_shards;
@@ -207,6 +237,14 @@ struct nk_config_input {
     /* The arguments without the program name. */
     const char *const *arguments;
     size_t argument_count;
+
+    /* The role of the program, such as "gateway". The memory limit of a standalone role covers only
+     * its process. For any other value, including NULL, the limit covers a whole node. */
+    const char *role;
+
+    /* The memory and the CPUs that the cgroup or the machine provides, or 0 if they are unknown. */
+    uint64_t memory_bytes;
+    uint32_t cpu_count;
 };
 
 #define NK_CONFIG_FILE_BYTES_MAX ((size_t)(1 << 20))

@@ -15,6 +15,9 @@ void config_origin_text(const struct config_origin *origin, struct nk_text *out)
     };
     nk_text_add(out, prefixes[origin->source]);
     if (origin->source == CONFIG_FROM_DEFAULT) {
+        if (origin->name != NULL) {
+            nk_text_printf(out, ", %s", origin->name);
+        }
         return;
     }
     struct nk_bytes name = nk_bytes_of_string(origin->name);

@@ -20,7 +20,8 @@ enum config_source {
 struct config_origin {
     enum config_source source;
 
-    /* The name of the file, variable or flag, or NULL for a default. */
+    /* The name of the file, variable or flag. For a default, it explains how the value was derived,
+     * or is NULL. */
     const char *name;
 
     /* The 1-based line number within a file. */
@@ -76,6 +77,17 @@ NK_MUST_CHECK enum nk_err config_read_flags(struct nk_settings *settings,
 /* Reports invalid values, missing required keys and conflicts between keys. */
 NK_MUST_CHECK enum nk_err config_check(const struct nk_settings *settings,
                                        struct nk_config_error *error);
+
+/* ---- memory.c ---- */
+
+/* Sets the fields of config->memory that are not keys to their upper bounds. */
+void config_memory_defaults(struct nk_config *config);
+
+/* Reduces the defaults of valid settings until they fit into the memory limit. Returns NK_INVALID
+ * if even their minimums do not fit. */
+NK_MUST_CHECK enum nk_err config_apply_memory_limit(struct nk_settings *settings,
+                                                    const struct nk_config_input *input,
+                                                    struct nk_config_error *error);
 
 /* ---- error.c ----
  *

@@ -20,6 +20,8 @@ static const char *const compression_choices[] = {"none", "lz4", "zstd", NULL};
  * the rest of an error message, in a buffer of NK_PATH_BYTES_MAX bytes. */
 #define PATH_LIMIT    (NK_PATH_BYTES_MAX - 256)
 
+#define SHRINKS_TEXT  "The default shrinks to fit into memory.limit_bytes"
+
 static const struct config_key keys[] = {
     {.name = "node_id",
      .type = CONFIG_NODE_ID,
@@ -83,6 +85,15 @@ static const struct config_key keys[] = {
      .max = UINT16_MAX - 2,
      .help = "First of three consecutive TCP ports used for traffic between nodes. If 0, free "
              "ports are selected automatically"},
+
+    {.name = "memory.limit_bytes",
+     .type = CONFIG_BYTES,
+     FIELD(memory.limit_bytes),
+     .default_text = "0",
+     .max = 1024 * BYTES_MAX,
+     .help = "Memory that a node, or a process that runs separately, may use. Caches, buffers and "
+             "queues that are not set explicitly shrink to fit. If 0, the limit is that of the "
+             "cgroup or seven eighths of the machine's memory, whichever is smaller"},
 
     {.name = "cluster.seed_nodes",
      .type = CONFIG_ADDRESS_LIST,
@@ -220,7 +231,7 @@ static const struct config_key keys[] = {
      .name_alias = "raft.snapshot_log_bytes",
      .variable_alias = "NORIKV_RAFT_SNAPSHOT_LOG_BYTES",
      .help = "Maximum amount of memory, across all shards, used to cache log entries for lagging "
-             "followers. Older entries are read from the log on disk"},
+             "followers. Older entries are read from the log on disk. " SHRINKS_TEXT},
     {.name = "raft.entry_cache_entries_per_shard",
      .type = CONFIG_NUMBER,
      FIELD(raft.entry_cache_entries_per_shard),
@@ -325,21 +336,21 @@ static const struct config_key keys[] = {
      .default_text = "64MiB",
      .min = 64 * NK_KIB,
      .max = 512 * NK_MIB,
-     .help = "Maximum size of a shard's memtable (in-memory write buffer)"},
+     .help = "Maximum size of a shard's memtable (in-memory write buffer). " SHRINKS_TEXT},
     {.name = "lsm.write_buffer_total_bytes",
      .type = CONFIG_BYTES,
      FIELD(lsm.write_buffer_total_bytes),
      .default_text = "256MiB",
      .min = 64 * NK_KIB,
      .max = BYTES_MAX,
-     .help = "Maximum total size of all memtables in the process"},
+     .help = "Maximum total size of all memtables in the process. " SHRINKS_TEXT},
     {.name = "lsm.block_cache_bytes",
      .type = CONFIG_BYTES,
      FIELD(lsm.block_cache_bytes),
      .default_text = "256MiB",
      .min = NK_MIB,
      .max = BYTES_MAX,
-     .help = "Size of the block cache, which all shards in the process share"},
+     .help = "Size of the block cache, which all shards in the process share. " SHRINKS_TEXT},
     {.name = "lsm.filter_bits_per_key",
      .type = CONFIG_NUMBER,
      FIELD(lsm.filter_bits_per_key),
@@ -357,7 +368,8 @@ static const struct config_key keys[] = {
      FIELD(lsm.max_background_jobs),
      .default_text = "0",
      .max = 256,
-     .help = "Maximum number of concurrent flushes and compactions. 0 means one per CPU core"},
+     .help = "Maximum number of concurrent flushes and compactions. 0 means one per CPU core, or "
+             "fewer if memory.limit_bytes is small"},
     {.name = "lsm.rate_limit_bytes_per_s",
      .type = CONFIG_BYTES,
      FIELD(lsm.rate_limit_bytes_per_s),
@@ -445,7 +457,7 @@ static const struct config_key keys[] = {
      .default_text = "16384",
      .min = 1,
      .max = NK_GATEWAY_INFLIGHT_MAX,
-     .help = "Maximum number of requests that a gateway processes concurrently"},
+     .help = "Maximum number of requests that a gateway processes concurrently. " SHRINKS_TEXT},
 
     {.name = "tls.cert_file",
      .type = CONFIG_PATH,
@@ -512,7 +524,7 @@ static const struct config_key keys[] = {
      .help =
          "Memory for the recent events of all shards in the process. A watch fails with "
          "OUT_OF_RANGE if it needs an event that no replica still has. A gateway also queues up "
-         "to this amount of events for a slow watch"},
+         "to this amount of events for a slow watch. " SHRINKS_TEXT},
 
     {.name = "placement.dead_after_ms",
      .type = CONFIG_MS,

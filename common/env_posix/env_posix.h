@@ -55,6 +55,22 @@ void env_posix_exit_on_eof(int fd);
  * The result is at least 1. */
 unsigned env_posix_cpu_count(void);
 
+/* Returns the lowest memory limit of this process's cgroup (v1 or v2) and its ancestors, or
+ * UINT64_MAX if there is no limit. /proc and /sys are read under `root`, which is "" except in
+ * tests. */
+uint64_t env_posix_cgroup_memory_limit(const char *root);
+
+/* Returns the cgroup's memory limit or seven eighths of the machine's memory, whichever is smaller.
+ * Returns 0 if both are unknown. */
+uint64_t env_posix_available_memory(void);
+
+/* Returns free heap memory to the kernel if the process's anonymous memory exceeds `budget_bytes`.
+ * glibc keeps a heap for each thread, so the peaks of different threads would otherwise add up.
+ *
+ * Trimming can take tens of milliseconds, so it is repeated only after further growth.
+ * *trimmed_bytes holds the usage after the last trim, and must initially be 0. */
+void env_posix_trim_heap(uint64_t budget_bytes, uint64_t *trimmed_bytes);
+
 /* Raises the soft limit on open file descriptors to the hard limit, and returns the limit. */
 uint64_t env_posix_raise_file_limit(void);
 

@@ -15,6 +15,7 @@
 static enum nk_err check_data_format(struct env_posix_fs *fs, struct nk_text *reason);
 static void open_log(struct program_base *base);
 static void warn_about_obsolete_settings(const struct program_base *base);
+static void log_memory_budget(const struct program_base *base);
 
 enum nk_err program_open(struct program_base *base, struct nk_text *reason)
 {
@@ -40,6 +41,9 @@ enum nk_err program_open(struct program_base *base, struct nk_text *reason)
     }
     if (err == NK_OK) {
         err = program_lock(base->fs, base->role, &base->lock, reason);
+    }
+    if (err == NK_OK && !base->config->server.supervised) {
+        log_memory_budget(base);
     }
     return err;
 }
@@ -153,5 +157,45 @@ static void warn_about_obsolete_settings(const struct program_base *base)
                     "limits.idempotency_max_per_shard has no effect; idempotency records expire by "
                     "time only",
                     NK_LOG_NUMBER("configured", config->limits.idempotency_max_per_shard));
+    }
+}
+
+/* Logs how the memory limit was divided, and warns if the process may exceed it. */
+static void log_memory_budget(const struct program_base *base)
+{
+    const struct nk_config *config = base->config;
+    struct nk_log_field limit = NK_LOG_NUMBER("limit_bytes", config->memory.limit_bytes);
+    bool is_node = strcmp(base->role, "server") == 0;
+    nk_log_info(&base->log, base->role, "memory budget", limit,
+                NK_LOG_NUMBER("needed_bytes", config->memory.needed_bytes));
+    if (is_node || strcmp(base->role, "shardhost") == 0) {
+        nk_log_info(&base->log, base->role, "shardhost memory limits",
+                    NK_LOG_NUMBER("write_buffer_total_bytes", config->lsm.write_buffer_total_bytes),
+                    NK_LOG_NUMBER("block_cache_bytes", config->lsm.block_cache_bytes),
+                    NK_LOG_NUMBER("entry_cache_bytes", config->raft.entry_cache_bytes),
+                    NK_LOG_NUMBER("history_bytes", config->watch.history_bytes),
+                    NK_LOG_NUMBER("pending_bytes", config->memory.pending_bytes),
+                    NK_LOG_NUMBER("reply_bytes", config->memory.reply_bytes),
+                    NK_LOG_NUMBER("scan_bytes", config->memory.scan_bytes));
+    }
+    if (is_node || strcmp(base->role, "gateway") == 0) {
+        nk_log_info(&base->log, base->role, "gateway memory limits",
+                    NK_LOG_NUMBER("inflight_max", config->limits.inflight_max),
+                    NK_LOG_NUMBER("calls_max", config->memory.call_count),
+                    NK_LOG_NUMBER("request_bytes", config->memory.request_bytes),
+                    NK_LOG_NUMBER("response_bytes", config->memory.response_bytes),
+                    NK_LOG_NUMBER("watch_bytes", config->memory.watch_bytes));
+    }
+    if (config->memory.needed_bytes > config->memory.limit_bytes) {
+        nk_log_warn(&base->log, base->role,
+                    "explicit settings exceed the memory limit; reduce them or raise the limit",
+                    limit, NK_LOG_NUMBER("needed_bytes", config->memory.needed_bytes));
+    }
+    if (config->memory.available_bytes != 0 &&
+        config->memory.needed_bytes > config->memory.available_bytes &&
+        config->memory.limit_bytes > config->memory.available_bytes) {
+        nk_log_warn(&base->log, base->role,
+                    "memory.limit_bytes exceeds the memory of the cgroup or the machine", limit,
+                    NK_LOG_NUMBER("available_bytes", config->memory.available_bytes));
     }
 }

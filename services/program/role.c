@@ -47,11 +47,13 @@ struct process {
     uint64_t http_connection_max;
     struct env_posix_worker *worker;
     struct env_posix_heap heap;
+    uint64_t trimmed_bytes;
     struct nk_meta_lmdb *meta;
     struct env_posix_process usage;
     struct nk_process usage_source;
     struct nk_env env;
     struct nk_registry *metrics;
+    struct nk_gauge memory_limit;
     struct nk_health *health;
     struct nk_audit *audit;
     struct nk_service_context context;
@@ -515,6 +517,11 @@ static void open_observability(struct process *process)
     process->usage_source = env_posix_process(&process->usage);
     nk_registry_add_build_info(process->metrics, nk_version_text(), role);
     nk_registry_add_process(process->metrics, &process->usage_source);
+    nk_gauge_set(&process->memory_limit, (int64_t)config->memory.limit_bytes);
+    nk_registry_gauge(process->metrics, "norikv_memory_limit_bytes",
+                      "Effective value of memory.limit_bytes. Under norikv-server, the processes "
+                      "of a node share this limit.",
+                      &process->memory_limit);
     nk_audit_open(&process->env.log, process->metrics, &process->audit);
     nk_health_open(&process->env.clock, role, config->node_id, config->cluster.total_shards,
                    &process->health);
@@ -663,6 +670,10 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
         .idle_timeout_s =
             (unsigned)((config->limits.http_idle_timeout_ms + NK_MS_PER_SEC - 1) / NK_MS_PER_SEC),
         .connection_max = (unsigned)process->http_connection_max,
+        .body_total_bytes_max =
+            nk_min_u64(config->memory.request_bytes / 2, OPS_HTTP_BODY_TOTAL_BYTES),
+        .response_total_bytes_max =
+            nk_min_u64(2 * config->memory.response_bytes, OPS_HTTP_RESPONSE_TOTAL_BYTES),
         .tls = process->tls,
         .metrics_token = process->context.metrics_token,
         .audit = process->audit,
@@ -728,6 +739,9 @@ static void each_second(void *ctx)
 {
     struct process *process = ctx;
     restore_run_dir(process);
+    if (process->base.config->memory.process_bytes != 0) {
+        env_posix_trim_heap(process->base.config->memory.process_bytes, &process->trimmed_bytes);
+    }
     nk_audit_tick(process->audit, nk_mono_us(&process->env.clock));
     if (process->tls != NULL) {
         nk_tls_refresh(process->tls);

@@ -129,6 +129,9 @@ static enum nk_err load_settings(struct program_base *base, const char *config_f
         .environment = (const char *const *)environ,
         .arguments = base->arguments,
         .argument_count = base->argument_count,
+        .role = base->role,
+        .memory_bytes = env_posix_available_memory(),
+        .cpu_count = env_posix_cpu_count(),
     };
     struct nk_text reason;
     struct nk_buf file;

@@ -6,7 +6,9 @@ static const char required[] = "node_id: n1\ndata_dir: /d\n";
 
 void loading_run(struct loading *loading)
 {
-    struct nk_config_input input = {0};
+    struct nk_config_input input = {.role = loading->role,
+                                    .memory_bytes = loading->memory_bytes,
+                                    .cpu_count = LOADING_CPU_COUNT};
     if (loading->yaml != NULL) {
         input.file_name = "n.yaml";
         input.file_text = nk_bytes_of_string(loading->yaml);

@@ -4,11 +4,15 @@
 
 #include "common/config/config.h"
 
+#define LOADING_CPU_COUNT 64
+
 struct loading {
     /* The inputs. Each may be NULL, and the arrays are NULL-terminated. */
     const char *yaml;
     const char *const *environment;
     const char *const *flags;
+    const char *role;
+    uint64_t memory_bytes;
 
     enum nk_err err;
 
