@@ -311,6 +311,14 @@ static bool advance_task(struct task *task, uint64_t *next_us)
     return !task->worker_submitted && (job->halting || task->next == NULL);
 }
 
+/* Returns the number of tasks that the current step may run at a time. Each task holds its own
+ * buffers, so the number shrinks with the memory for backups. */
+static size_t parallel_tasks(const struct job *job)
+{
+    uint64_t bytes = job->admin->config->memory.backup_bytes;
+    return nk_max_size(job->step->parallel * bytes / NK_ADMIN_BACKUP_BYTES_MAX, 1);
+}
+
 /* Starts and advances the tasks of the current step. Returns true if all have finished. */
 static bool run_tasks(struct job *job, uint64_t *next_us)
 {
@@ -318,7 +326,7 @@ static bool run_tasks(struct job *job, uint64_t *next_us)
     bool again = true;
     while (again) {
         while (!job->halting && job->next_index < operation->total &&
-               job->task_count < nk_max_size(job->step->parallel, 1)) {
+               job->task_count < parallel_tasks(job)) {
             begin_task(job);
         }
         again = false;

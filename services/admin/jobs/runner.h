@@ -38,7 +38,8 @@ struct step {
     /* Returns the number of tasks. If NULL, there is one task. */
     size_t (*count)(struct job *job);
 
-    /* The maximum number of concurrent tasks. A value of 0 means 1. */
+    /* The maximum number of concurrent tasks, which a small memory limit reduces. A value of 0
+     * means 1. */
     size_t parallel;
     task_function *begin;
 

@@ -194,7 +194,7 @@ static void dispatch_request(struct host *host, struct caller caller,
         return;
     }
     if (host->pending.count >= NK_SHARDHOST_REQUESTS_MAX ||
-        host_bytes(host) >= NK_SHARDHOST_BYTES_MAX) {
+        host_bytes(host) >= host->config->memory.pending_bytes) {
         replies_add(host->replies, caller, NK_BUSY, "OVERLOADED: too many pending requests", NULL);
         return;
     }

@@ -61,6 +61,10 @@ static void read_value_run(struct nk_job *job)
 {
     struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
     read->err = kv_reader_get(&read->reader, nk_buf_bytes(&read->keys), &read->found, &read->value);
+    if (read->response_bytes_max != 0 && read->value.size > read->response_bytes_max) {
+        read->discarded_bytes = read->value.size;
+        nk_buf_deinit(&read->value);
+    }
 }
 
 static void read_value_done(struct nk_job *job)
@@ -68,7 +72,11 @@ static void read_value_done(struct nk_job *job)
     struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
     const struct request *get = table_read_request(read);
     if (get != NULL) {
-        complete_get(get, read->err, &read->found, nk_buf_bytes(&read->value));
+        /* replies_add needs only the size of a value that exceeds the caller's limit. */
+        struct nk_bytes bytes = read->discarded_bytes > 0
+                                    ? (struct nk_bytes){.size = read->discarded_bytes}
+                                    : nk_buf_bytes(&read->value);
+        complete_get(get, read->err, &read->found, bytes);
     }
     table_read_end(read);
 }

@@ -240,7 +240,7 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
         receive_log_time_report(replica, event);
         /* Limit the unapplied entries of a follower with a slow disk to the host's request
          * budget. */
-        bool within_budget = host_bytes(host) < NK_SHARDHOST_BYTES_MAX / 2;
+        bool within_budget = host_bytes(host) < host->config->memory.pending_bytes / 2;
         replica_step_with_budget(replica, within_budget ? REPLICA_ENTRY_BYTES_MAX : 1, SIZE_MAX,
                                  &received);
         follow_leader_clock(replica, event);

@@ -19,8 +19,9 @@
 #define SCANS_MAX          ((size_t)4096)
 #define SCAN_SHARDS_MAX    ((size_t)1 << 20)
 
-/* The number of scans that hold snapshots, and the memory for the iterators of each one. */
-#define RUNNING_MAX        ((size_t)16)
+/* The scans that hold snapshots divide memory.scan_bytes among their iterators. As many scans run
+ * as can have ITERATOR_BYTES_MAX each, but at least RUNNING_MIN. */
+#define RUNNING_MIN        ((size_t)4)
 #define ITERATOR_BYTES_MAX ((size_t)(16 * NK_MIB))
 
 /* The work of a slice and of a page, in the units of kv_scan_run. A slice takes about a millisecond
@@ -89,6 +90,11 @@ struct scans {
 };
 
 static void submit_slice(struct scan *scan);
+
+static size_t running_max(const struct host *host)
+{
+    return nk_max_size(host->config->memory.scan_bytes / ITERATOR_BYTES_MAX, RUNNING_MIN);
+}
 
 static void free_scan(struct scan *scan)
 {
@@ -234,7 +240,7 @@ static uint64_t resume_scan(struct scan *scan, uint64_t now_us)
         free_scan(scan);
         return UINT64_MAX;
     }
-    if (!ready || scans->running_count == RUNNING_MAX) {
+    if (!ready || scans->running_count >= running_max(scan->host)) {
         return request->deadline_us;
     }
     uint64_t start_us = nk_min_u64(scans->paused_until_us, request->received_us + PAUSE_US_MAX);
@@ -297,7 +303,7 @@ static void set_options(struct scan *scan, const scan_request *message)
         .items_max = nk_min_size(message->items_max, NK_SCAN_ITEMS_MAX),
         .bytes_max = nk_min_size(message->bytes_max, NK_SCAN_PAGE_BYTES),
         .work_max = PAGE_WORK,
-        .iterator_bytes_max = ITERATOR_BYTES_MAX,
+        .iterator_bytes_max = scan->host->config->memory.scan_bytes / running_max(scan->host),
     };
 }
 

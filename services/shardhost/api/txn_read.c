@@ -48,6 +48,9 @@ struct get_result {
     struct get_response response;
 };
 
+/* An upper bound on the encoded size of a result, excluding its value. */
+#define RESULT_OVERHEAD_BYTES ((size_t)96)
+
 static const char too_large_text[] =
     "the response to the transaction would exceed 4 MiB; read fewer keys at a time";
 
@@ -60,15 +63,21 @@ static void read_struct(struct nk_reader *reader, void *out, size_t size)
 
 /* Looks up the keys of a plan in `snapshot` or, if it is NULL, in the memory of `kv`, and appends
  * their values to `out_values`. Returns NK_EXPIRED if the read must wait for a CLOCK command,
- * NK_RESPONSE_FULL if the values are too large, or an error of kv_get. */
+ * NK_RESPONSE_FULL if the values are too large, or an error of kv_get.
+ *
+ * If the values exceed a nonzero `bytes_max`, they are only measured, and *out_discarded_bytes is
+ * set to an upper bound on the size of the response. Otherwise, it is set to 0. */
 static enum nk_err look_up_keys(struct kv *kv, const struct kv_reader *snapshot,
-                                struct nk_bytes plan, struct nk_buf *out_values)
+                                struct nk_bytes plan, size_t bytes_max, struct nk_buf *out_values,
+                                size_t *out_discarded_bytes)
 {
     struct nk_reader reader = nk_reader_of(plan);
     struct read_clock clock;
     read_struct(&reader, &clock, sizeof clock);
     struct nk_buf bytes = {0};
     size_t total_bytes = 0;
+    size_t count = 0;
+    bool discards = false;
     enum nk_err err = NK_OK;
     while (err == NK_OK && nk_reader_remaining(&reader) > 0) {
         struct planned_key planned;
@@ -93,13 +102,16 @@ static enum nk_err look_up_keys(struct kv *kv, const struct kv_reader *snapshot,
         } else if (err == NK_NOT_FOUND) {
             err = NK_OK;
         }
-        if (err == NK_OK) {
+        count++;
+        discards = bytes_max != 0 && total_bytes > bytes_max;
+        if (err == NK_OK && !discards) {
             found.key = planned;
             nk_buf_append(out_values, nk_bytes_of(&found, sizeof found));
             nk_buf_append(out_values, nk_bytes_of(bytes.data, found.size));
         }
     }
     nk_buf_deinit(&bytes);
+    *out_discarded_bytes = discards ? total_bytes + count * RESULT_OVERHEAD_BYTES : 0;
     return err;
 }
 
@@ -148,9 +160,12 @@ static void respond_to_checks(const struct request *txn, struct nk_bytes values)
 }
 
 /* Completes a transaction with the result of look_up_keys. */
-static void complete_txn_read(const struct request *txn, enum nk_err err, struct nk_bytes values)
+static void complete_txn_read(const struct request *txn, enum nk_err err, struct nk_bytes values,
+                              size_t discarded_bytes)
 {
-    if (err == NK_OK) {
+    if (err == NK_OK && discarded_bytes > 0) {
+        replies_withhold(txn->replica->host->replies, txn->caller, discarded_bytes);
+    } else if (err == NK_OK) {
         struct found_value first;
         NK_ASSERT(values.size >= sizeof first);
         memcpy(&first, values.data, sizeof first);
@@ -167,7 +182,8 @@ static void complete_txn_read(const struct request *txn, enum nk_err err, struct
 static void txn_read_run(struct nk_job *job)
 {
     struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
-    read->err = look_up_keys(NULL, &read->reader, nk_buf_bytes(&read->keys), &read->value);
+    read->err = look_up_keys(NULL, &read->reader, nk_buf_bytes(&read->keys),
+                             read->response_bytes_max, &read->value, &read->discarded_bytes);
 }
 
 static void txn_read_done(struct nk_job *job)
@@ -175,7 +191,7 @@ static void txn_read_done(struct nk_job *job)
     struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
     const struct request *txn = table_read_request(read);
     if (txn != NULL) {
-        complete_txn_read(txn, read->err, nk_buf_bytes(&read->value));
+        complete_txn_read(txn, read->err, nk_buf_bytes(&read->value), read->discarded_bytes);
     }
     table_read_end(read);
 }
@@ -210,9 +226,11 @@ static void read_keys(const struct request *txn, const Norikv__V1__TxnRequest *r
         add_to_plan(&plan, request->ops[i]);
     }
     struct nk_buf values = {0};
-    enum nk_err err = look_up_keys(txn->replica->kv, NULL, nk_buf_bytes(&plan), &values);
+    size_t discarded_bytes;
+    enum nk_err err = look_up_keys(txn->replica->kv, NULL, nk_buf_bytes(&plan),
+                                   txn->caller.response_bytes_max, &values, &discarded_bytes);
     if (err != NK_WOULD_BLOCK) {
-        complete_txn_read(txn, err, nk_buf_bytes(&values));
+        complete_txn_read(txn, err, nk_buf_bytes(&values), discarded_bytes);
     } else if (table_read_begin(txn, nk_buf_bytes(&plan), txn_read_run, txn_read_done) != NK_OK) {
         read_reject(txn, NK_BUSY, "OVERLOADED: too many pending disk reads");
     }

@@ -222,7 +222,8 @@ static enum nk_err defer_write(const struct request *write, const char **out_mes
 {
     struct replica *replica = write->replica;
     struct host *host = replica->host;
-    if (host->pending.count >= NK_DEFER_REQUESTS_MAX || host_bytes(host) >= NK_DEFER_BYTES_MAX) {
+    if (host->pending.count >= NK_DEFER_REQUESTS_MAX ||
+        host_bytes(host) >= host->config->memory.pending_bytes / NK_DEFER_DIVISOR) {
         *out_message = "OVERLOADED: too many pending writes";
         return NK_BUSY;
     }

@@ -17,7 +17,7 @@
  * down, the replica is quarantined or loses leadership, or the log is not writable. Every write
  * except a delete is also rejected if the disk is full.
  *
- * Once the host has NK_DEFER_REQUESTS_MAX waiting requests or NK_DEFER_BYTES_MAX waiting bytes,
+ * Once the host has NK_DEFER_REQUESTS_MAX waiting requests or uses half of memory.pending_bytes,
  * writes are rejected with NK_BUSY instead of being deferred. */
 
 #include "services/shardhost/replica/replica.h"

@@ -166,7 +166,7 @@ static inline uint64_t host_now_us(const struct host *host)
     return nk_mono_us(&host->env->clock);
 }
 
-/* Returns the memory that NK_SHARDHOST_BYTES_MAX limits: pending requests, unapplied entries, and
+/* Returns the memory that memory.pending_bytes limits: pending requests, unapplied entries, and
  * the copies of entries that are staged for the log. */
 static inline size_t host_bytes(const struct host *host)
 {

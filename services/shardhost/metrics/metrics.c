@@ -128,6 +128,14 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
                         "Number of responses dropped because the gateway was disconnected or was "
                         "not reading from its connection.",
                         &metrics->dropped_replies);
+    nk_registry_counter(registry, "shardhost_withheld_replies_total",
+                        "Total number of reads that a gateway had to repeat because it or the "
+                        "shardhost had not reserved enough memory for the response.",
+                        &metrics->withheld_replies);
+    nk_registry_gauge(registry, "shardhost_reply_bytes",
+                      "Size in bytes of the responses that are waiting to be sent to remote "
+                      "gateways.",
+                      &metrics->reply_bytes);
     nk_registry_counter(registry, "shardhost_peer_sent_bytes_total",
                         "Total number of bytes sent to other shardhosts.",
                         &metrics->peer_sent_bytes);

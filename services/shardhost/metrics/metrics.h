@@ -18,6 +18,8 @@ struct metrics {
     struct nk_counter elections;
     struct nk_counter dropped_frames;
     struct nk_counter dropped_replies;
+    struct nk_counter withheld_replies;
+    struct nk_gauge reply_bytes;
     struct nk_counter peer_sent_bytes;
     struct nk_counter peer_received_bytes;
     struct nk_counter peer_losses;

@@ -20,6 +20,7 @@ enum nk_err table_read_begin(const struct request *request, struct nk_bytes keys
     read->job.run = run;
     read->job.done = done;
     read->replica = replica;
+    read->response_bytes_max = request->caller.response_bytes_max;
     nk_buf_append(&read->keys, keys);
     kv_reader_acquire(replica->kv, &read->reader);
     enum nk_err err = nk_worker_submit(&host->env->worker, NK_LANE_READ, &read->job);

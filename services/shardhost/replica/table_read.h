@@ -16,6 +16,11 @@ struct table_read {
     /* The key of a get, or the keys that kv_prefetch returned. */
     struct nk_buf keys;
     struct nk_buf value;
+
+    /* The caller's limit on the response, or 0. The worker discards a larger value and records its
+     * size, because the completed reads could otherwise hold any amount of memory. */
+    size_t response_bytes_max;
+    size_t discarded_bytes;
     struct kv_value found;
     enum nk_err err;
 };

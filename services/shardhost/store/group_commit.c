@@ -30,6 +30,7 @@ struct waiter_list {
 
 struct group_commit {
     const struct nk_env *env;
+    const struct nk_config *config;
     struct raftlog *log;
     struct disk *disk;
 
@@ -190,7 +191,8 @@ bool group_commit_written(const struct group_commit *commit, uint64_t number)
 
 bool group_commit_full(const struct group_commit *commit)
 {
-    return raftlog_staged_bytes(commit->log) >= NK_GROUP_COMMIT_BYTES_MAX;
+    return raftlog_staged_bytes(commit->log) >=
+           commit->config->memory.pending_bytes / NK_GROUP_COMMIT_DIVISOR;
 }
 
 enum nk_err group_commit_check_writable(const struct group_commit *commit, const char **out_message)
@@ -233,6 +235,7 @@ void group_commit_open(const struct nk_service_context *context, struct raftlog 
 {
     struct group_commit *commit = nk_alloc_zero(1, sizeof *commit);
     commit->env = context->env;
+    commit->config = context->config;
     commit->log = log;
     commit->disk = disk;
     commit->next_position = nk_alloc_zero(context->config->cluster.total_shards + (size_t)1,

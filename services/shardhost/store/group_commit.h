@@ -3,8 +3,8 @@
 /* Persists the Raft log records of all shards with a single write and a single sync.
  *
  * One group commit runs at a time, on the log worker. Records staged in the meantime go into the
- * next group commit. Once that reaches NK_GROUP_COMMIT_BYTES_MAX, further writes are deferred
- * (write.c). All functions must be called on the event loop thread. */
+ * next group commit. Once that reaches an eighth of memory.pending_bytes, further writes are
+ * deferred (write.c). All functions must be called on the event loop thread. */
 
 #include "services/shardhost/store/disk.h"
 

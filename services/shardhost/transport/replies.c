@@ -13,6 +13,9 @@
 /* The approximate size of a ShardReply, excluding its response and message. */
 #define REPLY_OVERHEAD_BYTES ((size_t)64)
 
+/* The outboxes are sent before the end of the tick when their responses reach this size. */
+#define ARENA_BYTES_SOFT     ((size_t)NK_MIB)
+
 /* A packed ShardReplies message that waits for the send window. */
 struct queued_message {
     struct nk_list link;
@@ -70,6 +73,9 @@ struct replies {
     /* Maps each gateway's nk_peer to its outbox. */
     struct nk_map outboxes;
 
+    /* The total size of the backlogs. */
+    size_t backlog_bytes;
+
     /* When the next heartbeats are due. */
     uint64_t heartbeat_us;
 
@@ -93,9 +99,45 @@ static void add_leader_changes(struct replies *replies, bool all,
                                Norikv__Internal__V1__ShardReplies *message);
 static void free_outbox(struct replies *replies, struct outbox *outbox);
 
+/* Sends all outboxes, so that the memory of their responses can be reused within a tick. */
+static void recycle_arena(struct replies *replies)
+{
+    size_t position = 0;
+    struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&replies->outboxes, &position)) != NULL) {
+        struct outbox *outbox = entry->value;
+        if (outbox->count > 0) {
+            (void)send_outbox(replies, outbox);
+        }
+    }
+    nk_arena_reset(&replies->arena);
+}
+
+/* Returns whether a response may be added to a gateway's backlog. A backlog may be as large as the
+ * memory that remains free, so a slow gateway leaves memory for the others. An empty backlog
+ * accepts any response. */
+static bool backlog_has_space(const struct replies *replies, const struct outbox *outbox,
+                              size_t bytes)
+{
+    return outbox->backlog_bytes == 0 || bytes <= NK_FRAME_WINDOW_SMALL_BYTES ||
+           replies->backlog_bytes + outbox->backlog_bytes + bytes <=
+               replies->context->config->memory.reply_bytes;
+}
+
+static void withhold_response(struct replies *replies, Norikv__Internal__V1__ShardReply *reply,
+                              enum nk_err err, size_t bytes)
+{
+    reply->err = (uint32_t)err;
+    reply->withheld_bytes = (uint32_t)bytes;
+    nk_counter_add(&replies->metrics->withheld_replies, 1);
+}
+
 void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
                  const char *message, const ProtobufCMessage *response)
 {
+    if (replies->arena.used_bytes >= ARENA_BYTES_SOFT) {
+        recycle_arena(replies);
+    }
     struct outbox *outbox = outbox_of(replies, caller.peer);
     Norikv__Internal__V1__ShardReply *reply = nk_arena_alloc(&replies->arena, sizeof *reply);
     norikv__internal__v1__shard_reply__init(reply);
@@ -105,9 +147,11 @@ void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
         reply->message = copy_text(&replies->arena, message);
     }
     size_t response_bytes = response != NULL ? protobuf_c_message_get_packed_size(response) : 0;
-    if (caller.response_bytes_max != 0 && response_bytes > caller.response_bytes_max) {
-        reply->err = NK_RESPONSE_FULL;
-        reply->withheld_bytes = (uint32_t)response_bytes;
+    bool has_limit = caller.response_bytes_max != 0;
+    if (has_limit && response_bytes > caller.response_bytes_max) {
+        withhold_response(replies, reply, NK_RESPONSE_FULL, response_bytes);
+    } else if (has_limit && !backlog_has_space(replies, outbox, response_bytes)) {
+        withhold_response(replies, reply, NK_BUSY, response_bytes);
     } else if (response != NULL) {
         reply->response.len = response_bytes;
         reply->response.data = nk_arena_alloc(&replies->arena, reply->response.len);
@@ -130,6 +174,13 @@ void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
         nk_grow(outbox->replies, outbox->count, &outbox->capacity, sizeof *outbox->replies);
     outbox->replies[outbox->count++] = reply;
     outbox->bytes += bytes;
+}
+
+void replies_withhold(struct replies *replies, struct caller caller, size_t bytes)
+{
+    replies_add(replies, caller, NK_RESPONSE_FULL, NULL, NULL);
+    const struct outbox *outbox = outbox_of(replies, caller.peer);
+    withhold_response(replies, outbox->replies[outbox->count - 1], NK_RESPONSE_FULL, bytes);
 }
 
 void replies_not_leader(struct replies *replies, struct caller caller, const char *leader_node)
@@ -240,8 +291,10 @@ static enum nk_err send_numbered(struct replies *replies, struct outbox *outbox,
     return net->ops->send(net->ctx, outbox->peer, nk_buf_bytes(&replies->frame));
 }
 
-static void free_queued_message(struct outbox *outbox, struct queued_message *queued)
+static void free_queued_message(struct replies *replies, struct outbox *outbox,
+                                struct queued_message *queued)
 {
+    replies->backlog_bytes -= queued->packed.size;
     outbox->backlog_bytes -= queued->packed.size;
     nk_list_remove(&queued->link);
     nk_buf_deinit(&queued->packed);
@@ -261,7 +314,7 @@ void replies_cancel(struct replies *replies, struct caller caller)
 
             /* A partly sent message is completed, because the gateway is reassembling it. */
             if (queued->reply_count == 0 && queued->offset == 0) {
-                free_queued_message(outbox, queued);
+                free_queued_message(replies, outbox, queued);
             }
             return;
         }
@@ -272,7 +325,7 @@ static void drop_backlog(struct replies *replies, struct outbox *outbox)
 {
     NK_LIST_FOR_EACH_SAFE (struct queued_message, queued, &outbox->backlog, link) {
         nk_counter_add(&replies->metrics->dropped_replies, queued->reply_count);
-        free_queued_message(outbox, queued);
+        free_queued_message(replies, outbox, queued);
     }
 }
 
@@ -297,7 +350,7 @@ static void send_backlog(struct replies *replies, struct outbox *outbox)
         if (send_numbered(replies, outbox, &message, message.fragment.len) != NK_OK) {
             drop_backlog(replies, outbox);
         } else if (!message.more_fragments) {
-            free_queued_message(outbox, queued);
+            free_queued_message(replies, outbox, queued);
         }
     }
 }
@@ -311,10 +364,6 @@ static void queue_reply(struct replies *replies, struct outbox *outbox,
     message.replies = &reply;
     message.n_replies = 1;
     size_t bytes = protobuf_c_message_get_packed_size(&message.base);
-    if (outbox->backlog_bytes + bytes > REPLIES_BACKLOG_BYTES_MAX) {
-        drop_backlog(replies, outbox);
-        outbox->number++;
-    }
     bool empty = nk_list_empty(&outbox->backlog);
     struct queued_message *queued =
         empty ? NULL : NK_CONTAINER_OF(outbox->backlog.prev, struct queued_message, link);
@@ -328,6 +377,7 @@ static void queue_reply(struct replies *replies, struct outbox *outbox,
         nk_grow(queued->ids, queued->reply_count, &queued->id_capacity, sizeof *queued->ids);
     queued->ids[queued->reply_count++] = reply->id;
     outbox->backlog_bytes += bytes;
+    replies->backlog_bytes += bytes;
 }
 
 static enum nk_err send_outbox(struct replies *replies, struct outbox *outbox)
@@ -391,6 +441,7 @@ uint64_t replies_flush(struct replies *replies, uint64_t now_us, uint64_t wake_u
         replies->terms_changed = false;
     }
     nk_arena_reset(&replies->arena);
+    nk_gauge_set(&replies->metrics->reply_bytes, (int64_t)replies->backlog_bytes);
     return replies->outboxes.count > 0 ? replies->heartbeat_us : UINT64_MAX;
 }
 

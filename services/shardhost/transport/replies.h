@@ -3,8 +3,14 @@
 /* Sends responses, leader changes and heartbeats to gateways.
  *
  * All output for a gateway is batched into one frame per tick, unless the responses reach
- * NK_FRAME_BYTES_SOFT earlier. Frames are numbered, so that a gateway can detect losses. All
- * functions must be called on the event loop thread. */
+ * NK_FRAME_BYTES_SOFT earlier. Frames are numbered, so that a gateway can detect losses.
+ *
+ * Large replies to a remote gateway wait in a backlog until the send window has space
+ * (frame_window.h), while small replies bypass the backlog. The backlogs of all gateways share
+ * memory.reply_bytes. A local gateway needs no backlog, because it limits the responses that it
+ * requests.
+ *
+ * All functions must be called on the event loop thread. */
 
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "services/shardhost/metrics/metrics.h"
@@ -19,14 +25,10 @@ struct caller {
     /* Set if the request is a client's put, get or delete. */
     bool is_client;
 
-    /* The size of the largest response that the gateway accepts, or 0 for no limit. */
+    /* The size of the largest response that the gateway accepts, or 0 for no limit. Only a read
+     * that the gateway can repeat has a limit. */
     uint32_t response_bytes_max;
 };
-
-/* Large replies to a remote gateway are queued until the send window has space (frame_window.h),
- * while small replies bypass the queue. If the queue exceeds this size, it is dropped, and the
- * gateway detects a gap in the frame numbers. */
-#define REPLIES_BACKLOG_BYTES_MAX ((size_t)(256 * NK_MIB))
 
 struct replies;
 
@@ -35,9 +37,15 @@ void replies_open(const struct nk_service_context *context, struct metrics *metr
 void replies_close(struct replies **replies);
 
 /* Queues a response. `response` is packed immediately and `message` is copied. Both may be NULL. A
- * response that exceeds the caller's limit is replaced with NK_RESPONSE_FULL. */
+ * response that exceeds the caller's limit is replaced with NK_RESPONSE_FULL. If the caller
+ * has a limit and the backlog has no space, the response is replaced with NK_BUSY. In both cases,
+ * the reply reports the size of the response, and the response's data is not accessed. */
 void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
                  const char *message, const ProtobufCMessage *response);
+
+/* Responds with NK_RESPONSE_FULL to a read whose response would have about `bytes`, which must
+ * exceed the caller's limit. */
+void replies_withhold(struct replies *replies, struct caller caller, size_t bytes);
 
 /* Discards the reply to a canceled request if the reply is still waiting for the send window, so
  * that it does not delay later replies. */

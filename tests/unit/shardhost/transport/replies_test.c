@@ -42,3 +42,30 @@ Test(shardhost_replies, queued_reply_to_a_canceled_request_is_not_sent)
     cr_expect_eq(sent_bytes / VALUE_BYTES, 2);
     test_host_close(&node);
 }
+
+Test(shardhost_replies, a_full_backlog_withholds_new_reads_and_drops_nothing)
+{
+    static uint8_t value[VALUE_BYTES];
+    struct test_host node;
+    test_host_open_leading(&node);
+    node.fake.config.memory.reply_bytes = 8 * VALUE_BYTES;
+    struct host *host = node.role;
+    nk_peer gateways[] = {fake_env_inbound_peer(&node.fake), fake_env_inbound_peer(&node.fake)};
+    Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+    batch.accepts_fragments = true;
+    Norikv__V1__GetResponse response = NORIKV__V1__GET_RESPONSE__INIT;
+    response.value = (ProtobufCBinaryData){sizeof value, value};
+
+    /* The first gateway may use half of the memory, and the second one half of the rest. */
+    static const uint64_t withheld[] = {10 - 4, 20 - 4 - 2};
+    for (size_t i = 0; i < NK_COUNT_OF(gateways); i++) {
+        replies_accept_batch(host->replies, gateways[i], &batch);
+        for (uint64_t id = 1; id <= 10; id++) {
+            struct caller caller = {gateways[i], id, true, 2 * VALUE_BYTES};
+            replies_add(host->replies, caller, NK_OK, NULL, &response.base);
+        }
+        cr_expect_eq(nk_counter_get(&host->metrics.withheld_replies), withheld[i]);
+    }
+    cr_expect_eq(nk_counter_get(&host->metrics.dropped_replies), 0);
+    test_host_close(&node);
+}
