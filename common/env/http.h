@@ -77,6 +77,12 @@ struct nk_http_exchange {
 
     /* Reserved for the handler. */
     void *user;
+
+    /* The handler may set this callback before it responds. The server calls it on the HTTP thread
+     * when the response has been sent or discarded. */
+    void (*finished)(void *ctx, void *argument);
+    void *finished_ctx;
+    void *finished_argument;
 };
 
 struct nk_http_exchange_ops {

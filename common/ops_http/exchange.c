@@ -207,6 +207,10 @@ void exchange_free(struct exchange **exchange)
     if ((*exchange)->response != NULL) {
         MHD_destroy_response((*exchange)->response);
     }
+    const struct nk_http_exchange *base = &(*exchange)->base;
+    if (base->finished != NULL) {
+        base->finished(base->finished_ctx, base->finished_argument);
+    }
     nk_buf_deinit(&(*exchange)->body);
     nk_free((*exchange)->target);
     nk_free(*exchange);

@@ -56,6 +56,9 @@
 #define PROBE_ROUND_TRIPS         4
 #define LEAVE_ROUND_TRIPS         2
 
+/* The memory that is assumed for each key watch in order to limit their number. */
+#define KEY_WATCH_BYTES           (NK_KEY_WATCH_BYTES_MAX / NK_KEY_WATCHES_MAX)
+
 /* The gateway normally polls the shardhosts for reports whenever it sends a probe. If the cluster
  * is unhealthy and has changed within the last SETTLE_US, the gateway polls more often, so that
  * /health shows the recovery promptly. The shortest interval is used while an ok-to-stop check is
@@ -94,6 +97,9 @@ struct gateway {
 
     /* The generation of the router that was last passed to the health monitor. */
     uint64_t reported_generation;
+
+    /* Any thread may return a charge. */
+    struct response_budget responses;
     struct gateway_dispatcher *dispatcher;
     struct gateway_scans *scans;
     struct gateway_batches *batches;
@@ -245,6 +251,11 @@ void gateway_cancel(struct gateway *gateway, struct gateway_request *request)
     }
 }
 
+void gateway_release_response(struct gateway *gateway, struct response_charge *charge)
+{
+    wake_loop_if_first(gateway, response_budget_return(&gateway->responses, charge));
+}
+
 void gateway_report_fault(struct gateway *gateway, enum nk_err err, const char *detail,
                           struct nk_text *text)
 {
@@ -324,6 +335,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     open_member(gateway);
     nk_calls_open(&gateway->context, gateway->gossip_client, &gateway->calls);
     gateway_authorizer_open(&gateway->context, gateway->calls, &gateway->authorizer);
+    response_budget_init(&gateway->responses, config->memory.response_bytes);
     struct gateway_dispatcher_options options = {
         .env = context->env,
         .metrics = context->metrics,
@@ -334,7 +346,8 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .timeouts = nk_rpc_timeouts_of(config),
         .request_timeout_us = config->limits.request_timeout_ms * NK_US_PER_MS,
         .inflight_max = nk_min_size(config->limits.inflight_max, NK_GATEWAY_INFLIGHT_MAX),
-        .inflight_bytes_max = NK_GATEWAY_INFLIGHT_BYTES_MAX,
+        .inflight_bytes_max = config->memory.request_bytes,
+        .responses = &gateway->responses,
         .authorizer = gateway->authorizer,
         .completed = handle_request_completed,
         .positions = handle_shard_positions,
@@ -345,6 +358,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .dispatcher = gateway->dispatcher,
         .authorizer = gateway->authorizer,
         .total_shards = config->cluster.total_shards,
+        .bytes_max = nk_min_size(config->memory.response_bytes, NK_GATEWAY_SCAN_BYTES_MAX),
         .completed = handle_request_completed,
         .ctx = gateway,
     };
@@ -353,7 +367,8 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .dispatcher = gateway->dispatcher,
         .authorizer = gateway->authorizer,
         .limits = options.limits,
-        .bytes_max = NK_GATEWAY_BATCH_BYTES_MAX,
+        .bytes_max = nk_min_size(config->memory.request_bytes + config->memory.response_bytes,
+                                 NK_GATEWAY_BATCH_BYTES_MAX),
         .random_seed = context->env->random_seed,
         .operation_completed = count_batch_operation,
         .completed = handle_request_completed,
@@ -362,10 +377,10 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     gateway_batches_open(&batch_options, &gateway->batches);
     cluster_watches_open(NK_GATEWAY_WATCHERS_MAX, config->node_id, &gateway->cluster_watches);
     open_key_watches(gateway);
-    wait_queue_open(NK_GATEWAY_WAITING_MAX, NK_GATEWAY_WAITING_BYTES_MAX,
-                    &gateway->waiting_requests);
-    wait_queue_open(NK_GATEWAY_WAITING_MAX, NK_GATEWAY_WAITING_BYTES_MAX,
-                    &gateway->waiting_watches);
+    size_t waiting_bytes =
+        nk_min_size(config->memory.request_bytes / 2, NK_GATEWAY_WAITING_BYTES_MAX);
+    wait_queue_open(NK_GATEWAY_WAITING_MAX, waiting_bytes, &gateway->waiting_requests);
+    wait_queue_open(NK_GATEWAY_WAITING_MAX, waiting_bytes, &gateway->waiting_watches);
     nk_shared_bytes_init(&gateway->processes);
     gateway_metrics_init(&gateway->metrics, context->metrics);
     health_monitor_open(&gateway->context, &gateway->monitor);
@@ -420,6 +435,7 @@ static uint64_t gateway_tick(void *role)
     if (nk_gossip_client_generation(gateway->gossip_client) != gateway->generation) {
         apply_cluster_state(gateway);
     }
+    response_budget_collect(&gateway->responses);
     resume_waiters(gateway);
     drain_request_queues(gateway);
     drain_watch_queues(gateway);
@@ -478,6 +494,9 @@ static uint64_t gateway_tick(void *role)
     nk_gauge_set(&gateway->metrics.inflight_bytes,
                  (int64_t)gateway_dispatcher_inflight_bytes(gateway->dispatcher));
     nk_gauge_set(&gateway->metrics.batch_bytes, (int64_t)gateway_batches_bytes(gateway->batches));
+    nk_gauge_set(&gateway->metrics.response_bytes,
+                 (int64_t)(gateway->responses.bytes + gateway->responses.speculative_bytes));
+    nk_gauge_set(&gateway->metrics.waiting_reads, (int64_t)gateway->responses.waiting_count);
     nk_gauge_set(&gateway->metrics.relayed, rpc_stats->relayed_count);
     nk_gauge_set(&gateway->metrics.watches,
                  (int64_t)cluster_watches_count(gateway->cluster_watches));
@@ -551,6 +570,7 @@ static void gateway_deinit(void **role)
     key_watches_close(&gateway->key_watches);
     gateway_dispatcher_close(&gateway->dispatcher);
     gateway_batches_close(&gateway->batches);
+    response_budget_deinit(&gateway->responses);
     ok_to_stop_close(&gateway->ok_to_stop);
     health_monitor_close(&gateway->monitor);
     nk_calls_close(&gateway->calls);
@@ -640,8 +660,8 @@ static void open_key_watches(struct gateway *gateway)
         .cluster_id = nk_bus_cluster_id(context->bus),
         .total_shards = context->config->cluster.total_shards,
         .key_bytes_max = context->config->limits.max_key_bytes,
-        .count_max = NK_KEY_WATCHES_MAX,
-        .bytes_max = NK_KEY_WATCH_BYTES_MAX,
+        .count_max = context->config->memory.watch_bytes / KEY_WATCH_BYTES,
+        .bytes_max = context->config->memory.watch_bytes,
         .queue_bytes_max = context->config->watch.history_bytes,
         .random_seed = context->env->random_seed,
         .submit = submit_watch_scan,
@@ -702,6 +722,19 @@ static void complete_with_authorization(struct gateway *gateway, struct gateway_
     handle_request_completed(gateway, request);
 }
 
+/* Starts a batch, unless its client is not reading its responses. The results of writes cannot
+ * wait for memory like the responses of reads, so they would otherwise accumulate. */
+static void accept_batch(struct gateway *gateway, struct gateway_request *request, uint64_t now)
+{
+    if (response_budget_is_overdrawn(&gateway->responses, &request->caller.address)) {
+        gateway_request_set_error(request, NK_BUSY,
+                                  "this connection has too many unread responses");
+        handle_request_completed(gateway, request);
+    } else {
+        gateway_batches_accept(gateway->batches, request, now);
+    }
+}
+
 static void accept_request(struct gateway *gateway, struct gateway_request *request, uint64_t now)
 {
     switch (gateway_operation_of(request->op)->handler) {
@@ -709,7 +742,7 @@ static void accept_request(struct gateway *gateway, struct gateway_request *requ
         gateway_dispatcher_accept(gateway->dispatcher, request, now);
         break;
     case GATEWAY_HANDLER_BATCH:
-        gateway_batches_accept(gateway->batches, request, now);
+        accept_batch(gateway, request, now);
         break;
     case GATEWAY_HANDLER_ADMIN_PROXY:
         admin_proxy_accept(gateway->admin, request, now);
@@ -916,6 +949,11 @@ static void release_request(struct gateway *gateway, struct gateway_request *req
     }
     if (gateway_operation_of(request->op)->metric_label != NULL) {
         gateway_metrics_count(&gateway->metrics, request, now_us(gateway) - request->submitted_us);
+    }
+    if (request->keeps_response && request->err == NK_OK &&
+        request->response.size > RESPONSE_SMALL_BYTES) {
+        request->charge = response_budget_charge(&gateway->responses, &request->caller.address,
+                                                 request->response.size);
     }
     nk_buf_deinit(&request->rewritten);
     gateway->released_count++;

@@ -60,6 +60,10 @@ void gateway_count_unsubmitted(struct gateway *gateway, const struct gateway_req
  * so the request must remain valid until both have returned. */
 void gateway_cancel(struct gateway *gateway, struct gateway_request *request);
 
+/* Reports that the frontend has sent or discarded a response. `charge` is the request's field of
+ * that name, and must not be NULL. Every charge must be released before deinit. Thread-safe. */
+void gateway_release_response(struct gateway *gateway, struct response_charge *charge);
+
 /* Logs `detail` with a new error ID, and appends a message with that ID to `text`. A frontend calls
  * this function from `done` if it cannot decode a successful response. */
 void gateway_report_fault(struct gateway *gateway, enum nk_err err, const char *detail,

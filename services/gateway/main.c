@@ -1,7 +1,6 @@
 /* The entry point of norikv-gateway, which runs the gateway role with its gRPC and HTTP
  * frontends. */
 #include "common/base/alloc.h"
-#include "common/base/limits.h"
 #include "services/gateway/grpc/grpc.h"
 #include "services/gateway/http/http.h"
 #include "services/gateway/node_metrics/node_metrics.h"
@@ -25,9 +24,10 @@ static enum nk_err frontend_open(const struct nk_service_context *context, struc
         .request_bytes_max = config->limits.request_max_bytes,
         /* The gateway role enforces its own in-flight limits. The frontend's limit also covers
          * calls that never reach the role. */
-        .inflight_max = NK_GATEWAY_INFLIGHT_MAX + NK_GATEWAY_WATCHERS_MAX +
-                        GATEWAY_GRPC_PUBLIC_STREAMS_MAX + GATEWAY_GRPC_WATCH_CALLS_MAX,
+        .inflight_max = config->memory.call_count,
         .requests_max = config->limits.inflight_max,
+        .request_total_bytes_max = config->memory.request_bytes,
+        .watch_bytes_max = config->memory.watch_bytes,
         .connection_age_ms = config->limits.connection_age_ms,
         .adaptive_window = config->limits.adaptive_window,
         .clock = context->env->clock,

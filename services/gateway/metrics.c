@@ -59,6 +59,13 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
                       "Total size of the requests in flight, in bytes.", &metrics->inflight_bytes);
     nk_registry_gauge(registry, "gateway_batch_bytes",
                       "Memory used by the batches in progress, in bytes.", &metrics->batch_bytes);
+    nk_registry_gauge(registry, "gateway_response_bytes",
+                      "Memory in bytes that holds unsent responses or is reserved for the "
+                      "responses of reads in progress.",
+                      &metrics->response_bytes);
+    nk_registry_gauge(registry, "gateway_reads_waiting_for_memory",
+                      "Number of reads that are waiting for memory for their responses.",
+                      &metrics->waiting_reads);
     nk_registry_gauge(
         registry, "gateway_watches",
         "Number of open client streams that are watching the cluster view for changes.",

@@ -39,6 +39,8 @@ struct gateway_metrics {
     struct nk_gauge inflight_requests;
     struct nk_gauge inflight_bytes;
     struct nk_gauge batch_bytes;
+    struct nk_gauge response_bytes;
+    struct nk_gauge waiting_reads;
     struct nk_gauge watches;
     struct nk_gauge waiting_for_users;
     struct nk_gauge relayed;

@@ -41,13 +41,21 @@ static_assert((NK_BATCH_OPS_MAX + 2) * RESULT_RESERVED_BYTES + NK_VALUE_BYTES_MA
                   NK_RESPONSE_BYTES_MAX,
               "at least one get must fit into the response");
 
+/* The state of an incomplete operation. Each one is allocated separately, so that a batch that
+ * waits for one shard does not hold the memory of its other operations. */
 struct batch_op {
     struct gateway_internal_request internal;
     struct batch *batch;
+    struct batch_slot *slot;
     struct nk_bytes idempotency_key;
 
     /* The part of the response budget that is reserved until the operation completes. */
     size_t reserved_bytes;
+};
+
+struct batch_slot {
+    /* The operation, or NULL if it has completed. */
+    struct batch_op *op;
 
     /* The location of the encoded result in batch.results. */
     size_t result_offset;
@@ -67,12 +75,13 @@ struct batch {
     /* This batch's part of gateway_batches.bytes. */
     size_t charged_bytes;
     size_t get_count;
+    size_t completed_count;
     size_t failed_count;
 
     /* The number of incomplete operations, plus one while the operations are being submitted. */
     size_t pending_count;
     size_t count;
-    struct batch_op ops[];
+    struct batch_slot slots[];
 };
 
 struct gateway_batches {
@@ -111,8 +120,22 @@ static void charge_memory(struct batch *batch, size_t bytes)
     batch->batches->bytes += bytes;
 }
 
+static void free_op(struct batch_op *op)
+{
+    op->batch->charged_bytes -= sizeof *op;
+    op->batch->batches->bytes -= sizeof *op;
+    op->slot->op = NULL;
+    nk_buf_deinit(&op->internal.request.rewritten);
+    nk_free(op);
+}
+
 static void free_batch(struct batch *batch)
 {
+    for (size_t i = 0; i < batch->count; i++) {
+        if (batch->slots[i].op != NULL) {
+            free_op(batch->slots[i].op);
+        }
+    }
     batch->request->entry = NULL;
     batch->batches->bytes -= batch->charged_bytes;
     nk_buf_deinit(&batch->results);
@@ -151,15 +174,16 @@ static void store_result(struct batch_op *op, enum nk_err err, struct nk_bytes p
         wire_put_header(inner + inner_size, err != NK_OK ? MESSAGE_FIELD : response_field_of(kind),
                         WIRE_BYTES, payload.size);
 
-    op->result_offset = batch->results.size;
+    struct batch_slot *slot = op->slot;
+    slot->result_offset = batch->results.size;
     wire_add_header(&batch->results, RESULTS_FIELD, WIRE_BYTES, inner_size + payload.size);
     nk_buf_append(&batch->results, nk_bytes_of(inner, inner_size));
     nk_buf_append(&batch->results, payload);
-    op->result_bytes = batch->results.size - op->result_offset;
+    slot->result_bytes = batch->results.size - slot->result_offset;
 
-    NK_ASSERT(op->result_bytes <= batch->available_bytes + op->reserved_bytes);
-    batch->available_bytes = batch->available_bytes + op->reserved_bytes - op->result_bytes;
-    charge_memory(batch, op->result_bytes);
+    NK_ASSERT(slot->result_bytes <= batch->available_bytes + op->reserved_bytes);
+    batch->available_bytes = batch->available_bytes + op->reserved_bytes - slot->result_bytes;
+    charge_memory(batch, slot->result_bytes);
     batch->batches->options.operation_completed(batch->batches->options.ctx, kind, err);
 }
 
@@ -168,9 +192,9 @@ static void respond(struct batch *batch)
     struct nk_buf response = {0};
     nk_buf_reserve(&response, batch->results.size + WIRE_HEADER_BYTES_MAX);
     for (size_t i = 0; i < batch->count; i++) {
-        const struct batch_op *op = &batch->ops[i];
+        const struct batch_slot *slot = &batch->slots[i];
         nk_buf_append(&response,
-                      nk_bytes_of(batch->results.data + op->result_offset, op->result_bytes));
+                      nk_bytes_of(batch->results.data + slot->result_offset, slot->result_bytes));
     }
     if (NK_BUG_INJECTED(batch_results_unordered)) {
         nk_buf_clear(&response);
@@ -233,19 +257,29 @@ static void complete_op(struct gateway_request *request)
     }
     store_result(op, request->err,
                  request->err == NK_OK ? request->response : nk_bytes_of_string(request->text));
-    nk_buf_deinit(&request->rewritten);
-    decrement_pending(op->batch);
+    struct batch *batch = op->batch;
+    batch->request->waited_for_memory |= request->waited_for_memory;
+    free_op(op);
+    atomic_store_explicit(&batch->request->completed_cost, ++batch->completed_count,
+                          memory_order_relaxed);
+    decrement_pending(batch);
 }
 
 /* ---- Validation ---- */
 
-/* Initializes an operation. If the operation is invalid, its request holds the error. */
-static void init_op(struct batch *batch, struct batch_op *op, struct gateway_nested_op nested)
+/* Creates an operation. If the operation is invalid, its request holds the error. */
+static void create_op(struct batch *batch, struct batch_slot *slot, struct gateway_nested_op nested)
 {
+    struct batch_op *op = nk_alloc(sizeof *op);
+    slot->op = op;
     *op = (struct batch_op){
-        .internal = {.request = {.op = nested.op, .message = nested.message, .done = complete_op},
+        .internal = {.request = {.op = nested.op,
+                                 .caller.address = batch->request->caller.address,
+                                 .message = nested.message,
+                                 .done = complete_op},
                      .destination = GATEWAY_TO_KEY},
         .batch = batch,
+        .slot = slot,
         .reserved_bytes = RESULT_RESERVED_BYTES,
     };
     char reason[GATEWAY_TEXT_BYTES_MAX];
@@ -271,13 +305,13 @@ static enum nk_err check_duplicate_keys(const struct batch *batch, struct nk_tex
     /* An open-addressing table that holds the index of the first operation on each key, plus 1. */
     uint16_t slots[KEY_SLOTS] = {0};
     for (size_t i = 0; i < batch->count; i++) {
-        const struct gateway_internal_request *op = &batch->ops[i].internal;
+        const struct gateway_internal_request *op = &batch->slots[i].op->internal;
         if (op->request.err != NK_OK) {
             continue;
         }
         size_t slot = nk_xxh64(op->key, batch->batches->options.random_seed) % KEY_SLOTS;
         while (slots[slot] != 0 &&
-               !nk_bytes_equal(batch->ops[slots[slot] - 1].internal.key, op->key)) {
+               !nk_bytes_equal(batch->slots[slots[slot] - 1].op->internal.key, op->key)) {
             slot = (slot + 1) % KEY_SLOTS;
         }
         if (slots[slot] == 0) {
@@ -286,7 +320,7 @@ static enum nk_err check_duplicate_keys(const struct batch *batch, struct nk_tex
         }
         size_t first = slots[slot] - 1U;
         if (op->request.op != GATEWAY_OP_GET ||
-            batch->ops[first].internal.request.op != GATEWAY_OP_GET) {
+            batch->slots[first].op->internal.request.op != GATEWAY_OP_GET) {
             nk_text_printf(
                 text,
                 "ops[%zu] and ops[%zu] use the same key, and at least one of them writes "
@@ -306,7 +340,7 @@ static enum nk_err read_ops(struct batch *batch, struct gateway_op_list *list, s
             nk_text_printf(text, "ops[%zu] is a check, which is allowed only in a transaction", i);
             return NK_INVALID;
         }
-        init_op(batch, &batch->ops[i], nested);
+        create_op(batch, &batch->slots[i], nested);
         batch->get_count += nested.op == GATEWAY_OP_GET;
     }
     return batch->get_count == batch->count ? NK_OK : check_duplicate_keys(batch, text);
@@ -321,12 +355,13 @@ static enum nk_err create_batch(struct gateway_batches *batches, struct gateway_
     if (err != NK_OK) {
         return err;
     }
-    size_t state_bytes = sizeof(struct batch) + list.count * sizeof(struct batch_op);
+    size_t batch_bytes = sizeof(struct batch) + list.count * sizeof(struct batch_slot);
+    size_t state_bytes = batch_bytes + list.count * sizeof(struct batch_op);
     if (!has_memory_for(batches, state_bytes + request->message.size)) {
         nk_text_add(text, "too many batches in progress on this gateway");
         return NK_BUSY;
     }
-    struct batch *batch = nk_alloc(state_bytes);
+    struct batch *batch = nk_alloc_zero(1, batch_bytes);
     *batch = (struct batch){
         .batches = batches,
         .request = request,
@@ -377,9 +412,9 @@ static void submit_ops(struct batch *batch, const struct gateway_identity *ident
     uint64_t deadline_us = op_deadline_us(batch->request->deadline_us, now_us);
     size_t share_bytes = batch->available_bytes / nk_max_size(batch->get_count, 1);
     for (size_t i = 0; i < batch->count; i++) {
-        struct gateway_internal_request *internal = &batch->ops[i].internal;
+        struct gateway_internal_request *internal = &batch->slots[i].op->internal;
         if (internal->request.err == NK_OK && options->authorizer != NULL) {
-            authorize_op(&batch->ops[i], identity);
+            authorize_op(batch->slots[i].op, identity);
         }
         if (internal->request.err != NK_OK) {
             complete_op(&internal->request);
@@ -427,9 +462,10 @@ void gateway_batches_cancel(struct gateway_batches *batches, struct gateway_requ
         return;
     }
     for (size_t i = 0; i < batch->count; i++) {
-        struct gateway_request *op = &batch->ops[i].internal.request;
-        gateway_dispatcher_cancel(batches->options.dispatcher, op);
-        nk_buf_deinit(&op->rewritten);
+        struct batch_op *op = batch->slots[i].op;
+        if (op != NULL) {
+            gateway_dispatcher_cancel(batches->options.dispatcher, &op->internal.request);
+        }
     }
     free_batch(batch);
 }

@@ -8,6 +8,7 @@
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/scan.pb-c.h"
 #include "services/gateway/api/scan_merge.h"
+#include "services/gateway/request/admission.h"
 #include "services/gateway/request/status.h"
 
 /* Each part may return this much more than its share of the page. */
@@ -54,8 +55,10 @@ struct scan {
 struct gateway_scans {
     struct gateway_scans_options options;
 
-    /* The number of scans in progress, and the memory that their parts hold. */
+    /* The number of scans in progress, how many of them read several shards, and the memory that
+     * their parts hold. */
     size_t count;
+    size_t multi_shard_count;
     size_t bytes;
 
     /* The parts that the dispatcher has completed since the last tick. They are processed later,
@@ -81,6 +84,7 @@ static void free_scan(struct scan *scan)
         nk_free(part);
     }
     scans->count--;
+    scans->multi_shard_count -= scan->shard_count > 1;
     scans->bytes -= scan->bytes;
     scan->request->entry = NULL;
     nk_free(scan);
@@ -153,8 +157,11 @@ static void handle_part_done(struct gateway_request *request)
 {
     struct part *part = NK_CONTAINER_OF(request, struct part, internal.request);
     struct gateway_scans *scans = part->scan->scans;
+    part->scan->request->waited_for_memory |= request->waited_for_memory;
+
+    /* The scan's own parts do not count, because a page could otherwise never fit. */
     if (request->err == NK_OK &&
-        scans->bytes + request->response.size > NK_GATEWAY_SCAN_BYTES_MAX) {
+        scans->bytes - part->scan->bytes + request->response.size > scans->options.bytes_max) {
         gateway_request_set_error(request, NK_BUSY, overloaded_text);
     } else if (request->err == NK_OK) {
         part->response =
@@ -214,6 +221,7 @@ static void submit_part(struct scan *scan, const uint32_t *shards, size_t count,
     pack_part_request(part);
     add_bytes(scan, size + part->message.capacity);
 
+    part->internal.request.caller.address = scan->request->caller.address;
     part->internal.request.op = GATEWAY_OP_SCAN_SHARDS;
     part->internal.request.message = nk_buf_bytes(&part->message);
     part->internal.request.deadline_us = scan->deadline_us;
@@ -295,6 +303,10 @@ static void process_part(struct part *part, uint64_t now_us)
                                            : part->response->n_shards) == scan->shard_count) {
         complete_with_page(scan);
     } else if (!NK_BUG_INJECTED(scan_omits_uncovered_shards)) {
+        atomic_store_explicit(&scan->request->completed_cost,
+                              ADMISSION_SCAN_COST * scan->covered_count / scan->shard_count,
+                              memory_order_relaxed);
+
         /* As with a get, only the first attempt of a stale read goes to the nearest replica. */
         submit_parts(scan, uncovered, uncovered_count, false, now_us);
     }
@@ -326,8 +338,7 @@ static enum nk_err admit_scan(struct scan *scan, struct nk_text *text)
         err = gateway_authorizer_check_range(scans->options.authorizer, &request->caller,
                                              scan->query.range, text);
     }
-    if (err == NK_OK &&
-        (scans->count > NK_GATEWAY_SCANS_MAX || scans->bytes > NK_GATEWAY_SCAN_BYTES_MAX)) {
+    if (err == NK_OK && scans->bytes > scans->options.bytes_max) {
         nk_text_add(text, overloaded_text);
         err = NK_BUSY;
     }
@@ -378,7 +389,11 @@ void gateway_scans_accept(struct gateway_scans *scans, struct gateway_request *r
             : now_us + gateway_dispatcher_default_timeout_us(scans->options.dispatcher);
     uint32_t *shards = nk_alloc(scans->options.total_shards * sizeof *shards);
     scan->shard_count = select_shards(scan, shards);
-    if (scan->shard_count > 0) {
+    scans->multi_shard_count += scan->shard_count > 1;
+    if (scan->shard_count > 1 && scans->multi_shard_count > NK_GATEWAY_SCANS_MAX) {
+        gateway_request_set_error(request, NK_BUSY, overloaded_text);
+        complete_scan(scan);
+    } else if (scan->shard_count > 0) {
         submit_parts(scan, shards, scan->shard_count, scan->query.any_replica, now_us);
     } else {
         request->err = NK_OK;

@@ -13,11 +13,11 @@
 
 struct gateway_grpc;
 
-/* Health watches and reflection streams require no credentials, so they may use only a fraction of
- * `inflight_max`. */
+/* Health watches and reflection streams require no credentials, so they may use only this many
+ * calls and at most an eighth of `inflight_max`. */
 #define GATEWAY_GRPC_PUBLIC_STREAMS_MAX ((size_t)2048)
 
-/* The number of Watch and MultiWatch calls, which also count toward `inflight_max`. */
+/* The number of Watch and MultiWatch calls, which may also use at most half of `inflight_max`. */
 #define GATEWAY_GRPC_WATCH_CALLS_MAX    ((size_t)16384)
 
 struct gateway_grpc_options {
@@ -32,6 +32,10 @@ struct gateway_grpc_options {
 
     /* The number of requests and batch operations that the gateway role can have in flight. */
     size_t requests_max;
+
+    /* The memory for the requests in progress, and for the responses of key watches. */
+    size_t request_total_bytes_max;
+    size_t watch_bytes_max;
 
     /* The maximum age of a connection, or 0 for no limit. */
     uint32_t connection_age_ms;

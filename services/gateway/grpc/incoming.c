@@ -63,9 +63,10 @@ static bool can_admit_public_stream(const struct rpc_incoming *incoming)
 {
     const struct gateway_grpc *frontend = incoming->endpoint->frontend;
     size_t host_count = nk_host_table_count(&frontend->public_by_host, &incoming->peer);
-    return frontend->public_count < GATEWAY_GRPC_PUBLIC_STREAMS_MAX &&
-           (host_count < GATEWAY_GRPC_PUBLIC_STREAMS_MAX / 2 ||
-            nk_endpoint_is_localhost(&incoming->peer));
+    size_t count_max =
+        nk_min_size(GATEWAY_GRPC_PUBLIC_STREAMS_MAX, frontend->options.inflight_max / 8);
+    return frontend->public_count < count_max &&
+           (host_count < count_max / 2 || nk_endpoint_is_localhost(&incoming->peer));
 }
 
 bool rpc_incoming_admit(struct rpc_incoming *incoming, bool ok)

@@ -47,8 +47,8 @@
  * gRPC checks its size. */
 #define IDENTITY_ONLY           (1 << GRPC_COMPRESS_NONE)
 
-/* The memory quota for all requests and responses, including incomplete requests. Above it, gRPC
- * resets streams, and clients receive RESOURCE_EXHAUSTED. */
+/* The upper bound of gRPC's memory quota, which covers open calls and incomplete requests. Above
+ * the quota, gRPC resets streams, and clients receive RESOURCE_EXHAUSTED. */
 #define MEMORY_BYTES_MAX        (2 * NK_GATEWAY_INFLIGHT_BYTES_MAX)
 
 /* The maximum duration of a poll. It bounds the delay in handling a health change or a newly paused
@@ -264,8 +264,10 @@ static grpc_server *create_server(const struct gateway_grpc_options *options)
         /* The gateway does not serve channelz. */
         {GRPC_ARG_ENABLE_CHANNELZ, 0},
     };
+    size_t quota_bytes =
+        2 * options->request_total_bytes_max + options->inflight_max * NK_GATEWAY_CALL_BYTES;
     grpc_resource_quota *quota = grpc_resource_quota_create("norikv");
-    grpc_resource_quota_resize(quota, MEMORY_BYTES_MAX);
+    grpc_resource_quota_resize(quota, nk_min_size(quota_bytes, MEMORY_BYTES_MAX));
     grpc_arg args[NK_COUNT_OF(settings) + 1];
     for (size_t i = 0; i < NK_COUNT_OF(settings); i++) {
         args[i].type = GRPC_ARG_INTEGER;
@@ -357,7 +359,9 @@ static void *poll_completion_queue(void *arg)
 static gpr_timespec prepare_poll(const struct gateway_grpc *frontend)
 {
     uint64_t now_us = nk_mono_us(&frontend->options.clock);
-    uint64_t timeout_us = nk_min_u64(connections_tick(now_us) - now_us, POLL_US_MAX);
+    uint64_t poll_us =
+        frontend->unary.admission.waiting_count > 0 ? ADMISSION_REFRESH_US : POLL_US_MAX;
+    uint64_t timeout_us = nk_min_u64(connections_tick(now_us) - now_us, poll_us);
     return gpr_time_add(gpr_now(GPR_CLOCK_MONOTONIC),
                         gpr_time_from_micros((int64_t)timeout_us, GPR_TIMESPAN));
 }
@@ -369,6 +373,7 @@ static void send_heartbeat(struct gateway_grpc *frontend)
     if (frontend->gateway != NULL && now_us >= frontend->heartbeat_due_us) {
         frontend->heartbeat_due_us = now_us + HEARTBEAT_MS * NK_US_PER_MS;
         listener_close_idle();
+        connections_close_stalled(now_us);
         if (listener_is_healthy()) {
             gateway_record_port_heartbeat(frontend->gateway);
         }

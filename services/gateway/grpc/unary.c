@@ -20,10 +20,7 @@
 #include "services/gateway/request/status.h"
 
 /* The size of the pool of recycled calls. Reusing them improves cache locality. */
-#define FREE_CALLS_MAX       ((size_t)2048)
-
-/* Responses up to this size are bounded by the number of open calls, and are not charged. */
-#define SMALL_RESPONSE_BYTES ((size_t)(8 * NK_KIB))
+#define FREE_CALLS_MAX ((size_t)2048)
 
 struct call {
     /* The link in rpc_unary.free_calls. */
@@ -55,9 +52,6 @@ struct call {
     char *long_text;
     grpc_metadata hint;
     bool has_hint;
-
-    /* The size that is charged to `connection` until the response has been sent, or 0. */
-    size_t charged_bytes;
     struct connection_id connection;
 };
 
@@ -77,7 +71,12 @@ void rpc_unary_init(struct rpc_unary *unary, const struct gateway_grpc_options *
     struct nk_registry *metrics = options->metrics;
     nk_mpsc_init(&unary->responses);
     unary->responses_tag.event = responses_ready;
-    gateway_admission_init(&unary->admission, options->requests_max, handle_admission);
+
+    /* Watch calls may use the other half of the calls. */
+    const struct gateway_admission_limits limits = {.units_max = options->requests_max,
+                                                    .calls_max = options->inflight_max / 2,
+                                                    .bytes_max = options->request_total_bytes_max};
+    gateway_admission_init(&unary->admission, limits, handle_admission);
     nk_list_init(&unary->free_calls);
     nk_registry_gauge(metrics, "gateway_admission_waiting_requests",
                       "Number of batches and scans that are waiting for earlier requests on the "
@@ -145,11 +144,15 @@ static void admit_call(struct gateway_grpc *frontend, struct call *call)
         call_recycle(frontend, call);
         return;
     }
+    if (!GRPC_SLICE_IS_EMPTY(call->message)) {
+        /* The message was copied, so the original is no longer needed. */
+        grpc_byte_buffer_destroy(call->incoming.payload);
+        call->incoming.payload = NULL;
+    }
     call->pending = 1;
     call->watches_close = false;
     call->response = NULL;
     call->has_hint = false;
-    call->charged_bytes = 0;
     call->closed_tag.event = call_closed;
     call->sent_tag.event = call_response_sent;
     call->connection = connections_find_peer(&call->incoming.peer);
@@ -159,6 +162,7 @@ static void admit_call(struct gateway_grpc *frontend, struct call *call)
     request->op = call->incoming.endpoint->method->op;
     request->deadline_us = rpc_deadline_us(frontend, call->incoming.deadline);
     request->done = call_done;
+    request->keeps_response = true;
     gateway_admission_request(&frontend->unary.admission, &call->ticket, request,
                               nk_mono_us(&frontend->options.clock));
     if (call->ticket.state == ADMISSION_WAITING) {
@@ -205,27 +209,13 @@ static void release_ticket(struct call *call)
 
 /* ---- Responses ---- */
 
-/* Charges the response to its connection, or replaces the response with an error. Only reads are
- * rejected, because OVERLOADED means that the request had no effect. */
-static void charge_response(struct call *call)
-{
-    struct gateway_request *request = &call->request;
-    bool is_read = request->op == GATEWAY_OP_GET || request->op == GATEWAY_OP_SCAN;
-    if (connections_charge_response(call->connection, request->response.size, is_read)) {
-        call->charged_bytes = request->response.size;
-    } else {
-        gateway_request_set_error(request, NK_BUSY,
-                                  "this connection has too many unread responses");
-    }
-}
-
 /* Queues the response. Runs on the event loop thread, or on the completion queue thread if
  * the request is rejected immediately. */
 static void call_done(struct gateway_request *request)
 {
     struct call *call = NK_CONTAINER_OF(request, struct call, request);
-    if (request->err == NK_OK && request->response.size > SMALL_RESPONSE_BYTES) {
-        charge_response(call);
+    if (request->charge != NULL) {
+        connections_add_response(call->connection);
     }
     if (request->err == NK_OK) {
         call->response = rpc_copy_to_buffer(request->response);
@@ -302,6 +292,9 @@ void rpc_unary_flush(struct gateway_grpc *frontend)
         unary->has_responses = false;
         send_queued_responses(unary);
     }
+    if (unary->admission.waiting_count > 0) {
+        gateway_admission_refresh(&unary->admission, nk_mono_us(&frontend->options.clock));
+    }
     if (unary->has_requests) {
         unary->has_requests = false;
         gateway_wake(frontend->gateway);
@@ -343,8 +336,9 @@ static void call_release_if_done(struct call *call)
     if (call->response != NULL) {
         grpc_byte_buffer_destroy(call->response);
     }
-    if (call->charged_bytes > 0) {
-        connections_release_response(call->connection, call->charged_bytes);
+    if (call->request.charge != NULL) {
+        connections_remove_response(call->connection);
+        gateway_release_response(frontend->gateway, call->request.charge);
     }
     if (call->has_hint) {
         grpc_slice_unref(call->hint.value);

@@ -16,9 +16,10 @@
 #include "proto/wire.h"
 
 /* A response is orphaned if its watch has ended, so that it no longer counts toward the gateway's
- * memory limit. Once the orphaned responses of all calls exceed the first limit, a watch that ends
- * loses its queued responses, and each call that exceeds the second limit is canceled. */
-#define ORPHANED_BYTES_MAX      ((size_t)(64 * NK_MIB))
+ * memory limit. Once the orphaned responses of all calls exceed a fraction of that limit, a watch
+ * that ends loses its queued responses, and each call that exceeds CALL_ORPHANED_BYTES_MAX is
+ * canceled. */
+#define ORPHANED_DIVISOR        4
 #define CALL_ORPHANED_BYTES_MAX ((size_t)(16 * NK_KIB))
 
 /* FRAMES_STREAM_BYTES allows for a call with a pending request. An established watch call needs
@@ -392,7 +393,8 @@ static void queue_response(struct gateway_watch *base, const struct watch_respon
  * because the process is about to exit and the responses end with the final tokens. */
 static bool has_too_many_orphans(struct gateway_grpc *frontend)
 {
-    return atomic_load(&frontend->orphaned_bytes) > ORPHANED_BYTES_MAX &&
+    return atomic_load(&frontend->orphaned_bytes) >
+               frontend->options.watch_bytes_max / ORPHANED_DIVISOR &&
            !atomic_load(&frontend->stopping);
 }
 

@@ -77,7 +77,23 @@ void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange
     /* Use the configured request timeout. */
     call->request.deadline_us = UINT64_MAX;
     call->request.done = call_done;
+    call->request.keeps_response = true;
     gateway_submit(gateway, &call->request);
+}
+
+static void release_charge(void *gateway, void *charge)
+{
+    gateway_release_response(gateway, charge);
+}
+
+void http_call_hold_charge(struct gateway *gateway, struct nk_http_exchange *exchange,
+                           const struct gateway_request *request)
+{
+    if (request->charge != NULL) {
+        exchange->finished = release_charge;
+        exchange->finished_ctx = gateway;
+        exchange->finished_argument = request->charge;
+    }
 }
 
 /* Sends the response. Runs on the event loop thread, or on the HTTP thread if the gateway rejects
@@ -85,6 +101,7 @@ void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange
 static void call_done(struct gateway_request *request)
 {
     struct call *call = NK_CONTAINER_OF(request, struct call, request);
+    http_call_hold_charge(call->gateway, call->exchange, request);
     struct http_result result;
     if (request->err != NK_OK) {
         http_call_respond_error(call->exchange, request->err, request->text);

@@ -14,6 +14,11 @@ void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange
 /* Reads the client's address and credentials. Must be called on the HTTP thread. */
 void http_call_read_caller(struct nk_http_exchange *exchange, struct gateway_caller *out_caller);
 
+/* Makes the server release the charge of the request's response, if any, when the exchange has
+ * finished. Must be called from the request's `done` callback, before responding. */
+void http_call_hold_charge(struct gateway *gateway, struct nk_http_exchange *exchange,
+                           const struct gateway_request *request);
+
 /* Sends a message of the key-value API as JSON. `json_flags` are those of nk_data_json_write, and
  * `etag` may be NULL. Thread-safe. */
 void http_call_respond_message(struct nk_http_exchange *exchange, unsigned status,

@@ -15,6 +15,7 @@
 
 struct json_call {
     struct gateway_request request;
+    struct gateway *gateway;
     struct nk_http_exchange *exchange;
     const struct http_json_route *route;
     unsigned json_flags;
@@ -63,6 +64,7 @@ static void finish_json_call(struct gateway_request *request)
         free_call(call);
         return;
     }
+    http_call_hold_charge(call->gateway, exchange, request);
     nk_buf_clear(&call->message);
     nk_buf_append(&call->message, request->response);
     exchange->user = call;
@@ -73,6 +75,7 @@ void http_json_call_submit(struct gateway *gateway, struct nk_http_exchange *exc
                            struct http_json_request *request)
 {
     struct json_call *call = nk_alloc_zero(1, sizeof *call);
+    call->gateway = gateway;
     call->exchange = exchange;
     call->route = request->route;
     call->json_flags = request->json_flags;
@@ -85,5 +88,6 @@ void http_json_call_submit(struct gateway *gateway, struct nk_http_exchange *exc
     /* Use the configured request timeout. */
     call->request.deadline_us = UINT64_MAX;
     call->request.done = finish_json_call;
+    call->request.keeps_response = true;
     gateway_submit(gateway, &call->request);
 }

@@ -2,7 +2,9 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/hash.h"
 #include "proto/wire.h"
+#include "services/gateway/request/scan_query.h"
 
 /* A connection with at least the average request rate needs this multiple of the
  * average latency before its deadline. The margin covers the variance of the latency, and the time
@@ -27,16 +29,19 @@ struct admission_connection {
     size_t running_units;
     size_t running_cost;
 
-    /* The total size of the running and waiting requests. */
+    /* The number and the total size of the running and waiting requests. */
+    size_t call_count;
     size_t bytes;
 };
 
 static_assert(NK_BATCH_OPS_MAX <= ADMISSION_WINDOW, "every batch must fit into an empty window");
 
-void gateway_admission_init(struct gateway_admission *admission, size_t capacity,
+void gateway_admission_init(struct gateway_admission *admission,
+                            struct gateway_admission_limits limits,
                             gateway_admission_callback *decided)
 {
-    *admission = (struct gateway_admission){.decided = decided, .capacity = capacity};
+    *admission = (struct gateway_admission){.decided = decided, .limits = limits};
+    nk_list_init(&admission->progressing);
     nk_map_init(&admission->connections);
 }
 
@@ -86,13 +91,25 @@ static void decay_arrivals(struct gateway_admission *admission)
     }
 }
 
+static bool scans_one_shard(const struct gateway_request *request)
+{
+    char memory[1];
+    struct nk_text ignored;
+    nk_text_init(&ignored, memory, sizeof memory);
+    struct scan_query query;
+    struct nk_bytes routing_key;
+    return scan_query_parse(request->message, &query, &ignored) == NK_OK &&
+           nk_routing_key_of_range(query.range, &routing_key);
+}
+
 /* Returns the part of the window that a request occupies. Requests for a single shard cost nothing,
  * because the frontend's stream limit already bounds them, and because they must not wait behind
  * requests for an unavailable shard. */
 static size_t request_cost(const struct gateway_request *request)
 {
     if (request->op != GATEWAY_OP_BATCH) {
-        return request->op == GATEWAY_OP_SCAN ? ADMISSION_SCAN_COST : 0;
+        return request->op == GATEWAY_OP_SCAN && !scans_one_shard(request) ? ADMISSION_SCAN_COST
+                                                                           : 0;
     }
     size_t count = 0;
     size_t position = 0;
@@ -129,8 +146,17 @@ static bool needs_reserve(const struct gateway_admission *admission,
 {
     return admission->running_units > 0 &&
            admission->running_units + units_of(ticket) >
-               admission->capacity - admission->capacity / 8 &&
+               admission->limits.units_max - admission->limits.units_max / 8 &&
            ticket->connection->running_units + units_of(ticket) > ADMISSION_LIGHT_UNITS;
+}
+
+/* Returns whether a new ticket would use a call that is reserved for light connections. */
+static bool needs_reserved_call(const struct gateway_admission *admission,
+                                const struct gateway_admission_ticket *ticket)
+{
+    return admission->running_count + admission->waiting_count >=
+               admission->limits.calls_max - admission->limits.calls_max / 8 &&
+           ticket->connection->call_count >= ADMISSION_LIGHT_UNITS;
 }
 
 /* Decides on a ticket that fits into the window. The deadline of a ticket that has waited is always
@@ -153,6 +179,10 @@ static void start_or_reject(struct gateway_admission *admission,
     ticket->started_us = now_us;
     ticket->connection->running_units += units_of(ticket);
     ticket->connection->running_cost += ticket->cost;
+    if (ticket->cost > 0) {
+        nk_list_append(&admission->progressing, &ticket->link);
+    }
+    ticket->connection->call_count++;
     ticket->connection->bytes += ticket->bytes;
     admission->bytes += ticket->bytes;
     admission->running_units += units_of(ticket);
@@ -170,6 +200,7 @@ void gateway_admission_request(struct gateway_admission *admission,
                                struct gateway_admission_ticket *ticket,
                                const struct gateway_request *request, uint64_t now_us)
 {
+    gateway_admission_refresh(admission, now_us);
     if (admission->arrival_count == ARRIVALS_MAX) {
         decay_arrivals(admission);
     }
@@ -178,22 +209,28 @@ void gateway_admission_request(struct gateway_admission *admission,
     admission->arrival_squares += 2 * connection->arrival_count + 1;
     connection->arrival_count++;
     admission->arrival_count++;
+    size_t cost = request_cost(request);
     *ticket = (struct gateway_admission_ticket){.connection = connection,
                                                 .op = request->op,
-                                                .cost = request_cost(request),
+                                                .request = request,
+                                                .total_cost = cost,
+                                                .cost = cost,
                                                 .bytes = request->message.size,
                                                 .deadline_us = request->deadline_us};
+    nk_list_init(&ticket->link);
     bool must_wait =
         ticket->cost > 0 && (!nk_list_empty(&connection->waiting) || !fits_into_window(ticket));
-    if (connection->bytes + ticket->bytes > ADMISSION_CONNECTION_BYTES_MAX) {
+    if (connection->bytes + ticket->bytes > admission->limits.bytes_max / 2) {
         admission->decided(ticket, ADMISSION_REJECT_BYTES);
-    } else if (must_wait && admission->bytes + ticket->bytes > NK_GATEWAY_INFLIGHT_BYTES_MAX) {
+    } else if (needs_reserved_call(admission, ticket) ||
+               (must_wait && admission->bytes + ticket->bytes > admission->limits.bytes_max)) {
         admission->decided(ticket, ADMISSION_REJECT_CAPACITY);
     } else if (!must_wait) {
         start_or_reject(admission, ticket, false, now_us);
     } else {
         ticket->state = ADMISSION_WAITING;
         nk_list_append(&connection->waiting, &ticket->link);
+        connection->call_count++;
         connection->bytes += ticket->bytes;
         admission->bytes += ticket->bytes;
         admission->waiting_count++;
@@ -204,8 +241,8 @@ void gateway_admission_request(struct gateway_admission *admission,
 static void remove_ticket(struct gateway_admission *admission,
                           struct gateway_admission_ticket *ticket)
 {
+    nk_list_remove(&ticket->link);
     if (ticket->state == ADMISSION_WAITING) {
-        nk_list_remove(&ticket->link);
         admission->waiting_count--;
     } else {
         ticket->connection->running_units -= units_of(ticket);
@@ -214,9 +251,22 @@ static void remove_ticket(struct gateway_admission *admission,
         admission->running_count--;
         admission->running_by_op[ticket->op]--;
     }
+    ticket->connection->call_count--;
     ticket->connection->bytes -= ticket->bytes;
     admission->bytes -= ticket->bytes;
     ticket->state = ADMISSION_RELEASED;
+}
+
+static void start_waiting_tickets(struct gateway_admission *admission,
+                                  struct admission_connection *connection, uint64_t now_us)
+{
+    NK_LIST_FOR_EACH_SAFE (struct gateway_admission_ticket, next, &connection->waiting, link) {
+        if (!fits_into_window(next)) {
+            break;
+        }
+        remove_ticket(admission, next);
+        start_or_reject(admission, next, true, now_us);
+    }
 }
 
 void gateway_admission_release(struct gateway_admission *admission,
@@ -228,19 +278,37 @@ void gateway_admission_release(struct gateway_admission *admission,
     }
 
     /* Failed requests are not sampled, because the timeouts of one unavailable shard would
-     * otherwise cause the rejection of requests for all other shards. */
-    if (ticket->state == ADMISSION_RUNNING && err == NK_OK) {
+     * otherwise cause the rejection of requests for all other shards. For a similar reason, reads
+     * that have waited for memory are not sampled. */
+    if (ticket->state == ADMISSION_RUNNING && err == NK_OK && !ticket->request->waited_for_memory) {
         uint64_t *average_us = &admission->latency_us[ticket->op];
         *average_us =
             (*average_us * (LATENCY_SAMPLES - 1) + now_us - ticket->started_us) / LATENCY_SAMPLES;
     }
     remove_ticket(admission, ticket);
-    NK_LIST_FOR_EACH_SAFE (struct gateway_admission_ticket, next, &ticket->connection->waiting,
-                           link) {
-        if (!fits_into_window(next)) {
-            break;
-        }
-        remove_ticket(admission, next);
-        start_or_reject(admission, next, true, now_us);
+    start_waiting_tickets(admission, ticket->connection, now_us);
+}
+
+void gateway_admission_refresh(struct gateway_admission *admission, uint64_t now_us)
+{
+    if (now_us - admission->refreshed_us < ADMISSION_REFRESH_US) {
+        return;
+    }
+    admission->refreshed_us = now_us;
+
+    /* All costs are updated first, so that a waiting ticket is not rejected for lack of capacity
+     * that has already become free. */
+    NK_LIST_FOR_EACH (struct gateway_admission_ticket, ticket, &admission->progressing, link) {
+        size_t completed =
+            atomic_load_explicit(&ticket->request->completed_cost, memory_order_relaxed);
+        size_t cost = completed < ticket->total_cost ? ticket->total_cost - completed : 1;
+        size_t released = ticket->cost - cost;
+        ticket->cost = cost;
+        ticket->connection->running_cost -= released;
+        ticket->connection->running_units -= released;
+        admission->running_units -= released;
+    }
+    NK_LIST_FOR_EACH (struct gateway_admission_ticket, ticket, &admission->progressing, link) {
+        start_waiting_tickets(admission, ticket->connection, now_us);
     }
 }

@@ -10,22 +10,23 @@
 #include "services/gateway/request/request.h"
 
 /* The total cost of the batches and scans that one connection may run concurrently. A batch costs
- * one unit per operation. */
-#define ADMISSION_WINDOW               ((size_t)2048)
-#define ADMISSION_SCAN_COST            ((size_t)64)
+ * one unit per incomplete operation. The cost of a scan falls as its shards respond, and a scan of
+ * a single shard costs nothing, like a get. */
+#define ADMISSION_WINDOW      ((size_t)2048)
+#define ADMISSION_SCAN_COST   ((size_t)64)
 
-/* The total size of the running and waiting requests of one connection. */
-#define ADMISSION_CONNECTION_BYTES_MAX (NK_GATEWAY_INFLIGHT_BYTES_MAX / 2)
+/* The shortest interval between two passes over the progress of the batches and scans. */
+#define ADMISSION_REFRESH_US  ((uint64_t)NK_US_PER_MS)
 
 /* The last eighth of the gateway's capacity is reserved for connections whose requests in progress,
  * including the new request, occupy at most this many units. A request occupies its cost, but at
- * least one unit. */
-#define ADMISSION_LIGHT_UNITS          ((size_t)32)
+ * least one unit. The last eighth of the calls is reserved in the same way. */
+#define ADMISSION_LIGHT_UNITS ((size_t)32)
 
 /* A new request's deadline is checked only if this many requests of its operation are running.
  * With fewer requests, rejections would hardly reduce the load. Operations are counted separately
  * because only admitted requests can lower an operation's average latency after a stall. */
-#define ADMISSION_BUSY_COUNT           ((size_t)32)
+#define ADMISSION_BUSY_COUNT  ((size_t)32)
 
 enum gateway_admission_decision {
     ADMISSION_START,
@@ -33,11 +34,11 @@ enum gateway_admission_decision {
     /* The request is unlikely to complete before its deadline. */
     ADMISSION_REJECT_DEADLINE,
 
-    /* The request would exceed ADMISSION_CONNECTION_BYTES_MAX. */
+    /* The request would raise the connection's requests above half of `bytes_max`. */
     ADMISSION_REJECT_BYTES,
 
     /* The remaining capacity is reserved for light connections, or the request would have to wait
-     * while the gateway holds NK_GATEWAY_INFLIGHT_BYTES_MAX of requests. */
+     * while the gateway holds `bytes_max` of requests. */
     ADMISSION_REJECT_CAPACITY,
 };
 
@@ -52,8 +53,14 @@ enum gateway_admission_state {
 struct gateway_admission_ticket {
     enum gateway_admission_state state;
     struct admission_connection *connection;
+
+    /* The link in the connection's waiting tickets, or in admission->progressing. */
     struct nk_list link;
+    const struct gateway_request *request;
     enum gateway_op op;
+
+    /* The cost of the whole request, and the part of it that is still charged. */
+    size_t total_cost;
     size_t cost;
     size_t bytes;
     uint64_t deadline_us;
@@ -64,12 +71,25 @@ struct gateway_admission_ticket {
 typedef void gateway_admission_callback(struct gateway_admission_ticket *ticket,
                                         enum gateway_admission_decision decision);
 
+struct gateway_admission_limits {
+    /* The number of requests and batch operations that the gateway can have in flight. */
+    size_t units_max;
+
+    /* The number and the total size of the running and waiting requests. */
+    size_t calls_max;
+    size_t bytes_max;
+};
+
 struct gateway_admission {
     /* The number of tickets in each state. The caller may read these two fields. */
     size_t running_count;
     size_t waiting_count;
     gateway_admission_callback *decided;
-    size_t capacity;
+    struct gateway_admission_limits limits;
+
+    /* The running tickets that have a cost, and when their progress was last read. */
+    struct nk_list progressing;
+    uint64_t refreshed_us;
 
     /* The units of the running tickets, and the size of all running and waiting requests. */
     size_t running_units;
@@ -89,17 +109,16 @@ struct gateway_admission {
     uint64_t latency_us[GATEWAY_OP_END];
 };
 
-/* Initializes the module. `capacity` is the number of requests and batch operations that the
- * gateway can have in flight. */
-void gateway_admission_init(struct gateway_admission *admission, size_t capacity,
+void gateway_admission_init(struct gateway_admission *admission,
+                            struct gateway_admission_limits limits,
                             gateway_admission_callback *decided);
 
 /* Frees the module's memory. All tickets must have been released. */
 void gateway_admission_deinit(struct gateway_admission *admission);
 
 /* Initializes `ticket` for a request that has not been submitted or validated. The callback runs
- * during this call or, if the ticket has to wait, during a later gateway_admission_release. The
- * ticket must not move until it has been released. */
+ * during this call or, if the ticket has to wait, during a later call of this module. Neither the
+ * ticket nor the request may move until the ticket has been released. */
 void gateway_admission_request(struct gateway_admission *admission,
                                struct gateway_admission_ticket *ticket,
                                const struct gateway_request *request, uint64_t now_us);
@@ -109,3 +128,8 @@ void gateway_admission_request(struct gateway_admission *admission,
 void gateway_admission_release(struct gateway_admission *admission,
                                struct gateway_admission_ticket *ticket, enum nk_err err,
                                uint64_t now_us);
+
+/* Releases the cost of the work that the running batches and scans have completed, and decides on
+ * the tickets that were waiting for it. The event loop does not announce that progress, so call
+ * this function every ADMISSION_REFRESH_US while any ticket is waiting. */
+void gateway_admission_refresh(struct gateway_admission *admission, uint64_t now_us);

@@ -49,11 +49,18 @@ struct gateway_request {
     uint64_t deadline_us;
     void (*done)(struct gateway_request *request);
 
+    /* Set if the frontend keeps a copy of the response after `done`. See `charge`. */
+    bool keeps_response;
+
     /* The result, which is valid during `done`. status.h maps `err` to a status, and `text` is a
      * human-readable UTF-8 message. On success, `response` is the packed response. */
     enum nk_err err;
     char text[GATEWAY_TEXT_BYTES_MAX];
     struct nk_bytes response;
+
+    /* If this is not NULL, the response counts against the gateway's memory until the frontend
+     * passes this pointer to gateway_release_response. It is set only if `keeps_response` is. */
+    struct response_charge *charge;
 
     /* The complete message if an admin error does not fit in `text`, for example because it
      * contains a long path. Otherwise NULL. */
@@ -61,6 +68,13 @@ struct gateway_request {
 
     /* Set if a batch has succeeded although some of its operations timed out or found no leader. */
     bool partly_unavailable;
+
+    /* Set if a read has waited for memory, so that its latency says nothing about other reads. */
+    bool waited_for_memory;
+
+    /* The part of the cost of a batch or scan (admission.h) whose work has completed. The frontend
+     * zeroes this field, and may read it at any time. */
+    _Atomic size_t completed_cost;
 
     /* The leader's host:port if `err` is NK_NOT_LEADER and the leader is known. Otherwise empty. */
     char leader_hint[256];

@@ -19,17 +19,29 @@
 #include "services/gateway/routing/retry_policy.h"
 
 /* Limits the memory for one decoded request. */
-#define ARENA_BYTES_MAX      (2 * NK_FRAME_BYTES_MAX)
-#define ARENA_CHUNK_BYTES    ((size_t)(64 * NK_KIB))
+#define ARENA_BYTES_MAX       (2 * NK_FRAME_BYTES_MAX)
+#define ARENA_CHUNK_BYTES     ((size_t)(64 * NK_KIB))
 
 /* An election or a new connection completes within this many round trips. */
-#define RECOVERY_ROUND_TRIPS 10
+#define RECOVERY_ROUND_TRIPS  10
 
 /* The default deadline is extended by this many round trips. On an idle connection, TCP slow start
  * takes about eight round trips to deliver the largest value to the leader, and another eight to
  * deliver it to the followers. Only the round-trip time in excess of NK_LAN_ROUND_TRIP_US is
  * counted. */
-#define DEADLINE_ROUND_TRIPS 16
+#define DEADLINE_ROUND_TRIPS  16
+
+/* An upper bound on the size of a GetResponse, excluding its value. */
+#define GET_OVERHEAD_BYTES    ((size_t)128)
+
+/* The response limit of one part of a batch or scan whose client has no memory left. It is lower
+ * than RESPONSE_SMALL_BYTES, because one call can have a thousand parts. */
+#define PART_BYTES_MIN        ((size_t)256)
+
+/* The backoff of a read for whose response the shardhost had no memory. Each attempt reads the
+ * values again, so the delay is longer than that of other retries. */
+#define WITHHELD_RETRY_US_MIN (10 * NK_US_PER_MS)
+#define WITHHELD_RETRY_US_MAX (1000 * NK_US_PER_MS)
 
 typedef Norikv__Internal__V1__ShardReplies shard_replies;
 typedef Norikv__Internal__V1__ShardReply shard_reply;
@@ -73,6 +85,8 @@ static enum nk_err add_entry(struct gateway_dispatcher *dispatcher, struct gatew
 static void start_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
 static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
 static void schedule_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
+static void limit_response(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
+static void release_reservation(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
 static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
                               const shard_reply *reply);
 static void retry_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
@@ -105,6 +119,11 @@ static const char stopping_text[] = "the gateway is shutting down; the request w
 static struct gateway_entry *entry_of(struct nk_rpc_request *request)
 {
     return NK_CONTAINER_OF(request, struct gateway_entry, rpc);
+}
+
+static struct gateway_entry *entry_of_reservation(struct response_reservation *reservation)
+{
+    return NK_CONTAINER_OF(reservation, struct gateway_entry, reservation);
 }
 
 static void handle_rpc_reply(void *ctx, uint32_t node, const struct nk_rpc_link *link,
@@ -255,6 +274,7 @@ void gateway_dispatcher_submit(struct gateway_dispatcher *dispatcher,
     }
     entry->internal = internal;
     entry->rpc.shard = internal->shard;
+    entry->response_bytes_max = internal->response_bytes_max;
     entry->rpc.response_bytes_max = internal->response_bytes_max;
     if (internal->destination == GATEWAY_TO_KEY) {
         entry->rpc.shard = gateway_router_shard_of_key(dispatcher->router, internal->key);
@@ -271,6 +291,7 @@ void gateway_dispatcher_cancel(struct gateway_dispatcher *dispatcher,
     struct gateway_entry *entry = request->entry;
     if (entry != NULL) {
         nk_rpc_cancel(dispatcher->rpc, &entry->rpc);
+        release_reservation(dispatcher, entry);
         gateway_inflight_remove(&dispatcher->inflight, entry);
     }
 }
@@ -360,7 +381,16 @@ uint64_t gateway_dispatcher_tick(struct gateway_dispatcher *dispatcher, uint64_t
     while ((entry = gateway_inflight_due(&dispatcher->inflight, now_us)) != NULL) {
         dispatch_entry(dispatcher, entry);
     }
+    struct response_budget *responses = dispatcher->options.responses;
+    struct response_reservation *granted = NULL;
+    while (responses != NULL && (granted = response_budget_next(responses)) != NULL) {
+        dispatch_entry(dispatcher, entry_of_reservation(granted));
+    }
     nk_rpc_flush(dispatcher->rpc, now_us);
+    if (responses != NULL && responses->may_grant) {
+        /* A request that could not be sent has released its reservation. */
+        return now_us;
+    }
     if (dispatcher->inflight.count > 0) {
         next_check_us = nk_min_u64(next_check_us, redirect_due_us(dispatcher));
     }
@@ -378,6 +408,11 @@ void gateway_dispatcher_stop(struct gateway_dispatcher *dispatcher)
     struct gateway_entry *entry = NULL;
     while ((entry = gateway_inflight_due(&dispatcher->inflight, UINT64_MAX)) != NULL) {
         fail_unsent(dispatcher, entry);
+    }
+    struct response_budget *responses = dispatcher->options.responses;
+    struct response_reservation *waiting = NULL;
+    while (responses != NULL && (waiting = response_budget_any_waiting(responses)) != NULL) {
+        fail_unsent(dispatcher, entry_of_reservation(waiting));
     }
     nk_rpc_for_each(dispatcher->rpc, NK_RPC_QUEUED, fail_queued);
 }
@@ -561,6 +596,7 @@ static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway
         entry->hint = GATEWAY_NODE_NONE;
     }
     gateway_inflight_unschedule(&dispatcher->inflight, entry);
+    limit_response(dispatcher, entry);
     nk_rpc_enqueue(dispatcher->rpc, target, &entry->rpc);
 }
 
@@ -584,6 +620,9 @@ static bool should_fail_early(const struct gateway_dispatcher *dispatcher,
 
 static void schedule_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
+    /* A read of an unavailable shard must not hold memory that other reads could use. */
+    release_reservation(dispatcher, entry);
+    entry->withheld_count = 0;
     if (should_fail_early(dispatcher, entry)) {
         complete_entry(dispatcher, entry, NK_NO_QUORUM, no_quorum_text);
         return;
@@ -592,24 +631,103 @@ static void schedule_retry(struct gateway_dispatcher *dispatcher, struct gateway
                           dispatcher->now_us + nk_rpc_backoff_us(entry->attempt_count++));
 }
 
+/* Returns the size of the largest response that a read can have, or 0 if the response of the
+ * request does not count against the budget. */
+static size_t largest_response_bytes(const struct gateway_dispatcher *dispatcher,
+                                     const struct gateway_entry *entry)
+{
+    if (dispatcher->options.responses == NULL) {
+        return 0;
+    }
+    if (entry->op == GATEWAY_OP_GET) {
+        return entry->response_bytes_max != 0
+                   ? nk_min_size(entry->response_bytes_max, NK_VALUE_BYTES_MAX + GET_OVERHEAD_BYTES)
+                   : NK_VALUE_BYTES_MAX + GET_OVERHEAD_BYTES;
+    }
+    return entry->op == GATEWAY_OP_TXN_READ || entry->op == GATEWAY_OP_SCAN_SHARDS
+               ? NK_RESPONSE_BYTES_MAX
+               : 0;
+}
+
+/* Sets the response limit of the next attempt, and reserves memory if the read has none. */
+static void limit_response(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
+{
+    size_t largest_bytes = largest_response_bytes(dispatcher, entry);
+    if (largest_bytes == 0) {
+        entry->rpc.response_bytes_max = entry->response_bytes_max;
+        return;
+    }
+    struct response_budget *responses = dispatcher->options.responses;
+    const struct nk_endpoint *client = &entry->request->caller.address;
+    size_t bytes = RESPONSE_SMALL_BYTES;
+    if (entry->reservation.state != RESERVATION_NONE ||
+        response_budget_speculate(responses, &entry->reservation, client, entry->op,
+                                  largest_bytes)) {
+        bytes = entry->reservation.bytes;
+    } else if (entry->internal != NULL && !response_budget_has_space(responses, client, bytes)) {
+        bytes = PART_BYTES_MIN;
+    }
+    entry->rpc.response_bytes_max = (uint32_t)nk_min_size(bytes, largest_bytes);
+}
+
+static void release_reservation(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
+{
+    if (entry->reservation.state != RESERVATION_NONE) {
+        response_budget_release(dispatcher->options.responses, &entry->reservation);
+    }
+}
+
 /* Repeats a read whose response was withheld, if the owner allows a response of that size. Returns
  * false if the request was not repeated. */
 static bool fetch_withheld_response(struct gateway_dispatcher *dispatcher,
                                     struct gateway_entry *entry, const shard_reply *reply)
 {
     struct gateway_internal_request *internal = entry->internal;
-    if (internal == NULL || internal->allow_response == NULL ||
-        reply->withheld_bytes <= entry->rpc.response_bytes_max ||
-        !internal->allow_response(internal, reply->withheld_bytes)) {
+    uint32_t bytes = reply->withheld_bytes;
+    if (entry->rpc.response_bytes_max == 0 || bytes <= entry->rpc.response_bytes_max) {
         return false;
     }
-    entry->rpc.response_bytes_max = reply->withheld_bytes;
+    if (entry->response_bytes_max != 0 && bytes > entry->response_bytes_max) {
+        if (internal->allow_response == NULL || !internal->allow_response(internal, bytes)) {
+            return false;
+        }
+        entry->response_bytes_max = bytes;
+    }
+    size_t largest_bytes = largest_response_bytes(dispatcher, entry);
+    if (largest_bytes != 0 && largest_bytes <= entry->rpc.response_bytes_max) {
+        return false;
+    }
     if (dispatcher->stopping) {
         fail_unsent(dispatcher, entry);
-    } else {
+    } else if (largest_bytes == 0) {
+        entry->rpc.response_bytes_max = bytes;
         start_entry(dispatcher, entry);
+    } else {
+        /* Reserve a margin, because a response that keeps growing would never fit otherwise. */
+        struct response_budget *responses = dispatcher->options.responses;
+        const struct nk_endpoint *client = &entry->request->caller.address;
+        size_t wanted_bytes = nk_min_size((size_t)bytes + bytes / 8, largest_bytes);
+        entry->request->waited_for_memory |=
+            !response_budget_has_space(responses, client, wanted_bytes);
+        nk_rpc_detach(&entry->rpc);
+        response_budget_wait(responses, &entry->reservation, client, wanted_bytes);
     }
     return true;
+}
+
+/* Repeats a read after a backoff, because the shardhost had no memory for its response. The read
+ * keeps its reservation, so the budget also limits the number of such reads. */
+static void await_shardhost_memory(struct gateway_dispatcher *dispatcher,
+                                   struct gateway_entry *entry)
+{
+    if (dispatcher->stopping) {
+        fail_unsent(dispatcher, entry);
+        return;
+    }
+    entry->request->waited_for_memory = true;
+    uint64_t delay_us = nk_backoff_jittered(WITHHELD_RETRY_US_MIN, WITHHELD_RETRY_US_MAX,
+                                            entry->withheld_count++, &dispatcher->prng);
+    gateway_inflight_wait(&dispatcher->inflight, entry, dispatcher->now_us + delay_us);
 }
 
 static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
@@ -617,6 +735,10 @@ static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gate
 {
     enum nk_err err = (enum nk_err)reply->err;
     if (err == NK_RESPONSE_FULL && fetch_withheld_response(dispatcher, entry, reply)) {
+        return;
+    }
+    if (err == NK_BUSY && reply->withheld_bytes > 0 && entry->rpc.response_bytes_max != 0) {
+        await_shardhost_memory(dispatcher, entry);
         return;
     }
     struct gateway_retry_state retry_state = retry_state_of(dispatcher, entry);
@@ -769,6 +891,11 @@ static void expire_entry(struct gateway_dispatcher *dispatcher, struct gateway_e
     nk_rpc_cancel(dispatcher->rpc, &entry->rpc);
     if (err == NK_TIMEOUT) {
         complete_entry(dispatcher, entry, err, unknown_outcome_text);
+    } else if (!outstanding &&
+               (entry->reservation.state == RESERVATION_WAITING || entry->withheld_count > 0)) {
+        complete_entry(
+            dispatcher, entry, NK_BUSY,
+            "timed out waiting for memory for the response; send fewer large reads at a time");
     } else if (gateway_op_is_admin(entry->request->op) && err != NK_NO_QUORUM) {
         complete_entry(dispatcher, entry, NK_EXPIRED,
                        "the operation has not completed yet; retry the request to continue");
@@ -799,6 +926,7 @@ static void complete_entry(struct gateway_dispatcher *dispatcher, struct gateway
 {
     struct gateway_request *request = entry->request;
     bool is_internal = entry->internal != NULL;
+    release_reservation(dispatcher, entry);
     gateway_inflight_remove(&dispatcher->inflight, entry);
     set_result(dispatcher, request, err, message);
     if (is_internal) {

@@ -8,12 +8,14 @@
  *                +-- retry --+--------+
  *
  * A waiting request has a retry timer in the in-flight table. The RPC client holds the queued and
- * the sent requests. A retry skips the wait if another node may have become the leader. All
+ * the sent requests. A retry skips the wait if another node may have become the leader. A read
+ * whose response was withheld waits in the response budget instead of waiting for a timer. All
  * functions must be called on the event loop thread unless noted otherwise. */
 
 #include "common/rpc/rpc_client.h"
 #include "common/observe/observe.h"
 #include "services/gateway/auth/authorizer.h"
+#include "services/gateway/request/response_budget.h"
 #include "services/gateway/request/validation.h"
 #include "services/gateway/routing/router.h"
 
@@ -33,6 +35,10 @@ struct gateway_dispatcher_options {
     /* The maximum number of requests in flight, and the maximum total size of their messages. */
     size_t inflight_max;
     size_t inflight_bytes_max;
+
+    /* The budget for the responses of reads, which is borrowed. If it is NULL, the responses are
+     * not limited. */
+    struct response_budget *responses;
 
     /* If the authorizer is NULL, every request is allowed. */
     struct gateway_authorizer *authorizer;
@@ -63,7 +69,8 @@ enum gateway_destination {
 /* A request that a module of the gateway submits as one part of a client's call. That module is
  * responsible for validation and authorization. */
 struct gateway_internal_request {
-    /* The owner sets `op`, `message`, `deadline_us` and `done`, and zeroes the private fields. The
+    /* The owner sets `op`, `message`, `deadline_us` and `done`, and zeroes the private fields. For
+     * a read, it also sets `caller.address` to the client whose memory the response uses. The
      * dispatcher calls `done` instead of its `completed` callback, under the same rules. */
     struct gateway_request request;
     enum gateway_destination destination;

@@ -86,6 +86,8 @@ enum nk_err gateway_inflight_add(struct gateway_inflight *inflight, struct gatew
     gateway_entry_set_op(entry, request->op);
     entry->rpc.message = request->message;
     entry->rpc.response_bytes_max = 0;
+    entry->response_bytes_max = 0;
+    entry->withheld_count = 0;
     entry->internal = NULL;
     entry->hint = GATEWAY_NODE_NONE;
     entry->attempt_count = 0;

@@ -12,7 +12,7 @@
 
 #include "common/base/heap.h"
 #include "common/rpc/rpc_client.h"
-#include "services/gateway/request/request.h"
+#include "services/gateway/request/response_budget.h"
 
 struct gateway_entry {
     /* The node in the heap of deadlines. */
@@ -38,6 +38,14 @@ struct gateway_entry {
     /* Holds the entry's ID and shard, and the state of the current attempt. */
     struct nk_rpc_request rpc;
     uint64_t accepted_us;
+
+    /* For a read, the owner's limit on the response or 0, and the memory that is reserved for the
+     * response. The limit of an attempt is the lower of the two. */
+    uint32_t response_bytes_max;
+    struct response_reservation reservation;
+
+    /* The number of consecutive attempts for whose response the shardhost had no memory. */
+    uint32_t withheld_count;
 
     /* The most recent leader hint from a shardhost, or GATEWAY_NODE_NONE. */
     uint32_t hint;

@@ -199,32 +199,42 @@ class MisbehavingClients(harness.NodeTest):
         connection.send(frame(SETTINGS, 0, 0, struct.pack(">HI", INITIAL_WINDOW_SIZE, 0)))
         body = message(self.client.request("Kv", method, request).SerializeToString())
         for stream in range(1, 2 * count, 2):
-            connection.frames.clear()
             connection.send(call(stream, f"/norikv.v1.Kv/{method}", body))
-            while connection.open and not any(kind == HEADERS and number == stream
-                                              for kind, _, number, _ in connection.frames):
-                self.assertTrue(select.select([connection.socket], [], [], harness.TIMEOUT_S)[0])
-                connection.pump()
         return connection
 
-    def test_unread_responses_are_limited(self):
+    def response_bytes(self):
+        return self.node.metric("gateway_response_bytes", "gateway")
+
+    def test_unread_responses_are_limited_and_never_dropped(self):
         get = {"key": b"big"}
         self.client.put(**get, value=bytes(1 << 20))
+        slow = self.leave_unread("127.0.0.2", "Get", get, 1)
+        hogs = [self.leave_unread("127.0.0.2", "Get", get, 400),
+                self.leave_unread(None, "Batch", {"ops": [{"get": get}] * 3}, 200)]
 
-        # Only the gateway's limit applies to localhost. A batch may have written keys, so the
-        # gateway closes the connection instead of rejecting the call.
-        self.assertFalse(self.leave_unread(None, "Batch", {"ops": [{"get": get}] * 3}, 171).open)
-
-        stalled = self.leave_unread("127.0.0.2", "Get", get, 256)
-        self.assertEqual(stalled.status(511), RESOURCE_EXHAUSTED)
-
-        # Another connection from the same host displaces the stalled connection.
-        other = self.leave_unread("127.0.0.2", "Get", get, 1)
-        harness.wait_for(lambda: stalled.pump() or not stalled.open, "the connection to close")
-        other.send(b"".join(frame(WINDOW_UPDATE, 0, stream, struct.pack(">I", 2 << 20))
-                            for stream in (0, 1)))
-        self.assertEqual(other.status(1), OK)
+        # The reads that do not fit wait until the default timeout, and other clients are served.
+        harness.wait_for(lambda: hogs[0].pump() or any(
+            kind == HEADERS and b"OVERLOADED" in body for kind, _, _, body in hogs[0].frames),
+            "a read to be rejected")
+        self.assertLess(self.response_bytes(), MEMORY_MAX)
+        self.assertEqual(len(self.client.get(**get).value), 1 << 20)
+        slow.send(b"".join(frame(WINDOW_UPDATE, 0, stream, struct.pack(">I", 2 << 20))
+                           for stream in (0, 1)))
+        self.assertEqual(slow.status(1), OK)
+        for hog in hogs:
+            hog.sync()
+            self.assertTrue(hog.open)
+            hog.close(reset=False)
+        harness.wait_for(lambda: self.response_bytes() == 0, "the memory to be released")
         self.expect_service()
+
+    @harness.long_only("unread-responses")
+    def test_a_connection_that_never_reads_is_closed(self):
+        self.client.put(key=b"big", value=bytes(1 << 20))
+        stalled = self.leave_unread(None, "Get", {"key": b"big"}, 1)
+        harness.wait_for(lambda: stalled.pump() or not stalled.open, "the connection to close")
+        self.assertIn("the client is not reading its responses", self.node.log_tail())
+        harness.wait_for(lambda: self.response_bytes() == 0, "the memory to be released")
 
     def is_serving(self):
         """Returns whether a get succeeds. Under memory pressure, any stream may be reset."""

@@ -27,9 +27,10 @@
 #define COST_BYTES_MAX                ((size_t)(320 * NK_MIB))
 #define SWEEP_US                      (100 * NK_US_PER_MS)
 
-/* The limits on unsent unary responses, which gRPC's memory quota does not cover. */
-#define UNSENT_BYTES_MAX              ((size_t)(512 * NK_MIB))
-#define HOST_UNSENT_BYTES_MAX         (UNSENT_BYTES_MAX / 2)
+/* A connection with unsent responses is closed after this long without progress. Only a write of
+ * at least PROGRESS_BYTES is progress, because gRPC keeps sending pings to a stalled client. */
+#define STALL_TIMEOUT_US              (60 * NK_US_PER_SEC)
+#define PROGRESS_BYTES                ((size_t)512)
 
 /* The offset of the ClientHello random, after the record header, the handshake header and the
  * version (RFC 8446, sections 5.1 and 4.1.2). */
@@ -40,7 +41,6 @@ struct host {
     struct nk_list connections;
     size_t without_calls_count;
     size_t cost_bytes;
-    size_t unsent_bytes;
 
     /* The earliest time of the next sweep. */
     uint64_t sweep_us;
@@ -62,8 +62,11 @@ struct connection {
     /* The sum of the values passed to connections_credit. */
     int64_t credit_bytes;
 
-    /* The total size of the charged responses, or 0 once the connection has been rejected. */
-    size_t unsent_bytes;
+    /* The number of unsent responses. While it is not 0, the connection is in port.responding, and
+     * `progress_us` is when the client last accepted data. */
+    size_t response_count;
+    struct nk_list responding_link;
+    uint64_t progress_us;
 
     /* The number of announced writes that have not ended, and whether TCP_CORK is set. */
     size_t write_count;
@@ -94,7 +97,9 @@ static struct {
     struct nk_host_table hosts;
     uint64_t last_number;
     uint64_t stream_count;
-    size_t unsent_bytes;
+
+    /* The connections that have unsent responses. */
+    struct nk_list responding;
     bool closing;
     struct read_scheduler scheduler;
 } port = {.lock = PTHREAD_MUTEX_INITIALIZER};
@@ -158,20 +163,12 @@ static void update_host_totals(struct connection *connection)
     connection->cost_bytes = cost_bytes;
 }
 
-static void set_unsent_bytes(struct connection *connection, size_t bytes)
-{
-    port.unsent_bytes += bytes - connection->unsent_bytes;
-    connection->host->unsent_bytes += bytes - connection->unsent_bytes;
-    connection->unsent_bytes = bytes;
-}
-
 /* Shuts down a connection. Reads fail from now on, which makes gRPC close the descriptor. */
 static void reject_connection(struct connection *connection, enum nk_audit_check check,
                               const char *reason)
 {
     connection->frames.violation = reason;
     update_host_totals(connection);
-    set_unsent_bytes(connection, 0);
     audit_rejection(connection, check, reason);
     (void)shutdown(connection->id.fd, SHUT_RDWR);
 }
@@ -185,7 +182,7 @@ static void remove_connection(struct connection *connection)
     struct host *host = connection->host;
     host->without_calls_count -= connection->has_no_calls;
     host->cost_bytes -= connection->cost_bytes;
-    set_unsent_bytes(connection, 0);
+    nk_list_remove(&connection->responding_link);
     nk_list_remove(&connection->link);
     read_scheduler_remove(&port.scheduler, &connection->scheduler);
     nk_host_table_release(&port.hosts, &connection->peer);
@@ -223,6 +220,7 @@ void connections_init(const struct gateway_grpc_options *options)
     port.options = options;
     port.stream_count = 0;
     port.closing = false;
+    nk_list_init(&port.responding);
     nk_map_init(&port.by_fd);
     nk_map_init(&port.by_peer);
     nk_map_init(&port.by_random);
@@ -282,6 +280,7 @@ static struct connection *add_connection(int fd, const struct nk_endpoint *peer)
         .host = host, .id = {fd, ++port.last_number}, .peer = *peer, .expires_us = UINT64_MAX};
     frames_init(&connection->frames);
     nk_list_init(&connection->link);
+    nk_list_init(&connection->responding_link);
     read_scheduler_connection_init(&connection->scheduler);
     nk_list_append(&host->connections, &connection->link);
     update_host_totals(connection);
@@ -584,6 +583,9 @@ void connections_sent(struct connection_id id, struct nk_bytes bytes, bool drain
     struct connection *connection = find_connection(id);
     if (connection != NULL) {
         frames_sent(&connection->frames, bytes);
+        if (connection->response_count > 0 && bytes.size >= PROGRESS_BYTES) {
+            connection->progress_us = nk_mono_us(&port.options->clock);
+        }
         if (drained) {
             frames_drained(&connection->frames);
         }
@@ -615,54 +617,36 @@ void connections_audit_tls_failure(struct connection_id id, const char *reason)
 
 /* ---- Unsent responses ---- */
 
-/* Returns the connection to close before `bytes` are charged to `sender`, or NULL if they fit. */
-static struct connection *find_connection_to_evict(struct connection *sender, size_t bytes)
+void connections_add_response(struct connection_id id)
 {
-    bool host_is_full = sender->host->unsent_bytes + bytes > HOST_UNSENT_BYTES_MAX &&
-                        !nk_endpoint_is_localhost(&sender->peer);
-    if (!host_is_full && port.unsent_bytes + bytes <= UNSENT_BYTES_MAX) {
-        return NULL;
-    }
-    struct connection *largest = sender;
-    size_t position = 0;
-    const struct nk_map_entry *entry;
-    while ((entry = nk_map_next(&port.by_fd, &position)) != NULL) {
-        struct connection *other = entry->value;
-        if (other->unsent_bytes > largest->unsent_bytes &&
-            (!host_is_full || other->host == sender->host)) {
-            largest = other;
-        }
-    }
-    return largest;
-}
-
-bool connections_charge_response(struct connection_id id, size_t bytes, bool may_reject)
-{
-    bool accepted = true;
     lock();
     struct connection *connection = find_connection(id);
-    while (connection != NULL && connection->frames.violation == NULL) {
-        struct connection *victim = find_connection_to_evict(connection, bytes);
-        if (victim == NULL) {
-            set_unsent_bytes(connection, connection->unsent_bytes + bytes);
-            break;
-        }
-        if (victim == connection && may_reject) {
-            accepted = false;
-            break;
-        }
-        reject_connection(victim, NK_AUDIT_LIMIT, "unread responses exceed the memory limit");
+    if (connection != NULL && connection->response_count++ == 0) {
+        connection->progress_us = nk_mono_us(&port.options->clock);
+        nk_list_append(&port.responding, &connection->responding_link);
     }
     unlock();
-    return accepted;
 }
 
-void connections_release_response(struct connection_id id, size_t bytes)
+void connections_remove_response(struct connection_id id)
 {
     lock();
     struct connection *connection = find_connection(id);
-    if (connection != NULL && connection->frames.violation == NULL) {
-        set_unsent_bytes(connection, connection->unsent_bytes - bytes);
+    if (connection != NULL && --connection->response_count == 0) {
+        nk_list_remove(&connection->responding_link);
+    }
+    unlock();
+}
+
+void connections_close_stalled(uint64_t now_us)
+{
+    lock();
+    NK_LIST_FOR_EACH (struct connection, connection, &port.responding, responding_link) {
+        if (connection->frames.violation == NULL &&
+            now_us >= connection->progress_us + STALL_TIMEOUT_US && owns_descriptor(connection)) {
+            reject_connection(connection, NK_AUDIT_LIMIT,
+                              "the client is not reading its responses");
+        }
     }
     unlock();
 }

@@ -6,8 +6,7 @@
  *   - half of the port's connections;
  *   - 1,024 connections that have not started a call, including incomplete handshakes;
  *   - 320 MiB of estimated stream memory (see frames.h). Above this limit, the host's most
- *     expensive connection is closed;
- *   - 256 MiB of unsent unary responses, out of 512 MiB for all hosts including localhost.
+ *     expensive connection is closed.
  *
  * The table is global, because the hooks have no context argument. All functions are
  * thread-safe. */
@@ -58,13 +57,14 @@ uint64_t connections_tick(uint64_t now_us);
  * has ever received. When the call ends, it must revoke its total with a negative value. */
 void connections_credit(struct connection_id id, int64_t bytes);
 
-/* Charges an unsent response to a connection. While the response would exceed the limit of the host
- * or the port, closes the connection with the most unsent bytes within that scope. If that is the
- * response's own connection and `may_reject` is set, charges nothing and returns false instead. */
-bool connections_charge_response(struct connection_id id, size_t bytes, bool may_reject);
+/* Count the unsent responses of a connection that are charged to the gateway's response budget.
+ * Remove a response before releasing its gRPC call, which keeps the descriptor open. */
+void connections_add_response(struct connection_id id);
+void connections_remove_response(struct connection_id id);
 
-/* Releases a charge. Call it before releasing the gRPC call, which keeps the descriptor open. */
-void connections_release_response(struct connection_id id, size_t bytes);
+/* Closes the connections that have such responses but have not accepted any data for a minute,
+ * because the gateway would otherwise never get that memory back. */
+void connections_close_stalled(uint64_t now_us);
 
 /* ---- Functions for hooks.c, which ignore descriptors that are not gRPC connections ---- */
 

@@ -304,6 +304,24 @@ Test(gateway_batch, memory_limit_rejects_batches_and_values_but_not_the_results_
     close_fixture(&fixture);
 }
 
+Test(gateway_batch, completed_operations_release_their_memory_and_their_cost)
+{
+    struct fixture fixture;
+    open_default(&fixture);
+    for (size_t op = 0; op < 100; op++) {
+        add_op(&fixture, GATEWAY_OP_GET, "a");
+    }
+    submit(&fixture, UINT64_MAX);
+    size_t initial_bytes = gateway_batches_bytes(fixture.batches);
+    for (size_t op = 1; op < 100; op++) {
+        (void)reply_to(&fixture, op, 1);
+    }
+    cr_expect_eq(fixture.request.completed_cost, 99);
+    cr_expect_lt(gateway_batches_bytes(fixture.batches), initial_bytes / 10);
+    gateway_batches_cancel(fixture.batches, &fixture.request);
+    close_fixture(&fixture);
+}
+
 Test(gateway_batch, routes_a_tagged_key_by_its_tag)
 {
     struct fixture fixture;

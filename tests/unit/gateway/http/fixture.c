@@ -147,6 +147,9 @@ static void exchange_respond(struct nk_http_exchange *exchange,
     record_response(test_call, response->status, response->content_type, response->fields,
                     response->field_count);
     nk_buf_append(&test_call->body, response->body);
+    if (exchange->finished != NULL) {
+        exchange->finished(exchange->finished_ctx, exchange->finished_argument);
+    }
 }
 
 static void exchange_respond_error(struct nk_http_exchange *exchange, unsigned status,

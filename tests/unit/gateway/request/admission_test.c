@@ -2,6 +2,8 @@
 
 #include <criterion/criterion.h>
 
+#include "proto/binary.h"
+#include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/request/admission.h"
 
 #define CAPACITY   ((size_t)16384)
@@ -12,6 +14,7 @@ enum { HEAVY_PORT = 1, LIGHT_PORT = 2 };
 
 static struct gateway_admission admission;
 static struct gateway_admission_ticket tickets[16384];
+static struct gateway_request requests[NK_COUNT_OF(tickets)];
 static size_t ticket_count;
 static enum gateway_admission_decision last_decision;
 static uint64_t now_us;
@@ -25,7 +28,9 @@ static void record_decision(struct gateway_admission_ticket *ticket,
 
 static void set_up(void)
 {
-    gateway_admission_init(&admission, CAPACITY, record_decision);
+    const struct gateway_admission_limits limits = {CAPACITY, NK_GATEWAY_CALLS_MAX / 2,
+                                                    NK_GATEWAY_INFLIGHT_BYTES_MAX};
+    gateway_admission_init(&admission, limits, record_decision);
 }
 
 static void release_all(enum nk_err err)
@@ -47,12 +52,13 @@ TestSuite(gateway_admission, .init = set_up, .fini = tear_down, .timeout = 20);
 static struct gateway_admission_ticket *request(uint16_t port, enum gateway_op op,
                                                 struct nk_bytes message, uint64_t timeout_us)
 {
-    const struct gateway_request request = {.op = op,
-                                            .caller.address.port = port,
-                                            .message = message,
-                                            .deadline_us = now_us + timeout_us};
+    struct gateway_request *stored = &requests[ticket_count];
+    *stored = (struct gateway_request){.op = op,
+                                       .caller.address.port = port,
+                                       .message = message,
+                                       .deadline_us = now_us + timeout_us};
     struct gateway_admission_ticket *ticket = &tickets[ticket_count++];
-    gateway_admission_request(&admission, ticket, &request, now_us);
+    gateway_admission_request(&admission, ticket, stored, now_us);
     return ticket;
 }
 
@@ -160,6 +166,45 @@ Test(gateway_admission, batches_beyond_the_window_wait_in_order)
     gateway_admission_release(&admission, fourth, NK_CANCELLED, now_us);
     cr_expect_eq(small->state, ADMISSION_RUNNING);
     cr_expect_eq(admission.waiting_count, 0);
+}
+
+Test(gateway_admission, a_batch_releases_capacity_as_its_operations_complete)
+{
+    (void)request_batch(HEAVY_PORT, 1000, LONG_US);
+    (void)request_batch(HEAVY_PORT, 1000, LONG_US);
+    struct gateway_admission_ticket *third = request_batch(HEAVY_PORT, 1000, LONG_US);
+    cr_assert_eq(third->state, ADMISSION_WAITING);
+    requests[0].completed_cost = 999;
+    now_us += ADMISSION_REFRESH_US;
+    gateway_admission_refresh(&admission, now_us);
+    cr_expect_eq(third->state, ADMISSION_RUNNING);
+    cr_expect_eq(admission.running_units, 2001);
+    release_all(NK_OK);
+    cr_expect_eq(admission.running_units, 0);
+}
+
+Test(gateway_admission, a_scan_of_one_shard_costs_as_much_as_a_get)
+{
+    (void)request_batch(HEAVY_PORT, 1000, LONG_US);
+    (void)request_batch(HEAVY_PORT, 1000, LONG_US);
+    cr_assert_not(starts(HEAVY_PORT, GATEWAY_OP_SCAN, LONG_US));
+    Norikv__V1__KeyRange range = NORIKV__V1__KEY_RANGE__INIT;
+    range.prefix = nk_binary_of(nk_bytes_of_string("{a}/"));
+    Norikv__V1__ScanRequest scan = NORIKV__V1__SCAN_REQUEST__INIT;
+    scan.range = &range;
+    uint8_t packed[32];
+    struct nk_bytes message = nk_bytes_of(packed, protobuf_c_message_pack(&scan.base, packed));
+    cr_expect_eq(request(HEAVY_PORT, GATEWAY_OP_SCAN, message, LONG_US)->state, ADMISSION_RUNNING);
+    cr_expect_eq(admission.running_units, 2001);
+}
+
+Test(gateway_admission, heavy_connections_leave_calls_for_light_connections)
+{
+    admission.limits.calls_max = 256;
+    while (starts(HEAVY_PORT, GATEWAY_OP_GET, LONG_US)) {
+    }
+    cr_expect_eq(admission.running_count, 224);
+    cr_expect(starts(LIGHT_PORT, GATEWAY_OP_GET, LONG_US));
 }
 
 Test(gateway_admission, the_deadline_is_checked_after_waiting)

@@ -44,6 +44,7 @@ struct host {
 struct fixture {
     struct fake_env fake;
     struct gateway_dispatcher *dispatcher;
+    struct response_budget responses;
     struct host hosts[3];
     uint64_t term;
 
@@ -73,6 +74,7 @@ static void open_dispatcher(struct fixture *fixture)
 {
     *fixture = (struct fixture){0};
     fake_env_open(&fixture->fake);
+    response_budget_init(&fixture->responses, 3 * NK_RESPONSE_BYTES_MAX);
     struct gateway_dispatcher_options options = {
         .env = &fixture->fake.env,
         .metrics = fixture->fake.context.metrics,
@@ -83,6 +85,7 @@ static void open_dispatcher(struct fixture *fixture)
         .request_timeout_us = 5 * NK_US_PER_SEC,
         .inflight_max = 8,
         .inflight_bytes_max = 4096,
+        .responses = &fixture->responses,
         .completed = record_completion,
     };
     gateway_dispatcher_open(&options, &fixture->dispatcher);
@@ -91,6 +94,7 @@ static void open_dispatcher(struct fixture *fixture)
 static void close_dispatcher(struct fixture *fixture)
 {
     gateway_dispatcher_close(&fixture->dispatcher);
+    response_budget_deinit(&fixture->responses);
     fake_env_close(&fixture->fake);
 }
 
@@ -1437,4 +1441,85 @@ Test(gateway_dispatcher, only_the_default_deadline_grows_with_the_round_trip_tim
                      i);
         close_dispatcher(&fixture);
     }
+}
+
+/* Replies to the last request that its response of 100,000 bytes was withheld. */
+static void reply_withheld(struct fixture *fixture, enum nk_err err)
+{
+    reply_message reply = NORIKV__INTERNAL__V1__SHARD_REPLY__INIT;
+    reply_message *list[] = {&reply};
+    reply.id = last_batch(fixture)->requests[0]->id;
+    reply.err = (uint32_t)err;
+    reply.withheld_bytes = 100000;
+    replies_message replies = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+    replies.replies = list;
+    replies.n_replies = 1;
+    deliver_replies(fixture, "n1", &replies);
+}
+
+/* Sends a get whose client has left all memory for responses unread. Returns that charge. */
+static struct response_charge *withhold_get(struct fixture *fixture, struct test_request *get)
+{
+    struct response_charge *charge = response_budget_charge(
+        &fixture->responses, &get->request.caller.address, fixture->responses.bytes_max);
+    dispatch(fixture, get);
+    cr_expect_eq(last_batch(fixture)->requests[0]->response_bytes_max, RESPONSE_SMALL_BYTES);
+    reply_withheld(fixture, NK_RESPONSE_FULL);
+    advance(fixture, 100);
+    cr_expect_eq(batches(fixture), 1);
+    cr_expect_eq(get->completions, 0);
+    return charge;
+}
+
+static void release_charge(struct fixture *fixture, struct response_charge *charge)
+{
+    cr_expect(response_budget_return(&fixture->responses, charge));
+    response_budget_collect(&fixture->responses);
+    tick(fixture);
+}
+
+Test(gateway_dispatcher, a_withheld_read_is_repeated_when_both_processes_have_memory)
+{
+    struct fixture fixture;
+    open_single(&fixture);
+    struct test_request get = get_request();
+    release_charge(&fixture, withhold_get(&fixture, &get));
+    cr_expect_eq(batches(&fixture), 2);
+    cr_expect_geq(last_batch(&fixture)->requests[0]->response_bytes_max, 100000);
+
+    reply_withheld(&fixture, NK_BUSY);
+    tick(&fixture);
+    cr_expect_eq(batches(&fixture), 2);
+    advance(&fixture, 10);
+    cr_expect_eq(batches(&fixture), 3);
+    reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "value"});
+    cr_expect_str_eq(get.response, "value");
+    cr_expect_eq(fixture.responses.bytes, 0);
+    close_dispatcher(&fixture);
+}
+
+Test(gateway_dispatcher, a_read_that_waits_for_memory_until_its_deadline_is_overloaded)
+{
+    struct fixture fixture;
+    open_single(&fixture);
+    struct test_request get = get_request();
+    get.request.deadline_us = fixture.fake.now_us + 200 * NK_US_PER_MS;
+    struct response_charge *charge = withhold_get(&fixture, &get);
+    advance(&fixture, 100);
+    cr_expect_eq(get.completions, 1);
+    cr_expect_eq(get.request.err, NK_BUSY);
+    release_charge(&fixture, charge);
+    close_dispatcher(&fixture);
+}
+
+Test(gateway_dispatcher, a_read_that_waits_for_memory_fails_at_shutdown)
+{
+    struct fixture fixture;
+    open_single(&fixture);
+    struct test_request get = get_request();
+    struct response_charge *charge = withhold_get(&fixture, &get);
+    gateway_dispatcher_stop(fixture.dispatcher);
+    cr_expect_eq(get.request.err, NK_UNAVAILABLE);
+    release_charge(&fixture, charge);
+    close_dispatcher(&fixture);
 }

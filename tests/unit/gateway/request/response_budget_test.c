@@ -1,0 +1,103 @@
+/* Tests how connections and hosts share the memory for responses. */
+
+#include <criterion/criterion.h>
+
+#include "services/gateway/request/response_budget.h"
+
+#define TOTAL_BYTES ((size_t)(64 * NK_MIB))
+
+static struct response_budget budget;
+static struct response_reservation reservations[1024];
+static size_t reservation_count;
+
+static void set_up(void)
+{
+    response_budget_init(&budget, TOTAL_BYTES);
+}
+
+static void tear_down(void)
+{
+    for (size_t i = 0; i < reservation_count; i++) {
+        response_budget_release(&budget, &reservations[i]);
+    }
+    response_budget_deinit(&budget);
+}
+
+TestSuite(gateway_response_budget, .init = set_up, .fini = tear_down, .timeout = 20);
+
+static struct nk_endpoint client_of(uint8_t host, uint16_t port)
+{
+    return (struct nk_endpoint){.ip = {0x20, host}, .port = port};
+}
+
+static struct response_reservation *wait_for_mib(struct nk_endpoint client)
+{
+    struct response_reservation *reservation = &reservations[reservation_count++];
+    response_budget_wait(&budget, reservation, &client, NK_MIB);
+    return reservation;
+}
+
+/* Reserves as much as the client may, and returns the number of MiB. */
+static size_t fill(struct nk_endpoint client)
+{
+    size_t count = 0;
+    while (wait_for_mib(client) == response_budget_next(&budget)) {
+        count++;
+    }
+    return count;
+}
+
+Test(gateway_response_budget, a_connection_and_a_host_leave_memory_for_the_others)
+{
+    cr_expect_eq(fill(client_of(1, 1)), 12);
+    cr_expect_eq(fill(client_of(1, 2)), 6);
+    for (uint16_t port = 3; port < 100; port++) {
+        (void)fill(client_of(1, port));
+    }
+    cr_expect_eq(budget.bytes, budget.bytes_max / 2);
+    cr_expect_eq(fill(client_of(2, 1)), 12);
+    for (uint8_t host = 3; host < 100; host++) {
+        (void)fill(client_of(host, 1));
+    }
+    cr_expect_eq(budget.bytes, budget.bytes_max);
+}
+
+Test(gateway_response_budget, waiting_connections_take_turns)
+{
+    struct nk_endpoint stalled = client_of(1, 1);
+    struct response_charge *charge = response_budget_charge(&budget, &stalled, TOTAL_BYTES + 1);
+    struct response_reservation *first = wait_for_mib(client_of(2, 1));
+    struct response_reservation *second = wait_for_mib(client_of(2, 1));
+    struct response_reservation *other = wait_for_mib(client_of(3, 1));
+    cr_expect_null(response_budget_next(&budget));
+    cr_expect(response_budget_is_overdrawn(&budget, &stalled));
+    cr_expect_not(response_budget_is_overdrawn(&budget, &(struct nk_endpoint){.port = 1}));
+
+    cr_expect(response_budget_return(&budget, charge));
+    response_budget_collect(&budget);
+    cr_expect_eq(response_budget_next(&budget), first);
+    cr_expect_eq(response_budget_next(&budget), other);
+    cr_expect_eq(response_budget_next(&budget), second);
+    cr_expect_eq(budget.waiting_count, 0);
+}
+
+Test(gateway_response_budget, speculation_is_bounded_and_never_blocks_a_firm_reservation)
+{
+    struct nk_endpoint client = client_of(1, 1);
+    while (response_budget_speculate(&budget, &reservations[reservation_count++], &client,
+                                     GATEWAY_OP_GET, NK_MIB)) {
+    }
+    cr_expect_eq(reservations[0].bytes, NK_MIB);
+    cr_expect_leq(budget.speculative_bytes + budget.bytes_max, TOTAL_BYTES);
+    cr_expect_eq(fill(client), 12);
+}
+
+Test(gateway_response_budget, a_connection_at_its_limit_cannot_speculate)
+{
+    struct nk_endpoint full = client_of(1, 1);
+    struct nk_endpoint other = client_of(1, 2);
+    (void)fill(full);
+    struct response_reservation *reservation = &reservations[reservation_count++];
+    cr_expect_not(response_budget_speculate(&budget, reservation, &full, GATEWAY_OP_GET, NK_MIB));
+    cr_expect(response_budget_speculate(&budget, reservation, &other, GATEWAY_OP_GET, NK_MIB));
+}
