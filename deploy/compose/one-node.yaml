@@ -26,6 +26,7 @@ services:
     build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: server}
     environment:
       NORIKV_NODE_ID: node0
+    # To limit the memory, add a line such as "mem_limit: 512m". The node fits its caches into it.
     ports: ["127.0.0.1:7447:7447", "127.0.0.1:8080:8080"]
     volumes: ["data:/var/lib/norikv", "gateway-secrets:/etc/norikv/secrets:ro"]
     env_file: ["${CLIENTS:-secure}.env"]

@@ -8,6 +8,9 @@ name: norikv-three
 
 x-settings: &settings
   NORIKV_SEED_NODES: gossip0:7447,gossip1:7447,gossip2:7447
+  # The containers share one machine, so each process must not assume that it has all of the memory.
+  # Remove this line if you set mem_limit, which the processes detect.
+  NORIKV_MEMORY_LIMIT_BYTES: 768MiB
 
 x-process: &process
   # The first service of each role builds the image, and the other two must not try to pull it.

@@ -247,6 +247,27 @@ groups:
           action: "Reduce the write rate, or use a faster disk or more nodes."
           runbook: deploy/docs/troubleshooting.md#requests-fail-with-overloaded
 
+      - alert: NorikvReadsWaitForMemory
+        expr: min_over_time(gateway_reads_waiting_for_memory[1m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node_id }} is delaying large reads because it has no memory for their responses"
+          action: "Look for clients that read slowly or send many large reads, or raise the memory limit."
+          runbook: deploy/docs/troubleshooting.md#large-reads-wait-for-memory
+
+      # The processes under norikv-server are one target and share one limit.
+      - alert: NorikvMemoryNearLimit
+        expr: >-
+          sum by (instance, node_id) (process_resident_memory_bytes)
+          / max by (instance, node_id) (norikv_memory_limit_bytes > 0) > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node_id }} is using {{ $value | humanizePercentage }} of its memory limit"
+          action: "Raise the memory limit, or reduce the cache sizes that are set explicitly."
+          runbook: deploy/docs/troubleshooting.md#a-node-is-running-out-of-memory
+
       - alert: NorikvRequestsFail
         expr: >-
           sum(rate(kv_requests_total{status=~"not_leader|unavailable|timeout|overloaded|disk_full|error"}[5m]))

@@ -446,6 +446,42 @@ tests:
               runbook: deploy/docs/troubleshooting.md#requests-are-failing
 
   - interval: 1m
+    name: NorikvReadsWaitForMemory
+    input_series:
+      - {series: 'gateway_reads_waiting_for_memory{node_id="node0"}', values: '7x20'}
+      - {series: 'gateway_reads_waiting_for_memory{node_id="node1"}', values: '0x7 900 900 0x10'}
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: NorikvReadsWaitForMemory
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node0}
+            exp_annotations:
+              summary: "node0 is delaying large reads because it has no memory for their responses"
+              action: "Look for clients that read slowly or send many large reads, or raise the memory limit."
+              runbook: deploy/docs/troubleshooting.md#large-reads-wait-for-memory
+
+  - interval: 1m
+    name: NorikvMemoryNearLimit
+    input_series:
+      - {series: 'process_resident_memory_bytes{instance="a",node_id="node0",role="gateway"}', values: '35x20'}
+      - {series: 'process_resident_memory_bytes{instance="a",node_id="node0",role="shardhost"}', values: '60x20'}
+      - {series: 'norikv_memory_limit_bytes{instance="a",node_id="node0",role="gateway"}', values: '100x20'}
+      - {series: 'norikv_memory_limit_bytes{instance="a",node_id="node0",role="shardhost"}', values: '100x20'}
+      - {series: 'process_resident_memory_bytes{instance="b",node_id="node1",role="gateway"}', values: '35x20'}
+      - {series: 'process_resident_memory_bytes{instance="c",node_id="node1",role="shardhost"}', values: '60x20'}
+      - {series: 'norikv_memory_limit_bytes{instance="b",node_id="node1",role="gateway"}', values: '100x20'}
+      - {series: 'norikv_memory_limit_bytes{instance="c",node_id="node1",role="shardhost"}', values: '100x20'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: NorikvMemoryNearLimit
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, node_id: node0}
+            exp_annotations:
+              summary: "node0 is using 95% of its memory limit"
+              action: "Raise the memory limit, or reduce the cache sizes that are set explicitly."
+              runbook: deploy/docs/troubleshooting.md#a-node-is-running-out-of-memory
+
+  - interval: 1m
     name: NorikvLeadersChange
     input_series:
       - {series: 'raft_leader_changes_total{node_id="node0",shard_id="3"}', values: '0+1x30'}

@@ -2,12 +2,8 @@
 shardhost:
   requireSeparateMachines: true
   storage: {size: 200Gi}
-  settings:
-    lsm: {block_cache_bytes: 256MiB, memtable_bytes: 64MiB, write_buffer_total_bytes: 256MiB}
-    raft: {entry_cache_bytes: 256MiB}
-    watch: {history_bytes: 64MiB}
   resources:
-    requests: {cpu: "1", memory: 1Gi}
+    requests: {cpu: "1", memory: 1536Mi}
     limits: {memory: 1536Mi}
 
 gateway:

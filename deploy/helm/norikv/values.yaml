@@ -57,11 +57,8 @@ shardhost:
     size: 8Gi
     # If empty, the default storage class is used.
     className: ""
-  # If you enlarge these caches and buffers, also raise the memory limit.
-  settings:
-    lsm: {block_cache_bytes: 64MiB, memtable_bytes: 16MiB, write_buffer_total_bytes: 64MiB}
-    raft: {entry_cache_bytes: 64MiB}
-    watch: {history_bytes: 16MiB}
+  settings: {}
+  # Every process fits its caches, buffers and queues into the memory limit of its container.
   resources:
     requests: {cpu: 200m, memory: 256Mi}
     limits: {memory: 768Mi}

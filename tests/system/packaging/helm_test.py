@@ -189,11 +189,16 @@ class Chart(unittest.TestCase):
         self.assertEqual([role for role, pod in pods(()).items() if pod != changed[role]],
                          ["gateway"])
 
-    def test_the_alias_of_a_setting_replaces_the_default(self):
-        alias = "settings.raft.snapshot_log_bytes=32MiB"
-        self.assertRegex(print_config(("--set", f"shardhost.{alias}"), "shardhost"),
-                         r"entry_cache_bytes\W+32MiB")
-        self.assertIn("affects only shardhosts", template("--set", alias).stderr)
+    def test_the_alias_of_a_setting_is_accepted(self):
+        for scope in ("shardhost.", ""):
+            flags = ("--set", f"{scope}settings.raft.snapshot_log_bytes=32MiB")
+            self.assertRegex(print_config(flags, "shardhost"), r"entry_cache_bytes\W+32MiB")
+
+    def test_each_role_sizes_itself_to_the_memory_limit_of_its_container(self):
+        for role, pod in pods(()).items():
+            limit = pod["spec"]["containers"][0]["resources"]["limits"]["memory"]
+            config = print_config(("--set", f"settings.memory.limit_bytes={limit}B"), role)
+            self.assertRegex(config, r"block_cache_bytes: \w+ +# default")
 
     def test_a_bootstrap_requires_all_shardhosts(self):
         for count in (3, 5):

@@ -438,7 +438,7 @@ class Options(ReleaseTest):
         report("reinstalled with existing secrets")
 
     def fill_all_buffers(self):
-        """Checks that the default memory limits suffice for the default caches and buffers."""
+        """Checks that the processes stay within the default memory limits."""
         # Exit status 1 means that some requests were rejected, which is expected under overload.
         result = self.release.ctl(
             "bench", "--addr", f"norikv.{self.release.namespace}.svc:7447", "--keys", "4000",
@@ -448,7 +448,7 @@ class Options(ReleaseTest):
         served = {name: summary["requests"] * 65536 >> 20
                   for name, summary in json.loads(result.stdout)["operations"].items()}
         report(f"MiB served under full load: {served}")
-        # The block cache and the write buffers hold 64 MiB each.
+        # The load must be large enough to grow the block cache and the write buffers.
         self.assertGreater(min(served["get"], served["put"]), 64)
         self.wait_until_healthy()
         peaks = {name: int(re.search(r"VmHWM:\s+(\d+)", status)[1]) >> 10

@@ -4,10 +4,6 @@
 {{- $role := last . -}}
 {{- $values := get $.Values $role -}}
 {{- $settings := mergeOverwrite (deepCopy $.Values.settings) (deepCopy $values.settings) -}}
-{{- /* The alias replaces the default in values.yaml, because a setting cannot be set twice. */ -}}
-{{- if hasKey (default dict $settings.raft) "snapshot_log_bytes" -}}
-{{- $_ := unset $settings.raft "entry_cache_bytes" -}}
-{{- end -}}
 {{- $selector := include "norikv.componentSelector" . -}}
 {{- $scheme := and (eq $role "gateway") (not $.Values.plaintext) | ternary "HTTPS" "HTTP" -}}
 {{- $isShardhost := eq $role "shardhost" -}}

@@ -16,9 +16,7 @@
 {{- end -}}
 {{- end -}}
 {{- /* values.yaml sets these settings for one role, which would hide a global value. */ -}}
-{{- range $role, $names := dict
-    "shardhost" (list "lsm.block_cache_bytes" "lsm.memtable_bytes" "lsm.write_buffer_total_bytes" "raft.entry_cache_bytes" "watch.history_bytes")
-    "gateway" (list "server.stop_delay_ms" "limits.connection_age_ms") -}}
+{{- range $role, $names := dict "gateway" (list "server.stop_delay_ms" "limits.connection_age_ms") -}}
 {{- range $name := $names -}}
 {{- $path := splitList "." $name -}}
 {{- $global := dig (first $path) (last $path) nil $.Values.settings | toJson -}}
@@ -27,9 +25,6 @@
 {{- fail (printf "settings.%s would be overridden by %s.settings.%s, which is %s; set the value under %s.settings instead" $name $role $name $own $role) -}}
 {{- end -}}
 {{- end -}}
-{{- end -}}
-{{- if dig "raft" "snapshot_log_bytes" nil .settings -}}
-{{- fail "settings.raft.snapshot_log_bytes affects only shardhosts; set shardhost.settings.raft.entry_cache_bytes instead" -}}
 {{- end -}}
 {{- if and .backup.volume.enabled .backup.s3.url -}}
 {{- fail "backup.volume.enabled and backup.s3.url are mutually exclusive" -}}

@@ -1,0 +1,234 @@
+"""Tests that a node stays within its memory limit, and that it reports a limit that is too small.
+
+The long test runs a node with default settings in a real cgroup, and requires root. It loads
+NK_LOAD_MIB of data (5 GiB by default), and then runs the mixed benchmark, bursts of large reads
+and writes, and a backup. Finally, it kills the node and restarts it in the same cgroup."""
+
+import collections
+import contextlib
+import http.client
+import os
+import pathlib
+import re
+import subprocess
+import sys
+import time
+
+import grpc
+
+from support import clients, harness
+from support.cluster import Cluster
+
+MIB = 1 << 20
+LIMIT_BYTES = 512 * MIB
+LIMIT_FLAGS = ("--set", f"memory.limit_bytes={LIMIT_BYTES}")
+LOAD_MIB = int(os.environ.get("NK_LOAD_MIB", 5 * 1024))
+VALUE_BYTES = 4000
+BATCH_KEYS = 250
+LARGE_VALUE = os.urandom(1_000_000)
+
+
+def peak_bytes(node):
+    """Returns the sum of the highest resident sizes that the node's processes have had."""
+    statuses = (pathlib.Path(f"/proc/{pid}/status").read_text("ascii") for pid in node.processes())
+    return sum(int(re.search(r"VmHWM:\s+(\d+) kB", status)[1]) * 1024 for status in statuses)
+
+
+class Reader(clients.Assertions):
+    def read_burst(self, node, count):
+        """Sends `count` concurrent reads of 1 to 3 MB over six connections, and returns the number
+        of calls with each status. The keys must have been written by write_large_values()."""
+        client = clients.connect(self, node.rpc_address)
+        gets = [[{"get": {"key": b"{%d}large" % tag}}] * 3 for tag in range(8)]
+        reads = [(method, client.request("Kv", method, fields).SerializeToString())
+                 for ops in gets
+                 for method, fields in (("Get", ops[0]["get"]), ("Txn", {"ops": ops}),
+                                        ("Batch", {"ops": ops}),
+                                        ("Scan", {"range": {"prefix": ops[0]["get"]["key"]}}))]
+        channels = [clients.connect(self, node.rpc_address).channel for _ in range(6)]
+        calls = []
+        for number in range(count):
+            method, request = reads[number // len(channels) % len(reads)]
+            send = channels[number % len(channels)].unary_unary(f"/norikv.v1.Kv/{method}",
+                                                                response_deserializer=len)
+            calls.append((method, send.future(request, timeout=harness.TIMEOUT_S)))
+        self.assertEqual(client.get(key=b"small").value, b"1")
+        statuses = collections.Counter()
+        for method, call in calls:
+            values = 3 if method in ("Txn", "Batch") else 1
+            if call.code() != grpc.StatusCode.OK:
+                statuses[call.details().split(":")[0]] += 1
+            else:
+                statuses["OK" if call.result() > values * len(LARGE_VALUE) else "partial"] += 1
+        return statuses
+
+    def write_large_values(self, node):
+        client = clients.connect(self, node.rpc_address)
+        clients.retry(lambda: client.put(key=b"small", value=b"1"))
+        for tag in range(8):
+            clients.retry(lambda tag=tag: client.put(key=b"{%d}large" % tag, value=LARGE_VALUE))
+
+
+class Limit(Reader):
+    def new_node(self, *flags):
+        node = harness.Node(harness.make_directory(self.id().rsplit(".", 1)[-1]), *flags)
+        self.addCleanup(node.kill)
+        return node
+
+    def expect_within_limit(self, node):
+        # A sanitizer multiplies the memory usage.
+        if not harness.SANITIZED:
+            self.assertLess(peak_bytes(node), LIMIT_BYTES)
+
+    def test_a_limit_that_is_too_small_prevents_startup(self):
+        node = self.new_node("--set", "memory.limit_bytes=128MiB").start(wait=False)
+        self.assertEqual(node.wait_for_exit(), 78)
+        self.assertIn("memory.limit_bytes is too small", node.log_tail())
+
+    def test_explicit_settings_that_exceed_the_limit_cause_one_warning(self):
+        node = self.new_node("--total-shards", "8", "--set", "lsm.block_cache_bytes=1GiB",
+                             *LIMIT_FLAGS).start()
+        warning, = node.log_fields("explicit settings exceed the memory limit; reduce them or "
+                                   "raise the limit")
+        self.assertEqual(warning["limit_bytes"], LIMIT_BYTES)
+        self.assertEqual(node.log_fields("shardhost memory limits")[0]["block_cache_bytes"],
+                         1 << 30)
+        self.assertEqual(node.series("norikv_memory_limit_bytes", "gateway"), [LIMIT_BYTES] * 4)
+
+    def test_a_burst_of_large_reads_waits_for_memory_in_every_node(self):
+        nodes = Cluster(self, *LIMIT_FLAGS).bootstrap()
+        self.write_large_values(nodes[0])
+        self.assertEqual(self.read_burst(nodes[0], 384), {"OK": 384})
+        harness.wait_for(lambda: nodes[0].metric("gateway_response_bytes", "gateway") == 0,
+                         "the memory to be released")
+        for node in nodes:
+            self.expect_within_limit(node)
+            self.assertEqual(node.metric("shardhost_dropped_replies_total"), 0)
+
+    def test_http_responses_wait_for_memory(self):
+        node = self.new_node("--total-shards", "8", "--set", "limits.request_timeout_ms=60000",
+                             *LIMIT_FLAGS).start()
+        self.write_large_values(node)
+        body = b'{"ops": [%s]}' % b", ".join([b'{"get": {"key": "{0}large"}}'] * 4)
+
+        def read(_):
+            connection = http.client.HTTPConnection(node.http_address(), timeout=harness.TIMEOUT_S)
+            with contextlib.closing(connection):
+                connection.request("POST", "/txn", body)
+                response = connection.getresponse()
+                return response.status, len(response.read()) > 4 * len(LARGE_VALUE)
+        self.assertEqual(set(harness.concurrently(read, range(48), threads=48)), {(200, True)})
+        self.assertGreater(node.metric("shardhost_withheld_replies_total"), 0)
+        harness.wait_for(lambda: node.metric("gateway_response_bytes", "gateway") == 0,
+                         "the memory to be released")
+        self.expect_within_limit(node)
+
+
+class Cgroup:
+    """A memory cgroup without swap. With cgroup v2, it is a sibling of the test's own cgroup,
+    because a cgroup that has processes cannot have children with controllers."""
+
+    def __init__(self, case, limit_bytes):
+        lines = pathlib.Path("/proc/self/cgroup").read_text("utf-8").splitlines()
+        own = dict(line.split(":", 2)[1:] for line in lines)
+        self.is_v1 = "memory" in own
+        parent = (pathlib.Path("/sys/fs/cgroup/memory" + own["memory"]) if self.is_v1
+                  else pathlib.Path("/sys/fs/cgroup" + os.path.dirname(own[""])))
+        self.path = parent / f"norikv-test-{os.getpid()}"
+        try:
+            self.path.mkdir()
+        except OSError as error:
+            case.skipTest(f"cannot create a cgroup: {error}")
+        case.addCleanup(self.remove)
+        self.write("memory.limit_in_bytes" if self.is_v1 else "memory.max", limit_bytes)
+        self.write("memory.swappiness" if self.is_v1 else "memory.swap.max", 0)
+        if self.is_v1:
+            self.write("memory.oom_control", 0)
+        self.wrapper = ("sh", "-c", 'echo 0 >"$0" && exec "$@"', str(self.path / "cgroup.procs"))
+
+    def write(self, name, value):
+        (self.path / name).write_text(str(value), "ascii")
+
+    def kills(self):
+        events = self.path / ("memory.oom_control" if self.is_v1 else "memory.events")
+        return int(re.search(r"(?m)^oom_kill (\d+)", events.read_text("ascii"))[1])
+
+    def remove(self):
+        harness.wait_for(lambda: not (self.path / "cgroup.procs").read_text("ascii"),
+                         "the cgroup to be empty")
+        self.path.rmdir()
+
+
+@harness.long_only("memory-limit")
+class RealLimit(Reader):
+    def new_node(self, limit_bytes):
+        self.cgroup = Cgroup(self, limit_bytes)
+        node = harness.Node(harness.make_directory(self.id().rsplit(".", 1)[-1]))
+        node.wrapper = self.cgroup.wrapper
+        self.addCleanup(node.kill)
+        return node
+
+    def finish_phase(self, node, name):
+        usage = ", ".join(f"{program} {harness.resident_bytes(pid) // MIB}"
+                          for pid, program in node.processes().items())
+        print(f"{name}: {time.monotonic() - self.started:.0f} s; sum of peaks "
+              f"{peak_bytes(node) // MIB} MiB; resident MiB: {usage}", flush=True)
+        self.assertEqual(self.cgroup.kills(), 0)
+
+    def load(self, node):
+        """Writes incompressible values, and reads earlier ones to keep the block cache full."""
+        client = clients.connect(self, node.rpc_address)
+
+        def write_batch(number):
+            ops = [{"put": {"key": b"load/%d/%d" % (number, i), "value": os.urandom(VALUE_BYTES)}}
+                   for i in range(BATCH_KEYS)]
+            harness.wait_for(lambda: not clients.retry(lambda: client.batch(ops=ops)).failed_count,
+                             "a batch to succeed")
+            clients.retry(lambda: client.batch(ops=[
+                {"get": {"key": b"load/%d/%d" % (number // 2, i)}} for i in range(BATCH_KEYS)]))
+            self.assertEqual(self.cgroup.kills(), 0)
+        harness.concurrently(write_batch, range(LOAD_MIB * MIB // (VALUE_BYTES * BATCH_KEYS)),
+                             threads=4)
+
+    def test_a_cgroup_that_is_too_small_prevents_startup(self):
+        node = self.new_node(128 * MIB).start(wait=False)
+        self.assertEqual(node.wait_for_exit(), 78)
+        self.assertIn("128 MiB are available, but a node", node.log_tail())
+
+    def test_a_node_with_default_settings_is_not_killed(self):
+        node = self.new_node(LIMIT_BYTES).start()
+        self.started = time.monotonic()
+        self.assertEqual(node.log_fields("memory budget")[0]["limit_bytes"], LIMIT_BYTES)
+        self.write_large_values(node)
+        self.finish_phase(node, "start")
+        self.load(node)
+        self.finish_phase(node, f"load of {LOAD_MIB} MiB")
+
+        mixed = subprocess.run([sys.executable, "-B", harness.SOURCE / "tests/bench/mixed",
+                                "--endpoint", node.rpc_address, "--only", "together",
+                                "--seconds", str(max(5, min(60, LOAD_MIB // 80)))], check=False)
+        self.finish_phase(node, "mixed benchmark")
+
+        statuses = self.read_burst(node, 1500)
+        self.finish_phase(node, f"burst of reads {dict(statuses)}")
+        self.assertLessEqual(set(statuses), {"OK", "OVERLOADED"})
+
+        writers = [clients.connect(self, node.rpc_address) for _ in range(6)]
+        put = writers[0].request("Kv", "Put", {"key": b"burst", "value": LARGE_VALUE})
+        calls = [writer.method("Kv", "Put").future(put, timeout=harness.TIMEOUT_S)
+                 for writer in writers * 100]
+        statuses = collections.Counter(call.code().name for call in calls)
+        self.finish_phase(node, f"burst of writes {dict(statuses)}")
+
+        backup = node.ctl("backup", "create")
+        self.finish_phase(node, "backup")
+        self.assertEqual(backup.returncode, 0, backup.stderr)
+
+        node.kill()
+        self.assertEqual(len(node.start().value_of("load%2F0%2F0")), VALUE_BYTES)
+        self.finish_phase(node, "restart")
+        self.assertEqual(mixed.returncode, 0, "the mixed benchmark failed")
+
+
+if __name__ == "__main__":
+    harness.main()
