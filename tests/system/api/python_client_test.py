@@ -441,6 +441,18 @@ class Cluster(unittest.TestCase):
         with self.kv.watch(prefix="{w}", resume_token=token) as watch:
             self.assertEqual(next(watch).events[0].type, EventType.DELETE)
 
+    def test_the_token_of_a_quiet_watch_outlasts_the_history(self):
+        with self.kv.watch("{q}quiet", initial_state=False) as watch:
+            in_background(list, watch)
+            for _ in range(3):
+                token = harness.wait_for(lambda: watch.resume_token, "a token")
+                for _ in range(HISTORY_MIB):
+                    self.kv.put("{q}filler", bytes(400_000))
+                harness.wait_for(lambda: watch.resume_token != token, "a new token")
+        self.kv.put("{q}quiet", "1")
+        with self.kv.watch("{q}quiet", resume_token=watch.resume_token) as resumed:
+            self.assertEqual(next_changes(resumed), (False, [("PUT", b"{q}quiet", b"1")]))
+
     def test_closing_the_client_fails_its_watches(self):
         watch = self.kv.watch("closed", initial_state=False)
         self.kv.close()

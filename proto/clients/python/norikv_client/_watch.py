@@ -61,8 +61,16 @@ class Watch:
         self._mutex = threading.Lock()
         self._stream: WatchStream | None = None
         self._closed = False
+        self._resume_token = request.resume_token
         # A lazy watch opens its stream in the first iteration, which `close` can interrupt.
         self._first_update: Update | None = None if lazy else self._receive_with_retries()
+
+    @property
+    def resume_token(self) -> bytes:
+        """A token for the events that follow the updates returned so far. It may be empty before
+        the first iteration. Unlike the token of the last update, it advances while the iterator
+        waits, so it does not expire when only other keys are written."""
+        return self._resume_token
 
     def __iter__(self) -> Self:
         return self
@@ -70,8 +78,10 @@ class Watch:
     def __next__(self) -> Update:
         update, self._first_update = self._first_update, None
         while not self._closed:
-            if update and (update.events or update.reset):
-                return update
+            if update:
+                self._resume_token = update.resume_token
+                if update.events or update.reset:
+                    return update
             update = self._receive_with_retries()
         raise StopIteration
 
