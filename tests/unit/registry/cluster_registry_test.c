@@ -16,7 +16,7 @@ static void set_up(void)
         .cluster_id = {7},
         .version = {.recovery = 1, .index = 9},
         .cluster_version = nk_version_current(),
-        .settings = {SHARDS, 3, 1000, 10},
+        .settings = {SHARDS, 3, 1000},
         .first_configurations = nk_alloc_zero(SHARDS, sizeof(struct nk_first_configuration)),
     };
     cr_assert_eq(nk_cluster_registry_join(&registry, 11, "a"), NK_OK);
