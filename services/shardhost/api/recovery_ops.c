@@ -38,10 +38,29 @@ static ProtobufCBinaryData move_to_arena(struct nk_buf *buffer, struct nk_arena 
     return copy;
 }
 
+/* Returns the state after the last entry of the log. A recovery commits the whole log, and a
+ * replica that has restarted without a leader has applied only the entries that it had flushed. */
+static struct kv_restore restore_at_end_of_log(const struct replica *replica)
+{
+    struct kv_restore restore = kv_restore(replica->kv);
+    struct nk_arena arena;
+    kv_arena_init(&arena);
+    const struct raft_entry *entries;
+    size_t count = raft_unapplied_entries(replica->raft, &entries);
+    for (size_t i = 0; i < count; i++) {
+        if (entries[i].kind == RAFT_ENTRY_COMMAND) {
+            nk_arena_reset(&arena);
+            kv_restore_follow(&restore, entries[i].payload, &arena);
+        }
+    }
+    nk_arena_deinit(&arena);
+    return restore;
+}
+
 static void describe_restore_phase(const struct replica *replica, struct nk_arena *arena,
                                    Norikv__Internal__V1__RecoveryReplica *message)
 {
-    struct kv_restore restore = kv_restore(replica->kv);
+    struct kv_restore restore = restore_at_end_of_log(replica);
     message->restoring = kv_phase_error(restore.phase) == NK_RESTORING;
     if (restore.phase == KV_PHASE_AWAITING) {
         Norikv__Internal__V1__SurvivorPosition *position = nk_arena_alloc(arena, sizeof *position);
@@ -78,7 +97,7 @@ static Norikv__Internal__V1__RecoveryReplica *describe_replica(const struct repl
     message->may_vote = replica_is_participating(replica);
     message->leads = replica->is_leader && status.confirmed && has_applied_current_term(replica);
     message->last_write_ms = log_clock_last_stamp(&replica->clock).wall_ms;
-    if (message->leads) {
+    if (!message->corrupt && replica->kv != NULL) {
         describe_restore_phase(replica, arena, message);
     }
     if (message->may_vote && raft_current_configuration(replica->raft)->count > 0) {

@@ -61,6 +61,13 @@ enum nk_err kv_command_decode(struct nk_bytes payload, struct nk_arena *arena,
     return NK_OK;
 }
 
+bool kv_command_is_restore(struct nk_bytes payload)
+{
+    struct kv_command command = {0};
+    struct nk_bytes request;
+    return decode_header(payload, &command, &request) == NK_OK && command.op == KV_OP_RESTORE;
+}
+
 void kv_time_follow(struct kv_time *last, struct nk_bytes payload)
 {
     struct kv_command command = {0};

@@ -419,6 +419,10 @@ struct kv_restore {
 };
 struct kv_restore kv_restore(const struct kv *kv);
 
+/* Changes *restore as applying the command in `payload` would. Decodes the command in `arena`,
+ * which must have been initialized with kv_arena_init. Ignores a malformed command. */
+void kv_restore_follow(struct kv_restore *restore, struct nk_bytes payload, struct nk_arena *arena);
+
 /* An iterator over the live records of a tree, used to restore from a backup. It returns the keys
  * in order, followed by the sessions from oldest to newest. It blocks on disk I/O and may be used
  * by one thread at a time. */

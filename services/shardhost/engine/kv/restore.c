@@ -74,15 +74,6 @@ static void write_record(struct kv *kv, struct lsm_sequence version, const resto
 static enum nk_err import_records(struct kv *kv, struct lsm_sequence version,
                                   const restore_command *command, struct kv_result *result)
 {
-    bool is_open = kv->restore.phase == KV_PHASE_OPEN;
-    if (command->operation == 0 && !is_open) {
-        result->err = kv_phase_error(kv->restore.phase);
-        return NK_OK;
-    }
-    if (command->operation != 0 && (is_open || command->operation != kv->restore.operation)) {
-        result->err = NK_CONFLICT;
-        return NK_OK;
-    }
     bool missing[KV_RESTORE_RECORDS_MAX];
     enum nk_err err = find_missing(kv, command, missing);
     if (err != NK_OK) {
@@ -98,7 +89,19 @@ static enum nk_err import_records(struct kv *kv, struct lsm_sequence version,
             result->written += !record->session;
         }
     }
-    kv->restore.phase = is_open ? KV_PHASE_OPEN : KV_PHASE_FILLING;
+    return NK_OK;
+}
+
+/* Returns the error with which the current state rejects an import, or NK_OK. */
+static enum nk_err admit_import(struct kv_restore *restore, const restore_command *command)
+{
+    if (command->operation == 0) {
+        return kv_phase_error(restore->phase);
+    }
+    if (restore->phase == KV_PHASE_OPEN || command->operation != restore->operation) {
+        return NK_CONFLICT;
+    }
+    restore->phase = KV_PHASE_FILLING;
     return NK_OK;
 }
 
@@ -107,7 +110,9 @@ static bool change_phase(struct kv_restore *restore, const restore_command *comm
 {
     bool is_new = command->operation > restore->operation;
     if (command->operation < restore->operation) {
-        return false;
+        /* A restore opens a shard only after all imports have succeeded, so the restore is complete
+         * even if an operator has accepted the shard in the meantime. */
+        return command->step == KV_RESTORE_STEP(OPEN) && restore->phase == KV_PHASE_OPEN;
     }
     if (command->step == KV_RESTORE_STEP(OPEN)) {
         if (!is_new && restore->phase != KV_PHASE_OPEN) {
@@ -131,21 +136,23 @@ static bool change_phase(struct kv_restore *restore, const restore_command *comm
     return true;
 }
 
-/* Deletes all records. The command advances the operation ID, so that a late duplicate cannot
- * delete the records that have been imported since. Returns false if the shard is not closed for
- * this restore.
- *
- * The resulting state does not depend on the previous records, counters or digest, so replicas
- * that had diverged are identical afterward. */
-static bool clear_shard(struct kv *kv, struct lsm_sequence version, const restore_command *command)
+/* Advances the operation ID for a clear step, so that a late duplicate cannot delete the records
+ * that have been imported since. Returns false if the shard is not closed for this restore. */
+static bool admit_clear(struct kv_restore *restore, const restore_command *command)
 {
-    struct kv_restore *restore = &kv->restore;
     if (restore->phase == KV_PHASE_OPEN || command->operation != restore->operation + 1) {
         return restore->phase == KV_PHASE_FILLING && command->operation == restore->operation;
     }
     restore->phase = KV_PHASE_FILLING;
     restore->operation = command->operation;
     restore->backup = command->backup;
+    return true;
+}
+
+/* Deletes all records. The resulting state does not depend on the previous records, counters or
+ * digest, so replicas that had diverged are identical afterward. */
+static void clear_shard(struct kv *kv, struct lsm_sequence version)
+{
     lsm_clear(kv->db);
     kv->queue = (struct kv_queue){0};
     kv->digest = (struct kv_digest){.first = version.index};
@@ -157,7 +164,6 @@ static bool clear_shard(struct kv *kv, struct lsm_sequence version, const restor
     uint64_t total = version.index * KV_RESTORE_RECORDS_MAX;
     kv->index =
         (struct kv_index){.added = total, .removed = total, .earliest_added_ms = UINT64_MAX};
-    return true;
 }
 
 /* A shard that an earlier recovery has closed keeps its position, and a shard with an unfinished
@@ -172,7 +178,7 @@ static void await_restore(struct kv_restore *restore, const restore_command *com
     }
 }
 
-/* Advancing the operation ID rejects the remaining commands of a restore in progress. */
+/* Advancing the operation ID rejects the remaining imports of a restore in progress. */
 static void accept_contents(struct kv_restore *restore)
 {
     restore->operation += restore->phase != KV_PHASE_OPEN;
@@ -180,25 +186,52 @@ static void accept_contents(struct kv_restore *restore)
     restore->restored = true;
 }
 
+/* Updates the state for a command, without changing any record. Returns the command's result. */
+static enum nk_err advance_restore(struct kv_restore *restore, const restore_command *command)
+{
+    switch (command->step) {
+    case KV_RESTORE_STEP(IMPORT):
+        return admit_import(restore, command);
+    case KV_RESTORE_STEP(CLEAR):
+        return admit_clear(restore, command) ? NK_OK : NK_CONFLICT;
+    case KV_RESTORE_STEP(AWAIT):
+        await_restore(restore, command);
+        return NK_OK;
+    case KV_RESTORE_STEP(ACCEPT):
+        accept_contents(restore);
+        return NK_OK;
+    default:
+        return change_phase(restore, command) ? NK_OK : NK_CONFLICT;
+    }
+}
+
+void kv_restore_follow(struct kv_restore *restore, struct nk_bytes payload, struct nk_arena *arena)
+{
+    struct kv_command command;
+    if (kv_command_is_restore(payload) && kv_command_decode(payload, arena, &command) == NK_OK &&
+        kv_request_within_limits(&command)) {
+        (void)advance_restore(restore, command.restore);
+    }
+}
+
 enum nk_err kv_restore_execute(struct kv *kv, struct lsm_sequence version,
                                const struct kv_command *command, struct kv_result *result)
 {
     const restore_command *restore = command->restore;
     bool was_open = kv->restore.phase == KV_PHASE_OPEN;
-    if (restore->step == KV_RESTORE_STEP(IMPORT)) {
+
+    /* The state must not change if the command has to be repeated after NK_WOULD_BLOCK. */
+    struct kv_restore next = kv->restore;
+    result->err = advance_restore(&next, restore);
+    if (restore->step == KV_RESTORE_STEP(IMPORT) && result->err == NK_OK) {
         enum nk_err err = import_records(kv, version, restore, result);
         if (err != NK_OK) {
             return err;
         }
-    } else if (restore->step == KV_RESTORE_STEP(CLEAR)) {
-        result->err = clear_shard(kv, version, restore) ? NK_OK : NK_CONFLICT;
-    } else if (restore->step == KV_RESTORE_STEP(AWAIT)) {
-        await_restore(&kv->restore, restore);
-    } else if (restore->step == KV_RESTORE_STEP(ACCEPT)) {
-        accept_contents(&kv->restore);
-    } else {
-        result->err = change_phase(&kv->restore, restore) ? NK_OK : NK_CONFLICT;
+    } else if (restore->step == KV_RESTORE_STEP(CLEAR) && next.operation != kv->restore.operation) {
+        clear_shard(kv, version);
     }
+    kv->restore = next;
     bool is_full_restore = !was_open || kv->restore.phase != KV_PHASE_OPEN;
     if (is_full_restore && result->err == NK_OK) {
         kv_report_change(kv, &(struct kv_change){.type = KV_CHANGE_RESET, .version = version});

@@ -131,6 +131,14 @@ size_t raft_committed_entries(const struct raft_node *node, size_t count_max,
     return count;
 }
 
+size_t raft_unapplied_entries(const struct raft_node *node, const struct raft_entry **out_entries)
+{
+    const struct raft_log *log = &node->log;
+    size_t count = (size_t)(raft_log_last(log) - log->applied);
+    *out_entries = count > 0 ? raft_log_at(log, log->applied + 1) : NULL;
+    return count;
+}
+
 void raft_warm(const struct raft_node *node, unsigned depth)
 {
     const struct raft_log *log = &node->log;

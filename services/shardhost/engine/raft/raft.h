@@ -296,6 +296,10 @@ void raft_warm(const struct raft_node *node, unsigned depth);
 size_t raft_committed_entries(const struct raft_node *node, size_t count_max,
                               const struct raft_entry **out_entries);
 
+/* Works like raft_committed_entries, but returns all entries that have not been applied, including
+ * uncommitted entries. The array and the payloads are valid until the next step. */
+size_t raft_unapplied_entries(const struct raft_node *node, const struct raft_entry **out_entries);
+
 /* Returns whether a fetched snapshot that ends at `index` may be installed. A delayed snapshot must
  * not roll back applied entries. */
 bool raft_may_install(const struct raft_node *node, raft_index index);

@@ -156,11 +156,26 @@ Test(kv_restore, accept_opens_the_shard_and_rejects_the_rest_of_the_restore)
     cr_expect_eq(import_key(&store, 1, "a").written, 1);
     cr_expect_eq(step(&store, STEP(ACCEPT), 0), NK_OK);
     cr_expect_eq(import_key(&store, 1, "b").err, NK_CONFLICT);
-    cr_expect_eq(step(&store, STEP(OPEN), 1), NK_CONFLICT);
     cr_expect_eq(step(&store, STEP(CLEAR), 2), NK_CONFLICT);
     cr_expect_eq(step(&store, STEP(CLEAR), 3), NK_CONFLICT);
     cr_expect_str_eq(store_get(&store, "a"), "old");
     cr_expect_eq(store_put(&store, "b", "1").err, NK_OK);
+    store_stop(&store);
+}
+
+Test(kv_restore, accept_after_the_last_import_does_not_fail_the_restore)
+{
+    struct store store;
+    store_start(&store);
+    cr_expect_eq(step(&store, STEP(CLOSE), 1), NK_OK);
+    cr_expect_eq(import_key(&store, 1, "a").written, 1);
+    cr_expect_eq(step(&store, STEP(ACCEPT), 0), NK_OK);
+    cr_expect_eq(step(&store, STEP(OPEN), 1), NK_OK);
+
+    /* A late duplicate must not open a shard that has been closed again. */
+    cr_expect_eq(step(&store, STEP(CLOSE), 3), NK_OK);
+    cr_expect_eq(step(&store, STEP(OPEN), 1), NK_CONFLICT);
+    cr_expect_eq(store_put(&store, "b", "1").err, NK_RESTORING);
     store_stop(&store);
 }
 
