@@ -102,7 +102,7 @@ class Page(members.Test):
     def test_shows_the_data_size_disk_space_lag_and_last_backup(self):
         for name, pattern in (("keys", r"\n[1-9]\d*\n"), ("bytes", r"\d [KM]?i?B\n"),
                               ("disk", r"\d [MGT]iB\nlowest, on n\d"), ("lag", r"\n0\nentries"),
-                              ("backup", r"\nnever\n")):
+                              ("backup", r"\nnever\n"), ("spare", r"\nnone\n")):
             harness.wait_for(lambda n=name, p=pattern: re.search(p, self.text(n)),
                              f"#{name} to match {pattern}")
         status, output = self.run_ctl("backup", "create")
@@ -111,6 +111,12 @@ class Page(members.Test):
         self.nodes[2].kill()
         self.cluster.put("key0", "again")
         self.wait_for_text("lag", " on n2")
+        self.assertRegex(self.browser.execute_script("""
+            showPlacement({nodes: [{node_id: "n1", above_watermark: true}], step_count: 0,
+                           blocked_counts: [{reason: "no_space", count: 3}],
+                           spare_capacity: "insufficient", capacity_shortfall_bytes: 2048});
+            return $("spare").textContent + placementProblems"""),
+                         "2.0 KiB short.*3 shards cannot be repaired.*n1 is above.*loss of a node")
 
     def test_shows_insecure_listeners_and_accepts_a_token_as_the_password(self):
         keys = Secrets()
