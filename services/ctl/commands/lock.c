@@ -8,6 +8,7 @@
 #include <stdio.h>
 #include <unistd.h>
 
+#include "common/base/backoff.h"
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
 
@@ -27,7 +28,11 @@
 #define TERMINATE_PERCENT 75
 #define KILL_PERCENT      90
 
-#define RETRY_PAUSE_MS    100
+/* The pause after a failed write. It doubles while the lock is being acquired. Renewals keep the
+ * shortest pause, because they must succeed before the lock expires. */
+#define PAUSE_MS_MIN      ((uint64_t)100)
+#define PAUSE_MS_MAX      ((uint64_t)1000)
+
 #define TEXT_BYTES_MAX    1024
 
 /* These exit statuses are unlikely to be used by the command. */
@@ -176,7 +181,7 @@ static enum client_result release_lock(struct lock *lock)
  * whose response arrived late is renewed, so that the command starts with enough time. */
 static enum client_result try_to_acquire(struct lock *lock, uint64_t deadline_us)
 {
-    for (;;) {
+    for (uint64_t attempt = 0;; attempt++) {
         enum client_result result = write_lock(lock, UINT64_MAX);
         bool is_fresh = result == CLIENT_OK && ctl_now_us() < scheduled_us(lock, START_PERCENT);
         if (is_fresh || result == CLIENT_CONDITION || result == CLIENT_REJECTED) {
@@ -188,7 +193,8 @@ static enum client_result try_to_acquire(struct lock *lock, uint64_t deadline_us
         if (ctl_now_us() >= deadline_us) {
             return CLIENT_UNAVAILABLE;
         }
-        (void)poll(NULL, 0, result == CLIENT_OK ? 0 : RETRY_PAUSE_MS);
+        uint64_t pause_ms = nk_backoff(PAUSE_MS_MIN, PAUSE_MS_MAX, attempt);
+        (void)poll(NULL, 0, result == CLIENT_OK ? 0 : (int)pause_ms);
     }
 }
 
@@ -260,7 +266,7 @@ static uint64_t renew_lock(struct lock *lock, struct guard *guard)
         return scheduled_us(lock, RENEW_PERCENT);
     }
     if (result != CLIENT_CONDITION) {
-        return ctl_now_us() + RETRY_PAUSE_MS * NK_US_PER_MS;
+        return ctl_now_us() + PAUSE_MS_MIN * NK_US_PER_MS;
     }
     nk_text_init(&lock->reason, lock->error, sizeof lock->error);
     nk_text_add(&lock->reason, "another client deleted or overwrote the key");

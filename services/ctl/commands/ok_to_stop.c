@@ -5,6 +5,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 
+#include "common/base/backoff.h"
 #include "common/base/units.h"
 #include "common/config/config.h"
 #include "proto/norikv/v1/admin.pb-c.h"
@@ -18,7 +19,10 @@
 #define TEXT_BYTES_MAX  1024
 #define ARENA_BYTES_MAX ((size_t)(4 * NK_MIB))
 #define TIMEOUT_MS      ((uint64_t)15000)
-#define RETRY_PAUSE_MS  200
+
+/* The pause between checks. It doubles after each consecutive error. */
+#define PAUSE_MS_MIN    ((uint64_t)200)
+#define PAUSE_MS_MAX    ((uint64_t)2000)
 
 /* The number of shard ranges that the text output lists for each reason. */
 #define RANGES_MAX      16
@@ -187,6 +191,7 @@ static const Norikv__V1__OkToStopResponse *check_nodes(const struct client *clie
     uint64_t start_us = ctl_now_us();
     size_t absent_lookups = 0;
     bool error_printed = false;
+    uint64_t error_count = 0;
     for (;;) {
         ProtobufCMessage *message = NULL;
         nk_arena_reset(client->arena);
@@ -195,7 +200,8 @@ static const Norikv__V1__OkToStopResponse *check_nodes(const struct client *clie
             result == CLIENT_OK ? (const Norikv__V1__OkToStopResponse *)message : NULL;
         bool failed = response == NULL && result != CLIENT_CONDITION;
         bool retry = failed ? retry_errors : response == NULL || !response->ok;
-        if (!retry || (ctl_now_us() - start_us) / NK_US_PER_MS >= wait_ms) {
+        uint64_t elapsed_ms = (ctl_now_us() - start_us) / NK_US_PER_MS;
+        if (!retry || elapsed_ms >= wait_ms) {
             return response;
         }
         absent_lookups = failed && host_names_are_absent(client->nodes) ? absent_lookups + 1 : 0;
@@ -207,7 +213,9 @@ static const Norikv__V1__OkToStopResponse *check_nodes(const struct client *clie
             error_printed = true;
             (void)fprintf(stderr, CTL_PROGRAM " " COMMAND ": %s; retrying\n", reason->data);
         }
-        (void)poll(NULL, 0, RETRY_PAUSE_MS);
+        uint64_t pause_ms = nk_backoff(PAUSE_MS_MIN, PAUSE_MS_MAX, failed ? error_count : 0);
+        error_count = failed ? error_count + 1 : 0;
+        (void)poll(NULL, 0, (int)nk_min_u64(pause_ms, wait_ms - elapsed_ms));
     }
 }
 

@@ -252,6 +252,42 @@ Test(admin_users, removals_survive_crashes_and_a_concurrent_admin)
     }
 }
 
+/* Completes the only call with an error, and returns the time until the record sends the next. */
+static uint64_t fail_call_and_wait_ms(struct system_record *record)
+{
+    cr_assert_eq(fixture.message_count, 1);
+    struct message message = fixture.messages[--fixture.message_count];
+    message.call->done(message.call, NK_UNAVAILABLE, "", (struct nk_bytes){0});
+    nk_buf_deinit(&message.request);
+    uint64_t waited_ms = 0;
+    for (; system_record_tick(record) != UINT64_MAX; waited_ms += 100) {
+        fake_env_advance(&fixture.fake, 100);
+    }
+    return waited_ms;
+}
+
+Test(admin_users, failed_reads_are_retried_with_backoff)
+{
+    memset(&fixture, 0, sizeof fixture);
+    fake_env_open(&fixture.fake);
+    nk_prng_init(&fixture.prng, 1);
+    start_process(&fixture.processes[0]);
+    struct system_record *record = fixture.processes[0].admin.state;
+
+    /* The second pass checks that a success resets the delay. */
+    for (size_t pass = 0; pass < 2; pass++) {
+        static const uint64_t delays_ms[] = {200, 400, 800, 1600, 2000, 2000};
+        (void)system_record_refresh(record);
+        (void)system_record_tick(record);
+        for (size_t i = 0; i < NK_COUNT_OF(delays_ms); i++) {
+            cr_expect_eq(fail_call_and_wait_ms(record), delays_ms[i]);
+        }
+        deliver_random_message(false);
+    }
+    crash_process(&fixture.processes[0]);
+    fake_env_close(&fixture.fake);
+}
+
 /* ---- Restores ---- */
 
 #define RESTORE_STAGE_OPEN 4

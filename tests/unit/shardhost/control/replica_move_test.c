@@ -3,6 +3,7 @@
 #include <criterion/criterion.h>
 
 #include "services/shardhost/control/evacuation.h"
+#include "services/shardhost/control/group_change.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/control/planned_stops.h"
 #include "services/shardhost/control/replica_move.h"
@@ -313,6 +314,31 @@ Test(shardhost_replica_move, stalled_copy_is_canceled_and_its_target_is_avoided_
     cluster.drops_snapshots = false;
     repeat_move(&cluster, move, 60);
     cr_expect(has_member(&cluster, 0, STORE_2) && !has_member(&cluster, 0, STORE_1));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_replica_move, failed_leader_transfers_are_retried_with_backoff)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct replica *leader = ((struct host *)cluster.hosts[0].role)->by_shard[TEST_HOST_SHARD];
+    size_t attempts = 0;
+
+    /* The transfers fail because the successor cannot persist the last entry. Draining prevents
+     * other transfers. */
+    evacuation_set_draining(cluster.hosts[1].role, true);
+    evacuation_set_draining(cluster.hosts[2].role, true);
+    test_cluster_run(&cluster, 500);
+    cluster.disk_stalled[1] = true;
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    for (size_t ms = 0; ms < 20000; ms += 100) {
+        attempts += group_change_transfer_leadership(leader, 2) == NK_OK;
+        test_cluster_run(&cluster, 100);
+    }
+
+    /* The attempts start after 0, 1, 3, 7 and 15 seconds. */
+    cr_expect_eq(attempts, 5, "%zu attempts", attempts);
+    cluster.disk_stalled[1] = false;
     test_cluster_close(&cluster);
 }
 
