@@ -57,7 +57,7 @@ struct request {
     struct nk_job worker_job;
     struct recovery_round *recovery;
 
-    /* A restore request first reads the cluster's recovery counter with this call. */
+    /* A restore or a deletion first reads the cluster's recovery counter with this call. */
     struct nk_call counter_call;
     enum { COUNTER_UNKNOWN, COUNTER_REQUESTED, COUNTER_KNOWN } counter_state;
     uint64_t recovery_counter;
@@ -174,10 +174,10 @@ static enum nk_err find_or_add_job(struct request *request, Norikv__V1__Operatio
     if (kind != KIND(BACKUP)) {
         message_set_text(&entry->operation->backup_id, backup_id);
     }
+    entry->recovery = request->recovery_counter;
     if (job_template != NULL) {
         entry->one_shard = job_template->one_shard;
         entry->shard = job_template->shard;
-        entry->recovery = request->recovery_counter;
         entry->restore =
             job_template->restore != NULL ? message_copy(&job_template->restore->base) : NULL;
         entry->restore_shards = selection != NULL ? message_copy(&selection->base) : NULL;
@@ -808,12 +808,14 @@ static void receive_recovery_counter(struct nk_call *call, enum nk_err err, cons
     message_free(point);
 }
 
-/* Returns whether a restore request must wait for the recovery counter, and requests the counter if
- * necessary. The counter is saved together with the new operation, because a recovery can roll the
- * system shard back to a state in which a finished or canceled restore is still queued. */
+/* Returns whether a request must wait for the recovery counter, and requests the counter if
+ * necessary. The counter is saved together with the new operation. A restore needs it because a
+ * recovery can roll the system shard back to a state in which a finished or canceled restore is
+ * still queued. A deletion needs it to recognize the backups from before a recovery. */
 static bool awaits_recovery_counter(struct request *request)
 {
-    if (request->method->run != start_restore && request->method->run != start_shard_restore) {
+    if (request->method->run != start_restore && request->method->run != start_shard_restore &&
+        request->method->run != delete_backup) {
         return false;
     }
     if (request->counter_state == COUNTER_UNKNOWN && request->state == NEW) {

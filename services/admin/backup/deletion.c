@@ -1,6 +1,7 @@
 #include "services/admin/backup/deletion.h"
 
 #include "common/base/alloc.h"
+#include "common/service/copy_string.h"
 #include "services/admin/backup/job_types.h"
 #include "services/admin/backup/locations.h"
 #include "services/admin/backup/ownership.h"
@@ -108,13 +109,53 @@ void gc_record(struct task *task, const struct gc *gc, task_function *next)
 
 /* ---- The delete operation ---- */
 
+struct deletion {
+    struct gc gc;
+
+    /* The backup's directory, and whether the cluster has stopped using it. */
+    struct archive archive;
+    bool is_former_directory;
+};
+
+/* Sets `is_former_directory` if this cluster made the backup before a recovery, and now uses
+ * another directory. A recovery can lose the record of the cluster's backups, so only the manifest
+ * shows their origin. The recovery counter excludes the backups of a clone, which have the same
+ * origin. */
+static enum nk_err check_former_directory(struct task *task)
+{
+    const struct job *job = task->job;
+    struct deletion *deletion = job->state;
+    struct nk_arena arena;
+    nk_arena_init(&arena, 64 * NK_KIB, 4 * ARCHIVE_MANIFEST_BYTES_MAX);
+    Norikv__Internal__V1__Manifest *manifest;
+    enum nk_err err = archive_manifest_get(&deletion->archive, job->operation->backup_id, &arena,
+                                           &manifest, &task->reason);
+    deletion->is_former_directory =
+        err == NK_OK && archive_manifest_has_origin(manifest, job->admin->identity.cluster_id) &&
+        manifest->summary->recovery < job->record->recovery &&
+        strcmp(deletion->archive.cluster_id,
+               ownership_archive(job->admin->ownership)->cluster_id) != 0;
+    nk_arena_deinit(&arena);
+    if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
+        nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
+        return NK_OK;
+    }
+    return err;
+}
+
 static void locate_backup_run(struct task *task)
 {
     struct ownership *ownership = task->job->admin->ownership;
+    struct deletion *deletion = task->job->state;
     const char *id = task->job->operation->backup_id;
-    struct archive found;
-    task->err = archive_find(backup_target(task->job->admin), id, &found, &task->reason);
-    if (task->err == NK_OK && ownership_includes(ownership, found.cluster_id, id)) {
+    task->err =
+        archive_find(backup_target(task->job->admin), id, &deletion->archive, &task->reason);
+    bool owned =
+        task->err == NK_OK && ownership_includes(ownership, deletion->archive.cluster_id, id);
+    if (task->err == NK_OK && !owned) {
+        task->err = check_former_directory(task);
+    }
+    if (task->err == NK_OK && (owned || deletion->is_former_directory)) {
         task->err = ownership_check_deletion(ownership, &task->reason);
     } else if (task->err == NK_OK &&
                (task->err = ownership_inspect(ownership, &task->reason)) == NK_OK) {
@@ -124,7 +165,7 @@ static void locate_backup_run(struct task *task)
                        "directory that this cluster no longer uses; delete it from the cluster "
                        "that owns it, or, if no cluster uses directory %s and you need none of its "
                        "backups, remove that directory from the target",
-                       found.cluster_id);
+                       deletion->archive.cluster_id);
     }
 }
 
@@ -144,8 +185,13 @@ static void finish_search(struct task *task)
     job_skip_remaining_steps(job);
 }
 
+/* Saves a former directory together with the next stage, because a repeated attempt cannot find the
+ * directory once the manifest has been removed. */
 static void record_search(struct task *task)
 {
+    const struct deletion *deletion = task->job->state;
+    message_set_text(&task->job->record->former_directory,
+                     deletion->is_former_directory ? deletion->archive.cluster_id : "");
     ownership_record(task, finish_search);
 }
 
@@ -154,9 +200,32 @@ static void locate_backup(struct task *task)
     task_run_on_worker(task, locate_backup_run, record_search);
 }
 
+/* The sweep is limited to the operations up to that of the backup, which have all finished. */
+static enum nk_err delete_from_former_directory(struct task *task)
+{
+    struct ownership *ownership = task->job->admin->ownership;
+    const char *id = task->job->operation->backup_id;
+    struct archive archive = *ownership_archive(ownership);
+    nk_copy_string(archive.cluster_id, sizeof archive.cluster_id,
+                   task->job->record->former_directory);
+    struct archive_catalog catalog = {0};
+    enum nk_err err = ownership_check_deletion(ownership, &task->reason);
+    err = err == NK_OK ? archive_manifest_remove(&archive, id, &task->reason) : err;
+    err = err == NK_OK ? archive_catalog_read(&archive, &catalog, &task->reason) : err;
+    if (err == NK_OK) {
+        err = archive_sweep(&archive, &catalog, archive_operation_of(id), &task->reason);
+    }
+    archive_catalog_deinit(&catalog);
+    return err;
+}
+
 static void delete_run(struct task *task)
 {
-    struct gc *gc = task->job->state;
+    if (task->job->record->former_directory[0] != '\0') {
+        task->err = delete_from_former_directory(task);
+        return;
+    }
+    struct gc *gc = &((struct deletion *)task->job->state)->gc;
     const char *id = task->job->operation->backup_id;
     *gc = (struct gc){
         .backup_to_delete = id, .published_through = archive_operation_of(id), .sweep = true};
@@ -166,13 +235,14 @@ static void delete_run(struct task *task)
 static void report_deletion(struct task *task)
 {
     if (task_succeeded(task)) {
+        locations_remove(task->job->admin, task->job->operation->backup_id);
         job_set_message(task->job, "%s was deleted", task->job->operation->backup_id);
     }
 }
 
 static void record_deletion(struct task *task)
 {
-    gc_record(task, task->job->state, report_deletion);
+    gc_record(task, &((struct deletion *)task->job->state)->gc, report_deletion);
 }
 
 static void delete_backup(struct task *task)
@@ -189,5 +259,5 @@ static const struct step delete_steps[] = {
 const struct job_type delete_job_type = {
     .steps = delete_steps,
     .final_stage = 2,
-    .state_size = sizeof(struct gc),
+    .state_size = sizeof(struct deletion),
 };

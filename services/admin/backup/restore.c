@@ -352,6 +352,14 @@ static void report_corruption(struct job *job)
     } else if (corrupt) {
         job_fail(job, "%s", memory);
     }
+    if (corrupt && !skips_corrupt_shards(job) && selection_of(job) != NULL) {
+        nk_text_init(&text, memory, sizeof memory);
+        nk_text_printf(&text,
+                       "run norikvctl backup verify %s to mark the backup as corrupt, so that "
+                       "norikvctl recover recommends an older backup",
+                       operation->backup_id);
+        message_set_text(&job->operation->warning, memory);
+    }
 }
 
 /* ---- The shards of this cluster ---- */

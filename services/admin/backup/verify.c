@@ -130,6 +130,9 @@ struct verify {
     size_t backup_count;
     size_t corrupt_backup_count;
 
+    /* Set if this cluster made a selected backup, even in a directory that it no longer uses. */
+    bool has_own_origin;
+
     /* The error message for the first corrupt backup. */
     char first_error[ADMIN_TEXT_SIZE];
 
@@ -168,6 +171,8 @@ static enum nk_err read_manifests(struct task *task, bool second_pass)
         verify->backup_count += !second_pass;
         if (err == NK_OK && !second_pass) {
             verifier_add_backup(&verify->verifier, manifest);
+            verify->has_own_origin |=
+                archive_manifest_has_origin(manifest, task->job->admin->identity.cluster_id);
         } else if (err == NK_OK &&
                    verifier_find_corruption(&verify->verifier, manifest, verify->shards)) {
             record_corrupt_backup(verify, id, " is corrupt");
@@ -205,8 +210,8 @@ static void collect_objects(struct task *task)
     task_run_on_worker(task, collect_objects_run, task_finish);
 }
 
-/* Updates the corruption marks, which the next backup uses to determine which objects to
- * rewrite. */
+/* Updates the corruption marks. The next backup rewrites the marked objects, and a recovery does
+ * not recommend a backup that needs them. */
 static enum nk_err update_corruption_marks(struct task *task)
 {
     const struct verify *verify = task->job->state;
@@ -228,10 +233,12 @@ static void finish_verification_run(struct task *task)
 {
     struct verify *verify = task->job->state;
     task->err = verify->verifier.corrupt_count > 0 ? read_manifests(task, true) : NK_OK;
-    if (task->err == NK_OK &&
-        strcmp(verify->archive.cluster_id,
-               ownership_archive(task->job->admin->ownership)->cluster_id) == 0 &&
-        (task->err = update_corruption_marks(task)) == NK_OK) {
+    bool is_current = strcmp(verify->archive.cluster_id,
+                             ownership_archive(task->job->admin->ownership)->cluster_id) == 0;
+    if (task->err == NK_OK && (is_current || verify->has_own_origin)) {
+        task->err = update_corruption_marks(task);
+    }
+    if (task->err == NK_OK && is_current) {
         gc_run(task, &verify->gc);
     }
 }

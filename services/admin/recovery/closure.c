@@ -82,21 +82,28 @@ static bool has_lost_successor(const struct nk_cluster_registry *registry, uint6
     return false;
 }
 
-/* Returns whether a store outside the configuration could have taken over a replica. */
-static bool has_spare_store(const struct nk_cluster_registry *registry,
-                            const struct raft_configuration *configuration)
+/* Returns whether the group could have removed a member without its knowledge. That requires either
+ * a surplus member, or a store outside the configuration that has taken over the replica. A store
+ * that has survived can show that it did not, because replica IDs increase, and a store persists
+ * the ID of each new replica before it takes part in the group. */
+static bool may_have_changed(const struct closure_input *input, uint32_t shard,
+                             const struct raft_configuration *configuration)
 {
+    const struct nk_cluster_registry *registry = input->registry;
     for (size_t i = 0; i < registry->store_count; i++) {
         const struct nk_store_record *record = &registry->stores[i];
+        const struct recovery_report *report = recovery_reports_find(input->reports, record->store);
         bool spare = record->banned || nk_store_in_service(record->state);
         for (size_t k = 0; k < configuration->count; k++) {
-            spare &= configuration->members[k].store != record->store;
+            const struct raft_member *member = &configuration->members[k];
+            spare &= member->store != record->store &&
+                     (report == NULL || report->message->highest_replica_ids[shard] > member->id);
         }
         if (spare) {
             return true;
         }
     }
-    return false;
+    return configuration->count > registry->settings.replication_factor;
 }
 
 /* A replica that was replaced while its node was offline does not know about the replacement, so
@@ -113,7 +120,7 @@ static enum standing standing_of(const struct closure_input *input,
     }
     return has_lost_successor(input->registry, survivor->store) ||
                    (gossiped == STANDING_UNKNOWN &&
-                    has_spare_store(input->registry, &configuration))
+                    may_have_changed(input, survivor->replica->shard, &configuration))
                ? STANDING_UNKNOWN
                : STANDING_MEMBER;
 }
@@ -162,6 +169,12 @@ static struct closure describe_closure(const struct newest_backups *backups, uin
         description->backup_id = (char *)backups->shards[shard].id;
         description->backup_ms = backups->shards[shard].began_ms;
     }
+    const struct shard_backup *corrupt = &backups->corrupt_shards[shard];
+    const survivor_position intact = {.term = backups->shards[shard].term,
+                                      .index = backups->shards[shard].index};
+    if (is_behind(&closure.survivor, corrupt) && is_behind(&intact, corrupt)) {
+        description->corrupt_backup_id = (char *)corrupt->id;
+    }
     return closure;
 }
 
@@ -180,7 +193,9 @@ bool closure_of_restart(const struct closure_input *input, uint32_t shard,
         return false;
     } else if (standing == STANDING_REPLACED) {
         *reason = REASON(REPLACED);
-    } else if (is_behind(&closure.survivor, &input->backups->shards[shard])) {
+    } else if (is_behind(&closure.survivor, &input->backups->shards[shard]) ||
+               is_behind(&closure.survivor, &input->backups->corrupt_shards[shard])) {
+        /* A corrupt backup cannot be restored, but it still proves that writes are missing. */
         *reason = REASON(BEHIND_BACKUP);
     } else if (standing == STANDING_UNKNOWN) {
         *reason = REASON(MEMBERS_UNKNOWN);
@@ -193,12 +208,12 @@ bool closure_of_restart(const struct closure_input *input, uint32_t shard,
     return true;
 }
 
-bool closure_of_leader(const struct closure_input *input, const recovery_replica *leader,
-                       struct closure *out_closure)
+bool closure_of_replica(const struct closure_input *input, const recovery_replica *replica,
+                        struct closure *out_closure)
 {
-    if (leader->awaiting_restore == NULL && !leader->restoring) {
+    if (replica == NULL || (replica->awaiting_restore == NULL && !replica->restoring)) {
         return false;
     }
-    *out_closure = describe_closure(input->backups, leader->shard, leader);
+    *out_closure = describe_closure(input->backups, replica->shard, replica);
     return true;
 }

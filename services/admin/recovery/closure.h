@@ -28,7 +28,8 @@ struct closure {
 bool closure_of_restart(const struct closure_input *input, uint32_t shard,
                         const struct shard_survivor *survivor, struct closure *out_closure);
 
-/* Returns whether the shard of `leader` is already closed, and if so, fills in *out_closure. */
-bool closure_of_leader(const struct closure_input *input,
-                       const Norikv__Internal__V1__RecoveryReplica *leader,
-                       struct closure *out_closure);
+/* Returns whether the log of `replica`, which may be NULL, has already closed the shard, and if so,
+ * fills in *out_closure. */
+bool closure_of_replica(const struct closure_input *input,
+                        const Norikv__Internal__V1__RecoveryReplica *replica,
+                        struct closure *out_closure);

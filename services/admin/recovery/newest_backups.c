@@ -3,7 +3,6 @@
 #include <stdlib.h>
 
 #include "common/base/alloc.h"
-#include "proto/binary.h"
 
 static void add_candidate(struct shard_backup *newest, struct shard_backup candidate)
 {
@@ -15,7 +14,21 @@ static void add_candidate(struct shard_backup *newest, struct shard_backup candi
     }
 }
 
-static void add_manifest(const Norikv__Internal__V1__Manifest *manifest,
+struct corruption_search {
+    const struct nk_map *marks;
+    bool *shards;
+};
+
+static void check_object(void *visitor, uint32_t shard, const struct archive_object *object)
+{
+    struct corruption_search *search = visitor;
+    char name[ARCHIVE_NAME_SIZE];
+    archive_object_name(object, name);
+    search->shards[shard] |= nk_map_get(search->marks, nk_bytes_of_string(name)) != NULL;
+}
+
+/* Returns whether the backup has an intact copy of every shard. */
+static bool add_manifest(const Norikv__Internal__V1__Manifest *manifest, const struct nk_map *marks,
                          struct newest_backups *backups)
 {
     const Norikv__V1__Backup *summary = manifest->summary;
@@ -27,18 +40,29 @@ static void add_manifest(const Norikv__Internal__V1__Manifest *manifest,
     for (size_t i = 0; summary->whole && i < manifest->n_empty_shards; i++) {
         add_candidate(&backups->shards[manifest->empty_shards[i]], candidate);
     }
+    bool *corrupt = nk_alloc_zero(summary->total_shards, sizeof *corrupt);
+    if (marks->count > 0) {
+        archive_manifest_visit(manifest, check_object, &(struct corruption_search){marks, corrupt});
+    }
+    bool complete = summary->whole && summary->n_missing_shards == 0;
     for (size_t i = 0; i < manifest->n_shards; i++) {
         const Norikv__V1__BackupShard *shard = manifest->shards[i]->summary;
         candidate.term = shard->term;
         candidate.index = shard->index;
-        add_candidate(&backups->shards[shard->id], candidate);
+        struct shard_backup *newest =
+            corrupt[shard->id] ? backups->corrupt_shards : backups->shards;
+        add_candidate(&newest[shard->id], candidate);
+        complete &= !corrupt[shard->id];
     }
+    nk_free(corrupt);
+    return complete;
 }
 
 /* Adds one backup, and sets *out_done if the older backups in its directory are irrelevant, because
- * it is complete or belongs to another cluster. A manifest that cannot be restored is ignored. */
+ * it is complete and intact or belongs to another cluster. A manifest that cannot be restored is
+ * ignored. */
 static enum nk_err read_backup(const struct archive *archive, const char *id,
-                               const struct admin_identity *identity,
+                               const struct nk_map *marks, const struct admin_identity *identity,
                                struct newest_backups *backups, bool *out_done,
                                struct nk_text *reason)
 {
@@ -47,15 +71,9 @@ static enum nk_err read_backup(const struct archive *archive, const char *id,
     Norikv__Internal__V1__Manifest *manifest;
     enum nk_err err = archive_manifest_get(archive, id, &arena, &manifest, reason);
     if (err == NK_OK) {
-        const Norikv__V1__Backup *summary = manifest->summary;
-        bool is_own =
-            summary->total_shards == identity->total_shards &&
-            nk_bytes_equal(nk_bytes_of_binary(manifest->origin),
-                           nk_bytes_of(identity->cluster_id, sizeof identity->cluster_id));
-        if (is_own) {
-            add_manifest(manifest, backups);
-        }
-        *out_done = !is_own || (summary->whole && summary->n_missing_shards == 0);
+        *out_done = !archive_manifest_has_origin(manifest, identity->cluster_id) ||
+                    manifest->summary->total_shards != identity->total_shards ||
+                    add_manifest(manifest, marks, backups);
     } else if (err == NK_NOT_FOUND || err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
         nk_text_init(reason, reason->data, reason->capacity);
         err = NK_OK;
@@ -87,10 +105,14 @@ static enum nk_err read_directory(const struct archive *archive,
     if (count > 0) {
         qsort(ids, count, sizeof *ids, compare_newest_first);
     }
+    struct nk_map marks;
+    nk_map_init(&marks);
+    err = err == NK_OK ? archive_list_corrupt_objects(archive, &marks, reason) : err;
     bool done = false;
     for (size_t i = 0; i < count && err == NK_OK && !done; i++) {
-        err = read_backup(archive, ids[i], identity, backups, &done, reason);
+        err = read_backup(archive, ids[i], &marks, identity, backups, &done, reason);
     }
+    nk_map_deinit(&marks);
     nk_free(ids);
     nk_buf_deinit(&names);
     return err;
@@ -102,6 +124,7 @@ void newest_backups_read(const struct nk_target *target, const struct admin_iden
     size_t size = identity->total_shards * sizeof *out_backups->shards;
     nk_arena_init(&out_backups->arena, 4 * NK_KIB, 0);
     out_backups->shards = memset(nk_arena_alloc(&out_backups->arena, size), 0, size);
+    out_backups->corrupt_shards = memset(nk_arena_alloc(&out_backups->arena, size), 0, size);
     struct nk_text reason;
     nk_text_init(&reason, out_backups->error, sizeof out_backups->error);
     struct archive *archives;

@@ -17,13 +17,15 @@ struct shard_backup {
 };
 
 struct newest_backups {
-    /* One element for each data shard. */
+    /* Both arrays have one element for each data shard. A backup in which an object of the shard is
+     * marked as corrupt is a candidate only for `corrupt_shards`. */
     struct shard_backup *shards;
+    struct shard_backup *corrupt_shards;
 
     /* The error message if the target could not be read, or "". `shards` may then be outdated. */
     char error[ADMIN_TEXT_SIZE];
 
-    /* Holds `shards` and the IDs. */
+    /* Holds the arrays and the IDs. */
     struct nk_arena arena;
 };
 

@@ -38,20 +38,32 @@ static bool needs_restart(const struct recovery_plan *plan, uint32_t shard)
     return plan->shards[shard].verdict == SHARD_QUORUM_LOST || is_recreated(plan, shard);
 }
 
-/* Returns whether the shard is closed after the recovery, and if so, fills in *out_closure. The
- * system shard is never closed, because a restore depends on it. */
+static struct closure_input closure_input_of(const struct recovery_plan *plan)
+{
+    return (struct closure_input){plan->input.current, &plan->registry, plan->input.backups};
+}
+
+/* Returns whether the plan closes the shard, and if so, fills in *out_closure. The system shard is
+ * never closed, because a restore depends on it. */
 static bool find_closure(const struct recovery_plan *plan, uint32_t id, struct closure *out_closure)
 {
-    const struct closure_input input = {plan->input.current, &plan->registry, plan->input.backups};
+    const struct closure_input input = closure_input_of(plan);
+    return id != system_shard(plan) && needs_restart(plan, id) &&
+           closure_of_restart(&input, id, is_recreated(plan, id) ? NULL : &plan->shards[id].best,
+                              out_closure);
+}
+
+/* Returns whether a data shard remains closed because of an earlier command, and if so, fills in
+ * *out_closure. During an election, it is unknown which replica's log will prevail. */
+static bool find_earlier_closure(const struct recovery_plan *plan, uint32_t id,
+                                 struct closure *out_closure)
+{
+    const struct closure_input input = closure_input_of(plan);
     const struct shard_plan *shard = &plan->shards[id];
-    if (id == system_shard(plan)) {
-        return false;
-    }
-    if (needs_restart(plan, id)) {
-        return closure_of_restart(&input, id, is_recreated(plan, id) ? NULL : &shard->best,
-                                  out_closure);
-    }
-    return shard->leader != NULL && closure_of_leader(&input, shard->leader, out_closure);
+    return id != system_shard(plan) &&
+           closure_of_replica(
+               &input, shard->verdict == SHARD_QUORUM_LOST ? shard->best.replica : shard->leader,
+               out_closure);
 }
 
 /* The hosts report at different times, so a live group that is moving can appear to have no
@@ -195,8 +207,8 @@ static bool has_shards_to_restart(const struct recovery_plan *plan)
     return false;
 }
 
-/* Returns whether the request names a node that has no store left to ban, as it does when the
- * operator repeats an earlier command with an additional node. */
+/* Returns whether the request names no node, or a node that has no store left to ban, as it does
+ * when the operator repeats an earlier command with an additional node. */
 static bool extends_earlier_request(const struct recovery_plan *plan,
                                     const struct nk_cluster_registry *newest)
 {
@@ -212,7 +224,7 @@ static bool extends_earlier_request(const struct recovery_plan *plan,
             return true;
         }
     }
-    return false;
+    return request->n_lost_nodes == 0;
 }
 
 static enum nk_err choose_stage(struct recovery_plan *plan, struct nk_text *reason)
@@ -254,6 +266,10 @@ enum nk_err recovery_plan_init(const struct recovery_input *input, struct recove
     if (newest == NULL) {
         nk_text_add(reason, "recovery requires a running node of a cluster that has finished its "
                             "bootstrap");
+        return NK_CONFLICT;
+    }
+    if (input->request->n_lost_nodes == 0 && newest->version.recovery == 0) {
+        nk_text_add(reason, "the cluster has no earlier recovery; list the lost nodes with --lost");
         return NK_CONFLICT;
     }
     struct recovery_plan plan = {.input = *input};
@@ -309,7 +325,7 @@ static void describe_shard(const struct recovery_plan *plan, uint32_t id, struct
 static void describe_closed_shard(const struct recovery_plan *plan, uint32_t id, struct nk_buf *out)
 {
     struct closure closure;
-    if (find_closure(plan, id, &closure)) {
+    if (find_closure(plan, id, &closure) || find_earlier_closure(plan, id, &closure)) {
         Norikv__V1__RecoverResponse part = NORIKV__V1__RECOVER_RESPONSE__INIT;
         part.closed_shards = (Norikv__V1__ClosedShard *[]){&closure.description};
         part.n_closed_shards = 1;
@@ -333,7 +349,8 @@ void recovery_plan_describe(const struct recovery_plan *plan, struct nk_buf *out
     head.banned = has_all_bans(plan, newest);
     head.backup_error = (char *)plan->input.backups->error;
     for (uint32_t id = 0; id < system_shard(plan); id++) {
-        head.has_backup |= plan->input.backups->shards[id].id != NULL;
+        head.has_backup |= plan->input.backups->shards[id].id != NULL ||
+                           plan->input.backups->corrupt_shards[id].id != NULL;
     }
     head.n_surviving_nodes = reports->count;
     head.surviving_nodes = nk_alloc_zero(reports->count, sizeof *head.surviving_nodes);

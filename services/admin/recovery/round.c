@@ -143,7 +143,7 @@ static bool names_valid_nodes(const Norikv__V1__RecoverRequest *request)
             return false;
         }
     }
-    return request->n_lost_nodes > 0;
+    return true;
 }
 
 enum nk_err recovery_round_advance(struct recovery_round *round, struct nk_buf *response,
@@ -153,7 +153,7 @@ enum nk_err recovery_round_advance(struct recovery_round *round, struct nk_buf *
         switch (round->state) {
         case ROUND_NEW:
             if (!names_valid_nodes(round->request)) {
-                nk_text_add(reason, "the lost nodes must be given as one or more valid node IDs");
+                nk_text_add(reason, "the lost nodes must be given as valid node IDs");
                 return NK_INVALID;
             }
             round->state = ROUND_FIRST_REPORTS;

@@ -6,13 +6,16 @@
 #include <time.h>
 
 #include "common/base/alloc.h"
+#include "common/base/backoff.h"
 #include "common/base/units.h"
 
 #include "services/ctl/admin_call.h"
 #include "services/ctl/clock.h"
 #include "services/ctl/shard_list.h"
 
-#define POLL_INTERVAL_MS 200
+/* The pause between rounds, which doubles while no shard becomes available. */
+#define PAUSE_MS_MIN     ((uint64_t)100)
+#define PAUSE_MS_MAX     ((uint64_t)2000)
 
 /* The command fails if no shard becomes available for this long. */
 #define STALL_TIMEOUT_US (60 * NK_US_PER_SEC)
@@ -25,7 +28,7 @@ typedef Norikv__V1__RecoverResponse recover_response;
 typedef Norikv__V1__ClosedShard closed_shard;
 
 static const char help[] =
-    "Usage: norikvctl recover [OPTION...] --lost NODE[,NODE...]\n"
+    "Usage: norikvctl recover [OPTION...] [--lost NODE[,NODE...]]\n"
     "\n"
     "Recover shards that have permanently lost a majority of their replicas. Each such shard\n"
     "restarts from its most up-to-date surviving replica, or empty if no replica has survived.\n"
@@ -34,6 +37,7 @@ static const char help[] =
     "\n"
     "A shard without a current survivor, or whose survivor is older than a backup, rejects\n"
     "clients until you restore or accept it. The command prints the commands for these shards.\n"
+    "To print them again after the recovery, run the command without --lost.\n"
     "\n"
     "Without --confirm, the command only prints the plan. All other nodes must be running, so\n"
     "check that the plan lists all of them as surviving nodes. If the command is interrupted,\n"
@@ -239,18 +243,25 @@ static void print_closed_shards(const recover_response *plan)
 
 static bool lacks_backup(const closed_shard *shard)
 {
-    return shard->remedy == REMEDY(ACCEPT) && shard->backup_id[0] == '\0';
+    return shard->remedy == REMEDY(ACCEPT) && shard->backup_id[0] == '\0' &&
+           shard->corrupt_backup_id[0] == '\0';
 }
 
 static bool has_same_command(const closed_shard *a, const closed_shard *b)
 {
     bool names_backup = a->remedy == REMEDY(RESTORE) || a->remedy == REMEDY(REPLACE);
-    return a->remedy == b->remedy && (names_backup ? strcmp(a->backup_id, b->backup_id) == 0
-                                                   : lacks_backup(a) == lacks_backup(b));
+    return a->remedy == b->remedy && strcmp(a->corrupt_backup_id, b->corrupt_backup_id) == 0 &&
+           (names_backup ? strcmp(a->backup_id, b->backup_id) == 0
+                         : lacks_backup(a) == lacks_backup(b));
 }
 
 static void print_remedy(const closed_shard *shard, const char *list)
 {
+    if (shard->corrupt_backup_id[0] != '\0') {
+        (void)printf("Warning: Backup %s has newer data for shards %s, but that data is corrupt.\n"
+                     "If you can repair its files, verify the backup and repeat this command.\n",
+                     shard->corrupt_backup_id, list);
+    }
     switch (shard->remedy) {
     case REMEDY(RESTORE):
         (void)printf("To refill the empty shards from their newest backup, run:\n"
@@ -398,17 +409,19 @@ static const recover_response *run_recovery(struct ctl_admin *command,
     command->waiting = true;
     size_t fewest = SIZE_MAX;
     uint64_t deadline_us = 0;
+    uint64_t idle_rounds = 0;
     const recover_response *response;
     while ((response = call_recover(command, request)) != NULL) {
         if (response->n_unavailable < fewest) {
             fewest = response->n_unavailable;
+            idle_rounds = 0;
             deadline_us = ctl_now_us() + STALL_TIMEOUT_US;
         }
         if (response->n_unavailable == count_action(response, ACTION(SKIP_CORRUPT)) ||
             ctl_now_us() >= deadline_us) {
             break;
         }
-        (void)poll(NULL, 0, POLL_INTERVAL_MS);
+        (void)poll(NULL, 0, (int)nk_backoff(PAUSE_MS_MIN, PAUSE_MS_MAX, idle_rounds++));
     }
     return response;
 }
@@ -470,10 +483,6 @@ enum ctl_exit ctl_recover(int argc, char **argv)
         {"--discard-corrupt", CTL_OPTION_FLAG, &discard_corrupt},
     };
     if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 0, INT_MAX)) {
-        return ctl_admin_end(&command);
-    }
-    if (lost.count == 0) {
-        ctl_admin_usage_error(&command, "--lost is required");
         return ctl_admin_end(&command);
     }
     if (command.argument_count > 0) {

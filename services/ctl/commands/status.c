@@ -379,10 +379,10 @@ static void print_reopening_advice(enum nk_shard_condition condition, bool all_s
     if (condition == NK_SHARD_RESTORING) {
         (void)puts("        Wait while \"" CTL_PROGRAM " operations\" lists a running restore.");
     } else {
-        (void)puts("        After a recovery, repeat \"" CTL_PROGRAM
-                   " recover\" with the same --lost list and run the\n"
-                   "        commands that it prints, because a shard may be newer than every "
-                   "backup.");
+        (void)puts("        After a recovery, a shard may be newer than every backup. To print the "
+                   "command that\n"
+                   "        preserves the most data for each shard, run\n"
+                   "          " CTL_PROGRAM " recover");
     }
     if (all_shards) {
         (void)puts("        To restore a new cluster, including its users and schedules, run\n"

@@ -55,9 +55,10 @@ class DisasterRecovery(unittest.TestCase):
         tag = node.http("gateway", "GET", f"/kv/{key}").headers["ETag"]
         return tuple(map(int, tag.strip('"').split(".")))
 
-    def follow_advice(self, lost):
+    def follow_advice(self, lost=None):
         """Runs the commands that `recover` prints, and returns them."""
-        output = self.text_output(self.cluster.running()[0], "recover", "--lost", lost, "--confirm")
+        options = ("--lost", lost, "--confirm") if lost else ()
+        output = self.text_output(self.cluster.running()[0], "recover", *options)
         commands = re.findall(r"(?m)^  norikvctl (.*)", output)
         for command in commands:
             self.cluster.json(*command.split())
@@ -175,7 +176,8 @@ class DisasterRecovery(unittest.TestCase):
 
     def back_up_with_shard_0_on_a_fourth_node(self, directory):
         """Puts shard 0 on n1 to n3, and all others on n0 to n2. Returns the nodes and a backup."""
-        self.create_cluster(3, *keys.settings(backup__target=harness.make_directory(directory)))
+        self.target = harness.make_directory(directory)
+        self.create_cluster(3, *keys.settings(backup__target=self.target))
         self.cluster.json("placement", "pause", "--for", "1h")
         self.cluster.start(self.cluster.add_node())
         self.cluster.wait_for_success("move", "0", "n0", "n3")
@@ -186,6 +188,8 @@ class DisasterRecovery(unittest.TestCase):
         nodes, backup = self.back_up_with_shard_0_on_a_fourth_node("earlier-backups")
         restore = ("restore", backup, "--keep-existing", "--shards")
         earlier_id = self.cluster.json(*restore, "0")["id"]
+        directory, = self.target.iterdir()
+        later, later_objects = self.back_up_a_lost_write()
         self.lose(*nodes[:3])
         result = self.cluster.json("recover", "--lost", "n0,n1,n2", "--confirm")
         self.assertEqual(result["recreated_shards"], list(range(1, SHARDS + 1)))
@@ -196,9 +200,57 @@ class DisasterRecovery(unittest.TestCase):
         self.cluster.json(*restore, "0")
         self.cluster.expect_acknowledged_writes()
         self.cluster.json("backup", "verify", self.cluster.back_up())
-        self.cluster.json("backup", "verify", backup)
+
+        # The earlier backups are in a directory that the cluster no longer uses.
+        later_objects[0].write_bytes(b"corrupt")
+        self.cluster.json("backup", "verify", later, code=1)
+        self.assertEqual(self.cluster.json("backup", "show", later, code=1)["state"], "corrupt")
+        self.assertIn("suspended", self.cluster.json("backup", "delete", later, code=1)["message"])
         self.cluster.json("backup", "resume-deletion")
         self.cluster.json("backup", "delete", self.cluster.back_up())
+        self.cluster.json("backup", "delete", later)
+        self.cluster.json("backup", "verify", backup)
+        self.cluster.json("backup", "delete", backup)
+        self.assertEqual([path for path in directory.glob("*/*") if path.is_file()], [])
+
+    def back_up_a_lost_write(self):
+        """Writes a key to shard 0 that need not survive, and creates a backup. Returns the backup
+        and the objects that it has added."""
+        del self.cluster.acknowledged[self.cluster.create(0)]
+        earlier = set(self.target.glob("*/objects/*"))
+        backup = self.cluster.back_up()
+        return backup, sorted(set(self.target.glob("*/objects/*")) - earlier)
+
+    def test_second_recovery_recommends_an_intact_backup_for_a_closed_shard(self):
+        nodes, intact = self.back_up_with_shard_0_on_a_fourth_node("second-recovery")
+        self.assertIn("no earlier recovery", self.text_output(nodes[0], "recover"))
+        corrupt, objects = self.back_up_a_lost_write()
+        for path in objects:
+            path.write_bytes(b"corrupt")
+        self.lose(*nodes[1:])
+        self.cluster.json("recover", "--lost", "n1,n2,n3", "--confirm")
+        self.assertIn(f"backup verify {corrupt}",
+                      self.cluster.json("restore", corrupt, "--shards", "0", code=1)["warning"])
+        self.cluster.json("backup", "verify", corrupt, code=1)
+        for node in nodes[1:3]:
+            shutil.rmtree(node.data_dir)
+        self.cluster.start(*nodes[1:3])
+        self.cluster.wait_replicas_on(*nodes[:3])
+
+        # After a restart, the survivor has applied only the entries that it had flushed.
+        self.lose(*nodes[1:3])
+        nodes[0].kill()
+        nodes[0].start(wait=False)
+        shard = self.wait_for_plan("n1,n2")["closed_shards"][0]
+        self.assertEqual([shard[field] for field in ("shard", "remedy", "backup_id",
+                                                     "corrupt_backup_id")],
+                         [0, "restore", intact, corrupt])
+        self.cluster.json("recover", "--lost", "n1,n2", "--confirm")
+        harness.wait_for(lambda: "  norikvctl recover\n" in self.text_output(nodes[0], "status"),
+                         "the advice")
+        self.assertIn(f"Backup {corrupt} has newer data", self.text_output(nodes[0], "recover"))
+        self.assertIn(f"restore {intact} --shards 0", self.follow_advice())
+        self.cluster.expect_acknowledged_writes()
 
     def test_closed_shard_is_replicated_but_is_neither_served_nor_backed_up(self):
         nodes, manual = self.back_up_with_shard_0_on_a_fourth_node("closed-shard")

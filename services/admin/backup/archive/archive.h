@@ -150,6 +150,10 @@ NK_MUST_CHECK enum nk_err archive_manifest_put(const struct archive *archive, co
 NK_MUST_CHECK enum nk_err archive_manifest_remove(const struct archive *archive, const char *id,
                                                   struct nk_text *reason);
 
+/* Returns whether the cluster with the given ID, or a clone of that cluster, made the backup. */
+bool archive_manifest_has_origin(const Norikv__Internal__V1__Manifest *manifest,
+                                 const uint8_t cluster_id[16]);
+
 /* Calls `visit` for each object reference in the manifest. An object may be visited more than
  * once. */
 void archive_manifest_visit(const Norikv__Internal__V1__Manifest *manifest,
@@ -168,6 +172,11 @@ NK_MUST_CHECK enum nk_err archive_list(const struct nk_target *target,
 /* Lists the backups in the directory, and appends each backup ID as a NUL-terminated string. */
 NK_MUST_CHECK enum nk_err archive_list_backups(const struct archive *archive,
                                                struct nk_buf *out_ids, struct nk_text *reason);
+
+/* Adds the name of each object that is marked as corrupt to the set `out_names`. */
+NK_MUST_CHECK enum nk_err archive_list_corrupt_objects(const struct archive *archive,
+                                                       struct nk_map *out_names,
+                                                       struct nk_text *reason);
 
 /* Finds the directory that contains a backup. Returns NK_NOT_FOUND if there is no such backup. */
 NK_MUST_CHECK enum nk_err archive_find(const struct nk_target *target, const char *id,

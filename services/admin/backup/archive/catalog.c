@@ -112,6 +112,18 @@ enum nk_err archive_list_backups(const struct archive *archive, struct nk_buf *o
                              append_backup_id, out_ids, reason);
 }
 
+enum nk_err archive_list_corrupt_objects(const struct archive *archive, struct nk_map *out_names,
+                                         struct nk_text *reason)
+{
+    struct names marks;
+    enum nk_err err = list_directory(archive, ARCHIVE_CORRUPTION_MARKS, &marks, reason);
+    for (size_t i = 0; i < marks.count; i++) {
+        (void)nk_map_put(out_names, nk_bytes_of_string(marks.list[i]), out_names);
+    }
+    free_names(&marks);
+    return err;
+}
+
 enum nk_err archive_find(const struct nk_target *target, const char *id,
                          struct archive *out_archive, struct nk_text *reason)
 {
@@ -236,12 +248,8 @@ enum nk_err archive_catalog_read_with(const struct archive *archive, char *const
     nk_arena_init(&catalog->arena, 64 * NK_KIB, 0);
     nk_map_init(&catalog->objects);
     nk_map_init(&catalog->corrupt);
-    struct names marks;
     struct names ids = {0};
-    enum nk_err err = list_directory(archive, ARCHIVE_CORRUPTION_MARKS, &marks, reason);
-    for (size_t i = 0; i < marks.count; i++) {
-        (void)nk_map_put(&catalog->corrupt, nk_bytes_of_string(marks.list[i]), catalog);
-    }
+    enum nk_err err = archive_list_corrupt_objects(archive, &catalog->corrupt, reason);
     if (err == NK_OK) {
         err = list_directory(archive, ARCHIVE_BACKUPS, &ids, reason);
     }
@@ -254,7 +262,6 @@ enum nk_err archive_catalog_read_with(const struct archive *archive, char *const
             err = read_backup(archive, ids.list[i], catalog, reason);
         }
     }
-    free_names(&marks);
     free_names(&ids);
     return err;
 }

@@ -218,6 +218,12 @@ enum nk_err archive_manifest_remove(const struct archive *archive, const char *i
                                reason);
 }
 
+bool archive_manifest_has_origin(const Norikv__Internal__V1__Manifest *manifest,
+                                 const uint8_t cluster_id[16])
+{
+    return manifest->origin.len == 16 && memcmp(manifest->origin.data, cluster_id, 16) == 0;
+}
+
 void archive_manifest_visit(const Norikv__Internal__V1__Manifest *manifest,
                             void (*visit)(void *visitor, uint32_t shard,
                                           const struct archive_object *object),

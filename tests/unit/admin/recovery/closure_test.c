@@ -17,6 +17,16 @@ struct situation {
 
     /* Whether the cluster consists of n1 to n3 only. */
     bool three_nodes;
+
+    /* Whether n4 is lost too. Otherwise, `spare_id` is the highest replica ID that it has had. */
+    bool spare_lost;
+    uint64_t spare_id;
+
+    /* Whether the replication factor is 2 instead of 3. */
+    bool factor_lowered;
+
+    /* The last index, in term 2, of a backup in which the shard is corrupt, or 0. */
+    uint64_t corrupt_index;
     uint64_t backup_term;
     uint64_t backup_index;
     bool backups_unreadable;
@@ -48,22 +58,31 @@ static void expect_closure(struct situation situation, int reason, int remedy)
                                                           .n_node_hashes = situation.listed[i]};
         messages[i] = (Norikv__Internal__V1__RecoveryReport){
             .store = 1 + 3 * i, .groups = &lists[i], .n_groups = situation.view_terms[i] != 0};
+        messages[i].highest_replica_ids = &situation.spare_id;
         items[i].message = &messages[i];
     }
     struct nk_store_record stores[] = {
         {.store = 1, .node_id = "n1", .state = NK_STORE_ACTIVE},
         {.store = 2, .node_id = "n2", .state = NK_STORE_REMOVED, .banned = true},
         {.store = 3, .node_id = "n3", .state = NK_STORE_REMOVED, .banned = true},
-        {.store = 4, .node_id = "n4", .state = NK_STORE_ACTIVE},
+        {.store = 4, .node_id = "n4", .state = NK_STORE_ACTIVE, .banned = situation.spare_lost},
     };
-    const struct nk_cluster_registry registry = {.stores = stores,
+    const struct nk_cluster_registry registry = {.settings.replication_factor =
+                                                     situation.factor_lowered ? 2 : 3,
+                                                 .stores = stores,
                                                  .store_count = situation.three_nodes ? 3 : 4};
-    const struct recovery_reports reports = {.items = items,
-                                             .count = situation.three_nodes ? 1 : 2};
+    const struct recovery_reports reports = {
+        .items = items, .count = situation.three_nodes || situation.spare_lost ? 1 : 2};
     struct shard_backup backup = {.id = situation.backup_term != 0 ? "backup" : NULL,
                                   .term = situation.backup_term,
                                   .index = situation.backup_index};
+    struct shard_backup corrupt = {0};
+    if (situation.corrupt_index != 0) {
+        corrupt =
+            (struct shard_backup){.id = "corrupt", .term = 2, .index = situation.corrupt_index};
+    }
     const struct newest_backups backups = {.shards = &backup,
+                                           .corrupt_shards = &corrupt,
                                            .error = {situation.backups_unreadable ? 'x' : '\0'}};
     const struct closure_input input = {&reports, &registry, &backups};
     const struct shard_survivor survivor = {.store = 1, .replica = &replica};
@@ -92,6 +111,12 @@ Test(recovery_closure, survivor_is_compared_with_the_log_position_of_the_backup)
     EXPECT(REASON(BACKUPS_UNREADABLE), REMEDY(READ_BACKUPS), CURRENT, .backups_unreadable = true);
 }
 
+Test(recovery_closure, corrupt_backup_closes_the_shard_but_is_not_recommended)
+{
+    EXPECT(REASON(BEHIND_BACKUP), REMEDY(ACCEPT), CURRENT, .corrupt_index = 11, .backup_term = 1);
+    EXPECT(OPEN, OPEN, CURRENT, .corrupt_index = 10);
+}
+
 Test(recovery_closure, newest_view_of_any_node_reveals_a_replaced_survivor)
 {
     EXPECT(REASON(REPLACED), REMEDY(ACCEPT), .view_terms = {0, 2});
@@ -103,6 +128,11 @@ Test(recovery_closure, newest_view_of_any_node_reveals_a_replaced_survivor)
 
 Test(recovery_closure, unknown_members_close_the_shard_only_if_a_replacement_was_possible)
 {
-    EXPECT(REASON(MEMBERS_UNKNOWN), REMEDY(ACCEPT), .view_terms = {0, 1}, .listed = {true, true});
+    EXPECT(REASON(MEMBERS_UNKNOWN), REMEDY(ACCEPT), .view_terms = {0, 1}, .listed = {true, true},
+           .spare_id = 4);
+    EXPECT(REASON(MEMBERS_UNKNOWN), REMEDY(ACCEPT), .spare_lost = true);
+    EXPECT(REASON(MEMBERS_UNKNOWN), REMEDY(ACCEPT), .three_nodes = true, .factor_lowered = true);
     EXPECT(OPEN, OPEN, .three_nodes = true);
+    EXPECT(OPEN, OPEN, .spare_id = 0);
+    EXPECT(OPEN, OPEN, .spare_id = 2);
 }
