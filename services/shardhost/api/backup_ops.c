@@ -226,7 +226,7 @@ static const char *error_message(enum nk_err err)
 {
     switch (err) {
     case NK_NO_SPACE:
-        return "the node's disk is nearly full, and a checkpoint would pin obsolete tables";
+        return "the node's disk is too full to flush the shard, or to keep its obsolete tables";
     case NK_NOT_FOUND:
         return "the node has no healthy replica, or the checkpoint was released";
     case NK_WOULD_BLOCK:

@@ -166,21 +166,29 @@ static void release_checkpoint(struct checkpoint *checkpoint)
     }
 }
 
-/* Returns whether the disk is too full for backups. `nearly_full` alone would trigger too late,
- * because it counts compacted tables as free even while a checkpoint pins them. */
+/* Returns whether the disk is too full to keep obsolete tables for a backup. `nearly_full` alone
+ * would trigger too late, because it counts them as free even while a checkpoint pins them. */
 static bool lacks_space(const struct host *host)
 {
     return host->disk.nearly_full || host->disk.free_bytes < 2 * host->disk.reserve_bytes;
+}
+
+static bool has_expired(const struct checkpoint *checkpoint)
+{
+    const struct replica *replica = checkpoint->replica;
+    uint64_t idle_us = host_now_us(replica->host) - checkpoint->active_us;
+    if (!is_for_backup(checkpoint)) {
+        return idle_us >= FOLLOWER_IDLE_US && checkpoint->tables != NULL;
+    }
+    return idle_us >= BACKUP_IDLE_US || replica->state != REPLICA_RUNNING ||
+           (lacks_space(replica->host) && lsm_checkpoint_pins_obsolete_tables(checkpoint->tables));
 }
 
 void snapshot_source_expire(struct host *host)
 {
     NK_LIST_FOR_EACH_SAFE (struct checkpoint, checkpoint, &host->snapshot_source->checkpoints,
                            link) {
-        uint64_t idle_us = host_now_us(host) - checkpoint->active_us;
-        if (is_for_backup(checkpoint) ? idle_us >= BACKUP_IDLE_US || lacks_space(host) ||
-                                            checkpoint->replica->state != REPLICA_RUNNING
-                                      : idle_us >= FOLLOWER_IDLE_US && checkpoint->tables != NULL) {
+        if (has_expired(checkpoint)) {
             release_checkpoint(checkpoint);
         }
     }
@@ -473,11 +481,6 @@ enum nk_err snapshot_source_pin_backup(struct replica *replica, uint64_t operati
                                        raft_index index, uint64_t *out_id,
                                        const struct lsm_checkpoint **out_tables)
 {
-    if (lacks_space(replica->host)) {
-        /* The measurement can be a second old, so refresh it for the next attempt. */
-        disk_check_space(&replica->host->disk);
-        return NK_NO_SPACE;
-    }
     struct checkpoint *checkpoint = replica->source.backup;
     if (checkpoint == NULL || checkpoint->released || checkpoint->operation != operation ||
         checkpoint->snapshot.index < index) {

@@ -37,8 +37,7 @@ void snapshot_source_serve(struct host *host, nk_peer from, struct nk_bytes requ
 
 /* Pins a checkpoint that contains the entries up to `index` for the admin operation `operation`,
  * replacing the checkpoint of any other backup. The call is idempotent. *out_tables is valid until
- * the next call to this module. Fails like snapshot_source_flush, and also returns NK_NO_SPACE if
- * the disk is nearly full. */
+ * the next call to this module. Fails like snapshot_source_flush. */
 NK_MUST_CHECK enum nk_err snapshot_source_pin_backup(struct replica *replica, uint64_t operation,
                                                      raft_index index, uint64_t *out_id,
                                                      const struct lsm_checkpoint **out_tables);

@@ -326,18 +326,30 @@ class Targets(backups.Test):
         self.assertEqual(self.files(), files)
         cluster.json("backup", "verify", first)
 
-    def test_backup_fails_before_using_the_disk_reserve(self):
+    def test_nearly_full_disk_is_backed_up_but_keeps_no_obsolete_tables(self):
         cluster = self.create_cluster(1, 1, *self.settings, "disk.reserve_bytes=16MiB",
-                                      "raft.segment_bytes=4MiB")
-        disk = cluster.nodes[0].data_dir
-        namespaces.mount_tmpfs(self, disk, "128m")
-        cluster.start().fill(Values(10, 1000))
-        (disk / "ballast").write_bytes(bytes(100 << 20))
-        harness.wait_for(lambda: cluster.nodes[0].metric("disk_free_bytes") < 32 << 20,
+                                      "raft.segment_bytes=4MiB",
+                                      "backup.rate_limit_bytes_per_s=64KiB")
+        node = cluster.nodes[0]
+        namespaces.mount_tmpfs(self, node.data_dir, "128m")
+        cluster.start().fill(Values(4, 1000))
+        (node.data_dir / "ballast").write_bytes(bytes(97 << 20))
+        harness.wait_for(lambda: node.metric("disk_free_bytes") < 32 << 20,
                          "the free space metric to be updated")
-        self.expect_error(cluster.ctl("backup", "create"), 1,
-                          "on n0: the node's disk is nearly full")
+        cluster.back_up()
+
+        copied = node.metric("backup_copied_bytes_total", "admin")
+        cluster.fill(Values(25, 100000))
+        operation = cluster.json("backup", "create", "--no-wait")
+        harness.wait_for(lambda: node.metric("backup_copied_bytes_total", "admin") > copied,
+                         "the copy to start")
+        pinned = set(node.data_dir.rglob("*.sst"))
         cluster.fill(Values(10, 1000))
+        cluster.admin("CompactShard", id=0)
+        harness.wait_for(lambda: not all(path.exists() for path in pinned),
+                         "the obsolete tables to be deleted")
+        self.assertEqual(cluster.json("operations", operation["id"], "--cancel")["state"],
+                         "cancelled")
 
     def test_target_on_data_disk_preserves_the_reserve(self):
         cluster = self.create_cluster(3, 1, f"backup.target={self.target}/backups",

@@ -444,6 +444,10 @@ void lsm_checkpoint_end(struct lsm_checkpoint **checkpoint);
 void lsm_checkpoint_applied(const struct lsm_checkpoint *checkpoint,
                             struct lsm_sequence *out_applied, struct nk_bytes *out_state);
 
+/* Returns whether the checkpoint contains a table that the database no longer needs. Only such a
+ * checkpoint occupies additional disk space. Must be called on the event loop thread. */
+bool lsm_checkpoint_pins_obsolete_tables(const struct lsm_checkpoint *checkpoint);
+
 /* Calls `visit` for each file of the checkpoint, starting with the manifest.
  * `digest` is a checksum of a table's contents, and 0 for the manifest. */
 void lsm_checkpoint_list(const struct lsm_checkpoint *checkpoint,

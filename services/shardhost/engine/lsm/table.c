@@ -105,6 +105,11 @@ void lsm_table_discard(struct lsm_table *table, struct lsm_obsolete *obsolete)
     table->obsolete = obsolete;
 }
 
+bool lsm_table_is_obsolete(const struct lsm_table *table)
+{
+    return table->obsolete != NULL;
+}
+
 bool lsm_obsolete_any(struct lsm_obsolete *obsolete)
 {
     return obsolete->taken != NULL || !nk_mpsc_empty(&obsolete->tables);

@@ -138,6 +138,9 @@ struct lsm_obsolete {
  * must hold a reference. */
 void lsm_table_discard(struct lsm_table *table, struct lsm_obsolete *obsolete);
 
+/* Returns whether the table has been discarded. Must be called on the event loop thread. */
+bool lsm_table_is_obsolete(const struct lsm_table *table);
+
 /* Returns whether the queue contains any tables. Must not be called concurrently with
  * lsm_obsolete_remove. */
 bool lsm_obsolete_any(struct lsm_obsolete *obsolete);
