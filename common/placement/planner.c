@@ -305,6 +305,43 @@ static void spread_across_zones(struct planner *planner, struct group *group)
     }
 }
 
+/* Returns why the member on `from` cannot move to a zone with at most `peers_max` other members, or
+ * PLANNER_NOT_BLOCKED if no such zone has a node without a replica. */
+static enum planner_blocker explain_unused_zone(const struct planner *planner,
+                                                const struct group *group, uint16_t from,
+                                                size_t peers_max)
+{
+    enum planner_blocker blocker = PLANNER_NOT_BLOCKED;
+    for (uint16_t i = 0; i < (uint16_t)planner->cluster->node_count; i++) {
+        const struct projected_node *node = node_at(planner, i);
+        if (!node->dead && !node->decommissioning && !projection_has_replica(group->shard, i) &&
+            projection_zone_peers(&planner->projection, group, i, from) <= peers_max) {
+            blocker = explain_ineligible_node(planner, group, i, COPY_FOR_MOVE);
+            if (blocker == PLANNER_BLOCKED_NO_SPACE) {
+                break;
+            }
+        }
+    }
+    return blocker;
+}
+
+/* Blocks a group that spread_across_zones has left crowded because the targets lack space or their
+ * copies have stalled. A target that is down is not a reason, because the group is complete without
+ * it. This is the last pass, because the group may still move for other reasons. */
+static void report_blocked_spread(struct planner *planner, struct group *group)
+{
+    if (group->live_count < group->member_count) {
+        return;
+    }
+    uint16_t from = choose_source(planner, group);
+    size_t peers = projection_zone_peers(&planner->projection, group, from, from);
+    enum planner_blocker blocker =
+        peers > 0 ? explain_unused_zone(planner, group, from, peers - 1) : PLANNER_NOT_BLOCKED;
+    if (blocker != PLANNER_NOT_BLOCKED && blocker != PLANNER_BLOCKED_TARGETS_DOWN) {
+        block_group(planner, group, blocker);
+    }
+}
+
 /* ---- Priority 3: decommissioning ---- */
 
 /* Returns the blocker of a node that would preserve the zone spread, if the move to `to` does
@@ -314,17 +351,9 @@ static enum planner_blocker find_better_zone(const struct planner *planner,
 {
     const struct projection *projection = &planner->projection;
     size_t peers = projection_zone_peers(projection, group, from, from);
-    if (projection_zone_peers(projection, group, to, from) <= peers) {
-        return PLANNER_NOT_BLOCKED;
-    }
-    for (uint16_t i = 0; i < (uint16_t)planner->cluster->node_count; i++) {
-        const struct projected_node *node = node_at(planner, i);
-        if (!node->dead && !node->decommissioning && !projection_has_replica(group->shard, i) &&
-            projection_zone_peers(projection, group, i, from) <= peers) {
-            return explain_ineligible_node(planner, group, i, COPY_FOR_MOVE);
-        }
-    }
-    return PLANNER_NOT_BLOCKED;
+    return projection_zone_peers(projection, group, to, from) <= peers
+               ? PLANNER_NOT_BLOCKED
+               : explain_unused_zone(planner, group, from, peers);
 }
 
 static void drain_member(struct planner *planner, struct group *group)
@@ -569,6 +598,7 @@ void planner_plan(const struct planner_cluster *cluster, struct planner_plan *ou
     balance_replica_counts(&planner);
 
     spare_capacity_assess(&planner.projection, &planner.plan);
+    run_pass(&planner, report_blocked_spread);
     schedule_steps(&planner);
     for (size_t i = 0; i < cluster->node_count; i++) {
         if (node_at(&planner, i)->decommissioning) {

@@ -192,7 +192,8 @@ enum planner_blocker {
     PLANNER_BLOCKED_REPLICA_UNAVAILABLE,
 
     /* A repair or a decommission needs a target, but every active node already has a replica, all
-     * other active nodes are down, or the nodes that are up lack disk space. */
+     * other active nodes are down, or the nodes that are up lack disk space. A lack of space also
+     * blocks a shard that should be spread across more zones. */
     PLANNER_BLOCKED_TOO_FEW_NODES,
     PLANNER_BLOCKED_TARGETS_DOWN,
     PLANNER_BLOCKED_NO_SPACE,

@@ -624,8 +624,7 @@ static const char *find_placement_defect(const struct oracle *oracle, uint32_t s
             return " has an orphaned replica";
         }
     }
-    bool spread = count_zones(oracle, hosts) >= possible_zones;
-    return spread || oracle->scenario->has_small_disks ? NULL : " is in too few zones";
+    return count_zones(oracle, hosts) >= possible_zones ? NULL : " is in too few zones";
 }
 
 bool oracle_fully_replicated(struct oracle *oracle, struct nk_text *reason)

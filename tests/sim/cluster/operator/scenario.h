@@ -36,9 +36,6 @@ struct scenario {
      * the replication factor. */
     bool changes_placement;
 
-    /* Set while a lack of space may prevent the shards from being spread over the zones. */
-    bool has_small_disks;
-
     /* The pending request of placement.c, or NULL. */
     struct call *placement_call;
 

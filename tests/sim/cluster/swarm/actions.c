@@ -215,7 +215,7 @@ void actions_shrink_disks(struct swarm *swarm)
 {
     struct scenario *scenario = &swarm->scenario;
     machine_set members = swarm_members(swarm);
-    swarm->scenario.has_small_disks = true;
+    swarm->has_small_disks = true;
     for (struct machine *machine; (machine = machines_pop(scenario, &members)) != NULL;) {
         struct sim_fs *fs = machine->node->fs;
         uint64_t limit = sim_fs_used_bytes(fs) + RESERVE_BYTES + WORKLOAD_BYTES +
@@ -233,7 +233,7 @@ void actions_shrink_disks(struct swarm *swarm)
 
 void actions_enlarge_disks(struct swarm *swarm)
 {
-    swarm->scenario.has_small_disks = false;
+    swarm->has_small_disks = false;
     for (size_t i = 0; i < SIM_NODES_MAX; i++) {
         sim_fs_limit_space(swarm->scenario.machines[i].node->fs, 16 * NK_GIB);
     }

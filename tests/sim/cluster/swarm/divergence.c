@@ -93,7 +93,7 @@ bool swarm_explains_mismatch(struct swarm *swarm, uint64_t shard)
         swarm_count(swarm, EVENT_DIVERGENCE_DETECTED);
 
         /* The log is not truncated while a replica waits for the space to be rebuilt. */
-        swarm->may_lack_space |= swarm->scenario.has_small_disks;
+        swarm->may_lack_space |= swarm->has_small_disks;
     }
     return divergence->state != DIVERGENCE_NONE;
 }

@@ -140,7 +140,7 @@ static void plan_interruption(struct swarm *swarm, enum operation_phase first,
 static void prepare_restore(struct swarm *swarm)
 {
     const struct operator_job *job = &swarm->job;
-    swarm->may_lack_space |= swarm->scenario.has_small_disks;
+    swarm->may_lack_space |= swarm->has_small_disks;
     for (shard_set rest = job->shards; rest != 0; rest &= rest - 1) {
         uint32_t shard = first_shard(rest);
         writers_restore_requested(swarm, shard);
@@ -257,7 +257,6 @@ void jobs_maintain_shard(struct swarm *swarm)
     Norikv__V1__ShardInfo request = NORIKV__V1__SHARD_INFO__INIT;
     request.id = swarm_draw_shard(swarm);
     swarm->trap.shard = request.id;
-    swarm->may_lack_space |= swarm->scenario.has_small_disks && !flush;
     struct call *call =
         call_submit(machines_draw_running(&swarm->scenario),
                     flush ? GATEWAY_OP_FLUSH_SHARD : GATEWAY_OP_COMPACT_SHARD, &request.base);

@@ -290,7 +290,7 @@ static void provoke_repair(struct swarm *swarm)
 static void run_rounds(struct swarm *swarm)
 {
     struct sim_world *world = swarm->scenario.world;
-    bool repairs_first = swarm->scenario.has_small_disks && swarm_chance(swarm, 60);
+    bool repairs_first = swarm->has_small_disks && swarm_chance(swarm, 60);
     if (repairs_first) {
         provoke_repair(swarm);
         use_remaining_space(swarm);
@@ -298,7 +298,7 @@ static void run_rounds(struct swarm *swarm)
     for (size_t round = 0;
          !world->failed && (round == 0 || (round == 1 && swarm_chance(swarm, 20))); round++) {
         run_actions(swarm);
-        if (swarm->scenario.has_small_disks && round == 0 && !repairs_first) {
+        if (swarm->has_small_disks && round == 0 && !repairs_first) {
             use_remaining_space(swarm);
         }
         advice_reach_health(swarm);

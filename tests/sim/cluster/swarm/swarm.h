@@ -334,7 +334,11 @@ struct swarm {
     /* The number of replicas that a data shard must have for the cluster to be called healthy. */
     size_t redundancy;
 
-    /* Set if something other than a copy of a replica may have filled a disk. */
+    /* Set from actions_shrink_disks until actions_enlarge_disks. */
+    bool has_small_disks;
+
+    /* Set if a restore may have filled a small disk. Unlike a repair, a restore adds data at the
+     * operator's request. */
     bool may_lack_space;
 
     /* Set while the operator is returning the cluster to health. */
