@@ -9,6 +9,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/units.h"
+#include "common/service/node_condition.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 
 #include "services/ctl/json/json.h"
@@ -251,6 +252,22 @@ static void print_blocked_shards(const struct status *status)
             (void)printf("blocked %s shards cannot be repaired or moved: %s\n",
                          format_shard_count(status->health, blocked->count, cell),
                          ctl_placement_explain(blocked->reason));
+        }
+    }
+}
+
+/* The health reason names only one problem, so it does not show these conditions while a node is
+ * down, although they may prevent the repair of that node's replicas. */
+static void print_full_disks(const struct ctl_health *health)
+{
+    for (size_t i = 0; i < health->node_count; i++) {
+        const struct ctl_health_node *node = &health->nodes[i];
+        if ((node->conditions & NK_CONDITION(DISK_FULL)) != 0) {
+            (void)printf("space   the disk of %s is full; enlarge it or delete data\n", node->id);
+        } else if ((node->conditions & NK_CONDITION(REBUILD_NEEDS_SPACE)) != 0) {
+            (void)printf("space   %s has too little space to rebuild its diverged replicas; "
+                         "enlarge its disk\n",
+                         node->id);
         }
     }
 }
@@ -550,6 +567,7 @@ static void print_text(const struct status *status)
         print_blocked_shards(status);
         print_space(status->placement);
     }
+    print_full_disks(status->health);
     print_backup_warnings(status->backup);
     print_size(status);
 }

@@ -5,6 +5,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/limits.h"
+#include "common/service/node_condition.h"
 
 static const char *text_field(const json_t *object, const char *name, const char *fallback)
 {
@@ -28,6 +29,18 @@ static uint32_t count_field(const json_t *object, const char *name)
     return count;
 }
 
+static uint32_t parse_conditions(const json_t *codes)
+{
+    uint32_t conditions = 0;
+    for (size_t i = 0; i < json_array_size(codes); i++) {
+        const char *code = json_string_value(json_array_get(codes, i));
+        for (enum nk_node_condition each = 0; code != NULL && each < NK_CONDITION_COUNT; each++) {
+            conditions |= (uint32_t)(strcmp(code, nk_node_condition_code(each)) == 0) << each;
+        }
+    }
+    return conditions;
+}
+
 static struct ctl_health_node parse_node(json_t *object)
 {
     return (struct ctl_health_node){
@@ -39,6 +52,7 @@ static struct ctl_health_node parse_node(json_t *object)
         .diverged_shards = text_field(object, "diverged_shards", ""),
         .rebuilding_shards = text_field(object, "rebuilding_shards", ""),
         .set_aside_replicas = count_field(object, "set_aside_replicas"),
+        .conditions = parse_conditions(json_object_get(object, "conditions")),
         .registered = json_is_boolean(json_object_get(object, "reporting")),
         .reporting = json_is_true(json_object_get(object, "reporting")),
         .replicas_not_following = count_field(object, "replicas_not_following"),

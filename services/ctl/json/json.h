@@ -24,6 +24,9 @@ struct ctl_health_node {
     const char *rebuilding_shards;
     uint32_t set_aside_replicas;
 
+    /* A set of conditions (node_condition.h). Unknown conditions are omitted. */
+    uint32_t conditions;
+
     /* Whether the cluster registry lists the node. If not, the next fields are zero. */
     bool registered;
     bool reporting;

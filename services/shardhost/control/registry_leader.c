@@ -454,8 +454,8 @@ static void explain_quorum(const char *node_id, size_t shard_count, uint32_t fir
 {
     nk_text_printf(reason,
                    "%zu shards have no majority without %s (first: shard %" PRIu32
-                   "); start that node or other nodes that have replicas of these shards, or see "
-                   "\"norikvctl recover --help\" if their data is permanently lost",
+                   "); start that node, resolve the other problems that \"norikvctl status\" "
+                   "reports, or see \"norikvctl recover --help\" if replicas are permanently lost",
                    shard_count, node_id, first);
 }
 

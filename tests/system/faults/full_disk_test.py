@@ -135,6 +135,7 @@ class FullDisk(unittest.TestCase):
         other = node.data_dir / "other"
         self.fill_remaining_space(other)
         self.wait_for_status(node, DISK_FULL_STATUS)
+        self.assertRegex(node.ctl("status").stdout, r"space   the disk of \S+ is full")
         response = node.http("gateway", "PUT", "/kv/k", b"value")
         self.assertEqual(response.status, 507)
         self.assertRegex(response.body, rb"DISK_FULL: \d+ bytes are free, the reserve is 16777216")

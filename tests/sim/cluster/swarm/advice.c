@@ -5,6 +5,7 @@
 
 #include <inttypes.h>
 
+#include "common/service/node_condition.h"
 #include "tests/sim/cluster/operator/faults.h"
 #include "tests/sim/cluster/swarm/swarm.h"
 
@@ -41,6 +42,21 @@ static bool reports_reason(struct swarm *swarm, const char *code)
 {
     struct nk_health *health = read_health(swarm);
     return health != NULL && strcmp(nk_health_reason(health), code) == 0;
+}
+
+/* Returns whether /health shows a node with the condition. */
+static bool reports_condition(struct swarm *swarm, enum nk_node_condition condition)
+{
+    struct nk_health *health = read_health(swarm);
+    if (health == NULL) {
+        return false;
+    }
+    struct nk_buf page = {0};
+    nk_health_json(health, &page);
+    const char *code = nk_node_condition_code(condition);
+    bool found = memmem(page.data, page.size, code, strlen(code)) != NULL;
+    nk_buf_deinit(&page);
+    return found;
 }
 
 static shard_set shards_in_condition(struct swarm *swarm, enum nk_shard_condition condition)
@@ -117,8 +133,8 @@ static bool remedy_placement(struct swarm *swarm)
     for (size_t i = 0; i < plan->n_nodes; i++) {
         remedy_node(swarm, plan, plan->nodes[i]);
     }
-    if (is_blocked_by(plan, "no_space") || reports_reason(swarm, "disk-full") ||
-        reports_reason(swarm, "rebuild-needs-space")) {
+    if (is_blocked_by(plan, "no_space") || reports_condition(swarm, NK_CONDITION_DISK_FULL) ||
+        reports_condition(swarm, NK_CONDITION_REBUILD_NEEDS_SPACE)) {
         swarm_count(swarm, EVENT_ADVICE_ENLARGE_DISKS);
         actions_enlarge_disks(swarm);
     }
