@@ -29,6 +29,7 @@
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/control/group_review.h"
 #include "services/shardhost/replica/digest_comparison.h"
+#include "services/shardhost/replica/set_aside.h"
 #include "services/shardhost/replica/warming.h"
 
 /* Higher replica IDs are rejected, so that the ID space cannot be exhausted. */
@@ -229,6 +230,10 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
         /* The sender retries on the next stream or election. */
         return;
     }
+    if (replica != NULL && message->divergence_index != 0) {
+        set_aside_receive_announcement(replica, message->divergence_index);
+    }
+
     /* A replica that failed to open has no known ID. Treat it as existing, because it may open
      * successfully after a restart. */
     bool exists =

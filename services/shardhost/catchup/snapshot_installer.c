@@ -207,13 +207,12 @@ static bool can_skip(const struct replica *replica)
 /* Returns whether the disk has space for the offered snapshot. A member of the group cannot decline
  * a snapshot, because the shard would then lack a replica indefinitely. The snapshot needs its
  * space only until it has replaced the old tables, so snapshots that exceed the high watermark are
- * fetched one at a time. The rebuild of a diverged replica must fit, because it keeps the old
- * tables. */
+ * fetched one at a time. The snapshot must fit if the old tables are set aside. */
 static bool has_space_for_fetch(const struct replica *replica)
 {
     const struct host *host = replica->host;
     bool is_only_fetch = host->snapshot_installer->budget.charged_bytes == 0;
-    return copy_space_is_reserved(replica) || (is_only_fetch && !replica->rebuild.pending) ||
+    return copy_space_is_reserved(replica) || (is_only_fetch && !set_aside_is_required(replica)) ||
            replica->last_step.offered_snapshot->size_bytes <= copy_space_available_bytes(host);
 }
 

@@ -3,6 +3,7 @@
 #include "common/base/alloc.h"
 #include "services/shardhost/metrics/log_messages.h"
 #include "services/shardhost/replica/copy_space.h"
+#include "services/shardhost/replica/set_aside.h"
 
 /* A host announces that it is waiting for this long, plus two round trips, before it takes its
  * turn. Of two hosts that want a turn, at least one therefore knows of the other. */
@@ -147,14 +148,12 @@ bool rebuild_is_waiting(const struct replica *replica)
 
 bool rebuild_needs_space(const struct host *host)
 {
-    if (host->rebuild->pending_count == 0) {
-        return false;
-    }
     uint64_t available_bytes = copy_space_available_bytes(host);
     NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
         const struct raft_snapshot *offered = replica->last_step.offered_snapshot;
-        if (replica->rebuild.pending && replica->state == REPLICA_REPAIRING && offered != NULL &&
-            !copy_space_is_reserved(replica) && offered->size_bytes > available_bytes) {
+        if (replica_is_participating(replica) && !replica->is_leader && offered != NULL &&
+            !copy_space_is_reserved(replica) && offered->size_bytes > available_bytes &&
+            set_aside_is_required(replica)) {
             return true;
         }
     }

@@ -184,6 +184,19 @@ const struct raft_configuration *replica_members(const struct replica *replica)
     return replica->raft != NULL ? raft_current_configuration(replica->raft) : NULL;
 }
 
+struct kv_divergence replica_logged_divergence(const struct replica *replica)
+{
+    struct kv_divergence divergence = kv_divergence(replica->kv);
+    const struct raft_entry *entries;
+    size_t count = raft_unapplied_entries(replica->raft, &entries);
+    for (size_t i = 0; i < count; i++) {
+        if (entries[i].kind == RAFT_ENTRY_COMMAND) {
+            kv_divergence_follow(replica->kv, entries[i].index, entries[i].payload, &divergence);
+        }
+    }
+    return divergence;
+}
+
 bool replica_is_participating(const struct replica *replica)
 {
     return replica->state == REPLICA_RUNNING || replica->state == REPLICA_REPAIRING;

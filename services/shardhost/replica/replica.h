@@ -263,6 +263,9 @@ enum set_aside_stage {
 
 /* The state of set_aside.c. */
 struct replica_set_aside {
+    /* The highest `divergence_index` that a leader has sent. */
+    raft_index announced_index;
+
     /* The progress of saving the data that the replica had at the applied index `index`. */
     enum set_aside_stage stage;
     raft_index index;
@@ -385,6 +388,11 @@ bool replica_is_written(const struct replica *replica);
 
 /* Returns the term and index of the last applied entry. The replica must have tables. */
 struct lsm_sequence replica_applied(const struct replica *replica);
+
+/* Returns the divergence that the state machine will have recorded when it has applied the whole
+ * log, including the uncommitted entries. The replica must have a state machine. The cost is
+ * proportional to the number of unapplied entries. */
+struct kv_divergence replica_logged_divergence(const struct replica *replica);
 
 /* Returns NK_AWAITING_RESTORE or NK_RESTORING if the shard is closed to clients, and NK_OK
  * otherwise. For a closed shard, sets *out_message to the error message unless `out_message` is

@@ -167,20 +167,38 @@ static void start_saving(struct replica *replica)
     replica->set_aside.stage = SET_ASIDE_SAVING;
 }
 
+void set_aside_receive_announcement(struct replica *replica, uint64_t index)
+{
+    replica->set_aside.announced_index = nk_max_u64(replica->set_aside.announced_index, index);
+}
+
+bool set_aside_is_required(const struct replica *replica)
+{
+    if (replica->kv == NULL || !kv_is_written(replica->kv)) {
+        return false;
+    }
+
+    /* After a recovery, the replica's own log can contain a command that the leader's log lacks. */
+    raft_index applied = kv_divergence(replica->kv).command_index;
+    return replica->verification.diverged || replica->set_aside.announced_index > applied ||
+           replica_logged_divergence(replica).command_index > applied;
+}
+
 bool set_aside_advance(struct replica *replica)
 {
     struct replica_set_aside *state = &replica->set_aside;
     if (state->stage == SET_ASIDE_SAVING) {
         return false;
     }
-    if (replica->kv == NULL || !replica->verification.diverged) {
+    if (!set_aside_is_required(replica)) {
         return true;
     }
     struct lsm_sequence applied;
     struct nk_bytes image;
     lsm_applied(replica->db, &applied, &image);
     if (state->index != applied.index) {
-        *state = (struct replica_set_aside){.index = applied.index};
+        *state = (struct replica_set_aside){.announced_index = state->announced_index,
+                                            .index = applied.index};
     }
     if (state->stage == SET_ASIDE_NOT_STARTED && host_now_us(replica->host) >= state->retry_us) {
         state->stage = SET_ASIDE_FLUSHING;

@@ -38,6 +38,10 @@ enum nk_err replica_step(struct replica *replica, const struct raft_event *event
     for (size_t i = 0; i < ready.message_count; i++) {
         struct raft_message message = ready.messages[i];
         message.copy_bytes = copy_space_announced_bytes(replica, &message);
+        if ((message.snapshot != NULL || message.members != NULL) && replica->kv != NULL) {
+            /* The recipient may have to set its data aside (set_aside.h). */
+            message.divergence_index = replica_logged_divergence(replica).command_index;
+        }
         peers_send(host->peers, replica->shard_id, &message,
                    log_time_for_message(replica, message.type, now_us));
     }

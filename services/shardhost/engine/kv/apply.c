@@ -77,6 +77,16 @@ void kv_skip_to(struct kv *kv, struct lsm_sequence position)
     kv_commit(kv, position);
 }
 
+void kv_divergence_follow(const struct kv *kv, uint64_t index, struct nk_bytes payload,
+                          struct kv_divergence *divergence)
+{
+    struct kv_command command;
+    if (kv_command_has_op(payload, KV_OP_DIVERGENCE) &&
+        kv_command_decode(payload, kv->arena, &command) == NK_OK) {
+        (void)kv_divergence_execute(kv, index, command.divergence, divergence);
+    }
+}
+
 /* Executes a command unless it is a retry, in which case the result of the first attempt is
  * returned. The caller initializes *result to success at `version`. */
 static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
@@ -90,7 +100,8 @@ static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
         return NK_OK;
     }
     if (command->op == KV_OP_DIVERGENCE) {
-        result->err = kv_divergence_execute(kv, version, command->divergence);
+        result->err =
+            kv_divergence_execute(kv, version.index, command->divergence, &kv->divergence);
         return NK_OK;
     }
     if (!kv_request_within_limits(command)) {

@@ -61,11 +61,11 @@ enum nk_err kv_command_decode(struct nk_bytes payload, struct nk_arena *arena,
     return NK_OK;
 }
 
-bool kv_command_is_restore(struct nk_bytes payload)
+bool kv_command_has_op(struct nk_bytes payload, enum kv_op op)
 {
     struct kv_command command = {0};
     struct nk_bytes request;
-    return decode_header(payload, &command, &request) == NK_OK && command.op == KV_OP_RESTORE;
+    return decode_header(payload, &command, &request) == NK_OK && command.op == op;
 }
 
 void kv_time_follow(struct kv_time *last, struct nk_bytes payload)

@@ -26,23 +26,25 @@ bool kv_divergence_request_decode(struct nk_bytes request, struct kv_divergence_
     return !reader.failed && resolved <= 1 && nk_reader_remaining(&reader) == 0;
 }
 
-enum nk_err kv_divergence_execute(struct kv *kv, struct lsm_sequence version,
-                                  struct nk_bytes request)
+enum nk_err kv_divergence_execute(const struct kv *kv, uint64_t index, struct nk_bytes request,
+                                  struct kv_divergence *divergence)
 {
     struct kv_divergence_request decoded;
     bool valid = kv_divergence_request_decode(request, &decoded);
     NK_ASSERT(valid);
-    if (decoded.compared_index < kv->divergence.resolved_index) {
+    if (decoded.compared_index < divergence->resolved_index) {
         return NK_CONFLICT;
     }
+    divergence->command_index = index;
     if (!decoded.resolved) {
-        kv->divergence.state = KV_DIVERGENCE_UNRESOLVED;
+        divergence->state = KV_DIVERGENCE_UNRESOLVED;
         return NK_OK;
     }
-    kv->divergence = (struct kv_divergence){KV_DIVERGENCE_NONE, version.index};
+    divergence->state = KV_DIVERGENCE_NONE;
+    divergence->resolved_index = index;
     for (size_t i = 0; i < decoded.rebuild_count; i++) {
         if (decoded.rebuild[i] == kv->replica) {
-            kv->divergence.state = KV_DIVERGENCE_REBUILD;
+            divergence->state = KV_DIVERGENCE_REBUILD;
         }
     }
     return NK_OK;

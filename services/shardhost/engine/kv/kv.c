@@ -13,7 +13,7 @@
 #include "state.h"
 
 #define STATE_VERSION      6
-#define STATE_BYTES        ((size_t)128)
+#define STATE_BYTES        ((size_t)136)
 #define SURVIVOR_BYTES     ((size_t)24)
 #define ARENA_CHUNK_BYTES  ((size_t)(64 * NK_KIB))
 
@@ -290,6 +290,7 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
     kv->divergence.resolved_index = nk_read_u64(&reader);
     uint8_t divergence = nk_read_u8(&reader);
     kv->divergence.state = (enum kv_divergence_state)divergence;
+    kv->divergence.command_index = nk_read_u64(&reader);
     if (phase == KV_PHASE_AWAITING) {
         kv->restore.survivor.term = nk_read_u64(&reader);
         kv->restore.survivor.index = nk_read_u64(&reader);
@@ -299,7 +300,8 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
     bool valid = shard == kv->shard && kv->queue.first <= kv->queue.next && kv->digest.first > 0 &&
                  kv->digest.first <= applied + 1 && phase <= KV_PHASE_AWAITING &&
                  kv->index.removed <= kv->index.added && divergence <= KV_DIVERGENCE_REBUILD &&
-                 kv->divergence.resolved_index <= applied;
+                 kv->divergence.resolved_index <= applied &&
+                 kv->divergence.command_index <= applied;
     return version == STATE_VERSION && complete && valid ? NK_OK : NK_CORRUPT;
 }
 
@@ -330,11 +332,12 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
     nk_put_u64(image + 111, kv->digest_owner);
     nk_put_u64(image + 119, kv->divergence.resolved_index);
     image[127] = (uint8_t)kv->divergence.state;
+    nk_put_u64(image + 128, kv->divergence.command_index);
     size_t size = STATE_BYTES;
     if (kv->restore.phase == KV_PHASE_AWAITING) {
-        nk_put_u64(image + 128, kv->restore.survivor.term);
-        nk_put_u64(image + 136, kv->restore.survivor.index);
-        nk_put_u64(image + 144, kv->restore.survivor_wall_ms);
+        nk_put_u64(image + 136, kv->restore.survivor.term);
+        nk_put_u64(image + 144, kv->restore.survivor.index);
+        nk_put_u64(image + 152, kv->restore.survivor_wall_ms);
         size += SURVIVOR_BYTES;
     }
     lsm_commit(kv->db, version, kv->time.log_ms, nk_bytes_of(image, size));

@@ -357,8 +357,16 @@ struct kv_divergence {
     /* The index of the last entry that resolved a divergence, or 0. Digests that end before this
      * index are obsolete. */
     uint64_t resolved_index;
+
+    /* The index of the last KV_OP_DIVERGENCE command that took effect, or 0. */
+    uint64_t command_index;
 };
 struct kv_divergence kv_divergence(const struct kv *kv);
+
+/* Updates *divergence as if the command in `payload` were applied at `index`. Ignores all commands
+ * except well-formed KV_OP_DIVERGENCE commands, and does not change the state machine. */
+void kv_divergence_follow(const struct kv *kv, uint64_t index, struct nk_bytes payload,
+                          struct kv_divergence *divergence);
 
 #define KV_REBUILD_REPLICAS_MAX ((size_t)16)
 

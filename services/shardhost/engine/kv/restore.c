@@ -157,7 +157,8 @@ static void clear_shard(struct kv *kv, struct lsm_sequence version)
     kv->queue = (struct kv_queue){0};
     kv->digest = (struct kv_digest){.first = version.index};
     kv->digest_owner = kv->replica;
-    kv->divergence = (struct kv_divergence){KV_DIVERGENCE_NONE, version.index};
+    kv->divergence.state = KV_DIVERGENCE_NONE;
+    kv->divergence.resolved_index = version.index;
 
     /* A sweep that was planned earlier applies only if the total of removed records is unchanged.
      * No entry adds more than KV_RESTORE_RECORDS_MAX records, so this total is a new one. */
@@ -208,7 +209,8 @@ static enum nk_err advance_restore(struct kv_restore *restore, const restore_com
 void kv_restore_follow(struct kv_restore *restore, struct nk_bytes payload, struct nk_arena *arena)
 {
     struct kv_command command;
-    if (kv_command_is_restore(payload) && kv_command_decode(payload, arena, &command) == NK_OK &&
+    if (kv_command_has_op(payload, KV_OP_RESTORE) &&
+        kv_command_decode(payload, arena, &command) == NK_OK &&
         kv_request_within_limits(&command)) {
         (void)advance_restore(restore, command.restore);
     }

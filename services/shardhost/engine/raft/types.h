@@ -106,6 +106,10 @@ struct raft_message {
      * the hosts set and read this field. */
     uint64_t copy_bytes;
 
+    /* In an append with `members` or `snapshot`, the last entry that recorded or resolved a
+     * divergence of the state machines, or 0. Only the hosts set and read this field. */
+    raft_index divergence_index;
+
     /* In an append reply, the index of the append's preceding entry if the follower's log does not
      * contain that entry, and otherwise 0. */
     raft_index rejected_index;

@@ -136,7 +136,7 @@ static bool try_to_remove(size_t at)
         struct placement_plan plan = {.reason = "removing a replica"};
         cr_assert(group_plan_current(leader, &current));
         for (size_t i = 0; i < current.count; i++) {
-            if (current.replicas[i].store != host_at(at)->identity.store) {
+            if (i != at) {
                 plan.replicas[plan.count++] = current.replicas[i];
             }
         }
@@ -176,8 +176,8 @@ static void open_cluster_with_copied_divergence(void)
     expect_mismatches("3 (n2)", "3 (n2)", "3 (n0, n1)");
 }
 
-/* Makes hosts 0 and 1 differ while host 2 is too far behind to catch up from the log. */
-static void open_diverged_cluster_with_lagging_host(void)
+/* Kills host 2, and writes until it is too far behind to catch up from the log. */
+static void open_cluster_with_offline_host(void)
 {
     test_cluster_open(&cluster);
     set_interval(INTERVAL_MS);
@@ -185,11 +185,19 @@ static void open_diverged_cluster_with_lagging_host(void)
         cluster.hosts[at].fake.config.raft.entry_cache_bytes = 600 * NK_KIB;
     }
     write_and_verify();
+    lsm_request_flush(replica_at(2)->db);
+    run_rounds();
     test_cluster_kill(&cluster, 2);
     for (size_t i = 0; i < 400; i++) {
         (void)test_host_send_put(&cluster.hosts[0], "b", test_host_long_value());
         test_cluster_run(&cluster, 2);
     }
+}
+
+/* Makes hosts 0 and 1 differ while host 2 is too far behind to catch up from the log. */
+static void open_diverged_cluster_with_lagging_host(void)
+{
+    open_cluster_with_offline_host();
     diverge(1);
     write_and_verify();
     test_cluster_start(&cluster, 2);
@@ -468,6 +476,42 @@ Test(shardhost_verification, operator_decides_in_a_group_of_two)
         cr_expect_eq(verification_diverged_count(host_at(at)), 0);
         cr_expect_eq(set_aside_count(host_at(at)), at == 0);
     }
+    test_cluster_close(&cluster);
+}
+
+/* Makes hosts 0 and 1 differ while host 2 is offline, and keeps the replica on host 0. */
+static void resolve_divergence_without_offline_host(void)
+{
+    open_cluster_with_offline_host();
+    diverge(1);
+    write_and_verify();
+    cr_assert_eq(keep(0), NK_OK);
+    test_cluster_run(&cluster, REBUILD_MS);
+}
+
+Test(shardhost_verification, replica_that_missed_a_divergence_is_set_aside_before_a_snapshot)
+{
+    resolve_divergence_without_offline_host();
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, REBUILD_MS);
+    expect_rebuilt(1 << 1 | 1 << 2);
+
+    /* The divergence does not affect later snapshots. */
+    write_and_verify();
+    replace_with_snapshot(2);
+    expect_rebuilt(1 << 1 | 1 << 2);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, replica_that_missed_a_divergence_is_set_aside_before_its_removal)
+{
+    resolve_divergence_without_offline_host();
+    cr_assert(try_to_remove(2));
+    test_cluster_start(&cluster, 2);
+    raft_id id = replica_at(2)->replica_id;
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    cr_expect(replica_at(2) == NULL || replica_at(2)->replica_id != id);
+    cr_expect_eq(set_aside_count(host_at(2)), 1);
     test_cluster_close(&cluster);
 }
 

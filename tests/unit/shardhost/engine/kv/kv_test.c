@@ -105,7 +105,7 @@ static enum nk_err open_with_image(struct nk_bytes image, uint32_t shard, uint64
 /* A state image with log time 1000, wall clock time 2000, a highest expiry time of 1500, the
  * session queue [2, 5) and a digest that starts at index 1. The remaining fields are 0. */
 /* clang-format off */
-static const uint8_t golden[128] = {
+static const uint8_t golden[136] = {
     6,
     STORE_SHARD, 0, 0, 0,
     0xe8, 3, 0, 0, 0, 0, 0, 0,
