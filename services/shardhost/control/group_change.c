@@ -79,17 +79,39 @@ enum nk_err group_change_transfer_leadership(struct replica *replica, raft_id su
     return err;
 }
 
-/* Returns whether the digests of the members that the plan removes have been compared. A member
- * that is lost or lagging cannot send a current digest. */
+/* Returns whether the digests permit the removal of a member that may have the last correct copy.
+ * The member may be unable to send a digest, so the other voters are compared as well. */
+static bool may_remove_member(struct replica *replica, const struct placement_plan *current,
+                              const struct raft_member *member)
+{
+    const struct placement_replica *leaving = placement_find(current, member->store);
+    bool is_unfinished_copy = !leaving->voter && !leaving->caught_up &&
+                              (current->count > 2 || raft_match(replica->raft, member->id) == 0);
+    if (is_unfinished_copy || replica_member_is_lost(replica, member)) {
+        return true;
+    }
+
+    /* A lagging member may never catch up, so it cannot delay its removal indefinitely. */
+    bool permitted = verification_compare_member(replica, member) ||
+                     (!leaving->caught_up && verification_has_timed_out(replica));
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    for (size_t i = 0; permitted && i < members->count; i++) {
+        const struct raft_member *other = &members->members[i];
+        const struct placement_replica *entry = placement_find(current, other->store);
+        permitted = other->id == replica->replica_id || !entry->voter || !entry->caught_up ||
+                    verification_compare_member(replica, other);
+    }
+    return permitted;
+}
+
 static bool may_remove_members(struct replica *replica, const struct placement_plan *current,
                                const struct placement_plan *plan)
 {
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
     for (size_t i = 0; i < members->count; i++) {
         const struct raft_member *member = &members->members[i];
-        const struct placement_replica *entry = placement_find(current, member->store);
-        if (placement_find(plan, member->store) == NULL && entry->caught_up && !entry->lost &&
-            !verification_permits_removal(replica, member)) {
+        if (placement_find(plan, member->store) == NULL &&
+            !may_remove_member(replica, current, member)) {
             return false;
         }
     }

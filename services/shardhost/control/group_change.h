@@ -15,7 +15,7 @@ void group_change_close(struct host *host);
 
 /* Proposes `plan` as the configuration of a group that this host leads. Returns false if the caller
  * must retry later, for example because the change would invalidate the result of ok-to-stop, the
- * shard has diverged, or the digest of a member that would be removed has yet to be compared. If
+ * shard has diverged, or the plan removes a member and the digests have yet to be compared. If
  * the plan omits the local replica, the function first transfers leadership to another voter. */
 bool group_change_propose(struct replica *replica, const struct placement_plan *current,
                           const struct placement_plan *plan);

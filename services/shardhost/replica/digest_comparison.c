@@ -24,6 +24,9 @@
 #define ROUND_TIMEOUT_US     NK_US_PER_SEC
 #define ROUND_TIMEOUT_US_MAX (16 * NK_US_PER_SEC)
 
+/* The number of incomplete rounds after which a removal stops waiting for a lagging member. */
+#define TIMED_OUT_ROUNDS     3
+
 /* A requested round is recent for this long after its timeout, so that the requester can retry. */
 #define RECENT_US            (4 * NK_US_PER_SEC)
 
@@ -567,7 +570,7 @@ static bool has_recent_comparison(const struct replica *replica, raft_id id)
     return compared;
 }
 
-bool verification_permits_removal(struct replica *replica, const struct raft_member *member)
+bool verification_compare_member(struct replica *replica, const struct raft_member *member)
 {
     if (!kv_is_written(replica->kv) || !is_responsive(replica, member) ||
         has_recent_comparison(replica, member->id)) {
@@ -576,6 +579,12 @@ bool verification_permits_removal(struct replica *replica, const struct raft_mem
     request_recent_round(replica);
     verification_review(replica);
     return false;
+}
+
+bool verification_has_timed_out(const struct replica *replica)
+{
+    /* The count includes the round in progress. */
+    return replica->verification.incomplete_rounds > TIMED_OUT_ROUNDS;
 }
 
 void verification_prepare_removal(struct replica *replica)

@@ -43,11 +43,13 @@ void verification_forget(struct replica *replica);
 
 /* ---- Requests to the leader ---- */
 
-/* Returns whether the digests permit the removal of a member of a shard that has not
- * diverged. If the member can respond, its digest must have been compared since the change was
- * first requested, because the member may have the last correct copy. Otherwise, the function
- * starts a round, and the caller must retry. */
-bool verification_permits_removal(struct replica *replica, const struct raft_member *member);
+/* Returns true if the member's digest has been compared since a removal was first requested, or if
+ * the member cannot respond. Otherwise, starts a round, and the caller must retry. The shard must
+ * not have diverged. */
+bool verification_compare_member(struct replica *replica, const struct raft_member *member);
+
+/* Returns whether several consecutive rounds have timed out, because a member did not respond. */
+bool verification_has_timed_out(const struct replica *replica);
 
 /* Starts a round for the removal that may follow a configuration change. */
 void verification_prepare_removal(struct replica *replica);

@@ -515,6 +515,45 @@ Test(shardhost_verification, replica_that_missed_a_divergence_is_set_aside_befor
     test_cluster_close(&cluster);
 }
 
+/* Makes host 0 diverge while no periodic round can detect the divergence. */
+static void diverge_leader_undetected(void)
+{
+    set_interval(3600 * 1000);
+    run_rounds();
+    diverge(0);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK);
+}
+
+Test(shardhost_verification, removal_of_an_offline_member_compares_the_other_members)
+{
+    open_written_cluster();
+    test_cluster_kill(&cluster, 2);
+    diverge_leader_undetected();
+    cr_expect_not(try_to_remove(2));
+    cr_expect_eq(kv_divergence(replica_at(0)->kv).state, KV_DIVERGENCE_UNRESOLVED);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, removal_waits_a_limited_time_for_a_lagging_member)
+{
+    open_written_cluster();
+    set_interval(3600 * 1000);
+    run_rounds();
+    cluster.disk_stalled[2] = true;
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK);
+    test_cluster_run(&cluster, 20 * 1000);
+    struct placement_plan current;
+    cr_assert(group_plan_current(replica_at(0), &current));
+    cr_assert_not(current.replicas[2].caught_up);
+    size_t attempts = 1;
+    while (!try_to_remove(2)) {
+        cr_assert_lt(attempts++, 20);
+    }
+    cr_expect_gt(attempts, 1);
+    cluster.disk_stalled[2] = false;
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_verification, second_decision_on_the_same_digests_is_ignored)
 {
     open_written_cluster();
