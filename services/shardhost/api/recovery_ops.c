@@ -329,7 +329,7 @@ static enum nk_err accept_replica(struct replica *replica, const char *node_id,
         return NK_CONFLICT;
     }
     if (!replica->verification.diverged) {
-        return NK_OK;
+        return verification_check_kept(replica, member, out_message);
     }
     return verification_keep_member(replica, member, out_message) == NK_CONFLICT ? NK_CONFLICT
                                                                                  : NK_BUSY;

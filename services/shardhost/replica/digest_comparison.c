@@ -618,12 +618,21 @@ static bool can_lead_rebuild(const struct replica *replica, const struct digest_
     return can_lead;
 }
 
-enum nk_err verification_keep_member(struct replica *replica, const struct raft_member *member,
-                                     const char **out_message)
+static bool check_reachable(const struct replica *replica, const struct raft_member *member,
+                            const char **out_message)
 {
     if (!peers_is_reachable(replica->host->peers, member->store) &&
         member->id != replica->replica_id) {
         *out_message = "the node is unreachable; start it, or choose another node";
+        return false;
+    }
+    return true;
+}
+
+enum nk_err verification_keep_member(struct replica *replica, const struct raft_member *member,
+                                     const char **out_message)
+{
+    if (!check_reachable(replica, member, out_message)) {
         return NK_CONFLICT;
     }
     if (!round_has_ended(replica) || !has_recent_sample(replica, member->id)) {
@@ -637,6 +646,23 @@ enum nk_err verification_keep_member(struct replica *replica, const struct raft_
         return NK_CONFLICT;
     }
     return propose_resolution(replica, kept) == NK_OK ? NK_OK : NK_BUSY;
+}
+
+enum nk_err verification_check_kept(struct replica *replica, const struct raft_member *member,
+                                    const char **out_message)
+{
+    /* All samples are newer than the last resolution, and a member that the resolution has listed
+     * publishes no digest until it has been rebuilt. */
+    if (kv_divergence(replica->kv).command_index == 0 || member->id == replica->replica_id ||
+        find_sample(replica, member->id) != NULL) {
+        return NK_OK;
+    }
+    if (!check_reachable(replica, member, out_message)) {
+        return NK_CONFLICT;
+    }
+    request_recent_round(replica);
+    verification_review(replica);
+    return NK_BUSY;
 }
 
 /* ---- Periodic visits ---- */

@@ -554,6 +554,36 @@ Test(shardhost_verification, removal_waits_a_limited_time_for_a_lagging_member)
     test_cluster_close(&cluster);
 }
 
+/* Repeats `accept --from NODE` on host 0 while the host asks for a retry. Returns the result. */
+static enum nk_err accept_from(const char *node_id)
+{
+    Norikv__V1__AcceptShardRequest request = NORIKV__V1__ACCEPT_SHARD_REQUEST__INIT;
+    request.shard = TEST_HOST_SHARD;
+    request.from_node_id = (char *)(uintptr_t)node_id;
+    enum nk_err err = NK_NOT_LEADER;
+    for (size_t attempt = 0; attempt < 50 && err == NK_NOT_LEADER; attempt++) {
+        uint64_t id = test_host_send_message(
+            &cluster.hosts[0], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_ACCEPT, &request.base);
+        test_cluster_run(&cluster, 50);
+        err = test_host_err(&cluster.hosts[0], id);
+    }
+    return err;
+}
+
+Test(shardhost_verification, accept_fails_for_a_replica_that_the_majority_has_just_rejected)
+{
+    open_written_cluster();
+    diverge(2);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK);
+    while (kv_divergence(replica_at(0)->kv).resolved_index == 0) {
+        test_cluster_run(&cluster, 1);
+    }
+    cr_assert_not(raft_needs_snapshot(replica_at(0)->raft, replica_at(2)->replica_id));
+    cr_expect_eq(accept_from("n2"), NK_CONFLICT);
+    cr_expect_eq(accept_from("n1"), NK_OK);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_verification, second_decision_on_the_same_digests_is_ignored)
 {
     open_written_cluster();
