@@ -159,10 +159,11 @@ static bool admit_copy(struct host *host, const struct raft_message *message)
 
 /* Reserves space for the part of the shard that a learner has yet to receive. The permanent
  * learner of a group of two is not a new copy. Like a voter, it reserves the whole size of a
- * snapshot when it starts the fetch. */
+ * snapshot when it starts the fetch. The same applies to a learner whose data is set aside. */
 static void reserve_copy(struct replica *replica, const struct raft_message *message)
 {
     if (message->copy_bytes > 0 && !copy_space_is_reserved(replica) &&
+        !set_aside_is_required(replica) &&
         !(replica_is_written(replica) && raft_current_configuration(replica->raft)->count == 2)) {
         uint64_t copied_bytes = nk_min_u64(replica_size_bytes(replica), message->copy_bytes);
         copy_space_reserve(replica, message->copy_bytes - copied_bytes, message->commit);

@@ -225,7 +225,7 @@ static bool can_start_fetch(const struct replica *replica)
     /* A corrupt leader must transfer leadership before it can fetch a snapshot. */
     bool leads = replica->is_leader || replica->leader_store == host->identity.store;
     return replica->last_step.offered_snapshot != NULL && !leads && replica->leader_store != 0 &&
-           !host->stopping && !rebuild_is_waiting(replica) &&
+           !host->stopping && replica->rebuild.stage != REBUILD_WAITING &&
            (can_skip(replica) ||
             (host_now_us(host) >= replica->installer.retry_us &&
              copy_budget_admits(&host->snapshot_installer->budget, host->config) &&
@@ -312,6 +312,7 @@ static void append_chunk_done(struct nk_job *job)
     if (fetch->err == NK_OK) {
         fetch->retry_us = 0;
         fetch->failure_count = 0;
+        rebuild_record_progress(fetch->replica);
         return;
     }
     /* The disk is full, file descriptors are exhausted, or the file is corrupt. Retry later. */

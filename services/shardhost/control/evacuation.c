@@ -255,7 +255,8 @@ uint64_t evacuation_tick(struct host *host)
         (struct peers_state){disk_reported_state(&host->disk, now_us), reported,
                              disk_pressure_replica_capacity_bytes(host), membership_version(host),
                              (uint32_t)host->totals.leader_count,
-                             disk_log_is_responsive(&host->disk, now_us), rebuild_turn(host),
+                             disk_log_is_responsive(&host->disk, now_us),
+                             rebuild_is_requested(host), rebuild_granted_store(host),
                              copy_space_available_bytes(host), disk_is_reclaiming(&host->disk)});
 
     /* The penalty for recent saturation prevents transfers to this host, but does not cause

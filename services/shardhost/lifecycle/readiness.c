@@ -51,7 +51,7 @@ struct readiness {
 static bool is_corrupt_member(const struct replica *replica)
 {
     struct raft_configuration logged;
-    return (replica->state == REPLICA_REPAIRING && !replica->rebuild.pending) ||
+    return (replica->state == REPLICA_REPAIRING && replica->rebuild.stage == REBUILD_NONE) ||
            (replica->raft == NULL &&
             raft_configuration_decode(
                 raftlog_configuration(replica->host->log, replica->shard_id, UINT64_MAX),

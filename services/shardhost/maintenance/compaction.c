@@ -86,7 +86,7 @@ void compaction_retry(struct host *host)
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         if (replica->compaction.paused &&
             (replica->state == REPLICA_RUNNING || replica->installer.installing ||
-             replica->rebuild.pending)) {
+             replica->rebuild.stage != REBUILD_NONE)) {
             replica->compaction.paused = false;
             lsm_resume_work(replica->db);
         } else if (replica->compaction.tree_full && replica->compaction.running_count == 0 &&

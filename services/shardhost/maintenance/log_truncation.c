@@ -66,7 +66,7 @@ struct log_truncation {
 static bool is_quarantined(void *ctx, uint32_t shard)
 {
     const struct host *host = ctx;
-    return host->by_shard[shard]->state != REPLICA_RUNNING;
+    return !replica_applies_entries(host->by_shard[shard]);
 }
 
 static bool is_quarantined_or_flushing(void *ctx, uint32_t shard)

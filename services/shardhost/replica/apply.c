@@ -122,7 +122,8 @@ static void apply_batch(struct replica *replica)
     while (done < count && bytes < BATCH_BYTES_MAX &&
            (err = apply_entry(replica, &entries[done])) == NK_OK) {
         bytes += entries[done++].payload.size;
-        if (kv_divergence(replica->kv).state == KV_DIVERGENCE_REBUILD) {
+        if (kv_divergence(replica->kv).state == KV_DIVERGENCE_REBUILD &&
+            replica->state == REPLICA_RUNNING) {
             /* The replica must be quarantined before it responds to any later write. */
             break;
         }
@@ -199,7 +200,7 @@ static void pause_applying(struct replica *replica, uint64_t retry_us)
 
 static void resume_applying(struct replica *replica)
 {
-    if (replica->apply.paused && !replica->apply.fetching && replica->state == REPLICA_RUNNING) {
+    if (replica->apply.paused && !replica->apply.fetching && replica_applies_entries(replica)) {
         replica->apply.paused = false;
 
         /* The tick requeues the replica if it has entries to apply. */
@@ -231,7 +232,7 @@ static void apply_prefetch_done(struct nk_job *job)
     struct prefetch *prefetch = NK_CONTAINER_OF(job, struct prefetch, job);
     struct replica *replica = prefetch->replica;
     enum nk_err err = prefetch->err;
-    if (err == NK_OK && replica->state == REPLICA_RUNNING) {
+    if (err == NK_OK && replica_applies_entries(replica)) {
         /* The copies are current, because the replica has been paused since the job began. */
         kv_provide_records(replica->kv, nk_buf_bytes(&prefetch->records));
     }

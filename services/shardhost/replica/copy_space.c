@@ -52,7 +52,7 @@ bool copy_space_is_reserved(const struct replica *replica)
 
 static bool is_copy_finished(const struct replica *replica)
 {
-    if (!replica_is_participating(replica)) {
+    if (!replica_is_participating(replica) || replica->rebuild.stage == REBUILD_WAITING) {
         return true;
     }
     struct raft_status status;

@@ -751,7 +751,7 @@ static void list_diverged_shards(const struct host *host, bool rebuilding, struc
     for (uint32_t id = 0; verification_diverged_count(host) > 0 && id < host->shard_count; id++) {
         const struct replica *replica = host->by_shard[id];
         if (replica == NULL || !replica->verification.diverged ||
-            replica->rebuild.pending != rebuilding) {
+            (replica->rebuild.stage != REBUILD_NONE) != rebuilding) {
             continue;
         }
         if (out->size >= LISTED_BYTES_MAX) {

@@ -17,16 +17,21 @@ static void set_quarantined_count(struct host *host, size_t count);
  * all hosts at once. */
 static bool is_corrupt(const struct replica *replica)
 {
-    return replica->state != REPLICA_RUNNING && !replica->rebuild.pending;
+    return replica->state != REPLICA_RUNNING && replica->rebuild.stage == REBUILD_NONE;
 }
 
 void replica_quarantine(struct replica *replica, enum nk_err err, const char *activity,
                         const struct lsm_fault *fault)
 {
     struct host *host = replica->host;
-    if (replica->state != REPLICA_RUNNING) {
+    bool awaits_rebuild = replica->state == REPLICA_REPAIRING &&
+                          replica->rebuild.stage != REBUILD_NONE && !replica->installer.installing;
+    if (replica->state != REPLICA_RUNNING && !awaits_rebuild) {
         return;
     }
+
+    /* A corrupt replica cannot apply entries, so it is repaired without waiting for a turn. */
+    replica->rebuild.stage = REBUILD_NONE;
     if (err == NK_NOT_FOUND && !replica_is_sole_member(replica)) {
         nk_log_warn(&host->env->log, "shardhost.shard",
                     "replica has no tables; requesting a snapshot",
@@ -74,9 +79,11 @@ void replica_request_repair(struct replica *replica)
 {
     struct raft_event event = {.type = RAFT_EVENT_CORRUPTED};
     event.u.snapshot_min_index = replica->db != NULL ? lsm_durable(replica->db).index : 0;
-    if (replica->rebuild.pending) {
-        /* After an older snapshot, the replica would apply the order to rebuild it again. */
-        event.u.snapshot_min_index = kv_divergence(replica->kv).resolved_index;
+    if (replica->rebuild.stage == REBUILD_WAITING) {
+        event.u.snapshot_min_index = RAFT_SNAPSHOT_POSTPONED;
+    } else if (replica->rebuild.stage == REBUILD_FETCHING) {
+        /* The tables are intact, so every applied entry may still be flushed. */
+        event.u.snapshot_min_index = replica_applied(replica).index;
     }
     (void)replica_step(replica, &event, NULL);
 }

@@ -2,29 +2,38 @@
 
 #include "common/base/alloc.h"
 #include "services/shardhost/metrics/log_messages.h"
+#include "services/shardhost/replica/apply.h"
 #include "services/shardhost/replica/copy_space.h"
 #include "services/shardhost/replica/set_aside.h"
 
-/* A host announces that it is waiting for this long, plus two round trips, before it takes its
- * turn. Of two hosts that want a turn, at least one therefore knows of the other. */
-#define ANNOUNCE_US (3 * NK_US_PER_SEC)
+#define REVIEW_INTERVAL_US (100 * NK_US_PER_MS)
 
-/* A host that receives no snapshot data for STALL_US gives up its turn for at least YIELD_US, so
- * that a shard without a leader or a full disk cannot block the other hosts. */
-#define STALL_US    (60 * NK_US_PER_SEC)
-#define YIELD_US    (10 * NK_US_PER_SEC)
+/* The minimum time between choosing a host and granting it the turn. Within this time, the previous
+ * holder notices that it has lost the turn or its connection to the host that granted it. */
+#define GRANT_DELAY_US     (3 * NK_US_PER_SEC)
+
+/* If a rebuild makes no progress for STALL_US, its host finishes the other rebuilds in progress and
+ * then gives up the turn for YIELD_US. */
+#define STALL_US           (60 * NK_US_PER_SEC)
+#define YIELD_US           (10 * NK_US_PER_SEC)
 
 /* Times are on the monotonic clock. */
 struct rebuild {
-    /* The number of replicas for which replica_rebuild.pending is set. */
-    size_t pending_count;
+    uint64_t review_us;
 
-    /* The time at which the host may leave the current state. */
-    enum rebuild_turn turn;
-    uint64_t until_us;
+    /* Set if a replica may have to be rebuilt. */
+    bool pending;
 
-    /* The number of snapshot bytes that the host had received when it last made progress. */
-    uint64_t received_bytes;
+    /* Set if a rebuild is in progress or could start. No rebuild starts before `resume_us`. */
+    bool requested;
+    uint64_t resume_us;
+
+    /* The shard whose rebuild started last. The search for the next shard begins after it. */
+    uint32_t last_shard;
+
+    /* On the leader of the system shard, the store that has the turn from `grant_us` on, or 0. */
+    uint64_t holder;
+    uint64_t grant_us;
 };
 
 void rebuild_open(struct host *host)
@@ -38,124 +47,228 @@ void rebuild_close(struct host *host)
     host->rebuild = NULL;
 }
 
-/* ---- Turns ---- */
+/* ---- Granting the turn ---- */
 
-/* Returns whether a reachable peer has the turn, or is waiting and has a lower store ID. */
-static bool peer_has_precedence(const struct host *host)
+static bool leads_system_shard(const struct host *host)
 {
+    const struct replica *system = host->by_shard[host->total_shards];
+    struct raft_status status = {0};
+    if (system != NULL && system->is_leader) {
+        raft_get_status(system->raft, host_now_us(host) / NK_US_PER_MS, &status);
+    }
+    return status.confirmed;
+}
+
+static bool requests_turn(const struct host *host, uint64_t store)
+{
+    struct peers_state state;
+    return store == host->identity.store
+               ? host->rebuild->requested
+               : peers_state_of(host->peers, store, &state) && state.rebuild_requested;
+}
+
+/* Returns the requesting store whose ID follows `previous` in cyclic order, or 0. */
+static uint64_t next_requester(const struct host *host, uint64_t previous)
+{
+    uint64_t next = host->rebuild->requested ? host->identity.store : 0;
     for (size_t i = 0; i < peers_count(host->peers); i++) {
         uint64_t store = peers_store_at(host->peers, i);
+
+        /* The differences wrap around. */
+        if (requests_turn(host, store) && (next == 0 || store - previous < next - previous)) {
+            next = store;
+        }
+    }
+    return next;
+}
+
+static void choose_holder(struct host *host)
+{
+    struct rebuild *rebuild = host->rebuild;
+    if (!leads_system_shard(host)) {
+        rebuild->holder = 0;
+    } else if (rebuild->holder == 0 || !requests_turn(host, rebuild->holder)) {
+        rebuild->holder = next_requester(host, rebuild->holder);
+        if (rebuild->holder != 0) {
+            uint64_t lease_us = host->config->raft.lease_ms * NK_US_PER_MS;
+            uint64_t round_trip_us =
+                peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
+            rebuild->grant_us =
+                host->tick_us + nk_max_u64(GRANT_DELAY_US, 2 * lease_us) + 2 * round_trip_us;
+        }
+    }
+}
+
+uint64_t rebuild_granted_store(const struct host *host)
+{
+    return host->tick_us >= host->rebuild->grant_us ? host->rebuild->holder : 0;
+}
+
+static bool has_turn(const struct host *host)
+{
+    bool granted = rebuild_granted_store(host) == host->identity.store;
+    for (size_t i = 0; !granted && i < peers_count(host->peers); i++) {
         struct peers_state state;
-        if (peers_state_of(host->peers, store, &state) &&
-            (state.rebuild_turn == REBUILD_ACTIVE ||
-             (state.rebuild_turn == REBUILD_WAITING && store < host->identity.store))) {
+        granted = peers_state_of(host->peers, peers_store_at(host->peers, i), &state) &&
+                  state.rebuild_store == host->identity.store;
+    }
+    return granted;
+}
+
+/* ---- Disk space ---- */
+
+static bool is_in_stage(const struct replica *replica, enum rebuild_stage stage)
+{
+    return replica != NULL && replica->state == REPLICA_REPAIRING &&
+           replica->rebuild.stage == stage;
+}
+
+/* Returns whether the replica needs a snapshot that does not fit beside its own data. No snapshot
+ * is offered to a waiting replica, so the size is estimated from the replica's size. */
+static bool lacks_space(const struct replica *replica)
+{
+    if (is_in_stage(replica, REBUILD_WAITING)) {
+        return replica_size_bytes(replica) + replica->rebuild.excess_bytes >
+               copy_space_available_bytes(replica->host);
+    }
+    const struct raft_snapshot *offered = replica->last_step.offered_snapshot;
+    return offered != NULL && replica_is_participating(replica) && !replica->is_leader &&
+           !copy_space_is_reserved(replica) &&
+           offered->size_bytes > copy_space_available_bytes(replica->host) &&
+           set_aside_is_required(replica);
+}
+
+bool rebuild_needs_space(const struct host *host)
+{
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
+        if (lacks_space(replica)) {
             return true;
         }
     }
     return false;
-}
-
-/* Returns how long a host that has stalled gives up its turn. Every waiting peer may stall as well.
- * With less time, the two stalled hosts with the lowest store IDs would alternate forever. */
-static uint64_t yield_duration_us(const struct host *host)
-{
-    uint64_t duration_us = YIELD_US;
-    for (size_t i = 0; i < peers_count(host->peers); i++) {
-        struct peers_state state;
-        if (peers_state_of(host->peers, peers_store_at(host->peers, i), &state) &&
-            state.rebuild_turn == REBUILD_WAITING) {
-            duration_us += STALL_US;
-        }
-    }
-    return duration_us;
-}
-
-static void enter_turn_state(struct host *host, enum rebuild_turn turn, uint64_t duration_us)
-{
-    host->rebuild->turn = turn;
-    host->rebuild->until_us = host->tick_us + duration_us;
-    host->rebuild->received_bytes = nk_counter_get(&host->metrics.snapshot_received_bytes);
-}
-
-uint64_t rebuild_tick(struct host *host)
-{
-    struct rebuild *rebuild = host->rebuild;
-    if (rebuild->pending_count == 0) {
-        *rebuild = (struct rebuild){0};
-        return UINT64_MAX;
-    }
-    bool due = host->tick_us >= rebuild->until_us;
-    switch (rebuild->turn) {
-    case REBUILD_IDLE:
-        if (due) {
-            uint64_t round_trip_us =
-                peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
-            uint64_t heartbeat_us = host->config->raft.heartbeat_ms * NK_US_PER_MS;
-            enter_turn_state(host, REBUILD_WAITING,
-                             nk_max_u64(ANNOUNCE_US, 2 * heartbeat_us) + 2 * round_trip_us);
-        }
-        break;
-    case REBUILD_WAITING:
-        if (due && !peer_has_precedence(host)) {
-            enter_turn_state(host, REBUILD_ACTIVE, STALL_US);
-        }
-        break;
-    case REBUILD_ACTIVE:
-        if (rebuild->received_bytes != nk_counter_get(&host->metrics.snapshot_received_bytes)) {
-            enter_turn_state(host, REBUILD_ACTIVE, STALL_US);
-        } else if (due) {
-            nk_log_warn(&host->env->log, "shardhost",
-                        "rebuild needs a leader and disk space below the high watermark",
-                        NK_LOG_NUMBER("shards", rebuild->pending_count),
-                        NK_LOG_NUMBER("available_bytes", copy_space_available_bytes(host)));
-            enter_turn_state(host, REBUILD_IDLE, yield_duration_us(host));
-        }
-        break;
-    }
-    return UINT64_MAX;
-}
-
-enum rebuild_turn rebuild_turn(const struct host *host)
-{
-    return host->rebuild->turn;
 }
 
 /* ---- Replicas ---- */
 
 void rebuild_begin(struct replica *replica)
 {
-    struct host *host = replica->host;
-    replica->rebuild.pending = true;
-    host->rebuild->pending_count++;
-    nk_log_error(&host->env->log, "shardhost.shard", SHARDHOST_LOG_REBUILDING,
+    replica->rebuild = (struct replica_rebuild){.stage = REBUILD_WAITING};
+    replica->host->rebuild->pending = true;
+    nk_log_error(&replica->host->env->log, "shardhost.shard", SHARDHOST_LOG_REBUILDING,
                  NK_LOG_NUMBER("shard", replica->shard_id));
     replica_stop_for_repair(replica);
 
-    /* The tables are intact, so a requested flush can finish. */
+    /* The tables are intact, so flushes and compactions continue. */
     lsm_resume_work(replica->db);
+}
+
+void rebuild_record_progress(struct replica *replica)
+{
+    replica->rebuild.progress_us = replica->host->tick_us;
 }
 
 void rebuild_end(struct replica *replica)
 {
-    replica->host->rebuild->pending_count -= replica->rebuild.pending;
-    replica->rebuild.pending = false;
+    replica->rebuild.stage = REBUILD_NONE;
 }
 
-bool rebuild_is_waiting(const struct replica *replica)
+static void start_rebuild(struct replica *replica)
 {
-    return replica->rebuild.pending && replica->host->rebuild->turn != REBUILD_ACTIVE;
+    replica->rebuild.stage = REBUILD_FETCHING;
+    rebuild_record_progress(replica);
+    replica_request_repair(replica);
 }
 
-bool rebuild_needs_space(const struct host *host)
+/* The installer retains the files that it has fetched, so the next attempt can reuse them. */
+static void postpone_rebuild(struct replica *replica, const char *reason)
 {
-    uint64_t available_bytes = copy_space_available_bytes(host);
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
-        const struct raft_snapshot *offered = replica->last_step.offered_snapshot;
-        if (replica_is_participating(replica) && !replica->is_leader && offered != NULL &&
-            !copy_space_is_reserved(replica) && offered->size_bytes > available_bytes &&
-            set_aside_is_required(replica)) {
-            return true;
+    nk_log_warn(&replica->host->env->log, "shardhost.shard", "rebuild postponed",
+                NK_LOG_NUMBER("shard", replica->shard_id), NK_LOG_TEXT("reason", reason));
+    replica->rebuild.stage = REBUILD_WAITING;
+    if (!replica->apply.fetching) {
+        apply_unpause(replica);
+    }
+    lsm_resume_work(replica->db);
+    replica_request_repair(replica);
+}
+
+/* Postpones a rebuild that cannot continue. Returns whether the rebuild is still in progress. */
+static bool review_fetch(struct replica *replica, bool turn)
+{
+    struct host *host = replica->host;
+    if (replica->installer.installing) {
+        /* An installation cannot be canceled. */
+        return true;
+    }
+    if (!turn) {
+        postpone_rebuild(replica, "the leader of the system shard no longer permits it");
+    } else if (lacks_space(replica)) {
+        uint64_t size_bytes = replica->last_step.offered_snapshot->size_bytes;
+        replica->rebuild.excess_bytes =
+            size_bytes - nk_min_u64(replica_size_bytes(replica), size_bytes);
+        postpone_rebuild(replica, "the snapshot does not fit below the high watermark");
+    } else if (host->tick_us >= replica->rebuild.progress_us + STALL_US) {
+        host->rebuild->resume_us = host->tick_us + YIELD_US;
+        postpone_rebuild(replica, "no snapshot data has arrived");
+    }
+    return replica->rebuild.stage == REBUILD_FETCHING;
+}
+
+static bool can_start_rebuild(const struct replica *replica)
+{
+    return is_in_stage(replica, REBUILD_WAITING) && replica->leader_store != 0 &&
+           replica->leader_store != replica->host->identity.store && !lacks_space(replica);
+}
+
+/* Starts at most `count_max` rebuilds. Returns whether any replica is ready to be rebuilt. */
+static bool start_rebuilds(struct host *host, size_t count_max)
+{
+    uint32_t first = host->rebuild->last_shard + 1;
+    size_t count = 0;
+    for (uint32_t i = 0; i < host->shard_count && count <= count_max; i++) {
+        struct replica *replica = host->by_shard[(first + i) % host->shard_count];
+        if (can_start_rebuild(replica) && ++count <= count_max) {
+            host->rebuild->last_shard = replica->shard_id;
+            start_rebuild(replica);
         }
     }
-    return false;
+    return count > 0;
+}
+
+/* Returns whether the host needs the turn. */
+static bool review_rebuilds(struct host *host)
+{
+    struct rebuild *rebuild = host->rebuild;
+    bool turn = has_turn(host);
+    size_t fetching = 0;
+    rebuild->pending = false;
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
+        rebuild->pending |= replica->rebuild.stage != REBUILD_NONE;
+        fetching += is_in_stage(replica, REBUILD_FETCHING) && review_fetch(replica, turn);
+    }
+    if (host->tick_us < rebuild->resume_us) {
+        rebuild->resume_us = fetching > 0 ? host->tick_us + YIELD_US : rebuild->resume_us;
+        return fetching > 0;
+    }
+
+    /* A replica pins the log once it has requested its snapshot, so it does not request a snapshot
+     * that would have to wait for other rebuilds. */
+    size_t limit = turn ? host->config->placement.max_concurrent_copies : 0;
+    return start_rebuilds(host, limit - nk_min_size(fetching, limit)) || fetching > 0;
+}
+
+uint64_t rebuild_tick(struct host *host)
+{
+    struct rebuild *rebuild = host->rebuild;
+    if (host->tick_us >= rebuild->review_us) {
+        rebuild->review_us = host->tick_us + REVIEW_INTERVAL_US;
+        rebuild->requested = rebuild->pending && review_rebuilds(host);
+        choose_holder(host);
+    }
+    return UINT64_MAX;
+}
+
+bool rebuild_is_requested(const struct host *host)
+{
+    return host->rebuild->requested;
 }

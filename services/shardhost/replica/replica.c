@@ -202,6 +202,12 @@ bool replica_is_participating(const struct replica *replica)
     return replica->state == REPLICA_RUNNING || replica->state == REPLICA_REPAIRING;
 }
 
+bool replica_applies_entries(const struct replica *replica)
+{
+    return replica->state == REPLICA_RUNNING ||
+           (replica->state == REPLICA_REPAIRING && replica->rebuild.stage == REBUILD_WAITING);
+}
+
 bool replica_has_peers(const struct replica *replica)
 {
     return replica->state == REPLICA_RUNNING &&

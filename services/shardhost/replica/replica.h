@@ -248,10 +248,25 @@ struct replica_verification {
     raft_term chosen_term;
 };
 
+enum rebuild_stage {
+    REBUILD_NONE,
+
+    /* The replica has diverged. It applies entries, but does not serve requests. */
+    REBUILD_WAITING,
+
+    /* The replica has stopped applying entries, and has requested a snapshot. */
+    REBUILD_FETCHING,
+};
+
 /* The state of rebuild.c. */
 struct replica_rebuild {
-    /* Set while the replica is quarantined because it has diverged. */
-    bool pending;
+    enum rebuild_stage stage;
+
+    /* The amount by which the last snapshot that did not fit was larger than this replica. */
+    uint64_t excess_bytes;
+
+    /* In REBUILD_FETCHING, the monotonic time of the last progress. */
+    uint64_t progress_us;
 };
 
 enum set_aside_stage {
@@ -403,6 +418,10 @@ NK_MUST_CHECK enum nk_err replica_check_open(const struct replica *replica,
 /* Returns whether the replica participates in its Raft group, which means that it is running or
  * repairing. */
 bool replica_is_participating(const struct replica *replica);
+
+/* Returns whether the replica applies entries and flushes them, which means that it is running or
+ * is waiting to be rebuilt. */
+bool replica_applies_entries(const struct replica *replica);
 
 /* Returns whether the replica is running and its group has other members. */
 bool replica_has_peers(const struct replica *replica);
@@ -571,7 +590,8 @@ bool replica_is_sole_member(const struct replica *replica);
 /* Quarantines a running replica like replica_quarantine, but does not report a corruption. */
 void replica_stop_for_repair(struct replica *replica);
 
-/* Requests a snapshot for a repairing replica. The snapshot must not be older than its tables. */
+/* Requests a snapshot for a repairing replica, or withdraws the request in REBUILD_WAITING. The
+ * snapshot must not be older than the replica's tables. */
 void replica_request_repair(struct replica *replica);
 
 /* Reopens the state machine after a snapshot that ends at `index` has replaced the tables. Fails

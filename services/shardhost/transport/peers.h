@@ -77,8 +77,9 @@ struct peers_state {
     /* The result of disk_log_is_responsive. */
     bool log_responsive;
 
-    /* A value of enum rebuild_turn. */
-    uint32_t rebuild_turn;
+    /* The results of rebuild_is_requested and rebuild_granted_store. */
+    bool rebuild_requested;
+    uint64_t rebuild_store;
 
     /* The results of copy_space_available_bytes and disk_is_reclaiming. */
     uint64_t copy_space_bytes;

@@ -279,7 +279,8 @@ static void receive_heartbeat(struct peers *peers, uint64_t from,
                                            {message->registry_recovery, message->registry_index},
                                            message->leader_count,
                                            message->log_responsive,
-                                           message->rebuild_turn,
+                                           message->rebuild_requested,
+                                           message->rebuild_store,
                                            message->copy_space_bytes,
                                            message->disk_reclaiming};
         peer->state_known = true;

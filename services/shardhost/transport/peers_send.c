@@ -130,7 +130,8 @@ static void send_heartbeat(struct peers *peers, struct peer *peer,
     heartbeat.registry_index = peers->state.registry.index;
     heartbeat.leader_count = peers->state.leader_count;
     heartbeat.log_responsive = peers->state.log_responsive;
-    heartbeat.rebuild_turn = peers->state.rebuild_turn;
+    heartbeat.rebuild_requested = peers->state.rebuild_requested;
+    heartbeat.rebuild_store = peers->state.rebuild_store;
     heartbeat.copy_space_bytes = peers->state.copy_space_bytes;
     heartbeat.disk_reclaiming = peers->state.disk_reclaiming;
     Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;

@@ -37,7 +37,10 @@ enum nk_err kv_divergence_execute(const struct kv *kv, uint64_t index, struct nk
     }
     divergence->command_index = index;
     if (!decoded.resolved) {
-        divergence->state = KV_DIVERGENCE_UNRESOLVED;
+        /* A divergence of the other replicas does not cancel the order to rebuild this replica. */
+        if (divergence->state == KV_DIVERGENCE_NONE) {
+            divergence->state = KV_DIVERGENCE_UNRESOLVED;
+        }
         return NK_OK;
     }
     divergence->state = KV_DIVERGENCE_NONE;

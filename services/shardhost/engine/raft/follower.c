@@ -125,7 +125,7 @@ static void accept_entries(struct raft_node *node, const struct raft_message *ap
 
     /* A corrupt replica keeps its entries, because releasing them could leave a gap after the
      * snapshot that it is fetching. */
-    following->replicated = node->corrupt ? 0 : append->replicated;
+    following->replicated = raft_awaits_repair(node) ? 0 : append->replicated;
     raft_index commit = nk_min_u64(append->commit, following->matched);
     if (commit > log->commit) {
         log->commit = commit;

@@ -126,7 +126,7 @@ size_t raft_committed_entries(const struct raft_node *node, size_t count_max,
 {
     const struct raft_log *log = &node->log;
     size_t count = (size_t)(raft_log_appliable(log) - log->applied);
-    count = node->corrupt ? 0 : count < count_max ? count : count_max;
+    count = raft_awaits_repair(node) ? 0 : count < count_max ? count : count_max;
     *out_entries = count > 0 ? raft_log_at(log, log->applied + 1) : NULL;
     return count;
 }

@@ -112,8 +112,8 @@ struct raft_node {
     uint64_t hard_state_id;
     struct raft_log log;
 
-    /* Set if the state machine is corrupt. No entries are applied until it is replaced by a
-     * snapshot that ends at or after `snapshot_min_index`. */
+    /* Set if the state machine is corrupt. It must be replaced by a snapshot that ends at or
+     * after `snapshot_min_index`. */
     bool corrupt;
     raft_index snapshot_min_index;
 
@@ -165,6 +165,13 @@ struct raft_node {
     struct raft_configuration configuration;
     raft_index configuration_index;
 };
+
+/* Returns whether the replica applies no entries until a snapshot has replaced its state
+ * machine. */
+static inline bool raft_awaits_repair(const struct raft_node *node)
+{
+    return node->corrupt && node->snapshot_min_index != RAFT_SNAPSHOT_POSTPONED;
+}
 
 /* ---- step.c ---- */
 

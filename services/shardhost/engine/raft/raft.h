@@ -148,7 +148,8 @@ enum raft_event_type {
     /* The follower's host has replaced the state machine with u.snapshot. */
     RAFT_EVENT_SNAPSHOT_INSTALLED,
     /* The state machine is corrupt and must be replaced by a snapshot. The host repeats the event
-     * if u.snapshot_min_index increases. */
+     * if u.snapshot_min_index changes. While it is RAFT_SNAPSHOT_POSTPONED, the replica continues
+     * to apply entries, so that the host can truncate the log. */
     RAFT_EVENT_CORRUPTED,
 };
 

@@ -448,8 +448,9 @@ static void update_progress(struct raft_node *node, struct raft_progress *follow
 static bool should_offer_snapshot(const struct raft_node *node,
                                   const struct raft_progress *follower)
 {
-    return follower->snapshot_min_index != 0 && follower->last_reply != RAFT_REPLY_NOT_FOUND &&
-           !NK_BUG_INJECTED(snapshot_not_offered) &&
+    return follower->snapshot_min_index != 0 &&
+           follower->snapshot_min_index != RAFT_SNAPSHOT_POSTPONED &&
+           follower->last_reply != RAFT_REPLY_NOT_FOUND && !NK_BUG_INJECTED(snapshot_not_offered) &&
            raft_member_position(&node->configuration, follower->id) < node->configuration.count;
 }
 

@@ -231,7 +231,7 @@ static void handle_persisted(struct raft_node *node, uint64_t persist_id)
 
 static void handle_applied(struct raft_node *node, raft_index index)
 {
-    NK_ASSERT(!node->corrupt);
+    NK_ASSERT(!raft_awaits_repair(node));
     for (raft_index i = node->log.applied + 1; i <= index && i <= node->configuration_index; i++) {
         const struct raft_entry *entry = raft_log_at(&node->log, i);
         if (entry->kind == RAFT_ENTRY_CONFIGURATION) {

@@ -27,8 +27,12 @@ struct raft_entry {
     struct nk_bytes payload;
 };
 
+/* The `snapshot_min_index` of a corrupt replica that cannot accept a snapshot yet. No snapshot
+ * reaches this index. */
+#define RAFT_SNAPSHOT_POSTPONED UINT64_MAX
+
 /* The memory overhead of an entry, in addition to its payload. */
-#define RAFT_ENTRY_BYTES (sizeof(struct raft_entry))
+#define RAFT_ENTRY_BYTES        (sizeof(struct raft_entry))
 
 /* Describes a snapshot of the state machine. The leader's host keeps the files while the leader
  * offers the snapshot. */
@@ -134,7 +138,7 @@ struct raft_message {
     bool send_append;
 
     /* Nonzero in an append reply if the follower's state machine is corrupt and requires a snapshot
-     * that ends at or after this index. */
+     * that ends at or after this index. It may be RAFT_SNAPSHOT_POSTPONED. */
     raft_index snapshot_min_index;
 
     /* The initial configuration of the group, which the receiving host may need to create its

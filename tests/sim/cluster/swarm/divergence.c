@@ -91,9 +91,6 @@ bool swarm_explains_mismatch(struct swarm *swarm, uint64_t shard)
             may_have_spread(swarm, (uint32_t)shard) ? DIVERGENCE_EXEMPT : DIVERGENCE_DETECTED;
         divergence->detected_ms = sim_wall_ms(divergence->victim->node);
         swarm_count(swarm, EVENT_DIVERGENCE_DETECTED);
-
-        /* The log is not truncated while a replica waits for the space to be rebuilt. */
-        swarm->may_lack_space |= swarm->has_small_disks;
     }
     return divergence->state != DIVERGENCE_NONE;
 }

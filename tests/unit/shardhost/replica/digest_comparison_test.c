@@ -7,6 +7,8 @@
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/control/replica_repair.h"
 #include "services/shardhost/engine/kv/state.h"
+#include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/replica/rebuild.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/replica/set_aside.h"
@@ -63,9 +65,20 @@ static void restart_host(size_t at)
     set_interval(INTERVAL_MS);
 }
 
+/* Creates the system shard, whose leader grants the turn to rebuild. Host 0 is the first leader. */
+static void create_system_shard(void)
+{
+    struct host *host = host_at(0);
+    struct raft_configuration first = *raft_current_configuration(replica_at(0)->raft);
+    struct replica *system;
+    cr_assert_eq(lifecycle_create_replica(host, host->total_shards, 1, &first, &system), NK_OK);
+    replica_campaign(system);
+}
+
 static void open_written_cluster(void)
 {
     test_cluster_open_retaining(&cluster, 64 * NK_MIB);
+    create_system_shard();
     set_interval(INTERVAL_MS);
     run_rounds();
     cr_assert_eq(match_count(0), 0, "a shard that has never been written to must be skipped");
@@ -104,6 +117,11 @@ static void expect_rebuilt(unsigned hosts)
         cr_expect_eq(kv_digest(replica_at(at)->kv).hash, kv_digest(replica_at(0)->kv).hash);
         cr_expect_eq(set_aside_count(host_at(at)), hosts >> at & 1, "host %zu", at);
     }
+}
+
+static bool is_fetching(size_t at)
+{
+    return replica_at(at)->rebuild.stage == REBUILD_FETCHING;
 }
 
 static void diverge(size_t at)
@@ -180,6 +198,7 @@ static void open_cluster_with_copied_divergence(void)
 static void open_cluster_with_offline_host(void)
 {
     test_cluster_open(&cluster);
+    create_system_shard();
     set_interval(INTERVAL_MS);
     for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
         cluster.hosts[at].fake.config.raft.entry_cache_bytes = 600 * NK_KIB;
@@ -272,7 +291,7 @@ Test(shardhost_verification, minority_is_set_aside_and_rebuilt_with_its_raft_sta
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_verification, rebuild_reports_that_it_needs_space)
+Test(shardhost_verification, rebuild_waits_for_space_without_pinning_the_log)
 {
     open_written_cluster();
 
@@ -286,6 +305,19 @@ Test(shardhost_verification, rebuild_reports_that_it_needs_space)
     test_cluster_run(&cluster, 2 * REBUILD_MS);
     expect_rebuilding(1 << 2);
     cr_expect(rebuild_needs_space(host_at(2)));
+
+    struct raftlog *log = host_at(2)->log;
+    write_and_verify();
+    raftlog_close_segment(log);
+    write_and_verify();
+    uint32_t shard;
+    uint64_t index;
+    log_truncation_request_flush(host_at(2));
+    run_rounds();
+    cr_expect_not(raftlog_oldest_holder(log, NULL, NULL, &shard, &index));
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "not_leader");
+    restart_host(2);
+    expect_rebuilding(1 << 2);
 
     sim_fs_limit_space(fs, NK_GIB);
     test_cluster_run(&cluster, REBUILD_MS);
@@ -375,13 +407,36 @@ Test(shardhost_verification, operator_keeps_minority_and_hosts_rebuild_in_turn)
     expect_rebuilding(1 << 0 | 1 << 1);
     for (uint64_t ms = 0; ms < 2 * REBUILD_MS; ms++) {
         test_cluster_run(&cluster, 1);
-        cr_assert(rebuild_turn(host_at(0)) != REBUILD_ACTIVE ||
-                  rebuild_turn(host_at(1)) != REBUILD_ACTIVE);
+        cr_assert(!is_fetching(0) || !is_fetching(1));
         for (size_t at = 0; at < 2; at++) {
-            cr_assert(!replica_at(at)->installer.installing ||
-                      rebuild_turn(host_at(at)) == REBUILD_ACTIVE);
+            cr_assert(!replica_at(at)->installer.installing || is_fetching(at));
         }
     }
+    expect_rebuilt(1 << 0 | 1 << 1);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, hosts_that_cannot_reach_each_other_rebuild_in_turn)
+{
+    open_cluster_with_copied_divergence();
+    cr_assert_eq(keep(2), NK_OK);
+    run_rounds();
+    cluster.cut[0][1] = cluster.cut[1][0] = true;
+    cluster.drops_snapshots = true;
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    cr_assert_neq(is_fetching(0), is_fetching(1));
+
+    /* A host that is cut off from the other hosts loses its turn. */
+    size_t first = is_fetching(1);
+    test_cluster_isolate(&cluster, first, true);
+    for (uint64_t ms = 0; ms < 2 * REBUILD_MS; ms++) {
+        test_cluster_run(&cluster, 1);
+        cr_assert(!is_fetching(0) || !is_fetching(1));
+    }
+    cr_expect(is_fetching(1 - first));
+    test_cluster_isolate(&cluster, first, false);
+    cluster.drops_snapshots = false;
+    test_cluster_run(&cluster, 4 * REBUILD_MS);
     expect_rebuilt(1 << 0 | 1 << 1);
     test_cluster_close(&cluster);
 }
@@ -437,23 +492,21 @@ Test(shardhost_verification, blocked_copy_does_not_delay_other_repairs)
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_verification, two_stalled_hosts_do_not_starve_a_third)
+Test(shardhost_verification, stalled_host_gives_up_its_turn_despite_other_snapshots)
 {
-    open_written_cluster();
-
-    /* No rebuild can make progress, because no replica remains as a source. */
-    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
-        rebuild_begin(replica_at(at));
-    }
+    open_cluster_with_copied_divergence();
+    cluster.drops_snapshots = true;
+    cr_assert_eq(keep(2), NK_OK);
     unsigned hosts_with_turn = 0;
-    for (uint64_t ms = 0; ms < 140 * 1000; ms += 10) {
+    for (uint64_t ms = 0; ms < 80 * 1000; ms += 10) {
         for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
             fake_env_advance(&cluster.hosts[at].fake, 9);
-            hosts_with_turn |= (unsigned)(rebuild_turn(host_at(at)) == REBUILD_ACTIVE) << at;
+            nk_counter_add(&host_at(at)->metrics.snapshot_received_bytes, 1);
+            hosts_with_turn |= (unsigned)is_fetching(at) << at;
         }
         test_cluster_run(&cluster, 1);
     }
-    cr_expect_eq(hosts_with_turn, 1 << 0 | 1 << 1 | 1 << 2);
+    cr_expect_eq(hosts_with_turn, 1 << 0 | 1 << 1);
     test_cluster_close(&cluster);
 }
 
@@ -581,6 +634,19 @@ Test(shardhost_verification, accept_fails_for_a_replica_that_the_majority_has_ju
     cr_assert_not(raft_needs_snapshot(replica_at(0)->raft, replica_at(2)->replica_id));
     cr_expect_eq(accept_from("n2"), NK_CONFLICT);
     cr_expect_eq(accept_from("n1"), NK_OK);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, replica_that_becomes_corrupt_while_waiting_is_set_aside_and_repaired)
+{
+    open_written_cluster();
+    diverge(2);
+    write_and_verify();
+    replica_quarantine(replica_at(2), NK_CORRUPT, "applying", &(struct lsm_fault){0});
+    cr_expect_eq(host_at(2)->totals.quarantined_count, 1);
+    run_rounds();
+    expect_rebuilt(1 << 2);
+    cr_expect_eq(host_at(2)->totals.quarantined_count, 0);
     test_cluster_close(&cluster);
 }
 
