@@ -383,7 +383,8 @@ static uint64_t choose_new_store(const struct nk_cluster_registry *registry, uin
 }
 
 /* `replica` is NULL if the store has no replica of the shard. `first_command` may be NULL. */
-static void encode_step(uint32_t shard, Norikv__Internal__V1__RecoveryStep__Action action,
+static void encode_step(const struct recovery_plan *plan, uint32_t shard,
+                        Norikv__Internal__V1__RecoveryStep__Action action,
                         const Norikv__Internal__V1__RecoveryReplica *replica,
                         Norikv__Internal__V1__RestoreCommand *first_command, struct nk_buf *out)
 {
@@ -395,6 +396,10 @@ static void encode_step(uint32_t shard, Norikv__Internal__V1__RecoveryStep__Acti
         step.replica_id = replica->id;
         step.last_term = replica->last_term;
         step.last_index = replica->last_index;
+    }
+    if (action == STEP(PROMOTE)) {
+        step.learners = plan->shards[shard].learners;
+        step.n_learners = plan->shards[shard].learner_count;
     }
     Norikv__Internal__V1__RecoverySteps part = NORIKV__INTERNAL__V1__RECOVERY_STEPS__INIT;
     part.steps = (Norikv__Internal__V1__RecoveryStep *[]){&step};
@@ -428,7 +433,7 @@ static void encode_promotion(const struct recovery_plan *plan, uint32_t id, stru
     if (find_closure(plan, id, &closure)) {
         command.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__AWAIT;
         command.survivor = &closure.survivor;
-        encode_step(id, STEP(PROMOTE), replica, &command, out);
+        encode_step(plan, id, STEP(PROMOTE), replica, &command, out);
     } else if (id == system_shard(plan) && is_recreated(plan, id)) {
         struct nk_buf state = {0};
         encode_initial_admin_state(&plan->registry, &state);
@@ -437,10 +442,10 @@ static void encode_promotion(const struct recovery_plan *plan, uint32_t id, stru
         record.value = nk_binary_of(nk_buf_bytes(&state));
         command.records = (Norikv__Internal__V1__RestoredRecord *[]){&record};
         command.n_records = 1;
-        encode_step(id, STEP(PROMOTE), replica, &command, out);
+        encode_step(plan, id, STEP(PROMOTE), replica, &command, out);
         nk_buf_deinit(&state);
     } else {
-        encode_step(id, STEP(PROMOTE), replica, NULL, out);
+        encode_step(plan, id, STEP(PROMOTE), replica, NULL, out);
     }
 }
 
@@ -452,7 +457,7 @@ static void encode_restart_steps(const struct recovery_plan *plan,
     for (size_t i = 0; i < report->n_replicas; i++) {
         const Norikv__Internal__V1__RecoveryReplica *replica = report->replicas[i];
         if (replica->corrupt && is_discarded(plan, replica->shard)) {
-            encode_step(replica->shard, STEP(DISCARD), replica, NULL, out);
+            encode_step(plan, replica->shard, STEP(DISCARD), replica, NULL, out);
         }
     }
     for (uint32_t id = 0; id <= system_shard(plan); id++) {

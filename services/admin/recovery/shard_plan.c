@@ -62,8 +62,33 @@ static bool is_better_survivor(const recovery_replica *replica, const recovery_r
     if (NK_BUG_INJECTED(recovery_promotes_oldest_log) && best != NULL) {
         return replica->last_index > 0 && has_newer_log(best, replica);
     }
+    if (best != NULL && replica->rebuild_ordered != best->rebuild_ordered &&
+        replica->last_index > 0 && best->last_index > 0) {
+        return best->rebuild_ordered;
+    }
     return best == NULL || has_newer_log(replica, best) ||
            (!has_newer_log(best, replica) && replica->id < best->id);
+}
+
+/* Lists the members whose logs end in the same term as the best log, and are therefore prefixes of
+ * it. Any other log could conflict with the best log below its commit index. */
+static void list_learners(const struct shard_survivor *survivors, size_t count,
+                          struct shard_plan *plan)
+{
+    const recovery_replica *best = plan->best.replica;
+    struct raft_configuration configuration = shard_plan_configuration(best);
+    for (size_t i = 0; i < configuration.count; i++) {
+        bool remains = false;
+        for (size_t j = 0; j < count; j++) {
+            const recovery_replica *replica = survivors[j].replica;
+            remains |= replica != NULL && replica != best &&
+                       replica->id == configuration.members[i].id && !replica->corrupt &&
+                       !replica->rebuild_ordered && replica->last_term == best->last_term;
+        }
+        if (remains) {
+            plan->learners[plan->learner_count++] = configuration.members[i].id;
+        }
+    }
 }
 
 static uint64_t hash_survivor(const struct shard_survivor *survivor)
@@ -100,6 +125,9 @@ struct shard_plan shard_plan_make(const struct shard_survivor *survivors, size_t
     electable = electable && !NK_BUG_INJECTED(recovery_restarts_electable_group);
     bool has_data = plan.best.replica != NULL && plan.best.replica->last_index > 0;
     plan.best_is_voter = has_data && is_voter(plan.best.replica);
+    if (has_data && plan.best.replica->diverged) {
+        list_learners(survivors, count, &plan);
+    }
     plan.verdict = plan.leader != NULL        ? SHARD_AVAILABLE
                    : has_corrupt && !has_data ? SHARD_CORRUPT
                    : electable                ? SHARD_ELECTABLE

@@ -43,6 +43,11 @@ struct shard_plan {
     /* Whether that replica is a voter in its own configuration. */
     bool best_is_voter;
 
+    /* If that replica has an unresolved divergence, the IDs of the other survivors that remain in
+     * the group, so that an operator can choose one of them. */
+    raft_id learners[RAFT_MEMBERS_MAX];
+    size_t learner_count;
+
     /* For SHARD_AVAILABLE, the leader, which is borrowed. */
     const Norikv__Internal__V1__RecoveryReplica *leader;
 

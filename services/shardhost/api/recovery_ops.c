@@ -72,6 +72,15 @@ static void describe_restore_phase(const struct replica *replica, struct nk_aren
     }
 }
 
+static void describe_divergence(const struct replica *replica,
+                                Norikv__Internal__V1__RecoveryReplica *message)
+{
+    enum kv_divergence_state logged = replica_logged_divergence(replica).state;
+    message->rebuild_ordered = logged == KV_DIVERGENCE_REBUILD;
+    message->diverged = !message->rebuild_ordered &&
+                        (logged == KV_DIVERGENCE_UNRESOLVED || replica->verification.diverged);
+}
+
 /* Returns whether the state machine reflects all entries of earlier terms, which include the
  * command with which a recovery has closed the shard. */
 static bool has_applied_current_term(const struct replica *replica)
@@ -98,6 +107,7 @@ static Norikv__Internal__V1__RecoveryReplica *describe_replica(const struct repl
     message->leads = replica->is_leader && status.confirmed && has_applied_current_term(replica);
     message->last_write_ms = log_clock_last_stamp(&replica->clock).wall_ms;
     if (!message->corrupt && replica->kv != NULL) {
+        describe_divergence(replica, message);
         describe_restore_phase(replica, arena, message);
     }
     if (message->may_vote && raft_current_configuration(replica->raft)->count > 0) {
@@ -205,17 +215,19 @@ static bool encode_command(struct replica *replica,
     return err == NK_OK;
 }
 
-/* `replica` and `first_command` may be NULL. */
+/* `replica` may be NULL. */
 static bool promote_replica(struct replica *replica, raft_term term,
-                            const Norikv__Internal__V1__RestoreCommand *first_command)
+                            const Norikv__Internal__V1__RecoveryStep *step)
 {
     if (replica == NULL || replica->state != REPLICA_RUNNING) {
         return false;
     }
     struct nk_buf command = {0};
-    bool valid = first_command == NULL || encode_command(replica, first_command, &command);
-    const struct raft_event event = {.type = RAFT_EVENT_FORCE_SOLE_VOTER,
-                                     .u.force = {term, nk_buf_bytes(&command)}};
+    bool valid =
+        step->first_command == NULL || encode_command(replica, step->first_command, &command);
+    const struct raft_event event = {
+        .type = RAFT_EVENT_FORCE_SOLE_VOTER,
+        .u.force = {term, nk_buf_bytes(&command), step->learners, step->n_learners}};
     bool promoted = valid && replica_step(replica, &event, NULL) == NK_OK;
     nk_buf_deinit(&command);
     return promoted;
@@ -233,9 +245,8 @@ static bool execute_recovery_step(struct host *host, const Norikv__Internal__V1_
         return false;
     }
     if (step->action == ACTION(PROMOTE)) {
-        return promote_replica(replica != NULL ? replica
-                                               : create_empty_replica(host, step->shard, term),
-                               term, step->first_command);
+        return promote_replica(
+            replica != NULL ? replica : create_empty_replica(host, step->shard, term), term, step);
     }
     if (step->action == ACTION(DISCARD) && replica != NULL && replica->state != REPLICA_RUNNING) {
         nk_log_warn(&host->env->log, log_target, "discarding a corrupt replica for a recovery",

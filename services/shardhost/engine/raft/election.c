@@ -221,15 +221,29 @@ void raft_skip_terms(struct raft_node *node, raft_term term)
 
 /* The new configuration is an ordinary entry, as if a leader of `term` - 1 had appended it. It
  * therefore survives a restart and reaches later members like any other membership change. */
-enum nk_err raft_force_sole_voter(struct raft_node *node, raft_term term, struct nk_bytes command)
+enum nk_err raft_force_sole_voter(struct raft_node *node, const struct raft_event *event)
 {
+    raft_term term = event->u.force.term;
+    struct nk_bytes command = event->u.force.command;
     if (term <= node->term + 1 || term >= RAFT_NUMBER_LIMIT) {
         return NK_INVALID;
     }
-    const struct raft_configuration sole_voter = {
+    struct raft_configuration sole_voter = {
         .members = {{node->options.id, node->options.store, RAFT_VOTER, RAFT_VOTER}},
         .count = 1,
     };
+    for (size_t i = 0; i < node->configuration.count; i++) {
+        const struct raft_member *member = &node->configuration.members[i];
+        bool remains = false;
+        for (size_t k = 0; k < event->u.force.learner_count; k++) {
+            remains |= event->u.force.learners[k] == member->id;
+        }
+        if (remains && member->store != node->options.store &&
+            sole_voter.count < RAFT_MEMBERS_MAX) {
+            sole_voter.members[sole_voter.count++] =
+                (struct raft_member){member->id, member->store, RAFT_LEARNER, RAFT_LEARNER};
+        }
+    }
     raft_enter_term(node, term - 1);
     raft_set_snapshot(node, NULL);
     if (command.size > 0) {

@@ -200,7 +200,7 @@ void raft_campaign_succeeded(struct raft_node *node);
 
 void raft_campaign(struct raft_node *node);
 void raft_skip_terms(struct raft_node *node, raft_term term);
-enum nk_err raft_force_sole_voter(struct raft_node *node, raft_term term, struct nk_bytes command);
+enum nk_err raft_force_sole_voter(struct raft_node *node, const struct raft_event *event);
 void raft_election_persisted(struct raft_node *node);
 void raft_election_stream_began(struct raft_node *node, uint64_t store);
 void raft_receive_pre_vote(struct raft_node *node, const struct raft_message *message);

@@ -134,7 +134,7 @@ enum raft_event_type {
     RAFT_EVENT_RESIGN,
     /* Makes a leader whose term is below u.term resign and campaign in that term. */
     RAFT_EVENT_SKIP_TERMS,
-    /* Makes this replica the only member of its group, and campaigns in u.force.term. Its whole log
+    /* Makes this replica the only voter of its group, and campaigns in u.force.term. Its whole log
      * is then committed. This gives up Raft's guarantees, because entries that only other replicas
      * had are lost. The host must ensure that the old group can never elect a leader again. */
     RAFT_EVENT_FORCE_SOLE_VOTER,
@@ -200,6 +200,10 @@ struct raft_event {
             /* If not empty, a command that is appended before the new configuration, so that the
              * new group cannot exist without it. */
             struct nk_bytes command;
+
+            /* The members that remain as learners. Their logs must be prefixes of the local log. */
+            const raft_id *learners;
+            size_t learner_count;
         } force;
 
         /* The target of the leadership transfer, or 0 to let the leader choose the most up-to-date

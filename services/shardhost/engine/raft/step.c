@@ -114,7 +114,7 @@ static enum nk_err dispatch_event(struct raft_node *node, const struct raft_even
         raft_skip_terms(node, event->u.term);
         break;
     case RAFT_EVENT_FORCE_SOLE_VOTER:
-        return raft_force_sole_voter(node, event->u.force.term, event->u.force.command);
+        return raft_force_sole_voter(node, event);
     case RAFT_EVENT_SNAPSHOT_STARTED:
         if (node->role == RAFT_ROLE_LEADER) {
             node->leading.pending_snapshot_index = node->log.applied;

@@ -89,7 +89,7 @@ void replicas_observe(struct swarm *swarm, const struct machine *machine)
 
         /* The forced configuration belongs to the term before the recovery term. */
         if (recovering && shard->restart.term < term && replica.last_term + 1 >= term &&
-            observed->last.term + 1 < term && replica.store_count == 1) {
+            observed->last.term + 1 < term && replica.voter_count == 1) {
             record_restart(swarm, id, term);
         }
         observed->id = replica.replica_id;

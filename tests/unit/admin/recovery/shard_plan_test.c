@@ -14,7 +14,7 @@ struct store {
     const char *roles;
     uint64_t last_term;
     uint64_t last_index;
-    enum { INTACT, CORRUPT, NEVER_CREATED } state;
+    enum { INTACT, CORRUPT, DIVERGED, REBUILD_ORDERED, NEVER_CREATED } state;
 };
 
 static void encode_roles(const char *roles, struct nk_buf *out)
@@ -48,6 +48,8 @@ static struct shard_plan plan_stores(const struct store *stores)
                 .last_index = store->last_index,
                 .configuration = nk_binary_of(nk_buf_bytes(&configurations[count])),
                 .corrupt = store->state == CORRUPT,
+                .diverged = store->state == DIVERGED,
+                .rebuild_ordered = store->state == REBUILD_ORDERED,
                 .may_vote = true,
                 .may_campaign = strchr("von", store->roles[store->number - 1]) != NULL,
             };
@@ -126,4 +128,24 @@ Test(shard_plan, fingerprint_reveals_a_replica_that_was_created_and_deleted)
 {
     cr_assert_neq(PLAN({.number = 2, .state = NEVER_CREATED}).fingerprint,
                   PLAN({.number = 2}).fingerprint);
+}
+
+Test(shard_plan, replica_with_an_order_to_rebuild_it_is_the_last_resort)
+{
+    expect_restart_on(PLAN({1, "vvvvv", 2, 90, REBUILD_ORDERED}, {2, "vvvvv", 2, 80, INTACT}), 2,
+                      true);
+    expect_restart_on(PLAN({2, "vvvvv", 2, 80, INTACT}, {1, "vvvvv", 2, 90, REBUILD_ORDERED}), 2,
+                      true);
+    expect_restart_on(PLAN({1, "vvvvv", 2, 90, REBUILD_ORDERED}, {2, "vvvvv", 0, 0, INTACT}), 1,
+                      true);
+}
+
+Test(shard_plan, survivors_of_an_unresolved_divergence_remain_as_learners)
+{
+    struct shard_plan plan = PLAN({1, "vvvvvvv", 2, 80, INTACT}, {2, "vvvvvvv", 2, 90, DIVERGED},
+                                  {3, "vvvvvvv", 1, 70, INTACT});
+    expect_restart_on(plan, 2, true);
+    cr_assert_eq(plan.learner_count, 1);
+    cr_expect_eq(plan.learners[0], 1);
+    cr_expect_eq(PLAN({1, "vvvvv", 2, 80, INTACT}, {2, "vvvvv", 2, 90, INTACT}).learner_count, 0);
 }

@@ -650,6 +650,38 @@ Test(shardhost_verification, replica_that_becomes_corrupt_while_waiting_is_set_a
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_verification, order_to_rebuild_is_known_before_it_is_applied)
+{
+    open_written_cluster();
+    diverge(2);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK);
+    while (replica_logged_divergence(replica_at(2)).state != KV_DIVERGENCE_REBUILD) {
+        test_cluster_run(&cluster, 1);
+    }
+    cr_expect_eq(replica_at(2)->state, REPLICA_RUNNING);
+    cr_expect_eq(replica_logged_divergence(replica_at(0)).state, KV_DIVERGENCE_NONE);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, operator_keeps_a_survivor_that_a_recovery_did_not_promote)
+{
+    open_cluster_with_copied_divergence();
+    test_cluster_kill(&cluster, 1);
+    struct raft_event force = {
+        .type = RAFT_EVENT_FORCE_SOLE_VOTER,
+        .u.force = {.term = 1000, .learners = &replica_at(2)->replica_id, .learner_count = 1},
+    };
+    cr_assert_eq(replica_step(replica_at(0), &force, NULL), NK_OK);
+    test_cluster_run(&cluster, REBUILD_MS);
+    cr_assert_eq(raft_current_configuration(replica_at(0)->raft)->count, 2);
+    cr_assert_eq(keep(2), NK_OK);
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    cr_expect_eq(kv_digest(replica_at(0)->kv).hash, kv_digest(replica_at(2)->kv).hash);
+    cr_expect_eq(set_aside_count(host_at(0)), 1);
+    cr_expect_eq(set_aside_count(host_at(2)), 0);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_verification, second_decision_on_the_same_digests_is_ignored)
 {
     open_written_cluster();
