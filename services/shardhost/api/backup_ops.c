@@ -214,6 +214,11 @@ static enum nk_err take_checkpoint(struct replica *replica, struct caller caller
 static enum nk_err read_checkpoint(struct replica *replica, struct caller caller,
                                    struct nk_bytes bytes)
 {
+    if (replica->verification.diverged) {
+        /* The divergence may be older than the checkpoint. The admin process starts the shard
+         * again, and then omits it. */
+        return NK_NOT_FOUND;
+    }
     const Norikv__Internal__V1__ReadCheckpointRequest *request =
         (const Norikv__Internal__V1__ReadCheckpointRequest *)unpack_request(
             replica->host, &norikv__internal__v1__read_checkpoint_request__descriptor, bytes);

@@ -2,7 +2,9 @@
 
 #include <criterion/criterion.h>
 
+#include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "proto/norikv/v1/admin.pb-c.h"
+#include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/control/group_change.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/control/replica_repair.h"
@@ -679,6 +681,31 @@ Test(shardhost_verification, operator_keeps_a_survivor_that_a_recovery_did_not_p
     cr_expect_eq(kv_digest(replica_at(0)->kv).hash, kv_digest(replica_at(2)->kv).hash);
     cr_expect_eq(set_aside_count(host_at(0)), 1);
     cr_expect_eq(set_aside_count(host_at(2)), 0);
+    test_cluster_close(&cluster);
+}
+
+static enum nk_err read_checkpoint(uint64_t checkpoint)
+{
+    Norikv__Internal__V1__ReadCheckpointRequest request =
+        NORIKV__INTERNAL__V1__READ_CHECKPOINT_REQUEST__INIT;
+    request.checkpoint = checkpoint;
+    uint64_t id = test_host_send_message(
+        &cluster.hosts[0], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_READ_CHECKPOINT, &request.base);
+    test_cluster_run(&cluster, 10);
+    return test_host_err(&cluster.hosts[0], id);
+}
+
+Test(shardhost_verification, backup_stops_reading_when_the_shard_diverges)
+{
+    open_written_cluster();
+    uint64_t checkpoint;
+    const struct lsm_checkpoint *tables;
+    cr_assert_eq(snapshot_source_pin_backup(replica_at(0), 1, 0, &checkpoint, &tables), NK_OK);
+    cr_assert_eq(read_checkpoint(checkpoint), NK_OK);
+    diverge(1);
+    diverge(2);
+    write_and_verify();
+    cr_expect_eq(read_checkpoint(checkpoint), NK_NOT_FOUND);
     test_cluster_close(&cluster);
 }
 
