@@ -543,7 +543,7 @@ static void handle_read_point(struct task *task)
 /* Checkpoints are not rate limited, so that all shards are captured within a short interval. */
 static void take_checkpoint(struct task *task)
 {
-    task_read_point(task, shard_of(task), false, handle_read_point);
+    task_read_point(task, shard_of(task), NULL, handle_read_point);
 }
 
 static void renew_checkpoints(struct job *job)

@@ -172,7 +172,7 @@ static void receive_cluster_time(struct task *task)
 static void read_cluster_time(struct task *task)
 {
     uint32_t system_shard = task->job->admin->identity.total_shards;
-    task_read_point(task, system_shard, false, receive_cluster_time);
+    task_read_point(task, system_shard, NULL, receive_cluster_time);
 }
 
 static uint64_t cluster_wall_ms(const struct job *job)
@@ -422,7 +422,10 @@ static void handle_empty_check(struct task *task)
 
 static void check_shard_is_empty(struct task *task)
 {
-    task_read_point(task, shard_of_task(task), !replaces_shards(task->job), handle_empty_check);
+    Norikv__Internal__V1__ReadPointRequest options = NORIKV__INTERNAL__V1__READ_POINT_REQUEST__INIT;
+    options.replaces_shard = replaces_shards(task->job);
+    options.find_keys = !options.replaces_shard;
+    task_read_point(task, shard_of_task(task), &options, handle_empty_check);
 }
 
 /* Returns the number by which the shards order this restore after all earlier restores. The

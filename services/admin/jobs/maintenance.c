@@ -44,7 +44,7 @@ static void call_replicas(struct task *task)
 
 static void start_maintenance(struct task *task)
 {
-    task_read_point(task, task->job->record->shard, false, call_replicas);
+    task_read_point(task, task->job->record->shard, NULL, call_replicas);
 }
 
 static const struct step steps[] = {

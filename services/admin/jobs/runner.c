@@ -101,15 +101,16 @@ void *task_response(struct task *task, const ProtobufCMessageDescriptor *type)
     return response;
 }
 
-void task_read_point(struct task *task, uint32_t shard, bool find_keys, task_function *next)
+void task_read_point(struct task *task, uint32_t shard,
+                     const Norikv__Internal__V1__ReadPointRequest *options, task_function *next)
 {
-    Norikv__Internal__V1__ReadPointRequest request = NORIKV__INTERNAL__V1__READ_POINT_REQUEST__INIT;
-    request.find_keys = find_keys;
+    static const Norikv__Internal__V1__ReadPointRequest defaults =
+        NORIKV__INTERNAL__V1__READ_POINT_REQUEST__INIT;
     struct nk_call call = {.callee = NK_CALLEE_LEADER,
                            .shard = shard,
                            .op = SHARD_OP(READ_POINT),
                            .timeout_us = JOB_CALL_TIMEOUT_US};
-    task_call(task, call, &request.base, next);
+    task_call(task, call, options != NULL ? &options->base : &defaults.base, next);
 }
 
 /* ---- Worker calls and pauses ---- */

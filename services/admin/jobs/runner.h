@@ -220,5 +220,7 @@ void task_pause(struct task *task, uint64_t pause_us, task_function *next);
 void task_pace(struct task *task, uint64_t bytes, task_function *next);
 
 /* Fetches the shard's ReadPoint into task->response. The shard may be treated as empty only if
- * `never_written` is set. An error must never be interpreted as an empty shard. */
-void task_read_point(struct task *task, uint32_t shard, bool find_keys, task_function *next);
+ * `never_written` is set. An error must never be interpreted as an empty shard. `options` may be
+ * NULL. */
+void task_read_point(struct task *task, uint32_t shard,
+                     const Norikv__Internal__V1__ReadPointRequest *options, task_function *next);

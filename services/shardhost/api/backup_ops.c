@@ -12,6 +12,7 @@
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/membership/clock_offsets.h"
+#include "services/shardhost/replica/digest_comparison.h"
 #include "services/shardhost/replica/shard_condition.h"
 #include "services/shardhost/replica/table_read.h"
 
@@ -83,12 +84,25 @@ static void find_keys_done(struct nk_job *job)
     table_read_end(read);
 }
 
+static const Norikv__Internal__V1__ReadPointRequest *unpack_query(const struct request *request)
+{
+    return (const Norikv__Internal__V1__ReadPointRequest *)unpack_request(
+        request->replica->host, &norikv__internal__v1__read_point_request__descriptor,
+        request->bytes);
+}
+
+void backup_ops_prepare_read_point(const struct request *request)
+{
+    const Norikv__Internal__V1__ReadPointRequest *query = unpack_query(request);
+    if (query != NULL && query->replaces_shard) {
+        verification_choose_leader(request->replica);
+    }
+}
+
 void backup_ops_respond_read_point(const struct request *request)
 {
     struct host *host = request->replica->host;
-    const Norikv__Internal__V1__ReadPointRequest *query =
-        (const Norikv__Internal__V1__ReadPointRequest *)unpack_request(
-            host, &norikv__internal__v1__read_point_request__descriptor, request->bytes);
+    const Norikv__Internal__V1__ReadPointRequest *query = unpack_query(request);
     if (query == NULL || !query->find_keys || !replica_is_written(request->replica)) {
         reply_read_point(request, false);
     } else if (table_read_begin(request, (struct nk_bytes){0}, find_keys_run, find_keys_done) !=
@@ -131,6 +145,11 @@ bool backup_ops_admit_restore(const struct request *request)
         replies_add(host->replies, request->caller, NK_RESTORING,
                     "cannot restore a key range into a shard that is waiting for a restore", NULL);
         return false;
+    }
+    if (command->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__CLOSE &&
+        command->backup == 0) {
+        /* Only a restore that replaces the shard closes it without naming a backup. */
+        verification_choose_leader(replica);
     }
     if (replica->term < command->term_min && !NK_BUG_INJECTED(restore_does_not_advance_term)) {
         struct raft_event event = {.type = RAFT_EVENT_SKIP_TERMS, .u.term = command->term_min};

@@ -11,6 +11,9 @@
 void backup_ops_serve(struct host *host, struct caller caller,
                       const Norikv__Internal__V1__ShardRequest *request);
 
+/* Must be called before a SHARD_OP_READ_POINT request waits for its read index. */
+void backup_ops_prepare_read_point(const struct request *request);
+
 /* Responds to a SHARD_OP_READ_POINT request whose read index has been applied. */
 void backup_ops_respond_read_point(const struct request *request);
 

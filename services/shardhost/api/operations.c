@@ -37,6 +37,12 @@ static void serve_transfer_node(struct host *host, struct caller caller,
     leader_transfer_serve_node(host, caller, body_of(request));
 }
 
+static void serve_read_point(const struct request *request)
+{
+    backup_ops_prepare_read_point(request);
+    get_serve(request);
+}
+
 static void serve_restore(const struct request *request)
 {
     if (backup_ops_admit_restore(request)) {
@@ -54,7 +60,7 @@ static const struct operation operations[] = {
     [OP(TXN_READ)] = {.serve_replica = txn_read_serve, .from_client = true},
     [OP(SCAN)] = {.serve_replica = scan_serve, .from_client = true},
     [OP(PROBE)] = {.serve_replica = get_serve},
-    [OP(READ_POINT)] = {.serve_replica = get_serve},
+    [OP(READ_POINT)] = {.serve_replica = serve_read_point},
     [OP(RESTORE)] = {.serve_replica = serve_restore},
     [OP(ACCEPT)] = {.serve_replica = recovery_ops_accept,
                     .find_shard = recovery_ops_accepted_shard},

@@ -54,9 +54,10 @@ bool verification_has_timed_out(const struct replica *replica);
 /* Starts a round for the removal that may follow a configuration change. */
 void verification_prepare_removal(struct replica *replica);
 
-/* Records that an operator has chosen the leader's own replica. The leader may then be copied
- * before the resolution is committed, because the quorum may depend on a follower that needs a
- * snapshot. The choice expires with the term, and does not apply to a later divergence. */
+/* Records that an operator has chosen the leader's own replica, or has decided to replace the
+ * contents of all replicas. The leader may then be copied before the decision is committed, because
+ * the quorum may depend on a follower that needs a snapshot. The choice expires with the term, and
+ * does not apply to a later divergence. */
 void verification_choose_leader(struct replica *replica);
 
 /* Returns whether the leader may send snapshots. While a divergence is unresolved, a snapshot could

@@ -709,6 +709,42 @@ Test(shardhost_verification, backup_stops_reading_when_the_shard_diverges)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_verification, restore_replaces_a_shard_although_the_quorum_needs_a_snapshot)
+{
+    open_diverged_cluster_with_lagging_host();
+    test_cluster_kill(&cluster, 1);
+    Norikv__Internal__V1__RestoreCommand close = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
+    close.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__CLOSE;
+    close.operation = 1;
+    close.term_min = 1000;
+    for (size_t attempt = 0; attempt < 10; attempt++) {
+        (void)test_host_send_message(&cluster.hosts[0],
+                                     NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE, &close.base);
+        test_cluster_run(&cluster, 500);
+    }
+    cr_expect_eq(kv_restore(replica_at(0)->kv).phase, KV_PHASE_CLOSED);
+    cr_expect_eq(set_aside_count(host_at(2)), 1);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, restore_reads_from_a_new_leader_although_the_quorum_needs_a_snapshot)
+{
+    open_diverged_cluster_with_lagging_host();
+    test_cluster_kill(&cluster, 1);
+    restart_host(0);
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    Norikv__Internal__V1__ReadPointRequest query = NORIKV__INTERNAL__V1__READ_POINT_REQUEST__INIT;
+    query.replaces_shard = true;
+    uint64_t id = 0;
+    for (size_t attempt = 0; attempt < 5; attempt++) {
+        id = test_host_send_message(
+            &cluster.hosts[0], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_READ_POINT, &query.base);
+        test_cluster_run(&cluster, 500);
+    }
+    cr_expect_eq(test_host_err(&cluster.hosts[0], id), NK_OK);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_verification, second_decision_on_the_same_digests_is_ignored)
 {
     open_written_cluster();
