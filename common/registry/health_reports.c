@@ -102,7 +102,7 @@ static bool is_well_formed(const replication_report *report, uint32_t total_shar
         (placement->n_configuration_id != report->n_shard ||
          placement->n_size_bytes != report->n_shard || placement->n_postponed != report->n_shard ||
          placement->n_leaving_member != report->n_shard ||
-         placement->n_avoided_stores > NK_STORES_MAX)) {
+         placement->n_diverged != report->n_shard || placement->n_avoided_stores > NK_STORES_MAX)) {
         return false;
     }
     size_t members = 0;
@@ -268,6 +268,7 @@ static void record_group(struct nk_reported_shard *shard, const replication_repo
     shard->size_bytes = placement != NULL ? placement->size_bytes[group] : 0;
     shard->condition = report->n_condition > 0 ? report->condition[group] : NK_SHARD_SERVING;
     shard->postponed = placement != NULL && placement->postponed[group];
+    shard->diverged = placement != NULL && placement->diverged[group];
     shard->leaving_member = placement != NULL ? placement->leaving_member[group] : 0;
     shard->term = report->term[group];
     shard->reported_us = report->request_sent_us;

@@ -99,6 +99,7 @@ struct nk_reported_shard {
     uint64_t configuration_id;
     uint64_t size_bytes;
     bool postponed;
+    bool diverged;
 
     /* The position in `members`, counting from 1, of the member that a learner is to replace. */
     uint32_t leaving_member;

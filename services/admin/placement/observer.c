@@ -345,7 +345,7 @@ static struct planner_shard capture_shard(const struct nk_health_reports *report
         .configuration_id = reported->configuration_id,
         .size_bytes = reported->size_bytes,
         .postponed = reported->postponed,
-        .diverged = reported->condition == NK_SHARD_DIVERGED,
+        .diverged = reported->diverged,
         .leader = PLANNER_NO_NODE,
     };
     for (size_t i = 0; i < reported->member_count; i++) {

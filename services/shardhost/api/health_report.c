@@ -43,6 +43,7 @@ struct report_arrays {
     struct nk_buf size_bytes;
     struct nk_buf avoided_stores;
     struct nk_buf postponed;
+    struct nk_buf diverged;
     struct nk_buf leaving_member;
 
     /* Set if a shard in `condition` is not serving. */
@@ -235,9 +236,13 @@ static void build_placement_report(const struct host *host, struct report_arrays
         append_u32(&arrays->leaving_member, leaving < members->count ? (uint32_t)leaving + 1 : 0);
         protobuf_c_boolean postponed = replica_move_is_postponed(replica);
         nk_buf_append(&arrays->postponed, nk_bytes_of(&postponed, sizeof postponed));
+        protobuf_c_boolean diverged = replica->verification.diverged;
+        nk_buf_append(&arrays->diverged, nk_bytes_of(&diverged, sizeof diverged));
     }
     out->postponed = (protobuf_c_boolean *)(void *)arrays->postponed.data;
     out->n_postponed = count;
+    out->diverged = (protobuf_c_boolean *)(void *)arrays->diverged.data;
+    out->n_diverged = count;
     out->leaving_member = as_u32(&arrays->leaving_member, &out->n_leaving_member);
     out->configuration_id = as_u64(&arrays->configuration_id, &out->n_configuration_id);
     out->size_bytes = as_u64(&arrays->size_bytes, &out->n_size_bytes);
@@ -261,7 +266,8 @@ static void free_arrays(struct report_arrays *arrays)
         &arrays->term,           &arrays->condition,        &arrays->last_index,
         &arrays->member_count,   &arrays->member,           &arrays->member_lag,
         &arrays->registry,       &arrays->configuration_id, &arrays->size_bytes,
-        &arrays->avoided_stores, &arrays->postponed,        &arrays->leaving_member};
+        &arrays->avoided_stores, &arrays->postponed,        &arrays->leaving_member,
+        &arrays->diverged};
     for (size_t i = 0; i < NK_COUNT_OF(all); i++) {
         nk_buf_deinit(all[i]);
     }

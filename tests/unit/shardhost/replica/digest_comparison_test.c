@@ -2,6 +2,9 @@
 
 #include <criterion/criterion.h>
 
+#include "common/service/shard_condition.h"
+#include "proto/binary.h"
+#include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/catchup/snapshot_source.h"
@@ -742,6 +745,27 @@ Test(shardhost_verification, restore_reads_from_a_new_leader_although_the_quorum
         test_cluster_run(&cluster, 500);
     }
     cr_expect_eq(test_host_err(&cluster.hosts[0], id), NK_OK);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, placement_report_shows_that_a_closed_shard_has_diverged)
+{
+    open_cluster_with_copied_divergence();
+    replica_at(0)->kv->restore.phase = KV_PHASE_CLOSED;
+    Norikv__Internal__V1__ReportRequest request = NORIKV__INTERNAL__V1__REPORT_REQUEST__INIT;
+    request.placement = true;
+    uint64_t id = test_host_send_message(
+        &cluster.hosts[0], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_HEALTH_REPORT, &request.base);
+    test_cluster_run(&cluster, 1);
+    struct nk_arena arena;
+    nk_arena_init(&arena, 4 * NK_KIB, 0);
+    const Norikv__Internal__V1__ShardPositions *positions = (const void *)nk_unpack(
+        &norikv__internal__v1__shard_positions__descriptor,
+        nk_bytes_of_binary(test_host_reply(&cluster.hosts[0], id)->response), &arena);
+    cr_assert_eq(positions->report->shard[0], TEST_HOST_SHARD);
+    cr_expect_eq(positions->report->condition[0], NK_SHARD_RESTORING);
+    cr_expect(positions->report->placement->diverged[0]);
+    nk_arena_deinit(&arena);
     test_cluster_close(&cluster);
 }
 
