@@ -103,8 +103,10 @@ void swarm_step(struct swarm *swarm)
         call_close(placement_call);
     }
     catalog_step(swarm);
-    jobs_step(swarm);
+
+    /* The writers must see the shards once more before a restore is known to have ended. */
     writers_step(swarm);
+    jobs_step(swarm);
     replicas_step(swarm);
     disaster_step(swarm);
 }

@@ -72,6 +72,9 @@ struct shard_writer {
 
     /* The number of writes that had completed when the current restore was requested. */
     size_t count_before_restore;
+
+    /* The shard's last entry when a restore was last known to be replacing its contents. */
+    struct position replaced_through;
 };
 
 void shard_writers_open(struct swarm *swarm)
@@ -126,6 +129,11 @@ static bool is_being_restored(const struct swarm *swarm, uint32_t shard)
            (swarm->job.shards >> shard & 1) != 0;
 }
 
+static bool is_being_replaced(const struct swarm *swarm, uint32_t shard)
+{
+    return is_being_restored(swarm, shard) && swarm->job.mode == RESTORE_REPLACE;
+}
+
 /* A recovery may discard an entry only if no survivor had applied it. */
 static bool may_be_rolled_back(const struct swarm *swarm, uint32_t shard, struct position position)
 {
@@ -137,8 +145,7 @@ static bool may_be_rolled_back(const struct swarm *swarm, uint32_t shard, struct
 static void require_write(struct swarm *swarm, uint32_t shard, struct write *write,
                           struct position position)
 {
-    if (!may_be_rolled_back(swarm, shard, position) &&
-        !(is_being_restored(swarm, shard) && swarm->job.mode == RESTORE_REPLACE)) {
+    if (!may_be_rolled_back(swarm, shard, position) && !is_being_replaced(swarm, shard)) {
         write->expectation = WRITE_REQUIRED;
         write->position = position;
     }
@@ -260,7 +267,11 @@ static void record_put(struct swarm *swarm, uint32_t shard, const Norikv__V1__Pu
         writer->ballast_written += BALLAST_VALUE_BYTES;
     } else {
         writer->writes[writer->count - 1].acknowledged = true;
-        require_write(swarm, shard, &writer->writes[writer->count - 1], version);
+
+        /* The response may arrive after a restore that has already replaced the write. */
+        if (position_precedes(writer->replaced_through, version)) {
+            require_write(swarm, shard, &writer->writes[writer->count - 1], version);
+        }
     }
 }
 
@@ -375,6 +386,9 @@ void writers_step(struct swarm *swarm)
 {
     for (uint32_t shard = 0; shard < swarm->total_shards; shard++) {
         struct shard_writer *writer = &swarm->writers[shard];
+        if (is_being_replaced(swarm, shard)) {
+            writer->replaced_through = replicas_last_position(swarm, shard);
+        }
         bool failed = false;
         if (writer->call != NULL) {
             /* Slow requests are canceled, so that an isolated gateway does not stall the client. */
