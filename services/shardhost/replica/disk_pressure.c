@@ -7,7 +7,7 @@
 
 #define MESSAGE_BYTES_MAX   ((size_t)128)
 
-#define RECLAIMING_TEXT     "OVERLOADED: waiting for flushes to free disk space"
+#define WAITING_TEXT        "OVERLOADED: waiting for flushes to free disk space, or for a lagging replica"
 
 /* Returns the disk state of a member for the purpose of replication. A member that is unreachable
  * or far behind is treated as DISK_UNRESPONSIVE, because it will not acknowledge entries soon. */
@@ -38,17 +38,21 @@ static enum disk_state disk_state_for_votes(const struct replica *replica,
     return (enum disk_state)state.disk_state;
 }
 
-/* Works like disk_state_for_entries, but disregards a shortage that pending flushes will end. */
-static enum disk_state disk_state_after_flushes(const struct replica *replica,
+/* Returns the disk state that disk_state_for_entries will return once the member has caught up and
+ * its pending flushes have finished. */
+static enum disk_state disk_state_after_waiting(const struct replica *replica,
                                                 const struct raft_member *member)
 {
     const struct host *host = replica->host;
-    struct peers_state state = {.disk_reclaiming = disk_is_reclaiming(&host->disk)};
-    enum disk_state current = disk_state_for_entries(replica, member);
-    bool known =
-        member->store == host->identity.store || peers_state_of(host->peers, member->store, &state);
-    return known && state.disk_reclaiming && current != DISK_UNRESPONSIVE ? DISK_AVAILABLE
-                                                                          : current;
+    struct peers_state state = {.disk_state = disk_state(&host->disk),
+                                .disk_reclaiming = disk_is_reclaiming(&host->disk)};
+    if (member->store != host->identity.store &&
+        !peers_state_of(host->peers, member->store, &state)) {
+        return DISK_UNRESPONSIVE;
+    }
+    return state.disk_reclaiming && state.disk_state != DISK_UNRESPONSIVE
+               ? DISK_AVAILABLE
+               : (enum disk_state)state.disk_state;
 }
 
 static bool has_quorum_by(const struct replica *replica,
@@ -114,7 +118,7 @@ enum nk_err disk_pressure_check_write(const struct replica *replica, bool is_put
     bool local_accepts = disk_state(disk) < (is_put ? DISK_CRITICAL : DISK_EXHAUSTED);
     if (has_quorum(replica, is_put ? DISK_AVAILABLE : DISK_CRITICAL)) {
         /* If this disk is full, leadership is about to be transferred. */
-        *out_message = disk->full ? "NOT_LEADER" : RECLAIMING_TEXT;
+        *out_message = disk->full ? "NOT_LEADER" : WAITING_TEXT;
         return local_accepts ? NK_OK : disk->full ? NK_NOT_LEADER : NK_BUSY;
     }
     /* If the responsive members do not form a quorum regardless of disk space, do not report the
@@ -124,8 +128,8 @@ enum nk_err disk_pressure_check_write(const struct replica *replica, bool is_put
         return NK_OK;
     }
     if ((!disk->full && !has_quorum(replica, DISK_EXHAUSTED)) ||
-        has_quorum_by(replica, disk_state_after_flushes, DISK_AVAILABLE)) {
-        *out_message = RECLAIMING_TEXT;
+        has_quorum_by(replica, disk_state_after_waiting, DISK_AVAILABLE)) {
+        *out_message = WAITING_TEXT;
         return NK_BUSY;
     }
     *out_message = disk->full ? disk_full_message(disk) : describe_full_disks(replica);

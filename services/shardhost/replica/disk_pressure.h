@@ -12,8 +12,9 @@
  *     compactions.
  *   - Such a follower also misses deletes. Once the data has shrunk enough to fit on its disk, its
  *     replicas are replaced (replica_repair.c), which frees the space of their old tables.
- *   - A put that needs a disk on which flushes are about to free space is rejected with OVERLOADED
- *     instead of DISK_FULL, because a retry will succeed without an operator's action.
+ *   - A put that needs a disk on which flushes are about to free space, or a follower that is
+ *     catching up, is rejected with OVERLOADED instead of DISK_FULL, because a retry will succeed
+ *     without an operator's action.
  *
  * All functions must be called on the event loop thread. */
 

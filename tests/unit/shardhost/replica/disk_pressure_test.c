@@ -135,6 +135,27 @@ Test(shardhost_disk_pressure, followers_that_wait_for_flushes_are_not_reported_a
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_disk_pressure, one_full_disk_is_not_reported_while_another_follower_catches_up)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_kill(&cluster, 2);
+    cluster.hosts[0].fake.config.raft.entry_cache_bytes = 0;
+    for (size_t i = 0; i < 200; i++) {
+        cr_assert_eq(test_cluster_put(&cluster, 0, "long", test_host_long_value()), NK_OK);
+    }
+    test_cluster_limit_disk(&cluster, 1, 75);
+    cluster.drops_snapshots = true;
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 2000);
+    enum nk_err err = test_cluster_put(&cluster, 0, "a", "1");
+    cr_expect_eq(err, NK_BUSY, "%s", nk_err_name(err));
+    cluster.drops_snapshots = false;
+    test_cluster_run(&cluster, 10000);
+    cr_expect_eq(test_cluster_put(&cluster, test_cluster_leader(&cluster, 1000), "a", "1"), NK_OK);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_disk_pressure, writes_complete_under_all_disk_and_link_faults)
 {
     for (size_t i = 0; i < (size_t)DISK_FAULT_COUNT * DISK_FAULT_COUNT * DISK_FAULT_COUNT; i++) {
