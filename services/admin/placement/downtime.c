@@ -36,7 +36,7 @@ void downtime_observe(struct downtime *downtime, const struct nk_store_record *s
                       uint64_t dead_after_ms)
 {
     uint64_t elapsed_ms = now_ms - downtime->observed_ms;
-    size_t in_service = 0;
+    size_t counted = 0;
     size_t down_count = 0;
     for (size_t i = 0; i < count; i++) {
         struct store_downtime *entry = &downtime->stores[i];
@@ -47,24 +47,26 @@ void downtime_observe(struct downtime *downtime, const struct nk_store_record *s
             continue;
         }
         if (entry->down) {
-            entry->down_ms += elapsed_ms;
+            entry->down_ms += downtime->isolated ? 0 : elapsed_ms;
         } else if (entry->down_ms > 0) {
             entry->up_ms += elapsed_ms;
         }
-
-        /* If most stores appeared to be down, it was probably this process that was cut off. */
-        if (entry->up_ms >= stable_ms(dead_after_ms) || (downtime->isolated && !nodes[i].down)) {
+        if (entry->up_ms >= stable_ms(dead_after_ms)) {
             entry->down_ms = 0;
         }
         downtime->changed |= entry->down != nodes[i].down;
         entry->down = nodes[i].down;
         entry->up_ms = entry->down || entry->down_ms == 0 ? 0 : entry->up_ms;
-        in_service++;
-        down_count += entry->down;
+
+        /* Dead stores are left out, because a cluster can lose most of its nodes one by one. */
+        if (!entry->down || entry->down_ms < dead_after_ms) {
+            counted++;
+            down_count += entry->down;
+        }
     }
     downtime->count = count;
     downtime->observed_ms = now_ms;
-    downtime->isolated = 2 * down_count > in_service;
+    downtime->isolated = 2 * down_count > counted;
 }
 
 static void load_store(struct store_downtime *entry,

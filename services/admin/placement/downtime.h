@@ -7,6 +7,9 @@
  * too. The totals are saved in the system shard, so that the next active admin process continues
  * them.
  *
+ * No downtime is counted while most stores appear to be down, because the admin process cannot
+ * distinguish their failure from its own isolation.
+ *
  * The module performs no I/O and reads no clock. */
 
 #include "common/registry/cluster_registry.h"
@@ -40,7 +43,7 @@ struct downtime {
     /* Set if an outage has started or ended since the last save. */
     bool changed;
 
-    /* Set if most stores were down at the last observation. */
+    /* Set if most of the stores that are not dead were down at the last observation. */
     bool isolated;
 };
 

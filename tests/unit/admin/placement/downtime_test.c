@@ -121,6 +121,24 @@ Test(admin_downtime, isolation_of_the_admin_process_is_not_held_against_the_node
     cr_expect_eq(down_ms(), 0);
 }
 
+Test(admin_downtime, node_that_reconnects_late_after_an_isolation_is_not_dead)
+{
+    nodes[1].down = true;
+    run(true, 2 * DEAD_AFTER_MS);
+    cr_expect_eq(down_ms(), 0);
+    nodes[1].down = false;
+    run(true, 10000);
+    cr_expect_eq(down_ms(), 10000);
+}
+
+Test(admin_downtime, dead_nodes_are_no_sign_of_isolation)
+{
+    nodes[1].down = true;
+    run(false, DEAD_AFTER_MS);
+    run(true, DEAD_AFTER_MS);
+    cr_expect_eq(down_ms(), DEAD_AFTER_MS);
+}
+
 Test(admin_downtime, nothing_is_saved_while_the_nodes_are_up_or_dead)
 {
     run(false, DEAD_AFTER_MS);
