@@ -88,12 +88,18 @@ static enum planner_blocker explain_ineligible_node(const struct planner *planne
                                                     const struct group *group, size_t node,
                                                     enum copy_purpose purpose)
 {
-    bool avoided = projection_avoids(&planner->projection, group, node);
-    bool unreliable = planner->cluster->nodes[node].repairs_only;
-    if (!node_at(planner, node)->up || (unreliable && (avoided || purpose == COPY_FOR_MOVE))) {
+    const struct planner_node *input = &planner->cluster->nodes[node];
+    if (!node_at(planner, node)->up) {
         return PLANNER_BLOCKED_TARGETS_DOWN;
     }
-    return avoided ? PLANNER_BLOCKED_COPIES_STALLED : PLANNER_BLOCKED_NO_SPACE;
+    if (input->copies_stalled) {
+        return PLANNER_BLOCKED_COPIES_STALLED;
+    }
+    if (projection_avoids(&planner->projection, group, node)) {
+        return PLANNER_BLOCKED_NO_LINK;
+    }
+    return input->repairs_only && purpose == COPY_FOR_MOVE ? PLANNER_BLOCKED_TARGETS_DOWN
+                                                           : PLANNER_BLOCKED_NO_SPACE;
 }
 
 static enum planner_blocker explain_missing_target(const struct planner *planner,
@@ -325,9 +331,10 @@ static enum planner_blocker explain_unused_zone(const struct planner *planner,
     return blocker;
 }
 
-/* Blocks a group that spread_across_zones has left crowded because the targets lack space or their
- * copies have stalled. A target that is down is not a reason, because the group is complete without
- * it. This is the last pass, because the group may still move for other reasons. */
+/* Blocks a group that spread_across_zones has left crowded because the targets lack space or a
+ * link, or their copies have stalled. A target that is down is not a reason, because the group is
+ * complete without it. This is the last pass, because the group may still move for other
+ * reasons. */
 static void report_blocked_spread(struct planner *planner, struct group *group)
 {
     if (group->live_count < group->member_count) {
@@ -659,6 +666,7 @@ const char *planner_blocker_name(enum planner_blocker blocker)
         [PLANNER_BLOCKED_TARGETS_DOWN] = "targets_down",
         [PLANNER_BLOCKED_NO_SPACE] = "no_space",
         [PLANNER_BLOCKED_COPIES_STALLED] = "copies_stalled",
+        [PLANNER_BLOCKED_NO_LINK] = "no_link",
         [PLANNER_BLOCKED_PAUSED] = "paused",
     };
     NK_ASSERT((size_t)blocker < NK_COUNT_OF(names));

@@ -49,6 +49,10 @@ struct planner_node {
      * then receives replicas only for repairs. */
     bool repairs_only;
 
+    /* Set if a copy to this node has recently stalled. The node is then the last choice for all
+     * shards. It is not ruled out, because the sender of that copy may have been the cause. */
+    bool copies_stalled;
+
     /* The size that the node's replicas may reach before its disk is above the high watermark, and
      * their current size. */
     uint64_t capacity_bytes;
@@ -122,7 +126,8 @@ struct planner_cluster {
     size_t node_count;
 
     /* A square matrix over the nodes, or NULL. Element (i, j) is set if the shards that node i
-     * leads must not be copied to node j, because such a copy would make no progress. */
+     * leads must not be copied to node j, because such a copy has stalled or because there is no
+     * link. */
     const bool *avoided_targets;
 
     /* The data shards in the order of their IDs, followed by the system shard. */
@@ -198,8 +203,10 @@ enum planner_blocker {
     PLANNER_BLOCKED_TARGETS_DOWN,
     PLANNER_BLOCKED_NO_SPACE,
 
-    /* The shard needs a target, but its leader avoids the nodes that could receive the replica. */
+    /* The shard needs a target, but copies to the nodes that could receive the replica have
+     * stalled, or the shard's leader has no link to those nodes. */
     PLANNER_BLOCKED_COPIES_STALLED,
+    PLANNER_BLOCKED_NO_LINK,
 
     /* The shard has a step, but placement is paused. */
     PLANNER_BLOCKED_PAUSED,

@@ -66,6 +66,7 @@ static struct projected_node project_node(const struct planner_cluster *cluster,
         .up = !input->down && input->state != PLANNER_NODE_LOST,
         .dead = projection_node_is_dead(cluster, position),
         .decommissioning = input->state == PLANNER_NODE_DECOMMISSIONING,
+        .copies_stalled = input->copies_stalled,
         .capacity_bytes = capacity,
         .move_space_bytes = saturating_subtract(move_limit, input->used_bytes),
         .repair_space_bytes = saturating_subtract(capacity, input->used_bytes),
@@ -361,7 +362,8 @@ size_t projection_choose_source(const struct projection *projection, const struc
 /* The node with the lowest rank receives the replica. */
 static uint64_t target_rank(const struct projected_node *node, size_t peers, uint64_t size_bytes)
 {
-    uint64_t rank = peers;
+    uint64_t rank = node->copies_stalled;
+    rank = rank << RANK_PEERS_BITS | peers;
     rank = rank << 1 | (size_bytes >= node->move_space_bytes);
     bool exceeds_share = node->replica_bytes + size_bytes > node->share_bytes;
     rank = rank << RANK_USAGE_BITS | (exceeds_share ? usage_with(node, size_bytes) : 0);

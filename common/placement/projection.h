@@ -13,6 +13,7 @@ struct projected_node {
     /* Set if the node is lost or has been down for dead_after_ms. A dead node is never up. */
     bool dead;
     bool decommissioning;
+    bool copies_stalled;
 
     /* Set if the node is active and up, and its disk is not full. */
     bool accepts_replicas;

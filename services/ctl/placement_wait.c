@@ -57,6 +57,8 @@ const char *ctl_placement_explain(const char *reason)
         {"targets_down",
          "the nodes that could receive the replica are down, partitioned or being rebuilt; start "
          "them or add a node"},
+        {"no_link", "the shard's leader has no working link to the nodes that could receive the "
+                    "replica; check the network between the nodes"},
         {"no_space",
          "the nodes that could receive the replica have too little disk space; add a node, "
          "enlarge the disks or delete data"},

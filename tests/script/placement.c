@@ -11,7 +11,8 @@
  *   shard 0 n1:leaving n2:copying    The learner was added to replace n1.
  *   shard 0 n1 n2 n3 joint           Marks the group as joint. Also `leaderless`, `diverged`.
  *   shard 0 n1 n2 n3 postponed       The leader postpones moves because of ok-to-stop.
- *   avoid n1 n4                      Makes the shards that n1 leads avoid n4. Add all nodes first.
+ *   avoid n1 n4                      Makes a copy from n1 to n4 stall. Add all nodes first.
+ *   unlink n1 n4                     Removes the link from n1 to n4. Add all nodes first.
  *   wait 600s                        Advances the clock. A node is dead after 600 seconds.
  *   plan                             Prints the steps, the blockers and the decommissions.
  *   round                            Advances every step that is not queued by one stage.
@@ -233,7 +234,7 @@ static bool run_shard(struct script *script, struct arguments arguments)
     return true;
 }
 
-static bool run_avoid(struct script *script, struct arguments arguments)
+static bool run_unlink(struct script *script, struct arguments arguments)
 {
     struct model *model = script->model;
     if (arguments.count != 2) {
@@ -246,6 +247,15 @@ static bool run_avoid(struct script *script, struct arguments arguments)
     }
     model->avoided_targets[leader * model->cluster.node_count + target] = true;
     model->cluster.avoided_targets = model->avoided_targets;
+    return true;
+}
+
+static bool run_avoid(struct script *script, struct arguments arguments)
+{
+    if (!run_unlink(script, arguments)) {
+        return false;
+    }
+    script->model->nodes[find_node(script, arguments.words[1])].copies_stalled = true;
     return true;
 }
 
@@ -415,6 +425,7 @@ static bool placement_command(void *ctx, char *const *words, size_t word_count,
         {"shard", .run_with = run_shard},
         {"wait", .run_with = run_wait},
         {"avoid", .run_with = run_avoid},
+        {"unlink", .run_with = run_unlink},
         {"can-decommission", .run_with = run_can_decommission},
         {"plan", .run = print_plan},
         {"round", .run = run_round},

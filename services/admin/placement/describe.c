@@ -81,7 +81,7 @@ static void pack_nodes(const struct observation *observation, const struct plann
         node->zone = record->zone;
         node->decommissioning = record->state == NK_STORE_DECOMMISSIONING;
         node->down = cluster->nodes[i].down;
-        node->copies_stalled = observation->stalled_senders[i] > 0;
+        node->copies_stalled = cluster->nodes[i].copies_stalled;
         node->capacity_bytes = cluster->nodes[i].capacity_bytes;
         node->above_watermark = cluster->nodes[i].used_bytes > cluster->nodes[i].capacity_bytes;
         node->blocked_count = drain->blocked_count;

@@ -10,15 +10,10 @@
 #include "proto/frame.h"
 #include "services/admin/placement/downtime.h"
 
-#define REPORT_TIMEOUT_US   (5 * NK_US_PER_SEC)
+#define REPORT_TIMEOUT_US (5 * NK_US_PER_SEC)
 
 /* After this time, a plan uses a host's previous report instead of waiting for the new one. */
-#define REPORT_WAIT_US      NK_US_PER_SEC
-
-/* If the copies of this many hosts to a node have stalled, the node itself is assumed to be the
- * cause, and all shards avoid it. One host is not enough, because a faulty sender could then rule
- * out every target in the cluster. */
-#define STALLED_SENDERS_MIN 2
+#define REPORT_WAIT_US    NK_US_PER_SEC
 
 /* The polling of one shardhost, whose node ID is in `call`. */
 struct report_source {
@@ -264,29 +259,24 @@ static void capture_downtime(struct observer *observer, struct planner_node *nod
 
 /* Determines the targets to which each leader cannot copy its shards. */
 static void capture_avoided_targets(const struct nk_health_reports *reports,
-                                    struct observation *observation)
+                                    struct planner_node *nodes, struct observation *observation)
 {
     const struct nk_cluster_registry *registry = &reports->registry;
     size_t count = registry->store_count;
     bool *avoided = nk_alloc_zero(count * count, sizeof *avoided);
-    observation->stalled_senders = nk_alloc_zero(count, sizeof *observation->stalled_senders);
     for (size_t from = 0; from < count; from++) {
         const struct nk_reported_host *host = find_working_host(reports, from);
+        for (size_t to = 0; host != NULL && to < count; to++) {
+            avoided[from * count + to] = !has_link(host, registry->stores[to].store);
+        }
         for (size_t i = 0; host != NULL && i < host->avoided_count; i++) {
             const struct nk_store_record *record =
                 nk_cluster_registry_find(registry, host->avoided_stores[i]);
             if (record != NULL) {
                 size_t to = (size_t)(record - registry->stores);
-                observation->stalled_senders[to] += !avoided[from * count + to];
                 avoided[from * count + to] = true;
+                nodes[to].copies_stalled = true;
             }
-        }
-    }
-    for (size_t from = 0; from < count; from++) {
-        const struct nk_reported_host *host = find_working_host(reports, from);
-        for (size_t to = 0; host != NULL && to < count; to++) {
-            avoided[from * count + to] |= observation->stalled_senders[to] >= STALLED_SENDERS_MIN ||
-                                          !has_link(host, registry->stores[to].store);
         }
     }
     observation->cluster.avoided_targets = avoided;
@@ -392,7 +382,7 @@ bool observer_capture(struct observer *observer, struct observation *out_observa
         .shards = shards,
         .shard_count = reports->total_shards + 1,
     };
-    capture_avoided_targets(reports, out_observation);
+    capture_avoided_targets(reports, nodes, out_observation);
     return true;
 }
 
@@ -401,7 +391,6 @@ void observation_deinit(struct observation *observation)
     nk_free((void *)observation->cluster.nodes);
     nk_free((void *)observation->cluster.shards);
     nk_free((void *)observation->cluster.avoided_targets);
-    nk_free(observation->stalled_senders);
     nk_cluster_registry_deinit(&observation->registry);
     *observation = (struct observation){0};
 }

@@ -17,9 +17,6 @@ struct observation {
     struct nk_cluster_registry registry;
     struct planner_cluster cluster;
 
-    /* For each node, the number of hosts that avoid it because their copies to it have stalled. */
-    uint16_t *stalled_senders;
-
     /* Set if any host postpones moves because of a recent ok-to-stop request. */
     bool postponed;
 };

@@ -247,6 +247,7 @@ static void print_blocked_shards(const struct status *status)
         if (strcmp(blocked->reason, "no_space") == 0 ||
             strcmp(blocked->reason, "too_few_nodes") == 0 ||
             strcmp(blocked->reason, "copies_stalled") == 0 ||
+            strcmp(blocked->reason, "no_link") == 0 ||
             strcmp(blocked->reason, "targets_down") == 0) {
             char cell[CTL_CELL_SIZE];
             (void)printf("blocked %s shards cannot be repaired or moved: %s\n",
