@@ -522,15 +522,32 @@ static void balance_replica_counts(struct planner *planner)
 
 /* ---- Scheduling and reporting ---- */
 
+/* The numbers of copies that a node sends and receives. */
+struct copy_counts {
+    uint32_t sending;
+    uint32_t receiving;
+};
+
+/* Adds a step's copy to the counts of its two nodes. Returns whether both are within the limit. */
+static bool count_copy(const struct planner_cluster *cluster, const struct planner_step *step,
+                       struct copy_counts *counts)
+{
+    uint32_t sending = ++counts[cluster->shards[step->shard].leader].sending;
+    uint32_t receiving = ++counts[step->to].receiving;
+    return sending <= cluster->settings.max_concurrent_copies &&
+           receiving <= cluster->settings.max_concurrent_copies;
+}
+
 /* Sets the state of each step. A copy may start if it is among the first copies in the plan for
  * both its source and its target. Queued copies count toward the limits too, because later steps
- * could otherwise keep one of the two nodes busy at all times and starve a repair. */
+ * could otherwise keep one of the two nodes busy at all times and starve an earlier step. A repair
+ * waits only for other repairs. */
 static void schedule_steps(struct planner *planner)
 {
     const struct planner_cluster *cluster = planner->cluster;
     NK_ASSERT(cluster->node_count > 0);
-    uint32_t *sending = nk_alloc_zero(cluster->node_count, sizeof *sending);
-    uint32_t *receiving = nk_alloc_zero(cluster->node_count, sizeof *receiving);
+    struct copy_counts *copies = nk_alloc_zero(cluster->node_count, sizeof *copies);
+    struct copy_counts *repairs = nk_alloc_zero(cluster->node_count, sizeof *repairs);
     for (size_t i = 0; i < planner->plan.step_count; i++) {
         struct planner_step *step = &planner->plan.steps[i];
         bool within_limits = true;
@@ -539,11 +556,10 @@ static void schedule_steps(struct planner *planner)
             /* The step must not take the slot of a move that ok-to-stop is waiting for. */
             within_limits = false;
         } else if (step->to != PLANNER_NO_NODE) {
-            uint16_t leader = cluster->shards[step->shard].leader;
-            sending[leader]++;
-            receiving[step->to]++;
-            within_limits = sending[leader] <= cluster->settings.max_concurrent_copies &&
-                            receiving[step->to] <= cluster->settings.max_concurrent_copies;
+            within_limits = count_copy(cluster, step, copies);
+            if (step->from == PLANNER_NO_NODE || node_at(planner, step->from)->dead) {
+                within_limits = count_copy(cluster, step, repairs);
+            }
         }
         if (step->reason == PLANNER_REASON_COMPLETE_LEARNER) {
             step->state = PLANNER_STEP_RUNNING;
@@ -554,8 +570,8 @@ static void schedule_steps(struct planner *planner)
             step->state = within_limits ? PLANNER_STEP_READY : PLANNER_STEP_QUEUED;
         }
     }
-    nk_free(sending);
-    nk_free(receiving);
+    nk_free(copies);
+    nk_free(repairs);
 }
 
 static void report_drain(struct planner *planner, size_t node)

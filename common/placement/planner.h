@@ -113,7 +113,8 @@ struct planner_settings {
     bool paused;
 
     /* The maximum number of shards that a node sends concurrently, and the maximum number that it
-     * receives. The source of a copy is the shard's leader. The limit must be positive. */
+     * receives. The source of a copy is the shard's leader. Moves in progress do not count when a
+     * repair starts. The limit must be positive. */
     uint32_t max_concurrent_copies;
 };
 

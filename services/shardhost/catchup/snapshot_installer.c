@@ -50,7 +50,9 @@
 #define FIRST_MANIFEST_CHUNK_BYTES NK_KIB
 
 struct snapshot_installer {
-    struct copy_budget budget;
+    /* The charges of the fetches that restore redundancy, and of those that only move replicas. */
+    struct copy_budget repairs;
+    struct copy_budget moves;
     struct snapshot_links *links;
 };
 
@@ -116,6 +118,21 @@ static void directory_of(uint32_t shard, uint64_t number, char out[64])
     (void)snprintf(out, 64, DIRECTORY "/%u-%" PRIu64, shard, number);
 }
 
+/* ---- The copy budget ---- */
+
+static struct copy_budget *budget_of(const struct snapshot_fetch *fetch)
+{
+    struct snapshot_installer *installer = fetch->replica->host->snapshot_installer;
+    return fetch->snapshot.for_move ? &installer->moves : &installer->repairs;
+}
+
+static bool budget_admits(const struct host *host, const struct raft_snapshot *snapshot)
+{
+    struct snapshot_installer *installer = host->snapshot_installer;
+    return copy_budget_select(&installer->repairs, &installer->moves, snapshot->for_move,
+                              host->config) != NULL;
+}
+
 /* ---- Failures and progress ---- */
 
 static void retry_later(struct snapshot_fetch *fetch)
@@ -157,7 +174,7 @@ static bool is_making_progress(const struct replica *replica)
     bool needs_budget = fetch == NULL || fetch->stage == STAGE_RETAIN ||
                         (fetch->stage == STAGE_COPY && fetch->charge == 0 &&
                          fetch->request.state == CHUNK_REQUEST_IDLE);
-    return (needs_budget && !copy_budget_admits(&host->snapshot_installer->budget, host->config)) ||
+    return (needs_budget && !budget_admits(host, replica->last_step.offered_snapshot)) ||
            (fetch != NULL && !is_stalled(fetch));
 }
 
@@ -211,7 +228,8 @@ static bool can_skip(const struct replica *replica)
 static bool has_space_for_fetch(const struct replica *replica)
 {
     const struct host *host = replica->host;
-    bool is_only_fetch = host->snapshot_installer->budget.charged_bytes == 0;
+    const struct snapshot_installer *installer = host->snapshot_installer;
+    bool is_only_fetch = installer->repairs.charged_bytes + installer->moves.charged_bytes == 0;
     return copy_space_is_reserved(replica) || (is_only_fetch && !set_aside_is_required(replica)) ||
            replica->last_step.offered_snapshot->size_bytes <= copy_space_available_bytes(host);
 }
@@ -226,10 +244,9 @@ static bool can_start_fetch(const struct replica *replica)
     bool leads = replica->is_leader || replica->leader_store == host->identity.store;
     return replica->last_step.offered_snapshot != NULL && !leads && replica->leader_store != 0 &&
            !host->stopping && replica->rebuild.stage != REBUILD_WAITING &&
-           (can_skip(replica) ||
-            (host_now_us(host) >= replica->installer.retry_us &&
-             copy_budget_admits(&host->snapshot_installer->budget, host->config) &&
-             has_space_for_fetch(replica)));
+           (can_skip(replica) || (host_now_us(host) >= replica->installer.retry_us &&
+                                  budget_admits(host, replica->last_step.offered_snapshot) &&
+                                  has_space_for_fetch(replica)));
 }
 
 static void start_snapshot_fetch(struct snapshot_fetch *fetch)
@@ -240,8 +257,7 @@ static void start_snapshot_fetch(struct snapshot_fetch *fetch)
     fetch->stage = STAGE_COPY;
     fetch->snapshot = *replica->last_step.offered_snapshot;
     fetch->link = snapshot_link_acquire(host->snapshot_installer->links, replica->leader_store);
-    fetch->charge =
-        copy_budget_acquire(&host->snapshot_installer->budget, fetch->snapshot.size_bytes);
+    fetch->charge = copy_budget_acquire(budget_of(fetch), fetch->snapshot.size_bytes);
     if (!copy_space_is_reserved(replica)) {
         copy_space_reserve(replica, fetch->snapshot.size_bytes, fetch->snapshot.index);
     }
@@ -259,7 +275,7 @@ static void retain_copy(struct snapshot_fetch *fetch)
 {
     struct host *host = fetch->replica->host;
     snapshot_link_release(&fetch->link, &fetch->request);
-    copy_budget_release(&host->snapshot_installer->budget, &fetch->charge);
+    copy_budget_release(budget_of(fetch), &fetch->charge);
     fetch->stage = STAGE_RETAIN;
     fetch->retained_us = host_now_us(host);
 }
@@ -343,13 +359,13 @@ static void request_next_chunk(struct snapshot_fetch *fetch)
     uint64_t offset;
     const char *file;
     struct host *host = fetch->replica->host;
-    struct copy_budget *budget = &host->snapshot_installer->budget;
+    struct copy_budget *budget = budget_of(fetch);
     if (is_stalled(fetch)) {
         copy_budget_release(budget, &fetch->charge);
     }
     if (fetch->request.state != CHUNK_REQUEST_IDLE ||
         host_now_us(host) < nk_max_u64(fetch->retry_us, fetch->replica->installer.retry_us) ||
-        (fetch->charge == 0 && !copy_budget_admits(budget, host->config))) {
+        (fetch->charge == 0 && !budget_admits(host, &fetch->snapshot))) {
         return;
     }
     if (fetch->charge == 0) {
@@ -514,7 +530,7 @@ static void finish_install(struct snapshot_fetch *fetch)
         if (replica->compaction.paused) {
             /* The engine retries every second, and a retry is not progress until it succeeds. */
             fetch->retry_us = host_now_us(host) + SNAPSHOT_PROGRESS_INTERVAL_US;
-            copy_budget_release(&host->snapshot_installer->budget, &fetch->charge);
+            copy_budget_release(budget_of(fetch), &fetch->charge);
         }
         return;
     }

@@ -323,6 +323,7 @@ static void offer_when_flushed(struct checkpoint *checkpoint)
     }
     pin_tables(checkpoint);
     snapshot->never_written = !replica_is_written(replica);
+    snapshot->for_move = is_only_moving(replica);
     lsm_checkpoint_list(checkpoint->tables, add_file_size, &snapshot->size_bytes);
     bool known = raft_configuration_decode(
         raftlog_configuration(replica->host->log, replica->shard_id, snapshot->index),

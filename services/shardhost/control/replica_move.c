@@ -86,10 +86,10 @@ static bool can_complete_move(const struct host *host, const struct placement_pl
            !awaits_stop(host, current, move, &result);
 }
 
-/* Returns whether a manual move may start a copy. The planner applies the limit to its own moves.
- * The target's copies are counted from gossip, so moves that start at the same moment on different
- * leaders can exceed the limit. The target then queues their snapshots. */
-static bool is_within_copy_limit(const struct host *host, uint64_t to)
+/* Returns whether this host may start the copy of a manual move. The planner applies the limit to
+ * its own moves. The target applies the limit when it fetches snapshots, because only the target
+ * knows the copies that other leaders have started. */
+static bool is_within_copy_limit(const struct host *host)
 {
     size_t sending = 0;
     NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
@@ -102,17 +102,7 @@ static bool is_within_copy_limit(const struct host *host, uint64_t to)
                        peers_is_reachable(host->peers, member->store);
         }
     }
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
-    const char *node_id = peer_addresses_resolve_node(host, to);
-    size_t receiving = 0;
-    for (size_t k = 0; k < nk_cluster_shard_count(cluster); k++) {
-        const struct nk_cluster_shard *shard = nk_cluster_shard_at(cluster, k);
-        for (size_t i = 0; shard->leader_node[0] != '\0' && i < shard->replica_count; i++) {
-            receiving +=
-                (shard->copying >> i & 1) != 0 && strcmp(shard->replica_nodes[i], node_id) == 0;
-        }
-    }
-    return nk_max_size(sending, receiving) < host->config->placement.max_concurrent_copies;
+    return sending < host->config->placement.max_concurrent_copies;
 }
 
 void replica_move_advance(struct replica *replica, struct replica_move move)
@@ -145,7 +135,7 @@ void replica_move_advance(struct replica *replica, struct replica_move move)
         replica_move_extend(replica);
     }
     bool adds_learner = plan.count > current.count;
-    if (adds_learner && move.manual && !is_within_copy_limit(host, move.to)) {
+    if (adds_learner && move.manual && !is_within_copy_limit(host)) {
         return;
     }
     if (plan.reason != NULL && group_change_propose(replica, &current, &plan)) {

@@ -137,6 +137,7 @@ static void encode_snapshot(const struct raft_snapshot *snapshot, struct nk_buf 
     checkpoint.term = snapshot->term;
     checkpoint.size_bytes = snapshot->size_bytes;
     checkpoint.never_written = snapshot->never_written;
+    checkpoint.for_move = snapshot->for_move;
     checkpoint.configuration = nk_binary_of(nk_buf_bytes(&configuration));
     nk_pack(&checkpoint.base, out);
     nk_buf_deinit(&configuration);
@@ -205,6 +206,7 @@ static bool decode_snapshot(struct nk_bytes encoded, struct raft_snapshot *snaps
         snapshot->term = checkpoint->term;
         snapshot->size_bytes = checkpoint->size_bytes;
         snapshot->never_written = checkpoint->never_written;
+        snapshot->for_move = checkpoint->for_move;
     }
     nk_arena_deinit(&arena);
     return valid;

@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/placement/projection.h"
 
 struct model *model_new(size_t data_shards, uint32_t replication_factor)
 {
@@ -268,6 +269,8 @@ static void check_schedule(struct model *model, const struct planner_plan *plan)
     const struct planner_settings *settings = &model->cluster.settings;
     uint32_t sending[MODEL_NODES_MAX] = {0};
     uint32_t receiving[MODEL_NODES_MAX] = {0};
+    uint32_t sending_repairs[MODEL_NODES_MAX] = {0};
+    uint32_t receiving_repairs[MODEL_NODES_MAX] = {0};
     enum planner_reason previous = PLANNER_REASON_CANCEL_LEARNER;
     for (size_t i = 0; i < plan->step_count; i++) {
         const struct planner_step *step = &plan->steps[i];
@@ -279,6 +282,10 @@ static void check_schedule(struct model *model, const struct planner_plan *plan)
         }
         uint32_t sent = ++sending[model->shards[step->shard].leader];
         uint32_t received = ++receiving[step->to];
+        if (step->from == PLANNER_NO_NODE || projection_node_is_dead(&model->cluster, step->from)) {
+            sent = ++sending_repairs[model->shards[step->shard].leader];
+            received = ++receiving_repairs[step->to];
+        }
         if (step->state == PLANNER_STEP_READY) {
             require(model, !settings->paused, "a copy starts during a pause");
             require(model, sent <= settings->max_concurrent_copies, "a source exceeds its limit");

@@ -47,10 +47,12 @@ struct raft_snapshot {
     struct raft_configuration configuration;
 
     /* `size_bytes` is the total size of the snapshot files, including the manifest. `never_written`
-     * is set if the log contains no command up to `index`. Raft passes both fields from the
-     * leader's host to the follower's host without interpreting them. */
+     * is set if the log contains no command up to `index`, and `for_move` if the group is fully
+     * replicated without the receiver. Raft passes these fields from the leader's host to the
+     * follower's host without interpreting them. */
     uint64_t size_bytes;
     bool never_written;
+    bool for_move;
 };
 
 enum raft_message_type {

@@ -5,6 +5,7 @@
 
 #include "common/base/prng.h"
 #include "services/shardhost/api/manual_move.h"
+#include "services/shardhost/catchup/copy_budget.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/replica/copy_space.h"
 
@@ -41,7 +42,7 @@ static void set_factor_to_three(struct nk_cluster_registry *registry)
 }
 
 /* Creates a shard whose only replica is on host `at`, and fills it. */
-static void create_shard(struct test_cluster *cluster, size_t at)
+static void create_shard(struct test_cluster *cluster, size_t at, size_t value_count)
 {
     static char value[VALUE_BYTES];
     struct nk_prng prng;
@@ -56,8 +57,8 @@ static void create_shard(struct test_cluster *cluster, size_t at)
                                           &replica),
                  NK_OK);
     replica_campaign(replica);
-    for (size_t i = 0; i < VALUE_COUNT; i++) {
-        char key[16];
+    for (size_t i = 0; i < value_count; i++) {
+        char key[24];
         (void)snprintf(key, sizeof key, "k%zu", i);
         for (size_t j = 0; j + 1 < sizeof value; j++) {
             value[j] = (char)nk_prng_between(&prng, 1, 255);
@@ -72,8 +73,8 @@ static void open_cluster(struct test_cluster *cluster, uint64_t space_bytes)
 {
     test_cluster_open(cluster);
     test_cluster_change_registry(cluster, set_factor_to_one);
-    create_shard(cluster, 0);
-    create_shard(cluster, 1);
+    create_shard(cluster, 0, VALUE_COUNT);
+    create_shard(cluster, 1, VALUE_COUNT);
     struct fake_env *fake = &cluster->hosts[2].fake;
     fake->config.disk.high_watermark_percent = 25;
     sim_fs_limit_space(fake->fs, 4 * (sim_fs_used_bytes(fake->fs) + space_bytes));
@@ -199,5 +200,52 @@ Test(shardhost_copy_space, a_permanent_learner_reserves_its_whole_snapshot)
     cr_assert(learner != NULL && learner->installer.fetch != NULL);
     cr_expect(copy_space_is_reserved(learner));
     cr_expect_gt(learner->reservation.bytes, SHARD_BYTES * 9 / 10);
+    test_cluster_close(&cluster);
+}
+
+/* ---- The copy limit of the receiver ---- */
+
+/* Starts a slow move from host 0 that uses the whole copy budget of host 2. */
+static void occupy_host_2(struct test_cluster *cluster)
+{
+    test_cluster_open(cluster);
+    test_cluster_change_registry(cluster, set_factor_to_one);
+    create_shard(cluster, 0, COPY_CHARGE_BYTES_MAX / VALUE_BYTES + 1);
+    create_shard(cluster, 1, 1);
+    cluster->hosts[2].fake.config.placement.max_concurrent_copies = 1;
+    cluster->hosts[2].fake.config.raft.snapshot_rate_limit_bytes_per_s = SHARD_BYTES;
+    add_learner_on_host_2(cluster, 0);
+    test_cluster_run(cluster, 1000);
+    cr_assert_not_null(host_at(cluster, 2)->by_shard[FIRST_SHARD]->installer.fetch);
+}
+
+static bool fetches_second_shard(struct test_cluster *cluster)
+{
+    const struct replica *replica = host_at(cluster, 2)->by_shard[FIRST_SHARD + 1];
+    cr_assert_not_null(replica);
+    return replica->installer.fetch != NULL;
+}
+
+Test(shardhost_copy_space, manual_moves_from_different_leaders_share_the_limit)
+{
+    struct test_cluster cluster;
+    occupy_host_2(&cluster);
+    add_learner_on_host_2(&cluster, 1);
+    test_cluster_run(&cluster, 2000);
+    cr_expect_not(fetches_second_shard(&cluster));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_copy_space, a_repair_does_not_wait_for_a_move)
+{
+    struct test_cluster cluster;
+    occupy_host_2(&cluster);
+    test_cluster_change_registry(&cluster, set_factor_to_two);
+    struct replica *leader = host_at(&cluster, 1)->by_shard[FIRST_SHARD + 1];
+    struct raft_configuration members = *raft_current_configuration(leader->raft);
+    members.members[members.count++] = (struct raft_member){2, STORE_2, RAFT_LEARNER, RAFT_LEARNER};
+    cr_assert_eq(replica_configure(leader, &members), NK_OK);
+    test_cluster_run(&cluster, 2000);
+    cr_expect(fetches_second_shard(&cluster));
     test_cluster_close(&cluster);
 }

@@ -318,7 +318,7 @@ Test(shardhost_peers, messages_survive_a_round_trip)
     struct raft_configuration members = {
         .members = {{7, 100, RAFT_VOTER, RAFT_VOTER}, {8, 101, RAFT_LEARNER, RAFT_VOTER}},
         .count = 2};
-    struct raft_snapshot checkpoint = {5, 90, 3, members, 2048, true};
+    struct raft_snapshot checkpoint = {5, 90, 3, members, 2048, true, true};
     struct raft_entry entries[] = {
         {41, 3, RAFT_ENTRY_NOOP, {0}},
         {42, 4, RAFT_ENTRY_COMMAND, nk_bytes_of_string("a command")},
@@ -379,6 +379,7 @@ Test(shardhost_peers, messages_survive_a_round_trip)
     cr_expect_eq(got->snapshot->index, 90);
     cr_expect_eq(got->snapshot->size_bytes, 2048);
     cr_expect(got->snapshot->never_written);
+    cr_expect(got->snapshot->for_move);
     cr_expect_eq(got->snapshot->term, 3);
     expect_same_configuration(&got->snapshot->configuration, &members);
     cr_assert_eq(got->entry_count, 2);

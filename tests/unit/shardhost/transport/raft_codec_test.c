@@ -17,8 +17,8 @@
     X(snapshot_min_index) X(replicated) X(reply_optional) X(copy_bytes) X(divergence_index)
 /* clang-format on */
 
-static const struct raft_snapshot snapshot = {1, 2,   3, {{{4, 5, RAFT_VOTER, RAFT_VOTER}}, 1, 4},
-                                              6, true};
+static const struct raft_snapshot snapshot = {
+    1, 2, 3, {{{4, 5, RAFT_VOTER, RAFT_VOTER}}, 1, 4}, 6, true, true};
 static const struct raft_entry entry = {8, 9, RAFT_ENTRY_COMMAND, {(const uint8_t *)"put", 3}};
 
 /* Returns 0 half of the time, and otherwise a number of any length. */
