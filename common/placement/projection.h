@@ -21,8 +21,8 @@ struct projected_node {
     /* The number of replicas, including learners. */
     uint32_t replica_count;
 
-    /* Set if the node has a learner that is not a member. Its capacity is then too low, because the
-     * shardhost counts an unfinished snapshot as other files. */
+    /* Set if the node has a learner that is not a member. Its capacity can then be too low, because
+     * the shardhost counts a snapshot as other files while it is being installed. */
     bool receiving;
 
     /* The total size of the replicas, including learners, as their leaders measure them. */

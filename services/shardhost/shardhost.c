@@ -212,6 +212,7 @@ static void estimate_space(struct host *host)
     uint64_t obsolete_bytes = space.file_bytes - nk_min_u64(space.table_bytes, space.file_bytes);
     disk_set_usage(&host->disk, space.table_bytes + space.memtable_bytes, space.memtable_bytes,
                    log_truncation_reclaimable_bytes(host, space.memtable_bytes) + obsolete_bytes);
+    disk_set_fetched_bytes(&host->disk, copy_space_fetched_bytes(host));
 }
 
 static uint64_t update_health(struct host *host)

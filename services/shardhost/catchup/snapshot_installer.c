@@ -276,6 +276,7 @@ static void retain_copy(struct snapshot_fetch *fetch)
     struct host *host = fetch->replica->host;
     snapshot_link_release(&fetch->link, &fetch->request);
     copy_budget_release(budget_of(fetch), &fetch->charge);
+    fetch->replica->installer.fetched_bytes = 0;
     fetch->stage = STAGE_RETAIN;
     fetch->retained_us = host_now_us(host);
 }
@@ -323,6 +324,7 @@ static void append_chunk_done(struct nk_job *job)
     struct snapshot_fetch *fetch = NK_CONTAINER_OF(job, struct snapshot_fetch, job);
     struct host *host = fetch->replica->host;
     job_counter_end(&host->jobs);
+    fetch->replica->installer.fetched_bytes += fetch->err == NK_OK ? fetch->data.size : 0;
     nk_buf_clear(&fetch->data);
     fetch->stage = STAGE_COPY;
     if (fetch->err == NK_OK) {
@@ -335,6 +337,8 @@ static void append_chunk_done(struct nk_job *job)
     const struct lsm_fault *fault = lsm_copy_fault(fetch->copy);
     retry_later(fetch);
     if (fetch->err == NK_CORRUPT) {
+        /* The size of the discarded file is not known, so err on the side of less free space. */
+        fetch->replica->installer.fetched_bytes = 0;
         refetch_later(fetch->replica);
     }
     nk_log_warn(&host->env->log, "shardhost.snapshot", "failed to store snapshot chunk",
@@ -498,6 +502,7 @@ static void advance_install(struct snapshot_fetch *fetch)
         char directory[64];
         directory_of(replica->shard_id, fetch->number, directory);
         replica->installer.installing = true;
+        replica->installer.fetched_bytes = 0;
         work_queue_remove(replica, WORK_APPLY);
 
         /* Background work is paused if the replica is corrupt. */

@@ -26,14 +26,21 @@ uint64_t copy_space_announced_bytes(const struct replica *replica,
     return 0;
 }
 
-/* The part of a copy that has already arrived counts as both used and reserved. That can delay
- * another copy, but never admits a copy that does not fit. */
 uint64_t copy_space_available_bytes(const struct host *host)
 {
     uint64_t bytes = host->disk.full ? 0 : disk_data_limit_bytes(&host->disk);
     bytes -= nk_min_u64(host->disk.data_bytes, bytes);
     WORK_QUEUE_FOR_EACH (replica, host, WORK_RESERVATION) {
         bytes -= nk_min_u64(replica->reservation.bytes, bytes);
+    }
+    return bytes;
+}
+
+uint64_t copy_space_fetched_bytes(const struct host *host)
+{
+    uint64_t bytes = 0;
+    WORK_QUEUE_FOR_EACH (replica, host, WORK_RESERVATION) {
+        bytes += nk_min_u64(replica->installer.fetched_bytes, replica->reservation.bytes);
     }
     return bytes;
 }
@@ -66,7 +73,7 @@ void copy_space_release_finished(struct host *host)
         if (is_copy_finished(replica)) {
             work_queue_remove(replica, WORK_RESERVATION);
 
-            /* The last measurement may have counted the unfinished snapshot as other files. */
+            /* The last measurement may have counted the snapshot as other files. */
             disk_check_space(&host->disk);
         }
     }

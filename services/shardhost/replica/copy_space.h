@@ -30,6 +30,10 @@ uint64_t copy_space_announced_bytes(const struct replica *replica,
 /* Returns the space below the high watermark that is neither used nor reserved. */
 uint64_t copy_space_available_bytes(const struct host *host);
 
+/* Returns the reserved space that unfinished snapshots already occupy. It must not count as other
+ * files too, which would lower the watermark while a snapshot arrives. */
+uint64_t copy_space_fetched_bytes(const struct host *host);
+
 /* Reserves `bytes` until the replica has applied the entry at `index`, even if the space is not
  * available. The replica must not have a reservation. */
 void copy_space_reserve(struct replica *replica, uint64_t bytes, raft_index index);

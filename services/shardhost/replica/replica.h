@@ -207,6 +207,9 @@ struct replica_installer {
     /* No entry is applied while this is set. */
     bool installing;
 
+    /* The bytes that the current fetch has stored, or 0 if there is no fetch or it is complete. */
+    uint64_t fetched_bytes;
+
     /* The number of files and snapshots that were fetched in vain since the last successful
      * installation. Nothing is fetched before `retry_us`. */
     uint32_t discard_count;

@@ -118,7 +118,7 @@ static void apply_space_measurement(struct disk *disk)
     set_reserve(disk, disk->space_total_bytes);
     disk->other_bytes =
         saturating_subtract(saturating_subtract(disk->total_bytes, disk->free_bytes),
-                            disk->data_bytes + disk->reclaimable_bytes);
+                            disk->data_bytes + disk->fetched_bytes + disk->reclaimable_bytes);
     bool flushes_overdue = track_pending_flushes(disk);
     disk->below_reserve =
         disk->free_bytes + disk->reclaimable_bytes < disk->reserve_bytes || flushes_overdue;
@@ -239,6 +239,11 @@ void disk_set_usage(struct disk *disk, uint64_t data_bytes, uint64_t flush_bytes
     disk->data_bytes = data_bytes;
     disk->flush_bytes = flush_bytes;
     disk->reclaimable_bytes = reclaimable_bytes;
+}
+
+void disk_set_fetched_bytes(struct disk *disk, uint64_t bytes)
+{
+    disk->fetched_bytes = bytes;
 }
 
 void disk_set_commit_start(struct disk *disk, uint64_t since_us)

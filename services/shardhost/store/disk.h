@@ -70,8 +70,11 @@ struct disk {
     /* The current size of the replicas' tables and memtables. */
     uint64_t data_bytes;
 
-    /* The space that was neither used by replicas nor about to be reclaimed at the last
-     * measurement. It includes the files of other programs and unfinished snapshots. */
+    /* The size of the unfinished snapshots for which space has been reserved. */
+    uint64_t fetched_bytes;
+
+    /* The space that was neither used by replicas or those snapshots nor about to be reclaimed at
+     * the last measurement. It includes the files of other programs. */
     uint64_t other_bytes;
 
     /* While pending flushes need nearly all of the free space, the time by which they are expected
@@ -179,6 +182,9 @@ void disk_count_full_tree(struct disk *disk, bool full);
 /* Sets the fields of the same names. The last two take effect at the next measurement. */
 void disk_set_usage(struct disk *disk, uint64_t data_bytes, uint64_t flush_bytes,
                     uint64_t reclaimable_bytes);
+
+/* Sets `fetched_bytes`, which takes effect at the next measurement. */
+void disk_set_fetched_bytes(struct disk *disk, uint64_t bytes);
 
 /* Returns the DISK_FULL message for rejected requests, which includes the free space and the
  * reserve. The message is valid until the next call. */

@@ -203,6 +203,23 @@ Test(shardhost_copy_space, a_permanent_learner_reserves_its_whole_snapshot)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_copy_space, an_unfinished_snapshot_counts_once)
+{
+    struct test_cluster cluster;
+    open_cluster(&cluster, 4 * SHARD_BYTES);
+    struct host *host = host_at(&cluster, 2);
+    uint64_t before_bytes = copy_space_available_bytes(host);
+    cluster.hosts[2].fake.config.raft.snapshot_rate_limit_bytes_per_s = SHARD_BYTES / 8;
+    add_learner_on_host_2(&cluster, 0);
+    test_cluster_run(&cluster, 5000);
+    cr_assert(copy_space_is_reserved(host->by_shard[FIRST_SHARD]));
+    cr_assert_gt(nk_counter_get(&host->metrics.snapshot_received_bytes), SHARD_BYTES / 2);
+    uint64_t used_bytes = before_bytes - copy_space_available_bytes(host);
+    cr_expect_gt(used_bytes, SHARD_BYTES * 3 / 4);
+    cr_expect_lt(used_bytes, SHARD_BYTES * 5 / 4);
+    test_cluster_close(&cluster);
+}
+
 /* ---- The copy limit of the receiver ---- */
 
 /* Starts a slow move from host 0 that uses the whole copy budget of host 2. */
