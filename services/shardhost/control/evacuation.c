@@ -36,6 +36,9 @@ struct evacuation {
 
     /* The earliest time of the next round of leader transfers. */
     uint64_t transfer_due_us;
+
+    /* The value of peers_state.missing_replica_bytes. */
+    uint64_t missing_replica_bytes;
 };
 
 /* Measures event loop lag as the delay in sending heartbeats. */
@@ -232,6 +235,11 @@ static void probe_slow_log(struct host *host, uint64_t now_us)
     }
 }
 
+void evacuation_set_missing_replica_bytes(struct host *host, uint64_t bytes)
+{
+    host->evacuation->missing_replica_bytes = bytes;
+}
+
 uint64_t evacuation_tick(struct host *host)
 {
     uint64_t now_us = host_now_us(host);
@@ -251,13 +259,13 @@ uint64_t evacuation_tick(struct host *host)
     uint32_t reported = penalty + !readiness_was_ready(host) * PENALTY_NOT_READY +
                         host->stopping * PENALTY_STOPPING;
     peers_set_local_state(
-        host->peers,
-        (struct peers_state){disk_reported_state(&host->disk, now_us), reported,
-                             disk_pressure_replica_capacity_bytes(host), membership_version(host),
-                             (uint32_t)host->totals.leader_count,
-                             disk_log_is_responsive(&host->disk, now_us),
-                             rebuild_is_requested(host), rebuild_granted_store(host),
-                             copy_space_available_bytes(host), disk_is_reclaiming(&host->disk)});
+        host->peers, (struct peers_state){
+                         disk_reported_state(&host->disk, now_us), reported,
+                         disk_pressure_replica_capacity_bytes(host), membership_version(host),
+                         (uint32_t)host->totals.leader_count,
+                         disk_log_is_responsive(&host->disk, now_us), rebuild_is_requested(host),
+                         rebuild_granted_store(host), copy_space_available_bytes(host),
+                         disk_is_reclaiming(&host->disk), host->evacuation->missing_replica_bytes});
 
     /* The penalty for recent saturation prevents transfers to this host, but does not cause
      * transfers away from it. Otherwise, after a burst that saturated every host, the last host to

@@ -1,6 +1,7 @@
 #include "services/shardhost/control/group_review.h"
 
 #include "common/base/alloc.h"
+#include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/control/group_change.h"
 #include "services/shardhost/control/leader_balance.h"
 #include "services/shardhost/control/replica_move.h"
@@ -44,6 +45,7 @@ static bool review_groups(struct host *host)
         }
     }
     nk_free(stores);
+    evacuation_set_missing_replica_bytes(host, repair.missing_bytes);
     return repair.copies.charged_bytes > 0 || repair.changing || balance.transfer_count > 0 ||
            balance.postponed;
 }

@@ -293,6 +293,9 @@ bool replica_repair_review(struct replica_repair_pass *pass, struct replica *rep
     bool settled = group_plan_current(replica, out_current);
     replica_report_repair(replica, settled ? group_plan_copying_mask(out_current)
                                            : replica->reported.copying);
+    if (out_current->count < replica_replication_factor(replica)) {
+        pass->missing_bytes = nk_max_u64(pass->missing_bytes, copy_space_needed_bytes(replica));
+    }
     if (!settled) {
         pass->changing = true;
         return false;

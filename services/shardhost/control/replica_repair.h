@@ -21,6 +21,9 @@ struct replica_repair_pass {
 
     /* Set if a configuration change is in progress or has yet to be proposed. */
     bool changing;
+
+    /* The size of the largest reviewed shard that has too few members, or 0. */
+    uint64_t missing_bytes;
 };
 
 void replica_repair_open(struct host *host);

@@ -142,15 +142,18 @@ static bool expects_new_replica(const struct host *host, const struct nk_cluster
                nk_min_size(membership_settings(host).replication_factor, SAFE_GROUP_SIZE);
 }
 
-/* Returns whether the disk is probably too close to its high watermark for another replica. Only
- * the leader knows the size of a missing replica, so the local replicas serve as an estimate. */
+/* Returns whether the disk is full, or a leader reports a missing replica that does not fit below
+ * this disk's high watermark. */
 static bool lacks_space_for_replica(const struct host *host)
 {
-    uint64_t largest_bytes = 0;
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
-        largest_bytes = nk_max_u64(largest_bytes, replica_size_bytes(replica));
+    uint64_t missing_bytes = 0;
+    for (size_t i = 0; i < peers_count(host->peers); i++) {
+        struct peers_state state;
+        if (peers_state_of(host->peers, peers_store_at(host->peers, i), &state)) {
+            missing_bytes = nk_max_u64(missing_bytes, state.missing_replica_bytes);
+        }
     }
-    return copy_space_available_bytes(host) <= 2 * largest_bytes;
+    return host->disk.full || missing_bytes > copy_space_available_bytes(host);
 }
 
 /* Returns whether the store is empty and the system shard has no known leader. Only leaders publish

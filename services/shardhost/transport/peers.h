@@ -84,6 +84,9 @@ struct peers_state {
     /* The results of copy_space_available_bytes and disk_is_reclaiming. */
     uint64_t copy_space_bytes;
     bool disk_reclaiming;
+
+    /* The size of the largest shard that the host leads and that has too few members, or 0. */
+    uint64_t missing_replica_bytes;
 };
 
 /* Sets the state that this host reports in its heartbeats. */

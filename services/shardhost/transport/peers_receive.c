@@ -282,7 +282,8 @@ static void receive_heartbeat(struct peers *peers, uint64_t from,
                                            message->rebuild_requested,
                                            message->rebuild_store,
                                            message->copy_space_bytes,
-                                           message->disk_reclaiming};
+                                           message->disk_reclaiming,
+                                           message->missing_replica_bytes};
         peer->state_known = true;
     }
     struct liveness_heartbeat heartbeat = {

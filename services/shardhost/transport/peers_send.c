@@ -134,6 +134,7 @@ static void send_heartbeat(struct peers *peers, struct peer *peer,
     heartbeat.rebuild_store = peers->state.rebuild_store;
     heartbeat.copy_space_bytes = peers->state.copy_space_bytes;
     heartbeat.disk_reclaiming = peers->state.disk_reclaiming;
+    heartbeat.missing_replica_bytes = peers->state.missing_replica_bytes;
     Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
     packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT;
     packed.heartbeat = &heartbeat;

@@ -7,6 +7,7 @@
 #include "services/shardhost/api/manual_move.h"
 #include "services/shardhost/catchup/copy_budget.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/lifecycle/readiness.h"
 #include "services/shardhost/replica/copy_space.h"
 
 #include "tests/unit/shardhost/test_cluster.h"
@@ -137,6 +138,22 @@ Test(shardhost_copy_space, a_repair_waits_for_space_without_trying)
     sim_fs_limit_space(cluster.hosts[2].fake.fs, 64 * SHARD_BYTES);
     test_cluster_run(&cluster, 7000);
     cr_expect_eq(count_copies_on_host_2(&cluster), 2);
+    test_cluster_close(&cluster);
+}
+
+/* The missing replicas are much larger than any replica that the host has. */
+Test(shardhost_copy_space, a_restarted_host_does_not_wait_for_a_replica_that_cannot_fit)
+{
+    struct test_cluster cluster;
+    open_cluster(&cluster, SHARD_BYTES / 2);
+    test_cluster_change_registry(&cluster, set_factor_to_three);
+    test_cluster_run(&cluster, 7000);
+    test_cluster_kill(&cluster, 2);
+    test_cluster_start(&cluster, 2);
+    test_cluster_gossip(&cluster);
+    test_cluster_run(&cluster, 3000);
+    cr_assert_eq(count_copies_on_host_2(&cluster), 0);
+    cr_expect_str_eq(readiness_failed_check(host_at(&cluster, 2)), "");
     test_cluster_close(&cluster);
 }
 
