@@ -91,7 +91,8 @@ struct planner_shard {
     /* Set if the group is in a joint configuration. `replicas` then describes the new half. */
     bool joint;
 
-    /* Set if the leader currently declines to start moves, because nodes are about to stop. */
+    /* Set if the leader currently declines to start moves, because nodes are about to stop or
+     * because it cannot create a snapshot. */
     bool postponed;
 
     /* Set if the replicas differ, and it is not known which of them are correct. */

@@ -96,7 +96,7 @@ groups:
           action: "Run norikvctl placement plan, which lists the shards and the reasons."
           runbook: deploy/docs/troubleshooting.md#replicas-are-not-moving
 
-      # A target is retried at least every ten minutes, so a single stalled attempt does not fire.
+      # A faulty target is retried repeatedly, so a single stalled attempt need not fire.
       - alert: NorikvCopiesStall
         expr: increase(shardhost_stalled_copies_total[15m]) > 0
         for: 20m

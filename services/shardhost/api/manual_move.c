@@ -97,9 +97,9 @@ enum nk_err manual_move_advance(struct replica *replica, const struct manual_mov
         return reject_move("the node is not an active member of the cluster", out_message);
     }
     if (target == NULL && stalled_copies_avoid(host, move->to)) {
-        return reject_move(
-            "a recent copy to the node made no progress; check the node's log, and try again later",
-            out_message);
+        return reject_move("a recent copy to the node made no progress; check the node's log, and "
+                           "try again in a minute",
+                           out_message);
     }
     if (target == NULL && leaving == NULL && move->from_node[0] != '\0') {
         return reject_move("the source node has no replica of the shard", out_message);

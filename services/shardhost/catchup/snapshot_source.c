@@ -23,6 +23,7 @@
 #define BACKUP_CHUNK_BYTES_MAX ((size_t)NK_MIB)
 #define CHARGE_TIMEOUT_US      (5 * NK_US_PER_SEC)
 #define FOLLOWER_IDLE_US       (60 * NK_US_PER_SEC)
+#define FLUSH_TIMEOUT_US       (60 * NK_US_PER_SEC)
 #define BACKUP_IDLE_US         (30 * NK_US_PER_SEC)
 
 /* The maximum time for which a chunk is delayed to give priority to log replication. It must be
@@ -402,6 +403,13 @@ void snapshot_source_run(struct replica *replica)
             copy_budget_release(checkpoint->budget, &checkpoint->charge);
         }
     }
+}
+
+bool snapshot_source_flush_is_overdue(const struct replica *replica)
+{
+    const struct checkpoint *checkpoint = replica->source.checkpoint;
+    return checkpoint != NULL && checkpoint->tables == NULL &&
+           host_now_us(replica->host) - checkpoint->active_us >= FLUSH_TIMEOUT_US;
 }
 
 static void send_chunk(struct host *host, nk_peer to,

@@ -30,6 +30,10 @@ NK_MUST_CHECK enum nk_err snapshot_source_flush(struct replica *replica, raft_in
 /* Takes the checkpoint that Raft has requested, and releases it when no follower needs it. */
 void snapshot_source_run(struct replica *replica);
 
+/* Returns whether a checkpoint has been waiting for its flush for a minute. The result remains true
+ * until the flush finishes or the leadership ends, even if no follower needs the checkpoint. */
+bool snapshot_source_flush_is_overdue(const struct replica *replica);
+
 /* Handles a packed CheckpointRequest. The response is sent after a worker has read the chunk. */
 void snapshot_source_serve(struct host *host, nk_peer from, struct nk_bytes request);
 

@@ -1,6 +1,7 @@
 #include "services/shardhost/control/replica_move.h"
 
 #include "common/base/alloc.h"
+#include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/control/group_change.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/control/planned_stops.h"
@@ -135,7 +136,8 @@ void replica_move_advance(struct replica *replica, struct replica_move move)
         replica_move_extend(replica);
     }
     bool adds_learner = plan.count > current.count;
-    if (adds_learner && move.manual && !is_within_copy_limit(host)) {
+    if (adds_learner && (snapshot_source_flush_is_overdue(replica) ||
+                         (move.manual && !is_within_copy_limit(host)))) {
         return;
     }
     if (plan.reason != NULL && group_change_propose(replica, &current, &plan)) {
@@ -150,6 +152,9 @@ bool replica_move_is_postponed(const struct replica *replica)
     struct replica_move move = {.from = replica->move.requested_from,
                                 .to = replica->move.requested_to};
     struct placement_plan current;
+    if (snapshot_source_flush_is_overdue(replica)) {
+        return true;
+    }
     if (move.to == 0 || !describe_group(replica, &current) ||
         placement_find(&current, move.to) != NULL) {
         return false;

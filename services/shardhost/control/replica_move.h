@@ -36,8 +36,9 @@ void replica_move_close(struct host *host);
  * until ten seconds after its last request. */
 void replica_move_advance(struct replica *replica, struct replica_move move);
 
-/* Returns whether the move that was last requested is waiting because nodes are about
- * to stop (planned_stops.h). This host must lead the shard. */
+/* Returns whether the move that was last requested is waiting because nodes are about to stop
+ * (planned_stops.h), or any move would wait because this replica cannot finish a flush. This host
+ * must lead the shard. */
 bool replica_move_is_postponed(const struct replica *replica);
 
 /* Returns whether a move may be in progress, in which case the group must keep its members. */

@@ -8,6 +8,7 @@
 #include "services/shardhost/control/replica_repair.h"
 
 #include "common/base/alloc.h"
+#include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/control/group_change.h"
 #include "services/shardhost/control/group_plan.h"
@@ -75,9 +76,11 @@ static struct placement_plan plan_next(const struct replica *replica,
     for (size_t i = 0; i < current->count; i++) {
         may_grow |= current->replicas[i].lost;
     }
-    return placement_grow(replica->shard_id, may_grow ? copy_space_needed_bytes(replica) : 0,
-                          factor, stores->all, stores->all_count, current->replicas,
-                          current->count);
+    struct placement_plan plan =
+        placement_grow(replica->shard_id, may_grow ? copy_space_needed_bytes(replica) : 0, factor,
+                       stores->all, stores->all_count, current->replicas, current->count);
+    bool cannot_copy = plan.count > current->count && snapshot_source_flush_is_overdue(replica);
+    return cannot_copy ? (struct placement_plan){0} : plan;
 }
 
 /* Returns whether to replace the replica on a full disk. The group may need all its other voters
@@ -163,6 +166,22 @@ static bool cancel_stalled_copy(struct replica *replica, const struct placement_
     stalled_copies_record_cancellation(replica, stalled);
     store_list_exclude(stores, stalled);
     return true;
+}
+
+/* Transfers the leadership if this replica cannot send a snapshot, because another voter probably
+ * can. Returns whether a transfer has started. */
+static bool transfer_to_working_source(struct replica *replica)
+{
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    for (size_t i = 0; snapshot_source_flush_is_overdue(replica) && i < members->count; i++) {
+        const struct raft_member *member = &members->members[i];
+        if (member->id != replica->replica_id && member->after == RAFT_VOTER &&
+            evacuation_is_eligible(replica->host, member->store) &&
+            group_plan_can_take_over_quickly(replica, member->id)) {
+            return group_change_transfer_leadership(replica, member->id) == NK_OK;
+        }
+    }
+    return false;
 }
 
 /* Makes the replica on the store `successor` the sole voter, in place of the local replica. */
@@ -309,7 +328,8 @@ bool replica_repair_review(struct replica_repair_pass *pass, struct replica *rep
         /* Cancel the move, because repair takes priority. */
         replica_move_cancel(replica);
     }
-    if (cancel_stalled_copy(replica, out_current, pass->stores)) {
+    if (cancel_stalled_copy(replica, out_current, pass->stores) ||
+        transfer_to_working_source(replica)) {
         pass->changing = true;
         return false;
     }

@@ -1,23 +1,24 @@
 #include "services/shardhost/control/stalled_copies.h"
 
 #include "common/base/alloc.h"
-#include "common/base/backoff.h"
 #include "services/shardhost/catchup/log_sender.h"
 #include "services/shardhost/catchup/snapshot_installer.h"
+#include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/replica/replica.h"
 
-/* A copy has stalled if it has made no progress for this long. */
-#define STALL_TIMEOUT_US (4 * SNAPSHOT_PROGRESS_INTERVAL_US)
+/* A copy has stalled if it has been inactive for this long. */
+#define ACTIVITY_TIMEOUT_US    (4 * SNAPSHOT_PROGRESS_INTERVAL_US)
 
-/* How long a target is avoided. The time doubles whenever another attempt stalls, and is reset if
- * no copy stalls within the maximum time after the target became eligible again. */
-#define AVOID_US_MIN     (60 * NK_US_PER_SEC)
-#define AVOID_US_MAX     (600 * NK_US_PER_SEC)
+/* An active copy has at least this long to reduce its backlog. */
+#define BACKLOG_TIMEOUT_US_MIN (60 * NK_US_PER_SEC)
+
+/* How long a target is avoided after a stall, and after another stall soon afterward. */
+#define AVOID_FIRST_US         (30 * NK_US_PER_SEC)
+#define AVOID_AGAIN_US         (60 * NK_US_PER_SEC)
 
 struct avoided_target {
     uint64_t store;
     uint64_t until_us;
-    uint32_t attempts;
 };
 
 struct stalled_copies {
@@ -59,9 +60,62 @@ static uint64_t last_queued_us(const struct replica *replica, const struct raft_
                : log_sender_advanced_us(replica->host, learner->store);
 }
 
-uint64_t stalled_copies_review(struct replica *replica, const struct placement_plan *current)
+/* Updates the learner's progress. The backlog grows during the first snapshot, however long that
+ * takes, so it is measured only afterward. */
+static void track_progress(struct replica *replica, const struct raft_member *learner)
+{
+    struct replica_copy_progress *copy = &replica->copy_progress;
+    uint64_t now_us = host_now_us(replica->host);
+    if (copy->learner != learner->id) {
+        *copy = (struct replica_copy_progress){
+            .learner = learner->id,
+            .store = learner->store,
+            .backlog = UINT64_MAX,
+            .started_us = now_us,
+            .active_us = now_us,
+        };
+    }
+    raft_index match = raft_match(replica->raft, learner->id);
+    copy->active_us = match > copy->match
+                          ? now_us
+                          : nk_max_u64(copy->active_us, last_queued_us(replica, learner));
+    copy->match = match;
+    if (copy->first_snapshot_from == 0 && raft_needs_snapshot(replica->raft, learner->id)) {
+        copy->first_snapshot_from = match + 1;
+    }
+    struct raft_status status;
+    raft_get_status_without_lease(replica->raft, &status);
+    bool measured = match != 0 && match + 1 != copy->first_snapshot_from;
+    if (!measured || status.last - match < copy->backlog) {
+        copy->backlog = measured ? status.last - match : UINT64_MAX;
+        copy->closer_us = now_us;
+    }
+}
+
+static bool awaits_overdue_flush(const struct replica *replica)
+{
+    return snapshot_source_flush_is_overdue(replica) &&
+           raft_needs_snapshot(replica->raft, replica->copy_progress.learner);
+}
+
+/* A cancellation discards the copied data, so a copy may fail to reduce its backlog for as long as
+ * it took to reach that backlog. A burst of writes then does not cancel the copy of a large
+ * shard. */
+static bool has_stalled(const struct replica *replica)
 {
     const struct host *host = replica->host;
+    const struct replica_copy_progress *copy = &replica->copy_progress;
+    uint64_t now_us = host_now_us(host);
+    uint64_t allowance_us =
+        caught_up_link_allowance_us(peers_link_delay_us(host->peers, copy->store));
+    uint64_t backlog_timeout_us =
+        nk_max_u64(BACKLOG_TIMEOUT_US_MIN, copy->closer_us - copy->started_us);
+    return now_us >= copy->active_us + ACTIVITY_TIMEOUT_US + allowance_us ||
+           now_us >= copy->closer_us + backlog_timeout_us || awaits_overdue_flush(replica);
+}
+
+uint64_t stalled_copies_review(struct replica *replica, const struct placement_plan *current)
+{
     const struct raft_member *learner = NULL;
     for (size_t i = 0; i < current->count; i++) {
         if (!current->replicas[i].voter && !current->replicas[i].caught_up) {
@@ -72,23 +126,15 @@ uint64_t stalled_copies_review(struct replica *replica, const struct placement_p
         stalled_copies_reset(replica);
         return 0;
     }
-    struct replica_copy_progress *copy = &replica->copy_progress;
-    uint64_t now_us = host_now_us(host);
-    raft_index match = raft_match(replica->raft, learner->id);
-    if (copy->learner != learner->id || match > copy->match) {
-        *copy = (struct replica_copy_progress){learner->id, learner->store, match, now_us};
-    }
-    copy->progress_us = nk_max_u64(copy->progress_us, last_queued_us(replica, learner));
-    uint64_t timeout_us = STALL_TIMEOUT_US + caught_up_link_allowance_us(
-                                                 peers_link_delay_us(host->peers, learner->store));
-    return now_us >= copy->progress_us + timeout_us ? learner->store : 0;
+    track_progress(replica, learner);
+    return has_stalled(replica) ? learner->store : 0;
 }
 
 void stalled_copies_receive_progress(struct host *host, uint64_t store, uint32_t shard)
 {
     struct replica *replica = shard < host->shard_count ? host->by_shard[shard] : NULL;
     if (replica != NULL && replica->copy_progress.store == store) {
-        replica->copy_progress.progress_us = host_now_us(host);
+        replica->copy_progress.active_us = host_now_us(host);
     }
 }
 
@@ -115,6 +161,13 @@ void stalled_copies_record_cancellation(struct replica *replica, uint64_t store)
     struct stalled_copies *copies = host->stalled_copies;
     uint64_t now_us = host_now_us(host);
 
+    if (snapshot_source_flush_is_overdue(replica)) {
+        nk_log_warn(&host->env->log, "shardhost",
+                    "canceled a copy because the flush of its source has not finished",
+                    NK_LOG_NUMBER("shard", replica->shard_id));
+        return;
+    }
+
     /* An unreachable store receives no copies in any case, and is eligible as soon as it
      * returns. */
     if (!peers_is_reachable(host->peers, store)) {
@@ -133,8 +186,8 @@ void stalled_copies_record_cancellation(struct replica *replica, uint64_t store)
     if (now_us < target->until_us) {
         return;
     }
-    target->attempts = now_us < target->until_us + AVOID_US_MAX ? target->attempts : 0;
-    uint64_t avoid_us = nk_backoff(AVOID_US_MIN, AVOID_US_MAX, target->attempts++);
+    bool repeated = target->until_us != 0 && now_us < target->until_us + 2 * AVOID_AGAIN_US;
+    uint64_t avoid_us = repeated ? AVOID_AGAIN_US : AVOID_FIRST_US;
     target->until_us = now_us + avoid_us;
     nk_log_warn(&host->env->log, "shardhost", "canceled a stalled copy; avoiding its target",
                 NK_LOG_NUMBER("shard", replica->shard_id),

@@ -23,7 +23,8 @@ void stalled_copies_receive_progress(struct host *host, uint64_t store, uint32_t
 /* Discards the progress of the group's copy. Must be called when the leadership changes. */
 void stalled_copies_reset(struct replica *replica);
 
-/* Records that a stalled copy to `store` has been canceled, and starts to avoid the store. */
+/* Records that a stalled copy to `store` has been canceled. Starts to avoid the store, unless this
+ * host's flush was the cause. */
 void stalled_copies_record_cancellation(struct replica *replica, uint64_t store);
 
 /* Returns whether this host must not start a copy to the store. */

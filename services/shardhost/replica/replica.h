@@ -137,9 +137,19 @@ struct replica_copy_progress {
     raft_id learner;
     uint64_t store;
 
-    /* The learner's highest match index, and the monotonic time of its last progress. */
+    /* The learner's highest match index, and the first index that it lacked when it first needed a
+     * snapshot, or 0. */
     raft_index match;
-    uint64_t progress_us;
+    raft_index first_snapshot_from;
+
+    /* The smallest number of entries that the learner has lacked. */
+    uint64_t backlog;
+
+    /* The monotonic times of the first review, of the last activity, and of the last decrease of
+     * `backlog`. */
+    uint64_t started_us;
+    uint64_t active_us;
+    uint64_t closer_us;
 };
 
 /* The state of group_change.c. */

@@ -1,7 +1,9 @@
 /* Tests replica moves in a cluster of three hosts. */
 
 #include <criterion/criterion.h>
+#include <stdio.h>
 
+#include "common/base/prng.h"
 #include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/control/group_change.h"
 #include "services/shardhost/control/group_plan.h"
@@ -306,11 +308,13 @@ Test(shardhost_replica_move, stalled_copy_is_canceled_and_its_target_is_avoided_
     cr_expect_not(has_member(&cluster, 0, STORE_2));
     cr_expect_eq(fake_env_metric(&cluster.hosts[0].fake, "shardhost_stalled_copies_total"), 1);
 
-    /* The second attempt starts after one minute, and the third after two more. */
-    repeat_move(&cluster, move, 60);
+    /* The second attempt starts after 30 seconds, and each further attempt after a minute. */
+    repeat_move(&cluster, move, 30);
     cr_expect(has_member(&cluster, 0, STORE_2));
-    repeat_move(&cluster, move, 90);
+    repeat_move(&cluster, move, 55);
     cr_expect(stalled_copies_avoid(leader, STORE_2));
+    repeat_move(&cluster, move, 45);
+    cr_expect_eq(fake_env_metric(&cluster.hosts[0].fake, "shardhost_stalled_copies_total"), 3);
     cluster.drops_snapshots = false;
     repeat_move(&cluster, move, 60);
     cr_expect(has_member(&cluster, 0, STORE_2) && !has_member(&cluster, 0, STORE_1));
@@ -347,9 +351,48 @@ Test(shardhost_replica_move, copy_that_waits_for_the_rate_limit_has_not_stalled)
     struct test_cluster cluster;
     open_group(&cluster, RAFT_VOTER);
     cluster.hosts[2].fake.config.raft.snapshot_rate_limit_bytes_per_s = 1;
-    repeat_move(&cluster, (struct replica_move){.from = STORE_1, .to = STORE_2}, 35);
+    repeat_move(&cluster, (struct replica_move){.from = STORE_1, .to = STORE_2}, 75);
     cr_expect(has_member(&cluster, 0, STORE_1) && has_member(&cluster, 0, STORE_2));
     cr_expect_not(stalled_copies_avoid(cluster.hosts[0].role, STORE_2));
+    test_cluster_close(&cluster);
+}
+
+/* Writes 16 KiB of incompressible data under a new key. */
+static void put_random_value(struct test_cluster *cluster, size_t number)
+{
+    static char value[16 * NK_KIB];
+    char key[24];
+    struct nk_prng prng;
+    nk_prng_init(&prng, number);
+    for (size_t i = 0; i + 1 < sizeof value; i++) {
+        value[i] = (char)nk_prng_between(&prng, 1, 255);
+    }
+    (void)snprintf(key, sizeof key, "k%zu", number);
+    cr_assert_eq(test_cluster_put(cluster, 0, key, value), NK_OK);
+}
+
+/* The writes are twice as fast as the snapshots, so each snapshot is followed by a larger one. */
+Test(shardhost_replica_move, copy_that_cannot_keep_up_with_the_writes_is_canceled)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_LEARNER);
+    cluster.hosts[0].fake.config.raft.entry_cache_bytes = 0;
+    cluster.hosts[2].fake.config.raft.snapshot_rate_limit_bytes_per_s = 32 * NK_KIB;
+    size_t count = 0;
+    while (count < 24) {
+        put_random_value(&cluster, count++);
+    }
+    const struct host *leader = cluster.hosts[0].role;
+    while (count < 400 && !stalled_copies_avoid(leader, STORE_2)) {
+        replica_move_advance(replica_at(&cluster, 0),
+                             (struct replica_move){.from = STORE_1, .to = STORE_2});
+        put_random_value(&cluster, count++);
+        test_cluster_run(&cluster, 250);
+    }
+    cr_expect_gt(fake_env_metric(&cluster.hosts[2].fake, "shardhost_snapshots_installed_total"), 0);
+    cr_expect_gt(count, 24 + 4 * 60, "the copy was canceled too early");
+    cr_expect(stalled_copies_avoid(leader, STORE_2));
+    cr_expect(has_member(&cluster, 0, STORE_1) && !has_member(&cluster, 0, STORE_2));
     test_cluster_close(&cluster);
 }
 
@@ -459,6 +502,68 @@ Test(shardhost_replica_move, installation_that_keeps_failing_has_stalled)
     test_cluster_run(&cluster, 30000);
     cr_expect(stalled_copies_avoid(cluster.hosts[0].role, STORE_2));
     has_linked_table = false;
+    test_cluster_run(&cluster, 2000);
+    test_cluster_close(&cluster);
+}
+
+static bool fails_flushes;
+
+static enum nk_err fail_flush(void *ctx, const char *name, enum nk_fs_open mode,
+                              struct nk_file **out_file)
+{
+    if (fails_flushes && mode != NK_FS_READ && strstr(name, "lsm/shard-5/") != NULL) {
+        *out_file = NULL;
+        return NK_BUSY;
+    }
+    return intact_fs->open(ctx, name, mode, out_file);
+}
+
+/* Starts a move from host 1 to host 2 whose leader, host 0, cannot flush the shard. */
+static void start_move_without_flush(struct test_cluster *cluster, enum raft_membership second)
+{
+    static struct nk_fs_ops failing;
+    open_group(cluster, second);
+    evacuation_set_draining(cluster->hosts[1].role, true);
+    test_cluster_kill(cluster, 0);
+    intact_fs = cluster->hosts[0].fake.env.fs.ops;
+    failing = *intact_fs;
+    failing.open = fail_flush;
+    cluster->hosts[0].fake.env.fs.ops = &failing;
+    test_cluster_start(cluster, 0);
+    test_cluster_run(cluster, 5000);
+    fails_flushes = true;
+    cr_assert_eq(test_cluster_put(cluster, 0, "a", "2"), NK_OK);
+    repeat_move(cluster, (struct replica_move){.from = STORE_1, .to = STORE_2}, 5);
+    cr_assert(has_member(cluster, 0, STORE_2) && replica_at(cluster, 0)->is_leader);
+    evacuation_set_draining(cluster->hosts[1].role, false);
+}
+
+Test(shardhost_replica_move, copy_is_canceled_until_its_leader_can_flush)
+{
+    struct test_cluster cluster;
+    const struct replica_move move = {.from = STORE_1, .to = STORE_2};
+    start_move_without_flush(&cluster, RAFT_LEARNER);
+    repeat_move(&cluster, move, 65);
+    cr_expect_not(has_member(&cluster, 0, STORE_2));
+    cr_expect_not(stalled_copies_avoid(cluster.hosts[0].role, STORE_2));
+    cr_expect(replica_move_is_postponed(replica_at(&cluster, 0)));
+    fails_flushes = false;
+    repeat_move(&cluster, move, 10);
+    cr_expect(has_member(&cluster, 0, STORE_2) && !has_member(&cluster, 0, STORE_1));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_replica_move, leader_that_cannot_flush_transfers_its_leadership)
+{
+    struct test_cluster cluster;
+    start_move_without_flush(&cluster, RAFT_VOTER);
+    bool transferred = false;
+    for (size_t i = 0; i < 650 && !transferred; i++) {
+        test_cluster_run(&cluster, 100);
+        transferred = replica_at(&cluster, 1)->is_leader;
+    }
+    cr_expect(transferred);
+    fails_flushes = false;
     test_cluster_run(&cluster, 2000);
     test_cluster_close(&cluster);
 }
