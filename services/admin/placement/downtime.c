@@ -32,12 +32,12 @@ static uint64_t stable_ms(uint64_t dead_after_ms)
 }
 
 void downtime_observe(struct downtime *downtime, const struct nk_store_record *stores,
-                      const struct planner_node *nodes, size_t count, uint64_t now_ms,
-                      uint64_t dead_after_ms)
+                      const struct planner_node *nodes, const bool *confirmed, size_t count,
+                      uint64_t now_ms, uint64_t dead_after_ms)
 {
     uint64_t elapsed_ms = now_ms - downtime->observed_ms;
     size_t counted = 0;
-    size_t down_count = 0;
+    size_t unconfirmed_count = 0;
     for (size_t i = 0; i < count; i++) {
         struct store_downtime *entry = &downtime->stores[i];
         if (entry->store != stores[i].store || !nk_store_in_service(stores[i].state)) {
@@ -61,12 +61,12 @@ void downtime_observe(struct downtime *downtime, const struct nk_store_record *s
         /* Dead stores are left out, because a cluster can lose most of its nodes one by one. */
         if (!entry->down || entry->down_ms < dead_after_ms) {
             counted++;
-            down_count += entry->down;
+            unconfirmed_count += entry->down && !confirmed[i];
         }
     }
     downtime->count = count;
     downtime->observed_ms = now_ms;
-    downtime->isolated = 2 * down_count > counted;
+    downtime->isolated = 2 * unconfirmed_count > counted;
 }
 
 static void load_store(struct store_downtime *entry,

@@ -8,7 +8,7 @@
  * them.
  *
  * No downtime is counted while most stores appear to be down, because the admin process cannot
- * distinguish their failure from its own isolation.
+ * distinguish their failure from its own isolation, unless another process confirms the failures.
  *
  * The module performs no I/O and reads no clock. */
 
@@ -43,14 +43,16 @@ struct downtime {
     /* Set if an outage has started or ended since the last save. */
     bool changed;
 
-    /* Set if most of the stores that are not dead were down at the last observation. */
+    /* Set if most of the stores that are not dead were down without confirmation at the last
+     * observation. */
     bool isolated;
 };
 
-/* Records planner_node.down for each store at `now_ms`. `stores` and `nodes` are parallel. */
+/* Records planner_node.down for each store at `now_ms`. `confirmed` marks the stores that are
+ * also unreachable from a shardhost that is known not to be isolated. The arrays are parallel. */
 void downtime_observe(struct downtime *downtime, const struct nk_store_record *stores,
-                      const struct planner_node *nodes, size_t count, uint64_t now_ms,
-                      uint64_t dead_after_ms);
+                      const struct planner_node *nodes, const bool *confirmed, size_t count,
+                      uint64_t now_ms, uint64_t dead_after_ms);
 
 /* Adds the history that an earlier admin process has saved. Must follow downtime_observe. */
 void downtime_load(struct downtime *downtime, const Norikv__Internal__V1__DowntimeList *saved,

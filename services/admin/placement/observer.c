@@ -238,13 +238,23 @@ static void capture_node(struct observer *observer, size_t position, struct plan
 }
 
 /* Placement does not wait for the record, because the system shard may be unavailable. */
-static void capture_downtime(struct observer *observer, struct planner_node *nodes)
+static void capture_downtime(struct observer *observer, uint16_t system_leader,
+                             struct planner_node *nodes)
 {
     const struct admin *admin = observer->admin;
     const struct nk_cluster_registry *registry = &observer->reports.registry;
     uint64_t dead_after_ms = admin->config->placement.dead_after_ms;
     uint64_t wall_ms = nk_wall_ms(&admin->env->clock);
-    downtime_observe(&observer->downtime, registry->stores, nodes, registry->store_count,
+
+    /* The leader of the system shard is not isolated, because it would otherwise step down. */
+    const struct nk_reported_host *witness =
+        system_leader != PLANNER_NO_NODE ? find_working_host(&observer->reports, system_leader)
+                                         : NULL;
+    bool confirmed[NK_STORES_MAX];
+    for (size_t i = 0; i < registry->store_count; i++) {
+        confirmed[i] = witness != NULL && !has_link(witness, registry->stores[i].store);
+    }
+    downtime_observe(&observer->downtime, registry->stores, nodes, confirmed, registry->store_count,
                      admin_now_us(admin) / NK_US_PER_MS, dead_after_ms);
     Norikv__Internal__V1__DowntimeList *saved = system_record_value(observer->record);
     if (saved != NULL && observer->loaded_epoch != system_record_epoch(observer->record)) {
@@ -366,11 +376,11 @@ bool observer_capture(struct observer *observer, struct observation *out_observa
     for (size_t i = 0; i < reports->registry.store_count; i++) {
         nodes[i].repairs_only = !is_reliable_target(reports, nodes, i);
     }
-    capture_downtime(observer, nodes);
     struct planner_shard *shards = nk_alloc_zero(reports->total_shards + 1, sizeof *shards);
     for (uint32_t id = 0; id <= reports->total_shards; id++) {
         shards[id] = capture_shard(reports, id);
     }
+    capture_downtime(observer, shards[reports->total_shards].leader, nodes);
     out_observation->postponed = false;
     for (size_t i = 0; i < reports->host_count; i++) {
         out_observation->postponed |= reports->hosts[i].postpones_moves;

@@ -231,6 +231,15 @@ class DeadNodes(PlacementTest):
             return is_replaced()
         harness.wait_for(run_admins_briefly, "the replicas of the dead node to be replaced")
 
+    def test_zone_with_most_of_the_nodes_is_replaced(self):
+        # The timeout is long enough for all failures to be detected before the first node is dead.
+        nodes = self.create_cluster(7, *keys.settings(placement__dead_after_ms=8000),
+                                    zones="abbcccc")
+        self.wait_settled()
+        for node in nodes[3:]:
+            node.kill()
+        self.cluster.wait_replicas_on(*nodes[:3])
+
     def test_stalled_decommission_is_explained_and_can_be_canceled(self):
         nodes = self.create_cluster(4)
         self.wait_settled()

@@ -10,7 +10,9 @@
 static struct downtime downtime;
 static struct nk_store_record stores[NODES];
 static struct planner_node nodes[NODES];
+static bool confirmed[NODES];
 static Norikv__Internal__V1__DowntimeList *saved;
+static size_t node_count = NODES;
 static uint64_t now_ms;
 static uint64_t wall_ms;
 static size_t save_count;
@@ -34,7 +36,7 @@ TestSuite(admin_downtime, .init = setup, .fini = teardown, .timeout = 10);
 
 static void run_round(bool load)
 {
-    downtime_observe(&downtime, stores, nodes, NODES, now_ms, DEAD_AFTER_MS);
+    downtime_observe(&downtime, stores, nodes, confirmed, node_count, now_ms, DEAD_AFTER_MS);
     if (load) {
         downtime_load(&downtime, saved, wall_ms, DEAD_AFTER_MS);
     }
@@ -131,10 +133,26 @@ Test(admin_downtime, node_that_reconnects_late_after_an_isolation_is_not_dead)
     cr_expect_eq(down_ms(), 10000);
 }
 
-Test(admin_downtime, dead_nodes_are_no_sign_of_isolation)
+Test(admin_downtime, confirmed_failure_of_most_nodes_is_counted)
+{
+    nodes[1].down = true;
+    confirmed[0] = true;
+    confirmed[1] = true;
+    run(true, DEAD_AFTER_MS);
+    cr_expect_eq(down_ms(), DEAD_AFTER_MS);
+}
+
+Test(admin_downtime, dead_nodes_do_not_indicate_isolation)
 {
     nodes[1].down = true;
     run(false, DEAD_AFTER_MS);
+    run(true, DEAD_AFTER_MS);
+    cr_expect_eq(down_ms(), DEAD_AFTER_MS);
+}
+
+Test(admin_downtime, failure_of_half_of_the_nodes_is_counted)
+{
+    node_count = 2;
     run(true, DEAD_AFTER_MS);
     cr_expect_eq(down_ms(), DEAD_AFTER_MS);
 }
