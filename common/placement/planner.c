@@ -89,14 +89,19 @@ static enum planner_blocker explain_ineligible_node(const struct planner *planne
                                                     enum copy_purpose purpose)
 {
     const struct planner_node *input = &planner->cluster->nodes[node];
-    if (!node_at(planner, node)->up) {
+    const struct projected_node *target = node_at(planner, node);
+    if (!target->up) {
         return PLANNER_BLOCKED_TARGETS_DOWN;
     }
-    if (input->copies_stalled) {
-        return PLANNER_BLOCKED_COPIES_STALLED;
-    }
     if (projection_avoids(&planner->projection, group, node)) {
-        return PLANNER_BLOCKED_NO_LINK;
+        return input->copies_stalled ? PLANNER_BLOCKED_COPIES_STALLED : PLANNER_BLOCKED_NO_LINK;
+    }
+
+    /* The stalled copy of another leader only lowers the node's rank. It can therefore explain why
+     * a move has not chosen the node, but not why a repair has no target. */
+    if (input->copies_stalled && purpose == COPY_FOR_MOVE && target->accepts_replicas &&
+        group->shard->size_bytes < target->move_space_bytes) {
+        return PLANNER_BLOCKED_COPIES_STALLED;
     }
     return input->repairs_only && purpose == COPY_FOR_MOVE ? PLANNER_BLOCKED_TARGETS_DOWN
                                                            : PLANNER_BLOCKED_NO_SPACE;
@@ -228,6 +233,11 @@ static void repair_group(struct planner *planner, struct group *group)
     }
     from = replaces_dead ? from : PLANNER_NO_NODE;
     uint16_t to = projection_choose_target(&planner->projection, group, from, COPY_FOR_REPAIR);
+    if (to != PLANNER_NO_NODE && group->shard->postponed) {
+        /* A leader postpones a repair only if it cannot flush the shard for a snapshot. */
+        block_group(planner, group, PLANNER_BLOCKED_COPIES_STALLED);
+        return;
+    }
     if (to != PLANNER_NO_NODE) {
         add_step(planner, group, from, to,
                  replaces_dead ? PLANNER_REASON_DEAD_NODE : PLANNER_REASON_UNDER_REPLICATED);
@@ -552,7 +562,7 @@ static void schedule_steps(struct planner *planner)
         struct planner_step *step = &planner->plan.steps[i];
         bool within_limits = true;
         if (cluster->shards[step->shard].postponed && step->to != PLANNER_NO_NODE &&
-            step->reason > PLANNER_REASON_UNDER_REPLICATED) {
+            step->reason != PLANNER_REASON_COMPLETE_LEARNER) {
             /* The step must not take the slot of a move that ok-to-stop is waiting for. */
             within_limits = false;
         } else if (step->to != PLANNER_NO_NODE) {

@@ -206,7 +206,7 @@ enum planner_blocker {
     PLANNER_BLOCKED_NO_SPACE,
 
     /* The shard needs a target, but copies to the nodes that could receive the replica have
-     * stalled, or the shard's leader has no link to those nodes. */
+     * stalled, the leader cannot flush the shard, or the leader has no link to those nodes. */
     PLANNER_BLOCKED_COPIES_STALLED,
     PLANNER_BLOCKED_NO_LINK,
 

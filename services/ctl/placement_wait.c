@@ -62,8 +62,8 @@ const char *ctl_placement_explain(const char *reason)
         {"no_space",
          "the nodes that could receive the replica have too little disk space; add a node, "
          "enlarge the disks or delete data"},
-        {"copies_stalled", "copies to the nodes that could receive the replica made no progress; "
-                           "check the logs of those nodes"},
+        {"copies_stalled", "earlier copies made no progress; check the logs of the shard's leader "
+                           "and of the nodes that could receive the replica"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(explanations); i++) {
         if (strcmp(explanations[i][0], reason) == 0) {

@@ -10,7 +10,7 @@
  *   shard 0 n1 n2:learner n3:copying A learner that has caught up, and a learner that has not.
  *   shard 0 n1:leaving n2:copying    The learner was added to replace n1.
  *   shard 0 n1 n2 n3 joint           Marks the group as joint. Also `leaderless`, `diverged`.
- *   shard 0 n1 n2 n3 postponed       The leader postpones moves because of ok-to-stop.
+ *   shard 0 n1 n2 n3 postponed       The leader postpones moves because of ok-to-stop or a flush.
  *   avoid n1 n4                      Makes a copy from n1 to n4 stall. Add all nodes first.
  *   unlink n1 n4                     Removes the link from n1 to n4. Add all nodes first.
  *   wait 600s                        Advances the clock. A node is dead after 600 seconds.

@@ -155,8 +155,12 @@ bool replica_move_is_postponed(const struct replica *replica)
     if (snapshot_source_flush_is_overdue(replica)) {
         return true;
     }
+
+    /* The planner interprets a postponed repair as a failure to flush, so an earlier move must not
+     * be reported for a group that lacks a replica. */
     if (move.to == 0 || !describe_group(replica, &current) ||
-        placement_find(&current, move.to) != NULL) {
+        placement_find(&current, move.to) != NULL ||
+        current.count < replica_replication_factor(replica)) {
         return false;
     }
 

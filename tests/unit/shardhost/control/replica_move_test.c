@@ -280,6 +280,27 @@ Test(shardhost_replica_move, postponed_move_is_reported_until_the_guard_ends)
     test_cluster_close(&cluster);
 }
 
+static void set_replication_factor_to_three(struct nk_cluster_registry *registry)
+{
+    registry->settings.replication_factor = 3;
+}
+
+/* The planner would report the repair as blocked. */
+Test(shardhost_replica_move, postponed_move_is_not_reported_while_a_replica_is_missing)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_LEARNER);
+    announce_stop(&cluster, "n2", NULL);
+    advance(&cluster, 0, (struct replica_move){.from = STORE_0, .to = STORE_2});
+    test_cluster_kill(&cluster, 2);
+    test_cluster_run(&cluster, 3000);
+    cr_assert(replica_move_is_postponed(replica_at(&cluster, 0)));
+    test_cluster_change_registry(&cluster, set_replication_factor_to_three);
+    cr_assert_eq(member_count(&cluster, 0), 2);
+    cr_expect_not(replica_move_is_postponed(replica_at(&cluster, 0)));
+    test_cluster_close(&cluster);
+}
+
 /* ---- Stalled copies ---- */
 
 /* Repeats a request to host 0, as the placement loop does. */
