@@ -98,7 +98,7 @@ enum nk_err manual_move_advance(struct replica *replica, const struct manual_mov
     }
     if (target == NULL && stalled_copies_avoid(host, move->to)) {
         return reject_move("a recent copy to the node made no progress; check the node's log, and "
-                           "try again in a minute",
+                           "try again later",
                            out_message);
     }
     if (target == NULL && leaving == NULL && move->from_node[0] != '\0') {

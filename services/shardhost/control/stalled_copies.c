@@ -12,9 +12,14 @@
 /* An active copy has at least this long to reduce its backlog. */
 #define BACKLOG_TIMEOUT_US_MIN (60 * NK_US_PER_SEC)
 
-/* How long a target is avoided after a stall, and after another stall soon afterward. */
+/* How long a target is avoided after its first stall. */
 #define AVOID_FIRST_US         (30 * NK_US_PER_SEC)
-#define AVOID_AGAIN_US         (60 * NK_US_PER_SEC)
+
+/* After another stall, a target is avoided for a multiple of the time for which the copy was
+ * active, within these limits. */
+#define AVOID_AGAIN_FACTOR     3
+#define AVOID_AGAIN_US_MIN     (60 * NK_US_PER_SEC)
+#define AVOID_AGAIN_US_MAX     (600 * NK_US_PER_SEC)
 
 struct avoided_target {
     uint64_t store;
@@ -155,6 +160,18 @@ static struct avoided_target *find_target(const struct stalled_copies *copies, u
     return NULL;
 }
 
+/* Returns how long to avoid the target of a stalled copy. A long attempt requires a long backoff,
+ * because a repair could otherwise alternate between two faulty targets and never try a third. */
+static uint64_t backoff_us(const struct avoided_target *target,
+                           const struct replica_copy_progress *copy)
+{
+    if (target->until_us == 0 || copy->started_us >= target->until_us + AVOID_AGAIN_US_MAX) {
+        return AVOID_FIRST_US;
+    }
+    uint64_t scaled_us = AVOID_AGAIN_FACTOR * (copy->active_us - copy->started_us);
+    return nk_min_u64(nk_max_u64(scaled_us, AVOID_AGAIN_US_MIN), AVOID_AGAIN_US_MAX);
+}
+
 void stalled_copies_record_cancellation(struct replica *replica, uint64_t store)
 {
     struct host *host = replica->host;
@@ -186,8 +203,7 @@ void stalled_copies_record_cancellation(struct replica *replica, uint64_t store)
     if (now_us < target->until_us) {
         return;
     }
-    bool repeated = target->until_us != 0 && now_us < target->until_us + 2 * AVOID_AGAIN_US;
-    uint64_t avoid_us = repeated ? AVOID_AGAIN_US : AVOID_FIRST_US;
+    uint64_t avoid_us = backoff_us(target, &replica->copy_progress);
     target->until_us = now_us + avoid_us;
     nk_log_warn(&host->env->log, "shardhost", "canceled a stalled copy; avoiding its target",
                 NK_LOG_NUMBER("shard", replica->shard_id),

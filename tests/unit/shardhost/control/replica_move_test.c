@@ -417,6 +417,56 @@ Test(shardhost_replica_move, copy_that_cannot_keep_up_with_the_writes_is_cancele
     test_cluster_close(&cluster);
 }
 
+/* The first snapshot takes more than a minute, and the writes are half as fast as the snapshots. */
+Test(shardhost_replica_move, slow_copy_that_keeps_up_with_the_writes_is_completed)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_LEARNER);
+    cluster.hosts[0].fake.config.raft.entry_cache_bytes = 0;
+    cluster.hosts[2].fake.config.raft.snapshot_rate_limit_bytes_per_s = 8 * NK_KIB;
+    size_t count = 0;
+    while (count < 70) {
+        put_random_value(&cluster, count++);
+    }
+    while (count < 200 && has_member(&cluster, 0, STORE_1)) {
+        put_random_value(&cluster, count++);
+        repeat_move(&cluster, (struct replica_move){.from = STORE_1, .to = STORE_2}, 4);
+    }
+    cr_expect_not(has_member(&cluster, 0, STORE_1));
+    cr_expect_eq(fake_env_metric(&cluster.hosts[0].fake, "shardhost_stalled_copies_total"), 0);
+    test_cluster_close(&cluster);
+}
+
+/* If the target were eligible again before a similar attempt on another target has failed, a repair
+ * would alternate between the two targets and never try a third. */
+Test(shardhost_replica_move, target_whose_copies_stall_late_is_avoided_for_longer)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_LEARNER);
+    const struct host *leader = cluster.hosts[0].role;
+    const struct replica_move move = {.from = STORE_1, .to = STORE_2};
+    for (size_t i = 0; i < 64; i++) {
+        put_random_value(&cluster, i);
+    }
+    cluster.drops_snapshots = true;
+    repeat_move(&cluster, move, 30);
+    cr_assert(stalled_copies_avoid(leader, STORE_2));
+
+    /* The second attempt is active for about a minute. */
+    cluster.drops_snapshots = false;
+    cluster.hosts[2].fake.config.raft.snapshot_rate_limit_bytes_per_s = 8 * NK_KIB;
+    repeat_move(&cluster, move, 80);
+    cr_assert(has_member(&cluster, 0, STORE_1) && has_member(&cluster, 0, STORE_2));
+    cluster.drops_snapshots = true;
+    for (size_t i = 0; i < 120 && has_member(&cluster, 0, STORE_2); i++) {
+        repeat_move(&cluster, move, 1);
+    }
+    cr_assert(stalled_copies_avoid(leader, STORE_2));
+    test_cluster_run(&cluster, 120000);
+    cr_expect(stalled_copies_avoid(leader, STORE_2));
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_replica_move, only_learner_is_kept_while_its_node_is_down)
 {
     struct test_cluster cluster;
