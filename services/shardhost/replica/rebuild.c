@@ -49,14 +49,18 @@ void rebuild_close(struct host *host)
 
 /* ---- Granting the turn ---- */
 
+/* Returns whether this host grants the turn. A new leader does so before it has committed an entry,
+ * because its quorum may depend on a replica that must be rebuilt first. Such a leader has no
+ * lease, but it resigns after an election timeout if no quorum supports it. */
 static bool leads_system_shard(const struct host *host)
 {
     const struct replica *system = host->by_shard[host->total_shards];
-    struct raft_status status = {0};
-    if (system != NULL && system->is_leader) {
-        raft_get_status(system->raft, host_now_us(host) / NK_US_PER_MS, &status);
+    if (system == NULL || !system->is_leader) {
+        return false;
     }
-    return status.confirmed;
+    struct raft_status status;
+    raft_get_status(system->raft, host_now_us(host) / NK_US_PER_MS, &status);
+    return status.confirmed || !status.established;
 }
 
 static bool requests_turn(const struct host *host, uint64_t store)

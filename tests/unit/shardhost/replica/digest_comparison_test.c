@@ -6,6 +6,7 @@
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
+#include "proto/norikv/internal/v1/recovery.pb-c.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/control/group_change.h"
@@ -14,6 +15,7 @@
 #include "services/shardhost/engine/kv/state.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/maintenance/log_truncation.h"
+#include "services/shardhost/replica/apply.h"
 #include "services/shardhost/replica/rebuild.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/replica/set_aside.h"
@@ -23,10 +25,12 @@
 
 TestSuite(shardhost_verification, .timeout = 60);
 
-#define INTERVAL_MS ((uint64_t)200)
+#define INTERVAL_MS  ((uint64_t)200)
 
 /* The time within which a host takes its turn and rebuilds a replica. */
-#define REBUILD_MS  ((uint64_t)5000)
+#define REBUILD_MS   ((uint64_t)5000)
+
+#define SYSTEM_SHARD UINT32_MAX
 
 static struct test_cluster cluster;
 
@@ -37,7 +41,7 @@ static struct host *host_at(size_t at)
 
 static struct replica *replica_at(size_t at)
 {
-    return host_at(at)->by_shard[TEST_HOST_SHARD];
+    return host_at(at)->by_shard[cluster.hosts[at].shard];
 }
 
 static uint64_t match_count(size_t at)
@@ -199,16 +203,24 @@ static void open_cluster_with_copied_divergence(void)
     expect_mismatches("3 (n2)", "3 (n2)", "3 (n0, n1)");
 }
 
-/* Kills host 2, and writes until it is too far behind to catch up from the log. */
-static void open_cluster_with_offline_host(void)
+/* Opens a cluster that retains few entries for lagging replicas, and directs the test to `shard`,
+ * which may be SYSTEM_SHARD. */
+static void open_cluster_with_short_log(uint32_t shard)
 {
     test_cluster_open(&cluster);
     create_system_shard();
     set_interval(INTERVAL_MS);
     for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
         cluster.hosts[at].fake.config.raft.entry_cache_bytes = 600 * NK_KIB;
+        cluster.hosts[at].shard = shard == SYSTEM_SHARD ? host_at(at)->total_shards : shard;
     }
+    run_rounds();
     write_and_verify();
+}
+
+/* Kills host 2, and writes until it is too far behind to catch up from the log. */
+static void make_host_2_fall_behind(void)
+{
     lsm_request_flush(replica_at(2)->db);
     run_rounds();
     test_cluster_kill(&cluster, 2);
@@ -216,6 +228,12 @@ static void open_cluster_with_offline_host(void)
         (void)test_host_send_put(&cluster.hosts[0], "b", test_host_long_value());
         test_cluster_run(&cluster, 2);
     }
+}
+
+static void open_cluster_with_offline_host(void)
+{
+    open_cluster_with_short_log(TEST_HOST_SHARD);
+    make_host_2_fall_behind();
 }
 
 /* Makes hosts 0 and 1 differ while host 2 is too far behind to catch up from the log. */
@@ -570,6 +588,25 @@ Test(shardhost_verification, replica_that_missed_a_divergence_is_set_aside_befor
     test_cluster_run(&cluster, 2 * REBUILD_MS);
     cr_expect(replica_at(2) == NULL || replica_at(2)->replica_id != id);
     cr_expect_eq(set_aside_count(host_at(2)), 1);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, system_shard_is_rebuilt_although_a_new_leader_cannot_commit)
+{
+    open_cluster_with_short_log(SYSTEM_SHARD);
+    diverge(2);
+    write_and_verify();
+    expect_rebuilding(1 << 2);
+    make_host_2_fall_behind();
+    lsm_request_flush(replica_at(0)->db);
+    run_rounds();
+    test_cluster_kill(&cluster, 1);
+    restart_host(0);
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 3 * REBUILD_MS);
+    cr_assert(replica_at(0)->is_leader);
+    cr_assert_eq(replica_at(2)->state, REPLICA_RUNNING);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "3"), NK_OK);
     test_cluster_close(&cluster);
 }
 
