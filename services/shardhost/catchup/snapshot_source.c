@@ -376,13 +376,12 @@ void snapshot_source_run(struct replica *replica)
     struct checkpoint *checkpoint = replica->source.checkpoint;
     const struct raft_snapshot *offered = replica->last_step.offered_snapshot;
     bool wanted = replica->last_step.snapshot_wanted;
-    bool may_copy = verification_permits_copy(replica);
     if (replica->state != REPLICA_RUNNING || !replica->is_leader || host->stopping) {
         release_checkpoint(checkpoint);
     } else if (checkpoint == NULL) {
-        struct copy_budget *budget = wanted && may_copy && raft_has_snapshot_waiter(replica->raft)
-                                         ? find_budget(replica)
-                                         : NULL;
+        bool may_start =
+            wanted && raft_has_snapshot_waiter(replica->raft) && verification_permits_copy(replica);
+        struct copy_budget *budget = may_start ? find_budget(replica) : NULL;
         if (budget != NULL) {
             start_follower_checkpoint(replica, budget);
         } else if (!wanted && offered != NULL) {
@@ -390,7 +389,7 @@ void snapshot_source_run(struct replica *replica)
             (void)replica_step(replica, &(struct raft_event){.type = RAFT_EVENT_SNAPSHOT_CREATED},
                                NULL);
         }
-    } else if (!may_copy ||
+    } else if (!verification_permits_copy(replica) ||
                (checkpoint->tables != NULL &&
                 (wanted || offered == NULL || offered->id != checkpoint->snapshot.id))) {
         release_checkpoint(checkpoint);

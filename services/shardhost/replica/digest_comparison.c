@@ -602,7 +602,14 @@ void verification_choose_leader(struct replica *replica)
 
 bool verification_permits_copy(const struct replica *replica)
 {
-    return !replica->verification.diverged || replica->verification.chosen_term == replica->term;
+    if (replica->verification.chosen_term == replica->term) {
+        return true;
+    }
+
+    /* A replica can be elected before it has applied the order to rebuild it. That order would not
+     * list a member that the replica overwrites in the meantime. */
+    return !replica->verification.diverged &&
+           replica_logged_divergence(replica).state != KV_DIVERGENCE_REBUILD;
 }
 
 /* Returns whether a member that matches `kept` could lead while the others are rebuilt. A sole

@@ -610,6 +610,37 @@ Test(shardhost_verification, system_shard_is_rebuilt_although_a_new_leader_canno
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_verification, leader_is_not_copied_while_its_log_orders_its_rebuild)
+{
+    open_written_cluster();
+    set_interval(3600 * 1000);
+    run_rounds();
+
+    /* Applying is paused while a replica waits for a read from its disk. */
+    replica_at(0)->apply.paused = true;
+    struct kv_divergence_request request = {.compared_index = 1,
+                                            .resolved = true,
+                                            .rebuild = {replica_at(0)->replica_id},
+                                            .rebuild_count = 1};
+    struct nk_buf encoded = {0};
+    kv_divergence_request_encode(&request, &encoded);
+    cr_assert_eq(
+        replica_propose_internal(replica_at(0), KV_OP_DIVERGENCE, nk_buf_bytes(&encoded), NULL),
+        NK_OK);
+    nk_buf_deinit(&encoded);
+    diverge(0);
+    replace_with_snapshot(2);
+    cr_expect_eq(nk_counter_get(&host_at(2)->metrics.installed_checkpoints), 0);
+    apply_unpause(replica_at(0));
+    replica_tick(replica_at(0));
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cr_expect_eq(replica_at(at)->state, REPLICA_RUNNING);
+        cr_expect_eq(kv_digest(replica_at(at)->kv).hash, kv_digest(replica_at(1)->kv).hash);
+    }
+    test_cluster_close(&cluster);
+}
+
 /* Makes host 0 diverge while no periodic round can detect the divergence. */
 static void diverge_leader_undetected(void)
 {
