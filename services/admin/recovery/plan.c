@@ -30,12 +30,14 @@ static bool is_discarded(const struct recovery_plan *plan, uint32_t shard)
 
 static bool is_recreated(const struct recovery_plan *plan, uint32_t shard)
 {
-    return plan->shards[shard].verdict == SHARD_DATA_LOST || is_discarded(plan, shard);
+    return plan->shards[shard].verdict == SHARD_DATA_LOST ||
+           (is_discarded(plan, shard) && !plan->shards[shard].has_data);
 }
 
 static bool needs_restart(const struct recovery_plan *plan, uint32_t shard)
 {
-    return plan->shards[shard].verdict == SHARD_QUORUM_LOST || is_recreated(plan, shard);
+    enum shard_verdict verdict = plan->shards[shard].verdict;
+    return verdict == SHARD_QUORUM_LOST || verdict == SHARD_DATA_LOST || is_discarded(plan, shard);
 }
 
 static struct closure_input closure_input_of(const struct recovery_plan *plan)
@@ -61,9 +63,8 @@ static bool find_earlier_closure(const struct recovery_plan *plan, uint32_t id,
     const struct closure_input input = closure_input_of(plan);
     const struct shard_plan *shard = &plan->shards[id];
     return id != system_shard(plan) &&
-           closure_of_replica(
-               &input, shard->verdict == SHARD_QUORUM_LOST ? shard->best.replica : shard->leader,
-               out_closure);
+           closure_of_replica(&input, needs_restart(plan, id) ? shard->best.replica : shard->leader,
+                              out_closure);
 }
 
 /* The hosts report at different times, so a live group that is moving can appear to have no
@@ -259,6 +260,18 @@ static enum nk_err choose_stage(struct recovery_plan *plan, struct nk_text *reas
     return NK_OK;
 }
 
+/* Returns whether corrupt replicas make a shard unavailable, which requires no lost node. */
+static bool has_corrupt_shard(const struct recovery_reports *reports)
+{
+    struct shard_plan *shards = recovery_reports_plan_shards(reports);
+    bool found = false;
+    for (uint32_t id = 0; id <= reports->total_shards; id++) {
+        found |= shards[id].verdict == SHARD_CORRUPT;
+    }
+    nk_free(shards);
+    return found;
+}
+
 enum nk_err recovery_plan_init(const struct recovery_input *input, struct recovery_plan *out_plan,
                                struct nk_text *reason)
 {
@@ -268,7 +281,8 @@ enum nk_err recovery_plan_init(const struct recovery_input *input, struct recove
                             "bootstrap");
         return NK_CONFLICT;
     }
-    if (input->request->n_lost_nodes == 0 && newest->version.recovery == 0) {
+    if (input->request->n_lost_nodes == 0 && newest->version.recovery == 0 &&
+        !has_corrupt_shard(input->current)) {
         nk_text_add(reason, "the cluster has no earlier recovery; list the lost nodes with --lost");
         return NK_CONFLICT;
     }
@@ -306,15 +320,15 @@ static void describe_shard(const struct recovery_plan *plan, uint32_t id, struct
     message.shard = id;
     if (is_recreated(plan, id)) {
         message.action = ACTION(RECREATE);
-    } else if (shard->verdict == SHARD_CORRUPT) {
-        message.action = ACTION(SKIP_CORRUPT);
-    } else if (shard->verdict == SHARD_QUORUM_LOST) {
+    } else if (needs_restart(plan, id)) {
         message.action = ACTION(PROMOTE);
         message.node_id =
             (char *)recovery_reports_find(plan->input.current, shard->best.store)->node_id;
         message.last_term = shard->best.replica->last_term;
         message.last_index = shard->best.replica->last_index;
         message.learner = !shard->best_is_voter;
+    } else if (shard->verdict == SHARD_CORRUPT) {
+        message.action = ACTION(SKIP_CORRUPT);
     }
     Norikv__V1__RecoverResponse part = NORIKV__V1__RECOVER_RESPONSE__INIT;
     part.unavailable = (Norikv__V1__UnavailableShard *[]){&message};
@@ -449,7 +463,8 @@ static void encode_promotion(const struct recovery_plan *plan, uint32_t id, stru
     }
 }
 
-/* A discarded shard is re-created by a later plan, once its corrupt replicas have been deleted. */
+/* A discarded shard is restarted by a later plan, once its corrupt replicas have been deleted,
+ * because those replicas could otherwise still elect a leader. */
 static void encode_restart_steps(const struct recovery_plan *plan,
                                  const Norikv__Internal__V1__RecoveryReport *report,
                                  struct nk_buf *out)

@@ -50,6 +50,28 @@ static bool can_win_election(const recovery_replica *candidate,
            raft_has_quorum(&configuration, votes);
 }
 
+/* Returns whether the group has elected a corrupt replica that no intact survivor can replace. The
+ * group then has a quorum, but never becomes available. */
+static bool lacks_successor(const struct shard_survivor *survivors, size_t count, uint64_t term)
+{
+    const recovery_replica *leader = NULL;
+    for (size_t i = 0; i < count; i++) {
+        const recovery_replica *replica = survivors[i].replica;
+        if (replica != NULL && replica->awaits_successor && replica->term == term) {
+            leader = replica;
+        }
+    }
+    for (size_t i = 0; leader != NULL && i < count; i++) {
+        const recovery_replica *replica = survivors[i].replica;
+        for (size_t k = 0; replica != NULL && k < leader->n_successors; k++) {
+            if (replica->id == leader->successors[k] && !replica->corrupt) {
+                return false;
+            }
+        }
+    }
+    return leader != NULL;
+}
+
 static bool is_voter(const recovery_replica *replica)
 {
     struct raft_configuration configuration = shard_plan_configuration(replica);
@@ -123,15 +145,17 @@ struct shard_plan shard_plan_make(const struct shard_survivor *survivors, size_t
         }
     }
     electable = electable && !NK_BUG_INJECTED(recovery_restarts_electable_group);
-    bool has_data = plan.best.replica != NULL && plan.best.replica->last_index > 0;
-    plan.best_is_voter = has_data && is_voter(plan.best.replica);
-    if (has_data && plan.best.replica->diverged) {
+    plan.has_data = plan.best.replica != NULL && plan.best.replica->last_index > 0;
+    plan.best_is_voter = plan.has_data && is_voter(plan.best.replica);
+    if (plan.has_data && plan.best.replica->diverged) {
         list_learners(survivors, count, &plan);
     }
-    plan.verdict = plan.leader != NULL        ? SHARD_AVAILABLE
-                   : has_corrupt && !has_data ? SHARD_CORRUPT
-                   : electable                ? SHARD_ELECTABLE
-                   : has_data                 ? SHARD_QUORUM_LOST
-                                              : SHARD_DATA_LOST;
+    bool blocked_by_corruption =
+        has_corrupt && (!plan.has_data || lacks_successor(survivors, count, plan.highest_term));
+    plan.verdict = plan.leader != NULL     ? SHARD_AVAILABLE
+                   : blocked_by_corruption ? SHARD_CORRUPT
+                   : electable             ? SHARD_ELECTABLE
+                   : plan.has_data         ? SHARD_QUORUM_LOST
+                                           : SHARD_DATA_LOST;
     return plan;
 }

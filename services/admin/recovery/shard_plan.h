@@ -30,7 +30,8 @@ enum shard_verdict {
     /* No survivor has any log entry. */
     SHARD_DATA_LOST,
 
-    /* Only corrupt replicas may have log entries. */
+    /* Only corrupt replicas may have log entries, or no intact replica can replace a corrupt
+     * leader. */
     SHARD_CORRUPT,
 };
 
@@ -40,7 +41,8 @@ struct shard_plan {
     /* The intact replica with the most up-to-date log. `best.replica` is NULL if there is none. */
     struct shard_survivor best;
 
-    /* Whether that replica is a voter in its own configuration. */
+    /* Whether that replica has log entries, and whether it is a voter in its own configuration. */
+    bool has_data;
     bool best_is_voter;
 
     /* If that replica has an unresolved divergence, the IDs of the other survivors that remain in

@@ -50,8 +50,9 @@ static const char help[] =
     "  --lost NODES      the comma-separated IDs of the nodes whose data is lost\n"
     "  --confirm         carry out the plan, and wait until every shard has a leader\n"
     "  --discard-corrupt\n"
-    "                    if all surviving replicas of a shard are corrupt, delete them and\n"
-    "                    re-create the shard empty\n" CTL_ADMIN_HELP "\n"
+    "                    if all up-to-date replicas of a shard are corrupt, delete them, and\n"
+    "                    restart the shard from an older replica or empty; omit --lost if no\n"
+    "                    node is lost\n" CTL_ADMIN_HELP "\n"
     "Exit status: 0 on success; 1 if the request was rejected, or if shards are still\n"
     "unavailable after --confirm; 2 on any other error.\n"
     "\n"
@@ -103,7 +104,7 @@ static void print_action(const Norikv__V1__UnavailableShard *shard)
     } else if (shard->action == ACTION(RECREATE)) {
         (void)fputs("Re-create as empty shards, because no intact replica has survived", stdout);
     } else if (shard->action == ACTION(SKIP_CORRUPT)) {
-        (void)fputs("Leave unavailable, because only corrupt replicas have survived", stdout);
+        (void)fputs("Leave unavailable, because all up-to-date replicas are corrupt", stdout);
     } else {
         (void)fputs("Wait for an election, because a quorum has survived", stdout);
     }
@@ -450,8 +451,8 @@ static void recover(struct ctl_admin *command, Norikv__V1__RecoverRequest *reque
         (void)fflush(stdout);
         (void)ctl_fail(command->name,
                        response->n_unavailable == count_action(response, ACTION(SKIP_CORRUPT))
-                           ? "some shards have only corrupt replicas; add --discard-corrupt to "
-                             "re-create them empty"
+                           ? "all up-to-date replicas of some shards are corrupt; add "
+                             "--discard-corrupt to delete those replicas"
                            : "some shards are still unavailable; check the disks of the surviving "
                              "nodes and the network between them, and repeat the command");
         command->exit = CTL_BAD;

@@ -81,6 +81,23 @@ static void describe_divergence(const struct replica *replica,
                         (logged == KV_DIVERGENCE_UNRESOLVED || replica->verification.diverged);
 }
 
+/* Lists the members that could replace a corrupt leader. Such a leader cannot send snapshots, and
+ * it promotes a learner only if it is the sole voter. */
+static void describe_successors(const struct replica *replica, struct nk_arena *arena,
+                                Norikv__Internal__V1__RecoveryReplica *message)
+{
+    const struct raft_configuration *group = raft_current_configuration(replica->raft);
+    message->awaits_successor = true;
+    message->successors = nk_arena_alloc(arena, group->count * sizeof *message->successors);
+    for (size_t i = 0; i < group->count; i++) {
+        raft_id id = group->members[i].id;
+        if (id != replica->replica_id && !raft_needs_snapshot(replica->raft, id) &&
+            (raft_is_voter(group, id) || replica_is_sole_voter(replica))) {
+            message->successors[message->n_successors++] = id;
+        }
+    }
+}
+
 /* Returns whether the state machine reflects all entries of earlier terms, which include the
  * command with which a recovery has closed the shard. */
 static bool has_applied_current_term(const struct replica *replica)
@@ -109,6 +126,9 @@ static Norikv__Internal__V1__RecoveryReplica *describe_replica(const struct repl
     if (!message->corrupt && replica->kv != NULL) {
         describe_divergence(replica, message);
         describe_restore_phase(replica, arena, message);
+    }
+    if (replica->state == REPLICA_REPAIRING && status.role == RAFT_ROLE_LEADER) {
+        describe_successors(replica, arena, message);
     }
     if (message->may_vote && raft_current_configuration(replica->raft)->count > 0) {
         struct nk_buf encoded = {0};

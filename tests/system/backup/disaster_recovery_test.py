@@ -384,6 +384,33 @@ class DisasterRecovery(unittest.TestCase):
         self.cluster.create(3)
         self.cluster.wait_too_few_nodes()
 
+    def test_shard_with_a_corrupt_quorum_restarts_from_a_lagging_replica(self):
+        lagging, *corrupt = self.create_cluster(3, *keys.settings(
+            raft__retained_log_bytes=0, raft__segment_bytes="4MiB", lsm__memtable_bytes="1MiB"))
+        self.cluster.stop(lagging)
+
+        def first_segment_deleted():
+            del self.cluster.acknowledged[self.cluster.create(3, bytes(500_000))]
+            return not any((node.data_dir / "raft/0000000000000001.log").exists()
+                           for node in corrupt)
+        harness.wait_for(first_segment_deleted, "the first log segment to be deleted")
+        for node in corrupt:
+            self.assertEqual(node.stop(), 0)
+        for node in corrupt:
+            (node.data_dir / "lsm/shard-3/manifest").write_bytes(b"corrupt" * 100)
+        for node in (lagging, *corrupt):
+            node.start(wait=False)
+
+        def only_shard_3_is_unavailable():
+            plan = self.cluster.wait_for_success("recover")
+            return self.shards_with(plan, "skip_corrupt") == [3] and len(plan["unavailable"]) == 1
+        harness.wait_for(only_shard_3_is_unavailable, "the plan of the recovery")
+        result = self.cluster.json("recover", "--confirm", "--discard-corrupt")
+        self.assertEqual(result["recreated_shards"], [])
+        self.follow_advice()
+        self.cluster.wait_replicas_on(lagging, *corrupt)
+        self.cluster.expect_acknowledged_writes()
+
 
 if __name__ == "__main__":
     network.main()

@@ -14,7 +14,9 @@ struct store {
     const char *roles;
     uint64_t last_term;
     uint64_t last_index;
-    enum { INTACT, CORRUPT, DIVERGED, REBUILD_ORDERED, NEVER_CREATED } state;
+
+    /* A CORRUPT_LEADER can transfer its leadership only to member 3. */
+    enum { INTACT, CORRUPT, CORRUPT_LEADER, DIVERGED, REBUILD_ORDERED, NEVER_CREATED } state;
 };
 
 static void encode_roles(const char *roles, struct nk_buf *out)
@@ -33,6 +35,7 @@ static void encode_roles(const char *roles, struct nk_buf *out)
 /* The list ends with store 0. The result's `best.replica` must not be dereferenced. */
 static struct shard_plan plan_stores(const struct store *stores)
 {
+    static uint64_t successor = 3;
     struct shard_survivor survivors[8] = {0};
     Norikv__Internal__V1__RecoveryReplica replicas[NK_COUNT_OF(survivors)];
     struct nk_buf configurations[NK_COUNT_OF(survivors)] = {0};
@@ -47,7 +50,10 @@ static struct shard_plan plan_stores(const struct store *stores)
                 .last_term = store->last_term,
                 .last_index = store->last_index,
                 .configuration = nk_binary_of(nk_buf_bytes(&configurations[count])),
-                .corrupt = store->state == CORRUPT,
+                .corrupt = store->state == CORRUPT || store->state == CORRUPT_LEADER,
+                .awaits_successor = store->state == CORRUPT_LEADER,
+                .successors = &successor,
+                .n_successors = store->state == CORRUPT_LEADER,
                 .diverged = store->state == DIVERGED,
                 .rebuild_ordered = store->state == REBUILD_ORDERED,
                 .may_vote = true,
@@ -122,6 +128,15 @@ Test(shard_plan, corrupt_replica_votes_but_is_never_chosen)
     cr_assert_eq(PLAN({1, "vvvl", 1, 9, CORRUPT}, {4, "vvvl", 0, 0, INTACT}).verdict,
                  SHARD_CORRUPT);
     expect_restart_on(PLAN({1, "vvvvv", 1, 9, CORRUPT}, {2, "vvvvv", 1, 8, INTACT}), 2, true);
+}
+
+Test(shard_plan, corrupt_leader_needs_an_intact_successor)
+{
+    const struct store leader = {1, "vvv", 2, 90, CORRUPT_LEADER};
+    const struct store lagging = {2, "vvv", 1, 8, INTACT};
+    cr_expect_eq(PLAN(leader, lagging).verdict, SHARD_CORRUPT);
+    cr_expect_eq(PLAN(leader, lagging, {3, "vvv", 2, 90, CORRUPT}).verdict, SHARD_CORRUPT);
+    cr_expect_eq(PLAN(leader, lagging, {3, "vvv", 2, 80, INTACT}).verdict, SHARD_ELECTABLE);
 }
 
 Test(shard_plan, fingerprint_reveals_a_replica_that_was_created_and_deleted)

@@ -641,6 +641,36 @@ Test(shardhost_verification, leader_is_not_copied_while_its_log_orders_its_rebui
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_verification, recovery_report_shows_that_a_lagging_replica_cannot_take_over)
+{
+    open_cluster_with_offline_host();
+    diverge(1);
+    write_and_verify();
+    cr_assert_eq(keep(0), NK_OK);
+    run_rounds();
+    raft_id lost = replica_at(0)->replica_id;
+    test_cluster_kill(&cluster, 0);
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 3 * REBUILD_MS);
+    cr_assert(!replica_at(1)->is_leader && !replica_at(2)->is_leader);
+
+    uint64_t id =
+        test_host_send(&cluster.hosts[1], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RECOVERY_REPORT,
+                       (struct nk_bytes){0});
+    test_cluster_run(&cluster, 1);
+    struct nk_arena arena;
+    nk_arena_init(&arena, 4 * NK_KIB, 0);
+    const Norikv__Internal__V1__RecoveryReport *report = (const void *)nk_unpack(
+        &norikv__internal__v1__recovery_report__descriptor,
+        nk_bytes_of_binary(test_host_reply(&cluster.hosts[1], id)->response), &arena);
+    cr_assert_eq(report->replicas[0]->shard, TEST_HOST_SHARD);
+    cr_assert(report->replicas[0]->awaits_successor);
+    cr_assert_eq(report->replicas[0]->n_successors, 1);
+    cr_expect_eq(report->replicas[0]->successors[0], lost);
+    nk_arena_deinit(&arena);
+    test_cluster_close(&cluster);
+}
+
 /* Makes host 0 diverge while no periodic round can detect the divergence. */
 static void diverge_leader_undetected(void)
 {
