@@ -150,6 +150,10 @@ bool backup_ops_admit_restore(const struct request *request)
         command->backup == 0) {
         /* Only a restore that replaces the shard closes it without naming a backup. */
         verification_choose_leader(replica);
+    } else if (command->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__ABANDON &&
+               command->operation == kv_restore(replica->kv).operation) {
+        /* The restore has closed the shard, so the quorum no longer depends on a snapshot. */
+        verification_withdraw_choice(replica);
     }
     if (replica->term < command->term_min && !NK_BUG_INJECTED(restore_does_not_advance_term)) {
         struct raft_event event = {.type = RAFT_EVENT_SKIP_TERMS, .u.term = command->term_min};

@@ -600,6 +600,11 @@ void verification_choose_leader(struct replica *replica)
     replica->verification.chosen_term = replica->term;
 }
 
+void verification_withdraw_choice(struct replica *replica)
+{
+    replica->verification.chosen_term = 0;
+}
+
 bool verification_permits_copy(const struct replica *replica)
 {
     if (replica->verification.chosen_term == replica->term) {

@@ -60,6 +60,9 @@ void verification_prepare_removal(struct replica *replica);
  * does not apply to a later divergence. */
 void verification_choose_leader(struct replica *replica);
 
+/* Reverts verification_choose_leader. */
+void verification_withdraw_choice(struct replica *replica);
+
 /* Returns whether the leader may send snapshots. While a divergence is unresolved, a snapshot could
  * overwrite the only correct replica. */
 bool verification_permits_copy(const struct replica *replica);

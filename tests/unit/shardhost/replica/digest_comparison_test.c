@@ -828,6 +828,24 @@ Test(shardhost_verification, restore_replaces_a_shard_although_the_quorum_needs_
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_verification, abandoned_restore_does_not_choose_a_replica)
+{
+    open_cluster_with_copied_divergence();
+    Norikv__Internal__V1__RestoreCommand command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
+    command.operation = 1;
+    for (size_t i = 0; i < 2; i++) {
+        command.step = i == 0 ? NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__CLOSE
+                              : NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__ABANDON;
+        uint64_t id = test_host_send_message(
+            &cluster.hosts[0], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE, &command.base);
+        test_cluster_run(&cluster, 100);
+        cr_assert_eq(test_host_err(&cluster.hosts[0], id), NK_OK);
+    }
+    replace_with_snapshot(2);
+    cr_expect_eq(replica_at(2)->state, REPLICA_REPAIRING);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_verification, restore_reads_from_a_new_leader_although_the_quorum_needs_a_snapshot)
 {
     open_diverged_cluster_with_lagging_host();
