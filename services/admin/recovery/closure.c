@@ -181,11 +181,11 @@ static struct closure describe_closure(const struct newest_backups *backups, uin
 /* ---- Closures ---- */
 
 bool closure_of_restart(const struct closure_input *input, uint32_t shard,
-                        const struct shard_survivor *survivor, struct closure *out_closure)
+                        const struct shard_plan *plan, struct closure *out_closure)
 {
-    const recovery_replica *replica = survivor != NULL ? survivor->replica : NULL;
+    const recovery_replica *replica = plan != NULL ? plan->best.replica : NULL;
     struct closure closure = describe_closure(input->backups, shard, replica);
-    enum standing standing = survivor != NULL ? standing_of(input, survivor) : STANDING_UNKNOWN;
+    enum standing standing = replica != NULL ? standing_of(input, &plan->best) : STANDING_UNKNOWN;
     Norikv__V1__ClosedShard__Reason *reason = &closure.description.reason;
     if (replica == NULL) {
         *reason = REASON(NO_SURVIVOR);
@@ -197,6 +197,9 @@ bool closure_of_restart(const struct closure_input *input, uint32_t shard,
                is_behind(&closure.survivor, &input->backups->corrupt_shards[shard])) {
         /* A corrupt backup cannot be restored, but it still proves that writes are missing. */
         *reason = REASON(BEHIND_BACKUP);
+    } else if (plan->best_is_behind) {
+        /* The missing entries may include an order to rebuild this replica. */
+        *reason = REASON(BEHIND_CORRUPT_REPLICA);
     } else if (standing == STANDING_UNKNOWN) {
         *reason = REASON(MEMBERS_UNKNOWN);
     } else if (input->backups->error[0] != '\0') {

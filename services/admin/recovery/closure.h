@@ -23,10 +23,10 @@ struct closure {
     Norikv__Internal__V1__SurvivorPosition survivor;
 };
 
-/* Returns whether a shard must be closed when it restarts from `survivor`, which is NULL if the
+/* Returns whether a shard must be closed when it restarts according to `plan`, which is NULL if the
  * shard is re-created. If so, fills in *out_closure, which borrows from the input. */
 bool closure_of_restart(const struct closure_input *input, uint32_t shard,
-                        const struct shard_survivor *survivor, struct closure *out_closure);
+                        const struct shard_plan *plan, struct closure *out_closure);
 
 /* Returns whether the log of `replica`, which may be NULL, has already closed the shard, and if so,
  * fills in *out_closure. */

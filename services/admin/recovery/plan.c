@@ -51,7 +51,7 @@ static bool find_closure(const struct recovery_plan *plan, uint32_t id, struct c
 {
     const struct closure_input input = closure_input_of(plan);
     return id != system_shard(plan) && needs_restart(plan, id) &&
-           closure_of_restart(&input, id, is_recreated(plan, id) ? NULL : &plan->shards[id].best,
+           closure_of_restart(&input, id, is_recreated(plan, id) ? NULL : &plan->shards[id],
                               out_closure);
 }
 

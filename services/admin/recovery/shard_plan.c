@@ -147,6 +147,10 @@ struct shard_plan shard_plan_make(const struct shard_survivor *survivors, size_t
     electable = electable && !NK_BUG_INJECTED(recovery_restarts_electable_group);
     plan.has_data = plan.best.replica != NULL && plan.best.replica->last_index > 0;
     plan.best_is_voter = plan.has_data && is_voter(plan.best.replica);
+    for (size_t i = 0; plan.has_data && i < count; i++) {
+        plan.best_is_behind |=
+            survivors[i].replica != NULL && has_newer_log(survivors[i].replica, plan.best.replica);
+    }
     if (plan.has_data && plan.best.replica->diverged) {
         list_learners(survivors, count, &plan);
     }

@@ -45,6 +45,9 @@ struct shard_plan {
     bool has_data;
     bool best_is_voter;
 
+    /* Whether a corrupt or diverged survivor has a newer log than that replica. */
+    bool best_is_behind;
+
     /* If that replica has an unresolved divergence, the IDs of the other survivors that remain in
      * the group, so that an operator can choose one of them. */
     raft_id learners[RAFT_MEMBERS_MAX];

@@ -407,6 +407,7 @@ class DisasterRecovery(unittest.TestCase):
         harness.wait_for(only_shard_3_is_unavailable, "the plan of the recovery")
         result = self.cluster.json("recover", "--confirm", "--discard-corrupt")
         self.assertEqual(result["recreated_shards"], [])
+        self.assertEqual([each["shard"] for each in result["closed_shards"]], [3])
         self.follow_advice()
         self.cluster.wait_replicas_on(lagging, *corrupt)
         self.cluster.expect_acknowledged_writes()

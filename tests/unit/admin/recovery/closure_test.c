@@ -85,9 +85,9 @@ static void expect_closure(struct situation situation, int reason, int remedy)
                                            .corrupt_shards = &corrupt,
                                            .error = {situation.backups_unreadable ? 'x' : '\0'}};
     const struct closure_input input = {&reports, &registry, &backups};
-    const struct shard_survivor survivor = {.store = 1, .replica = &replica};
+    const struct shard_plan plan = {.best = {.store = 1, .replica = &replica}};
     struct closure closure;
-    bool closed = closure_of_restart(&input, 0, situation.no_survivor ? NULL : &survivor, &closure);
+    bool closed = closure_of_restart(&input, 0, situation.no_survivor ? NULL : &plan, &closure);
     cr_expect_eq(closed ? (int)closure.description.reason : OPEN, reason);
     cr_expect_eq(closed ? (int)closure.description.remedy : OPEN, remedy);
     nk_buf_deinit(&encoded);
