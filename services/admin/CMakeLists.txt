@@ -2,12 +2,13 @@ add_subdirectory(backup/archive)
 nk_library(admin LAYER 8
   SOURCES admin.c api.c
     backup/create.c backup/cron.c backup/deletion.c backup/locations.c backup/manager.c
-    backup/ownership.c backup/queue_hooks.c backup/restore.c backup/retention.c
-    backup/schedules.c backup/retrying_target.c backup/transfer_windows.c backup/verify.c
+    backup/newest_backups.c backup/ownership.c backup/queue_hooks.c backup/restore.c
+    backup/retention.c backup/schedules.c backup/retrying_target.c backup/transfer_windows.c
+    backup/verify.c
     jobs/maintenance.c jobs/queue.c jobs/runner.c
     placement/describe.c placement/downtime.c placement/loop.c placement/observer.c
-    recovery/closure.c recovery/lost_stores.c recovery/newest_backups.c recovery/plan.c
-    recovery/reports.c recovery/round.c recovery/shard_plan.c
+    recovery/closure.c recovery/lost_stores.c recovery/plan.c recovery/reports.c
+    recovery/round.c recovery/shard_plan.c
     state/admin_state.c state/identity.c state/messages.c state/system_record.c
     state/stability.c state/users.c
   DEPS archive checkpoint_reader raft_configuration placement nk_secret nk_rpc nk_view nk_bus

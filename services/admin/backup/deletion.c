@@ -1,12 +1,18 @@
 #include "services/admin/backup/deletion.h"
 
+#include <inttypes.h>
+
 #include "common/base/alloc.h"
 #include "common/service/copy_string.h"
 #include "services/admin/backup/job_types.h"
 #include "services/admin/backup/locations.h"
+#include "services/admin/backup/newest_backups.h"
 #include "services/admin/backup/ownership.h"
 #include "services/admin/backup/retention.h"
 #include "services/admin/backup/manager.h"
+
+/* The maximum number of shards that a deletion queries at a time. */
+#define SHARDS_PARALLEL ((size_t)32)
 
 static bool is_owned(const struct task *task, const Norikv__V1__Backup *backup)
 {
@@ -115,6 +121,10 @@ struct deletion {
     /* The backup's directory, and whether the cluster has stopped using it. */
     struct archive archive;
     bool is_former_directory;
+
+    /* The shards whose newest data in any intact backup is in this backup. */
+    uint32_t *shards;
+    size_t shard_count;
 };
 
 /* Sets `is_former_directory` if this cluster made the backup before a recovery, and now uses
@@ -200,6 +210,58 @@ static void locate_backup(struct task *task)
     task_run_on_worker(task, locate_backup_run, record_search);
 }
 
+static void find_dependent_shards_run(struct task *task)
+{
+    struct admin *admin = task->job->admin;
+    struct deletion *deletion = task->job->state;
+    struct newest_backups newest;
+    newest_backups_read(backup_target(admin), &admin->identity, &newest);
+    deletion->shards = nk_alloc_zero(admin->identity.total_shards, sizeof *deletion->shards);
+    for (uint32_t id = 0; id < admin->identity.total_shards; id++) {
+        if (newest.shards[id].index > 0 &&
+            strcmp(newest.shards[id].id, task->job->operation->backup_id) == 0) {
+            deletion->shards[deletion->shard_count++] = id;
+        }
+    }
+    nk_text_add(&task->reason, newest.error);
+    task->err = newest.error[0] != '\0' ? NK_IO : NK_OK;
+    newest_backups_deinit(&newest);
+}
+
+static void find_dependent_shards(struct task *task)
+{
+    task_run_on_worker(task, find_dependent_shards_run, task_finish);
+}
+
+static size_t count_dependent_shards(struct job *job)
+{
+    return ((struct deletion *)job->state)->shard_count;
+}
+
+static uint32_t shard_of(const struct task *task)
+{
+    return ((struct deletion *)task->job->state)->shards[task->index];
+}
+
+/* The backup may be the last good copy of a shard that is unavailable, closed or diverged. */
+static void require_serving_shard(struct task *task)
+{
+    const Norikv__Internal__V1__ReadPoint *point =
+        task->err == NK_OK ? task_response(task, &norikv__internal__v1__read_point__descriptor)
+                           : NULL;
+    if (point == NULL || !point->serving) {
+        job_fail(task->job,
+                 "cannot delete the newest backup of shard %" PRIu32 " while that shard is %s; "
+                 "follow the advice of \"norikvctl status\" first",
+                 shard_of(task), point == NULL ? "unavailable" : "closed or diverged");
+    }
+}
+
+static void check_dependent_shard(struct task *task)
+{
+    task_read_point(task, shard_of(task), NULL, require_serving_shard);
+}
+
 /* The sweep is limited to the operations up to that of the backup, which have all finished. */
 static enum nk_err delete_from_former_directory(struct task *task)
 {
@@ -250,8 +312,15 @@ static void delete_backup(struct task *task)
     task_run_on_worker(task, delete_run, record_deletion);
 }
 
+static void release_deletion(struct job *job)
+{
+    nk_free(((struct deletion *)job->state)->shards);
+}
+
 static const struct step delete_steps[] = {
     {.name = "locating the backup", .stage = 1, .begin = locate_backup},
+    {.name = "finding the shards that depend on it", .stage = 1, .begin = find_dependent_shards},
+    {"checking shards", 1, count_dependent_shards, SHARDS_PARALLEL, check_dependent_shard, NULL},
     {.name = "deleting", .stage = 2, .begin = delete_backup},
     {0},
 };
@@ -260,4 +329,5 @@ const struct job_type delete_job_type = {
     .steps = delete_steps,
     .final_stage = 2,
     .state_size = sizeof(struct deletion),
+    .release = release_deletion,
 };

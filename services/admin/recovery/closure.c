@@ -199,7 +199,7 @@ bool closure_of_restart(const struct closure_input *input, uint32_t shard,
         *reason = REASON(BEHIND_BACKUP);
     } else if (plan->best_is_behind) {
         /* The missing entries may include an order to rebuild this replica. */
-        *reason = REASON(BEHIND_CORRUPT_REPLICA);
+        *reason = REASON(BEHIND_REPLICA);
     } else if (standing == STANDING_UNKNOWN) {
         *reason = REASON(MEMBERS_UNKNOWN);
     } else if (input->backups->error[0] != '\0') {

@@ -4,7 +4,7 @@
  * it. README.md explains the rules. The module performs no I/O. */
 
 #include "proto/norikv/v1/admin.pb-c.h"
-#include "services/admin/recovery/newest_backups.h"
+#include "services/admin/backup/newest_backups.h"
 #include "services/admin/recovery/reports.h"
 
 /* The evidence from which closures are derived. All pointers are borrowed. */

@@ -4,7 +4,7 @@
  * The module performs no I/O and reads no clock. */
 
 #include "services/admin/recovery/lost_stores.h"
-#include "services/admin/recovery/newest_backups.h"
+#include "services/admin/backup/newest_backups.h"
 
 /* The pointers are borrowed for the lifetime of the plan. */
 struct recovery_input {

@@ -92,6 +92,24 @@ static bool is_better_survivor(const recovery_replica *replica, const recovery_r
            (!has_newer_log(best, replica) && replica->id < best->id);
 }
 
+/* A member that a survivor has deleted counts as newer. It was either discarded because it was
+ * corrupt, or removed by a configuration that `best` lacks. */
+static bool is_behind_survivor(const recovery_replica *best, const struct shard_survivor *survivors,
+                               size_t count)
+{
+    struct raft_configuration configuration = shard_plan_configuration(best);
+    bool behind = false;
+    for (size_t i = 0; i < count; i++) {
+        const struct shard_survivor *other = &survivors[i];
+        behind |= other->replica != NULL && has_newer_log(other->replica, best);
+        for (size_t k = 0; other->replica == NULL && k < configuration.count; k++) {
+            const struct raft_member *member = &configuration.members[k];
+            behind |= member->store == other->store && member->id <= other->highest_id;
+        }
+    }
+    return behind;
+}
+
 /* Lists the members whose logs end in the same term as the best log, and are therefore prefixes of
  * it. Any other log could conflict with the best log below its commit index. */
 static void list_learners(const struct shard_survivor *survivors, size_t count,
@@ -147,10 +165,7 @@ struct shard_plan shard_plan_make(const struct shard_survivor *survivors, size_t
     electable = electable && !NK_BUG_INJECTED(recovery_restarts_electable_group);
     plan.has_data = plan.best.replica != NULL && plan.best.replica->last_index > 0;
     plan.best_is_voter = plan.has_data && is_voter(plan.best.replica);
-    for (size_t i = 0; plan.has_data && i < count; i++) {
-        plan.best_is_behind |=
-            survivors[i].replica != NULL && has_newer_log(survivors[i].replica, plan.best.replica);
-    }
+    plan.best_is_behind = plan.has_data && is_behind_survivor(plan.best.replica, survivors, count);
     if (plan.has_data && plan.best.replica->diverged) {
         list_learners(survivors, count, &plan);
     }

@@ -45,7 +45,7 @@ struct shard_plan {
     bool has_data;
     bool best_is_voter;
 
-    /* Whether a corrupt or diverged survivor has a newer log than that replica. */
+    /* Whether another survivor, which cannot restart the shard, has or may have had a newer log. */
     bool best_is_behind;
 
     /* If that replica has an unresolved divergence, the IDs of the other survivors that remain in

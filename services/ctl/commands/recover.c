@@ -158,8 +158,8 @@ static const char *describe_reason(Norikv__V1__ClosedShard__Reason reason)
         return "survivor was replaced";
     case REASON(BEHIND_BACKUP):
         return "survivor is behind the backup";
-    case REASON(BEHIND_CORRUPT_REPLICA):
-        return "survivor is behind a corrupt replica";
+    case REASON(BEHIND_REPLICA):
+        return "survivor is behind another replica";
     case REASON(MEMBERS_UNKNOWN):
         return "survivor may have been replaced";
     case REASON(BACKUPS_UNREADABLE):

@@ -287,6 +287,8 @@ class DisasterRecovery(unittest.TestCase):
         self.assertIn("is incomplete and lacks shard 0",
                       self.cluster.json("restore", incomplete, "--shards", "0", code=1)["message"])
         self.cluster.json("backup", "delete", incomplete)
+        self.assertIn("cannot delete the newest backup of shard 0",
+                      self.cluster.json("backup", "delete", complete, code=1)["message"])
         self.assertEqual(self.follow_advice("n1,n2,n3"), [f"restore {complete} --shards 0"])
         self.cluster.expect_acknowledged_writes()
         wait_for_backups(("good", True), ("good", False))

@@ -99,12 +99,13 @@ class RestoreShards(backups.Test):
         self.settings = s3.settings
         cluster, other = self.filled_cluster()
         cluster.fill({key_in(2): b"new"})
-        backup = cluster.back_up()
+        backup, newest = cluster.back_up(), cluster.back_up()
         with backups.stalled_restore(cluster, s3, backup, "--shards", "2,5",
                                      "--replace") as operation:
             cluster.admin("CancelOperation", id=operation)
             cluster.json("operations", operation, code=1)
         cluster.json("backup", "delete", backup)
+        self.expect_error(cluster.ctl("backup", "delete", newest), 1, "is closed or diverged")
         cluster.nodes[0].kill()
         cluster.start()
         self.expect_error(cluster.ctl("get", key_in(5).decode()), 2, "RESTORING")

@@ -1,4 +1,4 @@
-#include "services/admin/recovery/newest_backups.h"
+#include "services/admin/backup/newest_backups.h"
 
 #include <stdlib.h>
 

@@ -1,7 +1,8 @@
 #pragma once
 
-/* Finds the newest backup of each shard, so that a recovery can compare it with the survivors. The
- * search reads only the backup target, because the system shard may be unavailable. */
+/* Finds the newest backup of each shard. A recovery compares that backup with the survivors, and a
+ * deletion protects it while the shard is not serving. The search reads only the backup target,
+ * because the system shard may be unavailable. */
 
 #include "services/admin/backup/archive/archive.h"
 #include "services/admin/state/context.h"
