@@ -79,7 +79,8 @@ static void explain_unnamed_node(const struct search *search, const char *node_i
     } else {
         nk_text_printf(
             search->reason,
-            "%s is down but is not listed as lost; start the node, or add it to the lost nodes",
+            "%s is down but is not listed as lost; start the node, or add it to the lost nodes "
+            "(\"norikvctl nodes\" shows whether other nodes are down too)",
             node_id);
     }
 }
