@@ -88,12 +88,23 @@ static enum planner_blocker explain_ineligible_node(const struct planner *planne
                                                     const struct group *group, size_t node,
                                                     enum copy_purpose purpose)
 {
-    bool avoided = projection_avoids(&planner->projection, group, node);
-    bool unreliable = planner->cluster->nodes[node].repairs_only;
-    if (!node_at(planner, node)->up || (unreliable && (avoided || purpose == COPY_FOR_MOVE))) {
+    const struct planner_node *input = &planner->cluster->nodes[node];
+    const struct projected_node *target = node_at(planner, node);
+    if (!target->up) {
         return PLANNER_BLOCKED_TARGETS_DOWN;
     }
-    return avoided ? PLANNER_BLOCKED_COPIES_STALLED : PLANNER_BLOCKED_NO_SPACE;
+    if (projection_avoids(&planner->projection, group, node)) {
+        return input->copies_stalled ? PLANNER_BLOCKED_COPIES_STALLED : PLANNER_BLOCKED_NO_LINK;
+    }
+
+    /* The stalled copy of another leader only lowers the node's rank. It can therefore explain why
+     * a move has not chosen the node, but not why a repair has no target. */
+    if (input->copies_stalled && purpose == COPY_FOR_MOVE && target->accepts_replicas &&
+        group->shard->size_bytes < target->move_space_bytes) {
+        return PLANNER_BLOCKED_COPIES_STALLED;
+    }
+    return input->repairs_only && purpose == COPY_FOR_MOVE ? PLANNER_BLOCKED_TARGETS_DOWN
+                                                           : PLANNER_BLOCKED_NO_SPACE;
 }
 
 static enum planner_blocker explain_missing_target(const struct planner *planner,
@@ -222,6 +233,11 @@ static void repair_group(struct planner *planner, struct group *group)
     }
     from = replaces_dead ? from : PLANNER_NO_NODE;
     uint16_t to = projection_choose_target(&planner->projection, group, from, COPY_FOR_REPAIR);
+    if (to != PLANNER_NO_NODE && group->shard->postponed) {
+        /* A leader postpones a repair only if it cannot flush the shard for a snapshot. */
+        block_group(planner, group, PLANNER_BLOCKED_COPIES_STALLED);
+        return;
+    }
     if (to != PLANNER_NO_NODE) {
         add_step(planner, group, from, to,
                  replaces_dead ? PLANNER_REASON_DEAD_NODE : PLANNER_REASON_UNDER_REPLICATED);
@@ -305,6 +321,44 @@ static void spread_across_zones(struct planner *planner, struct group *group)
     }
 }
 
+/* Returns why the member on `from` cannot move to a zone with at most `peers_max` other members, or
+ * PLANNER_NOT_BLOCKED if no such zone has a node without a replica. */
+static enum planner_blocker explain_unused_zone(const struct planner *planner,
+                                                const struct group *group, uint16_t from,
+                                                size_t peers_max)
+{
+    enum planner_blocker blocker = PLANNER_NOT_BLOCKED;
+    for (uint16_t i = 0; i < (uint16_t)planner->cluster->node_count; i++) {
+        const struct projected_node *node = node_at(planner, i);
+        if (!node->dead && !node->decommissioning && !projection_has_replica(group->shard, i) &&
+            projection_zone_peers(&planner->projection, group, i, from) <= peers_max) {
+            blocker = explain_ineligible_node(planner, group, i, COPY_FOR_MOVE);
+            if (blocker == PLANNER_BLOCKED_NO_SPACE) {
+                break;
+            }
+        }
+    }
+    return blocker;
+}
+
+/* Blocks a group that spread_across_zones has left crowded because the targets lack space or a
+ * link, or their copies have stalled. A target that is down is not a reason, because the group is
+ * complete without it. This is the last pass, because the group may still move for other
+ * reasons. */
+static void report_blocked_spread(struct planner *planner, struct group *group)
+{
+    if (group->live_count < group->member_count) {
+        return;
+    }
+    uint16_t from = choose_source(planner, group);
+    size_t peers = projection_zone_peers(&planner->projection, group, from, from);
+    enum planner_blocker blocker =
+        peers > 0 ? explain_unused_zone(planner, group, from, peers - 1) : PLANNER_NOT_BLOCKED;
+    if (blocker != PLANNER_NOT_BLOCKED && blocker != PLANNER_BLOCKED_TARGETS_DOWN) {
+        block_group(planner, group, blocker);
+    }
+}
+
 /* ---- Priority 3: decommissioning ---- */
 
 /* Returns the blocker of a node that would preserve the zone spread, if the move to `to` does
@@ -314,17 +368,9 @@ static enum planner_blocker find_better_zone(const struct planner *planner,
 {
     const struct projection *projection = &planner->projection;
     size_t peers = projection_zone_peers(projection, group, from, from);
-    if (projection_zone_peers(projection, group, to, from) <= peers) {
-        return PLANNER_NOT_BLOCKED;
-    }
-    for (uint16_t i = 0; i < (uint16_t)planner->cluster->node_count; i++) {
-        const struct projected_node *node = node_at(planner, i);
-        if (!node->dead && !node->decommissioning && !projection_has_replica(group->shard, i) &&
-            projection_zone_peers(projection, group, i, from) <= peers) {
-            return explain_ineligible_node(planner, group, i, COPY_FOR_MOVE);
-        }
-    }
-    return PLANNER_NOT_BLOCKED;
+    return projection_zone_peers(projection, group, to, from) <= peers
+               ? PLANNER_NOT_BLOCKED
+               : explain_unused_zone(planner, group, from, peers);
 }
 
 static void drain_member(struct planner *planner, struct group *group)
@@ -486,28 +532,44 @@ static void balance_replica_counts(struct planner *planner)
 
 /* ---- Scheduling and reporting ---- */
 
+/* The numbers of copies that a node sends and receives. */
+struct copy_counts {
+    uint32_t sending;
+    uint32_t receiving;
+};
+
+/* Adds a step's copy to the counts of its two nodes. Returns whether both are within the limit. */
+static bool count_copy(const struct planner_cluster *cluster, const struct planner_step *step,
+                       struct copy_counts *counts)
+{
+    uint32_t sending = ++counts[cluster->shards[step->shard].leader].sending;
+    uint32_t receiving = ++counts[step->to].receiving;
+    return sending <= cluster->settings.max_concurrent_copies &&
+           receiving <= cluster->settings.max_concurrent_copies;
+}
+
 /* Sets the state of each step. A copy may start if it is among the first copies in the plan for
  * both its source and its target. Queued copies count toward the limits too, because later steps
- * could otherwise keep one of the two nodes busy at all times and starve a repair. */
+ * could otherwise keep one of the two nodes busy at all times and starve an earlier step. A repair
+ * waits only for other repairs. */
 static void schedule_steps(struct planner *planner)
 {
     const struct planner_cluster *cluster = planner->cluster;
     NK_ASSERT(cluster->node_count > 0);
-    uint32_t *sending = nk_alloc_zero(cluster->node_count, sizeof *sending);
-    uint32_t *receiving = nk_alloc_zero(cluster->node_count, sizeof *receiving);
+    struct copy_counts *copies = nk_alloc_zero(cluster->node_count, sizeof *copies);
+    struct copy_counts *repairs = nk_alloc_zero(cluster->node_count, sizeof *repairs);
     for (size_t i = 0; i < planner->plan.step_count; i++) {
         struct planner_step *step = &planner->plan.steps[i];
         bool within_limits = true;
         if (cluster->shards[step->shard].postponed && step->to != PLANNER_NO_NODE &&
-            step->reason > PLANNER_REASON_UNDER_REPLICATED) {
+            step->reason != PLANNER_REASON_COMPLETE_LEARNER) {
             /* The step must not take the slot of a move that ok-to-stop is waiting for. */
             within_limits = false;
         } else if (step->to != PLANNER_NO_NODE) {
-            uint16_t leader = cluster->shards[step->shard].leader;
-            sending[leader]++;
-            receiving[step->to]++;
-            within_limits = sending[leader] <= cluster->settings.max_concurrent_copies &&
-                            receiving[step->to] <= cluster->settings.max_concurrent_copies;
+            within_limits = count_copy(cluster, step, copies);
+            if (step->from == PLANNER_NO_NODE || node_at(planner, step->from)->dead) {
+                within_limits = count_copy(cluster, step, repairs);
+            }
         }
         if (step->reason == PLANNER_REASON_COMPLETE_LEARNER) {
             step->state = PLANNER_STEP_RUNNING;
@@ -518,8 +580,8 @@ static void schedule_steps(struct planner *planner)
             step->state = within_limits ? PLANNER_STEP_READY : PLANNER_STEP_QUEUED;
         }
     }
-    nk_free(sending);
-    nk_free(receiving);
+    nk_free(copies);
+    nk_free(repairs);
 }
 
 static void report_drain(struct planner *planner, size_t node)
@@ -569,6 +631,7 @@ void planner_plan(const struct planner_cluster *cluster, struct planner_plan *ou
     balance_replica_counts(&planner);
 
     spare_capacity_assess(&planner.projection, &planner.plan);
+    run_pass(&planner, report_blocked_spread);
     schedule_steps(&planner);
     for (size_t i = 0; i < cluster->node_count; i++) {
         if (node_at(&planner, i)->decommissioning) {
@@ -629,6 +692,7 @@ const char *planner_blocker_name(enum planner_blocker blocker)
         [PLANNER_BLOCKED_TARGETS_DOWN] = "targets_down",
         [PLANNER_BLOCKED_NO_SPACE] = "no_space",
         [PLANNER_BLOCKED_COPIES_STALLED] = "copies_stalled",
+        [PLANNER_BLOCKED_NO_LINK] = "no_link",
         [PLANNER_BLOCKED_PAUSED] = "paused",
     };
     NK_ASSERT((size_t)blocker < NK_COUNT_OF(names));

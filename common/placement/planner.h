@@ -49,6 +49,10 @@ struct planner_node {
      * then receives replicas only for repairs. */
     bool repairs_only;
 
+    /* Set if a copy to this node has recently stalled. The node is then the last choice for all
+     * shards. It is not ruled out, because the sender of that copy may have been the cause. */
+    bool copies_stalled;
+
     /* The size that the node's replicas may reach before its disk is above the high watermark, and
      * their current size. */
     uint64_t capacity_bytes;
@@ -87,7 +91,8 @@ struct planner_shard {
     /* Set if the group is in a joint configuration. `replicas` then describes the new half. */
     bool joint;
 
-    /* Set if the leader currently declines to start moves, because nodes are about to stop. */
+    /* Set if the leader currently declines to start moves, because nodes are about to stop or
+     * because it cannot create a snapshot. */
     bool postponed;
 
     /* Set if the replicas differ, and it is not known which of them are correct. */
@@ -109,7 +114,8 @@ struct planner_settings {
     bool paused;
 
     /* The maximum number of shards that a node sends concurrently, and the maximum number that it
-     * receives. The source of a copy is the shard's leader. The limit must be positive. */
+     * receives. The source of a copy is the shard's leader. Moves in progress do not count when a
+     * repair starts. The limit must be positive. */
     uint32_t max_concurrent_copies;
 };
 
@@ -122,7 +128,8 @@ struct planner_cluster {
     size_t node_count;
 
     /* A square matrix over the nodes, or NULL. Element (i, j) is set if the shards that node i
-     * leads must not be copied to node j, because such a copy would make no progress. */
+     * leads must not be copied to node j, because such a copy has stalled or because there is no
+     * link. */
     const bool *avoided_targets;
 
     /* The data shards in the order of their IDs, followed by the system shard. */
@@ -192,13 +199,16 @@ enum planner_blocker {
     PLANNER_BLOCKED_REPLICA_UNAVAILABLE,
 
     /* A repair or a decommission needs a target, but every active node already has a replica, all
-     * other active nodes are down, or the nodes that are up lack disk space. */
+     * other active nodes are down, or the nodes that are up lack disk space. A lack of space also
+     * blocks a shard that should be spread across more zones. */
     PLANNER_BLOCKED_TOO_FEW_NODES,
     PLANNER_BLOCKED_TARGETS_DOWN,
     PLANNER_BLOCKED_NO_SPACE,
 
-    /* The shard needs a target, but its leader avoids the nodes that could receive the replica. */
+    /* The shard needs a target, but copies to the nodes that could receive the replica have
+     * stalled, the leader cannot flush the shard, or the leader has no link to those nodes. */
     PLANNER_BLOCKED_COPIES_STALLED,
+    PLANNER_BLOCKED_NO_LINK,
 
     /* The shard has a step, but placement is paused. */
     PLANNER_BLOCKED_PAUSED,

@@ -1,11 +1,18 @@
 #include "services/admin/backup/deletion.h"
 
+#include <inttypes.h>
+
 #include "common/base/alloc.h"
+#include "common/service/copy_string.h"
 #include "services/admin/backup/job_types.h"
 #include "services/admin/backup/locations.h"
+#include "services/admin/backup/newest_backups.h"
 #include "services/admin/backup/ownership.h"
 #include "services/admin/backup/retention.h"
 #include "services/admin/backup/manager.h"
+
+/* The maximum number of shards that a deletion queries at a time. */
+#define SHARDS_PARALLEL ((size_t)32)
 
 static bool is_owned(const struct task *task, const Norikv__V1__Backup *backup)
 {
@@ -108,13 +115,57 @@ void gc_record(struct task *task, const struct gc *gc, task_function *next)
 
 /* ---- The delete operation ---- */
 
+struct deletion {
+    struct gc gc;
+
+    /* The backup's directory, and whether the cluster has stopped using it. */
+    struct archive archive;
+    bool is_former_directory;
+
+    /* The shards whose newest data in any intact backup is in this backup. */
+    uint32_t *shards;
+    size_t shard_count;
+};
+
+/* Sets `is_former_directory` if this cluster made the backup before a recovery, and now uses
+ * another directory. A recovery can lose the record of the cluster's backups, so only the manifest
+ * shows their origin. The recovery counter excludes the backups of a clone, which have the same
+ * origin. */
+static enum nk_err check_former_directory(struct task *task)
+{
+    const struct job *job = task->job;
+    struct deletion *deletion = job->state;
+    struct nk_arena arena;
+    nk_arena_init(&arena, 64 * NK_KIB, 4 * ARCHIVE_MANIFEST_BYTES_MAX);
+    Norikv__Internal__V1__Manifest *manifest;
+    enum nk_err err = archive_manifest_get(&deletion->archive, job->operation->backup_id, &arena,
+                                           &manifest, &task->reason);
+    deletion->is_former_directory =
+        err == NK_OK && archive_manifest_has_origin(manifest, job->admin->identity.cluster_id) &&
+        manifest->summary->recovery < job->record->recovery &&
+        strcmp(deletion->archive.cluster_id,
+               ownership_archive(job->admin->ownership)->cluster_id) != 0;
+    nk_arena_deinit(&arena);
+    if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
+        nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
+        return NK_OK;
+    }
+    return err;
+}
+
 static void locate_backup_run(struct task *task)
 {
     struct ownership *ownership = task->job->admin->ownership;
+    struct deletion *deletion = task->job->state;
     const char *id = task->job->operation->backup_id;
-    struct archive found;
-    task->err = archive_find(backup_target(task->job->admin), id, &found, &task->reason);
-    if (task->err == NK_OK && ownership_includes(ownership, found.cluster_id, id)) {
+    task->err =
+        archive_find(backup_target(task->job->admin), id, &deletion->archive, &task->reason);
+    bool owned =
+        task->err == NK_OK && ownership_includes(ownership, deletion->archive.cluster_id, id);
+    if (task->err == NK_OK && !owned) {
+        task->err = check_former_directory(task);
+    }
+    if (task->err == NK_OK && (owned || deletion->is_former_directory)) {
         task->err = ownership_check_deletion(ownership, &task->reason);
     } else if (task->err == NK_OK &&
                (task->err = ownership_inspect(ownership, &task->reason)) == NK_OK) {
@@ -124,7 +175,7 @@ static void locate_backup_run(struct task *task)
                        "directory that this cluster no longer uses; delete it from the cluster "
                        "that owns it, or, if no cluster uses directory %s and you need none of its "
                        "backups, remove that directory from the target",
-                       found.cluster_id);
+                       deletion->archive.cluster_id);
     }
 }
 
@@ -144,8 +195,13 @@ static void finish_search(struct task *task)
     job_skip_remaining_steps(job);
 }
 
+/* Saves a former directory together with the next stage, because a repeated attempt cannot find the
+ * directory once the manifest has been removed. */
 static void record_search(struct task *task)
 {
+    const struct deletion *deletion = task->job->state;
+    message_set_text(&task->job->record->former_directory,
+                     deletion->is_former_directory ? deletion->archive.cluster_id : "");
     ownership_record(task, finish_search);
 }
 
@@ -154,9 +210,84 @@ static void locate_backup(struct task *task)
     task_run_on_worker(task, locate_backup_run, record_search);
 }
 
+static void find_dependent_shards_run(struct task *task)
+{
+    struct admin *admin = task->job->admin;
+    struct deletion *deletion = task->job->state;
+    struct newest_backups newest;
+    newest_backups_read(backup_target(admin), &admin->identity, &newest);
+    deletion->shards = nk_alloc_zero(admin->identity.total_shards, sizeof *deletion->shards);
+    for (uint32_t id = 0; id < admin->identity.total_shards; id++) {
+        if (newest.shards[id].index > 0 &&
+            strcmp(newest.shards[id].id, task->job->operation->backup_id) == 0) {
+            deletion->shards[deletion->shard_count++] = id;
+        }
+    }
+    nk_text_add(&task->reason, newest.error);
+    task->err = newest.error[0] != '\0' ? NK_IO : NK_OK;
+    newest_backups_deinit(&newest);
+}
+
+static void find_dependent_shards(struct task *task)
+{
+    task_run_on_worker(task, find_dependent_shards_run, task_finish);
+}
+
+static size_t count_dependent_shards(struct job *job)
+{
+    return ((struct deletion *)job->state)->shard_count;
+}
+
+static uint32_t shard_of(const struct task *task)
+{
+    return ((struct deletion *)task->job->state)->shards[task->index];
+}
+
+/* The backup may be the last good copy of a shard that is unavailable, closed or diverged. */
+static void require_serving_shard(struct task *task)
+{
+    const Norikv__Internal__V1__ReadPoint *point =
+        task->err == NK_OK ? task_response(task, &norikv__internal__v1__read_point__descriptor)
+                           : NULL;
+    if (point == NULL || !point->serving) {
+        job_fail(task->job,
+                 "cannot delete the newest backup of shard %" PRIu32 " while that shard is %s; "
+                 "follow the advice of \"norikvctl status\" first",
+                 shard_of(task), point == NULL ? "unavailable" : "closed or diverged");
+    }
+}
+
+static void check_dependent_shard(struct task *task)
+{
+    task_read_point(task, shard_of(task), NULL, require_serving_shard);
+}
+
+/* The sweep is limited to the operations up to that of the backup, which have all finished. */
+static enum nk_err delete_from_former_directory(struct task *task)
+{
+    struct ownership *ownership = task->job->admin->ownership;
+    const char *id = task->job->operation->backup_id;
+    struct archive archive = *ownership_archive(ownership);
+    nk_copy_string(archive.cluster_id, sizeof archive.cluster_id,
+                   task->job->record->former_directory);
+    struct archive_catalog catalog = {0};
+    enum nk_err err = ownership_check_deletion(ownership, &task->reason);
+    err = err == NK_OK ? archive_manifest_remove(&archive, id, &task->reason) : err;
+    err = err == NK_OK ? archive_catalog_read(&archive, &catalog, &task->reason) : err;
+    if (err == NK_OK) {
+        err = archive_sweep(&archive, &catalog, archive_operation_of(id), &task->reason);
+    }
+    archive_catalog_deinit(&catalog);
+    return err;
+}
+
 static void delete_run(struct task *task)
 {
-    struct gc *gc = task->job->state;
+    if (task->job->record->former_directory[0] != '\0') {
+        task->err = delete_from_former_directory(task);
+        return;
+    }
+    struct gc *gc = &((struct deletion *)task->job->state)->gc;
     const char *id = task->job->operation->backup_id;
     *gc = (struct gc){
         .backup_to_delete = id, .published_through = archive_operation_of(id), .sweep = true};
@@ -166,13 +297,14 @@ static void delete_run(struct task *task)
 static void report_deletion(struct task *task)
 {
     if (task_succeeded(task)) {
+        locations_remove(task->job->admin, task->job->operation->backup_id);
         job_set_message(task->job, "%s was deleted", task->job->operation->backup_id);
     }
 }
 
 static void record_deletion(struct task *task)
 {
-    gc_record(task, task->job->state, report_deletion);
+    gc_record(task, &((struct deletion *)task->job->state)->gc, report_deletion);
 }
 
 static void delete_backup(struct task *task)
@@ -180,8 +312,15 @@ static void delete_backup(struct task *task)
     task_run_on_worker(task, delete_run, record_deletion);
 }
 
+static void release_deletion(struct job *job)
+{
+    nk_free(((struct deletion *)job->state)->shards);
+}
+
 static const struct step delete_steps[] = {
     {.name = "locating the backup", .stage = 1, .begin = locate_backup},
+    {.name = "finding the shards that depend on it", .stage = 1, .begin = find_dependent_shards},
+    {"checking shards", 1, count_dependent_shards, SHARDS_PARALLEL, check_dependent_shard, NULL},
     {.name = "deleting", .stage = 2, .begin = delete_backup},
     {0},
 };
@@ -189,5 +328,6 @@ static const struct step delete_steps[] = {
 const struct job_type delete_job_type = {
     .steps = delete_steps,
     .final_stage = 2,
-    .state_size = sizeof(struct gc),
+    .state_size = sizeof(struct deletion),
+    .release = release_deletion,
 };

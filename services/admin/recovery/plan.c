@@ -30,28 +30,41 @@ static bool is_discarded(const struct recovery_plan *plan, uint32_t shard)
 
 static bool is_recreated(const struct recovery_plan *plan, uint32_t shard)
 {
-    return plan->shards[shard].verdict == SHARD_DATA_LOST || is_discarded(plan, shard);
+    return plan->shards[shard].verdict == SHARD_DATA_LOST ||
+           (is_discarded(plan, shard) && !plan->shards[shard].has_data);
 }
 
 static bool needs_restart(const struct recovery_plan *plan, uint32_t shard)
 {
-    return plan->shards[shard].verdict == SHARD_QUORUM_LOST || is_recreated(plan, shard);
+    enum shard_verdict verdict = plan->shards[shard].verdict;
+    return verdict == SHARD_QUORUM_LOST || verdict == SHARD_DATA_LOST || is_discarded(plan, shard);
 }
 
-/* Returns whether the shard is closed after the recovery, and if so, fills in *out_closure. The
- * system shard is never closed, because a restore depends on it. */
+static struct closure_input closure_input_of(const struct recovery_plan *plan)
+{
+    return (struct closure_input){plan->input.current, &plan->registry, plan->input.backups};
+}
+
+/* Returns whether the plan closes the shard, and if so, fills in *out_closure. The system shard is
+ * never closed, because a restore depends on it. */
 static bool find_closure(const struct recovery_plan *plan, uint32_t id, struct closure *out_closure)
 {
-    const struct closure_input input = {plan->input.current, &plan->registry, plan->input.backups};
+    const struct closure_input input = closure_input_of(plan);
+    return id != system_shard(plan) && needs_restart(plan, id) &&
+           closure_of_restart(&input, id, is_recreated(plan, id) ? NULL : &plan->shards[id],
+                              out_closure);
+}
+
+/* Returns whether a data shard remains closed because of an earlier command, and if so, fills in
+ * *out_closure. During an election, it is unknown which replica's log will prevail. */
+static bool find_earlier_closure(const struct recovery_plan *plan, uint32_t id,
+                                 struct closure *out_closure)
+{
+    const struct closure_input input = closure_input_of(plan);
     const struct shard_plan *shard = &plan->shards[id];
-    if (id == system_shard(plan)) {
-        return false;
-    }
-    if (needs_restart(plan, id)) {
-        return closure_of_restart(&input, id, is_recreated(plan, id) ? NULL : &shard->best,
-                                  out_closure);
-    }
-    return shard->leader != NULL && closure_of_leader(&input, shard->leader, out_closure);
+    return id != system_shard(plan) &&
+           closure_of_replica(&input, needs_restart(plan, id) ? shard->best.replica : shard->leader,
+                              out_closure);
 }
 
 /* The hosts report at different times, so a live group that is moving can appear to have no
@@ -195,8 +208,8 @@ static bool has_shards_to_restart(const struct recovery_plan *plan)
     return false;
 }
 
-/* Returns whether the request names a node that has no store left to ban, as it does when the
- * operator repeats an earlier command with an additional node. */
+/* Returns whether the request names no node, or a node that has no store left to ban, as it does
+ * when the operator repeats an earlier command with an additional node. */
 static bool extends_earlier_request(const struct recovery_plan *plan,
                                     const struct nk_cluster_registry *newest)
 {
@@ -212,7 +225,7 @@ static bool extends_earlier_request(const struct recovery_plan *plan,
             return true;
         }
     }
-    return false;
+    return request->n_lost_nodes == 0;
 }
 
 static enum nk_err choose_stage(struct recovery_plan *plan, struct nk_text *reason)
@@ -247,6 +260,18 @@ static enum nk_err choose_stage(struct recovery_plan *plan, struct nk_text *reas
     return NK_OK;
 }
 
+/* Returns whether corrupt replicas make a shard unavailable, which requires no lost node. */
+static bool has_corrupt_shard(const struct recovery_reports *reports)
+{
+    struct shard_plan *shards = recovery_reports_plan_shards(reports);
+    bool found = false;
+    for (uint32_t id = 0; id <= reports->total_shards; id++) {
+        found |= shards[id].verdict == SHARD_CORRUPT;
+    }
+    nk_free(shards);
+    return found;
+}
+
 enum nk_err recovery_plan_init(const struct recovery_input *input, struct recovery_plan *out_plan,
                                struct nk_text *reason)
 {
@@ -254,6 +279,11 @@ enum nk_err recovery_plan_init(const struct recovery_input *input, struct recove
     if (newest == NULL) {
         nk_text_add(reason, "recovery requires a running node of a cluster that has finished its "
                             "bootstrap");
+        return NK_CONFLICT;
+    }
+    if (input->request->n_lost_nodes == 0 && newest->version.recovery == 0 &&
+        !has_corrupt_shard(input->current)) {
+        nk_text_add(reason, "the cluster has no earlier recovery; list the lost nodes with --lost");
         return NK_CONFLICT;
     }
     struct recovery_plan plan = {.input = *input};
@@ -290,15 +320,15 @@ static void describe_shard(const struct recovery_plan *plan, uint32_t id, struct
     message.shard = id;
     if (is_recreated(plan, id)) {
         message.action = ACTION(RECREATE);
-    } else if (shard->verdict == SHARD_CORRUPT) {
-        message.action = ACTION(SKIP_CORRUPT);
-    } else if (shard->verdict == SHARD_QUORUM_LOST) {
+    } else if (needs_restart(plan, id)) {
         message.action = ACTION(PROMOTE);
         message.node_id =
             (char *)recovery_reports_find(plan->input.current, shard->best.store)->node_id;
         message.last_term = shard->best.replica->last_term;
         message.last_index = shard->best.replica->last_index;
         message.learner = !shard->best_is_voter;
+    } else if (shard->verdict == SHARD_CORRUPT) {
+        message.action = ACTION(SKIP_CORRUPT);
     }
     Norikv__V1__RecoverResponse part = NORIKV__V1__RECOVER_RESPONSE__INIT;
     part.unavailable = (Norikv__V1__UnavailableShard *[]){&message};
@@ -309,7 +339,7 @@ static void describe_shard(const struct recovery_plan *plan, uint32_t id, struct
 static void describe_closed_shard(const struct recovery_plan *plan, uint32_t id, struct nk_buf *out)
 {
     struct closure closure;
-    if (find_closure(plan, id, &closure)) {
+    if (find_closure(plan, id, &closure) || find_earlier_closure(plan, id, &closure)) {
         Norikv__V1__RecoverResponse part = NORIKV__V1__RECOVER_RESPONSE__INIT;
         part.closed_shards = (Norikv__V1__ClosedShard *[]){&closure.description};
         part.n_closed_shards = 1;
@@ -333,7 +363,8 @@ void recovery_plan_describe(const struct recovery_plan *plan, struct nk_buf *out
     head.banned = has_all_bans(plan, newest);
     head.backup_error = (char *)plan->input.backups->error;
     for (uint32_t id = 0; id < system_shard(plan); id++) {
-        head.has_backup |= plan->input.backups->shards[id].id != NULL;
+        head.has_backup |= plan->input.backups->shards[id].id != NULL ||
+                           plan->input.backups->corrupt_shards[id].id != NULL;
     }
     head.n_surviving_nodes = reports->count;
     head.surviving_nodes = nk_alloc_zero(reports->count, sizeof *head.surviving_nodes);
@@ -366,7 +397,8 @@ static uint64_t choose_new_store(const struct nk_cluster_registry *registry, uin
 }
 
 /* `replica` is NULL if the store has no replica of the shard. `first_command` may be NULL. */
-static void encode_step(uint32_t shard, Norikv__Internal__V1__RecoveryStep__Action action,
+static void encode_step(const struct recovery_plan *plan, uint32_t shard,
+                        Norikv__Internal__V1__RecoveryStep__Action action,
                         const Norikv__Internal__V1__RecoveryReplica *replica,
                         Norikv__Internal__V1__RestoreCommand *first_command, struct nk_buf *out)
 {
@@ -378,6 +410,10 @@ static void encode_step(uint32_t shard, Norikv__Internal__V1__RecoveryStep__Acti
         step.replica_id = replica->id;
         step.last_term = replica->last_term;
         step.last_index = replica->last_index;
+    }
+    if (action == STEP(PROMOTE)) {
+        step.learners = plan->shards[shard].learners;
+        step.n_learners = plan->shards[shard].learner_count;
     }
     Norikv__Internal__V1__RecoverySteps part = NORIKV__INTERNAL__V1__RECOVERY_STEPS__INIT;
     part.steps = (Norikv__Internal__V1__RecoveryStep *[]){&step};
@@ -411,7 +447,7 @@ static void encode_promotion(const struct recovery_plan *plan, uint32_t id, stru
     if (find_closure(plan, id, &closure)) {
         command.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__AWAIT;
         command.survivor = &closure.survivor;
-        encode_step(id, STEP(PROMOTE), replica, &command, out);
+        encode_step(plan, id, STEP(PROMOTE), replica, &command, out);
     } else if (id == system_shard(plan) && is_recreated(plan, id)) {
         struct nk_buf state = {0};
         encode_initial_admin_state(&plan->registry, &state);
@@ -420,14 +456,15 @@ static void encode_promotion(const struct recovery_plan *plan, uint32_t id, stru
         record.value = nk_binary_of(nk_buf_bytes(&state));
         command.records = (Norikv__Internal__V1__RestoredRecord *[]){&record};
         command.n_records = 1;
-        encode_step(id, STEP(PROMOTE), replica, &command, out);
+        encode_step(plan, id, STEP(PROMOTE), replica, &command, out);
         nk_buf_deinit(&state);
     } else {
-        encode_step(id, STEP(PROMOTE), replica, NULL, out);
+        encode_step(plan, id, STEP(PROMOTE), replica, NULL, out);
     }
 }
 
-/* A discarded shard is re-created by a later plan, once its corrupt replicas have been deleted. */
+/* A discarded shard is restarted by a later plan, once its corrupt replicas have been deleted,
+ * because those replicas could otherwise still elect a leader. */
 static void encode_restart_steps(const struct recovery_plan *plan,
                                  const Norikv__Internal__V1__RecoveryReport *report,
                                  struct nk_buf *out)
@@ -435,7 +472,7 @@ static void encode_restart_steps(const struct recovery_plan *plan,
     for (size_t i = 0; i < report->n_replicas; i++) {
         const Norikv__Internal__V1__RecoveryReplica *replica = report->replicas[i];
         if (replica->corrupt && is_discarded(plan, replica->shard)) {
-            encode_step(replica->shard, STEP(DISCARD), replica, NULL, out);
+            encode_step(plan, replica->shard, STEP(DISCARD), replica, NULL, out);
         }
     }
     for (uint32_t id = 0; id <= system_shard(plan); id++) {

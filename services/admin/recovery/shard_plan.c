@@ -50,6 +50,28 @@ static bool can_win_election(const recovery_replica *candidate,
            raft_has_quorum(&configuration, votes);
 }
 
+/* Returns whether the group has elected a corrupt replica that no intact survivor can replace. The
+ * group then has a quorum, but never becomes available. */
+static bool lacks_successor(const struct shard_survivor *survivors, size_t count, uint64_t term)
+{
+    const recovery_replica *leader = NULL;
+    for (size_t i = 0; i < count; i++) {
+        const recovery_replica *replica = survivors[i].replica;
+        if (replica != NULL && replica->awaits_successor && replica->term == term) {
+            leader = replica;
+        }
+    }
+    for (size_t i = 0; leader != NULL && i < count; i++) {
+        const recovery_replica *replica = survivors[i].replica;
+        for (size_t k = 0; replica != NULL && k < leader->n_successors; k++) {
+            if (replica->id == leader->successors[k] && !replica->corrupt) {
+                return false;
+            }
+        }
+    }
+    return leader != NULL;
+}
+
 static bool is_voter(const recovery_replica *replica)
 {
     struct raft_configuration configuration = shard_plan_configuration(replica);
@@ -62,8 +84,51 @@ static bool is_better_survivor(const recovery_replica *replica, const recovery_r
     if (NK_BUG_INJECTED(recovery_promotes_oldest_log) && best != NULL) {
         return replica->last_index > 0 && has_newer_log(best, replica);
     }
+    if (best != NULL && replica->rebuild_ordered != best->rebuild_ordered &&
+        replica->last_index > 0 && best->last_index > 0) {
+        return best->rebuild_ordered;
+    }
     return best == NULL || has_newer_log(replica, best) ||
            (!has_newer_log(best, replica) && replica->id < best->id);
+}
+
+/* A member that a survivor has deleted counts as newer. It was either discarded because it was
+ * corrupt, or removed by a configuration that `best` lacks. */
+static bool is_behind_survivor(const recovery_replica *best, const struct shard_survivor *survivors,
+                               size_t count)
+{
+    struct raft_configuration configuration = shard_plan_configuration(best);
+    bool behind = false;
+    for (size_t i = 0; i < count; i++) {
+        const struct shard_survivor *other = &survivors[i];
+        behind |= other->replica != NULL && has_newer_log(other->replica, best);
+        for (size_t k = 0; other->replica == NULL && k < configuration.count; k++) {
+            const struct raft_member *member = &configuration.members[k];
+            behind |= member->store == other->store && member->id <= other->highest_id;
+        }
+    }
+    return behind;
+}
+
+/* Lists the members whose logs end in the same term as the best log, and are therefore prefixes of
+ * it. Any other log could conflict with the best log below its commit index. */
+static void list_learners(const struct shard_survivor *survivors, size_t count,
+                          struct shard_plan *plan)
+{
+    const recovery_replica *best = plan->best.replica;
+    struct raft_configuration configuration = shard_plan_configuration(best);
+    for (size_t i = 0; i < configuration.count; i++) {
+        bool remains = false;
+        for (size_t j = 0; j < count; j++) {
+            const recovery_replica *replica = survivors[j].replica;
+            remains |= replica != NULL && replica != best &&
+                       replica->id == configuration.members[i].id && !replica->corrupt &&
+                       !replica->rebuild_ordered && replica->last_term == best->last_term;
+        }
+        if (remains) {
+            plan->learners[plan->learner_count++] = configuration.members[i].id;
+        }
+    }
 }
 
 static uint64_t hash_survivor(const struct shard_survivor *survivor)
@@ -98,12 +163,18 @@ struct shard_plan shard_plan_make(const struct shard_survivor *survivors, size_t
         }
     }
     electable = electable && !NK_BUG_INJECTED(recovery_restarts_electable_group);
-    bool has_data = plan.best.replica != NULL && plan.best.replica->last_index > 0;
-    plan.best_is_voter = has_data && is_voter(plan.best.replica);
-    plan.verdict = plan.leader != NULL        ? SHARD_AVAILABLE
-                   : has_corrupt && !has_data ? SHARD_CORRUPT
-                   : electable                ? SHARD_ELECTABLE
-                   : has_data                 ? SHARD_QUORUM_LOST
-                                              : SHARD_DATA_LOST;
+    plan.has_data = plan.best.replica != NULL && plan.best.replica->last_index > 0;
+    plan.best_is_voter = plan.has_data && is_voter(plan.best.replica);
+    plan.best_is_behind = plan.has_data && is_behind_survivor(plan.best.replica, survivors, count);
+    if (plan.has_data && plan.best.replica->diverged) {
+        list_learners(survivors, count, &plan);
+    }
+    bool blocked_by_corruption =
+        has_corrupt && (!plan.has_data || lacks_successor(survivors, count, plan.highest_term));
+    plan.verdict = plan.leader != NULL     ? SHARD_AVAILABLE
+                   : blocked_by_corruption ? SHARD_CORRUPT
+                   : electable             ? SHARD_ELECTABLE
+                   : plan.has_data         ? SHARD_QUORUM_LOST
+                                           : SHARD_DATA_LOST;
     return plan;
 }

@@ -30,7 +30,8 @@ enum shard_verdict {
     /* No survivor has any log entry. */
     SHARD_DATA_LOST,
 
-    /* Only corrupt replicas may have log entries. */
+    /* Only corrupt replicas may have log entries, or no intact replica can replace a corrupt
+     * leader. */
     SHARD_CORRUPT,
 };
 
@@ -40,8 +41,17 @@ struct shard_plan {
     /* The intact replica with the most up-to-date log. `best.replica` is NULL if there is none. */
     struct shard_survivor best;
 
-    /* Whether that replica is a voter in its own configuration. */
+    /* Whether that replica has log entries, and whether it is a voter in its own configuration. */
+    bool has_data;
     bool best_is_voter;
+
+    /* Whether another survivor, which cannot restart the shard, has or may have had a newer log. */
+    bool best_is_behind;
+
+    /* If that replica has an unresolved divergence, the IDs of the other survivors that remain in
+     * the group, so that an operator can choose one of them. */
+    raft_id learners[RAFT_MEMBERS_MAX];
+    size_t learner_count;
 
     /* For SHARD_AVAILABLE, the leader, which is borrowed. */
     const Norikv__Internal__V1__RecoveryReplica *leader;

@@ -9,6 +9,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/units.h"
+#include "common/service/node_condition.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 
 #include "services/ctl/json/json.h"
@@ -246,11 +247,28 @@ static void print_blocked_shards(const struct status *status)
         if (strcmp(blocked->reason, "no_space") == 0 ||
             strcmp(blocked->reason, "too_few_nodes") == 0 ||
             strcmp(blocked->reason, "copies_stalled") == 0 ||
+            strcmp(blocked->reason, "no_link") == 0 ||
             strcmp(blocked->reason, "targets_down") == 0) {
             char cell[CTL_CELL_SIZE];
             (void)printf("blocked %s shards cannot be repaired or moved: %s\n",
                          format_shard_count(status->health, blocked->count, cell),
                          ctl_placement_explain(blocked->reason));
+        }
+    }
+}
+
+/* The health reason names only one problem, so it does not show these conditions while a node is
+ * down, although they may prevent the repair of that node's replicas. */
+static void print_full_disks(const struct ctl_health *health)
+{
+    for (size_t i = 0; i < health->node_count; i++) {
+        const struct ctl_health_node *node = &health->nodes[i];
+        if ((node->conditions & NK_CONDITION(DISK_FULL)) != 0) {
+            (void)printf("space   the disk of %s is full; enlarge it or delete data\n", node->id);
+        } else if ((node->conditions & NK_CONDITION(REBUILD_NEEDS_SPACE)) != 0) {
+            (void)printf("space   %s has too little space to rebuild its diverged replicas; "
+                         "enlarge its disk\n",
+                         node->id);
         }
     }
 }
@@ -379,10 +397,10 @@ static void print_reopening_advice(enum nk_shard_condition condition, bool all_s
     if (condition == NK_SHARD_RESTORING) {
         (void)puts("        Wait while \"" CTL_PROGRAM " operations\" lists a running restore.");
     } else {
-        (void)puts("        After a recovery, repeat \"" CTL_PROGRAM
-                   " recover\" with the same --lost list and run the\n"
-                   "        commands that it prints, because a shard may be newer than every "
-                   "backup.");
+        (void)puts("        After a recovery, a shard may be newer than every backup. To print the "
+                   "command that\n"
+                   "        preserves the most data for each shard, run\n"
+                   "          " CTL_PROGRAM " recover");
     }
     if (all_shards) {
         (void)puts("        To restore a new cluster, including its users and schedules, run\n"
@@ -550,6 +568,7 @@ static void print_text(const struct status *status)
         print_blocked_shards(status);
         print_space(status->placement);
     }
+    print_full_disks(status->health);
     print_backup_warnings(status->backup);
     print_size(status);
 }

@@ -29,6 +29,7 @@
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/control/group_review.h"
 #include "services/shardhost/replica/digest_comparison.h"
+#include "services/shardhost/replica/set_aside.h"
 #include "services/shardhost/replica/warming.h"
 
 /* Higher replica IDs are rejected, so that the ID space cannot be exhausted. */
@@ -158,10 +159,11 @@ static bool admit_copy(struct host *host, const struct raft_message *message)
 
 /* Reserves space for the part of the shard that a learner has yet to receive. The permanent
  * learner of a group of two is not a new copy. Like a voter, it reserves the whole size of a
- * snapshot when it starts the fetch. */
+ * snapshot when it starts the fetch. The same applies to a learner whose data is set aside. */
 static void reserve_copy(struct replica *replica, const struct raft_message *message)
 {
     if (message->copy_bytes > 0 && !copy_space_is_reserved(replica) &&
+        !set_aside_is_required(replica) &&
         !(replica_is_written(replica) && raft_current_configuration(replica->raft)->count == 2)) {
         uint64_t copied_bytes = nk_min_u64(replica_size_bytes(replica), message->copy_bytes);
         copy_space_reserve(replica, message->copy_bytes - copied_bytes, message->commit);
@@ -229,6 +231,10 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
         /* The sender retries on the next stream or election. */
         return;
     }
+    if (replica != NULL && message->divergence_index != 0) {
+        set_aside_receive_announcement(replica, message->divergence_index);
+    }
+
     /* A replica that failed to open has no known ID. Treat it as existing, because it may open
      * successfully after a restart. */
     bool exists =

@@ -38,10 +38,29 @@ static ProtobufCBinaryData move_to_arena(struct nk_buf *buffer, struct nk_arena 
     return copy;
 }
 
+/* Returns the state after the last entry of the log. A recovery commits the whole log, and a
+ * replica that has restarted without a leader has applied only the entries that it had flushed. */
+static struct kv_restore restore_at_end_of_log(const struct replica *replica)
+{
+    struct kv_restore restore = kv_restore(replica->kv);
+    struct nk_arena arena;
+    kv_arena_init(&arena);
+    const struct raft_entry *entries;
+    size_t count = raft_unapplied_entries(replica->raft, &entries);
+    for (size_t i = 0; i < count; i++) {
+        if (entries[i].kind == RAFT_ENTRY_COMMAND) {
+            nk_arena_reset(&arena);
+            kv_restore_follow(&restore, entries[i].payload, &arena);
+        }
+    }
+    nk_arena_deinit(&arena);
+    return restore;
+}
+
 static void describe_restore_phase(const struct replica *replica, struct nk_arena *arena,
                                    Norikv__Internal__V1__RecoveryReplica *message)
 {
-    struct kv_restore restore = kv_restore(replica->kv);
+    struct kv_restore restore = restore_at_end_of_log(replica);
     message->restoring = kv_phase_error(restore.phase) == NK_RESTORING;
     if (restore.phase == KV_PHASE_AWAITING) {
         Norikv__Internal__V1__SurvivorPosition *position = nk_arena_alloc(arena, sizeof *position);
@@ -50,6 +69,32 @@ static void describe_restore_phase(const struct replica *replica, struct nk_aren
         position->index = restore.survivor.index;
         position->wall_ms = restore.survivor_wall_ms;
         message->awaiting_restore = position;
+    }
+}
+
+static void describe_divergence(const struct replica *replica,
+                                Norikv__Internal__V1__RecoveryReplica *message)
+{
+    enum kv_divergence_state logged = replica_logged_divergence(replica).state;
+    message->rebuild_ordered = logged == KV_DIVERGENCE_REBUILD;
+    message->diverged = !message->rebuild_ordered &&
+                        (logged == KV_DIVERGENCE_UNRESOLVED || replica->verification.diverged);
+}
+
+/* Lists the members that could replace a corrupt leader. Such a leader cannot send snapshots, and
+ * it promotes a learner only if it is the sole voter. */
+static void describe_successors(const struct replica *replica, struct nk_arena *arena,
+                                Norikv__Internal__V1__RecoveryReplica *message)
+{
+    const struct raft_configuration *group = raft_current_configuration(replica->raft);
+    message->awaits_successor = true;
+    message->successors = nk_arena_alloc(arena, group->count * sizeof *message->successors);
+    for (size_t i = 0; i < group->count; i++) {
+        raft_id id = group->members[i].id;
+        if (id != replica->replica_id && !raft_needs_snapshot(replica->raft, id) &&
+            (raft_is_voter(group, id) || replica_is_sole_voter(replica))) {
+            message->successors[message->n_successors++] = id;
+        }
     }
 }
 
@@ -78,8 +123,12 @@ static Norikv__Internal__V1__RecoveryReplica *describe_replica(const struct repl
     message->may_vote = replica_is_participating(replica);
     message->leads = replica->is_leader && status.confirmed && has_applied_current_term(replica);
     message->last_write_ms = log_clock_last_stamp(&replica->clock).wall_ms;
-    if (message->leads) {
+    if (!message->corrupt && replica->kv != NULL) {
+        describe_divergence(replica, message);
         describe_restore_phase(replica, arena, message);
+    }
+    if (replica->state == REPLICA_REPAIRING && status.role == RAFT_ROLE_LEADER) {
+        describe_successors(replica, arena, message);
     }
     if (message->may_vote && raft_current_configuration(replica->raft)->count > 0) {
         struct nk_buf encoded = {0};
@@ -186,17 +235,19 @@ static bool encode_command(struct replica *replica,
     return err == NK_OK;
 }
 
-/* `replica` and `first_command` may be NULL. */
+/* `replica` may be NULL. */
 static bool promote_replica(struct replica *replica, raft_term term,
-                            const Norikv__Internal__V1__RestoreCommand *first_command)
+                            const Norikv__Internal__V1__RecoveryStep *step)
 {
     if (replica == NULL || replica->state != REPLICA_RUNNING) {
         return false;
     }
     struct nk_buf command = {0};
-    bool valid = first_command == NULL || encode_command(replica, first_command, &command);
-    const struct raft_event event = {.type = RAFT_EVENT_FORCE_SOLE_VOTER,
-                                     .u.force = {term, nk_buf_bytes(&command)}};
+    bool valid =
+        step->first_command == NULL || encode_command(replica, step->first_command, &command);
+    const struct raft_event event = {
+        .type = RAFT_EVENT_FORCE_SOLE_VOTER,
+        .u.force = {term, nk_buf_bytes(&command), step->learners, step->n_learners}};
     bool promoted = valid && replica_step(replica, &event, NULL) == NK_OK;
     nk_buf_deinit(&command);
     return promoted;
@@ -214,9 +265,8 @@ static bool execute_recovery_step(struct host *host, const Norikv__Internal__V1_
         return false;
     }
     if (step->action == ACTION(PROMOTE)) {
-        return promote_replica(replica != NULL ? replica
-                                               : create_empty_replica(host, step->shard, term),
-                               term, step->first_command);
+        return promote_replica(
+            replica != NULL ? replica : create_empty_replica(host, step->shard, term), term, step);
     }
     if (step->action == ACTION(DISCARD) && replica != NULL && replica->state != REPLICA_RUNNING) {
         nk_log_warn(&host->env->log, log_target, "discarding a corrupt replica for a recovery",
@@ -310,7 +360,7 @@ static enum nk_err accept_replica(struct replica *replica, const char *node_id,
         return NK_CONFLICT;
     }
     if (!replica->verification.diverged) {
-        return NK_OK;
+        return verification_check_kept(replica, member, out_message);
     }
     return verification_keep_member(replica, member, out_message) == NK_CONFLICT ? NK_CONFLICT
                                                                                  : NK_BUSY;

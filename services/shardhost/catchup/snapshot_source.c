@@ -23,6 +23,7 @@
 #define BACKUP_CHUNK_BYTES_MAX ((size_t)NK_MIB)
 #define CHARGE_TIMEOUT_US      (5 * NK_US_PER_SEC)
 #define FOLLOWER_IDLE_US       (60 * NK_US_PER_SEC)
+#define FLUSH_TIMEOUT_US       (60 * NK_US_PER_SEC)
 #define BACKUP_IDLE_US         (30 * NK_US_PER_SEC)
 
 /* The maximum time for which a chunk is delayed to give priority to log replication. It must be
@@ -166,21 +167,29 @@ static void release_checkpoint(struct checkpoint *checkpoint)
     }
 }
 
-/* Returns whether the disk is too full for backups. `nearly_full` alone would trigger too late,
- * because it counts compacted tables as free even while a checkpoint pins them. */
+/* Returns whether the disk is too full to keep obsolete tables for a backup. `nearly_full` alone
+ * would trigger too late, because it counts them as free even while a checkpoint pins them. */
 static bool lacks_space(const struct host *host)
 {
     return host->disk.nearly_full || host->disk.free_bytes < 2 * host->disk.reserve_bytes;
+}
+
+static bool has_expired(const struct checkpoint *checkpoint)
+{
+    const struct replica *replica = checkpoint->replica;
+    uint64_t idle_us = host_now_us(replica->host) - checkpoint->active_us;
+    if (!is_for_backup(checkpoint)) {
+        return idle_us >= FOLLOWER_IDLE_US && checkpoint->tables != NULL;
+    }
+    return idle_us >= BACKUP_IDLE_US || replica->state != REPLICA_RUNNING ||
+           (lacks_space(replica->host) && lsm_checkpoint_pins_obsolete_tables(checkpoint->tables));
 }
 
 void snapshot_source_expire(struct host *host)
 {
     NK_LIST_FOR_EACH_SAFE (struct checkpoint, checkpoint, &host->snapshot_source->checkpoints,
                            link) {
-        uint64_t idle_us = host_now_us(host) - checkpoint->active_us;
-        if (is_for_backup(checkpoint) ? idle_us >= BACKUP_IDLE_US || lacks_space(host) ||
-                                            checkpoint->replica->state != REPLICA_RUNNING
-                                      : idle_us >= FOLLOWER_IDLE_US && checkpoint->tables != NULL) {
+        if (has_expired(checkpoint)) {
             release_checkpoint(checkpoint);
         }
     }
@@ -315,6 +324,7 @@ static void offer_when_flushed(struct checkpoint *checkpoint)
     }
     pin_tables(checkpoint);
     snapshot->never_written = !replica_is_written(replica);
+    snapshot->for_move = is_only_moving(replica);
     lsm_checkpoint_list(checkpoint->tables, add_file_size, &snapshot->size_bytes);
     bool known = raft_configuration_decode(
         raftlog_configuration(replica->host->log, replica->shard_id, snapshot->index),
@@ -366,13 +376,12 @@ void snapshot_source_run(struct replica *replica)
     struct checkpoint *checkpoint = replica->source.checkpoint;
     const struct raft_snapshot *offered = replica->last_step.offered_snapshot;
     bool wanted = replica->last_step.snapshot_wanted;
-    bool may_copy = verification_permits_copy(replica);
     if (replica->state != REPLICA_RUNNING || !replica->is_leader || host->stopping) {
         release_checkpoint(checkpoint);
     } else if (checkpoint == NULL) {
-        struct copy_budget *budget = wanted && may_copy && raft_has_snapshot_waiter(replica->raft)
-                                         ? find_budget(replica)
-                                         : NULL;
+        bool may_start =
+            wanted && raft_has_snapshot_waiter(replica->raft) && verification_permits_copy(replica);
+        struct copy_budget *budget = may_start ? find_budget(replica) : NULL;
         if (budget != NULL) {
             start_follower_checkpoint(replica, budget);
         } else if (!wanted && offered != NULL) {
@@ -380,7 +389,7 @@ void snapshot_source_run(struct replica *replica)
             (void)replica_step(replica, &(struct raft_event){.type = RAFT_EVENT_SNAPSHOT_CREATED},
                                NULL);
         }
-    } else if (!may_copy ||
+    } else if (!verification_permits_copy(replica) ||
                (checkpoint->tables != NULL &&
                 (wanted || offered == NULL || offered->id != checkpoint->snapshot.id))) {
         release_checkpoint(checkpoint);
@@ -393,6 +402,13 @@ void snapshot_source_run(struct replica *replica)
             copy_budget_release(checkpoint->budget, &checkpoint->charge);
         }
     }
+}
+
+bool snapshot_source_flush_is_overdue(const struct replica *replica)
+{
+    const struct checkpoint *checkpoint = replica->source.checkpoint;
+    return checkpoint != NULL && checkpoint->tables == NULL &&
+           host_now_us(replica->host) - checkpoint->active_us >= FLUSH_TIMEOUT_US;
 }
 
 static void send_chunk(struct host *host, nk_peer to,
@@ -473,11 +489,6 @@ enum nk_err snapshot_source_pin_backup(struct replica *replica, uint64_t operati
                                        raft_index index, uint64_t *out_id,
                                        const struct lsm_checkpoint **out_tables)
 {
-    if (lacks_space(replica->host)) {
-        /* The measurement can be a second old, so refresh it for the next attempt. */
-        disk_check_space(&replica->host->disk);
-        return NK_NO_SPACE;
-    }
     struct checkpoint *checkpoint = replica->source.backup;
     if (checkpoint == NULL || checkpoint->released || checkpoint->operation != operation ||
         checkpoint->snapshot.index < index) {

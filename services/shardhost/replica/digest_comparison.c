@@ -24,6 +24,9 @@
 #define ROUND_TIMEOUT_US     NK_US_PER_SEC
 #define ROUND_TIMEOUT_US_MAX (16 * NK_US_PER_SEC)
 
+/* The number of incomplete rounds after which a removal stops waiting for a lagging member. */
+#define TIMED_OUT_ROUNDS     3
+
 /* A requested round is recent for this long after its timeout, so that the requester can retry. */
 #define RECENT_US            (4 * NK_US_PER_SEC)
 
@@ -567,7 +570,7 @@ static bool has_recent_comparison(const struct replica *replica, raft_id id)
     return compared;
 }
 
-bool verification_permits_removal(struct replica *replica, const struct raft_member *member)
+bool verification_compare_member(struct replica *replica, const struct raft_member *member)
 {
     if (!kv_is_written(replica->kv) || !is_responsive(replica, member) ||
         has_recent_comparison(replica, member->id)) {
@@ -576,6 +579,12 @@ bool verification_permits_removal(struct replica *replica, const struct raft_mem
     request_recent_round(replica);
     verification_review(replica);
     return false;
+}
+
+bool verification_has_timed_out(const struct replica *replica)
+{
+    /* The count includes the round in progress. */
+    return replica->verification.incomplete_rounds > TIMED_OUT_ROUNDS;
 }
 
 void verification_prepare_removal(struct replica *replica)
@@ -591,9 +600,21 @@ void verification_choose_leader(struct replica *replica)
     replica->verification.chosen_term = replica->term;
 }
 
+void verification_withdraw_choice(struct replica *replica)
+{
+    replica->verification.chosen_term = 0;
+}
+
 bool verification_permits_copy(const struct replica *replica)
 {
-    return !replica->verification.diverged || replica->verification.chosen_term == replica->term;
+    if (replica->verification.chosen_term == replica->term) {
+        return true;
+    }
+
+    /* A replica can be elected before it has applied the order to rebuild it. That order would not
+     * list a member that the replica overwrites in the meantime. */
+    return !replica->verification.diverged &&
+           replica_logged_divergence(replica).state != KV_DIVERGENCE_REBUILD;
 }
 
 /* Returns whether a member that matches `kept` could lead while the others are rebuilt. A sole
@@ -609,12 +630,21 @@ static bool can_lead_rebuild(const struct replica *replica, const struct digest_
     return can_lead;
 }
 
-enum nk_err verification_keep_member(struct replica *replica, const struct raft_member *member,
-                                     const char **out_message)
+static bool check_reachable(const struct replica *replica, const struct raft_member *member,
+                            const char **out_message)
 {
     if (!peers_is_reachable(replica->host->peers, member->store) &&
         member->id != replica->replica_id) {
         *out_message = "the node is unreachable; start it, or choose another node";
+        return false;
+    }
+    return true;
+}
+
+enum nk_err verification_keep_member(struct replica *replica, const struct raft_member *member,
+                                     const char **out_message)
+{
+    if (!check_reachable(replica, member, out_message)) {
         return NK_CONFLICT;
     }
     if (!round_has_ended(replica) || !has_recent_sample(replica, member->id)) {
@@ -628,6 +658,23 @@ enum nk_err verification_keep_member(struct replica *replica, const struct raft_
         return NK_CONFLICT;
     }
     return propose_resolution(replica, kept) == NK_OK ? NK_OK : NK_BUSY;
+}
+
+enum nk_err verification_check_kept(struct replica *replica, const struct raft_member *member,
+                                    const char **out_message)
+{
+    /* All samples are newer than the last resolution, and a member that the resolution has listed
+     * publishes no digest until it has been rebuilt. */
+    if (kv_divergence(replica->kv).command_index == 0 || member->id == replica->replica_id ||
+        find_sample(replica, member->id) != NULL) {
+        return NK_OK;
+    }
+    if (!check_reachable(replica, member, out_message)) {
+        return NK_CONFLICT;
+    }
+    request_recent_round(replica);
+    verification_review(replica);
+    return NK_BUSY;
 }
 
 /* ---- Periodic visits ---- */
@@ -716,7 +763,7 @@ static void list_diverged_shards(const struct host *host, bool rebuilding, struc
     for (uint32_t id = 0; verification_diverged_count(host) > 0 && id < host->shard_count; id++) {
         const struct replica *replica = host->by_shard[id];
         if (replica == NULL || !replica->verification.diverged ||
-            replica->rebuild.pending != rebuilding) {
+            (replica->rebuild.stage != REBUILD_NONE) != rebuilding) {
             continue;
         }
         if (out->size >= LISTED_BYTES_MAX) {

@@ -43,19 +43,25 @@ void verification_forget(struct replica *replica);
 
 /* ---- Requests to the leader ---- */
 
-/* Returns whether the digests permit the removal of a member of a shard that has not
- * diverged. If the member can respond, its digest must have been compared since the change was
- * first requested, because the member may have the last correct copy. Otherwise, the function
- * starts a round, and the caller must retry. */
-bool verification_permits_removal(struct replica *replica, const struct raft_member *member);
+/* Returns true if the member's digest has been compared since a removal was first requested, or if
+ * the member cannot respond. Otherwise, starts a round, and the caller must retry. The shard must
+ * not have diverged. */
+bool verification_compare_member(struct replica *replica, const struct raft_member *member);
+
+/* Returns whether several consecutive rounds have timed out, because a member did not respond. */
+bool verification_has_timed_out(const struct replica *replica);
 
 /* Starts a round for the removal that may follow a configuration change. */
 void verification_prepare_removal(struct replica *replica);
 
-/* Records that an operator has chosen the leader's own replica. The leader may then be copied
- * before the resolution is committed, because the quorum may depend on a follower that needs a
- * snapshot. The choice expires with the term, and does not apply to a later divergence. */
+/* Records that an operator has chosen the leader's own replica, or has decided to replace the
+ * contents of all replicas. The leader may then be copied before the decision is committed, because
+ * the quorum may depend on a follower that needs a snapshot. The choice expires with the term, and
+ * does not apply to a later divergence. */
 void verification_choose_leader(struct replica *replica);
+
+/* Reverts verification_choose_leader. */
+void verification_withdraw_choice(struct replica *replica);
 
 /* Returns whether the leader may send snapshots. While a divergence is unresolved, a snapshot could
  * overwrite the only correct replica. */
@@ -68,6 +74,13 @@ bool verification_permits_copy(const struct replica *replica);
 NK_MUST_CHECK enum nk_err verification_keep_member(struct replica *replica,
                                                    const struct raft_member *member,
                                                    const char **out_message);
+
+/* Checks that the last resolution has kept `member`, in a shard that is no longer diverged. Returns
+ * NK_OK if it has, and NK_BUSY until the member has sent a digest or requested a snapshot. Returns
+ * NK_CONFLICT, and sets *out_message, if the member is unreachable. */
+NK_MUST_CHECK enum nk_err verification_check_kept(struct replica *replica,
+                                                  const struct raft_member *member,
+                                                  const char **out_message);
 
 /* ---- Reports ---- */
 

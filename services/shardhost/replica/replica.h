@@ -137,9 +137,19 @@ struct replica_copy_progress {
     raft_id learner;
     uint64_t store;
 
-    /* The learner's highest match index, and the monotonic time of its last progress. */
+    /* The learner's highest match index, and the first index that it lacked when it first needed a
+     * snapshot, or 0. */
     raft_index match;
-    uint64_t progress_us;
+    raft_index first_snapshot_from;
+
+    /* The smallest number of entries that the learner has lacked. */
+    uint64_t backlog;
+
+    /* The monotonic times of the first review, of the last activity, and of the last decrease of
+     * `backlog`. */
+    uint64_t started_us;
+    uint64_t active_us;
+    uint64_t closer_us;
 };
 
 /* The state of group_change.c. */
@@ -207,6 +217,9 @@ struct replica_installer {
     /* No entry is applied while this is set. */
     bool installing;
 
+    /* The bytes that the current fetch has stored, or 0 if there is no fetch or it is complete. */
+    uint64_t fetched_bytes;
+
     /* The number of files and snapshots that were fetched in vain since the last successful
      * installation. Nothing is fetched before `retry_us`. */
     uint32_t discard_count;
@@ -248,10 +261,25 @@ struct replica_verification {
     raft_term chosen_term;
 };
 
+enum rebuild_stage {
+    REBUILD_NONE,
+
+    /* The replica has diverged. It applies entries, but does not serve requests. */
+    REBUILD_WAITING,
+
+    /* The replica has stopped applying entries, and has requested a snapshot. */
+    REBUILD_FETCHING,
+};
+
 /* The state of rebuild.c. */
 struct replica_rebuild {
-    /* Set while the replica is quarantined because it has diverged. */
-    bool pending;
+    enum rebuild_stage stage;
+
+    /* The amount by which the last snapshot that did not fit was larger than this replica. */
+    uint64_t excess_bytes;
+
+    /* In REBUILD_FETCHING, the monotonic time of the last progress. */
+    uint64_t progress_us;
 };
 
 enum set_aside_stage {
@@ -263,6 +291,9 @@ enum set_aside_stage {
 
 /* The state of set_aside.c. */
 struct replica_set_aside {
+    /* The highest `divergence_index` that a leader has sent. */
+    raft_index announced_index;
+
     /* The progress of saving the data that the replica had at the applied index `index`. */
     enum set_aside_stage stage;
     raft_index index;
@@ -386,6 +417,11 @@ bool replica_is_written(const struct replica *replica);
 /* Returns the term and index of the last applied entry. The replica must have tables. */
 struct lsm_sequence replica_applied(const struct replica *replica);
 
+/* Returns the divergence that the state machine will have recorded when it has applied the whole
+ * log, including the uncommitted entries. The replica must have a state machine. The cost is
+ * proportional to the number of unapplied entries. */
+struct kv_divergence replica_logged_divergence(const struct replica *replica);
+
 /* Returns NK_AWAITING_RESTORE or NK_RESTORING if the shard is closed to clients, and NK_OK
  * otherwise. For a closed shard, sets *out_message to the error message unless `out_message` is
  * NULL. */
@@ -395,6 +431,10 @@ NK_MUST_CHECK enum nk_err replica_check_open(const struct replica *replica,
 /* Returns whether the replica participates in its Raft group, which means that it is running or
  * repairing. */
 bool replica_is_participating(const struct replica *replica);
+
+/* Returns whether the replica applies entries and flushes them, which means that it is running or
+ * is waiting to be rebuilt. */
+bool replica_applies_entries(const struct replica *replica);
 
 /* Returns whether the replica is running and its group has other members. */
 bool replica_has_peers(const struct replica *replica);
@@ -563,7 +603,8 @@ bool replica_is_sole_member(const struct replica *replica);
 /* Quarantines a running replica like replica_quarantine, but does not report a corruption. */
 void replica_stop_for_repair(struct replica *replica);
 
-/* Requests a snapshot for a repairing replica. The snapshot must not be older than its tables. */
+/* Requests a snapshot for a repairing replica, or withdraws the request in REBUILD_WAITING. The
+ * snapshot must not be older than the replica's tables. */
 void replica_request_repair(struct replica *replica);
 
 /* Reopens the state machine after a snapshot that ends at `index` has replaced the tables. Fails

@@ -77,12 +77,16 @@ struct peers_state {
     /* The result of disk_log_is_responsive. */
     bool log_responsive;
 
-    /* A value of enum rebuild_turn. */
-    uint32_t rebuild_turn;
+    /* The results of rebuild_is_requested and rebuild_granted_store. */
+    bool rebuild_requested;
+    uint64_t rebuild_store;
 
     /* The results of copy_space_available_bytes and disk_is_reclaiming. */
     uint64_t copy_space_bytes;
     bool disk_reclaiming;
+
+    /* The size of the largest shard that the host leads and that has too few members, or 0. */
+    uint64_t missing_replica_bytes;
 };
 
 /* Sets the state that this host reports in its heartbeats. */

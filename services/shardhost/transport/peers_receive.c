@@ -279,9 +279,11 @@ static void receive_heartbeat(struct peers *peers, uint64_t from,
                                            {message->registry_recovery, message->registry_index},
                                            message->leader_count,
                                            message->log_responsive,
-                                           message->rebuild_turn,
+                                           message->rebuild_requested,
+                                           message->rebuild_store,
                                            message->copy_space_bytes,
-                                           message->disk_reclaiming};
+                                           message->disk_reclaiming,
+                                           message->missing_replica_bytes};
         peer->state_known = true;
     }
     struct liveness_heartbeat heartbeat = {

@@ -35,6 +35,7 @@ enum field {
     FIELD_REPLICATED = 25,
     FIELD_REPLY_OPTIONAL = 26,
     FIELD_COPY_BYTES = 27,
+    FIELD_DIVERGENCE_INDEX = 28,
     FIELD_LOG_MS_TERM = 30,
     FIELD_LIMIT,
 };
@@ -84,6 +85,7 @@ static void encode_numbers(struct raft_codec *codec, uint32_t shard,
         [FIELD_REPLICATED] = message->replicated,
         [FIELD_REPLY_OPTIONAL] = message->reply_optional,
         [FIELD_COPY_BYTES] = message->copy_bytes,
+        [FIELD_DIVERGENCE_INDEX] = message->divergence_index,
         [FIELD_LOG_MS_TERM] = time.term,
     };
     uint8_t bytes[FIELD_LIMIT * FIELD_HEADER_BYTES_MAX];
@@ -135,6 +137,7 @@ static void encode_snapshot(const struct raft_snapshot *snapshot, struct nk_buf 
     checkpoint.term = snapshot->term;
     checkpoint.size_bytes = snapshot->size_bytes;
     checkpoint.never_written = snapshot->never_written;
+    checkpoint.for_move = snapshot->for_move;
     checkpoint.configuration = nk_binary_of(nk_buf_bytes(&configuration));
     nk_pack(&checkpoint.base, out);
     nk_buf_deinit(&configuration);
@@ -203,6 +206,7 @@ static bool decode_snapshot(struct nk_bytes encoded, struct raft_snapshot *snaps
         snapshot->term = checkpoint->term;
         snapshot->size_bytes = checkpoint->size_bytes;
         snapshot->never_written = checkpoint->never_written;
+        snapshot->for_move = checkpoint->for_move;
     }
     nk_arena_deinit(&arena);
     return valid;
@@ -244,6 +248,7 @@ static void store_numbers(struct raft_codec *codec, const uint64_t numbers[FIELD
     message->replicated = numbers[FIELD_REPLICATED];
     message->reply_optional = numbers[FIELD_REPLY_OPTIONAL];
     message->copy_bytes = numbers[FIELD_COPY_BYTES];
+    message->divergence_index = numbers[FIELD_DIVERGENCE_INDEX];
     message->rejected_index = numbers[FIELD_REJECTED_INDEX];
     message->durable = numbers[FIELD_DURABLE];
     message->epoch = numbers[FIELD_EPOCH];

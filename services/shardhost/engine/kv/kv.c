@@ -13,7 +13,7 @@
 #include "state.h"
 
 #define STATE_VERSION      7
-#define STATE_BYTES        ((size_t)112)
+#define STATE_BYTES        ((size_t)120)
 #define SURVIVOR_BYTES     ((size_t)24)
 #define ARENA_CHUNK_BYTES  ((size_t)(64 * NK_KIB))
 
@@ -305,6 +305,7 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
     kv->divergence.resolved_index = nk_read_u64(&reader);
     uint8_t divergence = nk_read_u8(&reader);
     kv->divergence.state = (enum kv_divergence_state)divergence;
+    kv->divergence.command_index = nk_read_u64(&reader);
     if (phase == KV_PHASE_AWAITING) {
         kv->restore.survivor.term = nk_read_u64(&reader);
         kv->restore.survivor.index = nk_read_u64(&reader);
@@ -313,7 +314,8 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
     bool complete = !reader.failed && nk_reader_remaining(&reader) == 0;
     bool valid = shard == kv->shard && kv->digest.first > 0 && kv->digest.first <= applied + 1 &&
                  phase <= KV_PHASE_AWAITING && kv->index.removed <= kv->index.added &&
-                 divergence <= KV_DIVERGENCE_REBUILD && kv->divergence.resolved_index <= applied;
+                 divergence <= KV_DIVERGENCE_REBUILD && kv->divergence.resolved_index <= applied &&
+                 kv->divergence.command_index <= applied;
     return version == STATE_VERSION && complete && valid ? NK_OK : NK_CORRUPT;
 }
 
@@ -341,11 +343,12 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
     nk_put_u64(image + 95, kv->digest_owner);
     nk_put_u64(image + 103, kv->divergence.resolved_index);
     image[111] = (uint8_t)kv->divergence.state;
+    nk_put_u64(image + 112, kv->divergence.command_index);
     size_t size = STATE_BYTES;
     if (kv->restore.phase == KV_PHASE_AWAITING) {
-        nk_put_u64(image + 112, kv->restore.survivor.term);
-        nk_put_u64(image + 120, kv->restore.survivor.index);
-        nk_put_u64(image + 128, kv->restore.survivor_wall_ms);
+        nk_put_u64(image + 120, kv->restore.survivor.term);
+        nk_put_u64(image + 128, kv->restore.survivor.index);
+        nk_put_u64(image + 136, kv->restore.survivor_wall_ms);
         size += SURVIVOR_BYTES;
     }
     lsm_commit(kv->db, version, kv->time.log_ms, nk_bytes_of(image, size));

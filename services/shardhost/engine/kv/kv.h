@@ -356,8 +356,16 @@ struct kv_divergence {
     /* The index of the last entry that resolved a divergence, or 0. Digests that end before this
      * index are obsolete. */
     uint64_t resolved_index;
+
+    /* The index of the last KV_OP_DIVERGENCE command that took effect, or 0. */
+    uint64_t command_index;
 };
 struct kv_divergence kv_divergence(const struct kv *kv);
+
+/* Updates *divergence as if the command in `payload` were applied at `index`. Ignores all commands
+ * except well-formed KV_OP_DIVERGENCE commands, and does not change the state machine. */
+void kv_divergence_follow(const struct kv *kv, uint64_t index, struct nk_bytes payload,
+                          struct kv_divergence *divergence);
 
 #define KV_REBUILD_REPLICAS_MAX ((size_t)16)
 
@@ -417,6 +425,10 @@ struct kv_restore {
     uint64_t survivor_wall_ms;
 };
 struct kv_restore kv_restore(const struct kv *kv);
+
+/* Changes *restore as applying the command in `payload` would. Decodes the command in `arena`,
+ * which must have been initialized with kv_arena_init. Ignores a malformed command. */
+void kv_restore_follow(struct kv_restore *restore, struct nk_bytes payload, struct nk_arena *arena);
 
 /* An iterator over the live records of a tree, used to restore from a backup. It returns the keys
  * in order, followed by the sessions. It blocks on disk I/O and may be used by one thread at a

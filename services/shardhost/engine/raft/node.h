@@ -112,8 +112,8 @@ struct raft_node {
     uint64_t hard_state_id;
     struct raft_log log;
 
-    /* Set if the state machine is corrupt. No entries are applied until it is replaced by a
-     * snapshot that ends at or after `snapshot_min_index`. */
+    /* Set if the state machine is corrupt. It must be replaced by a snapshot that ends at or
+     * after `snapshot_min_index`. */
     bool corrupt;
     raft_index snapshot_min_index;
 
@@ -166,6 +166,13 @@ struct raft_node {
     raft_index configuration_index;
 };
 
+/* Returns whether the replica applies no entries until a snapshot has replaced its state
+ * machine. */
+static inline bool raft_awaits_repair(const struct raft_node *node)
+{
+    return node->corrupt && node->snapshot_min_index != RAFT_SNAPSHOT_POSTPONED;
+}
+
 /* ---- step.c ---- */
 
 /* Queues a message from this replica in the current term. The caller fills in the type-specific
@@ -193,7 +200,7 @@ void raft_campaign_succeeded(struct raft_node *node);
 
 void raft_campaign(struct raft_node *node);
 void raft_skip_terms(struct raft_node *node, raft_term term);
-enum nk_err raft_force_sole_voter(struct raft_node *node, raft_term term, struct nk_bytes command);
+enum nk_err raft_force_sole_voter(struct raft_node *node, const struct raft_event *event);
 void raft_election_persisted(struct raft_node *node);
 void raft_election_stream_began(struct raft_node *node, uint64_t store);
 void raft_receive_pre_vote(struct raft_node *node, const struct raft_message *message);

@@ -134,7 +134,7 @@ enum raft_event_type {
     RAFT_EVENT_RESIGN,
     /* Makes a leader whose term is below u.term resign and campaign in that term. */
     RAFT_EVENT_SKIP_TERMS,
-    /* Makes this replica the only member of its group, and campaigns in u.force.term. Its whole log
+    /* Makes this replica the only voter of its group, and campaigns in u.force.term. Its whole log
      * is then committed. This gives up Raft's guarantees, because entries that only other replicas
      * had are lost. The host must ensure that the old group can never elect a leader again. */
     RAFT_EVENT_FORCE_SOLE_VOTER,
@@ -148,7 +148,8 @@ enum raft_event_type {
     /* The follower's host has replaced the state machine with u.snapshot. */
     RAFT_EVENT_SNAPSHOT_INSTALLED,
     /* The state machine is corrupt and must be replaced by a snapshot. The host repeats the event
-     * if u.snapshot_min_index increases. */
+     * if u.snapshot_min_index changes. While it is RAFT_SNAPSHOT_POSTPONED, the replica continues
+     * to apply entries, so that the host can truncate the log. */
     RAFT_EVENT_CORRUPTED,
 };
 
@@ -199,6 +200,10 @@ struct raft_event {
             /* If not empty, a command that is appended before the new configuration, so that the
              * new group cannot exist without it. */
             struct nk_bytes command;
+
+            /* The members that remain as learners. Their logs must be prefixes of the local log. */
+            const raft_id *learners;
+            size_t learner_count;
         } force;
 
         /* The target of the leadership transfer, or 0 to let the leader choose the most up-to-date
@@ -295,6 +300,10 @@ void raft_warm(const struct raft_node *node, unsigned depth);
  * entry is reported as applied. */
 size_t raft_committed_entries(const struct raft_node *node, size_t count_max,
                               const struct raft_entry **out_entries);
+
+/* Works like raft_committed_entries, but returns all entries that have not been applied, including
+ * uncommitted entries. The array and the payloads are valid until the next step. */
+size_t raft_unapplied_entries(const struct raft_node *node, const struct raft_entry **out_entries);
 
 /* Returns whether a fetched snapshot that ends at `index` may be installed. A delayed snapshot must
  * not roll back applied entries. */

@@ -114,7 +114,7 @@ static enum nk_err dispatch_event(struct raft_node *node, const struct raft_even
         raft_skip_terms(node, event->u.term);
         break;
     case RAFT_EVENT_FORCE_SOLE_VOTER:
-        return raft_force_sole_voter(node, event->u.force.term, event->u.force.command);
+        return raft_force_sole_voter(node, event);
     case RAFT_EVENT_SNAPSHOT_STARTED:
         if (node->role == RAFT_ROLE_LEADER) {
             node->leading.pending_snapshot_index = node->log.applied;
@@ -231,7 +231,7 @@ static void handle_persisted(struct raft_node *node, uint64_t persist_id)
 
 static void handle_applied(struct raft_node *node, raft_index index)
 {
-    NK_ASSERT(!node->corrupt);
+    NK_ASSERT(!raft_awaits_repair(node));
     for (raft_index i = node->log.applied + 1; i <= index && i <= node->configuration_index; i++) {
         const struct raft_entry *entry = raft_log_at(&node->log, i);
         if (entry->kind == RAFT_ENTRY_CONFIGURATION) {

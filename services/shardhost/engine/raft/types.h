@@ -27,8 +27,12 @@ struct raft_entry {
     struct nk_bytes payload;
 };
 
+/* The `snapshot_min_index` of a corrupt replica that cannot accept a snapshot yet. No snapshot
+ * reaches this index. */
+#define RAFT_SNAPSHOT_POSTPONED UINT64_MAX
+
 /* The memory overhead of an entry, in addition to its payload. */
-#define RAFT_ENTRY_BYTES (sizeof(struct raft_entry))
+#define RAFT_ENTRY_BYTES        (sizeof(struct raft_entry))
 
 /* Describes a snapshot of the state machine. The leader's host keeps the files while the leader
  * offers the snapshot. */
@@ -43,10 +47,12 @@ struct raft_snapshot {
     struct raft_configuration configuration;
 
     /* `size_bytes` is the total size of the snapshot files, including the manifest. `never_written`
-     * is set if the log contains no command up to `index`. Raft passes both fields from the
-     * leader's host to the follower's host without interpreting them. */
+     * is set if the log contains no command up to `index`, and `for_move` if the group is fully
+     * replicated without the receiver. Raft passes these fields from the leader's host to the
+     * follower's host without interpreting them. */
     uint64_t size_bytes;
     bool never_written;
+    bool for_move;
 };
 
 enum raft_message_type {
@@ -106,6 +112,10 @@ struct raft_message {
      * the hosts set and read this field. */
     uint64_t copy_bytes;
 
+    /* In an append with `members` or `snapshot`, the last entry that recorded or resolved a
+     * divergence of the state machines, or 0. Only the hosts set and read this field. */
+    raft_index divergence_index;
+
     /* In an append reply, the index of the append's preceding entry if the follower's log does not
      * contain that entry, and otherwise 0. */
     raft_index rejected_index;
@@ -130,7 +140,7 @@ struct raft_message {
     bool send_append;
 
     /* Nonzero in an append reply if the follower's state machine is corrupt and requires a snapshot
-     * that ends at or after this index. */
+     * that ends at or after this index. It may be RAFT_SNAPSHOT_POSTPONED. */
     raft_index snapshot_min_index;
 
     /* The initial configuration of the group, which the receiving host may need to create its

@@ -2,11 +2,20 @@
 
 #include <criterion/criterion.h>
 
+#include "common/service/shard_condition.h"
+#include "proto/binary.h"
+#include "proto/frame.h"
+#include "proto/norikv/internal/v1/backup.pb-c.h"
+#include "proto/norikv/internal/v1/recovery.pb-c.h"
 #include "proto/norikv/v1/admin.pb-c.h"
+#include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/control/group_change.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/control/replica_repair.h"
 #include "services/shardhost/engine/kv/state.h"
+#include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/maintenance/log_truncation.h"
+#include "services/shardhost/replica/apply.h"
 #include "services/shardhost/replica/rebuild.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/replica/set_aside.h"
@@ -16,10 +25,12 @@
 
 TestSuite(shardhost_verification, .timeout = 60);
 
-#define INTERVAL_MS ((uint64_t)200)
+#define INTERVAL_MS  ((uint64_t)200)
 
 /* The time within which a host takes its turn and rebuilds a replica. */
-#define REBUILD_MS  ((uint64_t)5000)
+#define REBUILD_MS   ((uint64_t)5000)
+
+#define SYSTEM_SHARD UINT32_MAX
 
 static struct test_cluster cluster;
 
@@ -30,7 +41,7 @@ static struct host *host_at(size_t at)
 
 static struct replica *replica_at(size_t at)
 {
-    return host_at(at)->by_shard[TEST_HOST_SHARD];
+    return host_at(at)->by_shard[cluster.hosts[at].shard];
 }
 
 static uint64_t match_count(size_t at)
@@ -63,9 +74,20 @@ static void restart_host(size_t at)
     set_interval(INTERVAL_MS);
 }
 
+/* Creates the system shard, whose leader grants the turn to rebuild. Host 0 is the first leader. */
+static void create_system_shard(void)
+{
+    struct host *host = host_at(0);
+    struct raft_configuration first = *raft_current_configuration(replica_at(0)->raft);
+    struct replica *system;
+    cr_assert_eq(lifecycle_create_replica(host, host->total_shards, 1, &first, &system), NK_OK);
+    replica_campaign(system);
+}
+
 static void open_written_cluster(void)
 {
     test_cluster_open_retaining(&cluster, 64 * NK_MIB);
+    create_system_shard();
     set_interval(INTERVAL_MS);
     run_rounds();
     cr_assert_eq(match_count(0), 0, "a shard that has never been written to must be skipped");
@@ -106,6 +128,11 @@ static void expect_rebuilt(unsigned hosts)
     }
 }
 
+static bool is_fetching(size_t at)
+{
+    return replica_at(at)->rebuild.stage == REBUILD_FETCHING;
+}
+
 static void diverge(size_t at)
 {
     replica_at(at)->kv->digest.hash += 1 + at;
@@ -136,7 +163,7 @@ static bool try_to_remove(size_t at)
         struct placement_plan plan = {.reason = "removing a replica"};
         cr_assert(group_plan_current(leader, &current));
         for (size_t i = 0; i < current.count; i++) {
-            if (current.replicas[i].store != host_at(at)->identity.store) {
+            if (i != at) {
                 plan.replicas[plan.count++] = current.replicas[i];
             }
         }
@@ -176,20 +203,43 @@ static void open_cluster_with_copied_divergence(void)
     expect_mismatches("3 (n2)", "3 (n2)", "3 (n0, n1)");
 }
 
-/* Makes hosts 0 and 1 differ while host 2 is too far behind to catch up from the log. */
-static void open_diverged_cluster_with_lagging_host(void)
+/* Opens a cluster that retains few entries for lagging replicas, and directs the test to `shard`,
+ * which may be SYSTEM_SHARD. */
+static void open_cluster_with_short_log(uint32_t shard)
 {
     test_cluster_open(&cluster);
+    create_system_shard();
     set_interval(INTERVAL_MS);
     for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
         cluster.hosts[at].fake.config.raft.entry_cache_bytes = 600 * NK_KIB;
+        cluster.hosts[at].shard = shard == SYSTEM_SHARD ? host_at(at)->total_shards : shard;
     }
+    run_rounds();
     write_and_verify();
+}
+
+/* Kills host 2, and writes until it is too far behind to catch up from the log. */
+static void make_host_2_fall_behind(void)
+{
+    lsm_request_flush(replica_at(2)->db);
+    run_rounds();
     test_cluster_kill(&cluster, 2);
     for (size_t i = 0; i < 400; i++) {
         (void)test_host_send_put(&cluster.hosts[0], "b", test_host_long_value());
         test_cluster_run(&cluster, 2);
     }
+}
+
+static void open_cluster_with_offline_host(void)
+{
+    open_cluster_with_short_log(TEST_HOST_SHARD);
+    make_host_2_fall_behind();
+}
+
+/* Makes hosts 0 and 1 differ while host 2 is too far behind to catch up from the log. */
+static void open_diverged_cluster_with_lagging_host(void)
+{
+    open_cluster_with_offline_host();
     diverge(1);
     write_and_verify();
     test_cluster_start(&cluster, 2);
@@ -264,7 +314,7 @@ Test(shardhost_verification, minority_is_set_aside_and_rebuilt_with_its_raft_sta
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_verification, rebuild_reports_that_it_needs_space)
+Test(shardhost_verification, rebuild_waits_for_space_without_pinning_the_log)
 {
     open_written_cluster();
 
@@ -278,6 +328,19 @@ Test(shardhost_verification, rebuild_reports_that_it_needs_space)
     test_cluster_run(&cluster, 2 * REBUILD_MS);
     expect_rebuilding(1 << 2);
     cr_expect(rebuild_needs_space(host_at(2)));
+
+    struct raftlog *log = host_at(2)->log;
+    write_and_verify();
+    raftlog_close_segment(log);
+    write_and_verify();
+    uint32_t shard;
+    uint64_t index;
+    log_truncation_request_flush(host_at(2));
+    run_rounds();
+    cr_expect_not(raftlog_oldest_holder(log, NULL, NULL, &shard, &index));
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "not_leader");
+    restart_host(2);
+    expect_rebuilding(1 << 2);
 
     sim_fs_limit_space(fs, NK_GIB);
     test_cluster_run(&cluster, REBUILD_MS);
@@ -367,13 +430,36 @@ Test(shardhost_verification, operator_keeps_minority_and_hosts_rebuild_in_turn)
     expect_rebuilding(1 << 0 | 1 << 1);
     for (uint64_t ms = 0; ms < 2 * REBUILD_MS; ms++) {
         test_cluster_run(&cluster, 1);
-        cr_assert(rebuild_turn(host_at(0)) != REBUILD_ACTIVE ||
-                  rebuild_turn(host_at(1)) != REBUILD_ACTIVE);
+        cr_assert(!is_fetching(0) || !is_fetching(1));
         for (size_t at = 0; at < 2; at++) {
-            cr_assert(!replica_at(at)->installer.installing ||
-                      rebuild_turn(host_at(at)) == REBUILD_ACTIVE);
+            cr_assert(!replica_at(at)->installer.installing || is_fetching(at));
         }
     }
+    expect_rebuilt(1 << 0 | 1 << 1);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, hosts_that_cannot_reach_each_other_rebuild_in_turn)
+{
+    open_cluster_with_copied_divergence();
+    cr_assert_eq(keep(2), NK_OK);
+    run_rounds();
+    cluster.cut[0][1] = cluster.cut[1][0] = true;
+    cluster.drops_snapshots = true;
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    cr_assert_neq(is_fetching(0), is_fetching(1));
+
+    /* A host that is cut off from the other hosts loses its turn. */
+    size_t first = is_fetching(1);
+    test_cluster_isolate(&cluster, first, true);
+    for (uint64_t ms = 0; ms < 2 * REBUILD_MS; ms++) {
+        test_cluster_run(&cluster, 1);
+        cr_assert(!is_fetching(0) || !is_fetching(1));
+    }
+    cr_expect(is_fetching(1 - first));
+    test_cluster_isolate(&cluster, first, false);
+    cluster.drops_snapshots = false;
+    test_cluster_run(&cluster, 4 * REBUILD_MS);
     expect_rebuilt(1 << 0 | 1 << 1);
     test_cluster_close(&cluster);
 }
@@ -429,23 +515,21 @@ Test(shardhost_verification, blocked_copy_does_not_delay_other_repairs)
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_verification, two_stalled_hosts_do_not_starve_a_third)
+Test(shardhost_verification, stalled_host_gives_up_its_turn_despite_other_snapshots)
 {
-    open_written_cluster();
-
-    /* No rebuild can make progress, because no replica remains as a source. */
-    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
-        rebuild_begin(replica_at(at));
-    }
+    open_cluster_with_copied_divergence();
+    cluster.drops_snapshots = true;
+    cr_assert_eq(keep(2), NK_OK);
     unsigned hosts_with_turn = 0;
-    for (uint64_t ms = 0; ms < 140 * 1000; ms += 10) {
+    for (uint64_t ms = 0; ms < 80 * 1000; ms += 10) {
         for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
             fake_env_advance(&cluster.hosts[at].fake, 9);
-            hosts_with_turn |= (unsigned)(rebuild_turn(host_at(at)) == REBUILD_ACTIVE) << at;
+            nk_counter_add(&host_at(at)->metrics.snapshot_received_bytes, 1);
+            hosts_with_turn |= (unsigned)is_fetching(at) << at;
         }
         test_cluster_run(&cluster, 1);
     }
-    cr_expect_eq(hosts_with_turn, 1 << 0 | 1 << 1 | 1 << 2);
+    cr_expect_eq(hosts_with_turn, 1 << 0 | 1 << 1);
     test_cluster_close(&cluster);
 }
 
@@ -468,6 +552,336 @@ Test(shardhost_verification, operator_decides_in_a_group_of_two)
         cr_expect_eq(verification_diverged_count(host_at(at)), 0);
         cr_expect_eq(set_aside_count(host_at(at)), at == 0);
     }
+    test_cluster_close(&cluster);
+}
+
+/* Makes hosts 0 and 1 differ while host 2 is offline, and keeps the replica on host 0. */
+static void resolve_divergence_without_offline_host(void)
+{
+    open_cluster_with_offline_host();
+    diverge(1);
+    write_and_verify();
+    cr_assert_eq(keep(0), NK_OK);
+    test_cluster_run(&cluster, REBUILD_MS);
+}
+
+Test(shardhost_verification, replica_that_missed_a_divergence_is_set_aside_before_a_snapshot)
+{
+    resolve_divergence_without_offline_host();
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, REBUILD_MS);
+    expect_rebuilt(1 << 1 | 1 << 2);
+
+    /* The divergence does not affect later snapshots. */
+    write_and_verify();
+    replace_with_snapshot(2);
+    expect_rebuilt(1 << 1 | 1 << 2);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, replica_that_missed_a_divergence_is_set_aside_before_its_removal)
+{
+    resolve_divergence_without_offline_host();
+    cr_assert(try_to_remove(2));
+    test_cluster_start(&cluster, 2);
+    raft_id id = replica_at(2)->replica_id;
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    cr_expect(replica_at(2) == NULL || replica_at(2)->replica_id != id);
+    cr_expect_eq(set_aside_count(host_at(2)), 1);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, system_shard_is_rebuilt_although_a_new_leader_cannot_commit)
+{
+    open_cluster_with_short_log(SYSTEM_SHARD);
+    diverge(2);
+    write_and_verify();
+    expect_rebuilding(1 << 2);
+    make_host_2_fall_behind();
+    lsm_request_flush(replica_at(0)->db);
+    run_rounds();
+    test_cluster_kill(&cluster, 1);
+    restart_host(0);
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 3 * REBUILD_MS);
+    cr_assert(replica_at(0)->is_leader);
+    cr_assert_eq(replica_at(2)->state, REPLICA_RUNNING);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "3"), NK_OK);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, leader_is_not_copied_while_its_log_orders_its_rebuild)
+{
+    open_written_cluster();
+    set_interval(3600 * 1000);
+    run_rounds();
+
+    /* Applying is paused while a replica waits for a read from its disk. */
+    replica_at(0)->apply.paused = true;
+    struct kv_divergence_request request = {.compared_index = 1,
+                                            .resolved = true,
+                                            .rebuild = {replica_at(0)->replica_id},
+                                            .rebuild_count = 1};
+    struct nk_buf encoded = {0};
+    kv_divergence_request_encode(&request, &encoded);
+    cr_assert_eq(
+        replica_propose_internal(replica_at(0), KV_OP_DIVERGENCE, nk_buf_bytes(&encoded), NULL),
+        NK_OK);
+    nk_buf_deinit(&encoded);
+    diverge(0);
+    replace_with_snapshot(2);
+    cr_expect_eq(nk_counter_get(&host_at(2)->metrics.installed_checkpoints), 0);
+    apply_unpause(replica_at(0));
+    replica_tick(replica_at(0));
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cr_expect_eq(replica_at(at)->state, REPLICA_RUNNING);
+        cr_expect_eq(kv_digest(replica_at(at)->kv).hash, kv_digest(replica_at(1)->kv).hash);
+    }
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, recovery_report_shows_that_a_lagging_replica_cannot_take_over)
+{
+    open_cluster_with_offline_host();
+    diverge(1);
+    write_and_verify();
+    cr_assert_eq(keep(0), NK_OK);
+    run_rounds();
+    raft_id lost = replica_at(0)->replica_id;
+    test_cluster_kill(&cluster, 0);
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 3 * REBUILD_MS);
+    cr_assert(!replica_at(1)->is_leader && !replica_at(2)->is_leader);
+
+    uint64_t id =
+        test_host_send(&cluster.hosts[1], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RECOVERY_REPORT,
+                       (struct nk_bytes){0});
+    test_cluster_run(&cluster, 1);
+    struct nk_arena arena;
+    nk_arena_init(&arena, 4 * NK_KIB, 0);
+    const Norikv__Internal__V1__RecoveryReport *report = (const void *)nk_unpack(
+        &norikv__internal__v1__recovery_report__descriptor,
+        nk_bytes_of_binary(test_host_reply(&cluster.hosts[1], id)->response), &arena);
+    cr_assert_eq(report->replicas[0]->shard, TEST_HOST_SHARD);
+    cr_assert(report->replicas[0]->awaits_successor);
+    cr_assert_eq(report->replicas[0]->n_successors, 1);
+    cr_expect_eq(report->replicas[0]->successors[0], lost);
+    nk_arena_deinit(&arena);
+    test_cluster_close(&cluster);
+}
+
+/* Makes host 0 diverge while no periodic round can detect the divergence. */
+static void diverge_leader_undetected(void)
+{
+    set_interval(3600 * 1000);
+    run_rounds();
+    diverge(0);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK);
+}
+
+Test(shardhost_verification, removal_of_an_offline_member_compares_the_other_members)
+{
+    open_written_cluster();
+    test_cluster_kill(&cluster, 2);
+    diverge_leader_undetected();
+    cr_expect_not(try_to_remove(2));
+    cr_expect_eq(kv_divergence(replica_at(0)->kv).state, KV_DIVERGENCE_UNRESOLVED);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, removal_waits_a_limited_time_for_a_lagging_member)
+{
+    open_written_cluster();
+    set_interval(3600 * 1000);
+    run_rounds();
+    cluster.disk_stalled[2] = true;
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK);
+    test_cluster_run(&cluster, 20 * 1000);
+    struct placement_plan current;
+    cr_assert(group_plan_current(replica_at(0), &current));
+    cr_assert_not(current.replicas[2].caught_up);
+    size_t attempts = 1;
+    while (!try_to_remove(2)) {
+        cr_assert_lt(attempts++, 20);
+    }
+    cr_expect_gt(attempts, 1);
+    cluster.disk_stalled[2] = false;
+    test_cluster_close(&cluster);
+}
+
+/* Repeats `accept --from NODE` on host 0 while the host asks for a retry. Returns the result. */
+static enum nk_err accept_from(const char *node_id)
+{
+    Norikv__V1__AcceptShardRequest request = NORIKV__V1__ACCEPT_SHARD_REQUEST__INIT;
+    request.shard = TEST_HOST_SHARD;
+    request.from_node_id = (char *)(uintptr_t)node_id;
+    enum nk_err err = NK_NOT_LEADER;
+    for (size_t attempt = 0; attempt < 50 && err == NK_NOT_LEADER; attempt++) {
+        uint64_t id = test_host_send_message(
+            &cluster.hosts[0], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_ACCEPT, &request.base);
+        test_cluster_run(&cluster, 50);
+        err = test_host_err(&cluster.hosts[0], id);
+    }
+    return err;
+}
+
+Test(shardhost_verification, accept_fails_for_a_replica_that_the_majority_has_just_rejected)
+{
+    open_written_cluster();
+    diverge(2);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK);
+    while (kv_divergence(replica_at(0)->kv).resolved_index == 0) {
+        test_cluster_run(&cluster, 1);
+    }
+    cr_assert_not(raft_needs_snapshot(replica_at(0)->raft, replica_at(2)->replica_id));
+    cr_expect_eq(accept_from("n2"), NK_CONFLICT);
+    cr_expect_eq(accept_from("n1"), NK_OK);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, replica_that_becomes_corrupt_while_waiting_is_set_aside_and_repaired)
+{
+    open_written_cluster();
+    diverge(2);
+    write_and_verify();
+    replica_quarantine(replica_at(2), NK_CORRUPT, "applying", &(struct lsm_fault){0});
+    cr_expect_eq(host_at(2)->totals.quarantined_count, 1);
+    run_rounds();
+    expect_rebuilt(1 << 2);
+    cr_expect_eq(host_at(2)->totals.quarantined_count, 0);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, order_to_rebuild_is_known_before_it_is_applied)
+{
+    open_written_cluster();
+    diverge(2);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK);
+    while (replica_logged_divergence(replica_at(2)).state != KV_DIVERGENCE_REBUILD) {
+        test_cluster_run(&cluster, 1);
+    }
+    cr_expect_eq(replica_at(2)->state, REPLICA_RUNNING);
+    cr_expect_eq(replica_logged_divergence(replica_at(0)).state, KV_DIVERGENCE_NONE);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, operator_keeps_a_survivor_that_a_recovery_did_not_promote)
+{
+    open_cluster_with_copied_divergence();
+    test_cluster_kill(&cluster, 1);
+    struct raft_event force = {
+        .type = RAFT_EVENT_FORCE_SOLE_VOTER,
+        .u.force = {.term = 1000, .learners = &replica_at(2)->replica_id, .learner_count = 1},
+    };
+    cr_assert_eq(replica_step(replica_at(0), &force, NULL), NK_OK);
+    test_cluster_run(&cluster, REBUILD_MS);
+    cr_assert_eq(raft_current_configuration(replica_at(0)->raft)->count, 2);
+    cr_assert_eq(keep(2), NK_OK);
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    cr_expect_eq(kv_digest(replica_at(0)->kv).hash, kv_digest(replica_at(2)->kv).hash);
+    cr_expect_eq(set_aside_count(host_at(0)), 1);
+    cr_expect_eq(set_aside_count(host_at(2)), 0);
+    test_cluster_close(&cluster);
+}
+
+static enum nk_err read_checkpoint(uint64_t checkpoint)
+{
+    Norikv__Internal__V1__ReadCheckpointRequest request =
+        NORIKV__INTERNAL__V1__READ_CHECKPOINT_REQUEST__INIT;
+    request.checkpoint = checkpoint;
+    uint64_t id = test_host_send_message(
+        &cluster.hosts[0], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_READ_CHECKPOINT, &request.base);
+    test_cluster_run(&cluster, 10);
+    return test_host_err(&cluster.hosts[0], id);
+}
+
+Test(shardhost_verification, backup_stops_reading_when_the_shard_diverges)
+{
+    open_written_cluster();
+    uint64_t checkpoint;
+    const struct lsm_checkpoint *tables;
+    cr_assert_eq(snapshot_source_pin_backup(replica_at(0), 1, 0, &checkpoint, &tables), NK_OK);
+    cr_assert_eq(read_checkpoint(checkpoint), NK_OK);
+    diverge(1);
+    diverge(2);
+    write_and_verify();
+    cr_expect_eq(read_checkpoint(checkpoint), NK_NOT_FOUND);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, restore_replaces_a_shard_although_the_quorum_needs_a_snapshot)
+{
+    open_diverged_cluster_with_lagging_host();
+    test_cluster_kill(&cluster, 1);
+    Norikv__Internal__V1__RestoreCommand close = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
+    close.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__CLOSE;
+    close.operation = 1;
+    close.term_min = 1000;
+    for (size_t attempt = 0; attempt < 10; attempt++) {
+        (void)test_host_send_message(&cluster.hosts[0],
+                                     NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE, &close.base);
+        test_cluster_run(&cluster, 500);
+    }
+    cr_expect_eq(kv_restore(replica_at(0)->kv).phase, KV_PHASE_CLOSED);
+    cr_expect_eq(set_aside_count(host_at(2)), 1);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, abandoned_restore_does_not_choose_a_replica)
+{
+    open_cluster_with_copied_divergence();
+    Norikv__Internal__V1__RestoreCommand command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
+    command.operation = 1;
+    for (size_t i = 0; i < 2; i++) {
+        command.step = i == 0 ? NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__CLOSE
+                              : NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__ABANDON;
+        uint64_t id = test_host_send_message(
+            &cluster.hosts[0], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE, &command.base);
+        test_cluster_run(&cluster, 100);
+        cr_assert_eq(test_host_err(&cluster.hosts[0], id), NK_OK);
+    }
+    replace_with_snapshot(2);
+    cr_expect_eq(replica_at(2)->state, REPLICA_REPAIRING);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, restore_reads_from_a_new_leader_although_the_quorum_needs_a_snapshot)
+{
+    open_diverged_cluster_with_lagging_host();
+    test_cluster_kill(&cluster, 1);
+    restart_host(0);
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    Norikv__Internal__V1__ReadPointRequest query = NORIKV__INTERNAL__V1__READ_POINT_REQUEST__INIT;
+    query.replaces_shard = true;
+    uint64_t id = 0;
+    for (size_t attempt = 0; attempt < 5; attempt++) {
+        id = test_host_send_message(
+            &cluster.hosts[0], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_READ_POINT, &query.base);
+        test_cluster_run(&cluster, 500);
+    }
+    cr_expect_eq(test_host_err(&cluster.hosts[0], id), NK_OK);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, placement_report_shows_that_a_closed_shard_has_diverged)
+{
+    open_cluster_with_copied_divergence();
+    replica_at(0)->kv->restore.phase = KV_PHASE_CLOSED;
+    Norikv__Internal__V1__ReportRequest request = NORIKV__INTERNAL__V1__REPORT_REQUEST__INIT;
+    request.placement = true;
+    uint64_t id = test_host_send_message(
+        &cluster.hosts[0], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_HEALTH_REPORT, &request.base);
+    test_cluster_run(&cluster, 1);
+    struct nk_arena arena;
+    nk_arena_init(&arena, 4 * NK_KIB, 0);
+    const Norikv__Internal__V1__ShardPositions *positions = (const void *)nk_unpack(
+        &norikv__internal__v1__shard_positions__descriptor,
+        nk_bytes_of_binary(test_host_reply(&cluster.hosts[0], id)->response), &arena);
+    cr_assert_eq(positions->report->shard[0], TEST_HOST_SHARD);
+    cr_expect_eq(positions->report->condition[0], NK_SHARD_RESTORING);
+    cr_expect(positions->report->placement->diverged[0]);
+    nk_arena_deinit(&arena);
     test_cluster_close(&cluster);
 }
 

@@ -1,7 +1,8 @@
 #pragma once
 
-/* Finds the newest backup of each shard, so that a recovery can compare it with the survivors. The
- * search reads only the backup target, because the system shard may be unavailable. */
+/* Finds the newest backup of each shard. A recovery compares that backup with the survivors, and a
+ * deletion protects it while the shard is not serving. The search reads only the backup target,
+ * because the system shard may be unavailable. */
 
 #include "services/admin/backup/archive/archive.h"
 #include "services/admin/state/context.h"
@@ -17,13 +18,15 @@ struct shard_backup {
 };
 
 struct newest_backups {
-    /* One element for each data shard. */
+    /* Both arrays have one element for each data shard. A backup in which an object of the shard is
+     * marked as corrupt is a candidate only for `corrupt_shards`. */
     struct shard_backup *shards;
+    struct shard_backup *corrupt_shards;
 
     /* The error message if the target could not be read, or "". `shards` may then be outdated. */
     char error[ADMIN_TEXT_SIZE];
 
-    /* Holds `shards` and the IDs. */
+    /* Holds the arrays and the IDs. */
     struct nk_arena arena;
 };
 
