@@ -11,7 +11,6 @@
 #include "services/shardhost/api/backup_ops.h"
 #include "services/shardhost/api/ownership.h"
 #include "services/shardhost/api/read.h"
-#include "services/shardhost/api/scan.h"
 #include "services/shardhost/replica/table_read.h"
 
 static bool parse_get(const struct request *get, struct nk_bytes *out_key,
@@ -22,9 +21,6 @@ static void complete_get(const struct request *get, enum nk_err err, const struc
 
 void get_serve(const struct request *get)
 {
-    if (get->caller.is_client) {
-        scan_record_get(get->replica->host);
-    }
     struct nk_bytes key;
     enum nk_consistency mode;
     if (!parse_get(get, &key, &mode)) {

@@ -3,8 +3,7 @@
  *
  * The first page of a scan is often the only one, and a client is waiting for it, so it runs in the
  * read lane. Later pages belong to a long scan, which must not slow down gets. They run in the scan
- * lane, which has a lower priority. In addition, the host pauses between those pages while it is
- * serving gets, because each page also occupies the event loops and the network. */
+ * lane, which has a lower priority. */
 
 #include "services/shardhost/api/scan.h"
 
@@ -28,11 +27,6 @@
  * if its blocks are cached. */
 #define SLICE_WORK         ((size_t)4096)
 #define PAGE_WORK          ((size_t)32768)
-
-/* If a get arrives while a page of a long scan is being read, the next such page is delayed by this
- * multiple of the time that the page took. No page is delayed for longer than PAUSE_US_MAX. */
-#define PAUSE_FACTOR       48
-#define PAUSE_US_MAX       (250 * NK_US_PER_MS)
 
 typedef Norikv__Internal__V1__ShardScanRequest scan_request;
 
@@ -58,10 +52,6 @@ struct scan {
     enum nk_lane lane;
     struct kv_scan *merge;
     enum nk_err err;
-
-    /* The time and the value of scans->get_count at the start of the merge. */
-    uint64_t started_us;
-    uint64_t started_get_count;
 };
 
 struct scans {
@@ -79,13 +69,7 @@ struct scans {
     /* Set while a slice is in the read lane. Scans use at most one thread of that lane. */
     bool read_lane_in_use;
 
-    /* The number of gets since the process started. */
-    uint64_t get_count;
-
-    /* The time before which no page of a long scan starts, unless it has waited PAUSE_US_MAX. */
-    uint64_t paused_until_us;
-
-    /* The earliest deadline or end of a pause among the waiting scans. */
+    /* The earliest deadline among the waiting scans. */
     uint64_t next_us;
 };
 
@@ -134,25 +118,13 @@ static void respond_with_page(const struct scan *scan)
     nk_counter_add(&host->metrics.scanned_records, page.record_count);
 }
 
-static void extend_pause(const struct scan *scan, uint64_t now_us)
-{
-    struct scans *scans = scan->host->scans;
-    if (scan->continued && scans->get_count != scan->started_get_count) {
-        uint64_t until_us =
-            nk_max_u64(scans->paused_until_us, now_us) + PAUSE_FACTOR * (now_us - scan->started_us);
-        scans->paused_until_us = nk_min_u64(until_us, now_us + PAUSE_US_MAX);
-    }
-}
-
 /* Ends the merge, whose result is scan->err. NK_WOULD_BLOCK means that the merge is unfinished. */
 static void finish_merge(struct scan *scan)
 {
     struct host *host = scan->host;
-    uint64_t now_us = host_now_us(host);
     host->scans->running_count--;
-    extend_pause(scan, now_us);
     bool valid = scan_shards_release(scan->shards, scan->err);
-    if (is_abandoned(scan, now_us) ||
+    if (is_abandoned(scan, host_now_us(host)) ||
         scan_shards_reject_if_failed(scan->shards, scan->pending->request.caller)) {
         free_scan(scan);
     } else if (valid) {
@@ -203,13 +175,11 @@ static void submit_slice(struct scan *scan)
     scans->read_lane_in_use |= scan->lane == NK_LANE_READ;
 }
 
-static void start_merge(struct scan *scan, uint64_t now_us)
+static void start_merge(struct scan *scan)
 {
     struct scans *scans = scan->host->scans;
     nk_list_remove(&scan->link);
     scans->running_count++;
-    scan->started_us = now_us;
-    scan->started_get_count = scans->get_count;
     size_t source_count;
     struct kv_scan_source *sources = scan_shards_acquire(scan->shards, &source_count);
     kv_scan_open(&scan->options, sources, source_count, &scan->merge);
@@ -243,11 +213,7 @@ static uint64_t resume_scan(struct scan *scan, uint64_t now_us)
     if (!ready || scans->running_count >= running_max(scan->host)) {
         return request->deadline_us;
     }
-    uint64_t start_us = nk_min_u64(scans->paused_until_us, request->received_us + PAUSE_US_MAX);
-    if (scan->continued && now_us < start_us) {
-        return start_us;
-    }
-    start_merge(scan, now_us);
+    start_merge(scan);
     return UINT64_MAX;
 }
 
@@ -267,11 +233,6 @@ void scan_resume(struct host *host)
 uint64_t scan_next_us(const struct host *host)
 {
     return host->scans->next_us;
-}
-
-void scan_record_get(struct host *host)
-{
-    host->scans->get_count++;
 }
 
 /* ---- Accepting ---- */

@@ -19,6 +19,3 @@ void scan_resume(struct host *host);
 
 /* Returns the time at which scan_resume must be called again, or UINT64_MAX. */
 uint64_t scan_next_us(const struct host *host);
-
-/* Records that a client's get has arrived, which makes long scans slow down. */
-void scan_record_get(struct host *host);

@@ -115,31 +115,20 @@ Test(shardhost_scan, a_corrupt_shard_is_quarantined_and_not_covered)
     test_host_close(&node);
 }
 
-Test(shardhost_scan, only_later_pages_pause_and_only_after_gets)
+Test(shardhost_scan, gets_do_not_delay_later_pages)
 {
     struct test_host node;
     test_host_open(&node);
     put_with_ttl(&node, TEST_HOST_SHARD, 0);
     scan_request later_page = request_for(1, "");
     later_page.continued = true;
-    for (int with_get = 0; with_get <= 1; with_get++) {
-        uint64_t slow = send_scan(&node, later_page);
+    for (int i = 0; i < 2; i++) {
+        uint64_t page = send_scan(&node, later_page);
         test_host_tick(&node);
-        if (with_get) {
-            (void)test_host_send_get(&node, "key", "");
-        }
+        (void)test_host_send_get(&node, "key", "");
         fake_env_advance(&node.fake, 50);
         test_host_settle(&node);
-        expect_page(&node, slow, 1, 1);
-
-        uint64_t next = send_scan(&node, later_page);
-        uint64_t first = send_scan(&node, request_for(1, ""));
-        test_host_settle(&node);
-        expect_page(&node, first, 1, 1);
-        cr_expect_eq(test_host_reply(&node, next) == NULL, with_get);
-        fake_env_advance(&node.fake, 250);
-        test_host_settle(&node);
-        expect_page(&node, next, 1, 1);
+        expect_page(&node, page, 1, 1);
     }
     test_host_close(&node);
 }
