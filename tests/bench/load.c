@@ -7,7 +7,7 @@
  *               [--seconds 5] [--warmup 1] [--interval TIME] [--timeout 10s] [--seed 1]
  *               [--pid N]... [--ca-file FILE] [--token-file FILE]
  *               [--batch N] [--ttl-ms N] [--tagged | --scattered] [--list | --scan]
- *               [--first-key 0] [--retry-until-ms TIME]
+ *               [--first-key 0] [--retry-until-ms TIME] [--list-digits 2]
  *
  * Requests are sent over the connections round-robin. The number of connections is rounded down so
  * that each target has the same number, but at least one. --fill writes every key once, in order,
@@ -20,8 +20,9 @@
  * --retry-until-ms gives every put an idempotency key and that retry window.
  *
  * --batch sends N operations per request, in a Batch or an etcd transaction. --list makes each read
- * list the 100 keys that share a random prefix, and --tagged makes those prefixes hash tags. --scan
- * makes the reads page through all keys, and is meant for one caller. */
+ * list the 100 keys that share a random prefix, and --tagged makes those prefixes hash tags. With
+ * --list-digits 1, a prefix has 10 keys. --scan makes the reads page through all keys, and is meant
+ * for one caller. */
 
 #include <stdio.h>
 #include <stdlib.h>
@@ -178,6 +179,7 @@ static void parse_options(int argc, char **argv, struct nk_text *reason)
         {"--first-key", CTL_OPTION_COUNT, &options.first_key},
         {"--ttl-ms", CTL_OPTION_COUNT, &options.ttl_ms},
         {"--retry-until-ms", CTL_OPTION_TEXT, &options.retry_until_ms},
+        {"--list-digits", CTL_OPTION_COUNT, &list_digits},
         {"--seed", CTL_OPTION_COUNT, &options.seed},
         {"--etcd", CTL_OPTION_FLAG, &options.etcd},
         {"--fill", CTL_OPTION_FLAG, &options.fill},
@@ -197,6 +199,7 @@ static void parse_options(int argc, char **argv, struct nk_text *reason)
     exit_unless(config.batch > 0 && config.batch <= options.keys,
                 "--batch must be from 1 to --keys");
     exit_unless(options.first_key < options.keys, "--first-key must be less than --keys");
+    exit_unless(list_digits == 1 || list_digits == 2, "--list-digits must be 1 or 2");
     exit_unless(options.put_percent <= 100, "invalid --put-percent");
     exit_unless(!options.etcd ||
                     (!options.scan && options.ttl_ms == 0 && options.retry_until_ms == NULL),

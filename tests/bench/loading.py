@@ -42,12 +42,17 @@ def free_ports(count):
     return ports
 
 
+def program(build, name):
+    """Returns the path of a program in a build directory or in a directory of programs."""
+    return (build / name if (build / name).exists() else build / "bin" / name).resolve()
+
+
 def start_node(build, directory, number, address, seeds, *flags, log_level="warn", env=None,
                output=None):
     """Starts a node. Without seeds, it bootstraps a single-node cluster."""
     seed_flags = ["--seed-nodes", ",".join(seeds)] if seeds else []
     return subprocess.Popen(
-        [str(build / "services/server/norikv-server"), "--node-id", f"n{number}",
+        [str(program(build, "norikv-server")), "--node-id", f"n{number}",
          "--rpc-addr", address, "--http-addr", "127.0.0.1:0", "--log-level", log_level,
          "--data-dir", str(directory / f"n{number}"), *seed_flags, *flags],
         env=env, stdout=output, stderr=output)
@@ -57,11 +62,11 @@ def role_pids(data_dir):
     return [json.loads((data_dir / f"run/{role}.json").read_text())["pid"] for role in ROLES]
 
 
-def start_nodes(build, directory, processes, *flags):
+def start_nodes(build, directory, processes, *flags, output=None):
     """Starts three nodes. Returns their addresses and the PIDs of all their roles."""
     addresses = [f"127.0.0.1:{port}" for port in free_ports(NODES)]
     for i, address in enumerate(addresses):
-        processes.append(start_node(build, directory, i, address, addresses, *flags))
+        processes.append(start_node(build, directory, i, address, addresses, *flags, output=output))
     pids = []
     for i, process in enumerate(processes[-NODES:]):
         wait_for(directory / f"n{i}/run/server.json", process)
@@ -69,7 +74,7 @@ def start_nodes(build, directory, processes, *flags):
     return addresses, pids
 
 
-def start_etcd(program, directory, processes):
+def start_etcd(etcd, directory, processes):
     """Starts three etcd members with default timeouts. Returns their addresses and PIDs."""
     ports = free_ports(2 * NODES)
     clients, peers = ports[:NODES], ports[NODES:]
@@ -78,7 +83,7 @@ def start_etcd(program, directory, processes):
         for i in range(NODES):
             client, peer = f"http://127.0.0.1:{clients[i]}", f"http://127.0.0.1:{peers[i]}"
             processes.append(subprocess.Popen(
-                [program, "--name", f"e{i}", "--data-dir", str(directory / f"e{i}"),
+                [etcd, "--name", f"e{i}", "--data-dir", str(directory / f"e{i}"),
                  "--listen-client-urls", client, "--advertise-client-urls", client,
                  "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
                  "--initial-cluster", members, "--quota-backend-bytes", str(8 << 30)],

@@ -12,12 +12,14 @@ enum { NORIKV_RANGE_PREFIX = 1 };
 
 #define ETCD_RANGE_PATH "/etcdserverpb.KV/Range"
 
+uint32_t list_digits = 2;
+
 static struct nk_buf full_scan_token;
 
 static struct nk_bytes list_prefix(struct loadgen_codec *codec, const struct loadgen_call *call)
 {
     struct nk_bytes key = loadgen_dataset_key(codec->dataset, call->keys[0]);
-    return nk_bytes_of(key.data, key.size - 2);
+    return nk_bytes_of(key.data, key.size - list_digits);
 }
 
 /* Encodes a request for the keys from `start` to the end of `prefix`. A limit of 0 selects all. */

@@ -8,7 +8,8 @@
 /* Sends batches as transactions without conditions, and gets and scans as linearizable ranges. */
 extern const struct loadgen_protocol etcd_protocol;
 
-/* A scan lists the 100 keys that differ from its start key only in the last two digits. */
+/* A scan lists the keys that differ from its start key only in the last `list_digits` digits. */
+extern uint32_t list_digits;
 extern const struct loadgen_protocol norikv_list_protocol;
 extern const struct loadgen_protocol etcd_list_protocol;
 
