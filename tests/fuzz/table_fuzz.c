@@ -75,10 +75,12 @@ static enum nk_err checked_get(struct table_rig *rig, struct lsm_table *table, s
 static void scan_raw_table(struct table_rig *rig, struct lsm_table *table, bool forward)
 {
     static struct lsm_table_cursor cursor;
+    static const struct lsm_scope all_keys = {.reach = LSM_DISK};
     struct lsm_entry entry;
     struct nk_buf value = {0};
     uint64_t blocks_max = nk_counter_get(&rig->stats.read_blocks) + BLOCKS_MAX;
     lsm_table_cursor_init(&cursor, table);
+    cursor.scope = &all_keys;
     enum nk_err err = forward ? lsm_table_cursor_seek(&cursor, nk_bytes_of(NULL, 0))
                               : lsm_table_cursor_seek_back(&cursor, NULL, false);
     for (size_t i = 0;
@@ -89,7 +91,10 @@ static void scan_raw_table(struct table_rig *rig, struct lsm_table *table, bool 
         if (i % 16 == 0) {
             (void)checked_get(rig, table, key, &entry, &value);
         }
-        err = forward ? lsm_table_cursor_next(&cursor) : lsm_table_cursor_prev(&cursor);
+        err = lsm_table_cursor_load_value(&cursor);
+        if (err == NK_OK) {
+            err = forward ? lsm_table_cursor_next(&cursor) : lsm_table_cursor_prev(&cursor);
+        }
     }
     if (err != NK_OK && err != NK_NOT_FOUND) {
         check_fault(rig, err);
@@ -223,9 +228,9 @@ static void seal_below(struct sealing *sealing, struct lsm_handle handle, int de
     if (lsm_decompress(trailer[0], nk_bytes_of(stored, handle.size), raw, raw_size) == NK_OK &&
         lsm_block_open(cursor, nk_bytes_of(raw, raw_size)) == NK_OK) {
         while (sealing->left > 0 && lsm_block_next(cursor) == NK_OK) {
-            struct lsm_handle below;
-            if (lsm_handle_decode(cursor->value, sealing->limit, &below)) {
-                seal_below(sealing, below, depth - 1);
+            struct lsm_index_value below;
+            if (lsm_index_value_decode(cursor->value, sealing->limit, &below)) {
+                seal_below(sealing, below.handle, depth - 1);
             }
         }
     }

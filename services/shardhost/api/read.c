@@ -46,9 +46,11 @@ static struct raft_status status_of(const struct replica *replica)
     return status;
 }
 
-enum read_wait read_wait_of(const struct replica *replica, enum nk_consistency mode)
+enum read_wait read_wait_of(const struct replica *replica, enum nk_consistency mode,
+                            uint64_t now_us)
 {
-    struct raft_status status = status_of(replica);
+    struct raft_status status;
+    raft_get_status(replica->raft, now_us / NK_US_PER_MS, &status);
 
     /* A new replica has no data yet, so it cannot serve even stale reads. */
     bool is_new = status.applied == 0 && status.persisted == 0;
@@ -65,7 +67,9 @@ enum read_wait read_wait_of(const struct replica *replica, enum nk_consistency m
 bool read_ensure_consistent(const struct request *read, enum nk_consistency mode)
 {
     struct replica *replica = read->replica;
-    enum read_wait wait = read->read_index_applied ? READ_WAIT_NONE : read_wait_of(replica, mode);
+    enum read_wait wait = read->read_index_applied
+                              ? READ_WAIT_NONE
+                              : read_wait_of(replica, mode, host_now_us(replica->host));
     if (wait == READ_WAIT_APPLY) {
         replica_await_applied(read, status_of(replica).commit);
     } else if (wait == READ_WAIT_READ_INDEX) {

@@ -29,8 +29,10 @@ enum read_wait {
     READ_WAIT_READ_INDEX,
 };
 
-/* Returns what a read that arrives now must wait for. Has no side effects. */
-enum read_wait read_wait_of(const struct replica *replica, enum nk_consistency mode);
+/* Returns what a read must wait for. `now_us` is a monotonic time that was read after the request
+ * had arrived and after the replica's last Raft step. Has no side effects. */
+enum read_wait read_wait_of(const struct replica *replica, enum nk_consistency mode,
+                            uint64_t now_us);
 
 /* Returns true if the request may read the applied state now. Otherwise, the request has either
  * been rejected, or it waits and is passed to its handler again later. */

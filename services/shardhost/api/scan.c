@@ -1,9 +1,10 @@
-/* A scan waits until its shards are ready (scan_shards.h), and then merges their snapshots on a
- * worker (kv/scan.c), one slice at a time. It returns to waiting if the merge must be repeated.
+/* A scan waits until its shards are ready (scan_shards.h), and then merges their snapshots
+ * (kv/scan.c), one slice at a time. It returns to waiting if the merge must be repeated.
  *
- * The first page of a scan is often the only one, and a client is waiting for it, so it runs in the
- * read lane. Later pages belong to a long scan, which must not slow down gets. They run in the scan
- * lane, which has a lower priority. */
+ * The first page of a scan is often the only one, and a client is waiting for it. Like a get, it is
+ * read on the event loop if it is small and in memory, and otherwise in the read lane. Later pages
+ * belong to a long scan, which must not slow down gets. They run in the scan lane, which has a
+ * lower priority. */
 
 #include "services/shardhost/api/scan.h"
 
@@ -27,6 +28,9 @@
  * if its blocks are cached. */
 #define SLICE_WORK         ((size_t)4096)
 #define PAGE_WORK          ((size_t)32768)
+
+/* The work that a page may do on the event loop. It takes about as long as waking a worker. */
+#define LOOP_WORK          ((size_t)256)
 
 typedef Norikv__Internal__V1__ShardScanRequest scan_request;
 
@@ -69,7 +73,8 @@ struct scans {
     /* Set while a slice is in the read lane. Scans use at most one thread of that lane. */
     bool read_lane_in_use;
 
-    /* The earliest deadline among the waiting scans. */
+    /* The earliest deadline among the waiting scans, or 0 if a scan has returned to waiting since
+     * it was last polled. */
     uint64_t next_us;
 };
 
@@ -116,6 +121,8 @@ static void respond_with_page(const struct scan *scan)
     replies_add(host->replies, scan->pending->request.caller, NK_OK, NULL, &response.base);
     nk_free(response.shards);
     nk_counter_add(&host->metrics.scanned_records, page.record_count);
+    nk_counter_add(&host->metrics.scan_skipped_records, page.skipped_count);
+    nk_counter_add(&host->metrics.scanned_shards, page.searched_count);
 }
 
 /* Ends the merge, whose result is scan->err. NK_WOULD_BLOCK means that the merge is unfinished. */
@@ -123,7 +130,7 @@ static void finish_merge(struct scan *scan)
 {
     struct host *host = scan->host;
     host->scans->running_count--;
-    bool valid = scan_shards_release(scan->shards, scan->err);
+    bool valid = scan_shards_release(scan->shards, scan->merge, scan->err);
     if (is_abandoned(scan, host_now_us(host)) ||
         scan_shards_reject_if_failed(scan->shards, scan->pending->request.caller)) {
         free_scan(scan);
@@ -138,6 +145,7 @@ static void finish_merge(struct scan *scan)
     } else {
         kv_scan_close(&scan->merge);
         nk_list_prepend(&host->scans->waiting, &scan->link);
+        host->scans->next_us = 0;
     }
 }
 
@@ -180,12 +188,12 @@ static void start_merge(struct scan *scan)
     struct scans *scans = scan->host->scans;
     nk_list_remove(&scan->link);
     scans->running_count++;
-    size_t source_count;
-    struct kv_scan_source *sources = scan_shards_acquire(scan->shards, &source_count);
-    kv_scan_open(&scan->options, sources, source_count, &scan->merge);
+    kv_scan_open(&scan->options, scan->shard_count, &scan->merge);
+    scan_shards_acquire(scan->shards, scan->merge);
 
-    /* This call does no work, but it completes a merge that has no sources. */
-    scan->err = kv_scan_run(scan->merge, 0);
+    /* Even without any work, this call completes a merge that has no sources. */
+    bool complete = kv_scan_run_in_memory(scan->merge, scan->continued ? 0 : LOOP_WORK);
+    scan->err = complete ? NK_OK : NK_WOULD_BLOCK;
     if (scan->err == NK_WOULD_BLOCK) {
         submit_slice(scan);
     } else {
@@ -226,7 +234,8 @@ void scan_resume(struct host *host)
     }
     uint64_t now_us = host_now_us(host);
     NK_LIST_FOR_EACH_SAFE (struct scan, scan, &scans->waiting, link) {
-        scans->next_us = nk_min_u64(scans->next_us, resume_scan(scan, now_us));
+        uint64_t next_us = resume_scan(scan, now_us);
+        scans->next_us = nk_min_u64(scans->next_us, next_us);
     }
 }
 

@@ -3,6 +3,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
+#include "services/shardhost/replica/warming.h"
 
 /* A shard moves from top to bottom, and may skip states. SHARD_EXPIRING returns to SHARD_READY. */
 enum shard_state {
@@ -42,8 +43,8 @@ struct scan_shards {
     /* The shards before this position are ready or excluded. */
     size_t polled_count;
 
-    /* The snapshots, or NULL while the set holds none. */
-    struct kv_scan_source *sources;
+    /* Set between scan_shards_acquire and scan_shards_release. */
+    bool acquired;
     size_t count;
     struct shard shards[];
 };
@@ -76,7 +77,7 @@ static struct replica *running_replica(struct scan_shards *set, struct shard *sh
 
 /* ---- Waiting ---- */
 
-static void begin_shard(struct scan_shards *set, struct shard *shard)
+static void begin_shard(struct scan_shards *set, struct shard *shard, uint64_t now_us)
 {
     struct replica *replica = running_replica(set, shard);
     if (replica == NULL) {
@@ -84,7 +85,7 @@ static void begin_shard(struct scan_shards *set, struct shard *shard)
     }
     enum nk_err err = NK_OK;
     bool unchecked = shard != set->shards && NK_BUG_INJECTED(scan_checks_only_first_leader);
-    switch (unchecked ? READ_WAIT_NONE : read_wait_of(replica, set->mode)) {
+    switch (unchecked ? READ_WAIT_NONE : read_wait_of(replica, set->mode, now_us)) {
     case READ_WAIT_NONE:
         shard->state = SHARD_READY;
         shard->read.index = replica_applied(replica).index;
@@ -172,19 +173,17 @@ static struct replica *readable_replica(struct scan_shards *set, struct shard *s
     return shard->state != SHARD_EXCLUDED ? replica : NULL;
 }
 
-struct kv_scan_source *scan_shards_acquire(struct scan_shards *set, size_t *out_count)
+void scan_shards_acquire(struct scan_shards *set, struct kv_scan *merge)
 {
-    NK_ASSERT(set->polled_count == set->count && set->sources == NULL);
-    set->sources = nk_alloc_zero(set->count, sizeof *set->sources);
-    size_t count = 0;
+    NK_ASSERT(set->polled_count == set->count && !set->acquired);
+    set->acquired = true;
     for (size_t i = 0; i < set->count; i++) {
         struct shard *shard = &set->shards[i];
         struct replica *replica = readable_replica(set, shard);
-        if (replica == NULL || !kv_is_written(replica->kv)) {
+        shard->source = replica != NULL ? kv_scan_add(merge, replica->kv) : NULL;
+        if (shard->source == NULL) {
             continue;
         }
-        shard->source = &set->sources[count++];
-        kv_reader_acquire(replica->kv, &shard->source->reader);
         replica_pin_tables(replica);
         struct read_clock clock = {.now_ms = shard->source->reader.time_ms};
 
@@ -195,8 +194,6 @@ struct kv_scan_source *scan_shards_acquire(struct scan_shards *set, size_t *out_
         shard->source->now_ms = clock.now_ms;
         shard->stale = clock.stale;
     }
-    *out_count = count;
-    return set->sources;
 }
 
 static void handle_read_error(struct scan_shards *set, struct shard *shard, enum nk_err err)
@@ -212,8 +209,9 @@ static void handle_read_error(struct scan_shards *set, struct shard *shard, enum
     }
 }
 
-bool scan_shards_release(struct scan_shards *set, enum nk_err err)
+bool scan_shards_release(struct scan_shards *set, struct kv_scan *merge, enum nk_err err)
 {
+    kv_scan_release(merge);
     bool valid = err == NK_OK;
     for (size_t i = 0; i < set->count; i++) {
         struct shard *shard = &set->shards[i];
@@ -229,12 +227,10 @@ bool scan_shards_release(struct scan_shards *set, enum nk_err err)
             shard->state = SHARD_EXPIRING;
             (void)poll_shard(set, shard);
         }
-        kv_reader_release(&shard->source->reader);
         replica_unpin_tables(set->host->by_shard[shard->id]);
         shard->source = NULL;
     }
-    nk_free(set->sources);
-    set->sources = NULL;
+    set->acquired = false;
     set->polled_count = 0;
     return valid;
 }
@@ -280,9 +276,13 @@ void scan_shards_open(struct host *host, const uint32_t *ids, size_t count,
     set->mode = mode;
     set->received_us = received_us;
     set->count = count;
+    uint64_t now_us = host_now_us(host);
     for (size_t i = 0; i < count && set->err == NK_OK; i++) {
+        if (i % NK_WARM_GROUP_MAX == 0) {
+            warming_load_scan(host, ids + i, nk_min_size(count - i, NK_WARM_GROUP_MAX));
+        }
         set->shards[i].id = ids[i];
-        begin_shard(set, &set->shards[i]);
+        begin_shard(set, &set->shards[i], now_us);
     }
     if (set->err != NK_OK) {
         set->count = 1;
@@ -292,7 +292,7 @@ void scan_shards_open(struct host *host, const uint32_t *ids, size_t count,
 
 void scan_shards_close(struct scan_shards **set)
 {
-    NK_ASSERT((*set)->sources == NULL);
+    NK_ASSERT(!(*set)->acquired);
     nk_free(*set);
     *set = NULL;
 }

@@ -25,15 +25,14 @@ void scan_shards_close(struct scan_shards **set);
 /* Returns true if every shard is either ready to be read or excluded. */
 bool scan_shards_poll(struct scan_shards *set);
 
-/* Takes a snapshot of each shard that is still included, and returns the snapshots and their count.
- * A shard that has never been written is included but needs no snapshot. The array belongs to the
- * set. scan_shards_poll must have returned true. */
-struct kv_scan_source *scan_shards_acquire(struct scan_shards *set, size_t *out_count);
+/* Adds each shard that is still included to `merge`, which takes a snapshot unless the shard is
+ * known to have no key in the range. scan_shards_poll must have returned true. */
+void scan_shards_acquire(struct scan_shards *set, struct kv_scan *merge);
 
 /* Releases the snapshots after a merge that ended with `err`. Returns false if the merge must be
  * repeated, because a shard could not be read or a key's expiration must be replicated first. In
  * that case, the caller polls the set again. */
-bool scan_shards_release(struct scan_shards *set, enum nk_err err);
+bool scan_shards_release(struct scan_shards *set, struct kv_scan *merge, enum nk_err err);
 
 /* Writes the IDs of the included shards to `out_ids`, and returns their count. */
 size_t scan_shards_included(const struct scan_shards *set, uint32_t *out_ids);

@@ -96,9 +96,33 @@ static void add_watch_metrics(struct metrics *metrics, struct nk_registry *regis
                         &metrics->watch_history_misses);
 }
 
+static void add_scan_metrics(struct metrics *metrics, struct nk_registry *registry,
+                             struct lsm_stats *lsm)
+{
+    nk_registry_gauge(registry, "shardhost_scans",
+                      "Number of scan requests that are waiting or being read.", &metrics->scans);
+    nk_registry_counter(registry, "shardhost_scanned_records_total",
+                        "Total number of records that scans have examined, including deleted, "
+                        "expired and overwritten records.",
+                        &metrics->scanned_records);
+    nk_registry_counter(registry, "shardhost_scan_skipped_records_total",
+                        "Total number of deleted, expired and overwritten records that scans have "
+                        "skipped.",
+                        &metrics->scan_skipped_records);
+    nk_registry_counter(registry, "shardhost_scanned_shards_total",
+                        "Total number of shards that scans have searched. A shard that is known to "
+                        "have no key in the range of a page is not searched.",
+                        &metrics->scanned_shards);
+    nk_registry_counter(registry, "lsm_scan_compactions_total",
+                        "Number of key ranges that were compacted because scans kept skipping "
+                        "deleted, expired or overwritten records.",
+                        &lsm->scan_compactions);
+}
+
 void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct lsm_stats *lsm)
 {
     add_expiration_metrics(metrics, registry);
+    add_scan_metrics(metrics, registry, lsm);
     add_watch_metrics(metrics, registry);
     nk_registry_latency(
         registry, "raft_commit_ms",
@@ -117,12 +141,6 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
     nk_registry_counter(registry, "raft_elections_total",
                         "Number of elections won by replicas hosted by this process.",
                         &metrics->elections);
-    nk_registry_gauge(registry, "shardhost_scans",
-                      "Number of scan requests that are waiting or being read.", &metrics->scans);
-    nk_registry_counter(registry, "shardhost_scanned_records_total",
-                        "Total number of records that scans have examined, including deleted and "
-                        "expired keys.",
-                        &metrics->scanned_records);
     nk_registry_dropped_frames(registry, "invalid", &metrics->dropped_frames);
     nk_registry_counter(registry, "shardhost_dropped_replies_total",
                         "Number of responses dropped because the gateway was disconnected or was "

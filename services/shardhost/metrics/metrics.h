@@ -59,6 +59,8 @@ struct metrics {
     struct nk_gauge deferred_writes;
     struct nk_gauge scans;
     struct nk_counter scanned_records;
+    struct nk_counter scan_skipped_records;
+    struct nk_counter scanned_shards;
     struct nk_gauge quarantined_shards;
     struct nk_gauge diverged_shards;
     struct nk_counter digest_matches;

@@ -55,6 +55,34 @@ void warming_load_shards(const struct host *host, const uint32_t *shards, size_t
     warm_group(replicas, found, parts);
 }
 
+void warming_load_scan(const struct host *host, const uint32_t *shards, size_t count)
+{
+    NK_ASSERT(count <= NK_WARM_GROUP_MAX);
+    const struct replica *replicas[NK_WARM_GROUP_MAX] = {0};
+    size_t found = 0;
+    for (size_t i = 0; i < count; i++) {
+        const struct replica *replica = host->by_shard[shards[i]];
+        if (replica != NULL) {
+            nk_warm(replica, offsetof(struct replica, clock));
+            nk_warm(&replica->state, sizeof replica->state);
+            replicas[found++] = replica;
+        }
+    }
+    for (unsigned depth = 0; depth < 2; depth++) {
+        for (size_t i = 0; i < found; i++) {
+            const struct replica *replica = replicas[i];
+            if (replica->state != REPLICA_RUNNING) {
+                continue;
+            }
+            raft_warm_status(replica->raft, depth);
+            lsm_warm_ranges(replica->db, depth);
+            if (depth == 0) {
+                kv_warm_scan(replica->kv);
+            }
+        }
+    }
+}
+
 struct replica *warming_pop(struct work_batch *batch)
 {
     if (batch->popped_count % NK_WARM_GROUP_MAX == 0) {

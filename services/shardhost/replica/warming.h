@@ -4,8 +4,8 @@
  *
  * With many shards, consecutive requests and messages belong to different replicas, whose state is
  * rarely cached. Processing them one by one would wait for dozens of cache misses in sequence. The
- * loops of the write path therefore warm NK_WARM_GROUP_MAX replicas at a time (common/base/warm.h).
- * All functions must be called on the event loop thread. */
+ * loops of writes and scans therefore warm NK_WARM_GROUP_MAX replicas at a time
+ * (common/base/warm.h). All functions must be called on the event loop thread. */
 
 #include "common/base/warm.h"
 #include "services/shardhost/replica/replica.h"
@@ -25,6 +25,10 @@ enum warm_parts {
  * replica on this host are ignored. */
 void warming_load_shards(const struct host *host, const uint32_t *shards, size_t count,
                          unsigned parts);
+
+/* Warms only the state with which a scan checks the leases and the empty ranges of up to
+ * NK_WARM_GROUP_MAX shards, whose IDs must be valid. */
+void warming_load_scan(const struct host *host, const uint32_t *shards, size_t count);
 
 /* Works like work_batch_pop, but warms the Raft state of the following replicas. */
 struct replica *warming_pop(struct work_batch *batch);

@@ -18,7 +18,7 @@ import unittest
 from support import harness, sst_reader
 
 DATABASES = harness.SOURCE / "tests/golden/lsm"
-NEWEST = "v2"
+VERSION = "v2"
 TEXTS = harness.SOURCE / "tests/golden/inspect"
 OLD = "0000000001.sst"
 NEW = "0000000002.sst"
@@ -145,10 +145,10 @@ class Inspect(unittest.TestCase):
 
     def prepare(self, name, database, modifications):
         """Copies a golden database into a new directory, applies `modifications`, and returns the
-        directory. Uses the newest format version unless `database` is a path."""
+        directory. Uses the format VERSION unless `database` is a path."""
         work_dir = self.directory / name
         (work_dir / "shard-7").mkdir(parents=True)
-        source = DATABASES / database if "/" in database else DATABASES / NEWEST / database
+        source = DATABASES / database if "/" in database else DATABASES / VERSION / database
         for path in source.iterdir():
             shutil.copyfile(path, work_dir / "shard-7" / path.name)
         for corrupt in modifications:
@@ -198,8 +198,8 @@ class Inspect(unittest.TestCase):
     def test_invalid_input_prints_one_line_and_exits_with_2(self):
         work_dir = self.prepare("nothing", "lz4", ())
         (work_dir / "empty").mkdir()
-        newer = bytearray((DATABASES / NEWEST / "lz4" / OLD).read_bytes())
-        newer[-16] = 3
+        newer = bytearray((DATABASES / VERSION / "lz4" / OLD).read_bytes())
+        newer[-16] = 4
         newer[-12:-8] = sst_reader.crc32c(newer[-76:-12]).to_bytes(4, "little")
         (work_dir / "later.sst").write_bytes(newer)
         os.mkfifo(work_dir / "fifo")

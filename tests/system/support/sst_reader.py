@@ -41,7 +41,7 @@ class Table:
         self.limit, footer = len(self.data) - FOOTER, footer[:64]
         *handles, size = struct.unpack("<7Q", footer[:56])
         self.check(magic == b"NKtable1" and crc == crc32c(footer), self.limit, "footer")
-        self.check(version == 2 and size == len(self.data), self.limit, "version, size")
+        self.check(version in (2, 3) and size == len(self.data), self.limit, "version, size")
         self.top, self.filter, self.properties = zip(handles[::2], handles[1::2])
 
     def check(self, condition, offset, description):

@@ -453,13 +453,15 @@ NK_MUST_CHECK enum nk_err kv_export_next(struct kv_export *export, uint64_t time
  *
  * The work is divided into slices, so that the caller can share a worker thread with other jobs. It
  * is measured in units: reading a record or seeking in a shard costs one unit, plus one unit for
- * every 2 KiB that it loads. The functions may be called on any thread, by one thread at a time. */
+ * every 2 KiB that it loads. kv_scan_run may be called on any thread, and the other functions must
+ * be called on the event loop thread. */
 
 /* The snapshot of one shard. */
 struct kv_scan_source {
     struct kv_reader reader;
 
-    /* The log time against which expiry is checked. It must not be less than reader.time_ms. */
+    /* The log time against which expiry is checked. It is initially reader.time_ms, and the
+     * caller may increase it before the scan runs. */
     uint64_t now_ms;
 
     /* Set by the scan if it omitted a key that has expired at `now_ms`, but not yet at
@@ -489,17 +491,29 @@ struct kv_scan_options {
 
 struct kv_scan;
 
-/* Creates a scan without accessing the disk. `sources` is borrowed until the scan is closed. */
-void kv_scan_open(const struct kv_scan_options *options, struct kv_scan_source *sources,
-                  size_t source_count, struct kv_scan **out_scan);
+/* Creates a scan of up to `shard_count` shards. */
+void kv_scan_open(const struct kv_scan_options *options, size_t shard_count,
+                  struct kv_scan **out_scan);
 
-/* Frees the scan and sets *scan to NULL. Does nothing if *scan is NULL. */
+/* Adds a shard before the scan runs, and takes a snapshot of it. Returns NULL without taking a
+ * snapshot if the shard is known to have no key in the range. The source belongs to the scan. */
+struct kv_scan_source *kv_scan_add(struct kv_scan *scan, struct kv *kv);
+
+/* Releases the snapshots, and reports the empty ranges and dead records that the scan has found to
+ * the shards' trees. The scan cannot run afterward, but its page and sources remain valid. */
+void kv_scan_release(struct kv_scan *scan);
+
+/* Releases and frees the scan, and sets *scan to NULL. Does nothing if *scan is NULL. */
 void kv_scan_close(struct kv_scan **scan);
 
 /* Performs about `work` units of work, and blocks on disk I/O. Returns NK_OK if the page is
  * complete, or NK_WOULD_BLOCK if the function must be called again. Any other result is an error of
  * lsm_iter_next, and ends the scan. */
 NK_MUST_CHECK enum nk_err kv_scan_run(struct kv_scan *scan, size_t work);
+
+/* Tries to complete the page within `work` units and without disk I/O. Returns false if that is not
+ * possible, in which case kv_scan_run starts from the beginning. */
+bool kv_scan_run_in_memory(struct kv_scan *scan, size_t work);
 
 /* A complete page. The bytes belong to the scan. */
 struct kv_scan_page {
@@ -509,11 +523,16 @@ struct kv_scan_page {
     /* The last key that was examined, or empty if the scan has reached the end of the range. */
     struct nk_bytes last_key;
 
-    /* The number of records that were examined, including deleted and expired records. */
+    /* The number of records that were examined, including deleted, expired and overwritten
+     * records, and the number of those dead records. */
     size_t record_count;
+    size_t skipped_count;
+
+    /* The number of shards that had to be searched. */
+    size_t searched_count;
 };
 
-/* Returns the page after kv_scan_run has returned NK_OK. */
+/* Returns the page after it has been completed. */
 struct kv_scan_page kv_scan_page(const struct kv_scan *scan);
 
 /* ---- Sweeps (sweep.c) ----
@@ -595,6 +614,9 @@ NK_MUST_CHECK enum nk_err kv_sweep_plan(struct kv_sweep *sweep);
 
 /* Warms the state machine's own fields, but not its LSM tree. */
 void kv_warm(const struct kv *kv);
+
+/* Warms only the fields that kv_restore and kv_scan_add use. */
+void kv_warm_scan(const struct kv *kv);
 
 /* Warms the memtable for the key and the session of commands[i] in kvs[i], for up to
  * NK_WARM_GROUP_MAX commands. Commands that are malformed or have no key are harmless. */

@@ -1,14 +1,19 @@
 /* Each shard has a cursor at its next record, and the cursors form a binary heap whose top has the
  * next key of the page. A key belongs to exactly one shard, so the cursors never have equal keys.
  *
- * An open iterator holds one block of each sorted run, and a block is as large as its largest
- * value. To bound the memory, a cursor can be parked: it then retains only its key. */
+ * An open iterator holds one block of each sorted run. To bound the memory, a cursor can be parked:
+ * it then retains only its key. A large value is loaded only when it is added to the page.
+ *
+ * Each cursor starts after the part of the range that its tree knows to be empty. It records how
+ * far it had to go to find a live record and how many dead records it skipped, which
+ * kv_scan_release reports to the tree. */
 
 #include "proto/binary.h"
 #include "services/shardhost/engine/kv/kv.h"
 
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
+#include "common/base/warm.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 
@@ -16,32 +21,61 @@
 #include "state.h"
 
 #define BYTES_PER_WORK_UNIT ((size_t)(2 * NK_KIB))
+#define KEYS_CHUNK_BYTES    ((size_t)(4 * NK_KIB))
+
+/* The typical work of positioning a cursor. */
+#define SEEK_WORK           ((size_t)8)
+
+/* The end of a reported range is at most this much longer than the end of the scan's range. */
+#define WIDENED_BYTES_MAX   ((size_t)16)
 
 struct cursor {
-    struct kv_scan_source *source;
+    struct kv_scan_source source;
+
+    /* The part of the scan's range in which this shard may have live keys. */
+    struct nk_key_range range;
 
     /* NULL if the cursor is parked or closed. */
     struct lsm_iter *iter;
     size_t iter_bytes;
+    uint64_t iter_shadowed_count;
+
+    /* Set when the cursor has reached the end of its range. */
+    bool exhausted;
 
     /* The current record. `key` includes the key space. Only `key` is valid while the cursor is
      * parked. */
     struct nk_bytes key;
     struct lsm_entry entry;
-    struct nk_bytes value;
 
     /* The key of a parked cursor followed by a zero byte, which is the key's successor. */
     struct nk_buf parked;
+
+    /* The numbers of live records and of other records that the cursor has passed. Expiration is
+     * checked against the time of the snapshot, because only that time is replicated. */
+    size_t live_count;
+    size_t skipped_count;
+
+    /* Set if the cursor has passed a key that is deleted or expired. */
+    bool passed_dead_key;
+
+    /* The ranges to report: the keys before the first live record, and all keys that the cursor has
+     * passed. A range without an upper bound is not reported. */
+    struct nk_key_range empty;
+    struct nk_key_range passed;
 };
 
 struct kv_scan {
-    /* The range is replaced by `start` and `limit`, which include the key space. */
+    /* The range includes the key space. */
     struct kv_scan_options options;
-    struct nk_buf start;
-    struct nk_buf limit;
+    enum lsm_reach reach;
+
+    /* The keys of all ranges. */
+    struct nk_arena keys;
 
     /* One cursor for each source. The first `opened_count` cursors have been positioned. */
     struct cursor *cursors;
+    size_t cursor_max;
     size_t cursor_count;
     size_t opened_count;
 
@@ -58,32 +92,120 @@ struct kv_scan {
 
     struct nk_buf items;
     size_t item_count;
-    size_t record_count;
+    size_t live_count;
+    size_t skipped_count;
 
     /* Empty until the page has reached a limit. */
     struct nk_buf last_key;
 };
 
+/* ---- Ranges ---- */
+
+/* Returns a copy of `key` that is followed by a zero byte. */
+static struct nk_bytes copy_key(struct kv_scan *scan, struct nk_bytes key)
+{
+    uint8_t *copy = nk_arena_alloc(&scan->keys, key.size + 1);
+    memcpy(copy, key.data, key.size);
+    copy[key.size] = 0;
+    return nk_bytes_of(copy, key.size);
+}
+
+static struct nk_bytes make_bound(struct kv_scan *scan, uint8_t space, struct nk_bytes user_key)
+{
+    uint8_t *bound = nk_arena_alloc(&scan->keys, 1 + user_key.size);
+    bound[0] = space;
+    if (user_key.size > 0) {
+        memcpy(bound + 1, user_key.data, user_key.size);
+    }
+    return nk_bytes_of(bound, 1 + user_key.size);
+}
+
+/* Returns the part of a cursor's range that the cursor has passed, excluding its current record. */
+static struct nk_key_range passed_range(struct kv_scan *scan, const struct cursor *cursor)
+{
+    struct nk_key_range range = cursor->range;
+    if (!cursor->exhausted && scan->options.reverse) {
+        range.start = nk_bytes_of(copy_key(scan, cursor->key).data, cursor->key.size + 1);
+    } else if (!cursor->exhausted) {
+        range.end = copy_key(scan, cursor->key);
+    }
+    return range;
+}
+
+/* Extends the range of an exhausted cursor toward the shard's next user key, so that the report
+ * also covers the neighboring prefixes. A long key is truncated, which moves it toward the
+ * range. */
+static void widen_range(struct kv_scan *scan, struct cursor *cursor)
+{
+    static const uint8_t space_end = KV_SPACE_USER + 1;
+    struct nk_bytes limit = lsm_iter_widest_limit(cursor->iter);
+    if (limit.size == 0 || limit.data[0] != KV_SPACE_USER) {
+        cursor->range.end = nk_bytes_of(&space_end, 1);
+    } else {
+        limit.size = nk_min_size(limit.size, cursor->range.end.size + WIDENED_BYTES_MAX);
+        cursor->range.end = copy_key(scan, limit);
+    }
+}
+
+/* Determines the ranges that a cursor reports after the page is complete. */
+static void finish_report(struct kv_scan *scan, struct cursor *cursor)
+{
+    if (cursor->live_count == 0 && (cursor->exhausted || cursor->passed_dead_key)) {
+        cursor->empty = passed_range(scan, cursor);
+    }
+
+    /* One dead record for each live record is acceptable. */
+    if (cursor->skipped_count > cursor->live_count) {
+        cursor->passed = passed_range(scan, cursor);
+    }
+}
+
+static void send_report(const struct cursor *cursor)
+{
+    const struct lsm_snapshot *snapshot = cursor->source.reader.snapshot;
+    if (cursor->empty.end.size > 0) {
+        lsm_report_empty_range(snapshot, cursor->empty);
+    }
+    if (cursor->passed.end.size > 0) {
+        lsm_report_skipped_records(snapshot, cursor->passed,
+                                   cursor->skipped_count - cursor->live_count);
+    }
+}
+
 /* ---- Cursors ---- */
+
+static void count_skipped(struct kv_scan *scan, struct cursor *cursor, size_t count)
+{
+    cursor->skipped_count += count;
+    scan->skipped_count += count;
+    scan->work += count;
+}
 
 static void close_iterator(struct kv_scan *scan, struct cursor *cursor)
 {
     lsm_iter_close(&cursor->iter);
     scan->iterator_bytes -= cursor->iter_bytes;
     cursor->iter_bytes = 0;
+    cursor->iter_shadowed_count = 0;
 }
 
 /* Moves a cursor to its next record. Returns NK_NOT_FOUND at the end of the range. */
 static enum nk_err step_cursor(struct kv_scan *scan, struct cursor *cursor)
 {
-    enum nk_err err =
-        scan->options.reverse
-            ? lsm_iter_prev(cursor->iter, &cursor->key, &cursor->entry, &cursor->value)
-            : lsm_iter_next(cursor->iter, &cursor->key, &cursor->entry, &cursor->value);
+    enum nk_err err = scan->options.reverse
+                          ? lsm_iter_prev(cursor->iter, &cursor->key, &cursor->entry, NULL)
+                          : lsm_iter_next(cursor->iter, &cursor->key, &cursor->entry, NULL);
     scan->iterator_bytes -= cursor->iter_bytes;
     cursor->iter_bytes = lsm_iter_memory_bytes(cursor->iter);
     scan->iterator_bytes += cursor->iter_bytes;
-    cursor->source->failed = err != NK_OK && err != NK_NOT_FOUND;
+    uint64_t shadowed_count = lsm_iter_shadowed_count(cursor->iter);
+    count_skipped(scan, cursor, (size_t)(shadowed_count - cursor->iter_shadowed_count));
+    cursor->iter_shadowed_count = shadowed_count;
+    cursor->exhausted = err == NK_NOT_FOUND;
+    if (cursor->exhausted && cursor->live_count == 0) {
+        widen_range(scan, cursor);
+    }
+    cursor->source.failed = err != NK_OK && err != NK_NOT_FOUND;
     return err;
 }
 
@@ -91,8 +213,9 @@ static enum nk_err step_cursor(struct kv_scan *scan, struct cursor *cursor)
  * parked. */
 static enum nk_err open_iterator(struct kv_scan *scan, struct cursor *cursor)
 {
-    lsm_iter_open(cursor->source->reader.snapshot, nk_buf_bytes(&scan->start),
-                  nk_buf_bytes(&scan->limit), &cursor->iter);
+    lsm_iter_open(cursor->source.reader.snapshot, cursor->range.start, cursor->range.end,
+                  &cursor->iter);
+    lsm_iter_set_reach(cursor->iter, scan->reach);
     if (cursor->parked.size > 0) {
         lsm_iter_seek(cursor->iter,
                       scan->options.reverse ? nk_buf_bytes(&cursor->parked) : cursor->key);
@@ -167,8 +290,14 @@ static struct nk_bytes user_key_of(const struct cursor *cursor)
 
 /* Appends the cursor's record to the page. Protobuf merges concatenated messages, so each item is
  * packed as a separate ScanResponse. */
-static void add_item(struct kv_scan *scan, const struct cursor *cursor)
+static enum nk_err add_item(struct kv_scan *scan, struct cursor *cursor)
 {
+    struct nk_bytes value = {0};
+    enum nk_err err = scan->options.keys_only ? NK_OK : lsm_iter_value(cursor->iter, &value);
+    if (err != NK_OK) {
+        cursor->source.failed = true;
+        return err;
+    }
     Norikv__V1__Version version = NORIKV__V1__VERSION__INIT;
     version.term = cursor->entry.sequence.term;
     version.index = cursor->entry.sequence.index;
@@ -176,11 +305,9 @@ static void add_item(struct kv_scan *scan, const struct cursor *cursor)
     Norikv__V1__KeyValue item = NORIKV__V1__KEY_VALUE__INIT;
     item.key = nk_binary_of(key);
     item.version = &version;
-    if (!scan->options.keys_only) {
-        item.value = nk_binary_of(cursor->value);
-    }
+    item.value = nk_binary_of(value);
     if (cursor->entry.expire_at_ms != 0) {
-        item.ttl_ms = cursor->entry.expire_at_ms - cursor->source->now_ms;
+        item.ttl_ms = cursor->entry.expire_at_ms - cursor->source.now_ms;
     }
     Norikv__V1__KeyValue *items[] = {&item};
     Norikv__V1__ScanResponse response = NORIKV__V1__SCAN_RESPONSE__INIT;
@@ -188,6 +315,31 @@ static void add_item(struct kv_scan *scan, const struct cursor *cursor)
     response.n_items = 1;
     nk_pack(&response.base, &scan->items);
     scan->item_count++;
+    scan->work += (key.size + value.size) / BYTES_PER_WORK_UNIT;
+    return NK_OK;
+}
+
+/* Counts the cursor's record, and adds it to the page if it is live. */
+static enum nk_err examine_record(struct kv_scan *scan, struct cursor *cursor)
+{
+    struct kv_scan_source *source = &cursor->source;
+    bool ignore_expiry = NK_BUG_INJECTED(scan_returns_expired_keys);
+    if (!kv_entry_is_live(&cursor->entry, ignore_expiry ? 0 : source->reader.time_ms)) {
+        count_skipped(scan, cursor, 1);
+        cursor->passed_dead_key = true;
+        return NK_OK;
+    }
+    if (cursor->live_count == 0 && cursor->passed_dead_key) {
+        cursor->empty = passed_range(scan, cursor);
+    }
+    cursor->live_count++;
+    scan->live_count++;
+    scan->work++;
+    if (!ignore_expiry && !kv_entry_is_live(&cursor->entry, source->now_ms)) {
+        source->omitted_live_key = true;
+        return NK_OK;
+    }
+    return add_item(scan, cursor);
 }
 
 static enum nk_err open_next_cursor(struct kv_scan *scan)
@@ -218,17 +370,12 @@ static enum nk_err merge_next_record(struct kv_scan *scan)
 {
     struct cursor *cursor = scan->heap[0];
     enum nk_err err = cursor->iter == NULL ? open_iterator(scan, cursor) : NK_OK;
+    if (err == NK_OK) {
+        err = examine_record(scan, cursor);
+    }
     if (err != NK_OK) {
         return err;
     }
-    if (kv_entry_is_live(&cursor->entry,
-                         NK_BUG_INJECTED(scan_returns_expired_keys) ? 0 : cursor->source->now_ms)) {
-        add_item(scan, cursor);
-    } else if (kv_entry_is_live(&cursor->entry, cursor->source->reader.time_ms)) {
-        cursor->source->omitted_live_key = true;
-    }
-    scan->record_count++;
-    scan->work += 1 + (cursor->key.size + cursor->value.size) / BYTES_PER_WORK_UNIT;
     if (has_reached_limit(scan)) {
         nk_buf_append(&scan->last_key, user_key_of(cursor));
     }
@@ -262,10 +409,48 @@ enum nk_err kv_scan_run(struct kv_scan *scan, size_t work)
         err = scan->opened_count < scan->cursor_count ? open_next_cursor(scan)
                                                       : merge_next_record(scan);
     }
+    for (size_t i = 0; err == NK_OK && i < scan->opened_count; i++) {
+        finish_report(scan, &scan->cursors[i]);
+    }
 
-    /* Close the iterators here, because kv_scan_close normally runs on the event loop thread. */
+    /* Close the iterators here, because kv_scan_release runs on the event loop thread. */
     close_cursors(scan);
     return err;
+}
+
+/* Discards the progress of a scan, but retains its snapshots. */
+static void restart_scan(struct kv_scan *scan)
+{
+    close_cursors(scan);
+    for (size_t i = 0; i < scan->cursor_count; i++) {
+        struct cursor *cursor = &scan->cursors[i];
+        struct kv_scan_source source = {.reader = cursor->source.reader,
+                                        .now_ms = cursor->source.now_ms};
+        struct nk_key_range range = cursor->range;
+        *cursor = (struct cursor){.source = source, .range = range};
+    }
+    scan->heap_count = 0;
+    scan->work = 0;
+    scan->initial_work = 0;
+    scan->item_count = 0;
+    scan->live_count = 0;
+    scan->skipped_count = 0;
+    nk_buf_clear(&scan->items);
+    nk_buf_clear(&scan->last_key);
+}
+
+bool kv_scan_run_in_memory(struct kv_scan *scan, size_t work)
+{
+    if (scan->cursor_count * SEEK_WORK > work) {
+        return false;
+    }
+    scan->reach = LSM_MEMORY;
+    enum nk_err err = kv_scan_run(scan, work);
+    scan->reach = LSM_DISK;
+    if (err != NK_OK) {
+        restart_scan(scan);
+    }
+    return err == NK_OK;
 }
 
 struct kv_scan_page kv_scan_page(const struct kv_scan *scan)
@@ -273,29 +458,69 @@ struct kv_scan_page kv_scan_page(const struct kv_scan *scan)
     return (struct kv_scan_page){
         .items = nk_buf_bytes(&scan->items),
         .last_key = scan->heap_count > 0 ? nk_buf_bytes(&scan->last_key) : (struct nk_bytes){0},
-        .record_count = scan->record_count,
+        .record_count = scan->live_count + scan->skipped_count,
+        .skipped_count = scan->skipped_count,
+        .searched_count = scan->cursor_count,
     };
 }
 
 /* ---- Open and close ---- */
 
-void kv_scan_open(const struct kv_scan_options *options, struct kv_scan_source *sources,
-                  size_t source_count, struct kv_scan **out_scan)
+void kv_scan_open(const struct kv_scan_options *options, size_t shard_count,
+                  struct kv_scan **out_scan)
 {
     struct kv_scan *scan = nk_alloc_zero(1, sizeof *scan);
+    struct nk_key_range range = options->range;
+    nk_arena_init(&scan->keys, KEYS_CHUNK_BYTES, 0);
     scan->options = *options;
-    scan->options.range = (struct nk_key_range){0};
-    nk_buf_append_u8(&scan->start, KV_SPACE_USER);
-    nk_buf_append(&scan->start, options->range.start);
-    nk_buf_append_u8(&scan->limit, options->range.end.size > 0 ? KV_SPACE_USER : KV_SPACE_USER + 1);
-    nk_buf_append(&scan->limit, options->range.end);
-    scan->cursors = nk_alloc_zero(source_count, sizeof *scan->cursors);
-    scan->heap = nk_alloc_zero(source_count, sizeof *scan->heap);
-    scan->cursor_count = source_count;
-    for (size_t i = 0; i < source_count; i++) {
-        scan->cursors[i].source = &sources[i];
-    }
+    scan->options.range = (struct nk_key_range){
+        make_bound(scan, KV_SPACE_USER, range.start),
+        make_bound(scan, range.end.size > 0 ? KV_SPACE_USER : KV_SPACE_USER + 1, range.end),
+    };
+    scan->cursors = nk_alloc(shard_count * sizeof *scan->cursors);
+    scan->heap = nk_alloc(shard_count * sizeof(struct cursor *));
+    scan->cursor_max = shard_count;
+    scan->reach = LSM_DISK;
     *out_scan = scan;
+}
+
+void kv_warm_scan(const struct kv *kv)
+{
+    nk_warm(kv, offsetof(struct kv, time));
+    nk_warm(&kv->restore, sizeof kv->restore);
+}
+
+struct kv_scan_source *kv_scan_add(struct kv_scan *scan, struct kv *kv)
+{
+    NK_ASSERT(scan->cursor_count < scan->cursor_max && scan->opened_count == 0);
+    struct nk_key_range range = scan->options.range;
+    if (!kv->written || !lsm_narrow_range(kv->db, &range)) {
+        return NULL;
+    }
+
+    /* A narrowed bound belongs to the tree, which changes while the scan is running. */
+    if (range.start.data != scan->options.range.start.data) {
+        range.start = copy_key(scan, range.start);
+    }
+    if (range.end.data != scan->options.range.end.data) {
+        range.end = copy_key(scan, range.end);
+    }
+    struct cursor *cursor = &scan->cursors[scan->cursor_count++];
+    *cursor = (struct cursor){.range = range, .source.now_ms = kv->time.log_ms};
+    kv_reader_acquire(kv, &cursor->source.reader);
+    return &cursor->source;
+}
+
+void kv_scan_release(struct kv_scan *scan)
+{
+    close_cursors(scan);
+    for (size_t i = 0; i < scan->cursor_count; i++) {
+        struct cursor *cursor = &scan->cursors[i];
+        if (cursor->source.reader.snapshot != NULL) {
+            send_report(cursor);
+            kv_reader_release(&cursor->source.reader);
+        }
+    }
 }
 
 void kv_scan_close(struct kv_scan **scan)
@@ -303,9 +528,8 @@ void kv_scan_close(struct kv_scan **scan)
     if (*scan == NULL) {
         return;
     }
-    close_cursors(*scan);
-    nk_buf_deinit(&(*scan)->start);
-    nk_buf_deinit(&(*scan)->limit);
+    kv_scan_release(*scan);
+    nk_arena_deinit(&(*scan)->keys);
     nk_buf_deinit(&(*scan)->items);
     nk_buf_deinit(&(*scan)->last_key);
     nk_free((*scan)->cursors);

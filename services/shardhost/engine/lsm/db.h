@@ -12,6 +12,7 @@
 #include "common/base/mpsc.h"
 #include "services/shardhost/engine/lsm/chunk.h"
 #include "services/shardhost/engine/lsm/compact.h"
+#include "services/shardhost/engine/lsm/empty_ranges.h"
 #include "services/shardhost/engine/lsm/flush.h"
 #include "services/shardhost/engine/lsm/ingest.h"
 #include "services/shardhost/engine/lsm/job.h"
@@ -107,6 +108,19 @@ struct lsm_immutable {
     bool clears;
 };
 
+/* The dead records that scans have reported since they last caused a compaction. */
+struct lsm_skipped {
+    uint64_t count;
+
+    /* The smallest range that includes all reports. A compaction request borrows these keys. */
+    struct nk_buf start;
+    struct nk_buf end;
+
+    /* The log index that must be durable before the range is compacted, or 0 if no compaction is
+     * waiting for a flush. */
+    uint64_t flush_index;
+};
+
 struct lsm_db {
     struct lsm_engine *engine;
     void *user;
@@ -128,6 +142,7 @@ struct lsm_db {
 
     /* The log index of the last record that was written. */
     uint64_t index_written;
+    struct lsm_empty_ranges empty_ranges;
 
     /* The memtables that are waiting to be flushed, oldest first. */
     struct lsm_immutable *immutable;
@@ -156,8 +171,9 @@ struct lsm_db {
     /* See lsm_pick_input.stagger. */
     uint32_t stagger;
 
-    /* The pending manual compaction, if any. */
+    /* The pending compaction that an operator or the scans have requested, if any. */
     struct lsm_pick_request request;
+    struct lsm_skipped skipped;
 
     /* The score of the next compaction, or 0 if no compaction is needed. */
     uint64_t due_score;
@@ -238,6 +254,10 @@ void lsm_db_drop_memtables(struct lsm_db *db);
  * changed. */
 void lsm_db_update_score(struct lsm_db *db);
 
+/* Requests a compaction of the durable records in `range`, which is borrowed until the compaction
+ * has finished. Replaces any pending request. */
+void lsm_db_request_compaction(struct lsm_db *db, struct nk_key_range range);
+
 /* Returns whether flushing now would allow a compaction to reclaim more than `freed_min` bytes. A
  * flush can enable this by adding tombstones or by advancing the durable log time. */
 bool lsm_db_flush_frees_space(const struct lsm_db *db, uint64_t freed_min);
@@ -262,6 +282,14 @@ void lsm_db_free_compactions(struct lsm_db *db);
 /* Completes an install on the event loop thread (see version_set.h). */
 void lsm_db_finish_install(struct lsm_db *db, const struct lsm_position *position,
                            struct lsm_version **version);
+
+/* ---- scan_feedback.c ---- */
+
+/* Requests the compaction of db->skipped if the flush that it was waiting for has finished. */
+void lsm_db_compact_skipped_range(struct lsm_db *db);
+
+/* Discards the reports of all scans, because the contents of the database have been replaced. */
+void lsm_db_reset_scan_feedback(struct lsm_db *db);
 
 /* ---- engine.c ---- */
 

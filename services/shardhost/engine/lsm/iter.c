@@ -1,6 +1,9 @@
 /* An iterator is positioned between two records of a snapshot. After each step, the underlying
  * merge points at the record that was returned. Reversing direction requires a new seek from that
- * key. */
+ * key.
+ *
+ * The merge contains only the tables that overlap the iterator's bounds, and the table cursors
+ * check the bounds before they step into another block. */
 
 #include "services/shardhost/engine/lsm/snapshot.h"
 
@@ -22,42 +25,80 @@ enum position {
 struct lsm_iter {
     struct lsm_merge merge;
 
-    /* The bounds of the iteration. An empty key means unbounded. */
-    struct nk_buf start;
-    struct nk_buf limit;
+    /* The keys of the bounds point into `keys`. */
+    struct lsm_scope scope;
+
+    /* The smallest key of the tables that follow the bounds, or empty if there is no such table. */
+    struct nk_bytes next_table_key;
+
+    /* Set if the last movement of the merge took it past the upper bound. */
+    bool past_end;
     struct nk_buf gap;
     enum position position;
 
     /* The first error, which every later call returns again. */
     enum nk_err err;
+    uint8_t keys[];
 };
 
 static enum nk_err step_forward(struct lsm_iter *iter);
 static enum nk_err step_back(struct lsm_iter *iter);
 static bool out_of_bounds(const struct lsm_iter *iter, struct nk_bytes key, bool forward);
 
+static struct nk_bytes copy_bound(uint8_t *to, struct nk_bytes key)
+{
+    if (key.size > 0) {
+        memcpy(to, key.data, key.size);
+    }
+    return nk_bytes_of(to, key.size);
+}
+
+/* Returns the smaller of two upper bounds, where an empty key means unbounded. */
+static struct nk_bytes lower_limit(struct nk_bytes a, struct nk_bytes b)
+{
+    return a.size == 0 || (b.size > 0 && nk_bytes_compare(b, a) < 0) ? b : a;
+}
+
+/* Adds the tables of a sorted run that overlap the bounds to the merge. */
+static void add_run(struct lsm_iter *iter, struct lsm_table *const *tables, size_t count)
+{
+    size_t first = 0;
+    size_t overlapping = lsm_table_find_overlapping(tables, count, iter->scope.bounds, &first);
+    if (overlapping > 0) {
+        lsm_merge_add_tables(&iter->merge, tables + first, overlapping);
+    }
+    if (first + overlapping < count) {
+        iter->next_table_key = lower_limit(iter->next_table_key,
+                                           lsm_table_meta(tables[first + overlapping])->smallest);
+    }
+}
+
 void lsm_iter_open(struct lsm_snapshot *snapshot, struct nk_bytes start, struct nk_bytes limit,
                    struct lsm_iter **out_iter)
 {
-    struct lsm_iter *iter = nk_alloc_zero(1, sizeof *iter);
+    struct lsm_iter *iter = nk_alloc(sizeof *iter + start.size + limit.size);
+    *iter = (struct lsm_iter){.scope.reach = LSM_DISK, .position = POSITION_START};
+    iter->scope.bounds.start = copy_bound(iter->keys, start);
+    iter->scope.bounds.end = copy_bound(iter->keys + start.size, limit);
     const struct lsm_superversion *superversion = snapshot->superversion;
     const struct lsm_level *levels = superversion->version->levels;
-    lsm_merge_init(&iter->merge, superversion->memtable_count + levels[0].count + LSM_LEVEL_COUNT,
-                   0);
+    size_t source_max = superversion->memtable_count + levels[0].count;
+    for (size_t i = 1; i < LSM_LEVEL_COUNT; i++) {
+        source_max += levels[i].count > 0;
+    }
+    lsm_merge_init(&iter->merge, source_max, 0);
+    iter->merge.scope = &iter->scope;
     for (size_t i = 0; i < superversion->memtable_count; i++) {
         lsm_merge_add_memtable(&iter->merge, superversion->memtables[i], snapshot->index_max);
     }
     for (size_t i = 0; i < levels[0].count; i++) {
-        lsm_merge_add_tables(&iter->merge, &levels[0].tables[i], 1);
+        add_run(iter, &levels[0].tables[i], 1);
     }
     for (size_t i = 1; i < LSM_LEVEL_COUNT; i++) {
         if (levels[i].count > 0) {
-            lsm_merge_add_tables(&iter->merge, levels[i].tables, levels[i].count);
+            add_run(iter, levels[i].tables, levels[i].count);
         }
     }
-    nk_buf_append(&iter->start, start);
-    nk_buf_append(&iter->limit, limit);
-    iter->position = POSITION_START;
     *out_iter = iter;
 }
 
@@ -67,8 +108,6 @@ void lsm_iter_close(struct lsm_iter **iter)
         return;
     }
     lsm_merge_deinit(&(*iter)->merge);
-    nk_buf_deinit(&(*iter)->start);
-    nk_buf_deinit(&(*iter)->limit);
     nk_buf_deinit(&(*iter)->gap);
     nk_free(*iter);
     *iter = NULL;
@@ -82,11 +121,13 @@ static enum nk_err step_iterator(struct lsm_iter *iter, bool forward, struct nk_
     }
     enum nk_err err = forward ? step_forward(iter) : step_back(iter);
     if (err == NK_OK) {
-        lsm_merge_record(&iter->merge, out_key, out_entry, out_value);
+        struct nk_bytes unused;
+        lsm_merge_record(&iter->merge, out_key, out_entry, &unused);
         if (out_of_bounds(iter, *out_key, forward)) {
             err = NK_NOT_FOUND;
         }
     }
+    iter->past_end = forward && err == NK_NOT_FOUND && iter->position != POSITION_END;
     if (err == NK_OK) {
         iter->position = forward ? POSITION_AFTER_CURRENT : POSITION_BEFORE_CURRENT;
     } else if (err == NK_NOT_FOUND) {
@@ -94,7 +135,22 @@ static enum nk_err step_iterator(struct lsm_iter *iter, bool forward, struct nk_
     } else {
         iter->err = err;
     }
-    return err;
+    return err == NK_OK && out_value != NULL ? lsm_iter_value(iter, out_value) : err;
+}
+
+enum nk_err lsm_iter_value(struct lsm_iter *iter, struct nk_bytes *out_value)
+{
+    NK_ASSERT(iter->position == POSITION_AFTER_CURRENT ||
+              iter->position == POSITION_BEFORE_CURRENT);
+    if (iter->err == NK_OK) {
+        iter->err = lsm_merge_load_value(&iter->merge);
+    }
+    if (iter->err == NK_OK) {
+        struct nk_bytes key;
+        struct lsm_entry entry;
+        lsm_merge_record(&iter->merge, &key, &entry, out_value);
+    }
+    return iter->err;
 }
 
 enum nk_err lsm_iter_next(struct lsm_iter *iter, struct nk_bytes *out_key,
@@ -111,9 +167,9 @@ enum nk_err lsm_iter_prev(struct lsm_iter *iter, struct nk_bytes *out_key,
 
 void lsm_iter_seek(struct lsm_iter *iter, struct nk_bytes key)
 {
-    if (nk_bytes_compare(key, nk_buf_bytes(&iter->start)) <= 0) {
+    if (nk_bytes_compare(key, iter->scope.bounds.start) <= 0) {
         iter->position = POSITION_START;
-    } else if (iter->limit.size > 0 && nk_bytes_compare(key, nk_buf_bytes(&iter->limit)) >= 0) {
+    } else if (!nk_key_range_ends_after(iter->scope.bounds, key)) {
         iter->position = POSITION_END;
     } else {
         nk_buf_clear(&iter->gap);
@@ -127,10 +183,30 @@ void lsm_iter_seek_end(struct lsm_iter *iter)
     iter->position = POSITION_END;
 }
 
+void lsm_iter_set_reach(struct lsm_iter *iter, enum lsm_reach reach)
+{
+    iter->scope.reach = reach;
+}
+
+struct nk_bytes lsm_iter_widest_limit(const struct lsm_iter *iter)
+{
+    const struct lsm_merge *merge = &iter->merge;
+    bool known = iter->past_end;
+    for (size_t i = 0; i < merge->source_count && known; i++) {
+        known = merge->sources[i].cursor == NULL || !merge->sources[i].cursor->stopped_at_bound;
+    }
+    if (!known) {
+        return iter->scope.bounds.end;
+    }
+    return merge->heap_count > 0
+               ? lower_limit(iter->next_table_key, merge->sources[merge->heap[0]].key)
+               : iter->next_table_key;
+}
+
 size_t lsm_iter_memory_bytes(const struct lsm_iter *iter)
 {
     size_t bytes = sizeof *iter + iter->merge.source_max * sizeof *iter->merge.sources +
-                   iter->start.capacity + iter->limit.capacity + iter->gap.capacity;
+                   iter->scope.bounds.start.size + iter->scope.bounds.end.size + iter->gap.capacity;
     for (size_t i = 0; i < iter->merge.source_count; i++) {
         const struct lsm_table_cursor *cursor = iter->merge.sources[i].cursor;
         if (cursor != NULL) {
@@ -138,6 +214,11 @@ size_t lsm_iter_memory_bytes(const struct lsm_iter *iter)
         }
     }
     return bytes;
+}
+
+uint64_t lsm_iter_shadowed_count(const struct lsm_iter *iter)
+{
+    return iter->merge.shadowed_count;
 }
 
 /* ---- Stepping ---- */
@@ -164,7 +245,7 @@ static enum nk_err step_forward(struct lsm_iter *iter)
         key = copy_key(iter);
         break;
     case POSITION_START:
-        key = nk_buf_bytes(&iter->start);
+        key = iter->scope.bounds.start;
         break;
     case POSITION_GAP:
         break;
@@ -184,7 +265,7 @@ static enum nk_err step_back(struct lsm_iter *iter)
         key = copy_key(iter);
         return lsm_merge_seek(&iter->merge, &key, true, false);
     case POSITION_END:
-        key = nk_buf_bytes(&iter->limit);
+        key = iter->scope.bounds.end;
         return lsm_merge_seek(&iter->merge, key.size > 0 ? &key : NULL, false, false);
     case POSITION_GAP:
         return lsm_merge_seek(&iter->merge, &key, false, false);
@@ -196,6 +277,6 @@ static enum nk_err step_back(struct lsm_iter *iter)
 
 static bool out_of_bounds(const struct lsm_iter *iter, struct nk_bytes key, bool forward)
 {
-    return forward ? iter->limit.size > 0 && nk_bytes_compare(key, nk_buf_bytes(&iter->limit)) >= 0
-                   : nk_bytes_compare(key, nk_buf_bytes(&iter->start)) < 0;
+    return forward ? !nk_key_range_ends_after(iter->scope.bounds, key)
+                   : nk_bytes_compare(key, iter->scope.bounds.start) < 0;
 }

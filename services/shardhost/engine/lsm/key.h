@@ -55,6 +55,12 @@ void lsm_key_separator(struct nk_bytes last, struct nk_bytes next, struct nk_buf
 /* Encodes `entry` into `out` and returns its size, which is at most LSM_ENTRY_BYTES_MAX. */
 size_t lsm_entry_encode(const struct lsm_entry *entry, uint8_t *out);
 
+static inline bool lsm_entry_equal(const struct lsm_entry *a, const struct lsm_entry *b)
+{
+    return a->sequence.term == b->sequence.term && a->sequence.index == b->sequence.index &&
+           a->expire_at_ms == b->expire_at_ms && a->tombstone == b->tombstone;
+}
+
 /* Splits the payload of a data block entry into its metadata and its value. Returns NK_CORRUPT if
  * the payload is malformed. */
 NK_MUST_CHECK enum nk_err lsm_entry_decode(struct nk_bytes payload, struct lsm_entry *out_entry,

@@ -19,6 +19,7 @@
 
 #include "common/base/buf.h"
 #include "common/base/err.h"
+#include "common/base/key_range.h"
 #include "common/base/text.h"
 #include "common/base/units.h"
 #include "common/env/fs.h"
@@ -120,6 +121,9 @@ struct lsm_stats {
 
     /* The number of installed compactions, including trivial moves and drops. */
     struct nk_counter compactions;
+
+    /* The number of ranges that were compacted because of lsm_report_skipped_records. */
+    struct nk_counter scan_compactions;
 
     /* The number of bytes that compactions have written. */
     struct nk_counter compacted_bytes;
@@ -287,7 +291,7 @@ bool lsm_flush_pending(const struct lsm_db *db);
  * drops deleted and expired records. Automatic compactions take priority. */
 void lsm_request_compaction(struct lsm_db *db);
 
-/* Returns whether a manual compaction is still in progress. */
+/* Returns whether a manual compaction, or a compaction that scans have caused, is in progress. */
 bool lsm_compaction_pending(const struct lsm_db *db);
 
 /* Runs one slice of one job, which writes about `budget_bytes` or deletes a few files, and sets
@@ -411,7 +415,8 @@ void lsm_iter_open(struct lsm_snapshot *snapshot, struct nk_bytes start, struct 
 void lsm_iter_close(struct lsm_iter **iter);
 
 /* Returns the next or previous record, or NK_NOT_FOUND at the end of the range. The key and value
- * are valid until the next call. */
+ * are valid until the iterator moves. If `out_value` is NULL, a large value is not read from
+ * disk. */
 NK_MUST_CHECK
 enum nk_err lsm_iter_next(struct lsm_iter *iter, struct nk_bytes *out_key,
                           struct lsm_entry *out_entry, struct nk_bytes *out_value);
@@ -419,14 +424,54 @@ NK_MUST_CHECK
 enum nk_err lsm_iter_prev(struct lsm_iter *iter, struct nk_bytes *out_key,
                           struct lsm_entry *out_entry, struct nk_bytes *out_value);
 
+/* Returns the value of the record that lsm_iter_next or lsm_iter_prev has just returned, and reads
+ * it from disk if necessary. */
+NK_MUST_CHECK enum nk_err lsm_iter_value(struct lsm_iter *iter, struct nk_bytes *out_value);
+
 /* Positions the iterator just before the first key at or after `key`, clamped to the bounds. */
 void lsm_iter_seek(struct lsm_iter *iter, struct nk_bytes key);
 
 /* Positions the iterator after the last key. */
 void lsm_iter_seek_end(struct lsm_iter *iter);
 
+/* Sets whether the iterator may read from disk, which it does by default. With LSM_MEMORY, it can
+ * be used on the event loop thread, and may fail with NK_WOULD_BLOCK. */
+void lsm_iter_set_reach(struct lsm_iter *iter, enum lsm_reach reach);
+
+/* Returns the highest limit with which the iterator is known to return the same records, or an
+ * empty key if no record follows the range. The result exceeds the actual limit only if
+ * lsm_iter_next has just reached the end of the range, and is valid until the iterator moves. Reads
+ * no blocks. */
+struct nk_bytes lsm_iter_widest_limit(const struct lsm_iter *iter);
+
 /* Returns an estimate of the memory that the iterator holds, including its current data blocks. */
 size_t lsm_iter_memory_bytes(const struct lsm_iter *iter);
+
+/* Returns the number of records that the iterator has skipped because a newer memtable or table has
+ * a record with the same key. */
+uint64_t lsm_iter_shadowed_count(const struct lsm_iter *iter);
+
+/* ---- Feedback from scans ----
+ *
+ * A caller that scans the same ranges repeatedly reports what it has found, so that deleted and
+ * expired records do not slow down its later scans. A record is live unless it is a tombstone or
+ * has expired at the log time of the snapshot. All ranges must have an upper bound. */
+
+/* Removes the parts that are known to have no live records from both ends of *range. Returns false
+ * if nothing remains. The result also applies to a snapshot that is acquired now. The new bounds
+ * are valid until the next write, report or call of lsm_work_ended. */
+bool lsm_narrow_range(const struct lsm_db *db, struct nk_key_range *range);
+
+/* Warms the memory that lsm_applied and lsm_narrow_range use (common/base/warm.h). */
+void lsm_warm_ranges(const struct lsm_db *db, unsigned depth);
+
+/* Reports that the snapshot has no live record in `range`. */
+void lsm_report_empty_range(const struct lsm_snapshot *snapshot, struct nk_key_range range);
+
+/* Reports that a scan of the snapshot had to skip `count` dead or shadowed records in `range`. If
+ * such reports continue, the engine flushes the memtable and compacts the range. */
+void lsm_report_skipped_records(const struct lsm_snapshot *snapshot, struct nk_key_range range,
+                                uint64_t count);
 
 /* ---- Checkpoints ----
  *

@@ -50,18 +50,22 @@
 #include "common/base/limits.h"
 #include "common/base/warm.h"
 
-#define HEIGHT_MAX      20
-#define UNIT_BYTES      ((size_t)16)
-#define UNITS_MAX       ((size_t)65536)
-#define CHUNKS_MAX      ((size_t)65536)
-#define CHUNKS_INLINE   8
-#define SHARED_MAX      255
-#define LINK_KEY_BYTES  3
+#define HEIGHT_MAX        20
+#define UNIT_BYTES        ((size_t)16)
+#define UNITS_MAX         ((size_t)65536)
+#define CHUNKS_MAX        ((size_t)65536)
+#define CHUNKS_INLINE     8
+#define SHARED_MAX        255
+#define LINK_KEY_BYTES    3
+
+/* A cursor steps over at most this many versions of a key, and then searches for the end of the
+ * versions instead. A search costs about as much as this number of steps. */
+#define VERSION_STEPS_MAX 8
 
 /* The match length of two keys that are equal when padded with zeros. It exceeds any real key
  * length. */
-#define MATCH_ALL       ((size_t)8192)
-#define KEY_BYTES_LIMIT (NK_KEY_BYTES_MAX + 1)
+#define MATCH_ALL         ((size_t)8192)
+#define KEY_BYTES_LIMIT   (NK_KEY_BYTES_MAX + 1)
 
 static_assert(MATCH_ALL > KEY_BYTES_LIMIT + LINK_KEY_BYTES,
               "MATCH_ALL must exceed any real match length");
@@ -651,10 +655,26 @@ static const struct lsm_memtable_node *next_node(const struct lsm_memtable *memt
     return next_of(memtable, atomic_load_explicit(link, memory_order_acquire));
 }
 
+/* Moves the cursor past its current node, and past the following versions of the same key whose
+ * index exceeds `index`. */
+static void skip_versions(struct lsm_memtable_cursor *cursor, uint64_t index)
+{
+    struct nk_bytes key = key_of(cursor->node);
+    for (size_t i = 0; i < VERSION_STEPS_MAX; i++) {
+        const struct lsm_memtable_node *node = next_node(cursor->memtable, cursor->node);
+        cursor->node = node;
+        cursor->visited_count++;
+        if (node == NULL || node->index <= index || !nk_bytes_equal(key_of(node), key)) {
+            return;
+        }
+    }
+    cursor->node = next_of(cursor->memtable, find_splice(cursor->memtable, key, index, NULL).word);
+}
+
 static void skip_invisible(struct lsm_memtable_cursor *cursor)
 {
     while (cursor->node != NULL && cursor->node->index > cursor->index_max) {
-        cursor->node = next_node(cursor->memtable, cursor->node);
+        skip_versions(cursor, cursor->index_max);
     }
 }
 
@@ -662,8 +682,7 @@ void lsm_memtable_cursor_open(struct lsm_memtable_cursor *cursor,
                               const struct lsm_memtable *memtable, struct nk_bytes start,
                               uint64_t index_max)
 {
-    cursor->memtable = memtable;
-    cursor->index_max = index_max;
+    *cursor = (struct lsm_memtable_cursor){.memtable = memtable, .index_max = index_max};
     cursor->node = next_of(memtable, find_splice(memtable, start, UINT64_MAX, NULL).word);
     skip_invisible(cursor);
 }
@@ -671,10 +690,9 @@ void lsm_memtable_cursor_open(struct lsm_memtable_cursor *cursor,
 void lsm_memtable_cursor_next(struct lsm_memtable_cursor *cursor)
 {
     NK_ASSERT(cursor->node != NULL);
-    struct nk_bytes key = key_of(cursor->node);
-    do {
-        cursor->node = next_node(cursor->memtable, cursor->node);
-    } while (cursor->node != NULL && nk_bytes_equal(key_of(cursor->node), key));
+
+    /* Log indexes start at 1, so this skips all versions. */
+    skip_versions(cursor, 0);
     skip_invisible(cursor);
 }
 
@@ -727,8 +745,7 @@ void lsm_memtable_cursor_open_back(struct lsm_memtable_cursor *cursor,
                                    const struct lsm_memtable *memtable, const struct nk_bytes *key,
                                    bool inclusive, uint64_t index_max)
 {
-    cursor->memtable = memtable;
-    cursor->index_max = index_max;
+    *cursor = (struct lsm_memtable_cursor){.memtable = memtable, .index_max = index_max};
     if (key == NULL) {
         seek_visible_at_or_before(cursor, last_node(memtable));
         return;

@@ -72,6 +72,9 @@ struct lsm_memtable_cursor {
     /* NULL if the cursor has moved past either end. */
     const struct lsm_memtable_node *node;
     uint64_t index_max;
+
+    /* The number of nodes that forward steps have visited since the cursor was opened. */
+    size_t visited_count;
 };
 
 /* Positions the cursor at the first key at or after `start`. An empty `start` selects the first

@@ -20,11 +20,11 @@ void lsm_merge_init(struct lsm_merge *merge, size_t source_max, size_t ahead_byt
 {
     NK_ASSERT(source_max > 0);
     memset(merge, 0, sizeof *merge);
-    merge->sources = nk_alloc_zero(source_max, sizeof *merge->sources);
-    merge->heap = nk_alloc(source_max * sizeof *merge->heap);
+    merge->sources = nk_alloc(source_max * (sizeof *merge->sources + sizeof *merge->heap));
+    merge->heap = (uint32_t *)(void *)(merge->sources + source_max);
     merge->source_max = source_max;
     for (size_t i = 0; i < source_max; i++) {
-        merge->sources[i].ahead.size_bytes = ahead_bytes;
+        merge->sources[i] = (struct lsm_merge_source){.ahead.size_bytes = ahead_bytes};
     }
 }
 
@@ -39,7 +39,6 @@ void lsm_merge_deinit(struct lsm_merge *merge)
         lsm_readahead_deinit(&source->ahead);
     }
     nk_free(merge->sources);
-    nk_free(merge->heap);
     memset(merge, 0, sizeof *merge);
 }
 
@@ -59,6 +58,7 @@ void lsm_merge_add_tables(struct lsm_merge *merge, struct lsm_table *const *tabl
     struct lsm_merge_source *source = &merge->sources[merge->source_count++];
     source->tables = tables;
     source->table_count = count;
+    source->scope = merge->scope;
 }
 
 enum nk_err lsm_merge_seek(struct lsm_merge *merge, const struct nk_bytes *key, bool inclusive,
@@ -99,6 +99,12 @@ enum nk_err lsm_merge_next(struct lsm_merge *merge)
 {
     enum nk_err err = advance_source(merge, 0);
     return err == NK_OK ? skip_older(merge) : err;
+}
+
+enum nk_err lsm_merge_load_value(struct lsm_merge *merge)
+{
+    const struct lsm_merge_source *top = &merge->sources[merge->heap[0]];
+    return top->tables != NULL ? lsm_table_cursor_load_value(top->cursor) : NK_OK;
 }
 
 void lsm_merge_record(const struct lsm_merge *merge, struct nk_bytes *out_key,
@@ -175,6 +181,7 @@ static enum nk_err skip_older(struct lsm_merge *merge)
 {
     for (size_t child = 1; child <= 2;) {
         if (child < merge->heap_count && equals_top(merge, child)) {
+            merge->shadowed_count++;
             enum nk_err err = advance_source(merge, child);
             if (err != NK_OK) {
                 return err;
@@ -217,6 +224,7 @@ static struct lsm_table_cursor *cursor_for_table(struct lsm_merge_source *source
     lsm_table_cursor_init(source->cursor, source->tables[at]);
     nk_buf_clear(&source->ahead.stored);
     source->cursor->ahead = source->ahead.size_bytes > 0 ? &source->ahead : NULL;
+    source->cursor->scope = source->scope;
     source->at = at;
     return source->cursor;
 }

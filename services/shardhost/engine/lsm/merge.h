@@ -13,6 +13,7 @@ struct lsm_merge_source {
     struct lsm_memtable_cursor memtable;
     struct lsm_table *const *tables;
     size_t table_count;
+    const struct lsm_scope *scope;
 
     /* The index of the table that `cursor` is in. */
     size_t at;
@@ -38,8 +39,14 @@ struct lsm_merge {
     size_t heap_count;
     bool forward;
 
-    /* The number of records consumed so far, including shadowed versions. */
+    /* The scope of the table cursors (see struct lsm_table_cursor), or NULL. The caller may set
+     * this field before it adds sources. */
+    const struct lsm_scope *scope;
+
+    /* The number of records consumed so far, and how many of them were shadowed by a record in a
+     * newer source. */
     uint64_t passed_count;
+    uint64_t shadowed_count;
 };
 
 /* Initializes a merge for up to `source_max` sources. If `ahead_bytes` is positive, each source
@@ -65,7 +72,11 @@ NK_MUST_CHECK enum nk_err lsm_merge_seek(struct lsm_merge *merge, const struct n
  * lsm_merge_seek. */
 NK_MUST_CHECK enum nk_err lsm_merge_next(struct lsm_merge *merge);
 
-/* Returns the current record, which is valid until the merge moves. */
+/* Loads the value of the current record, which is necessary only if the merge has a scope. */
+NK_MUST_CHECK enum nk_err lsm_merge_load_value(struct lsm_merge *merge);
+
+/* Returns the current record, which is valid until the merge moves. A value that has not been
+ * loaded is empty. */
 void lsm_merge_record(const struct lsm_merge *merge, struct nk_bytes *out_key,
                       struct lsm_entry *out_entry, struct nk_bytes *out_value);
 

@@ -6,7 +6,7 @@
  *      the slowdown threshold.
  *   2. If no level is due, tables with many dead records are compacted, provided that the reclaimed
  *      space justifies the writes. They are rewritten in place if no deeper table overlaps them.
- *   3. A manual compaction proceeds regardless of cost.
+ *   3. A requested compaction proceeds regardless of cost.
  *   4. A long run of small tables in the last level is merged in place.
  *
  * A compaction reserves the key range of all its inputs in every level from `from` to `to`.
@@ -615,18 +615,23 @@ static bool pick_dead(const struct picker *picker, struct lsm_pick *out_pick)
     return pick_dead_l0(picker, out_pick);
 }
 
-/* ---- Manual compaction ---- */
+/* ---- Requested compactions ---- */
 
-/* Returns whether a table must be compacted for the manual request. Records that predate the
+/* Returns whether a table must be compacted for the request. Records that predate the
  * request move down level by level, and a table in the last level is rewritten at most once. */
 static bool is_requested(const struct picker *picker, uint32_t number, size_t at)
 {
     const struct lsm_pick_request *request = &picker->input->request;
     const struct lsm_table_meta *table = picker->input->levels[number].tables[at];
+    if (number > 0 && (nk_bytes_compare(table->largest, request->range.start) < 0 ||
+                       !nk_key_range_ends_after(request->range, table->smallest))) {
+        return false;
+    }
     if (number < picker->targets.bottom) {
         return table->index_min <= request->index;
     }
-    return table->number < request->number_next && dead_records(picker, table) > 0;
+    bool has_expired = table->expire_count > 0 && table->expire_min_ms <= picker->input->time_ms;
+    return table->number < request->number_next && (table->tombstone_count > 0 || has_expired);
 }
 
 static bool pick_requested_l0(const struct picker *picker, struct lsm_pick *out_pick)

@@ -22,14 +22,17 @@ struct lsm_pick_span {
     struct nk_bytes largest;
 };
 
-/* The state of the database when a manual compaction was requested. All fields are zero if no
- * request is pending. */
+/* The state of the database when a compaction was requested, either manually or because of
+ * scans. All fields are zero if no request is pending. */
 struct lsm_pick_request {
     /* The durable log index at the time of the request. */
     uint64_t index;
 
     /* Tables with this number or a higher one were written after the request. */
     uint64_t number_next;
+
+    /* Below level 0, only the tables that overlap this range are compacted. */
+    struct nk_key_range range;
 };
 
 struct lsm_pick_input {

@@ -150,6 +150,18 @@ size_t lsm_table_find(struct lsm_table *const *tables, size_t count, struct nk_b
     return first;
 }
 
+size_t lsm_table_find_overlapping(struct lsm_table *const *tables, size_t count,
+                                  struct nk_key_range range, size_t *out_first)
+{
+    size_t first = lsm_table_find(tables, count, range.start);
+    size_t end = range.end.size > 0 ? lsm_table_find(tables, count, range.end) : count;
+    if (end < count && nk_key_range_ends_after(range, tables[end]->meta.smallest)) {
+        end++;
+    }
+    *out_first = first;
+    return end > first ? end - first : 0;
+}
+
 struct lsm_stats *lsm_table_stats(const struct lsm_table *table)
 {
     return table->io->stats;

@@ -5,6 +5,7 @@
  *
  * Tables are reference counted and thread-safe. */
 
+#include "common/base/key_range.h"
 #include "common/base/mpsc.h"
 #include "services/shardhost/engine/lsm/block.h"
 #include "services/shardhost/engine/lsm/cache.h"
@@ -155,6 +156,11 @@ const struct lsm_table_meta *lsm_table_meta(const struct lsm_table *table);
  * is the only one that can contain it. Returns its index, or `count` if all tables end before
  * `key`. */
 size_t lsm_table_find(struct lsm_table *const *tables, size_t count, struct nk_bytes key);
+
+/* Returns the number of sorted, non-overlapping tables that overlap `range`, and sets *out_first to
+ * the index of the first one. */
+size_t lsm_table_find_overlapping(struct lsm_table *const *tables, size_t count,
+                                  struct nk_key_range range, size_t *out_first);
 
 /* Returns the statistics of the table's engine. */
 struct lsm_stats *lsm_table_stats(const struct lsm_table *table);

@@ -6,6 +6,8 @@
 
 #include "services/shardhost/engine/lsm/table_builder.h"
 
+#include <assert.h>
+
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
@@ -18,6 +20,8 @@
 /* Output is buffered and written in units of about this size. */
 #define WRITE_BYTES          ((size_t)(512 * NK_KIB))
 #define META_BLOCK_BYTES_MAX (LSM_BLOCK_RAW_BYTES_MAX / 4)
+
+static_assert(LSM_LARGE_VALUE_BYTES >= LSM_BLOCK_BYTES, "a large record must fill its block");
 
 struct lsm_table_builder {
     const struct lsm_io *io;
@@ -47,7 +51,7 @@ struct lsm_table_builder {
     struct nk_buf smallest;
 
     /* The last finished data block. Its index entry is deferred until the next key is known. */
-    struct lsm_handle data_block;
+    struct lsm_index_value data_block;
 
     /* The uncompressed size of the ephemeral records in the current data block. */
     size_t block_ephemeral_bytes;
@@ -125,10 +129,10 @@ static void finish_index_block(struct lsm_table_builder *builder)
  * key. */
 static void add_index_entry(struct lsm_table_builder *builder, struct nk_bytes key)
 {
-    uint8_t handle[LSM_HANDLE_BYTES_MAX];
-    size_t size = lsm_handle_encode(builder->data_block, handle);
-    lsm_block_builder_add(&builder->index, key, nk_bytes_of(handle, size), no_bytes());
-    builder->data_block.size = 0;
+    uint8_t value[LSM_INDEX_VALUE_BYTES_MAX];
+    size_t size = lsm_index_value_encode(&builder->data_block, value);
+    lsm_block_builder_add(&builder->index, key, nk_bytes_of(value, size), no_bytes());
+    builder->data_block = (struct lsm_index_value){0};
     if (lsm_block_builder_size(&builder->index) >= LSM_BLOCK_BYTES) {
         finish_index_block(builder);
     }
@@ -137,9 +141,10 @@ static void add_index_entry(struct lsm_table_builder *builder, struct nk_bytes k
 static enum nk_err finish_data_block(struct lsm_table_builder *builder)
 {
     struct nk_bytes raw = lsm_block_builder_finish(&builder->data);
-    enum nk_err err = put_block(builder, raw, builder->options.compression, &builder->data_block);
+    enum nk_err err =
+        put_block(builder, raw, builder->options.compression, &builder->data_block.handle);
     builder->meta.ephemeral.bytes +=
-        builder->data_block.size * builder->block_ephemeral_bytes / raw.size;
+        builder->data_block.handle.size * builder->block_ephemeral_bytes / raw.size;
     builder->block_ephemeral_bytes = 0;
     return err;
 }
@@ -172,9 +177,19 @@ enum nk_err lsm_table_builder_add(struct lsm_table_builder *builder, struct nk_b
                                   const struct lsm_entry *entry, struct nk_bytes value)
 {
     NK_ASSERT(key.size > 0);
-    if (builder->data_block.size > 0) {
+    bool is_large = value.size >= LSM_LARGE_VALUE_BYTES;
+    enum nk_err err = is_large && builder->data.count > 0 ? finish_data_block(builder) : NK_OK;
+    if (err != NK_OK) {
+        return err;
+    }
+    if (builder->data_block.is_large) {
+        add_index_entry(builder, nk_buf_bytes(&builder->data.last_key));
+    } else if (builder->data_block.handle.size > 0) {
         lsm_key_separator(nk_buf_bytes(&builder->data.last_key), key, &builder->separator);
         add_index_entry(builder, nk_buf_bytes(&builder->separator));
+    }
+    if (is_large) {
+        builder->data_block = (struct lsm_index_value){.is_large = true, .entry = *entry};
     }
     if (builder->meta.record_count == 0) {
         nk_buf_append(&builder->smallest, key);
@@ -252,8 +267,8 @@ static enum nk_err put_index(struct lsm_table_builder *builder, struct warm *war
             return err;
         }
         nk_buf_append(&warm->index_handles, nk_bytes_of(&handle, sizeof handle));
-        uint8_t bytes[LSM_HANDLE_BYTES_MAX];
-        size_t size = lsm_handle_encode(handle, bytes);
+        uint8_t bytes[LSM_INDEX_VALUE_BYTES_MAX];
+        size_t size = lsm_index_value_encode(&(struct lsm_index_value){.handle = handle}, bytes);
         lsm_block_builder_add(&builder->top,
                               nk_bytes_of(blocks + block->key_start, block->key_size),
                               nk_bytes_of(bytes, size), no_bytes());

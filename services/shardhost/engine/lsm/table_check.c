@@ -48,13 +48,13 @@ static enum nk_err for_each_handle(struct check *check, struct lsm_handle handle
     }
     bool bad = lsm_block_open(&cursor, lsm_cached_bytes(block)) != NK_OK;
     while (!bad && err == NK_OK) {
-        struct lsm_handle child;
+        struct lsm_index_value child;
         enum nk_err next = lsm_block_next(&cursor);
         if (next == NK_NOT_FOUND) {
             break;
         }
-        bad = next != NK_OK || !lsm_handle_decode(cursor.value, check->footer.start, &child);
-        err = bad ? NK_OK : visit(check, child);
+        bad = next != NK_OK || !lsm_index_value_decode(cursor.value, check->footer.start, &child);
+        err = bad ? NK_OK : visit(check, child.handle);
     }
     lsm_cached_release(&block);
     return bad ? lsm_table_fault(check->table, NK_CORRUPT, handle.offset, "bad index block") : err;

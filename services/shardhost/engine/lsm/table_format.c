@@ -67,12 +67,14 @@ bool lsm_trailer_decode(const uint8_t *stored, size_t stored_size, uint64_t offs
     return *out_raw_size <= LSM_BLOCK_RAW_BYTES_MAX;
 }
 
-/* ---- Handles ---- */
+/* ---- Index values ---- */
 
-size_t lsm_handle_encode(struct lsm_handle handle, uint8_t out[LSM_HANDLE_BYTES_MAX])
+size_t lsm_index_value_encode(const struct lsm_index_value *value,
+                              uint8_t out[LSM_INDEX_VALUE_BYTES_MAX])
 {
-    size_t size = nk_put_varint(out, handle.offset);
-    return size + nk_put_varint(out + size, handle.size);
+    size_t size = nk_put_varint(out, value->handle.offset);
+    size += nk_put_varint(out + size, value->handle.size);
+    return value->is_large ? size + lsm_entry_encode(&value->entry, out + size) : size;
 }
 
 static bool handle_fits(struct lsm_handle handle, uint64_t limit)
@@ -81,16 +83,22 @@ static bool handle_fits(struct lsm_handle handle, uint64_t limit)
            handle.size + LSM_TRAILER_BYTES <= limit - handle.offset;
 }
 
-bool lsm_handle_decode(struct nk_bytes bytes, uint64_t limit, struct lsm_handle *out_handle)
+bool lsm_index_value_decode(struct nk_bytes bytes, uint64_t limit,
+                            struct lsm_index_value *out_value)
 {
     struct nk_reader reader = nk_reader_of(bytes);
-    struct lsm_handle handle;
-    handle.offset = nk_read_varint(&reader);
-    handle.size = nk_read_varint(&reader);
-    if (reader.failed || nk_reader_remaining(&reader) > 0 || !handle_fits(handle, limit)) {
+    struct lsm_index_value value = {0};
+    value.handle.offset = nk_read_varint(&reader);
+    value.handle.size = nk_read_varint(&reader);
+    if (reader.failed || !handle_fits(value.handle, limit)) {
         return false;
     }
-    *out_handle = handle;
+    struct nk_bytes rest = nk_bytes_of(reader.next, nk_reader_remaining(&reader));
+    value.is_large = rest.size > 0;
+    if (value.is_large && (lsm_entry_decode(rest, &value.entry, &rest) != NK_OK || rest.size > 0)) {
+        return false;
+    }
+    *out_value = value;
     return true;
 }
 
@@ -129,7 +137,7 @@ enum nk_err lsm_footer_decode(const uint8_t in[LSM_FOOTER_BYTES], uint64_t file_
         .digest = nk_get_u32(in + FOOTER_DIGEST_AT),
     };
     struct lsm_handle *handles[3] = {&footer.index, &footer.filter, &footer.properties};
-    if (version != LSM_TABLE_VERSION || footer.file_size != file_size ||
+    if (version < LSM_TABLE_VERSION_MIN || footer.file_size != file_size ||
         file_size < LSM_FOOTER_BYTES) {
         return NK_CORRUPT;
     }

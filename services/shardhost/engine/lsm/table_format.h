@@ -1,28 +1,34 @@
 #pragma once
 
-/* Encodes and decodes the block trailers, handles, properties and footer of a table file. FORMAT.md
- * specifies the layout. */
+/* Encodes and decodes the block trailers, index values, properties and footer of a table file.
+ * FORMAT.md specifies the layout. */
 
 #include "common/base/codec.h"
 #include "services/shardhost/engine/lsm/table.h"
 
-#define LSM_TABLE_MAGIC         UINT64_C(0x31656C6261744B4E) /* "NKtable1" */
-#define LSM_TABLE_VERSION       UINT32_C(2)
-#define LSM_FOOTER_BYTES        ((size_t)76)
-#define LSM_TRAILER_BYTES       ((size_t)9)
-#define LSM_HANDLE_BYTES_MAX    (2 * NK_VARINT_BYTES_MAX)
+#define LSM_TABLE_MAGIC           UINT64_C(0x31656C6261744B4E) /* "NKtable1" */
+#define LSM_TABLE_VERSION         UINT32_C(3)
+#define LSM_TABLE_VERSION_MIN     UINT32_C(2)
+#define LSM_FOOTER_BYTES          ((size_t)76)
+#define LSM_TRAILER_BYTES         ((size_t)9)
+#define LSM_HANDLE_BYTES_MAX      (2 * NK_VARINT_BYTES_MAX)
+#define LSM_INDEX_VALUE_BYTES_MAX (LSM_HANDLE_BYTES_MAX + LSM_ENTRY_BYTES_MAX)
 
 /* The target size of a data or index block. */
-#define LSM_BLOCK_BYTES         ((size_t)4096)
+#define LSM_BLOCK_BYTES           ((size_t)4096)
+
+/* A record is large if its value has at least this size. A large record has a data block of its
+ * own, and its key and metadata are repeated in the index. */
+#define LSM_LARGE_VALUE_BYTES     LSM_BLOCK_BYTES
 
 /* The maximum uncompressed size of any block. */
-#define LSM_BLOCK_RAW_BYTES_MAX ((size_t)(64 * NK_MIB))
-#define LSM_RESTARTS_DATA       16
-#define LSM_RESTARTS_INDEX      4
+#define LSM_BLOCK_RAW_BYTES_MAX   ((size_t)(64 * NK_MIB))
+#define LSM_RESTARTS_DATA         16
+#define LSM_RESTARTS_INDEX        4
 
 /* A data block also gets a restart point after this many bytes, which shortens the linear scan when
  * records are large. */
-#define LSM_RESTART_BYTES       ((size_t)1024)
+#define LSM_RESTART_BYTES         ((size_t)1024)
 
 /* Encodes the trailer of a block that is stored at `offset`. */
 void lsm_trailer_encode(struct nk_bytes stored, uint64_t offset, uint8_t type, uint32_t raw_size,
@@ -37,10 +43,24 @@ uint32_t lsm_digest_extend(uint32_t digest, const uint8_t trailer[LSM_TRAILER_BY
 bool lsm_trailer_decode(const uint8_t *stored, size_t stored_size, uint64_t offset,
                         uint8_t *out_type, uint32_t *out_raw_size);
 
-size_t lsm_handle_encode(struct lsm_handle handle, uint8_t out[LSM_HANDLE_BYTES_MAX]);
+/* The value of an entry in an index block or in the top-level index. */
+struct lsm_index_value {
+    struct lsm_handle handle;
 
-/* Decodes a handle. Returns false unless it is valid in a file whose footer starts at `limit`. */
-bool lsm_handle_decode(struct nk_bytes bytes, uint64_t limit, struct lsm_handle *out_handle);
+    /* Set if the block holds one large record. The key of the index entry is then the record's key,
+     * and `entry` is its metadata. */
+    bool is_large;
+    struct lsm_entry entry;
+};
+
+/* Encodes `value` into `out` and returns its size. */
+size_t lsm_index_value_encode(const struct lsm_index_value *value,
+                              uint8_t out[LSM_INDEX_VALUE_BYTES_MAX]);
+
+/* Decodes the value of an index entry. Returns false unless it is valid in a file whose footer
+ * starts at `limit`. */
+bool lsm_index_value_decode(struct nk_bytes bytes, uint64_t limit,
+                            struct lsm_index_value *out_value);
 
 void lsm_footer_encode(const struct lsm_footer *footer, uint8_t out[LSM_FOOTER_BYTES]);
 

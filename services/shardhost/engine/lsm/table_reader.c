@@ -1,6 +1,7 @@
 /* A record is reached through three levels of blocks. The top-level index points to an index block,
  * which points to a data block (FORMAT.md). Lookups, iterators and compactions share this code, and
- * differ only in where the blocks come from and whether they are cached. */
+ * differ in where the blocks come from and whether they are cached. In addition, an iterator stops
+ * at the index entry of a large record, and loads its data block only if the value is needed. */
 
 #include "services/shardhost/engine/lsm/table_reader.h"
 
@@ -66,7 +67,10 @@ void lsm_table_cursor_init(struct lsm_table_cursor *cursor, struct lsm_table *ta
     cursor->table = table;
     cursor->ahead = NULL;
     cursor->lookup = NULL;
+    cursor->scope = NULL;
+    cursor->stopped_at_bound = false;
     cursor->has_top = false;
+    cursor->in_index = false;
     cursor->top = NULL;
     cursor->index = NULL;
     cursor->data = NULL;
@@ -91,7 +95,10 @@ static enum nk_err finish_move(struct lsm_table_cursor *cursor, enum nk_err err,
 enum nk_err lsm_table_cursor_seek(struct lsm_table_cursor *cursor, struct nk_bytes key)
 {
     enum nk_err err = descend_to_key(cursor, key);
-    return err == NK_OK ? finish_move(cursor, lsm_block_seek(&cursor->at_data, key), true) : err;
+    if (err != NK_OK || cursor->in_index) {
+        return err;
+    }
+    return finish_move(cursor, lsm_block_seek(&cursor->at_data, key), true);
 }
 
 enum nk_err lsm_table_cursor_seek_back(struct lsm_table_cursor *cursor, const struct nk_bytes *key,
@@ -104,23 +111,33 @@ enum nk_err lsm_table_cursor_seek_back(struct lsm_table_cursor *cursor, const st
         err = descend_to_last(cursor);
         return err == NK_OK ? decode_record(cursor) : err;
     }
-    return err == NK_OK
-               ? finish_move(cursor, lsm_block_seek_back(&cursor->at_data, *key, inclusive), false)
-               : err;
+    if (err != NK_OK) {
+        return err;
+    }
+    if (cursor->in_index) {
+        bool found = inclusive && nk_bytes_equal(lsm_table_cursor_key(cursor), *key);
+        return found ? NK_OK : lsm_table_cursor_prev(cursor);
+    }
+    return finish_move(cursor, lsm_block_seek_back(&cursor->at_data, *key, inclusive), false);
 }
 
 enum nk_err lsm_table_cursor_next(struct lsm_table_cursor *cursor)
 {
-    return finish_move(cursor, lsm_block_next(&cursor->at_data), true);
+    enum nk_err err = cursor->in_index ? NK_NOT_FOUND : lsm_block_next(&cursor->at_data);
+    return finish_move(cursor, err, true);
 }
 
 enum nk_err lsm_table_cursor_prev(struct lsm_table_cursor *cursor)
 {
-    return finish_move(cursor, lsm_block_prev(&cursor->at_data), false);
+    enum nk_err err = cursor->in_index ? NK_NOT_FOUND : lsm_block_prev(&cursor->at_data);
+    return finish_move(cursor, err, false);
 }
 
 static enum nk_err decode_record(struct lsm_table_cursor *cursor)
 {
+    if (cursor->in_index) {
+        return NK_OK;
+    }
     if (lsm_entry_decode(cursor->at_data.value, &cursor->entry, &cursor->value) != NK_OK) {
         return report_corruption(cursor, "bad record");
     }
@@ -148,6 +165,13 @@ static enum nk_err check_filter(struct lsm_table *table, uint64_t hash, struct l
     return err;
 }
 
+/* Returns the options for reading a block if the cursor has no `lookup`. */
+static struct lsm_lookup default_lookup(const struct lsm_table_cursor *cursor)
+{
+    return (struct lsm_lookup){.reach = cursor->scope != NULL ? cursor->scope->reach : LSM_DISK,
+                               .bypass_cache = cursor->ahead != NULL};
+}
+
 static enum nk_err load_top_index(struct lsm_table_cursor *cursor)
 {
     if (cursor->has_top) {
@@ -155,7 +179,7 @@ static enum nk_err load_top_index(struct lsm_table_cursor *cursor)
     }
     const struct lsm_footer *footer = NULL;
     struct lsm_cached *block = NULL;
-    struct lsm_lookup local = {.reach = LSM_DISK, .bypass_cache = cursor->ahead != NULL};
+    struct lsm_lookup local = default_lookup(cursor);
     struct lsm_lookup *lookup = cursor->lookup != NULL ? cursor->lookup : &local;
     enum nk_err err = lsm_table_footer(cursor->table, lookup->reach, &footer);
     if (err == NK_OK) {
@@ -171,38 +195,37 @@ static enum nk_err load_top_index(struct lsm_table_cursor *cursor)
     return err;
 }
 
-static enum nk_err decode_handle(struct lsm_table_cursor *cursor, struct nk_bytes bytes,
-                                 struct lsm_handle *out_handle)
+static enum nk_err decode_index_value(struct lsm_table_cursor *cursor, struct nk_bytes bytes,
+                                      struct lsm_index_value *out_value)
 {
     uint64_t limit = lsm_table_meta(cursor->table)->size_bytes - LSM_FOOTER_BYTES;
-    if (!lsm_handle_decode(bytes, limit, out_handle)) {
+    if (!lsm_index_value_decode(bytes, limit, out_value)) {
         return report_corruption(cursor, "bad handle");
     }
-    cursor->block_offset = out_handle->offset;
+    cursor->block_offset = out_value->handle.offset;
     return NK_OK;
 }
 
-/* Loads the block that an index entry points to, using the block cache. */
-static enum nk_err load_block(struct lsm_table_cursor *cursor, struct nk_bytes handle_bytes,
+/* Loads a block through the block cache. */
+static enum nk_err load_block(struct lsm_table_cursor *cursor, struct lsm_handle handle,
                               enum lsm_cache_class class, struct lsm_cached **block,
                               struct lsm_block_cursor *at)
 {
-    struct lsm_handle handle;
-    struct lsm_lookup local = {.reach = LSM_DISK, .bypass_cache = cursor->ahead != NULL};
+    struct lsm_lookup local = default_lookup(cursor);
     struct lsm_lookup *lookup = cursor->lookup != NULL ? cursor->lookup : &local;
-    enum nk_err err = decode_handle(cursor, handle_bytes, &handle);
     lsm_cached_release(block);
-    if (err == NK_OK) {
-        err = lsm_table_block(cursor->table, handle, class, lookup, block);
-        lsm_lookup_end(&local, err, lsm_table_stats(cursor->table));
-    }
+    enum nk_err err = lsm_table_block(cursor->table, handle, class, lookup, block);
+    lsm_lookup_end(&local, err, lsm_table_stats(cursor->table));
     return err == NK_OK ? must_exist(cursor, lsm_block_open(at, lsm_cached_bytes(*block))) : err;
 }
 
 static enum nk_err load_index_block(struct lsm_table_cursor *cursor)
 {
-    return load_block(cursor, cursor->at_top.value, LSM_CACHE_HIGH_PRIORITY, &cursor->index,
-                      &cursor->at_index);
+    struct lsm_index_value target;
+    enum nk_err err = decode_index_value(cursor, cursor->at_top.value, &target);
+    return err == NK_OK ? load_block(cursor, target.handle, LSM_CACHE_HIGH_PRIORITY, &cursor->index,
+                                     &cursor->at_index)
+                        : err;
 }
 
 /* Returns the stored bytes of the block at `handle`. If they are not already buffered, refills the
@@ -236,25 +259,61 @@ static enum nk_err read_ahead(struct lsm_table_cursor *cursor, struct lsm_handle
     return NK_OK;
 }
 
-static enum nk_err load_data_block(struct lsm_table_cursor *cursor)
+static enum nk_err load_data_block(struct lsm_table_cursor *cursor, struct lsm_handle handle)
 {
     if (cursor->ahead == NULL) {
         /* Only point lookups have a `lookup`. */
         enum lsm_cache_class class =
             cursor->lookup != NULL ? LSM_CACHE_LOW_PRIORITY : LSM_CACHE_TRANSIENT;
-        return load_block(cursor, cursor->at_index.value, class, &cursor->data, &cursor->at_data);
+        return load_block(cursor, handle, class, &cursor->data, &cursor->at_data);
     }
-    struct lsm_handle handle;
     const uint8_t *stored = NULL;
     struct nk_bytes raw;
-    enum nk_err err = decode_handle(cursor, cursor->at_index.value, &handle);
-    if (err == NK_OK) {
-        err = read_ahead(cursor, handle, &stored);
-    }
+    enum nk_err err = read_ahead(cursor, handle, &stored);
     if (err == NK_OK) {
         err = lsm_table_unpack(cursor->table, handle, stored, &cursor->ahead->raw, &raw);
     }
     return err == NK_OK ? must_exist(cursor, lsm_block_open(&cursor->at_data, raw)) : err;
+}
+
+/* Loads the data block of the current index entry. For an iterator and a large record, makes the
+ * index entry the current record instead. */
+static enum nk_err enter_data_block(struct lsm_table_cursor *cursor)
+{
+    struct lsm_index_value target;
+    enum nk_err err = decode_index_value(cursor, cursor->at_index.value, &target);
+    if (err != NK_OK) {
+        return err;
+    }
+    cursor->in_index = target.is_large && cursor->scope != NULL;
+    if (!cursor->in_index) {
+        return load_data_block(cursor, target.handle);
+    }
+    lsm_cached_release(&cursor->data);
+    cursor->entry = target.entry;
+    cursor->value = (struct nk_bytes){0};
+    return NK_OK;
+}
+
+enum nk_err lsm_table_cursor_load_value(struct lsm_table_cursor *cursor)
+{
+    if (!cursor->in_index || cursor->data != NULL) {
+        return NK_OK;
+    }
+    struct lsm_index_value target;
+    enum nk_err err = decode_index_value(cursor, cursor->at_index.value, &target);
+    if (err == NK_OK) {
+        err = load_data_block(cursor, target.handle);
+    }
+    if (err != NK_OK) {
+        return err;
+    }
+    struct lsm_entry entry;
+    bool matches = lsm_block_next(&cursor->at_data) == NK_OK &&
+                   nk_bytes_equal(lsm_block_key(&cursor->at_data), lsm_table_cursor_key(cursor)) &&
+                   lsm_entry_decode(cursor->at_data.value, &entry, &cursor->value) == NK_OK &&
+                   lsm_entry_equal(&entry, &cursor->entry);
+    return matches ? NK_OK : report_corruption(cursor, "record does not match its index entry");
 }
 
 void lsm_readahead_deinit(struct lsm_readahead *ahead)
@@ -265,7 +324,7 @@ void lsm_readahead_deinit(struct lsm_readahead *ahead)
 
 /* ---- Index traversal ---- */
 
-/* Loads the data block that the index selects for `key`. It contains either the first key at or
+/* Enters the data block that the index selects for `key`. It contains either the first key at or
  * after `key` or the keys just before it. Returns NK_NOT_FOUND if all keys are before `key`. */
 static enum nk_err descend_to_key(struct lsm_table_cursor *cursor, struct nk_bytes key)
 {
@@ -283,7 +342,7 @@ static enum nk_err descend_to_key(struct lsm_table_cursor *cursor, struct nk_byt
     if (err == NK_OK) {
         err = must_exist(cursor, lsm_block_seek(&cursor->at_index, key));
     }
-    return err == NK_OK ? load_data_block(cursor) : err;
+    return err == NK_OK ? enter_data_block(cursor) : err;
 }
 
 /* Moves to the last entry of the last data block. */
@@ -300,34 +359,66 @@ static enum nk_err descend_to_last(struct lsm_table_cursor *cursor)
         err = must_exist(cursor, lsm_block_last(&cursor->at_index));
     }
     if (err == NK_OK) {
-        err = load_data_block(cursor);
+        err = enter_data_block(cursor);
     }
-    return err == NK_OK ? must_exist(cursor, lsm_block_last(&cursor->at_data)) : err;
+    if (err != NK_OK || cursor->in_index) {
+        return err;
+    }
+    return must_exist(cursor, lsm_block_last(&cursor->at_data));
+}
+
+/* Returns whether every key that is at most the current key of `index` is before the bounds. */
+static bool ends_before_bounds(const struct lsm_table_cursor *cursor,
+                               const struct lsm_block_cursor *index)
+{
+    return cursor->scope != NULL &&
+           nk_bytes_compare(lsm_block_key(index), cursor->scope->bounds.start) < 0;
+}
+
+/* Moves to the next index entry. All keys of its block follow the key of the current entry. */
+static enum nk_err next_index_entry(struct lsm_table_cursor *cursor)
+{
+    if (cursor->scope != NULL &&
+        !nk_key_range_ends_after(cursor->scope->bounds, lsm_block_key(&cursor->at_index))) {
+        cursor->stopped_at_bound = true;
+        return NK_NOT_FOUND;
+    }
+    enum nk_err err = lsm_block_next(&cursor->at_index);
+    if (err != NK_NOT_FOUND) {
+        return must_exist(cursor, err);
+    }
+    err = lsm_block_next(&cursor->at_top);
+    if (err != NK_OK) {
+        return err == NK_NOT_FOUND ? err : must_exist(cursor, err);
+    }
+    err = load_index_block(cursor);
+    return err == NK_OK ? must_exist(cursor, lsm_block_next(&cursor->at_index)) : err;
+}
+
+static enum nk_err previous_index_entry(struct lsm_table_cursor *cursor)
+{
+    enum nk_err err = lsm_block_prev(&cursor->at_index);
+    if (err == NK_OK) {
+        return ends_before_bounds(cursor, &cursor->at_index) ? NK_NOT_FOUND : NK_OK;
+    }
+    err = err == NK_NOT_FOUND ? lsm_block_prev(&cursor->at_top) : err;
+    if (err != NK_OK) {
+        return err == NK_NOT_FOUND ? err : must_exist(cursor, err);
+    }
+    err = ends_before_bounds(cursor, &cursor->at_top) ? NK_NOT_FOUND : load_index_block(cursor);
+    return err == NK_OK ? must_exist(cursor, lsm_block_last(&cursor->at_index)) : err;
 }
 
 /* Moves to the first entry of the next data block, or to the last entry of the previous one. */
 static enum nk_err next_block(struct lsm_table_cursor *cursor, bool forward)
 {
-    enum nk_err (*step)(struct lsm_block_cursor *) = forward ? lsm_block_next : lsm_block_prev;
-    enum nk_err (*enter_at)(struct lsm_block_cursor *) = forward ? lsm_block_next : lsm_block_last;
-    enum nk_err err = step(&cursor->at_index);
-    if (err == NK_NOT_FOUND) {
-        err = step(&cursor->at_top);
-        if (err == NK_NOT_FOUND) {
-            return err;
-        }
-        err = must_exist(cursor, err);
-        if (err == NK_OK) {
-            err = load_index_block(cursor);
-        }
-        if (err != NK_OK) {
-            return err;
-        }
-        err = enter_at(&cursor->at_index);
-    }
-    err = must_exist(cursor, err);
+    enum nk_err err = forward ? next_index_entry(cursor) : previous_index_entry(cursor);
     if (err == NK_OK) {
-        err = load_data_block(cursor);
+        err = enter_data_block(cursor);
     }
-    return err == NK_OK ? must_exist(cursor, enter_at(&cursor->at_data)) : err;
+    if (err != NK_OK || cursor->in_index) {
+        return err;
+    }
+    return must_exist(cursor, forward ? lsm_block_next(&cursor->at_data)
+                                      : lsm_block_last(&cursor->at_data));
 }

@@ -1,7 +1,7 @@
 #pragma once
 
 /* Point lookups and bidirectional cursors for one table. All functions block on disk I/O, except
- * for lookups with LSM_MEMORY. A cursor must be used by one thread at a time. */
+ * with LSM_MEMORY. A cursor must be used by one thread at a time. */
 
 #include "services/shardhost/engine/lsm/table.h"
 
@@ -28,6 +28,12 @@ struct lsm_readahead {
 
 void lsm_readahead_deinit(struct lsm_readahead *ahead);
 
+/* The keys that an iterator reads, and whether it may read them from disk. */
+struct lsm_scope {
+    struct nk_key_range bounds;
+    enum lsm_reach reach;
+};
+
 struct lsm_table_cursor {
     struct lsm_table *table;
 
@@ -38,8 +44,20 @@ struct lsm_table_cursor {
      * to the engine's statistics when it is read. */
     struct lsm_lookup *lookup;
 
+    /* The scope of an iterator, or NULL for other cursors. With a scope, the cursor returns
+     * NK_NOT_FOUND instead of stepping into a block that the index places outside the bounds, and
+     * it reads large records from the index. It may still return keys outside the bounds. */
+    const struct lsm_scope *scope;
+
+    /* Set once the upper bound has prevented a step. */
+    bool stopped_at_bound;
+
     /* Whether at_top has been initialized. */
     bool has_top;
+
+    /* Set if the current record was read from the index. `data` is then NULL and `value` is empty
+     * until lsm_table_cursor_load_value is called. */
+    bool in_index;
 
     /* References to the current blocks. A reference is NULL if the block is pinned by the table or
      * held in the readahead buffer. */
@@ -77,7 +95,10 @@ NK_MUST_CHECK enum nk_err lsm_table_cursor_seek_back(struct lsm_table_cursor *cu
 NK_MUST_CHECK enum nk_err lsm_table_cursor_next(struct lsm_table_cursor *cursor);
 NK_MUST_CHECK enum nk_err lsm_table_cursor_prev(struct lsm_table_cursor *cursor);
 
+/* Loads cursor->value if the current record was read from the index. */
+NK_MUST_CHECK enum nk_err lsm_table_cursor_load_value(struct lsm_table_cursor *cursor);
+
 static inline struct nk_bytes lsm_table_cursor_key(const struct lsm_table_cursor *cursor)
 {
-    return lsm_block_key(&cursor->at_data);
+    return lsm_block_key(cursor->in_index ? &cursor->at_index : &cursor->at_data);
 }

@@ -150,6 +150,7 @@ static void finish_flush(struct lsm_db *db)
     }
     lsm_db_finish_install(db, &position, &db->flush.result);
     lsm_db_update_score(db);
+    lsm_db_compact_skipped_range(db);
 }
 
 /* ---- Ingestion ---- */
@@ -184,6 +185,7 @@ static void finish_ingest(struct lsm_db *db)
     db->flush.written_bytes = 0;
     report_flush(db);
     lsm_db_drop_memtables(db);
+    lsm_db_reset_scan_feedback(db);
     db->position = position;
     db->index_written = position.applied.index;
     db->flush_bytes_mean = 0;

@@ -29,6 +29,9 @@ void lsm_write(struct lsm_db *db, const struct lsm_record *record)
     lsm_throttle_charge(&db->throttle, record->key.size + record->value.size);
     lsm_throttle_charge(&db->engine->throttle, record->key.size + record->value.size);
     db->index_written = record->sequence.index;
+    if (!record->tombstone) {
+        lsm_empty_ranges_remove_key(&db->empty_ranges, record->key);
+    }
 }
 
 void lsm_clear(struct lsm_db *db)
@@ -49,6 +52,7 @@ void lsm_warm(const struct lsm_db *db, unsigned depth)
     } else if (depth == 1) {
         nk_warm(db->versions.current, offsetof(struct lsm_version, levels[1]));
         nk_warm(db->superversion, sizeof *db->superversion);
+        nk_warm(db->empty_ranges.packed.data, db->empty_ranges.packed.size);
     }
 }
 

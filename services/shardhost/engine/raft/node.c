@@ -152,6 +152,17 @@ void raft_warm(const struct raft_node *node, unsigned depth)
     }
 }
 
+void raft_warm_status(const struct raft_node *node, unsigned depth)
+{
+    if (depth == 0) {
+        nk_warm(node, offsetof(struct raft_node, fresh));
+        nk_warm(node->configuration.members, NK_CACHE_LINE_BYTES);
+        nk_warm(&node->configuration.count, sizeof node->configuration.count);
+    } else if (depth == 1) {
+        nk_warm(node->leading.followers, node->leading.count * sizeof *node->leading.followers);
+    }
+}
+
 /* ---- Configurations ---- */
 
 const struct raft_configuration *raft_applied_configuration(const struct raft_node *node)

@@ -286,6 +286,9 @@ enum nk_err raft_step(struct raft_node *node, const struct raft_event *event, ui
 /* Warms the memory that a typical step uses (common/base/warm.h). */
 void raft_warm(const struct raft_node *node, unsigned depth);
 
+/* Warms only the memory that raft_get_status uses. */
+void raft_warm_status(const struct raft_node *node, unsigned depth);
+
 /* ---- Apply ---- */
 
 /* Returns the number of entries that are ready to be applied, at most `count_max`, and points

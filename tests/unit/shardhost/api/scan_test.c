@@ -86,7 +86,10 @@ Test(shardhost_scan, a_canceled_or_expired_scan_gets_no_response)
     cr_expect_null(test_host_reply(&node, canceled));
     expect_page(&node, served, 2, 8);
 
-    uint64_t expired = send_scan(&node, request_for(2, ""));
+    /* The blocks are cached now, so only a later page still needs a worker. */
+    scan_request later_page = request_for(2, "");
+    later_page.continued = true;
+    uint64_t expired = send_scan(&node, later_page);
     test_host_tick(&node);
     fake_env_advance(&node.fake, 1000);
     test_host_settle(&node);
@@ -129,6 +132,24 @@ Test(shardhost_scan, gets_do_not_delay_later_pages)
         fake_env_advance(&node.fake, 50);
         test_host_settle(&node);
         expect_page(&node, page, 1, 1);
+    }
+    test_host_close(&node);
+}
+
+Test(shardhost_scan, a_repeated_listing_needs_no_worker_and_skips_empty_shards)
+{
+    struct test_host node;
+    test_host_open(&node);
+    for (uint32_t i = 0; i < 3; i++) {
+        put_with_ttl(&node, TEST_HOST_SHARD + i, 0);
+    }
+    scan_request request = request_for(3, "");
+    request.start = (ProtobufCBinaryData){1, (uint8_t[]){'x'}};
+    for (int i = 0; i < 2; i++) {
+        uint64_t scan = send_scan(&node, request);
+        test_host_tick(&node);
+        expect_page(&node, scan, 3, 0);
+        cr_expect_eq(fake_env_metric(&node.fake, "shardhost_scanned_shards_total"), 3);
     }
     test_host_close(&node);
 }

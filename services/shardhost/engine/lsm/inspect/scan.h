@@ -24,6 +24,10 @@ struct block_location {
 
     /* Whether the block has an index key. */
     bool has_separator;
+
+    /* Set if the index states that the block holds one large record with this metadata. */
+    bool is_large;
+    struct lsm_entry entry;
 };
 
 struct table_scan {

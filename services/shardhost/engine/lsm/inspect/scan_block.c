@@ -149,6 +149,11 @@ static void read_data(struct table_scan *scan, const struct block_location *bloc
         if (lsm_entry_decode(cursor.value, &entry, &value) == NK_OK) {
             count_record(scan, &entry);
             problem = check_key(scan, key);
+            if (problem == NULL && block->is_large &&
+                !(nk_bytes_equal(key, separator_of(scan, block)) &&
+                  lsm_entry_equal(&entry, &block->entry))) {
+                problem = "record does not match its index entry";
+            }
         }
         record_problem(finding, problem);
         record_problem(finding, check_restart(&cursor, &restarts));
@@ -215,11 +220,11 @@ static void read_index(struct table_scan *scan, struct nk_bytes raw, struct find
         err = lsm_block_next(&cursor);
     }
     for (; err == NK_OK; err = lsm_block_next(&cursor)) {
-        struct lsm_handle child;
+        struct lsm_index_value child;
         if (finding->entries++ == 0) {
             copy_bytes(&finding->first, lsm_block_key(&cursor));
         }
-        if (!lsm_handle_decode(cursor.value, scan->limit, &child)) {
+        if (!lsm_index_value_decode(cursor.value, scan->limit, &child)) {
             record_problem(finding, "bad handle");
         }
         record_problem(finding, check_restart(&cursor, &restarts));

@@ -153,10 +153,12 @@ static void add_child_blocks(struct table_scan *scan, enum block_kind kind,
         return;
     }
     while (lsm_block_next(&cursor) == NK_OK) {
-        struct lsm_handle child;
+        struct lsm_index_value child;
         struct nk_bytes separator = lsm_block_key(&cursor);
-        if (lsm_handle_decode(cursor.value, scan->limit, &child)) {
-            add_block(scan, kind, child, &separator);
+        if (lsm_index_value_decode(cursor.value, scan->limit, &child)) {
+            add_block(scan, kind, child.handle, &separator);
+            scan->blocks[scan->block_count - 1].is_large = child.is_large;
+            scan->blocks[scan->block_count - 1].entry = child.entry;
         }
     }
 }

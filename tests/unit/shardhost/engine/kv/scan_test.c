@@ -25,7 +25,10 @@ struct model_key {
 /* Key i belongs to shard i % SHARDS, and the keys are in bytewise order. */
 struct fixture {
     struct store stores[SHARDS];
-    struct kv_scan_source sources[SHARDS];
+
+    /* The log time against which scans check expiry, and the sources of the last scan. */
+    uint64_t now_ms;
+    struct kv_scan_source *sources[SHARDS];
     struct model_key keys[KEYS];
     struct nk_arena arena;
 };
@@ -33,6 +36,7 @@ struct fixture {
 static void open_fixture(struct fixture *fixture)
 {
     memset(fixture, 0, sizeof *fixture);
+    fixture->now_ms = 1000;
     for (size_t i = 0; i < SHARDS; i++) {
         store_start(&fixture->stores[i]);
     }
@@ -42,18 +46,22 @@ static void open_fixture(struct fixture *fixture)
     nk_arena_init(&fixture->arena, 64 * NK_KIB, 0);
 }
 
-static void acquire_sources(struct fixture *fixture, uint64_t now_ms)
+static struct kv_scan *open_scan(struct fixture *fixture, const struct kv_scan_options *options)
 {
+    struct kv_scan *scan;
+    kv_scan_open(options, SHARDS, &scan);
     for (size_t i = 0; i < SHARDS; i++) {
-        fixture->sources[i] = (struct kv_scan_source){.now_ms = now_ms};
-        kv_reader_acquire(fixture->stores[i].kv, &fixture->sources[i].reader);
+        fixture->sources[i] = kv_scan_add(scan, fixture->stores[i].kv);
+        if (fixture->sources[i] != NULL) {
+            fixture->sources[i]->now_ms = fixture->now_ms;
+        }
     }
+    return scan;
 }
 
 static void close_fixture(struct fixture *fixture)
 {
     for (size_t i = 0; i < SHARDS; i++) {
-        kv_reader_release(&fixture->sources[i].reader);
         store_stop(&fixture->stores[i]);
     }
     nk_arena_deinit(&fixture->arena);
@@ -89,20 +97,18 @@ static struct kv_scan_options unlimited_options(void)
                                     .iterator_bytes_max = SIZE_MAX};
 }
 
-/* Runs a scan in slices of `work`, and returns its items. The caller closes *out_scan. */
-static const Norikv__V1__ScanResponse *read_page(struct fixture *fixture,
-                                                 const struct kv_scan_options *options, size_t work,
-                                                 struct kv_scan **out_scan)
+/* Runs a scan in slices of `work`, after trying it in memory, and returns its items. */
+static const Norikv__V1__ScanResponse *read_page(struct fixture *fixture, struct kv_scan *scan,
+                                                 size_t work)
 {
-    kv_scan_open(options, fixture->sources, SHARDS, out_scan);
-    enum nk_err err;
-    do {
-        err = kv_scan_run(*out_scan, work);
-    } while (err == NK_WOULD_BLOCK);
+    enum nk_err err = kv_scan_run_in_memory(scan, work) ? NK_OK : NK_WOULD_BLOCK;
+    while (err == NK_WOULD_BLOCK) {
+        err = kv_scan_run(scan, work);
+    }
     cr_assert_eq(err, NK_OK);
     nk_arena_reset(&fixture->arena);
     const ProtobufCMessage *page = nk_unpack(&norikv__v1__scan_response__descriptor,
-                                             kv_scan_page(*out_scan).items, &fixture->arena);
+                                             kv_scan_page(scan).items, &fixture->arena);
     cr_assert_not_null(page);
     return (const Norikv__V1__ScanResponse *)page;
 }
@@ -112,13 +118,15 @@ static bool equals(ProtobufCBinaryData data, const char *text)
     return nk_bytes_equal(nk_bytes_of(data.data, data.len), nk_bytes_of_string(text));
 }
 
-/* Checks that a page has exactly the live keys of the range up to its last key. */
-static void check_page(struct fixture *fixture, const struct kv_scan_options *options, size_t work)
+/* Checks that a page has exactly the live keys of the range up to its last key. Returns the
+ * counts of the page. */
+static struct kv_scan_page check_page(struct fixture *fixture,
+                                      const struct kv_scan_options *options, size_t work)
 {
-    struct kv_scan *scan;
-    const Norikv__V1__ScanResponse *page = read_page(fixture, options, work, &scan);
+    struct kv_scan *scan = open_scan(fixture, options);
+    const Norikv__V1__ScanResponse *page = read_page(fixture, scan, work);
     struct nk_bytes last_key = kv_scan_page(scan).last_key;
-    uint64_t now_ms = fixture->sources[0].now_ms;
+    uint64_t now_ms = fixture->now_ms;
     size_t count = 0;
     bool ended = false;
     for (size_t i = 0; i < KEYS && !ended; i++) {
@@ -139,7 +147,10 @@ static void check_page(struct fixture *fixture, const struct kv_scan_options *op
     cr_assert_eq(count, page->n_items);
     cr_assert_leq(count, options->items_max);
     cr_assert_eq(ended, last_key.size > 0, "the last key must be in the range");
+    struct kv_scan_page counts = kv_scan_page(scan);
+    counts.items = counts.last_key = (struct nk_bytes){0};
     kv_scan_close(&scan);
+    return counts;
 }
 
 static struct nk_bytes random_bound(const struct fixture *fixture, struct nk_prng *prng)
@@ -153,28 +164,42 @@ static size_t random_limit(struct nk_prng *prng, size_t limit)
     return nk_prng_below(prng, 2) == 0 ? SIZE_MAX : (size_t)nk_prng_between(prng, 1, limit);
 }
 
+/* Advances the log time of all shards. */
+static void advance_time(struct fixture *fixture, uint64_t by_ms)
+{
+    fixture->now_ms += by_ms;
+    for (size_t i = 0; i < SHARDS; i++) {
+        store_clock(&fixture->stores[i], fixture->now_ms);
+    }
+}
+
+static void change_randomly(struct fixture *fixture, struct nk_prng *prng)
+{
+    size_t number = (size_t)nk_prng_below(prng, KEYS);
+    if (nk_prng_below(prng, 2) == 0) {
+        delete_key(fixture, number);
+    } else {
+        put_key(fixture, number, nk_prng_below(prng, 2) * nk_prng_below(prng, 100));
+    }
+    if (nk_prng_below(prng, 60) == 0) {
+        store_flush(&fixture->stores[number % SHARDS]);
+    }
+}
+
+/* The writes between the scans invalidate the empty ranges that earlier scans have reported. */
 Test(kv_scan, random_pages_match_the_model)
 {
     static struct fixture fixture;
     struct nk_prng prng;
     nk_prng_init(&prng, 1);
     open_fixture(&fixture);
-    for (size_t i = 0; i < 4 * KEYS; i++) {
-        size_t number = (size_t)nk_prng_below(&prng, KEYS);
-        if (nk_prng_below(&prng, 4) == 0) {
-            delete_key(&fixture, number);
-        } else {
-            put_key(&fixture, number, nk_prng_below(&prng, 2) * nk_prng_below(&prng, 100));
+    for (size_t i = 0; i < 3000; i++) {
+        change_randomly(&fixture, &prng);
+        if (nk_prng_below(&prng, 100) == 0) {
+            advance_time(&fixture, 10);
+        } else if (nk_prng_below(&prng, 100) == 0) {
+            fixture.now_ms += 10;
         }
-        if (nk_prng_below(&prng, 60) == 0) {
-            store_flush(&fixture.stores[number % SHARDS]);
-        }
-    }
-    acquire_sources(&fixture, 1050);
-
-    /* Later writes are not visible in the snapshots. */
-    (void)store_put(&fixture.stores[0], "k100a", "late");
-    for (size_t i = 0; i < 1000; i++) {
         struct kv_scan_options options = {
             .range = {random_bound(&fixture, &prng), random_bound(&fixture, &prng)},
             .reverse = nk_prng_below(&prng, 2) == 0,
@@ -184,7 +209,7 @@ Test(kv_scan, random_pages_match_the_model)
             .work_max = random_limit(&prng, 200),
             .iterator_bytes_max = random_limit(&prng, 30000),
         };
-        check_page(&fixture, &options, (size_t)nk_prng_between(&prng, 1, 50));
+        (void)check_page(&fixture, &options, (size_t)nk_prng_between(&prng, 1, 100));
     }
     close_fixture(&fixture);
 }
@@ -197,11 +222,10 @@ Test(kv_scan, tombstones_end_a_page_without_items)
         put_key(&fixture, i, 0);
         delete_key(&fixture, i);
     }
-    acquire_sources(&fixture, 1000);
     struct kv_scan_options options = unlimited_options();
     options.work_max = 10;
-    struct kv_scan *scan;
-    cr_expect_eq(read_page(&fixture, &options, 100, &scan)->n_items, 0);
+    struct kv_scan *scan = open_scan(&fixture, &options);
+    cr_expect_eq(read_page(&fixture, scan, 100)->n_items, 0);
     cr_expect_eq(kv_scan_page(scan).record_count, 10);
     cr_expect(nk_bytes_equal(kv_scan_page(scan).last_key, nk_bytes_of_string("k009")));
     kv_scan_close(&scan);
@@ -216,11 +240,18 @@ Test(kv_scan, reports_only_expirations_that_are_not_replicated)
     put_key(&fixture, 1, 10);
     put_key(&fixture, 2, 11);
     store_clock(&fixture.stores[0], 1010);
-    acquire_sources(&fixture, 1010);
+    fixture.now_ms = 1010;
     struct kv_scan_options options = unlimited_options();
-    check_page(&fixture, &options, 100);
-    for (size_t i = 0; i < SHARDS; i++) {
-        cr_expect_eq(fixture.sources[i].omitted_live_key, i == 1, "shard %zu", i);
+
+    /* The key of shard 1 must not be remembered as dead, so the second scan reports it again. */
+    for (int round = 0; round < 2; round++) {
+        struct kv_scan *scan = open_scan(&fixture, &options);
+        cr_expect_eq(read_page(&fixture, scan, 100)->n_items, 1);
+        for (size_t i = 0; i < SHARDS; i++) {
+            bool omitted = fixture.sources[i] != NULL && fixture.sources[i]->omitted_live_key;
+            cr_expect_eq(omitted, i == 1, "shard %zu", i);
+        }
+        kv_scan_close(&scan);
     }
     close_fixture(&fixture);
 }
@@ -236,14 +267,122 @@ Test(kv_scan, a_read_error_identifies_its_shard)
     store_close(&fixture.stores[3]);
     store_recover(&fixture.stores[3]);
     sim_fs_exhaust_descriptors(fixture.stores[3].fs, true);
-    acquire_sources(&fixture, 1000);
     struct kv_scan_options options = unlimited_options();
-    struct kv_scan *scan;
-    kv_scan_open(&options, fixture.sources, SHARDS, &scan);
+    struct kv_scan *scan = open_scan(&fixture, &options);
+    cr_expect_not(kv_scan_run_in_memory(scan, 1000));
     cr_expect_eq(kv_scan_run(scan, 1000), NK_BUSY);
     for (size_t i = 0; i < SHARDS; i++) {
-        cr_expect_eq(fixture.sources[i].failed, i == 3, "shard %zu", i);
+        cr_expect_eq(fixture.sources[i]->failed, i == 3, "shard %zu", i);
     }
     kv_scan_close(&scan);
     close_fixture(&fixture);
+}
+
+Test(kv_scan, later_writes_are_not_visible)
+{
+    static struct fixture fixture;
+    open_fixture(&fixture);
+    put_key(&fixture, 0, 0);
+    struct kv_scan_options options = unlimited_options();
+    struct kv_scan *scan = open_scan(&fixture, &options);
+    put_key(&fixture, SHARDS, 0);
+    cr_expect_eq(read_page(&fixture, scan, 100)->n_items, 1);
+    kv_scan_close(&scan);
+    close_fixture(&fixture);
+}
+
+/* ---- The cost of repeated scans ---- */
+
+Test(kv_scan, shards_without_keys_in_the_range_are_searched_once)
+{
+    static struct fixture fixture;
+    open_fixture(&fixture);
+    for (size_t i = 0; i < SHARDS; i++) {
+        put_key(&fixture, i, 0);
+        put_key(&fixture, 190 + i, 0);
+    }
+    put_key(&fixture, 100, 0);
+    struct kv_scan_options options = unlimited_options();
+    options.range = (struct nk_key_range){nk_bytes_of_string("k10"), nk_bytes_of_string("k11")};
+    cr_expect_eq(check_page(&fixture, &options, 100).searched_count, SHARDS);
+    cr_expect_eq(check_page(&fixture, &options, 100).searched_count, 1);
+
+    /* Flushes and writes outside the range make no difference. */
+    for (size_t i = 0; i < SHARDS; i++) {
+        put_key(&fixture, 180 + i, 0);
+        store_flush(&fixture.stores[i]);
+    }
+    cr_expect_eq(check_page(&fixture, &options, 100).searched_count, 1);
+    put_key(&fixture, 101, 0);
+    cr_expect_eq(check_page(&fixture, &options, 100).searched_count, 2);
+
+    /* The empty ranges extend to the next key of each shard. */
+    options.range = (struct nk_key_range){nk_bytes_of_string("k15"), nk_bytes_of_string("k16")};
+    cr_expect_eq(check_page(&fixture, &options, 100).searched_count, 2);
+    close_fixture(&fixture);
+}
+
+Test(kv_scan, dead_keys_at_the_head_of_a_queue_are_skipped_once)
+{
+    static struct fixture fixture;
+    for (int reverse = 0; reverse <= 1; reverse++) {
+        open_fixture(&fixture);
+        for (size_t i = 0; i < KEYS; i++) {
+            put_key(&fixture, i, 0);
+        }
+        struct kv_scan_options options = unlimited_options();
+        options.items_max = 1;
+        options.reverse = reverse;
+        for (size_t i = 0; i < KEYS; i++) {
+            size_t head = reverse ? KEYS - 1 - i : i;
+            if (i % 2 == 0) {
+                delete_key(&fixture, head);
+            } else {
+                put_key(&fixture, head, 1);
+                advance_time(&fixture, 1);
+            }
+            cr_assert_eq(check_page(&fixture, &options, 100).skipped_count, 1, "job %zu", i);
+        }
+        close_fixture(&fixture);
+    }
+}
+
+static void run_background_work(struct store *store)
+{
+    struct lsm_db *db;
+    while ((db = lsm_engine_pick(store->engine, 0)) != NULL) {
+        for (bool more = true; more;) {
+            cr_assert_eq(lsm_work(db, SIZE_MAX, &more), NK_OK);
+        }
+        lsm_work_ended(db, 0);
+    }
+}
+
+Test(kv_scan, dead_keys_between_live_keys_are_compacted)
+{
+    static struct fixture fixture;
+    for (int expires = 0; expires <= 1; expires++) {
+        open_fixture(&fixture);
+        for (size_t i = 0; i < KEYS; i++) {
+            bool survives = i < SHARDS || i >= KEYS - SHARDS;
+            put_key(&fixture, i, expires && !survives ? 10 : 0);
+            if (i == KEYS / 2) {
+                store_flush(&fixture.stores[0]);
+            }
+        }
+        for (size_t i = SHARDS; !expires && i < KEYS - SHARDS; i++) {
+            delete_key(&fixture, i);
+        }
+        advance_time(&fixture, 10);
+        struct kv_scan_options options = unlimited_options();
+        size_t scan_count = 0;
+        for (; check_page(&fixture, &options, 100).skipped_count > 0; scan_count++) {
+            cr_assert_lt(scan_count, 1000);
+            for (size_t i = 0; i < SHARDS; i++) {
+                run_background_work(&fixture.stores[i]);
+            }
+        }
+        cr_expect_gt(scan_count, 10, "a few cheap scans must not cause a compaction");
+        close_fixture(&fixture);
+    }
 }

@@ -104,9 +104,9 @@ static void record_block_offsets(struct file *file, struct lsm_handle handle, un
     struct lsm_block_cursor at;
     cr_assert_eq(lsm_block_open(&at, nk_buf_bytes(&raw)), NK_OK);
     while (lsm_block_next(&at) == NK_OK) {
-        struct lsm_handle lower;
-        cr_assert(lsm_handle_decode(at.value, file->bytes.size - LSM_FOOTER_BYTES, &lower));
-        record_block_offsets(file, lower, height - 1);
+        struct lsm_index_value lower;
+        cr_assert(lsm_index_value_decode(at.value, file->bytes.size - LSM_FOOTER_BYTES, &lower));
+        record_block_offsets(file, lower.handle, height - 1);
     }
     nk_buf_deinit(&raw);
 }

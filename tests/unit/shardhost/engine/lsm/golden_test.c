@@ -14,9 +14,9 @@ TestSuite(lsm_golden, .timeout = 20);
 
 static const char *const names[] = {"manifest", "0000000001.sst", "0000000002.sst"};
 
-static const char *const versions[] = {"v2"};
+static const char *const versions[] = {"v2", "v3"};
 
-#define NEWEST "v2"
+#define NEWEST "v3"
 
 struct variant {
     const char *name;
@@ -246,7 +246,7 @@ Test(lsm_golden, golden_database_accepts_writes)
 
 Test(lsm_golden, output_matches_newest_version)
 {
-    cr_assert_eq(LSM_TABLE_VERSION, 2);
+    cr_assert_eq(LSM_TABLE_VERSION, 3);
     struct rig rig;
     struct nk_buf golden = {0};
     struct nk_buf written = {0};

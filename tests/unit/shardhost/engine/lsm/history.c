@@ -108,6 +108,16 @@ static bool step_and_compare(const struct history *history, struct walk *walk, b
         MUST(history, found >= walk->first && found < walk->limit);
         compare_record(history, found, walk->at, err, &entry, value);
     }
+    if (forward && err == NK_NOT_FOUND) {
+        struct nk_key_range widened = {.end = lsm_iter_widest_limit(walk->iter)};
+        for (size_t key = walk->limit;
+             key < MODEL_KEYS &&
+             nk_key_range_ends_after(widened, model_key_bytes(&history->model, key));
+             key++) {
+            const struct model_version *version = model_find(&history->model, key, walk->at.index);
+            MUST(history, model_may_be_gone(version, walk->at.durable));
+        }
+    }
     walk->gap = forward && err == NK_OK ? found + 1 : found;
     return true;
 }
@@ -186,6 +196,14 @@ static void take_or_check_snapshot(struct history *history)
         get_and_compare(history, held->snapshot, key, held->at);
     }
     iterate_and_compare(history, held->snapshot, held->at);
+    if (nk_prng_chance(&history->prng, 100000)) {
+        size_t first = nk_prng_below(&history->prng, MODEL_KEYS - 1);
+        struct nk_key_range range = {
+            model_key_bytes(&history->model, first),
+            model_key_bytes(&history->model,
+                            nk_prng_between(&history->prng, first + 1, MODEL_KEYS - 1))};
+        lsm_report_skipped_records(held->snapshot, range, 100000);
+    }
     if (nk_prng_chance(&history->prng, 500000)) {
         lsm_snapshot_release(&held->snapshot);
     }

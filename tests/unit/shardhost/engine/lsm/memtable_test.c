@@ -89,6 +89,20 @@ Test(lsm_memtable, later_write_wins_at_same_index, .init = setup, .fini = teardo
     cr_expect(nk_bytes_equal(value, nk_bytes_of_string("second")));
 }
 
+Test(lsm_memtable, cursor_seeks_past_many_versions, .init = setup, .fini = teardown)
+{
+    add_text("z", 1, "last");
+    for (uint64_t index = 2; index <= 10000; index++) {
+        add_text("hot", index, "value");
+    }
+    struct lsm_memtable_cursor cursor;
+    lsm_memtable_cursor_open(&cursor, memtable, nk_bytes_of("", 0), 5000);
+    cr_expect_eq(lsm_memtable_cursor_entry(&cursor).sequence.index, 5000);
+    lsm_memtable_cursor_next(&cursor);
+    cr_expect_eq(lsm_memtable_cursor_entry(&cursor).sequence.index, 1);
+    cr_expect_lt(cursor.visited_count, 50);
+}
+
 Test(lsm_memtable, preserves_record_metadata, .init = setup, .fini = teardown)
 {
     struct lsm_record record = {
