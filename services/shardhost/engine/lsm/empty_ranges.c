@@ -66,7 +66,9 @@ void lsm_empty_ranges_clear(struct lsm_empty_ranges *ranges)
 void lsm_empty_ranges_add(struct lsm_empty_ranges *ranges, struct nk_key_range range)
 {
     NK_ASSERT(range.end.size > 0);
-    if (nk_key_range_is_empty(range)) {
+    bool full = ranges->packed.size + packed_size(range) > LSM_EMPTY_RANGES_BYTES_MAX;
+    if (nk_key_range_is_empty(range) ||
+        (full && ++ranges->overflow_count % LSM_EMPTY_RANGES_SAMPLING != 0)) {
         return;
     }
     for (size_t at = 0; at < ranges->packed.size;) {
