@@ -258,14 +258,20 @@ uint64_t evacuation_tick(struct host *host)
     nk_gauge_set(&host->metrics.penalty, degradation);
     uint32_t reported = penalty + !readiness_was_ready(host) * PENALTY_NOT_READY +
                         host->stopping * PENALTY_STOPPING;
-    peers_set_local_state(
-        host->peers, (struct peers_state){
-                         disk_reported_state(&host->disk, now_us), reported,
-                         disk_pressure_replica_capacity_bytes(host), membership_version(host),
-                         (uint32_t)host->totals.leader_count,
-                         disk_log_is_responsive(&host->disk, now_us), rebuild_is_requested(host),
-                         rebuild_granted_store(host), copy_space_available_bytes(host),
-                         disk_is_reclaiming(&host->disk), host->evacuation->missing_replica_bytes});
+    struct peers_state state = {
+        .disk_state = disk_reported_state(&host->disk, now_us),
+        .penalty = reported,
+        .replica_capacity_bytes = disk_pressure_replica_capacity_bytes(host),
+        .registry = membership_version(host),
+        .leader_count = (uint32_t)host->totals.leader_count,
+        .log_responsive = disk_log_is_responsive(&host->disk, now_us),
+        .rebuild_requested = rebuild_is_requested(host),
+        .rebuild_store = rebuild_granted_store(host),
+        .copy_space_bytes = copy_space_available_bytes(host),
+        .disk_reclaiming = disk_is_reclaiming(&host->disk),
+        .missing_replica_bytes = host->evacuation->missing_replica_bytes,
+    };
+    peers_set_local_state(host->peers, state);
 
     /* The penalty for recent saturation prevents transfers to this host, but does not cause
      * transfers away from it. Otherwise, after a burst that saturated every host, the last host to
