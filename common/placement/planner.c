@@ -96,13 +96,6 @@ static enum planner_blocker explain_ineligible_node(const struct planner *planne
     if (projection_avoids(&planner->projection, group, node)) {
         return input->copies_stalled ? PLANNER_BLOCKED_COPIES_STALLED : PLANNER_BLOCKED_NO_LINK;
     }
-
-    /* The stalled copy of another leader only lowers the node's rank. It can therefore explain why
-     * a move has not chosen the node, but not why a repair has no target. */
-    if (input->copies_stalled && purpose == COPY_FOR_MOVE && target->accepts_replicas &&
-        group->shard->size_bytes < target->move_space_bytes) {
-        return PLANNER_BLOCKED_COPIES_STALLED;
-    }
     return input->repairs_only && purpose == COPY_FOR_MOVE ? PLANNER_BLOCKED_TARGETS_DOWN
                                                            : PLANNER_BLOCKED_NO_SPACE;
 }

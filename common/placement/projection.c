@@ -359,11 +359,14 @@ size_t projection_choose_source(const struct projection *projection, const struc
     return best;
 }
 
-/* The node with the lowest rank receives the replica. */
-static uint64_t target_rank(const struct projected_node *node, size_t peers, uint64_t size_bytes)
+/* The node with the lowest rank receives the replica. A repair accepts a worse zone to avoid a node
+ * to which a copy has stalled. A move does not, because a move to a worse zone would be blocked. */
+static uint64_t target_rank(const struct projected_node *node, size_t peers, uint64_t size_bytes,
+                            enum copy_purpose purpose)
 {
-    uint64_t rank = node->copies_stalled;
+    uint64_t rank = node->copies_stalled && purpose == COPY_FOR_REPAIR;
     rank = rank << RANK_PEERS_BITS | peers;
+    rank = rank << 1 | node->copies_stalled;
     rank = rank << 1 | (size_bytes >= node->move_space_bytes);
     bool exceeds_share = node->replica_bytes + size_bytes > node->share_bytes;
     rank = rank << RANK_USAGE_BITS | (exceeds_share ? usage_with(node, size_bytes) : 0);
@@ -394,7 +397,7 @@ uint16_t projection_choose_target(const struct projection *projection, const str
         const struct projected_node *node = &projection->nodes[position];
         uint64_t space_bytes =
             purpose == COPY_FOR_REPAIR ? node->repair_space_bytes : node->move_space_bytes;
-        uint64_t rank = target_rank(node, peers_in_zone[node->zone], size_bytes);
+        uint64_t rank = target_rank(node, peers_in_zone[node->zone], size_bytes, purpose);
         if (rank < best_rank && (size_bytes < space_bytes || exempt) &&
             !projection_has_replica(group->shard, position) &&
             !projection_avoids(projection, group, position)) {
