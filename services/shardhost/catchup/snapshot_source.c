@@ -50,6 +50,9 @@ struct checkpoint {
     /* The time from which the idle timeout runs. */
     uint64_t active_us;
 
+    /* Set once a follower has requested a chunk. */
+    bool fetch_started;
+
     /* A released checkpoint is freed when its reads in progress have finished. */
     size_t read_count;
     bool released;
@@ -411,6 +414,12 @@ bool snapshot_source_flush_is_overdue(const struct replica *replica)
            host_now_us(replica->host) - checkpoint->active_us >= FLUSH_TIMEOUT_US;
 }
 
+bool snapshot_source_awaits_fetch(const struct replica *replica)
+{
+    const struct checkpoint *checkpoint = replica->source.checkpoint;
+    return checkpoint != NULL && !checkpoint->fetch_started;
+}
+
 static void send_chunk(struct host *host, nk_peer to,
                        const Norikv__Internal__V1__CheckpointChunk *message)
 {
@@ -461,6 +470,7 @@ static void serve_follower(struct host *host, nk_peer from,
     struct chunk_read *read =
         create_read(checkpoint, (struct caller){.peer = from}, request->file, request->offset,
                     max_bytes, request->previous_copy_corrupt);
+    checkpoint->fetch_started = true;
     mark_active(checkpoint);
     nk_list_append(&checkpoint->deferred, &read->link);
     submit_deferred_reads(checkpoint);

@@ -34,6 +34,10 @@ void snapshot_source_run(struct replica *replica);
  * until the flush finishes or the leadership ends, even if no follower needs the checkpoint. */
 bool snapshot_source_flush_is_overdue(const struct replica *replica);
 
+/* Returns whether the replica has a checkpoint for followers from which no chunk has been
+ * requested yet. */
+bool snapshot_source_awaits_fetch(const struct replica *replica);
+
 /* Handles a packed CheckpointRequest. The response is sent after a worker has read the chunk. */
 void snapshot_source_serve(struct host *host, nk_peer from, struct nk_bytes request);
 

@@ -328,8 +328,11 @@ bool replica_repair_review(struct replica_repair_pass *pass, struct replica *rep
         /* Cancel the move, because repair takes priority. */
         replica_move_cancel(replica);
     }
-    if (cancel_stalled_copy(replica, out_current, pass->stores) ||
-        transfer_to_working_source(replica)) {
+
+    /* The transfer comes first so that the new leader inherits the learner. Without a copy in
+     * progress, leader balancing could return the shard to this host. */
+    if (transfer_to_working_source(replica) ||
+        cancel_stalled_copy(replica, out_current, pass->stores)) {
         pass->changing = true;
         return false;
     }

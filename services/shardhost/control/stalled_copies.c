@@ -52,17 +52,32 @@ void stalled_copies_close(struct host *host)
 
 /* ---- Progress ---- */
 
-/* Returns the last time at which the learner was waiting for this host, or 0. A copy that is queued
- * behind other copies has not stalled. */
-static uint64_t last_queued_us(const struct replica *replica, const struct raft_member *learner)
+/* Records that the copy has been queued for a snapshot since its last activity. The wait does not
+ * count toward the backlog timeout, because the learner cannot reduce its backlog meanwhile. */
+static void record_wait(struct replica_copy_progress *copy, uint64_t now_us)
 {
-    if (raft_needs_snapshot(replica->raft, learner->id)) {
-        bool queued = replica->last_step.snapshot_wanted && raft_has_snapshot_waiter(replica->raft);
-        return queued ? host_now_us(replica->host) : 0;
+    if (copy->backlog != UINT64_MAX) {
+        copy->started_us += now_us - copy->active_us;
+        copy->closer_us += now_us - copy->active_us;
     }
-    return raft_replicates_from_memory(replica->raft, learner->id)
-               ? 0
-               : log_sender_advanced_us(replica->host, learner->store);
+    copy->active_us = now_us;
+}
+
+/* Updates the time of the last activity. A copy that is queued behind other copies is active. */
+static void track_activity(struct replica *replica, raft_index match)
+{
+    struct replica_copy_progress *copy = &replica->copy_progress;
+    uint64_t now_us = host_now_us(replica->host);
+    if (match > copy->match) {
+        copy->active_us = now_us;
+    } else if (raft_needs_snapshot(replica->raft, copy->learner)) {
+        if (replica->last_step.snapshot_wanted && raft_has_snapshot_waiter(replica->raft)) {
+            record_wait(copy, now_us);
+        }
+    } else if (!raft_replicates_from_memory(replica->raft, copy->learner)) {
+        copy->active_us =
+            nk_max_u64(copy->active_us, log_sender_advanced_us(replica->host, copy->store));
+    }
 }
 
 /* Updates the learner's progress. The backlog grows during the first snapshot, however long that
@@ -81,9 +96,7 @@ static void track_progress(struct replica *replica, const struct raft_member *le
         };
     }
     raft_index match = raft_match(replica->raft, learner->id);
-    copy->active_us = match > copy->match
-                          ? now_us
-                          : nk_max_u64(copy->active_us, last_queued_us(replica, learner));
+    track_activity(replica, match);
     copy->match = match;
     if (copy->first_snapshot_from == 0 && raft_needs_snapshot(replica->raft, learner->id)) {
         copy->first_snapshot_from = match + 1;
@@ -138,7 +151,13 @@ uint64_t stalled_copies_review(struct replica *replica, const struct placement_p
 void stalled_copies_receive_progress(struct host *host, uint64_t store, uint32_t shard)
 {
     struct replica *replica = shard < host->shard_count ? host->by_shard[shard] : NULL;
-    if (replica != NULL && replica->copy_progress.store == store) {
+    if (replica == NULL || replica->copy_progress.store != store) {
+        return;
+    }
+    if (snapshot_source_awaits_fetch(replica)) {
+        /* The copy is in the receiver's queue. */
+        record_wait(&replica->copy_progress, host_now_us(host));
+    } else {
         replica->copy_progress.active_us = host_now_us(host);
     }
 }
@@ -161,7 +180,7 @@ static struct avoided_target *find_target(const struct stalled_copies *copies, u
 }
 
 /* Returns how long to avoid the target of a stalled copy. A long attempt requires a long backoff,
- * because a repair could otherwise alternate between two faulty targets and never try a third. */
+ * because a faulty target would otherwise occupy the copy slots most of the time. */
 static uint64_t backoff_us(const struct avoided_target *target,
                            const struct replica_copy_progress *copy)
 {
@@ -205,6 +224,15 @@ void stalled_copies_record_cancellation(struct replica *replica, uint64_t store)
     }
     uint64_t avoid_us = backoff_us(target, &replica->copy_progress);
     target->until_us = now_us + avoid_us;
+
+    /* Keep avoiding the targets that were avoided during this attempt. A repair could otherwise
+     * cycle through the faulty targets and never try a healthy one. */
+    for (size_t i = 0; i < copies->count; i++) {
+        struct avoided_target *other = &copies->targets[i];
+        if (other->until_us > replica->copy_progress.started_us) {
+            other->until_us = nk_max_u64(other->until_us, target->until_us);
+        }
+    }
     nk_log_warn(&host->env->log, "shardhost", "canceled a stalled copy; avoiding its target",
                 NK_LOG_NUMBER("shard", replica->shard_id),
                 NK_LOG_TEXT("target_node", peer_addresses_resolve_node(host, store)),

@@ -437,8 +437,64 @@ Test(shardhost_replica_move, slow_copy_that_keeps_up_with_the_writes_is_complete
     test_cluster_close(&cluster);
 }
 
-/* If the target were eligible again before a similar attempt on another target has failed, a repair
- * would alternate between the two targets and never try a third. */
+/* Starts a move to host 2, and runs it until the learner has installed its first snapshot. The
+ * writes in the meantime make a second snapshot necessary. */
+static void install_first_snapshot(struct test_cluster *cluster)
+{
+    cluster->hosts[0].fake.config.raft.entry_cache_bytes = 0;
+    cluster->hosts[2].fake.config.raft.snapshot_rate_limit_bytes_per_s = 32 * NK_KIB;
+    size_t count = 0;
+    while (count < 24) {
+        put_random_value(cluster, count++);
+    }
+    while (count < 200 && replica_at(cluster, 0)->copy_progress.match == 0) {
+        replica_move_advance(replica_at(cluster, 0),
+                             (struct replica_move){.from = STORE_1, .to = STORE_2});
+        put_random_value(cluster, count++);
+        test_cluster_run(cluster, 250);
+    }
+    cr_assert_lt(count, 200);
+}
+
+Test(shardhost_replica_move, copy_that_is_queued_for_another_snapshot_has_not_stalled)
+{
+    /* The queue is first on the leader and then on the receiver. */
+    for (size_t at = 0; at <= 2; at += 2) {
+        struct test_cluster cluster;
+        const struct replica_move move = {.from = STORE_1, .to = STORE_2};
+        open_group(&cluster, RAFT_LEARNER);
+        install_first_snapshot(&cluster);
+
+        /* A limit of 0 lets the snapshot in progress finish, but admits no other. */
+        cluster.hosts[at].fake.config.placement.max_concurrent_copies = 0;
+        for (size_t i = 0; i < 24; i++) {
+            put_random_value(&cluster, 200 + i);
+        }
+        repeat_move(&cluster, move, 150);
+        cr_expect(has_member(&cluster, 0, STORE_1) && has_member(&cluster, 0, STORE_2));
+        cluster.hosts[at].fake.config.placement.max_concurrent_copies = 1;
+        cluster.hosts[2].fake.config.raft.snapshot_rate_limit_bytes_per_s = NK_MIB;
+        repeat_move(&cluster, move, 45);
+        cr_expect_not(has_member(&cluster, 0, STORE_1), "queue on host %zu", at);
+        cr_expect_eq(fake_env_metric(&cluster.hosts[0].fake, "shardhost_stalled_copies_total"), 0);
+        test_cluster_close(&cluster);
+    }
+}
+
+Test(shardhost_replica_move, target_remains_avoided_while_the_next_target_stalls)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_LEARNER);
+    const struct host *leader = cluster.hosts[0].role;
+    stalled_copies_record_cancellation(replica_at(&cluster, 0), STORE_1);
+    cluster.drops_snapshots = true;
+    repeat_move(&cluster, (struct replica_move){.from = STORE_1, .to = STORE_2}, 40);
+    cr_expect(stalled_copies_avoid(leader, STORE_1) && stalled_copies_avoid(leader, STORE_2));
+    test_cluster_run(&cluster, 20000);
+    cr_expect_not(stalled_copies_avoid(leader, STORE_1) || stalled_copies_avoid(leader, STORE_2));
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_replica_move, target_whose_copies_stall_late_is_avoided_for_longer)
 {
     struct test_cluster cluster;
@@ -633,7 +689,12 @@ Test(shardhost_replica_move, leader_that_cannot_flush_transfers_its_leadership)
         test_cluster_run(&cluster, 100);
         transferred = replica_at(&cluster, 1)->is_leader;
     }
-    cr_expect(transferred);
+    cr_assert(transferred);
+
+    /* The new leader continues the copy. */
+    cr_assert(has_member(&cluster, 1, STORE_2));
+    test_cluster_run(&cluster, 3000);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "2");
     fails_flushes = false;
     test_cluster_run(&cluster, 2000);
     test_cluster_close(&cluster);
