@@ -49,8 +49,9 @@ struct planner_node {
      * then receives replicas only for repairs. */
     bool repairs_only;
 
-    /* Set if a copy to this node has recently stalled. The node is then the last choice for all
-     * shards. It is not ruled out, because the sender of that copy may have been the cause. */
+    /* Set if a copy to this node has recently stalled. The node is then the last choice for
+     * repairs, and the last choice among equally good zones for moves. It is not ruled out, because
+     * the sender of that copy may have been the cause. */
     bool copies_stalled;
 
     /* The size that the node's replicas may reach before its disk is above the high watermark, and

@@ -58,7 +58,7 @@ static void record_wait(struct replica_copy_progress *copy, uint64_t now_us)
 {
     if (copy->backlog != UINT64_MAX) {
         copy->started_us += now_us - copy->active_us;
-        copy->closer_us += now_us - copy->active_us;
+        copy->backlog_reduced_us += now_us - copy->active_us;
     }
     copy->active_us = now_us;
 }
@@ -98,15 +98,15 @@ static void track_progress(struct replica *replica, const struct raft_member *le
     raft_index match = raft_match(replica->raft, learner->id);
     track_activity(replica, match);
     copy->match = match;
-    if (copy->first_snapshot_from == 0 && raft_needs_snapshot(replica->raft, learner->id)) {
-        copy->first_snapshot_from = match + 1;
+    if (copy->first_missing_index == 0 && raft_needs_snapshot(replica->raft, learner->id)) {
+        copy->first_missing_index = match + 1;
     }
     struct raft_status status;
     raft_get_status_without_lease(replica->raft, &status);
-    bool measured = match != 0 && match + 1 != copy->first_snapshot_from;
+    bool measured = match != 0 && match + 1 != copy->first_missing_index;
     if (!measured || status.last - match < copy->backlog) {
         copy->backlog = measured ? status.last - match : UINT64_MAX;
-        copy->closer_us = now_us;
+        copy->backlog_reduced_us = now_us;
     }
 }
 
@@ -127,9 +127,9 @@ static bool has_stalled(const struct replica *replica)
     uint64_t allowance_us =
         caught_up_link_allowance_us(peers_link_delay_us(host->peers, copy->store));
     uint64_t backlog_timeout_us =
-        nk_max_u64(BACKLOG_TIMEOUT_US_MIN, copy->closer_us - copy->started_us);
+        nk_max_u64(BACKLOG_TIMEOUT_US_MIN, copy->backlog_reduced_us - copy->started_us);
     return now_us >= copy->active_us + ACTIVITY_TIMEOUT_US + allowance_us ||
-           now_us >= copy->closer_us + backlog_timeout_us || awaits_overdue_flush(replica);
+           now_us >= copy->backlog_reduced_us + backlog_timeout_us || awaits_overdue_flush(replica);
 }
 
 uint64_t stalled_copies_review(struct replica *replica, const struct placement_plan *current)

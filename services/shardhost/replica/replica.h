@@ -140,7 +140,7 @@ struct replica_copy_progress {
     /* The learner's highest match index, and the first index that it lacked when it first needed a
      * snapshot, or 0. */
     raft_index match;
-    raft_index first_snapshot_from;
+    raft_index first_missing_index;
 
     /* The smallest number of entries that the learner has lacked. */
     uint64_t backlog;
@@ -149,7 +149,7 @@ struct replica_copy_progress {
      * `backlog`. */
     uint64_t started_us;
     uint64_t active_us;
-    uint64_t closer_us;
+    uint64_t backlog_reduced_us;
 };
 
 /* The state of group_change.c. */
