@@ -144,7 +144,7 @@ static struct call *call_recover(struct swarm *swarm, bool confirm)
 {
     struct scenario *scenario = &swarm->scenario;
     char placeholders[SIM_NODES_MAX][NK_NODE_ID_BYTES_MAX + 1];
-    char *names[2 * SIM_NODES_MAX];
+    char *names[2 * SIM_NODES_MAX + 1];
     Norikv__V1__RecoverRequest request = NORIKV__V1__RECOVER_REQUEST__INIT;
     request.confirm = confirm;
     request.discard_corrupt = swarm->disaster.discard_corrupt;
@@ -161,6 +161,9 @@ static struct call *call_recover(struct swarm *swarm, bool confirm)
             names[request.n_lost_nodes++] = placeholders[i];
         }
     }
+    if (swarm->disaster.retired_name[0] != '\0') {
+        names[request.n_lost_nodes++] = swarm->disaster.retired_name;
+    }
     return call_submit(machines_draw_running(scenario), GATEWAY_OP_RECOVER, &request.base);
 }
 
@@ -168,6 +171,26 @@ static bool starts_with_name(struct nk_bytes text, const char *name)
 {
     size_t size = strlen(name);
     return text.size > size && memcmp(text.data, name, size) == 0 && text.data[size] == ' ';
+}
+
+/* Names a node that the error reports as down, if no machine has that ID any longer. */
+static void name_retired_node(struct swarm *swarm, struct nk_bytes error)
+{
+    static const char phrase[] = " is down but is not listed";
+    const uint8_t *end =
+        error.size > 0 ? memmem(error.data, error.size, phrase, sizeof phrase - 1) : NULL;
+    machine_set existing = swarm_members(swarm) | machines_of_kind(&swarm->scenario, SIM_NODE_LOST);
+    bool retired = end != NULL;
+    for (struct machine *machine; (machine = machines_pop(&swarm->scenario, &existing)) != NULL;) {
+        char placeholder[NK_NODE_ID_BYTES_MAX + 1];
+        nk_store_placeholder_name(machine->store, placeholder);
+        retired &= !starts_with_name(error, machine->node->node_id) &&
+                   !starts_with_name(error, placeholder);
+    }
+    if (retired) {
+        (void)snprintf(swarm->disaster.retired_name, sizeof swarm->disaster.retired_name, "%.*s",
+                       (int)(end - error.data), (const char *)error.data);
+    }
 }
 
 /* The survivors may not know a node that has just joined, or may know only its store ID. As in the
@@ -252,6 +275,7 @@ static const Norikv__V1__RecoverResponse *await_recover(struct swarm *swarm, boo
         }
     } else {
         correct_names(swarm, call_response(call));
+        name_retired_node(swarm, call_response(call));
     }
     call_close(&call);
     return response;
@@ -402,6 +426,7 @@ static void run_disaster(struct swarm *swarm, machine_set victims)
     scenario_start_members(scenario);
     disaster->named_nodes = machines_of_kind(scenario, SIM_NODE_LOST);
     disaster->named_stores = 0;
+    disaster->retired_name[0] = '\0';
     disaster->discard_corrupt = false;
 
     /* Recover would also ban an unreachable replacement, because its node is named as lost. Early

@@ -257,6 +257,8 @@ static const char *find_overdue_defect(struct swarm *swarm, uint32_t id)
     struct swarm_shard *shard = &swarm->shards[id];
     const struct machine *machine = replicas_leader(swarm, id);
     if (machine == NULL) {
+        /* Only a leader compares digests, so the detection time starts again when there is one. */
+        shard->mismatch_us = shard->mismatch_us != 0 ? swarm->scenario.world->now_us : 0;
         return NULL;
     }
     const struct observed_replica *leader = &shard->replicas[machine->node->number];

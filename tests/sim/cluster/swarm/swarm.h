@@ -298,6 +298,10 @@ struct disaster {
     machine_set named_nodes;
     machine_set named_stores;
 
+    /* The ID of a retired machine that Recover has reported as down, or "". Gossip can still list a
+     * node that was lost before it joined. */
+    char retired_name[NK_NODE_ID_BYTES_MAX + 1];
+
     /* Set once a plan has reported a shard whose only survivors are waiting to be rebuilt. */
     bool discard_corrupt;
 
