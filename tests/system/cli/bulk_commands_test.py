@@ -1,6 +1,7 @@
 """Tests the norikvctl commands that work on many keys, and txn and incr."""
 
 import base64
+import concurrent.futures
 import json
 import os
 import pty
@@ -9,7 +10,9 @@ import signal
 import subprocess
 import termios
 
-from support import harness
+import grpc
+
+from support import clients, harness
 from support.keys import Keys
 from support.norikvctl import (CliTest, DataCtlTest, Terminal, ctl, ctl_json, jsonl, parse_jsonl,
                                start)
@@ -289,6 +292,21 @@ class Failures(CliTest):
         self.assertTrue(parse_jsonl((output + process.stdout.read()).decode()) == items)
         self.assertEqual(process.wait(), 0)
 
+    def start_gateway_without_outcomes(self):
+        """Starts a gRPC server that reports the time, but fails every batch with an unknown
+        outcome. Returns its address."""
+        now = clients.stub_module("norikv.v1.kv_pb2").GetTimeResponse(time_ms=1,
+                                                                      idempotency_ttl_ms=60_000)
+        handler = grpc.method_handlers_generic_handler("norikv.v1.Kv", {
+            "GetTime": grpc.unary_unary_rpc_method_handler(lambda *_: now.SerializeToString()),
+            "Batch": grpc.unary_unary_rpc_method_handler(lambda _, context: context.abort(
+                grpc.StatusCode.DEADLINE_EXCEEDED, "COMMIT_TIMEOUT"))})
+        server = grpc.server(concurrent.futures.ThreadPoolExecutor(1), [handler])
+        address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+        server.start()
+        self.addCleanup(server.stop, None)
+        return address
+
     def test_import_distinguishes_unknown_outcomes_from_failures(self):
         node = harness.Node(harness.make_directory("unknown"), "--total-shards", "2")
         self.start_all([node])
@@ -299,6 +317,12 @@ class Failures(CliTest):
         self.assertEqual((code, output), (2, "imported 0 keys\n"))
         # No batch is sent, because the node does not report its time.
         self.assertRegex(error, r"line 1: no response.*\n.*lines not imported: 1 to the end\n\Z")
+
+        code, output, error = ctl(self.start_gateway_without_outcomes(), "import", "--timeout",
+                                  "3s", stdin=jsonl(items))
+        self.assertEqual((code, output), (2, "imported 0 keys\n"))
+        self.assertIn("lines not imported: 8001 to the end\n", error)
+        self.assertIn("lines that may or may not have been imported: 1-8000\n", error)
 
         code, _, error = ctl(self.unused_address(), "import", "--timeout", "200ms",
                              stdin=jsonl(items))
