@@ -24,7 +24,7 @@ void retry_window_serve_time(struct host *host, struct caller caller,
     (void)request;
     Norikv__V1__GetTimeResponse response = NORIKV__V1__GET_TIME_RESPONSE__INIT;
     uint64_t now_us;
-    response.time_ms = clock_offsets_recent_median(host, &now_us).high_ms;
+    response.time_ms = clock_offsets_cluster_time(host, &now_us).high_ms;
     response.idempotency_ttl_ms = membership_settings(host).idempotency_ttl_ms;
     replies_add(host->replies, caller, NK_OK, NULL, &response.base);
 }
@@ -35,7 +35,7 @@ bool retry_window_admit(const struct request *write, uint64_t retry_until_ms,
     struct host *host = write->replica->host;
     uint64_t ttl_ms = membership_settings(host).idempotency_ttl_ms;
     uint64_t now_us;
-    struct median_wall_time now = clock_offsets_recent_median(host, &now_us);
+    struct median_wall_time now = clock_offsets_cluster_time(host, &now_us);
     char message[MESSAGE_SIZE];
     if (retry_until_ms < now.high_ms && !NK_BUG_INJECTED(late_attempt_accepted)) {
         (void)snprintf(message, sizeof message,

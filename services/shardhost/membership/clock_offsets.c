@@ -42,7 +42,10 @@ struct own_reading {
 struct clock_offsets {
     struct peer_offset *first;
 
-    /* The last result of clock_offsets_median, or zero, and the times around that call. */
+    /* The reading of this node's clock that is furthest ahead of the monotonic clock. */
+    struct own_reading peak;
+
+    /* The last result of measure_cluster_time, or zero, and the times around that call. */
     struct median_wall_time median;
     uint64_t median_before_us;
     uint64_t median_after_us;
@@ -71,6 +74,19 @@ static struct own_reading read_own_clock(const struct host *host)
     own.wall_ms = nk_min_u64(nk_wall_ms(&host->env->clock), WALL_MS_MAX);
     own.after_us = host_now_us(host);
     return own;
+}
+
+/* Records a reading, and returns the time that this node's clock would show if it had not been set
+ * back since the process started. */
+static uint64_t advance_steady_clock(struct clock_offsets *offsets, struct own_reading own)
+{
+    uint64_t steady_ms =
+        offsets->peak.wall_ms + (own.before_us - offsets->peak.after_us) / NK_US_PER_MS;
+    if (own.wall_ms < steady_ms) {
+        return steady_ms;
+    }
+    offsets->peak = own;
+    return own.wall_ms;
 }
 
 /* Estimates a peer's wall time at the moment when `own` was read. From the range of possible
@@ -138,6 +154,7 @@ static void record_offset(struct host *host, struct peer_offset *peer, int64_t o
 void clock_offsets_tick(struct host *host)
 {
     struct own_reading own = read_own_clock(host);
+    (void)advance_steady_clock(host->clock_offsets, own);
     for (size_t i = 0; i < peers_count(host->peers); i++) {
         uint64_t store = peers_store_at(host->peers, i);
         uint64_t peer_ms;
@@ -175,13 +192,25 @@ struct median_wall_time clock_offsets_median(const struct host *host)
     return median;
 }
 
-struct median_wall_time clock_offsets_recent_median(const struct host *host, uint64_t *out_now_us)
+/* A node without peers ignores backward steps of its clock, because they would reopen retry windows
+ * whose records have expired. Nodes with peers cannot do so, because a node that remembered a step
+ * would reject the windows of a node that has restarted since then. */
+static struct median_wall_time measure_cluster_time(const struct host *host)
+{
+    if (peers_count(host->peers) > 0) {
+        return clock_offsets_median(host);
+    }
+    uint64_t steady_ms = advance_steady_clock(host->clock_offsets, read_own_clock(host));
+    return (struct median_wall_time){steady_ms, steady_ms};
+}
+
+struct median_wall_time clock_offsets_cluster_time(const struct host *host, uint64_t *out_now_us)
 {
     struct clock_offsets *offsets = host->clock_offsets;
     uint64_t now_us = host_now_us(host);
     if (offsets->median.high_ms == 0 || now_us - offsets->median_before_us >= MEDIAN_VALID_US) {
         offsets->median_before_us = now_us;
-        offsets->median = clock_offsets_median(host);
+        offsets->median = measure_cluster_time(host);
         now_us = host_now_us(host);
         offsets->median_after_us = now_us;
     }

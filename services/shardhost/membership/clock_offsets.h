@@ -26,7 +26,8 @@ struct median_wall_time {
 };
 struct median_wall_time clock_offsets_median(const struct host *host);
 
-/* Returns the median, and sets *out_now_us to the monotonic time to which it refers. The median is
- * extrapolated from a recent measurement, so the function is cheap enough to call for every write.
- * A pause of the process can only lower `low_ms` and raise `high_ms`. */
-struct median_wall_time clock_offsets_recent_median(const struct host *host, uint64_t *out_now_us);
+/* Returns the cluster time, and sets *out_now_us to the monotonic time to which it refers. The
+ * cluster time is the median, except that it never goes back while a node without peers is running.
+ * It is extrapolated from a recent measurement, so the function is cheap enough to call for every
+ * write. A pause of the process can only lower `low_ms` and raise `high_ms`. */
+struct median_wall_time clock_offsets_cluster_time(const struct host *host, uint64_t *out_now_us);

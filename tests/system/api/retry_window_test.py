@@ -1,6 +1,7 @@
 """Tests retry windows over gRPC and HTTP, and their use by the Python client and norikvctl."""
 
 import concurrent.futures
+import itertools
 import json
 import subprocess
 import sys
@@ -25,11 +26,14 @@ DAY_MS = 24 * HOUR_MS
 
 class Recorder(grpc.GenericRpcHandler):
     """Forwards calls to a node and records the writes. `lost_count` responses to writes are
-    replaced with an error that leaves their outcome unknown."""
+    replaced with an error that leaves their outcome unknown. `errors` maps the position of a call
+    to the status code and message that it returns instead of being forwarded."""
 
     def __init__(self, case):
         self.writes = []
         self.lost_count = 0
+        self.errors = {}
+        self._positions = itertools.count()
         self._channel = case.enterContext(grpc.insecure_channel(case.node.rpc_address))
         server = grpc.server(concurrent.futures.ThreadPoolExecutor(4), [self])
         self.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
@@ -40,6 +44,8 @@ class Recorder(grpc.GenericRpcHandler):
         name = handler_call_details.method.rsplit("/", 1)[1]
 
         def forward(request, context):
+            if error := self.errors.get(next(self._positions)):
+                context.abort(*error)
             is_write = name not in ("GetTime", "Scan")
             if is_write:
                 message = getattr(clients.stub_module("norikv.v1.kv_pb2"), f"{name}Request")
@@ -150,6 +156,13 @@ class RetryWindows(clients.Assertions, harness.NodeTest):
         self.set_ttl("200ms")
         self.recorder.lost_count = sys.maxsize
         self.assertRaises(UnavailableError, kv.put, "short", "2")
+
+    def test_the_python_client_does_not_resend_an_unknown_outcome_after_its_window(self):
+        kv = self.enterContext(Client(self.recorder.address))
+        self.recorder.lost_count = 1
+        self.recorder.errors = {2: (grpc.StatusCode.OUT_OF_RANGE, "RETRY_WINDOW")}
+        self.assertRaises(UnavailableError, kv.increment, "ended")
+        self.assertEqual(len(self.recorder.writes), 1)
 
     def test_norikvctl_asks_for_its_timeout_or_the_maximum(self):
         line = '{"key": "ctl", "value": "1"}'

@@ -89,9 +89,12 @@ class RetryWindow:
 
     def record(self, errors: list[Error]) -> None:
         """Records the transient errors of an attempt."""
-        if any(error.message.startswith("RETRY_WINDOW") for error in errors):
-            self._clock.discard()
         if self._until_ms is not None:
             self._fixed |= not all(error.message.startswith(_REJECTIONS) for error in errors)
+        if any(error.message.startswith("RETRY_WINDOW") for error in errors):
+            self._clock.discard()
+            if self._fixed:
+                # The record may have expired, and a clock correction could reopen the window.
+                self._backoff.limit(0)
         if not self._fixed:
             self._until_ms = None

@@ -421,6 +421,36 @@ Test(shardhost_writes, record_outlives_its_retry_window_by_the_margin)
     test_host_close(&node);
 }
 
+Test(shardhost_writes, setting_the_clock_back_does_not_reopen_a_retry_window)
+{
+    struct test_host node;
+    test_host_open_tables(&node);
+    uint64_t until_ms = node.fake.wall_ms + 30000;
+    cr_expect_eq(send_with_window(&node, until_ms), NK_OK);
+    node.fake.wall_ms -= 60000;
+    fake_env_advance(&node.fake, 29000);
+    cr_expect_eq(send_with_window(&node, until_ms), NK_OK);
+    fake_env_advance(&node.fake, 21000);
+    cr_expect_eq(send_with_window(&node, until_ms), NK_RETRY_WINDOW);
+    test_host_close(&node);
+}
+
+Test(shardhost_writes, correcting_the_clock_after_a_restart_does_not_reopen_a_retry_window)
+{
+    struct test_host node;
+    test_host_open_tables(&node);
+    uint64_t until_ms = node.fake.wall_ms + 30000;
+    cr_expect_eq(send_with_window(&node, until_ms), NK_OK);
+
+    /* The node concludes that it was stopped for an hour, so the record expires. */
+    node.fake.wall_ms += 3600000;
+    test_host_restart_cold(&node);
+    node.fake.wall_ms -= 3600000;
+    fake_env_advance(&node.fake, 3000);
+    cr_expect_eq(send_with_window(&node, until_ms), NK_RETRY_WINDOW);
+    test_host_close(&node);
+}
+
 Test(shardhost_writes, idle_shard_reclaims_expired_records_beside_a_long_lived_record)
 {
     struct test_host node;
