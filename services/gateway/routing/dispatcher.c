@@ -31,6 +31,10 @@
  * counted. */
 #define DEADLINE_ROUND_TRIPS  16
 
+/* The longest time for which a write is retried. It is limited because a shard retains the write's
+ * idempotency record at least until the deadline. */
+#define WRITE_TIMEOUT_US_MAX  (600 * NK_US_PER_SEC)
+
 /* An upper bound on the size of a GetResponse, excluding its value. */
 #define GET_OVERHEAD_BYTES    ((size_t)128)
 
@@ -552,6 +556,9 @@ static enum nk_err add_entry(struct gateway_dispatcher *dispatcher, struct gatew
     uint64_t deadline_us = request->deadline_us;
     if (deadline_us == UINT64_MAX) {
         deadline_us = dispatcher->now_us + gateway_dispatcher_default_timeout_us(dispatcher);
+    }
+    if (gateway_operation_of(request->op)->retry == GATEWAY_RETRY_NEEDS_KEY) {
+        deadline_us = nk_min_u64(deadline_us, dispatcher->now_us + WRITE_TIMEOUT_US_MAX);
     }
     enum nk_err err = gateway_inflight_add(&dispatcher->inflight, request, deadline_us, out_entry);
     if (err != NK_OK) {

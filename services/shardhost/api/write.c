@@ -283,8 +283,7 @@ static void propose_write(const struct request *write)
         return;
     }
     if (err == NK_OK) {
-        uint64_t retry_until_ms = kv_checked_retry_until_ms(replica->kv);
-        if (retry_until_ms != 0 && !retry_window_admit(write, retry_until_ms, &stamp)) {
+        if (!retry_window_admit(write, kv_checked_retry_until_ms(replica->kv), &stamp)) {
             return;
         }
         err = replica_propose(write, op, &stamp);

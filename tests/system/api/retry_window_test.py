@@ -18,7 +18,7 @@ from support.norikvctl import ctl, ctl_bytes, ctl_json
 sys.path.insert(0, str(harness.SOURCE / "proto/clients/python"))
 
 # The package can be imported only after its directory has been added to the path.
-from norikv_client import Client, Increment, UnavailableError  # noqa: E402
+from norikv_client import BatchError, Client, Increment, UnavailableError  # noqa: E402
 
 HOUR_MS = 3600 * 1000
 DAY_MS = 24 * HOUR_MS
@@ -120,14 +120,13 @@ class RetryWindows(clients.Assertions, harness.NodeTest):
             self.assertEqual((response.status, json.loads(response.body)["code"]),
                              (400, "OUT_OF_RANGE"))
 
-    def test_a_new_maximum_applies_only_to_new_records(self):
-        def increment(key):
-            return self.client.increment(key=b"changed", delta=1, idempotency_key=key).value
-        self.assertEqual(increment("old"), 1)
+    def test_a_low_maximum_still_covers_the_deadline_of_a_request(self):
+        def increment():
+            return self.client.increment(key=b"changed", delta=1, idempotency_key="new").value
         self.set_ttl("1ms")
+        self.assertEqual(increment(), 1)
         self.assertEqual(ctl_json(self.node.rpc_address, "idempotency"), {"idempotency_ttl_ms": 1})
-        harness.wait_for(lambda: increment("new") > 2, "the new record to expire")
-        self.assertEqual(increment("old"), 1)
+        self.assertEqual(increment(), 1)
         self.assertEqual(ctl(self.node.rpc_address, "idempotency", "--set-ttl", "400d")[0], 2)
 
     def test_the_python_client_asks_for_its_timeout_and_ignores_its_own_clock(self):
@@ -156,6 +155,8 @@ class RetryWindows(clients.Assertions, harness.NodeTest):
         self.set_ttl("200ms")
         self.recorder.lost_count = sys.maxsize
         self.assertRaises(UnavailableError, kv.put, "short", "2")
+        self.assertRaises(UnavailableError, kv.put, "short", "3", idempotency_key="short")
+        self.assertRaises(BatchError, kv.batch, [Increment("short")], idempotency_key="short")
 
     def test_the_python_client_does_not_resend_an_unknown_outcome_after_its_window(self):
         kv = self.enterContext(Client(self.recorder.address))

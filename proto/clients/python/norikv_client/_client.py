@@ -126,7 +126,7 @@ class Client:
         pending = {i: encode_op(op, f"{batch_id}/{i}") for i, op in enumerate(ops)}
         outcomes: list[Result | Error] = [None] * len(pending)
         backoff = Backoff(self.timeout)
-        window = None if idempotency_key else RetryWindow(self._clock, backoff)
+        window = RetryWindow(self._clock, backoff, default_retention=bool(idempotency_key))
         while pending:
             attempted, pending = pending, {}
             errors = []
@@ -136,8 +136,7 @@ class Client:
                 if isinstance(outcome, Error) and _is_retried(outcome):
                     pending[i] = attempted[i]
                     errors.append(outcome)
-            if window is not None:
-                window.record(errors)
+            window.record(errors)
             rejected = any(error.message.startswith(("OVERLOADED", "RETRY_WINDOW"))
                            for error in errors)
             if (rejected or len(pending) == len(attempted)) and not backoff.wait():
@@ -223,10 +222,8 @@ class Client:
                idempotency_key: str | None) -> Response:
         """Sends a write like `_call`, with the caller's idempotency key or a generated one."""
         request.idempotency_key = idempotency_key or _new_id()
-        if idempotency_key:
-            return self._call(method, request, response_type)
         backoff = Backoff(self.timeout)
-        window = RetryWindow(self._clock, backoff)
+        window = RetryWindow(self._clock, backoff, default_retention=bool(idempotency_key))
         while True:
             try:
                 connection = self._endpoints.connection()
@@ -247,13 +244,13 @@ class Client:
                                                      pb.GetTimeResponse, backoff))
 
     def _try_batch(self, ops: list[pb.Op], backoff: Backoff,
-                   window: RetryWindow | None) -> Iterator[Result | Error]:
+                   window: RetryWindow) -> Iterator[Result | Error]:
         """Sends a batch once, and yields the outcome of each operation."""
         try:
             connection = self._endpoints.connection()
             for op in ops:
                 kind = op.WhichOneof("op")
-                if window is not None and kind in ("put", "delete", "increment"):
+                if kind in ("put", "delete", "increment"):
                     until_ms = self._retry_until_ms(connection, window, backoff)
                     getattr(op, str(kind)).retry_until_ms = until_ms
             response = self._attempt(connection, "Batch", pb.BatchRequest(ops=ops),

@@ -63,12 +63,14 @@ class RetryWindow:
     """Chooses `retry_until_ms` for the attempts of one call.
 
     The value does not change once an attempt may have been applied, because that attempt could
-    otherwise outlive the idempotency record of a later one.
+    otherwise outlive the idempotency record of a later one. With `default_retention`, the value is
+    always 0, and only the duration of the retries is limited.
     """
 
-    def __init__(self, clock: ClusterClock, backoff: Backoff) -> None:
+    def __init__(self, clock: ClusterClock, backoff: Backoff, *, default_retention: bool) -> None:
         self._clock = clock
         self._backoff = backoff
+        self._default_retention = default_retention
         self._until_ms: int | None = None
         self._fixed = False
 
@@ -82,9 +84,10 @@ class RetryWindow:
         if reading.response is not None:
             maximum = reading.response.idempotency_ttl_ms / 1000
             self._backoff.limit(maximum)
-            length = min(self._backoff.remaining() + _RESPONSE_DELAY, maximum)
-            age = time.monotonic() - reading.monotonic_time
-            self._until_ms = reading.response.time_ms + math.floor((age + length) * 1000)
+            if not self._default_retention:
+                length = min(self._backoff.remaining() + _RESPONSE_DELAY, maximum)
+                age = time.monotonic() - reading.monotonic_time
+                self._until_ms = reading.response.time_ms + math.floor((age + length) * 1000)
         return self._until_ms
 
     def record(self, errors: list[Error]) -> None:

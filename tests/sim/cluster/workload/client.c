@@ -81,7 +81,7 @@ static uint64_t choose_deadline(struct client *client)
     const struct sim_workload *workload = workload_of(client);
     uint64_t now_us = client->world->now_us;
     if (workload->verifying) {
-        return now_us + 2 * NK_US_PER_SEC;
+        return now_us + CLIENT_TIMEOUT_MS_MAX * NK_US_PER_MS;
     }
     switch (nk_prng_below(prng_of(client), 20)) {
     case 0:

@@ -4,25 +4,35 @@
 
 #include "tests/sim/cluster/workload/workload.h"
 
-static uint64_t retention_ms(const struct client *client)
+/* A record outlives the TTL and the deadline of its request by this margin. */
+#define MARGIN_MS ((uint64_t)10000)
+
+static uint64_t retention_min_ms(const struct client *client)
 {
-    return client->world->config.limits.idempotency_ttl_ms;
+    return client->world->config.limits.idempotency_ttl_ms + MARGIN_MS;
+}
+
+static uint64_t retention_max_ms(const struct client *client)
+{
+    const struct nk_config *config = &client->world->config;
+    uint64_t timeout_ms = nk_max_u64(config->limits.request_timeout_ms, CLIENT_TIMEOUT_MS_MAX);
+    return nk_max_u64(config->limits.idempotency_ttl_ms, timeout_ms) + MARGIN_MS;
 }
 
 bool idempotency_key_may_have_expired(const struct client *client)
 {
     return sim_fast_clock_ms(client->world) + 1 >=
-           client->record.invoked_fast_ms + retention_ms(client);
+           client->record.invoked_fast_ms + retention_min_ms(client);
 }
 
 bool idempotency_key_must_exist(const struct client *client, const struct saved_write *saved)
 {
-    return sim_fast_clock_ms(client->world) + 1 < saved->invoked_fast_ms + retention_ms(client);
+    return sim_fast_clock_ms(client->world) + 1 < saved->invoked_fast_ms + retention_min_ms(client);
 }
 
 bool idempotency_key_must_have_expired(const struct client *client, const struct saved_write *saved)
 {
-    return client->record.op.invoked_ms > saved->returned_slow_ms + retention_ms(client);
+    return client->record.op.invoked_ms > saved->returned_slow_ms + retention_max_ms(client);
 }
 
 void idempotency_save_write(struct client *client)

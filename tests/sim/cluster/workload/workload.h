@@ -372,6 +372,9 @@ bool request_decode_response(const struct request *request, const struct gateway
 
 /* ---- idempotency.c ---- */
 
+/* The longest timeout that a client specifies for an attempt. */
+#define CLIENT_TIMEOUT_MS_MAX ((uint64_t)2000)
+
 /* Returns whether the idempotency key may have expired between the attempts of the current task, so
  * that more than one attempt may have taken effect. */
 bool idempotency_key_may_have_expired(const struct client *client);

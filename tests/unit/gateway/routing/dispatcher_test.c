@@ -546,6 +546,18 @@ Test(gateway_dispatcher, timeout_error_reports_whether_the_outcome_is_unknown)
     }
 }
 
+Test(gateway_dispatcher, limits_the_deadline_of_a_write)
+{
+    struct fixture fixture;
+    open_single(&fixture);
+    struct test_request put = put_request(true);
+    put.request.deadline_us = fixture.fake.now_us + 3600 * NK_US_PER_SEC;
+    dispatch(&fixture, &put);
+    cr_expect_eq(last_batch(&fixture)->requests[0]->timeout_ms, 600000);
+    reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "done"});
+    close_dispatcher(&fixture);
+}
+
 Test(gateway_dispatcher, expired_deadline_fails_immediately)
 {
     struct fixture fixture;

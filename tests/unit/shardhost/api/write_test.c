@@ -5,8 +5,10 @@
 #include <stdio.h>
 
 #include "proto/norikv/internal/v1/backup.pb-c.h"
+#include "proto/norikv/v1/admin.pb-c.h"
 #include "common/base/limits.h"
 #include "services/shardhost/engine/liveness/node.h"
+#include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/shardhost.h"
 
@@ -448,6 +450,46 @@ Test(shardhost_writes, correcting_the_clock_after_a_restart_does_not_reopen_a_re
     node.fake.wall_ms -= 3600000;
     fake_env_advance(&node.fake, 3000);
     cr_expect_eq(send_with_window(&node, until_ms), NK_RETRY_WINDOW);
+    test_host_close(&node);
+}
+
+static void set_idempotency_ttl(struct test_host *node, uint64_t ttl_ms)
+{
+    Norikv__V1__SetIdempotencyTtlRequest request = NORIKV__V1__SET_IDEMPOTENCY_TTL_REQUEST__INIT;
+    request.idempotency_ttl_ms = ttl_ms;
+
+    /* Like a gateway, repeat the request until the change has taken effect. */
+    for (size_t i = 0; membership_settings(node->role).idempotency_ttl_ms != ttl_ms; i++) {
+        cr_assert_lt(i, 10);
+        (void)test_host_send_message(
+            node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_SET_IDEMPOTENCY_TTL, &request.base);
+        test_host_settle(node);
+        fake_env_advance(&node->fake, 100);
+    }
+}
+
+/* Sends a put whose idempotency key is `name`, and returns the index of its version. */
+static uint64_t put_named(struct test_host *node, const char *name)
+{
+    uint64_t put = send_named(node, name, 0);
+    test_host_settle(node);
+    return version_of(node, put).index;
+}
+
+Test(shardhost_writes, short_ttl_applies_to_new_records_and_covers_their_deadlines)
+{
+    struct test_host node;
+    test_host_open_tables(&node);
+    uint64_t old_index = put_named(&node, "old");
+    set_idempotency_ttl(&node, 1);
+    uint64_t new_index = put_named(&node, "new");
+
+    /* The timeout of the requests is one second, and the margin is ten seconds. */
+    fake_env_advance(&node.fake, 10900);
+    cr_expect_eq(put_named(&node, "new"), new_index);
+    fake_env_advance(&node.fake, 200);
+    cr_expect_gt(put_named(&node, "new"), new_index);
+    cr_expect_eq(put_named(&node, "old"), old_index);
     test_host_close(&node);
 }
 
