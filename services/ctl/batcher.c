@@ -48,6 +48,9 @@ struct queued_op {
 
     /* Set once the outcome of any attempt was unknown. */
     bool may_be_applied;
+
+    /* The local time at which the retry window of a write ends, or 0 if it has no window. */
+    uint64_t window_end_us;
 };
 
 struct batch {
@@ -188,9 +191,23 @@ static bool open_retry_windows(const struct ctl_batcher *batcher, const struct c
                                                                    : &op->delete_->retry_until_ms;
         if (!attempt->queued[i]->may_be_applied) {
             *until_ms = window.until_ms;
+            attempt->queued[i]->window_end_us = window.end_us;
         }
     }
     return true;
+}
+
+/* Returns whether a write that may have been applied can no longer be retried at `time_us`. */
+static bool has_window_ended(const struct batch_attempt *attempt, uint64_t time_us)
+{
+    for (size_t i = 0; i < attempt->request.n_ops; i++) {
+        const struct queued_op *queued = attempt->queued[i];
+        if (queued->may_be_applied && queued->window_end_us != 0 &&
+            queued->window_end_us <= time_us) {
+            return true;
+        }
+    }
+    return false;
 }
 
 static void record_result(struct queued_op *queued, enum client_result result, const char *message)
@@ -274,7 +291,9 @@ static void complete_batch(struct ctl_batcher *batcher, struct batch *batch)
         struct client client = batcher->client;
         uint64_t elapsed_ms = (ctl_now_us() - started_us) / NK_US_PER_MS + pause_ms;
         uint64_t limit_ms = result == CLIENT_UNAVAILABLE ? client.connect_ms : client.timeout_ms;
-        batcher->has_timed_out |= elapsed_ms >= limit_ms;
+        batcher->has_timed_out |=
+            elapsed_ms >= limit_ms ||
+            has_window_ended(&attempt, ctl_now_us() + pause_ms * NK_US_PER_MS);
         if (batcher->has_timed_out) {
             return;
         }

@@ -2,9 +2,9 @@
 
 /* Executes a sequence of gets, or of puts and deletes, as pipelined Batch calls.
  *
- * Operations that fail transiently are retried until the client's timeout expires. Each write has
- * an idempotency key, so it is applied at most once. Writes of the same key take effect in the
- * order in which they were added. */
+ * Operations that fail transiently are retried until the client's timeout expires or the retry
+ * window of a write ends. Each write has an idempotency key, so it is applied at most once. Writes
+ * of the same key take effect in the order in which they were added. */
 
 #include "proto/norikv/v1/kv.pb-c.h"
 

@@ -25,7 +25,7 @@ static struct {
 } reading;
 
 /* A rejected call is not an error. The write is then sent without a window, and either succeeds or
- * reports the cause itself, such as missing credentials. */
+ * reports the cause itself, such as missing credentials. The next write requests the time again. */
 static bool read_cluster_time(const struct client *client, struct nk_text *reason)
 {
     static const struct client_method method = {
@@ -40,12 +40,12 @@ static bool read_cluster_time(const struct client *client, struct nk_text *reaso
     ProtobufCMessage *message = NULL;
     enum client_result result = client_call(&reader, &method, &request.base, &message, reason);
     const Norikv__V1__GetTimeResponse *response = (const Norikv__V1__GetTimeResponse *)message;
-    reading.is_valid = !client_result_is_transient(result);
+    reading.is_valid = result == CLIENT_OK;
     reading.received_us = ctl_now_us();
     reading.time_ms = result == CLIENT_OK ? response->time_ms : 0;
     reading.window_ms_max = result == CLIENT_OK ? response->idempotency_ttl_ms : UINT64_MAX;
     nk_arena_deinit(&arena);
-    return reading.is_valid;
+    return !client_result_is_transient(result);
 }
 
 bool ctl_retry_window_open(const struct client *client, struct ctl_retry_window *window,

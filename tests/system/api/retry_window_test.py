@@ -176,6 +176,29 @@ class RetryWindows(clients.Assertions, harness.NodeTest):
                 self.run_ctl(*words, "--timeout", timeout, text=text)
                 self.expect_windows(1, longest_ms)
 
+    def test_an_import_stops_retrying_at_the_maximum(self):
+        self.set_ttl("200ms")
+        self.recorder.lost_count = sys.maxsize
+        code, _, error = ctl(self.recorder.address, "import", "--timeout", "1h",
+                             stdin='{"key": "ended", "value": "1"}')
+        self.assertEqual(code, 2)
+        self.assertIn("may or may not have been imported: 1\n", error)
+
+    def test_the_python_client_requests_the_time_again_after_a_rejection(self):
+        kv = self.enterContext(Client(self.recorder.address))
+        self.recorder.errors = {0: (grpc.StatusCode.UNAUTHENTICATED, "unknown token")}
+        kv.put("again", "1")
+        kv.put("again", "2")
+        self.assertEqual([bool(each.retry_until_ms) for each in self.recorder.writes],
+                         [False, True])
+
+    def test_norikvctl_requests_the_time_again_after_a_rejection(self):
+        self.recorder.errors = {0: (grpc.StatusCode.UNAUTHENTICATED, "unknown token")}
+        self.run_ctl("import", text="".join(
+            json.dumps({"key": f"again/{number}", "value": ""}) + "\n" for number in range(1001)))
+        self.assertEqual([each.key for each in self.recorder.writes if each.retry_until_ms],
+                         [b"again/1000"])
+
     def test_deleting_a_prefix_needs_no_records_and_counts_repeated_deletes(self):
         for key in (b"old/1", b"old/2"):
             self.client.put(key=key)

@@ -22,9 +22,9 @@ _REJECTIONS = ("RETRY_WINDOW", "NOT_LEADER", "QUORUM_UNAVAILABLE", "SHARD_QUARAN
 
 @dataclass(frozen=True)
 class Reading:
-    """A response of GetTime, which is None if the call was rejected, and its time of arrival."""
+    """A response of GetTime and its time of arrival."""
 
-    response: pb.GetTimeResponse | None
+    response: pb.GetTimeResponse
     monotonic_time: float
     wall_time: float
 
@@ -40,18 +40,17 @@ class ClusterClock:
     def __init__(self) -> None:
         self._reading: Reading | None = None
 
-    def read(self, get_time: Callable[[], pb.GetTimeResponse]) -> Reading:
-        """Returns a current reading, or raises UnavailableError."""
+    def read(self, get_time: Callable[[], pb.GetTimeResponse]) -> Reading | None:
+        """Returns a current reading, or None if GetTime was rejected. Raises UnavailableError."""
         reading = self._reading
         if reading is None or not reading.is_current():
-            response = None
             try:
                 response = get_time()
             except UnavailableError:
                 raise
             except Error:
                 # The write is sent without a window. It succeeds or reports the cause itself.
-                pass
+                return None
             reading = self._reading = Reading(response, time.monotonic(), time.time())
         return reading
 
@@ -81,7 +80,7 @@ class RetryWindow:
             return self._until_ms
         reading = self._clock.read(get_time)
         self._until_ms = 0
-        if reading.response is not None:
+        if reading is not None:
             maximum = reading.response.idempotency_ttl_ms / 1000
             self._backoff.limit(maximum)
             if not self._default_retention:
