@@ -293,7 +293,7 @@ static void check_rejected(uint32_t version, enum nk_err expected, const char *m
 
 Test(lsm_golden, rejects_newer_version)
 {
-    check_rejected(3, NK_FORMAT_TOO_NEW, "written by a newer version");
+    check_rejected(4, NK_FORMAT_TOO_NEW, "written by a newer version");
 }
 
 Test(lsm_golden, rejects_version_1)
