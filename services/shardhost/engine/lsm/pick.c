@@ -508,7 +508,7 @@ static uint64_t own_dead_bytes(const struct picker *picker, const struct lsm_tab
                                bool below)
 {
     uint64_t record_bytes = table->size_bytes / table->record_count;
-    uint64_t dead = lsm_reclaim_expired(table, picker->input->time_ms) * record_bytes;
+    uint64_t dead = lsm_reclaim_expired_bytes(table, picker->input->time_ms);
     if (!below) {
         uint64_t tombstone_bytes = table->smallest.size + RECORD_OVERHEAD_BYTES;
         dead += table->tombstone_count * nk_min_u64(tombstone_bytes, record_bytes);

@@ -14,6 +14,10 @@
  * times are uniformly distributed, except for those of short-lived ephemeral records. */
 uint64_t lsm_reclaim_expired(const struct lsm_table_meta *meta, uint64_t time_ms);
 
+/* Estimates the size of the expired records. Ephemeral records and other records each count with
+ * their own average size, because the two can differ by orders of magnitude. */
+uint64_t lsm_reclaim_expired_bytes(const struct lsm_table_meta *meta, uint64_t time_ms);
+
 /* Returns the earliest time after `after_ms` at which enough of the table has expired to justify a
  * compaction, or UINT64_MAX if that never happens. */
 uint64_t lsm_reclaim_table_time_ms(const struct lsm_table_meta *meta, uint64_t cost_max,

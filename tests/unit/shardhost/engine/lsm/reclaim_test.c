@@ -3,6 +3,7 @@
 #include <criterion/criterion.h>
 #include <stdio.h>
 
+#include "services/shardhost/engine/lsm/reclaim.h"
 #include "tests/unit/shardhost/engine/lsm/rig.h"
 
 TestSuite(lsm_reclaim, .timeout = 60);
@@ -65,4 +66,25 @@ Test(lsm_reclaim, reclaim_time_is_when_enough_has_expired)
     commit_at(1001, 2000000);
     cr_expect_eq(lsm_reclaim_time_ms(rig.db), UINT64_MAX, "all records have already expired");
     rig_deinit(&rig);
+}
+
+Test(lsm_reclaim, ephemeral_records_count_with_their_own_size)
+{
+    /* The table has 100 values of 100 kB, each of which has an ephemeral record of 100 bytes. */
+    struct lsm_table_meta meta = {
+        .size_bytes = 10010000,
+        .record_count = 200,
+        .expire_count = 100,
+        .expire_min_ms = 40000,
+        .expire_max_ms = 50000,
+        .ephemeral = {.count = 100, .bytes = 10000, .short_count = 100, .short_expire_ms = 50000},
+    };
+    cr_expect_eq(lsm_reclaim_expired_bytes(&meta, 39999), 0);
+    cr_expect_eq(lsm_reclaim_expired_bytes(&meta, 50000), 10000);
+
+    /* The values expire as well, but much later. */
+    meta.expire_count = 200;
+    meta.expire_max_ms = 86400000;
+    cr_expect_eq(lsm_reclaim_expired_bytes(&meta, 50000), 10000);
+    cr_expect_eq(lsm_reclaim_expired_bytes(&meta, 86400000), meta.size_bytes);
 }
