@@ -267,15 +267,26 @@ static void open_space(struct lsm_snapshot *snapshot, enum kv_space space, struc
     lsm_iter_open(snapshot, kv_key_bytes(&from), kv_key_bytes(&to), out_iter);
 }
 
+/* Moves past the next live record, without reading any large value. */
+static enum nk_err skip_to_live(struct lsm_iter *iter, uint64_t time_ms, struct nk_bytes *out_key,
+                                struct lsm_entry *out_entry)
+{
+    enum nk_err err;
+    do {
+        err = lsm_iter_next(iter, out_key, out_entry, NULL);
+    } while (err == NK_OK && !kv_entry_is_live(out_entry, time_ms));
+    return err;
+}
+
 static enum nk_err next_live(struct lsm_iter *iter, uint64_t time_ms, struct kv_exported *out)
 {
     struct lsm_entry entry;
     struct nk_bytes key;
     struct nk_bytes value;
-    enum nk_err err;
-    do {
-        err = lsm_iter_next(iter, &key, &entry, &value);
-    } while (err == NK_OK && !kv_entry_is_live(&entry, time_ms));
+    enum nk_err err = skip_to_live(iter, time_ms, &key, &entry);
+    if (err == NK_OK) {
+        err = lsm_iter_value(iter, &value);
+    }
     if (err == NK_OK) {
         *out = (struct kv_exported){
             .key = nk_bytes_of(key.data + 1, key.size - 1),
@@ -289,9 +300,10 @@ static enum nk_err next_live(struct lsm_iter *iter, uint64_t time_ms, struct kv_
 enum nk_err kv_reader_has_keys(const struct kv_reader *reader, bool *out_has)
 {
     struct lsm_iter *iter;
-    struct kv_exported record;
+    struct nk_bytes key;
+    struct lsm_entry entry;
     open_space(reader->snapshot, KV_SPACE_USER, (struct nk_bytes){0}, (struct nk_bytes){0}, &iter);
-    enum nk_err err = next_live(iter, reader->time_ms, &record);
+    enum nk_err err = skip_to_live(iter, reader->time_ms, &key, &entry);
     lsm_iter_close(&iter);
     *out_has = err == NK_OK;
     return err == NK_NOT_FOUND ? NK_OK : err;

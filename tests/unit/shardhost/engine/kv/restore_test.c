@@ -312,3 +312,31 @@ Test(kv_restore, restores_the_outcome_of_a_transaction_with_its_routing_key)
     store_stop(&source);
     store_stop(&target);
 }
+
+Test(kv_restore, export_does_not_read_expired_large_values)
+{
+    static char value[5001];
+    memset(value, 'v', sizeof value - 1);
+    struct store store;
+    store_start(&store);
+    for (char key[] = "a"; key[0] <= 'z'; key[0]++) {
+        struct request put = {KV_OP_PUT, key, value, .ttl_ms = key[0] == 'z' ? 0 : 100};
+        (void)store_apply(&store, &put);
+    }
+    store_flush(&store);
+    lsm_request_compaction(store.db);
+    store_flush(&store);
+    store_close(&store);
+    store_recover(&store);
+    struct nk_counter *read_blocks = &lsm_engine_stats(store.engine)->read_blocks;
+    uint64_t before = nk_counter_get(read_blocks);
+    struct kv_export *export;
+    struct kv_exported record;
+    kv_export_open(store.db, (struct nk_bytes){0}, (struct nk_bytes){0}, false, &export);
+    cr_assert_eq(kv_export_next(export, 2000, &record), NK_OK);
+    cr_expect(nk_bytes_equal(record.key, nk_bytes_of_string("z")));
+    cr_expect(nk_bytes_equal(record.value, nk_bytes_of_string(value)));
+    kv_export_close(&export);
+    cr_expect_lt(nk_counter_get(read_blocks) - before, 25, "fewer blocks than expired values");
+    store_stop(&store);
+}
