@@ -32,6 +32,10 @@
 /* The work that a page may do on the event loop. It takes about as long as waking a worker. */
 #define LOOP_WORK          ((size_t)256)
 
+/* The number of scans that one call of scan_resume starts. Scans that complete on the event loop
+ * never occupy a slot, so a burst of them could otherwise stall the loop. */
+#define STARTS_MAX         ((size_t)16)
+
 typedef Norikv__Internal__V1__ShardScanRequest scan_request;
 
 struct scan {
@@ -68,13 +72,16 @@ struct scans {
     /* The number of scans, and the sum of their shard counts. */
     size_t count;
     size_t shard_count;
+
+    /* The number of running scans, and the number of those that read a later page. */
     size_t running_count;
+    size_t continued_count;
 
     /* Set while a slice is in the read lane. Scans use at most one thread of that lane. */
     bool read_lane_in_use;
 
-    /* The earliest deadline among the waiting scans, or 0 if a scan has returned to waiting since
-     * it was last polled. */
+    /* The earliest deadline among the waiting scans, or 0 if a scan must be polled again
+     * immediately. */
     uint64_t next_us;
 };
 
@@ -130,6 +137,7 @@ static void finish_merge(struct scan *scan)
 {
     struct host *host = scan->host;
     host->scans->running_count--;
+    host->scans->continued_count -= scan->continued;
     bool valid = scan_shards_release(scan->shards, scan->merge, scan->err);
     if (is_abandoned(scan, host_now_us(host)) ||
         scan_shards_reject_if_failed(scan->shards, scan->pending->request.caller)) {
@@ -188,6 +196,7 @@ static void start_merge(struct scan *scan)
     struct scans *scans = scan->host->scans;
     nk_list_remove(&scan->link);
     scans->running_count++;
+    scans->continued_count += scan->continued;
     kv_scan_open(&scan->options, scan->shard_count, &scan->merge);
     scan_shards_acquire(scan->shards, scan->merge);
 
@@ -203,11 +212,20 @@ static void start_merge(struct scan *scan)
 
 /* ---- Waiting ---- */
 
-/* Starts or ends a waiting scan if possible. Returns the time at which the scan needs another call
- * even if no event occurs. */
-static uint64_t resume_scan(struct scan *scan, uint64_t now_us)
+/* Later pages leave one slot free, because they run at a low priority and would otherwise delay
+ * every small listing. */
+static bool has_free_slot(const struct scan *scan)
 {
-    struct scans *scans = scan->host->scans;
+    const struct scans *scans = scan->host->scans;
+    size_t slot_count = running_max(scan->host);
+    return scans->running_count < slot_count &&
+           (!scan->continued || scans->continued_count < slot_count - 1);
+}
+
+/* Starts or ends a waiting scan if possible, and counts a start in *start_count. Returns the time
+ * at which the scan needs another call even if no event occurs. */
+static uint64_t resume_scan(struct scan *scan, uint64_t now_us, size_t *start_count)
+{
     if (is_abandoned(scan, now_us)) {
         free_scan(scan);
         return UINT64_MAX;
@@ -218,9 +236,13 @@ static uint64_t resume_scan(struct scan *scan, uint64_t now_us)
         free_scan(scan);
         return UINT64_MAX;
     }
-    if (!ready || scans->running_count >= running_max(scan->host)) {
+    if (!ready || !has_free_slot(scan)) {
         return request->deadline_us;
     }
+    if (*start_count == STARTS_MAX) {
+        return 0;
+    }
+    ++*start_count;
     start_merge(scan);
     return UINT64_MAX;
 }
@@ -233,8 +255,9 @@ void scan_resume(struct host *host)
         return;
     }
     uint64_t now_us = host_now_us(host);
+    size_t start_count = 0;
     NK_LIST_FOR_EACH_SAFE (struct scan, scan, &scans->waiting, link) {
-        uint64_t next_us = resume_scan(scan, now_us);
+        uint64_t next_us = resume_scan(scan, now_us, &start_count);
         scans->next_us = nk_min_u64(scans->next_us, next_us);
     }
 }

@@ -4,6 +4,7 @@
 
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/scan.pb-c.h"
+#include "services/shardhost/shardhost.h"
 #include "tests/unit/shardhost/test_cluster.h"
 
 TestSuite(shardhost_scan, .timeout = 60);
@@ -151,6 +152,43 @@ Test(shardhost_scan, a_repeated_listing_needs_no_worker_and_skips_empty_shards)
         expect_page(&node, scan, 3, 0);
         cr_expect_eq(fake_env_metric(&node.fake, "shardhost_scanned_shards_total"), 3);
     }
+    test_host_close(&node);
+}
+
+Test(shardhost_scan, a_burst_of_listings_is_spread_over_several_ticks)
+{
+    struct test_host node;
+    test_host_open(&node);
+    put_with_ttl(&node, TEST_HOST_SHARD, 0);
+    uint64_t last = 0;
+    for (int i = 0; i < 100; i++) {
+        last = send_scan(&node, request_for(1, ""));
+    }
+    cr_expect_leq(shardhost_role_ops.tick(node.role), node.fake.now_us);
+    cr_expect_null(test_host_reply(&node, last));
+    for (int i = 0; i < 10; i++) {
+        test_host_tick(&node);
+    }
+    expect_page(&node, last, 1, 1);
+    test_host_close(&node);
+}
+
+Test(shardhost_scan, later_pages_do_not_delay_a_listing)
+{
+    struct test_host node;
+    test_host_open(&node);
+    put_with_ttl(&node, TEST_HOST_SHARD, 0);
+    scan_request later_page = request_for(1, "");
+    later_page.continued = true;
+    for (int i = 0; i < 100; i++) {
+        (void)send_scan(&node, later_page);
+        test_host_tick(&node);
+    }
+    uint64_t listing = send_scan(&node, request_for(1, ""));
+    test_host_tick(&node);
+    expect_page(&node, listing, 1, 1);
+    test_host_settle(&node);
+    cr_expect_eq(fake_env_metric(&node.fake, "shardhost_scans"), 0);
     test_host_close(&node);
 }
 
