@@ -4,8 +4,8 @@
  * A range without live records is cached (empty_ranges.h), which requires no I/O and takes effect
  * immediately. Dead records between live ones must be removed by a flush and a compaction. These
  * are requested once scans have spent about as much time on dead records as the compaction will
- * take. The total cost is then at most about twice that of the better choice, whether or not the
- * scans continue. LevelDB applies the same rule to its seek-triggered compactions. */
+ * take according to a rough estimate. LevelDB applies the same rule to its seek-triggered
+ * compactions. */
 
 #include "services/shardhost/engine/lsm/db.h"
 
@@ -15,6 +15,9 @@
  * creating and syncing files, and each SKIP_COST_BYTES of input add one record. */
 #define COMPACTION_COST_MIN ((uint64_t)8192)
 #define SKIP_COST_BYTES     ((uint64_t)128)
+
+/* The number of memtable keys that are checked for writes that followed a scan's snapshot. */
+#define CHECKED_KEYS_MAX    ((size_t)64)
 
 /* ---- Empty ranges ---- */
 
@@ -33,13 +36,38 @@ void lsm_warm_ranges(const struct lsm_db *db, unsigned depth)
     }
 }
 
+/* Returns the end of the first part of `range` in which no write since the snapshot has added a
+ * record. All such writes must be in the active memtable. */
+static struct nk_bytes unchanged_end(const struct lsm_snapshot *snapshot, struct nk_key_range range)
+{
+    struct lsm_memtable_cursor cursor;
+    lsm_memtable_cursor_open(&cursor, snapshot->db->active, range.start, UINT64_MAX);
+    for (size_t checked = 0; cursor.node != NULL; checked++) {
+        struct nk_bytes key = lsm_memtable_cursor_key(&cursor);
+        if (nk_bytes_compare(key, range.end) >= 0) {
+            break;
+        }
+        struct lsm_entry entry = lsm_memtable_cursor_entry(&cursor);
+        if (checked == CHECKED_KEYS_MAX ||
+            (entry.sequence.index > snapshot->index_max && !entry.tombstone)) {
+            return key;
+        }
+        lsm_memtable_cursor_next(&cursor);
+    }
+    return range.end;
+}
+
 void lsm_report_empty_range(const struct lsm_snapshot *snapshot, struct nk_key_range range)
 {
-    /* A write or an ingestion since the snapshot may have added a record to the range. */
+    /* An ingestion or a write to an earlier memtable may have added a record to the range. */
     struct lsm_db *db = snapshot->db;
-    if (snapshot->superversion == db->superversion && db->index_written <= snapshot->index_max) {
-        lsm_empty_ranges_add(&db->empty_ranges, range);
+    if (snapshot->superversion != db->superversion) {
+        return;
     }
+    if (db->index_written > snapshot->index_max) {
+        range.end = unchanged_end(snapshot, range);
+    }
+    lsm_empty_ranges_add(&db->empty_ranges, range);
 }
 
 /* ---- Compactions ---- */

@@ -154,6 +154,35 @@ Test(lsm_scan_cost, a_write_during_the_scan_invalidates_its_report)
     cr_expect_not(is_known_empty(range_of("k/", "k0")));
 }
 
+Test(lsm_scan_cost, a_write_during_the_scan_leaves_the_keys_before_it_empty)
+{
+    struct lsm_snapshot *snapshot = lsm_snapshot_acquire(rig.db);
+    put_keys("a/", 1, 10);
+    put_keys("k/5", 1, 10);
+    rig_delete(&rig, ++last_index, "k/2");
+    lsm_report_empty_range(snapshot, range_of("c/", "c0"));
+    lsm_report_empty_range(snapshot, range_of("k/", "k0"));
+    lsm_snapshot_release(&snapshot);
+    cr_expect(is_known_empty(range_of("c/", "c0")));
+    cr_expect(is_known_empty(range_of("k/", "k/50000")));
+    cr_expect_not(is_known_empty(range_of("k/50000", "k/50001")));
+}
+
+Test(lsm_scan_cost, a_write_behind_many_tombstones_is_not_reported_as_empty)
+{
+    for (unsigned i = 0; i < 1000; i++) {
+        char key[32];
+        (void)snprintf(key, sizeof key, "k/%04u", i);
+        rig_delete(&rig, ++last_index, key);
+    }
+    struct lsm_snapshot *snapshot = lsm_snapshot_acquire(rig.db);
+    put_keys("k/5", 1, 10);
+    lsm_report_empty_range(snapshot, range_of("k/", "k0"));
+    lsm_snapshot_release(&snapshot);
+    cr_expect(is_known_empty(range_of("k/", "k/0050")));
+    cr_expect_not(is_known_empty(range_of("k/50000", "k/50001")));
+}
+
 Test(lsm_scan_cost, an_ingestion_invalidates_empty_ranges)
 {
     put_keys("k/", 1, 10);
