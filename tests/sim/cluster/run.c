@@ -13,6 +13,10 @@
 /* The time that a leader needs to detect an abandoned replica move and remove the learner. */
 #define LEARNER_REMOVAL_US (3 * NK_US_PER_SEC)
 
+/* Even with a short TTL, an idempotency record outlasts the faults of a seed. After this pause,
+ * some of those records have expired and others have not. */
+#define RECORD_EXPIRY_US   (12 * NK_US_PER_SEC)
+
 struct sim_world *tier3_open(uint64_t seed, const struct sim_options *options)
 {
     struct sim_world *world = sim_world_open(seed, options, &tier3_hooks);
@@ -182,6 +186,10 @@ void tier3_run_seed(uint64_t seed, const struct sim_options *options, struct sim
     if (!world->failed && world->profile.focus_clocks) {
         /* Give the shardhosts time to log every clock jump before the final restart. */
         sim_world_advance(world, 10 * NK_US_PER_SEC);
+    }
+    if (!world->failed &&
+        world->config.limits.idempotency_ttl_ms * NK_US_PER_MS < RECORD_EXPIRY_US) {
+        sim_world_advance(world, RECORD_EXPIRY_US);
     }
     if (!world->failed) {
         /* Every acknowledged write must be recoverable from the disks alone. */
