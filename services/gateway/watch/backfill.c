@@ -285,7 +285,7 @@ void backfill_schedule(struct backfill *backfill, struct subscription *subscript
 {
     bool is_scanning = subscription->state == SUBSCRIPTION_SCANNING;
     bool has_token_to_send = subscription->token_is_stale && !subscription_is_lagging(subscription);
-    bool waits = has_token_to_send || (!is_scanning && !fifo_is_empty(&subscription->queue));
+    bool waits = has_token_to_send || (!is_scanning && !event_queue_is_empty(&subscription->queue));
     if ((is_scanning || subscription->detached_count > 0) &&
         !nk_list_linked(&subscription->backfill_link)) {
         if (job_must_wait(subscription)) {

@@ -6,8 +6,8 @@
 /* The approximate size of a buffer's header and of its entry in the map. */
 #define BUFFER_OVERHEAD_BYTES ((size_t)128)
 
-/* The approximate cost of each use: an element of a growing array, and for a response also the
- * frontend's record of it. */
+/* The approximate cost of each use: a struct queued_event, or an element of a growing array and
+ * the frontend's record of the response. */
 static const size_t use_overhead_bytes[WATCH_BUFFER_USE_COUNT] = {
     [WATCH_BUFFER_QUEUED] = 48,
     [WATCH_BUFFER_SENT] = 160,

@@ -25,13 +25,6 @@ static_assert(RESPONSE_BYTES_SOFT + NK_WATCH_ENTRY_BYTES_MAX + TOKEN_BYTES_MAX <
                   NK_RESPONSE_BYTES_MAX,
               "a response must have space for an entry and a token");
 
-/* An element of subscription.queue. */
-struct queued_event {
-    struct watch_buffer *buffer;
-    uint64_t index;
-    uint32_t shard;
-};
-
 void subscription_mark_changed(struct subscription *subscription)
 {
     if (!nk_list_linked(&subscription->changed_link)) {
@@ -144,7 +137,7 @@ void subscription_set_cursor(struct subscription *subscription, uint32_t shard, 
 
 bool subscription_is_lagging(const struct subscription *subscription)
 {
-    return subscription->detached_count > 0 || !fifo_is_empty(&subscription->queue);
+    return subscription->detached_count > 0 || !event_queue_is_empty(&subscription->queue);
 }
 
 bool subscription_can_issue_token(const struct subscription *subscription)
@@ -167,11 +160,7 @@ void subscription_encode_token(const struct subscription *subscription, struct n
         for (uint32_t i = 0; subscription->cursors != NULL && i < token.shards.count; i++) {
             cursors[i] = nk_min_u64(cursors[i], subscription->cursors[i]);
         }
-        const struct queued_event *queued = fifo_first(&subscription->queue);
-        for (size_t i = 0; i < fifo_count(&subscription->queue, sizeof *queued); i++) {
-            uint64_t *cursor = &cursors[queued[i].shard - token.shards.first];
-            *cursor = nk_min_u64(*cursor, queued[i].index - 1);
-        }
+        event_queue_rewind_cursors(&subscription->queue, token.shards.first, cursors);
     }
     resume_token_encode(&token, cursors, out);
     nk_free(cursors);
@@ -359,6 +348,8 @@ static struct watch_buffer *buffer_of_event(const struct subscription *subscript
 void offered_event_release(struct subscription_context *context, struct offered_event *offered)
 {
     for (size_t i = 0; i < NK_COUNT_OF(offered->buffers); i++) {
+        queued_event_unref(&context->buffers, offered->queued[i]);
+        offered->queued[i] = NULL;
         if (offered->buffers[i] != NULL) {
             buffer_pool_release(&context->buffers, offered->buffers[i], WATCH_BUFFER_OFFERED);
             offered->buffers[i] = NULL;
@@ -401,11 +392,8 @@ void subscription_add_token(struct subscription *subscription, struct nk_bytes t
 
 static void pop_queued_event(struct subscription *subscription)
 {
-    const struct queued_event *queued = fifo_first(&subscription->queue);
-    subscription->queued_bytes -= queued->buffer->size;
-    buffer_pool_release(&subscription->context->buffers, queued->buffer, WATCH_BUFFER_QUEUED);
-    fifo_pop(&subscription->queue, sizeof *queued);
-    if (fifo_is_empty(&subscription->queue)) {
+    event_queue_pop(&subscription->context->buffers, &subscription->queue);
+    if (event_queue_is_empty(&subscription->queue)) {
         nk_list_remove(&subscription->queue_link);
     }
 }
@@ -417,7 +405,7 @@ static void overflow_queue(struct subscription *subscription)
     nk_counter_add(&subscription->context->overflows, 1);
     subscription->overflowed = true;
     const struct queued_event *queued;
-    while ((queued = fifo_first(&subscription->queue)) != NULL) {
+    while ((queued = event_queue_first(&subscription->queue)) != NULL) {
         uint64_t cursor = subscription_cursor(subscription, queued->shard);
         subscription_set_cursor(subscription, queued->shard, nk_min_u64(cursor, queued->index - 1));
         pop_queued_event(subscription);
@@ -429,36 +417,53 @@ static void overflow_queue(struct subscription *subscription)
 static void enforce_queue_budget(struct subscription_context *context)
 {
     const size_t *queued_bytes = &context->buffers.bytes[WATCH_BUFFER_QUEUED];
-    while (*queued_bytes > context->queued_bytes_max) {
+    while (*queued_bytes > context->queued_bytes_max && !nk_list_empty(&context->with_queue)) {
         size_t longest_bytes = 0;
         NK_LIST_FOR_EACH (struct subscription, subscription, &context->with_queue, queue_link) {
-            longest_bytes = nk_max_size(longest_bytes, subscription->queued_bytes);
+            longest_bytes = nk_max_size(longest_bytes, subscription->queue.bytes);
         }
 
         /* Free more than is necessary, so that the next event does not repeat this search. */
         size_t target_bytes = context->queued_bytes_max - context->queued_bytes_max / 8;
         NK_LIST_FOR_EACH_SAFE (struct subscription, subscription, &context->with_queue,
                                queue_link) {
-            if (*queued_bytes > target_bytes && subscription->queued_bytes >= longest_bytes / 2) {
+            if (*queued_bytes > target_bytes && subscription->queue.bytes >= longest_bytes / 2) {
                 overflow_queue(subscription);
             }
         }
     }
 }
 
+/* Returns the queue element for an event, which `offered` holds a reference to. Subscriptions with
+ * different ranges do not share elements, because their chains would diverge at every event. */
+static struct queued_event *element_of_event(const struct subscription *subscription,
+                                             struct offered_event *offered)
+{
+    struct buffer_pool *pool = &subscription->context->buffers;
+    bool keys_only = subscription->request.keys_only;
+    struct nk_key_range range = subscription->request.range;
+    struct nk_key_range *queued_range = &offered->queued_ranges[keys_only];
+    struct queued_event **queued = &offered->queued[keys_only];
+    if (*queued == NULL || !nk_bytes_equal(queued_range->start, range.start) ||
+        !nk_bytes_equal(queued_range->end, range.end)) {
+        queued_event_unref(pool, *queued);
+        *queued = queued_event_new(pool, buffer_of_event(subscription, offered), offered->shard,
+                                   offered->index);
+        *queued_range = range;
+    }
+    return *queued;
+}
+
 static void queue_event(struct subscription *subscription, struct offered_event *offered)
 {
     struct subscription_context *context = subscription->context;
-    struct queued_event queued = {buffer_of_event(subscription, offered), offered->index,
-                                  offered->shard};
-    if (fifo_is_empty(&subscription->queue)) {
+    if (event_queue_is_empty(&subscription->queue)) {
         nk_list_append(&context->with_queue, &subscription->queue_link);
     }
-    buffer_pool_acquire(&context->buffers, queued.buffer, WATCH_BUFFER_QUEUED);
-    fifo_push(&subscription->queue, &queued, sizeof queued);
-    subscription->queued_bytes += queued.buffer->size;
+    event_queue_push(&context->buffers, &subscription->queue,
+                     element_of_event(subscription, offered));
     subscription_mark_changed(subscription);
-    if (subscription->queued_bytes > context->queue_bytes_max ||
+    if (subscription->queue.bytes > context->queue_bytes_max ||
         NK_BUG_INJECTED(watch_backlog_left_in_history)) {
         overflow_queue(subscription);
     }
@@ -474,7 +479,7 @@ static bool waits_for_initial_state(const struct subscription *subscription)
 bool subscription_begin_entry(struct subscription *subscription)
 {
     subscription->queues_entry = waits_for_initial_state(subscription) ||
-                                 !fifo_is_empty(&subscription->queue) ||
+                                 !event_queue_is_empty(&subscription->queue) ||
                                  subscription_is_full(subscription);
     if (subscription->queues_entry) {
         return !subscription->overflowed;
@@ -494,13 +499,13 @@ void subscription_add_event(struct subscription *subscription, struct offered_ev
 
 static void send_queued_entry(struct subscription *subscription)
 {
-    const struct queued_event *queued = fifo_first(&subscription->queue);
+    const struct queued_event *queued = event_queue_first(&subscription->queue);
     const struct queued_event first = *queued;
     flush_if_large(subscription);
     while (queued != NULL && queued->shard == first.shard && queued->index == first.index) {
         send_buffer(subscription, queued->buffer);
         pop_queued_event(subscription);
-        queued = fifo_first(&subscription->queue);
+        queued = event_queue_first(&subscription->queue);
     }
 }
 
@@ -513,7 +518,7 @@ static void set_counted_as_lagging(struct subscription *subscription, bool laggi
 
 void subscription_drain_queue(struct subscription *subscription)
 {
-    while (!fifo_is_empty(&subscription->queue) && !waits_for_initial_state(subscription)) {
+    while (!event_queue_is_empty(&subscription->queue) && !waits_for_initial_state(subscription)) {
         /* A flush can free space, because the response may turn out to be shared. */
         if (subscription_is_full(subscription)) {
             subscription_flush(subscription);
@@ -529,7 +534,7 @@ void subscription_drain_queue(struct subscription *subscription)
 void subscription_release(struct subscription *subscription)
 {
     free_cursors(subscription);
-    while (!fifo_is_empty(&subscription->queue)) {
+    while (!event_queue_is_empty(&subscription->queue)) {
         pop_queued_event(subscription);
     }
     set_counted_as_lagging(subscription, false);

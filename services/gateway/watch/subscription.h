@@ -10,6 +10,7 @@
 
 #include "common/base/heap.h"
 #include "services/gateway/watch/buffer_pool.h"
+#include "services/gateway/watch/event_queue.h"
 #include "services/gateway/watch/feed.h"
 #include "services/gateway/watch/fifo.h"
 #include "services/gateway/watch/messages.h"
@@ -55,7 +56,7 @@ struct subscription_context {
     size_t queued_bytes_max;
     size_t cursor_bytes_max;
 
-    /* The limit of subscription.queued_bytes. */
+    /* The limit of subscription.queue.bytes. */
     size_t queue_bytes_max;
     struct buffer_pool buffers;
 
@@ -72,7 +73,7 @@ struct subscription_context {
 };
 
 /* An event that is being offered to one or more subscriptions. The caller sets the first three
- * fields, zeroes `buffers`, and finally calls offered_event_release. */
+ * fields, zeroes the others, and finally calls offered_event_release. */
 struct offered_event {
     struct watch_event event;
     uint32_t shard;
@@ -80,6 +81,11 @@ struct offered_event {
 
     /* The encoded event with and without its value. Each is created when it is first needed. */
     struct watch_buffer *buffers[2];
+
+    /* For each encoding, the element that was queued last and the range of its subscription. The
+     * following subscriptions with that range share the element. */
+    struct queued_event *queued[2];
+    struct nk_key_range queued_ranges[2];
 };
 
 struct subscription {
@@ -109,9 +115,8 @@ struct subscription {
     uint64_t entry_number;
     bool queues_entry;
 
-    /* The events that precede the cursors but have not been sent, and their total size. */
-    struct fifo queue;
-    size_t queued_bytes;
+    /* The events that precede the cursors but have not been sent. */
+    struct event_queue queue;
     struct nk_list queue_link;
 
     /* Set from an overflow of the queue until all shards are attached again. During that time, the

@@ -13,7 +13,13 @@ static struct rig rig;
 
 static void open_rig(void)
 {
-    rig_open(&rig);
+    rig_open(&rig, RIG_BYTES_MAX);
+}
+
+static void reopen_rig(size_t bytes_max)
+{
+    rig_close(&rig);
+    rig_open(&rig, bytes_max);
 }
 
 TestSuite(gateway_key_watches, .init = open_rig, .timeout = 120);
@@ -608,6 +614,33 @@ Test(gateway_key_watches, watches_share_the_memory_of_an_event)
         client_close(&clients[i]);
     }
     nk_buf_deinit(&token);
+    nk_free(clients);
+    rig_close(&rig);
+}
+
+Test(gateway_key_watches, watches_of_one_range_share_their_queue)
+{
+    enum { COUNT = 100, EVENT_COUNT = 300 };
+    reopen_rig(NK_MIB);
+    struct client *clients = nk_alloc_zero(COUNT, sizeof *clients);
+
+    /* The watches fall behind at different events, and every second one has a narrower range. */
+    for (size_t i = 0; i < EVENT_COUNT; i++) {
+        if (i < COUNT) {
+            open_synced(&clients[i], OPTIONS(.prefix = i % 2 == 0 ? "a" : "ab", .window_bytes = 1));
+            clients[i].stalled = true;
+        }
+        write_and_settle(i % 2 == 0 ? "aa" : "ab", 1);
+    }
+    cr_expect_eq(metric("gateway_key_watch_overflows_total"), 0);
+    overwrite_history();
+    for (size_t i = 0; i < COUNT; i++) {
+        continue_reading(&clients[i]);
+        size_t event_count = i % 2 == 0 ? EVENT_COUNT - i : (EVENT_COUNT - i + 1) / 2;
+        cr_expect(clients[i].err == NK_OK && clients[i].value_bytes == event_count, "client %zu",
+                  i);
+        client_close(&clients[i]);
+    }
     nk_free(clients);
     rig_close(&rig);
 }

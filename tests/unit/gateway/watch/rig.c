@@ -413,7 +413,7 @@ static void announce_cluster(struct rig *rig)
     nk_cluster_free(&cluster);
 }
 
-void rig_open(struct rig *rig)
+void rig_open(struct rig *rig, size_t bytes_max)
 {
     *rig = (struct rig){.cluster_id = {1}};
     fake_env_open(&rig->fake);
@@ -437,7 +437,7 @@ void rig_open(struct rig *rig)
         .total_shards = RIG_SHARDS,
         .key_bytes_max = NK_KEY_BYTES_MAX,
         .count_max = 1000,
-        .bytes_max = RIG_BYTES_MAX,
+        .bytes_max = bytes_max,
         .queue_bytes_max = RIG_QUEUE_BYTES_MAX,
         .submit = submit_scan,
         .cancel = cancel_scan,

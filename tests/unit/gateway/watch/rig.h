@@ -110,7 +110,8 @@ struct client_options {
     struct nk_endpoint address;
 };
 
-void rig_open(struct rig *rig);
+/* `bytes_max` is the memory for all watches. */
+void rig_open(struct rig *rig, size_t bytes_max);
 void rig_close(struct rig *rig);
 
 /* Exchanges messages until no poll can complete, without advancing the clock. */
