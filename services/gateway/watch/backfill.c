@@ -9,15 +9,19 @@
 #include "proto/wire.h"
 
 /* The limit applies separately to each kind of job. */
-#define JOBS_MAX          ((size_t)32)
+#define JOBS_MAX             ((size_t)32)
+
+/* A scan keeps its job while it waits for the memory of its connection, so a connection may use
+ * only some of the jobs. */
+#define CONNECTION_SCANS_MAX (JOBS_MAX / 4)
 
 /* How long a page of the initial state is retried if the cluster is overloaded. The live feed
  * reports an unavailable shard much earlier. */
-#define SCAN_RETRY_US     ((uint64_t)(60 * NK_US_PER_SEC))
+#define SCAN_RETRY_US        ((uint64_t)(60 * NK_US_PER_SEC))
 
 /* How often consumed responses are released, and throttled subscriptions therefore check whether
  * the gateway's budget has space again. */
-#define BUDGET_RECHECK_US ((uint64_t)(20 * NK_US_PER_MS))
+#define BUDGET_RECHECK_US    ((uint64_t)(20 * NK_US_PER_MS))
 
 /* The field numbers of norikv.v1.ScanResponse. */
 enum scan_response_field { SCAN_ITEMS = 1, SCAN_NEXT_PAGE_TOKEN };
@@ -268,6 +272,46 @@ void backfill_init(struct backfill *backfill, struct subscription_context *conte
     nk_list_init(&backfill->running);
 }
 
+bool backfill_can_resume(const struct backfill *backfill)
+{
+    return backfill->resume_turn_count < JOBS_MAX;
+}
+
+void backfill_begin_resume(struct backfill *backfill, struct subscription *subscription)
+{
+    subscription->turn = BACKFILL_TURN_RESUME;
+    backfill->resume_turn_count++;
+}
+
+static void enqueue_scan(struct backfill *backfill, struct subscription *subscription)
+{
+    struct usage_account *connection = subscription->usage.connection;
+    if (connection->scan_turn_count == CONNECTION_SCANS_MAX) {
+        nk_list_append(&connection->awaiting_scan_turn, &subscription->backfill_link);
+        return;
+    }
+    connection->scan_turn_count++;
+    subscription->turn = BACKFILL_TURN_SCAN;
+    nk_list_append(&backfill->scans.ready, &subscription->backfill_link);
+}
+
+static void end_turn(struct backfill *backfill, struct subscription *subscription)
+{
+    if (subscription->turn == BACKFILL_TURN_RESUME) {
+        backfill->resume_turn_count--;
+    } else if (subscription->turn == BACKFILL_TURN_SCAN) {
+        struct usage_account *connection = subscription->usage.connection;
+        connection->scan_turn_count--;
+        struct subscription *next =
+            NK_LIST_FIRST(struct subscription, &connection->awaiting_scan_turn, backfill_link);
+        if (next != NULL) {
+            nk_list_remove(&next->backfill_link);
+            enqueue_scan(backfill, next);
+        }
+    }
+    subscription->turn = BACKFILL_TURN_NONE;
+}
+
 static bool is_client_ready(const struct subscription *subscription)
 {
     return subscription_backlog_bytes(subscription) < watch_resume_bytes(subscription->watch);
@@ -290,9 +334,11 @@ void backfill_schedule(struct backfill *backfill, struct subscription *subscript
         !nk_list_linked(&subscription->backfill_link)) {
         if (job_must_wait(subscription)) {
             waits = true;
+            end_turn(backfill, subscription);
+        } else if (is_scanning) {
+            enqueue_scan(backfill, subscription);
         } else {
-            nk_list_append(is_scanning ? &backfill->scans.ready : &backfill->feeds.ready,
-                           &subscription->backfill_link);
+            nk_list_append(&backfill->feeds.ready, &subscription->backfill_link);
         }
     }
 
@@ -309,6 +355,7 @@ void backfill_remove(struct backfill *backfill, struct subscription *subscriptio
 {
     nk_list_remove(&subscription->backfill_link);
     nk_list_remove(&subscription->wait_link);
+    end_turn(backfill, subscription);
     struct backfill_job *job = subscription->job;
     if (job == NULL) {
         return;
@@ -364,6 +411,7 @@ static void start_jobs_of_kind(struct backfill *backfill, struct backfill_jobs *
                NULL) {
         nk_list_remove(&subscription->backfill_link);
         if (job_must_wait(subscription)) {
+            end_turn(backfill, subscription);
             backfill_schedule(backfill, subscription);
             continue;
         }

@@ -22,6 +22,9 @@ struct backfill {
     struct backfill_jobs scans;
     struct backfill_jobs feeds;
 
+    /* The number of subscriptions that have BACKFILL_TURN_RESUME. */
+    size_t resume_turn_count;
+
     /* The subscriptions that have a job. */
     struct nk_list running;
 
@@ -38,6 +41,13 @@ struct backfill {
 /* Both pointers are borrowed. */
 void backfill_init(struct backfill *backfill, struct subscription_context *context,
                    const struct key_watches_options *options);
+
+/* Returns whether another subscription may resume in all shards. Its cursors are large, so it waits
+ * without them until a job is likely to be available. */
+bool backfill_can_resume(const struct backfill *backfill);
+
+/* Counts such a subscription toward that limit until its first job has ended. */
+void backfill_begin_resume(struct backfill *backfill, struct subscription *subscription);
 
 /* Arranges the next step of a subscription that needs a job or space in its output. */
 void backfill_schedule(struct backfill *backfill, struct subscription *subscription);

@@ -57,6 +57,9 @@ struct key_watches {
     size_t removed_count;
     uint64_t cover_rebuild_us;
 
+    /* Set if a subscription has passed its first barrier, but waits for its turn to resume. */
+    bool has_waiting_resumes;
+
     /* The earliest time of the next search for stalled clients. */
     uint64_t budget_check_us;
 
@@ -280,6 +283,16 @@ static void start_subscription(struct key_watches *watches, struct subscription 
     if (subscription->request.resumes) {
         token_issuer_resume(&watches->tokens, subscription);
     }
+    if (subscription->shards.count > 1 && subscription->detached_count > 0) {
+        backfill_begin_resume(&watches->backfill, subscription);
+    }
+}
+
+static bool must_wait_to_resume(const struct key_watches *watches,
+                                const struct subscription *subscription)
+{
+    return subscription->state == SUBSCRIPTION_OPENING && subscription->request.resumes &&
+           subscription->shards.count > 1 && !backfill_can_resume(&watches->backfill);
 }
 
 static uint64_t last_barrier_of(const struct key_watches *watches, struct shard_span shards)
@@ -295,6 +308,7 @@ static uint64_t last_barrier_of(const struct key_watches *watches, struct shard_
 static void complete_barriers(struct key_watches *watches)
 {
     struct nk_list *waiting = &watches->context.awaiting_barrier;
+    watches->has_waiting_resumes = false;
     if (nk_list_empty(waiting)) {
         return;
     }
@@ -304,7 +318,12 @@ static void complete_barriers(struct key_watches *watches)
         uint64_t passed = subscription->shards.count == 1
                               ? last_barrier_of(watches, subscription->shards)
                               : passed_in_all_shards;
-        if (passed >= subscription->barrier) {
+        if (passed < subscription->barrier) {
+            continue;
+        }
+        if (must_wait_to_resume(watches, subscription)) {
+            watches->has_waiting_resumes = true;
+        } else {
             nk_list_remove(&subscription->barrier_link);
             subscription_mark_changed(subscription);
             if (subscription->state == SUBSCRIPTION_OPENING) {
@@ -387,7 +406,8 @@ void key_watches_tick(struct key_watches *watches, uint64_t now_us)
     backfill_run_jobs(&watches->backfill);
     bool live_advanced = feed_tick(context->live);
     follow_recovery(watches);
-    if (live_advanced) {
+    if (live_advanced ||
+        (watches->has_waiting_resumes && backfill_can_resume(&watches->backfill))) {
         complete_barriers(watches);
     }
     token_issuer_tick(&watches->tokens);

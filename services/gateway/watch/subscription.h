@@ -33,6 +33,9 @@ enum subscription_state {
     SUBSCRIPTION_FAILED,
 };
 
+/* The limited resource that a subscription holds until its next job ends (backfill.c). */
+enum backfill_turn { BACKFILL_TURN_NONE, BACKFILL_TURN_SCAN, BACKFILL_TURN_RESUME };
+
 /* The state that all subscriptions of a gateway share. */
 struct subscription_context {
     struct feed_context feeds;
@@ -159,6 +162,7 @@ struct subscription {
     struct nk_list wait_link;
     struct backfill_job *job;
     struct nk_buf page_token;
+    enum backfill_turn turn;
 
     uint8_t range_end[];
 };

@@ -11,6 +11,11 @@
 struct usage_account {
     size_t watch_count;
     int64_t bytes;
+
+    /* These fields belong to backfill.c. They are the number of a connection's subscriptions that
+     * have a turn to scan, and the subscriptions that wait for a turn. */
+    size_t scan_turn_count;
+    struct nk_list awaiting_scan_turn;
 };
 
 struct usage_table {

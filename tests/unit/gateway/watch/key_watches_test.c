@@ -253,6 +253,52 @@ Test(gateway_key_watches, the_initial_state_outlasts_the_history_and_an_overload
     finish(&client);
 }
 
+Test(gateway_key_watches, the_scans_of_one_connection_leave_jobs_for_the_others)
+{
+    enum { COUNT = 40 };
+    rig.holds_scans = true;
+    struct client *clients = nk_alloc_zero(COUNT, sizeof *clients);
+    for (size_t i = 0; i < COUNT; i++) {
+        client_open(&clients[i], &rig, OPTIONS(.prefix = "a", .send_initial_state = true));
+    }
+    rig_settle(&rig);
+    size_t scan_count = rig.held_scan_count;
+    struct client other;
+    client_open(&other, &rig,
+                OPTIONS(.prefix = "a", .send_initial_state = true, .address.port = 1));
+    rig_settle(&rig);
+    cr_expect_eq(rig.held_scan_count, scan_count + 1);
+
+    /* Each waiting watch gets its turn when an earlier scan ends. */
+    for (size_t i = 0; i < COUNT; i++) {
+        client_close(&clients[i]);
+        rig_settle(&rig);
+    }
+    cr_expect_eq(rig.held_scan_count, COUNT + 1);
+    nk_free(clients);
+    finish(&other);
+}
+
+Test(gateway_key_watches, more_watches_can_resume_than_the_budget_has_cursors_for)
+{
+    enum { COUNT = 200, CURSOR_ARRAYS = 64 };
+    reopen_rig(sizeof(uint64_t) * RIG_SHARDS * CURSOR_ARRAYS * 4);
+    struct client first;
+    open_synced(&first, OPTIONS(.prefix = "a"));
+    write_and_settle("b", 1);
+    struct client *clients = nk_alloc_zero(COUNT, sizeof *clients);
+    for (size_t i = 0; i < COUNT; i++) {
+        client_open(&clients[i], &rig, OPTIONS(.prefix = "a", .token = nk_buf_bytes(&first.token)));
+    }
+    rig_settle(&rig);
+    for (size_t i = 0; i < COUNT; i++) {
+        client_expect(&clients[i], "synced |");
+        client_close(&clients[i]);
+    }
+    nk_free(clients);
+    finish(&first);
+}
+
 Test(gateway_key_watches, an_expired_lease_delays_synced)
 {
     rig.hosts[0].lease_age_ms = 100;

@@ -356,6 +356,10 @@ void rig_run(struct rig *rig, uint64_t duration_ms)
 static void submit_scan(void *ctx, struct gateway_request *request)
 {
     struct rig *rig = ctx;
+    if (rig->holds_scans) {
+        rig->held_scan_count++;
+        return;
+    }
     cr_assert_null(rig->scan);
     rig->scan = request;
 }
@@ -363,7 +367,7 @@ static void submit_scan(void *ctx, struct gateway_request *request)
 static void cancel_scan(void *ctx, struct gateway_request *request)
 {
     struct rig *rig = ctx;
-    cr_assert_eq(rig->scan, request);
+    cr_assert(rig->holds_scans || rig->scan == request);
     rig->scan = NULL;
     request->err = NK_CANCELLED;
     request->done(request);

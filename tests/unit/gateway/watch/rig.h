@@ -70,6 +70,10 @@ struct rig {
 
     /* The scan that the test must complete, or NULL. */
     struct gateway_request *scan;
+
+    /* If `holds_scans` is set, scans are only counted, and complete when they are canceled. */
+    bool holds_scans;
+    size_t held_scan_count;
     struct nk_arena arena;
 };
 
