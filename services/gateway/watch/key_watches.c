@@ -336,8 +336,8 @@ static void complete_barriers(struct key_watches *watches)
 /* ---- Ticks ---- */
 
 /* While subscriptions are waiting for the budget for responses, tries to free half of it. Fails the
- * subscriptions that hold at least an equal share of that half, and have not consumed the output
- * that they had at the previous check. Otherwise, stalled clients could delay the waiting
+ * subscriptions that hold at least an equal share of that half, and have consumed nothing of the
+ * output that they had at the previous check. Otherwise, stalled clients could delay the waiting
  * subscriptions indefinitely. */
 static void evict_stalled_clients(struct key_watches *watches)
 {
@@ -354,9 +354,11 @@ static void evict_stalled_clients(struct key_watches *watches)
     size_t target_bytes = context->response_bytes_max / 2;
     size_t remaining_bytes = subscriptions_response_bytes(context);
     NK_LIST_FOR_EACH (struct subscription, subscription, &watches->subscriptions, link) {
-        uint64_t backlog_bytes = (uint64_t)subscription_backlog_bytes(subscription);
-        bool is_stalled =
-            backlog_bytes > subscription->output_bytes - subscription->checked_output_bytes;
+        uint64_t consumed_bytes =
+            subscription->output_bytes - (uint64_t)subscription_backlog_bytes(subscription);
+        bool is_stalled = consumed_bytes < subscription->checked_output_bytes &&
+                          consumed_bytes == subscription->checked_consumed_bytes;
+        subscription->checked_consumed_bytes = consumed_bytes;
         subscription->checked_output_bytes = subscription->output_bytes;
         if (!is_stalled || remaining_bytes <= target_bytes) {
             continue;

@@ -147,7 +147,11 @@ struct subscription {
     struct nk_list link;
     struct nk_list shard_link;
     struct range_node index_node;
+
+    /* The total sizes of the output and of its consumed part at the last search for stalled
+     * clients. */
     uint64_t checked_output_bytes;
+    uint64_t checked_consumed_bytes;
 
     /* The fields in this group belong to token_issuer.c. */
     struct nk_heap_node token_timer;

@@ -734,6 +734,26 @@ Test(gateway_key_watches, stalled_clients_cannot_keep_the_budget_but_can_resume)
     finish(&healthy);
 }
 
+Test(gateway_key_watches, a_client_that_reads_slowly_is_not_stalled)
+{
+    struct stalled_client *slow = fill_budget(1);
+    for (size_t step = 0; step < 6; step++) {
+        for (size_t i = 0; i < STALLED_COUNT; i++) {
+            struct client *client = &slow[i].client;
+            size_t size = nk_min_size(client->backlog_bytes, NK_KIB);
+            (void)key_watches_consumed(rig.watches, &client->watch, size);
+            client->backlog_bytes -= size;
+        }
+        rig_run(&rig, 500);
+    }
+    for (size_t i = 0; i < STALLED_COUNT; i++) {
+        cr_expect_eq(slow[i].client.err, NK_OK);
+        client_close(&slow[i].client);
+    }
+    nk_free(slow);
+    rig_close(&rig);
+}
+
 /* Stalls enough watches from one host to fill the budget, and checks that a client at `address`
  * receives an event while the clock stands still. */
 static void expect_no_delay(size_t connection_count, struct nk_endpoint address)
