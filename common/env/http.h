@@ -54,6 +54,10 @@ struct nk_http_stream {
     /* Wakes the stream for the last time and drops the reference. From then on, read() must either
      * append data or return false. The handler must call this function exactly once. */
     void (*release)(struct nk_http_stream *stream);
+
+    /* Closes the connection without sending the rest of the body. This function may also be called
+     * after release(), but only until the closed() callback returns. */
+    void (*abort)(struct nk_http_stream *stream);
 };
 
 /* A request and its response. The exchange is valid until the handler responds. The path and the

@@ -5,6 +5,7 @@
 #include <stdatomic.h>
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
+#include <sys/socket.h>
 #include <unistd.h>
 
 #include "common/base/alloc.h"
@@ -75,6 +76,12 @@ static void release_stream(struct nk_http_stream *base)
 {
     wake_stream(base);
     unref_stream((struct stream *)base);
+}
+
+/* libmicrohttpd destroys the response before it closes the socket, so the descriptor is valid. */
+static void abort_stream(struct nk_http_stream *base)
+{
+    (void)shutdown(((struct stream *)base)->fd, SHUT_RDWR);
 }
 
 /* ---- The monitor ---- */
@@ -240,7 +247,8 @@ struct MHD_Response *stream_create_response(struct streams *streams, const struc
         return NULL;
     }
     struct stream *stream = nk_alloc_zero(1, sizeof *stream);
-    stream->base = (struct nk_http_stream){.wake = wake_stream, .release = release_stream};
+    stream->base = (struct nk_http_stream){
+        .wake = wake_stream, .release = release_stream, .abort = abort_stream};
     stream->source = *source;
     stream->connection = link->connection;
     stream->fd = link->fd;

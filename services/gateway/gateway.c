@@ -24,6 +24,7 @@
 #include "services/gateway/routing/dispatcher.h"
 #include "services/gateway/api/ok_to_stop.h"
 #include "services/gateway/api/cluster_watch.h"
+#include "services/gateway/request/watch_orphans.h"
 #include "services/gateway/watch/key_watches.h"
 
 /* The frontends pass requests and watches to the event loop thread through four lock-free queues.
@@ -123,6 +124,7 @@ struct gateway {
 
     /* Any thread may report consumed responses. */
     struct key_watches *key_watches;
+    struct watch_orphans watch_orphans;
 
     /* The metrics registry points into this struct, so the registry must not be rendered after
      * deinit. */
@@ -283,6 +285,11 @@ void gateway_watch_close(struct gateway *gateway, struct gateway_watch *watch)
 void gateway_watch_consumed(struct gateway *gateway, struct gateway_watch *watch, size_t size)
 {
     wake_loop_if_first(gateway, key_watches_consumed(gateway->key_watches, watch, size));
+}
+
+struct watch_orphans *gateway_watch_orphans(struct gateway *gateway)
+{
+    return &gateway->watch_orphans;
 }
 
 void gateway_view_json(struct gateway *gateway, const struct nk_http_client *client,
@@ -568,6 +575,7 @@ static void gateway_deinit(void **role)
     gateway_abort(gateway);
     gateway_scans_close(&gateway->scans);
     key_watches_close(&gateway->key_watches);
+    watch_orphans_deinit(&gateway->watch_orphans);
     gateway_dispatcher_close(&gateway->dispatcher);
     gateway_batches_close(&gateway->batches);
     response_budget_deinit(&gateway->responses);
@@ -670,6 +678,9 @@ static void open_key_watches(struct gateway *gateway)
         .ctx = gateway,
     };
     key_watches_open(&options, &gateway->key_watches);
+
+    /* The limit equals the budget for responses, because all watches can end at once. */
+    watch_orphans_init(&gateway->watch_orphans, options.bytes_max / 2);
 }
 
 static uint64_t now_us(const struct gateway *gateway)
@@ -979,6 +990,7 @@ static void release_watch(struct gateway *gateway, struct gateway_watch *watch, 
 
 static void terminate_all_watches(struct gateway *gateway)
 {
+    watch_orphans_remove_limit(&gateway->watch_orphans);
     key_watches_stop(gateway->key_watches);
     struct gateway_watch *watch = NULL;
     while ((watch = cluster_watches_next(gateway->cluster_watches, NULL)) != NULL) {

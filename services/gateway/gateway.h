@@ -9,6 +9,7 @@
 extern const struct nk_role_ops gateway_role_ops;
 
 struct gateway;
+struct watch_orphans;
 
 /* Returns the configuration, which is valid until deinit. Thread-safe. */
 const struct nk_config *gateway_config(const struct gateway *gateway);
@@ -93,6 +94,10 @@ void gateway_watch_open(struct gateway *gateway, struct gateway_watch *watch);
  * Thread-safe. The call may run concurrently with `closed` or after it, as long as the watch and
  * the gateway are still valid, and then has no effect. */
 void gateway_watch_consumed(struct gateway *gateway, struct gateway_watch *watch, size_t size);
+
+/* Returns the account to which a frontend must charge the responses that it still holds when a key
+ * watch has closed. It is valid until deinit. Thread-safe. */
+struct watch_orphans *gateway_watch_orphans(struct gateway *gateway);
 
 /* Closes an open watch, after which `closed` receives NK_CANCELLED. The threading rules of
  * gateway_cancel apply. */

@@ -27,7 +27,6 @@ static enum nk_err frontend_open(const struct nk_service_context *context, struc
         .inflight_max = config->memory.call_count,
         .requests_max = config->limits.inflight_max,
         .request_total_bytes_max = config->memory.request_bytes,
-        .watch_bytes_max = config->memory.watch_bytes,
         .connection_age_ms = config->limits.connection_age_ms,
         .adaptive_window = config->limits.adaptive_window,
         .clock = context->env->clock,

@@ -33,9 +33,8 @@ struct gateway_grpc_options {
     /* The number of requests and batch operations that the gateway role can have in flight. */
     size_t requests_max;
 
-    /* The memory for the requests in progress, and for the responses of key watches. */
+    /* The memory for the requests in progress. */
     size_t request_total_bytes_max;
-    size_t watch_bytes_max;
 
     /* The maximum age of a connection, or 0 for no limit. */
     uint32_t connection_age_ms;

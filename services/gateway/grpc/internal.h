@@ -105,9 +105,6 @@ struct gateway_grpc {
     /* The number of references to `queue`. See server.c. */
     _Atomic size_t ref_count;
 
-    /* The total size of the unsent responses of key watches that have ended. See watch_call.c. */
-    _Atomic size_t orphaned_bytes;
-
     /* The number of watch calls whose watches have ended, but whose status has not been sent. */
     _Atomic size_t draining_watch_call_count;
     struct rpc_unary unary;

@@ -7,28 +7,21 @@
 #include <grpc/byte_buffer.h>
 
 #include "common/base/alloc.h"
-#include "common/base/assert.h"
 #include "common/base/units.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/grpc/batch.h"
 #include "services/gateway/grpc/compat/connections.h"
 #include "services/gateway/request/status.h"
+#include "services/gateway/request/watch_orphans.h"
 #include "proto/wire.h"
-
-/* A response is orphaned if its watch has ended, so that it no longer counts toward the gateway's
- * memory limit. Once the orphaned responses of all calls exceed a fraction of that limit, a watch
- * that ends loses its queued responses, and each call that exceeds CALL_ORPHANED_BYTES_MAX is
- * canceled. */
-#define ORPHANED_DIVISOR        4
-#define CALL_ORPHANED_BYTES_MAX ((size_t)(16 * NK_KIB))
 
 /* FRAMES_STREAM_BYTES allows for a call with a pending request. An established watch call needs
  * about 14 KiB, so the difference is credited, which lets one host open 10,000 calls. */
-#define CALL_CREDIT_BYTES       ((size_t)(10 * NK_KIB))
+#define CALL_CREDIT_BYTES ((size_t)(10 * NK_KIB))
 
 /* The field numbers of norikv.v1.MultiWatchResponse. */
-#define FIELD_WATCH_ID          1
-#define FIELD_RESPONSE          2
+#define FIELD_WATCH_ID    1
+#define FIELD_RESPONSE    2
 
 struct response {
     struct nk_list link;
@@ -39,9 +32,7 @@ struct response {
 
     /* The watch, or NULL if the response is orphaned. */
     struct key_watch *watch;
-
-    /* The size that is charged to the watch's backlog or to the orphaned bytes. */
-    size_t size;
+    struct watch_orphan orphan;
 };
 
 struct key_watch {
@@ -104,7 +95,7 @@ struct watch_call {
 
     /* The remaining responses of ended watches, which are sent first. */
     struct nk_list endings;
-    size_t orphaned_bytes;
+    struct watch_orphan_owner orphans;
 
     /* The response in flight and its buffer, or NULL. */
     struct response *current;
@@ -148,7 +139,6 @@ static struct response *new_watch_response(struct key_watch *watch,
     memcpy(GRPC_SLICE_START_PTR(response->prefix), header, header_size);
     response->body = watch_response_clone(body);
     response->watch = watch;
-    response->size = body->size;
     return response;
 }
 
@@ -191,26 +181,32 @@ static struct response *new_ending(uint64_t id, enum nk_err err, const char *tex
     message.update_case = NORIKV__V1__MULTI_WATCH_RESPONSE__UPDATE_END;
     message.end = &end;
     struct response *response = new_response(protobuf_c_message_get_packed_size(&message.base));
-    response->size = sizeof *response +
-                     protobuf_c_message_pack(&message.base, GRPC_SLICE_START_PTR(response->prefix));
+    (void)protobuf_c_message_pack(&message.base, GRPC_SLICE_START_PTR(response->prefix));
     return response;
 }
 
 static void orphan_response(struct watch_call *call, struct response *response)
 {
     response->watch = NULL;
-    call->orphaned_bytes += response->size;
-    atomic_fetch_add(&call->frontend->orphaned_bytes, response->size);
+    watch_orphan_add(&response->orphan, &call->orphans, &response->body);
+}
+
+/* Cancels a call whose client has left its orphaned responses unread. Only cancellation makes gRPC
+ * release a response that it has partly sent. The lock of the call may be held by any thread. */
+static void abort_call(struct watch_orphan_owner *owner)
+{
+    struct watch_call *call = NK_CONTAINER_OF(owner, struct watch_call, orphans);
+    (void)grpc_call_cancel_with_status(call->call, GRPC_STATUS_RESOURCE_EXHAUSTED,
+                                       "OVERLOADED: the client is not reading the stream", NULL);
 }
 
 static void free_response(struct watch_call *call, struct response *response)
 {
     if (response->watch != NULL) {
-        gateway_watch_consumed(call->frontend->gateway, &response->watch->base, response->size);
-    } else {
-        call->orphaned_bytes -= response->size;
-        atomic_fetch_sub(&call->frontend->orphaned_bytes, response->size);
+        gateway_watch_consumed(call->frontend->gateway, &response->watch->base,
+                               response->body.size);
     }
+    watch_orphan_remove(&response->orphan);
     nk_list_remove(&response->link);
     grpc_slice_unref(response->prefix);
     watch_response_deinit(&response->body);
@@ -332,7 +328,6 @@ static void flush_and_unlock(struct watch_call *call)
         return;
     }
     struct gateway_grpc *frontend = call->frontend;
-    NK_ASSERT(call->orphaned_bytes == 0);
     connections_credit(call->connection, -call->credit_bytes);
     (void)pthread_mutex_destroy(&call->lock);
     nk_map_deinit(&call->by_id);
@@ -389,26 +384,6 @@ static void queue_response(struct gateway_watch *base, const struct watch_respon
     flush_and_unlock(call);
 }
 
-/* Returns whether orphaned responses use too much memory. The limit does not apply at shutdown,
- * because the process is about to exit and the responses end with the final tokens. */
-static bool has_too_many_orphans(struct gateway_grpc *frontend)
-{
-    return atomic_load(&frontend->orphaned_bytes) >
-               frontend->options.watch_bytes_max / ORPHANED_DIVISOR &&
-           !atomic_load(&frontend->stopping);
-}
-
-/* Cancels the call if its client has left too many orphaned responses unread. Only cancellation
- * makes gRPC release a response that it has partly sent. */
-static void limit_orphaned_bytes(struct watch_call *call)
-{
-    static const char text[] = "OVERLOADED: the client is not reading the stream";
-    if (call->orphaned_bytes > CALL_ORPHANED_BYTES_MAX && has_too_many_orphans(call->frontend)) {
-        finish_call(call, NK_BUSY, text);
-        (void)grpc_call_cancel_with_status(call->call, GRPC_STATUS_RESOURCE_EXHAUSTED, text, NULL);
-    }
-}
-
 static void watch_closed(struct gateway_watch *base, enum nk_err err)
 {
     struct key_watch *watch = NK_CONTAINER_OF(base, struct key_watch, base);
@@ -419,8 +394,7 @@ static void watch_closed(struct gateway_watch *base, enum nk_err err)
     nk_list_remove(&watch->ready_link);
     uint64_t key = watch->id ^ call->id_salt;
     (void)nk_map_remove(&call->by_id, nk_map_key_u64(&key));
-    if (gateway_watch_is_resumable(err) && call->state < CALL_FINISHING &&
-        !has_too_many_orphans(call->frontend)) {
+    if (gateway_watch_is_resumable(err) && call->state < CALL_FINISHING) {
         NK_LIST_FOR_EACH_SAFE (struct response, response, &watch->responses, link) {
             orphan_response(call, response);
             nk_list_remove(&response->link);
@@ -441,7 +415,6 @@ static void watch_closed(struct gateway_watch *base, enum nk_err err)
         orphan_response(call, ending);
         nk_list_append(&call->endings, &ending->link);
     }
-    limit_orphaned_bytes(call);
     nk_free(watch);
     flush_and_unlock(call);
 }
@@ -468,6 +441,7 @@ struct watch_call *watch_call_start(const struct rpc_incoming *incoming, bool is
     nk_list_init(&call->ready);
     nk_list_init(&call->endings);
     nk_map_init(&call->by_id);
+    watch_orphan_owner_init(&call->orphans, gateway_watch_orphans(frontend->gateway), abort_call);
     frontend->watch_call_count++;
     watch_call_credit(call, CALL_CREDIT_BYTES);
     rpc_receive_close(call->call, &call->canceled, &call->closed_tag);

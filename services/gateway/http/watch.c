@@ -9,10 +9,12 @@
 
 #include "services/gateway/http/call.h"
 #include "services/gateway/http/watch_format.h"
+#include "services/gateway/request/watch_orphans.h"
 
 struct queued_response {
-    struct nk_mpsc_node node;
+    struct nk_list link;
     struct watch_response body;
+    struct watch_orphan orphan;
 };
 
 struct event_stream {
@@ -29,38 +31,38 @@ struct event_stream {
     struct nk_http_exchange *exchange;
     struct nk_http_stream *stream;
 
-    struct nk_mpsc queue;
-
-    /* The responses that the HTTP thread has taken from `queue`, oldest first. */
-    struct nk_mpsc_node *taken;
-
-    /* The response that the HTTP thread is encoding with `writer`, or NULL. */
+    /* The first of `responses` while the HTTP thread is encoding it with `writer`, or NULL. */
     struct queued_response *current;
     struct http_watch_writer writer;
+    struct watch_orphan_owner orphans;
 
-    /* Set when the watch has closed, after `err` and `text` have been written. */
-    _Atomic bool has_ended;
+    /* Protects the remaining fields. */
+    pthread_mutex_t lock;
+
+    /* The unsent responses, oldest first. */
+    struct nk_list responses;
+
+    /* Set when the HTTP stream has closed. */
+    bool is_closed;
+
+    /* Set when the watch has closed, after which `err` and `text` do not change. */
+    bool has_ended;
     enum nk_err err;
     char text[GATEWAY_TEXT_BYTES_MAX];
 };
 
-/* Returns the oldest queued response, which the caller must free, or NULL. */
-static struct queued_response *dequeue_response(struct event_stream *events)
-{
-    struct nk_mpsc_node *node =
-        events->taken != NULL ? events->taken : nk_mpsc_take_all(&events->queue);
-    if (node == NULL) {
-        return NULL;
-    }
-    events->taken = node->next;
-    return NK_CONTAINER_OF(node, struct queued_response, node);
-}
-
 static void free_response(struct queued_response *response)
 {
-    if (response != NULL) {
-        watch_response_deinit(&response->body);
-        nk_free(response);
+    nk_list_remove(&response->link);
+    watch_orphan_remove(&response->orphan);
+    watch_response_deinit(&response->body);
+    nk_free(response);
+}
+
+static void free_responses(struct event_stream *events)
+{
+    NK_LIST_FOR_EACH_SAFE (struct queued_response, response, &events->responses, link) {
+        free_response(response);
     }
 }
 
@@ -69,11 +71,8 @@ static void unref_event_stream(struct event_stream *events)
     if (atomic_fetch_sub(&events->ref_count, 1) > 1) {
         return;
     }
-    struct queued_response *response;
-    while ((response = dequeue_response(events)) != NULL) {
-        free_response(response);
-    }
-    free_response(events->current);
+    free_responses(events);
+    (void)pthread_mutex_destroy(&events->lock);
     nk_buf_deinit(&events->request);
     nk_free(events);
 }
@@ -83,32 +82,39 @@ static void unref_event_stream(struct event_stream *events)
 static bool read_next_chunk(void *ctx, struct nk_buf *out)
 {
     struct event_stream *events = ctx;
-
-    /* Load the flag first, so that the queue is complete if the flag is set. */
-    bool has_ended = atomic_load(&events->has_ended);
-    if (events->current == NULL && (!has_ended || gateway_watch_is_resumable(events->err))) {
-        events->current = dequeue_response(events);
-        if (events->current != NULL) {
-            http_watch_writer_init(&events->writer, &events->current->body, events->keys_only);
-        }
-    }
     if (events->current == NULL) {
-        if (has_ended) {
-            http_watch_write_error(events->err, events->text, out);
+        (void)pthread_mutex_lock(&events->lock);
+        bool has_ended = events->has_ended;
+        if (!has_ended || gateway_watch_is_resumable(events->err)) {
+            events->current = NK_LIST_FIRST(struct queued_response, &events->responses, link);
         }
-        return !has_ended;
+        (void)pthread_mutex_unlock(&events->lock);
+        if (events->current == NULL) {
+            if (has_ended) {
+                http_watch_write_error(events->err, events->text, out);
+            }
+            return !has_ended;
+        }
+        http_watch_writer_init(&events->writer, &events->current->body, events->keys_only);
     }
     if (http_watch_write_chunk(&events->writer, out)) {
         gateway_watch_consumed(events->gateway, &events->watch, events->current->body.size);
+        (void)pthread_mutex_lock(&events->lock);
         free_response(events->current);
+        (void)pthread_mutex_unlock(&events->lock);
         events->current = NULL;
     }
     return true;
 }
 
+/* Removes the orphans at once, because the stream must not be aborted after this callback. */
 static void handle_stream_closed(void *ctx)
 {
     struct event_stream *events = ctx;
+    (void)pthread_mutex_lock(&events->lock);
+    events->is_closed = true;
+    free_responses(events);
+    (void)pthread_mutex_unlock(&events->lock);
     gateway_watch_close(events->gateway, &events->watch);
     unref_event_stream(events);
 }
@@ -137,14 +143,40 @@ static void start_event_stream(struct event_stream *events)
 static void queue_watch_response(struct gateway_watch *watch, const struct watch_response *body)
 {
     struct event_stream *events = NK_CONTAINER_OF(watch, struct event_stream, watch);
-    struct queued_response *response = nk_alloc(sizeof *response);
+    struct queued_response *response = nk_alloc_zero(1, sizeof *response);
     response->body = watch_response_clone(body);
-    (void)nk_mpsc_push(&events->queue, &response->node);
+    nk_list_init(&response->link);
+    (void)pthread_mutex_lock(&events->lock);
+    nk_list_append(&events->responses, &response->link);
+    (void)pthread_mutex_unlock(&events->lock);
     if (events->exchange != NULL) {
         start_event_stream(events);
     } else if (events->stream != NULL) {
         events->stream->wake(events->stream);
     }
+}
+
+static void abort_event_stream(struct watch_orphan_owner *owner)
+{
+    struct event_stream *events = NK_CONTAINER_OF(owner, struct event_stream, orphans);
+    events->stream->abort(events->stream);
+}
+
+static void end_event_stream(struct event_stream *events, enum nk_err err)
+{
+    watch_orphan_owner_init(&events->orphans, gateway_watch_orphans(events->gateway),
+                            abort_event_stream);
+    (void)pthread_mutex_lock(&events->lock);
+    events->has_ended = true;
+    events->err = err;
+    memcpy(events->text, events->watch.text, sizeof events->text);
+    if (!events->is_closed) {
+        NK_LIST_FOR_EACH (struct queued_response, response, &events->responses, link) {
+            watch_orphan_add(&response->orphan, &events->orphans, &response->body);
+        }
+    }
+    (void)pthread_mutex_unlock(&events->lock);
+    events->stream->release(events->stream);
 }
 
 /* Also runs on the HTTP thread if the gateway rejects the watch immediately. */
@@ -154,10 +186,7 @@ static void handle_watch_closed(struct gateway_watch *watch, enum nk_err err)
     if (events->exchange != NULL) {
         http_call_respond_error(events->exchange, err, watch->text);
     } else if (events->stream != NULL) {
-        events->err = err;
-        memcpy(events->text, watch->text, sizeof events->text);
-        atomic_store(&events->has_ended, true);
-        events->stream->release(events->stream);
+        end_event_stream(events, err);
     }
     unref_event_stream(events);
 }
@@ -166,7 +195,8 @@ void http_watch_serve(struct gateway *gateway, struct nk_http_exchange *exchange
 {
     struct event_stream *events = nk_alloc_zero(1, sizeof *events);
     atomic_init(&events->ref_count, 1);
-    nk_mpsc_init(&events->queue);
+    events->lock = (pthread_mutex_t)PTHREAD_MUTEX_INITIALIZER;
+    nk_list_init(&events->responses);
     struct http_header last_event_id;
     last_event_id.value = exchange->ops->header(exchange, "Last-Event-ID", &last_event_id.count);
     struct nk_text reason;

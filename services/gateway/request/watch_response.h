@@ -29,6 +29,9 @@ struct watch_buffer {
     uint64_t hash;
     uint32_t use_counts[WATCH_BUFFER_USE_COUNT];
 
+    /* This field is private to watch_orphans.c. */
+    uint32_t orphan_count;
+
     size_t size;
     uint8_t data[];
 };

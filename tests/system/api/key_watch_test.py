@@ -355,10 +355,10 @@ class Frontends(Watches, harness.NodeTest):
         self.assertIn("resume the watch", streams[0].details())
         self.assertTrue(token)
 
-    def test_the_unread_responses_of_ended_watches_are_limited(self):
+    def test_ended_watches_that_share_an_unread_response_keep_their_status(self):
         client = self.connect(SMALL_WINDOW)
         token = self.add_user("stalled", "--read", "ended")
-        streams = [self.watch(client, token, key=b"ended") for _ in range(80)]
+        streams = [self.watch(client, token, key=b"ended") for _ in range(150)]
         for stream in streams:
             read_until_synced(stream)
         event_count = self.node.metric("gateway_key_watch_events_total", "gateway")
@@ -367,10 +367,7 @@ class Frontends(Watches, harness.NodeTest):
                          event_count + len(streams), "the event to be sent")
         self.secrets.user(self.node, "set", "stalled", "--read", "other")
         self.wait_for_open_watches(0)
-
-        # The limit of 64 MiB has room for 63 responses.
-        self.assertEqual(sorted(map(final_status, streams)),
-                         ["PERMISSION_DENIED"] * 63 + ["RESOURCE_EXHAUSTED"] * 17)
+        self.assertEqual(set(map(final_status, streams)), {"PERMISSION_DENIED"})
 
     def test_watches_need_and_can_lose_permission(self):
         token = self.add_user("alice", "--read", "a/", "--read", "b/")
@@ -463,6 +460,36 @@ class RemoteClient(Watches, unittest.TestCase):
             bytes(MIB)
         call = self.client.channel.stream_stream("/norikv.v1.Kv/MultiWatch")
         self.assertEqual(final_status(call(iter([padded] * 340), timeout=harness.TIMEOUT_S)), "OK")
+
+
+class SmallGateway(Watches, unittest.TestCase):
+    """The gateway has about 6 MiB for the unsent responses of ended watches."""
+
+    def setUp(self):
+        self.node = harness.Node(harness.make_directory(self.id().rpartition(".")[2]), *FLAGS,
+                                 *keys.settings(memory__limit_bytes=512 * MIB)).start()
+        self.addCleanup(self.node.kill)
+        self.client = self.connect()
+
+    def test_the_oldest_unread_responses_of_ended_watches_are_discarded(self):
+        # A value of zeros has 6 MiB in JSON, which is more than the socket buffers hold.
+        events = self.event_stream("key=http")
+        events.until_synced()
+        self.client.put(key=b"http", value=bytes(MIB))
+
+        # Each further stalled watch makes the gateway end an earlier one.
+        client = self.connect(SMALL_WINDOW)
+        names = [b"%d" % number for number in range(16)]
+        streams = [self.watch(client, key=name) for name in names]
+        for stream in streams:
+            read_until_synced(stream)
+        for name in names:
+            self.client.put(key=name, value=bytes(MIB))
+        self.assertEqual(len(read_events(streams[-1], 1)), 1)
+        with self.assertRaises((http.client.IncompleteRead, ConnectionError)):
+            events.response.read()
+        outcomes = {(bool(final_token(stream)), stream.code().name) for stream in streams[:9]}
+        self.assertEqual(outcomes, {(False, "RESOURCE_EXHAUSTED"), (True, "RESOURCE_EXHAUSTED")})
 
 
 class Interruptions(Watches, unittest.TestCase):

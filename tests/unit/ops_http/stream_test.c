@@ -159,6 +159,21 @@ Test(stream, an_idle_stream_outlives_the_request_timeout)
     (void)close(subject.fd);
 }
 
+Test(stream, a_released_stream_that_is_not_being_read_can_be_aborted)
+{
+    fixture_open(&fixture, &(struct fixture_limits){0});
+    size_t size = 32 * NK_MIB;
+    char *chunk = memset(nk_alloc_zero(size + 1, 1), 'x', size);
+    struct subject subject;
+    cr_assert_eq(start_stream(&subject, chunk), 200);
+    await_count(&subject.chunk_count, 1);
+    nk_free(chunk);
+    end_stream(&subject, "last");
+    subject.stream->abort(subject.stream);
+    await_count(&subject.closed_count, 1);
+    (void)close(subject.fd);
+}
+
 Test(stream, a_client_that_does_not_read_cannot_block_shutdown)
 {
     fixture_open(&fixture, &(struct fixture_limits){0});
