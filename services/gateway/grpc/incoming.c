@@ -69,6 +69,13 @@ static bool can_admit_public_stream(const struct rpc_incoming *incoming)
            (host_count < count_max / 2 || nk_endpoint_is_localhost(&incoming->peer));
 }
 
+bool rpc_host_is_full(const struct nk_host_table *hosts, const struct nk_endpoint *peer,
+                      size_t count_max)
+{
+    return nk_host_table_count(hosts, peer) >= count_max - count_max / 4 &&
+           !nk_endpoint_is_localhost(peer);
+}
+
 bool rpc_incoming_admit(struct rpc_incoming *incoming, bool ok)
 {
     struct gateway_grpc *frontend = incoming->endpoint->frontend;
@@ -89,13 +96,21 @@ bool rpc_incoming_admit(struct rpc_incoming *incoming, bool ok)
         rpc_reply(frontend, incoming->call, NULL, NK_BUSY, text);
         return false;
     }
-    bool admitted =
-        rpc_admit(frontend, incoming->call, !method->has_payload || incoming->payload != NULL);
-    if (admitted && method->public_stream) {
+    if (rpc_host_is_full(&frontend->calls_by_host, &incoming->peer,
+                         frontend->options.inflight_max)) {
+        rpc_reply(frontend, incoming->call, NULL, NK_BUSY,
+                  "OVERLOADED: this client host has too many calls in progress");
+        return false;
+    }
+    if (!rpc_admit(frontend, incoming->call, !method->has_payload || incoming->payload != NULL)) {
+        return false;
+    }
+    (void)nk_host_table_acquire(&frontend->calls_by_host, &incoming->peer);
+    if (method->public_stream) {
         frontend->public_count++;
         (void)nk_host_table_acquire(&frontend->public_by_host, &incoming->peer);
     }
-    return admitted;
+    return true;
 }
 
 void rpc_incoming_finish(struct rpc_incoming *incoming)
@@ -103,6 +118,7 @@ void rpc_incoming_finish(struct rpc_incoming *incoming)
     struct gateway_grpc *frontend = incoming->endpoint->frontend;
     NK_ASSERT(frontend->open_count > 0);
     frontend->open_count--;
+    nk_host_table_release(&frontend->calls_by_host, &incoming->peer);
     if (incoming->endpoint->method->public_stream) {
         frontend->public_count--;
         nk_host_table_release(&frontend->public_by_host, &incoming->peer);

@@ -112,6 +112,10 @@ struct gateway_grpc {
     /* The following fields belong to the completion queue thread. */
     size_t open_count;
 
+    /* The calls of each client host that rpc_incoming_admit has admitted, and its watch calls. */
+    struct nk_host_table calls_by_host;
+    struct nk_host_table watch_calls_by_host;
+
     /* The number of open streams that require no credentials. They are included in `open_count`. */
     size_t public_count;
 
@@ -189,6 +193,11 @@ bool rpc_incoming_admit(struct rpc_incoming *incoming, bool ok);
 /* Admits a call that was not requested with rpc_incoming_request. Returns false if the call was
  * rejected and released. */
 bool rpc_admit(struct gateway_grpc *frontend, grpc_call *call, bool is_complete);
+
+/* Returns whether the host of `peer` has used up its share of `count_max` calls. The last quarter
+ * is reserved for other hosts, except that localhost has no limit. */
+bool rpc_host_is_full(const struct nk_host_table *hosts, const struct nk_endpoint *peer,
+                      size_t count_max);
 
 /* Removes a call admitted by rpc_incoming_admit from the counts of open calls. */
 void rpc_incoming_finish(struct rpc_incoming *incoming);

@@ -41,8 +41,10 @@ static struct watch_call *admit_watch_call(struct rpc_incoming *incoming, bool o
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
     enum nk_err err = NK_OK;
-    if (frontend->watch_call_count >=
-        nk_min_size(GATEWAY_GRPC_WATCH_CALLS_MAX, frontend->options.inflight_max / 2)) {
+    size_t count_max =
+        nk_min_size(GATEWAY_GRPC_WATCH_CALLS_MAX, frontend->options.inflight_max / 2);
+    if (frontend->watch_call_count >= count_max ||
+        rpc_host_is_full(&frontend->watch_calls_by_host, &incoming->peer, count_max)) {
         err = NK_BUSY;
         nk_text_add(&text, "OVERLOADED: too many watch calls are open; use MultiWatch to share a "
                            "call among watches");

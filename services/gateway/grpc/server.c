@@ -129,6 +129,8 @@ enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options,
     /* The server holds the first reference. */
     atomic_init(&frontend->ref_count, 1);
     rpc_unary_init(&frontend->unary, options);
+    nk_host_table_init(&frontend->calls_by_host, sizeof(struct nk_host));
+    nk_host_table_init(&frontend->watch_calls_by_host, sizeof(struct nk_host));
     nk_host_table_init(&frontend->public_by_host, sizeof(struct nk_host));
     nk_list_init(&frontend->health_watches);
     frontend->view = grpc_empty_slice();
@@ -222,6 +224,8 @@ void gateway_grpc_close(struct gateway_grpc **frontend_pointer)
         (void)poll_completion_queue(frontend);
     }
     rpc_unary_deinit(&frontend->unary);
+    nk_host_table_deinit(&frontend->calls_by_host);
+    nk_host_table_deinit(&frontend->watch_calls_by_host);
     nk_host_table_deinit(&frontend->public_by_host);
     grpc_slice_unref(frontend->view);
     grpc_server_destroy(frontend->server);

@@ -202,9 +202,22 @@ static void handle_admission(struct gateway_admission_ticket *ticket,
 static void release_ticket(struct call *call)
 {
     struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
-    enum nk_err err = call->request.partly_unavailable ? NK_UNAVAILABLE : call->request.err;
-    gateway_admission_release(&frontend->unary.admission, &call->ticket, err,
+    gateway_admission_release(&frontend->unary.admission, &call->ticket, NK_CANCELLED,
                               nk_mono_us(&frontend->options.clock));
+}
+
+/* Records that the response is being sent. A rejected call stops counting as open at once, because
+ * a client that does not read its socket could otherwise fill the limit with rejections. */
+static void account_for_send(struct call *call)
+{
+    struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
+    if (call->ticket.state != ADMISSION_RUNNING) {
+        rpc_incoming_finish(&call->incoming);
+        return;
+    }
+    enum nk_err err = call->request.partly_unavailable ? NK_UNAVAILABLE : call->request.err;
+    gateway_admission_begin_send(&frontend->unary.admission, &call->ticket, err,
+                                 nk_mono_us(&frontend->options.clock));
 }
 
 /* ---- Responses ---- */
@@ -280,7 +293,7 @@ static void send_queued_responses(struct rpc_unary *unary)
         struct call *call = NK_CONTAINER_OF(node, struct call, response_node);
         send_response(call);
         connections_end_write(call->connection);
-        release_ticket(call);
+        account_for_send(call);
     }
     atomic_fetch_sub(&unary->unanswered_count, count);
 }
@@ -345,7 +358,10 @@ static void call_release_if_done(struct call *call)
     }
     rpc_incoming_release(&call->incoming);
     grpc_call_unref(call->incoming.call);
-    rpc_incoming_finish(&call->incoming);
+    if (call->ticket.state == ADMISSION_SENDING) {
+        release_ticket(call);
+        rpc_incoming_finish(&call->incoming);
+    }
     call_recycle(frontend, call);
     rpc_queue_unref(frontend);
 }

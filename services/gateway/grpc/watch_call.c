@@ -62,6 +62,7 @@ enum call_state {
 struct watch_call {
     struct gateway_grpc *frontend;
     grpc_call *call;
+    struct nk_endpoint peer;
     bool is_multiplexed;
     struct rpc_tag closed_tag;
     struct rpc_tag sent_tag;
@@ -360,6 +361,8 @@ static void call_closed(struct rpc_tag *tag, bool ok)
     struct watch_call *call = NK_CONTAINER_OF(tag, struct watch_call, closed_tag);
     call->frontend->open_count--;
     call->frontend->watch_call_count--;
+    nk_host_table_release(&call->frontend->calls_by_host, &call->peer);
+    nk_host_table_release(&call->frontend->watch_calls_by_host, &call->peer);
     lock_call(call);
     call->is_closed = true;
     if (call->has_drained) {
@@ -428,6 +431,7 @@ struct watch_call *watch_call_start(const struct rpc_incoming *incoming, bool is
     *call = (struct watch_call){
         .frontend = frontend,
         .call = incoming->call,
+        .peer = incoming->peer,
         .is_multiplexed = is_multiplexed,
         .closed_tag.event = call_closed,
         .sent_tag.event = batch_sent,
@@ -443,6 +447,7 @@ struct watch_call *watch_call_start(const struct rpc_incoming *incoming, bool is
     nk_map_init(&call->by_id);
     watch_orphan_owner_init(&call->orphans, gateway_watch_orphans(frontend->gateway), abort_call);
     frontend->watch_call_count++;
+    (void)nk_host_table_acquire(&frontend->watch_calls_by_host, &call->peer);
     watch_call_credit(call, CALL_CREDIT_BYTES);
     rpc_receive_close(call->call, &call->canceled, &call->closed_tag);
     lock_call(call);

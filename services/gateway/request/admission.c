@@ -29,7 +29,8 @@ struct admission_connection {
     size_t running_units;
     size_t running_cost;
 
-    /* The number and the total size of the running and waiting requests. */
+    /* The number of tickets that have not been released, and the total size of the running and
+     * waiting requests. */
     size_t call_count;
     size_t bytes;
 };
@@ -82,7 +83,7 @@ static void decay_arrivals(struct gateway_admission *admission)
         connection->arrival_count /= 2;
         admission->arrival_count += connection->arrival_count;
         admission->arrival_squares += connection->arrival_count * connection->arrival_count;
-        if (connection->arrival_count == 0 && connection->running_units == 0) {
+        if (connection->arrival_count == 0 && connection->call_count == 0) {
             NK_ASSERT(nk_list_empty(&connection->waiting));
             (void)nk_map_remove(&admission->connections,
                                 nk_bytes_of(&connection->peer, sizeof connection->peer));
@@ -154,7 +155,7 @@ static bool needs_reserve(const struct gateway_admission *admission,
 static bool needs_reserved_call(const struct gateway_admission *admission,
                                 const struct gateway_admission_ticket *ticket)
 {
-    return admission->running_count + admission->waiting_count >=
+    return admission->running_count + admission->waiting_count + admission->sending_count >=
                admission->limits.calls_max - admission->limits.calls_max / 8 &&
            ticket->connection->call_count >= ADMISSION_LIGHT_UNITS;
 }
@@ -237,13 +238,15 @@ void gateway_admission_request(struct gateway_admission *admission,
     }
 }
 
-/* Removes a running or waiting ticket from all totals. */
+/* Removes a ticket from all totals. */
 static void remove_ticket(struct gateway_admission *admission,
                           struct gateway_admission_ticket *ticket)
 {
     nk_list_remove(&ticket->link);
     if (ticket->state == ADMISSION_WAITING) {
         admission->waiting_count--;
+    } else if (ticket->state == ADMISSION_SENDING) {
+        admission->sending_count--;
     } else {
         ticket->connection->running_units -= units_of(ticket);
         ticket->connection->running_cost -= ticket->cost;
@@ -287,6 +290,18 @@ void gateway_admission_release(struct gateway_admission *admission,
     }
     remove_ticket(admission, ticket);
     start_waiting_tickets(admission, ticket->connection, now_us);
+}
+
+void gateway_admission_begin_send(struct gateway_admission *admission,
+                                  struct gateway_admission_ticket *ticket, enum nk_err err,
+                                  uint64_t now_us)
+{
+    NK_ASSERT(ticket->state == ADMISSION_RUNNING);
+    gateway_admission_release(admission, ticket, err, now_us);
+    ticket->state = ADMISSION_SENDING;
+    ticket->bytes = 0;
+    ticket->connection->call_count++;
+    admission->sending_count++;
 }
 
 void gateway_admission_refresh(struct gateway_admission *admission, uint64_t now_us)

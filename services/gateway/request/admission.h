@@ -47,6 +47,9 @@ enum gateway_admission_state {
     ADMISSION_RELEASED,
     ADMISSION_WAITING,
     ADMISSION_RUNNING,
+
+    /* The request has completed, but occupies a call until its response has been sent. */
+    ADMISSION_SENDING,
 };
 
 /* The admission state of one request. The caller owns the ticket and may read `state`. */
@@ -75,15 +78,17 @@ struct gateway_admission_limits {
     /* The number of requests and batch operations that the gateway can have in flight. */
     size_t units_max;
 
-    /* The number and the total size of the running and waiting requests. */
+    /* The number of tickets that have not been released, and the total size of the running and
+     * waiting requests. */
     size_t calls_max;
     size_t bytes_max;
 };
 
 struct gateway_admission {
-    /* The number of tickets in each state. The caller may read these two fields. */
+    /* The number of tickets in each state. The caller may read these three fields. */
     size_t running_count;
     size_t waiting_count;
+    size_t sending_count;
     gateway_admission_callback *decided;
     struct gateway_admission_limits limits;
 
@@ -123,11 +128,17 @@ void gateway_admission_request(struct gateway_admission *admission,
                                struct gateway_admission_ticket *ticket,
                                const struct gateway_request *request, uint64_t now_us);
 
-/* Releases a running or waiting ticket, and decides on the tickets that were waiting for it.
+/* Releases a ticket, and decides on the tickets that were waiting for it.
  * `err` is the result of the request. Does nothing if the ticket has already been released. */
 void gateway_admission_release(struct gateway_admission *admission,
                                struct gateway_admission_ticket *ticket, enum nk_err err,
                                uint64_t now_us);
+
+/* Releases everything that a running ticket holds except its call, which a client could otherwise
+ * keep without a limit by not reading the response. The ticket must still be released. */
+void gateway_admission_begin_send(struct gateway_admission *admission,
+                                  struct gateway_admission_ticket *ticket, enum nk_err err,
+                                  uint64_t now_us);
 
 /* Releases the cost of the work that the running batches and scans have completed, and decides on
  * the tickets that were waiting for it. The event loop does not announce that progress, so call

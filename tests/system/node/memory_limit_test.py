@@ -10,13 +10,14 @@ import http.client
 import os
 import pathlib
 import re
+import struct
 import subprocess
 import sys
 import time
 
 import grpc
 
-from support import clients, harness
+from support import clients, harness, http2
 from support.cluster import Cluster
 
 MIB = 1 << 20
@@ -104,6 +105,36 @@ class Limit(Reader):
         for node in nodes:
             self.expect_within_limit(node)
             self.assertEqual(node.metric("shardhost_dropped_replies_total"), 0)
+
+    def leave_responses_unread(self, node, count, source=None):
+        """Sends `count` gets on a new connection that grants no flow control window."""
+        connection = http2.Connection(node.rpc_address, source)
+        self.addCleanup(connection.close, reset=True)
+        connection.send(http2.frame(http2.SETTINGS, 0, 0,
+                                    struct.pack(">HI", http2.INITIAL_WINDOW_SIZE, 0)))
+        for first in range(0, count, 30):
+            connection.send(b"".join(
+                http2.call(2 * number + 1, "/norikv.v1.Kv/Get", http2.message(b"\x0a\x01k"))
+                for number in range(first, first + 30)))
+            harness.wait_for(lambda first=first: connection.pump() or first + 30 == len(
+                {stream for kind, _, stream, _ in connection.frames if kind == http2.HEADERS}),
+                "the headers of the responses")
+
+    def test_unread_responses_do_not_lock_out_other_clients(self):
+        node = self.new_node(*LIMIT_FLAGS).start()
+        client = clients.connect(self, node.rpc_address)
+        clients.retry(lambda: client.put(key=b"k", value=b"v"))
+        for _ in range(3):
+            self.leave_responses_unread(node, 720)
+        self.assertEqual(client.get(key=b"k").value, b"v")
+
+        # These connections are light enough to use the reserve, but belong to one remote host.
+        node.kill()
+        client = clients.connect(self, node.start().rpc_address)
+        clients.retry(lambda: client.get(key=b"k"))
+        for _ in range(72):
+            self.leave_responses_unread(node, 30, "127.0.0.2")
+        self.assertEqual(client.get(key=b"k").value, b"v")
 
     def test_http_responses_wait_for_memory(self):
         node = self.new_node("--total-shards", "8", "--set", "limits.request_timeout_ms=60000",

@@ -207,6 +207,27 @@ Test(gateway_admission, heavy_connections_leave_calls_for_light_connections)
     cr_expect(starts(LIGHT_PORT, GATEWAY_OP_GET, LONG_US));
 }
 
+Test(gateway_admission, an_unsent_response_occupies_its_call)
+{
+    admission.limits.calls_max = 256;
+    while (ticket_count < 1000 && starts(HEAVY_PORT, GATEWAY_OP_GET, LONG_US)) {
+        gateway_admission_begin_send(&admission, &tickets[ticket_count - 1], NK_OK, now_us);
+    }
+    cr_expect_eq(admission.sending_count, 224);
+    gateway_admission_release(&admission, &tickets[0], NK_OK, now_us);
+    cr_expect(starts(HEAVY_PORT, GATEWAY_OP_GET, LONG_US));
+
+    /* The connection outlives the decay of its arrival count. */
+    gateway_admission_begin_send(&admission, &tickets[ticket_count - 1], NK_OK, now_us);
+    struct gateway_admission_ticket *light =
+        request(LIGHT_PORT, GATEWAY_OP_GET, (struct nk_bytes){0}, LONG_US);
+    for (size_t i = 0; i < 30000; i++) {
+        cr_assert_eq(light->state, ADMISSION_RUNNING);
+        gateway_admission_release(&admission, light, NK_OK, now_us);
+        gateway_admission_request(&admission, light, light->request, now_us);
+    }
+}
+
 Test(gateway_admission, the_deadline_is_checked_after_waiting)
 {
     while (starts(HEAVY_PORT, GATEWAY_OP_SCAN, LATENCY_US)) {
