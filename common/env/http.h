@@ -125,8 +125,8 @@ struct nk_http_exchange_ops {
      * large response. `build` is called exactly once, even if the client has disconnected, and must
      * call respond() or respond_error(). May be called on any thread, but not from begin().
      *
-     * If clients have left too much data unread, the server discards a large response. It then
-     * returns 429 for a GET or HEAD request, and closes the connection for any other request. */
+     * The server never discards a response, so the handler must limit the memory of its unsent
+     * responses with the `finished` callback. */
     void (*defer)(struct nk_http_exchange *exchange,
                   void (*build)(struct nk_http_exchange *exchange));
 };

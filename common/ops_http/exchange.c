@@ -7,6 +7,7 @@
 #include "common/base/units.h"
 #include "common/service/json.h"
 
+#include "json_body.h"
 #include "link.h"
 #include "stream.h"
 
@@ -77,13 +78,17 @@ static void send_reply(struct exchange *exchange, const struct nk_http_response 
 
 static void respond(struct nk_http_exchange *base, const struct nk_http_response *reply)
 {
-    /* The cast is safe because MHD_RESPMEM_MUST_COPY only reads the buffer. */
-    struct MHD_Response *response = MHD_create_response_from_buffer(
-        reply->body.size, (void *)(uintptr_t)reply->body.data, MHD_RESPMEM_MUST_COPY);
+    struct MHD_Response *response = NULL;
+    if (reply->content_type != NULL && strcmp(reply->content_type, "application/json") == 0) {
+        response = json_body_create_response(reply->body);
+    }
+    if (response == NULL) {
+        /* The cast is safe because MHD_RESPMEM_MUST_COPY only reads the buffer. */
+        response = MHD_create_response_from_buffer(
+            reply->body.size, (void *)(uintptr_t)reply->body.data, MHD_RESPMEM_MUST_COPY);
+    }
     NK_ASSERT(response != NULL);
-    struct exchange *exchange = (struct exchange *)base;
-    exchange->response_bytes = reply->body.size;
-    send_reply(exchange, reply, response);
+    send_reply((struct exchange *)base, reply, response);
 }
 
 static struct nk_http_stream *respond_stream(struct nk_http_exchange *base,
@@ -153,13 +158,6 @@ void exchange_build_response(struct exchange *exchange)
     exchange->stage = EXCHANGE_BUILDING;
     build(&exchange->base);
     NK_ASSERT(exchange->response != NULL);
-}
-
-void exchange_discard_response(struct exchange *exchange)
-{
-    NK_ASSERT(exchange->stage == EXCHANGE_BUILDING);
-    MHD_destroy_response(exchange->response);
-    exchange->response = NULL;
 }
 
 struct exchange *exchange_new(struct exchanges *all, struct MHD_Connection *connection,

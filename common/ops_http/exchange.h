@@ -81,7 +81,6 @@ struct exchange {
     struct MHD_Response *response;
     unsigned status;
     bool is_streamed;
-    size_t response_bytes;
 
     /* The callback of defer() until it has been called. */
     void (*build)(struct nk_http_exchange *exchange);
@@ -99,9 +98,6 @@ bool exchange_has_response(const struct exchange *exchange);
 
 /* Calls the callback of defer(), which produces the response. */
 void exchange_build_response(struct exchange *exchange);
-
-/* Destroys the response that exchange_build_response produced, so that another can be set. */
-void exchange_discard_response(struct exchange *exchange);
 
 /* Sends a response, taking ownership of the memory in `body` and leaving it empty. */
 void exchange_respond_owned(struct exchange *exchange, unsigned status, const char *content_type,

@@ -3,11 +3,7 @@
 #include <sys/socket.h>
 
 #include "common/base/alloc.h"
-#include "common/base/assert.h"
 #include "common/base/units.h"
-
-/* Responses up to this size are bounded by the number of connections instead of the budget. */
-#define SMALL_RESPONSE_BYTES ((size_t)(64 * NK_KIB))
 
 struct link *link_new(struct MHD_Connection *connection, struct nk_list *queue, int fd,
                       uint64_t now_us)
@@ -30,35 +26,6 @@ void link_free(struct link **link)
     nk_free((*link)->target);
     nk_free(*link);
     *link = NULL;
-}
-
-static bool host_budget_is_full(const struct link *link)
-{
-    return link->host->response_bytes >= link->budget->bytes_max / 2 &&
-           !nk_endpoint_is_localhost(&link->peer);
-}
-
-bool link_reserve_response(struct link *link, size_t size)
-{
-    NK_ASSERT(link->reserved_bytes == 0);
-    if (size <= SMALL_RESPONSE_BYTES) {
-        return true;
-    }
-    struct response_budget *budget = link->budget;
-    if (budget->bytes >= budget->bytes_max || host_budget_is_full(link)) {
-        return false;
-    }
-    link->reserved_bytes = size;
-    budget->bytes += size;
-    link->host->response_bytes += size;
-    return true;
-}
-
-void link_release_response(struct link *link)
-{
-    link->budget->bytes -= link->reserved_bytes;
-    link->host->response_bytes -= link->reserved_bytes;
-    link->reserved_bytes = 0;
 }
 
 void link_set_target(struct link *link, const char *target)

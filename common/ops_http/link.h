@@ -22,13 +22,6 @@ struct MHD_Connection;
 struct host {
     struct nk_host links;
     size_t body_bytes;
-    size_t response_bytes;
-};
-
-/* Limits the memory of large responses that clients have not read yet. */
-struct response_budget {
-    size_t bytes;
-    size_t bytes_max;
 };
 
 struct link {
@@ -43,10 +36,6 @@ struct link {
     int fd;
     struct nk_endpoint peer;
     struct host *host;
-
-    /* The server's budget, and the part of it that this connection holds. */
-    struct response_budget *budget;
-    size_t reserved_bytes;
 
     /* The TLS session, or NULL without TLS. libmicrohttpd frees it before the link is freed. */
     void *session;
@@ -69,11 +58,6 @@ void link_set_target(struct link *link, const char *target);
 
 void link_mark_waiting(struct link *link, struct nk_list *queue, uint64_t now_us);
 void link_mark_busy(struct link *link);
-
-/* Charges `size` bytes of response data to the budget until link_release_response is called.
- * Returns false if the data is large, and the budget or the host's half of it is exhausted. */
-bool link_reserve_response(struct link *link, size_t size);
-void link_release_response(struct link *link);
 
 /* Closes the oldest waiting connection from the host with the most connections. libmicrohttpd sees
  * this as a client disconnect. */

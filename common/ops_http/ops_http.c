@@ -65,7 +65,6 @@ struct ops_http {
 
     /* Only the HTTP thread accesses the remaining fields. */
     size_t body_total_bytes;
-    struct response_budget response_budget;
     size_t link_count;
 
     /* The connections that are waiting for their clients, oldest first. */
@@ -120,9 +119,6 @@ enum nk_err ops_http_open(const struct ops_http_options *options, struct ops_htt
     if (options->body_total_bytes_max == 0) {
         http->options.body_total_bytes_max = OPS_HTTP_BODY_TOTAL_BYTES;
     }
-    http->response_budget.bytes_max = options->response_total_bytes_max != 0
-                                          ? options->response_total_bytes_max
-                                          : OPS_HTTP_RESPONSE_TOTAL_BYTES;
 
     /* Streams are never evicted, so they must leave connections for probes and other requests. */
     http->exchanges.streams = streams_open(http->options.connection_max / 2);
@@ -242,7 +238,6 @@ static struct link *open_link(struct ops_http *http, struct MHD_Connection *conn
         link_evict_one(&http->waiting);
     }
     struct link *link = link_new(connection, &http->waiting, fd, nk_mono_us(&http->options.clock));
-    link->budget = &http->response_budget;
     link->peer = nk_endpoint_of(
         MHD_get_connection_info(connection, MHD_CONNECTION_INFO_CLIENT_ADDRESS)->client_addr);
     link->host = nk_host_table_acquire(&http->hosts, &link->peer);
@@ -384,7 +379,6 @@ static void end_exchange(void *ctx, struct MHD_Connection *connection, void **ex
         /* The connection has closed, but the handler still has to release its state. */
         exchange_build_response(exchange);
     }
-    link_release_response(exchange->link);
     NK_ASSERT(http->body_total_bytes >= exchange->body.size);
     http->body_total_bytes -= exchange->body.size;
     exchange->link->host->body_bytes -= exchange->body.size;
@@ -542,30 +536,12 @@ static enum MHD_Result dispatch_request(struct ops_http *http, struct exchange *
     return MHD_YES;
 }
 
-/* Builds and sends a deferred response. A large response counts toward a budget until it has been
- * sent, because JSON escapes can expand it to over 20 MiB and the client may never read it. */
-static enum MHD_Result queue_deferred_response(struct ops_http *http, struct exchange *exchange)
-{
-    exchange_build_response(exchange);
-    if (link_reserve_response(exchange->link, exchange->response_bytes)) {
-        return queue_response(http, exchange);
-    }
-
-    /* OVERLOADED means that the request had no effect, which is certain only for a read. */
-    if (strcmp(exchange->base.method, "GET") != 0 && strcmp(exchange->base.method, "HEAD") != 0) {
-        return MHD_NO;
-    }
-    exchange_discard_response(exchange);
-    exchange_respond_error(exchange, MHD_HTTP_TOO_MANY_REQUESTS, "RESOURCE_EXHAUSTED",
-                           "OVERLOADED: too much response data has not been read yet");
-    return queue_response(http, exchange);
-}
-
 /* Sends the handler's response, or routes the request again if the handler called retry(). */
 static enum MHD_Result continue_exchange(struct ops_http *http, struct exchange *exchange)
 {
     if (exchange->build != NULL) {
-        return queue_deferred_response(http, exchange);
+        exchange_build_response(exchange);
+        return queue_response(http, exchange);
     }
     if (exchange->response == NULL) {
         exchange->stage = EXCHANGE_BODY;

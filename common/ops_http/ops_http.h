@@ -54,21 +54,17 @@ struct ops_http_options {
     /* The memory budget for request bodies, or 0 for OPS_HTTP_BODY_TOTAL_BYTES. */
     size_t body_total_bytes_max;
 
-    /* The memory budget for unsent responses, or 0 for OPS_HTTP_RESPONSE_TOTAL_BYTES. */
-    size_t response_total_bytes_max;
-
     /* These fields are optional, and must remain valid until the server is closed. See access.h. */
     struct nk_tls *tls;
     const char *metrics_token;
     struct nk_audit *audit;
 };
 
-#define OPS_HTTP_CONNECTIONS          1024u
+#define OPS_HTTP_CONNECTIONS      1024u
 
 /* This exceeds the 60-second idle timeout of common load balancers. */
-#define OPS_HTTP_IDLE_TIMEOUT_S       75u
-#define OPS_HTTP_BODY_TOTAL_BYTES     ((size_t)(64 * NK_MIB))
-#define OPS_HTTP_RESPONSE_TOTAL_BYTES ((size_t)(256 * NK_MIB))
+#define OPS_HTTP_IDLE_TIMEOUT_S   75u
+#define OPS_HTTP_BODY_TOTAL_BYTES ((size_t)(64 * NK_MIB))
 
 /* Starts the server. On failure, returns NK_IO and appends a message to `reason`. */
 NK_MUST_CHECK enum nk_err ops_http_open(const struct ops_http_options *options,

@@ -672,8 +672,6 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
         .connection_max = (unsigned)process->http_connection_max,
         .body_total_bytes_max =
             nk_min_u64(config->memory.request_bytes / 2, OPS_HTTP_BODY_TOTAL_BYTES),
-        .response_total_bytes_max =
-            nk_min_u64(2 * config->memory.response_bytes, OPS_HTTP_RESPONSE_TOTAL_BYTES),
         .tls = process->tls,
         .metrics_token = process->context.metrics_token,
         .audit = process->audit,

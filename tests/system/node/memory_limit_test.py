@@ -154,6 +154,22 @@ class Limit(Reader):
                          "the memory to be released")
         self.expect_within_limit(node)
 
+    def test_unread_http_responses_do_not_displace_the_response_to_a_write(self):
+        node = self.new_node("--total-shards", "8", *LIMIT_FLAGS).start()
+        client = clients.connect(self, node.rpc_address)
+        clients.retry(lambda: client.put(key=b"{0}zeros", value=bytes(1_000_000)))
+        body = b'{"ops": [{"put": {"key": "{0}x", "value": ""}}, {"get": {"key": "{0}zeros"}}]}'
+
+        # Each response has 6 MB of JSON, and is read only after all others have arrived.
+        responses = []
+        for _ in range(10):
+            connection = http.client.HTTPConnection(node.http_address(), timeout=harness.TIMEOUT_S)
+            self.addCleanup(connection.close)
+            connection.request("POST", "/batch", body)
+            responses.append(connection.getresponse())
+        for response in responses:
+            self.assertEqual((response.status, response.read().count(b"\\u0000")), (200, 1_000_000))
+
 
 class Cgroup:
     """A memory cgroup without swap. With cgroup v2, it is a sibling of the test's own cgroup,

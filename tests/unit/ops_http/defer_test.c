@@ -1,5 +1,5 @@
 #include <criterion/criterion.h>
-#include <poll.h>
+#include <stdlib.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
@@ -18,7 +18,7 @@ static _Atomic unsigned build_count;
 static void open_fixture(void)
 {
     test_thread = pthread_self();
-    fixture_open(&fixture, &(struct fixture_limits){.response_total_bytes_max = NK_MIB});
+    fixture_open(&fixture, &(struct fixture_limits){0});
 }
 
 static void close_fixture(void)
@@ -81,17 +81,36 @@ Test(defer, the_callback_runs_once_even_if_the_client_has_disconnected)
     cr_assert_eq(build_count, 1);
 }
 
-Test(defer, unread_responses_are_limited)
+Test(defer, an_unread_response_does_not_affect_other_clients)
 {
     int slow;
     cr_assert_eq(deferred_status("GET", LARGE_BYTES, &slow), 200);
-    cr_expect_eq(status_on_new_connection("GET", NK_MIB), 429);
-    cr_expect_eq(status_on_new_connection("POST", NK_MIB), 0, "429 would deny a possible write");
-    cr_expect_eq(status_on_new_connection("POST", 100), 200);
-
-    /* The suite's timeout detects a budget that is never released. */
+    cr_expect_eq(status_on_new_connection("GET", NK_MIB), 200);
+    cr_expect_eq(status_on_new_connection("POST", NK_MIB), 200);
     (void)close(slow);
-    while (status_on_new_connection("GET", NK_MIB) != 200) {
-        (void)poll(NULL, 0, 1);
+}
+
+Test(defer, a_large_json_body_with_escapes_arrives_unchanged)
+{
+    static const char element[] =
+        "\"\\u0000\\u001f\\u000a\\u001F\\u0020\\\\u0001\\n\\\"\xc3\xa9\\\\u00\",\t\r\n";
+    struct nk_buf body = {0};
+    nk_buf_append_u8(&body, '[');
+    while (body.size < NK_MIB) {
+        nk_buf_append_string(&body, element);
     }
+    nk_buf_append_string(&body, "\"\\\\u00\"]");
+    int fd;
+    struct nk_http_exchange *exchange = hold_request("GET", 0, &fd);
+    const struct nk_http_response response = {
+        .status = 200, .content_type = "application/json", .body = nk_buf_bytes(&body)};
+    exchange->ops->respond(exchange, &response);
+    fixture_receive_head(fd, &reply);
+    cr_expect_eq(strtoull(reply_header(&reply, "Content-Length"), NULL, 10), body.size);
+    uint8_t *received = nk_alloc(body.size);
+    cr_assert_eq(recv(fd, received, body.size, MSG_WAITALL), (ssize_t)body.size);
+    cr_expect_arr_eq(received, body.data, body.size);
+    nk_free(received);
+    nk_buf_deinit(&body);
+    (void)close(fd);
 }

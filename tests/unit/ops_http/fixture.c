@@ -148,7 +148,6 @@ void fixture_open(struct fixture *fixture, const struct fixture_limits *limits)
         .log = env_posix_log(fixture->posix_log),
         .connection_max = limits->connection_max,
         .idle_timeout_s = limits->idle_timeout_s,
-        .response_total_bytes_max = limits->response_total_bytes_max,
         .body_total_bytes_max = limits->body_total_bytes_max,
     };
     enum nk_err err = ops_http_open(&options, &fixture->http, &reason);

@@ -41,7 +41,6 @@ struct fixture_limits {
     unsigned connection_max;
     unsigned idle_timeout_s;
     size_t body_total_bytes_max;
-    size_t response_total_bytes_max;
     bool no_metrics;
 };
 
