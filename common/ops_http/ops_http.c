@@ -184,6 +184,7 @@ void ops_http_close(struct ops_http **http_p)
     for (int waited_ms = 0; waited_ms < CLOSE_GRACE_MS && http->exchanges.count > 0; waited_ms++) {
         (void)poll(NULL, 0, 1);
     }
+    streams_stop_monitor(http->exchanges.streams);
     MHD_stop_daemon(http->daemon);
     streams_close(&http->exchanges.streams);
     (void)close(http->listen_fd);

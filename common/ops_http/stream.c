@@ -35,8 +35,10 @@ struct streams {
     pthread_t monitor;
 
     /* Held while the monitor takes a stream from `epoll_fd`, and while a stream is removed from it,
-     * so that the monitor never sees a stream that has been freed. */
+     * so that the monitor never sees a stream that has been freed. Also protects the start of the
+     * monitor and `is_stopped`. */
     pthread_mutex_t lock;
+    bool is_stopped;
 };
 
 struct stream {
@@ -143,12 +145,15 @@ static bool start_monitor(struct streams *streams)
 static void monitor_stream(struct stream *stream)
 {
     struct streams *streams = stream->all;
-    if (!stream->is_monitored && (streams->epoll_fd >= 0 || start_monitor(streams))) {
-        struct epoll_event event = {.events = EPOLLRDHUP | EPOLLONESHOT, .data.ptr = stream};
-        (void)pthread_mutex_lock(&streams->lock);
-        stream->is_monitored = epoll_ctl(streams->epoll_fd, EPOLL_CTL_ADD, stream->fd, &event) == 0;
-        (void)pthread_mutex_unlock(&streams->lock);
+    if (stream->is_monitored) {
+        return;
     }
+    (void)pthread_mutex_lock(&streams->lock);
+    if (!streams->is_stopped && (streams->epoll_fd >= 0 || start_monitor(streams))) {
+        struct epoll_event event = {.events = EPOLLRDHUP | EPOLLONESHOT, .data.ptr = stream};
+        stream->is_monitored = epoll_ctl(streams->epoll_fd, EPOLL_CTL_ADD, stream->fd, &event) == 0;
+    }
+    (void)pthread_mutex_unlock(&streams->lock);
 }
 
 static void stop_monitoring_stream(struct stream *stream)
@@ -168,15 +173,22 @@ struct streams *streams_open(size_t count_max)
     return streams;
 }
 
+void streams_stop_monitor(struct streams *streams)
+{
+    (void)pthread_mutex_lock(&streams->lock);
+    streams->is_stopped = true;
+    (void)pthread_mutex_unlock(&streams->lock);
+    if (streams->epoll_fd >= 0) {
+        int error = eventfd_write(streams->stop_fd, 1);
+        NK_ASSERT(error == 0);
+        error = pthread_join(streams->monitor, NULL);
+        NK_ASSERT(error == 0);
+    }
+}
+
 void streams_close(struct streams **streams)
 {
-    if ((*streams)->epoll_fd >= 0) {
-        int error = eventfd_write((*streams)->stop_fd, 1);
-        NK_ASSERT(error == 0);
-        error = pthread_join((*streams)->monitor, NULL);
-        NK_ASSERT(error == 0);
-        close_monitor_fds(*streams);
-    }
+    close_monitor_fds(*streams);
     (void)pthread_mutex_destroy(&(*streams)->lock);
     nk_free(*streams);
     *streams = NULL;

@@ -21,7 +21,12 @@ struct streams;
 
 struct streams *streams_open(size_t count_max);
 
-/* Frees the set and sets *streams to NULL. libmicrohttpd must have destroyed all responses. */
+/* Stops the monitor permanently. Call it before MHD_stop_daemon, because the monitor resumes
+ * connections of the daemon. */
+void streams_stop_monitor(struct streams *streams);
+
+/* Frees the set and sets *streams to NULL. The monitor must not be running, and libmicrohttpd must
+ * have destroyed all responses. */
 void streams_close(struct streams **streams);
 
 /* Returns a response that reads its body from `source`, and sets *out_stream to the handler's
