@@ -13,6 +13,9 @@
 struct response_host {
     struct nk_host base;
     size_t bytes;
+
+    /* The last search in which one of the host's connections was waiting for the host's limit. */
+    uint64_t starved_search;
 };
 
 /* The state of a connection. It exists while the connection holds or awaits memory. */
@@ -188,7 +191,16 @@ struct response_reservation *response_budget_next(struct response_budget *budget
     if (!budget->may_grant) {
         return NULL;
     }
+
+    /* If a connection that holds nothing has to wait, the connections behind it do not add to the
+     * memory that they hold. Otherwise, smaller reads would take each byte as it became free. If
+     * only the limit of its host is in the way, this applies only to that host. */
+    uint64_t search = ++budget->search_count;
+    bool is_starved = false;
     NK_LIST_FOR_EACH (struct response_account, account, &budget->waiting, link) {
+        if (account->bytes > 0 && (is_starved || account->host->starved_search == search)) {
+            continue;
+        }
         struct response_reservation *reservation =
             NK_CONTAINER_OF(account->waiting.next, struct response_reservation, link);
         if (fits(budget, &account->client, account->bytes, reservation->bytes)) {
@@ -198,6 +210,10 @@ struct response_reservation *response_budget_next(struct response_budget *budget
             reservation->state = RESERVATION_FIRM;
             add_bytes(budget, account, reservation->bytes);
             return reservation;
+        }
+        if (account->bytes == 0) {
+            is_starved = is_starved || budget->bytes + reservation->bytes > budget->bytes_max;
+            account->host->starved_search = search;
         }
     }
     budget->may_grant = false;

@@ -59,6 +59,9 @@ struct response_budget {
     /* Set if response_budget_next may be able to grant a reservation. */
     bool may_grant;
 
+    /* Numbers the searches of response_budget_next. */
+    uint64_t search_count;
+
     /* The charges that the frontends have returned. */
     struct nk_mpsc returned;
 };

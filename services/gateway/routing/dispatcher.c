@@ -664,7 +664,9 @@ static void limit_response(struct gateway_dispatcher *dispatcher, struct gateway
         response_budget_speculate(responses, &entry->reservation, client, entry->op,
                                   largest_bytes)) {
         bytes = entry->reservation.bytes;
-    } else if (entry->internal != NULL && !response_budget_has_space(responses, client, bytes)) {
+    } else if (entry->internal != NULL && entry->op == GATEWAY_OP_GET &&
+               !response_budget_has_space(responses, client, bytes)) {
+        /* A batch can have a thousand gets, whereas a scan has only one part per shardhost. */
         bytes = PART_BYTES_MIN;
     }
     entry->rpc.response_bytes_max = (uint32_t)nk_min_size(bytes, largest_bytes);

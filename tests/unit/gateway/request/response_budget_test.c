@@ -81,6 +81,39 @@ Test(gateway_response_budget, waiting_connections_take_turns)
     cr_expect_eq(budget.waiting_count, 0);
 }
 
+/* Keeps 16 connections busy with reads of 1 MiB, and checks that a read of 4 MiB on another
+ * connection is granted. The connections come from `host_count` hosts. */
+static void expect_large_read_is_granted(uint8_t host_count)
+{
+    enum { CONNECTIONS = 16, READS = 800 };
+    for (size_t i = 0; i < READS; i++) {
+        uint16_t port = i % CONNECTIONS;
+        (void)wait_for_mib(client_of((uint8_t)(port % host_count), port));
+    }
+    while (response_budget_next(&budget) != NULL) {
+    }
+    struct nk_endpoint client = client_of(0, CONNECTIONS);
+    struct response_reservation *large = &reservations[reservation_count++];
+    response_budget_wait(&budget, large, &client, 4 * NK_MIB);
+    cr_assert_null(response_budget_next(&budget));
+    for (size_t i = 0; i < READS / 8; i++) {
+        response_budget_release(&budget, &reservations[i]);
+        while (response_budget_next(&budget) != NULL) {
+        }
+    }
+    cr_expect_eq(large->state, RESERVATION_FIRM);
+}
+
+Test(gateway_response_budget, smaller_reads_of_other_hosts_do_not_starve_a_large_read)
+{
+    expect_large_read_is_granted(16);
+}
+
+Test(gateway_response_budget, smaller_reads_of_the_same_host_do_not_starve_a_large_read)
+{
+    expect_large_read_is_granted(1);
+}
+
 Test(gateway_response_budget, speculation_is_bounded_and_never_blocks_a_firm_reservation)
 {
     struct nk_endpoint client = client_of(1, 1);

@@ -1498,6 +1498,32 @@ Test(gateway_dispatcher, a_withheld_read_is_repeated_when_both_processes_have_me
     close_dispatcher(&fixture);
 }
 
+static void ignore_completion(struct gateway_request *request)
+{
+    (void)request;
+}
+
+Test(gateway_dispatcher, a_small_scan_does_not_wait_behind_the_large_reads_of_its_connection)
+{
+    struct fixture fixture;
+    open_single(&fixture);
+    struct test_request get = get_request();
+    struct response_charge *charge = withhold_get(&fixture, &get);
+    struct gateway_internal_request scan = {
+        .request = {.op = GATEWAY_OP_SCAN_SHARDS,
+                    .deadline_us = fixture.fake.now_us + NK_US_PER_SEC,
+                    .done = ignore_completion},
+        .destination = GATEWAY_TO_SHARD,
+    };
+    gateway_dispatcher_submit(fixture.dispatcher, &scan, fixture.fake.now_us);
+    tick(&fixture);
+    cr_assert_eq(batches(&fixture), 2);
+    cr_expect_eq(last_batch(&fixture)->requests[0]->response_bytes_max, RESPONSE_SMALL_BYTES);
+    gateway_dispatcher_abort_all(fixture.dispatcher);
+    release_charge(&fixture, charge);
+    close_dispatcher(&fixture);
+}
+
 Test(gateway_dispatcher, a_read_that_waits_for_memory_until_its_deadline_is_overloaded)
 {
     struct fixture fixture;
