@@ -96,7 +96,10 @@ static void dispatch_batch(struct host *host, nk_peer from,
             const Norikv__Internal__V1__ShardRequest *request = batch->requests[i];
             bool is_client =
                 operation_of(request->op)->from_client && request->shard < host->total_shards;
-            struct caller caller = {from, request->id, is_client, request->response_bytes_max};
+            struct caller caller = {.peer = from,
+                                    .id = request->id,
+                                    .is_client = is_client,
+                                    .response_bytes_max = request->response_bytes_max};
             dispatch_request(host, caller, request);
         }
     } else if (batch->n_requests > 0) {

@@ -464,6 +464,9 @@ void watch_poll_serve(struct host *host, struct caller caller,
         return;
     }
     poll->is_live = message->live;
+
+    /* All watches of the gateway fail if large reads delay its live poll for a few seconds. */
+    poll->caller.is_urgent = message->live;
     if (poll->is_live) {
         succeed_answered_poll(host->watch_poll, poll);
     }

@@ -53,7 +53,7 @@ struct outbox {
 
     struct nk_frame_window window;
 
-    /* The queued messages, oldest first, and their total size. */
+    /* The queued messages in the order of sending, and their total size. */
     struct nk_list backlog;
     size_t backlog_bytes;
 };
@@ -94,7 +94,7 @@ static struct outbox *outbox_of(struct replies *replies, nk_peer peer);
 static char *copy_text(struct nk_arena *arena, const char *text);
 static enum nk_err send_outbox(struct replies *replies, struct outbox *outbox);
 static void queue_reply(struct replies *replies, struct outbox *outbox,
-                        Norikv__Internal__V1__ShardReply *reply);
+                        Norikv__Internal__V1__ShardReply *reply, bool is_urgent);
 static void add_leader_changes(struct replies *replies, bool all,
                                Norikv__Internal__V1__ShardReplies *message);
 static void free_outbox(struct replies *replies, struct outbox *outbox);
@@ -164,7 +164,7 @@ void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
      * added to the backlog only if they have to be fragmented. */
     size_t small_bytes = caller.is_client ? NK_FRAME_WINDOW_SMALL_BYTES : bytes_max;
     if (outbox->has_send_window && reply->response.len > small_bytes) {
-        queue_reply(replies, outbox, reply);
+        queue_reply(replies, outbox, reply, caller.is_urgent);
         return;
     }
     if (outbox->count > 0 && outbox->bytes + bytes > bytes_max) {
@@ -355,10 +355,18 @@ static void send_backlog(struct replies *replies, struct outbox *outbox)
     }
 }
 
-/* Appends a reply to the backlog. Replies that fit into one frame share a message, because the
+/* Returns the link of the first message of which no fragment has been sent, or the list's head. */
+static struct nk_list *first_unsent_link(struct outbox *outbox)
+{
+    const struct queued_message *first =
+        NK_LIST_FIRST(struct queued_message, &outbox->backlog, link);
+    return first != NULL && first->offset > 0 ? first->link.next : outbox->backlog.next;
+}
+
+/* Adds a reply to the backlog. Replies that fit into one frame share a message, because the
  * concatenation of packed messages decodes as one message with all of their replies. */
 static void queue_reply(struct replies *replies, struct outbox *outbox,
-                        Norikv__Internal__V1__ShardReply *reply)
+                        Norikv__Internal__V1__ShardReply *reply, bool is_urgent)
 {
     Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
     message.replies = &reply;
@@ -367,10 +375,12 @@ static void queue_reply(struct replies *replies, struct outbox *outbox,
     bool empty = nk_list_empty(&outbox->backlog);
     struct queued_message *queued =
         empty ? NULL : NK_CONTAINER_OF(outbox->backlog.prev, struct queued_message, link);
-    if (empty || queued->packed.size + bytes > nk_frame_window_fragment_bytes(&outbox->window)) {
+    if (empty || is_urgent ||
+        queued->packed.size + bytes > nk_frame_window_fragment_bytes(&outbox->window)) {
         queued = nk_alloc_zero(1, sizeof *queued);
         nk_list_init(&queued->link);
-        nk_list_append(&outbox->backlog, &queued->link);
+        nk_list_insert_before(is_urgent ? first_unsent_link(outbox) : &outbox->backlog,
+                              &queued->link);
     }
     (void)protobuf_c_message_pack(&message.base, nk_buf_extend(&queued->packed, bytes));
     queued->ids =

@@ -28,6 +28,9 @@ struct caller {
     /* The size of the largest response that the gateway accepts, or 0 for no limit. Only a read
      * that the gateway can repeat has a limit. */
     uint32_t response_bytes_max;
+
+    /* Set if the reply overtakes the backlog. A gateway has at most one such request at a time. */
+    bool is_urgent;
 };
 
 struct replies;

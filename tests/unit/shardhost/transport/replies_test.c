@@ -61,11 +61,57 @@ Test(shardhost_replies, a_full_backlog_withholds_new_reads_and_drops_nothing)
     for (size_t i = 0; i < NK_COUNT_OF(gateways); i++) {
         replies_accept_batch(host->replies, gateways[i], &batch);
         for (uint64_t id = 1; id <= 10; id++) {
-            struct caller caller = {gateways[i], id, true, 2 * VALUE_BYTES};
+            struct caller caller = {.peer = gateways[i],
+                                    .id = id,
+                                    .is_client = true,
+                                    .response_bytes_max = 2 * VALUE_BYTES};
             replies_add(host->replies, caller, NK_OK, NULL, &response.base);
         }
         cr_expect_eq(nk_counter_get(&host->metrics.withheld_replies), withheld[i]);
     }
     cr_expect_eq(nk_counter_get(&host->metrics.dropped_replies), 0);
+    test_host_close(&node);
+}
+
+Test(shardhost_replies, an_urgent_reply_follows_the_message_that_is_partly_sent)
+{
+    static uint8_t value[NK_MIB];
+    struct test_host node;
+    test_host_open_leading(&node);
+    struct replies *replies = ((struct host *)node.role)->replies;
+    nk_peer gateway = fake_env_inbound_peer(&node.fake);
+    Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+    batch.accepts_fragments = true;
+    replies_accept_batch(replies, gateway, &batch);
+    Norikv__V1__GetResponse response = NORIKV__V1__GET_RESPONSE__INIT;
+    response.value = (ProtobufCBinaryData){sizeof value, value};
+    fake_env_clear_sent(&node.fake);
+    for (uint64_t id = 1; id <= 3; id++) {
+        struct caller caller = {.peer = gateway, .id = id, .is_urgent = id == 3};
+        replies_add(replies, caller, NK_OK, NULL, &response.base);
+        (void)replies_flush(replies, node.fake.now_us, UINT64_MAX);
+    }
+    batch.acknowledged = UINT64_MAX;
+    for (size_t round = 0; round < 1000; round++) {
+        replies_accept_batch(replies, gateway, &batch);
+        (void)replies_flush(replies, node.fake.now_us, UINT64_MAX);
+    }
+
+    /* The concatenated fragments decode as one message with all replies. */
+    struct nk_buf packed = {0};
+    for (size_t i = 0; i < node.fake.frame_count; i++) {
+        if (node.fake.frames[i].to == gateway) {
+            const Norikv__Internal__V1__ShardReplies *frame =
+                (const Norikv__Internal__V1__ShardReplies *)fake_env_message(&node.fake,
+                                                                             &node.fake.frames[i]);
+            nk_buf_append(&packed, nk_bytes_of(frame->fragment.data, frame->fragment.len));
+        }
+    }
+    Norikv__Internal__V1__ShardReplies *all =
+        norikv__internal__v1__shard_replies__unpack(NULL, packed.size, packed.data);
+    cr_assert(all != NULL && all->n_replies == 3);
+    cr_expect(all->replies[0]->id == 1 && all->replies[1]->id == 3);
+    norikv__internal__v1__shard_replies__free_unpacked(all, NULL);
+    nk_buf_deinit(&packed);
     test_host_close(&node);
 }
