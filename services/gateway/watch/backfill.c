@@ -11,6 +11,11 @@
 /* The limit applies separately to each kind of job. */
 #define JOBS_MAX             ((size_t)32)
 
+/* A feed job can receive a full poll response from every node at once, and no budget covers these
+ * responses. A gateway therefore runs one such job for this much of its memory for watches. */
+#define FEED_JOB_BYTES       (2 * NK_WATCH_POLL_BYTES_SOFT)
+#define FEED_JOBS_MIN        ((size_t)4)
+
 /* A scan keeps its job while it waits for the memory of its connection, so a connection may use
  * only some of the jobs. */
 #define CONNECTION_SCANS_MAX (JOBS_MAX / 4)
@@ -265,6 +270,9 @@ void backfill_init(struct backfill *backfill, struct subscription_context *conte
                    const struct key_watches_options *options)
 {
     *backfill = (struct backfill){.context = context, .options = options};
+    backfill->scans.running_max = JOBS_MAX;
+    backfill->feeds.running_max =
+        nk_min_size(nk_max_size(options->bytes_max / FEED_JOB_BYTES, FEED_JOBS_MIN), JOBS_MAX);
     nk_list_init(&backfill->paused);
     nk_list_init(&backfill->throttled);
     nk_list_init(&backfill->scans.ready);
@@ -274,7 +282,7 @@ void backfill_init(struct backfill *backfill, struct subscription_context *conte
 
 bool backfill_can_resume(const struct backfill *backfill)
 {
-    return backfill->resume_turn_count < JOBS_MAX;
+    return backfill->resume_turn_count < backfill->feeds.running_max;
 }
 
 void backfill_begin_resume(struct backfill *backfill, struct subscription *subscription)
@@ -406,7 +414,7 @@ void backfill_run_jobs(struct backfill *backfill)
 static void start_jobs_of_kind(struct backfill *backfill, struct backfill_jobs *jobs)
 {
     struct subscription *subscription;
-    while (jobs->running_count < JOBS_MAX &&
+    while (jobs->running_count < jobs->running_max &&
            (subscription = NK_LIST_FIRST(struct subscription, &jobs->ready, backfill_link)) !=
                NULL) {
         nk_list_remove(&subscription->backfill_link);

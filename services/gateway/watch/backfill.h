@@ -14,6 +14,7 @@ struct backfill_jobs {
     /* The subscriptions that wait for a job. */
     struct nk_list ready;
     size_t running_count;
+    size_t running_max;
 };
 
 struct backfill {

@@ -291,6 +291,9 @@ Test(gateway_key_watches, more_watches_can_resume_than_the_budget_has_cursors_fo
         client_open(&clients[i], &rig, OPTIONS(.prefix = "a", .token = nk_buf_bytes(&first.token)));
     }
     rig_settle(&rig);
+
+    /* Such a small gateway runs four jobs beside its live feed. */
+    cr_expect_leq(rig.hosts[0].peak_poll_count, 5);
     for (size_t i = 0; i < COUNT; i++) {
         client_expect(&clients[i], "synced |");
         client_close(&clients[i]);

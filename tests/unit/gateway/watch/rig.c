@@ -256,6 +256,7 @@ static void receive_request(struct rig *rig, size_t number,
     cr_assert_lt(host->poll_count, RIG_POLLS);
     host->polls[host->poll_count++] =
         (struct rig_poll){.request = request, .received_us = rig->fake.now_us};
+    host->peak_poll_count = nk_max_size(host->peak_poll_count, host->poll_count);
 }
 
 /* Cancellations are ignored, so that the gateway also receives responses to canceled polls. Wake

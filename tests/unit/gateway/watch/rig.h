@@ -48,6 +48,7 @@ struct rig_host {
     uint64_t history_start[RIG_SHARDS];
     struct rig_poll polls[RIG_POLLS];
     size_t poll_count;
+    size_t peak_poll_count;
 };
 
 struct rig {
