@@ -54,6 +54,10 @@ struct nk_http_stream {
     /* Wakes the stream for the last time and drops the reference. From then on, read() must either
      * append data or return false. The handler must call this function exactly once. */
     void (*release)(struct nk_http_stream *stream);
+
+    /* Closes the connection without sending the rest of the body. This function may also be called
+     * after release(), but only until the closed() callback returns. */
+    void (*abort)(struct nk_http_stream *stream);
 };
 
 /* A request and its response. The exchange is valid until the handler responds. The path and the
@@ -121,8 +125,8 @@ struct nk_http_exchange_ops {
      * large response. `build` is called exactly once, even if the client has disconnected, and must
      * call respond() or respond_error(). May be called on any thread, but not from begin().
      *
-     * If clients have left too much data unread, the server discards a large response. It then
-     * returns 429 for a GET or HEAD request, and closes the connection for any other request. */
+     * The server never discards a response, so the handler must limit the memory of its unsent
+     * responses with the `finished` callback. */
     void (*defer)(struct nk_http_exchange *exchange,
                   void (*build)(struct nk_http_exchange *exchange));
 };

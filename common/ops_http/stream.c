@@ -5,6 +5,7 @@
 #include <stdatomic.h>
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
+#include <sys/socket.h>
 #include <unistd.h>
 
 #include "common/base/alloc.h"
@@ -34,8 +35,10 @@ struct streams {
     pthread_t monitor;
 
     /* Held while the monitor takes a stream from `epoll_fd`, and while a stream is removed from it,
-     * so that the monitor never sees a stream that has been freed. */
+     * so that the monitor never sees a stream that has been freed. Also protects the start of the
+     * monitor and `is_stopped`. */
     pthread_mutex_t lock;
+    bool is_stopped;
 };
 
 struct stream {
@@ -75,6 +78,12 @@ static void release_stream(struct nk_http_stream *base)
 {
     wake_stream(base);
     unref_stream((struct stream *)base);
+}
+
+/* libmicrohttpd destroys the response before it closes the socket, so the descriptor is valid. */
+static void abort_stream(struct nk_http_stream *base)
+{
+    (void)shutdown(((struct stream *)base)->fd, SHUT_RDWR);
 }
 
 /* ---- The monitor ---- */
@@ -136,12 +145,15 @@ static bool start_monitor(struct streams *streams)
 static void monitor_stream(struct stream *stream)
 {
     struct streams *streams = stream->all;
-    if (!stream->is_monitored && (streams->epoll_fd >= 0 || start_monitor(streams))) {
-        struct epoll_event event = {.events = EPOLLRDHUP | EPOLLONESHOT, .data.ptr = stream};
-        (void)pthread_mutex_lock(&streams->lock);
-        stream->is_monitored = epoll_ctl(streams->epoll_fd, EPOLL_CTL_ADD, stream->fd, &event) == 0;
-        (void)pthread_mutex_unlock(&streams->lock);
+    if (stream->is_monitored) {
+        return;
     }
+    (void)pthread_mutex_lock(&streams->lock);
+    if (!streams->is_stopped && (streams->epoll_fd >= 0 || start_monitor(streams))) {
+        struct epoll_event event = {.events = EPOLLRDHUP | EPOLLONESHOT, .data.ptr = stream};
+        stream->is_monitored = epoll_ctl(streams->epoll_fd, EPOLL_CTL_ADD, stream->fd, &event) == 0;
+    }
+    (void)pthread_mutex_unlock(&streams->lock);
 }
 
 static void stop_monitoring_stream(struct stream *stream)
@@ -161,15 +173,22 @@ struct streams *streams_open(size_t count_max)
     return streams;
 }
 
+void streams_stop_monitor(struct streams *streams)
+{
+    (void)pthread_mutex_lock(&streams->lock);
+    streams->is_stopped = true;
+    (void)pthread_mutex_unlock(&streams->lock);
+    if (streams->epoll_fd >= 0) {
+        int error = eventfd_write(streams->stop_fd, 1);
+        NK_ASSERT(error == 0);
+        error = pthread_join(streams->monitor, NULL);
+        NK_ASSERT(error == 0);
+    }
+}
+
 void streams_close(struct streams **streams)
 {
-    if ((*streams)->epoll_fd >= 0) {
-        int error = eventfd_write((*streams)->stop_fd, 1);
-        NK_ASSERT(error == 0);
-        error = pthread_join((*streams)->monitor, NULL);
-        NK_ASSERT(error == 0);
-        close_monitor_fds(*streams);
-    }
+    close_monitor_fds(*streams);
     (void)pthread_mutex_destroy(&(*streams)->lock);
     nk_free(*streams);
     *streams = NULL;
@@ -240,7 +259,8 @@ struct MHD_Response *stream_create_response(struct streams *streams, const struc
         return NULL;
     }
     struct stream *stream = nk_alloc_zero(1, sizeof *stream);
-    stream->base = (struct nk_http_stream){.wake = wake_stream, .release = release_stream};
+    stream->base = (struct nk_http_stream){
+        .wake = wake_stream, .release = release_stream, .abort = abort_stream};
     stream->source = *source;
     stream->connection = link->connection;
     stream->fd = link->fd;

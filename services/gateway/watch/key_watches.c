@@ -57,6 +57,9 @@ struct key_watches {
     size_t removed_count;
     uint64_t cover_rebuild_us;
 
+    /* Set if a subscription has passed its first barrier, but waits for its turn to resume. */
+    bool has_waiting_resumes;
+
     /* The earliest time of the next search for stalled clients. */
     uint64_t budget_check_us;
 
@@ -280,6 +283,16 @@ static void start_subscription(struct key_watches *watches, struct subscription 
     if (subscription->request.resumes) {
         token_issuer_resume(&watches->tokens, subscription);
     }
+    if (subscription->shards.count > 1 && subscription->detached_count > 0) {
+        backfill_begin_resume(&watches->backfill, subscription);
+    }
+}
+
+static bool must_wait_to_resume(const struct key_watches *watches,
+                                const struct subscription *subscription)
+{
+    return subscription->state == SUBSCRIPTION_OPENING && subscription->request.resumes &&
+           subscription->shards.count > 1 && !backfill_can_resume(&watches->backfill);
 }
 
 static uint64_t last_barrier_of(const struct key_watches *watches, struct shard_span shards)
@@ -295,6 +308,7 @@ static uint64_t last_barrier_of(const struct key_watches *watches, struct shard_
 static void complete_barriers(struct key_watches *watches)
 {
     struct nk_list *waiting = &watches->context.awaiting_barrier;
+    watches->has_waiting_resumes = false;
     if (nk_list_empty(waiting)) {
         return;
     }
@@ -304,7 +318,12 @@ static void complete_barriers(struct key_watches *watches)
         uint64_t passed = subscription->shards.count == 1
                               ? last_barrier_of(watches, subscription->shards)
                               : passed_in_all_shards;
-        if (passed >= subscription->barrier) {
+        if (passed < subscription->barrier) {
+            continue;
+        }
+        if (must_wait_to_resume(watches, subscription)) {
+            watches->has_waiting_resumes = true;
+        } else {
             nk_list_remove(&subscription->barrier_link);
             subscription_mark_changed(subscription);
             if (subscription->state == SUBSCRIPTION_OPENING) {
@@ -317,8 +336,8 @@ static void complete_barriers(struct key_watches *watches)
 /* ---- Ticks ---- */
 
 /* While subscriptions are waiting for the budget for responses, tries to free half of it. Fails the
- * subscriptions that hold at least an equal share of that half, and have not consumed the output
- * that they had at the previous check. Otherwise, stalled clients could delay the waiting
+ * subscriptions that hold at least an equal share of that half, and have consumed nothing of the
+ * output that they had at the previous check. Otherwise, stalled clients could delay the waiting
  * subscriptions indefinitely. */
 static void evict_stalled_clients(struct key_watches *watches)
 {
@@ -335,9 +354,11 @@ static void evict_stalled_clients(struct key_watches *watches)
     size_t target_bytes = context->response_bytes_max / 2;
     size_t remaining_bytes = subscriptions_response_bytes(context);
     NK_LIST_FOR_EACH (struct subscription, subscription, &watches->subscriptions, link) {
-        uint64_t backlog_bytes = (uint64_t)subscription_backlog_bytes(subscription);
-        bool is_stalled =
-            backlog_bytes > subscription->output_bytes - subscription->checked_output_bytes;
+        uint64_t consumed_bytes =
+            subscription->output_bytes - (uint64_t)subscription_backlog_bytes(subscription);
+        bool is_stalled = consumed_bytes < subscription->checked_output_bytes &&
+                          consumed_bytes == subscription->checked_consumed_bytes;
+        subscription->checked_consumed_bytes = consumed_bytes;
         subscription->checked_output_bytes = subscription->output_bytes;
         if (!is_stalled || remaining_bytes <= target_bytes) {
             continue;
@@ -387,7 +408,8 @@ void key_watches_tick(struct key_watches *watches, uint64_t now_us)
     backfill_run_jobs(&watches->backfill);
     bool live_advanced = feed_tick(context->live);
     follow_recovery(watches);
-    if (live_advanced) {
+    if (live_advanced ||
+        (watches->has_waiting_resumes && backfill_can_resume(&watches->backfill))) {
         complete_barriers(watches);
     }
     token_issuer_tick(&watches->tokens);

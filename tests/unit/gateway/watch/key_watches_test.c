@@ -13,7 +13,13 @@ static struct rig rig;
 
 static void open_rig(void)
 {
-    rig_open(&rig);
+    rig_open(&rig, RIG_BYTES_MAX);
+}
+
+static void reopen_rig(size_t bytes_max)
+{
+    rig_close(&rig);
+    rig_open(&rig, bytes_max);
 }
 
 TestSuite(gateway_key_watches, .init = open_rig, .timeout = 120);
@@ -245,6 +251,55 @@ Test(gateway_key_watches, the_initial_state_outlasts_the_history_and_an_overload
     rig_settle(&rig);
     client_expect(&client, "ab@0 a@1 | synced |");
     finish(&client);
+}
+
+Test(gateway_key_watches, the_scans_of_one_connection_leave_jobs_for_the_others)
+{
+    enum { COUNT = 40 };
+    rig.holds_scans = true;
+    struct client *clients = nk_alloc_zero(COUNT, sizeof *clients);
+    for (size_t i = 0; i < COUNT; i++) {
+        client_open(&clients[i], &rig, OPTIONS(.prefix = "a", .send_initial_state = true));
+    }
+    rig_settle(&rig);
+    size_t scan_count = rig.held_scan_count;
+    struct client other;
+    client_open(&other, &rig,
+                OPTIONS(.prefix = "a", .send_initial_state = true, .address.port = 1));
+    rig_settle(&rig);
+    cr_expect_eq(rig.held_scan_count, scan_count + 1);
+
+    /* Each waiting watch gets its turn when an earlier scan ends. */
+    for (size_t i = 0; i < COUNT; i++) {
+        client_close(&clients[i]);
+        rig_settle(&rig);
+    }
+    cr_expect_eq(rig.held_scan_count, COUNT + 1);
+    nk_free(clients);
+    finish(&other);
+}
+
+Test(gateway_key_watches, more_watches_can_resume_than_the_budget_has_cursors_for)
+{
+    enum { COUNT = 200, CURSOR_ARRAYS = 64 };
+    reopen_rig(sizeof(uint64_t) * RIG_SHARDS * CURSOR_ARRAYS * 4);
+    struct client first;
+    open_synced(&first, OPTIONS(.prefix = "a"));
+    write_and_settle("b", 1);
+    struct client *clients = nk_alloc_zero(COUNT, sizeof *clients);
+    for (size_t i = 0; i < COUNT; i++) {
+        client_open(&clients[i], &rig, OPTIONS(.prefix = "a", .token = nk_buf_bytes(&first.token)));
+    }
+    rig_settle(&rig);
+
+    /* Such a small gateway runs four jobs beside its live feed. */
+    cr_expect_leq(rig.hosts[0].peak_poll_count, 5);
+    for (size_t i = 0; i < COUNT; i++) {
+        client_expect(&clients[i], "synced |");
+        client_close(&clients[i]);
+    }
+    nk_free(clients);
+    finish(&first);
 }
 
 Test(gateway_key_watches, an_expired_lease_delays_synced)
@@ -612,6 +667,33 @@ Test(gateway_key_watches, watches_share_the_memory_of_an_event)
     rig_close(&rig);
 }
 
+Test(gateway_key_watches, watches_of_one_range_share_their_queue)
+{
+    enum { COUNT = 100, EVENT_COUNT = 300 };
+    reopen_rig(NK_MIB);
+    struct client *clients = nk_alloc_zero(COUNT, sizeof *clients);
+
+    /* The watches fall behind at different events, and every second one has a narrower range. */
+    for (size_t i = 0; i < EVENT_COUNT; i++) {
+        if (i < COUNT) {
+            open_synced(&clients[i], OPTIONS(.prefix = i % 2 == 0 ? "a" : "ab", .window_bytes = 1));
+            clients[i].stalled = true;
+        }
+        write_and_settle(i % 2 == 0 ? "aa" : "ab", 1);
+    }
+    cr_expect_eq(metric("gateway_key_watch_overflows_total"), 0);
+    overwrite_history();
+    for (size_t i = 0; i < COUNT; i++) {
+        continue_reading(&clients[i]);
+        size_t event_count = i % 2 == 0 ? EVENT_COUNT - i : (EVENT_COUNT - i + 1) / 2;
+        cr_expect(clients[i].err == NK_OK && clients[i].value_bytes == event_count, "client %zu",
+                  i);
+        client_close(&clients[i]);
+    }
+    nk_free(clients);
+    rig_close(&rig);
+}
+
 /* This many stalled watches, each with a value of its own, need more than the budget. */
 enum { STALLED_COUNT = 35 };
 
@@ -653,6 +735,26 @@ Test(gateway_key_watches, stalled_clients_cannot_keep_the_budget_but_can_resume)
     }
     nk_free(stalled);
     finish(&healthy);
+}
+
+Test(gateway_key_watches, a_client_that_reads_slowly_is_not_stalled)
+{
+    struct stalled_client *slow = fill_budget(1);
+    for (size_t step = 0; step < 6; step++) {
+        for (size_t i = 0; i < STALLED_COUNT; i++) {
+            struct client *client = &slow[i].client;
+            size_t size = nk_min_size(client->backlog_bytes, NK_KIB);
+            (void)key_watches_consumed(rig.watches, &client->watch, size);
+            client->backlog_bytes -= size;
+        }
+        rig_run(&rig, 500);
+    }
+    for (size_t i = 0; i < STALLED_COUNT; i++) {
+        cr_expect_eq(slow[i].client.err, NK_OK);
+        client_close(&slow[i].client);
+    }
+    nk_free(slow);
+    rig_close(&rig);
 }
 
 /* Stalls enough watches from one host to fill the budget, and checks that a client at `address`

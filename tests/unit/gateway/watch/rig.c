@@ -256,6 +256,7 @@ static void receive_request(struct rig *rig, size_t number,
     cr_assert_lt(host->poll_count, RIG_POLLS);
     host->polls[host->poll_count++] =
         (struct rig_poll){.request = request, .received_us = rig->fake.now_us};
+    host->peak_poll_count = nk_max_size(host->peak_poll_count, host->poll_count);
 }
 
 /* Cancellations are ignored, so that the gateway also receives responses to canceled polls. Wake
@@ -356,6 +357,10 @@ void rig_run(struct rig *rig, uint64_t duration_ms)
 static void submit_scan(void *ctx, struct gateway_request *request)
 {
     struct rig *rig = ctx;
+    if (rig->holds_scans) {
+        rig->held_scan_count++;
+        return;
+    }
     cr_assert_null(rig->scan);
     rig->scan = request;
 }
@@ -363,7 +368,7 @@ static void submit_scan(void *ctx, struct gateway_request *request)
 static void cancel_scan(void *ctx, struct gateway_request *request)
 {
     struct rig *rig = ctx;
-    cr_assert_eq(rig->scan, request);
+    cr_assert(rig->holds_scans || rig->scan == request);
     rig->scan = NULL;
     request->err = NK_CANCELLED;
     request->done(request);
@@ -413,7 +418,7 @@ static void announce_cluster(struct rig *rig)
     nk_cluster_free(&cluster);
 }
 
-void rig_open(struct rig *rig)
+void rig_open(struct rig *rig, size_t bytes_max)
 {
     *rig = (struct rig){.cluster_id = {1}};
     fake_env_open(&rig->fake);
@@ -437,7 +442,7 @@ void rig_open(struct rig *rig)
         .total_shards = RIG_SHARDS,
         .key_bytes_max = NK_KEY_BYTES_MAX,
         .count_max = 1000,
-        .bytes_max = RIG_BYTES_MAX,
+        .bytes_max = bytes_max,
         .queue_bytes_max = RIG_QUEUE_BYTES_MAX,
         .submit = submit_scan,
         .cancel = cancel_scan,

@@ -48,6 +48,7 @@ struct rig_host {
     uint64_t history_start[RIG_SHARDS];
     struct rig_poll polls[RIG_POLLS];
     size_t poll_count;
+    size_t peak_poll_count;
 };
 
 struct rig {
@@ -70,6 +71,10 @@ struct rig {
 
     /* The scan that the test must complete, or NULL. */
     struct gateway_request *scan;
+
+    /* If `holds_scans` is set, scans are only counted, and complete when they are canceled. */
+    bool holds_scans;
+    size_t held_scan_count;
     struct nk_arena arena;
 };
 
@@ -110,7 +115,8 @@ struct client_options {
     struct nk_endpoint address;
 };
 
-void rig_open(struct rig *rig);
+/* `bytes_max` is the memory for all watches. */
+void rig_open(struct rig *rig, size_t bytes_max);
 void rig_close(struct rig *rig);
 
 /* Exchanges messages until no poll can complete, without advancing the clock. */
