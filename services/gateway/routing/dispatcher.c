@@ -60,6 +60,9 @@ struct gateway_dispatcher {
     bool node_reconnected;
     bool leaders_announced;
 
+    /* The time at which a node last became reachable. */
+    uint64_t reconnected_us;
+
     /* The time of the earliest leader change for which outstanding requests have not been
      * redirected yet, or 0 if there is no such change. */
     uint64_t leader_changed_us;
@@ -124,8 +127,10 @@ static void handle_rpc_reply(void *ctx, uint32_t node, const struct nk_rpc_link 
 static void handle_reachability(void *ctx, uint32_t node, bool reachable)
 {
     struct gateway_dispatcher *dispatcher = ctx;
-    dispatcher->node_reconnected |=
-        reachable && !gateway_router_node(dispatcher->router, node)->reachable;
+    if (reachable && !gateway_router_node(dispatcher->router, node)->reachable) {
+        dispatcher->node_reconnected = true;
+        dispatcher->reconnected_us = dispatcher->now_us;
+    }
     gateway_router_set_reachable(dispatcher->router, node, reachable);
 }
 
@@ -560,6 +565,7 @@ static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway
     if (target == entry->hint) {
         entry->hint = GATEWAY_NODE_NONE;
     }
+    entry->dispatched_us = dispatcher->now_us;
     gateway_inflight_unschedule(&dispatcher->inflight, entry);
     nk_rpc_enqueue(dispatcher->rpc, target, &entry->rpc);
 }
@@ -631,8 +637,13 @@ static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gate
         break;
     case GATEWAY_DECISION_RETRY: {
         uint32_t hint = gateway_router_find(dispatcher->router, reply->leader_node);
-        bool immediately = entry->attempt_count == 0 && hint != GATEWAY_NODE_NONE &&
-                           hint != nk_rpc_target_of(&entry->rpc);
+
+        /* A reconnection ends the backoff of the waiting requests, so it also cancels the backoff
+         * of a request that was in flight at that time. */
+        bool skips_backoff =
+            entry->attempt_count == 0 || entry->dispatched_us < dispatcher->reconnected_us;
+        bool immediately =
+            skips_backoff && hint != GATEWAY_NODE_NONE && hint != nk_rpc_target_of(&entry->rpc);
         if (hint != GATEWAY_NODE_NONE) {
             /* A reply without a hint does not erase the hint from an earlier reply. */
             entry->hint = hint;

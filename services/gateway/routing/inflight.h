@@ -39,6 +39,9 @@ struct gateway_entry {
     struct nk_rpc_request rpc;
     uint64_t accepted_us;
 
+    /* The time at which the current attempt was assigned to a node. */
+    uint64_t dispatched_us;
+
     /* The most recent leader hint from a shardhost, or GATEWAY_NODE_NONE. */
     uint32_t hint;
 

@@ -836,6 +836,36 @@ Test(gateway_dispatcher, stale_reads_try_the_nearest_replica_first)
     }
 }
 
+Test(gateway_dispatcher, follows_a_hint_without_backoff_if_the_leader_has_just_reconnected)
+{
+    struct fixture fixture;
+    open_three(&fixture);
+    announce_leader(&fixture, "n1", false);
+
+    /* n3 stops sending heartbeats. */
+    fixture.hosts[2].number = 0;
+    for (size_t i = 0; i < 10; i++) {
+        advance(&fixture, 100);
+    }
+    struct test_request test_request = put_request(false);
+    test_request.request.deadline_us = fixture.fake.now_us + 2000 * NK_US_PER_MS;
+    dispatch(&fixture, &test_request);
+    struct canned_reply redirect = {.err = NK_NOT_LEADER, .leader = "n3"};
+    reply_to_last(&fixture, last_target(&fixture) + strlen("fake://"), &redirect);
+    advance(&fixture, 20);
+    cr_assert_eq(batches(&fixture), 2);
+
+    start_host(&fixture, "n3", 8);
+    heartbeat(&fixture, "n3");
+    reply_to_last(&fixture, last_target(&fixture) + strlen("fake://"), &redirect);
+    tick(&fixture);
+    cr_assert_eq(batches(&fixture), 3);
+    cr_expect_str_eq(last_target(&fixture), "fake://n3");
+    reply_to_last(&fixture, "n3", &(struct canned_reply){.response = "done"});
+    expect_completion(&test_request, NK_OK, "");
+    close_dispatcher(&fixture);
+}
+
 Test(gateway_dispatcher, returns_a_hint_for_an_unreachable_leader)
 {
     struct fixture fixture;
