@@ -33,8 +33,10 @@ static bool appears_alive(const struct host *host, const char *node_id)
  * Otherwise, the absence of a leader means only that an election is in progress. */
 static bool system_shard_lacks_quorum(const struct host *host)
 {
+    /* A new replica has no configuration until it has received entries or a snapshot. */
     const struct replica *system = host->by_shard[host->total_shards];
-    if (system != NULL && replica_is_participating(system)) {
+    if (system != NULL && replica_is_participating(system) &&
+        raft_current_configuration(system->raft)->count > 0) {
         const struct raft_configuration *members = raft_current_configuration(system->raft);
         bool reachable[RAFT_MEMBERS_MAX];
         for (size_t i = 0; i < members->count; i++) {
