@@ -47,6 +47,9 @@ struct gateway_entry {
     /* The number of consecutive attempts for whose response the shardhost had no memory. */
     uint32_t withheld_count;
 
+    /* The time at which the current attempt was assigned to a node. */
+    uint64_t dispatched_us;
+
     /* The most recent leader hint from a shardhost, or GATEWAY_NODE_NONE. */
     uint32_t hint;
 
