@@ -29,7 +29,7 @@ set(sim_sources
   cluster/data_api/locks.c cluster/data_api/messages.c cluster/data_api/replicas.c
   cluster/data_api/run.c cluster/data_api/scanner.c cluster/data_api/stream.c
   cluster/data_api/subscriber.c cluster/data_api/unwatched.c cluster/data_api/writer.c
-  cluster/data_api/frozen_gateway.c)
+  cluster/data_api/late_attempts.c)
 set(sim_deps gateway shardhost gossip admin archive nk_rpc nk_service nk_proto nk_config nk_observe sim_env sim_consensus)
 
 nk_program(norikv-sim OWN_ASSERT SOURCES ${sim_sources} DEPS ${sim_deps})

@@ -35,6 +35,7 @@ static const char *const event_names[EVENT_COUNT] = {
     [EVENT_INCREMENT_UNKEYED] = "increment without an idempotency key",
     [EVENT_INCREMENT_UNKNOWN] = "increment with an unknown outcome",
     [EVENT_LATE_ATTEMPT_REJECTED] = "attempt from a frozen gateway rejected",
+    [EVENT_LATE_RETRY_REPLAYED] = "retry after a restore returned the original response",
     [EVENT_BATCH_OP_DEFINITE] = "batch operation executed",
     [EVENT_BATCH_OP_NO_EFFECT] = "batch operation failed without effect",
     [EVENT_BATCH_OP_UNKNOWN] = "batch operation with an unknown outcome",
@@ -327,10 +328,10 @@ void data_api_run_seed(uint64_t seed, const struct sim_options *options,
     run_phase(api, PHASE_VERIFY, SIM_CHECK_STALL, "the final power loss");
     check_for_leaks(api, "the final power loss");
     if (!world->failed && world->config.watch.history_bytes <= SMALL_HISTORY_BYTES) {
-        watch_beside_unwatched_writes(api);
+        late_attempts_check_retry_after(api, watch_beside_unwatched_writes);
     }
     if (!world->failed && data_api_chance(api, 50)) {
-        frozen_gateway_check(api);
+        late_attempts_check_frozen_gateway(api);
     }
     if (!world->failed) {
         sim_workload_check(world);

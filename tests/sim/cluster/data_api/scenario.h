@@ -38,6 +38,7 @@ enum data_api_event {
     EVENT_INCREMENT_UNKEYED,
     EVENT_INCREMENT_UNKNOWN,
     EVENT_LATE_ATTEMPT_REJECTED,
+    EVENT_LATE_RETRY_REPLAYED,
     EVENT_BATCH_OP_DEFINITE,
     EVENT_BATCH_OP_NO_EFFECT,
     EVENT_BATCH_OP_UNKNOWN,
@@ -128,7 +129,10 @@ void subscribers_prepare_for_unwatched(struct data_api *api);
 
 /* Checks that a gateway cannot repeat an increment after a long pause. All processes must be
  * running. */
-void frozen_gateway_check(struct data_api *api);
+void late_attempts_check_frozen_gateway(struct data_api *api);
+
+/* Checks that an increment counts once if it is sent before `phase` and retried afterward. */
+void late_attempts_check_retry_after(struct data_api *api, void (*phase)(struct data_api *api));
 
 /* Returns the number of subscribers whose watch is open at `gateway` and has been synced. */
 size_t subscribers_synced_at(struct data_api *api, const struct sim_process *gateway);

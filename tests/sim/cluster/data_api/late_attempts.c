@@ -1,6 +1,5 @@
-/* The first attempt of an increment waits in the socket of a frozen gateway, while a retry succeeds
- * through any gateway. When the gateway resumes, it reads the first attempt and starts a new
- * deadline. The increment must count once, whether or not its idempotency record has expired. */
+/* Checks that an increment counts once if one of its attempts arrives late: after bulk traffic and
+ * a restore, or from a gateway that was frozen. */
 
 #include "common/base/assert.h"
 #include "tests/sim/cluster/data_api/messages.h"
@@ -78,23 +77,63 @@ static const void *call_with_retries(struct data_api *api, enum gateway_op op,
     return NULL;
 }
 
-void frozen_gateway_check(struct data_api *api)
+/* Adds 1 to a new counter. The retry window lasts `window_ms`, or as long as the cluster permits.
+ * Returns the request, which lives as long as the run, or NULL if it did not succeed. */
+static const Norikv__V1__IncrementRequest *increment_new_counter(struct data_api *api, char *key,
+                                                                 uint64_t window_ms)
 {
-    struct sim_world *world = api->world;
     Norikv__V1__GetTimeRequest get_time = NORIKV__V1__GET_TIME_REQUEST__INIT;
     const Norikv__V1__GetTimeResponse *now =
         call_with_retries(api, GATEWAY_OP_GET_TIME, &get_time.base);
     if (now == NULL) {
+        return NULL;
+    }
+    Norikv__V1__IncrementRequest *increment = data_api_alloc(api, sizeof *increment);
+    norikv__v1__increment_request__init(increment);
+    increment->key = field_of_bytes(nk_bytes_of_string(key));
+    increment->delta = 1;
+    increment->idempotency_key = key;
+    increment->retry_until_ms = now->time_ms + nk_min_u64(window_ms, now->idempotency_ttl_ms);
+    return call_with_retries(api, GATEWAY_OP_INCREMENT, &increment->base) != NULL ? increment
+                                                                                  : NULL;
+}
+
+static void check_counted_once(struct data_api *api, const Norikv__V1__IncrementRequest *increment,
+                               const char *after)
+{
+    Norikv__V1__IncrementRequest read = NORIKV__V1__INCREMENT_REQUEST__INIT;
+    read.key = increment->key;
+    const Norikv__V1__IncrementResponse *counter =
+        call_with_retries(api, GATEWAY_OP_INCREMENT, &read.base);
+    if (counter != NULL && counter->value != 1) {
+        sim_fail(api->world, SIM_CHECK_IDEMPOTENCY,
+                 "one increment counted %" PRId64 " times after %s", counter->value, after);
+    }
+}
+
+void late_attempts_check_retry_after(struct data_api *api, void (*phase)(struct data_api *api))
+{
+    static char key[] = "counter/late";
+    const Norikv__V1__IncrementRequest *increment = increment_new_counter(api, key, UINT64_MAX);
+    if (increment == NULL) {
         return;
     }
-    static char idempotency_key[] = "frozen";
-    Norikv__V1__IncrementRequest read = NORIKV__V1__INCREMENT_REQUEST__INIT;
-    read.key = field_of_bytes(nk_bytes_of_string("counter/frozen"));
-    Norikv__V1__IncrementRequest increment = read;
-    increment.delta = 1;
-    increment.idempotency_key = idempotency_key;
-    increment.retry_until_ms = now->time_ms + WINDOW_MS;
-    if (call_with_retries(api, GATEWAY_OP_INCREMENT, &increment.base) == NULL) {
+    phase(api);
+    if (call_with_retries(api, GATEWAY_OP_INCREMENT, &increment->base) != NULL) {
+        data_api_count(api, EVENT_LATE_RETRY_REPLAYED);
+    }
+    check_counted_once(api, increment, "bulk traffic and a restore");
+}
+
+/* The first attempt waits in the socket of a frozen gateway, while a retry succeeds through any
+ * gateway. When the gateway resumes, it reads the first attempt and starts a new deadline. The
+ * increment must count once, whether or not its idempotency record has expired. */
+void late_attempts_check_frozen_gateway(struct data_api *api)
+{
+    static char key[] = "counter/frozen";
+    struct sim_world *world = api->world;
+    const Norikv__V1__IncrementRequest *increment = increment_new_counter(api, key, WINDOW_MS);
+    if (increment == NULL) {
         return;
     }
     if (world->node_count >= 3) {
@@ -106,15 +145,9 @@ void frozen_gateway_check(struct data_api *api)
     sim_process_pause(frozen, pause_us);
     sim_world_advance(world, pause_us + 1);
     const void *ignored;
-    if (!world->failed && call_gateway(api, frozen, GATEWAY_OP_INCREMENT, &increment.base,
+    if (!world->failed && call_gateway(api, frozen, GATEWAY_OP_INCREMENT, &increment->base,
                                        &ignored) == NK_RETRY_WINDOW) {
         data_api_count(api, EVENT_LATE_ATTEMPT_REJECTED);
     }
-    const Norikv__V1__IncrementResponse *counter =
-        call_with_retries(api, GATEWAY_OP_INCREMENT, &read.base);
-    if (counter != NULL && counter->value != 1) {
-        sim_fail(world, SIM_CHECK_IDEMPOTENCY,
-                 "one increment counted %" PRId64 " times after %s was frozen for %" PRIu64 " ms",
-                 counter->value, frozen->name, pause_us / NK_US_PER_MS);
-    }
+    check_counted_once(api, increment, "a gateway was frozen");
 }
