@@ -67,9 +67,9 @@ struct pool {
 
 static const struct pool pools[] = {
     {FIELD(lsm.write_buffer_total_bytes), SHARDHOST, 16 * NK_MIB, 1, 5, 0},
-    {FIELD(lsm.block_cache_bytes), SHARDHOST, 8 * NK_MIB, 1, 7, 0},
-    {FIELD(watch.history_bytes), SHARDHOST, 4 * NK_MIB, 1, 8, 0},
-    {FIELD(raft.entry_cache_bytes), SHARDHOST, 2 * NK_MIB, 1, 9, 0},
+    {FIELD(lsm.block_cache_bytes), SHARDHOST, 8 * NK_MIB, 1, 6, 0},
+    {FIELD(watch.history_bytes), SHARDHOST, 4 * NK_MIB, 1, 6, 0},
+    {FIELD(raft.entry_cache_bytes), SHARDHOST, 2 * NK_MIB, 1, 6, 0},
     {FIELD(lsm.max_background_jobs), SHARDHOST, 2, 4 * NK_MIB, 20, 0},
     {FIELD(memory.pending_bytes), SHARDHOST, 12 * NK_MIB, 1, 15, NK_SHARDHOST_BYTES_MAX},
     {FIELD(memory.reply_bytes), SHARDHOST, 4 * NK_MIB, 1, 100, NK_SHARDHOST_REPLY_BYTES_MAX},

@@ -33,6 +33,10 @@ Test(config_memory, the_defaults_apply_where_they_fit)
     cr_expect_eq(loading.config->limits.inflight_max, defaults.limits.inflight_max);
     loading_end(&loading);
 
+    loading = load("server", 2048, "lsm: {max_background_jobs: 4}");
+    cr_expect_eq(cache_bytes(loading.config), cache_bytes(&defaults));
+    loading_end(&loading);
+
     loading = load("server", 8192, NULL);
     cr_expect_eq(cache_bytes(loading.config), cache_bytes(&defaults));
     cr_expect_eq(loading.config->lsm.max_background_jobs, 0);
