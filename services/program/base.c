@@ -15,7 +15,6 @@
 static enum nk_err check_data_format(struct env_posix_fs *fs, struct nk_text *reason);
 static void open_log(struct program_base *base);
 static void warn_about_obsolete_settings(const struct program_base *base);
-static void log_memory_budget(const struct program_base *base);
 
 enum nk_err program_open(struct program_base *base, struct nk_text *reason)
 {
@@ -41,9 +40,6 @@ enum nk_err program_open(struct program_base *base, struct nk_text *reason)
     }
     if (err == NK_OK) {
         err = program_lock(base->fs, base->role, &base->lock, reason);
-    }
-    if (err == NK_OK && !base->config->server.supervised) {
-        log_memory_budget(base);
     }
     return err;
 }
@@ -160,8 +156,7 @@ static void warn_about_obsolete_settings(const struct program_base *base)
     }
 }
 
-/* Logs how the memory limit was divided, and warns if the process may exceed it. */
-static void log_memory_budget(const struct program_base *base)
+void program_log_memory_budget(const struct program_base *base)
 {
     const struct nk_config *config = base->config;
     struct nk_log_field limit = NK_LOG_NUMBER("limit_bytes", config->memory.limit_bytes);

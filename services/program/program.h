@@ -57,6 +57,10 @@ NK_MUST_CHECK enum nk_err program_open(struct program_base *base, struct nk_text
 
 void program_close(struct program_base *base);
 
+/* Logs how the memory limit was divided, and warns if the process may exceed it. The log must be
+ * open. */
+void program_log_memory_budget(const struct program_base *base);
+
 /* Reports a fatal error to the log, or to stderr if the log is not open yet. */
 void program_report_error(const struct program_base *base, const char *what, const char *reason,
                           enum nk_err err);

@@ -144,6 +144,9 @@ int program_main(const struct program *program, int argc, char **argv)
     const char *stage = "cannot start";
     err = open_all(&process, &reason);
     if (err == NK_OK) {
+        if (!process.base.config->server.supervised) {
+            program_log_memory_budget(&process.base);
+        }
         stage = "exiting after a fatal error";
         err = run_event_loop(&process, &reason);
     }

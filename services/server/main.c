@@ -78,6 +78,7 @@ static enum nk_err run_children(struct program_base *base, int *out_code, struct
     struct children *children = NULL;
     enum nk_err err = children_open(&options, &children, reason);
     if (err == NK_OK) {
+        program_log_memory_budget(base);
         *out_code = children_run(children);
         nk_log_info(&base->log, "server", "stopped", NK_LOG_NUMBER("exit_code", *out_code));
     }
