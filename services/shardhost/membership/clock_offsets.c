@@ -51,9 +51,20 @@ struct clock_offsets {
     uint64_t median_after_us;
 };
 
+static struct own_reading read_own_clock(const struct host *host)
+{
+    struct own_reading own = {.before_us = host_now_us(host)};
+    own.wall_ms = nk_min_u64(nk_wall_ms(&host->env->clock), WALL_MS_MAX);
+    own.after_us = host_now_us(host);
+    return own;
+}
+
 void clock_offsets_open(struct host *host)
 {
     host->clock_offsets = nk_alloc_zero(1, sizeof *host->clock_offsets);
+
+    /* The replicas are about to advance their log time from this clock. */
+    host->clock_offsets->peak = read_own_clock(host);
 }
 
 void clock_offsets_close(struct host *host)
@@ -66,14 +77,6 @@ void clock_offsets_close(struct host *host)
     }
     nk_free(offsets);
     host->clock_offsets = NULL;
-}
-
-static struct own_reading read_own_clock(const struct host *host)
-{
-    struct own_reading own = {.before_us = host_now_us(host)};
-    own.wall_ms = nk_min_u64(nk_wall_ms(&host->env->clock), WALL_MS_MAX);
-    own.after_us = host_now_us(host);
-    return own;
 }
 
 /* Records a reading, and returns the time that this node's clock would show if it had not been set
