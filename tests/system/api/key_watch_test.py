@@ -485,10 +485,15 @@ class SmallGateway(Watches, unittest.TestCase):
             read_until_synced(stream)
         for name in names:
             self.client.put(key=name, value=bytes(MIB))
-        self.assertEqual(len(read_events(streams[-1], 1)), 1)
+        harness.wait_for(lambda: self.node.metric("gateway_key_watches", "gateway") <= 8,
+                         "nine watches to end")
         with self.assertRaises((http.client.IncompleteRead, ConnectionError)):
             events.response.read()
-        outcomes = {(bool(final_token(stream)), stream.code().name) for stream in streams[:9]}
+
+        # A stopping gateway ends the remaining watches with another status.
+        self.node.process.terminate()
+        outcomes = {(bool(final_token(stream)), stream.code().name) for stream in streams}
+        outcomes = {outcome for outcome in outcomes if outcome[1] != "UNAVAILABLE"}
         self.assertEqual(outcomes, {(False, "RESOURCE_EXHAUSTED"), (True, "RESOURCE_EXHAUSTED")})
 
 

@@ -180,7 +180,7 @@ class RetryWindows(clients.Assertions, harness.NodeTest):
         self.set_ttl("200ms")
         self.recorder.lost_count = sys.maxsize
         code, _, error = ctl(self.recorder.address, "import", "--timeout", "1h",
-                             stdin='{"key": "ended", "value": "1"}')
+                             stdin=b'{"key": "ended", "value": "1"}')
         self.assertEqual(code, 2)
         self.assertIn("may or may not have been imported: 1\n", error)
 
