@@ -80,7 +80,7 @@ static void respond(struct nk_http_exchange *base, const struct nk_http_response
 {
     struct MHD_Response *response = NULL;
     if (reply->content_type != NULL && strcmp(reply->content_type, "application/json") == 0) {
-        response = json_body_create_response(reply->body);
+        response = create_json_response(reply->body);
     }
     if (response == NULL) {
         /* The cast is safe because MHD_RESPMEM_MUST_COPY only reads the buffer. */

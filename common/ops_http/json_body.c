@@ -60,7 +60,7 @@ static ssize_t read_json_body(void *ctx, uint64_t position, char *out, size_t ca
     return size > 0 ? (ssize_t)size : MHD_CONTENT_READER_END_OF_STREAM;
 }
 
-struct MHD_Response *json_body_create_response(struct nk_bytes body)
+struct MHD_Response *create_json_response(struct nk_bytes body)
 {
     if (body.size <= BLOCK_BYTES || memmem(body.data, body.size, ESCAPE_START, 4) == NULL) {
         return NULL;

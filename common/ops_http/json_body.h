@@ -10,4 +10,4 @@
 
 /* Returns a response with a copy of the valid JSON text `body`, or NULL if the body is small or has
  * no such escapes. */
-struct MHD_Response *json_body_create_response(struct nk_bytes body);
+struct MHD_Response *create_json_response(struct nk_bytes body);

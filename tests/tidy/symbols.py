@@ -46,10 +46,13 @@ EXTERNAL_APIS = (
                 # thread that fetches the metrics of other processes. meta_lmdb must serialize LMDB
                 # calls, because both the event loop and a worker use it. ctl/guard.c runs the
                 # command of "norikvctl lock". ops_http/stream.c runs a thread that waits for
-                # clients to disconnect.
+                # clients to disconnect. The watch files lock the responses that the event loop
+                # shares with the threads of the frontends.
                 ("common/env_posix", "common/meta_lmdb", "services/server",
                  "services/gateway/grpc", "services/gateway/node_metrics",
-                 "services/ctl/guard.c", "common/ops_http/stream.c", "tests")),
+                 "services/gateway/http/watch.c", "services/gateway/request/watch_orphans.c",
+                 "services/gateway/request/watch_orphans.h", "services/ctl/guard.c",
+                 "common/ops_http/stream.c", "tests")),
 )
 
 PURE_SYMBOLS = {

@@ -37,11 +37,6 @@ void kv_index_add(struct kv *kv, struct lsm_sequence version, struct nk_bytes ke
     kv->index.earliest_added_ms = nk_min_u64(kv->index.earliest_added_ms, expire_at_ms);
 }
 
-uint64_t kv_index_record_count(const struct kv *kv)
-{
-    return kv->index.added - kv->index.removed;
-}
-
 uint64_t kv_index_take_earliest_ms(struct kv *kv)
 {
     uint64_t earliest_ms = kv->index.earliest_added_ms;

@@ -132,6 +132,11 @@ struct kv_digest kv_digest(const struct kv *kv)
     return kv->digest;
 }
 
+uint64_t kv_index_record_count(const struct kv *kv)
+{
+    return kv->index.added - kv->index.removed;
+}
+
 uint64_t kv_user_key_count(const struct kv *kv, const struct lsm_shape *shape)
 {
     return shape->key_count - nk_min_u64(shape->key_count, kv_index_record_count(kv));
