@@ -228,12 +228,28 @@ static bool extends_earlier_request(const struct recovery_plan *plan,
     return request->n_lost_nodes == 0;
 }
 
+/* Returns whether an earlier recovery is unfinished, because the system shard has not stored the
+ * registry that it issued, or because a shard that it has re-created is still closed. */
+static bool has_unfinished_recovery(const struct recovery_reports *reports)
+{
+    for (size_t i = 0; i < reports->count; i++) {
+        const Norikv__Internal__V1__RecoveryReport *report = reports->items[i].message;
+        for (size_t j = 0; j < report->n_replicas; j++) {
+            const Norikv__Internal__V1__RecoveryReplica *replica = report->replicas[j];
+            if (replica->awaiting_restore != NULL && replica->awaiting_restore->index == 0) {
+                return true;
+            }
+        }
+    }
+    struct nk_registry_version version = recovery_reports_registry(reports)->version;
+    return version.recovery > 0 && version.index == 0;
+}
+
 static enum nk_err choose_stage(struct recovery_plan *plan, struct nk_text *reason)
 {
-    /* A recovery is unfinished until the system shard has stored the registry that it issued. */
     const struct nk_cluster_registry *newest = recovery_reports_registry(plan->input.current);
-    bool unfinished = newest->version.recovery > 0 && newest->version.index == 0;
-    if ((!has_all_bans(plan, newest) && !unfinished && !extends_earlier_request(plan, newest)) ||
+    if ((!has_all_bans(plan, newest) && !has_unfinished_recovery(plan->input.current) &&
+         !extends_earlier_request(plan, newest)) ||
         (NK_BUG_INJECTED(recreated_shards_forgotten) && !has_shards_to_restart(plan))) {
         /* The recorded shards belong to an earlier, finished recovery. */
         plan->registry.recreated_count = 0;

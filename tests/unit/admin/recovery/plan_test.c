@@ -8,7 +8,7 @@
 /* Plans a recovery from the loss of n2, which had the only replica of the system shard. An earlier
  * recovery has banned n3 and a previous store of n2, and has re-created shard 0 on n1. Returns the
  * number of shards listed as re-created. */
-static size_t count_recreated_shards(uint64_t registry_index, bool names_n3)
+static size_t count_recreated_shards(uint64_t registry_index, bool names_n3, bool closed)
 {
     struct nk_buf configuration = {0};
     const struct raft_configuration sole_voter = {.count = 1,
@@ -19,6 +19,7 @@ static size_t count_recreated_shards(uint64_t registry_index, bool names_n3)
         .last_term = 1,
         .last_index = 1,
         .configuration = nk_binary_of(nk_buf_bytes(&configuration)),
+        .awaiting_restore = closed ? &(Norikv__Internal__V1__SurvivorPosition){0} : NULL,
     };
     const Norikv__Internal__V1__RecoveryReport message = {
         .store = 1,
@@ -68,15 +69,20 @@ static size_t count_recreated_shards(uint64_t registry_index, bool names_n3)
 
 Test(recovery_plan, keeps_the_recreated_shards_of_an_unfinished_recovery)
 {
-    cr_expect_eq(count_recreated_shards(0, false), 2);
+    cr_expect_eq(count_recreated_shards(0, false, false), 2);
 }
 
 Test(recovery_plan, replaces_the_recreated_shards_of_a_finished_recovery)
 {
-    cr_expect_eq(count_recreated_shards(7, false), 1);
+    cr_expect_eq(count_recreated_shards(7, false, false), 1);
 }
 
 Test(recovery_plan, keeps_the_recreated_shards_if_a_node_is_added_to_the_command)
 {
-    cr_expect_eq(count_recreated_shards(7, true), 2);
+    cr_expect_eq(count_recreated_shards(7, true, false), 2);
+}
+
+Test(recovery_plan, keeps_the_recreated_shards_while_one_of_them_is_closed)
+{
+    cr_expect_eq(count_recreated_shards(7, false, true), 2);
 }
