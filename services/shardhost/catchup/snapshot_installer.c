@@ -49,10 +49,25 @@
  * of a small shard. */
 #define FIRST_MANIFEST_CHUNK_BYTES NK_KIB
 
+/* A learner that needs another snapshot this long after it started its first is given priority. */
+#define PRIORITY_AFTER_US          (10 * NK_US_PER_SEC)
+
+/* A learner keeps its priority for this long after a fetch, so that the leader has time to offer
+ * the next snapshot. */
+#define PRIORITY_GRACE_US          (5 * NK_US_PER_SEC)
+
+/* The learner that the other learners wait for. `until_us` is on the monotonic clock. */
+struct fetch_priority {
+    uint32_t shard;
+    bool for_move;
+    uint64_t until_us;
+};
+
 struct snapshot_installer {
     /* The charges of the fetches that restore redundancy, and of those that only move replicas. */
     struct copy_budget repairs;
     struct copy_budget moves;
+    struct fetch_priority priority;
     struct snapshot_links *links;
 };
 
@@ -74,7 +89,14 @@ struct snapshot_fetch {
     struct replica *replica;
     enum stage stage;
 
-    /* When the transfer entered STAGE_RETAIN. */
+    /* When the replica started its first snapshot, and whether it has installed one since. */
+    uint64_t created_us;
+    bool has_installed;
+
+    /* Set if the fetch claims installer->priority while it makes progress. */
+    bool claims_priority;
+
+    /* When the transfer entered STAGE_RETAIN, or last waited for a learner that has priority. */
     uint64_t retained_us;
     struct raft_snapshot snapshot;
     /* The link to the leader. It is NULL unless files are being fetched or installed. */
@@ -126,11 +148,33 @@ static struct copy_budget *budget_of(const struct snapshot_fetch *fetch)
     return fetch->snapshot.for_move ? &installer->moves : &installer->repairs;
 }
 
-static bool budget_admits(const struct host *host, const struct raft_snapshot *snapshot)
+/* Returns whether the replica must wait for another learner before it fetches `snapshot`, which may
+ * be NULL. A voter never waits, and a repair does not wait for a move. */
+static bool yields_priority(const struct replica *replica, const struct raft_snapshot *snapshot)
 {
-    struct snapshot_installer *installer = host->snapshot_installer;
-    return copy_budget_select(&installer->repairs, &installer->moves, snapshot->for_move,
-                              host->config) != NULL;
+    const struct fetch_priority *priority = &replica->host->snapshot_installer->priority;
+    return snapshot != NULL && host_now_us(replica->host) < priority->until_us &&
+           priority->shard != replica->shard_id && (snapshot->for_move || !priority->for_move) &&
+           !raft_is_voter(&snapshot->configuration, replica->replica_id);
+}
+
+/* Returns whether a new fetch belongs to a learner that is slow to catch up with the writes. Voters
+ * and the learner in a group of two are excluded, because the leader does not cancel their copies,
+ * so they could keep the priority forever. */
+static bool needs_priority(const struct snapshot_fetch *fetch)
+{
+    const struct raft_configuration *group = &fetch->snapshot.configuration;
+    return fetch->has_installed &&
+           host_now_us(fetch->replica->host) - fetch->created_us >= PRIORITY_AFTER_US &&
+           group->count > 2 && !raft_is_voter(group, fetch->replica->replica_id);
+}
+
+static bool budget_admits(const struct replica *replica, const struct raft_snapshot *snapshot)
+{
+    struct snapshot_installer *installer = replica->host->snapshot_installer;
+    return !yields_priority(replica, snapshot) &&
+           copy_budget_select(&installer->repairs, &installer->moves, snapshot->for_move,
+                              replica->host->config) != NULL;
 }
 
 /* ---- Failures and progress ---- */
@@ -162,6 +206,20 @@ static bool is_stalled(const struct snapshot_fetch *fetch)
                     SNAPSHOT_PROGRESS_INTERVAL_US);
 }
 
+/* Claims or renews the priority. Like the copy budget, it is not held by a stalled fetch. */
+static void renew_priority(const struct snapshot_fetch *fetch)
+{
+    struct host *host = fetch->replica->host;
+    if (fetch->claims_priority && fetch->charge != 0 && !is_stalled(fetch) &&
+        !yields_priority(fetch->replica, &fetch->snapshot)) {
+        host->snapshot_installer->priority = (struct fetch_priority){
+            .shard = fetch->replica->shard_id,
+            .for_move = fetch->snapshot.for_move,
+            .until_us = host_now_us(host) + PRIORITY_GRACE_US,
+        };
+    }
+}
+
 /* Returns whether the replica is fetching or installing its snapshot without errors, or is waiting
  * for the copy budget. Stalled fetches do not use the budget, so such a wait comes to an end. */
 static bool is_making_progress(const struct replica *replica)
@@ -174,7 +232,7 @@ static bool is_making_progress(const struct replica *replica)
     bool needs_budget = fetch == NULL || fetch->stage == STAGE_RETAIN ||
                         (fetch->stage == STAGE_COPY && fetch->charge == 0 &&
                          fetch->request.state == CHUNK_REQUEST_IDLE);
-    return (needs_budget && !budget_admits(host, replica->last_step.offered_snapshot)) ||
+    return (needs_budget && !budget_admits(replica, replica->last_step.offered_snapshot)) ||
            (fetch != NULL && !is_stalled(fetch));
 }
 
@@ -208,7 +266,8 @@ static struct snapshot_fetch *create_fetch(struct replica *replica)
     struct snapshot_fetch *fetch = nk_alloc_zero(1, sizeof *fetch);
     fetch->replica = replica;
     fetch->stage = STAGE_RETAIN;
-    fetch->retained_us = host_now_us(replica->host);
+    fetch->created_us = host_now_us(replica->host);
+    fetch->retained_us = fetch->created_us;
     replica->installer.fetch = fetch;
     return fetch;
 }
@@ -245,7 +304,7 @@ static bool can_start_fetch(const struct replica *replica)
     return replica->last_step.offered_snapshot != NULL && !leads && replica->leader_store != 0 &&
            !host->stopping && replica->rebuild.stage != REBUILD_WAITING &&
            (can_skip(replica) || (host_now_us(host) >= replica->installer.retry_us &&
-                                  budget_admits(host, replica->last_step.offered_snapshot) &&
+                                  budget_admits(replica, replica->last_step.offered_snapshot) &&
                                   has_space_for_fetch(replica)));
 }
 
@@ -256,6 +315,7 @@ static void start_snapshot_fetch(struct snapshot_fetch *fetch)
     char directory[64];
     fetch->stage = STAGE_COPY;
     fetch->snapshot = *replica->last_step.offered_snapshot;
+    fetch->claims_priority = needs_priority(fetch);
     fetch->link = snapshot_link_acquire(host->snapshot_installer->links, replica->leader_store);
     fetch->charge = copy_budget_acquire(budget_of(fetch), fetch->snapshot.size_bytes);
     if (!copy_space_is_reserved(replica)) {
@@ -369,7 +429,7 @@ static void request_next_chunk(struct snapshot_fetch *fetch)
     }
     if (fetch->request.state != CHUNK_REQUEST_IDLE ||
         host_now_us(host) < nk_max_u64(fetch->retry_us, fetch->replica->installer.retry_us) ||
-        (fetch->charge == 0 && !budget_admits(host, &fetch->snapshot))) {
+        (fetch->charge == 0 && !budget_admits(fetch->replica, &fetch->snapshot))) {
         return;
     }
     if (fetch->charge == 0) {
@@ -524,6 +584,7 @@ static void notify_installed(struct snapshot_fetch *fetch)
     }
     (void)replica_step(replica, &event, NULL);
     replica->installer.discard_count = 0;
+    fetch->has_installed = true;
     nk_counter_add(&replica->host->metrics.installed_checkpoints, 1);
 }
 
@@ -643,6 +704,10 @@ static void run_stage(struct snapshot_fetch *fetch)
     }
     switch (fetch->stage) {
     case STAGE_RETAIN:
+        if (yields_priority(replica, replica->last_step.offered_snapshot)) {
+            /* Keep the files that the next snapshot can reuse, however long the wait is. */
+            fetch->retained_us = host_now_us(host);
+        }
         if (can_start_fetch(replica)) {
             (can_skip(replica) ? start_skip : start_snapshot_fetch)(fetch);
         } else if (host_now_us(host) - fetch->retained_us >= RETAIN_US || host->disk.nearly_full ||
@@ -689,6 +754,7 @@ void snapshot_installer_run(struct replica *replica)
     if (fetch->stage != before && (fetch->stage == STAGE_COPY || fetch->stage == STAGE_LOG)) {
         run_stage(fetch);
     }
+    renew_priority(fetch);
     if (fetch->stage == STAGE_RETAIN && fetch->copy == NULL) {
         free_fetch(fetch);
     }

@@ -26,7 +26,15 @@ TestSuite(shardhost_replica_move, .timeout = 60);
 
 static struct replica *replica_at(struct test_cluster *cluster, size_t at)
 {
-    return ((struct host *)cluster->hosts[at].role)->by_shard[SHARD];
+    return ((struct host *)cluster->hosts[at].role)->by_shard[cluster->hosts[at].shard];
+}
+
+/* Makes the other functions use `shard`. */
+static void select_shard(struct test_cluster *cluster, uint32_t shard)
+{
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cluster->hosts[at].shard = shard;
+    }
 }
 
 static void set_replication_factor_to_two(struct nk_cluster_registry *registry)
@@ -35,23 +43,26 @@ static void set_replication_factor_to_two(struct nk_cluster_registry *registry)
 }
 
 /* Creates a group that host 0 leads, with a second replica on host 1. */
-static void open_group(struct test_cluster *cluster, enum raft_membership second)
+static void create_group(struct test_cluster *cluster, uint32_t shard, enum raft_membership second)
 {
-    test_cluster_open(cluster);
-    test_cluster_change_registry(cluster, set_replication_factor_to_two);
-    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
-        cluster->hosts[at].shard = SHARD;
-    }
+    select_shard(cluster, shard);
     const struct raft_configuration first = {
         .members = {{1, STORE_0, RAFT_VOTER, RAFT_VOTER}, {2, STORE_1, second, second}},
         .count = 2,
     };
     struct replica *replica;
-    cr_assert_eq(lifecycle_create_replica(cluster->hosts[0].role, SHARD, 1, &first, &replica),
+    cr_assert_eq(lifecycle_create_replica(cluster->hosts[0].role, shard, 1, &first, &replica),
                  NK_OK);
     replica_campaign(replica);
     cr_assert_eq(test_cluster_put(cluster, 0, "a", "1"), NK_OK);
     test_cluster_run(cluster, 100);
+}
+
+static void open_group(struct test_cluster *cluster, enum raft_membership second)
+{
+    test_cluster_open(cluster);
+    test_cluster_change_registry(cluster, set_replication_factor_to_two);
+    create_group(cluster, SHARD, second);
 }
 
 static void advance(struct test_cluster *cluster, size_t at, struct replica_move move)
@@ -434,6 +445,58 @@ Test(shardhost_replica_move, slow_copy_that_keeps_up_with_the_writes_is_complete
     }
     cr_expect_not(has_member(&cluster, 0, STORE_1));
     cr_expect_eq(fake_env_metric(&cluster.hosts[0].fake, "shardhost_stalled_copies_total"), 0);
+    test_cluster_close(&cluster);
+}
+
+/* Runs the moves of SHARD and SHARD + 1 to host 2 for a second. Returns the number of moves that
+ * are complete. */
+static size_t advance_both_moves(struct test_cluster *cluster)
+{
+    size_t completed = 0;
+    for (uint32_t shard = SHARD; shard <= SHARD + 1; shard++) {
+        select_shard(cluster, shard);
+        replica_move_advance(replica_at(cluster, 0),
+                             (struct replica_move){.from = STORE_1, .to = STORE_2});
+        completed += !has_member(cluster, 0, STORE_1);
+    }
+    test_cluster_run(cluster, 1000);
+    return completed;
+}
+
+static void write_to_both_shards(struct test_cluster *cluster, size_t number)
+{
+    for (uint32_t shard = SHARD; shard <= SHARD + 1; shard++) {
+        select_shard(cluster, shard);
+        put_random_value(cluster, number);
+    }
+}
+
+/* The writes to each shard use two thirds of the receiver's rate limit. */
+Test(shardhost_replica_move, copies_that_cannot_keep_up_together_are_completed_in_turn)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_LEARNER);
+    create_group(&cluster, SHARD + 1, RAFT_LEARNER);
+    cluster.hosts[0].fake.config.raft.entry_cache_bytes = 0;
+    cluster.hosts[2].fake.config.raft.snapshot_rate_limit_bytes_per_s = 8 * NK_KIB;
+    size_t count = 0;
+    while (count < 8) {
+        write_to_both_shards(&cluster, count++);
+    }
+    size_t completed = 0;
+    for (size_t second = 0; second < 240 && completed == 0; second++) {
+        if (second % 3 == 0) {
+            write_to_both_shards(&cluster, count++);
+        }
+        completed = advance_both_moves(&cluster);
+    }
+    cr_assert_eq(completed, 1, "%zu moves were completed", completed);
+    cr_expect_eq(fake_env_metric(&cluster.hosts[0].fake, "shardhost_stalled_copies_total"), 0);
+    cluster.hosts[2].fake.config.raft.snapshot_rate_limit_bytes_per_s = NK_MIB;
+    for (size_t second = 0; second < 30 && completed == 1; second++) {
+        completed = advance_both_moves(&cluster);
+    }
+    cr_expect_eq(completed, 2);
     test_cluster_close(&cluster);
 }
 
