@@ -558,6 +558,9 @@ static void schedule_steps(struct planner *planner)
             step->reason != PLANNER_REASON_COMPLETE_LEARNER) {
             /* The step must not take the slot of a move that ok-to-stop is waiting for. */
             within_limits = false;
+            if (cluster->shards[step->shard].cannot_flush) {
+                planner->plan.blockers[step->shard] = PLANNER_BLOCKED_COPIES_STALLED;
+            }
         } else if (step->to != PLANNER_NO_NODE) {
             within_limits = count_copy(cluster, step, copies);
             if (step->from == PLANNER_NO_NODE || node_at(planner, step->from)->dead) {

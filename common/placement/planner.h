@@ -96,6 +96,9 @@ struct planner_shard {
      * because it cannot create a snapshot. */
     bool postponed;
 
+    /* Set if `postponed` is known to be caused by a flush that does not finish. */
+    bool cannot_flush;
+
     /* Set if the replicas differ, and it is not known which of them are correct. */
     bool diverged;
 

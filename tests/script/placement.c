@@ -11,6 +11,7 @@
  *   shard 0 n1:leaving n2:copying    The learner was added to replace n1.
  *   shard 0 n1 n2 n3 joint           Marks the group as joint. Also `leaderless`, `diverged`.
  *   shard 0 n1 n2 n3 postponed       The leader postpones moves because of ok-to-stop or a flush.
+ *   shard 0 n1 n2 n3 cannot-flush    The leader postpones moves, and no node is about to stop.
  *   avoid n1 n4                      Makes a copy from n1 to n4 stall. Add all nodes first.
  *   unlink n1 n4                     Removes the link from n1 to n4. Add all nodes first.
  *   wait 600s                        Advances the clock. A node is dead after 600 seconds.
@@ -192,11 +193,15 @@ static bool set_shard(struct script *script, size_t id, struct arguments argumen
     shard->joint = false;
     shard->diverged = false;
     shard->postponed = false;
+    shard->cannot_flush = false;
     for (size_t i = 1; i < arguments.count; i++) {
         if (strcmp(arguments.words[i], "joint") == 0) {
             shard->joint = true;
         } else if (strcmp(arguments.words[i], "postponed") == 0) {
             shard->postponed = true;
+        } else if (strcmp(arguments.words[i], "cannot-flush") == 0) {
+            shard->postponed = true;
+            shard->cannot_flush = true;
         } else if (strcmp(arguments.words[i], "diverged") == 0) {
             shard->diverged = true;
         } else if (strcmp(arguments.words[i], "leaderless") == 0) {

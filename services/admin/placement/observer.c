@@ -385,6 +385,11 @@ bool observer_capture(struct observer *observer, struct observation *out_observa
     for (size_t i = 0; i < reports->host_count; i++) {
         out_observation->postponed |= reports->hosts[i].postpones_moves;
     }
+
+    /* Unless a node is about to stop, only a flush can postpone a move. */
+    for (uint32_t id = 0; id <= reports->total_shards; id++) {
+        shards[id].cannot_flush = shards[id].postponed && !out_observation->postponed;
+    }
     out_observation->cluster = (struct planner_cluster){
         .now_ms = DOWNTIME_NOW_MS,
         .nodes = nodes,
