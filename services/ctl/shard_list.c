@@ -6,6 +6,9 @@
 #include "common/base/limits.h"
 #include "common/base/text.h"
 
+/* The maximum number of IDs and ranges in a summary. */
+#define SUMMARY_ITEMS_MAX ((size_t)10)
+
 /* Parses the ID at *cursor, and advances *cursor past it. */
 static bool parse_shard_id(const char **cursor, uint64_t *out_id)
 {
@@ -58,9 +61,10 @@ bool shard_list_parse(const char *text, struct nk_arena *arena, uint32_t **out_s
     return valid;
 }
 
-void shard_list_format(struct nk_buf *out, const uint32_t *shards, size_t count)
+static void format_items(struct nk_buf *out, const uint32_t *shards, size_t count, size_t items_max)
 {
-    for (size_t first = 0; first < count;) {
+    size_t first = 0;
+    for (size_t items = 0; first < count && items < items_max; items++) {
         size_t last = first;
         while (last + 1 < count && shards[last + 1] == shards[last] + 1) {
             last++;
@@ -71,6 +75,19 @@ void shard_list_format(struct nk_buf *out, const uint32_t *shards, size_t count)
         }
         first = last + 1;
     }
+    if (first < count) {
+        nk_buf_printf(out, " and %zu more", count - first);
+    }
     nk_buf_reserve(out, 1);
     out->data[out->size] = '\0';
+}
+
+void shard_list_format(struct nk_buf *out, const uint32_t *shards, size_t count)
+{
+    format_items(out, shards, count, SIZE_MAX);
+}
+
+void shard_list_summarize(struct nk_buf *out, const uint32_t *shards, size_t count)
+{
+    format_items(out, shards, count, SUMMARY_ITEMS_MAX);
 }

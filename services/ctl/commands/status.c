@@ -414,22 +414,25 @@ static void print_reopening_advice(enum nk_shard_condition condition, bool all_s
                  list, list);
 }
 
-/* Prints the shards that are in a closed condition, and the commands that reopen them. */
+/* Prints the shards that are in a closed condition, and the commands that reopen them. The
+ * commands contain the complete list, so that they can be run as printed. */
 static void print_closed_shards(const struct ctl_health *health, enum nk_shard_condition condition)
 {
     size_t count;
     uint32_t *shards = find_shards(health, condition, &count);
-    struct nk_buf text = {0};
-    shard_list_format(&text, shards, count);
-    const char *list = (const char *)text.data;
+    struct nk_buf summary = {0};
+    struct nk_buf list = {0};
+    shard_list_summarize(&summary, shards, count);
+    shard_list_format(&list, shards, count);
     if (count > 0) {
         (void)printf("closed  these shards reject requests %s: %s\n",
                      condition == NK_SHARD_RESTORING ? "until their restore completes"
                                                      : "and are awaiting a restore",
-                     list);
-        print_reopening_advice(condition, count == health->total_shards, list);
+                     (const char *)summary.data);
+        print_reopening_advice(condition, count == health->total_shards, (const char *)list.data);
     }
-    nk_buf_deinit(&text);
+    nk_buf_deinit(&summary);
+    nk_buf_deinit(&list);
     nk_free(shards);
 }
 

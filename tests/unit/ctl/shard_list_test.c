@@ -27,6 +27,19 @@ Test(shard_list, lists_are_sorted_and_merged)
     expect_normalized("0-65535", "0-65535");
 }
 
+Test(shard_list, summary_has_at_most_ten_items)
+{
+    static const uint32_t shards[] = {0, 1, 2, 4, 6, 8, 10, 12, 14, 16, 18, 20, 22, 23, 25};
+    struct nk_buf out = {0};
+    shard_list_summarize(&out, shards, 12);
+    cr_expect_str_eq((const char *)out.data, "0-2,4,6,8,10,12,14,16,18,20");
+    nk_buf_clear(&out);
+    shard_list_summarize(&out, shards, NK_COUNT_OF(shards));
+    cr_expect_str_eq((const char *)out.data, "0-2,4,6,8,10,12,14,16,18,20 and 3 more");
+    nk_buf_deinit(&out);
+    expect_normalized("0,2,4,6,8,10,12,14,16,18,20", "0,2,4,6,8,10,12,14,16,18,20");
+}
+
 Test(shard_list, malformed_lists_are_rejected)
 {
     static const char *const lists[] = {"",   ",",   "1,",    ",1",      "1,,2",
