@@ -115,6 +115,20 @@ class RestoreShards(backups.Test):
         self.assertEqual(contents(cluster), values_in(0, 1, 2, 3, 4, 6, 7))
         cluster.wait_healthy()
 
+    def test_newest_backup_of_an_unavailable_shard_is_not_deleted(self):
+        cluster, backup = self.filled_cluster()
+        node, = cluster.nodes
+        self.assertEqual(node.stop(), 0)
+        for table in node.data_dir.glob("lsm/shard-2/*.sst"):
+            table.write_bytes(bytes(16) + table.read_bytes()[16:])
+        node.start(wait=False)
+        harness.wait_for(lambda: "QUARANTINED" in cluster.ctl("get", key_in(2).decode()).stderr,
+                         "the shard to be quarantined")
+        cluster.wait_for_success("operations")
+        self.expect_error(cluster.ctl("backup", "delete", backup), 1,
+                          "newest backup of shard 2 while that shard is unavailable")
+        self.assertIn(backup, cluster.backups())
+
     def test_invalid_requests_are_rejected(self):
         cluster, backup = self.filled_cluster()
         for words, text in ((("--shards", ""), "requires a list"),

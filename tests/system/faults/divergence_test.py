@@ -81,6 +81,8 @@ class Divergence(unittest.TestCase):
     def test_replacing_the_contents_clears_the_divergence(self):
         self.start_and_diverge(2)
         self.wait_for_status("health  degraded: replicas-diverged")
+        self.assertIn("newest backup of shard 0 while that shard is closed or diverged",
+                      self.cluster.json("backup", "delete", self.backup, code=1)["message"])
         self.cluster.json("restore", self.backup, "--shards", "0", "--replace")
         self.wait_for_status("health  healthy")
         self.assertEqual(int(self.cluster.ctl("get", "counter").stdout), COUNTER)
