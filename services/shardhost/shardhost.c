@@ -618,6 +618,7 @@ static void open_engine(struct host *host)
         .filter_bits_per_key = config->lsm.filter_bits_per_key,
         .compression = (enum lsm_compression)config->lsm.compression,
         .ephemeral_prefix = KV_SESSION_PREFIX,
+        .expiry_limit_ms = kv_expiry_limit_ms,
         .open_files_max = tables_open_max(host->env),
         .table_bytes = cap_to_disk_size(host, config->lsm.table_bytes, TABLES_ON_DISK),
         .fanout = config->lsm.fanout,

@@ -7,8 +7,7 @@
  * proposed but not applied, across all shards. However many keys expire at once, a client's write
  * therefore waits behind a few milliseconds of sweeping at most. Shards with a backlog take turns.
  *
- * Nothing here is persisted. A new leader assumes that its index has a record that is due, and its
- * first plan finds the actual time without writing to the log. */
+ * Nothing here is persisted. The state machine records when the next sweep is due. */
 
 #include "services/shardhost/maintenance/expiration.h"
 
@@ -51,11 +50,8 @@ struct shard_sweeps {
     /* The node in expiration->timers while the shard is waiting for a sweep that will be needed. */
     struct nk_heap_node timer;
 
-    /* The log time of the first index record, or an earlier time. */
-    uint64_t due_ms;
-
-    /* The earliest log time of the records that the sweep in progress has not seen. */
-    uint64_t added_ms;
+    /* The size of the index at the start of the term. It is used only by an injected bug. */
+    uint64_t inherited_count;
 
     /* The monotonic time before which no sweep starts, unless it prunes. */
     uint64_t not_before_us;
@@ -131,7 +127,10 @@ static uint64_t expiration_time_us(const struct shard_sweeps *shard, const struc
                                    uint64_t now_us)
 {
     uint64_t log_ms = log_clock_now_ms(&replica->clock, now_us);
-    uint64_t delay_ms = nk_min_u64(shard->due_ms - nk_min_u64(shard->due_ms, log_ms), DELAY_MS_MAX);
+    bool ignored = NK_BUG_INJECTED(new_leader_does_not_sweep) &&
+                   kv_index_record_count(replica->kv) == shard->inherited_count;
+    uint64_t due_ms = ignored ? UINT64_MAX : kv_index_due_ms(replica->kv);
+    uint64_t delay_ms = nk_min_u64(due_ms - nk_min_u64(due_ms, log_ms), DELAY_MS_MAX);
     return nk_max_u64(now_us + delay_ms * NK_US_PER_MS, shard->not_before_us);
 }
 
@@ -159,15 +158,10 @@ void expiration_schedule(struct replica *replica)
             return;
         }
         shard->term = replica->term;
-        shard->due_ms =
-            NK_BUG_INJECTED(new_leader_does_not_sweep) ? UINT64_MAX : replica_time_ms(replica);
-        shard->added_ms = UINT64_MAX;
+        shard->inherited_count = kv_index_record_count(replica->kv);
         shard->pruning = false;
         shard->prune_check_count = 0;
-        (void)kv_index_take_earliest_ms(replica->kv);
     }
-    shard->added_ms = nk_min_u64(shard->added_ms, kv_index_take_earliest_ms(replica->kv));
-    shard->due_ms = nk_min_u64(shard->due_ms, shard->added_ms);
     if (shard->state == SWEEP_WAITING) {
         uint64_t now_us = host_now_us(host);
         check_need_for_pruning(shard, replica);
@@ -194,9 +188,7 @@ static void retry_sweep_later(struct host *host, struct shard_sweeps *shard)
 /* Ends a sweep that has been applied or had nothing to remove. */
 static void complete_sweep(struct replica *replica, struct shard_sweeps *shard)
 {
-    if (shard->current.goal == KV_SWEEP_EXPIRE) {
-        shard->due_ms = nk_min_u64(shard->current.next.expire_at_ms, shard->added_ms);
-    } else {
+    if (shard->current.goal == KV_SWEEP_PRUNE) {
         shard->prune_position = shard->current.next;
         shard->pruning = shard->current.has_more;
 
@@ -325,7 +317,6 @@ static void add_sweep_to_job(struct sweep_job *job, struct shard_sweeps *shard)
     kv_sweep_begin(replica->kv, &planned->sweep);
     replica_pin_tables(replica);
     shard->state = SWEEP_PLANNING;
-    shard->added_ms = UINT64_MAX;
 }
 
 static struct nk_heap_node *first_due_timer(const struct host *host)
@@ -407,7 +398,7 @@ void expiration_update_metrics(struct host *host)
         record_count += count;
         if (count > 0 && leading_replica(host, shard) != NULL) {
             uint64_t log_ms = replica_time_ms(replica);
-            lag_ms = nk_max_u64(lag_ms, log_ms - nk_min_u64(log_ms, shard->due_ms));
+            lag_ms = nk_max_u64(lag_ms, log_ms - nk_min_u64(log_ms, kv_index_due_ms(replica->kv)));
         }
     }
     nk_gauge_set(&host->metrics.expiration_records, (int64_t)record_count);

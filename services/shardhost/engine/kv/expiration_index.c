@@ -3,8 +3,6 @@
 #include "common/base/codec.h"
 #include "common/base/injected_bug.h"
 
-#include "expire.h"
-
 #define INDEX_KEY_BYTES ((size_t)17)
 
 /* ---- Index records ---- */
@@ -30,18 +28,20 @@ bool kv_index_key_decode(struct nk_bytes key, struct kv_index_position *out_posi
 void kv_index_add(struct kv *kv, struct lsm_sequence version, struct nk_bytes key,
                   uint64_t expire_at_ms)
 {
+    struct kv_index_position position = {expire_at_ms, kv->index.added};
+    if (kv_index_record_count(kv) == 0 || kv_index_is_before(position, kv->index.cursor)) {
+        kv->index.cursor = position;
+    }
+    kv->index.added++;
     struct kv_key name;
-    kv_index_key(&name, (struct kv_index_position){expire_at_ms, kv->index.added++});
+    kv_index_key(&name, position);
     kv_write(kv,
              &(struct lsm_record){.key = kv_key_bytes(&name), .value = key, .sequence = version});
-    kv->index.earliest_added_ms = nk_min_u64(kv->index.earliest_added_ms, expire_at_ms);
 }
 
-uint64_t kv_index_take_earliest_ms(struct kv *kv)
+uint64_t kv_index_due_ms(const struct kv *kv)
 {
-    uint64_t earliest_ms = kv->index.earliest_added_ms;
-    kv->index.earliest_added_ms = UINT64_MAX;
-    return earliest_ms;
+    return kv_index_record_count(kv) > 0 ? kv->index.cursor.expire_at_ms : UINT64_MAX;
 }
 
 /* ---- Applying a sweep ---- */
@@ -50,9 +50,8 @@ uint64_t kv_index_take_earliest_ms(struct kv *kv)
  * remove records, so it is sufficient that the total of removed records is unchanged. */
 static bool sweep_is_current(const struct kv *kv, const struct kv_sweep_request *request)
 {
-    bool current = request->removed_total == kv->index.removed &&
-                   !kv_index_is_before(request->cursor, kv->index.cursor) &&
-                   request->cursor.expire_at_ms <= kv->time.log_ms;
+    bool current =
+        request->removed_total == kv->index.removed && request->time_ms <= kv->time.log_ms;
     struct nk_reader reader = nk_reader_of(request->records);
     struct kv_swept_record record;
     for (uint64_t count = 1; current && kv_swept_record_read(&reader, &record); count++) {
@@ -62,23 +61,28 @@ static bool sweep_is_current(const struct kv *kv, const struct kv_sweep_request 
     return current;
 }
 
-/* Determines whether a key that the leader found to be expiring has been written again since. */
+/* Determines whether a key that the leader found to be expiring has since been deleted or given
+ * another expiration time. Compaction cannot have dropped the key otherwise, so all replicas get
+ * the same result. */
 static enum nk_err check_rewritten(struct kv *kv, const struct kv_sweep_request *request,
-                                   struct nk_bytes user_key, bool *out_rewritten)
+                                   const struct kv_swept_record *record, bool *out_rewritten)
 {
     struct kv_key key;
     struct lsm_entry entry;
-    kv_key_make(&key, KV_SPACE_USER, user_key);
+    kv_key_make(&key, KV_SPACE_USER, record->key);
     enum nk_err err;
     if (lsm_durable(kv->db).index <= request->applied) {
         /* All later writes are still in the memtables, so a record that is only on disk is the one
          * that the leader has seen. Followers therefore rarely read from disk for a sweep. */
         err = lsm_get(kv->db, kv_key_bytes(&key), LSM_MEMORY, &entry, NULL);
-        err = err == NK_WOULD_BLOCK ? NK_NOT_FOUND : err;
+        if (err == NK_WOULD_BLOCK) {
+            *out_rewritten = false;
+            return NK_OK;
+        }
     } else {
         err = kv_read(kv, &key, &entry, NULL);
     }
-    *out_rewritten = err == NK_OK && kv_entry_is_live(&entry, kv->time.log_ms);
+    *out_rewritten = err != NK_OK || !kv_index_record_is_current(record, &entry);
     return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
@@ -93,7 +97,7 @@ static enum nk_err find_expired(struct kv *kv, const struct kv_sweep_request *re
     for (size_t i = 0; kv_swept_record_read(&reader, &record); i++) {
         bool rewritten = false;
         enum nk_err err =
-            record.key.size > 0 ? check_rewritten(kv, request, record.key, &rewritten) : NK_OK;
+            record.key.size > 0 ? check_rewritten(kv, request, &record, &rewritten) : NK_OK;
         if (err == NK_WOULD_BLOCK) {
             outcome = err;
         } else if (err != NK_OK) {
@@ -103,6 +107,38 @@ static enum nk_err find_expired(struct kv *kv, const struct kv_sweep_request *re
             record.key.size > 0 && (!rewritten || NK_BUG_INJECTED(sweep_ignores_later_write));
     }
     return outcome;
+}
+
+static void advance_cursor(struct kv *kv, const struct kv_sweep_request *request)
+{
+    /* A record that was added after the snapshot can expire at any time after the snapshot. */
+    struct kv_index_position cursor = request->cursor;
+    if (request->added_total != kv->index.added && cursor.expire_at_ms > request->time_ms) {
+        cursor = (struct kv_index_position){.expire_at_ms = request->time_ms + 1};
+    }
+    if (kv_index_is_before(kv->index.cursor, cursor)) {
+        kv->index.cursor = cursor;
+    }
+}
+
+static void write_tombstone(struct kv *kv, struct lsm_sequence version, const struct kv_key *key)
+{
+    kv_write(
+        kv, &(struct lsm_record){.key = kv_key_bytes(key), .sequence = version, .tombstone = true});
+}
+
+static void report_expiration(struct kv *kv, struct lsm_sequence version,
+                              const struct kv_swept_record *record)
+{
+    /* The index may still have another record of the key with the same time. The tombstone makes
+     * that record obsolete. */
+    if (record->position.expire_at_ms >= kv->index.cursor.expire_at_ms) {
+        struct kv_key key;
+        kv_key_make(&key, KV_SPACE_USER, record->key);
+        write_tombstone(kv, version, &key);
+    }
+    kv_report_change(
+        kv, &(struct kv_change){.type = KV_CHANGE_EXPIRE, .version = version, .key = record->key});
 }
 
 enum nk_err kv_sweep_execute(struct kv *kv, struct lsm_sequence version,
@@ -117,20 +153,17 @@ enum nk_err kv_sweep_execute(struct kv *kv, struct lsm_sequence version,
     if (err != NK_OK) {
         return err;
     }
+    advance_cursor(kv, request);
     struct nk_reader reader = nk_reader_of(request->records);
     struct kv_swept_record record;
     for (size_t i = 0; kv_swept_record_read(&reader, &record); i++) {
         struct kv_key key;
         kv_index_key(&key, record.position);
-        kv_write(kv, &(struct lsm_record){
-                         .key = kv_key_bytes(&key), .sequence = version, .tombstone = true});
+        write_tombstone(kv, version, &key);
         kv->index.removed++;
         if (expired[i]) {
-            kv_report_change(kv, &(struct kv_change){.type = KV_CHANGE_EXPIRE,
-                                                     .version = version,
-                                                     .key = record.key});
+            report_expiration(kv, version, &record);
         }
     }
-    kv->index.cursor = request->cursor;
     return NK_OK;
 }

@@ -20,6 +20,13 @@ static inline bool kv_index_is_before(struct kv_index_position a, struct kv_inde
     return a.expire_at_ms != b.expire_at_ms ? a.expire_at_ms < b.expire_at_ms : a.serial < b.serial;
 }
 
+/* Returns whether an index record describes the expiration of `entry`, its key's newest record. */
+static inline bool kv_index_record_is_current(const struct kv_swept_record *record,
+                                              const struct lsm_entry *entry)
+{
+    return !entry->tombstone && entry->expire_at_ms == record->position.expire_at_ms;
+}
+
 /* Executes a decoded sweep, and returns the same errors as kv_apply. Sets result->err to
  * NK_CONFLICT if the sweep does not match the state of the index. */
 NK_MUST_CHECK enum nk_err kv_sweep_execute(struct kv *kv, struct lsm_sequence version,

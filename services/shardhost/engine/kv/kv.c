@@ -40,7 +40,6 @@ enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options, struct 
     kv->replica = options->replica;
     kv->digest_owner = options->replica;
     kv->digest.first = 1;
-    kv->index.earliest_added_ms = UINT64_MAX;
     kv->arena = options->arena;
     nk_buf_init(&kv->scratch);
     struct lsm_sequence applied;
@@ -322,6 +321,18 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
                  divergence <= KV_DIVERGENCE_REBUILD && kv->divergence.resolved_index <= applied &&
                  kv->divergence.command_index <= applied;
     return version == STATE_VERSION && complete && valid ? NK_OK : NK_CORRUPT;
+}
+
+uint64_t kv_expiry_limit_ms(struct nk_bytes image)
+{
+    /* Nothing may be dropped on the basis of an image that kv_open would reject. */
+    if (image.size < STATE_BYTES || image.data[0] != STATE_VERSION) {
+        return 0;
+    }
+    if (nk_get_u64(image.data + 63) == nk_get_u64(image.data + 71)) {
+        return UINT64_MAX;
+    }
+    return nk_max_u64(nk_get_u64(image.data + 79), 1) - 1;
 }
 
 void kv_commit(struct kv *kv, struct lsm_sequence version)

@@ -556,7 +556,10 @@ struct kv_scan_page kv_scan_page(const struct kv_scan *scan);
  *
  * A write does not remove the index record of the value that it replaces, because it would have to
  * read that value first. Such a record is *obsolete*. It is removed without an event when it is
- * due, or earlier by a sweep that *prunes* the index. */
+ * due, or earlier by a sweep that *prunes* the index.
+ *
+ * Compaction retains an expired key until its index record has been removed, so an index record
+ * whose key is missing is always obsolete. */
 
 /* The maximum number of index records that one sweep removes. */
 #define KV_SWEEP_RECORDS_MAX ((size_t)1024)
@@ -570,9 +573,13 @@ struct kv_index_position {
 /* Returns the number of records in the expiration index. */
 uint64_t kv_index_record_count(const struct kv *kv);
 
-/* Returns the earliest expiration time of the index records that have been added since the last
- * call, or UINT64_MAX if no record has been added. */
-uint64_t kv_index_take_earliest_ms(struct kv *kv);
+/* Returns a lower bound on the expiration times in the index, or UINT64_MAX if the index is empty.
+ * Once that time has passed, a sweep is needed to let compaction drop expired records. */
+uint64_t kv_index_due_ms(const struct kv *kv);
+
+/* Returns the latest expiration time that precedes all index records in a state image. This
+ * function must be the engine's `expiry_limit_ms`. */
+uint64_t kv_expiry_limit_ms(struct nk_bytes image);
 
 enum kv_sweep_goal {
     /* Remove the records that are due. */
@@ -604,8 +611,7 @@ struct kv_sweep {
     /* The state of the shard at kv_sweep_begin. These fields are private. */
     struct kv_reader reader;
     uint64_t applied;
-    uint64_t durable;
-    uint64_t durable_ms;
+    uint64_t added_total;
     uint64_t removed_total;
     struct kv_index_position cursor;
 };

@@ -162,8 +162,7 @@ static void clear_shard(struct kv *kv, struct lsm_sequence version)
     /* A sweep that was planned earlier applies only if the total of removed records is unchanged.
      * No entry adds more than KV_RESTORE_RECORDS_MAX records, so this total is a new one. */
     uint64_t total = version.index * KV_RESTORE_RECORDS_MAX;
-    kv->index =
-        (struct kv_index){.added = total, .removed = total, .earliest_added_ms = UINT64_MAX};
+    kv->index = (struct kv_index){.added = total, .removed = total};
 }
 
 /* A shard that an earlier recovery has closed keeps its position, and a shard with an unfinished

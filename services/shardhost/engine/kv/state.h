@@ -15,12 +15,10 @@ struct kv_index {
     uint64_t added;
     uint64_t removed;
 
-    /* All records before this position have been removed. A sweep starts here, and therefore does
-     * not read the tombstones of earlier sweeps. */
+    /* The index has no record before this position. A sweep starts here, and therefore does not
+     * read the tombstones of earlier sweeps. Compaction retains the keys that expire at or after
+     * its time. */
     struct kv_index_position cursor;
-
-    /* See kv_index_take_earliest_ms. It is not persisted. */
-    uint64_t earliest_added_ms;
 };
 
 struct kv {

@@ -23,9 +23,6 @@ struct plan {
 
     /* The set of the keys that the sweep reports as expired. */
     struct nk_map reported;
-
-    /* The cursor of the index after the sweep. */
-    struct kv_index_position cursor;
 };
 
 void kv_sweep_begin(struct kv *kv, struct kv_sweep *sweep)
@@ -35,8 +32,7 @@ void kv_sweep_begin(struct kv *kv, struct kv_sweep *sweep)
     lsm_applied(kv->db, &applied, &image);
     kv_reader_acquire(kv, &sweep->reader);
     sweep->applied = applied.index;
-    sweep->durable = lsm_durable(kv->db).index;
-    sweep->durable_ms = lsm_durable_time_ms(kv->db);
+    sweep->added_total = kv->index.added;
     sweep->removed_total = kv->index.removed;
     sweep->cursor = kv->index.cursor;
     nk_buf_init(&sweep->request);
@@ -60,16 +56,13 @@ static enum nk_err check_obsolete(struct plan *plan, const struct kv_swept_recor
     kv_key_make(&key, KV_SPACE_USER, record->key);
     enum nk_err err =
         lsm_snapshot_get(reader->snapshot, kv_key_bytes(&key), LSM_DISK, &entry, &plan->value);
-    if (err == NK_NOT_FOUND ||
-        (err == NK_OK && entry.tombstone && entry.sequence.index <= plan->sweep->durable)) {
-        /* Compaction drops an expired record or replaces it with a tombstone. If it may have done
-         * so, the result cannot be told apart from a deletion, and the key is reported. */
-        *out_obsolete = record->position.expire_at_ms > plan->sweep->durable_ms;
+    if (err == NK_NOT_FOUND) {
+        *out_obsolete = true;
         return NK_OK;
     }
     if (err == NK_OK) {
         plan->value_bytes += plan->value.size;
-        *out_obsolete = entry.tombstone || entry.expire_at_ms != record->position.expire_at_ms;
+        *out_obsolete = !kv_index_record_is_current(record, &entry);
     }
     return err;
 }
@@ -84,7 +77,7 @@ static enum nk_err examine_record(struct plan *plan, struct kv_swept_record reco
     enum nk_err err = check_obsolete(plan, &record, &obsolete);
     sweep->examined_count++;
     if (err == NK_OK && (obsolete || sweep->goal == KV_SWEEP_EXPIRE)) {
-        /* A key has one record for each renewal, and several of them can appear to be current. */
+        /* A key has several current records if it was renewed with the same expiration time. */
         obsolete = obsolete || nk_map_put(&plan->reported, record.key, plan) != NULL;
         record.key.size = obsolete ? 0 : record.key.size;
         kv_swept_record_encode(&record, &plan->records);
@@ -127,19 +120,12 @@ static enum nk_err walk_index(struct plan *plan, struct lsm_iter *iter)
         if (err != NK_OK) {
             return err;
         }
-
-        /* The cursor must not pass the log time of the snapshot, because commands that precede the
-         * sweep in the log may still add records after that time. */
-        if (expires && record.position.expire_at_ms <= sweep->reader.time_ms) {
-            plan->cursor = record.position;
-            plan->cursor.serial++;
-        }
     }
 }
 
 enum nk_err kv_sweep_plan(struct kv_sweep *sweep)
 {
-    struct plan plan = {.sweep = sweep, .cursor = sweep->cursor};
+    struct plan plan = {.sweep = sweep};
     nk_map_init(&plan.reported);
     bool prunes = sweep->goal == KV_SWEEP_PRUNE;
     bool skips = prunes && kv_index_is_before(sweep->cursor, sweep->start);
@@ -156,13 +142,16 @@ enum nk_err kv_sweep_plan(struct kv_sweep *sweep)
     sweep->has_more = err == NK_OK && (prunes || sweep->next.expire_at_ms <= sweep->now_ms);
     err = err == NK_NOT_FOUND ? NK_OK : err;
 
-    /* If only tombstones were found before a record that may be due, the sweep is still needed to
-     * advance log time and the cursor. */
-    if (err == NK_OK && (sweep->removed_count > 0 || (sweep->has_more && !prunes))) {
+    /* A sweep without records is still needed to advance the cursor, which holds back
+     * compaction. */
+    struct kv_index_position cursor = prunes ? sweep->cursor : sweep->next;
+    if (err == NK_OK && (sweep->removed_count > 0 || kv_index_is_before(sweep->cursor, cursor))) {
         struct kv_sweep_request request = {
             .applied = sweep->applied,
+            .time_ms = sweep->reader.time_ms,
+            .added_total = sweep->added_total,
             .removed_total = sweep->removed_total,
-            .cursor = plan.cursor,
+            .cursor = cursor,
             .records = nk_buf_bytes(&plan.records),
         };
         kv_sweep_request_encode(&request, &sweep->request);

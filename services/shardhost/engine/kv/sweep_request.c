@@ -2,7 +2,7 @@
 
 #include "common/base/limits.h"
 
-#define REQUEST_HEADER_BYTES ((size_t)32)
+#define REQUEST_HEADER_BYTES ((size_t)48)
 #define RECORD_HEADER_BYTES  ((size_t)18)
 
 static void put_position(uint8_t *out, struct kv_index_position position)
@@ -41,6 +41,8 @@ void kv_sweep_request_encode(const struct kv_sweep_request *request, struct nk_b
     nk_put_u64(header, request->applied);
     nk_put_u64(header + 8, request->removed_total);
     put_position(header + 16, request->cursor);
+    nk_put_u64(header + 32, request->added_total);
+    nk_put_u64(header + 40, request->time_ms);
     nk_buf_append(out, request->records);
 }
 
@@ -50,6 +52,8 @@ bool kv_sweep_request_decode(struct nk_bytes bytes, struct kv_sweep_request *out
     out_request->applied = nk_read_u64(&reader);
     out_request->removed_total = nk_read_u64(&reader);
     out_request->cursor = read_position(&reader);
+    out_request->added_total = nk_read_u64(&reader);
+    out_request->time_ms = nk_read_u64(&reader);
     out_request->records = nk_bytes_of(reader.next, nk_reader_remaining(&reader));
     struct kv_swept_record record;
     for (size_t count = 1; kv_swept_record_read(&reader, &record); count++) {

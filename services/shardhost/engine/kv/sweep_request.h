@@ -12,11 +12,14 @@ struct kv_swept_record {
 };
 
 struct kv_sweep_request {
-    /* The applied index and kv_index.removed in the snapshot from which the sweep was planned. */
+    /* The applied index, the log time, kv_index.added and kv_index.removed in the snapshot from
+     * which the sweep was planned. */
     uint64_t applied;
+    uint64_t time_ms;
+    uint64_t added_total;
     uint64_t removed_total;
 
-    /* The new value of kv_index.cursor. */
+    /* The sweep removes all of the snapshot's records before this position. */
     struct kv_index_position cursor;
 
     /* The concatenated results of kv_swept_record_encode. */

@@ -111,6 +111,16 @@ static void copy_pick_keys(struct lsm_compaction *compaction)
     }
 }
 
+uint64_t lsm_compaction_time_ms(const struct lsm_options *options,
+                                const struct lsm_position *position)
+{
+    if (options->expiry_limit_ms == NULL) {
+        return position->time_ms;
+    }
+    return nk_min_u64(position->time_ms,
+                      options->expiry_limit_ms(nk_bytes_of(position->state, position->state_size)));
+}
+
 void lsm_compaction_new(struct lsm_version_set *versions, const struct lsm_options *options,
                         const struct lsm_pick *pick, uint64_t now_us,
                         struct lsm_compaction **out_compaction)
@@ -126,7 +136,7 @@ void lsm_compaction_new(struct lsm_version_set *versions, const struct lsm_optio
     lsm_version_apply(versions->current, &no_change, &compaction->version);
     compaction->pick = *pick;
     copy_pick_keys(compaction);
-    compaction->time_ms = versions->durable.time_ms;
+    compaction->time_ms = lsm_compaction_time_ms(options, &versions->durable);
     compaction->started_us = now_us;
     compaction->subcompaction_count = subcompaction_count;
     atomic_init(&compaction->subcompactions_left, (uint32_t)subcompaction_count);

@@ -150,3 +150,8 @@ void lsm_subcompaction_discard_step(struct lsm_subcompaction *sub);
  * subcompaction, unless it occurred during an install, which can be retried. */
 NK_MUST_CHECK enum nk_err lsm_subcompaction_step(struct lsm_subcompaction *sub, size_t budget_bytes,
                                                  bool *out_done);
+
+/* Returns the latest expiry time of the records that compaction drops once `position` is
+ * durable. */
+uint64_t lsm_compaction_time_ms(const struct lsm_options *options,
+                                const struct lsm_position *position);

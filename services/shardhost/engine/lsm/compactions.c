@@ -72,7 +72,7 @@ static void build_pick_input(const struct lsm_db *db, const struct lsm_table_met
         }
     }
     input->batch_bytes = flush_bytes * settings_of(db->engine).l0_trigger;
-    input->time_ms = db->versions.durable.time_ms;
+    input->time_ms = lsm_compaction_time_ms(&db->engine->options, &db->versions.durable);
     input->subcompactions_max = 1;
     input->request = db->request;
     input->stagger = db->stagger;
@@ -201,7 +201,7 @@ bool lsm_db_flush_frees_space(const struct lsm_db *db, uint64_t freed_min)
         active = active_as_table(db);
     }
     build_pick_input(db, has_records ? &active : NULL, metas, spans, &input);
-    input.time_ms = db->position.time_ms;
+    input.time_ms = lsm_compaction_time_ms(&db->engine->options, &db->position);
     input.freed_min = freed_min;
     bool frees = lsm_pick_frees_space(&settings, &input);
     nk_free(metas);

@@ -65,6 +65,11 @@ struct lsm_options {
      * separately. */
     uint8_t ephemeral_prefix;
 
+    /* Returns the latest expiry time of the records that compaction may drop, given the state that
+     * was passed to lsm_commit. The state is empty before the first commit. If the function is
+     * NULL, only the log time limits compaction. */
+    uint64_t (*expiry_limit_ms)(struct nk_bytes state);
+
     /* The remaining options control compaction. Zero selects the default. */
 
     /* The target size of an output table. Default: 16 MiB. */
@@ -236,9 +241,6 @@ uint64_t lsm_applied_time_ms(const struct lsm_db *db);
 /* Returns the position up to which all records are persisted in tables. The caller may truncate its
  * log up to this position. */
 struct lsm_sequence lsm_durable(const struct lsm_db *db);
-
-/* Returns the log time of that position. Compaction has dropped no record that expires later. */
-uint64_t lsm_durable_time_ms(const struct lsm_db *db);
 
 /* Returns the earliest log time at which enough additional data will have expired to justify a
  * compaction, or UINT64_MAX if there is no such time. The result is at least several seconds after

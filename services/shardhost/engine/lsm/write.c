@@ -142,11 +142,6 @@ struct lsm_sequence lsm_durable(const struct lsm_db *db)
     return db->versions.durable.applied;
 }
 
-uint64_t lsm_durable_time_ms(const struct lsm_db *db)
-{
-    return db->versions.durable.time_ms;
-}
-
 bool lsm_flush_pending(const struct lsm_db *db)
 {
     return db->flush_requested || db->immutable_count > 0;

@@ -374,6 +374,9 @@ Test(kv_scan, dead_keys_between_live_keys_are_compacted)
             delete_key(&fixture, i);
         }
         advance_time(&fixture, 10);
+        for (size_t i = 0; i < SHARDS; i++) {
+            store_sweep(&fixture.stores[i]);
+        }
         struct kv_scan_options options = unlimited_options();
         size_t scan_count = 0;
         for (; check_page(&fixture, &options, 100).skipped_count > 0; scan_count++) {

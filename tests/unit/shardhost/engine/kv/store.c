@@ -28,6 +28,7 @@ void store_start(struct store *store)
     store->options.filter_bits_per_key = 10;
     store->options.compression = LSM_COMPRESSION_NONE;
     store->options.ephemeral_prefix = KV_SESSION_PREFIX;
+    store->options.expiry_limit_ms = kv_expiry_limit_ms;
     store->term = 3;
     store->stamp.time = (struct kv_time){.log_ms = 1000, .wall_ms = 2000};
     store->stamp.session_ttl_ms = 500;
@@ -372,4 +373,18 @@ bool result_equal(const struct kv_result *a, const struct kv_result *b)
     return equal && a->err == b->err && version_equal(a->version, b->version) &&
            version_equal(a->found, b->found) && version_equal(a->expected, b->expected) &&
            a->tombstoned == b->tombstoned && a->replayed == b->replayed;
+}
+
+void store_sweep(struct store *store)
+{
+    while (kv_index_due_ms(store->kv) <= store->stamp.time.log_ms) {
+        struct kv_sweep sweep = {.goal = KV_SWEEP_EXPIRE, .now_ms = store->stamp.time.log_ms};
+        struct nk_buf payload = {0};
+        kv_sweep_begin(store->kv, &sweep);
+        cr_assert_eq(kv_sweep_plan(&sweep), NK_OK);
+        kv_command_encode(KV_OP_SWEEP, &store->stamp, nk_buf_bytes(&sweep.request), &payload);
+        kv_sweep_end(&sweep);
+        cr_assert_eq(store_apply_payload(store, nk_buf_bytes(&payload)).err, NK_OK);
+        nk_buf_deinit(&payload);
+    }
 }

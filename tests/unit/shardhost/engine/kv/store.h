@@ -108,3 +108,6 @@ size_t store_count(struct store *store, char space);
 
 bool version_equal(struct lsm_sequence a, struct lsm_sequence b);
 bool result_equal(const struct kv_result *a, const struct kv_result *b);
+
+/* Applies sweeps until no index record is due at the store's time. */
+void store_sweep(struct store *store);

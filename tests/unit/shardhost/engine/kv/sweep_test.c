@@ -156,7 +156,7 @@ Test(kv_sweep, reports_only_keys_that_end_by_expiring)
     cr_expect_eq(sweep_at(store, 1100), 1200);
     cr_expect_str_eq(take_changes(&observed), "EXPIRE counter;EXPIRE late;");
 
-    /* The event does not depend on the expired record. */
+    /* A compaction before the sweep does not suppress the event. */
     store_clock(store, 1200);
     compact(store);
     cr_expect_eq(sweep_at(store, 1200), UINT64_MAX);
@@ -177,8 +177,6 @@ Test(kv_sweep, a_renewed_key_is_reported_at_most_once)
     (void)store_delete(store, "deleted");
     compact(store);
     (void)take_changes(&observed);
-
-    /* No compaction has run since these records became due, so the missing key was deleted. */
     store_clock(store, 1102);
     (void)sweep_at(store, 1102);
     store_clock(store, 1104);
@@ -191,8 +189,53 @@ Test(kv_sweep, a_renewed_key_is_reported_at_most_once)
     stop_observed(&observed);
 }
 
-/* Compaction must leave a tombstone for an expired record if a deeper level may have the key. */
-Test(kv_sweep, reports_a_key_whose_expired_record_has_become_a_tombstone)
+/* The records of each key are spread over several sweeps. */
+Test(kv_sweep, a_compaction_during_a_backlog_repeats_no_event)
+{
+    struct observed observed;
+    struct store *store = start_observed(&observed);
+    for (size_t i = 0; i < KV_SWEEP_RECORDS_MAX + 10; i++) {
+        put_with_ttl(store, "same time", 100);
+        put_with_ttl(store, "renewed", 200 + i);
+        put_with_ttl(store, "deleted", 200 + i);
+        (void)take_changes(&observed);
+    }
+    (void)store_delete(store, "deleted");
+    store_clock(store, 5000);
+    compact(store);
+    (void)take_changes(&observed);
+    cr_expect_eq(sweep_at(store, 5000), UINT64_MAX);
+    cr_expect_str_eq(take_changes(&observed), "EXPIRE same time;EXPIRE renewed;");
+    stop_observed(&observed);
+}
+
+Test(kv_sweep, a_key_that_expires_much_later_does_not_hold_back_compaction)
+{
+    struct observed observed;
+    struct store *store = start_observed(&observed);
+    put_with_ttl(store, "short", 100);
+    struct kv_sweep sweep = {.now_ms = 1100};
+    kv_sweep_begin(store->kv, &sweep);
+    cr_assert_eq(kv_sweep_plan(&sweep), NK_OK);
+    put_with_ttl(store, "long", 1000000);
+    store->stamp.time.log_ms = 1100;
+    cr_expect_eq(apply_sweep(store, &sweep), NK_OK);
+    kv_sweep_end(&sweep);
+
+    /* The sweep has not seen the second key, so another sweep has to advance the cursor. */
+    cr_expect_leq(kv_index_due_ms(store->kv), 1100);
+    store_sweep(store);
+    cr_expect_eq(kv_index_due_ms(store->kv), 1001000);
+    put_with_ttl(store, "swept", 10);
+    (void)sweep_at(store, 1110);
+    compact(store);
+    struct lsm_entry entry;
+    cr_expect_eq(lsm_get(store->db, nk_bytes_of_string("kswept"), LSM_DISK, &entry, NULL),
+                 NK_NOT_FOUND);
+    stop_observed(&observed);
+}
+
+Test(kv_sweep, compaction_of_an_upper_level_retains_a_key_that_has_not_been_swept)
 {
     struct observed observed;
     struct store *store = start_observed(&observed);
@@ -219,7 +262,7 @@ Test(kv_sweep, reports_a_key_whose_expired_record_has_become_a_tombstone)
     }
     struct lsm_entry entry;
     cr_assert_eq(lsm_get(store->db, nk_bytes_of_string("k500"), LSM_DISK, &entry, NULL), NK_OK);
-    cr_assert(entry.tombstone);
+    cr_assert_not(entry.tombstone);
     (void)take_changes(&observed);
     cr_expect_eq(sweep_at(store, 1100), UINT64_MAX);
     cr_expect_str_eq(take_changes(&observed), "EXPIRE 500;");
@@ -384,6 +427,7 @@ static void replicate(struct model *model)
     cr_assert_str_eq(take_changes(&model->follower), changes);
     for (const char *end; (end = strchr(changes, ';')) != NULL; changes = end + 1) {
         size_t key = (size_t)(end[-1] - 'a');
+        cr_assert(changes[0] != 'E' || model->in_copy[key], "%s", changes);
         model->in_copy[key] = changes[0] == 'P';
         model->expired_count += changes[0] == 'E';
         cr_assert_eq(model->in_copy[key], is_live(model, key), "%s", changes);
