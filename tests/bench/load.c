@@ -7,7 +7,7 @@
  *               [--seconds 5] [--warmup 1] [--interval TIME] [--timeout 10s] [--seed 1]
  *               [--pid N]... [--ca-file FILE] [--token-file FILE]
  *               [--batch N] [--ttl-ms N] [--tagged | --scattered] [--list | --scan]
- *               [--first-key 0] [--retry-until-ms TIME] [--list-digits 2]
+ *               [--first-key 0] [--retry-until-ms TIME] [--list-digits 2] [--list-offset 0]
  *
  * Requests are sent over the connections round-robin. The number of connections is rounded down so
  * that each target has the same number, but at least one. --fill writes every key once, in order,
@@ -21,8 +21,8 @@
  *
  * --batch sends N operations per request, in a Batch or an etcd transaction. --list makes each read
  * list the 100 keys that share a random prefix, and --tagged makes those prefixes hash tags. With
- * --list-digits 1, a prefix has 10 keys. --scan makes the reads page through all keys, and is meant
- * for one caller. */
+ * --list-digits 1, a prefix has 10 keys. --list-offset is added to the number of the key that
+ * selects the prefix. --scan makes the reads page through all keys, and is meant for one caller. */
 
 #include <stdio.h>
 #include <stdlib.h>
@@ -180,6 +180,7 @@ static void parse_options(int argc, char **argv, struct nk_text *reason)
         {"--ttl-ms", CTL_OPTION_COUNT, &options.ttl_ms},
         {"--retry-until-ms", CTL_OPTION_TEXT, &options.retry_until_ms},
         {"--list-digits", CTL_OPTION_COUNT, &list_digits},
+        {"--list-offset", CTL_OPTION_COUNT, &list_offset},
         {"--seed", CTL_OPTION_COUNT, &options.seed},
         {"--etcd", CTL_OPTION_FLAG, &options.etcd},
         {"--fill", CTL_OPTION_FLAG, &options.fill},

@@ -13,12 +13,13 @@ enum { NORIKV_RANGE_PREFIX = 1 };
 #define ETCD_RANGE_PATH "/etcdserverpb.KV/Range"
 
 uint32_t list_digits = 2;
+uint32_t list_offset;
 
 static struct nk_buf full_scan_token;
 
 static struct nk_bytes list_prefix(struct loadgen_codec *codec, const struct loadgen_call *call)
 {
-    struct nk_bytes key = loadgen_dataset_key(codec->dataset, call->keys[0]);
+    struct nk_bytes key = loadgen_dataset_key(codec->dataset, call->keys[0] + list_offset);
     return nk_bytes_of(key.data, key.size - list_digits);
 }
 

@@ -8,8 +8,10 @@
 /* Sends batches as transactions without conditions, and gets and scans as linearizable ranges. */
 extern const struct loadgen_protocol etcd_protocol;
 
-/* A scan lists the keys that differ from its start key only in the last `list_digits` digits. */
+/* A scan lists the keys that differ from its start key only in the last `list_digits` digits.
+ * `list_offset` is first added to the number of that key. */
 extern uint32_t list_digits;
+extern uint32_t list_offset;
 extern const struct loadgen_protocol norikv_list_protocol;
 extern const struct loadgen_protocol etcd_list_protocol;
 
