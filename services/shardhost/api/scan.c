@@ -32,9 +32,15 @@
 /* The work that a page may do on the event loop. It takes about as long as waking a worker. */
 #define LOOP_WORK          ((size_t)256)
 
-/* The number of scans that one call of scan_resume starts. Scans that complete on the event loop
- * never occupy a slot, so a burst of them could otherwise stall the loop. */
-#define STARTS_MAX         ((size_t)16)
+/* The number of memtables and sorted runs that a first page probes on the event loop, which takes a
+ * few milliseconds at most. A worker searches the remaining shards. */
+#define PROBED_RUNS_MAX    ((size_t)4096)
+
+/* One call of scan_resume starts scans until they have this many shards, and counts at least
+ * START_SHARDS_MIN for each scan. Scans that complete on the event loop never occupy a slot, so a
+ * burst of them could otherwise stall the loop. */
+#define STARTED_SHARDS_MAX ((size_t)1024)
+#define START_SHARDS_MIN   ((size_t)64)
 
 typedef Norikv__Internal__V1__ShardScanRequest scan_request;
 
@@ -222,9 +228,9 @@ static bool has_free_slot(const struct scan *scan)
            (!scan->continued || scans->continued_count < slot_count - 1);
 }
 
-/* Starts or ends a waiting scan if possible, and counts a start in *start_count. Returns the time
- * at which the scan needs another call even if no event occurs. */
-static uint64_t resume_scan(struct scan *scan, uint64_t now_us, size_t *start_count)
+/* Starts or ends a waiting scan if possible, and adds a started scan to *started_shards. Returns
+ * the time at which the scan needs another call even if no event occurs. */
+static uint64_t resume_scan(struct scan *scan, uint64_t now_us, size_t *started_shards)
 {
     if (is_abandoned(scan, now_us)) {
         free_scan(scan);
@@ -239,10 +245,10 @@ static uint64_t resume_scan(struct scan *scan, uint64_t now_us, size_t *start_co
     if (!ready || !has_free_slot(scan)) {
         return request->deadline_us;
     }
-    if (*start_count == STARTS_MAX) {
+    if (*started_shards >= STARTED_SHARDS_MAX) {
         return 0;
     }
-    ++*start_count;
+    *started_shards += nk_max_size(scan->shard_count, START_SHARDS_MIN);
     start_merge(scan);
     return UINT64_MAX;
 }
@@ -255,9 +261,9 @@ void scan_resume(struct host *host)
         return;
     }
     uint64_t now_us = host_now_us(host);
-    size_t start_count = 0;
+    size_t started_shards = 0;
     NK_LIST_FOR_EACH_SAFE (struct scan, scan, &scans->waiting, link) {
-        uint64_t next_us = resume_scan(scan, now_us, &start_count);
+        uint64_t next_us = resume_scan(scan, now_us, &started_shards);
         scans->next_us = nk_min_u64(scans->next_us, next_us);
     }
 }
@@ -297,6 +303,7 @@ static void set_options(struct scan *scan, const scan_request *message)
         .bytes_max = nk_min_size(message->bytes_max, NK_SCAN_PAGE_BYTES),
         .work_max = PAGE_WORK,
         .iterator_bytes_max = scan->host->config->memory.scan_bytes / running_max(scan->host),
+        .probed_runs_max = message->continued ? 0 : PROBED_RUNS_MAX,
     };
 }
 

@@ -173,26 +173,50 @@ static struct replica *readable_replica(struct scan_shards *set, struct shard *s
     return shard->state != SHARD_EXCLUDED ? replica : NULL;
 }
 
+/* Pins the replica of a shard that has a snapshot, and sets the time of the snapshot's source. */
+static void prepare_source(const struct scan_shards *set, struct shard *shard)
+{
+    struct replica *replica = set->host->by_shard[shard->id];
+    replica_pin_tables(replica);
+    struct read_clock clock = {.now_ms = shard->source->reader.time_ms};
+
+    /* Most shards have no key that could expire, and do not need to read the log clock. */
+    if (kv_expire_max_ms(replica->kv) > clock.now_ms) {
+        clock = read_clock_of_snapshot(replica, set->mode, set->received_us);
+    }
+    shard->source->now_ms = clock.now_ms;
+    shard->stale = clock.stale;
+}
+
+static void acquire_group(struct scan_shards *set, struct shard *shards, size_t count,
+                          struct kv_scan *merge)
+{
+    uint32_t ids[NK_WARM_GROUP_MAX] = {0};
+    struct kv *kvs[NK_WARM_GROUP_MAX] = {0};
+    struct kv_scan_source *sources[NK_WARM_GROUP_MAX];
+    for (size_t i = 0; i < count; i++) {
+        ids[i] = shards[i].id;
+    }
+    warming_load_trees(set->host, ids, count);
+    for (size_t i = 0; i < count; i++) {
+        const struct replica *replica = readable_replica(set, &shards[i]);
+        kvs[i] = replica != NULL ? replica->kv : NULL;
+    }
+    kv_scan_add(merge, kvs, count, sources);
+    for (size_t i = 0; i < count; i++) {
+        shards[i].source = sources[i];
+        if (sources[i] != NULL) {
+            prepare_source(set, &shards[i]);
+        }
+    }
+}
+
 void scan_shards_acquire(struct scan_shards *set, struct kv_scan *merge)
 {
     NK_ASSERT(set->polled_count == set->count && !set->acquired);
     set->acquired = true;
-    for (size_t i = 0; i < set->count; i++) {
-        struct shard *shard = &set->shards[i];
-        struct replica *replica = readable_replica(set, shard);
-        shard->source = replica != NULL ? kv_scan_add(merge, replica->kv) : NULL;
-        if (shard->source == NULL) {
-            continue;
-        }
-        replica_pin_tables(replica);
-        struct read_clock clock = {.now_ms = shard->source->reader.time_ms};
-
-        /* Most shards have no key that could expire, and do not need to read the log clock. */
-        if (kv_expire_max_ms(replica->kv) > clock.now_ms) {
-            clock = read_clock_of_snapshot(replica, set->mode, set->received_us);
-        }
-        shard->source->now_ms = clock.now_ms;
-        shard->stale = clock.stale;
+    for (size_t i = 0; i < set->count; i += NK_WARM_GROUP_MAX) {
+        acquire_group(set, &set->shards[i], nk_min_size(set->count - i, NK_WARM_GROUP_MAX), merge);
     }
 }
 
@@ -279,7 +303,7 @@ void scan_shards_open(struct host *host, const uint32_t *ids, size_t count,
     uint64_t now_us = host_now_us(host);
     for (size_t i = 0; i < count && set->err == NK_OK; i++) {
         if (i % NK_WARM_GROUP_MAX == 0) {
-            warming_load_scan(host, ids + i, nk_min_size(count - i, NK_WARM_GROUP_MAX));
+            warming_load_leases(host, ids + i, nk_min_size(count - i, NK_WARM_GROUP_MAX));
         }
         set->shards[i].id = ids[i];
         begin_shard(set, &set->shards[i], now_us);

@@ -26,7 +26,7 @@ void scan_shards_close(struct scan_shards **set);
 bool scan_shards_poll(struct scan_shards *set);
 
 /* Adds each shard that is still included to `merge`, which takes a snapshot unless the shard is
- * known to have no key in the range. scan_shards_poll must have returned true. */
+ * found to have no key in the range. scan_shards_poll must have returned true. */
 void scan_shards_acquire(struct scan_shards *set, struct kv_scan *merge);
 
 /* Releases the snapshots after a merge that ended with `err`. Returns false if the merge must be

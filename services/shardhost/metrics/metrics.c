@@ -114,7 +114,7 @@ static void add_scan_metrics(struct metrics *metrics, struct nk_registry *regist
                         "have no key in the range of a page is not searched.",
                         &metrics->scanned_shards);
     nk_registry_counter(registry, "lsm_scan_compactions_total",
-                        "Number of key ranges that were compacted because scans kept skipping "
+                        "Number of tables that were compacted because scans kept skipping "
                         "deleted, expired or overwritten records.",
                         &lsm->scan_compactions);
 }

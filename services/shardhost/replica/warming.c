@@ -55,7 +55,8 @@ void warming_load_shards(const struct host *host, const uint32_t *shards, size_t
     warm_group(replicas, found, parts);
 }
 
-void warming_load_scan(const struct host *host, const uint32_t *shards, size_t count)
+static void warm_for_scan(const struct host *host, const uint32_t *shards, size_t count,
+                          void (*warm)(const struct replica *replica, unsigned depth))
 {
     NK_ASSERT(count <= NK_WARM_GROUP_MAX);
     const struct replica *replicas[NK_WARM_GROUP_MAX] = {0};
@@ -70,17 +71,37 @@ void warming_load_scan(const struct host *host, const uint32_t *shards, size_t c
     }
     for (unsigned depth = 0; depth < 2; depth++) {
         for (size_t i = 0; i < found; i++) {
-            const struct replica *replica = replicas[i];
-            if (replica->state != REPLICA_RUNNING) {
-                continue;
-            }
-            raft_warm_status(replica->raft, depth);
-            lsm_warm_ranges(replica->db, depth);
-            if (depth == 0) {
-                kv_warm_scan(replica->kv);
+            if (replicas[i]->state == REPLICA_RUNNING) {
+                warm(replicas[i], depth);
             }
         }
     }
+}
+
+static void warm_lease(const struct replica *replica, unsigned depth)
+{
+    raft_warm_status(replica->raft, depth);
+    if (depth == 0) {
+        lsm_warm_probe(replica->db, depth);
+    }
+}
+
+static void warm_tree(const struct replica *replica, unsigned depth)
+{
+    lsm_warm_probe(replica->db, depth);
+    if (depth == 0) {
+        kv_warm_scan(replica->kv);
+    }
+}
+
+void warming_load_leases(const struct host *host, const uint32_t *shards, size_t count)
+{
+    warm_for_scan(host, shards, count, warm_lease);
+}
+
+void warming_load_trees(const struct host *host, const uint32_t *shards, size_t count)
+{
+    warm_for_scan(host, shards, count, warm_tree);
 }
 
 struct replica *warming_pop(struct work_batch *batch)

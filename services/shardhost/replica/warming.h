@@ -26,9 +26,10 @@ enum warm_parts {
 void warming_load_shards(const struct host *host, const uint32_t *shards, size_t count,
                          unsigned parts);
 
-/* Warms only the state with which a scan checks the leases and the empty ranges of up to
- * NK_WARM_GROUP_MAX shards, whose IDs must be valid. */
-void warming_load_scan(const struct host *host, const uint32_t *shards, size_t count);
+/* These functions warm only the state with which a scan checks the leases, or starts to search the
+ * trees, of up to NK_WARM_GROUP_MAX shards. The IDs must be valid. */
+void warming_load_leases(const struct host *host, const uint32_t *shards, size_t count);
+void warming_load_trees(const struct host *host, const uint32_t *shards, size_t count);
 
 /* Works like work_batch_pop, but warms the Raft state of the following replicas. */
 struct replica *warming_pop(struct work_batch *batch);

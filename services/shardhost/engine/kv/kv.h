@@ -499,6 +499,9 @@ struct kv_scan_options {
     /* The memory that the open iterators may hold. Further iterators are closed, and are reopened
      * when their next key is due. */
     size_t iterator_bytes_max;
+
+    /* The number of memtables and sorted runs after which kv_scan_add stops probing. */
+    size_t probed_runs_max;
 };
 
 struct kv_scan;
@@ -507,12 +510,14 @@ struct kv_scan;
 void kv_scan_open(const struct kv_scan_options *options, size_t shard_count,
                   struct kv_scan **out_scan);
 
-/* Adds a shard before the scan runs, and takes a snapshot of it. Returns NULL without taking a
- * snapshot if the shard is known to have no key in the range. The source belongs to the scan. */
-struct kv_scan_source *kv_scan_add(struct kv_scan *scan, struct kv *kv);
+/* Adds up to NK_WARM_GROUP_MAX shards before the scan runs, and takes their snapshots. Sets
+ * out_sources[i] to a source that belongs to the scan, or to NULL without taking a snapshot if
+ * kvs[i] is NULL or is found to have no key in the range. */
+void kv_scan_add(struct kv_scan *scan, struct kv *const *kvs, size_t count,
+                 struct kv_scan_source **out_sources);
 
-/* Releases the snapshots, and reports the empty ranges and dead records that the scan has found to
- * the shards' trees. The scan cannot run afterward, but its page and sources remain valid. */
+/* Releases the snapshots, and reports the dead records that the scan has skipped to the shards'
+ * trees. The scan cannot run afterward, but its page and sources remain valid. */
 void kv_scan_release(struct kv_scan *scan);
 
 /* Releases and frees the scan, and sets *scan to NULL. Does nothing if *scan is NULL. */

@@ -4,9 +4,9 @@
  * An open iterator holds one block of each sorted run. To bound the memory, a cursor can be parked:
  * it then retains only its key. A large value is loaded only when it is added to the page.
  *
- * Each cursor starts after the part of the range that its tree knows to be empty. It records how
- * far it had to go to find a live record and how many dead records it skipped, which
- * kv_scan_release reports to the tree. */
+ * A shard gets a cursor only if a probe finds that it may have a record in the range. The cursor
+ * starts after the dead records that earlier scans have reported, and kv_scan_release reports the
+ * dead records that it has skipped itself. */
 
 #include "proto/binary.h"
 #include "services/shardhost/engine/kv/kv.h"
@@ -25,9 +25,6 @@
 
 /* The typical work of positioning a cursor. */
 #define SEEK_WORK           ((size_t)8)
-
-/* The end of a reported range is at most this much longer than the end of the scan's range. */
-#define WIDENED_BYTES_MAX   ((size_t)16)
 
 struct cursor {
     struct kv_scan_source source;
@@ -56,6 +53,9 @@ struct cursor {
     size_t live_count;
     size_t skipped_count;
 
+    /* The number of skipped records that have been charged to their memtables and tables. */
+    size_t charged_count;
+
     /* Set if the cursor has passed a key that is deleted or expired. */
     bool passed_dead_key;
 
@@ -69,6 +69,7 @@ struct kv_scan {
     /* The range includes the key space. */
     struct kv_scan_options options;
     enum lsm_reach reach;
+    size_t probed_run_count;
 
     /* The keys of all ranges. */
     struct nk_arena keys;
@@ -132,30 +133,13 @@ static struct nk_key_range passed_range(struct kv_scan *scan, const struct curso
     return range;
 }
 
-/* Extends the range of an exhausted cursor toward the shard's next user key, so that the report
- * also covers the neighboring prefixes. A long key is truncated, which moves it toward the
- * range. */
-static void widen_range(struct kv_scan *scan, struct cursor *cursor)
-{
-    static const uint8_t space_end = KV_SPACE_USER + 1;
-    struct nk_bytes limit = lsm_iter_widest_limit(cursor->iter);
-    if (limit.size == 0 || limit.data[0] != KV_SPACE_USER) {
-        cursor->range.end = nk_bytes_of(&space_end, 1);
-    } else {
-        limit.size = nk_min_size(limit.size, cursor->range.end.size + WIDENED_BYTES_MAX);
-        cursor->range.end = copy_key(scan, limit);
-    }
-}
-
 /* Determines the ranges that a cursor reports after the page is complete. */
 static void finish_report(struct kv_scan *scan, struct cursor *cursor)
 {
-    if (cursor->live_count == 0 && (cursor->exhausted || cursor->passed_dead_key)) {
+    if (cursor->live_count == 0 && cursor->passed_dead_key) {
         cursor->empty = passed_range(scan, cursor);
     }
-
-    /* One dead record for each live record is acceptable. */
-    if (cursor->skipped_count > cursor->live_count) {
+    if (cursor->charged_count > 0) {
         cursor->passed = passed_range(scan, cursor);
     }
 }
@@ -167,18 +151,25 @@ static void send_report(const struct cursor *cursor)
         lsm_report_empty_range(snapshot, cursor->empty);
     }
     if (cursor->passed.end.size > 0) {
-        lsm_report_skipped_records(snapshot, cursor->passed,
-                                   cursor->skipped_count - cursor->live_count);
+        lsm_report_skipped_records(snapshot, cursor->passed);
     }
 }
 
 /* ---- Cursors ---- */
 
+/* Counts the cursor's dead record, or the records that its current record shadows. */
 static void count_skipped(struct kv_scan *scan, struct cursor *cursor, size_t count)
 {
     cursor->skipped_count += count;
     scan->skipped_count += count;
     scan->work += count;
+
+    /* One dead record for each live record is acceptable. */
+    size_t covered_count = cursor->live_count + cursor->charged_count;
+    if (cursor->skipped_count > covered_count) {
+        lsm_iter_charge_skipped(cursor->iter, cursor->skipped_count - covered_count);
+        cursor->charged_count += cursor->skipped_count - covered_count;
+    }
 }
 
 static void close_iterator(struct kv_scan *scan, struct cursor *cursor)
@@ -199,12 +190,11 @@ static enum nk_err step_cursor(struct kv_scan *scan, struct cursor *cursor)
     cursor->iter_bytes = lsm_iter_memory_bytes(cursor->iter);
     scan->iterator_bytes += cursor->iter_bytes;
     uint64_t shadowed_count = lsm_iter_shadowed_count(cursor->iter);
-    count_skipped(scan, cursor, (size_t)(shadowed_count - cursor->iter_shadowed_count));
+    if (err == NK_OK) {
+        count_skipped(scan, cursor, (size_t)(shadowed_count - cursor->iter_shadowed_count));
+    }
     cursor->iter_shadowed_count = shadowed_count;
     cursor->exhausted = err == NK_NOT_FOUND;
-    if (cursor->exhausted && cursor->live_count == 0) {
-        widen_range(scan, cursor);
-    }
     cursor->source.failed = err != NK_OK && err != NK_NOT_FOUND;
     return err;
 }
@@ -490,13 +480,10 @@ void kv_warm_scan(const struct kv *kv)
     nk_warm(&kv->restore, sizeof kv->restore);
 }
 
-struct kv_scan_source *kv_scan_add(struct kv_scan *scan, struct kv *kv)
+static struct kv_scan_source *add_cursor(struct kv_scan *scan, struct kv *kv,
+                                         struct nk_key_range range)
 {
-    NK_ASSERT(scan->cursor_count < scan->cursor_max && scan->opened_count == 0);
-    struct nk_key_range range = scan->options.range;
-    if (!kv->written || !lsm_narrow_range(kv->db, &range)) {
-        return NULL;
-    }
+    NK_ASSERT(scan->cursor_count < scan->cursor_max);
 
     /* A narrowed bound belongs to the tree, which changes while the scan is running. */
     if (range.start.data != scan->options.range.start.data) {
@@ -509,6 +496,32 @@ struct kv_scan_source *kv_scan_add(struct kv_scan *scan, struct kv *kv)
     *cursor = (struct cursor){.range = range, .source.now_ms = kv->time.log_ms};
     kv_reader_acquire(kv, &cursor->source.reader);
     return &cursor->source;
+}
+
+void kv_scan_add(struct kv_scan *scan, struct kv *const *kvs, size_t count,
+                 struct kv_scan_source **out_sources)
+{
+    NK_ASSERT(count <= NK_WARM_GROUP_MAX && scan->opened_count == 0);
+    struct lsm_range_probe probes[NK_WARM_GROUP_MAX];
+    size_t positions[NK_WARM_GROUP_MAX];
+    size_t probe_count = 0;
+    for (size_t i = 0; i < count; i++) {
+        struct nk_key_range range = scan->options.range;
+        out_sources[i] = NULL;
+        if (kvs[i] != NULL && kvs[i]->written && lsm_narrow_range(kvs[i]->db, &range)) {
+            positions[probe_count] = i;
+            probes[probe_count++] = (struct lsm_range_probe){
+                .db = kvs[i]->db, .range = range, .may_have_records = true};
+        }
+    }
+    if (probe_count > 0 && scan->probed_run_count < scan->options.probed_runs_max) {
+        scan->probed_run_count += lsm_probe_ranges(probes, probe_count);
+    }
+    for (size_t i = 0; i < probe_count; i++) {
+        if (probes[i].may_have_records) {
+            out_sources[positions[i]] = add_cursor(scan, kvs[positions[i]], probes[i].range);
+        }
+    }
 }
 
 void kv_scan_release(struct kv_scan *scan)

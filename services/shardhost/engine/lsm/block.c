@@ -63,8 +63,7 @@ enum nk_err lsm_block_next(struct lsm_block_cursor *cursor)
     return NK_OK;
 }
 
-/* Positions the cursor before the entry at a restart point, which stores its key in full. */
-static enum nk_err seek_to_restart(struct lsm_block_cursor *cursor, uint32_t restart)
+enum nk_err lsm_block_seek_restart(struct lsm_block_cursor *cursor, uint32_t restart)
 {
     size_t offset = nk_get_u32(cursor->restarts + (size_t)restart * 4);
     if (offset >= cursor->entries.size) {
@@ -83,7 +82,7 @@ enum nk_err lsm_block_seek(struct lsm_block_cursor *cursor, struct nk_bytes key)
     uint32_t limit = cursor->restart_count;
     while (limit - first > 1) {
         uint32_t middle = first + (limit - first) / 2;
-        enum nk_err err = seek_to_restart(cursor, middle);
+        enum nk_err err = lsm_block_seek_restart(cursor, middle);
         if (err == NK_OK) {
             err = lsm_block_next(cursor);
         }
@@ -96,7 +95,7 @@ enum nk_err lsm_block_seek(struct lsm_block_cursor *cursor, struct nk_bytes key)
             limit = middle;
         }
     }
-    enum nk_err err = seek_to_restart(cursor, first);
+    enum nk_err err = lsm_block_seek_restart(cursor, first);
     while (err == NK_OK) {
         err = lsm_block_next(cursor);
         if (err == NK_OK && nk_bytes_compare(lsm_block_key(cursor), key) >= 0) {
@@ -120,7 +119,7 @@ static enum nk_err scan_to_offset(struct lsm_block_cursor *cursor, size_t end)
             limit = middle;
         }
     }
-    enum nk_err err = seek_to_restart(cursor, first);
+    enum nk_err err = lsm_block_seek_restart(cursor, first);
     while (err == NK_OK && cursor->next_offset < end) {
         err = lsm_block_next(cursor);
     }

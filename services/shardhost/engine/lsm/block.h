@@ -34,6 +34,10 @@ NK_MUST_CHECK enum nk_err lsm_block_prev(struct lsm_block_cursor *cursor);
 /* Moves to the last entry. A valid block has at least one entry. */
 NK_MUST_CHECK enum nk_err lsm_block_last(struct lsm_block_cursor *cursor);
 
+/* Positions the cursor before the entry at a restart point, which stores its key in full. `restart`
+ * must be less than restart_count. */
+NK_MUST_CHECK enum nk_err lsm_block_seek_restart(struct lsm_block_cursor *cursor, uint32_t restart);
+
 /* Moves to the first entry whose key is at or after `key`. Returns NK_NOT_FOUND if there is no such
  * entry. */
 NK_MUST_CHECK enum nk_err lsm_block_seek(struct lsm_block_cursor *cursor, struct nk_bytes key);

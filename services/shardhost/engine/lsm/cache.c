@@ -26,6 +26,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/units.h"
+#include "common/base/warm.h"
 
 #define SHARD_COUNT_MAX 16
 
@@ -268,6 +269,18 @@ struct lsm_cached *lsm_cache_find(struct lsm_cache *cache, uint64_t table, uint6
 struct lsm_cached *lsm_cache_peek(struct lsm_cache *cache, uint64_t table, uint64_t offset)
 {
     return find_block(cache, table, offset, false);
+}
+
+void lsm_cache_warm(struct lsm_cache *cache, uint64_t table, uint64_t offset, unsigned depth)
+{
+    uint64_t hash = hash_block_key(table, offset);
+    struct cache_shard *shard = shard_of(cache, hash);
+    if (depth == 0) {
+        nk_warm(bucket_of(shard, hash), sizeof(struct lsm_cached *));
+    } else if (try_latch(shard)) {
+        nk_warm(*bucket_of(shard, hash), sizeof(struct lsm_cached));
+        unlatch(shard);
+    }
 }
 
 void lsm_cache_insert(struct lsm_cache *cache, uint64_t table, uint64_t offset,

@@ -53,6 +53,10 @@ struct lsm_cached *lsm_cache_find(struct lsm_cache *cache, uint64_t table, uint6
 /* Looks up a block like lsm_cache_find, but does not record the access. */
 struct lsm_cached *lsm_cache_peek(struct lsm_cache *cache, uint64_t table, uint64_t offset);
 
+/* Warms the hash bucket of a block at depth 0, and the first block of that bucket at depth 1
+ * (common/base/warm.h). */
+void lsm_cache_warm(struct lsm_cache *cache, uint64_t table, uint64_t offset, unsigned depth);
+
 /* Allocates an uncached block with uninitialized data. The caller owns the only reference. */
 struct lsm_cached *lsm_cached_new(size_t size);
 

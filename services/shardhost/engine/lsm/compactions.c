@@ -139,19 +139,19 @@ void lsm_db_update_score(struct lsm_db *db)
     lsm_db_changed(db);
 }
 
-void lsm_db_request_compaction(struct lsm_db *db, struct nk_key_range range)
+void lsm_db_request_compaction(struct lsm_db *db, uint64_t table_number)
 {
     db->request = (struct lsm_pick_request){
         .index = db->versions.durable.applied.index,
         .number_next = atomic_load_explicit(&db->versions.number_next, memory_order_relaxed),
-        .range = range,
+        .table_number = table_number,
     };
     lsm_db_update_score(db);
 }
 
 void lsm_request_compaction(struct lsm_db *db)
 {
-    lsm_db_request_compaction(db, (struct nk_key_range){0});
+    lsm_db_request_compaction(db, 0);
 }
 
 bool lsm_compaction_pending(const struct lsm_db *db)

@@ -108,15 +108,11 @@ struct lsm_immutable {
     bool clears;
 };
 
-/* The dead records that scans have reported since they last caused a compaction. */
+/* A table in which scans have skipped enough dead records to justify its compaction. */
 struct lsm_skipped {
-    uint64_t count;
+    uint64_t table_number;
 
-    /* The smallest range that includes all reports. A compaction request borrows these keys. */
-    struct nk_buf start;
-    struct nk_buf end;
-
-    /* The log index that must be durable before the range is compacted, or 0 if no compaction is
+    /* The log index that must be durable before the table is compacted, or 0 if no compaction is
      * waiting for a flush. */
     uint64_t flush_index;
 };
@@ -254,9 +250,9 @@ void lsm_db_drop_memtables(struct lsm_db *db);
  * changed. */
 void lsm_db_update_score(struct lsm_db *db);
 
-/* Requests a compaction of the durable records in `range`, which is borrowed until the compaction
- * has finished. Replaces any pending request. */
-void lsm_db_request_compaction(struct lsm_db *db, struct nk_key_range range);
+/* Requests a compaction of one table, or of all tables if `table_number` is 0. Replaces any pending
+ * request. */
+void lsm_db_request_compaction(struct lsm_db *db, uint64_t table_number);
 
 /* Returns whether flushing now would allow a compaction to reclaim more than `freed_min` bytes. A
  * flush can enable this by adding tombstones or by advancing the durable log time. */
@@ -286,7 +282,7 @@ void lsm_db_finish_install(struct lsm_db *db, const struct lsm_position *positio
 /* ---- scan_feedback.c ---- */
 
 /* Requests the compaction of db->skipped if the flush that it was waiting for has finished. */
-void lsm_db_compact_skipped_range(struct lsm_db *db);
+void lsm_db_compact_skipped_table(struct lsm_db *db);
 
 /* Discards the reports of all scans, because the contents of the database have been replaced. */
 void lsm_db_reset_scan_feedback(struct lsm_db *db);

@@ -66,9 +66,7 @@ void lsm_empty_ranges_clear(struct lsm_empty_ranges *ranges)
 void lsm_empty_ranges_add(struct lsm_empty_ranges *ranges, struct nk_key_range range)
 {
     NK_ASSERT(range.end.size > 0);
-    bool full = ranges->packed.size + packed_size(range) > LSM_EMPTY_RANGES_BYTES_MAX;
-    if (nk_key_range_is_empty(range) ||
-        (full && ++ranges->overflow_count % LSM_EMPTY_RANGES_SAMPLING != 0)) {
+    if (nk_key_range_is_empty(range)) {
         return;
     }
     for (size_t at = 0; at < ranges->packed.size;) {
@@ -95,26 +93,41 @@ void lsm_empty_ranges_remove_key(struct lsm_empty_ranges *ranges, struct nk_byte
     }
 }
 
-bool lsm_empty_ranges_narrow(const struct lsm_empty_ranges *ranges, struct nk_key_range *range)
+/* Finds the range that covers the first or last keys of `range`, and moves it to the end of the
+ * cache. Returns its packed size, or 0 if there is no such range. */
+static size_t use_range_at_bound(struct lsm_empty_ranges *ranges, struct nk_key_range range,
+                                 bool at_start)
 {
-    NK_ASSERT(range->end.size > 0);
     for (size_t at = 0; at < ranges->packed.size;) {
         struct nk_key_range empty = range_at(ranges->packed.data + at);
-        at += packed_size(empty);
-        if (nk_bytes_compare(empty.end, range->start) <= 0 ||
-            nk_bytes_compare(range->end, empty.start) <= 0) {
-            continue;
+        size_t size = packed_size(empty);
+        at += size;
+        bool covers = at_start ? nk_key_range_contains(empty, range.start)
+                               : nk_bytes_compare(empty.start, range.end) < 0 &&
+                                     nk_bytes_compare(range.end, empty.end) <= 0;
+        if (covers) {
+            if (at < ranges->packed.size) {
+                replace_ranges(ranges, empty);
+            }
+            return size;
         }
-        bool covers_start = nk_bytes_compare(empty.start, range->start) <= 0;
-        bool covers_end = nk_bytes_compare(range->end, empty.end) <= 0;
-        if (covers_start && covers_end) {
-            return false;
-        }
-        if (covers_start) {
-            range->start = empty.end;
-        } else if (covers_end) {
-            range->end = empty.start;
-        }
+    }
+    return 0;
+}
+
+bool lsm_empty_ranges_narrow(struct lsm_empty_ranges *ranges, struct nk_key_range *range)
+{
+    NK_ASSERT(range->end.size > 0);
+    size_t tail_size = use_range_at_bound(ranges, *range, false);
+    size_t head_size = use_range_at_bound(ranges, *range, true);
+    if (head_size > 0) {
+        range->start = range_at(ranges->packed.data + ranges->packed.size - head_size).end;
+    }
+
+    /* If the remaining range is not empty, the tail differs from the head and precedes it. */
+    if (tail_size > 0 && !nk_key_range_is_empty(*range)) {
+        range->end =
+            range_at(ranges->packed.data + ranges->packed.size - head_size - tail_size).start;
     }
     return !nk_key_range_is_empty(*range);
 }

@@ -1,13 +1,12 @@
 #pragma once
 
-/* A small cache of key ranges in which a database has no live record.
+/* A small cache of key ranges in which a database has only dead records.
  *
- * Scans add the ranges that they have found to be empty, so that later scans need not search them
- * again. A deleted or expired record never becomes live again, so only the write of a live record
+ * Scans add the runs of dead records that they have skipped, so that later scans start after
+ * them. A deleted or expired record never becomes live again, so only the write of a live record
  * can invalidate a range. Every range has an upper bound, and the ranges neither overlap nor touch.
  *
- * A full cache accepts only a sample of the new ranges, and evicts its oldest range. Scans that are
- * never repeated therefore cost little and rarely displace the ranges of repeated scans. */
+ * A full cache evicts the least recently used range. */
 
 #include "common/base/buf.h"
 #include "common/base/key_range.h"
@@ -16,24 +15,18 @@
  * because every write searches the cache linearly. */
 #define LSM_EMPTY_RANGES_BYTES_MAX ((size_t)512)
 
-/* A full cache accepts one in this many ranges. */
-#define LSM_EMPTY_RANGES_SAMPLING  8
-
 /* A zeroed struct is an empty cache. */
 struct lsm_empty_ranges {
-    /* The ranges from oldest to newest. Each consists of the u16 sizes of its two keys, followed by
-     * the keys. */
+    /* The ranges from least to most recently used. Each consists of the u16 sizes of its two keys,
+     * followed by the keys. */
     struct nk_buf packed;
-
-    /* The number of ranges that were offered while the cache was full. */
-    uint32_t overflow_count;
 };
 
 /* Removes all ranges and frees the memory. The cache can still be used afterward. */
 void lsm_empty_ranges_clear(struct lsm_empty_ranges *ranges);
 
-/* Adds a range unless the cache is full and rejects it, and joins it with the ranges that it
- * overlaps or touches. The result is discarded if its keys exceed the capacity. */
+/* Adds a range, and joins it with the ranges that it overlaps or touches. The result is discarded
+ * if its keys exceed the capacity. */
 void lsm_empty_ranges_add(struct lsm_empty_ranges *ranges, struct nk_key_range range);
 
 /* Records that `key` has become live. The range that contains the key is cut off before the key,
@@ -41,5 +34,6 @@ void lsm_empty_ranges_add(struct lsm_empty_ranges *ranges, struct nk_key_range r
 void lsm_empty_ranges_remove_key(struct lsm_empty_ranges *ranges, struct nk_bytes key);
 
 /* Removes the parts that are known to be empty from both ends of *range, which must have an upper
- * bound. Returns false if nothing remains. The new bounds are valid until the cache changes. */
-bool lsm_empty_ranges_narrow(const struct lsm_empty_ranges *ranges, struct nk_key_range *range);
+ * bound. Returns false if nothing remains. The new bounds are valid until the next call of any
+ * function of the cache. */
+bool lsm_empty_ranges_narrow(struct lsm_empty_ranges *ranges, struct nk_key_range *range);

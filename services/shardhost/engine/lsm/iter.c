@@ -28,11 +28,7 @@ struct lsm_iter {
     /* The keys of the bounds point into `keys`. */
     struct lsm_scope scope;
 
-    /* The smallest key of the tables that follow the bounds, or empty if there is no such table. */
-    struct nk_bytes next_table_key;
-
-    /* Set if the last movement of the merge took it past the upper bound. */
-    bool past_end;
+    struct lsm_superversion *superversion;
     struct nk_buf gap;
     enum position position;
 
@@ -53,12 +49,6 @@ static struct nk_bytes copy_bound(uint8_t *to, struct nk_bytes key)
     return nk_bytes_of(to, key.size);
 }
 
-/* Returns the smaller of two upper bounds, where an empty key means unbounded. */
-static struct nk_bytes lower_limit(struct nk_bytes a, struct nk_bytes b)
-{
-    return a.size == 0 || (b.size > 0 && nk_bytes_compare(b, a) < 0) ? b : a;
-}
-
 /* Adds the tables of a sorted run that overlap the bounds to the merge. */
 static void add_run(struct lsm_iter *iter, struct lsm_table *const *tables, size_t count)
 {
@@ -66,10 +56,6 @@ static void add_run(struct lsm_iter *iter, struct lsm_table *const *tables, size
     size_t overlapping = lsm_table_find_overlapping(tables, count, iter->scope.bounds, &first);
     if (overlapping > 0) {
         lsm_merge_add_tables(&iter->merge, tables + first, overlapping);
-    }
-    if (first + overlapping < count) {
-        iter->next_table_key = lower_limit(iter->next_table_key,
-                                           lsm_table_meta(tables[first + overlapping])->smallest);
     }
 }
 
@@ -80,6 +66,7 @@ void lsm_iter_open(struct lsm_snapshot *snapshot, struct nk_bytes start, struct 
     *iter = (struct lsm_iter){.scope.reach = LSM_DISK, .position = POSITION_START};
     iter->scope.bounds.start = copy_bound(iter->keys, start);
     iter->scope.bounds.end = copy_bound(iter->keys + start.size, limit);
+    iter->superversion = snapshot->superversion;
     const struct lsm_superversion *superversion = snapshot->superversion;
     const struct lsm_level *levels = superversion->version->levels;
     size_t source_max = superversion->memtable_count + levels[0].count;
@@ -127,7 +114,6 @@ static enum nk_err step_iterator(struct lsm_iter *iter, bool forward, struct nk_
             err = NK_NOT_FOUND;
         }
     }
-    iter->past_end = forward && err == NK_NOT_FOUND && iter->position != POSITION_END;
     if (err == NK_OK) {
         iter->position = forward ? POSITION_AFTER_CURRENT : POSITION_BEFORE_CURRENT;
     } else if (err == NK_NOT_FOUND) {
@@ -188,19 +174,18 @@ void lsm_iter_set_reach(struct lsm_iter *iter, enum lsm_reach reach)
     iter->scope.reach = reach;
 }
 
-struct nk_bytes lsm_iter_widest_limit(const struct lsm_iter *iter)
+void lsm_iter_charge_skipped(struct lsm_iter *iter, uint64_t count)
 {
-    const struct lsm_merge *merge = &iter->merge;
-    bool known = iter->past_end;
-    for (size_t i = 0; i < merge->source_count && known; i++) {
-        known = merge->sources[i].cursor == NULL || !merge->sources[i].cursor->stopped_at_bound;
-    }
-    if (!known) {
-        return iter->scope.bounds.end;
-    }
-    return merge->heap_count > 0
-               ? lower_limit(iter->next_table_key, merge->sources[merge->heap[0]].key)
-               : iter->next_table_key;
+    NK_ASSERT(iter->position == POSITION_AFTER_CURRENT ||
+              iter->position == POSITION_BEFORE_CURRENT);
+
+    /* The first sources are the memtables of the superversion. */
+    size_t at = iter->merge.heap[0];
+    const struct lsm_merge_source *source = &iter->merge.sources[at];
+    _Atomic uint64_t *total = source->tables != NULL
+                                  ? lsm_table_skipped_count(source->tables[source->at])
+                                  : lsm_memtable_skipped_count(iter->superversion->memtables[at]);
+    atomic_fetch_add_explicit(total, count, memory_order_relaxed);
 }
 
 size_t lsm_iter_memory_bytes(const struct lsm_iter *iter)

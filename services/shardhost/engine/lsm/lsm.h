@@ -440,12 +440,6 @@ void lsm_iter_seek_end(struct lsm_iter *iter);
  * be used on the event loop thread, and may fail with NK_WOULD_BLOCK. */
 void lsm_iter_set_reach(struct lsm_iter *iter, enum lsm_reach reach);
 
-/* Returns the highest limit with which the iterator is known to return the same records, or an
- * empty key if no record follows the range. The result exceeds the actual limit only if
- * lsm_iter_next has just reached the end of the range, and is valid until the iterator moves. Reads
- * no blocks. */
-struct nk_bytes lsm_iter_widest_limit(const struct lsm_iter *iter);
-
 /* Returns an estimate of the memory that the iterator holds, including its current data blocks. */
 size_t lsm_iter_memory_bytes(const struct lsm_iter *iter);
 
@@ -453,27 +447,48 @@ size_t lsm_iter_memory_bytes(const struct lsm_iter *iter);
  * a record with the same key. */
 uint64_t lsm_iter_shadowed_count(const struct lsm_iter *iter);
 
+/* ---- Probes ---- */
+
+struct lsm_range_probe {
+    const struct lsm_db *db;
+
+    /* The range must have an upper bound. */
+    struct nk_key_range range;
+
+    /* The result, which is false only if the database has no record of any kind in the range. */
+    bool may_have_records;
+};
+
+/* Searches the memtables and the cached blocks of up to NK_WARM_GROUP_MAX databases at once, which
+ * is several times faster than opening their iterators. Never accesses the disk. Returns the number
+ * of memtables and sorted runs that were searched. */
+size_t lsm_probe_ranges(struct lsm_range_probe *probes, size_t count);
+
+/* Warms the memory that lsm_applied, lsm_narrow_range and lsm_probe_ranges use first
+ * (common/base/warm.h). */
+void lsm_warm_probe(const struct lsm_db *db, unsigned depth);
+
 /* ---- Feedback from scans ----
  *
  * A caller that scans the same ranges repeatedly reports what it has found, so that deleted and
  * expired records do not slow down its later scans. A record is live unless it is a tombstone or
  * has expired at the log time of the snapshot. All ranges must have an upper bound. */
 
-/* Removes the parts that are known to have no live records from both ends of *range. Returns false
- * if nothing remains. The result also applies to a snapshot that is acquired now. The new bounds
- * are valid until the next write, report or call of lsm_work_ended. */
-bool lsm_narrow_range(const struct lsm_db *db, struct nk_key_range *range);
+/* Removes the reported empty ranges from both ends of *range. Returns false if nothing remains. The
+ * result also applies to a snapshot that is acquired now. The new bounds are valid until the next
+ * write, report, or call of this function or lsm_work_ended. */
+bool lsm_narrow_range(struct lsm_db *db, struct nk_key_range *range);
 
-/* Warms the memory that lsm_applied and lsm_narrow_range use (common/base/warm.h). */
-void lsm_warm_ranges(const struct lsm_db *db, unsigned depth);
-
-/* Reports that the snapshot has no live record in `range`. */
+/* Reports that the snapshot has only dead records in `range`. */
 void lsm_report_empty_range(const struct lsm_snapshot *snapshot, struct nk_key_range range);
 
-/* Reports that a scan of the snapshot had to skip `count` dead or shadowed records in `range`. If
- * such reports continue, the engine flushes the memtable and compacts the range. */
-void lsm_report_skipped_records(const struct lsm_snapshot *snapshot, struct nk_key_range range,
-                                uint64_t count);
+/* Charges `count` skipped records to the memtable or table that holds the record which the iterator
+ * has just returned. That record is either dead or shadows the skipped records. */
+void lsm_iter_charge_skipped(struct lsm_iter *iter, uint64_t count);
+
+/* Reports that an iterator of the snapshot has charged records in `range`. The engine flushes the
+ * memtable or compacts a table of that range once its charges justify the cost. */
+void lsm_report_skipped_records(const struct lsm_snapshot *snapshot, struct nk_key_range range);
 
 /* ---- Checkpoints ----
  *

@@ -110,6 +110,7 @@ struct lsm_memtable {
     const struct lsm_memtable_node *tails[HEIGHT_MAX];
 
     /* The remaining fields are shared with readers. */
+    _Atomic uint64_t skipped_count;
 
     /* The chunks, indexed by number. The array grows by copying, and the old array remains
      * valid. */
@@ -334,6 +335,15 @@ struct warm_search {
     const struct lsm_memtable_node *requested;
 };
 
+static void start_warm_search(struct warm_search *search, const struct lsm_memtable *memtable,
+                              struct nk_bytes key)
+{
+    size_t level = atomic_load_explicit(&memtable->height, memory_order_relaxed) - 1;
+    *search = (struct warm_search){
+        .memtable = memtable, .key = key, .link = head_link(memtable, level), .level = level};
+    nk_warm(atomic_load_explicit(&memtable->chunks, memory_order_relaxed), 3 * NK_CACHE_LINE_BYTES);
+}
+
 /* Continues a search until it has requested another node. Returns false if it has finished. */
 static bool continue_warm_search(struct warm_search *search)
 {
@@ -368,13 +378,7 @@ void lsm_memtable_warm_keys(const struct lsm_memtable *const *memtables,
     struct warm_search searches[NK_WARM_GROUP_MAX];
     for (size_t i = 0; i < count; i++) {
         const struct lsm_memtable *memtable = memtables[i];
-        size_t level = atomic_load_explicit(&memtable->height, memory_order_relaxed) - 1;
-        searches[i] = (struct warm_search){.memtable = memtable,
-                                           .key = keys[i],
-                                           .link = head_link(memtable, level),
-                                           .level = level};
-        nk_warm(atomic_load_explicit(&memtable->chunks, memory_order_relaxed),
-                3 * NK_CACHE_LINE_BYTES);
+        start_warm_search(&searches[i], memtable, keys[i]);
         nk_warm(memtable->tails[0], NK_CACHE_LINE_BYTES);
         nk_warm(memtable->next, 5 * NK_CACHE_LINE_BYTES);
     }
@@ -384,6 +388,114 @@ void lsm_memtable_warm_keys(const struct lsm_memtable *const *memtables,
                 searches[i] = searches[--count];
             }
         }
+    }
+}
+
+/* ---- Probes ---- */
+
+/* Returns whether should_advance has to load the next node. */
+static bool needs_next_key(const struct warm_search *search, uint64_t word)
+{
+    size_t shared = (size_t)(word >> 24) & 0xff;
+    return shared == nk_min_size(search->match, SHARED_MAX) &&
+           (shared == SHARED_MAX || (word & 0xffffff) == key_bytes_at(search->key, shared));
+}
+
+/* Requests the key of `node` and its links from the search's level downward. Returns false if they
+ * have been requested already. */
+static bool request_node(struct warm_search *search, const struct lsm_memtable_node *node)
+{
+    if (node == search->requested) {
+        return false;
+    }
+    search->requested = node;
+    nk_warm(link_of(node, search->level), (search->level + 1) * sizeof(uint64_t) + sizeof *node +
+                                              nk_min_size(search->key.size, NK_CACHE_LINE_BYTES));
+    return true;
+}
+
+/* Works like continue_warm_search, but requests only the nodes that a read needs. Sets the result
+ * of the probe when the search has finished. */
+static bool continue_probe(struct warm_search *search, struct lsm_range_probe *probe)
+{
+    const struct lsm_memtable *memtable = search->memtable;
+    for (;;) {
+        uint64_t word = atomic_load_explicit(search->link, memory_order_relaxed);
+        size_t match_next;
+        if (word != 0 && needs_next_key(search, word) &&
+            request_node(search, next_of(memtable, word))) {
+            return true;
+        }
+        if (word != 0 &&
+            should_advance(memtable, word, search->key, UINT64_MAX, &search->match, &match_next)) {
+            const struct lsm_memtable_node *next = node_at(memtable, (uint32_t)(word >> 32));
+            search->link = link_of(next, search->level);
+            if (next != search->requested) {
+                nk_warm((const void *)(uintptr_t)search->link,
+                        (search->level + 1) * sizeof(uint64_t));
+                return true;
+            }
+        } else if (search->level > 0) {
+            search->level--;
+            search->link++;
+        } else {
+            const struct lsm_memtable_node *next = next_of(memtable, word);
+            if (next != NULL && request_node(search, next)) {
+                return true;
+            }
+            probe->may_have_records =
+                next != NULL && nk_bytes_compare(key_of(next), probe->range.end) < 0;
+            return false;
+        }
+    }
+}
+
+static const struct lsm_memtable_node *first_node(const struct lsm_memtable *memtable)
+{
+    return next_of(memtable, atomic_load_explicit(head_link(memtable, 0), memory_order_relaxed));
+}
+
+static bool overlaps_range(const struct lsm_memtable *memtable, struct nk_key_range range)
+{
+    return memtable->tails[0] != NULL &&
+           nk_bytes_compare(key_of(first_node(memtable)), range.end) < 0 &&
+           nk_bytes_compare(key_of(memtable->tails[0]), range.start) >= 0;
+}
+
+void lsm_memtable_probe(const struct lsm_memtable *const *memtables,
+                        struct lsm_range_probe *const *probes, size_t count)
+{
+    NK_ASSERT(count <= NK_WARM_GROUP_MAX);
+    size_t shared_offset = offsetof(struct lsm_memtable, chunks);
+    for (size_t i = 0; i < count; i++) {
+        nk_warm(memtables[i]->tails, sizeof(struct lsm_memtable_node *));
+        nk_warm((const uint8_t *)memtables[i] + shared_offset,
+                sizeof *memtables[i] - shared_offset);
+    }
+    struct warm_search searches[NK_WARM_GROUP_MAX];
+    for (size_t i = 0; i < count; i++) {
+        start_warm_search(&searches[i], memtables[i], probes[i]->range.start);
+        nk_warm(memtables[i]->tails[0], NK_CACHE_LINE_BYTES);
+    }
+    for (size_t i = 0; i < count; i++) {
+        nk_warm(first_node(memtables[i]), NK_CACHE_LINE_BYTES);
+    }
+    size_t pending[NK_WARM_GROUP_MAX];
+    size_t overlapping_count = 0;
+    for (size_t i = 0; i < count; i++) {
+        probes[i]->may_have_records = false;
+        pending[overlapping_count] = i;
+        overlapping_count += overlaps_range(memtables[i], probes[i]->range);
+    }
+    count = overlapping_count;
+    while (count > 0) {
+        size_t pending_count = 0;
+        for (size_t i = 0; i < count; i++) {
+            size_t at = pending[i];
+            pending[pending_count] = at;
+            pending_count += continue_probe(&searches[at], probes[at]);
+        }
+        count = pending_count;
     }
 }
 
@@ -608,6 +720,7 @@ void lsm_memtable_new(struct lsm_chunk_pool *pool, struct lsm_memtable **out_mem
     memtable->chunk_capacity = CHUNKS_INLINE;
     atomic_init(&memtable->chunks, memtable->chunks_inline);
     atomic_init(&memtable->height, 1);
+    atomic_init(&memtable->skipped_count, 0);
     *out_memtable = memtable;
 }
 
@@ -629,6 +742,11 @@ void lsm_memtable_release(struct lsm_memtable **memtable)
         nk_free(*memtable);
     }
     *memtable = NULL;
+}
+
+_Atomic uint64_t *lsm_memtable_skipped_count(struct lsm_memtable *memtable)
+{
+    return &memtable->skipped_count;
 }
 
 size_t lsm_memtable_bytes(const struct lsm_memtable *memtable)

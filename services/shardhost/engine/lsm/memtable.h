@@ -39,6 +39,14 @@ bool lsm_memtable_get(const struct lsm_memtable *memtable, struct nk_bytes key, 
 void lsm_memtable_warm_keys(const struct lsm_memtable *const *memtables,
                             const struct nk_bytes *keys, size_t count);
 
+/* Sets probes[i]->may_have_records to whether memtables[i] has a record in probes[i]->range, for up
+ * to NK_WARM_GROUP_MAX memtables. Must be called by the writer. */
+void lsm_memtable_probe(const struct lsm_memtable *const *memtables,
+                        struct lsm_range_probe *const *probes, size_t count);
+
+/* Returns the number of dead records that scans have charged to the memtable (scan_feedback.c). */
+_Atomic uint64_t *lsm_memtable_skipped_count(struct lsm_memtable *memtable);
+
 /* Returns the amount of memory taken from the pool. Must be called by the writer. */
 size_t lsm_memtable_bytes(const struct lsm_memtable *memtable);
 

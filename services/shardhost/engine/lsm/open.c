@@ -38,8 +38,6 @@ static void db_free(struct lsm_db **db_p)
     }
     nk_free(db->immutable);
     lsm_empty_ranges_clear(&db->empty_ranges);
-    nk_buf_deinit(&db->skipped.start);
-    nk_buf_deinit(&db->skipped.end);
     lsm_version_set_deinit(&db->versions);
     nk_free(db);
     *db_p = NULL;

@@ -623,8 +623,7 @@ static bool is_requested(const struct picker *picker, uint32_t number, size_t at
 {
     const struct lsm_pick_request *request = &picker->input->request;
     const struct lsm_table_meta *table = picker->input->levels[number].tables[at];
-    if (number > 0 && (nk_bytes_compare(table->largest, request->range.start) < 0 ||
-                       !nk_key_range_ends_after(request->range, table->smallest))) {
+    if (request->table_number != 0 && table->number != request->table_number) {
         return false;
     }
     if (number < picker->targets.bottom) {
@@ -639,8 +638,11 @@ static bool pick_requested_l0(const struct picker *picker, struct lsm_pick *out_
     size_t seed = picker->input->levels[0].count;
     struct range range;
     while (next_cluster(picker, &seed, out_pick, &range)) {
-        if (is_requested(picker, 0, out_pick->upper[out_pick->upper_count - 1]) &&
-            add_lower_inputs(picker, range, out_pick)) {
+        bool requested = false;
+        for (size_t i = 0; i < out_pick->upper_count; i++) {
+            requested = requested || is_requested(picker, 0, out_pick->upper[i]);
+        }
+        if (requested && add_lower_inputs(picker, range, out_pick)) {
             trim_l0_pick(picker, out_pick);
             return true;
         }

@@ -31,8 +31,8 @@ struct lsm_pick_request {
     /* Tables with this number or a higher one were written after the request. */
     uint64_t number_next;
 
-    /* Below level 0, only the tables that overlap this range are compacted. */
-    struct nk_key_range range;
+    /* The number of the only table to compact, or 0 to compact all tables. */
+    uint64_t table_number;
 };
 
 struct lsm_pick_input {

@@ -1,15 +1,13 @@
 /* Uses the reports of scans to make later scans of the same range cheaper. Runs on the event loop
  * thread.
  *
- * A range without live records is cached (empty_ranges.h), which requires no I/O and takes effect
- * immediately. Dead records between live ones must be removed by a flush and a compaction. These
- * are requested once scans have spent about as much time on dead records as the compaction will
- * take according to a rough estimate. LevelDB applies the same rule to its seek-triggered
- * compactions. */
+ * A range that has only dead records is cached (empty_ranges.h), which requires no I/O and takes
+ * effect immediately. Dead records between live ones must be removed by flushes and compactions.
+ * Scans charge these records to the memtable or table that holds them, which is flushed or
+ * compacted once the scans have spent about as much time on it as that step will take. LevelDB
+ * applies the same rule to its seek-triggered compactions. */
 
 #include "services/shardhost/engine/lsm/db.h"
-
-#include "common/base/warm.h"
 
 /* The cost of a compaction, expressed as a number of skipped records. The fixed part accounts for
  * creating and syncing files, and each SKIP_COST_BYTES of input add one record. */
@@ -21,19 +19,9 @@
 
 /* ---- Empty ranges ---- */
 
-bool lsm_narrow_range(const struct lsm_db *db, struct nk_key_range *range)
+bool lsm_narrow_range(struct lsm_db *db, struct nk_key_range *range)
 {
     return lsm_empty_ranges_narrow(&db->empty_ranges, range);
-}
-
-void lsm_warm_ranges(const struct lsm_db *db, unsigned depth)
-{
-    if (depth == 0) {
-        nk_warm(&db->position.applied, sizeof db->position.applied);
-        nk_warm(&db->empty_ranges, sizeof db->empty_ranges);
-    } else if (depth == 1) {
-        nk_warm(db->empty_ranges.packed.data, db->empty_ranges.packed.size);
-    }
 }
 
 /* Returns the end of the first part of `range` in which no write since the snapshot has added a
@@ -72,29 +60,48 @@ void lsm_report_empty_range(const struct lsm_snapshot *snapshot, struct nk_key_r
 
 /* ---- Compactions ---- */
 
-static struct nk_key_range range_of(const struct lsm_skipped *skipped)
+static uint64_t cost_of(uint64_t input_bytes)
 {
-    return (struct nk_key_range){nk_buf_bytes(&skipped->start), nk_buf_bytes(&skipped->end)};
+    return COMPACTION_COST_MIN + input_bytes / SKIP_COST_BYTES;
 }
 
-static void add_skipped(struct lsm_skipped *skipped, struct nk_key_range range, uint64_t count)
+static uint64_t bytes_of(struct lsm_table *const *tables, size_t count)
 {
-    if (skipped->count == 0 || nk_bytes_compare(range.start, nk_buf_bytes(&skipped->start)) < 0) {
-        nk_buf_clear(&skipped->start);
-        nk_buf_append(&skipped->start, range.start);
+    uint64_t bytes = 0;
+    for (size_t i = 0; i < count; i++) {
+        bytes += lsm_table_meta(tables[i])->size_bytes;
     }
-    if (skipped->count == 0 || nk_bytes_compare(range.end, nk_buf_bytes(&skipped->end)) > 0) {
-        nk_buf_clear(&skipped->end);
-        nk_buf_append(&skipped->end, range.end);
-    }
-    skipped->count += count;
+    return bytes;
 }
 
-/* Estimates the cost of compacting `range`. The input consists of the memtables, level 0, and the
- * deeper tables that overlap the range. */
-static uint64_t compaction_cost(const struct lsm_db *db, struct nk_key_range range)
+/* Estimates the cost of flushing the memtables and then merging a table with the next level that is
+ * not empty. A table of level 0 is merged together with the other tables of that level. */
+static uint64_t compaction_cost(const struct lsm_db *db, size_t level, struct lsm_table *table)
 {
-    uint64_t bytes = db->memtable_bytes;
+    const struct lsm_level *levels = db->versions.current->levels;
+    const struct lsm_table_meta *meta = lsm_table_meta(table);
+    uint64_t bytes = db->memtable_bytes +
+                     (level == 0 ? bytes_of(levels[0].tables, levels[0].count) : meta->size_bytes);
+    size_t below = level + 1;
+    while (below < LSM_LEVEL_COUNT && levels[below].count == 0) {
+        below++;
+    }
+    if (below < LSM_LEVEL_COUNT) {
+        struct nk_key_range range = {0};
+        if (level > 0) {
+            range = (struct nk_key_range){meta->smallest, meta->largest};
+        }
+        size_t first = 0;
+        size_t count =
+            lsm_table_find_overlapping(levels[below].tables, levels[below].count, range, &first);
+        bytes += bytes_of(levels[below].tables + first, count);
+    }
+    return cost_of(bytes);
+}
+
+/* Returns a table in `range` whose charges have reached the cost of compacting it, or NULL. */
+static struct lsm_table *find_due_table(const struct lsm_db *db, struct nk_key_range range)
+{
     for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
         const struct lsm_level *level = &db->versions.current->levels[i];
         size_t first = 0;
@@ -102,55 +109,57 @@ static uint64_t compaction_cost(const struct lsm_db *db, struct nk_key_range ran
                            ? level->count
                            : lsm_table_find_overlapping(level->tables, level->count, range, &first);
         for (size_t t = first; t < first + count; t++) {
-            bytes += lsm_table_meta(level->tables[t])->size_bytes;
+            struct lsm_table *table = level->tables[t];
+            uint64_t charged =
+                atomic_load_explicit(lsm_table_skipped_count(table), memory_order_relaxed);
+            if (charged >= COMPACTION_COST_MIN && charged >= compaction_cost(db, i, table)) {
+                return table;
+            }
         }
     }
-    return COMPACTION_COST_MIN + bytes / SKIP_COST_BYTES;
+    return NULL;
 }
 
-void lsm_db_compact_skipped_range(struct lsm_db *db)
+void lsm_db_compact_skipped_table(struct lsm_db *db)
 {
     struct lsm_skipped *skipped = &db->skipped;
     if (skipped->flush_index == 0 || db->versions.durable.applied.index < skipped->flush_index) {
         return;
     }
     skipped->flush_index = 0;
-    skipped->count = 0;
 
-    /* A manual compaction that was requested during the flush includes the range. */
+    /* A manual compaction that was requested during the flush includes the table. */
     if (!lsm_compaction_pending(db)) {
         nk_counter_add(&db->engine->stats.scan_compactions, 1);
-        lsm_db_request_compaction(db, range_of(skipped));
+        lsm_db_request_compaction(db, skipped->table_number);
     }
 }
 
-void lsm_report_skipped_records(const struct lsm_snapshot *snapshot, struct nk_key_range range,
-                                uint64_t count)
+void lsm_report_skipped_records(const struct lsm_snapshot *snapshot, struct nk_key_range range)
 {
-    /* Ignore records that a compaction may have removed already or is about to remove. */
-    struct lsm_db *db = snapshot->db;
-    struct lsm_skipped *skipped = &db->skipped;
-    if (snapshot->superversion != db->superversion || skipped->flush_index != 0 ||
-        lsm_compaction_pending(db)) {
-        return;
-    }
-    add_skipped(skipped, range, count);
-
     /* While disk space is low, it is reserved for the compactions that reclaim the most. */
-    if (skipped->count < COMPACTION_COST_MIN || db->paused || db->ingest != NULL ||
-        db->engine->space_short || skipped->count < compaction_cost(db, range_of(skipped))) {
+    struct lsm_db *db = snapshot->db;
+    if (db->skipped.flush_index != 0 || lsm_compaction_pending(db) || db->paused ||
+        db->ingest != NULL || db->engine->space_short) {
         return;
     }
+    struct lsm_table *table = find_due_table(db, range);
+    if (table != NULL) {
+        atomic_store_explicit(lsm_table_skipped_count(table), 0, memory_order_relaxed);
 
-    /* The flush also persists the log time, without which expired records cannot be dropped. */
-    skipped->flush_index = db->position.applied.index;
-    lsm_request_flush(db);
-    lsm_db_compact_skipped_range(db);
+        /* The flush persists the log time, without which expired records cannot be dropped. */
+        db->skipped = (struct lsm_skipped){.table_number = lsm_table_meta(table)->number,
+                                           .flush_index = db->position.applied.index};
+        lsm_request_flush(db);
+        lsm_db_compact_skipped_table(db);
+    } else if (atomic_load_explicit(lsm_memtable_skipped_count(db->active), memory_order_relaxed) >=
+               cost_of(lsm_memtable_bytes(db->active))) {
+        lsm_request_flush(db);
+    }
 }
 
 void lsm_db_reset_scan_feedback(struct lsm_db *db)
 {
     lsm_empty_ranges_clear(&db->empty_ranges);
-    db->skipped.count = 0;
     db->skipped.flush_index = 0;
 }

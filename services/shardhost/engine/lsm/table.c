@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/warm.h"
 #include "services/shardhost/engine/lsm/compress.h"
 #include "services/shardhost/engine/lsm/names.h"
 #include "services/shardhost/engine/lsm/table_format.h"
@@ -11,6 +12,7 @@
 
 struct lsm_table {
     _Atomic uint32_t references;
+    _Atomic uint64_t skipped_count;
     const struct lsm_io *io;
     const char *directory;
     struct lsm_fault_box *faults;
@@ -41,6 +43,7 @@ void lsm_table_new(const struct lsm_io *io, const char *directory, struct lsm_fa
     size_t key_bytes = meta->smallest.size + meta->largest.size;
     struct lsm_table *table = nk_alloc_zero(1, sizeof *table + key_bytes);
     atomic_init(&table->references, 1);
+    atomic_init(&table->skipped_count, 0);
     atomic_init(&table->footer, NULL);
     for (size_t i = 0; i < LSM_PINNED_COUNT; i++) {
         atomic_init(&table->pinned[i], NULL);
@@ -170,6 +173,28 @@ size_t lsm_table_find_overlapping(struct lsm_table *const *tables, size_t count,
 struct lsm_stats *lsm_table_stats(const struct lsm_table *table)
 {
     return table->io->stats;
+}
+
+_Atomic uint64_t *lsm_table_skipped_count(struct lsm_table *table)
+{
+    return &table->skipped_count;
+}
+
+/* ---- Probes ---- */
+
+void lsm_table_warm_fields(const struct lsm_table *table)
+{
+    nk_warm(table, sizeof *table + NK_CACHE_LINE_BYTES / 2);
+}
+
+void lsm_table_warm_lookup(const struct lsm_table *table, struct lsm_handle handle, unsigned depth)
+{
+    lsm_cache_warm(table->io->cache, table->cache_id, handle.offset, depth);
+}
+
+const struct lsm_cached *lsm_table_pinned_top(struct lsm_table *table)
+{
+    return atomic_load_explicit(&table->pinned[LSM_PINNED_TOP], memory_order_acquire);
 }
 
 /* ---- Opening ---- */

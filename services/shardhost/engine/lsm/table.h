@@ -168,6 +168,18 @@ size_t lsm_table_find_overlapping(struct lsm_table *const *tables, size_t count,
 /* Returns the statistics of the table's engine. */
 struct lsm_stats *lsm_table_stats(const struct lsm_table *table);
 
+/* Returns the number of dead records that scans have charged to the table (scan_feedback.c). */
+_Atomic uint64_t *lsm_table_skipped_count(struct lsm_table *table);
+
+/* ---- For probe.c ---- */
+
+/* These functions warm the table's own fields, and the lookup of a block (see lsm_cache_warm). */
+void lsm_table_warm_fields(const struct lsm_table *table);
+void lsm_table_warm_lookup(const struct lsm_table *table, struct lsm_handle handle, unsigned depth);
+
+/* Returns the top-level index, or NULL unless the table has pinned it. */
+const struct lsm_cached *lsm_table_pinned_top(struct lsm_table *table);
+
 /* ---- For table_reader.c ---- */
 
 /* Returns the footer, reading it from disk if necessary. The footer is owned by the table. */

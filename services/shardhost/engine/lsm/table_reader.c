@@ -68,7 +68,6 @@ void lsm_table_cursor_init(struct lsm_table_cursor *cursor, struct lsm_table *ta
     cursor->ahead = NULL;
     cursor->lookup = NULL;
     cursor->scope = NULL;
-    cursor->stopped_at_bound = false;
     cursor->has_top = false;
     cursor->in_index = false;
     cursor->top = NULL;
@@ -380,7 +379,6 @@ static enum nk_err next_index_entry(struct lsm_table_cursor *cursor)
 {
     if (cursor->scope != NULL &&
         !nk_key_range_ends_after(cursor->scope->bounds, lsm_block_key(&cursor->at_index))) {
-        cursor->stopped_at_bound = true;
         return NK_NOT_FOUND;
     }
     enum nk_err err = lsm_block_next(&cursor->at_index);

@@ -49,9 +49,6 @@ struct lsm_table_cursor {
      * it reads large records from the index. It may still return keys outside the bounds. */
     const struct lsm_scope *scope;
 
-    /* Set once the upper bound has prevented a step. */
-    bool stopped_at_bound;
-
     /* Whether at_top has been initialized. */
     bool has_top;
 

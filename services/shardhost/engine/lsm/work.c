@@ -150,7 +150,7 @@ static void finish_flush(struct lsm_db *db)
     }
     lsm_db_finish_install(db, &position, &db->flush.result);
     lsm_db_update_score(db);
-    lsm_db_compact_skipped_range(db);
+    lsm_db_compact_skipped_table(db);
 }
 
 /* ---- Ingestion ---- */

@@ -137,7 +137,7 @@ Test(shardhost_scan, gets_do_not_delay_later_pages)
     test_host_close(&node);
 }
 
-Test(shardhost_scan, a_repeated_listing_needs_no_worker_and_skips_empty_shards)
+Test(shardhost_scan, a_listing_needs_no_worker_and_skips_empty_shards)
 {
     struct test_host node;
     test_host_open(&node);
@@ -146,12 +146,10 @@ Test(shardhost_scan, a_repeated_listing_needs_no_worker_and_skips_empty_shards)
     }
     scan_request request = request_for(3, "");
     request.start = (ProtobufCBinaryData){1, (uint8_t[]){'x'}};
-    for (int i = 0; i < 2; i++) {
-        uint64_t scan = send_scan(&node, request);
-        test_host_tick(&node);
-        expect_page(&node, scan, 3, 0);
-        cr_expect_eq(fake_env_metric(&node.fake, "shardhost_scanned_shards_total"), 3);
-    }
+    uint64_t scan = send_scan(&node, request);
+    test_host_tick(&node);
+    expect_page(&node, scan, 3, 0);
+    cr_expect_eq(fake_env_metric(&node.fake, "shardhost_scanned_shards_total"), 0);
     test_host_close(&node);
 }
 

@@ -50,8 +50,12 @@ static struct kv_scan *open_scan(struct fixture *fixture, const struct kv_scan_o
 {
     struct kv_scan *scan;
     kv_scan_open(options, SHARDS, &scan);
+    struct kv *kvs[SHARDS];
     for (size_t i = 0; i < SHARDS; i++) {
-        fixture->sources[i] = kv_scan_add(scan, fixture->stores[i].kv);
+        kvs[i] = fixture->stores[i].kv;
+    }
+    kv_scan_add(scan, kvs, SHARDS, fixture->sources);
+    for (size_t i = 0; i < SHARDS; i++) {
         if (fixture->sources[i] != NULL) {
             fixture->sources[i]->now_ms = fixture->now_ms;
         }
@@ -94,7 +98,8 @@ static struct kv_scan_options unlimited_options(void)
     return (struct kv_scan_options){.items_max = SIZE_MAX,
                                     .bytes_max = SIZE_MAX,
                                     .work_max = SIZE_MAX,
-                                    .iterator_bytes_max = SIZE_MAX};
+                                    .iterator_bytes_max = SIZE_MAX,
+                                    .probed_runs_max = SIZE_MAX};
 }
 
 /* Runs a scan in slices of `work`, after trying it in memory, and returns its items. */
@@ -201,6 +206,7 @@ Test(kv_scan, random_pages_match_the_model)
             fixture.now_ms += 10;
         }
         struct kv_scan_options options = {
+            .probed_runs_max = SIZE_MAX,
             .range = {random_bound(&fixture, &prng), random_bound(&fixture, &prng)},
             .reverse = nk_prng_below(&prng, 2) == 0,
             .keys_only = nk_prng_below(&prng, 4) == 0,
@@ -293,7 +299,7 @@ Test(kv_scan, later_writes_are_not_visible)
 
 /* ---- The cost of repeated scans ---- */
 
-Test(kv_scan, shards_without_keys_in_the_range_are_searched_once)
+Test(kv_scan, shards_without_keys_in_the_range_get_no_cursor)
 {
     static struct fixture fixture;
     open_fixture(&fixture);
@@ -304,21 +310,23 @@ Test(kv_scan, shards_without_keys_in_the_range_are_searched_once)
     put_key(&fixture, 100, 0);
     struct kv_scan_options options = unlimited_options();
     options.range = (struct nk_key_range){nk_bytes_of_string("k10"), nk_bytes_of_string("k11")};
-    cr_expect_eq(check_page(&fixture, &options, 100).searched_count, SHARDS);
     cr_expect_eq(check_page(&fixture, &options, 100).searched_count, 1);
 
-    /* Flushes and writes outside the range make no difference. */
+    /* After a flush, the first scan has to load the blocks. */
     for (size_t i = 0; i < SHARDS; i++) {
         put_key(&fixture, 180 + i, 0);
         store_flush(&fixture.stores[i]);
     }
+    cr_expect_eq(check_page(&fixture, &options, 100).searched_count, SHARDS);
     cr_expect_eq(check_page(&fixture, &options, 100).searched_count, 1);
     put_key(&fixture, 101, 0);
     cr_expect_eq(check_page(&fixture, &options, 100).searched_count, 2);
 
-    /* The empty ranges extend to the next key of each shard. */
+    /* A range need not have been scanned before. */
     options.range = (struct nk_key_range){nk_bytes_of_string("k15"), nk_bytes_of_string("k16")};
-    cr_expect_eq(check_page(&fixture, &options, 100).searched_count, 2);
+    cr_expect_eq(check_page(&fixture, &options, 100).searched_count, 0);
+    options.probed_runs_max = 0;
+    cr_expect_eq(check_page(&fixture, &options, 100).searched_count, SHARDS);
     close_fixture(&fixture);
 }
 

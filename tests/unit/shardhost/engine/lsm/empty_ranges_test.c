@@ -72,24 +72,7 @@ Test(lsm_empty_ranges, drops_a_range_whose_new_end_is_too_long, .fini = teardown
     cr_expect_str_eq(narrow("c", "f"), "c-f");
 }
 
-Test(lsm_empty_ranges, repeated_scans_evict_the_oldest_range, .fini = teardown)
-{
-    for (unsigned i = 0; i < 100; i++) {
-        char start[16];
-        char end[16];
-        (void)snprintf(start, sizeof start, "%02u/", i);
-        (void)snprintf(end, sizeof end, "%02u0", i);
-        for (unsigned scan = 0; scan < LSM_EMPTY_RANGES_SAMPLING; scan++) {
-            lsm_empty_ranges_add(&ranges, range_of(start, end));
-        }
-        cr_assert_leq(ranges.packed.size, LSM_EMPTY_RANGES_BYTES_MAX);
-    }
-    cr_expect_str_eq(narrow("00/", "000"), "00/-000");
-    cr_expect_str_eq(narrow("80/", "800"), "");
-    cr_expect_str_eq(narrow("99/", "990"), "");
-}
-
-Test(lsm_empty_ranges, single_scans_rarely_evict_a_range, .fini = teardown)
+Test(lsm_empty_ranges, evicts_the_least_recently_used_range, .fini = teardown)
 {
     for (unsigned i = 0; i < 100; i++) {
         char start[16];
@@ -97,6 +80,10 @@ Test(lsm_empty_ranges, single_scans_rarely_evict_a_range, .fini = teardown)
         (void)snprintf(start, sizeof start, "%02u/", i);
         (void)snprintf(end, sizeof end, "%02u0", i);
         lsm_empty_ranges_add(&ranges, range_of(start, end));
+        cr_assert_leq(ranges.packed.size, LSM_EMPTY_RANGES_BYTES_MAX);
+        cr_assert_str_eq(narrow("00/", "000"), "");
     }
-    cr_expect_str_eq(narrow("10/", "100"), "");
+    cr_expect_str_eq(narrow("01/", "010"), "01/-010");
+    cr_expect_str_eq(narrow("80/", "800"), "");
+    cr_expect_str_eq(narrow("99/", "990"), "");
 }

@@ -108,16 +108,6 @@ static bool step_and_compare(const struct history *history, struct walk *walk, b
         MUST(history, found >= walk->first && found < walk->limit);
         compare_record(history, found, walk->at, err, &entry, value);
     }
-    if (forward && err == NK_NOT_FOUND) {
-        struct nk_key_range widened = {.end = lsm_iter_widest_limit(walk->iter)};
-        for (size_t key = walk->limit;
-             key < MODEL_KEYS &&
-             nk_key_range_ends_after(widened, model_key_bytes(&history->model, key));
-             key++) {
-            const struct model_version *version = model_find(&history->model, key, walk->at.index);
-            MUST(history, model_may_be_gone(version, walk->at.durable));
-        }
-    }
     walk->gap = forward && err == NK_OK ? found + 1 : found;
     return true;
 }
@@ -202,7 +192,15 @@ static void take_or_check_snapshot(struct history *history)
             model_key_bytes(&history->model, first),
             model_key_bytes(&history->model,
                             nk_prng_between(&history->prng, first + 1, MODEL_KEYS - 1))};
-        lsm_report_skipped_records(held->snapshot, range, 100000);
+        struct lsm_iter *iter;
+        struct nk_bytes key;
+        struct lsm_entry entry;
+        lsm_iter_open(held->snapshot, range.start, range.end, &iter);
+        if (lsm_iter_next(iter, &key, &entry, NULL) == NK_OK) {
+            lsm_iter_charge_skipped(iter, 100000);
+            lsm_report_skipped_records(held->snapshot, range);
+        }
+        lsm_iter_close(&iter);
     }
     if (nk_prng_chance(&history->prng, 500000)) {
         lsm_snapshot_release(&held->snapshot);

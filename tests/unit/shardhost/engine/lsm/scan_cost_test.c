@@ -1,8 +1,10 @@
-/* Tests which blocks an iterator reads, and how the engine reacts to the reports of scans. */
+/* Tests which blocks an iterator reads, what a probe finds, and how the engine reacts to the
+ * reports of scans. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
 
+#include "common/base/warm.h"
 #include "services/shardhost/engine/lsm/db.h"
 #include "tests/unit/shardhost/engine/lsm/checkpoint_copy.h"
 #include "tests/unit/shardhost/engine/lsm/rig.h"
@@ -11,18 +13,23 @@ static struct rig rig;
 static struct lsm_stats *stats;
 static uint64_t last_index;
 
-/* The block cache is disabled, so every access to a block is counted as a read. */
-static void setup(void)
+static void open_rig(size_t block_cache_bytes)
 {
     struct lsm_options options = rig_options();
     options.memtable_bytes = 4 * NK_MIB;
     options.write_buffer_total_bytes = 16 * NK_MIB;
-    options.block_cache_bytes = 0;
+    options.block_cache_bytes = block_cache_bytes;
     options.compression = LSM_COMPRESSION_NONE;
     options.table_bytes = 64 * NK_KIB;
     rig_init(&rig, 1, &options);
     rig_must_open(&rig);
     stats = lsm_engine_stats(rig.engine);
+}
+
+/* The block cache is disabled, so every access to a block is counted as a read. */
+static void setup(void)
+{
+    open_rig(0);
 }
 
 static void teardown(void)
@@ -131,6 +138,82 @@ Test(lsm_scan_cost, large_values_are_read_only_on_request)
     cr_expect_eq(count_blocks(range_of("k/", "k0"), true, true, 5), INDEX_BLOCKS);
 }
 
+/* ---- Probes ---- */
+
+#define PROBED_KEYS 3000
+
+static void setup_with_cache(void)
+{
+    open_rig(32 * NK_MIB);
+}
+
+TestSuite(lsm_probe, .timeout = 60, .init = setup_with_cache, .fini = teardown);
+
+/* Probes a random range for each member of a group, and checks that no record is missed. Returns
+ * the number of empty ranges that were not recognized. */
+static size_t probe_random_ranges(struct nk_prng *prng, const bool *present)
+{
+    char bounds[NK_WARM_GROUP_MAX][2][16];
+    struct lsm_range_probe probes[NK_WARM_GROUP_MAX];
+    bool expected[NK_WARM_GROUP_MAX] = {0};
+    for (size_t i = 0; i < NK_WARM_GROUP_MAX; i++) {
+        unsigned first = (unsigned)nk_prng_below(prng, PROBED_KEYS - 4);
+        unsigned limit = first + (unsigned)nk_prng_between(prng, 1, 4);
+        (void)snprintf(bounds[i][0], sizeof bounds[i][0], "k/%04u", first);
+        (void)snprintf(bounds[i][1], sizeof bounds[i][1], "k/%04u", limit);
+        probes[i] =
+            (struct lsm_range_probe){.db = rig.db, .range = range_of(bounds[i][0], bounds[i][1])};
+        for (unsigned key = first; key < limit; key++) {
+            expected[i] |= present[key];
+        }
+    }
+    uint64_t read_count = nk_counter_get(&stats->read_blocks);
+    (void)lsm_probe_ranges(probes, NK_WARM_GROUP_MAX);
+    cr_assert_eq(nk_counter_get(&stats->read_blocks), read_count);
+    size_t unrecognized_count = 0;
+    for (size_t i = 0; i < NK_WARM_GROUP_MAX; i++) {
+        cr_assert(probes[i].may_have_records || !expected[i], "%s", bounds[i][0]);
+        unrecognized_count += probes[i].may_have_records && !expected[i];
+    }
+    return unrecognized_count;
+}
+
+Test(lsm_probe, finds_every_record_and_recognizes_most_empty_ranges)
+{
+    static const size_t value_sizes[] = {1, 1, 300, 300, 300, 5000};
+    static bool present[PROBED_KEYS];
+    static char value[5001];
+    memset(value, 'v', sizeof value - 1);
+    struct nk_prng prng;
+    nk_prng_init(&prng, 1);
+    size_t count = 0;
+    size_t unrecognized_count = 0;
+    for (size_t round = 0; round < 40; round++) {
+        for (size_t i = 0; i < 25; i++) {
+            char key[16];
+            unsigned number = (unsigned)nk_prng_below(&prng, PROBED_KEYS);
+            size_t size = value_sizes[nk_prng_below(&prng, NK_COUNT_OF(value_sizes))];
+            (void)snprintf(key, sizeof key, "k/%04u", number);
+            rig_put(&rig, ++last_index, key, value + sizeof value - 1 - size);
+            count += !present[number];
+            present[number] = true;
+        }
+        if (round % 3 == 1) {
+            lsm_request_flush(rig.db);
+        } else if (round % 3 == 2) {
+            rig_flush(&rig);
+        }
+        (void)probe_random_ranges(&prng, present);
+
+        /* An iterator loads the data blocks into the cache. */
+        (void)count_blocks(range_of("k/", "k0"), true, false, count);
+        for (size_t i = 0; i < 25; i++) {
+            unrecognized_count += probe_random_ranges(&prng, present);
+        }
+    }
+    cr_expect_lt(unrecognized_count, 40 * 25 * NK_WARM_GROUP_MAX / 20);
+}
+
 /* ---- Reports ---- */
 
 static bool is_known_empty(struct nk_key_range range)
@@ -202,7 +285,26 @@ Test(lsm_scan_cost, an_ingestion_invalidates_empty_ranges)
     cr_expect_not(is_known_empty(range_of("k/", "k0")));
 }
 
-Test(lsm_scan_cost, repeated_reports_compact_only_their_range)
+/* Charges `count` records if the range starts with a tombstone, and returns whether it does. */
+static bool skip_tombstone(struct nk_key_range range, uint64_t count)
+{
+    struct lsm_snapshot *snapshot = lsm_snapshot_acquire(rig.db);
+    struct lsm_iter *iter;
+    struct nk_bytes key;
+    struct lsm_entry entry;
+    lsm_iter_open(snapshot, range.start, range.end, &iter);
+    bool found = lsm_iter_next(iter, &key, &entry, NULL) == NK_OK && entry.tombstone;
+    if (found) {
+        lsm_iter_charge_skipped(iter, count);
+        lsm_report_skipped_records(snapshot, range);
+    }
+    lsm_iter_close(&iter);
+    lsm_snapshot_release(&snapshot);
+    cr_assert_eq(rig_work(&rig, SIZE_MAX), NK_OK);
+    return found;
+}
+
+Test(lsm_scan_cost, repeated_reports_compact_only_the_tables_of_their_records)
 {
     /* The dead records are too few to justify a compaction that reclaims space. */
     put_keys("k/", 4000, 200);
@@ -213,16 +315,16 @@ Test(lsm_scan_cost, repeated_reports_compact_only_their_range)
     cr_assert_eq(rig_work(&rig, SIZE_MAX), NK_OK);
     rig_delete(&rig, ++last_index, "k/0010");
     rig_delete(&rig, ++last_index, "k/0011");
+    rig_flush(&rig);
+    rig_delete(&rig, ++last_index, "z");
     uint64_t compacted_bytes = nk_counter_get(&stats->compacted_bytes);
 
+    /* This scan must not add the tables between the two ranges to the compaction. */
+    cr_assert(skip_tombstone(range_of("z", "zz"), 1));
     struct nk_key_range range = range_of("k/0010", "k/0012");
     size_t scan_count = 0;
-    for (; nk_counter_get(&stats->scan_compactions) == 0 && scan_count < 1000; scan_count++) {
-        (void)count_blocks(range, true, false, 2);
-        struct lsm_snapshot *snapshot = lsm_snapshot_acquire(rig.db);
-        lsm_report_skipped_records(snapshot, range, 100);
-        lsm_snapshot_release(&snapshot);
-        cr_assert_eq(rig_work(&rig, SIZE_MAX), NK_OK);
+    while (scan_count < 1000 && skip_tombstone(range, 100)) {
+        scan_count++;
     }
     cr_expect(scan_count > 10 && scan_count < 1000, "%zu scans", scan_count);
     cr_expect_not(lsm_compaction_pending(rig.db));
