@@ -1,8 +1,10 @@
 """Helpers for starting nodes and running the load generator in the cluster benchmarks."""
 
+import contextlib
 import json
 import os
 import pathlib
+import random
 import re
 import signal
 import socket
@@ -33,13 +35,15 @@ def wait_for(path, process, seconds=30):
 
 
 def free_ports(count):
-    held = [socket.socket() for _ in range(count)]
-    for each in held:
-        each.bind(("127.0.0.1", 0))
-    ports = [each.getsockname()[1] for each in held]
-    for each in held:
-        each.close()
-    return ports
+    """Returns unused ports below the ephemeral range, because an outgoing connection of the first
+    server could otherwise take the port of a server that starts later."""
+    ports = set()
+    while len(ports) < count:
+        port = random.randrange(10_000, 20_000)
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            ports.add(port)
+    return list(ports)
 
 
 def program(build, name):
