@@ -25,7 +25,7 @@ struct response_account {
     size_t bytes;
 
     /* The waiting reservations, and the link in budget->waiting. */
-    struct nk_list waiting;
+    struct nk_heap waiting;
     struct nk_list link;
 };
 
@@ -75,7 +75,7 @@ static struct response_account *find_or_add_account(struct response_budget *budg
         account = nk_alloc_zero(1, sizeof *account);
         account->client = *client;
         account->host = nk_host_table_acquire(&budget->hosts, client);
-        nk_list_init(&account->waiting);
+        nk_heap_init(&account->waiting);
         nk_list_init(&account->link);
         (void)nk_map_put(&budget->accounts, nk_bytes_of(client, sizeof *client), account);
     }
@@ -98,7 +98,8 @@ static void subtract_bytes(struct response_budget *budget, struct response_accou
     account->host->bytes -= bytes;
     budget->bytes -= bytes;
     budget->may_grant = budget->waiting_count > 0;
-    if (account->bytes == 0 && nk_list_empty(&account->waiting)) {
+    if (account->bytes == 0 && account->waiting.count == 0) {
+        nk_heap_deinit(&account->waiting);
         nk_host_table_release(&budget->hosts, &account->client);
         (void)nk_map_remove(&budget->accounts,
                             nk_bytes_of(&account->client, sizeof account->client));
@@ -129,7 +130,7 @@ bool response_budget_has_space(const struct response_budget *budget,
     if (account == NULL) {
         return fits(budget, client, 0, bytes);
     }
-    return nk_list_empty(&account->waiting) && fits(budget, client, account->bytes, bytes);
+    return account->waiting.count == 0 && fits(budget, client, account->bytes, bytes);
 }
 
 bool response_budget_is_overdrawn(const struct response_budget *budget,
@@ -163,27 +164,33 @@ bool response_budget_speculate(struct response_budget *budget,
 }
 
 void response_budget_wait(struct response_budget *budget, struct response_reservation *reservation,
-                          const struct nk_endpoint *client, size_t bytes)
+                          const struct nk_endpoint *client, size_t bytes, uint64_t order)
 {
     response_budget_release(budget, reservation);
     struct response_account *account = find_or_add_account(budget, client);
     *reservation = (struct response_reservation){
-        .state = RESERVATION_WAITING, .bytes = bytes, .account = account};
-    if (nk_list_empty(&account->waiting)) {
+        .state = RESERVATION_WAITING, .bytes = bytes, .account = account, .node.order = order};
+    if (account->waiting.count == 0) {
         nk_list_append(&budget->waiting, &account->link);
         budget->may_grant = true;
     }
-    nk_list_append(&account->waiting, &reservation->link);
+    nk_heap_push(&account->waiting, &reservation->node);
     budget->waiting_count++;
 }
 
 static void stop_waiting(struct response_budget *budget, struct response_reservation *reservation)
 {
-    nk_list_remove(&reservation->link);
+    nk_heap_remove(&reservation->account->waiting, &reservation->node);
     budget->waiting_count--;
-    if (nk_list_empty(&reservation->account->waiting)) {
+    if (reservation->account->waiting.count == 0) {
         nk_list_remove(&reservation->account->link);
     }
+}
+
+/* Returns the next reservation of an account that is in budget->waiting. */
+static struct response_reservation *first_waiting(const struct response_account *account)
+{
+    return NK_CONTAINER_OF(nk_heap_peek(&account->waiting), struct response_reservation, node);
 }
 
 struct response_reservation *response_budget_next(struct response_budget *budget)
@@ -201,8 +208,7 @@ struct response_reservation *response_budget_next(struct response_budget *budget
         if (account->bytes > 0 && (is_starved || account->host->starved_search == search)) {
             continue;
         }
-        struct response_reservation *reservation =
-            NK_CONTAINER_OF(account->waiting.next, struct response_reservation, link);
+        struct response_reservation *reservation = first_waiting(account);
         if (fits(budget, &account->client, account->bytes, reservation->bytes)) {
             nk_list_remove(&account->link);
             nk_list_append(&budget->waiting, &account->link);
@@ -224,8 +230,7 @@ struct response_reservation *response_budget_any_waiting(const struct response_b
 {
     struct response_account *account =
         NK_LIST_FIRST(struct response_account, &budget->waiting, link);
-    return account != NULL ? NK_LIST_FIRST(struct response_reservation, &account->waiting, link)
-                           : NULL;
+    return account != NULL ? first_waiting(account) : NULL;
 }
 
 void response_budget_release(struct response_budget *budget,

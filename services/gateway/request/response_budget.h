@@ -13,6 +13,7 @@
  *
  * All functions must be called on the event loop thread unless noted otherwise. */
 
+#include "common/base/heap.h"
 #include "common/base/host_table.h"
 #include "services/gateway/request/request.h"
 
@@ -34,7 +35,7 @@ struct response_reservation {
     enum gateway_op op;
     size_t bytes;
     struct response_account *account;
-    struct nk_list link;
+    struct nk_heap_node node;
 };
 
 struct response_budget {
@@ -89,12 +90,14 @@ bool response_budget_speculate(struct response_budget *budget,
                                const struct nk_endpoint *client, enum gateway_op op,
                                size_t wanted_bytes);
 
-/* Replaces a reservation with one that waits for `bytes`, until response_budget_next returns it. */
+/* Replaces a reservation with one that waits for `bytes`, until response_budget_next returns it.
+ * `order` numbers the reads in the order in which the gateway accepted them. */
 void response_budget_wait(struct response_budget *budget, struct response_reservation *reservation,
-                          const struct nk_endpoint *client, size_t bytes);
+                          const struct nk_endpoint *client, size_t bytes, uint64_t order);
 
 /* Grants a waiting reservation and returns it, or returns NULL if none fits. Connections take
- * turns, and the reservations of one connection are granted in order. */
+ * turns. Within a connection, the lowest `order` comes first, so that one batch or scan completes
+ * before the next one accumulates partial results. */
 struct response_reservation *response_budget_next(struct response_budget *budget);
 
 /* Returns any waiting reservation without granting it, or NULL. */

@@ -725,7 +725,10 @@ static bool fetch_withheld_response(struct gateway_dispatcher *dispatcher,
         entry->request->waited_for_memory |=
             !response_budget_has_space(responses, client, wanted_bytes);
         nk_rpc_detach(&entry->rpc);
-        response_budget_wait(responses, &entry->reservation, client, wanted_bytes);
+
+        /* The heap of deadlines has numbered the entries in the order of their arrival. */
+        response_budget_wait(responses, &entry->reservation, client, wanted_bytes,
+                             entry->deadline.sequence);
     }
     return true;
 }

@@ -33,7 +33,7 @@ static struct nk_endpoint client_of(uint8_t host, uint16_t port)
 static struct response_reservation *wait_for_mib(struct nk_endpoint client)
 {
     struct response_reservation *reservation = &reservations[reservation_count++];
-    response_budget_wait(&budget, reservation, &client, NK_MIB);
+    response_budget_wait(&budget, reservation, &client, NK_MIB, reservation_count);
     return reservation;
 }
 
@@ -94,7 +94,7 @@ static void expect_large_read_is_granted(uint8_t host_count)
     }
     struct nk_endpoint client = client_of(0, CONNECTIONS);
     struct response_reservation *large = &reservations[reservation_count++];
-    response_budget_wait(&budget, large, &client, 4 * NK_MIB);
+    response_budget_wait(&budget, large, &client, 4 * NK_MIB, reservation_count);
     cr_assert_null(response_budget_next(&budget));
     for (size_t i = 0; i < READS / 8; i++) {
         response_budget_release(&budget, &reservations[i]);

@@ -1485,18 +1485,23 @@ Test(gateway_dispatcher, only_the_default_deadline_grows_with_the_round_trip_tim
     }
 }
 
-/* Replies to the last request that its response of 100,000 bytes was withheld. */
-static void reply_withheld(struct fixture *fixture, enum nk_err err)
+/* Replies to a request that its response of 100,000 bytes was withheld. */
+static void withhold_request(struct fixture *fixture, uint64_t id, enum nk_err err)
 {
     reply_message reply = NORIKV__INTERNAL__V1__SHARD_REPLY__INIT;
     reply_message *list[] = {&reply};
-    reply.id = last_batch(fixture)->requests[0]->id;
+    reply.id = id;
     reply.err = (uint32_t)err;
     reply.withheld_bytes = 100000;
     replies_message replies = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
     replies.replies = list;
     replies.n_replies = 1;
     deliver_replies(fixture, "n1", &replies);
+}
+
+static void reply_withheld(struct fixture *fixture, enum nk_err err)
+{
+    withhold_request(fixture, last_batch(fixture)->requests[0]->id, err);
 }
 
 /* Sends a get whose client has left all memory for responses unread. Returns that charge. */
@@ -1537,6 +1542,26 @@ Test(gateway_dispatcher, a_withheld_read_is_repeated_when_both_processes_have_me
     reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "value"});
     cr_expect_str_eq(get.response, "value");
     cr_expect_eq(fixture.responses.bytes, 0);
+    close_dispatcher(&fixture);
+}
+
+Test(gateway_dispatcher, withheld_reads_are_repeated_in_the_order_of_their_arrival)
+{
+    struct fixture fixture;
+    open_single(&fixture);
+    struct test_request first = get_request();
+    struct test_request second = get_request();
+    struct response_charge *charge = response_budget_charge(
+        &fixture.responses, &first.request.caller.address, fixture.responses.bytes_max);
+    dispatch(&fixture, &first);
+    uint64_t first_id = last_batch(&fixture)->requests[0]->id;
+    dispatch(&fixture, &second);
+    reply_withheld(&fixture, NK_RESPONSE_FULL);
+    withhold_request(&fixture, first_id, NK_RESPONSE_FULL);
+    release_charge(&fixture, charge);
+    cr_assert_eq(last_batch(&fixture)->n_requests, 2);
+    cr_expect_eq(last_batch(&fixture)->requests[0]->id, first_id);
+    gateway_dispatcher_abort_all(fixture.dispatcher);
     close_dispatcher(&fixture);
 }
 
