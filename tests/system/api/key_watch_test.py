@@ -341,9 +341,12 @@ class Frontends(Watches, harness.NodeTest):
     def test_watches_that_lose_their_memory_can_resume(self):
         client = self.connect(SMALL_WINDOW)
         names = [b"unread/%d" % number for number in range(100)]
-        streams = [self.watch(client, key=name) for name in names]
-        for stream in streams:
-            read_until_synced(stream)
+
+        # The gateway ends the oldest watches first, and concurrent calls can arrive in any order.
+        streams = []
+        for name in names:
+            streams.append(self.watch(client, key=name))
+            read_until_synced(streams[-1])
 
         # One connection may fill 96 MiB, so the last watches wait until the first ones have ended.
         for name in names:
