@@ -12,6 +12,11 @@
  * fill the budget, regardless of its number of watches. */
 #define SMALL_BACKLOG_BYTES  ((int64_t)NK_MIB)
 
+/* A subscription may exceed the budget for responses if its queue and the backlog of its connection
+ * total at most this size. Slow clients fill even the reserved parts of a small budget, and would
+ * otherwise delay every event of a client that keeps up. */
+#define LIGHT_BACKLOG_BYTES  ((size_t)(64 * NK_KIB))
+
 /* A response of this size is sent before another entry is added. */
 #define RESPONSE_BYTES_SOFT  ((size_t)(256 * NK_KIB))
 
@@ -223,10 +228,20 @@ void subscriptions_release_consumed(struct subscription_context *context)
     }
 }
 
+static bool has_light_backlog(const struct subscription *subscription)
+{
+    return subscription->state != SUBSCRIPTION_SCANNING && subscription->queue.bytes > 0 &&
+           subscription->queue.bytes + (size_t)subscription->usage.connection->bytes <=
+               LIGHT_BACKLOG_BYTES;
+}
+
 bool subscription_is_throttled(const struct subscription *subscription)
 {
     size_t bytes_max = subscription->context->response_bytes_max;
-    if (subscription->usage.connection->bytes >= SMALL_BACKLOG_BYTES) {
+    if (has_light_backlog(subscription)) {
+        /* The last entry or page of another subscription exceeded the budget by less than this. */
+        bytes_max += NK_RESPONSE_BYTES_MAX;
+    } else if (subscription->usage.connection->bytes >= SMALL_BACKLOG_BYTES) {
         bytes_max -= bytes_max / 4;
     } else if (subscription->usage.host->bytes >= SMALL_BACKLOG_BYTES) {
         bytes_max -= bytes_max / 8;

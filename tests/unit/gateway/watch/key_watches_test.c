@@ -759,14 +759,14 @@ Test(gateway_key_watches, a_client_that_reads_slowly_is_not_stalled)
 
 /* Stalls enough watches from one host to fill the budget, and checks that a client at `address`
  * receives an event while the clock stands still. */
-static void expect_no_delay(size_t connection_count, struct nk_endpoint address)
+static void expect_no_delay(size_t connection_count, struct nk_endpoint address, size_t value_size)
 {
     struct stalled_client *stalled = fill_budget(connection_count);
     cr_expect_eq(stalled[STALLED_COUNT - 1].client.value_bytes, 0);
     struct client healthy;
     open_synced(&healthy, OPTIONS(.key = "b", .address = address));
-    write_and_settle("b", 1);
-    cr_expect_eq(healthy.value_bytes, 1);
+    write_and_settle("b", value_size);
+    cr_expect_eq(healthy.value_bytes, value_size);
 
     /* The throttled watches catch up when their client reads again. */
     for (size_t i = 0; i < STALLED_COUNT; i++) {
@@ -784,12 +784,17 @@ static void expect_no_delay(size_t connection_count, struct nk_endpoint address)
 
 Test(gateway_key_watches, a_stalled_connection_does_not_delay_another_connection)
 {
-    expect_no_delay(1, (struct nk_endpoint){.port = 2});
+    expect_no_delay(1, (struct nk_endpoint){.port = 2}, 100 * NK_KIB);
 }
 
 Test(gateway_key_watches, a_stalled_host_does_not_delay_another_host)
 {
-    expect_no_delay(SIZE_MAX, (struct nk_endpoint){.ip = {1}, .port = 1});
+    expect_no_delay(SIZE_MAX, (struct nk_endpoint){.ip = {1}, .port = 1}, 100 * NK_KIB);
+}
+
+Test(gateway_key_watches, stalled_connections_do_not_delay_a_small_event_for_their_host)
+{
+    expect_no_delay(SIZE_MAX, (struct nk_endpoint){.port = UINT16_MAX}, 1);
 }
 
 Test(gateway_key_watches, shutdown_interrupts_all_watches)
