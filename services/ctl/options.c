@@ -267,6 +267,8 @@ struct client ctl_bulk_client(const struct ctl_common *common, struct nk_arena *
 
 void ctl_new_idempotency_key(char out_key[CTL_IDEMPOTENCY_KEY_SIZE])
 {
-    (void)snprintf(out_key, CTL_IDEMPOTENCY_KEY_SIZE, "%016" PRIx64 "%016" PRIx64,
-                   env_posix_random_seed(), env_posix_random_seed());
+    struct nk_clock clock = env_posix_clock();
+    uint64_t high = nk_wall_ms(&clock) << 16 | env_posix_random_seed() >> 48;
+    (void)snprintf(out_key, CTL_IDEMPOTENCY_KEY_SIZE, "%016" PRIx64 "%016" PRIx64, high,
+                   env_posix_random_seed());
 }

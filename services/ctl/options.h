@@ -122,7 +122,8 @@ struct client ctl_bulk_client(const struct ctl_common *common, struct nk_arena *
 
 #define CTL_IDEMPOTENCY_KEY_SIZE ((size_t)33)
 
-/* Generates a random, NUL-terminated idempotency key. */
+/* Generates a NUL-terminated idempotency key from the time and 80 random bits. As with UUID version
+ * 7 (RFC 9562, section 5.7), the time comes first, because ascending keys are cheaper to store. */
 void ctl_new_idempotency_key(char out_key[CTL_IDEMPOTENCY_KEY_SIZE]);
 
 /* Finds the known word that is most similar to a mistyped one. */

@@ -260,7 +260,9 @@ static const struct loadgen_protocol *select_protocol(void)
 /* Runs the workload and prints the result. Returns whether every measured request succeeded. */
 static bool run_load(struct client_pool *pool)
 {
-    struct loadgen_codec codec = {.dataset = &dataset, .ttl_ms = options.ttl_ms};
+    struct loadgen_codec codec = {.dataset = &dataset,
+                                  .ttl_ms = options.ttl_ms,
+                                  .new_idempotency_key = ctl_new_idempotency_key};
     exit_unless(
         options.retry_until_ms == NULL ||
             nk_text_parse_u64(nk_bytes_of_string(options.retry_until_ms), &codec.retry_until_ms),

@@ -3,8 +3,6 @@
 
 #include "protocol.h"
 
-#include "common/base/hash.h"
-#include "common/base/text.h"
 #include "proto/wire.h"
 
 /* The field numbers of kv.proto. */
@@ -29,17 +27,10 @@ void loadgen_append_field(struct nk_buf *out, uint32_t number, struct nk_bytes b
     nk_buf_append(out, bytes);
 }
 
-/* Appends an idempotency key that has the size and the random order of a UUID. */
-static void encode_retry_fields(struct loadgen_codec *codec, struct nk_buf *out)
+static void encode_retry_fields(const struct loadgen_codec *codec, struct nk_buf *out)
 {
-    char key[33];
-    struct nk_text text;
-    nk_text_init(&text, key, sizeof key);
-    for (uint64_t half = 0; half < 2; half++) {
-        const uint64_t words[] = {codec->retry_until_ms, codec->idempotency_key_count};
-        nk_text_add_hex(&text, nk_xxh64(nk_bytes_of(words, sizeof words), half), 16);
-    }
-    codec->idempotency_key_count++;
+    char key[LOADGEN_IDEMPOTENCY_KEY_SIZE];
+    codec->new_idempotency_key(key);
     loadgen_append_field(out, PUT_IDEMPOTENCY_KEY, nk_bytes_of_string(key));
     wire_add_header(out, PUT_RETRY_UNTIL_MS, WIRE_VARINT, codec->retry_until_ms);
 }

@@ -33,6 +33,9 @@ struct loadgen_response {
     struct nk_bytes page_token;
 };
 
+/* The size of an idempotency key, including its terminating NUL. */
+#define LOADGEN_IDEMPOTENCY_KEY_SIZE ((size_t)33)
+
 /* The state that the functions of a protocol share. The buffers start zeroed. */
 struct loadgen_codec {
     struct loadgen_dataset *dataset;
@@ -42,7 +45,7 @@ struct loadgen_codec {
 
     /* If not 0, every put has this retry window and a new idempotency key. */
     uint64_t retry_until_ms;
-    uint64_t idempotency_key_count;
+    void (*new_idempotency_key)(char out_key[LOADGEN_IDEMPOTENCY_KEY_SIZE]);
 
     /* The most recently encoded request. */
     struct nk_buf request;

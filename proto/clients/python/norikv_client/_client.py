@@ -1,7 +1,8 @@
 """The methods of the data API."""
 
 import copy
-import uuid
+import secrets
+import time
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import AbstractContextManager
 from types import EllipsisType
@@ -275,4 +276,6 @@ def _is_retried(outcome: Result | Error) -> bool:
 
 
 def _new_id() -> str:
-    return uuid.uuid4().hex
+    """Like a version 7 UUID, the ID starts with the time, because the server stores ascending
+    idempotency keys more cheaply than random ones."""
+    return f"{time.time_ns() // 1_000_000:012x}{secrets.token_hex(10)}"

@@ -14,12 +14,13 @@ static size_t count_recreated_shards(uint64_t registry_index, bool names_n3, boo
     const struct raft_configuration sole_voter = {.count = 1,
                                                   .members = {{1, 1, RAFT_VOTER, RAFT_VOTER}}};
     raft_configuration_encode(&sole_voter, &configuration);
+    Norikv__Internal__V1__SurvivorPosition no_survivor = {.index = 0};
     Norikv__Internal__V1__RecoveryReplica replica = {
         .id = 1,
         .last_term = 1,
         .last_index = 1,
         .configuration = nk_binary_of(nk_buf_bytes(&configuration)),
-        .awaiting_restore = closed ? &(Norikv__Internal__V1__SurvivorPosition){0} : NULL,
+        .awaiting_restore = closed ? &no_survivor : NULL,
     };
     const Norikv__Internal__V1__RecoveryReport message = {
         .store = 1,
