@@ -1,12 +1,12 @@
 #include "services/gateway/watch/backfill.h"
 
 #include "common/base/alloc.h"
-#include "common/base/injected_bug.h"
 #include "common/rpc/rpc_client.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "proto/wire.h"
+#include "services/gateway/watch/catch_up.h"
 
 /* The limit applies separately to each kind of job. */
 #define JOBS_MAX             ((size_t)32)
@@ -31,23 +31,11 @@
 /* The field numbers of norikv.v1.ScanResponse. */
 enum scan_response_field { SCAN_ITEMS = 1, SCAN_NEXT_PAGE_TOKEN };
 
-/* A job either scans one page, or reads entries with its own feed until the subscription has caught
- * up or can accept no more entries. */
+/* The scan of one page. */
 struct backfill_job {
     /* NULL if the job was stopped while its scan was in progress. The job then frees itself when
      * the scan completes. */
     struct subscription *subscription;
-
-    /* NULL for a scan. */
-    struct feed *feed;
-    struct range_cover cover;
-
-    /* Set once an entry has been rejected. The rest of the poll response must then be ignored. */
-    bool window_full;
-
-    /* The value of subscription.overflowed at the start. An overflow moves the subscription's
-     * cursors back, so the job cannot continue after one. */
-    bool overflowed;
 
     struct gateway_request scan;
     struct nk_buf scan_message;
@@ -62,8 +50,6 @@ struct backfill_job {
 
 static void free_job(struct backfill_job *job)
 {
-    feed_close(&job->feed);
-    range_cover_clear(&job->cover);
     nk_buf_deinit(&job->scan_message);
     nk_free(job);
 }
@@ -174,96 +160,6 @@ static bool run_scan(struct backfill *backfill, struct backfill_job *job)
     return true;
 }
 
-/* ---- Detached shards ---- */
-
-static bool accepts_entries(const struct backfill_job *job)
-{
-    return !job->window_full && job->overflowed == job->subscription->overflowed &&
-           job->subscription->state != SUBSCRIPTION_FAILED;
-}
-
-/* Records that the subscription has received a shard's entries up to `cursor`. Attaches the shard
- * and returns true if the cursor has reached the live feed. A detached shard is therefore always
- * behind the live feed, so that a later job can make progress. */
-static bool move_cursor(struct subscription *subscription, uint32_t shard, uint64_t cursor)
-{
-    bool caught_up = cursor >= feed_cursor(subscription->context->live, shard);
-    subscription_set_cursor(subscription, shard, caught_up ? FEED_CURSOR_NONE : cursor);
-    return caught_up;
-}
-
-/* Delivers an entry unless the live feed has yet to reach it. In that case, the shard is attached
- * after this response, and the live feed delivers the entry. */
-static void deliver_entry(void *ctx, uint32_t shard, uint64_t index, struct nk_bytes events)
-{
-    struct backfill_job *job = ctx;
-    struct subscription *subscription = job->subscription;
-    if (!accepts_entries(job) || (index > feed_cursor(subscription->context->live, shard) &&
-                                  !NK_BUG_INJECTED(backfill_overtakes_live_feed))) {
-        return;
-    }
-    if (!subscription_begin_entry(subscription)) {
-        job->window_full = true;
-        return;
-    }
-    size_t position = 0;
-    struct offered_event offered = {.shard = shard, .index = index};
-    while (accepts_entries(job) && watch_event_next(events, &position, &offered.event) == NK_OK) {
-        if (nk_key_range_contains(subscription->request.range, offered.event.key)) {
-            subscription_add_event(subscription, &offered);
-            offered_event_release(subscription->context, &offered);
-        }
-    }
-    if (accepts_entries(job)) {
-        (void)move_cursor(subscription, shard, index);
-    }
-}
-
-static void advance_shard(void *ctx, uint32_t shard, uint64_t cursor)
-{
-    struct backfill_job *job = ctx;
-    if (accepts_entries(job) && move_cursor(job->subscription, shard, cursor)) {
-        feed_remove_shard(job->feed, shard);
-    }
-}
-
-static void fail_shard(void *ctx, uint32_t shard, enum nk_err err)
-{
-    struct backfill_job *job = ctx;
-    subscription_fail_shard(job->subscription, shard, err);
-}
-
-static void start_feed(struct backfill *backfill, struct backfill_job *job)
-{
-    const struct subscription *subscription = job->subscription;
-    range_cover_add(&job->cover, subscription->request.range);
-    struct feed_options options = {
-        .context = &backfill->context->feeds,
-        .cover = &job->cover,
-        .entry = deliver_entry,
-        .advanced = advance_shard,
-        .failed = fail_shard,
-        .ctx = job,
-    };
-    feed_open(&options, &job->feed);
-    for (uint32_t i = 0; i < subscription->shards.count; i++) {
-        uint32_t shard = subscription->shards.first + i;
-        uint64_t cursor = subscription_cursor(subscription, shard);
-        if (cursor != FEED_CURSOR_NONE) {
-            feed_add_shard(job->feed, shard, cursor);
-        }
-    }
-    (void)feed_tick(job->feed);
-}
-
-/* Runs the job's feed. Returns true if the job is finished. Shards that were detached after the job
- * had started are left to the next job. */
-static bool run_feed(struct backfill_job *job)
-{
-    (void)feed_tick(job->feed);
-    return !accepts_entries(job) || feed_shard_count(job->feed) == 0;
-}
-
 /* ---- Scheduling ---- */
 
 void backfill_init(struct backfill *backfill, struct subscription_context *context,
@@ -277,12 +173,16 @@ void backfill_init(struct backfill *backfill, struct subscription_context *conte
     nk_list_init(&backfill->throttled);
     nk_list_init(&backfill->scans.ready);
     nk_list_init(&backfill->feeds.ready);
-    nk_list_init(&backfill->running);
+    nk_list_init(&backfill->scanning);
+    nk_list_init(&backfill->groups);
 }
 
 bool backfill_can_resume(const struct backfill *backfill)
 {
-    return backfill->resume_turn_count < backfill->feeds.running_max;
+    /* A few subscriptions may resume even if slow clients hold that half of the budget. */
+    const struct subscription_context *context = backfill->context;
+    return context->cursor_bytes < context->cursor_bytes_max / 2 ||
+           backfill->resume_turn_count < backfill->feeds.running_max;
 }
 
 void backfill_begin_resume(struct backfill *backfill, struct subscription *subscription)
@@ -359,8 +259,18 @@ void backfill_schedule(struct backfill *backfill, struct subscription *subscript
     }
 }
 
+static void close_group(struct backfill *backfill, struct catch_up *group)
+{
+    catch_up_close(group);
+    backfill->feeds.running_count--;
+}
+
 void backfill_remove(struct backfill *backfill, struct subscription *subscription)
 {
+    struct catch_up *group = catch_up_remove(subscription);
+    if (group != NULL && nk_list_empty(&group->members)) {
+        close_group(backfill, group);
+    }
     nk_list_remove(&subscription->backfill_link);
     nk_list_remove(&subscription->wait_link);
     end_turn(backfill, subscription);
@@ -369,7 +279,7 @@ void backfill_remove(struct backfill *backfill, struct subscription *subscriptio
         return;
     }
     subscription->job = NULL;
-    (job->feed != NULL ? &backfill->feeds : &backfill->scans)->running_count--;
+    backfill->scans.running_count--;
     if (job->scan_in_progress) {
         job->subscription = NULL;
         backfill->options->cancel(backfill->options->ctx, &job->scan);
@@ -399,59 +309,95 @@ void backfill_wake(struct backfill *backfill)
     }
 }
 
+static void run_group(struct backfill *backfill, struct catch_up *group)
+{
+    struct nk_list finished;
+    nk_list_init(&finished);
+    if (!catch_up_tick(group, &finished)) {
+        close_group(backfill, group);
+    }
+    NK_LIST_FOR_EACH_SAFE (struct subscription, subscription, &finished, backfill_link) {
+        backfill_remove(backfill, subscription);
+        subscription_mark_changed(subscription);
+    }
+}
+
 void backfill_run_jobs(struct backfill *backfill)
 {
-    NK_LIST_FOR_EACH_SAFE (struct subscription, subscription, &backfill->running, backfill_link) {
-        struct backfill_job *job = subscription->job;
-        if (subscription->state == SUBSCRIPTION_FAILED ||
-            (job->feed != NULL ? run_feed(job) : run_scan(backfill, job))) {
+    NK_LIST_FOR_EACH_SAFE (struct catch_up, group, &backfill->groups, link) {
+        run_group(backfill, group);
+    }
+    NK_LIST_FOR_EACH_SAFE (struct subscription, subscription, &backfill->scanning, backfill_link) {
+        if (subscription->state == SUBSCRIPTION_FAILED || run_scan(backfill, subscription->job)) {
             backfill_remove(backfill, subscription);
             subscription_mark_changed(subscription);
         }
     }
 }
 
-static void start_jobs_of_kind(struct backfill *backfill, struct backfill_jobs *jobs)
+/* Dequeues the next subscription that can use a job, or returns NULL. */
+static struct subscription *take_ready(struct backfill *backfill, struct backfill_jobs *jobs)
 {
     struct subscription *subscription;
-    while (jobs->running_count < jobs->running_max &&
-           (subscription = NK_LIST_FIRST(struct subscription, &jobs->ready, backfill_link)) !=
-               NULL) {
+    while ((subscription = NK_LIST_FIRST(struct subscription, &jobs->ready, backfill_link)) !=
+           NULL) {
         nk_list_remove(&subscription->backfill_link);
-        if (job_must_wait(subscription)) {
-            end_turn(backfill, subscription);
-            backfill_schedule(backfill, subscription);
-            continue;
+        if (!job_must_wait(subscription)) {
+            break;
         }
-        nk_list_append(&backfill->running, &subscription->backfill_link);
+        end_turn(backfill, subscription);
+        backfill_schedule(backfill, subscription);
+    }
+    return subscription;
+}
+
+static void start_groups(struct backfill *backfill)
+{
+    struct backfill_jobs *jobs = &backfill->feeds;
+    struct subscription *subscription;
+    while (jobs->running_count < jobs->running_max &&
+           (subscription = take_ready(backfill, jobs)) != NULL) {
+        struct catch_up *group = catch_up_open(backfill->context, &backfill->groups, &jobs->ready);
+        jobs->running_count++;
+        size_t count = 0;
+        do {
+            catch_up_add(group, subscription);
+        } while (++count < CATCH_UP_MEMBERS_MAX &&
+                 (subscription = take_ready(backfill, jobs)) != NULL);
+        run_group(backfill, group);
+    }
+}
+
+static void start_scans(struct backfill *backfill)
+{
+    struct backfill_jobs *jobs = &backfill->scans;
+    struct subscription *subscription;
+    while (jobs->running_count < jobs->running_max &&
+           (subscription = take_ready(backfill, jobs)) != NULL) {
+        nk_list_append(&backfill->scanning, &subscription->backfill_link);
         jobs->running_count++;
         struct backfill_job *job = subscription->job = nk_alloc_zero(1, sizeof *job);
         job->subscription = subscription;
-        job->overflowed = subscription->overflowed;
         job->started_us = backfill->context->feeds.now_us;
-        if (jobs == &backfill->scans) {
-            start_scan(backfill, job);
-        } else {
-            start_feed(backfill, job);
-        }
+        start_scan(backfill, job);
     }
 }
 
 void backfill_start_jobs(struct backfill *backfill)
 {
-    start_jobs_of_kind(backfill, &backfill->feeds);
-    start_jobs_of_kind(backfill, &backfill->scans);
+    start_groups(backfill);
+    start_scans(backfill);
 }
 
 uint64_t backfill_next_us(const struct backfill *backfill)
 {
     uint64_t next_us = nk_list_empty(&backfill->throttled) ? UINT64_MAX : backfill->recheck_us;
-    NK_LIST_FOR_EACH (struct subscription, subscription, &backfill->running, backfill_link) {
-        const struct backfill_job *job = subscription->job;
-        if (job->feed != NULL) {
-            next_us = nk_min_u64(next_us, feed_next_us(job->feed));
-        } else if (job->retry_us != 0) {
-            next_us = nk_min_u64(next_us, job->retry_us);
+    NK_LIST_FOR_EACH (struct catch_up, group, &backfill->groups, link) {
+        next_us = nk_min_u64(next_us, feed_next_us(group->feed));
+    }
+    NK_LIST_FOR_EACH (struct subscription, subscription, &backfill->scanning, backfill_link) {
+        if (subscription->job->retry_us != 0) {
+            next_us = nk_min_u64(next_us, subscription->job->retry_us);
         }
     }
     return next_us;

@@ -1,9 +1,10 @@
 #pragma once
 
 /* Reads the data that a subscription cannot get from the live feed: the pages of its initial state,
- * and the entries of its detached shards. Each read is a *job*, and only a few jobs run at a time,
- * so numerous clients cannot exhaust the gateway's memory. This module also wakes the subscriptions
- * that wait for space in their output. This header is private to the watch directory. */
+ * and the entries of its detached shards. A *job* scans one page, or reads the history for a group
+ * of subscriptions (catch_up.h). Only a few jobs run at a time, so numerous clients cannot exhaust
+ * the gateway's memory. This module also wakes the subscriptions that wait for space in their
+ * output. This header is private to the watch directory. */
 
 #include "services/gateway/watch/key_watches.h"
 #include "services/gateway/watch/subscription.h"
@@ -26,8 +27,9 @@ struct backfill {
     /* The number of subscriptions that have BACKFILL_TURN_RESUME. */
     size_t resume_turn_count;
 
-    /* The subscriptions that have a job. */
-    struct nk_list running;
+    /* The subscriptions that have a scan job, and the groups that are catching up. */
+    struct nk_list scanning;
+    struct nk_list groups;
 
     /* The subscriptions that wait for their client, and those that wait for the gateway's budget.
      * The budget is next examined at `recheck_us`. */
@@ -44,16 +46,16 @@ void backfill_init(struct backfill *backfill, struct subscription_context *conte
                    const struct key_watches_options *options);
 
 /* Returns whether another subscription may resume in all shards. Its cursors are large, so it waits
- * without them until a job is likely to be available. */
+ * without them while other subscriptions use half of the budget for cursors. */
 bool backfill_can_resume(const struct backfill *backfill);
 
-/* Counts such a subscription toward that limit until its first job has ended. */
+/* Counts such a subscription as resuming until its first job has ended. */
 void backfill_begin_resume(struct backfill *backfill, struct subscription *subscription);
 
 /* Arranges the next step of a subscription that needs a job or space in its output. */
 void backfill_schedule(struct backfill *backfill, struct subscription *subscription);
 
-/* Dequeues a subscription and stops its job. */
+/* Dequeues a subscription and removes it from its job. */
 void backfill_remove(struct backfill *backfill, struct subscription *subscription);
 
 /* Releases consumed responses, and marks the waiting subscriptions that can continue as changed. */

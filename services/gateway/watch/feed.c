@@ -337,6 +337,40 @@ static bool exclude_replica(const struct feed *feed, struct feed_shard *shard, u
     return all && (route->leader == GATEWAY_NODE_NONE || shard->without_history >= LEADER_BIT);
 }
 
+static bool is_reachable(const struct feed *feed, uint32_t node)
+{
+    return node != GATEWAY_NODE_NONE && gateway_router_node(feed->context->router, node)->reachable;
+}
+
+/* Returns the node from which to read a shard, or GATEWAY_NODE_NONE if no candidate is
+ * reachable. */
+static uint32_t pick_node(const struct feed *feed, const struct feed_shard *shard)
+{
+    const struct gateway_router *router = feed->context->router;
+    uint32_t number = number_of(feed, shard);
+    if (shard->without_history < LEADER_BIT) {
+        return gateway_router_pick(router, number, GATEWAY_NODE_NONE, shard->attempt_count);
+    }
+    const struct gateway_route *route = gateway_router_route(router, number);
+    for (uint32_t i = 0; i < route->replica_count; i++) {
+        uint32_t position = (shard->attempt_count + i) % route->replica_count;
+        if ((shard->without_history >> position & 1) == 0 &&
+            is_reachable(feed, route->replicas[position])) {
+            return route->replicas[position];
+        }
+    }
+    return GATEWAY_NODE_NONE;
+}
+
+/* Returns whether the leader lacks the history of a shard, and either no other replica is left to
+ * try, or the last one has neither provided the history nor reported that it lacks it. */
+static bool awaits_history(const struct feed *feed, const struct feed_shard *shard)
+{
+    return shard->without_history >= LEADER_BIT && !shard->left_out &&
+           (shard->state != SHARD_STATE(HISTORY_LOST) ||
+            pick_node(feed, shard) == GATEWAY_NODE_NONE);
+}
+
 /* Updates a shard after the response from `node` has been applied, and schedules its next poll.
  * `lease_age_us` is the time since the leases of the confirmed leaders in the response expired. */
 static void finish_shard(struct feed *feed, struct feed_shard *shard, uint32_t node, uint64_t stamp,
@@ -368,6 +402,8 @@ static void finish_shard(struct feed *feed, struct feed_shard *shard, uint32_t n
         fail_shard(feed, shard, NK_OUT_OF_RANGE);
     } else if (shard->advanced && feed->options.advanced != NULL) {
         feed->options.advanced(feed->options.ctx, number_of(feed, shard), shard->cursor);
+    } else if (feed->options.history_missing != NULL && awaits_history(feed, shard)) {
+        feed->options.history_missing(feed->options.ctx, number_of(feed, shard));
     }
 }
 
@@ -418,31 +454,6 @@ static void finish_poll(struct feed *feed, struct poll *poll)
 }
 
 /* ---- Requests ---- */
-
-static bool is_reachable(const struct feed *feed, uint32_t node)
-{
-    return node != GATEWAY_NODE_NONE && gateway_router_node(feed->context->router, node)->reachable;
-}
-
-/* Returns the node from which to read a shard, or GATEWAY_NODE_NONE if no candidate is
- * reachable. */
-static uint32_t pick_node(const struct feed *feed, const struct feed_shard *shard)
-{
-    const struct gateway_router *router = feed->context->router;
-    uint32_t number = number_of(feed, shard);
-    if (shard->without_history < LEADER_BIT) {
-        return gateway_router_pick(router, number, GATEWAY_NODE_NONE, shard->attempt_count);
-    }
-    const struct gateway_route *route = gateway_router_route(router, number);
-    for (uint32_t i = 0; i < route->replica_count; i++) {
-        uint32_t position = (shard->attempt_count + i) % route->replica_count;
-        if ((shard->without_history >> position & 1) == 0 &&
-            is_reachable(feed, route->replicas[position])) {
-            return route->replicas[position];
-        }
-    }
-    return GATEWAY_NODE_NONE;
-}
 
 static struct poll *poll_at(struct feed *feed, uint32_t node)
 {

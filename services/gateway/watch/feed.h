@@ -58,6 +58,10 @@ struct feed_options {
     /* If not NULL, called after a response has advanced a cursor. It may remove the shard. */
     void (*advanced)(void *ctx, uint32_t shard, uint64_t cursor);
 
+    /* If not NULL, called when the leader lacks the events after the cursor, and the feed has to
+     * wait for a replica that may have them. The callback must not add or remove shards. */
+    void (*history_missing)(void *ctx, uint32_t shard);
+
     /* Reports NK_OUT_OF_RANGE if no replica has the events after the cursor, or NK_INTERRUPTED if
      * the shard has stalled. The feed then discards the cursor and starts again from the leader's
      * position. The callback must not add or remove shards. */

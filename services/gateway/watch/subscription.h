@@ -6,7 +6,7 @@
  * A subscription is normally *attached* to the live feed in all of its shards, and needs no state
  * per shard. Events that it cannot send yet wait in its *queue*. A shard is *detached* if the
  * subscription resumes from a token or its queue has overflowed. The shard then has its own cursor,
- * which is always behind the live feed, until backfill.c has read the missed entries. */
+ * which is always behind the live feed, until catch_up.c has read the missed entries. */
 
 #include "common/base/heap.h"
 #include "services/gateway/watch/buffer_pool.h"
@@ -161,10 +161,11 @@ struct subscription {
      * as the subscription has caught up and has space for it. */
     bool token_is_stale;
 
-    /* The fields in this group belong to backfill.c. */
+    /* The fields in this group belong to backfill.c and catch_up.c. */
     struct nk_list backfill_link;
     struct nk_list wait_link;
     struct backfill_job *job;
+    struct catch_up_member *member;
     struct nk_buf page_token;
     enum backfill_turn turn;
 

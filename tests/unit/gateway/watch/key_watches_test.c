@@ -302,6 +302,110 @@ Test(gateway_key_watches, more_watches_can_resume_than_the_budget_has_cursors_fo
     finish(&first);
 }
 
+enum { RESUMER_COUNT = 200 };
+
+/* Opens watches with different tokens and two ranges. Watch i has missed the writes of "a" after
+ * index i. The history has lost the writes up to `lost_count`. */
+static struct client *resume_together(size_t lost_count)
+{
+    struct client *clients = nk_alloc_zero(RESUMER_COUNT, sizeof *clients);
+    for (size_t i = 0; i < RESUMER_COUNT; i++) {
+        if (i == lost_count) {
+            overwrite_history();
+        }
+        uint64_t cursors[RIG_SHARDS] = {0};
+        cursors[rig_shard_of("a")] = rig_write(&rig, "a", 1) - 1;
+        struct nk_buf token = {0};
+        resume_token_encode(&(struct resume_token){.cluster_id = {1}, .shards = {0, RIG_SHARDS}},
+                            cursors, &token);
+        client_open(&clients[i], &rig,
+                    OPTIONS(.prefix = i % 2 == 0 ? "a" : "quiet", .token = nk_buf_bytes(&token)));
+        nk_buf_deinit(&token);
+    }
+    return clients;
+}
+
+static void expect_caught_up(const struct client *clients, size_t first)
+{
+    for (size_t i = first; i < RESUMER_COUNT; i++) {
+        cr_assert(clients[i].err == NK_OK && clients[i].synced_count == 1, "client %zu", i);
+        const struct nk_buf *indexes = &clients[i].indexes[rig_shard_of("a")];
+        cr_assert_eq(indexes->size / sizeof(uint64_t), i % 2 == 0 ? RESUMER_COUNT - i : 0);
+        for (size_t offset = 0; offset < indexes->size; offset += sizeof(uint64_t)) {
+            uint64_t index;
+            memcpy(&index, indexes->data + offset, sizeof index);
+            cr_assert_eq(index, i + 1 + offset / sizeof index);
+        }
+    }
+}
+
+static void finish_resumers(struct client *clients, size_t lost_count)
+{
+    for (size_t i = 0; i < RESUMER_COUNT; i++) {
+        cr_expect_eq(clients[i].err, i < lost_count ? NK_OUT_OF_RANGE : NK_OK, "client %zu", i);
+        client_close(&clients[i]);
+    }
+    nk_free(clients);
+    rig_close(&rig);
+}
+
+Test(gateway_key_watches, watches_that_resume_together_share_their_polls)
+{
+    struct client *clients = resume_together(0);
+    rig_settle(&rig);
+    expect_caught_up(clients, 0);
+
+    /* The model returns eight entries per poll. */
+    cr_expect_leq(metric("gateway_key_watch_polls_total"), RESUMER_COUNT / 8 + 5);
+    finish_resumers(clients, 0);
+}
+
+Test(gateway_key_watches, expired_tokens_fail_alone_and_need_few_polls)
+{
+    struct client *clients = resume_together(150);
+    rig_settle(&rig);
+    expect_caught_up(clients, 150);
+    cr_expect_lt(metric("gateway_key_watch_polls_total"), 150);
+    finish_resumers(clients, 150);
+}
+
+Test(gateway_key_watches, a_token_that_waits_for_an_offline_replica_does_not_delay_other_watches)
+{
+    rig.hosts[2].silent = true;
+    rig_run(&rig, 2000);
+    struct client *clients = resume_together(1);
+    rig_settle(&rig);
+    expect_caught_up(clients, 1);
+    cr_expect_eq(clients[0].err, NK_OK);
+    rig_run(&rig, 5100);
+    finish_resumers(clients, 1);
+}
+
+Test(gateway_key_watches, a_stalled_client_does_not_delay_the_watches_that_resume_with_it)
+{
+    struct client first;
+    struct client stalled;
+    struct client reading;
+    open_synced(&first, OPTIONS(.prefix = ""));
+    struct nk_buf token = {0};
+    nk_buf_append(&token, nk_buf_bytes(&first.token));
+    client_close(&first);
+    for (size_t i = 0; i < 12; i++) {
+        (void)rig_write(&rig, "a", NK_MIB);
+    }
+    client_open(&stalled, &rig, OPTIONS(.key = "a", .token = nk_buf_bytes(&token)));
+    stalled.stalled = true;
+    client_open(&reading, &rig, OPTIONS(.prefix = "a", .token = nk_buf_bytes(&token)));
+    rig_settle(&rig);
+    cr_expect_eq(metric("gateway_key_watch_overflows_total"), 1);
+    cr_expect(reading.synced_count == 1 && reading.value_bytes == 12 * NK_MIB);
+    continue_reading(&stalled);
+    cr_expect(stalled.synced_count == 1 && stalled.value_bytes == 12 * NK_MIB);
+    nk_buf_deinit(&token);
+    client_close(&stalled);
+    finish(&reading);
+}
+
 Test(gateway_key_watches, an_expired_lease_delays_synced)
 {
     rig.hosts[0].lease_age_ms = 100;
