@@ -69,6 +69,9 @@ struct batch {
     /* The encoded elements of BatchResponse.results, in the order of completion. */
     struct nk_buf results;
 
+    /* Counts the results of the gets toward the share of the client's connection. */
+    struct response_reservation partial;
+
     /* The part of the response budget that is neither used nor reserved. */
     size_t available_bytes;
 
@@ -138,6 +141,7 @@ static void free_batch(struct batch *batch)
     }
     batch->request->entry = NULL;
     batch->batches->bytes -= batch->charged_bytes;
+    gateway_dispatcher_release_partial(batch->batches->options.dispatcher, &batch->partial);
     nk_buf_deinit(&batch->results);
     nk_free(batch);
 }
@@ -258,6 +262,10 @@ static void complete_op(struct gateway_request *request)
     store_result(op, request->err,
                  request->err == NK_OK ? request->response : nk_bytes_of_string(request->text));
     struct batch *batch = op->batch;
+    if (request->op == GATEWAY_OP_GET && request->err == NK_OK) {
+        gateway_dispatcher_hold_partial(batch->batches->options.dispatcher, &batch->partial,
+                                        request);
+    }
     batch->request->waited_for_memory |= request->waited_for_memory;
     free_op(op);
     atomic_store_explicit(&batch->request->completed_cost, ++batch->completed_count,

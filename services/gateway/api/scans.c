@@ -50,6 +50,9 @@ struct scan {
 
     /* This scan's share of scans->bytes. */
     size_t bytes;
+
+    /* Counts the responses of the parts toward the share of the client's connection. */
+    struct response_reservation partial;
 };
 
 struct gateway_scans {
@@ -83,6 +86,7 @@ static void free_scan(struct scan *scan)
         nk_arena_deinit(&part->arena);
         nk_free(part);
     }
+    gateway_dispatcher_release_partial(scans->options.dispatcher, &scan->partial);
     scans->count--;
     scans->multi_shard_count -= scan->shard_count > 1;
     scans->bytes -= scan->bytes;
@@ -168,6 +172,7 @@ static void handle_part_done(struct gateway_request *request)
             (const part_response *)nk_unpack(&norikv__internal__v1__shard_scan_response__descriptor,
                                              request->response, &part->arena);
         add_bytes(part->scan, part->arena.total_bytes);
+        gateway_dispatcher_hold_partial(scans->options.dispatcher, &part->scan->partial, request);
     }
     nk_list_append(&scans->completed, &part->completed_link);
 }

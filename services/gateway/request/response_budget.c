@@ -6,13 +6,23 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-/* The speculative reservations may use this fraction of the budget. The reads of each operation
- * divide the same fraction of that part equally among themselves. */
+/* This fraction of the budget is a reserve for light connections and for overdrafts. */
+#define RESERVE_DIVISOR     4
+
+/* The speculative reservations may total the size of the reserve. The reads of each operation
+ * divide this fraction of that size equally among themselves. */
 #define SPECULATIVE_DIVISOR 4
+
+/* A connection is light if it holds less than this fraction of the reserve. Overdrafts leave the
+ * same amount free. */
+#define LIGHT_DIVISOR       4
 
 struct response_host {
     struct nk_host base;
+
+    /* The host's parts of the fields of the same names in the budget. */
     size_t bytes;
+    size_t expected_bytes;
 
     /* The last search in which one of the host's connections was waiting for the host's limit. */
     uint64_t starved_search;
@@ -22,7 +32,15 @@ struct response_host {
 struct response_account {
     struct nk_endpoint client;
     struct response_host *host;
+
+    /* The firm reservations and the charges, and the charges alone. */
     size_t bytes;
+    size_t charged_bytes;
+
+    /* The speculative reservations, small reservations and partial results, and the partial results
+     * alone. */
+    size_t expected_bytes;
+    size_t partial_bytes;
 
     /* The waiting reservations, and the link in budget->waiting. */
     struct nk_heap waiting;
@@ -39,8 +57,8 @@ void response_budget_init(struct response_budget *budget, size_t total_bytes)
 {
     NK_ASSERT(total_bytes >= 3 * NK_RESPONSE_BYTES_MAX);
     *budget = (struct response_budget){
-        .bytes_max = total_bytes - total_bytes / SPECULATIVE_DIVISOR,
-        .speculative_bytes_max = total_bytes / SPECULATIVE_DIVISOR,
+        .bytes_max = total_bytes - total_bytes / RESERVE_DIVISOR,
+        .reserve_bytes = total_bytes / RESERVE_DIVISOR,
     };
     nk_map_init(&budget->accounts);
     nk_host_table_init(&budget->hosts, sizeof(struct response_host));
@@ -98,7 +116,7 @@ static void subtract_bytes(struct response_budget *budget, struct response_accou
     account->host->bytes -= bytes;
     budget->bytes -= bytes;
     budget->may_grant = budget->waiting_count > 0;
-    if (account->bytes == 0 && account->waiting.count == 0) {
+    if (account->bytes == 0 && account->expected_bytes == 0 && account->waiting.count == 0) {
         nk_heap_deinit(&account->waiting);
         nk_host_table_release(&budget->hosts, &account->client);
         (void)nk_map_remove(&budget->accounts,
@@ -107,37 +125,121 @@ static void subtract_bytes(struct response_budget *budget, struct response_accou
     }
 }
 
-/* Returns whether a connection that holds `held_bytes` may reserve another `bytes`. */
-static bool fits(const struct response_budget *budget, const struct nk_endpoint *client,
-                 size_t held_bytes, size_t bytes)
+/* Adds `bytes` to a reservation that is speculative, small or partial. */
+static void add_expected(struct response_budget *budget, struct response_reservation *reservation,
+                         const struct nk_endpoint *client, enum response_reservation_state state,
+                         size_t bytes)
 {
-    size_t needed_bytes = held_bytes + bytes;
-    if (budget->bytes + needed_bytes <= budget->bytes_max / 2) {
+    if (reservation->state == RESERVATION_NONE) {
+        *reservation = (struct response_reservation){
+            .state = state, .account = find_or_add_account(budget, client)};
+    }
+    NK_ASSERT(reservation->state == state && bytes > 0);
+    reservation->bytes += bytes;
+    reservation->account->expected_bytes += bytes;
+    reservation->account->host->expected_bytes += bytes;
+    budget->expected_bytes += bytes;
+}
+
+static void release_expected(struct response_budget *budget,
+                             const struct response_reservation *reservation)
+{
+    reservation->account->expected_bytes -= reservation->bytes;
+    reservation->account->host->expected_bytes -= reservation->bytes;
+    budget->expected_bytes -= reservation->bytes;
+    subtract_bytes(budget, reservation->account, 0);
+}
+
+/* ---- Limits ---- */
+
+static size_t light_bytes(const struct response_budget *budget)
+{
+    return budget->reserve_bytes / LIGHT_DIVISOR;
+}
+
+static size_t overdraft_limit_bytes(const struct response_budget *budget)
+{
+    return budget->bytes_max + budget->reserve_bytes - light_bytes(budget);
+}
+
+/* Returns the memory of an account, which may be NULL, without its speculative reservations. */
+static size_t held_bytes(const struct response_account *account)
+{
+    return account != NULL ? account->bytes + account->partial_bytes : 0;
+}
+
+/* Returns whether a connection stays within its share of `limit_bytes` if it reserves another
+ * `bytes`. `account` is NULL if the connection has no account. */
+static bool fits_share(const struct response_budget *budget, const struct nk_endpoint *client,
+                       const struct response_account *account, size_t bytes, size_t limit_bytes)
+{
+    size_t own_bytes = account != NULL ? account->bytes + account->expected_bytes : 0;
+    size_t needed_bytes = budget->bytes + budget->expected_bytes + own_bytes + bytes;
+    if (needed_bytes <= limit_bytes / 2) {
         return true;
     }
-    if (budget->bytes + needed_bytes > budget->bytes_max) {
+    if (needed_bytes > limit_bytes) {
         return false;
     }
     const struct response_host *host = nk_host_table_find(&budget->hosts, client);
-    return host == NULL || host->bytes == 0 || nk_endpoint_is_localhost(client) ||
-           host->bytes + needed_bytes <= budget->bytes_max / 2;
+    return host == NULL || nk_endpoint_is_localhost(client) ||
+           host->bytes + host->expected_bytes + held_bytes(account) + bytes <= limit_bytes / 2;
+}
+
+/* Returns whether a connection may have a firm reservation of `bytes` without an overdraft. */
+static bool fits(const struct response_budget *budget, const struct nk_endpoint *client,
+                 const struct response_account *account, size_t bytes)
+{
+    bool is_light = held_bytes(account) + bytes < light_bytes(budget);
+    return fits_share(budget, client, account, bytes,
+                      budget->bytes_max + (is_light ? budget->reserve_bytes : 0));
+}
+
+/* Returns whether a connection may exceed its share by another `bytes` to complete a batch or a
+ * scan. If only partial results are in the way, it may always do so, because they would otherwise
+ * wait for each other. */
+static bool fits_overdraft(const struct response_budget *budget,
+                           const struct response_account *account, size_t bytes)
+{
+    const struct response_host *host = account->host;
+    size_t limit_bytes = overdraft_limit_bytes(budget);
+    return (account->bytes == 0 || account->bytes + bytes < light_bytes(budget)) &&
+           (budget->bytes == 0 || budget->bytes + budget->expected_bytes + bytes <= limit_bytes) &&
+           (host->bytes == 0 || nk_endpoint_is_localhost(&account->client) ||
+            host->bytes + host->expected_bytes + bytes <= limit_bytes / 2);
 }
 
 bool response_budget_has_space(const struct response_budget *budget,
                                const struct nk_endpoint *client, size_t bytes)
 {
     const struct response_account *account = find_account(budget, client);
-    if (account == NULL) {
-        return fits(budget, client, 0, bytes);
+    return (account == NULL || account->waiting.count == 0) && fits(budget, client, account, bytes);
+}
+
+/* Returns whether a connection may reserve `bytes` for a response of unknown size. Such a
+ * reservation never uses the reserve, and does not overtake a starved connection of its host. */
+static bool may_speculate(const struct response_budget *budget, const struct nk_endpoint *client,
+                          size_t bytes)
+{
+    const struct response_account *account = find_account(budget, client);
+    if (budget->waiting_count > 0) {
+        const struct response_host *host = nk_host_table_find(&budget->hosts, client);
+        if ((account != NULL && account->waiting.count > 0) ||
+            (host != NULL && host->starved_search == budget->search_count)) {
+            return false;
+        }
     }
-    return account->waiting.count == 0 && fits(budget, client, account->bytes, bytes);
+    return fits_share(budget, client, account, bytes, budget->bytes_max);
 }
 
 bool response_budget_is_overdrawn(const struct response_budget *budget,
                                   const struct nk_endpoint *client)
 {
-    return budget->bytes > budget->bytes_max + budget->speculative_bytes_max &&
-           find_account(budget, client) != NULL;
+    if (budget->bytes <= overdraft_limit_bytes(budget)) {
+        return false;
+    }
+    const struct response_account *account = find_account(budget, client);
+    return account != NULL && account->charged_bytes > 0;
 }
 
 /* ---- Reservations ---- */
@@ -149,18 +251,44 @@ bool response_budget_speculate(struct response_budget *budget,
 {
     NK_ASSERT(reservation->state == RESERVATION_NONE);
     size_t share_bytes =
-        budget->speculative_bytes_max / SPECULATIVE_DIVISOR / (budget->speculative_counts[op] + 1);
-    size_t free_bytes = budget->speculative_bytes_max - budget->speculative_bytes;
+        budget->reserve_bytes / SPECULATIVE_DIVISOR / (budget->speculative_counts[op] + 1);
+    size_t free_bytes = budget->reserve_bytes - budget->speculative_bytes;
     size_t bytes = nk_min_size(wanted_bytes, nk_min_size(share_bytes, free_bytes / 2));
-    if (bytes <= RESPONSE_SMALL_BYTES || !response_budget_has_space(budget, client, bytes)) {
+    if (bytes <= RESPONSE_SMALL_BYTES || !may_speculate(budget, client, bytes)) {
         return false;
     }
-    reservation->state = RESERVATION_SPECULATIVE;
+    add_expected(budget, reservation, client, RESERVATION_SPECULATIVE, bytes);
     reservation->op = op;
-    reservation->bytes = bytes;
     budget->speculative_bytes += bytes;
     budget->speculative_counts[op]++;
     return true;
+}
+
+bool response_budget_reserve_small(struct response_budget *budget,
+                                   struct response_reservation *reservation,
+                                   const struct nk_endpoint *client, size_t bytes)
+{
+    NK_ASSERT(reservation->state == RESERVATION_NONE && bytes <= RESPONSE_SMALL_BYTES);
+
+    /* Most of these reservations are far larger than their responses, so they must leave space for
+     * the reads whose size is known. */
+    if (budget->expected_bytes + bytes > budget->bytes_max / 2 ||
+        !may_speculate(budget, client, bytes)) {
+        return false;
+    }
+    add_expected(budget, reservation, client, RESERVATION_SMALL, bytes);
+    return true;
+}
+
+void response_budget_add_partial(struct response_budget *budget,
+                                 struct response_reservation *reservation,
+                                 const struct nk_endpoint *client, size_t bytes)
+{
+    if (bytes > 0) {
+        add_expected(budget, reservation, client, RESERVATION_PARTIAL, bytes);
+        reservation->account->partial_bytes += bytes;
+        budget->may_grant = budget->waiting_count > 0;
+    }
 }
 
 void response_budget_wait(struct response_budget *budget, struct response_reservation *reservation,
@@ -193,6 +321,36 @@ static struct response_reservation *first_waiting(const struct response_account 
     return NK_CONTAINER_OF(nk_heap_peek(&account->waiting), struct response_reservation, node);
 }
 
+static struct response_reservation *grant_first(struct response_budget *budget,
+                                                struct response_account *account)
+{
+    struct response_reservation *reservation = first_waiting(account);
+    nk_list_remove(&account->link);
+    nk_list_append(&budget->waiting, &account->link);
+    stop_waiting(budget, reservation);
+    reservation->state = RESERVATION_FIRM;
+    add_bytes(budget, account, reservation->bytes);
+    return reservation;
+}
+
+/* Returns the connection that may overdraw its share, or NULL. It has partial results but no unread
+ * responses, so waiting would not free its memory. Only the connection with the oldest read is
+ * chosen, so that one response is completed before the next one is continued. A connection that
+ * exceeds the limit of its host does not block the other hosts. */
+static struct response_account *find_overdrawing_account(const struct response_budget *budget)
+{
+    struct response_account *oldest = NULL;
+    NK_LIST_FOR_EACH (struct response_account, account, &budget->waiting, link) {
+        const struct response_reservation *first = first_waiting(account);
+        if (account->partial_bytes > 0 && account->charged_bytes == 0 &&
+            (account->bytes > 0 || fits_overdraft(budget, account, first->bytes)) &&
+            (oldest == NULL || first->node.order < first_waiting(oldest)->node.order)) {
+            oldest = account;
+        }
+    }
+    return oldest;
+}
+
 struct response_reservation *response_budget_next(struct response_budget *budget)
 {
     if (!budget->may_grant) {
@@ -208,19 +366,19 @@ struct response_reservation *response_budget_next(struct response_budget *budget
         if (account->bytes > 0 && (is_starved || account->host->starved_search == search)) {
             continue;
         }
-        struct response_reservation *reservation = first_waiting(account);
-        if (fits(budget, &account->client, account->bytes, reservation->bytes)) {
-            nk_list_remove(&account->link);
-            nk_list_append(&budget->waiting, &account->link);
-            stop_waiting(budget, reservation);
-            reservation->state = RESERVATION_FIRM;
-            add_bytes(budget, account, reservation->bytes);
-            return reservation;
+        size_t bytes = first_waiting(account)->bytes;
+        if (fits(budget, &account->client, account, bytes)) {
+            return grant_first(budget, account);
         }
-        if (account->bytes == 0) {
-            is_starved = is_starved || budget->bytes + reservation->bytes > budget->bytes_max;
+        if (held_bytes(account) == 0) {
+            is_starved =
+                is_starved || budget->bytes + budget->expected_bytes + bytes > budget->bytes_max;
             account->host->starved_search = search;
         }
+    }
+    struct response_account *account = find_overdrawing_account(budget);
+    if (account != NULL && fits_overdraft(budget, account, first_waiting(account)->bytes)) {
+        return grant_first(budget, account);
     }
     budget->may_grant = false;
     return NULL;
@@ -242,6 +400,14 @@ void response_budget_release(struct response_budget *budget,
     case RESERVATION_SPECULATIVE:
         budget->speculative_bytes -= reservation->bytes;
         budget->speculative_counts[reservation->op]--;
+        release_expected(budget, reservation);
+        break;
+    case RESERVATION_SMALL:
+        release_expected(budget, reservation);
+        break;
+    case RESERVATION_PARTIAL:
+        reservation->account->partial_bytes -= reservation->bytes;
+        release_expected(budget, reservation);
         break;
     case RESERVATION_WAITING:
         stop_waiting(budget, reservation);
@@ -263,6 +429,7 @@ struct response_charge *response_budget_charge(struct response_budget *budget,
     *charge =
         (struct response_charge){.account = find_or_add_account(budget, client), .bytes = bytes};
     add_bytes(budget, charge->account, bytes);
+    charge->account->charged_bytes += bytes;
     return charge;
 }
 
@@ -278,6 +445,7 @@ void response_budget_collect(struct response_budget *budget)
     while (node != NULL) {
         struct response_charge *charge = NK_CONTAINER_OF(node, struct response_charge, node);
         node = node->next;
+        charge->account->charged_bytes -= charge->bytes;
         subtract_bytes(budget, charge->account, charge->bytes);
         nk_free(charge);
     }

@@ -8,8 +8,9 @@
  * is withheld, the read waits for a *firm* reservation and is repeated. When a request completes,
  * its response holds a *charge* until the frontend has sent it.
  *
- * Firm reservations and charges belong to a client connection. A connection may hold only as much
- * as remains free, and a host other than localhost may hold only half of the budget.
+ * Reservations and charges belong to a client connection, as do the *partial results* of its
+ * batches and scans, which become a charge later. A connection may hold only as much as remains
+ * free, and a host other than localhost may hold only half of the budget.
  *
  * All functions must be called on the event loop thread unless noted otherwise. */
 
@@ -24,8 +25,12 @@
 enum response_reservation_state {
     RESERVATION_NONE,
     RESERVATION_SPECULATIVE,
+
+    /* A speculative reservation of at most RESPONSE_SMALL_BYTES for a get of a batch. */
+    RESERVATION_SMALL,
     RESERVATION_WAITING,
     RESERVATION_FIRM,
+    RESERVATION_PARTIAL,
 };
 
 /* The caller owns a reservation, zeroes it before its first use, and may read `state` and `bytes`.
@@ -40,12 +45,16 @@ struct response_reservation {
 
 struct response_budget {
     /* The caller may read these four fields. `bytes` is the total of the firm reservations and the
-     * charges. It can exceed `bytes_max`, because a charge is never denied. */
+     * charges. `bytes_max` is the part of the budget that any read may use, and excludes the
+     * reserve. */
     size_t bytes;
     size_t bytes_max;
     size_t speculative_bytes;
     size_t waiting_count;
-    size_t speculative_bytes_max;
+    size_t reserve_bytes;
+
+    /* The total of the speculative reservations, small reservations and partial results. */
+    size_t expected_bytes;
 
     /* The number of speculative reservations, indexed by enum gateway_op. */
     size_t speculative_counts[GATEWAY_OP_END];
@@ -78,8 +87,7 @@ void response_budget_deinit(struct response_budget *budget);
 bool response_budget_has_space(const struct response_budget *budget,
                                const struct nk_endpoint *client, size_t bytes);
 
-/* Returns whether the charges exceed the budget and `client` is among the connections that hold
- * memory. */
+/* Returns whether the charges fill most of the reserve and `client` has unread responses. */
 bool response_budget_is_overdrawn(const struct response_budget *budget,
                                   const struct nk_endpoint *client);
 
@@ -89,6 +97,18 @@ bool response_budget_speculate(struct response_budget *budget,
                                struct response_reservation *reservation,
                                const struct nk_endpoint *client, enum gateway_op op,
                                size_t wanted_bytes);
+
+/* Reserves `bytes`, which must not exceed RESPONSE_SMALL_BYTES, for a get of a batch. Returns false
+ * and reserves nothing if the client has no space. */
+bool response_budget_reserve_small(struct response_budget *budget,
+                                   struct response_reservation *reservation,
+                                   const struct nk_endpoint *client, size_t bytes);
+
+/* Adds `bytes` to the partial results of a batch or a scan, regardless of any limit. The
+ * reservation must be unused or hold partial results of the same client. */
+void response_budget_add_partial(struct response_budget *budget,
+                                 struct response_reservation *reservation,
+                                 const struct nk_endpoint *client, size_t bytes);
 
 /* Replaces a reservation with one that waits for `bytes`, until response_budget_next returns it.
  * `order` numbers the reads in the order in which the gateway accepted them. */

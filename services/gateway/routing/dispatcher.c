@@ -227,6 +227,24 @@ void gateway_dispatcher_close(struct gateway_dispatcher **dispatcher)
     *dispatcher = NULL;
 }
 
+void gateway_dispatcher_hold_partial(struct gateway_dispatcher *dispatcher,
+                                     struct response_reservation *results,
+                                     const struct gateway_request *part)
+{
+    if (dispatcher->options.responses != NULL) {
+        response_budget_add_partial(dispatcher->options.responses, results, &part->caller.address,
+                                    part->response.size);
+    }
+}
+
+void gateway_dispatcher_release_partial(struct gateway_dispatcher *dispatcher,
+                                        struct response_reservation *results)
+{
+    if (dispatcher->options.responses != NULL) {
+        response_budget_release(dispatcher->options.responses, results);
+    }
+}
+
 const struct gateway_router *gateway_dispatcher_router(const struct gateway_dispatcher *dispatcher)
 {
     return dispatcher->router;
@@ -678,7 +696,8 @@ static void limit_response(struct gateway_dispatcher *dispatcher, struct gateway
                                   largest_bytes)) {
         bytes = entry->reservation.bytes;
     } else if (entry->internal != NULL && entry->op == GATEWAY_OP_GET &&
-               !response_budget_has_space(responses, client, bytes)) {
+               !response_budget_reserve_small(responses, &entry->reservation, client,
+                                              nk_min_size(bytes, largest_bytes))) {
         /* A batch can have a thousand gets, whereas a scan has only one part per shardhost. */
         bytes = PART_BYTES_MIN;
     }

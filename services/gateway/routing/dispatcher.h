@@ -154,6 +154,15 @@ void gateway_dispatcher_fault(struct gateway_dispatcher *dispatcher, enum nk_err
 const struct gateway_router *gateway_dispatcher_router(const struct gateway_dispatcher *dispatcher);
 const struct nk_rpc_client *gateway_dispatcher_rpc(const struct gateway_dispatcher *dispatcher);
 
+/* Counts the response to an internal read toward its client's share of the budget for responses,
+ * until gateway_dispatcher_release_partial is called for `results`. Both functions may be called
+ * from a completion callback. */
+void gateway_dispatcher_hold_partial(struct gateway_dispatcher *dispatcher,
+                                     struct response_reservation *results,
+                                     const struct gateway_request *part);
+void gateway_dispatcher_release_partial(struct gateway_dispatcher *dispatcher,
+                                        struct response_reservation *results);
+
 /* These functions return the number of requests in flight and the total size of their messages. */
 size_t gateway_dispatcher_inflight_count(const struct gateway_dispatcher *dispatcher);
 size_t gateway_dispatcher_inflight_bytes(const struct gateway_dispatcher *dispatcher);

@@ -136,6 +136,44 @@ class Limit(Reader):
             self.leave_responses_unread(node, 30, "127.0.0.2")
         self.assertEqual(client.get(key=b"k").value, b"v")
 
+    def test_stalled_batches_leave_memory_for_other_connections(self):
+        node = self.new_node("--total-shards", "8", *LIMIT_FLAGS).start()
+        client = clients.connect(self, node.rpc_address)
+        for key, size in (b"large", 50_000), (b"small", 4_000):
+            clients.retry(lambda key=key, size=size: client.put(key=key, value=bytes(size)))
+        large, small = {"get": {"key": b"large"}}, {"get": {"key": b"small"}}
+
+        # The second source stands for a load balancer, whose clients share the limit of one host.
+        for source in "127.0.0.1", "127.0.0.2":
+            for ops in [large] * 60, [small] * 300 + [large]:
+                with self.subTest(source=source, count=len(ops)):
+                    self.expect_get_beside_stalled_batches(
+                        node, source, client.request("Kv", "Batch", {"ops": ops}))
+
+    def expect_get_beside_stalled_batches(self, node, source, batch):
+        with contextlib.ExitStack() as stack:
+            def connect(window_bytes):
+                connection = http2.Connection(node.rpc_address, source)
+                stack.callback(connection.close, reset=True)
+                connection.send(http2.frame(
+                    http2.SETTINGS, 0, 0,
+                    struct.pack(">HI", http2.INITIAL_WINDOW_SIZE, window_bytes)))
+                return connection
+
+            for _ in range(3):
+                connect(0).send(http2.for_streams(12, lambda stream: http2.call(
+                    stream, "/norikv.v1.Kv/Batch", http2.message(batch.SerializeToString()))))
+            harness.wait_for(lambda: node.metric("gateway_reads_waiting_for_memory", "gateway"),
+                             "reads to wait for memory")
+            for _ in range(10):
+                reader = connect(65_535)
+                reader.send(http2.call(1, "/norikv.v1.Kv/Get", http2.message(b"\x0a\x05large")))
+                harness.wait_for(lambda reader=reader: reader.pump() or 50_000 < sum(
+                    len(body) for kind, _, _, body in reader.frames if kind == http2.DATA),
+                    "the response to a get", 3)
+        harness.wait_for(lambda: node.metric("gateway_response_bytes", "gateway") == 0,
+                         "the memory to be released")
+
     def test_http_responses_wait_for_memory(self):
         node = self.new_node("--total-shards", "8", "--set", "limits.request_timeout_ms=60000",
                              *LIMIT_FLAGS).start()

@@ -7,7 +7,7 @@
 #define TOTAL_BYTES ((size_t)(64 * NK_MIB))
 
 static struct response_budget budget;
-static struct response_reservation reservations[1024];
+static struct response_reservation reservations[8192];
 static size_t reservation_count;
 
 static void set_up(void)
@@ -54,12 +54,12 @@ Test(gateway_response_budget, a_connection_and_a_host_leave_memory_for_the_other
     for (uint16_t port = 3; port < 100; port++) {
         (void)fill(client_of(1, port));
     }
-    cr_expect_eq(budget.bytes, budget.bytes_max / 2);
-    cr_expect_eq(fill(client_of(2, 1)), 12);
+    cr_expect_eq(budget.bytes, TOTAL_BYTES / 2);
+    cr_expect_eq(fill(client_of(2, 1)), 8);
     for (uint8_t host = 3; host < 100; host++) {
         (void)fill(client_of(host, 1));
     }
-    cr_expect_eq(budget.bytes, budget.bytes_max);
+    cr_expect_eq(budget.bytes, TOTAL_BYTES);
 }
 
 Test(gateway_response_budget, waiting_connections_take_turns)
@@ -114,7 +114,7 @@ Test(gateway_response_budget, smaller_reads_of_the_same_host_do_not_starve_a_lar
     expect_large_read_is_granted(1);
 }
 
-Test(gateway_response_budget, speculation_is_bounded_and_never_blocks_a_firm_reservation)
+Test(gateway_response_budget, speculation_is_bounded_and_counts_toward_the_share_of_its_connection)
 {
     struct nk_endpoint client = client_of(1, 1);
     while (response_budget_speculate(&budget, &reservations[reservation_count++], &client,
@@ -122,7 +122,40 @@ Test(gateway_response_budget, speculation_is_bounded_and_never_blocks_a_firm_res
     }
     cr_expect_eq(reservations[0].bytes, NK_MIB);
     cr_expect_leq(budget.speculative_bytes + budget.bytes_max, TOTAL_BYTES);
-    cr_expect_eq(fill(client), 12);
+    cr_expect_eq(fill(client), (25 * NK_MIB - budget.speculative_bytes) / 2 / NK_MIB);
+}
+
+Test(gateway_response_budget, the_small_gets_of_batches_are_limited_to_the_share_of_a_connection)
+{
+    struct nk_endpoint client = client_of(1, 1);
+    while (response_budget_reserve_small(&budget, &reservations[reservation_count++], &client,
+                                         RESPONSE_SMALL_BYTES)) {
+    }
+    cr_expect_eq(budget.expected_bytes, budget.bytes_max / 2);
+    cr_expect_gt(fill(client_of(1, 2)), 0);
+}
+
+Test(gateway_response_budget, only_a_connection_that_reads_its_responses_may_overdraw_its_share)
+{
+    struct nk_endpoint clients[] = {client_of(1, 1), client_of(2, 1), client_of(3, 1)};
+    struct response_reservation *reads[NK_COUNT_OF(clients)];
+    for (size_t i = 0; i < NK_COUNT_OF(clients); i++) {
+        response_budget_add_partial(&budget, &reservations[reservation_count++], &clients[i],
+                                    budget.bytes_max / 3);
+        reads[i] = wait_for_mib(clients[i]);
+    }
+    struct response_reservation *second_read = wait_for_mib(clients[1]);
+
+    /* The first client is not reading its responses. */
+    struct response_charge *charge = response_budget_charge(&budget, &clients[0], NK_MIB);
+    cr_expect_eq(response_budget_next(&budget), reads[1]);
+    cr_expect_eq(response_budget_next(&budget), reads[2]);
+    cr_expect_eq(response_budget_next(&budget), second_read);
+    cr_expect_null(response_budget_next(&budget));
+    cr_expect_eq(fill(client_of(4, 1)), 3);
+    cr_expect(response_budget_return(&budget, charge));
+    response_budget_collect(&budget);
+    cr_expect_eq(response_budget_next(&budget), reads[0]);
 }
 
 Test(gateway_response_budget, a_connection_at_its_limit_cannot_speculate)
