@@ -74,7 +74,8 @@ struct nk_config {
         /* This process's part of the budget, without the headroom, or 0 if there is no limit. */
         uint64_t process_bytes;
 
-        /* The gateway's limits on open gRPC calls, requests, responses and key watches. */
+        /* The gateway's limits on gRPC connections and calls, requests, responses and watches. */
+        uint64_t connection_count;
         uint64_t call_count;
         uint64_t request_bytes;
         uint64_t response_bytes;

@@ -12,9 +12,15 @@
 
 #define LEVEL_MAX              ((uint64_t)10000)
 
-/* This fraction of the limit is left for allocator fragmentation, table metadata, and the kernel's
- * socket buffers, inodes and dirty pages. */
+/* This fraction of the limit is left for allocator fragmentation, table metadata, connections, and
+ * the kernel's socket buffers, inodes and dirty pages. */
 #define HEADROOM_DIVISOR       5
+
+/* The gRPC connections of a gateway may use this fraction of the limit, which is a part of the
+ * headroom. An idle connection needs 25 to 31 KB. */
+#define CONNECTIONS_DIVISOR    8
+#define CONNECTION_BYTES       (32 * NK_KIB)
+#define CONNECTIONS_MAX        ((uint64_t)32768)
 
 /* A smaller write buffer still holds this many full memtables, so that one shard can accept writes
  * while its previous memtables are being flushed. */
@@ -115,6 +121,7 @@ static void set_value(struct nk_config *config, const struct pool *pool, uint64_
 
 void config_memory_defaults(struct nk_config *config)
 {
+    config->memory.connection_count = CONNECTIONS_MAX;
     for (size_t i = 0; i < NK_COUNT_OF(pools); i++) {
         if (pools[i].max != 0) {
             set_value(config, &pools[i], pools[i].max);
@@ -311,6 +318,8 @@ enum nk_err config_apply_memory_limit(struct nk_settings *settings,
     fix_explicit_pools(&budget, settings);
     uint64_t level = find_level(&budget, config->memory.limit_bytes);
     reduce_pools(settings, &budget, level);
+    config->memory.connection_count = nk_min_u64(
+        config->memory.limit_bytes / CONNECTIONS_DIVISOR / CONNECTION_BYTES, CONNECTIONS_MAX);
     config->memory.needed_bytes = needed_bytes(&budget, level);
     config->memory.process_bytes = used_bytes(&budget, process_of(input->role), level);
     return NK_OK;

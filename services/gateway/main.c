@@ -25,6 +25,7 @@ static enum nk_err frontend_open(const struct nk_service_context *context, struc
         /* The gateway role enforces its own in-flight limits. The frontend's limit also covers
          * calls that never reach the role. */
         .inflight_max = config->memory.call_count,
+        .connections_max = config->memory.connection_count,
         .requests_max = config->limits.inflight_max,
         .request_total_bytes_max = config->memory.request_bytes,
         .connection_age_ms = config->limits.connection_age_ms,

@@ -176,6 +176,7 @@ void program_log_memory_budget(const struct program_base *base)
     if (is_node || strcmp(base->role, "gateway") == 0) {
         nk_log_info(&base->log, base->role, "gateway memory limits",
                     NK_LOG_NUMBER("inflight_max", config->limits.inflight_max),
+                    NK_LOG_NUMBER("connections_max", config->memory.connection_count),
                     NK_LOG_NUMBER("calls_max", config->memory.call_count),
                     NK_LOG_NUMBER("request_bytes", config->memory.request_bytes),
                     NK_LOG_NUMBER("response_bytes", config->memory.response_bytes),

@@ -27,7 +27,7 @@ enum nk_err rpc_bind(struct gateway_grpc *frontend, const char *address, struct 
         nk_text_printf(reason, "%s: failed to bind the gRPC port", address);
         return NK_IO;
     }
-    listener_init(port);
+    listener_init(port, frontend->options.connections_max);
     int size = snprintf(frontend->address, sizeof frontend->address,
                         parsed.ipv6 ? "[%s]:%d" : "%s:%d", parsed.host, port);
     NK_ASSERT(size > 0);

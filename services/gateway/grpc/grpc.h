@@ -30,6 +30,9 @@ struct gateway_grpc_options {
     /* The maximum number of concurrent calls, including streams. */
     size_t inflight_max;
 
+    /* The maximum number of connections. The limit on open files can lower it. */
+    size_t connections_max;
+
     /* The number of requests and batch operations that the gateway role can have in flight. */
     size_t requests_max;
 

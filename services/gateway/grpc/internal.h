@@ -231,7 +231,7 @@ enum nk_err rpc_bind(struct gateway_grpc *frontend, const char *address, struct 
 
 /* Starts managing the connections on `port`. Call it after binding, and call listener_deinit after
  * the server is destroyed. Only one port can be managed at a time. */
-void listener_init(int port);
+void listener_init(int port, size_t connections_max);
 void listener_deinit(void);
 
 /* Closes idle connections if few descriptors remain for new ones. Called twice a second. */

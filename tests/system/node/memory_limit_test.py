@@ -10,6 +10,8 @@ import http.client
 import os
 import pathlib
 import re
+import resource
+import socket
 import struct
 import subprocess
 import sys
@@ -173,6 +175,26 @@ class Limit(Reader):
                     "the response to a get", 3)
         harness.wait_for(lambda: node.metric("gateway_response_bytes", "gateway") == 0,
                          "the memory to be released")
+
+    def test_the_limit_bounds_the_number_of_grpc_connections(self):
+        _, file_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (file_limit, file_limit))
+        node = self.new_node("--total-shards", "8", "--set", "memory.limit_bytes=256MiB").start()
+        host, port = node.rpc_address.rsplit(":", 1)
+        descriptors = f"/proc/{node.pid('gateway')}/fd"
+        initial_count = len(os.listdir(descriptors))
+        with contextlib.ExitStack() as stack:
+            for _ in range(1300):
+                connection = stack.enter_context(
+                    socket.create_connection((host, int(port)), timeout=harness.TIMEOUT_S))
+                with contextlib.suppress(ConnectionError):
+                    connection.sendall(http2.PREFACE + http2.frame(http2.SETTINGS, 0, 0))
+                    connection.recv(1)
+            self.assertAlmostEqual(len(os.listdir(descriptors)) - initial_count, 1024, delta=128)
+
+            # The gateway closes idle connections to make space for a new client.
+            client = clients.connect(self, node.rpc_address)
+            clients.retry(lambda: client.put(key=b"k", value=b"v"))
 
     def test_http_responses_wait_for_memory(self):
         node = self.new_node("--total-shards", "8", "--set", "limits.request_timeout_ms=60000",

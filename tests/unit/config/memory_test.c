@@ -40,6 +40,7 @@ Test(config_memory, the_defaults_apply_where_they_fit)
     loading = load("server", 8192, NULL);
     cr_expect_eq(cache_bytes(loading.config), cache_bytes(&defaults));
     cr_expect_eq(loading.config->lsm.max_background_jobs, 0);
+    cr_expect_eq(loading.config->memory.connection_count, 32768);
     cr_expect_eq(loading.config->memory.call_count, NK_GATEWAY_CALLS_MAX);
     cr_expect_eq(loading.config->memory.response_bytes, NK_GATEWAY_RESPONSE_BYTES_MAX);
     cr_expect_eq(loading.config->memory.scan_bytes, NK_SHARDHOST_SCAN_BYTES_MAX);
@@ -56,6 +57,7 @@ Test(config_memory, every_accepted_limit_is_respected)
         cr_expect_eq(config->memory.limit_bytes, mib * NK_MIB);
         cr_expect_leq(config->memory.needed_bytes, config->memory.limit_bytes);
         cr_expect_lt(cache_bytes(config), config->memory.limit_bytes / 2);
+        cr_expect_eq(config->memory.connection_count, 4 * mib);
         cr_expect_geq(cache_bytes(config), previous_bytes);
         cr_expect_leq(config->lsm.memtable_bytes, config->lsm.write_buffer_total_bytes / 4);
         previous_bytes = cache_bytes(config);

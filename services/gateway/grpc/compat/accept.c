@@ -9,9 +9,10 @@
  *                       files, bus, HTTP  | gRPC connections | reserve
  *
  * Each new connection is moved to the upper half of the descriptor range, so that gRPC clients
- * cannot starve the rest of the process. When the upper half is full, new connections are closed
- * immediately. While descriptors in the reserve are in use, the longest-idle connections are
- * closed. Calls for other listeners (HTTP, ZeroMQ) pass through unchanged.
+ * cannot starve the rest of the process. The range ends earlier if the memory limit allows fewer
+ * connections. When the range is full, new connections are closed immediately. While descriptors in
+ * the reserve are in use, the longest-idle connections are closed. Calls for other listeners (HTTP,
+ * ZeroMQ) pass through unchanged.
  *
  * The state is global, because accept4() has no context argument. */
 
@@ -63,7 +64,14 @@ static struct {
     _Atomic size_t count;
     int fds[LISTENERS_MAX];
     int port;
+    size_t connections_max;
 } listeners;
+
+/* The descriptors of gRPC connections are in [first, limit). */
+struct descriptor_range {
+    int first;
+    int limit;
+};
 
 /* The number of accept attempts on the gRPC listeners. */
 static _Atomic unsigned accept_count;
@@ -76,8 +84,8 @@ static int spare_fd = -1;
 
 static bool is_grpc_listener(int fd);
 static void reject_pending_connection(int listener);
-static int move_to_upper_half(int fd);
-static int descriptor_limit(void);
+static int move_to_range(int fd, struct descriptor_range range);
+static struct descriptor_range connection_range(void);
 static void close_idlest_connection(int first, int limit);
 static uint64_t idle_time_ms(int fd);
 static bool is_listening(int fd);
@@ -93,8 +101,9 @@ int accept4(int listener, __SOCKADDR_ARG address, socklen_t *restrict size, int 
         }
         atomic_fetch_add(&accept_count, 1);
         if (fd >= 0) {
-            fd = move_to_upper_half(fd);
-            if (fd >= 0 && !connections_add(fd, (size_t)descriptor_limit() / 2)) {
+            struct descriptor_range range = connection_range();
+            fd = move_to_range(fd, range);
+            if (fd >= 0 && !connections_add(fd, (size_t)(range.limit - range.first))) {
                 (void)close(fd);
             } else if (fd >= 0) {
                 atomic_fetch_add(&served_count, 1);
@@ -113,7 +122,7 @@ int accept4(int listener, __SOCKADDR_ARG address, socklen_t *restrict size, int 
     }
 }
 
-void listener_init(int port)
+void listener_init(int port, size_t connections_max)
 {
     /* Scan for the listening sockets, because gRPC does not expose them. */
     size_t count = 0;
@@ -124,6 +133,7 @@ void listener_init(int port)
     }
     NK_ASSERT(count > 0);
     listeners.port = port;
+    listeners.connections_max = connections_max;
     spare_fd = eventfd(0, EFD_CLOEXEC);
     atomic_store(&listeners.count, count);
 }
@@ -139,12 +149,12 @@ void listener_deinit(void)
 
 void listener_close_idle(void)
 {
-    int limit = descriptor_limit();
-    int first = limit / 2;
-    int reserve = (limit - first) / 8 < RESERVE_MAX ? (limit - first) / 8 : RESERVE_MAX;
-    for (int fd = limit - reserve; fd < limit; fd++) {
+    struct descriptor_range range = connection_range();
+    int count = range.limit - range.first;
+    int reserve = count / 8 < RESERVE_MAX ? count / 8 : RESERVE_MAX;
+    for (int fd = range.limit - reserve; fd < range.limit; fd++) {
         if (fcntl(fd, F_GETFD) != -1) {
-            close_idlest_connection(first, limit);
+            close_idlest_connection(range.first, range.limit);
         }
     }
 }
@@ -167,8 +177,8 @@ bool listener_is_healthy(void)
     bool stalled = has_backlog && had_backlog && count == previous_accept_count;
     had_backlog = has_backlog;
     previous_accept_count = count;
-    int limit = descriptor_limit();
-    int next = fcntl(spare_fd, F_DUPFD_CLOEXEC, limit / 2);
+    struct descriptor_range range = connection_range();
+    int next = fcntl(spare_fd, F_DUPFD_CLOEXEC, range.first);
     if (next >= 0) {
         (void)close(next);
     }
@@ -177,7 +187,7 @@ bool listener_is_healthy(void)
     unsigned served = atomic_load(&served_count);
     bool made_progress = served != previous_served_count;
     previous_served_count = served;
-    return made_progress || (!stalled && next >= 0 && next < limit);
+    return made_progress || (!stalled && next >= 0 && next < range.limit);
 }
 
 static bool is_grpc_listener(int fd)
@@ -208,27 +218,31 @@ static void reject_pending_connection(int listener)
     spare_fd = eventfd(0, EFD_CLOEXEC);
 }
 
-/* Moves `fd` to the upper half of the descriptor range and returns the new descriptor. If the upper
- * half is full, closes the connection and returns -1. */
-static int move_to_upper_half(int fd)
+/* Moves `fd` into `range` and returns the new descriptor. If the range is full, closes the
+ * connection and returns -1. */
+static int move_to_range(int fd, struct descriptor_range range)
 {
-    int limit = descriptor_limit();
-    int moved = fcntl(fd, F_DUPFD_CLOEXEC, limit / 2);
+    int moved = fcntl(fd, F_DUPFD_CLOEXEC, range.first);
     (void)close(fd);
-    if (moved >= limit) {
+    if (moved >= range.limit) {
         (void)close(moved);
         return -1;
     }
     return moved;
 }
 
-/* Returns the descriptor limit. It is not cached, because it can change at run time. */
-static int descriptor_limit(void)
+/* Returns the range for connections. It is not cached, because the limit on open files can change
+ * at run time. */
+static struct descriptor_range connection_range(void)
 {
     struct rlimit files;
     int failed = getrlimit(RLIMIT_NOFILE, &files);
     NK_ASSERT(failed == 0);
-    return (int)nk_min_u64(files.rlim_cur, DESCRIPTORS_MAX);
+    uint64_t limit = nk_min_u64(files.rlim_cur, DESCRIPTORS_MAX);
+    return (struct descriptor_range){
+        .first = (int)(limit / 2),
+        .limit = (int)nk_min_u64(limit, limit / 2 + listeners.connections_max),
+    };
 }
 
 /* Samples CANDIDATES descriptors and shuts down the connection that has been idle longest.
