@@ -61,19 +61,24 @@ static void check_command(struct kv *kv, const struct kv_command *command, struc
         kv_restore_key(&key, command->restore->records[i]);
         (void)check_record(kv, &key, &entry, out_keys);
     }
-    if (command->idempotency_key.size > 0) {
-        kv_key_make(&key, KV_SPACE_SESSION, command->idempotency_key);
-        if (check_record(kv, &key, &entry, out_keys) == NK_OK &&
-            kv_entry_is_live(&entry, command->stamp.time.log_ms)) {
-            /* The request is a retry, so applying it reads only the stored session. */
-            return;
-        }
-    }
+    size_t size_before = out_keys->size;
     for (size_t i = 0; i < command->op_count; i++) {
         if (kv_depends_on_record(&command->ops[i])) {
             kv_key_make(&key, KV_SPACE_USER, command->ops[i].key);
             (void)check_record(kv, &key, &entry, out_keys);
         }
+    }
+    if (command->idempotency_key.size == 0) {
+        return;
+    }
+
+    /* If no other record is missing, it is irrelevant whether the session exists. */
+    kv_key_make(&key, KV_SPACE_SESSION, command->idempotency_key);
+    if ((out_keys->size > size_before || lsm_tables_need_read(kv->db, kv_key_bytes(&key))) &&
+        check_record(kv, &key, &entry, out_keys) == NK_OK &&
+        kv_entry_is_live(&entry, command->stamp.time.log_ms)) {
+        /* The request is a retry, so applying it reads only the stored session. */
+        out_keys->size = size_before;
     }
 }
 

@@ -385,6 +385,10 @@ NK_MUST_CHECK
 enum nk_err lsm_get(struct lsm_db *db, struct nk_bytes key, enum lsm_reach reach,
                     struct lsm_entry *out_entry, struct nk_buf *out_value);
 
+/* Returns whether looking up `key` in the tables needs the disk or fails. If not, lsm_get needs no
+ * disk read. This is cheaper than lsm_get, because the memtables are not searched. */
+bool lsm_tables_need_read(struct lsm_db *db, struct nk_bytes key);
+
 /* Looks up a key like lsm_get, but copies at most `value_bytes_max` bytes of its value. The limit
  * must not be 0. */
 NK_MUST_CHECK

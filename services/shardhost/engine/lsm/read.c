@@ -34,6 +34,15 @@ enum nk_err lsm_get_truncated(struct lsm_db *db, struct nk_bytes key, enum lsm_r
                                  out_value);
 }
 
+bool lsm_tables_need_read(struct lsm_db *db, struct nk_bytes key)
+{
+    struct lsm_lookup lookup = {.reach = LSM_MEMORY};
+    struct lsm_entry entry;
+    enum nk_err err = get_from_tables(db->superversion->version, key, &lookup, &entry, NULL);
+    lsm_lookup_end(&lookup, err, db->engine->io.stats);
+    return err != NK_OK && err != NK_NOT_FOUND;
+}
+
 enum nk_err lsm_snapshot_get(struct lsm_snapshot *snapshot, struct nk_bytes key,
                              enum lsm_reach reach, struct lsm_entry *out_entry,
                              struct nk_buf *out_value)
