@@ -66,7 +66,7 @@ Test(kv_prefetch, requests_records_that_apply_reads)
         {{.op = KV_OP_PUT, .key = "a", .value = "2", .has_if_match = true}, "k"},
         {{.op = KV_OP_DELETE, .key = "a"}, "k"},
         {{.op = KV_OP_PUT, .key = "a", .value = "1", .idempotency_key = "x"}, "s"},
-        {{.op = KV_OP_DELETE, .key = "a", .idempotency_key = "xx"}, "sk"},
+        {{.op = KV_OP_DELETE, .key = "a", .idempotency_key = "xx"}, "ks"},
         {{.op = KV_OP_CLOCK}, ""},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
