@@ -286,10 +286,12 @@ static enum nk_err report_small_limit(const struct nk_config *config, const stru
     } else {
         nk_text_add(&line, "the memory limit of the cgroup or the machine");
     }
+    uint64_t limit_bytes = config->memory.limit_bytes;
     nk_text_printf(&line,
-                   " is too small: %" PRIu64 " MiB are available, but %s with %u shards needs at "
+                   " is too small: %" PRIu64 " %s are available, but %s with %u shards needs at "
                    "least %" PRIu64 " MiB; raise the memory limit",
-                   config->memory.limit_bytes / NK_MIB,
+                   limit_bytes < NK_MIB ? limit_bytes : limit_bytes / NK_MIB,
+                   limit_bytes < NK_MIB ? "bytes" : "MiB",
                    budget->processes == NODE ? "a node" : "this process",
                    config->cluster.total_shards, needed_bytes(budget, 0) / NK_MIB);
     return NK_INVALID;

@@ -18,6 +18,18 @@ static enum nk_err load_settings(struct program_base *base, const char *config_f
                                  struct nk_config_error *error);
 static void print_output(const struct nk_buf *text);
 
+static void warn_about_excess_memory(const struct program_base *base)
+{
+    const struct nk_config *config = base->config;
+    if (config->memory.needed_bytes > config->memory.limit_bytes) {
+        (void)fprintf(stderr,
+                      "%s: explicit settings exceed the memory limit: %" PRIu64
+                      " MiB are needed, but the limit is %" PRIu64 " MiB\n",
+                      base->name, config->memory.needed_bytes / NK_MIB,
+                      config->memory.limit_bytes / NK_MIB);
+    }
+}
+
 enum nk_err program_settings(struct program_base *base, int argc, char **argv, bool *out_done)
 {
     env_posix_standard_fds();
@@ -45,6 +57,7 @@ enum nk_err program_settings(struct program_base *base, int argc, char **argv, b
             program_warn_about_variables(base);
         }
         if (err == NK_OK && command.print_config) {
+            warn_about_excess_memory(base);
             nk_settings_print(base->settings, &output);
         }
     }

@@ -60,6 +60,9 @@ static void set_ttl(struct ctl_admin *command, uint64_t ttl_ms)
     if (ctl_admin_call(command, "SetIdempotencyTtl", &request.base,
                        &norikv__v1__set_idempotency_ttl_response__descriptor) != NULL) {
         print_ttl(command, ttl_ms);
+        if (!command->common.json) {
+            (void)puts("Update this setting in the configuration of each node too.");
+        }
     }
 }
 

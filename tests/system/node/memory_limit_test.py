@@ -97,6 +97,9 @@ class Limit(Reader):
         self.assertEqual(node.log_fields("shardhost memory limits")[0]["block_cache_bytes"],
                          1 << 30)
         self.assertEqual(node.series("norikv_memory_limit_bytes", "gateway"), [LIMIT_BYTES] * 4)
+        printed = subprocess.run([*node.command(), "--print-config"], capture_output=True,
+                                 text=True, check=True)
+        self.assertIn("explicit settings exceed the memory limit", printed.stderr)
 
     def test_a_burst_of_large_reads_waits_for_memory_in_every_node(self):
         nodes = Cluster(self, *LIMIT_FLAGS).bootstrap()
