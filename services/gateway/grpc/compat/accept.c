@@ -10,9 +10,9 @@
  *
  * Each new connection is moved to the upper half of the descriptor range, so that gRPC clients
  * cannot starve the rest of the process. The range ends earlier if the memory limit allows fewer
- * connections. When the range is full, new connections are closed immediately. While descriptors in
- * the reserve are in use, the longest-idle connections are closed. Calls for other listeners (HTTP,
- * ZeroMQ) pass through unchanged.
+ * connections. When the range is full, new connections are closed immediately. While fewer
+ * descriptors are free than the reserve holds, the longest-idle connections are closed. Calls for
+ * other listeners (HTTP, ZeroMQ) pass through unchanged.
  *
  * The state is global, because accept4() has no context argument. */
 
@@ -86,6 +86,7 @@ static bool is_grpc_listener(int fd);
 static void reject_pending_connection(int listener);
 static int move_to_range(int fd, struct descriptor_range range);
 static struct descriptor_range connection_range(void);
+static int find_free_descriptor(int first);
 static void close_idlest_connection(int first, int limit);
 static uint64_t idle_time_ms(int fd);
 static bool is_listening(int fd);
@@ -152,8 +153,18 @@ void listener_close_idle(void)
     struct descriptor_range range = connection_range();
     int count = range.limit - range.first;
     int reserve = count / 8 < RESERVE_MAX ? count / 8 : RESERVE_MAX;
+
+    /* A connection keeps its descriptor in the reserve after other connections have ended, so each
+     * free descriptor below the reserve compensates for one such connection. */
+    int search_start = range.first;
     for (int fd = range.limit - reserve; fd < range.limit; fd++) {
-        if (fcntl(fd, F_GETFD) != -1) {
+        if (fcntl(fd, F_GETFD) == -1) {
+            continue;
+        }
+        int free_fd = find_free_descriptor(search_start);
+        if (free_fd >= 0 && free_fd < range.limit - reserve) {
+            search_start = free_fd + 1;
+        } else {
             close_idlest_connection(range.first, range.limit);
         }
     }
@@ -178,10 +189,7 @@ bool listener_is_healthy(void)
     had_backlog = has_backlog;
     previous_accept_count = count;
     struct descriptor_range range = connection_range();
-    int next = fcntl(spare_fd, F_DUPFD_CLOEXEC, range.first);
-    if (next >= 0) {
-        (void)close(next);
-    }
+    int next = find_free_descriptor(range.first);
     /* Under load, new connections may consume every freed descriptor before this check runs. The
      * port is still considered healthy if it has accepted a connection since the previous check. */
     unsigned served = atomic_load(&served_count);
@@ -243,6 +251,16 @@ static struct descriptor_range connection_range(void)
         .first = (int)(limit / 2),
         .limit = (int)nk_min_u64(limit, limit / 2 + listeners.connections_max),
     };
+}
+
+/* Returns the lowest unused descriptor that is at least `first`, or -1 if there is none. */
+static int find_free_descriptor(int first)
+{
+    int fd = fcntl(spare_fd, F_DUPFD_CLOEXEC, first);
+    if (fd >= 0) {
+        (void)close(fd);
+    }
+    return fd;
 }
 
 /* Samples CANDIDATES descriptors and shuts down the connection that has been idle longest.
