@@ -181,9 +181,26 @@ static void observe_replication_factor(struct oracle *oracle, uint64_t factor)
     oracle->lowest_factor = nk_min_size(oracle->lowest_factor, factor);
 }
 
+static void observe_lost_store(struct oracle *oracle, const struct nk_store_record *record)
+{
+    add_store(&oracle->marked_lost, record->store);
+    if (!has_store(&oracle->detached, record->store)) {
+        sim_fail(oracle->world, SIM_CHECK_EVICTION,
+                 "the registry marks store %" PRIx64 " of %s as lost, but it is in use",
+                 record->store, record->node_id);
+    }
+}
+
 static void observe_registry(struct oracle *oracle, const struct nk_cluster_registry *registry)
 {
     if (nk_registry_version_compare(registry->version, oracle->registry.version) <= 0) {
+        /* If the only store that saved a recovery's registry is lost, the next attempt issues the
+         * same version with more bans. */
+        for (size_t i = 0; registry->version.index == 0 && i < registry->store_count; i++) {
+            if (registry->stores[i].banned) {
+                observe_lost_store(oracle, &registry->stores[i]);
+            }
+        }
         return;
     }
     sim_trace(oracle->world, "registry", "", registry->version.index);
@@ -197,12 +214,7 @@ static void observe_registry(struct oracle *oracle, const struct nk_cluster_regi
             }
             continue;
         }
-        add_store(&oracle->marked_lost, record->store);
-        if (!has_store(&oracle->detached, record->store)) {
-            sim_fail(oracle->world, SIM_CHECK_EVICTION,
-                     "the registry marks store %" PRIx64 " of %s as lost, but it is in use",
-                     record->store, record->node_id);
-        }
+        observe_lost_store(oracle, record);
     }
     nk_cluster_registry_deinit(&oracle->registry);
     nk_cluster_registry_copy(registry, &oracle->registry);
