@@ -456,6 +456,19 @@ static bool has_mismatch(const struct replica *replica)
     return mismatch;
 }
 
+/* Returns whether the last round is as new as all evidence of a divergence. In an earlier round, a
+ * replica that has diverged since then may still have agreed with the majority. */
+static bool round_covers_divergence(const struct replica *replica)
+{
+    const struct replica_verification *state = &replica->verification;
+    raft_index newest = kv_divergence(replica->kv).command_index;
+    for (size_t i = 0; i < state->sample_count; i++) {
+        newest = nk_max_u64(newest, state->samples[i].last.index);
+    }
+    const struct digest_sample *local = find_sample(replica, replica->replica_id);
+    return local != NULL && local->last.index >= newest;
+}
+
 /* Records or resolves a divergence on the leader. If the proposal is rejected or lost, the next
  * visit repeats it. */
 static void decide_divergence(struct replica *replica)
@@ -466,7 +479,9 @@ static void decide_divergence(struct replica *replica)
     }
 
     /* Wait for the slower members, which would otherwise be rebuilt needlessly. */
-    const struct digest_sample *majority = round_has_ended(replica) ? find_majority(replica) : NULL;
+    const struct digest_sample *majority =
+        round_has_ended(replica) && round_covers_divergence(replica) ? find_majority(replica)
+                                                                     : NULL;
     if (majority != NULL) {
         (void)propose_resolution(replica, majority);
     } else if (divergence.state == KV_DIVERGENCE_NONE) {

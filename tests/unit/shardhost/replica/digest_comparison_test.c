@@ -885,6 +885,27 @@ Test(shardhost_verification, placement_report_shows_that_a_closed_shard_has_dive
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_verification, digests_from_before_a_divergence_do_not_resolve_it)
+{
+    open_written_cluster();
+    test_cluster_isolate(&cluster, 2, true);
+    write_and_verify();
+    test_cluster_run(&cluster, REBUILD_MS);
+    diverge(1);
+
+    /* An earlier leader has recorded the mismatch, which this leader has not seen yet. */
+    struct nk_buf record = {0};
+    kv_divergence_request_encode(&(struct kv_divergence_request){0}, &record);
+    cr_assert_eq(
+        replica_propose_internal(replica_at(0), KV_OP_DIVERGENCE, nk_buf_bytes(&record), NULL),
+        NK_OK);
+    nk_buf_deinit(&record);
+    run_rounds();
+    cr_expect_eq(kv_divergence(replica_at(0)->kv).state, KV_DIVERGENCE_UNRESOLVED);
+    cr_expect_eq(kv_divergence(replica_at(0)->kv).resolved_index, 0);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_verification, second_decision_on_the_same_digests_is_ignored)
 {
     open_written_cluster();
