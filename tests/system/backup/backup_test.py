@@ -250,6 +250,9 @@ class Corruption(backups.Test):
         old = self.start_cluster()
         values = Values(100, 60000)
         old.fill(values)
+
+        # A compaction after the backup's flush would change the manifest between the backups.
+        self.assertEqual(old.ctl("compact", "--all").returncode, 0)
         backup = old.back_up()
         new = self.start_cluster()
         rng = random.Random(1)
