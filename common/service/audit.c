@@ -14,6 +14,10 @@
 /* Rejections are also limited per host, so that one host cannot crowd out the others. */
 #define HOST_REJECTIONS_MAX ((size_t)16)
 
+/* The length of each part of a long action. Escaping can double the length, and the log truncates
+ * values at 1024 bytes. */
+#define PART_BYTES          ((size_t)500)
+
 static const char target[] = "audit";
 
 static const char *const checks[] = {"bus",           "gossip", "tls", "authentication",
@@ -61,6 +65,9 @@ struct nk_audit {
     bool was_insecure[NK_PROTECTION_COUNT];
     uint64_t period_end_us;
 
+    /* The number of events that log_long_action has logged. */
+    _Atomic uint64_t long_action_count;
+
     /* Protects `period` and the object that it points to. */
     atomic_flag lock;
     struct period *period;
@@ -100,16 +107,21 @@ void nk_audit_open(const struct nk_log *log, struct nk_registry *metrics,
     *out_audit = audit;
 }
 
-static void log_entry(const struct nk_audit *audit, const struct entry *entry)
+static void format_address(const struct entry *entry, char out[NK_ENDPOINT_TEXT_BYTES])
 {
-    char address[NK_ENDPOINT_TEXT_BYTES];
     struct nk_text text;
-    nk_text_init(&text, address, sizeof address);
+    nk_text_init(&text, out, NK_ENDPOINT_TEXT_BYTES);
     struct nk_endpoint endpoint = {.port = entry->port};
     memcpy(endpoint.ip, entry->key.ip, sizeof endpoint.ip);
     if (entry->port != 0) {
         nk_endpoint_add(&text, &endpoint);
     }
+}
+
+static void log_entry(const struct nk_audit *audit, const struct entry *entry)
+{
+    char address[NK_ENDPOINT_TEXT_BYTES];
+    format_address(entry, address);
     bool passed = entry->key.check == NK_AUDIT_ALLOWED;
     const struct nk_log_field fields[] = {
         NK_LOG_TEXT("user", entry->key.user),       NK_LOG_TEXT("address", address),
@@ -119,6 +131,24 @@ static void log_entry(const struct nk_audit *audit, const struct entry *entry)
     nk_log_event(&audit->log, passed ? NK_LOG_INFO : NK_LOG_WARN, target,
                  passed ? "allowed" : "rejected", fields,
                  NK_COUNT_OF(fields) - (entry->repeated == 0));
+}
+
+/* Logs an accepted call whose action does not fit in an entry. Such calls are never combined,
+ * because two of them may differ only in the text that the entry omits. */
+static void log_long_action(struct nk_audit *audit, const struct entry *entry, const char *action)
+{
+    char address[NK_ENDPOINT_TEXT_BYTES];
+    format_address(entry, address);
+    uint64_t number = atomic_fetch_add(&audit->long_action_count, 1) + 1;
+    size_t part_count = (strlen(action) + PART_BYTES - 1) / PART_BYTES;
+    for (size_t i = 0; i < part_count; i++) {
+        char part[PART_BYTES + 1];
+        (void)snprintf(part, sizeof part, "%.*s", (int)PART_BYTES, action + i * PART_BYTES);
+        nk_log_info(&audit->log, target, "allowed", NK_LOG_TEXT("user", entry->key.user),
+                    NK_LOG_TEXT("address", address), NK_LOG_TEXT("action", part),
+                    NK_LOG_TEXT("reason", entry->key.reason), NK_LOG_NUMBER("event", number),
+                    NK_LOG_NUMBER("part", i + 1), NK_LOG_NUMBER("parts", part_count));
+    }
 }
 
 /* Records an event in the current period. Returns true if it should be logged now. */
@@ -166,6 +196,9 @@ void nk_audit(struct nk_audit *audit, const struct nk_audit_event *event)
                    event->reason != NULL ? event->reason : "");
     if (event->check != NK_AUDIT_ALLOWED) {
         nk_counter_add(&audit->rejected[event->check], 1);
+    } else if (strlen(event->action) >= sizeof entry.key.action) {
+        log_long_action(audit, &entry, event->action);
+        return;
     }
     uint64_t hash = nk_xxh64(nk_bytes_of(&entry.key, sizeof entry.key), 0);
     nk_spin_lock(&audit->lock);

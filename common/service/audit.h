@@ -26,8 +26,9 @@ enum nk_audit_check {
     NK_AUDIT_ALLOWED,
 };
 
-/* An audit event. The strings are copied and may be truncated. They must not contain tokens, keys
- * or values. */
+/* An audit event. The strings must not contain tokens, keys or values. The action of an accepted
+ * call must be printable ASCII and is logged in full, on several lines if necessary. The other
+ * strings may be truncated. */
 struct nk_audit_event {
     enum nk_audit_check check;
 
