@@ -79,6 +79,9 @@ struct nk_http_exchange {
     /* The common name of a valid client certificate, or NULL. */
     const char *certificate_name;
 
+    /* The Unix time at which that certificate expires, or 0 if there is no certificate. */
+    uint64_t certificate_expires_ms;
+
     /* Reserved for the handler. */
     void *user;
 

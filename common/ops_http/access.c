@@ -40,6 +40,7 @@ static bool check_certificate(const struct ops_http_options *options, struct exc
         return deny_request(options, exchange, NK_AUDIT_TLS, link->client.rejection);
     }
     exchange->base.certificate_name = link->client.name;
+    exchange->base.certificate_expires_ms = link->client.expires_ms;
     return true;
 }
 

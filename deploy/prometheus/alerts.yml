@@ -389,6 +389,15 @@ groups:
           action: "Correct the settings that the node's log names."
           runbook: deploy/docs/troubleshooting.md#settings-differ-from-the-cluster
 
+      - alert: NorikvTokenExpires
+        expr: max by (state) (gateway_user_tokens) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "the tokens of {{ $value }} users are {{ $labels.state }}"
+          action: "Find the users with `norikvctl user list`, and rotate their tokens or remove them."
+          runbook: deploy/docs/troubleshooting.md#a-token-is-about-to-expire-or-has-expired
+
       - alert: NorikvCertificateExpires
         expr: min by (file) (tls_certificate_days_left) < 14
         for: 10m

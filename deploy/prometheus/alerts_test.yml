@@ -671,6 +671,22 @@ tests:
               runbook: deploy/docs/troubleshooting.md#peers-are-rejected
 
   - interval: 1m
+    name: NorikvTokenExpires
+    input_series:
+      - {series: 'gateway_user_tokens{node_id="n0",state="expiring"}', values: '2x20'}
+      - {series: 'gateway_user_tokens{node_id="n1",state="expiring"}', values: '2x20'}
+      - {series: 'gateway_user_tokens{node_id="n0",state="expired"}', values: '0x20'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: NorikvTokenExpires
+        exp_alerts:
+          - exp_labels: {severity: warning, state: expiring}
+            exp_annotations:
+              summary: "the tokens of 2 users are expiring"
+              action: "Find the users with `norikvctl user list`, and rotate their tokens or remove them."
+              runbook: deploy/docs/troubleshooting.md#a-token-is-about-to-expire-or-has-expired
+
+  - interval: 1m
     name: NorikvCertificateExpires
     input_series:
       - {series: 'tls_certificate_days_left{file="cert_file"}', values: '13x20'}

@@ -7,7 +7,7 @@ nk_library(gateway LAYER 8
     watch/resume_token.c watch/subscription.c watch/token_issuer.c watch/usage.c
     health/cluster_health.c health/health_events.c health/monitor.c
     routing/dispatcher.c routing/inflight.c routing/retry_policy.c routing/router.c
-    auth/authorizer.c auth/users.c auth/wait_queue.c
+    auth/audit_action.c auth/authorizer.c auth/users.c auth/wait_queue.c
     request/range.c request/response_budget.c request/scan_query.c request/token.c
     request/operations.c request/status.c request/watch_orphans.c request/watch_response.c
     request/admission.c request/op_list.c request/txn.c request/validation.c

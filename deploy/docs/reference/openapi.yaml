@@ -346,7 +346,7 @@ paths:
     get:
       operationId: getSettings
       summary: Show the effective settings
-      description: Requires administrator permission.
+      description: Requires an operator or an administrator.
       responses:
         "200":
           description: The settings of the process and their sources.

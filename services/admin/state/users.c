@@ -5,11 +5,20 @@
 #include "common/registry/users.h"
 
 /* The list is limited because every gateway reads it twice a second. */
-#define USERS_MAX       ((size_t)1024)
-#define USERS_BYTES_MAX ((size_t)(256 * NK_KIB))
-#define PREFIXES_MAX    ((size_t)64)
+#define USERS_MAX           ((size_t)1024)
+#define USERS_BYTES_MAX     ((size_t)(256 * NK_KIB))
+#define PREFIXES_MAX        ((size_t)64)
+
+#define PREVIOUS_TOKENS_MAX ((size_t)8)
+
+/* The limit for the lifetime of a token and for an overlap. */
+#define DURATION_MS_MAX     ((uint64_t)36500 * 24 * 3600 * NK_MS_PER_SEC)
+
+/* The value of token_lifetime_ms in a request that disables expiration. */
+#define LIFETIME_UNLIMITED  UINT64_MAX
 
 typedef Norikv__V1__User user_message;
+typedef Norikv__V1__PreviousToken previous_token;
 typedef Norikv__Internal__V1__UserList user_list;
 
 static void stamp_user_list(void *value, uint64_t writer)
@@ -46,6 +55,30 @@ static struct nk_bytes token_of(const user_message *user)
     return nk_bytes_of(user->token_sha256.data, user->token_sha256.len);
 }
 
+static struct nk_bytes hash_of(const previous_token *token)
+{
+    return nk_bytes_of(token->token_sha256.data, token->token_sha256.len);
+}
+
+/* Returns whether `hash` belongs to the user's current token or to a previous token. */
+static bool has_token(const user_message *user, struct nk_bytes hash)
+{
+    bool found = hash.size > 0 && nk_bytes_equal(token_of(user), hash);
+    for (size_t i = 0; i < user->n_previous_tokens && !found; i++) {
+        found = nk_bytes_equal(hash_of(user->previous_tokens[i]), hash);
+    }
+    return found;
+}
+
+static bool share_a_token(const user_message *left, const user_message *right)
+{
+    bool found = has_token(left, token_of(right));
+    for (size_t i = 0; i < right->n_previous_tokens && !found; i++) {
+        found = has_token(left, hash_of(right->previous_tokens[i]));
+    }
+    return found;
+}
+
 /* Returns the index of the named user, or the number of users if there is no such user. */
 static size_t find_user_index(const user_list *list, const char *name)
 {
@@ -71,17 +104,21 @@ static user_message anonymous(bool is_admin)
     return user;
 }
 
-static user_message without_token(const user_message *user)
+user_message *users_copy_without_tokens(const user_message *user)
 {
-    user_message copy = *user;
-    copy.token_sha256.len = 0;
+    user_message *copy = message_copy(&user->base);
+    copy->token_sha256.len = 0;
+    for (size_t i = 0; i < copy->n_previous_tokens; i++) {
+        copy->previous_tokens[i]->token_sha256.len = 0;
+    }
     return copy;
 }
 
 static enum nk_err encode_user(const user_message *user, struct nk_buf *response)
 {
-    user_message copy = without_token(user);
-    nk_pack(&copy.base, response);
+    user_message *copy = users_copy_without_tokens(user);
+    nk_pack(&copy->base, response);
+    message_free(copy);
     return NK_OK;
 }
 
@@ -114,6 +151,18 @@ static enum nk_err validate_user(const user_message *user, struct nk_text *reaso
                               "a user needs either a certificate or the SHA-256 hash of a token; "
                               "anonymous must have neither");
     }
+    if (user->token_lifetime_ms != 0 && token_bytes == 0) {
+        return reject_request(reason, NK_INVALID, "only a token can have a lifetime");
+    }
+    if (user->token_lifetime_ms > DURATION_MS_MAX) {
+        return reject_request(reason, NK_INVALID,
+                              "the lifetime of a token must not exceed 36500 days");
+    }
+    if (user->n_previous_tokens > PREVIOUS_TOKENS_MAX) {
+        return reject_request(reason, NK_CONFLICT,
+                              "at most 8 earlier tokens of a user can remain valid; wait until one "
+                              "expires, or rotate without an overlap");
+    }
     return NK_OK;
 }
 
@@ -128,8 +177,7 @@ static enum nk_err store_user(struct admin *admin, user_message user, struct nk_
     size_t bytes = protobuf_c_message_get_packed_size(&user.base);
     for (size_t i = 0; i < list->n_users && err == NK_OK; i++) {
         bytes += i != at ? protobuf_c_message_get_packed_size(&list->users[i]->base) : 0;
-        if (i != at && user.token_sha256.len > 0 &&
-            nk_bytes_equal(token_of(&user), token_of(list->users[i]))) {
+        if (i != at && share_a_token(&user, list->users[i])) {
             err = reject_request(reason, NK_EXISTS, "another user already has this token");
         }
     }
@@ -160,17 +208,34 @@ static enum nk_err no_such_user(struct nk_text *reason)
     return reject_request(reason, NK_NOT_FOUND, "no such user");
 }
 
+/* Sets the lifetime of a token that is issued now. */
+static void start_token_lifetime(const struct admin *admin, user_message *user,
+                                 uint64_t lifetime_ms)
+{
+    user->token_lifetime_ms = lifetime_ms != LIFETIME_UNLIMITED ? lifetime_ms : 0;
+    user->token_expires_ms =
+        user->token_lifetime_ms != 0 ? nk_wall_ms(&admin->env->clock) + lifetime_ms : 0;
+}
+
 enum nk_err users_add(struct admin *admin, const user_message *parameters, struct nk_buf *response,
                       struct nk_text *reason)
 {
     const user_message *existing = find_user(admin, parameters->name);
-    if (is_anonymous(parameters) ||
-        (existing != NULL && !message_equal(&existing->base, &parameters->base))) {
+    user_message user = *parameters;
+    user.overlap_ms = 0;
+    user.n_previous_tokens = 0;
+    start_token_lifetime(admin, &user, parameters->token_lifetime_ms);
+
+    /* A repeated call succeeds, but does not extend the validity of the token. */
+    if (existing != NULL) {
+        user.token_expires_ms = existing->token_expires_ms;
+    }
+    if (is_anonymous(&user) || (existing != NULL && !message_equal(&existing->base, &user.base))) {
         return reject_request(reason, NK_EXISTS,
                               "user already exists; use \"user set\" to change its permissions or "
                               "\"user rotate\" to replace its token");
     }
-    return store_user(admin, *parameters, response, reason);
+    return store_user(admin, user, response, reason);
 }
 
 enum nk_err users_set(struct admin *admin, const user_message *parameters, struct nk_buf *response,
@@ -186,11 +251,43 @@ enum nk_err users_set(struct admin *admin, const user_message *parameters, struc
     }
     user_message user = existing != NULL ? *existing : anonymous(false);
     user.admin = parameters->admin;
+    user.operator_ = parameters->operator_;
     user.read = parameters->read;
     user.n_read = parameters->n_read;
     user.write = parameters->write;
     user.n_write = parameters->n_write;
     return store_user(admin, user, response, reason);
+}
+
+/* The storage for the previous tokens of a user during a rotation. The extra element lets
+ * validate_user detect that the limit is exceeded. */
+struct previous_tokens {
+    previous_token items[PREVIOUS_TOKENS_MAX + 1];
+    previous_token *pointers[PREVIOUS_TOKENS_MAX + 1];
+};
+
+/* Sets the previous tokens of `user` to the tokens of `existing` that remain valid during the
+ * overlap. The result points into `storage` and `existing`. */
+static void retain_tokens(const user_message *existing, uint64_t now_ms, uint64_t overlap_ms,
+                          struct previous_tokens *storage, user_message *user)
+{
+    previous_token replaced = NORIKV__V1__PREVIOUS_TOKEN__INIT;
+    replaced.token_sha256 = existing->token_sha256;
+    replaced.expires_ms = existing->token_expires_ms != 0 ? existing->token_expires_ms : UINT64_MAX;
+    size_t count = 0;
+    for (size_t i = 0; i <= existing->n_previous_tokens && count <= PREVIOUS_TOKENS_MAX; i++) {
+        previous_token token =
+            i < existing->n_previous_tokens ? *existing->previous_tokens[i] : replaced;
+        token.expires_ms = nk_min_u64(token.expires_ms, now_ms + overlap_ms);
+        if (token.expires_ms > now_ms && token.token_sha256.len > 0 &&
+            !nk_bytes_equal(hash_of(&token), token_of(user))) {
+            storage->items[count] = token;
+            storage->pointers[count] = &storage->items[count];
+            count++;
+        }
+    }
+    user->previous_tokens = storage->pointers;
+    user->n_previous_tokens = count;
 }
 
 enum nk_err users_rotate(struct admin *admin, const user_message *parameters,
@@ -203,9 +300,28 @@ enum nk_err users_rotate(struct admin *admin, const user_message *parameters,
     if (existing == NULL) {
         return no_such_user(reason);
     }
+    if (parameters->overlap_ms > DURATION_MS_MAX) {
+        return reject_request(reason, NK_INVALID, "the overlap must not exceed 36500 days");
+    }
+    if (parameters->overlap_ms != 0 && existing->certificate && !parameters->certificate) {
+        return reject_request(reason, NK_CONFLICT,
+                              "an overlap applies only to tokens, but the user has a certificate");
+    }
     user_message user = *existing;
     user.certificate = parameters->certificate;
     user.token_sha256 = parameters->token_sha256;
+
+    /* A repeated call does not extend the validity of the token. */
+    if (user.certificate) {
+        start_token_lifetime(admin, &user, parameters->token_lifetime_ms);
+    } else if (!nk_bytes_equal(token_of(&user), token_of(existing))) {
+        start_token_lifetime(admin, &user,
+                             parameters->token_lifetime_ms != 0 ? parameters->token_lifetime_ms
+                                                                : existing->token_lifetime_ms);
+    }
+    struct previous_tokens storage;
+    retain_tokens(existing, nk_wall_ms(&admin->env->clock), parameters->overlap_ms, &storage,
+                  &user);
     return store_user(admin, user, response, reason);
 }
 
@@ -230,23 +346,19 @@ void users_list(const struct admin *admin, struct nk_buf *response)
 {
     user_list *list = users_stored(admin);
     bool required = admin->config->auth.required;
-    user_message *users = nk_alloc((list->n_users + 1) * sizeof *users);
-    Norikv__V1__ListUsersResponse listing = NORIKV__V1__LIST_USERS_RESPONSE__INIT;
-    listing.users = nk_alloc((list->n_users + 1) * sizeof *listing.users);
-    users[listing.n_users++] = anonymous(!required);
+    const user_message *stored = required ? NULL : find_user(admin, NK_USER_ANONYMOUS);
+    user_message first = stored != NULL ? *stored : anonymous(!required);
+    Norikv__V1__ListUsersResponse empty = NORIKV__V1__LIST_USERS_RESPONSE__INIT;
+    Norikv__V1__ListUsersResponse *listing = message_copy(&empty.base);
+    message_append(&listing->users, &listing->n_users, users_copy_without_tokens(&first));
     for (size_t i = 0; i < list->n_users; i++) {
         if (!is_anonymous(list->users[i])) {
-            users[listing.n_users++] = without_token(list->users[i]);
-        } else if (!required) {
-            users[0] = *list->users[i];
+            message_append(&listing->users, &listing->n_users,
+                           users_copy_without_tokens(list->users[i]));
         }
     }
-    for (size_t i = 0; i < listing.n_users; i++) {
-        listing.users[i] = &users[i];
-    }
-    nk_pack(&listing.base, response);
-    nk_free(listing.users);
-    nk_free(users);
+    nk_pack(&listing->base, response);
+    message_free(listing);
 }
 
 void users_restore(struct admin *admin, const user_message *user)

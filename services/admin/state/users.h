@@ -21,5 +21,9 @@ users_method users_rotate;
 users_method users_remove;
 void users_list(const struct admin *admin, struct nk_buf *response);
 
+/* Returns a copy of a user that omits all token hashes, and may therefore be sent to clients. The
+ * caller must free the copy with message_free. */
+Norikv__V1__User *users_copy_without_tokens(const Norikv__V1__User *user);
+
 /* Adds a user from a backup, unless a user with the same name or token exists. */
 void users_restore(struct admin *admin, const Norikv__V1__User *user);

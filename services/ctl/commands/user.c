@@ -17,7 +17,7 @@ static const char help[] =
     "  list          list the users\n"
     "  add NAME      add a user and print its token, which cannot be shown again\n"
     "  set NAME      replace the user's permissions with the given options\n"
-    "  rotate NAME   revoke the user's token and print a new one\n"
+    "  rotate NAME   replace the user's token and print the new one\n"
     "  remove NAME   remove the user\n"
     "\n"
     "Clients that present no credentials are treated as the user \"anonymous\". By default, this\n"
@@ -29,7 +29,15 @@ static const char help[] =
     "                    matches all keys; may be repeated\n"
     "  --write PREFIX    allow the user to write and delete keys that start with PREFIX; may\n"
     "                    be repeated\n"
+    "  --operator        allow the user to manage nodes and create backups; this grants no\n"
+    "                    access to keys, restores, recoveries or users\n"
     "  --admin           grant all permissions\n"
+    "  --lifetime TIME   make the new token expire after TIME, such as 90d; by default, add\n"
+    "                    creates a token that does not expire, and rotate reuses the lifetime\n"
+    "                    of the old token\n"
+    "  --no-expiry       create a token that does not expire\n"
+    "  --overlap TIME    with rotate, keep the user's earlier tokens valid for up to TIME; by\n"
+    "                    default, they are revoked immediately\n"
     "  --certificate     authenticate the user by a client certificate whose common name is\n"
     "                    NAME\n" CTL_ADMIN_HELP "\n"
     "Exit status: 0 on success; 1 if the user does not exist, or if the user to be added\n"
@@ -37,7 +45,8 @@ static const char help[] =
     "\n"
     "Examples:\n"
     "  norikvctl user add alice --admin --secret-file cluster.secret\n"
-    "  norikvctl user add app --read app/ --write app/ --token-file alice.token\n";
+    "  norikvctl user add app --read app/ --write app/ --token-file alice.token\n"
+    "  norikvctl user rotate app --lifetime 90d --overlap 1h --token-file alice.token\n";
 
 static const struct verb {
     const char *name;
@@ -71,9 +80,21 @@ static void add_prefix_cell(struct ctl_table *table, bool all, const ProtobufCBi
     ctl_table_add(table, all ? "all" : count > 0 ? "" : "-");
 }
 
+/* Returns the time at which the last of the user's previous tokens expires, or 0 if there are no
+ * such tokens. */
+static uint64_t overlap_end_ms(const Norikv__V1__User *user)
+{
+    uint64_t end_ms = 0;
+    for (size_t i = 0; i < user->n_previous_tokens; i++) {
+        end_ms = nk_max_u64(end_ms, user->previous_tokens[i]->expires_ms);
+    }
+    return end_ms;
+}
+
 static void print_table(Norikv__V1__User *const *users, size_t count)
 {
-    static const char *const headers[] = {"NAME", "CREDENTIAL", "ADMIN", "READS", "WRITES"};
+    static const char *const headers[] = {"NAME",   "CREDENTIAL", "ROLE",        "READS",
+                                          "WRITES", "EXPIRES",    "OVERLAP ENDS"};
     struct ctl_table table;
     ctl_table_init(&table, headers, NK_COUNT_OF(headers));
     for (size_t i = 0; i < count; i++) {
@@ -82,9 +103,12 @@ static void print_table(Norikv__V1__User *const *users, size_t count)
         ctl_table_add(&table, strcmp(user->name, NK_USER_ANONYMOUS) == 0 ? "none"
                               : user->certificate                        ? "certificate"
                                                                          : "token");
-        ctl_table_add(&table, user->admin ? "yes" : "no");
+        ctl_table_add(&table, user->admin ? "admin" : user->operator_ ? "operator" : "-");
         add_prefix_cell(&table, user->admin, user->read, user->n_read);
         add_prefix_cell(&table, user->admin, user->write, user->n_write);
+        char cell[CTL_CELL_SIZE];
+        ctl_table_add(&table, ctl_time(user->token_expires_ms, cell));
+        ctl_table_add(&table, ctl_time(overlap_end_ms(user), cell));
     }
     ctl_table_end(&table);
 }
@@ -129,6 +153,15 @@ static void json_user(struct nk_json *json, const Norikv__V1__User *user)
     json_prefixes(json, "write", user->write, user->n_write);
     nk_json_name(json, "certificate");
     nk_json_bool(json, user->certificate);
+    nk_json_name(json, "operator");
+    nk_json_bool(json, user->operator_);
+    if (user->token_expires_ms != 0) {
+        ctl_json_number(json, "token_lifetime_ms", user->token_lifetime_ms);
+        ctl_json_number(json, "token_expires_ms", user->token_expires_ms);
+    }
+    if (user->n_previous_tokens > 0) {
+        ctl_json_number(json, "overlap_ends_ms", overlap_end_ms(user));
+    }
 }
 
 static void list_users(struct ctl_admin *command)
@@ -214,13 +247,21 @@ enum ctl_exit ctl_user(int argc, char **argv)
     struct ctl_texts read = {0};
     struct ctl_texts write = {0};
     bool admin = false;
+    bool is_operator = false;
     bool certificate = false;
+    bool no_expiry = false;
+    uint64_t lifetime_ms = 0;
+    uint64_t overlap_ms = 0;
     const struct ctl_option options[] = {
         CTL_COMMON_OPTIONS(&command.common),
         {"--read", CTL_OPTION_TEXTS, &read},
         {"--write", CTL_OPTION_TEXTS, &write},
         {"--admin", CTL_OPTION_FLAG, &admin},
+        {"--operator", CTL_OPTION_FLAG, &is_operator},
         {"--certificate", CTL_OPTION_FLAG, &certificate},
+        {"--lifetime", CTL_OPTION_DURATION, &lifetime_ms},
+        {"--no-expiry", CTL_OPTION_FLAG, &no_expiry},
+        {"--overlap", CTL_OPTION_DURATION, &overlap_ms},
     };
     if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 1, 2)) {
         return ctl_admin_end(&command);
@@ -229,17 +270,25 @@ enum ctl_exit ctl_user(int argc, char **argv)
     for (size_t i = 0; i < NK_COUNT_OF(verbs) && command.argument_count == 2; i++) {
         verb = strcmp(verbs[i].name, argv[0]) == 0 ? &verbs[i] : verb;
     }
+    int credential_options = certificate + no_expiry + (lifetime_ms != 0);
     static const char *const subcommands[] = {"list", "add", "set", "rotate", "remove", NULL};
     if (!ctl_is_subcommand(argv[0], subcommands)) {
         command.exit = ctl_fail_subcommand(command.name, argv[0], subcommands);
     } else if (verb == NULL && (command.argument_count > 1 || strcmp(argv[0], "list") != 0)) {
         ctl_admin_usage_error(&command,
                               "expected list, add NAME, set NAME, rotate NAME or remove NAME");
-    } else if ((admin || read.count + write.count > 0) &&
+    } else if ((admin || is_operator || read.count + write.count > 0) &&
                (verb == NULL || !verb->has_permissions)) {
-        ctl_admin_usage_error(&command, "--read, --write and --admin apply only to add and set");
-    } else if (certificate && (verb == NULL || !verb->has_credentials)) {
-        ctl_admin_usage_error(&command, "--certificate applies only to add and rotate");
+        ctl_admin_usage_error(&command,
+                              "--read, --write, --operator and --admin apply only to add and set");
+    } else if (credential_options > 0 && (verb == NULL || !verb->has_credentials)) {
+        ctl_admin_usage_error(
+            &command, "--certificate, --lifetime and --no-expiry apply only to add and rotate");
+    } else if (credential_options > 1) {
+        ctl_admin_usage_error(&command,
+                              "--certificate, --lifetime and --no-expiry are mutually exclusive");
+    } else if (overlap_ms != 0 && strcmp(argv[0], "rotate") != 0) {
+        ctl_admin_usage_error(&command, "--overlap applies only to rotate");
     } else if (verb == NULL) {
         list_users(&command);
     } else {
@@ -250,7 +299,10 @@ enum ctl_exit ctl_user(int argc, char **argv)
         Norikv__V1__User request = NORIKV__V1__USER__INIT;
         request.name = argv[1];
         request.admin = admin;
+        request.operator_ = is_operator;
         request.certificate = certificate;
+        request.token_lifetime_ms = no_expiry ? UINT64_MAX : lifetime_ms;
+        request.overlap_ms = overlap_ms;
         request.read = reads;
         request.n_read = read.count;
         request.write = writes;

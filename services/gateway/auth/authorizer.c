@@ -10,18 +10,22 @@
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "proto/norikv/v1/kv.pb-c.h"
+#include "services/gateway/auth/audit_action.h"
 #include "services/gateway/auth/users.h"
 #include "proto/wire.h"
 
 /* The key range in a Restore request. A restore without a range also replaces the users. */
-#define RESTORE_RANGE_FIELD 4
-#define ACTION_SIZE         ((size_t)160)
+#define RESTORE_RANGE_FIELD     4
+
+/* The interval at which the metrics of expiring tokens are updated. */
+#define TOKEN_COUNT_INTERVAL_US NK_US_PER_SEC
 
 static const char *const actions[] = {
     [GATEWAY_PERMISSION_VIEW] = "view the cluster",
     [GATEWAY_PERMISSION_READ] = "read this key",
     [GATEWAY_PERMISSION_WRITE] = "write this key",
     [GATEWAY_PERMISSION_READ_WRITE] = "both read and write this key",
+    [GATEWAY_PERMISSION_OPERATE] = "operate the cluster",
     [GATEWAY_PERMISSION_ADMIN] = "administer the cluster",
     [GATEWAY_PERMISSION_MANAGE_USERS] = "administer users",
 };
@@ -38,6 +42,15 @@ struct gateway_authorizer {
 
     /* Incremented whenever an authorization decision may have changed. */
     uint64_t generation;
+
+    /* The earliest Unix time at which an accepted token or certificate expires, or UINT64_MAX. Any
+     * thread may lower it. */
+    _Atomic uint64_t next_expiry_ms;
+
+    /* The metrics registry points to these gauges. */
+    struct nk_gauge expiring_tokens;
+    struct nk_gauge expired_tokens;
+    uint64_t next_count_us;
 
     /* Whether the user table was up to date at the last tick. */
     bool current;
@@ -67,7 +80,7 @@ struct access_check {
     /* The action to name in a denial, or NULL to describe the permission. */
     const char *denied_action;
 
-    /* Set to the name of the authenticated user. It stays empty if authentication fails. */
+    /* Set to the name of the authenticated user. It stays empty if the user is unknown. */
     char user[NK_USER_NAME_BYTES_MAX + 1];
 };
 
@@ -88,12 +101,28 @@ static void publish_user_table(struct gateway_authorizer *authorizer,
     authorizer->generation++;
 }
 
+static void register_token_gauge(struct nk_registry *registry, const char *state,
+                                 struct nk_gauge *gauge)
+{
+    struct nk_metric metric = {
+        .name = "gateway_user_tokens",
+        .help = "Number of users whose token is expiring or has expired. A token is expiring if it "
+                "is in the last quarter of its lifetime and expires within 14 days. Tokens that "
+                "have been rotated are not counted.",
+        .labels = {{"state", state}},
+    };
+    (void)nk_registry_add_gauge(registry, &metric, gauge);
+}
+
 void gateway_authorizer_open(const struct nk_service_context *context, struct nk_calls *calls,
                              struct gateway_authorizer **out_authorizer)
 {
     struct gateway_authorizer *authorizer = nk_alloc(sizeof *authorizer);
     *authorizer = (struct gateway_authorizer){.context = context, .calls = calls, .generation = 1};
     nk_shared_bytes_init(&authorizer->table);
+    atomic_store(&authorizer->next_expiry_ms, UINT64_MAX);
+    register_token_gauge(context->metrics, "expiring", &authorizer->expiring_tokens);
+    register_token_gauge(context->metrics, "expired", &authorizer->expired_tokens);
     if (context->secret == NULL) {
         publish_user_table(authorizer, NULL, 0);
         atomic_store(&authorizer->fresh_until_us, UINT64_MAX);
@@ -167,8 +196,29 @@ static void handle_users_response(struct nk_call *call, enum nk_err err, const c
     authorizer->poll_in_progress = false;
 }
 
+static void update_token_gauges(struct gateway_authorizer *authorizer, uint64_t wall_ms)
+{
+    struct nk_shared_bytes_block *block;
+    struct gateway_token_counts counts =
+        gateway_users_count_tokens(nk_shared_bytes_ref(&authorizer->table, &block), wall_ms);
+    nk_shared_bytes_release(block);
+    nk_gauge_set(&authorizer->expiring_tokens, (int64_t)counts.expiring);
+    nk_gauge_set(&authorizer->expired_tokens, (int64_t)counts.expired);
+}
+
 uint64_t gateway_authorizer_tick(struct gateway_authorizer *authorizer, uint64_t now_us)
 {
+    /* The new generation causes all open streams to be authorized again, which lowers
+     * `next_expiry_ms` to the earliest expiration among the remaining streams. */
+    uint64_t wall_ms = nk_wall_ms(&authorizer->context->env->clock);
+    if (wall_ms >= atomic_load(&authorizer->next_expiry_ms)) {
+        atomic_store(&authorizer->next_expiry_ms, UINT64_MAX);
+        authorizer->generation++;
+    }
+    if (now_us >= authorizer->next_count_us && !gateway_authorizer_is_loading(authorizer)) {
+        authorizer->next_count_us = now_us + TOKEN_COUNT_INTERVAL_US;
+        update_token_gauges(authorizer, wall_ms);
+    }
     bool current = now_us < atomic_load(&authorizer->fresh_until_us);
     authorizer->generation += current != authorizer->current;
     authorizer->current = current;
@@ -260,15 +310,38 @@ static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
                        text);
 }
 
+/* Returns whether a credential with this expiration time, or 0 for none, is still valid. If it is
+ * valid, schedules a new generation for the time at which it expires. Thread-safe. */
+static bool accept_until(struct gateway_authorizer *authorizer, uint64_t expires_ms)
+{
+    if (expires_ms == 0) {
+        return true;
+    }
+    if (nk_wall_ms(&authorizer->context->env->clock) >= expires_ms) {
+        return false;
+    }
+    uint64_t next_ms = atomic_load(&authorizer->next_expiry_ms);
+    while (expires_ms < next_ms &&
+           !atomic_compare_exchange_weak(&authorizer->next_expiry_ms, &next_ms, expires_ms)) {
+    }
+    return true;
+}
+
 /* Identifies the caller. On success, the identity must be released. */
-static enum nk_err authenticate(struct gateway_authorizer *authorizer,
-                                const struct access_check *check,
+static enum nk_err authenticate(struct gateway_authorizer *authorizer, struct access_check *check,
                                 struct gateway_identity *out_identity, struct nk_text *text)
 {
     static const struct gateway_user root = {.name = NK_USER_ROOT, .admin = true};
     static const struct gateway_user secret_user = {.name = NK_USER_SECRET, .admin = true};
     static const struct gateway_caller anonymous_caller;
     const struct nk_service_context *context = authorizer->context;
+
+    /* The certificate admits the client to the port, so it must be valid even if the client sends a
+     * token or the cluster has no users. */
+    if (!accept_until(authorizer, check->caller->certificate_expires_ms)) {
+        return deny_access(authorizer, check, NK_UNAUTHENTICATED,
+                           "the client certificate has expired", text);
+    }
     const struct gateway_caller *caller =
         context->secret != NULL ? check->caller : &anonymous_caller;
     if (caller->token[0] != '\0') {
@@ -308,6 +381,14 @@ static enum nk_err authenticate(struct gateway_authorizer *authorizer,
         nk_shared_bytes_release(block);
         enum nk_err err = deny_access(authorizer, check, NK_UNAUTHENTICATED, "unknown token", text);
         nk_text_add(text, "; use a token that was issued by this cluster and has not been rotated");
+        return err;
+    }
+    if (!accept_until(authorizer, user->expires_ms)) {
+        memcpy(check->user, user->name, sizeof check->user);
+        nk_shared_bytes_release(block);
+        enum nk_err err =
+            deny_access(authorizer, check, NK_UNAUTHENTICATED, "the token has expired", text);
+        nk_text_add(text, "; an administrator can issue a new token with norikvctl user rotate");
         return err;
     }
     *out_identity =
@@ -385,86 +466,34 @@ enum nk_err gateway_authorizer_check_range(struct gateway_authorizer *authorizer
 
 /* ---- Requests ---- */
 
-static void append_audit_field(struct nk_text *text, const char *label,
-                               const struct wire_field *field)
+/* Returns the permission that an Admin call requires. */
+static enum gateway_permission required_permission(const struct gateway_authorizer *authorizer,
+                                                   const struct gateway_request *request)
 {
-    nk_text_add(text, label);
-    if (field->type == WIRE_BYTES) {
-        nk_text_add_escaped(
-            text, nk_bytes_of(field->bytes.data, nk_min_size(field->bytes.size, ACTION_SIZE)));
-    } else {
-        nk_text_add_u64(text, field->value);
-    }
-}
-
-/* The audited fields of User and RecoverRequest, indexed by field number. */
-static const char *const user_labels[] = {[2] = " admin=", [3] = " read=", [4] = " write="};
-static const char *const recover_labels[] = {
-    [1] = " lost=", [2] = " confirm=", [3] = " discard_corrupt="};
-
-/* Appends every occurrence of the fields that have a label. */
-static void append_labeled_fields(struct nk_bytes message, const char *const *labels, size_t count,
-                                  struct nk_text *text)
-{
-    for (uint32_t number = 1; number < count; number++) {
-        size_t position = 0;
-        struct wire_field field;
-        while (labels[number] != NULL && wire_next(message, &position, &field) == NK_OK) {
-            if (field.number == number) {
-                append_audit_field(text, labels[number], &field);
-            }
-        }
-    }
-}
-
-/* Formats a call for the audit log, such as "AddUser alice admin=1" or "FlushShard 3", and
- * determines the permission that the call requires. If a field is repeated, its last value is used.
- * Returns false if the message is malformed, because the admin process might then act on a
- * different user or shard than the audit log records. */
-static bool describe_admin_call(const struct gateway_authorizer *authorizer,
-                                const struct gateway_request *request,
-                                enum gateway_permission *out_permission, struct nk_text *text)
-{
-    const struct gateway_operation *operation = gateway_operation_of(request->op);
+    bool restores_users = request->op == GATEWAY_OP_RESTORE && authorizer->context->secret != NULL;
     size_t position = 0;
     struct wire_field field;
-    struct wire_field subject = {.number = 0};
-    bool has_range = false;
-    enum nk_err err;
-    while ((err = wire_next(request->message, &position, &field)) == NK_OK) {
-        subject = field.number == operation->audit_field ? field : subject;
-        has_range |= field.number == RESTORE_RANGE_FIELD;
+    while (restores_users && wire_next(request->message, &position, &field) == NK_OK) {
+        restores_users = field.number != RESTORE_RANGE_FIELD;
     }
-    nk_text_add(text, operation->name);
-    /* Protobuf omits a field whose value is 0, so a call about shard 0 has no subject field. */
-    bool names_shard = strstr(operation->name, "Shard") != NULL;
-    if (subject.number != 0 || names_shard) {
-        append_audit_field(text, " ", &subject);
-    }
-    if (operation->permission == GATEWAY_PERMISSION_MANAGE_USERS) {
-        append_labeled_fields(request->message, user_labels, NK_COUNT_OF(user_labels), text);
-    } else if (request->op == GATEWAY_OP_RECOVER) {
-        append_labeled_fields(request->message, recover_labels, NK_COUNT_OF(recover_labels), text);
-    }
-    bool restores_users =
-        request->op == GATEWAY_OP_RESTORE && !has_range && authorizer->context->secret != NULL;
-    *out_permission = restores_users ? GATEWAY_PERMISSION_MANAGE_USERS : operation->permission;
-    return err == NK_NOT_FOUND;
+    return restores_users ? GATEWAY_PERMISSION_MANAGE_USERS
+                          : gateway_operation_of(request->op)->permission;
 }
 
 enum nk_err gateway_authorizer_check_admin(struct gateway_authorizer *authorizer,
                                            struct gateway_request *request, struct nk_text *text)
 {
-    char action[ACTION_SIZE];
-    struct nk_text message;
-    nk_text_init(&message, action, sizeof action);
     struct access_check check = {.caller = &request->caller,
+                                 .permission = required_permission(authorizer, request),
                                  .action = gateway_operation_of(request->op)->name};
-    bool well_formed = describe_admin_call(authorizer, request, &check.permission, &message);
     enum nk_err err = authenticate_and_authorize(authorizer, &check, text);
-    if (err == NK_OK && !well_formed) {
+    if (err != NK_OK) {
+        return err;
+    }
+    struct nk_buf action = {0};
+    if (!audit_action_format(request->op, request->message, &action)) {
         nk_text_add(text, "the request is malformed");
-        return NK_INVALID;
+        err = NK_INVALID;
     }
 
     /* Status queries are not audited, like other requests that only view the cluster. */
@@ -475,8 +504,9 @@ enum nk_err gateway_authorizer_check_admin(struct gateway_authorizer *authorizer
                  &(struct nk_audit_event){.check = NK_AUDIT_ALLOWED,
                                           .user = check.user,
                                           .address = request->caller.address,
-                                          .action = action});
+                                          .action = (const char *)action.data});
     }
+    nk_buf_deinit(&action);
     return err;
 }
 

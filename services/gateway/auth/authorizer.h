@@ -33,7 +33,9 @@ void gateway_authorizer_open(const struct nk_service_context *context, struct nk
 /* Frees the authorizer and sets *authorizer to NULL. The caller must close `calls` first. */
 void gateway_authorizer_close(struct gateway_authorizer **authorizer);
 
-/* Returns a number that increases whenever an authorization decision may have changed. */
+/* Returns a number that increases whenever an authorization decision may have changed. This
+ * includes the first tick after the expiration of a token or certificate that has been accepted
+ * since the previous increase. Open streams must then be authorized again. */
 uint64_t gateway_authorizer_generation(const struct gateway_authorizer *authorizer);
 
 /* Returns whether the user list was loaded and not stale at the last tick. */

@@ -6,6 +6,11 @@
 #include "common/base/codec.h"
 #include "common/registry/users.h"
 
+/* A token is reported as expiring for this long, but for at most a fraction of its lifetime, so
+ * that short-lived tokens are not reported permanently. */
+#define EXPIRING_MS_MAX           ((uint64_t)14 * 24 * 3600 * NK_MS_PER_SEC)
+#define EXPIRING_LIFETIME_DIVISOR 4
+
 /* The header of the table. The grants are stored after the users. */
 struct table {
     size_t count;
@@ -44,16 +49,48 @@ static void set_permissions(struct gateway_user *user, const Norikv__V1__User *m
                             struct nk_buf *grants)
 {
     user->admin = message->admin;
+    user->is_operator = message->operator_;
     user->grants_offset = (uint32_t)grants->size;
     add_grants(GATEWAY_PERMISSION_READ, message->read, message->n_read, grants);
     add_grants(GATEWAY_PERMISSION_WRITE, message->write, message->n_write, grants);
     user->grants_bytes = (uint32_t)grants->size - user->grants_offset;
 }
 
+static void set_token(struct gateway_user *user, const Norikv__V1__User *message)
+{
+    memcpy(user->credential, message->token_sha256.data, NK_TOKEN_HASH_BYTES);
+    user->expires_ms = message->token_expires_ms;
+    if (user->expires_ms != 0) {
+        uint64_t expiring_ms =
+            nk_min_u64(EXPIRING_MS_MAX, message->token_lifetime_ms / EXPIRING_LIFETIME_DIVISOR);
+        user->expiring_from_ms = user->expires_ms - nk_min_u64(expiring_ms, user->expires_ms - 1);
+    }
+}
+
+/* Adds a copy of `user` for each previous token. The copies share the user's grants. */
+static void add_previous_tokens(struct table *table, const struct gateway_user *user,
+                                const Norikv__V1__User *message)
+{
+    for (size_t i = 0; i < message->n_previous_tokens; i++) {
+        const Norikv__V1__PreviousToken *token = message->previous_tokens[i];
+        if (token->token_sha256.len == NK_TOKEN_HASH_BYTES && token->expires_ms != 0) {
+            struct gateway_user *copy = &table->users[table->count++];
+            *copy = *user;
+            memcpy(copy->credential, token->token_sha256.data, NK_TOKEN_HASH_BYTES);
+            copy->expires_ms = token->expires_ms;
+            copy->expiring_from_ms = 0;
+        }
+    }
+}
+
 void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool required,
                          struct nk_buf *out)
 {
-    size_t size = sizeof(struct table) + (count + 1) * sizeof(struct gateway_user);
+    size_t capacity = 1 + count;
+    for (size_t i = 0; i < count; i++) {
+        capacity += users[i]->n_previous_tokens;
+    }
+    size_t size = sizeof(struct table) + capacity * sizeof(struct gateway_user);
     struct table *table = memset(nk_buf_extend(out, size), 0, size);
     struct nk_buf grants = {0};
     table->users[table->count++] =
@@ -71,14 +108,15 @@ void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool requ
             if (message->certificate) {
                 hash_certificate(message->name, user->credential);
             } else {
-                memcpy(user->credential, message->token_sha256.data, NK_TOKEN_HASH_BYTES);
+                set_token(user, message);
             }
             set_permissions(user, message, &grants);
+            add_previous_tokens(table, user, message);
         }
     }
     qsort(table->users + 1, table->count - 1, sizeof *table->users, compare_credentials);
     for (size_t i = 0; i < table->count; i++) {
-        table->users[i].grants_offset += (uint32_t)((count + 1 - i) * sizeof *table->users);
+        table->users[i].grants_offset += (uint32_t)((capacity - i) * sizeof *table->users);
     }
     nk_buf_append(out, nk_buf_bytes(&grants));
     nk_buf_deinit(&grants);
@@ -99,6 +137,20 @@ const struct gateway_user *gateway_users_find(struct nk_bytes bytes,
     const struct gateway_user *user =
         bsearch(credential, table->users + 1, table->count - 1, sizeof *user, compare_credentials);
     return user == NULL && caller->token[0] == '\0' ? &table->users[0] : user;
+}
+
+struct gateway_token_counts gateway_users_count_tokens(struct nk_bytes bytes, uint64_t now_ms)
+{
+    const struct table *table = (const void *)bytes.data;
+    struct gateway_token_counts counts = {0};
+    for (size_t i = 0; i < table->count; i++) {
+        const struct gateway_user *user = &table->users[i];
+        if (user->expiring_from_ms != 0 && now_ms >= user->expiring_from_ms) {
+            counts.expiring += now_ms < user->expires_ms;
+            counts.expired += now_ms >= user->expires_ms;
+        }
+    }
+    return counts;
 }
 
 /* Finds a grant that includes `key`. The returned prefix points into the table. */
@@ -123,13 +175,15 @@ bool gateway_user_has_permission(const struct gateway_user *user,
     struct nk_bytes prefix;
     switch (permission) {
     case GATEWAY_PERMISSION_VIEW:
-        return !user->anonymous || user->admin || user->grants_bytes > 0;
+        return !user->anonymous || user->admin || user->is_operator || user->grants_bytes > 0;
     case GATEWAY_PERMISSION_READ:
     case GATEWAY_PERMISSION_WRITE:
         return user->admin || find_grant(user, permission, key, &prefix);
     case GATEWAY_PERMISSION_READ_WRITE:
         return user->admin || (find_grant(user, GATEWAY_PERMISSION_READ, key, &prefix) &&
                                find_grant(user, GATEWAY_PERMISSION_WRITE, key, &prefix));
+    case GATEWAY_PERMISSION_OPERATE:
+        return user->admin || user->is_operator;
     case GATEWAY_PERMISSION_ADMIN:
         return user->admin;
     case GATEWAY_PERMISSION_MANAGE_USERS:

@@ -7,12 +7,21 @@
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/gateway/request/request.h"
 
+/* One credential of a user. During the overlap of a rotation, a user has several entries. */
 struct gateway_user {
     /* The hash of the token or certificate name. The table is sorted by this field. */
     uint8_t credential[NK_TOKEN_HASH_BYTES];
     char name[NK_USER_NAME_BYTES_MAX + 1];
     bool admin;
+    bool is_operator;
     bool anonymous;
+
+    /* The Unix time at which the token expires, or 0 if it does not expire. */
+    uint64_t expires_ms;
+
+    /* The Unix time from which the token is reported as expiring. It is 0 if the token does not
+     * expire or has been replaced. */
+    uint64_t expiring_from_ms;
 
     /* The offset of the grants from the start of this struct. Each grant is a u8 permission, a u16
      * size and a key prefix. */
@@ -27,9 +36,19 @@ void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool requ
                          struct nk_buf *out);
 
 /* Returns the user that has the caller's token, or NULL if the token is unknown. Without a token,
- * returns the user named by the certificate, or else the anonymous user. */
+ * returns the user named by the certificate, or else the anonymous user. The caller must check
+ * `expires_ms`. */
 const struct gateway_user *gateway_users_find(struct nk_bytes table,
                                               const struct gateway_caller *caller);
+
+/* The numbers of users whose current token needs to be rotated. */
+struct gateway_token_counts {
+    /* The token is in the last quarter of its lifetime, and expires within 14 days. */
+    size_t expiring;
+    size_t expired;
+};
+
+struct gateway_token_counts gateway_users_count_tokens(struct nk_bytes table, uint64_t now_ms);
 
 /* Returns whether the user has a permission. `key` applies only to reads and writes. */
 bool gateway_user_has_permission(const struct gateway_user *user,

@@ -42,6 +42,7 @@ void http_call_read_caller(struct nk_http_exchange *exchange, struct gateway_cal
     if (exchange->certificate_name != NULL) {
         (void)snprintf(out_caller->certificate_name, sizeof out_caller->certificate_name, "%s",
                        exchange->certificate_name);
+        out_caller->certificate_expires_ms = exchange->certificate_expires_ms;
     }
 }
 

@@ -36,7 +36,7 @@ static bool authorize_server_route(void *gateway, struct nk_http_exchange *excha
     struct gateway_caller caller;
     http_call_read_caller(exchange, &caller);
     enum gateway_permission permission = strcmp(exchange->path, "/settings") == 0
-                                             ? GATEWAY_PERMISSION_ADMIN
+                                             ? GATEWAY_PERMISSION_OPERATE
                                              : GATEWAY_PERMISSION_VIEW;
     return !gateway_must_wait(gateway, &caller) &&
            http_call_authorize(gateway, exchange, permission, (struct nk_bytes){0});

@@ -19,5 +19,6 @@ const struct gateway_operation *gateway_operation_of(enum gateway_op op)
 bool gateway_op_is_admin(enum gateway_op op)
 {
     enum gateway_permission permission = gateway_operation_of(op)->permission;
-    return permission == GATEWAY_PERMISSION_ADMIN || permission == GATEWAY_PERMISSION_MANAGE_USERS;
+    return permission == GATEWAY_PERMISSION_OPERATE || permission == GATEWAY_PERMISSION_ADMIN ||
+           permission == GATEWAY_PERMISSION_MANAGE_USERS;
 }

@@ -17,6 +17,10 @@ enum gateway_permission {
 
     /* Requires both read and write permission for the key. */
     GATEWAY_PERMISSION_READ_WRITE,
+
+    /* Requires an operator or an administrator. An operation with this permission must not reveal
+     * or change keys or users, delete backups, or select a backup target. */
+    GATEWAY_PERMISSION_OPERATE,
     GATEWAY_PERMISSION_ADMIN,
 
     /* Requires an administrator other than the anonymous user. */
@@ -181,19 +185,19 @@ struct gateway_operation {
     /* The HTTP frontend submits this operation for a page that must wait for the user list. */ \
     ROW(AUTHORIZE_VIEW, VIEW, IDEMPOTENT, AUTHORIZER, .routing = GATEWAY_ROUTE_NONE) \
     \
-    ROW(TRANSFER, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, TransferShard), \
+    ROW(TRANSFER, OPERATE, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, TransferShard), \
         .validation = GATEWAY_VALIDATE_TRANSFER, .routing = GATEWAY_ROUTE_SHARD, \
         GATEWAY_SHARD_OP(TRANSFER), .audit_field = 1) \
-    ROW(TRANSFER_NODE, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, TransferNode), \
+    ROW(TRANSFER_NODE, OPERATE, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, TransferNode), \
         .validation = GATEWAY_VALIDATE_NODE, .routing = GATEWAY_ROUTE_ANY, \
         GATEWAY_SHARD_OP(TRANSFER_NODE), .audit_field = 1) \
-    ROW(REMOVE_NODE, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, RemoveNode), \
+    ROW(REMOVE_NODE, OPERATE, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, RemoveNode), \
         .validation = GATEWAY_VALIDATE_NODE, .routing = GATEWAY_ROUTE_ANY, \
         GATEWAY_SHARD_OP(REMOVE_NODE), .audit_field = 1) \
-    ROW(OK_TO_STOP, ADMIN, IDEMPOTENT, OK_TO_STOP, GATEWAY_METHOD(Admin, OkToStop)) \
+    ROW(OK_TO_STOP, OPERATE, IDEMPOTENT, OK_TO_STOP, GATEWAY_METHOD(Admin, OkToStop)) \
     \
-    ROW(DECOMMISSION_NODE, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, DecommissionNode), \
-        .validation = GATEWAY_VALIDATE_NODE, \
+    ROW(DECOMMISSION_NODE, OPERATE, IDEMPOTENT, DISPATCHER, \
+        GATEWAY_METHOD(Admin, DecommissionNode), .validation = GATEWAY_VALIDATE_NODE, \
         .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(DECOMMISSION_NODE), .audit_field = 1) \
     ROW(SET_REPLICATION_FACTOR, ADMIN, IDEMPOTENT, DISPATCHER, \
         GATEWAY_METHOD(Admin, SetReplicationFactor), \
@@ -201,7 +205,7 @@ struct gateway_operation {
     ROW(SET_IDEMPOTENCY_TTL, ADMIN, IDEMPOTENT, DISPATCHER, \
         GATEWAY_METHOD(Admin, SetIdempotencyTtl), \
         .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(SET_IDEMPOTENCY_TTL), .audit_field = 1) \
-    ROW(PAUSE_PLACEMENT, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, PausePlacement), \
+    ROW(PAUSE_PLACEMENT, OPERATE, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, PausePlacement), \
         .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(PAUSE_PLACEMENT), .audit_field = 1) \
     ROW(GET_PLACEMENT, VIEW, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, GetPlacement)) \
     ROW(RECOVER, ADMIN, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, Recover)) \
@@ -209,14 +213,14 @@ struct gateway_operation {
         .validation = GATEWAY_VALIDATE_ACCEPT, .routing = GATEWAY_ROUTE_SHARD, \
         GATEWAY_SHARD_OP(ACCEPT), .audit_field = 1) \
     \
-    ROW(SNAPSHOT_SHARD, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+    ROW(SNAPSHOT_SHARD, OPERATE, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, SnapshotShard), .audit_field = 1) \
-    ROW(CREATE_BACKUP, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+    ROW(CREATE_BACKUP, OPERATE, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, CreateBackup), .audit_field = 2) \
-    ROW(LIST_BACKUPS, ADMIN, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, ListBackups)) \
-    ROW(DESCRIBE_BACKUP, ADMIN, IDEMPOTENT, ADMIN_PROXY, \
+    ROW(LIST_BACKUPS, OPERATE, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, ListBackups)) \
+    ROW(DESCRIBE_BACKUP, OPERATE, IDEMPOTENT, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, DescribeBackup), .audit_field = 2) \
-    ROW(VERIFY_BACKUP, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+    ROW(VERIFY_BACKUP, OPERATE, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, VerifyBackup), .audit_field = 2) \
     ROW(DELETE_BACKUP, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, DeleteBackup), .audit_field = 2) \
@@ -226,20 +230,20 @@ struct gateway_operation {
     ROW(RESTORE, ADMIN, NEEDS_KEY, ADMIN_PROXY, GATEWAY_METHOD(Admin, Restore), .audit_field = 2) \
     ROW(RESTORE_SHARDS, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, RestoreShards), .audit_field = 2) \
-    ROW(FLUSH_SHARD, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+    ROW(FLUSH_SHARD, OPERATE, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, FlushShard), .audit_field = 1) \
-    ROW(COMPACT_SHARD, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+    ROW(COMPACT_SHARD, OPERATE, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, CompactShard), .audit_field = 1) \
-    ROW(GET_OPERATION, ADMIN, IDEMPOTENT, ADMIN_PROXY, \
+    ROW(GET_OPERATION, OPERATE, IDEMPOTENT, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, GetOperation), .audit_field = 1) \
-    ROW(LIST_OPERATIONS, ADMIN, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, ListOperations)) \
+    ROW(LIST_OPERATIONS, OPERATE, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, ListOperations)) \
     ROW(CANCEL_OPERATION, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, CancelOperation), .audit_field = 1) \
     ROW(PUT_SCHEDULE, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, PutSchedule), .audit_field = 1) \
     ROW(DELETE_SCHEDULE, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, DeleteSchedule), .audit_field = 1) \
-    ROW(LIST_SCHEDULES, ADMIN, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, ListSchedules)) \
+    ROW(LIST_SCHEDULES, OPERATE, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, ListSchedules)) \
     ROW(ADD_USER, MANAGE_USERS, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, AddUser), .audit_field = 1) \
     ROW(SET_USER, MANAGE_USERS, NEEDS_KEY, ADMIN_PROXY, \

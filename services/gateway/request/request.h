@@ -24,6 +24,9 @@ struct gateway_caller {
 
     /* The name in a valid client certificate, or empty. */
     char certificate_name[NK_USER_NAME_BYTES_MAX + 1];
+
+    /* The Unix time at which the client certificate expires, or 0 if there is no certificate. */
+    uint64_t certificate_expires_ms;
 };
 
 /* The state of a request or watch that is waiting for the user list (auth/wait_queue.h). */

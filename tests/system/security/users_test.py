@@ -155,15 +155,19 @@ class Commands(UsersTest):
         token = self.keys.user(node, "add", "shop", "--read", "a", "--read", "", "--write", "a\tb")
         self.assertRegex(token, "^nk_[0-9a-f]{64}$")
         self.assertEqual([line.split() for line in self.keys.user(node, "list").splitlines()],
-                         [["NAME", "CREDENTIAL", "ADMIN", "READS", "WRITES"],
-                          ["anonymous", "none", "yes", "all", "all"],
-                          ["shop", "token", "no", '"a"', '""', r'"a\x09b"']])
+                         ["NAME CREDENTIAL ROLE READS WRITES EXPIRES OVERLAP ENDS".split(),
+                          ["anonymous", "none", "admin", "all", "all", "-", "-"],
+                          ["shop", "token", "-", '"a"', '""', r'"a\x09b"', "-", "-"]])
         for words, code, text in (
                 (("add", "shop"), 1, "already"), (("add", "anonymous"), 1, "already"),
                 (("add", "root"), 2, "not be root"), (("add", "a b"), 2, "name must"),
                 (("set", "none"), 1, "no such user"), (("rotate", "none"), 1, "no such user"),
                 (("remove", "none"), 1, "no such user"), (("rotate", "anonymous"), 2, "has no"),
-                (("list", "--admin"), 2, "apply only"), (("grant", "shop"), 2, "expected")):
+                (("list", "--admin"), 2, "apply only"), (("grant", "shop"), 2, "expected"),
+                (("set", "shop", "--lifetime", "1d"), 2, "apply only"),
+                (("add", "a", "--overlap", "1d"), 2, "applies only"),
+                (("add", "a", "--lifetime", "1d", "--certificate"), 2, "mutually exclusive"),
+                (("add", "a", "--lifetime", "36501d"), 2, "must not exceed")):
             self.expect_error(self.keys.ctl(node, "user", *words), code, text)
 
         self.keys.user(node, "remove", "anonymous")
@@ -186,7 +190,8 @@ class Commands(UsersTest):
         self.keys.user(node, "set", "shop", "--read", "b")
         self.wait_for_status(node, rotated["token"], 403)
         self.assertEqual(json.loads(self.keys.user(node, "list", "--json"))["users"][1], {
-            "name": "shop", "admin": False, "read": ["b"], "write": [], "certificate": False})
+            "name": "shop", "admin": False, "read": ["b"], "write": [], "certificate": False,
+            "operator": False})
 
         before = rejections(node, "authorization")
         for _ in range(50):
@@ -201,6 +206,70 @@ class Commands(UsersTest):
         self.assertEqual(sum(line.get("repeated", 1) for line in denied), before + 50)
         self.assertRegex(denied[0]["address"], r"^127\.0\.0\.1:\d+$")
 
+    def test_tokens_expire_and_are_rotated_with_an_overlap(self):
+        node = self.start(*self.keys.secret)
+
+        def change(*words):
+            return json.loads(self.keys.user(node, *words, "--json"))
+
+        def wait_for_expired_tokens(count):
+            harness.wait_for(
+                lambda: node.series("gateway_user_tokens", "gateway", state="expired") == [count],
+                f"{count} expired tokens")
+        expired = change("add", "app", "--read", "a", "--lifetime", "1ms")["token"]
+        wait_for_expired_tokens(1)
+        response = node.http("gateway", "GET", "/kv/a", headers=bearer(expired))
+        self.assertIn(b"the token has expired", response.body)
+        self.assertIn(("app", "the token has expired"),
+                      [(line["user"], line["reason"]) for line in audit(node)])
+
+        first = change("rotate", "app", "--lifetime", "90d", "--overlap", "1h")
+        second = change("rotate", "app", "--overlap", "1h")
+        self.assertEqual(second["token_expires_ms"] - second["overlap_ends_ms"],
+                         (90 * 24 - 1) * 3_600_000)
+        self.wait_for_status(node, second["token"], 404)
+        self.assertEqual([self.get(node, token) for token in (expired, first["token"])], [401, 404])
+        wait_for_expired_tokens(0)
+
+        third = change("rotate", "app", "--no-expiry")
+        self.assertNotIn("token_expires_ms", third)
+        self.wait_for_status(node, third["token"], 404)
+        self.assertEqual([self.get(node, each["token"]) for each in (first, second)], [401, 401])
+
+    def test_an_operator_can_run_the_commands_of_its_role(self):
+        node = self.start(*self.keys.secret, *settings(auth__required="true"))
+        file = self.keys.directory / "operator.token"
+        file.touch(0o600)
+        file.write_text(self.keys.user(node, "add", "ops", "--operator"), "utf-8")
+        self.wait_for_status(node, file.read_text("utf-8"), 403)
+        for words in (("status",), ("backup", "create"), ("backup", "list"), ("operations",),
+                      ("debug-bundle", "--output", self.keys.directory / "bundle.tar")):
+            result = node.ctl(*words, "--token-file", file)
+            self.assertEqual(result.returncode, 0, result)
+        self.expect_error(node.ctl("user", "set", "ops", "--admin", "--token-file", file), 2,
+                          "ops may not administer users")
+
+    def test_audit_log_records_every_grant(self):
+        node = self.start(*self.keys.secret, *settings(auth__admin_token_file=self.keys.root_file))
+        client = self.client(node)
+        self.call(client, self.keys.root, "Admin", "AddUser", name="b", certificate=True)
+        expected = ["AddUser b certificate=1"]
+
+        # The calls differ only after a long prefix, whose characters must be escaped in JSON.
+        for prefix, escaped in ((b"a write=b", r"a\x20write=b"), (b"", "")):
+            self.call(client, self.keys.root, "Admin", "SetUser", name="b", read=[b'"' * 1024] * 4,
+                      write=[prefix])
+            expected.append("SetUser b" + (" read=" + '"' * 1024) * 4 + f" write={escaped}")
+
+        # The admin process decodes this string in the field `admin` as true.
+        client.channel.unary_unary("/norikv.v1.Admin/SetUser")(
+            b"\x0a\1b\x12\1\0", timeout=60, metadata=bearer(self.keys.root).items())
+        expected.append("SetUser b admin=1")
+        actions = collections.defaultdict(str)
+        for line in audit(node):
+            actions[line.get("event", line["action"])] += line["action"]
+        self.assertEqual(list(actions.values()), expected)
+
     def test_audit_log_cannot_be_forged_or_flooded(self):
         node = self.start(*self.keys.secret, *settings(auth__admin_token_file=self.keys.root_file))
         client = self.client(node)
@@ -209,7 +278,8 @@ class Commands(UsersTest):
         for prefix, status in ((b"\x0a\1a\x80\0\0", "INVALID_ARGUMENT"), (b"\x0a\1a", "OK")):
             self.assertEqual(status_of(add, prefix + user.SerializeToString(), timeout=60,
                                        metadata=bearer(self.keys.root).items()), status)
-        self.assertEqual([line["action"] for line in audit(node)], ["AddUser b admin=1"])
+        self.assertEqual([line["action"] for line in audit(node)],
+                         ["AddUser b admin=1 certificate=1"])
         for number in range(300):
             status_of(self.call, client, None, "Admin", "RemoveUser", name=f"x{number}")
         self.assertEqual(status_of(self.call, client, None, "Admin", "Restore", backup_id="x"),
@@ -260,6 +330,7 @@ class Leaks(UsersTest):
             auth__admin_token_file=self.keys.root_file, log__level="debug", backup__target=target,
             auth__metrics_token_file=self.keys.directory / "metrics.token"))
         token = self.keys.user(node, "add", "shop", "--read", "a")
+        self.keys.user(node, "rotate", "shop", "--lifetime", "1d", "--overlap", "1h")
         self.keys.user(node, "remove", "anonymous")
         self.wait_for_status(node, None, 401)
         wrong = "nk_" + os.urandom(32).hex()
@@ -297,6 +368,7 @@ class Leaks(UsersTest):
         new = self.start(*self.keys.secret, *settings(backup__target=target), name="new")
         self.assertEqual(self.keys.ctl(new, "restore", backup).returncode, 0)
         self.assertEqual([self.get(new, each) for each in (None, token)], [401, 200])
+        self.assertEqual(self.keys.user(new, "list", "--json").encode(), places["users"])
 
 
 class Gateways(UsersTest):

@@ -589,3 +589,26 @@ Test(gateway_role, root_does_not_wait_for_the_user_list)
     cr_expect_eq(test_request.request.err, NK_OK);
     close_gateway(&fixture);
 }
+
+/* The gateway has no cluster secret, because certificates do not depend on users. */
+Test(gateway_role, each_watch_ends_when_its_certificate_expires)
+{
+    struct fixture fixture;
+    open_gateway(&fixture);
+    struct subscriber subscribers[3];
+    for (size_t i = 0; i < NK_COUNT_OF(subscribers); i++) {
+        subscribers[i] = (struct subscriber){.watch = {.changed = changed, .closed = closed}};
+        subscribers[i].watch.caller.certificate_expires_ms = fixture.fake.wall_ms + 100 * (i + 1);
+        gateway_watch_open(fixture.role, &subscribers[i].watch);
+    }
+    tick(&fixture);
+    for (size_t i = 0; i < NK_COUNT_OF(subscribers); i++) {
+        fake_env_advance(&fixture.fake, 99);
+        tick(&fixture);
+        cr_expect_eq(subscribers[i].closed, 0, "watch %zu", i);
+        fake_env_advance(&fixture.fake, 1);
+        tick(&fixture);
+        cr_expect_eq(subscribers[i].err, NK_UNAUTHENTICATED, "watch %zu", i);
+    }
+    close_gateway(&fixture);
+}

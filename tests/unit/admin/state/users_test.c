@@ -288,6 +288,107 @@ Test(admin_users, failed_reads_are_retried_with_backoff)
     fake_env_close(&fixture.fake);
 }
 
+/* ---- Token lifetimes and rotation ---- */
+
+static struct admin *load_users(void)
+{
+    memset(&fixture, 0, sizeof fixture);
+    fake_env_open(&fixture.fake);
+    nk_prng_init(&fixture.prng, 1);
+    start_process(&fixture.processes[0]);
+    struct admin *admin = &fixture.processes[0].admin;
+    admin->config = &fixture.fake.config;
+    (void)system_record_refresh(admin->users);
+    (void)system_record_tick(admin->users);
+    deliver_random_message(false);
+    return admin;
+}
+
+static void unload_users(void)
+{
+    crash_process(&fixture.processes[0]);
+    while (fixture.message_count > 0) {
+        deliver_random_message(false);
+    }
+    fake_env_close(&fixture.fake);
+}
+
+/* Calls a method with a token hash that starts with the byte `token`, or with a certificate if
+ * `token` is 0. Checks that the response contains no hashes. */
+static enum nk_err set_credential(users_method *method, const char *name, uint8_t token,
+                                  uint64_t lifetime_ms, uint64_t overlap_ms)
+{
+    uint8_t hash[NK_TOKEN_HASH_BYTES] = {token};
+    Norikv__V1__User request = NORIKV__V1__USER__INIT;
+    request.name = (char *)name;
+    request.certificate = token == 0;
+    request.token_sha256 = (ProtobufCBinaryData){token != 0 ? sizeof hash : 0, hash};
+    request.token_lifetime_ms = lifetime_ms;
+    request.overlap_ms = overlap_ms;
+    char memory[256];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    struct nk_buf response = {0};
+    enum nk_err err = method(&fixture.processes[0].admin, &request, &response, &reason);
+    Norikv__V1__User *user = norikv__v1__user__unpack(NULL, response.size, response.data);
+    cr_expect_eq(user->token_sha256.len, 0);
+    for (size_t i = 0; i < user->n_previous_tokens; i++) {
+        cr_expect_eq(user->previous_tokens[i]->token_sha256.len, 0);
+    }
+    message_free(user);
+    nk_buf_deinit(&response);
+    return err;
+}
+
+Test(admin_users, repeated_calls_and_overlaps_do_not_extend_a_token)
+{
+    Norikv__Internal__V1__UserList *list = users_stored(load_users());
+    uint64_t start_ms = fixture.fake.wall_ms;
+    for (size_t attempt = 0; attempt < 2; attempt++) {
+        cr_assert_eq(set_credential(users_add, "a", 1, 1000, 0), NK_OK);
+        cr_expect_eq(list->users[0]->token_expires_ms, start_ms + 1000);
+        fake_env_advance(&fixture.fake, 100);
+    }
+    for (size_t attempt = 0; attempt < 2; attempt++) {
+        cr_assert_eq(set_credential(users_rotate, "a", 2, 0, 5000), NK_OK);
+        cr_expect_eq(list->users[0]->token_expires_ms, start_ms + 1200);
+        cr_assert_eq(list->users[0]->n_previous_tokens, 1);
+        cr_expect_eq(list->users[0]->previous_tokens[0]->expires_ms, start_ms + 1000);
+        fake_env_advance(&fixture.fake, 100);
+    }
+    cr_assert_eq(set_credential(users_set, "a", 0, 0, 0), NK_OK);
+    cr_expect_eq(list->users[0]->token_expires_ms, start_ms + 1200);
+
+    /* A shorter overlap applies to all earlier tokens. */
+    cr_assert_eq(set_credential(users_rotate, "a", 3, UINT64_MAX, 50), NK_OK);
+    cr_expect_eq(list->users[0]->token_expires_ms, 0);
+    cr_assert_eq(list->users[0]->n_previous_tokens, 2);
+    for (size_t i = 0; i < 2; i++) {
+        cr_expect_eq(list->users[0]->previous_tokens[i]->expires_ms, start_ms + 450);
+    }
+    unload_users();
+}
+
+Test(admin_users, previous_tokens_are_unique_and_limited)
+{
+    Norikv__Internal__V1__UserList *list = users_stored(load_users());
+    cr_assert_eq(set_credential(users_add, "a", 1, 1000, 0), NK_OK);
+    for (uint8_t token = 2; token <= 9; token++) {
+        cr_assert_eq(set_credential(users_rotate, "a", token, 0, 500), NK_OK);
+    }
+    cr_expect_eq(set_credential(users_rotate, "a", 10, 0, 500), NK_CONFLICT);
+    cr_expect_eq(set_credential(users_add, "b", 1, 0, 0), NK_EXISTS);
+    fake_env_advance(&fixture.fake, 500);
+    cr_assert_eq(set_credential(users_rotate, "a", 0, 0, 100), NK_OK);
+    cr_expect_eq(list->users[0]->n_previous_tokens, 1);
+    cr_expect_eq(list->users[0]->token_expires_ms, 0);
+    cr_expect_eq(set_credential(users_rotate, "a", 0, 1000, 0), NK_INVALID);
+    cr_expect_eq(set_credential(users_rotate, "a", 11, 0, 100), NK_CONFLICT);
+    cr_assert_eq(set_credential(users_rotate, "a", 11, 0, 0), NK_OK);
+    cr_expect_eq(list->users[0]->n_previous_tokens, 0);
+    unload_users();
+}
+
 /* ---- Restores ---- */
 
 #define RESTORE_STAGE_OPEN 4

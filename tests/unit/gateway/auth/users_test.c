@@ -1,4 +1,5 @@
-/* Tests the authorization of key ranges against the authorization of single keys. */
+/* Tests the authorization of key ranges against the authorization of single keys, and the counting
+ * of expiring tokens. */
 
 #include <criterion/criterion.h>
 
@@ -66,4 +67,38 @@ Test(gateway_users, a_range_is_allowed_if_and_only_if_each_of_its_keys_is)
         nk_buf_deinit(&table);
     }
     cr_expect_gt(allowed_count, 1000);
+}
+
+Test(gateway_users, a_token_is_expiring_for_a_quarter_of_its_lifetime_and_at_most_14_days)
+{
+    const uint64_t day_ms = (uint64_t)24 * 3600 * 1000;
+    static const struct {
+        uint64_t lifetime_days;
+        uint64_t expiring_days;
+    } cases[] = {{4, 1}, {365, 14}};
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        uint8_t hashes[2][NK_TOKEN_HASH_BYTES] = {{1}, {2}};
+        Norikv__V1__PreviousToken previous = NORIKV__V1__PREVIOUS_TOKEN__INIT;
+        previous.token_sha256 = (ProtobufCBinaryData){NK_TOKEN_HASH_BYTES, hashes[0]};
+        previous.expires_ms = 1;
+        Norikv__V1__User user = NORIKV__V1__USER__INIT;
+        user.name = (char *)"u";
+        user.token_sha256 = (ProtobufCBinaryData){NK_TOKEN_HASH_BYTES, hashes[1]};
+        user.token_lifetime_ms = cases[i].lifetime_days * day_ms;
+        user.token_expires_ms = 1000 * day_ms;
+        user.previous_tokens = (Norikv__V1__PreviousToken *[]){&previous};
+        user.n_previous_tokens = 1;
+        struct nk_buf table = {0};
+        gateway_users_build((Norikv__V1__User *[]){&user}, 1, true, &table);
+        uint64_t from_ms = user.token_expires_ms - cases[i].expiring_days * day_ms;
+        const uint64_t times_ms[] = {from_ms - 1, from_ms, user.token_expires_ms - 1,
+                                     user.token_expires_ms};
+        for (size_t k = 0; k < NK_COUNT_OF(times_ms); k++) {
+            struct gateway_token_counts counts =
+                gateway_users_count_tokens(nk_buf_bytes(&table), times_ms[k]);
+            cr_expect_eq(counts.expiring, (size_t)(k == 1 || k == 2), "case %zu, time %zu", i, k);
+            cr_expect_eq(counts.expired, (size_t)(k == 3), "case %zu, time %zu", i, k);
+        }
+        nk_buf_deinit(&table);
+    }
 }

@@ -1,0 +1,110 @@
+#include "services/gateway/auth/audit_action.h"
+
+#include <inttypes.h>
+
+#include "common/base/units.h"
+#include "proto/norikv/v1/admin.pb-c.h"
+#include "proto/wire.h"
+
+/* Longer subjects are truncated. No valid name or ID is this long, so such a call has no effect. */
+#define SUBJECT_BYTES_MAX ((size_t)160)
+
+static void append_bytes(struct nk_buf *out, const char *label, struct nk_bytes value)
+{
+    nk_buf_append_string(out, label);
+    for (size_t i = 0; i < value.size; i++) {
+        uint8_t byte = value.data[i];
+        if (byte > ' ' && byte <= '~' && byte != '\\') {
+            nk_buf_append_u8(out, byte);
+        } else {
+            nk_buf_printf(out, "\\x%02x", byte);
+        }
+    }
+}
+
+/* Appends a number unless it is 0. */
+static void append_number(struct nk_buf *out, const char *label, uint64_t value)
+{
+    if (value != 0) {
+        nk_buf_printf(out, "%s%" PRIu64, label, value);
+    }
+}
+
+/* Appends the field that identifies the subject of the call. If the field is repeated, its last
+ * value is used. Returns false if the message is malformed. */
+static bool append_subject(const struct gateway_operation *operation, struct nk_bytes message,
+                           struct nk_buf *out)
+{
+    size_t position = 0;
+    struct wire_field field;
+    struct wire_field subject = {.number = 0};
+    enum nk_err err;
+    while ((err = wire_next(message, &position, &field)) == NK_OK) {
+        subject = field.number == operation->audit_field ? field : subject;
+    }
+
+    /* Protobuf omits a field whose value is 0, so a call about shard 0 has no subject field. */
+    bool names_shard = strstr(operation->name, "Shard") != NULL;
+    if (subject.type == WIRE_BYTES) {
+        size_t size = nk_min_size(subject.bytes.size, SUBJECT_BYTES_MAX);
+        append_bytes(out, " ", nk_bytes_of(subject.bytes.data, size));
+        nk_buf_append_string(out, size < subject.bytes.size ? "..." : "");
+    } else if (subject.number != 0 || names_shard) {
+        nk_buf_printf(out, " %" PRIu64, subject.value);
+    }
+    return err == NK_NOT_FOUND;
+}
+
+/* The next two functions decode the message with the same parser as the admin process, because that
+ * parser also accepts unusual encodings, such as a boolean with the wire type of a string. They
+ * return false if the message is malformed. */
+static bool append_user(struct nk_bytes message, struct nk_buf *out)
+{
+    Norikv__V1__User *user = norikv__v1__user__unpack(NULL, message.size, message.data);
+    if (user == NULL) {
+        return false;
+    }
+    append_number(out, " admin=", user->admin != 0);
+    append_number(out, " operator=", user->operator_ != 0);
+    append_number(out, " certificate=", user->certificate != 0);
+    append_number(out, " token_lifetime_ms=", user->token_lifetime_ms);
+    append_number(out, " overlap_ms=", user->overlap_ms);
+    for (size_t i = 0; i < user->n_read; i++) {
+        append_bytes(out, " read=", nk_bytes_of(user->read[i].data, user->read[i].len));
+    }
+    for (size_t i = 0; i < user->n_write; i++) {
+        append_bytes(out, " write=", nk_bytes_of(user->write[i].data, user->write[i].len));
+    }
+    norikv__v1__user__free_unpacked(user, NULL);
+    return true;
+}
+
+static bool append_recovery(struct nk_bytes message, struct nk_buf *out)
+{
+    Norikv__V1__RecoverRequest *request =
+        norikv__v1__recover_request__unpack(NULL, message.size, message.data);
+    if (request == NULL) {
+        return false;
+    }
+    for (size_t i = 0; i < request->n_lost_nodes; i++) {
+        append_bytes(out, " lost=", nk_bytes_of_string(request->lost_nodes[i]));
+    }
+    append_number(out, " confirm=", request->confirm != 0);
+    append_number(out, " discard_corrupt=", request->discard_corrupt != 0);
+    norikv__v1__recover_request__free_unpacked(request, NULL);
+    return true;
+}
+
+bool audit_action_format(enum gateway_op op, struct nk_bytes message, struct nk_buf *out)
+{
+    const struct gateway_operation *operation = gateway_operation_of(op);
+    nk_buf_append_string(out, operation->name);
+    bool well_formed = append_subject(operation, message, out);
+    if (well_formed && operation->permission == GATEWAY_PERMISSION_MANAGE_USERS) {
+        well_formed = append_user(message, out);
+    } else if (well_formed && op == GATEWAY_OP_RECOVER) {
+        well_formed = append_recovery(message, out);
+    }
+    nk_buf_append_u8(out, '\0');
+    return well_formed;
+}
