@@ -49,26 +49,11 @@ class Certificates(unittest.TestCase):
         keys.user(self.node, "add", "shop", "--certificate", "--read", "shop/", "--write", "shop/",
                   *self.as_shop)
         harness.wait_for(lambda: put(keys, self.node, pair=self.valid) == "OK", "the user")
-        expired = self.reissue("expired", int(time.time()) - 60)
-        self.invalid = {"is required": (), "has expired": (expired, self.valid[1]),
+        expired = keys.reissue("shop", "expired", int(time.time()) - 60)
+        self.invalid = {"is required": (), "has expired": expired,
                         "unknown authority": Keys().issue("client", "shop"),
                         "not valid for client": (keys.directory / "server.pem",
                                                  keys.directory / "server.key")}
-
-    def reissue(self, name, end):
-        """Returns a new certificate for the key of "shop" that expires at the Unix time `end`."""
-        directory = self.keys.directory
-        (directory / "index").write_bytes(b"")
-        (directory / "ca.cnf").write_text(
-            "[ca]\ndefault_ca=c\n[c]\ndatabase=index\nnew_certs_dir=.\ndefault_md=sha256\n"
-            "rand_serial=yes\npolicy=p\n[p]\ncommonName=supplied\n", "utf-8")
-        subprocess.run(
-            "openssl req -new -key shop.key -subj /CN=shop -out shop.csr && "
-            "openssl ca -batch -config ca.cnf -cert ca.pem -keyfile ca.key -in shop.csr -notext "
-            f"-out {name}.pem -startdate 200101000000Z "
-            f"-enddate {time.strftime('%y%m%d%H%M%SZ', time.gmtime(end))}",
-            shell=True, cwd=directory, capture_output=True, check=True)
-        return directory / f"{name}.pem"
 
     def expect_counted(self, attempt, outcome):
         before = rejections(self.node, "tls")
@@ -106,7 +91,7 @@ class Certificates(unittest.TestCase):
 
     def test_a_resumed_session_does_not_outlive_its_certificate(self):
         end = int(time.time()) + 10
-        context = self.keys.context((self.reissue("brief", end), self.valid[1]))
+        context = self.keys.context(self.keys.reissue("shop", "brief", end))
         context.set_alpn_protocols(["h2"])
 
         def connect(session=None):

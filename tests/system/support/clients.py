@@ -20,7 +20,8 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from support import harness
 
 PROTOS = ("norikv/v1/kv.proto", "norikv/v1/meta.proto", "norikv/v1/admin.proto",
-          "grpc/health/v1/health.proto", "grpc/reflection/v1/reflection.proto")
+          "grpc/health/v1/health.proto", "grpc/reflection/v1/reflection.proto",
+          "grpc/reflection/v1alpha/reflection.proto")
 
 # While calls are failing fast, only gRPC's backup poller detects that a connection has been
 # established. The poller's default interval of five seconds would dominate the outages that the
@@ -86,6 +87,12 @@ def stub_module(name):
         # The generated grpc package has the same name as the installed package.
         grpc.__path__.append(str(stubs / "grpc"))
     return importlib.import_module(name)
+
+
+def message_class(descriptor):
+    """Returns the generated class of a top-level message."""
+    module = descriptor.file.name.removesuffix(".proto").replace("/", ".") + "_pb2"
+    return getattr(importlib.import_module(module), descriptor.name)
 
 
 class Client:

@@ -4,6 +4,7 @@ import itertools
 import re
 import ssl
 import subprocess
+import time
 
 import grpc
 
@@ -66,6 +67,21 @@ class Keys:
         """Runs deploy/make-certs. For a client, returns the paths of its certificate and key."""
         subprocess.run([harness.SOURCE / "deploy/make-certs", self.directory, *words], check=True)
         return self.directory / f"{words[-1]}.pem", self.directory / f"{words[-1]}.key"
+
+    def reissue(self, user, name, end):
+        """Creates NAME.pem, a certificate for the existing key of `user` that expires at the Unix
+        time `end`. Returns the paths of the certificate and the key."""
+        (self.directory / "index").write_bytes(b"")
+        (self.directory / "ca.cnf").write_text(
+            "[ca]\ndefault_ca=c\n[c]\ndatabase=index\nnew_certs_dir=.\ndefault_md=sha256\n"
+            "rand_serial=yes\npolicy=p\n[p]\ncommonName=supplied\n", "utf-8")
+        subprocess.run(
+            f"openssl req -new -key {user}.key -subj /CN={user} -out {user}.csr && "
+            f"openssl ca -batch -config ca.cnf -cert ca.pem -keyfile ca.key -in {user}.csr -notext "
+            f"-out {name}.pem -startdate 200101000000Z "
+            f"-enddate {time.strftime('%y%m%d%H%M%SZ', time.gmtime(end))}",
+            shell=True, cwd=self.directory, capture_output=True, check=True)
+        return self.directory / f"{name}.pem", self.directory / f"{user}.key"
 
     def channel(self, address, token=None, cert_and_key=()):
         credentials = grpc.ssl_channel_credentials(

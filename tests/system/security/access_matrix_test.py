@@ -1,0 +1,403 @@
+"""Checks every gRPC method and HTTP route of the gateway against every role and against expired
+credentials, including streams that were opened before the credentials expired.
+
+Each method and route has a row in GRPC or HTTP. The test fails if a row is missing."""
+
+import contextlib
+import hashlib
+import hmac
+import http.client
+import json
+import re
+import time
+
+import grpc
+import yaml
+
+from support import clients, harness
+from support.keys import bearer, settings
+from support.users import UsersTest
+
+# The short-lived credentials must remain valid until their streams have been opened.
+LIFETIME_S = 10
+
+# ---- Roles ----
+
+# The permissions of the users that authenticate with a token.
+USERS = {
+    "admin": {"admin": True},
+    "operator": {"operator": True},
+    "reader": {"read": [b"k"]},
+    "writer": {"write": [b"k"]},
+    "reader-writer": {"read": [b"k"], "write": [b"k"]},
+    "other-prefix": {"read": [b"x"], "write": [b"x"]},
+    "no-permissions": {},
+}
+
+# Each set contains the callers that a row admits. "default anonymous" is the anonymous user before
+# its permissions are revoked, and "overlapping token" is an earlier token of "reader".
+USER_ADMINS = {"admin", "admin certificate", "root", "secret"}
+ADMINS = USER_ADMINS | {"default anonymous"}
+OPERATORS = ADMINS | {"operator", "operator certificate"}
+READER_WRITERS = ADMINS | {"reader-writer"}
+READERS = READER_WRITERS | {"reader", "overlapping token"}
+WRITERS = READER_WRITERS | {"writer"}
+VIEWERS = OPERATORS | READERS | WRITERS | {"other-prefix", "no-permissions"}
+MONITORS = VIEWERS | {"metrics token"}
+
+# The expired credentials belong to administrators.
+EXPIRED_TOKENS = {"expired token", "token after its overlap"}
+EXPIRED_CERTIFICATES = {"expired certificate", "expired certificate with a valid token"}
+EXPIRED = EXPIRED_TOKENS | EXPIRED_CERTIFICATES
+EVERYONE = MONITORS | EXPIRED | {"anonymous", "unknown token"}
+
+# ---- Methods and routes ----
+
+# Each row has the admitted callers and the fields of the request. A method has several rows if its
+# permission depends on the request. Most Admin requests name something that does not exist, so that
+# they have no effect when they are admitted.
+KEY = {"key": b"k"}
+PUT = {**KEY, "value": b"1"}
+INCREMENT = {**KEY, "delta": 1}
+NODE = {"node_id": "none"}
+SHARD = {"id": 999}
+BACKUP = {"backup_id": "none"}
+USER = {"name": "no such user"}
+OPERATIONS = ((READERS, {"get": KEY}), (WRITERS, {"put": PUT}), (WRITERS, {"delete": KEY}),
+              (READER_WRITERS, {"increment": INCREMENT}))
+GRPC = (
+    ("Kv/Get", READERS, KEY),
+    ("Kv/Put", WRITERS, PUT),
+    ("Kv/Delete", WRITERS, KEY),
+    ("Kv/Increment", READER_WRITERS, INCREMENT),
+    *((method, admitted, {"ops": [operation]})
+      for method in ("Kv/Batch", "Kv/Txn") for admitted, operation in OPERATIONS),
+    ("Kv/Txn", READERS, {"ops": [{"check": {**KEY, "if_match": {"term": 1, "index": 1}}}]}),
+    ("Kv/Scan", READERS, {"range": {"prefix": b"k"}}),
+    ("Kv/Scan", ADMINS, {}),
+    ("Kv/Watch", READERS, KEY),
+    ("Kv/MultiWatch", READERS, {"create": KEY}),
+    ("Kv/GetTime", VIEWERS, {}),
+    ("Meta/WatchCluster", VIEWERS, {}),
+
+    ("Admin/GetPlacement", VIEWERS, {}),
+    ("Admin/GetBackupStatus", VIEWERS, {}),
+
+    ("Admin/TransferShard", OPERATORS, SHARD),
+    ("Admin/TransferNode", OPERATORS, NODE),
+    ("Admin/OkToStop", OPERATORS, {"node_ids": ["none"]}),
+    ("Admin/DecommissionNode", OPERATORS, NODE),
+    ("Admin/RemoveNode", OPERATORS, NODE),
+    ("Admin/PausePlacement", OPERATORS, {}),
+    ("Admin/FlushShard", OPERATORS, SHARD),
+    ("Admin/CompactShard", OPERATORS, SHARD),
+    ("Admin/SnapshotShard", OPERATORS, SHARD),
+    ("Admin/CreateBackup", OPERATORS, {}),
+    ("Admin/ListBackups", OPERATORS, {}),
+    ("Admin/DescribeBackup", OPERATORS, BACKUP),
+    ("Admin/VerifyBackup", OPERATORS, BACKUP),
+    ("Admin/ListSchedules", OPERATORS, {}),
+    ("Admin/GetOperation", OPERATORS, {"id": 999}),
+    ("Admin/ListOperations", OPERATORS, {}),
+
+    ("Admin/SetReplicationFactor", ADMINS, {}),
+    ("Admin/SetIdempotencyTtl", ADMINS, {}),
+    ("Admin/Recover", ADMINS, {"lost_nodes": ["none"]}),
+    ("Admin/AcceptShard", ADMINS, {"shard": 999}),
+    ("Admin/DeleteBackup", ADMINS, BACKUP),
+    ("Admin/ResumeBackupDeletion", ADMINS, {}),
+    ("Admin/Restore", ADMINS, {**BACKUP, "range": {"prefix": b"x", "new_prefix": b"k"}}),
+    ("Admin/RestoreShards", ADMINS, BACKUP),
+    ("Admin/CancelOperation", ADMINS, {"id": 999}),
+    ("Admin/PutSchedule", ADMINS, {}),
+    ("Admin/DeleteSchedule", ADMINS, {}),
+
+    ("Admin/Restore", USER_ADMINS, BACKUP),
+    ("Admin/AddUser", USER_ADMINS, USER),
+    ("Admin/SetUser", USER_ADMINS, USER),
+    ("Admin/RotateUser", USER_ADMINS, USER),
+    ("Admin/RemoveUser", USER_ADMINS, USER),
+    ("Admin/ListUsers", USER_ADMINS, {}),
+
+    ("grpc.health.v1.Health/Check", EVERYONE, {}),
+    ("grpc.health.v1.Health/Watch", EVERYONE, {}),
+    ("grpc.reflection.v1.ServerReflection/ServerReflectionInfo", EVERYONE, {"list_services": "*"}),
+    ("grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", EVERYONE,
+     {"list_services": "*"}),
+)
+
+# A row for GET also applies to HEAD, except on /watch.
+HTTP = (
+    ("GET", "/kv/k", READERS, None),
+    ("PUT", "/kv/k", WRITERS, "1"),
+    ("DELETE", "/kv/k", WRITERS, None),
+    ("POST", "/kv/k?increment=1", READER_WRITERS, None),
+    *(("POST", path, admitted, json.dumps({"ops": [operation]}, default=bytes.decode))
+      for path in ("/batch", "/txn") for admitted, operation in OPERATIONS),
+    ("GET", "/kv?prefix=k", READERS, None),
+    ("GET", "/kv", ADMINS, None),
+    ("GET", "/watch?key=k", READERS, None),
+    ("GET", "/time", VIEWERS, None),
+    ("GET", "/", VIEWERS, None),
+    ("GET", "/meta/cluster", VIEWERS, None),
+    ("GET", "/meta/backup", VIEWERS, None),
+    ("GET", "/meta/placement", VIEWERS, None),
+    ("GET", "/meta/targets", MONITORS, None),
+    ("GET", "/metrics", MONITORS, None),
+    ("GET", "/settings", OPERATORS, None),
+    ("GET", "/health", EVERYONE, None),
+    ("GET", "/health/quick", EVERYONE, None),
+    ("GET", "/healthz", EVERYONE, None),
+    ("GET", "/readyz", EVERYONE, None),
+)
+HTTP += tuple(("HEAD", *row[1:]) for row in HTTP if row[0] == "GET" and "/watch" not in row[1])
+
+# ---- Callers ----
+
+PROTO = harness.SOURCE / "proto"
+PROTO_FILES = (*PROTO.glob("norikv/v1/*.proto"), *PROTO.glob("grpc/**/*.proto"))
+ADMITTED = "admitted"
+CODES = {code.value[0]: code.name for code in grpc.StatusCode}
+
+
+def outcome_of(code):
+    """Maps the statuses of requests that have passed authorization to ADMITTED."""
+    passed = ("OK", "NOT_FOUND", "INVALID_ARGUMENT", "FAILED_PRECONDITION")
+    return ADMITTED if code in passed else code
+
+
+def grpc_methods():
+    """Returns the descriptors of all methods in the public .proto files, by their name in GRPC."""
+    methods = {}
+    for file in PROTO_FILES:
+        name = ".".join(file.relative_to(PROTO).with_suffix("").parts)
+        module = clients.stub_module(f"{name}_pb2")
+        for service in module.DESCRIPTOR.services_by_name.values():
+            for method in service.methods:
+                methods[f"{service.full_name.removeprefix('norikv.v1.')}/{method.name}"] = method
+    return methods
+
+
+def streaming_methods():
+    """Returns the names of the methods with a stream of responses."""
+    sources = "".join(file.read_text("utf-8") for file in PROTO_FILES)
+    return set(re.findall(r"rpc (\w+)\([^)]*\)\s+returns \(stream ", sources))
+
+
+METHODS = grpc_methods()
+STREAMING = streaming_methods()
+
+
+def proof_of(secret_file):
+    """Returns the token with which norikvctl proves that it has the cluster secret."""
+    extracted = hmac.digest(bytes(32), bytes.fromhex(secret_file.read_text("utf-8")), "sha256")
+    key = hmac.digest(extracted, b"norikv proof 1\1", "sha256")
+    text = f"nk-proof.{int(time.time() * 1000)}."
+    return text + hmac.digest(key, text.encode(), "sha256").hex()
+
+
+class Caller:
+    """A client with one gRPC connection, a client certificate and an optional token."""
+
+    def __init__(self, test, certificate, token=None):
+        self.test = test
+        self.headers = bearer(token)
+        self.context = test.keys.context(certificate)
+        self.channel = test.keys.channel(test.node.rpc_address, None, certificate)
+        test.addCleanup(self.channel.close)
+
+    def start_grpc(self, name, fields):
+        """Starts a call and returns the stream of its responses. On the wire, a unary call is a
+        stream with one message."""
+        method = METHODS[name]
+        request, response = (clients.message_class(each)
+                             for each in (method.input_type, method.output_type))
+        call = self.channel.unary_stream(f"/{method.containing_service.full_name}/{method.name}",
+                                         request.SerializeToString, response.FromString)
+        return call(request(**fields), timeout=harness.TIMEOUT_S, metadata=self.headers.items())
+
+    def grpc(self, name, fields):
+        stream = self.start_grpc(name, fields)
+        try:
+            response = next(stream)
+        except grpc.RpcError as error:
+            return outcome_of(error.code().name)
+        finally:
+            stream.cancel()
+        if name == "Kv/Batch":
+            return outcome_of(CODES[response.results[0].code])
+        return outcome_of(CODES[response.end.code]) if name == "Kv/MultiWatch" else ADMITTED
+
+    def connect_http(self):
+        return http.client.HTTPSConnection(self.test.node.http_address(), context=self.context,
+                                           timeout=harness.TIMEOUT_S)
+
+    def http(self, method, target, body):
+        with contextlib.closing(self.connect_http()) as connection:
+            connection.request(method, target, body, self.headers)
+            response = connection.getresponse()
+            if target == "/batch" and response.status == 200:
+                return outcome_of(CODES[json.load(response)["results"][0].get("code", 0)])
+        if response.status in (200, 204) or (response.status, target) == (404, "/kv/k"):
+            return ADMITTED
+        return {401: "UNAUTHENTICATED", 403: "PERMISSION_DENIED"}.get(response.status,
+                                                                      response.status)
+
+
+def expected_outcome(caller, admitted, protocol):
+    # The gRPC port closes a connection whose certificate has expired.
+    if caller in EXPIRED_CERTIFICATES and protocol == "gRPC":
+        return "UNAVAILABLE"
+    if caller in admitted:
+        return ADMITTED
+    is_user = caller in VIEWERS and caller != "default anonymous"
+    return "PERMISSION_DENIED" if is_user else "UNAUTHENTICATED"
+
+
+def status_at_end(name, stream):
+    """Reads a gRPC stream until its watch ends, and returns the status."""
+    try:
+        for response in stream:
+            if name == "Kv/MultiWatch" and response.HasField("end"):
+                return CODES[response.end.code]
+    except grpc.RpcError as error:
+        return error.code().name
+    return "OK"
+
+
+class Matrix(UsersTest):
+    maxDiff = None
+
+    def setUp(self):
+        super().setUp()
+        keys = self.keys
+        self.node = self.start(*keys.secret, *keys.tls, *settings(
+            tls__client_ca_file=keys.ca, auth__admin_token_file=keys.root_file,
+            auth__metrics_token_file=keys.metrics_token_file))
+
+        # Every client needs a certificate. This certificate does not belong to a user.
+        self.certificate = keys.issue("client", "nobody")
+        self.root = Caller(self, self.certificate, keys.root)
+
+    def administer(self, method, **fields):
+        (response,) = self.root.start_grpc(f"Admin/{method}", fields)
+        return response
+
+    def issue_token(self, method, name, **fields):
+        """Calls AddUser or RotateUser with a new token, and returns a caller with that token."""
+        token = hashlib.sha256(f"{method} {name}".encode()).hexdigest()
+        self.administer(method, name=name, token_sha256=hashlib.sha256(token.encode()).digest(),
+                        **fields)
+        return Caller(self, self.certificate, token)
+
+    def wait_for_outcome(self, caller, outcome):
+        harness.wait_for(lambda: caller.http("GET", "/time", None) == outcome, outcome)
+
+    def check_callers(self, callers):
+        differences = []
+        for name, caller in callers.items():
+            outcomes = [("gRPC", (method, fields), admitted, caller.grpc(method, fields))
+                        for method, admitted, fields in GRPC]
+            outcomes += [("HTTP", (method, path, body), admitted, caller.http(method, path, body))
+                         for method, path, admitted, body in HTTP]
+            differences += [(name, row, outcome) for protocol, row, admitted, outcome in outcomes
+                            if outcome != expected_outcome(name, admitted, protocol)]
+        self.assertEqual(differences, [])
+
+    def create_valid_callers(self):
+        keys = self.keys
+        callers = {name: self.issue_token("AddUser", name, **permissions)
+                   for name, permissions in USERS.items()}
+        callers["overlapping token"] = callers["reader"]
+        callers["reader"] = self.issue_token("RotateUser", "reader", overlap_ms=3_600_000,
+                                             token_lifetime_ms=3_600_000)
+        for role in ("admin", "operator"):
+            self.administer("AddUser", name=f"{role}-cn", certificate=True, **USERS[role])
+            callers[f"{role} certificate"] = Caller(self, keys.issue("client", f"{role}-cn"))
+        tokens = {"root": keys.root, "secret": proof_of(keys.secret_file), "anonymous": None,
+                  "metrics token": keys.metrics_token_file.read_text("utf-8").strip(),
+                  "unknown token": "x" * 32}
+        return callers | {name: Caller(self, self.certificate, token)
+                          for name, token in tokens.items()}
+
+    def create_expiring_callers(self):
+        certificate = self.keys.reissue("admin-cn", "brief", int(time.time()) + LIFETIME_S)
+        callers = {"expired certificate": Caller(self, certificate),
+                   "expired certificate with a valid token": Caller(self, certificate,
+                                                                    self.keys.root),
+                   "expired token": self.issue_token("AddUser", "brief", admin=True,
+                                                     token_lifetime_ms=LIFETIME_S * 1000),
+                   "token after its overlap": self.issue_token("AddUser", "rotated", admin=True)}
+        self.wait_for_outcome(
+            self.issue_token("RotateUser", "rotated", overlap_ms=LIFETIME_S * 1000), ADMITTED)
+        return callers
+
+    def open_streams(self, caller):
+        """Opens every kind of stream that requires a permission. Returns the gRPC streams by method
+        name, and the HTTP response."""
+        streams = {name: caller.start_grpc(name, fields) for name, admitted, fields in GRPC
+                   if METHODS[name].name in STREAMING and admitted != EVERYONE}
+        for name, stream in streams.items():
+            response = next(stream)
+            self.assertFalse(name == "Kv/MultiWatch" and response.HasField("end"), response)
+        connection = self.enterContext(contextlib.closing(caller.connect_http()))
+        connection.request("GET", "/watch?key=k", headers=caller.headers)
+        events = connection.getresponse()
+        self.assertEqual(events.status, 200)
+        return streams, events
+
+    def expect_streams_to_end(self, caller, streams, events):
+        # Keepalive comments would prevent the socket from timing out.
+        deadline = time.monotonic() + harness.TIMEOUT_S
+        text = b""
+        for line in events:
+            text += line
+            self.assertLess(time.monotonic(), deadline, f"the watch of {caller} did not end")
+        self.assertIn(b"has expired", text, caller)
+        if caller in EXPIRED_TOKENS:
+            for name, stream in streams.items():
+                self.assertEqual(status_at_end(name, stream), "UNAUTHENTICATED", (caller, name))
+
+    def test_every_caller_against_every_row(self):
+        default = Caller(self, self.certificate)
+        self.wait_for_outcome(default, ADMITTED)
+        self.check_callers({"default anonymous": default})
+        self.administer("RemoveUser", name="anonymous")
+        valid = self.create_valid_callers()
+        expiring = self.create_expiring_callers()
+        self.assertEqual({"default anonymous", *valid, *expiring}, EVERYONE)
+        streams = {name: self.open_streams(caller) for name, caller in expiring.items()}
+        lasting, _ = self.open_streams(valid["overlapping token"])
+        self.check_callers(valid)
+        for name in expiring:
+            self.expect_streams_to_end(name, *streams[name])
+        self.check_callers(expiring)
+
+        # The expiration of other credentials has not ended this watch.
+        (written,) = self.root.start_grpc("Kv/Put", {**KEY, "value": b"last"})
+        self.assertTrue(any(event.kv.value == b"last" for response in lasting["Kv/Watch"]
+                            for event in response.events), written)
+
+    def test_every_method_and_route_has_a_row(self):
+        self.assertEqual({row[0] for row in GRPC}, set(METHODS))
+        listed = next(self.root.start_grpc(*GRPC[-1][::2])).list_services_response.service
+        self.assertLessEqual({service.name for service in listed},
+                             {method.containing_service.full_name for method in METHODS.values()})
+
+        # The gateway cannot list its HTTP routes, so they are collected from its source and manual.
+        routes = {(method, re.sub(r"(?<=^/kv/)k|\?.*", "", target)) for method, target, *_ in HTTP}
+        paths = {path for directory in ("services/gateway/http", "services/gateway/node_metrics",
+                                        "common/ops_http")
+                 for file in (harness.SOURCE / directory).glob("*.[ch]")
+                 for path in re.findall(r'"(/[\w./-]*)"', file.read_text("utf-8"))}
+        manual = (harness.SOURCE / "deploy/docs/reference/openapi.yaml").read_text("utf-8")
+        paths |= {path.replace("{key}", "") for path in yaml.safe_load(manual)["paths"]}
+        self.assertEqual({path for _, path in routes}, paths)
+        for path in paths:
+            for method in ("GET", "HEAD", "PUT", "POST", "DELETE", "PATCH", "OPTIONS"):
+                if (method, path) not in routes:
+                    self.assertEqual(self.root.http(method, path, None), 405, (method, path))
+
+
+if __name__ == "__main__":
+    harness.main()
