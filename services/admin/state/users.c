@@ -367,8 +367,13 @@ void users_restore(struct admin *admin, const user_message *user)
     struct nk_text ignored;
     nk_text_init(&ignored, memory, sizeof memory);
     struct nk_buf response = {0};
+
+    /* Previous tokens are omitted, because a forged backup could otherwise add an inconspicuous
+     * credential to a genuine user. */
+    user_message restored = *user;
+    restored.n_previous_tokens = 0;
     if (find_user(admin, user->name) == NULL) {
-        (void)!store_user(admin, *user, &response, &ignored);
+        (void)!store_user(admin, restored, &response, &ignored);
     }
     nk_buf_deinit(&response);
 }

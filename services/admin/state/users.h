@@ -25,5 +25,6 @@ void users_list(const struct admin *admin, struct nk_buf *response);
  * caller must free the copy with message_free. */
 Norikv__V1__User *users_copy_without_tokens(const Norikv__V1__User *user);
 
-/* Adds a user from a backup, unless a user with the same name or token exists. */
+/* Adds a user from a backup, without its previous tokens, unless a user with the same name or token
+ * exists. */
 void users_restore(struct admin *admin, const Norikv__V1__User *user);

@@ -329,8 +329,8 @@ class Leaks(UsersTest):
         node = self.start(*self.keys.secret, *self.keys.tls, *settings(
             auth__admin_token_file=self.keys.root_file, log__level="debug", backup__target=target,
             auth__metrics_token_file=self.keys.directory / "metrics.token"))
-        token = self.keys.user(node, "add", "shop", "--read", "a")
-        self.keys.user(node, "rotate", "shop", "--lifetime", "1d", "--overlap", "1h")
+        earlier = self.keys.user(node, "add", "shop", "--read", "a")
+        token = self.keys.user(node, "rotate", "shop", "--lifetime", "1d", "--overlap", "1h")
         self.keys.user(node, "remove", "anonymous")
         self.wait_for_status(node, None, 401)
         wrong = "nk_" + os.urandom(32).hex()
@@ -367,8 +367,10 @@ class Leaks(UsersTest):
         self.keys = Keys()
         new = self.start(*self.keys.secret, *settings(backup__target=target), name="new")
         self.assertEqual(self.keys.ctl(new, "restore", backup).returncode, 0)
-        self.assertEqual([self.get(new, each) for each in (None, token)], [401, 200])
-        self.assertEqual(self.keys.user(new, "list", "--json").encode(), places["users"])
+        self.assertEqual([self.get(new, each) for each in (None, earlier, token)], [401, 401, 200])
+        users = json.loads(places["users"])
+        del users["users"][1]["overlap_ends_ms"]
+        self.assertEqual(json.loads(self.keys.user(new, "list", "--json")), users)
 
 
 class Gateways(UsersTest):
