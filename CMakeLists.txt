@@ -102,12 +102,13 @@ function(nk_layers target)
   add_dependencies(${target} ${target}_layers)
 endfunction()
 
-# Declares an executable. Pass OWN_ASSERT if the executable defines nk_assert_fail itself.
+# Declares an executable. Pass OWN_HOOKS if it defines nk_assert_fail and nk_table_hash_key itself.
 function(nk_program name)
-  cmake_parse_arguments(P "OWN_ASSERT" "" "SOURCES;DEPS;SYSTEM" ${ARGN})
+  cmake_parse_arguments(P "OWN_HOOKS" "" "SOURCES;DEPS;SYSTEM" ${ARGN})
   add_executable(${name} ${P_SOURCES})
-  if(NOT P_OWN_ASSERT)
-    target_sources(${name} PRIVATE ${PROJECT_SOURCE_DIR}/common/env_posix/assert_posix.c)
+  if(NOT P_OWN_HOOKS)
+    target_sources(${name} PRIVATE ${PROJECT_SOURCE_DIR}/common/env_posix/assert_posix.c
+      ${PROJECT_SOURCE_DIR}/common/env_posix/hash_key_posix.c)
   endif()
   target_link_libraries(${name} PRIVATE ${P_DEPS} ${P_SYSTEM})
   file(RELATIVE_PATH dir ${PROJECT_SOURCE_DIR} ${CMAKE_CURRENT_SOURCE_DIR})

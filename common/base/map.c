@@ -2,7 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/hash.h"
+#include "common/base/table_hash.h"
 
 static size_t find_slot(const struct nk_map *map, uint64_t hash, struct nk_bytes key,
                         bool *out_found)
@@ -72,7 +72,7 @@ void *nk_map_get(const struct nk_map *map, struct nk_bytes key)
         return NULL;
     }
     bool found;
-    size_t slot = find_slot(map, nk_xxh64(key, 0), key, &found);
+    size_t slot = find_slot(map, nk_table_hash(key), key, &found);
     return found ? map->entries[map->slots[slot] - 1].value : NULL;
 }
 
@@ -82,7 +82,7 @@ void *nk_map_put(struct nk_map *map, struct nk_bytes key, void *value)
     if (map->entry_count == map->entry_capacity) {
         rehash(map);
     }
-    uint64_t hash = nk_xxh64(key, 0);
+    uint64_t hash = nk_table_hash(key);
     bool found;
     size_t slot = find_slot(map, hash, key, &found);
     if (found) {
@@ -111,7 +111,7 @@ void *nk_map_remove(struct nk_map *map, struct nk_bytes key)
         return NULL;
     }
     bool found;
-    size_t slot = find_slot(map, nk_xxh64(key, 0), key, &found);
+    size_t slot = find_slot(map, nk_table_hash(key), key, &found);
     if (!found) {
         return NULL;
     }

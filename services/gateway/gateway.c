@@ -376,7 +376,6 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .limits = options.limits,
         .bytes_max = nk_min_size(config->memory.request_bytes + config->memory.response_bytes,
                                  NK_GATEWAY_BATCH_BYTES_MAX),
-        .random_seed = context->env->random_seed,
         .operation_completed = count_batch_operation,
         .completed = handle_request_completed,
         .ctx = gateway,

@@ -32,7 +32,7 @@ set(sim_sources
   cluster/data_api/late_attempts.c)
 set(sim_deps gateway shardhost gossip admin archive nk_rpc nk_service nk_proto nk_config nk_observe sim_env sim_consensus)
 
-nk_program(norikv-sim OWN_ASSERT SOURCES ${sim_sources} DEPS ${sim_deps})
+nk_program(norikv-sim OWN_HOOKS SOURCES ${sim_sources} DEPS ${sim_deps})
 
 # The quick tier runs a few seeds of each tier and scenario.
 function(nk_quick_sim_test name)

@@ -12,6 +12,7 @@
 #include <unistd.h>
 
 #include "common/base/assert.h"
+#include "common/base/table_hash.h"
 #include "common/base/text.h"
 #include "tests/sim/raft/directed.h"
 #include "tests/sim/raft/run.h"
@@ -121,6 +122,12 @@ _Noreturn void nk_assert_fail(const char *condition, const char *file, int line,
     print_replay(current_seed);
     record_failure("assert");
     abort();
+}
+
+const struct nk_siphash_key *nk_table_hash_key(void)
+{
+    static const struct nk_siphash_key key = {{1, 2}};
+    return &key;
 }
 
 static void handle_cpu_timeout(int signal)

@@ -58,6 +58,8 @@ EXTERNAL_APIS = (
 PURE_SYMBOLS = {
     "memcpy", "memmove", "memset", "memcmp", "memchr", "malloc", "calloc", "realloc", "free",
     "strlen", "strcmp", "strncmp", "nk_assert_fail",
+    # The key determines only the slots of hash tables, which callers cannot observe.
+    "nk_table_hash_key",
     # Formatting into memory is deterministic because no NoriKV program sets a locale.
     "vsnprintf",
     # The compiler emits these for stack protection, position-independent code and CPU detection.

@@ -9,8 +9,8 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/codec.h"
-#include "common/base/hash.h"
 #include "common/base/injected_bug.h"
+#include "common/base/table_hash.h"
 #include "services/gateway/request/op_list.h"
 #include "services/gateway/request/status.h"
 #include "proto/wire.h"
@@ -317,7 +317,7 @@ static enum nk_err check_duplicate_keys(const struct batch *batch, struct nk_tex
         if (op->request.err != NK_OK) {
             continue;
         }
-        size_t slot = nk_xxh64(op->key, batch->batches->options.random_seed) % KEY_SLOTS;
+        size_t slot = nk_table_hash(op->key) % KEY_SLOTS;
         while (slots[slot] != 0 &&
                !nk_bytes_equal(batch->slots[slots[slot] - 1].op->internal.key, op->key)) {
             slot = (slot + 1) % KEY_SLOTS;

@@ -23,9 +23,6 @@ struct gateway_batches_options {
     /* The memory that all batches together may use for their requests, state and results. */
     size_t bytes_max;
 
-    /* Seeds the hash table that detects duplicate keys. */
-    uint64_t random_seed;
-
     /* Called with the status of each operation, for the metrics. */
     void (*operation_completed)(void *ctx, enum gateway_op op, enum nk_err err);
 
