@@ -629,6 +629,9 @@ static void open_engine(struct host *host)
         .max_background_jobs = config->lsm.max_background_jobs > 0
                                    ? config->lsm.max_background_jobs
                                    : host->env->worker.background_threads,
+
+        /* Derive a separate seed, because the output of host->prng is visible to clients. */
+        .random_seed = nk_xxh64(nk_bytes_of_string("lsm"), host->env->random_seed),
     };
     lsm_engine_open(disk_stall_fs(host->disk.stall), &options, &host->engine);
 }

@@ -366,7 +366,8 @@ static void shard_open(struct cache_shard *shard, size_t capacity_bytes)
     shard->ghost_next = 1;
 }
 
-void lsm_cache_open(size_t capacity_bytes, struct lsm_stats *stats, struct lsm_cache **out_cache)
+void lsm_cache_open(size_t capacity_bytes, uint64_t seed, struct lsm_stats *stats,
+                    struct lsm_cache **out_cache)
 {
     size_t count = 1;
     while (count < SHARD_COUNT_MAX && capacity_bytes / (2 * count) >= SHARD_BYTES_MIN) {
@@ -375,6 +376,7 @@ void lsm_cache_open(size_t capacity_bytes, struct lsm_stats *stats, struct lsm_c
     size_t size = sizeof(struct lsm_cache) + count * sizeof(struct cache_shard);
     struct lsm_cache *cache = nk_alloc_zero(1, size);
     cache->stats = stats;
+    atomic_init(&cache->id_next, seed);
     cache->shard_count = count;
     cache->reserved_max = capacity_bytes / 2;
     for (size_t i = 0; i < count; i++) {

@@ -39,7 +39,9 @@ enum lsm_cache_class {
 
 struct lsm_cache;
 
-void lsm_cache_open(size_t capacity_bytes, struct lsm_stats *stats, struct lsm_cache **out_cache);
+/* Creates a cache. `seed` determines the first table ID, and therefore the hashes of all blocks. */
+void lsm_cache_open(size_t capacity_bytes, uint64_t seed, struct lsm_stats *stats,
+                    struct lsm_cache **out_cache);
 
 /* Frees the cache. All blocks must have been released. */
 void lsm_cache_close(struct lsm_cache **cache);

@@ -6,7 +6,7 @@
  *
  * The event loop thread owns all fields, with three exceptions. The state of a running job belongs
  * to its worker, `versions` documents its own rules, and `opened`, `database_count`,
- * `flushing_bytes` and the statistics are atomic. */
+ * `memtable_seed`, `flushing_bytes` and the statistics are atomic. */
 
 #include "common/base/list.h"
 #include "common/base/mpsc.h"
@@ -36,6 +36,9 @@ struct lsm_engine {
     struct lsm_options options;
     struct lsm_stats stats;
     struct lsm_chunk_pool chunks;
+
+    /* The seed of the next memtable. */
+    _Atomic uint64_t memtable_seed;
 
     /* Newly opened databases. Any thread may push, and the event loop moves them to `databases`. */
     struct nk_mpsc opened;
@@ -223,6 +226,14 @@ static inline bool lsm_db_is_clearing(const struct lsm_db *db)
         }
     }
     return false;
+}
+
+/* Creates an empty memtable with a seed of its own. Thread-safe. */
+static inline void lsm_engine_new_memtable(struct lsm_engine *engine,
+                                           struct lsm_memtable **out_memtable)
+{
+    uint64_t seed = atomic_fetch_add_explicit(&engine->memtable_seed, 1, memory_order_relaxed);
+    lsm_memtable_new(&engine->chunks, seed, out_memtable);
 }
 
 /* ---- read.c ---- */

@@ -72,9 +72,11 @@ void lsm_engine_open(const struct nk_fs *fs, const struct lsm_options *options,
     engine->io.files = &engine->files;
     engine->io.durable_parent = &engine->durable_parent;
     lsm_files_init(&engine->files, fs, engine->options.open_files_max);
-    lsm_cache_open(options->block_cache_bytes, &engine->stats, &engine->io.cache);
+    lsm_cache_open(options->block_cache_bytes, options->random_seed, &engine->stats,
+                   &engine->io.cache);
     nk_mpsc_init(&engine->opened);
     atomic_init(&engine->database_count, 0);
+    atomic_init(&engine->memtable_seed, options->random_seed);
     nk_list_init(&engine->databases);
     nk_list_init(&engine->changed);
     nk_list_init(&engine->flushes);

@@ -93,6 +93,9 @@ struct lsm_options {
 
     /* The maximum rate at which compactions write. Default: unlimited. */
     uint64_t rate_limit_bytes_per_s;
+
+    /* Seeds the memtables and the block cache. Clients must not be able to predict it. */
+    uint64_t random_seed;
 };
 
 #define LSM_LEVEL_COUNT 7

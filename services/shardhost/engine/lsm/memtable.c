@@ -48,6 +48,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/limits.h"
+#include "common/base/prng.h"
 #include "common/base/warm.h"
 
 #define HEIGHT_MAX        20
@@ -104,7 +105,7 @@ struct lsm_memtable {
     uint32_t chunk_number;
     uint32_t chunk_count;
     uint32_t chunk_capacity;
-    uint32_t random;
+    struct nk_prng heights;
 
     /* The last node on each level, or NULL if the level is empty. */
     const struct lsm_memtable_node *tails[HEIGHT_MAX];
@@ -582,14 +583,8 @@ static struct lsm_memtable_node *allocate_node(struct lsm_memtable *memtable, si
  * do not load a key. */
 static size_t random_height(struct lsm_memtable *memtable)
 {
-    /* This is the xorshift32 generator (Marsaglia, 2003). */
-    uint32_t x = memtable->random;
-    x ^= x << 13;
-    x ^= x >> 17;
-    x ^= x << 5;
-    memtable->random = x;
-    size_t height = 1 + (size_t)__builtin_ctz(x | UINT32_C(1) << (HEIGHT_MAX - 1));
-    return height;
+    uint64_t bits = nk_prng_next(&memtable->heights);
+    return 1 + (size_t)__builtin_ctzll(bits | UINT64_C(1) << (HEIGHT_MAX - 1));
 }
 
 /* Finds the insertion points without a search if the record sorts after all others, and returns
@@ -711,12 +706,13 @@ void lsm_memtable_add(struct lsm_memtable *memtable, const struct lsm_record *re
 
 /* ---- Creation and destruction ---- */
 
-void lsm_memtable_new(struct lsm_chunk_pool *pool, struct lsm_memtable **out_memtable)
+void lsm_memtable_new(struct lsm_chunk_pool *pool, uint64_t seed,
+                      struct lsm_memtable **out_memtable)
 {
     struct lsm_memtable *memtable = nk_alloc_zero(1, sizeof *memtable);
     memtable->pool = pool;
     memtable->references = 1;
-    memtable->random = UINT32_C(0x9E3779B9);
+    nk_prng_init(&memtable->heights, seed);
     memtable->chunk_capacity = CHUNKS_INLINE;
     atomic_init(&memtable->chunks, memtable->chunks_inline);
     atomic_init(&memtable->height, 1);

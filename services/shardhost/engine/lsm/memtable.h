@@ -14,8 +14,11 @@
 struct lsm_memtable;
 struct lsm_memtable_node;
 
-/* Creates an empty memtable. It takes no chunks from `pool` until the first record is added. */
-void lsm_memtable_new(struct lsm_chunk_pool *pool, struct lsm_memtable **out_memtable);
+/* Creates an empty memtable. It takes no chunks from `pool` until the first record is added.
+ * `seed` determines the heights of the nodes. It must be unpredictable, because a client that knows
+ * the heights can choose keys that make searches linear. */
+void lsm_memtable_new(struct lsm_chunk_pool *pool, uint64_t seed,
+                      struct lsm_memtable **out_memtable);
 
 /* Adds a reference. Only the writer may add or release references, and the last release frees the
  * memtable. */

@@ -21,7 +21,7 @@ static struct lsm_db *db_new(struct lsm_engine *engine, const char *directory)
     nk_list_init(&db->due_node);
     nk_list_init(&db->compactions);
     lsm_version_set_init(&db->versions, &engine->io, directory);
-    lsm_memtable_new(&engine->chunks, &db->active);
+    lsm_engine_new_memtable(engine, &db->active);
     return db;
 }
 

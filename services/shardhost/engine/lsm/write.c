@@ -94,7 +94,7 @@ void lsm_db_switch_memtable(struct lsm_db *db)
     if (lsm_memtable_count(db->active) > 0) {
         immutable->memtable = db->active;
         db->engine->immutable_bytes += lsm_memtable_bytes(db->active);
-        lsm_memtable_new(&db->engine->chunks, &db->active);
+        lsm_engine_new_memtable(db->engine, &db->active);
     }
     if (immutable->clears) {
         lsm_db_cancel_compactions(db);
@@ -168,6 +168,6 @@ void lsm_db_drop_memtables(struct lsm_db *db)
     }
     db->immutable_count = 0;
     lsm_memtable_release(&db->active);
-    lsm_memtable_new(&engine->chunks, &db->active);
+    lsm_engine_new_memtable(engine, &db->active);
     db->flush_requested = false;
 }

@@ -16,7 +16,7 @@ static struct lsm_cache *cache;
 static void setup(void)
 {
     memset(&stats, 0, sizeof stats);
-    lsm_cache_open(CAPACITY, &stats, &cache);
+    lsm_cache_open(CAPACITY, 0, &stats, &cache);
 }
 
 static void teardown(void)
@@ -127,7 +127,7 @@ Test(lsm_cache, reserves_at_most_half_of_capacity, .init = setup, .fini = teardo
 Test(lsm_cache, zero_capacity_caches_nothing)
 {
     memset(&stats, 0, sizeof stats);
-    lsm_cache_open(0, &stats, &cache);
+    lsm_cache_open(0, 0, &stats, &cache);
     insert_block(1, 1, LSM_CACHE_HIGH_PRIORITY);
     cr_expect_not(is_cached(1, 1));
     cr_expect_not(lsm_cache_reserve(cache, 1));

@@ -7,6 +7,7 @@
 
 #include "common/base/prng.h"
 #include "common/base/units.h"
+#include "services/shardhost/engine/lsm/db.h"
 #include "tests/unit/shardhost/engine/lsm/rig.h"
 
 TestSuite(lsm_engine, .timeout = 300);
@@ -370,4 +371,38 @@ Test(lsm_engine, ascending_keys_do_not_accumulate_small_tables)
         cr_expect_str_eq(rig_get(&rig, keys[i]), keys[i]);
     }
     rig_deinit(&rig);
+}
+
+/* Fills and releases the engine's next memtable. Returns a value that depends on the heights of its
+ * nodes, which determine when it takes another chunk. */
+static uint64_t fingerprint_next_memtable(void)
+{
+    struct lsm_memtable *memtable;
+    lsm_engine_new_memtable(engine, &memtable);
+    uint64_t fingerprint = 0;
+    for (uint64_t index = 1; index <= 10000; index++) {
+        const struct lsm_record record = {.key = nk_bytes_of_string("key"), .sequence = {1, index}};
+        lsm_memtable_add(memtable, &record);
+        fingerprint = 31 * fingerprint + lsm_memtable_bytes(memtable);
+    }
+    lsm_memtable_release(&memtable);
+    return fingerprint;
+}
+
+Test(lsm_engine, skip_list_heights_depend_on_the_seed_and_differ_between_memtables)
+{
+    const uint64_t seeds[] = {100, 100, 200};
+    uint64_t first[NK_COUNT_OF(seeds)];
+    const struct nk_fs unused_fs = {0};
+    for (size_t i = 0; i < NK_COUNT_OF(seeds); i++) {
+        const struct lsm_options options = {.memtable_bytes = NK_MIB,
+                                            .write_buffer_total_bytes = 16 * NK_MIB,
+                                            .random_seed = seeds[i]};
+        lsm_engine_open(&unused_fs, &options, &engine);
+        first[i] = fingerprint_next_memtable();
+        cr_expect_neq(fingerprint_next_memtable(), first[i]);
+        lsm_engine_close(&engine);
+    }
+    cr_expect_eq(first[0], first[1]);
+    cr_expect_neq(first[0], first[2]);
 }

@@ -18,7 +18,7 @@ static struct lsm_memtable *memtable;
 static void setup(void)
 {
     lsm_chunk_pool_init(&pool, NK_GIB, &in_use);
-    lsm_memtable_new(&pool, &memtable);
+    lsm_memtable_new(&pool, 1, &memtable);
 }
 
 static void teardown(void)
