@@ -56,8 +56,11 @@ void nk_tls_release(const struct nk_tls_files **files);
  *
  * `session` is a gnutls_session_t, which only one thread may use. */
 
-#define NK_TLS_PRIORITIES "NORMAL:-VERS-TLS1.0:-VERS-TLS1.1"
-#define NK_TLS_NAME_SIZE  ((size_t)65)
+/* Allows TLS 1.2 and 1.3, and only cipher suites with forward secrecy and AEAD. */
+#define NK_TLS_PRIORITIES                                                                          \
+    "NORMAL:-VERS-TLS1.0:-VERS-TLS1.1:-KX-ALL:+ECDHE-ECDSA:+ECDHE-RSA:"                            \
+    "-CIPHER-ALL:+AES-256-GCM:+AES-128-GCM:+CHACHA20-POLY1305"
+#define NK_TLS_NAME_SIZE ((size_t)65)
 
 /* Configures a session before its handshake to present the certificate in `files`, and to request a
  * client certificate if client CAs are configured. `files` must outlive the session. *established
