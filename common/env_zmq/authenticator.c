@@ -1,4 +1,4 @@
-/* ZeroMQ accepts any number of connections, and buffers up to NK_FRAME_BYTES_MAX for each
+/* ZeroMQ accepts any number of connections, and buffers up to CHANNEL_CURVE_PART_BYTES_MAX for each
  * connection before authenticating it. The socket monitor reports the file descriptor on accept and
  * on disconnect, but not on a successful handshake. A connection is therefore treated as
  * unauthenticated until its first frame arrives. */

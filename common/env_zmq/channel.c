@@ -34,6 +34,9 @@
 #define KEEPALIVE_COUNT      3
 #define UNACKNOWLEDGED_MS    15000
 
+/* An upper bound on the bytes that CURVE adds to a part, which count toward ZMQ_MAXMSGSIZE. */
+#define CURVE_OVERHEAD_BYTES 64
+
 #define HANDSHAKE_FAILED                                                                           \
     (ZMQ_EVENT_HANDSHAKE_FAILED_NO_DETAIL | ZMQ_EVENT_HANDSHAKE_FAILED_PROTOCOL |                  \
      ZMQ_EVENT_HANDSHAKE_FAILED_AUTH)
@@ -47,6 +50,7 @@ static void record_socket_file(struct channel *channel);
 static bool stat_socket_file(const char *endpoint, struct stat *out_file);
 static void set_options(const struct channel *channel, const char *address);
 static bool is_bound(const struct channel *channel);
+static bool uses_curve(const struct channel *channel, const char *address);
 static void set_keys(const struct channel *channel, const char *address);
 static enum nk_err translate_error(const char *address, int error, struct nk_text *reason);
 
@@ -73,6 +77,8 @@ enum nk_err channel_open(void *context, enum channel_kind kind, const char *addr
     }
     channel->address = nk_strdup(address);
     channel->endpoint = resolve_endpoint(address, directory_fd);
+    channel->part_bytes_max =
+        uses_curve(channel, address) ? CHANNEL_CURVE_PART_BYTES_MAX : NK_FRAME_BYTES_MAX;
     set_options(channel, address);
     set_keys(channel, address);
     int failed = 0;
@@ -267,7 +273,6 @@ static bool stat_socket_file(const char *endpoint, struct stat *out_file)
 static void set_options(const struct channel *channel, const char *address)
 {
     void *socket = channel->socket;
-    zsock_set_maxmsgsize(socket, (int)NK_FRAME_BYTES_MAX);
     zsock_set_sndhwm(socket, (int)NK_PEER_QUEUE_FRAMES_MAX);
     zsock_set_rcvhwm(socket, (int)NK_PEER_QUEUE_FRAMES_MAX);
     zsock_set_handshake_ivl(socket, HANDSHAKE_MS);
@@ -294,11 +299,21 @@ static void set_options(const struct channel *channel, const char *address)
     }
 }
 
-/* Sets the keys for the next bind or connect, which takes a snapshot of the socket's options. */
+static bool uses_curve(const struct channel *channel, const char *address)
+{
+    return channel->keys->count > 0 && !is_ipc(address);
+}
+
+/* Sets the keys and the size limit for the next bind or connect, which takes a snapshot of the
+ * socket's options. */
 static void set_keys(const struct channel *channel, const char *address)
 {
     const struct nk_key_pair *pair = &channel->keys->pairs[channel->key];
-    if (channel->keys->count == 0 || is_ipc(address)) {
+    size_t part_bytes_max = is_bound(channel) && uses_curve(channel, address)
+                                ? CHANNEL_CURVE_PART_BYTES_MAX
+                                : NK_FRAME_BYTES_MAX;
+    zsock_set_maxmsgsize(channel->socket, (int)part_bytes_max + CURVE_OVERHEAD_BYTES);
+    if (!uses_curve(channel, address)) {
         /* This selects the NULL security mechanism. */
         zsock_set_curve_server(channel->socket, 0);
     } else if (is_bound(channel)) {

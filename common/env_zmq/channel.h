@@ -11,11 +11,17 @@
 #include "common/base/err.h"
 #include "common/base/list.h"
 #include "common/base/text.h"
+#include "common/base/units.h"
 #include "common/env/net.h"
 #include "common/secret/secret.h"
 
 /* The directory through which relative ipc:// paths are resolved. */
-#define CHANNEL_FD_DIRECTORY "/proc/self/fd"
+#define CHANNEL_FD_DIRECTORY         "/proc/self/fd"
+
+/* The largest message part that a socket accepts on a port that uses CURVE. ZeroMQ applies the same
+ * limit before and after the handshake, so this is also the amount of data that an unauthenticated
+ * peer can make the process buffer. Larger frames are sent in several parts. */
+#define CHANNEL_CURVE_PART_BYTES_MAX ((size_t)(256 * NK_KIB))
 
 /* One key pair per line of the cluster secret. If there are any keys, TCP connections use CURVE.
  * Unix sockets rely on file permissions instead. */
@@ -62,6 +68,9 @@ struct channel {
 
     /* The form of `address` that is passed to ZeroMQ. It is valid only in this process. */
     char *endpoint;
+
+    /* The largest part in which a request link may send a frame. */
+    size_t part_bytes_max;
 
     /* The index of the key pair in use. */
     size_t key;

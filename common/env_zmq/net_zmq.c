@@ -21,6 +21,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/buf.h"
 #include "common/base/limits.h"
 #include "common/base/list.h"
 #include "common/base/map.h"
@@ -131,7 +132,8 @@ static enum nk_err send_frame(struct env_zmq *zmq, struct peer *peer, struct nk_
 static bool send_part(struct channel *channel, struct nk_bytes bytes, int flags);
 static size_t drain_channel(struct env_zmq *zmq, struct channel *channel,
                             const struct nk_clock *clock, env_zmq_sink sink, void *ctx);
-static enum got receive_message(struct channel *channel, zmq_msg_t *routing_id, zmq_msg_t *frame);
+static enum got receive_message(struct channel *channel, zmq_msg_t *routing_id, zmq_msg_t *frame,
+                                struct nk_buf *joined);
 static bool receive_part(struct channel *channel, zmq_msg_t *part);
 static struct peer *find_or_add_caller(struct env_zmq *zmq, struct nk_bytes routing_id);
 static struct peer *new_peer(struct env_zmq *zmq, struct channel *channel,
@@ -493,16 +495,39 @@ static bool add_to_epoll(struct env_zmq *zmq, int fd, uint64_t data)
     return epoll_ctl(zmq->epoll_fd, EPOLL_CTL_ADD, fd, &event) == 0;
 }
 
+/* Sends a frame on a request link. Returns false if the queue is full or the link is
+ * disconnected. */
+static bool send_in_parts(struct channel *channel, struct nk_bytes frame)
+{
+    bool sent = true;
+    size_t at = 0;
+    do {
+        size_t size = nk_min_size(frame.size - at, channel->part_bytes_max);
+        int flags = at + size < frame.size ? ZMQ_SNDMORE : 0;
+        if (!send_part(channel, size < frame.size ? nk_bytes_of(frame.data + at, size) : frame,
+                       flags)) {
+            NK_ASSERT(errno == EAGAIN);
+            if (at == 0) {
+                return false;
+            }
+            /* The link was disconnected between two parts. ZeroMQ now discards parts until the end
+             * of the message, so the remaining parts must still be sent. */
+            sent = false;
+        }
+        at += size;
+    } while (at < frame.size);
+    return sent;
+}
+
 /* Sends one frame. ZeroMQ queues a multipart message atomically, so the second part cannot fail
  * once the first has been accepted. */
 static enum nk_err send_frame(struct env_zmq *zmq, struct peer *peer, struct nk_bytes frame)
 {
     struct channel *channel = peer->channel;
     if (peer->routing_id_size == 0) {
-        if (send_part(channel, frame, 0)) {
+        if (send_in_parts(channel, frame)) {
             return NK_OK;
         }
-        NK_ASSERT(errno == EAGAIN);
         refresh_connected(zmq, channel);
         return channel->connected ? NK_BUSY : NK_UNAVAILABLE;
     }
@@ -529,8 +554,13 @@ static bool send_part(struct channel *channel, struct nk_bytes bytes, int flags)
     return sent >= 0;
 }
 
-/* Delivers a bounded number of frames from one channel. The sink borrows ZeroMQ's buffer, so frames
- * are not copied. */
+static struct nk_bytes bytes_of_part(zmq_msg_t *part)
+{
+    return nk_bytes_of(zmq_msg_data(part), zmq_msg_size(part));
+}
+
+/* Delivers a bounded number of frames from one channel. The sink borrows ZeroMQ's buffer, so a
+ * frame is copied only if it has several parts. */
 static size_t drain_channel(struct env_zmq *zmq, struct channel *channel,
                             const struct nk_clock *clock, env_zmq_sink sink, void *ctx)
 {
@@ -539,32 +569,32 @@ static size_t drain_channel(struct env_zmq *zmq, struct channel *channel,
     zmq_msg_t frame;
     (void)zmq_msg_init(&routing_id);
     (void)zmq_msg_init(&frame);
+    struct nk_buf joined = {0};
     size_t count = 0;
     enum got got = RECEIVED_FRAME;
     bool within_budget = true;
     for (size_t i = 0;
          i < FRAMES_PER_ITERATION && within_budget && !channel->closed && got != RECEIVED_NOTHING;
          i++) {
-        got = receive_message(channel, &routing_id, &frame);
+        got = receive_message(channel, &routing_id, &frame, &joined);
         if (got == RECEIVED_MALFORMED) {
             nk_counter_add(&zmq->malformed, 1);
         } else if (got == RECEIVED_FRAME) {
             nk_peer from = channel->peer;
             if (channel->kind == CHANNEL_ROUTER) {
-                from = find_or_add_caller(
-                           zmq, nk_bytes_of(zmq_msg_data(&routing_id), zmq_msg_size(&routing_id)))
-                           ->number;
+                from = find_or_add_caller(zmq, bytes_of_part(&routing_id))->number;
                 if (zmq->authenticator != NULL) {
                     authenticator_frame_received(zmq->authenticator, &frame);
                 }
             }
             count++;
-            sink(ctx, from, nk_bytes_of(zmq_msg_data(&frame), zmq_msg_size(&frame)));
+            sink(ctx, from, joined.size > 0 ? nk_buf_bytes(&joined) : bytes_of_part(&frame));
             within_budget = nk_mono_us(clock) < end_us;
         }
     }
     (void)zmq_msg_close(&routing_id);
     (void)zmq_msg_close(&frame);
+    nk_buf_deinit(&joined);
     nk_counter_add(&zmq->received, count);
     if (channel->closed || got == RECEIVED_NOTHING) {
         /* A send by the sink may have marked the channel hot, but no frame is pending. */
@@ -576,26 +606,38 @@ static size_t drain_channel(struct env_zmq *zmq, struct channel *channel,
     return count;
 }
 
-static enum got receive_message(struct channel *channel, zmq_msg_t *routing_id, zmq_msg_t *frame)
+/* Receives one message. If its frame has several parts, their contents are stored in `joined`, and
+ * `frame` is the last part. Otherwise, `joined` is empty. */
+static enum got receive_message(struct channel *channel, zmq_msg_t *routing_id, zmq_msg_t *frame,
+                                struct nk_buf *joined)
 {
-    bool whole = true;
+    joined->size = 0;
     if (channel->kind == CHANNEL_ROUTER) {
         if (!receive_part(channel, routing_id)) {
             return RECEIVED_NOTHING;
         }
-        whole = zmq_msg_more(routing_id) != 0;
+        if (zmq_msg_more(routing_id) == 0) {
+            return RECEIVED_MALFORMED;
+        }
     }
     /* Only the first receive can fail, because the parts of a message arrive atomically. */
-    if (whole && !receive_part(channel, frame)) {
+    if (!receive_part(channel, frame)) {
         NK_ASSERT(channel->kind != CHANNEL_ROUTER);
         return RECEIVED_NOTHING;
     }
-    while (whole && zmq_msg_more(frame) != 0) {
+    size_t size = zmq_msg_size(frame);
+    if (zmq_msg_more(frame) != 0) {
+        nk_buf_append(joined, bytes_of_part(frame));
+    }
+    while (zmq_msg_more(frame) != 0) {
         bool received = receive_part(channel, frame);
         NK_ASSERT(received);
-        whole = zmq_msg_more(frame) != 0;
+        size += zmq_msg_size(frame);
+        if (size <= NK_FRAME_BYTES_MAX) {
+            nk_buf_append(joined, bytes_of_part(frame));
+        }
     }
-    return whole ? RECEIVED_FRAME : RECEIVED_MALFORMED;
+    return size <= NK_FRAME_BYTES_MAX ? RECEIVED_FRAME : RECEIVED_MALFORMED;
 }
 
 static bool receive_part(struct channel *channel, zmq_msg_t *part)

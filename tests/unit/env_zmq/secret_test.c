@@ -7,6 +7,7 @@
 #include <unistd.h>
 #include <zmq.h>
 
+#include "common/base/limits.h"
 #include "common/env_zmq/net_zmq.h"
 #include "common/secret/secret.h"
 
@@ -160,6 +161,57 @@ Test(env_zmq_secret, reconnects_once_the_server_has_the_secret)
         (void)env_zmq_pump(client, &fast_clock, count_frame, &count);
         cr_assert(count == 0 || iteration >= 200);
     }
+    env_zmq_close(&client);
+    env_zmq_close(&server);
+}
+
+struct received {
+    nk_peer from;
+    struct nk_buf bytes;
+};
+
+static void record_frame(void *ctx, nk_peer from, struct nk_bytes frame)
+{
+    struct received *received = ctx;
+    received->from = from;
+    nk_buf_append(&received->bytes, frame);
+}
+
+/* A port with a secret accepts parts of at most 256 KiB. */
+Test(env_zmq_secret, frames_of_every_size_arrive_intact_in_both_directions)
+{
+    char address[64];
+    (void)snprintf(address, sizeof address, "ipc://@norikv-secret-sizes-%d", getpid());
+    struct env_zmq *server =
+        open_zmq("a", (struct env_zmq_options){
+                          .bus_bind = address, .node_hosts = {"127.0.0.1"}, .node_host_count = 1});
+    struct env_zmq *client = open_zmq("a", (struct env_zmq_options){0});
+    struct nk_net nets[] = {env_zmq_net(client), env_zmq_net(server)};
+    struct env_zmq *receivers[] = {server, client};
+    (void)snprintf(address, sizeof address, "tcp://127.0.0.1:%u",
+                   nets[1].ops->bus_port(nets[1].ctx));
+    nk_peer peers[2];
+    cr_assert_eq(nets[0].ops->open(nets[0].ctx, address, NK_LINK_REQUEST, &peers[0]), NK_OK);
+    struct nk_buf data = {0};
+    for (size_t i = 0; i < NK_FRAME_BYTES_MAX; i++) {
+        nk_buf_append_u8(&data, (uint8_t)(i % 251));
+    }
+    const size_t sizes[] = {1, 256 * NK_KIB, 256 * NK_KIB + 1, NK_FRAME_BYTES_MAX, 2};
+    for (size_t i = 0; i < 2 * NK_COUNT_OF(sizes); i++) {
+        size_t side = i % 2;
+        struct nk_bytes frame = nk_bytes_of(data.data, sizes[i / 2]);
+        struct received received = {0};
+        for (bool sent = false; received.bytes.size == 0;) {
+            sent = sent || nets[side].ops->send(nets[side].ctx, peers[side], frame) == NK_OK;
+            (void)env_zmq_wait(client, 1);
+            (void)env_zmq_wait(server, 1);
+            (void)env_zmq_pump(receivers[side], &fast_clock, record_frame, &received);
+        }
+        cr_expect(nk_bytes_equal(nk_buf_bytes(&received.bytes), frame), "%zu bytes", frame.size);
+        peers[1 - side] = received.from;
+        nk_buf_deinit(&received.bytes);
+    }
+    nk_buf_deinit(&data);
     env_zmq_close(&client);
     env_zmq_close(&server);
 }
