@@ -1,5 +1,8 @@
 #include "access.h"
 
+#include <strings.h>
+
+#include "common/config/config.h"
 #include "common/secret/secret.h"
 
 #include "link.h"
@@ -44,8 +47,67 @@ static bool check_certificate(const struct ops_http_options *options, struct exc
     return true;
 }
 
+static bool is_configured_host(const struct nk_config *config, const char *host)
+{
+    const char *addresses[] = {config->http_addr, config->rpc_addr, config->advertise_rpc_addr};
+    for (size_t i = 0; i < NK_COUNT_OF(addresses); i++) {
+        struct nk_config_address address;
+        if (nk_config_address_parse(addresses[i], &address) == NK_OK &&
+            strcasecmp(host, address.host) == 0) {
+            return true;
+        }
+    }
+    return strcasecmp(host, config->advertise_host) == 0;
+}
+
+/* Returns whether a Host header names a host that another site cannot control. The port is ignored,
+ * because tunnels change it. */
+static bool is_allowed_host(const struct nk_config *config, struct nk_bytes header)
+{
+    /* Browsers always send the header, and use brackets only for IPv6 addresses. */
+    if (header.size == 0 || header.data[0] == '[') {
+        return true;
+    }
+    const uint8_t *colon = memchr(header.data, ':', header.size);
+    size_t size = colon != NULL ? (size_t)(colon - header.data) : header.size;
+    char host[256];
+    if (size == 0 || size >= sizeof host) {
+        return false;
+    }
+    memcpy(host, header.data, size);
+    host[size] = '\0';
+
+    /* RFC 6761 reserves localhost and its subdomains for the loopback interface. */
+    const char *dot = strrchr(host, '.');
+    struct nk_endpoint ip;
+    return nk_config_host_ip(host, &ip) ||
+           strcasecmp(dot != NULL ? dot + 1 : host, "localhost") == 0 ||
+           is_configured_host(config, host);
+}
+
+static bool check_host(const struct ops_http_options *options, struct exchange *exchange)
+{
+    struct nk_http_exchange *base = &exchange->base;
+    size_t count;
+    if (options->allowed_hosts == NULL ||
+        is_allowed_host(options->allowed_hosts, base->ops->header(base, "Host", &count))) {
+        return true;
+    }
+    nk_audit(options->audit, &(struct nk_audit_event){.check = NK_AUDIT_AUTHORIZATION,
+                                                      .address = base->peer,
+                                                      .action = "HTTP request",
+                                                      .reason = "unknown Host"});
+    exchange_respond_error(exchange, MHD_HTTP_FORBIDDEN, "PERMISSION_DENIED",
+                           "unknown Host; use localhost, an IP address or the host in "
+                           "advertise_rpc_addr");
+    return false;
+}
+
 bool access_check(const struct ops_http_options *options, struct exchange *exchange)
 {
+    if (!check_host(options, exchange)) {
+        return false;
+    }
     enum route_kind kind = routes_classify(exchange);
     if (kind == ROUTE_PROBE) {
         return true;

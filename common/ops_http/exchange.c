@@ -251,6 +251,9 @@ static void set_response(struct exchange *exchange, unsigned status, const char 
         add_field(response, MHD_HTTP_HEADER_CONTENT_TYPE, content_type);
     }
 
+    /* Without this header, another site could load a stored value as a script. */
+    add_field(response, "X-Content-Type-Options", "nosniff");
+
     /* This header makes a browser prompt for the token. */
     if (status == MHD_HTTP_UNAUTHORIZED) {
         add_field(response, MHD_HTTP_HEADER_WWW_AUTHENTICATE, "Basic realm=\"NoriKV\"");

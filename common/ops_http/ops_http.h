@@ -58,6 +58,10 @@ struct ops_http_options {
     struct nk_tls *tls;
     const char *metrics_token;
     struct nk_audit *audit;
+
+    /* If this is not NULL, the server accepts only requests whose Host is an IP address, localhost
+     * or a host in these settings. It must remain valid until the server is closed. */
+    const struct nk_config *allowed_hosts;
 };
 
 #define OPS_HTTP_CONNECTIONS      1024u

@@ -627,6 +627,17 @@ static enum nk_err listen_http(const struct process *process,
     return err;
 }
 
+/* Returns whether the HTTP port must validate Host to prevent DNS rebinding. TLS already prevents
+ * the attack, because the certificate does not match the attacker's host name. A port on other
+ * interfaces is exempt, because the names under which clients reach it are unknown. */
+static bool must_validate_host(const struct process *process)
+{
+    const struct nk_config *config = process->base.config;
+    bool serves_anonymous_clients = process->context.metrics_token == NULL ||
+                                    (process->program->frontend != NULL && !config->auth.required);
+    return serves_anonymous_clients && process->tls == NULL && !is_exposed(config->http_addr);
+}
+
 /* Opens the gRPC and HTTP ports. */
 static enum nk_err open_ports(struct process *process, struct nk_text *reason)
 {
@@ -678,6 +689,7 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
         .tls = process->tls,
         .metrics_token = process->context.metrics_token,
         .audit = process->audit,
+        .allowed_hosts = must_validate_host(process) ? config : NULL,
     };
     err = ops_http_open(&options, &process->http, reason);
     if (err != NK_OK) {

@@ -40,12 +40,14 @@ static void respond_with_json(struct page_call *call, struct nk_buf *body)
     nk_buf_deinit(body);
 }
 
-/* The status page is self-contained, so its security policy forbids external resources. */
+/* The status page is self-contained, so its security policy forbids external resources. The
+ * policy also prevents other sites from embedding the page. */
 static void respond_with_status_page(struct page_call *call)
 {
     static const struct nk_http_field policy = {
         "Content-Security-Policy", "default-src 'none'; img-src data:; connect-src 'self'; "
-                                   "script-src 'unsafe-inline'; style-src 'unsafe-inline'"};
+                                   "script-src 'unsafe-inline'; style-src 'unsafe-inline'; "
+                                   "frame-ancestors 'none'"};
     const struct nk_http_response response = {
         .status = 200,
         .content_type = "text/html; charset=utf-8",

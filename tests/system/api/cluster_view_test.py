@@ -109,8 +109,8 @@ class WatchTest(harness.NodeTest):
         port = self.node.rpc_address.rsplit(":", 1)[1]
         for role in ("gateway", "gossip"):
             response = self.node.http(role, "GET", "/meta/cluster",
-                                      headers={"Host": "db.example:80"})
-            self.assertEqual(json.loads(response.body)["nodes"][0]["addr"], f"db.example:{port}")
+                                      headers={"Host": "db.localhost:80"})
+            self.assertEqual(json.loads(response.body)["nodes"][0]["addr"], f"db.localhost:{port}")
 
     def leads_all_shards(self, view):
         return len(view.shards) == 1024 and all(

@@ -176,7 +176,7 @@ class Operations(DataHttpTest):
         host, port = self.node.http_address().rsplit(":", 1)
         for _ in range(20):
             with socket.create_connection((host, int(port))) as connection:
-                connection.sendall(b"GET /kv?prefix=zeros/ HTTP/1.1\r\nHost: a\r\n\r\n")
+                connection.sendall(b"GET /kv?prefix=zeros/ HTTP/1.1\r\nHost: [::1]\r\n\r\n")
         self.assertEqual([item["value"] for item in self.scan(prefix="zeros/")],
                          ["\0" * 300000] * 3)
 

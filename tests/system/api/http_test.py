@@ -207,7 +207,7 @@ class Semantics(HttpTest):
         # Use a socket, because HTTP clients do not read the body of a 304 response.
         url = urllib.parse.urlsplit(self.url(self.key()))
         with socket.create_connection((url.hostname, url.port), timeout=60) as connection:
-            connection.sendall(f"GET {url.path} HTTP/1.1\r\nHost: x\r\nIf-None-Match: *\r\n"
+            connection.sendall(f"GET {url.path} HTTP/1.1\r\nHost: [::1]\r\nIf-None-Match: *\r\n"
                                "Connection: close\r\n\r\n".encode())
             head, _, body = connection.makefile("rb").read().partition(b"\r\n\r\n")
         self.assertTrue(head.startswith(b"HTTP/1.1 304"), head)
@@ -353,7 +353,8 @@ class Bodies(HttpTest):
         """The server must reject the request based on its headers, because no body is sent."""
         for length in (REQUEST_MAX + 1, 2**62):
             with self.subTest(length):
-                head = (f"PUT /kv/{urllib.parse.quote(self.key(), safe='')} HTTP/1.1\r\nHost: x\r\n"
+                head = (f"PUT /kv/{urllib.parse.quote(self.key(), safe='')} HTTP/1.1\r\n"
+                        "Host: [::1]\r\n"
                         f"Content-Length: {length}\r\n\r\n")
                 self.assertIn(b" 413 ", self.send_raw(head.encode())[:16])
 
@@ -375,7 +376,8 @@ class Bodies(HttpTest):
                         "Content-Length: 2\r\nTransfer-Encoding : chunked\r\n",
                         "X: y\r\n Content-Length: 2\r\n"):
             with self.subTest(headers):
-                head = f"PUT /kv/{path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}\r\n"
+                head = (f"PUT /kv/{path} HTTP/1.1\r\nHost: [::1]\r\nConnection: close\r\n"
+                        f"{headers}\r\n")
                 self.assertIn(b" 400 ", self.send_raw(head.encode() + b"1\r\na\r\n0\r\n\r\n")[:16])
         self.assertEqual(self.get(self.key()).status, 404)
 
@@ -390,7 +392,8 @@ class Bodies(HttpTest):
         host, port = self.node.http_address().rsplit(":", 1)
         path = urllib.parse.quote(self.key(), safe="")
         partials = (b"", b"G", b"GET /kv/a HTTP/1.1\r\nHo", b"\0\xff\r\n\r\n",
-                    f"PUT /kv/{path} HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nhalf".encode())
+                    f"PUT /kv/{path} HTTP/1.1\r\nHost: [::1]\r\n"
+                    "Content-Length: 9\r\n\r\nhalf".encode())
         connections = []
         for partial in partials * 10:
             connection = socket.create_connection((host, int(port)), timeout=60)

@@ -148,10 +148,11 @@ class Memory(unittest.TestCase):
         targets = [("grpc", self.node.rpc_address)]
         targets += [("http", self.node.http_address(role)) for role in harness.ROLES]
         prefixes = {
-            "http": (b"", b"GET", b"GET /health HTTP/1.1\r\nHost: x\r\n", b"\0" * 100,
-                     b"PUT /kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\nhalf",
-                     b"PUT /kv/a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nffff\r\n",
-                     b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n"),
+            "http": (b"", b"GET", b"GET /health HTTP/1.1\r\nHost: [::1]\r\n", b"\0" * 100,
+                     b"PUT /kv/a HTTP/1.1\r\nHost: [::1]\r\nContent-Length: 1000\r\n\r\nhalf",
+                     b"PUT /kv/a HTTP/1.1\r\nHost: [::1]\r\nTransfer-Encoding: chunked\r\n\r\n"
+                     b"ffff\r\n",
+                     b"GET /metrics HTTP/1.1\r\nHost: [::1]\r\n\r\n"),
             "grpc": (b"", b"PRI", http2.PREFACE, http2.PREFACE + b"\0\0\0\4\0\0\0\0\0",
                      http2.PREFACE + b"\0\0\0\4\0\0\0\0\0\0\0\x20\1\4\0\0\0\1half",
                      b"GET / HTTP/1.1\r\n\r\n"),
