@@ -3,6 +3,7 @@
 #include "services/program/program.h"
 
 #include <stdio.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include "common/base/buf.h"
@@ -15,6 +16,7 @@
 static enum nk_err check_data_format(struct env_posix_fs *fs, struct nk_text *reason);
 static void open_log(struct program_base *base);
 static void warn_about_obsolete_settings(const struct program_base *base);
+static void warn_about_file_modes(const struct program_base *base);
 
 enum nk_err program_open(struct program_base *base, struct nk_text *reason)
 {
@@ -33,6 +35,7 @@ enum nk_err program_open(struct program_base *base, struct nk_text *reason)
     if (!base->config->server.supervised) {
         program_warn_about_variables(base);
         warn_about_obsolete_settings(base);
+        warn_about_file_modes(base);
     }
     err = env_posix_fs_open(base->config->data_dir, &base->fs, reason);
     if (err == NK_OK) {
@@ -153,6 +156,45 @@ static void warn_about_obsolete_settings(const struct program_base *base)
                     "limits.idempotency_max_per_shard has no effect; idempotency records expire by "
                     "time only",
                     NK_LOG_NUMBER("configured", config->limits.idempotency_max_per_shard));
+    }
+}
+
+/* Returns whether a directory looks like a Kubernetes volume with fsGroup. A pod cannot change the
+ * mode of such a volume, and other users cannot reach it through the kubelet's directories. */
+static bool is_fs_group_volume(const struct stat *status)
+{
+    return S_ISDIR(status->st_mode) && (status->st_mode & S_ISGID) != 0 && status->st_uid == 0 &&
+           geteuid() != 0;
+}
+
+/* Warns about private files that all users can access. A missing file is reported when it is
+ * opened. */
+static void warn_about_file_modes(const struct program_base *base)
+{
+    const struct nk_config *config = base->config;
+    const struct {
+        const char *setting;
+        const char *path;
+    } files[] = {
+        {"data_dir", config->data_dir},
+        {"cluster.secret_file", config->cluster.secret_file},
+        {"tls.key_file", config->tls.key_file},
+        {"auth.admin_token_file", config->auth.admin_token_file},
+        {"auth.metrics_token_file", config->auth.metrics_token_file},
+        {"backup.s3.credentials_file", config->backup.s3.credentials_file},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(files); i++) {
+        struct stat status;
+        if (stat(files[i].path, &status) != 0 || (status.st_mode & S_IRWXO) == 0 ||
+            is_fs_group_volume(&status)) {
+            continue;
+        }
+        char mode[8];
+        (void)snprintf(mode, sizeof mode, "%04o", status.st_mode & 07777);
+        nk_log_warn(&base->log, base->role,
+                    "path is accessible to all users; restrict it with chmod o-rwx",
+                    NK_LOG_TEXT("setting", files[i].setting), NK_LOG_TEXT("path", files[i].path),
+                    NK_LOG_TEXT("mode", mode));
     }
 }
 
