@@ -15,7 +15,12 @@ services:
   grafana:
     image: docker.io/grafana/grafana:11.6.0
     environment:
+      # Everyone is an anonymous viewer. Grafana would otherwise create an administrator with a
+      # well-known password. Logins are disabled too, because an existing volume may have that user.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
+      GF_SECURITY_DISABLE_INITIAL_ADMIN_CREATION: "true"
+      GF_AUTH_DISABLE_LOGIN_FORM: "true"
+      GF_AUTH_BASIC_ENABLED: "false"
       GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/norikv/dashboards/overview.json
     volumes:
       - ../grafana/provisioning:/etc/grafana/provisioning:ro

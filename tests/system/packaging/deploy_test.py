@@ -95,6 +95,13 @@ class Files(unittest.TestCase):
                 volumes = [each.split(":")[0] for each in definition["volumes"]]
                 self.assertEqual("secrets" in volumes, service == "secrets", f"{name}: {service}")
 
+    def test_grafana_has_no_administrator_with_a_default_password(self):
+        services = yaml.safe_load(self.compose["compose/monitoring.yaml"])["services"]
+        self.assertLessEqual({"GF_SECURITY_DISABLE_INITIAL_ADMIN_CREATION": "true",
+                              "GF_AUTH_DISABLE_LOGIN_FORM": "true",
+                              "GF_AUTH_BASIC_ENABLED": "false"}.items(),
+                             services["grafana"]["environment"].items())
+
     def test_grafana_finds_prometheus_and_the_dashboards(self):
         services = yaml.safe_load(self.compose["compose/monitoring.yaml"])["services"]
         mounted = {inner: DEPLOY / "compose" / outer for service in services.values()
