@@ -12,7 +12,6 @@ import resource
 import socket
 import ssl
 import struct
-import subprocess
 import threading
 import time
 import unittest
@@ -20,7 +19,7 @@ import unittest
 from support import harness
 from support import http2 as h2
 from support.cluster import Cluster
-from support.keys import Keys, audit, rejections
+from support.keys import Keys, audit, bus_port, rejections
 from support.leader_aware import LeaderAwareClient
 
 # The number of frames, packets or requests that are sent to each port.
@@ -38,13 +37,6 @@ PLAINTEXT_GREETING = (b"\xff" + bytes(8) + b"\x7f\3\0NULL" + bytes(48)
 
 def port_of(address):
     return int(address.rsplit(":", 1)[1])
-
-
-def bus_port(node, role):
-    lines = subprocess.check_output(["ss", "-ltnpH"], text=True).splitlines()
-    port, = {port_of(line.split()[3]) for line in lines
-             if f"pid={node.pid(role)}," in line} - {port_of(node.http_address(role))}
-    return port
 
 
 def connect(port, tls=False, small_buffer=False):

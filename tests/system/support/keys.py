@@ -35,6 +35,15 @@ def audit(node):
             if line["target"] == "audit"]
 
 
+def bus_port(node, role):
+    """Returns the TCP port on which the role's process accepts connections from other nodes."""
+    lines = subprocess.check_output(["ss", "-ltnpH"], text=True).splitlines()
+    ports = {line.split()[3].rsplit(":", 1)[1] for line in lines
+             if f"pid={node.pid(role)}," in line}
+    port, = ports - {node.http_address(role).rsplit(":", 1)[1]}
+    return int(port)
+
+
 def status_of(call, *arguments, **options):
     """Makes the call and returns the name of its gRPC status code."""
     try:
