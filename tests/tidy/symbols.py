@@ -26,11 +26,10 @@ EXTERNAL_APIS = (
     ExternalApi("Jansson", r"jansson.h", r"json_.*",
                 ("common/data_json", "services/program/run_dir.c", "services/ctl/json")),
     ExternalApi("Expat", r"expat.h", r"XML_.*", ("services/admin/backup/target",)),
-    ExternalApi("OpenSSL", r"openssl/(?!ssl|err).*", r"SHA256|EVP_.*",
-                ("services/admin/backup/archive",)),
     ExternalApi("OpenSSL TLS", r"openssl/(ssl|err).h", r"SSL_.*",
                 ("services/gateway/grpc",)),
-    ExternalApi("GnuTLS", r"gnutls/.*", r"gnutls_.*", ("common/tls",)),
+    ExternalApi("GnuTLS", r"gnutls/.*", r"gnutls_.*",
+                ("common/tls", "services/admin/backup/archive")),
     ExternalApi("libsodium", r"sodium.h", r"sodium_.*|crypto_.*|randombytes_.*",
                 ("common/secret",)),
     # The unit test calls LMDB directly in order to create files as a different release would write

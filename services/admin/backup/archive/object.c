@@ -3,9 +3,10 @@
 #include <inttypes.h>
 #include <stdio.h>
 
-#include <openssl/sha.h>
+#include <gnutls/crypto.h>
 
 #include "names.h"
+#include "common/base/assert.h"
 #include "common/secret/secret.h"
 
 static const char digits[] = "0123456789abcdef";
@@ -25,9 +26,11 @@ const char *archive_path(const struct archive *archive, const char *directory, c
     return out;
 }
 
+/* GnuTLS uses the SHA instructions of the CPU, whereas libsodium does not. */
 void archive_hash(struct nk_bytes data, uint8_t out_sha256[ARCHIVE_HASH_BYTES])
 {
-    (void)SHA256(data.data, data.size, out_sha256);
+    int result = gnutls_hash_fast(GNUTLS_DIG_SHA256, data.data, data.size, out_sha256);
+    NK_ASSERT(result == 0);
 }
 
 struct archive_object archive_object_of(const Norikv__Internal__V1__ArchivedObject *message)
