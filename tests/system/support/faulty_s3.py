@@ -29,7 +29,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         pass
 
     def respond(self, status, body=b"", missing_bytes=0):
-        if status >= 400:
+        if status >= 400 and not body:
             body = f"<Error><Code>{ERROR_CODES.get(status, 'Error')}</Code></Error>".encode()
         self.send_response(status)
         self.send_header("Content-Length", len(body) + missing_bytes)
@@ -69,12 +69,19 @@ class _Handler(http.server.BaseHTTPRequestHandler):
                      f"{entries[PAGE_SIZE - 1]}</NextContinuationToken>")
         self.respond(200, f"<ListBucketResult>{page}</ListBucketResult>".encode())
 
+    def has_valid_session_token(self):
+        token = self.headers["x-amz-security-token"]
+        is_signed = "x-amz-security-token" in self.headers.get("Authorization", "")
+        return token == self.server.session_token and is_signed == (token is not None)
+
     def dispatch(self):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         url = urllib.parse.urlsplit(self.path)
         key = url.path.removeprefix(BUCKET).lstrip("/")
         objects = self.server.objects
-        if fault := self.server.choose_fault(self.command if key else "LIST", self.path):
+        if not self.has_valid_session_token():
+            self.respond(400, b"<Error><Code>ExpiredToken</Code></Error>")
+        elif fault := self.server.choose_fault(self.command if key else "LIST", self.path):
             self.inject(fault, key)
         elif not key:
             self.list_objects(dict(urllib.parse.parse_qsl(url.query)))
@@ -101,11 +108,12 @@ class FaultyS3(http.server.ThreadingHTTPServer):
         self.objects = {}
         self.choose_fault = lambda method, path: None
         self.closing = threading.Event()
-        credentials = harness.make_directory(f"s3-{self.server_port}") / "credentials"
-        credentials.write_text("key\nsecret\n")
+        self.session_token = None
+        self.credentials = harness.make_directory(f"s3-{self.server_port}") / "credentials"
+        self.credentials.write_text("key\nsecret\n")
         self.settings = ("backup.target=s3://bucket/prefix",
                          f"backup.s3.endpoint=http://127.0.0.1:{self.server_port}",
-                         f"backup.s3.credentials_file={credentials}")
+                         f"backup.s3.credentials_file={self.credentials}")
         threading.Thread(target=self.serve_forever, daemon=True).start()
         test.addCleanup(self.server_close)
         test.addCleanup(self.shutdown)

@@ -21,21 +21,33 @@
 #include "common/base/backoff.h"
 
 /* The number of idle handles that are cached, together with their connections. */
-#define HANDLES_MAX         8
-#define CONNECT_TIMEOUT_S   10L
-#define STALL_TIMEOUT_S     30L
+#define HANDLES_MAX           8
+#define CONNECT_TIMEOUT_S     10L
+#define STALL_TIMEOUT_S       30L
 
 /* A listing fails after this many consecutive pages without a new name. */
-#define IDLE_PAGES_MAX      100
-#define PAGE_BYTES_MAX      ((size_t)(4 * NK_MIB))
-#define NAME_CHARACTERS     "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-/"
+#define IDLE_PAGES_MAX        100
+#define PAGE_BYTES_MAX        ((size_t)(4 * NK_MIB))
+#define NAME_CHARACTERS       "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-/"
 
 /* The caller restarts a failed listing from the first page, so a long listing might never complete
  * on a server with occasional errors. Pages after the first are therefore attempted up to this many
  * times before the listing fails. */
-#define PAGE_ATTEMPTS_MAX   5
-#define PAGE_BACKOFF_MIN_MS 100
-#define PAGE_BACKOFF_MAX_MS 800
+#define PAGE_ATTEMPTS_MAX     5
+#define PAGE_BACKOFF_MIN_MS   100
+#define PAGE_BACKOFF_MAX_MS   800
+
+/* A session token can have several kilobytes. */
+#define CREDENTIALS_BYTES_MAX ((size_t)(16 * NK_KIB))
+
+/* The lines of the credentials file. */
+struct credentials {
+    const char *access_key;
+    const char *secret;
+
+    /* Empty unless the credentials are temporary. */
+    const char *session_token;
+};
 
 struct s3 {
     const struct nk_config *config;
@@ -157,7 +169,7 @@ static void release_handle(struct s3 *s3, CURL *curl)
     curl_easy_cleanup(curl);
 }
 
-static struct curl_slist *headers_of(struct nk_bytes body)
+static struct curl_slist *headers_of(struct nk_bytes body, const char *session_token)
 {
     uint8_t sha256[ARCHIVE_HASH_BYTES];
     archive_hash(body, sha256);
@@ -165,22 +177,31 @@ static struct curl_slist *headers_of(struct nk_bytes body)
     char hex[2 * ARCHIVE_HASH_BYTES + 1];
     nk_hex_encode(nk_bytes_of(sha256, sizeof sha256), hex);
     (void)snprintf(memory, sizeof memory, "x-amz-content-sha256: %s", hex);
-    return curl_slist_append(curl_slist_append(NULL, memory),
-                             "Content-Type: application/octet-stream");
+    struct curl_slist *headers = curl_slist_append(curl_slist_append(NULL, memory),
+                                                   "Content-Type: application/octet-stream");
+    if (session_token[0] != '\0') {
+        struct nk_buf header = {0};
+        nk_buf_append_string(&header, "x-amz-security-token: ");
+        nk_buf_append_string(&header, session_token);
+        nk_buf_append_u8(&header, 0);
+        headers = curl_slist_append(headers, (const char *)header.data);
+        nk_buf_deinit(&header);
+    }
+    return headers;
 }
 
-static CURLcode perform_request(struct request *request, const char *access_key, const char *secret)
+static CURLcode perform_request(struct request *request, const struct credentials *credentials)
 {
     struct s3 *s3 = request->s3;
     CURL *curl = acquire_handle(s3);
-    struct curl_slist *headers = headers_of(request->body);
+    struct curl_slist *headers = headers_of(request->body, credentials->session_token);
     nk_buf_clear(request->response);
     (void)curl_easy_setopt(curl, CURLOPT_URL, request->url);
     (void)curl_easy_setopt(curl, CURLOPT_CUSTOMREQUEST, request->method);
     (void)curl_easy_setopt(curl, CURLOPT_HTTPHEADER, headers);
     (void)curl_easy_setopt(curl, CURLOPT_AWS_SIGV4, s3->signing);
-    (void)curl_easy_setopt(curl, CURLOPT_USERNAME, access_key);
-    (void)curl_easy_setopt(curl, CURLOPT_PASSWORD, secret);
+    (void)curl_easy_setopt(curl, CURLOPT_USERNAME, credentials->access_key);
+    (void)curl_easy_setopt(curl, CURLOPT_PASSWORD, credentials->secret);
     (void)curl_easy_setopt(curl, CURLOPT_WRITEFUNCTION, append_response_data);
     (void)curl_easy_setopt(curl, CURLOPT_WRITEDATA, request);
     (void)curl_easy_setopt(curl, CURLOPT_XFERINFOFUNCTION, report_progress);
@@ -202,25 +223,38 @@ static CURLcode perform_request(struct request *request, const char *access_key,
     return code;
 }
 
-/* Reads the credentials file and splits it in place into the access key and the secret key. */
-static enum nk_err read_credentials(const struct s3 *s3, struct nk_buf *file, char **out_secret,
-                                    struct nk_text *reason)
+/* Terminates the line at *cursor and returns it. Advances *cursor to the next line. */
+static const char *take_line(char **cursor)
+{
+    char *line = *cursor;
+    char *end = line + strcspn(line, "\r\n");
+    *cursor = end + strspn(end, "\r\n");
+    *end = '\0';
+    return line;
+}
+
+/* Reads the credentials file into `file`, and splits it in place. */
+static enum nk_err read_credentials(const struct s3 *s3, struct nk_buf *file,
+                                    struct credentials *out_credentials, struct nk_text *reason)
 {
     const char *path = s3->config->backup.s3.credentials_file;
-    if (s3->system->read_file(path, 4 * NK_KIB, file, reason) != NK_OK) {
+    if (s3->system->read_file(path, CREDENTIALS_BYTES_MAX, file, reason) != NK_OK) {
         return NK_DENIED;
     }
     nk_buf_append_u8(file, 0);
-    char *key = (char *)file->data;
-    char *end = key + strcspn(key, "\r\n");
-    char *secret = end + strspn(end, "\r\n");
-    secret[strcspn(secret, "\r\n")] = '\0';
-    *end = '\0';
-    if (key[0] == '\0' || secret[0] == '\0') {
-        nk_text_printf(reason, "%s must have two lines: the access key and the secret key", path);
+    char *cursor = (char *)file->data;
+    struct credentials credentials;
+    credentials.access_key = take_line(&cursor);
+    credentials.secret = take_line(&cursor);
+    credentials.session_token = take_line(&cursor);
+    if (credentials.access_key[0] == '\0' || credentials.secret[0] == '\0') {
+        nk_text_printf(reason,
+                       "%s must have two lines: the access key and the secret key; temporary "
+                       "credentials have the session token on a third line",
+                       path);
         return NK_DENIED;
     }
-    *out_secret = secret;
+    *out_credentials = credentials;
     return NK_OK;
 }
 
@@ -283,6 +317,11 @@ static enum nk_err classify_response(const struct request *request, CURLcode cod
     if (request->status == 507) {
         return NK_NO_SPACE;
     }
+    if (strcmp(memory, "ExpiredToken") == 0 || strcmp(memory, "TokenRefreshRequired") == 0) {
+        /* The next attempt reads the file again, which may have been renewed by then. */
+        nk_text_add(reason, "; renew the credentials in backup.s3.credentials_file");
+        return NK_IO;
+    }
     if (is_transient_response(request->status, memory)) {
         return NK_IO;
     }
@@ -295,14 +334,13 @@ static enum nk_err classify_response(const struct request *request, CURLcode cod
 
 static enum nk_err send_request(struct request *request, struct nk_text *reason)
 {
-    struct nk_buf credentials = {0};
-    char *secret;
-    enum nk_err err = read_credentials(request->s3, &credentials, &secret, reason);
+    struct nk_buf file = {0};
+    struct credentials credentials;
+    enum nk_err err = read_credentials(request->s3, &file, &credentials, reason);
     if (err == NK_OK) {
-        err = classify_response(
-            request, perform_request(request, (const char *)credentials.data, secret), reason);
+        err = classify_response(request, perform_request(request, &credentials), reason);
     }
-    nk_buf_deinit(&credentials);
+    nk_buf_deinit(&file);
     return err;
 }
 
