@@ -15,7 +15,7 @@ endfunction()
 nk_role_program(gateway gateway_grpc gateway_http node_metrics nk_base)
 nk_role_program(shardhost)
 nk_role_program(gossip)
-nk_role_program(admin admin_target)
+nk_role_program(admin admin_target nk_secret)
 
 add_subdirectory(server)
 

@@ -187,6 +187,7 @@ struct nk_config {
     } disk;
     struct {
         const char *target;
+        const char *key_file;
         uint64_t rate_limit_bytes_per_s;
         bool await_restore;
         uint32_t retry_timeout_ms;

@@ -576,6 +576,15 @@ static const struct config_key keys[] = {
      .max = PATH_LIMIT,
      .help = "Location where backups are stored, either a directory shared by all nodes or "
              "s3://BUCKET/PREFIX. If empty, a single-node cluster uses data_dir/backups"},
+    {.name = "backup.key_file",
+     .type = CONFIG_PATH,
+     FIELD(backup.key_file),
+     .default_text = "",
+     .min = 1,
+     .max = PATH_LIMIT,
+     .help = "File containing up to 16 keys for encrypting and authenticating backups, one per "
+             "line. New backups use the first key. A backup cannot be restored without its key, so "
+             "store a copy of the file outside the cluster. If empty, backups are not encrypted"},
     {.name = "backup.rate_limit_bytes_per_s",
      .type = CONFIG_BYTES,
      FIELD(backup.rate_limit_bytes_per_s),
@@ -619,8 +628,9 @@ static const struct config_key keys[] = {
      .default_text = "",
      .min = 1,
      .max = PATH_LIMIT,
-     .help = "File containing the S3 access key ID and secret access key on separate lines. The "
-             "file is read again for every request"},
+     .help = "File containing the S3 access key ID, the secret access key and, for temporary "
+             "credentials, the session token on separate lines. The file is read again for every "
+             "request"},
 
     {.name = "log.level",
      .type = CONFIG_CHOICE,

@@ -30,7 +30,7 @@ struct nk_env {
     struct nk_meta meta;
 
     /* Available only in the admin process, and only if backup.target is set. Otherwise, `ops` is
-     * NULL. */
+     * NULL, and only `keys` may be set. */
     struct nk_target target;
 
     /* In production, the seed differs on every start. */

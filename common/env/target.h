@@ -59,6 +59,8 @@ struct nk_target_ops {
     void (*interrupt)(void *ctx);
 };
 
+struct nk_secret;
+
 struct nk_target {
     const struct nk_target_ops *ops;
     void *ctx;
@@ -68,4 +70,8 @@ struct nk_target {
 
     /* Whether the target is on the same file system as data_dir. */
     bool on_data_disk;
+
+    /* The keys of the backups at this target, or NULL if backup.key_file is not set. The operations
+     * above do not use them. The struct does not own them. */
+    const struct nk_secret *keys;
 };

@@ -14,7 +14,7 @@ enum nk_err nk_secret_parse(struct nk_bytes text, struct nk_secret *out_secret,
     do {
         size_t end = at + LINE_BYTES;
         if (secret.count == NK_SECRET_LINES_MAX) {
-            nk_text_add(reason, "the file has more than 4 lines");
+            nk_text_printf(reason, "the file has more than %zu lines", NK_SECRET_LINES_MAX);
             return NK_INVALID;
         }
         if (end > text.size || (end < text.size && text.data[end] != '\n') ||

@@ -12,7 +12,7 @@
 /* ---- The secret ---- */
 
 #define NK_SECRET_BYTES     ((size_t)32)
-#define NK_SECRET_LINES_MAX ((size_t)4)
+#define NK_SECRET_LINES_MAX ((size_t)16)
 
 /* The keys in a secret file, one per line. A process encrypts with the first key and accepts
  * messages encrypted with any of the keys, which allows keys to be rotated. */
@@ -114,6 +114,37 @@ void nk_seal_close(struct nk_seal **seal);
  * both sides must call receive(). After dropping many packets, receive() may return false even
  * though more are waiting. Not thread-safe. */
 struct nk_udp nk_seal_udp(struct nk_seal *seal);
+
+/* ---- Deterministic encryption of content-addressed data (see README.md) ---- */
+
+#define NK_CIPHER_ID_BYTES  ((size_t)32)
+
+/* A ciphertext is this much longer than its plaintext. */
+#define NK_CIPHER_TAG_BYTES ((size_t)16)
+
+struct nk_cipher {
+    uint8_t id_key[NK_SECRET_BYTES];
+    uint8_t data_key[NK_SECRET_BYTES];
+};
+
+/* Derives a cipher from a line of a key file. A cipher rejects the ciphertexts of other
+ * purposes. */
+struct nk_cipher nk_cipher_derive(const struct nk_secret *secret, size_t line, const char *purpose);
+
+/* Computes the ID of a plaintext from its SHA-256 hash. Without the key, an ID reveals only whether
+ * two plaintexts are equal. */
+void nk_cipher_identify(const struct nk_cipher *cipher, const uint8_t sha256[32],
+                        uint8_t out_id[NK_CIPHER_ID_BYTES]);
+
+/* Appends the ciphertext to `out`. `id` must be the ID of this plaintext, because it determines the
+ * nonce. */
+void nk_cipher_encrypt(const struct nk_cipher *cipher, const uint8_t id[NK_CIPHER_ID_BYTES],
+                       struct nk_bytes plaintext, struct nk_buf *out);
+
+/* Replaces the ciphertext in `data` with its plaintext. Returns false and clears `data` unless this
+ * cipher has produced the ciphertext for `id`. */
+NK_MUST_CHECK bool nk_cipher_decrypt(const struct nk_cipher *cipher,
+                                     const uint8_t id[NK_CIPHER_ID_BYTES], struct nk_buf *data);
 
 /* ---- Base64 and hexadecimal encoding. These functions are thread-safe. ---- */
 

@@ -11,7 +11,7 @@ _norikvctl_candidates() {
         fi
         case $word in
         :) pending=$word ;;
-        --addr|--batch|--by|--ca-file|--callers|--cert-file|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--lifetime|--limit|--lost|--metrics-token-file|--only-nodes|--output|--overlap|--prefix|--rate|--read|--secret-file|--set-ttl|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value-bytes|--wait|--warmup|--write) pending=$word ;;
+        --addr|--backup|--batch|--by|--ca-file|--callers|--cert-file|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--lifetime|--limit|--lost|--metrics-token-file|--only-nodes|--output|--overlap|--prefix|--rate|--read|--secret-file|--set-ttl|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value-bytes|--wait|--warmup|--write) pending=$word ;;
         -*) ;;
         *)
             if [ -z "$command" ]; then
@@ -60,11 +60,11 @@ _norikvctl_candidates() {
         'flush') candidates='--addr --all --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
         'compact') candidates='--addr --all --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
         'snapshot') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
-        'backup') candidates='--addr --ca-file --cert-file --help --json --key-file --no-wait --secret-file --shards --timeout --tls --token-file' ;;
+        'backup') candidates='--addr --allow-unauthenticated --ca-file --cert-file --help --json --key-file --no-wait --secret-file --shards --timeout --tls --token-file' ;;
         'backup schedule') candidates='--addr --ca-file --cert-file --help --json --keep-daily --keep-last --keep-weekly --key-file --secret-file --timeout --tls --token-file --verify' ;;
-        'restore') candidates='--addr --ca-file --cert-file --end --help --json --keep-existing --key-file --no-wait --prefix --replace --secret-file --shards --skip-corrupt --start --timeout --tls --to-prefix --token-file --yes' ;;
+        'restore') candidates='--addr --allow-unauthenticated --ca-file --cert-file --end --help --json --keep-existing --key-file --no-wait --prefix --replace --restore-users --secret-file --shards --skip-corrupt --start --timeout --tls --to-prefix --token-file --yes' ;;
         'operations') candidates='--addr --ca-file --cancel --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
-        'user') candidates='--addr --admin --ca-file --cert-file --certificate --help --json --key-file --lifetime --no-expiry --operator --overlap --read --secret-file --timeout --tls --token-file --write' ;;
+        'user') candidates='--addr --admin --backup --ca-file --cert-file --certificate --help --json --key-file --lifetime --no-expiry --operator --overlap --read --secret-file --timeout --tls --token-file --write' ;;
         'bench') candidates='--addr --batch --ca-file --callers --cert-file --connections --duration --help --interval --json --key-file --keys --prefix --rate --secret-file --timeout --tls --token-file --value-bytes --warmup' ;;
         'debug-bundle') candidates='--addr --ca-file --cert-file --help --json --key-file --metrics-token-file --output --secret-file --timeout --tls --token-file' ;;
         'inspect') candidates='--check --entries --full-keys --help --values' ;;

@@ -178,6 +178,7 @@ static enum nk_err find_or_add_job(struct request *request, Norikv__V1__Operatio
     if (job_template != NULL) {
         entry->one_shard = job_template->one_shard;
         entry->shard = job_template->shard;
+        entry->allow_unauthenticated = job_template->allow_unauthenticated;
         entry->restore =
             job_template->restore != NULL ? message_copy(&job_template->restore->base) : NULL;
         entry->restore_shards = selection != NULL ? message_copy(&selection->base) : NULL;
@@ -265,8 +266,10 @@ static enum nk_err verify_backup(struct request *request)
     enum nk_err err = parameters->backup_id[0] != '\0'
                           ? validate_backup_id(request, parameters->backup_id)
                           : NK_OK;
+    job_record job_template = NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
+    job_template.allow_unauthenticated = parameters->allow_unauthenticated;
     return err == NK_OK ? start_operation(request, KIND(VERIFY), parameters->idempotency_key,
-                                          parameters->backup_id, NULL)
+                                          parameters->backup_id, &job_template)
                         : err;
 }
 
@@ -313,6 +316,11 @@ static enum nk_err start_restore(struct request *request)
                     nk_max_size(range->start.len, range->end.len)) > NK_KEY_BYTES_MAX) {
         return reject_request(request, NK_INVALID,
                               "prefixes and range bounds must not exceed 1024 bytes");
+    }
+    if (err == NK_OK && parameters->users_digest.len > 0 &&
+        (range != NULL || parameters->users_digest.len != ARCHIVE_HASH_BYTES)) {
+        return reject_request(request, NK_INVALID,
+                              "users_digest must come from ListUsers, and requires a full restore");
     }
     job_record job_template = NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
     job_template.restore = parameters;
@@ -486,6 +494,12 @@ static enum nk_err list_backups(struct request *request)
     Norikv__V1__ListBackupsResponse empty = NORIKV__V1__LIST_BACKUPS_RESPONSE__INIT;
     empty.target = (char *)backup_target(admin)->name;
     Norikv__V1__ListBackupsResponse *list = message_copy(&empty.base);
+    const struct nk_secret *keys = backup_target(admin)->keys;
+    for (size_t line = 0; archive_key_id(keys, line) != 0; line++) {
+        char *key_id = nk_alloc(ARCHIVE_KEY_ID_SIZE);
+        message_append(&list->key_ids, &list->n_key_ids,
+                       archive_format_key_id(archive_key_id(keys, line), key_id));
+    }
     struct archive *archives;
     size_t count;
     enum nk_err err = archive_list(backup_request_target(admin), &archives, &count, &request->text);
@@ -538,12 +552,50 @@ static enum nk_err describe_backup(struct request *request)
         err = respond(request, &backup.base);
     }
     archive_catalog_deinit(&catalog);
-    return err;
+
+    /* The backup's key is missing, which is not a problem with the caller's credentials. */
+    return err == NK_UNAUTHENTICATED ? NK_CONFLICT : err;
 }
 
+/* Lists the users in a backup, so that an administrator can review them before a restore. */
+static enum nk_err list_backup_users(struct request *request)
+{
+    const char *id = ((const Norikv__V1__ListUsersRequest *)request->message)->backup_id;
+    struct archive archive;
+    struct nk_arena arena;
+    nk_arena_init(&arena, 64 * NK_KIB, 4 * ARCHIVE_MANIFEST_BYTES_MAX);
+    Norikv__Internal__V1__Manifest *manifest;
+    enum nk_err err = validate_backup_id(request, id);
+    err = err == NK_OK
+              ? archive_find(backup_request_target(request->admin), id, &archive, &request->text)
+              : err;
+    err =
+        err == NK_OK ? archive_manifest_get(&archive, id, &arena, &manifest, &request->text) : err;
+    if (err == NK_OK) {
+        uint8_t digest[ARCHIVE_HASH_BYTES];
+        archive_manifest_hash_users(manifest, digest);
+        Norikv__V1__ListUsersResponse list = NORIKV__V1__LIST_USERS_RESPONSE__INIT;
+        list.users_digest = (ProtobufCBinaryData){sizeof digest, digest};
+        list.users = manifest->users;
+        for (size_t i = 0; i < manifest->n_users; i++) {
+            if (users_prepare_review(manifest->users[i])) {
+                list.users[list.n_users++] = manifest->users[i];
+            }
+        }
+        err = respond(request, &list.base);
+    }
+    nk_arena_deinit(&arena);
+    return err == NK_UNAUTHENTICATED ? NK_CONFLICT : err;
+}
+
+/* Checks that this process could take over the sender's backup. */
 static enum nk_err read_marker(struct request *request)
 {
     const Norikv__Internal__V1__StorageRequest *parameters = (void *)request->message;
+    const struct nk_secret *keys = backup_target(request->admin)->keys;
+    if (keys != NULL ? !archive_has_key(keys, parameters->key_id) : parameters->key_id != 0) {
+        return NK_UNAUTHENTICATED;
+    }
     struct archive archive;
     archive_init(&archive, backup_request_target(request->admin),
                  request->admin->identity.cluster_id);
@@ -633,6 +685,9 @@ static enum nk_err recover_cluster(struct request *request)
 
 static const struct method marker_method = {"", &norikv__internal__v1__storage_request__descriptor,
                                             read_marker, true};
+
+static const struct method backup_users_method = {"", &norikv__v1__list_users_request__descriptor,
+                                                  list_backup_users, true};
 
 static const struct method methods[] = {
     {"SnapshotShard", &norikv__v1__shard_info__descriptor, snapshot_shard, false},
@@ -973,6 +1028,15 @@ static enum nk_err add_request(struct admin *admin, nk_peer from, uint64_t id,
     return NK_OK;
 }
 
+/* Returns the method that serves a request. ListUsers reads the target if it names a backup. */
+static const struct method *resolve_method(const struct method *named, struct nk_bytes request,
+                                           struct nk_arena *arena)
+{
+    const Norikv__V1__ListUsersRequest *parameters =
+        named->run == list_users ? (const void *)nk_unpack(named->type, request, arena) : NULL;
+    return parameters != NULL && parameters->backup_id[0] != '\0' ? &backup_users_method : named;
+}
+
 static enum nk_err accept_request(struct admin *admin, nk_peer from,
                                   const Norikv__Internal__V1__ShardRequest *request,
                                   struct nk_arena *arena, const char **out_text)
@@ -995,8 +1059,10 @@ static enum nk_err accept_request(struct admin *admin, nk_peer from,
             : NULL;
     for (size_t i = 0; call != NULL && i < NK_COUNT_OF(methods); i++) {
         if (strcmp(call->method, methods[i].name) == 0) {
-            return add_request(admin, from, request->id, &methods[i], call->token, call->user,
-                               nk_bytes_of(call->request.data, call->request.len), out_text);
+            struct nk_bytes parameters = nk_bytes_of(call->request.data, call->request.len);
+            return add_request(admin, from, request->id,
+                               resolve_method(&methods[i], parameters, arena), call->token,
+                               call->user, parameters, out_text);
         }
     }
     *out_text = "the admin process does not support this method";

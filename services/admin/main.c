@@ -1,4 +1,5 @@
 /* The norikv-admin program, which runs the admin role on ZeroMQ, LMDB and a backup target. */
+#include "common/secret/secret.h"
 #include "services/admin/admin.h"
 #include "services/admin/backup/target/target.h"
 #include "services/program/program.h"
@@ -11,6 +12,7 @@
 static struct env_posix_fs *root;
 static struct admin_target_system target_system;
 static struct admin_target *target;
+static struct nk_secret backup_keys;
 
 struct disk_check {
     struct nk_detached_call call;
@@ -55,6 +57,32 @@ static enum nk_err open_target(const struct nk_config *config, struct nk_env *en
     return err;
 }
 
+static enum nk_err load_backup_keys(const struct nk_config *config, struct nk_env *env,
+                                    struct nk_text *reason)
+{
+    if (config->backup.key_file[0] == '\0') {
+        return NK_OK;
+    }
+    char memory[1024];
+    struct nk_text error;
+    nk_text_init(&error, memory, sizeof memory);
+    enum nk_err err =
+        nk_secret_load(env_posix_read_file, config->backup.key_file, &backup_keys, &error);
+    if (err == NK_OK) {
+        env->target.keys = &backup_keys;
+    } else {
+        nk_text_printf(reason, "backup.key_file %s", memory);
+    }
+    return err;
+}
+
+static enum nk_err open_target_and_keys(const struct nk_config *config, struct nk_env *env,
+                                        struct nk_text *reason)
+{
+    enum nk_err err = open_target(config, env, reason);
+    return err == NK_OK ? load_backup_keys(config, env, reason) : err;
+}
+
 static void close_target(void)
 {
     admin_target_close(&target);
@@ -69,7 +97,7 @@ int main(int argc, char **argv)
         .has_bus = true,
         .bus_port_offset = 2,
         .background_threads = BACKGROUND_THREADS,
-        .open_env = open_target,
+        .open_env = open_target_and_keys,
         .close_env = close_target,
     };
     return program_main(&program, argc, argv);

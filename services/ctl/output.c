@@ -81,6 +81,11 @@ void ctl_table_add_ranges(struct ctl_table *table, const uint32_t *numbers, size
 
 void ctl_table_end(struct ctl_table *table)
 {
+    ctl_table_end_on(table, stdout);
+}
+
+void ctl_table_end_on(struct ctl_table *table, FILE *stream)
+{
     size_t columns = table->column_count;
     size_t *widths = nk_alloc_zero(columns, sizeof *widths);
     const char *begin = (const char *)table->cells.data;
@@ -92,7 +97,7 @@ void ctl_table_end(struct ctl_table *table)
     }
     for (const char *cell = begin; cell < end; cell += strlen(cell) + 1) {
         bool last = column + 1 == columns;
-        (void)printf("%-*s%s", last ? 0 : (int)widths[column], cell, last ? "\n" : "  ");
+        (void)fprintf(stream, "%-*s%s", last ? 0 : (int)widths[column], cell, last ? "\n" : "  ");
         column = (column + 1) % columns;
     }
     nk_free(widths);

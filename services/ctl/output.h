@@ -2,6 +2,7 @@
 
 /* Formats output as tables or, with --json, as JSON. */
 
+#include <stdio.h>
 #include <protobuf-c/protobuf-c.h>
 
 #include "common/service/json.h"
@@ -54,5 +55,6 @@ void ctl_table_add_number(struct ctl_table *table, uint64_t number);
 /* Adds ascending numbers as ranges, such as "0-3,7", or "-" if `count` is 0. */
 void ctl_table_add_ranges(struct ctl_table *table, const uint32_t *numbers, size_t count);
 
-/* Prints the table and frees its memory. */
+/* Print the table to standard output or to `stream`, and free its memory. */
 void ctl_table_end(struct ctl_table *table);
+void ctl_table_end_on(struct ctl_table *table, FILE *stream);

@@ -27,10 +27,10 @@ static void try_manifest(struct nk_bytes message)
     archive_hash(nk_buf_bytes(&bytes), sha256);
     nk_buf_append(&bytes, nk_bytes_of(sha256, sizeof sha256));
     Norikv__Internal__V1__Manifest *manifest;
-    if (archive_manifest_decode(nk_buf_bytes(&bytes), &arena, &manifest) == NK_OK) {
+    if (archive_manifest_decode(nk_buf_bytes(&bytes), NULL, &arena, &manifest) == NK_OK) {
         archive_manifest_visit(manifest, check_object, manifest->summary);
-        archive_manifest_encode(manifest, &bytes);
-        enum nk_err err = archive_manifest_decode(nk_buf_bytes(&bytes), &arena, &manifest);
+        archive_manifest_encode(manifest, NULL, &bytes);
+        enum nk_err err = archive_manifest_decode(nk_buf_bytes(&bytes), NULL, &arena, &manifest);
         NK_ASSERT(err == NK_OK);
     }
     nk_arena_deinit(&arena);

@@ -129,7 +129,12 @@ backup:
     endpoint: ""
     region: us-east-1
     # A Secret whose key "credentials" has the access key ID and the secret key on separate lines.
+    # Temporary credentials have the session token on a third line.
     existingSecret: ""
+  # A Secret whose key "keys" has the keys that encrypt the backups, one per line. Store a copy
+  # outside Kubernetes, because the backups cannot be restored without it. If empty, backups are not
+  # encrypted.
+  existingKeySecret: ""
   # A cron expression in UTC, such as "30 2 * * *". The chart names the schedule "helm".
   schedule: ""
   # The number of scheduled backups to retain.

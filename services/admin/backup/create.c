@@ -1,9 +1,9 @@
 /* Creates a backup in three stages.
  *
  *   1. Copy. Claim the backup directory (ownership.h) and check that all admin processes see the
- *      same target. Read the catalog to find reusable objects. For each shard, obtain a read point
- *      from the leader and a checkpoint from a replica, copy the files, and verify them by reading
- *      them back. Finally, stage the manifest as an ordinary object.
+ *      same target and have the key. Read the catalog to find reusable objects. For each shard,
+ *      obtain a read point from the leader and a checkpoint from a replica, copy the files, and
+ *      verify them by reading them back. Finally, stage the manifest as an ordinary object.
  *   2. Publish. Claim the directory again, check that all objects of the manifest still exist, and
  *      write the manifest under the backup ID. The backup exists from this point on.
  *   3. Collect garbage. Apply the retention policy and delete unreferenced objects.
@@ -141,6 +141,12 @@ static const struct archive *archive_of(const struct task *task)
     return ownership_archive(task->job->admin->ownership);
 }
 
+/* Returns the ID of the key that encrypts this backup, or 0. */
+static uint64_t key_id_of(const struct task *task)
+{
+    return archive_key_id(archive_of(task)->target->keys, 0);
+}
+
 static struct transfer_windows *windows_of(const struct task *task)
 {
     return ((struct backup *)task->job->state)->windows;
@@ -265,7 +271,12 @@ static void handle_marker_result(struct task *task)
 {
     const struct backup *backup = task->job->state;
     const struct nk_config *config = task->job->admin->config;
-    if (task->err != NK_OK && task->err != NK_UNAVAILABLE) {
+    if (task->err == NK_UNAUTHENTICATED) {
+        job_fail(task->job,
+                 "%s and %s have different backup keys; all nodes need the same backup.key_file, "
+                 "and must be restarted after it has changed",
+                 backup->admins[task->index], config->node_id);
+    } else if (task->err != NK_OK && task->err != NK_UNAVAILABLE) {
         job_fail(task->job,
                  "%s cannot read the file that %s wrote to %s; all nodes need the same "
                  "backup.target, and a directory must be on a shared volume",
@@ -282,12 +293,16 @@ static void request_marker_check(struct task *task)
     if (ownership != NULL) {
         request.directory = ownership->directory;
     }
+    request.key_id = key_id_of(task);
     task_call(task,
               make_node_call(NK_CALLEE_ADMIN, backup->admins[task->index], 0, SHARD_OP(READ_MARKER),
                              RESPONSE_TIMEOUT_US),
               &request.base, handle_marker_result);
 }
 
+/* Loads the catalog and the previous backup. Only a backup with the current key can be the previous
+ * one, so that no backup needs two keys, and a forged manifest cannot contribute files to an
+ * authenticated backup. */
 static void load_catalog_run(struct task *task)
 {
     struct backup *backup = task->job->state;
@@ -298,18 +313,36 @@ static void load_catalog_run(struct task *task)
         err = archive_read_reusable_objects(archive, catalog, task->job->operation->id,
                                             &backup->reusable, &task->reason);
     }
-    for (size_t i = catalog->count; i-- > 0 && err == NK_OK && backup->previous == NULL;) {
+    char key_id[ARCHIVE_KEY_ID_SIZE];
+    (void)archive_format_key_id(key_id_of(task), key_id);
+    for (size_t i = catalog->count; i-- > 0 && err == NK_OK;) {
         if (catalog->backups[i]->whole) {
-            err = archive_manifest_get(archive, catalog->backups[i]->id, &catalog->arena,
-                                       &backup->previous, &task->reason);
+            Norikv__Internal__V1__Manifest *manifest;
+            err = archive_manifest_get(archive, catalog->backups[i]->id, &catalog->arena, &manifest,
+                                       &task->reason);
+            if (err == NK_OK && strcmp(manifest->summary->key_id, key_id) == 0) {
+                backup->previous = manifest;
+            }
+            break;
         }
     }
     task->err = err;
 }
 
+static void handle_catalog_loaded(struct task *task)
+{
+    const struct archive_catalog *catalog = &((struct backup *)task->job->state)->catalog;
+    if (task_succeeded(task) && key_id_of(task) == 0 && catalog->count > 0 &&
+        catalog->backups[catalog->count - 1]->state == NORIKV__V1__BACKUP__STATE__LOCKED) {
+        message_set_text(&task->job->operation->warning,
+                         "unlike the previous backup, this backup is not encrypted, because "
+                         "backup.key_file is not set");
+    }
+}
+
 static void load_catalog(struct task *task)
 {
-    task_run_on_worker(task, load_catalog_run, task_finish);
+    task_run_on_worker(task, load_catalog_run, handle_catalog_loaded);
 }
 
 /* ---- Reusing the previous backup ---- */
@@ -332,10 +365,10 @@ static const archived_shard *previous_entry(const struct task *task)
 }
 
 static const struct archive_reusable_object *reusable_object(const struct task *task,
-                                                             const uint8_t *sha256)
+                                                             const uint8_t *hash)
 {
     const struct backup *backup = task->job->state;
-    return nk_map_get(&backup->reusable, nk_bytes_of(sha256, ARCHIVE_HASH_BYTES));
+    return nk_map_get(&backup->reusable, nk_bytes_of(hash, ARCHIVE_HASH_BYTES));
 }
 
 static bool is_usable(const struct task *task, const archived_file *file)
@@ -343,7 +376,7 @@ static bool is_usable(const struct task *task, const archived_file *file)
     bool usable = !source_of(task)->rewrite_objects;
     for (size_t i = 0; i < file->n_objects && usable; i++) {
         const struct archive_reusable_object *found =
-            reusable_object(task, file->objects[i]->sha256.data);
+            reusable_object(task, file->objects[i]->hash.data);
         usable = found != NULL && found->usable && found->operation == file->objects[i]->operation;
     }
     return usable;
@@ -609,8 +642,8 @@ static void store_run(struct task *task)
 {
     struct copy *copy = task->state;
     const struct archive *archive = archive_of(task);
-    archive_hash(nk_buf_bytes(&copy->data), copy->object.sha256);
-    const struct archive_reusable_object *found = reusable_object(task, copy->object.sha256);
+    copy->object = archive_object_for(archive, nk_buf_bytes(&copy->data));
+    const struct archive_reusable_object *found = reusable_object(task, copy->object.hash);
     copy->object.operation = found != NULL ? found->operation : task->job->operation->id;
     copy->uploaded = found == NULL || !found->usable || source_of(task)->rewrite_objects;
     if (copy->uploaded && (task->err = check_space(task->job->admin, &task->reason)) == NK_OK) {
@@ -633,7 +666,8 @@ static void handle_object_stored(struct task *task)
         return;
     }
     Norikv__Internal__V1__ArchivedObject object = NORIKV__INTERNAL__V1__ARCHIVED_OBJECT__INIT;
-    object.sha256 = (ProtobufCBinaryData){ARCHIVE_HASH_BYTES, copy->object.sha256};
+    object.hash = (ProtobufCBinaryData){ARCHIVE_HASH_BYTES, copy->object.hash};
+    object.key_id = copy->object.key_id;
     object.operation = copy->object.operation;
     archived_file *file = file_of(task);
     message_append(&file->objects, &file->n_objects, message_copy(&object.base));
@@ -896,16 +930,18 @@ static void encode_manifest(struct task *task)
         }
     }
     summary.shard_count = (uint32_t)manifest.n_shards;
-    archive_manifest_encode(&manifest, &backup->manifest);
+    archive_manifest_encode(&manifest, archive_of(task)->target->keys, &backup->manifest);
     nk_free(manifest.shards);
     nk_free(manifest.empty_shards);
     nk_free(summary.missing_shards);
 }
 
+/* Returns the object that holds the staged manifest. The object has no key, because an encoded
+ * manifest is already encrypted. */
 static struct archive_object manifest_object(const struct task *task)
 {
     struct archive_object object = {.operation = task->job->operation->id};
-    memcpy(object.sha256, ((struct backup *)task->job->state)->manifest_sha256, ARCHIVE_HASH_BYTES);
+    memcpy(object.hash, ((struct backup *)task->job->state)->manifest_sha256, ARCHIVE_HASH_BYTES);
     return object;
 }
 
@@ -949,7 +985,8 @@ static enum nk_err check_staged_objects(struct task *task)
     struct nk_arena arena;
     nk_arena_init(&arena, 64 * NK_KIB, 4 * ARCHIVE_MANIFEST_BYTES_MAX);
     Norikv__Internal__V1__Manifest *manifest;
-    enum nk_err err = archive_manifest_decode(nk_buf_bytes(&backup->manifest), &arena, &manifest);
+    enum nk_err err = archive_manifest_decode(nk_buf_bytes(&backup->manifest),
+                                              archive_of(task)->target->keys, &arena, &manifest);
     if (err == NK_OK) {
         err = archive_check_objects_exist(archive_of(task), manifest, &task->reason);
     } else {

@@ -218,13 +218,17 @@ static void find_dependent_shards_run(struct task *task)
     newest_backups_read(backup_target(admin), &admin->identity, &newest);
     deletion->shards = nk_alloc_zero(admin->identity.total_shards, sizeof *deletion->shards);
     for (uint32_t id = 0; id < admin->identity.total_shards; id++) {
-        if (newest.shards[id].index > 0 &&
-            strcmp(newest.shards[id].id, task->job->operation->backup_id) == 0) {
+        /* A backup that cannot be authenticated may be the newest one of any shard. */
+        if (newest.skipped_unauthenticated ||
+            (newest.shards[id].index > 0 &&
+             strcmp(newest.shards[id].id, task->job->operation->backup_id) == 0)) {
             deletion->shards[deletion->shard_count++] = id;
         }
     }
-    nk_text_add(&task->reason, newest.error);
-    task->err = newest.error[0] != '\0' ? NK_IO : NK_OK;
+    if (newest.error[0] != '\0' && !newest.skipped_unauthenticated) {
+        nk_text_add(&task->reason, newest.error);
+        task->err = NK_IO;
+    }
     newest_backups_deinit(&newest);
 }
 

@@ -40,6 +40,7 @@ static void open_target(struct backup_manager *manager)
     if (underlying.ops == NULL) {
         underlying = archive_directory_target(&manager->local_directory);
         underlying.on_data_disk = true;
+        underlying.keys = admin->env->target.keys;
     }
     manager->wrapper = retrying_target_open(admin->context, &underlying);
     manager->target = retrying_target_interface(manager->wrapper, TARGET_CALLER_OPERATION);

@@ -3,6 +3,7 @@
 #include <stdlib.h>
 
 #include "common/base/alloc.h"
+#include "common/service/copy_string.h"
 
 static void add_candidate(struct shard_backup *newest, struct shard_backup candidate)
 {
@@ -60,7 +61,8 @@ static bool add_manifest(const Norikv__Internal__V1__Manifest *manifest, const s
 
 /* Adds one backup, and sets *out_done if the older backups in its directory are irrelevant, because
  * it is complete and intact or belongs to another cluster. A manifest that cannot be restored is
- * ignored. */
+ * ignored. A backup of this cluster that cannot be authenticated is reported as an error, because
+ * it may be either the newest backup or a forgery. */
 static enum nk_err read_backup(const struct archive *archive, const char *id,
                                const struct nk_map *marks, const struct admin_identity *identity,
                                struct newest_backups *backups, bool *out_done,
@@ -69,12 +71,22 @@ static enum nk_err read_backup(const struct archive *archive, const char *id,
     struct nk_arena arena;
     nk_arena_init(&arena, 64 * NK_KIB, 4 * ARCHIVE_MANIFEST_BYTES_MAX);
     Norikv__Internal__V1__Manifest *manifest;
-    enum nk_err err = archive_manifest_get(archive, id, &arena, &manifest, reason);
+    struct archive_label label;
+    enum nk_err err = archive_manifest_get_labeled(archive, id, &arena, &manifest, &label, reason);
     if (err == NK_OK) {
         *out_done = !archive_manifest_has_origin(manifest, identity->cluster_id) ||
-                    manifest->summary->total_shards != identity->total_shards ||
-                    add_manifest(manifest, marks, backups);
-    } else if (err == NK_NOT_FOUND || err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
+                    manifest->summary->total_shards != identity->total_shards;
+        err = *out_done ? NK_OK : archive_manifest_require_authentic(archive, manifest, reason);
+        *out_done = *out_done || (err == NK_OK && add_manifest(manifest, marks, backups));
+    } else if (err == NK_UNAUTHENTICATED) {
+        *out_done = memcmp(label.origin, identity->cluster_id, sizeof label.origin) != 0;
+    }
+    if (err == NK_UNAUTHENTICATED && !*out_done && !backups->skipped_unauthenticated) {
+        backups->skipped_unauthenticated = true;
+        nk_copy_string(backups->error, sizeof backups->error, reason->data);
+    }
+    if (err == NK_NOT_FOUND || err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW ||
+        err == NK_UNAUTHENTICATED) {
         nk_text_init(reason, reason->data, reason->capacity);
         err = NK_OK;
     }
@@ -125,8 +137,11 @@ void newest_backups_read(const struct nk_target *target, const struct admin_iden
     nk_arena_init(&out_backups->arena, 4 * NK_KIB, 0);
     out_backups->shards = memset(nk_arena_alloc(&out_backups->arena, size), 0, size);
     out_backups->corrupt_shards = memset(nk_arena_alloc(&out_backups->arena, size), 0, size);
+    out_backups->error[0] = '\0';
+    out_backups->skipped_unauthenticated = false;
+    char memory[ADMIN_TEXT_SIZE];
     struct nk_text reason;
-    nk_text_init(&reason, out_backups->error, sizeof out_backups->error);
+    nk_text_init(&reason, memory, sizeof memory);
     struct archive *archives;
     size_t count;
     enum nk_err err = archive_list(target, &archives, &count, &reason);
@@ -134,10 +149,10 @@ void newest_backups_read(const struct nk_target *target, const struct admin_iden
         err = read_directory(&archives[i], identity, out_backups, &reason);
     }
     nk_free(archives);
-    if (err == NK_OK) {
-        out_backups->error[0] = '\0';
-    } else if (reason.size == 0) {
-        nk_text_add(&reason, nk_err_name(err));
+    if (err != NK_OK) {
+        out_backups->skipped_unauthenticated = false;
+        nk_copy_string(out_backups->error, sizeof out_backups->error,
+                       reason.size > 0 ? memory : nk_err_name(err));
     }
 }
 

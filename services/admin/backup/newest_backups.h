@@ -26,6 +26,9 @@ struct newest_backups {
     /* The error message if the target could not be read, or "". `shards` may then be outdated. */
     char error[ADMIN_TEXT_SIZE];
 
+    /* Set if `error` only reports a backup that was skipped because it cannot be authenticated. */
+    bool skipped_unauthenticated;
+
     /* Holds the arrays and the IDs. */
     struct nk_arena arena;
 };

@@ -4,7 +4,8 @@
  *   1. Check that no shard contains keys.
  *   2. Close each shard, which then enters a new term and rejects clients. Check for keys again,
  *      because a client may have written in the meantime. Then verify all objects of the backup.
- *   3. Import the missing records, followed by the users and schedules.
+ *   3. Import the users, the missing records and the schedules. The users come first, so that they
+ *      protect the records even if the restore fails and an operator accepts the shards.
  *   4. Wait until the gateways have loaded the users, and open the shards.
  *
  * A restore of selected shards applies these stages to those shards only, and omits the users and
@@ -125,6 +126,12 @@ static bool skips_corrupt_shards(const struct job *job)
                                      : job->record->restore->skip_corrupt;
 }
 
+static bool allows_unauthenticated(const struct job *job)
+{
+    return selection_of(job) != NULL ? selection_of(job)->allow_unauthenticated
+                                     : job->record->restore->allow_unauthenticated;
+}
+
 static int compare_shard_ids(const void *a, const void *b)
 {
     uint32_t left = *(const uint32_t *)a;
@@ -233,6 +240,10 @@ static void load_run(struct task *task)
         task->err = archive_manifest_get(&restore->archive, id, &restore->arena, &restore->manifest,
                                          &task->reason);
     }
+    if (task->err == NK_OK && !allows_unauthenticated(task->job)) {
+        task->err =
+            archive_manifest_require_authentic(&restore->archive, restore->manifest, &task->reason);
+    }
     if (task->err == NK_OK && has_same_sharding(task->job)) {
         drop_unselected_shards(task->job, restore->manifest);
     }
@@ -281,6 +292,24 @@ static void report_missing_shards(struct job *job)
     }
 }
 
+/* Fails the job if the operator has reviewed other users than those in the manifest. Every admin
+ * process that resumes the job repeats this check, because it reads the manifest again. */
+static void check_reviewed_users(struct job *job)
+{
+    if (!is_full_restore(job) || job->record->restore->users_digest.len == 0) {
+        return;
+    }
+    uint8_t digest[ARCHIVE_HASH_BYTES];
+    archive_manifest_hash_users(((struct restore *)job->state)->manifest, digest);
+    if (!nk_bytes_equal(nk_bytes_of(digest, sizeof digest),
+                        nk_bytes_of_binary(job->record->restore->users_digest))) {
+        job_fail(job,
+                 "the users in %s differ from the users that were listed; find out who has "
+                 "modified the backup",
+                 job->operation->backup_id);
+    }
+}
+
 static void handle_manifest_loaded(struct task *task)
 {
     struct restore *restore = task->job->state;
@@ -298,6 +327,7 @@ static void handle_manifest_loaded(struct task *task)
                          "contain braces are no longer safe to retry with their idempotency keys");
     }
     report_missing_shards(task->job);
+    check_reviewed_users(task->job);
 
     /* This is only a lower bound. A shard whose term is already higher keeps its term and its log,
      * so its versions continue to increase. */
@@ -738,7 +768,29 @@ static size_t count_user_restores(struct job *job)
     return is_full_restore(job) && restore->manifest->n_users > 0;
 }
 
-/* Adds the users from the backup exactly once. The list is saved together with the ID of this
+/* Returns whether the users of the backup are authenticated or have been reviewed. */
+static bool trusts_users(const struct job *job)
+{
+    const struct restore *restore = job->state;
+    return restore->manifest->summary->key_id[0] != '\0' ||
+           job->record->restore->users_digest.len > 0;
+}
+
+/* Appends to the operation's warning, unless an earlier attempt has already done so. */
+static void append_warning(struct job *job, const char *warning)
+{
+    const char *previous = job->operation->warning;
+    if (strstr(previous, warning) == NULL) {
+        char memory[2 * ADMIN_TEXT_SIZE];
+        struct nk_text text;
+        nk_text_init(&text, memory, sizeof memory);
+        nk_text_printf(&text, "%s%s%s", previous, previous[0] != '\0' ? "; " : "", warning);
+        message_set_text(&job->operation->warning, memory);
+    }
+}
+
+/* Adds the users from the backup exactly once. If they cannot be trusted, revokes the default
+ * permissions of anonymous clients instead. The list is saved together with the ID of this
  * operation, so that a repeated attempt can be detected. */
 static void add_restored_users(struct task *task)
 {
@@ -746,16 +798,25 @@ static void add_restored_users(struct task *task)
     const struct restore *restore = job->state;
     struct system_record *record = job->admin->users;
     Norikv__Internal__V1__UserList *list = users_stored(job->admin);
+    if (job->admin->context->secret == NULL) {
+        append_warning(
+            job, "the backup contains users, but access control requires cluster.secret_file");
+    }
+    if (!trusts_users(job)) {
+        append_warning(job, "the users were not restored because the backup is not authenticated, "
+                            "and anonymous lost its default permissions; list the users with "
+                            "norikvctl user list --backup, and add them again");
+    }
     if (list->restored_through >= job->operation->id) {
         return;
     }
-    for (size_t i = 0; i < restore->manifest->n_users; i++) {
-        users_restore(job->admin, restore->manifest->users[i]);
-    }
-    if (job->admin->context->secret == NULL) {
-        message_set_text(
-            &job->operation->warning,
-            "the backup contains users, but access control requires cluster.secret_file");
+    if (trusts_users(job)) {
+        for (size_t i = 0; i < restore->manifest->n_users; i++) {
+            users_restore(job->admin, restore->manifest->users[i]);
+        }
+    } else {
+        Norikv__V1__User anonymous = users_denied_anonymous();
+        users_restore(job->admin, &anonymous);
     }
 
     /* A write conflict discards the changes, so this function runs again after the save to
@@ -870,8 +931,9 @@ static const struct step steps[] = {
      verifier_start_task, report_corruption},
     {"deleting existing keys", STAGE_IMPORT, count_shards_to_clear, SHARDS_PARALLEL, clear_shard,
      NULL},
-    {"restoring shards", STAGE_IMPORT, count_imports, IMPORT_PARALLEL, import_shard, NULL},
-    {"restoring users", STAGE_IMPORT, count_user_restores, 1, restore_users, restore_schedules},
+    {"restoring users", STAGE_IMPORT, count_user_restores, 1, restore_users, NULL},
+    {"restoring shards", STAGE_IMPORT, count_imports, IMPORT_PARALLEL, import_shard,
+     restore_schedules},
     {"waiting for gateways", STAGE_OPEN, count_waits, 1, wait_for_gateways, NULL},
     {"opening shards", STAGE_OPEN, count_shards, SHARDS_PARALLEL, open_shard,
      report_restore_result},

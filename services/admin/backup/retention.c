@@ -64,7 +64,8 @@ static bool contains_shard(const Norikv__V1__Backup *backup, uint32_t shard)
 
 /* Returns whether backups[position] contains a shard that no later intact backup before `end`
  * contains. A corrupt backup qualifies, because its other shards can still be restored. Backups
- * share files, so one corrupt file can affect all of them. */
+ * share files, so one corrupt file can affect all of them. A backup whose key is missing may
+ * contain any shard. */
 static bool is_newest_for_a_shard(Norikv__V1__Backup *const *backups, size_t position, size_t end)
 {
     if (NK_BUG_INJECTED(retention_ignores_recovery)) {
@@ -75,7 +76,8 @@ static bool is_newest_for_a_shard(Norikv__V1__Backup *const *backups, size_t pos
         next++;
     }
     if (next == end) {
-        return backups[position]->whole;
+        return backups[position]->whole ||
+               backups[position]->state == NORIKV__V1__BACKUP__STATE__LOCKED;
     }
     for (size_t i = 0; i < backups[next]->n_missing_shards; i++) {
         uint32_t shard = backups[next]->missing_shards[i];
@@ -105,10 +107,10 @@ uint64_t retention_select_before_recoveries(Norikv__V1__Backup *const *backups, 
     return through_recovery;
 }
 
-/* Only good backups count toward the limits for good backups, so a corrupt or incomplete backup
- * never displaces a good one. Incomplete backups count toward the limits for each other, so that
- * they do not accumulate while a shard is closed. A corrupt backup expires at the same time as it
- * would if it were intact. */
+/* Only good backups count toward the limits for good backups, so a corrupt, incomplete or
+ * unauthenticated backup never displaces a good one. Incomplete backups count toward the limits for
+ * each other, so that they do not accumulate while a shard is closed. A corrupt or unauthenticated
+ * backup expires at the same time as it would if it were good. */
 void retention_select_expired(const Norikv__V1__Schedule *schedule,
                               Norikv__V1__Backup *const *backups, size_t count, bool *out_expired)
 {

@@ -168,6 +168,9 @@ static enum nk_err read_manifests(struct task *task, bool second_pass)
         nk_arena_init(&arena, 64 * NK_KIB, 4 * ARCHIVE_MANIFEST_BYTES_MAX);
         Norikv__Internal__V1__Manifest *manifest;
         err = archive_manifest_get(&verify->archive, id, &arena, &manifest, &task->reason);
+        if (err == NK_OK && !task->job->record->allow_unauthenticated) {
+            err = archive_manifest_require_authentic(&verify->archive, manifest, &task->reason);
+        }
         verify->backup_count += !second_pass;
         if (err == NK_OK && !second_pass) {
             verifier_add_backup(&verify->verifier, manifest);
@@ -176,7 +179,7 @@ static enum nk_err read_manifests(struct task *task, bool second_pass)
         } else if (err == NK_OK &&
                    verifier_find_corruption(&verify->verifier, manifest, verify->shards)) {
             record_corrupt_backup(verify, id, " is corrupt");
-        } else if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
+        } else if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW || err == NK_UNAUTHENTICATED) {
             if (!second_pass) {
                 record_corrupt_backup(verify, "", task->reason.data);
             }

@@ -1,8 +1,8 @@
 #pragma once
 
-/* Verifies backups by comparing each object with its hash. The block checksums of the tables were
- * checked when the backup was created, so this detects all corruption that has occurred since
- * then. */
+/* Verifies backups by checking the hash or the authentication tag of each object. The block
+ * checksums of the tables were checked when the backup was created, so this detects all corruption
+ * that has occurred since then. */
 
 #include "services/admin/backup/archive/archive.h"
 #include "services/admin/jobs/runner.h"

@@ -10,7 +10,7 @@
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "services/admin/recovery/closure.h"
-#include "services/admin/state/admin_state.h"
+#include "services/admin/state/users.h"
 
 /* The lost replicas are assumed to be fewer than this many terms ahead of the survivors. */
 #define TERM_MARGIN  ((uint64_t)1 << 20)
@@ -455,6 +455,26 @@ static void encode_initial_admin_state(const struct nk_cluster_registry *registr
     nk_pack(&state.base, out);
 }
 
+/* Appends the user list with which a re-created system shard starts. It denies anonymous access,
+ * because the lost list may have done so. */
+static void encode_initial_users(struct nk_buf *out)
+{
+    Norikv__V1__User anonymous = users_denied_anonymous();
+    Norikv__Internal__V1__UserList list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
+    list.users = (Norikv__V1__User *[]){&anonymous};
+    list.n_users = 1;
+    nk_pack(&list.base, out);
+}
+
+static Norikv__Internal__V1__RestoredRecord make_record(const struct system_record_type *type,
+                                                        const struct nk_buf *value)
+{
+    Norikv__Internal__V1__RestoredRecord record = NORIKV__INTERNAL__V1__RESTORED_RECORD__INIT;
+    record.key = nk_binary_of(nk_bytes_of_string(type->key));
+    record.value = nk_binary_of(nk_buf_bytes(value));
+    return record;
+}
+
 static void encode_promotion(const struct recovery_plan *plan, uint32_t id, struct nk_buf *out)
 {
     const Norikv__Internal__V1__RecoveryReplica *replica = plan->shards[id].best.replica;
@@ -466,14 +486,16 @@ static void encode_promotion(const struct recovery_plan *plan, uint32_t id, stru
         encode_step(plan, id, STEP(PROMOTE), replica, &command, out);
     } else if (id == system_shard(plan) && is_recreated(plan, id)) {
         struct nk_buf state = {0};
+        struct nk_buf users = {0};
         encode_initial_admin_state(&plan->registry, &state);
-        Norikv__Internal__V1__RestoredRecord record = NORIKV__INTERNAL__V1__RESTORED_RECORD__INIT;
-        record.key = nk_binary_of(nk_bytes_of_string(admin_state_type.key));
-        record.value = nk_binary_of(nk_buf_bytes(&state));
-        command.records = (Norikv__Internal__V1__RestoredRecord *[]){&record};
-        command.n_records = 1;
+        encode_initial_users(&users);
+        Norikv__Internal__V1__RestoredRecord records[] = {make_record(&admin_state_type, &state),
+                                                          make_record(&users_record_type, &users)};
+        command.records = (Norikv__Internal__V1__RestoredRecord *[]){&records[0], &records[1]};
+        command.n_records = plan->input.has_secret ? 2 : 1;
         encode_step(plan, id, STEP(PROMOTE), replica, &command, out);
         nk_buf_deinit(&state);
+        nk_buf_deinit(&users);
     } else {
         encode_step(plan, id, STEP(PROMOTE), replica, NULL, out);
     }

@@ -19,6 +19,9 @@ struct recovery_input {
 
     /* The time in milliseconds since the Unix epoch. */
     uint64_t wall_ms;
+
+    /* Whether cluster.secret_file is set, without which a cluster cannot have users. */
+    bool has_secret;
 };
 
 enum recovery_stage {

@@ -122,6 +122,7 @@ static enum nk_err plan_and_send_steps(struct recovery_round *round, struct nk_t
         .gossip = nk_gossip_client_cluster(round->admin->gossip_client),
         .backups = &round->backups,
         .wall_ms = nk_wall_ms(&round->admin->env->clock),
+        .has_secret = round->admin->context->secret != NULL,
     };
     struct recovery_plan plan;
     enum nk_err err = recovery_plan_init(&input, &plan, reason);

@@ -377,3 +377,21 @@ void users_restore(struct admin *admin, const user_message *user)
     }
     nk_buf_deinit(&response);
 }
+
+user_message users_denied_anonymous(void)
+{
+    return anonymous(false);
+}
+
+bool users_prepare_review(user_message *user)
+{
+    char memory[1];
+    struct nk_text ignored;
+    nk_text_init(&ignored, memory, sizeof memory);
+
+    /* The user must be validated in the form in which users_restore would store it. */
+    user->n_previous_tokens = 0;
+    bool valid = validate_user(user, &ignored) == NK_OK;
+    user->token_sha256.len /= 2;
+    return valid;
+}

@@ -28,3 +28,10 @@ Norikv__V1__User *users_copy_without_tokens(const Norikv__V1__User *user);
 /* Adds a user from a backup, without its previous tokens, unless a user with the same name or token
  * exists. */
 void users_restore(struct admin *admin, const Norikv__V1__User *user);
+
+/* Returns the entry that denies all access to anonymous clients. */
+Norikv__V1__User users_denied_anonymous(void);
+
+/* Prepares a user from a backup for display, by dropping its previous tokens and truncating its
+ * token hash. Returns false if the user is invalid, in which case users_restore ignores it. */
+bool users_prepare_review(Norikv__V1__User *user);

@@ -40,6 +40,9 @@ static const char help[] =
     "The create, verify and delete operations run on the server, so they continue even if this\n"
     "command is interrupted. Use the operations command to monitor their progress.\n"
     "\n"
+    "  --allow-unauthenticated\n"
+    "                    accept unencrypted backups although backup.key_file is set (only for\n"
+    "                    the verify command)\n"
     "  --shards          list the shards in the backup (only for the show "
     "command)\n" CTL_NO_WAIT_HELP CTL_ADMIN_HELP "\n"
     "Exit status: 0 on success; 1 if the operation failed or the backup is corrupt or missing;\n"
@@ -98,15 +101,33 @@ static const char *format_backup_state(const Norikv__V1__Backup *backup, char ou
     return ctl_enum(&norikv__v1__backup__state__descriptor, backup->state, out);
 }
 
+/* Formats the ID of the backup's key, together with the key's line in backup.key_file. */
+static const char *format_key(const Norikv__V1__ListBackupsResponse *list,
+                              const Norikv__V1__Backup *backup, char out[CTL_CELL_SIZE])
+{
+    for (size_t i = 0; i < list->n_key_ids; i++) {
+        if (strcmp(list->key_ids[i], backup->key_id) == 0) {
+            (void)snprintf(out, CTL_CELL_SIZE, "%.16s (line %u)", backup->key_id, (unsigned)i + 1);
+            return out;
+        }
+    }
+    return backup->key_id[0] != '\0' ? backup->key_id : "-";
+}
+
 static void print_list(const Norikv__V1__ListBackupsResponse *list)
 {
-    static const char *const headers[] = {"BACKUP", "STARTED (UTC)", "STATE",    "SHARDS",
-                                          "SIZE",   "COPIED",        "SCHEDULE", "CLUSTER"};
+    static const char *const headers[] = {"BACKUP", "STARTED (UTC)", "STATE",   "SHARDS", "SIZE",
+                                          "COPIED", "SCHEDULE",      "CLUSTER", "KEY"};
+    bool shows_keys = list->n_key_ids > 0;
+    for (size_t i = 0; i < list->n_backups; i++) {
+        shows_keys |= list->backups[i]->key_id[0] != '\0';
+    }
     struct ctl_table table;
-    ctl_table_init(&table, headers, NK_COUNT_OF(headers));
+    ctl_table_init(&table, headers, NK_COUNT_OF(headers) - !shows_keys);
     for (size_t i = 0; i < list->n_backups; i++) {
         const Norikv__V1__Backup *backup = list->backups[i];
-        bool known = backup->state != NORIKV__V1__BACKUP__STATE__UNREADABLE;
+        bool known = backup->state != NORIKV__V1__BACKUP__STATE__UNREADABLE &&
+                     backup->state != NORIKV__V1__BACKUP__STATE__LOCKED;
         bool has_sizes = known && backup->state != NORIKV__V1__BACKUP__STATE__UNREACHABLE;
         char cell[CTL_CELL_SIZE];
         ctl_table_add(&table, backup->id);
@@ -123,6 +144,9 @@ static void print_list(const Norikv__V1__ListBackupsResponse *list)
         ctl_table_add(&table, backup->schedule[0] != '\0' ? backup->schedule : "-");
         (void)snprintf(cell, sizeof cell, "%.8s", backup->cluster_id);
         ctl_table_add(&table, backup->own ? "this" : cell);
+        if (shows_keys) {
+            ctl_table_add(&table, format_key(list, backup, cell));
+        }
     }
     ctl_table_end(&table);
     for (size_t i = 0; i < list->n_backups; i++) {
@@ -228,6 +252,8 @@ static void print_backup(const Norikv__V1__Backup *backup)
     }
     (void)printf("size      %s (%s newly copied)\n", ctl_bytes(backup->bytes, a),
                  ctl_bytes(backup->copied_bytes, b));
+    (void)printf("key       %s\n",
+                 backup->key_id[0] != '\0' ? backup->key_id : "none (not encrypted)");
     (void)printf("schedule  %s\n", backup->schedule[0] != '\0' ? backup->schedule : "-");
 }
 
@@ -295,19 +321,23 @@ enum ctl_exit ctl_backup(int argc, char **argv)
     }
     struct ctl_admin command = {.name = subcommands[index].name};
     bool shards = false;
+    bool allow_unauthenticated = false;
     bool is_show = strcmp(word, "show") == 0;
     const struct ctl_option options[] = {
         CTL_COMMON_OPTIONS(&command.common),
         is_show ? (struct ctl_option){"--shards", CTL_OPTION_FLAG, &shards}
                 : (struct ctl_option)CTL_NO_WAIT_OPTION(&command),
+        {"--allow-unauthenticated", CTL_OPTION_FLAG, &allow_unauthenticated},
     };
-    size_t option_count = NK_COUNT_OF(options) - (subcommands[index].method == NULL && !is_show);
+    size_t option_count = NK_COUNT_OF(options) - (strcmp(word, "verify") != 0) -
+                          (subcommands[index].method == NULL && !is_show);
     if (ctl_admin_begin(&command, help, options, option_count, argc - 1, argv + 1,
                         subcommands[index].arguments_min, subcommands[index].arguments_max)) {
         /* A BackupRequest without a backup ID has the same encoding as a CreateBackupRequest. */
         Norikv__V1__BackupRequest request = NORIKV__V1__BACKUP_REQUEST__INIT;
         request.idempotency_key = command.idempotency_key;
         request.backup_id = command.argument_count > 0 ? argv[1] : request.backup_id;
+        request.allow_unauthenticated = allow_unauthenticated;
         if (subcommands[index].method != NULL) {
             ctl_admin_operate(&command, subcommands[index].method, &request.base);
         } else if (is_show) {

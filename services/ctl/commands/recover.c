@@ -347,8 +347,8 @@ static void print_warnings(const recover_response *plan)
     if (count_data_shards(plan, plan->recreated_shards, plan->n_recreated_shards) <
         plan->n_recreated_shards) {
         (void)puts(
-            "Warning: All users and backup schedules are lost with the system shard. Unless\n"
-            "auth.required is set, anonymous clients have full access after the recovery.\n"
+            "Warning: All users and backup schedules are lost with the system shard. If the\n"
+            "cluster has a secret, anonymous clients have no access after the recovery.\n"
             "No backups are deleted until you run \"norikvctl backup resume-deletion\".");
     }
 }

@@ -4,6 +4,7 @@
 
 #include "services/ctl/admin_call.h"
 #include "services/ctl/shard_list.h"
+#include "services/ctl/user_table.h"
 
 static const char help[] =
     "Usage: norikvctl restore [OPTION...] BACKUP\n"
@@ -24,6 +25,10 @@ static const char help[] =
     "the restore is complete. The other shards, the users and the backup schedules are not\n"
     "affected.\n"
     "\n"
+    "A full restore includes the users if the backup is encrypted. Anyone who can write to the\n"
+    "target can add users to an unencrypted backup, so its users are omitted by default, and\n"
+    "anonymous clients lose their default permissions.\n"
+    "\n"
     "  --prefix TEXT     restore the keys that start with TEXT; \"\" selects all keys\n"
     "  --start KEY       restore the keys that are greater than or equal to KEY\n"
     "  --end KEY         restore the keys that are less than KEY\n"
@@ -32,6 +37,10 @@ static const char help[] =
     "  --keep-existing   with --shards, accept shards that contain keys, and keep those keys\n"
     "  --replace         with --shards, delete all keys in the shards once the backup has been\n"
     "                    verified; on a terminal, the command asks for confirmation\n"
+    "  --restore-users   list the users of an unencrypted backup, and then restore them; on a\n"
+    "                    terminal, the command asks for confirmation\n"
+    "  --allow-unauthenticated\n"
+    "                    accept an unencrypted backup although backup.key_file is set\n"
     "  --yes             do not ask for confirmation\n"
     "  --skip-corrupt    skip and report the shards that are corrupt or missing in the "
     "backup\n" CTL_NO_WAIT_HELP CTL_ADMIN_HELP "\n"
@@ -62,6 +71,22 @@ static void restore_shards(struct ctl_admin *command, Norikv__V1__RestoreShardsR
     }
 }
 
+/* Prints the users in the backup, and asks for confirmation. Adds their digest to the request, so
+ * that the cluster restores no other users. Returns false after printing an error. */
+static bool review_users(struct ctl_admin *command, Norikv__V1__RestoreRequest *request, bool yes)
+{
+    Norikv__V1__ListUsersRequest query = NORIKV__V1__LIST_USERS_REQUEST__INIT;
+    query.backup_id = request->backup_id;
+    const Norikv__V1__ListUsersResponse *list = ctl_admin_call(
+        command, "ListUsers", &query.base, &norikv__v1__list_users_response__descriptor);
+    if (list == NULL) {
+        return false;
+    }
+    ctl_print_users(list->users, list->n_users, stderr);
+    request->users_digest = list->users_digest;
+    return ctl_admin_confirm(command, yes, "These users will have access to the cluster.");
+}
+
 enum ctl_exit ctl_restore(int argc, char **argv)
 {
     struct ctl_admin command = {.name = "restore"};
@@ -74,6 +99,8 @@ enum ctl_exit ctl_restore(int argc, char **argv)
     bool replace = false;
     bool yes = false;
     bool skip_corrupt = false;
+    bool restore_users = false;
+    bool allow_unauthenticated = false;
     const struct ctl_option options[] = {
         CTL_COMMON_OPTIONS(&command.common),
         CTL_NO_WAIT_OPTION(&command),
@@ -86,6 +113,8 @@ enum ctl_exit ctl_restore(int argc, char **argv)
         {"--replace", CTL_OPTION_FLAG, &replace},
         {"--yes", CTL_OPTION_FLAG, &yes},
         {"--skip-corrupt", CTL_OPTION_FLAG, &skip_corrupt},
+        {"--restore-users", CTL_OPTION_FLAG, &restore_users},
+        {"--allow-unauthenticated", CTL_OPTION_FLAG, &allow_unauthenticated},
     };
     if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 1, 1)) {
         return ctl_admin_end(&command);
@@ -102,6 +131,8 @@ enum ctl_exit ctl_restore(int argc, char **argv)
     } else if (replace && (shards == NULL || keep_existing || skip_corrupt)) {
         ctl_admin_usage_error(&command, "--replace requires --shards, and cannot be combined with "
                                         "--keep-existing or --skip-corrupt");
+    } else if (restore_users && (shards != NULL || has_range)) {
+        ctl_admin_usage_error(&command, "--restore-users applies only to a full restore");
     } else if (shards != NULL) {
         Norikv__V1__RestoreShardsRequest request = NORIKV__V1__RESTORE_SHARDS_REQUEST__INIT;
         request.idempotency_key = command.idempotency_key;
@@ -109,6 +140,7 @@ enum ctl_exit ctl_restore(int argc, char **argv)
         request.skip_corrupt = skip_corrupt;
         request.keep_existing = keep_existing;
         request.replace = replace;
+        request.allow_unauthenticated = allow_unauthenticated;
         restore_shards(&command, &request, shards, yes);
     } else {
         Norikv__V1__RestoreRange range = NORIKV__V1__RESTORE_RANGE__INIT;
@@ -121,7 +153,10 @@ enum ctl_exit ctl_restore(int argc, char **argv)
         request.backup_id = argv[0];
         request.skip_corrupt = skip_corrupt;
         request.range = has_range ? &range : NULL;
-        ctl_admin_operate(&command, "Restore", &request.base);
+        request.allow_unauthenticated = allow_unauthenticated;
+        if (!restore_users || review_users(&command, &request, yes)) {
+            ctl_admin_operate(&command, "Restore", &request.base);
+        }
     }
     return ctl_admin_end(&command);
 }

@@ -10,6 +10,7 @@
 
 #include "services/ctl/admin_call.h"
 #include "services/ctl/clock.h"
+#include "services/ctl/user_table.h"
 
 static const char help[] =
     "Usage: norikvctl user COMMAND [OPTION...]\n"
@@ -38,6 +39,8 @@ static const char help[] =
     "  --no-expiry       create a token that does not expire\n"
     "  --overlap TIME    with rotate, keep the user's earlier tokens valid for up to TIME; by\n"
     "                    default, they are revoked immediately\n"
+    "  --backup BACKUP   list the users in a backup, each with the beginning of the SHA-256 hash\n"
+    "                    of its token\n"
     "  --certificate     authenticate the user by a client certificate whose common name is\n"
     "                    NAME\n" CTL_ADMIN_HELP "\n"
     "Exit status: 0 on success; 1 if the user does not exist, or if the user to be added\n"
@@ -91,7 +94,16 @@ static uint64_t overlap_end_ms(const Norikv__V1__User *user)
     return end_ms;
 }
 
-static void print_table(Norikv__V1__User *const *users, size_t count)
+/* Formats the beginning of the token's hash, which is known only for the users of a backup. */
+static const char *format_token_hash(const Norikv__V1__User *user,
+                                     char out[2 * NK_TOKEN_HASH_BYTES + 1])
+{
+    size_t size = nk_min_size(user->token_sha256.len, NK_TOKEN_HASH_BYTES);
+    nk_hex_encode(nk_bytes_of(user->token_sha256.data, size), out);
+    return out;
+}
+
+void ctl_print_users(Norikv__V1__User *const *users, size_t count, FILE *stream)
 {
     static const char *const headers[] = {"NAME",   "CREDENTIAL", "ROLE",        "READS",
                                           "WRITES", "EXPIRES",    "OVERLAP ENDS"};
@@ -99,10 +111,12 @@ static void print_table(Norikv__V1__User *const *users, size_t count)
     ctl_table_init(&table, headers, NK_COUNT_OF(headers));
     for (size_t i = 0; i < count; i++) {
         const Norikv__V1__User *user = users[i];
+        char hash[2 * NK_TOKEN_HASH_BYTES + 1];
         ctl_table_add(&table, user->name);
         ctl_table_add(&table, strcmp(user->name, NK_USER_ANONYMOUS) == 0 ? "none"
                               : user->certificate                        ? "certificate"
-                                                                         : "token");
+                              : user->token_sha256.len > 0 ? format_token_hash(user, hash)
+                                                           : "token");
         ctl_table_add(&table, user->admin ? "admin" : user->operator_ ? "operator" : "-");
         add_prefix_cell(&table, user->admin, user->read, user->n_read);
         add_prefix_cell(&table, user->admin, user->write, user->n_write);
@@ -110,7 +124,7 @@ static void print_table(Norikv__V1__User *const *users, size_t count)
         ctl_table_add(&table, ctl_time(user->token_expires_ms, cell));
         ctl_table_add(&table, ctl_time(overlap_end_ms(user), cell));
     }
-    ctl_table_end(&table);
+    ctl_table_end_on(&table, stream);
 }
 
 /* Writes the prefixes that are valid UTF-8 as `name`. Any others are written as `name`_base64. */
@@ -162,11 +176,16 @@ static void json_user(struct nk_json *json, const Norikv__V1__User *user)
     if (user->n_previous_tokens > 0) {
         ctl_json_number(json, "overlap_ends_ms", overlap_end_ms(user));
     }
+    if (user->token_sha256.len > 0) {
+        char hash[2 * NK_TOKEN_HASH_BYTES + 1];
+        ctl_json_text(json, "token_sha256_prefix", format_token_hash(user, hash));
+    }
 }
 
-static void list_users(struct ctl_admin *command)
+static void list_users(struct ctl_admin *command, const char *backup_id)
 {
     Norikv__V1__ListUsersRequest request = NORIKV__V1__LIST_USERS_REQUEST__INIT;
+    request.backup_id = backup_id != NULL ? (char *)backup_id : request.backup_id;
     const Norikv__V1__ListUsersResponse *found = ctl_admin_call(
         command, "ListUsers", &request.base, &norikv__v1__list_users_response__descriptor);
     if (found != NULL && command->common.json) {
@@ -183,7 +202,7 @@ static void list_users(struct ctl_admin *command)
         nk_json_close(&json, ']');
         ctl_json_end(&json);
     } else if (found != NULL) {
-        print_table(found->users, found->n_users);
+        ctl_print_users(found->users, found->n_users, stdout);
     }
 }
 
@@ -221,7 +240,7 @@ static void change_user(struct ctl_admin *command, const struct verb *verb,
     } else if (token[0] != '\0') {
         (void)puts(token);
     } else if (verb->has_permissions || verb->has_credentials) {
-        print_table(&user, 1);
+        ctl_print_users(&user, 1, stdout);
     } else {
         (void)printf("%s no longer has any access\n", user->name);
     }
@@ -244,6 +263,7 @@ static void set_prefixes(const struct ctl_texts *texts, ProtobufCBinaryData *out
 enum ctl_exit ctl_user(int argc, char **argv)
 {
     struct ctl_admin command = {.name = "user"};
+    const char *backup_id = NULL;
     struct ctl_texts read = {0};
     struct ctl_texts write = {0};
     bool admin = false;
@@ -262,6 +282,7 @@ enum ctl_exit ctl_user(int argc, char **argv)
         {"--lifetime", CTL_OPTION_DURATION, &lifetime_ms},
         {"--no-expiry", CTL_OPTION_FLAG, &no_expiry},
         {"--overlap", CTL_OPTION_DURATION, &overlap_ms},
+        {"--backup", CTL_OPTION_TEXT, &backup_id},
     };
     if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 1, 2)) {
         return ctl_admin_end(&command);
@@ -289,8 +310,10 @@ enum ctl_exit ctl_user(int argc, char **argv)
                               "--certificate, --lifetime and --no-expiry are mutually exclusive");
     } else if (overlap_ms != 0 && strcmp(argv[0], "rotate") != 0) {
         ctl_admin_usage_error(&command, "--overlap applies only to rotate");
+    } else if (backup_id != NULL && (verb != NULL || backup_id[0] == '\0')) {
+        ctl_admin_usage_error(&command, "--backup requires a backup ID, and applies only to list");
     } else if (verb == NULL) {
-        list_users(&command);
+        list_users(&command, backup_id);
     } else {
         ProtobufCBinaryData reads[NK_COUNT_OF(read.items)];
         ProtobufCBinaryData writes[NK_COUNT_OF(write.items)];

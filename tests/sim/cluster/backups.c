@@ -111,6 +111,10 @@ void backups_target_init(struct backups_target *target, uint64_t seed)
     target->directory.display_name = "/target";
     target->directory.create_if_missing = true;
     target->handle = archive_directory_target(&target->directory);
+    if (seed % 3 == 0) {
+        target->keys = (struct nk_secret){.count = 1, .lines = {{1}}};
+        target->handle.keys = &target->keys;
+    }
 }
 
 void backups_target_deinit(struct backups_target *target)
@@ -698,6 +702,9 @@ void backups_run_seed(const struct backups_tier *tier, uint64_t seed, bool trace
     if (!scenario->failed) {
         scenario->settings.total_shards = (uint32_t)nk_prng_between(&scenario->prng, 1, 3);
         scenario->settings.await_restore = true;
+
+        /* If the backups are encrypted, the key has been rotated in the meantime. */
+        scenario->target.keys = (struct nk_secret){.count = 2, .lines = {{2}, {1}}};
 
         /* The wall clocks do not jump in this scenario, so exactly this much time has passed. */
         scenario->options.wall_offset_ms = RESTORE_DELAY_MS;

@@ -5,6 +5,7 @@
  * backup is restored into a new cluster. ../README.md describes the checks. */
 
 #include "common/env/target.h"
+#include "common/secret/secret.h"
 #include "services/admin/backup/archive/archive.h"
 #include "services/gateway/gateway.h"
 #include "tests/sim/env/world.h"
@@ -18,10 +19,12 @@ struct backups_settings {
 /* Overrides the configuration that a tier has drawn with the scenario's settings. */
 void backups_configure(const struct backups_settings *settings, struct nk_config *config);
 
-/* A backup directory on a simulated disk that all nodes share. The struct must not be moved. */
+/* A backup directory on a simulated disk that all nodes share. Its backups are encrypted if the
+ * seed is a multiple of 3. The struct must not be moved. */
 struct backups_target {
     struct sim_fs *fs;
     struct archive_directory directory;
+    struct nk_secret keys;
     struct nk_target handle;
 };
 

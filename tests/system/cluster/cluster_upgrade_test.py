@@ -94,7 +94,8 @@ class Fixture(unittest.TestCase):
         """Restores the backup, checks the keys, and returns the cluster."""
         cluster = Cluster(self, *self.flags, size=1, shards=4, network=network.Network(self))
         node, = cluster.bootstrap(prepare)
-        cluster.json("restore", self.manifest["backup_id"], "--secret-file", self.keys.secret_file)
+        cluster.json("restore", self.manifest["backup_id"], "--restore-users",
+                     "--secret-file", self.keys.secret_file)
         backed_up = self.manifest["backup_keys"]
         later = dict.fromkeys(self.manifest["keys"].keys() - backed_up.keys())
         self.expect_keys(node, {**backed_up, **later}, elapsed_ms, same_versions=False)

@@ -23,7 +23,7 @@ VARIANTS = {
                          "auth.existingSecret=own-auth,tls.existingSecret=own-tls"),
     "backup volume": ("--set", "backup.volume.enabled=true,backup.schedule=@daily"),
     "s3": ("--set", "backup.s3.url=s3://bucket/prefix,backup.s3.existingSecret=own-s3",
-           "--set", "backup.s3.endpoint=https://s3.example.com"),
+           "--set", "backup.s3.endpoint=https://s3.example.com,backup.existingKeySecret=own-key"),
 }
 
 

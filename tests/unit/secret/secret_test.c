@@ -6,6 +6,7 @@
 #define HALF  "000102030405060708090a0b0c0d0e0f"
 #define FIRST HALF "101112131415161718191A1B1C1D1E1F"
 #define OTHER HALF HALF
+#define FOUR  FIRST "\n" FIRST "\n" FIRST "\n" FIRST "\n"
 
 TestSuite(secret, .timeout = 10);
 
@@ -20,7 +21,7 @@ static struct nk_secret parse(const char *text)
     return secret;
 }
 
-Test(secret, parses_one_to_four_hex_lines)
+Test(secret, parses_one_to_sixteen_hex_lines)
 {
     static const struct {
         const char *text;
@@ -38,8 +39,8 @@ Test(secret, parses_one_to_four_hex_lines)
         {" " FIRST, 0},
         {HALF "g01112131415161718191a1b1c1d1e1f", 0},
         {HALF "101112131415161718191a1b1c1d1e\n\n", 0},
-        {FIRST "\n" FIRST "\n" FIRST "\n" FIRST "\n", 4},
-        {FIRST "\n" FIRST "\n" FIRST "\n" FIRST "\n" FIRST, 0},
+        {FOUR FOUR FOUR FOUR, 16},
+        {FOUR FOUR FOUR FOUR FIRST, 0},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         cr_expect_eq(parse(cases[i].text).count, cases[i].count, "case %zu", i);

@@ -142,4 +142,10 @@ component is a role or "client".
           items:
             - {key: credentials, path: s3.credentials}
       {{- end }}
+      {{- if and (eq $component "admin") $.Values.backup.existingKeySecret }}
+      - secret:
+          name: {{ $.Values.backup.existingKeySecret }}
+          items:
+            - {key: keys, path: backup-keys}
+      {{- end }}
 {{- end -}}

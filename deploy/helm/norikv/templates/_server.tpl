@@ -158,6 +158,9 @@ would otherwise restart the pods. */}}
 
 {{- define "norikv.adminEnv" -}}
 {{- with .Values.backup }}
+{{- if .existingKeySecret }}
+- {name: NORIKV_BACKUP_KEY_FILE, value: /etc/norikv/secrets/backup-keys}
+{{- end }}
 {{- if .volume.enabled }}
 - {name: NORIKV_BACKUP_TARGET, value: /var/lib/norikv-backups}
 {{- else if .s3.url }}

@@ -57,10 +57,29 @@ struct archive_directory {
 
 struct nk_target archive_directory_target(struct archive_directory *directory);
 
+/* ---- Keys (keys.c) ----
+ *
+ * `keys` is nk_target.keys, and may be NULL. A key ID is public, and 0 stands for no key. */
+
+#define ARCHIVE_KEY_ID_SIZE ((size_t)17)
+
+/* Returns the ID of the key on a line of the key file, or 0 if there is no such line. New backups
+ * use line 0. */
+uint64_t archive_key_id(const struct nk_secret *keys, size_t line);
+
+bool archive_has_key(const struct nk_secret *keys, uint64_t key_id);
+
+/* Formats an ID as 16 hexadecimal digits, or 0 as "". Returns `out`. */
+char *archive_format_key_id(uint64_t key_id, char out[ARCHIVE_KEY_ID_SIZE]);
+
 /* ---- Objects (object.c) ---- */
 
 struct archive_object {
-    uint8_t sha256[ARCHIVE_HASH_BYTES];
+    /* The SHA-256 hash of the contents or, if `key_id` is set, their keyed hash. */
+    uint8_t hash[ARCHIVE_HASH_BYTES];
+
+    /* The key that encrypts the object. It must be one of the target's keys, or 0. */
+    uint64_t key_id;
 
     /* The operation that first wrote the object. */
     uint64_t operation;
@@ -68,17 +87,21 @@ struct archive_object {
 
 void archive_hash(struct nk_bytes data, uint8_t out_sha256[ARCHIVE_HASH_BYTES]);
 
+/* Returns the object under which a new backup stores the data. The caller sets `operation`. */
+struct archive_object archive_object_for(const struct archive *archive, struct nk_bytes data);
+
 /* Converts an entry of a manifest that archive_manifest_decode has validated. */
 struct archive_object archive_object_of(const Norikv__Internal__V1__ArchivedObject *message);
 
 void archive_object_name(const struct archive_object *object, char out[ARCHIVE_NAME_SIZE]);
 
+/* Encrypts the data if the object has a key, and writes it. `data` must match the object's hash. */
 NK_MUST_CHECK enum nk_err archive_object_put(const struct archive *archive,
                                              const struct archive_object *object,
                                              struct nk_bytes data, struct nk_text *reason);
 
-/* Reads an object into *out_data, replacing its contents. Returns NK_CORRUPT if the object is
- * missing or does not match its hash. */
+/* Reads and decrypts an object into *out_data, replacing its contents. Returns NK_CORRUPT if the
+ * object is missing, does not match its hash or fails authentication. */
 NK_MUST_CHECK enum nk_err archive_object_get(const struct archive *archive,
                                              const struct archive_object *object, size_t size_max,
                                              struct nk_buf *out_data, struct nk_text *reason);
@@ -126,11 +149,17 @@ bool archive_backup_id_valid(const char *id);
  * is no number. */
 uint64_t archive_operation_of(const char *name);
 
-void archive_manifest_encode(const Norikv__Internal__V1__Manifest *manifest, struct nk_buf *out);
+/* Encodes a manifest, and encrypts it with the first key unless `keys` is NULL. */
+void archive_manifest_encode(const Norikv__Internal__V1__Manifest *manifest,
+                             const struct nk_secret *keys, struct nk_buf *out);
 
-/* Decodes and validates a manifest, allocating from `arena`. Returns NK_CORRUPT or
- * NK_FORMAT_TOO_NEW on failure. */
-NK_MUST_CHECK enum nk_err archive_manifest_decode(struct nk_bytes bytes, struct nk_arena *arena,
+/* Decrypts, decodes and validates a manifest, allocating from `arena`, and sets the `key_id` of its
+ * summary. Returns NK_CORRUPT or NK_FORMAT_TOO_NEW on failure, or NK_UNAUTHENTICATED if `keys`
+ * lacks the manifest's key. An unencrypted manifest is accepted even if there are keys, so a caller
+ * that relies on the contents must also call archive_manifest_require_authentic. */
+NK_MUST_CHECK enum nk_err archive_manifest_decode(struct nk_bytes bytes,
+                                                  const struct nk_secret *keys,
+                                                  struct nk_arena *arena,
                                                   Norikv__Internal__V1__Manifest **out_manifest);
 
 /* Reads and decodes a manifest. Returns NK_NOT_FOUND or an error of archive_manifest_decode. */
@@ -138,6 +167,34 @@ NK_MUST_CHECK enum nk_err archive_manifest_get(const struct archive *archive, co
                                                struct nk_arena *arena,
                                                Norikv__Internal__V1__Manifest **out_manifest,
                                                struct nk_text *reason);
+
+/* The fields of an encrypted manifest that can be read without its key. They are not authenticated
+ * in that case. */
+struct archive_label {
+    uint64_t key_id;
+    uint8_t origin[16];
+};
+
+/* Works like archive_manifest_get, and sets *out_label if the result is NK_UNAUTHENTICATED. */
+NK_MUST_CHECK enum nk_err
+archive_manifest_get_labeled(const struct archive *archive, const char *id, struct nk_arena *arena,
+                             Norikv__Internal__V1__Manifest **out_manifest,
+                             struct archive_label *out_label, struct nk_text *reason);
+
+/* Returns whether the manifest is not encrypted although the target has keys. */
+bool archive_manifest_lacks_authentication(const struct archive *archive,
+                                           const Norikv__Internal__V1__Manifest *manifest);
+
+/* Returns NK_UNAUTHENTICATED and explains how to override the check if the manifest lacks
+ * authentication. Does not block. */
+NK_MUST_CHECK enum nk_err
+archive_manifest_require_authentic(const struct archive *archive,
+                                   const Norikv__Internal__V1__Manifest *manifest,
+                                   struct nk_text *reason);
+
+/* Computes a hash of the manifest's users, including their credentials. */
+void archive_manifest_hash_users(const Norikv__Internal__V1__Manifest *manifest,
+                                 uint8_t out_sha256[ARCHIVE_HASH_BYTES]);
 
 /* Checks whether the manifest exists. The manifest is looked up by name, because a directory
  * listing may be out of date. */
@@ -198,7 +255,7 @@ struct archive_catalog {
     struct nk_map corrupt;
 
     /* Objects written by operations up to this number may be referenced by a manifest that could
-     * not be read. */
+     * not be read or decrypted. */
     uint64_t unknown_through;
 };
 

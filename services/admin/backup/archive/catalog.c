@@ -182,6 +182,17 @@ static void add_backup(struct archive_catalog *catalog, const Norikv__V1__Backup
     nk_buf_deinit(&packed);
 }
 
+static Norikv__V1__Backup__State
+state_of_intact_backup(const struct archive *archive,
+                       const Norikv__Internal__V1__Manifest *manifest)
+{
+    if (archive_manifest_lacks_authentication(archive, manifest)) {
+        return NORIKV__V1__BACKUP__STATE__UNAUTHENTICATED;
+    }
+    return manifest->summary->n_missing_shards > 0 ? NORIKV__V1__BACKUP__STATE__INCOMPLETE
+                                                   : NORIKV__V1__BACKUP__STATE__GOOD;
+}
+
 static enum nk_err read_backup(const struct archive *archive, char *id,
                                struct archive_catalog *catalog, struct nk_text *reason)
 {
@@ -191,23 +202,26 @@ static enum nk_err read_backup(const struct archive *archive, char *id,
                                           .operation = archive_operation_of(id)};
     Norikv__Internal__V1__Manifest *manifest;
     Norikv__V1__Backup summary = NORIKV__V1__BACKUP__INIT;
-    enum nk_err err = archive_manifest_get(archive, id, &arena, &manifest, reason);
+    struct archive_label label = {0};
+    enum nk_err err = archive_manifest_get_labeled(archive, id, &arena, &manifest, &label, reason);
     if (err == NK_OK) {
         archive_manifest_visit(manifest, add_object, &manifest_scan);
         summary = *manifest->summary;
-        summary.state = manifest_scan.corrupt          ? NORIKV__V1__BACKUP__STATE__CORRUPT
-                        : summary.n_missing_shards > 0 ? NORIKV__V1__BACKUP__STATE__INCOMPLETE
-                                                       : NORIKV__V1__BACKUP__STATE__GOOD;
+        summary.state = manifest_scan.corrupt ? NORIKV__V1__BACKUP__STATE__CORRUPT
+                                              : state_of_intact_backup(archive, manifest);
         add_backup(catalog, &summary);
     } else if (err == NK_NOT_FOUND) {
         /* The backup was deleted concurrently. A newer backup that is not listed yet may reuse its
          * objects, so treat every object as potentially referenced. */
         catalog->unknown_through = UINT64_MAX;
-    } else if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
+    } else if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW || err == NK_UNAUTHENTICATED) {
+        char key_text[ARCHIVE_KEY_ID_SIZE];
         catalog->unknown_through = nk_max_u64(catalog->unknown_through, manifest_scan.operation);
         summary.id = id;
         summary.cluster_id = (char *)archive->cluster_id;
-        summary.state = NORIKV__V1__BACKUP__STATE__UNREADABLE;
+        summary.key_id = archive_format_key_id(label.key_id, key_text);
+        summary.state = err == NK_UNAUTHENTICATED ? NORIKV__V1__BACKUP__STATE__LOCKED
+                                                  : NORIKV__V1__BACKUP__STATE__UNREADABLE;
         add_backup(catalog, &summary);
     } else {
         nk_arena_deinit(&arena);
@@ -285,7 +299,7 @@ static void add_reusable_object(struct archive_catalog *catalog,
     struct archive_reusable_object *reusable_object =
         nk_arena_alloc(&catalog->arena, sizeof *reusable_object);
     *reusable_object = (struct archive_reusable_object){object->operation, usable};
-    (void)nk_map_put(reusable, nk_bytes_of(object->sha256, sizeof object->sha256), reusable_object);
+    (void)nk_map_put(reusable, nk_bytes_of(object->hash, sizeof object->hash), reusable_object);
 }
 
 enum nk_err archive_read_reusable_objects(const struct archive *archive,

@@ -7,18 +7,28 @@
 #include <time.h>
 
 #include "common/base/alloc.h"
+#include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/limits.h"
 #include "proto/frame.h"
 
+#include "keys.h"
 #include "names.h"
 
-#define MAGIC        "NKBACKUP"
-#define MAGIC_BYTES  (sizeof MAGIC - 1)
-#define HEAD_BYTES   (MAGIC_BYTES + 4)
-#define VERSION      1
-#define ID_BYTES_MIN (sizeof "20261226-023000-1a2b3c4d-7" - 1)
-#define ID_BYTES_MAX (ID_BYTES_MIN + 19)
+#define MAGIC             "NKBACKUP"
+#define MAGIC_BYTES       (sizeof MAGIC - 1)
+#define HEAD_BYTES        (MAGIC_BYTES + 4)
+#define ID_BYTES_MIN      (sizeof "20261226-023000-1a2b3c4d-7" - 1)
+#define ID_BYTES_MAX      (ID_BYTES_MIN + 19)
+
+#define VERSION_PLAIN     1
+#define VERSION_ENCRYPTED 2
+
+/* The offsets of the fields of an encrypted manifest, relative to the end of the head. */
+#define KEY_ID_OFFSET     ((size_t)0)
+#define ORIGIN_OFFSET     ((size_t)8)
+#define KEYED_HASH_OFFSET ((size_t)24)
+#define CIPHERTEXT_OFFSET (KEYED_HASH_OFFSET + ARCHIVE_HASH_BYTES)
 
 /* ---- Names ---- */
 
@@ -54,23 +64,47 @@ uint64_t archive_operation_of(const char *name)
 
 /* ---- Encoding ---- */
 
-void archive_manifest_encode(const Norikv__Internal__V1__Manifest *manifest, struct nk_buf *out)
+static void append_encrypted(const Norikv__Internal__V1__Manifest *manifest,
+                             const struct nk_secret *keys, struct nk_buf *out)
+{
+    uint64_t key_id = archive_key_id(keys, 0);
+    struct nk_cipher cipher;
+    bool found = archive_find_cipher(keys, key_id, ARCHIVE_CONTENT_MANIFEST, &cipher);
+    NK_ASSERT(found && manifest->origin.len == KEYED_HASH_OFFSET - ORIGIN_OFFSET);
+    struct nk_buf plaintext = {0};
+    nk_pack(&manifest->base, &plaintext);
+    uint8_t fields[CIPHERTEXT_OFFSET];
+    nk_put_u64(fields + KEY_ID_OFFSET, key_id);
+    memcpy(fields + ORIGIN_OFFSET, manifest->origin.data, manifest->origin.len);
+    archive_keyed_hash(&cipher, nk_buf_bytes(&plaintext), fields + KEYED_HASH_OFFSET);
+    nk_buf_append(out, nk_bytes_of(fields, sizeof fields));
+    nk_cipher_encrypt(&cipher, fields + KEYED_HASH_OFFSET, nk_buf_bytes(&plaintext), out);
+    nk_buf_deinit(&plaintext);
+}
+
+void archive_manifest_encode(const Norikv__Internal__V1__Manifest *manifest,
+                             const struct nk_secret *keys, struct nk_buf *out)
 {
     nk_buf_clear(out);
     nk_buf_append_string(out, MAGIC);
-    nk_put_u32(nk_buf_extend(out, 4), VERSION);
-    nk_pack(&manifest->base, out);
+    nk_put_u32(nk_buf_extend(out, 4), keys != NULL ? VERSION_ENCRYPTED : VERSION_PLAIN);
+    if (keys != NULL) {
+        append_encrypted(manifest, keys, out);
+    } else {
+        nk_pack(&manifest->base, out);
+    }
     uint8_t sha256[ARCHIVE_HASH_BYTES];
     archive_hash(nk_buf_bytes(out), sha256);
     nk_buf_append(out, nk_bytes_of(sha256, sizeof sha256));
 }
 
-static bool file_valid(const Norikv__Internal__V1__ArchivedFile *file)
+static bool file_valid(const Norikv__Internal__V1__ArchivedFile *file, uint64_t key_id)
 {
     uint64_t count = file->size / ARCHIVE_OBJECT_BYTES + (file->size % ARCHIVE_OBJECT_BYTES > 0);
     bool valid = file->n_objects == count;
     for (size_t i = 0; i < file->n_objects && valid; i++) {
-        valid = file->objects[i]->sha256.len == ARCHIVE_HASH_BYTES;
+        valid =
+            file->objects[i]->hash.len == ARCHIVE_HASH_BYTES && file->objects[i]->key_id == key_id;
     }
     return valid;
 }
@@ -108,7 +142,9 @@ static bool accounts_for_all_shards(const Norikv__Internal__V1__Manifest *manife
     return valid;
 }
 
-static bool manifest_valid(const Norikv__Internal__V1__Manifest *manifest)
+/* All objects must have the key of the manifest. An unencrypted manifest could otherwise make a
+ * restore decrypt the objects of another backup. */
+static bool manifest_valid(const Norikv__Internal__V1__Manifest *manifest, uint64_t key_id)
 {
     const Norikv__V1__Backup *summary = manifest->summary;
     bool valid = summary != NULL && archive_backup_id_valid(summary->id) &&
@@ -119,14 +155,63 @@ static bool manifest_valid(const Norikv__Internal__V1__Manifest *manifest)
                 (i == 0 || manifest->shards[i - 1]->summary->id < shard->summary->id) &&
                 shard->n_files > 0;
         for (size_t k = 0; k < shard->n_files && valid; k++) {
-            valid = file_valid(shard->files[k]);
+            valid = file_valid(shard->files[k], key_id);
         }
     }
     return valid && accounts_for_all_shards(manifest);
 }
 
-enum nk_err archive_manifest_decode(struct nk_bytes bytes, struct nk_arena *arena,
-                                    Norikv__Internal__V1__Manifest **out_manifest)
+/* Unpacks and validates a manifest that was stored with the given key. Returns NULL if the manifest
+ * is invalid. */
+static Norikv__Internal__V1__Manifest *unpack_manifest(struct nk_bytes message, uint64_t key_id,
+                                                       struct nk_arena *arena)
+{
+    char *key_text = nk_arena_alloc(arena, ARCHIVE_KEY_ID_SIZE);
+    Norikv__Internal__V1__Manifest *manifest = (Norikv__Internal__V1__Manifest *)nk_unpack(
+        &norikv__internal__v1__manifest__descriptor, message, arena);
+    if (manifest == NULL || !manifest_valid(manifest, key_id)) {
+        return NULL;
+    }
+
+    /* A stored value is ignored, because an unencrypted manifest could claim to have a key. */
+    manifest->summary->key_id = archive_format_key_id(key_id, key_text);
+    return manifest;
+}
+
+/* Decodes the bytes between the head and the checksum of an encrypted manifest. */
+static enum nk_err decrypt_manifest(struct nk_bytes body, const struct nk_secret *keys,
+                                    struct nk_arena *arena,
+                                    Norikv__Internal__V1__Manifest **out_manifest,
+                                    struct archive_label *out_label)
+{
+    if (body.size < CIPHERTEXT_OFFSET) {
+        return NK_CORRUPT;
+    }
+    struct archive_label label = {.key_id = nk_get_u64(body.data + KEY_ID_OFFSET)};
+    memcpy(label.origin, body.data + ORIGIN_OFFSET, sizeof label.origin);
+    struct nk_cipher cipher;
+    if (!archive_find_cipher(keys, label.key_id, ARCHIVE_CONTENT_MANIFEST, &cipher)) {
+        *out_label = label;
+        return NK_UNAUTHENTICATED;
+    }
+    struct nk_buf data = {0};
+    nk_buf_append(&data, nk_bytes_of(body.data + CIPHERTEXT_OFFSET, body.size - CIPHERTEXT_OFFSET));
+    Norikv__Internal__V1__Manifest *manifest =
+        nk_cipher_decrypt(&cipher, body.data + KEYED_HASH_OFFSET, &data)
+            ? unpack_manifest(nk_buf_bytes(&data), label.key_id, arena)
+            : NULL;
+    nk_buf_deinit(&data);
+    if (manifest == NULL || !archive_manifest_has_origin(manifest, label.origin)) {
+        return NK_CORRUPT;
+    }
+    *out_manifest = manifest;
+    return NK_OK;
+}
+
+static enum nk_err decode_labeled(struct nk_bytes bytes, const struct nk_secret *keys,
+                                  struct nk_arena *arena,
+                                  Norikv__Internal__V1__Manifest **out_manifest,
+                                  struct archive_label *out_label)
 {
     if (bytes.size < HEAD_BYTES + ARCHIVE_HASH_BYTES) {
         return NK_CORRUPT;
@@ -139,17 +224,62 @@ enum nk_err archive_manifest_decode(struct nk_bytes bytes, struct nk_arena *aren
         memcmp(bytes.data, MAGIC, MAGIC_BYTES) != 0 || version == 0) {
         return NK_CORRUPT;
     }
-    if (version > VERSION) {
+    if (version > VERSION_ENCRYPTED) {
         return NK_FORMAT_TOO_NEW;
     }
-    Norikv__Internal__V1__Manifest *manifest = (Norikv__Internal__V1__Manifest *)nk_unpack(
-        &norikv__internal__v1__manifest__descriptor,
-        nk_bytes_of(bytes.data + HEAD_BYTES, end - HEAD_BYTES), arena);
-    if (manifest == NULL || !manifest_valid(manifest)) {
+    struct nk_bytes body = nk_bytes_of(bytes.data + HEAD_BYTES, end - HEAD_BYTES);
+    if (version == VERSION_ENCRYPTED) {
+        return decrypt_manifest(body, keys, arena, out_manifest, out_label);
+    }
+    Norikv__Internal__V1__Manifest *manifest = unpack_manifest(body, 0, arena);
+    if (manifest == NULL) {
         return NK_CORRUPT;
     }
     *out_manifest = manifest;
     return NK_OK;
+}
+
+enum nk_err archive_manifest_decode(struct nk_bytes bytes, const struct nk_secret *keys,
+                                    struct nk_arena *arena,
+                                    Norikv__Internal__V1__Manifest **out_manifest)
+{
+    struct archive_label label;
+    return decode_labeled(bytes, keys, arena, out_manifest, &label);
+}
+
+/* ---- Authentication ---- */
+
+bool archive_manifest_lacks_authentication(const struct archive *archive,
+                                           const Norikv__Internal__V1__Manifest *manifest)
+{
+    return archive->target->keys != NULL && manifest->summary->key_id[0] == '\0';
+}
+
+enum nk_err archive_manifest_require_authentic(const struct archive *archive,
+                                               const Norikv__Internal__V1__Manifest *manifest,
+                                               struct nk_text *reason)
+{
+    if (!archive_manifest_lacks_authentication(archive, manifest)) {
+        return NK_OK;
+    }
+    nk_text_printf(reason,
+                   "%s is not authenticated, so anyone who can write to the target could have "
+                   "forged it; if it was created before backup.key_file was set and you trust the "
+                   "target, use --allow-unauthenticated",
+                   manifest->summary->id);
+    return NK_UNAUTHENTICATED;
+}
+
+void archive_manifest_hash_users(const Norikv__Internal__V1__Manifest *manifest,
+                                 uint8_t out_sha256[ARCHIVE_HASH_BYTES])
+{
+    Norikv__Internal__V1__UserList list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
+    list.users = manifest->users;
+    list.n_users = manifest->n_users;
+    struct nk_buf packed = {0};
+    nk_pack(&list.base, &packed);
+    archive_hash(nk_buf_bytes(&packed), out_sha256);
+    nk_buf_deinit(&packed);
 }
 
 /* ---- Target access ---- */
@@ -159,6 +289,15 @@ enum nk_err archive_manifest_get(const struct archive *archive, const char *id,
                                  Norikv__Internal__V1__Manifest **out_manifest,
                                  struct nk_text *reason)
 {
+    struct archive_label label;
+    return archive_manifest_get_labeled(archive, id, arena, out_manifest, &label, reason);
+}
+
+enum nk_err archive_manifest_get_labeled(const struct archive *archive, const char *id,
+                                         struct nk_arena *arena,
+                                         Norikv__Internal__V1__Manifest **out_manifest,
+                                         struct archive_label *out_label, struct nk_text *reason)
+{
     char path[ARCHIVE_PATH_SIZE];
     struct nk_buf bytes = {0};
     const struct nk_target *target = archive->target;
@@ -166,13 +305,19 @@ enum nk_err archive_manifest_get(const struct archive *archive, const char *id,
         target->ops->get(target->ctx, archive_path(archive, ARCHIVE_BACKUPS, id, path),
                          ARCHIVE_MANIFEST_BYTES_MAX, &bytes, NULL, reason);
     if (err == NK_OK) {
-        err = archive_manifest_decode(nk_buf_bytes(&bytes), arena, out_manifest);
+        err = decode_labeled(nk_buf_bytes(&bytes), target->keys, arena, out_manifest, out_label);
     }
     nk_buf_deinit(&bytes);
     if (err == NK_TOO_LARGE || (err == NK_OK && strcmp((*out_manifest)->summary->id, id) != 0)) {
         err = NK_CORRUPT;
     }
-    if (err == NK_NOT_FOUND || err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
+    if (err == NK_UNAUTHENTICATED) {
+        char key_text[ARCHIVE_KEY_ID_SIZE];
+        nk_text_printf(reason, "%s is encrypted with the key %s, %s", id,
+                       archive_format_key_id(out_label->key_id, key_text),
+                       target->keys != NULL ? "which is not in backup.key_file"
+                                            : "but backup.key_file is not set");
+    } else if (err == NK_NOT_FOUND || err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
         nk_text_init(reason, reason->data, reason->capacity);
         nk_text_printf(reason, "%s%s%s",
                        err == NK_NOT_FOUND ? "no such backup: " : "the manifest of ", id,

@@ -5,6 +5,7 @@
 
 #include <gnutls/crypto.h>
 
+#include "keys.h"
 #include "names.h"
 #include "common/base/assert.h"
 #include "common/secret/secret.h"
@@ -33,17 +34,47 @@ void archive_hash(struct nk_bytes data, uint8_t out_sha256[ARCHIVE_HASH_BYTES])
     NK_ASSERT(result == 0);
 }
 
+void archive_keyed_hash(const struct nk_cipher *cipher, struct nk_bytes data,
+                        uint8_t out_hash[ARCHIVE_HASH_BYTES])
+{
+    uint8_t sha256[ARCHIVE_HASH_BYTES];
+    archive_hash(data, sha256);
+    nk_cipher_identify(cipher, sha256, out_hash);
+}
+
+static struct nk_cipher cipher_of(const struct archive *archive,
+                                  const struct archive_object *object)
+{
+    struct nk_cipher cipher;
+    bool found =
+        archive_find_cipher(archive->target->keys, object->key_id, ARCHIVE_CONTENT_OBJECT, &cipher);
+    NK_ASSERT(found);
+    return cipher;
+}
+
+struct archive_object archive_object_for(const struct archive *archive, struct nk_bytes data)
+{
+    struct archive_object object = {.key_id = archive_key_id(archive->target->keys, 0)};
+    if (object.key_id == 0) {
+        archive_hash(data, object.hash);
+    } else {
+        struct nk_cipher cipher = cipher_of(archive, &object);
+        archive_keyed_hash(&cipher, data, object.hash);
+    }
+    return object;
+}
+
 struct archive_object archive_object_of(const Norikv__Internal__V1__ArchivedObject *message)
 {
-    struct archive_object object = {.operation = message->operation};
-    memcpy(object.sha256, message->sha256.data, ARCHIVE_HASH_BYTES);
+    struct archive_object object = {.key_id = message->key_id, .operation = message->operation};
+    memcpy(object.hash, message->hash.data, ARCHIVE_HASH_BYTES);
     return object;
 }
 
 void archive_object_name(const struct archive_object *object, char out[ARCHIVE_NAME_SIZE])
 {
     const size_t size = 2 * ARCHIVE_HASH_BYTES;
-    nk_hex_encode(nk_bytes_of(object->sha256, ARCHIVE_HASH_BYTES), out);
+    nk_hex_encode(nk_bytes_of(object->hash, ARCHIVE_HASH_BYTES), out);
     (void)snprintf(out + size, ARCHIVE_NAME_SIZE - size, "-%" PRIu64, object->operation);
 }
 
@@ -51,7 +82,7 @@ bool archive_object_parse(const char *name, struct archive_object *out_object)
 {
     const size_t size = 2 * ARCHIVE_HASH_BYTES;
     if (strspn(name, digits) != size || name[size] != '-' ||
-        !nk_hex_decode(name, ARCHIVE_HASH_BYTES, out_object->sha256)) {
+        !nk_hex_decode(name, ARCHIVE_HASH_BYTES, out_object->hash)) {
         return false;
     }
     return nk_text_parse_u64(nk_bytes_of_string(name + size + 1), &out_object->operation);
@@ -70,7 +101,29 @@ enum nk_err archive_object_put(const struct archive *archive, const struct archi
 {
     char path[ARCHIVE_PATH_SIZE];
     const struct nk_target *target = archive->target;
-    return target->ops->put(target->ctx, object_path(archive, object, path), data, NULL, reason);
+    struct nk_buf ciphertext = {0};
+    if (object->key_id != 0) {
+        struct nk_cipher cipher = cipher_of(archive, object);
+        nk_cipher_encrypt(&cipher, object->hash, data, &ciphertext);
+        data = nk_buf_bytes(&ciphertext);
+    }
+    enum nk_err err =
+        target->ops->put(target->ctx, object_path(archive, object, path), data, NULL, reason);
+    nk_buf_deinit(&ciphertext);
+    return err;
+}
+
+/* Returns whether `data` is the stored form of the object, and decrypts it in place. */
+static bool verify_and_decrypt(const struct archive *archive, const struct archive_object *object,
+                               struct nk_buf *data)
+{
+    if (object->key_id != 0) {
+        struct nk_cipher cipher = cipher_of(archive, object);
+        return nk_cipher_decrypt(&cipher, object->hash, data);
+    }
+    uint8_t sha256[ARCHIVE_HASH_BYTES];
+    archive_hash(nk_buf_bytes(data), sha256);
+    return memcmp(sha256, object->hash, sizeof sha256) == 0;
 }
 
 enum nk_err archive_object_get(const struct archive *archive, const struct archive_object *object,
@@ -78,12 +131,11 @@ enum nk_err archive_object_get(const struct archive *archive, const struct archi
 {
     char path[ARCHIVE_PATH_SIZE];
     const struct nk_target *target = archive->target;
+    size_max += object->key_id != 0 ? NK_CIPHER_TAG_BYTES : 0;
     enum nk_err err = target->ops->get(target->ctx, object_path(archive, object, path), size_max,
                                        out_data, NULL, reason);
     if (err == NK_OK) {
-        uint8_t sha256[ARCHIVE_HASH_BYTES];
-        archive_hash(nk_buf_bytes(out_data), sha256);
-        if (memcmp(sha256, object->sha256, sizeof sha256) == 0) {
+        if (verify_and_decrypt(archive, object, out_data)) {
             return NK_OK;
         }
     } else if (err != NK_NOT_FOUND && err != NK_TOO_LARGE && err != NK_CORRUPT) {

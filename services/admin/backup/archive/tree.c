@@ -1,6 +1,6 @@
 /* Presents a shard of a backup to a checkpoint reader as a read-only file system, so that no local
  * disk is needed. The manifest provides the file list. File contents are fetched from the target
- * one object at a time, and each object is verified against its hash. */
+ * one object at a time, and each object is verified and decrypted. */
 
 #include "services/admin/backup/archive/archive.h"
 

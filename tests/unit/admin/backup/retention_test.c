@@ -14,7 +14,7 @@ TestSuite(admin_retention, .timeout = 10);
 #define BACKUPS_MAX 16
 
 /* Creates two backups per day, starting on a Monday. A backup is good (g), corrupt (c), from
- * another schedule (o), or lacks shard 0 or 1 (0, 1). */
+ * another schedule (o), locked (l), unauthenticated (u), or lacks shard 0 or 1 (0, 1). */
 static size_t make_backups(const char *kinds, Norikv__V1__Backup *backups,
                            Norikv__V1__Backup **out_list)
 {
@@ -31,6 +31,12 @@ static size_t make_backups(const char *kinds, Norikv__V1__Backup *backups,
             backups[i].n_missing_shards = 1;
         }
         backups[i].began_ms = MONDAY_MS + i * 12 * HOUR_MS;
+        if (kinds[i] == 'u') {
+            backups[i].state = NORIKV__V1__BACKUP__STATE__UNAUTHENTICATED;
+        } else if (kinds[i] == 'l') {
+            backups[i] = (Norikv__V1__Backup)NORIKV__V1__BACKUP__INIT;
+            backups[i].state = NORIKV__V1__BACKUP__STATE__LOCKED;
+        }
         out_list[i] = &backups[i];
     }
     return strlen(kinds);
@@ -56,6 +62,9 @@ Test(admin_retention, combines_rules_and_counts_only_good_backups_of_the_schedul
         {2, 0, 0, "ggg0000", "xggxx00"},
         {1, 0, 0, "g1100", "gx1x0"},
         {1, 0, 0, "g10g", "xxxg"},
+        {1, 0, 0, "lglg", "lxlg"},
+        {1, 0, 0, "gl", "gl"},
+        {1, 0, 0, "ugu", "xgu"},
     };
     for (size_t c = 0; c < NK_COUNT_OF(cases); c++) {
         Norikv__V1__Schedule schedule = NORIKV__V1__SCHEDULE__INIT;
@@ -85,7 +94,7 @@ Test(admin_retention, retains_the_last_backups_from_before_each_new_recovery)
     } cases[] = {
         {0, "ggg", "000", "ggg"},       {0, "gggg", "0011", "gRgg"}, {0, "gcg", "002", "RRg"},
         {0, "gg00g", "00112", "gR0Rg"}, {1, "ggg", "012", "gRg"},    {0, "cc0g", "0011", "RR0g"},
-        {0, "cgg", "001", "cRg"},
+        {0, "cgg", "001", "cRg"},       {0, "lglg", "0001", "lRRg"},
     };
     for (size_t c = 0; c < NK_COUNT_OF(cases); c++) {
         Norikv__V1__Backup backups[BACKUPS_MAX];

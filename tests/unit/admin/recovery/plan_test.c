@@ -2,13 +2,16 @@
 
 #include <criterion/criterion.h>
 
+#include "common/registry/users.h"
 #include "common/service/version.h"
 #include "proto/binary.h"
 
 /* Plans a recovery from the loss of n2, which had the only replica of the system shard. An earlier
  * recovery has banned n3 and a previous store of n2, and has re-created shard 0 on n1. Returns the
- * number of shards listed as re-created. */
-static size_t count_recreated_shards(uint64_t registry_index, bool names_n3, bool closed)
+ * number of shards listed as re-created. Appends the steps of the restart stage to `out_steps`,
+ * unless it is NULL. */
+static size_t plan_recovery(uint64_t registry_index, bool names_n3, bool closed, bool has_secret,
+                            struct nk_buf *out_steps)
 {
     struct nk_buf configuration = {0};
     const struct raft_configuration sole_voter = {.count = 1,
@@ -53,8 +56,14 @@ static size_t count_recreated_shards(uint64_t registry_index, bool names_n3, boo
         .lost_nodes = (char *[]){stores[1].node_id, stores[2].node_id}};
     struct nk_cluster *gossip;
     nk_cluster_new(&gossip);
-    const struct recovery_input input = {
-        .request = &request, .previous = &reports, .current = &reports, .gossip = gossip};
+    struct shard_backup no_backup[2] = {0};
+    const struct newest_backups backups = {.shards = no_backup, .corrupt_shards = no_backup};
+    const struct recovery_input input = {.request = &request,
+                                         .previous = &reports,
+                                         .current = &reports,
+                                         .gossip = gossip,
+                                         .backups = &backups,
+                                         .has_secret = has_secret};
 
     char text[256];
     struct nk_text reason;
@@ -62,10 +71,19 @@ static size_t count_recreated_shards(uint64_t registry_index, bool names_n3, boo
     struct recovery_plan plan;
     cr_assert_eq(recovery_plan_init(&input, &plan, &reason), NK_OK, "%s", text);
     size_t count = plan.registry.recreated_count;
+    if (out_steps != NULL) {
+        plan.stage = RECOVERY_RESTART;
+        recovery_plan_encode_steps(&plan, &report, out_steps);
+    }
     recovery_plan_deinit(&plan);
     nk_cluster_free(&gossip);
     nk_buf_deinit(&configuration);
     return count;
+}
+
+static size_t count_recreated_shards(uint64_t registry_index, bool names_n3, bool closed)
+{
+    return plan_recovery(registry_index, names_n3, closed, false, NULL);
 }
 
 Test(recovery_plan, keeps_the_recreated_shards_of_an_unfinished_recovery)
@@ -86,4 +104,30 @@ Test(recovery_plan, keeps_the_recreated_shards_if_a_node_is_added_to_the_command
 Test(recovery_plan, keeps_the_recreated_shards_while_one_of_them_is_closed)
 {
     cr_expect_eq(count_recreated_shards(7, false, true), 2);
+}
+
+Test(recovery_plan, a_recreated_system_shard_denies_anonymous_access_if_there_is_a_secret)
+{
+    for (size_t has_secret = 0; has_secret < 2; has_secret++) {
+        struct nk_buf bytes = {0};
+        (void)plan_recovery(7, false, false, has_secret, &bytes);
+        Norikv__Internal__V1__RecoverySteps *steps =
+            norikv__internal__v1__recovery_steps__unpack(NULL, bytes.size, bytes.data);
+        const Norikv__Internal__V1__RestoreCommand *command =
+            steps->steps[steps->n_steps - 1]->first_command;
+        cr_assert_eq(command->n_records, 1 + has_secret);
+        if (has_secret) {
+            const Norikv__Internal__V1__RestoredRecord *record = command->records[1];
+            cr_expect(
+                nk_bytes_equal(nk_bytes_of_binary(record->key), nk_bytes_of_string(NK_USERS_KEY)));
+            Norikv__Internal__V1__UserList *list = norikv__internal__v1__user_list__unpack(
+                NULL, record->value.len, record->value.data);
+            cr_assert_eq(list->n_users, 1);
+            cr_expect_str_eq(list->users[0]->name, NK_USER_ANONYMOUS);
+            cr_expect_not(list->users[0]->admin);
+            norikv__internal__v1__user_list__free_unpacked(list, NULL);
+        }
+        norikv__internal__v1__recovery_steps__free_unpacked(steps, NULL);
+        nk_buf_deinit(&bytes);
+    }
 }
