@@ -181,6 +181,7 @@ static void warn_about_file_modes(const struct program_base *base)
         {"tls.key_file", config->tls.key_file},
         {"auth.admin_token_file", config->auth.admin_token_file},
         {"auth.metrics_token_file", config->auth.metrics_token_file},
+        {"backup.key_file", config->backup.key_file},
         {"backup.s3.credentials_file", config->backup.s3.credentials_file},
     };
     for (size_t i = 0; i < NK_COUNT_OF(files); i++) {
