@@ -76,10 +76,12 @@ static int find_expiry(struct files *files, size_t file)
 
 static enum nk_err parse_files(struct files *files, struct nk_text *reason)
 {
-    int error = gnutls_certificate_allocate_credentials(&files->credentials);
-    NK_ASSERT(error == 0);
+    bool is_initialized = gnutls_certificate_allocate_credentials(&files->credentials) == 0 &&
+                          gnutls_priority_init(&files->priorities, NK_TLS_PRIORITIES, NULL) == 0 &&
+                          gnutls_session_ticket_key_generate(&files->ticket_key) == 0;
+    NK_ASSERT(is_initialized);
     size_t file = FILE_CHAIN;
-    error = find_expiry(files, file);
+    int error = find_expiry(files, file);
     if (error >= 0) {
         file = FILE_KEY;
         gnutls_datum_t chain = datum_of(&files->texts[FILE_CHAIN]);
@@ -120,6 +122,9 @@ static void release_files(struct files *files)
     if (files != NULL && atomic_fetch_sub(&files->references, 1) == 1) {
         if (files->credentials != NULL) {
             gnutls_certificate_free_credentials(files->credentials);
+            gnutls_priority_deinit(files->priorities);
+            gnutls_memset(files->ticket_key.data, 0, files->ticket_key.size);
+            gnutls_free(files->ticket_key.data);
         }
         for (size_t i = 0; i < FILE_COUNT; i++) {
             nk_buf_deinit(&files->texts[i]);
@@ -217,6 +222,11 @@ void nk_tls_refresh(struct nk_tls *tls)
     }
     nk_gauge_set(&tls->unusable, tls->failures >= FAILURE_THRESHOLD);
     update_expiry_gauges(tls);
+}
+
+struct nk_clock tls_clock(const struct nk_tls *tls)
+{
+    return tls->options.clock;
 }
 
 const struct nk_tls_files *nk_tls_acquire(struct nk_tls *tls)

@@ -17,4 +17,13 @@ struct files {
     /* The earliest expiration time of the certificates in each file. */
     int64_t expires_s[FILE_COUNT];
     gnutls_certificate_credentials_t credentials;
+    gnutls_priority_t priorities;
+
+    /* Encrypts session tickets. A reload replaces it, so no session outlives its files. */
+    gnutls_datum_t ticket_key;
 };
+
+struct nk_clock tls_clock(const struct nk_tls *tls);
+
+/* Makes a server session present the certificate, and request one if there are client CAs. */
+void tls_present_certificate(const struct files *files, gnutls_session_t session);

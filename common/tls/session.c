@@ -14,6 +14,15 @@ static int on_handshake_finished(gnutls_session_t session, unsigned type, unsign
     return 0;
 }
 
+void tls_present_certificate(const struct files *files, gnutls_session_t session)
+{
+    int error = gnutls_credentials_set(session, GNUTLS_CRD_CERTIFICATE, files->credentials);
+    NK_ASSERT(error == 0);
+    if (files->plain.client_ca != NULL) {
+        gnutls_certificate_server_set_request(session, GNUTLS_CERT_REQUEST);
+    }
+}
+
 /* The `established` pointer is stored with gnutls_db_set_ptr, because libmicrohttpd already uses
  * the session's user pointer. */
 void nk_tls_serve(const struct nk_tls_files *files, void *session, bool *established)
@@ -21,12 +30,7 @@ void nk_tls_serve(const struct nk_tls_files *files, void *session, bool *establi
     gnutls_db_set_ptr(session, established);
     gnutls_handshake_set_hook_function(session, GNUTLS_HANDSHAKE_FINISHED, GNUTLS_HOOK_POST,
                                        on_handshake_finished);
-    int error = gnutls_credentials_set(session, GNUTLS_CRD_CERTIFICATE,
-                                       ((const struct files *)files)->credentials);
-    NK_ASSERT(error == 0);
-    if (files->client_ca != NULL) {
-        gnutls_certificate_server_set_request(session, GNUTLS_CERT_REQUEST);
-    }
+    tls_present_certificate((const struct files *)files, session);
 }
 
 static const char *describe_verify_status(unsigned status)

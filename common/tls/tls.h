@@ -1,8 +1,7 @@
 #pragma once
 
 /* Loads the gateway's TLS files, reloads them when they change, and manages the TLS sessions of the
- * HTTP port. This is the only library that calls GnuTLS, which libmicrohttpd uses. gRPC receives
- * the files as PEM text. */
+ * HTTP and gRPC ports. This is the only library that calls GnuTLS, which libmicrohttpd uses too. */
 
 #include "common/base/buf.h"
 #include "common/config/config.h"
@@ -86,3 +85,36 @@ void nk_tls_verify(void *session, struct nk_tls_client *out_client);
  * server's certificate. */
 size_t nk_tls_probe(int fd, int timeout_ms, struct nk_bytes request, char *out_response,
                     size_t capacity);
+
+/* ---- Streams ----
+ *
+ * A stream is the server side of an HTTP/2 connection over TLS. It performs no I/O, and only one
+ * thread may use it at a time. It keeps the files that were current when it was created. */
+
+struct nk_tls_stream;
+
+struct nk_tls_stream *nk_tls_stream_new(struct nk_tls *tls);
+
+/* Frees the stream and sets *stream to NULL. Does nothing if *stream is NULL. */
+void nk_tls_stream_free(struct nk_tls_stream **stream);
+
+/* Consumes data from the client. Appends the decrypted data to `plaintext`, and the data that must
+ * be sent to the client, such as handshake messages and alerts, to `reply`.
+ *
+ * Returns NK_DENIED and sets *out_rejection to a static string if the handshake has failed, or if a
+ * required client certificate is missing, invalid or has expired since the handshake. Returns
+ * NK_UNAVAILABLE if the client has ended the stream or sent an invalid record. After an error, the
+ * caller must discard `plaintext` and free the stream. */
+NK_MUST_CHECK enum nk_err nk_tls_stream_receive(struct nk_tls_stream *stream,
+                                                struct nk_bytes ciphertext,
+                                                struct nk_buf *plaintext, struct nk_buf *reply,
+                                                const char **out_rejection);
+
+/* Encrypts data and appends it to `ciphertext`. The stream must have received plaintext before.
+ * Returns NK_UNAVAILABLE if the session has failed. */
+NK_MUST_CHECK enum nk_err nk_tls_stream_send(struct nk_tls_stream *stream,
+                                             struct nk_bytes plaintext, struct nk_buf *ciphertext);
+
+/* Returns the client's verified certificate. It is zeroed during the handshake, and if client
+ * certificates are not required. */
+const struct nk_tls_client *nk_tls_stream_client(const struct nk_tls_stream *stream);
