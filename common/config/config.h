@@ -110,6 +110,7 @@ struct nk_config {
     struct {
         uint32_t http_port_step;
         uint32_t stop_delay_ms;
+        uint32_t gateway_workers;
 
         /* Set by --as-child when norikv-server starts this process. This is not a configurable
          * key. */

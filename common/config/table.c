@@ -156,6 +156,13 @@ static const struct config_key keys[] = {
      .max = MS_MAX,
      .help = "How long a gateway continues to serve requests after shutdown begins. During this "
              "time, /readyz returns 503 so that load balancers stop sending traffic"},
+    {.name = "server.gateway_workers",
+     .type = CONFIG_NUMBER,
+     FIELD(server.gateway_workers),
+     .default_text = "0",
+     .max = 64,
+     .help = "Number of threads that serve a gateway's gRPC connections. Each connection uses one "
+             "thread. 0 means half of the CPU cores or of the CPU quota, but at most 8"},
 
     {.name = "telemetry.prometheus.enabled",
      .type = CONFIG_BOOL,

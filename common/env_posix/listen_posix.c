@@ -3,9 +3,7 @@
  *   - 0.0.0.0 and [::] both mean all IPv4 and IPv6 interfaces, or only the IPv4 interfaces if IPv6
  *     is disabled.
  *   - An IP address means only that address.
- *   - A host name means every local IPv4 and IPv6 address that the name resolves to.
- *
- * gRPC binds its own sockets but follows the same rules. */
+ *   - A host name means every local IPv4 and IPv6 address that the name resolves to. */
 
 #include "env_posix.h"
 
@@ -22,7 +20,6 @@
 #include "common/base/assert.h"
 #include "common/config/config.h"
 
-#define BACKLOG         512
 #define ACCEPT_PAUSE_MS 10
 
 static enum nk_err bind_all(const char *address, int type, struct env_posix_listener *out_listener,
@@ -89,7 +86,7 @@ enum nk_err env_posix_listen(const char *address, struct env_posix_listener *out
 {
     enum nk_err err = env_posix_bind(address, out_listener, reason);
     for (size_t i = 0; err == NK_OK && i < out_listener->count; i++) {
-        if (listen(out_listener->fds[i], BACKLOG) != 0) {
+        if (listen(out_listener->fds[i], SOMAXCONN) != 0) {
             int error = errno;
             nk_text_printf(reason, "%s: %s", address, strerror(error));
             err = error == EADDRINUSE ? NK_CONFLICT : NK_IO;

@@ -71,6 +71,15 @@ void env_zmq_register(struct env_zmq *zmq, struct nk_registry *metrics);
 
 /* ---- Event loop ---- */
 
+/* A server for the role's clients that runs on the event loop thread. */
+struct nk_loop_frontend {
+    /* Does a bounded amount of work without blocking, and returns whether work remains. It is
+     * called before and after each tick. `is_readable` is whether `fd` has become readable. */
+    bool (*poll)(void *ctx, bool is_readable);
+    void *ctx;
+    int fd;
+};
+
 struct nk_run_options {
     const struct nk_role_ops *ops;
 
@@ -78,6 +87,9 @@ struct nk_run_options {
     void *role;
     struct env_zmq *zmq;
     struct nk_loop_source jobs;
+
+    /* A zeroed struct means that there is no frontend. */
+    struct nk_loop_frontend frontend;
     struct nk_clock clock;
     struct nk_log log;
     struct nk_health *health;

@@ -13,6 +13,7 @@ enum env_zmq_wake {
     ENV_ZMQ_WAKE_JOBS = 1,
     ENV_ZMQ_WAKE_STOP = 2,
     ENV_ZMQ_WAKE_UDP = 4,
+    ENV_ZMQ_WAKE_FRONTEND = 8,
 };
 
 NK_MUST_CHECK enum nk_err env_zmq_watch(struct env_zmq *zmq, int fd, enum env_zmq_wake wake);

@@ -1,11 +1,11 @@
 /* The event loop of a process. Each iteration performs these steps:
  *
- *   1. Deliver frames from each socket to role.receive, for a bounded time.
+ *   1. Deliver frames from each socket to role.receive, for a bounded time. Then let the frontend,
+ *      if there is one, send the resulting responses and receive requests.
  *   2. Run the done() callbacks of completed jobs.
  *   3. Call role.tick if there was any work, another thread woke the loop, or a timer is due.
  *   4. Call each_second once a second.
  *   5. Poll all descriptors. Block until the next tick only if no socket has pending frames.
- *   6. Under load, yield the CPU (see README.md).
  *
  * A single tick flushes the output of a whole iteration, so batches grow with the load without a
  * timer. Step 5 always polls, so that a busy socket cannot starve other descriptors.
@@ -15,13 +15,10 @@
 
 #include "net_zmq.h"
 
-#include <sched.h>
 #include <sys/signalfd.h>
 #include <unistd.h>
 
 #include "common/base/units.h"
-
-#include "scheduling.h"
 
 /* The maximum sleep time. It must be less than one second, so that the loop reports a heartbeat to
  * the health check at least once a second. */
@@ -30,11 +27,6 @@
 /* Iterations that take at least SLOW_ITERATION_US are logged, at most once per LOG_INTERVAL_US. */
 #define SLOW_ITERATION_US (200 * NK_US_PER_MS)
 #define LOG_INTERVAL_US   (10 * NK_US_PER_SEC)
-
-/* After an iteration with this many frames and jobs, which a lone client rarely causes, the loop
- * yields after every wakeup for BUSY_US. */
-#define BUSY_EVENT_COUNT  3
-#define BUSY_US           (5 * NK_US_PER_MS)
 
 /* The time spent in each phase of an iteration. */
 struct iteration {
@@ -59,12 +51,10 @@ struct loop {
     /* When each_second is next due. */
     uint64_t each_second_due_us;
 
-    /* Whether the last iteration handled more than one frame or job. */
-    bool loaded;
-
-    /* Until this time, the loop also yields after it has slept. */
-    uint64_t busy_until_us;
-    struct scheduling scheduling;
+    /* Whether the last poll reported the frontend's descriptor, and whether the frontend has other
+     * work. */
+    bool is_frontend_readable;
+    bool is_frontend_busy;
 
     /* The wakeup delay of the next iteration. */
     uint64_t late_us;
@@ -108,12 +98,14 @@ enum nk_err nk_run(const struct nk_run_options *options, bool *out_stuck, struct
     if (err == NK_OK && options->udp_fd >= 0) {
         err = env_zmq_watch(options->zmq, options->udp_fd, ENV_ZMQ_WAKE_UDP);
     }
+    if (err == NK_OK && options->frontend.poll != NULL) {
+        err = env_zmq_watch(options->zmq, options->frontend.fd, ENV_ZMQ_WAKE_FRONTEND);
+    }
     if (err != NK_OK) {
         nk_text_add(reason, "failed to add a descriptor to the event loop");
         return err;
     }
     bool end = false;
-    scheduling_init(&loop.scheduling);
     loop.woken_us = nk_mono_us(&options->clock);
     while (!end && err == NK_OK) {
         err = run_iteration(&loop, &end, reason);
@@ -124,24 +116,32 @@ enum nk_err nk_run(const struct nk_run_options *options, bool *out_stuck, struct
     if (options->udp_fd >= 0) {
         env_zmq_unwatch(options->zmq, options->udp_fd);
     }
+    if (options->frontend.poll != NULL) {
+        env_zmq_unwatch(options->zmq, options->frontend.fd);
+    }
     return err;
+}
+
+static void poll_frontend(struct loop *loop)
+{
+    const struct nk_loop_frontend *frontend = &loop->options->frontend;
+    if (frontend->poll != NULL) {
+        loop->is_frontend_busy = frontend->poll(frontend->ctx, loop->is_frontend_readable);
+        loop->is_frontend_readable = false;
+    }
 }
 
 static enum nk_err run_iteration(struct loop *loop, bool *out_end, struct nk_text *reason)
 {
     const struct nk_run_options *options = loop->options;
     const struct nk_loop_source *jobs = &options->jobs;
-    uint64_t wakeups = jobs->ops->wakeups(jobs->ctx);
     size_t event_count = env_zmq_pump(options->zmq, &options->clock, deliver_frame, loop);
+    poll_frontend(loop);
+    uint64_t wakeups = jobs->ops->wakeups(jobs->ctx);
     uint64_t pumped_us = nk_mono_us(&options->clock);
     event_count += jobs->ops->run_done(jobs->ctx);
-    loop->loaded = event_count > 1;
     uint64_t now_us = nk_mono_us(&options->clock);
     bool woken = wakeups != loop->ticked_wakeups;
-    scheduling_update(&loop->scheduling, event_count + woken, now_us);
-    if (event_count >= BUSY_EVENT_COUNT) {
-        loop->busy_until_us = now_us + BUSY_US;
-    }
     struct iteration iteration = {.late_us = loop->late_us,
                                   .frames_us = pumped_us - loop->woken_us,
                                   .jobs_us = now_us - pumped_us};
@@ -157,6 +157,7 @@ static enum nk_err run_iteration(struct loop *loop, bool *out_end, struct nk_tex
         if (err != NK_OK) {
             return err;
         }
+        poll_frontend(loop);
         now_us = nk_mono_us(&options->clock);
     }
     if (loop->stopping && options->ops->stopped(options->role)) {
@@ -212,18 +213,14 @@ static void wait_for_events(struct loop *loop, uint64_t wakeups, uint64_t now_us
 {
     const struct nk_run_options *options = loop->options;
     const struct nk_loop_source *jobs = &options->jobs;
-    int timeout_ms = env_zmq_pending(options->zmq) ? 0 : sleep_ms(loop, now_us);
+    bool has_work = env_zmq_pending(options->zmq) || loop->is_frontend_busy;
+    int timeout_ms = has_work ? 0 : sleep_ms(loop, now_us);
     bool asleep = timeout_ms > 0 && jobs->ops->sleep(jobs->ctx, wakeups);
     unsigned wakes = env_zmq_wait(options->zmq, asleep ? timeout_ms : 0);
     if (asleep) {
         jobs->ops->awake(jobs->ctx, (wakes & ENV_ZMQ_WAKE_JOBS) != 0);
     }
-    if (loop->loaded || (asleep && now_us < loop->busy_until_us)) {
-        (void)sched_yield();
-
-        /* Include the sockets that became readable while other threads were running. */
-        wakes |= env_zmq_wait(options->zmq, 0);
-    }
+    loop->is_frontend_readable = (wakes & ENV_ZMQ_WAKE_FRONTEND) != 0;
     uint64_t wanted_us = now_us + (asleep ? (uint64_t)timeout_ms * NK_US_PER_MS : 0);
     uint64_t woken_us = nk_mono_us(&options->clock);
     loop->woken_us = woken_us;

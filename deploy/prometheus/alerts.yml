@@ -316,6 +316,15 @@ groups:
           action: "Raise the limit on open files with LimitNOFILE or ulimit -n."
           runbook: deploy/docs/troubleshooting.md#a-process-is-running-out-of-file-descriptors
 
+      - alert: NorikvConnectionsRunOut
+        expr: gateway_connections / gateway_connections_limit > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the gateway on {{ $labels.node_id }} is running out of gRPC connections"
+          action: "Check whether clients are leaking connections, or add gateways."
+          runbook: deploy/docs/troubleshooting.md#a-gateway-is-running-out-of-connections
+
       - alert: NorikvBackupDeletionSuspended
         expr: max(backup_deletion_suspended) == 1
         labels: {severity: warning}

@@ -546,6 +546,23 @@ tests:
               runbook: deploy/docs/troubleshooting.md#a-process-is-running-out-of-file-descriptors
 
   - interval: 1m
+    name: NorikvConnectionsRunOut
+    input_series:
+      - {series: 'gateway_connections{node_id="node0"}', values: '90x20'}
+      - {series: 'gateway_connections_limit{node_id="node0"}', values: '100x20'}
+      - {series: 'gateway_connections{node_id="node1"}', values: '80x20'}
+      - {series: 'gateway_connections_limit{node_id="node1"}', values: '100x20'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: NorikvConnectionsRunOut
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node0}
+            exp_annotations:
+              summary: "the gateway on node0 is running out of gRPC connections"
+              action: "Check whether clients are leaking connections, or add gateways."
+              runbook: deploy/docs/troubleshooting.md#a-gateway-is-running-out-of-connections
+
+  - interval: 1m
     name: NorikvRoleMissing
     input_series:
       - {series: 'norikv_build_info{role="shardhost"}', values: '1x20'}

@@ -1,10 +1,14 @@
 /* The entry point of norikv-gateway, which runs the gateway role with its gRPC and HTTP
  * frontends. */
 #include "common/base/alloc.h"
+#include "common/base/units.h"
 #include "services/gateway/grpc/grpc.h"
 #include "services/gateway/http/http.h"
 #include "services/gateway/node_metrics/node_metrics.h"
 #include "services/program/program.h"
+
+/* More workers would wait for the event loop, which routes the requests of all of them. */
+#define DEFAULT_WORKERS_MAX 8
 
 struct frontend {
     struct gateway_grpc *grpc;
@@ -14,18 +18,29 @@ struct frontend {
     struct node_metrics *metrics;
 };
 
+/* Returns the number of gRPC workers. The default leaves half of the CPUs to the event loop, the
+ * bus and the other processes of the node. */
+static size_t worker_count(const struct nk_config *config)
+{
+    size_t count = nk_min_size(env_posix_cpu_count() / 2, DEFAULT_WORKERS_MAX);
+    return config->server.gateway_workers != 0 ? config->server.gateway_workers
+                                               : nk_max_size(count, 1);
+}
+
 static enum nk_err frontend_open(const struct nk_service_context *context, struct nk_tls *tls,
-                                 void **out_frontend, const char **out_address,
+                                 const struct env_posix_listener *listener, void **out_frontend,
                                  struct nk_text *reason)
 {
     const struct nk_config *config = context->config;
     const struct gateway_grpc_options options = {
-        .address = config->rpc_addr,
+        .worker_count = worker_count(config),
         .request_bytes_max = config->limits.request_max_bytes,
         /* The gateway role enforces its own in-flight limits. The frontend's limit also covers
          * calls that never reach the role. */
         .inflight_max = config->memory.call_count,
         .connections_max = config->memory.connection_count,
+        /* The other half is left for the bus and for files. */
+        .descriptors_max = context->env->open_files_max / 2,
         .requests_max = config->limits.inflight_max,
         .request_total_bytes_max = config->memory.request_bytes,
         .connection_age_ms = config->limits.connection_age_ms,
@@ -42,16 +57,17 @@ static enum nk_err frontend_open(const struct nk_service_context *context, struc
     if (config->server.supervised && config->telemetry.prometheus.enabled) {
         node_metrics_open(context->metrics, context->metrics_token, &frontend->metrics);
     }
-    enum nk_err err = gateway_grpc_open(&options, &frontend->grpc, reason);
-    if (err == NK_OK) {
-        *out_address = gateway_grpc_address(frontend->grpc);
-    }
-    return err;
+    return gateway_grpc_open(&options, listener->fds, listener->count, &frontend->grpc, reason);
 }
 
-static void frontend_serve(void *ctx, void *role)
+static int frontend_serve(void *ctx, void *role)
 {
-    gateway_grpc_serve(((struct frontend *)ctx)->grpc, role);
+    return gateway_grpc_serve(((struct frontend *)ctx)->grpc, role);
+}
+
+static bool frontend_poll(void *ctx, bool is_readable)
+{
+    return gateway_grpc_poll(((struct frontend *)ctx)->grpc, is_readable);
 }
 
 static void frontend_stop(void *ctx)
@@ -85,8 +101,8 @@ static void shut_down_role(void *ctx, void *role)
 
 int main(int argc, char **argv)
 {
-    static const struct program_frontend_ops frontend = {frontend_open, frontend_serve,
-                                                         frontend_stop, frontend_close};
+    static const struct program_frontend_ops frontend = {
+        frontend_open, frontend_serve, frontend_poll, frontend_stop, frontend_close};
     static const struct program program = {
         .name = "norikv-gateway",
         .role = &gateway_role_ops,

@@ -150,14 +150,18 @@ uint64_t program_incarnation(const struct nk_fs *fs, const char *role, uint64_t 
 /* The client-facing frontend of a role, such as the gateway's gRPC server. All functions are called
  * on the main thread. */
 struct program_frontend_ops {
-    /* Binds the port, but does not accept requests yet. *out_address receives the bound host:port
-     * and is valid until close is called. `tls` may be NULL. On failure, returns NK_INVALID,
-     * NK_CONFLICT or NK_IO and appends a message to `reason`. */
+    /* Takes ownership of the listener's sockets, but does not accept connections yet. `tls` may be
+     * NULL. On failure, appends a message to `reason`. */
     enum nk_err (*open)(const struct nk_service_context *context, struct nk_tls *tls,
-                        void **out_frontend, const char **out_address, struct nk_text *reason);
+                        const struct env_posix_listener *listener, void **out_frontend,
+                        struct nk_text *reason);
 
-    /* Starts serving. `role` must remain valid until close. */
-    void (*serve)(void *frontend, void *role);
+    /* Starts serving. `role` must remain valid until close. Returns -1 if the frontend runs on its
+     * own threads. Otherwise the event loop watches the returned descriptor and calls `poll`. */
+    int (*serve)(void *frontend, void *role);
+
+    /* See struct nk_loop_frontend. */
+    bool (*poll)(void *frontend, bool is_readable);
 
     /* Stops accepting requests. The role completes the requests in progress. */
     void (*stop)(void *frontend);

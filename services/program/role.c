@@ -65,12 +65,15 @@ struct process {
     char host_name[ENV_POSIX_HOST_NAME_BYTES];
 
     /* The bound gRPC address, or "" if the role has no frontend. */
-    const char *rpc_bound;
+    char rpc_bound[PROGRAM_ADDRESS_BYTES];
 
     /* The addresses that are advertised to clients and other processes. */
     char rpc_advertised[ADDRESS_BYTES];
     char http_advertised[ADDRESS_BYTES];
     void *frontend;
+
+    /* `poll` is NULL unless the event loop runs the frontend. */
+    struct nk_loop_frontend polled_frontend;
     struct gate gate;
     struct ops_http *http;
 
@@ -199,7 +202,11 @@ static enum nk_err open_all(struct process *process, struct nk_text *reason)
         atomic_store(&process->gate.open, true);
     }
     if (program->frontend != NULL) {
-        program->frontend->serve(process->frontend, process->role);
+        int fd = program->frontend->serve(process->frontend, process->role);
+        if (fd >= 0) {
+            process->polled_frontend =
+                (struct nk_loop_frontend){program->frontend->poll, process->frontend, fd};
+        }
     }
     return write_run_file(process, reason);
 }
@@ -539,7 +546,6 @@ static void open_observability(struct process *process)
         .http_address = "",
         .audit = process->audit,
     };
-    process->rpc_bound = "";
 }
 
 /* Returns whether the role is initialized, and responds with 503 if it is not. */
@@ -588,17 +594,6 @@ static const char *advertised_address(const struct process *process, const char 
     return out_address;
 }
 
-/* Tests whether an address can be bound, because gRPC does not report why binding failed. */
-static enum nk_err check_address(const char *address, struct nk_text *reason)
-{
-    struct env_posix_listener listener;
-    enum nk_err err = env_posix_bind(address, &listener, reason);
-    if (err == NK_OK) {
-        env_posix_unbind(&listener);
-    }
-    return err;
-}
-
 static void add_connection(void *http, int fd)
 {
     ops_http_add(http, fd);
@@ -643,11 +638,13 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
 {
     const struct nk_config *config = process->base.config;
     const struct program *program = process->program;
+    struct env_posix_listener listener;
     if (program->frontend != NULL) {
-        enum nk_err err = check_address(config->rpc_addr, reason);
+        enum nk_err err = env_posix_listen(config->rpc_addr, &listener, reason);
         if (err == NK_OK) {
-            err = program->frontend->open(&process->context, process->tls, &process->frontend,
-                                          &process->rpc_bound, reason);
+            (void)snprintf(process->rpc_bound, sizeof process->rpc_bound, "%s", listener.address);
+            err = program->frontend->open(&process->context, process->tls, &listener,
+                                          &process->frontend, reason);
         }
         if (err != NK_OK) {
             return err;
@@ -657,7 +654,6 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
     }
     struct nk_http_handler handler = {gate_begin, gate_request, &process->gate,
                                       program->frontend != NULL ? gate_authorize : NULL, gate_wait};
-    struct env_posix_listener listener;
     enum nk_err err = listen_http(process, &listener, reason);
     if (err != NK_OK) {
         return err;
@@ -768,6 +764,7 @@ static enum nk_err run_event_loop(struct process *process, struct nk_text *reaso
         .role = process->role,
         .zmq = process->zmq,
         .jobs = env_posix_loop_source(process->worker),
+        .frontend = process->polled_frontend,
         .clock = process->env.clock,
         .log = process->env.log,
         .health = process->health,

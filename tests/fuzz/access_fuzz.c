@@ -1,14 +1,12 @@
 /* Passes the input to every parser involved in authentication: the secret file, the Authorization
- * header, sealed packets, the user records and HTTP/2 frames.
+ * header, sealed packets and the user records.
  *
  * No input may be accepted as a credential, and no user may gain permissions that its record does
- * not grant. The HTTP/2 frame parser must produce the same result regardless of how the input is
- * split. */
+ * not grant. */
 
 #include "common/base/assert.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
-#include "services/gateway/grpc/compat/frames.h"
 #include "services/gateway/auth/users.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
@@ -100,46 +98,12 @@ static void try_users(struct nk_bytes bytes)
     nk_arena_deinit(&arena);
 }
 
-/* Feeds the input to the parser in chunks of `step` bytes. The second half of the input is also
- * used as the data that the server sends. */
-static void feed_frames(struct frames *frames, struct nk_bytes bytes, size_t step)
-{
-    struct nk_buf copy = {0};
-    nk_buf_append(&copy, bytes);
-    frames_init(frames);
-    frames->closing = bytes.data[0] == 0;
-    for (size_t at = 0; at < bytes.size; at += step) {
-        frames_received(frames, copy.data + at, nk_min_size(step, bytes.size - at), 0);
-    }
-    for (size_t at = bytes.size / 2; at < bytes.size; at += step) {
-        frames_sent(frames, nk_bytes_of(bytes.data + at, nk_min_size(step, bytes.size - at)));
-    }
-    frames_drained(frames);
-    NK_ASSERT(frames->closing || nk_bytes_equal(nk_buf_bytes(&copy), bytes));
-    NK_ASSERT(frames->cost_bytes >= frames->streams.count * FRAMES_STREAM_BYTES);
-    NK_ASSERT((frames->cost_bytes == 0) == (frames->streams.count == 0));
-    nk_buf_deinit(&copy);
-    frames_deinit(frames);
-}
-
-static void try_frames(struct nk_bytes bytes)
-{
-    struct frames whole;
-    struct frames chunked;
-    feed_frames(&whole, bytes, bytes.size);
-    feed_frames(&chunked, bytes, 1 + bytes.data[0] % 16);
-    NK_ASSERT(whole.violation == chunked.violation);
-    NK_ASSERT(whole.non_request_count == chunked.non_request_count);
-    NK_ASSERT(whole.cost_bytes == chunked.cost_bytes);
-}
-
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
     if (size > 0) {
         try_credentials(nk_bytes_of(data, size));
         try_packet(nk_bytes_of(data, size));
         try_users(nk_bytes_of(data, size));
-        try_frames(nk_bytes_of(data, size));
     }
     return 0;
 }

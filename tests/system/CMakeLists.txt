@@ -31,7 +31,7 @@ endforeach()
 # These tests also run under ThreadSanitizer. The others generate too much load for it, measure
 # memory usage, or do not exercise threads.
 set(threaded_subjects backup gossip contract key_commands data_http http malformed_http2
-  misconfiguration ops overload replication startup tls users cluster_view key_watch)
+  misconfiguration ops overload replication startup tls users cluster_view key_watch connections)
 
 file(GLOB test_files RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS */*_test.py)
 foreach(test_file ${test_files})
@@ -39,13 +39,17 @@ foreach(test_file ${test_files})
   string(REGEX REPLACE ".*/(.*)_test.py" "\\1" subject ${test_file})
   add_test(NAME system.${subject} COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/${test_file})
   set(labels system ${area})
+  set(environment PYTHONPATH=${CMAKE_CURRENT_SOURCE_DIR} NK_BUILD_DIR=${PROJECT_BINARY_DIR})
   if(subject IN_LIST threaded_subjects)
     list(APPEND labels threads)
+    # A small machine would otherwise never run the gateway's workers on their own threads.
+    if(NK_SANITIZE)
+      list(APPEND environment NORIKV_SERVER_GATEWAY_WORKERS=4)
+    endif()
   endif()
   # harness.py exits with status 77 if it skipped every test case.
   set_tests_properties(system.${subject} PROPERTIES LABELS "${labels}" TIMEOUT 900 COST 100
-    PROCESSORS ${NK_SYSTEM_TEST_SLOTS} SKIP_RETURN_CODE 77
-    ENVIRONMENT "PYTHONPATH=${CMAKE_CURRENT_SOURCE_DIR};NK_BUILD_DIR=${PROJECT_BINARY_DIR}")
+    PROCESSORS ${NK_SYSTEM_TEST_SLOTS} SKIP_RETURN_CODE 77 ENVIRONMENT "${environment}")
 endforeach()
 
 nk_quick_tests(system system.smoke_data system.smoke_operations system.contract system.http)

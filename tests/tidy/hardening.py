@@ -1,5 +1,7 @@
-"""Checks that the flags in deploy/cmake/hardening.cmake take effect in the installed programs."""
+"""Checks that the flags in deploy/cmake/hardening.cmake take effect in the installed programs, and
+that the programs use libraries only through their interfaces."""
 
+import functools
 import os
 import re
 import subprocess
@@ -27,6 +29,30 @@ def missing_protections(program):
 def check(tree):
     return [f"{os.path.basename(program)}: built without {name}" for program in PROGRAMS
             for name in missing_protections(os.path.join(tree.build, "services", program))]
+
+
+@functools.cache
+def _functions(file, *options):
+    listing = subprocess.check_output(["nm", "--defined-only", "--no-sort", *options, file], text=True)
+    return frozenset(re.findall(r"(?m)^\w+ [TWi] ([^@\s]+)", listing))
+
+
+def library_symbols(program):
+    """Returns the functions of shared libraries that the program replaces, and the functions with
+    which it can look up symbols at run time."""
+    libraries = re.findall(r"=> (/\S+)", subprocess.check_output(["ldd", program], text=True))
+    exported = set().union(*(_functions(library, "--dynamic") for library in libraries))
+    imports = subprocess.check_output(["nm", "--dynamic", "--undefined-only", program], text=True)
+    # The toolchain adds these functions to programs and libraries alike.
+    defined = _functions(program) - {"_init", "_fini", "__cpu_indicator_init"}
+    return sorted((defined & exported)
+                  | set(re.findall(r" (dlv?sym|dlm?open)\b", imports)))
+
+
+def check_library_symbols(tree):
+    return [f"{os.path.basename(program)}: defines or looks up a library's symbol ({name})"
+            for program in PROGRAMS
+            for name in library_symbols(os.path.join(tree.build, "services", program))]
 
 
 def check_slow_disk(tree):

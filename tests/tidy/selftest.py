@@ -491,6 +491,16 @@ class Hardening(unittest.TestCase):
                                text=True, check=True)
                 self.assertEqual(hardening.missing_protections(program), missing)
 
+    def test_interposition_and_lookups_are_detected(self):
+        for source, found in (("int main(void) { return 0; }", []),
+                              ("int accept4(void) { return 0; } int main(void) {}", ["accept4"]),
+                              ('#include <dlfcn.h>\nint main(void) { dlsym(0, "x"); }', ["dlsym"])):
+            with self.subTest(source), tempfile.TemporaryDirectory() as directory:
+                program = os.path.join(directory, "program")
+                subprocess.run(["gcc", "-o", program, "-xc", "-"], input=source, text=True,
+                               check=True)
+                self.assertEqual(hardening.library_symbols(program), found)
+
 
 if __name__ == "__main__":
     unittest.main()

@@ -26,10 +26,10 @@ EXTERNAL_APIS = (
     ExternalApi("Jansson", r"jansson.h", r"json_.*",
                 ("common/data_json", "services/program/run_dir.c", "services/ctl/json")),
     ExternalApi("Expat", r"expat.h", r"XML_.*", ("services/admin/backup/target",)),
-    ExternalApi("OpenSSL TLS", r"openssl/(ssl|err).h", r"SSL_.*",
-                ("services/gateway/grpc",)),
+    # Only other libraries use OpenSSL.
+    ExternalApi("OpenSSL", r"openssl/.*", r"SSL_.*|EVP_.*|X509_.*", ()),
     ExternalApi("GnuTLS", r"gnutls/.*", r"gnutls_.*",
-                ("common/tls", "services/admin/backup/archive")),
+                ("common/tls", "services/admin/backup/archive", "tests/unit/gateway/grpc")),
     ExternalApi("libsodium", r"sodium.h", r"sodium_.*|crypto_.*|randombytes_.*",
                 ("common/secret",)),
     # The unit test calls LMDB directly in order to create files as a different release would write
@@ -41,7 +41,7 @@ EXTERNAL_APIS = (
                 r"nanosleep|usleep|sleep|open|open64|openat|openat64|creat|fopen|fopen64|fsync|"
                 r"fdatasync|rename|renameat|unlink|unlinkat|fork|vfork|execv.*|posix_spawn.*|"
                 r"getrandom|rand|srand|random|srandom",
-                # gateway/grpc runs a thread that waits for gRPC events, and node_metrics runs a
+                # gateway/grpc runs the threads of the gRPC workers, and node_metrics runs a
                 # thread that fetches the metrics of other processes. meta_lmdb must serialize LMDB
                 # calls, because both the event loop and a worker use it. ctl/guard.c runs the
                 # command of "norikvctl lock". ops_http/stream.c runs a thread that waits for
@@ -123,7 +123,7 @@ def check_includes(tree):
             for api in EXTERNAL_APIS:
                 if re.fullmatch(api.headers, header) and not _is_allowed(file, api):
                     problems.append(f"{file}: includes <{header}>; {api.name} is allowed only in "
-                                    + ", ".join(api.allowed_paths))
+                                    + (", ".join(api.allowed_paths) or "other libraries"))
     return problems
 
 
@@ -155,7 +155,7 @@ def check_external_apis(tree):
         for api in EXTERNAL_APIS:
             if re.fullmatch(api.symbols, symbol.name) and not _is_allowed(file, api):
                 problems.append(f"{file}: calls {symbol.name}; {api.name} is allowed only in "
-                                + ", ".join(api.allowed_paths))
+                                + (", ".join(api.allowed_paths) or "other libraries"))
     return problems
 
 

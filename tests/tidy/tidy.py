@@ -20,7 +20,7 @@ CHECKS = {
     "purity": (symbols.check_purity,),
     "cycles": (symbols.check_cycles,),
     "simulator": (symbols.check_simulator, files.check_simulator_messages),
-    "hardening": (hardening.check, hardening.check_slow_disk),
+    "hardening": (hardening.check, hardening.check_library_symbols, hardening.check_slow_disk),
     "settings": (settings.check,),
     "links": (files.check_links,),
     "tree": (files.check_built, files.check_git, files.check_words, files.check_columns,

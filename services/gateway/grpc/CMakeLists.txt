@@ -11,10 +11,16 @@ add_custom_command(
   DEPENDS ${sources} VERBATIM)
 
 nk_library(gateway_grpc LAYER 9
-  SOURCES batch.c bind.c cluster_watch.c credentials.c descriptors.c health.c
-    incoming.c key_watch.c reflection.c server.c stream.c unary.c unregistered.c watch_call.c
-    compat/abseil.c compat/accept.c compat/connections.c compat/frames.c compat/hooks.c
-    compat/log.c compat/read_scheduler.c
+  SOURCES batch.c call_limits.c cluster_watch.c descriptors.c health.c incoming.c key_watch.c log.c
+    reflection.c server.c stream.c unary.c unregistered.c watch_call.c worker.c
+    transport/connection_table.c transport/frames.c transport/listener.c transport/poller.c
+    transport/read_scheduler.c transport/relay.c
   DEPS gateway nk_tls nk_secret nk_service nk_proto nk_config nk_observe nk_env nk_base
-  SYSTEM grpc gpr ssl crypto dl pthread)
+  SYSTEM grpc gpr pthread)
 nk_embed(gateway_grpc descriptor_set ${descriptors})
+
+include(CheckSymbolExists)
+set(CMAKE_REQUIRED_LIBRARIES gpr)
+check_symbol_exists(gpr_set_log_function grpc/support/log.h NK_GRPC_HAS_LOG_FUNCTION)
+set_property(SOURCE log.c PROPERTY COMPILE_DEFINITIONS
+  NK_GRPC_HAS_LOG_FUNCTION=$<BOOL:${NK_GRPC_HAS_LOG_FUNCTION}>)

@@ -5,7 +5,6 @@
 #include <grpc/byte_buffer.h>
 
 #include "common/base/alloc.h"
-#include "common/base/assert.h"
 #include "common/base/limits.h"
 #include "common/base/units.h"
 #include "services/gateway/grpc/batch.h"
@@ -15,7 +14,7 @@
 #define FIELD_EPOCH 1
 
 struct watch_call {
-    struct gateway_grpc *frontend;
+    struct rpc_worker *worker;
     grpc_call *call;
     struct rpc_tag received_tag;
     grpc_byte_buffer *payload;
@@ -34,12 +33,12 @@ static void watch_finished(struct gateway_watch *watch, enum nk_err err);
 static void watch_closed(struct rpc_stream *stream);
 static void watch_release(struct rpc_stream *stream);
 
-void rpc_cluster_watch_start(struct gateway_grpc *frontend, grpc_call *grpc_call,
+void rpc_cluster_watch_start(struct rpc_worker *worker, grpc_call *grpc_call,
                              struct nk_bytes authority, const struct gateway_caller *caller,
                              uint64_t deadline_us)
 {
     struct watch_call *call = nk_alloc_zero(1, sizeof *call);
-    call->frontend = frontend;
+    call->worker = worker;
     call->call = grpc_call;
     call->watch.caller = *caller;
     call->watch.deadline_us = deadline_us;
@@ -75,8 +74,9 @@ static void watch_received(struct rpc_tag *tag, bool ok)
     /* A failed receive leaves the payload NULL, which is checked below. */
     (void)ok;
     struct watch_call *call = NK_CONTAINER_OF(tag, struct watch_call, received_tag);
-    struct gateway_grpc *frontend = call->frontend;
-    if (!rpc_admit(frontend, call->call, call->payload != NULL)) {
+    struct gateway_grpc *frontend = call->worker->frontend;
+    const struct nk_endpoint *peer = &call->watch.caller.address;
+    if (!rpc_admit(call->worker, call->call, CALL_KIND_ORDINARY, peer, call->payload != NULL)) {
         grpc_byte_buffer_destroy(call->payload);
         nk_free(call);
         return;
@@ -84,9 +84,9 @@ static void watch_received(struct rpc_tag *tag, bool ok)
     bool valid = read_epoch(call->payload, &call->watch.epoch);
     grpc_byte_buffer_destroy(call->payload);
     if (!valid) {
-        rpc_reply(frontend, call->call, NULL, NK_INVALID,
+        rpc_reply(call->worker, call->call, NULL, NK_INVALID,
                   "the request is not a valid norikv.v1.ClusterView");
-        frontend->open_count--;
+        call_limits_release(&frontend->calls, CALL_KIND_ORDINARY, peer);
         nk_free(call);
         return;
     }
@@ -96,7 +96,7 @@ static void watch_received(struct rpc_tag *tag, bool ok)
     call->stream.closed = watch_closed;
     call->stream.release = watch_release;
     call->stream.metadata = &frontend->http_port;
-    rpc_stream_start(&call->stream, frontend, call->call);
+    rpc_stream_start(&call->stream, call->worker, call->call);
     gateway_watch_open(frontend->gateway, &call->watch);
 }
 
@@ -123,7 +123,7 @@ static bool read_epoch(grpc_byte_buffer *payload, uint64_t *out_epoch)
 static void watch_changed(struct gateway_watch *watch, struct nk_bytes view)
 {
     struct watch_call *call = NK_CONTAINER_OF(watch, struct watch_call, watch);
-    struct gateway_grpc *frontend = call->stream.frontend;
+    struct gateway_grpc *frontend = call->worker->frontend;
     if (!nk_bytes_equal(view, nk_bytes_of(GRPC_SLICE_START_PTR(frontend->view),
                                           GRPC_SLICE_LENGTH(frontend->view)))) {
         grpc_slice_unref(frontend->view);
@@ -132,7 +132,7 @@ static void watch_changed(struct gateway_watch *watch, struct nk_bytes view)
     rpc_stream_send_latest(&call->stream, grpc_raw_byte_buffer_create(&frontend->view, 1));
 }
 
-/* Finishes the stream. Runs on the event loop thread, or on the completion queue thread if the
+/* Finishes the stream. Runs on the event loop thread, or on the worker's thread if the
  * gateway rejects the watch immediately. */
 static void watch_finished(struct gateway_watch *watch, enum nk_err err)
 {
@@ -147,9 +147,9 @@ static void watch_finished(struct gateway_watch *watch, enum nk_err err)
 static void watch_closed(struct rpc_stream *stream)
 {
     struct watch_call *call = NK_CONTAINER_OF(stream, struct watch_call, stream);
-    NK_ASSERT(stream->frontend->open_count > 0);
-    stream->frontend->open_count--;
-    gateway_watch_close(stream->frontend->gateway, &call->watch);
+    struct gateway_grpc *frontend = call->worker->frontend;
+    call_limits_release(&frontend->calls, CALL_KIND_ORDINARY, &call->watch.caller.address);
+    gateway_watch_close(frontend->gateway, &call->watch);
 }
 
 static void watch_release(struct rpc_stream *stream)

@@ -3,8 +3,11 @@
 /* The gateway's gRPC frontend. It serves Kv, Meta and Admin from norikv.v1, grpc.health.v1 and
  * server reflection. It only translates between calls and gateway_request or gateway_watch objects.
  *
+ * The connections are divided among *workers* (README.md). Several workers run on their own
+ * threads, whereas a single worker runs on the event loop thread, through gateway_grpc_poll.
+ *
  * Call gateway_grpc_open, gateway_grpc_serve, gateway_grpc_stop and gateway_grpc_close in that
- * order, on the main thread. */
+ * order. All functions must be called on the event loop thread. */
 
 #include "common/env/clock.h"
 #include "common/env/log.h"
@@ -13,16 +16,9 @@
 
 struct gateway_grpc;
 
-/* Health watches and reflection streams require no credentials, so they may use only this many
- * calls and at most an eighth of `inflight_max`. */
-#define GATEWAY_GRPC_PUBLIC_STREAMS_MAX ((size_t)2048)
-
-/* The number of Watch and MultiWatch calls, which may also use at most half of `inflight_max`. */
-#define GATEWAY_GRPC_WATCH_CALLS_MAX    ((size_t)16384)
-
 struct gateway_grpc_options {
-    /* The listen address, as "host:port" or "[ipv6]:port". Port 0 selects a free port. */
-    const char *address;
+    /* The number of workers, which must be positive. */
+    size_t worker_count;
 
     /* Larger requests are rejected. */
     size_t request_bytes_max;
@@ -30,8 +26,9 @@ struct gateway_grpc_options {
     /* The maximum number of concurrent calls, including streams. */
     size_t inflight_max;
 
-    /* The maximum number of connections. The limit on open files can lower it. */
+    /* The maximum numbers of connections, and of the file descriptors that they may use. */
     size_t connections_max;
+    size_t descriptors_max;
 
     /* The number of requests and batch operations that the gateway role can have in flight. */
     size_t requests_max;
@@ -57,24 +54,26 @@ struct gateway_grpc_options {
     struct nk_audit *audit;
 };
 
-/* Creates the server and binds its port. Returns NK_INVALID if the address is malformed, or NK_IO
- * if binding fails, and appends a one-line explanation to `reason`. A process can have only one
- * frontend, which also receives gRPC's internal log messages. */
+/* Creates the frontend, and takes ownership of the non-blocking, listening sockets in `fds`.
+ * Returns NK_BUSY and appends an explanation to `reason` if the process is out of descriptors. A
+ * process can have only one frontend, which also receives gRPC's internal log messages. */
 NK_MUST_CHECK enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options,
+                                            const int *fds, size_t fd_count,
                                             struct gateway_grpc **out_frontend,
                                             struct nk_text *reason);
 
-/* Returns the bound address as host:port. The string is valid until gateway_grpc_close. */
-const char *gateway_grpc_address(const struct gateway_grpc *frontend);
+/* Starts accepting calls. `gateway` is borrowed until gateway_grpc_close. Returns the descriptor
+ * that the event loop must watch for gateway_grpc_poll, or -1 if the workers have threads. */
+int gateway_grpc_serve(struct gateway_grpc *frontend, struct gateway *gateway);
 
-/* Starts accepting calls. `gateway` is borrowed until gateway_grpc_close. */
-void gateway_grpc_serve(struct gateway_grpc *frontend, struct gateway *gateway);
+/* Runs one iteration of the only worker if its descriptor is readable or it has other work. Never
+ * blocks. Returns true if work remains, in which case the event loop must not sleep. */
+bool gateway_grpc_poll(struct gateway_grpc *frontend, bool is_readable);
 
-/* Stops accepting connections and calls, and lets calls in progress continue. Blocks for up to 250
- * ms to wait for calls that have been partially received. */
+/* Stops accepting connections and calls, and lets calls in progress continue. Does not block. */
 void gateway_grpc_stop(struct gateway_grpc *frontend);
 
-/* Cancels the remaining calls, waits for their completion events, frees the frontend and sets
- * *frontend to NULL. Does nothing if *frontend is NULL. Call it after gateway_abort or while the
- * gateway's event loop is still running, because every submitted request must complete. */
+/* Sends the queued responses, cancels the remaining calls, frees the frontend and sets *frontend to
+ * NULL. Does nothing if *frontend is NULL. Call it after gateway_abort, because every submitted
+ * request must complete. */
 void gateway_grpc_close(struct gateway_grpc **frontend);

@@ -30,7 +30,7 @@ struct health_watch {
     struct rpc_incoming incoming;
     struct rpc_stream stream;
 
-    /* The link in gateway_grpc.health_watches. Only the completion queue thread accesses it. */
+    /* The link in rpc_worker.health_watches. Only the worker's thread accesses it. */
     struct nk_list list;
 
     /* Whether this server provides the requested service. */
@@ -42,7 +42,7 @@ static void health_watch_arrived(struct rpc_tag *tag, bool ok);
 static void health_watch_closed(struct rpc_stream *stream);
 static void health_watch_release(struct rpc_stream *stream);
 static enum nk_err read_service(grpc_byte_buffer *payload, bool *out_known);
-static bool is_serving(const struct gateway_grpc *frontend);
+static bool is_serving(const struct rpc_worker *worker);
 static grpc_byte_buffer *pack_health_response(serving_status status);
 
 void rpc_health_check_request(struct rpc_endpoint *endpoint)
@@ -58,14 +58,14 @@ void rpc_health_watch_request(struct rpc_endpoint *endpoint)
     rpc_incoming_request(&watch->incoming, endpoint, health_watch_arrived);
 }
 
-void rpc_health_poll(struct gateway_grpc *frontend)
+void rpc_health_poll(struct rpc_worker *worker)
 {
-    bool serving = is_serving(frontend);
-    if (serving == frontend->reported_serving) {
+    bool serving = is_serving(worker);
+    if (serving == worker->reported_serving) {
         return;
     }
-    frontend->reported_serving = serving;
-    NK_LIST_FOR_EACH (struct health_watch, watch, &frontend->health_watches, list) {
+    worker->reported_serving = serving;
+    NK_LIST_FOR_EACH (struct health_watch, watch, &worker->health_watches, list) {
         if (watch->known) {
             rpc_stream_send_latest(&watch->stream,
                                    pack_health_response(serving ? SERVING : NOT_SERVING));
@@ -76,19 +76,18 @@ void rpc_health_poll(struct gateway_grpc *frontend)
 static void check_arrived(struct rpc_tag *tag, bool ok)
 {
     struct check_call *call = NK_CONTAINER_OF(tag, struct check_call, incoming.tag);
-    struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
-    if (rpc_incoming_admit(&call->incoming, ok)) {
+    struct rpc_worker *worker = call->incoming.endpoint->worker;
+    if (rpc_incoming_admit(&call->incoming, ok, NULL)) {
         bool known = false;
         enum nk_err err = read_service(call->incoming.payload, &known);
         if (err != NK_OK) {
-            rpc_reply(frontend, call->incoming.call, NULL, err,
+            rpc_reply(worker, call->incoming.call, NULL, err,
                       "the request is not a valid grpc.health.v1.HealthCheckRequest");
         } else if (!known) {
-            rpc_reply(frontend, call->incoming.call, NULL, NK_NOT_FOUND, "unknown service");
+            rpc_reply(worker, call->incoming.call, NULL, NK_NOT_FOUND, "unknown service");
         } else {
-            rpc_reply(frontend, call->incoming.call,
-                      pack_health_response(is_serving(frontend) ? SERVING : NOT_SERVING), NK_OK,
-                      "");
+            rpc_reply(worker, call->incoming.call,
+                      pack_health_response(is_serving(worker) ? SERVING : NOT_SERVING), NK_OK, "");
         }
         rpc_incoming_finish(&call->incoming);
     }
@@ -99,8 +98,8 @@ static void check_arrived(struct rpc_tag *tag, bool ok)
 static void health_watch_arrived(struct rpc_tag *tag, bool ok)
 {
     struct health_watch *watch = NK_CONTAINER_OF(tag, struct health_watch, incoming.tag);
-    struct gateway_grpc *frontend = watch->incoming.endpoint->frontend;
-    if (!rpc_incoming_admit(&watch->incoming, ok)) {
+    struct rpc_worker *worker = watch->incoming.endpoint->worker;
+    if (!rpc_incoming_admit(&watch->incoming, ok, NULL)) {
         rpc_incoming_release(&watch->incoming);
         nk_free(watch);
         return;
@@ -108,7 +107,7 @@ static void health_watch_arrived(struct rpc_tag *tag, bool ok)
     enum nk_err err = read_service(watch->incoming.payload, &watch->known);
     rpc_incoming_release(&watch->incoming);
     if (err != NK_OK) {
-        rpc_reply(frontend, watch->incoming.call, NULL, err,
+        rpc_reply(worker, watch->incoming.call, NULL, err,
                   "the request is not a valid grpc.health.v1.HealthCheckRequest");
         rpc_incoming_finish(&watch->incoming);
         nk_free(watch);
@@ -116,12 +115,12 @@ static void health_watch_arrived(struct rpc_tag *tag, bool ok)
     }
 
     /* Update the existing watches first, which also refreshes `reported_serving`. */
-    rpc_health_poll(frontend);
+    rpc_health_poll(worker);
     watch->stream.closed = health_watch_closed;
     watch->stream.release = health_watch_release;
-    rpc_stream_start(&watch->stream, frontend, watch->incoming.call);
-    nk_list_append(&frontend->health_watches, &watch->list);
-    serving_status status = frontend->reported_serving ? SERVING : NOT_SERVING;
+    rpc_stream_start(&watch->stream, worker, watch->incoming.call);
+    nk_list_append(&worker->health_watches, &watch->list);
+    serving_status status = worker->reported_serving ? SERVING : NOT_SERVING;
     rpc_stream_send_latest(&watch->stream, pack_health_response(watch->known ? status : UNKNOWN));
 }
 
@@ -159,10 +158,11 @@ static enum nk_err read_service(grpc_byte_buffer *payload, bool *out_known)
     return request != NULL ? NK_OK : NK_INVALID;
 }
 
-static bool is_serving(const struct gateway_grpc *frontend)
+static bool is_serving(const struct rpc_worker *worker)
 {
     const char *reason = NULL;
-    return nk_health_ready(frontend->options.health, &reason) && !atomic_load(&frontend->stopping);
+    return nk_health_ready(worker->frontend->options.health, &reason) &&
+           !atomic_load(&worker->frontend->stopping);
 }
 
 static grpc_byte_buffer *pack_health_response(serving_status status)

@@ -10,6 +10,7 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 #include "services/gateway/grpc/batch.h"
+#include "services/gateway/grpc/transport/frames.h"
 
 /* The gateway's deadline is earlier than the client's by up to this margin, so that a descriptive
  * error reaches the client before the client times out. */
@@ -20,7 +21,7 @@
 
 struct reply {
     struct rpc_tag tag;
-    struct gateway_grpc *frontend;
+    struct rpc_worker *worker;
     grpc_call *call;
     grpc_byte_buffer *message;
     grpc_slice text;
@@ -29,115 +30,122 @@ struct reply {
 
 static void reply_sent(struct rpc_tag *tag, bool ok);
 
-void rpc_queue_ref(struct gateway_grpc *frontend)
+void rpc_queue_ref(struct rpc_worker *worker)
 {
-    atomic_fetch_add(&frontend->ref_count, 1);
+    atomic_fetch_add(&worker->ref_count, 1);
 }
 
-void rpc_queue_unref(struct gateway_grpc *frontend)
+void rpc_queue_unref(struct rpc_worker *worker)
 {
-    if (atomic_fetch_sub(&frontend->ref_count, 1) == 1) {
-        grpc_completion_queue_shutdown(frontend->queue);
+    if (atomic_fetch_sub(&worker->ref_count, 1) == 1) {
+        grpc_completion_queue_shutdown(worker->queue);
+        poller_wake(&worker->poller);
     }
 }
 
 void rpc_incoming_request(struct rpc_incoming *incoming, struct rpc_endpoint *endpoint,
                           void (*event)(struct rpc_tag *tag, bool ok))
 {
-    struct gateway_grpc *frontend = endpoint->frontend;
+    struct rpc_worker *worker = endpoint->worker;
     incoming->tag.event = event;
     incoming->endpoint = endpoint;
     incoming->call = NULL;
     incoming->payload = NULL;
     grpc_metadata_array_init(&incoming->metadata);
-    rpc_queue_ref(frontend);
+    rpc_queue_ref(worker);
     rpc_tsan_release(&incoming->tag);
     grpc_call_error error = grpc_server_request_registered_call(
-        frontend->server, endpoint->handle, &incoming->call, &incoming->deadline,
-        &incoming->metadata, endpoint->method->has_payload ? &incoming->payload : NULL,
-        frontend->queue, frontend->queue, &incoming->tag);
+        worker->server, endpoint->handle, &incoming->call, &incoming->deadline, &incoming->metadata,
+        endpoint->method.has_payload ? &incoming->payload : NULL, worker->queue, worker->queue,
+        &incoming->tag);
     NK_ASSERT(error == GRPC_CALL_OK);
 }
 
-static bool can_admit_public_stream(const struct rpc_incoming *incoming)
+static struct nk_bytes bytes_of_slice(const grpc_slice *slice)
 {
-    const struct gateway_grpc *frontend = incoming->endpoint->frontend;
-    size_t host_count = nk_host_table_count(&frontend->public_by_host, &incoming->peer);
-    size_t count_max =
-        nk_min_size(GATEWAY_GRPC_PUBLIC_STREAMS_MAX, frontend->options.inflight_max / 8);
-    return frontend->public_count < count_max &&
-           (host_count < count_max / 2 || nk_endpoint_is_localhost(&incoming->peer));
+    return nk_bytes_of(GRPC_SLICE_START_PTR(*slice), GRPC_SLICE_LENGTH(*slice));
 }
 
-bool rpc_host_is_full(const struct nk_host_table *hosts, const struct nk_endpoint *peer,
-                      size_t count_max)
+bool rpc_identify_caller(struct rpc_worker *worker, grpc_call *call,
+                         const grpc_metadata_array *metadata, uint64_t *out_connection,
+                         struct gateway_caller *out_caller)
 {
-    return nk_host_table_count(hosts, peer) >= count_max - count_max / 4 &&
-           !nk_endpoint_is_localhost(peer);
-}
-
-bool rpc_incoming_admit(struct rpc_incoming *incoming, bool ok)
-{
-    struct gateway_grpc *frontend = incoming->endpoint->frontend;
-    const struct rpc_method *method = incoming->endpoint->method;
-    if (!ok) {
-        rpc_queue_unref(frontend);
+    const struct relay_client *client = NULL;
+    *out_caller = (struct gateway_caller){0};
+    for (size_t i = 0; i < metadata->count; i++) {
+        struct nk_bytes key = bytes_of_slice(&metadata->metadata[i].key);
+        struct nk_bytes value = bytes_of_slice(&metadata->metadata[i].value);
+        if (nk_bytes_equal(key, nk_bytes_of_string("authorization"))) {
+            /* A duplicate header makes the token invalid. */
+            bool is_first = out_caller->token[0] == '\0';
+            nk_token_of_header(nk_bytes_of(value.data, is_first ? value.size : 0),
+                               out_caller->token);
+        } else if (nk_bytes_equal(key, nk_bytes_of_string(FRAMES_ID_HEADER))) {
+            /* The relay's header is the last one, so it overrides any that the client sent. */
+            client = frames_parse_id(value, out_connection)
+                         ? relay_find(worker->relay, *out_connection)
+                         : NULL;
+        }
+    }
+    if (client == NULL) {
+        rpc_reply(worker, call, NULL, NK_CANCELLED, "the connection of the call is unknown");
         return false;
     }
-    atomic_fetch_add(&frontend->arrived_count, 1);
-    method->request_call(incoming->endpoint);
-    incoming->peer = rpc_peer_address(incoming->call);
-    if (method->public_stream && !can_admit_public_stream(incoming)) {
-        static const char text[] = "OVERLOADED: too many health and reflection streams are open";
-        nk_audit(frontend->options.audit, &(struct nk_audit_event){.check = NK_AUDIT_LIMIT,
-                                                                   .address = incoming->peer,
-                                                                   .action = method->name,
-                                                                   .reason = text});
-        rpc_reply(frontend, incoming->call, NULL, NK_BUSY, text);
-        return false;
-    }
-    if (rpc_host_is_full(&frontend->calls_by_host, &incoming->peer,
-                         frontend->options.inflight_max)) {
-        rpc_reply(frontend, incoming->call, NULL, NK_BUSY,
-                  "OVERLOADED: this client host has too many calls in progress");
-        return false;
-    }
-    if (!rpc_admit(frontend, incoming->call, !method->has_payload || incoming->payload != NULL)) {
-        return false;
-    }
-    (void)nk_host_table_acquire(&frontend->calls_by_host, &incoming->peer);
-    if (method->public_stream) {
-        frontend->public_count++;
-        (void)nk_host_table_acquire(&frontend->public_by_host, &incoming->peer);
-    }
+    out_caller->address = client->address;
+    static_assert(sizeof out_caller->certificate_name == sizeof client->certificate.name,
+                  "a certificate name must fit");
+    memcpy(out_caller->certificate_name, client->certificate.name, sizeof client->certificate.name);
+    out_caller->certificate_expires_ms = client->certificate.expires_ms;
     return true;
+}
+
+bool rpc_incoming_admit(struct rpc_incoming *incoming, bool ok, struct gateway_caller *out_caller)
+{
+    struct rpc_worker *worker = incoming->endpoint->worker;
+    const struct rpc_method *method = &incoming->endpoint->method;
+    if (!ok) {
+        rpc_queue_unref(worker);
+        return false;
+    }
+    worker->arrived_count++;
+    method->request_call(incoming->endpoint);
+    struct gateway_caller ignored;
+    struct gateway_caller *caller = out_caller != NULL ? out_caller : &ignored;
+    if (!rpc_identify_caller(worker, incoming->call, &incoming->metadata, &incoming->connection,
+                             caller)) {
+        return false;
+    }
+    incoming->peer = caller->address;
+    return rpc_admit(worker, incoming->call, method->kind, &incoming->peer,
+                     !method->has_payload || incoming->payload != NULL);
 }
 
 void rpc_incoming_finish(struct rpc_incoming *incoming)
 {
-    struct gateway_grpc *frontend = incoming->endpoint->frontend;
-    NK_ASSERT(frontend->open_count > 0);
-    frontend->open_count--;
-    nk_host_table_release(&frontend->calls_by_host, &incoming->peer);
-    if (incoming->endpoint->method->public_stream) {
-        frontend->public_count--;
-        nk_host_table_release(&frontend->public_by_host, &incoming->peer);
-    }
+    call_limits_release(&incoming->endpoint->worker->frontend->calls,
+                        incoming->endpoint->method.kind, &incoming->peer);
 }
 
-bool rpc_admit(struct gateway_grpc *frontend, grpc_call *call, bool is_complete)
+bool rpc_admit(struct rpc_worker *worker, grpc_call *call, enum call_kind kind,
+               const struct nk_endpoint *peer, bool is_complete)
 {
     if (!is_complete) {
-        rpc_reply(frontend, call, NULL, NK_INVALID, "the request message is incomplete");
+        rpc_reply(worker, call, NULL, NK_INVALID, "the request message is incomplete");
         return false;
     }
-    /* Enforce the concurrency limit here, because gRPC queues calls without bound. */
-    if (frontend->open_count >= frontend->options.inflight_max) {
-        rpc_reply(frontend, call, NULL, NK_BUSY, "OVERLOADED: too many calls are in progress");
-        return false;
+    const char *rejection = call_limits_acquire(&worker->frontend->calls, kind, peer);
+    if (rejection == NULL) {
+        return true;
     }
-    frontend->open_count++;
-    return true;
+    if (kind == CALL_KIND_PUBLIC_STREAM) {
+        nk_audit(worker->frontend->options.audit,
+                 &(struct nk_audit_event){.check = NK_AUDIT_LIMIT,
+                                          .address = *peer,
+                                          .action = "gRPC stream without credentials",
+                                          .reason = rejection});
+    }
+    rpc_reply(worker, call, NULL, NK_BUSY, rejection);
+    return false;
 }
 
 void rpc_incoming_release(struct rpc_incoming *incoming)
@@ -172,7 +180,7 @@ bool rpc_read_message(grpc_byte_buffer *payload, grpc_slice *out_slice,
         first = out_slice;
     }
     if (has_first) {
-        *out_message = nk_bytes_of(GRPC_SLICE_START_PTR(*first), GRPC_SLICE_LENGTH(*first));
+        *out_message = bytes_of_slice(first);
     }
     return true;
 }
@@ -202,12 +210,12 @@ uint64_t rpc_deadline_us(const struct gateway_grpc *frontend, gpr_timespec deadl
     return nk_mono_us(&frontend->options.clock) + remaining_us - margin_us;
 }
 
-void rpc_reply(struct gateway_grpc *frontend, grpc_call *call, grpc_byte_buffer *message,
+void rpc_reply(struct rpc_worker *worker, grpc_call *call, grpc_byte_buffer *message,
                enum nk_err err, const char *text)
 {
     struct reply *reply = nk_alloc_zero(1, sizeof *reply);
     reply->tag.event = reply_sent;
-    reply->frontend = frontend;
+    reply->worker = worker;
     reply->call = call;
     reply->message = message;
     reply->text = grpc_slice_from_copied_string(text);
@@ -231,6 +239,6 @@ static void reply_sent(struct rpc_tag *tag, bool ok)
     }
     grpc_slice_unref(reply->text);
     grpc_call_unref(reply->call);
-    rpc_queue_unref(reply->frontend);
+    rpc_queue_unref(reply->worker);
     nk_free(reply);
 }

@@ -1,17 +1,17 @@
 #pragma once
 
-/* Declarations shared within the gRPC frontend. A single thread polls the single completion queue.
- * All functions run on that thread unless noted otherwise. */
+/* Declarations shared within the gRPC frontend. A call belongs to the worker of its connection, and
+ * all functions run on that worker's thread unless noted otherwise. */
 
 #include <grpc/grpc.h>
 #include <grpc/slice.h>
 #include <pthread.h>
 
-#include "common/base/host_table.h"
-#include "common/base/limits.h"
 #include "common/base/list.h"
-#include "common/base/map.h"
+#include "services/gateway/grpc/call_limits.h"
 #include "services/gateway/grpc/grpc.h"
+#include "services/gateway/grpc/transport/listener.h"
+#include "services/gateway/grpc/transport/relay.h"
 #include "services/gateway/request/admission.h"
 
 /* Identifies a gRPC operation. Each operation produces exactly one completion event with its
@@ -31,9 +31,7 @@ struct rpc_method {
 
     /* The number of calls to request from gRPC in advance. */
     unsigned prefetch_count;
-
-    /* Whether the method is a long-lived stream that requires no credentials. */
-    bool public_stream;
+    enum call_kind kind;
 
     /* The operation of a Kv or Admin method. */
     enum gateway_op op;
@@ -44,104 +42,134 @@ struct rpc_method {
 
 #define RPC_METHODS_MAX ((size_t)GATEWAY_OP_END + 6)
 
+/* A method of one worker's server. */
 struct rpc_endpoint {
-    const struct rpc_method *method;
-    struct gateway_grpc *frontend;
+    struct rpc_method method;
+    struct rpc_worker *worker;
 
     /* The handle returned by grpc_server_register_method. */
     void *handle;
 };
 
-/* The state of unary.c. */
-struct rpc_unary {
-    /* The calls whose response is ready to be sent. The thread that adds the first call posts
-     * `responses_tag`, whose handler sets `has_responses`. */
-    struct nk_mpsc responses;
-    struct rpc_tag responses_tag;
+/* The state of unary.c that all workers share. */
+struct rpc_admission {
+    /* Protects `control`, its tickets and `has_requests`. */
+    pthread_mutex_t lock;
+    struct gateway_admission control;
 
-    /* The number of calls whose response has not been passed to gRPC. */
-    _Atomic size_t unanswered_count;
-
-    /* The remaining fields belong to the completion queue thread. */
-    bool has_responses;
-
-    /* Whether the event loop has to be woken for the requests of the current iteration. */
+    /* Whether the next worker that ends an iteration has to wake the event loop. */
     bool has_requests;
-    struct gateway_admission admission;
     struct nk_gauge waiting_calls;
     struct nk_counter rejected_calls;
+};
+
+/* The state of unary.c for one worker. */
+struct rpc_unary {
+    /* The calls whose response is ready to be sent. Any thread may add a call. */
+    struct nk_mpsc responses;
+
+    /* The calls that have been taken from `responses`, but not sent yet. */
+    struct nk_mpsc_node *unsent;
+
+    /* The number of calls whose response has not been passed to gRPC. */
+    size_t unanswered_count;
+
     struct nk_list free_calls;
     size_t free_count;
 };
 
-struct gateway_grpc {
-    /* These fields are constant once gateway_grpc_serve has returned. */
-    struct gateway_grpc_options options;
-    struct gateway *gateway;
+/* A worker passes through these states in order. worker.c describes the transitions. */
+enum rpc_worker_state {
+    RPC_WORKER_SERVING,
+    RPC_WORKER_AWAITING_PARTIAL_CALLS,
+    RPC_WORKER_DRAINING,
+    RPC_WORKER_SENDING_FINAL_TOKENS,
+    RPC_WORKER_FLUSHING,
+    RPC_WORKER_DISCONNECTED,
+};
+
+/* A gRPC server with its completion queue and its connections. */
+struct rpc_worker {
+    /* These fields are constant while the worker runs. */
+    struct gateway_grpc *frontend;
+    struct relay *relay;
     grpc_server *server;
     grpc_completion_queue *queue;
-    struct rpc_method operation_methods[GATEWAY_OP_END];
     struct rpc_endpoint endpoints[RPC_METHODS_MAX];
     size_t endpoint_count;
-    char address[300];
-
-    /* The "norikv-http-port" metadata, which advertises this node's HTTP port. */
-    grpc_metadata http_port;
     pthread_t thread;
 
-    /* Whether `thread` has been started. */
-    bool serving;
+    /* Any thread may wake the poller and use the fields in this group. */
+    struct poller poller;
 
-    bool has_client_certificates;
-
-    /* The generation of the TLS files that gRPC last loaded. */
-    _Atomic uint64_t tls_generation;
-    _Atomic bool stopping;
-
-    /* The number of calls that gRPC has delivered. */
-    _Atomic uint64_t arrived_count;
-    struct rpc_tag stopped_tag;
-
-    /* The number of references to `queue`. See server.c. */
+    /* The number of references to `queue`. See worker.c. */
     _Atomic size_t ref_count;
 
     /* The number of watch calls whose watches have ended, but whose status has not been sent. */
     _Atomic size_t draining_watch_call_count;
+
+    /* When the worker last ran its periodic tasks. */
+    _Atomic uint64_t heartbeat_us;
+
+    /* The remaining fields belong to the worker's thread. */
+    enum rpc_worker_state state;
+    uint64_t state_deadline_us;
+    struct rpc_tag stopped_tag;
+    bool is_queue_shut_down;
+
+    /* Whether the last iteration left completion events in the queue. */
+    bool has_backlog;
+
+    /* Whether gRPC may have written output in response to the input of the last iteration. */
+    bool expects_output;
+
+    /* The time after which the queue is polled even if no socket is ready. */
+    uint64_t recheck_us;
+
+    /* The relay's output count up to which gRPC has been polled. */
+    uint64_t polled_output_count;
+
+    /* The number of calls that gRPC has delivered. */
+    uint64_t arrived_count;
     struct rpc_unary unary;
-
-    /* The following fields belong to the completion queue thread. */
-    size_t open_count;
-
-    /* The calls of each client host that rpc_incoming_admit has admitted, and its watch calls. */
-    struct nk_host_table calls_by_host;
-    struct nk_host_table watch_calls_by_host;
-
-    /* The number of open streams that require no credentials. They are included in `open_count`. */
-    size_t public_count;
-
-    /* The number of Watch and MultiWatch calls. They are included in `open_count`. */
-    size_t watch_call_count;
-
-    /* Maps each client IP address to its number of open unauthenticated streams. The count is
-     * stored in the pointer value. */
-    struct nk_host_table public_by_host;
     struct nk_list health_watches;
 
     /* The serving status that was last sent to the health watches. */
     bool reported_serving;
+};
 
-    /* The time of the next heartbeat to the gateway. */
-    uint64_t heartbeat_due_us;
+struct gateway_grpc {
+    /* These fields are constant once gateway_grpc_serve has returned. `gateway` is NULL before. */
+    struct gateway_grpc_options options;
+    struct gateway *gateway;
+    struct rpc_worker *workers;
+
+    /* The "norikv-http-port" metadata, which advertises this node's HTTP port. */
+    grpc_metadata http_port;
+
+    /* Set by gateway_grpc_stop and gateway_grpc_close, respectively. */
+    _Atomic bool stopping;
+    _Atomic bool closing;
+
+    /* The limits and metrics that the workers share. */
+    struct connection_table connections;
+    struct call_limits calls;
+    struct rpc_admission admission;
+    struct read_scheduler_metrics read_metrics;
+    struct nk_gauge connection_limit;
+
+    /* The first worker owns the listener. */
+    struct listener listener;
 
     /* The view that was sent last. Only cluster_watch.c accesses it, on the event loop thread. */
     grpc_slice view;
 };
 
-/* ---- Synchronization with the completion queue thread ---- */
+/* ---- Workers ---- */
 
-/* Writes made before rpc_tsan_release are visible to the completion queue thread after
- * rpc_tsan_acquire. gRPC's locks provide this ordering. The macros only annotate it for
- * ThreadSanitizer, because the library is not instrumented. */
+/* Writes made before rpc_tsan_release are visible to the worker after rpc_tsan_acquire. gRPC's
+ * locks provide this ordering. The macros only annotate it for ThreadSanitizer, because the library
+ * is not instrumented. */
 #if defined(__has_feature)
 #if __has_feature(thread_sanitizer)
 #define RPC_TSAN 1
@@ -158,10 +186,23 @@ void __tsan_release(void *address);
 #endif
 
 /* Acquires and releases a reference to the completion queue. Each call holds one from the time it
- * is requested until it is released. May be called on any thread. The frontend may be freed after
- * the last rpc_queue_unref. */
-void rpc_queue_ref(struct gateway_grpc *frontend);
-void rpc_queue_unref(struct gateway_grpc *frontend);
+ * is requested until it is released. May be called on any thread. */
+void rpc_queue_ref(struct rpc_worker *worker);
+void rpc_queue_unref(struct rpc_worker *worker);
+
+/* Initializes a worker whose poller is ready. It takes ownership of the server. These
+ * two functions run on the event loop thread, before and after the worker. */
+void rpc_worker_init(struct rpc_worker *worker, struct gateway_grpc *frontend, grpc_server *server);
+void rpc_worker_deinit(struct rpc_worker *worker);
+
+/* Runs one iteration without blocking. */
+void rpc_worker_iterate(struct rpc_worker *worker);
+
+/* Returns whether another iteration is needed even though the poller may not be readable. */
+bool rpc_worker_has_work(struct rpc_worker *worker);
+
+/* Runs the worker on the calling thread until the frontend is closed and all calls have ended. */
+void rpc_worker_run(struct rpc_worker *worker);
 
 /* ---- Incoming calls ---- */
 
@@ -176,7 +217,8 @@ struct rpc_incoming {
      * payload. */
     grpc_byte_buffer *payload;
 
-    /* The client's address, set by rpc_incoming_admit. */
+    /* The ID of the call's connection and the client's address, set by rpc_incoming_admit. */
+    uint64_t connection;
     struct nk_endpoint peer;
 };
 
@@ -187,23 +229,26 @@ void rpc_incoming_request(struct rpc_incoming *incoming, struct rpc_endpoint *en
 
 /* Admits a call and requests the next one. The arrival handler must call this first. Returns false
  * if no call arrived or the call was rejected, in which case the call and its queue reference are
- * released. */
-bool rpc_incoming_admit(struct rpc_incoming *incoming, bool ok);
+ * released. Sets *out_caller unless it is NULL. */
+bool rpc_incoming_admit(struct rpc_incoming *incoming, bool ok, struct gateway_caller *out_caller);
 
 /* Admits a call that was not requested with rpc_incoming_request. Returns false if the call was
- * rejected and released. */
-bool rpc_admit(struct gateway_grpc *frontend, grpc_call *call, bool is_complete);
-
-/* Returns whether the host of `peer` has used up its share of `count_max` calls. The last quarter
- * is reserved for other hosts, except that localhost has no limit. */
-bool rpc_host_is_full(const struct nk_host_table *hosts, const struct nk_endpoint *peer,
-                      size_t count_max);
+ * rejected and released. Otherwise the caller must eventually call call_limits_release. */
+bool rpc_admit(struct rpc_worker *worker, grpc_call *call, enum call_kind kind,
+               const struct nk_endpoint *peer, bool is_complete);
 
 /* Removes a call admitted by rpc_incoming_admit from the counts of open calls. */
 void rpc_incoming_finish(struct rpc_incoming *incoming);
 
 /* Frees the metadata and payload of a call, but not the call itself. */
 void rpc_incoming_release(struct rpc_incoming *incoming);
+
+/* Finds the connection of a call that has just arrived, and reads the client's address and
+ * credentials. Returns false if the connection no longer exists, in which case the call has been
+ * rejected and released. */
+bool rpc_identify_caller(struct rpc_worker *worker, grpc_call *call,
+                         const grpc_metadata_array *metadata, uint64_t *out_connection,
+                         struct gateway_caller *out_caller);
 
 /* Returns the message as contiguous bytes, copying it only if it spans several slices. The bytes
  * are valid while both `payload` and *out_slice are alive. Returns false if the payload cannot be
@@ -220,64 +265,42 @@ uint64_t rpc_deadline_us(const struct gateway_grpc *frontend, gpr_timespec deadl
 
 /* Finishes a call by sending `message`, if not NULL, and the status for `err` with a copy of
  * `text`. Takes ownership of `message`, and releases the call and its queue reference. */
-void rpc_reply(struct gateway_grpc *frontend, grpc_call *call, grpc_byte_buffer *message,
+void rpc_reply(struct rpc_worker *worker, grpc_call *call, grpc_byte_buffer *message,
                enum nk_err err, const char *text);
 
-/* ---- Listener and method handlers ---- */
+/* ---- Method handlers ---- */
 
-/* Binds the server to `address` and sets frontend->address. See gateway_grpc_open for the
- * errors. */
-enum nk_err rpc_bind(struct gateway_grpc *frontend, const char *address, struct nk_text *reason);
-
-/* Starts managing the connections on `port`. Call it after binding, and call listener_deinit after
- * the server is destroyed. Only one port can be managed at a time. */
-void listener_init(int port, size_t connections_max);
-void listener_deinit(void);
-
-/* Closes idle connections if few descriptors remain for new ones. Called twice a second. */
-void listener_close_idle(void);
-
-/* Returns false if no connection has been accepted since the previous call, and either the accept
- * queue is stalled or no descriptor is free. Called twice a second. */
-bool listener_is_healthy(void);
-
-/* Disables Abseil's deadlock detection, which costs about 3% of the CPU time of a put. Does nothing
- * if the installed library does not export the function. Must be called before grpc_init. */
-void rpc_disable_deadlock_detection(void);
-
-/* Returns the client's address. */
-struct nk_endpoint rpc_peer_address(grpc_call *call);
-
-/* Reads the credentials of a call. All fields of *out_caller except the address must be zero. */
-void rpc_read_credentials(const struct gateway_grpc *frontend, grpc_call *call,
-                          const grpc_metadata_array *metadata, struct gateway_caller *out_caller);
-
-/* These two functions run on the main thread, before and after the completion queue thread. */
-void rpc_unary_init(struct rpc_unary *unary, const struct gateway_grpc_options *options);
+/* These four functions run on the event loop thread, before and after the workers. */
+void rpc_admission_init(struct rpc_admission *admission,
+                        const struct gateway_grpc_options *options);
+void rpc_admission_deinit(struct rpc_admission *admission);
+void rpc_unary_init(struct rpc_unary *unary);
 void rpc_unary_deinit(struct rpc_unary *unary);
 void rpc_unary_request_call(struct rpc_endpoint *endpoint);
 
-/* Passes the new requests to the event loop and sends the queued responses. Must be called before
- * the thread blocks. */
-void rpc_unary_flush(struct gateway_grpc *frontend);
+/* Passes up to `count_max` queued responses to gRPC. Returns true if more responses remain. */
+bool rpc_unary_send_responses(struct rpc_worker *worker, size_t count_max);
+
+/* Starts the waiting requests that now fit, and passes the new requests to the event loop. Call it
+ * at the end of each iteration. Returns the time of the next required call, or UINT64_MAX. */
+uint64_t rpc_unary_submit(struct rpc_worker *worker, uint64_t now_us);
 
 /* Starts a WatchCluster stream. Takes ownership of `call`. */
-void rpc_cluster_watch_start(struct gateway_grpc *frontend, grpc_call *call,
-                             struct nk_bytes authority, const struct gateway_caller *caller,
-                             uint64_t deadline_us);
+void rpc_cluster_watch_start(struct rpc_worker *worker, grpc_call *call, struct nk_bytes authority,
+                             const struct gateway_caller *caller, uint64_t deadline_us);
 void rpc_watch_request(struct rpc_endpoint *endpoint);
 void rpc_multi_watch_request(struct rpc_endpoint *endpoint);
 void rpc_health_check_request(struct rpc_endpoint *endpoint);
 void rpc_health_watch_request(struct rpc_endpoint *endpoint);
 
 /* Notifies the health watches if the serving status has changed. */
-void rpc_health_poll(struct gateway_grpc *frontend);
+void rpc_health_poll(struct rpc_worker *worker);
 void rpc_reflection_request(struct rpc_endpoint *endpoint);
 
 /* Requests a call to any method that is not registered with gRPC. */
-void rpc_unregistered_request(struct gateway_grpc *frontend);
+void rpc_unregistered_request(struct rpc_worker *worker);
 
-/* Redirects gRPC's internal logging to options->log until rpc_log_deinit. `options` is borrowed,
- * and NULL discards the messages. May be called on any thread. */
+/* Redirects gRPC's internal logging to options->log until rpc_log_deinit. `options` is borrowed.
+ * May be called on any thread. */
 void rpc_log_init(const struct gateway_grpc_options *options);
 void rpc_log_deinit(void);

@@ -31,33 +31,25 @@ struct request_reader {
 static struct watch_call *admit_watch_call(struct rpc_incoming *incoming, bool ok,
                                            bool is_multiplexed, struct gateway_caller *out_caller)
 {
-    struct gateway_grpc *frontend = incoming->endpoint->frontend;
-    if (!rpc_incoming_admit(incoming, ok)) {
+    struct rpc_worker *worker = incoming->endpoint->worker;
+    struct gateway *gateway = worker->frontend->gateway;
+    if (!rpc_incoming_admit(incoming, ok, out_caller)) {
         return NULL;
     }
-    *out_caller = (struct gateway_caller){.address = incoming->peer};
-    rpc_read_credentials(frontend, incoming->call, &incoming->metadata, out_caller);
-    char memory[GATEWAY_TEXT_BYTES_MAX];
-    struct nk_text text;
-    nk_text_init(&text, memory, sizeof memory);
-    enum nk_err err = NK_OK;
-    size_t count_max =
-        nk_min_size(GATEWAY_GRPC_WATCH_CALLS_MAX, frontend->options.inflight_max / 2);
-    if (frontend->watch_call_count >= count_max ||
-        rpc_host_is_full(&frontend->watch_calls_by_host, &incoming->peer, count_max)) {
-        err = NK_BUSY;
-        nk_text_add(&text, "OVERLOADED: too many watch calls are open; use MultiWatch to share a "
-                           "call among watches");
-    } else if (is_multiplexed && !gateway_must_wait(frontend->gateway, out_caller)) {
-        /* Each watch is authorized when it is created. This check prevents unauthenticated clients
-         * from filling the limit with calls that have no watches. */
-        err = gateway_authorize(frontend->gateway, out_caller, GATEWAY_PERMISSION_VIEW,
-                                (struct nk_bytes){0}, &text);
-    }
-    if (err != NK_OK) {
-        rpc_reply(frontend, incoming->call, NULL, err, memory);
-        rpc_incoming_finish(incoming);
-        return NULL;
+
+    /* Each watch is authorized when it is created. This check prevents unauthenticated clients from
+     * filling the limit with calls that have no watches. */
+    if (is_multiplexed && !gateway_must_wait(gateway, out_caller)) {
+        char memory[GATEWAY_TEXT_BYTES_MAX];
+        struct nk_text text;
+        nk_text_init(&text, memory, sizeof memory);
+        enum nk_err err = gateway_authorize(gateway, out_caller, GATEWAY_PERMISSION_VIEW,
+                                            (struct nk_bytes){0}, &text);
+        if (err != NK_OK) {
+            rpc_reply(worker, incoming->call, NULL, err, memory);
+            rpc_incoming_finish(incoming);
+            return NULL;
+        }
     }
     return watch_call_start(incoming, is_multiplexed);
 }

@@ -90,7 +90,7 @@ void rpc_reflection_request(struct rpc_endpoint *endpoint)
 static void reflection_arrived(struct rpc_tag *tag, bool ok)
 {
     struct reflection_stream *stream = NK_CONTAINER_OF(tag, struct reflection_stream, incoming.tag);
-    if (!rpc_incoming_admit(&stream->incoming, ok)) {
+    if (!rpc_incoming_admit(&stream->incoming, ok, NULL)) {
         rpc_incoming_release(&stream->incoming);
         nk_free(stream);
         return;
@@ -180,14 +180,14 @@ static void release_if_done(struct reflection_stream *stream)
     if (--stream->pending > 0) {
         return;
     }
-    struct gateway_grpc *frontend = stream->incoming.endpoint->frontend;
+    struct rpc_worker *worker = stream->incoming.endpoint->worker;
     NK_ASSERT(stream->payload == NULL);
     NK_ASSERT(stream->reply == NULL);
     rpc_incoming_finish(&stream->incoming);
     rpc_incoming_release(&stream->incoming);
     grpc_call_unref(stream->incoming.call);
     nk_free(stream);
-    rpc_queue_unref(frontend);
+    rpc_queue_unref(worker);
 }
 
 /* ---- Responses ---- */

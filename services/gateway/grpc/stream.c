@@ -22,9 +22,9 @@ static void stream_sent(struct rpc_tag *tag, bool ok);
 static void status_sent(struct rpc_tag *tag, bool ok);
 static void stream_unref(struct rpc_stream *stream);
 
-void rpc_stream_start(struct rpc_stream *stream, struct gateway_grpc *frontend, grpc_call *call)
+void rpc_stream_start(struct rpc_stream *stream, struct rpc_worker *worker, grpc_call *call)
 {
-    stream->frontend = frontend;
+    stream->worker = worker;
     stream->call = call;
     stream->closed_tag.event = stream_closed;
     stream->sent_tag.event = stream_sent;
@@ -45,6 +45,7 @@ void rpc_stream_send_latest(struct rpc_stream *stream, grpc_byte_buffer *message
         grpc_byte_buffer_destroy(replaced);
     }
     flush_stream(stream);
+    poller_wake(&stream->worker->poller);
 }
 
 void rpc_stream_finish(struct rpc_stream *stream, enum nk_err err, const char *text)
@@ -52,6 +53,7 @@ void rpc_stream_finish(struct rpc_stream *stream, enum nk_err err, const char *t
     stream->status_err = err;
     atomic_store(&stream->status_text, text);
     flush_stream(stream);
+    poller_wake(&stream->worker->poller);
     stream_unref(stream);
 }
 
@@ -136,7 +138,7 @@ static void stream_unref(struct rpc_stream *stream)
         grpc_byte_buffer_destroy(unsent);
     }
     grpc_call_unref(stream->call);
-    struct gateway_grpc *frontend = stream->frontend;
+    struct rpc_worker *worker = stream->worker;
     stream->release(stream);
-    rpc_queue_unref(frontend);
+    rpc_queue_unref(worker);
 }

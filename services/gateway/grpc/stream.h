@@ -12,7 +12,7 @@
 struct rpc_stream {
     /* The owner sets `closed`, `release` and `metadata` before rpc_stream_start. */
 
-    /* Called once, on the completion queue thread, when the call has closed. The owner must then
+    /* Called once, on the worker's thread, when the call has closed. The owner must then
      * finish the stream if it has not already done so. */
     void (*closed)(struct rpc_stream *stream);
 
@@ -22,7 +22,7 @@ struct rpc_stream {
     /* Optional initial metadata, borrowed until `release`. */
     grpc_metadata *metadata;
 
-    struct gateway_grpc *frontend;
+    struct rpc_worker *worker;
     grpc_call *call;
     struct rpc_tag closed_tag;
     struct rpc_tag sent_tag;
@@ -47,7 +47,7 @@ struct rpc_stream {
 };
 
 /* Starts the stream and takes ownership of `call`. */
-void rpc_stream_start(struct rpc_stream *stream, struct gateway_grpc *frontend, grpc_call *call);
+void rpc_stream_start(struct rpc_stream *stream, struct rpc_worker *worker, grpc_call *call);
 
 /* Queues a message and takes ownership of it. May be called on any thread before rpc_stream_finish,
  * but not concurrently. */

@@ -4,9 +4,10 @@
  * in its own batch, so that a client disconnect is detected while the request is in progress. This
  * adds about 2% to the cost of an empty call.
  *
- * The completion queue thread receives and submits a call, sends its response, and recycles it
- * after its last event. The event loop thread only copies the response and queues the call, because
- * gRPC moves work to additional threads when two threads use the same connection. */
+ * A worker receives and submits a call, sends its response, and recycles it after its last event.
+ * The event loop only copies the response and queues the call, because gRPC moves work to
+ * additional threads when two threads use the same connection. Admission control is shared, so any
+ * worker may start or reject a call that has been waiting. */
 
 #include "services/gateway/grpc/internal.h"
 
@@ -16,10 +17,9 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 #include "services/gateway/grpc/batch.h"
-#include "services/gateway/grpc/compat/connections.h"
 #include "services/gateway/request/status.h"
 
-/* The size of the pool of recycled calls. Reusing them improves cache locality. */
+/* The number of recycled calls that all workers keep. Reusing them improves cache locality. */
 #define FREE_CALLS_MAX ((size_t)2048)
 
 struct call {
@@ -52,61 +52,95 @@ struct call {
     char *long_text;
     grpc_metadata hint;
     bool has_hint;
-    struct connection_id connection;
+
+    /* Whether admission control has rejected the call, and whether its ticket is in
+     * ADMISSION_SENDING. Unlike the ticket, they can be read without the lock after `done`. */
+    bool is_rejected;
+    bool is_sending;
 };
 
 static void call_arrived(struct rpc_tag *tag, bool ok);
-static void admit_call(struct gateway_grpc *frontend, struct call *call);
+static void admit_call(struct call *call);
 static void handle_admission(struct gateway_admission_ticket *ticket,
                              enum gateway_admission_decision decision);
-static void responses_ready(struct rpc_tag *tag, bool ok);
 static void call_done(struct gateway_request *request);
 static void call_response_sent(struct rpc_tag *tag, bool ok);
 static void call_closed(struct rpc_tag *tag, bool ok);
 static void call_release_if_done(struct call *call);
-static void call_recycle(struct gateway_grpc *frontend, struct call *call);
+static void call_recycle(struct call *call);
 
-void rpc_unary_init(struct rpc_unary *unary, const struct gateway_grpc_options *options)
+void rpc_admission_init(struct rpc_admission *admission, const struct gateway_grpc_options *options)
 {
-    struct nk_registry *metrics = options->metrics;
-    nk_mpsc_init(&unary->responses);
-    unary->responses_tag.event = responses_ready;
+    *admission = (struct rpc_admission){.lock = PTHREAD_MUTEX_INITIALIZER};
 
     /* Watch calls may use the other half of the calls. */
     const struct gateway_admission_limits limits = {.units_max = options->requests_max,
                                                     .calls_max = options->inflight_max / 2,
                                                     .bytes_max = options->request_total_bytes_max};
-    gateway_admission_init(&unary->admission, limits, handle_admission);
-    nk_list_init(&unary->free_calls);
-    nk_registry_gauge(metrics, "gateway_admission_waiting_requests",
+    gateway_admission_init(&admission->control, limits, handle_admission);
+    nk_registry_gauge(options->metrics, "gateway_admission_waiting_requests",
                       "Number of batches and scans that are waiting for earlier requests on the "
                       "same connection.",
-                      &unary->waiting_calls);
-    nk_registry_counter(metrics, "gateway_admission_rejected_total",
+                      &admission->waiting_calls);
+    nk_registry_counter(options->metrics, "gateway_admission_rejected_total",
                         "Total number of requests that admission control rejected with OVERLOADED.",
-                        &unary->rejected_calls);
+                        &admission->rejected_calls);
+}
+
+void rpc_admission_deinit(struct rpc_admission *admission)
+{
+    gateway_admission_deinit(&admission->control);
+    (void)pthread_mutex_destroy(&admission->lock);
+}
+
+void rpc_unary_init(struct rpc_unary *unary)
+{
+    nk_mpsc_init(&unary->responses);
+    nk_list_init(&unary->free_calls);
 }
 
 void rpc_unary_deinit(struct rpc_unary *unary)
 {
-    gateway_admission_deinit(&unary->admission);
     NK_LIST_FOR_EACH_SAFE (struct call, call, &unary->free_calls, list) {
         nk_free(call);
     }
+}
+
+static struct rpc_worker *worker_of(const struct call *call)
+{
+    return call->incoming.endpoint->worker;
+}
+
+static uint64_t now_us(const struct rpc_worker *worker)
+{
+    return nk_mono_us(&worker->frontend->options.clock);
+}
+
+static struct gateway_admission *lock_admission(const struct rpc_worker *worker)
+{
+    (void)pthread_mutex_lock(&worker->frontend->admission.lock);
+    return &worker->frontend->admission.control;
+}
+
+static void unlock_admission(const struct rpc_worker *worker)
+{
+    struct rpc_admission *admission = &worker->frontend->admission;
+    nk_gauge_set(&admission->waiting_calls, (int64_t)admission->control.waiting_count);
+    (void)pthread_mutex_unlock(&admission->lock);
 }
 
 /* ---- Requests ---- */
 
 void rpc_unary_request_call(struct rpc_endpoint *endpoint)
 {
-    struct gateway_grpc *frontend = endpoint->frontend;
-    struct call *call = NK_LIST_FIRST(struct call, &frontend->unary.free_calls, list);
+    struct rpc_unary *unary = &endpoint->worker->unary;
+    struct call *call = NK_LIST_FIRST(struct call, &unary->free_calls, list);
     if (call == NULL) {
         call = nk_alloc_zero(1, sizeof *call);
         nk_list_init(&call->list);
     } else {
         nk_list_remove(&call->list);
-        frontend->unary.free_count--;
+        unary->free_count--;
     }
     rpc_incoming_request(&call->incoming, endpoint, call_arrived);
 }
@@ -114,34 +148,25 @@ void rpc_unary_request_call(struct rpc_endpoint *endpoint)
 static void call_arrived(struct rpc_tag *tag, bool ok)
 {
     struct call *call = NK_CONTAINER_OF(tag, struct call, incoming.tag);
-    struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
-    if (!rpc_incoming_admit(&call->incoming, ok)) {
+    memset(&call->request, 0, sizeof call->request);
+    if (!rpc_incoming_admit(&call->incoming, ok, &call->request.caller)) {
         rpc_incoming_release(&call->incoming);
-        call_recycle(frontend, call);
+        call_recycle(call);
         return;
     }
-    admit_call(frontend, call);
+    admit_call(call);
 }
 
-static void watch_close(struct call *call)
+static void admit_call(struct call *call)
 {
-    if (!call->watches_close) {
-        call->watches_close = true;
-        call->pending++;
-        rpc_receive_close(call->incoming.call, &call->canceled, &call->closed_tag);
-    }
-}
-
-static void admit_call(struct gateway_grpc *frontend, struct call *call)
-{
+    struct rpc_worker *worker = worker_of(call);
     struct gateway_request *request = &call->request;
-    memset(request, 0, sizeof *request);
     if (!rpc_read_message(call->incoming.payload, &call->message, &request->message)) {
-        rpc_reply(frontend, call->incoming.call, NULL, NK_INVALID,
+        rpc_reply(worker, call->incoming.call, NULL, NK_INVALID,
                   "failed to read the request message");
         rpc_incoming_finish(&call->incoming);
         rpc_incoming_release(&call->incoming);
-        call_recycle(frontend, call);
+        call_recycle(call);
         return;
     }
     if (!GRPC_SLICE_IS_EMPTY(call->message)) {
@@ -149,34 +174,35 @@ static void admit_call(struct gateway_grpc *frontend, struct call *call)
         grpc_byte_buffer_destroy(call->incoming.payload);
         call->incoming.payload = NULL;
     }
-    call->pending = 1;
-    call->watches_close = false;
     call->response = NULL;
     call->has_hint = false;
+    call->is_rejected = false;
     call->closed_tag.event = call_closed;
     call->sent_tag.event = call_response_sent;
-    call->connection = connections_find_peer(&call->incoming.peer);
-    atomic_fetch_add(&frontend->unary.unanswered_count, 1);
+    worker->unary.unanswered_count++;
 
-    request->caller.address = call->incoming.peer;
-    request->op = call->incoming.endpoint->method->op;
-    request->deadline_us = rpc_deadline_us(frontend, call->incoming.deadline);
+    request->op = call->incoming.endpoint->method.op;
+    request->deadline_us = rpc_deadline_us(worker->frontend, call->incoming.deadline);
     request->done = call_done;
     request->keeps_response = true;
-    gateway_admission_request(&frontend->unary.admission, &call->ticket, request,
-                              nk_mono_us(&frontend->options.clock));
-    if (call->ticket.state == ADMISSION_WAITING) {
-        watch_close(call);
+    struct gateway_admission *admission = lock_admission(worker);
+    gateway_admission_request(admission, &call->ticket, request, now_us(worker));
+    call->watches_close = !call->is_rejected;
+    unlock_admission(worker);
+    call->pending = 1u + call->watches_close;
+    if (call->watches_close) {
+        rpc_receive_close(call->incoming.call, &call->canceled, &call->closed_tag);
     }
 }
 
 static void fail_unsubmitted_call(struct call *call, enum nk_err err, const char *text)
 {
     gateway_request_set_error(&call->request, err, text);
-    gateway_count_unsubmitted(call->incoming.endpoint->frontend->gateway, &call->request);
+    gateway_count_unsubmitted(worker_of(call)->frontend->gateway, &call->request);
     call_done(&call->request);
 }
 
+/* Submits or rejects a call. Runs on the worker that holds the admission lock. */
 static void handle_admission(struct gateway_admission_ticket *ticket,
                              enum gateway_admission_decision decision)
 {
@@ -186,67 +212,49 @@ static void handle_admission(struct gateway_admission_ticket *ticket,
         [ADMISSION_REJECT_CAPACITY] = "the gateway has too many requests in flight",
     };
     struct call *call = NK_CONTAINER_OF(ticket, struct call, ticket);
-    struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
+    struct gateway_grpc *frontend = worker_of(call)->frontend;
     if (decision != ADMISSION_START) {
-        nk_counter_add(&frontend->unary.rejected_calls, 1);
-        connections_record_rejection(call->connection, call->request.deadline_us);
+        nk_counter_add(&frontend->admission.rejected_calls, 1);
+        call->is_rejected = true;
         fail_unsubmitted_call(call, NK_BUSY, reasons[decision]);
-        return;
+    } else if (gateway_enqueue(frontend->gateway, &call->request)) {
+        frontend->admission.has_requests = true;
     }
-    watch_close(call);
-    rpc_read_credentials(frontend, call->incoming.call, &call->incoming.metadata,
-                         &call->request.caller);
-    frontend->unary.has_requests |= gateway_enqueue(frontend->gateway, &call->request);
 }
 
-static void release_ticket(struct call *call)
+uint64_t rpc_unary_submit(struct rpc_worker *worker, uint64_t now)
 {
-    struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
-    gateway_admission_release(&frontend->unary.admission, &call->ticket, NK_CANCELLED,
-                              nk_mono_us(&frontend->options.clock));
-}
-
-/* Records that the response is being sent. A rejected call stops counting as open at once, because
- * a client that does not read its socket could otherwise fill the limit with rejections. */
-static void account_for_send(struct call *call)
-{
-    struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
-    if (call->ticket.state != ADMISSION_RUNNING) {
-        rpc_incoming_finish(&call->incoming);
-        return;
+    struct rpc_admission *shared = &worker->frontend->admission;
+    struct gateway_admission *admission = lock_admission(worker);
+    if (admission->waiting_count > 0) {
+        gateway_admission_refresh(admission, now_us(worker));
     }
-    enum nk_err err = call->request.partly_unavailable ? NK_UNAVAILABLE : call->request.err;
-    gateway_admission_begin_send(&frontend->unary.admission, &call->ticket, err,
-                                 nk_mono_us(&frontend->options.clock));
+    bool has_waiting = admission->waiting_count > 0 && worker->unary.unanswered_count > 0;
+    bool has_requests = shared->has_requests;
+    shared->has_requests = false;
+    unlock_admission(worker);
+    if (has_requests) {
+        gateway_wake(worker->frontend->gateway);
+    }
+    return has_waiting ? now + ADMISSION_REFRESH_US : UINT64_MAX;
 }
 
 /* ---- Responses ---- */
 
-/* Queues the response. Runs on the event loop thread, or on the completion queue thread if
- * the request is rejected immediately. */
+/* Queues the response. Runs on the event loop thread, or on any worker if the request is not
+ * submitted. */
 static void call_done(struct gateway_request *request)
 {
     struct call *call = NK_CONTAINER_OF(request, struct call, request);
-    if (request->charge != NULL) {
-        connections_add_response(call->connection);
-    }
+    struct rpc_worker *worker = worker_of(call);
     if (request->err == NK_OK) {
         call->response = rpc_copy_to_buffer(request->response);
     } else if (request->long_text != NULL) {
         call->long_text = nk_strdup(request->long_text);
     }
-    struct rpc_unary *unary = &call->incoming.endpoint->frontend->unary;
-    if (nk_mpsc_push(&unary->responses, &call->response_node)) {
-        /* An empty batch completes immediately, which wakes the completion queue thread. The call
-         * is still valid, because the queue is not read until that event has been handled. */
-        rpc_batch_start(&(struct rpc_batch){0}, call->incoming.call, &unary->responses_tag);
+    if (nk_mpsc_push(&worker->unary.responses, &call->response_node)) {
+        poller_wake(&worker->poller);
     }
-}
-
-static void responses_ready(struct rpc_tag *tag, bool ok)
-{
-    (void)ok;
-    NK_CONTAINER_OF(tag, struct rpc_unary, responses_tag)->has_responses = true;
 }
 
 static void send_response(struct call *call)
@@ -279,40 +287,44 @@ static void send_response(struct call *call)
     grpc_slice_unref(text);
 }
 
-/* Sends the queued responses. gRPC writes each response separately, so connections with several
- * responses are corked meanwhile, which saves packets and wakeups of the client. */
-static void send_queued_responses(struct rpc_unary *unary)
+/* Records that the response is being sent. A rejected call stops counting as open at once, because
+ * a client that does not read its socket could otherwise fill the limit with rejections. */
+static void account_for_send(struct call *call)
 {
-    struct nk_mpsc_node *first = nk_mpsc_take_all(&unary->responses);
-    size_t count = 0;
-    for (struct nk_mpsc_node *node = first; node != NULL; node = node->next) {
-        connections_begin_write(NK_CONTAINER_OF(node, struct call, response_node)->connection);
-        count++;
+    struct rpc_worker *worker = worker_of(call);
+    const struct gateway_request *request = &call->request;
+    worker->unary.unanswered_count--;
+    if (request->charge != NULL) {
+        relay_add_response(worker->relay, call->incoming.connection);
     }
-    for (struct nk_mpsc_node *node = first; node != NULL; node = node->next) {
-        struct call *call = NK_CONTAINER_OF(node, struct call, response_node);
-        send_response(call);
-        connections_end_write(call->connection);
-        account_for_send(call);
+    if (call->is_rejected) {
+        relay_record_rejection(worker->relay, call->incoming.connection, request->deadline_us);
     }
-    atomic_fetch_sub(&unary->unanswered_count, count);
+    struct gateway_admission *admission = lock_admission(worker);
+    call->is_sending = call->ticket.state == ADMISSION_RUNNING;
+    if (call->is_sending) {
+        enum nk_err err = request->partly_unavailable ? NK_UNAVAILABLE : request->err;
+        gateway_admission_begin_send(admission, &call->ticket, err, now_us(worker));
+    }
+    unlock_admission(worker);
+    if (!call->is_sending) {
+        rpc_incoming_finish(&call->incoming);
+    }
 }
 
-void rpc_unary_flush(struct gateway_grpc *frontend)
+bool rpc_unary_send_responses(struct rpc_worker *worker, size_t count_max)
 {
-    struct rpc_unary *unary = &frontend->unary;
-    if (unary->has_responses) {
-        unary->has_responses = false;
-        send_queued_responses(unary);
+    struct rpc_unary *unary = &worker->unary;
+    if (unary->unsent == NULL) {
+        unary->unsent = nk_mpsc_take_all(&unary->responses);
     }
-    if (unary->admission.waiting_count > 0) {
-        gateway_admission_refresh(&unary->admission, nk_mono_us(&frontend->options.clock));
+    for (size_t i = 0; i < count_max && unary->unsent != NULL; i++) {
+        struct call *call = NK_CONTAINER_OF(unary->unsent, struct call, response_node);
+        unary->unsent = unary->unsent->next;
+        send_response(call);
+        account_for_send(call);
     }
-    if (unary->has_requests) {
-        unary->has_requests = false;
-        gateway_wake(frontend->gateway);
-    }
-    nk_gauge_set(&unary->waiting_calls, (int64_t)unary->admission.waiting_count);
+    return unary->unsent != NULL;
 }
 
 /* ---- Completion ---- */
@@ -324,16 +336,29 @@ static void call_response_sent(struct rpc_tag *tag, bool ok)
     call_release_if_done(NK_CONTAINER_OF(tag, struct call, sent_tag));
 }
 
+static void cancel_call(struct call *call)
+{
+    struct rpc_worker *worker = worker_of(call);
+    struct gateway_admission *admission = lock_admission(worker);
+    enum gateway_admission_state state = call->ticket.state;
+    if (state == ADMISSION_WAITING) {
+        gateway_admission_release(admission, &call->ticket, NK_CANCELLED, now_us(worker));
+    }
+    unlock_admission(worker);
+    if (state == ADMISSION_WAITING) {
+        fail_unsubmitted_call(call, NK_CANCELLED, "the call was canceled");
+    } else if (state == ADMISSION_RUNNING) {
+        gateway_cancel(worker->frontend->gateway, &call->request);
+    }
+}
+
 static void call_closed(struct rpc_tag *tag, bool ok)
 {
     /* This operation always succeeds. */
     (void)ok;
     struct call *call = NK_CONTAINER_OF(tag, struct call, closed_tag);
-    if (call->ticket.state == ADMISSION_WAITING) {
-        release_ticket(call);
-        fail_unsubmitted_call(call, NK_CANCELLED, "the call was canceled");
-    } else if (call->ticket.state == ADMISSION_RUNNING && call->canceled != 0) {
-        gateway_cancel(call->incoming.endpoint->frontend->gateway, &call->request);
+    if (call->canceled != 0) {
+        cancel_call(call);
     }
     call_release_if_done(call);
 }
@@ -344,36 +369,39 @@ static void call_release_if_done(struct call *call)
     if (--call->pending > 0) {
         return;
     }
-    struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
+    struct rpc_worker *worker = worker_of(call);
     grpc_slice_unref(call->message);
     if (call->response != NULL) {
         grpc_byte_buffer_destroy(call->response);
     }
     if (call->request.charge != NULL) {
-        connections_remove_response(call->connection);
-        gateway_release_response(frontend->gateway, call->request.charge);
+        relay_remove_response(worker->relay, call->incoming.connection);
+        gateway_release_response(worker->frontend->gateway, call->request.charge);
     }
     if (call->has_hint) {
         grpc_slice_unref(call->hint.value);
     }
     rpc_incoming_release(&call->incoming);
     grpc_call_unref(call->incoming.call);
-    if (call->ticket.state == ADMISSION_SENDING) {
-        release_ticket(call);
+    if (call->is_sending) {
+        struct gateway_admission *admission = lock_admission(worker);
+        gateway_admission_release(admission, &call->ticket, NK_CANCELLED, now_us(worker));
+        unlock_admission(worker);
         rpc_incoming_finish(&call->incoming);
     }
-    call_recycle(frontend, call);
-    rpc_queue_unref(frontend);
+    call_recycle(call);
+    rpc_queue_unref(worker);
 }
 
-static void call_recycle(struct gateway_grpc *frontend, struct call *call)
+static void call_recycle(struct call *call)
 {
+    struct rpc_worker *worker = worker_of(call);
     nk_free(call->long_text);
     call->long_text = NULL;
-    if (frontend->unary.free_count >= FREE_CALLS_MAX) {
+    if (worker->unary.free_count >= FREE_CALLS_MAX / worker->frontend->options.worker_count) {
         nk_free(call);
         return;
     }
-    nk_list_prepend(&frontend->unary.free_calls, &call->list);
-    frontend->unary.free_count++;
+    nk_list_prepend(&worker->unary.free_calls, &call->list);
+    worker->unary.free_count++;
 }

@@ -15,59 +15,65 @@
 
 struct unregistered_call {
     struct rpc_tag tag;
-    struct gateway_grpc *frontend;
+    struct rpc_worker *worker;
     grpc_call *call;
     grpc_call_details details;
     grpc_metadata_array metadata;
 };
 
 static void unregistered_call_arrived(struct rpc_tag *tag, bool ok);
-static void reject_unknown_method(struct gateway_grpc *frontend, grpc_call *call,
+static void reject_unknown_method(struct rpc_worker *worker, grpc_call *call,
                                   struct nk_bytes method);
 
-void rpc_unregistered_request(struct gateway_grpc *frontend)
+void rpc_unregistered_request(struct rpc_worker *worker)
 {
     struct unregistered_call *call = nk_alloc_zero(1, sizeof *call);
     call->tag.event = unregistered_call_arrived;
-    call->frontend = frontend;
+    call->worker = worker;
     grpc_call_details_init(&call->details);
     grpc_metadata_array_init(&call->metadata);
-    rpc_queue_ref(frontend);
+    rpc_queue_ref(worker);
     rpc_tsan_release(&call->tag);
     grpc_call_error error =
-        grpc_server_request_call(frontend->server, &call->call, &call->details, &call->metadata,
-                                 frontend->queue, frontend->queue, &call->tag);
+        grpc_server_request_call(worker->server, &call->call, &call->details, &call->metadata,
+                                 worker->queue, worker->queue, &call->tag);
     NK_ASSERT(error == GRPC_CALL_OK);
+}
+
+static void start_call(struct unregistered_call *call)
+{
+    struct nk_bytes method = nk_bytes_of(GRPC_SLICE_START_PTR(call->details.method),
+                                         GRPC_SLICE_LENGTH(call->details.method));
+    uint64_t connection;
+    struct gateway_caller caller;
+    if (!nk_bytes_equal(method, nk_bytes_of_string("/norikv.v1.Meta/WatchCluster"))) {
+        reject_unknown_method(call->worker, call->call, method);
+    } else if (rpc_identify_caller(call->worker, call->call, &call->metadata, &connection,
+                                   &caller)) {
+        rpc_cluster_watch_start(call->worker, call->call,
+                                nk_bytes_of(GRPC_SLICE_START_PTR(call->details.host),
+                                            GRPC_SLICE_LENGTH(call->details.host)),
+                                &caller,
+                                rpc_deadline_us(call->worker->frontend, call->details.deadline));
+    }
 }
 
 static void unregistered_call_arrived(struct rpc_tag *tag, bool ok)
 {
     struct unregistered_call *call = NK_CONTAINER_OF(tag, struct unregistered_call, tag);
     if (ok) {
-        atomic_fetch_add(&call->frontend->arrived_count, 1);
-        rpc_unregistered_request(call->frontend);
-        struct nk_bytes method = nk_bytes_of(GRPC_SLICE_START_PTR(call->details.method),
-                                             GRPC_SLICE_LENGTH(call->details.method));
-        struct gateway_caller caller = {.address = rpc_peer_address(call->call)};
-        if (nk_bytes_equal(method, nk_bytes_of_string("/norikv.v1.Meta/WatchCluster"))) {
-            rpc_read_credentials(call->frontend, call->call, &call->metadata, &caller);
-            rpc_cluster_watch_start(call->frontend, call->call,
-                                    nk_bytes_of(GRPC_SLICE_START_PTR(call->details.host),
-                                                GRPC_SLICE_LENGTH(call->details.host)),
-                                    &caller,
-                                    rpc_deadline_us(call->frontend, call->details.deadline));
-        } else {
-            reject_unknown_method(call->frontend, call->call, method);
-        }
+        call->worker->arrived_count++;
+        rpc_unregistered_request(call->worker);
+        start_call(call);
     } else {
-        rpc_queue_unref(call->frontend);
+        rpc_queue_unref(call->worker);
     }
     grpc_call_details_destroy(&call->details);
     grpc_metadata_array_destroy(&call->metadata);
     nk_free(call);
 }
 
-static void reject_unknown_method(struct gateway_grpc *frontend, grpc_call *call,
+static void reject_unknown_method(struct rpc_worker *worker, grpc_call *call,
                                   struct nk_bytes method)
 {
     char memory[TEXT_BYTES_MAX];
@@ -77,5 +83,5 @@ static void reject_unknown_method(struct gateway_grpc *frontend, grpc_call *call
     nk_text_add(&text, admin ? "this version does not support " : "unknown method ");
     nk_text_add_bytes(&text, method);
     nk_utf8_sanitize(memory);
-    rpc_reply(frontend, call, NULL, NK_UNSUPPORTED, memory);
+    rpc_reply(worker, call, NULL, NK_UNSUPPORTED, memory);
 }

@@ -1,4 +1,4 @@
-/* The event loop thread queues responses and the completion queue thread handles gRPC's events.
+/* The event loop thread queues responses and the worker handles gRPC's events.
  * Either of them starts the next send, so a mutex protects the call. The mutex is recursive because
  * gateway_watch_open may run the `closed` callback immediately. */
 
@@ -10,7 +10,6 @@
 #include "common/base/units.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/grpc/batch.h"
-#include "services/gateway/grpc/compat/connections.h"
 #include "services/gateway/request/status.h"
 #include "services/gateway/request/watch_orphans.h"
 #include "proto/wire.h"
@@ -60,7 +59,7 @@ enum call_state {
 };
 
 struct watch_call {
-    struct gateway_grpc *frontend;
+    struct rpc_worker *worker;
     grpc_call *call;
     struct nk_endpoint peer;
     bool is_multiplexed;
@@ -74,8 +73,9 @@ struct watch_call {
     /* Randomizes the keys of `by_id`, so that a client cannot choose IDs that collide. */
     uint64_t id_salt;
 
-    /* The call's connection, and the total that has been passed to connections_credit. */
-    struct connection_id connection;
+    /* The call's connection, and the total that has been passed to relay_credit. Only the worker
+     * uses these fields. */
+    uint64_t connection;
     int64_t credit_bytes;
 
     /* Protects the remaining fields and the watches. */
@@ -104,7 +104,7 @@ struct watch_call {
     bool metadata_sent;
     enum call_state state;
 
-    /* Set if the call is counted in frontend->draining_watch_call_count. */
+    /* Set if the call is counted in worker->draining_watch_call_count. */
     bool has_drained;
     enum nk_err status_err;
     grpc_slice status_text;
@@ -199,12 +199,13 @@ static void abort_call(struct watch_orphan_owner *owner)
     struct watch_call *call = NK_CONTAINER_OF(owner, struct watch_call, orphans);
     (void)grpc_call_cancel_with_status(call->call, GRPC_STATUS_RESOURCE_EXHAUSTED,
                                        "OVERLOADED: the client is not reading the stream", NULL);
+    poller_wake(&call->worker->poller);
 }
 
 static void free_response(struct watch_call *call, struct response *response)
 {
     if (response->watch != NULL) {
-        gateway_watch_consumed(call->frontend->gateway, &response->watch->base,
+        gateway_watch_consumed(call->worker->frontend->gateway, &response->watch->base,
                                response->body.size);
     }
     watch_orphan_remove(&response->orphan);
@@ -245,7 +246,7 @@ static void cancel_watch(struct key_watch *watch)
 {
     if (!watch->is_canceled) {
         watch->is_canceled = true;
-        gateway_watch_close(watch->call->frontend->gateway, &watch->base);
+        gateway_watch_close(watch->call->worker->frontend->gateway, &watch->base);
     }
 }
 
@@ -277,7 +278,7 @@ static void drain_call(struct watch_call *call, enum nk_err err, const char *tex
         call->state = CALL_DRAINING;
         set_status(call, err, text);
         call->has_drained = true;
-        atomic_fetch_add(&call->frontend->draining_watch_call_count, 1);
+        atomic_fetch_add(&call->worker->draining_watch_call_count, 1);
     }
 }
 
@@ -316,6 +317,7 @@ static void send_next(struct watch_call *call)
     }
     call->is_sending = true;
     rpc_batch_start(&batch, call->call, &call->sent_tag);
+    poller_wake(&call->worker->poller);
 }
 
 /* Sends whatever is due, unlocks the call, and frees it if nothing refers to it any longer. */
@@ -328,14 +330,13 @@ static void flush_and_unlock(struct watch_call *call)
     if (!is_unused) {
         return;
     }
-    struct gateway_grpc *frontend = call->frontend;
-    connections_credit(call->connection, -call->credit_bytes);
+    struct rpc_worker *worker = call->worker;
     (void)pthread_mutex_destroy(&call->lock);
     nk_map_deinit(&call->by_id);
     grpc_slice_unref(call->status_text);
     grpc_call_unref(call->call);
     nk_free(call);
-    rpc_queue_unref(frontend);
+    rpc_queue_unref(worker);
 }
 
 static void batch_sent(struct rpc_tag *tag, bool ok)
@@ -359,14 +360,12 @@ static void call_closed(struct rpc_tag *tag, bool ok)
     /* This operation always succeeds. */
     (void)ok;
     struct watch_call *call = NK_CONTAINER_OF(tag, struct watch_call, closed_tag);
-    call->frontend->open_count--;
-    call->frontend->watch_call_count--;
-    nk_host_table_release(&call->frontend->calls_by_host, &call->peer);
-    nk_host_table_release(&call->frontend->watch_calls_by_host, &call->peer);
+    call_limits_release(&call->worker->frontend->calls, CALL_KIND_WATCH, &call->peer);
+    relay_credit(call->worker->relay, call->connection, -call->credit_bytes);
     lock_call(call);
     call->is_closed = true;
     if (call->has_drained) {
-        atomic_fetch_sub(&call->frontend->draining_watch_call_count, 1);
+        atomic_fetch_sub(&call->worker->draining_watch_call_count, 1);
     }
     finish_call(call, NK_CANCELLED, "the client canceled the call");
     flush_and_unlock(call);
@@ -411,7 +410,7 @@ static void watch_closed(struct gateway_watch *base, enum nk_err err)
 
     /* At shutdown, one status replaces the endings of all watches of a multiplexed call. */
     if (!call->is_multiplexed ||
-        (err == NK_INTERRUPTED && atomic_load(&call->frontend->stopping))) {
+        (err == NK_INTERRUPTED && atomic_load(&call->worker->frontend->stopping))) {
         drain_call(call, err, text);
     } else if (call->state == CALL_OPEN) {
         struct response *ending = new_ending(watch->id, err, text);
@@ -426,10 +425,10 @@ static void watch_closed(struct gateway_watch *base, enum nk_err err)
 
 struct watch_call *watch_call_start(const struct rpc_incoming *incoming, bool is_multiplexed)
 {
-    struct gateway_grpc *frontend = incoming->endpoint->frontend;
+    struct gateway_grpc *frontend = incoming->endpoint->worker->frontend;
     struct watch_call *call = nk_alloc(sizeof *call);
     *call = (struct watch_call){
-        .frontend = frontend,
+        .worker = incoming->endpoint->worker,
         .call = incoming->call,
         .peer = incoming->peer,
         .is_multiplexed = is_multiplexed,
@@ -437,7 +436,7 @@ struct watch_call *watch_call_start(const struct rpc_incoming *incoming, bool is
         .sent_tag.event = batch_sent,
         .deadline_us = rpc_deadline_us(frontend, incoming->deadline),
         .id_salt = nk_mono_us(&frontend->options.clock) ^ (uintptr_t)call,
-        .connection = connections_find_peer(&incoming->peer),
+        .connection = incoming->connection,
         .lock = PTHREAD_RECURSIVE_MUTEX_INITIALIZER_NP,
         .status_text = grpc_empty_slice(),
     };
@@ -446,8 +445,6 @@ struct watch_call *watch_call_start(const struct rpc_incoming *incoming, bool is
     nk_list_init(&call->endings);
     nk_map_init(&call->by_id);
     watch_orphan_owner_init(&call->orphans, gateway_watch_orphans(frontend->gateway), abort_call);
-    frontend->watch_call_count++;
-    (void)nk_host_table_acquire(&frontend->watch_calls_by_host, &call->peer);
     watch_call_credit(call, CALL_CREDIT_BYTES);
     rpc_receive_close(call->call, &call->canceled, &call->closed_tag);
     lock_call(call);
@@ -482,7 +479,7 @@ void watch_call_add(struct watch_call *call, uint64_t id, const struct gateway_c
         if (call->is_multiplexed) {
             (void)nk_map_put(&call->by_id, nk_map_key_u64(&key), watch);
         }
-        gateway_watch_open(call->frontend->gateway, &watch->base);
+        gateway_watch_open(call->worker->frontend->gateway, &watch->base);
     }
     flush_and_unlock(call);
 }
@@ -500,8 +497,11 @@ void watch_call_cancel(struct watch_call *call, uint64_t id)
 
 void watch_call_credit(struct watch_call *call, size_t bytes)
 {
-    call->credit_bytes += (int64_t)bytes;
-    connections_credit(call->connection, (int64_t)bytes);
+    /* Only the worker sets `is_closed`, so it can read the field without the lock. */
+    if (!call->is_closed) {
+        call->credit_bytes += (int64_t)bytes;
+        relay_credit(call->worker->relay, call->connection, (int64_t)bytes);
+    }
 }
 
 void watch_call_fail(struct watch_call *call, enum nk_err err, const char *text)

@@ -4,7 +4,7 @@
  * their responses, and sends one response at a time, taking turns among the watches.
  *
  * A response counts toward its watch's backlog until gRPC has written it, so the gateway stops
- * delivering to a client that does not read. All functions must be called on the completion queue
+ * delivering to a client that does not read. All functions must be called on the worker's
  * thread. */
 
 #include "services/gateway/grpc/internal.h"

@@ -325,20 +325,20 @@ class DescriptorExhaustion(unittest.TestCase):
                 self.expect_service(b"free%d" % number)
 
     def test_idle_connections_remain_open_after_a_flood_has_ended(self):
-        """An active client connects during the flood, so it keeps a descriptor of the reserve."""
-        def descriptor_count():
-            return sum(int(name) >= 128 for name in os.listdir(f"/proc/{self.gateway}/fd"))
+        def metric(name):
+            return int(self.node.metric(name, "gateway"))
 
         handshake = PREFACE + frame(SETTINGS, 0, 0) + frame(SETTINGS, ACK, 0)
-        *flood, active = self.connect(self.node.rpc_address, 120, handshake)
+        *flood, active = self.connect(self.node.rpc_address, metric("gateway_connections_limit"),
+                                      handshake)
         active.recv(1)
         for connection in flood:
             connection.close()
-        harness.wait_for(lambda: descriptor_count() == 1, "the flood's connections to close")
+        harness.wait_for(lambda: metric("gateway_connections") == 1, "the flood to end")
         idle, = self.connect(self.node.rpc_address, 1, handshake)
         idle.settimeout(0.2)
 
-        # A connection counts as idle after one second, and the gateway checks twice a second.
+        # A connection counts as idle after one second.
         for _ in range(20):
             active.sendall(frame(WINDOW_UPDATE, 0, 0, (1).to_bytes(4, "big")))
             with contextlib.suppress(socket.timeout):

@@ -2,7 +2,6 @@ nk_unit_test(gateway
   SOURCES gateway_test.c metrics_test.c nodes.c
     api/batch_test.c api/cluster_watch_test.c
     api/scan_merge_test.c auth/users_test.c request/token_test.c
-    grpc/read_scheduler_test.c ${PROJECT_SOURCE_DIR}/services/gateway/grpc/compat/read_scheduler.c
     health/cluster_health_test.c health/monitor_test.c health/reports.c
     routing/dispatcher_test.c routing/inflight_test.c
     routing/retry_policy_test.c routing/router_test.c
@@ -11,5 +10,6 @@ nk_unit_test(gateway
     request/watch_orphans_test.c
     watch/key_watches_test.c watch/messages_test.c watch/ranges_test.c watch/rig.c
   DEPS gateway unit_fake_env)
+add_subdirectory(grpc)
 add_subdirectory(http)
 add_subdirectory(node_metrics)

@@ -2,8 +2,9 @@
 
 #include <criterion/criterion.h>
 
-#include "services/gateway/grpc/compat/read_scheduler.h"
+#include "services/gateway/grpc/transport/read_scheduler.h"
 
+static struct read_scheduler_metrics metrics;
 static struct read_scheduler scheduler;
 static struct read_scheduler_connection first, second, light;
 static size_t unread_bytes = NK_MIB;
@@ -20,7 +21,7 @@ static size_t report_data(struct read_scheduler_connection *connection)
 
 static void set_up(void)
 {
-    read_scheduler_init(&scheduler, report_data, 1);
+    read_scheduler_init(&scheduler, report_data, &metrics, 1);
     read_scheduler_connection_init(&first);
     read_scheduler_connection_init(&second);
     read_scheduler_connection_init(&light);
@@ -32,19 +33,19 @@ TestSuite(read_scheduler, .init = set_up, .timeout = 20);
 static bool read_calls(struct read_scheduler_connection *connection, size_t opened, size_t canceled)
 {
     struct read_scheduler_read read = {.opened = opened, .complete = opened, .canceled = canceled};
-    uint64_t pauses = nk_counter_get(&scheduler.pauses);
+    uint64_t pauses = nk_counter_get(&metrics.pauses);
     read_scheduler_record_read(&scheduler, connection, read, now_us);
-    return nk_counter_get(&scheduler.pauses) > pauses;
+    return nk_counter_get(&metrics.pauses) > pauses;
 }
 
 /* Returns whether the rejections started a pause. */
 static bool reject_calls(struct read_scheduler_connection *connection, size_t count)
 {
-    uint64_t pauses = nk_counter_get(&scheduler.pauses);
+    uint64_t pauses = nk_counter_get(&metrics.pauses);
     for (size_t i = 0; i < count; i++) {
         read_scheduler_record_rejection(&scheduler, connection, now_us + remaining_us, now_us);
     }
-    return nk_counter_get(&scheduler.pauses) > pauses;
+    return nk_counter_get(&metrics.pauses) > pauses;
 }
 
 static uint64_t tick(void)
@@ -115,7 +116,7 @@ Test(read_scheduler, connections_with_bursts_take_turns)
         cr_expect_eq(waiting->mode, READ_SCHEDULER_BLOCKED);
         cr_expect_not(read_calls(current, READ_SCHEDULER_BURST_CALLS, 0));
     }
-    cr_expect_eq(nk_counter_get(&scheduler.turns), 4);
+    cr_expect_eq(nk_counter_get(&metrics.turns), 4);
 }
 
 Test(read_scheduler, a_burst_is_blocked_until_its_calls_have_been_handled)
@@ -251,7 +252,7 @@ Test(read_scheduler, a_pause_is_extended_a_limited_number_of_times_during_an_ove
         cr_assert_eq(first.mode, READ_SCHEDULER_DRAINING);
         cr_assert_not(read_calls(&first, 0, 0));
         (void)finish_drain();
-        cr_expect_eq(nk_counter_get(&scheduler.pauses), pauses);
+        cr_expect_eq(nk_counter_get(&metrics.pauses), pauses);
     }
 }
 

@@ -1,13 +1,14 @@
 #pragma once
 
-/* Decides from which connections gRPC may read during an overload. The gateway's README
+/* Decides from which connections a worker reads during an overload. The gateway's README
  * ("Admission control") explains the reasons for the two rules:
  *
  *   - Connections that keep delivering bursts of calls take turns, so that other connections do not
  *     wait for all of them. This resembles the priority of sparse flows in FQ-CoDel (RFC 8290).
  *   - A connection is paused if most of its calls are *wasted*, which means that admission control
- *     rejects them or the client cancels them. A pause ends with a *drain*, during which gRPC reads
- *     the socket's backlog in small chunks. If the backlog is too long, the connection is closed.
+ *     rejects them or the client cancels them. A pause ends with a *drain*, during which the worker
+ *     reads the socket's backlog in small chunks. If the backlog is too long, the connection is
+ *     closed.
  *
  * This module performs no I/O and is not thread-safe. Times are microseconds on the monotonic
  * clock. */
@@ -55,7 +56,7 @@
  * the backoff and the whole backoff, up to this many times. */
 #define READ_SCHEDULER_EXTENSIONS_MAX       2
 
-/* The number of bytes that gRPC may read from a draining connection between two ticks. This
+/* The number of bytes that may be read from a draining connection between two ticks. This
  * corresponds to at most a few hundred canceled calls. */
 #define READ_SCHEDULER_DRAIN_BYTES          ((size_t)(8 * NK_KIB))
 
@@ -70,8 +71,8 @@
  * consists of a few canceled calls and a large live request. */
 #define READ_SCHEDULER_CLOSE_CANCELED_MIN   ((size_t)512)
 
-/* A drain also ends if gRPC has not read for a period and for this many ticks. Time alone is not
- * sufficient, because a slow machine can need more than a period to process one read. */
+/* A drain also ends if nothing has been read for a period and for this many ticks. Time alone is
+ * not sufficient, because a slow machine can need more than a period to process one read. */
 #define READ_SCHEDULER_DRAIN_IDLE_TICKS     16
 
 enum read_scheduler_mode {
@@ -81,7 +82,7 @@ enum read_scheduler_mode {
      * control window that the client has already granted. */
     READ_SCHEDULER_BLOCKED,
 
-    /* gRPC is reading the requests that expired in the socket during a pause. The socket is
+    /* The worker is reading the requests that expired in the socket during a pause. The socket is
      * corked, because the flow control update would make the client send its next requests, and
      * they would also expire while gRPC processes the cancellations. Corking delays output by at
      * most 200 ms, and only until the output fills a TCP segment. */
@@ -138,14 +139,18 @@ struct read_scheduler_connection {
 };
 
 /* Applies a connection's mode to its socket, which closes the connection in READ_SCHEDULER_CLOSING.
- * Makes gRPC retry a read that was denied, and returns the number of unread bytes in the socket. It
- * must not call the functions of this module. */
+ * Returns the number of unread bytes in the socket. It must not call the functions of this
+ * module. */
 typedef size_t read_scheduler_callback(struct read_scheduler_connection *connection);
 
-struct read_scheduler {
-    /* The numbers of pauses and turns. The caller may read these two fields. */
+/* The numbers of pauses and turns. The schedulers of several threads may share them. */
+struct read_scheduler_metrics {
     struct nk_counter pauses;
     struct nk_counter turns;
+};
+
+struct read_scheduler {
+    struct read_scheduler_metrics *metrics;
     read_scheduler_callback *update_socket;
     struct nk_prng prng;
     uint64_t tick_count;
@@ -178,7 +183,7 @@ struct read_scheduler {
 
 /* `seed` must differ between gateways, so that they do not resume their connections together. */
 void read_scheduler_init(struct read_scheduler *scheduler, read_scheduler_callback *update_socket,
-                         uint64_t seed);
+                         struct read_scheduler_metrics *metrics, uint64_t seed);
 
 /* Initializes a connection, which must not move until it has been removed. */
 void read_scheduler_connection_init(struct read_scheduler_connection *connection);

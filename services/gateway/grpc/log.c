@@ -1,8 +1,10 @@
-/* Isolates the use of gRPC's logging API, which has changed in newer versions. */
+/* Redirects gRPC's log. gRPC 1.67 removed this interface, and later versions write to stderr. */
 
 #include "services/gateway/grpc/internal.h"
 
 #include <grpc/support/log.h>
+
+#if NK_GRPC_HAS_LOG_FUNCTION
 
 /* The maximum number of lines logged per audit period. */
 #define LINES_MAX 20
@@ -47,3 +49,16 @@ void rpc_log_deinit(void)
 {
     atomic_store(&target, NULL);
 }
+
+#else
+
+void rpc_log_init(const struct gateway_grpc_options *options)
+{
+    (void)options;
+}
+
+void rpc_log_deinit(void)
+{
+}
+
+#endif

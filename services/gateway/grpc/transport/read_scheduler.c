@@ -1,4 +1,4 @@
-#include "services/gateway/grpc/compat/read_scheduler.h"
+#include "services/gateway/grpc/transport/read_scheduler.h"
 
 #include "common/base/bytes.h"
 
@@ -9,9 +9,9 @@
 #define REMAINING_US_MAX (3600 * NK_US_PER_SEC)
 
 void read_scheduler_init(struct read_scheduler *scheduler, read_scheduler_callback *update_socket,
-                         uint64_t seed)
+                         struct read_scheduler_metrics *metrics, uint64_t seed)
 {
-    *scheduler = (struct read_scheduler){.update_socket = update_socket};
+    *scheduler = (struct read_scheduler){.metrics = metrics, .update_socket = update_socket};
     nk_prng_init(&scheduler->prng, seed);
     nk_list_init(&scheduler->queue);
 }
@@ -120,7 +120,7 @@ static void start_pause(struct read_scheduler *scheduler,
     schedule_pause_end(scheduler, connection, now_us);
     reset_periods_until_pause(scheduler, connection);
     block_connection(scheduler, connection);
-    nk_counter_add(&scheduler->pauses, 1);
+    nk_counter_add(&scheduler->metrics->pauses, 1);
 }
 
 /* Returns the time from which a queued connection may have its turn. */
@@ -266,7 +266,7 @@ static void start_turn(struct read_scheduler *scheduler,
     nk_list_remove(&connection->link);
     scheduler->turn = connection;
     scheduler->turn_end_us = now_us + READ_SCHEDULER_PERIOD_US;
-    nk_counter_add(&scheduler->turns, 1);
+    nk_counter_add(&scheduler->metrics->turns, 1);
     if (connection->pause_end_us != 0) {
         connection->mode = READ_SCHEDULER_DRAINING;
         scheduler->drain_read_count = 0;

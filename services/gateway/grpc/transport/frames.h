@@ -8,31 +8,53 @@
  *     (CVE-2023-33953);
  *   - excess streams and headers from a client that never acknowledges the server's SETTINGS;
  *   - floods of cheap frames that start no call: RST_STREAM (CVE-2023-44487), SETTINGS,
- *     PRIORITY, empty DATA and unknown types.
+ *     PRIORITY, empty DATA and unknown types;
+ *   - large control frames, such as GOAWAY, which gRPC buffers outside of its memory quota.
+ *
+ * The module also appends a header with the connection's ID to each header block, because gRPC has
+ * no reliable way to identify the connection of a call. A client can send the same header, and can
+ * hide the appended header by leaving its last field incomplete, so the ID must be unpredictable.
  *
  * All other validation is left to gRPC. This module performs no I/O and is not thread-safe. */
 
+#include "common/base/buf.h"
 #include "common/base/map.h"
 #include "common/base/units.h"
 
 /* The connection is closed if a header block exceeds this size. For smaller blocks, gRPC itself
  * rejects oversized metadata with a status code. */
-#define FRAMES_BLOCK_BYTES_MAX  ((size_t)(64 * NK_KIB))
-#define FRAMES_BLOCK_FRAMES_MAX ((size_t)16)
+#define FRAMES_BLOCK_BYTES_MAX   ((size_t)(64 * NK_KIB))
+#define FRAMES_BLOCK_FRAMES_MAX  ((size_t)16)
+
+/* The limit on the size of a frame that carries neither headers nor data. */
+#define FRAMES_CONTROL_BYTES_MAX ((size_t)(4 * NK_KIB))
+
+/* The name of the header whose value frames_parse_id decodes. */
+#define FRAMES_ID_HEADER         "norikv-connection"
 
 /* The limit on header bytes received before the client acknowledges the server's SETTINGS. */
-#define FRAMES_EARLY_BYTES_MAX  ((size_t)(512 * NK_KIB))
-#define FRAMES_STREAMS_MAX      ((size_t)4096)
+#define FRAMES_EARLY_BYTES_MAX   ((size_t)(512 * NK_KIB))
+#define FRAMES_STREAMS_MAX       ((size_t)4096)
 
 /* The limit on frames per second that carry no request data. */
-#define FRAMES_NON_REQUEST_MAX  ((size_t)16384)
+#define FRAMES_NON_REQUEST_MAX   ((size_t)16384)
 
 /* The estimated memory that gRPC and the gateway use for each stream. */
-#define FRAMES_STREAM_BYTES     ((size_t)(24 * NK_KIB))
+#define FRAMES_STREAM_BYTES      ((size_t)(24 * NK_KIB))
+
+struct frames_header {
+    size_t size;
+    uint8_t type;
+    uint8_t flags;
+    uint32_t stream;
+};
 
 struct frames_reader {
-    /* The remaining bytes of the preface or of the current payload. */
-    size_t skip_bytes;
+    /* The header of the current frame, and the remaining bytes of its payload. */
+    struct frames_header current;
+    size_t payload_bytes;
+
+    /* The part of the next header that has arrived. */
     uint8_t header[9];
     size_t header_size;
 };
@@ -50,12 +72,16 @@ struct frames {
     uint64_t complete_count;
     uint64_t canceled_count;
 
-    /* Set by the caller during shutdown. The frames of new streams are then rewritten to an unknown
-     * type, so that gRPC ignores them. The GOAWAY frame that gRPC sends informs the client that
-     * these streams were not processed (RFC 9113, section 6.8). */
+    /* Whether the client has sent its preface and the header of a frame. */
+    bool has_frames;
+
+    /* Set by the caller during shutdown. New header blocks are then dropped. The GOAWAY frame that
+     * gRPC sends informs the client that their streams were not processed (RFC 9113, section
+     * 6.8). */
     bool closing;
 
     /* The remaining fields are private to frames.c. */
+    uint64_t id;
     struct frames_reader in;
     struct frames_reader out;
 
@@ -77,11 +103,16 @@ struct frames {
     uint64_t non_request_second;
 };
 
-void frames_init(struct frames *frames);
+void frames_init(struct frames *frames, uint64_t id);
 void frames_deinit(struct frames *frames);
 
-/* Processes bytes from the client. Modifies `data` in place if `closing` is set. */
-void frames_received(struct frames *frames, uint8_t *data, size_t size, uint64_t now_us);
+/* Processes bytes from the client, and appends the bytes that gRPC should receive to `out`. Stops
+ * at the first violation. */
+void frames_received(struct frames *frames, struct nk_bytes bytes, uint64_t now_us,
+                     struct nk_buf *out);
+
+/* Decodes the value of FRAMES_ID_HEADER. Returns false if it is malformed. */
+bool frames_parse_id(struct nk_bytes value, uint64_t *out_id);
 
 /* Processes bytes sent to the client. After the first call, even with no bytes, the client is
  * assumed to be able to acknowledge the server's SETTINGS. */

@@ -1,0 +1,44 @@
+#pragma once
+
+/* Limits the open calls of all workers together, because gRPC queues calls without bound. Each
+ * limit also applies in part to every client host other than localhost. Acquiring and releasing are
+ * thread-safe. */
+
+#include <pthread.h>
+
+#include "common/base/host_table.h"
+
+enum call_kind {
+    /* Every call counts toward this limit, including the calls of the other kinds. */
+    CALL_KIND_ORDINARY,
+
+    /* A health watch or a reflection stream, which requires no credentials. */
+    CALL_KIND_PUBLIC_STREAM,
+
+    /* A Watch or MultiWatch call. */
+    CALL_KIND_WATCH,
+    CALL_KIND_COUNT,
+};
+
+/* The fields of these two structs are private. */
+struct call_pool {
+    size_t count;
+    size_t count_max;
+    size_t host_count_max;
+    struct nk_host_table hosts;
+};
+
+struct call_limits {
+    pthread_mutex_t lock;
+    struct call_pool pools[CALL_KIND_COUNT];
+};
+
+/* Derives all limits from the maximum number of calls. */
+void call_limits_init(struct call_limits *limits, size_t count_max);
+void call_limits_deinit(struct call_limits *limits);
+
+/* Counts a call and returns NULL, or returns the static status message with which to reject it. */
+const char *call_limits_acquire(struct call_limits *limits, enum call_kind kind,
+                                const struct nk_endpoint *peer);
+void call_limits_release(struct call_limits *limits, enum call_kind kind,
+                         const struct nk_endpoint *peer);

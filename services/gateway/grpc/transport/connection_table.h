@@ -1,0 +1,83 @@
+#pragma once
+
+/* Enforces the limits on gRPC connections that apply to all workers together. Each host other than
+ * localhost is limited to:
+ *
+ *   - half of the port's connections;
+ *   - 1,024 connections that have not started a call, including incomplete handshakes;
+ *   - 320 MiB of estimated memory. Above this limit, the host's most expensive connection is
+ *     evicted.
+ *
+ * If the port is full, a new connection evicts an idle connection. Eviction removes a connection
+ * from the table and shuts down its socket, so that its worker closes it.
+ *
+ * The functions are thread-safe, except for initialization and cleanup. */
+
+#include <pthread.h>
+
+#include "common/base/err.h"
+#include "common/base/host_table.h"
+#include "common/base/list.h"
+#include "common/env/meter.h"
+#include "common/service/audit.h"
+
+/* The order of the values is the order of eviction among idle connections. */
+enum connection_phase {
+    CONNECTION_HANDSHAKE,
+    CONNECTION_WITHOUT_CALLS,
+    CONNECTION_USED,
+};
+
+struct connection_usage {
+    enum connection_phase phase;
+    size_t cost_bytes;
+
+    /* When the client last sent data, on the monotonic clock. */
+    uint64_t received_us;
+};
+
+struct connection_entry {
+    /* The client's socket and address. The socket must stay open while the entry is in a table. */
+    int fd;
+    struct nk_endpoint peer;
+
+    /* The remaining fields are private. `host` is NULL once the entry has left the table. */
+    struct connection_host *host;
+    struct nk_list link;
+    struct nk_list host_link;
+    struct connection_usage usage;
+};
+
+struct connection_table {
+    /* The number of entries. The caller may read this field. */
+    struct nk_gauge count;
+    size_t count_max;
+    struct nk_audit *audit;
+
+    /* Protects the remaining fields and the private fields of the entries. */
+    pthread_mutex_t lock;
+    struct nk_list entries;
+    struct nk_host_table hosts;
+};
+
+/* `audit` is borrowed until connection_table_deinit, which requires an empty table. */
+void connection_table_init(struct connection_table *table, size_t count_max,
+                           struct nk_audit *audit);
+void connection_table_deinit(struct connection_table *table);
+
+/* Adds an entry whose `fd` and `peer` are set. Returns NK_DENIED if its host is over a limit, or
+ * NK_BUSY if the port is full and no connection is idle. Both are audited. */
+NK_MUST_CHECK enum nk_err connection_table_add(struct connection_table *table,
+                                               struct connection_entry *entry, uint64_t now_us);
+
+/* Replaces the usage of an entry, which may evict any entry of the same host. */
+void connection_table_update(struct connection_table *table, struct connection_entry *entry,
+                             struct connection_usage usage);
+
+/* Removes an entry, unless it has been evicted. */
+void connection_table_remove(struct connection_table *table, struct connection_entry *entry);
+
+/* Writes the rejection of a connection to the audit log. */
+void connection_table_audit(const struct connection_table *table,
+                            const struct connection_entry *entry, enum nk_audit_check check,
+                            const char *reason);

@@ -1,0 +1,73 @@
+#include "services/gateway/grpc/transport/listener.h"
+
+#include <errno.h>
+#include <sys/epoll.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+#include "common/base/units.h"
+
+/* The number of connections that are accepted before the worker serves its other sockets. */
+#define ACCEPTS_PER_EVENT 64
+
+static void accept_connections(struct poller_socket *socket, uint32_t events)
+{
+    (void)events;
+    struct listener *listener = NK_CONTAINER_OF(socket, struct listener_socket, base)->listener;
+    for (int i = 0; i < ACCEPTS_PER_EVENT; i++) {
+        struct sockaddr_storage address = {0};
+        socklen_t size = sizeof address;
+        int fd =
+            accept4(socket->fd, (struct sockaddr *)&address, &size, SOCK_CLOEXEC | SOCK_NONBLOCK);
+        if (fd >= 0) {
+            struct nk_endpoint peer = nk_endpoint_of(&address);
+            enum nk_err err = listener->accepted(listener->ctx, fd, &peer);
+            listener->has_served |= err == NK_OK;
+            listener->has_failed |= err == NK_BUSY;
+        } else if (errno == EMFILE || errno == ENFILE || errno == ENOBUFS || errno == ENOMEM) {
+            /* The connection waits in the accept queue until listener_check retries. */
+            listener->has_failed = true;
+            poller_modify(listener->poller, socket, 0);
+            return;
+        } else if (errno == EAGAIN) {
+            return;
+        }
+        /* Other errors affect only one connection. */
+    }
+}
+
+enum nk_err listener_open(struct listener *listener, struct poller *poller, const int *fds,
+                          size_t fd_count, listener_callback *accepted, void *ctx)
+{
+    NK_ASSERT(fd_count <= LISTENER_SOCKETS_MAX);
+    *listener = (struct listener){
+        .poller = poller, .accepted = accepted, .ctx = ctx, .socket_count = fd_count};
+    enum nk_err err = NK_OK;
+    for (size_t i = 0; i < fd_count; i++) {
+        listener->sockets[i] =
+            (struct listener_socket){{.fd = fds[i], .ready = accept_connections}, listener};
+        if (err == NK_OK) {
+            err = poller_add(poller, &listener->sockets[i].base, EPOLLIN);
+        }
+    }
+    return err;
+}
+
+void listener_close(struct listener *listener)
+{
+    for (size_t i = 0; i < listener->socket_count; i++) {
+        (void)close(listener->sockets[i].base.fd);
+    }
+    listener->socket_count = 0;
+}
+
+bool listener_check(struct listener *listener)
+{
+    for (size_t i = 0; i < listener->socket_count; i++) {
+        poller_modify(listener->poller, &listener->sockets[i].base, EPOLLIN);
+    }
+    bool is_healthy = listener->has_served || !listener->has_failed;
+    listener->has_served = false;
+    listener->has_failed = false;
+    return is_healthy;
+}

@@ -1,0 +1,71 @@
+#pragma once
+
+/* Combines a worker's sockets, its timer and wakeups from other threads into one descriptor, which
+ * a thread or another event loop can wait for.
+ *
+ * Only poller_wake is thread-safe. Times are microseconds on the monotonic clock. */
+
+#include <stdatomic.h>
+#include <stdbool.h>
+#include <stddef.h>
+#include <stdint.h>
+
+#include "common/base/err.h"
+
+/* A level-triggered socket. Closing `fd` removes it from the poller, but `ready` can still be
+ * called until the current poller_dispatch returns. */
+struct poller_socket {
+    int fd;
+
+    /* Receives a mask of EPOLL* flags. */
+    void (*ready)(struct poller_socket *socket, uint32_t events);
+
+    /* The requested events. This field is private. */
+    uint32_t events;
+};
+
+struct poller {
+    /* An epoll descriptor, which is readable while poller_dispatch has work. */
+    int fd;
+
+    /* The remaining fields are private. */
+    int wakeup_fd;
+    int timer_fd;
+    uint64_t timer_us;
+    _Atomic bool is_woken;
+};
+
+/* Returns NK_BUSY if the process is out of descriptors. Call poller_deinit in either case. */
+NK_MUST_CHECK enum nk_err poller_init(struct poller *poller);
+void poller_deinit(struct poller *poller);
+
+/* Declares that the calling thread runs the poller. That thread must check poller_is_woken before
+ * it sleeps, so it needs no system call to wake itself. */
+void poller_claim(const struct poller *poller);
+
+/* Starts watching a socket, which must not move until it is closed. Returns NK_BUSY if the kernel
+ * is out of memory or watches. */
+NK_MUST_CHECK enum nk_err poller_add(struct poller *poller, struct poller_socket *socket,
+                                     uint32_t events);
+
+/* Replaces the requested events. EPOLLHUP and EPOLLERR are always reported. */
+void poller_modify(struct poller *poller, struct poller_socket *socket, uint32_t events);
+
+/* Calls the handlers of a bounded number of ready sockets without blocking, and returns their
+ * number. */
+size_t poller_dispatch(struct poller *poller);
+
+/* Ensures that `fd` becomes readable at or before `deadline_us`. */
+void poller_set_deadline(struct poller *poller, uint64_t deadline_us, uint64_t now_us);
+
+/* Wakes the poller's thread. Writes that precede this call are visible to that thread after
+ * poller_take_wakeup has returned true. */
+void poller_wake(struct poller *poller);
+
+/* Returns whether there has been a wakeup since the last call, and clears it. */
+bool poller_take_wakeup(struct poller *poller);
+
+static inline bool poller_is_woken(struct poller *poller)
+{
+    return atomic_load(&poller->is_woken);
+}

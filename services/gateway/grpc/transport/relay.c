@@ -1,0 +1,734 @@
+/* A connection has two sockets, which close independently. If the client disconnects, the relay
+ * sends EOF to the server and discards its output until it closes too. If the server closes first,
+ * the client still receives the remaining output. The connection is freed when both are closed. */
+
+#include "services/gateway/grpc/transport/relay.h"
+
+#include <errno.h>
+#include <linux/sockios.h>
+#include <netinet/in.h>
+#include <netinet/tcp.h>
+#include <sys/epoll.h>
+#include <sys/ioctl.h>
+#include <sys/random.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+#include "common/base/alloc.h"
+#include "common/base/mpsc.h"
+#include "services/gateway/grpc/transport/frames.h"
+
+#define READ_BYTES           ((size_t)(64 * NK_KIB))
+
+/* The number of reads from a socket pair before the worker serves its other sockets. */
+#define OUTPUT_READS_MAX     8
+
+/* The kernel doubles this size. The result is the most that either direction of a pair holds. */
+#define PAIR_BUFFER_BYTES    ((size_t)(128 * NK_KIB))
+
+/* Limits the unsent data in a TCP socket, which could otherwise grow to several MiB. */
+#define UNSENT_BYTES_MAX     ((size_t)(128 * NK_KIB))
+
+/* The time from accepting a connection until the first HTTP/2 frame, including a TLS handshake. */
+#define HANDSHAKE_TIMEOUT_US (10 * NK_US_PER_SEC)
+
+/* The kernel closes a connection whose data stays unacknowledged for this long. */
+#define UNACKNOWLEDGED_MS    20000
+
+/* A connection with unsent responses is closed after this long without progress. Only a write of
+ * at least PROGRESS_BYTES is progress, because gRPC keeps sending pings to a stalled client. */
+#define STALL_TIMEOUT_US     (60 * NK_US_PER_SEC)
+#define PROGRESS_BYTES       ((size_t)512)
+
+/* A socket, whose descriptor is -1 while it is not open, and the data that it has not accepted. */
+struct peer_socket {
+    struct poller_socket base;
+    struct nk_buf unsent;
+};
+
+struct connection {
+    struct relay *relay;
+    uint64_t id;
+    struct relay_client identity;
+    struct connection_entry entry;
+    struct peer_socket client;
+    struct peer_socket server;
+
+    /* NULL without TLS. */
+    struct nk_tls_stream *tls;
+    struct frames frames;
+    struct read_scheduler_connection scheduler;
+
+    /* The nodes in relay.added, in relay.open or relay.closed, and in relay.unread. */
+    struct nk_mpsc_node added_node;
+    struct nk_list link;
+    struct nk_list unread_link;
+
+    /* Whether the server has been given a socket, which it may since have closed. */
+    bool is_attached;
+    bool is_corked;
+    uint64_t accepted_us;
+    uint64_t received_us;
+
+    /* The sum of the values passed to relay_credit. */
+    int64_t credit_bytes;
+
+    /* The number of unsent responses, and when the client last accepted data or had none to
+     * accept. */
+    size_t response_count;
+    uint64_t progress_us;
+};
+
+struct relay {
+    struct relay_options options;
+
+    /* Any thread may use these two fields. */
+    struct nk_mpsc added;
+    _Atomic size_t connection_count;
+
+    struct nk_list open;
+    struct nk_map by_id;
+
+    /* The connections that the next tick frees. Their events may still be pending until then. */
+    struct nk_list closed;
+
+    /* The connections whose input the server may not have read yet, oldest first. */
+    struct nk_list unread;
+    size_t unread_count;
+    struct read_scheduler scheduler;
+    struct relay_progress progress;
+    bool is_input_suspended;
+    bool is_stopping;
+
+    /* Scratch memory for the data of one read, before and after TLS and the frame filter. */
+    uint8_t received[READ_BYTES];
+    struct nk_buf plaintext;
+    struct nk_buf ciphertext;
+    struct nk_buf filtered;
+};
+
+static uint64_t now_us(const struct relay *relay)
+{
+    return nk_mono_us(&relay->options.clock);
+}
+
+static uint64_t random_u64(void)
+{
+    uint64_t number;
+    ssize_t size = getrandom(&number, sizeof number, 0);
+    NK_ASSERT(size == (ssize_t)sizeof number);
+    return number;
+}
+
+static struct connection *find_connection(const struct relay *relay, uint64_t id)
+{
+    return nk_map_get(&relay->by_id, nk_map_key_u64(&id));
+}
+
+/* ---- Sockets ---- */
+
+static bool is_open(const struct peer_socket *socket)
+{
+    return socket->base.fd >= 0;
+}
+
+static bool is_blocked(const struct peer_socket *socket)
+{
+    return socket->unsent.size > 0;
+}
+
+static void set_socket_option(int fd, int level, int name, int value)
+{
+    (void)setsockopt(fd, level, name, &value, sizeof value);
+}
+
+/* Returns the number of bytes that the socket has consumed. A failed socket discards the data,
+ * because the poller reports the failure as well. */
+static size_t write_socket(const struct peer_socket *socket, struct nk_bytes bytes)
+{
+    ssize_t size = send(socket->base.fd, bytes.data, bytes.size, MSG_NOSIGNAL);
+    return size >= 0 ? (size_t)size : errno == EAGAIN || errno == EINTR ? 0 : bytes.size;
+}
+
+/* Sends or buffers data, and returns the number of bytes sent. */
+static size_t send_data(struct peer_socket *socket, struct nk_bytes bytes)
+{
+    if (!is_open(socket) || bytes.size == 0) {
+        return 0;
+    }
+    size_t sent = is_blocked(socket) ? 0 : write_socket(socket, bytes);
+    nk_buf_append(&socket->unsent, nk_bytes_of(bytes.data + sent, bytes.size - sent));
+    return sent;
+}
+
+/* Sends buffered data, and returns the number of bytes sent. */
+static size_t send_unsent(struct peer_socket *socket)
+{
+    struct nk_buf unsent = socket->unsent;
+    nk_buf_init(&socket->unsent);
+    size_t sent = send_data(socket, nk_buf_bytes(&unsent));
+    nk_buf_deinit(&unsent);
+    return sent;
+}
+
+/* Reads into relay->received. Returns NK_BUSY if no data is available, or NK_UNAVAILABLE at EOF or
+ * after a failure. */
+static enum nk_err read_socket(struct relay *relay, const struct peer_socket *socket,
+                               size_t bytes_max, struct nk_bytes *out_bytes)
+{
+    ssize_t size = recv(socket->base.fd, relay->received, nk_min_size(bytes_max, READ_BYTES), 0);
+    if (size <= 0) {
+        return size < 0 && (errno == EAGAIN || errno == EINTR) ? NK_BUSY : NK_UNAVAILABLE;
+    }
+    *out_bytes = nk_bytes_of(relay->received, (size_t)size);
+    return NK_OK;
+}
+
+static void close_socket(struct peer_socket *socket)
+{
+    if (is_open(socket)) {
+        (void)close(socket->base.fd);
+        socket->base.fd = -1;
+        nk_buf_deinit(&socket->unsent);
+    }
+}
+
+/* ---- The state of a connection ---- */
+
+static void set_unread(struct connection *connection, bool is_unread)
+{
+    struct relay *relay = connection->relay;
+    relay->unread_count -= nk_list_linked(&connection->unread_link);
+    nk_list_remove(&connection->unread_link);
+    if (is_unread) {
+        nk_list_append(&relay->unread, &connection->unread_link);
+        relay->unread_count++;
+    }
+}
+
+/* Returns the memory that the buffers of a blocked direction hold. */
+static size_t blocked_bytes(const struct peer_socket *socket)
+{
+    return is_blocked(socket) ? socket->unsent.capacity + 2 * PAIR_BUFFER_BYTES : 0;
+}
+
+static void report_usage(struct connection *connection)
+{
+    struct frames *frames = &connection->frames;
+    if (!is_blocked(&connection->client)) {
+        frames_drained(frames);
+    }
+    size_t credit_bytes = nk_min_size(frames->cost_bytes, (size_t)connection->credit_bytes);
+    struct connection_usage usage = {
+        .phase = !frames->has_frames         ? CONNECTION_HANDSHAKE
+                 : frames->stream_count == 0 ? CONNECTION_WITHOUT_CALLS
+                                             : CONNECTION_USED,
+        .cost_bytes = frames->cost_bytes - credit_bytes + blocked_bytes(&connection->client) +
+                      blocked_bytes(&connection->server),
+        .received_us = connection->received_us,
+    };
+    connection_table_update(connection->relay->options.table, &connection->entry, usage);
+}
+
+static bool wants_input(const struct connection *connection)
+{
+    return connection->scheduler.mode != READ_SCHEDULER_BLOCKED &&
+           !is_blocked(&connection->server) &&
+           (is_open(&connection->server) || !connection->is_attached);
+}
+
+static void request_events(struct connection *connection)
+{
+    struct poller *poller = connection->relay->options.poller;
+    struct peer_socket *client = &connection->client;
+    struct peer_socket *server = &connection->server;
+    if (is_open(client)) {
+        poller_modify(poller, &client->base,
+                      (wants_input(connection) ? EPOLLIN : EPOLLRDHUP) |
+                          (is_blocked(client) ? EPOLLOUT : 0u));
+    }
+    if (is_open(server)) {
+        poller_modify(poller, &server->base,
+                      (is_blocked(client) ? 0u : EPOLLIN) | (is_blocked(server) ? EPOLLOUT : 0u));
+    }
+}
+
+static void close_client(struct connection *connection)
+{
+    struct relay *relay = connection->relay;
+    if (!is_open(&connection->client)) {
+        return;
+    }
+    connection_table_remove(relay->options.table, &connection->entry);
+    read_scheduler_remove(&relay->scheduler, &connection->scheduler);
+    close_socket(&connection->client);
+    nk_tls_stream_free(&connection->tls);
+    if (is_open(&connection->server)) {
+        nk_buf_deinit(&connection->server.unsent);
+        (void)shutdown(connection->server.base.fd, SHUT_WR);
+        set_unread(connection, true);
+    }
+}
+
+static void reject_client(struct connection *connection, enum nk_audit_check check,
+                          const char *reason)
+{
+    connection_table_audit(connection->relay->options.table, &connection->entry, check, reason);
+    close_client(connection);
+}
+
+/* Completes any change of a connection. It applies the new state to the table and the poller, or
+ * schedules the connection to be freed. */
+static void update_connection(struct connection *connection)
+{
+    if (connection->is_attached && !is_open(&connection->server) &&
+        !is_blocked(&connection->client)) {
+        close_client(connection);
+    }
+    if (is_open(&connection->client)) {
+        report_usage(connection);
+    } else if (!is_open(&connection->server)) {
+        nk_list_remove(&connection->link);
+        nk_list_append(&connection->relay->closed, &connection->link);
+    }
+    request_events(connection);
+}
+
+/* ---- From the server to the client ---- */
+
+static bool owes_output(const struct connection *connection)
+{
+    return connection->response_count > 0 || is_blocked(&connection->client);
+}
+
+static void send_to_client(struct connection *connection, struct nk_bytes bytes)
+{
+    bool owed_output = owes_output(connection);
+    if (send_data(&connection->client, bytes) >= PROGRESS_BYTES || !owed_output) {
+        connection->progress_us = now_us(connection->relay);
+    }
+}
+
+static void forward_output(struct connection *connection, struct nk_bytes bytes)
+{
+    struct relay *relay = connection->relay;
+    frames_sent(&connection->frames, bytes);
+    if (connection->tls != NULL) {
+        nk_buf_clear(&relay->ciphertext);
+        if (nk_tls_stream_send(connection->tls, bytes, &relay->ciphertext) != NK_OK) {
+            close_client(connection);
+        }
+        bytes = nk_buf_bytes(&relay->ciphertext);
+    }
+    send_to_client(connection, bytes);
+}
+
+/* Reads the server's output while the client accepts it. After a hangup, reads all remaining
+ * output, which the size of the pair limits, because the poller would keep reporting the hangup. */
+static void read_server(struct connection *connection, bool has_hung_up)
+{
+    struct relay *relay = connection->relay;
+    relay->progress.output_count++;
+    for (int i = 0; has_hung_up || (i < OUTPUT_READS_MAX && !is_blocked(&connection->client));
+         i++) {
+        struct nk_bytes bytes;
+        enum nk_err err = read_socket(relay, &connection->server, READ_BYTES, &bytes);
+        if (err == NK_UNAVAILABLE) {
+            close_socket(&connection->server);
+            set_unread(connection, false);
+        }
+        if (err != NK_OK) {
+            return;
+        }
+        forward_output(connection, bytes);
+        if (bytes.size < READ_BYTES && !has_hung_up) {
+            return;
+        }
+    }
+}
+
+static void handle_server_events(struct poller_socket *socket, uint32_t events)
+{
+    struct connection *connection = NK_CONTAINER_OF(socket, struct connection, server.base);
+    if ((events & EPOLLOUT) != 0 && send_unsent(&connection->server) > 0) {
+        set_unread(connection, true);
+    }
+    if ((events & (EPOLLIN | EPOLLHUP | EPOLLERR)) != 0) {
+        read_server(connection, (events & (EPOLLHUP | EPOLLERR)) != 0);
+    }
+    update_connection(connection);
+}
+
+/* ---- From the client to the server ---- */
+
+/* Creates the socket pair. Returns NK_BUSY if the process is out of descriptors. */
+static enum nk_err attach_server(struct connection *connection)
+{
+    const struct relay_options *options = &connection->relay->options;
+    int pair[2];
+    if (socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0, pair) != 0) {
+        return NK_BUSY;
+    }
+    connection->server.base = (struct poller_socket){.fd = pair[0], .ready = handle_server_events};
+    enum nk_err err = poller_add(options->poller, &connection->server.base, EPOLLIN);
+    if (err != NK_OK) {
+        close_socket(&connection->server);
+        (void)close(pair[1]);
+        return err;
+    }
+    set_socket_option(pair[0], SOL_SOCKET, SO_SNDBUF, (int)PAIR_BUFFER_BYTES);
+    set_socket_option(pair[1], SOL_SOCKET, SO_SNDBUF, (int)PAIR_BUFFER_BYTES);
+    connection->is_attached = true;
+    options->attach(options->ctx, pair[1]);
+    return NK_OK;
+}
+
+/* Replaces *bytes with their plaintext. Returns the reason for rejecting the client, or NULL. */
+static const char *decrypt_input(struct connection *connection, struct nk_bytes *bytes,
+                                 bool *out_is_closed)
+{
+    struct relay *relay = connection->relay;
+    const char *reason = NULL;
+    nk_buf_clear(&relay->plaintext);
+    nk_buf_clear(&relay->ciphertext);
+    *out_is_closed = nk_tls_stream_receive(connection->tls, *bytes, &relay->plaintext,
+                                           &relay->ciphertext, &reason) != NK_OK;
+    send_to_client(connection, nk_buf_bytes(&relay->ciphertext));
+    connection->identity.certificate = *nk_tls_stream_client(connection->tls);
+    *bytes = nk_buf_bytes(&relay->plaintext);
+    return reason;
+}
+
+/* Filters HTTP/2 data and passes it to the server. */
+static void forward_input(struct connection *connection, struct nk_bytes bytes)
+{
+    struct relay *relay = connection->relay;
+    struct frames *frames = &connection->frames;
+    const struct frames before = *frames;
+    frames->closing = relay->is_stopping;
+    nk_buf_clear(&relay->filtered);
+    frames_received(frames, bytes, connection->received_us, &relay->filtered);
+    if (frames->violation != NULL) {
+        reject_client(connection, NK_AUDIT_LIMIT, frames->violation);
+        return;
+    }
+    if (relay->filtered.size > 0 && !connection->is_attached &&
+        attach_server(connection) != NK_OK) {
+        reject_client(connection, NK_AUDIT_LIMIT, "the gateway is out of file descriptors");
+        return;
+    }
+    if (send_data(&connection->server, nk_buf_bytes(&relay->filtered)) > 0) {
+        set_unread(connection, true);
+    }
+    const struct read_scheduler_read read = {
+        .opened = frames->stream_count - before.stream_count,
+        .complete = frames->complete_count - before.complete_count,
+        .canceled = frames->canceled_count - before.canceled_count,
+    };
+    relay->progress.input_count++;
+    relay->progress.stream_count += read.opened;
+    relay->progress.request_count += read.complete;
+    read_scheduler_record_read(&relay->scheduler, &connection->scheduler, read,
+                               connection->received_us);
+}
+
+static void read_client(struct connection *connection)
+{
+    struct relay *relay = connection->relay;
+    size_t bytes_max = read_scheduler_read_limit(&relay->scheduler, &connection->scheduler);
+    if (bytes_max == 0 || relay->is_input_suspended || !wants_input(connection)) {
+        return;
+    }
+    struct nk_bytes bytes;
+    enum nk_err err = read_socket(relay, &connection->client, bytes_max, &bytes);
+    if (err == NK_BUSY) {
+        return;
+    }
+    bool is_closed = err != NK_OK;
+    const char *rejection = NULL;
+    if (!is_closed && connection->tls != NULL) {
+        rejection = decrypt_input(connection, &bytes, &is_closed);
+    }
+    if (rejection != NULL) {
+        reject_client(connection, NK_AUDIT_TLS, rejection);
+    } else if (is_closed) {
+        close_client(connection);
+    } else {
+        connection->received_us = now_us(relay);
+        forward_input(connection, bytes);
+    }
+}
+
+static void handle_client_events(struct poller_socket *socket, uint32_t events)
+{
+    struct connection *connection = NK_CONTAINER_OF(socket, struct connection, client.base);
+    if (!is_open(&connection->client)) {
+        return;
+    }
+    if ((events & EPOLLOUT) != 0 && send_unsent(&connection->client) > 0) {
+        connection->progress_us = now_us(connection->relay);
+    }
+    if ((events & EPOLLIN) != 0 && !connection->is_attached) {
+        /* A client that aborts its handshake usually sends the reason before it disconnects. */
+        read_client(connection);
+    } else if ((events & (EPOLLHUP | EPOLLERR | EPOLLRDHUP)) != 0) {
+        close_client(connection);
+    } else if ((events & EPOLLIN) != 0) {
+        read_client(connection);
+    }
+    update_connection(connection);
+}
+
+/* Implements read_scheduler_callback. */
+static size_t apply_read_scheduler_mode(struct read_scheduler_connection *scheduled)
+{
+    struct connection *connection = NK_CONTAINER_OF(scheduled, struct connection, scheduler);
+    int fd = connection->client.base.fd;
+    if (scheduled->mode == READ_SCHEDULER_CLOSING) {
+        /* The poller reports the hangup, because the scheduler must not be called from here. */
+        connection_table_audit(connection->relay->options.table, &connection->entry, NK_AUDIT_LIMIT,
+                               "too many calls were canceled during a pause");
+        (void)shutdown(fd, SHUT_RDWR);
+        return 0;
+    }
+    if (connection->is_corked != (scheduled->mode == READ_SCHEDULER_DRAINING)) {
+        connection->is_corked = !connection->is_corked;
+        set_socket_option(fd, IPPROTO_TCP, TCP_CORK, connection->is_corked);
+    }
+    request_events(connection);
+    int unread_bytes = 0;
+    (void)ioctl(fd, SIOCINQ, &unread_bytes);
+    return (size_t)unread_bytes;
+}
+
+/* ---- Adding and removing connections ---- */
+
+struct relay *relay_new(const struct relay_options *options)
+{
+    struct relay *relay = nk_alloc_zero(1, sizeof *relay);
+    relay->options = *options;
+    nk_mpsc_init(&relay->added);
+    nk_list_init(&relay->open);
+    nk_list_init(&relay->closed);
+    nk_list_init(&relay->unread);
+    nk_map_init(&relay->by_id);
+    read_scheduler_init(&relay->scheduler, apply_read_scheduler_mode, options->metrics,
+                        random_u64());
+    return relay;
+}
+
+enum nk_err relay_add(struct relay *relay, int fd, const struct nk_endpoint *peer)
+{
+    struct connection *connection = nk_alloc(sizeof *connection);
+    uint64_t now = now_us(relay);
+    *connection = (struct connection){
+        .relay = relay,
+        .identity.address = *peer,
+        .entry = {.fd = fd, .peer = *peer},
+        .client.base = {.fd = fd, .ready = handle_client_events},
+        .server.base.fd = -1,
+        .accepted_us = now,
+        .received_us = now,
+    };
+    enum nk_err err = connection_table_add(relay->options.table, &connection->entry, now);
+    if (err != NK_OK) {
+        (void)close(fd);
+        nk_free(connection);
+        return err;
+    }
+    atomic_fetch_add(&relay->connection_count, 1);
+    if (nk_mpsc_push(&relay->added, &connection->added_node)) {
+        poller_wake(relay->options.poller);
+    }
+    return NK_OK;
+}
+
+size_t relay_connection_count(const struct relay *relay)
+{
+    return atomic_load(&relay->connection_count);
+}
+
+static void start_connection(struct relay *relay, struct connection *connection)
+{
+    do {
+        connection->id = random_u64();
+    } while (find_connection(relay, connection->id) != NULL);
+    (void)nk_map_put(&relay->by_id, nk_map_key_u64(&connection->id), connection);
+    frames_init(&connection->frames, connection->id);
+    read_scheduler_connection_init(&connection->scheduler);
+    nk_list_init(&connection->link);
+    nk_list_init(&connection->unread_link);
+    nk_list_append(&relay->open, &connection->link);
+    int fd = connection->client.base.fd;
+    set_socket_option(fd, IPPROTO_TCP, TCP_NODELAY, 1);
+    set_socket_option(fd, IPPROTO_TCP, TCP_NOTSENT_LOWAT, (int)UNSENT_BYTES_MAX);
+    set_socket_option(fd, IPPROTO_TCP, TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS);
+    if (relay->is_stopping ||
+        poller_add(relay->options.poller, &connection->client.base, EPOLLIN) != NK_OK) {
+        close_client(connection);
+        update_connection(connection);
+    } else if (relay->options.tls != NULL) {
+        connection->tls = nk_tls_stream_new(relay->options.tls);
+    }
+}
+
+static void start_added_connections(struct relay *relay)
+{
+    struct nk_mpsc_node *node = nk_mpsc_take_all(&relay->added);
+    while (node != NULL) {
+        struct connection *connection = NK_CONTAINER_OF(node, struct connection, added_node);
+        node = node->next;
+        start_connection(relay, connection);
+    }
+}
+
+static void free_connections(struct relay *relay, struct nk_list *connections)
+{
+    NK_LIST_FOR_EACH_SAFE (struct connection, connection, connections, link) {
+        close_client(connection);
+        close_socket(&connection->server);
+        set_unread(connection, false);
+        nk_list_remove(&connection->link);
+        (void)nk_map_remove(&relay->by_id, nk_map_key_u64(&connection->id));
+        frames_deinit(&connection->frames);
+        nk_free(connection);
+        atomic_fetch_sub(&relay->connection_count, 1);
+    }
+}
+
+void relay_free(struct relay *relay)
+{
+    relay->is_stopping = true;
+    start_added_connections(relay);
+    free_connections(relay, &relay->open);
+    free_connections(relay, &relay->closed);
+    nk_map_deinit(&relay->by_id);
+    nk_buf_deinit(&relay->plaintext);
+    nk_buf_deinit(&relay->ciphertext);
+    nk_buf_deinit(&relay->filtered);
+    nk_free(relay);
+}
+
+uint64_t relay_tick(struct relay *relay, uint64_t now)
+{
+    start_added_connections(relay);
+    free_connections(relay, &relay->closed);
+    return read_scheduler_tick(&relay->scheduler, now);
+}
+
+void relay_close_expired(struct relay *relay, uint64_t now)
+{
+    NK_LIST_FOR_EACH_SAFE (struct connection, connection, &relay->open, link) {
+        if (!is_open(&connection->client)) {
+            continue;
+        }
+        if (!connection->frames.has_frames &&
+            now >= connection->accepted_us + HANDSHAKE_TIMEOUT_US) {
+            close_client(connection);
+            update_connection(connection);
+        } else if (owes_output(connection) && now >= connection->progress_us + STALL_TIMEOUT_US) {
+            reject_client(connection, NK_AUDIT_LIMIT, "the client is not reading its responses");
+            update_connection(connection);
+        }
+    }
+}
+
+void relay_stop(struct relay *relay)
+{
+    relay->is_stopping = true;
+    NK_LIST_FOR_EACH_SAFE (struct connection, connection, &relay->open, link) {
+        if (!connection->is_attached) {
+            close_client(connection);
+            update_connection(connection);
+        }
+    }
+}
+
+void relay_disconnect_all(struct relay *relay)
+{
+    NK_LIST_FOR_EACH_SAFE (struct connection, connection, &relay->open, link) {
+        close_client(connection);
+        update_connection(connection);
+    }
+}
+
+/* ---- Progress ---- */
+
+void relay_suspend_input(struct relay *relay, bool is_suspended)
+{
+    relay->is_input_suspended = is_suspended;
+}
+
+const struct relay_progress *relay_progress(const struct relay *relay)
+{
+    return &relay->progress;
+}
+
+/* Returns whether the server is expected to read more from a connection. The only evidence that it
+ * has read EOF is that it closes its socket. */
+static bool is_unread(const struct connection *connection)
+{
+    int queued_bytes = 0;
+    return !is_open(&connection->client) ||
+           (!is_blocked(&connection->client) &&
+            ioctl(connection->server.base.fd, SIOCOUTQ, &queued_bytes) == 0 && queued_bytes > 0);
+}
+
+size_t relay_unread_count(struct relay *relay)
+{
+    struct connection *oldest;
+    while ((oldest = NK_LIST_FIRST(struct connection, &relay->unread, unread_link)) != NULL &&
+           !is_unread(oldest)) {
+        set_unread(oldest, false);
+    }
+    return relay->unread_count;
+}
+
+/* ---- Calls ---- */
+
+const struct relay_client *relay_find(const struct relay *relay, uint64_t id)
+{
+    const struct connection *connection = find_connection(relay, id);
+    return connection != NULL ? &connection->identity : NULL;
+}
+
+void relay_record_rejection(struct relay *relay, uint64_t id, uint64_t deadline_us)
+{
+    struct connection *connection = find_connection(relay, id);
+    if (connection != NULL && is_open(&connection->client)) {
+        read_scheduler_record_rejection(&relay->scheduler, &connection->scheduler, deadline_us,
+                                        now_us(relay));
+        request_events(connection);
+    }
+}
+
+void relay_credit(struct relay *relay, uint64_t id, int64_t bytes)
+{
+    struct connection *connection = find_connection(relay, id);
+    if (connection == NULL) {
+        return;
+    }
+    /* The stream of a finished call is still charged until its status has been relayed. */
+    if (bytes < 0 && is_open(&connection->server)) {
+        read_server(connection, false);
+    }
+    connection->credit_bytes += bytes;
+    update_connection(connection);
+}
+
+void relay_add_response(struct relay *relay, uint64_t id)
+{
+    struct connection *connection = find_connection(relay, id);
+    if (connection != NULL) {
+        connection->progress_us = owes_output(connection) ? connection->progress_us : now_us(relay);
+        connection->response_count++;
+    }
+}
+
+void relay_remove_response(struct relay *relay, uint64_t id)
+{
+    struct connection *connection = find_connection(relay, id);
+    if (connection != NULL) {
+        connection->response_count--;
+    }
+}

@@ -1,0 +1,305 @@
+/* The loop of a worker. Each iteration performs these steps:
+ *
+ *   1. Pass the queued responses to gRPC, which writes them to the socket pairs.
+ *   2. Relay the data of all ready sockets, so that the responses of a connection share packets.
+ *   3. Poll gRPC without blocking until it has read its input, and handle its completion events.
+ *   4. Wake the event loop once for all new requests.
+ *
+ * The worker sleeps in its own poller and not in the completion queue, so it is not woken when
+ * another thread completes an operation. Our threads therefore wake the worker after they have
+ * started an operation. gRPC also completes operations on its own threads, and any thread that
+ * polls may read any socket. Such events follow shortly after the worker's own I/O, so the worker
+ * polls again with an exponential backoff.
+ *
+ * The completion queue must not be used after it has been shut down, so it is reference counted
+ * (see rpc_queue_ref). Each call holds a reference from its request until its release, and the
+ * server holds one until it has stopped. Waiting for the server alone is not enough, because calls
+ * can outlive their connections. */
+
+#include "services/gateway/grpc/internal.h"
+
+#include <grpc/grpc_posix.h>
+#include <grpc/grpc_security.h>
+#include <grpc/support/time.h>
+#include <poll.h>
+
+#include "common/base/assert.h"
+#include "common/base/units.h"
+
+/* The number of completion events after which an iteration ends even though more events are ready.
+ * A unary call has three events. */
+#define ITERATION_EVENTS_MAX    512
+
+/* The number of responses after which the socket pairs are emptied. Each response is a separate
+ * write, and a pair holds only a few hundred writes. */
+#define RESPONSES_PER_RELAY     64
+
+/* The number of consecutive polls without progress after which the worker assumes that another
+ * thread is polling gRPC's sockets. */
+#define FRUITLESS_POLLS_MAX     4
+
+/* The first delay of the backoff if an event is expected, the first delay after any other work, and
+ * the factor by which the delay grows. */
+#define RECHECK_SOON_US         ((uint64_t)50)
+#define RECHECK_US              (10 * NK_US_PER_MS)
+#define RECHECK_FACTOR          4
+
+/* The interval between checks of the serving status while health watches are open. */
+#define HEALTH_POLL_US          (100 * NK_US_PER_MS)
+
+/* The interval between the periodic tasks. A worker that misses several of them is stuck. */
+#define HEARTBEAT_US            (500 * NK_US_PER_MS)
+#define STUCK_US                (4 * HEARTBEAT_US)
+
+/* How long shutdown waits for partially received calls. The message normally follows the metadata
+ * immediately, but gRPC reports nothing if the client dies in between. */
+#define PARTIAL_CALL_TIMEOUT_US (250 * NK_US_PER_MS)
+
+/* How long shutdown waits for watching clients to accept their final resume tokens, and then for
+ * all clients to accept their remaining output. */
+#define FINAL_TOKEN_TIMEOUT_US  NK_US_PER_SEC
+#define FLUSH_TIMEOUT_US        (250 * NK_US_PER_MS)
+
+static void attach_connection(void *ctx, int fd)
+{
+    grpc_server_credentials *credentials = grpc_insecure_server_credentials_create();
+    grpc_server_add_channel_from_fd(((struct rpc_worker *)ctx)->server, fd, credentials);
+    grpc_server_credentials_release(credentials);
+}
+
+static void server_stopped(struct rpc_tag *tag, bool ok)
+{
+    (void)ok;
+    rpc_queue_unref(NK_CONTAINER_OF(tag, struct rpc_worker, stopped_tag));
+}
+
+void rpc_worker_init(struct rpc_worker *worker, struct gateway_grpc *frontend, grpc_server *server)
+{
+    const struct relay_options options = {
+        .poller = &worker->poller,
+        .table = &frontend->connections,
+        .metrics = &frontend->read_metrics,
+        .clock = frontend->options.clock,
+        .tls = frontend->options.tls,
+        .attach = attach_connection,
+        .ctx = worker,
+    };
+    worker->frontend = frontend;
+    worker->relay = relay_new(&options);
+    worker->server = server;
+    worker->queue = grpc_completion_queue_create_for_next(NULL);
+    grpc_server_register_completion_queue(server, worker->queue, NULL);
+    worker->stopped_tag.event = server_stopped;
+    worker->recheck_us = RECHECK_US;
+
+    /* The server holds the first reference. */
+    atomic_init(&worker->ref_count, 1);
+    rpc_unary_init(&worker->unary);
+    nk_list_init(&worker->health_watches);
+    poller_wake(&worker->poller);
+}
+
+void rpc_worker_deinit(struct rpc_worker *worker)
+{
+    relay_free(worker->relay);
+    rpc_unary_deinit(&worker->unary);
+    grpc_server_destroy(worker->server);
+    grpc_completion_queue_destroy(worker->queue);
+}
+
+/* ---- Periodic tasks ---- */
+
+static bool owns_listener(const struct rpc_worker *worker)
+{
+    return worker == &worker->frontend->workers[0];
+}
+
+static bool are_workers_running(const struct gateway_grpc *frontend, uint64_t now_us)
+{
+    bool are_running = true;
+    for (size_t i = 0; i < frontend->options.worker_count; i++) {
+        are_running &= atomic_load(&frontend->workers[i].heartbeat_us) + STUCK_US > now_us;
+    }
+    return are_running;
+}
+
+/* Runs the periodic tasks if they are due, and returns the time of their next run. */
+static uint64_t run_periodic_tasks(struct rpc_worker *worker, uint64_t now_us)
+{
+    struct gateway_grpc *frontend = worker->frontend;
+    if (now_us >= atomic_load(&worker->heartbeat_us) + HEARTBEAT_US) {
+        atomic_store(&worker->heartbeat_us, now_us);
+        relay_close_expired(worker->relay, now_us);
+        if (owns_listener(worker) && listener_check(&frontend->listener) &&
+            are_workers_running(frontend, now_us)) {
+            gateway_record_port_heartbeat(frontend->gateway);
+        }
+    }
+    uint64_t next_us = atomic_load(&worker->heartbeat_us) + HEARTBEAT_US;
+    if (!nk_list_empty(&worker->health_watches)) {
+        rpc_health_poll(worker);
+        next_us = nk_min_u64(next_us, now_us + HEALTH_POLL_US);
+    }
+    return next_us;
+}
+
+/* ---- Shutdown ---- */
+
+static void enter_state(struct rpc_worker *worker, enum rpc_worker_state state,
+                        uint64_t deadline_us)
+{
+    worker->state = state;
+    worker->state_deadline_us = deadline_us;
+    poller_wake(&worker->poller);
+}
+
+/* Takes the next step of a shutdown if it is due. Returns the time at which the current step times
+ * out. */
+static uint64_t advance_shutdown(struct rpc_worker *worker, uint64_t now_us)
+{
+    struct gateway_grpc *frontend = worker->frontend;
+    bool has_timed_out = now_us >= worker->state_deadline_us;
+    switch (worker->state) {
+    case RPC_WORKER_SERVING:
+        if (!atomic_load(&frontend->stopping)) {
+            return UINT64_MAX;
+        }
+        if (owns_listener(worker)) {
+            listener_close(&frontend->listener);
+        }
+        /* New streams are hidden before the server shuts down, because gRPC would then fail them
+         * with CANCELLED, which clients do not retry. */
+        relay_stop(worker->relay);
+        enter_state(worker, RPC_WORKER_AWAITING_PARTIAL_CALLS, now_us + PARTIAL_CALL_TIMEOUT_US);
+        break;
+    case RPC_WORKER_AWAITING_PARTIAL_CALLS:
+        if (has_timed_out || worker->arrived_count >= relay_progress(worker->relay)->stream_count) {
+            rpc_tsan_release(&worker->stopped_tag);
+            grpc_server_shutdown_and_notify(worker->server, worker->queue, &worker->stopped_tag);
+            enter_state(worker, RPC_WORKER_DRAINING, UINT64_MAX);
+        }
+        break;
+    case RPC_WORKER_DRAINING:
+        if (atomic_load(&frontend->closing) && worker->unary.unanswered_count == 0) {
+            enter_state(worker, RPC_WORKER_SENDING_FINAL_TOKENS, now_us + FINAL_TOKEN_TIMEOUT_US);
+        }
+        break;
+    case RPC_WORKER_SENDING_FINAL_TOKENS:
+        if (has_timed_out || atomic_load(&worker->draining_watch_call_count) == 0) {
+            grpc_server_cancel_all_calls(worker->server);
+            enter_state(worker, RPC_WORKER_FLUSHING, now_us + FLUSH_TIMEOUT_US);
+        }
+        break;
+    case RPC_WORKER_FLUSHING:
+        if (has_timed_out || relay_connection_count(worker->relay) == 0) {
+            relay_disconnect_all(worker->relay);
+            enter_state(worker, RPC_WORKER_DISCONNECTED, UINT64_MAX);
+        }
+        break;
+    case RPC_WORKER_DISCONNECTED:
+        break;
+    }
+    return worker->state_deadline_us;
+}
+
+/* ---- Iterations ---- */
+
+/* Polls gRPC and handles its events. Returns the number of events.
+ *
+ * A poll serves at most one socket, so a timeout does not mean that gRPC has read its input. Each
+ * socket pair that the relay has emptied takes a poll too, because it has become writable. */
+static size_t handle_completions(struct rpc_worker *worker)
+{
+    size_t event_count = 0;
+    size_t fruitless_count = 0;
+    size_t unread_count = SIZE_MAX;
+    while (event_count < ITERATION_EVENTS_MAX && fruitless_count < FRUITLESS_POLLS_MAX &&
+           unread_count > 0 && !worker->is_queue_shut_down) {
+        grpc_event event =
+            grpc_completion_queue_next(worker->queue, gpr_inf_past(GPR_CLOCK_MONOTONIC), NULL);
+        if (event.type == GRPC_OP_COMPLETE) {
+            struct rpc_tag *tag = event.tag;
+            rpc_tsan_acquire(tag);
+            tag->event(tag, event.success != 0);
+            event_count++;
+            fruitless_count = 0;
+        } else if (event.type == GRPC_QUEUE_SHUTDOWN) {
+            worker->is_queue_shut_down = true;
+        } else if (worker->polled_output_count < relay_progress(worker->relay)->output_count) {
+            worker->polled_output_count++;
+        } else {
+            size_t previous_count = unread_count;
+            unread_count = relay_unread_count(worker->relay);
+            fruitless_count = unread_count < previous_count ? 0 : fruitless_count + 1;
+        }
+    }
+    return event_count;
+}
+
+/* Sends the queued responses, and relays the data of the ready sockets. Returns the number of
+ * sockets. */
+static size_t transfer_data(struct rpc_worker *worker)
+{
+    relay_suspend_input(worker->relay, true);
+    while (rpc_unary_send_responses(worker, RESPONSES_PER_RELAY)) {
+        (void)poller_dispatch(&worker->poller);
+    }
+
+    /* Requests wait in the sockets, where they exert backpressure, rather than inside gRPC. */
+    relay_suspend_input(worker->relay, worker->has_backlog);
+    return poller_dispatch(&worker->poller);
+}
+
+/* Performs steps 1 to 3, and sets the delay after which to poll gRPC again. */
+static void serve_connections(struct rpc_worker *worker)
+{
+    const struct relay_progress *progress = relay_progress(worker->relay);
+    const struct relay_progress before = *progress;
+    uint64_t arrived_before = worker->arrived_count;
+    bool is_woken = poller_take_wakeup(&worker->poller);
+    size_t socket_count = transfer_data(worker);
+    size_t event_count = handle_completions(worker);
+    worker->has_backlog = event_count == ITERATION_EVENTS_MAX;
+
+    /* Another thread is at work if input is still unread, if a request has not become a call, or if
+     * output has appeared that this worker has not caused. */
+    bool has_unread = relay_unread_count(worker->relay) > 0;
+    bool has_output = progress->output_count > before.output_count;
+    bool expects_event =
+        (has_unread && socket_count > 0) ||
+        progress->request_count - before.request_count > worker->arrived_count - arrived_before ||
+        (has_output && !is_woken && !worker->expects_output);
+    worker->expects_output = event_count > 0 || progress->input_count > before.input_count;
+    bool is_active = is_woken || has_unread || socket_count + event_count > 0;
+    worker->recheck_us = expects_event ? RECHECK_SOON_US
+                                       : nk_min_u64(RECHECK_FACTOR * worker->recheck_us,
+                                                    is_active ? RECHECK_US : HEARTBEAT_US);
+}
+
+void rpc_worker_iterate(struct rpc_worker *worker)
+{
+    serve_connections(worker);
+    uint64_t now_us = nk_mono_us(&worker->frontend->options.clock);
+    uint64_t next_us = now_us + worker->recheck_us;
+    next_us = nk_min_u64(next_us, rpc_unary_submit(worker, now_us));
+    next_us = nk_min_u64(next_us, run_periodic_tasks(worker, now_us));
+    next_us = nk_min_u64(next_us, relay_tick(worker->relay, now_us));
+    next_us = nk_min_u64(next_us, advance_shutdown(worker, now_us));
+    poller_set_deadline(&worker->poller, next_us, now_us);
+}
+
+bool rpc_worker_has_work(struct rpc_worker *worker)
+{
+    return worker->has_backlog || poller_is_woken(&worker->poller);
+}
+
+void rpc_worker_run(struct rpc_worker *worker)
+{
+    poller_claim(&worker->poller);
+    while (worker->state != RPC_WORKER_DISCONNECTED || !worker->is_queue_shut_down) {
+        if (!rpc_worker_has_work(worker)) {
+            (void)poll(&(struct pollfd){.fd = worker->poller.fd, .events = POLLIN}, 1, -1);
+        }
+        rpc_worker_iterate(worker);
+    }
+}

@@ -1,0 +1,76 @@
+/* Tests which connections are rejected and evicted. The table of the rig holds 16 connections. */
+
+#include <criterion/criterion.h>
+
+#include "tests/unit/gateway/grpc/relay_rig.h"
+
+static struct rig rig;
+static struct connection_entry entries[18];
+
+static void open_rig(void)
+{
+    rig_open(&rig, false);
+}
+
+static void close_rig(void)
+{
+    for (size_t i = 0; i < NK_COUNT_OF(entries); i++) {
+        connection_table_remove(&rig.table, &entries[i]);
+    }
+    rig_close(&rig);
+}
+
+TestSuite(connection_table, .init = open_rig, .fini = close_rig);
+
+static enum nk_err add(size_t index, uint8_t host, uint64_t now_us)
+{
+    entries[index] = (struct connection_entry){.fd = -1, .peer.ip = {0x20, host}};
+    return connection_table_add(&rig.table, &entries[index], now_us);
+}
+
+static void use(size_t index, enum connection_phase phase, size_t cost_mib, uint64_t now_us)
+{
+    connection_table_update(&rig.table, &entries[index],
+                            (struct connection_usage){phase, cost_mib * NK_MIB, now_us});
+}
+
+static bool is_evicted(size_t index)
+{
+    return entries[index].host == NULL;
+}
+
+Test(connection_table, a_host_gets_half_of_the_connections)
+{
+    for (size_t i = 0; i < 8; i++) {
+        cr_assert_eq(add(i, 1, 0), NK_OK);
+    }
+    cr_expect_eq(add(8, 1, 0), NK_DENIED);
+    cr_expect_eq(add(8, 2, 0), NK_OK);
+}
+
+Test(connection_table, a_full_port_evicts_idle_connections_without_calls_first)
+{
+    for (size_t i = 0; i < 16; i++) {
+        cr_assert_eq(add(i, (uint8_t)i, 0), NK_OK);
+        use(i, i == 9 ? CONNECTION_WITHOUT_CALLS : CONNECTION_USED, 0, i == 5 ? 1 : 100);
+    }
+    cr_expect_eq(add(16, 16, NK_US_PER_SEC), NK_BUSY);
+    cr_expect_eq(add(16, 16, 2 * NK_US_PER_SEC), NK_OK);
+    cr_expect(is_evicted(9) && !is_evicted(5));
+    cr_expect_eq(add(17, 17, 2 * NK_US_PER_SEC), NK_OK);
+    cr_expect(is_evicted(5));
+    cr_expect_eq(nk_gauge_get(&rig.table.count), 16);
+}
+
+Test(connection_table, a_host_over_its_memory_loses_its_most_expensive_connection)
+{
+    for (size_t i = 0; i < 3; i++) {
+        cr_assert_eq(add(i, i < 2 ? 1 : 2, 0), NK_OK);
+    }
+    use(2, CONNECTION_USED, 310, 0);
+    use(0, CONNECTION_USED, 300, 0);
+    use(1, CONNECTION_USED, 20, 0);
+    cr_expect_not(is_evicted(0));
+    use(1, CONNECTION_USED, 21, 0);
+    cr_expect(is_evicted(0) && !is_evicted(1) && !is_evicted(2));
+}

@@ -1,0 +1,144 @@
+/* Tests backpressure, timeouts and the closing of the two sockets of a connection. */
+
+#include <criterion/criterion.h>
+
+#include "services/gateway/grpc/transport/frames.h"
+#include "tests/unit/gateway/grpc/relay_rig.h"
+
+#define FRAME(text) nk_bytes_of(text, sizeof(text) - 1)
+#define SETTINGS    "\0\0\0\4\0\0\0\0\0"
+#define HEADERS     "\0\0\1\1\4\0\0\0\1x"
+
+static struct rig rig;
+static struct rig_connection connection;
+
+static void connect_client(bool has_tls)
+{
+    rig_open(&rig, has_tls);
+    rig_connect(&rig, &connection, 1, true);
+    (void)rig_send(&connection.client, FRAME(SETTINGS));
+    rig_run(&rig);
+}
+
+static void close_rig(void)
+{
+    rig_disconnect(&connection);
+    rig_run(&rig);
+    cr_expect_eq(relay_connection_count(rig.relay), 0);
+    rig_close(&rig);
+}
+
+TestSuite(relay, .fini = close_rig);
+
+/* Sends DATA frames until the socket is full, and returns their total size. */
+static size_t fill_socket(struct rig_socket *socket)
+{
+    static const uint8_t frame[9 + 4096] = {0, 0x10, 0, 0, 0, 0, 0, 0, 1};
+    size_t size = 0;
+    for (; rig_send(socket, nk_bytes_of(frame, sizeof frame)) > 0; size += sizeof frame) {
+        cr_assert_lt(size, 2 * NK_MIB, "the relay does not exert backpressure");
+        rig_run(&rig);
+    }
+    return size;
+}
+
+static void receive_all(struct rig_socket *socket)
+{
+    do {
+        rig_run(&rig);
+    } while (rig_receive(socket) > 0);
+}
+
+Test(relay, a_header_block_gains_the_connection_id_however_it_is_split)
+{
+    static const char frames[] = "\0\0\1\1\0\0\0\0\1a\0\0\0\11\4\0\0\0\1\0\0\1\1\5\0\0\0\3b";
+    connect_client(true);
+    for (size_t i = 0; i < sizeof frames - 1; i++) {
+        (void)rig_send(&connection.client, nk_bytes_of(frames + i, 1));
+        rig_run(&rig);
+    }
+    receive_all(&connection.server);
+    cr_expect(rig_verify(&rig, &connection));
+    cr_expect_eq(relay_progress(rig.relay)->stream_count, 2);
+}
+
+Test(relay, each_direction_stops_and_resumes_without_losing_data)
+{
+    connect_client(false);
+    cr_expect_gt(fill_socket(&connection.client), 0);
+    cr_expect_gt(fill_socket(&connection.server), 0);
+    receive_all(&connection.server);
+    receive_all(&connection.client);
+    cr_expect(rig_verify(&rig, &connection));
+}
+
+Test(relay, a_slow_client_receives_the_output_of_a_closed_server)
+{
+    connect_client(true);
+    (void)fill_socket(&connection.server);
+    receive_all(&connection.server);
+    rig_close_socket(&connection.server);
+    receive_all(&connection.client);
+    cr_expect(rig_verify(&rig, &connection));
+    cr_expect(connection.client.has_eof);
+}
+
+Test(relay, input_counts_as_unread_until_the_server_has_read_it)
+{
+    connect_client(false);
+    cr_expect_eq(relay_unread_count(rig.relay), 1);
+    receive_all(&connection.server);
+    cr_expect_eq(relay_unread_count(rig.relay), 0);
+    rig_close_socket(&connection.client);
+    receive_all(&connection.server);
+    cr_expect(connection.server.has_eof);
+    cr_expect_eq(relay_unread_count(rig.relay), 1);
+    rig_close_socket(&connection.server);
+    rig_run(&rig);
+    cr_expect_eq(relay_unread_count(rig.relay), 0);
+}
+
+Test(relay, a_client_that_accepts_no_output_is_closed_after_a_minute)
+{
+    connect_client(false);
+    rig_advance(&rig, 100 * NK_US_PER_SEC);
+    (void)fill_socket(&connection.server);
+    rig_advance(&rig, 59 * NK_US_PER_SEC);
+    receive_all(&connection.server);
+    cr_expect_not(connection.server.has_eof);
+    rig_advance(&rig, NK_US_PER_SEC);
+    receive_all(&connection.server);
+    cr_expect(connection.server.has_eof);
+}
+
+Test(relay, a_handshake_times_out_after_ten_seconds)
+{
+    rig_open(&rig, true);
+    rig_connect(&rig, &connection, 1, false);
+    (void)rig_send(&connection.client, FRAME("\26\3"));
+    rig_advance(&rig, 9 * NK_US_PER_SEC);
+    cr_expect_eq(relay_connection_count(rig.relay), 1);
+    rig_advance(&rig, NK_US_PER_SEC);
+    cr_expect_eq(relay_connection_count(rig.relay), 0);
+}
+
+Test(relay, a_large_control_frame_never_reaches_the_server)
+{
+    connect_client(false);
+    receive_all(&connection.server);
+    (void)rig_send(&connection.client, FRAME("\0\20\1\7\0\0\0\0\0"));
+    rig_run(&rig);
+    cr_expect_eq(rig_receive(&connection.server), 0);
+    cr_expect(connection.server.has_eof);
+}
+
+Test(relay, new_streams_are_hidden_during_shutdown)
+{
+    connect_client(false);
+    receive_all(&connection.server);
+    relay_stop(rig.relay);
+    (void)rig_send(&connection.client, FRAME(HEADERS SETTINGS));
+    rig_run(&rig);
+    cr_expect_eq(rig_receive(&connection.server), sizeof SETTINGS - 1);
+    cr_expect_eq(relay_progress(rig.relay)->stream_count, 0);
+}
