@@ -354,9 +354,11 @@ class Matrix(UsersTest):
             text += line
             self.assertLess(time.monotonic(), deadline, f"the watch of {caller} did not end")
         self.assertIn(b"has expired", text, caller)
-        if caller in EXPIRED_TOKENS:
-            for name, stream in streams.items():
-                self.assertEqual(status_at_end(name, stream), "UNAUTHENTICATED", (caller, name))
+
+        # The gRPC port may close a connection with an expired certificate before its watches end.
+        statuses = {"UNAUTHENTICATED", *(["UNAVAILABLE"] if caller in EXPIRED_CERTIFICATES else [])}
+        for name, stream in streams.items():
+            self.assertIn(status_at_end(name, stream), statuses, (caller, name))
 
     def test_every_caller_against_every_row(self):
         default = Caller(self, self.certificate)
