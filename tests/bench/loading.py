@@ -66,33 +66,37 @@ def role_pids(data_dir):
     return [json.loads((data_dir / f"run/{role}.json").read_text())["pid"] for role in ROLES]
 
 
-def start_nodes(build, directory, processes, *flags, output=None):
-    """Starts three nodes. Returns their addresses and the PIDs of all their roles."""
-    addresses = [f"127.0.0.1:{port}" for port in free_ports(NODES)]
+def start_nodes(build, directory, processes, *flags, output=None, count=NODES):
+    """Starts a cluster. Returns the addresses of its nodes and the PIDs of all their roles."""
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(count)]
+    seeds = addresses if count > 1 else []
     for i, address in enumerate(addresses):
-        processes.append(start_node(build, directory, i, address, addresses, *flags, output=output))
+        processes.append(start_node(build, directory, i, address, seeds, *flags, output=output))
     pids = []
-    for i, process in enumerate(processes[-NODES:]):
+    for i, process in enumerate(processes[-count:]):
         wait_for(directory / f"n{i}/run/server.json", process)
         pids += role_pids(directory / f"n{i}")
     return addresses, pids
 
 
-def start_etcd(etcd, directory, processes):
-    """Starts three etcd members with default timeouts. Returns their addresses and PIDs."""
-    ports = free_ports(2 * NODES)
-    clients, peers = ports[:NODES], ports[NODES:]
+def start_etcd(etcd, directory, processes, count=NODES, keys=None):
+    """Starts etcd members with default timeouts. Returns their addresses and PIDs. If `keys` is a
+    directory of deploy/make-secrets, the client ports use TLS."""
+    ports = free_ports(2 * count)
+    clients, peers = ports[:count], ports[count:]
     members = ",".join(f"e{i}=http://127.0.0.1:{port}" for i, port in enumerate(peers))
+    tls = ["--cert-file", keys / "server.pem", "--key-file", keys / "server.key"] if keys else []
     with open(directory / "etcd.log", "wb") as log:
-        for i in range(NODES):
-            client, peer = f"http://127.0.0.1:{clients[i]}", f"http://127.0.0.1:{peers[i]}"
+        for i in range(count):
+            client = f"{'https' if keys else 'http'}://127.0.0.1:{clients[i]}"
+            peer = f"http://127.0.0.1:{peers[i]}"
             processes.append(subprocess.Popen(
                 [etcd, "--name", f"e{i}", "--data-dir", str(directory / f"e{i}"),
                  "--listen-client-urls", client, "--advertise-client-urls", client,
                  "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
-                 "--initial-cluster", members, "--quota-backend-bytes", str(8 << 30)],
+                 "--initial-cluster", members, "--quota-backend-bytes", str(8 << 30), *tls],
                 stdout=log, stderr=log))
-    return [f"127.0.0.1:{port}" for port in clients], [each.pid for each in processes[-NODES:]]
+    return [f"127.0.0.1:{port}" for port in clients], [each.pid for each in processes[-count:]]
 
 
 def load(build, targets, pids, *args, **flags):
@@ -136,6 +140,15 @@ def resource_usage(pid):
     status = pathlib.Path(f"/proc/{pid}/status").read_text("utf-8")
     return ((int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK"),
             int(re.search(r"VmRSS:\s+(\d+)", status).group(1)) / 1024)
+
+
+def thread_cpu_ns(pid):
+    """Returns the CPU time of each thread of a process, indexed by thread ID."""
+    times = {}
+    for thread in pathlib.Path(f"/proc/{pid}/task").iterdir():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            times[thread.name] = int((thread / "schedstat").read_text("ascii").split()[0])
+    return times
 
 
 def shardhost_metrics(data, *names, nodes="n*"):
