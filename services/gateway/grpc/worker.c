@@ -21,7 +21,6 @@
 #include <grpc/grpc_posix.h>
 #include <grpc/grpc_security.h>
 #include <grpc/support/time.h>
-#include <poll.h>
 
 #include "common/base/assert.h"
 #include "common/base/units.h"
@@ -298,7 +297,7 @@ void rpc_worker_run(struct rpc_worker *worker)
     poller_claim(&worker->poller);
     while (worker->state != RPC_WORKER_DISCONNECTED || !worker->is_queue_shut_down) {
         if (!rpc_worker_has_work(worker)) {
-            (void)poll(&(struct pollfd){.fd = worker->poller.fd, .events = POLLIN}, 1, -1);
+            poller_wait(&worker->poller);
         }
         rpc_worker_iterate(worker);
     }

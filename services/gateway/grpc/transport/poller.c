@@ -64,6 +64,15 @@ void poller_modify(struct poller *poller, struct poller_socket *socket, uint32_t
     }
 }
 
+/* The event of a socket can be discarded, because the socket is level-triggered. */
+void poller_wait(struct poller *poller)
+{
+    struct epoll_event event;
+    if (epoll_wait(poller->fd, &event, 1, -1) == 1 && event.data.ptr == &poller->timer_fd) {
+        poller->timer_us = UINT64_MAX;
+    }
+}
+
 size_t poller_dispatch(struct poller *poller)
 {
     struct epoll_event events[EVENTS_MAX];

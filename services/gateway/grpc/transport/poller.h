@@ -51,6 +51,9 @@ NK_MUST_CHECK enum nk_err poller_add(struct poller *poller, struct poller_socket
 /* Replaces the requested events. EPOLLHUP and EPOLLERR are always reported. */
 void poller_modify(struct poller *poller, struct poller_socket *socket, uint32_t events);
 
+/* Blocks until `fd` is readable. */
+void poller_wait(struct poller *poller);
+
 /* Calls the handlers of a bounded number of ready sockets without blocking, and returns their
  * number. */
 size_t poller_dispatch(struct poller *poller);

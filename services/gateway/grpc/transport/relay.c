@@ -18,7 +18,10 @@
 #include "common/base/mpsc.h"
 #include "services/gateway/grpc/transport/frames.h"
 
-#define READ_BYTES           ((size_t)(64 * NK_KIB))
+/* A read from a client covers a whole flow control window with its headers and cancellations, so
+ * that an overloaded gateway does not start calls that are canceled later in the same backlog. */
+#define INPUT_READ_BYTES     ((size_t)(256 * NK_KIB))
+#define OUTPUT_READ_BYTES    ((size_t)(64 * NK_KIB))
 
 /* The number of reads from a socket pair before the worker serves its other sockets. */
 #define OUTPUT_READS_MAX     8
@@ -101,7 +104,7 @@ struct relay {
     bool is_stopping;
 
     /* Scratch memory for the data of one read, before and after TLS and the frame filter. */
-    uint8_t received[READ_BYTES];
+    uint8_t received[INPUT_READ_BYTES];
     struct nk_buf plaintext;
     struct nk_buf ciphertext;
     struct nk_buf filtered;
@@ -176,7 +179,8 @@ static size_t send_unsent(struct peer_socket *socket)
 static enum nk_err read_socket(struct relay *relay, const struct peer_socket *socket,
                                size_t bytes_max, struct nk_bytes *out_bytes)
 {
-    ssize_t size = recv(socket->base.fd, relay->received, nk_min_size(bytes_max, READ_BYTES), 0);
+    ssize_t size =
+        recv(socket->base.fd, relay->received, nk_min_size(bytes_max, sizeof relay->received), 0);
     if (size <= 0) {
         return size < 0 && (errno == EAGAIN || errno == EINTR) ? NK_BUSY : NK_UNAVAILABLE;
     }
@@ -332,7 +336,7 @@ static void read_server(struct connection *connection, bool has_hung_up)
     for (int i = 0; has_hung_up || (i < OUTPUT_READS_MAX && !is_blocked(&connection->client));
          i++) {
         struct nk_bytes bytes;
-        enum nk_err err = read_socket(relay, &connection->server, READ_BYTES, &bytes);
+        enum nk_err err = read_socket(relay, &connection->server, OUTPUT_READ_BYTES, &bytes);
         if (err == NK_UNAVAILABLE) {
             close_socket(&connection->server);
             set_unread(connection, false);
@@ -341,7 +345,7 @@ static void read_server(struct connection *connection, bool has_hung_up)
             return;
         }
         forward_output(connection, bytes);
-        if (bytes.size < READ_BYTES && !has_hung_up) {
+        if (bytes.size < OUTPUT_READ_BYTES && !has_hung_up) {
             return;
         }
     }
