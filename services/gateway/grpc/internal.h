@@ -71,8 +71,8 @@ struct rpc_unary {
     /* The calls that have been taken from `responses`, but not sent yet. */
     struct nk_mpsc_node *unsent;
 
-    /* The number of calls whose response has not been passed to gRPC. */
-    size_t unanswered_count;
+    /* The number of calls whose response has not been sent completely. */
+    size_t open_count;
 
     struct nk_list free_calls;
     size_t free_count;
@@ -83,7 +83,7 @@ enum rpc_worker_state {
     RPC_WORKER_SERVING,
     RPC_WORKER_AWAITING_PARTIAL_CALLS,
     RPC_WORKER_DRAINING,
-    RPC_WORKER_SENDING_FINAL_TOKENS,
+    RPC_WORKER_SENDING_LAST_RESPONSES,
     RPC_WORKER_FLUSHING,
     RPC_WORKER_DISCONNECTED,
 };

@@ -326,7 +326,9 @@ void gateway_grpc_close(struct gateway_grpc **frontend_pointer)
     call_limits_deinit(&frontend->calls);
     connection_table_deinit(&frontend->connections);
     grpc_slice_unref(frontend->view);
-    grpc_shutdown();
+
+    /* grpc_shutdown is not called, because it can wait ten seconds for a thread that gRPC starts
+     * after a blocked write. The process is about to exit. */
     rpc_log_deinit();
     nk_free(frontend->workers);
     nk_free(frontend);

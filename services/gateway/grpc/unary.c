@@ -179,7 +179,7 @@ static void admit_call(struct call *call)
     call->is_rejected = false;
     call->closed_tag.event = call_closed;
     call->sent_tag.event = call_response_sent;
-    worker->unary.unanswered_count++;
+    worker->unary.open_count++;
 
     request->op = call->incoming.endpoint->method.op;
     request->deadline_us = rpc_deadline_us(worker->frontend, call->incoming.deadline);
@@ -229,7 +229,7 @@ uint64_t rpc_unary_submit(struct rpc_worker *worker, uint64_t now)
     if (admission->waiting_count > 0) {
         gateway_admission_refresh(admission, now_us(worker));
     }
-    bool has_waiting = admission->waiting_count > 0 && worker->unary.unanswered_count > 0;
+    bool has_waiting = admission->waiting_count > 0 && worker->unary.open_count > 0;
     bool has_requests = shared->has_requests;
     shared->has_requests = false;
     unlock_admission(worker);
@@ -293,7 +293,6 @@ static void account_for_send(struct call *call)
 {
     struct rpc_worker *worker = worker_of(call);
     const struct gateway_request *request = &call->request;
-    worker->unary.unanswered_count--;
     if (request->charge != NULL) {
         relay_add_response(worker->relay, call->incoming.connection);
     }
@@ -389,6 +388,7 @@ static void call_release_if_done(struct call *call)
         unlock_admission(worker);
         rpc_incoming_finish(&call->incoming);
     }
+    worker->unary.open_count--;
     call_recycle(call);
     rpc_queue_unref(worker);
 }

@@ -27,37 +27,37 @@
 
 /* The number of completion events after which an iteration ends even though more events are ready.
  * A unary call has three events. */
-#define ITERATION_EVENTS_MAX    512
+#define ITERATION_EVENTS_MAX     512
 
 /* The number of responses after which the socket pairs are emptied. Each response is a separate
  * write, and a pair holds only a few hundred writes. */
-#define RESPONSES_PER_RELAY     64
+#define RESPONSES_PER_RELAY      64
 
 /* The number of consecutive polls without progress after which the worker assumes that another
  * thread is polling gRPC's sockets. */
-#define FRUITLESS_POLLS_MAX     4
+#define FRUITLESS_POLLS_MAX      4
 
 /* The first delay of the backoff if an event is expected, the first delay after any other work, and
  * the factor by which the delay grows. */
-#define RECHECK_SOON_US         ((uint64_t)50)
-#define RECHECK_US              (10 * NK_US_PER_MS)
-#define RECHECK_FACTOR          4
+#define RECHECK_SOON_US          ((uint64_t)50)
+#define RECHECK_US               (10 * NK_US_PER_MS)
+#define RECHECK_FACTOR           4
 
 /* The interval between checks of the serving status while health watches are open. */
-#define HEALTH_POLL_US          (100 * NK_US_PER_MS)
+#define HEALTH_POLL_US           (100 * NK_US_PER_MS)
 
 /* The interval between the periodic tasks. A worker that misses several of them is stuck. */
-#define HEARTBEAT_US            (500 * NK_US_PER_MS)
-#define STUCK_US                (4 * HEARTBEAT_US)
+#define HEARTBEAT_US             (500 * NK_US_PER_MS)
+#define STUCK_US                 (4 * HEARTBEAT_US)
 
 /* How long shutdown waits for partially received calls. The message normally follows the metadata
  * immediately, but gRPC reports nothing if the client dies in between. */
-#define PARTIAL_CALL_TIMEOUT_US (250 * NK_US_PER_MS)
+#define PARTIAL_CALL_TIMEOUT_US  (250 * NK_US_PER_MS)
 
-/* How long shutdown waits for watching clients to accept their final resume tokens, and then for
- * all clients to accept their remaining output. */
-#define FINAL_TOKEN_TIMEOUT_US  NK_US_PER_SEC
-#define FLUSH_TIMEOUT_US        (250 * NK_US_PER_MS)
+/* How long shutdown waits for clients to accept their last responses and resume tokens, and then
+ * for all clients to accept their remaining output. */
+#define LAST_RESPONSE_TIMEOUT_US NK_US_PER_SEC
+#define FLUSH_TIMEOUT_US         (250 * NK_US_PER_MS)
 
 static void attach_connection(void *ctx, int fd)
 {
@@ -179,12 +179,14 @@ static uint64_t advance_shutdown(struct rpc_worker *worker, uint64_t now_us)
         }
         break;
     case RPC_WORKER_DRAINING:
-        if (atomic_load(&frontend->closing) && worker->unary.unanswered_count == 0) {
-            enter_state(worker, RPC_WORKER_SENDING_FINAL_TOKENS, now_us + FINAL_TOKEN_TIMEOUT_US);
+        if (atomic_load(&frontend->closing)) {
+            enter_state(worker, RPC_WORKER_SENDING_LAST_RESPONSES,
+                        now_us + LAST_RESPONSE_TIMEOUT_US);
         }
         break;
-    case RPC_WORKER_SENDING_FINAL_TOKENS:
-        if (has_timed_out || atomic_load(&worker->draining_watch_call_count) == 0) {
+    case RPC_WORKER_SENDING_LAST_RESPONSES:
+        if (has_timed_out || (worker->unary.open_count == 0 &&
+                              atomic_load(&worker->draining_watch_call_count) == 0)) {
             grpc_server_cancel_all_calls(worker->server);
             enter_state(worker, RPC_WORKER_FLUSHING, now_us + FLUSH_TIMEOUT_US);
         }

@@ -262,6 +262,18 @@ class MisbehavingClients(harness.NodeTest):
         # The next test needs a running gateway.
         self.node.wait_ready()
 
+    def test_a_response_that_is_being_sent_survives_a_shutdown(self):
+        self.client.put(key=b"big", value=bytes(20000))
+        slow = self.leave_unread(None, "Get", {"key": b"big"}, 1)
+        harness.wait_for(self.response_bytes, "the response")
+        os.kill(self.gateway, signal.SIGTERM)
+        harness.wait_for(slow.received_goaway, "the shutdown to begin")
+        slow.send(b"".join(frame(WINDOW_UPDATE, 0, stream, struct.pack(">I", 2 << 20))
+                           for stream in (0, 1)))
+        self.assertEqual(slow.status(1), OK)
+        harness.wait_for(self.is_serving, "a new gateway")
+        self.node.wait_ready()
+
     def test_a_shutdown_does_not_wait_for_misbehaving_clients(self):
         """Shutdown completes regardless of open connections and partial requests."""
         connections = []
