@@ -262,13 +262,14 @@ static void serve_connections(struct rpc_worker *worker)
     size_t event_count = handle_completions(worker);
     worker->has_backlog = event_count == ITERATION_EVENTS_MAX;
 
-    /* Another thread is at work if input is still unread, if a request has not become a call, or if
+    /* Another thread is at work if input is still unread, if a message has caused no event, or if
      * output has appeared that this worker has not caused. */
     bool has_unread = relay_unread_count(worker->relay) > 0;
     bool has_output = progress->output_count > before.output_count;
     bool expects_event =
         (has_unread && socket_count > 0) ||
         progress->request_count - before.request_count > worker->arrived_count - arrived_before ||
+        progress->message_read_count - before.message_read_count > event_count ||
         (has_output && !is_woken && !worker->expects_output);
     worker->expects_output = event_count > 0 || progress->input_count > before.input_count;
     bool is_active = is_woken || has_unread || socket_count + event_count > 0;

@@ -261,6 +261,7 @@ void frames_received(struct frames *frames, struct nk_bytes bytes, uint64_t now_
         struct nk_bytes payload = read_payload(reader, &bytes);
         if (is_forwarded(frames)) {
             nk_buf_append(out, payload);
+            frames->data_bytes += frames->has_frames && frame->type == DATA ? payload.size : 0;
             if (reader->payload_bytes == 0 && carries_headers(frame) &&
                 (frame->flags & END_HEADERS) != 0) {
                 write_id_frame(out, frame->stream, frames->id);

@@ -72,6 +72,9 @@ struct frames {
     uint64_t complete_count;
     uint64_t canceled_count;
 
+    /* The total size of the DATA payloads that have arrived. */
+    uint64_t data_bytes;
+
     /* Whether the client has sent its preface and the header of a frame. */
     bool has_frames;
 

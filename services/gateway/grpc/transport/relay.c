@@ -430,6 +430,7 @@ static void forward_input(struct connection *connection, struct nk_bytes bytes)
         .canceled = frames->canceled_count - before.canceled_count,
     };
     relay->progress.input_count++;
+    relay->progress.message_read_count += frames->data_bytes > before.data_bytes;
     relay->progress.stream_count += read.opened;
     relay->progress.request_count += read.complete;
     read_scheduler_record_read(&relay->scheduler, &connection->scheduler, read,

@@ -53,6 +53,9 @@ struct relay_progress {
     uint64_t stream_count;
     uint64_t request_count;
 
+    /* The number of reads that have contained a part of a message. */
+    uint64_t message_read_count;
+
     /* The numbers of times that data has been passed to the server and taken from it. */
     uint64_t input_count;
     uint64_t output_count;
