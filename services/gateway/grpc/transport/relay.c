@@ -35,6 +35,11 @@
 /* The time from accepting a connection until the first HTTP/2 frame, including a TLS handshake. */
 #define HANDSHAKE_TIMEOUT_US (10 * NK_US_PER_SEC)
 
+/* A step of a TLS handshake can take milliseconds, so each tick starts steps only for this long,
+ * and at most this many. */
+#define HANDSHAKE_BUDGET_US  NK_US_PER_MS
+#define HANDSHAKE_STEPS_MAX  16
+
 /* The kernel closes a connection whose data stays unacknowledged for this long. */
 #define UNACKNOWLEDGED_MS    20000
 
@@ -62,10 +67,12 @@ struct connection {
     struct frames frames;
     struct read_scheduler_connection scheduler;
 
-    /* The nodes in relay.added, in relay.open or relay.closed, and in relay.unread. */
+    /* The nodes in relay.added, in relay.open or relay.closed, in relay.unread and in
+     * relay.handshakes. */
     struct nk_mpsc_node added_node;
     struct nk_list link;
     struct nk_list unread_link;
+    struct nk_list handshake_link;
 
     /* Whether the server has been given a socket, which it may since have closed. */
     bool is_attached;
@@ -98,6 +105,9 @@ struct relay {
     /* The connections whose input the server may not have read yet, oldest first. */
     struct nk_list unread;
     size_t unread_count;
+
+    /* The connections whose TLS handshakes have input, oldest first. */
+    struct nk_list handshakes;
     struct read_scheduler scheduler;
     struct relay_progress progress;
     bool is_input_suspended;
@@ -247,9 +257,10 @@ static void request_events(struct connection *connection)
     struct peer_socket *client = &connection->client;
     struct peer_socket *server = &connection->server;
     if (is_open(client)) {
-        poller_modify(poller, &client->base,
-                      (wants_input(connection) ? EPOLLIN : EPOLLRDHUP) |
-                          (is_blocked(client) ? EPOLLOUT : 0u));
+        uint32_t input_events = nk_list_linked(&connection->handshake_link) ? 0u
+                                : wants_input(connection)                   ? EPOLLIN
+                                                                            : EPOLLRDHUP;
+        poller_modify(poller, &client->base, input_events | (is_blocked(client) ? EPOLLOUT : 0u));
     }
     if (is_open(server)) {
         poller_modify(poller, &server->base,
@@ -265,6 +276,7 @@ static void close_client(struct connection *connection)
     }
     connection_table_remove(relay->options.table, &connection->entry);
     read_scheduler_remove(&relay->scheduler, &connection->scheduler);
+    nk_list_remove(&connection->handshake_link);
     close_socket(&connection->client);
     nk_tls_stream_free(&connection->tls);
     if (is_open(&connection->server)) {
@@ -441,7 +453,7 @@ static void read_client(struct connection *connection)
 {
     struct relay *relay = connection->relay;
     size_t bytes_max = read_scheduler_read_limit(&relay->scheduler, &connection->scheduler);
-    if (bytes_max == 0 || relay->is_input_suspended || !wants_input(connection)) {
+    if (bytes_max == 0 || !wants_input(connection)) {
         return;
     }
     struct nk_bytes bytes;
@@ -473,12 +485,11 @@ static void handle_client_events(struct poller_socket *socket, uint32_t events)
     if ((events & EPOLLOUT) != 0 && send_unsent(&connection->client) > 0) {
         connection->progress_us = now_us(connection->relay);
     }
-    if ((events & EPOLLIN) != 0 && !connection->is_attached) {
-        /* A client that aborts its handshake usually sends the reason before it disconnects. */
-        read_client(connection);
-    } else if ((events & (EPOLLHUP | EPOLLERR | EPOLLRDHUP)) != 0) {
+    if ((events & (EPOLLHUP | EPOLLERR | EPOLLRDHUP)) != 0) {
         close_client(connection);
-    } else if ((events & EPOLLIN) != 0) {
+    } else if ((events & EPOLLIN) != 0 && connection->tls != NULL && !connection->is_attached) {
+        nk_list_append(&connection->relay->handshakes, &connection->handshake_link);
+    } else if ((events & EPOLLIN) != 0 && !connection->relay->is_input_suspended) {
         read_client(connection);
     }
     update_connection(connection);
@@ -516,6 +527,7 @@ struct relay *relay_new(const struct relay_options *options)
     nk_list_init(&relay->open);
     nk_list_init(&relay->closed);
     nk_list_init(&relay->unread);
+    nk_list_init(&relay->handshakes);
     nk_map_init(&relay->by_id);
     read_scheduler_init(&relay->scheduler, apply_read_scheduler_mode, options->metrics,
                         random_u64());
@@ -563,6 +575,7 @@ static void start_connection(struct relay *relay, struct connection *connection)
     read_scheduler_connection_init(&connection->scheduler);
     nk_list_init(&connection->link);
     nk_list_init(&connection->unread_link);
+    nk_list_init(&connection->handshake_link);
     nk_list_append(&relay->open, &connection->link);
     int fd = connection->client.base.fd;
     set_socket_option(fd, IPPROTO_TCP, TCP_NODELAY, 1);
@@ -614,9 +627,29 @@ void relay_free(struct relay *relay)
     nk_free(relay);
 }
 
+/* Continues the oldest handshakes, and returns whether there were any. */
+static bool continue_handshakes(struct relay *relay, uint64_t deadline_us)
+{
+    int count = 0;
+    while (!nk_list_empty(&relay->handshakes) && count < HANDSHAKE_STEPS_MAX &&
+           (count == 0 || now_us(relay) < deadline_us)) {
+        struct connection *connection =
+            NK_LIST_FIRST(struct connection, &relay->handshakes, handshake_link);
+        nk_list_remove(&connection->handshake_link);
+        read_client(connection);
+        update_connection(connection);
+        count++;
+    }
+    return count > 0;
+}
+
 uint64_t relay_tick(struct relay *relay, uint64_t now)
 {
     start_added_connections(relay);
+    if (continue_handshakes(relay, now + HANDSHAKE_BUDGET_US)) {
+        /* More handshakes may be waiting, and the last step may have produced input. */
+        poller_wake(relay->options.poller);
+    }
     free_connections(relay, &relay->closed);
     return read_scheduler_tick(&relay->scheduler, now);
 }

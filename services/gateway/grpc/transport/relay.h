@@ -73,9 +73,9 @@ NK_MUST_CHECK enum nk_err relay_add(struct relay *relay, int fd, const struct nk
 /* Returns the number of connections. Thread-safe. */
 size_t relay_connection_count(const struct relay *relay);
 
-/* Starts new connections, frees closed connections and resumes those whose turn has come. Call it
- * once per iteration, outside of poller_dispatch. Returns the time by which it must be called
- * again, or UINT64_MAX. */
+/* Starts new connections, continues a few TLS handshakes, frees closed connections and resumes
+ * those whose turn has come. Call it once per iteration, outside of poller_dispatch. Returns the
+ * time by which it must be called again, or UINT64_MAX. */
 uint64_t relay_tick(struct relay *relay, uint64_t now_us);
 
 /* Closes the connections whose handshake or output has timed out. Call it about twice a second. */

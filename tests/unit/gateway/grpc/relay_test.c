@@ -122,6 +122,22 @@ Test(relay, a_handshake_times_out_after_ten_seconds)
     cr_expect_eq(relay_connection_count(rig.relay), 0);
 }
 
+Test(relay, handshakes_do_not_delay_established_connections)
+{
+    struct rig_connection other;
+    connect_client(true);
+    receive_all(&connection.server);
+    rig_connect(&rig, &other, 2, false);
+    (void)rig_send(&other.client, FRAME("this is not a ClientHello"));
+    (void)rig_send(&connection.client, FRAME(HEADERS));
+    cr_expect_eq(poller_dispatch(&rig.poller), 2);
+    cr_expect_gt(rig_receive(&connection.server), 0);
+    cr_expect_eq(nk_gauge_get(&rig.table.count), 2);
+    (void)relay_tick(rig.relay, rig.now_us);
+    cr_expect_eq(nk_gauge_get(&rig.table.count), 1);
+    rig_disconnect(&other);
+}
+
 Test(relay, a_large_control_frame_never_reaches_the_server)
 {
     connect_client(false);
