@@ -17,7 +17,7 @@
 #define HEADROOM_DIVISOR       5
 
 /* The gRPC connections of a gateway may use this fraction of the limit, which is a part of the
- * headroom. An idle connection needs 25 to 31 KB. */
+ * headroom. An idle connection needs 25 KiB, or 40 KiB with TLS. */
 #define CONNECTIONS_DIVISOR    8
 #define CONNECTION_BYTES       (32 * NK_KIB)
 #define CONNECTIONS_MAX        ((uint64_t)32768)

@@ -10,37 +10,41 @@
 #include "common/base/units.h"
 
 /* The maximum number of concurrent calls per connection. Clients queue additional calls. */
-#define CONNECTION_STREAMS_MAX  1024
+#define CONNECTION_STREAMS_MAX       1024
 
-#define METADATA_BYTES_MAX      (16 * (int)NK_KIB)
+#define METADATA_BYTES_MAX           (16 * (int)NK_KIB)
 
 /* Without an adaptive window, gRPC would accept only frames of up to 16 KiB. */
-#define FRAME_BYTES_MAX         (4 * (int)NK_MIB)
+#define FRAME_BYTES_MAX              (4 * (int)NK_MIB)
 
 /* An idle connection is pinged, and closed if the ping is not acknowledged in time. The timeout
  * allows for a busy client. Connections without calls are also pinged, because dead connections
  * would otherwise never be closed. */
-#define KEEPALIVE_TIME_MS       60000
-#define KEEPALIVE_TIMEOUT_MS    20000
+#define KEEPALIVE_TIME_MS            60000
+#define KEEPALIVE_TIMEOUT_MS         20000
 
 /* The time that calls have to finish after their connection reaches its maximum age. */
-#define CONNECTION_GRACE_MS     60000
+#define CONNECTION_GRACE_MS          60000
 
 /* Clients that send pings more often than this are disconnected. */
-#define CLIENT_PING_INTERVAL_MS 5000
+#define CLIENT_PING_INTERVAL_MS      5000
 
 /* Compression is disabled, because a small compressed message can expand to hundreds of MiB before
  * gRPC checks its size. */
-#define IDENTITY_ONLY           (1 << GRPC_COMPRESS_NONE)
+#define IDENTITY_ONLY                (1 << GRPC_COMPRESS_NONE)
 
 /* The upper bound of gRPC's memory quota, which covers open calls and incomplete requests. Above
  * the quota, gRPC resets streams, and clients receive RESOURCE_EXHAUSTED. */
-#define MEMORY_BYTES_MAX        (2 * NK_GATEWAY_INFLIGHT_BYTES_MAX)
+#define MEMORY_BYTES_MAX             (2 * NK_GATEWAY_INFLIGHT_BYTES_MAX)
+
+/* The average memory that the blocked buffers of the connections may hold. The total is a quarter
+ * of the memory limit, from which the number of connections is derived. */
+#define BLOCKED_BYTES_PER_CONNECTION ((size_t)(64 * NK_KIB))
 
 /* The number of calls to request from gRPC in advance for each method. Further calls wait
  * inside gRPC until they are requested. Higher values increase the CPU time per call. */
-#define PREFETCH_MANY           8
-#define PREFETCH_FEW            4
+#define PREFETCH_MANY                8
+#define PREFETCH_FEW                 4
 
 /* The key watches and the standard gRPC services. The unary methods of NoriKV come from the
  * operation table. */
@@ -223,7 +227,7 @@ enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options, const 
     connection_table_init(&frontend->connections,
                           nk_min_size(options->connections_max,
                                       options->descriptors_max / RELAY_CONNECTION_DESCRIPTORS),
-                          options->audit);
+                          options->connections_max * BLOCKED_BYTES_PER_CONNECTION, options->audit);
     call_limits_init(&frontend->calls, options->inflight_max);
     rpc_admission_init(&frontend->admission, options);
     register_metrics(frontend);

@@ -81,7 +81,8 @@ class Identities(unittest.TestCase):
         print(f"{CONNECTIONS} connections: {descriptors} descriptors; {initial_mib}, "
               f"{halfway_mib} and {final_mib} MiB at the start, halfway and at the end")
         if harness.LONG:
-            self.assertLessEqual(final_mib, halfway_mib + 4)
+            # The heaps of the workers keep the memory of the largest number of concurrent calls.
+            self.assertLessEqual(final_mib, min(halfway_mib + 2, initial_mib + 8))
 
         with self.keys.channel(self.node.rpc_address, self.keys.root, self.pairs["bob"]) as channel:
             written = {item.key.decode() for item in clients.StubClient(channel).scan().items}

@@ -25,11 +25,15 @@ struct connection_host {
     size_t cost_bytes;
 };
 
-void connection_table_init(struct connection_table *table, size_t count_max, struct nk_audit *audit)
+void connection_table_init(struct connection_table *table, size_t count_max,
+                           size_t blocked_bytes_max, struct nk_audit *audit)
 {
-    *table = (struct connection_table){
-        .count_max = count_max, .audit = audit, .lock = PTHREAD_MUTEX_INITIALIZER};
+    *table = (struct connection_table){.count_max = count_max,
+                                       .blocked_bytes_max = blocked_bytes_max,
+                                       .audit = audit,
+                                       .lock = PTHREAD_MUTEX_INITIALIZER};
     nk_list_init(&table->entries);
+    nk_list_init(&table->blocked);
     nk_host_table_init(&table->hosts, sizeof(struct connection_host));
 }
 
@@ -50,12 +54,19 @@ void connection_table_audit(const struct connection_table *table,
                                                     .reason = reason});
 }
 
-static void set_usage(struct connection_entry *entry, struct connection_usage usage)
+static void set_usage(struct connection_table *table, struct connection_entry *entry,
+                      struct connection_usage usage)
 {
     struct connection_host *host = entry->host;
     host->unused_count -= entry->usage.phase != CONNECTION_USED;
     host->unused_count += usage.phase != CONNECTION_USED;
     host->cost_bytes += usage.cost_bytes - entry->usage.cost_bytes;
+    table->blocked_bytes += usage.blocked_bytes - entry->usage.blocked_bytes;
+    if (usage.blocked_bytes == 0) {
+        nk_list_remove(&entry->blocked_link);
+    } else if (entry->usage.blocked_bytes == 0) {
+        nk_list_append(&table->blocked, &entry->blocked_link);
+    }
     entry->usage = usage;
 }
 
@@ -68,6 +79,7 @@ static void link_entry(struct connection_table *table, struct connection_entry *
     }
     nk_list_init(&entry->link);
     nk_list_init(&entry->host_link);
+    nk_list_init(&entry->blocked_link);
     nk_list_append(&table->entries, &entry->link);
     nk_list_append(&entry->host->entries, &entry->host_link);
     entry->usage = (struct connection_usage){.phase = CONNECTION_HANDSHAKE, .received_us = now_us};
@@ -77,7 +89,7 @@ static void link_entry(struct connection_table *table, struct connection_entry *
 
 static void unlink_entry(struct connection_table *table, struct connection_entry *entry)
 {
-    set_usage(entry, (struct connection_usage){.phase = CONNECTION_USED});
+    set_usage(table, entry, (struct connection_usage){.phase = CONNECTION_USED});
     nk_list_remove(&entry->link);
     nk_list_remove(&entry->host_link);
     nk_host_table_release(&table->hosts, &entry->peer);
@@ -180,11 +192,15 @@ void connection_table_update(struct connection_table *table, struct connection_e
 {
     (void)pthread_mutex_lock(&table->lock);
     if (entry->host != NULL) {
-        set_usage(entry, usage);
+        set_usage(table, entry, usage);
         if (entry->host->cost_bytes > HOST_COST_BYTES_MAX &&
             !nk_endpoint_is_localhost(&entry->peer)) {
             enforce_cost_limit(table, &entry->peer);
         }
+    }
+    while (table->blocked_bytes > table->blocked_bytes_max) {
+        evict_entry(table, NK_LIST_FIRST(struct connection_entry, &table->blocked, blocked_link),
+                    "too many clients are not reading their responses");
     }
     (void)pthread_mutex_unlock(&table->lock);
 }

@@ -8,8 +8,9 @@
  *   - 320 MiB of estimated memory. Above this limit, the host's most expensive connection is
  *     evicted.
  *
- * If the port is full, a new connection evicts an idle connection. Eviction removes a connection
- * from the table and shuts down its socket, so that its worker closes it.
+ * If the port is full, a new connection evicts an idle connection. If blocked connections hold too
+ * much memory in total, the one that has been blocked the longest is evicted. Eviction removes a
+ * connection from the table and shuts down its socket, so that its worker closes it.
  *
  * The functions are thread-safe, except for initialization and cleanup. */
 
@@ -30,7 +31,10 @@ enum connection_phase {
 
 struct connection_usage {
     enum connection_phase phase;
+
+    /* The estimated memory, and the part of it that is held by blocked socket buffers. */
     size_t cost_bytes;
+    size_t blocked_bytes;
 
     /* When the client last sent data, on the monotonic clock. */
     uint64_t received_us;
@@ -45,6 +49,7 @@ struct connection_entry {
     struct connection_host *host;
     struct nk_list link;
     struct nk_list host_link;
+    struct nk_list blocked_link;
     struct connection_usage usage;
 };
 
@@ -52,17 +57,22 @@ struct connection_table {
     /* The number of entries. The caller may read this field. */
     struct nk_gauge count;
     size_t count_max;
+    size_t blocked_bytes_max;
     struct nk_audit *audit;
 
     /* Protects the remaining fields and the private fields of the entries. */
     pthread_mutex_t lock;
     struct nk_list entries;
     struct nk_host_table hosts;
+
+    /* The entries that have blocked buffers, in the order in which they became blocked. */
+    struct nk_list blocked;
+    size_t blocked_bytes;
 };
 
 /* `audit` is borrowed until connection_table_deinit, which requires an empty table. */
 void connection_table_init(struct connection_table *table, size_t count_max,
-                           struct nk_audit *audit);
+                           size_t blocked_bytes_max, struct nk_audit *audit);
 void connection_table_deinit(struct connection_table *table);
 
 /* Adds an entry whose `fd` and `peer` are set. Returns NK_DENIED if its host is over a limit, or
@@ -70,7 +80,7 @@ void connection_table_deinit(struct connection_table *table);
 NK_MUST_CHECK enum nk_err connection_table_add(struct connection_table *table,
                                                struct connection_entry *entry, uint64_t now_us);
 
-/* Replaces the usage of an entry, which may evict any entry of the same host. */
+/* Replaces the usage of an entry, which may evict any entry. */
 void connection_table_update(struct connection_table *table, struct connection_entry *entry,
                              struct connection_usage usage);
 

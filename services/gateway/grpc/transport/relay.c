@@ -233,12 +233,13 @@ static void report_usage(struct connection *connection)
         frames_drained(frames);
     }
     size_t credit_bytes = nk_min_size(frames->cost_bytes, (size_t)connection->credit_bytes);
+    size_t buffer_bytes = blocked_bytes(&connection->client) + blocked_bytes(&connection->server);
     struct connection_usage usage = {
         .phase = !frames->has_frames         ? CONNECTION_HANDSHAKE
                  : frames->stream_count == 0 ? CONNECTION_WITHOUT_CALLS
                                              : CONNECTION_USED,
-        .cost_bytes = frames->cost_bytes - credit_bytes + blocked_bytes(&connection->client) +
-                      blocked_bytes(&connection->server),
+        .cost_bytes = frames->cost_bytes - credit_bytes + buffer_bytes,
+        .blocked_bytes = buffer_bytes,
         .received_us = connection->received_us,
     };
     connection_table_update(connection->relay->options.table, &connection->entry, usage);

@@ -1,4 +1,5 @@
-/* Tests which connections are rejected and evicted. The table of the rig holds 16 connections. */
+/* Tests which connections are rejected and evicted. The table of the rig holds 16 connections
+ * and 8 MiB of blocked buffers. */
 
 #include <criterion/criterion.h>
 
@@ -31,7 +32,7 @@ static enum nk_err add(size_t index, uint8_t host, uint64_t now_us)
 static void use(size_t index, enum connection_phase phase, size_t cost_mib, uint64_t now_us)
 {
     connection_table_update(&rig.table, &entries[index],
-                            (struct connection_usage){phase, cost_mib * NK_MIB, now_us});
+                            (struct connection_usage){phase, cost_mib * NK_MIB, 0, now_us});
 }
 
 static bool is_evicted(size_t index)
@@ -73,4 +74,23 @@ Test(connection_table, a_host_over_its_memory_loses_its_most_expensive_connectio
     cr_expect_not(is_evicted(0));
     use(1, CONNECTION_USED, 21, 0);
     cr_expect(is_evicted(0) && !is_evicted(1) && !is_evicted(2));
+}
+
+static void block(size_t index, size_t mib)
+{
+    connection_table_update(&rig.table, &entries[index],
+                            (struct connection_usage){.blocked_bytes = mib * NK_MIB});
+}
+
+Test(connection_table, blocked_buffers_of_all_hosts_evict_the_connection_blocked_the_longest)
+{
+    for (size_t i = 0; i < 3; i++) {
+        cr_assert_eq(add(i, (uint8_t)i, 0), NK_OK);
+        block(i, 2);
+    }
+    block(0, 0);
+    block(0, 4);
+    cr_expect_not(is_evicted(1));
+    block(2, 3);
+    cr_expect(!is_evicted(0) && is_evicted(1) && !is_evicted(2));
 }

@@ -89,7 +89,7 @@ void rig_open(struct rig *rig, bool has_tls)
     }
     enum nk_err err = poller_init(&rig->poller);
     NK_ASSERT(err == NK_OK);
-    connection_table_init(&rig->table, 16, rig->audit);
+    connection_table_init(&rig->table, 16, 8 * NK_MIB, rig->audit);
     rig->relay = relay_new(&(struct relay_options){&rig->poller, &rig->table, &rig->metrics, clock,
                                                    rig->tls, record_attached_socket, rig});
 }
