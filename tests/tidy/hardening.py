@@ -33,7 +33,8 @@ def check(tree):
 
 @functools.cache
 def _functions(file, *options):
-    listing = subprocess.check_output(["nm", "--defined-only", "--no-sort", *options, file], text=True)
+    listing = subprocess.check_output(["nm", "--defined-only", "--no-sort", *options, file],
+                                      text=True)
     return frozenset(re.findall(r"(?m)^\w+ [TWi] ([^@\s]+)", listing))
 
 

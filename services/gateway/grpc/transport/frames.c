@@ -1,6 +1,7 @@
 #include "services/gateway/grpc/transport/frames.h"
 
-#define PREFACE_BYTES ((size_t)24)
+#define PREFACE       "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+#define PREFACE_BYTES (sizeof PREFACE - 1)
 #define ID_LETTERS    16
 
 #define END_STREAM    1
@@ -259,6 +260,11 @@ void frames_received(struct frames *frames, struct nk_bytes bytes, uint64_t now_
             begin_received_frame(frames, now_us, out);
         }
         struct nk_bytes payload = read_payload(reader, &bytes);
+        if (!frames->has_frames &&
+            memcmp(payload.data, &PREFACE[PREFACE_BYTES - reader->payload_bytes - payload.size],
+                   payload.size) != 0) {
+            frames->violation = "the client did not start an HTTP/2 connection";
+        }
         if (is_forwarded(frames)) {
             nk_buf_append(out, payload);
             frames->data_bytes += frames->has_frames && frame->type == DATA ? payload.size : 0;

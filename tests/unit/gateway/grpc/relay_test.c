@@ -138,6 +138,16 @@ Test(relay, handshakes_do_not_delay_established_connections)
     rig_disconnect(&other);
 }
 
+Test(relay, another_protocol_never_reaches_the_server)
+{
+    rig_open(&rig, false);
+    rig_connect(&rig, &connection, 1, false);
+    (void)rig_send(&connection.client, FRAME("GET / HTTP/1.1\r\n"));
+    receive_all(&connection.client);
+    cr_expect(connection.client.has_eof);
+    cr_expect_lt(rig.attached_fd, 0);
+}
+
 Test(relay, a_large_control_frame_never_reaches_the_server)
 {
     connect_client(false);
