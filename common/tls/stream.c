@@ -94,6 +94,19 @@ static bool is_starved(const struct nk_tls_stream *stream, ssize_t result)
     return result == GNUTLS_E_AGAIN && stream->input.size == 0;
 }
 
+static const char *describe_handshake_error(int error)
+{
+    switch (error) {
+    case GNUTLS_E_UNEXPECTED_PACKET_LENGTH:
+    case GNUTLS_E_UNEXPECTED_PACKET:
+        return "the client did not start a TLS handshake";
+    case GNUTLS_E_RECEIVED_DISALLOWED_NAME:
+        return "the client's server name is an IPv6 address or an invalid host name";
+    default:
+        return gnutls_strerror(error);
+    }
+}
+
 /* Continues the handshake. Returns the reason why it has failed, or NULL. */
 static const char *continue_handshake(struct nk_tls_stream *stream)
 {
@@ -110,9 +123,7 @@ static const char *continue_handshake(struct nk_tls_stream *stream)
     }
     if (result != 0) {
         (void)gnutls_alert_send_appropriate(stream->session, result);
-        return result == GNUTLS_E_UNEXPECTED_PACKET_LENGTH || result == GNUTLS_E_UNEXPECTED_PACKET
-                   ? "the client did not start a TLS handshake"
-                   : gnutls_strerror(result);
+        return describe_handshake_error(result);
     }
 
     /* The certificate is verified after the handshake, so that a resumed session is checked too. */

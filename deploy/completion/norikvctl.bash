@@ -11,7 +11,7 @@ _norikvctl_candidates() {
         fi
         case $word in
         :) pending=$word ;;
-        --addr|--backup|--batch|--by|--ca-file|--callers|--cert-file|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--lifetime|--limit|--lost|--metrics-token-file|--only-nodes|--output|--overlap|--prefix|--rate|--read|--secret-file|--set-ttl|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value-bytes|--wait|--warmup|--write) pending=$word ;;
+        --addr|--backup|--batch|--by|--ca-file|--callers|--cert-file|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--lifetime|--limit|--lost|--metrics-token-file|--only-nodes|--output|--overlap|--prefix|--rate|--read|--secret-file|--server-name|--set-ttl|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value-bytes|--wait|--warmup|--write) pending=$word ;;
         -*) ;;
         *)
             if [ -z "$command" ]; then
@@ -33,43 +33,43 @@ _norikvctl_candidates() {
         [[ $pending != *-file && $pending != --output ]]
     elif [[ $current == -* ]]; then
         case $command in
-        '') candidates='--addr --timeout --json --ca-file --tls --cert-file --key-file --token-file --secret-file --help --version' ;;
-        'put') candidates='--addr --ca-file --cert-file --help --if-version --json --key-base64 --key-file --secret-file --timeout --tls --token-file --ttl' ;;
-        'get') candidates='--addr --ca-file --cert-file --consistency --help --json --key-base64 --key-file --secret-file --timeout --tls --token-file' ;;
-        'delete') candidates='--addr --all --ca-file --cert-file --dry-run --help --if-version --json --key-base64 --key-file --prefix --secret-file --timeout --tls --token-file --yes' ;;
-        'incr') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --secret-file --timeout --tls --token-file --ttl' ;;
-        'txn') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
-        'scan') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --keys-only --limit --prefix --reverse --secret-file --start --timeout --tls --token-file' ;;
-        'count') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --prefix --secret-file --start --timeout --tls --token-file' ;;
-        'export') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --prefix --secret-file --start --timeout --tls --token-file' ;;
-        'import') candidates='--addr --ca-file --cert-file --dry-run --help --json --key-file --secret-file --timeout --tls --token-file' ;;
-        'watch') candidates='--addr --ca-file --cert-file --help --initial-state --json --key-base64 --key-file --keys-only --prefix --secret-file --timeout --tls --token-file' ;;
-        'lock') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --no-wait --secret-file --timeout --tls --token-file --ttl --wait' ;;
-        'status') candidates='--addr --ca-file --cert-file --help --http --json --key-file --secret-file --timeout --tls --token-file --watch' ;;
-        'nodes') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file --watch' ;;
-        'shards') candidates='--addr --by --ca-file --cert-file --help --json --key-file --secret-file --sort --timeout --tls --token-file --watch' ;;
-        'ok-to-stop') candidates='--addr --ca-file --cert-file --help --json --key-file --retry-errors --secret-file --self --timeout --tls --token-file --wait' ;;
-        'transfer') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --timeout --tls --to --token-file' ;;
-        'move') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
-        'placement') candidates='--addr --all --ca-file --cert-file --for --help --json --key-file --no-wait --only-nodes --secret-file --timeout --tls --token-file --wait --yes' ;;
-        'idempotency') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --set-ttl --timeout --tls --token-file' ;;
-        'recover') candidates='--addr --ca-file --cert-file --confirm --discard-corrupt --help --json --key-file --lost --secret-file --timeout --tls --token-file' ;;
-        'accept') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --shards --timeout --tls --token-file --yes' ;;
-        'decommission') candidates='--addr --ca-file --cancel --cert-file --help --json --key-file --no-wait --secret-file --timeout --tls --token-file' ;;
-        'remove') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
-        'flush') candidates='--addr --all --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
-        'compact') candidates='--addr --all --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
-        'snapshot') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
-        'backup') candidates='--addr --allow-unauthenticated --ca-file --cert-file --help --json --key-file --no-wait --secret-file --shards --timeout --tls --token-file' ;;
-        'backup schedule') candidates='--addr --ca-file --cert-file --help --json --keep-daily --keep-last --keep-weekly --key-file --secret-file --timeout --tls --token-file --verify' ;;
-        'restore') candidates='--addr --allow-unauthenticated --ca-file --cert-file --end --help --json --keep-existing --key-file --no-wait --prefix --replace --restore-users --secret-file --shards --skip-corrupt --start --timeout --tls --to-prefix --token-file --yes' ;;
-        'operations') candidates='--addr --ca-file --cancel --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
-        'user') candidates='--addr --admin --backup --ca-file --cert-file --certificate --help --json --key-file --lifetime --no-expiry --operator --overlap --read --secret-file --timeout --tls --token-file --write' ;;
-        'bench') candidates='--addr --batch --ca-file --callers --cert-file --connections --duration --help --interval --json --key-file --keys --prefix --rate --secret-file --timeout --tls --token-file --value-bytes --warmup' ;;
-        'debug-bundle') candidates='--addr --ca-file --cert-file --help --json --key-file --metrics-token-file --output --secret-file --timeout --tls --token-file' ;;
+        '') candidates='--addr --timeout --json --ca-file --tls --cert-file --key-file --server-name --token-file --secret-file --help --version' ;;
+        'put') candidates='--addr --ca-file --cert-file --help --if-version --json --key-base64 --key-file --secret-file --server-name --timeout --tls --token-file --ttl' ;;
+        'get') candidates='--addr --ca-file --cert-file --consistency --help --json --key-base64 --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'delete') candidates='--addr --all --ca-file --cert-file --dry-run --help --if-version --json --key-base64 --key-file --prefix --secret-file --server-name --timeout --tls --token-file --yes' ;;
+        'incr') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --secret-file --server-name --timeout --tls --token-file --ttl' ;;
+        'txn') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'scan') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --keys-only --limit --prefix --reverse --secret-file --server-name --start --timeout --tls --token-file' ;;
+        'count') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
+        'export') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
+        'import') candidates='--addr --ca-file --cert-file --dry-run --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'watch') candidates='--addr --ca-file --cert-file --help --initial-state --json --key-base64 --key-file --keys-only --prefix --secret-file --server-name --timeout --tls --token-file' ;;
+        'lock') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --no-wait --secret-file --server-name --timeout --tls --token-file --ttl --wait' ;;
+        'status') candidates='--addr --ca-file --cert-file --help --http --json --key-file --secret-file --server-name --timeout --tls --token-file --watch' ;;
+        'nodes') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file --watch' ;;
+        'shards') candidates='--addr --by --ca-file --cert-file --help --json --key-file --secret-file --server-name --sort --timeout --tls --token-file --watch' ;;
+        'ok-to-stop') candidates='--addr --ca-file --cert-file --help --json --key-file --retry-errors --secret-file --self --server-name --timeout --tls --token-file --wait' ;;
+        'transfer') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --server-name --timeout --tls --to --token-file' ;;
+        'move') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'placement') candidates='--addr --all --ca-file --cert-file --for --help --json --key-file --no-wait --only-nodes --secret-file --server-name --timeout --tls --token-file --wait --yes' ;;
+        'idempotency') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --set-ttl --timeout --tls --token-file' ;;
+        'recover') candidates='--addr --ca-file --cert-file --confirm --discard-corrupt --help --json --key-file --lost --secret-file --server-name --timeout --tls --token-file' ;;
+        'accept') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --server-name --shards --timeout --tls --token-file --yes' ;;
+        'decommission') candidates='--addr --ca-file --cancel --cert-file --help --json --key-file --no-wait --secret-file --server-name --timeout --tls --token-file' ;;
+        'remove') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'flush') candidates='--addr --all --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'compact') candidates='--addr --all --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'snapshot') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'backup') candidates='--addr --allow-unauthenticated --ca-file --cert-file --help --json --key-file --no-wait --secret-file --server-name --shards --timeout --tls --token-file' ;;
+        'backup schedule') candidates='--addr --ca-file --cert-file --help --json --keep-daily --keep-last --keep-weekly --key-file --secret-file --server-name --timeout --tls --token-file --verify' ;;
+        'restore') candidates='--addr --allow-unauthenticated --ca-file --cert-file --end --help --json --keep-existing --key-file --no-wait --prefix --replace --restore-users --secret-file --server-name --shards --skip-corrupt --start --timeout --tls --to-prefix --token-file --yes' ;;
+        'operations') candidates='--addr --ca-file --cancel --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'user') candidates='--addr --admin --backup --ca-file --cert-file --certificate --help --json --key-file --lifetime --no-expiry --operator --overlap --read --secret-file --server-name --timeout --tls --token-file --write' ;;
+        'bench') candidates='--addr --batch --ca-file --callers --cert-file --connections --duration --help --interval --json --key-file --keys --prefix --rate --secret-file --server-name --timeout --tls --token-file --value-bytes --warmup' ;;
+        'debug-bundle') candidates='--addr --ca-file --cert-file --help --json --key-file --metrics-token-file --output --secret-file --server-name --timeout --tls --token-file' ;;
         'inspect') candidates='--check --entries --full-keys --help --values' ;;
         'version') candidates='--help --json' ;;
-        'del') candidates='--addr --all --ca-file --cert-file --dry-run --help --if-version --json --key-base64 --key-file --prefix --secret-file --timeout --tls --token-file --yes' ;;
+        'del') candidates='--addr --all --ca-file --cert-file --dry-run --help --if-version --json --key-base64 --key-file --prefix --secret-file --server-name --timeout --tls --token-file --yes' ;;
         esac
     elif [ -z "$has_arguments" ]; then
         case $command in

@@ -18,6 +18,7 @@ void credentials_from_environment(struct credential_files *out_files)
         .ca = nonempty_env("NORIKVCTL_CA_FILE"),
         .cert = nonempty_env("NORIKVCTL_CERT_FILE"),
         .key = nonempty_env("NORIKVCTL_KEY_FILE"),
+        .server_name = nonempty_env("NORIKVCTL_SERVER_NAME"),
         .token = nonempty_env("NORIKVCTL_TOKEN_FILE"),
     };
 }
@@ -54,7 +55,9 @@ static bool read_token(const struct credential_files *files, char out_token[NK_T
 bool credentials_read(const struct credential_files *files, struct credentials *out,
                       struct nk_text *reason)
 {
-    *out = (struct credentials){.tls = files->tls || files->ca != NULL || files->cert != NULL};
+    *out = (struct credentials){.tls = files->tls || files->ca != NULL || files->cert != NULL ||
+                                       files->server_name != NULL,
+                                .server_name = files->server_name};
     if ((files->cert == NULL) != (files->key == NULL)) {
         nk_text_add(reason, "--cert-file and --key-file must be used together");
         return false;

@@ -17,12 +17,19 @@ struct credential_files {
     /* The cluster secret takes precedence over `token`. */
     const char *secret;
 
+    /* The name that the gRPC port's certificate must contain, or NULL for the host of its
+     * address. */
+    const char *server_name;
+
     /* Enables TLS. Without `ca`, the system's trusted certificates are used. */
     bool tls;
 };
 
 struct credentials {
     bool tls;
+
+    /* Borrowed from struct credential_files. */
+    const char *server_name;
 
     /* Each buffer holds NUL-terminated PEM data, or is empty. */
     struct nk_buf ca;

@@ -103,6 +103,8 @@ static const char help_after_commands[] =
     "  --tls                use TLS with the system's CA certificates\n"
     "  --cert-file FILE     authenticate with this client certificate (NORIKVCTL_CERT_FILE)\n"
     "  --key-file FILE      private key of the client certificate (NORIKVCTL_KEY_FILE)\n"
+    "  --server-name NAME   use TLS, and expect NAME instead of the host of --addr in the\n"
+    "                       certificate of the gRPC port (NORIKVCTL_SERVER_NAME)\n"
     "  --token-file FILE    authenticate with this token (NORIKVCTL_TOKEN_FILE)\n"
     "  --secret-file FILE   authenticate as an administrator with the cluster secret\n"
     "  --help               show the help\n"

@@ -77,6 +77,7 @@ struct ctl_common {
         {"--ca-file", CTL_OPTION_TEXT, &(common)->files.ca},                                       \
         {"--cert-file", CTL_OPTION_TEXT, &(common)->files.cert},                                   \
         {"--key-file", CTL_OPTION_TEXT, &(common)->files.key},                                     \
+        {"--server-name", CTL_OPTION_TEXT, &(common)->files.server_name},                          \
         {"--token-file", CTL_OPTION_TEXT, &(common)->files.token},                                 \
         {"--secret-file", CTL_OPTION_TEXT, &(common)->files.secret},                               \
         {"--tls", CTL_OPTION_FLAG, &(common)->files.tls},                                          \

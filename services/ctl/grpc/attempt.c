@@ -79,11 +79,17 @@ grpc_channel *attempt_open_channel(const char *address, const struct credentials
     /* Ignore HTTP proxies from the environment, which are intended for web traffic. */
     static char http_proxy[] = GRPC_ARG_ENABLE_HTTP_PROXY;
     static char local_pool[] = GRPC_ARG_USE_LOCAL_SUBCHANNEL_POOL;
+    static char name_override[] = GRPC_SSL_TARGET_NAME_OVERRIDE_ARG;
     grpc_arg args[] = {
         {.type = GRPC_ARG_INTEGER, .key = http_proxy, .value.integer = 0},
         {.type = GRPC_ARG_INTEGER, .key = local_pool, .value.integer = 1},
+        /* The cast is safe, because gRPC copies the string. */
+        {.type = GRPC_ARG_STRING,
+         .key = name_override,
+         .value.string = (char *)(uintptr_t)credentials->server_name},
     };
-    grpc_channel_args all = {.num_args = NK_COUNT_OF(args), .args = args};
+    grpc_channel_args all = {.num_args = NK_COUNT_OF(args) - (credentials->server_name == NULL),
+                             .args = args};
     grpc_ssl_pem_key_cert_pair pair = {(const char *)credentials->key.data,
                                        (const char *)credentials->cert.data};
     grpc_channel_credentials *security =
@@ -289,6 +295,10 @@ static bool details_contain(const struct attempt *attempt, const char *text)
 
 static const char *connection_hint(const struct client *client, const struct attempt *attempt)
 {
+    if (details_contain(attempt, "ILLEGAL_PARAMETER") ||
+        details_contain(attempt, "illegal parameter")) {
+        return " (with TLS, an IPv6 address or a name with an underscore requires --server-name)";
+    }
     if (details_contain(attempt, "Ssl handshake failed")) {
         return " (check that the node uses TLS and that --ca-file contains its CA certificate)";
     }

@@ -108,9 +108,12 @@ class Certificates(unittest.TestCase):
         self.assertTrue(responds_to_ping(first))
         session = first.session
         harness.wait_for(lambda: time.time() > end + 1, "the certificate to expire")
-        resumed = connect(session)
-        self.assertTrue(resumed.session_reused)
-        self.expect_counted(lambda: responds_to_ping(resumed), False)
+
+        def resume():
+            resumed = connect(session)
+            self.assertTrue(resumed.session_reused)
+            return responds_to_ping(resumed)
+        self.expect_counted(resume, False)
         self.expect_counted(lambda: responds_to_ping(first, b""), False)
 
     def test_typescript(self):
@@ -200,6 +203,17 @@ class Server(unittest.TestCase):
         ctl = subprocess.run((harness.CTL, "get", "a", "--timeout", "2s", "--addr",
                               self.node.rpc_address), capture_output=True, text=True, check=False)
         self.assertIn("if the node uses TLS, specify --ca-file", ctl.stderr)
+
+    def test_an_ipv6_address_needs_a_server_name(self):
+        node = harness.WildcardNode(harness.make_directory("ipv6"), "--total-shards", "4",
+                                    *self.keys.secure_flags)
+        self.addCleanup(node.kill)
+        port = node.start().rpc_address.rsplit(":", 1)[1]
+        words = ("put", "a", "1", "--addr", f"[::1]:{port}", "--ca-file", self.keys.ca,
+                 "--token-file", self.keys.root_file)
+        self.assertEqual(harness.ctl("", *words, "--server-name", "norikv").stdout, "OK\n")
+        for flags, hint in (((), "requires --server-name"), (("--server-name", "x"), "Peer name")):
+            self.assertIn(hint, harness.ctl("", *words, *flags, "--timeout", "2s").stderr)
 
     def test_rejects_plaintext_and_old_tls_versions(self):
         for address in (self.node.rpc_address, self.node.http_address()):
