@@ -574,15 +574,8 @@ static enum nk_err list_backup_users(struct request *request)
     if (err == NK_OK) {
         uint8_t digest[ARCHIVE_HASH_BYTES];
         archive_manifest_hash_users(manifest, digest);
-        Norikv__V1__ListUsersResponse list = NORIKV__V1__LIST_USERS_RESPONSE__INIT;
-        list.users_digest = (ProtobufCBinaryData){sizeof digest, digest};
-        list.users = manifest->users;
-        for (size_t i = 0; i < manifest->n_users; i++) {
-            if (users_prepare_review(manifest->users[i])) {
-                list.users[list.n_users++] = manifest->users[i];
-            }
-        }
-        err = respond(request, &list.base);
+        users_list_for_review(request->admin, manifest->users, manifest->n_users,
+                              (ProtobufCBinaryData){sizeof digest, digest}, &request->response);
     }
     nk_arena_deinit(&arena);
     return err == NK_UNAUTHENTICATED ? NK_CONFLICT : err;

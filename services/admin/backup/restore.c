@@ -762,18 +762,21 @@ static void restore_schedules(struct job *job)
     }
 }
 
-static size_t count_user_restores(struct job *job)
-{
-    const struct restore *restore = job->state;
-    return is_full_restore(job) && restore->manifest->n_users > 0;
-}
-
 /* Returns whether the users of the backup are authenticated or have been reviewed. */
 static bool trusts_users(const struct job *job)
 {
     const struct restore *restore = job->state;
     return restore->manifest->summary->key_id[0] != '\0' ||
            job->record->restore->users_digest.len > 0;
+}
+
+/* An empty list leaves anonymous clients with full access, so it requires the same trust as any
+ * other list. An attacker could have removed the users from the manifest. */
+static size_t count_user_restores(struct job *job)
+{
+    const struct restore *restore = job->state;
+    return is_full_restore(job) && (restore->manifest->n_users > 0 ||
+                                    (job->admin->context->secret != NULL && !trusts_users(job)));
 }
 
 /* Appends to the operation's warning, unless an earlier attempt has already done so. */
@@ -805,7 +808,8 @@ static void add_restored_users(struct task *task)
     if (!trusts_users(job)) {
         append_warning(job, "the users were not restored because the backup is not authenticated, "
                             "and anonymous lost its default permissions; list the users with "
-                            "norikvctl user list --backup, and add them again");
+                            "norikvctl user list --backup and add them again, or run norikvctl "
+                            "user set anonymous --admin");
     }
     if (list->restored_through >= job->operation->id) {
         return;

@@ -372,8 +372,10 @@ void users_restore(struct admin *admin, const user_message *user)
      * credential to a genuine user. */
     user_message restored = *user;
     restored.n_previous_tokens = 0;
-    if (find_user(admin, user->name) == NULL) {
-        (void)!store_user(admin, restored, &response, &ignored);
+    if (find_user(admin, user->name) == NULL &&
+        store_user(admin, restored, &response, &ignored) != NK_OK && is_anonymous(user)) {
+        /* Without an entry, anonymous clients would have full access. */
+        (void)!store_user(admin, anonymous(false), &response, &ignored);
     }
     nk_buf_deinit(&response);
 }
@@ -383,7 +385,9 @@ user_message users_denied_anonymous(void)
     return anonymous(false);
 }
 
-bool users_prepare_review(user_message *user)
+/* Drops the previous tokens of a user from a backup, and truncates its token hash. Returns false if
+ * the user is invalid, in which case users_restore does not add it. */
+static bool prepare_review(user_message *user)
 {
     char memory[1];
     struct nk_text ignored;
@@ -394,4 +398,26 @@ bool users_prepare_review(user_message *user)
     bool valid = validate_user(user, &ignored) == NK_OK;
     user->token_sha256.len /= 2;
     return valid;
+}
+
+void users_list_for_review(const struct admin *admin, user_message *const *users, size_t count,
+                           ProtobufCBinaryData digest, struct nk_buf *response)
+{
+    user_message default_anonymous = anonymous(!admin->config->auth.required);
+    Norikv__V1__ListUsersResponse listing = NORIKV__V1__LIST_USERS_RESPONSE__INIT;
+    listing.users_digest = digest;
+    listing.users = nk_alloc((count + 1) * sizeof *listing.users);
+    listing.users[listing.n_users++] = &default_anonymous;
+    for (size_t i = 0; i < count; i++) {
+        if (!prepare_review(users[i])) {
+            continue;
+        }
+        if (!is_anonymous(users[i])) {
+            listing.users[listing.n_users++] = users[i];
+        } else if (listing.users[0] == &default_anonymous) {
+            listing.users[0] = users[i];
+        }
+    }
+    nk_pack(&listing.base, response);
+    nk_free(listing.users);
 }

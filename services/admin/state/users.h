@@ -26,12 +26,13 @@ void users_list(const struct admin *admin, struct nk_buf *response);
 Norikv__V1__User *users_copy_without_tokens(const Norikv__V1__User *user);
 
 /* Adds a user from a backup, without its previous tokens, unless a user with the same name or token
- * exists. */
+ * exists. If the entry for anonymous cannot be stored, anonymous access is denied. */
 void users_restore(struct admin *admin, const Norikv__V1__User *user);
 
 /* Returns the entry that denies all access to anonymous clients. */
 Norikv__V1__User users_denied_anonymous(void);
 
-/* Prepares a user from a backup for display, by dropping its previous tokens and truncating its
- * token hash. Returns false if the user is invalid, in which case users_restore ignores it. */
-bool users_prepare_review(Norikv__V1__User *user);
+/* Encodes the ListUsersResponse with which an administrator reviews the users of a backup. The list
+ * starts with anonymous, even if the backup has no such entry. Modifies `users`. Thread-safe. */
+void users_list_for_review(const struct admin *admin, Norikv__V1__User *const *users, size_t count,
+                           ProtobufCBinaryData digest, struct nk_buf *response);

@@ -2,15 +2,20 @@
 credentials."""
 
 import hashlib
+import itertools
 import os
 
 import grpc
+from google.protobuf import wrappers_pb2
 
-from support import backups, harness, keys
+from support import backups, clients, harness, keys
 from support.faulty_s3 import FaultyS3
 
 OLD_KEY, NEW_KEY = "11" * 32, "22" * 32
 FORGED_TOKEN = "f" * 64
+
+# The field number of Manifest.users.
+MANIFEST_USERS = 4
 
 
 def sha256(data):
@@ -19,6 +24,25 @@ def sha256(data):
 
 def with_new_checksum(manifest):
     return manifest[:-32] + sha256(manifest[:-32])
+
+
+def parse_fields(message):
+    """Returns the number and the value of each field. All fields must be length-delimited."""
+    fields = []
+    while message:
+        end = next(i for i in itertools.count(1) if message[i] < 0x80) + 1
+        size = sum((byte & 0x7f) << 7 * i for i, byte in enumerate(message[1:end]))
+        fields.append((message[0] >> 3, message[end:end + size]))
+        message = message[end + size:]
+    return fields
+
+
+def write_manifest(path, fields):
+    """Replaces the fields of an unencrypted manifest."""
+    body = b"".join(bytes([number << 3 | 2]) +
+                    wrappers_pb2.BytesValue(value=value).SerializeToString()[1:]
+                    for number, value in fields)
+    path.write_bytes(with_new_checksum(path.read_bytes()[:12] + body + bytes(32)))
 
 
 def write_private_file(path, *lines):
@@ -189,6 +213,35 @@ class Encryption(backups.Test):
         result = new.ctl("restore", backup, "--restore-users", *self.credentials)
         self.assertRegex(result.stderr, f"alice +{sha256(FORGED_TOKEN.encode()).hex()[:32]} ")
         self.assertEqual(self.statuses(new, FORGED_TOKEN), [200])
+
+    def test_changes_to_a_manifest_do_not_secretly_admit_anonymous_clients(self):
+        old = self.start_cluster(1, 2)
+        old.put("name", "value")
+        old.json("user", "set", "anonymous", "--read", "public/", *self.credentials)
+        backup = old.json("backup", "create", *self.credentials)["backup_id"]
+        old.destroy()
+        manifest, = self.files("*/backups/*")
+        fields = parse_fields(manifest.read_bytes()[12:-32])
+        without_users = [field for field in fields if field[0] != MANIFEST_USERS]
+        self.assertEqual(len(without_users), len(fields) - 1)
+
+        def restore(forged_fields, *options):
+            write_manifest(manifest, forged_fields)
+            new = self.start_cluster(1, 2)
+            result = new.ctl("restore", backup, *options, *self.credentials)
+            self.assertEqual(result.returncode, 0, result)
+            return result.stderr, self.statuses(new, None)[0]
+
+        self.assertEqual(restore(without_users)[1], 401)
+        review, status = restore(without_users, "--restore-users")
+        self.assertRegex(review, "anonymous +none +admin ")
+        self.assertEqual(status, 200)
+
+        # These users leave no space for the entry of anonymous.
+        user = clients.stub_module("norikv.v1.admin_pb2").User
+        padding = [(MANIFEST_USERS, user(name=f"u{i}", certificate=True).SerializeToString())
+                   for i in range(1024)]
+        self.assertEqual(restore(padding + fields, "--restore-users")[1], 401)
 
 
 class TemporaryCredentials(backups.Test):
