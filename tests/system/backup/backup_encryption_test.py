@@ -243,6 +243,20 @@ class Encryption(backups.Test):
                    for i in range(1024)]
         self.assertEqual(restore(padding + fields, "--restore-users")[1], 401)
 
+    def test_a_forged_manifest_cannot_change_the_rows_of_a_listing(self):
+        cluster = self.start_cluster(1, 2)
+        cluster.put("name", "value")
+        backup = cluster.back_up()
+        manifest, = self.files("*/backups/*")
+        (number, summary), *others = parse_fields(manifest.read_bytes()[12:-32])
+        message = clients.stub_module("norikv.v1.admin_pb2").Backup
+        for schedule, state in (("nightly", "good"), ("\r\x1b[2Kforged", "unreadable")):
+            forged = summary + message(schedule=schedule).SerializeToString()
+            write_manifest(manifest, [(number, forged), *others])
+            self.assertNotIn("\x1b", cluster.ctl("backup", "list").stdout)
+            listing = cluster.json("backup", "list", code=None)["backups"]
+            self.assertEqual([(each["id"], each["state"]) for each in listing], [(backup, state)])
+
 
 class TemporaryCredentials(backups.Test):
     def test_an_operation_waits_for_expired_credentials_to_be_renewed(self):

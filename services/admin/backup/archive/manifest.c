@@ -142,18 +142,30 @@ static bool accounts_for_all_shards(const Norikv__Internal__V1__Manifest *manife
     return valid;
 }
 
+/* Returns whether a name consists of visible ASCII characters. Listings include unauthenticated
+ * manifests, whose names could otherwise forge rows on a terminal or contain invalid UTF-8. */
+static bool is_printable_name(const char *name)
+{
+    while (*name > ' ' && *name <= '~') {
+        name++;
+    }
+    return *name == '\0';
+}
+
 /* All objects must have the key of the manifest. An unencrypted manifest could otherwise make a
  * restore decrypt the objects of another backup. */
 static bool manifest_valid(const Norikv__Internal__V1__Manifest *manifest, uint64_t key_id)
 {
     const Norikv__V1__Backup *summary = manifest->summary;
     bool valid = summary != NULL && archive_backup_id_valid(summary->id) &&
-                 summary->total_shards > 0 && summary->total_shards <= NK_SHARDS_MAX;
+                 is_printable_name(summary->cluster_id) && is_printable_name(summary->schedule) &&
+                 summary->n_shards == 0 && summary->total_shards > 0 &&
+                 summary->total_shards <= NK_SHARDS_MAX;
     for (size_t i = 0; i < manifest->n_shards && valid; i++) {
         const Norikv__Internal__V1__ArchivedShard *shard = manifest->shards[i];
         valid = shard->summary != NULL && shard->summary->id < summary->total_shards &&
                 (i == 0 || manifest->shards[i - 1]->summary->id < shard->summary->id) &&
-                shard->n_files > 0;
+                is_printable_name(shard->summary->node_id) && shard->n_files > 0;
         for (size_t k = 0; k < shard->n_files && valid; k++) {
             valid = file_valid(shard->files[k], key_id);
         }
