@@ -55,9 +55,9 @@ static bool append_subject(const struct gateway_operation *operation, struct nk_
     return err == NK_NOT_FOUND;
 }
 
-/* The next two functions decode the message with the same parser as the admin process, because that
- * parser also accepts unusual encodings, such as a boolean with the wire type of a string. They
- * return false if the message is malformed. */
+/* The following functions decode the message with the same parser as the admin process, because
+ * that parser also accepts unusual encodings, such as a boolean with the wire type of a string.
+ * They return false if the message is malformed. */
 static bool append_user(struct nk_bytes message, struct nk_buf *out)
 {
     Norikv__V1__User *user = norikv__v1__user__unpack(NULL, message.size, message.data);
@@ -95,6 +95,31 @@ static bool append_recovery(struct nk_bytes message, struct nk_buf *out)
     return true;
 }
 
+static bool append_restore(struct nk_bytes message, struct nk_buf *out)
+{
+    Norikv__V1__RestoreRequest *request =
+        norikv__v1__restore_request__unpack(NULL, message.size, message.data);
+    if (request == NULL) {
+        return false;
+    }
+    append_number(out, " allow_unauthenticated=", request->allow_unauthenticated != 0);
+    append_number(out, " restore_users=", request->users_digest.len > 0);
+    norikv__v1__restore_request__free_unpacked(request, NULL);
+    return true;
+}
+
+static bool append_shard_restore(struct nk_bytes message, struct nk_buf *out)
+{
+    Norikv__V1__RestoreShardsRequest *request =
+        norikv__v1__restore_shards_request__unpack(NULL, message.size, message.data);
+    if (request == NULL) {
+        return false;
+    }
+    append_number(out, " allow_unauthenticated=", request->allow_unauthenticated != 0);
+    norikv__v1__restore_shards_request__free_unpacked(request, NULL);
+    return true;
+}
+
 bool audit_action_format(enum gateway_op op, struct nk_bytes message, struct nk_buf *out)
 {
     const struct gateway_operation *operation = gateway_operation_of(op);
@@ -104,6 +129,10 @@ bool audit_action_format(enum gateway_op op, struct nk_bytes message, struct nk_
         well_formed = append_user(message, out);
     } else if (well_formed && op == GATEWAY_OP_RECOVER) {
         well_formed = append_recovery(message, out);
+    } else if (well_formed && op == GATEWAY_OP_RESTORE) {
+        well_formed = append_restore(message, out);
+    } else if (well_formed && op == GATEWAY_OP_RESTORE_SHARDS) {
+        well_formed = append_shard_restore(message, out);
     }
     nk_buf_append_u8(out, '\0');
     return well_formed;

@@ -78,6 +78,10 @@ class Encryption(backups.Test):
         return {name: backup["state"] for name, backup in cluster.backups().items()}
 
     @staticmethod
+    def actions(cluster):
+        return {event.get("action") for event in keys.audit(cluster.nodes[0])}
+
+    @staticmethod
     def statuses(cluster, *tokens):
         """Reads a key with each token."""
         node = cluster.nodes[0]
@@ -164,6 +168,8 @@ class Encryption(backups.Test):
                       ("restore", plain, "--shards", "0-1", "--replace")):
             self.expect_error(cluster.ctl(*words), 1, "is not authenticated")
             cluster.json(*words, "--allow-unauthenticated")
+        self.assertLessEqual({f"{method} {plain} allow_unauthenticated=1"
+                              for method in ("Restore", "RestoreShards")}, self.actions(cluster))
         cluster.back_up()
         self.restart(node, NEW_KEY, OLD_KEY)
         newest = cluster.back_up()
@@ -213,6 +219,7 @@ class Encryption(backups.Test):
         result = new.ctl("restore", backup, "--restore-users", *self.credentials)
         self.assertRegex(result.stderr, f"alice +{sha256(FORGED_TOKEN.encode()).hex()[:32]} ")
         self.assertEqual(self.statuses(new, FORGED_TOKEN), [200])
+        self.assertIn(f"Restore {backup} restore_users=1", self.actions(new))
 
     def test_changes_to_a_manifest_do_not_secretly_admit_anonymous_clients(self):
         old = self.start_cluster(1, 2)
