@@ -455,7 +455,17 @@ static void encode_initial_admin_state(const struct nk_cluster_registry *registr
     nk_pack(&state.base, out);
 }
 
-/* Appends the user list with which a re-created system shard starts. It denies anonymous access,
+/* Returns whether the restart of the system shard may lose the entire user list. A survivor that
+ * was offline may be older than the first user. */
+static bool may_lose_users(const struct recovery_plan *plan)
+{
+    const struct closure_input input = closure_input_of(plan);
+    uint32_t id = system_shard(plan);
+    return plan->input.has_secret &&
+           (is_recreated(plan, id) || !closure_survivor_was_online(&input, &plan->shards[id]));
+}
+
+/* Appends the user list for a restarted system shard that has none. It denies anonymous access,
  * because the lost list may have done so. */
 static void encode_initial_users(struct nk_buf *out)
 {
@@ -484,15 +494,22 @@ static void encode_promotion(const struct recovery_plan *plan, uint32_t id, stru
         command.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__AWAIT;
         command.survivor = &closure.survivor;
         encode_step(plan, id, STEP(PROMOTE), replica, &command, out);
-    } else if (id == system_shard(plan) && is_recreated(plan, id)) {
+    } else if (id == system_shard(plan) && (is_recreated(plan, id) || may_lose_users(plan))) {
+        /* An import writes only missing records, so a survivor keeps its own user list. */
         struct nk_buf state = {0};
         struct nk_buf users = {0};
         encode_initial_admin_state(&plan->registry, &state);
         encode_initial_users(&users);
         Norikv__Internal__V1__RestoredRecord records[] = {make_record(&admin_state_type, &state),
                                                           make_record(&users_record_type, &users)};
-        command.records = (Norikv__Internal__V1__RestoredRecord *[]){&records[0], &records[1]};
-        command.n_records = plan->input.has_secret ? 2 : 1;
+        Norikv__Internal__V1__RestoredRecord *selected[NK_COUNT_OF(records)];
+        command.records = selected;
+        if (is_recreated(plan, id)) {
+            selected[command.n_records++] = &records[0];
+        }
+        if (may_lose_users(plan)) {
+            selected[command.n_records++] = &records[1];
+        }
         encode_step(plan, id, STEP(PROMOTE), replica, &command, out);
         nk_buf_deinit(&state);
         nk_buf_deinit(&users);

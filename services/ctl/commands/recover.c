@@ -334,6 +334,16 @@ static void print_surviving_nodes(const recover_response *plan)
     (void)putchar('\n');
 }
 
+static bool restarts_system_shard(const recover_response *plan)
+{
+    for (size_t i = 0; i < plan->n_unavailable; i++) {
+        if (plan->unavailable[i]->shard == plan->total_shards) {
+            return plan->unavailable[i]->action == NORIKV__V1__UNAVAILABLE_SHARD__ACTION__PROMOTE;
+        }
+    }
+    return false;
+}
+
 static void print_warnings(const recover_response *plan)
 {
     (void)puts("\nWarning: A recovery can lose acknowledged writes and changes to users.\n"
@@ -350,6 +360,9 @@ static void print_warnings(const recover_response *plan)
             "Warning: All users and backup schedules are lost with the system shard. If the\n"
             "cluster has a secret, anonymous clients have no access after the recovery.\n"
             "No backups are deleted until you run \"norikvctl backup resume-deletion\".");
+    } else if (restarts_system_shard(plan)) {
+        (void)puts("Warning: If the system shard restarts from an outdated replica, the access of\n"
+                   "anonymous clients can change. Check \"norikvctl user list\" afterward.");
     }
 }
 

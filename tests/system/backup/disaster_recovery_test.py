@@ -123,6 +123,45 @@ class DisasterRecovery(unittest.TestCase):
         self.cluster.stop(survivor)
         self.cluster.expect_acknowledged_writes()
 
+    def create_cluster_with_secret(self):
+        """Returns the nodes, and the options with which norikvctl authenticates."""
+        secrets = keys.Keys()
+        return self.create_cluster(3, *secrets.secret), ("--secret-file", secrets.secret_file)
+
+    def test_survivor_that_missed_the_first_user_denies_anonymous_access(self):
+        (*lost, survivor), credentials = self.create_cluster_with_secret()
+        self.cluster.stop(survivor)
+        self.cluster.wait_for_success("user", "remove", "anonymous", *credentials)
+        for node in lost:
+            node.kill()
+        survivor.start(wait=False)
+        self.cluster.wait_for_success("recover", "--lost", "n0,n1", "--confirm", *credentials)
+
+        def settled_status():
+            status = survivor.request("GET", "key")[0]
+            return status != 503 and status
+        self.assertEqual(harness.wait_for(settled_status, "the gateway to load the users"), 401)
+
+    def test_survivor_that_was_online_keeps_anonymous_access(self):
+        nodes, credentials = self.create_cluster_with_secret()
+        self.lose(*nodes[:2])
+        self.cluster.wait_for_success("recover", "--lost", "n0,n1", "--confirm", *credentials)
+        self.assertTrue(self.cluster.wait_for_success("user", "list", *credentials)
+                        ["users"][0]["admin"])
+
+    def test_recreated_system_shard_denies_anonymous_access(self):
+        nodes, credentials = self.create_cluster_with_secret()
+        self.cluster.json("placement", "pause", "--for", "1h")
+        survivor = self.cluster.add_node()
+        self.cluster.start(survivor)
+        self.cluster.wait_for_success("move", "0", "n0", "n3")
+        harness.wait_for(lambda: self.cluster.replicas()[0] == ["n1", "n2", "n3"], "the move")
+        self.lose(*nodes[:3])
+        result = self.cluster.wait_for_success("recover", "--lost", "n0,n1,n2", "--confirm",
+                                               *credentials)
+        self.assertIn(SHARDS, result["recreated_shards"])
+        harness.wait_for(lambda: survivor.request("GET", "key")[0] == 401, "the denial")
+
     def test_shards_without_survivors_are_refilled_from_a_backup(self):
         target = harness.make_directory("backups")
         nodes = self.create_cluster(5, *keys.settings(backup__target=target))
