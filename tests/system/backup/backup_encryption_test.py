@@ -179,6 +179,31 @@ class Encryption(backups.Test):
         new.json("restore", newest, *self.credentials)
         self.assertEqual(new.nodes[0].value_of("name"), b"value")
 
+    def test_operations_continue_after_a_key_rotation(self):
+        s3 = FaultyS3(self)
+        self.settings = (*s3.settings, *self.settings[1:])
+        old = self.start_cluster(1, 2, self.key_setting(OLD_KEY))
+        values = backups.Values(30, 100_000)
+        old.fill(values)
+        uploads = itertools.count()
+
+        def fail_later_uploads(method, path):
+            is_upload = method == "PUT" and "/objects/" in path
+            return 503 if is_upload and next(uploads) > 2 else None
+        with s3.injecting(fail_later_uploads):
+            operation = old.json("backup", "create", "--no-wait")["id"]
+            backups.wait_until_stalled(old, operation, "copying shards")
+            self.restart(old.nodes[0], NEW_KEY, OLD_KEY)
+        backup = old.json("operations", str(operation))["backup_id"]
+        old.destroy()
+
+        # The backup does not need the objects that were written with the old key.
+        new = self.start_cluster(1, 2, self.key_setting(NEW_KEY))
+        with backups.stalled_restore(new, s3, backup, *self.credentials) as operation:
+            self.restart(new.nodes[0], OLD_KEY, NEW_KEY)
+        new.json("operations", str(operation))
+        self.assertEqual(new.mismatched_keys(values), [])
+
     def test_all_nodes_need_the_key(self):
         cluster = self.create_cluster(2, 2, *self.settings)
         cluster.nodes[1].flags += ("--set", self.key_setting(OLD_KEY))
