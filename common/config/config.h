@@ -173,6 +173,7 @@ struct nk_config {
         uint32_t connection_age_ms;
         bool adaptive_window;
         uint32_t inflight_max;
+        uint32_t user_requests_per_s;
     } limits;
     struct {
         uint64_t history_bytes;

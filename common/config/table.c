@@ -465,6 +465,14 @@ static const struct config_key keys[] = {
      .min = 1,
      .max = NK_GATEWAY_INFLIGHT_MAX,
      .help = "Maximum number of requests that a gateway processes concurrently. " SHRINKS_TEXT},
+    {.name = "limits.user_requests_per_s",
+     .type = CONFIG_NUMBER,
+     FIELD(limits.user_requests_per_s),
+     .default_text = "0",
+     .max = 1000000,
+     .help = "Maximum number of key-value requests per second that each user may send to one "
+             "gateway, or 0 for no limit. Each operation of a batch or transaction counts as a "
+             "request. Administrators are exempt"},
 
     {.name = "tls.cert_file",
      .type = CONFIG_PATH,

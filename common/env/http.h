@@ -6,6 +6,7 @@
 
 #include "common/base/buf.h"
 #include "common/base/endpoint.h"
+#include "common/base/share.h"
 
 struct nk_http_field {
     const char *name;
@@ -82,8 +83,13 @@ struct nk_http_exchange {
     /* The Unix time at which that certificate expires, or 0 if there is no certificate. */
     uint64_t certificate_expires_ms;
 
-    /* Reserved for the handler. */
+    /* The user whose shares of the connections, streams and bodies the request uses. The handler
+     * may set this field once, and must do so before it accepts a body. */
+    nk_share_user share_user;
+
+    /* Reserved for the handler. `credential` can hold the result of verifying the client. */
     void *user;
+    uint8_t credential[40];
 
     /* The handler may set this callback before it responds. The server calls it on the HTTP thread
      * when the response has been sent or discarded. */

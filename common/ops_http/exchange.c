@@ -98,8 +98,8 @@ static struct nk_http_stream *respond_stream(struct nk_http_exchange *base,
     struct exchange *exchange = (struct exchange *)base;
     NK_ASSERT(exchange->stage == EXCHANGE_SERVED);
     struct nk_http_stream *stream = NULL;
-    struct MHD_Response *response =
-        stream_create_response(exchange->all->streams, exchange->link, source, &stream);
+    struct MHD_Response *response = stream_create_response(exchange->all->streams, exchange->link,
+                                                           base->share_user, source, &stream);
     if (response == NULL) {
         exchange_respond_error(exchange, MHD_HTTP_TOO_MANY_REQUESTS, "RESOURCE_EXHAUSTED",
                                "OVERLOADED: too many HTTP streams are open");

@@ -66,6 +66,10 @@ struct exchange {
     /* Set by exchange_reject. */
     bool is_rejected;
 
+    /* Set while the exchange counts toward the server's busy connections, as `busy_user`. */
+    bool is_busy;
+    nk_share_user busy_user;
+
     /* Set if the handler cannot authorize the request yet, so wait() replaces request(). */
     bool must_wait;
 

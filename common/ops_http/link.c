@@ -11,6 +11,7 @@ struct link *link_new(struct MHD_Connection *connection, struct nk_list *queue, 
     struct link *link = nk_alloc_zero(1, sizeof *link);
     link->connection = connection;
     link->fd = fd;
+    link->user = NK_SHARE_UNKNOWN;
     nk_list_init(&link->queue_node);
     link_mark_waiting(link, queue, now_us);
     return link;
@@ -53,11 +54,15 @@ static void close_link(struct link *link)
     (void)shutdown(link->fd, SHUT_RDWR);
 }
 
-void link_evict_one(struct nk_list *queue)
+void link_evict_one(struct nk_list *queue, const struct nk_shares *shares)
 {
     struct link *chosen = NULL;
+    size_t most_held = 0;
     NK_LIST_FOR_EACH (struct link, link, queue, queue_node) {
-        if (chosen == NULL || link->host->links.count > chosen->host->links.count) {
+        size_t held = nk_shares_held(shares, link->user);
+        if (chosen == NULL || held > most_held ||
+            (held == most_held && link->host->links.count > chosen->host->links.count)) {
+            most_held = held;
             chosen = link;
         }
     }

@@ -14,6 +14,7 @@
 #include "common/base/buf.h"
 #include "common/base/host_table.h"
 #include "common/base/list.h"
+#include "common/base/share.h"
 #include "common/tls/tls.h"
 
 struct MHD_Connection;
@@ -37,6 +38,9 @@ struct link {
     struct nk_endpoint peer;
     struct host *host;
 
+    /* The user of the latest request that had one, or NK_SHARE_UNKNOWN. */
+    nk_share_user user;
+
     /* The TLS session, or NULL without TLS. libmicrohttpd frees it before the link is freed. */
     void *session;
     bool established;
@@ -59,9 +63,9 @@ void link_set_target(struct link *link, const char *target);
 void link_mark_waiting(struct link *link, struct nk_list *queue, uint64_t now_us);
 void link_mark_busy(struct link *link);
 
-/* Closes the oldest waiting connection from the host with the most connections. libmicrohttpd sees
- * this as a client disconnect. */
-void link_evict_one(struct nk_list *queue);
+/* Closes the oldest waiting connection of the user with the most connections in `shares`, and among
+ * those of the host with the most connections. libmicrohttpd sees this as a client disconnect. */
+void link_evict_one(struct nk_list *queue, const struct nk_shares *shares);
 
 /* Closes all connections that have been waiting since before `since_us`. */
 void link_evict_older(struct nk_list *queue, uint64_t since_us);

@@ -66,6 +66,13 @@ struct ops_http {
     /* Only the HTTP thread accesses the remaining fields. */
     size_t body_total_bytes;
     size_t link_count;
+    struct nk_shares body_shares;
+    struct nk_shares link_shares;
+
+    /* The connections whose request has been passed to the handler and has not ended. They cannot
+     * be evicted while the handler has the request or streams its response. */
+    size_t busy_count;
+    struct nk_shares busy_shares;
 
     /* The connections that are waiting for their clients, oldest first. */
     struct nk_list waiting;
@@ -98,6 +105,15 @@ static size_t skip_unescape(void *http, struct MHD_Connection *connection, char 
 static void log_library_message(void *http, const char *format, va_list arguments)
     __attribute__((format(printf, 2, 0)));
 
+static void free_server(struct ops_http *http)
+{
+    nk_host_table_deinit(&http->hosts);
+    nk_shares_deinit(&http->body_shares);
+    nk_shares_deinit(&http->link_shares);
+    nk_shares_deinit(&http->busy_shares);
+    nk_free(http);
+}
+
 enum nk_err ops_http_open(const struct ops_http_options *options, struct ops_http **out_http,
                           struct nk_text *reason)
 {
@@ -123,13 +139,15 @@ enum nk_err ops_http_open(const struct ops_http_options *options, struct ops_htt
     /* Streams are never evicted, so they must leave connections for probes and other requests. */
     http->exchanges.streams = streams_open(http->options.connection_max / 2);
     nk_host_table_init(&http->hosts, sizeof(struct host));
+    nk_shares_init(&http->body_shares, NK_SHARE_BYTES);
+    nk_shares_init(&http->link_shares, NK_SHARE_ITEMS);
+    nk_shares_init(&http->busy_shares, NK_SHARE_ITEMS);
     nk_list_init(&http->waiting);
     enum nk_err err = start_daemon(http);
     if (err != NK_OK) {
         nk_text_printf(reason, "%s: failed to start the HTTP server", http->address);
         streams_close(&http->exchanges.streams);
-        nk_host_table_deinit(&http->hosts);
-        nk_free(http);
+        free_server(http);
         return err;
     }
     *out_http = http;
@@ -194,8 +212,7 @@ void ops_http_close(struct ops_http **http_p)
     NK_ASSERT(http->exchanges.pending_count == 0);
     NK_ASSERT(http->exchanges.count == 0);
     NK_ASSERT(http->link_count == 0);
-    nk_host_table_deinit(&http->hosts);
-    nk_free(http);
+    free_server(http);
     *http_p = NULL;
 }
 
@@ -236,12 +253,13 @@ static struct link *open_link(struct ops_http *http, struct MHD_Connection *conn
     int fd = MHD_get_connection_info(connection, MHD_CONNECTION_INFO_CONNECTION_FD)->connect_fd;
     close_slow_links(http);
     if (++http->link_count >= http->options.connection_max) {
-        link_evict_one(&http->waiting);
+        link_evict_one(&http->waiting, &http->link_shares);
     }
     struct link *link = link_new(connection, &http->waiting, fd, nk_mono_us(&http->options.clock));
     link->peer = nk_endpoint_of(
         MHD_get_connection_info(connection, MHD_CONNECTION_INFO_CLIENT_ADDRESS)->client_addr);
     link->host = nk_host_table_acquire(&http->hosts, &link->peer);
+    nk_shares_add(&http->link_shares, link->user, 1);
     if (http->options.tls != NULL) {
         link->session =
             MHD_get_connection_info(connection, MHD_CONNECTION_INFO_GNUTLS_SESSION)->tls_session;
@@ -270,6 +288,7 @@ static void close_link(struct ops_http *http, struct link *link)
     }
     NK_ASSERT(http->link_count > 0);
     http->link_count--;
+    nk_shares_remove(&http->link_shares, link->user, 1);
     nk_host_table_release(&http->hosts, &link->peer);
     link_free(&link);
 }
@@ -360,6 +379,12 @@ static struct exchange *begin_exchange(struct ops_http *http, struct MHD_Connect
     } else {
         route_request(http, exchange);
     }
+    nk_share_user user = exchange->base.share_user;
+    if (user != NK_SHARE_NONE && user != link->user) {
+        nk_shares_remove(&http->link_shares, link->user, 1);
+        nk_shares_add(&http->link_shares, user, 1);
+        link->user = user;
+    }
     return exchange;
 }
 
@@ -383,6 +408,9 @@ static void end_exchange(void *ctx, struct MHD_Connection *connection, void **ex
     NK_ASSERT(http->body_total_bytes >= exchange->body.size);
     http->body_total_bytes -= exchange->body.size;
     exchange->link->host->body_bytes -= exchange->body.size;
+    nk_shares_remove(&http->body_shares, exchange->base.share_user, exchange->body.size);
+    http->busy_count -= exchange->is_busy;
+    nk_shares_remove(&http->busy_shares, exchange->busy_user, exchange->is_busy);
     link_mark_waiting(exchange->link, &http->waiting, nk_mono_us(&http->options.clock));
     exchange_free(&exchange);
     *exchange_p = NULL;
@@ -477,6 +505,7 @@ static bool consume_body(struct ops_http *http, struct exchange *exchange, struc
         nk_buf_append(&exchange->body, chunk);
         http->body_total_bytes += chunk.size;
         exchange->link->host->body_bytes += chunk.size;
+        nk_shares_add(&http->body_shares, exchange->base.share_user, chunk.size);
         return true;
     }
     exchange->discarded_bytes += chunk.size;
@@ -502,8 +531,19 @@ static bool body_fits(struct ops_http *http, struct exchange *exchange, uint64_t
     }
     const struct link *link = exchange->link;
     size_t budget = http->options.body_total_bytes_max;
-    if (more > budget - http->body_total_bytes ||
-        (link->host->body_bytes + more > budget / 2 && !nk_endpoint_is_localhost(&link->peer))) {
+    nk_share_user user = exchange->base.share_user;
+    size_t held = nk_shares_held(&http->body_shares, user);
+
+    /* The whole body is one item, so that the first body of a user may enter the reserve. */
+    size_t size = exchange->body.size;
+    const struct nk_share_request request = {.user = user,
+                                             .amount = size + (size_t)more,
+                                             .held = held - nk_min_size(held, size),
+                                             .used = http->body_total_bytes - size,
+                                             .capacity = budget};
+    if (!nk_share_fits(NK_SHARE_BYTES, request) ||
+        (link->host->body_bytes + more > budget / 2 && !nk_endpoint_is_localhost(&link->peer) &&
+         !nk_shares_is_light(&http->body_shares, user, (size_t)more, budget))) {
         exchange_respond_error(exchange, MHD_HTTP_TOO_MANY_REQUESTS, "RESOURCE_EXHAUSTED",
                                "OVERLOADED: too much request data in flight");
         return false;
@@ -511,10 +551,34 @@ static bool body_fits(struct ops_http *http, struct exchange *exchange, uint64_t
     return true;
 }
 
+/* Counts a connection as busy. Sends an error response and returns false if its user has too many
+ * busy connections, because the server could then evict none for a new client. */
+static bool acquire_busy_slot(struct ops_http *http, struct exchange *exchange)
+{
+    nk_share_user user = exchange->base.share_user;
+    if (exchange->is_busy) {
+        return true;
+    }
+    if (!nk_shares_allow(&http->busy_shares, user, 1, http->busy_count,
+                         http->options.connection_max)) {
+        exchange_respond_error(exchange, MHD_HTTP_TOO_MANY_REQUESTS, "RESOURCE_EXHAUSTED",
+                               "OVERLOADED: too many HTTP requests are in progress");
+        return false;
+    }
+    exchange->is_busy = true;
+    exchange->busy_user = user;
+    http->busy_count++;
+    nk_shares_add(&http->busy_shares, user, 1);
+    return true;
+}
+
 /* Passes a complete request to the handler, and suspends the connection unless the handler responds
  * immediately. */
 static enum MHD_Result dispatch_request(struct ops_http *http, struct exchange *exchange)
 {
+    if (!acquire_busy_slot(http, exchange)) {
+        return queue_response(http, exchange);
+    }
     exchange->stage = EXCHANGE_SERVED;
     exchange->base.body = nk_buf_bytes(&exchange->body);
     link_mark_busy(exchange->link);

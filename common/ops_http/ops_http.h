@@ -7,7 +7,8 @@
  * The server rejects some requests before the handler sees them: malformed headers and unsupported
  * transfer codings (400), targets over 4 KiB (414), headers over 8 KiB (431), bodies over the
  * handler's limit (413), and bodies that exceed the shared memory budget (429). A host other than
- * localhost may use at most half of that budget.
+ * localhost may use at most half of that budget. If the handler names the user of a request, the
+ * bodies, the streams and the connections are also divided among users (common/base/share.h).
  *
  * README.md describes how slow clients are disconnected. */
 

@@ -25,8 +25,9 @@ enum stream_state {
 };
 
 struct streams {
-    _Atomic size_t count;
+    size_t count;
     size_t count_max;
+    struct nk_shares shares;
 
     /* The sockets of the streams, and an eventfd that stops the monitor. Both are -1 until the HTTP
      * thread has started the monitor. */
@@ -36,7 +37,7 @@ struct streams {
 
     /* Held while the monitor takes a stream from `epoll_fd`, and while a stream is removed from it,
      * so that the monitor never sees a stream that has been freed. Also protects the start of the
-     * monitor and `is_stopped`. */
+     * monitor, `is_stopped`, `count` and `shares`. */
     pthread_mutex_t lock;
     bool is_stopped;
 };
@@ -48,6 +49,7 @@ struct stream {
     struct MHD_Connection *connection;
     int fd;
     struct streams *all;
+    nk_share_user user;
     _Atomic int ref_count;
     _Atomic int state;
 
@@ -170,6 +172,7 @@ struct streams *streams_open(size_t count_max)
     struct streams *streams = nk_alloc(sizeof *streams);
     *streams = (struct streams){
         .count_max = count_max, .epoll_fd = -1, .stop_fd = -1, .lock = PTHREAD_MUTEX_INITIALIZER};
+    nk_shares_init(&streams->shares, NK_SHARE_ITEMS);
     return streams;
 }
 
@@ -190,6 +193,7 @@ void streams_close(struct streams **streams)
 {
     close_monitor_fds(*streams);
     (void)pthread_mutex_destroy(&(*streams)->lock);
+    nk_shares_deinit(&(*streams)->shares);
     nk_free(*streams);
     *streams = NULL;
 }
@@ -245,17 +249,25 @@ static void close_body(void *ctx)
     struct stream *stream = ctx;
     stop_monitoring_stream(stream);
     nk_buf_deinit(&stream->chunk);
-    atomic_fetch_sub(&stream->all->count, 1);
+    (void)pthread_mutex_lock(&stream->all->lock);
+    stream->all->count--;
+    nk_shares_remove(&stream->all->shares, stream->user, 1);
+    (void)pthread_mutex_unlock(&stream->all->lock);
     stream->source.closed(stream->source.ctx);
     unref_stream(stream);
 }
 
 struct MHD_Response *stream_create_response(struct streams *streams, const struct link *link,
+                                            nk_share_user user,
                                             const struct nk_http_stream_source *source,
                                             struct nk_http_stream **out_stream)
 {
-    if (atomic_fetch_add(&streams->count, 1) >= streams->count_max) {
-        atomic_fetch_sub(&streams->count, 1);
+    (void)pthread_mutex_lock(&streams->lock);
+    bool fits = nk_shares_allow(&streams->shares, user, 1, streams->count, streams->count_max);
+    streams->count += fits;
+    nk_shares_add(&streams->shares, user, fits);
+    (void)pthread_mutex_unlock(&streams->lock);
+    if (!fits) {
         return NULL;
     }
     struct stream *stream = nk_alloc_zero(1, sizeof *stream);
@@ -265,6 +277,7 @@ struct MHD_Response *stream_create_response(struct streams *streams, const struc
     stream->connection = link->connection;
     stream->fd = link->fd;
     stream->all = streams;
+    stream->user = user;
     atomic_init(&stream->ref_count, 2);
     struct MHD_Response *response = MHD_create_response_from_callback(
         MHD_SIZE_UNKNOWN, BLOCK_BYTES, read_body, stream, close_body);

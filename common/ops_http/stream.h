@@ -30,7 +30,8 @@ void streams_stop_monitor(struct streams *streams);
 void streams_close(struct streams **streams);
 
 /* Returns a response that reads its body from `source`, and sets *out_stream to the handler's
- * reference. Returns NULL if too many streams are open. May be called on any thread. */
+ * reference. Returns NULL if `user` may open no more streams. May be called on any thread. */
 struct MHD_Response *stream_create_response(struct streams *streams, const struct link *link,
+                                            nk_share_user user,
                                             const struct nk_http_stream_source *source,
                                             struct nk_http_stream **out_stream);

@@ -8,7 +8,8 @@ nk_library(gateway LAYER 8
     health/cluster_health.c health/health_events.c health/monitor.c
     routing/dispatcher.c routing/inflight.c routing/retry_policy.c routing/router.c
     auth/audit_action.c auth/authorizer.c auth/users.c auth/wait_queue.c
-    request/range.c request/response_budget.c request/scan_query.c request/token.c
+    request/range.c request/rate_limit.c request/response_budget.c request/scan_query.c
+    request/token.c
     request/operations.c request/status.c request/watch_orphans.c request/watch_response.c
     request/admission.c request/op_list.c request/txn.c request/validation.c
   DEPS nk_secret nk_rpc nk_view nk_bus nk_registry nk_service nk_proto nk_config nk_observe nk_env

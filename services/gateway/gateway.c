@@ -20,6 +20,7 @@
 #include "services/gateway/auth/wait_queue.h"
 #include "services/gateway/health/monitor.h"
 #include "services/gateway/metrics.h"
+#include "services/gateway/request/rate_limit.h"
 #include "services/gateway/request/status.h"
 #include "services/gateway/routing/dispatcher.h"
 #include "services/gateway/api/ok_to_stop.h"
@@ -73,6 +74,8 @@
  * because rebalancing changes them continuously. */
 #define ROUTES_QUIET_US           NK_US_PER_SEC
 
+#define RATE_LIMIT_TEXT           "this user has exceeded limits.user_requests_per_s; retry later"
+
 struct gateway {
     /* The context is constant after init. */
     struct nk_service_context context;
@@ -87,6 +90,9 @@ struct gateway {
 
     /* The time of the gRPC port's last heartbeat, or 0 if there has been no heartbeat. */
     _Atomic uint64_t port_heartbeat_us;
+
+    /* The value of `authorized_generation` at the end of the last tick. */
+    _Atomic uint64_t permissions_generation;
 
     /* The remaining fields belong to the event loop thread unless noted otherwise. */
     uint64_t released_count;
@@ -114,6 +120,7 @@ struct gateway {
 
     /* The generation of the authorizer against which the watches were last checked. */
     uint64_t authorized_generation;
+    struct rate_limit rate_limit;
 
     /* The requests and watches that arrived before the user list was loaded. */
     struct wait_queue *waiting_requests;
@@ -197,6 +204,21 @@ void gateway_record_port_heartbeat(struct gateway *gateway)
 const char *gateway_http_address(const struct gateway *gateway)
 {
     return gateway->context.http_address;
+}
+
+bool gateway_has_users(const struct gateway *gateway)
+{
+    return gateway->context.secret != NULL;
+}
+
+void gateway_identify(struct gateway *gateway, struct gateway_caller *caller)
+{
+    gateway_authorizer_attribute(gateway->authorizer, caller);
+}
+
+uint64_t gateway_permissions_generation(const struct gateway *gateway)
+{
+    return atomic_load(&gateway->permissions_generation);
 }
 
 enum nk_err gateway_authorize(struct gateway *gateway, const struct gateway_caller *caller,
@@ -342,6 +364,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     open_member(gateway);
     nk_calls_open(&gateway->context, gateway->gossip_client, &gateway->calls);
     gateway_authorizer_open(&gateway->context, gateway->calls, &gateway->authorizer);
+    rate_limit_init(&gateway->rate_limit, config->limits.user_requests_per_s);
     response_budget_init(&gateway->responses, config->memory.response_bytes);
     struct gateway_dispatcher_options options = {
         .env = context->env,
@@ -471,6 +494,8 @@ static uint64_t gateway_tick(void *role)
     }
     gateway_scans_tick(gateway->scans, now);
     key_watches_tick(gateway->key_watches, now);
+    atomic_store_explicit(&gateway->permissions_generation, gateway->authorized_generation,
+                          memory_order_release);
     next_us = nk_min_u64(next_us, gateway_dispatcher_tick(gateway->dispatcher, now));
     next_us = nk_min_u64(next_us, gateway_scans_next_us(gateway->scans));
     next_us = nk_min_u64(next_us, key_watches_next_us(gateway->key_watches));
@@ -578,6 +603,7 @@ static void gateway_deinit(void **role)
     gateway_dispatcher_close(&gateway->dispatcher);
     gateway_batches_close(&gateway->batches);
     response_budget_deinit(&gateway->responses);
+    rate_limit_deinit(&gateway->rate_limit);
     ok_to_stop_close(&gateway->ok_to_stop);
     health_monitor_close(&gateway->monitor);
     nk_calls_close(&gateway->calls);
@@ -732,11 +758,44 @@ static void complete_with_authorization(struct gateway *gateway, struct gateway_
     handle_request_completed(gateway, request);
 }
 
+/* Returns what a request counts toward the rate limit. Only key-value requests count, so that a
+ * user can still view and operate the cluster. */
+static size_t rate_cost_of(const struct gateway_request *request)
+{
+    if (request->op != GATEWAY_OP_BATCH && request->op != GATEWAY_OP_TXN) {
+        return !gateway_op_is_admin(request->op) &&
+               gateway_operation_of(request->op)->permission != GATEWAY_PERMISSION_VIEW;
+    }
+    char memory[1];
+    struct nk_text ignored;
+    nk_text_init(&ignored, memory, sizeof memory);
+    struct gateway_op_list list;
+    return gateway_op_list_open(request->message, NK_BATCH_OPS_MAX, &list, &ignored) == NK_OK
+               ? list.count
+               : 1;
+}
+
+/* Returns whether the rate limit applies. Invalid credentials must fail with their own error. */
+static bool is_rate_limited(const struct gateway *gateway, const struct gateway_caller *caller)
+{
+    return gateway->context.config->limits.user_requests_per_s != 0 &&
+           caller->user != NK_SHARE_UNKNOWN && !nk_share_user_is_admin(caller->user);
+}
+
+/* Charges requests to the rate limit of a user. Returns false if they must be rejected. */
+static bool charge_rate(struct gateway *gateway, const struct gateway_caller *caller, size_t count)
+{
+    bool is_allowed =
+        count == 0 || rate_limit_charge(&gateway->rate_limit, caller->user, count, now_us(gateway));
+    nk_counter_add(&gateway->metrics.rate_limited, !is_allowed);
+    return is_allowed;
+}
+
 /* Starts a batch, unless its client is not reading its responses. The results of writes cannot
  * wait for memory like the responses of reads, so they would otherwise accumulate. */
 static void accept_batch(struct gateway *gateway, struct gateway_request *request, uint64_t now)
 {
-    if (response_budget_is_overdrawn(&gateway->responses, &request->caller.address)) {
+    if (response_budget_is_overdrawn(&gateway->responses, &request->caller)) {
         gateway_request_set_error(request, NK_BUSY,
                                   "this connection has too many unread responses");
         handle_request_completed(gateway, request);
@@ -747,6 +806,12 @@ static void accept_batch(struct gateway *gateway, struct gateway_request *reques
 
 static void accept_request(struct gateway *gateway, struct gateway_request *request, uint64_t now)
 {
+    if (is_rate_limited(gateway, &request->caller) &&
+        !charge_rate(gateway, &request->caller, rate_cost_of(request))) {
+        gateway_request_set_error(request, NK_BUSY, RATE_LIMIT_TEXT);
+        handle_request_completed(gateway, request);
+        return;
+    }
     switch (gateway_operation_of(request->op)->handler) {
     case GATEWAY_HANDLER_DISPATCHER:
         gateway_dispatcher_accept(gateway->dispatcher, request, now);
@@ -796,7 +861,13 @@ static void cancel_request(struct gateway *gateway, struct gateway_request *requ
 static enum nk_err add_watch(struct gateway *gateway, struct gateway_watch *watch)
 {
     bool stopping = atomic_load(&gateway->stopping);
+    gateway_caller_forget_proof(&watch->caller);
     if (watch->kind == GATEWAY_WATCH_KEYS) {
+        if (!stopping && is_rate_limited(gateway, &watch->caller) &&
+            !charge_rate(gateway, &watch->caller, 1)) {
+            (void)snprintf(watch->text, sizeof watch->text, "OVERLOADED: " RATE_LIMIT_TEXT);
+            return NK_BUSY;
+        }
         return stopping ? key_watches_reject_stopping(watch)
                         : key_watches_add(gateway->key_watches, watch, now_us(gateway));
     }
@@ -835,8 +906,8 @@ static void delay_request(struct gateway *gateway, struct gateway_request *reque
         handler == GATEWAY_HANDLER_SCAN) {
         request->deadline_us = deadline_us;
     }
-    if (wait_queue_add(gateway->waiting_requests, &request->waiter, request->message.size,
-                       deadline_us) != NK_OK) {
+    if (wait_queue_add(gateway->waiting_requests, &request->waiter, request->caller.user,
+                       request->message.size, deadline_us) != NK_OK) {
         gateway_request_set_error(request, NK_BUSY,
                                   "too many requests are waiting for the user list");
         handle_request_completed(gateway, request);
@@ -849,8 +920,8 @@ static void delay_watch(struct gateway *gateway, struct gateway_watch *watch)
 {
     uint64_t deadline_us = nk_min_u64(watch->deadline_us != 0 ? watch->deadline_us : UINT64_MAX,
                                       gateway_default_deadline_us(gateway));
-    if (wait_queue_add(gateway->waiting_watches, &watch->waiter, watch->message.size,
-                       deadline_us) != NK_OK) {
+    if (wait_queue_add(gateway->waiting_watches, &watch->waiter, watch->caller.user,
+                       watch->message.size, deadline_us) != NK_OK) {
         (void)snprintf(watch->text, sizeof watch->text,
                        "OVERLOADED: too many watches are waiting for the user list");
         terminate_watch(gateway, watch, NK_BUSY);
@@ -867,11 +938,14 @@ static void resume_waiters(struct gateway *gateway)
     uint64_t due_us = loading ? now_us(gateway) : UINT64_MAX;
     struct gateway_waiter *waiter;
     while ((waiter = wait_queue_pop(gateway->waiting_requests, due_us)) != NULL) {
-        accept_request(gateway, NK_CONTAINER_OF(waiter, struct gateway_request, waiter),
-                       now_us(gateway));
+        struct gateway_request *request = NK_CONTAINER_OF(waiter, struct gateway_request, waiter);
+        gateway_identify(gateway, &request->caller);
+        accept_request(gateway, request, now_us(gateway));
     }
     while ((waiter = wait_queue_pop(gateway->waiting_watches, due_us)) != NULL) {
-        accept_watch(gateway, NK_CONTAINER_OF(waiter, struct gateway_watch, waiter));
+        struct gateway_watch *watch = NK_CONTAINER_OF(waiter, struct gateway_watch, waiter);
+        gateway_identify(gateway, &watch->caller);
+        accept_watch(gateway, watch);
     }
 }
 
@@ -887,6 +961,9 @@ static void drain_request_queues(struct gateway *gateway)
         struct gateway_request *request =
             NK_CONTAINER_OF(node, struct gateway_request, submit_node);
         node = node->next;
+        if (request->caller.user == NK_SHARE_NONE) {
+            gateway_identify(gateway, &request->caller);
+        }
         if (gateway_must_wait(gateway, &request->caller)) {
             delay_request(gateway, request);
         } else {
@@ -909,6 +986,9 @@ static void drain_watch_queues(struct gateway *gateway)
     while (node != NULL) {
         struct gateway_watch *watch = NK_CONTAINER_OF(node, struct gateway_watch, node);
         node = node->next;
+        if (watch->caller.user == NK_SHARE_NONE) {
+            gateway_identify(gateway, &watch->caller);
+        }
         if (gateway_must_wait(gateway, &watch->caller)) {
             delay_watch(gateway, watch);
         } else {
@@ -962,8 +1042,8 @@ static void release_request(struct gateway *gateway, struct gateway_request *req
     }
     if (request->keeps_response && request->err == NK_OK &&
         request->response.size > RESPONSE_SMALL_BYTES) {
-        request->charge = response_budget_charge(&gateway->responses, &request->caller.address,
-                                                 request->response.size);
+        request->charge =
+            response_budget_charge(&gateway->responses, &request->caller, request->response.size);
     }
     nk_buf_deinit(&request->rewritten);
     gateway->released_count++;

@@ -23,6 +23,19 @@ void gateway_record_port_heartbeat(struct gateway *gateway);
  * until deinit. Thread-safe. */
 const char *gateway_http_address(const struct gateway *gateway);
 
+/* Returns whether the cluster can have users, which requires a cluster secret. Thread-safe. */
+bool gateway_has_users(const struct gateway *gateway);
+
+/* Verifies the caller's credentials and sets caller->user, so that a frontend can charge its own
+ * pools to that user. Later checks of the same caller do not repeat the verification. Invalid
+ * credentials result in NK_SHARE_UNKNOWN, and are not audited. Does nothing if the cluster has no
+ * users. Thread-safe. */
+void gateway_identify(struct gateway *gateway, struct gateway_caller *caller);
+
+/* Returns a number that increases whenever a caller may have lost a permission. The watches that
+ * lost their permission have been closed by then. Thread-safe. */
+uint64_t gateway_permissions_generation(const struct gateway *gateway);
+
 /* Checks a caller's permission. `key` applies only to reads and writes. Submitted requests and
  * watches are checked automatically, so a frontend needs this function only for its own routes or
  * to reject a request early.

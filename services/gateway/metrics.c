@@ -79,6 +79,10 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
                       "Number of shardhosts that this gateway can reach only by relaying through "
                       "another shardhost.",
                       &metrics->relayed);
+    nk_registry_counter(registry, "gateway_rate_limited_total",
+                        "Total number of requests that were rejected because their user exceeded "
+                        "limits.user_requests_per_s.",
+                        &metrics->rate_limited);
     nk_registry_dropped_frames(registry, "invalid", &metrics->invalid_frames);
 }
 

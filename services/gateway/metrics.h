@@ -45,6 +45,7 @@ struct gateway_metrics {
     struct nk_gauge waiting_for_users;
     struct nk_gauge relayed;
     struct nk_gauge shardhosts;
+    struct nk_counter rate_limited;
 
     /* Counts received frames that were dropped as invalid. */
     struct nk_counter invalid_frames;

@@ -90,6 +90,7 @@ struct batch {
 struct gateway_batches {
     struct gateway_batches_options options;
     size_t bytes;
+    struct nk_shares shares;
 };
 
 void gateway_batches_open(const struct gateway_batches_options *options,
@@ -97,12 +98,14 @@ void gateway_batches_open(const struct gateway_batches_options *options,
 {
     struct gateway_batches *batches = nk_alloc(sizeof *batches);
     *batches = (struct gateway_batches){.options = *options};
+    nk_shares_init(&batches->shares, NK_SHARE_BYTES);
     *out_batches = batches;
 }
 
 void gateway_batches_close(struct gateway_batches **batches)
 {
     NK_ASSERT((*batches)->bytes == 0);
+    nk_shares_deinit(&(*batches)->shares);
     nk_free(*batches);
     *batches = NULL;
 }
@@ -112,21 +115,30 @@ size_t gateway_batches_bytes(const struct gateway_batches *batches)
     return batches->bytes;
 }
 
-static bool has_memory_for(const struct gateway_batches *batches, size_t bytes)
+static bool has_memory_for(const struct gateway_batches *batches,
+                           const struct gateway_request *request, size_t bytes)
 {
-    return batches->bytes + bytes <= batches->options.bytes_max;
+    return nk_shares_allow(&batches->shares, request->caller.user, bytes, batches->bytes,
+                           batches->options.bytes_max);
 }
 
 static void charge_memory(struct batch *batch, size_t bytes)
 {
     batch->charged_bytes += bytes;
     batch->batches->bytes += bytes;
+    nk_shares_add(&batch->batches->shares, batch->request->caller.user, bytes);
+}
+
+static void release_memory(struct batch *batch, size_t bytes)
+{
+    batch->charged_bytes -= bytes;
+    batch->batches->bytes -= bytes;
+    nk_shares_remove(&batch->batches->shares, batch->request->caller.user, bytes);
 }
 
 static void free_op(struct batch_op *op)
 {
-    op->batch->charged_bytes -= sizeof *op;
-    op->batch->batches->bytes -= sizeof *op;
+    release_memory(op->batch, sizeof *op);
     op->slot->op = NULL;
     nk_buf_deinit(&op->internal.request.rewritten);
     nk_free(op);
@@ -140,7 +152,7 @@ static void free_batch(struct batch *batch)
         }
     }
     batch->request->entry = NULL;
-    batch->batches->bytes -= batch->charged_bytes;
+    release_memory(batch, batch->charged_bytes);
     gateway_dispatcher_release_partial(batch->batches->options.dispatcher, &batch->partial);
     nk_buf_deinit(&batch->results);
     nk_free(batch);
@@ -253,7 +265,8 @@ static void complete_op(struct gateway_request *request)
             request, NK_RESPONSE_FULL,
             "the value does not fit into the response, which is limited to 4 MiB; read the "
             "key in another request");
-    } else if (bytes > RESULT_RESERVED_BYTES && !has_memory_for(op->batch->batches, bytes)) {
+    } else if (bytes > RESULT_RESERVED_BYTES &&
+               !has_memory_for(op->batch->batches, request, bytes)) {
         gateway_request_set_error(request, NK_BUSY, "too many batches in progress on this gateway");
     }
     if (request->err == NK_TIMEOUT && NK_BUG_INJECTED(batch_timeout_reported_as_failure)) {
@@ -283,6 +296,7 @@ static void create_op(struct batch *batch, struct batch_slot *slot, struct gatew
     *op = (struct batch_op){
         .internal = {.request = {.op = nested.op,
                                  .caller.address = batch->request->caller.address,
+                                 .caller.user = batch->request->caller.user,
                                  .message = nested.message,
                                  .done = complete_op},
                      .destination = GATEWAY_TO_KEY},
@@ -365,7 +379,7 @@ static enum nk_err create_batch(struct gateway_batches *batches, struct gateway_
     }
     size_t batch_bytes = sizeof(struct batch) + list.count * sizeof(struct batch_slot);
     size_t state_bytes = batch_bytes + list.count * sizeof(struct batch_op);
-    if (!has_memory_for(batches, state_bytes + request->message.size)) {
+    if (!has_memory_for(batches, request, state_bytes + request->message.size)) {
         nk_text_add(text, "too many batches in progress on this gateway");
         return NK_BUSY;
     }

@@ -11,6 +11,7 @@ struct cluster_watches {
     /* One entry for each open watch. */
     struct nk_list entries;
     size_t count;
+    struct nk_shares shares;
     size_t count_max;
 
     /* The epoch of the current view, or 0 before the first view. */
@@ -45,6 +46,7 @@ void cluster_watches_open(size_t count_max, const char *node_id,
 {
     struct cluster_watches *watches = nk_alloc(sizeof *watches);
     *watches = (struct cluster_watches){.count_max = count_max, .node_id = node_id};
+    nk_shares_init(&watches->shares, NK_SHARE_ITEMS);
     nk_list_init(&watches->entries);
     nk_shared_bytes_init(&watches->view_template);
     nk_shared_bytes_init(&watches->targets_json);
@@ -64,6 +66,7 @@ void cluster_watches_close(struct cluster_watches **watches)
     nk_shared_bytes_deinit(&(*watches)->targets_json);
     nk_buf_deinit(&(*watches)->view);
     nk_buf_deinit(&(*watches)->scratch);
+    nk_shares_deinit(&(*watches)->shares);
     nk_free(*watches);
     *watches = NULL;
 }
@@ -75,7 +78,8 @@ size_t cluster_watches_count(const struct cluster_watches *watches)
 
 enum nk_err cluster_watches_add(struct cluster_watches *watches, struct gateway_watch *watch)
 {
-    if (watches->count == watches->count_max) {
+    if (!nk_shares_allow(&watches->shares, watch->caller.user, 1, watches->count,
+                         watches->count_max)) {
         return NK_BUSY;
     }
     struct watch_entry *entry = nk_alloc(sizeof *entry);
@@ -84,6 +88,7 @@ enum nk_err cluster_watches_add(struct cluster_watches *watches, struct gateway_
     nk_list_append(&watches->entries, &entry->list);
     watch->entry = entry;
     watches->count++;
+    nk_shares_add(&watches->shares, watch->caller.user, 1);
     send_view(watches, watch);
     return NK_OK;
 }
@@ -99,6 +104,7 @@ void cluster_watches_remove(struct cluster_watches *watches, struct gateway_watc
     nk_free(entry);
     watch->entry = NULL;
     watches->count--;
+    nk_shares_remove(&watches->shares, watch->caller.user, 1);
 }
 
 struct gateway_watch *cluster_watches_next(const struct cluster_watches *watches,

@@ -34,6 +34,7 @@ struct ok_to_stop {
     struct ok_to_stop_options options;
     struct nk_list pending;
     size_t count;
+    struct nk_shares shares;
 };
 
 void ok_to_stop_open(const struct ok_to_stop_options *options, struct ok_to_stop **out_checks)
@@ -41,12 +42,14 @@ void ok_to_stop_open(const struct ok_to_stop_options *options, struct ok_to_stop
     struct ok_to_stop *checks = nk_alloc_zero(1, sizeof *checks);
     checks->options = *options;
     nk_list_init(&checks->pending);
+    nk_shares_init(&checks->shares, NK_SHARE_ITEMS);
     *out_checks = checks;
 }
 
 void ok_to_stop_close(struct ok_to_stop **checks)
 {
     NK_ASSERT((*checks)->count == 0);
+    nk_shares_deinit(&(*checks)->shares);
     nk_free(*checks);
     *checks = NULL;
 }
@@ -72,6 +75,7 @@ void ok_to_stop_cancel(struct ok_to_stop *checks, struct gateway_request *reques
     if (check != NULL) {
         request->entry = NULL;
         checks->count--;
+        nk_shares_remove(&checks->shares, request->caller.user, 1);
         nk_list_remove(&check->link);
         nk_arena_deinit(&check->arena);
         nk_free(check);
@@ -120,7 +124,7 @@ void ok_to_stop_accept(struct ok_to_stop *checks, struct gateway_request *reques
         complete_check(checks, request, err, denial, "");
         return;
     }
-    if (checks->count >= CHECKS_MAX) {
+    if (!nk_shares_allow(&checks->shares, request->caller.user, 1, checks->count, CHECKS_MAX)) {
         complete_check(checks, request, NK_BUSY, "OVERLOADED: too many checks are in progress", "");
         return;
     }
@@ -136,6 +140,7 @@ void ok_to_stop_accept(struct ok_to_stop *checks, struct gateway_request *reques
     nk_list_init(&check->link);
     nk_list_append(&checks->pending, &check->link);
     checks->count++;
+    nk_shares_add(&checks->shares, request->caller.user, 1);
     request->entry = check;
     if (!is_valid_request(check->message)) {
         complete_check(checks, request, NK_INVALID,

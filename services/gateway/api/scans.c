@@ -63,6 +63,8 @@ struct gateway_scans {
     size_t count;
     size_t multi_shard_count;
     size_t bytes;
+    struct nk_shares multi_shard_shares;
+    struct nk_shares byte_shares;
 
     /* The parts that the dispatcher has completed since the last tick. They are processed later,
      * because the dispatcher's callback must not call into the dispatcher. */
@@ -90,6 +92,8 @@ static void free_scan(struct scan *scan)
     scans->count--;
     scans->multi_shard_count -= scan->shard_count > 1;
     scans->bytes -= scan->bytes;
+    nk_shares_remove(&scans->multi_shard_shares, scan->request->caller.user, scan->shard_count > 1);
+    nk_shares_remove(&scans->byte_shares, scan->request->caller.user, scan->bytes);
     scan->request->entry = NULL;
     nk_free(scan);
 }
@@ -155,6 +159,22 @@ static void add_bytes(struct scan *scan, size_t bytes)
 {
     scan->bytes += bytes;
     scan->scans->bytes += bytes;
+    nk_shares_add(&scan->scans->byte_shares, scan->request->caller.user, bytes);
+}
+
+/* Returns whether a scan may take another `bytes`. Its own parts do not count, because a page could
+ * otherwise never fit. */
+static bool has_memory_for(const struct scan *scan, size_t bytes)
+{
+    const struct gateway_scans *scans = scan->scans;
+    nk_share_user user = scan->request->caller.user;
+    size_t held = nk_shares_held(&scans->byte_shares, user);
+    return nk_share_fits(NK_SHARE_BYTES,
+                         (struct nk_share_request){.user = user,
+                                                   .amount = bytes,
+                                                   .held = held - nk_min_size(held, scan->bytes),
+                                                   .used = scans->bytes - scan->bytes,
+                                                   .capacity = scans->options.bytes_max});
 }
 
 static void handle_part_done(struct gateway_request *request)
@@ -162,10 +182,7 @@ static void handle_part_done(struct gateway_request *request)
     struct part *part = NK_CONTAINER_OF(request, struct part, internal.request);
     struct gateway_scans *scans = part->scan->scans;
     part->scan->request->waited_for_memory |= request->waited_for_memory;
-
-    /* The scan's own parts do not count, because a page could otherwise never fit. */
-    if (request->err == NK_OK &&
-        scans->bytes - part->scan->bytes + request->response.size > scans->options.bytes_max) {
+    if (request->err == NK_OK && !has_memory_for(part->scan, request->response.size)) {
         gateway_request_set_error(request, NK_BUSY, overloaded_text);
     } else if (request->err == NK_OK) {
         part->response =
@@ -227,6 +244,7 @@ static void submit_part(struct scan *scan, const uint32_t *shards, size_t count,
     add_bytes(scan, size + part->message.capacity);
 
     part->internal.request.caller.address = scan->request->caller.address;
+    part->internal.request.caller.user = scan->request->caller.user;
     part->internal.request.op = GATEWAY_OP_SCAN_SHARDS;
     part->internal.request.message = nk_buf_bytes(&part->message);
     part->internal.request.deadline_us = scan->deadline_us;
@@ -343,7 +361,7 @@ static enum nk_err admit_scan(struct scan *scan, struct nk_text *text)
         err = gateway_authorizer_check_range(scans->options.authorizer, &request->caller,
                                              scan->query.range, text);
     }
-    if (err == NK_OK && scans->bytes > scans->options.bytes_max) {
+    if (err == NK_OK && !has_memory_for(scan, 0)) {
         nk_text_add(text, overloaded_text);
         err = NK_BUSY;
     }
@@ -394,8 +412,12 @@ void gateway_scans_accept(struct gateway_scans *scans, struct gateway_request *r
             : now_us + gateway_dispatcher_default_timeout_us(scans->options.dispatcher);
     uint32_t *shards = nk_alloc(scans->options.total_shards * sizeof *shards);
     scan->shard_count = select_shards(scan, shards);
+    bool fits = scan->shard_count <= 1 ||
+                nk_shares_allow(&scans->multi_shard_shares, request->caller.user, 1,
+                                scans->multi_shard_count, NK_GATEWAY_SCANS_MAX);
     scans->multi_shard_count += scan->shard_count > 1;
-    if (scan->shard_count > 1 && scans->multi_shard_count > NK_GATEWAY_SCANS_MAX) {
+    nk_shares_add(&scans->multi_shard_shares, request->caller.user, scan->shard_count > 1);
+    if (!fits) {
         gateway_request_set_error(request, NK_BUSY, overloaded_text);
         complete_scan(scan);
     } else if (scan->shard_count > 0) {
@@ -421,6 +443,8 @@ void gateway_scans_open(const struct gateway_scans_options *options,
     struct gateway_scans *scans = nk_alloc_zero(1, sizeof *scans);
     scans->options = *options;
     nk_list_init(&scans->completed);
+    nk_shares_init(&scans->multi_shard_shares, NK_SHARE_ITEMS);
+    nk_shares_init(&scans->byte_shares, NK_SHARE_BYTES);
     *out_scans = scans;
 }
 
@@ -428,6 +452,8 @@ void gateway_scans_close(struct gateway_scans **scans)
 {
     NK_ASSERT((*scans)->count == 0);
     nk_buf_deinit(&(*scans)->page);
+    nk_shares_deinit(&(*scans)->multi_shard_shares);
+    nk_shares_deinit(&(*scans)->byte_shares);
     nk_free(*scans);
     *scans = NULL;
 }

@@ -246,21 +246,37 @@ bool gateway_authorizer_is_loading(const struct gateway_authorizer *authorizer)
 
 /* ---- Access checks ---- */
 
-static bool is_root_token(const struct nk_service_context *context, const char *token)
+/* Verifies the token of a built-in user, unless that has been done. Returns NK_NOT_FOUND if the
+ * caller needs the user list, or the error of an invalid proof of the cluster secret. */
+static enum nk_err verify_built_in(const struct nk_service_context *context,
+                                   const struct gateway_caller *caller,
+                                   enum gateway_credential_kind *out_kind)
 {
-    return context->admin_token != NULL && nk_token_equal(token, context->admin_token);
+    enum gateway_credential_kind kind = caller->credential.kind;
+    if (caller->token[0] == '\0' || kind == GATEWAY_CREDENTIAL_HASHED) {
+        return NK_NOT_FOUND;
+    }
+    if (kind == GATEWAY_CREDENTIAL_UNVERIFIED) {
+        bool is_root =
+            context->admin_token != NULL && nk_token_equal(caller->token, context->admin_token);
+        enum nk_err err = is_root ? NK_OK
+                                  : nk_proof_check(context->secret,
+                                                   nk_wall_ms(&context->env->clock), caller->token);
+        if (err != NK_OK) {
+            return err;
+        }
+        kind = is_root ? GATEWAY_CREDENTIAL_ROOT : GATEWAY_CREDENTIAL_SECRET;
+    }
+    *out_kind = kind;
+    return NK_OK;
 }
 
 bool gateway_authorizer_needs_users(const struct gateway_authorizer *authorizer,
                                     const struct gateway_caller *caller)
 {
-    const struct nk_service_context *context = authorizer->context;
-    if (context->secret == NULL || caller->token[0] == '\0') {
-        return context->secret != NULL;
-    }
-    return !is_root_token(context, caller->token) &&
-           nk_proof_check(context->secret, nk_wall_ms(&context->env->clock), caller->token) ==
-               NK_NOT_FOUND;
+    enum gateway_credential_kind kind;
+    return authorizer->context->secret != NULL &&
+           verify_built_in(authorizer->context, caller, &kind) == NK_NOT_FOUND;
 }
 
 static enum nk_err deny_access(const struct gateway_authorizer *authorizer,
@@ -327,6 +343,47 @@ static bool accept_until(struct gateway_authorizer *authorizer, uint64_t expires
     return true;
 }
 
+/* Returns the user of a caller that needs the user list, and whose credential has been hashed. */
+static nk_share_user find_share_user(struct gateway_authorizer *authorizer,
+                                     const struct gateway_caller *caller)
+{
+    /* Until the list has been loaded, each credential counts as a user. */
+    if (gateway_authorizer_is_loading(authorizer)) {
+        return nk_share_user_of(
+            nk_bytes_of(caller->credential.hash, sizeof caller->credential.hash), false);
+    }
+    struct nk_shared_bytes_block *block;
+    const struct gateway_user *user =
+        gateway_users_find(nk_shared_bytes_ref(&authorizer->table, &block), caller);
+    bool is_valid =
+        user != NULL && accept_until(authorizer, user->expires_ms) &&
+        gateway_user_has_permission(user, GATEWAY_PERMISSION_VIEW, (struct nk_bytes){0});
+    nk_share_user share_user = is_valid ? user->share_user : NK_SHARE_UNKNOWN;
+    nk_shared_bytes_release(block);
+    return share_user;
+}
+
+void gateway_authorizer_attribute(struct gateway_authorizer *authorizer,
+                                  struct gateway_caller *caller)
+{
+    if (authorizer->context->secret == NULL) {
+        return;
+    }
+    caller->user = NK_SHARE_UNKNOWN;
+    if (!accept_until(authorizer, caller->certificate_expires_ms)) {
+        return;
+    }
+    enum nk_err err = verify_built_in(authorizer->context, caller, &caller->credential.kind);
+    if (err == NK_OK) {
+        bool is_root = caller->credential.kind == GATEWAY_CREDENTIAL_ROOT;
+        caller->user =
+            nk_share_user_of(nk_bytes_of_string(is_root ? NK_USER_ROOT : NK_USER_SECRET), true);
+    } else if (err == NK_NOT_FOUND) {
+        gateway_users_hash_credential(caller);
+        caller->user = find_share_user(authorizer, caller);
+    }
+}
+
 /* Identifies the caller. On success, the identity must be released. */
 static enum nk_err authenticate(struct gateway_authorizer *authorizer, struct access_check *check,
                                 struct gateway_identity *out_identity, struct nk_text *text)
@@ -344,26 +401,21 @@ static enum nk_err authenticate(struct gateway_authorizer *authorizer, struct ac
     }
     const struct gateway_caller *caller =
         context->secret != NULL ? check->caller : &anonymous_caller;
-    if (caller->token[0] != '\0') {
-        if (is_root_token(context, caller->token)) {
-            *out_identity = (struct gateway_identity){.caller = check->caller, .user = &root};
-            return NK_OK;
-        }
-        enum nk_err err =
-            nk_proof_check(context->secret, nk_wall_ms(&context->env->clock), caller->token);
-        if (err == NK_OK) {
-            *out_identity =
-                (struct gateway_identity){.caller = check->caller, .user = &secret_user};
-            return NK_OK;
-        }
-        if (err != NK_NOT_FOUND) {
-            return deny_access(authorizer, check, NK_UNAUTHENTICATED,
-                               err == NK_EXPIRED
-                                   ? "the cluster secret token has expired; check that the "
-                                     "clocks differ by less than 5 minutes"
-                                   : "the cluster secret does not match",
-                               text);
-        }
+    enum gateway_credential_kind kind;
+    enum nk_err verified = verify_built_in(context, caller, &kind);
+    if (verified == NK_OK) {
+        *out_identity = (struct gateway_identity){
+            .caller = check->caller,
+            .user = kind == GATEWAY_CREDENTIAL_ROOT ? &root : &secret_user};
+        return NK_OK;
+    }
+    if (verified != NK_NOT_FOUND) {
+        return deny_access(authorizer, check, NK_UNAUTHENTICATED,
+                           verified == NK_EXPIRED
+                               ? "the cluster secret token has expired; check that the "
+                                 "clocks differ by less than 5 minutes"
+                               : "the cluster secret does not match",
+                           text);
     }
     if (context->secret != NULL &&
         nk_mono_us(&context->env->clock) >= atomic_load(&authorizer->fresh_until_us)) {

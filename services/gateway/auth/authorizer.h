@@ -53,6 +53,10 @@ bool gateway_authorizer_needs_users(const struct gateway_authorizer *authorizer,
  * called before nk_calls_tick. */
 uint64_t gateway_authorizer_tick(struct gateway_authorizer *authorizer, uint64_t now_us);
 
+/* Implements gateway_identify. Thread-safe. */
+void gateway_authorizer_attribute(struct gateway_authorizer *authorizer,
+                                  struct gateway_caller *caller);
+
 /* Checks a caller's permission. See gateway_authorize for the errors. Thread-safe. */
 NK_MUST_CHECK enum nk_err gateway_authorizer_check(struct gateway_authorizer *authorizer,
                                                    const struct gateway_caller *caller,

@@ -116,26 +116,47 @@ void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool requ
     }
     qsort(table->users + 1, table->count - 1, sizeof *table->users, compare_credentials);
     for (size_t i = 0; i < table->count; i++) {
-        table->users[i].grants_offset += (uint32_t)((capacity - i) * sizeof *table->users);
+        struct gateway_user *user = &table->users[i];
+        user->grants_offset += (uint32_t)((capacity - i) * sizeof *user);
+        user->share_user =
+            nk_share_user_of(nk_bytes_of_string(user->name),
+                             gateway_user_has_permission(user, GATEWAY_PERMISSION_MANAGE_USERS,
+                                                         (struct nk_bytes){0}));
     }
     nk_buf_append(out, nk_buf_bytes(&grants));
     nk_buf_deinit(&grants);
+}
+
+static struct gateway_credential credential_of(const struct gateway_caller *caller)
+{
+    struct gateway_credential credential = {.kind = GATEWAY_CREDENTIAL_HASHED};
+    if (caller->credential.kind == GATEWAY_CREDENTIAL_HASHED) {
+        credential = caller->credential;
+    } else if (caller->token[0] != '\0') {
+        nk_token_hash(nk_bytes_of_string(caller->token), credential.hash);
+    } else if (caller->certificate_name[0] != '\0') {
+        hash_certificate(caller->certificate_name, credential.hash);
+    } else {
+        credential.kind = GATEWAY_CREDENTIAL_UNVERIFIED;
+    }
+    return credential;
+}
+
+void gateway_users_hash_credential(struct gateway_caller *caller)
+{
+    caller->credential = credential_of(caller);
 }
 
 const struct gateway_user *gateway_users_find(struct nk_bytes bytes,
                                               const struct gateway_caller *caller)
 {
     const struct table *table = (const void *)bytes.data;
-    uint8_t credential[NK_TOKEN_HASH_BYTES];
-    if (caller->token[0] != '\0') {
-        nk_token_hash(nk_bytes_of_string(caller->token), credential);
-    } else if (caller->certificate_name[0] != '\0') {
-        hash_certificate(caller->certificate_name, credential);
-    } else {
+    struct gateway_credential credential = credential_of(caller);
+    if (credential.kind != GATEWAY_CREDENTIAL_HASHED) {
         return &table->users[0];
     }
-    const struct gateway_user *user =
-        bsearch(credential, table->users + 1, table->count - 1, sizeof *user, compare_credentials);
+    const struct gateway_user *user = bsearch(credential.hash, table->users + 1, table->count - 1,
+                                              sizeof *user, compare_credentials);
     return user == NULL && caller->token[0] == '\0' ? &table->users[0] : user;
 }
 

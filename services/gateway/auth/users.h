@@ -16,6 +16,9 @@ struct gateway_user {
     bool is_operator;
     bool anonymous;
 
+    /* All credentials of a user have the same value. */
+    nk_share_user share_user;
+
     /* The Unix time at which the token expires, or 0 if it does not expire. */
     uint64_t expires_ms;
 
@@ -34,6 +37,10 @@ struct gateway_user {
  * `users` contains an entry for that user. */
 void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool required,
                          struct nk_buf *out);
+
+/* Stores the hash of the caller's token, or else of its certificate name, in caller->credential.
+ * Does nothing if the caller has neither. */
+void gateway_users_hash_credential(struct gateway_caller *caller);
 
 /* Returns the user that has the caller's token, or NULL if the token is unknown. Without a token,
  * returns the user named by the certificate, or else the anonymous user. The caller must check

@@ -14,9 +14,9 @@ void wait_queue_open(size_t count_max, size_t bytes_max, struct wait_queue **out
 void wait_queue_close(struct wait_queue **queue);
 
 /* Appends a waiter that holds `bytes` of memory. The waiter is borrowed until it is removed.
- * Returns NK_BUSY if the queue is full. */
+ * Returns NK_BUSY if the queue has no space for `user`. */
 NK_MUST_CHECK enum nk_err wait_queue_add(struct wait_queue *queue, struct gateway_waiter *waiter,
-                                         size_t bytes, uint64_t deadline_us);
+                                         nk_share_user user, size_t bytes, uint64_t deadline_us);
 
 /* Removes a waiter. Does nothing if the waiter is not queued. */
 void wait_queue_remove(struct wait_queue *queue, struct gateway_waiter *waiter);

@@ -11,6 +11,7 @@ static void init_pool(struct call_pool *pool, size_t count_max, size_t host_quar
     *pool = (struct call_pool){.count_max = count_max,
                                .host_count_max = (count_max * host_quarters + 3) / 4};
     nk_host_table_init(&pool->hosts, sizeof(struct nk_host));
+    nk_shares_init(&pool->shares, NK_SHARE_ITEMS);
 }
 
 void call_limits_init(struct call_limits *limits, size_t count_max)
@@ -26,18 +27,25 @@ void call_limits_deinit(struct call_limits *limits)
 {
     for (size_t i = 0; i < CALL_KIND_COUNT; i++) {
         nk_host_table_deinit(&limits->pools[i].hosts);
+        nk_shares_deinit(&limits->pools[i].shares);
     }
     (void)pthread_mutex_destroy(&limits->lock);
 }
 
-static bool is_host_full(const struct call_pool *pool, const struct nk_endpoint *peer)
+static bool is_host_full(const struct call_pool *pool, const struct call_owner *owner)
 {
-    return pool->count >= pool->host_count_max && !nk_endpoint_is_localhost(peer) &&
-           nk_host_table_count(&pool->hosts, peer) >= pool->host_count_max;
+    return pool->count >= pool->host_count_max && !nk_endpoint_is_localhost(&owner->peer) &&
+           nk_host_table_count(&pool->hosts, &owner->peer) >= pool->host_count_max &&
+           !nk_shares_is_light(&pool->shares, owner->user, 1, pool->count_max);
+}
+
+static bool is_full(const struct call_pool *pool, const struct call_owner *owner)
+{
+    return !nk_shares_allow(&pool->shares, owner->user, 1, pool->count, pool->count_max);
 }
 
 static const char *find_rejection(const struct call_limits *limits, enum call_kind kind,
-                                  const struct nk_endpoint *peer)
+                                  const struct call_owner *owner)
 {
     static const char *const texts[CALL_KIND_COUNT] = {
         [CALL_KIND_ORDINARY] = "OVERLOADED: too many calls are in progress",
@@ -47,36 +55,38 @@ static const char *find_rejection(const struct call_limits *limits, enum call_ki
     };
     const struct call_pool *all = &limits->pools[CALL_KIND_ORDINARY];
     const struct call_pool *pool = &limits->pools[kind];
-    if (is_host_full(all, peer)) {
+    if (is_host_full(all, owner)) {
         return "OVERLOADED: this client host has too many calls in progress";
     }
-    if (all->count >= all->count_max) {
+    if (is_full(all, owner)) {
         return texts[CALL_KIND_ORDINARY];
     }
-    return pool->count >= pool->count_max || is_host_full(pool, peer) ? texts[kind] : NULL;
+    return is_full(pool, owner) || is_host_full(pool, owner) ? texts[kind] : NULL;
 }
 
-static void add_call(struct call_pool *pool, const struct nk_endpoint *peer)
+static void add_call(struct call_pool *pool, const struct call_owner *owner)
 {
     pool->count++;
-    (void)nk_host_table_acquire(&pool->hosts, peer);
+    nk_shares_add(&pool->shares, owner->user, 1);
+    (void)nk_host_table_acquire(&pool->hosts, &owner->peer);
 }
 
-static void remove_call(struct call_pool *pool, const struct nk_endpoint *peer)
+static void remove_call(struct call_pool *pool, const struct call_owner *owner)
 {
     pool->count--;
-    nk_host_table_release(&pool->hosts, peer);
+    nk_shares_remove(&pool->shares, owner->user, 1);
+    nk_host_table_release(&pool->hosts, &owner->peer);
 }
 
 const char *call_limits_acquire(struct call_limits *limits, enum call_kind kind,
-                                const struct nk_endpoint *peer)
+                                const struct call_owner *owner)
 {
     (void)pthread_mutex_lock(&limits->lock);
-    const char *rejection = find_rejection(limits, kind, peer);
+    const char *rejection = find_rejection(limits, kind, owner);
     if (rejection == NULL) {
-        add_call(&limits->pools[CALL_KIND_ORDINARY], peer);
+        add_call(&limits->pools[CALL_KIND_ORDINARY], owner);
         if (kind != CALL_KIND_ORDINARY) {
-            add_call(&limits->pools[kind], peer);
+            add_call(&limits->pools[kind], owner);
         }
     }
     (void)pthread_mutex_unlock(&limits->lock);
@@ -84,12 +94,12 @@ const char *call_limits_acquire(struct call_limits *limits, enum call_kind kind,
 }
 
 void call_limits_release(struct call_limits *limits, enum call_kind kind,
-                         const struct nk_endpoint *peer)
+                         const struct call_owner *owner)
 {
     (void)pthread_mutex_lock(&limits->lock);
-    remove_call(&limits->pools[CALL_KIND_ORDINARY], peer);
+    remove_call(&limits->pools[CALL_KIND_ORDINARY], owner);
     if (kind != CALL_KIND_ORDINARY) {
-        remove_call(&limits->pools[kind], peer);
+        remove_call(&limits->pools[kind], owner);
     }
     (void)pthread_mutex_unlock(&limits->lock);
 }

@@ -16,6 +16,7 @@
 struct watch_call {
     struct rpc_worker *worker;
     grpc_call *call;
+    struct call_owner owner;
     struct rpc_tag received_tag;
     grpc_byte_buffer *payload;
 
@@ -41,6 +42,7 @@ void rpc_cluster_watch_start(struct rpc_worker *worker, grpc_call *grpc_call,
     call->worker = worker;
     call->call = grpc_call;
     call->watch.caller = *caller;
+    call->owner = (struct call_owner){caller->address, caller->user};
     call->watch.deadline_us = deadline_us;
     read_authority(authority, call->address);
     call->received_tag.event = watch_received;
@@ -75,8 +77,8 @@ static void watch_received(struct rpc_tag *tag, bool ok)
     (void)ok;
     struct watch_call *call = NK_CONTAINER_OF(tag, struct watch_call, received_tag);
     struct gateway_grpc *frontend = call->worker->frontend;
-    const struct nk_endpoint *peer = &call->watch.caller.address;
-    if (!rpc_admit(call->worker, call->call, CALL_KIND_ORDINARY, peer, call->payload != NULL)) {
+    if (!rpc_admit(call->worker, call->call, CALL_KIND_ORDINARY, &call->owner,
+                   call->payload != NULL)) {
         grpc_byte_buffer_destroy(call->payload);
         nk_free(call);
         return;
@@ -86,7 +88,7 @@ static void watch_received(struct rpc_tag *tag, bool ok)
     if (!valid) {
         rpc_reply(call->worker, call->call, NULL, NK_INVALID,
                   "the request is not a valid norikv.v1.ClusterView");
-        call_limits_release(&frontend->calls, CALL_KIND_ORDINARY, peer);
+        call_limits_release(&frontend->calls, CALL_KIND_ORDINARY, &call->owner);
         nk_free(call);
         return;
     }
@@ -148,7 +150,7 @@ static void watch_closed(struct rpc_stream *stream)
 {
     struct watch_call *call = NK_CONTAINER_OF(stream, struct watch_call, stream);
     struct gateway_grpc *frontend = call->worker->frontend;
-    call_limits_release(&frontend->calls, CALL_KIND_ORDINARY, &call->watch.caller.address);
+    call_limits_release(&frontend->calls, CALL_KIND_ORDINARY, &call->owner);
     gateway_watch_close(frontend->gateway, &call->watch);
 }
 

@@ -96,6 +96,10 @@ bool rpc_identify_caller(struct rpc_worker *worker, grpc_call *call,
                   "a certificate name must fit");
     memcpy(out_caller->certificate_name, client->certificate.name, sizeof client->certificate.name);
     out_caller->certificate_expires_ms = client->certificate.expires_ms;
+    gateway_identify(worker->frontend->gateway, out_caller);
+    if (client->user == NK_SHARE_UNKNOWN && out_caller->user != NK_SHARE_UNKNOWN) {
+        relay_set_user(worker->relay, *out_connection, out_caller->user);
+    }
     return true;
 }
 
@@ -115,32 +119,32 @@ bool rpc_incoming_admit(struct rpc_incoming *incoming, bool ok, struct gateway_c
                              caller)) {
         return false;
     }
-    incoming->peer = caller->address;
-    return rpc_admit(worker, incoming->call, method->kind, &incoming->peer,
+    incoming->owner = (struct call_owner){caller->address, caller->user};
+    return rpc_admit(worker, incoming->call, method->kind, &incoming->owner,
                      !method->has_payload || incoming->payload != NULL);
 }
 
 void rpc_incoming_finish(struct rpc_incoming *incoming)
 {
     call_limits_release(&incoming->endpoint->worker->frontend->calls,
-                        incoming->endpoint->method.kind, &incoming->peer);
+                        incoming->endpoint->method.kind, &incoming->owner);
 }
 
 bool rpc_admit(struct rpc_worker *worker, grpc_call *call, enum call_kind kind,
-               const struct nk_endpoint *peer, bool is_complete)
+               const struct call_owner *owner, bool is_complete)
 {
     if (!is_complete) {
         rpc_reply(worker, call, NULL, NK_INVALID, "the request message is incomplete");
         return false;
     }
-    const char *rejection = call_limits_acquire(&worker->frontend->calls, kind, peer);
+    const char *rejection = call_limits_acquire(&worker->frontend->calls, kind, owner);
     if (rejection == NULL) {
         return true;
     }
     if (kind == CALL_KIND_PUBLIC_STREAM) {
         nk_audit(worker->frontend->options.audit,
                  &(struct nk_audit_event){.check = NK_AUDIT_LIMIT,
-                                          .address = *peer,
+                                          .address = owner->peer,
                                           .action = "gRPC stream without credentials",
                                           .reason = rejection});
     }

@@ -134,6 +134,12 @@ struct rpc_worker {
     struct rpc_unary unary;
     struct nk_list health_watches;
 
+    /* The open MultiWatch calls whose credentials were valid at `permissions_generation`, and those
+     * whose credentials were not. */
+    struct nk_list multi_watch_calls;
+    struct nk_list revoked_calls;
+    uint64_t permissions_generation;
+
     /* The serving status that was last sent to the health watches. */
     bool reported_serving;
 };
@@ -217,9 +223,9 @@ struct rpc_incoming {
      * payload. */
     grpc_byte_buffer *payload;
 
-    /* The ID of the call's connection and the client's address, set by rpc_incoming_admit. */
+    /* The ID of the call's connection and its client, set by rpc_incoming_admit. */
     uint64_t connection;
-    struct nk_endpoint peer;
+    struct call_owner owner;
 };
 
 /* Acquires a queue reference and requests a call from gRPC. `event` runs when the call arrives, or
@@ -235,7 +241,7 @@ bool rpc_incoming_admit(struct rpc_incoming *incoming, bool ok, struct gateway_c
 /* Admits a call that was not requested with rpc_incoming_request. Returns false if the call was
  * rejected and released. Otherwise the caller must eventually call call_limits_release. */
 bool rpc_admit(struct rpc_worker *worker, grpc_call *call, enum call_kind kind,
-               const struct nk_endpoint *peer, bool is_complete);
+               const struct call_owner *owner, bool is_complete);
 
 /* Removes a call admitted by rpc_incoming_admit from the counts of open calls. */
 void rpc_incoming_finish(struct rpc_incoming *incoming);
@@ -243,9 +249,9 @@ void rpc_incoming_finish(struct rpc_incoming *incoming);
 /* Frees the metadata and payload of a call, but not the call itself. */
 void rpc_incoming_release(struct rpc_incoming *incoming);
 
-/* Finds the connection of a call that has just arrived, and reads the client's address and
- * credentials. Returns false if the connection no longer exists, in which case the call has been
- * rejected and released. */
+/* Finds the connection of a call that has just arrived, and identifies its client. Returns
+ * false if the connection no longer exists, in which case the call has been rejected and
+ * released. */
 bool rpc_identify_caller(struct rpc_worker *worker, grpc_call *call,
                          const grpc_metadata_array *metadata, uint64_t *out_connection,
                          struct gateway_caller *out_caller);
@@ -290,6 +296,10 @@ void rpc_cluster_watch_start(struct rpc_worker *worker, grpc_call *call, struct 
                              const struct gateway_caller *caller, uint64_t deadline_us);
 void rpc_watch_request(struct rpc_endpoint *endpoint);
 void rpc_multi_watch_request(struct rpc_endpoint *endpoint);
+
+/* Ends the MultiWatch calls whose credentials are no longer valid, even if they have no watches.
+ * Call it periodically. A call that has not delivered its status by the next time is canceled. */
+void rpc_multi_watch_reauthorize(struct rpc_worker *worker);
 void rpc_health_check_request(struct rpc_endpoint *endpoint);
 void rpc_health_watch_request(struct rpc_endpoint *endpoint);
 

@@ -22,28 +22,28 @@
 struct request_reader {
     struct watch_call *call;
     grpc_call *grpc_call;
-    struct gateway_caller caller;
     struct rpc_tag received_tag;
     grpc_byte_buffer *payload;
 };
 
 /* Admits a call and reads its credentials. Returns NULL if no call arrived or it was rejected. */
 static struct watch_call *admit_watch_call(struct rpc_incoming *incoming, bool ok,
-                                           bool is_multiplexed, struct gateway_caller *out_caller)
+                                           bool is_multiplexed)
 {
     struct rpc_worker *worker = incoming->endpoint->worker;
     struct gateway *gateway = worker->frontend->gateway;
-    if (!rpc_incoming_admit(incoming, ok, out_caller)) {
+    struct gateway_caller caller;
+    if (!rpc_incoming_admit(incoming, ok, &caller)) {
         return NULL;
     }
 
     /* Each watch is authorized when it is created. This check prevents unauthenticated clients from
      * filling the limit with calls that have no watches. */
-    if (is_multiplexed && !gateway_must_wait(gateway, out_caller)) {
+    if (is_multiplexed && !gateway_must_wait(gateway, &caller)) {
         char memory[GATEWAY_TEXT_BYTES_MAX];
         struct nk_text text;
         nk_text_init(&text, memory, sizeof memory);
-        enum nk_err err = gateway_authorize(gateway, out_caller, GATEWAY_PERMISSION_VIEW,
+        enum nk_err err = gateway_authorize(gateway, &caller, GATEWAY_PERMISSION_VIEW,
                                             (struct nk_bytes){0}, &text);
         if (err != NK_OK) {
             rpc_reply(worker, incoming->call, NULL, err, memory);
@@ -51,7 +51,7 @@ static struct watch_call *admit_watch_call(struct rpc_incoming *incoming, bool o
             return NULL;
         }
     }
-    return watch_call_start(incoming, is_multiplexed);
+    return watch_call_start(incoming, &caller, is_multiplexed);
 }
 
 /* ---- Watch ---- */
@@ -59,13 +59,12 @@ static struct watch_call *admit_watch_call(struct rpc_incoming *incoming, bool o
 static void watch_arrived(struct rpc_tag *tag, bool ok)
 {
     struct rpc_incoming *incoming = NK_CONTAINER_OF(tag, struct rpc_incoming, tag);
-    struct gateway_caller caller;
-    struct watch_call *call = admit_watch_call(incoming, ok, false, &caller);
+    struct watch_call *call = admit_watch_call(incoming, ok, false);
     if (call != NULL) {
         grpc_slice slice;
         struct nk_bytes request;
         if (rpc_read_message(incoming->payload, &slice, &request)) {
-            watch_call_add(call, 0, &caller, request);
+            watch_call_add(call, 0, request);
         } else {
             watch_call_fail(call, NK_INVALID, "failed to read the request message");
         }
@@ -92,7 +91,7 @@ static void execute_request(struct request_reader *reader,
     } else if (request->action_case == NORIKV__V1__MULTI_WATCH_REQUEST__ACTION_CREATE) {
         struct nk_buf packed = {0};
         nk_pack(&request->create->base, &packed);
-        watch_call_add(reader->call, request->watch_id, &reader->caller, nk_buf_bytes(&packed));
+        watch_call_add(reader->call, request->watch_id, nk_buf_bytes(&packed));
         nk_buf_deinit(&packed);
     } else if (request->action_case == NORIKV__V1__MULTI_WATCH_REQUEST__ACTION_CANCEL) {
         watch_call_cancel(reader->call, request->watch_id);
@@ -131,14 +130,11 @@ static void request_received(struct rpc_tag *tag, bool ok)
 static void multi_watch_arrived(struct rpc_tag *tag, bool ok)
 {
     struct rpc_incoming *incoming = NK_CONTAINER_OF(tag, struct rpc_incoming, tag);
-    struct gateway_caller caller;
-    struct watch_call *call = admit_watch_call(incoming, ok, true, &caller);
+    struct watch_call *call = admit_watch_call(incoming, ok, true);
     if (call != NULL) {
         struct request_reader *reader = nk_alloc(sizeof *reader);
-        *reader = (struct request_reader){.call = call,
-                                          .grpc_call = incoming->call,
-                                          .caller = caller,
-                                          .received_tag.event = request_received};
+        *reader = (struct request_reader){
+            .call = call, .grpc_call = incoming->call, .received_tag.event = request_received};
         rpc_receive_message(reader->grpc_call, &reader->payload, &reader->received_tag);
     }
     rpc_incoming_release(incoming);

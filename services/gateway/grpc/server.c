@@ -157,10 +157,14 @@ static void register_methods(struct rpc_worker *worker)
 static void start_servers(struct gateway_grpc *frontend)
 {
     const struct gateway_grpc_options *options = &frontend->options;
-    size_t quota_bytes =
-        2 * options->request_total_bytes_max + options->inflight_max * NK_GATEWAY_CALL_BYTES;
+    size_t quota_bytes = nk_min_size(2 * options->request_total_bytes_max +
+                                         options->inflight_max * NK_GATEWAY_CALL_BYTES,
+                                     MEMORY_BYTES_MAX);
+    if (gateway_has_users(frontend->gateway)) {
+        connection_table_enable_users(&frontend->connections, quota_bytes);
+    }
     grpc_resource_quota *quota = grpc_resource_quota_create("norikv");
-    grpc_resource_quota_resize(quota, nk_min_size(quota_bytes, MEMORY_BYTES_MAX));
+    grpc_resource_quota_resize(quota, quota_bytes);
     for (size_t i = 0; i < options->worker_count; i++) {
         struct rpc_worker *worker = &frontend->workers[i];
         rpc_worker_init(worker, frontend, create_server(options, quota));

@@ -61,7 +61,8 @@ enum call_state {
 struct watch_call {
     struct rpc_worker *worker;
     grpc_call *call;
-    struct nk_endpoint peer;
+    struct call_owner owner;
+    struct gateway_caller caller;
     bool is_multiplexed;
     struct rpc_tag closed_tag;
     struct rpc_tag sent_tag;
@@ -77,6 +78,9 @@ struct watch_call {
      * uses these fields. */
     uint64_t connection;
     int64_t credit_bytes;
+
+    /* The link in the worker's `multi_watch_calls` or `revoked_calls`, until the call is closed. */
+    struct nk_list link;
 
     /* Protects the remaining fields and the watches. */
     pthread_mutex_t lock;
@@ -360,7 +364,8 @@ static void call_closed(struct rpc_tag *tag, bool ok)
     /* This operation always succeeds. */
     (void)ok;
     struct watch_call *call = NK_CONTAINER_OF(tag, struct watch_call, closed_tag);
-    call_limits_release(&call->worker->frontend->calls, CALL_KIND_WATCH, &call->peer);
+    call_limits_release(&call->worker->frontend->calls, CALL_KIND_WATCH, &call->owner);
+    nk_list_remove(&call->link);
     relay_credit(call->worker->relay, call->connection, -call->credit_bytes);
     lock_call(call);
     call->is_closed = true;
@@ -423,14 +428,16 @@ static void watch_closed(struct gateway_watch *base, enum nk_err err)
 
 /* ---- The owner's interface ---- */
 
-struct watch_call *watch_call_start(const struct rpc_incoming *incoming, bool is_multiplexed)
+struct watch_call *watch_call_start(const struct rpc_incoming *incoming,
+                                    const struct gateway_caller *caller, bool is_multiplexed)
 {
     struct gateway_grpc *frontend = incoming->endpoint->worker->frontend;
     struct watch_call *call = nk_alloc(sizeof *call);
     *call = (struct watch_call){
         .worker = incoming->endpoint->worker,
         .call = incoming->call,
-        .peer = incoming->peer,
+        .owner = incoming->owner,
+        .caller = *caller,
         .is_multiplexed = is_multiplexed,
         .closed_tag.event = call_closed,
         .sent_tag.event = batch_sent,
@@ -440,6 +447,11 @@ struct watch_call *watch_call_start(const struct rpc_incoming *incoming, bool is
         .lock = PTHREAD_RECURSIVE_MUTEX_INITIALIZER_NP,
         .status_text = grpc_empty_slice(),
     };
+    gateway_caller_forget_proof(&call->caller);
+    nk_list_init(&call->link);
+    if (is_multiplexed) {
+        nk_list_append(&call->worker->multi_watch_calls, &call->link);
+    }
     nk_list_init(&call->watches);
     nk_list_init(&call->ready);
     nk_list_init(&call->endings);
@@ -452,8 +464,7 @@ struct watch_call *watch_call_start(const struct rpc_incoming *incoming, bool is
     return call;
 }
 
-void watch_call_add(struct watch_call *call, uint64_t id, const struct gateway_caller *caller,
-                    struct nk_bytes request)
+void watch_call_add(struct watch_call *call, uint64_t id, struct nk_bytes request)
 {
     uint64_t key = id ^ call->id_salt;
     lock_call(call);
@@ -468,7 +479,7 @@ void watch_call_add(struct watch_call *call, uint64_t id, const struct gateway_c
         watch->base.kind = GATEWAY_WATCH_KEYS;
         watch->base.message = nk_bytes_of(watch->request, request.size);
         watch->base.deadline_us = call->deadline_us;
-        watch->base.caller = *caller;
+        watch->base.caller = call->caller;
         watch->base.responded = queue_response;
         watch->base.closed = watch_closed;
         watch->call = call;
@@ -516,4 +527,43 @@ void watch_call_release(struct watch_call *call)
     lock_call(call);
     call->is_released = true;
     flush_and_unlock(call);
+}
+
+/* ---- Revoked credentials ---- */
+
+static void reauthorize_call(struct watch_call *call)
+{
+    char memory[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    enum nk_err err = gateway_authorize(call->worker->frontend->gateway, &call->caller,
+                                        GATEWAY_PERMISSION_VIEW, (struct nk_bytes){0}, &text);
+
+    /* A missing or stale user list is no evidence against the credentials. */
+    if (err == NK_OK || err == NK_UNAVAILABLE) {
+        return;
+    }
+    nk_list_remove(&call->link);
+    nk_list_append(&call->worker->revoked_calls, &call->link);
+    lock_call(call);
+    drain_call(call, err, memory);
+    flush_and_unlock(call);
+}
+
+void rpc_multi_watch_reauthorize(struct rpc_worker *worker)
+{
+    /* Only cancellation ends a call whose client grants no flow control window. */
+    NK_LIST_FOR_EACH_SAFE (struct watch_call, call, &worker->revoked_calls, link) {
+        nk_list_remove(&call->link);
+        (void)grpc_call_cancel_with_status(call->call, GRPC_STATUS_UNAUTHENTICATED,
+                                           "the credentials are no longer valid", NULL);
+        poller_wake(&worker->poller);
+    }
+    uint64_t generation = gateway_permissions_generation(worker->frontend->gateway);
+    if (generation != worker->permissions_generation) {
+        worker->permissions_generation = generation;
+        NK_LIST_FOR_EACH_SAFE (struct watch_call, call, &worker->multi_watch_calls, link) {
+            reauthorize_call(call);
+        }
+    }
 }

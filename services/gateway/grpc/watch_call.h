@@ -14,11 +14,11 @@ struct watch_call;
 /* Takes ownership of an admitted call, but not of its metadata and payload. The caller holds a
  * reference until watch_call_release. A multiplexed call sends MultiWatchResponse messages. Any
  * other call has one watch, whose error becomes the status of the call. */
-struct watch_call *watch_call_start(const struct rpc_incoming *incoming, bool is_multiplexed);
+struct watch_call *watch_call_start(const struct rpc_incoming *incoming,
+                                    const struct gateway_caller *caller, bool is_multiplexed);
 
 /* Opens a watch with a copy of the packed WatchRequest. Fails the call if `id` is in use. */
-void watch_call_add(struct watch_call *call, uint64_t id, const struct gateway_caller *caller,
-                    struct nk_bytes request);
+void watch_call_add(struct watch_call *call, uint64_t id, struct nk_bytes request);
 
 /* Cancels a watch of a multiplexed call. An unknown ID is ignored, because the watch may have ended
  * while the request was in transit. */

@@ -95,6 +95,8 @@ void rpc_worker_init(struct rpc_worker *worker, struct gateway_grpc *frontend, g
     atomic_init(&worker->ref_count, 1);
     rpc_unary_init(&worker->unary);
     nk_list_init(&worker->health_watches);
+    nk_list_init(&worker->multi_watch_calls);
+    nk_list_init(&worker->revoked_calls);
     poller_wake(&worker->poller);
 }
 
@@ -129,6 +131,7 @@ static uint64_t run_periodic_tasks(struct rpc_worker *worker, uint64_t now_us)
     if (now_us >= atomic_load(&worker->heartbeat_us) + HEARTBEAT_US) {
         atomic_store(&worker->heartbeat_us, now_us);
         relay_close_expired(worker->relay, now_us);
+        rpc_multi_watch_reauthorize(worker);
         if (owns_listener(worker) && listener_check(&frontend->listener) &&
             are_workers_running(frontend, now_us)) {
             gateway_record_port_heartbeat(frontend->gateway);

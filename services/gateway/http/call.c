@@ -31,7 +31,8 @@ static void call_done(struct gateway_request *request);
 static void respond_to_read(const struct call *call, const struct http_result *result);
 static void respond_to_write(const struct call *call, const struct http_result *result);
 
-void http_call_read_caller(struct nk_http_exchange *exchange, struct gateway_caller *out_caller)
+void http_call_read_caller(struct gateway *gateway, struct nk_http_exchange *exchange,
+                           struct gateway_caller *out_caller)
 {
     *out_caller = (struct gateway_caller){.address = exchange->peer};
     size_t count;
@@ -44,13 +45,23 @@ void http_call_read_caller(struct nk_http_exchange *exchange, struct gateway_cal
                        exchange->certificate_name);
         out_caller->certificate_expires_ms = exchange->certificate_expires_ms;
     }
+    static_assert(sizeof out_caller->credential <= sizeof exchange->credential,
+                  "the exchange must hold a credential");
+    if (exchange->share_user == NK_SHARE_NONE) {
+        gateway_identify(gateway, out_caller);
+        exchange->share_user = out_caller->user;
+        memcpy(exchange->credential, &out_caller->credential, sizeof out_caller->credential);
+    } else {
+        out_caller->user = exchange->share_user;
+        memcpy(&out_caller->credential, exchange->credential, sizeof out_caller->credential);
+    }
 }
 
 bool http_call_authorize(struct gateway *gateway, struct nk_http_exchange *exchange,
                          enum gateway_permission permission, struct nk_bytes key)
 {
     struct gateway_caller caller;
-    http_call_read_caller(exchange, &caller);
+    http_call_read_caller(gateway, exchange, &caller);
     char memory[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
@@ -68,7 +79,7 @@ void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange
     call->gateway = gateway;
     call->exchange = exchange;
     http_message_write(request, exchange->body, &call->message);
-    http_call_read_caller(exchange, &call->request.caller);
+    http_call_read_caller(gateway, exchange, &call->request.caller);
     if (request->op == GATEWAY_OP_GET) {
         exchange->ops->join_headers(exchange, "If-None-Match", &call->if_none_match);
     }

@@ -11,8 +11,10 @@ struct nk_http_exchange;
 void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange,
                       const struct http_request *request);
 
-/* Reads the client's address and credentials. Must be called on the HTTP thread. */
-void http_call_read_caller(struct nk_http_exchange *exchange, struct gateway_caller *out_caller);
+/* Reads the client's address and credentials, and identifies its user once per exchange. Must be
+ * called on the HTTP thread. */
+void http_call_read_caller(struct gateway *gateway, struct nk_http_exchange *exchange,
+                           struct gateway_caller *out_caller);
 
 /* Makes the server release the charge of the request's response, if any, when the exchange has
  * finished. Must be called from the request's `done` callback, before responding. */

@@ -81,7 +81,7 @@ void http_json_call_submit(struct gateway *gateway, struct nk_http_exchange *exc
     call->json_flags = request->json_flags;
     call->message = request->message;
     nk_buf_init(&request->message);
-    http_call_read_caller(exchange, &call->request.caller);
+    http_call_read_caller(gateway, exchange, &call->request.caller);
     call->request.op = request->route->op;
     call->request.message = nk_buf_bytes(&call->message);
 

@@ -170,7 +170,7 @@ void http_page_serve(struct gateway *gateway, struct nk_http_exchange *exchange,
         (struct nk_http_client){exchange->ops->header(exchange, "Host", &count), exchange->peer};
     call->page = page;
     struct gateway_request *request = &call->request;
-    http_call_read_caller(exchange, &request->caller);
+    http_call_read_caller(gateway, exchange, &request->caller);
 
     /* Authorize on this thread if possible, so that the status page remains available while the
      * event loop is stalled or shutting down. */

@@ -213,6 +213,6 @@ void http_watch_serve(struct gateway *gateway, struct nk_http_exchange *exchange
     events->watch.message = nk_buf_bytes(&events->request);
     events->watch.responded = queue_watch_response;
     events->watch.closed = handle_watch_closed;
-    http_call_read_caller(exchange, &events->watch.caller);
+    http_call_read_caller(gateway, exchange, &events->watch.caller);
     gateway_watch_open(gateway, &events->watch);
 }

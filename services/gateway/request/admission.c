@@ -44,6 +44,7 @@ void gateway_admission_init(struct gateway_admission *admission,
     *admission = (struct gateway_admission){.decided = decided, .limits = limits};
     nk_list_init(&admission->progressing);
     nk_map_init(&admission->connections);
+    nk_shares_init(&admission->shares, NK_SHARE_ITEMS);
 }
 
 void gateway_admission_deinit(struct gateway_admission *admission)
@@ -55,6 +56,7 @@ void gateway_admission_deinit(struct gateway_admission *admission)
         nk_free(entry->value);
     }
     nk_map_deinit(&admission->connections);
+    nk_shares_deinit(&admission->shares);
 }
 
 static struct admission_connection *find_or_add_connection(struct gateway_admission *admission,
@@ -148,7 +150,9 @@ static bool needs_reserve(const struct gateway_admission *admission,
     return admission->running_units > 0 &&
            admission->running_units + units_of(ticket) >
                admission->limits.units_max - admission->limits.units_max / 8 &&
-           ticket->connection->running_units + units_of(ticket) > ADMISSION_LIGHT_UNITS;
+           ticket->connection->running_units + units_of(ticket) > ADMISSION_LIGHT_UNITS &&
+           !nk_shares_is_light(&admission->shares, ticket->user, units_of(ticket),
+                               admission->limits.units_max);
 }
 
 /* Returns whether a new ticket would use a call that is reserved for light connections. */
@@ -157,7 +161,8 @@ static bool needs_reserved_call(const struct gateway_admission *admission,
 {
     return admission->running_count + admission->waiting_count + admission->sending_count >=
                admission->limits.calls_max - admission->limits.calls_max / 8 &&
-           ticket->connection->call_count >= ADMISSION_LIGHT_UNITS;
+           ticket->connection->call_count >= ADMISSION_LIGHT_UNITS &&
+           !nk_shares_is_light(&admission->shares, ticket->user, 1, admission->limits.calls_max);
 }
 
 /* Decides on a ticket that fits into the window. The deadline of a ticket that has waited is always
@@ -187,6 +192,7 @@ static void start_or_reject(struct gateway_admission *admission,
     ticket->connection->bytes += ticket->bytes;
     admission->bytes += ticket->bytes;
     admission->running_units += units_of(ticket);
+    nk_shares_add(&admission->shares, ticket->user, units_of(ticket));
     admission->running_count++;
     admission->running_by_op[ticket->op]++;
     admission->decided(ticket, ADMISSION_START);
@@ -213,6 +219,7 @@ void gateway_admission_request(struct gateway_admission *admission,
     size_t cost = request_cost(request);
     *ticket = (struct gateway_admission_ticket){.connection = connection,
                                                 .op = request->op,
+                                                .user = request->caller.user,
                                                 .request = request,
                                                 .total_cost = cost,
                                                 .cost = cost,
@@ -235,6 +242,7 @@ void gateway_admission_request(struct gateway_admission *admission,
         connection->bytes += ticket->bytes;
         admission->bytes += ticket->bytes;
         admission->waiting_count++;
+        nk_shares_add(&admission->shares, ticket->user, 1);
     }
 }
 
@@ -243,6 +251,8 @@ static void remove_ticket(struct gateway_admission *admission,
                           struct gateway_admission_ticket *ticket)
 {
     nk_list_remove(&ticket->link);
+    nk_shares_remove(&admission->shares, ticket->user,
+                     ticket->state == ADMISSION_RUNNING ? units_of(ticket) : 1);
     if (ticket->state == ADMISSION_WAITING) {
         admission->waiting_count--;
     } else if (ticket->state == ADMISSION_SENDING) {
@@ -302,6 +312,7 @@ void gateway_admission_begin_send(struct gateway_admission *admission,
     ticket->bytes = 0;
     ticket->connection->call_count++;
     admission->sending_count++;
+    nk_shares_add(&admission->shares, ticket->user, 1);
 }
 
 void gateway_admission_refresh(struct gateway_admission *admission, uint64_t now_us)
@@ -322,6 +333,7 @@ void gateway_admission_refresh(struct gateway_admission *admission, uint64_t now
         ticket->connection->running_cost -= released;
         ticket->connection->running_units -= released;
         admission->running_units -= released;
+        nk_shares_remove(&admission->shares, ticket->user, released);
     }
     NK_LIST_FOR_EACH (struct gateway_admission_ticket, ticket, &admission->progressing, link) {
         start_waiting_tickets(admission, ticket->connection, now_us);

@@ -20,7 +20,8 @@
 
 /* The last eighth of the gateway's capacity is reserved for connections whose requests in progress,
  * including the new request, occupy at most this many units. A request occupies its cost, but at
- * least one unit. The last eighth of the calls is reserved in the same way. */
+ * least one unit. The last eighth of the calls is reserved in the same way. A light user
+ * (share.h) may use both reserves on any connection. */
 #define ADMISSION_LIGHT_UNITS ((size_t)32)
 
 /* A new request's deadline is checked only if this many requests of its operation are running.
@@ -61,6 +62,7 @@ struct gateway_admission_ticket {
     struct nk_list link;
     const struct gateway_request *request;
     enum gateway_op op;
+    nk_share_user user;
 
     /* The cost of the whole request, and the part of it that is still charged. */
     size_t total_cost;
@@ -99,6 +101,9 @@ struct gateway_admission {
     /* The units of the running tickets, and the size of all running and waiting requests. */
     size_t running_units;
     size_t bytes;
+
+    /* The units of each user. A ticket that is waiting or sending counts as one unit. */
+    struct nk_shares shares;
 
     /* Maps the address of each recently active client to a struct admission_connection. */
     struct nk_map connections;

@@ -7,6 +7,7 @@
 #include "common/base/limits.h"
 #include "common/base/list.h"
 #include "common/base/mpsc.h"
+#include "common/base/share.h"
 #include "common/secret/secret.h"
 #include "common/view/cluster.h"
 #include "common/service/service.h"
@@ -14,6 +15,23 @@
 #include "services/gateway/request/watch_response.h"
 
 #define GATEWAY_TEXT_BYTES_MAX ((size_t)256)
+
+enum gateway_credential_kind {
+    GATEWAY_CREDENTIAL_UNVERIFIED = 0,
+    GATEWAY_CREDENTIAL_ROOT,
+
+    /* A proof of the cluster secret, which was valid when it was verified. */
+    GATEWAY_CREDENTIAL_SECRET,
+
+    /* Any other token, or a certificate name. It is valid while the user list contains its hash. */
+    GATEWAY_CREDENTIAL_HASHED,
+};
+
+/* The result of the cryptographic part of authentication, which a request needs only once. */
+struct gateway_credential {
+    enum gateway_credential_kind kind;
+    uint8_t hash[NK_TOKEN_HASH_BYTES];
+};
 
 /* A client's address and unverified credentials. A zeroed struct is an anonymous client. */
 struct gateway_caller {
@@ -27,12 +45,27 @@ struct gateway_caller {
 
     /* The Unix time at which the client certificate expires, or 0 if there is no certificate. */
     uint64_t certificate_expires_ms;
+
+    /* gateway_identify sets these fields. `user` selects the share of each pool that the caller
+     * uses, and grants no permission. */
+    nk_share_user user;
+    struct gateway_credential credential;
 };
+
+/* Makes every later check verify a proof of the cluster secret again. A stream needs this, because
+ * the proof expires. */
+static inline void gateway_caller_forget_proof(struct gateway_caller *caller)
+{
+    if (caller->credential.kind == GATEWAY_CREDENTIAL_SECRET) {
+        caller->credential.kind = GATEWAY_CREDENTIAL_UNVERIFIED;
+    }
+}
 
 /* The state of a request or watch that is waiting for the user list (auth/wait_queue.h). */
 struct gateway_waiter {
     struct nk_list link;
     bool queued;
+    nk_share_user user;
     size_t bytes;
     uint64_t deadline_us;
 };

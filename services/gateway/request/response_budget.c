@@ -28,9 +28,18 @@ struct response_host {
     uint64_t starved_search;
 };
 
+/* Identifies an account. A connection that carries several users has an account for each. */
+struct response_client {
+    nk_share_user user;
+    struct nk_endpoint address;
+};
+
+static_assert(offsetof(struct response_client, address) == sizeof(nk_share_user),
+              "a key must not contain padding");
+
 /* The state of a connection. It exists while the connection holds or awaits memory. */
 struct response_account {
-    struct nk_endpoint client;
+    struct response_client client;
     struct response_host *host;
 
     /* The firm reservations and the charges, and the charges alone. */
@@ -61,6 +70,7 @@ void response_budget_init(struct response_budget *budget, size_t total_bytes)
         .reserve_bytes = total_bytes / RESERVE_DIVISOR,
     };
     nk_map_init(&budget->accounts);
+    nk_shares_init(&budget->shares, NK_SHARE_BYTES);
     nk_host_table_init(&budget->hosts, sizeof(struct response_host));
     nk_list_init(&budget->waiting);
     nk_mpsc_init(&budget->returned);
@@ -72,30 +82,40 @@ void response_budget_deinit(struct response_budget *budget)
     NK_ASSERT(budget->accounts.count == 0);
     NK_ASSERT(budget->speculative_bytes == 0);
     nk_map_deinit(&budget->accounts);
+    nk_shares_deinit(&budget->shares);
     nk_host_table_deinit(&budget->hosts);
 }
 
 /* ---- Accounts ---- */
 
-static struct response_account *find_account(const struct response_budget *budget,
-                                             const struct nk_endpoint *client)
+static struct response_client client_of(const struct gateway_caller *caller)
 {
-    return budget->accounts.count > 0
-               ? nk_map_get(&budget->accounts, nk_bytes_of(client, sizeof *client))
-               : NULL;
+    return (struct response_client){caller->user, caller->address};
+}
+
+static struct nk_bytes key_of(const struct response_client *client)
+{
+    return nk_bytes_of(client, sizeof client->user + sizeof client->address);
+}
+
+static struct response_account *find_account(const struct response_budget *budget,
+                                             const struct gateway_caller *caller)
+{
+    struct response_client client = client_of(caller);
+    return budget->accounts.count > 0 ? nk_map_get(&budget->accounts, key_of(&client)) : NULL;
 }
 
 static struct response_account *find_or_add_account(struct response_budget *budget,
-                                                    const struct nk_endpoint *client)
+                                                    const struct gateway_caller *caller)
 {
-    struct response_account *account = find_account(budget, client);
+    struct response_account *account = find_account(budget, caller);
     if (account == NULL) {
         account = nk_alloc_zero(1, sizeof *account);
-        account->client = *client;
-        account->host = nk_host_table_acquire(&budget->hosts, client);
+        account->client = client_of(caller);
+        account->host = nk_host_table_acquire(&budget->hosts, &caller->address);
         nk_heap_init(&account->waiting);
         nk_list_init(&account->link);
-        (void)nk_map_put(&budget->accounts, nk_bytes_of(client, sizeof *client), account);
+        (void)nk_map_put(&budget->accounts, key_of(&account->client), account);
     }
     return account;
 }
@@ -106,6 +126,7 @@ static void add_bytes(struct response_budget *budget, struct response_account *a
     account->bytes += bytes;
     account->host->bytes += bytes;
     budget->bytes += bytes;
+    nk_shares_add(&budget->shares, account->client.user, bytes);
 }
 
 /* Subtracts `bytes` from an account, and frees the account if it has become idle. */
@@ -115,19 +136,19 @@ static void subtract_bytes(struct response_budget *budget, struct response_accou
     account->bytes -= bytes;
     account->host->bytes -= bytes;
     budget->bytes -= bytes;
+    nk_shares_remove(&budget->shares, account->client.user, bytes);
     budget->may_grant = budget->waiting_count > 0;
     if (account->bytes == 0 && account->expected_bytes == 0 && account->waiting.count == 0) {
         nk_heap_deinit(&account->waiting);
-        nk_host_table_release(&budget->hosts, &account->client);
-        (void)nk_map_remove(&budget->accounts,
-                            nk_bytes_of(&account->client, sizeof account->client));
+        nk_host_table_release(&budget->hosts, &account->client.address);
+        (void)nk_map_remove(&budget->accounts, key_of(&account->client));
         nk_free(account);
     }
 }
 
 /* Adds `bytes` to a reservation that is speculative, small or partial. */
 static void add_expected(struct response_budget *budget, struct response_reservation *reservation,
-                         const struct nk_endpoint *client, enum response_reservation_state state,
+                         const struct gateway_caller *client, enum response_reservation_state state,
                          size_t bytes)
 {
     if (reservation->state == RESERVATION_NONE) {
@@ -139,6 +160,7 @@ static void add_expected(struct response_budget *budget, struct response_reserva
     reservation->account->expected_bytes += bytes;
     reservation->account->host->expected_bytes += bytes;
     budget->expected_bytes += bytes;
+    nk_shares_add(&budget->shares, client->user, bytes);
 }
 
 static void release_expected(struct response_budget *budget,
@@ -147,6 +169,7 @@ static void release_expected(struct response_budget *budget,
     reservation->account->expected_bytes -= reservation->bytes;
     reservation->account->host->expected_bytes -= reservation->bytes;
     budget->expected_bytes -= reservation->bytes;
+    nk_shares_remove(&budget->shares, reservation->account->client.user, reservation->bytes);
     subtract_bytes(budget, reservation->account, 0);
 }
 
@@ -162,6 +185,18 @@ static size_t overdraft_limit_bytes(const struct response_budget *budget)
     return budget->bytes_max + budget->reserve_bytes - light_bytes(budget);
 }
 
+static bool fits_user_share(const struct response_budget *budget, nk_share_user user, size_t bytes)
+{
+    return nk_shares_allow(&budget->shares, user, bytes, budget->bytes + budget->expected_bytes,
+                           budget->bytes_max + budget->reserve_bytes);
+}
+
+static bool is_light_user(const struct response_budget *budget, nk_share_user user, size_t bytes)
+{
+    return nk_shares_is_light(&budget->shares, user, bytes,
+                              budget->bytes_max + budget->reserve_bytes);
+}
+
 /* Returns the memory of an account, which may be NULL, without its speculative reservations. */
 static size_t held_bytes(const struct response_account *account)
 {
@@ -170,7 +205,7 @@ static size_t held_bytes(const struct response_account *account)
 
 /* Returns whether a connection stays within its share of `limit_bytes` if it reserves another
  * `bytes`. `account` is NULL if the connection has no account. */
-static bool fits_share(const struct response_budget *budget, const struct nk_endpoint *client,
+static bool fits_share(const struct response_budget *budget, struct response_client client,
                        const struct response_account *account, size_t bytes, size_t limit_bytes)
 {
     size_t own_bytes = account != NULL ? account->bytes + account->expected_bytes : 0;
@@ -178,19 +213,21 @@ static bool fits_share(const struct response_budget *budget, const struct nk_end
     if (needed_bytes <= limit_bytes / 2) {
         return true;
     }
-    if (needed_bytes > limit_bytes) {
+    if (needed_bytes > limit_bytes || !fits_user_share(budget, client.user, bytes)) {
         return false;
     }
-    const struct response_host *host = nk_host_table_find(&budget->hosts, client);
-    return host == NULL || nk_endpoint_is_localhost(client) ||
+    const struct response_host *host = nk_host_table_find(&budget->hosts, &client.address);
+    return host == NULL || nk_endpoint_is_localhost(&client.address) ||
+           is_light_user(budget, client.user, bytes) ||
            host->bytes + host->expected_bytes + held_bytes(account) + bytes <= limit_bytes / 2;
 }
 
 /* Returns whether a connection may have a firm reservation of `bytes` without an overdraft. */
-static bool fits(const struct response_budget *budget, const struct nk_endpoint *client,
+static bool fits(const struct response_budget *budget, struct response_client client,
                  const struct response_account *account, size_t bytes)
 {
-    bool is_light = held_bytes(account) + bytes < light_bytes(budget);
+    bool is_light = held_bytes(account) + bytes < light_bytes(budget) ||
+                    is_light_user(budget, client.user, bytes);
     return fits_share(budget, client, account, bytes,
                       budget->bytes_max + (is_light ? budget->reserve_bytes : 0));
 }
@@ -204,49 +241,52 @@ static bool fits_overdraft(const struct response_budget *budget,
     const struct response_host *host = account->host;
     size_t limit_bytes = overdraft_limit_bytes(budget);
     return (account->bytes == 0 || account->bytes + bytes < light_bytes(budget)) &&
-           (budget->bytes == 0 || budget->bytes + budget->expected_bytes + bytes <= limit_bytes) &&
-           (host->bytes == 0 || nk_endpoint_is_localhost(&account->client) ||
+           (budget->bytes == 0 || (budget->bytes + budget->expected_bytes + bytes <= limit_bytes &&
+                                   fits_user_share(budget, account->client.user, bytes))) &&
+           (host->bytes == 0 || nk_endpoint_is_localhost(&account->client.address) ||
             host->bytes + host->expected_bytes + bytes <= limit_bytes / 2);
 }
 
 bool response_budget_has_space(const struct response_budget *budget,
-                               const struct nk_endpoint *client, size_t bytes)
+                               const struct gateway_caller *client, size_t bytes)
 {
     const struct response_account *account = find_account(budget, client);
-    return (account == NULL || account->waiting.count == 0) && fits(budget, client, account, bytes);
+    return (account == NULL || account->waiting.count == 0) &&
+           fits(budget, client_of(client), account, bytes);
 }
 
 /* Returns whether a connection may reserve `bytes` for a response of unknown size. Such a
  * reservation never uses the reserve, and does not overtake a starved connection of its host. */
-static bool may_speculate(const struct response_budget *budget, const struct nk_endpoint *client,
+static bool may_speculate(const struct response_budget *budget, const struct gateway_caller *client,
                           size_t bytes)
 {
     const struct response_account *account = find_account(budget, client);
     if (budget->waiting_count > 0) {
-        const struct response_host *host = nk_host_table_find(&budget->hosts, client);
+        const struct response_host *host = nk_host_table_find(&budget->hosts, &client->address);
         if ((account != NULL && account->waiting.count > 0) ||
             (host != NULL && host->starved_search == budget->search_count)) {
             return false;
         }
     }
-    return fits_share(budget, client, account, bytes, budget->bytes_max);
+    return fits_share(budget, client_of(client), account, bytes, budget->bytes_max);
 }
 
 bool response_budget_is_overdrawn(const struct response_budget *budget,
-                                  const struct nk_endpoint *client)
+                                  const struct gateway_caller *client)
 {
     if (budget->bytes <= overdraft_limit_bytes(budget)) {
         return false;
     }
     const struct response_account *account = find_account(budget, client);
-    return account != NULL && account->charged_bytes > 0;
+    return (account != NULL && account->charged_bytes > 0) ||
+           (client->user != NK_SHARE_NONE && !is_light_user(budget, client->user, 0));
 }
 
 /* ---- Reservations ---- */
 
 bool response_budget_speculate(struct response_budget *budget,
                                struct response_reservation *reservation,
-                               const struct nk_endpoint *client, enum gateway_op op,
+                               const struct gateway_caller *client, enum gateway_op op,
                                size_t wanted_bytes)
 {
     NK_ASSERT(reservation->state == RESERVATION_NONE);
@@ -266,7 +306,7 @@ bool response_budget_speculate(struct response_budget *budget,
 
 bool response_budget_reserve_small(struct response_budget *budget,
                                    struct response_reservation *reservation,
-                                   const struct nk_endpoint *client, size_t bytes)
+                                   const struct gateway_caller *client, size_t bytes)
 {
     NK_ASSERT(reservation->state == RESERVATION_NONE && bytes <= RESPONSE_SMALL_BYTES);
 
@@ -282,7 +322,7 @@ bool response_budget_reserve_small(struct response_budget *budget,
 
 void response_budget_add_partial(struct response_budget *budget,
                                  struct response_reservation *reservation,
-                                 const struct nk_endpoint *client, size_t bytes)
+                                 const struct gateway_caller *client, size_t bytes)
 {
     if (bytes > 0) {
         add_expected(budget, reservation, client, RESERVATION_PARTIAL, bytes);
@@ -292,7 +332,7 @@ void response_budget_add_partial(struct response_budget *budget,
 }
 
 void response_budget_wait(struct response_budget *budget, struct response_reservation *reservation,
-                          const struct nk_endpoint *client, size_t bytes, uint64_t order)
+                          const struct gateway_caller *client, size_t bytes, uint64_t order)
 {
     response_budget_release(budget, reservation);
     struct response_account *account = find_or_add_account(budget, client);
@@ -367,7 +407,7 @@ struct response_reservation *response_budget_next(struct response_budget *budget
             continue;
         }
         size_t bytes = first_waiting(account)->bytes;
-        if (fits(budget, &account->client, account, bytes)) {
+        if (fits(budget, account->client, account, bytes)) {
             return grant_first(budget, account);
         }
         if (held_bytes(account) == 0) {
@@ -423,7 +463,7 @@ void response_budget_release(struct response_budget *budget,
 /* ---- Charges ---- */
 
 struct response_charge *response_budget_charge(struct response_budget *budget,
-                                               const struct nk_endpoint *client, size_t bytes)
+                                               const struct gateway_caller *client, size_t bytes)
 {
     struct response_charge *charge = nk_alloc(sizeof *charge);
     *charge =

@@ -10,7 +10,8 @@
  *
  * Reservations and charges belong to a client connection, as do the *partial results* of its
  * batches and scans, which become a charge later. A connection may hold only as much as remains
- * free, and a host other than localhost may hold only half of the budget.
+ * free, and a host other than localhost may hold only half of the budget. The budget is also
+ * divided among users (share.h). Only the address and the user of a `client` are read.
  *
  * All functions must be called on the event loop thread unless noted otherwise. */
 
@@ -59,9 +60,12 @@ struct response_budget {
     /* The number of speculative reservations, indexed by enum gateway_op. */
     size_t speculative_counts[GATEWAY_OP_END];
 
-    /* Maps the address of each connection that holds or awaits memory to its account. */
+    /* Maps each connection and user that holds or awaits memory to its account. */
     struct nk_map accounts;
     struct nk_host_table hosts;
+
+    /* Each user's part of `bytes` and `expected_bytes`. */
+    struct nk_shares shares;
 
     /* The accounts that have waiting reservations, in the order in which they are served. */
     struct nk_list waiting;
@@ -85,35 +89,36 @@ void response_budget_deinit(struct response_budget *budget);
 
 /* Returns whether `client` could reserve `bytes` without waiting. */
 bool response_budget_has_space(const struct response_budget *budget,
-                               const struct nk_endpoint *client, size_t bytes);
+                               const struct gateway_caller *client, size_t bytes);
 
-/* Returns whether the charges fill most of the reserve and `client` has unread responses. */
+/* Returns whether the charges fill most of the reserve and `client` is responsible, because its
+ * connection has unread responses or its user holds much of the budget. */
 bool response_budget_is_overdrawn(const struct response_budget *budget,
-                                  const struct nk_endpoint *client);
+                                  const struct gateway_caller *client);
 
 /* Makes a speculative reservation of at most `wanted_bytes` for a read of the operation `op`.
  * Returns false and reserves nothing if no more than RESPONSE_SMALL_BYTES are available. */
 bool response_budget_speculate(struct response_budget *budget,
                                struct response_reservation *reservation,
-                               const struct nk_endpoint *client, enum gateway_op op,
+                               const struct gateway_caller *client, enum gateway_op op,
                                size_t wanted_bytes);
 
 /* Reserves `bytes`, which must not exceed RESPONSE_SMALL_BYTES, for a get of a batch. Returns false
  * and reserves nothing if the client has no space. */
 bool response_budget_reserve_small(struct response_budget *budget,
                                    struct response_reservation *reservation,
-                                   const struct nk_endpoint *client, size_t bytes);
+                                   const struct gateway_caller *client, size_t bytes);
 
 /* Adds `bytes` to the partial results of a batch or a scan, regardless of any limit. The
  * reservation must be unused or hold partial results of the same client. */
 void response_budget_add_partial(struct response_budget *budget,
                                  struct response_reservation *reservation,
-                                 const struct nk_endpoint *client, size_t bytes);
+                                 const struct gateway_caller *client, size_t bytes);
 
 /* Replaces a reservation with one that waits for `bytes`, until response_budget_next returns it.
  * `order` numbers the reads in the order in which the gateway accepted them. */
 void response_budget_wait(struct response_budget *budget, struct response_reservation *reservation,
-                          const struct nk_endpoint *client, size_t bytes, uint64_t order);
+                          const struct gateway_caller *client, size_t bytes, uint64_t order);
 
 /* Grants a waiting reservation and returns it, or returns NULL if none fits. Connections take
  * turns. Within a connection, the lowest `order` comes first, so that one batch or scan completes
@@ -130,7 +135,7 @@ void response_budget_release(struct response_budget *budget,
 /* Charges a response of `bytes` to `client`. The result must be passed to
  * response_budget_return. */
 struct response_charge *response_budget_charge(struct response_budget *budget,
-                                               const struct nk_endpoint *client, size_t bytes);
+                                               const struct gateway_caller *client, size_t bytes);
 
 /* Queues a charge for response_budget_collect. Returns true if the caller must wake the event loop.
  * Thread-safe. */

@@ -232,7 +232,7 @@ void gateway_dispatcher_hold_partial(struct gateway_dispatcher *dispatcher,
                                      const struct gateway_request *part)
 {
     if (dispatcher->options.responses != NULL) {
-        response_budget_add_partial(dispatcher->options.responses, results, &part->caller.address,
+        response_budget_add_partial(dispatcher->options.responses, results, &part->caller,
                                     part->response.size);
     }
 }
@@ -689,7 +689,7 @@ static void limit_response(struct gateway_dispatcher *dispatcher, struct gateway
         return;
     }
     struct response_budget *responses = dispatcher->options.responses;
-    const struct nk_endpoint *client = &entry->request->caller.address;
+    const struct gateway_caller *client = &entry->request->caller;
     size_t bytes = RESPONSE_SMALL_BYTES;
     if (entry->reservation.state != RESERVATION_NONE ||
         response_budget_speculate(responses, &entry->reservation, client, entry->op,
@@ -739,7 +739,7 @@ static bool fetch_withheld_response(struct gateway_dispatcher *dispatcher,
     } else {
         /* Reserve a margin, because a response that keeps growing would never fit otherwise. */
         struct response_budget *responses = dispatcher->options.responses;
-        const struct nk_endpoint *client = &entry->request->caller.address;
+        const struct gateway_caller *client = &entry->request->caller;
         size_t wanted_bytes = nk_min_size((size_t)bytes + bytes / 8, largest_bytes);
         entry->request->waited_for_memory |=
             !response_budget_has_space(responses, client, wanted_bytes);

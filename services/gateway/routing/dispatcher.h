@@ -70,7 +70,7 @@ enum gateway_destination {
  * responsible for validation and authorization. */
 struct gateway_internal_request {
     /* The owner sets `op`, `message`, `deadline_us` and `done`, and zeroes the private fields. For
-     * a read, it also sets `caller.address` to the client whose memory the response uses. The
+     * a client, it also sets `caller.address` and `caller.user`, whose shares the request uses. The
      * dispatcher calls `done` instead of its `completed` callback, under the same rules. */
     struct gateway_request request;
     enum gateway_destination destination;

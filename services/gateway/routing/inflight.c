@@ -34,8 +34,10 @@ static bool has_space_for(const struct gateway_inflight *inflight,
         return inflight->poll_count < POLLS_MAX;
     }
     size_t others = inflight->count - inflight->poll_count - (inflight->has_probe ? 1 : 0);
-    return others < inflight->capacity &&
-           request->message.size <= inflight->bytes_max - inflight->bytes;
+    nk_share_user user = request->caller.user;
+    return nk_shares_allow(&inflight->count_shares, user, 1, others, inflight->capacity) &&
+           nk_shares_allow(&inflight->byte_shares, user, request->message.size, inflight->bytes,
+                           inflight->bytes_max);
 }
 
 void gateway_inflight_init(struct gateway_inflight *inflight, size_t count_max, size_t bytes_max)
@@ -47,6 +49,8 @@ void gateway_inflight_init(struct gateway_inflight *inflight, size_t count_max, 
         .capacity = count_max,
         .bytes_max = bytes_max,
     };
+    nk_shares_init(&inflight->count_shares, NK_SHARE_ITEMS);
+    nk_shares_init(&inflight->byte_shares, NK_SHARE_BYTES);
     nk_list_init(&inflight->unused);
     for (size_t i = 0; i < count_max + RESERVED_COUNT; i++) {
         struct gateway_entry *entry = &inflight->entries[i];
@@ -64,6 +68,8 @@ void gateway_inflight_deinit(struct gateway_inflight *inflight)
     NK_ASSERT(inflight->bytes == 0);
     nk_heap_deinit(&inflight->deadlines);
     nk_heap_deinit(&inflight->retries);
+    nk_shares_deinit(&inflight->count_shares);
+    nk_shares_deinit(&inflight->byte_shares);
     nk_free(inflight->entries);
     inflight->entries = NULL;
 }
@@ -100,6 +106,8 @@ enum nk_err gateway_inflight_add(struct gateway_inflight *inflight, struct gatew
     nk_heap_push(&inflight->deadlines, &entry->deadline);
     inflight->count++;
     inflight->bytes += charged_bytes(request);
+    nk_shares_add(&inflight->count_shares, request->caller.user, 1);
+    nk_shares_add(&inflight->byte_shares, request->caller.user, charged_bytes(request));
     request->entry = entry;
     *out_entry = entry;
     return NK_OK;
@@ -126,6 +134,9 @@ void gateway_inflight_remove(struct gateway_inflight *inflight, struct gateway_e
     }
     inflight->poll_count -= is_poll(entry->request) ? 1 : 0;
     inflight->bytes -= charged_bytes(entry->request);
+    nk_shares_remove(&inflight->count_shares, entry->request->caller.user, 1);
+    nk_shares_remove(&inflight->byte_shares, entry->request->caller.user,
+                     charged_bytes(entry->request));
     nk_heap_remove(&inflight->deadlines, &entry->deadline);
     nk_heap_remove(&inflight->retries, &entry->retry);
     nk_rpc_detach(&entry->rpc);

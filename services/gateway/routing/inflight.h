@@ -86,6 +86,8 @@ struct gateway_inflight {
     /* The total size of the messages, excluding those of the polls. */
     size_t bytes;
     size_t bytes_max;
+    struct nk_shares count_shares;
+    struct nk_shares byte_shares;
     struct nk_list unused;
     struct nk_heap deadlines;
     struct nk_heap retries;
@@ -96,8 +98,8 @@ void gateway_inflight_init(struct gateway_inflight *inflight, size_t count_max, 
 /* Releases the table, which must be empty. */
 void gateway_inflight_deinit(struct gateway_inflight *inflight);
 
-/* Adds a request without scheduling a retry. Returns NK_BUSY if the table is full. At most one
- * probe may be in the table at a time. */
+/* Adds a request without scheduling a retry. Returns NK_BUSY if the table has no space for its
+ * user. At most one probe may be in the table at a time. */
 NK_MUST_CHECK
 enum nk_err gateway_inflight_add(struct gateway_inflight *inflight, struct gateway_request *request,
                                  uint64_t deadline_us, struct gateway_entry **out_entry);

@@ -175,6 +175,12 @@ void backfill_init(struct backfill *backfill, struct subscription_context *conte
     nk_list_init(&backfill->feeds.ready);
     nk_list_init(&backfill->scanning);
     nk_list_init(&backfill->groups);
+    nk_shares_init(&backfill->scan_shares, NK_SHARE_ITEMS);
+}
+
+void backfill_deinit(struct backfill *backfill)
+{
+    nk_shares_deinit(&backfill->scan_shares);
 }
 
 bool backfill_can_resume(const struct backfill *backfill)
@@ -201,6 +207,7 @@ static void enqueue_scan(struct backfill *backfill, struct subscription *subscri
     connection->scan_turn_count++;
     subscription->turn = BACKFILL_TURN_SCAN;
     nk_list_append(&backfill->scans.ready, &subscription->backfill_link);
+    backfill->may_start_scans = true;
 }
 
 static void end_turn(struct backfill *backfill, struct subscription *subscription)
@@ -280,6 +287,8 @@ void backfill_remove(struct backfill *backfill, struct subscription *subscriptio
     }
     subscription->job = NULL;
     backfill->scans.running_count--;
+    nk_shares_remove(&backfill->scan_shares, subscription->watch->caller.user, 1);
+    backfill->may_start_scans = true;
     if (job->scan_in_progress) {
         job->subscription = NULL;
         backfill->options->cancel(backfill->options->ctx, &job->scan);
@@ -368,18 +377,36 @@ static void start_groups(struct backfill *backfill)
     }
 }
 
+/* Starts the ready scans in order. A scan whose user has no share left keeps its place. */
 static void start_scans(struct backfill *backfill)
 {
+    if (!backfill->may_start_scans) {
+        return;
+    }
+    backfill->may_start_scans = false;
     struct backfill_jobs *jobs = &backfill->scans;
+    struct nk_list skipped;
+    nk_list_init(&skipped);
     struct subscription *subscription;
     while (jobs->running_count < jobs->running_max &&
            (subscription = take_ready(backfill, jobs)) != NULL) {
+        nk_share_user user = subscription->watch->caller.user;
+        if (!nk_shares_allow(&backfill->scan_shares, user, 1, jobs->running_count,
+                             jobs->running_max)) {
+            nk_list_prepend(&skipped, &subscription->backfill_link);
+            continue;
+        }
         nk_list_append(&backfill->scanning, &subscription->backfill_link);
         jobs->running_count++;
+        nk_shares_add(&backfill->scan_shares, user, 1);
         struct backfill_job *job = subscription->job = nk_alloc_zero(1, sizeof *job);
         job->subscription = subscription;
         job->started_us = backfill->context->feeds.now_us;
         start_scan(backfill, job);
+    }
+    NK_LIST_FOR_EACH_SAFE (struct subscription, waiting, &skipped, backfill_link) {
+        nk_list_remove(&waiting->backfill_link);
+        nk_list_prepend(&jobs->ready, &waiting->backfill_link);
     }
 }
 

@@ -24,6 +24,10 @@ struct backfill {
     struct backfill_jobs scans;
     struct backfill_jobs feeds;
 
+    /* The scan jobs of each user, and whether another scan may have become able to start. */
+    struct nk_shares scan_shares;
+    bool may_start_scans;
+
     /* The number of subscriptions that have BACKFILL_TURN_RESUME. */
     size_t resume_turn_count;
 
@@ -44,6 +48,7 @@ struct backfill {
 /* Both pointers are borrowed. */
 void backfill_init(struct backfill *backfill, struct subscription_context *context,
                    const struct key_watches_options *options);
+void backfill_deinit(struct backfill *backfill);
 
 /* Returns whether another subscription may resume in all shards. Its cursors are large, so it waits
  * without them while other subscriptions use half of the budget for cursors. */

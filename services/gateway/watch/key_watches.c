@@ -44,6 +44,7 @@ struct key_watches {
      * the element of `in_one_shard` for its shard. */
     struct nk_list subscriptions;
     size_t count;
+    struct nk_shares shares;
     struct range_index index;
     struct nk_list in_all_shards;
     struct nk_list *in_one_shard;
@@ -452,6 +453,7 @@ void key_watches_open(const struct key_watches_options *options, struct key_watc
     context->queue_bytes_max = options->queue_bytes_max;
     buffer_pool_init(&context->buffers, options->random_seed);
     usage_init(&context->usage);
+    nk_shares_init(&context->cursor_shares, NK_SHARE_BYTES);
     struct feed_options live = {
         .context = &context->feeds,
         .live = true,
@@ -462,6 +464,7 @@ void key_watches_open(const struct key_watches_options *options, struct key_watc
     };
     feed_open(&live, &context->live);
     backfill_init(&watches->backfill, context, &watches->options);
+    nk_shares_init(&watches->shares, NK_SHARE_ITEMS);
     nk_list_init(&watches->subscriptions);
     range_index_init(&watches->index, options->random_seed);
     nk_list_init(&watches->in_all_shards);
@@ -480,10 +483,13 @@ void key_watches_close(struct key_watches **watches)
     feed_close(&(*watches)->context.live);
     nk_arena_deinit(&(*watches)->context.feeds.arena);
     usage_deinit(&(*watches)->context.usage);
+    nk_shares_deinit(&(*watches)->context.cursor_shares);
+    backfill_deinit(&(*watches)->backfill);
     buffer_pool_deinit(&(*watches)->context.buffers);
     range_cover_clear(&(*watches)->cover);
     token_issuer_deinit(&(*watches)->tokens);
     nk_free((*watches)->in_one_shard);
+    nk_shares_deinit(&(*watches)->shares);
     nk_free(*watches);
     *watches = NULL;
 }
@@ -504,7 +510,8 @@ static enum nk_err admit_watch(struct key_watches *watches, const struct gateway
         err = gateway_authorizer_check_range(watches->options.authorizer, &watch->caller,
                                              out_request->range, text);
     }
-    if (err == NK_OK && watches->count == watches->options.count_max) {
+    if (err == NK_OK && !nk_shares_allow(&watches->shares, watch->caller.user, 1, watches->count,
+                                         watches->options.count_max)) {
         nk_text_printf(text, "this gateway already has %zu watches", watches->count);
         err = NK_BUSY;
     }
@@ -554,6 +561,7 @@ enum nk_err key_watches_add(struct key_watches *watches, struct gateway_watch *w
     watch->entry = subscription;
     nk_list_append(&watches->subscriptions, &subscription->link);
     nk_gauge_set(&watches->open_gauge, (int64_t)++watches->count);
+    nk_shares_add(&watches->shares, watch->caller.user, 1);
     range_index_insert(&watches->index, &subscription->index_node);
     range_cover_add(&watches->cover, request.range);
     set_shards(watches, subscription, shards_of_range(watches, request.range));
@@ -578,6 +586,7 @@ void key_watches_remove(struct key_watches *watches, struct gateway_watch *watch
     nk_list_remove(&subscription->link);
     nk_free(subscription);
     nk_gauge_set(&watches->open_gauge, (int64_t)--watches->count);
+    nk_shares_remove(&watches->shares, watch->caller.user, 1);
     if (watches->removed_count++ == 0) {
         watches->cover_rebuild_us = watches->context.feeds.now_us + COVER_REBUILD_US;
     }

@@ -97,6 +97,8 @@ static void allocate_cursors(struct subscription *subscription)
         subscription->cursors[i] = FEED_CURSOR_NONE;
     }
     subscription->context->cursor_bytes += cursors_size(subscription);
+    nk_shares_add(&subscription->context->cursor_shares, subscription->watch->caller.user,
+                  cursors_size(subscription));
 }
 
 static void free_cursors(struct subscription *subscription)
@@ -105,6 +107,8 @@ static void free_cursors(struct subscription *subscription)
         nk_free(subscription->cursors);
         subscription->cursors = NULL;
         subscription->context->cursor_bytes -= cursors_size(subscription);
+        nk_shares_remove(&subscription->context->cursor_shares, subscription->watch->caller.user,
+                         cursors_size(subscription));
     }
 }
 
@@ -123,7 +127,9 @@ void subscription_set_cursor(struct subscription *subscription, uint32_t shard, 
     }
     if (subscription->cursors == NULL) {
         const struct subscription_context *context = subscription->context;
-        if (context->cursor_bytes + cursors_size(subscription) > context->cursor_bytes_max) {
+        if (!nk_shares_allow(&context->cursor_shares, subscription->watch->caller.user,
+                             cursors_size(subscription), context->cursor_bytes,
+                             context->cursor_bytes_max)) {
             subscription_fail(subscription, NK_BUSY,
                               "too many watches are catching up on this gateway");
             return;
@@ -237,16 +243,22 @@ static bool has_light_backlog(const struct subscription *subscription)
 
 bool subscription_is_throttled(const struct subscription *subscription)
 {
+    const struct nk_shares *shares = &subscription->context->usage.shares;
+    nk_share_user user = subscription->watch->caller.user;
+    size_t bytes = subscriptions_response_bytes(subscription->context);
     size_t bytes_max = subscription->context->response_bytes_max;
+    size_t reserved_bytes = 0;
     if (has_light_backlog(subscription)) {
         /* The last entry or page of another subscription exceeded the budget by less than this. */
         bytes_max += NK_RESPONSE_BYTES_MAX;
     } else if (subscription->usage.connection->bytes >= SMALL_BACKLOG_BYTES) {
-        bytes_max -= bytes_max / 4;
-    } else if (subscription->usage.host->bytes >= SMALL_BACKLOG_BYTES) {
-        bytes_max -= bytes_max / 8;
+        reserved_bytes = bytes_max / 4;
+    } else if (subscription->usage.host->bytes >= SMALL_BACKLOG_BYTES &&
+               !nk_shares_is_light(shares, user, 0, bytes_max)) {
+        reserved_bytes = bytes_max / 8;
     }
-    return subscriptions_response_bytes(subscription->context) >= bytes_max;
+    return bytes + reserved_bytes >= bytes_max ||
+           !nk_shares_allow(shares, user, 1, bytes, bytes_max);
 }
 
 bool subscription_is_full(const struct subscription *subscription)

@@ -66,6 +66,7 @@ struct subscription_context {
     /* The total size of subscription.tail, and of subscription.cursors. */
     size_t tail_bytes;
     size_t cursor_bytes;
+    struct nk_shares cursor_shares;
     struct usage_table usage;
 
     /* The subscriptions whose queue is not empty. */

@@ -36,6 +36,8 @@ static void set_usage_bytes(struct usage_table *table, struct watch_usage *usage
 {
     usage->connection->bytes += bytes - usage->bytes;
     usage->host->bytes += bytes - usage->bytes;
+    nk_shares_add(&table->shares, usage->watch->caller.user, (size_t)bytes);
+    nk_shares_remove(&table->shares, usage->watch->caller.user, (size_t)usage->bytes);
     usage->bytes = bytes;
     if (bytes == 0) {
         nk_list_remove(&usage->link);
@@ -47,12 +49,14 @@ static void set_usage_bytes(struct usage_table *table, struct watch_usage *usage
 void usage_init(struct usage_table *table)
 {
     nk_map_init(&table->accounts);
+    nk_shares_init(&table->shares, NK_SHARE_BYTES);
     nk_list_init(&table->charged);
 }
 
 void usage_deinit(struct usage_table *table)
 {
     nk_map_deinit(&table->accounts);
+    nk_shares_deinit(&table->shares);
 }
 
 void usage_add(struct usage_table *table, struct watch_usage *usage,

@@ -1,6 +1,6 @@
 #pragma once
 
-/* Estimates the size of the unconsumed watch responses of each client connection and client host.
+/* Estimates the size of the unconsumed watch responses of each connection, host and user.
  *
  * Frontend threads consume responses without updating the estimates, so that the records need no
  * locking. An estimate is therefore an upper bound, which usage_update makes exact. */
@@ -21,6 +21,7 @@ struct usage_account {
 struct usage_table {
     /* Maps the endpoint of a connection, or the IP address of a host, to its account. */
     struct nk_map accounts;
+    struct nk_shares shares;
 
     /* The watches whose `bytes` is not 0. */
     struct nk_list charged;

@@ -553,12 +553,15 @@ Test(gateway_role, waiting_requests_are_limited_and_complete_on_cancel_or_shutdo
     struct subscriber subscriber = {.watch = {.changed = changed, .closed = closed}};
     gateway_watch_open(fixture.role, &subscriber.watch);
     for (size_t i = 0; i < NK_COUNT_OF(requests); i++) {
+        /* The last request comes from another user. */
         requests[i] = get_request();
+        requests[i].request.caller.token[0] = i < NK_GATEWAY_WAITING_MAX ? 'a' : 'b';
         gateway_submit(fixture.role, &requests[i].request);
     }
     tick(&fixture);
-    cr_expect_eq(requests[NK_GATEWAY_WAITING_MAX - 1].done, 0);
-    cr_expect_eq(requests[NK_GATEWAY_WAITING_MAX].request.err, NK_BUSY);
+    cr_expect_eq(requests[NK_GATEWAY_WAITING_MAX / 16 * 15 - 1].done, 0);
+    cr_expect_eq(requests[NK_GATEWAY_WAITING_MAX / 16 * 15].request.err, NK_BUSY);
+    cr_expect_eq(requests[NK_GATEWAY_WAITING_MAX].done, 0);
 
     gateway_cancel(fixture.role, &requests[0].request);
     gateway_watch_close(fixture.role, &subscriber.watch);

@@ -1,5 +1,7 @@
 #include "services/gateway/grpc/transport/frames.h"
 
+#include "common/base/limits.h"
+
 #define PREFACE       "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 #define PREFACE_BYTES (sizeof PREFACE - 1)
 #define ID_LETTERS    16
@@ -14,7 +16,15 @@
 #define FIELD_BYTES   ((size_t)160)
 #define FIELDS_MAX    ((size_t)512)
 
-/* Set in a value of frames.streams once the server has sent the stream's response headers. */
+/* The part of the cost of a stream that is the gateway's own state. */
+#define STATE_BYTES   (FRAMES_STREAM_BYTES - NK_GATEWAY_CALL_BYTES)
+
+/* A value of frames.streams holds the cost of the stream, the number of header fields that the cost
+ * includes (up to FIELDS_MAX), and two flags. DELIVERED is set once the request is complete or the
+ * server has responded, and RESPONDING once the server has sent the response headers. */
+#define FIELDS_SHIFT  50
+#define COST_MASK     (((uintptr_t)1 << FIELDS_SHIFT) - 1)
+#define DELIVERED     ((uintptr_t)1 << 62)
 #define RESPONDING    ((uintptr_t)1 << 63)
 
 enum type {
@@ -135,29 +145,50 @@ bool frames_parse_id(struct nk_bytes value, uint64_t *out_id)
 
 /* ---- Streams ---- */
 
-static void charge_stream(struct frames *frames, uint32_t stream, size_t bytes, bool opens)
+static size_t fields_of(uintptr_t value)
 {
-    struct nk_bytes key = nk_bytes_of(&stream, sizeof stream);
-    uintptr_t cost = (uintptr_t)nk_map_get(&frames->streams, key);
-    if (cost != 0 || opens) {
-        (void)nk_map_put(&frames->streams, key, (void *)(cost + bytes));
-        frames->cost_bytes += bytes;
-    }
+    return (value & ~(DELIVERED | RESPONDING)) >> FIELDS_SHIFT;
 }
 
-static void mark_responding(struct frames *frames, uint32_t stream)
+static size_t unmetered_bytes_of(uintptr_t value)
+{
+    return value == 0
+               ? 0
+               : STATE_BYTES + ((value & DELIVERED) != 0 ? fields_of(value) * FIELD_BYTES : 0);
+}
+
+static void open_stream(struct frames *frames, uint32_t stream)
+{
+    (void)nk_map_put(&frames->streams, nk_bytes_of(&stream, sizeof stream),
+                     (void *)(uintptr_t)FRAMES_STREAM_BYTES);
+    frames->cost_bytes += FRAMES_STREAM_BYTES;
+    frames->unmetered_bytes += STATE_BYTES;
+}
+
+/* Adds data, header fields and flags to a stream. Does nothing if the stream is not open. */
+static void charge_stream(struct frames *frames, uint32_t stream, size_t data_bytes, size_t fields,
+                          uintptr_t flags)
 {
     struct nk_bytes key = nk_bytes_of(&stream, sizeof stream);
-    uintptr_t value = (uintptr_t)nk_map_get(&frames->streams, key);
-    if (value != 0) {
-        (void)nk_map_put(&frames->streams, key, (void *)(value | RESPONDING));
+    uintptr_t before = (uintptr_t)nk_map_get(&frames->streams, key);
+    if (before == 0) {
+        return;
     }
+    size_t bytes = data_bytes + fields * FIELD_BYTES;
+    uintptr_t added_fields = nk_min_size(fields, FIELDS_MAX - fields_of(before));
+    uintptr_t value = (before + bytes + (added_fields << FIELDS_SHIFT)) | flags;
+    (void)nk_map_put(&frames->streams, key, (void *)value);
+    frames->cost_bytes += bytes;
+    frames->unmetered_bytes += unmetered_bytes_of(value) - unmetered_bytes_of(before);
 }
 
 /* Removes a stream and returns its value in frames.streams, or 0 if the stream is not open. */
 static uintptr_t close_stream(struct frames *frames, uint32_t stream)
 {
-    return (uintptr_t)nk_map_remove(&frames->streams, nk_bytes_of(&stream, sizeof stream));
+    uintptr_t value =
+        (uintptr_t)nk_map_remove(&frames->streams, nk_bytes_of(&stream, sizeof stream));
+    frames->unmetered_bytes -= unmetered_bytes_of(value);
+    return value;
 }
 
 void frames_drained(struct frames *frames)
@@ -176,11 +207,11 @@ static void process_header_frame(struct frames *frames, const struct frames_head
     if (header->type == HEADERS && header->stream > frames->last_stream_id && !frames->hiding) {
         frames->last_stream_id = header->stream;
         frames->stream_count++;
-        charge_stream(frames, header->stream, FRAMES_STREAM_BYTES, true);
+        open_stream(frames, header->stream);
     }
     size_t fields =
         frames->settings_acknowledged ? nk_min_size(header->size, FIELDS_MAX) : header->size;
-    charge_stream(frames, header->stream, fields * FIELD_BYTES, false);
+    charge_stream(frames, header->stream, 0, fields, 0);
 
     /* gRPC ignores an even stream ID and would then accept IDs below `last_stream_id`, which would
      * bypass the accounting. */
@@ -197,8 +228,9 @@ static void process_header_frame(struct frames *frames, const struct frames_head
 
 static void process_data_frame(struct frames *frames, const struct frames_header *header)
 {
-    charge_stream(frames, header->stream, header->size, false);
-    frames->complete_count += (header->flags & END_STREAM) != 0;
+    bool is_complete = (header->flags & END_STREAM) != 0;
+    charge_stream(frames, header->stream, header->size, 0, is_complete ? DELIVERED : 0);
+    frames->complete_count += is_complete;
 }
 
 static void process_non_request_frame(struct frames *frames, const struct frames_header *header,
@@ -206,7 +238,7 @@ static void process_non_request_frame(struct frames *frames, const struct frames
 {
     if (header->type == RST_STREAM) {
         uintptr_t value = close_stream(frames, header->stream);
-        frames->reset_bytes += value & ~RESPONDING;
+        frames->reset_bytes += value & COST_MASK;
         frames->canceled_count += value != 0 && (value & RESPONDING) == 0;
     } else if (header->type == SETTINGS && (header->flags & ACK) != 0) {
         frames->settings_acknowledged = frames->settings_sent;
@@ -288,9 +320,9 @@ void frames_sent(struct frames *frames, struct nk_bytes bytes)
         }
         if (frame->type == RST_STREAM ||
             (frame->type <= HEADERS && (frame->flags & END_STREAM) != 0)) {
-            frames->cost_bytes -= close_stream(frames, frame->stream) & ~RESPONDING;
+            frames->cost_bytes -= close_stream(frames, frame->stream) & COST_MASK;
         } else if (frame->type == HEADERS) {
-            mark_responding(frames, frame->stream);
+            charge_stream(frames, frame->stream, 0, 0, DELIVERED | RESPONDING);
         }
     }
 }

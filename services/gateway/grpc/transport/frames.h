@@ -66,6 +66,11 @@ struct frames {
     /* The estimated memory used by the streams. */
     size_t cost_bytes;
 
+    /* The part of `cost_bytes` that is not expected to count toward gRPC's memory quota. It
+     * consists of the gateway's own state, and of the worst case for the headers of the calls that
+     * gRPC has delivered, because the limits on open calls cover those. */
+    size_t unmetered_bytes;
+
     /* The total number of streams opened, of those whose request has arrived completely, and of
      * those that the client reset before the server had begun to respond. */
     uint64_t stream_count;
@@ -88,7 +93,7 @@ struct frames {
     struct frames_reader in;
     struct frames_reader out;
 
-    /* Maps a stream ID to its cost and a flag, which are stored in the pointer value. */
+    /* Maps a stream ID to its cost and flags, which are stored in the pointer value. */
     struct nk_map streams;
 
     /* The part of `cost_bytes` that belongs to streams reset by the client. */

@@ -242,6 +242,8 @@ static void report_usage(struct connection *connection)
         .blocked_bytes = buffer_bytes,
         .received_us = connection->received_us,
     };
+    usage.unmetered_bytes =
+        nk_min_size(usage.cost_bytes, frames->unmetered_bytes + usage.blocked_bytes);
     connection_table_update(connection->relay->options.table, &connection->entry, usage);
 }
 
@@ -542,6 +544,7 @@ enum nk_err relay_add(struct relay *relay, int fd, const struct nk_endpoint *pee
     *connection = (struct connection){
         .relay = relay,
         .identity.address = *peer,
+        .identity.user = relay->options.table->initial_user,
         .entry = {.fd = fd, .peer = *peer},
         .client.base = {.fd = fd, .ready = handle_client_events},
         .server.base.fd = -1,
@@ -729,6 +732,15 @@ const struct relay_client *relay_find(const struct relay *relay, uint64_t id)
 {
     const struct connection *connection = find_connection(relay, id);
     return connection != NULL ? &connection->identity : NULL;
+}
+
+void relay_set_user(struct relay *relay, uint64_t id, nk_share_user user)
+{
+    struct connection *connection = find_connection(relay, id);
+    if (connection != NULL) {
+        connection->identity.user = user;
+        connection_table_set_user(relay->options.table, &connection->entry, user);
+    }
 }
 
 void relay_record_rejection(struct relay *relay, uint64_t id, uint64_t deadline_us)

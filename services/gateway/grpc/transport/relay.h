@@ -45,6 +45,9 @@ struct relay_client {
 
     /* The verified certificate. It is zeroed if the port does not require client certificates. */
     struct nk_tls_client certificate;
+
+    /* The user to which the connection is charged (connection_table.h). */
+    nk_share_user user;
 };
 
 /* Totals since relay_new. */
@@ -101,6 +104,9 @@ void relay_disconnect_all(struct relay *relay);
 
 /* Returns the client of a connection, or NULL. The result is valid until the next relay_tick. */
 const struct relay_client *relay_find(const struct relay *relay, uint64_t id);
+
+/* Charges a connection to a user, which may evict any connection. */
+void relay_set_user(struct relay *relay, uint64_t id, nk_share_user user);
 
 /* Records that admission control has rejected a call with the given deadline, which may pause its
  * connection. */

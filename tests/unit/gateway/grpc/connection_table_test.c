@@ -32,7 +32,7 @@ static enum nk_err add(size_t index, uint8_t host, uint64_t now_us)
 static void use(size_t index, enum connection_phase phase, size_t cost_mib, uint64_t now_us)
 {
     connection_table_update(&rig.table, &entries[index],
-                            (struct connection_usage){phase, cost_mib * NK_MIB, 0, now_us});
+                            (struct connection_usage){phase, cost_mib * NK_MIB, 0, now_us, 0});
 }
 
 static bool is_evicted(size_t index)
@@ -92,5 +92,59 @@ Test(connection_table, blocked_buffers_of_all_hosts_evict_the_connection_blocked
     block(0, 4);
     cr_expect_not(is_evicted(1));
     block(2, 3);
+    cr_expect(!is_evicted(0) && is_evicted(1) && !is_evicted(2));
+}
+
+static void add_for_user(size_t index, uint8_t host, const char *name)
+{
+    cr_assert_eq(add(index, host, index), NK_OK);
+    connection_table_set_user(&rig.table, &entries[index],
+                              nk_share_user_of(nk_bytes_of_string(name), false));
+}
+
+Test(connection_table, a_full_host_evicts_a_connection_of_its_largest_user)
+{
+    connection_table_enable_users(&rig.table, 80 * NK_MIB);
+    for (size_t i = 0; i < 8; i++) {
+        add_for_user(i, 1, i == 0 ? "other" : "greedy");
+    }
+    cr_expect_eq(add(8, 1, 8), NK_OK);
+    cr_expect(is_evicted(1) && !is_evicted(0));
+}
+
+Test(connection_table, unauthenticated_connections_do_not_displace_a_user)
+{
+    connection_table_enable_users(&rig.table, 80 * NK_MIB);
+    for (size_t i = 0; i < 11; i++) {
+        add_for_user(i, (uint8_t)i, "user");
+    }
+    for (size_t i = 11; i < 17; i++) {
+        cr_assert_eq(add(i, (uint8_t)i, i), NK_OK);
+    }
+    cr_expect(is_evicted(11) && !is_evicted(0));
+}
+
+Test(connection_table, the_user_with_the_most_memory_is_evicted_when_another_client_arrives)
+{
+    connection_table_enable_users(&rig.table, 80 * NK_MIB);
+    for (size_t i = 0; i < 4; i++) {
+        add_for_user(i, 1, "greedy");
+    }
+    for (size_t i = 0; i < 4; i++) {
+        use(i, CONNECTION_USED, 18 + i, 0);
+    }
+    cr_expect_eq(nk_gauge_get(&rig.table.count), 4);
+    add_for_user(4, 1, "other");
+    use(4, CONNECTION_USED, 25, 0);
+    cr_expect(is_evicted(3) && is_evicted(2) && !is_evicted(1) && !is_evicted(4));
+}
+
+Test(connection_table, blocked_buffers_evict_a_connection_of_the_user_that_holds_the_most)
+{
+    connection_table_enable_users(&rig.table, 80 * NK_MIB);
+    for (size_t i = 0; i < 3; i++) {
+        add_for_user(i, 1, i == 0 ? "other" : "greedy");
+        block(i, 3);
+    }
     cr_expect(!is_evicted(0) && is_evicted(1) && !is_evicted(2));
 }

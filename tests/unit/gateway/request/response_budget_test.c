@@ -25,12 +25,12 @@ static void tear_down(void)
 
 TestSuite(gateway_response_budget, .init = set_up, .fini = tear_down, .timeout = 20);
 
-static struct nk_endpoint client_of(uint8_t host, uint16_t port)
+static struct gateway_caller client_of(uint8_t host, uint16_t port)
 {
-    return (struct nk_endpoint){.ip = {0x20, host}, .port = port};
+    return (struct gateway_caller){.address = {.ip = {0x20, host}, .port = port}};
 }
 
-static struct response_reservation *wait_for_mib(struct nk_endpoint client)
+static struct response_reservation *wait_for_mib(struct gateway_caller client)
 {
     struct response_reservation *reservation = &reservations[reservation_count++];
     response_budget_wait(&budget, reservation, &client, NK_MIB, reservation_count);
@@ -38,7 +38,7 @@ static struct response_reservation *wait_for_mib(struct nk_endpoint client)
 }
 
 /* Reserves as much as the client may, and returns the number of MiB. */
-static size_t fill(struct nk_endpoint client)
+static size_t fill(struct gateway_caller client)
 {
     size_t count = 0;
     while (wait_for_mib(client) == response_budget_next(&budget)) {
@@ -62,16 +62,29 @@ Test(gateway_response_budget, a_connection_and_a_host_leave_memory_for_the_other
     cr_expect_eq(budget.bytes, TOTAL_BYTES);
 }
 
+Test(gateway_response_budget, a_user_leaves_memory_for_another_user_on_its_host)
+{
+    struct gateway_caller client;
+    for (uint16_t port = 1; port < 100; port++) {
+        client = client_of(1, port);
+        client.user = nk_share_user_of(nk_bytes_of_string("greedy"), false);
+        (void)fill(client);
+    }
+    client.user = nk_share_user_of(nk_bytes_of_string("other"), false);
+    cr_expect_gt(fill(client), 0);
+}
+
 Test(gateway_response_budget, waiting_connections_take_turns)
 {
-    struct nk_endpoint stalled = client_of(1, 1);
+    struct gateway_caller stalled = client_of(1, 1);
     struct response_charge *charge = response_budget_charge(&budget, &stalled, TOTAL_BYTES + 1);
     struct response_reservation *first = wait_for_mib(client_of(2, 1));
     struct response_reservation *second = wait_for_mib(client_of(2, 1));
     struct response_reservation *other = wait_for_mib(client_of(3, 1));
     cr_expect_null(response_budget_next(&budget));
     cr_expect(response_budget_is_overdrawn(&budget, &stalled));
-    cr_expect_not(response_budget_is_overdrawn(&budget, &(struct nk_endpoint){.port = 1}));
+    cr_expect_not(
+        response_budget_is_overdrawn(&budget, &(struct gateway_caller){.address.port = 1}));
 
     cr_expect(response_budget_return(&budget, charge));
     response_budget_collect(&budget);
@@ -92,7 +105,7 @@ static void expect_large_read_is_granted(uint8_t host_count)
     }
     while (response_budget_next(&budget) != NULL) {
     }
-    struct nk_endpoint client = client_of(0, CONNECTIONS);
+    struct gateway_caller client = client_of(0, CONNECTIONS);
     struct response_reservation *large = &reservations[reservation_count++];
     response_budget_wait(&budget, large, &client, 4 * NK_MIB, reservation_count);
     cr_assert_null(response_budget_next(&budget));
@@ -116,7 +129,7 @@ Test(gateway_response_budget, smaller_reads_of_the_same_host_do_not_starve_a_lar
 
 Test(gateway_response_budget, speculation_is_bounded_and_counts_toward_the_share_of_its_connection)
 {
-    struct nk_endpoint client = client_of(1, 1);
+    struct gateway_caller client = client_of(1, 1);
     while (response_budget_speculate(&budget, &reservations[reservation_count++], &client,
                                      GATEWAY_OP_GET, NK_MIB)) {
     }
@@ -127,7 +140,7 @@ Test(gateway_response_budget, speculation_is_bounded_and_counts_toward_the_share
 
 Test(gateway_response_budget, the_small_gets_of_batches_are_limited_to_the_share_of_a_connection)
 {
-    struct nk_endpoint client = client_of(1, 1);
+    struct gateway_caller client = client_of(1, 1);
     while (response_budget_reserve_small(&budget, &reservations[reservation_count++], &client,
                                          RESPONSE_SMALL_BYTES)) {
     }
@@ -137,7 +150,7 @@ Test(gateway_response_budget, the_small_gets_of_batches_are_limited_to_the_share
 
 Test(gateway_response_budget, only_a_connection_that_reads_its_responses_may_overdraw_its_share)
 {
-    struct nk_endpoint clients[] = {client_of(1, 1), client_of(2, 1), client_of(3, 1)};
+    struct gateway_caller clients[] = {client_of(1, 1), client_of(2, 1), client_of(3, 1)};
     struct response_reservation *reads[NK_COUNT_OF(clients)];
     for (size_t i = 0; i < NK_COUNT_OF(clients); i++) {
         response_budget_add_partial(&budget, &reservations[reservation_count++], &clients[i],
@@ -160,8 +173,8 @@ Test(gateway_response_budget, only_a_connection_that_reads_its_responses_may_ove
 
 Test(gateway_response_budget, a_connection_at_its_limit_cannot_speculate)
 {
-    struct nk_endpoint full = client_of(1, 1);
-    struct nk_endpoint other = client_of(1, 2);
+    struct gateway_caller full = client_of(1, 1);
+    struct gateway_caller other = client_of(1, 2);
     (void)fill(full);
     struct response_reservation *reservation = &reservations[reservation_count++];
     cr_expect_not(response_budget_speculate(&budget, reservation, &full, GATEWAY_OP_GET, NK_MIB));

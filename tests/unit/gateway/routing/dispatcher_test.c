@@ -1508,7 +1508,7 @@ static void reply_withheld(struct fixture *fixture, enum nk_err err)
 static struct response_charge *withhold_get(struct fixture *fixture, struct test_request *get)
 {
     struct response_charge *charge = response_budget_charge(
-        &fixture->responses, &get->request.caller.address, fixture->responses.bytes_max);
+        &fixture->responses, &get->request.caller, fixture->responses.bytes_max);
     dispatch(fixture, get);
     cr_expect_eq(last_batch(fixture)->requests[0]->response_bytes_max, RESPONSE_SMALL_BYTES);
     reply_withheld(fixture, NK_RESPONSE_FULL);
@@ -1552,7 +1552,7 @@ Test(gateway_dispatcher, withheld_reads_are_repeated_in_the_order_of_their_arriv
     struct test_request first = get_request();
     struct test_request second = get_request();
     struct response_charge *charge = response_budget_charge(
-        &fixture.responses, &first.request.caller.address, fixture.responses.bytes_max);
+        &fixture.responses, &first.request.caller, fixture.responses.bytes_max);
     dispatch(&fixture, &first);
     uint64_t first_id = last_batch(&fixture)->requests[0]->id;
     dispatch(&fixture, &second);
