@@ -29,6 +29,9 @@ OK, INVALID_ARGUMENT, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNIMPLEMENTED, UNAV
 
 WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
+# Some tests wait for a response on each of hundreds of connections in turn.
+POLL_INTERVAL_S = 0.002
+
 ServerSocket = collections.namedtuple("ServerSocket", "client_port unread_bytes inode")
 
 
@@ -105,7 +108,8 @@ class Connection:
         self.received = b""
         self.frames = []
         self.open = True
-        harness.wait_for(lambda: self.pump() or self.frames, "the server's settings")
+        harness.wait_for(lambda: self.pump() or self.frames, "the server's settings",
+                         interval_s=POLL_INTERVAL_S)
         self.settings = next(body for kind, _, _, body in self.frames if kind == SETTINGS)
         self.send(frame(SETTINGS, ACK, 0))
 
@@ -151,7 +155,8 @@ class Connection:
                 if kind == HEADERS and frame_stream == stream and found:
                     return found.group(1).decode()
             return None if self.open else "closed"
-        result = harness.wait_for(poll_status, f"a status of stream {stream}")
+        result = harness.wait_for(poll_status, f"a status of stream {stream}",
+                                  interval_s=POLL_INTERVAL_S)
         return None if result == "closed" else result
 
     def sync(self):
@@ -159,7 +164,8 @@ class Connection:
         self.send(frame(PING, 0, 0, b"settled?"))
         harness.wait_for(lambda: self.pump() or not self.open or any(
             kind == PING and flags & ACK and body == b"settled?"
-            for kind, flags, _, body in self.frames), "the PING acknowledgment")
+            for kind, flags, _, body in self.frames), "the PING acknowledgment",
+            interval_s=POLL_INTERVAL_S)
 
     def received_goaway(self):
         self.pump()
