@@ -20,7 +20,7 @@
 
 /* A read from a client covers a whole flow control window with its headers and cancellations, so
  * that an overloaded gateway does not start calls that are canceled later in the same backlog. */
-#define INPUT_READ_BYTES     ((size_t)(256 * NK_KIB))
+#define INPUT_READ_BYTES     ((size_t)(128 * NK_KIB))
 #define OUTPUT_READ_BYTES    ((size_t)(64 * NK_KIB))
 
 /* The number of reads from a socket pair before the worker serves its other sockets. */
