@@ -193,7 +193,9 @@ class Limit(Reader):
                 with contextlib.suppress(ConnectionError):
                     connection.sendall(http2.PREFACE + http2.frame(http2.SETTINGS, 0, 0))
                     connection.recv(1)
-            self.assertAlmostEqual(len(os.listdir(descriptors)) - initial_count, 1024, delta=128)
+            # Each connection has three descriptors.
+            count = (len(os.listdir(descriptors)) - initial_count) / 3
+            self.assertAlmostEqual(count, 1024, delta=128)
 
             # The gateway closes idle connections to make space for a new client.
             client = clients.connect(self, node.rpc_address)
