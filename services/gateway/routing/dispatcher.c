@@ -767,6 +767,19 @@ static void await_shardhost_memory(struct gateway_dispatcher *dispatcher,
     gateway_inflight_wait(&dispatcher->inflight, entry, dispatcher->now_us + delay_us);
 }
 
+/* Returns whether to retry an attempt that a shardhost or its send queue has rejected as an
+ * overload. They do not know the user, so only the gateway can direct the rejections to the user
+ * that causes the overload. The retries end after half of the timeout, so that a lasting overload
+ * is still reported as such. */
+static bool should_retry_overload(const struct gateway_dispatcher *dispatcher,
+                                  const struct gateway_entry *entry)
+{
+    uint64_t halfway_us = entry->accepted_us + (entry->rpc.deadline_us - entry->accepted_us) / 2;
+    return !is_for_one_node(entry) && !gateway_op_is_admin(entry->request->op) &&
+           dispatcher->now_us + nk_rpc_backoff_us(entry->attempt_count) < halfway_us &&
+           gateway_inflight_is_outweighed(&dispatcher->inflight, entry->request->caller.user);
+}
+
 static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
                               const shard_reply *reply)
 {
@@ -776,6 +789,10 @@ static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gate
     }
     if (err == NK_BUSY && reply->withheld_bytes > 0 && entry->rpc.response_bytes_max != 0) {
         await_shardhost_memory(dispatcher, entry);
+        return;
+    }
+    if (err == NK_BUSY && should_retry_overload(dispatcher, entry)) {
+        retry_entry(dispatcher, entry, false);
         return;
     }
     struct gateway_retry_state retry_state = retry_state_of(dispatcher, entry);
@@ -907,7 +924,8 @@ static void handle_rpc_failure(void *ctx, struct nk_rpc_request *request,
         break;
     case NK_RPC_QUEUE_FULL:
     case NK_RPC_DISCONNECTED:
-        if (failure == NK_RPC_QUEUE_FULL && !entry->outcome_unknown) {
+        if (failure == NK_RPC_QUEUE_FULL && !entry->outcome_unknown &&
+            !should_retry_overload(dispatcher, entry)) {
             complete_entry(dispatcher, entry, NK_BUSY, "the send queue to the shardhost is full");
         } else {
             entry->rejected = true;

@@ -23,6 +23,12 @@ static size_t charged_bytes(const struct gateway_request *request)
     return is_poll(request) ? 0 : request->message.size;
 }
 
+/* Returns the number of entries that count toward the capacity. */
+static size_t unreserved_count(const struct gateway_inflight *inflight)
+{
+    return inflight->count - inflight->poll_count - (inflight->has_probe ? 1 : 0);
+}
+
 static bool has_space_for(const struct gateway_inflight *inflight,
                           const struct gateway_request *request)
 {
@@ -33,7 +39,7 @@ static bool has_space_for(const struct gateway_inflight *inflight,
     if (is_poll(request)) {
         return inflight->poll_count < POLLS_MAX;
     }
-    size_t others = inflight->count - inflight->poll_count - (inflight->has_probe ? 1 : 0);
+    size_t others = unreserved_count(inflight);
     nk_share_user user = request->caller.user;
     return nk_shares_allow(&inflight->count_shares, user, 1, others, inflight->capacity) &&
            nk_shares_allow(&inflight->byte_shares, user, request->message.size, inflight->bytes,
@@ -111,6 +117,15 @@ enum nk_err gateway_inflight_add(struct gateway_inflight *inflight, struct gatew
     request->entry = entry;
     *out_entry = entry;
     return NK_OK;
+}
+
+bool gateway_inflight_is_outweighed(const struct gateway_inflight *inflight, nk_share_user user)
+{
+    return nk_shares_user_count(&inflight->count_shares) > 1 &&
+           nk_shares_is_light(&inflight->count_shares, user, 0, inflight->capacity) &&
+           nk_shares_is_light(&inflight->byte_shares, user, 0, inflight->bytes_max) &&
+           (2 * nk_shares_held(&inflight->count_shares, user) < unreserved_count(inflight) ||
+            2 * nk_shares_held(&inflight->byte_shares, user) < inflight->bytes);
 }
 
 struct gateway_entry *gateway_inflight_find(struct gateway_inflight *inflight, uint64_t id)

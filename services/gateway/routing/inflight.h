@@ -104,6 +104,10 @@ NK_MUST_CHECK
 enum nk_err gateway_inflight_add(struct gateway_inflight *inflight, struct gateway_request *request,
                                  uint64_t deadline_us, struct gateway_entry **out_entry);
 
+/* Returns whether a user holds little of the table, while the other users together hold more
+ * requests or more bytes. */
+bool gateway_inflight_is_outweighed(const struct gateway_inflight *inflight, nk_share_user user);
+
 /* Returns the entry with the given ID, or NULL if there is no such entry. */
 struct gateway_entry *gateway_inflight_find(struct gateway_inflight *inflight, uint64_t id);
 

@@ -1022,6 +1022,45 @@ Test(gateway_dispatcher, fails_on_a_full_queue_and_retries_a_closed_link)
     }
 }
 
+static struct test_request put_of(const char *user)
+{
+    struct test_request put = put_request(false);
+    put.request.caller.user = nk_share_user_of(nk_bytes_of_string(user), false);
+    return put;
+}
+
+Test(gateway_dispatcher, retries_an_overload_only_for_the_user_that_holds_less)
+{
+    const struct canned_reply overloaded = {.err = NK_BUSY, .message = "OVERLOADED: full"};
+    struct fixture fixture;
+    open_single(&fixture);
+    struct test_request greedy[4];
+    for (size_t i = 0; i < NK_COUNT_OF(greedy); i++) {
+        greedy[i] = put_of("greedy");
+        dispatch(&fixture, &greedy[i]);
+    }
+    uint64_t greedy_id = last_batch(&fixture)->requests[0]->id;
+    struct test_request other = put_of("other");
+    uint64_t accepted_us = fixture.fake.now_us;
+    fake_env_fail(&fixture.fake, FAKE_ENV_NET_SEND, 1, NK_BUSY);
+    dispatch(&fixture, &other);
+    reply_to_request(&fixture, "n1", greedy_id, &overloaded);
+    expect_completion(&greedy[3], NK_BUSY, "OVERLOADED: full");
+
+    /* The retries end halfway to the deadline. */
+    while (other.completions == 0) {
+        size_t batch_count = batches(&fixture);
+        advance(&fixture, 50);
+        if (batches(&fixture) > batch_count) {
+            reply_to_last(&fixture, "n1", &overloaded);
+        }
+    }
+    expect_completion(&other, NK_BUSY, "OVERLOADED: full");
+    cr_expect_gt(fixture.fake.now_us - accepted_us, 2 * NK_US_PER_SEC);
+    cr_expect_lt(fixture.fake.now_us - accepted_us, 3 * NK_US_PER_SEC);
+    close_dispatcher(&fixture);
+}
+
 Test(gateway_dispatcher, sends_as_soon_as_a_leader_is_known)
 {
     struct fixture fixture;
