@@ -38,6 +38,7 @@ void connection_table_init(struct connection_table *table, size_t count_max,
     nk_host_table_init(&table->hosts, sizeof(struct connection_host));
     nk_shares_init(&table->count_shares, NK_SHARE_ITEMS);
     nk_shares_init(&table->cost_shares, NK_SHARE_BYTES);
+    nk_shares_init(&table->metered_shares, NK_SHARE_BYTES);
     nk_shares_init(&table->blocked_shares, NK_SHARE_BYTES);
 }
 
@@ -55,6 +56,7 @@ void connection_table_deinit(struct connection_table *table)
     nk_host_table_deinit(&table->hosts);
     nk_shares_deinit(&table->count_shares);
     nk_shares_deinit(&table->cost_shares);
+    nk_shares_deinit(&table->metered_shares);
     nk_shares_deinit(&table->blocked_shares);
     (void)pthread_mutex_destroy(&table->lock);
 }
@@ -67,6 +69,11 @@ void connection_table_audit(const struct connection_table *table,
                                                     .address = entry->peer,
                                                     .action = "gRPC connection",
                                                     .reason = reason});
+}
+
+static size_t metered_bytes_of(const struct connection_usage *usage)
+{
+    return usage->cost_bytes - usage->unmetered_bytes;
 }
 
 static void set_usage(struct connection_table *table, struct connection_entry *entry,
@@ -82,8 +89,9 @@ static void set_usage(struct connection_table *table, struct connection_entry *e
     } else if (entry->usage.blocked_bytes == 0) {
         nk_list_append(&table->blocked, &entry->blocked_link);
     }
-    table->metered_bytes += usage.cost_bytes - usage.unmetered_bytes;
-    table->metered_bytes -= entry->usage.cost_bytes - entry->usage.unmetered_bytes;
+    table->metered_bytes += metered_bytes_of(&usage) - metered_bytes_of(&entry->usage);
+    nk_shares_add(&table->metered_shares, entry->user, metered_bytes_of(&usage));
+    nk_shares_remove(&table->metered_shares, entry->user, metered_bytes_of(&entry->usage));
     nk_shares_add(&table->cost_shares, entry->user, usage.cost_bytes);
     nk_shares_remove(&table->cost_shares, entry->user, entry->usage.cost_bytes);
     nk_shares_add(&table->blocked_shares, entry->user, usage.blocked_bytes);
@@ -271,15 +279,14 @@ enum nk_err connection_table_add(struct connection_table *table, struct connecti
     return err;
 }
 
-/* Returns the most expensive connection of the user that holds the most memory. The search is
- * restricted to `host` unless it is NULL. */
+/* Returns the most expensive connection of `host`, of the user that holds the most memory. */
 static struct connection_entry *find_costliest(const struct connection_table *table,
                                                const struct connection_host *host)
 {
     struct connection_entry *costliest = NULL;
     size_t most_held = 0;
     NK_LIST_FOR_EACH (struct connection_entry, entry, &table->entries, link) {
-        if (entry->usage.cost_bytes == 0 || (host != NULL && entry->host != host)) {
+        if (entry->usage.cost_bytes == 0 || entry->host != host) {
             continue;
         }
         size_t held = nk_shares_held(&table->cost_shares, entry->user);
@@ -291,6 +298,31 @@ static struct connection_entry *find_costliest(const struct connection_table *ta
     }
     NK_ASSERT(costliest != NULL);
     return costliest;
+}
+
+/* Returns the connection that uses the most of gRPC's quota, of the user that uses the most. Once
+ * the unauthenticated connections exceed the size of the reserve, they count as that user. */
+static struct connection_entry *find_largest_in_quota(const struct connection_table *table)
+{
+    const struct nk_shares *shares = &table->metered_shares;
+    bool is_unknown_first =
+        !nk_shares_is_light(shares, NK_SHARE_UNKNOWN, 0, table->metered_bytes_max);
+    struct connection_entry *largest = NULL;
+    size_t most_held = 0;
+    NK_LIST_FOR_EACH (struct connection_entry, entry, &table->entries, link) {
+        size_t bytes = metered_bytes_of(&entry->usage);
+        if (bytes == 0 || (is_unknown_first && entry->user != NK_SHARE_UNKNOWN)) {
+            continue;
+        }
+        size_t held = nk_shares_held(shares, entry->user);
+        if (largest == NULL || held > most_held ||
+            (held == most_held && bytes > metered_bytes_of(&largest->usage))) {
+            largest = entry;
+            most_held = held;
+        }
+    }
+    NK_ASSERT(largest != NULL);
+    return largest;
 }
 
 /* Returns the connection that has been blocked the longest, of the user whose blocked buffers hold
@@ -329,7 +361,7 @@ static void enforce_cost_limits(struct connection_table *table,
         }
     }
     while (table->metered_bytes > table->metered_bytes_max && !has_single_user(table)) {
-        evict_entry(table, find_costliest(table, NULL),
+        evict_entry(table, find_largest_in_quota(table),
                     "the open calls exceed the memory limit, and the user holds the most");
     }
     while (table->blocked_bytes > table->blocked_bytes_max) {
@@ -357,7 +389,9 @@ void connection_table_set_user(struct connection_table *table, struct connection
         nk_shares_remove(&table->count_shares, entry->user, 1);
         nk_shares_remove(&table->cost_shares, entry->user, entry->usage.cost_bytes);
         nk_shares_remove(&table->blocked_shares, entry->user, entry->usage.blocked_bytes);
+        nk_shares_remove(&table->metered_shares, entry->user, metered_bytes_of(&entry->usage));
         entry->user = user;
+        nk_shares_add(&table->metered_shares, user, metered_bytes_of(&entry->usage));
         nk_shares_add(&table->blocked_shares, user, entry->usage.blocked_bytes);
         nk_shares_add(&table->count_shares, user, 1);
         nk_shares_add(&table->cost_shares, user, entry->usage.cost_bytes);

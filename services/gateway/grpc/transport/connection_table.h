@@ -16,6 +16,7 @@
  * call. A new connection may be an administrator's, so it is never rejected. If the port or its
  * host is full, it evicts a connection of the user that has the most. Likewise, the user that holds
  * the most memory loses connections before gRPC's quota is exhausted, unless it is the only user.
+ * In both cases, unauthenticated connections that exceed the size of the reserve are evicted first.
  * Blocked connections are evicted from the user whose blocked buffers hold the most.
  *
  * The functions are thread-safe, except for initialization and cleanup. */
@@ -88,6 +89,7 @@ struct connection_table {
     size_t metered_bytes;
     struct nk_shares count_shares;
     struct nk_shares cost_shares;
+    struct nk_shares metered_shares;
     struct nk_shares blocked_shares;
 };
 

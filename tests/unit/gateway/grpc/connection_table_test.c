@@ -139,12 +139,39 @@ Test(connection_table, the_user_with_the_most_memory_is_evicted_when_another_cli
     cr_expect(is_evicted(3) && is_evicted(2) && !is_evicted(1) && !is_evicted(4));
 }
 
+Test(connection_table, memory_outside_of_the_quota_does_not_select_the_user_to_evict)
+{
+    connection_table_enable_users(&rig.table, 80 * NK_MIB);
+    add_for_user(0, 1, "watcher");
+    add_for_user(1, 2, "greedy");
+    const struct connection_usage watches = {.cost_bytes = 100 * NK_MIB,
+                                             .unmetered_bytes = 80 * NK_MIB};
+    connection_table_update(&rig.table, &entries[0], watches);
+    use(1, CONNECTION_USED, 51, 0);
+    cr_expect(is_evicted(1) && !is_evicted(0));
+}
+
+Test(connection_table, the_memory_of_unauthenticated_connections_does_not_displace_a_user)
+{
+    connection_table_enable_users(&rig.table, 80 * NK_MIB);
+    add_for_user(0, 1, "user");
+    use(0, CONNECTION_USED, 50, 0);
+    cr_assert_eq(add(1, 2, 1), NK_OK);
+    use(1, CONNECTION_USED, 21, 0);
+    cr_expect(is_evicted(1) && !is_evicted(0));
+}
+
 Test(connection_table, blocked_buffers_evict_a_connection_of_the_user_that_holds_the_most)
 {
     connection_table_enable_users(&rig.table, 80 * NK_MIB);
     for (size_t i = 0; i < 3; i++) {
         add_for_user(i, 1, i == 0 ? "other" : "greedy");
-        block(i, 3);
+        block(i, i == 0 ? 3 : 4);
     }
     cr_expect(!is_evicted(0) && is_evicted(1) && !is_evicted(2));
+    cr_assert_eq(add(3, 1, 3), NK_OK);
+    connection_table_set_user(&rig.table, &entries[3],
+                              nk_share_user_of(nk_bytes_of_string("admin"), true));
+    block(3, 2);
+    cr_expect(!is_evicted(0) && is_evicted(2) && !is_evicted(3));
 }
