@@ -33,8 +33,9 @@
  * gRPC checks its size. */
 #define IDENTITY_ONLY                (1 << GRPC_COMPRESS_NONE)
 
-/* The upper bound of gRPC's memory quota, which covers open calls and incomplete requests. Above
- * the quota, gRPC resets streams, and clients receive RESOURCE_EXHAUSTED. */
+/* The upper bound of gRPC's memory quota in a cluster without users. The quota covers open calls
+ * and incomplete requests. Above it, gRPC resets streams, and clients receive
+ * RESOURCE_EXHAUSTED. */
 #define MEMORY_BYTES_MAX             (2 * NK_GATEWAY_INFLIGHT_BYTES_MAX)
 
 /* The average memory that the blocked buffers of the connections may hold. The total is a quarter
@@ -157,11 +158,14 @@ static void register_methods(struct rpc_worker *worker)
 static void start_servers(struct gateway_grpc *frontend)
 {
     const struct gateway_grpc_options *options = &frontend->options;
-    size_t quota_bytes = nk_min_size(2 * options->request_total_bytes_max +
-                                         options->inflight_max * NK_GATEWAY_CALL_BYTES,
-                                     MEMORY_BYTES_MAX);
+    size_t quota_bytes =
+        2 * options->request_total_bytes_max + options->inflight_max * NK_GATEWAY_CALL_BYTES;
     if (gateway_has_users(frontend->gateway)) {
+        /* The table closes connections near the quota, so the quota must cover all calls that the
+         * gateway admits. */
         connection_table_enable_users(&frontend->connections, quota_bytes);
+    } else {
+        quota_bytes = nk_min_size(quota_bytes, MEMORY_BYTES_MAX);
     }
     grpc_resource_quota *quota = grpc_resource_quota_create("norikv");
     grpc_resource_quota_resize(quota, quota_bytes);
