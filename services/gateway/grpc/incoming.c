@@ -96,8 +96,13 @@ bool rpc_identify_caller(struct rpc_worker *worker, grpc_call *call,
                   "a certificate name must fit");
     memcpy(out_caller->certificate_name, client->certificate.name, sizeof client->certificate.name);
     out_caller->certificate_expires_ms = client->certificate.expires_ms;
-    gateway_identify(worker->frontend->gateway, out_caller);
-    if (client->user == NK_SHARE_UNKNOWN && out_caller->user != NK_SHARE_UNKNOWN) {
+
+    /* While the user list is loading, any token counts as a user. A connection must not keep such a
+     * user, because a client with many invalid tokens could then displace the real users. */
+    struct gateway *gateway = worker->frontend->gateway;
+    bool needs_user = client->user == NK_SHARE_UNKNOWN && !gateway_must_wait(gateway, out_caller);
+    gateway_identify(gateway, out_caller);
+    if (needs_user && out_caller->user != NK_SHARE_UNKNOWN) {
         relay_set_user(worker->relay, *out_connection, out_caller->user);
     }
     return true;
