@@ -1,7 +1,8 @@
 """Checks that one user cannot exhaust a pool of the gateway for the other users.
 
 Each pool has a row in POOLS. A greedy user fills the pool, and then a second user's request and an
-administrator's RemoveUser must succeed at the first attempt. All clients run on one host."""
+administrator's RemoveUser must succeed at the first attempt. All clients run on one host.
+tests/unit/gateway/fair_shares_test.c tests the pools that a small node cannot reach."""
 
 import collections
 import contextlib
@@ -11,6 +12,7 @@ import queue
 import resource
 import socket
 import struct
+import uuid
 
 import grpc
 
@@ -31,9 +33,6 @@ SMALL = {"key": b"small"}
 MEDIUM = {"key": b"medium", "value": bytes(200_000)}
 LARGE = {"key": b"large", "value": bytes(900_000)}
 
-# An unknown field of 512 KiB. Large writes would also fill a queue of the shardhost.
-PADDING = b"\xfa\x01\x80\x80\x20" + bytes(1 << 19)
-
 # The second operation is invalid, so the batch holds its memory without sending it to a shardhost.
 LARGE_BATCH = {"ops": [{"get": SMALL}, {"put": {"key": b"k", "value": bytes(1_100_000)}}]}
 
@@ -51,11 +50,10 @@ class User:
         channel = clients.channel(self.node.rpc_address)
         return self.stack.enter_context(contextlib.closing(clients.StubClient(channel)))
 
-    def start(self, method, fields, padding=b""):
+    def start(self, method, fields):
         """Starts a unary call, and returns its future."""
         names = method.split("/")
         request = self.client.request(*names, fields)
-        request.MergeFromString(padding)
         return self.client.method(*names).future(request, timeout=harness.TIMEOUT_S,
                                                  metadata=self.headers.items())
 
@@ -141,15 +139,22 @@ def open_connections(is_authenticated, incomplete_calls=0):
     return fill
 
 
-def send_large_requests(text, *request):
+def send_large_requests(text, method, make_fields):
     def fill(user):
         calls = []
         while not any(call.done() and text in (call.details() or "") for call in calls):
             assert len(calls) < GRPC_CONNECTIONS, [call.details() for call in calls if call.done()]
             user.client = user.connect()
-            calls.append(user.start(*request))
+            calls.append(user.start(method, make_fields()))
+            # gRPC cancels a call as soon as its future is no longer referenced.
+            user.stack.callback(calls[-1].cancel)
             user.await_arrival()
     return fill
+
+
+def large_put():
+    """Returns a put that the gateway resends if it loses its connection to the shardhost."""
+    return {**LARGE, "idempotency_key": uuid.uuid4().hex}
 
 
 def create_watches(user):
@@ -232,8 +237,8 @@ POOLS = (
          WATCH),
     Pool("health streams", open_calls(http2.HEALTH_WATCH, {}, 100, rejected("too many health")),
          stream(http2.HEALTH_WATCH)),
-    Pool("cluster watches",
-         open_calls("Meta/WatchCluster", {}, 200, rejected("too many watches", "too many calls")),
+    Pool("open calls that are cluster watches",
+         open_calls("Meta/WatchCluster", {}, 200, rejected("too many calls")),
          stream("Meta/WatchCluster")),
     Pool("key watches", create_watches, WATCH),
     Pool("memory of watches",
@@ -250,10 +255,11 @@ POOLS = (
     Pool("requests in flight",
          open_calls("Kv/Get", SMALL, LIGHT_CALLS, rejected("in flight on this gateway")), GET,
          "shardhost"),
-    Pool("bytes in flight",
-         send_large_requests("in flight on this", "Kv/Get", SMALL, PADDING),
+    Pool("bytes in flight, and the pending writes of the shardhost",
+         send_large_requests("in flight on this", "Kv/Put", large_put),
          unary("Kv/Put", {**LARGE, "idempotency_key": "a"}), "shardhost"),
-    Pool("memory of batches", send_large_requests("too many batches", "Kv/Batch", LARGE_BATCH),
+    Pool("memory of batches",
+         send_large_requests("too many batches", "Kv/Batch", lambda: LARGE_BATCH),
          unary("Kv/Batch", {"ops": [{"put": {**LARGE, "idempotency_key": "b"}}]}), "shardhost"),
     Pool("admin calls", open_calls("Admin/GetPlacement", {}, 20, rejected("too many admin calls")),
          unary("Admin/GetPlacement", {}), "admin"),
@@ -264,6 +270,10 @@ POOLS = (
     Pool("HTTP streams", open_http_streams, over_http("GET", "/watch?key=small")),
     Pool("HTTP bodies", send_incomplete_http_bodies, over_http("PUT", "/kv/k", LARGE["value"])),
 )
+
+
+def count_closed(connections):
+    return sum(not (connection.pump() or connection.open) for connection in connections)
 
 
 class FairShares(UsersTest):
@@ -314,6 +324,66 @@ class FairShares(UsersTest):
 
     def test_pools_with_four_workers(self):
         self.check_pools(4)
+
+    def test_pools_while_the_user_list_is_loading(self):
+        node, tokens = self.start_with_users(["greedy"], *SMALL_POOLS)
+        with contextlib.ExitStack() as stack:
+            with node.paused("shardhost"):
+                node.kill_role("gateway")
+                harness.wait_for(lambda: self.is_live(node), "a new gateway")
+                greedy, other, admin = (User(node, tokens[each], stack)
+                                        for each in ("greedy", "other", "admin"))
+                for number in range(GRPC_CONNECTIONS):
+                    greedy.headers = bearer(f"{number:064}")
+                    connection = greedy.connect_raw()
+                    connection.send(greedy.raw_call(1, "/grpc.health.v1.Health/Check", {}))
+                    connection.status(1)
+                greedy.headers = bearer(tokens["greedy"])
+                open_calls("Kv/Get", SMALL, LIGHT_CALLS, rejected("waiting for the user"))(greedy)
+
+                def count_waiting():
+                    return node.metric("gateway_requests_waiting_for_users", "gateway")
+                expected_count = count_waiting() + 2
+                calls = (other.start("Kv/Get", SMALL),
+                         admin.start("Admin/RemoveUser", {"name": "greedy"}))
+                harness.wait_for(lambda: count_waiting() >= expected_count
+                                 or any(call.done() for call in calls), "the calls to be queued")
+            for call in calls:
+                call.result()
+
+            # The connections with invalid tokens have not become users of their own.
+            connections = []
+            for _ in range(GRPC_CONNECTIONS // 2):
+                connections.append(other.connect_raw())
+                connections[-1].send(other.raw_call(1, "Kv/Get", SMALL))
+                self.assertEqual(connections[-1].status(1), http2.OK)
+            self.assertEqual(count_closed(connections), 0)
+
+    @harness.long_only("full-load")
+    def test_a_full_load_of_admitted_calls_closes_no_connection(self):
+        node, tokens = self.start_with_users(["writer"], *settings(
+            memory__limit_bytes="8GiB", limits__request_timeout_ms=60000))
+        with contextlib.ExitStack() as stack:
+            writer, other = (User(node, tokens[each], stack) for each in ("writer", "other"))
+            connections = []
+            with node.paused("shardhost"):
+                for method, count in (("Kv/MultiWatch", 75), ("Kv/Get", 70)):
+                    fields = SMALL if method == "Kv/Get" else None
+                    calls = http2.for_streams(200, lambda n: other.raw_call(n, method, fields))
+                    for _ in range(count):
+                        connections.append(other.connect_raw())
+                        connections[-1].send(calls)
+                        connections[-1].sync()
+                puts = []
+                for _ in range(24):
+                    writer.client = writer.connect()
+                    puts += [writer.start("Kv/Put", large_put()) for _ in range(10)]
+                    writer.await_arrival()
+                harness.wait_for(lambda: count_closed(connections) or any(p.done() for p in puts)
+                                 or node.metric("gateway_inflight_bytes", "gateway")
+                                 > len(puts) * len(LARGE["value"]), "the puts to arrive")
+                self.assertEqual(count_closed(connections), 0)
+                self.assertEqual([put.details() for put in puts if put.done()], [])
 
     def test_the_rate_limit_counts_the_operations_of_a_user_on_both_ports(self):
         node, tokens = self.start_with_users(["greedy"], *settings(limits__user_requests_per_s=2))

@@ -459,11 +459,6 @@ class Gateways(UsersTest):
             self.assertEqual([result.result() for result in results],
                              [status for _, _, status in cases])
 
-    def is_live(self, node):
-        with contextlib.suppress(OSError, http.client.HTTPException):
-            return self.get(node, None, "/healthz") == 200
-        return False
-
 
 if __name__ == "__main__":
     harness.main()

@@ -1,5 +1,7 @@
 """A fixture for tests of users and permissions."""
 
+import contextlib
+import http.client
 import unittest
 
 from support import clients, harness
@@ -32,3 +34,8 @@ class UsersTest(unittest.TestCase):
 
     def wait_for_status(self, node, token, status, path="/kv/a"):
         harness.wait_for(lambda: self.get(node, token, path) == status, f"{status} for {path}")
+
+    def is_live(self, node):
+        with contextlib.suppress(OSError, http.client.HTTPException):
+            return self.get(node, None, "/healthz") == 200
+        return False

@@ -1,5 +1,5 @@
 nk_unit_test(gateway
-  SOURCES gateway_test.c metrics_test.c nodes.c
+  SOURCES fair_shares_test.c gateway_test.c metrics_test.c nodes.c
     api/batch_test.c api/cluster_watch_test.c
     api/scan_merge_test.c auth/users_test.c request/token_test.c
     health/cluster_health_test.c health/monitor_test.c health/reports.c

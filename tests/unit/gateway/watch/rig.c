@@ -528,6 +528,7 @@ void client_open(struct client *client, struct rig *rig, struct client_options o
     client->watch.message = nk_buf_bytes(&client->request);
     client->watch.window_bytes = options.window_bytes;
     client->watch.caller.address = options.address;
+    client->watch.caller.user = options.user;
     client->watch.responded = record_response;
     client->err = key_watches_add(rig->watches, &client->watch, rig->fake.now_us);
 }

@@ -113,6 +113,7 @@ struct client_options {
     struct nk_bytes token;
     uint32_t window_bytes;
     struct nk_endpoint address;
+    nk_share_user user;
 };
 
 /* `bytes_max` is the memory for all watches. */
