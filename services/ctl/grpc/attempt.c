@@ -2,6 +2,7 @@
 
 #include <grpc/byte_buffer_reader.h>
 #include <grpc/grpc_security.h>
+#include <stdio.h>
 #include <stdlib.h>
 
 #include "common/base/assert.h"
@@ -80,15 +81,23 @@ grpc_channel *attempt_open_channel(const char *address, const struct credentials
     static char http_proxy[] = GRPC_ARG_ENABLE_HTTP_PROXY;
     static char local_pool[] = GRPC_ARG_USE_LOCAL_SUBCHANNEL_POOL;
     static char name_override[] = GRPC_SSL_TARGET_NAME_OVERRIDE_ARG;
+    static char authority_key[] = GRPC_ARG_DEFAULT_AUTHORITY;
+
+    /* The authority must match the server name, and the gateway reports the authority as its own
+     * address. Port 0 prevents that, because the server name need not lead to this node. */
+    const char *server_name = credentials->server_name;
+    char authority[300];
+    (void)snprintf(authority, sizeof authority, "%s:0", server_name != NULL ? server_name : "");
     grpc_arg args[] = {
         {.type = GRPC_ARG_INTEGER, .key = http_proxy, .value.integer = 0},
         {.type = GRPC_ARG_INTEGER, .key = local_pool, .value.integer = 1},
         /* The cast is safe, because gRPC copies the string. */
         {.type = GRPC_ARG_STRING,
          .key = name_override,
-         .value.string = (char *)(uintptr_t)credentials->server_name},
+         .value.string = (char *)(uintptr_t)server_name},
+        {.type = GRPC_ARG_STRING, .key = authority_key, .value.string = authority},
     };
-    grpc_channel_args all = {.num_args = NK_COUNT_OF(args) - (credentials->server_name == NULL),
+    grpc_channel_args all = {.num_args = NK_COUNT_OF(args) - (server_name == NULL ? 2 : 0),
                              .args = args};
     grpc_ssl_pem_key_cert_pair pair = {(const char *)credentials->key.data,
                                        (const char *)credentials->cert.data};

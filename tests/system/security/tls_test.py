@@ -212,6 +212,9 @@ class Server(unittest.TestCase):
         words = ("put", "a", "1", "--addr", f"[::1]:{port}", "--ca-file", self.keys.ca,
                  "--token-file", self.keys.root_file)
         self.assertEqual(harness.ctl("", *words, "--server-name", "norikv").stdout, "OK\n")
+        status = harness.ctl("", "nodes", *words[3:], "--server-name", "norikv").stdout
+        self.assertIn(f":{port}", status)
+        self.assertNotIn("norikv ", status)
         for flags, hint in (((), "requires --server-name"), (("--server-name", "x"), "Peer name")):
             self.assertIn(hint, harness.ctl("", *words, *flags, "--timeout", "2s").stderr)
 
