@@ -440,7 +440,8 @@ static enum nk_err authenticate(struct gateway_authorizer *authorizer, struct ac
         nk_shared_bytes_release(block);
         enum nk_err err =
             deny_access(authorizer, check, NK_UNAUTHENTICATED, "the token has expired", text);
-        nk_text_add(text, "; an administrator can issue a new token with norikvctl user rotate");
+        nk_text_add(text, "; use the user's newest token, or ask an administrator to issue a new "
+                          "token with norikvctl user rotate");
         return err;
     }
     *out_identity =

@@ -50,8 +50,8 @@ static const char *find_rejection(const struct call_limits *limits, enum call_ki
     static const char *const texts[CALL_KIND_COUNT] = {
         [CALL_KIND_ORDINARY] = "OVERLOADED: too many calls are in progress",
         [CALL_KIND_PUBLIC_STREAM] = "OVERLOADED: too many health and reflection streams are open",
-        [CALL_KIND_WATCH] = "OVERLOADED: too many watch calls are open; use MultiWatch to share a "
-                            "call among watches",
+        [CALL_KIND_WATCH] = ("OVERLOADED: too many watch calls are open; use MultiWatch to share a "
+                             "call among watches"),
     };
     const struct call_pool *all = &limits->pools[CALL_KIND_ORDINARY];
     const struct call_pool *pool = &limits->pools[kind];

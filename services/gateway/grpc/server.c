@@ -269,6 +269,10 @@ int gateway_grpc_serve(struct gateway_grpc *frontend, struct gateway *gateway)
     frontend->http_port.value =
         grpc_slice_from_static_string(http_port != NULL ? http_port + 1 : "0");
     start_servers(frontend);
+    nk_log_info(&frontend->options.log, "gateway.grpc", "accepting gRPC connections",
+                NK_LOG_NUMBER("workers", frontend->options.worker_count),
+                NK_LOG_NUMBER("connections_limit", frontend->connections.count_max),
+                NK_LOG_NUMBER("limit_from_memory", frontend->options.connections_max));
     if (!has_threads(frontend)) {
         poller_claim(&frontend->workers[0].poller);
         return frontend->workers[0].poller.fd;
