@@ -15,7 +15,7 @@ import unittest
 
 import grpc
 
-from support import clients, harness
+from support import clients, harness, tsan
 from support.http2 import (ACK, CANCEL, CONTINUATION, DATA, DEADLINE_EXCEEDED, END_HEADERS,
                            END_STREAM, HEADERS, HEALTH_WATCH, INITIAL_WINDOW_SIZE, INVALID_ARGUMENT,
                            OK, PING, PREFACE, PUT, REFLECTION, RESOURCE_EXHAUSTED, RST_STREAM,
@@ -28,6 +28,8 @@ REQUEST_MAX = 2 << 20
 MEMORY_MAX = 512 << 20
 # An allowance for the gateway's other memory, allocator caches and sanitizer overhead.
 MEMORY_OVERHEAD = 1 << 30
+# ThreadSanitizer adds two bytes of shadow memory to every byte.
+RESIDENT_FACTOR = 3 if tsan.is_used(harness.BUILD) else 1
 
 # Each entry holds the bytes to send on a new connection and the expected status of stream 1, or
 # None if no status is expected.
@@ -187,7 +189,7 @@ class MisbehavingClients(harness.NodeTest):
                 hog.step()
             rejected = sum(len(hog.rejected) for hog in hogs)
             peak = max(peak, harness.resident_bytes(self.gateway))
-            self.assertLess(peak, MEMORY_MAX + MEMORY_OVERHEAD)
+            self.assertLess(peak, RESIDENT_FACTOR * MEMORY_MAX + MEMORY_OVERHEAD)
         harness.wait_for(self.is_serving, "other clients to be served")
         for hog in hogs:
             hog.close(reset=False)
