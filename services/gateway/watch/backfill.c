@@ -175,19 +175,29 @@ void backfill_init(struct backfill *backfill, struct subscription_context *conte
     nk_list_init(&backfill->feeds.ready);
     nk_list_init(&backfill->scanning);
     nk_list_init(&backfill->groups);
-    nk_shares_init(&backfill->scan_shares, NK_SHARE_ITEMS);
+    nk_shares_init(&backfill->scans.shares, NK_SHARE_ITEMS);
+    nk_shares_init(&backfill->feeds.shares, NK_SHARE_ITEMS);
 }
 
 void backfill_deinit(struct backfill *backfill)
 {
-    nk_shares_deinit(&backfill->scan_shares);
+    nk_shares_deinit(&backfill->scans.shares);
+    nk_shares_deinit(&backfill->feeds.shares);
 }
 
-bool backfill_can_resume(const struct backfill *backfill)
+static bool has_job_share(const struct backfill_jobs *jobs, nk_share_user user)
 {
-    /* A few subscriptions may resume even if slow clients hold that half of the budget. */
+    return nk_shares_allow(&jobs->shares, user, 1, jobs->running_count, jobs->running_max);
+}
+
+bool backfill_can_resume(const struct backfill *backfill, nk_share_user user)
+{
     const struct subscription_context *context = backfill->context;
-    return context->cursor_bytes < context->cursor_bytes_max / 2 ||
+    size_t bytes_max = context->cursor_bytes_max;
+    bool is_light = nk_shares_is_light(&context->cursor_shares, user, 0, bytes_max);
+
+    /* A few subscriptions may resume even if slow clients hold that part of the budget. */
+    return context->cursor_bytes < bytes_max / 2 + (is_light ? bytes_max / 8 : 0) ||
            backfill->resume_turn_count < backfill->feeds.running_max;
 }
 
@@ -207,7 +217,7 @@ static void enqueue_scan(struct backfill *backfill, struct subscription *subscri
     connection->scan_turn_count++;
     subscription->turn = BACKFILL_TURN_SCAN;
     nk_list_append(&backfill->scans.ready, &subscription->backfill_link);
-    backfill->may_start_scans = true;
+    backfill->scans.may_start = true;
 }
 
 static void end_turn(struct backfill *backfill, struct subscription *subscription)
@@ -253,7 +263,10 @@ void backfill_schedule(struct backfill *backfill, struct subscription *subscript
         } else if (is_scanning) {
             enqueue_scan(backfill, subscription);
         } else {
-            nk_list_append(&backfill->feeds.ready, &subscription->backfill_link);
+            struct backfill_jobs *jobs = &backfill->feeds;
+            nk_list_append(&jobs->ready, &subscription->backfill_link);
+            jobs->may_start =
+                jobs->may_start || has_job_share(jobs, subscription->watch->caller.user);
         }
     }
 
@@ -287,8 +300,8 @@ void backfill_remove(struct backfill *backfill, struct subscription *subscriptio
     }
     subscription->job = NULL;
     backfill->scans.running_count--;
-    nk_shares_remove(&backfill->scan_shares, subscription->watch->caller.user, 1);
-    backfill->may_start_scans = true;
+    nk_shares_remove(&backfill->scans.shares, subscription->watch->caller.user, 1);
+    backfill->scans.may_start = true;
     if (job->scan_in_progress) {
         job->subscription = NULL;
         backfill->options->cancel(backfill->options->ctx, &job->scan);
@@ -344,6 +357,48 @@ void backfill_run_jobs(struct backfill *backfill)
     }
 }
 
+/* Opens a group with the first ready subscriptions whose users have a share left. The other
+ * subscriptions keep their place. Returns NULL if no subscription can start. */
+static struct catch_up *open_group(struct backfill *backfill)
+{
+    struct backfill_jobs *jobs = &backfill->feeds;
+    struct catch_up *group = NULL;
+    size_t count = 0;
+    NK_LIST_FOR_EACH_SAFE (struct subscription, subscription, &jobs->ready, backfill_link) {
+        nk_share_user user = subscription->watch->caller.user;
+        bool is_in_group = group != NULL && nk_shares_held(&group->member_shares, user) > 0;
+        if (!is_in_group && !has_job_share(jobs, user)) {
+            continue;
+        }
+        nk_list_remove(&subscription->backfill_link);
+        if (job_must_wait(subscription)) {
+            end_turn(backfill, subscription);
+            backfill_schedule(backfill, subscription);
+            continue;
+        }
+        if (group == NULL) {
+            group = catch_up_open(backfill->context, &backfill->groups, jobs);
+        }
+        catch_up_add(group, subscription);
+        if (++count == CATCH_UP_MEMBERS_MAX) {
+            break;
+        }
+    }
+    jobs->running_count += group != NULL;
+    return group;
+}
+
+static void start_groups(struct backfill *backfill)
+{
+    struct backfill_jobs *jobs = &backfill->feeds;
+    struct catch_up *group;
+    while (jobs->may_start && jobs->running_count < jobs->running_max &&
+           (group = open_group(backfill)) != NULL) {
+        run_group(backfill, group);
+    }
+    jobs->may_start = false;
+}
+
 /* Dequeues the next subscription that can use a job, or returns NULL. */
 static struct subscription *take_ready(struct backfill *backfill, struct backfill_jobs *jobs)
 {
@@ -360,30 +415,13 @@ static struct subscription *take_ready(struct backfill *backfill, struct backfil
     return subscription;
 }
 
-static void start_groups(struct backfill *backfill)
-{
-    struct backfill_jobs *jobs = &backfill->feeds;
-    struct subscription *subscription;
-    while (jobs->running_count < jobs->running_max &&
-           (subscription = take_ready(backfill, jobs)) != NULL) {
-        struct catch_up *group = catch_up_open(backfill->context, &backfill->groups, &jobs->ready);
-        jobs->running_count++;
-        size_t count = 0;
-        do {
-            catch_up_add(group, subscription);
-        } while (++count < CATCH_UP_MEMBERS_MAX &&
-                 (subscription = take_ready(backfill, jobs)) != NULL);
-        run_group(backfill, group);
-    }
-}
-
 /* Starts the ready scans in order. A scan whose user has no share left keeps its place. */
 static void start_scans(struct backfill *backfill)
 {
-    if (!backfill->may_start_scans) {
+    if (!backfill->scans.may_start) {
         return;
     }
-    backfill->may_start_scans = false;
+    backfill->scans.may_start = false;
     struct backfill_jobs *jobs = &backfill->scans;
     struct nk_list skipped;
     nk_list_init(&skipped);
@@ -391,14 +429,13 @@ static void start_scans(struct backfill *backfill)
     while (jobs->running_count < jobs->running_max &&
            (subscription = take_ready(backfill, jobs)) != NULL) {
         nk_share_user user = subscription->watch->caller.user;
-        if (!nk_shares_allow(&backfill->scan_shares, user, 1, jobs->running_count,
-                             jobs->running_max)) {
+        if (!has_job_share(jobs, user)) {
             nk_list_prepend(&skipped, &subscription->backfill_link);
             continue;
         }
         nk_list_append(&backfill->scanning, &subscription->backfill_link);
         jobs->running_count++;
-        nk_shares_add(&backfill->scan_shares, user, 1);
+        nk_shares_add(&backfill->scans.shares, user, 1);
         struct backfill_job *job = subscription->job = nk_alloc_zero(1, sizeof *job);
         job->subscription = subscription;
         job->started_us = backfill->context->feeds.now_us;

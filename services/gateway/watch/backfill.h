@@ -16,6 +16,12 @@ struct backfill_jobs {
     struct nk_list ready;
     size_t running_count;
     size_t running_max;
+
+    /* The running jobs of each user. A group counts for every user that has a member in it. */
+    struct nk_shares shares;
+
+    /* Whether another job may have become able to start. */
+    bool may_start;
 };
 
 struct backfill {
@@ -23,10 +29,6 @@ struct backfill {
     const struct key_watches_options *options;
     struct backfill_jobs scans;
     struct backfill_jobs feeds;
-
-    /* The scan jobs of each user, and whether another scan may have become able to start. */
-    struct nk_shares scan_shares;
-    bool may_start_scans;
 
     /* The number of subscriptions that have BACKFILL_TURN_RESUME. */
     size_t resume_turn_count;
@@ -50,9 +52,10 @@ void backfill_init(struct backfill *backfill, struct subscription_context *conte
                    const struct key_watches_options *options);
 void backfill_deinit(struct backfill *backfill);
 
-/* Returns whether another subscription may resume in all shards. Its cursors are large, so it waits
- * without them while other subscriptions use half of the budget for cursors. */
-bool backfill_can_resume(const struct backfill *backfill);
+/* Returns whether another subscription of `user` may resume in all shards. Its cursors are large,
+ * so it waits without them while other subscriptions use half of the budget for cursors. A light
+ * user may use another eighth. If NK_SHARE_NONE may resume, every user may. */
+bool backfill_can_resume(const struct backfill *backfill, nk_share_user user);
 
 /* Counts such a subscription as resuming until its first job has ended. */
 void backfill_begin_resume(struct backfill *backfill, struct subscription *subscription);

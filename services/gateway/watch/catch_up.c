@@ -30,14 +30,15 @@ struct catch_up_member {
 };
 
 struct catch_up *catch_up_open(struct subscription_context *context, struct nk_list *groups,
-                               struct nk_list *waiting)
+                               struct backfill_jobs *jobs)
 {
     struct catch_up *group = nk_alloc_zero(1, sizeof *group);
     group->context = context;
     group->groups = groups;
-    group->waiting = waiting;
+    group->jobs = jobs;
     group->must_restart = true;
     nk_list_init(&group->members);
+    nk_shares_init(&group->member_shares, NK_SHARE_ITEMS);
     nk_list_append(groups, &group->link);
     range_index_init(&group->index, context->feeds.now_us);
     return group;
@@ -49,6 +50,7 @@ void catch_up_close(struct catch_up *group)
     nk_list_remove(&group->link);
     feed_close(&group->feed);
     range_cover_clear(&group->cover);
+    nk_shares_deinit(&group->member_shares);
     nk_free(group);
 }
 
@@ -65,6 +67,9 @@ void catch_up_add(struct catch_up *group, struct subscription *subscription)
     nk_list_init(&member->entry_link);
     nk_list_append(&group->members, &subscription->backfill_link);
     range_index_insert(&group->index, &member->index_node);
+    nk_share_user user = subscription->watch->caller.user;
+    nk_shares_add(&group->jobs->shares, user, nk_shares_held(&group->member_shares, user) == 0);
+    nk_shares_add(&group->member_shares, user, 1);
 }
 
 struct catch_up *catch_up_remove(struct subscription *subscription)
@@ -76,6 +81,12 @@ struct catch_up *catch_up_remove(struct subscription *subscription)
     struct catch_up *group = member->group;
     nk_list_remove(&subscription->backfill_link);
     range_index_remove(&group->index, &member->index_node);
+    nk_share_user user = subscription->watch->caller.user;
+    nk_shares_remove(&group->member_shares, user, 1);
+    if (nk_shares_held(&group->member_shares, user) == 0) {
+        nk_shares_remove(&group->jobs->shares, user, 1);
+        group->jobs->may_start = true;
+    }
     subscription->member = NULL;
     nk_free(member);
     return group;
@@ -231,7 +242,7 @@ static void fail_shard(void *ctx, uint32_t shard, enum nk_err err)
         /* Other subscriptions need not repeat this poll. They can be numerous, so they are searched
          * for only one shard per feed. */
         if (!group->must_restart) {
-            fail_up_to(group->waiting, shard, cursor, err);
+            fail_up_to(&group->jobs->ready, shard, cursor, err);
             NK_LIST_FOR_EACH (struct catch_up, other, group->groups, link) {
                 fail_up_to(&other->members, shard, cursor, err);
             }
@@ -299,7 +310,9 @@ bool catch_up_tick(struct catch_up *group, struct nk_list *out_finished)
         }
         bool is_deferred = subscription->member->state == MEMBER_DEFERRED;
         (void)catch_up_remove(subscription);
-        nk_list_append(is_deferred ? group->waiting : out_finished, &subscription->backfill_link);
+        nk_list_append(is_deferred ? &group->jobs->ready : out_finished,
+                       &subscription->backfill_link);
+        group->jobs->may_start = group->jobs->may_start || is_deferred;
 
         /* The remaining members must not wait for the range and the cursors of this member. */
         group->must_restart = group->must_restart || is_behind;

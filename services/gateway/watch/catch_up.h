@@ -5,7 +5,7 @@
  * entries after its own cursors, and leaves the group as soon as it has caught up or would delay
  * the other members. This header is private to the watch directory. */
 
-#include "services/gateway/watch/subscription.h"
+#include "services/gateway/watch/backfill.h"
 
 /* Limits the time that one poll response takes, which is proportional to the number of members
  * multiplied by the number of shards. */
@@ -14,10 +14,12 @@
 struct catch_up {
     struct subscription_context *context;
 
-    /* The members, and the borrowed list of the subscriptions that wait for a group. Both lists use
-     * subscription.backfill_link. */
+    /* The borrowed pool of jobs, which lists the subscriptions that wait for a group. */
+    struct backfill_jobs *jobs;
+
+    /* The members, linked by subscription.backfill_link, and their number for each user. */
     struct nk_list members;
-    struct nk_list *waiting;
+    struct nk_shares member_shares;
     struct range_index index;
     struct range_cover cover;
     struct feed *feed;
@@ -38,12 +40,13 @@ struct catch_up {
 
 /* Creates a group without members, and appends it to `groups`. */
 struct catch_up *catch_up_open(struct subscription_context *context, struct nk_list *groups,
-                               struct nk_list *waiting);
+                               struct backfill_jobs *jobs);
 
 /* Cancels the polls and frees the group, which must have no members. */
 void catch_up_close(struct catch_up *group);
 
-/* Adds a subscription that has detached shards. Must be called before the first catch_up_tick. */
+/* Adds a subscription that has detached shards, and charges the job to its user until the user's
+ * last member leaves. Must be called before the first catch_up_tick. */
 void catch_up_add(struct catch_up *group, struct subscription *subscription);
 
 /* Removes a subscription from its group and returns the group, or NULL if it has none. */

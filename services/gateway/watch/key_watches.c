@@ -293,7 +293,8 @@ static bool must_wait_to_resume(const struct key_watches *watches,
                                 const struct subscription *subscription)
 {
     return subscription->state == SUBSCRIPTION_OPENING && subscription->request.resumes &&
-           subscription->shards.count > 1 && !backfill_can_resume(&watches->backfill);
+           subscription->shards.count > 1 &&
+           !backfill_can_resume(&watches->backfill, subscription->watch->caller.user);
 }
 
 static uint64_t last_barrier_of(const struct key_watches *watches, struct shard_span shards)
@@ -410,7 +411,7 @@ void key_watches_tick(struct key_watches *watches, uint64_t now_us)
     bool live_advanced = feed_tick(context->live);
     follow_recovery(watches);
     if (live_advanced ||
-        (watches->has_waiting_resumes && backfill_can_resume(&watches->backfill))) {
+        (watches->has_waiting_resumes && backfill_can_resume(&watches->backfill, NK_SHARE_NONE))) {
         complete_barriers(watches);
     }
     token_issuer_tick(&watches->tokens);

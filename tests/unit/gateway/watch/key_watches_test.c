@@ -381,6 +381,60 @@ Test(gateway_key_watches, a_token_that_waits_for_an_offline_replica_does_not_del
     finish_resumers(clients, 1);
 }
 
+/* Resumes a watch of "a" that has missed the entries after `index`. */
+static void resume_as(struct client *client, const char *user, uint64_t index)
+{
+    uint64_t cursors[RIG_SHARDS] = {0};
+    cursors[rig_shard_of("a")] = index;
+    struct nk_buf token = {0};
+    resume_token_encode(&(struct resume_token){.cluster_id = {1}, .shards = {0, RIG_SHARDS}},
+                        cursors, &token);
+    client_open(client, &rig,
+                OPTIONS(.prefix = "a", .token = nk_buf_bytes(&token),
+                        .user = nk_share_user_of(nk_bytes_of_string(user), false)));
+    nk_buf_deinit(&token);
+}
+
+/* Checks that a user can resume while the resumptions of another user wait for an offline replica,
+ * and that the waiting resumptions get a job afterward. */
+static void expect_fair_resumption(size_t bytes_max)
+{
+    enum { GREEDY_COUNT = 900 };
+    reopen_rig(bytes_max);
+    rig.hosts[2].silent = true;
+    rig_run(&rig, 2000);
+    (void)rig_write(&rig, "a", 1);
+    overwrite_history();
+    (void)rig_write(&rig, "a", 1);
+    struct client *greedy = nk_alloc_zero(GREEDY_COUNT, sizeof *greedy);
+    for (size_t i = 0; i < GREEDY_COUNT; i++) {
+        resume_as(&greedy[i], "greedy", i < GREEDY_COUNT - 1 ? 0 : 1);
+    }
+    rig_settle(&rig);
+    struct client other;
+    resume_as(&other, "other", 1);
+    rig_settle(&rig);
+    cr_expect_eq(other.synced_count, 1);
+    cr_expect_eq(greedy[GREEDY_COUNT - 1].synced_count, 0);
+    rig_run(&rig, 40000);
+    cr_expect_eq(greedy[GREEDY_COUNT - 1].synced_count, 1);
+    for (size_t i = 0; i < GREEDY_COUNT; i++) {
+        client_close(&greedy[i]);
+    }
+    nk_free(greedy);
+    finish(&other);
+}
+
+Test(gateway_key_watches, one_user_cannot_take_all_jobs_that_read_the_history)
+{
+    expect_fair_resumption(4 * NK_MIB);
+}
+
+Test(gateway_key_watches, one_user_cannot_take_all_cursors_for_resumptions)
+{
+    expect_fair_resumption(64 * NK_KIB);
+}
+
 Test(gateway_key_watches, a_stalled_client_does_not_delay_the_watches_that_resume_with_it)
 {
     struct client first;
