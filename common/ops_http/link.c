@@ -54,12 +54,15 @@ static void close_link(struct link *link)
     (void)shutdown(link->fd, SHUT_RDWR);
 }
 
-void link_evict_one(struct nk_list *queue, const struct nk_shares *shares)
+void link_evict_one(struct nk_list *queue, const struct nk_shares *shares, size_t count_max)
 {
+    bool is_unknown_first = !nk_shares_is_light(shares, NK_SHARE_UNKNOWN, 0, count_max);
     struct link *chosen = NULL;
     size_t most_held = 0;
     NK_LIST_FOR_EACH (struct link, link, queue, queue_node) {
-        size_t held = nk_shares_held(shares, link->user);
+        size_t held = is_unknown_first && link->user == NK_SHARE_UNKNOWN
+                          ? SIZE_MAX
+                          : nk_shares_held(shares, link->user);
         if (chosen == NULL || held > most_held ||
             (held == most_held && link->host->links.count > chosen->host->links.count)) {
             most_held = held;

@@ -64,8 +64,9 @@ void link_mark_waiting(struct link *link, struct nk_list *queue, uint64_t now_us
 void link_mark_busy(struct link *link);
 
 /* Closes the oldest waiting connection of the user with the most connections in `shares`, and among
- * those of the host with the most connections. libmicrohttpd sees this as a client disconnect. */
-void link_evict_one(struct nk_list *queue, const struct nk_shares *shares);
+ * those of the host with the most connections. Unauthenticated connections are closed first if
+ * they exceed the reserve of a pool of `count_max`. libmicrohttpd sees a client disconnect. */
+void link_evict_one(struct nk_list *queue, const struct nk_shares *shares, size_t count_max);
 
 /* Closes all connections that have been waiting since before `since_us`. */
 void link_evict_older(struct nk_list *queue, uint64_t since_us);

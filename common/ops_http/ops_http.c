@@ -253,7 +253,7 @@ static struct link *open_link(struct ops_http *http, struct MHD_Connection *conn
     int fd = MHD_get_connection_info(connection, MHD_CONNECTION_INFO_CONNECTION_FD)->connect_fd;
     close_slow_links(http);
     if (++http->link_count >= http->options.connection_max) {
-        link_evict_one(&http->waiting, &http->link_shares);
+        link_evict_one(&http->waiting, &http->link_shares, http->options.connection_max);
     }
     struct link *link = link_new(connection, &http->waiting, fd, nk_mono_us(&http->options.clock));
     link->peer = nk_endpoint_of(

@@ -6,6 +6,7 @@
 #include <unistd.h>
 
 #include "common/base/units.h"
+#include "common/ops_http/link.h"
 
 #include "fixture.h"
 
@@ -354,6 +355,35 @@ Test(ops_http, evicts_idle_clients_at_connection_limit)
         (void)close(silent[i]);
     }
     fixture_close(&fixture);
+}
+
+Test(ops_http, evicts_unauthenticated_connections_beyond_the_reserve_first)
+{
+    /* The reserve of this pool is four connections. */
+    enum { USER_COUNT = 11, LINK_COUNT = 16 };
+    struct host host = {0};
+    struct nk_list queue;
+    struct nk_shares shares;
+    struct link *links[LINK_COUNT];
+    nk_list_init(&queue);
+    nk_shares_init(&shares, NK_SHARE_ITEMS);
+    for (size_t i = 0; i < LINK_COUNT; i++) {
+        links[i] = link_new(NULL, &queue, -1, i);
+        links[i]->host = &host;
+        if (i < USER_COUNT) {
+            links[i]->user = nk_share_user_of(nk_bytes_of_string("user"), false);
+        }
+        nk_shares_add(&shares, links[i]->user, 1);
+    }
+    link_evict_one(&queue, &shares, LINK_COUNT);
+    cr_expect_not(nk_list_linked(&links[USER_COUNT]->queue_node));
+    nk_shares_remove(&shares, NK_SHARE_UNKNOWN, 1);
+    link_evict_one(&queue, &shares, LINK_COUNT);
+    cr_expect_not(nk_list_linked(&links[0]->queue_node));
+    for (size_t i = 0; i < LINK_COUNT; i++) {
+        link_free(&links[i]);
+    }
+    nk_shares_deinit(&shares);
 }
 
 Test(ops_http, does_not_evict_pending_requests)
