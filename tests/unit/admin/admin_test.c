@@ -1,9 +1,11 @@
-/* Tests the registration, identity handling and health reporting of the admin role. */
+/* Tests the registration, identity handling, health reporting and request queue of the admin
+ * role. */
 
 #include <criterion/criterion.h>
 
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "services/admin/admin.h"
+#include "services/admin/api.h"
 #include "tests/unit/fake_env/fake_env.h"
 
 TestSuite(admin_role, .timeout = 10);
@@ -169,6 +171,66 @@ Test(admin_role, fails_to_start_if_the_identity_is_unreadable)
     cr_expect_null(fixture.role);
     ops->deinit(&fixture.role);
     fake_env_close(&fixture.fake);
+}
+
+/* Sends a new request of a user, and returns whether it was queued. */
+static bool queue_request(struct fake_env *fake, struct admin *admin, nk_peer gateway,
+                          const char *method, uint64_t user)
+{
+    static uint64_t token;
+    Norikv__Internal__V1__AdminCall call = NORIKV__INTERNAL__V1__ADMIN_CALL__INIT;
+    call.method = text(method);
+    call.user = user;
+    call.token = ++token;
+    struct nk_buf packed_call = {0};
+    nk_pack(&call.base, &packed_call);
+    Norikv__Internal__V1__ShardRequest request = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
+    request.op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_ADMIN;
+    request.request = (ProtobufCBinaryData){packed_call.size, packed_call.data};
+    Norikv__Internal__V1__ShardRequest *requests = &request;
+    Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+    batch.incarnation = fake->context.incarnation;
+    batch.requests = &requests;
+    batch.n_requests = 1;
+    struct nk_buf packed_batch = {0};
+    nk_pack(&batch.base, &packed_batch);
+    fake_env_clear_sent(fake);
+    cr_assert(api_receive(admin, gateway, nk_buf_bytes(&packed_batch)));
+    nk_buf_deinit(&packed_batch);
+    nk_buf_deinit(&packed_call);
+    const Norikv__Internal__V1__ShardReplies *replies =
+        (const void *)fake_env_sent(fake, NK_FRAME_SHARD_REPLIES);
+    cr_assert(replies->n_replies == 0 || replies->replies[0]->err == NK_BUSY);
+    return replies->n_replies == 0;
+}
+
+Test(admin_role, operators_cannot_fill_the_request_queue)
+{
+    struct fake_env fake;
+    fake_env_open(&fake);
+
+    /* The queue only checks whether a secret exists. */
+    struct nk_service_context context = fake.context;
+    context.secret = (const void *)&fake;
+    struct admin admin = {.context = &context,
+                          .env = context.env,
+                          .api = api_new(),
+                          .active = true,
+                          .identity.known = true};
+    nk_peer gateway = fake_env_inbound_peer(&fake);
+    size_t count = 0;
+    while (queue_request(&fake, &admin, gateway, "ListBackups", 1)) {
+        count++;
+    }
+    cr_expect_eq(count, 240);
+    uint64_t user = 2;
+    while (queue_request(&fake, &admin, gateway, "ListBackups", user)) {
+        user++;
+    }
+    cr_expect_gt(user, 2);
+    cr_expect(queue_request(&fake, &admin, gateway, "RemoveUser", user));
+    api_free(&admin.api);
+    fake_env_close(&fake);
 }
 
 /* Restarts the process after a delay, and returns the instability that it advertises. */
