@@ -787,7 +787,11 @@ static bool charge_rate(struct gateway *gateway, const struct gateway_caller *ca
 {
     bool is_allowed =
         count == 0 || rate_limit_charge(&gateway->rate_limit, caller->user, count, now_us(gateway));
-    nk_counter_add(&gateway->metrics.rate_limited, !is_allowed);
+    if (!is_allowed) {
+        nk_counter_add(&gateway->metrics.rate_limited, 1);
+        gateway_authorizer_audit_limit(gateway->authorizer, caller,
+                                       "the user has exceeded limits.user_requests_per_s");
+    }
     return is_allowed;
 }
 

@@ -384,6 +384,27 @@ void gateway_authorizer_attribute(struct gateway_authorizer *authorizer,
     }
 }
 
+void gateway_authorizer_audit_limit(struct gateway_authorizer *authorizer,
+                                    const struct gateway_caller *caller, const char *reason)
+{
+    /* The action is constant, so that the requests of a user from one host are combined. */
+    struct nk_audit_event event = {.check = NK_AUDIT_LIMIT,
+                                   .address = caller->address,
+                                   .action = "key-value request",
+                                   .reason = reason};
+    struct nk_shared_bytes_block *block;
+    bool is_loading = gateway_authorizer_is_loading(authorizer);
+    struct nk_bytes table = nk_shared_bytes_ref(&authorizer->table, &block);
+    if (authorizer->context->secret == NULL) {
+        event.user = NK_USER_ANONYMOUS;
+    } else if (!is_loading) {
+        const struct gateway_user *user = gateway_users_find(table, caller);
+        event.user = user != NULL ? user->name : NULL;
+    }
+    nk_audit(authorizer->context->audit, &event);
+    nk_shared_bytes_release(block);
+}
+
 /* Identifies the caller. On success, the identity must be released. */
 static enum nk_err authenticate(struct gateway_authorizer *authorizer, struct access_check *check,
                                 struct gateway_identity *out_identity, struct nk_text *text)

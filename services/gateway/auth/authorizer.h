@@ -57,6 +57,11 @@ uint64_t gateway_authorizer_tick(struct gateway_authorizer *authorizer, uint64_t
 void gateway_authorizer_attribute(struct gateway_authorizer *authorizer,
                                   struct gateway_caller *caller);
 
+/* Records in the audit log that a limit has rejected a key-value request of a caller, which must
+ * not be a built-in user. Thread-safe. */
+void gateway_authorizer_audit_limit(struct gateway_authorizer *authorizer,
+                                    const struct gateway_caller *caller, const char *reason);
+
 /* Checks a caller's permission. See gateway_authorize for the errors. Thread-safe. */
 NK_MUST_CHECK enum nk_err gateway_authorizer_check(struct gateway_authorizer *authorizer,
                                                    const struct gateway_caller *caller,

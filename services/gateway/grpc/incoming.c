@@ -19,6 +19,10 @@
 /* The margin is at most one eighth of the client's remaining time. */
 #define DEADLINE_MARGIN_DIVISOR 8
 
+/* gRPC charges each metadata entry to its memory quota until the call ends, but the quota provides
+ * only NK_GATEWAY_CALL_BYTES for each call. The limit excludes the relay's own entry. */
+#define METADATA_ENTRIES_MAX    ((size_t)64)
+
 struct reply {
     struct rpc_tag tag;
     struct rpc_worker *worker;
@@ -104,6 +108,10 @@ bool rpc_identify_caller(struct rpc_worker *worker, grpc_call *call,
     gateway_identify(gateway, out_caller);
     if (needs_user && out_caller->user != NK_SHARE_UNKNOWN) {
         relay_set_user(worker->relay, *out_connection, out_caller->user);
+    }
+    if (metadata->count > METADATA_ENTRIES_MAX + 1) {
+        rpc_reply(worker, call, NULL, NK_TOO_LARGE, "the call has more than 64 metadata entries");
+        return false;
     }
     return true;
 }

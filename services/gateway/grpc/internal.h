@@ -250,8 +250,8 @@ void rpc_incoming_finish(struct rpc_incoming *incoming);
 void rpc_incoming_release(struct rpc_incoming *incoming);
 
 /* Finds the connection of a call that has just arrived, and identifies its client. Returns
- * false if the connection no longer exists, in which case the call has been rejected and
- * released. */
+ * false if the connection no longer exists or the call has too many metadata entries, in which case
+ * the call has been rejected and released. */
 bool rpc_identify_caller(struct rpc_worker *worker, grpc_call *call,
                          const grpc_metadata_array *metadata, uint64_t *out_connection,
                          struct gateway_caller *out_caller);

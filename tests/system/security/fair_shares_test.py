@@ -17,7 +17,7 @@ import uuid
 import grpc
 
 from support import clients, harness, http2
-from support.keys import bearer, settings
+from support.keys import audit, bearer, settings
 from support.users import UsersTest
 
 # The limits on open files and on memory keep the pools small.
@@ -398,6 +398,22 @@ class FairShares(UsersTest):
             self.assertEqual(greedy.start_http("GET", "/watch?key=small")(), 429)
             self.assertEqual(other.start_http("GET", "/kv/small")(), 200)
         self.assertGreaterEqual(node.metric("gateway_rate_limited_total", "gateway"), 3)
+        self.assertEqual({event["user"] for event in audit(node)
+                          if "limits.user_requests_per_s" in event.get("reason", "")}, {"greedy"})
+
+    def test_a_call_with_too_many_metadata_entries_is_rejected(self):
+        node, tokens = self.start_with_users([])
+        with contextlib.ExitStack() as stack:
+            user = User(node, tokens["other"], stack)
+
+            # The token and the user agent are two more entries.
+            user.headers.update({f"x-{number}": "y" for number in range(62)})
+            GET(user)()
+            user.headers["x-last"] = "y"
+            self.assertIn("64 metadata entries", user.start("Kv/Get", SMALL).details())
+            for start in (WATCH, stream("Meta/WatchCluster")):
+                with self.assertRaisesRegex(grpc.RpcError, "64 metadata entries"):
+                    start(user)()
 
     def test_a_multi_watch_without_watches_ends_with_its_credentials(self):
         node, tokens = self.start_with_users(["removed"])
