@@ -64,10 +64,6 @@ unsigned http_get(const struct nk_config_address *address, const char *path,
                   const struct credential_files *files, uint64_t timeout_ms, struct nk_buf *out,
                   struct nk_text *reason)
 {
-    char memory[1];
-    struct nk_text ignored;
-    nk_text_init(&ignored, memory, sizeof memory);
-    reason = reason != NULL ? reason : &ignored;
     struct credentials credentials;
     unsigned status = 0;
     if (credentials_read(files, &credentials, reason)) {

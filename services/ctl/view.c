@@ -84,18 +84,20 @@ bool ctl_view_http_address(const struct client *client, struct nk_config_address
 }
 
 static void fetch_health(const struct client *client, const char *http_address, uint64_t timeout_ms,
-                         struct ctl_health *out_health)
+                         struct ctl_view *view)
 {
+    struct nk_text reason;
+    nk_text_init(&reason, view->http_error, sizeof view->http_error);
     struct nk_config_address address;
     struct nk_buf page = {0};
     bool has_address = http_address != NULL
                            ? nk_config_address_parse(http_address, &address) == NK_OK
                            : ctl_view_http_address(client, &address);
     if (!has_address ||
-        http_get(&address, "/health", &client->files, timeout_ms, &page, NULL) == 0) {
+        http_get(&address, "/health", &client->files, timeout_ms, &page, &reason) == 0) {
         nk_buf_clear(&page);
     }
-    ctl_health_parse(nk_buf_bytes(&page), out_health);
+    ctl_health_parse(nk_buf_bytes(&page), view->health);
     nk_buf_deinit(&page);
 }
 
@@ -123,7 +125,7 @@ static bool fetch_from_one_node(struct client client, const char *http_address,
     if (client_call(&client, &method, &request.base, &response, reason) == CLIENT_OK) {
         view->cluster = *(const Norikv__V1__ClusterView *)response;
         fetch_health(&client, http_address,
-                     client_attempt_timeout_ms(&client, remaining_ms(deadline_us)), view->health);
+                     client_attempt_timeout_ms(&client, remaining_ms(deadline_us)), view);
         add_registered_nodes(view);
         return true;
     }
@@ -132,7 +134,7 @@ static bool fetch_from_one_node(struct client client, const char *http_address,
      * public and explains the situation. */
     for (size_t i = 0; i < client.nodes->count; i++, client_select_next_node(&client)) {
         if (client_current_node(&client)->http_port != 0) {
-            fetch_health(&client, http_address, DIAGNOSIS_TIMEOUT_MS, view->health);
+            fetch_health(&client, http_address, DIAGNOSIS_TIMEOUT_MS, view);
             return strcmp(view->health->reason, "not-bootstrapped") == 0;
         }
     }

@@ -21,6 +21,9 @@ struct ctl_view {
 
     /* The same gateway's /health. The status is "unknown" if it could not be fetched. */
     struct ctl_health *health;
+
+    /* Why the HTTP port did not respond, or an empty string. */
+    char http_error[256];
     struct nk_arena arena;
 };
 

@@ -92,6 +92,15 @@ static void record_error(struct bundle *bundle, const char *subject, const char 
     bundle->error_count++;
 }
 
+/* Records a message together with its cause, which may be empty. */
+static void record_http_error(struct bundle *bundle, const char *subject, const char *message,
+                              const char *cause)
+{
+    char line[2 * TEXT_BYTES_MAX];
+    (void)snprintf(line, sizeof line, "%s%s%s", message, cause[0] != '\0' ? ": " : "", cause);
+    record_error(bundle, subject, line);
+}
+
 /* Builds the name of a process's directory in the bundle. The node ID and role are received from
  * the network, so characters that are unusual in a file name are replaced. */
 static void format_directory(const char *node_id, const char *role,
@@ -175,7 +184,8 @@ static void collect_given_node(struct bundle *bundle, struct client_node *node)
     } else if (view.health->node_id[0] != '\0' && ctl_view_http_address(&client, &address)) {
         collect_process(bundle, view.health->node_id, "gateway", &address);
     } else {
-        record_error(bundle, node->address, "the node's HTTP port is unreachable");
+        record_http_error(bundle, node->address, "the node's HTTP port is unreachable",
+                          view.http_error);
     }
     ctl_view_deinit(&view);
 }
@@ -194,18 +204,28 @@ static void collect_target(void *ctx, const struct ctl_target *target)
 static void collect_cluster_document(struct bundle *bundle, const char *path, const char *file,
                                      struct nk_buf *body)
 {
+    char cause[TEXT_BYTES_MAX];
+    struct nk_text reason;
+    nk_text_init(&reason, cause, sizeof cause);
     struct nk_config_address address;
-    if (ctl_view_http_address(&bundle->client, &address) &&
-        http_get(&address, path, &bundle->client.files, bundle->client.timeout_ms, body, NULL) ==
-            HTTP_OK) {
-        tar_add_file(&bundle->archive, ROOT_DIRECTORY, file, bundle->created_s, nk_buf_bytes(body));
-    } else {
-        nk_buf_clear(body);
-        record_error(bundle, client_current_node(&bundle->client)->address,
-                     strcmp(path, "/meta/targets") == 0
-                         ? "cannot fetch /meta/targets, so only the nodes of --addr were contacted"
-                         : "cannot fetch /meta/cluster");
+    unsigned status = 0;
+    if (ctl_view_http_address(&bundle->client, &address)) {
+        status = http_get(&address, path, &bundle->client.files, bundle->client.timeout_ms, body,
+                          &reason);
     }
+    if (status == HTTP_OK) {
+        tar_add_file(&bundle->archive, ROOT_DIRECTORY, file, bundle->created_s, nk_buf_bytes(body));
+        return;
+    }
+    if (status != 0) {
+        nk_text_printf(&reason, "HTTP status %u", status);
+    }
+    nk_buf_clear(body);
+    record_http_error(bundle, client_current_node(&bundle->client)->address,
+                      strcmp(path, "/meta/targets") == 0
+                          ? "cannot fetch /meta/targets, so only the nodes of --addr were contacted"
+                          : "cannot fetch /meta/cluster",
+                      cause);
 }
 
 static void collect_cluster(struct bundle *bundle, const struct ctl_common *common,

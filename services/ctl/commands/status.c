@@ -46,6 +46,7 @@ static const char help[] =
 struct status {
     const Norikv__V1__ClusterView *view;
     const struct ctl_health *health;
+    const char *http_error;
 
     /* NULL if the active admin process did not respond. */
     const Norikv__V1__BackupStatus *backup;
@@ -66,7 +67,8 @@ static struct status collect_status(const struct ctl_common *common, const struc
                                     struct nk_arena *out_arena)
 {
     nk_arena_init(out_arena, 4 * NK_KIB, NK_MIB);
-    struct status status = {.view = &view->cluster, .health = view->health};
+    struct status status = {
+        .view = &view->cluster, .health = view->health, .http_error = view->http_error};
     if (is_bootstrapped(view->health)) {
         Norikv__V1__GetBackupStatusRequest request = NORIKV__V1__GET_BACKUP_STATUS_REQUEST__INIT;
         status.backup =
@@ -517,6 +519,9 @@ static void print_size(const struct status *status)
         (void)puts(strcmp(health->status, "unknown") == 0
                        ? "keys    unknown: cannot fetch /health from the node (see --http)"
                        : "keys    unknown: the gateway did not report the amount of data");
+        if (status->http_error[0] != '\0') {
+            (void)printf("        %s\n", status->http_error);
+        }
         return;
     }
     char cell[CTL_CELL_SIZE];

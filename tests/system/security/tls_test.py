@@ -218,6 +218,18 @@ class Server(unittest.TestCase):
         for flags, hint in (((), "requires --server-name"), (("--server-name", "x"), "Peer name")):
             self.assertIn(hint, harness.ctl("", *words, *flags, "--timeout", "2s").stderr)
 
+    def test_norikvctl_reports_a_certificate_mismatch_on_the_http_port(self):
+        # The server name does not apply to the HTTP port, and the certificate lacks localhost.
+        options = ("--addr", self.node.rpc_address.replace("127.0.0.1", "localhost"),
+                   "--server-name", "norikv", "--ca-file", self.keys.ca,
+                   "--token-file", self.keys.root_file)
+        self.assertRegex(harness.ctl("", "status", *options).stdout,
+                         r"cannot fetch /health from the node.*\n.*certificate")
+        bundle = harness.make_directory("bundle") / "bundle.tar"
+        harness.ctl("", "debug-bundle", "--output", bundle, *options)
+        for message in (b"HTTP port is unreachable", b"cannot fetch /meta/cluster"):
+            self.assertRegex(bundle.read_bytes(), message + b": .*certificate")
+
     def test_rejects_plaintext_and_old_tls_versions(self):
         for address in (self.node.rpc_address, self.node.http_address()):
             for command in (("curl", "--noproxy", "*", f"http://{address}/readyz"),
