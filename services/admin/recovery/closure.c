@@ -211,12 +211,6 @@ bool closure_of_restart(const struct closure_input *input, uint32_t shard,
     return true;
 }
 
-bool closure_survivor_was_online(const struct closure_input *input, const struct shard_plan *plan)
-{
-    return !plan->best_is_behind && standing_of(input, &plan->best) == STANDING_MEMBER &&
-           standing_in_gossip(input->reports, &plan->best) == STANDING_MEMBER;
-}
-
 bool closure_of_replica(const struct closure_input *input, const recovery_replica *replica,
                         struct closure *out_closure)
 {

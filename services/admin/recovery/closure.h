@@ -28,11 +28,6 @@ struct closure {
 bool closure_of_restart(const struct closure_input *input, uint32_t shard,
                         const struct shard_plan *plan, struct closure *out_closure);
 
-/* Returns whether the survivor from which a shard restarts appears to have been an up-to-date
- * member until the failure. This requires the last report of the group's leader, which a node loses
- * when it restarts. A survivor that was running but partitioned cannot be detected. */
-bool closure_survivor_was_online(const struct closure_input *input, const struct shard_plan *plan);
-
 /* Returns whether the log of `replica`, which may be NULL, has already closed the shard, and if so,
  * fills in *out_closure. */
 bool closure_of_replica(const struct closure_input *input,

@@ -455,19 +455,9 @@ static void encode_initial_admin_state(const struct nk_cluster_registry *registr
     nk_pack(&state.base, out);
 }
 
-/* Returns whether the restart of the system shard may lose the entire user list. A survivor that
- * was offline may be older than the first user. */
-static bool may_lose_users(const struct recovery_plan *plan)
-{
-    const struct closure_input input = closure_input_of(plan);
-    uint32_t id = system_shard(plan);
-    return plan->input.has_secret &&
-           (is_recreated(plan, id) || !closure_survivor_was_online(&input, &plan->shards[id]));
-}
-
-/* Appends the user list for a restarted system shard that has none. It denies anonymous access,
- * because the lost list may have done so. */
-static void encode_initial_users(struct nk_buf *out)
+/* Appends a user list that only denies anonymous access. Every restart of the system shard writes
+ * this list, because no survivor can show that it has not missed the removal of that access. */
+static void encode_anonymous_denial(struct nk_buf *out)
 {
     Norikv__V1__User anonymous = users_denied_anonymous();
     Norikv__Internal__V1__UserList list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
@@ -494,24 +484,32 @@ static void encode_promotion(const struct recovery_plan *plan, uint32_t id, stru
         command.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__AWAIT;
         command.survivor = &closure.survivor;
         encode_step(plan, id, STEP(PROMOTE), replica, &command, out);
-    } else if (id == system_shard(plan) && (is_recreated(plan, id) || may_lose_users(plan))) {
-        /* An import writes only missing records, so a survivor keeps its own user list. */
+    } else if (id == system_shard(plan) && is_recreated(plan, id)) {
         struct nk_buf state = {0};
         struct nk_buf users = {0};
         encode_initial_admin_state(&plan->registry, &state);
-        encode_initial_users(&users);
+        encode_anonymous_denial(&users);
         Norikv__Internal__V1__RestoredRecord records[] = {make_record(&admin_state_type, &state),
                                                           make_record(&users_record_type, &users)};
-        Norikv__Internal__V1__RestoredRecord *selected[NK_COUNT_OF(records)];
-        command.records = selected;
-        if (is_recreated(plan, id)) {
-            selected[command.n_records++] = &records[0];
-        }
-        if (may_lose_users(plan)) {
-            selected[command.n_records++] = &records[1];
-        }
+        command.records = (Norikv__Internal__V1__RestoredRecord *[]){&records[0], &records[1]};
+        command.n_records = plan->input.has_secret ? 2 : 1;
         encode_step(plan, id, STEP(PROMOTE), replica, &command, out);
         nk_buf_deinit(&state);
+        nk_buf_deinit(&users);
+    } else if (id == system_shard(plan) && plan->input.has_secret) {
+        /* An import that names a survivor prepends its value. Protobuf merges the two lists, and
+         * the first entry for anonymous applies, so the survivor keeps its other users. */
+        struct nk_buf users = {0};
+        encode_anonymous_denial(&users);
+        Norikv__Internal__V1__RestoredRecord record = make_record(&users_record_type, &users);
+        Norikv__Internal__V1__SurvivorPosition survivor =
+            NORIKV__INTERNAL__V1__SURVIVOR_POSITION__INIT;
+        survivor.term = replica->last_term;
+        survivor.index = replica->last_index;
+        command.survivor = &survivor;
+        command.records = (Norikv__Internal__V1__RestoredRecord *[]){&record};
+        command.n_records = 1;
+        encode_step(plan, id, STEP(PROMOTE), replica, &command, out);
         nk_buf_deinit(&users);
     } else {
         encode_step(plan, id, STEP(PROMOTE), replica, NULL, out);

@@ -79,7 +79,8 @@ static bool share_a_token(const user_message *left, const user_message *right)
     return found;
 }
 
-/* Returns the index of the named user, or the number of users if there is no such user. */
+/* Returns the index of the named user, or the number of users if there is no such user. After a
+ * recovery, anonymous can have several entries, of which only the first applies. */
 static size_t find_user_index(const user_list *list, const char *name)
 {
     size_t at = 0;

@@ -43,6 +43,9 @@ static const char help[] =
     "check that the plan lists all of them as surviving nodes. If the command is interrupted,\n"
     "repeat it.\n"
     "\n"
+    "If the cluster has a secret and the system shard restarts, anonymous clients lose all\n"
+    "access. To grant it again, run \"norikvctl user set anonymous --admin\".\n"
+    "\n"
     "On a secured cluster, use the token of root (auth.admin_token_file) or the cluster secret.\n"
     "Without the system shard, a gateway accepts other users only until it restarts or its\n"
     "cached user list expires, which takes ten minutes by default (auth.users_max_age_ms).\n"
@@ -338,10 +341,19 @@ static bool restarts_system_shard(const recover_response *plan)
 {
     for (size_t i = 0; i < plan->n_unavailable; i++) {
         if (plan->unavailable[i]->shard == plan->total_shards) {
-            return plan->unavailable[i]->action == NORIKV__V1__UNAVAILABLE_SHARD__ACTION__PROMOTE;
+            return plan->unavailable[i]->action == ACTION(PROMOTE) ||
+                   plan->unavailable[i]->action == ACTION(RECREATE);
         }
     }
     return false;
+}
+
+static void warn_about_anonymous_access(FILE *stream)
+{
+    (void)fputs("Warning: If the cluster has a secret, restarting the system shard denies all\n"
+                "anonymous access, so norikvctl needs --secret-file or --token-file. To grant the\n"
+                "access again, run \"norikvctl user set anonymous --admin\".\n",
+                stream);
 }
 
 static void print_warnings(const recover_response *plan)
@@ -356,13 +368,11 @@ static void print_warnings(const recover_response *plan)
     }
     if (count_data_shards(plan, plan->recreated_shards, plan->n_recreated_shards) <
         plan->n_recreated_shards) {
-        (void)puts(
-            "Warning: All users and backup schedules are lost with the system shard. If the\n"
-            "cluster has a secret, anonymous clients have no access after the recovery.\n"
-            "No backups are deleted until you run \"norikvctl backup resume-deletion\".");
-    } else if (restarts_system_shard(plan)) {
-        (void)puts("Warning: If the system shard restarts from an outdated replica, the access of\n"
-                   "anonymous clients can change. Check \"norikvctl user list\" afterward.");
+        (void)puts("Warning: All users and backup schedules are lost with the system shard.\n"
+                   "No backups are deleted until you run \"norikvctl backup resume-deletion\".");
+    }
+    if (restarts_system_shard(plan)) {
+        warn_about_anonymous_access(stdout);
     }
 }
 
@@ -393,7 +403,7 @@ static void print_plan(const recover_response *plan)
     (void)fflush(stdout);
 }
 
-static void print_outcome(const recover_response *result, bool was_complete)
+static void print_outcome(const recover_response *result, bool was_complete, bool restarts_system)
 {
     if (!result->banned) {
         return;
@@ -401,6 +411,9 @@ static void print_outcome(const recover_response *result, bool was_complete)
     if (is_complete(result) && !was_complete) {
         (void)printf("\nThe recovery is complete, %s.\n", describe_availability(result));
         (void)puts("To restore redundancy, start replacement nodes with empty data directories.");
+    }
+    if (restarts_system) {
+        warn_about_anonymous_access(stdout);
     }
     print_remedies(result);
 }
@@ -417,9 +430,9 @@ static const recover_response *call_recover(struct ctl_admin *command,
 }
 
 /* Repeats the confirmed request until it has finished or stalled. Returns the last response, or
- * NULL after an error. */
-static const recover_response *run_recovery(struct ctl_admin *command,
-                                            Norikv__V1__RecoverRequest *request)
+ * NULL after an error. Sets *restarts_system if any round plans to restart the system shard. */
+static const recover_response *
+run_recovery(struct ctl_admin *command, Norikv__V1__RecoverRequest *request, bool *restarts_system)
 {
     request->confirm = true;
     command->waiting = true;
@@ -428,6 +441,7 @@ static const recover_response *run_recovery(struct ctl_admin *command,
     uint64_t idle_rounds = 0;
     const recover_response *response;
     while ((response = call_recover(command, request)) != NULL) {
+        *restarts_system |= restarts_system_shard(response);
         if (response->n_unavailable < fewest) {
             fewest = response->n_unavailable;
             idle_rounds = 0;
@@ -449,8 +463,14 @@ static void recover(struct ctl_admin *command, Norikv__V1__RecoverRequest *reque
     if (response != NULL && !command->common.json) {
         print_plan(response);
     }
+    bool restarts_system = response != NULL && restarts_system_shard(response);
     if (response != NULL && confirm && !was_complete) {
-        response = run_recovery(command, request);
+        response = run_recovery(command, request, &restarts_system);
+    }
+
+    /* The warning also explains a failure, because an anonymous caller loses its own access. */
+    if (restarts_system && (response == NULL || command->common.json)) {
+        warn_about_anonymous_access(stderr);
     }
     if (response == NULL) {
         return;
@@ -460,7 +480,7 @@ static void recover(struct ctl_admin *command, Norikv__V1__RecoverRequest *reque
     } else if (!confirm && has_changes(response)) {
         (void)puts("\nNothing was changed. To carry out this plan, add --confirm.");
     } else {
-        print_outcome(response, was_complete);
+        print_outcome(response, was_complete, restarts_system);
     }
     if (confirm && response->n_unavailable > 0) {
         (void)fflush(stdout);

@@ -95,12 +95,16 @@ void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool requ
     struct nk_buf grants = {0};
     table->users[table->count++] =
         (struct gateway_user){.name = NK_USER_ANONYMOUS, .admin = !required, .anonymous = true};
+
+    /* Only the first entry for anonymous applies, because a recovery prepends its own entry. */
+    bool anonymous_is_final = required;
     for (size_t i = 0; i < count; i++) {
         const Norikv__V1__User *message = users[i];
         if (strcmp(message->name, NK_USER_ANONYMOUS) == 0) {
-            if (!required) {
+            if (!anonymous_is_final) {
                 set_permissions(&table->users[0], message, &grants);
             }
+            anonymous_is_final = true;
         } else if (message->name[0] != '\0' && strlen(message->name) <= NK_USER_NAME_BYTES_MAX &&
                    (message->certificate || message->token_sha256.len == NK_TOKEN_HASH_BYTES)) {
             struct gateway_user *user = &table->users[table->count++];

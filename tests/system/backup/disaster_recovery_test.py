@@ -100,6 +100,7 @@ class DisasterRecovery(unittest.TestCase):
                 "total_shards": SHARDS, "unavailable": [], "recreated_shards": [], "banned": True,
                 "surviving_nodes": [survivor.node_id], "closed_shards": [], "backup_error": "",
                 "has_backup": False})
+        self.cluster.wait_for_success("user", "set", "anonymous", "--admin", *credentials)
         self.cluster.wait_too_few_nodes()
         key = self.cluster.create(0)
         self.assertGreater(self.version(survivor, key), missed_version)
@@ -128,8 +129,10 @@ class DisasterRecovery(unittest.TestCase):
         secrets = keys.Keys()
         return self.create_cluster(3, *secrets.secret), ("--secret-file", secrets.secret_file)
 
-    def test_survivor_that_missed_the_first_user_denies_anonymous_access(self):
+    def test_survivor_with_outdated_users_denies_anonymous_access(self):
         (*lost, survivor), credentials = self.create_cluster_with_secret()
+        self.cluster.json("user", "set", "anonymous", "--admin", *credentials)
+        self.cluster.wait_ok_to_stop(lost[0])
         self.cluster.stop(survivor)
         self.cluster.wait_for_success("user", "remove", "anonymous", *credentials)
         for node in lost:
@@ -142,12 +145,18 @@ class DisasterRecovery(unittest.TestCase):
             return status != 503 and status
         self.assertEqual(harness.wait_for(settled_status, "the gateway to load the users"), 401)
 
-    def test_survivor_that_was_online_keeps_anonymous_access(self):
-        nodes, credentials = self.create_cluster_with_secret()
-        self.lose(*nodes[:2])
-        self.cluster.wait_for_success("recover", "--lost", "n0,n1", "--confirm", *credentials)
-        self.assertTrue(self.cluster.wait_for_success("user", "list", *credentials)
-                        ["users"][0]["admin"])
+    def test_survivor_that_was_online_denies_anonymous_access_until_it_is_granted(self):
+        (*lost, survivor), credentials = self.create_cluster_with_secret()
+        self.lose(*lost)
+        output = self.text_output(survivor, "recover", "--lost", "n0,n1", "--confirm", *credentials)
+        plan, result = output.split("The recovery is complete")
+        for text in (plan, result):
+            self.assertIn("norikvctl user set anonymous --admin", text)
+        harness.wait_for(lambda: survivor.request("GET", "key")[0] == 401, "the denial")
+        users = self.cluster.wait_for_success("user", "list", *credentials)["users"]
+        self.assertEqual([(user["name"], user["admin"]) for user in users], [("anonymous", False)])
+        self.cluster.json("user", "set", "anonymous", "--admin", *credentials)
+        harness.wait_for(lambda: survivor.request("GET", "key")[0] == 404, "the grant")
 
     def test_recreated_system_shard_denies_anonymous_access(self):
         nodes, credentials = self.create_cluster_with_secret()

@@ -314,7 +314,9 @@ static bool restore_within_limits(const Norikv__Internal__V1__RestoreCommand *co
     bool needs_operation = command->step != KV_RESTORE_STEP(IMPORT) &&
                            command->step != KV_RESTORE_STEP(AWAIT) &&
                            command->step != KV_RESTORE_STEP(ACCEPT);
+    bool prepends = command->step == KV_RESTORE_STEP(IMPORT) && command->survivor != NULL;
     bool within = (uint32_t)command->step <= KV_RESTORE_STEP(ACCEPT) &&
+                  (!prepends || (command->n_records == 1 && !command->records[0]->session)) &&
                   (!needs_operation || command->operation > 0) &&
                   (command->step != KV_RESTORE_STEP(AWAIT) || command->survivor != NULL) &&
                   command->n_records <= KV_RESTORE_RECORDS_MAX;

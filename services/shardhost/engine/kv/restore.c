@@ -10,7 +10,10 @@
  *
  * An import writes only missing records, so every command is idempotent. Commands can also arrive
  * late from an admin process that has been replaced. Operation IDs increase, so the shard ignores
- * commands with a lower ID than the last one that it has seen. */
+ * commands with a lower ID than the last one that it has seen.
+ *
+ * The exception is an import that names a survivor, which prepends its value to an existing key. It
+ * is never repeated, because only a recovery appends it, as the first command of a restart. */
 
 #include "restore.h"
 
@@ -90,6 +93,35 @@ static enum nk_err import_records(struct kv *kv, struct lsm_sequence version,
         }
     }
     return NK_OK;
+}
+
+/* Inserts the record's value before the current value of its key, which may be missing. Unlike
+ * other commands, this needs the whole value, so it may read from disk on the calling thread. That
+ * is acceptable because it happens once per recovery. */
+static enum nk_err prepend_record(struct kv *kv, struct lsm_sequence version,
+                                  const restored_record *record, struct kv_result *result)
+{
+    struct kv_key key;
+    struct lsm_entry entry;
+    struct nk_buf current = {0};
+    kv_restore_key(&key, record);
+    enum nk_err err = lsm_get(kv->db, kv_key_bytes(&key), LSM_DISK, &entry, &current);
+    if (err == NK_OK || err == NK_NOT_FOUND) {
+        struct nk_buf value = {0};
+        nk_buf_append(&value, nk_bytes_of_binary(record->value));
+        if (err == NK_OK && kv_entry_is_live(&entry, kv->time.log_ms)) {
+            nk_buf_append(&value, nk_buf_bytes(&current));
+        }
+        if (value.size <= NK_VALUE_BYTES_MAX) {
+            kv_put_key(kv, version, nk_bytes_of_binary(record->key), nk_buf_bytes(&value), 0);
+        } else {
+            result->err = NK_CONFLICT;
+        }
+        nk_buf_deinit(&value);
+        err = NK_OK;
+    }
+    nk_buf_deinit(&current);
+    return err;
 }
 
 /* Returns the error with which the current state rejects an import, or NK_OK. */
@@ -224,7 +256,9 @@ enum nk_err kv_restore_execute(struct kv *kv, struct lsm_sequence version,
     struct kv_restore next = kv->restore;
     result->err = advance_restore(&next, restore);
     if (restore->step == KV_RESTORE_STEP(IMPORT) && result->err == NK_OK) {
-        enum nk_err err = import_records(kv, version, restore, result);
+        enum nk_err err = restore->survivor != NULL
+                              ? prepend_record(kv, version, restore->records[0], result)
+                              : import_records(kv, version, restore, result);
         if (err != NK_OK) {
             return err;
         }

@@ -82,6 +82,34 @@ Test(kv_restore, closed_shard_rejects_writes_after_restart)
     store_stop(&store);
 }
 
+Test(kv_restore, import_with_a_survivor_prepends_to_a_long_value_on_disk)
+{
+    static char value[16 * 1024] = "new";
+    memset(value + 3, 'x', sizeof value - 4);
+    struct store store;
+    store_start(&store);
+    cr_assert_eq(store_put(&store, "a", value + 3).err, NK_OK);
+    store_flush(&store);
+    store_close(&store);
+    store_recover(&store);
+
+    Norikv__Internal__V1__RestoredRecord record = NORIKV__INTERNAL__V1__RESTORED_RECORD__INIT;
+    record.key = (ProtobufCBinaryData){1, (uint8_t *)"a"};
+    record.value = (ProtobufCBinaryData){3, (uint8_t *)value};
+    Norikv__Internal__V1__SurvivorPosition survivor = NORIKV__INTERNAL__V1__SURVIVOR_POSITION__INIT;
+    restore_command command = command_of(STEP(IMPORT), 0);
+    command.survivor = &survivor;
+    command.records = (Norikv__Internal__V1__RestoredRecord *[]){&record};
+    command.n_records = 1;
+    cr_expect_eq(apply_restore(&store, &command).err, NK_OK);
+    cr_expect(strcmp(store_get(&store, "a"), value) == 0);
+
+    record.key.data = (uint8_t *)"b";
+    cr_expect_eq(apply_restore(&store, &command).err, NK_OK);
+    cr_expect_str_eq(store_get(&store, "b"), "new");
+    store_stop(&store);
+}
+
 Test(kv_restore, ignores_stale_commands)
 {
     struct store store;

@@ -283,7 +283,7 @@ void store_crash(struct store *store, struct nk_prng *prng)
 
 const char *store_get(struct store *store, const char *key)
 {
-    static char text[4096];
+    static char text[32 * 1024];
     struct nk_buf bytes;
     struct kv_value value;
     nk_buf_init(&bytes);
