@@ -193,6 +193,12 @@ class MisbehavingClients(harness.NodeTest):
         harness.wait_for(self.is_serving, "other clients to be served")
         for hog in hogs:
             hog.close(reset=False)
+
+        # Under memory pressure, gRPC also closes idle connections, such as that of the client.
+        self.client.close()
+        harness.wait_for(lambda: self.node.metric("gateway_connections", "gateway") == 0,
+                         "the connections to close")
+        self.client = clients.connect(self, self.node.rpc_address)
         self.expect_service()
 
     def leave_unread(self, source, method, request, count):
