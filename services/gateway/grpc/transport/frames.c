@@ -2,30 +2,35 @@
 
 #include "common/base/limits.h"
 
-#define PREFACE       "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-#define PREFACE_BYTES (sizeof PREFACE - 1)
-#define ID_LETTERS    16
+#define PREFACE        "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+#define PREFACE_BYTES  (sizeof PREFACE - 1)
+#define ID_LETTERS     16
 
-#define END_STREAM    1
-#define END_HEADERS   4
-#define ACK           1
+/* The size of the priority that can precede a header block. */
+#define PRIORITY_BYTES 5
+
+#define END_STREAM     1
+#define END_HEADERS    4
+#define PADDED         8
+#define PRIORITY       32
+#define ACK            1
 
 /* A single header byte can reference an HPACK table entry, and gRPC allocates FIELD_BYTES for each
  * such reference. Once the client has acknowledged the metadata limit, at most FIELDS_MAX fields
  * are allowed. */
-#define FIELD_BYTES   ((size_t)160)
-#define FIELDS_MAX    ((size_t)512)
+#define FIELD_BYTES    ((size_t)160)
+#define FIELDS_MAX     ((size_t)512)
 
 /* The part of the cost of a stream that is the gateway's own state. */
-#define STATE_BYTES   (FRAMES_STREAM_BYTES - NK_GATEWAY_CALL_BYTES)
+#define STATE_BYTES    (FRAMES_STREAM_BYTES - NK_GATEWAY_CALL_BYTES)
 
 /* A value of frames.streams holds the cost of the stream, the number of header fields that the cost
  * includes (up to FIELDS_MAX), and two flags. DELIVERED is set once the request is complete or the
  * server has responded, and RESPONDING once the server has sent the response headers. */
-#define FIELDS_SHIFT  50
-#define COST_MASK     (((uintptr_t)1 << FIELDS_SHIFT) - 1)
-#define DELIVERED     ((uintptr_t)1 << 62)
-#define RESPONDING    ((uintptr_t)1 << 63)
+#define FIELDS_SHIFT   50
+#define COST_MASK      (((uintptr_t)1 << FIELDS_SHIFT) - 1)
+#define DELIVERED      ((uintptr_t)1 << 62)
+#define RESPONDING     ((uintptr_t)1 << 63)
 
 enum type {
     DATA = 0,
@@ -203,6 +208,10 @@ static void process_header_frame(struct frames *frames, const struct frames_head
 {
     frames->block_bytes = header->size + (header->type == CONTINUATION ? frames->block_bytes : 0);
     frames->block_frames = 1 + (header->type == CONTINUATION ? frames->block_frames : 0);
+    if (header->type == HEADERS) {
+        frames->block_fields = (struct field_counter){
+            .skip_bytes = (header->flags & PRIORITY) != 0 ? PRIORITY_BYTES : 0};
+    }
     frames->early_bytes += frames->settings_acknowledged ? 0 : header->size;
     if (header->type == HEADERS && header->stream > frames->last_stream_id && !frames->hiding) {
         frames->last_stream_id = header->stream;
@@ -217,12 +226,22 @@ static void process_header_frame(struct frames *frames, const struct frames_head
      * bypass the accounting. */
     if (header->stream % 2 == 0) {
         frames->violation = "the client used an even stream ID";
+    } else if (header->type == HEADERS && (header->flags & PADDED) != 0) {
+        frames->violation = "the client padded a header block, which gRPC does not support";
     } else if (frames->block_bytes > FRAMES_BLOCK_BYTES_MAX ||
                frames->block_frames > FRAMES_BLOCK_FRAMES_MAX) {
         frames->violation = "a header block exceeds the size or frame limit";
     } else if (frames->early_bytes > FRAMES_EARLY_BYTES_MAX ||
                frames->streams.count > FRAMES_STREAMS_MAX) {
         frames->violation = "the client exceeded the limits in the server's SETTINGS";
+    }
+}
+
+static void count_fields(struct frames *frames, struct nk_bytes payload)
+{
+    field_counter_add(&frames->block_fields, payload);
+    if (frames->violation == NULL && frames->block_fields.count > FRAMES_BLOCK_FIELDS_MAX) {
+        frames->violation = "a header block has too many fields";
     }
 }
 
@@ -296,6 +315,9 @@ void frames_received(struct frames *frames, struct nk_bytes bytes, uint64_t now_
             memcmp(payload.data, &PREFACE[PREFACE_BYTES - reader->payload_bytes - payload.size],
                    payload.size) != 0) {
             frames->violation = "the client did not start an HTTP/2 connection";
+        }
+        if (carries_headers(frame)) {
+            count_fields(frames, payload);
         }
         if (is_forwarded(frames)) {
             nk_buf_append(out, payload);

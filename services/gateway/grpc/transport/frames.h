@@ -20,11 +20,16 @@
 #include "common/base/buf.h"
 #include "common/base/map.h"
 #include "common/base/units.h"
+#include "services/gateway/grpc/transport/field_counter.h"
 
 /* The connection is closed if a header block exceeds this size. For smaller blocks, gRPC itself
  * rejects oversized metadata with a status code. */
 #define FRAMES_BLOCK_BYTES_MAX   ((size_t)(64 * NK_KIB))
 #define FRAMES_BLOCK_FRAMES_MAX  ((size_t)16)
+
+/* The connection is also closed if a header block has more fields than this. gRPC would size all
+ * later calls of the connection for that many fields, even if it never delivers the call. */
+#define FRAMES_BLOCK_FIELDS_MAX  ((size_t)96)
 
 /* The limit on the size of a frame that carries neither headers nor data. */
 #define FRAMES_CONTROL_BYTES_MAX ((size_t)(4 * NK_KIB))
@@ -106,6 +111,7 @@ struct frames {
     bool settings_acknowledged;
     size_t block_bytes;
     size_t block_frames;
+    struct field_counter block_fields;
     size_t early_bytes;
     size_t non_request_count;
     uint64_t non_request_second;

@@ -148,6 +148,38 @@ Test(relay, another_protocol_never_reaches_the_server)
     cr_expect_lt(rig.attached_fd, 0);
 }
 
+/* Sends a block with a priority, a size update and `count` fields of every kind, byte by byte. */
+static void send_fields(uint8_t stream, size_t count)
+{
+    static const uint8_t long_value[2 + 2 + 200] = {0x7F, 1, 0x7F, 200 - 127};
+    const struct nk_bytes fields[] = {FRAME("\x82"), FRAME("\xFF\x01"), FRAME("\0\1a\2\x82\x82"),
+                                      FRAME("\x11\x81\x82"),
+                                      nk_bytes_of(long_value, sizeof long_value)};
+    struct nk_buf frame = {0};
+    nk_buf_append(&frame, FRAME("\0\0\0\1\x24\0\0\0\0\x82\x82\x82\x82\x82\x3F\xE1\x1F"));
+    for (size_t i = 0; i < count; i++) {
+        nk_buf_append(&frame, fields[i % NK_COUNT_OF(fields)]);
+    }
+    frame.data[1] = (uint8_t)((frame.size - 9) >> 8);
+    frame.data[2] = (uint8_t)(frame.size - 9);
+    frame.data[8] = stream;
+    for (size_t i = 0; i < frame.size; i++) {
+        (void)rig_send(&connection.client, nk_bytes_of(frame.data + i, 1));
+        receive_all(&connection.server);
+    }
+    nk_buf_deinit(&frame);
+}
+
+Test(relay, a_header_block_with_too_many_fields_closes_the_connection)
+{
+    connect_client(false);
+    send_fields(1, FRAMES_BLOCK_FIELDS_MAX);
+    send_fields(3, FRAMES_BLOCK_FIELDS_MAX);
+    cr_expect_not(connection.server.has_eof);
+    send_fields(5, FRAMES_BLOCK_FIELDS_MAX + 1);
+    cr_expect(connection.server.has_eof);
+}
+
 Test(relay, a_large_control_frame_never_reaches_the_server)
 {
     connect_client(false);
