@@ -155,12 +155,13 @@ class RetryErrors(unittest.TestCase):
 
 
 class Authorization(unittest.TestCase):
-    def test_only_an_administrator_may_run_the_check(self):
+    def test_only_operators_and_administrators_may_run_the_check(self):
         keys = Keys()
         directory = harness.make_directory("authorization")
         node = harness.Node(directory, "--total-shards", "4", *keys.secret).start()
         self.addCleanup(node.kill)
-        for name, rights in (("reader", ("--read", "")), ("operator", ("--admin",))):
+        for name, rights in (("reader", ("--read", "")), ("operator", ("--operator",)),
+                             ("admin", ("--admin",))):
             (directory / name).write_text(keys.user(node, "add", name, *rights))
             (directory / name).chmod(0o600)
         keys.user(node, "remove", "anonymous")
@@ -168,10 +169,11 @@ class Authorization(unittest.TestCase):
         def check(*credentials):
             return node.ctl("ok-to-stop", node.node_id, *credentials)
         harness.wait_for(lambda: check().returncode == 2, "anonymous callers to be rejected")
-        self.assertIn("administer", check("--token-file", directory / "reader").stderr)
+        self.assertIn("may not operate", check("--token-file", directory / "reader").stderr)
 
         # The only node of a cluster can never stop safely.
-        self.assertEqual(check("--token-file", directory / "operator").returncode, 1)
+        for name in ("operator", "admin"):
+            self.assertEqual(check("--token-file", directory / name).returncode, 1)
 
 
 if __name__ == "__main__":
