@@ -1,7 +1,6 @@
 /* Two threads can try to send concurrently: the owner, when it queues a message or finishes the
- * stream, and the completion queue thread, when the previous send completes. Only the thread that
- * sets `sending` proceeds. It checks the queue again after clearing the flag, so that no message is
- * missed. */
+ * stream, and the worker, when the previous send completes. Only the thread that sets `sending`
+ * proceeds. It checks the queue again after clearing the flag, so that no message is missed. */
 
 #include "services/gateway/grpc/stream.h"
 
