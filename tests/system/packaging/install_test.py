@@ -86,8 +86,9 @@ class Installed(unittest.TestCase):
         depends = run("dpkg-deb", "--field", package, "Depends")
         for name in ("ca-certificates", "openssl", "libcurl", "libczmq", "libexpat", "libgnutls",
                      "libgrpc", "libjansson", "liblmdb", "liblz4", "libmicrohttpd", "libprotobuf-c",
-                     "libsodium", "libssl", "libyaml", "libzmq", "libzstd"):
+                     "libsodium", "libyaml", "libzmq", "libzstd"):
             self.assertIn(name, depends)
+        self.assertNotIn("libssl", depends)
         self.assertEqual(exec_start(root / "usr" / UNIT),
                          ["/usr/bin/norikv-server", "--config", "/etc/norikv/norikv.yaml"])
         for script in ("postinst", "prerm", "postrm"):
