@@ -173,7 +173,7 @@ class Chart(unittest.TestCase):
                     variables = {each["name"] for each in container["env"]} - {"NORIKV_ADDR"}
                     self.assertLessEqual({each for each in variables if each.startswith("NORIKV_")},
                                          set(re.findall(r"NORIKV_\w+", config)))
-                    files = re.findall(r"/etc/norikv/secrets/([\w.]+)", json.dumps(container))
+                    files = re.findall(r"/etc/norikv/secrets/([\w.-]+)", json.dumps(container))
                     self.assertEqual(set(files), set(mounted_secrets(pod["spec"])))
 
     def test_the_settings_of_a_role_take_precedence_and_affect_only_its_pods(self):
