@@ -23,6 +23,10 @@
 #define RETRY_US_MIN         (5 * NK_US_PER_SEC)
 #define RETRY_US_MAX         (20 * NK_US_PER_SEC)
 
+/* The maximum lag of a successor whose leader has a saturated network. It limits the time for which
+ * the transfer blocks writes. */
+#define SATURATED_LAG_MS_MAX (30 * NK_MS_PER_SEC)
+
 struct evacuation {
     struct condition slow_loop;
     struct leader_drain drain;
@@ -102,8 +106,20 @@ static bool effective_peer_state(const struct host *host, uint64_t store,
     return reachable;
 }
 
-/* Returns the caught-up voter with the lowest penalty below this host's, or 0. Ties are broken in
- * favor of a voter that can take over quickly, and then by shard ID to spread the load. */
+/* Returns whether a voter that is not caught up may become the leader, because this host's network
+ * is what holds it back. The voter catches up during the transfer, which stops new writes. */
+static bool lags_behind_saturated_link(const struct replica *replica, raft_id id)
+{
+    const struct host *host = replica->host;
+    uint64_t lag_ms;
+    return peers_saturation(host->peers) != PEERS_NOT_SATURATED &&
+           raft_lag(replica->raft, id, host_now_us(host) / NK_US_PER_MS, &lag_ms) &&
+           lag_ms <= SATURATED_LAG_MS_MAX;
+}
+
+/* Returns the voter with the lowest penalty below this host's, or 0. A voter that is not caught up
+ * is considered only if no voter is. Ties are broken in favor of a voter that can take over
+ * quickly, and then by shard ID to spread the load. */
 static raft_id find_better_leader(const struct replica *replica)
 {
     const struct host *host = replica->host;
@@ -114,18 +130,26 @@ static raft_id find_better_leader(const struct replica *replica)
     if (!group_plan_current(replica, &current) || !disk_pressure_may_elect(replica)) {
         return 0;
     }
+    bool all_lag = true;
+    for (size_t i = 0; i < current.count; i++) {
+        const struct placement_replica *other = &current.replicas[i];
+        all_lag &= other->store == host->identity.store || !other->voter || !other->caught_up;
+    }
     for (size_t i = 0; i < current.count; i++) {
         size_t at = (i + replica->shard_id) % current.count;
+        raft_id id = members->members[at].id;
+        bool is_eligible =
+            current.replicas[at].caught_up || (all_lag && lags_behind_saturated_link(replica, id));
         struct peers_state state;
-        if (!current.replicas[at].voter || !current.replicas[at].caught_up ||
+        if (!current.replicas[at].voter || !is_eligible ||
             !effective_peer_state(host, current.replicas[at].store, &state)) {
             continue;
         }
-        uint64_t rank = (uint64_t)state.penalty << 1 |
-                        !group_plan_can_take_over_quickly(replica, members->members[at].id);
+        uint64_t rank =
+            (uint64_t)state.penalty << 1 | !group_plan_can_take_over_quickly(replica, id);
         if (rank < lowest_rank) {
             lowest_rank = rank;
-            successor = members->members[at].id;
+            successor = id;
         }
     }
     return successor;
