@@ -102,6 +102,16 @@ class GetTimeResponse(_message.Message):
     time_ms: int
     def __init__(self, time_ms: _Optional[int] = ..., idempotency_ttl_ms: _Optional[int] = ...) -> None: ...
 
+class HeartbeatRequest(_message.Message):
+    __slots__ = ["interval_ms"]
+    INTERVAL_MS_FIELD_NUMBER: _ClassVar[int]
+    interval_ms: int
+    def __init__(self, interval_ms: _Optional[int] = ...) -> None: ...
+
+class HeartbeatResponse(_message.Message):
+    __slots__ = []
+    def __init__(self) -> None: ...
+
 class IncrementRequest(_message.Message):
     __slots__ = ["delta", "idempotency_key", "key", "retry_until_ms", "ttl_ms"]
     DELTA_FIELD_NUMBER: _ClassVar[int]
@@ -203,20 +213,22 @@ class OpResult(_message.Message):
     def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., increment: _Optional[_Union[IncrementResponse, _Mapping]] = ..., check: _Optional[_Union[CheckResponse, _Mapping]] = ..., current_version: _Optional[_Union[Version, _Mapping]] = ...) -> None: ...
 
 class PutRequest(_message.Message):
-    __slots__ = ["idempotency_key", "if_match", "key", "retry_until_ms", "ttl_ms", "value"]
+    __slots__ = ["idempotency_key", "if_match", "keep_ttl", "key", "retry_until_ms", "ttl_ms", "value"]
     IDEMPOTENCY_KEY_FIELD_NUMBER: _ClassVar[int]
     IF_MATCH_FIELD_NUMBER: _ClassVar[int]
+    KEEP_TTL_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     RETRY_UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     idempotency_key: str
     if_match: Version
+    keep_ttl: bool
     key: bytes
     retry_until_ms: int
     ttl_ms: int
     value: bytes
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., idempotency_key: _Optional[str] = ..., if_match: _Optional[_Union[Version, _Mapping]] = ..., retry_until_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., idempotency_key: _Optional[str] = ..., if_match: _Optional[_Union[Version, _Mapping]] = ..., retry_until_ms: _Optional[int] = ..., keep_ttl: bool = ...) -> None: ...
 
 class PutResponse(_message.Message):
     __slots__ = ["meta", "version"]
@@ -289,6 +301,25 @@ class Version(_message.Message):
     term: int
     def __init__(self, term: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
 
+class WaitForLockRequest(_message.Message):
+    __slots__ = ["heartbeat_interval_ms", "key"]
+    HEARTBEAT_INTERVAL_MS_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    heartbeat_interval_ms: int
+    key: bytes
+    def __init__(self, key: _Optional[bytes] = ..., heartbeat_interval_ms: _Optional[int] = ...) -> None: ...
+
+class WaitForLockResponse(_message.Message):
+    __slots__ = ["state"]
+    class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = []
+    QUEUED: WaitForLockResponse.State
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    TURN: WaitForLockResponse.State
+    UNKNOWN: WaitForLockResponse.State
+    state: WaitForLockResponse.State
+    def __init__(self, state: _Optional[_Union[WaitForLockResponse.State, str]] = ...) -> None: ...
+
 class WatchCancel(_message.Message):
     __slots__ = []
     def __init__(self) -> None: ...
@@ -302,18 +333,20 @@ class WatchEnd(_message.Message):
     def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ...) -> None: ...
 
 class WatchRequest(_message.Message):
-    __slots__ = ["key", "keys_only", "range", "resume_token", "send_initial_state"]
+    __slots__ = ["heartbeat_interval_ms", "key", "keys_only", "range", "resume_token", "send_initial_state"]
+    HEARTBEAT_INTERVAL_MS_FIELD_NUMBER: _ClassVar[int]
     KEYS_ONLY_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     RANGE_FIELD_NUMBER: _ClassVar[int]
     RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
     SEND_INITIAL_STATE_FIELD_NUMBER: _ClassVar[int]
+    heartbeat_interval_ms: int
     key: bytes
     keys_only: bool
     range: KeyRange
     resume_token: bytes
     send_initial_state: bool
-    def __init__(self, key: _Optional[bytes] = ..., range: _Optional[_Union[KeyRange, _Mapping]] = ..., send_initial_state: bool = ..., resume_token: _Optional[bytes] = ..., keys_only: bool = ...) -> None: ...
+    def __init__(self, key: _Optional[bytes] = ..., range: _Optional[_Union[KeyRange, _Mapping]] = ..., send_initial_state: bool = ..., resume_token: _Optional[bytes] = ..., keys_only: bool = ..., heartbeat_interval_ms: _Optional[int] = ...) -> None: ...
 
 class WatchResponse(_message.Message):
     __slots__ = ["events", "resume_token", "synced"]
