@@ -248,6 +248,9 @@ static bool read_member(const struct reader *reader, const struct position *pare
         return read_signed(reader, &position, value, member);
     case PROTOBUF_C_TYPE_UINT64:
         return read_unsigned(reader, &position, value, member);
+    case PROTOBUF_C_TYPE_BOOL:
+        *(protobuf_c_boolean *)member = json_is_true(value);
+        return json_is_boolean(value) || reject_value(reader, &position, "expected true or false");
     default:
         NK_ASSERT(field->type == PROTOBUF_C_TYPE_MESSAGE);
         *(ProtobufCMessage **)member = read_message(reader, &position, field->descriptor, value);

@@ -3,7 +3,8 @@
 /* The gateway's HTTP frontend. It only translates between common/ops_http exchanges and
  * gateway_request objects.
  *
- *   PUT    /kv/{key}   body: the value; ?ttl_ms=; If-Match, If-None-Match: *, Idempotency-Key
+ *   PUT    /kv/{key}   body: the value; ?ttl_ms=, ?keep_ttl=; If-Match, If-None-Match: *,
+ *                      Idempotency-Key
  *                      200, ETag, {"version":{"term":3,"index":14}}
  *   GET    /kv/{key}   ?consistency=; If-None-Match
  *                      200, ETag, the value; 404 if the key does not exist

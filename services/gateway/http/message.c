@@ -28,6 +28,7 @@ void http_message_write(const struct http_request *request, struct nk_bytes valu
         put.value.data = (uint8_t *)(uintptr_t)value.data;
         put.value.len = value.size;
         put.ttl_ms = request->ttl_ms;
+        put.keep_ttl = request->keep_ttl;
         put.idempotency_key = idempotency_key;
         put.retry_until_ms = request->retry_until_ms;
         put.if_match = if_match;

@@ -62,7 +62,7 @@ static enum nk_err read_query(struct nk_bytes query, struct http_request *reques
 {
     const struct gateway_request_fields *fields = &gateway_operation_of(request->op)->fields;
     char *consistency = NULL;
-    struct http_query_field parameters[3];
+    struct http_query_field parameters[4];
     size_t count = 0;
     if (fields->delta != 0) {
         parameters[count++] = (struct http_query_field){
@@ -71,6 +71,10 @@ static enum nk_err read_query(struct nk_bytes query, struct http_request *reques
     if (fields->ttl_ms != 0) {
         parameters[count++] = (struct http_query_field){
             .name = "ttl_ms", .type = HTTP_QUERY_MILLISECONDS, .value = &request->ttl_ms};
+    }
+    if (fields->keep_ttl != 0) {
+        parameters[count++] = (struct http_query_field){
+            .name = "keep_ttl", .type = HTTP_QUERY_BOOL, .value = &request->keep_ttl};
     }
     if (fields->retry_until_ms != 0) {
         parameters[count++] = (struct http_query_field){.name = "retry_until_ms",

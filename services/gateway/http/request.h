@@ -34,6 +34,7 @@ struct http_request {
     uint8_t key[NK_KEY_BYTES_MAX];
     size_t key_size;
     uint64_t ttl_ms;
+    protobuf_c_boolean keep_ttl;
     uint64_t retry_until_ms;
     int64_t delta;
     bool is_conditional;

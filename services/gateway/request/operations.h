@@ -93,6 +93,7 @@ struct gateway_request_fields {
     uint8_t value;
     uint8_t delta;
     uint8_t ttl_ms;
+    uint8_t keep_ttl;
     uint8_t idempotency_key;
     uint8_t retry_until_ms;
     uint8_t if_match;
@@ -137,7 +138,7 @@ struct gateway_operation {
     ROW(PUT, WRITE, NEEDS_KEY, DISPATCHER, GATEWAY_METHOD(Kv, Put), .http_method = "PUT", \
         .validation = GATEWAY_VALIDATE_KEY_VALUE, \
         .fields = {.key = 1, .value = 2, .ttl_ms = 3, .idempotency_key = 4, .if_match = 5, \
-                   .retry_until_ms = 6}, \
+                   .retry_until_ms = 6, .keep_ttl = 7}, \
         .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(PUT), .metric_label = "put") \
     ROW(GET, READ, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Kv, Get), .http_method = "GET", \
         .validation = GATEWAY_VALIDATE_KEY_VALUE, .fields = {.key = 1, .consistency = 2}, \

@@ -219,7 +219,8 @@ static bool read_request(enum gateway_op op, struct nk_bytes message,
         } else if (field.number == numbers->if_match) {
             valid = valid && is_version(field.bytes);
         } else {
-            bool is_number = field.number == numbers->ttl_ms || field.number == numbers->delta;
+            bool is_number = field.number == numbers->ttl_ms || field.number == numbers->delta ||
+                             field.number == numbers->keep_ttl;
             valid = !is_number || field.type == WIRE_VARINT;
         }
         if (!valid || ++count > GATEWAY_FIELDS_MAX) {

@@ -80,7 +80,10 @@ class Expiration(backups.Test):
         cluster.call("increment", key=b"counter", delta=1, ttl_ms=TTL_MS)
         cluster.call("increment", key=b"counter", delta=1, ttl_ms=TTL_MS)
         cluster.call("txn", ops=[{"put": {"key": b"transaction", "ttl_ms": TTL_MS}}])
-        copy.wait_until_expired([b"counter", b"transaction"])
+        for value in (b"created", b"rewritten"):
+            cluster.call("put", key=b"kept", value=value, ttl_ms=TTL_MS, keep_ttl=True)
+        cluster.call("put", key=b"permanent", ttl_ms=1, keep_ttl=True)
+        copy.wait_until_expired([b"counter", b"transaction", b"kept"])
         wait_for_metric(cluster.nodes, "kv_expiration_index_records", 1)
         cluster.call("put", key=b"last", ttl_ms=1)
         copy.wait_until_expired([b"last"])

@@ -111,6 +111,7 @@ static struct kv_key_op put_op(const Norikv__V1__PutRequest *put)
     struct kv_key_op op = conditional_op(KV_KEY_PUT, put->key, put->if_match);
     op.value = nk_bytes_of_binary(put->value);
     op.ttl_ms = put->ttl_ms;
+    op.keep_ttl = put->keep_ttl;
     return op;
 }
 

@@ -18,6 +18,9 @@ struct kv_key_op {
 
     /* Zero if the key never expires. */
     uint64_t ttl_ms;
+
+    /* If set, a put applies `ttl_ms` only if it creates the key. */
+    bool keep_ttl;
     bool has_if_match;
 
     /* The expected version. {0,0} means that the key must not exist. */
@@ -75,7 +78,7 @@ bool kv_request_decode(enum kv_op op, struct nk_bytes request, struct nk_arena *
 /* Returns whether the result of an operation depends on the key's current record. */
 static inline bool kv_depends_on_record(const struct kv_key_op *op)
 {
-    return op->type != KV_KEY_PUT || op->has_if_match;
+    return op->type != KV_KEY_PUT || op->has_if_match || op->keep_ttl;
 }
 
 /* Returns whether the command's result includes the results of its operations (kv_result.ops). */

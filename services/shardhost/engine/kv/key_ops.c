@@ -56,6 +56,12 @@ enum kv_op_status kv_evaluate_condition(const struct kv_op_result *result, bool 
     return must_not_exist ? KV_STATUS_EXISTS : KV_STATUS_MISMATCH;
 }
 
+/* Returns the remaining lifetime of a live record, or 0 if it does not expire. */
+static uint64_t remaining_ttl_ms(const struct kv *kv, const struct lsm_entry *entry)
+{
+    return entry->expire_at_ms != 0 ? entry->expire_at_ms - kv->time.log_ms : 0;
+}
+
 /* Computes the value and the lifetime of a counter after an increment. If the key is live, `entry`
  * and `value` describe its record. */
 static enum kv_op_status add_to_counter(const struct kv *kv, const struct kv_key_op *op,
@@ -74,7 +80,7 @@ static enum kv_op_status add_to_counter(const struct kv *kv, const struct kv_key
     if (__builtin_add_overflow(counter, op->delta, &result->counter)) {
         return KV_STATUS_OVERFLOW;
     }
-    result->ttl_ms = entry->expire_at_ms != 0 ? entry->expire_at_ms - kv->time.log_ms : 0;
+    result->ttl_ms = remaining_ttl_ms(kv, entry);
     if (NK_BUG_INJECTED(increment_renews_ttl)) {
         result->ttl_ms = op->ttl_ms;
     }
@@ -104,6 +110,9 @@ static enum nk_err evaluate_op(struct kv *kv, const struct kv_key_op *op,
     if (err == NK_OK && kv_entry_is_live(&entry, kv->time.log_ms + margin_ms)) {
         result->found = entry.sequence;
     }
+    if (op->keep_ttl) {
+        result->ttl_ms = was_live(result) ? remaining_ttl_ms(kv, &entry) : op->ttl_ms;
+    }
     result->status = is_increment
                          ? add_to_counter(kv, op, &entry, nk_buf_bytes(&kv->scratch), result)
                          : kv_evaluate_condition(result, op->has_if_match);
@@ -129,17 +138,25 @@ static enum nk_err evaluate_ops(struct kv *kv, const struct kv_command *command,
     return outcome;
 }
 
+/* Writes a key with the lifetime in `result`. A live key keeps its expiration time, and therefore
+ * its record in the expiration index. */
+static void write_keeping_ttl(struct kv *kv, struct lsm_sequence version, struct nk_bytes key,
+                              struct nk_bytes value, const struct kv_op_result *result)
+{
+    if (was_live(result)) {
+        uint64_t expire_at_ms = result->ttl_ms != 0 ? kv->time.log_ms + result->ttl_ms : 0;
+        kv_update_key(kv, version, key, value, expire_at_ms);
+    } else {
+        kv_put_key(kv, version, key, value, result->ttl_ms);
+    }
+}
+
 static void write_counter(struct kv *kv, struct lsm_sequence version, struct nk_bytes key,
                           const struct kv_op_result *result)
 {
     char digits[COUNTER_BYTES_MAX + 1];
     (void)snprintf(digits, sizeof digits, "%" PRId64, result->counter);
-    if (was_live(result)) {
-        uint64_t expire_at_ms = result->ttl_ms != 0 ? kv->time.log_ms + result->ttl_ms : 0;
-        kv_update_key(kv, version, key, nk_bytes_of_string(digits), expire_at_ms);
-    } else {
-        kv_put_key(kv, version, key, nk_bytes_of_string(digits), result->ttl_ms);
-    }
+    write_keeping_ttl(kv, version, key, nk_bytes_of_string(digits), result);
 }
 
 static void write_op(struct kv *kv, struct lsm_sequence version, const struct kv_key_op *op,
@@ -147,7 +164,14 @@ static void write_op(struct kv *kv, struct lsm_sequence version, const struct kv
 {
     switch (op->type) {
     case KV_KEY_PUT:
-        kv_put_key(kv, version, op->key, op->value, op->ttl_ms);
+        if (op->keep_ttl) {
+            write_keeping_ttl(kv, version, op->key, op->value, result);
+        } else {
+            kv_put_key(kv, version, op->key, op->value, op->ttl_ms);
+        }
+
+        /* The stored outcome of a put has no lifetime. */
+        result->ttl_ms = 0;
         break;
     case KV_KEY_DELETE:
         result->tombstoned = was_live(result);

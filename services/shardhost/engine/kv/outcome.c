@@ -45,7 +45,7 @@ static void compute_fingerprint(const struct kv_command *command,
             const struct kv_key_op *op = &command->ops[i];
             uint8_t fields[66];
             fields[0] = (uint8_t)(op->type | (command->op == KV_OP_TXN ? FINGERPRINT_IN_TXN : 0));
-            fields[1] = op->has_if_match;
+            fields[1] = (uint8_t)(op->has_if_match | op->keep_ttl << 1);
             put_version(fields + 2, op->if_match);
             nk_put_u64(fields + 18, op->ttl_ms);
             nk_put_u64(fields + 26, op->key.size);

@@ -23,7 +23,7 @@ static bool op_equal(const struct request *a, const struct request *b)
 {
     return a->op == b->op && a->is_check == b->is_check && a->delta == b->delta &&
            text_equal(a->key, b->key) && text_equal(a->value, b->value) && a->ttl_ms == b->ttl_ms &&
-           a->has_if_match == b->has_if_match &&
+           a->keep_ttl == b->keep_ttl && a->has_if_match == b->has_if_match &&
            (!a->has_if_match || version_equal(a->if_match, b->if_match));
 }
 
@@ -85,7 +85,9 @@ static struct kv_result execute_put_or_delete(struct model *model, const struct 
     key->is_live = true;
     (void)strcpy(key->value, request->value);
     key->version = version;
-    key->expire_at_ms = request->ttl_ms == 0 ? 0 : model->time_ms + request->ttl_ms;
+    if (!is_live || !request->keep_ttl) {
+        key->expire_at_ms = request->ttl_ms == 0 ? 0 : model->time_ms + request->ttl_ms;
+    }
     return result;
 }
 

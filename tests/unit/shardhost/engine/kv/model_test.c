@@ -38,6 +38,7 @@ static struct request random_op(struct nk_prng *prng, const struct model *model,
     }
     if (op.op == KV_OP_PUT) {
         op.value = values[nk_prng_below(prng, NK_COUNT_OF(values))];
+        op.keep_ttl = nk_prng_chance(prng, 300000);
     }
     op.has_if_match = nk_prng_chance(prng, 400000);
     if (op.has_if_match && nk_prng_chance(prng, 600000)) {

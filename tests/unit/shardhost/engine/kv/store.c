@@ -105,6 +105,7 @@ static void build_op(const struct request *request, struct packed_op *out)
         out->put.key = binary(request->key);
         out->put.value = binary(request->value);
         out->put.ttl_ms = request->ttl_ms;
+        out->put.keep_ttl = request->keep_ttl;
         out->put.idempotency_key = idempotency_key_of(request);
         out->put.if_match = if_match;
         out->op.op_case = NORIKV__V1__OP__OP_PUT;

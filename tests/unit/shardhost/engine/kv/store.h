@@ -15,6 +15,7 @@ struct request {
     const char *value;
     const char *idempotency_key;
     uint64_t ttl_ms;
+    bool keep_ttl;
     bool has_if_match;
     struct lsm_sequence if_match;
     int64_t delta;

@@ -123,6 +123,17 @@ Test(kv_txn, transaction_of_one_operation_differs_from_the_single_request)
     store_stop(&store);
 }
 
+Test(kv_txn, keep_ttl_is_part_of_the_fingerprint)
+{
+    struct store store;
+    store_start(&store);
+    struct request put = {.op = KV_OP_PUT, .key = "a", .value = "v", .idempotency_key = "x"};
+    cr_expect_eq(store_apply(&store, &put).err, NK_OK);
+    put.keep_ttl = true;
+    cr_expect_eq(store_apply(&store, &put).err, NK_INVALID);
+    store_stop(&store);
+}
+
 Test(kv_txn, stored_outcome_matches_format)
 {
     static const struct request ops[] = {
