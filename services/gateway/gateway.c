@@ -26,7 +26,10 @@
 #include "services/gateway/api/ok_to_stop.h"
 #include "services/gateway/api/cluster_watch.h"
 #include "services/gateway/request/watch_orphans.h"
+#include "services/gateway/watch/heartbeats.h"
 #include "services/gateway/watch/key_watches.h"
+#include "services/gateway/watch/lock_waits.h"
+#include "services/gateway/watch/messages.h"
 
 /* The frontends pass requests and watches to the event loop thread through four lock-free queues.
  * Completion and cancellation can race, and the first thread to change `progress` from LIVE wins. A
@@ -75,6 +78,7 @@
 #define ROUTES_QUIET_US           NK_US_PER_SEC
 
 #define RATE_LIMIT_TEXT           "this user has exceeded limits.user_requests_per_s; retry later"
+#define STOPPING_TEXT             "the gateway is shutting down; use another gateway"
 
 struct gateway {
     /* The context is constant after init. */
@@ -132,6 +136,12 @@ struct gateway {
     /* Any thread may report consumed responses. */
     struct key_watches *key_watches;
     struct watch_orphans watch_orphans;
+    struct lock_waits *lock_waits;
+
+    /* The heartbeats of all kinds of watches, and the watches of the kind
+     * GATEWAY_WATCH_HEARTBEAT. */
+    struct nk_heap heartbeats;
+    struct nk_list heartbeat_streams;
 
     /* The metrics registry points into this struct, so the registry must not be rendered after
      * deinit. */
@@ -163,6 +173,9 @@ struct process_address {
 
 static void open_member(struct gateway *gateway);
 static void open_key_watches(struct gateway *gateway);
+static void open_lock_waits(struct gateway *gateway);
+static enum nk_err reject_stopping_watch(struct gateway_watch *watch);
+static uint64_t send_heartbeats(struct gateway *gateway, uint64_t now);
 static void publish_processes(struct gateway *gateway, const struct nk_cluster *cluster);
 static uint64_t now_us(const struct gateway *gateway);
 static uint64_t longest_round_trip_us(const struct gateway *gateway);
@@ -293,8 +306,7 @@ void gateway_watch_open(struct gateway *gateway, struct gateway_watch *watch)
         return;
     }
     atomic_store(&watch->progress, GATEWAY_PROGRESS_COMPLETED);
-    watch->closed(watch, watch->kind == GATEWAY_WATCH_KEYS ? key_watches_reject_stopping(watch)
-                                                           : NK_UNAVAILABLE);
+    watch->closed(watch, reject_stopping_watch(watch));
 }
 
 void gateway_watch_close(struct gateway *gateway, struct gateway_watch *watch)
@@ -406,6 +418,9 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     gateway_batches_open(&batch_options, &gateway->batches);
     cluster_watches_open(NK_GATEWAY_WATCHERS_MAX, config->node_id, &gateway->cluster_watches);
     open_key_watches(gateway);
+    open_lock_waits(gateway);
+    nk_heap_init(&gateway->heartbeats);
+    nk_list_init(&gateway->heartbeat_streams);
     size_t waiting_bytes =
         nk_min_size(config->memory.request_bytes / 2, NK_GATEWAY_WAITING_BYTES_MAX);
     wait_queue_open(NK_GATEWAY_WAITING_MAX, waiting_bytes, &gateway->waiting_requests);
@@ -494,6 +509,8 @@ static uint64_t gateway_tick(void *role)
     }
     gateway_scans_tick(gateway->scans, now);
     key_watches_tick(gateway->key_watches, now);
+    next_us = nk_min_u64(next_us, lock_waits_tick(gateway->lock_waits));
+    next_us = nk_min_u64(next_us, send_heartbeats(gateway, now));
     atomic_store_explicit(&gateway->permissions_generation, gateway->authorized_generation,
                           memory_order_release);
     next_us = nk_min_u64(next_us, gateway_dispatcher_tick(gateway->dispatcher, now));
@@ -598,6 +615,8 @@ static void gateway_deinit(void **role)
     struct gateway *gateway = *role;
     gateway_abort(gateway);
     gateway_scans_close(&gateway->scans);
+    lock_waits_close(&gateway->lock_waits);
+    nk_heap_deinit(&gateway->heartbeats);
     key_watches_close(&gateway->key_watches);
     watch_orphans_deinit(&gateway->watch_orphans);
     gateway_dispatcher_close(&gateway->dispatcher);
@@ -706,6 +725,38 @@ static void open_key_watches(struct gateway *gateway)
 
     /* The limit equals the budget for responses, because all watches can end at once. */
     watch_orphans_init(&gateway->watch_orphans, options.bytes_max / 2);
+}
+
+static void open_lock_watch(void *ctx, struct gateway_watch *watch)
+{
+    gateway_watch_open(ctx, watch);
+}
+
+static void consume_lock_watch(void *ctx, struct gateway_watch *watch, size_t size)
+{
+    gateway_watch_consumed(ctx, watch, size);
+}
+
+static void close_lock_watch(void *ctx, struct gateway_watch *watch)
+{
+    gateway_watch_close(ctx, watch);
+}
+
+static void open_lock_waits(struct gateway *gateway)
+{
+    const struct lock_waits_options options = {
+        .dispatcher = gateway->dispatcher,
+        .authorizer = gateway->authorizer,
+        .metrics = gateway->context.metrics,
+        .clock = gateway->context.env->clock,
+        .key_bytes_max = gateway->context.config->limits.max_key_bytes,
+        .open = open_lock_watch,
+        .consumed = consume_lock_watch,
+        .close = close_lock_watch,
+        .failed = handle_watch_failed,
+        .ctx = gateway,
+    };
+    lock_waits_open(&options, &gateway->lock_waits);
 }
 
 static uint64_t now_us(const struct gateway *gateway)
@@ -862,29 +913,111 @@ static void cancel_request(struct gateway *gateway, struct gateway_request *requ
     }
 }
 
+/* Sets the message of a watch that ends because of a shutdown, and returns its error.
+ * Thread-safe. */
+static enum nk_err reject_stopping_watch(struct gateway_watch *watch)
+{
+    if (watch->kind == GATEWAY_WATCH_CLUSTER) {
+        return NK_UNAVAILABLE;
+    }
+    if (watch->kind == GATEWAY_WATCH_KEYS) {
+        return key_watches_reject_stopping(watch);
+    }
+    (void)snprintf(watch->text, sizeof watch->text, STOPPING_TEXT);
+    return NK_INTERRUPTED;
+}
+
+/* Validates and authorizes a Heartbeat stream. A missing or stale user list is no evidence against
+ * the credentials, and the stream is checked again when the list arrives. */
+static enum nk_err check_heartbeat_stream(struct gateway *gateway, struct gateway_watch *watch)
+{
+    char message[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, message, sizeof message);
+    enum nk_err err = heartbeat_request_validate(watch->message, &text);
+    if (err == NK_OK) {
+        err = gateway_authorize(gateway, &watch->caller, GATEWAY_PERMISSION_VIEW,
+                                (struct nk_bytes){0}, &text);
+    }
+    if (err == NK_OK || err == NK_UNAVAILABLE) {
+        return NK_OK;
+    }
+    nk_text_init(&text, watch->text, sizeof watch->text);
+    gateway_status_text(gateway_status_of(err), message, &text);
+    return err;
+}
+
+static enum nk_err add_heartbeat_stream(struct gateway *gateway, struct gateway_watch *watch)
+{
+    enum nk_err err = check_heartbeat_stream(gateway, watch);
+    if (err == NK_OK) {
+        watch->entry = gateway;
+        nk_list_append(&gateway->heartbeat_streams, &watch->link);
+        nk_gauge_add(&gateway->metrics.heartbeat_streams, 1);
+    }
+    return err;
+}
+
+static void remove_heartbeat_stream(struct gateway *gateway, struct gateway_watch *watch)
+{
+    if (watch->entry != NULL) {
+        watch->entry = NULL;
+        nk_list_remove(&watch->link);
+        nk_gauge_add(&gateway->metrics.heartbeat_streams, -1);
+    }
+}
+
+/* Sends the heartbeats that are due, and returns the time of the next one. */
+static uint64_t send_heartbeats(struct gateway *gateway, uint64_t now)
+{
+    struct gateway_watch *watch;
+    while ((watch = heartbeats_take_due(&gateway->heartbeats, now)) != NULL) {
+        watch->heartbeat(watch, watch->kind == GATEWAY_WATCH_LOCK ? lock_waits_heartbeat(watch)
+                                                                  : (struct nk_bytes){0});
+    }
+    return heartbeats_next_us(&gateway->heartbeats);
+}
+
 static enum nk_err add_watch(struct gateway *gateway, struct gateway_watch *watch)
 {
-    bool stopping = atomic_load(&gateway->stopping);
     gateway_caller_forget_proof(&watch->caller);
-    if (watch->kind == GATEWAY_WATCH_KEYS) {
-        if (!stopping && is_rate_limited(gateway, &watch->caller) &&
-            !charge_rate(gateway, &watch->caller, 1)) {
+    if (atomic_load(&gateway->stopping)) {
+        return reject_stopping_watch(watch);
+    }
+    switch (watch->kind) {
+    case GATEWAY_WATCH_KEYS:
+        if (is_rate_limited(gateway, &watch->caller) && !charge_rate(gateway, &watch->caller, 1)) {
             (void)snprintf(watch->text, sizeof watch->text, "OVERLOADED: " RATE_LIMIT_TEXT);
             return NK_BUSY;
         }
-        return stopping ? key_watches_reject_stopping(watch)
-                        : key_watches_add(gateway->key_watches, watch, now_us(gateway));
+        return key_watches_add(gateway->key_watches, watch, now_us(gateway));
+    case GATEWAY_WATCH_LOCK:
+        return lock_waits_add(gateway->lock_waits, watch);
+    case GATEWAY_WATCH_HEARTBEAT:
+        return add_heartbeat_stream(gateway, watch);
+    case GATEWAY_WATCH_CLUSTER:
+        break;
     }
-    enum nk_err err = stopping ? NK_UNAVAILABLE : authorize_cluster_watch(gateway, watch);
+    enum nk_err err = authorize_cluster_watch(gateway, watch);
     return err == NK_OK ? cluster_watches_add(gateway->cluster_watches, watch) : err;
 }
 
 static void remove_watch(struct gateway *gateway, struct gateway_watch *watch)
 {
-    if (watch->kind == GATEWAY_WATCH_KEYS) {
+    heartbeats_stop(&gateway->heartbeats, watch);
+    switch (watch->kind) {
+    case GATEWAY_WATCH_KEYS:
         key_watches_remove(gateway->key_watches, watch);
-    } else {
+        break;
+    case GATEWAY_WATCH_LOCK:
+        lock_waits_remove(gateway->lock_waits, watch);
+        break;
+    case GATEWAY_WATCH_HEARTBEAT:
+        remove_heartbeat_stream(gateway, watch);
+        break;
+    case GATEWAY_WATCH_CLUSTER:
         cluster_watches_remove(gateway->cluster_watches, watch);
+        break;
     }
 }
 
@@ -993,7 +1126,8 @@ static void drain_watch_queues(struct gateway *gateway)
         if (watch->caller.user == NK_SHARE_NONE) {
             gateway_identify(gateway, &watch->caller);
         }
-        if (gateway_must_wait(gateway, &watch->caller)) {
+        heartbeats_start(&gateway->heartbeats, watch, now_us(gateway));
+        if (watch->kind != GATEWAY_WATCH_HEARTBEAT && gateway_must_wait(gateway, &watch->caller)) {
             delay_watch(gateway, watch);
         } else {
             accept_watch(gateway, watch);
@@ -1074,7 +1208,11 @@ static void release_watch(struct gateway *gateway, struct gateway_watch *watch, 
 static void terminate_all_watches(struct gateway *gateway)
 {
     watch_orphans_remove_limit(&gateway->watch_orphans);
+    lock_waits_stop(gateway->lock_waits, STOPPING_TEXT);
     key_watches_stop(gateway->key_watches);
+    NK_LIST_FOR_EACH_SAFE (struct gateway_watch, stream, &gateway->heartbeat_streams, link) {
+        terminate_watch(gateway, stream, reject_stopping_watch(stream));
+    }
     struct gateway_watch *watch = NULL;
     while ((watch = cluster_watches_next(gateway->cluster_watches, NULL)) != NULL) {
         terminate_watch(gateway, watch, NK_UNAVAILABLE);
@@ -1092,6 +1230,13 @@ static enum nk_err authorize_cluster_watch(struct gateway *gateway, struct gatew
 static void reauthorize_watches(struct gateway *gateway)
 {
     key_watches_reauthorize(gateway->key_watches);
+    lock_waits_reauthorize(gateway->lock_waits);
+    NK_LIST_FOR_EACH_SAFE (struct gateway_watch, stream, &gateway->heartbeat_streams, link) {
+        enum nk_err err = check_heartbeat_stream(gateway, stream);
+        if (err != NK_OK) {
+            terminate_watch(gateway, stream, err);
+        }
+    }
     struct gateway_watch *next = cluster_watches_next(gateway->cluster_watches, NULL);
     while (next != NULL) {
         struct gateway_watch *watch = next;

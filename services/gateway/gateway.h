@@ -89,7 +89,8 @@ void gateway_report_fault(struct gateway *gateway, enum nk_err err, const char *
  * `closed` receives NK_BUSY if too many watches are open, or an error from gateway_authorize if the
  * caller lacks or loses the permission. At shutdown, a cluster watch receives NK_UNAVAILABLE.
  *
- * A key watch can also receive these errors:
+ * A lock wait and a Heartbeat stream receive NK_INVALID or NK_TOO_LARGE if the request is
+ * malformed, and NK_INTERRUPTED at shutdown. A key watch can also receive these errors:
  *
  * - NK_INVALID or NK_TOO_LARGE if the request or its resume token is malformed. A request must not
  *   have both a resume token and `send_initial_state`.

@@ -66,6 +66,8 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
     nk_registry_gauge(registry, "gateway_reads_waiting_for_memory",
                       "Number of reads that are waiting for memory for their responses.",
                       &metrics->waiting_reads);
+    nk_registry_gauge(registry, "gateway_heartbeat_streams", "Number of open Heartbeat streams.",
+                      &metrics->heartbeat_streams);
     nk_registry_gauge(
         registry, "gateway_watches",
         "Number of open client streams that are watching the cluster view for changes.",

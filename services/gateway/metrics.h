@@ -42,6 +42,7 @@ struct gateway_metrics {
     struct nk_gauge response_bytes;
     struct nk_gauge waiting_reads;
     struct nk_gauge watches;
+    struct nk_gauge heartbeat_streams;
     struct nk_gauge waiting_for_users;
     struct nk_gauge relayed;
     struct nk_gauge shardhosts;

@@ -31,7 +31,8 @@ endforeach()
 # These tests also run under ThreadSanitizer. The others generate too much load for it, measure
 # memory usage, or do not exercise threads.
 set(threaded_subjects backup gossip contract key_commands data_http http malformed_http2
-  misconfiguration ops overload replication startup tls users cluster_view key_watch connections)
+  misconfiguration ops overload replication startup tls users cluster_view key_watch connections
+  lock_queue)
 
 file(GLOB test_files RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS */*_test.py)
 foreach(test_file ${test_files})

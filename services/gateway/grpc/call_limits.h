@@ -9,15 +9,22 @@
 #include "common/base/host_table.h"
 #include "common/base/share.h"
 
+/* A client needs one Heartbeat stream, but a proxy may combine clients on a connection. */
+#define CALL_LIMITS_CONNECTION_HEARTBEATS_MAX ((size_t)16)
+
 enum call_kind {
-    /* Every call counts toward this limit, including the calls of the other kinds. */
+    /* Every call except a Heartbeat stream counts toward this limit. */
     CALL_KIND_ORDINARY,
 
     /* A health watch or a reflection stream, which requires no credentials. */
     CALL_KIND_PUBLIC_STREAM,
 
-    /* A Watch or MultiWatch call. */
+    /* A Watch, MultiWatch or WaitForLock call. */
     CALL_KIND_WATCH,
+
+    /* A Heartbeat stream. Other calls cannot displace it, because a client needs it most while the
+     * gateway is overloaded. */
+    CALL_KIND_HEARTBEAT,
     CALL_KIND_COUNT,
 };
 
@@ -39,10 +46,13 @@ struct call_pool {
 struct call_limits {
     pthread_mutex_t lock;
     struct call_pool pools[CALL_KIND_COUNT];
+
+    /* The number of Heartbeat streams of each connection, by its address and port. */
+    struct nk_map heartbeat_counts;
 };
 
-/* Derives all limits from the maximum number of calls. */
-void call_limits_init(struct call_limits *limits, size_t count_max);
+/* Derives all limits from the maximum numbers of calls and of Heartbeat streams. */
+void call_limits_init(struct call_limits *limits, size_t count_max, size_t heartbeats_max);
 void call_limits_deinit(struct call_limits *limits);
 
 /* Counts a call and returns NULL, or returns the static status message with which to reject it. */

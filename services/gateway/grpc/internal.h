@@ -36,11 +36,14 @@ struct rpc_method {
     /* The operation of a Kv or Admin method. */
     enum gateway_op op;
 
+    /* The kind of the watches of a streaming Kv method. */
+    enum gateway_watch_kind watch_kind;
+
     /* Requests one more call from gRPC. */
     void (*request_call)(struct rpc_endpoint *endpoint);
 };
 
-#define RPC_METHODS_MAX ((size_t)GATEWAY_OP_END + 6)
+#define RPC_METHODS_MAX ((size_t)GATEWAY_OP_END + 8)
 
 /* A method of one worker's server. */
 struct rpc_endpoint {

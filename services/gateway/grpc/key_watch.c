@@ -1,4 +1,4 @@
-/* Admits Kv.Watch and Kv.MultiWatch calls, and passes their requests to a watch_call. */
+/* Admits the streaming calls of Kv, and passes their requests to a watch_call. */
 
 #include "services/gateway/grpc/watch_call.h"
 
@@ -54,7 +54,7 @@ static struct watch_call *admit_watch_call(struct rpc_incoming *incoming, bool o
     return watch_call_start(incoming, &caller, is_multiplexed);
 }
 
-/* ---- Watch ---- */
+/* ---- Watch, WaitForLock and Heartbeat ---- */
 
 static void watch_arrived(struct rpc_tag *tag, bool ok)
 {

@@ -47,17 +47,31 @@
 #define PREFETCH_MANY                8
 #define PREFETCH_FEW                 4
 
-/* The key watches and the standard gRPC services. The unary methods of NoriKV come from the
+/* The streaming methods of Kv and the standard gRPC services. The unary methods of NoriKV come from the
  * operation table. */
 static const struct rpc_method methods[] = {
     {.name = "/norikv.v1.Kv/Watch",
      .has_payload = true,
      .prefetch_count = PREFETCH_MANY,
      .kind = CALL_KIND_WATCH,
+     .watch_kind = GATEWAY_WATCH_KEYS,
+     .request_call = rpc_watch_request},
+    {.name = "/norikv.v1.Kv/WaitForLock",
+     .has_payload = true,
+     .prefetch_count = PREFETCH_FEW,
+     .kind = CALL_KIND_WATCH,
+     .watch_kind = GATEWAY_WATCH_LOCK,
+     .request_call = rpc_watch_request},
+    {.name = "/norikv.v1.Kv/Heartbeat",
+     .has_payload = true,
+     .prefetch_count = PREFETCH_FEW,
+     .kind = CALL_KIND_HEARTBEAT,
+     .watch_kind = GATEWAY_WATCH_HEARTBEAT,
      .request_call = rpc_watch_request},
     {.name = "/norikv.v1.Kv/MultiWatch",
      .prefetch_count = PREFETCH_FEW,
      .kind = CALL_KIND_WATCH,
+     .watch_kind = GATEWAY_WATCH_KEYS,
      .request_call = rpc_multi_watch_request},
     {.name = "/grpc.health.v1.Health/Check",
      .has_payload = true,
@@ -158,8 +172,8 @@ static void register_methods(struct rpc_worker *worker)
 static void start_servers(struct gateway_grpc *frontend)
 {
     const struct gateway_grpc_options *options = &frontend->options;
-    size_t quota_bytes =
-        2 * options->request_total_bytes_max + options->inflight_max * NK_GATEWAY_CALL_BYTES;
+    size_t calls_max = options->inflight_max + frontend->connections.count_max;
+    size_t quota_bytes = 2 * options->request_total_bytes_max + calls_max * NK_GATEWAY_CALL_BYTES;
     if (gateway_has_users(frontend->gateway)) {
         /* The table closes connections near the quota, so the quota must cover all calls that the
          * gateway admits. */
@@ -236,7 +250,7 @@ enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options, const 
                           nk_min_size(options->connections_max,
                                       options->descriptors_max / RELAY_CONNECTION_DESCRIPTORS),
                           options->connections_max * BLOCKED_BYTES_PER_CONNECTION, options->audit);
-    call_limits_init(&frontend->calls, options->inflight_max);
+    call_limits_init(&frontend->calls, options->inflight_max, frontend->connections.count_max);
     rpc_admission_init(&frontend->admission, options);
     register_metrics(frontend);
     bool is_ready = true;

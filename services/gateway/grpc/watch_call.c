@@ -63,6 +63,7 @@ struct watch_call {
     grpc_call *call;
     struct call_owner owner;
     struct gateway_caller caller;
+    const struct rpc_method *method;
     bool is_multiplexed;
     struct rpc_tag closed_tag;
     struct rpc_tag sent_tag;
@@ -129,19 +130,23 @@ static struct response *new_response(size_t prefix_size)
     return response;
 }
 
-/* References a WatchResponse, and wraps it in a MultiWatchResponse if necessary. */
-static struct response *new_watch_response(struct key_watch *watch,
+/* Returns a copy of `start` followed by a reference to `body`, and wraps them in a
+ * MultiWatchResponse if necessary. */
+static struct response *new_watch_response(struct key_watch *watch, struct nk_bytes start,
                                            const struct watch_response *body)
 {
     uint8_t header[2 * WIRE_HEADER_BYTES_MAX];
     size_t header_size = 0;
     if (watch->call->is_multiplexed) {
         header_size = wire_put_header(header, FIELD_WATCH_ID, WIRE_VARINT, watch->id);
-        header_size +=
-            wire_put_header(header + header_size, FIELD_RESPONSE, WIRE_BYTES, body->size);
+        header_size += wire_put_header(header + header_size, FIELD_RESPONSE, WIRE_BYTES,
+                                       start.size + body->size);
     }
-    struct response *response = new_response(header_size);
+    struct response *response = new_response(header_size + start.size);
     memcpy(GRPC_SLICE_START_PTR(response->prefix), header, header_size);
+    if (start.size > 0) {
+        memcpy(GRPC_SLICE_START_PTR(response->prefix) + header_size, start.data, start.size);
+    }
     response->body = watch_response_clone(body);
     response->watch = watch;
     return response;
@@ -302,8 +307,10 @@ static void send_next(struct watch_call *call)
     bool sends_status = call->state == CALL_FINISHING;
     call->current = sends_status ? NULL : take_next_response(call);
 
-    /* Some clients of a bidirectional call send nothing until they have received the metadata. */
-    bool needs_metadata = call->is_multiplexed && !call->metadata_sent;
+    /* Some clients of a bidirectional call send nothing until they have received the metadata.
+     * Canceling a lock wait is normal, and does not count toward a pause after the metadata. */
+    bool needs_metadata = !call->metadata_sent &&
+                          (call->is_multiplexed || call->method->watch_kind == GATEWAY_WATCH_LOCK);
     if (!sends_status && call->current == NULL && !needs_metadata) {
         return;
     }
@@ -364,7 +371,7 @@ static void call_closed(struct rpc_tag *tag, bool ok)
     /* This operation always succeeds. */
     (void)ok;
     struct watch_call *call = NK_CONTAINER_OF(tag, struct watch_call, closed_tag);
-    call_limits_release(&call->worker->frontend->calls, CALL_KIND_WATCH, &call->owner);
+    call_limits_release(&call->worker->frontend->calls, call->method->kind, &call->owner);
     nk_list_remove(&call->link);
     relay_credit(call->worker->relay, call->connection, -call->credit_bytes);
     lock_call(call);
@@ -378,17 +385,40 @@ static void call_closed(struct rpc_tag *tag, bool ok)
 
 /* ---- Callbacks of the watches (event loop thread) ---- */
 
+static void append_response(struct key_watch *watch, struct response *response)
+{
+    nk_list_append(&watch->responses, &response->link);
+    if (!nk_list_linked(&watch->ready_link)) {
+        nk_list_append(&watch->call->ready, &watch->ready_link);
+    }
+}
+
 static void queue_response(struct gateway_watch *base, const struct watch_response *body)
 {
     struct key_watch *watch = NK_CONTAINER_OF(base, struct key_watch, base);
-    struct watch_call *call = watch->call;
-    struct response *response = new_watch_response(watch, body);
-    lock_call(call);
-    nk_list_append(&watch->responses, &response->link);
-    if (!nk_list_linked(&watch->ready_link)) {
-        nk_list_append(&call->ready, &watch->ready_link);
+    struct response *response = new_watch_response(watch, (struct nk_bytes){0}, body);
+    lock_call(watch->call);
+    append_response(watch, response);
+    flush_and_unlock(watch->call);
+}
+
+static void replace_responses(struct gateway_watch *base, struct nk_bytes message)
+{
+    struct key_watch *watch = NK_CONTAINER_OF(base, struct key_watch, base);
+    lock_call(watch->call);
+    free_responses(watch->call, &watch->responses);
+    append_response(watch, new_watch_response(watch, message, &(struct watch_response){0}));
+    flush_and_unlock(watch->call);
+}
+
+static void queue_heartbeat(struct gateway_watch *base, struct nk_bytes message)
+{
+    struct key_watch *watch = NK_CONTAINER_OF(base, struct key_watch, base);
+    lock_call(watch->call);
+    if (nk_list_empty(&watch->responses)) {
+        append_response(watch, new_watch_response(watch, message, &(struct watch_response){0}));
     }
-    flush_and_unlock(call);
+    flush_and_unlock(watch->call);
 }
 
 static void watch_closed(struct gateway_watch *base, enum nk_err err)
@@ -413,9 +443,12 @@ static void watch_closed(struct gateway_watch *base, enum nk_err err)
         orphan_response(call, call->current);
     }
 
-    /* At shutdown, one status replaces the endings of all watches of a multiplexed call. */
-    if (!call->is_multiplexed ||
-        (err == NK_INTERRUPTED && atomic_load(&call->worker->frontend->stopping))) {
+    /* Only key watches have last responses for which a shutdown must wait. At shutdown, one status
+     * replaces the endings of all watches of a multiplexed call. */
+    if (base->kind != GATEWAY_WATCH_KEYS) {
+        finish_call(call, err, text);
+    } else if (!call->is_multiplexed ||
+               (err == NK_INTERRUPTED && atomic_load(&call->worker->frontend->stopping))) {
         drain_call(call, err, text);
     } else if (call->state == CALL_OPEN) {
         struct response *ending = new_ending(watch->id, err, text);
@@ -438,6 +471,7 @@ struct watch_call *watch_call_start(const struct rpc_incoming *incoming,
         .call = incoming->call,
         .owner = incoming->owner,
         .caller = *caller,
+        .method = &incoming->endpoint->method,
         .is_multiplexed = is_multiplexed,
         .closed_tag.event = call_closed,
         .sent_tag.event = batch_sent,
@@ -476,11 +510,13 @@ void watch_call_add(struct watch_call *call, uint64_t id, struct nk_bytes reques
         if (request.size > 0) {
             memcpy(watch->request, request.data, request.size);
         }
-        watch->base.kind = GATEWAY_WATCH_KEYS;
+        watch->base.kind = call->method->watch_kind;
         watch->base.message = nk_bytes_of(watch->request, request.size);
         watch->base.deadline_us = call->deadline_us;
         watch->base.caller = call->caller;
         watch->base.responded = queue_response;
+        watch->base.changed = replace_responses;
+        watch->base.heartbeat = queue_heartbeat;
         watch->base.closed = watch_closed;
         watch->call = call;
         watch->id = id;

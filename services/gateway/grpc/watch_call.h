@@ -1,6 +1,6 @@
 #pragma once
 
-/* The sending side of a Kv.Watch or Kv.MultiWatch call. It owns the call's key watches, queues
+/* The sending side of a streaming call of Kv. It owns the call's watches, queues
  * their responses, and sends one response at a time, taking turns among the watches.
  *
  * A response counts toward its watch's backlog until gRPC has written it, so the gateway stops
@@ -17,7 +17,7 @@ struct watch_call;
 struct watch_call *watch_call_start(const struct rpc_incoming *incoming,
                                     const struct gateway_caller *caller, bool is_multiplexed);
 
-/* Opens a watch with a copy of the packed WatchRequest. Fails the call if `id` is in use. */
+/* Opens a watch with a copy of the packed request. Fails the call if `id` is in use. */
 void watch_call_add(struct watch_call *call, uint64_t id, struct nk_bytes request);
 
 /* Cancels a watch of a multiplexed call. An unknown ID is ignored, because the watch may have ended

@@ -156,6 +156,19 @@ static void queue_watch_response(struct gateway_watch *watch, const struct watch
     }
 }
 
+/* The heartbeat of a key watch is an empty response. */
+static void queue_heartbeat(struct gateway_watch *watch, struct nk_bytes message)
+{
+    (void)message;
+    struct event_stream *events = NK_CONTAINER_OF(watch, struct event_stream, watch);
+    (void)pthread_mutex_lock(&events->lock);
+    bool is_idle = nk_list_empty(&events->responses);
+    (void)pthread_mutex_unlock(&events->lock);
+    if (is_idle) {
+        queue_watch_response(watch, &(struct watch_response){0});
+    }
+}
+
 static void abort_event_stream(struct watch_orphan_owner *owner)
 {
     struct event_stream *events = NK_CONTAINER_OF(owner, struct event_stream, orphans);
@@ -212,6 +225,7 @@ void http_watch_serve(struct gateway *gateway, struct nk_http_exchange *exchange
     events->watch.kind = GATEWAY_WATCH_KEYS;
     events->watch.message = nk_buf_bytes(&events->request);
     events->watch.responded = queue_watch_response;
+    events->watch.heartbeat = queue_heartbeat;
     events->watch.closed = handle_watch_closed;
     http_call_read_caller(gateway, exchange, &events->watch.caller);
     gateway_watch_open(gateway, &events->watch);

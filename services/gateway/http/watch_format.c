@@ -37,6 +37,9 @@ static bool read_target(struct nk_bytes query, struct nk_arena *arena,
          .type = HTTP_QUERY_BOOL,
          .value = &request->send_initial_state},
         {.name = "keys_only", .type = HTTP_QUERY_BOOL, .value = &request->keys_only},
+        {.name = "heartbeat_interval_ms",
+         .type = HTTP_QUERY_COUNT,
+         .value = &request->heartbeat_interval_ms},
     };
     if (!http_query_read(query, fields, NK_COUNT_OF(fields), arena, reason)) {
         return false;
@@ -101,13 +104,15 @@ static struct wire_field find_field(struct nk_bytes message, uint32_t number)
 /* Returns a field other than the events. The gateway adds such fields to the last part. */
 static struct wire_field find_final_field(const struct watch_response *response, uint32_t number)
 {
+    if (response->part_count == 0) {
+        return (struct wire_field){0};
+    }
     return find_field(watch_buffer_bytes(response->parts[response->part_count - 1]), number);
 }
 
 void http_watch_writer_init(struct http_watch_writer *writer, const struct watch_response *response,
                             bool keys_only)
 {
-    NK_ASSERT(response->part_count > 0);
     *writer = (struct http_watch_writer){.response = response, .keys_only = keys_only};
 }
 

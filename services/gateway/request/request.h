@@ -4,6 +4,7 @@
 
 #include "common/base/buf.h"
 #include "common/base/err.h"
+#include "common/base/heap.h"
 #include "common/base/limits.h"
 #include "common/base/list.h"
 #include "common/base/mpsc.h"
@@ -152,15 +153,21 @@ enum gateway_watch_kind {
      * NK_RESPONSE_BYTES_MAX. The frontend must send all of them in order, and report each one to
      * gateway_watch_consumed. */
     GATEWAY_WATCH_KEYS,
+
+    /* Kv.WaitForLock. `changed` receives norikv.v1.WaitForLockResponse messages, each of which
+     * replaces an earlier one that has not been sent. */
+    GATEWAY_WATCH_LOCK,
+
+    /* Kv.Heartbeat, which receives only heartbeats. */
+    GATEWAY_WATCH_HEARTBEAT,
 };
 
-/* A subscription to the cluster view or to a range of keys. The frontend owns it and must not move
- * it between gateway_watch_open and `closed`. */
+/* A stream of one of the kinds above. The frontend owns it and must not move it between gateway_watch_open and `closed`. */
 struct gateway_watch {
     enum gateway_watch_kind kind;
 
-    /* For a key watch, the packed norikv.v1.WatchRequest, which need not have been validated. It is
-     * borrowed until `closed`. */
+    /* The packed request, which need not have been validated. It is borrowed until `closed`. A
+     * cluster watch has no request. */
     struct nk_bytes message;
 
     /* For a key watch, the size of the unconsumed responses at which delivery pauses, or 0 for the
@@ -180,11 +187,16 @@ struct gateway_watch {
     uint64_t deadline_us;
     struct gateway_caller caller;
 
-    /* These callbacks deliver a response of a cluster watch and of a key watch, which is valid
+    /* These callbacks deliver a response, which is valid
      * during the call. They run on the event loop thread and must not block. They may call
      * gateway_watch_consumed and gateway_watch_close. */
     void (*changed)(struct gateway_watch *watch, struct nk_bytes response);
     void (*responded)(struct gateway_watch *watch, const struct watch_response *response);
+
+    /* Delivers a packed heartbeat if the request asks for heartbeats, under the same rules. The
+     * frontend must discard it if the watch has unsent responses, and need not report it to
+     * gateway_watch_consumed. It may be NULL. */
+    void (*heartbeat)(struct gateway_watch *watch, struct nk_bytes response);
 
     /* The final callback. It may free the watch, subject to the rules of gateway_watch_close and
      * gateway_watch_consumed. The responses that the frontend has not sent yet no longer count
@@ -193,9 +205,8 @@ struct gateway_watch {
      * otherwise discard them. */
     void (*closed)(struct gateway_watch *watch, enum nk_err err);
 
-    /* The reason why the gateway closed the watch, which is valid during `closed`. For a key watch,
-     * it is a complete status message unless the error is NK_CANCELLED. For a cluster watch, it may
-     * be empty. */
+    /* The reason why the gateway closed the watch, which is valid during `closed`. It is a complete
+     * status message unless the error is NK_CANCELLED. For a cluster watch, it may be empty. */
     char text[GATEWAY_TEXT_BYTES_MAX];
 
     /* The remaining fields are private to the gateway. The subscriber must zero them. */
@@ -204,6 +215,11 @@ struct gateway_watch {
     struct gateway_waiter waiter;
     _Atomic int progress;
     void *entry;
+    struct nk_heap_node heartbeat_timer;
+    uint64_t heartbeat_us;
+
+    /* Links a watch of the kind GATEWAY_WATCH_HEARTBEAT while `entry` is not NULL. */
+    struct nk_list link;
 
     /* The total size of the responses of a key watch that have not been consumed. */
     _Atomic int64_t backlog_bytes;

@@ -12,11 +12,17 @@ enum request_field {
     REQUEST_SEND_INITIAL_STATE,
     REQUEST_RESUME_TOKEN,
     REQUEST_KEYS_ONLY,
+    REQUEST_HEARTBEAT_INTERVAL_MS,
     REQUEST_FIELD_END,
 };
+enum lock_field { LOCK_KEY = 1, LOCK_HEARTBEAT_INTERVAL_MS };
+enum heartbeat_field { HEARTBEAT_INTERVAL_MS = 1 };
 enum response_field { RESPONSE_EVENTS = 1, RESPONSE_SYNCED, RESPONSE_RESUME_TOKEN };
 enum event_field { EVENT_TYPE = 1, EVENT_KEY_VALUE };
 enum key_value_field { KEY_VALUE_KEY = 1, KEY_VALUE_VALUE };
+
+/* Bounds the request of a lock wait or a Heartbeat stream, which stays in memory during the call. */
+#define SMALL_REQUEST_BYTES_MAX (NK_KEY_BYTES_MAX + NK_KIB)
 
 /* ---- Requests ---- */
 
@@ -30,9 +36,9 @@ static bool read_request(struct nk_bytes message, struct wire_field out_fields[R
         if (field.number >= REQUEST_FIELD_END) {
             continue;
         }
-        bool is_flag =
-            field.number == REQUEST_SEND_INITIAL_STATE || field.number == REQUEST_KEYS_ONLY;
-        if (field.type != (is_flag ? WIRE_VARINT : WIRE_BYTES)) {
+        bool is_number =
+            field.number == REQUEST_SEND_INITIAL_STATE || field.number >= REQUEST_KEYS_ONLY;
+        if (field.type != (is_number ? WIRE_VARINT : WIRE_BYTES)) {
             return false;
         }
         out_fields[field.number <= REQUEST_RANGE ? 0 : field.number] = field;
@@ -90,6 +96,75 @@ enum nk_err watch_request_decode(struct nk_bytes message, size_t key_bytes_max,
         *out_request = request;
     }
     return err;
+}
+
+/* Reads the last occurrence of a field, if it occurs. Returns false if the message is malformed or
+ * the field has another type. */
+static bool read_field(struct nk_bytes message, uint32_t number, bool is_number,
+                       struct wire_field *out_field)
+{
+    size_t position = 0;
+    struct wire_field field;
+    enum nk_err err;
+    while ((err = wire_next(message, &position, &field)) == NK_OK) {
+        if (field.number != number) {
+            continue;
+        }
+        if (field.type != (is_number ? WIRE_VARINT : WIRE_BYTES)) {
+            return false;
+        }
+        *out_field = field;
+    }
+    return err == NK_NOT_FOUND;
+}
+
+static enum nk_err validate_small_request(struct nk_bytes message, uint32_t interval_field,
+                                          struct nk_text *text)
+{
+    if (message.size > SMALL_REQUEST_BYTES_MAX) {
+        nk_text_printf(text, "the request has %zu bytes; the limit is %zu", message.size,
+                       (size_t)SMALL_REQUEST_BYTES_MAX);
+        return NK_TOO_LARGE;
+    }
+    if (!read_field(message, interval_field, true, &(struct wire_field){0})) {
+        nk_text_add(text, GATEWAY_MALFORMED_TEXT);
+        return NK_INVALID;
+    }
+    return NK_OK;
+}
+
+enum nk_err lock_request_decode(struct nk_bytes message, size_t key_bytes_max,
+                                struct nk_bytes *out_key, struct nk_text *text)
+{
+    struct wire_field key = {0};
+    enum nk_err err = validate_small_request(message, LOCK_HEARTBEAT_INTERVAL_MS, text);
+    if (err == NK_OK && !read_field(message, LOCK_KEY, false, &key)) {
+        nk_text_add(text, GATEWAY_MALFORMED_TEXT);
+        err = NK_INVALID;
+    }
+    if (err == NK_OK) {
+        err = gateway_validate_key(key.bytes, key_bytes_max, text);
+    }
+    if (err == NK_OK) {
+        *out_key = key.bytes;
+    }
+    return err;
+}
+
+enum nk_err heartbeat_request_validate(struct nk_bytes message, struct nk_text *text)
+{
+    return validate_small_request(message, HEARTBEAT_INTERVAL_MS, text);
+}
+
+uint32_t watch_heartbeat_interval_ms(enum gateway_watch_kind kind, struct nk_bytes message)
+{
+    static const uint32_t numbers[] = {
+        [GATEWAY_WATCH_KEYS] = REQUEST_HEARTBEAT_INTERVAL_MS,
+        [GATEWAY_WATCH_LOCK] = LOCK_HEARTBEAT_INTERVAL_MS,
+        [GATEWAY_WATCH_HEARTBEAT] = HEARTBEAT_INTERVAL_MS,
+    };
+    struct wire_field field = {0};
+    return read_field(message, numbers[kind], true, &field) ? (uint32_t)field.value : 0;
 }
 
 /* ---- Events ---- */

@@ -6,6 +6,7 @@
 #include "common/base/arena.h"
 #include "common/base/key_range.h"
 #include "proto/norikv/internal/v1/watch.pb-c.h"
+#include "services/gateway/request/request.h"
 #include "services/gateway/watch/resume_token.h"
 
 typedef Norikv__Internal__V1__WatchPollResponse watch_poll_response;
@@ -29,6 +30,15 @@ NK_MUST_CHECK enum nk_err watch_request_decode(struct nk_bytes message, size_t k
                                                struct nk_key_bound *storage,
                                                struct watch_request *out_request,
                                                struct nk_text *text);
+
+/* Validate a packed WaitForLockRequest and HeartbeatRequest, with the errors of
+ * watch_request_decode. The key borrows `message`. */
+NK_MUST_CHECK enum nk_err lock_request_decode(struct nk_bytes message, size_t key_bytes_max,
+                                              struct nk_bytes *out_key, struct nk_text *text);
+NK_MUST_CHECK enum nk_err heartbeat_request_validate(struct nk_bytes message, struct nk_text *text);
+
+/* Returns the heartbeat interval in the request of a watch, or 0 if it has no valid interval. */
+uint32_t watch_heartbeat_interval_ms(enum gateway_watch_kind kind, struct nk_bytes message);
 
 /* Decodes a WatchPollResponse into `arena`. Returns NULL if the message is malformed, if a shard is
  * not below `total_shards`, if an index is UINT64_MAX, or if watch_event_next cannot read all

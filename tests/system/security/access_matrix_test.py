@@ -77,6 +77,8 @@ GRPC = (
     ("Kv/Scan", ADMINS, {}),
     ("Kv/Watch", READERS, KEY),
     ("Kv/MultiWatch", READERS, {"create": KEY}),
+    ("Kv/WaitForLock", READER_WRITERS, KEY),
+    ("Kv/Heartbeat", VIEWERS, {"interval_ms": 60_000}),
     ("Kv/GetTime", VIEWERS, {}),
     ("Meta/WatchCluster", VIEWERS, {}),
 
@@ -332,11 +334,11 @@ class Matrix(UsersTest):
             self.issue_token("RotateUser", "rotated", overlap_ms=LIFETIME_S * 1000), ADMITTED)
         return callers
 
-    def open_streams(self, caller):
-        """Opens every kind of stream that requires a permission. Returns the gRPC streams by method
-        name, and the HTTP response."""
+    def open_streams(self, caller, role):
+        """Opens every kind of stream that requires a permission and admits the role. Returns the
+        gRPC streams by method name, and the HTTP response."""
         streams = {name: caller.start_grpc(name, fields) for name, admitted, fields in GRPC
-                   if METHODS[name].name in STREAMING and admitted != EVERYONE}
+                   if METHODS[name].name in STREAMING and admitted != EVERYONE and role in admitted}
         for name, stream in streams.items():
             response = next(stream)
             self.assertFalse(name == "Kv/MultiWatch" and response.HasField("end"), response)
@@ -368,8 +370,8 @@ class Matrix(UsersTest):
         valid = self.create_valid_callers()
         expiring = self.create_expiring_callers()
         self.assertEqual({"default anonymous", *valid, *expiring}, EVERYONE)
-        streams = {name: self.open_streams(caller) for name, caller in expiring.items()}
-        lasting, _ = self.open_streams(valid["overlapping token"])
+        streams = {name: self.open_streams(caller, "admin") for name, caller in expiring.items()}
+        lasting, _ = self.open_streams(valid["overlapping token"], "reader")
         self.check_callers(valid)
         for name in expiring:
             self.expect_streams_to_end(name, *streams[name])
