@@ -68,8 +68,27 @@ jobs:
           path: build/dist
           if-no-files-found: error
 
+  clients:
+    needs: check
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    container: debian:13
+    steps:
+      - uses: actions/checkout@v4
+      - name: Build the packages of the client libraries
+        run: |
+          apt-get update
+          apt-get install -y --no-install-recommends ca-certificates npm python3-pip \
+            python3-setuptools python3-wheel
+          deploy/release clients build/dist
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist-clients
+          path: build/dist
+          if-no-files-found: error
+
   publish:
-    needs: [test, package, images]
+    needs: [test, package, images, clients]
     runs-on: ubuntu-latest
     timeout-minutes: 60
     permissions:

@@ -46,6 +46,10 @@ class Workflows(unittest.TestCase):
         self.assertIn("release push", job_text("release.yml", "publish"))
         self.assertIn("images", jobs_of("release.yml")["publish"]["needs"])
 
+    def test_the_client_packages_are_published(self):
+        self.assertIn("release clients build/dist", job_text("release.yml", "clients"))
+        self.assertIn("clients", jobs_of("release.yml")["publish"]["needs"])
+
     def test_ci_covers_each_debian_release_that_has_a_package(self):
         self.assertEqual(jobs_of("ci.yml")["test"]["strategy"]["matrix"]["debian"],
                          jobs_of("release.yml")["package"]["strategy"]["matrix"]["debian"])
@@ -112,6 +116,28 @@ class ReleaseScript(unittest.TestCase):
         self.assertEqual((self.root / "notes.md").read_text("utf-8"),
                          f"[a]({base}/docs/a.md#b), [c]({base}/../README.md), "
                          f"[d]({base}/CHANGELOG.md#e), [f](https://g.test)\n")
+
+    def test_each_client_gets_a_package_with_a_checksum(self):
+        package = '{"name": "@norikv/client", "version": "1.2.3", "lockfileVersion": 3, ' \
+                  '"packages": {}}'
+        for name, text in (("go/go.mod", "module sample\n"), ("node/package.json", package),
+                           ("node/package-lock.json", package),
+                           ("python/pyproject.toml",
+                            '[project]\nname = "norikv-client"\nversion = "1.2.3"\n')):
+            (self.root / "proto/clients" / name).parent.mkdir(parents=True, exist_ok=True)
+            self.write(f"proto/clients/{name}", text)
+        self.write("LICENSE", "license\n")
+        sources = sorted((self.root / "proto").rglob("*"))
+        self.expect_failure("unknown client", "clients", "dist", "rust")
+        self.expect_success("clients", "dist")
+        self.expect_success("checksums", "dist")
+        self.assertCountEqual((self.root / "dist/SHA256SUMS").read_text("utf-8").split()[1::2],
+                              ["norikv-go-1.2.3.tar.gz", "norikv-client-1.2.3.tgz",
+                               "norikv_client-1.2.3-py3-none-any.whl"])
+        with tarfile.open(self.root / "dist/norikv-go-1.2.3.tar.gz") as archive:
+            self.assertCountEqual(archive.getnames(),
+                                  ["norikv-go", "norikv-go/LICENSE", "norikv-go/go.mod"])
+        self.assertEqual(sorted((self.root / "proto").rglob("*")), sources)
 
     def test_the_checksums_detect_a_modified_file(self):
         dist = self.root / "dist"
