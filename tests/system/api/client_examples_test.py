@@ -1,7 +1,6 @@
-"""Builds the Node.js and Go examples, and runs them against a secured cluster before and after
-their first gateway is killed."""
+"""Builds the Node.js example, and runs it against a secured cluster before and after
+its first gateway is killed."""
 
-import os
 import shutil
 import subprocess
 import unittest
@@ -11,7 +10,6 @@ from support.cluster import Cluster
 from support.keys import Keys
 
 CLIENTS = harness.SOURCE / "proto/clients"
-GO_LIBRARIES = "/usr/share/gocode/src/google.golang.org"
 
 
 @harness.long_only("client-examples")
@@ -34,14 +32,6 @@ class Examples(unittest.TestCase):
         self.assertEqual(run(), f"counter: 1\nevent: PUT {key} 1\n")
         self.nodes[0].kill()
         self.assertEqual(run(), f"counter: 2\nevent: PUT {key} 2\n")
-
-    def test_go(self):
-        if not (all(map(shutil.which, ("go", "protoc-gen-go", "protoc-gen-go-grpc")))
-                and all(os.path.isdir(f"{GO_LIBRARIES}/{name}") for name in ("grpc", "protobuf"))):
-            self.skipTest("Go or its gRPC packages are missing; run deploy/install-deps go")
-        directory = harness.make_directory("go")
-        subprocess.run([CLIENTS / "go/build", directory], check=True)
-        self.check_example("visits/go", directory / "example")
 
     def test_node(self):
         if not shutil.which("npm"):

@@ -1,0 +1,285 @@
+package norikv
+
+import (
+	"context"
+	"errors"
+	"io"
+	"math"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/norikv/norikv/proto/clients/go/internal/pb"
+)
+
+const (
+	service = "/norikv.v1.Kv/"
+
+	heartbeatInterval = 500 * time.Millisecond
+	heartbeatMs       = uint32(heartbeatInterval / time.Millisecond)
+	silenceLimit      = 2 * time.Second
+	idleLimit         = 10 * time.Second
+	monitorInterval   = 100 * time.Millisecond
+)
+
+// conn is a connection to one endpoint.
+type conn struct {
+	client   *Client
+	endpoint int // An index into client.endpoints.
+	grpc     *grpc.ClientConn
+
+	// ctx ends when the connection is closed.
+	ctx   context.Context
+	close context.CancelFunc
+
+	messages  atomic.Uint64         // The number of messages received from the gateway.
+	patient   atomic.Int32          // The number of attempts that extend the silence limit.
+	silent    atomic.Bool           // Whether the connection was closed because of silence.
+	rejection atomic.Pointer[error] // Why the latest TLS handshake was rejected.
+
+	// client.mu guards the fields below.
+	attempts map[*attempt]struct{}
+	idle     time.Duration // The time since an attempt was last in progress.
+	// heartbeats is closed once the Heartbeat request has been sent. It is nil while the connection
+	// is idle and no heartbeats are expected.
+	heartbeats chan struct{}
+	// wake tells the monitor that heartbeats is no longer nil.
+	wake chan struct{}
+}
+
+// attempt is one gRPC call or stream on a connection.
+type attempt struct {
+	conn   *conn
+	ctx    context.Context
+	cancel context.CancelFunc
+
+	messagesBefore uint64
+	heartbeats     <-chan struct{}
+	patient        bool
+}
+
+// begin starts an attempt on the current connection, and takes ownership of cancel. If it succeeds,
+// the caller must call end.
+func (c *Client) begin(ctx context.Context, cancel context.CancelFunc) (*attempt, error) {
+	a := &attempt{ctx: metadata.NewOutgoingContext(ctx, c.metadata), cancel: cancel}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	cn, err := c.connectLocked()
+	if err != nil {
+		cancel()
+		return nil, err
+	}
+	if cn.heartbeats == nil {
+		cn.heartbeats = make(chan struct{})
+		cn.wake <- struct{}{}
+	}
+	cn.attempts[a] = struct{}{}
+	cn.idle = 0
+	a.conn, a.heartbeats, a.messagesBefore = cn, cn.heartbeats, cn.messages.Load()
+	return a, nil
+}
+
+func (c *Client) connectLocked() (*conn, error) {
+	if c.ctx.Err() != nil {
+		return nil, ErrClosed
+	}
+	if c.current != nil {
+		return c.current, nil
+	}
+	cn := &conn{
+		client:   c,
+		endpoint: c.next,
+		attempts: map[*attempt]struct{}{},
+		wake:     make(chan struct{}, 1),
+	}
+	// The oldest supported gRPC has no NewClient.
+	var err error
+	cn.grpc, err = grpc.Dial("passthrough:///"+c.endpoints[cn.endpoint],
+		grpc.WithTransportCredentials(handshaker{c.tls, &cn.rejection}),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))
+	if err != nil {
+		return nil, err
+	}
+	cn.ctx, cn.close = context.WithCancel(c.ctx)
+	c.current, c.next = cn, (c.next+1)%len(c.endpoints)
+	c.spawnLocked(cn.run)
+	return cn, nil
+}
+
+// awaitHeartbeats blocks until the Heartbeat request has been sent. That request must precede all
+// others, because an overloaded gateway stops reading from the connection.
+func (a *attempt) awaitHeartbeats() {
+	select {
+	case <-a.heartbeats:
+	case <-a.ctx.Done():
+	}
+}
+
+// setPatient sets whether the connection may be silent for a whole attempt timeout.
+func (a *attempt) setPatient(patient bool) {
+	if patient && !a.patient {
+		a.conn.patient.Add(1)
+	} else if a.patient && !patient {
+		a.conn.patient.Add(-1)
+	}
+	a.patient = patient
+}
+
+// heard reports whether any message has arrived on the connection during the attempt.
+func (a *attempt) heard() bool { return a.conn.messages.Load() != a.messagesBefore }
+
+func (a *attempt) end() {
+	a.cancel()
+	a.setPatient(false)
+	cn := a.conn
+	cn.client.mu.Lock()
+	defer cn.client.mu.Unlock()
+	delete(cn.attempts, a)
+	cn.closeIfUnusedLocked()
+}
+
+// failover makes later attempts use the next endpoint, unless cn has already been replaced.
+func (cn *conn) failover() {
+	cn.client.mu.Lock()
+	defer cn.client.mu.Unlock()
+	if cn.client.current == cn {
+		cn.client.current = nil
+		cn.closeIfUnusedLocked()
+	}
+}
+
+func (cn *conn) closeIfUnusedLocked() {
+	if cn.client.current != cn && len(cn.attempts) == 0 {
+		cn.close()
+	}
+}
+
+// report converts the error of a gRPC call that ran with ctx, and fails over if that may help.
+func (cn *conn) report(ctx context.Context, err error) *Error {
+	s := status.Convert(err)
+	if errors.Is(err, io.EOF) {
+		s = status.New(codes.Unavailable, "the stream ended unexpectedly")
+	}
+	e := statusError(s.Code(), s.Message())
+	switch {
+	case e.fromGateway():
+		cn.messages.Add(1)
+	case cn.silent.Load():
+		return cn.silenceError()
+	case ctx.Err() != nil:
+		return e
+	}
+	if e.needsFailover() {
+		cn.failover()
+	}
+	return e
+}
+
+func (cn *conn) silenceError() *Error {
+	return statusError(codes.Unavailable, "no response from "+cn.client.endpoints[cn.endpoint])
+}
+
+// openStream starts a call with one request and a stream of responses.
+func (cn *conn) openStream(ctx context.Context, method string, request any) (grpc.ClientStream, error) {
+	s, err := cn.grpc.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, service+method)
+	if err != nil {
+		return nil, err
+	}
+	// After io.EOF, RecvMsg returns the status.
+	if err := s.SendMsg(request); err != nil && !errors.Is(err, io.EOF) {
+		return nil, err
+	}
+	return s, s.CloseSend()
+}
+
+// run monitors the connection whenever it is in use, and finally closes it.
+func (cn *conn) run() {
+	for cn.ctx.Err() == nil {
+		select {
+		case <-cn.wake:
+			cn.monitor()
+		case <-cn.ctx.Done():
+		}
+	}
+	// Close can block on an unresponsive peer before it cancels the calls.
+	cn.client.mu.Lock()
+	for a := range cn.attempts {
+		a.cancel()
+	}
+	cn.client.mu.Unlock()
+	cn.grpc.Close()
+}
+
+// monitor requests heartbeats until the connection is idle, silent or closed. It counts ticks
+// instead of reading a clock, so that a stall of this process does not count as silence.
+func (cn *conn) monitor() {
+	ctx, cancel := context.WithCancel(metadata.NewOutgoingContext(cn.ctx, cn.client.metadata))
+	defer cancel()
+	cn.client.mu.Lock()
+	requested := cn.heartbeats
+	cn.client.spawnLocked(func() { cn.receiveHeartbeats(ctx, requested) })
+	cn.client.mu.Unlock()
+
+	ticker := time.NewTicker(monitorInterval)
+	defer ticker.Stop()
+	seen, silence, limit := cn.messages.Load(), time.Duration(0), silenceLimit
+	for silence < limit {
+		select {
+		case <-ticker.C:
+		case <-ctx.Done():
+			return
+		}
+		if cn.becameIdle() {
+			return
+		}
+		silence += monitorInterval
+		if messages := cn.messages.Load(); messages != seen {
+			seen, silence, limit = messages, 0, silenceLimit
+		}
+		// The limit remains finite, because overlapping attempts would never leave a dead gateway.
+		if cn.patient.Load() > 0 {
+			limit = cn.client.attemptTimeout + silenceLimit
+		}
+	}
+	cn.silent.Store(true)
+	cn.failover()
+	cn.close()
+}
+
+// becameIdle accounts for one tick, and reports whether heartbeats are no longer needed.
+func (cn *conn) becameIdle() bool {
+	cn.client.mu.Lock()
+	defer cn.client.mu.Unlock()
+	if len(cn.attempts) == 0 {
+		cn.idle += monitorInterval
+	}
+	if cn.idle < idleLimit {
+		return false
+	}
+	cn.heartbeats = nil
+	return true
+}
+
+// receiveHeartbeats keeps a Heartbeat stream open until ctx ends. It closes requested after the
+// first request.
+func (cn *conn) receiveHeartbeats(ctx context.Context, requested chan<- struct{}) {
+	request := &pb.HeartbeatRequest{IntervalMs: heartbeatMs}
+	s, err := cn.openStream(ctx, "Heartbeat", request)
+	close(requested)
+	for {
+		for err == nil {
+			if err = s.RecvMsg(&pb.HeartbeatResponse{}); err == nil {
+				cn.messages.Add(1)
+			}
+		}
+		cn.report(ctx, err)
+		if !cn.client.sleep(ctx, heartbeatInterval) {
+			return
+		}
+		s, err = cn.openStream(ctx, "Heartbeat", request)
+	}
+}

@@ -1,0 +1,355 @@
+package norikv
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/codes"
+
+	"github.com/norikv/norikv/proto/clients/go/internal/pb"
+)
+
+const defaultLockTTL = 20 * time.Second
+
+// Lock is an acquired lock, which is renewed in the background. It is compatible with
+// "norikvctl lock" and the other clients, and is safe for concurrent use.
+type Lock struct {
+	client *Client
+	key    string
+	holder []byte
+	ttl    time.Duration
+	token  string
+
+	// ctx ends when the lock is lost or released.
+	ctx    context.Context
+	cancel context.CancelFunc
+
+	// busy is a semaphore that guards version. It is held during each request that depends on it.
+	busy    chan struct{}
+	version Version
+
+	unlock    sync.Once
+	unlockErr error
+
+	mu      sync.Mutex
+	written time.Duration // The value of Client.now before the last successful write was first sent.
+	err     error         // Why the lock is no longer held.
+}
+
+// Lock acquires the lock with the given key. It waits through outages and for other holders until
+// ctx ends, without regard to the client's timeout. If the time runs out, the error matches either
+// [ErrLockHeld] or [ErrUnavailable]. Lock accepts [WithTTL] and [WithWait].
+//
+// The lock is not reentrant. It outlives ctx, so the caller must call [Lock.Unlock].
+func (c *Client) Lock(ctx context.Context, key string, opts ...Option) (*Lock, error) {
+	o := options{ttl: defaultLockTTL, wait: forever}
+	if err := o.apply(kindLock, opts); err != nil {
+		return nil, err
+	}
+	if o.ttl < time.Second {
+		return nil, invalidf("the TTL of a lock must be at least one second")
+	}
+	host, _ := os.Hostname()
+	l := &Lock{
+		client: c,
+		key:    key,
+		holder: []byte(fmt.Sprintf("%s:%d", host, os.Getpid())),
+		ttl:    o.ttl,
+		busy:   make(chan struct{}, 1),
+	}
+	if err := l.acquire(ctx, shorter(o.wait, forever)); err != nil {
+		return nil, err
+	}
+	l.ctx, l.cancel = context.WithCancel(c.ctx)
+	if err := c.spawn(l.renew, l.expire); err != nil {
+		return nil, err
+	}
+	return l, nil
+}
+
+// TryLock is short for [Client.Lock] with WithWait(0).
+func (c *Client) TryLock(ctx context.Context, key string, opts ...Option) (*Lock, error) {
+	return c.Lock(ctx, key, append([]Option{WithWait(0)}, opts...)...)
+}
+
+func (l *Lock) acquire(ctx context.Context, wait time.Duration) error {
+	// Even a short wait leaves enough time to fail over from a silent gateway.
+	start := time.Now()
+	waitEnd, deadline := start.Add(wait), start.Add(l.client.attemptTimeout)
+	if deadline.Before(waitEnd) {
+		deadline = waitEnd
+	}
+	var err error
+	if wait > 0 {
+		err = l.waitInQueue(ctx, waitEnd, deadline)
+	}
+	if wait <= 0 || isTransient(err) && ctx.Err() == nil && time.Now().Before(deadline) {
+		err = l.create(ctx, deadline)
+	}
+	if errors.Is(err, ErrConflict) {
+		return &Error{Code: codes.Aborted, Message: l.key, kind: ErrLockHeld, cause: ctx.Err()}
+	}
+	return err
+}
+
+// waitInQueue tries to create the key on each turn, until waitEnd. It returns ErrConflict if the
+// latest evidence is that the lock is held.
+func (l *Lock) waitInQueue(ctx context.Context, waitEnd, deadline time.Time) error {
+	waiting, cancel := context.WithDeadline(ctx, waitEnd)
+	defer cancel()
+	request := &pb.WaitForLockRequest{Key: []byte(l.key), HeartbeatIntervalMs: heartbeatMs}
+	queue := l.client.newStream(waiting, "WaitForLock", request)
+	defer queue.disconnect()
+
+	for held := false; ; {
+		var response pb.WaitForLockResponse
+		err := queue.receive(&response)
+		switch {
+		case err != nil:
+			// The end of the wait interrupts the stream, but is no evidence of an outage.
+			held = held && waiting.Err() != nil
+		case response.State == pb.WaitForLockResponse_UNKNOWN:
+			held = false
+		case response.State == pb.WaitForLockResponse_QUEUED:
+			held = true
+			queue.progress()
+		case response.State == pb.WaitForLockResponse_TURN:
+			queue.progress()
+			err = l.create(ctx, deadline)
+			if held = errors.Is(err, ErrConflict); held {
+				continue
+			}
+			if !isTransient(err) {
+				return err
+			}
+			// The heartbeats that followed the turn do not mean that the lock is held.
+			queue.disconnect()
+			queue.last = err.(*Error)
+		}
+		if err == nil {
+			continue
+		}
+		if err = queue.reconnect(err); held && isTransient(err) {
+			return ErrConflict
+		} else if err != nil {
+			return err
+		}
+	}
+}
+
+// create writes the key if it does not exist. No retry starts after the deadline, but an attempt in
+// progress is completed, because it may acquire the lock.
+func (l *Lock) create(ctx context.Context, deadline time.Time) error {
+	for l.version = (Version{}); ; {
+		r := l.client.newCallUntil(ctx, deadline)
+		r.soft = true
+		// A key whose creation remains unknown for this long has expired.
+		r.limit(l.ttl + l.client.attemptTimeout)
+		late, creating := time.Now().After(deadline), l.version == Version{}
+		sent, err := l.write(r)
+		switch {
+		case err == nil:
+			if creating {
+				l.token = fmt.Sprintf("%020d.%020d", l.version.Term, l.version.Index)
+			}
+			// If retries have used up half of the TTL, the next iteration renews the key.
+			if l.written = sent; l.client.now()-sent < l.ttl/2 {
+				return nil
+			}
+		case errors.Is(err, ErrConflict) && !creating:
+			l.version = Version{}
+		default:
+			return err
+		}
+		if late {
+			return statusError(codes.DeadlineExceeded, "the cluster responds too slowly for the lock's TTL")
+		}
+	}
+}
+
+// write creates or renews the key. It returns the time before the first attempt, because any
+// attempt may have started the TTL.
+func (l *Lock) write(r *call) (sent time.Duration, err error) {
+	sent = l.client.now()
+	version, err := r.put(OpPut(l.key, l.holder, WithTTL(l.ttl), IfMatch(l.version)))
+	if err == nil {
+		l.version = version
+	}
+	return sent, err
+}
+
+// renew rewrites the key after each quarter of the TTL, until the lock is no longer held.
+func (l *Lock) renew() {
+	for delay := time.Duration(0); l.client.sleep(l.ctx, delay); {
+		l.mu.Lock()
+		due := l.written + l.ttl/4
+		l.mu.Unlock()
+		if !l.client.sleepUntil(l.ctx, due) {
+			return
+		}
+		err := l.exclusively(l.ctx, forever, func(r *call) error {
+			sent, err := l.write(r)
+			l.mu.Lock()
+			defer l.mu.Unlock()
+			// A response that arrives after the end of the lease must not revive the lock.
+			if err == nil && l.remainingLocked() > 0 {
+				l.written = sent
+			}
+			return err
+		})
+		if delay = 0; errors.Is(err, ErrConflict) {
+			l.end(reasonConflict)
+		} else if err != nil {
+			delay = shorter(l.ttl/10, maxBackoff)
+		}
+	}
+}
+
+// expire ends the lock's context when the lease ends, even if a renewal is in progress.
+func (l *Lock) expire() {
+	for l.client.sleep(l.ctx, shorter(l.remaining(), time.Second)) {
+	}
+}
+
+// exclusively runs f while the version cannot change, with a call that ends with the lease or after
+// the timeout.
+func (l *Lock) exclusively(ctx context.Context, timeout time.Duration, f func(*call) error) error {
+	r := l.client.newRenewal(ctx, l.ttl, timeout)
+	timer := time.NewTimer(timeout)
+	defer timer.Stop()
+	select {
+	case l.busy <- struct{}{}:
+		defer func() { <-l.busy }()
+	case <-l.ctx.Done():
+		return l.Err()
+	case <-ctx.Done():
+		return r.failure()
+	case <-timer.C:
+		return r.failure()
+	}
+	remaining := l.remaining()
+	if remaining <= 0 {
+		return l.Err()
+	}
+	r.limit(remaining)
+	return f(r)
+}
+
+// FencingToken returns a string that is greater than the tokens of all earlier holders. Pass it to
+// the protected resource, which should reject any token that is lower than one that it has seen.
+func (l *Lock) FencingToken() string { return l.token }
+
+// Err returns nil while the lock is held. Once the lock has been lost or released, it returns an
+// error that matches [ErrLockLost]. It sends no request.
+func (l *Lock) Err() error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.remainingLocked()
+	return l.err
+}
+
+// Context returns a context that is canceled when the lock is lost or released. Use it for the work
+// that the lock protects.
+func (l *Lock) Context() context.Context { return lockContext{l.ctx, l} }
+
+// lockContext checks the lease in Err, so that it is accurate immediately after a suspend.
+type lockContext struct {
+	context.Context
+	lock *Lock
+}
+
+func (c lockContext) Err() error {
+	c.lock.remaining()
+	return c.Context.Err()
+}
+
+// Txn is like [Client.Txn], but commits only if the lock is still held. The keys must have the same
+// hash tag as the lock. If the error matches [ErrLockLost], nothing was written. Transient failures
+// are retried until ctx or the lease ends.
+func (l *Lock) Txn(ctx context.Context, ops []Op) (results []Result, err error) {
+	err = l.exclusively(ctx, forever, func(r *call) (err error) {
+		guard := len(ops)
+		results, err = r.txn(append(ops[:guard:guard], OpCheck(l.key, IfMatch(l.version))), nil)
+		if err == nil {
+			results = results[:guard]
+		} else if e, ok := err.(*Error); ok {
+			if _, lost := e.Conflicts[guard]; lost {
+				return l.end(reasonConflict)
+			}
+			if e.Code == codes.InvalidArgument {
+				e.Message += fmt.Sprintf(" (ops[%d] checks the lock %q)", guard, l.key)
+			}
+		}
+		return err
+	})
+	return results, err
+}
+
+// Unlock releases the lock. It returns an error that matches [ErrLockLost] if the lock was lost
+// earlier. During an outage, it gives up when ctx, the lease or the client's timeout ends, and the
+// lock expires. Later calls return the same result.
+func (l *Lock) Unlock(ctx context.Context) error {
+	l.unlock.Do(func() {
+		defer l.end(reasonReleased)
+		l.unlockErr = l.exclusively(ctx, time.Until(l.client.newCall(ctx).deadline), func(r *call) error {
+			l.end(reasonReleased)
+			_, err := r.delete(OpDelete(l.key, IfMatch(l.version)))
+			if errors.Is(err, ErrConflict) {
+				return l.lostError(reasonConflict)
+			}
+			return err
+		})
+	})
+	return l.unlockErr
+}
+
+const (
+	reasonConflict = "its key was deleted or overwritten"
+	reasonExpired  = "it could not be renewed in time"
+	reasonReleased = "it was released"
+	reasonClosed   = "the client was closed"
+)
+
+// remaining returns the rest of the lease, and ends the lock if nothing remains.
+func (l *Lock) remaining() time.Duration {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.remainingLocked()
+}
+
+func (l *Lock) remainingLocked() time.Duration {
+	// The lease is shorter than the TTL, because the cluster's clocks may run faster.
+	remaining := l.written + l.ttl/10*9 - l.client.now()
+	if remaining <= 0 {
+		l.endLocked(reasonExpired)
+	} else if l.client.ctx.Err() != nil {
+		l.endLocked(reasonClosed)
+	}
+	if l.err != nil {
+		return 0
+	}
+	return remaining
+}
+
+// end records that the lock is no longer held, and returns the error for the first such reason.
+func (l *Lock) end(reason string) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.endLocked(reason)
+	return l.err
+}
+
+func (l *Lock) endLocked(reason string) {
+	if l.err == nil {
+		l.err = l.lostError(reason)
+		l.cancel()
+	}
+}
+
+func (l *Lock) lostError(reason string) error {
+	return &Error{Code: codes.Aborted, Message: l.key + ": " + reason, kind: ErrLockLost}
+}

@@ -1,0 +1,109 @@
+package norikv
+
+import (
+	"context"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/codes"
+
+	"github.com/norikv/norikv/proto/clients/go/internal/pb"
+)
+
+// suspender returns a function that advances c's clock without firing timers, as a suspend does.
+func suspender(c *Client) func(time.Duration) {
+	var offset atomic.Int64
+	c.now = func() time.Duration { return uptime() + time.Duration(offset.Load()) }
+	return func(d time.Duration) { offset.Add(int64(d)) }
+}
+
+func TestLeaseEndsDuringSuspend(t *testing.T) {
+	for name, observe := range map[string]func(*testing.T, *Lock){
+		"Err":          func(t *testing.T, l *Lock) { check(t, l.Err(), ErrLockLost) },
+		"Context.Err":  func(t *testing.T, l *Lock) { check(t, l.Context().Err(), context.Canceled) },
+		"Context.Done": func(t *testing.T, l *Lock) { receive(t, l.Context().Done()) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newClient(t, newGateway(t))
+			suspend := suspender(c)
+			l, err := c.Lock(ctx, "a", WithTTL(time.Hour))
+			check(t, err, nil)
+			check(t, l.Err(), nil)
+			suspend(55 * time.Minute)
+			observe(t, l)
+			check(t, l.Unlock(ctx), ErrLockLost)
+		})
+	}
+}
+
+func TestLockIsRenewedAfterShortSuspend(t *testing.T) {
+	g := newGateway(t)
+	c := newClient(t, g)
+	suspend := suspender(c)
+	l, err := c.Lock(ctx, "a", WithTTL(time.Hour))
+	check(t, err, nil)
+	renewed, deleted := make(chan uint64, 1), make(chan uint64, 1)
+	unary(g, "Put", func(r *pb.PutRequest) (any, error) {
+		renewed <- r.IfMatch.Index
+		return &pb.PutResponse{Version: &pb.Version{Term: 1, Index: 9}}, nil
+	})
+	unary(g, "Delete", func(r *pb.DeleteRequest) (any, error) {
+		deleted <- r.IfMatch.Index
+		return &pb.DeleteResponse{}, nil
+	})
+	suspend(30 * time.Minute)
+	equal(t, receive(t, renewed), 1)
+	check(t, l.Unlock(ctx), nil)
+	equal(t, receive(t, deleted), 9)
+	equal(t, l.FencingToken(), "00000000000000000001.00000000000000000001")
+}
+
+func TestHeldLockIsNotAnOutage(t *testing.T) {
+	g := newGateway(t)
+	c := newClient(t, g)
+	repeat(g, "WaitForLock", &pb.WaitForLockResponse{State: pb.WaitForLockResponse_QUEUED})
+	fail(g, "Put", codes.FailedPrecondition, "version mismatch: expected 0.0, found 1.1")
+	_, err := c.TryLock(ctx, "a")
+	check(t, err, ErrLockHeld)
+
+	lockForOneSecond := func() error {
+		short, cancel := context.WithTimeout(ctx, time.Second)
+		defer cancel()
+		_, err := c.Lock(short, "a")
+		check(t, err, context.DeadlineExceeded)
+		return err
+	}
+	check(t, lockForOneSecond(), ErrLockHeld)
+	fail(g, "WaitForLock", codes.Unavailable, "QUORUM_UNAVAILABLE")
+	fail(g, "Put", codes.Unavailable, "QUORUM_UNAVAILABLE")
+	check(t, lockForOneSecond(), ErrUnavailable)
+}
+
+func TestGuardedTxn(t *testing.T) {
+	g := newGateway(t)
+	l, err := newClient(t, g).Lock(ctx, "{a}lock", WithTTL(time.Hour))
+	check(t, err, nil)
+	txn := func(failed int) ([]Result, error) {
+		unary(g, "Txn", func(r *pb.TxnRequest) (any, error) {
+			if guard := r.Ops[1].GetCheck(); string(guard.GetKey()) != "{a}lock" || guard.IfMatch.GetIndex() != 1 {
+				t.Errorf("got guard %v", guard)
+			}
+			response := &pb.TxnResponse{Succeeded: failed < 0, Results: []*pb.OpResult{{}, {}}}
+			if failed >= 0 {
+				response.Results[failed].Code = int32(codes.FailedPrecondition)
+			}
+			return response, nil
+		})
+		return l.Txn(ctx, []Op{OpPut("{a}data", nil, IfAbsent())})
+	}
+	results, err := txn(-1)
+	check(t, err, nil)
+	equal(t, len(results), 1)
+	_, err = txn(0)
+	check(t, err, ErrConflict)
+	check(t, l.Err(), nil)
+	_, err = txn(1)
+	check(t, err, ErrLockLost)
+	check(t, l.Context().Err(), context.Canceled)
+}

@@ -1,0 +1,151 @@
+package norikv
+
+import (
+	"time"
+
+	"github.com/norikv/norikv/proto/clients/go/internal/pb"
+)
+
+// An Option modifies an operation. An operation fails if an option does not apply to it.
+type Option struct {
+	name    string
+	applies kind
+	set     func(*options)
+}
+
+// kind identifies an operation. Kinds are bits, so that they can be combined into sets.
+type kind uint
+
+const (
+	kindGet kind = 1 << iota
+	kindPut
+	kindDelete
+	kindIncrement
+	kindCheck
+	kindGroup // A transaction or a batch.
+	kindScan
+	kindWatch
+	kindLock
+)
+
+type options struct {
+	ttl            time.Duration
+	keepTTL        bool
+	ifMatch        *pb.Version
+	idempotencyKey string
+	consistency    Consistency
+
+	keysOnly          bool
+	reverse           bool
+	pageSize          uint32
+	segment, segments uint32
+
+	skipState   bool
+	resumeToken []byte
+
+	wait time.Duration
+}
+
+func (o *options) apply(k kind, opts []Option) error {
+	for _, opt := range opts {
+		if opt.applies&k == 0 {
+			return invalidf("the option %s does not apply to this operation", opt.name)
+		}
+		opt.set(o)
+	}
+	if o.ttl < 0 {
+		return invalidf("the TTL %v is negative", o.ttl)
+	}
+	return nil
+}
+
+// Consistency is the consistency level of a read.
+type Consistency string
+
+const (
+	// Lease reads are linearizable if the nodes' clocks run at similar rates. This is the default.
+	Lease Consistency = "lease"
+	// Linearizable reads do not depend on clocks, but cost a round trip to a majority.
+	Linearizable Consistency = "linearizable"
+	// BoundedStaleness reads may be served by a follower that is slightly behind.
+	BoundedStaleness Consistency = "bounded_staleness"
+	// StaleOK reads may be served by any replica, even without a majority.
+	StaleOK Consistency = "stale_ok"
+)
+
+// WithConsistency sets the consistency level of a get, a snapshot or a scan.
+func WithConsistency(level Consistency) Option {
+	return Option{"WithConsistency", kindGet | kindScan, func(o *options) { o.consistency = level }}
+}
+
+// WithTTL sets the lifetime of a key that a put writes or an increment creates. By default, or if
+// ttl is 0, the key never expires. For a lock, it sets how long the lock outlives a failed holder,
+// which is 20 seconds by default and at least one second.
+func WithTTL(ttl time.Duration) Option {
+	return Option{"WithTTL", kindPut | kindIncrement | kindLock, func(o *options) { o.ttl = ttl }}
+}
+
+// KeepTTL makes a put preserve the expiration time of an existing key. [WithTTL] then applies only
+// if the put creates the key.
+func KeepTTL() Option {
+	return Option{"KeepTTL", kindPut, func(o *options) { o.keepTTL = true }}
+}
+
+// IfMatch makes a put, a delete or a check fail with [ErrConflict] unless the key has version v.
+// The zero Version requires that the key not exist.
+func IfMatch(v Version) Option {
+	return Option{"IfMatch", kindPut | kindDelete | kindCheck, func(o *options) {
+		o.ifMatch = &pb.Version{Term: v.Term, Index: v.Index}
+	}}
+}
+
+// IfAbsent is short for IfMatch(Version{}).
+func IfAbsent() Option { return IfMatch(Version{}) }
+
+// WithIdempotencyKey makes it safe to repeat a write, a transaction or a batch, for example after
+// the process has restarted. By default, the cluster retains the key for 24 hours. The client's own
+// retries do not need this option.
+func WithIdempotencyKey(key string) Option {
+	return Option{"WithIdempotencyKey", kindPut | kindDelete | kindIncrement | kindGroup,
+		func(o *options) { o.idempotencyKey = key }}
+}
+
+// KeysOnly omits the values from a scan or a watch.
+func KeysOnly() Option {
+	return Option{"KeysOnly", kindScan | kindWatch, func(o *options) { o.keysOnly = true }}
+}
+
+// Reverse makes a scan return the keys in descending order.
+func Reverse() Option {
+	return Option{"Reverse", kindScan, func(o *options) { o.reverse = true }}
+}
+
+// WithPageSize sets the number of keys that a scan requests at a time. The default is 1,000.
+func WithPageSize(keys uint32) Option {
+	return Option{"WithPageSize", kindScan, func(o *options) { o.pageSize = keys }}
+}
+
+// WithSegment restricts a scan to one of total disjoint subsets of the shards, so that several
+// goroutines can read a range in parallel. Segments are numbered from 0.
+func WithSegment(segment, total uint32) Option {
+	return Option{"WithSegment", kindScan, func(o *options) { o.segment, o.segments = segment, total }}
+}
+
+// WithoutInitialState makes a watch omit the reset with which it normally starts.
+func WithoutInitialState() Option {
+	return Option{"WithoutInitialState", kindWatch, func(o *options) { o.skipState = true }}
+}
+
+// WithResumeToken continues an earlier watch of the same keys. An empty token has no effect.
+func WithResumeToken(token []byte) Option {
+	return Option{"WithResumeToken", kindWatch, func(o *options) { o.resumeToken = token }}
+}
+
+// WithWait limits how long [Client.Lock] waits for another holder. With a wait of 0, it tries once.
+// Unlike a deadline, a short wait does not prevent the client from failing over and acquiring a
+// free lock, so the call can take longer than the wait.
+//
+// For a watch, WithWait sets how long its creation is retried, without limiting its lifetime.
+func WithWait(wait time.Duration) Option {
+	return Option{"WithWait", kindLock | kindWatch, func(o *options) { o.wait = wait }}
+}

@@ -1,0 +1,135 @@
+package norikv
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"sync/atomic"
+
+	"google.golang.org/grpc/credentials"
+)
+
+// TLS holds the settings for [WithTLS]. The PEM files are read for each new connection, so they can
+// be rotated while the client is running.
+type TLS struct {
+	// CAFile contains the authority that issued the server certificates. The default is the
+	// system's trust store.
+	CAFile string
+
+	// CertFile and KeyFile contain the client certificate and its private key, if any.
+	CertFile, KeyFile string
+
+	// ServerName is the name to verify in server certificates. The default is the endpoint's host.
+	ServerName string
+}
+
+func (t *TLS) load() (*tls.Config, error) {
+	config := &tls.Config{ServerName: t.ServerName, MinVersion: tls.VersionTLS12}
+	if t.CAFile != "" {
+		pem, err := os.ReadFile(t.CAFile)
+		if err != nil {
+			return nil, err
+		}
+		config.RootCAs = x509.NewCertPool()
+		if !config.RootCAs.AppendCertsFromPEM(pem) {
+			return nil, fmt.Errorf("%s contains no certificate in PEM format", t.CAFile)
+		}
+	}
+	if (t.CertFile == "") != (t.KeyFile == "") {
+		return nil, errors.New("CertFile and KeyFile must be set together")
+	}
+	if t.CertFile != "" {
+		cert, err := tls.LoadX509KeyPair(t.CertFile, t.KeyFile)
+		if err != nil {
+			return nil, err
+		}
+		// Unlike Certificates, this callback also presents a certificate of an authority that the
+		// server does not list, so that the server rejects it instead of seeing an anonymous client.
+		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+			return &cert, nil
+		}
+	}
+	return config, nil
+}
+
+// handshaker implements the transport credentials of one conn. It records why a handshake was
+// rejected, because gRPC reports a rejection with the same status as an unreachable server.
+type handshaker struct {
+	settings  *TLS // Nil if the client does not use TLS.
+	rejection *atomic.Pointer[error]
+}
+
+func (h handshaker) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (
+	net.Conn, credentials.AuthInfo, error) {
+	h.rejection.Store(nil)
+	if h.settings == nil {
+		return &alertConn{Conn: raw, rejection: h.rejection}, nil, nil
+	}
+	config, err := h.settings.load()
+	if err != nil {
+		h.rejection.Store(&err)
+		return nil, nil, err
+	}
+	secure, info, err := credentials.NewTLS(config).ClientHandshake(ctx, authority, raw)
+	if err != nil {
+		var network net.Error
+		interrupted := ctx.Err() != nil || errors.As(err, &network) ||
+			errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
+		if isAlert(err) || !interrupted {
+			h.rejection.Store(&err)
+		}
+		return nil, nil, err
+	}
+	return &alertConn{Conn: secure, rejection: h.rejection}, info, nil
+}
+
+func (h handshaker) Info() credentials.ProtocolInfo {
+	if h.settings == nil {
+		return credentials.ProtocolInfo{SecurityProtocol: "insecure"}
+	}
+	return credentials.ProtocolInfo{SecurityProtocol: "tls"}
+}
+
+func (handshaker) ServerHandshake(net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	return nil, nil, errors.New("norikv: not a server")
+}
+
+func (h handshaker) Clone() credentials.TransportCredentials { return h }
+
+func (handshaker) OverrideServerName(string) error { return nil }
+
+// alertConn records a TLS alert that is the first thing to arrive from the server.
+type alertConn struct {
+	net.Conn
+	rejection *atomic.Pointer[error]
+	started   bool
+}
+
+func (c *alertConn) Read(p []byte) (int, error) {
+	const alertRecord = "\x15\x03"
+	n, err := c.Conn.Read(p)
+	if !c.started {
+		c.started = true
+		if isAlert(err) {
+			// In TLS 1.3, the client completes its handshake before the server verifies it.
+			rejection := fmt.Errorf("the server requires a valid client certificate: %w", err)
+			c.rejection.Store(&rejection)
+		} else if bytes.HasPrefix(p[:n], []byte(alertRecord)) {
+			rejection := errors.New("the server requires TLS; create the client with WithTLS")
+			c.rejection.Store(&rejection)
+		}
+	}
+	return n, err
+}
+
+// isAlert reports whether err is a TLS alert from either side.
+func isAlert(err error) bool {
+	var op *net.OpError
+	return errors.As(err, &op) && (op.Op == "remote error" || op.Op == "local error")
+}

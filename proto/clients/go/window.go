@@ -1,0 +1,105 @@
+package norikv
+
+import (
+	"crypto/rand"
+	"encoding/binary"
+	"encoding/hex"
+	"time"
+
+	"github.com/norikv/norikv/proto/clients/go/internal/pb"
+)
+
+const (
+	// The cluster's time is requested again after maxReadingAge, because the local clock drifts.
+	maxReadingAge = time.Minute
+
+	// A reading is behind by the delay of its response, so windows are extended by windowMargin.
+	windowMargin = time.Second
+)
+
+// timeReading is a response of GetTime.
+type timeReading struct {
+	timeMs    uint64
+	maxWindow time.Duration
+	arrival   time.Duration // The value of Client.now.
+}
+
+// window holds the idempotency key and the retry window of a call's writes.
+type window struct {
+	key     string
+	untilMs uint64
+
+	generated bool // Whether the client chose the key. The caller's keys have no window.
+	// fixed is set once an attempt may have been applied. The window must not change afterward,
+	// because that attempt could otherwise outlive the idempotency record of a later one.
+	fixed bool
+}
+
+// newWindow returns a window for the given idempotency key, or for a new key if it is empty.
+func newWindow(key string) *window {
+	if key != "" {
+		return &window{key: key}
+	}
+	// The key starts with the time, because the server stores ascending keys more cheaply.
+	var id [16]byte
+	binary.BigEndian.PutUint64(id[:], uint64(time.Now().UnixMilli())<<16)
+	if _, err := rand.Read(id[6:]); err != nil {
+		panic(err)
+	}
+	return &window{key: hex.EncodeToString(id[:]), generated: true}
+}
+
+// write is like read, but builds the request for each attempt from the window.
+func (r *call) write(method, key string, request func(*window) any, response any) error {
+	w := newWindow(key)
+	return r.retry(func() error {
+		if err := w.choose(r); err != nil {
+			return err
+		}
+		err := r.invoke(method, request(w), response)
+		if e, ok := err.(*Error); ok {
+			w.record(r, e)
+		}
+		return err
+	})
+}
+
+// choose sets untilMs for the next attempt, and limits r to the cluster's longest window.
+func (w *window) choose(r *call) error {
+	if w.fixed {
+		return nil
+	}
+	c := r.client
+	reading, now := c.clusterTime.Load(), c.now()
+	if reading == nil || now-reading.arrival >= maxReadingAge {
+		var response pb.GetTimeResponse
+		if err := r.invoke("GetTime", &pb.GetTimeRequest{}, &response); err != nil {
+			return err
+		}
+		now = c.now()
+		reading = &timeReading{response.TimeMs, fromMs(response.IdempotencyTtlMs), now}
+		c.clusterTime.Store(reading)
+	}
+	r.limit(reading.maxWindow)
+	if w.generated {
+		length := shorter(time.Until(r.deadline)+windowMargin, reading.maxWindow)
+		w.untilMs = reading.timeMs + uint64((now - reading.arrival + length).Milliseconds())
+	}
+	return nil
+}
+
+// record notes the failures of one attempt.
+func (w *window) record(r *call, failures ...*Error) {
+	expired := false
+	for _, e := range failures {
+		w.fixed = w.fixed || !e.rejected()
+		expired = expired || e.hasPrefix("RETRY_WINDOW")
+	}
+	if expired {
+		r.client.clusterTime.Store(nil)
+		if w.fixed {
+			// The record may have expired, and a clock correction could reopen the window.
+			r.limit(0)
+		}
+	}
+}

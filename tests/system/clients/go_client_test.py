@@ -1,0 +1,116 @@
+"""Checks the Go client's sources, and runs its unit tests, its examples and the code in its
+documents. The conformance suite covers its behavior during failures."""
+
+import re
+import shutil
+import subprocess
+import zipfile
+
+from support import golang, harness
+from support.golang import CLIENT, MODULE
+
+DRIVER = harness.SOURCE / "tests/system/clients/drivers/go"
+MANUAL = harness.SOURCE / "deploy/docs/how-to/go.md"
+
+# Each Go block of the manual becomes a function. Those that wait or need files end with an error.
+MANUAL_PROGRAM = """package main
+
+import ("context"; "errors"; "fmt"; "log"; "os"; "time"; norikv "%s")
+
+func main() {
+    kv, _ := norikv.New(os.Args[1:])
+    for _, example := range []func(context.Context, *norikv.Client) error{%s} {
+        ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+        err := example(ctx, kv)
+        cancel()
+        if err != nil && err != context.DeadlineExceeded && !errors.Is(err, os.ErrNotExist) {
+            log.Fatal(err)
+        }
+    }
+}
+"""
+
+
+def code_blocks(page, language):
+    return re.findall(rf"(?ms)^```{language}\n(.*?)^```$", page.read_text("utf-8"))
+
+
+def write_module_proxy(directory, packages):
+    """Serves Debian's copies of the packages under the module versions that go.mod requires."""
+    versions = dict(re.findall(r"(?m)^\t(\S+) (v\S+)", (CLIENT / "go.mod").read_text("utf-8")))
+    # The gRPC of Debian 12 has one more dependency.
+    legacy = "github.com/golang/protobuf"
+    versions[legacy] = "v1.5.4"
+    language = re.search(r"go(\d+\.\d+)", golang.run("go", "version", cwd=directory))[1]
+    for module, version in versions.items():
+        base = directory / module / "@v"
+        base.mkdir(parents=True)
+        requirement = f"require {legacy} {versions[legacy]}\n" if module.endswith("grpc") else ""
+        (base / f"{version}.mod").write_text(f"module {module}\ngo {language}\n{requirement}")
+        (base / f"{version}.info").write_text(f'{{"Version": "{version}"}}')
+        with zipfile.ZipFile(base / f"{version}.zip", "w", strict_timestamps=False) as archive:
+            archive.write(base / f"{version}.mod", f"{module}@{version}/go.mod")
+            for package in (name for name in packages if f"{name}/".startswith(f"{module}/")):
+                for file in (golang.LIBRARIES / "src" / package).iterdir():
+                    if file.is_file() and not file.name.endswith(("_test.go", "go.mod")):
+                        name = f"{package}/{file.name}".replace(module, f"{module}@{version}", 1)
+                        archive.write(file, name)
+
+
+class GoClient(harness.NodeTest):
+    keep_ports = True
+
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        # Go's build cache is effective only if the paths are the same in every run.
+        cls.directory = harness.BUILD / "tests/system/go-client"
+        shutil.rmtree(cls.directory, ignore_errors=True)
+        cls.workspace = golang.Workspace(cls.directory)
+        shutil.copytree(DRIVER, cls.workspace.client / "driver")
+
+    def test_gofmt_and_vet(self):
+        # The generated file is omitted, because releases of gofmt format its comments differently.
+        self.assertEqual(golang.run("gofmt", "-d", *CLIENT.glob("*.go"), DRIVER, cwd=CLIENT), "")
+        self.workspace.go("vet", "-race", ".", "./driver")
+
+    @harness.long_only("go-client")
+    def test_other_operating_systems(self):
+        for system in ("darwin", "windows"):
+            self.workspace.go("vet", ".", GOOS=system)
+
+    def test_the_generated_code_is_current(self):
+        committed = (CLIENT / "internal/pb/kv.pb.go").read_text("utf-8")
+        if golang.run("protoc-gen-go", "--version", cwd=CLIENT).strip() not in committed:
+            self.skipTest("the messages are generated with the protoc-gen-go of Debian 12")
+        golang.run(CLIENT / "generate", self.directory, cwd=CLIENT)
+        self.assertTrue((self.directory / "kv.pb.go").read_text("utf-8") == committed,
+                        "kv.pb.go is out of date; run proto/clients/go/generate")
+
+    def test_unit_tests_and_examples_under_the_race_detector(self):
+        self.workspace.go("test", "-race", "-count=1", ".", NORIKV_ENDPOINT=self.node.endpoint)
+
+    def test_the_manual(self):
+        functions = [f"func(ctx context.Context, kv *norikv.Client) error {{\n{block}return nil}}"
+                     for block in code_blocks(MANUAL, "go")]
+        program = self.directory / "manual.go"
+        program.write_text(MANUAL_PROGRAM % (MODULE, ",".join(functions)), "utf-8")
+        self.assertEqual(self.workspace.go("run", "-race", program, self.node.endpoint),
+                         "true\norders: 1\n2500\nmap[]\n")
+
+    def test_the_readme_leads_from_the_archive_to_a_running_module(self):
+        project, proxy = self.directory / "project", self.directory / "proxy"
+        subprocess.run([harness.SOURCE / "deploy/release", "clients", project, "go"], check=True)
+        proxy.mkdir()
+        write_module_proxy(proxy, self.workspace.go("list", "-deps", ".").split())
+        readme = CLIENT / "README.md"
+        (project / "main.go").write_text(
+            code_blocks(readme, "go")[0].replace("127.0.0.1:7447", self.node.endpoint), "utf-8")
+        output = golang.run("sh", "-ec", "".join(code_blocks(readme, "sh")), cwd=project,
+                            GO111MODULE="on", GOPROXY=proxy.as_uri(), GOSUMDB="off",
+                            GOFLAGS="-modcacherw", GOMODCACHE=str(self.directory / "modules"))
+        self.assertTrue(output.endswith(code_blocks(readme, "text")[0]), output)
+
+
+if __name__ == "__main__":
+    harness.main()
