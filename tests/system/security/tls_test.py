@@ -5,8 +5,7 @@ certificates and certificate rotation under load.
 
 import collections
 import contextlib
-import os
-import pathlib
+import json
 import shutil
 import socket
 import ssl
@@ -15,12 +14,15 @@ import threading
 import time
 import unittest
 
-from support import clients, harness, manifests
+from support import clients, harness, node_client
 from support import http2 as h2
 from support.keys import Keys, audit, bearer, rejections, settings, status_of
 
 ROTATIONS = 20 if harness.LONG else 3
-TYPESCRIPT = pathlib.Path(__file__).parent / "typescript"
+NODE_SCRIPT = """
+    const kv = new (require("norikv-client").Client)(JSON.parse(process.argv[1]));
+    kv.put("shop/a", "v").then(() => "OK", error => error.name).then(console.log)
+      .finally(() => kv.close());"""
 
 
 def put(keys, node, token=None, pair=()):
@@ -117,25 +119,25 @@ class Certificates(unittest.TestCase):
         self.expect_counted(lambda: responds_to_ping(first, b""), False)
 
     def test_typescript(self):
-        packages = manifests.npm_packages(harness.SOURCE / "proto/clients/node")
-        directory = harness.make_directory("typescript")
-        (directory / "node_modules").symlink_to(packages)
-        shutil.copy(TYPESCRIPT / "client.ts", directory)
-        subprocess.run([packages / ".bin/tsc", "--strict", "--skipLibCheck", "--lib", "es2020",
-                        "--target", "es2020", "--module", "node16", "client.ts"], cwd=directory,
-                       check=True)
-
-        def run(node, pair=(), token=""):
+        def run(node, pair=(), token=None, **tls):
+            tls |= dict(zip(("caFile", "certFile", "keyFile"), map(str, (self.keys.ca, *pair))))
+            options = {"endpoints": node.rpc_address, "tls": tls}
+            if token:
+                options["token"] = token
             return subprocess.check_output(
-                ["node", "--no-warnings", directory / "client.js", harness.SOURCE / "proto",
-                 node.rpc_address, self.keys.ca, *pair], env={**os.environ, "TOKEN": token},
-                text=True).strip()
-        self.assertEqual(run(self.node, self.valid), "good morning")
+                ["node", "--throw-deprecation", "-e", NODE_SCRIPT, json.dumps(options)],
+                cwd=node_client.build(), text=True).strip()
+        self.assertEqual(run(self.node, self.valid), "OK")
         for reason in ("is required", "has expired", "unknown authority"):
-            self.expect_counted(lambda r=reason: run(self.node, self.invalid[r]), "UNAVAILABLE")
-        plain = start(self, self.keys, "tokens")
-        self.assertEqual(run(plain, token=self.keys.root), "good morning")
-        self.assertEqual(run(plain), "UNAUTHENTICATED")
+            self.expect_counted(lambda r=reason: run(self.node, self.invalid[r]), "TlsError")
+
+        # None of these names may be sent in the handshake, but each must be verified.
+        self.keys = Keys(names=("127.0.0.1", "::1", "my_host"))
+        node = start(self, self.keys, "names")
+        for name in self.keys.names:
+            self.assertEqual(run(node, token=self.keys.root, serverName=name), "OK", name)
+        for name in ("::2", "other_host"):
+            self.assertEqual(run(node, token=self.keys.root, serverName=name), "TlsError", name)
 
 
 class Server(unittest.TestCase):

@@ -1,0 +1,169 @@
+import {runBatch} from "./batch";
+import {ConflictError, UnavailableError} from "./errors";
+import {KeepAlive} from "./keep-alive";
+import {Lock} from "./lock";
+import * as protocol from "./protocol";
+import {Transport} from "./transport";
+import type {
+  BatchOp, CallOptions, ClientOptions, Commit, Condition, Counter, Data, Entry, KeepAliveOptions,
+  KeyRange, Lifetime, LockOptions, PutOptions, ReadOptions, Results, ScanOptions, TxnOp,
+  WatchOptions, WriteOptions,
+} from "./types";
+import type {Version} from "./version";
+import {Watch} from "./watch";
+
+/**
+ * A client for one cluster. Create one client for each process, and share it.
+ *
+ * The client uses the first endpoint until it is unavailable or silent, and then the next. It
+ * retries transient failures until a call's timeout, and then rejects with UnavailableError. Every
+ * write has an idempotency key, so retries do not apply it twice.
+ */
+export class Client {
+  readonly #transport: Transport;
+
+  /** Validates the options. The first call opens the connection. */
+  constructor(options: ClientOptions = {}) {
+    if (typeof options !== "object" || Array.isArray(options)) {
+      throw new TypeError('options must be an object, such as {endpoints: "127.0.0.1:7447"}');
+    }
+    this.#transport = new Transport(options);
+  }
+
+  /** Reads a key. Resolves to undefined if the key does not exist. */
+  async get(key: Data, options: ReadOptions = {}): Promise<Entry | undefined> {
+    const request = protocol.encodeGet(key, options);
+    return protocol.decodeGet(request.key, await this.#transport.read("Get", request, options));
+  }
+
+  /**
+   * Writes a key and resolves to its new version. Rejects with ConflictError if `ifMatch` is given
+   * and the key has another version.
+   */
+  async put(key: Data, value: Data, options: PutOptions & WriteOptions = {}): Promise<Version> {
+    const request = protocol.encodePut(key, value, options);
+    return protocol.decodeVersion((await this.#transport.write("Put", request, options)).version);
+  }
+
+  /** Deletes a key and resolves to whether it existed. See `put` for `ifMatch`. */
+  async delete(key: Data, options: Condition & WriteOptions = {}): Promise<boolean> {
+    const request = protocol.encodeCondition(key, options);
+    return (await this.#transport.write("Delete", request, options)).tombstoned;
+  }
+
+  /**
+   * Atomically adds to a signed 64-bit integer that is stored as decimal text. A missing key counts
+   * as 0, and `ttlMs` applies only if this call creates the key.
+   */
+  async increment(key: Data, delta: bigint | number = 1,
+                  options: Lifetime & WriteOptions = {}): Promise<Counter> {
+    const request = protocol.encodeIncrement(key, delta, options);
+    return protocol.decodeCounter(await this.#transport.write("Increment", request, options));
+  }
+
+  /**
+   * Gives an existing key a new TTL, or removes its TTL if `ttlMs` is null. Resolves to whether the
+   * key existed. It never creates a key or overwrites a concurrent write.
+   */
+  async touch(key: Data, ttlMs: number | null, options: CallOptions = {}): Promise<boolean> {
+    const lifetime = {ttlMs: ttlMs === null ? undefined : protocol.encodeTtl(ttlMs ?? NaN)};
+    const call = this.#transport.newCall(options);
+    const shared = {signal: options.signal, deadline: call.deadline};
+    return call.retry(async () => {
+      const entry = await this.get(key, shared);
+      if (entry) {
+        await this.put(key, entry.value, {...shared, ...lifetime, ifMatch: entry.version})
+          .catch(error => {
+            // Like a transient failure, a conflict causes another attempt.
+            throw error instanceof ConflictError
+              ? new UnavailableError("ABORTED", "the key was changed concurrently") : error;
+          });
+      }
+      return entry !== undefined;
+    });
+  }
+
+  /**
+   * Atomically applies up to 128 operations on keys that have the same hash tag. Rejects with
+   * TxnConflictError if a condition is not met.
+   */
+  async txn<const Ops extends readonly TxnOp[]>(
+    ops: Ops, options: WriteOptions = {}): Promise<Commit<Ops>> {
+    const encoded = ops.map(protocol.encodeOp);
+    const response = await this.#transport.write("Txn", protocol.encodeTxn(encoded), options);
+    const results = protocol.decodeTxn(encoded, response) as Results<Ops>;
+    return {version: protocol.decodeVersion(response.version), results};
+  }
+
+  /** Reads up to 128 keys that have the same hash tag at one point in time. */
+  async snapshot(keys: readonly Data[], options: ReadOptions = {}): Promise<(Entry | undefined)[]> {
+    const {consistency} = options;
+    const ops = keys.map(key => protocol.encodeOp({type: "get", key, consistency}));
+    const response = await this.#transport.read("Txn", protocol.encodeTxn(ops), options);
+    return protocol.decodeTxn(ops, response) as (Entry | undefined)[];
+  }
+
+  /**
+   * Executes any number of independent operations, and resolves to their results in order.
+   *
+   * A batch is not atomic, and only its failed operations are retried. If any operation ultimately
+   * fails, the call rejects with BatchError, which also contains the successful results.
+   */
+  async batch<const Ops extends readonly BatchOp[]>(
+    ops: Ops, options: WriteOptions = {}): Promise<Results<Ops>> {
+    return await runBatch(this.#transport, ops, options) as Results<Ops>;
+  }
+
+  /**
+   * Yields the keys of a range in bytewise order. Pages are fetched on demand, so a scan is not a
+   * snapshot, and the timeout applies to each page.
+   */
+  async *scan(range: KeyRange = {}, options: ScanOptions = {}): AsyncGenerator<Entry, void> {
+    const {reverse, keysOnly, consistency, pageSize: limit, segment, totalSegments} = options;
+    const request: protocol.Request<"Scan"> = {
+      range: protocol.encodeRange(range), reverse, keysOnly, consistency, limit, segment,
+      totalSegments,
+    };
+    do {
+      const page = await this.#transport.read("Scan", request, options);
+      yield* page.items.map(protocol.decodeEntry);
+      request.pageToken = page.nextPageToken;
+    } while (request.pageToken.length);
+  }
+
+  /**
+   * Watches a key or a range. Every write that starts after the promise has resolved is delivered.
+   * The timeout applies only to the creation of the watch, but the signal also ends the iteration.
+   */
+  watch(target: Data | KeyRange, options: WatchOptions = {}): Promise<Watch> {
+    return Watch.open(this.#transport, target, options);
+  }
+
+  /**
+   * Acquires a lock, which is not reentrant. If the wait ends first, rejects with LockHeldError if
+   * another client holds the lock, and with UnavailableError if the cluster is unavailable.
+   */
+  lock(key: Data, options: LockOptions = {}): Promise<Lock> {
+    return Lock.acquire(this.#transport, key, options);
+  }
+
+  /**
+   * Writes a key with a TTL, and rewrites it until the helper is closed. The helper re-creates a
+   * key that has expired during an outage. The timeout and the signal apply to the first write.
+   */
+  keepAlive(key: Data, value: Data, options: KeepAliveOptions): Promise<KeepAlive> {
+    return KeepAlive.start(this.#transport, key, value, options);
+  }
+
+  /**
+   * Closes all connections. Calls and watches that are in progress fail. Locks and keep-alive
+   * helpers stop, and their keys expire, so release them first.
+   */
+  close(): void {
+    this.#transport.endpoints.close();
+  }
+
+  [Symbol.dispose](): void {
+    this.close();
+  }
+}

@@ -1,0 +1,187 @@
+import type {Call} from "./call";
+import {HEARTBEAT_INTERVAL_MS, type Stream} from "./connection";
+import {NoriKVError, UnavailableError} from "./errors";
+import {decodeEntry, encodeData, encodeRange, type Request, type Response} from "./protocol";
+import {onAbort} from "./timing";
+import type {Transport} from "./transport";
+import type {Data, KeyRange, WatchEvent, WatchOptions, WatchUpdate} from "./types";
+
+const EVENT_TYPES = {PUT: "put", DELETE: "delete", EXPIRE: "expire"} as const;
+
+/**
+ * The updates of a key or a range. Create a watch with `Client.watch`.
+ *
+ * An interrupted watch resumes without skipping or repeating events, however long the outage lasts.
+ * If the cluster no longer has the missed events, the next update is a reset. Leaving a `for await`
+ * loop closes the watch.
+ */
+export class Watch implements AsyncIterableIterator<WatchUpdate> {
+  // Aborted with the error that iteration throws, or with null if iteration ends normally.
+  readonly #ending = new AbortController();
+  readonly #call: Call;
+  // The request for the next stream, which always has the latest resume token.
+  readonly #request: Request<"Watch"> & {resumeToken?: Buffer};
+  #stream: Stream<"Watch"> | undefined;
+  #updates!: AsyncGenerator<WatchUpdate, undefined>;
+  #resumeToken: Buffer | undefined;
+  // The events that the current stream has sent since the latest token.
+  readonly #sinceToken = new Set<string>();
+  // The events that the application has received and the current stream has yet to repeat.
+  readonly #repeats = new Set<string>();
+
+  /** @internal */
+  static async open(transport: Transport, target: Data | KeyRange,
+                    options: WatchOptions): Promise<Watch> {
+    options.signal?.throwIfAborted();
+    const watch = new Watch(transport, target, options);
+    const first = await watch.#receive();
+    watch.#call.deadline = Infinity;
+    watch.#updates = watch.#iterate(first);
+    return watch;
+  }
+
+  /** @internal */
+  private constructor(transport: Transport, target: Data | KeyRange, options: WatchOptions) {
+    const {initialState = true, keysOnly, resumeToken, timeoutMs} = options;
+    this.#resumeToken = resumeToken?.length ? Buffer.from(resumeToken) : undefined;
+    this.#request = {
+      ...typeof target === "string" || ArrayBuffer.isView(target)
+        ? {key: encodeData(target)} : {range: encodeRange(target)},
+      keysOnly,
+      resumeToken: this.#resumeToken,
+      sendInitialState: initialState && !this.#resumeToken,
+      heartbeatIntervalMs: HEARTBEAT_INTERVAL_MS,
+    };
+    this.#call = transport.newCall({timeoutMs, signal: this.#ending.signal});
+    for (const signal of [options.signal, transport.endpoints.closed]) {
+      onAbort(this.#ending.signal, onAbort(signal, reason => this.#ending.abort(reason)));
+    }
+  }
+
+  /**
+   * A token with which a new watch receives all events after the updates returned so far, and
+   * possibly some earlier events. It also advances while the iterator waits.
+   */
+  get resumeToken(): Buffer | undefined {
+    return this.#resumeToken;
+  }
+
+  next(): Promise<IteratorResult<WatchUpdate, undefined>> {
+    return this.#updates.next();
+  }
+
+  async return(): Promise<IteratorResult<WatchUpdate, undefined>> {
+    this.close();
+    return {done: true, value: undefined};
+  }
+
+  /** Ends the iteration, even if it is waiting for an update. */
+  close(): void {
+    this.#ending.abort(null);
+  }
+
+  [Symbol.asyncIterator](): this {
+    return this;
+  }
+
+  [Symbol.dispose](): void {
+    this.close();
+  }
+
+  async *#iterate(first: WatchUpdate): AsyncGenerator<WatchUpdate, undefined> {
+    try {
+      for (let update = first; ; update = await this.#receive()) {
+        this.#ending.signal.throwIfAborted();
+        this.#resumeToken = this.#request.resumeToken;
+        if (update.reset || update.events.length) {
+          yield update;
+        }
+      }
+    } catch (error) {
+      if (this.#ending.signal.reason !== null) {
+        throw error;
+      }
+    }
+  }
+
+  /** Returns the next update, which may be empty. An error ends the watch. */
+  async #receive(): Promise<WatchUpdate> {
+    try {
+      return await this.#call.retry(() => this.#receiveOnce());
+    } catch (error) {
+      this.#ending.abort(error);
+      throw error;
+    }
+  }
+
+  async #receiveOnce(): Promise<WatchUpdate> {
+    const stream = this.#stream ??=
+      this.#call.connection().stream("Watch", {...this.#request}, this.#call);
+    try {
+      return await (this.#request.resumeToken ? this.#readChanges(stream) : this.#sync(stream));
+    } catch (error) {
+      stream.close();
+      this.#stream = undefined;
+      this.#sinceToken.forEach(id => this.#repeats.add(id));
+      this.#sinceToken.clear();
+      if (!(error instanceof NoriKVError)) {
+        throw error;
+      }
+      if (error.code === "OUT_OF_RANGE") {
+        this.#repeats.clear();
+        this.#request.resumeToken = undefined;
+        this.#request.sendInitialState = true;
+      }
+      const resumable = error.code === "OUT_OF_RANGE" || error.code === "RESOURCE_EXHAUSTED";
+      throw resumable ? new UnavailableError(error.code, error.message) : error;
+    }
+  }
+
+  /** Reads a stream up to `synced`, because the state is inconsistent before that point. */
+  async #sync(stream: Stream<"Watch">): Promise<WatchUpdate> {
+    let events: WatchEvent[] = [];
+    let response;
+    do {
+      response = await stream.receive();
+      decodeEvents(response).forEach(event => events.push(event));
+    } while (!response.synced);
+
+    const reset = Boolean(this.#request.sendInitialState);
+    if (reset) {
+      const latest = new Map(events.map(event => [event.key.toString("latin1"), event]));
+      events = [...latest.values()].filter(({type}) => type === "put")
+                                   .sort((a, b) => a.key.compare(b.key));
+    }
+    this.#request.sendInitialState = false;
+    this.#recordToken(response.resumeToken);
+    return {events, reset};
+  }
+
+  /** Reads one response, and omits the events that an earlier stream has delivered. */
+  async #readChanges(stream: Stream<"Watch">): Promise<WatchUpdate> {
+    let response;
+    do {
+      response = await stream.receive();
+    } while (!response.events.length && !response.resumeToken.length);
+
+    const events = decodeEvents(response).filter(({key, version}) => {
+      const id = `${version} ${key.toString("latin1")}`;
+      this.#sinceToken.add(id);
+      return !this.#repeats.delete(id);
+    });
+    if (response.resumeToken.length) {
+      this.#recordToken(response.resumeToken);
+    }
+    return {events, reset: false};
+  }
+
+  #recordToken(token: Buffer): void {
+    this.#request.resumeToken = token;
+    this.#sinceToken.clear();
+    this.#call.recordProgress();
+  }
+}
+
+function decodeEvents({events}: Response<"Watch">): WatchEvent[] {
+  return events.map(({type, kv}) => ({type: EVENT_TYPES[type], ...decodeEntry(kv!)}));
+}

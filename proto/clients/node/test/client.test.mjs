@@ -1,0 +1,124 @@
+import assert from "node:assert/strict";
+import {execFile} from "node:child_process";
+import {getEventListeners, once} from "node:events";
+import {createServer} from "node:net";
+import {test} from "node:test";
+import {promisify} from "node:util";
+
+import {BatchError, Client, compareVersions, UnavailableError} from "../dist/index.js";
+import {connect, never, startGateway, status, until} from "./gateway.mjs";
+
+/** Runs a script with the variable `Client`, and waits until its process exits by itself. */
+function runScript(script) {
+  const prelude = 'import {Client} from "norikv-client";';
+  return promisify(execFile)(process.execPath, ["--input-type=module", "-e", prelude + script],
+                             {timeout: 60_000});
+}
+
+test("invalid arguments are rejected before anything is sent", async t => {
+  for (const options of ["host:1", {endpoints: []}, {endpoints: "http://host:1"}, {tls: true},
+                         {endpoints: "::1:7447"}, {tls: {certFile: "a"}}, {token: "a\nb"}]) {
+    assert.throws(() => new Client(options), TypeError);
+  }
+  const gateway = await startGateway(t);
+  const client = connect(t, gateway);
+  await assert.rejects(client.put("a"), TypeError);
+  await assert.rejects(client.put("a", "", {ifMatch: 3}), TypeError);
+  await assert.rejects(client.put("a", "", {ttlMs: 0}), RangeError);
+  await assert.rejects(client.touch("a"), RangeError);
+  await assert.rejects(client.increment("a", 2 ** 53), RangeError);
+  await assert.rejects(client.increment("a", 2n ** 63n), RangeError);
+  await assert.rejects(client.scan("prefix").next(), TypeError);
+  await assert.rejects(client.lock("a", {ttlMs: 20}), RangeError);
+  await assert.rejects(client.batch([{type: "get", key: "a"}, {type: "delete", key: "a"}]),
+                       {code: "INVALID_ARGUMENT"});
+  assert.deepEqual(gateway.requests.Heartbeat, []);
+});
+
+test("64-bit values keep their precision", async t => {
+  const client = connect(t, await startGateway(t, {
+    Put: ({ifMatch}) => ({version: ifMatch}),
+    Increment: ({delta}) => ({value: delta}),
+  }));
+  const version = "18446744073709551615.9007199254740993";
+  assert.equal(await client.put("a", "", {ifMatch: version}), version);
+  for (const delta of [2n ** 63n - 1n, -(2n ** 63n)]) {
+    assert.equal((await client.increment("a", delta)).value, delta);
+  }
+  assert.deepEqual(["10.1", "9.10", "9.9"].sort(compareVersions), ["9.9", "9.10", "10.1"]);
+});
+
+test("the retry window is fixed once an attempt may have been applied", async t => {
+  const failures = [
+    {code: status.OUT_OF_RANGE, details: "RETRY_WINDOW: passed"},
+    {code: status.DEADLINE_EXCEEDED, details: "COMMIT_TIMEOUT"},
+    {code: status.OUT_OF_RANGE, details: "RETRY_WINDOW: passed"},
+  ];
+  const gateway = await startGateway(t, {
+    GetTime: (_, number) => ({timeMs: number * 1e6, idempotencyTtlMs: 86_400_000}),
+    Put: (_, number) => Promise.reject(failures[number - 1]),
+  });
+  await assert.rejects(connect(t, gateway).put("a", "b"), UnavailableError);
+  const puts = gateway.requests.Put;
+  assert.deepEqual(puts.map(put => Math.floor(put.retryUntilMs / 1e6)), [1, 2, 2]);
+  assert.equal(puts[1].retryUntilMs, puts[2].retryUntilMs);
+  assert.equal(new Set(puts.map(put => put.idempotencyKey)).size, 1);
+});
+
+test("a batch retries only failed operations, and stops after a failed request", async t => {
+  const overloaded = {code: status.RESOURCE_EXHAUSTED, message: "OVERLOADED"};
+  const gateway = await startGateway(t, {
+    Batch: ({ops}, number) => number === 3
+      ? Promise.reject({code: status.UNAUTHENTICATED, details: "expired"})
+      : {results: ops.map((_, i) => i === 7 ? overloaded : {delete: {tombstoned: true}})},
+  });
+  const ops = Array.from({length: 2500}, (_, i) => ({type: "delete", key: `${i}`}));
+  const error = await connect(t, gateway).batch(ops).catch(error => error);
+  assert.ok(error instanceof BatchError);
+  assert.deepEqual(error.results.map(result => result.code ?? result),
+                   ops.map((_, i) => i < 1000 || "UNAUTHENTICATED"));
+  assert.deepEqual(gateway.requests.Batch.map(({ops}) => ops.length), [1000, 1, 1000]);
+});
+
+test("calls share one abort listener, and remove it", async t => {
+  const gateway = await startGateway(t, {Get: ({key}) => key.length ? {} : never()});
+  const client = connect(t, gateway);
+  const controller = new AbortController();
+  const {signal} = controller;
+  await client.get("a", {signal});
+  assert.equal(getEventListeners(signal, "abort").length, 0);
+
+  const calls = Array.from({length: 20}, () => client.get("", {signal}).catch(error => error));
+  assert.equal(getEventListeners(signal, "abort").length, 1);
+  controller.abort("stop");
+  assert.deepEqual(await Promise.all(calls), Array(20).fill("stop"));
+  assert.equal(getEventListeners(signal, "abort").length, 0);
+});
+
+test("a blocked event loop is not mistaken for silence", async t => {
+  let respond;
+  const first = await startGateway(t, {Get: () => new Promise(resolve => respond = resolve)});
+  const second = await startGateway(t);
+  const call = connect(t, first, second).get("a");
+  await until(() => respond);
+  // The gateway runs in this process, so it cannot send heartbeats either.
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 2500);
+  setTimeout(respond, 300, {});
+  await call;
+  assert.deepEqual(second.requests.Get, []);
+});
+
+test("an idle client lets the process exit", async t => {
+  const {endpoint} = await startGateway(t);
+  await runScript(`await new Client({endpoints: "${endpoint}"}).get("a");`);
+});
+
+test("close abandons a handshake with a silent gateway", async t => {
+  const server = createServer(socket => socket.on("error", () => {}).resume());
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close());
+  await runScript(`
+    const client = new Client({endpoints: "127.0.0.1:${server.address().port}", tls: {}});
+    await client.get("a", {timeoutMs: 500}).catch(() => {});
+    client.close();`);
+});

@@ -1,0 +1,84 @@
+import assert from "node:assert/strict";
+import {once} from "node:events";
+import os from "node:os";
+import {test} from "node:test";
+
+import {LockLostError, TxnConflictError} from "../dist/index.js";
+import {connect, startGateway, status, until} from "./gateway.mjs";
+
+const HOUR_MS = 3_600_000;
+
+const succeed = (_, index) => ({version: {term: 1, index}});
+const mismatch = {code: status.FAILED_PRECONDITION, message: "version mismatch"};
+
+/** Acquires a lock with a TTL of an hour. `suspend` advances only the uptime, like a suspend. */
+async function acquireWithClock(t, handlers) {
+  let uptimeS = 1000;
+  t.mock.method(os, "uptime", () => uptimeS);
+  const gateway = await startGateway(t, {Put: succeed, Delete: () => ({}), ...handlers});
+  const lock = await connect(t, gateway).lock("a", {ttlMs: HOUR_MS, waitMs: 0});
+  return {lock, gateway, suspend: ms => uptimeS += ms / 1000};
+}
+
+test("a check notices a suspend that outlasts the lease", async t => {
+  const {lock, gateway, suspend} = await acquireWithClock(t);
+  suspend(0.89 * HOUR_MS);
+  assert.equal(lock.held, true);
+  suspend(0.02 * HOUR_MS);
+  assert.equal(lock.held, false);
+  assert.ok(lock.signal.reason instanceof LockLostError);
+  await assert.rejects(lock.txn([]), LockLostError);
+  await assert.rejects(lock.release(), LockLostError);
+  assert.equal(gateway.requests.Put.length, 1);
+});
+
+test("the signal reports a suspend without a check", async t => {
+  const {lock, suspend} = await acquireWithClock(t);
+  const lost = once(lock.signal, "abort");
+  suspend(HOUR_MS);
+  await lost;
+});
+
+test("a short suspend causes a renewal, which the release waits for", async t => {
+  let respond;
+  const {lock, gateway, suspend} = await acquireWithClock(t, {
+    async Put(request, number) {
+      if (number === 2) {
+        await new Promise(resolve => respond = resolve);
+      }
+      return succeed(request, number);
+    },
+  });
+  suspend(HOUR_MS / 2);
+  await until(() => respond);
+  const released = lock.release();
+  respond();
+  await released;
+  assert.equal(gateway.requests.Delete[0].ifMatch.index, "2");
+  assert.equal(lock.fencingToken, "00000000000000000001.00000000000000000001");
+  assert.deepEqual([lock.held, lock.signal.aborted], [false, false]);
+});
+
+test("a renewal that succeeds after the lease has ended does not restore the lock", async t => {
+  const {lock, suspend} = await acquireWithClock(t, {
+    Put(request, number) {
+      if (number === 2) {
+        suspend(HOUR_MS / 2);
+      }
+      return succeed(request, number);
+    },
+  });
+  suspend(HOUR_MS / 2);
+  await lock.txn([]);
+  assert.equal(lock.held, false);
+});
+
+test("a guarded transaction distinguishes its own conflicts from the loss of the lock", async t => {
+  const {lock} = await acquireWithClock(t, {
+    Txn: (_, number) => ({results: number === 1 ? [mismatch, {}] : [{}, mismatch]}),
+  });
+  await assert.rejects(lock.txn([{type: "check", key: "b"}]), TxnConflictError);
+  assert.equal(lock.held, true);
+  await assert.rejects(lock.txn([{type: "check", key: "b"}]), LockLostError);
+  assert.equal(lock.signal.aborted, true);
+});

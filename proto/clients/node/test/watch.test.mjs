@@ -1,0 +1,72 @@
+import assert from "node:assert/strict";
+import {getEventListeners} from "node:events";
+import {test} from "node:test";
+import {setTimeout as sleep} from "node:timers/promises";
+
+import {connect, startGateway, status} from "./gateway.mjs";
+
+const token = text => Buffer.from(text);
+const event = (key, index, type = "PUT") =>
+  ({type, kv: {key: Buffer.from(key), version: {term: 1, index}}});
+
+async function nextUpdate(watch) {
+  const {reset, events} = (await watch.next()).value;
+  return [reset, ...events.map(({key, version}) => `${key}@${version}`)];
+}
+
+test("a watch omits repeated events, and resets after lost events", async t => {
+  const calls = [];
+  const responses = [
+    [{synced: true, resumeToken: token("t1")}, {}, {events: [event("a", 1)]}],
+    [{events: [event("a", 1), event("b", 2)]}],
+    [{events: [event("d", 3), event("c", 4), event("a", 1)]},
+     {events: [event("a", 5, "DELETE")], synced: true, resumeToken: token("t2")}],
+  ];
+  const gateway = await startGateway(t, {
+    Watch(call) {
+      responses[calls.push(call) - 1].forEach(response => call.write(response));
+    },
+  });
+  const watch = await connect(t, gateway).watch({prefix: ""});
+  assert.deepEqual(await nextUpdate(watch), [true]);
+  assert.deepEqual(await nextUpdate(watch), [false, "a@1.1"]);
+  calls[0].emit("error", {code: status.RESOURCE_EXHAUSTED, details: "slow client"});
+  assert.deepEqual(await nextUpdate(watch), [false, "b@1.2"]);
+  calls[1].emit("error", {code: status.OUT_OF_RANGE, details: "events were lost"});
+  assert.deepEqual(await nextUpdate(watch), [true, "c@1.4", "d@1.3"]);
+  assert.deepEqual(gateway.requests.Watch.map(({resumeToken}) => `${resumeToken}`), ["", "t1", ""]);
+  assert.equal(`${watch.resumeToken}`, "t2");
+});
+
+test("close ends a waiting iteration, and an abort rejects it", async t => {
+  const client = connect(t, await startGateway(t, {
+    Watch: call => call.write({synced: true, resumeToken: token("t")}),
+  }));
+  const controller = new AbortController();
+  const options = {initialState: false, signal: controller.signal};
+
+  const closed = await client.watch("a", options);
+  setImmediate(() => closed.close());
+  assert.equal((await closed.next()).done, true);
+  assert.equal(getEventListeners(controller.signal, "abort").length, 0);
+
+  const aborted = await client.watch("a", options);
+  setImmediate(() => controller.abort());
+  await assert.rejects(aborted.next(), {name: "AbortError"});
+});
+
+test("flow control pauses a watch that is not being read", async t => {
+  const events = [{kv: {key: Buffer.from("a"), value: Buffer.alloc(64 << 10)}}];
+  let sent = 0;
+  const client = connect(t, await startGateway(t, {
+    Watch(call) {
+      const send = () => ++sent < 1000 && call.write({events}, send);
+      call.write({synced: true, resumeToken: token("t")}, send);
+    },
+  }));
+  await client.watch("a");
+  for (let previous = -1; sent !== previous; await sleep(300)) {
+    previous = sent;
+  }
+  assert.ok(sent < 100, `the gateway has sent ${sent} responses`);
+});
