@@ -172,25 +172,16 @@ class Session(contextlib.ExitStack):
         if self.driver.supports("keep_alive"):
             calls.append(next(clients_to_use).keep_alive(
                 key("keep_alive"), "1", ttl_ms=60_000, timeout_ms=timeout_ms).creation)
-        return applicable(calls)
+        return calls
 
     def verify_each_call(self, calls):
         """Checks that the calls of start_each_call() succeed, and that each write applies once."""
         for call in calls:
-            with contextlib.suppress(drivers.NotApplicable):
-                call.result()
-                op = call.command["op"]
-                if op in ("put", "increment", "txn", "batch", "keep_alive"):
-                    value = self.value(f"{self.prefix}calls/{op}")
-                    assert value == "1", f"{call} returned {call.result()} and wrote {value!r}"
-
-
-def applicable(calls):
-    """Returns the calls that the driver has not rejected as unsupported. A driver does that before
-    it responds to a later command."""
-    calls[0].driver.start("hello").result()
-    return [call for call in calls
-            if not (call.done() and call.future.result().get("error") == "unsupported")]
+            call.result()
+            op = call.command["op"]
+            if op in ("put", "increment", "txn", "batch", "keep_alive"):
+                value = self.value(f"{self.prefix}calls/{op}")
+                assert value == "1", f"{call} returned {call.result()} and wrote {value!r}"
 
 
 def wait_for(condition, description):
