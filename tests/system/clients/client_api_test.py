@@ -226,7 +226,8 @@ class Credentials(conformance.Checks):
         fixture = conformance.Fixture.current
         cls.keys, cls.other_keys = fixture.keys, Keys()
         cls.cert_file, cls.key_file = map(str, cls.keys.issue("client", "shop"))
-        cls.expired_cert_file, _ = cls.keys.reissue("server", "expired", time.time() - 86400)
+        cls.expired_cert_file, _ = cls.keys.reissue("server", "expired", time.time() - 86400,
+                                                    "127.0.0.1")
         cls.plaintext = cls.start_node("plaintext")
         cls.mutual = cls.start_node("mutual", *cls.keys.secure_flags,
                                     "--set", f"tls.client_ca_file={cls.keys.ca}")
@@ -508,7 +509,8 @@ class Requests(conformance.Checks):
         gateway, links, kv = self.connect(s)
         a, b = s.prefix + "a", s.prefix + "b"
         s.put(a, "1")
-        watch = kv.watch(prefix=s.prefix, initial_state=False).ready()
+        watch = kv.watch(prefix=s.prefix).ready()
+        watch.next()
 
         def reject_tokens(call):
             if call.request.resume_token:

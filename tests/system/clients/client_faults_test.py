@@ -495,7 +495,7 @@ class LostQuorum(Outage, conformance.Checks):
             fixture.stubs.put(key=b"probe", timeout=1)
         time.sleep(0.5)
         yield
-        fixture.cluster.start()
+        fixture.cluster.restore_redundancy()
 
 
 if __name__ == "__main__":

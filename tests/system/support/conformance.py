@@ -256,7 +256,7 @@ class Checks(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
         fixture = Fixture.current
-        fixture.cluster.restore_redundancy()
+        cls.addClassCleanup(fixture.cluster.restore_redundancy)
         started = time.monotonic()
         for name, case in cls._selected.items():
             check = getattr(case, "check_" + name.removeprefix("test_"))

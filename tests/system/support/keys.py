@@ -77,15 +77,17 @@ class Keys:
         subprocess.run([harness.SOURCE / "deploy/make-certs", self.directory, *words], check=True)
         return self.directory / f"{words[-1]}.pem", self.directory / f"{words[-1]}.key"
 
-    def reissue(self, user, name, end):
+    def reissue(self, user, name, end, address=None):
         """Creates NAME.pem, a certificate for the existing key of `user` that expires at the Unix
-        time `end`. Returns the paths of the certificate and the key."""
+        time `end`, and is also valid for an IP `address`. Returns the paths of the certificate and
+        the key."""
+        extension = f"-addext subjectAltName=IP:{address}" if address else ""
         (self.directory / "index").write_bytes(b"")
         (self.directory / "ca.cnf").write_text(
             "[ca]\ndefault_ca=c\n[c]\ndatabase=index\nnew_certs_dir=.\ndefault_md=sha256\n"
-            "rand_serial=yes\npolicy=p\n[p]\ncommonName=supplied\n", "utf-8")
+            "copy_extensions=copy\nrand_serial=yes\npolicy=p\n[p]\ncommonName=supplied\n", "utf-8")
         subprocess.run(
-            f"openssl req -new -key {user}.key -subj /CN={user} -out {user}.csr && "
+            f"openssl req -new -key {user}.key -subj /CN={user} {extension} -out {user}.csr && "
             f"openssl ca -batch -config ca.cnf -cert ca.pem -keyfile ca.key -in {user}.csr -notext "
             f"-out {name}.pem -startdate 200101000000Z "
             f"-enddate {time.strftime('%y%m%d%H%M%SZ', time.gmtime(end))}",

@@ -7,6 +7,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import functools
+import os
 import socket
 import threading
 import time
@@ -14,6 +15,9 @@ import time
 import grpc
 
 from support import clients, harness
+
+# An interceptor would otherwise log each handshake whose server name is not in its certificate.
+os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
 _loop = asyncio.new_event_loop()
 threading.Thread(target=_loop.run_forever, daemon=True).start()
