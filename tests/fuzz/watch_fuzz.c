@@ -28,6 +28,16 @@ static void check_request(struct nk_bytes message, struct nk_text *text)
     NK_ASSERT(request.range.end.size <= sizeof storage.bytes);
 }
 
+static void check_lock_and_heartbeat_requests(struct nk_bytes message, struct nk_text *text)
+{
+    struct nk_bytes key;
+    if (lock_request_decode(message, NK_KEY_BYTES_MAX, &key, text) == NK_OK) {
+        NK_ASSERT(key.size >= 1 && key.size <= NK_KEY_BYTES_MAX);
+    }
+    NK_ASSERT(heartbeat_request_validate(message, text) == NK_OK || text->size > 0);
+    (void)watch_heartbeat_interval_ms(GATEWAY_WATCH_KEYS, message);
+}
+
 static void check_token(struct nk_bytes payload, struct nk_text *text)
 {
     struct nk_buf encoded = {0};
@@ -90,6 +100,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     struct nk_bytes input = nk_bytes_of(data + 1, size - 1);
     if (data[0] % 3 == 0) {
         check_request(input, &text);
+        check_lock_and_heartbeat_requests(input, &text);
     } else if (data[0] % 3 == 1) {
         check_token(input, &text);
     } else {

@@ -24,6 +24,7 @@ struct write {
     uint64_t value;
     size_t value_bytes;
     uint64_t ttl_ms;
+    bool keep_ttl;
     char idempotency_key[IDEMPOTENCY_KEY_SIZE];
 };
 
@@ -68,8 +69,13 @@ static void add_write(struct writer *writer, struct item *item)
                                 : LONG_TTL_MS;
         }
     }
+
+    /* The model must know whether the key exists, so keep_ttl never follows a short TTL. */
+    const struct change *previous = item_last_change(item);
+    write->keep_ttl = write->value % 4 == 1 && !change_has_short_ttl(previous);
+    uint64_t ttl_ms = write->keep_ttl && previous->value != 0 ? previous->ttl_ms : write->ttl_ms;
     if (!writer->must_fail) {
-        item_begin_write(api, item, write->value, write->ttl_ms);
+        item_begin_write(api, item, write->value, ttl_ms);
     }
 }
 
@@ -128,6 +134,7 @@ static Norikv__V1__Op *build_op(struct writer *writer, size_t number)
     }
     Norikv__V1__Op *op = message_put(api, write->item->key, nk_bytes_of(value, write->value_bytes));
     op->put->ttl_ms = write->ttl_ms;
+    op->put->keep_ttl = write->keep_ttl;
     op->put->if_match = if_match;
     op->put->idempotency_key = idempotency_key;
     return op;
