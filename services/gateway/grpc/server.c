@@ -47,8 +47,8 @@
 #define PREFETCH_MANY                8
 #define PREFETCH_FEW                 4
 
-/* The streaming methods of Kv and the standard gRPC services. The unary methods of NoriKV come from the
- * operation table. */
+/* The streaming methods of Kv and the standard gRPC services. The unary methods of NoriKV come
+ * from the operation table. */
 static const struct rpc_method methods[] = {
     {.name = "/norikv.v1.Kv/Watch",
      .has_payload = true,

@@ -162,7 +162,8 @@ enum gateway_watch_kind {
     GATEWAY_WATCH_HEARTBEAT,
 };
 
-/* A stream of one of the kinds above. The frontend owns it and must not move it between gateway_watch_open and `closed`. */
+/* A stream of one of the kinds above. The frontend owns it and must not move it between
+ * gateway_watch_open and `closed`. */
 struct gateway_watch {
     enum gateway_watch_kind kind;
 

@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/backoff.h"
 #include "common/base/heap.h"
 #include "common/rpc/rpc_client.h"
 #include "common/service/copy_string.h"
@@ -19,6 +20,10 @@
 #define YIELD_BASE_US     ((uint64_t)(20 * NK_US_PER_MS))
 #define YIELD_ROUND_TRIPS 4
 #define YIELD_US_MAX      LOCK_TURN_US
+
+/* The bounds of the backoff after a key watch has failed. */
+#define REOPEN_US_MIN     ((uint64_t)(10 * NK_US_PER_MS))
+#define REOPEN_US_MAX     ((uint64_t)NK_US_PER_SEC)
 
 #define ARENA_CHUNK_BYTES ((size_t)(4 * NK_KIB))
 
@@ -209,7 +214,8 @@ static void handle_watch_closed(struct gateway_watch *watch, enum nk_err err)
         free_lock(lock);
         return;
     }
-    lock->reopen_us = current_us(lock->waits) + nk_rpc_backoff_us(lock->failure_count++);
+    lock->reopen_us =
+        current_us(lock->waits) + nk_backoff(REOPEN_US_MIN, REOPEN_US_MAX, lock->failure_count++);
     advance_lock(lock);
     if (was_known) {
         send_state_to_all(lock);

@@ -21,7 +21,7 @@ enum response_field { RESPONSE_EVENTS = 1, RESPONSE_SYNCED, RESPONSE_RESUME_TOKE
 enum event_field { EVENT_TYPE = 1, EVENT_KEY_VALUE };
 enum key_value_field { KEY_VALUE_KEY = 1, KEY_VALUE_VALUE };
 
-/* Bounds the request of a lock wait or a Heartbeat stream, which stays in memory during the call. */
+/* Bounds the request of a lock wait or a Heartbeat stream, which stays in memory. */
 #define SMALL_REQUEST_BYTES_MAX (NK_KEY_BYTES_MAX + NK_KIB)
 
 /* ---- Requests ---- */

@@ -78,6 +78,16 @@ class LockQueues(backups.Test):
             next(open_stream(cluster.client(), "WaitForLock", kv.WaitForLockRequest()))
         self.assertEqual(raised.exception.code(), grpc.StatusCode.INVALID_ARGUMENT)
 
+    def test_a_restore_that_removes_the_key_wakes_the_oldest_waiter(self):
+        cluster = self.start_cluster(1, 1)
+        cluster.call("put", key=b"other")
+        backup = cluster.back_up()
+        cluster.call("put", key=KEY)
+        waiters = [read_until(join_queue(cluster.client()), State.QUEUED) for _ in range(2)]
+        cluster.json("restore", backup, "--shards", "0", "--replace")
+        for waiter in waiters:
+            read_until(waiter, State.TURN).cancel()
+
     def test_gateways_share_a_lock_and_waiters_outlast_an_outage(self):
         cluster = self.start_cluster(3, 1)
         cluster.call("put", key=b"ready")
@@ -176,7 +186,8 @@ class KeepTtl(backups.Test):
             cluster.call(method, ops=[{"put": put}])
         body = json.dumps({"ops": [{"put": put}]}, default=bytes.decode)
         requests = (("PUT", "/kv/lock?keep_ttl=true", "v", True), ("POST", "/batch", body, True),
-                    ("POST", "/txn", body, True), ("POST", "/txn", body.replace("true", "1"), False))
+                    ("POST", "/txn", body, True),
+                    ("POST", "/txn", body.replace("true", "1"), False))
         for method, target, content, is_valid in requests:
             with contextlib.closing(http.client.HTTPConnection(
                     cluster.nodes[0].http_address(), timeout=harness.TIMEOUT_S)) as connection:

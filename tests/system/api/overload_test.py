@@ -224,6 +224,23 @@ class Backlogs(unittest.TestCase):
         self.start(Keys())
         self.check_that_a_long_backlog_is_discarded()
 
+    def test_heartbeats_continue_during_a_pause(self):
+        self.start()
+        connection = self.connection
+        connection.send(http2.call(1, "/norikv.v1.Kv/Heartbeat", http2.message(b"")))
+        harness.wait_for(lambda: connection.pump() or any(
+            kind == http2.DATA for kind, *_ in connection.frames), "the first heartbeat")
+        with self.node.paused("gateway"):
+            connection.unsent += canceled_calls(range(3, 3600, 2))
+            connection.pump()
+        harness.wait_for(lambda: self.node.metric("gateway_admission_pauses_total", "gateway"),
+                         "a pause")
+
+        # The gateway reads this ping after the pause, which lasts at least two intervals.
+        connection.sync()
+        kinds = [kind for kind, _, stream, _ in connection.frames if stream == 1]
+        self.assertGreaterEqual(kinds.count(http2.DATA), 3)
+
     def test_a_paused_connection_is_closed_when_its_client_disconnects(self):
         self.start()
         port = self.connection.socket.getsockname()[1]

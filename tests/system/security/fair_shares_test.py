@@ -235,6 +235,9 @@ POOLS = (
     Pool("open calls", open_calls("Kv/Get", SMALL, LIGHT_CALLS, rejected("too many calls")), GET),
     Pool("watch calls", open_calls("Kv/MultiWatch", None, 200, rejected("too many watch calls")),
          WATCH),
+    Pool("Heartbeat streams",
+         open_calls("Kv/Heartbeat", {}, 16, rejected("too many Heartbeat streams are open")),
+         stream("Kv/Heartbeat")),
     Pool("health streams", open_calls(http2.HEALTH_WATCH, {}, 100, rejected("too many health")),
          stream(http2.HEALTH_WATCH)),
     Pool("open calls that are cluster watches",
@@ -414,6 +417,21 @@ class FairShares(UsersTest):
             for start in (WATCH, stream("Meta/WatchCluster")):
                 with self.assertRaisesRegex(grpc.RpcError, "64 metadata entries"):
                     start(user)()
+
+    def test_a_lock_queue_outlasts_the_user_of_its_key_watch(self):
+        node, tokens = self.start_with_users(["removed"])
+        with contextlib.ExitStack() as stack:
+            users = [User(node, tokens[name], stack) for name in ("removed", "other")]
+            removed = stream("Kv/WaitForLock", SMALL)(users[0])
+            removed()
+            other = stream("Kv/WaitForLock", SMALL)(users[1])
+            other()
+            self.keys.user(node, "remove", "removed")
+            with self.assertRaisesRegex(grpc.RpcError, "UNAUTHENTICATED"):
+                removed()
+            unary("Kv/Delete", SMALL)(users[1])()
+            turn = clients.stub_module("norikv.v1.kv_pb2").WaitForLockResponse(state="TURN")
+            self.assertIn(turn.SerializeToString(), iter(other, None))
 
     def test_a_multi_watch_without_watches_ends_with_its_credentials(self):
         node, tokens = self.start_with_users(["removed"])
