@@ -61,6 +61,10 @@ paths:
           in: query
           description: The key's lifetime in milliseconds. With 0, the key never expires.
           schema: {type: integer, minimum: 0, default: 0}
+        - name: keep_ttl
+          in: query
+          description: Keeps the expiration time of an existing key. ttl_ms applies only to a new key.
+          schema: {type: boolean, default: false}
         - $ref: "#/components/parameters/IfMatch"
         - name: If-None-Match
           in: header
@@ -265,6 +269,10 @@ paths:
           in: query
           description: Omits the values.
           schema: {type: boolean, default: false}
+        - name: heartbeat_interval_ms
+          in: query
+          description: Sends an empty response at this interval, which is limited to 100 to 60,000.
+          schema: {type: integer, minimum: 0, default: 0}
         - name: Last-Event-ID
           in: header
           description: Resumes an earlier stream after the server-sent event with this ID.
@@ -575,6 +583,7 @@ components:
         value: {$ref: "#/components/schemas/Text"}
         value_base64: {$ref: "#/components/schemas/Base64"}
         ttl_ms: {type: integer, minimum: 0}
+        keep_ttl: {type: boolean}
         idempotency_key: {type: string, maxLength: 128}
         retry_until_ms: {type: integer, minimum: 0}
         if_match: {$ref: "#/components/schemas/Condition"}
