@@ -83,10 +83,39 @@ func (h handshaker) ClientHandshake(ctx context.Context, authority string, raw n
 			errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
 		if isAlert(err) || !interrupted {
 			h.rejection.Store(&err)
+		} else if acceptsPlaintext(ctx, raw.RemoteAddr()) {
+			err = errors.New("the server does not use TLS")
+			h.rejection.Store(&err)
 		}
 		return nil, nil, err
 	}
 	return &alertConn{Conn: secure, rejection: h.rejection}, info, nil
+}
+
+// acceptsPlaintext reports whether a server speaks HTTP/2 without TLS. Such a gateway responds to a
+// handshake by closing the connection, and so does a load balancer whose backends are down.
+func acceptsPlaintext(ctx context.Context, address net.Addr) bool {
+	const (
+		preface       = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+		emptySettings = "\x00\x00\x00\x04\x00\x00\x00\x00\x00"
+	)
+	ctx, cancel := context.WithTimeout(ctx, silenceLimit/2)
+	defer cancel()
+	probe, err := new(net.Dialer).DialContext(ctx, address.Network(), address.String())
+	if err != nil {
+		return false
+	}
+	go func() {
+		<-ctx.Done()
+		probe.Close()
+	}()
+	if _, err := io.WriteString(probe, preface+emptySettings); err != nil {
+		return false
+	}
+	// The first frame of a server is also SETTINGS. Only its length, in three bytes, can differ.
+	header := make([]byte, len(emptySettings))
+	_, err = io.ReadFull(probe, header)
+	return err == nil && string(header[3:]) == emptySettings[3:]
 }
 
 func (h handshaker) Info() credentials.ProtocolInfo {

@@ -245,6 +245,9 @@ func (c *command) runClient(ctx context.Context, kv *norikv.Client) (any, error)
 		}
 		return object{"results": c.outcomes(results)}, err
 	case "txn":
+		if len(c.Ops) > 0 && c.Ops[0].Op == "get" {
+			return c.snapshot(ctx, kv)
+		}
 		results, err := kv.Txn(ctx, c.ops(), opts...)
 		if errors.Is(err, norikv.ErrConflict) {
 			return object{"succeeded": false}, nil
@@ -276,6 +279,19 @@ func (c *command) runClient(ctx context.Context, kv *norikv.Client) (any, error)
 		return nil, fmt.Errorf("unknown command %q", c.Op)
 	}
 	return c.result(r), r.Err
+}
+
+func (c *command) snapshot(ctx context.Context, kv *norikv.Client) (any, error) {
+	keys := make([]string, len(c.Ops))
+	for i, op := range c.Ops {
+		keys[i] = string(op.Key)
+	}
+	entries, err := kv.Snapshot(ctx, keys, c.Ops[0].options()...)
+	results := make([]norikv.Result, len(entries))
+	for i, entry := range entries {
+		results[i].Entry = entry
+	}
+	return object{"succeeded": true, "results": c.outcomes(results)}, err
 }
 
 func (c *command) runWatcher(watcher *norikv.Watcher) (any, error) {
