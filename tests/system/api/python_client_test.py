@@ -1,14 +1,13 @@
-"""Tests the Python client against a secured three-node cluster whose nodes are killed, and checks
-its package, its types and its generated code."""
+"""Tests the interface of the Python client, its package, its types and its generated code. The
+conformance suite in ../clients checks the behavior that all clients share."""
 
 import concurrent.futures
 import contextlib
 import gc
 import itertools
 import os
-import select
+import re
 import shutil
-import socket
 import subprocess
 import sys
 import threading
@@ -27,9 +26,9 @@ sys.path.insert(0, str(PACKAGE))
 # The package can be imported only after its directory has been added to the path.
 from norikv_client import (  # noqa: E402
     ABSENT, TLS, AwaitingRestoreError, BatchError, Check, Client, ConflictError, Counter, Delete,
-    Entry, Error, EventType, Get, Increment, LockLostError, LockTimeoutError, Put, TxnConflictError,
-    UnavailableError)
-from norikv_client._connection import MAX_SILENCE, Backoff  # noqa: E402
+    Entry, Error, EventType, Get, Increment, LockLostError, LockHeldError, Put, TLSError,
+    TxnConflictError, UnavailableError)
+from norikv_client._retry import Retry  # noqa: E402
 
 HISTORY_MIB = 4
 
@@ -53,31 +52,6 @@ def next_changes(watch):
     return update.reset, [(event.type.name, event.key, event.value) for event in update.events]
 
 
-class LossyProxy:
-    """Forwards one TCP connection to a node, and discards responses once `lossy` is set."""
-
-    def __init__(self, node):
-        self.lossy = False
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self._server = socket.create_connection(("127.0.0.1", node.rpc_port))
-        self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
-        in_background(self._forward)
-
-    def _forward(self):
-        with self._listener, self._server, self._listener.accept()[0] as client:
-            while True:
-                source = select.select([client, self._server], [], [])[0][0]
-                if not (data := source.recv(65536)):
-                    return
-                if source is client:
-                    self._server.sendall(data)
-                elif not self.lossy:
-                    client.sendall(data)
-
-    def disconnect(self):
-        self._server.shutdown(socket.SHUT_RDWR)
-
-
 class CallProxy(grpc.GenericRpcHandler):
     """Forwards gRPC calls to a node, with faults that a gateway cannot produce on demand. Calls of
     the `ignored` method receive no response, and the first watch ends with OK after its first
@@ -96,6 +70,8 @@ class CallProxy(grpc.GenericRpcHandler):
 
     def service(self, handler_call_details):
         method = handler_call_details.method
+        if method.endswith("/Heartbeat"):
+            return None
         self.call_count += 1
 
         # A unary call is identical to a stream with one response.
@@ -136,12 +112,21 @@ class Package(unittest.TestCase):
         self.python("-m", "mypy", "--strict", "--cache-dir", self.directory, "norikv_client",
                     cwd=PACKAGE)
 
-    def test_pip_installs_a_typed_package_with_the_version_of_the_server(self):
+    def test_the_readme_leads_from_the_wheel_to_working_programs(self):
         # pip writes to the source directory, so it gets a copy.
         source, target = self.directory / "source", self.directory / "target"
         shutil.copytree(PACKAGE, source)
-        self.python("-m", "pip", "install", "--no-index", "--no-deps", "--no-build-isolation",
-                    "--target", target, ".", cwd=source)
+        self.python("-m", "pip", "wheel", "--no-index", "--no-build-isolation", "--no-deps",
+                    "--wheel-dir", "dist", ".", cwd=source)
+        self.python("-m", "pip", "install", "--no-index", "--no-deps", "--target", target,
+                    *source.glob("dist/norikv_client-*.whl"), cwd=self.directory)
+        node = harness.Node(harness.make_directory("readme"), "--total-shards", "1")
+        self.addCleanup(node.kill)
+        node.start()
+        programs = re.findall(r"```python\n(.*?)```", (PACKAGE / "README.md").read_text(), re.S)
+        self.assertEqual([self.python("-c", program.replace("127.0.0.1:7447", node.rpc_address),
+                                      cwd=target) for program in programs],
+                         ["good morning\nholding the lock: True\n"] * 2)
         version = self.python("-c", "import importlib.metadata, norikv_client; "
                               "print(importlib.metadata.version('norikv-client'))", cwd=target)
         self.assertIn(version.strip(), subprocess.check_output(
@@ -174,7 +159,8 @@ class DegradedGateway(unittest.TestCase):
             entries = kv.batch([Get("rejected", consistency="linearizable")] * 3)
             self.assertEqual([entry.value for entry in entries], [b"x"] * 3)
             return proxy.call_count - calls_before - 1
-        with mock.patch.object(Backoff, "wait", autospec=True, side_effect=Backoff.wait) as wait:
+        with mock.patch.object(Retry, "next_delay", autospec=True,
+                               side_effect=Retry.next_delay) as wait:
             retries = harness.wait_for(count_retries, "a batch to be retried")
         self.assertEqual(wait.call_count, retries)
 
@@ -186,70 +172,28 @@ class DegradedGateway(unittest.TestCase):
             self.assertRaises(BatchError, kv.batch, [Get("a")])
         self.assertEqual(proxy.call_count, 2)
 
-    def test_a_short_pause_causes_no_failover(self):
-        kv = self.client(self.addresses[0])
-        kv.get("a")
-        with self.assertNoLogs("norikv_client"), self.node.paused("gateway"):
-            for _ in range(2):
-                self.assertRaises(UnavailableError, kv.with_timeout(0.05).get, "a")
-
-    def test_a_timeout_causes_no_failover_while_other_calls_succeed(self):
-        kv = self.client(CallProxy(self, self.node, ignored="Put").address)
-        kv.get("a")
-        with self.assertNoLogs("norikv_client"), harness.repeating(lambda: kv.get("a")):
-            self.assertRaises(UnavailableError, kv.with_timeout(MAX_SILENCE + 0.1).put, "a", "b")
-
-    def test_short_calls_eventually_leave_a_frozen_gateway(self):
-        kv = self.client(self.addresses, timeout=0.5)
-
-        def succeeds():
-            with contextlib.suppress(UnavailableError):
-                return kv.put("short", "x")
-            return None
-        harness.wait_for(succeeds, "a put to succeed")
-        with self.node.paused("gateway"):
-            harness.wait_for(succeeds, "a put to reach another gateway")
-
-    @harness.long_only("python-client")
-    def test_a_short_lock_is_renewed_although_its_gateway_is_frozen(self):
-        observer = self.client(self.addresses[1])
-        with self.client(self.addresses).lock("renewed", ttl=3) as lock:
-            with self.node.paused("gateway"):
-                version = observer.get("renewed").version
-                harness.wait_for(lambda: not lock.held or observer.get("renewed").version > version,
-                                 "a renewal")
-                self.assertTrue(lock.held)
-
     def test_a_watch_resumes_if_its_stream_ends_without_an_error(self):
         kv = self.client(CallProxy(self, self.node).address)
         watch = kv.watch("ended", initial_state=False)
         kv.put("ended", "1")
         self.assertEqual(next_changes(watch), (False, [("PUT", b"ended", b"1")]))
 
-    def test_the_wait_for_a_lock_limits_the_timeout_of_its_requests(self):
-        kv = self.client(self.addresses[0], timeout=2 * harness.TIMEOUT_S,
-                         attempt_timeout=2 * harness.TIMEOUT_S)
-        with self.node.paused("gateway"):
-            for result in [in_background(kv.lock("a", wait=wait).__enter__) for wait in (0, 1)]:
-                self.assertRaises(LockTimeoutError, result)
-            self.assertRaises(UnavailableError, kv.with_timeout(0.1).lock("a", wait=60).__enter__)
-
-    def test_a_lock_timeout_distinguishes_contention_from_an_outage(self):
+    def test_a_lock_distinguishes_contention_from_an_outage(self):
         kv = self.client(self.addresses[0])
         kv.put("contended", "another holder")
         for wait in (0, 0.2):
-            with self.assertRaisesRegex(LockTimeoutError, "another client") as caught:
+            with self.assertRaisesRegex(LockHeldError, "another client") as caught:
                 kv.lock("contended", wait=wait).__enter__()
             self.assertIsInstance(caught.exception.__cause__, ConflictError)
-        with self.node.paused("gateway"), self.assertRaises(LockTimeoutError) as caught:
-            kv.lock("contended", wait=0).__enter__()
-        self.assertIsInstance(caught.exception.__cause__, UnavailableError)
-        self.assertIn(str(caught.exception.__cause__), caught.exception.message)
+        with self.node.paused("gateway"):
+            self.assertRaises(UnavailableError, kv.with_timeout(0.1).lock("a", wait=0).__enter__)
 
-    def test_the_wait_for_a_lock_ends_if_its_watch_receives_no_response(self):
-        kv = self.client(CallProxy(self, self.node, ignored="Watch").address)
+    def test_a_free_lock_is_acquired_if_its_queue_sends_no_response(self):
+        kv = self.client(CallProxy(self, self.node, ignored="WaitForLock").address)
         kv.put("taken", "another holder")
-        self.assertRaises(LockTimeoutError, in_background(kv.lock("taken", wait=0.2).__enter__))
+        self.assertRaises(LockHeldError, in_background(kv.lock("taken", wait=0.2).__enter__))
+        with kv.lock("free", wait=0.2) as lock:
+            self.assertTrue(lock.held)
 
 
 class Cluster(unittest.TestCase):
@@ -346,14 +290,7 @@ class Cluster(unittest.TestCase):
         self.assertIsNone(self.client(",".join(self.addresses), token=self.keys.root + "\n",
                                       tls=TLS(self.keys.ca, server_name="norikv")).get("a"))
         for tls in (None, TLS(), TLS(self.keys.ca, server_name="other")):
-            self.assertRaises(UnavailableError, self.client(tls=tls, timeout=0.3).get, "a")
-
-    def test_client_certificate(self):
-        node = harness.Node(harness.make_directory("mutual"), "--total-shards", "1",
-                            "--set", f"tls.client_ca_file={self.keys.ca}", *self.keys.secure_flags)
-        self.addCleanup(node.kill)
-        tls = TLS(self.keys.ca, *self.keys.issue("client", "shop"))
-        self.assertIsNone(self.client(node.start().rpc_address, tls=tls).get("a"))
+            self.assertRaises(TLSError, self.client(tls=tls).get, "a")
 
     def test_transactions(self):
         kv = self.kv
@@ -394,39 +331,6 @@ class Cluster(unittest.TestCase):
         self.nodes[0].kill()
         self.assertEqual([first, *iterator], keys)
 
-    def test_a_write_whose_response_is_lost_is_applied_once(self):
-        writes = [(lambda kv: kv.put("lost", "1", if_match=ABSENT), b"1"),
-                  (lambda kv: kv.increment("lost"), b"2"),
-                  (lambda kv: kv.txn([Increment("lost")]), b"3"),
-                  (lambda kv: kv.batch([Increment("lost")]), b"4"),
-                  (lambda kv: kv.delete("lost"), None)]
-        for write, expected in writes:
-            proxy = LossyProxy(self.nodes[0])
-            kv = self.client([proxy.address, self.addresses[1]], attempt_timeout=harness.TIMEOUT_S)
-            before = kv.get("lost")
-            # The first write requests the cluster's time, and that response must not be lost.
-            kv.delete("missing")
-            proxy.lossy = True
-            result = in_background(write, kv)
-            harness.wait_for(lambda: self.kv.get("lost") != before, "the write to be applied")
-            proxy.disconnect()
-            self.assertTrue(result())
-            after = kv.get("lost")
-            self.assertEqual(after and after.value, expected)
-
-    def test_call_leaves_a_frozen_gateway(self):
-        self.kv.increment("frozen")
-        with self.nodes[0].paused("gateway"):
-            impatient = self.kv.with_timeout(harness.TIMEOUT_S, attempt_timeout=1)
-            self.assertEqual(impatient.increment("frozen").value, 2)
-
-    @harness.long_only("python-client")
-    def test_watch_leaves_a_frozen_gateway(self):
-        watch = self.kv.watch("silent", initial_state=False)
-        with self.nodes[0].paused("gateway"):
-            self.client(self.addresses[1]).put("silent", "x")
-            self.assertEqual(next_changes(watch), (False, [("PUT", b"silent", b"x")]))
-
     def test_watch_events(self):
         self.kv.put("{w}a", "1")
         with self.kv.watch(prefix="{w}") as watch:
@@ -461,13 +365,12 @@ class Cluster(unittest.TestCase):
 
     def test_watch_resynchronizes_after_missing_more_than_the_history(self):
         self.kv.txn([Put("{s}/a", "1"), Put("{s}/b", "2")])
-        watch = self.client(self.addresses[0], timeout=0.2).watch(prefix="{s}/")
+        watch = self.client(self.addresses[0]).watch(prefix="{s}/")
         copies = self.kv.follow("{s}/")
         self.assertEqual(next_changes(watch),
                          (True, [("PUT", b"{s}/a", b"1"), ("PUT", b"{s}/b", b"2")]))
         self.assertEqual(next(copies), {b"{s}/a": b"1", b"{s}/b": b"2"})
         self.nodes[0].kill()
-        self.assertRaises(UnavailableError, next_changes, watch)
         self.kv.txn([Delete("{s}/a"), Put("{s}/b", "3")])
         for _ in range(HISTORY_MIB + 1):
             self.kv.put("{s}filler", bytes(1 << 20))
@@ -478,13 +381,7 @@ class Cluster(unittest.TestCase):
             harness.wait_for(lambda: (entry := kv.get("{s}filler", consistency="stale_ok"))
                              and entry.version == version, "the replica to catch up")
         self.assertEqual(next(copies), {b"{s}/b": b"3"})
-
-        def continue_watch():
-            with contextlib.suppress(UnavailableError):
-                return next_changes(watch)
-            return None
-        self.assertEqual(harness.wait_for(continue_watch, "the watch to continue"),
-                         (True, [("PUT", b"{s}/b", b"3")]))
+        self.assertEqual(next_changes(watch), (True, [("PUT", b"{s}/b", b"3")]))
 
     def test_without_a_quorum_calls_fail_and_locks_are_lost(self):
         def count_descriptors():
@@ -514,7 +411,7 @@ class Cluster(unittest.TestCase):
             version = self.kv.get("held").version
             self.assertEqual(run_ctl_lock().returncode, 124)
             for wait in (0, 0.3):
-                self.assertRaises(LockTimeoutError, self.kv.lock("held", wait=wait).__enter__)
+                self.assertRaises(LockHeldError, self.kv.lock("held", wait=wait).__enter__)
             harness.wait_for(lambda: self.kv.get("held").version > version, "a renewal")
             self.assertTrue(lock.held)
         self.assertFalse(lock.held)

@@ -5,7 +5,6 @@ import itertools
 import json
 import subprocess
 import sys
-import time
 import uuid
 from unittest import mock
 
@@ -42,6 +41,8 @@ class Recorder(grpc.GenericRpcHandler):
 
     def service(self, handler_call_details):
         name = handler_call_details.method.rsplit("/", 1)[1]
+        if name == "Heartbeat":
+            return None
 
         def forward(request, context):
             if error := self.errors.get(next(self._positions)):
@@ -131,8 +132,8 @@ class RetryWindows(clients.Assertions, harness.NodeTest):
 
     def test_the_python_client_asks_for_its_timeout_and_ignores_its_own_clock(self):
         kv = self.enterContext(Client(self.recorder.address, timeout=60))
-        with mock.patch("norikv_client._retry_window.time") as clock:
-            clock.monotonic, clock.time = time.monotonic, lambda: 0
+        with mock.patch("norikv_client._transport.time") as wall_clock:
+            wall_clock.time_ns = lambda: 0
             self.recorder.lost_count = 1
             self.assertEqual(kv.increment("python").value, 1)
         self.expect_windows(1, 62_000)
@@ -144,10 +145,9 @@ class RetryWindows(clients.Assertions, harness.NodeTest):
         self.assertEqual(self.recorder.writes[0].retry_until_ms, 0)
 
     def test_the_python_client_shortens_its_window_to_the_maximum(self):
-        kv = self.enterContext(Client(self.recorder.address, timeout=3600))
         for write in (lambda: kv.put("short", "1"), lambda: kv.batch([Increment("short")])):
             self.set_ttl("24h")
-            kv._clock.discard()
+            kv = self.enterContext(Client(self.recorder.address, timeout=3600))
             write()
             self.set_ttl("1m")
             write()

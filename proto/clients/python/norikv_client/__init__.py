@@ -4,21 +4,22 @@
         kv.put("greeting", "good morning", ttl=60)
         print(kv.get("greeting"))
 
-Keys and values are bytes, and strings are encoded as UTF-8. All durations are in seconds.
+Keys and values are bytes, and strings are encoded as UTF-8. All durations are in seconds. The
+module `norikv_client.aio` has the same client for asyncio.
 """
 
-from ._client import Client
-from ._connection import TLS
-from ._errors import (AwaitingRestoreError, BatchError, ConflictError, Error, LockLostError,
-                      LockTimeoutError, TxnConflictError, UnavailableError)
-from ._lock import Lock
+from ._blocking import Client, KeepAlive, Lock, Watch
+from ._errors import (AwaitingRestoreError, BatchError, ConflictError, Error, LockHeldError,
+                      LockLostError, LockTimeoutError, TLSError, TxnConflictError, UnavailableError)
 from ._operations import Check, Delete, Get, Increment, Put, Write
+from ._tls import TLS
 from ._values import ABSENT, Commit, Consistency, Counter, Data, Entry, Result, Version
-from ._watch import Event, EventType, Update, Watch
+from ._watch import Event, EventType, Update
 
 __all__ = [
     "ABSENT", "AwaitingRestoreError", "BatchError", "Check", "Client", "Commit", "ConflictError",
     "Consistency", "Counter", "Data", "Delete", "Entry", "Error", "Event", "EventType", "Get",
-    "Increment", "Lock", "LockLostError", "LockTimeoutError", "Put", "Result", "TLS",
-    "TxnConflictError", "UnavailableError", "Update", "Version", "Watch", "Write",
+    "Increment", "KeepAlive", "Lock", "LockHeldError", "LockLostError", "LockTimeoutError", "Put",
+    "Result", "TLS", "TLSError", "TxnConflictError", "UnavailableError", "Update", "Version",
+    "Watch", "Write",
 ]

@@ -1,235 +1,260 @@
-"""Connections to gateways, failover between them, and the pacing of retries."""
+"""One connection to a gateway, its streams, and the detection of silence.
 
-import itertools
+A node that loses power does not close its connections. While a connection is in use, it therefore
+has a Heartbeat stream and a monitor, which measures how long the connection and each of its streams
+have been without a message.
+"""
+
+import contextlib
 import logging
 import math
-import random
-import re
-import threading
-import time
+import os
 import weakref
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from pathlib import Path
-from typing import TypeVar
 
-import grpc
-from google.protobuf.message import Message
+from grpc import StatusCode
 
+from . import _clock, _fork
 from . import kv_pb2 as pb
-from ._errors import AwaitingRestoreError, Error, UnavailableError, status_error
-
-Response = TypeVar("Response", bound=Message)
+from ._errors import Error, UnavailableError, canceled_error, is_transient
+from ._retry import Retry
+from ._runtime import Call, Channel, Runtime
 
 logger = logging.getLogger("norikv_client")
 
-# The number of seconds without a response after which a timeout causes a failover. An overloaded
-# gateway normally pauses a connection for up to 1.5 seconds, and reconnecting would end the pause.
-MAX_SILENCE = 2.0
+HEARTBEAT_INTERVAL_MS = 500
+SILENCE_LIMIT = 2.0
 
-_CHANNEL_OPTIONS = {
-    # A new channel must not reuse the TCP connection of the channel that it replaces.
-    "grpc.use_local_subchannel_pool": 1,
-    # Watches have no deadline, so they rely on pings to detect an unresponsive gateway. The name
-    # of the timeout option depends on the gRPC release.
-    "grpc.keepalive_time_ms": 10_000,
-    "grpc.keepalive_timeout_ms": 10_000,
-    "grpc.http2.ping_timeout_ms": 10_000,
-    "grpc.http2.max_pings_without_data": 0,
-}
+# The number of seconds without a call after which the heartbeats end.
+_IDLE_LIMIT = 10.0
 
+# The monitor wakes up at this interval. It counts a much longer interval as only _MAX_TICK, because
+# the process has then been stalled and has not read the messages that arrived.
+_TICK = 0.1
+_MAX_TICK = 0.3
 
-@dataclass(frozen=True)
-class TLS:
-    """TLS settings. The PEM files are read for each new connection, so they can be rotated."""
+# Another gateway would not avoid a rejection or a timeout, and new connections add to an overload.
+_FAILOVER_CODES = {StatusCode.UNAVAILABLE, StatusCode.CANCELLED, StatusCode.INTERNAL,
+                   StatusCode.UNKNOWN}
 
-    # The authority that issued the server certificates. The default is gRPC's trust store.
-    ca_file: str | Path | None = None
-    # The client certificate and its private key, if the cluster requires them.
-    cert_file: str | Path | None = None
-    key_file: str | Path | None = None
-    # The name to verify in server certificates. The default is the host of the endpoint.
-    server_name: str | None = None
-
-    def __post_init__(self) -> None:
-        if (self.cert_file is None) != (self.key_file is None):
-            raise ValueError("cert_file and key_file must be set together")
-
-
-def _check_credentials(tls: TLS | None, token: str | None) -> None:
-    """Raises TypeError or ValueError for credentials that cannot work with any server."""
-    if not isinstance(tls, TLS | None):
-        raise TypeError('tls must be a TLS object, as in tls=TLS("ca.pem"); '
-                        f"got {type(tls).__name__}")
-    if not isinstance(token, str | None):
-        raise TypeError('token must be a str, as in token=Path("app.token").read_text(); '
-                        f"got {type(token).__name__}")
-    if tls is None:
-        return
-    for name, path, label in (("ca_file", tls.ca_file, "certificate"),
-                              ("cert_file", tls.cert_file, "certificate"),
-                              ("key_file", tls.key_file, "private key")):
-        if path is not None and f"{label.upper()}-----".encode() not in Path(path).read_bytes():
-            raise ValueError(f"{name} {str(path)!r} contains no {label} in PEM format")
-
-
-def _open_channel(endpoint: str, tls: TLS | None) -> grpc.Channel:
-    options: list[tuple[str, int | str]] = list(_CHANNEL_OPTIONS.items())
-    if tls is None:
-        return grpc.insecure_channel(endpoint, options)
-    if tls.server_name:
-        options.append(("grpc.default_authority", tls.server_name))
-    files = [None if path is None else Path(path).read_bytes()
-             for path in (tls.ca_file, tls.key_file, tls.cert_file)]
-    return grpc.secure_channel(endpoint, grpc.ssl_channel_credentials(*files), options)
+_SERVICE = "/norikv.v1.Kv/"
 
 
 class Connection:
-    """A channel to one endpoint. gRPC closes the channel when it is garbage collected."""
+    """A channel to one of a client's `endpoint_count` endpoints."""
 
-    def __init__(self, endpoint: str, tls: TLS | None, token: str | None) -> None:
+    def __init__(self, runtime: Runtime, channel: Channel, endpoint: str,
+                 endpoint_count: int) -> None:
         self.endpoint = endpoint
-        self.channel = _open_channel(endpoint, tls)
-        self.metadata = () if token is None else (("authorization", f"Bearer {token.strip()}"),)
+        # Once this is set, new calls use the next endpoint.
         self.failed = False
-        # The mutex protects the attributes below.
-        self._mutex = threading.Lock()
-        self._responded_at = -math.inf
-        # The start of the earliest call that has timed out since the last response.
-        self._waiting_since = math.inf
+        self._runtime = runtime
+        self._channel = channel
+        self._endpoint_count = endpoint_count
+        self._pid = os.getpid()
+        self._calls: set[Retry] = set()
+        # A stream that the application abandons is canceled when it is garbage collected.
+        self._streams: weakref.WeakSet[Stream] = weakref.WeakSet()
+        # The Heartbeat stream, which is None while the monitor is not running.
+        self._heartbeats: Stream | None = None
+        self._received_at = -math.inf
+        self._silent_for = 0.0
+        self._idle_for = 0.0
 
-    def call(self, method: str, request: Message, response_type: type[Response], timeout: float,
-             max_silence: float) -> Response:
-        """Sends a request once. Returns its response or raises Error.
+    @property
+    def closed(self) -> bool:
+        return self._channel.closed or self._pid != os.getpid()
 
-        A timeout marks the connection as failed only if its calls have had no other outcome for
-        `max_silence` seconds.
-        """
-        send: Callable[..., Response] = self.channel.unary_unary(
-            f"/norikv.v1.Kv/{method}", response_deserializer=response_type.FromString)
-        sent_at = time.monotonic()
+    async def close(self) -> None:
+        if not self.closed:
+            await self._channel.close()
+            for stream in [*self._open_streams(), self._heartbeats]:
+                if stream:
+                    stream.close()
+
+    async def call(self, method: str, request: bytes, retry: Retry) -> bytes:
+        """Sends a request once. Returns its response or raises Error."""
+        self._calls.add(retry)
+        received_at = self._received_at
         try:
-            response = send(request.SerializeToString(), timeout=timeout, metadata=self.metadata)
-        except grpc.RpcError as status:
-            error = status_error(status.code(), status.details() or "")
-            if error.code != grpc.StatusCode.DEADLINE_EXCEEDED:
-                self._record_response()
-            elif self._record_timeout(sent_at) >= max_silence:
-                self._fail(error)
-            raise self.report(error) from None
-        self._record_response()
+            self._ensure_monitor()
+            response = await self._channel.call(_SERVICE + method, request, retry.next_timeout())
+        except Error as error:
+            if error.code == StatusCode.DEADLINE_EXCEEDED and (
+                    self._silent_for >= SILENCE_LIMIT
+                    or retry.urgent and self._received_at == received_at):
+                self._fail_over(error)
+            raise self.report(error, retry) from None
+        finally:
+            self._calls.discard(retry)
+        self._record_message()
         return response
 
-    def report(self, error: Error) -> Error:
-        """Marks the connection as failed if another gateway may avoid the error, and returns the
-        error. Rejections and timeouts do not count, because both occur during an overload, when
-        new connections would add to the load."""
-        if isinstance(error, AwaitingRestoreError):
-            return error
-        if isinstance(error, UnavailableError) and error.code not in (
-                grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.DEADLINE_EXCEEDED,
-                grpc.StatusCode.OUT_OF_RANGE):
-            self._fail(error)
+    def stream(self, method: str, request: bytes, retry: Retry) -> "Stream":
+        with _fork.mutex:
+            self._ensure_monitor()
+            stream = Stream(self, self._channel.stream(_SERVICE + method, request), retry)
+            self._streams.add(stream)
+        return stream
+
+    def report(self, error: Error, retry: Retry) -> Error:
+        """Records a failure, fails over if another gateway may avoid it, and returns the error for
+        the caller."""
+        retry.tried |= {self.endpoint}
+        broken = is_transient(error) and error.code in _FAILOVER_CODES
+        if broken and self.closed:
+            if self._silent_for >= SILENCE_LIMIT:
+                retry.silences += 1
+                error = self._silence_error()
+            elif self.failed:
+                retry.refused |= {self.endpoint}
+        elif broken:
+            retry.refused |= {self.endpoint}
+            self._fail_over(error)
+        elif error.code != StatusCode.DEADLINE_EXCEEDED:
+            self._record_message()
+        retry.reached_gateway |= self._received_at > -math.inf
         return error
 
-    def _record_response(self) -> None:
-        with self._mutex:
-            self._responded_at = time.monotonic()
-            self._waiting_since = math.inf
+    def _record_message(self) -> None:
+        self._received_at = _clock.now()
+        self._silent_for = 0.0
 
-    def _record_timeout(self, sent_at: float) -> float:
-        """Returns the number of seconds for which calls have waited without any response."""
-        with self._mutex:
-            self._waiting_since = min(self._waiting_since, sent_at)
-            return time.monotonic() - max(self._waiting_since, self._responded_at)
-
-    def _fail(self, error: Error) -> None:
+    def _fail_over(self, error: Error) -> None:
         if not self.failed:
-            logger.info("request to %s failed: %s", self.endpoint, error)
             self.failed = True
+            logger.info("connection to %s failed: %s", self.endpoint, error)
 
+    def _silence_error(self) -> Error:
+        return UnavailableError(StatusCode.UNAVAILABLE, f"{self.endpoint} stopped responding")
 
-class WatchStream:
-    """One Watch call. Any thread may cancel it."""
+    def _open_streams(self) -> list["Stream"]:
+        with _fork.mutex:
+            return [stream for stream in self._streams if not stream.closed]
 
-    def __init__(self, connection: Connection, request: pb.WatchRequest) -> None:
-        self._connection = connection
-        start = connection.channel.unary_stream("/norikv.v1.Kv/Watch")
-        self._call = start(request.SerializeToString(), metadata=connection.metadata)
+    def _is_patient(self, retry: Retry) -> bool:
+        """If every endpoint has appeared silent, the link may only be slow."""
+        return retry.silences >= self._endpoint_count
 
-    def receive(self) -> pb.WatchResponse:
-        """Waits for the next response, or raises Error if the call has ended."""
+    def _ensure_monitor(self) -> None:
+        self._idle_for = 0.0
+        if self._heartbeats is None:
+            with _fork.mutex:
+                if self._heartbeats is None:
+                    self._silent_for = 0.0
+                    self._runtime.spawn(self._monitor(self._open_heartbeats()), "norikv-monitor")
+
+    def _open_heartbeats(self) -> "Stream":
+        async def drain() -> None:
+            with contextlib.suppress(Error):
+                while True:
+                    await stream.read()
+
+        request = pb.HeartbeatRequest(interval_ms=HEARTBEAT_INTERVAL_MS).SerializeToString()
+        call = self._channel.stream(_SERVICE + "Heartbeat", request)
+        stream = self._heartbeats = Stream(self, call, Retry(math.inf, math.inf))
+        self._runtime.spawn(drain(), "norikv-heartbeats")
+        return stream
+
+    async def _monitor(self, heartbeats: "Stream") -> None:
+        """Runs until the connection is idle, or else closes it when it is no longer usable."""
+        idle = False
         try:
-            response: pb.WatchResponse = pb.WatchResponse.FromString(next(self._call))
-            return response
-        except grpc.RpcError as status:
-            error = status_error(status.code(), status.details() or "")
-            raise (error if self._call.cancelled() else self._connection.report(error)) from None
-        except StopIteration:
-            error = UnavailableError(grpc.StatusCode.UNAVAILABLE, "the stream ended unexpectedly")
-            raise self._connection.report(error) from None
+            while not idle:
+                slept_at = _clock.now()
+                await self._runtime.sleep(_TICK)
+                elapsed = min(_clock.now() - slept_at, _MAX_TICK)
+                if self.closed or not self._check(elapsed):
+                    return
+                heartbeats.silent_for += elapsed
+                if heartbeats.closed and heartbeats.silent_for >= HEARTBEAT_INTERVAL_MS / 1000:
+                    heartbeats = self._open_heartbeats()
+                idle = self._detach_if_idle()
+        finally:
+            heartbeats.close()
+            if not idle:
+                await self.close()
 
-    def cancel(self) -> None:
-        self._call.cancel()
-
-
-class Endpoints:
-    """Provides the connection that all threads of a client share."""
-
-    def __init__(self, endpoints: Sequence[str], tls: TLS | None, token: str | None) -> None:
-        if not endpoints:
-            raise ValueError("endpoints must be one or more addresses of the form host:port")
-        for endpoint in endpoints:
-            if not re.fullmatch(r"[^/]+:\d+", endpoint):
-                raise ValueError(f"invalid endpoint {endpoint!r}; expected host:port without a "
-                                 "scheme, such as 127.0.0.1:7447")
-        _check_credentials(tls, token)
-        self._endpoints = itertools.cycle(endpoints)
-        self._tls = tls
-        self._token = token
-        # The mutex protects the attributes below.
-        self._mutex = threading.Lock()
-        self._current = Connection(next(self._endpoints), tls, token)
-        # A connection that has been replaced remains open while calls still use it.
-        self._connections = weakref.WeakSet([self._current])
-        self._closed = False
-
-    def connection(self) -> Connection:
-        """Returns the current connection, or connects to the next endpoint if it has failed."""
-        with self._mutex:
-            if self._closed:
-                raise Error(grpc.StatusCode.CANCELLED, "the client is closed")
-            if self._current.failed:
-                self._current = Connection(next(self._endpoints), self._tls, self._token)
-                self._connections.add(self._current)
-            return self._current
-
-    def close(self) -> None:
-        with self._mutex:
-            self._closed = True
-            for connection in self._connections:
-                connection.channel.close()
-
-
-class Backoff:
-    """Paces retries with exponential backoff and jitter until a timeout expires."""
-
-    def __init__(self, timeout: float) -> None:
-        self._deadline = time.monotonic() + timeout
-        self._max_delay = 0.02
-
-    def remaining(self) -> float:
-        return self._deadline - time.monotonic()
-
-    def limit(self, timeout: float) -> None:
-        """Ends the retries after at most `timeout` more seconds."""
-        self._deadline = min(self._deadline, time.monotonic() + timeout)
-
-    def wait(self) -> bool:
-        """Sleeps until the next attempt is due. Returns False if no time would remain for it."""
-        delay = random.uniform(self._max_delay / 2, self._max_delay)
-        self._max_delay = min(2 * self._max_delay, 1.0)
-        if delay >= self.remaining():
+    def _check(self, elapsed: float) -> bool:
+        """Advances all timers, and returns whether the connection should remain open."""
+        self._silent_for += elapsed
+        streams = self._open_streams()
+        waiting = [stream for stream in streams if stream.waiting]
+        retries = [*self._calls.copy(), *(stream.retry for stream in waiting)]
+        if self._silent_for >= SILENCE_LIMIT and not any(map(self._is_patient, retries)):
+            self._fail_over(self._silence_error())
             return False
-        time.sleep(delay)
-        return True
+        for stream in waiting:
+            self._check_stream(stream, elapsed)
+        in_use = bool(retries or streams)
+        self._idle_for = 0.0 if in_use else self._idle_for + elapsed
+        return in_use or not self.failed
+
+    def _check_stream(self, stream: "Stream", elapsed: float) -> None:
+        stream.silent_for += elapsed
+        if self._is_patient(stream.retry):
+            silent = stream.silent_for >= stream.retry.attempt_timeout
+        else:
+            # If the whole connection is quiet, a new stream on it would only delay the failover.
+            silent = stream.silent_for >= SILENCE_LIMIT and self._silent_for < SILENCE_LIMIT / 2
+        if silent:
+            stream.retry.silences += 1
+            if self._silent_for >= SILENCE_LIMIT:
+                self._fail_over(self._silence_error())
+            stream.close(self._silence_error())
+        elif stream.retry.remaining() <= 0:
+            stream.close(UnavailableError(StatusCode.DEADLINE_EXCEEDED, "the timeout has expired"))
+
+    def _detach_if_idle(self) -> bool:
+        if self._idle_for < _IDLE_LIMIT:
+            return False
+        # A call resets `_idle_for` and then reads `_heartbeats`, without the mutex. Because the
+        # order here is the reverse, either the call starts a new monitor or this one continues.
+        with _fork.mutex:
+            heartbeats, self._heartbeats = self._heartbeats, None
+            if self._idle_for < _IDLE_LIMIT:
+                self._heartbeats = heartbeats
+            return self._heartbeats is None
+
+
+class Stream:
+    """One streaming call. One thread may read it, and any thread may close it."""
+
+    def __init__(self, connection: Connection, call: Call, retry: Retry) -> None:
+        self.retry = retry
+        self.closed = False
+        # Silence is measured only during a read, because unread messages may be pending otherwise.
+        self.waiting = False
+        self.silent_for = 0.0
+        self._connection = connection
+        self._call = call
+        self._close_reason: Error | None = None
+
+    async def read(self) -> bytes:
+        """Returns the next message, or raises Error if the call has ended."""
+        self.waiting = True
+        try:
+            if self._connection.closed:
+                raise canceled_error("connection")
+            if (message := await self._call.read()) is None:
+                raise UnavailableError(StatusCode.UNAVAILABLE, "the stream ended unexpectedly")
+        except Error as error:
+            reason = self._close_reason or self._connection.report(error, self.retry)
+            self.close()
+            raise reason from None
+        finally:
+            self.waiting = False
+        self.silent_for = 0.0
+        self.retry.reached_gateway = True
+        self._connection._record_message()
+        return message
+
+    def close(self, reason: Error | None = None) -> None:
+        """Cancels the call. A read then raises `reason`, or the error of a closed connection."""
+        if self.closed:
+            return
+        if not self._connection.closed:
+            self._close_reason = reason or canceled_error("stream")
+        self.closed = True
+        self.silent_for = 0.0
+        if self._connection._pid == os.getpid():
+            self._call.cancel()

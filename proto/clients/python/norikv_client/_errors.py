@@ -26,6 +26,10 @@ class AwaitingRestoreError(UnavailableError):
     """A recovery has closed the shard until an operator restores or accepts it."""
 
 
+class TLSError(UnavailableError):
+    """No gateway was reachable, and the client or a gateway rejected the TLS handshake."""
+
+
 class ConflictError(Error):
     """A condition was not met, and nothing was written."""
 
@@ -44,12 +48,12 @@ class BatchError(Error):
     results: list[Result | Error]
 
 
-class LockTimeoutError(Error):
-    """A lock was not acquired in time.
+class LockHeldError(Error):
+    """Another client still held a lock at the end of the wait."""
 
-    `__cause__` is a ConflictError if another client held the lock at the last attempt, and an
-    UnavailableError if that attempt failed because of an outage.
-    """
+
+# The name of LockHeldError in release 0.9.0.
+LockTimeoutError = LockHeldError
 
 
 class LockLostError(Error):
@@ -72,6 +76,15 @@ def status_error(code: StatusCode, message: str) -> Error:
     if code == StatusCode.ALREADY_EXISTS or message.startswith("version mismatch"):
         return ConflictError(code, message)
     return Error(code, message)
+
+
+def is_transient(error: Error) -> bool:
+    """The subclasses of UnavailableError need an operator, so retrying would only delay them."""
+    return type(error) is UnavailableError
+
+
+def canceled_error(subject: str) -> Error:
+    return status_error(StatusCode.CANCELLED, f"the {subject} was closed")
 
 
 def result_error(result: pb.OpResult) -> Error:

@@ -1,195 +1,326 @@
-"""A distributed lock that is compatible with `norikvctl lock`.
+"""Keys that a process keeps from expiring: locks and keep-alives.
 
-The lock is a key with a TTL. The holder creates the key if it is absent, renews it with conditional
-writes, and deletes it on release. Other clients watch the key until it disappears.
+A lock is a key with a TTL. The holder creates the key if it is absent, renews it with conditional
+writes, and deletes it on release. The gateway's queue only decides when a waiter tries.
 """
-
-from __future__ import annotations
 
 import contextlib
 import math
 import os
 import socket
-import threading
-import time
-from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator, Iterable
+from typing import Self
 
 from grpc import StatusCode
 
+from . import _clock
 from . import kv_pb2 as pb
-from ._connection import logger
-from ._errors import (ConflictError, Error, LockLostError, LockTimeoutError, TxnConflictError,
-                      UnavailableError)
-from ._operations import Check, Put, Write, check_ttl_type, encode_data
-from ._values import ABSENT, Commit, Data
-from ._watch import EventType, Watch
-
-if TYPE_CHECKING:
-    from ._client import Client
+from ._batch import commit
+from ._connection import HEARTBEAT_INTERVAL_MS, logger
+from ._errors import (ConflictError, Error, LockHeldError, LockLostError, TxnConflictError,
+                      UnavailableError, is_transient)
+from ._operations import Check, Put, Write, check_ttl_type, encode_data, encode_delete, encode_put
+from ._resource import Resource
+from ._retry import Retry
+from ._transport import Subscription, Transport
+from ._values import ABSENT, Commit, Data, Version, decode_version
 
 # These durations are fractions of the TTL. The lease, during which the holder relies on the lock,
 # is shorter than the TTL because the clocks of the client and the cluster can drift apart.
-_RENEWAL_INTERVAL = 0.25
+_LOCK_RENEWAL_INTERVAL = 0.25
+_KEEP_ALIVE_INTERVAL = 1 / 3
 _ATTEMPT_TIMEOUT = 0.2
-_MAX_SILENCE = 0.1
 _LEASE = 0.9
 
-# The number of seconds that a request may take even if the wait for the lock has ended. Without
-# this minimum, `wait=0` could not acquire a free lock.
-_MIN_REQUEST_TIMEOUT = 1.0
+# Timers stop while the machine is suspended, so a sleep reads the clock at least this often.
+_MAX_SLEEP = 1.0
 
 
-class Lock:
-    """An acquired lock. Create it with `Client.lock`. It is safe to use from several threads."""
+class _RenewedKey:
+    """A key with a TTL that belongs to the process that wrote it, and not to its children."""
 
-    # Greater than the tokens of all earlier holders of the same lock, when compared as a string.
-    fencing_token: str
-
-    def __init__(self, client: Client, key: Data, ttl: float) -> None:
+    def __init__(self, transport: Transport, key: Data, ttl: float, timeout: float,
+                 attempt_timeout: float) -> None:
         check_ttl_type(ttl)
+        self._transport = transport
+        self._key = encode_data(key)
+        self._ttl = ttl
+        self._timeout = timeout
+        self._attempt_timeout = attempt_timeout
+        self._pid: int | None = None
+        self._stopped = transport.runtime.flag()
+        # The mutex serializes the writes of the key, because each changes the version.
+        self._mutex = transport.runtime.mutex()
+        self._version = ABSENT
+        # The time before the first attempt of the last successful write. Any attempt may have
+        # started the TTL.
+        self._written_at = -math.inf
+
+    def _is_active(self) -> bool:
+        return self._pid == os.getpid() and not self._stopped.is_set()
+
+    def _urgent_retry(self, timeout: float) -> Retry:
+        """Returns a retry whose attempts are short enough to try several gateways per TTL."""
+        retry = Retry(timeout, min(_ATTEMPT_TIMEOUT * self._ttl, self._attempt_timeout))
+        retry.urgent = True
+        return retry
+
+    async def _put(self, value: Data, retry: Retry, if_match: Version | None) -> float:
+        """Writes the key, and returns the new value for `_written_at`."""
+        started_at = _clock.now()
+        request = encode_put(self._key, value, self._ttl, if_match=if_match)
+        response = await self._transport.write("Put", request, pb.PutResponse, retry)
+        self._version = decode_version(response.version)
+        return started_at
+
+    async def _sleep_until_due(self, interval: float) -> bool:
+        """Waits until a fraction of the TTL has passed since the last write. Returns False if the
+        renewals should end instead."""
+        while self._is_active() and not self._transport.closed:
+            delay = self._written_at + interval * self._ttl - _clock.now()
+            if delay <= 0:
+                return True
+            await self._stopped.wait(min(delay, _MAX_SLEEP))
+        return False
+
+    async def _stop_and_delete(self, timeout: float) -> bool:
+        """Ends the renewals and deletes the key. Returns False if another client has written the
+        key. During an outage, gives up after the timeout and lets the key expire."""
+        self._stopped.set()
+        retry = self._urgent_retry(min(timeout, self._timeout))
+        if self._transport.closed or not await self._mutex.acquire(retry.remaining()):
+            return True
+        try:
+            await self._transport.write("Delete", encode_delete(self._key, self._version),
+                                        pb.DeleteResponse, retry)
+        except ConflictError:
+            return False
+        except Error as error:
+            logger.warning("failed to delete the key %r, which will expire: %s", self._key, error)
+        finally:
+            self._mutex.release()
+        return True
+
+
+class KeepAlive(_RenewedKey, Resource):
+    """A key that exists while this process runs. Create it with `Client.keep_alive`."""
+
+    def __init__(self, transport: Transport, key: Data, ttl: float, timeout: float,
+                 attempt_timeout: float, value: Data) -> None:
+        super().__init__(transport, key, ttl, timeout, attempt_timeout)
+        self._value = encode_data(value)
+
+    async def close(self) -> None:
+        """Ends the renewals and deletes the key, unless another client has written it since."""
+        if self._is_active():
+            await self._transport.runtime.shield(self._stop_and_delete(self._ttl))
+
+    async def _open(self) -> None:
+        retry = Retry(self._timeout, self._attempt_timeout)
+        self._written_at = await self._put(self._value, retry, None)
+        self._pid = os.getpid()
+        self._transport.runtime.spawn(self._renew_until_closed(), "norikv-keep-alive")
+
+    async def _renew_until_closed(self) -> None:
+        failures = Retry(math.inf, math.inf)
+        while await self._sleep_until_due(_KEEP_ALIVE_INTERVAL):
+            # Only `close` competes for the mutex.
+            if not await self._mutex.acquire(0):
+                return
+            try:
+                if self._is_active():
+                    retry = self._urgent_retry(min(self._ttl, self._timeout))
+                    self._written_at = await self._put(self._value, retry, None)
+                failures.record_progress()
+                continue
+            except Error as error:
+                logger.warning("failed to renew the key %r: %s", self._key, error)
+            finally:
+                self._mutex.release()
+            await self._stopped.wait(failures.next_delay())
+
+
+class Lock(_RenewedKey):
+    """A lock that is held within a `with` block. Create it with `Client.lock`. Several tasks or
+    threads may use it."""
+
+    def __init__(self, transport: Transport, key: Data, ttl: float, timeout: float,
+                 attempt_timeout: float, wait: float | None) -> None:
+        super().__init__(transport, key, ttl, timeout, attempt_timeout)
         if ttl < 1:
             raise ValueError("the ttl of a lock must be at least one second")
-        self._client = client
-        self._key = key
-        self._ttl = ttl
-        self._released = threading.Event()
-        # The mutex serializes the writes of the key, because each needs the previous version.
-        self._mutex = threading.Lock()
-        self._version = ABSENT
-        self._lease_deadline = -math.inf
+        self._wait = math.inf if wait is None else wait
+        self._lost = transport.runtime.flag()
+        self._fencing_token = ""
+
+    @property
+    def fencing_token(self) -> str:
+        """Greater than the tokens of all earlier holders of the lock, when compared as a string."""
+        return self._fencing_token
 
     @property
     def held(self) -> bool:
-        """Whether the lock is still held, as far as this process knows. Sends no request."""
-        return self._remaining_lease() > 0 and not self._released.is_set()
+        """Whether the lock is still held, as far as this process knows. Sends no request. Once the
+        lock has been lost, it stays lost."""
+        if not self._is_active():
+            return False
+        if self._remaining_lease() <= 0:
+            self._lost.set()
+        return not self._lost.is_set()
 
-    def txn(self, ops: Iterable[Write | Check]) -> Commit:
+    async def wait_lost(self, timeout: float | None = None) -> bool:
+        """Waits until the lock has been lost or released. Returns False after the timeout."""
+        deadline = math.inf if timeout is None else _clock.now() + timeout
+        while self.held and (remaining := deadline - _clock.now()) > 0:
+            await self._lost.wait(min(remaining, self._remaining_lease(), _MAX_SLEEP))
+        return not self.held
+
+    async def txn(self, ops: Iterable[Write | Check]) -> Commit:
         """Runs a transaction that commits only if the lock is held, and renews the lock.
 
         The keys must have the same hash tag as the lock. Raises LockLostError, without writing
         anything, if the lock has been lost. Other errors are the same as for `Client.txn`, except
-        that transient failures are retried for as long as the lock is held.
+        that transient failures are retried for as long as the lock is held. The transaction
+        continues if the caller is canceled, because the next renewal needs its version.
         """
-        ops = list(ops)
-        with self._mutex:
-            if self.held:
-                try:
-                    return self._write_key(self._client_for(self._remaining_lease()), ops)
-                except TxnConflictError as error:
-                    # The write of the lock's key follows the caller's operations.
-                    if len(ops) not in error.conflicts:
-                        raise
-                    self._lease_deadline = -math.inf
-                except Error as error:
-                    if error.code != StatusCode.INVALID_ARGUMENT:
-                        raise
-                    raise Error(error.code, f"{error.message} (lock.txn adds a write of the lock "
-                                            f"{self._key!r} as ops[{len(ops)}])") from None
-        raise self._lost_error()
+        return await self._transport.runtime.shield(self._commit(list(ops)))
 
-    @contextlib.contextmanager
-    def _hold(self, wait: float | None) -> Iterator[Lock]:
-        self._acquire(math.inf if wait is None else time.monotonic() + wait)
-        self.fencing_token = f"{self._version.term:020}.{self._version.index:020}"
-        threading.Thread(target=self._renew_until_released, name="norikv-lock", daemon=True).start()
-        try:
-            yield self
-        finally:
-            held_throughout = self._release(self._client.timeout)
-        if not held_throughout:
+    async def __aenter__(self) -> Self:
+        if self._pid is not None:
+            raise RuntimeError("a Lock can be entered only once; call Client.lock again")
+        await self._acquire()
+        self._pid = os.getpid()
+        self._transport.runtime.spawn(self._renew_while_held(), "norikv-lock")
+        return self
+
+    async def __aexit__(self, exception_type: object, *details: object) -> None:
+        if not self._is_active():
+            return
+        held = self.held and await self._transport.runtime.shield(
+            self._stop_and_delete(self._remaining_lease()))
+        self._stopped.set()
+        self._lost.set()
+        if not held and exception_type is None:
             raise self._lost_error()
 
-    def _acquire(self, deadline: float) -> None:
-        while True:
-            timeout = min(max(deadline - time.monotonic(), _MIN_REQUEST_TIMEOUT),
-                          self._client.timeout)
-            conflict = None
-            try:
-                self._write_key(self._client.with_timeout(timeout), [])
-                # If retries have used up much of the lease, the next iteration renews it.
-                if self._remaining_lease() > self._ttl / 2:
-                    return
-            except ConflictError as error:
-                conflict = error
-                self._version, self._lease_deadline = ABSENT, -math.inf
-                self._wait_until_free(deadline)
-            except UnavailableError as error:
-                if timeout < self._client.timeout:
-                    raise self._timeout_error(f"the last error was {error}") from error
-                raise
-            if time.monotonic() >= deadline:
-                self._release(min(_MIN_REQUEST_TIMEOUT, self._client.timeout))
-                raise self._timeout_error("another client held the lock" if conflict
-                                          else "the cluster responded too slowly") from conflict
+    async def _acquire(self) -> None:
+        started_at = _clock.now()
+        wait_end = started_at + self._wait
+        # A short wait must not fail on a free lock only because the first endpoint is silent.
+        write_end = max(wait_end, started_at + self._attempt_timeout)
+        failure = await self._wait_in_queue(wait_end, write_end)
+        if isinstance(failure, UnavailableError) and _clock.now() < write_end:
+            failure = await self._try_to_create(wait_end, write_end)
+        if isinstance(failure, ConflictError):
+            raise LockHeldError(StatusCode.DEADLINE_EXCEEDED,
+                                f"another client holds the lock {self._key!r}") from failure
+        if failure:
+            raise UnavailableError(
+                failure.code, f"failed to acquire the lock {self._key!r}: {failure.message}")
 
-    def _wait_until_free(self, deadline: float) -> None:
-        """Returns when the key does not exist or the deadline has passed."""
-        if time.monotonic() >= deadline:
-            return
-        request = pb.WatchRequest(key=encode_data(self._key), keys_only=True,
-                                  send_initial_state=True)
-        with Watch(self._client._endpoints, request, self._client.timeout, lazy=True) as watch:
-            timer = threading.Timer(deadline - time.monotonic(), watch.close)
-            if deadline < math.inf:
-                timer.start()
-            try:
-                for update in watch:
-                    if not update.events or update.events[-1].type is not EventType.PUT:
-                        return
-            finally:
-                timer.cancel()
+    async def _wait_in_queue(self, wait_end: float, write_end: float) -> Error | None:
+        """Returns None if the lock has been acquired. At the end of the wait, returns a
+        ConflictError or an UnavailableError, depending on the latest event."""
+        unknown = UnavailableError(StatusCode.DEADLINE_EXCEEDED, "its state is unknown")
+        latest: Error | None = unknown
+        request = pb.WaitForLockRequest(key=self._key, heartbeat_interval_ms=HEARTBEAT_INTERVAL_MS)
+        retry = Retry(wait_end - _clock.now(), self._attempt_timeout)
+        queue = Subscription(self._transport, "WaitForLock", request, retry)
+        with contextlib.closing(queue):
+            while latest:
+                try:
+                    if (message := await queue.receive()) is None:
+                        break
+                except Error as error:
+                    latest = UnavailableError(error.code, error.message)
+                    await queue.back_off(error)
+                    continue
+                state = pb.WaitForLockResponse.FromString(message).state
+                if state == pb.WaitForLockResponse.TURN:
+                    latest = await self._try_to_create(wait_end, write_end)
+                    if isinstance(latest, UnavailableError):
+                        # The messages that arrived during the outage are out of date.
+                        queue.drop_stream()
+                elif state == pb.WaitForLockResponse.QUEUED:
+                    latest = ConflictError(StatusCode.ALREADY_EXISTS, "the lock is not free")
+                    retry.record_progress()
+                else:
+                    latest = unknown
+        return latest
 
-    def _write_key(self, client: Client, ops: list[Write | Check]) -> Commit:
-        """Creates or renews the key in one transaction with `ops`."""
-        holder = f"{socket.gethostname()}:{os.getpid()}"
-        # The lease starts before the first attempt, because any attempt may have started the TTL.
-        sent_at = time.monotonic()
-        commit = client.txn([*ops, Put(self._key, holder, ttl=self._ttl, if_match=self._version)])
-        self._version = commit.version
-        self._lease_deadline = sent_at + _LEASE * self._ttl
-        return Commit(commit.version, commit.results[:-1])
+    async def _try_to_create(self, wait_end: float, write_end: float) -> Error | None:
+        """Returns None if the lock has been acquired, or else the conflict or transient error."""
+        retry = Retry(min(write_end - _clock.now(), self._timeout), self._attempt_timeout)
+        retry.complete_attempts_until = min(wait_end, retry.deadline)
+        try:
+            self._written_at = await self._put(_holder(), retry, ABSENT)
+            self._fencing_token = f"{self._version.term:020}.{self._version.index:020}"
+            if self._remaining_lease() < self._ttl / 2:
+                retry = Retry(min(_LEASE * self._ttl, self._attempt_timeout), self._attempt_timeout)
+                self._written_at = await self._put(_holder(), retry, self._version)
+        except Error as error:
+            if isinstance(error, ConflictError) or is_transient(error):
+                return error
+            raise
+        return None
 
-    def _renew_until_released(self) -> None:
-        while not self._released.wait(
-                self._remaining_lease() - (_LEASE - _RENEWAL_INTERVAL) * self._ttl):
+    async def _renew_while_held(self) -> None:
+        failures = Retry(math.inf, math.inf)
+        while await self._sleep_until_due(_LOCK_RENEWAL_INTERVAL):
             try:
-                self.txn([])
+                async with self._renewal() as retry:
+                    await self._put(_holder(), retry, self._version)
             except Error as error:
-                if not self._released.is_set():
-                    logger.warning("failed to renew the lock %r: %s", self._key, error)
-                return
+                if isinstance(error, ConflictError):
+                    self._lost.set()
+                if not self.held:
+                    if self._is_active():
+                        logger.warning("lost the lock %r: %s", self._key, error)
+                    return
+                await self._stopped.wait(failures.next_delay())
 
-    def _release(self, timeout: float) -> bool:
-        """Deletes the key if the lock is still held, and returns whether it was. During an outage,
-        gives up after `timeout` seconds and lets the key expire."""
-        held = self.held
-        self._released.set()
-        timeout = min(self._remaining_lease(), timeout)
-        if held and self._mutex.acquire(timeout=timeout):
-            try:
-                self._client_for(timeout).delete(self._key, if_match=self._version)
-            except ConflictError:
-                return False
-            except UnavailableError as error:
-                logger.warning("failed to release the lock %r: %s", self._key, error)
-            finally:
-                self._mutex.release()
-        return held
+    @contextlib.asynccontextmanager
+    async def _renewal(self) -> AsyncIterator[Retry]:
+        """Extends the lease if the block writes the key in time. Raises LockLostError."""
+        if not self.held or not await self._mutex.acquire(self._remaining_lease()):
+            raise self._lost_error()
+        try:
+            if not self.held:
+                raise self._lost_error()
+            started_at = _clock.now()
+            yield self._urgent_retry(self._remaining_lease())
+            if self.held:
+                self._written_at = started_at
+        finally:
+            self._mutex.release()
+
+    async def _commit(self, ops: list[Write | Check]) -> Commit:
+        """Writes the key in one transaction with `ops`."""
+        try:
+            async with self._renewal() as retry:
+                renewal = Put(self._key, _holder(), ttl=self._ttl, if_match=self._version)
+                result = await commit(self._transport, [*ops, renewal], retry)
+                self._version = result.version
+            return Commit(result.version, result.results[:-1])
+        except TxnConflictError as error:
+            if len(ops) not in error.conflicts:
+                raise
+            self._lost.set()
+            raise self._lost_error() from None
+        except Error as error:
+            if error.code != StatusCode.INVALID_ARGUMENT:
+                raise
+            raise Error(error.code, f"{error.message} (lock.txn adds a write of the lock "
+                                    f"{self._key!r} as ops[{len(ops)}])") from None
 
     def _remaining_lease(self) -> float:
-        return max(self._lease_deadline - time.monotonic(), 0)
-
-    def _client_for(self, timeout: float) -> Client:
-        """Returns a client whose attempts are short enough to try several gateways per lease."""
-        attempt_timeout = min(_ATTEMPT_TIMEOUT * self._ttl, self._client.attempt_timeout)
-        client = self._client.with_timeout(timeout, attempt_timeout)
-        client._max_silence = min(_MAX_SILENCE * self._ttl, client._max_silence)
-        return client
-
-    def _timeout_error(self, reason: str) -> LockTimeoutError:
-        return LockTimeoutError(StatusCode.DEADLINE_EXCEEDED,
-                                f"failed to acquire the lock {self._key!r} in time; {reason}")
+        return self._written_at + _LEASE * self._ttl - _clock.now()
 
     def _lost_error(self) -> LockLostError:
-        return LockLostError(StatusCode.ABORTED, f"the lock {self._key!r} is no longer held")
+        inherited = self._pid not in (None, os.getpid())
+        state = "stays with the parent process after a fork" if inherited else "is no longer held"
+        return LockLostError(StatusCode.ABORTED, f"the lock {self._key!r} {state}")
+
+
+def _holder() -> str:
+    return f"{socket.gethostname()}:{os.getpid()}"

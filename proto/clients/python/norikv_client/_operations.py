@@ -25,6 +25,7 @@ class Put:
     value: Data
     _: KW_ONLY
     ttl: float | None = None
+    keep_ttl: bool = False
     if_match: Version | None = None
 
 
@@ -61,17 +62,19 @@ Write = Put | Delete | Increment
 
 def encode_data(data: Data) -> bytes:
     # Protobuf would treat None as empty, which as a prefix matches every key.
-    if not isinstance(data, str | bytes):
+    if not isinstance(data, (str, bytes)):
         raise TypeError("keys, values and prefixes must be str or bytes; "
                         f"got {type(data).__name__}")
     return data.encode() if isinstance(data, str) else data
 
 
 def encode_version(version: Version | None) -> pb.Version | None:
-    if not isinstance(version, Version | None):
+    if version is None:
+        return None
+    if not isinstance(version, Version):
         raise TypeError("if_match must be a Version, or ABSENT for a key that must not exist; "
                         f"got {version!r}")
-    return None if version is None else pb.Version(term=version.term, index=version.index)
+    return pb.Version(term=version.term, index=version.index)
 
 
 def check_ttl_type(ttl: object) -> None:
@@ -93,21 +96,35 @@ def encode_range(prefix: Data, start: Data, end: Data) -> pb.KeyRange:
     return pb.KeyRange(prefix=encode_data(prefix), start=encode_data(start), end=encode_data(end))
 
 
-def encode_op(op: Get | Write | Check, idempotency_key: str = "") -> pb.Op:
-    key = encode_data(op.key)
+def encode_get(key: Data, consistency: Consistency) -> pb.GetRequest:
+    return pb.GetRequest(key=encode_data(key), consistency=consistency)
+
+
+def encode_put(key: Data, value: Data, ttl: float | None, keep_ttl: bool = False,
+               if_match: Version | None = None) -> pb.PutRequest:
+    return pb.PutRequest(key=encode_data(key), value=encode_data(value), ttl_ms=encode_ttl(ttl),
+                         keep_ttl=keep_ttl, if_match=encode_version(if_match))
+
+
+def encode_delete(key: Data, if_match: Version | None) -> pb.DeleteRequest:
+    return pb.DeleteRequest(key=encode_data(key), if_match=encode_version(if_match))
+
+
+def encode_increment(key: Data, delta: int, ttl: float | None) -> pb.IncrementRequest:
+    return pb.IncrementRequest(key=encode_data(key), delta=delta, ttl_ms=encode_ttl(ttl))
+
+
+def encode_op(op: Get | Write | Check) -> pb.Op:
     match op:
         case Get():
-            return pb.Op(get=pb.GetRequest(key=key, consistency=op.consistency))
+            return pb.Op(get=encode_get(op.key, op.consistency))
         case Put():
-            return pb.Op(put=pb.PutRequest(
-                key=key, value=encode_data(op.value), ttl_ms=encode_ttl(op.ttl),
-                if_match=encode_version(op.if_match), idempotency_key=idempotency_key))
+            return pb.Op(put=encode_put(op.key, op.value, op.ttl, op.keep_ttl, op.if_match))
         case Delete():
-            return pb.Op(delete=pb.DeleteRequest(
-                key=key, if_match=encode_version(op.if_match), idempotency_key=idempotency_key))
+            return pb.Op(delete=encode_delete(op.key, op.if_match))
         case Increment():
-            return pb.Op(increment=pb.IncrementRequest(
-                key=key, delta=op.delta, ttl_ms=encode_ttl(op.ttl),
-                idempotency_key=idempotency_key))
+            return pb.Op(increment=encode_increment(op.key, op.delta, op.ttl))
         case Check():
-            return pb.Op(check=pb.CheckRequest(key=key, if_match=encode_version(op.if_match)))
+            return pb.Op(check=pb.CheckRequest(key=encode_data(op.key),
+                                               if_match=encode_version(op.if_match)))
+    raise TypeError(f"expected an operation such as Get or Put; got {type(op).__name__}")

@@ -1,13 +1,12 @@
 """Limits the retention of generated idempotency keys to the time for which a call is retried."""
 
 import math
-import time
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Sequence
 
+from . import _clock
 from . import kv_pb2 as pb
-from ._connection import Backoff
-from ._errors import Error, UnavailableError
+from ._errors import Error
+from ._retry import Retry
 
 # The number of seconds after which the time is requested again, because the local clock drifts.
 _MAX_READING_AGE = 60.0
@@ -20,42 +19,16 @@ _REJECTIONS = ("RETRY_WINDOW", "NOT_LEADER", "QUORUM_UNAVAILABLE", "SHARD_QUARAN
                "OVERLOADED", "DISK_FULL")
 
 
-@dataclass(frozen=True)
 class Reading:
-    """A response of GetTime and its time of arrival."""
+    """A response of GetTime that has just arrived."""
 
-    response: pb.GetTimeResponse
-    monotonic_time: float
-    wall_time: float
+    def __init__(self, response: pb.GetTimeResponse) -> None:
+        self.received_at = _clock.now()
+        self.time_ms = response.time_ms
+        self.max_window = response.idempotency_ttl_ms / 1000
 
     def is_current(self) -> bool:
-        # The monotonic clock stops while the machine is suspended.
-        return max(time.monotonic() - self.monotonic_time,
-                   time.time() - self.wall_time) < _MAX_READING_AGE
-
-
-class ClusterClock:
-    """Caches the cluster's time for all threads of a client."""
-
-    def __init__(self) -> None:
-        self._reading: Reading | None = None
-
-    def read(self, get_time: Callable[[], pb.GetTimeResponse]) -> Reading | None:
-        """Returns a current reading, or None if GetTime was rejected. Raises UnavailableError."""
-        reading = self._reading
-        if reading is None or not reading.is_current():
-            try:
-                response = get_time()
-            except UnavailableError:
-                raise
-            except Error:
-                # The write is sent without a window. It succeeds or reports the cause itself.
-                return None
-            reading = self._reading = Reading(response, time.monotonic(), time.time())
-        return reading
-
-    def discard(self) -> None:
-        self._reading = None
+        return _clock.now() - self.received_at < _MAX_READING_AGE
 
 
 class RetryWindow:
@@ -66,37 +39,32 @@ class RetryWindow:
     always 0, and only the duration of the retries is limited.
     """
 
-    def __init__(self, clock: ClusterClock, backoff: Backoff, *, default_retention: bool) -> None:
-        self._clock = clock
-        self._backoff = backoff
+    def __init__(self, retry: Retry, *, default_retention: bool) -> None:
+        # The value for the next attempt, or None if `open` must choose it.
+        self.until_ms: int | None = None
+        self._retry = retry
         self._default_retention = default_retention
-        self._until_ms: int | None = None
         self._fixed = False
 
-    def until_ms(self, get_time: Callable[[], pb.GetTimeResponse]) -> int:
-        """Returns the value for the next attempt, or raises UnavailableError. Ends the retries
-        early if the cluster's maximum is lower than the timeout."""
-        if self._until_ms is not None:
-            return self._until_ms
-        reading = self._clock.read(get_time)
-        self._until_ms = 0
+    def open(self, reading: Reading | None) -> int:
+        """Chooses and returns the value. Ends the retries early if the cluster's maximum is lower
+        than the timeout."""
+        self.until_ms = 0
         if reading is not None:
-            maximum = reading.response.idempotency_ttl_ms / 1000
-            self._backoff.limit(maximum)
+            self._retry.limit(reading.max_window)
             if not self._default_retention:
-                length = min(self._backoff.remaining() + _RESPONSE_DELAY, maximum)
-                age = time.monotonic() - reading.monotonic_time
-                self._until_ms = reading.response.time_ms + math.floor((age + length) * 1000)
-        return self._until_ms
+                end = min(self._retry.deadline + _RESPONSE_DELAY, _clock.now() + reading.max_window)
+                self.until_ms = reading.time_ms + math.floor((end - reading.received_at) * 1000)
+        return self.until_ms
 
-    def record(self, errors: list[Error]) -> None:
-        """Records the transient errors of an attempt."""
-        if self._until_ms is not None:
+    def record(self, errors: Sequence[Error]) -> bool:
+        """Records the transient errors of an attempt. Returns whether the window was rejected."""
+        if self.until_ms is not None:
             self._fixed |= not all(error.message.startswith(_REJECTIONS) for error in errors)
-        if any(error.message.startswith("RETRY_WINDOW") for error in errors):
-            self._clock.discard()
-            if self._fixed:
-                # The record may have expired, and a clock correction could reopen the window.
-                self._backoff.limit(0)
+        rejected = any(error.message.startswith("RETRY_WINDOW") for error in errors)
         if not self._fixed:
-            self._until_ms = None
+            self.until_ms = None
+        elif rejected:
+            # The record may have expired, and a clock correction could reopen the window.
+            self._retry.limit(0)
+        return rejected

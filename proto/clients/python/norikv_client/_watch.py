@@ -1,15 +1,18 @@
 """Watches that continue across the failures of their streams."""
 
+import collections
 import enum
-import threading
+import math
 from dataclasses import dataclass
 from typing import Self
 
 from grpc import StatusCode
 
 from . import kv_pb2 as pb
-from ._connection import Backoff, Endpoints, WatchStream
-from ._errors import Error, UnavailableError
+from ._errors import Error
+from ._resource import Resource
+from ._retry import Retry
+from ._transport import Subscription, Transport
 from ._values import Entry, Version, decode_entry
 
 
@@ -37,33 +40,31 @@ class Update:
     resume_token: bytes
 
 
-class Watch:
+class Watch(Resource):
     """An iterator over the updates of a key or a range. Create it with `Client.watch`.
 
-    An interrupted watch resumes without skipping or repeating events. If the cluster no longer has
-    the missed events, the next update is a reset. If an outage outlasts the client's timeout, the
-    iterator raises UnavailableError, and iterating again continues the watch.
+    An interrupted watch resumes without skipping or repeating events, however long the outage
+    lasts. If the cluster no longer has the missed events, the next update is a reset. Canceling the
+    wait for an update loses no events.
 
-    Only one thread may iterate, but any thread may call `close`.
+    Only one task or thread may iterate, but any may call `close`.
     """
 
-    def __init__(self, endpoints: Endpoints, request: pb.WatchRequest, timeout: float, *,
-                 lazy: bool = False) -> None:
-        self._endpoints = endpoints
-        self._timeout = timeout
+    def __init__(self, transport: Transport, request: pb.WatchRequest, retry: Retry) -> None:
         # The request for the next stream, which always has the latest resume token.
         self._request = request
+        self._subscription = Subscription(transport, "Watch", request, retry)
+        self._timeout = retry.remaining()
+        self._established = False
+        # The updates that the caller has not received yet. They may be empty.
+        self._updates: collections.deque[Update] = collections.deque()
+        # The events of a stream without a token, which are inconsistent until it sends `synced`.
+        self._unsynced: list[Event] = []
         # The events that the current stream has sent since the latest token.
         self._since_token: set[tuple[bytes, Version]] = set()
-        # The events that the caller has received and the current stream has yet to repeat.
+        # The events that an earlier stream has sent and the current stream has yet to repeat.
         self._repeats: set[tuple[bytes, Version]] = set()
-        # The mutex prevents a stream from being opened after the watch has been closed.
-        self._mutex = threading.Lock()
-        self._stream: WatchStream | None = None
-        self._closed = False
         self._resume_token = request.resume_token
-        # A lazy watch opens its stream in the first iteration, which `close` can interrupt.
-        self._first_update: Update | None = None if lazy else self._receive_with_retries()
 
     @property
     def resume_token(self) -> bytes:
@@ -72,60 +73,61 @@ class Watch:
         waits, so it does not expire when only other keys are written."""
         return self._resume_token
 
-    def __iter__(self) -> Self:
+    def __aiter__(self) -> Self:
         return self
 
-    def __next__(self) -> Update:
-        update, self._first_update = self._first_update, None
-        while not self._closed:
-            if update:
-                self._resume_token = update.resume_token
-                if update.events or update.reset:
-                    return update
-            update = self._receive_with_retries()
-        raise StopIteration
+    async def __anext__(self) -> Update:
+        await self._ensure_open()
+        while not self._subscription.closed:
+            if not self._updates:
+                await self._receive()
+                continue
+            update = self._updates.popleft()
+            self._resume_token = update.resume_token
+            if update.events or update.reset:
+                return update
+        raise StopAsyncIteration
 
-    def close(self) -> None:
-        """Ends the iteration, even if another thread is waiting for an update."""
-        with self._mutex:
-            self._closed = True
-            if self._stream:
-                self._stream.cancel()
+    async def close(self) -> None:
+        """Ends the iteration, even if another task or thread is waiting for an update."""
+        self._subscription.close()
 
-    def __enter__(self) -> Self:
-        return self
+    async def _open(self) -> None:
+        retry = self._subscription.retry
+        retry.deadline = math.inf
+        retry.limit(self._timeout)
+        try:
+            while not self._established and not self._subscription.closed:
+                if retry.remaining() <= 0:
+                    raise retry.timeout_error()
+                await self._receive()
+        except BaseException:
+            self._subscription.close()
+            raise
 
-    def __exit__(self, *exception: object) -> None:
-        self.close()
+    async def _receive(self) -> None:
+        """Processes one response or one failure."""
+        try:
+            message = await self._subscription.receive()
+        except Error as error:
+            self._prepare_next_stream(events_lost=error.code == StatusCode.OUT_OF_RANGE)
+            await self._subscription.back_off(error)
+            return
+        if message is None:
+            return
+        response = pb.WatchResponse.FromString(message)
+        if self._request.resume_token:
+            self._add_changes(response)
+        else:
+            self._synchronize(response)
+        if response.resume_token:
+            self._subscription.retry.record_progress()
+        if response.synced:
+            self._established = True
+            self._subscription.retry.deadline = math.inf
 
-    def _receive_with_retries(self) -> Update | None:
-        """Returns the next update, which may be empty, or None if the watch has been closed."""
-        backoff: Backoff | None = None
-        while stream := self._open_stream():
-            try:
-                if self._request.resume_token:
-                    return self._receive_changes(stream)
-                return self._synchronize(stream)
-            except Error as error:
-                self._discard_stream(events_lost=error.code == StatusCode.OUT_OF_RANGE)
-                if not isinstance(error, UnavailableError) and error.code not in (
-                        StatusCode.OUT_OF_RANGE, StatusCode.RESOURCE_EXHAUSTED):
-                    raise
-                backoff = backoff or Backoff(self._timeout)
-                if not self._closed and not backoff.wait():
-                    raise UnavailableError(error.code, error.message) from None
-        return None
-
-    def _open_stream(self) -> WatchStream | None:
-        with self._mutex:
-            if self._closed:
-                return None
-            self._stream = self._stream or WatchStream(self._endpoints.connection(), self._request)
-            return self._stream
-
-    def _discard_stream(self, events_lost: bool) -> None:
-        with self._mutex:
-            self._stream = None
+    def _prepare_next_stream(self, events_lost: bool) -> None:
+        self._unsynced.clear()
         self._repeats |= self._since_token
         self._since_token.clear()
         if events_lost:
@@ -133,24 +135,21 @@ class Watch:
             self._request.resume_token = b""
             self._request.send_initial_state = True
 
-    def _synchronize(self, stream: WatchStream) -> Update:
-        """Reads a stream up to `synced`, because the state is inconsistent before that point."""
-        events: list[Event] = []
-        response = pb.WatchResponse()
-        while not response.synced:
-            response = stream.receive()
-            events += map(_decode_event, response.events)
+    def _synchronize(self, response: pb.WatchResponse) -> None:
+        self._unsynced += map(_decode_event, response.events)
+        if not response.synced:
+            return
+        events, self._unsynced = self._unsynced, []
         reset = self._request.send_initial_state
         if reset:
             latest = {event.key: event for event in events}
             events = [latest[key] for key in sorted(latest) if latest[key].type is EventType.PUT]
         self._request.send_initial_state = False
         self._request.resume_token = response.resume_token
-        return Update(events, reset, response.resume_token)
+        self._updates.append(Update(events, reset, response.resume_token))
 
-    def _receive_changes(self, stream: WatchStream) -> Update:
-        """Reads one response, and omits the events that an earlier stream has delivered."""
-        response = stream.receive()
+    def _add_changes(self, response: pb.WatchResponse) -> None:
+        """Omits the events that an earlier stream has delivered."""
         events = list(map(_decode_event, response.events))
         new_events = [event for event in events if (event.key, event.version) not in self._repeats]
         received = {(event.key, event.version) for event in events}
@@ -159,7 +158,7 @@ class Watch:
         if response.resume_token:
             self._request.resume_token = response.resume_token
             self._since_token.clear()
-        return Update(new_events, False, self._request.resume_token)
+        self._updates.append(Update(new_events, False, self._request.resume_token))
 
 
 def _decode_event(message: pb.Event) -> Event:

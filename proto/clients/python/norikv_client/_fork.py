@@ -1,0 +1,141 @@
+"""Makes gRPC usable in a child process, or else detects that it is not.
+
+A child inherits gRPC's state but not its threads, so its calls can hang. However, gRPC shuts down
+when its last channel is closed, and starts again with the next channel. This module therefore
+closes the channels of all synchronous clients before a fork. Both processes then reconnect, and the
+parent retries the calls that were in progress.
+
+The epoll instance of gRPC 1.51 outlives a shutdown. A parent and a child that share it receive each
+other's events and crash, so this module starts gRPC with its `poll` engine instead.
+"""
+
+import atexit
+import contextlib
+import os
+import threading
+import time
+import weakref
+from pathlib import Path
+from typing import Protocol
+
+import grpc
+
+from ._errors import Error
+
+# The maximum number of seconds by which the shutdown of gRPC delays a fork.
+_SHUTDOWN_TIMEOUT = 1.0
+
+_ENGINE_VARIABLE = "GRPC_POLL_STRATEGY"
+
+
+class Disconnectable(Protocol):
+    def disconnect(self) -> None: ...
+
+
+# This mutex protects the opening and closing of channels and streams in all clients. It is held
+# during a fork, so the child never inherits a partial change. Never await while holding it.
+mutex = threading.RLock()
+
+# The open channels that any thread can close.
+channels: weakref.WeakSet[Disconnectable] = weakref.WeakSet()
+
+# The threads that are in a blocking call. Closing a channel cancels such calls but does not wait
+# for them, and gRPC must not shut down before they have returned.
+callers: set[int] = set()
+
+# A channel that never connects. It keeps gRPC running until a fork requires the shutdown.
+_anchor: grpc.Channel | None = None
+
+# The process that owns gRPC's state, or None if gRPC has no state that a child must not share.
+_owner_pid: int | None = None
+
+# Whether a shutdown releases all of that state. This is false if gRPC has other users or another
+# engine, and later forks then neither interrupt calls nor wait in vain.
+_can_shut_down = True
+
+
+def claim_grpc() -> None:
+    """Starts gRPC, or raises Error if it belongs to a parent. The caller must hold the mutex."""
+    global _anchor, _can_shut_down, _owner_pid
+    if _is_inherited():
+        raise Error(grpc.StatusCode.FAILED_PRECONDITION,
+                    "gRPC cannot be used in this process, because it could not be shut down before "
+                    "the fork; create asyncio clients and other gRPC channels only after the fork, "
+                    f"and do not set {_ENGINE_VARIABLE}")
+    _owner_pid = os.getpid()
+    if _anchor is None:
+        engine = os.environ.get(_ENGINE_VARIABLE)
+        if engine not in (None, "poll") or _has_grpc_threads():
+            _can_shut_down = False
+        # gRPC reads the variable when it starts. Other programs should not inherit it.
+        os.environ.setdefault(_ENGINE_VARIABLE, "poll")
+        _anchor = grpc.insecure_channel("127.0.0.1:1")
+        if engine is None:
+            del os.environ[_ENGINE_VARIABLE]
+
+
+def _is_inherited() -> bool:
+    return _owner_pid not in (None, os.getpid())
+
+
+def _has_grpc_threads() -> bool:
+    """gRPC has no interface that reports whether it is running, but Linux lists its threads."""
+    for path in Path("/proc/self/task").glob("*"):
+        with contextlib.suppress(OSError):
+            if (path / "comm").read_bytes().startswith(b"grpc"):
+                return True
+    return False
+
+
+def _disconnect_all() -> None:
+    while channels:
+        channels.pop().disconnect()
+
+
+def _shut_down_grpc() -> bool:
+    """Returns whether gRPC has shut down."""
+    global _anchor
+    deadline = time.monotonic() + _SHUTDOWN_TIMEOUT
+    _disconnect_all()
+    while callers or _anchor or _has_grpc_threads():
+        if _anchor and not callers:
+            _anchor.close()
+            _anchor = None
+        elif time.monotonic() < deadline:
+            time.sleep(0.001)
+        else:
+            return False
+    return True
+
+
+def _before_fork() -> None:
+    global _can_shut_down, _owner_pid
+    mutex.acquire()
+    if _is_inherited():
+        return
+    if _owner_pid is None:
+        # No client has started gRPC, but another library may have.
+        _can_shut_down = _can_shut_down and not _has_grpc_threads()
+    elif _can_shut_down:
+        _can_shut_down = _shut_down_grpc()
+    _owner_pid = None if _can_shut_down else os.getpid()
+
+
+def _after_fork_in_child() -> None:
+    global mutex
+    mutex = threading.RLock()
+    callers.clear()
+
+
+def _before_exit() -> None:
+    """The interpreter stops daemon threads at arbitrary points, and gRPC's finalizers would then
+    wait forever for their locks. The mutex stays locked, so that those threads do not reconnect."""
+    mutex.acquire()
+    if not _is_inherited():
+        _disconnect_all()
+
+
+atexit.register(_before_exit)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_before_fork, after_in_parent=lambda: mutex.release(),
+                        after_in_child=_after_fork_in_child)

@@ -1,0 +1,213 @@
+"""Tests the Python clients under forks, interpreter exits, task cancellation and suspends."""
+
+import asyncio
+import subprocess
+import sys
+import textwrap
+import unittest
+from unittest import mock
+
+from support import harness
+
+PACKAGE = harness.SOURCE / "proto/clients/python"
+sys.path.insert(0, str(PACKAGE))
+
+# The package can be imported only after its directory has been added to the path.
+from norikv_client import Client, Error, LockLostError, Put, _clock, aio  # noqa: E402
+
+# Each program runs in a new interpreter, because other users of gRPC would affect its forks.
+PRELUDE = """
+import asyncio, multiprocessing, os, sys, threading
+from norikv_client import Client, Error, LockLostError, aio
+address = sys.argv[1]
+kv = Client(address)
+
+def in_child(function):
+    process = multiprocessing.get_context("fork").Process(target=function)
+    process.start()
+    process.join()
+    assert process.exitcode == 0
+
+def expect_fork_error(function):
+    try:
+        function()
+    except Error as error:
+        assert "fork" in str(error), error
+    else:
+        raise AssertionError("the call succeeded")
+"""
+
+
+class Processes(harness.NodeTest):
+    flags = ("--total-shards", "1")
+
+    def run_program(self, text):
+        result = subprocess.run(
+            [sys.executable, "-Bc", PRELUDE + textwrap.dedent(text), self.node.rpc_address],
+            cwd=PACKAGE, capture_output=True, text=True, timeout=harness.TIMEOUT_S, check=False)
+        self.assertEqual((result.returncode, result.stderr), (0, ""), result.stderr)
+
+    def test_both_processes_continue_after_a_fork_during_calls_and_watches(self):
+        self.run_program("""
+            def count():
+                while not stopped.is_set():
+                    counts.append(kv.increment("busy").value)
+
+            def child():
+                kv.increment("forks")
+                Client(address).increment("forks")
+
+            stopped, counts, seen = threading.Event(), [], []
+            watch = kv.watch("forks", initial_state=False)
+            def follow():
+                while len(seen) < 20:
+                    seen.extend(int(event.value) for event in next(watch).events)
+            threads = [threading.Thread(target=target, daemon=True) for target in (count, follow)]
+            for thread in threads:
+                thread.start()
+            for _ in range(10):
+                kv.get("forks")
+                in_child(child)
+            stopped.set()
+            for thread in threads:
+                thread.join()
+            assert seen == list(range(1, 21)), seen
+            assert counts == list(range(1, len(counts) + 1)), counts
+        """)
+
+    def test_a_child_neither_holds_nor_releases_the_keys_of_its_parent(self):
+        self.run_program("""
+            def child():
+                assert not lock.held
+                expect_fork_error(lambda: lock.txn([]))
+                lock.__exit__(None, None, None)
+                alive.close()
+
+            with kv.lock("lock") as lock, kv.keep_alive("alive", "1", ttl=60) as alive:
+                in_child(child)
+                assert kv.get("alive")
+                lock.txn([])
+            assert not kv.get("lock") and not kv.get("alive")
+        """)
+
+    def test_a_child_fails_at_once_if_grpc_keeps_running(self):
+        self.run_program("""
+            async def main():
+                async with aio.Client(address) as client:
+                    await client.get("a")
+                    in_child(lambda: expect_fork_error(lambda: kv.get("a")))
+                    await client.get("a")
+            asyncio.run(main())
+        """)
+
+    def test_the_interpreter_exits_while_clients_are_open(self):
+        self.run_program("""
+            async def main():
+                global client, watch
+                client = aio.Client(address)
+                watch = await client.watch("a")
+                await client.keep_alive("b", "1", ttl=60)
+            asyncio.run(main())
+            threading.Thread(target=list, args=[kv.watch("a")], daemon=True).start()
+            kept = kv.watch("a"), kv.keep_alive("c", "1", ttl=60), kv.lock("d").__enter__()
+        """)
+
+
+class Suspend(harness.NodeTest):
+    """A suspend advances the client's clock, but not the timers on which its threads sleep."""
+
+    flags = ("--total-shards", "1")
+
+    def setUp(self):
+        self.suspended_s, now = 0, _clock.now
+        self.enterContext(mock.patch.object(_clock, "now", lambda: now() + self.suspended_s))
+        self.kv = self.enterContext(Client(self.node.rpc_address))
+
+    def test_a_lock_is_lost_as_soon_as_it_is_checked_and_stays_lost(self):
+        with self.assertRaises(LockLostError), self.kv.lock("long", ttl=3600) as lock:
+            version = self.kv.get("long").version
+            self.suspended_s = 3300
+            self.assertFalse(lock.held)
+            self.suspended_s = 0
+            self.assertTrue(lock.wait_lost())
+            self.assertRaises(LockLostError, lock.txn, [])
+        self.assertEqual(self.kv.get("long").version, version)
+
+    def test_keys_are_renewed_after_a_shorter_suspend(self):
+        with self.kv.lock("{s}lock", ttl=3600) as lock, self.kv.keep_alive("{s}key", "", ttl=3600):
+            before = self.kv.snapshot("{s}lock", "{s}key")
+            self.suspended_s = 1800
+            harness.wait_for(lambda: all(self.kv.get(old.key).version > old.version
+                                         for old in before), "the renewals")
+            self.assertFalse(lock.wait_lost(0))
+
+
+class Cancellation(harness.NodeTest, unittest.IsolatedAsyncioTestCase):
+    flags = ("--total-shards", "1")
+
+    async def asyncSetUp(self):
+        self.errors = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, error: self.errors.append(error))
+        self.kv = aio.Client(self.node.rpc_address)
+
+    async def asyncTearDown(self):
+        await self.kv.close()
+        # gRPC's own tasks end when their calls have been canceled.
+        if tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+            self.assertEqual([task for task in tasks if "norikv" in repr(task)], [])
+            await asyncio.wait_for(asyncio.wait(tasks), harness.TIMEOUT_S)
+        self.assertEqual(self.errors, [])
+
+    async def expect_timeout(self, awaitable, seconds=0.05):
+        with self.assertRaises(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await awaitable
+
+    async def test_every_call_can_be_canceled(self):
+        kv = self.kv
+        await kv.put("a", "1")
+        with self.node.paused("gateway"):
+            for seconds in (0, 0.02):
+                for call in (kv.get("a"), kv.put("a", "1"), kv.batch([Put("a", "1")]),
+                             anext(kv.scan()), kv.watch("a"), anext(kv.follow("a")),
+                             kv.lock("b").__aenter__(), kv.keep_alive("c", "1", ttl=1)):
+                    await self.expect_timeout(call, seconds)
+        self.assertEqual((await kv.get("a")).value, b"1")
+
+    async def test_a_watch_continues_after_a_canceled_wait(self):
+        async with self.kv.watch("watched", initial_state=False) as watch:
+            for value in (b"1", b"2"):
+                await self.expect_timeout(anext(watch))
+                await self.kv.put("watched", value)
+                self.assertEqual([event.value for event in (await anext(watch)).events], [value])
+
+    async def test_a_canceled_holder_releases_its_lock(self):
+        async def hold():
+            async with self.kv.lock("released"):
+                asyncio.current_task().cancel()
+                await asyncio.Event().wait()
+        await asyncio.wait([task := asyncio.create_task(hold())])
+        self.assertTrue(task.cancelled())
+        self.assertIsNone(await self.kv.get("released"))
+
+    async def test_a_canceled_transaction_does_not_lose_the_lock(self):
+        async with self.kv.lock("{t}lock") as lock:
+            with self.node.paused("gateway"):
+                await self.expect_timeout(lock.txn([Put("{t}a", "1")]))
+            await lock.txn([Put("{t}a", "2")])
+
+    async def test_closing_the_client_fails_its_calls_without_canceling_their_tasks(self):
+        watch = await self.kv.watch("closed", initial_state=False)
+        await self.kv.keep_alive("kept", "1", ttl=60)
+        with self.node.paused("gateway"):
+            tasks = [asyncio.ensure_future(call) for call in (
+                self.kv.get("a"), anext(watch), self.kv.lock("e").__aenter__())]
+            await asyncio.sleep(0)
+            await self.kv.close()
+            for task in tasks:
+                with self.assertRaisesRegex(Error, "the client is closed"):
+                    await task
+
+
+if __name__ == "__main__":
+    harness.main()
