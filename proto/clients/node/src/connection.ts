@@ -1,4 +1,4 @@
-import type * as grpc from "@grpc/grpc-js";
+import * as grpc from "@grpc/grpc-js";
 
 import {connectionError, openChannel} from "./channel";
 import {
@@ -49,6 +49,8 @@ export class Connection {
   #lastMessageAt = 0;
   #lastUsedAt = 0;
   #messageCount = 0;
+  // A patient call extends the silence limit until the next message, even between its attempts.
+  #graceMs = 0;
   // The ticker runs while heartbeats are expected.
   #ticker: NodeJS.Timeout | undefined;
   #heartbeat: grpc.ClientReadableStream<unknown> | undefined;
@@ -182,10 +184,6 @@ export class Connection {
         unsubscribe();
         this.#lastUsedAt = this.#now;
         this.#closeIfDrained();
-        // The next attempt must not extend the suspension of the silence limit.
-        if (exchange.attempt.patient) {
-          this.#closeIfSilent();
-        }
       }
     };
   }
@@ -201,6 +199,7 @@ export class Connection {
   #recordMessage(): void {
     this.#lastMessageAt = this.#now;
     this.#messageCount++;
+    this.#graceMs = 0;
   }
 
   /** Returns the error for the status of an exchange, and fails over if necessary. */
@@ -266,21 +265,28 @@ export class Connection {
     if (!this.#heartbeat && this.#now >= this.#heartbeatDueAt) {
       this.#openHeartbeat();
     }
-    this.#closeIfSilent();
+    this.#checkSilence();
+  }
+
+  #checkSilence(): void {
+    // The end of the handshake counts as the first message.
+    const state = this.#channel.getChannel().getConnectivityState(false);
+    if (this.#messageCount === 0 && state === grpc.connectivityState.READY) {
+      this.#recordMessage();
+    }
+    for (const {attempt} of this.#exchanges) {
+      if (attempt.patient) {
+        this.#graceMs = Math.max(this.#graceMs, attempt.attemptTimeoutMs);
+      }
+    }
+    if (this.#now - this.#lastMessageAt > SILENCE_LIMIT_MS + this.#graceMs) {
+      this.close(new ConnectionError(this.endpoint, "silent", "the gateway is silent"));
+    }
     for (const {attempt, waitingSince = this.#now, fail} of this.#exchanges) {
       const limitMs = attempt.patient ? attempt.attemptTimeoutMs : SILENCE_LIMIT_MS;
       if (this.#now - waitingSince > limitMs) {
         fail(new ConnectionError(this.endpoint, "silent", "the stream is silent"));
       }
-    }
-  }
-
-  #closeIfSilent(): void {
-    const excessMs = this.#now - this.#lastMessageAt - SILENCE_LIMIT_MS;
-    const suspendsLimit = ({attempt}: Exchange) =>
-      attempt.patient && excessMs <= attempt.attemptTimeoutMs;
-    if (excessMs > 0 && this.#state !== "closed" && ![...this.#exchanges].some(suspendsLimit)) {
-      this.close(new ConnectionError(this.endpoint, "silent", "the gateway is silent"));
     }
   }
 }
