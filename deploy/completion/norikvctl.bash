@@ -11,7 +11,7 @@ _norikvctl_candidates() {
         fi
         case $word in
         :) pending=$word ;;
-        --addr|--backup|--batch|--by|--ca-file|--callers|--cert-file|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--lifetime|--limit|--lost|--metrics-token-file|--only-nodes|--output|--overlap|--prefix|--rate|--read|--secret-file|--server-name|--set-ttl|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value-bytes|--wait|--warmup|--write) pending=$word ;;
+        --addr|--backup|--batch|--by|--ca-file|--callers|--cert-file|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--lease-ttl|--lifetime|--limit|--lost|--metrics-token-file|--only-nodes|--output|--overlap|--prefix|--rate|--read|--secret-file|--server-name|--set-ttl|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value-bytes|--wait|--warmup|--write) pending=$word ;;
         -*) ;;
         *)
             if [ -z "$command" ]; then
@@ -34,15 +34,16 @@ _norikvctl_candidates() {
     elif [[ $current == -* ]]; then
         case $command in
         '') candidates='--addr --timeout --json --ca-file --tls --cert-file --key-file --server-name --token-file --secret-file --help --version' ;;
-        'put') candidates='--addr --ca-file --cert-file --help --if-version --json --key-base64 --key-file --secret-file --server-name --timeout --tls --token-file --ttl' ;;
+        'put') candidates='--addr --ca-file --cert-file --help --if-version --json --keep-ttl --key-base64 --key-file --secret-file --server-name --timeout --tls --token-file --ttl' ;;
         'get') candidates='--addr --ca-file --cert-file --consistency --help --json --key-base64 --key-file --secret-file --server-name --timeout --tls --token-file' ;;
         'delete') candidates='--addr --all --ca-file --cert-file --dry-run --help --if-version --json --key-base64 --key-file --prefix --secret-file --server-name --timeout --tls --token-file --yes' ;;
+        'touch') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --no-ttl --secret-file --server-name --timeout --tls --token-file --ttl' ;;
         'incr') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --secret-file --server-name --timeout --tls --token-file --ttl' ;;
         'txn') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
         'scan') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --keys-only --limit --prefix --reverse --secret-file --server-name --start --timeout --tls --token-file' ;;
         'count') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
         'export') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
-        'import') candidates='--addr --ca-file --cert-file --dry-run --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'import') candidates='--addr --ca-file --cert-file --dry-run --help --json --key-file --lease-ttl --secret-file --server-name --timeout --tls --token-file' ;;
         'watch') candidates='--addr --ca-file --cert-file --help --initial-state --json --key-base64 --key-file --keys-only --prefix --secret-file --server-name --timeout --tls --token-file' ;;
         'lock') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --no-wait --secret-file --server-name --timeout --tls --token-file --ttl --wait' ;;
         'status') candidates='--addr --ca-file --cert-file --help --http --json --key-file --secret-file --server-name --timeout --tls --token-file --watch' ;;
@@ -73,8 +74,8 @@ _norikvctl_candidates() {
         esac
     elif [ -z "$has_arguments" ]; then
         case $command in
-        '') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement idempotency recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version help' ;;
-        'help') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement idempotency recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version' ;;
+        '') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement idempotency recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version help' ;;
+        'help') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement idempotency recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version' ;;
         'placement') candidates='plan pause resume set-replication-factor' ;;
         'backup') candidates='create list show verify delete resume-deletion schedule' ;;
         'user') candidates='list add set rotate remove' ;;

@@ -4,7 +4,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/backoff.h"
 #include "common/base/limits.h"
 #include "common/base/map.h"
 #include "common/base/units.h"
@@ -12,6 +11,7 @@
 #include "common/env_posix/env_posix.h"
 #include "proto/frame.h"
 #include "services/ctl/clock.h"
+#include "services/ctl/interrupt.h"
 #include "services/ctl/retry_window.h"
 
 /* The packed size of a batch that has more than one operation. */
@@ -31,6 +31,8 @@
 
 /* The status of a get whose value did not fit into the response. */
 #define GRPC_RESOURCE_EXHAUSTED 8
+
+#define GRPC_UNAVAILABLE        14
 
 struct queued_op {
     uint64_t tag;
@@ -81,6 +83,7 @@ struct ctl_batcher {
     uint64_t session;
     uint64_t sequence;
     bool omits_idempotency_keys;
+    bool stops_on_interrupt;
 
     /* Set after a write has failed. */
     bool is_stopped;
@@ -100,6 +103,7 @@ static const struct client_method batch_method = {
     .path = "/norikv.v1.Kv/Batch",
     .response = &norikv__v1__batch_response__descriptor,
     .at_most_once = true,
+    .is_resent_by_caller = true,
 };
 
 static struct batch *batch_at(struct ctl_batcher *batcher, uint64_t number)
@@ -145,6 +149,11 @@ struct ctl_batcher *ctl_batcher_open(const struct client *client, ctl_op_done_fn
 void ctl_batcher_omit_idempotency_keys(struct ctl_batcher *batcher)
 {
     batcher->omits_idempotency_keys = true;
+}
+
+void ctl_batcher_stop_on_interrupt(struct ctl_batcher *batcher)
+{
+    batcher->stops_on_interrupt = true;
 }
 
 /* ---- Attempts ---- */
@@ -264,6 +273,18 @@ static bool record_response(struct ctl_batcher *batcher, const struct batch_atte
     return is_full && has_success;
 }
 
+/* Returns whether the last response reported that the gateway cannot reach a shard. */
+static bool has_unavailable_op(const struct batch_attempt *attempt)
+{
+    for (size_t i = 0; i < attempt->request.n_ops; i++) {
+        const Norikv__V1__OpResult *response = attempt->queued[i]->response;
+        if (response != NULL && response->code == GRPC_UNAVAILABLE) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* Receives the response to the oldest batch, and retries its operations until they are complete or
  * the timeout expires. */
 static void complete_batch(struct ctl_batcher *batcher, struct batch *batch)
@@ -277,7 +298,7 @@ static void complete_batch(struct ctl_batcher *batcher, struct batch *batch)
     ProtobufCMessage *response = NULL;
     enum client_result result = client_pipeline_receive(batcher->pipeline, &response, &reason);
     for (uint64_t retries = 0;; retries++) {
-        uint64_t pause_ms = nk_backoff(CLIENT_BACKOFF_FIRST_MS, CLIENT_BACKOFF_MAX_MS, retries);
+        uint64_t pause_ms = client_backoff_ms(retries);
         if (result != CLIENT_OK) {
             record_failed_call(batcher, &attempt, result, error);
         } else if (record_response(batcher, &attempt, (Norikv__V1__BatchResponse *)response)) {
@@ -290,17 +311,18 @@ static void complete_batch(struct ctl_batcher *batcher, struct batch *batch)
         }
         struct client client = batcher->client;
         uint64_t elapsed_ms = (ctl_now_us() - started_us) / NK_US_PER_MS + pause_ms;
-        uint64_t limit_ms = result == CLIENT_UNAVAILABLE ? client.connect_ms : client.timeout_ms;
+        uint64_t limit_ms =
+            result == CLIENT_UNAVAILABLE && retries > 0 ? client.connect_ms : client.timeout_ms;
         batcher->has_timed_out |=
-            elapsed_ms >= limit_ms ||
+            elapsed_ms >= limit_ms || (batcher->stops_on_interrupt && ctl_is_interrupted()) ||
             has_window_ended(&attempt, ctl_now_us() + pause_ms * NK_US_PER_MS);
         if (batcher->has_timed_out) {
             return;
         }
         (void)poll(NULL, 0, (int)pause_ms);
 
-        /* The pipeline has already selected another node if its call failed. */
-        if (pause_ms > 0 && (result == CLIENT_OK || retries > 0)) {
+        /* After a failure of the whole call, the client has already failed over if necessary. */
+        if (result == CLIENT_OK && has_unavailable_op(&attempt)) {
             client_select_next_node(&client);
         }
         client.timeout_ms = client_attempt_timeout_ms(&client, client.timeout_ms - elapsed_ms);

@@ -38,6 +38,9 @@ struct ctl_batcher *ctl_batcher_open(const struct client *client, ctl_op_done_fn
  * may then be applied twice or out of order, unless it is conditional. */
 void ctl_batcher_omit_idempotency_keys(struct ctl_batcher *batcher);
 
+/* Stops retrying once ctl_is_interrupted returns true. The batches in flight are still awaited. */
+void ctl_batcher_stop_on_interrupt(struct ctl_batcher *batcher);
+
 /* Queues a copy of `op`, and blocks while the pipeline is full. Once a write has failed for a
  * reason other than its condition, the batcher sends no further writes, and this function returns
  * false without accepting the operation.

@@ -1,9 +1,9 @@
 #pragma once
 
-/* A synchronous gRPC client for the public API (proto/norikv/v1). Until the timeout expires, it
- * retries after transient failures such as a node restart, a missing leader or overload, and each
- * retry goes to the next address. A request that modifies data must therefore be idempotent, have
- * an idempotency key, or be marked `at_most_once`. */
+/* A synchronous gRPC client for the public API (proto/norikv/v1), which follows
+ * deploy/docs/reference/client-specification.md. Until the timeout expires, it retries after
+ * transient failures such as a node restart, a missing leader or overload. A request that modifies
+ * data must therefore be idempotent, have an idempotency key, or be marked `at_most_once`. */
 
 #include <protobuf-c/protobuf-c.h>
 
@@ -12,9 +12,12 @@
 
 #include "services/ctl/credentials.h"
 
-/* The pauses between passes over the addresses grow from the first value to the second. */
+/* The pauses between retries grow from the first value to the second. */
 #define CLIENT_BACKOFF_FIRST_MS ((uint64_t)20)
-#define CLIENT_BACKOFF_MAX_MS   ((uint64_t)500)
+#define CLIENT_BACKOFF_MAX_MS   ((uint64_t)1000)
+
+/* The interval at which the gateway is asked to send heartbeats. */
+#define CLIENT_HEARTBEAT_MS     500
 
 /* The size of a buffer for the error message of a call. */
 #define CLIENT_ERROR_BYTES_MAX  2048
@@ -35,6 +38,9 @@ struct client_nodes {
     /* The index of the node that the next call tries first. After a successful call, this is the
      * node that responded. */
     size_t current;
+
+    /* The number of connections that have been silent since the last response. */
+    size_t silent_count;
 
     /* Set if the list contains only some of the addresses that the user specified. */
     bool is_subset;
@@ -84,6 +90,10 @@ struct client_method {
      * is retried on another node only if the request is known not to have been executed. */
     bool at_most_once;
 
+    /* Set with `at_most_once` if the caller retries after an unknown outcome, so that the call
+     * should not wait for a silent node. */
+    bool is_resent_by_caller;
+
     /* Set for a streaming method. The call is canceled after the first message. */
     bool streams;
 };
@@ -94,10 +104,17 @@ enum client_result client_call(const struct client *client, const struct client_
                                const ProtobufCMessage *request, ProtobufCMessage **out_response,
                                struct nk_text *reason);
 
+/* While `keep` is set, the connection remains open between calls. The calls must follow each other
+ * without a pause, because an idle connection can break unnoticed. */
+void client_keep_connection(bool keep);
+
 /* Returns the part of `remaining_ms` that one attempt may use. If there are several nodes, an
  * attempt may use half of the remaining time, so that there is time to try another node if the
  * first is unresponsive. */
 uint64_t client_attempt_timeout_ms(const struct client *client, uint64_t remaining_ms);
+
+/* Returns the randomized pause before a retry. The first retry is number 0. */
+uint64_t client_backoff_ms(uint64_t retry);
 
 static inline struct client_node *client_current_node(const struct client *client)
 {
@@ -130,8 +147,8 @@ struct client_pipeline *client_pipeline_open(const struct client *client,
 /* Starts a call. Fewer than CLIENT_PIPELINE_DEPTH calls must be outstanding. */
 void client_pipeline_send(struct client_pipeline *pipeline, const ProtobufCMessage *request);
 
-/* Waits for the oldest outstanding call. The results are those of client_call. After a transient
- * failure, the next node becomes the current node. */
+/* Waits for the oldest outstanding call. The results are those of client_call. If the node has
+ * failed, the next node becomes the current node. */
 enum client_result client_pipeline_receive(struct client_pipeline *pipeline,
                                            ProtobufCMessage **out_response, struct nk_text *reason);
 
@@ -175,37 +192,37 @@ void client_pool_close(struct client_pool **pool);
 
 /* ---- Server streams ---- */
 
-/* A server-streaming call to one node. It has no deadline and is never retried. */
+/* A server-streaming call that is started again after transient failures, with backoff and
+ * failover. The request must ask for heartbeats every CLIENT_HEARTBEAT_MS. */
 struct client_stream;
 
 enum client_stream_result {
     CLIENT_STREAM_MESSAGE,
-    /* No message arrived in time. The stream is still open. */
-    CLIENT_STREAM_IDLE,
-
-    /* The remaining results mean that the stream has ended. The connection could not be made. */
-    CLIENT_STREAM_UNREACHABLE,
-    /* A new stream may succeed. */
+    /* The caller's deadline has passed. */
+    CLIENT_STREAM_DEADLINE,
+    /* The call has ended, and the next client_stream_receive starts a new call. */
     CLIENT_STREAM_INTERRUPTED,
-    /* The server no longer has the data at the position of the stream. */
+    /* The same, because the server no longer has the data at the position of the stream. */
     CLIENT_STREAM_OUT_OF_RANGE,
-    /* The credentials with which the stream was opened are not valid, or no longer valid. */
-    CLIENT_STREAM_UNAUTHENTICATED,
-    /* A new stream would fail in the same way. */
-    CLIENT_STREAM_REJECTED,
+    /* A new call would fail in the same way. Until the first message, this includes connections
+     * that have been refused for the client's `connect_ms`. */
+    CLIENT_STREAM_FAILED,
 };
 
-/* Starts a call to the current node. Returns NULL and sets `reason` if an address is invalid or the
- * credentials cannot be read. `method` is borrowed until the stream is closed. */
+/* Creates a stream without connecting. `method` and `request` are borrowed until the stream is
+ * closed. Each call sends the contents that `request` has at that time. */
 struct client_stream *client_stream_open(const struct client *client,
                                          const struct client_method *method,
-                                         const ProtobufCMessage *request, struct nk_text *reason);
+                                         const ProtobufCMessage *request);
 
-/* Waits up to `timeout_ms` for the next message, and allocates it from the client's arena. If the
- * stream has ended, sets `reason`, and the caller must close the stream. */
-enum client_stream_result client_stream_receive(struct client_stream *stream, uint64_t timeout_ms,
+/* Waits until `deadline_us` (ctl_now_us) for the next message, and allocates it from the client's
+ * arena. Replaces `reason` if the call has ended. */
+enum client_stream_result client_stream_receive(struct client_stream *stream, uint64_t deadline_us,
                                                 ProtobufCMessage **out_response,
                                                 struct nk_text *reason);
 
-/* Cancels the call, frees the stream and sets *stream to NULL. Does nothing if *stream is NULL. */
+/* Records that the stream has made progress, which a heartbeat alone does not show. */
+void client_stream_reset_backoff(struct client_stream *stream);
+
+/* Cancels the call, frees the stream and sets *stream to NULL. */
 void client_stream_close(struct client_stream **stream);

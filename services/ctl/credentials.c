@@ -52,12 +52,16 @@ static bool read_token(const struct credential_files *files, char out_token[NK_T
     return true;
 }
 
+bool credentials_use_tls(const struct credential_files *files)
+{
+    return files->tls || files->ca != NULL || files->cert != NULL || files->server_name != NULL;
+}
+
 bool credentials_read(const struct credential_files *files, struct credentials *out,
                       struct nk_text *reason)
 {
-    *out = (struct credentials){.tls = files->tls || files->ca != NULL || files->cert != NULL ||
-                                       files->server_name != NULL,
-                                .server_name = files->server_name};
+    *out =
+        (struct credentials){.tls = credentials_use_tls(files), .server_name = files->server_name};
     if ((files->cert == NULL) != (files->key == NULL)) {
         nk_text_add(reason, "--cert-file and --key-file must be used together");
         return false;

@@ -42,6 +42,8 @@ struct credentials {
 
 void credentials_from_environment(struct credential_files *out_files);
 
+bool credentials_use_tls(const struct credential_files *files);
+
 /* Reads the files. Returns false and appends to `reason` on failure. The caller must call
  * credentials_deinit in either case. */
 bool credentials_read(const struct credential_files *files, struct credentials *out_credentials,

@@ -37,6 +37,7 @@ bool ctl_skip_leading_options(const char *command, int *argc, char ***argv);
 enum ctl_exit ctl_put(int argc, char **argv);
 enum ctl_exit ctl_get(int argc, char **argv);
 enum ctl_exit ctl_delete(int argc, char **argv);
+enum ctl_exit ctl_touch(int argc, char **argv);
 enum ctl_exit ctl_incr(int argc, char **argv);
 enum ctl_exit ctl_txn(int argc, char **argv);
 enum ctl_exit ctl_scan(int argc, char **argv);

@@ -53,6 +53,28 @@ static bool refill_buffer(struct ctl_lines *lines)
     return true;
 }
 
+struct nk_bytes ctl_lines_buffered(const struct ctl_lines *lines)
+{
+    return nk_bytes_of(lines->buffer.data + lines->position, lines->buffer.size - lines->position);
+}
+
+enum ctl_line_result ctl_lines_read_more(struct ctl_lines *lines)
+{
+    if (ctl_lines_buffered(lines).size > lines->line_bytes_max) {
+        return CTL_LINE_TOO_LONG;
+    }
+    if (!lines->at_end && !refill_buffer(lines)) {
+        return CTL_LINE_ERROR;
+    }
+    return lines->at_end ? CTL_LINE_END : CTL_LINE_OK;
+}
+
+void ctl_lines_consume(struct ctl_lines *lines, size_t size)
+{
+    lines->position += size;
+    lines->consumed_bytes += size;
+}
+
 enum ctl_line_result ctl_lines_next(struct ctl_lines *lines, struct nk_bytes *out_line)
 {
     for (size_t searched = 0;;) {
@@ -65,8 +87,7 @@ enum ctl_line_result ctl_lines_next(struct ctl_lines *lines, struct nk_bytes *ou
         }
         if (newline != NULL || (lines->at_end && size > 0)) {
             *out_line = nk_bytes_of(start, size);
-            lines->position += size + (newline != NULL);
-            lines->consumed_bytes += size + (newline != NULL);
+            ctl_lines_consume(lines, size + (newline != NULL));
             lines->number++;
             return CTL_LINE_OK;
         }

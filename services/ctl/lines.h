@@ -1,6 +1,6 @@
 #pragma once
 
-/* Reads lines of bounded length from a file descriptor. */
+/* Reads lines, or other pieces of bounded length, from a file descriptor. */
 
 #include "common/base/buf.h"
 
@@ -40,3 +40,13 @@ void ctl_lines_deinit(struct ctl_lines *lines);
 /* Sets *out_line to the next line without its newline. The line is valid until the next call. The
  * last line need not end with a newline. */
 enum ctl_line_result ctl_lines_next(struct ctl_lines *lines, struct nk_bytes *out_line);
+
+/* Returns the input that has been read but not consumed. It is valid until the next read. */
+struct nk_bytes ctl_lines_buffered(const struct ctl_lines *lines);
+
+/* Extends the buffered input. Returns CTL_LINE_TOO_LONG if it already exceeds the limit for a
+ * line. */
+enum ctl_line_result ctl_lines_read_more(struct ctl_lines *lines);
+
+/* Consumes `size` bytes of the buffered input, without counting lines. */
+void ctl_lines_consume(struct ctl_lines *lines, size_t size);

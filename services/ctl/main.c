@@ -20,14 +20,15 @@ static const struct command {
 } commands[] = {
     {"put", "KEY [VALUE]", "write a key", ctl_put},
     {"get", "KEY...", "print the values of keys", ctl_get},
-    {"delete", "KEY", "delete a key, or all keys with a prefix", ctl_delete},
-    {"del", "KEY", "alias for delete", ctl_delete},
+    {"delete", "KEY...", "delete keys, or all keys with a prefix", ctl_delete},
+    {"del", "KEY...", "alias for delete", ctl_delete},
+    {"touch", "KEY", "change or remove the TTL of a key", ctl_touch},
     {"incr", "KEY [N]", "add to a counter", ctl_incr},
     {"txn", "", "execute a transaction that is given as JSON", ctl_txn},
     {"scan", "[PREFIX]", "list keys and their values", ctl_scan},
     {"count", "[PREFIX]", "count keys", ctl_count},
     {"export", "[PREFIX]", "write keys to standard output as JSON lines", ctl_export},
-    {"import", "[FILE]", "load keys from the output of export", ctl_import},
+    {"import", "[FILE]", "load keys from export, etcd or Consul", ctl_import},
     {"watch", "KEY", "print the changes of a key or a prefix", ctl_watch},
     {"lock", "NAME -- COMMAND", "run a command while holding a lock", ctl_lock},
     {"status", "", "show the cluster's health", ctl_status},
@@ -80,6 +81,8 @@ static const struct {
     {"mget", "get"},
     {"rm", "delete"},
     {"lease", "put --ttl"},
+    {"expire", "touch --ttl"},
+    {"persist", "touch --no-ttl"},
     {"elect", "lock"},
     {"rebalance", "placement"},
     {"benchmark", "bench"},
@@ -109,10 +112,10 @@ static const char help_after_commands[] =
     "  --secret-file FILE   authenticate as an administrator with the cluster secret\n"
     "  --help               show the help\n"
     "\n"
-    "Any node can serve any command. If a node is unreachable, unresponsive or unavailable,\n"
-    "norikvctl tries the next address until the timeout expires. These retries never cause a\n"
-    "write to be applied twice. With several addresses, an attempt that can be retried is limited\n"
-    "to half of the remaining time, so a slow write may need a longer --timeout.\n"
+    "Any node can serve any command. If a node is unreachable, unavailable or silent for two\n"
+    "seconds, the next address is tried until the timeout expires. These retries never\n"
+    "cause a write to be applied twice. With several addresses, an attempt that can be retried is\n"
+    "limited to half of the remaining time, so a slow write may need a longer --timeout.\n"
     "\n"
     "Exit status: 0 on success; 1 if the key does not exist, its version does not match, data\n"
     "is corrupt or the cluster is unhealthy; 2 on any other error.\n"

@@ -2,7 +2,6 @@
 
 #include <poll.h>
 
-#include "common/base/backoff.h"
 #include "common/base/units.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/ctl/clock.h"
@@ -77,11 +76,11 @@ static uint64_t remaining_ms(uint64_t end_us)
     return (end_us - nk_min_u64(ctl_now_us(), end_us)) / NK_US_PER_MS + 1;
 }
 
-enum client_result ctl_retry_window_call(const struct client *client,
-                                         struct ctl_retry_window *window,
-                                         const struct client_method *method,
-                                         const ProtobufCMessage *request, uint64_t *retry_until_ms,
-                                         ProtobufCMessage **out_response, struct nk_text *reason)
+static enum client_result
+write_within_window(const struct client *client, struct ctl_retry_window *window,
+                    const struct client_method *method, const ProtobufCMessage *request,
+                    uint64_t *retry_until_ms, ProtobufCMessage **out_response,
+                    struct nk_text *reason)
 {
     uint64_t deadline_us = ctl_now_us() + client->timeout_ms * NK_US_PER_MS;
     struct client limited = *client;
@@ -96,11 +95,24 @@ enum client_result ctl_retry_window_call(const struct client *client,
         if (result != CLIENT_REJECTED || !ctl_retry_window_handle_error(reason->data)) {
             return result;
         }
-        uint64_t pause_ms = nk_backoff(CLIENT_BACKOFF_FIRST_MS, CLIENT_BACKOFF_MAX_MS, rejections);
+        uint64_t pause_ms = client_backoff_ms(rejections);
         if (window->is_fixed || pause_ms >= remaining_ms(deadline_us)) {
             return window->is_fixed ? CLIENT_UNKNOWN : CLIENT_UNAVAILABLE;
         }
         (void)poll(NULL, 0, (int)pause_ms);
         limited.timeout_ms = remaining_ms(deadline_us);
     }
+}
+
+enum client_result ctl_retry_window_call(const struct client *client,
+                                         struct ctl_retry_window *window,
+                                         const struct client_method *method,
+                                         const ProtobufCMessage *request, uint64_t *retry_until_ms,
+                                         ProtobufCMessage **out_response, struct nk_text *reason)
+{
+    client_keep_connection(true);
+    enum client_result result =
+        write_within_window(client, window, method, request, retry_until_ms, out_response, reason);
+    client_keep_connection(false);
+    return result;
 }

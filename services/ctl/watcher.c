@@ -1,18 +1,10 @@
 #include "services/ctl/watcher.h"
 
-#include <poll.h>
-
 #include "common/base/alloc.h"
-#include "common/base/backoff.h"
 #include "common/base/limits.h"
+#include "common/base/map.h"
+#include "proto/binary.h"
 #include "services/ctl/clock.h"
-
-/* A gateway sends a token at least every ten seconds, so a longer silence means that the gateway or
- * the connection is hung. */
-#define SILENCE_MS_MAX    ((uint64_t)15000)
-
-#define BACKOFF_FIRST_MS  ((uint64_t)20)
-#define BACKOFF_MAX_MS    ((uint64_t)1000)
 
 /* A response of many small events needs several times its encoded size when it is decoded. */
 #define ARENA_CHUNK_BYTES ((size_t)(64 * NK_KIB))
@@ -24,43 +16,45 @@ static const struct client_method watch_method = {
 };
 
 struct ctl_watcher {
-    /* The timeouts of the client become `outage_ms` after the first response. */
     struct client client;
-    uint64_t outage_ms;
     struct nk_arena arena;
+    struct client_stream *stream;
+
+    /* The request for the next call, which refers to `token`. */
     Norikv__V1__WatchRequest request;
+    bool wants_initial_state;
 
     /* The last resume token, or empty. */
     struct nk_buf token;
 
-    /* The current stream, or NULL, and whether it has delivered a response. */
-    struct client_stream *stream;
-    bool has_responded;
+    /* Whether a response has been returned since the start or the last gap, and whether the
+     * current call has sent `synced`. */
+    bool has_started;
+    bool is_synced;
 
-    /* The number of streams that have failed since one was last synced, and how many of the most
-     * recent ones could not connect. */
-    size_t failure_count;
-    size_t unreachable_count;
+    /* The time by which the first response must arrive, or UINT64_MAX once it has. */
+    uint64_t deadline_us;
+
+    /* Maps the keys of the events that a new call could repeat to their latest versions, which are
+     * allocated from `versions`. */
+    struct nk_map delivered;
+    struct nk_arena versions;
 };
 
-static uint64_t now_ms(void)
-{
-    return ctl_now_us() / NK_US_PER_MS;
-}
-
-static uint64_t subtract_or_zero(uint64_t a, uint64_t b)
-{
-    return a > b ? a - b : 0;
-}
-
 struct ctl_watcher *ctl_watcher_open(const struct ctl_common *common,
-                                     const Norikv__V1__WatchRequest *request, uint64_t outage_ms)
+                                     const Norikv__V1__WatchRequest *request)
 {
     struct ctl_watcher *watcher = nk_alloc_zero(1, sizeof *watcher);
     nk_arena_init(&watcher->arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
+    nk_arena_init(&watcher->versions, ARENA_CHUNK_BYTES, 0);
+    nk_map_init(&watcher->delivered);
     watcher->client = ctl_client(common, &watcher->arena);
-    watcher->outage_ms = outage_ms;
+    watcher->deadline_us =
+        ctl_now_us() + nk_min_u64(watcher->client.timeout_ms, UINT32_MAX) * NK_US_PER_MS;
     watcher->request = *request;
+    watcher->request.heartbeat_interval_ms = CLIENT_HEARTBEAT_MS;
+    watcher->wants_initial_state = request->send_initial_state;
+    watcher->stream = client_stream_open(&watcher->client, &watch_method, &watcher->request.base);
     return watcher;
 }
 
@@ -68,113 +62,105 @@ void ctl_watcher_close(struct ctl_watcher **watcher)
 {
     client_stream_close(&(*watcher)->stream);
     nk_buf_deinit(&(*watcher)->token);
+    nk_map_deinit(&(*watcher)->delivered);
+    nk_arena_deinit(&(*watcher)->versions);
     nk_arena_deinit(&(*watcher)->arena);
     nk_free(*watcher);
     *watcher = NULL;
 }
 
-static bool open_stream(struct ctl_watcher *watcher, struct nk_text *reason)
+static void set_token(struct ctl_watcher *watcher, struct nk_bytes token)
 {
-    Norikv__V1__WatchRequest request = watcher->request;
-    request.resume_token = (ProtobufCBinaryData){watcher->token.size, watcher->token.data};
-    request.send_initial_state = request.send_initial_state && watcher->token.size == 0;
-    watcher->stream = client_stream_open(&watcher->client, &watch_method, &request.base, reason);
-    watcher->has_responded = false;
-    return watcher->stream != NULL;
+    nk_buf_clear(&watcher->token);
+    nk_buf_append(&watcher->token, token);
+    watcher->request.resume_token = nk_binary_of(nk_buf_bytes(&watcher->token));
+    watcher->request.send_initial_state = watcher->wants_initial_state && token.size == 0;
 }
 
-static void record_response(struct ctl_watcher *watcher, const Norikv__V1__WatchResponse *response)
+static void forget_delivered_events(struct ctl_watcher *watcher)
 {
-    watcher->has_responded = true;
-    watcher->client.timeout_ms = watcher->outage_ms;
-    watcher->client.connect_ms = watcher->outage_ms;
-    if (response->synced) {
-        watcher->failure_count = 0;
+    nk_map_deinit(&watcher->delivered);
+    nk_map_init(&watcher->delivered);
+    nk_arena_reset(&watcher->versions);
+}
+
+/* Records an event, and returns false if it has been delivered before. */
+static bool record_event(struct ctl_watcher *watcher, const Norikv__V1__KeyValue *kv)
+{
+    if (kv == NULL || kv->version == NULL) {
+        return true;
     }
+    Norikv__V1__Version *last = nk_map_get(&watcher->delivered, nk_bytes_of_binary(kv->key));
+    if (last == NULL) {
+        last = nk_arena_alloc(&watcher->versions, sizeof *last);
+        (void)nk_map_put(&watcher->delivered, nk_bytes_of_binary(kv->key), last);
+    } else if (!watcher->is_synced && kv->version->index <= last->index) {
+        return false;
+    }
+    *last = *kv->version;
+    return true;
+}
+
+static void accept_response(struct ctl_watcher *watcher, Norikv__V1__WatchResponse *response)
+{
+    /* The initial state precedes the first token. It is not in order, and is never resumed. */
+    if (watcher->token.size > 0) {
+        size_t count = 0;
+        for (size_t i = 0; i < response->n_events; i++) {
+            if (record_event(watcher, response->events[i]->kv)) {
+                response->events[count++] = response->events[i];
+            }
+        }
+        response->n_events = count;
+    }
+    watcher->has_started = true;
+    watcher->is_synced |= response->synced;
+    watcher->deadline_us = UINT64_MAX;
     if (response->resume_token.len > 0) {
-        nk_buf_clear(&watcher->token);
-        nk_buf_append(&watcher->token,
-                      nk_bytes_of(response->resume_token.data, response->resume_token.len));
+        set_token(watcher, nk_bytes_of_binary(response->resume_token));
+        client_stream_reset_backoff(watcher->stream);
+
+        /* A token before `synced` may be older than events that an earlier call delivered. */
+        if (watcher->is_synced) {
+            forget_delivered_events(watcher);
+        }
     }
 }
 
-/* Closes the failed stream and selects the next node. Pauses after every node has been tried. */
-static void abandon_stream(struct ctl_watcher *watcher, enum client_stream_result result)
-{
-    client_stream_close(&watcher->stream);
-    client_select_next_node(&watcher->client);
-    watcher->unreachable_count =
-        result == CLIENT_STREAM_UNREACHABLE ? watcher->unreachable_count + 1 : 0;
-    size_t node_count = watcher->client.nodes->count;
-    if (++watcher->failure_count % node_count == 0) {
-        uint64_t pass = watcher->failure_count / node_count - 1;
-        (void)poll(NULL, 0, (int)nk_backoff(BACKOFF_FIRST_MS, BACKOFF_MAX_MS, pass));
-    }
-}
-
-static bool should_give_up(const struct ctl_watcher *watcher, uint64_t failing_ms)
-{
-    const struct client *client = &watcher->client;
-    return failing_ms >= client->timeout_ms ||
-           (watcher->unreachable_count >= client->nodes->count && failing_ms >= client->connect_ms);
-}
-
-enum ctl_watcher_result ctl_watcher_next(struct ctl_watcher *watcher, uint64_t deadline_us,
+enum ctl_watcher_result ctl_watcher_next(struct ctl_watcher *watcher,
                                          const Norikv__V1__WatchResponse **out_response,
                                          struct nk_text *reason)
 {
-    const struct client *client = &watcher->client;
-    uint64_t deadline_ms = deadline_us / NK_US_PER_MS;
-    uint64_t outage_start_ms = now_ms();
-    nk_arena_reset(&watcher->arena);
     nk_text_init(reason, reason->data, reason->capacity);
-    while (now_ms() < deadline_ms) {
-        uint64_t silence_ms = SILENCE_MS_MAX;
-        if (watcher->stream == NULL) {
-            if (!open_stream(watcher, reason)) {
-                return CTL_WATCHER_FAILED;
-            }
-            uint64_t remaining_ms =
-                subtract_or_zero(client->timeout_ms, now_ms() - outage_start_ms);
-            silence_ms = nk_min_u64(silence_ms, client_attempt_timeout_ms(client, remaining_ms));
-        }
-        uint64_t wait_ms = nk_min_u64(silence_ms, subtract_or_zero(deadline_ms, now_ms()));
+    for (;;) {
+        nk_arena_reset(&watcher->arena);
         ProtobufCMessage *message = NULL;
         enum client_stream_result result =
-            client_stream_receive(watcher->stream, wait_ms, &message, reason);
+            client_stream_receive(watcher->stream, watcher->deadline_us, &message, reason);
         if (result == CLIENT_STREAM_MESSAGE) {
-            *out_response = (const Norikv__V1__WatchResponse *)message;
-            record_response(watcher, *out_response);
+            Norikv__V1__WatchResponse *response = (Norikv__V1__WatchResponse *)message;
+            if (response->n_events == 0 && !response->synced && response->resume_token.len == 0) {
+                continue;
+            }
+            accept_response(watcher, response);
+            *out_response = response;
             return CTL_WATCHER_RESPONSE;
         }
-
-        /* The credentials of an established stream may only be out of date. For example, a token
-         * that is derived from the cluster secret expires after five minutes. A new stream reads
-         * the credentials again. */
-        if (result == CLIENT_STREAM_REJECTED ||
-            (result == CLIENT_STREAM_UNAUTHENTICATED && !watcher->has_responded)) {
+        if (result == CLIENT_STREAM_DEADLINE && reason->size == 0) {
+            nk_text_printf(reason, "%s did not start the watch within %" PRIu64 " ms",
+                           client_current_node(&watcher->client)->address,
+                           watcher->client.timeout_ms);
+        }
+        if (result == CLIENT_STREAM_DEADLINE || result == CLIENT_STREAM_FAILED) {
             return CTL_WATCHER_FAILED;
         }
-        if (result == CLIENT_STREAM_IDLE && wait_ms < silence_ms) {
-            break;
-        }
-        if (result == CLIENT_STREAM_IDLE) {
-            nk_text_init(reason, reason->data, reason->capacity);
-            nk_text_printf(reason, "no response from %s within %" PRIu64 " ms",
-                           client_current_node(client)->address, silence_ms);
-        }
-        if (watcher->has_responded) {
-            outage_start_ms = now_ms();
-        }
-        abandon_stream(watcher, result);
-        if (result == CLIENT_STREAM_OUT_OF_RANGE ||
-            (watcher->has_responded && watcher->token.size == 0)) {
-            nk_buf_clear(&watcher->token);
+        watcher->is_synced = false;
+        if (watcher->has_started &&
+            (result == CLIENT_STREAM_OUT_OF_RANGE || watcher->token.size == 0)) {
+            watcher->has_started = false;
+            set_token(watcher, (struct nk_bytes){0});
+            forget_delivered_events(watcher);
             return CTL_WATCHER_GAP;
         }
-        if (should_give_up(watcher, now_ms() - outage_start_ms)) {
-            return CTL_WATCHER_FAILED;
-        }
     }
-    return CTL_WATCHER_DEADLINE;
 }

@@ -1,36 +1,49 @@
-/* Reads the input as the file of "norikvctl import". The lines must cover the input exactly. Each
- * line must be rejected with a one-line message, or yield a key and a value within the limits. */
+/* Reads the input as the file of "norikvctl import", first as lines and then in the detected
+ * format. The lines must cover the input exactly. Each line or entry must be rejected with a
+ * one-line message, or yield a key and a value. A document must be read to its end to be
+ * accepted. */
 
 #include <sys/mman.h>
 #include <unistd.h>
 
 #include "common/base/assert.h"
 #include "common/base/limits.h"
-#include "services/ctl/json/json.h"
-#include "services/ctl/lines.h"
+#include "services/ctl/import_input.h"
 
 /* This limit is low enough for the fuzzer to reach it. */
 #define LINE_BYTES_MAX ((size_t)2000)
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
-static void check_line(struct nk_bytes line)
+static void check_entries(int fd, size_t size)
 {
+    struct ctl_import_input input;
+    ctl_import_input_init(&input, fd, LINE_BYTES_MAX);
     struct nk_arena arena;
     nk_arena_init(&arena, 4096, 0);
-    char memory[1024];
-    struct nk_text reason;
-    nk_text_init(&reason, memory, sizeof memory);
-    const Norikv__V1__KeyValue *item = ctl_import_line_parse(line, &arena, &reason);
-    NK_ASSERT((item == NULL) == (reason.size > 0));
-    for (size_t i = 0; i < reason.size; i++) {
-        NK_ASSERT((uint8_t)memory[i] >= 0x20);
-    }
-    if (item != NULL) {
-        NK_ASSERT(item->key.len > 0 && item->key.len <= NK_KEY_BYTES_MAX);
-        NK_ASSERT(item->value.data != NULL && item->key.len + item->value.len < line.size);
-    }
+    enum ctl_import_result result;
+    do {
+        char memory[1024];
+        struct nk_text reason;
+        nk_text_init(&reason, memory, sizeof memory);
+        uint64_t offset = input.lines.consumed_bytes;
+        struct ctl_import_entry entry;
+        result = ctl_import_input_next(&input, &arena, &entry, &reason);
+        NK_ASSERT((result == CTL_IMPORT_INVALID || result == CTL_IMPORT_FAILED) ==
+                  (reason.size > 0));
+        for (size_t i = 0; i < reason.size; i++) {
+            NK_ASSERT((uint8_t)memory[i] >= 0x20);
+        }
+        if (result == CTL_IMPORT_ENTRY) {
+            NK_ASSERT(entry.key.size > 0 && entry.value.data != NULL);
+            NK_ASSERT(entry.key.size + entry.value.size < input.lines.consumed_bytes - offset);
+            NK_ASSERT(input.format != CTL_IMPORT_LINES || entry.key.size <= NK_KEY_BYTES_MAX);
+        }
+        nk_arena_reset(&arena);
+    } while (result == CTL_IMPORT_ENTRY || result == CTL_IMPORT_INVALID);
+    NK_ASSERT(result == CTL_IMPORT_FAILED || input.lines.consumed_bytes == size);
     nk_arena_deinit(&arena);
+    ctl_import_input_deinit(&input);
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
@@ -49,7 +62,6 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
         NK_ASSERT(nk_bytes_starts_with(nk_bytes_of(data + offset, size - offset), line));
         NK_ASSERT(offset + line.size == size || data[offset + line.size] == '\n');
         offset = lines.consumed_bytes;
-        check_line(line);
     }
     if (result == CTL_LINE_END) {
         NK_ASSERT(offset == size);
@@ -58,6 +70,9 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
         NK_ASSERT(memchr(data + offset, '\n', LINE_BYTES_MAX + 1) == NULL);
     }
     ctl_lines_deinit(&lines);
+    off_t position = lseek(fd, 0, SEEK_SET);
+    NK_ASSERT(position == 0);
+    check_entries(fd, size);
     (void)close(fd);
     return 0;
 }

@@ -1,6 +1,5 @@
 /* Implements "norikvctl import". */
 
-#include <errno.h>
 #include <stdio.h>
 #include <sys/stat.h>
 #include <unistd.h>
@@ -9,10 +8,10 @@
 #include "common/env_posix/env_posix.h"
 
 #include "services/ctl/batcher.h"
+#include "services/ctl/import_input.h"
+#include "services/ctl/import_losses.h"
 #include "services/ctl/interrupt.h"
-#include "services/ctl/json/json.h"
 #include "services/ctl/kv.h"
-#include "services/ctl/lines.h"
 #include "services/ctl/progress.h"
 
 #define ARENA_CHUNK_BYTES ((size_t)(16 * NK_KIB))
@@ -24,22 +23,33 @@
 static const char help[] =
     "Usage: norikvctl import [OPTION...] [FILE]\n"
     "\n"
-    "Write the keys in FILE, or on standard input if FILE is omitted or is -. The format is that\n"
-    "of export: each line is a JSON object with the fields key or key_base64, value or\n"
-    "value_base64, and optionally ttl_ms. Existing keys are overwritten. If a key occurs more\n"
-    "than once, its last value is kept.\n"
+    "Write the keys in FILE, or on standard input if FILE is omitted or is -. Existing keys are\n"
+    "overwritten. If a key occurs more than once, its last value is kept.\n"
+    "\n"
+    "The input is the output of norikvctl export, of etcdctl get -w json, or of consul kv export.\n"
+    "The format is detected automatically. In the format of export, each line is a JSON object\n"
+    "with the fields key or key_base64, value or value_base64, and optionally ttl_ms.\n"
+    "\n"
+    "For etcd and Consul, the command reports everything that it cannot carry over. It skips keys\n"
+    "that exceed the size limits. By default, it also skips keys that have an etcd lease or "
+    "belong\n"
+    "to a Consul lock, because they would never expire.\n"
     "\n"
     "An import is not atomic. It retries transient failures, and stops at the first invalid line\n"
     "or failed write. It then reports which lines were not imported. An import can be repeated.\n"
     "\n"
-    "  --dry-run         report the invalid lines, but write nothing\n" CTL_BULK_HELP "\n"
-    "Exit status: 0 if every line was imported; 2 otherwise.\n"
+    "  --dry-run         check the input and print the report, but write nothing\n"
+    "  --lease-ttl TIME  import the keys of leases and locks, with this TTL\n" CTL_BULK_HELP "\n"
+    "Exit status: 0 if every key was imported, except for those of leases and locks; 2 otherwise.\n"
     "\n"
     "Examples:\n"
     "  norikvctl import --dry-run users.jsonl\n"
-    "  norikvctl export users/ | norikvctl --addr other:7447 import\n";
+    "  norikvctl export users/ | norikvctl --addr other:7447 import\n"
+    "  norikvctl import <(etcdctl get --prefix app/ -w json)\n"
+    "  norikvctl import <(consul kv export app/)\n";
 
-/* Ascending ranges of line numbers, such as "3, 7-12". */
+/* Ascending ranges of line numbers, such as "3, 7-12". For etcd and Consul, the entries are
+ * numbered instead of the lines. */
 struct line_set {
     /* The text of all ranges except the last, which is `first` to `last`. `first` is 0 while the
      * set is empty. */
@@ -51,7 +61,8 @@ struct line_set {
 struct import {
     const char *name;
     bool dry_run;
-    struct ctl_lines lines;
+    struct ctl_import_input input;
+    struct ctl_import_losses losses;
 
     /* The size of the input, or 0 if it is not a regular file. */
     uint64_t input_bytes;
@@ -89,7 +100,8 @@ static void end_line_range(struct line_set *set)
     set->first = 0;
 }
 
-/* Adds `line`. The lines between `previous_line` and `line` are blank, so a range may span them. */
+/* Adds `line`. The lines between `previous_line` and `line` are blank or were skipped, so a range
+ * may span them. */
 static void add_line(struct line_set *set, uint64_t line, uint64_t previous_line)
 {
     if (set->first == 0 || set->last != previous_line) {
@@ -102,13 +114,14 @@ static void add_line(struct line_set *set, uint64_t line, uint64_t previous_line
 static void report_line(struct import *import, uint64_t line, const char *message)
 {
     ctl_progress_clear(&import->progress);
-    (void)fprintf(stderr, CTL_PROGRAM " %s: line %" PRIu64 ": %s\n", import->name, line, message);
+    (void)fprintf(stderr, CTL_PROGRAM " %s: %s %" PRIu64 ": %s\n", import->name,
+                  import->input.format == CTL_IMPORT_LINES ? "line" : "entry", line, message);
 }
 
 static void count_imported_line(struct import *import)
 {
     uint64_t total = import->input_bytes;
-    uint64_t consumed = nk_min_u64(import->lines.consumed_bytes, total);
+    uint64_t consumed = nk_min_u64(import->input.lines.consumed_bytes, total);
     ctl_progress_update(&import->progress, ++import->imported_count,
                         total > 0 ? (int)(100 * consumed / total) : -1);
 }
@@ -131,7 +144,8 @@ static void record_outcome(void *ctx, const struct ctl_op_outcome *outcome)
 static void print_line_set(const struct import *import, const char *label, struct line_set *set)
 {
     if (set->text.size > 0) {
-        (void)fprintf(stderr, CTL_PROGRAM " %s: %s: %.*s\n", import->name, label,
+        (void)fprintf(stderr, CTL_PROGRAM " %s: %s %s: %.*s\n", import->name,
+                      import->input.format == CTL_IMPORT_LINES ? "lines" : "entries", label,
                       (int)set->text.size, (const char *)set->text.data);
     }
 }
@@ -147,8 +161,8 @@ static bool report_missing_lines(struct import *import)
     end_line_range(failed);
     nk_buf_append_string(&failed->text, import->stop_line != 0 ? " to the end" : "");
     end_line_range(&import->unknown);
-    print_line_set(import, "lines not imported", failed);
-    print_line_set(import, "lines that may or may not have been imported", &import->unknown);
+    print_line_set(import, "not imported", failed);
+    print_line_set(import, "that may or may not have been imported", &import->unknown);
     return failed->text.size == 0 && import->unknown.text.size == 0;
 }
 
@@ -159,6 +173,9 @@ static void print_summary(const struct import *import, bool json)
         struct nk_json object;
         ctl_json_begin(&object, &memory);
         ctl_json_number(&object, import->dry_run ? "valid" : "imported", import->imported_count);
+        if (import->input.format != CTL_IMPORT_LINES) {
+            ctl_import_losses_write(&import->losses, &object);
+        }
         ctl_json_end(&object);
     } else {
         (void)printf("%s %" PRIu64 " %s\n", import->dry_run ? "would import" : "imported",
@@ -168,39 +185,25 @@ static void print_summary(const struct import *import, bool json)
 
 /* ---- Reading the input ---- */
 
-static bool is_blank(struct nk_bytes line)
+/* Returns false if the import must stop at this entry. */
+static bool import_entry(struct import *import, struct ctl_import_entry *entry)
 {
-    for (size_t i = 0; i < line.size; i++) {
-        if (line.data[i] != ' ' && line.data[i] != '\t' && line.data[i] != '\r') {
-            return false;
-        }
-    }
-    return true;
-}
-
-/* Returns false if the import must stop at this line. */
-static bool import_line(struct import *import, struct nk_bytes line, struct nk_arena *arena)
-{
-    char memory[TEXT_BYTES_MAX];
-    struct nk_text reason;
-    nk_text_init(&reason, memory, sizeof memory);
-    const Norikv__V1__KeyValue *item = ctl_import_line_parse(line, arena, &reason);
-    if (item == NULL) {
-        report_line(import, import->lines.number, memory);
-        return ++import->invalid_count < INVALID_LINES_MAX && import->dry_run;
+    if (import->input.format != CTL_IMPORT_LINES &&
+        !ctl_import_losses_check(&import->losses, import->input.format, entry)) {
+        return true;
     }
     if (import->dry_run) {
         count_imported_line(import);
         return true;
     }
     Norikv__V1__PutRequest put = NORIKV__V1__PUT_REQUEST__INIT;
-    put.key = item->key;
-    put.value = item->value;
-    put.ttl_ms = item->ttl_ms;
+    put.key = nk_binary_of(entry->key);
+    put.value = nk_binary_of(entry->value);
+    put.ttl_ms = entry->ttl_ms;
     Norikv__V1__Op op = NORIKV__V1__OP__INIT;
     op.op_case = NORIKV__V1__OP__OP_PUT;
     op.put = &put;
-    return ctl_batcher_add(import->batcher, &op, import->lines.number);
+    return ctl_batcher_add(import->batcher, &op, import->input.number);
 }
 
 static bool wait_for_batches(void *batcher)
@@ -214,34 +217,42 @@ static void import_lines(struct import *import)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, ARENA_CHUNK_BYTES, 0);
-    import->lines.on_idle = import->dry_run ? NULL : wait_for_batches;
-    import->lines.ctx = import->batcher;
+    struct ctl_import_input *input = &import->input;
+    input->lines.on_idle = import->dry_run ? NULL : wait_for_batches;
+    input->lines.ctx = import->batcher;
     while (import->stop_line == 0) {
-        uint64_t number = import->lines.number + 1;
-        struct nk_bytes line;
-        enum ctl_line_result result =
-            ctl_is_interrupted() ? CTL_LINE_ERROR : ctl_lines_next(&import->lines, &line);
-        if (result == CTL_LINE_END) {
+        char memory[TEXT_BYTES_MAX];
+        struct nk_text reason;
+        nk_text_init(&reason, memory, sizeof memory);
+        struct ctl_import_entry entry;
+        enum ctl_import_result result = ctl_is_interrupted()
+                                            ? CTL_IMPORT_FAILED
+                                            : ctl_import_input_next(input, &arena, &entry, &reason);
+        if (result == CTL_IMPORT_END) {
             break;
         }
-        if (result != CTL_LINE_OK) {
-            report_line(import, number,
-                        ctl_is_interrupted()          ? "interrupted"
-                        : result == CTL_LINE_TOO_LONG ? "the line is longer than 8 MiB"
-                                                      : strerror(errno));
-            import->stop_line = number;
-        } else if (!is_blank(line) && !import_line(import, line, &arena)) {
-            import->stop_line = number;
+        if (result == CTL_IMPORT_FAILED) {
+            import->stop_line = input->number + 1;
+            report_line(import, import->stop_line, ctl_is_interrupted() ? "interrupted" : memory);
+        } else if (result == CTL_IMPORT_INVALID) {
+            report_line(import, input->number, memory);
+            if (++import->invalid_count >= INVALID_LINES_MAX || !import->dry_run) {
+                import->stop_line = input->number;
+            }
+        } else if (!import_entry(import, &entry)) {
+            import->stop_line = input->number;
         }
         nk_arena_reset(&arena);
     }
     nk_arena_deinit(&arena);
 }
 
-static enum ctl_exit import_file(struct ctl_kv *command, int fd, bool dry_run)
+static enum ctl_exit import_file(struct ctl_kv *command, int fd, bool dry_run,
+                                 uint64_t lease_ttl_ms)
 {
-    struct import import = {.name = command->name, .dry_run = dry_run};
-    ctl_lines_init(&import.lines, fd, CTL_IMPORT_LINE_BYTES_MAX);
+    struct import import = {
+        .name = command->name, .dry_run = dry_run, .losses.lease_ttl_ms = lease_ttl_ms};
+    ctl_import_input_init(&import.input, fd, CTL_IMPORT_LINE_BYTES_MAX);
     ctl_progress_init(&import.progress, dry_run ? "Checked" : "Imported", false);
     struct stat status;
     if (fstat(fd, &status) == 0 && S_ISREG(status.st_mode)) {
@@ -254,6 +265,7 @@ static enum ctl_exit import_file(struct ctl_kv *command, int fd, bool dry_run)
         ctl_handle_interrupts();
         struct client client = ctl_bulk_client(&command->common, NULL);
         import.batcher = ctl_batcher_open(&client, record_outcome, &import);
+        ctl_batcher_stop_on_interrupt(import.batcher);
     }
     import_lines(&import);
     if (!dry_run) {
@@ -261,6 +273,7 @@ static enum ctl_exit import_file(struct ctl_kv *command, int fd, bool dry_run)
     }
     ctl_progress_clear(&import.progress);
 
+    ctl_import_losses_report(&import.losses, command->name);
     bool complete = dry_run ? import.invalid_count == 0 && import.stop_line == 0
                             : report_missing_lines(&import);
     if (complete || !dry_run) {
@@ -270,14 +283,17 @@ static enum ctl_exit import_file(struct ctl_kv *command, int fd, bool dry_run)
     }
     nk_buf_deinit(&import.failed.text);
     nk_buf_deinit(&import.unknown.text);
-    ctl_lines_deinit(&import.lines);
+    complete = complete && !ctl_import_losses_are_errors(&import.losses);
+    ctl_import_losses_deinit(&import.losses);
+    ctl_import_input_deinit(&import.input);
     return complete ? CTL_OK : CTL_FAILURE;
 }
 
-static enum ctl_exit import_path(struct ctl_kv *command, const char *path, bool dry_run)
+static enum ctl_exit import_path(struct ctl_kv *command, const char *path, bool dry_run,
+                                 uint64_t lease_ttl_ms)
 {
     if (strcmp(path, "-") == 0) {
-        return import_file(command, STDIN_FILENO, dry_run);
+        return import_file(command, STDIN_FILENO, dry_run, lease_ttl_ms);
     }
     char memory[TEXT_BYTES_MAX];
     struct nk_text reason;
@@ -286,7 +302,7 @@ static enum ctl_exit import_path(struct ctl_kv *command, const char *path, bool 
     if (env_posix_open_input(path, &fd, &reason) != NK_OK) {
         return ctl_fail(command->name, memory);
     }
-    enum ctl_exit code = import_file(command, fd, dry_run);
+    enum ctl_exit code = import_file(command, fd, dry_run, lease_ttl_ms);
     (void)close(fd);
     return code;
 }
@@ -295,14 +311,17 @@ enum ctl_exit ctl_import(int argc, char **argv)
 {
     struct ctl_kv command = {0};
     bool dry_run = false;
+    uint64_t lease_ttl_ms = 0;
     const struct ctl_option options[] = {
         {"--dry-run", CTL_OPTION_FLAG, &dry_run},
+        {"--lease-ttl", CTL_OPTION_DURATION, &lease_ttl_ms},
         CTL_COMMON_OPTIONS(&command.common),
     };
     enum ctl_exit code;
     if (ctl_kv_parse(&command, "import", help, options, NK_COUNT_OF(options), argc, argv, 1,
                      &code)) {
-        code = import_path(&command, command.argument_count > 0 ? argv[0] : "-", dry_run);
+        code = import_path(&command, command.argument_count > 0 ? argv[0] : "-", dry_run,
+                           lease_ttl_ms);
     }
     ctl_kv_end(&command);
     return code;

@@ -16,7 +16,6 @@
 #include "services/ctl/guard.h"
 #include "services/ctl/kv.h"
 #include "services/ctl/retry_window.h"
-#include "services/ctl/watcher.h"
 
 #define TTL_MS_DEFAULT    ((uint64_t)20000)
 #define TTL_MS_MIN        ((uint64_t)1000)
@@ -34,10 +33,14 @@
 #define PAUSE_MS_MIN      ((uint64_t)100)
 #define PAUSE_MS_MAX      ((uint64_t)1000)
 
+/* A waiter reports an outage that has lasted this long. */
+#define REPORT_AFTER_US   (10 * NK_US_PER_SEC)
+
 #define TEXT_BYTES_MAX    1024
 
 /* These exit statuses are unlikely to be used by the command. */
-#define EXIT_NOT_ACQUIRED ((enum ctl_exit)124)
+#define EXIT_UNAVAILABLE  ((enum ctl_exit)123)
+#define EXIT_HELD         ((enum ctl_exit)124)
 #define EXIT_LOST         ((enum ctl_exit)125)
 
 static const char help[] =
@@ -46,6 +49,9 @@ static const char help[] =
     "Run a command while holding a lock. The lock is the key NAME, which is created with a TTL,\n"
     "renewed while the command runs, and deleted when the command exits. The user needs read and\n"
     "write permission for the key.\n"
+    "\n"
+    "The waiters at each node acquire the lock in the order of their arrival. Waiting continues\n"
+    "while the cluster is unavailable.\n"
     "\n"
     "If the lock cannot be renewed, the command's process group receives SIGTERM and then SIGKILL\n"
     "before the TTL runs out. All descendants are killed when the command or norikvctl\n"
@@ -61,8 +67,9 @@ static const char help[] =
     "  --key-base64      interpret NAME as base64\n" CTL_ADDRESS_HELP
     "  --timeout TIME    how long to retry each request; default 5s\n" CTL_CREDENTIALS_HELP "\n"
     "Exit status: the status of the command, or 128 plus the number of the signal that killed it;\n"
-    "124 if the lock was not acquired in time; 125 if the lock was lost; 126 if the command could\n"
-    "not be executed; 127 if it was not found; 2 on any other error.\n"
+    "123 if the wait ended while the cluster was unavailable; 124 if it ended while the lock was\n"
+    "held; 125 if the lock was lost; 126 if the command could not be executed; 127 if it was not\n"
+    "found; 2 on any other error.\n"
     "\n"
     "Examples:\n"
     "  norikvctl lock locks/migration -- ./migrate.sh\n"
@@ -108,6 +115,12 @@ static struct guard_deadlines deadlines_of(const struct lock *lock)
                                     .kill_us = scheduled_us(lock, KILL_PERCENT)};
 }
 
+/* Returns the time until `deadline_us`, rounded up to at least one millisecond. */
+static uint64_t remaining_ms(uint64_t deadline_us)
+{
+    return (deadline_us - nk_min_u64(ctl_now_us(), deadline_us)) / NK_US_PER_MS + 1;
+}
+
 /* Creates the key, or renews it if the lock is held. Returns CLIENT_CONDITION, and resets the
  * version, if the key has another version. Retries for at most `timeout_ms`. */
 static enum client_result write_lock(struct lock *lock, uint64_t timeout_ms)
@@ -151,13 +164,12 @@ static enum client_result write_lock(struct lock *lock, uint64_t timeout_ms)
     } else if (result == CLIENT_CONDITION) {
         norikv__v1__version__init(&lock->version);
         lock->pending_us = 0;
-    } else {
-        client_select_next_node(&client);
     }
     return result;
 }
 
-/* Deletes the key. Returns CLIENT_CONDITION if the key no longer belongs to this holder. */
+/* Deletes the key, and retries until the timeout or the lease ends. Returns CLIENT_CONDITION if
+ * the key no longer belongs to this holder. */
 static enum client_result release_lock(struct lock *lock)
 {
     static const struct client_method method = {
@@ -167,7 +179,9 @@ static enum client_result release_lock(struct lock *lock)
     };
 
     /* A renewal with an unknown outcome may have changed the version. */
-    enum client_result result = lock->pending_us != 0 ? write_lock(lock, UINT64_MAX) : CLIENT_OK;
+    enum client_result result =
+        lock->pending_us != 0 ? write_lock(lock, remaining_ms(scheduled_us(lock, KILL_PERCENT)))
+                              : CLIENT_OK;
     if (result != CLIENT_OK) {
         return result;
     }
@@ -178,6 +192,8 @@ static enum client_result release_lock(struct lock *lock)
     request.idempotency_key = command->idempotency_key;
     request.if_match = &lock->version;
     struct client client = ctl_client(&command->common, &command->arena);
+    client.timeout_ms =
+        nk_min_u64(client.timeout_ms, remaining_ms(scheduled_us(lock, KILL_PERCENT)));
     ProtobufCMessage *response = NULL;
     struct ctl_retry_window window = {.duration_ms = client.timeout_ms};
     return ctl_retry_window_call(&client, &window, &method, &request.base, &request.retry_until_ms,
@@ -186,12 +202,13 @@ static enum client_result release_lock(struct lock *lock)
 
 /* ---- Acquiring ---- */
 
-/* Writes the key until the outcome is known or `deadline_us` passes, but at least once. A lock
- * whose response arrived late is renewed, so that the command starts with enough time. */
-static enum client_result try_to_acquire(struct lock *lock, uint64_t deadline_us)
+/* Writes the key until the outcome is known or `deadline_us` passes, but at least once. A write
+ * in progress is abandoned at `limit_us`. A lock whose response arrived late is renewed, so that
+ * the command starts with enough time. */
+static enum client_result try_to_acquire(struct lock *lock, uint64_t deadline_us, uint64_t limit_us)
 {
     for (uint64_t attempt = 0;; attempt++) {
-        enum client_result result = write_lock(lock, UINT64_MAX);
+        enum client_result result = write_lock(lock, remaining_ms(limit_us));
         bool is_fresh = result == CLIENT_OK && ctl_now_us() < scheduled_us(lock, START_PERCENT);
         if (is_fresh || result == CLIENT_CONDITION || result == CLIENT_REJECTED) {
             return result;
@@ -199,59 +216,95 @@ static enum client_result try_to_acquire(struct lock *lock, uint64_t deadline_us
         if (result == CLIENT_OK) {
             nk_text_add(&lock->reason, "a write took more than half of the TTL; increase --ttl");
         }
+        uint64_t pause_ms =
+            result == CLIENT_OK ? 0 : nk_backoff(PAUSE_MS_MIN, PAUSE_MS_MAX, attempt);
+        (void)poll(NULL, 0, (int)nk_min_u64(pause_ms, remaining_ms(deadline_us)));
         if (ctl_now_us() >= deadline_us) {
             return CLIENT_UNAVAILABLE;
         }
-        uint64_t pause_ms = nk_backoff(PAUSE_MS_MIN, PAUSE_MS_MAX, attempt);
-        (void)poll(NULL, 0, result == CLIENT_OK ? 0 : (int)pause_ms);
     }
 }
 
-static bool may_be_free(const Norikv__V1__WatchResponse *response)
+/* Waits in the gateway's queue, and writes the key on each turn. If `deadline_us` passes, returns
+ * CLIENT_CONDITION if the latest event showed that the lock is held, and otherwise
+ * CLIENT_UNAVAILABLE. */
+static enum client_result wait_in_queue(struct lock *lock, uint64_t deadline_us)
 {
-    return response->synced ||
-           (response->n_events > 0 &&
-            response->events[response->n_events - 1]->type != NORIKV__V1__EVENT__TYPE__PUT);
-}
-
-/* Acquires the lock. The watch is established before the first write, so a release cannot be
- * missed, and a missing read permission is reported even if the lock is free. */
-static enum ctl_exit acquire_lock(struct lock *lock, uint64_t deadline_us)
-{
-    Norikv__V1__WatchRequest request;
-    norikv__v1__watch_request__init(&request);
-    request.target_case = NORIKV__V1__WATCH_REQUEST__TARGET_KEY;
-    request.key = (ProtobufCBinaryData){lock->command.key.size, lock->command.key.data};
-    request.keys_only = true;
-    struct ctl_watcher *watcher = ctl_watcher_open(&lock->command.common, &request, UINT64_MAX);
-    enum client_result result = CLIENT_CONDITION;
-    enum ctl_watcher_result event = CTL_WATCHER_GAP;
-
-    /* The deadline does not apply before the first response, so there is at least one attempt. */
-    uint64_t watch_deadline_us = UINT64_MAX;
+    static const struct client_method method = {
+        .path = "/norikv.v1.Kv/WaitForLock",
+        .response = &norikv__v1__wait_for_lock_response__descriptor,
+    };
+    struct ctl_kv *command = &lock->command;
+    Norikv__V1__WaitForLockRequest request = NORIKV__V1__WAIT_FOR_LOCK_REQUEST__INIT;
+    request.key = (ProtobufCBinaryData){command->key.size, command->key.data};
+    request.heartbeat_interval_ms = CLIENT_HEARTBEAT_MS;
+    struct client client = ctl_client(&command->common, &command->arena);
+    client.connect_ms = UINT64_MAX;
+    struct client_stream *stream = client_stream_open(&client, &method, &request.base);
+    enum client_result result = CLIENT_UNAVAILABLE;
     bool announces_wait = isatty(STDERR_FILENO) != 0;
-    while (result == CLIENT_CONDITION && event != CTL_WATCHER_DEADLINE) {
-        const Norikv__V1__WatchResponse *response = NULL;
-        event = ctl_watcher_next(watcher, watch_deadline_us, &response, &lock->reason);
-        watch_deadline_us = deadline_us;
-        if (event == CTL_WATCHER_FAILED) {
-            result = CLIENT_REJECTED;
-        } else if (event == CTL_WATCHER_RESPONSE && may_be_free(response)) {
-            result = try_to_acquire(lock, deadline_us);
-            if (result == CLIENT_CONDITION && announces_wait && ctl_now_us() < deadline_us) {
-                (void)fputs(CTL_PROGRAM " lock: waiting for the key to be deleted or to expire\n",
-                            stderr);
-                announces_wait = false;
+
+    /* The time at which an outage is reported, so that a wrong address does not go unnoticed. */
+    uint64_t report_us = ctl_now_us() + REPORT_AFTER_US;
+    while (result == CLIENT_UNAVAILABLE || result == CLIENT_CONDITION) {
+        nk_arena_reset(&command->arena);
+        ProtobufCMessage *message = NULL;
+        enum client_stream_result event =
+            client_stream_receive(stream, deadline_us, &message, &lock->reason);
+        if (event == CLIENT_STREAM_DEADLINE) {
+            break;
+        }
+        if (event != CLIENT_STREAM_MESSAGE) {
+            result = event == CLIENT_STREAM_FAILED ? CLIENT_REJECTED : CLIENT_UNAVAILABLE;
+            if (result == CLIENT_UNAVAILABLE && ctl_now_us() >= report_us) {
+                (void)fprintf(stderr, CTL_PROGRAM " lock: %s; retrying\n", lock->error);
+                report_us = UINT64_MAX;
             }
+            continue;
+        }
+        Norikv__V1__WaitForLockResponse__State state =
+            ((const Norikv__V1__WaitForLockResponse *)message)->state;
+        if (state == NORIKV__V1__WAIT_FOR_LOCK_RESPONSE__STATE__UNKNOWN) {
+            result = CLIENT_UNAVAILABLE;
+            continue;
+        }
+        client_stream_reset_backoff(stream);
+        nk_text_init(&lock->reason, lock->error, sizeof lock->error);
+        result = state == NORIKV__V1__WAIT_FOR_LOCK_RESPONSE__STATE__TURN
+                     ? try_to_acquire(lock, deadline_us, UINT64_MAX)
+                     : CLIENT_CONDITION;
+        report_us = ctl_now_us() + REPORT_AFTER_US;
+        if (result == CLIENT_CONDITION && announces_wait) {
+            (void)fputs(CTL_PROGRAM " lock: waiting for the lock\n", stderr);
+            announces_wait = false;
         }
     }
-    ctl_watcher_close(&watcher);
-    if (result == CLIENT_CONDITION || result == CLIENT_UNAVAILABLE) {
-        (void)fprintf(stderr, CTL_PROGRAM " lock: failed to acquire the lock in time: %s\n",
-                      lock->reason.size > 0
-                          ? lock->error
-                          : "another process holds it, or an ordinary key has the same name");
-        return EXIT_NOT_ACQUIRED;
+    client_stream_close(&stream);
+    return result;
+}
+
+static enum ctl_exit acquire_lock(struct lock *lock, uint64_t deadline_us)
+{
+    /* A short wait must not fail on a free lock only because the first node is slow or silent, so
+     * the write is tried directly until the timeout of one request has passed. */
+    uint64_t timeout_ms =
+        nk_min_u64(ctl_client(&lock->command.common, NULL).timeout_ms, UINT32_MAX);
+    uint64_t grace_us = ctl_now_us() + timeout_ms * NK_US_PER_MS;
+    bool waits = ctl_now_us() < deadline_us;
+    enum client_result result = waits ? wait_in_queue(lock, deadline_us) : CLIENT_UNAVAILABLE;
+    if (result == CLIENT_UNAVAILABLE && (!waits || ctl_now_us() < grace_us)) {
+        result = try_to_acquire(lock, grace_us, grace_us);
+    }
+    if (result == CLIENT_CONDITION) {
+        (void)ctl_fail("lock", "the lock is held by another process, or an ordinary key has the "
+                               "same name");
+        return EXIT_HELD;
+    }
+    if (result == CLIENT_UNAVAILABLE) {
+        (void)fprintf(stderr, CTL_PROGRAM " lock: the cluster is unavailable: %s\n",
+                      lock->reason.size > 0 ? lock->error
+                                            : "the node could not read the lock in time");
+        return EXIT_UNAVAILABLE;
     }
     return result == CLIENT_OK ? CTL_OK : ctl_fail("lock", lock->error);
 }
@@ -263,12 +316,10 @@ static enum ctl_exit acquire_lock(struct lock *lock, uint64_t deadline_us)
 static uint64_t renew_lock(struct lock *lock, struct guard *guard)
 {
     struct guard_deadlines deadlines = deadlines_of(lock);
-    uint64_t start_us = ctl_now_us();
-    if (start_us >= deadlines.terminate_us) {
+    if (ctl_now_us() >= deadlines.terminate_us) {
         return UINT64_MAX;
     }
-    enum client_result result =
-        write_lock(lock, (deadlines.terminate_us - start_us) / NK_US_PER_MS + 1);
+    enum client_result result = write_lock(lock, remaining_ms(deadlines.terminate_us));
     if (result == CLIENT_OK) {
         deadlines = deadlines_of(lock);
         guard_set_deadlines(guard, &deadlines);

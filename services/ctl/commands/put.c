@@ -13,6 +13,8 @@ static const char help[] =
     "Write a key. If VALUE is omitted, read the value from standard input.\n"
     "\n"
     "  --ttl TIME        expire the key after TIME, such as 500ms, 30s, 5m, 2h or 7d\n"
+    "  --keep-ttl        keep the expiration time of an existing key; --ttl then applies only if\n"
+    "                    the key is created\n"
     "  --if-version VERSION\n"
     "                    write only if the key has this version (see get --json);\n"
     "                    use none to write only if the key does not exist\n" KV_HELP "\n"
@@ -24,7 +26,7 @@ static const char help[] =
     "  norikvctl put --if-version none --ttl 30s lock owner1\n"
     "  norikvctl put --if-version \"$(norikvctl get --json lock | jq -r .version)\" lock owner2\n";
 
-static enum ctl_exit put_key(struct ctl_kv *command, uint64_t ttl_ms,
+static enum ctl_exit put_key(struct ctl_kv *command, uint64_t ttl_ms, bool keep_ttl,
                              const struct ctl_version *if_version, struct nk_bytes value)
 {
     static const struct client_method method = {
@@ -39,6 +41,7 @@ static enum ctl_exit put_key(struct ctl_kv *command, uint64_t ttl_ms,
     request.key = (ProtobufCBinaryData){command->key.size, command->key.data};
     request.value = (ProtobufCBinaryData){value.size, (uint8_t *)(uintptr_t)value.data};
     request.ttl_ms = ttl_ms;
+    request.keep_ttl = keep_ttl;
     request.idempotency_key = command->idempotency_key;
     request.if_match = if_version->given ? &version : NULL;
 
@@ -57,9 +60,11 @@ enum ctl_exit ctl_put(int argc, char **argv)
 {
     struct ctl_kv command = {0};
     uint64_t ttl_ms = 0;
+    bool keep_ttl = false;
     struct ctl_version if_version = {0};
     const struct ctl_option options[] = {
         {"--ttl", CTL_OPTION_DURATION, &ttl_ms},
+        {"--keep-ttl", CTL_OPTION_FLAG, &keep_ttl},
         {"--if-version", CTL_OPTION_VERSION, &if_version},
         KV_OPTIONS(&command),
     };
@@ -68,9 +73,10 @@ enum ctl_exit ctl_put(int argc, char **argv)
     enum ctl_exit code;
     if (ctl_kv_begin(&command, "put", help, options, NK_COUNT_OF(options), argc, argv, 1, &code)) {
         if (command.value != NULL) {
-            code = put_key(&command, ttl_ms, &if_version, nk_bytes_of_string(command.value));
+            code =
+                put_key(&command, ttl_ms, keep_ttl, &if_version, nk_bytes_of_string(command.value));
         } else if (ctl_kv_read_input(&command, "the value", NK_VALUE_BYTES_MAX, &input)) {
-            code = put_key(&command, ttl_ms, &if_version, nk_buf_bytes(&input));
+            code = put_key(&command, ttl_ms, keep_ttl, &if_version, nk_buf_bytes(&input));
         }
     }
     nk_buf_deinit(&input);

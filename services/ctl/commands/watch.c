@@ -8,10 +8,7 @@
 #include "services/ctl/kv.h"
 #include "services/ctl/watcher.h"
 
-/* How long an established watch tries to reconnect by default. This outlasts a node restart. */
-#define OUTAGE_MS_DEFAULT ((uint64_t)60000)
-
-#define TEXT_BYTES_MAX    1024
+#define TEXT_BYTES_MAX 1024
 
 static const char help[] =
     "Usage: norikvctl watch [OPTION...] KEY\n"
@@ -24,16 +21,17 @@ static const char help[] =
     "line SYNCED means that every later write will be printed. With --json, each line is an\n"
     "object with the field type and, for a change, the fields that scan --json prints.\n"
     "\n"
-    "If the connection fails, the watch resumes on the next node and may repeat the most recent\n"
-    "events. If events have been lost, the command fails. With --initial-state, it instead prints\n"
-    "RESET and starts again, and the reader must discard the keys that it has seen. A new\n"
-    "invocation cannot resume an earlier one, so use --initial-state to catch up.\n"
+    "After a node failure or an outage, the watch resumes without repeating events. If events "
+    "have\n"
+    "been lost, the command fails. With --initial-state, it instead prints RESET and starts\n"
+    "again, and the reader must discard the keys that it has seen. A new invocation cannot resume\n"
+    "an earlier one, so use --initial-state to catch up.\n"
     "\n"
     "  --prefix PREFIX   watch all keys that start with PREFIX, which may be empty\n"
     "  --initial-state   print a PUT for every existing key before SYNCED\n"
     "  --keys-only       omit the values\n"
     "  --key-base64      interpret KEY or PREFIX as base64\n" CTL_ADDRESS_HELP
-    "  --timeout TIME    how long to retry; default 5s at first, and 1m for reconnecting\n"
+    "  --timeout TIME    how long to try to start the watch; default 5s\n"
     "  --json            print each line as a JSON object\n" CTL_CREDENTIALS_HELP "\n"
     "Exit status: 2 if the watch fails.\n"
     "\n"
@@ -114,15 +112,14 @@ static enum ctl_exit print_changes(const struct ctl_common *common,
                                    const Norikv__V1__WatchRequest *request)
 {
     struct watch_output output = {.json = common->json, .keys_only = request->keys_only};
-    struct ctl_watcher *watcher = ctl_watcher_open(
-        common, request, common->timeout_ms != 0 ? common->timeout_ms : OUTAGE_MS_DEFAULT);
+    struct ctl_watcher *watcher = ctl_watcher_open(common, request);
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
     const char *error = NULL;
     while (error == NULL) {
         const Norikv__V1__WatchResponse *response = NULL;
-        enum ctl_watcher_result result = ctl_watcher_next(watcher, UINT64_MAX, &response, &reason);
+        enum ctl_watcher_result result = ctl_watcher_next(watcher, &response, &reason);
         if (result == CTL_WATCHER_RESPONSE) {
             print_response(&output, response);
         } else if (result == CTL_WATCHER_GAP && request->send_initial_state) {

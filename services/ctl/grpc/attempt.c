@@ -5,7 +5,6 @@
 #include <stdio.h>
 #include <stdlib.h>
 
-#include "common/base/assert.h"
 #include "common/base/units.h"
 #include "common/config/config.h"
 #include "proto/frame.h"
@@ -15,17 +14,19 @@
 
 #define HTTP_PORT_KEY "norikv-http-port"
 
-/* Message prefixes that distinguish failures with the same status code. The uppercase prefixes are
- * part of the public protocol. The others come from gRPC, which has no codes for them. */
+/* Message prefixes that distinguish failures with the same status code. The uppercase prefixes
+ * are part of the public protocol. The others come from gRPC, which has no codes for them, except
+ * for the gateway's internal error. */
 static const struct {
     const char *text;
     enum failure failure;
 } failure_texts[] = {
-    {"NOT_LEADER", FAILURE_TRANSIENT},          {"QUORUM_UNAVAILABLE", FAILURE_TRANSIENT},
-    {"OVERLOADED", FAILURE_TRANSIENT},          {"SHARD_QUARANTINED", FAILURE_PERMANENT},
-    {"RESTORING", FAILURE_PERMANENT},           {BAD_TLS_FILES, FAILURE_PERMANENT},
-    {"AWAITING_RESTORE", FAILURE_PERMANENT},    {"failed to connect", FAILURE_CONNECT},
-    {"DNS resolution failed", FAILURE_CONNECT},
+    {"NOT_LEADER", FAILURE_TRANSIENT},        {"QUORUM_UNAVAILABLE", FAILURE_TRANSIENT},
+    {"OVERLOADED", FAILURE_TRANSIENT},        {"DISK_FULL", FAILURE_TRANSIENT},
+    {"SHARD_QUARANTINED", FAILURE_PERMANENT}, {"RESTORING", FAILURE_PERMANENT},
+    {BAD_TLS_FILES, FAILURE_PERMANENT},       {"AWAITING_RESTORE", FAILURE_PERMANENT},
+    {"failed to connect", FAILURE_CONNECT},   {"DNS resolution failed", FAILURE_CONNECT},
+    {"internal error, id", FAILURE_INTERNAL},
 };
 
 /* ---- Making the call ---- */
@@ -54,25 +55,6 @@ gpr_timespec attempt_deadline_after(uint64_t timeout_ms)
 {
     return gpr_time_add(gpr_now(GPR_CLOCK_MONOTONIC),
                         gpr_time_from_millis((int64_t)timeout_ms, GPR_TIMESPAN));
-}
-
-/* Waits until the channel has connected or has failed to connect, and returns false on timeout. A
- * channel is ready only when the server has sent its HTTP/2 settings, so this detects a hung
- * process whose kernel still accepts connections. */
-static bool wait_for_handshake(grpc_channel *channel, grpc_completion_queue *queue,
-                               uint64_t timeout_ms)
-{
-    gpr_timespec deadline = attempt_deadline_after(timeout_ms);
-    for (;;) {
-        grpc_connectivity_state state = grpc_channel_check_connectivity_state(channel, 1);
-        if (state != GRPC_CHANNEL_IDLE && state != GRPC_CHANNEL_CONNECTING) {
-            return true;
-        }
-        grpc_channel_watch_connectivity_state(channel, state, deadline, queue, NULL);
-        if (!grpc_completion_queue_next(queue, gpr_inf_future(GPR_CLOCK_REALTIME), NULL).success) {
-            return false;
-        }
-    }
 }
 
 grpc_channel *attempt_open_channel(const char *address, const struct credentials *credentials)
@@ -111,8 +93,9 @@ grpc_channel *attempt_open_channel(const char *address, const struct credentials
     return channel;
 }
 
-static uint16_t find_http_port(const grpc_metadata_array *metadata)
+uint16_t attempt_find_http_port(const struct attempt *attempt)
 {
+    const grpc_metadata_array *metadata = &attempt->initial_metadata;
     for (size_t i = 0; i < metadata->count; i++) {
         const grpc_slice *value = &metadata->metadata[i].value;
         uint64_t port = 0;
@@ -131,19 +114,6 @@ grpc_slice attempt_pack(const ProtobufCMessage *message)
     grpc_slice bytes = grpc_slice_malloc(protobuf_c_message_get_packed_size(message));
     (void)protobuf_c_message_pack(message, GRPC_SLICE_START_PTR(bytes));
     return bytes;
-}
-
-static void start_batch(const struct attempt *attempt, const grpc_op *ops, size_t count)
-{
-    grpc_call_error error = grpc_call_start_batch(attempt->call, ops, count, NULL, NULL);
-    NK_ASSERT(error == GRPC_CALL_OK);
-}
-
-/* The wait is bounded by the call's deadline. Errors are reported through the call's status. */
-static grpc_completion_type wait_for_event(const struct attempt *attempt)
-{
-    return grpc_completion_queue_next(attempt->queue, gpr_inf_future(GPR_CLOCK_REALTIME), NULL)
-        .type;
 }
 
 void attempt_prepare_request(struct attempt *attempt, grpc_slice authorization, grpc_slice request,
@@ -165,72 +135,22 @@ void attempt_prepare_request(struct attempt *attempt, grpc_slice authorization, 
     memcpy(out_ops, ops, sizeof ops);
 }
 
-grpc_op attempt_status_op(struct attempt *attempt, grpc_metadata_array *trailing)
+grpc_op attempt_status_op(struct attempt *attempt)
 {
-    return (grpc_op){.op = GRPC_OP_RECV_STATUS_ON_CLIENT,
-                     .data.recv_status_on_client = {.trailing_metadata = trailing,
-                                                    .status = &attempt->status,
-                                                    .status_details = &attempt->details}};
+    return (grpc_op){
+        .op = GRPC_OP_RECV_STATUS_ON_CLIENT,
+        .data.recv_status_on_client = {.trailing_metadata = &attempt->trailing_metadata,
+                                       .status = &attempt->status,
+                                       .status_details = &attempt->details}};
 }
 
-void attempt_destroy_call(struct attempt *attempt, grpc_metadata_array *trailing)
+void attempt_destroy_call(struct attempt *attempt)
 {
     grpc_byte_buffer_destroy(attempt->request);
     grpc_metadata_array_destroy(&attempt->initial_metadata);
-    grpc_metadata_array_destroy(trailing);
+    grpc_metadata_array_destroy(&attempt->trailing_metadata);
     grpc_call_unref(attempt->call);
     grpc_slice_unref(attempt->authorization.value);
-}
-
-void attempt_start(struct attempt *attempt, grpc_channel *channel,
-                   const struct credentials *credentials, const struct client_method *method,
-                   grpc_slice request)
-{
-    gpr_timespec deadline = attempt_deadline_after(attempt->timeout_ms);
-    attempt->queue = grpc_completion_queue_create_for_next(NULL);
-    attempt->unsent = attempt->handshake_ms > 0 &&
-                      !wait_for_handshake(channel, attempt->queue, attempt->handshake_ms);
-    if (attempt->unsent) {
-        return;
-    }
-    attempt->call =
-        grpc_channel_create_call(channel, NULL, GRPC_PROPAGATE_DEFAULTS, attempt->queue,
-                                 grpc_slice_from_static_string(method->path), NULL, deadline, NULL);
-    grpc_op ops[ATTEMPT_REQUEST_OPS];
-    attempt_prepare_request(attempt, grpc_slice_from_static_string(credentials->authorization),
-                            request, ops);
-    start_batch(attempt, ops, NK_COUNT_OF(ops));
-}
-
-static void finish_call(struct attempt *attempt, const struct client_method *method,
-                        struct client_node *node)
-{
-    (void)wait_for_event(attempt);
-    uint16_t http_port = find_http_port(&attempt->initial_metadata);
-    node->http_port = http_port != 0 ? http_port : node->http_port;
-
-    /* Cancel the stream after its first message. Without a message, wait for the error status. */
-    if (method->streams && attempt->message != NULL) {
-        (void)grpc_call_cancel(attempt->call, NULL);
-    }
-    grpc_metadata_array trailing;
-    grpc_metadata_array_init(&trailing);
-    const grpc_op op = attempt_status_op(attempt, &trailing);
-    start_batch(attempt, &op, 1);
-    (void)wait_for_event(attempt);
-    attempt_destroy_call(attempt, &trailing);
-}
-
-void attempt_finish(struct attempt *attempt, const struct client_method *method,
-                    struct client_node *node)
-{
-    if (!attempt->unsent) {
-        finish_call(attempt, method, node);
-    }
-    grpc_completion_queue_shutdown(attempt->queue);
-    while (wait_for_event(attempt) != GRPC_QUEUE_SHUTDOWN) {
-    }
-    grpc_completion_queue_destroy(attempt->queue);
 }
 
 void attempt_release(struct attempt *attempt)
@@ -263,10 +183,9 @@ static enum failure classify_status(grpc_status_code status, struct nk_bytes det
     case GRPC_STATUS_UNAVAILABLE:
     case GRPC_STATUS_DEADLINE_EXCEEDED:
     case GRPC_STATUS_CANCELLED:
-        return FAILURE_OUTCOME_UNKNOWN;
     case GRPC_STATUS_INTERNAL:
     case GRPC_STATUS_UNKNOWN:
-        return FAILURE_INTERNAL;
+        return FAILURE_OUTCOME_UNKNOWN;
     default:
         return FAILURE_PERMANENT;
     }
@@ -302,11 +221,42 @@ static bool details_contain(const struct attempt *attempt, const char *text)
     return memmem(details.data, details.size, text, strlen(text)) != NULL;
 }
 
+bool attempt_has_timed_out(const struct attempt *attempt)
+{
+    return nk_bytes_equal(status_details(attempt), nk_bytes_of_string("Deadline Exceeded"));
+}
+
+/* Returns whether the server sent a TLS alert after the client had finished its handshake, which is
+ * how TLS 1.3 rejects a client certificate. For other read errors, gRPC reports the cause. */
+static bool is_certificate_rejected(const struct attempt *attempt)
+{
+    return details_contain(attempt, "Endpoint read failed") || details_contain(attempt, "TSI_");
+}
+
+bool attempt_is_tls_failure(const struct attempt *attempt)
+{
+    return attempt_classify(attempt) == FAILURE_CONNECT &&
+           (attempt->has_tls_mismatch || is_certificate_rejected(attempt) ||
+            details_contain(attempt, "Ssl handshake failed") ||
+            details_contain(attempt, "Peer name"));
+}
+
+bool attempt_was_disconnected(const struct attempt *attempt)
+{
+    return attempt_classify(attempt) == FAILURE_CONNECT &&
+           (details_contain(attempt, "Socket closed") ||
+            details_contain(attempt, "reset by peer") || details_contain(attempt, "Broken pipe"));
+}
+
 static const char *connection_hint(const struct client *client, const struct attempt *attempt)
 {
     if (details_contain(attempt, "ILLEGAL_PARAMETER") ||
         details_contain(attempt, "illegal parameter")) {
         return " (with TLS, an IPv6 address or a name with an underscore requires --server-name)";
+    }
+    if (details_contain(attempt, "certificate verify failed")) {
+        return " (the node's certificate has expired, or --ca-file does not contain its CA "
+               "certificate)";
     }
     if (details_contain(attempt, "Ssl handshake failed")) {
         return " (check that the node uses TLS and that --ca-file contains its CA certificate)";
@@ -317,29 +267,30 @@ static const char *connection_hint(const struct client *client, const struct att
     if (details_contain(attempt, "http1.x server")) {
         return " (this is an HTTP port; --addr requires the gRPC port)";
     }
-    if (details_contain(attempt, "Socket closed") || details_contain(attempt, "reset by peer") ||
-        details_contain(attempt, "Broken pipe") || details_contain(attempt, "TSI_")) {
-        return client->files.ca != NULL || client->files.tls
-                   ? " (a node with tls.client_ca_file requires a valid --cert-file)"
-                   : " (if the node uses TLS, specify --ca-file)";
+    bool uses_tls = credentials_use_tls(&client->files);
+    if (attempt->has_tls_mismatch) {
+        return uses_tls ? " (the node does not use TLS)"
+                        : " (the node uses TLS; specify --ca-file)";
+    }
+    if (is_certificate_rejected(attempt) || (uses_tls && attempt_was_disconnected(attempt))) {
+        return " (a node with tls.client_ca_file requires a valid certificate in --cert-file)";
     }
     return client->nodes->count == 1 && !client->nodes->is_subset
                ? " (use --addr to select another node)"
                : "";
 }
 
-void attempt_describe(const struct client *client, const struct attempt *attempt,
-                      enum failure failure, struct nk_text *reason)
+void attempt_describe(const struct client *client, const struct client_node *node,
+                      const struct attempt *attempt, struct nk_text *reason)
 {
+    enum failure failure = attempt_classify(attempt);
     struct nk_bytes text = status_details(attempt);
-    const char *address = client_current_node(client)->address;
-
-    /* The client's own deadline has expired. */
-    if (attempt->unsent || nk_bytes_equal(text, nk_bytes_of_string("Deadline Exceeded"))) {
+    const char *address = node->address;
+    if (attempt->silent_ms != 0 || attempt_has_timed_out(attempt)) {
         /* The error of an earlier attempt is more informative, if there is one. */
         if (reason->size == 0) {
             nk_text_printf(reason, "no response from %s within %" PRIu64 " ms", address,
-                           attempt->unsent ? attempt->handshake_ms : attempt->timeout_ms);
+                           attempt->silent_ms != 0 ? attempt->silent_ms : attempt->timeout_ms);
         }
         return;
     }
@@ -370,9 +321,9 @@ void attempt_describe(const struct client *client, const struct attempt *attempt
     }
 }
 
-enum client_result attempt_decode(const struct client *client, const struct client_method *method,
-                                  const struct attempt *attempt, ProtobufCMessage **out_response,
-                                  struct nk_text *reason)
+enum client_result attempt_decode(const struct client *client, const struct client_node *node,
+                                  const struct client_method *method, const struct attempt *attempt,
+                                  ProtobufCMessage **out_response, struct nk_text *reason)
 {
     *out_response = NULL;
     grpc_byte_buffer_reader reader;
@@ -385,8 +336,9 @@ enum client_result attempt_decode(const struct client *client, const struct clie
         grpc_byte_buffer_reader_destroy(&reader);
     }
     if (*out_response == NULL) {
+        nk_text_init(reason, reason->data, reason->capacity);
         nk_text_printf(reason, "%s sent an invalid response; check that it is a NoriKV node",
-                       client_current_node(client)->address);
+                       node->address);
         return CLIENT_UNKNOWN;
     }
     return CLIENT_OK;

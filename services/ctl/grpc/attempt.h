@@ -9,19 +9,35 @@
 
 #include "services/ctl/client.h"
 
-/* With several addresses, this is how long a node may take to complete the connection handshake.
- * The limit doubles with each pass over the addresses, to allow for slow networks. */
-#define HANDSHAKE_FIRST_MS ((uint64_t)1000)
+/* The tag of a batch of gRPC operations. */
+struct attempt_batch {
+    struct attempt *attempt;
+    bool is_pending;
+};
 
 /* The limits and the result of one attempt. */
 struct attempt {
-    /* The timeout for the whole attempt, and the handshake timeout (0 if there is no separate
-     * limit). The caller sets both fields. */
+    /* The timeout of the whole attempt, or 0, and the silence limits during and after the
+     * connection's handshake. The caller sets these fields. */
     uint64_t timeout_ms;
     uint64_t handshake_ms;
+    uint64_t silence_ms;
 
-    /* Set if the handshake timed out, in which case the request was not sent. */
+    /* Set by the caller for a stream that has heartbeats of its own. The silence limit then applies
+     * to the stream instead of the connection. */
+    bool has_heartbeats;
+
+    /* The silence limit whose expiration canceled the attempt, or 0. */
+    uint64_t silent_ms;
+
+    /* Set if the handshake did not finish, in which case the request was not sent. */
     bool unsent;
+
+    /* Set if the connection failed because only one side uses TLS. */
+    bool has_tls_mismatch;
+
+    /* The HTTP port that the gateway reported, or 0. */
+    uint16_t http_port;
     grpc_status_code status;
     grpc_slice details;
 
@@ -29,11 +45,17 @@ struct attempt {
     grpc_byte_buffer *message;
 
     /* The state of the call between attempt_start and attempt_finish. */
-    grpc_completion_queue *queue;
+    struct connection *connection;
     grpc_call *call;
     grpc_byte_buffer *request;
     grpc_metadata authorization;
     grpc_metadata_array initial_metadata;
+    grpc_metadata_array trailing_metadata;
+    struct attempt_batch message_batch;
+    struct attempt_batch status_batch;
+
+    /* The time that was spent waiting for this call since its last message. */
+    uint64_t silent_us;
 };
 
 enum failure {
@@ -72,32 +94,35 @@ void attempt_prepare_request(struct attempt *attempt, grpc_slice authorization, 
                              grpc_op out_ops[ATTEMPT_REQUEST_OPS]);
 
 /* Returns the operation that receives the status into `attempt`. */
-grpc_op attempt_status_op(struct attempt *attempt, grpc_metadata_array *trailing);
+grpc_op attempt_status_op(struct attempt *attempt);
 
 /* Frees a completed call, except for the results that attempt_release frees. */
-void attempt_destroy_call(struct attempt *attempt, grpc_metadata_array *trailing);
+void attempt_destroy_call(struct attempt *attempt);
 
-/* Sends the request without waiting for the response. If `handshake_ms` is set, first waits for the
- * channel to connect. `attempt` and `credentials` must not move until attempt_finish returns. */
-void attempt_start(struct attempt *attempt, grpc_channel *channel,
-                   const struct credentials *credentials, const struct client_method *method,
-                   grpc_slice request);
-
-/* Waits for the result and stores it in `attempt`, which the caller must then release. */
-void attempt_finish(struct attempt *attempt, const struct client_method *method,
-                    struct client_node *node);
 void attempt_release(struct attempt *attempt);
 
+/* Returns the HTTP port in the initial metadata, or 0. */
+uint16_t attempt_find_http_port(const struct attempt *attempt);
+
 enum failure attempt_classify(const struct attempt *attempt);
+
+/* Returns whether the client's own deadline ended the attempt. */
+bool attempt_has_timed_out(const struct attempt *attempt);
+
+/* Returns whether the connection failed because either side rejected the TLS handshake. */
+bool attempt_is_tls_failure(const struct attempt *attempt);
+
+/* Returns whether the server accepted the connection but closed it during the handshake. */
+bool attempt_was_disconnected(const struct attempt *attempt);
 
 /* Returns the result of a call whose only attempt failed in this way. */
 enum client_result attempt_result_of(enum failure failure);
 
 /* Sets `reason` to the server's error message or to the cause of the connection failure. */
-void attempt_describe(const struct client *client, const struct attempt *attempt,
-                      enum failure failure, struct nk_text *reason);
+void attempt_describe(const struct client *client, const struct client_node *node,
+                      const struct attempt *attempt, struct nk_text *reason);
 
 /* Decodes the response into the client's arena. Returns CLIENT_UNKNOWN if it is malformed. */
-enum client_result attempt_decode(const struct client *client, const struct client_method *method,
-                                  const struct attempt *attempt, ProtobufCMessage **out_response,
-                                  struct nk_text *reason);
+enum client_result attempt_decode(const struct client *client, const struct client_node *node,
+                                  const struct client_method *method, const struct attempt *attempt,
+                                  ProtobufCMessage **out_response, struct nk_text *reason);

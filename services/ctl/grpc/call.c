@@ -1,8 +1,4 @@
-/* Implements client_call, which retries a call until it succeeds or its timeout expires.
- *
- * Each attempt uses a new channel. A channel that has failed to connect backs off before it
- * reconnects, and makes progress only while a call polls it, whereas a new channel connects
- * immediately. */
+/* Implements client_call, which retries a call until it succeeds or its timeout expires. */
 
 #include <poll.h>
 
@@ -11,10 +7,16 @@
 #include "common/base/units.h"
 #include "services/ctl/clock.h"
 
-#include "attempt.h"
+#include "connection.h"
 
 /* An attempt gets at least this much time, unless less remains before the timeout. */
-#define ATTEMPT_MIN_MS ((uint64_t)100)
+#define ATTEMPT_MIN_MS  ((uint64_t)100)
+
+/* The limit for an attempt to read or write keys. It doubles after each timeout, to allow for a
+ * large response on a slow link. Administrative methods have no such limit, because some take
+ * long. */
+#define DATA_ATTEMPT_MS ((uint64_t)5000)
+#define DATA_SERVICE    "/norikv.v1.Kv/"
 
 uint64_t client_attempt_timeout_ms(const struct client *client, uint64_t remaining_ms)
 {
@@ -29,17 +31,38 @@ struct node_error {
     struct nk_text text;
 };
 
-/* If the current node's error terminated the call, sets `reason` to that error. Otherwise, sets
+/* If the error of `last_node` terminated the call, sets `reason` to that error. Otherwise, sets
  * `reason` to the last error from each node that was tried. */
 static void report_errors(const struct client *client, const struct node_error *errors,
-                          enum failure last_failure, struct nk_text *reason)
+                          size_t last_node, enum failure last_failure, struct nk_text *reason)
 {
     for (size_t i = 0; i < client->nodes->count; i++) {
-        bool relevant = last_failure >= FAILURE_TRANSIENT || i == client->nodes->current;
+        bool relevant = last_failure >= FAILURE_TRANSIENT || i == last_node;
         if (relevant && errors[i].text.size > 0) {
             nk_text_printf(reason, "%s%s", reason->size > 0 ? "; " : "", errors[i].memory);
         }
     }
+}
+
+static struct attempt limit_attempt(const struct client *client, const struct client_method *method,
+                                    uint64_t remaining_ms, uint64_t timeout_count)
+{
+    uint64_t share_ms = client_attempt_timeout_ms(client, remaining_ms);
+    if (nk_bytes_starts_with(nk_bytes_of_string(method->path), nk_bytes_of_string(DATA_SERVICE))) {
+        share_ms = nk_min_u64(share_ms, nk_backoff(DATA_ATTEMPT_MS, UINT32_MAX, timeout_count));
+    }
+    struct attempt attempt = {.timeout_ms =
+                                  nk_max_u64(method->at_most_once ? remaining_ms : share_ms, 1)};
+    attempt_limit_silence(&attempt, client);
+    if (method->at_most_once && client->nodes->count > 1) {
+        attempt.handshake_ms = nk_min_u64(attempt.handshake_ms, share_ms);
+    }
+
+    /* If the request cannot be sent again, it is better to wait for a silent node. */
+    if (method->at_most_once && !method->is_resent_by_caller) {
+        attempt.silence_ms = UINT64_MAX;
+    }
+    return attempt;
 }
 
 static enum client_result call_with_retries(const struct client *client,
@@ -52,57 +75,55 @@ static enum client_result call_with_retries(const struct client *client,
     for (size_t i = 0; i < node_count; i++) {
         nk_text_init(&errors[i].text, errors[i].memory, sizeof errors[i].memory);
     }
-    uint64_t start_us = ctl_now_us();
+    struct retries retries = {.start_us = ctl_now_us()};
+    struct connection *connection = NULL;
     uint64_t elapsed_ms = 0;
-    size_t consecutive_connect_failures = 0;
+    uint64_t timeout_count = 0;
 
     /* Set once any attempt may have been applied. */
     bool outcome_unknown = false;
     enum client_result result;
-    for (size_t attempts = 0;; attempts++) {
-        uint64_t pass = attempts / node_count;
-        uint64_t remaining_ms = client->timeout_ms - elapsed_ms;
-        uint64_t share_ms = client_attempt_timeout_ms(client, remaining_ms);
-        struct attempt attempt = {
-            .timeout_ms = method->at_most_once ? remaining_ms : share_ms,
-            .handshake_ms =
-                node_count > 1
-                    ? nk_min_u64(nk_backoff(HANDSHAKE_FIRST_MS, UINT32_MAX, pass), share_ms)
-                    : 0,
-        };
+    for (;;) {
+        size_t index = client->nodes->current;
         struct client_node *node = client_current_node(client);
-        grpc_channel *channel = attempt_open_channel(node->address, credentials);
-        attempt_start(&attempt, channel, credentials, method, request);
-        attempt_finish(&attempt, method, node);
-        grpc_channel_destroy(channel);
+        struct attempt attempt =
+            limit_attempt(client, method, client->timeout_ms - elapsed_ms, timeout_count);
+        connection_acquire(&connection, client, credentials);
+        attempt_start(&attempt, connection, credentials, method->path, request);
+        (void)attempt_wait(&attempt, UINT64_MAX);
+        attempt_finish(&attempt, method->streams && attempt.message != NULL);
+        node->http_port = attempt.http_port != 0 ? attempt.http_port : node->http_port;
         if (attempt.message != NULL) {
-            result = attempt_decode(client, method, &attempt, out_response, reason);
-            attempt_release(&attempt);
+            client->nodes->silent_count = 0;
+            result = attempt_decode(client, node, method, &attempt, out_response, reason);
+            attempt_close(&attempt);
             break;
         }
         enum failure failure = attempt_classify(&attempt);
-        attempt_describe(client, &attempt, failure, &errors[client->nodes->current].text);
-        attempt_release(&attempt);
+        uint64_t pause_ms = retries_record(&retries, client, &attempt);
+        attempt_describe(client, node, &attempt, &errors[index].text);
+        timeout_count += attempt.status == GRPC_STATUS_DEADLINE_EXCEEDED;
+        attempt_close(&attempt);
         outcome_unknown |= failure == FAILURE_OUTCOME_UNKNOWN || failure == FAILURE_INTERNAL;
-        consecutive_connect_failures =
-            failure == FAILURE_CONNECT ? consecutive_connect_failures + 1 : 0;
-
-        /* Pause only after every node has been tried. */
-        uint64_t pause_ms = (attempts + 1) % node_count == 0
-                                ? nk_backoff(CLIENT_BACKOFF_FIRST_MS, CLIENT_BACKOFF_MAX_MS, pass)
-                                : 0;
-        elapsed_ms = (ctl_now_us() - start_us) / NK_US_PER_MS + pause_ms;
-        if (failure < FAILURE_TRANSIENT || (outcome_unknown && method->at_most_once) ||
-            elapsed_ms >= client->timeout_ms ||
-            (consecutive_connect_failures >= node_count && elapsed_ms >= client->connect_ms)) {
-            report_errors(client, errors, failure, reason);
+        bool is_futile = retries_are_futile(&retries, client);
+        bool may_retry = failure >= FAILURE_TRANSIENT &&
+                         !(outcome_unknown && method->at_most_once) && !is_futile;
+        if (may_retry) {
+            elapsed_ms =
+                nk_min_u64((ctl_now_us() - retries.start_us) / NK_US_PER_MS, client->timeout_ms);
+            pause_ms = nk_min_u64(pause_ms, client->timeout_ms - elapsed_ms);
+            (void)poll(NULL, 0, (int)pause_ms);
+            elapsed_ms += pause_ms;
+        }
+        if (!may_retry || elapsed_ms == client->timeout_ms) {
+            report_errors(client, errors, index, failure, reason);
             result = outcome_unknown && failure != FAILURE_CONDITION ? CLIENT_UNKNOWN
+                     : is_futile && retries.has_tls_failure          ? CLIENT_REJECTED
                                                                      : attempt_result_of(failure);
             break;
         }
-        (void)poll(NULL, 0, (int)pause_ms);
-        client_select_next_node(client);
     }
+    connection_release(&connection);
     nk_free(errors);
     return result;
 }

@@ -17,7 +17,6 @@
 struct pooled_call {
     const void *tag;
     struct attempt attempt;
-    grpc_metadata_array trailing_metadata;
 };
 
 struct client_pool {
@@ -98,7 +97,7 @@ void client_pool_send(struct client_pool *pool, const char *path, struct nk_byte
     grpc_slice bytes = grpc_slice_from_copied_buffer((const char *)request.data, request.size);
     grpc_op ops[ATTEMPT_REQUEST_OPS + 1];
     attempt_prepare_request(attempt, grpc_slice_ref(pool->authorization), bytes, ops);
-    ops[ATTEMPT_REQUEST_OPS] = attempt_status_op(attempt, &call->trailing_metadata);
+    ops[ATTEMPT_REQUEST_OPS] = attempt_status_op(attempt);
     grpc_call_error error = grpc_call_start_batch(attempt->call, ops, NK_COUNT_OF(ops), call, NULL);
     NK_ASSERT(error == GRPC_CALL_OK);
     grpc_slice_unref(bytes);
@@ -137,7 +136,7 @@ bool client_pool_receive(struct client_pool *pool, uint64_t timeout_us,
         .payload =
             nk_bytes_of(GRPC_SLICE_START_PTR(pool->payload), GRPC_SLICE_LENGTH(pool->payload)),
     };
-    attempt_destroy_call(&call->attempt, &call->trailing_metadata);
+    attempt_destroy_call(&call->attempt);
     attempt_release(&call->attempt);
     nk_free(call);
     return true;

@@ -1,145 +1,147 @@
 /* Implements the server streams of client.h. */
 
-#include "common/base/alloc.h"
-#include "common/base/assert.h"
-#include "common/base/units.h"
+#include <poll.h>
 
-#include "attempt.h"
+#include "common/base/alloc.h"
+#include "common/base/units.h"
+#include "services/ctl/clock.h"
+
+#include "connection.h"
 
 struct client_stream {
-    /* A copy of the client whose current node remains the node of this stream. */
     struct client client;
-    struct client_nodes nodes;
     const struct client_method *method;
-    struct credentials credentials;
-    grpc_channel *channel;
-    grpc_metadata_array trailing;
+    const ProtobufCMessage *request;
+    struct connection *connection;
 
-    /* Holds the call, and receives each message and the final status. */
+    /* The current call, if `attempt.call` is set, and the index of its node. */
     struct attempt attempt;
-    bool is_receiving;
-    bool has_status;
-};
+    size_t node;
 
-static void start_stream_batch(struct client_stream *stream, const grpc_op *ops, size_t count,
-                               void *tag)
-{
-    grpc_call_error error = grpc_call_start_batch(stream->attempt.call, ops, count, tag, NULL);
-    NK_ASSERT(error == GRPC_CALL_OK);
-}
+    /* Whether the current call, and whether any call, has delivered a message. */
+    bool call_has_responded;
+    bool has_responded;
+
+    /* The failures since the last call of client_stream_reset_backoff, and the time at which the
+     * next call may start. */
+    struct retries retries;
+    uint64_t retry_us;
+};
 
 struct client_stream *client_stream_open(const struct client *client,
                                          const struct client_method *method,
-                                         const ProtobufCMessage *request, struct nk_text *reason)
+                                         const ProtobufCMessage *request)
 {
-    nk_text_init(reason, reason->data, reason->capacity);
-    if (!attempt_validate_addresses(client->nodes, reason)) {
-        return NULL;
-    }
-    struct client_stream *stream = nk_alloc_zero(1, sizeof *stream);
-    if (!credentials_read(&client->files, &stream->credentials, reason)) {
-        credentials_deinit(&stream->credentials);
-        nk_free(stream);
-        return NULL;
-    }
-    stream->nodes = *client->nodes;
-    stream->client = *client;
-    stream->client.nodes = &stream->nodes;
-    stream->method = method;
+    struct client_stream *stream = nk_alloc(sizeof *stream);
+    *stream = (struct client_stream){
+        .client = *client, .method = method, .request = request, .retries.start_us = ctl_now_us()};
     attempt_init_grpc();
-    stream->attempt.queue = grpc_completion_queue_create_for_next(NULL);
-    stream->channel =
-        attempt_open_channel(client_current_node(client)->address, &stream->credentials);
-    stream->attempt.call =
-        grpc_channel_create_call(stream->channel, NULL, GRPC_PROPAGATE_DEFAULTS,
-                                 stream->attempt.queue, grpc_slice_from_static_string(method->path),
-                                 NULL, gpr_inf_future(GPR_CLOCK_REALTIME), NULL);
-    grpc_slice bytes = attempt_pack(request);
-    grpc_op ops[ATTEMPT_REQUEST_OPS];
-    attempt_prepare_request(&stream->attempt,
-                            grpc_slice_from_static_string(stream->credentials.authorization), bytes,
-                            ops);
-    grpc_slice_unref(bytes);
-
-    /* The batch receives the status instead of a response, so it completes when the call ends. */
-    ops[ATTEMPT_REQUEST_OPS - 1] = attempt_status_op(&stream->attempt, &stream->trailing);
-    start_stream_batch(stream, ops, NK_COUNT_OF(ops), &stream->has_status);
     return stream;
 }
 
-/* Waits for one of the two batches of a stream, and returns false on timeout. */
-static bool poll_stream(struct client_stream *stream, gpr_timespec deadline)
+static bool start_stream_call(struct client_stream *stream, struct nk_text *reason)
 {
-    grpc_event event = grpc_completion_queue_next(stream->attempt.queue, deadline, NULL);
-    if (event.type != GRPC_OP_COMPLETE) {
-        return false;
-    }
-    if (event.tag == &stream->has_status) {
-        stream->has_status = true;
+    const struct client *client = &stream->client;
+    char memory[CLIENT_ERROR_BYTES_MAX];
+    struct nk_text error;
+    nk_text_init(&error, memory, sizeof memory);
+    struct credentials credentials = {0};
+    bool is_valid = attempt_validate_addresses(client->nodes, &error) &&
+                    credentials_read(&client->files, &credentials, &error);
+    if (is_valid) {
+        stream->attempt = (struct attempt){.has_heartbeats = true};
+        stream->node = client->nodes->current;
+        stream->call_has_responded = false;
+        attempt_limit_silence(&stream->attempt, client);
+        connection_acquire(&stream->connection, client, &credentials);
+        grpc_slice bytes = attempt_pack(stream->request);
+        attempt_start(&stream->attempt, stream->connection, &credentials, stream->method->path,
+                      bytes);
+        grpc_slice_unref(bytes);
     } else {
-        stream->is_receiving = false;
+        nk_text_init(reason, reason->data, reason->capacity);
+        nk_text_add(reason, memory);
     }
-    return true;
+    credentials_deinit(&credentials);
+    return is_valid;
 }
 
-static enum client_stream_result report_stream_end(struct client_stream *stream,
-                                                   struct nk_text *reason)
+static enum client_stream_result end_stream_call(struct client_stream *stream,
+                                                 struct nk_text *reason)
 {
-    while (!stream->has_status) {
-        (void)poll_stream(stream, gpr_inf_future(GPR_CLOCK_REALTIME));
+    const struct client *client = &stream->client;
+    struct attempt *attempt = &stream->attempt;
+    attempt_finish(attempt, false);
+    enum failure failure = attempt_classify(attempt);
+    uint64_t pause_ms = retries_record(&stream->retries, client, attempt);
+
+    /* A rejected handshake explains more than the failures of the nodes that follow. */
+    if (!stream->retries.has_tls_failure || attempt_is_tls_failure(attempt)) {
+        nk_text_init(reason, reason->data, reason->capacity);
+        attempt_describe(client, &client->nodes->items[stream->node], attempt, reason);
+        nk_text_add(reason, reason->size == 0 ? "the node ended the stream" : "");
     }
-    enum failure failure = attempt_classify(&stream->attempt);
-    attempt_describe(&stream->client, &stream->attempt, failure, reason);
-    grpc_status_code status = stream->attempt.status;
-    return status == GRPC_STATUS_OUT_OF_RANGE      ? CLIENT_STREAM_OUT_OF_RANGE
-           : status == GRPC_STATUS_UNAUTHENTICATED ? CLIENT_STREAM_UNAUTHENTICATED
-           : failure == FAILURE_CONNECT            ? CLIENT_STREAM_UNREACHABLE
-           : failure >= FAILURE_TRANSIENT          ? CLIENT_STREAM_INTERRUPTED
-                                                   : CLIENT_STREAM_REJECTED;
+    stream->retry_us = ctl_now_us() + pause_ms * NK_US_PER_MS;
+    grpc_status_code status = attempt->status;
+    attempt_close(attempt);
+    if (status == GRPC_STATUS_OUT_OF_RANGE) {
+        return CLIENT_STREAM_OUT_OF_RANGE;
+    }
+
+    /* The credentials of an established stream may only be out of date. For example, a token that
+     * is derived from the cluster secret expires after five minutes. */
+    bool is_transient = failure >= FAILURE_TRANSIENT || status == GRPC_STATUS_OK ||
+                        status == GRPC_STATUS_RESOURCE_EXHAUSTED ||
+                        (status == GRPC_STATUS_UNAUTHENTICATED && stream->call_has_responded);
+    return is_transient && (stream->has_responded || !retries_are_futile(&stream->retries, client))
+               ? CLIENT_STREAM_INTERRUPTED
+               : CLIENT_STREAM_FAILED;
 }
 
-enum client_stream_result client_stream_receive(struct client_stream *stream, uint64_t timeout_ms,
+enum client_stream_result client_stream_receive(struct client_stream *stream, uint64_t deadline_us,
                                                 ProtobufCMessage **out_response,
                                                 struct nk_text *reason)
 {
-    if (!stream->is_receiving) {
-        const grpc_op op = {.op = GRPC_OP_RECV_MESSAGE,
-                            .data.recv_message.recv_message = &stream->attempt.message};
-        start_stream_batch(stream, &op, 1, &stream->is_receiving);
-        stream->is_receiving = true;
-    }
-    gpr_timespec deadline = attempt_deadline_after(timeout_ms);
-    while (stream->is_receiving) {
-        if (!poll_stream(stream, deadline)) {
-            return CLIENT_STREAM_IDLE;
+    struct attempt *attempt = &stream->attempt;
+    if (attempt->call == NULL) {
+        uint64_t wake_us = nk_min_u64(stream->retry_us, deadline_us);
+        (void)poll(NULL, 0, (int)((wake_us - nk_min_u64(wake_us, ctl_now_us())) / NK_US_PER_MS));
+        if (wake_us == deadline_us) {
+            return CLIENT_STREAM_DEADLINE;
+        }
+        if (!start_stream_call(stream, reason)) {
+            return CLIENT_STREAM_FAILED;
         }
     }
-    nk_text_init(reason, reason->data, reason->capacity);
-    if (stream->attempt.message == NULL) {
-        return report_stream_end(stream, reason);
+    if (!attempt_wait(attempt, deadline_us)) {
+        return CLIENT_STREAM_DEADLINE;
     }
-    enum client_result result =
-        attempt_decode(&stream->client, stream->method, &stream->attempt, out_response, reason);
-    grpc_byte_buffer_destroy(stream->attempt.message);
-    stream->attempt.message = NULL;
-    return result == CLIENT_OK ? CLIENT_STREAM_MESSAGE : CLIENT_STREAM_REJECTED;
+    if (attempt->message == NULL) {
+        return end_stream_call(stream, reason);
+    }
+    stream->call_has_responded = true;
+    stream->has_responded = true;
+    const struct client *client = &stream->client;
+    enum client_result result = attempt_decode(client, &client->nodes->items[stream->node],
+                                               stream->method, attempt, out_response, reason);
+    attempt_receive_next(attempt);
+    return result == CLIENT_OK ? CLIENT_STREAM_MESSAGE : CLIENT_STREAM_FAILED;
+}
+
+void client_stream_reset_backoff(struct client_stream *stream)
+{
+    stream->retries = (struct retries){0};
+    stream->client.nodes->silent_count = 0;
 }
 
 void client_stream_close(struct client_stream **stream_pointer)
 {
     struct client_stream *stream = *stream_pointer;
-    if (stream == NULL) {
-        return;
+    if (stream->attempt.call != NULL) {
+        attempt_finish(&stream->attempt, true);
+        attempt_close(&stream->attempt);
     }
-    (void)grpc_call_cancel(stream->attempt.call, NULL);
-    grpc_completion_queue_shutdown(stream->attempt.queue);
-    while (poll_stream(stream, gpr_inf_future(GPR_CLOCK_REALTIME))) {
-    }
-    attempt_release(&stream->attempt);
-    attempt_destroy_call(&stream->attempt, &stream->trailing);
-    grpc_channel_destroy(stream->channel);
-    grpc_completion_queue_destroy(stream->attempt.queue);
-    credentials_deinit(&stream->credentials);
+    connection_release(&stream->connection);
     grpc_shutdown_blocking();
     nk_free(stream);
     *stream_pointer = NULL;

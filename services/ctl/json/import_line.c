@@ -2,13 +2,21 @@
 
 #include "common/base/limits.h"
 
+static bool mentions(struct nk_bytes line, const char *text)
+{
+    return line.size > 0 && memmem(line.data, line.size, text, strlen(text)) != NULL;
+}
+
 const Norikv__V1__KeyValue *ctl_import_line_parse(struct nk_bytes line, struct nk_arena *arena,
                                                   struct nk_text *reason)
 {
     const Norikv__V1__KeyValue *item = (const Norikv__V1__KeyValue *)nk_data_json_read(
         &norikv__v1__key_value__descriptor, line, arena, reason);
     if (item == NULL) {
-        if (!nk_bytes_starts_with(line, nk_bytes_of_string("{"))) {
+        if (mentions(line, "\"mod_revision\"") || mentions(line, "\"flags\"")) {
+            nk_text_add(reason, "; the values of etcd and Consul are in base64, so import the "
+                                "unmodified output of etcdctl or consul");
+        } else if (!nk_bytes_starts_with(line, nk_bytes_of_string("{"))) {
             nk_text_add(reason, "; each line must contain one JSON object");
         }
         return NULL;

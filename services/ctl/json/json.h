@@ -119,3 +119,26 @@ void ctl_targets_visit(struct nk_bytes page,
  * value, or exceeds the size limits of a put. */
 const Norikv__V1__KeyValue *ctl_import_line_parse(struct nk_bytes line, struct nk_arena *arena,
                                                   struct nk_text *reason);
+
+/* ---- The entries of "etcdctl get -w json" and "consul kv export" ---- */
+
+enum ctl_import_format { CTL_IMPORT_LINES, CTL_IMPORT_ETCD, CTL_IMPORT_CONSUL };
+
+struct ctl_import_entry {
+    struct nk_bytes key;
+    struct nk_bytes value;
+    uint64_t ttl_ms;
+
+    /* Set for a key with an etcd lease, and for a key of a Consul lock or semaphore. */
+    bool is_leased;
+
+    /* Set if the key has nonzero Consul flags. */
+    bool has_flags;
+};
+
+/* Parses one element of etcd's array "kvs" or of Consul's array, and decodes its base64 fields
+ * into `arena`, which must not have a limit. The key is not empty, but the sizes are not limited.
+ * Returns false and appends the cause to `reason` if the element is malformed. */
+bool ctl_import_entry_parse(enum ctl_import_format format, struct nk_bytes text,
+                            struct nk_arena *arena, struct ctl_import_entry *out_entry,
+                            struct nk_text *reason);

@@ -9,6 +9,7 @@ import re
 import signal
 import subprocess
 import termios
+import threading
 
 import grpc
 
@@ -19,6 +20,9 @@ from support.norikvctl import (CliTest, DataCtlTest, Terminal, ctl, ctl_json, js
 
 # This many lines are more than an import has in flight.
 MANY = 12000
+
+# These files are the output of etcdctl and consul.
+SAMPLES = harness.SOURCE / "tests/fuzz/corpus/import"
 
 
 def numbered(prefix, count, value="v"):
@@ -145,6 +149,25 @@ class Commands(DataCtlTest):
         self.assertEqual(self.output("get", *keys[:2]),
                          "get/small0000249\tv249\nget/small0000248\tv248\n")
 
+    def test_delete_accepts_several_keys(self):
+        self.load([{"key": f"several/{name}", "value": ""} for name in "abcde"])
+        self.assertEqual(self.output("delete", "several/a", "several/c", "several/a"), "2\n")
+        self.assertEqual(self.ctl("delete", "--key-base64", "c2V2ZXJhbC9i", "?")[0], 2)
+        self.assertEqual(self.output("count", "several/"), "3\n")
+        code, output, error = self.ctl("delete", "--json", "several/d", "several/x", "k" * 2000)
+        self.assertEqual((code, json.loads(output), error.count("\n")),
+                         (2, {"deleted": 1, "missing": 1, "failed": 1}, 1))
+
+    def test_touch_and_keep_ttl(self):
+        self.assertEqual(self.ctl("touch", "--ttl", "1h", "touch/a")[0], 1)
+        self.output("put", "--keep-ttl", "--ttl", "1h", "touch/a", "1")
+        self.assertEqual(self.ctl("touch", "touch/a")[0], 2)
+        self.assertEqual(self.output("touch", "--ttl", "3h", "touch/a"), "OK\n")
+        self.output("put", "--keep-ttl", "touch/a", "2")
+        self.assertGreater(self.export("touch/")[0]["ttl_ms"], 2 * 3600000)
+        self.output("touch", "--no-ttl", "touch/a")
+        self.assertEqual(self.export("touch/"), [{"key": "touch/a", "value": "2"}])
+
     def test_delete_prefix_has_safeguards(self):
         self.load(numbered("safe/", 2))
         for words in (("--prefix", ""), ("--prefix", "safe/", "--all"), ("--all", "safe/0000000"),
@@ -188,6 +211,60 @@ class Commands(DataCtlTest):
         for words in (("--prefix", "a/"), ("a/", "--prefix")):
             self.assertEqual(self.ctl("get", *words),
                              (2, "", "norikvctl get: --prefix is not supported; use scan PREFIX\n"))
+
+
+class ForeignFormats(DataCtlTest):
+    def setUp(self):
+        self.output("delete", "--all")
+
+    def test_etcd(self):
+        self.assertEqual(self.ctl("import", SAMPLES / "etcd"), (
+            0, "imported 4 keys\n",
+            "norikvctl import: skipped 1 key with a lease or lock (see --lease-ttl): app/leader\n"
+            "norikvctl import: dropped the etcd revisions of 4 keys\n"))
+        self.assertEqual(self.export(), [
+            {"key": "app/empty", "value": ""}, {"key": "app/host", "value": "db2.example.com"},
+            {"key": "app/name", "value": "Zoë"},
+            {"key_base64": "YXBwL/8=", "value_base64": "AP8="}])
+        result = ctl_json(self.node.rpc_address, "import", "--lease-ttl", "1h", SAMPLES / "etcd")
+        self.assertEqual((result["imported"], result["replaced_leases"]), (5, 1))
+        self.assertTrue(0 < self.export("app/leader")[0]["ttl_ms"] <= 3600000)
+
+    def test_consul(self):
+        self.assertEqual(self.ctl("import", stdin=(SAMPLES / "consul").read_bytes()), (
+            0, "imported 6 keys\n",
+            "norikvctl import: skipped 1 key with a lease or lock (see --lease-ttl): "
+            "app/lock/.lock\nnorikvctl import: dropped the Consul flags of 1 key: app/flagged\n"))
+        self.assertEqual(self.export(), [
+            {"key": "app/binary", "value_base64": "AP8="}, {"key": "app/empty", "value": ""},
+            {"key": "app/flagged", "value": "x"}, {"key": "app/folder/", "value": ""},
+            {"key": "app/host", "value": "db2.example.com"}, {"key": "app/name", "value": "Zoë"}])
+
+    def test_empty_results(self):
+        for name in ("etcd_empty", "consul_empty"):
+            self.assertEqual(self.output("import", SAMPLES / name), "imported 0 keys\n")
+
+    def test_a_document_may_be_longer_than_a_line(self):
+        entries = [{"key": key, "flags": 0, "value": base64.b64encode(bytes(size)).decode()}
+                   for key, size in [*((f"big/{i}", 1 << 20) for i in range(7)), ("k" * 1025, 0),
+                                     ("large", (1 << 20) + 1), ('{"]\\}', 0)]]
+        code, output, error = self.ctl("import", stdin=json.dumps(entries).encode())
+        self.assertEqual((code, output), (2, "imported 8 keys\n"))
+        self.assertRegex(error, r"1 key of more .*: k+\.\.\.\n.*1 MiB: large\n.*1 key with a hash")
+
+    def test_incomplete_and_modified_input_is_an_error(self):
+        etcd = (SAMPLES / "etcd").read_bytes()
+        for text, message, count in (
+                ((SAMPLES / "etcd_keys_only").read_bytes(), "without --keys-only", 0),
+                ((SAMPLES / "etcd_limit").read_bytes(), "only 2 of 5 keys", 2),
+                (etcd[:etcd.index(b"YXBwL2xl")], "entry 3: the input is truncated", 2),
+                (etcd + etcd, "unexpected data", 4),
+                (jsonl(json.loads(etcd)["kvs"]), "in base64", 0),
+                (b'[{"key":"a","value":"text"}]', "not in the format of consul kv export", 0),
+                (b'[{"key":"a","flags":0,"value":"?"}]', "the value is not valid base64", 0)):
+            code, output, error = self.ctl("import", stdin=text)
+            self.assertEqual((code, output), (2, f"imported {count} keys\n"), message)
+            self.assertIn(message, error)
 
 
 class OnATerminal(DataCtlTest):
@@ -292,15 +369,13 @@ class Failures(CliTest):
         self.assertTrue(parse_jsonl((output + process.stdout.read()).decode()) == items)
         self.assertEqual(process.wait(), 0)
 
-    def start_gateway_without_outcomes(self):
-        """Starts a gRPC server that reports the time, but fails every batch with an unknown
-        outcome. Returns its address."""
+    def start_fake_gateway(self, handle_batch):
+        """Starts a gRPC server that reports the time and handles batches. Returns its address."""
         now = clients.stub_module("norikv.v1.kv_pb2").GetTimeResponse(time_ms=1,
                                                                       idempotency_ttl_ms=60_000)
         handler = grpc.method_handlers_generic_handler("norikv.v1.Kv", {
             "GetTime": grpc.unary_unary_rpc_method_handler(lambda *_: now.SerializeToString()),
-            "Batch": grpc.unary_unary_rpc_method_handler(lambda _, context: context.abort(
-                grpc.StatusCode.DEADLINE_EXCEEDED, "COMMIT_TIMEOUT"))})
+            "Batch": grpc.unary_unary_rpc_method_handler(handle_batch)})
         server = grpc.server(concurrent.futures.ThreadPoolExecutor(1), [handler])
         address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
         server.start()
@@ -318,8 +393,9 @@ class Failures(CliTest):
         # No batch is sent, because the node does not report its time.
         self.assertRegex(error, r"line 1: no response.*\n.*lines not imported: 1 to the end\n\Z")
 
-        code, output, error = ctl(self.start_gateway_without_outcomes(), "import", "--timeout",
-                                  "3s", stdin=jsonl(items))
+        address = self.start_fake_gateway(
+            lambda _, context: context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "COMMIT_TIMEOUT"))
+        code, output, error = ctl(address, "import", "--timeout", "3s", stdin=jsonl(items))
         self.assertEqual((code, output), (2, "imported 0 keys\n"))
         self.assertIn("lines not imported: 8001 to the end\n", error)
         self.assertIn("lines that may or may not have been imported: 1-8000\n", error)
@@ -328,6 +404,23 @@ class Failures(CliTest):
                              stdin=jsonl(items))
         self.assertEqual(code, 2)
         self.assertRegex(error, r"line 1: cannot connect.*\n.*lines not imported: 1 to the end\n\Z")
+
+    def test_an_interrupted_import_does_not_retry(self):
+        received = threading.Event()
+
+        def reject(*_):
+            received.set()
+            result = {"code": grpc.StatusCode.RESOURCE_EXHAUSTED.value[0], "message": "OVERLOADED"}
+            return clients.stub_module("norikv.v1.kv_pb2").BatchResponse(
+                results=[result]).SerializeToString()
+        process = start(self, self.start_fake_gateway(reject), "import", "--timeout",
+                        "1h", stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        process.stdin.write(jsonl(numbered("key/", 1)))
+        process.stdin.close()
+        self.assertTrue(received.wait(harness.TIMEOUT_S))
+        process.send_signal(signal.SIGINT)
+        self.assertEqual(process.wait(harness.TIMEOUT_S), 2)
+        self.assertIn(b"lines not imported: 1\n", process.stderr.read())
 
     def test_delete_prefix_spares_keys_that_are_rewritten_after_the_scan(self):
         node = harness.Node(harness.make_directory("spare"), "--total-shards", "2")

@@ -53,6 +53,8 @@ class Failover(CliTest):
             def service(self, handler_call_details):
                 if handler_call_details.method.endswith("/GetTime"):
                     return grpc.unary_unary_rpc_method_handler(lambda *_: time_response)
+                if handler_call_details.method.endswith("/Heartbeat"):
+                    return None
                 return grpc.unary_unary_rpc_method_handler(fail)
         server = grpc.server(concurrent.futures.ThreadPoolExecutor(1), handlers=[Handler()])
         address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
@@ -62,7 +64,7 @@ class Failover(CliTest):
 
     def test_unknown_outcome_is_reported_and_only_idempotent_requests_are_resent(self):
         for code, put_attempts in ((grpc.StatusCode.UNAVAILABLE, 2), (grpc.StatusCode.CANCELLED, 2),
-                                   (grpc.StatusCode.INTERNAL, 1)):
+                                   (grpc.StatusCode.INTERNAL, 2)):
             with self.subTest(code):
                 addresses, requests = self.start_failing_gateway(code)
                 self.assertIn("the write may still have been applied",
@@ -74,6 +76,67 @@ class Failover(CliTest):
                 self.assertIn("the request may still have been executed",
                               ctl(addresses, "user", "remove", "app")[2])
                 self.assertEqual(len(requests), 1)
+
+    def start_fake_gateway(self, **methods):
+        """Starts a gRPC server with the given handlers of norikv.v1.Kv, and returns its address."""
+        server = grpc.server(concurrent.futures.ThreadPoolExecutor(4),
+                             [grpc.method_handlers_generic_handler("norikv.v1.Kv", methods)])
+        address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+        server.start()
+        self.addCleanup(server.stop, None)
+        return address
+
+    def test_only_a_silent_node_is_abandoned(self):
+        kv = clients.stub_module("norikv.v1.kv_pb2")
+        finished = threading.Event()
+        self.addCleanup(finished.set)
+
+        def gateway(value, heartbeat_count, overloads=0):
+            """Responds to a get after `heartbeat_count` heartbeats. With None, it goes silent."""
+            ready, rejections = threading.Event(), iter(range(overloads))
+
+            def heartbeat(*_):
+                yield b""
+                for _ in range(heartbeat_count or 0):
+                    finished.wait(0.1)
+                    yield b""
+                if heartbeat_count is not None:
+                    ready.set()
+                finished.wait()
+
+            def get(_, context):
+                context.add_callback(ready.set)
+                ready.wait()
+                if next(rejections, None) is not None:
+                    context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "OVERLOADED")
+                return kv.GetResponse(value=value, version={"index": 1}).SerializeToString()
+            return self.start_fake_gateway(
+                Get=grpc.unary_unary_rpc_method_handler(get),
+                Heartbeat=grpc.unary_stream_rpc_method_handler(heartbeat))
+        for first, expected in ((gateway(b"silent", None), "second"),
+                                (gateway(b"slow", 30), "slow"),
+                                (gateway(b"overloaded", 0, overloads=3), "overloaded")):
+            self.assertEqual(ctl(f"{first},{gateway(b'second', 0)}", "get", "a", "--timeout", "1h"),
+                             (0, expected, ""))
+
+    def test_a_watch_resumes_after_silence_without_repeating_events(self):
+        kv = clients.stub_module("norikv.v1.kv_pb2")
+        finished = threading.Event()
+        self.addCleanup(finished.set)
+
+        def response(*indexes, **fields):
+            events = [{"kv": {"key": b"a", "value": b"%d" % index, "version": {"index": index}}}
+                      for index in indexes]
+            return kv.WatchResponse(events=events, **fields).SerializeToString()
+
+        def watch(request, context):
+            if kv.WatchRequest.FromString(request).resume_token == b"":
+                yield from (response(synced=True, resume_token=b"0"), response(1, 2))
+                finished.wait()
+            yield from (response(1, resume_token=b"1"), response(2, 3, synced=True))
+            context.abort(grpc.StatusCode.PERMISSION_DENIED, "no")
+        address = self.start_fake_gateway(Watch=grpc.unary_stream_rpc_method_handler(watch))
+        self.assertEqual(ctl(address, "watch", "a")[:2], (2, "SYNCED\nPUT a 1\nPUT a 2\nPUT a 3\n"))
 
     def test_error_lists_every_address(self):
         first, second = self.unused_address(), self.unused_address(listen=True)

@@ -65,7 +65,8 @@ class Commands(CtlBytesTest):
         self.assertEqual(self.ctl("get", "--consistency", "none", "s")[0], 2)
 
     def test_usage_errors_print_one_line_and_exit_with_2(self):
-        for words in (("put",), ("put", "a", "b", "c"), ("delete", "a", "b"), ("get",),
+        for words in (("put",), ("put", "a", "b", "c"), ("delete", "a", "b", "--if-version", "1.1"),
+                      ("get",),
                       ("put", "", "x"), ("put", "--ttl", "5", "a", "b"),
                       ("put", "--ttl", "0s", "a", "b"),
                       ("put", "--ttl", "99999999999999999999s", "a", "b"),

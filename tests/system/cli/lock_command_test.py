@@ -74,8 +74,7 @@ class LockCommand(harness.NodeTest):
                                (["--", "true"], "missing key"),
                                (["--ttl", "10ms", "a", "--", "true"], "between 1s and 1d"),
                                (["--wait", "1s", "--no-wait", "a", "--", "true"], "combined"),
-                               (["--addr", "127.0.0.1:1", "--timeout", "100ms", "a", "--", "true"],
-                                "127.0.0.1:1")):
+                               (["--addr", "no-port", "a", "--", "true"], "invalid address")):
             result = subprocess.run([harness.CTL, "lock", *words], capture_output=True, text=True,
                                     check=False)
             self.assertEqual(result.returncode, 2, words)
@@ -95,12 +94,26 @@ class LockCommand(harness.NodeTest):
         for options in (["--no-wait"], ["--wait", "200ms"]):
             status, output, errors = self.finish(self.start(script, *options))
             self.assertEqual((status, output), (124, ""))
-            self.assertIn("failed to acquire the lock in time", errors)
+            self.assertIn("the lock is held", errors)
         self.assertEqual(self.finish(holder)[0], 0)
         status, second, _ = self.finish(waiter)
         self.assertEqual(status, 0)
         self.assertGreater(second.strip(), first)
         self.assertEqual(self.finish(self.start("true", "--no-wait"))[0], 0)
+
+    def test_an_outage_is_distinguished_from_a_held_lock(self):
+        for wait in (["--no-wait"], ["--wait", "300ms"]):
+            status, _, errors = self.finish(
+                self.start("true", "--addr", "127.0.0.1:1", "--timeout", "100ms", *wait))
+            self.assertEqual(status, 123)
+            self.assertRegex(errors, "the cluster is unavailable: .*127.0.0.1:1")
+
+    def test_a_wait_outlasts_the_timeout_of_a_request(self):
+        with self.node.paused("gateway"):
+            waiter = self.start("echo acquired", "--timeout", "1s")
+            self.assertEqual(self.finish(self.start("true", "--timeout", "1s", "--wait", "3s"))[0],
+                             123)
+        self.assertEqual(self.finish(waiter)[:2], (0, "acquired\n"))
 
     def test_a_waiter_acquires_a_lock_that_expires(self):
         self.node.http("gateway", "PUT", f"/kv/{self.key}?ttl_ms=1000", b"dead holder")

@@ -204,7 +204,7 @@ class Server(unittest.TestCase):
         self.assertRegex(curl.stderr, "Empty reply from server|Connection reset by peer")
         ctl = subprocess.run((harness.CTL, "get", "a", "--timeout", "2s", "--addr",
                               self.node.rpc_address), capture_output=True, text=True, check=False)
-        self.assertIn("if the node uses TLS, specify --ca-file", ctl.stderr)
+        self.assertIn("the node uses TLS; specify --ca-file", ctl.stderr)
 
     def test_an_ipv6_address_needs_a_server_name(self):
         node = harness.WildcardNode(harness.make_directory("ipv6"), "--total-shards", "4",
