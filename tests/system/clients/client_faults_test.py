@@ -15,7 +15,8 @@ from support.drivers import FOREVER_MS
 from support.keys import bearer
 
 HISTORY_MIB = 4
-REQUESTS_PER_S = 10
+# The limit is low, so that even a client that starts a process for each call exceeds it.
+REQUESTS_PER_S = 3
 # The longest time for which a gateway normally pauses a connection.
 PAUSE_S = 4.5
 
@@ -120,7 +121,7 @@ class Links(conformance.Checks):
     def check_no_failover_while_requests_are_rejected(self, s):
         links = s.links()
         kv = s.client(links, token=self.limited_tokens[s.driver.name])
-        count = 4 * REQUESTS_PER_S
+        count = 5 * REQUESTS_PER_S
         calls = [kv.start("increment", key=s.key, delta="1", timeout_ms=FOREVER_MS)
                  for _ in range(count)]
         self.assertCountEqual([int(call.result()["value"]) for call in calls], range(1, count + 1))
