@@ -14,8 +14,8 @@ from support import harness
 DOCS = harness.SOURCE / "deploy/docs"
 DOCUMENTS = ("README.md", ".github/*.md", "deploy/**/*.md", "deploy/prometheus/alerts.yml",
              "common/config/README.md", "services/ctl/README.md")
-OTHER_PROGRAMS = r"\b(apt-get|cmake|cpack|ctest|curl|docker|etcd|helm|kubectl|norikv-sim|"\
-    r"podman|python3|systemctl)\b"
+OTHER_PROGRAMS = r"\b(apt-get|ccache|cmake|cpack|ctest|curl|docker|etcd|helm|kubectl|"\
+    r"norikv-sim|podman|python3|systemctl)\b"
 # The documentation mentions these flags without their command.
 COMPOSE_FLAGS = {"--volumes", "--wait"}
 # The changelog and the migration guide mention these settings.
