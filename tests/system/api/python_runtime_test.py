@@ -17,8 +17,8 @@ from norikv_client import Client, Error, LockLostError, Put, _clock, aio  # noqa
 
 # Each program runs in a new interpreter, because other users of gRPC would affect its forks.
 PRELUDE = """
-import asyncio, multiprocessing, os, sys, threading
-from norikv_client import Client, Error, LockLostError, aio
+import asyncio, multiprocessing, socket, sys, threading, time
+from norikv_client import Client, Error, aio
 address = sys.argv[1]
 kv = Client(address)
 
@@ -73,6 +73,17 @@ class Processes(harness.NodeTest):
                 thread.join()
             assert seen == list(range(1, 21)), seen
             assert counts == list(range(1, len(counts) + 1)), counts
+        """)
+
+    def test_a_child_works_although_its_parent_is_connecting_to_failed_nodes(self):
+        self.run_program("""
+            silent = socket.create_server(("127.0.0.1", 0), backlog=0)
+            for port in (silent.getsockname()[1], 1):
+                threading.Thread(target=Client(f"localhost:{port}", timeout=600).get, args=["a"],
+                                 daemon=True).start()
+            for _ in range(5):
+                time.sleep(0.05)
+                in_child(lambda: kv.get("a"))
         """)
 
     def test_a_child_neither_holds_nor_releases_the_keys_of_its_parent(self):

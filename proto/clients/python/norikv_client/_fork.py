@@ -49,29 +49,39 @@ _anchor: grpc.Channel | None = None
 # The process that owns gRPC's state, or None if gRPC has no state that a child must not share.
 _owner_pid: int | None = None
 
-# Whether a shutdown releases all of that state. This is false if gRPC has other users or another
-# engine, and later forks then neither interrupt calls nor wait in vain.
+# Whether a shutdown can release all of that state. If not, a fork does not attempt one.
 _can_shut_down = True
+
+# Whether the interpreter has begun to exit.
+_exiting = False
 
 
 def claim_grpc() -> None:
     """Starts gRPC, or raises Error if it belongs to a parent. The caller must hold the mutex."""
-    global _anchor, _can_shut_down, _owner_pid
+    global _anchor, _owner_pid
+    if _exiting and threading.current_thread() is not threading.main_thread():
+        raise SystemExit
     if _is_inherited():
         raise Error(grpc.StatusCode.FAILED_PRECONDITION,
                     "gRPC cannot be used in this process, because it could not be shut down before "
                     "the fork; create asyncio clients and other gRPC channels only after the fork, "
                     f"and do not set {_ENGINE_VARIABLE}")
-    _owner_pid = os.getpid()
     if _anchor is None:
         engine = os.environ.get(_ENGINE_VARIABLE)
-        if engine not in (None, "poll") or _has_grpc_threads():
-            _can_shut_down = False
+        if engine not in (None, "poll") or _owner_pid is None and _has_grpc_threads():
+            forgo_shutdown()
         # gRPC reads the variable when it starts. Other programs should not inherit it.
         os.environ.setdefault(_ENGINE_VARIABLE, "poll")
         _anchor = grpc.insecure_channel("127.0.0.1:1")
         if engine is None:
             del os.environ[_ENGINE_VARIABLE]
+    _owner_pid = os.getpid()
+
+
+def forgo_shutdown() -> None:
+    """Records that gRPC has a user or an engine that this module cannot stop."""
+    global _can_shut_down
+    _can_shut_down = False
 
 
 def _is_inherited() -> bool:
@@ -109,16 +119,14 @@ def _shut_down_grpc() -> bool:
 
 
 def _before_fork() -> None:
-    global _can_shut_down, _owner_pid
+    global _owner_pid
     mutex.acquire()
     if _is_inherited():
         return
-    if _owner_pid is None:
-        # No client has started gRPC, but another library may have.
-        _can_shut_down = _can_shut_down and not _has_grpc_threads()
-    elif _can_shut_down:
-        _can_shut_down = _shut_down_grpc()
-    _owner_pid = None if _can_shut_down else os.getpid()
+    if _owner_pid is None and _has_grpc_threads():
+        # Another library has started gRPC.
+        forgo_shutdown()
+    _owner_pid = None if _can_shut_down and _shut_down_grpc() else os.getpid()
 
 
 def _after_fork_in_child() -> None:
@@ -129,10 +137,12 @@ def _after_fork_in_child() -> None:
 
 def _before_exit() -> None:
     """The interpreter stops daemon threads at arbitrary points, and gRPC's finalizers would then
-    wait forever for their locks. The mutex stays locked, so that those threads do not reconnect."""
-    mutex.acquire()
-    if not _is_inherited():
-        _disconnect_all()
+    wait forever for their locks. After this call, a thread that reconnects exits silently."""
+    global _exiting
+    with mutex:
+        _exiting = True
+        if not _is_inherited():
+            _disconnect_all()
 
 
 atexit.register(_before_exit)

@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 import grpc
 
+from . import _fork
 from ._errors import canceled_error, status_error
 from ._runtime import Metadata, Options
 
@@ -108,6 +109,8 @@ class TaskRuntime:
 
     def channel(self, endpoint: str, credentials: grpc.ChannelCredentials | None, options: Options,
                 metadata: Metadata) -> Channel:
+        # Only its own event loop can close this channel, and gRPC releases it even later.
+        _fork.forgo_shutdown()
         return Channel(self, grpc.aio.insecure_channel(endpoint, options) if credentials is None
                        else grpc.aio.secure_channel(endpoint, credentials, options), metadata)
 
