@@ -59,6 +59,8 @@ class Connection:
         self._received_at = -math.inf
         self._silent_for = 0.0
         self._idle_for = 0.0
+        # The silence limit until the first message arrives.
+        self._setup_limit = SILENCE_LIMIT
 
     @property
     def closed(self) -> bool:
@@ -76,12 +78,11 @@ class Connection:
         self._calls.add(retry)
         received_at = self._received_at
         try:
-            self._ensure_monitor()
+            self._prepare(retry)
             response = await self._channel.call(_SERVICE + method, request, retry.next_timeout())
         except Error as error:
             if error.code == StatusCode.DEADLINE_EXCEEDED and (
-                    self._silent_for >= SILENCE_LIMIT
-                    or retry.urgent and self._received_at == received_at):
+                    self._is_silent() or retry.urgent and self._received_at == received_at):
                 self._fail_over(error)
             raise self.report(error, retry) from None
         finally:
@@ -91,7 +92,7 @@ class Connection:
 
     def stream(self, method: str, request: bytes, retry: Retry) -> "Stream":
         with _fork.mutex:
-            self._ensure_monitor()
+            self._prepare(retry)
             stream = Stream(self, self._channel.stream(_SERVICE + method, request), retry)
             self._streams.add(stream)
         return stream
@@ -102,7 +103,7 @@ class Connection:
         retry.tried |= {self.endpoint}
         broken = is_transient(error) and error.code in _FAILOVER_CODES
         if broken and self.closed:
-            if self._silent_for >= SILENCE_LIMIT:
+            if self._is_silent():
                 retry.silences += 1
                 error = self._silence_error()
             elif self.failed:
@@ -135,7 +136,15 @@ class Connection:
         """If every endpoint has appeared silent, the link may only be slow."""
         return retry.silences >= self._endpoint_count
 
-    def _ensure_monitor(self) -> None:
+    def _is_silent(self) -> bool:
+        established = self._received_at > -math.inf
+        return self._silent_for >= (SILENCE_LIMIT if established else self._setup_limit)
+
+    def _prepare(self, retry: Retry) -> None:
+        """Starts the monitor for a call or a stream, unless it is running."""
+        if retry.silences and self._is_patient(retry):
+            # gRPC needs several round trips to connect, so a second attempt must find it connected.
+            self._setup_limit = max(self._setup_limit, 2 * retry.attempt_timeout)
         self._idle_for = 0.0
         if self._heartbeats is None:
             with _fork.mutex:
@@ -180,7 +189,7 @@ class Connection:
         streams = self._open_streams()
         waiting = [stream for stream in streams if stream.waiting]
         retries = [*self._calls.copy(), *(stream.retry for stream in waiting)]
-        if self._silent_for >= SILENCE_LIMIT and not any(map(self._is_patient, retries)):
+        if self._is_silent() and not any(map(self._is_patient, retries)):
             self._fail_over(self._silence_error())
             return False
         for stream in waiting:
@@ -198,7 +207,7 @@ class Connection:
             silent = stream.silent_for >= SILENCE_LIMIT and self._silent_for < SILENCE_LIMIT / 2
         if silent:
             stream.retry.silences += 1
-            if self._silent_for >= SILENCE_LIMIT:
+            if self._is_silent():
                 self._fail_over(self._silence_error())
             stream.close(self._silence_error())
         elif stream.retry.remaining() <= 0:

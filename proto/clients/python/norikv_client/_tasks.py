@@ -1,4 +1,9 @@
-"""The runtime of the asyncio client."""
+"""The runtime of the asyncio client.
+
+The TCP connection of a closed channel stays open until all of its call objects have been released.
+gRPC's exceptions refer to those objects, so this module raises its errors outside of the handlers,
+where they do not keep the original exception as their context.
+"""
 
 import asyncio
 import contextlib
@@ -32,12 +37,13 @@ class Channel:
         try:
             return await self._methods[path](request, timeout=timeout, metadata=self._metadata)
         except grpc.RpcError as status:
-            raise status_error(status.code(), status.details() or "") from None
+            error = status_error(status.code(), status.details() or "")
         except asyncio.CancelledError:
             # gRPC also raises this exception for the calls of a closed channel.
-            if self.closed and task.cancelling() == cancellations:
-                raise canceled_error("channel") from None
-            raise
+            if not self.closed or task.cancelling() > cancellations:
+                raise
+            error = canceled_error("channel")
+        raise error
 
     def stream(self, path: str, request: bytes) -> "Call":
         return Call(self._runtime,
@@ -73,9 +79,12 @@ class Call:
             raise canceled_error("stream")
         try:
             message = await self._call.read()
+            return message if isinstance(message, bytes) else None
         except grpc.RpcError as status:
-            raise status_error(status.code(), status.details() or "") from None
-        return message if isinstance(message, bytes) else None
+            error = status_error(status.code(), status.details() or "")
+        except asyncio.CancelledError:
+            error = canceled_error("stream")
+        raise error
 
 
 class Flag:
