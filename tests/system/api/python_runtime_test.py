@@ -17,7 +17,7 @@ from norikv_client import Client, Error, LockLostError, Put, _clock, aio  # noqa
 
 # Each program runs in a new interpreter, because other users of gRPC would affect its forks.
 PRELUDE = """
-import asyncio, multiprocessing, socket, sys, threading, time
+import asyncio, multiprocessing, os, socket, sys, threading
 from norikv_client import Client, Error, aio
 address = sys.argv[1]
 kv = Client(address)
@@ -75,14 +75,11 @@ class Processes(harness.NodeTest):
             assert counts == list(range(1, len(counts) + 1)), counts
         """)
 
-    def test_a_child_works_although_its_parent_is_connecting_to_failed_nodes(self):
+    def test_a_child_works_after_its_parent_has_left_failed_nodes(self):
         self.run_program("""
-            silent = socket.create_server(("127.0.0.1", 0), backlog=0)
-            for port in (silent.getsockname()[1], 1):
-                threading.Thread(target=Client(f"localhost:{port}", timeout=600).get, args=["a"],
-                                 daemon=True).start()
-            for _ in range(5):
-                time.sleep(0.05)
+            with socket.create_server(("127.0.0.1", 0)) as silent:
+                kv = Client([f"localhost:{silent.getsockname()[1]}", "localhost:1", address])
+                kv.get("a")
                 in_child(lambda: kv.get("a"))
         """)
 
@@ -101,14 +98,12 @@ class Processes(harness.NodeTest):
             assert not kv.get("lock") and not kv.get("alive")
         """)
 
-    def test_a_child_fails_at_once_if_grpc_keeps_running(self):
+    def test_a_child_fails_at_once_if_it_would_share_an_epoll_instance(self):
         self.run_program("""
-            async def main():
-                async with aio.Client(address) as client:
-                    await client.get("a")
-                    in_child(lambda: expect_fork_error(lambda: kv.get("a")))
-                    await client.get("a")
-            asyncio.run(main())
+            os.environ["GRPC_POLL_STRATEGY"] = "epoll1"
+            kv.get("a")
+            in_child(lambda: expect_fork_error(lambda: kv.get("a")))
+            kv.get("a")
         """)
 
     def test_the_interpreter_exits_while_clients_are_open(self):

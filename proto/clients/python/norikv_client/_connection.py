@@ -24,6 +24,9 @@ logger = logging.getLogger("norikv_client")
 HEARTBEAT_INTERVAL_MS = 500
 SILENCE_LIMIT = 2.0
 
+# The number of seconds after which gRPC gives up on establishing a connection.
+CONNECT_TIMEOUT = 10
+
 # The number of seconds without a call after which the heartbeats end.
 _IDLE_LIMIT = 10.0
 
@@ -190,6 +193,8 @@ class Connection:
         waiting = [stream for stream in streams if stream.waiting]
         retries = [*self._calls.copy(), *(stream.retry for stream in waiting)]
         if self._is_silent() and not any(map(self._is_patient, retries)):
+            if self._received_at == -math.inf:
+                _fork.postpone_forks(CONNECT_TIMEOUT - self._silent_for)
             self._fail_over(self._silence_error())
             return False
         for stream in waiting:

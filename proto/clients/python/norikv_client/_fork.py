@@ -49,8 +49,11 @@ _anchor: grpc.Channel | None = None
 # The process that owns gRPC's state, or None if gRPC has no state that a child must not share.
 _owner_pid: int | None = None
 
-# Whether a shutdown can release all of that state. If not, a fork does not attempt one.
-_can_shut_down = True
+# Whether gRPC was started without the `poll` engine, so that a shutdown leaves shared state.
+_has_other_engine = False
+
+# The time by which gRPC has given up on all connections that were abandoned during their setup.
+_settled_at = 0.0
 
 # Whether the interpreter has begun to exit.
 _exiting = False
@@ -58,7 +61,7 @@ _exiting = False
 
 def claim_grpc() -> None:
     """Starts gRPC, or raises Error if it belongs to a parent. The caller must hold the mutex."""
-    global _anchor, _owner_pid
+    global _anchor, _has_other_engine, _owner_pid
     if _exiting and threading.current_thread() is not threading.main_thread():
         raise SystemExit
     if _is_inherited():
@@ -69,7 +72,7 @@ def claim_grpc() -> None:
     if _anchor is None:
         engine = os.environ.get(_ENGINE_VARIABLE)
         if engine not in (None, "poll") or _owner_pid is None and _has_grpc_threads():
-            forgo_shutdown()
+            _has_other_engine = True
         # gRPC reads the variable when it starts. Other programs should not inherit it.
         os.environ.setdefault(_ENGINE_VARIABLE, "poll")
         _anchor = grpc.insecure_channel("127.0.0.1:1")
@@ -78,10 +81,11 @@ def claim_grpc() -> None:
     _owner_pid = os.getpid()
 
 
-def forgo_shutdown() -> None:
-    """Records that gRPC has a user or an engine that this module cannot stop."""
-    global _can_shut_down
-    _can_shut_down = False
+def postpone_forks(seconds: float) -> None:
+    """Records that gRPC cannot shut down for some time. It keeps trying to connect to a silent
+    node even after the channel has been closed."""
+    global _settled_at
+    _settled_at = max(_settled_at, time.monotonic() + seconds)
 
 
 def _is_inherited() -> bool:
@@ -119,14 +123,16 @@ def _shut_down_grpc() -> bool:
 
 
 def _before_fork() -> None:
-    global _owner_pid
+    global _has_other_engine, _owner_pid
+    # Other threads continue during this wait, so that their locks are renewed.
+    time.sleep(max(_settled_at - time.monotonic(), 0))
     mutex.acquire()
-    if _is_inherited():
-        return
-    if _owner_pid is None and _has_grpc_threads():
+    if _owner_pid == os.getpid():
+        if _shut_down_grpc() and not _has_other_engine:
+            _owner_pid = None
+    elif _owner_pid is None and _has_grpc_threads():
         # Another library has started gRPC.
-        forgo_shutdown()
-    _owner_pid = None if _can_shut_down and _shut_down_grpc() else os.getpid()
+        _has_other_engine, _owner_pid = True, os.getpid()
 
 
 def _after_fork_in_child() -> None:

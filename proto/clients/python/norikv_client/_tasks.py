@@ -12,8 +12,7 @@ from typing import Any, TypeVar
 
 import grpc
 
-from . import _fork
-from ._errors import canceled_error, status_error
+from ._errors import Error, canceled_error, status_error
 from ._runtime import Metadata, Options
 
 T = TypeVar("T")
@@ -61,12 +60,14 @@ class Call:
         self._call = call
         # gRPC cancels the whole call when a read is canceled. Each read therefore has its own task,
         # which the next read continues to await.
-        self._reading: asyncio.Task[bytes | None] | None = None
+        self._reading: asyncio.Task[bytes | Error | None] | None = None
 
     async def read(self) -> bytes | None:
         self._reading = self._reading or self._runtime.start(self._read())
         message = await _result(self._reading)
         self._reading = None
+        if isinstance(message, Error):
+            raise message
         return message
 
     def cancel(self) -> None:
@@ -74,17 +75,16 @@ class Call:
             self._call.cancel()
         self._call = None
 
-    async def _read(self) -> bytes | None:
+    async def _read(self) -> bytes | Error | None:
         if self._call is None:
-            raise canceled_error("stream")
+            return canceled_error("stream")
         try:
             message = await self._call.read()
-            return message if isinstance(message, bytes) else None
         except grpc.RpcError as status:
-            error = status_error(status.code(), status.details() or "")
+            return status_error(status.code(), status.details() or "")
         except asyncio.CancelledError:
-            error = canceled_error("stream")
-        raise error
+            return canceled_error("stream")
+        return message if isinstance(message, bytes) else None
 
 
 class Flag:
@@ -118,8 +118,6 @@ class TaskRuntime:
 
     def channel(self, endpoint: str, credentials: grpc.ChannelCredentials | None, options: Options,
                 metadata: Metadata) -> Channel:
-        # Only its own event loop can close this channel, and gRPC releases it even later.
-        _fork.forgo_shutdown()
         return Channel(self, grpc.aio.insecure_channel(endpoint, options) if credentials is None
                        else grpc.aio.secure_channel(endpoint, credentials, options), metadata)
 

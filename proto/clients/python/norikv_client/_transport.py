@@ -13,7 +13,7 @@ from grpc import StatusCode
 
 from . import _clock, _fork
 from . import kv_pb2 as pb
-from ._connection import SILENCE_LIMIT, Connection, Stream
+from ._connection import CONNECT_TIMEOUT, SILENCE_LIMIT, Connection, Stream
 from ._errors import Error, TLSError, UnavailableError, is_transient
 from ._retry import Retry
 from ._retry_window import Reading, RetryWindow
@@ -142,7 +142,9 @@ class Transport:
     def _connect(self, endpoint: str) -> Connection:
         options: list[tuple[str, int | str]] = [
             # A new channel must not reuse the TCP connection of the channel that it replaces.
-            ("grpc.use_local_subchannel_pool", 1)]
+            ("grpc.use_local_subchannel_pool", 1),
+            # Despite its name, this option is the timeout of a connection attempt.
+            ("grpc.min_reconnect_backoff_ms", CONNECT_TIMEOUT * 1000)]
         if self._tls and self._tls.server_name:
             options.append(("grpc.default_authority", self._tls.server_name))
         try:
