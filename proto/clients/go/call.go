@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand"
+	"hash/maphash"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -154,7 +154,9 @@ func (r *call) pause() error {
 	if r.backoff == 0 {
 		r.backoff = minBackoff
 	}
-	delay := r.backoff - time.Duration(rand.Int63n(int64(r.backoff/2)))
+	// Before Go 1.20, math/rand would give every process the same delays.
+	random := new(maphash.Hash).Sum64()
+	delay := r.backoff - time.Duration(random%uint64(r.backoff/2))
 	if r.client.sleep(r.ctx, shorter(delay, time.Until(r.deadline))) && time.Now().Before(r.deadline) {
 		return nil
 	}

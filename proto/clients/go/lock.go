@@ -218,6 +218,9 @@ func (l *Lock) expire() {
 // exclusively runs f while the version cannot change, with a call that ends with the lease or after
 // the timeout.
 func (l *Lock) exclusively(ctx context.Context, timeout time.Duration, f func(*call) error) error {
+	if err := l.Err(); err != nil {
+		return err
+	}
 	r := l.client.newRenewal(ctx, l.ttl, timeout)
 	timer := time.NewTimer(timeout)
 	defer timer.Stop()

@@ -106,4 +106,8 @@ func TestGuardedTxn(t *testing.T) {
 	_, err = txn(1)
 	check(t, err, ErrLockLost)
 	check(t, l.Context().Err(), context.Canceled)
+	for i := 0; i < 20; i++ {
+		_, err = l.Txn(l.Context(), nil)
+		check(t, err, ErrLockLost)
+	}
 }

@@ -102,7 +102,10 @@ class GoClient(harness.NodeTest):
         project, proxy = self.directory / "project", self.directory / "proxy"
         subprocess.run([harness.SOURCE / "deploy/release", "clients", project, "go"], check=True)
         proxy.mkdir()
-        write_module_proxy(proxy, self.workspace.go("list", "-deps", ".").split())
+        # `go mod tidy` also looks for the packages that other systems need.
+        write_module_proxy(proxy, {
+            package for system in ("linux", "windows")
+            for package in self.workspace.go("list", "-deps", ".", GOOS=system).split()})
         readme = CLIENT / "README.md"
         (project / "main.go").write_text(
             code_blocks(readme, "go")[0].replace("127.0.0.1:7447", self.node.endpoint), "utf-8")
