@@ -185,7 +185,7 @@ class RunningNode(harness.NodeTest):
     def test_each_route_responds(self):
         routes = {re.sub(r"^/kv/({key})?$", "/kv/greeting", route) for route in named(
             r"(?:^|(?:GET|HEAD|PUT|DELETE) |https?://[\w.]+:8\d+)"
-            r"(/(?!etc/|proc|run/|sys/|tmp|usr|var/)[\w/{}]*)")}
+            r"(/(?!/|etc/|proc|run/|sys/|tmp|usr|var/)[\w/{}]*)")}
         self.assertLessEqual({"/", "/health/quick", "/meta/targets", "/kv/greeting"}, routes)
 
         # These routes need a body or parameters, but their errors show that they exist.

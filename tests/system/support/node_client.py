@@ -2,6 +2,7 @@
 
 import fcntl
 import hashlib
+import json
 import shutil
 import subprocess
 
@@ -9,7 +10,8 @@ from support import harness, manifests
 
 SOURCE = harness.SOURCE / "proto/clients/node"
 PROTO = harness.SOURCE / "proto/norikv/v1/kv.proto"
-PACKAGE = "norikv-client-0.10.0.tgz"
+VERSION = json.loads((SOURCE / "package.json").read_text("utf-8"))["version"]
+PACKAGE = f"norikv-client-{VERSION}.tgz"
 
 
 def build():
