@@ -68,6 +68,10 @@ set_tests_properties(system.backup_clone system.backup_faults system.bandwidth s
 # This test gets a whole core, because a failover must finish within its 3-second request timeout.
 set_tests_properties(system.partition PROPERTIES PROCESSORS ${NK_SLOTS_PER_CORE})
 
+# These tests also get a whole core, because the clients treat a two-second stall as a failure.
+set_tests_properties(system.client_api system.client_faults system.client_locks
+  PROPERTIES PROCESSORS ${NK_SLOTS_PER_CORE} COST 1000)
+
 # Checks that the reference pages, man pages and shell completions match the programs.
 add_test(NAME docs.generated COMMAND ${NK_PYTHON} -B ${PROJECT_SOURCE_DIR}/deploy/docs/generate
   --check --build ${PROJECT_BINARY_DIR})

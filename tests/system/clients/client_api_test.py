@@ -213,7 +213,7 @@ class Data(conformance.Checks):
 class Credentials(conformance.Checks):
     """The calls have no effective deadline, so a client that keeps retrying fails the check."""
 
-    concurrency = 4
+    concurrency = 2
 
     @classmethod
     def start_node(cls, name, *flags):
@@ -297,11 +297,14 @@ class Credentials(conformance.Checks):
 class Requests(conformance.Checks):
     """Observes and rejects the client's requests with an interceptor."""
 
-    concurrency = 6
+    # Interceptors run in this process, where too many of them would delay each other.
+    concurrency = 2
 
     @staticmethod
     def connect(s, **options):
-        """Returns an interceptor, three links to it, and a client that uses the links."""
+        """Returns an interceptor, three links to it, and a client that uses the links. Closes those
+        of the previous call."""
+        s.close()
         gateway = s.interceptor()
         links = s.links(gateway)
         return gateway, links, s.client(links, **options)

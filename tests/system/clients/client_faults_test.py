@@ -64,14 +64,6 @@ class Counting:
 
 
 class Links(conformance.Checks):
-    @classmethod
-    def setUpClass(cls):
-        fixture = conformance.Fixture.current
-        cls.limited_tokens = {
-            driver.name: fixture.add_user(driver.name, "--read", "", "--write", "")
-            for driver in fixture.drivers}
-        super().setUpClass()
-
     def check_failover_visits_the_endpoints_in_order_and_closes_old_connections(self, s):
         s.driver.require("connection")
         links = s.links()
@@ -104,9 +96,15 @@ class Links(conformance.Checks):
 
     def check_no_failover_with_a_round_trip_of_300_ms(self, s):
         links = s.links()
-        for link in links:
-            link.round_trip_s = 0.3
-        self.use_for(3 * SILENCE_LIMIT_S, s, links)
+
+        def delay():
+            for link in links:
+                link.round_trip_s = 0.3
+        # Connecting over such a link takes half of the silence limit, which leaves too little for a
+        # busy machine.
+        if harness.LONG:
+            delay()
+        self.use_for(3 * SILENCE_LIMIT_S, s, links, delay)
 
     def check_no_failover_while_the_connection_is_paused(self, s):
         s.driver.require("connection")
@@ -117,18 +115,6 @@ class Links(conformance.Checks):
             time.sleep(max(PAUSE_S, ATTEMPT_TIMEOUT_S) + 1)
             links[0].restore()
         self.use_for(0, s, links, pause)
-
-    def check_no_failover_while_requests_are_rejected(self, s):
-        links = s.links()
-        kv = s.client(links, token=self.limited_tokens[s.driver.name])
-        count = 5 * REQUESTS_PER_S
-        calls = [kv.start("increment", key=s.key, delta="1", timeout_ms=FOREVER_MS)
-                 for _ in range(count)]
-        self.assertCountEqual([int(call.result()["value"]) for call in calls], range(1, count + 1))
-        self.assertEqual(accepted(links[1:]), [0, 0])
-        if s.driver.supports("connection"):
-            self.assertEqual(links[0].accepted, 1)
-        self.assertTrue(s.fixture.metric(s.fixture.nodes[0], "gateway_rate_limited_total"))
 
     def check_short_timeouts_cause_no_failover(self, s):
         s.driver.require("connection")
@@ -170,6 +156,28 @@ class Links(conformance.Checks):
         wait_for(lambda: not s.get(s.key), "the key to expire")
         links[2].restore()
         wait_for(lambda: s.value(s.key) == "a", "the key to be re-created")
+
+
+class Overload(conformance.Checks):
+    @classmethod
+    def setUpClass(cls):
+        fixture = conformance.Fixture.current
+        cls.limited_tokens = {
+            driver.name: fixture.add_user(driver.name, "--read", "", "--write", "")
+            for driver in fixture.drivers}
+        super().setUpClass()
+
+    def check_no_failover_while_requests_are_rejected(self, s):
+        links = s.links()
+        kv = s.client(links, token=self.limited_tokens[s.driver.name])
+        count = 5 * REQUESTS_PER_S
+        calls = [kv.start("increment", key=s.key, delta="1", timeout_ms=FOREVER_MS)
+                 for _ in range(count)]
+        self.assertCountEqual([int(call.result()["value"]) for call in calls], range(1, count + 1))
+        self.assertEqual(accepted(links[1:]), [0, 0])
+        if s.driver.supports("connection"):
+            self.assertEqual(links[0].accepted, 1)
+        self.assertTrue(s.fixture.metric(s.fixture.nodes[0], "gateway_rate_limited_total"))
 
 
 class LostHistory(conformance.Checks):

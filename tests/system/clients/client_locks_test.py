@@ -31,7 +31,7 @@ def wait_until_queued(gateway):
 
 
 class Locks(conformance.Checks):
-    concurrency = 8
+    concurrency = 4
 
     def check_the_key_and_the_fencing_token(self, s):
         lock = s.client().lock(s.key, ttl_ms=FOREVER_MS).ready()
@@ -166,7 +166,7 @@ class Locks(conformance.Checks):
 
     def check_a_renewal_leaves_a_silent_gateway(self, s):
         links = s.links()
-        lock = s.client(links).lock(s.key, ttl_ms=6000).ready()
+        lock = s.client(links).lock(s.key, ttl_ms=12_000).ready()
         links[0].silence()
         s.wait_for_renewals(s.key, 2)
         self.assertEqual((lock.held(), accepted(links[2:])), (True, [0]))

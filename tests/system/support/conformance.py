@@ -87,8 +87,8 @@ class Session(contextlib.ExitStack):
             for link in self.all_links:
                 link.round_trip_s = 0
                 link.restore()
-            for client in self._clients:
-                client.close()
+            while self._clients:
+                self._clients.pop().close()
         finally:
             self.all_links.clear()
             super().close()
@@ -226,6 +226,14 @@ class _Run:
             self.error = self.error or error
 
 
+def _staggered(runs):
+    """Yields the runs slowly. If all clients connected at once, their TLS handshakes could keep a
+    small machine busy for longer than the silence limit."""
+    for run in runs:
+        yield run
+        time.sleep(0.05)
+
+
 class Checks(unittest.TestCase):
     """Turns each method check_NAME(self, session) into a test case that covers all drivers.
 
@@ -263,7 +271,7 @@ class Checks(unittest.TestCase):
             case._runs = {driver.name: _Run(check, driver) for driver in fixture.drivers}
         runs = [run for case in cls._selected.values() for run in case._runs.values()]
         with concurrent.futures.ThreadPoolExecutor(cls.concurrency * len(fixture.drivers)) as pool:
-            list(pool.map(_Run.advance, runs))
+            list(pool.map(_Run.advance, _staggered(runs)))
             with cls.fault([run.session for run in runs if run.session is not None]):
                 list(pool.map(_Run.advance, runs))
             list(pool.map(_Run.advance, runs))
