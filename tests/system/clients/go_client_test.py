@@ -41,6 +41,8 @@ def write_module_proxy(directory, packages):
     # The gRPC of Debian 12 has one more dependency.
     legacy = "github.com/golang/protobuf"
     versions[legacy] = "v1.5.4"
+    # `go mod tidy` follows the imports for Windows, but Debian lacks golang.org/x/sys/windows.
+    omitted = ("_test.go", "_windows.go", "go.mod")
     language = re.search(r"go(\d+\.\d+)", golang.run("go", "version", cwd=directory))[1]
     for module, version in versions.items():
         base = directory / module / "@v"
@@ -52,7 +54,7 @@ def write_module_proxy(directory, packages):
             archive.write(base / f"{version}.mod", f"{module}@{version}/go.mod")
             for package in (name for name in packages if f"{name}/".startswith(f"{module}/")):
                 for file in (golang.LIBRARIES / "src" / package).iterdir():
-                    if file.is_file() and not file.name.endswith(("_test.go", "go.mod")):
+                    if file.is_file() and not file.name.endswith(omitted):
                         name = f"{package}/{file.name}".replace(module, f"{module}@{version}", 1)
                         archive.write(file, name)
 
@@ -76,8 +78,11 @@ class GoClient(harness.NodeTest):
 
     @harness.long_only("go-client")
     def test_other_operating_systems(self):
-        for system in ("darwin", "windows"):
-            self.workspace.go("vet", ".", GOOS=system)
+        self.workspace.go("vet", ".", GOOS="darwin")
+        if "golang.org/x/sys/windows" in self.workspace.go("list", "-e", "-deps", ".",
+                                                           GOOS="windows").split():
+            self.skipTest("this gRPC needs golang.org/x/sys/windows, which Debian lacks")
+        self.workspace.go("vet", ".", GOOS="windows")
 
     def test_the_generated_code_is_current(self):
         committed = (CLIENT / "internal/pb/kv.pb.go").read_text("utf-8")
@@ -102,15 +107,14 @@ class GoClient(harness.NodeTest):
         project, proxy = self.directory / "project", self.directory / "proxy"
         subprocess.run([harness.SOURCE / "deploy/release", "clients", project, "go"], check=True)
         proxy.mkdir()
-        # `go mod tidy` also looks for the packages that other systems need.
-        write_module_proxy(proxy, {
-            package for system in ("linux", "windows")
-            for package in self.workspace.go("list", "-deps", ".", GOOS=system).split()})
+        write_module_proxy(proxy, self.workspace.go("list", "-deps", ".").split())
         readme = CLIENT / "README.md"
         (project / "main.go").write_text(
             code_blocks(readme, "go")[0].replace("127.0.0.1:7447", self.node.endpoint), "utf-8")
+        # Go's package index assumes that the contents of a module version never change.
         output = golang.run("sh", "-ec", "".join(code_blocks(readme, "sh")), cwd=project,
                             GO111MODULE="on", GOPROXY=proxy.as_uri(), GOSUMDB="off",
+                            GODEBUG="goindex=0",
                             GOFLAGS="-modcacherw", GOMODCACHE=str(self.directory / "modules"))
         self.assertTrue(output.endswith(code_blocks(readme, "text")[0]), output)
 
