@@ -144,7 +144,8 @@ static bool start_etcd_entries(struct ctl_import_input *input, struct nk_text *r
     if (skip_space(input) != '{' || occurs_ahead(input, "\"value\"")) {
         return true;
     }
-    if (input->read_result == CTL_LINE_ERROR) {
+    if (input->read_result == CTL_LINE_ERROR ||
+        (input->read_result == CTL_LINE_END && !occurs_ahead(input, "]"))) {
         return report_malformed(input, reason);
     }
     nk_text_add(reason, "the keys have no values; run etcdctl without --keys-only, or, if the "

@@ -258,6 +258,7 @@ class ForeignFormats(DataCtlTest):
                 ((SAMPLES / "etcd_keys_only").read_bytes(), "without --keys-only", 0),
                 ((SAMPLES / "etcd_limit").read_bytes(), "only 2 of 5 keys", 2),
                 (etcd[:etcd.index(b"YXBwL2xl")], "entry 3: the input is truncated", 2),
+                (etcd[:etcd.index(b'"value"')], "entry 1: the input is truncated", 0),
                 (etcd + etcd, "unexpected data", 4),
                 (jsonl(json.loads(etcd)["kvs"]), "in base64", 0),
                 (b'[{"key":"a","value":"text"}]', "not in the format of consul kv export", 0),
