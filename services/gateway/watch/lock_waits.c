@@ -25,6 +25,11 @@
 #define REOPEN_US_MIN     ((uint64_t)(10 * NK_US_PER_MS))
 #define REOPEN_US_MAX     ((uint64_t)NK_US_PER_SEC)
 
+/* The waiters fail once the key has been unknown for this long, because this gateway may be cut off
+ * from a cluster that other gateways can reach. */
+#define UNKNOWN_US_MAX    ((uint64_t)(5 * NK_US_PER_SEC))
+#define UNKNOWN_TEXT      "the gateway cannot read the lock because its shard is unavailable"
+
 #define ARENA_CHUNK_BYTES ((size_t)(4 * NK_KIB))
 
 /* The packed WaitForLockResponse messages. The message for UNKNOWN is empty. */
@@ -44,6 +49,9 @@ struct lock {
     bool is_watching;
     uint32_t failure_count;
     uint64_t reopen_us;
+
+    /* The time at which the state of the key last became unknown. */
+    uint64_t unknown_us;
 
     /* The state of the key and the Raft term according to the watch's latest event. */
     enum lock_key_state observed;
@@ -106,6 +114,22 @@ static void fail_wait(struct lock_waits *waits, struct gateway_watch *watch, enu
 {
     lock_waits_remove(waits, watch);
     waits->options.failed(waits->options.ctx, watch, err);
+}
+
+/* Requires write permission too, because a waiter that cannot create the key delays the others. On
+ * failure, writes the status message to `watch->text`. */
+static enum nk_err authorize_wait(const struct lock_waits *waits, struct gateway_watch *watch,
+                                  struct nk_bytes key)
+{
+    char message[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, message, sizeof message);
+    enum nk_err err = gateway_authorizer_check(waits->options.authorizer, &watch->caller,
+                                               GATEWAY_PERMISSION_READ_WRITE, key, &text);
+    if (err != NK_OK) {
+        set_status_text(watch, err, message);
+    }
+    return err;
 }
 
 /* ---- Turns ---- */
@@ -195,18 +219,37 @@ static void handle_watch_response(struct gateway_watch *watch, const struct watc
     }
 }
 
-/* Keeps the waiters in their order, and opens the watch again after a backoff. If a limit has
- * rejected the watch, the waiters of the user to which it was charged fail with that error. */
+/* Decides whether a wait survives the failure of the key watch with `err`. If it does not, returns
+ * its error and writes the status message to `wait->text`. */
+static enum nk_err check_wait(const struct lock *lock, struct gateway_watch *wait, enum nk_err err)
+{
+    if (err == NK_BUSY && wait->caller.user == lock->watch.caller.user) {
+        nk_copy_string(wait->text, sizeof wait->text, lock->watch.text);
+        return err;
+    }
+    if (current_us(lock->waits) - lock->unknown_us >= UNKNOWN_US_MAX) {
+        set_status_text(wait, NK_INTERRUPTED, UNKNOWN_TEXT);
+        return NK_INTERRUPTED;
+    }
+
+    /* A proof of the cluster secret expires without a call of lock_waits_reauthorize. If its waiter
+     * remained the oldest, the watch could never be opened again. */
+    return err == NK_UNAUTHENTICATED ? authorize_wait(lock->waits, wait, key_of(lock)) : NK_OK;
+}
+
+/* Keeps the remaining waiters in their order, and opens the watch again after a backoff. */
 static void handle_watch_closed(struct gateway_watch *watch, enum nk_err err)
 {
     struct lock *lock = NK_CONTAINER_OF(watch, struct lock, watch);
     bool was_known = lock->queue.key != LOCK_KEY_UNKNOWN;
-    set_key_state(lock, LOCK_KEY_UNKNOWN);
+    if (was_known) {
+        lock->unknown_us = current_us(lock->waits);
+        set_key_state(lock, LOCK_KEY_UNKNOWN);
+    }
     NK_LIST_FOR_EACH_SAFE (struct lock_waiter, waiter, &lock->queue.waiters, link) {
-        struct gateway_watch *wait = watch_of(waiter);
-        if (err == NK_BUSY && wait->caller.user == watch->caller.user) {
-            nk_copy_string(wait->text, sizeof wait->text, watch->text);
-            fail_wait(lock->waits, wait, err);
+        enum nk_err wait_err = check_wait(lock, watch_of(waiter), err);
+        if (wait_err != NK_OK) {
+            fail_wait(lock->waits, watch_of(waiter), wait_err);
         }
     }
     lock->is_watching = false;
@@ -244,6 +287,7 @@ static struct lock *new_lock(struct lock_waits *waits, struct nk_bytes key)
 {
     struct lock *lock = nk_alloc_zero(1, sizeof *lock + key.size);
     lock->waits = waits;
+    lock->unknown_us = current_us(waits);
     lock->key_size = key.size;
     memcpy(lock->key, key.data, key.size);
     lock_queue_init(&lock->queue);
@@ -287,14 +331,6 @@ void lock_waits_close(struct lock_waits **waits)
     *waits = NULL;
 }
 
-/* Requires write permission too, because a waiter that cannot create the key delays the others. */
-static enum nk_err authorize_wait(const struct lock_waits *waits, const struct gateway_watch *watch,
-                                  struct nk_bytes key, struct nk_text *text)
-{
-    return gateway_authorizer_check(waits->options.authorizer, &watch->caller,
-                                    GATEWAY_PERMISSION_READ_WRITE, key, text);
-}
-
 enum nk_err lock_waits_add(struct lock_waits *waits, struct gateway_watch *watch)
 {
     char message[GATEWAY_TEXT_BYTES_MAX];
@@ -303,11 +339,12 @@ enum nk_err lock_waits_add(struct lock_waits *waits, struct gateway_watch *watch
     struct nk_bytes key;
     enum nk_err err =
         lock_request_decode(watch->message, waits->options.key_bytes_max, &key, &text);
-    if (err == NK_OK) {
-        err = authorize_wait(waits, watch, key, &text);
-    }
     if (err != NK_OK) {
         set_status_text(watch, err, message);
+        return err;
+    }
+    err = authorize_wait(waits, watch, key);
+    if (err != NK_OK) {
         return err;
     }
     struct lock *lock = nk_map_get(&waits->locks, key);
@@ -359,12 +396,8 @@ struct nk_bytes lock_waits_heartbeat(const struct gateway_watch *watch)
 void lock_waits_reauthorize(struct lock_waits *waits)
 {
     NK_LIST_FOR_EACH_SAFE (struct lock_wait, wait, &waits->all, link) {
-        char message[GATEWAY_TEXT_BYTES_MAX];
-        struct nk_text text;
-        nk_text_init(&text, message, sizeof message);
-        enum nk_err err = authorize_wait(waits, wait->watch, key_of(wait->lock), &text);
+        enum nk_err err = authorize_wait(waits, wait->watch, key_of(wait->lock));
         if (err != NK_OK) {
-            set_status_text(wait->watch, err, message);
             fail_wait(waits, wait->watch, err);
         }
     }

@@ -9,13 +9,15 @@ import threading
 
 import grpc
 
-from support import backups, clients, harness
+from support import backups, clients, harness, keys
+from support.cluster import Cluster
 
 kv = clients.stub_module("norikv.v1.kv_pb2")
 State = kv.WaitForLockResponse.State
 
 KEY = b"lock"
 HOUR_MS = 3_600_000
+PROOF_LIFETIME_S = 300
 
 
 def open_stream(client, method, request):
@@ -88,7 +90,7 @@ class LockQueues(backups.Test):
         for waiter in waiters:
             read_until(waiter, State.TURN).cancel()
 
-    def test_gateways_share_a_lock_and_waiters_outlast_an_outage(self):
+    def test_gateways_share_a_lock_and_an_isolated_gateway_ends_its_waits(self):
         cluster = self.start_cluster(3, 1)
         cluster.call("put", key=b"ready")
         connections = [clients.connect(self, node.rpc_address) for node in cluster.nodes]
@@ -124,12 +126,33 @@ class LockQueues(backups.Test):
             node.kill()
         for waiter in waiters:
             read_until(waiter, State.UNKNOWN)
-        cluster.start(*cluster.nodes[1:])
         for waiter in waiters:
-            read_until(waiter, State.QUEUED)
+            with self.assertRaisesRegex(grpc.RpcError, "cannot read the lock") as raised:
+                list(waiter)
+            self.assertEqual(raised.exception.code(), grpc.StatusCode.UNAVAILABLE)
+
+    def test_waiters_outlast_a_short_outage_during_which_the_oldest_credential_expires(self):
+        credentials = keys.Keys()
+        cluster = Cluster(self, size=1, shards=1, credentials=credentials).start()
+        node = cluster.nodes[0]
+        cluster.call("put", key=KEY)
+        waiters = []
+        # The first proof expires before the key watch fails, which takes five seconds.
+        for age_s in (PROOF_LIFETIME_S - 4.5, 0, 0):
+            client = clients.StubClient(
+                credentials.channel(node.rpc_address, credentials.proof(age_s)))
+            self.addCleanup(client.close)
+            waiters.append(read_until(join_queue(client), State.QUEUED))
+        with node.paused("shardhost"):
+            with self.assertRaisesRegex(grpc.RpcError, "token has expired"):
+                list(waiters[0])
+        for waiter in waiters[1:]:
+            self.assertEqual([next(waiter).state, next(waiter).state],
+                             [State.UNKNOWN, State.QUEUED])
         cluster.call("delete", key=KEY)
-        for waiter in waiters:
-            read_until(waiter, State.TURN).cancel()
+        for waiter in waiters[1:]:
+            self.assertEqual(next(waiter).state, State.TURN)
+            waiter.cancel()
 
 
 class Heartbeats(backups.Test):

@@ -5,7 +5,6 @@ Each method and route has a row in GRPC or HTTP. The test fails if a row is miss
 
 import contextlib
 import hashlib
-import hmac
 import http.client
 import json
 import re
@@ -190,14 +189,6 @@ METHODS = grpc_methods()
 STREAMING = streaming_methods()
 
 
-def proof_of(secret_file):
-    """Returns the token with which norikvctl proves that it has the cluster secret."""
-    extracted = hmac.digest(bytes(32), bytes.fromhex(secret_file.read_text("utf-8")), "sha256")
-    key = hmac.digest(extracted, b"norikv proof 1\1", "sha256")
-    text = f"nk-proof.{int(time.time() * 1000)}."
-    return text + hmac.digest(key, text.encode(), "sha256").hex()
-
-
 class Caller:
     """A client with one gRPC connection, a client certificate and an optional token."""
 
@@ -316,7 +307,7 @@ class Matrix(UsersTest):
         for role in ("admin", "operator"):
             self.administer("AddUser", name=f"{role}-cn", certificate=True, **USERS[role])
             callers[f"{role} certificate"] = Caller(self, keys.issue("client", f"{role}-cn"))
-        tokens = {"root": keys.root, "secret": proof_of(keys.secret_file), "anonymous": None,
+        tokens = {"root": keys.root, "secret": keys.proof(), "anonymous": None,
                   "metrics token": keys.metrics_token_file.read_text("utf-8").strip(),
                   "unknown token": "x" * 32}
         return callers | {name: Caller(self, self.certificate, token)

@@ -1,5 +1,6 @@
 """Generates credentials with deploy/make-secrets and provides settings and clients for them."""
 
+import hmac
 import itertools
 import re
 import ssl
@@ -71,6 +72,13 @@ class Keys:
         self.secure_flags = (*self.secret, *self.tls,
                              *settings(auth__required="true",
                                        auth__admin_token_file=self.root_file))
+
+    def proof(self, age_s=0):
+        """Returns the token with which norikvctl proves that it has the cluster secret."""
+        secret = bytes.fromhex(self.secret_file.read_text("utf-8"))
+        key = hmac.digest(hmac.digest(bytes(32), secret, "sha256"), b"norikv proof 1\1", "sha256")
+        text = f"nk-proof.{int((time.time() - age_s) * 1000)}."
+        return text + hmac.digest(key, text.encode(), "sha256").hex()
 
     def issue(self, *words):
         """Runs deploy/make-certs. For a client, returns the paths of its certificate and key."""
