@@ -255,7 +255,8 @@ class SharedLock(unittest.TestCase):
     def test_holders_never_overlap_while_nodes_and_holders_fail(self):
         mutex, stopping = threading.Lock(), threading.Event()
         # The locks that have been acquired, and neither released nor found to be lost.
-        holders, tokens = [], []
+        holders = []
+        tokens, overlaps = [], []
 
         def record(lock):
             """Returns False if the lock was lost before the test could observe it."""
@@ -263,7 +264,7 @@ class SharedLock(unittest.TestCase):
                 if not lock.held():
                     return False
                 # An earlier holder that still holds the lock also held it a moment ago.
-                self.assertFalse([other.token for other in holders if other.held()], lock.token)
+                overlaps.extend((other.token, lock.token) for other in holders if other.held())
                 holders[:] = [lock]
                 tokens.append(lock.token)
                 return True
@@ -322,6 +323,7 @@ class SharedLock(unittest.TestCase):
             for future in workers:
                 future.result()
         print(f"\nthe lock was acquired {len(tokens)} times")
+        self.assertEqual(overlaps, [])
         self.assertEqual(tokens, sorted(set(tokens)))
 
 
