@@ -18,7 +18,8 @@ from support.keys import Keys
 sys.path.insert(0, str(harness.SOURCE / "proto/clients/python"))
 
 # The package can be imported only after its directory has been added to the path.
-from norikv_client import TLS  # noqa: E402
+from norikv_client import TLS, UnavailableError  # noqa: E402
+from norikv_client.django import NoriKVCache  # noqa: E402
 
 urlpatterns = []
 
@@ -109,6 +110,22 @@ class Django(unittest.TestCase):
         self.cache.clear()
         self.assertEqual(self.cache.get_many(data), {})
         self.assertEqual(caches["sessions"].get("1"), "kept")
+
+    def test_braces_are_not_hash_tags(self):
+        settings = django.conf.settings.CACHES["default"]
+        caches["sessions"].clear()
+        for prefix, key in (("{tag}", "a"), (None, '{"tag": 1}')):
+            cache = NoriKVCache(settings["LOCATION"], {**settings, "KEY_PREFIX": prefix})
+            cache.set(key, 1)
+            self.assertEqual(cache.incr(key), 2)
+            [entry] = cache.client.scan("django/")
+            self.assertRegex(entry.key, rb"^[^{]*\{\}")
+            cache.clear()
+
+    def test_methods_for_many_keys_report_an_outage_as_unavailable(self):
+        cache = NoriKVCache("127.0.0.1:1", {"OPTIONS": {"timeout": 0.05}})
+        for method in (cache.get_many, cache.set_many, cache.delete_many):
+            self.assertRaises(UnavailableError, method, {"a": 1})
 
     def test_threads_and_caches_share_one_client(self):
         clients = harness.concurrently(lambda alias: caches[alias].client, ["default", "sessions"])

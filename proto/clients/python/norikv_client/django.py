@@ -21,7 +21,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from grpc import StatusCode
 
 from . import (ABSENT, BatchError, Check, Client, ConflictError, Counter, Delete, Entry, Error, Get,
-               Increment, Put, UnavailableError)
+               Increment, Put, Result, UnavailableError)
 
 _MAX_KEY_BYTES = 1024
 _INT64 = range(-2**63, 2**63)
@@ -42,7 +42,7 @@ class NoriKVCache(BaseCache):
         self.client = _clients.get(identity) or _clients.setdefault(
             identity, Client(endpoints, **options))
         # Quoting keeps the namespace of one cache from being a prefix of another's.
-        self._namespace = f"django/{urllib.parse.quote(self.key_prefix, safe='')}/".encode()
+        self._namespace = f"django/{urllib.parse.quote(str(self.key_prefix), safe='')}/".encode()
 
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
         entry = self.client.get(self._key(key, version))
@@ -105,7 +105,7 @@ class NoriKVCache(BaseCache):
 
     def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
         keys = list(keys)
-        entries = self.client.batch(Get(self._key(key, version)) for key in keys)
+        entries = self._batch(Get(self._key(key, version)) for key in keys)
         return {key: _decode(entry.value) for key, entry in zip(keys, entries)
                 if isinstance(entry, Entry)}
 
@@ -125,18 +125,18 @@ class NoriKVCache(BaseCache):
             failed = [key for key, result in zip(keys.values(), error.results)
                       if isinstance(result, Error)]
             if len(failed) == len(keys):
-                raise
+                raise _first_error(error) from None
             return failed
         return []
 
     def delete_many(self, keys: Iterable[str], version: int | None = None) -> None:
-        self.client.batch(map(Delete, {self._key(key, version) for key in keys}))
+        self._batch(map(Delete, {self._key(key, version) for key in keys}))
 
     def clear(self) -> None:
         """Deletes the entries that have this cache's KEY_PREFIX."""
         entries = self.client.scan(self._namespace, keys_only=True)
         while ops := [Delete(entry.key) for entry in itertools.islice(entries, 1000)]:
-            self.client.batch(ops)
+            self._batch(ops)
 
     # Django's defaults for these methods make several calls, so `aincr` would not be atomic.
 
@@ -152,8 +152,16 @@ class NoriKVCache(BaseCache):
     async def adelete_many(self, *args: Any, **kwargs: Any) -> Any:
         return await sync_to_async(self.delete_many)(*args, **kwargs)
 
+    def _batch(self, ops: Iterable[Get | Delete]) -> list[Result]:
+        try:
+            return self.client.batch(ops)
+        except BatchError as error:
+            raise _first_error(error) from None
+
     def _key(self, key: str, version: int | None) -> bytes:
-        full_key = self._namespace + str(self.make_key(key, version)).encode(errors="surrogatepass")
+        name = str(self.make_key(key, version)).encode(errors="surrogatepass")
+        # Empty braces disable an accidental hash tag, which could put all entries into one shard.
+        full_key = self._namespace + (b"{}" if b"{" in name else b"") + name
         if len(full_key) < _MAX_KEY_BYTES:
             return full_key
         # Only shortened keys have the maximum length, so they cannot collide with other keys.
@@ -164,6 +172,11 @@ class NoriKVCache(BaseCache):
         """Returns None if the entry never expires, or 0 if it expires immediately."""
         seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return None if seconds is None else max(float(seconds), 0)
+
+
+def _first_error(error: BatchError) -> Error:
+    """Returns the error that a method for a single key would raise, such as UnavailableError."""
+    return next(result for result in error.results if isinstance(result, Error))
 
 
 def _encode(value: Any) -> bytes:
