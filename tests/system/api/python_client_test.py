@@ -241,6 +241,8 @@ class Cluster(unittest.TestCase):
         self.assertRaisesRegex(TypeError, "seconds", self.kv.put, "a", "b", ttl="30s")
         self.assertRaisesRegex(TypeError, "seconds", self.kv.lock, "a", ttl="30s")
         self.assertRaisesRegex(TypeError, "ABSENT", self.kv.put, "a", "b", if_match=0)
+        for name, value in itertools.product(("timeout", "attempt_timeout"), (None, 0, "30")):
+            self.assertRaisesRegex(ValueError, f"^{name} .* seconds", Client, **{name: value})
         for endpoint in ("http://127.0.0.1:7447", "127.0.0.1", ""):
             self.assertRaisesRegex(ValueError, "host:port", Client, endpoint)
         with self.assert_rejected(StatusCode.INVALID_ARGUMENT):

@@ -40,6 +40,9 @@ class Client:
     def __init__(self, endpoints: str | Iterable[str] = "127.0.0.1:7447", *,
                  tls: TLS | None = None, token: str | None = None, timeout: float = 30,
                  attempt_timeout: float = 5) -> None:
+        for name, seconds in (("timeout", timeout), ("attempt_timeout", attempt_timeout)):
+            if not (isinstance(seconds, int | float) and seconds > 0):
+                raise ValueError(f"{name} must be a positive number of seconds; got {seconds!r}")
         if isinstance(endpoints, str):
             endpoints = endpoints.split(",")
         self._transport = Transport(self._runtime_type(), [each.strip() for each in endpoints], tls,
