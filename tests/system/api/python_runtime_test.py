@@ -17,7 +17,7 @@ from norikv_client import Client, Error, LockLostError, Put, _clock, aio  # noqa
 
 # Each program runs in a new interpreter, because other users of gRPC would affect its forks.
 PRELUDE = """
-import asyncio, multiprocessing, os, socket, sys, threading
+import asyncio, logging, multiprocessing, os, signal, socket, sys, threading, time
 from norikv_client import Client, Error, aio
 address = sys.argv[1]
 kv = Client(address)
@@ -75,12 +75,30 @@ class Processes(harness.NodeTest):
             assert counts == list(range(1, len(counts) + 1)), counts
         """)
 
-    def test_a_child_works_after_its_parent_has_left_failed_nodes(self):
+    def test_a_fork_waits_for_the_last_thread_of_grpc(self):
+        self.run_program("""
+            def imitate_grpc():
+                with open("/proc/thread-self/comm", "w") as name:
+                    name.write("event_engine")
+                named.set()
+                time.sleep(0.6)
+                finished.set()
+
+            named, finished = threading.Event(), threading.Event()
+            kv.get("a")
+            threading.Thread(target=imitate_grpc).start()
+            named.wait()
+            in_child(lambda: sys.exit(not finished.is_set()))
+        """)
+
+    def test_a_child_works_if_its_parent_was_connecting_to_failed_nodes(self):
         self.run_program("""
             with socket.create_server(("127.0.0.1", 0)) as silent:
                 kv = Client([f"localhost:{silent.getsockname()[1]}", "localhost:1", address])
-                kv.get("a")
-                in_child(lambda: kv.get("a"))
+                (thread := threading.Thread(target=kv.get, args=["a"])).start()
+                with silent.accept()[0]:
+                    in_child(lambda: kv.get("a"))
+                thread.join()
         """)
 
     def test_a_child_neither_holds_nor_releases_the_keys_of_its_parent(self):
@@ -104,6 +122,20 @@ class Processes(harness.NodeTest):
             kv.get("a")
             in_child(lambda: expect_fork_error(lambda: kv.get("a")))
             kv.get("a")
+        """)
+
+    def test_an_interrupted_watch_continues_without_a_failover(self):
+        self.run_program("""
+            logging.basicConfig(level=logging.INFO)
+            signal.signal(signal.SIGALRM, signal.default_int_handler)
+            watch = kv.watch("interrupted", initial_state=False)
+            for value in (b"1", b"2", b"3"):
+                try:
+                    signal.setitimer(signal.ITIMER_REAL, 0.1)
+                    next(watch)
+                except KeyboardInterrupt:
+                    kv.put("interrupted", value)
+                assert [event.value for event in next(watch).events] == [value]
         """)
 
     def test_the_interpreter_exits_while_clients_are_open(self):
@@ -186,6 +218,12 @@ class Cancellation(harness.NodeTest, unittest.IsolatedAsyncioTestCase):
                 await self.expect_timeout(anext(watch))
                 await self.kv.put("watched", value)
                 self.assertEqual([event.value for event in (await anext(watch)).events], [value])
+
+    async def test_a_watch_continues_if_its_first_iteration_is_canceled(self):
+        await self.kv.put("opened", "1")
+        watch = self.kv.watch("opened")
+        await self.expect_timeout(anext(watch), 0)
+        self.assertEqual([event.value for event in (await anext(watch)).events], [b"1"])
 
     async def test_a_canceled_holder_releases_its_lock(self):
         async def hold():

@@ -76,6 +76,10 @@ class Watch:
             return run(self._inner.__anext__())
         except StopAsyncIteration:
             raise StopIteration from None
+        except BaseException:
+            # gRPC cannot continue a read after an exception from a signal handler.
+            self._inner._abandon_stream()
+            raise
 
     def __enter__(self) -> Self:
         return self

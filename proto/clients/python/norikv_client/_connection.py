@@ -64,6 +64,7 @@ class Connection:
         self._idle_for = 0.0
         # The silence limit until the first message arrives.
         self._setup_limit = SILENCE_LIMIT
+        self._setup_deadline = _fork.add_setup_deadline(CONNECT_TIMEOUT)
 
     @property
     def closed(self) -> bool:
@@ -112,6 +113,7 @@ class Connection:
             elif self.failed:
                 retry.refused |= {self.endpoint}
         elif broken:
+            _fork.setup_deadlines.discard(self._setup_deadline)
             retry.refused |= {self.endpoint}
             self._fail_over(error)
         elif error.code != StatusCode.DEADLINE_EXCEEDED:
@@ -120,6 +122,7 @@ class Connection:
         return error
 
     def _record_message(self) -> None:
+        _fork.setup_deadlines.discard(self._setup_deadline)
         self._received_at = _clock.now()
         self._silent_for = 0.0
 
@@ -193,8 +196,6 @@ class Connection:
         waiting = [stream for stream in streams if stream.waiting]
         retries = [*self._calls.copy(), *(stream.retry for stream in waiting)]
         if self._is_silent() and not any(map(self._is_patient, retries)):
-            if self._received_at == -math.inf:
-                _fork.postpone_forks(CONNECT_TIMEOUT - self._silent_for)
             self._fail_over(self._silence_error())
             return False
         for stream in waiting:

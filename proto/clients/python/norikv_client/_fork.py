@@ -22,8 +22,15 @@ import grpc
 
 from ._errors import Error
 
-# The maximum number of seconds by which the shutdown of gRPC delays a fork.
+# The number of seconds for which a fork waits for gRPC to shut down, once it is not connecting.
 _SHUTDOWN_TIMEOUT = 1.0
+
+# The prefixes of the names of gRPC's threads, which exit in no particular order.
+_THREAD_NAMES = (b"grpc", b"event_engine", b"lifeguard")
+
+# A scan can miss a thread if threads start or exit meanwhile, as they do during gRPC's shutdown.
+# Such a scan is repeated, but not forever, because the application may keep starting threads.
+_MAX_SCANS = 10
 
 _ENGINE_VARIABLE = "GRPC_POLL_STRATEGY"
 
@@ -43,6 +50,10 @@ channels: weakref.WeakSet[Disconnectable] = weakref.WeakSet()
 # for them, and gRPC must not shut down before they have returned.
 callers: set[int] = set()
 
+# The deadlines of the connections that are being established. gRPC cannot shut down before these
+# times, because it keeps waiting for a silent node even after the channel has been closed.
+setup_deadlines: set[float] = set()
+
 # A channel that never connects. It keeps gRPC running until a fork requires the shutdown.
 _anchor: grpc.Channel | None = None
 
@@ -51,9 +62,6 @@ _owner_pid: int | None = None
 
 # Whether gRPC was started without the `poll` engine, so that a shutdown leaves shared state.
 _has_other_engine = False
-
-# The time by which gRPC has given up on all connections that were abandoned during their setup.
-_settled_at = 0.0
 
 # Whether the interpreter has begun to exit.
 _exiting = False
@@ -81,23 +89,33 @@ def claim_grpc() -> None:
     _owner_pid = os.getpid()
 
 
-def postpone_forks(seconds: float) -> None:
-    """Records that gRPC cannot shut down for some time. It keeps trying to connect to a silent
-    node even after the channel has been closed."""
-    global _settled_at
-    _settled_at = max(_settled_at, time.monotonic() + seconds)
+def add_setup_deadline(timeout: float) -> float:
+    """Returns a new member of `setup_deadlines`, which the caller discards when the connection has
+    been established or refused."""
+    now = time.monotonic()
+    setup_deadlines.difference_update([each for each in setup_deadlines.copy() if each < now])
+    setup_deadlines.add(now + timeout)
+    return now + timeout
 
 
 def _is_inherited() -> bool:
     return _owner_pid not in (None, os.getpid())
 
 
+def _list_threads() -> set[Path]:
+    return set(Path("/proc/self/task").glob("*"))
+
+
 def _has_grpc_threads() -> bool:
     """gRPC has no interface that reports whether it is running, but Linux lists its threads."""
-    for path in Path("/proc/self/task").glob("*"):
-        with contextlib.suppress(OSError):
-            if (path / "comm").read_bytes().startswith(b"grpc"):
-                return True
+    for _ in range(_MAX_SCANS):
+        paths = _list_threads()
+        for path in paths:
+            with contextlib.suppress(OSError):
+                if (path / "comm").read_bytes().startswith(_THREAD_NAMES):
+                    return True
+        if _list_threads() == paths:
+            break
     return False
 
 
@@ -109,7 +127,7 @@ def _disconnect_all() -> None:
 def _shut_down_grpc() -> bool:
     """Returns whether gRPC has shut down."""
     global _anchor
-    deadline = time.monotonic() + _SHUTDOWN_TIMEOUT
+    deadline = max([time.monotonic(), *setup_deadlines.copy()]) + _SHUTDOWN_TIMEOUT
     _disconnect_all()
     while callers or _anchor or _has_grpc_threads():
         if _anchor and not callers:
@@ -119,13 +137,16 @@ def _shut_down_grpc() -> bool:
             time.sleep(0.001)
         else:
             return False
+    setup_deadlines.clear()
     return True
 
 
 def _before_fork() -> None:
     global _has_other_engine, _owner_pid
     # Other threads continue during this wait, so that their locks are renewed.
-    time.sleep(max(_settled_at - time.monotonic(), 0))
+    for deadline in setup_deadlines.copy():
+        while deadline in setup_deadlines and time.monotonic() < deadline:
+            time.sleep(0.01)
     mutex.acquire()
     if _owner_pid == os.getpid():
         if _shut_down_grpc() and not _has_other_engine:
@@ -139,6 +160,7 @@ def _after_fork_in_child() -> None:
     global mutex
     mutex = threading.RLock()
     callers.clear()
+    setup_deadlines.clear()
 
 
 def _before_exit() -> None:

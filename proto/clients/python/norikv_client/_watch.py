@@ -102,7 +102,7 @@ class Watch(Resource):
                     raise retry.timeout_error()
                 await self._receive()
         except BaseException:
-            self._subscription.close()
+            self._abandon_stream()
             raise
 
     async def _receive(self) -> None:
@@ -125,6 +125,11 @@ class Watch(Resource):
         if response.synced:
             self._established = True
             self._subscription.retry.deadline = math.inf
+
+    def _abandon_stream(self) -> None:
+        """Cancels the stream. The next iteration resumes the watch on a new stream."""
+        self._subscription.drop_stream()
+        self._prepare_next_stream(events_lost=False)
 
     def _prepare_next_stream(self, events_lost: bool) -> None:
         self._unsynced.clear()
