@@ -70,12 +70,6 @@ bool ctl_retry_window_handle_error(const char *message)
     return is_rejection;
 }
 
-/* Returns the time until `end_us`, rounded up to at least one millisecond. */
-static uint64_t remaining_ms(uint64_t end_us)
-{
-    return (end_us - nk_min_u64(ctl_now_us(), end_us)) / NK_US_PER_MS + 1;
-}
-
 static enum client_result
 write_within_window(const struct client *client, struct ctl_retry_window *window,
                     const struct client_method *method, const ProtobufCMessage *request,
@@ -89,18 +83,18 @@ write_within_window(const struct client *client, struct ctl_retry_window *window
             return CLIENT_UNAVAILABLE;
         }
         *retry_until_ms = window->until_ms;
-        limited.timeout_ms = remaining_ms(nk_min_u64(deadline_us, window->end_us));
+        limited.timeout_ms = ctl_remaining_ms(nk_min_u64(deadline_us, window->end_us));
         enum client_result result = client_call(&limited, method, request, out_response, reason);
         window->is_fixed |= result == CLIENT_UNKNOWN;
         if (result != CLIENT_REJECTED || !ctl_retry_window_handle_error(reason->data)) {
             return result;
         }
         uint64_t pause_ms = client_backoff_ms(rejections);
-        if (window->is_fixed || pause_ms >= remaining_ms(deadline_us)) {
+        if (window->is_fixed || pause_ms >= ctl_remaining_ms(deadline_us)) {
             return window->is_fixed ? CLIENT_UNKNOWN : CLIENT_UNAVAILABLE;
         }
         (void)poll(NULL, 0, (int)pause_ms);
-        limited.timeout_ms = remaining_ms(deadline_us);
+        limited.timeout_ms = ctl_remaining_ms(deadline_us);
     }
 }
 

@@ -101,12 +101,6 @@ static void fetch_health(const struct client *client, const char *http_address, 
     nk_buf_deinit(&page);
 }
 
-/* Returns the time that is left until the deadline, but at least 1 ms. */
-static uint64_t remaining_ms(uint64_t deadline_us)
-{
-    return nk_max_u64((deadline_us - nk_min_u64(ctl_now_us(), deadline_us)) / NK_US_PER_MS, 1);
-}
-
 /* Fetches the view and the health from the first node that responds. */
 static bool fetch_from_one_node(struct client client, const char *http_address,
                                 uint64_t deadline_us, struct ctl_view *view, struct nk_text *reason)
@@ -125,7 +119,7 @@ static bool fetch_from_one_node(struct client client, const char *http_address,
     if (client_call(&client, &method, &request.base, &response, reason) == CLIENT_OK) {
         view->cluster = *(const Norikv__V1__ClusterView *)response;
         fetch_health(&client, http_address,
-                     client_attempt_timeout_ms(&client, remaining_ms(deadline_us)), view);
+                     client_attempt_timeout_ms(&client, ctl_remaining_ms(deadline_us)), view);
         add_registered_nodes(view);
         return true;
     }
@@ -170,7 +164,7 @@ bool ctl_view_fetch(const struct client *client, const char *http_address,
         struct client_nodes one_node = {.items = &nodes->items[index], .count = 1};
         struct client single = *client;
         single.nodes = &one_node;
-        single.timeout_ms = client_attempt_timeout_ms(client, remaining_ms(deadline_us));
+        single.timeout_ms = client_attempt_timeout_ms(client, ctl_remaining_ms(deadline_us));
         single.connect_ms = 0;
         struct ctl_view view;
         if (fetch_from_one_node(single, NULL, ctl_now_us() + single.timeout_ms * NK_US_PER_MS,

@@ -115,12 +115,6 @@ static struct guard_deadlines deadlines_of(const struct lock *lock)
                                     .kill_us = scheduled_us(lock, KILL_PERCENT)};
 }
 
-/* Returns the time until `deadline_us`, rounded up to at least one millisecond. */
-static uint64_t remaining_ms(uint64_t deadline_us)
-{
-    return (deadline_us - nk_min_u64(ctl_now_us(), deadline_us)) / NK_US_PER_MS + 1;
-}
-
 /* Creates the key, or renews it if the lock is held. Returns CLIENT_CONDITION, and resets the
  * version, if the key has another version. Retries for at most `timeout_ms`. */
 static enum client_result write_lock(struct lock *lock, uint64_t timeout_ms)
@@ -180,7 +174,7 @@ static enum client_result release_lock(struct lock *lock)
 
     /* A renewal with an unknown outcome may have changed the version. */
     enum client_result result =
-        lock->pending_us != 0 ? write_lock(lock, remaining_ms(scheduled_us(lock, KILL_PERCENT)))
+        lock->pending_us != 0 ? write_lock(lock, ctl_remaining_ms(scheduled_us(lock, KILL_PERCENT)))
                               : CLIENT_OK;
     if (result != CLIENT_OK) {
         return result;
@@ -193,7 +187,7 @@ static enum client_result release_lock(struct lock *lock)
     request.if_match = &lock->version;
     struct client client = ctl_client(&command->common, &command->arena);
     client.timeout_ms =
-        nk_min_u64(client.timeout_ms, remaining_ms(scheduled_us(lock, KILL_PERCENT)));
+        nk_min_u64(client.timeout_ms, ctl_remaining_ms(scheduled_us(lock, KILL_PERCENT)));
     ProtobufCMessage *response = NULL;
     struct ctl_retry_window window = {.duration_ms = client.timeout_ms};
     return ctl_retry_window_call(&client, &window, &method, &request.base, &request.retry_until_ms,
@@ -208,7 +202,7 @@ static enum client_result release_lock(struct lock *lock)
 static enum client_result try_to_acquire(struct lock *lock, uint64_t deadline_us, uint64_t limit_us)
 {
     for (uint64_t attempt = 0;; attempt++) {
-        enum client_result result = write_lock(lock, remaining_ms(limit_us));
+        enum client_result result = write_lock(lock, ctl_remaining_ms(limit_us));
         bool is_fresh = result == CLIENT_OK && ctl_now_us() < scheduled_us(lock, START_PERCENT);
         if (is_fresh || result == CLIENT_CONDITION || result == CLIENT_REJECTED) {
             return result;
@@ -218,7 +212,7 @@ static enum client_result try_to_acquire(struct lock *lock, uint64_t deadline_us
         }
         uint64_t pause_ms =
             result == CLIENT_OK ? 0 : nk_backoff(PAUSE_MS_MIN, PAUSE_MS_MAX, attempt);
-        (void)poll(NULL, 0, (int)nk_min_u64(pause_ms, remaining_ms(deadline_us)));
+        (void)poll(NULL, 0, (int)nk_min_u64(pause_ms, ctl_remaining_ms(deadline_us)));
         if (ctl_now_us() >= deadline_us) {
             return CLIENT_UNAVAILABLE;
         }
@@ -319,7 +313,7 @@ static uint64_t renew_lock(struct lock *lock, struct guard *guard)
     if (ctl_now_us() >= deadlines.terminate_us) {
         return UINT64_MAX;
     }
-    enum client_result result = write_lock(lock, remaining_ms(deadlines.terminate_us));
+    enum client_result result = write_lock(lock, ctl_remaining_ms(deadlines.terminate_us));
     if (result == CLIENT_OK) {
         deadlines = deadlines_of(lock);
         guard_set_deadlines(guard, &deadlines);

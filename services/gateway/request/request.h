@@ -188,9 +188,9 @@ struct gateway_watch {
     uint64_t deadline_us;
     struct gateway_caller caller;
 
-    /* These callbacks deliver a response, which is valid
-     * during the call. They run on the event loop thread and must not block. They may call
-     * gateway_watch_consumed and gateway_watch_close. */
+    /* These callbacks deliver a response, which is valid during the call. They run on the event
+     * loop thread and must not block. They may call gateway_watch_consumed and
+     * gateway_watch_close. */
     void (*changed)(struct gateway_watch *watch, struct nk_bytes response);
     void (*responded)(struct gateway_watch *watch, const struct watch_response *response);
 
