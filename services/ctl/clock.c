@@ -1,7 +1,6 @@
 #include "services/ctl/clock.h"
 
 #include "common/base/units.h"
-#include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
 
 uint64_t ctl_now_us(void)
