@@ -27,6 +27,7 @@ export class Call implements Attempt {
 
   readonly #completesAttempt: boolean;
   #backoffMs = MIN_BACKOFF_MS;
+  #retriedAt = -Infinity;
   #silences = 0;
   #lastFailure: UnavailableError | undefined;
   // The latest failure of each endpoint, until an attempt reaches a gateway.
@@ -64,6 +65,7 @@ export class Call implements Attempt {
       const delayMs = this.#backoffMs * (1 - Math.random() / 2);
       this.#backoffMs = Math.min(2 * this.#backoffMs, MAX_BACKOFF_MS);
       await sleep(Math.min(delayMs, this.remainingMs), this.signal, this.endpoints.closed);
+      this.#retriedAt = performance.now();
     }
     this.#throwIfCanceled();
     const cause = this.#lastFailure;
@@ -87,7 +89,10 @@ export class Call implements Attempt {
 
   /** Forgets the earlier failures of a stream that has recovered. */
   recordProgress(): void {
-    this.#backoffMs = MIN_BACKOFF_MS;
+    // A stream that fails soon after each success must still back off.
+    if (performance.now() - this.#retriedAt > MAX_BACKOFF_MS) {
+      this.#backoffMs = MIN_BACKOFF_MS;
+    }
     this.#silences = 0;
     this.#lastFailure = this.#unreachable = undefined;
   }

@@ -2,7 +2,7 @@ import * as grpc from "@grpc/grpc-js";
 
 import {connectionError, openChannel} from "./channel";
 import {
-  AwaitingRestoreError, ConnectionError, isTransientCode, statusError, type NoriKVError,
+  ConnectionError, isTransient, isTransientCode, statusError, type NoriKVError,
 } from "./errors";
 import {decodeCode, methods, type Method, type Request, type Response} from "./protocol";
 import {at, onAbort} from "./timing";
@@ -120,10 +120,13 @@ export class Connection {
     call.on("status", status => exchange.fail(this.#recordStatus(status, exchange)));
 
     const receive = async (): Promise<Response<M>> => {
-      while (performance.now() < attempt.deadline) {
+      for (let waited = false; performance.now() < attempt.deadline; waited = true) {
         const response = call.read();
         if (response) {
-          this.#recordMessage();
+          // A buffered response may have arrived long ago, before the gateway became silent.
+          if (waited) {
+            this.#recordMessage();
+          }
           return response;
         }
         if (failure) {
@@ -145,8 +148,7 @@ export class Connection {
    * because both occur during an overload, when new connections would add to the load.
    */
   report(error: NoriKVError): void {
-    if (isTransientCode(error.code) && error.code !== "DEADLINE_EXCEEDED"
-        && !(error instanceof AwaitingRestoreError)) {
+    if (error.code === "UNAVAILABLE" && isTransient(error)) {
       this.#failOver();
     }
   }

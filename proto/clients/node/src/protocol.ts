@@ -32,6 +32,7 @@ export function checkDuration(name: string, ms: number, minimum = 0): number {
   return ms;
 }
 
+/** Returns a copy, because retries and renewals can follow a change of the caller's buffer. */
 export function encodeData(data: api.Data): Buffer {
   if (typeof data === "string") {
     return Buffer.from(data);
@@ -40,7 +41,7 @@ export function encodeData(data: api.Data): Buffer {
   if (!ArrayBuffer.isView(data)) {
     throw new TypeError(`keys and values must be strings or Uint8Arrays; got ${typeof data}`);
   }
-  return Buffer.from(data.buffer, data.byteOffset, data.byteLength);
+  return Buffer.from(new Uint8Array(data.buffer, data.byteOffset, data.byteLength));
 }
 
 export function encodeRange(range: api.KeyRange) {

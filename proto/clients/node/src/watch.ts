@@ -8,6 +8,13 @@ import type {Data, KeyRange, WatchEvent, WatchOptions, WatchUpdate} from "./type
 
 const EVENT_TYPES = {PUT: "put", DELETE: "delete", EXPIRE: "expire"} as const;
 
+/** An update, which may be empty, and the position of the watch after that update. */
+interface Progress {
+  update: WatchUpdate;
+  resumeToken: Buffer | undefined;
+  synced: boolean;
+}
+
 /**
  * The updates of a key or a range. Create a watch with `Client.watch`.
  *
@@ -34,9 +41,13 @@ export class Watch implements AsyncIterableIterator<WatchUpdate> {
                     options: WatchOptions): Promise<Watch> {
     options.signal?.throwIfAborted();
     const watch = new Watch(transport, target, options);
-    const first = await watch.#receive();
+    // A resumed watch receives the missed events before `synced`.
+    const backlog: Progress[] = [];
+    do {
+      backlog.push(await watch.#receive());
+    } while (!backlog.at(-1)!.synced);
     watch.#call.deadline = Infinity;
-    watch.#updates = watch.#iterate(first);
+    watch.#updates = watch.#iterate(backlog.reverse());
     return watch;
   }
 
@@ -88,11 +99,13 @@ export class Watch implements AsyncIterableIterator<WatchUpdate> {
     this.close();
   }
 
-  async *#iterate(first: WatchUpdate): AsyncGenerator<WatchUpdate, undefined> {
+  /** Yields the backlog, whose oldest update is last, and then the later updates. */
+  async *#iterate(backlog: Progress[]): AsyncGenerator<WatchUpdate, undefined> {
     try {
-      for (let update = first; ; update = await this.#receive()) {
+      while (true) {
+        const {update, resumeToken} = backlog.pop() ?? await this.#receive();
         this.#ending.signal.throwIfAborted();
-        this.#resumeToken = this.#request.resumeToken;
+        this.#resumeToken = resumeToken;
         if (update.reset || update.events.length) {
           yield update;
         }
@@ -105,7 +118,7 @@ export class Watch implements AsyncIterableIterator<WatchUpdate> {
   }
 
   /** Returns the next update, which may be empty. An error ends the watch. */
-  async #receive(): Promise<WatchUpdate> {
+  async #receive(): Promise<Progress> {
     try {
       return await this.#call.retry(() => this.#receiveOnce());
     } catch (error) {
@@ -114,7 +127,7 @@ export class Watch implements AsyncIterableIterator<WatchUpdate> {
     }
   }
 
-  async #receiveOnce(): Promise<WatchUpdate> {
+  async #receiveOnce(): Promise<Progress> {
     const stream = this.#stream ??=
       this.#call.connection().stream("Watch", {...this.#request}, this.#call);
     try {
@@ -138,7 +151,7 @@ export class Watch implements AsyncIterableIterator<WatchUpdate> {
   }
 
   /** Reads a stream up to `synced`, because the state is inconsistent before that point. */
-  async #sync(stream: Stream<"Watch">): Promise<WatchUpdate> {
+  async #sync(stream: Stream<"Watch">): Promise<Progress> {
     let events: WatchEvent[] = [];
     let response;
     do {
@@ -154,11 +167,11 @@ export class Watch implements AsyncIterableIterator<WatchUpdate> {
     }
     this.#request.sendInitialState = false;
     this.#recordToken(response.resumeToken);
-    return {events, reset};
+    return {update: {events, reset}, resumeToken: response.resumeToken, synced: true};
   }
 
   /** Reads one response, and omits the events that an earlier stream has delivered. */
-  async #readChanges(stream: Stream<"Watch">): Promise<WatchUpdate> {
+  async #readChanges(stream: Stream<"Watch">): Promise<Progress> {
     let response;
     do {
       response = await stream.receive();
@@ -172,7 +185,8 @@ export class Watch implements AsyncIterableIterator<WatchUpdate> {
     if (response.resumeToken.length) {
       this.#recordToken(response.resumeToken);
     }
-    return {events, reset: false};
+    const {resumeToken} = this.#request;
+    return {update: {events, reset: false}, resumeToken, synced: response.synced};
   }
 
   #recordToken(token: Buffer): void {

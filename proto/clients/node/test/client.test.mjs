@@ -80,6 +80,13 @@ test("a batch retries only failed operations, and stops after a failed request",
   assert.deepEqual(gateway.requests.Batch.map(({ops}) => ops.length), [1000, 1, 1000]);
 });
 
+test("an internal error of a gateway is retried without a failover", async t => {
+  const failure = {code: status.INTERNAL, details: "internal error, id 1"};
+  const first = await startGateway(t, {Get: (_, n) => n === 1 ? Promise.reject(failure) : {}});
+  await connect(t, first, await startGateway(t)).get("a");
+  assert.equal(first.requests.Get.length, 2);
+});
+
 test("calls share one abort listener, and remove it", async t => {
   const gateway = await startGateway(t, {Get: ({key}) => key.length ? {} : never()});
   const client = connect(t, gateway);

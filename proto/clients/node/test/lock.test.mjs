@@ -82,3 +82,12 @@ test("a guarded transaction distinguishes its own conflicts from the loss of the
   await assert.rejects(lock.txn([{type: "check", key: "b"}]), LockLostError);
   assert.equal(lock.signal.aborted, true);
 });
+
+test("a lock is unaffected if the caller reuses the buffer of its key", async t => {
+  const gateway = await startGateway(t, {Put: succeed, Delete: () => ({})});
+  const key = Buffer.from("a");
+  const lock = await connect(t, gateway).lock(key, {waitMs: 0});
+  key.write("b");
+  await lock.release();
+  assert.equal(`${gateway.requests.Delete[0].key}`, "a");
+});

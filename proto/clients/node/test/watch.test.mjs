@@ -3,7 +3,8 @@ import {getEventListeners} from "node:events";
 import {test} from "node:test";
 import {setTimeout as sleep} from "node:timers/promises";
 
-import {connect, startGateway, status} from "./gateway.mjs";
+import {UnavailableError} from "../dist/index.js";
+import {connect, never, startGateway, status, until} from "./gateway.mjs";
 
 const token = text => Buffer.from(text);
 const event = (key, index, type = "PUT") =>
@@ -69,4 +70,64 @@ test("flow control pauses a watch that is not being read", async t => {
     previous = sent;
   }
   assert.ok(sent < 100, `the gateway has sent ${sent} responses`);
+});
+
+test("a resumed watch is created once it has caught up, and keeps the missed events", async t => {
+  const gateway = await startGateway(t, {
+    Watch(call) {
+      call.write({events: [event("a", 1)], resumeToken: token("t1")});
+      if (`${call.request.key}` === "a") {
+        call.write({events: [event("a", 2)]});
+        call.write({synced: true, resumeToken: token("t2")});
+      }
+    },
+  });
+  const client = connect(t, gateway);
+  const resumeToken = token("t0");
+  await assert.rejects(client.watch("b", {resumeToken, timeoutMs: 1000}), UnavailableError);
+
+  const watch = await client.watch("a", {resumeToken});
+  assert.equal(`${watch.resumeToken}`, "t0");
+  for (const expected of ["a@1.1", "a@1.2"]) {
+    assert.deepEqual(await nextUpdate(watch), [false, expected]);
+    assert.equal(`${watch.resumeToken}`, "t1");
+  }
+});
+
+test("a watch backs off if each stream fails soon after its token", async t => {
+  const gateway = await startGateway(t, {
+    Watch(call) {
+      call.write({synced: true, resumeToken: token("t")});
+      call.emit("error", {code: status.RESOURCE_EXHAUSTED, details: "slow client"});
+    },
+  });
+  const watch = await connect(t, gateway).watch("a", {initialState: false});
+  const start = performance.now();
+  void watch.next();
+  await until(() => gateway.requests.Watch.length > 7);
+  watch.close();
+  // The first seven delays are at least 10, 20, 40, 80, 160, 320 and 500 ms.
+  assert.ok(performance.now() - start >= 1130);
+});
+
+test("the buffered events of a watch do not hide a silent gateway", async t => {
+  const first = await startGateway(t, {
+    Heartbeat() {},
+    Get: never,
+    Watch(call) {
+      call.write({synced: true, resumeToken: token("t")});
+      for (let index = 1; index <= 1000; index++) {
+        call.write({events: [event("a", index)]});
+      }
+    },
+  });
+  const client = connect(t, first, await startGateway(t));
+  const watch = await client.watch("a");
+  const reader = setInterval(() => watch.next(), 100);
+  try {
+    await client.get("a");
+  } finally {
+    clearInterval(reader);
+    watch.close();
+  }
 });
