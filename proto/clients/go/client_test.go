@@ -20,6 +20,7 @@ func TestInvalidArgumentsAreRejectedLocally(t *testing.T) {
 	c := newClient(t, &gateway{address: "127.0.0.1:1"})
 	for i, err := range []error{
 		second(New(nil)),
+		second(c.Put(ctx, "a", nil, WithIdempotencyKey("\xff"))),
 		second(New([]string{"http://node:7447"})),
 		second(New([]string{"a:7447,b:7447"})),
 		second(New([]string{"node:7447"}, WithTLS(TLS{CAFile: "go.mod"}))),
@@ -79,6 +80,29 @@ func TestSilentGatewayIsReplaced(t *testing.T) {
 	silent := newGateway(t)
 	ignore(silent, "Heartbeat", "GetTime", "Put")
 	_, err := newClient(t, silent, newGateway(t)).Put(ctx, "a", nil)
+	check(t, err, nil)
+}
+
+func TestBufferedEventsDoNotHideASilentGateway(t *testing.T) {
+	silent, healthy := newGateway(t), newGateway(t)
+	ignore(silent, "Heartbeat", "GetTime")
+	handle(silent, "Watch", func(_ *pb.WatchRequest, s grpc.ServerStream) error {
+		s.SendMsg(&pb.WatchResponse{Synced: true, ResumeToken: []byte("token")})
+		for i := 0; i < 1000; i++ {
+			s.SendMsg(&pb.WatchResponse{Events: []*pb.Event{{}}})
+		}
+		<-s.Context().Done()
+		return nil
+	})
+	c := newClient(t, silent, healthy)
+	w, err := c.Watch(ctx, "a")
+	check(t, err, nil)
+	go func() {
+		for range w.Updates() {
+			time.Sleep(100 * time.Millisecond)
+		}
+	}()
+	_, err = c.Put(ctx, "a", nil)
 	check(t, err, nil)
 }
 

@@ -270,6 +270,14 @@ func (c lockContext) Err() error {
 	return c.Context.Err()
 }
 
+// Value lets Unlock recognize the contexts that are derived from c. The key is the lock.
+func (c lockContext) Value(key any) any {
+	if key == c.lock {
+		return c.lock
+	}
+	return c.Context.Value(key)
+}
+
 // Txn is like [Client.Txn], but commits only if the lock is still held. The keys must have the same
 // hash tag as the lock. If the error matches [ErrLockLost], nothing was written. Transient failures
 // are retried until ctx or the lease ends.
@@ -294,11 +302,16 @@ func (l *Lock) Txn(ctx context.Context, ops []Op) (results []Result, err error) 
 
 // Unlock releases the lock. It returns an error that matches [ErrLockLost] if the lock was lost
 // earlier. During an outage, it gives up when ctx, the lease or the client's timeout ends, and the
-// lock expires. Later calls return the same result.
+// lock expires. Later calls return the same result. If ctx is derived from [Lock.Context], only its
+// deadline applies, because Unlock cancels that context before it deletes the key.
 func (l *Lock) Unlock(ctx context.Context) error {
+	timeout := time.Until(l.client.newCall(ctx).deadline)
+	if ctx.Value(l) != nil {
+		ctx = context.Background()
+	}
 	l.unlock.Do(func() {
 		defer l.end(reasonReleased)
-		l.unlockErr = l.exclusively(ctx, time.Until(l.client.newCall(ctx).deadline), func(r *call) error {
+		l.unlockErr = l.exclusively(ctx, timeout, func(r *call) error {
 			l.end(reasonReleased)
 			_, err := r.delete(OpDelete(l.key, IfMatch(l.version)))
 			if errors.Is(err, ErrConflict) {

@@ -111,3 +111,12 @@ func TestGuardedTxn(t *testing.T) {
 		check(t, err, ErrLockLost)
 	}
 }
+
+func TestUnlockWithTheContextOfTheLock(t *testing.T) {
+	l, err := newClient(t, newGateway(t)).Lock(ctx, "a")
+	check(t, err, nil)
+	work, cancel := context.WithTimeout(l.Context(), hang)
+	defer cancel()
+	check(t, l.Unlock(work), nil)
+	check(t, work.Err(), context.Canceled)
+}

@@ -2,6 +2,7 @@ package norikv
 
 import (
 	"time"
+	"unicode/utf8"
 
 	"github.com/norikv/norikv/proto/clients/go/internal/pb"
 )
@@ -55,6 +56,10 @@ func (o *options) apply(k kind, opts []Option) error {
 	}
 	if o.ttl < 0 {
 		return invalidf("the TTL %v is negative", o.ttl)
+	}
+	// gRPC would report the encoding error with the code of a broken connection.
+	if !utf8.ValidString(o.idempotencyKey) || !utf8.ValidString(string(o.consistency)) {
+		return invalidf("idempotency keys and consistency levels must be valid UTF-8")
 	}
 	return nil
 }

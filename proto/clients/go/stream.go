@@ -9,6 +9,10 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
+// bufferedReceiveTime is the longest time in which RecvMsg is assumed not to have waited for the
+// network. gRPC does not report when a response arrived.
+const bufferedReceiveTime = time.Millisecond
+
 // stream is a streaming call with heartbeats, which is reopened after a failure.
 type stream struct {
 	*call
@@ -46,12 +50,16 @@ func (s *stream) receive(response any) (err error) {
 		a.awaitHeartbeats()
 		s.grpc, err = a.conn.openStream(a.ctx, s.method, s.request)
 	}
+	start := time.Now()
 	if err == nil {
 		err = s.grpc.RecvMsg(response)
 	}
 	expired := stop()
 	if err == nil {
-		a.conn.messages.Add(1)
+		// A buffered response may have arrived long ago, before the gateway became silent.
+		if time.Since(start) > bufferedReceiveTime {
+			a.conn.messages.Add(1)
+		}
 		s.reached = true
 		return nil
 	}
