@@ -91,14 +91,14 @@ func (b *batch) fail(positions []int, err error) {
 // send executes operations, and retries those that fail transiently. It returns an error only if
 // the request failed as a whole.
 func (b *batch) send(r *call, w *window, pending []int) error {
-	answered := false
+	responded := false
 	err := r.retry(func() error {
 		for len(pending) > 0 {
 			response, err := b.attempt(r, w, pending)
 			if err != nil {
 				return err
 			}
-			answered = true
+			responded = true
 			var failures []*Error
 			if pending, failures = b.collect(pending, response); len(failures) > 0 {
 				w.record(r, failures...)
@@ -113,7 +113,7 @@ func (b *batch) send(r *call, w *window, pending []int) error {
 		}
 		return nil
 	})
-	if !isTransient(err) || !answered {
+	if !isTransient(err) || !responded {
 		b.fail(pending, err)
 		return err
 	}

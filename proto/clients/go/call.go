@@ -31,10 +31,13 @@ type call struct {
 	// urgent makes an attempt fail over if it times out while no message has arrived.
 	urgent bool
 
-	conn     *conn // The connection of the latest attempt.
-	backoff  time.Duration
-	last     *Error // The failure to report when the time runs out.
-	silences int    // The number of attempts that were canceled on a silent connection.
+	// conn is the connection of the latest attempt.
+	conn    *conn
+	backoff time.Duration
+	// last is the failure to report when the time runs out.
+	last *Error
+	// silences counts the attempts that were canceled on a silent connection.
+	silences int
 
 	// Until the call has reached a gateway, it records the endpoints that it has tried and the
 	// latest rejected handshake.
@@ -112,7 +115,7 @@ func (r *call) invoke(method string, request, response any) error {
 		return nil
 	}
 	e := a.conn.report(a.ctx, err)
-	if e.Code == codes.DeadlineExceeded && r.urgent && !a.heard() &&
+	if e.Code == codes.DeadlineExceeded && r.urgent && !a.receivedMessage() &&
 		timeout == r.attemptTimeout && r.ctx.Err() == nil {
 		a.conn.failover()
 	}
@@ -124,14 +127,14 @@ func (r *call) patient() bool { return r.silences >= len(r.client.endpoints) }
 
 // record notes the failure of an attempt. It returns e, or ErrTLS if retrying is pointless.
 func (r *call) record(a *attempt, e *Error) *Error {
-	// An attempt that was cut short says less about the cause than an earlier failure.
+	// An earlier failure is more informative than an attempt that the deadline has interrupted.
 	if r.last == nil || e.fromGateway() || r.ctx.Err() == nil && time.Now().Before(r.deadline) {
 		r.last = e
 	}
 	if a.conn.silent.Load() {
 		r.silences++
 	}
-	if r.reached = r.reached || a.heard(); r.reached {
+	if r.reached = r.reached || a.receivedMessage(); r.reached {
 		return e
 	}
 	if r.tried == nil {

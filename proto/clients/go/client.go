@@ -31,9 +31,11 @@ type Client struct {
 	goroutines sync.WaitGroup
 
 	// mu guards the fields below and the mutable state of all connections.
-	mu      sync.Mutex
-	current *conn // Nil before the first call and after a failover.
-	next    int   // The index of the endpoint for the next connection.
+	mu sync.Mutex
+	// current is nil before the first call and after a failover.
+	current *conn
+	// next is the index of the endpoint for the next connection.
+	next int
 }
 
 // A ClientOption configures a [Client].

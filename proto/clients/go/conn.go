@@ -28,26 +28,32 @@ const (
 
 // conn is a connection to one endpoint.
 type conn struct {
-	client   *Client
-	endpoint int // An index into client.endpoints.
+	client *Client
+	// endpoint is an index into client.endpoints.
+	endpoint int
 	grpc     *grpc.ClientConn
 
 	// ctx ends when the connection is closed.
 	ctx   context.Context
 	close context.CancelFunc
 
-	messages  atomic.Uint64         // The number of messages received from the gateway.
-	patient   atomic.Int32          // The number of attempts that extend the silence limit.
-	silent    atomic.Bool           // Whether the connection was closed because of silence.
-	rejection atomic.Pointer[error] // Why the latest TLS handshake was rejected.
+	// messages counts the messages received from the gateway.
+	messages atomic.Uint64
+	// patient counts the attempts that extend the silence limit.
+	patient atomic.Int32
+	// silent is set if the connection was closed because of silence.
+	silent atomic.Bool
+	// rejection is the reason why the latest TLS handshake was rejected.
+	rejection atomic.Pointer[error]
 
 	// client.mu guards the fields below.
 	attempts map[*attempt]struct{}
-	idle     time.Duration // The time since an attempt was last in progress.
+	// idle is the time since an attempt was last in progress.
+	idle time.Duration
 	// heartbeats is closed once the Heartbeat request has been sent. It is nil while the connection
 	// is idle and no heartbeats are expected.
 	heartbeats chan struct{}
-	// wake tells the monitor that heartbeats is no longer nil.
+	// wake notifies the monitor that heartbeats is no longer nil.
 	wake chan struct{}
 }
 
@@ -129,8 +135,8 @@ func (a *attempt) setPatient(patient bool) {
 	a.patient = patient
 }
 
-// heard reports whether any message has arrived on the connection during the attempt.
-func (a *attempt) heard() bool { return a.conn.messages.Load() != a.messagesBefore }
+// receivedMessage reports whether any message has arrived on the connection during the attempt.
+func (a *attempt) receivedMessage() bool { return a.conn.messages.Load() != a.messagesBefore }
 
 func (a *attempt) end() {
 	a.cancel()

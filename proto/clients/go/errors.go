@@ -47,8 +47,10 @@ type Error struct {
 	// failed operation to the current version of its key.
 	Conflicts map[int]Version
 
-	kind  error // One of the errors above, or nil.
-	cause error // The error of the context or the TLS handshake, or nil.
+	// kind is one of the errors above, or nil.
+	kind error
+	// cause is the error of the context or the TLS handshake, or nil.
+	cause error
 }
 
 func (e *Error) Error() string {

@@ -35,9 +35,11 @@ type Lock struct {
 	unlock    sync.Once
 	unlockErr error
 
-	mu      sync.Mutex
-	written time.Duration // The value of Client.now before the last successful write was first sent.
-	err     error         // Why the lock is no longer held.
+	mu sync.Mutex
+	// written is the value of Client.now before the last successful write was first sent.
+	written time.Duration
+	// err is the reason why the lock is no longer held.
+	err error
 }
 
 // Lock acquires the lock with the given key. It waits through outages and for other holders until

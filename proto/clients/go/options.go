@@ -23,7 +23,8 @@ const (
 	kindDelete
 	kindIncrement
 	kindCheck
-	kindGroup // A transaction or a batch.
+	// kindGroup is a transaction or a batch.
+	kindGroup
 	kindScan
 	kindWatch
 	kindLock

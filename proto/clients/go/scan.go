@@ -22,9 +22,10 @@ func (r Range) encode() *pb.KeyRange {
 // Scanner iterates over the keys of a range. It need not be closed, and is not safe for concurrent
 // use.
 type Scanner struct {
-	client  *Client
-	ctx     context.Context
-	request *pb.ScanRequest // Nil after the last page.
+	client *Client
+	ctx    context.Context
+	// request is nil after the last page.
+	request *pb.ScanRequest
 	page    []*pb.KeyValue
 	entry   Entry
 	err     error

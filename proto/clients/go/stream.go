@@ -16,13 +16,16 @@ const bufferedReceiveTime = time.Millisecond
 // stream is a streaming call with heartbeats, which is reopened after a failure.
 type stream struct {
 	*call
-	method  string
-	request any // The owner may modify the request for the next attempt.
+	method string
+	// The owner may modify the request for the next attempt.
+	request any
 
-	attempt *attempt // Nil between attempts.
+	// attempt is nil between attempts.
+	attempt *attempt
 	grpc    grpc.ClientStream
 	opened  time.Time
-	stalls  int // The number of attempts without progress that exceeded the silence limit.
+	// stalls counts the attempts without progress that exceeded the silence limit.
+	stalls int
 }
 
 // newStream returns a stream that is retried until ctx ends. The caller must call disconnect.

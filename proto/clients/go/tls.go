@@ -61,7 +61,8 @@ func (t *TLS) load() (*tls.Config, error) {
 // handshaker implements the transport credentials of one conn. It records why a handshake was
 // rejected, because gRPC reports a rejection with the same status as an unreachable server.
 type handshaker struct {
-	settings  *TLS // Nil if the client does not use TLS.
+	// settings is nil if the client does not use TLS.
+	settings  *TLS
 	rejection *atomic.Pointer[error]
 }
 

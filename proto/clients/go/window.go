@@ -21,7 +21,8 @@ const (
 type timeReading struct {
 	timeMs    uint64
 	maxWindow time.Duration
-	arrival   time.Duration // The value of Client.now.
+	// arrival is the value of Client.now when the response arrived.
+	arrival time.Duration
 }
 
 // window holds the idempotency key and the retry window of a call's writes.
@@ -29,7 +30,8 @@ type window struct {
 	key     string
 	untilMs uint64
 
-	generated bool // Whether the client chose the key. The caller's keys have no window.
+	// generated is set if the client chose the key. The caller's keys have no window.
+	generated bool
 	// fixed is set once an attempt may have been applied. The window must not change afterward,
 	// because that attempt could otherwise outlive the idempotency record of a later one.
 	fixed bool

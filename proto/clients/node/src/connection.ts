@@ -207,7 +207,7 @@ export class Connection {
   /** Returns the error for the status of an exchange, and fails over if necessary. */
   #recordStatus(status: grpc.StatusObject, exchange?: Exchange): NoriKVError {
     const error = this.#toError(status);
-    // The cancellation of an exchange by this client says nothing about the gateway.
+    // The cancellation of an exchange by this client is not a failure of the gateway.
     if (!exchange || this.#exchanges.has(exchange)) {
       if (!(error instanceof ConnectionError)) {
         this.#recordMessage();
