@@ -76,6 +76,13 @@ func TestWriteIsRepeatedUnchangedOnTheNextGateway(t *testing.T) {
 	equal(t, receive(t, requests), receive(t, requests))
 }
 
+func TestWriteIsSentIfGetTimeIsRejected(t *testing.T) {
+	g := newGateway(t)
+	fail(g, "GetTime", codes.PermissionDenied, "denied by a proxy")
+	_, err := newClient(t, g).Put(ctx, "a", nil)
+	check(t, err, nil)
+}
+
 func TestSilentGatewayIsReplaced(t *testing.T) {
 	silent := newGateway(t)
 	ignore(silent, "Heartbeat", "GetTime", "Put")

@@ -76,7 +76,12 @@ func (w *window) choose(r *call) error {
 	if reading == nil || now-reading.arrival >= maxReadingAge {
 		var response pb.GetTimeResponse
 		if err := r.invoke("GetTime", &pb.GetTimeRequest{}, &response); err != nil {
-			return err
+			if e, ok := err.(*Error); !ok || e.hasTransportCode() || e.transient() {
+				return err
+			}
+			// The write is sent without a window. It succeeds or reports the cause itself.
+			w.untilMs = 0
+			return nil
 		}
 		now = c.now()
 		reading = &timeReading{response.TimeMs, fromMs(response.IdempotencyTtlMs), now}
