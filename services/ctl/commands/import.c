@@ -275,6 +275,14 @@ static enum ctl_exit import_file(struct ctl_kv *command, int fd, bool dry_run,
     ctl_import_losses_report(&import.losses, command->name);
     bool complete = dry_run ? import.invalid_count == 0 && import.stop_line == 0
                             : report_missing_lines(&import);
+
+    /* An empty export is valid, but a failed command in a pipeline produces the same input. */
+    if (complete && import.input.format == CTL_IMPORT_LINES && import.imported_count == 0) {
+        (void)fprintf(stderr,
+                      CTL_PROGRAM " %s: warning: the input is empty; check that the export "
+                                  "succeeded\n",
+                      command->name);
+    }
     if (complete || !dry_run) {
         print_summary(&import, command->common.json);
     } else if (import.invalid_count == INVALID_LINES_MAX) {

@@ -269,7 +269,8 @@ static enum client_result wait_in_queue(struct lock *lock, uint64_t deadline_us)
                      : CLIENT_CONDITION;
         report_us = ctl_now_us() + REPORT_AFTER_US;
         if (result == CLIENT_CONDITION && announces_wait) {
-            (void)fputs(CTL_PROGRAM " lock: waiting for the lock\n", stderr);
+            (void)fputs(CTL_PROGRAM " lock: waiting for the lock, because its key exists\n",
+                        stderr);
             announces_wait = false;
         }
     }

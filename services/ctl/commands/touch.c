@@ -111,11 +111,11 @@ enum ctl_exit ctl_touch(int argc, char **argv)
         KV_OPTIONS(&command),
     };
     enum ctl_exit code;
-    if (ctl_kv_begin(&command, "touch", help, options, NK_COUNT_OF(options), argc, argv, 0,
+    if (ctl_kv_begin(&command, "touch", help, options, NK_COUNT_OF(options), argc, argv, 1,
                      &code)) {
-        code = no_ttl == (ttl_ms == 0)
+        code = no_ttl == (ttl_ms == 0) && command.value == NULL
                    ? touch_key(&command, ttl_ms)
-                   : ctl_fail(command.name, "expected either --ttl or --no-ttl; see --help");
+                   : ctl_fail(command.name, "expected one key and either --ttl TIME or --no-ttl");
     }
     ctl_kv_end(&command);
     return code;

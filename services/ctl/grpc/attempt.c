@@ -265,7 +265,11 @@ static const char *connection_hint(const struct client *client, const struct att
         return " (--addr must be a name or an address in the node's certificate)";
     }
     if (details_contain(attempt, "http1.x server")) {
-        return " (this is an HTTP port; --addr requires the gRPC port)";
+        /* nginx responds with HTTP/1 to plaintext on a port that requires TLS. */
+        return credentials_use_tls(&client->files)
+                   ? " (this is an HTTP port; --addr requires the gRPC port)"
+                   : " (this is an HTTP port, or a proxy that requires TLS; specify the gRPC port "
+                     "in --addr, or specify --ca-file)";
     }
     bool uses_tls = credentials_use_tls(&client->files);
     if (attempt->has_tls_mismatch) {

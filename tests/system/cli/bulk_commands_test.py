@@ -162,6 +162,8 @@ class Commands(DataCtlTest):
         self.assertEqual(self.ctl("touch", "--ttl", "1h", "touch/a")[0], 1)
         self.output("put", "--keep-ttl", "--ttl", "1h", "touch/a", "1")
         self.assertEqual(self.ctl("touch", "touch/a")[0], 2)
+        self.assertIn("--ttl TIME", self.ctl("touch", "touch/a", "30s")[2])
+        self.assertEqual(self.ctl("touch", "--no-ttl", "touch/a", "30s")[0], 2)
         self.assertEqual(self.output("touch", "--ttl", "3h", "touch/a"), "OK\n")
         self.output("put", "--keep-ttl", "touch/a", "2")
         self.assertGreater(self.export("touch/")[0]["ttl_ms"], 2 * 3600000)
@@ -242,7 +244,10 @@ class ForeignFormats(DataCtlTest):
 
     def test_empty_results(self):
         for name in ("etcd_empty", "consul_empty"):
-            self.assertEqual(self.output("import", SAMPLES / name), "imported 0 keys\n")
+            self.assertEqual(self.ctl("import", SAMPLES / name), (0, "imported 0 keys\n", ""))
+        code, output, error = self.ctl("import", stdin=b"")
+        self.assertEqual((code, output), (0, "imported 0 keys\n"))
+        self.assertIn("warning: the input is empty", error)
 
     def test_a_document_may_be_longer_than_a_line(self):
         entries = [{"key": key, "flags": 0, "value": base64.b64encode(bytes(size)).decode()}

@@ -130,7 +130,7 @@ class SingleNode(harness.NodeTest):
         self.assertIn("n7", self.ctl("ok-to-stop", "n7")[2])
 
     def test_error_identifies_an_http_port(self):
-        self.assertIn("this is an HTTP port",
+        self.assertIn("this is an HTTP port, or a proxy that requires TLS",
                       ctl(self.node.http_address(), "get", "a", "--timeout", "2s")[2])
 
 

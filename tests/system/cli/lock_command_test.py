@@ -208,6 +208,17 @@ class LockCommand(harness.NodeTest):
             stdin=terminal, stdout=terminal, timeout=harness.TIMEOUT_S, check=False)
         self.assertEqual(result.returncode, 5)
 
+    def test_a_waiter_on_a_terminal_reports_that_it_waits(self):
+        self.assertEqual(self.start("echo held; read line").stdout.readline(), "held\n")
+        controller, terminal = pty.openpty()
+        self.addCleanup(os.close, controller)
+        waiter = self.enterContext(subprocess.Popen(
+            [harness.CTL, "lock", "--addr", self.node.rpc_address, "--wait", "60s", self.key, "--",
+             "true"], stderr=terminal))
+        self.addCleanup(waiter.kill)
+        os.close(terminal)
+        self.assertIn(b"waiting for the lock, because its key exists", os.read(controller, 1024))
+
     def test_both_permissions_are_needed_even_if_the_lock_is_free(self):
         for name, grants, status in (("reader", ["--read", ""], 2), ("writer", ["--write", ""], 2),
                                      ("both", ["--read", self.key, "--write", self.key], 0)):
