@@ -44,6 +44,8 @@ type call struct {
 	reached   bool
 	tried     map[int]bool
 	rejection error
+	// hint is appended to the final error if the call has not reached a gateway.
+	hint string
 }
 
 // newCall returns a call that ends at the deadline of ctx, or else after the client's timeout.
@@ -142,7 +144,12 @@ func (r *call) record(a *attempt, e *Error) *Error {
 	}
 	r.tried[a.conn.endpoint] = true
 	if err := a.conn.rejection.Load(); err != nil {
-		r.rejection = fmt.Errorf("%s: %w", r.client.endpoints[a.conn.endpoint], *err)
+		cause := fmt.Errorf("%s: %w", r.client.endpoints[a.conn.endpoint], *err)
+		if errors.Is(cause, errHTTPPort) {
+			r.hint = fmt.Sprintf(" (%v)", cause)
+		} else {
+			r.rejection = cause
+		}
 	}
 	if r.rejection == nil || len(r.tried) < len(r.client.endpoints) {
 		return e
@@ -179,6 +186,9 @@ func (r *call) failure() error {
 	}
 	if r.last != nil {
 		e.Code, e.Message = r.last.Code, r.last.Message
+	}
+	if !r.reached {
+		e.Message += r.hint
 	}
 	return e
 }

@@ -62,14 +62,19 @@ func WithAttemptTimeout(timeout time.Duration) ClientOption {
 	return func(c *Client) { c.attemptTimeout = timeout }
 }
 
-// New returns a client for the gateways at the given addresses, which have the form host:port. It
-// validates the options, but does not connect until the first call.
+// New returns a client for the gateways at the given addresses, which have the form host:port. An
+// element may contain several addresses separated by commas. New validates the options, but does
+// not connect until the first call.
 func New(endpoints []string, opts ...ClientOption) (*Client, error) {
 	c := &Client{
-		endpoints:      append([]string(nil), endpoints...),
 		timeout:        30 * time.Second,
 		attemptTimeout: 5 * time.Second,
 		now:            uptime,
+	}
+	for _, list := range endpoints {
+		for _, endpoint := range strings.Split(list, ",") {
+			c.endpoints = append(c.endpoints, strings.TrimSpace(endpoint))
+		}
 	}
 	for _, opt := range opts {
 		opt(c)
@@ -91,7 +96,7 @@ func (c *Client) validate() error {
 	for _, endpoint := range c.endpoints {
 		host, port, _ := net.SplitHostPort(endpoint)
 		if _, err := strconv.ParseUint(port, 10, 16); err != nil || host == "" ||
-			strings.ContainsAny(host, "/, ") {
+			strings.ContainsAny(host, "/ ") {
 			return invalidf("invalid endpoint %q; expected host:port without a scheme, such as "+
 				"127.0.0.1:7447", endpoint)
 		}

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http/httptest"
+	"strings"
 	"testing"
 	"time"
 
@@ -22,12 +24,15 @@ func TestInvalidArgumentsAreRejectedLocally(t *testing.T) {
 		second(New(nil)),
 		second(c.Put(ctx, "a", nil, WithIdempotencyKey("\xff"))),
 		second(New([]string{"http://node:7447"})),
-		second(New([]string{"a:7447,b:7447"})),
+		second(New([]string{"a:7447,"})),
 		second(New([]string{"node:7447"}, WithTLS(TLS{CAFile: "go.mod"}))),
 		second(New([]string{"node:7447"}, WithToken("two\nlines"))),
 		second(c.Get(ctx, "a", WithTTL(time.Second))),
 		second(c.Put(ctx, "a", nil, WithTTL(-1))),
-		second(c.Lock(ctx, "a", WithTTL(20))),
+		second(c.Put(ctx, "a", nil, WithTTL(60))),
+		second(c.Touch(ctx, "a", 60)),
+		second(c.KeepAlive(ctx, "a", nil, 60)),
+		second(c.Lock(ctx, "a", WithTTL(20*time.Millisecond))),
 		second(c.Txn(ctx, []Op{OpGet("a")})),
 		second(c.Batch(ctx, []Op{{}})),
 		second(c.Batch(ctx, []Op{OpGet("a"), OpDelete("a")})),
@@ -35,6 +40,25 @@ func TestInvalidArgumentsAreRejectedLocally(t *testing.T) {
 		if e := (*Error)(nil); !errors.As(err, &e) || e.Code != codes.InvalidArgument {
 			t.Errorf("case %d: got error %v", i, err)
 		}
+	}
+}
+
+func TestEndpointsMayBeSeparatedByCommas(t *testing.T) {
+	c, err := New([]string{"a:1, b:2", "c:3"})
+	check(t, err, nil)
+	defer c.Close()
+	equal(t, fmt.Sprint(c.endpoints), "[a:1 b:2 c:3]")
+}
+
+func TestErrorIdentifiesAnHTTPPort(t *testing.T) {
+	server := httptest.NewServer(nil)
+	defer server.Close()
+	short, cancel := context.WithTimeout(ctx, 2*time.Second)
+	defer cancel()
+	_, err := newClient(t, &gateway{address: server.Listener.Addr().String()}).Get(short, "a")
+	check(t, err, ErrUnavailable)
+	if !strings.Contains(err.Error(), "this is an HTTP port") {
+		t.Errorf("got error %v", err)
 	}
 }
 

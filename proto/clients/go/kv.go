@@ -83,8 +83,8 @@ func (c *Client) Increment(ctx context.Context, key string, delta int64, opts ..
 // Touch gives an existing key a new TTL, or removes its TTL if ttl is 0, and reports whether the
 // key existed. It changes the key's version, but never overwrites a concurrent write.
 func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration) (bool, error) {
-	if ttl < 0 {
-		return false, invalidf("the TTL %v is negative", ttl)
+	if err := checkTTL(ttl); err != nil {
+		return false, err
 	}
 	r := c.newCall(ctx)
 	for {

@@ -55,12 +55,22 @@ func (o *options) apply(k kind, opts []Option) error {
 		}
 		opt.set(o)
 	}
-	if o.ttl < 0 {
-		return invalidf("the TTL %v is negative", o.ttl)
+	if err := checkTTL(o.ttl); err != nil {
+		return err
 	}
 	// gRPC would report the encoding error with the code of a broken connection.
 	if !utf8.ValidString(o.idempotencyKey) || !utf8.ValidString(string(o.consistency)) {
 		return invalidf("idempotency keys and consistency levels must be valid UTF-8")
+	}
+	return nil
+}
+
+// checkTTL accepts 0 and durations of at least one millisecond. A shorter TTL is almost certainly a
+// number without a unit, such as WithTTL(60).
+func checkTTL(ttl time.Duration) error {
+	if ttl != 0 && ttl < time.Millisecond {
+		return invalidf("the TTL %v is less than one millisecond; specify a positive duration "+
+			"with a unit, such as 60*time.Second", ttl)
 	}
 	return nil
 }
@@ -85,8 +95,9 @@ func WithConsistency(level Consistency) Option {
 }
 
 // WithTTL sets the lifetime of a key that a put writes or an increment creates. By default, or if
-// ttl is 0, the key never expires. For a lock, it sets how long the lock outlives a failed holder,
-// which is 20 seconds by default and at least one second.
+// ttl is 0, the key never expires. Any other TTL must be at least one millisecond. For a lock, it
+// sets how long the lock outlives a failed holder, which is 20 seconds by default and at least one
+// second.
 func WithTTL(ttl time.Duration) Option {
 	return Option{"WithTTL", kindPut | kindIncrement | kindLock, func(o *options) { o.ttl = ttl }}
 }

@@ -134,7 +134,12 @@ func (h handshaker) Clone() credentials.TransportCredentials { return h }
 
 func (handshaker) OverrideServerName(string) error { return nil }
 
-// alertConn records a TLS alert that is the first thing to arrive from the server.
+// errHTTPPort is the only rejection that does not cause ErrTLS. nginx also responds with HTTP/1 to
+// plaintext on a port that requires TLS.
+var errHTTPPort = errors.New("this is an HTTP port, or a proxy that requires TLS; " +
+	"the gRPC port is 7447 by default")
+
+// alertConn records a TLS alert or an HTTP/1 response that is the first data from the server.
 type alertConn struct {
 	net.Conn
 	rejection *atomic.Pointer[error]
@@ -153,6 +158,8 @@ func (c *alertConn) Read(p []byte) (int, error) {
 		} else if bytes.HasPrefix(p[:n], []byte(alertRecord)) {
 			rejection := errors.New("the server requires TLS; create the client with WithTLS")
 			c.rejection.Store(&rejection)
+		} else if bytes.HasPrefix(p[:n], []byte("HTTP/1.")) {
+			c.rejection.Store(&errHTTPPort)
 		}
 	}
 	return n, err

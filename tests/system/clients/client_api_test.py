@@ -267,6 +267,10 @@ class Credentials(conformance.Checks):
         self.assert_rejected(s, "unauthenticated", "token", links, token="wrong")
         self.assertEqual(accepted(links[1:]), [0, 0])
 
+    def check_a_write_without_a_token_reports_the_denied_write(self, s):
+        call = s.client(token=None).start("put", key=s.key, value="a")
+        self.assertIn("anonymous may not write", call.response()["message"])
+
     def check_missing_permission(self, s):
         self.assert_rejected(s, "permission_denied", "stranger", token=self.stranger)
 
