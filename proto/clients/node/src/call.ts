@@ -1,4 +1,4 @@
-import {probeTls} from "./channel";
+import {probeProtocol} from "./channel";
 import type {Attempt, Connection} from "./connection";
 import type {Endpoints} from "./endpoints";
 import {ConnectionError, isTransient, TlsError, UnavailableError} from "./errors";
@@ -30,6 +30,8 @@ export class Call implements Attempt {
   #retriedAt = -Infinity;
   #silences = 0;
   #lastFailure: UnavailableError | undefined;
+  // A likely cause of the failures, which is appended to the final error.
+  #hint = "";
   // The latest failure of each endpoint, until an attempt reaches a gateway.
   #unreachable: Map<string, ConnectionError> | undefined = new Map();
 
@@ -70,7 +72,8 @@ export class Call implements Attempt {
     this.#throwIfCanceled();
     const cause = this.#lastFailure;
     throw cause
-      ? new UnavailableError(cause.code, `timed out; last failure: ${cause.message}`, {cause})
+      ? new UnavailableError(cause.code, `timed out; last failure: ${cause.message}${this.#hint}`,
+                             {cause})
       : new UnavailableError("DEADLINE_EXCEEDED", "timed out before the request was sent");
   }
 
@@ -94,6 +97,7 @@ export class Call implements Attempt {
       this.#backoffMs = MIN_BACKOFF_MS;
     }
     this.#silences = 0;
+    this.#hint = "";
     this.#lastFailure = this.#unreachable = undefined;
   }
 
@@ -126,8 +130,12 @@ export class Call implements Attempt {
     let cause = [...this.#unreachable.values()].find(({reason}) => reason === "tls")?.message;
     if (!cause && latest instanceof ConnectionError && latest.reason === "dropped") {
       const timeoutMs = Math.min(PROBE_TIMEOUT_MS, this.remainingMs);
-      if (await probeTls(latest.endpoint, timeoutMs, this.signal, closed) === !usesTls) {
+      const protocol = await probeProtocol(latest.endpoint, timeoutMs, this.signal, closed);
+      if (protocol === (usesTls ? "http2" : "tls")) {
         cause = `${latest.endpoint}: the server ${usesTls ? "does not use" : "requires"} TLS`;
+      } else if (protocol === "http1" && !usesTls) {
+        this.#hint = ` (${latest.endpoint} is an HTTP port, or a proxy that requires TLS; `
+          + "the gRPC port is 7447 by default)";
       }
     }
     if (cause) {

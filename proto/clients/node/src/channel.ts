@@ -8,6 +8,7 @@ import {connect, isIP} from "node:net";
 import {checkServerIdentity, createSecureContext, type SecureContext} from "node:tls";
 
 import {ConnectionError} from "./errors";
+import {checkOptions} from "./options";
 import {sleep} from "./timing";
 import type {TlsOptions} from "./types";
 
@@ -52,7 +53,14 @@ class AbortingResolver implements grpc.experimental.Resolver {
       return listener(!result.ok ? result : {
         ok: true,
         value: result.value.map(({addresses}) => ({
-          addresses: addresses.map(address => ({...address, signal})),
+          addresses: addresses.map(address => ({
+            ...address,
+            // grpc-js can reconnect after the channel has been closed, and net.connect() leaks the
+            // socket if its signal has already been aborted.
+            get signal() {
+              return signal.aborted ? AbortSignal.timeout(0) : signal;
+            },
+          })),
         })),
       }, ...rest);
     }, options);
@@ -89,6 +97,7 @@ export function loadTls(tls: TlsOptions): SecureContext {
   if (typeof tls !== "object") {
     throw new TypeError(`tls must be an object, such as {caFile: "ca.pem"}; got ${typeof tls}`);
   }
+  checkOptions("tls", tls);
   if ((tls.certFile === undefined) !== (tls.keyFile === undefined)) {
     throw new TypeError("certFile and keyFile must be set together");
   }
@@ -142,20 +151,22 @@ export function connectionError(endpoint: string, details: string): ConnectionEr
 }
 
 /**
- * Finds out whether a server uses TLS, by sending it plaintext. Returns undefined if it does not
+ * Finds out which protocol a server uses, by sending it plaintext. Returns undefined if it does not
  * respond, like a load balancer whose backends are down.
  */
-export async function probeTls(endpoint: string, timeoutMs: number,
-                               ...signals: (AbortSignal | undefined)[]) {
+export async function probeProtocol(endpoint: string, timeoutMs: number,
+                                    ...signals: (AbortSignal | undefined)[]) {
   const done = new AbortController();
-  let usesTls: boolean | undefined;
+  let protocol: "tls" | "http2" | "http1" | undefined;
   const socket = connect(splitEndpoint(endpoint));
   socket.on("error", () => {}).on("close", () => done.abort()).once("data", data => {
-    usesTls = data[0] === TLS_ALERT ? true : data[3] === HTTP2_SETTINGS ? false : undefined;
+    protocol = data[0] === TLS_ALERT ? "tls"
+      : data[3] === HTTP2_SETTINGS ? "http2"
+      : data.toString("latin1").startsWith("HTTP/1.") ? "http1" : undefined;
     done.abort();
   });
   socket.write(HTTP2_PREFACE);
   await sleep(timeoutMs, done.signal, ...signals);
   socket.destroy();
-  return usesTls;
+  return protocol;
 }

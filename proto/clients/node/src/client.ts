@@ -2,6 +2,7 @@ import {runBatch} from "./batch";
 import {ConflictError, UnavailableError} from "./errors";
 import {KeepAlive} from "./keep-alive";
 import {Lock} from "./lock";
+import {checkOptions} from "./options";
 import * as protocol from "./protocol";
 import {Transport} from "./transport";
 import type {
@@ -27,11 +28,13 @@ export class Client {
     if (typeof options !== "object" || Array.isArray(options)) {
       throw new TypeError('options must be an object, such as {endpoints: "127.0.0.1:7447"}');
     }
+    checkOptions("Client", options);
     this.#transport = new Transport(options);
   }
 
   /** Reads a key. Resolves to undefined if the key does not exist. */
   async get(key: Data, options: ReadOptions = {}): Promise<Entry | undefined> {
+    checkOptions("get", options);
     const request = protocol.encodeGet(key, options);
     return protocol.decodeGet(request.key, await this.#transport.read("Get", request, options));
   }
@@ -41,12 +44,14 @@ export class Client {
    * and the key has another version.
    */
   async put(key: Data, value: Data, options: PutOptions & WriteOptions = {}): Promise<Version> {
+    checkOptions("put", options);
     const request = protocol.encodePut(key, value, options);
     return protocol.decodeVersion((await this.#transport.write("Put", request, options)).version);
   }
 
   /** Deletes a key and resolves to whether it existed. See `put` for `ifMatch`. */
   async delete(key: Data, options: Condition & WriteOptions = {}): Promise<boolean> {
+    checkOptions("delete", options);
     const request = protocol.encodeCondition(key, options);
     return (await this.#transport.write("Delete", request, options)).tombstoned;
   }
@@ -57,6 +62,7 @@ export class Client {
    */
   async increment(key: Data, delta: bigint | number = 1,
                   options: Lifetime & WriteOptions = {}): Promise<Counter> {
+    checkOptions("increment", options);
     const request = protocol.encodeIncrement(key, delta, options);
     return protocol.decodeCounter(await this.#transport.write("Increment", request, options));
   }
@@ -66,18 +72,20 @@ export class Client {
    * key existed. It never creates a key or overwrites a concurrent write.
    */
   async touch(key: Data, ttlMs: number | null, options: CallOptions = {}): Promise<boolean> {
+    checkOptions("touch", options);
     const lifetime = {ttlMs: ttlMs === null ? undefined : protocol.encodeTtl(ttlMs ?? NaN)};
+    const get = protocol.encodeGet(key, {});
     const call = this.#transport.newCall(options);
     const shared = {signal: options.signal, deadline: call.deadline};
     return call.retry(async () => {
-      const entry = await this.get(key, shared);
+      const entry = protocol.decodeGet(get.key, await this.#transport.read("Get", get, shared));
       if (entry) {
-        await this.put(key, entry.value, {...shared, ...lifetime, ifMatch: entry.version})
-          .catch(error => {
-            // Like a transient failure, a conflict causes another attempt.
-            throw error instanceof ConflictError
-              ? new UnavailableError("ABORTED", "the key was changed concurrently") : error;
-          });
+        const put = protocol.encodePut(get.key, entry.value, {...lifetime, ifMatch: entry.version});
+        await this.#transport.write("Put", put, shared).catch(error => {
+          // Like a transient failure, a conflict causes another attempt.
+          throw error instanceof ConflictError
+            ? new UnavailableError("ABORTED", "the key was changed concurrently") : error;
+        });
       }
       return entry !== undefined;
     });
@@ -89,6 +97,7 @@ export class Client {
    */
   async txn<const Ops extends readonly TxnOp[]>(
     ops: Ops, options: WriteOptions = {}): Promise<Commit<Ops>> {
+    checkOptions("txn", options);
     const encoded = ops.map(protocol.encodeOp);
     const response = await this.#transport.write("Txn", protocol.encodeTxn(encoded), options);
     const results = protocol.decodeTxn(encoded, response) as Results<Ops>;
@@ -97,6 +106,7 @@ export class Client {
 
   /** Reads up to 128 keys that have the same hash tag at one point in time. */
   async snapshot(keys: readonly Data[], options: ReadOptions = {}): Promise<(Entry | undefined)[]> {
+    checkOptions("snapshot", options);
     const {consistency} = options;
     const ops = keys.map(key => protocol.encodeOp({type: "get", key, consistency}));
     const response = await this.#transport.read("Txn", protocol.encodeTxn(ops), options);
@@ -111,6 +121,7 @@ export class Client {
    */
   async batch<const Ops extends readonly BatchOp[]>(
     ops: Ops, options: WriteOptions = {}): Promise<Results<Ops>> {
+    checkOptions("batch", options);
     return await runBatch(this.#transport, ops, options) as Results<Ops>;
   }
 
@@ -119,6 +130,7 @@ export class Client {
    * snapshot, and the timeout applies to each page.
    */
   async *scan(range: KeyRange = {}, options: ScanOptions = {}): AsyncGenerator<Entry, void> {
+    checkOptions("scan", options);
     const {reverse, keysOnly, consistency, pageSize: limit, segment, totalSegments} = options;
     const request: protocol.Request<"Scan"> = {
       range: protocol.encodeRange(range), reverse, keysOnly, consistency, limit, segment,
@@ -135,7 +147,8 @@ export class Client {
    * Watches a key or a range. Every write that starts after the promise has resolved is delivered.
    * The timeout applies only to the creation of the watch, but the signal also ends the iteration.
    */
-  watch(target: Data | KeyRange, options: WatchOptions = {}): Promise<Watch> {
+  async watch(target: Data | KeyRange, options: WatchOptions = {}): Promise<Watch> {
+    checkOptions("watch", options);
     return Watch.open(this.#transport, target, options);
   }
 
@@ -143,7 +156,8 @@ export class Client {
    * Acquires a lock, which is not reentrant. If the wait ends first, rejects with LockHeldError if
    * another client holds the lock, and with UnavailableError if the cluster is unavailable.
    */
-  lock(key: Data, options: LockOptions = {}): Promise<Lock> {
+  async lock(key: Data, options: LockOptions = {}): Promise<Lock> {
+    checkOptions("lock", options);
     return Lock.acquire(this.#transport, key, options);
   }
 
@@ -151,7 +165,8 @@ export class Client {
    * Writes a key with a TTL, and rewrites it until the helper is closed. The helper re-creates a
    * key that has expired during an outage. The timeout and the signal apply to the first write.
    */
-  keepAlive(key: Data, value: Data, options: KeepAliveOptions): Promise<KeepAlive> {
+  async keepAlive(key: Data, value: Data, options: KeepAliveOptions): Promise<KeepAlive> {
+    checkOptions("keepAlive", options);
     return KeepAlive.start(this.#transport, key, value, options);
   }
 

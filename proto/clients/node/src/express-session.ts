@@ -3,6 +3,7 @@ import {Store, type SessionData} from "express-session";
 import type {Client} from "./client";
 import {deletePrefix} from "./delete-prefix";
 import {ConflictError} from "./errors";
+import {checkOptions} from "./options";
 import {checkDuration} from "./protocol";
 import type {Condition} from "./types";
 
@@ -23,6 +24,7 @@ export class SessionStore extends Store {
 
   constructor(client: Client, options: SessionStoreOptions = {}) {
     super();
+    checkOptions("SessionStore", options);
     const {prefix = "sessions/", ttlMs = 86_400_000} = options;
     if (!prefix) {
       throw new TypeError("prefix must not be empty, because clear() would delete every key");

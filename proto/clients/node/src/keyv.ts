@@ -2,6 +2,7 @@ import {EventEmitter} from "node:events";
 
 import type {Client} from "./client";
 import {deletePrefix} from "./delete-prefix";
+import {checkOptions} from "./options";
 import type {PutOp} from "./types";
 
 export interface KeyvStoreOptions {
@@ -19,10 +20,11 @@ export class KeyvStore extends EventEmitter {
   readonly #client: Client;
   readonly #prefix: string;
 
-  constructor(client: Client, {prefix = "keyv/"}: KeyvStoreOptions = {}) {
+  constructor(client: Client, options: KeyvStoreOptions = {}) {
     super();
+    checkOptions("KeyvStore", options);
     this.#client = client;
-    this.#prefix = prefix;
+    this.#prefix = options.prefix ?? "keyv/";
   }
 
   async get<Value = string>(key: string): Promise<Value | undefined> {

@@ -11,6 +11,7 @@ import type {KeyValue__Output} from "./generated/norikv/v1/KeyValue";
 import type {KvDefinition} from "./generated/norikv/v1/Kv";
 import type {OpResult__Output} from "./generated/norikv/v1/OpResult";
 import type {Version__Output} from "./generated/norikv/v1/Version";
+import {checkOptions} from "./options";
 import type * as api from "./types";
 import {ABSENT, type Version} from "./version";
 
@@ -48,6 +49,7 @@ export function encodeRange(range: api.KeyRange) {
   if (typeof range !== "object" || ArrayBuffer.isView(range)) {
     throw new TypeError('a range must be an object, such as {prefix: "users/"}');
   }
+  checkOptions("a range", range);
   const {prefix = "", start = "", end = ""} = range;
   return {prefix: encodeData(prefix), start: encodeData(start), end: encodeData(end)};
 }
@@ -112,13 +114,17 @@ export function encodeOp(op: api.Op): EncodedOp {
   const {type} = op;
   switch (type) {
     case "get":
+      checkOptions("a get operation", op);
       return {type, request: encodeGet(op.key, op)};
     case "put":
+      checkOptions("a put operation", op);
       return {type, request: encodePut(op.key, op.value, op)};
     case "delete":
     case "check":
+      checkOptions(`a ${type} operation`, op);
       return {type, request: encodeCondition(op.key, op)};
     case "increment":
+      checkOptions("an increment operation", op);
       return {type, request: encodeIncrement(op.key, op.delta ?? 1, op)};
     default:
       throw new TypeError(`unknown operation type ${type satisfies never}`);

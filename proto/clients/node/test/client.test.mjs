@@ -35,6 +35,36 @@ test("invalid arguments are rejected before anything is sent", async t => {
   assert.deepEqual(gateway.requests.Heartbeat, []);
 });
 
+test("unknown options are rejected", async t => {
+  const unknown = {name: "TypeError", message: /^unknown option "ttl"/};
+  const ttl = 60;
+  assert.throws(() => new Client({ttl}), unknown);
+  assert.throws(() => new Client({tls: {ttl}}), unknown);
+  const client = connect(t, await startGateway(t));
+  for (const [method, ...args] of [
+    ["get", "a"], ["put", "a", ""], ["delete", "a"], ["increment", "a", 1], ["touch", "a", 1],
+    ["txn", []], ["snapshot", []], ["batch", []], ["watch", "a"], ["watch"], ["lock", "a"],
+    ["keepAlive", "a", ""],
+  ]) {
+    await assert.rejects(client[method](...args, {ttl}), unknown, method);
+  }
+  for (const type of ["get", "put", "delete", "increment", "check"]) {
+    await assert.rejects(client.txn([{type, key: "a", ttl}]), unknown, type);
+  }
+  await assert.rejects(client.scan({}, {ttl}).next(), unknown);
+  await assert.rejects(client.put("a", "", ttl), TypeError);
+  assert.equal(await client.get("a", {ttl: undefined}), undefined);
+});
+
+test("the error identifies an HTTP port", async t => {
+  const server = createServer(socket => socket.on("error", () => {}).once(
+    "data", () => socket.end("HTTP/1.1 400 Bad Request\r\n\r\n"))).listen(0, "127.0.0.1");
+  t.after(() => server.close());
+  await once(server, "listening");
+  const client = connect(t, {endpoint: `127.0.0.1:${server.address().port}`});
+  await assert.rejects(client.get("a", {timeoutMs: 2000}), /is an HTTP port/);
+});
+
 test("64-bit values keep their precision", async t => {
   const client = connect(t, await startGateway(t, {
     Put: ({ifMatch}) => ({version: ifMatch}),

@@ -38,8 +38,9 @@ function options(command: Command) {
 
 function toOp(op: Command) {
   return {
-    ...options(op), type: op.op, key: bytes(op.key), value: bytes(op.value),
-    delta: BigInt(op.delta ?? 1),
+    ...options(op), type: op.op, key: bytes(op.key),
+    value: op.op === "put" ? bytes(op.value) : undefined,
+    delta: op.op === "increment" ? BigInt(op.delta ?? 1) : undefined,
   };
 }
 
@@ -140,7 +141,10 @@ const handlers: Record<string, (c: Command) => unknown> = {
   put: c => client(c).put(bytes(c.key), bytes(c.value), options(c)).then(toResult),
   delete: c => client(c).delete(bytes(c.key), options(c)).then(toResult),
   increment: c => client(c).increment(bytes(c.key), BigInt(c.delta), options(c)).then(toResult),
-  touch: async c => ({existed: await client(c).touch(bytes(c.key), c.ttl_ms || null, options(c))}),
+  async touch(c) {
+    const {ttlMs = null, ...rest} = options(c);
+    return {existed: await client(c).touch(bytes(c.key), ttlMs, rest)};
+  },
   async batch(c) {
     const ops: norikv.BatchOp[] = c.ops.map(toOp);
     try {
