@@ -2,9 +2,12 @@ package norikv
 
 import (
 	"context"
+	"encoding/pem"
 	"errors"
 	"fmt"
 	"net/http/httptest"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -105,6 +108,24 @@ func TestWriteIsSentIfGetTimeIsRejected(t *testing.T) {
 	fail(g, "GetTime", codes.PermissionDenied, "denied by a proxy")
 	_, err := newClient(t, g).Put(ctx, "a", nil)
 	check(t, err, nil)
+}
+
+func TestUnreadableTLSFilesAreRetried(t *testing.T) {
+	server := httptest.NewTLSServer(nil)
+	server.Close()
+	file := filepath.Join(t.TempDir(), "ca.pem")
+	block := &pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}
+	check(t, os.WriteFile(file, pem.EncodeToMemory(block), 0o600), nil)
+	c, err := New([]string{newGateway(t).address}, WithTLS(TLS{CAFile: file}))
+	check(t, err, nil)
+	defer c.Close()
+	check(t, os.Remove(file), nil)
+
+	short, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	_, err = c.Get(short, "a")
+	check(t, err, context.DeadlineExceeded)
+	equal(t, strings.Contains(err.Error(), file), true)
 }
 
 func TestSilentGatewayIsReplaced(t *testing.T) {

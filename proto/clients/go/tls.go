@@ -74,7 +74,7 @@ func (h handshaker) ClientHandshake(ctx context.Context, authority string, raw n
 	}
 	config, err := h.settings.load()
 	if err != nil {
-		h.rejection.Store(&err)
+		// This is not a rejection, because the files can be unusable while they are being rotated.
 		return nil, nil, err
 	}
 	secure, info, err := credentials.NewTLS(config).ClientHandshake(ctx, authority, raw)

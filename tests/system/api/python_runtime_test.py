@@ -1,19 +1,29 @@
-"""Tests the Python clients under forks, interpreter exits, task cancellation and suspends."""
+"""Tests the Python clients under forks, interpreter exits, task cancellation, suspends and gateway
+faults that a real cluster cannot produce on demand."""
 
 import asyncio
+import concurrent.futures
+import contextlib
+import shutil
 import subprocess
 import sys
 import textwrap
+import threading
+import time
 import unittest
 from unittest import mock
 
+import grpc
+
 from support import harness
+from support.keys import Keys
 
 PACKAGE = harness.SOURCE / "proto/clients/python"
 sys.path.insert(0, str(PACKAGE))
 
 # The package can be imported only after its directory has been added to the path.
-from norikv_client import Client, Error, LockLostError, Put, _clock, aio  # noqa: E402
+from norikv_client import TLS, Client, Error, LockLostError, Put, _clock, aio  # noqa: E402
+from norikv_client import UnavailableError, _retry, kv_pb2 as pb  # noqa: E402
 
 # Each program runs in a new interpreter, because other users of gRPC would affect its forks.
 PRELUDE = """
@@ -251,6 +261,87 @@ class Cancellation(harness.NodeTest, unittest.IsolatedAsyncioTestCase):
             for task in tasks:
                 with self.assertRaisesRegex(Error, "the client is closed"):
                     await task
+
+
+class FakeGateway(grpc.GenericRpcHandler):
+    """Serves each method with a generator of responses, and never responds to other methods."""
+
+    def __init__(self, case, **methods):
+        self._methods = methods
+        server = grpc.server(concurrent.futures.ThreadPoolExecutor(16), [self])
+        self.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+        server.start()
+        case.addCleanup(lambda: server.stop(0).wait())
+
+    def service(self, handler_call_details):
+        method = self._methods.get(handler_call_details.method.split("/")[-1], lambda _: [])
+
+        def respond(_, context):
+            ended = threading.Event()
+            if context.add_callback(ended.set):
+                yield from (response.SerializeToString() for response in method(context))
+                if not handler_call_details.method.endswith("/Get") or "Get" not in self._methods:
+                    ended.wait()
+        return grpc.unary_stream_rpc_method_handler(respond)
+
+
+class GatewayFaults(unittest.IsolatedAsyncioTestCase):
+    synced = pb.WatchResponse(synced=True, resume_token=b"token")
+
+    def test_buffered_events_do_not_hide_a_silent_gateway(self):
+        backlog = [self.synced] + [pb.WatchResponse(events=[pb.Event()])] * 300
+        silent = FakeGateway(self, Watch=lambda _: backlog)
+        healthy = FakeGateway(self, Get=lambda _: [pb.GetResponse()])
+        with concurrent.futures.ThreadPoolExecutor() as pool, \
+                Client([silent.address, healthy.address]) as kv, kv.watch("a") as watch:
+            call = pool.submit(kv.get, "a")
+            while not concurrent.futures.wait([call], 0.2).done:
+                next(watch)
+            self.assertIsNone(call.result())
+
+    async def test_overlapping_patient_calls_leave_a_silent_gateway(self):
+        async with aio.Client(FakeGateway(self).address) as kv:
+            connection = kv._transport.connection()
+            retry = _retry.Retry(60, 1)
+            retry.silences = 1
+            while not connection.failed:
+                self.assertGreater(retry.remaining(), 30, "no failover")
+                with contextlib.suppress(TimeoutError, UnavailableError):
+                    async with asyncio.timeout(0.01):
+                        await connection.call("Get", b"", retry)
+
+    def test_a_stream_that_fails_after_each_token_backs_off(self):
+        def fail(context):
+            opened_at.append(time.monotonic())
+            yield self.synced
+            context.abort(grpc.StatusCode.PERMISSION_DENIED if len(opened_at) == 8
+                          else grpc.StatusCode.UNAVAILABLE, "injected")
+
+        opened_at = []
+        with Client(FakeGateway(self, Watch=fail).address) as kv:
+            self.assertRaisesRegex(Error, "PERMISSION_DENIED", list, kv.watch("a"))
+        self.assertGreater(opened_at[-1] - opened_at[-2], 0.45)
+
+    def test_an_internal_error_causes_no_failover(self):
+        def get(context):
+            if errors:
+                context.abort(grpc.StatusCode.INTERNAL, errors.pop())
+            yield pb.GetResponse()
+
+        errors = ["internal error, id 1"]
+        other = FakeGateway(self, Get=lambda call: call.abort(grpc.StatusCode.ABORTED, "failover"))
+        with Client([FakeGateway(self, Get=get).address, other.address]) as kv:
+            self.assertIsNone(kv.get("a"))
+
+    def test_unusable_tls_files_are_retried(self):
+        path = harness.make_directory("rotation") / "ca.pem"
+        shutil.copy(Keys().ca, path)
+        with Client(FakeGateway(self).address, tls=TLS(path), timeout=0.3) as kv:
+            for damage in (lambda: path.write_bytes(path.read_bytes()[:100]), path.unlink):
+                damage()
+                with self.assertRaisesRegex(Error, "failed to read a TLS file") as caught:
+                    kv.get("a")
+                self.assertIs(type(caught.exception), UnavailableError)
 
 
 if __name__ == "__main__":

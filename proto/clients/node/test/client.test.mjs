@@ -1,8 +1,11 @@
 import assert from "node:assert/strict";
 import {execFile} from "node:child_process";
 import {getEventListeners, once} from "node:events";
+import {mkdtempSync, rmSync, writeFileSync} from "node:fs";
 import {createServer} from "node:net";
+import {tmpdir} from "node:os";
 import {test} from "node:test";
+import {rootCertificates} from "node:tls";
 import {promisify} from "node:util";
 
 import {BatchError, Client, compareVersions, UnavailableError} from "../dist/index.js";
@@ -63,6 +66,15 @@ test("the error identifies an HTTP port", async t => {
   await once(server, "listening");
   const client = connect(t, {endpoint: `127.0.0.1:${server.address().port}`});
   await assert.rejects(client.get("a", {timeoutMs: 2000}), /is an HTTP port/);
+});
+
+test("unreadable TLS files are retried", async t => {
+  const directory = mkdtempSync(`${tmpdir()}/norikv-`);
+  writeFileSync(`${directory}/ca.pem`, rootCertificates[0]);
+  const client = new Client({tls: {caFile: `${directory}/ca.pem`}, timeoutMs: 300});
+  t.after(() => client.close());
+  rmSync(directory, {recursive: true});
+  await assert.rejects(client.get("a"), /timed out.*ca\.pem/);
 });
 
 test("64-bit values keep their precision", async t => {

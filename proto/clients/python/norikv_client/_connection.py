@@ -35,6 +35,10 @@ _IDLE_LIMIT = 10.0
 _TICK = 0.1
 _MAX_TICK = 0.3
 
+# gRPC does not report when a message arrived. A read that takes less time than this is assumed to
+# have returned a buffered message. The limit exceeds the interpreter's thread switch interval.
+_BUFFERED_READ_TIME = 0.02
+
 # Another gateway would not avoid a rejection or a timeout, and new connections add to an overload.
 _FAILOVER_CODES = {StatusCode.UNAVAILABLE, StatusCode.CANCELLED, StatusCode.INTERNAL,
                    StatusCode.UNKNOWN}
@@ -105,7 +109,8 @@ class Connection:
         """Records a failure, fails over if another gateway may avoid it, and returns the error for
         the caller."""
         retry.tried |= {self.endpoint}
-        broken = is_transient(error) and error.code in _FAILOVER_CODES
+        broken = (is_transient(error) and error.code in _FAILOVER_CODES
+                  and not error.message.startswith("internal error, id"))
         if broken and self.closed:
             if self._is_silent():
                 retry.silences += 1
@@ -163,6 +168,7 @@ class Connection:
             with contextlib.suppress(Error):
                 while True:
                     await stream.read()
+                    self._record_message()
 
         request = pb.HeartbeatRequest(interval_ms=HEARTBEAT_INTERVAL_MS).SerializeToString()
         call = self._channel.stream(_SERVICE + "Heartbeat", request)
@@ -195,7 +201,9 @@ class Connection:
         streams = self._open_streams()
         waiting = [stream for stream in streams if stream.waiting]
         retries = [*self._calls.copy(), *(stream.retry for stream in waiting)]
-        if self._is_silent() and not any(map(self._is_patient, retries)):
+        # The limit remains finite, because overlapping calls would never leave a dead gateway.
+        grace = max((each.attempt_timeout for each in retries if self._is_patient(each)), default=0)
+        if self._is_silent() and self._silent_for >= SILENCE_LIMIT + grace:
             self._fail_over(self._silence_error())
             return False
         for stream in waiting:
@@ -247,6 +255,7 @@ class Stream:
     async def read(self) -> bytes:
         """Returns the next message, or raises Error if the call has ended."""
         self.waiting = True
+        started_at = _clock.now()
         try:
             if self._connection.closed:
                 raise canceled_error("connection")
@@ -260,7 +269,9 @@ class Stream:
             self.waiting = False
         self.silent_for = 0.0
         self.retry.reached_gateway = True
-        self._connection._record_message()
+        # A buffered message may have arrived long ago, before the gateway became silent.
+        if _clock.now() - started_at > _BUFFERED_READ_TIME:
+            self._connection._record_message()
         return message
 
     def close(self, reason: Error | None = None) -> None:

@@ -30,6 +30,7 @@ class Retry:
     # An attempt that starts before this time is not shortened to meet the deadline.
     complete_attempts_until = -math.inf
     _backoff = _MIN_BACKOFF
+    _retried_at = -math.inf
 
     def __init__(self, timeout: float, attempt_timeout: float) -> None:
         self.deadline = _clock.now() + timeout
@@ -53,6 +54,7 @@ class Retry:
         """Returns the time to wait before the next attempt, or until the deadline."""
         delay = random.uniform(self._backoff / 2, self._backoff)
         self._backoff = min(2 * self._backoff, _MAX_BACKOFF)
+        self._retried_at = _clock.now() + delay
         return max(min(delay, self.remaining()), 0)
 
     def record_failure(self, error: Error) -> None:
@@ -61,8 +63,10 @@ class Retry:
             self.error = error
 
     def record_progress(self) -> None:
-        """Restarts the backoff of a stream that works again."""
-        self._backoff = _MIN_BACKOFF
+        """Forgets the earlier failures of a stream that works again."""
+        # A stream that fails soon after each success must still back off.
+        if _clock.now() - self._retried_at > _MAX_BACKOFF:
+            self._backoff = _MIN_BACKOFF
         self.silences = 0
 
     def timeout_error(self) -> UnavailableError:

@@ -46,9 +46,16 @@ def check_credentials(tls: TLS | None, token: str | None) -> None:
                               ("key_file", tls.key_file, "private key")):
         if path is not None and f"{label.upper()}-----".encode() not in Path(path).read_bytes():
             raise ValueError(f"{name} {str(path)!r} contains no {label} in PEM format")
+    try:
+        _context(tls)
+    except ssl.SSLError as error:
+        raise ValueError(f"the TLS files are invalid or do not match: {error}") from None
 
 
 def load_credentials(tls: TLS) -> grpc.ChannelCredentials:
+    """Raises OSError if the files are unreadable, incomplete or do not match."""
+    # gRPC accepts invalid files, and later fails to connect without stating the cause.
+    _context(tls)
     return grpc.ssl_channel_credentials(*(None if path is None else Path(path).read_bytes()
                                           for path in (tls.ca_file, tls.key_file, tls.cert_file)))
 
@@ -72,8 +79,13 @@ def diagnose(endpoint: str, tls: TLS | None, timeout: float) -> str | None:
         return False
 
     try:
+        context = _context(tls)
+    except OSError:
+        # The files are being replaced, and the next attempt reports that.
+        return None
+    try:
         name = tls and tls.server_name or host
-        with connect() as plain, _context(tls).wrap_socket(plain, server_hostname=name) as secure:
+        with connect() as plain, context.wrap_socket(plain, server_hostname=name) as secure:
             if tls is None:
                 return "the server requires TLS, but the client has no tls argument"
             if secure.selected_alpn_protocol() != "h2":

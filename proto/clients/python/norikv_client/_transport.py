@@ -150,7 +150,7 @@ class Transport:
         try:
             credentials = self._tls and load_credentials(self._tls)
         except OSError as error:
-            # The file may be missing only while it is being replaced.
+            # The file may be missing or inconsistent only while it is being replaced.
             raise UnavailableError(StatusCode.UNAVAILABLE,
                                    f"failed to read a TLS file: {error}") from None
         channel = self.runtime.channel(endpoint, credentials, options, self._metadata)
