@@ -43,6 +43,8 @@ jobs:
         run: |
           apt-get install -y ./build/dist/norikv_*.deb
           test "$(norikv-server --version)" = "norikv-server ${GITHUB_REF_NAME#v}"
+      - name: Write the SBOM
+        run: deploy/release sbom build/dist
       - uses: actions/upload-artifact@v4
         with:
           name: dist-debian${{ matrix.debian }}-${{ matrix.architecture }}

@@ -1,5 +1,7 @@
 """Checks the GitHub workflows with actionlint, and runs deploy/release in a small sample tree."""
 
+import hashlib
+import json
 import shutil
 import subprocess
 import tarfile
@@ -45,6 +47,10 @@ class Workflows(unittest.TestCase):
                          r"(?s)release images.*release smoke-test")
         self.assertIn("release push", job_text("release.yml", "publish"))
         self.assertIn("images", jobs_of("release.yml")["publish"]["needs"])
+
+    def test_each_package_is_published_with_an_sbom(self):
+        self.assertRegex(job_text("release.yml", "package"),
+                         r"(?s)release package.*release sbom build/dist.*'path': 'build/dist'")
 
     def test_ci_covers_each_debian_release_that_has_a_package(self):
         self.assertEqual(jobs_of("ci.yml")["test"]["strategy"]["matrix"]["debian"],
@@ -124,6 +130,40 @@ class ReleaseScript(unittest.TestCase):
         self.assertEqual(run(*verify, cwd=dist).stdout.count(": OK"), 2)
         self.write("dist/norikv-1.2.3.tgz", "modified")
         self.assertEqual(run(*verify, cwd=dist).returncode, 1)
+
+    def build_package(self, depends):
+        architecture = run("dpkg", "--print-architecture", cwd=self.root).stdout.strip()
+        for directory in ("package/DEBIAN", "package/usr/bin", "dist"):
+            (self.root / directory).mkdir(mode=0o755, parents=True, exist_ok=True)
+        self.write("package/DEBIAN/control",
+                   f"Package: norikv\nVersion: 1.2.3\nArchitecture: {architecture}\n"
+                   f"Maintainer: test\nDescription: test\nDepends: {depends}\n")
+        shutil.copy("/bin/true", self.root / "package/usr/bin/norikvctl")
+        result = run("dpkg-deb", "--build", "package", "dist/norikv_1.2.3.deb", cwd=self.root)
+        self.assertEqual(result.returncode, 0, result.stdout)
+
+    @unittest.skipUnless(shutil.which("dpkg-deb"), "requires dpkg")
+    def test_the_sbom_lists_the_installed_dependencies_of_the_package(self):
+        shutil.copy(harness.SOURCE / "deploy/sbom", self.root / "deploy")
+        self.expect_failure("contains no package", "sbom", "dist")
+        self.build_package("no-such-package")
+        self.expect_failure("no-such-package is not installed", "sbom", "dist")
+        self.assertFalse(list(self.root.glob("dist/*.json")))
+
+        self.build_package("no-such-package | libzstd1 (>= 1.0)")
+        self.expect_success("sbom", "dist")
+        sbom = json.loads((self.root / "dist/norikv_1.2.3.cdx.json").read_text("utf-8"))
+        package = sbom["metadata"]["component"]
+        self.assertEqual(package["hashes"][0]["content"], hashlib.sha256(
+            (self.root / "dist/norikv_1.2.3.deb").read_bytes()).hexdigest())
+        self.assertEqual([file["name"] for file in package["components"]], ["/usr/bin/norikvctl"])
+        graph = {entry["ref"]: entry["dependsOn"] for entry in sbom["dependencies"]}
+        self.assertEqual(graph.pop("norikv"), ["libxxhash-dev", "libzstd1"])
+        self.assertIn("libc6", graph["libzstd1"])
+        versions = {component["name"]: component["version"] for component in sbom["components"]}
+        self.assertEqual(versions.keys(), graph.keys())
+        self.assertIn(f"\t{versions['libc6']}\n",
+                      run("dpkg-query", "--show", "libc6", cwd=self.root).stdout)
 
     def test_the_smoke_test_rejects_a_broken_image(self):
         for last_image, status, message in (("echo norikv-admin 1.2.3", 0, ""),
