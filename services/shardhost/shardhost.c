@@ -558,6 +558,7 @@ static enum nk_err shardhost_init(const struct nk_service_context *context, void
         peer_addresses_connect(host);
         clock_anchors_open(host);
         clock_offsets_open(host);
+        scrub_load(host);
         err = startup_open_replicas(host, reason);
     }
     if (err == NK_OK) {

@@ -2,13 +2,22 @@
 
 #include "services/shardhost/replica/replica.h"
 #include "common/base/alloc.h"
+#include "common/base/codec.h"
 #include "services/shardhost/lifecycle/readiness.h"
+#include "services/shardhost/store/meta_value.h"
 
 #define BYTES_PER_S      (8 * NK_MIB)
 
 /* The minimum pause between two tables. */
 #define PAUSE_US         (10 * NK_US_PER_MS)
 #define PASS_INTERVAL_US (24 * 3600 * NK_US_PER_SEC)
+#define SAVE_INTERVAL_US (10 * NK_US_PER_SEC)
+
+/* The saved position consists of the format version, the shard and the table number. It needs no
+ * checksum, because a pass verifies all tables wherever it starts. */
+#define POSITION_KEY     "scrub"
+#define POSITION_VERSION ((uint32_t)1)
+#define POSITION_BYTES   ((size_t)16)
 
 struct scrub {
     struct host *host;
@@ -18,12 +27,45 @@ struct scrub {
     uint32_t shard;
     uint64_t table;
 
+    /* The number of shards that the current pass has yet to finish. */
+    uint32_t remaining_shards;
+
+    /* The saved copy of `shard` and `table`, and the earliest time of its next update. */
+    struct meta_value position;
+    uint64_t save_due_us;
+
     /* The verification job. `tables` is NULL unless the job is running. */
     struct nk_job job;
     struct lsm_checkpoint *tables;
     uint64_t bytes;
     enum nk_err err;
 };
+
+static void save_position(struct scrub *scrub)
+{
+    uint8_t image[POSITION_BYTES];
+    nk_put_u32(image, POSITION_VERSION);
+    nk_put_u32(image + 4, scrub->shard);
+    nk_put_u64(image + 8, scrub->table);
+    meta_value_put(&scrub->position, nk_bytes_of(image, sizeof image));
+    scrub->save_due_us = host_now_us(scrub->host) + SAVE_INTERVAL_US;
+}
+
+/* A pass that starts within a shard returns to that shard at the end, to verify the tables that it
+ * has skipped. */
+static void start_pass(struct scrub *scrub, uint64_t due_us)
+{
+    scrub->remaining_shards = scrub->host->shard_count + (scrub->table != 0);
+    scrub->due_us = due_us;
+    scrub->save_due_us = nk_max_u64(due_us, host_now_us(scrub->host)) + SAVE_INTERVAL_US;
+}
+
+static void finish_shard(struct scrub *scrub)
+{
+    scrub->shard = (scrub->shard + 1) % scrub->host->shard_count;
+    scrub->table = 0;
+    scrub->remaining_shards--;
+}
 
 static void verify_table_run(struct nk_job *job)
 {
@@ -44,7 +86,12 @@ static void verify_table_done(struct nk_job *job)
     if (scrub->err == NK_CORRUPT || scrub->err == NK_IO) {
         replica_quarantine(replica, scrub->err, "scrubbing", lsm_last_fault(replica->db));
     }
-    scrub->shard += scrub->table == 0;
+    if (scrub->table == 0) {
+        finish_shard(scrub);
+    }
+    if (host_now_us(host) >= scrub->save_due_us) {
+        save_position(scrub);
+    }
 }
 
 static bool has_tables_to_check(const struct replica *replica)
@@ -60,12 +107,11 @@ uint64_t scrub_tick(struct host *host)
         host_now_us(host) < scrub->due_us) {
         return UINT64_MAX;
     }
-    while (scrub->shard < host->shard_count && !has_tables_to_check(host->by_shard[scrub->shard])) {
-        scrub->shard++;
-        scrub->table = 0;
+    while (scrub->remaining_shards > 0 && !has_tables_to_check(host->by_shard[scrub->shard])) {
+        finish_shard(scrub);
     }
-    if (scrub->shard == host->shard_count) {
-        *scrub = (struct scrub){.host = host, .due_us = host_now_us(host) + PASS_INTERVAL_US};
+    if (scrub->remaining_shards == 0) {
+        start_pass(scrub, host_now_us(host) + PASS_INTERVAL_US);
         return UINT64_MAX;
     }
     struct replica *replica = host->by_shard[scrub->shard];
@@ -85,10 +131,24 @@ void scrub_open(struct host *host)
 {
     host->scrub = nk_alloc_zero(1, sizeof *host->scrub);
     host->scrub->host = host;
+    meta_value_init(&host->scrub->position, host->env, POSITION_KEY, &host->jobs);
+}
+
+void scrub_load(struct host *host)
+{
+    struct scrub *scrub = host->scrub;
+    struct nk_bytes saved = meta_value_read(&scrub->position);
+    if (saved.size == POSITION_BYTES && nk_get_u32(saved.data) == POSITION_VERSION &&
+        nk_get_u32(saved.data + 4) < host->shard_count) {
+        scrub->shard = nk_get_u32(saved.data + 4);
+        scrub->table = nk_get_u64(saved.data + 8);
+    }
+    start_pass(scrub, 0);
 }
 
 void scrub_close(struct host *host)
 {
+    meta_value_deinit(&host->scrub->position);
     nk_free(host->scrub);
     host->scrub = NULL;
 }

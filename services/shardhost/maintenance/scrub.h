@@ -4,6 +4,9 @@
  *
  * A worker verifies the checksums of one table at a time, at up to 8 MiB per second. The first pass
  * starts when the host is ready, and each later pass starts a day after the previous one finished.
+ * The position is saved every ten seconds. After a restart, the pass starts at that position and
+ * wraps around, so that frequent restarts do not leave the last shards unverified.
+ *
  * Shards with a single replica are skipped, because a quarantine would also make their intact keys
  * unavailable. All functions must be called on the event loop thread. */
 
@@ -15,6 +18,10 @@ struct host;
 /* Starts verifying the next table if one is due. Call it in every tick. No timer is needed, because
  * a host with peers wakes up regularly to send heartbeats. */
 uint64_t scrub_tick(struct host *host);
+
+/* Reads the saved position and schedules the first pass. Blocks on the disk, so call it only during
+ * startup. */
+void scrub_load(struct host *host);
 
 void scrub_open(struct host *host);
 void scrub_close(struct host *host);
