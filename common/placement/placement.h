@@ -10,6 +10,7 @@
 
 #include "common/base/bytes.h"
 #include "common/placement/caught_up.h"
+#include "common/placement/copy_grace.h"
 #include "common/placement/planner.h"
 
 #define PLACEMENT_REPLICAS_MAX    PLANNER_REPLICAS_MAX

@@ -8,6 +8,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/heap.h"
+#include "common/placement/copy_grace.h"
 #include "common/placement/projection.h"
 #include "common/placement/spare_capacity.h"
 
@@ -175,10 +176,19 @@ static void check_quorum(struct planner *planner, struct group *group)
 
 /* ---- Learners ---- */
 
+/* Returns whether the group's learner may be able to complete its copy. The copy of a large shard
+ * resumes after a short outage of the target, and the leader cancels it after a long outage. */
+static bool can_complete_copy(const struct planner *planner, const struct group *group)
+{
+    const struct projected_node *node = node_at(planner, group->learner);
+    return node->accepts_replicas || (!node->up && !node->dead && !node->decommissioning &&
+                                      copy_grace_us(group->shard->size_bytes) > 0);
+}
+
 static void cancel_learner(struct planner *planner, struct group *group)
 {
-    if (group->learner != PLANNER_NO_NODE && (!node_at(planner, group->learner)->accepts_replicas ||
-                                              group->member_count > group->wanted_count)) {
+    if (group->learner != PLANNER_NO_NODE &&
+        (!can_complete_copy(planner, group) || group->member_count > group->wanted_count)) {
         add_step(planner, group, group->learner, PLANNER_NO_NODE, PLANNER_REASON_CANCEL_LEARNER);
     }
 }

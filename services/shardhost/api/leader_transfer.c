@@ -94,6 +94,20 @@ static uint64_t live_store_of(const struct host *host, const char *node_id)
                                                        : 0;
 }
 
+/* Returns whether the group is moving a replica to the node. */
+static bool is_move_target(const struct replica *replica, const char *node_id)
+{
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    for (size_t i = 0; members->leaving != 0 && i < members->count; i++) {
+        const struct raft_member *member = &members->members[i];
+        if (member->after == RAFT_LEARNER &&
+            strcmp(peer_addresses_resolve_node(replica->host, member->store), node_id) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* Returns the error message for a node that has no live store. */
 static const char *missing_store_message(const struct host *host, const char *node_id)
 {
@@ -127,6 +141,11 @@ static void advance_transfer(const struct request *request, const struct transfe
         .from_node = target->from,
         .becomes_leader = target->becomes_leader,
     };
+    if (move.to == 0 && is_move_target(request->replica, target->to)) {
+        /* The move resumes if the node returns before the copy is canceled. */
+        redirect_transfer(request, host->config->node_id);
+        return;
+    }
     if (move.to == 0) {
         reject_transfer(request, missing_store_message(host, target->to));
         return;

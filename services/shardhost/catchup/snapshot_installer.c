@@ -25,6 +25,7 @@
 #include "common/base/assert.h"
 #include "common/base/backoff.h"
 #include "common/base/text.h"
+#include "common/placement/placement.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/catchup/snapshot_links.h"
@@ -41,9 +42,14 @@
 #define RETRY_US_MIN               NK_US_PER_SEC
 #define RETRY_US_MAX               (4 * NK_US_PER_SEC)
 
-/* The maximum delay before a discarded file or snapshot is fetched again. It exceeds the leader's
- * timeout for stalled copies, so that a copy cannot repeat the same transfer forever. */
+/* The maximum delay before a discarded file or snapshot is fetched again, not counting
+ * the grace period of a large shard. It exceeds the leader's timeout for stalled copies, so that a
+ * copy cannot repeat the same transfer forever. */
 #define REFETCH_US_MAX             (6 * SNAPSHOT_PROGRESS_INTERVAL_US)
+
+/* The first report after a stall can be lost while the peer link reconnects. This many further
+ * reports follow at intervals that double up to SNAPSHOT_PROGRESS_INTERVAL_US. */
+#define EARLY_REPORTS              4
 
 /* The size of the first chunk requested from a manifest. It is large enough for the entire manifest
  * of a small shard. */
@@ -186,11 +192,15 @@ static void retry_later(struct snapshot_fetch *fetch)
 }
 
 /* Delays the next request after fetched data has been discarded. */
-static void refetch_later(struct replica *replica)
+static void refetch_later(const struct snapshot_fetch *fetch)
 {
+    struct replica *replica = fetch->replica;
+
+    /* The leader derives the grace period from the shard's current size, which may have grown. */
+    uint64_t delay_us_max = REFETCH_US_MAX + copy_grace_us(2 * fetch->snapshot.size_bytes);
     replica->installer.retry_us =
         host_now_us(replica->host) +
-        nk_backoff(RETRY_US_MIN, REFETCH_US_MAX, replica->installer.discard_count++);
+        nk_backoff(RETRY_US_MIN, delay_us_max, replica->installer.discard_count++);
 }
 
 static bool is_stalled(const struct snapshot_fetch *fetch)
@@ -243,10 +253,17 @@ static void report_progress(struct replica *replica)
     struct host *host = replica->host;
     uint64_t due_us = replica->installer.report_due_us;
     if (replica->last_step.offered_snapshot == NULL || replica->is_leader ||
-        host_now_us(host) < due_us || (due_us != 0 && !is_making_progress(replica))) {
+        host_now_us(host) < due_us) {
         return;
     }
-    replica->installer.report_due_us = host_now_us(host) + SNAPSHOT_PROGRESS_INTERVAL_US;
+    uint32_t *early_count = &replica->installer.early_report_count;
+    if (due_us != 0 && !is_making_progress(replica)) {
+        *early_count = EARLY_REPORTS;
+        return;
+    }
+    replica->installer.report_due_us =
+        host_now_us(host) + (SNAPSHOT_PROGRESS_INTERVAL_US >> *early_count);
+    *early_count -= *early_count > 0;
     if (due_us != 0) {
         Norikv__Internal__V1__SnapshotProgress progress =
             NORIKV__INTERNAL__V1__SNAPSHOT_PROGRESS__INIT;
@@ -399,7 +416,7 @@ static void append_chunk_done(struct nk_job *job)
     if (fetch->err == NK_CORRUPT) {
         /* The size of the discarded file is not known, so err on the side of less free space. */
         fetch->replica->installer.fetched_bytes = 0;
-        refetch_later(fetch->replica);
+        refetch_later(fetch);
     }
     nk_log_warn(&host->env->log, "shardhost.snapshot", "failed to store snapshot chunk",
                 NK_LOG_NUMBER("shard", fetch->replica->shard_id),
@@ -611,7 +628,7 @@ static void finish_install(struct snapshot_fetch *fetch)
 
         /* Discard the copy, because its files may have caused the failure. */
         fetch->stage = STAGE_REMOVE;
-        refetch_later(replica);
+        refetch_later(fetch);
         if (replica->state == REPLICA_REPAIRING) {
             /* Request the repair again, because a flush may have completed after the corruption was
              * detected. */

@@ -14,6 +14,7 @@
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
 #include "common/bus/bus.h"
+#include "common/placement/placement.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/catchup/copy_budget.h"
@@ -170,8 +171,9 @@ static void release_checkpoint(struct checkpoint *checkpoint)
     }
 }
 
-/* Returns whether the disk is too full to keep obsolete tables for a backup. `nearly_full` alone
- * would trigger too late, because it counts them as free even while a checkpoint pins them. */
+/* Returns whether the disk is too full to keep obsolete tables for an idle reader. `nearly_full`
+ * alone would trigger too late, because it counts them as free even while a checkpoint pins
+ * them. */
 static bool lacks_space(const struct host *host)
 {
     return host->disk.nearly_full || host->disk.free_bytes < 2 * host->disk.reserve_bytes;
@@ -182,7 +184,10 @@ static bool has_expired(const struct checkpoint *checkpoint)
     const struct replica *replica = checkpoint->replica;
     uint64_t idle_us = host_now_us(replica->host) - checkpoint->active_us;
     if (!is_for_backup(checkpoint)) {
-        return idle_us >= FOLLOWER_IDLE_US && checkpoint->tables != NULL;
+        /* A follower that returns can resume its fetch only if the checkpoint still exists. */
+        uint64_t grace_us =
+            lacks_space(replica->host) ? 0 : copy_grace_us(checkpoint->snapshot.size_bytes);
+        return idle_us >= FOLLOWER_IDLE_US + grace_us && checkpoint->tables != NULL;
     }
     return idle_us >= BACKUP_IDLE_US || replica->state != REPLICA_RUNNING ||
            (lacks_space(replica->host) && lsm_checkpoint_pins_obsolete_tables(checkpoint->tables));

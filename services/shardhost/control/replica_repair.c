@@ -8,6 +8,7 @@
 #include "services/shardhost/control/replica_repair.h"
 
 #include "common/base/alloc.h"
+#include "common/placement/placement.h"
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/control/group_change.h"
@@ -56,6 +57,23 @@ static bool has_learner_catching_up(const struct host *host, const struct placem
             !current->replicas[i].lost && store_list_find_load(stores, store) != NULL &&
             store_list_has_disk_space(host, store)) {
             return true;
+        }
+    }
+    return false;
+}
+
+/* Returns whether a large shard has a copy in progress whose target is unreachable. The copy
+ * resumes if the target returns before cancel_stalled_copy removes the learner. The permanent
+ * learner of a group of two is not a copy in progress. */
+static bool has_interrupted_copy(const struct replica *replica,
+                                 const struct placement_plan *current)
+{
+    for (size_t i = 0; i < current->count; i++) {
+        const struct placement_replica *member = &current->replicas[i];
+        if (!member->voter && !member->caught_up && !member->lost &&
+            !peers_is_reachable(replica->host->peers, member->store) &&
+            (current->count > 2 || replica_replication_factor(replica) < 2)) {
+            return copy_grace_us(replica_size_bytes(replica)) > 0;
         }
     }
     return false;
@@ -336,7 +354,8 @@ bool replica_repair_review(struct replica_repair_pass *pass, struct replica *rep
         pass->changing = true;
         return false;
     }
-    if (has_learner_catching_up(replica->host, out_current, pass->stores)) {
+    if (has_learner_catching_up(replica->host, out_current, pass->stores) ||
+        has_interrupted_copy(replica, out_current)) {
         if (out_current->leaving != 0 && replica->reported.lost == 0 &&
             !planned_stops_exist(replica->host)) {
             /* Do not discard the copy of a move merely because the admin process is unavailable. A

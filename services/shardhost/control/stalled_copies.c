@@ -1,12 +1,14 @@
 #include "services/shardhost/control/stalled_copies.h"
 
 #include "common/base/alloc.h"
+#include "common/placement/placement.h"
 #include "services/shardhost/catchup/log_sender.h"
 #include "services/shardhost/catchup/snapshot_installer.h"
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/replica/replica.h"
 
-/* A copy has stalled if it has been inactive for this long. */
+/* A copy has stalled if it has been inactive for this long, or for its grace period if that is
+ * longer. */
 #define ACTIVITY_TIMEOUT_US    (4 * SNAPSHOT_PROGRESS_INTERVAL_US)
 
 /* An active copy has at least this long to reduce its backlog. */
@@ -52,14 +54,19 @@ void stalled_copies_close(struct host *host)
 
 /* ---- Progress ---- */
 
-/* Records that the copy has been queued for a snapshot since its last activity. The wait does not
- * count toward the backlog timeout, because the learner cannot reduce its backlog meanwhile. */
-static void record_wait(struct replica_copy_progress *copy, uint64_t now_us)
+/* Excludes a period in which the learner could not reduce its backlog from the backlog timeout. */
+static void postpone_backlog_timeout(struct replica_copy_progress *copy, uint64_t period_us)
 {
     if (copy->backlog != UINT64_MAX) {
-        copy->started_us += now_us - copy->active_us;
-        copy->backlog_reduced_us += now_us - copy->active_us;
+        copy->started_us += period_us;
+        copy->backlog_reduced_us += period_us;
     }
+}
+
+/* Records that the copy has been queued for a snapshot since its last activity. */
+static void record_wait(struct replica_copy_progress *copy, uint64_t now_us)
+{
+    postpone_backlog_timeout(copy, now_us - copy->active_us);
     copy->active_us = now_us;
 }
 
@@ -92,9 +99,14 @@ static void track_progress(struct replica *replica, const struct raft_member *le
             .store = learner->store,
             .backlog = UINT64_MAX,
             .started_us = now_us,
+            .reviewed_us = now_us,
             .active_us = now_us,
         };
     }
+    if (!peers_is_reachable(replica->host->peers, learner->store)) {
+        postpone_backlog_timeout(copy, now_us - copy->reviewed_us);
+    }
+    copy->reviewed_us = now_us;
     raft_index match = raft_match(replica->raft, learner->id);
     track_activity(replica, match);
     copy->match = match;
@@ -128,7 +140,9 @@ static bool has_stalled(const struct replica *replica)
         caught_up_link_allowance_us(peers_link_delay_us(host->peers, copy->store));
     uint64_t backlog_timeout_us =
         nk_max_u64(BACKLOG_TIMEOUT_US_MIN, copy->backlog_reduced_us - copy->started_us);
-    return now_us >= copy->active_us + ACTIVITY_TIMEOUT_US + allowance_us ||
+    uint64_t activity_timeout_us =
+        nk_max_u64(ACTIVITY_TIMEOUT_US, copy_grace_us(replica_size_bytes(replica)));
+    return now_us >= copy->active_us + activity_timeout_us + allowance_us ||
            now_us >= copy->backlog_reduced_us + backlog_timeout_us || awaits_overdue_flush(replica);
 }
 
@@ -181,13 +195,15 @@ static struct avoided_target *find_target(const struct stalled_copies *copies, u
 
 /* Returns how long to avoid the target of a stalled copy. A long attempt requires a long backoff,
  * because a faulty target would otherwise occupy the copy slots most of the time. */
-static uint64_t backoff_us(const struct avoided_target *target,
-                           const struct replica_copy_progress *copy)
+static uint64_t backoff_us(const struct avoided_target *target, const struct replica *replica)
 {
+    const struct replica_copy_progress *copy = &replica->copy_progress;
     if (target->until_us == 0 || copy->started_us >= target->until_us + AVOID_AGAIN_US_MAX) {
         return AVOID_FIRST_US;
     }
-    uint64_t scaled_us = AVOID_AGAIN_FACTOR * (copy->active_us - copy->started_us);
+    uint64_t active_us = copy->active_us - nk_min_u64(copy->started_us, copy->active_us);
+    uint64_t scaled_us =
+        AVOID_AGAIN_FACTOR * (active_us + copy_grace_us(replica_size_bytes(replica)));
     return nk_min_u64(nk_max_u64(scaled_us, AVOID_AGAIN_US_MIN), AVOID_AGAIN_US_MAX);
 }
 
@@ -222,7 +238,7 @@ void stalled_copies_record_cancellation(struct replica *replica, uint64_t store)
     if (now_us < target->until_us) {
         return;
     }
-    uint64_t avoid_us = backoff_us(target, &replica->copy_progress);
+    uint64_t avoid_us = backoff_us(target, replica);
     target->until_us = now_us + avoid_us;
 
     /* Keep avoiding the targets that were avoided during this attempt. A repair could otherwise

@@ -2,6 +2,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
+#include "common/placement/placement.h"
 #include "services/shardhost/replica/replica.h"
 #include "common/base/alloc.h"
 
@@ -236,10 +237,23 @@ static bool has_offline_member(const struct host *host, const struct replica *re
     return false;
 }
 
-/* Returns whether any member is offline or is still catching up from this host's log. */
+/* Returns whether this host is sending the snapshot of a large shard. The writes during such a
+ * transfer may exceed the entry cache, and the follower would then need another snapshot. */
+static bool is_sending_large_snapshot(const struct host *host)
+{
+    WORK_QUEUE_FOR_EACH (replica, host, WORK_SNAPSHOT) {
+        if (replica->source.checkpoint != NULL && copy_grace_us(replica_size_bytes(replica)) > 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Returns whether any member is offline, is catching up from this host's log, or will do so after a
+ * snapshot. */
 static bool is_log_awaited(const struct host *host)
 {
-    bool awaited = !work_queue_is_empty(host, WORK_CATCHUP);
+    bool awaited = !work_queue_is_empty(host, WORK_CATCHUP) || is_sending_large_snapshot(host);
     if (peers_unreachable_count(host->peers) == 0) {
         return awaited;
     }

@@ -20,8 +20,9 @@
  * segments are recycled only under load, and only if the disk has space for many more.
  *
  * Segments that an offline member needs (log_sender.h) are retained while it is offline and for one
- * more minute. They are limited to raft.retained_log_bytes, a tenth of the disk, and the space that
- * remains free above the reserve. No segments are retained while the disk is nearly full. */
+ * more minute. The same applies while a member fetches the snapshot of a large shard. The segments
+ * are limited to raft.retained_log_bytes, a tenth of the disk, and the space that remains free
+ * above the reserve. No segments are retained while the disk is nearly full. */
 
 #include <stdbool.h>
 #include <stdint.h>

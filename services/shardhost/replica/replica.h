@@ -145,9 +145,10 @@ struct replica_copy_progress {
     /* The smallest number of entries that the learner has lacked. */
     uint64_t backlog;
 
-    /* The monotonic times of the first review, of the last activity, and of the last decrease of
-     * `backlog`. */
+    /* The monotonic times of the first and the last review, of the last activity, and of the last
+     * decrease of `backlog`. */
     uint64_t started_us;
+    uint64_t reviewed_us;
     uint64_t active_us;
     uint64_t backlog_reduced_us;
 };
@@ -227,6 +228,9 @@ struct replica_installer {
 
     /* The time of the next progress report to the leader, or 0 before the first snapshot. */
     uint64_t report_due_us;
+
+    /* The number of reports that are yet to be sent at a shorter interval after a stall. */
+    uint32_t early_report_count;
 };
 
 /* The state of digest_comparison.c. */

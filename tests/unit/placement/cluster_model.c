@@ -239,6 +239,17 @@ static void advance_step(struct model *model, const struct planner_step *step)
     struct planner_replica *learner = find_replica(shard, step->to);
     require(model, (learner != NULL) == (step->state == PLANNER_STEP_RUNNING),
             "the step has the wrong state");
+    const struct planner_step cancellation = {
+        .shard = step->shard,
+        .from = step->to,
+        .to = PLANNER_NO_NODE,
+        .reason = PLANNER_REASON_CANCEL_LEARNER,
+    };
+    if (learner != NULL && model->nodes[step->to].down) {
+        /* The leader removes the learner after its grace period. */
+        step = &cancellation;
+        learner = NULL;
+    }
     if (learner != NULL && learner->lagging) {
         learner->lagging = false;
         return;

@@ -13,6 +13,7 @@
 #include "services/shardhost/control/stalled_copies.h"
 #include "services/shardhost/control/store_list.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/replica/replica.h"
 
 #include "tests/unit/shardhost/test_cluster.h"
@@ -583,6 +584,114 @@ Test(shardhost_replica_move, target_whose_copies_stall_late_is_avoided_for_longe
     cr_assert(stalled_copies_avoid(leader, STORE_2));
     test_cluster_run(&cluster, 120000);
     cr_expect(stalled_copies_avoid(leader, STORE_2));
+    test_cluster_close(&cluster);
+}
+
+#define LARGE_SHARD_BYTES (20 * NK_MIB)
+
+/* Makes the leader drop its log, except for the segments that it retains for followers. */
+static void truncate_log(struct test_cluster *cluster)
+{
+    struct host *leader = cluster->hosts[0].role;
+    raftlog_close_segment(leader->log);
+    test_cluster_run(cluster, 100);
+    log_truncation_request_flush(leader);
+    test_cluster_run(cluster, 100);
+}
+
+/* Starts to move a shard that is large enough for a grace period. The copy takes ten seconds. */
+static void start_large_move(struct test_cluster *cluster)
+{
+    static char value[256 * NK_KIB];
+    test_cluster_open_retaining(cluster, 64 * NK_MIB);
+    test_cluster_change_registry(cluster, set_replication_factor_to_two);
+    create_group(cluster, SHARD, RAFT_VOTER);
+    evacuation_set_draining(cluster->hosts[1].role, true);
+    evacuation_set_draining(cluster->hosts[2].role, true);
+    cluster->hosts[0].fake.config.raft.entry_cache_bytes = 0;
+    cluster->hosts[2].fake.config.raft.snapshot_rate_limit_bytes_per_s = LARGE_SHARD_BYTES / 10;
+    struct nk_prng prng;
+    nk_prng_init(&prng, 1);
+    for (size_t number = 0; number < LARGE_SHARD_BYTES / sizeof value; number++) {
+        char key[24];
+        for (size_t i = 0; i + 1 < sizeof value; i++) {
+            value[i] = (char)nk_prng_between(&prng, 1, 255);
+        }
+        (void)snprintf(key, sizeof key, "large%03zu", number);
+        cr_assert_eq(test_cluster_put(cluster, 0, key, value), NK_OK);
+    }
+
+    /* The log is retained for a minute after the start, when the peers were unreachable. */
+    test_cluster_run(cluster, 62000);
+    truncate_log(cluster);
+    advance(cluster, 0, (struct replica_move){.from = STORE_1, .to = STORE_2});
+    test_cluster_run(cluster, 2000);
+    cr_assert(has_member(cluster, 0, STORE_2));
+    cr_assert_not_null(replica_at(cluster, 0)->source.checkpoint);
+}
+
+static uint64_t fetched_bytes(struct test_cluster *cluster)
+{
+    return fake_env_metric(&cluster->hosts[2].fake, "shardhost_snapshot_received_bytes_total");
+}
+
+/* Completes the move under writes, and checks that the shard was transferred only once. The writes
+ * exceed the entry cache, so the learner must receive them from the retained log. */
+static void finish_large_move(struct test_cluster *cluster)
+{
+    for (size_t i = 0; i < 40 && has_member(cluster, 0, STORE_1); i++) {
+        put_random_value(cluster, 1000 + i);
+        truncate_log(cluster);
+        repeat_move(cluster, (struct replica_move){.from = STORE_1, .to = STORE_2}, 1);
+    }
+    cr_expect(has_member(cluster, 0, STORE_2) && !has_member(cluster, 0, STORE_1));
+    struct fake_env *target = &cluster->hosts[2].fake;
+    cr_expect_eq(fake_env_metric(target, "shardhost_snapshots_installed_total"), 1);
+    cr_expect_lt(fetched_bytes(cluster), LARGE_SHARD_BYTES + LARGE_SHARD_BYTES / 10);
+}
+
+Test(shardhost_replica_move, log_is_retained_during_the_copy_of_a_large_shard)
+{
+    struct test_cluster cluster;
+    start_large_move(&cluster);
+    finish_large_move(&cluster);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_replica_move, copy_of_a_large_shard_resumes_after_outages)
+{
+    struct test_cluster cluster;
+    start_large_move(&cluster);
+    size_t count = 0;
+    for (size_t outage = 0; outage < 2; outage++) {
+        test_cluster_isolate(&cluster, 2, true);
+        for (size_t second = 0; second < 30; second++) {
+            put_random_value(&cluster, count++);
+            test_cluster_run(&cluster, 1000);
+        }
+        cr_assert(has_member(&cluster, 0, STORE_2));
+        test_cluster_isolate(&cluster, 2, false);
+        uint64_t due_bytes = fetched_bytes(&cluster) + LARGE_SHARD_BYTES / 10;
+        for (size_t second = 0; fetched_bytes(&cluster) < due_bytes; second++) {
+            cr_assert_lt(second, 20, "the copy has not resumed");
+            test_cluster_run(&cluster, 1000);
+        }
+    }
+    finish_large_move(&cluster);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_replica_move, copy_of_a_large_shard_is_canceled_if_its_target_does_not_return)
+{
+    struct test_cluster cluster;
+    start_large_move(&cluster);
+    test_cluster_kill(&cluster, 2);
+    test_cluster_run(&cluster, 45000);
+    cr_expect(has_member(&cluster, 0, STORE_2));
+    cr_expect_not_null(replica_at(&cluster, 0)->source.checkpoint);
+    test_cluster_run(&cluster, 25000);
+    cr_expect(has_member(&cluster, 0, STORE_1) && !has_member(&cluster, 0, STORE_2));
+    cr_expect_null(replica_at(&cluster, 0)->source.checkpoint);
     test_cluster_close(&cluster);
 }
 
