@@ -106,6 +106,9 @@
 /* The memory for the data that a backup or a restore is transferring. */
 #define NK_ADMIN_BACKUP_BYTES_MAX     ((size_t)(64 * NK_MIB))
 
+/* The maximum number of shards in a CompactShardsRequest. */
+#define NK_COMPACT_SHARDS_MAX         ((size_t)64)
+
 /* The size of a group commit. Writes that do not fit are deferred. */
 #define NK_GROUP_COMMIT_DIVISOR       8
 #define NK_GROUP_COMMIT_BYTES_MAX     (NK_SHARDHOST_BYTES_MAX / NK_GROUP_COMMIT_DIVISOR)

@@ -330,6 +330,7 @@ void nk_cluster_registry_encode(const struct nk_cluster_registry *registry,
     head.recovery = registry->version.recovery;
     head.index = registry->version.index;
     head.cluster_version = registry->cluster_version;
+    head.version_held = registry->version_held;
     head.reached_replicas = registry->reached_replicas;
     head.paused_until_ms = registry->paused_until_ms;
     head.recovery_term = registry->recovery_term;
@@ -411,6 +412,7 @@ static bool decode_message(const Norikv__Internal__V1__ClusterRegistry *message,
     memcpy(registry->cluster_id, message->cluster_id.data, sizeof registry->cluster_id);
     registry->version = (struct nk_registry_version){message->recovery, message->index};
     registry->cluster_version = message->cluster_version;
+    registry->version_held = message->version_held;
     registry->reached_replicas = message->reached_replicas;
     registry->paused_until_ms = message->paused_until_ms;
     registry->recovery_term = message->recovery_term;

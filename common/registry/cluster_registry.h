@@ -77,6 +77,9 @@ struct nk_cluster_registry {
 
     /* The oldest release that may run in the cluster, in the format of version.h. */
     uint32_t cluster_version;
+
+    /* Set while an operator prevents `cluster_version` from advancing. */
+    bool version_held;
     struct nk_cluster_settings settings;
 
     /* The highest number of replicas per data shard that the cluster had nodes for before it lost a

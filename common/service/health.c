@@ -34,6 +34,7 @@ struct nk_health {
     /* An enum nk_health_status value. */
     _Atomic int status;
     _Atomic uint32_t cluster_version;
+    _Atomic bool cluster_version_held;
     _Atomic(const char *) reason;
     _Atomic bool ready;
     _Atomic(const char *) ready_reason;
@@ -141,6 +142,11 @@ struct nk_health_row *nk_health_row(struct nk_health *health, uint32_t shard)
 void nk_health_set_cluster_version(struct nk_health *health, uint32_t version)
 {
     atomic_store(&health->cluster_version, version);
+}
+
+void nk_health_set_cluster_version_held(struct nk_health *health, bool held)
+{
+    atomic_store(&health->cluster_version_held, held);
 }
 
 void nk_health_set_nodes(struct nk_health *health, const struct nk_health_node *nodes, size_t count)
@@ -429,6 +435,10 @@ static void write_version(struct nk_json *json, struct nk_health *health)
     if (version != NK_VERSION_UNKNOWN) {
         nk_json_name(json, "cluster_version");
         nk_json_text(json, memory);
+    }
+    if (atomic_load(&health->cluster_version_held)) {
+        nk_json_name(json, "cluster_version_held");
+        nk_json_bool(json, true);
     }
 }
 

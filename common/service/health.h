@@ -165,6 +165,9 @@ struct nk_health_row *nk_health_row(struct nk_health *health, uint32_t shard);
 
 /* Sets the cluster version, which is not reported if it is 0. */
 void nk_health_set_cluster_version(struct nk_health *health, uint32_t version);
+
+/* Sets whether an operator holds the cluster version. Only a hold is reported. */
+void nk_health_set_cluster_version_held(struct nk_health *health, bool held);
 void nk_health_set_nodes(struct nk_health *health, const struct nk_health_node *nodes,
                          size_t count);
 

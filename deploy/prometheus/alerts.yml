@@ -1,5 +1,5 @@
 # Alert rules for NoriKV. The runbook annotation of each alert names its section in the manual.
-# To test the rules, run: promtool test rules deploy/prometheus/alerts_test.yml
+# To test the rules, run: promtool test rules deploy/prometheus/alerts*_test.yml
 groups:
   - name: norikv
     rules:
@@ -123,6 +123,24 @@ groups:
           summary: "placement has been paused for six hours"
           action: "Run norikvctl placement resume if the maintenance is over."
           runbook: deploy/docs/troubleshooting.md#replicas-are-not-moving
+
+      - alert: NorikvClusterVersionHeld
+        expr: max(shardhost_cluster_version_held) > 0
+        for: 7d
+        labels: {severity: warning}
+        annotations:
+          summary: "the cluster version has been held for a week"
+          action: "Run norikvctl cluster-version release if the trial period is over."
+          runbook: deploy/docs/troubleshooting.md#an-upgrade-is-not-finalized
+
+      - alert: NorikvUpgradeUnfinished
+        expr: max(shardhost_upgrade_pending unless shardhost_cluster_version_held > 0) > 0
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "the cluster version has not advanced a day after the start of an upgrade"
+          action: "Upgrade the remaining nodes, and start or remove the nodes that are down."
+          runbook: deploy/docs/troubleshooting.md#an-upgrade-is-not-finalized
 
       - alert: NorikvWatchesLosingEvents
         expr: increase(gateway_key_watch_failures_total{reason="out_of_range"}[5m]) > 0

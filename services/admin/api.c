@@ -183,6 +183,9 @@ static enum nk_err find_or_add_job(struct request *request, Norikv__V1__Operatio
         entry->restore =
             job_template->restore != NULL ? message_copy(&job_template->restore->base) : NULL;
         entry->restore_shards = selection != NULL ? message_copy(&selection->base) : NULL;
+        entry->compact_shards = job_template->compact_shards != NULL
+                                    ? message_copy(&job_template->compact_shards->base)
+                                    : NULL;
     }
     *out_record = entry;
     return NK_OK;
@@ -253,6 +256,28 @@ static enum nk_err compact_shard(struct request *request)
     job_record job_template;
     enum nk_err err = parse_shard_request(request, &job_template);
     return err == NK_OK ? start_operation(request, KIND(COMPACT), "", "", &job_template) : err;
+}
+
+static enum nk_err compact_shards(struct request *request)
+{
+    job_record job_template = NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
+    job_template.compact_shards = (void *)request->message;
+    const uint32_t *shards = job_template.compact_shards->shards;
+    size_t count = job_template.compact_shards->n_shards;
+    if (count == 0 || count > NK_COMPACT_SHARDS_MAX) {
+        return reject_request(request, NK_INVALID, "the request must list from 1 to 64 shards");
+    }
+    for (size_t i = 0; i < count; i++) {
+        if (validate_shard_id(request, shards[i]) != NK_OK) {
+            return NK_INVALID;
+        }
+        for (size_t earlier = 0; earlier < i; earlier++) {
+            if (shards[earlier] == shards[i]) {
+                return reject_request(request, NK_INVALID, "the request lists a shard twice");
+            }
+        }
+    }
+    return start_operation(request, KIND(COMPACT), "", "", &job_template);
 }
 
 static enum nk_err create_backup(struct request *request)
@@ -699,6 +724,7 @@ static const struct method methods[] = {
     {"RestoreShards", &norikv__v1__restore_shards_request__descriptor, start_shard_restore, false},
     {"FlushShard", &norikv__v1__shard_info__descriptor, flush_shard, false},
     {"CompactShard", &norikv__v1__shard_info__descriptor, compact_shard, false},
+    {"CompactShards", &norikv__v1__compact_shards_request__descriptor, compact_shards, false},
     {"Recover", &norikv__v1__recover_request__descriptor, recover_cluster, false},
     {"GetOperation", &norikv__v1__operation_request__descriptor, get_operation, false},
     {"ListOperations", &norikv__v1__list_operations_request__descriptor, list_operations, false},

@@ -55,6 +55,7 @@ enum ctl_exit ctl_remove(int argc, char **argv);
 enum ctl_exit ctl_decommission(int argc, char **argv);
 enum ctl_exit ctl_placement(int argc, char **argv);
 enum ctl_exit ctl_idempotency(int argc, char **argv);
+enum ctl_exit ctl_cluster_version(int argc, char **argv);
 enum ctl_exit ctl_recover(int argc, char **argv);
 
 enum ctl_exit ctl_snapshot(int argc, char **argv);

@@ -41,6 +41,8 @@ static const struct command {
      ctl_placement},
     {"idempotency", "[--set-ttl TIME]", "show or change how long writes can be retried",
      ctl_idempotency},
+    {"cluster-version", "hold|release", "keep an upgrade reversible, or finalize it",
+     ctl_cluster_version},
     {"recover", "--lost NODES", "recover shards that have lost a majority of their replicas",
      ctl_recover},
     {"accept", "--shards LIST", "keep the contents of closed or diverged shards", ctl_accept},

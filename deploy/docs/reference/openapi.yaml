@@ -707,6 +707,7 @@ components:
         node_id: {type: string}
         uptime_seconds: {type: integer}
         cluster_version: {type: string, description: The release that every node is known to run.}
+        cluster_version_held: {type: boolean, description: Present on a gateway while the version is held.}
         total_shards: {type: integer}
         active_shards: {type: integer, description: The number of shards that have been written.}
         keys_estimated: {type: integer, description: The estimated number of keys.}

@@ -7,12 +7,39 @@
 /* How long to wait for an unresponsive replica. */
 #define REPLICA_TIMEOUT_US (10 * NK_US_PER_SEC)
 
+/* The tasks hold no buffers, so all of them should run at once. The runner reduces this number to
+ * an eighth under the smallest memory limit. */
+#define PARALLEL_TASKS     (8 * NK_COMPACT_SHARDS_MAX)
+
+static size_t count_shards(struct job *job)
+{
+    return job->record->compact_shards != NULL ? job->record->compact_shards->n_shards : 1;
+}
+
+static uint32_t shard_of(const struct task *task)
+{
+    const Norikv__V1__CompactShardsRequest *list = task->job->record->compact_shards;
+    return list != NULL ? list->shards[task->index] : task->job->record->shard;
+}
+
 static void report_maintenance_result(struct task *task)
 {
     struct job *job = task->job;
     if (task_succeeded(task)) {
-        job_set_message(job, "shard %u was %s on all replicas", job->record->shard,
+        job_set_message(job, "shard %u was %s on all replicas", shard_of(task),
                         job->operation->kind == KIND(FLUSH) ? "flushed" : "compacted");
+    }
+}
+
+/* Replaces the message of the last task with a summary of all tasks. */
+static void report_all_shards(struct job *job)
+{
+    if (count_shards(job) > 1) {
+        char memory[ADMIN_TEXT_SIZE];
+        struct nk_text shards;
+        nk_text_init(&shards, memory, sizeof memory);
+        job_format_shards(job->record->compact_shards->shards, count_shards(job), &shards);
+        job_set_message(job, "%s were compacted on all replicas", memory);
     }
 }
 
@@ -23,7 +50,7 @@ static void call_replicas(struct task *task)
         task_succeeded(task) ? task_response(task, &norikv__internal__v1__read_point__descriptor)
                              : NULL;
     if (point != NULL && point->never_written) {
-        job_set_message(job, "shard %u has never been written", job->record->shard);
+        job_set_message(job, "shard %u has never been written", shard_of(task));
         return;
     }
     Norikv__Internal__V1__StorageRequest request = NORIKV__INTERNAL__V1__STORAGE_REQUEST__INIT;
@@ -31,7 +58,7 @@ static void call_replicas(struct task *task)
     for (size_t i = 0; point != NULL && i < point->n_nodes; i++) {
         struct nk_call call = {
             .callee = NK_CALLEE_SHARDHOST,
-            .shard = job->record->shard,
+            .shard = shard_of(task),
             .op = job->operation->kind == KIND(FLUSH) ? SHARD_OP(FLUSH) : SHARD_OP(COMPACT),
             .timeout_us = REPLICA_TIMEOUT_US,
             .polls = true,
@@ -44,11 +71,16 @@ static void call_replicas(struct task *task)
 
 static void start_maintenance(struct task *task)
 {
-    task_read_point(task, task->job->record->shard, NULL, call_replicas);
+    task_read_point(task, shard_of(task), NULL, call_replicas);
 }
 
 static const struct step steps[] = {
-    {.name = "waiting for the replicas", .stage = 1, .begin = start_maintenance},
+    {.name = "waiting for the replicas",
+     .stage = 1,
+     .count = count_shards,
+     .parallel = PARALLEL_TASKS,
+     .begin = start_maintenance,
+     .end = report_all_shards},
     {0},
 };
 

@@ -1,6 +1,6 @@
 #pragma once
 
-/* Flushes or compacts all replicas of one shard. */
+/* Flushes or compacts all replicas of one shard, or compacts several shards concurrently. */
 
 #include "services/admin/jobs/runner.h"
 

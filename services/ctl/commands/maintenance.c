@@ -1,23 +1,32 @@
 /* Implements "norikvctl flush" and "norikvctl compact".
  *
- * Each shard is one operation of the admin process. The requests have no idempotency key, but
- * flushing or compacting a shard twice is harmless. */
+ * Each shard, or each round of "compact --all", is one operation of the admin process. A scheduled
+ * backup can therefore run between two rounds. The requests have no idempotency key, but flushing
+ * or compacting a shard twice is harmless. */
 
 #include <limits.h>
 #include <stdio.h>
 
+#include "common/base/alloc.h"
+#include "common/base/limits.h"
 #include "common/base/units.h"
 
 #include "services/ctl/admin_call.h"
 #include "services/ctl/json/json.h"
 #include "services/ctl/view.h"
 
-#define TEXT_BYTES_MAX 1024
+#define TEXT_BYTES_MAX       1024
+
+/* The maximum number of replicas that a node compacts in one round. */
+#define ROUND_REPLICAS_MAX   2
+
+/* The number of remaining shards from which a round is chosen. */
+#define ROUND_CANDIDATES_MAX ((size_t)512)
 
 #define MAINTENANCE_OPTIONS_HELP                                                                   \
     "  --all             process every shard\n" CTL_ADMIN_HELP "\n"                                \
-    "The command processes the shards one at a time and prints a line for each shard. It\n"        \
-    "stops at the first failure, for example if a replica is down.\n"                              \
+    "The command prints a line for each operation. It stops at the first failure, for example\n"   \
+    "if a replica is down.\n"                                                                      \
     "\n"                                                                                           \
     "Exit status: 0 on success; 1 if an operation failed; 2 on any other error.\n"
 
@@ -43,10 +52,31 @@ static const char compact_help[] =
     "Compaction reclaims the disk space used by deleted, overwritten and expired keys, but it\n"
     "rewrites all data in the shard. Because compaction also runs automatically in the\n"
     "background, this command is mainly useful after you have deleted many keys.\n"
+    "\n"
+    "Listed shards are compacted one at a time. With --all, shards on different nodes are\n"
+    "compacted concurrently, and each node compacts at most two shards at a time.\n"
     "\n" MAINTENANCE_OPTIONS_HELP "\n"
     "Examples:\n"
     "  norikvctl compact 7\n"
     "  norikvctl compact --all\n";
+
+struct maintenance {
+    const char *name;
+    const char *help;
+
+    /* The Admin method for one shard. */
+    const char *method;
+
+    /* Implements --all. */
+    void (*process_all)(struct ctl_admin *command, const Norikv__V1__ClusterView *view,
+                        uint32_t total_shards);
+};
+
+/* Shards that are compacted concurrently. */
+struct round {
+    const Norikv__V1__ShardInfo *shards[NK_COMPACT_SHARDS_MAX];
+    size_t count;
+};
 
 static void process_shard(struct ctl_admin *command, const char *method, uint32_t shard)
 {
@@ -56,7 +86,95 @@ static void process_shard(struct ctl_admin *command, const char *method, uint32_
     (void)fflush(stdout);
 }
 
-static void process_all_shards(struct ctl_admin *command, const char *method)
+static void flush_all(struct ctl_admin *command, const Norikv__V1__ClusterView *view,
+                      uint32_t total_shards)
+{
+    (void)view;
+    for (uint32_t shard = 0; shard < total_shards && command->exit == CTL_OK; shard++) {
+        process_shard(command, "FlushShard", shard);
+    }
+}
+
+static size_t count_replicas_on(const struct round *round, const char *node_id)
+{
+    size_t count = 0;
+    for (size_t i = 0; i < round->count; i++) {
+        for (size_t k = 0; k < round->shards[i]->n_replicas; k++) {
+            count += strcmp(round->shards[i]->replicas[k]->node_id, node_id) == 0;
+        }
+    }
+    return count;
+}
+
+/* Returns whether the shard would occupy an idle node without giving any node more than `limit`
+ * replicas. An empty round accepts any shard, even if its replicas are unknown. */
+static bool fits_round(const struct round *round, const Norikv__V1__ShardInfo *shard, size_t limit)
+{
+    bool uses_idle_node = round->count == 0;
+    for (size_t i = 0; i < shard->n_replicas; i++) {
+        size_t count = count_replicas_on(round, shard->replicas[i]->node_id);
+        if (count >= limit) {
+            return false;
+        }
+        uses_idle_node |= count == 0;
+    }
+    return uses_idle_node && round->count < NK_COMPACT_SHARDS_MAX;
+}
+
+/* Takes the next round from the end of `pending`. It prefers shards that share no node, and then
+ * adds shards for the nodes that would be idle. */
+static struct round take_round(const Norikv__V1__ShardInfo **pending, size_t *pending_count)
+{
+    struct round round = {0};
+    for (size_t limit = 1; limit <= ROUND_REPLICAS_MAX; limit++) {
+        size_t first = *pending_count - nk_min_size(*pending_count, ROUND_CANDIDATES_MAX);
+        for (size_t i = *pending_count; i-- > first;) {
+            if (fits_round(&round, pending[i], limit)) {
+                round.shards[round.count++] = pending[i];
+                memmove(&pending[i], &pending[i + 1], (--*pending_count - i) * sizeof *pending);
+            }
+        }
+    }
+    return round;
+}
+
+static void compact_round(struct ctl_admin *command, const struct round *round)
+{
+    uint32_t ids[NK_COMPACT_SHARDS_MAX];
+    for (size_t i = 0; i < round->count; i++) {
+        ids[i] = round->shards[i]->id;
+    }
+    Norikv__V1__CompactShardsRequest request = NORIKV__V1__COMPACT_SHARDS_REQUEST__INIT;
+    request.shards = ids;
+    request.n_shards = round->count;
+    ctl_admin_operate(command, "CompactShards", &request.base);
+    (void)fflush(stdout);
+}
+
+static void compact_all(struct ctl_admin *command, const Norikv__V1__ClusterView *view,
+                        uint32_t total_shards)
+{
+    Norikv__V1__ShardInfo *shards = nk_alloc_zero(total_shards, sizeof *shards);
+    const Norikv__V1__ShardInfo **pending = nk_alloc_zero(total_shards, sizeof *pending);
+    for (size_t i = 0; i < view->n_shards; i++) {
+        if (view->shards[i]->id < total_shards) {
+            shards[view->shards[i]->id] = *view->shards[i];
+        }
+    }
+    for (uint32_t id = 0; id < total_shards; id++) {
+        shards[id].id = id;
+        pending[total_shards - 1 - id] = &shards[id];
+    }
+    size_t pending_count = total_shards;
+    while (pending_count > 0 && command->exit == CTL_OK) {
+        struct round round = take_round(pending, &pending_count);
+        compact_round(command, &round);
+    }
+    nk_free(pending);
+    nk_free(shards);
+}
+
+static void process_all_shards(struct ctl_admin *command, const struct maintenance *maintenance)
 {
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;
@@ -74,9 +192,8 @@ static void process_all_shards(struct ctl_admin *command, const char *method)
         }
         if (total_shards == 0) {
             command->exit = ctl_fail(command->name, "the cluster has not reported its shards yet");
-        }
-        for (uint32_t shard = 0; shard < total_shards && command->exit == CTL_OK; shard++) {
-            process_shard(command, method, shard);
+        } else {
+            maintenance->process_all(command, &view.cluster, total_shards);
         }
     }
     ctl_view_deinit(&view);
@@ -90,16 +207,16 @@ static bool parse_shard_id(const char *text, uint32_t *out_shard)
     return valid;
 }
 
-static enum ctl_exit run_maintenance(const char *name, const char *help, const char *method,
-                                     int argc, char **argv)
+static enum ctl_exit run_maintenance(const struct maintenance *maintenance, int argc, char **argv)
 {
-    struct ctl_admin command = {.name = name};
+    struct ctl_admin command = {.name = maintenance->name};
     bool all = false;
     const struct ctl_option options[] = {
         CTL_COMMON_OPTIONS(&command.common),
         {"--all", CTL_OPTION_FLAG, &all},
     };
-    if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 0, INT_MAX)) {
+    if (!ctl_admin_begin(&command, maintenance->help, options, NK_COUNT_OF(options), argc, argv, 0,
+                         INT_MAX)) {
         return ctl_admin_end(&command);
     }
     uint32_t shard;
@@ -110,21 +227,24 @@ static enum ctl_exit run_maintenance(const char *name, const char *help, const c
     if (!valid) {
         ctl_admin_usage_error(&command, "expected either shard IDs or --all");
     } else if (all) {
-        process_all_shards(&command, method);
+        process_all_shards(&command, maintenance);
     }
     for (int i = 0; i < command.argument_count && command.exit == CTL_OK; i++) {
         (void)parse_shard_id(argv[i], &shard);
-        process_shard(&command, method, shard);
+        process_shard(&command, maintenance->method, shard);
     }
     return ctl_admin_end(&command);
 }
 
 enum ctl_exit ctl_flush(int argc, char **argv)
 {
-    return run_maintenance("flush", flush_help, "FlushShard", argc, argv);
+    static const struct maintenance flush = {"flush", flush_help, "FlushShard", flush_all};
+    return run_maintenance(&flush, argc, argv);
 }
 
 enum ctl_exit ctl_compact(int argc, char **argv)
 {
-    return run_maintenance("compact", compact_help, "CompactShard", argc, argv);
+    static const struct maintenance compact = {"compact", compact_help, "CompactShard",
+                                               compact_all};
+    return run_maintenance(&compact, argc, argv);
 }

@@ -546,7 +546,8 @@ static void print_text(const struct status *status)
         (void)printf("        %s\n", status->health->detail);
     }
     if (status->health->cluster_version[0] != '\0') {
-        (void)printf("version %s\n", status->health->cluster_version);
+        (void)printf("version %s%s\n", status->health->cluster_version,
+                     status->health->cluster_version_held ? " (held)" : "");
     }
     for (size_t i = 0; i < view->n_nodes; i++) {
         const Norikv__V1__ClusterNode *node = view->nodes[i];
@@ -613,6 +614,8 @@ void ctl_status_json(const struct ctl_common *common, const struct ctl_view *vie
         ctl_json_text(&json, "detail", status->health->detail);
     }
     ctl_json_text(&json, "version", status->health->cluster_version);
+    nk_json_name(&json, "version_held");
+    nk_json_bool(&json, status->health->cluster_version_held);
     nk_json_name(&json, "nodes");
     nk_json_open(&json, '[');
     for (size_t i = 0; i < status->view->n_nodes; i++) {

@@ -112,6 +112,7 @@ void ctl_health_parse(struct nk_bytes page, struct ctl_health *out_health)
         .keys = (uint64_t)json_integer_value(json_object_get(document, "keys_estimated")),
         .data_bytes = (uint64_t)json_integer_value(json_object_get(document, "data_bytes")),
         .cluster_version = text_field(document, "cluster_version", ""),
+        .cluster_version_held = json_is_true(json_object_get(document, "cluster_version_held")),
         .total_shards = (uint32_t)nk_min_u64(count_field(document, "total_shards"), NK_SHARDS_MAX),
         .active_shards = count_field(document, "active_shards"),
         .node_count = nk_min_size(json_array_size(nodes), NK_HEALTH_NODES_MAX),

@@ -50,6 +50,7 @@ struct ctl_health {
     /* The node that served the document. */
     const char *node_id;
     const char *cluster_version;
+    bool cluster_version_held;
 
     uint32_t total_shards;
     uint32_t active_shards;

@@ -413,6 +413,8 @@ static void publish_row(struct health_monitor *monitor, uint32_t id, enum nk_sha
 static struct nk_health_replication publish_shards(struct health_monitor *monitor,
                                                    const struct cluster_health *health)
 {
+    nk_health_set_cluster_version_held(monitor->context->health,
+                                       monitor->reports.registry.version_held);
     struct nk_health_replication summary = {
         .healthy = health->healthy,
         .under_replicated = health->under_replicated,

@@ -71,6 +71,8 @@ static const struct operation operations[] = {
     [OP(DECOMMISSION_NODE)] = {.serve_host = placement_ops_decommission},
     [OP(SET_REPLICATION_FACTOR)] = {.serve_host = placement_ops_set_replication_factor},
     [OP(SET_IDEMPOTENCY_TTL)] = {.serve_host = placement_ops_set_idempotency_ttl},
+    [OP(HOLD_CLUSTER_VERSION)] = {.serve_host = placement_ops_hold_version},
+    [OP(RELEASE_CLUSTER_VERSION)] = {.serve_host = placement_ops_release_version},
     [OP(GET_TIME)] = {.serve_host = retry_window_serve_time},
     [OP(PAUSE_PLACEMENT)] = {.serve_host = placement_ops_pause},
     [OP(PLACEMENT_STEPS)] = {.serve_host = placement_ops_execute_steps},

@@ -2,12 +2,14 @@
 
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
+#include "common/service/version.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/control/registry_leader.h"
 #include "services/shardhost/control/replica_move.h"
+#include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/membership/membership.h"
 
 /* ---- Changes of the registry ---- */
@@ -173,6 +175,47 @@ void placement_ops_pause(struct host *host, struct caller caller,
         struct nk_cluster_registry next = copy_registry(host);
         next.paused_until_ms = message->until_ms;
         propose_change(host, caller, &next);
+    }
+}
+
+/* The hold and the version are part of the same registry, so the version cannot advance after a
+ * hold has been acknowledged. A release raises the version in the same change, so that its response
+ * shows whether the upgrade is final. */
+static void set_version_held(struct host *host, struct caller caller, bool held)
+{
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    if (registry->version_held != held) {
+        struct nk_cluster_registry next = copy_registry(host);
+        next.version_held = held;
+        (void)cluster_version_raise(host, &next);
+        propose_change(host, caller, &next);
+        return;
+    }
+    char version[16];
+    struct nk_text text;
+    nk_text_init(&text, version, sizeof version);
+    nk_version_format(&text, registry->cluster_version);
+    Norikv__V1__ClusterVersion response = NORIKV__V1__CLUSTER_VERSION__INIT;
+    response.version = version;
+    response.held = held;
+    replies_add(host->replies, caller, NK_OK, NULL, &response.base);
+}
+
+void placement_ops_hold_version(struct host *host, struct caller caller,
+                                const Norikv__Internal__V1__ShardRequest *request)
+{
+    if (begin_change(host, caller, request,
+                     &norikv__v1__hold_cluster_version_request__descriptor) != NULL) {
+        set_version_held(host, caller, true);
+    }
+}
+
+void placement_ops_release_version(struct host *host, struct caller caller,
+                                   const Norikv__Internal__V1__ShardRequest *request)
+{
+    if (begin_change(host, caller, request,
+                     &norikv__v1__release_cluster_version_request__descriptor) != NULL) {
+        set_version_held(host, caller, false);
     }
 }
 

@@ -15,6 +15,10 @@ void placement_ops_set_idempotency_ttl(struct host *host, struct caller caller,
                                        const Norikv__Internal__V1__ShardRequest *request);
 void placement_ops_pause(struct host *host, struct caller caller,
                          const Norikv__Internal__V1__ShardRequest *request);
+void placement_ops_hold_version(struct host *host, struct caller caller,
+                                const Norikv__Internal__V1__ShardRequest *request);
+void placement_ops_release_version(struct host *host, struct caller caller,
+                                   const Norikv__Internal__V1__ShardRequest *request);
 
 /* Executes the steps that were planned against the current registry and Raft configurations, and
  * ignores the other steps. */

@@ -314,33 +314,13 @@ static bool retire_stores(struct host *host, struct nk_cluster_registry *registr
            nk_cluster_registry_retire(registry, state) > 0;
 }
 
-/* Raises the cluster version to this program's version once every store in service, and every other
- * running process, has announced at least that version. */
-static bool raise_cluster_version(const struct host *host, struct nk_cluster_registry *registry)
-{
-    uint32_t version = nk_version_current();
-    if (registry->cluster_version >= version || cluster_version_find_older(host, version) != NULL) {
-        return false;
-    }
-    for (size_t i = 0; i < registry->store_count; i++) {
-        const struct nk_store_record *record = &registry->stores[i];
-        const struct nk_cluster_member *member = nk_cluster_member(
-            nk_gossip_client_cluster(host->gossip_client), record->node_id, "shardhost");
-        if (nk_store_in_service(record->state) &&
-            (member == NULL || member->store != record->store || member->version < version)) {
-            return false;
-        }
-    }
-    registry->cluster_version = version;
-    return true;
-}
-
 static bool has_work(const struct host *host)
 {
     const struct nk_cluster_registry *registry = membership_registry(host);
     size_t requests;
     (void)joins_pending(host, &requests);
-    return registry == NULL || requests > 0 || registry->cluster_version < nk_version_current() ||
+    return registry == NULL || requests > 0 ||
+           (registry->cluster_version < nk_version_current() && !registry->version_held) ||
            nk_cluster_registry_count(registry, NK_STORE_REPLACED) > 0 ||
            nk_cluster_registry_count(registry, NK_STORE_DECOMMISSIONING) > 0;
 }
@@ -362,7 +342,7 @@ static void review_registry(struct replica *system)
     if (state_predates_recovery(host) || record_joins(host, &registry) ||
         retire_stores(host, &registry, NK_STORE_REPLACED, &leader->replaced_check) ||
         retire_stores(host, &registry, NK_STORE_DECOMMISSIONING, &leader->decommission_check) ||
-        raise_cluster_version(host, &registry)) {
+        cluster_version_raise(host, &registry)) {
         registry_leader_propose(host, &registry);
     }
     nk_cluster_registry_deinit(&registry);

@@ -34,6 +34,26 @@ const struct nk_cluster_member *cluster_version_find_older(const struct host *ho
     return NULL;
 }
 
+bool cluster_version_raise(const struct host *host, struct nk_cluster_registry *registry)
+{
+    uint32_t version = nk_version_current();
+    if (registry->version_held || registry->cluster_version >= version ||
+        cluster_version_find_older(host, version) != NULL) {
+        return false;
+    }
+    for (size_t i = 0; i < registry->store_count; i++) {
+        const struct nk_store_record *record = &registry->stores[i];
+        const struct nk_cluster_member *member = nk_cluster_member(
+            nk_gossip_client_cluster(host->gossip_client), record->node_id, "shardhost");
+        if (nk_store_in_service(record->state) &&
+            (member == NULL || member->store != record->store || member->version < version)) {
+            return false;
+        }
+    }
+    registry->cluster_version = version;
+    return true;
+}
+
 void cluster_version_announce(struct host *host, const struct nk_cluster_registry *registry)
 {
     uint32_t version = registry != NULL ? registry->cluster_version : NK_VERSION_UNKNOWN;

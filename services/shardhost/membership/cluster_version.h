@@ -25,5 +25,10 @@ NK_MUST_CHECK enum nk_err cluster_version_check(uint32_t version, struct nk_text
 const struct nk_cluster_member *cluster_version_find_older(const struct host *host,
                                                            uint32_t version);
 
+/* Raises the version in `registry` to this program's version if the version is not held, and every
+ * store in service and every other running process has announced at least that version. Returns
+ * whether the registry has changed. */
+bool cluster_version_raise(const struct host *host, struct nk_cluster_registry *registry);
+
 /* Announces the cluster version through gossip. `registry` is the host's copy, or NULL. */
 void cluster_version_announce(struct host *host, const struct nk_cluster_registry *registry);

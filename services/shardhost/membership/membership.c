@@ -1,4 +1,3 @@
-#include "common/registry/registry_file.h"
 #include "services/shardhost/membership/membership.h"
 
 #include <stdio.h>
@@ -7,6 +6,8 @@
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
 #include "common/bus/bus.h"
+#include "common/registry/registry_file.h"
+#include "common/service/version.h"
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/membership/cluster_version.h"
 
@@ -37,6 +38,8 @@ struct membership {
 
     struct nk_gauge index_gauge;
     struct nk_gauge mismatch_gauge;
+    struct nk_gauge version_held_gauge;
+    struct nk_gauge upgrade_pending_gauge;
 };
 
 const struct nk_cluster_registry *membership_registry(const struct host *host)
@@ -130,6 +133,9 @@ static void install_registry(struct membership *membership, struct nk_cluster_re
     nk_cluster_registry_encode(&membership->registry, NK_REGISTRY_COMPLETE, &membership->encoded);
     nk_bus_ban_stores(membership->host->context->bus, &membership->registry);
     nk_gauge_set(&membership->index_gauge, (int64_t)membership->registry.version.index);
+    nk_gauge_set(&membership->version_held_gauge, membership->registry.version_held);
+    nk_gauge_set(&membership->upgrade_pending_gauge,
+                 membership->registry.cluster_version < nk_version_current());
     if (!same_settings) {
         warn_about_settings(membership);
     }
@@ -308,6 +314,13 @@ void membership_open(struct host *host)
                       "Number of settings whose configured value on this node differs from the "
                       "cluster-wide value.",
                       &membership->mismatch_gauge);
+    nk_registry_gauge(host->context->metrics, "shardhost_cluster_version_held",
+                      "1 if an operator holds the cluster version, otherwise 0.",
+                      &membership->version_held_gauge);
+    nk_registry_gauge(host->context->metrics, "shardhost_upgrade_pending",
+                      "1 if this node runs a release that is newer than the cluster version, "
+                      "otherwise 0.",
+                      &membership->upgrade_pending_gauge);
     load_saved_registry(membership);
 }
 

@@ -235,6 +235,56 @@ class RollingUpgrade(unittest.TestCase):
             self.assertEqual(node.wait_for_exit(), 78)
             self.assertIn(f"the cluster runs version {NEXT_VERSION}", node.log_tail(100))
 
+    def test_a_held_version_allows_a_rollback_after_the_last_node(self):
+        target = harness.make_directory("hold-backups")
+        cluster = Cluster(self, *keys.settings(backup__target=target), shards=4)
+        nodes = cluster.bootstrap()
+
+        def install(server):
+            for node in nodes:
+                cluster.stop(node)
+                node.command_path = server
+                cluster.start(node)
+            cluster.wait_healthy()
+
+        def expect_state(version, held, pending):
+            def matches(node):
+                status = cluster.json("status", code=None, via=node)
+                return (status["version"], status["version_held"],
+                        node.metric("shardhost_cluster_version_held"),
+                        node.metric("shardhost_upgrade_pending")) == (version, held, held, pending)
+            harness.wait_for(lambda: all(map(matches, nodes)), f"version {version}, held: {held}")
+
+        held = {"version": CURRENT_VERSION, "held": True}
+        self.assertEqual(cluster.json("cluster-version", "hold"), held)
+        with cluster.load():
+            install(NEXT_SERVER)
+            backup_id = cluster.back_up()
+            expect_state(CURRENT_VERSION, held=True, pending=True)
+            self.assertIn(f"version {CURRENT_VERSION} (held)\n", cluster.ctl("status").stdout)
+            install(None)
+        expect_state(CURRENT_VERSION, held=True, pending=False)
+        cluster.expect_acknowledged_writes()
+        cluster.json("backup", "verify", backup_id)
+
+        # The hold survives a crash of all nodes, and the recovery from the loss of two of them.
+        cluster.kill()
+        for node in nodes:
+            node.command_path = NEXT_SERVER
+        cluster.start().wait_healthy()
+        self.assertEqual(cluster.json("cluster-version", "hold"), held)
+        survivor, *lost = nodes
+        for node in lost:
+            node.kill()
+        nodes = [survivor]
+        cluster.wait_for_success("recover", "--lost", ",".join(node.node_id for node in lost),
+                                 "--confirm")
+        expect_state(CURRENT_VERSION, held=True, pending=True)
+        self.assertEqual(cluster.json("cluster-version", "hold"), held)
+
+        self.assertFalse(cluster.json("cluster-version", "release").get("held"))
+        expect_state(NEXT_VERSION, held=False, pending=False)
+
 
 if __name__ == "__main__":
     network.main()

@@ -37,12 +37,13 @@ PUBLIC_SERIES = (
 
 class Rules(unittest.TestCase):
     def test_every_alert_has_a_passing_rule_test(self):
-        run = subprocess.run(["promtool", "test", "rules", PROMETHEUS / "alerts_test.yml"],
+        tests = sorted(PROMETHEUS.glob("alerts*_test.yml"))
+        run = subprocess.run(["promtool", "test", "rules", *tests],
                              capture_output=True, text=True, check=False)
         self.assertEqual(run.returncode, 0, run.stdout + run.stderr)
         alerts = re.findall(r"- alert: (\w+)", (PROMETHEUS / "alerts.yml").read_text("utf-8"))
         tested = re.findall(r"alertname: (\w+)",
-                            (PROMETHEUS / "alerts_test.yml").read_text("utf-8"))
+                            "".join(test.read_text("utf-8") for test in tests))
         self.assertEqual(set(alerts), set(tested))
 
 

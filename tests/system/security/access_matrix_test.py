@@ -91,6 +91,8 @@ GRPC = (
     ("Admin/PausePlacement", OPERATORS, {}),
     ("Admin/FlushShard", OPERATORS, SHARD),
     ("Admin/CompactShard", OPERATORS, SHARD),
+    ("Admin/CompactShards", OPERATORS, {}),
+    ("Admin/HoldClusterVersion", OPERATORS, {}),
     ("Admin/SnapshotShard", OPERATORS, SHARD),
     ("Admin/CreateBackup", OPERATORS, {}),
     ("Admin/ListBackups", OPERATORS, {}),
@@ -102,6 +104,7 @@ GRPC = (
 
     ("Admin/SetReplicationFactor", ADMINS, {}),
     ("Admin/SetIdempotencyTtl", ADMINS, {}),
+    ("Admin/ReleaseClusterVersion", ADMINS, {}),
     ("Admin/Recover", ADMINS, {"lost_nodes": ["none"]}),
     ("Admin/AcceptShard", ADMINS, {"shard": 999}),
     ("Admin/DeleteBackup", ADMINS, BACKUP),

@@ -16,6 +16,7 @@ static void set_up(void)
         .cluster_id = {7},
         .version = {.recovery = 1, .index = 9},
         .cluster_version = nk_version_current(),
+        .version_held = true,
         .settings = {SHARDS, 3, 1000},
         .first_configurations = nk_alloc_zero(SHARDS, sizeof(struct nk_first_configuration)),
     };
@@ -161,6 +162,7 @@ Test(cluster_registry, round_trips_a_registry)
     cr_expect_arr_eq(read.cluster_id, registry.cluster_id, sizeof read.cluster_id);
     cr_expect_eq(nk_registry_version_compare(read.version, registry.version), 0);
     cr_expect_eq(read.cluster_version, registry.cluster_version);
+    cr_expect(read.version_held);
     cr_expect_arr_eq(&read.settings, &registry.settings, sizeof read.settings);
     cr_expect_str_eq(nk_cluster_registry_find(&read, 12)->zone, "west");
     cr_expect_eq(read.first_configurations[3].members[2], 1);
