@@ -11,7 +11,10 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-#define PENDING_MAX ((size_t)32)
+/* The limit on unauthenticated connections grows with the number of outgoing links, because every
+ * other node opens several connections at once when this process starts. */
+#define PENDING_MIN      ((size_t)32)
+#define PENDING_PER_LINK ((size_t)2)
 
 /* The parts of a ZAP request. */
 enum { VERSION, REQUEST_ID, DOMAIN, ADDRESS, IDENTITY, MECHANISM, CLIENT_KEY, PART_COUNT };
@@ -19,6 +22,9 @@ enum { VERSION, REQUEST_ID, DOMAIN, ADDRESS, IDENTITY, MECHANISM, CLIENT_KEY, PA
 struct handshake {
     int fd;
     struct nk_endpoint address;
+
+    /* The number of other pending connections from the same host. */
+    size_t sibling_count;
 };
 
 struct authenticator {
@@ -27,8 +33,10 @@ struct authenticator {
     void *zap;
 
     /* The unauthenticated connections, oldest first. */
-    struct handshake pending[PENDING_MAX + 1];
+    struct handshake *pending;
     size_t count;
+    size_t capacity;
+    size_t link_count;
 
     /* The number of pending connections that have passed ZAP authentication. */
     size_t admitted;
@@ -60,8 +68,16 @@ void authenticator_close(struct authenticator **authenticator)
     if (*authenticator != NULL && (*authenticator)->zap != NULL) {
         (void)zmq_close((*authenticator)->zap);
     }
+    if (*authenticator != NULL) {
+        nk_free((*authenticator)->pending);
+    }
     nk_free(*authenticator);
     *authenticator = NULL;
+}
+
+void authenticator_set_link_count(struct authenticator *authenticator, size_t link_count)
+{
+    authenticator->link_count = link_count;
 }
 
 int authenticator_fd(const struct authenticator *authenticator)
@@ -97,8 +113,27 @@ static size_t find_pending(const struct authenticator *authenticator, int fd)
     return at;
 }
 
+static void add_pending(struct authenticator *authenticator, int fd)
+{
+    struct handshake added = {.fd = fd, .address = peer_of(fd)};
+    for (size_t i = 0; i < authenticator->count; i++) {
+        if (nk_endpoint_same_host(&authenticator->pending[i].address, &added.address)) {
+            authenticator->pending[i].sibling_count++;
+            added.sibling_count++;
+        }
+    }
+    authenticator->pending = nk_grow(authenticator->pending, authenticator->count,
+                                     &authenticator->capacity, sizeof *authenticator->pending);
+    authenticator->pending[authenticator->count++] = added;
+}
+
 static void remove_pending(struct authenticator *authenticator, size_t at)
 {
+    for (size_t i = 0; i < authenticator->count; i++) {
+        authenticator->pending[i].sibling_count -=
+            i != at && nk_endpoint_same_host(&authenticator->pending[i].address,
+                                             &authenticator->pending[at].address);
+    }
     authenticator->count--;
     memmove(&authenticator->pending[at], &authenticator->pending[at + 1],
             (authenticator->count - at) * sizeof *authenticator->pending);
@@ -119,15 +154,11 @@ static void reject_pending(struct authenticator *authenticator, size_t at, const
 static void evict_pending(struct authenticator *authenticator)
 {
     size_t chosen = 0;
-    size_t max_count = 0;
-    for (size_t i = 0; i < authenticator->count; i++) {
-        size_t count = 0;
-        for (size_t k = i; k < authenticator->count; k++) {
-            count += nk_endpoint_same_host(&authenticator->pending[i].address,
-                                           &authenticator->pending[k].address);
+    for (size_t i = 1; i < authenticator->count; i++) {
+        if (authenticator->pending[i].sibling_count >
+            authenticator->pending[chosen].sibling_count) {
+            chosen = i;
         }
-        chosen = count > max_count ? i : chosen;
-        max_count = nk_max_size(max_count, count);
     }
     const struct handshake *handshake = &authenticator->pending[chosen];
 
@@ -154,10 +185,9 @@ static void process_monitor_events(struct authenticator *authenticator)
                            "cluster.secret_file, or it closed the connection");
         }
         if (event == ZMQ_EVENT_ACCEPTED && !is_ipc((int)fd)) {
-            authenticator->pending[authenticator->count++] =
-                (struct handshake){(int)fd, peer_of((int)fd)};
+            add_pending(authenticator, (int)fd);
         }
-        if (authenticator->count > PENDING_MAX) {
+        if (authenticator->count > PENDING_MIN + PENDING_PER_LINK * authenticator->link_count) {
             evict_pending(authenticator);
         }
     }

@@ -16,6 +16,9 @@ struct authenticator *authenticator_open(void *context, struct channel *router,
                                          struct nk_audit *audit);
 void authenticator_close(struct authenticator **authenticator);
 
+/* Sets the number of outgoing links, which determines the limit on unauthenticated connections. */
+void authenticator_set_link_count(struct authenticator *authenticator, size_t link_count);
+
 /* Returns the ZAP descriptor. Call authenticator_serve when it or the router's monitor descriptor
  * becomes readable. */
 int authenticator_fd(const struct authenticator *authenticator);

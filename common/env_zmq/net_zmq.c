@@ -667,6 +667,15 @@ static struct peer *find_or_add_caller(struct env_zmq *zmq, struct nk_bytes rout
     return new_peer(zmq, zmq->router, routing_id);
 }
 
+static void set_link_count(struct env_zmq *zmq, size_t count)
+{
+    zmq->link_count = count;
+    nk_gauge_set(&zmq->links_open, (int64_t)count);
+    if (zmq->authenticator != NULL) {
+        authenticator_set_link_count(zmq->authenticator, count);
+    }
+}
+
 static struct peer *new_peer(struct env_zmq *zmq, struct channel *channel,
                              struct nk_bytes routing_id)
 {
@@ -686,8 +695,7 @@ static struct peer *new_peer(struct env_zmq *zmq, struct channel *channel,
         zmq->caller_count++;
     } else {
         channel->peer = peer->number;
-        zmq->link_count++;
-        nk_gauge_set(&zmq->links_open, (int64_t)zmq->link_count);
+        set_link_count(zmq, zmq->link_count + 1);
     }
     return peer;
 }
@@ -712,8 +720,7 @@ static void remove_peer(struct env_zmq *zmq, struct peer *peer)
         nk_list_remove(&channel->hot);
         nk_list_append(&zmq->closed_links, &channel->closed_link);
         channel->closed = true;
-        zmq->link_count--;
-        nk_gauge_set(&zmq->links_open, (int64_t)zmq->link_count);
+        set_link_count(zmq, zmq->link_count - 1);
     }
     nk_free(peer);
 }
