@@ -19,7 +19,7 @@ enum nk_member_state {
 };
 
 #define NK_CLUSTER_REPLICAS_MAX ((size_t)7)
-#define NK_CLUSTER_SEEDS_MAX    ((size_t)16)
+#define NK_CLUSTER_SEEDS_MAX    ((size_t)64)
 #define NK_CLUSTER_REMOVED_MAX  ((size_t)16)
 
 /* A process in the cluster, identified by (node_id, role). Its addresses may change between

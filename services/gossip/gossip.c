@@ -624,6 +624,7 @@ static void add_store(struct nk_cluster_member *self, uint64_t store)
  * bootstrap a cluster. */
 static void publish_seed_stores(struct gossip *gossip)
 {
+    static_assert(NK_CONFIG_LIST_MAX <= NK_CLUSTER_SEEDS_MAX, "every seed can be published");
     struct nk_cluster_member self = gossip->processes.self;
     struct nk_text missing;
     self.seed_count = 0;
@@ -640,7 +641,7 @@ static void publish_seed_stores(struct gossip *gossip)
             add_missing_seed(&missing, seed.address, " (no response)");
         } else if (shardhost == NULL || shardhost->member.store == 0) {
             add_missing_seed(&missing, seed.address, " (no shardhost)");
-        } else if (seed.ambiguous || self.seed_count == NK_CLUSTER_SEEDS_MAX) {
+        } else if (seed.ambiguous) {
             add_missing_seed(&missing, seed.address,
                              " (several nodes: set cluster.bootstrap_expect)");
         } else {
