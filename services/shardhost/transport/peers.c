@@ -60,12 +60,17 @@ struct liveness *peers_liveness(const struct peers *peers)
 
 struct peer *peers_find(const struct peers *peers, uint64_t store)
 {
-    for (size_t i = 0; i < peers->count; i++) {
-        if (peers->list[i]->store == store) {
-            return peers->list[i];
+    size_t low = 0;
+    size_t high = peers->count;
+    while (low < high) {
+        size_t middle = low + (high - low) / 2;
+        if (peers->list[middle]->store < store) {
+            low = middle + 1;
+        } else {
+            high = middle;
         }
     }
-    return NULL;
+    return low < peers->count && peers->list[low]->store == store ? peers->list[low] : NULL;
 }
 
 size_t peers_count(const struct peers *peers)

@@ -26,7 +26,11 @@ void peers_connect(struct peers *peers, uint64_t store, const char *bus_address)
         peer = nk_alloc_zero(1, sizeof *peer);
         peer->store = store;
         peer->stream = peer_stream_new();
-        peers->list[peers->count++] = peer;
+        size_t at = peers->count++;
+        for (; at > 0 && peers->list[at - 1]->store > store; at--) {
+            peers->list[at] = peers->list[at - 1];
+        }
+        peers->list[at] = peer;
         liveness_add_peer(peers->liveness, store);
     }
     NK_ASSERT(strlen(bus_address) <= NK_ADDRESS_BYTES_MAX);

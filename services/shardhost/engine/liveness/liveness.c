@@ -56,7 +56,13 @@ void liveness_add_peer(struct liveness *liveness, uint64_t store)
     NK_ASSERT(liveness_find(liveness, store) == NULL);
     liveness->peers = nk_grow(liveness->peers, liveness->peer_count, &liveness->peer_capacity,
                               sizeof *liveness->peers);
-    liveness->peers[liveness->peer_count++] = (struct liveness_peer){
+
+    /* Keep the peers sorted by store ID for liveness_find. */
+    size_t at = liveness->peer_count++;
+    for (; at > 0 && liveness->peers[at - 1].store > store; at--) {
+        liveness->peers[at] = liveness->peers[at - 1];
+    }
+    liveness->peers[at] = (struct liveness_peer){
         .store = store,
         .last_received_ms = liveness->now_ms,
         .given_epoch = liveness_epoch_first(liveness),

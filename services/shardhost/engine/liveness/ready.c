@@ -25,12 +25,18 @@ void liveness_end(const struct liveness *liveness, struct liveness_ready *out_re
 
 struct liveness_peer *liveness_find(const struct liveness *liveness, uint64_t store)
 {
-    for (size_t i = 0; i < liveness->peer_count; i++) {
-        if (liveness->peers[i].store == store) {
-            return &liveness->peers[i];
+    size_t low = 0;
+    size_t high = liveness->peer_count;
+    while (low < high) {
+        size_t middle = low + (high - low) / 2;
+        if (liveness->peers[middle].store < store) {
+            low = middle + 1;
+        } else {
+            high = middle;
         }
     }
-    return NULL;
+    bool found = low < liveness->peer_count && liveness->peers[low].store == store;
+    return found ? &liveness->peers[low] : NULL;
 }
 
 struct liveness_peer *liveness_peer(const struct liveness *liveness, uint64_t store)
