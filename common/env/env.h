@@ -38,4 +38,8 @@ struct nk_env {
 
     /* The number of files that the role may open, or 0 if it is unknown. */
     uint64_t open_files_max;
+
+    /* Returns the size of the largest packet that this machine can send to another machine, or 0 if
+     * it is unknown. The call makes several system calls. The pointer may be NULL. */
+    size_t (*packet_bytes_max)(void);
 };

@@ -74,6 +74,10 @@ void env_posix_trim_heap(uint64_t budget_bytes, uint64_t *trimmed_bytes);
 /* Raises the soft limit on open file descriptors to the hard limit, and returns the limit. */
 uint64_t env_posix_raise_file_limit(void);
 
+/* Returns the largest MTU of the active network interfaces other than loopback, but at least the
+ * MTU of Ethernet. Returns 0 if the interfaces cannot be listed. */
+size_t env_posix_packet_bytes_max(void);
+
 /* The addresses that have been added to the main thread's heap since env_posix_tune_allocator. */
 struct env_posix_heap {
     uintptr_t start;

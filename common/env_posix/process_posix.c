@@ -5,18 +5,23 @@
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <ifaddrs.h>
 #include <inttypes.h>
 #include <limits.h>
 #include <malloc.h>
+#include <net/ethernet.h>
+#include <net/if.h>
 #include <pthread.h>
 #include <sched.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <sys/ioctl.h>
 #include <sys/mman.h>
 #include <sys/random.h>
 #include <sys/resource.h>
 #include <sys/signalfd.h>
+#include <sys/socket.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -198,6 +203,29 @@ uint64_t env_posix_raise_file_limit(void)
     NK_ASSERT(failed == 0);
     struct rlimit raised = {files.rlim_max, files.rlim_max};
     return setrlimit(RLIMIT_NOFILE, &raised) == 0 ? raised.rlim_cur : files.rlim_cur;
+}
+
+size_t env_posix_packet_bytes_max(void)
+{
+    struct ifaddrs *interfaces;
+    if (getifaddrs(&interfaces) != 0) {
+        return 0;
+    }
+    int fd = socket(AF_UNIX, SOCK_DGRAM | SOCK_CLOEXEC, 0);
+    size_t bytes = fd >= 0 ? ETHERMTU : 0;
+    for (const struct ifaddrs *at = interfaces; at != NULL && bytes != 0; at = at->ifa_next) {
+        if ((at->ifa_flags & (IFF_UP | IFF_LOOPBACK)) == IFF_UP) {
+            struct ifreq request = {0};
+            (void)snprintf(request.ifr_name, sizeof request.ifr_name, "%s", at->ifa_name);
+            bool known = ioctl(fd, SIOCGIFMTU, &request) == 0;
+            bytes = known ? nk_max_size(bytes, (size_t)request.ifr_mtu) : 0;
+        }
+    }
+    if (fd >= 0) {
+        (void)close(fd);
+    }
+    freeifaddrs(interfaces);
+    return bytes;
 }
 
 void env_posix_tune_allocator(struct env_posix_heap *out_heap)

@@ -12,6 +12,10 @@
  * prevents a single incorrect report from permanently masking a shard's real leader. */
 #define TERM_MEMORY_US (10 * NK_US_PER_SEC)
 
+/* A complete report is requested at least this often, so that any value that a deposed leader has
+ * overwritten is corrected. */
+#define COMPLETE_US    (30 * NK_US_PER_SEC)
+
 #define ROLE_FLAGS     (~(uint32_t)NK_REPORTED_FLAG(REPLICATING) % NK_REPORTED_FLAG(LIMIT))
 
 typedef Norikv__Internal__V1__ReplicationReport replication_report;
@@ -72,6 +76,7 @@ void nk_health_reports_forget_host(struct nk_health_reports *reports, const char
     const struct nk_reported_host *host = nk_health_reports_find_host(reports, node_id);
     if (host != NULL) {
         nk_free(host->links);
+        nk_free(host->led_shards);
         nk_free(host->corrupt_shards);
         nk_free(host->avoided_stores);
         reports->hosts[host - reports->hosts] = reports->hosts[--reports->host_count];
@@ -159,8 +164,8 @@ static bool update_registry(struct nk_health_reports *reports, struct nk_bytes b
     return true;
 }
 
-static void record_host(struct nk_health_reports *reports, const char *node_id,
-                        const replication_report *report)
+static struct nk_reported_host *record_host(struct nk_health_reports *reports, const char *node_id,
+                                            const replication_report *report)
 {
     struct nk_reported_host host = {
         .store = report->store,
@@ -196,7 +201,8 @@ static void record_host(struct nk_health_reports *reports, const char *node_id,
     nk_health_reports_forget_host(reports, node_id);
     reports->hosts = nk_grow(reports->hosts, reports->host_count, &reports->host_capacity,
                              sizeof *reports->hosts);
-    reports->hosts[reports->host_count++] = host;
+    reports->hosts[reports->host_count] = host;
+    return &reports->hosts[reports->host_count++];
 }
 
 static void track_progress(struct nk_reported_member *member, uint64_t last_index, uint64_t lag,
@@ -274,6 +280,50 @@ static void record_group(struct nk_reported_shard *shard, const replication_repo
     shard->reported_us = report->request_sent_us;
 }
 
+/* Stores a report whose shards are the same as in the host's last complete report. No member was
+ * lagging in that report, so all members are still caught up. */
+static void renew_report(struct nk_health_reports *reports, const char *node_id,
+                         const replication_report *report)
+{
+    const struct nk_reported_host *found = nk_health_reports_find_host(reports, node_id);
+    if (found == NULL) {
+        return;
+    }
+    if (found->store != report->store || found->shards_hash == 0 ||
+        found->shards_hash != report->shards_hash) {
+        reports->hosts[found - reports->hosts].shards_hash = 0;
+        return;
+    }
+    struct nk_reported_host previous = *found;
+    reports->hosts[found - reports->hosts].led_shards = NULL;
+    struct nk_reported_host *host = record_host(reports, node_id, report);
+    host->shards_hash = previous.shards_hash;
+    host->complete_us = previous.complete_us;
+    host->led_shards = previous.led_shards;
+    host->led_count = previous.led_count;
+    uint16_t leader = find_store_position(reports, report->store);
+    for (size_t i = 0; i < host->led_count; i++) {
+        struct nk_reported_shard *shard = &reports->shards[host->led_shards[i]];
+        if (shard->leader != leader || shard->reported_us != previous.reported_us) {
+            /* The record has been replaced or discarded since. */
+            host->shards_hash = 0;
+            continue;
+        }
+        shard->reported_us = host->reported_us;
+        for (size_t k = 0; k < shard->member_count; k++) {
+            shard->members[k].caught_up_us = host->reported_us;
+            shard->members[k].target_us = host->reported_us;
+        }
+    }
+}
+
+uint64_t nk_health_reports_known_hash(const struct nk_health_reports *reports, const char *node_id,
+                                      uint64_t now_us)
+{
+    const struct nk_reported_host *host = nk_health_reports_find_host(reports, node_id);
+    return host != NULL && now_us - host->complete_us < COMPLETE_US ? host->shards_hash : 0;
+}
+
 bool nk_health_reports_add(struct nk_health_reports *reports, const char *node_id,
                            const replication_report *report, uint64_t now_us)
 {
@@ -282,14 +332,20 @@ bool nk_health_reports_add(struct nk_health_reports *reports, const char *node_i
         (registry.size > 0 && !update_registry(reports, registry))) {
         return false;
     }
-    record_host(reports, node_id, report);
+    if (report->shards_unchanged) {
+        renew_report(reports, node_id, report);
+        return true;
+    }
+    struct nk_reported_host *host = record_host(reports, node_id, report);
     uint16_t leader = find_store_position(reports, report->store);
     if (leader == NK_REPORTED_UNKNOWN_STORE) {
         return true;
     }
+    bool renewable = true;
     uint16_t positions[NK_STORES_MAX];
     for (size_t i = 0; i < report->n_stores; i++) {
         positions[i] = find_store_position(reports, report->stores[i]);
+        renewable &= positions[i] != NK_REPORTED_UNKNOWN_STORE;
     }
     size_t first = 0;
     for (size_t i = 0; i < report->n_shard; first += report->member_count[i++]) {
@@ -299,6 +355,17 @@ bool nk_health_reports_add(struct nk_health_reports *reports, const char *node_i
             report->request_sent_us > shard->reported_us + TERM_MEMORY_US) {
             record_group(shard, report, i, first, positions);
             shard->leader = leader;
+        } else {
+            renewable = false;
+        }
+    }
+    if (renewable && report->shards_hash != 0) {
+        host->shards_hash = report->shards_hash;
+        host->complete_us = host->reported_us;
+        host->led_count = report->n_shard;
+        host->led_shards = nk_alloc_zero(host->led_count + 1, sizeof *host->led_shards);
+        for (size_t i = 0; i < host->led_count; i++) {
+            host->led_shards[i] = report->shard[i];
         }
     }
     return true;

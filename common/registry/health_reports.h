@@ -47,6 +47,13 @@ struct nk_reported_host {
     uint32_t *corrupt_shards;
     size_t corrupt_count;
 
+    /* The `shards_hash` of the last complete report, the time of that report, and the shards that
+     * it lists. The hash is 0 if the next report must be complete. */
+    uint64_t shards_hash;
+    uint64_t complete_us;
+    uint32_t *led_shards;
+    size_t led_count;
+
     /* These values are 0 unless the report had a PlacementReport. */
     uint64_t data_limit_bytes;
     uint64_t data_bytes;
@@ -131,10 +138,15 @@ void nk_health_reports_init(struct nk_health_reports *reports, uint32_t total_sh
 void nk_health_reports_deinit(struct nk_health_reports *reports);
 
 /* Stores an untrusted report from the shardhost of a node, copying everything that it needs.
- * Returns false, and changes nothing, if the report is malformed. */
+ * Returns false, and changes nothing, if the report is malformed. A report that omits its unchanged
+ * shards renews the shards of the last complete report, or is ignored if that one is missing. */
 NK_MUST_CHECK bool nk_health_reports_add(struct nk_health_reports *reports, const char *node_id,
                                          const Norikv__Internal__V1__ReplicationReport *report,
                                          uint64_t now_us);
+
+/* Returns the value of ReportRequest.known_shards_hash for the next request to a node. */
+uint64_t nk_health_reports_known_hash(const struct nk_health_reports *reports, const char *node_id,
+                                      uint64_t now_us);
 
 /* Discards a node's report, if any. Called when the node's shardhost stops responding. */
 void nk_health_reports_forget_host(struct nk_health_reports *reports, const char *node_id);

@@ -187,10 +187,11 @@ uint32_t nk_rpc_target_of(const struct nk_rpc_request *request);
 void nk_rpc_for_each(struct nk_rpc_client *client, enum nk_rpc_request_state state,
                      void (*visit)(void *ctx, struct nk_rpc_request *request));
 
-/* Requests ShardPositions from each connected shardhost that has no recent request outstanding, and
- * measures the round trip. `message` is a packed ReportRequest. Failed sends are ignored. */
-void nk_rpc_request_positions(struct nk_rpc_client *client, struct nk_bytes message,
-                              uint64_t now_us);
+/* Requests ShardPositions from a shardhost if it is connected and has no recent request
+ * outstanding, and measures the round trip. `message` is a packed ReportRequest. A failed send is
+ * ignored. The request also suspends the heartbeats of an idle link (README.md). */
+void nk_rpc_request_positions(struct nk_rpc_client *client, uint32_t target,
+                              struct nk_bytes message, uint64_t now_us);
 
 /* Returns true if `peer` is a connection of this client. */
 bool nk_rpc_owns(const struct nk_rpc_client *client, nk_peer peer);

@@ -12,6 +12,9 @@
 #define POSITIONS_RETRY_US     ((uint64_t)(500 * NK_US_PER_MS))
 #define PING_INTERVAL_US_MIN   ((uint64_t)(2 * NK_US_PER_MS))
 
+/* A link may become idle after this time without a request. */
+#define IDLE_AFTER_US          ((uint64_t)(5 * NK_US_PER_SEC))
+
 /* The link timeouts are extended by these multiples of the round-trip time. Network latency does
  * not affect the interval between heartbeats, but a fragment sent during TCP slow start or a
  * retransmission can delay a heartbeat by two round trips. */
@@ -133,6 +136,18 @@ static void measure_congestion(struct nk_rpc_client *client, const struct nk_rpc
     extend_timeouts(client, nk_min_u64(4 * elapsed_us, CONGESTION_US_MAX), now_us);
 }
 
+/* Records whether the local shardhost receives the heartbeats of all other shardhosts on time. If
+ * it does not, the next check makes the idle links request heartbeats again. */
+static void record_peer_status(struct nk_rpc_client *client, bool on_time, uint64_t now_us)
+{
+    if (on_time) {
+        client->idle_until_us = now_us + client->timeouts.silent_us / 2;
+    } else if (client->idle_until_us != 0) {
+        client->idle_until_us = 0;
+        client->next_check_us = 0;
+    }
+}
+
 enum nk_rpc_frame_order nk_rpc_link_record_frame(struct nk_rpc_client *client,
                                                  struct nk_rpc_link *link,
                                                  const Norikv__Internal__V1__ShardReplies *frame,
@@ -169,6 +184,9 @@ enum nk_rpc_frame_order nk_rpc_link_record_frame(struct nk_rpc_client *client,
     link->incarnation = frame->incarnation;
     link->frame_number = frame->number;
     link->received_us = now_us;
+    if (nk_rpc_link_is_local(link) && !link->target->is_admin) {
+        record_peer_status(client, frame->peers_on_time, now_us);
+    }
     nk_frame_window_acknowledge(&link->window, frame->acknowledged, now_us);
     if (frame->acknowledgment_requested) {
         link->acknowledgment_due = true;
@@ -355,6 +373,12 @@ enum nk_rpc_silence nk_rpc_link_check(struct nk_rpc_client *client, struct nk_rp
     if (now_us >= client->congestion_end_us) {
         client->stats.congestion_us = 0;
     }
+    if (link->idle && now_us < client->idle_until_us && link->state == NK_RPC_RESPONSIVE) {
+        link->received_us = now_us;
+        client->next_check_us = nk_min_u64(client->next_check_us, client->idle_until_us);
+    } else if (link->idle) {
+        send_ping(client, link, now_us);
+    }
     enum nk_rpc_silence silence = NK_RPC_SILENCE_NONE;
     if (now_us >= broken_at_us(client, link)) {
         reconnect(client, link, now_us);
@@ -395,6 +419,7 @@ static void reconnect(struct nk_rpc_client *client, struct nk_rpc_link *link, ui
     link->incarnation = 0;
     link->frame_number = 0;
     link->received_us = now_us;
+    link->idle = false;
     link->pinged_us = 0;
     link->positions_sent_us = 0;
     link->sent_batch = 0;
@@ -459,6 +484,7 @@ void nk_rpc_enqueue(struct nk_rpc_client *client, uint32_t target, struct nk_rpc
     nk_rpc_detach(request);
     request->state = NK_RPC_QUEUED;
     request->link = link;
+    link->used_us = nk_mono_us(&client->env->clock);
     nk_list_append(&link->queued, &request->node);
     link->has_small_requests |= is_in_class(request, REQUESTS_SMALL);
     mark_dirty(client, link);
@@ -523,9 +549,20 @@ void nk_rpc_flush(struct nk_rpc_client *client, uint64_t now_us)
     }
 }
 
-void nk_rpc_request_positions(struct nk_rpc_client *client, struct nk_bytes message,
-                              uint64_t now_us)
+static bool may_be_idle(const struct nk_rpc_client *client, const struct nk_rpc_link *link,
+                        uint64_t now_us)
 {
+    return is_direct(link) && !nk_rpc_link_is_local(link) && link->state == NK_RPC_RESPONSIVE &&
+           now_us < client->idle_until_us && now_us - link->used_us >= IDLE_AFTER_US &&
+           nk_list_empty(&link->sent) && nk_list_empty(&link->queued);
+}
+
+void nk_rpc_request_positions(struct nk_rpc_client *client, uint32_t target,
+                              struct nk_bytes message, uint64_t now_us)
+{
+    if (target >= client->target_count) {
+        return;
+    }
     shard_request request = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
     request.id = NK_RPC_POSITIONS_ID;
     request.op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_HEALTH_REPORT;
@@ -535,16 +572,15 @@ void nk_rpc_request_positions(struct nk_rpc_client *client, struct nk_bytes mess
     shard_requests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
     batch.requests = requests;
     batch.n_requests = 1;
-    for (size_t i = 0; i < client->target_count; i++) {
-        struct nk_rpc_link *link = nk_rpc_route(client->targets[i]);
-        link = link != NULL ? link : &client->targets[i]->direct;
-        uint64_t retry_us = POSITIONS_RETRY_US + 2 * nk_round_trip_get(&link->round_trip);
-        bool waiting = link->positions_sent_us != 0 && now_us - link->positions_sent_us < retry_us;
-        if (link->frame_number != 0 && !waiting &&
-            send_requests(client, link, &batch, now_us) == NK_OK) {
-            link->positions_sent_us = now_us;
-            link->positions_batch = link->sent_batch;
-        }
+    struct nk_rpc_link *link = nk_rpc_route(client->targets[target]);
+    link = link != NULL ? link : &client->targets[target]->direct;
+    batch.idle = may_be_idle(client, link, now_us);
+    uint64_t retry_us = POSITIONS_RETRY_US + 2 * nk_round_trip_get(&link->round_trip);
+    bool waiting = link->positions_sent_us != 0 && now_us - link->positions_sent_us < retry_us;
+    if (link->frame_number != 0 && !waiting &&
+        send_requests(client, link, &batch, now_us) == NK_OK) {
+        link->positions_sent_us = now_us;
+        link->positions_batch = link->sent_batch;
     }
 }
 
@@ -572,6 +608,21 @@ static size_t payload_bytes(const shard_requests *batch)
     return bytes;
 }
 
+/* Records whether the heartbeats are suspended. When they resume, the shardhost responds at once.
+ * It gets only half of the usual time, because it may have failed before the local shardhost could
+ * notice that. */
+static void set_idle(struct nk_rpc_client *client, struct nk_rpc_link *link, bool idle,
+                     uint64_t now_us)
+{
+    if (link->idle && !idle) {
+        link->received_us = now_us - nk_min_u64(now_us, client->timeouts.silent_us / 2);
+        client->next_check_us = nk_min_u64(client->next_check_us, silent_at_us(client, link));
+    } else if (idle) {
+        client->next_check_us = nk_min_u64(client->next_check_us, client->idle_until_us);
+    }
+    link->idle = idle;
+}
+
 static enum nk_err send_requests(struct nk_rpc_client *client, struct nk_rpc_link *link,
                                  shard_requests *batch, uint64_t now_us)
 {
@@ -591,6 +642,7 @@ static enum nk_err send_requests(struct nk_rpc_client *client, struct nk_rpc_lin
     message.acknowledgment_requested =
         bytes > 0 && nk_frame_window_needs_acknowledgment(&link->window, bytes, now_us);
     enum nk_err err = send_frame(client, link, &message);
+    set_idle(client, link, batch->idle && err == NK_OK, now_us);
     if (err != NK_OK) {
         return err;
     }
@@ -724,6 +776,7 @@ static enum nk_err flush_link(struct nk_rpc_client *client, struct nk_rpc_link *
     }
     if (err == NK_OK && link->acknowledgment_due) {
         shard_requests empty = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+        empty.idle = link->idle;
         (void)send_requests(client, link, &empty, now_us);
     }
     return err;

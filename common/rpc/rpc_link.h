@@ -40,6 +40,11 @@ struct nk_rpc_link {
     /* When the last frame arrived, or when the link was opened if no frame has arrived. */
     uint64_t received_us;
 
+    /* Set if the last batch has suspended the heartbeats (ShardRequests.idle), and when a request
+     * was last queued. */
+    bool idle;
+    uint64_t used_us;
+
     /* When the last ping was sent. */
     uint64_t pinged_us;
 
@@ -155,6 +160,10 @@ struct nk_rpc_client {
     uint64_t last_check_us;
     uint64_t next_check_us;
     struct nk_rpc_stats stats;
+
+    /* Links may be idle until this time, because the local shardhost has recently reported that the
+     * heartbeats of all other shardhosts are on time. */
+    uint64_t idle_until_us;
 
     /* When stats.congestion_us expires. */
     uint64_t congestion_end_us;

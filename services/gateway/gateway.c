@@ -1114,15 +1114,22 @@ static uint64_t poll_interval_min_us(const struct gateway *gateway)
 
 static void poll_reports(struct gateway *gateway, uint64_t now)
 {
-    struct nk_registry_version known = health_monitor_reports(gateway->monitor)->registry.version;
+    const struct nk_health_reports *reports = health_monitor_reports(gateway->monitor);
+    const struct gateway_router *router = gateway_dispatcher_router(gateway->dispatcher);
+    struct nk_registry_version known = reports->registry.version;
     Norikv__Internal__V1__ReportRequest request = NORIKV__INTERNAL__V1__REPORT_REQUEST__INIT;
     request.request_sent_us = now;
     ok_to_stop_prepare_poll(gateway->ok_to_stop, &request);
     request.registry_recovery = known.recovery;
     request.registry_index = known.index;
     struct nk_buf packed = {0};
-    nk_pack(&request.base, &packed);
-    gateway_dispatcher_request_positions(gateway->dispatcher, nk_buf_bytes(&packed), now);
+    for (uint32_t i = 0; i < gateway_router_node_count(router); i++) {
+        request.known_shards_hash =
+            nk_health_reports_known_hash(reports, gateway_router_node(router, i)->node_id, now);
+        nk_buf_clear(&packed);
+        nk_pack(&request.base, &packed);
+        gateway_dispatcher_request_positions(gateway->dispatcher, i, nk_buf_bytes(&packed), now);
+    }
     nk_buf_deinit(&packed);
     gateway->polled_us = now;
 }

@@ -240,6 +240,7 @@ static enum nk_err open_workers(struct process *process, struct nk_text *reason)
         nk_min_u64(process->program->frontend != NULL ? HTTP_CLIENTS_MAX : HTTP_MONITORS_MAX,
                    file_max / HTTP_FD_DIVISOR);
     process->env.open_files_max = file_max - process->http_connection_max;
+    process->env.packet_bytes_max = env_posix_packet_bytes_max;
     process->env.log = process->base.log;
     process->env.clock = env_posix_clock();
     process->env.detached = env_posix_detached();

@@ -273,6 +273,9 @@ static uint64_t check_disk(struct host *host)
 
 static uint64_t flush_replies(struct host *host)
 {
+    if (replies_heartbeat_is_due(host->replies, host->tick_us)) {
+        replies_set_peers_on_time(host->replies, peers_are_on_time(host->peers));
+    }
     return replies_flush(host->replies, host->tick_us, peers_next_tick_us(host->peers));
 }
 

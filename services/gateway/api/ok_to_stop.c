@@ -63,7 +63,8 @@ void ok_to_stop_prepare_poll(const struct ok_to_stop *checks,
                              Norikv__Internal__V1__ReportRequest *request)
 {
     NK_LIST_FOR_EACH (const struct stop_check, check, &checks->pending, link) {
-        request->probe_links = true;
+        request->probe_age_max_us =
+            nk_max_u64(request->request_sent_us, check->since_us + 1) - check->since_us;
         request->stopping_nodes = check->message->node_ids;
         request->n_stopping_nodes = check->message->n_node_ids;
     }

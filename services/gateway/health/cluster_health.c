@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
+#include "common/base/map.h"
 #include "common/service/node_condition.h"
 
 /* The search for a quorum takes time exponential in the group size, so the size is limited. The
@@ -95,16 +96,26 @@ static void build_link_matrix(struct evaluation *evaluation)
 {
     const struct nk_health_reports *reports = evaluation->reports;
     uint64_t since_us = evaluation->query->since_us;
+    struct nk_map hosts;
+    nk_map_init(&hosts);
+    for (size_t i = 0; i < reports->registry.store_count; i++) {
+        const struct nk_reported_host *host = evaluation->stores[i].host;
+        if (host != NULL) {
+            (void)nk_map_put(&hosts, nk_map_key_u64(&host->store), (void *)host);
+        }
+    }
     for (size_t from = 0; from < reports->host_count; from++) {
         const struct nk_reported_host *host = &reports->hosts[from];
         for (size_t i = 0; i < host->link_count; i++) {
-            bool fresh = since_us == 0 || host->links[i].probed_us > since_us;
-            for (size_t to = 0; fresh && to < reports->host_count; to++) {
-                evaluation->probed[from * reports->host_count + to] |=
-                    reports->hosts[to].store == host->links[i].store;
+            const struct nk_reported_host *to =
+                nk_map_get(&hosts, nk_map_key_u64(&host->links[i].store));
+            if (to != NULL && (since_us == 0 || host->links[i].probed_us > since_us)) {
+                evaluation->probed[from * reports->host_count + (size_t)(to - reports->hosts)] =
+                    true;
             }
         }
     }
+    nk_map_deinit(&hosts);
 }
 
 static bool are_linked(const struct evaluation *evaluation, size_t a, size_t b)

@@ -265,10 +265,10 @@ size_t gateway_dispatcher_inflight_bytes(const struct gateway_dispatcher *dispat
     return dispatcher->inflight.bytes;
 }
 
-void gateway_dispatcher_request_positions(struct gateway_dispatcher *dispatcher,
+void gateway_dispatcher_request_positions(struct gateway_dispatcher *dispatcher, uint32_t node,
                                           struct nk_bytes message, uint64_t now_us)
 {
-    nk_rpc_request_positions(dispatcher->rpc, message, now_us);
+    nk_rpc_request_positions(dispatcher->rpc, node, message, now_us);
 }
 
 void gateway_dispatcher_accept(struct gateway_dispatcher *dispatcher,

@@ -131,8 +131,8 @@ bool gateway_dispatcher_receive(struct gateway_dispatcher *dispatcher, nk_peer f
  * the time of the next tick, or UINT64_MAX if no timer is pending. */
 uint64_t gateway_dispatcher_tick(struct gateway_dispatcher *dispatcher, uint64_t now_us);
 
-/* Requests ShardPositions from the shardhosts. `message` is a packed ReportRequest. */
-void gateway_dispatcher_request_positions(struct gateway_dispatcher *dispatcher,
+/* Requests ShardPositions from one of the router's nodes. `message` is a packed ReportRequest. */
+void gateway_dispatcher_request_positions(struct gateway_dispatcher *dispatcher, uint32_t node,
                                           struct nk_bytes message, uint64_t now_us);
 
 /* Stops sending requests. Requests that were already sent can still receive their replies. */

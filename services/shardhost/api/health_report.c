@@ -1,6 +1,7 @@
 #include "services/shardhost/api/health_report.h"
 
 #include "common/base/alloc.h"
+#include "common/base/hash.h"
 #include "common/base/injected_bug.h"
 #include "common/service/node_condition.h"
 #include "proto/frame.h"
@@ -48,6 +49,9 @@ struct report_arrays {
 
     /* Set if a shard in `condition` is not serving. */
     bool has_conditions;
+
+    /* Set if a member of a reported group lacks an entry of its leader. */
+    bool has_lag;
 };
 
 static void append_u32(struct nk_buf *array, uint32_t value)
@@ -170,6 +174,7 @@ static void add_group(const struct replica *replica, uint64_t now_ms, struct rep
         raft_index match = raft_match(replica->raft, member->id);
         append_u32(&arrays->member,
                    intern_store(arrays, member->store) * MEMBER_FLAG(LIMIT) + flags);
+        arrays->has_lag |= match < status.last;
         append_u64(&arrays->member_lag, status.last - nk_min_u64(match, status.last));
     }
 }
@@ -273,8 +278,40 @@ static void free_arrays(struct report_arrays *arrays)
     }
 }
 
-/* Sends the ShardPositions with the given report. */
-static void send_positions(struct host *host, struct caller caller,
+/* Sets the hash of the lists that describe the shards, and omits these lists if the requester
+ * already has them. `rows` are the lists of `positions`. */
+static void omit_known_shards(Norikv__Internal__V1__ShardPositions *positions,
+                              const struct report_arrays *arrays, const struct nk_buf *const *rows,
+                              size_t row_count, uint64_t known_hash)
+{
+    Norikv__Internal__V1__ReplicationReport *report = positions->report;
+    if (arrays->has_lag || report->placement != NULL) {
+        return;
+    }
+    const struct nk_buf *groups[] = {&arrays->stores,      &arrays->shard,      &arrays->term,
+                                     &arrays->condition,   &arrays->last_index, &arrays->member,
+                                     &arrays->member_count};
+
+    /* A new store on the same node must not appear unchanged. */
+    report->shards_hash = report->store;
+    for (size_t i = 0; i < NK_COUNT_OF(groups); i++) {
+        report->shards_hash = nk_xxh64(nk_buf_bytes(groups[i]), report->shards_hash);
+    }
+    for (size_t i = 0; i < row_count; i++) {
+        report->shards_hash = nk_xxh64(nk_buf_bytes(rows[i]), report->shards_hash);
+    }
+    report->shards_unchanged = known_hash != 0 && report->shards_hash == known_hash;
+    if (report->shards_unchanged) {
+        report->n_stores = report->n_shard = report->n_term = report->n_condition = 0;
+        report->n_last_index = report->n_member_count = report->n_member = report->n_member_lag = 0;
+        positions->n_shard = positions->n_commit_index = positions->n_last_applied = 0;
+        positions->n_data_bytes = 0;
+    }
+}
+
+/* Sends the ShardPositions with the given report, which was built from `arrays`. */
+static void send_positions(struct host *host, struct caller caller, uint64_t known_hash,
+                           const struct report_arrays *arrays,
                            Norikv__Internal__V1__ReplicationReport *report)
 {
     struct nk_buf shards = {0};
@@ -321,6 +358,8 @@ static void send_positions(struct host *host, struct caller caller,
     leader_size.keys = (uint64_t)nk_gauge_get(&host->metrics.leader_keys);
     leader_size.bytes = (uint64_t)nk_gauge_get(&host->metrics.leader_data_bytes);
     positions.leader_size = &leader_size;
+    const struct nk_buf *rows[] = {&shards, &committed, &applied, &sizes};
+    omit_known_shards(&positions, arrays, rows, NK_COUNT_OF(rows), known_hash);
     replies_add(host->replies, caller, NK_OK, NULL, &positions.base);
     nk_buf_deinit(&shards);
     nk_buf_deinit(&committed);
@@ -341,8 +380,8 @@ void health_report_serve(struct host *host, struct caller caller, struct nk_byte
     if (query->n_stopping_nodes > 0) {
         planned_stops_announce(host, query->stopping_nodes, query->n_stopping_nodes);
     }
-    if (query->probe_links) {
-        peers_probe_links(host->peers);
+    if (query->probe_age_max_us != 0) {
+        peers_probe_links(host->peers, query->probe_age_max_us);
     }
     struct report_arrays arrays = {0};
     Norikv__Internal__V1__ReplicationReport report = NORIKV__INTERNAL__V1__REPLICATION_REPORT__INIT;
@@ -352,6 +391,6 @@ void health_report_serve(struct host *host, struct caller caller, struct nk_byte
         build_placement_report(host, &arrays, &placement);
         report.placement = &placement;
     }
-    send_positions(host, caller, &report);
+    send_positions(host, caller, query->known_shards_hash, &arrays, &report);
     free_arrays(&arrays);
 }

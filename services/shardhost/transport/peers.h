@@ -119,7 +119,7 @@ bool peers_is_slow(const struct peers *peers, uint64_t store);
 struct peers_link {
     uint64_t store;
 
-    /* When the last successful probe started, on the monotonic clock. */
+    /* The link has carried large frames in both directions at or after this monotonic time. */
     uint64_t probed_us;
 
     /* The result of peer_stream_delay_us. */
@@ -131,9 +131,9 @@ struct peers_link {
 bool peers_next_working_link(const struct peers *peers, size_t *position,
                              struct peers_link *out_link);
 
-/* Probes every link immediately, except for links that were probed within the last
- * PROBE_INTERVAL_MIN_US. */
-void peers_probe_links(struct peers *peers);
+/* Probes every link immediately, unless an earlier call has probed it well within the last
+ * `age_max_us`. */
+void peers_probe_links(struct peers *peers, uint64_t age_max_us);
 
 /* A reading of a peer's wall clock, in milliseconds since the Unix epoch. The peer read its clock
  * between `sent_us` and `received_us`, which are times on this host's monotonic clock. */
@@ -240,6 +240,10 @@ void peers_request_all_heartbeats(struct peers *peers);
 /* Returns whether a frame has recently arrived from the peer, regardless of its status in
  * gossip. */
 bool peers_is_reachable(const struct peers *peers, uint64_t store);
+
+/* Returns whether every connected peer has sent a frame within one and a half heartbeat
+ * intervals. */
+bool peers_are_on_time(const struct peers *peers);
 
 /* Returns the number of peers that should be reachable but are not. */
 size_t peers_unreachable_count(const struct peers *peers);

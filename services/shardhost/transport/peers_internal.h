@@ -93,7 +93,17 @@ struct peer {
     uint64_t probe_sent_us;
     uint64_t probe_stream;
 
-    /* The start time of the last probe that the peer's current incarnation has completed, or 0. */
+    /* Whether that probe awaits its response, and whether peers_probe_links has sent it. */
+    bool probe_pending;
+    bool probe_urgent;
+    uint64_t full_probe_due_us;
+
+    /* The time and the stream of the last frame that filled at least one packet. */
+    uint64_t large_frame_us;
+    uint64_t large_frame_stream;
+
+    /* The peer's current incarnation has exchanged large frames with this host at or after this
+     * time. The value is 0 until a probe has completed. */
     uint64_t probed_us;
     struct peers_clock_reading clock_reading;
 };
@@ -111,6 +121,10 @@ struct peers {
     struct peers_state state;
     uint64_t penalty_changes;
 
+    /* The last result of nk_env.packet_bytes_max, and the earliest time of the next call. */
+    size_t packet_bytes;
+    uint64_t packet_bytes_due_us;
+
     /* The time of the last peers_tick. */
     uint64_t ticked_ms;
 
@@ -127,6 +141,8 @@ struct peers {
 
     /* Set if `heartbeat_requested` is set for any peer. */
     bool heartbeat_requested;
+
+    /* The peers in ascending order of their store IDs. */
     struct peer **list;
     size_t count;
     size_t capacity;
@@ -214,6 +230,13 @@ void peers_queue_message(struct peers *peers, struct peer *peer,
 void peers_queue_liveness(struct peers *peers, const struct liveness_message *message);
 
 /* ---- peers_probe.c ---- */
+
+/* Queues the periodic probe early, so that it shares a frame with the heartbeat that has just been
+ * queued. Does nothing unless the previous probe has completed in the current stream. */
+void peers_probe_with_heartbeat(struct peers *peers, struct peer *peer);
+
+/* Records the size of the body of a frame in the peer's stream. */
+void peers_record_frame_size(struct peers *peers, struct peer *peer, size_t size);
 
 /* Sends the periodic probe to the peer if it is due. */
 void peers_probe_if_due(struct peers *peers, struct peer *peer);

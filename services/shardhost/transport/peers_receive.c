@@ -41,6 +41,7 @@ bool peers_receive(struct peers *peers, nk_peer link, struct nk_bytes content)
     if (peer->incarnation != frame->from_incarnation) {
         peer->incarnation = frame->from_incarnation;
         peer->probed_us = 0;
+        peer->probe_pending = true;
         peer->replied = false;
     }
     receive_acknowledgment(peers, peer, frame);

@@ -99,6 +99,7 @@ void peers_queue_liveness(struct peers *peers, const struct liveness_message *me
         break;
     case LIVENESS_MESSAGE_HEARTBEAT:
         send_heartbeat(peers, peer, &message->u.heartbeat, false);
+        peers_probe_with_heartbeat(peers, peer);
 
         /* Send a frame even if the window is full, because the number of an empty frame still lets
          * the peer detect a loss. */
@@ -191,6 +192,7 @@ static void flush_stream(struct peers *peers, struct peer *peer)
         if (liveness_send(peers->liveness, peer->store, &header)) {
             part.acknowledge = peer_stream_track(peer->stream, header.number, peers->outgoing.size,
                                                  nk_mono_us(&peers->env->clock));
+            peers_record_frame_size(peers, peer, peers->outgoing.size);
         } else {
             /* The incarnation of the peer is unknown, so only the header may be sent. */
             nk_buf_clear(&peers->outgoing);

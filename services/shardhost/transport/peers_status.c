@@ -76,6 +76,20 @@ uint32_t peers_slow_count(const struct peers *peers)
     return count;
 }
 
+bool peers_are_on_time(const struct peers *peers)
+{
+    uint64_t now_ms = peers_now_ms(peers);
+    for (size_t i = 0; i < peers->count; i++) {
+        const struct peer *peer = peers->list[i];
+        uint64_t silence_ms = now_ms - liveness_last_received_ms(peers->liveness, peer->store);
+        if (peer->address[0] != '\0' &&
+            2 * silence_ms > 3 * (uint64_t)peers->config->raft.heartbeat_ms) {
+            return false;
+        }
+    }
+    return true;
+}
+
 size_t peers_unreachable_count(const struct peers *peers)
 {
     size_t count = 0;

@@ -16,6 +16,10 @@
 /* The outboxes are sent before the end of the tick when their responses reach this size. */
 #define ARENA_BYTES_SOFT     ((size_t)NK_MIB)
 
+/* The heartbeats to an idle gateway resume after this time without a batch, because only a failed
+ * send reveals that the gateway has disconnected. */
+#define IDLE_HEARTBEAT_US    (10 * NK_US_PER_SEC)
+
 /* A packed ShardReplies message that waits for the send window. */
 struct queued_message {
     struct nk_list link;
@@ -43,6 +47,9 @@ struct outbox {
 
     /* Set while the gateway waits for an acknowledgment that it has requested. */
     bool acknowledgment_due;
+
+    /* The gateway needs no heartbeats before this time. It is 0 unless the gateway is idle. */
+    uint64_t idle_until_us;
     Norikv__Internal__V1__ShardReply **replies;
     size_t count;
     size_t capacity;
@@ -78,6 +85,7 @@ struct replies {
 
     /* When the next heartbeats are due. */
     uint64_t heartbeat_us;
+    bool peers_on_time;
 
     /* Indexed by shard ID, including the system shard. */
     struct shard_term *shard_terms;
@@ -220,10 +228,14 @@ void replies_accept_batch(struct replies *replies, nk_peer gateway,
         nk_buf_deinit(&outbox->fragments);
     }
     outbox->acknowledged = batch->number;
-    outbox->acknowledgment_due |= batch->acknowledgment_requested;
+
+    /* A gateway that is no longer idle is waiting for its first heartbeat. */
+    outbox->acknowledgment_due |=
+        batch->acknowledgment_requested || (outbox->idle_until_us != 0 && !batch->idle);
+    uint64_t now_us = nk_mono_us(&replies->context->env->clock);
+    outbox->idle_until_us = batch->idle ? now_us + IDLE_HEARTBEAT_US : 0;
     outbox->has_send_window = batch->accepts_fragments;
-    nk_frame_window_acknowledge(&outbox->window, batch->acknowledged,
-                                nk_mono_us(&replies->context->env->clock));
+    nk_frame_window_acknowledge(&outbox->window, batch->acknowledged, now_us);
 }
 
 void replies_echo_probe(struct replies *replies, nk_peer sender, uint64_t probe)
@@ -271,11 +283,15 @@ static enum nk_err send_numbered(struct replies *replies, struct outbox *outbox,
 {
     message->incarnation = replies->context->incarnation;
     message->acknowledged = outbox->acknowledged;
+    message->peers_on_time = replies->peers_on_time && !outbox->has_send_window;
 
     /* The number is consumed even if the send fails, so that the gateway detects the loss. */
     message->number = ++outbox->number;
     outbox->acknowledgment_due = false;
-    if (outbox->has_send_window && payload_bytes > 0) {
+
+    /* An idle gateway receives only one report at a time, which is not worth an acknowledgment. */
+    bool lone_report = outbox->idle_until_us != 0 && message->fragment.len == 0;
+    if (outbox->has_send_window && payload_bytes > 0 && !lone_report) {
         uint64_t now_us = nk_mono_us(&replies->context->env->clock);
         message->acknowledgment_requested =
             nk_frame_window_needs_acknowledgment(&outbox->window, payload_bytes, now_us);
@@ -421,9 +437,19 @@ static void add_leader_changes(struct replies *replies, bool all,
     message->n_led_term = count;
 }
 
+bool replies_heartbeat_is_due(const struct replies *replies, uint64_t now_us)
+{
+    return now_us >= replies->heartbeat_us;
+}
+
+void replies_set_peers_on_time(struct replies *replies, bool on_time)
+{
+    replies->peers_on_time = on_time;
+}
+
 uint64_t replies_flush(struct replies *replies, uint64_t now_us, uint64_t wake_us)
 {
-    bool heartbeat_due = now_us >= replies->heartbeat_us;
+    bool heartbeat_due = replies_heartbeat_is_due(replies, now_us);
     if (heartbeat_due) {
         replies->heartbeat_us =
             now_us + replies->context->config->raft.heartbeat_ms * (uint64_t)NK_US_PER_MS;
@@ -435,8 +461,9 @@ uint64_t replies_flush(struct replies *replies, uint64_t now_us, uint64_t wake_u
     struct nk_map_entry *entry;
     while ((entry = nk_map_next(&replies->outboxes, &position)) != NULL) {
         struct outbox *outbox = entry->value;
-        if ((heartbeat_due || replies->terms_changed || outbox->count > 0 || outbox->number == 0 ||
-             outbox->acknowledgment_due) &&
+        bool needs_heartbeat = heartbeat_due && now_us >= outbox->idle_until_us;
+        if ((needs_heartbeat || replies->terms_changed || outbox->count > 0 ||
+             outbox->number == 0 || outbox->acknowledgment_due) &&
             send_outbox(replies, outbox) == NK_UNAVAILABLE) {
             /* If the gateway reconnects, its frame numbers restart at 1. */
             free_outbox(replies, outbox);

@@ -78,6 +78,12 @@ bool replies_collect_fragment(struct replies *replies, nk_peer gateway,
  * is 0. */
 void replies_announce_leader(struct replies *replies, uint32_t shard, uint64_t term);
 
+/* Returns whether replies_flush would send heartbeats. */
+bool replies_heartbeat_is_due(const struct replies *replies, uint64_t now_us);
+
+/* Sets ShardReplies.peers_on_time for the following frames. */
+void replies_set_peers_on_time(struct replies *replies, bool on_time);
+
 /* Sends the queued output and the heartbeats that are due. Returns the time of the next heartbeat,
  * or UINT64_MAX if no gateway is connected. Heartbeats are sent early if the host will wake up at
  * `wake_us` anyway, so that an idle host wakes up only once for gateway and peer heartbeats. */

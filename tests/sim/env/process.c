@@ -215,6 +215,12 @@ struct sim_process *sim_process_at(struct sim_world *world, size_t number)
     return &world->nodes[number / SIM_ROLE_COUNT].processes[number % SIM_ROLE_COUNT];
 }
 
+/* Returns the MTU of Ethernet, which exceeds SIM_SMALL_FRAME_BYTES. */
+static size_t packet_bytes_max(void)
+{
+    return 1500;
+}
+
 size_t sim_process_count(const struct sim_world *world)
 {
     return world->node_count * SIM_ROLE_COUNT;
@@ -261,6 +267,7 @@ void sim_process_start(struct sim_process *process)
     process->env.fs = sim_fs_handle(node->fs);
     process->env.target = world->options.target;
     process->env.log = (struct nk_log){&log_ops, process, NK_LOG_INFO};
+    process->env.packet_bytes_max = packet_bytes_max;
     process->env.random_seed = nk_prng_next(&world->prng);
     sim_worker_attach(process);
     process->context = (struct nk_service_context){

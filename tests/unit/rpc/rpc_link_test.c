@@ -664,6 +664,72 @@ Test(rpc_link, sends_at_most_one_padded_ping_per_heartbeat)
     close_client(&fixture);
 }
 
+/* Delivers a heartbeat from the local shardhost, which is target 1. */
+static void receive_local_heartbeat(struct fixture *fixture, bool peers_on_time)
+{
+    struct nk_rpc_link *local = &fixture->client->targets[1]->direct;
+    Norikv__Internal__V1__ShardReplies frame = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+    frame.incarnation = 1;
+    frame.number = local->frame_number + 1;
+    frame.peers_on_time = peers_on_time;
+    (void)nk_rpc_link_record_frame(fixture->client, local, &frame, fixture->fake.now_us);
+}
+
+/* Opens a link that has been idle for several times its timeout. */
+static void open_idle_link(struct fixture *fixture)
+{
+    open_link(fixture);
+    struct nk_rpc_endpoint local = {.node_id = "n2", .address = "ipc://shardhost"};
+    nk_rpc_set_target(fixture->client, 1, &local, fixture->fake.now_us);
+    fixture->fake.now_us += 10 * NK_US_PER_SEC;
+    (void)receive_frame(fixture, 7, 2);
+    nk_rpc_link_confirm(fixture->client, fixture->link, fixture->fake.now_us);
+    receive_local_heartbeat(fixture, true);
+    nk_rpc_request_positions(fixture->client, 0, nk_bytes_of(NULL, 0), fixture->fake.now_us);
+    cr_assert(sent_batch(fixture)->idle);
+    for (size_t i = 0; i < 20; i++) {
+        fixture->fake.now_us += 100;
+        receive_local_heartbeat(fixture, true);
+        cr_assert_eq(check_link(fixture), NK_RPC_SILENCE_NONE);
+    }
+}
+
+/* Expects that the heartbeats have been requested again, and that the link times out on time. */
+static void expect_timeout_after_idle_period(struct fixture *fixture)
+{
+    cr_expect_eq(check_link(fixture), NK_RPC_SILENCE_NONE);
+    cr_expect_not(sent_batch(fixture)->idle);
+    fixture->fake.now_us += 200;
+    cr_expect_eq(check_link(fixture), NK_RPC_SILENCE_LONG);
+    close_client(fixture);
+}
+
+Test(rpc_link, an_idle_link_times_out_after_the_local_shardhost_reports_a_late_peer)
+{
+    struct fixture fixture;
+    open_idle_link(&fixture);
+    receive_local_heartbeat(&fixture, false);
+    expect_timeout_after_idle_period(&fixture);
+}
+
+Test(rpc_link, an_idle_link_times_out_after_the_local_shardhost_has_stopped)
+{
+    struct fixture fixture;
+    open_idle_link(&fixture);
+    fixture.fake.now_us += 200;
+    expect_timeout_after_idle_period(&fixture);
+}
+
+Test(rpc_link, a_request_ends_the_idle_period)
+{
+    struct fixture fixture;
+    open_idle_link(&fixture);
+    struct nk_rpc_request request = {.op = GET};
+    enqueue(&fixture, &request, UINT64_MAX);
+    flush(&fixture);
+    expect_timeout_after_idle_period(&fixture);
+}
+
 Test(rpc_link, backoff_doubles_up_to_the_limit)
 {
     static const uint64_t delays_ms[] = {5, 10, 20, 40, 80, 160, 160, 160};

@@ -76,6 +76,56 @@ Test(cluster_health, three_following_voters_tolerate_one_stop_but_not_two)
     cr_expect_eq(health.at_risk, ALL_SHARDS);
 }
 
+Test(cluster_health, an_unchanged_report_renews_only_the_report_with_the_same_hash)
+{
+    reports_init(&reports, REPORTS_STORES_MAX, 3, "VVV---", "VVVVV-");
+    reports.shards_hash = 7;
+    poll();
+    cr_expect_eq(nk_health_reports_known_hash(&received, "n1", now_us), 7);
+    reports.shards_unchanged = true;
+    for (size_t i = 0; i < 40; i++) {
+        poll();
+    }
+    cr_expect_eq(health.healthy, ALL_SHARDS);
+    cr_expect_eq(risk_since("n1", now_us - 1), SHARD_RISK_NONE);
+    cr_expect_eq(nk_health_reports_known_hash(&received, "n1", now_us), 0);
+    reports.shards_hash = 8;
+    for (size_t i = 0; i < 6; i++) {
+        poll();
+    }
+    cr_expect_eq(health.unreported, ALL_SHARDS);
+}
+
+Test(cluster_health, a_complete_report_is_requested_after_a_report_with_an_unknown_hash)
+{
+    reports_init(&reports, REPORTS_STORES_MAX, 3, "VVV---", "VVVVV-");
+    reports.shards_hash = 7;
+    poll();
+    reports.shards_hash = 8;
+    reports.shards_unchanged = true;
+    poll();
+    cr_expect_eq(nk_health_reports_known_hash(&received, "n1", now_us), 0);
+}
+
+Test(cluster_health, an_unchanged_report_does_not_renew_a_shard_that_has_a_new_leader)
+{
+    reports_init(&reports, REPORTS_STORES_MAX, 3, "VVV---", "VVVVV-");
+    reports.shards_hash = 7;
+    poll();
+    reports.stores[0].silent = true;
+    reports.leaders[0] = 1;
+    reports.term++;
+    poll();
+    uint64_t reported_us = now_us;
+    reports.stores[0].silent = false;
+    reports.stores[1].silent = true;
+    reports.shards_unchanged = true;
+    poll();
+    cr_expect_eq(received.shards[0].reported_us, reported_us);
+    cr_expect_eq(received.shards[1].reported_us, now_us);
+    cr_expect_eq(nk_health_reports_known_hash(&received, "n1", now_us), 0);
+}
+
 Test(cluster_health, a_cluster_that_has_lost_nodes_is_under_replicated)
 {
     reports_init(&reports, 3, 3, "V--", "V--");

@@ -90,7 +90,9 @@ void reports_pack(const struct reports *reports, size_t store, uint64_t request_
             report.n_link_delay_us++;
         }
     }
-    for (uint32_t shard = 0; shard < GROUPS; shard++) {
+    report.shards_hash = reports->shards_hash;
+    report.shards_unchanged = reports->shards_unchanged;
+    for (uint32_t shard = 0; shard < GROUPS && !reports->shards_unchanged; shard++) {
         if (reports->leaders[shard] == (int)store) {
             add_group(reports, shard, &report);
         }

@@ -35,6 +35,10 @@ struct reports {
     int leaders[REPORTS_SHARDS + 1];
     uint64_t term;
     uint64_t last_index;
+
+    /* If the reports are unchanged, they omit the shards. */
+    uint64_t shards_hash;
+    bool shards_unchanged;
 };
 
 /* Describes `store_count` active stores. Store 0 leads every shard. All data shards have the given

@@ -43,6 +43,9 @@ struct mesh_host {
     char log_memory[256];
     size_t links_opened;
     size_t frames_this_ms;
+
+    /* The total size of the sent frames that exceed an Ethernet packet. */
+    size_t large_frame_bytes;
 };
 
 struct frame {
@@ -109,6 +112,7 @@ static enum nk_err net_send(void *ctx, struct sim_peer *to, struct nk_bytes byte
     if (mesh->frames_per_ms > 0 && host->frames_this_ms++ >= mesh->frames_per_ms) {
         return NK_BUSY;
     }
+    host->large_frame_bytes += bytes.size > 1500 ? bytes.size : 0;
     bool too_large = mesh->drops_large_frames[host->at][at] && bytes.size > JUMBO_FRAME_BYTES;
     if (!mesh->cut[host->at][at] && !too_large) {
         struct frame *frame = nk_alloc_zero(1, sizeof *frame);
@@ -525,7 +529,9 @@ Test(shardhost_peers, the_window_of_a_slow_link_shrinks_after_an_idle_period)
     struct mesh mesh;
     mesh_open(&mesh);
     mesh.bytes_per_ms = 1000;
-    run_mesh(&mesh, 500);
+
+    /* Wait for a sample of the round-trip time that does not include the first probes. */
+    run_mesh(&mesh, 1500);
     send_value(&mesh, 0, 1, 1, NK_MIB);
     run_mesh(&mesh, 3000);
     cr_expect_str_eq(mesh.hosts[1].log_memory, "1 ");
@@ -833,6 +839,64 @@ Test(shardhost_peers, a_link_stays_up_while_probe_responses_wait_behind_a_large_
         cr_assert(has_working_link(&mesh, 0, 1), "after %zu ms", 100 * i);
     }
     cr_expect_str_eq(mesh.hosts[0].log_memory, "1 ");
+    mesh_close(&mesh);
+}
+
+static size_t ethernet_packet_bytes(void)
+{
+    return 1500;
+}
+
+Test(shardhost_peers, an_idle_link_carries_one_full_packet_per_probe_interval)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    for (size_t at = 0; at < HOSTS; at++) {
+        mesh.hosts[at].env.packet_bytes_max = ethernet_packet_bytes;
+    }
+    run_mesh(&mesh, 1500);
+
+    /* A restart gives the probes of this host a different phase. */
+    start_host(&mesh, 1, 2);
+    run_mesh(&mesh, 5000);
+    mesh.hosts[0].large_frame_bytes = 0;
+    for (size_t i = 0; i < 200; i++) {
+        run_mesh(&mesh, 100);
+        cr_assert(has_working_link(&mesh, 0, 1) && has_working_link(&mesh, 1, 0));
+    }
+    size_t packets = mesh.hosts[0].large_frame_bytes / ethernet_packet_bytes() / (HOSTS - 1);
+    cr_expect(packets >= 10 && packets <= 24, "%zu packets in 20 seconds", packets);
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, a_pending_check_repeats_its_probes_at_growing_intervals)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run_mesh(&mesh, 500);
+    mesh.hosts[0].large_frame_bytes = 0;
+    uint64_t since_us = mesh.now_us;
+    for (size_t i = 0; i < 24; i++) {
+        run_mesh(&mesh, 50);
+        peers_probe_links(mesh.hosts[0].peers, mesh.now_us - since_us);
+    }
+    cr_expect_leq(mesh.hosts[0].large_frame_bytes / JUMBO_FRAME_BYTES / (HOSTS - 1), 4);
+    struct peers_link link;
+    for (size_t position = 0; peers_next_working_link(mesh.hosts[0].peers, &position, &link);) {
+        cr_expect_gt(link.probed_us, since_us);
+    }
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, peers_are_not_on_time_after_a_missed_heartbeat)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run_mesh(&mesh, 500);
+    cr_expect(peers_are_on_time(mesh.hosts[0].peers));
+    mesh.cut[2][0] = true;
+    run_mesh(&mesh, 160);
+    cr_expect_not(peers_are_on_time(mesh.hosts[0].peers));
     mesh_close(&mesh);
 }
 

@@ -43,6 +43,38 @@ Test(shardhost_replies, queued_reply_to_a_canceled_request_is_not_sent)
     test_host_close(&node);
 }
 
+static size_t count_frames(const struct test_host *node, nk_peer gateway)
+{
+    size_t count = 0;
+    for (size_t i = 0; i < node->fake.frame_count; i++) {
+        count += node->fake.frames[i].to == gateway;
+    }
+    return count;
+}
+
+Test(shardhost_replies, an_idle_gateway_receives_no_heartbeats_until_its_next_batch)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    struct replies *replies = ((struct host *)node.role)->replies;
+    nk_peer gateway = fake_env_inbound_peer(&node.fake);
+    Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+    batch.idle = true;
+    replies_accept_batch(replies, gateway, &batch);
+    (void)replies_flush(replies, node.fake.now_us, UINT64_MAX);
+    fake_env_clear_sent(&node.fake);
+    node.fake.now_us += NK_US_PER_SEC;
+    (void)replies_flush(replies, node.fake.now_us, UINT64_MAX);
+    cr_expect_eq(count_frames(&node, gateway), 0);
+
+    /* The response does not wait for the next heartbeat. */
+    batch.idle = false;
+    replies_accept_batch(replies, gateway, &batch);
+    (void)replies_flush(replies, node.fake.now_us, UINT64_MAX);
+    cr_expect_eq(count_frames(&node, gateway), 1);
+    test_host_close(&node);
+}
+
 Test(shardhost_replies, a_full_backlog_withholds_new_reads_and_drops_nothing)
 {
     static uint8_t value[VALUE_BYTES];
