@@ -26,6 +26,9 @@ static const char help[] =
     "progress, and the approximate amount of stored data. The amount of data counts each shard\n"
     "once, regardless of the number of replicas.\n"
     "\n"
+    "In a cluster of more than 12 nodes, only the nodes that have a problem are listed. The\n"
+    "nodes command and --json list all nodes.\n"
+    "\n"
     "The line labeled \"risk\" shows the largest number of shards that would lose their quorum if\n"
     "a single node failed now. It is based on the same check as the ok-to-stop command. Counts\n"
     "of affected shards include the system shard, which stores cluster metadata.\n"
@@ -42,6 +45,9 @@ static const char help[] =
     "\n"
     "Examples:\n"
     "  norikvctl status --watch\n";
+
+/* In a larger cluster, the nodes without a problem are summarized. */
+#define LISTED_NODES_MAX ((size_t)12)
 
 struct status {
     const Norikv__V1__ClusterView *view;
@@ -156,10 +162,30 @@ static void print_repairs(const struct status *status)
                          "still need it\n",
                          node->id);
         }
-        if (node->links_down > 0) {
-            (void)printf("network %s has no working link to %u of the other nodes\n", node->id,
-                         node->links_down);
+    }
+}
+
+/* Prints the nodes that have broken links. One isolated node breaks a link of every other node, so
+ * a long list is reduced to the nodes with the most broken links. */
+static void print_links(const struct ctl_health *health)
+{
+    size_t affected = 0;
+    uint32_t most = 0;
+    for (size_t i = 0; i < health->node_count; i++) {
+        affected += health->nodes[i].links_down > 0;
+        most = health->nodes[i].links_down > most ? health->nodes[i].links_down : most;
+    }
+    uint32_t threshold = affected > LISTED_NODES_MAX ? most / 2 : 0;
+    size_t listed = 0;
+    for (size_t i = 0; i < health->node_count && listed < LISTED_NODES_MAX; i++) {
+        if (health->nodes[i].links_down > threshold) {
+            (void)printf("network %s has no working link to %u of the other nodes\n",
+                         health->nodes[i].id, health->nodes[i].links_down);
+            listed++;
         }
+    }
+    if (listed < affected) {
+        (void)printf("network %zu more nodes lack a working link\n", affected - listed);
     }
 }
 
@@ -530,9 +556,35 @@ static void print_size(const struct status *status)
                  ctl_bytes(health->data_bytes, cell), note);
 }
 
-static void print_text(const struct status *status)
+static void print_nodes(const struct status *status)
 {
     const Norikv__V1__ClusterView *view = status->view;
+    size_t omitted = 0;
+    for (size_t i = 0; i < view->n_nodes; i++) {
+        const Norikv__V1__ClusterNode *node = view->nodes[i];
+        const struct ctl_health_node *state = ctl_health_node(status->health, node->id);
+        if (view->n_nodes > LISTED_NODES_MAX && state->described &&
+            state->degraded_reason[0] == '\0' && strcmp(ctl_view_node_state(node), "up") == 0) {
+            omitted++;
+            continue;
+        }
+        char sync[24];
+        ctl_view_sync(state, sync);
+        (void)printf("node    %s  %s  %s  sync %s%s%s\n", node->id, ctl_view_address(node),
+                     ctl_view_node_state(node), sync, state->degraded_reason[0] != '\0' ? ": " : "",
+                     state->degraded_reason);
+        if (state->described && strcmp(node->role, "failed") == 0) {
+            (void)puts("        Its shardhost is responding, but its gossip process is not.");
+        }
+    }
+    if (omitted > 0) {
+        (void)printf("nodes   %zu of %zu are up and not degraded (see " CTL_PROGRAM " nodes)\n",
+                     omitted, view->n_nodes);
+    }
+}
+
+static void print_text(const struct status *status)
+{
     (void)printf("health  %s%s%s\n", status->health->status,
                  status->health->reason[0] != '\0' ? ": " : "", status->health->reason);
     if (!is_bootstrapped(status->health)) {
@@ -549,18 +601,7 @@ static void print_text(const struct status *status)
         (void)printf("version %s%s\n", status->health->cluster_version,
                      status->health->cluster_version_held ? " (held)" : "");
     }
-    for (size_t i = 0; i < view->n_nodes; i++) {
-        const Norikv__V1__ClusterNode *node = view->nodes[i];
-        const struct ctl_health_node *state = ctl_health_node(status->health, node->id);
-        char sync[24];
-        ctl_view_sync(state, sync);
-        (void)printf("node    %s  %s  %s  sync %s%s%s\n", node->id, ctl_view_address(node),
-                     ctl_view_node_state(node), sync, state->degraded_reason[0] != '\0' ? ": " : "",
-                     state->degraded_reason);
-        if (state->described && strcmp(node->role, "failed") == 0) {
-            (void)puts("        Its shardhost is responding, but its gossip process is not.");
-        }
-    }
+    print_nodes(status);
     if (!is_bootstrapped(status->health)) {
         return;
     }
@@ -570,6 +611,7 @@ static void print_text(const struct status *status)
     print_corrupt_shards(status);
     print_diverged_shards(status->health);
     print_repairs(status);
+    print_links(status->health);
     print_missing_nodes(status->health);
     print_risk(status->health);
     if (status->placement != NULL) {
