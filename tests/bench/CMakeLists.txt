@@ -21,14 +21,15 @@ nk_program(bench_planner
   SOURCES planner.c ${PROJECT_SOURCE_DIR}/tests/unit/placement/cluster_model.c
   DEPS placement nk_base)
 
-# Measures idle clusters in the simulator, whose runtime is compiled again to allow more nodes.
+# Measures and grows clusters in the simulator.
 if(TARGET norikv-sim AND NOT NK_SANITIZE)
   set(runtime check/replication.c env/corruption.c env/links.c env/meta.c env/net.c env/node.c
     env/process.c env/udp.c env/worker.c env/world.c)
   list(TRANSFORM runtime PREPEND ${PROJECT_SOURCE_DIR}/tests/sim/)
   nk_program(bench_simulated_scale SOURCES simulated_scale.c ${runtime}
     DEPS gateway shardhost gossip admin nk_rpc nk_service nk_proto nk_config nk_observe sim_env)
-  target_compile_definitions(bench_simulated_scale PRIVATE SIM_NODES_MAX=100)
+  add_test(NAME bench.simulated_scale COMMAND bench_simulated_scale --shards 64 --grow 3 8)
+  set_tests_properties(bench.simulated_scale PROPERTIES LABELS bench TIMEOUT 600)
 endif()
 
 # Runs the mixed benchmark for a few seconds. Its fixed request rates are too high for sanitizers.

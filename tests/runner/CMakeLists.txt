@@ -33,6 +33,8 @@ foreach(entry ${entries})
   elseif(program STREQUAL "sim.finds")
     set(command ${NK_PYTHON} -B ${PROJECT_SOURCE_DIR}/tests/sim/find_bugs.py
       $<TARGET_FILE:norikv-sim>)
+  elseif(program STREQUAL "bench.simulated_scale")
+    set(command $<TARGET_FILE:bench_simulated_scale>)
   elseif(program MATCHES "^unit\\." AND TARGET unit_${subject})
     set(command unit_${subject} -j1)
   elseif(program MATCHES "^system\\." AND script)

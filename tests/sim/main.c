@@ -29,7 +29,7 @@ static const char usage[] =
     "  --bug NAME       enable an injected bug (requires a build with NK_INJECT_BUGS)\n"
     "  --expect-failure CHECK[,CHECK]...\n"
     "                   exit with status 0 only if one of these checks fails\n"
-    "  --nodes N        use N nodes, from 1 to 5 (default: random)\n"
+    "  --nodes N        use N nodes, from 1 to 5, or up to 60 with --swarm (default: random)\n"
     "  --run-ms N       inject faults for N simulated ms (default 6000, or 15000 with\n"
     "                   --operator, --swarm or --wrong-clock)\n"
     "  --recovery-ms N  allow N simulated ms for recovery (default 15000)\n"
@@ -183,8 +183,9 @@ int main(int argc, char **argv)
         command.options.run_ms =
             command.options.with_operator || command.options.wrong_clock ? 15000 : 6000;
     }
-    if (command.options.nodes > SIM_INITIAL_NODES_MAX) {
-        (void)fprintf(stderr, "norikv-sim: --nodes must be at most %d\n", SIM_INITIAL_NODES_MAX);
+    unsigned nodes_max = command.options.swarm ? SIM_SWARM_NODES_MAX : SIM_INITIAL_NODES_MAX;
+    if (command.options.nodes > nodes_max) {
+        (void)fprintf(stderr, "norikv-sim: --nodes must be at most %u\n", nodes_max);
         return 2;
     }
     if (command.bug != NULL && !enable_bug(command.bug)) {

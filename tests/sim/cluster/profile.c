@@ -112,6 +112,10 @@ static void draw_for_operator(struct sim_world *world, struct nk_prng *prng)
 {
     struct sim_profile *profile = &world->profile;
     world->config.cluster.total_shards = (uint32_t)nk_prng_between(prng, 2, 6);
+    if (world->options.nodes > SIM_INITIAL_NODES_MAX) {
+        /* Give most nodes of a large cluster a replica. */
+        world->config.cluster.total_shards = (uint32_t)world->options.nodes / 2;
+    }
     world->config.cluster.replication_factor =
         nk_prng_chance(prng, world->options.swarm ? 400000 : 150000) ? 5 : 3;
     world->config.placement.stop_guard_ms = 4000;
@@ -203,7 +207,8 @@ void sim_profile_draw(struct sim_world *world)
     size_t count = counts[nk_prng_below(&prng, NK_COUNT_OF(counts))];
     world->node_count = world->options.nodes != 0 ? (size_t)world->options.nodes : count;
     if (world->options.with_operator) {
-        world->node_count = SIM_NODES_MAX;
+        world->node_count =
+            nk_max_size(world->options.nodes, SIM_INITIAL_NODES_MAX) + SIM_SPARE_NODES;
     }
     if (world->options.wrong_clock) {
         world->node_count = 3;

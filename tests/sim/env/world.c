@@ -10,11 +10,13 @@
 #include "common/base/hash.h"
 #include "services/shardhost/shardhost.h"
 
-/* A run that needs more events is assumed to hang. */
-#define EVENTS_MAX UINT64_C(5000000)
+/* A run that needs more events is assumed to hang. In a world with more than SMALL_WORLD_NODES
+ * machines, the limit grows with the number of pairs of machines. */
+#define EVENTS_MAX        UINT64_C(5000000)
+#define SMALL_WORLD_NODES 9
 
 /* The interval at which a condition is evaluated. */
-#define POLL_US    (100 * NK_US_PER_MS)
+#define POLL_US           (100 * NK_US_PER_MS)
 
 static const char *const check_names[SIM_CHECK_COUNT] = {
     [SIM_CHECK_HISTORY] = "history",
@@ -168,11 +170,13 @@ static void run_next_event(struct sim_world *world)
 void sim_world_run_until(struct sim_world *world, uint64_t end_us,
                          bool (*done)(const struct sim_world *world))
 {
+    uint64_t nodes = nk_max_u64(world->node_count, SMALL_WORLD_NODES);
+    uint64_t events_max = EVENTS_MAX * nodes * nodes / SMALL_WORLD_NODES / SMALL_WORLD_NODES;
     while (!world->failed && nk_heap_peek(&world->events) != NULL &&
            nk_heap_peek(&world->events)->order <= end_us && !(done != NULL && done(world))) {
-        if (world->event_count >= EVENTS_MAX) {
+        if (world->event_count >= events_max) {
             sim_fail(world, SIM_CHECK_AVAILABILITY, "the run did not finish within %llu events",
-                     (unsigned long long)EVENTS_MAX);
+                     (unsigned long long)events_max);
             return;
         }
         run_next_event(world);

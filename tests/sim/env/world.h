@@ -20,13 +20,16 @@
 #include "tests/sim/env/links.h"
 #include "tests/sim/result.h"
 
-/* The number of machines in a world. bench_simulated_scale is compiled with a higher limit. */
-#ifndef SIM_NODES_MAX
-#define SIM_NODES_MAX 9
-#endif
+/* The maximum number of machines in a world. */
+#define SIM_NODES_MAX         100
 
-/* The size of the largest cluster that a run starts with. */
+/* The size of the largest cluster that a run starts with. Only --swarm accepts a larger one, which
+ * must leave room for the spare machines in a machine_set. */
 #define SIM_INITIAL_NODES_MAX 5
+#define SIM_SWARM_NODES_MAX   60
+
+/* The number of machines that --operator and --swarm have in addition to the largest cluster. */
+#define SIM_SPARE_NODES       4
 
 /* A delay that outlasts every run. */
 #define SIM_NEVER_US          (UINT64_C(1) << 60)

@@ -355,7 +355,7 @@ class Cluster:
             assert found == value, f"{key} through {node.node_id}: {found[:200]} != {value[:200]}"
 
     @contextlib.contextmanager
-    def load(self, shards=None, writers=3, interval_s=0.03):
+    def load(self, shards=None, writers=3, interval_s=0.03, via=None):
         """Creates keys in the given shards, or in all shards by default, until the `with` block
         exits. The test fails if a write is rejected with a non-retryable error or is never
         acknowledged."""
@@ -367,7 +367,7 @@ class Cluster:
             try:
                 while not stopping.wait(interval_s):
                     started = time.monotonic()
-                    self.create(random.choice(shards or range(self.shards)))
+                    self.create(random.choice(shards or range(self.shards)), via=via)
                     durations_s.append(time.monotonic() - started)
             except Exception as failure:
                 failures.append(failure)

@@ -102,8 +102,8 @@ void faults_crash(struct faults *faults, struct machine *victim)
 
 void faults_isolate(struct faults *faults, machine_set victims)
 {
-    for (size_t from = 0; from < SIM_NODES_MAX; from++) {
-        for (size_t to = 0; to < SIM_NODES_MAX; to++) {
+    for (size_t from = 0; from < faults->scenario->world->node_count; from++) {
+        for (size_t to = 0; to < faults->scenario->world->node_count; to++) {
             if ((victims >> from & 1) != (victims >> to & 1)) {
                 break_link(faults, from, to, false, SIM_NEVER_US);
             }
@@ -114,8 +114,8 @@ void faults_isolate(struct faults *faults, machine_set victims)
 static void heal_links(struct faults *faults, uint64_t until_us)
 {
     struct sim_world *world = faults->scenario->world;
-    for (size_t from = 0; from < SIM_NODES_MAX; from++) {
-        for (size_t to = 0; to < SIM_NODES_MAX; to++) {
+    for (size_t from = 0; from < faults->scenario->world->node_count; from++) {
+        for (size_t to = 0; to < faults->scenario->world->node_count; to++) {
             if (faults->heal_us[from][to] != 0 && faults->heal_us[from][to] <= until_us) {
                 sim_trace(world, "heal", world->nodes[from].data_dir, to);
                 faults->heal_us[from][to] = 0;
@@ -167,8 +167,8 @@ void faults_resume(struct faults *faults)
 bool faults_in_effect(const struct faults *faults)
 {
     machine_set members = machines_of_kind(faults->scenario, SIM_NODE_MEMBER);
-    for (size_t from = 0; from < SIM_NODES_MAX; from++) {
-        for (size_t to = 0; to < SIM_NODES_MAX; to++) {
+    for (size_t from = 0; from < faults->scenario->world->node_count; from++) {
+        for (size_t to = 0; to < faults->scenario->world->node_count; to++) {
             if (faults->heal_us[from][to] != 0 && (members >> from & members >> to & 1) != 0) {
                 return true;
             }

@@ -96,7 +96,7 @@ void machine_overwrite_disk(struct machine *machine, struct disk_image *disk)
 machine_set machines_of_kind(const struct scenario *scenario, enum sim_node_kind kind)
 {
     machine_set set = 0;
-    for (size_t i = 0; i < SIM_NODES_MAX; i++) {
+    for (size_t i = 0; i < scenario->world->node_count; i++) {
         set |= (machine_set)(scenario->machines[i].node->kind == kind) << i;
     }
     return set;
@@ -105,7 +105,7 @@ machine_set machines_of_kind(const struct scenario *scenario, enum sim_node_kind
 machine_set machines_members_in(const struct scenario *scenario, enum machine_state state)
 {
     machine_set set = 0;
-    for (size_t i = 0; i < SIM_NODES_MAX; i++) {
+    for (size_t i = 0; i < scenario->world->node_count; i++) {
         set |= (machine_set)(scenario->machines[i].state == state) << i;
     }
     return set & machines_of_kind(scenario, SIM_NODE_MEMBER);
@@ -116,7 +116,7 @@ struct machine *machines_pop(struct scenario *scenario, machine_set *set)
     if (*set == 0) {
         return NULL;
     }
-    struct machine *machine = &scenario->machines[__builtin_ctz(*set)];
+    struct machine *machine = &scenario->machines[__builtin_ctzll(*set)];
     *set &= ~machine_bit(machine);
     return machine;
 }
@@ -252,7 +252,7 @@ void machine_stop(struct machine *machine)
 
 void machines_step(struct scenario *scenario)
 {
-    for (size_t i = 0; i < SIM_NODES_MAX; i++) {
+    for (size_t i = 0; i < scenario->world->node_count; i++) {
         struct machine *machine = &scenario->machines[i];
         if (machine->state == MACHINE_STOPPING) {
             continue_shutdown(machine);
@@ -265,7 +265,7 @@ void machines_step(struct scenario *scenario)
 void machines_open(struct scenario *scenario)
 {
     scenario->next_host = 1;
-    for (size_t i = 0; i < SIM_NODES_MAX; i++) {
+    for (size_t i = 0; i < scenario->world->node_count; i++) {
         struct sim_node *node = &scenario->world->nodes[i];
         scenario->machines[i] = (struct machine){.scenario = scenario, .node = node};
         node->kind = SIM_NODE_SPARE;

@@ -13,7 +13,7 @@ struct scenario;
 struct disk_image;
 
 /* A set of machines. Bit i stands for scenario->machines[i]. */
-typedef uint32_t machine_set;
+typedef uint64_t machine_set;
 
 enum machine_state {
     /* The operator has stopped the machine, or has never started it. */
@@ -74,7 +74,7 @@ static inline machine_set machine_bit(const struct machine *machine)
 
 static inline size_t machine_set_size(machine_set set)
 {
-    return (size_t)__builtin_popcount(set);
+    return (size_t)__builtin_popcountll(set);
 }
 
 machine_set machines_of_kind(const struct scenario *scenario, enum sim_node_kind kind);

@@ -376,7 +376,7 @@ void oracle_observe(struct oracle *oracle, struct machine *machine)
 /* Returns the member on which an intact copy of the store is mounted, or NULL. */
 static const struct machine *find_member(const struct oracle *oracle, uint64_t store)
 {
-    for (size_t i = 0; i < SIM_NODES_MAX; i++) {
+    for (size_t i = 0; i < oracle->world->node_count; i++) {
         const struct machine *machine = &oracle->scenario->machines[i];
         if (machine->node->kind == SIM_NODE_MEMBER && machine->store == store &&
             !machine->rolled_back) {
@@ -396,7 +396,7 @@ static const struct machine *find_running(const struct oracle *oracle, uint64_t 
 /* Returns whether the store is available, or is unavailable only because of an injected fault. */
 static bool is_available_without_faults(const struct oracle *oracle, uint64_t store)
 {
-    for (size_t i = 0; i < SIM_NODES_MAX; i++) {
+    for (size_t i = 0; i < oracle->world->node_count; i++) {
         if (oracle->scenario->machines[i].missing_store == store) {
             return true;
         }
@@ -435,9 +435,9 @@ static void check_operator_preserves_quorum(struct oracle *oracle, uint32_t shar
 static void record_working_links(struct oracle *oracle)
 {
     const struct machine *machines = oracle->scenario->machines;
-    for (size_t from = 0; from < SIM_NODES_MAX; from++) {
-        for (size_t to = 0; machine_shardhost(&machines[from]) != NULL && to < SIM_NODES_MAX;
-             to++) {
+    for (size_t from = 0; from < oracle->world->node_count; from++) {
+        for (size_t to = 0;
+             machine_shardhost(&machines[from]) != NULL && to < oracle->world->node_count; to++) {
             if (machine_shardhost(&machines[to]) != NULL &&
                 can_replicate(oracle, &machines[from], &machines[to])) {
                 oracle->linked_us[from][to] = oracle->world->now_us;
@@ -455,7 +455,7 @@ static bool is_connected_quorum(const struct oracle *oracle,
     for (size_t i = 0; i < configuration->count; i++) {
         const struct machine *machine = find_member(oracle, configuration->members[i].store);
         chosen[i] = machine != NULL && (machine_bit(machine) & set) != 0;
-        for (size_t to = 0; chosen[i] && to < SIM_NODES_MAX; to++) {
+        for (size_t to = 0; chosen[i] && to < oracle->world->node_count; to++) {
             if ((set >> to & 1) != 0 &&
                 oracle->linked_us[machine->node->number][to] <= oracle->stop_request_us) {
                 return false;

@@ -20,7 +20,8 @@
 bool actions_add_node(struct swarm *swarm)
 {
     struct scenario *scenario = &swarm->scenario;
-    if (machine_set_size(swarm_members(swarm)) >= SCENARIO_MEMBERS_MAX ||
+    size_t members_max = nk_max_size(SCENARIO_MEMBERS_MAX, scenario->world->options.nodes + 1);
+    if (machine_set_size(swarm_members(swarm)) >= members_max ||
         machines_of_kind(scenario, SIM_NODE_SPARE) == 0) {
         return false;
     }
@@ -234,7 +235,7 @@ void actions_shrink_disks(struct swarm *swarm)
 void actions_enlarge_disks(struct swarm *swarm)
 {
     swarm->has_small_disks = false;
-    for (size_t i = 0; i < SIM_NODES_MAX; i++) {
+    for (size_t i = 0; i < swarm->scenario.world->node_count; i++) {
         sim_fs_limit_space(swarm->scenario.machines[i].node->fs, 16 * NK_GIB);
     }
 }

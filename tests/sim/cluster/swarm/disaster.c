@@ -152,7 +152,7 @@ static struct call *call_recover(struct swarm *swarm, bool confirm)
     if ((swarm->disaster.named_nodes | swarm->disaster.named_stores) == 0) {
         swarm->disaster.named_nodes = machines_of_kind(scenario, SIM_NODE_LOST);
     }
-    for (size_t i = 0; i < SIM_NODES_MAX; i++) {
+    for (size_t i = 0; i < scenario->world->node_count; i++) {
         if ((swarm->disaster.named_nodes >> i & 1) != 0) {
             names[request.n_lost_nodes++] = scenario->machines[i].node->node_id;
         }

@@ -30,7 +30,7 @@ static bool has_surviving_quorum(const struct swarm *swarm, const struct swarm_s
 {
     bool survived[RAFT_MEMBERS_MAX] = {false};
     for (size_t i = 0; i < configuration->count; i++) {
-        for (size_t machine = 0; machine < SIM_NODES_MAX; machine++) {
+        for (size_t machine = 0; machine < swarm->scenario.world->node_count; machine++) {
             const struct observed_replica *replica = &shard->replicas[machine];
             survived[i] |= is_survivor(swarm, machine) &&
                            replica->id == configuration->members[i].id &&
@@ -46,7 +46,7 @@ static void record_restart(struct swarm *swarm, uint32_t id, raft_term term)
 {
     struct swarm_shard *shard = &swarm->shards[id];
     shard->restart = (struct shard_restart){.term = term};
-    for (size_t machine = 0; machine < SIM_NODES_MAX; machine++) {
+    for (size_t machine = 0; machine < swarm->scenario.world->node_count; machine++) {
         const struct observed_replica *replica = &shard->replicas[machine];
         if (!is_survivor(swarm, machine)) {
             continue;
@@ -111,7 +111,7 @@ static const struct observed_replica *find_newest_replica(const struct swarm *sw
 {
     static const struct observed_replica none;
     const struct observed_replica *newest = &none;
-    for (size_t machine = 0; machine < SIM_NODES_MAX; machine++) {
+    for (size_t machine = 0; machine < swarm->scenario.world->node_count; machine++) {
         const struct observed_replica *replica = &swarm->shards[id].replicas[machine];
         if (is_survivor(swarm, machine) && position_precedes(newest->last, replica->last)) {
             newest = replica;
@@ -131,7 +131,7 @@ machine_set replicas_hosts(const struct swarm *swarm, uint32_t shard)
         &find_newest_replica(swarm, shard)->configuration;
     machine_set hosts = 0;
     for (size_t i = 0; i < configuration->count; i++) {
-        for (size_t machine = 0; machine < SIM_NODES_MAX; machine++) {
+        for (size_t machine = 0; machine < swarm->scenario.world->node_count; machine++) {
             bool listed =
                 swarm->scenario.machines[machine].store == configuration->members[i].store;
             hosts |= (machine_set)(listed && is_survivor(swarm, machine)) << machine;
@@ -151,7 +151,7 @@ bool replicas_exist_on(const struct swarm *swarm, const struct machine *machine)
 
 struct machine *replicas_leader(struct swarm *swarm, uint32_t shard)
 {
-    for (size_t i = 0; i < SIM_NODES_MAX; i++) {
+    for (size_t i = 0; i < swarm->scenario.world->node_count; i++) {
         struct machine *machine = &swarm->scenario.machines[i];
         if (is_survivor(swarm, i) && machine_shardhost(machine) != NULL &&
             swarm->shards[shard].replicas[i].lease_valid) {
@@ -169,7 +169,7 @@ static bool has_quorum_of_stores(const struct swarm *swarm,
     bool survived[RAFT_MEMBERS_MAX] = {false};
     for (size_t i = 0; i < configuration->count; i++) {
         uint64_t store = configuration->members[i].store;
-        for (size_t machine = 0; machine < SIM_NODES_MAX; machine++) {
+        for (size_t machine = 0; machine < swarm->scenario.world->node_count; machine++) {
             survived[i] |=
                 is_survivor(swarm, machine) && swarm->scenario.machines[machine].store == store;
         }
@@ -183,7 +183,7 @@ bool replicas_all_shards_available(const struct swarm *swarm)
     for (uint32_t id = 0; available && id <= swarm->total_shards; id++) {
         const struct swarm_shard *shard = &swarm->shards[id];
         available = false;
-        for (size_t machine = 0; machine < SIM_NODES_MAX; machine++) {
+        for (size_t machine = 0; machine < swarm->scenario.world->node_count; machine++) {
             const struct observed_replica *replica = &shard->replicas[machine];
             available |= is_survivor(swarm, machine) && replica->lease_valid &&
                          has_quorum_of_stores(swarm, &replica->configuration);

@@ -177,7 +177,7 @@ static void draw_features(struct swarm *swarm)
     sim_trace(scenario->world, "features", "", swarm->features);
     scenario->changes_placement = swarm_has(swarm, FEATURE_ZONES);
     uint64_t dead_after_ms = nk_prng_between(scenario->prng, 1000, 2000);
-    for (size_t i = 0; i < SIM_NODES_MAX; i++) {
+    for (size_t i = 0; i < scenario->world->node_count; i++) {
         configure_node(swarm, &scenario->world->nodes[i].config, dead_after_ms);
     }
 }
@@ -281,6 +281,7 @@ static void provoke_repair(struct swarm *swarm)
         return;
     }
     if (swarm_has(swarm, FEATURE_FACTORS)) {
+        members = nk_min_size(members, SCENARIO_MEMBERS_MAX);
         scenario->requested_factors |= (uint32_t)1 << members;
         scenario->placement_call =
             call_set_replication_factor(machines_draw_running(scenario), (uint32_t)members);

@@ -14,7 +14,7 @@
 #include "tests/sim/cluster/operator/oracle.h"
 #include "tests/sim/cluster/swarm/run.h"
 
-#define SWARM_SHARDS_MAX 6
+#define SWARM_SHARDS_MAX 30
 
 /* The number of keys after which the client of a shard only reads. */
 #define SWARM_WRITES_MAX 1000
