@@ -190,7 +190,8 @@ static void verify_keys(struct sim_world *world)
 
 /* ---- The cluster ---- */
 
-/* Returns a hash of the locations of all replicas and leaders. Returns 0 unless the cluster is healthy and every node has a replica. */
+/* Returns a hash of the locations of all replicas and leaders. Returns 0 unless the cluster is
+ * healthy and every node has a replica. */
 static uint64_t placement_fingerprint(struct sim_world *world)
 {
     uint64_t fingerprint = 1;
