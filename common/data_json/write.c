@@ -137,6 +137,9 @@ static void write_value(struct nk_json *json, const ProtobufCFieldDescriptor *fi
     case PROTOBUF_C_TYPE_SINT64:
         nk_json_signed(json, *(const int64_t *)member);
         break;
+    case PROTOBUF_C_TYPE_DOUBLE:
+        nk_json_decimal(json, *(const double *)member);
+        break;
     case PROTOBUF_C_TYPE_UINT32:
         nk_json_number(json, *(const uint32_t *)member);
         break;

@@ -1,5 +1,7 @@
 #include "common/service/json.h"
 
+#include <math.h>
+
 #include "common/base/assert.h"
 #include "common/base/text.h"
 #include "common/base/utf8.h"
@@ -55,6 +57,15 @@ void nk_json_number(struct nk_json *json, uint64_t number)
 void nk_json_signed(struct nk_json *json, int64_t number)
 {
     nk_buf_printf(nk_json_raw(json), "%" PRId64, number);
+}
+
+void nk_json_decimal(struct nk_json *json, double number)
+{
+    if (isfinite(number)) {
+        nk_buf_printf(nk_json_raw(json), "%.2f", number);
+    } else {
+        nk_buf_append_string(nk_json_raw(json), "null");
+    }
 }
 
 void nk_json_bool(struct nk_json *json, bool value)

@@ -28,6 +28,9 @@ void nk_json_number(struct nk_json *json, uint64_t number);
 void nk_json_signed(struct nk_json *json, int64_t number);
 void nk_json_bool(struct nk_json *json, bool value);
 
+/* Writes a number with two decimal places, or null if the number is not finite. */
+void nk_json_decimal(struct nk_json *json, double number);
+
 /* Writes an escaped string. Bytes outside printable ASCII are replaced with U+FFFD, so the output
  * is always valid JSON. */
 void nk_json_text(struct nk_json *json, const char *text);

@@ -48,6 +48,7 @@ _norikvctl_candidates() {
         'status') candidates='--addr --ca-file --cert-file --help --http --json --key-file --secret-file --server-name --timeout --tls --token-file --watch' ;;
         'nodes') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file --watch' ;;
         'shards') candidates='--addr --by --ca-file --cert-file --help --json --key-file --secret-file --server-name --sort --timeout --tls --token-file --watch' ;;
+        'top') candidates='--addr --ca-file --cert-file --help --json --key-file --limit --secret-file --server-name --timeout --tls --token-file --watch' ;;
         'ok-to-stop') candidates='--addr --ca-file --cert-file --help --json --key-file --retry-errors --secret-file --self --server-name --timeout --tls --token-file --wait' ;;
         'transfer') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --server-name --timeout --tls --to --token-file' ;;
         'move') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
@@ -74,8 +75,8 @@ _norikvctl_candidates() {
         esac
     elif [ -z "$has_arguments" ]; then
         case $command in
-        '') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement idempotency cluster-version recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version help' ;;
-        'help') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement idempotency cluster-version recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version' ;;
+        '') candidates='put get delete del incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version help' ;;
+        'help') candidates='put get delete del incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version' ;;
         'placement') candidates='plan pause resume set-replication-factor' ;;
         'cluster-version') candidates='hold release' ;;
         'backup') candidates='create list show verify delete resume-deletion schedule' ;;

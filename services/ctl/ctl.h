@@ -48,6 +48,7 @@ enum ctl_exit ctl_lock(int argc, char **argv);
 enum ctl_exit ctl_status(int argc, char **argv);
 enum ctl_exit ctl_nodes(int argc, char **argv);
 enum ctl_exit ctl_shards(int argc, char **argv);
+enum ctl_exit ctl_top(int argc, char **argv);
 enum ctl_exit ctl_transfer(int argc, char **argv);
 enum ctl_exit ctl_move(int argc, char **argv);
 enum ctl_exit ctl_ok_to_stop(int argc, char **argv);

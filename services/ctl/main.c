@@ -33,6 +33,7 @@ static const struct command {
     {"status", "", "show the cluster's health", ctl_status},
     {"nodes", "", "list the nodes", ctl_nodes},
     {"shards", "", "list the shards with their leaders and replicas", ctl_shards},
+    {"top", "", "show the busiest and largest shards, and the hottest keys", ctl_top},
     {"ok-to-stop", "NODE...", "check whether nodes can stop without loss of quorum",
      ctl_ok_to_stop},
     {"transfer", "SHARD NODE", "transfer the leadership of shards", ctl_transfer},

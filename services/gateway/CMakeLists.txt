@@ -1,7 +1,7 @@
 nk_library(gateway LAYER 8
   SOURCES gateway.c metrics.c
     api/admin_proxy.c api/batch.c api/cluster_watch.c api/ok_to_stop.c
-    api/scan_merge.c api/scans.c
+    api/load.c api/scan_merge.c api/scans.c
     watch/backfill.c watch/buffer_pool.c watch/catch_up.c watch/event_queue.c watch/feed.c
     watch/key_watches.c watch/messages.c watch/range_cover.c watch/range_index.c
     watch/resume_token.c watch/subscription.c watch/token_issuer.c watch/usage.c

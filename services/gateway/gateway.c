@@ -23,6 +23,7 @@
 #include "services/gateway/request/rate_limit.h"
 #include "services/gateway/request/status.h"
 #include "services/gateway/routing/dispatcher.h"
+#include "services/gateway/api/load.h"
 #include "services/gateway/api/ok_to_stop.h"
 #include "services/gateway/api/cluster_watch.h"
 #include "services/gateway/request/watch_orphans.h"
@@ -141,6 +142,7 @@ struct gateway {
     struct nk_shared_bytes processes;
     struct health_monitor *monitor;
     struct ok_to_stop *ok_to_stop;
+    struct gateway_load *load;
 
     /* When the shardhosts were last polled, when the routes last changed, and when frequent polling
      * ends. */
@@ -423,6 +425,15 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .ctx = gateway,
     };
     ok_to_stop_open(&checks, &gateway->ok_to_stop);
+    struct gateway_load_options load = {
+        .dispatcher = gateway->dispatcher,
+        .authorizer = gateway->authorizer,
+        .registry = &health_monitor_reports(gateway->monitor)->registry,
+        .total_shards = config->cluster.total_shards,
+        .completed = handle_request_completed,
+        .ctx = gateway,
+    };
+    gateway_load_open(&load, &gateway->load);
 
     struct admin_proxy_options proxy = {
         .authorizer = gateway->authorizer,
@@ -605,6 +616,7 @@ static void gateway_deinit(void **role)
     response_budget_deinit(&gateway->responses);
     rate_limit_deinit(&gateway->rate_limit);
     ok_to_stop_close(&gateway->ok_to_stop);
+    gateway_load_close(&gateway->load);
     health_monitor_close(&gateway->monitor);
     nk_calls_close(&gateway->calls);
     admin_proxy_close(&gateway->admin);
@@ -829,6 +841,9 @@ static void accept_request(struct gateway *gateway, struct gateway_request *requ
     case GATEWAY_HANDLER_OK_TO_STOP:
         ok_to_stop_accept(gateway->ok_to_stop, request, now);
         break;
+    case GATEWAY_HANDLER_LOAD:
+        gateway_load_accept(gateway->load, request, now);
+        break;
     case GATEWAY_HANDLER_SCAN:
         gateway_scans_accept(gateway->scans, request, now);
         break;
@@ -853,6 +868,9 @@ static void cancel_request(struct gateway *gateway, struct gateway_request *requ
         break;
     case GATEWAY_HANDLER_OK_TO_STOP:
         ok_to_stop_cancel(gateway->ok_to_stop, request);
+        break;
+    case GATEWAY_HANDLER_LOAD:
+        gateway_load_cancel(request);
         break;
     case GATEWAY_HANDLER_SCAN:
         gateway_scans_cancel(request);

@@ -14,7 +14,7 @@ nk_library(shardhost LAYER 8
     housekeeping.c inspect.c shardhost.c shutdown.c
     api/backup_ops.c api/dispatch.c api/get.c api/read.c api/health_report.c api/peer_messages.c
       api/operations.c api/remove_node.c api/leader_transfer.c api/watch_poll.c
-      api/retry_window.c
+      api/load.c api/retry_window.c
       api/manual_move.c api/ownership.c api/placement_ops.c api/recovery_ops.c
       api/scan.c api/scan_shards.c api/txn_read.c api/write.c
     control/bootstrap/bootstrap.c control/bootstrap/initial_replicas.c control/group_plan.c

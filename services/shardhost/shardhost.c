@@ -46,6 +46,7 @@
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/api/watch_poll.h"
 #include "services/shardhost/api/scan.h"
+#include "services/shardhost/api/load.h"
 #include "services/shardhost/api/write.h"
 #include "services/shardhost/replica/change_history.h"
 #include "services/shardhost/replica/copy_space.h"
@@ -386,6 +387,7 @@ static const struct module modules[] = {
      .deadline = shutdown_next_us,
      .close = shutdown_close},
     {.open = watch_poll_open, .tick = watch_poll_tick, .close = watch_poll_close},
+    {.open = load_open, .close = load_close},
     {.tick = flush_replies},
     {.open = readiness_open, .tick = update_health, .close = readiness_close},
     {.tick = report_to_gossip},

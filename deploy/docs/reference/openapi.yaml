@@ -404,6 +404,18 @@ paths:
               schema: {$ref: "#/components/schemas/Placement"}
         default: {$ref: "#/components/responses/Error"}
 
+  /meta/load:
+    get:
+      operationId: getLoad
+      summary: Report the load and the size of each shard
+      responses:
+        "200":
+          description: The Load message of admin.proto. The list `hot_keys` is always empty.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/Load"}
+        default: {$ref: "#/components/responses/Error"}
+
   /:
     get:
       operationId: getStatusPage
@@ -838,6 +850,34 @@ components:
           properties:
             node_id: {type: string}
             role: {type: string, description: Present only for a standalone process.}
+    Load:
+      type: object
+      required: [shards, missing_nodes, hot_keys]
+      properties:
+        shards:
+          type: array
+          items:
+            type: object
+            required: [id, bytes, reads_per_s, writes_per_s, scans_per_s]
+            properties:
+              id: {type: integer}
+              leader:
+                type: string
+                description: Absent if no responding node leads the shard. The size is then unknown.
+              bytes: {type: integer}
+              reads_per_s: {type: number}
+              writes_per_s: {type: number}
+              scans_per_s: {type: number}
+        missing_nodes:
+          type: array
+          description: The nodes whose load is not included.
+          items:
+            type: object
+            required: [node_id, reason]
+            properties:
+              node_id: {type: string}
+              reason: {type: string}
+        hot_keys: {type: array, maxItems: 0}
     Placement:
       type: object
       required: [replication_factor, paused, nodes, step_count, blocked_count, shards_at_zone_risk]

@@ -3,6 +3,7 @@
 #include "common/base/units.h"
 #include "common/data_json/data_json.h"
 #include "proto/frame.h"
+#include "proto/norikv/v1/admin.pb-c.h"
 
 #define ARENA_CHUNK_BYTES ((size_t)(16 * NK_KIB))
 
@@ -11,6 +12,7 @@ const struct http_json_route *http_json_route_find(const char *path)
     static const struct http_json_route routes[] = {
         {"/kv", GATEWAY_OP_SCAN, NULL, &norikv__v1__scan_response__descriptor},
         {"/time", GATEWAY_OP_GET_TIME, NULL, &norikv__v1__get_time_response__descriptor},
+        {"/meta/load", GATEWAY_OP_GET_LOAD, NULL, &norikv__v1__load__descriptor},
         {"/batch", GATEWAY_OP_BATCH, &norikv__v1__batch_request__descriptor,
          &norikv__v1__batch_response__descriptor},
         {"/txn", GATEWAY_OP_TXN, &norikv__v1__txn_request__descriptor,

@@ -53,6 +53,9 @@ enum gateway_handler {
     /* api/ok_to_stop.h computes the response in the gateway. */
     GATEWAY_HANDLER_OK_TO_STOP,
 
+    /* api/load.h queries every shardhost and adds up their reports. */
+    GATEWAY_HANDLER_LOAD,
+
     /* api/scans.h reads several shards and merges their keys. */
     GATEWAY_HANDLER_SCAN,
 
@@ -177,6 +180,11 @@ struct gateway_operation {
     /* Key watches (watch/feed.h) submit polls as internal requests. */ \
     ROW(WATCH_POLL, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(WATCH_POLL)) \
     ROW(WATCH_WAKE, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(WATCH_WAKE)) \
+    \
+    /* These calls send one internal LOAD_REPORT request to each shardhost. */ \
+    ROW(GET_LOAD, VIEW, IDEMPOTENT, LOAD, GATEWAY_METHOD(Admin, GetLoad)) \
+    ROW(GET_HOT_KEYS, ADMIN, IDEMPOTENT, LOAD, GATEWAY_METHOD(Admin, GetHotKeys)) \
+    ROW(LOAD_REPORT, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(LOAD_REPORT)) \
     \
     /* Only the gateway itself submits the probe of shard 0, so the probe skips authorization. */ \
     ROW(PROBE, VIEW, IDEMPOTENT, DISPATCHER, \

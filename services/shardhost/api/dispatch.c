@@ -18,6 +18,7 @@
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/api/peer_messages.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
+#include "services/shardhost/api/load.h"
 #include "services/shardhost/api/operations.h"
 #include "services/shardhost/api/watch_poll.h"
 #include "services/shardhost/replica/warming.h"
@@ -219,6 +220,9 @@ static void dispatch_request(struct host *host, struct caller caller,
     }
     accepted.replica = host->by_shard[shard];
     if (accepted.replica != NULL) {
+        if (caller.is_client) {
+            load_count_request(&accepted);
+        }
         dispatch_to_replica(&accepted);
     } else {
         replies_not_leader(host->replies, caller, leader);

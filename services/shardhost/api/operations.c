@@ -3,6 +3,7 @@
 #include "services/shardhost/api/backup_ops.h"
 #include "services/shardhost/api/get.h"
 #include "services/shardhost/api/health_report.h"
+#include "services/shardhost/api/load.h"
 #include "services/shardhost/api/placement_ops.h"
 #include "services/shardhost/api/recovery_ops.h"
 #include "services/shardhost/api/remove_node.h"
@@ -87,6 +88,7 @@ static const struct operation operations[] = {
     [OP(DROP_CHECKPOINTS)] = {.serve_host = backup_ops_serve},
     [OP(WATCH_POLL)] = {.serve_host = watch_poll_serve, .always_served = true},
     [OP(WATCH_WAKE)] = {.serve_host = watch_poll_wake, .always_served = true},
+    [OP(LOAD_REPORT)] = {.serve_host = load_serve_report, .always_served = true},
     [OP(HEALTH_REPORT)] = {.serve_host = serve_positions, .always_served = true},
 };
 

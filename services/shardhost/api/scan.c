@@ -13,6 +13,7 @@
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/scan.pb-c.h"
+#include "services/shardhost/api/load.h"
 #include "services/shardhost/api/scan_shards.h"
 
 /* The number of accepted scans, and the total number of shards that they may list. */
@@ -320,6 +321,7 @@ void scan_serve(const struct request *request)
         read_reject(request, NK_INVALID, "malformed ShardScanRequest");
         return;
     }
+    load_count_scan(request, message->shards, message->n_shards);
     if (scans->count == SCANS_MAX || scans->shard_count + message->n_shards > SCAN_SHARDS_MAX) {
         read_reject(request, NK_BUSY, "OVERLOADED: too many pending scans");
         return;

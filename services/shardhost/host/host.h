@@ -133,6 +133,7 @@ struct host {
     struct evacuation *evacuation;
     struct leader_balance *leader_balance;
     struct leader_events *leader_events;
+    struct load *load;
     struct log_truncation *log_truncation;
     struct log_sender *log_sender;
     struct membership *membership;

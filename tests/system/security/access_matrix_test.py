@@ -82,6 +82,7 @@ GRPC = (
 
     ("Admin/GetPlacement", VIEWERS, {}),
     ("Admin/GetBackupStatus", VIEWERS, {}),
+    ("Admin/GetLoad", VIEWERS, {}),
 
     ("Admin/TransferShard", OPERATORS, SHARD),
     ("Admin/TransferNode", OPERATORS, NODE),
@@ -111,6 +112,7 @@ GRPC = (
     ("Admin/ResumeBackupDeletion", ADMINS, {}),
     ("Admin/Restore", ADMINS, {**BACKUP, "range": {"prefix": b"x", "new_prefix": b"k"}}),
     ("Admin/RestoreShards", ADMINS, BACKUP),
+    ("Admin/GetHotKeys", ADMINS, {}),
     ("Admin/CancelOperation", ADMINS, {"id": 999}),
     ("Admin/PutSchedule", ADMINS, {}),
     ("Admin/DeleteSchedule", ADMINS, {}),
@@ -145,6 +147,7 @@ HTTP = (
     ("GET", "/meta/cluster", VIEWERS, None),
     ("GET", "/meta/backup", VIEWERS, None),
     ("GET", "/meta/placement", VIEWERS, None),
+    ("GET", "/meta/load", VIEWERS, None),
     ("GET", "/meta/targets", MONITORS, None),
     ("GET", "/metrics", MONITORS, None),
     ("GET", "/settings", OPERATORS, None),

@@ -266,6 +266,8 @@ POOLS = (
     Pool("ok-to-stop checks",
          open_calls("Admin/OkToStop", OK_TO_STOP, 20, rejected("too many checks")),
          unary("Admin/OkToStop", OK_TO_STOP), "shardhost"),
+    Pool("load queries", open_calls("Admin/GetLoad", {}, 20, rejected("too many load queries")),
+         unary("Admin/GetLoad", {}), "shardhost"),
     Pool("HTTP connections", send_http_requests, over_http("GET", "/kv/small"), "shardhost"),
     Pool("HTTP streams", open_http_streams, over_http("GET", "/watch?key=small")),
     Pool("HTTP bodies", send_incomplete_http_bodies, over_http("PUT", "/kv/k", LARGE["value"])),
