@@ -41,13 +41,15 @@ static void respond_with_json(struct page_call *call, struct nk_buf *body)
 }
 
 /* The status page is self-contained, so its security policy forbids external resources. The
- * policy also prevents other sites from embedding the page. */
+ * policy also prevents other sites from embedding the page. Because the page displays keys and
+ * values, the policy disables the DOM functions that parse a string as HTML. */
 static void respond_with_status_page(struct page_call *call)
 {
     static const struct nk_http_field policy = {
         "Content-Security-Policy", "default-src 'none'; img-src data:; connect-src 'self'; "
                                    "script-src 'unsafe-inline'; style-src 'unsafe-inline'; "
-                                   "frame-ancestors 'none'"};
+                                   "base-uri 'none'; form-action 'none'; "
+                                   "require-trusted-types-for 'script'; frame-ancestors 'none'"};
     const struct nk_http_response response = {
         .status = 200,
         .content_type = "text/html; charset=utf-8",

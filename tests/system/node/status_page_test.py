@@ -1,7 +1,7 @@
-"""Tests the status page in headless Chromium while one of three nodes is killed and restarted.
+"""Tests the status page and its key browser in headless Chromium.
 
-The long run also requires the page to show the failure within 2 seconds, and saves screenshots in
-tests/system/screenshots in the build directory."""
+The long run also requires the page to show a node failure within 2 seconds, browses a million keys,
+and saves screenshots in tests/system/screenshots in the build directory."""
 
 import json
 import os
@@ -32,10 +32,10 @@ def setUpModule():
         raise unittest.SkipTest("requires Chromium and Selenium; run deploy/install-deps browser")
 
 
-class Page(members.Test):
-    def setUp(self):
-        self.FLAGS = ("--set", f"backup.target={harness.make_directory('page-backups')}")
-        super().setUp()
+class Browser:
+    """A mixin for test cases that control Chromium."""
+
+    def open_page(self, node):
         options = webdriver.ChromeOptions()
         options.binary_location = shutil.which("chromium")
         for flag in ("--headless", "--disable-gpu", "--window-size=1100,1000", *OFFLINE):
@@ -46,7 +46,7 @@ class Page(members.Test):
         self.browser = webdriver.Chrome(service=Service(shutil.which("chromedriver")),
                                         options=options)
         self.addCleanup(self.browser.quit)
-        self.browser.get(f"http://{self.nodes[0].http_address()}/")
+        self.browser.get(f"http://{node.http_address()}/")
 
     def text(self, name):
         return self.browser.find_element("id", name).text
@@ -59,9 +59,12 @@ class Page(members.Test):
             SCREENSHOTS.mkdir(exist_ok=True)
             self.browser.save_screenshot(f"{SCREENSHOTS}/{name}.png")
 
-    def counts_requests(self):
-        self.cluster.put("key0", "again")
-        return self.text("rate") not in ("–", "0.0")
+    def click(self, selector):
+        self.browser.execute_script("document.querySelector(arguments[0]).click()", selector)
+
+    def batch(self, node, ops):
+        response = node.http("gateway", "POST", "/batch", json.dumps({"ops": ops}))
+        self.assertEqual(json.loads(response.body)["failed_count"], 0)
 
     def expect_narrow_and_dark(self):
         color_script = "return getComputedStyle(document.body).backgroundColor"
@@ -72,6 +75,17 @@ class Page(members.Test):
             "width": 360, "height": 1100, "deviceScaleFactor": 1, "mobile": True})
         self.assertNotEqual(self.browser.execute_script(color_script), light)
         self.assertEqual(self.browser.execute_script("return document.body.scrollWidth"), 360)
+
+
+class Page(Browser, members.Test):
+    def setUp(self):
+        self.FLAGS = ("--set", f"backup.target={harness.make_directory('page-backups')}")
+        super().setUp()
+        self.open_page(self.nodes[0])
+
+    def counts_requests(self):
+        self.cluster.put("key0", "again")
+        return self.text("rate") not in ("–", "0.0")
 
     def test_shows_node_failure_and_recovery(self):
         self.assertLess(len(self.nodes[0].http("gateway", "GET", "/").body), 100 << 10)
@@ -132,68 +146,231 @@ class Page(members.Test):
         self.wait_for_text("security", "not encrypted")
         self.assertNotIn("credentials", self.text("security"))
 
-    def list_keys(self, prefix, status):
-        field = self.browser.find_element("id", "prefix")
-        field.clear()
-        field.send_keys(prefix, Keys.ENTER)
-        self.wait_for_text("browse-status", status)
-        return self.listed_keys()
+    def cell_classes(self):
+        return self.browser.execute_script("return [...map.children].map(cell => cell.className)")
 
-    def listed_keys(self):
+    def test_colors_the_map_by_load_and_size(self):
+        large, hot = self.cluster.new_key(2), self.cluster.new_key(5)
+        self.cluster.put(large, os.urandom(100000).hex())
+        self.click("#coloring [value=size]")
+        harness.wait_for(lambda: self.cell_classes() == ["level-1"] * 2 + ["level-5"]
+                         + ["level-1"] * 5, "the largest shard to stand out")
+        self.assertRegex(self.text("scale"), r"empty[\s\S]*≤ \d+ KiB")
+
+        def hot_shard_stands_out():
+            self.batch(self.nodes[1], [{"get": {"key": hot}}] * 500)
+            return self.cell_classes()[5] == "level-5" and self.cell_classes().count("level-5") == 1
+        self.click("#coloring [value=load]")
+        harness.wait_for(hot_shard_stands_out, "the busiest shard to stand out")
+        self.browser.find_element("id", "map").send_keys(*[Keys.ARROW_RIGHT] * 6)
+        self.assertRegex(self.text("shard"), r"Shard 5: [1-9][\d,]+ reads/s.*led by n\d")
+
+        self.nodes[1].kill()
+        self.nodes[2].kill()
+        self.wait_for_text("load-status", "n1, n2")
+        harness.wait_for(lambda: set(self.cell_classes()) == {"unknown"}, "unknown loads")
+        self.click("#coloring [value=health]")
+        self.assertIn("unavailable", self.text("scale"))
+        self.assertEqual(self.text("load-status"), "")
+
+
+class KeyBrowser(Browser, unittest.TestCase):
+    def start_node(self, *flags, shards=8):
+        self.node = harness.Node(harness.make_directory(self.id().rsplit(".", 1)[-1]),
+                                 "--total-shards", str(shards), *flags).start()
+        self.addCleanup(self.node.kill)
+        self.node.value_of("ready")
+        self.open_page(self.node)
+
+    def put(self, *puts):
+        self.batch(self.node, [{"put": put} for put in puts])
+
+    def enter(self, name, *text):
+        field = self.browser.find_element("id", name)
+        field.clear()
+        field.send_keys(*text)
+
+    def rows(self, status=""):
+        """Waits until the status contains the given text, and returns the cells of each row."""
+        self.wait_for_text("browse-status", status)
         return self.browser.execute_script(
             "return [...items.rows].map(row => [...row.cells].map(cell => cell.textContent))")
 
+    def names(self, status=""):
+        return [row[0] for row in self.rows(status)]
+
+    def list_keys(self, prefix, status):
+        self.enter("prefix", prefix, Keys.ENTER)
+        return self.names(status)
+
+    def open_row(self, number):
+        self.click(f"#items tr:nth-child({number}) button")
+
     def turn_page(self, button, status):
-        self.browser.find_element("id", button).click()
-        self.wait_for_text("browse-status", status)
-        return [row[0] for row in self.listed_keys()]
+        self.click(f"#{button}")
+        return self.names(status)
 
-    def test_browses_keys(self):
-        markup = "<img src=x onerror=document.title='xss'>"
-        keys = [f"page/{i:02}" for i in range(45)]
-        puts = [{"key": "odd/" + markup, "value": markup, "ttl_ms": 3 * 3600000},
-                {"key": "odd/a +&é\n\u202e\\", "value": "é" * 1000},
-                {"key_base64": "b2RkL/8=", "value_base64": "AEFc/w=="},
-                *({"key": key, "value": "v"} for key in keys)]
-        body = json.dumps({"ops": [{"put": put} for put in puts]})
-        response = self.nodes[0].http("gateway", "POST", "/batch", body)
-        self.assertEqual(json.loads(response.body)["failed_count"], 0)
+    def count_scans(self):
+        return self.node.metric("kv_requests_total", "gateway", operation="scan")
 
-        self.assertEqual([row[0] for row in self.list_keys("page/", "Keys 1 to 20.")], keys[:20])
+    def test_navigates_through_folders_and_pages(self):
+        self.start_node()
+        names = [f"{i:02}" for i in range(45)]
+        self.put(*({"key": f"page/{name}", "value": "v"} for name in names))
+        for folder in ("big/a/", "big/b:"):
+            self.put(*({"key": f"{folder}{i}", "value": "v"} for i in range(1000)))
+        self.put(*({"key": key, "value": "v"} for key in ("big", "big/", "big0", "..")))
+        self.click("#live")
+        self.assertEqual(self.list_keys("", "of 5."), ["..", "big", "big/", "big0", "page/"])
+        self.assertLessEqual(self.count_scans(), 3)
+
+        self.open_row(5)
+        self.assertEqual(self.names("Entries 1 to 20."), names[:20])
         self.assertFalse(self.browser.find_element("id", "previous").is_enabled())
-        self.assertEqual(self.turn_page("next", "Keys 21 to 40."), keys[20:40])
-        self.assertEqual(self.turn_page("next", "Keys 41 to 45 of 45."), keys[40:])
+        self.assertEqual(self.turn_page("next", "Entries 21 to 40."), names[20:40])
+        self.assertEqual(self.turn_page("next", "Entries 41 to 45 of 45."), names[40:])
         self.assertFalse(self.browser.find_element("id", "next").is_enabled())
-        self.assertEqual(self.turn_page("previous", "Keys 21 to 40."), keys[20:40])
+        self.assertEqual(self.turn_page("previous", "Entries 21 to 40."), names[20:40])
 
+        self.click("#path button")
+        self.names("of 5.")
+        self.open_row(3)
+        self.assertEqual(self.names("Entries 1 to 20.")[:3], ["big/", "a/", "b:0"])
+        self.enter("prefix", "big/b")
+        self.browser.find_element("css selector", "#separator [value=':']").click()
+        self.assertEqual(self.names("of 1."), ["big/b:"])
+
+    def test_shows_markup_and_binary_data_as_text(self):
+        self.start_node()
+        markup = "<img src=x onerror=document.title='xss'>"
+        self.put({"key": "odd/" + markup, "value": markup, "ttl_ms": 3 * 3600000},
+                 {"key": f"odd/{markup}/<b>", "value": "v"},
+                 {"key": "odd/a +&é\n\u202e\\", "value": "é" * 1000},
+                 {"key_base64": "b2RkL/4vAA==", "value": ""},
+                 {"key_base64": "b2RkL/8=", "value_base64": "AEFc/w=="})
         self.assertEqual(len(self.list_keys("odd/a +&é\\x0a", "of 1.")), 1)
-        self.assertEqual(self.list_keys("odd/\\xfe", "No keys match."), [])
-        rows = self.list_keys("odd/", "of 3.")
+        self.assertEqual(self.list_keys("odd/\\xfd", "No keys match."), [])
+        self.list_keys("odd/", "of 5.")
+        rows = self.rows()
         self.assertRegex(rows[0][3], r"\A\d+\.\d+\Z")
         self.assertEqual([row[:3] + row[4:] for row in rows], [
-            ["odd/" + markup, markup, "40 B", "3 hours"],
-            [r"odd/a +&é\x0a\xe2\x80\xae\x5c", "é" * 120 + "…", "2.0 KiB", "–"],
-            [r"odd/\xff", r"\x00A\x5c\xff", "4 B", "–"]])
-        self.assertEqual(self.browser.find_elements("tag name", "img"), [])
+            [markup, markup, "40 B", "3 hours"],
+            [markup + "/", "folder", "", ""],
+            [r"a +&é\x0a\xe2\x80\xae\x5c", "é" * 60 + "…", "2.0 KiB", "–"],
+            [r"\xfe/", "folder", "", ""],
+            [r"\xff", r"\x00A\x5c\xff", "4 B", "–"]])
         self.browser.execute_script("items.scrollIntoView()")
         self.screenshot("keys")
+
+        self.open_row(5)
+        self.assertRegex(self.text("detail-value"), r"\A000000  00 41 5c ff +\.A\\\.\Z")
+        self.click("#close")
+        self.open_row(1)
+        self.assertEqual(self.text("detail-key"), "odd/" + markup)
+        self.assertEqual(self.text("detail-value"), markup)
+        self.click("#close")
+        self.open_row(2)
+        self.assertEqual(self.names("of 1."), ["<b>"])
+        self.assertIn(markup, self.text("path"))
+        self.assertEqual(self.browser.find_elements("css selector", "img, #key-browser b"), [])
+        self.list_keys("odd/", "of 5.")
+        self.open_row(4)
+        self.assertEqual(self.names("of 1."), [r"\x00"])
+        self.assertEqual(self.browser.get_log("browser"), [])
+
+        self.list_keys("odd/", "of 5.")
         self.expect_narrow_and_dark()
         self.browser.execute_script("items.scrollIntoView()")
         self.screenshot("keys-narrow")
+        self.assertEqual(self.browser.execute_script(
+            "try { items.innerHTML = '<img>' } catch (error) { return error.name }"), "TypeError")
 
-    def test_browses_only_the_keys_that_the_user_may_read(self):
+    def test_shows_and_downloads_large_values(self):
+        self.start_node()
+        value = os.urandom(1 << 20)
+        for i in range(6):
+            self.assertEqual(self.node.request("PUT", f"large{i}", value)[0], 200)
+        self.list_keys("large", "of 6.")
+        self.assertEqual([row[2] for row in self.rows()], ["1.0 MiB"] * 6)
+        self.open_row(6)
+        self.assertIn("Only the first", self.text("detail-note"))
+        self.screenshot("value")
+        file = harness.make_directory("downloads") / "large5.bin"
+        self.browser.execute_cdp_cmd("Browser.setDownloadBehavior",
+                                     {"behavior": "allow", "downloadPath": str(file.parent)})
+        self.browser.find_element("id", "download").click()
+        harness.wait_for(lambda: file.exists() and file.read_bytes() == value, "the download")
+
+    def test_updates_live(self):
+        self.start_node()
+        self.put({"key": "live/a", "value": "first"})
+        self.list_keys("live/", "of 1.")
+        self.wait_for_text("live-status", "watching")
+        self.open_row(1)
+        self.put({"key": "live/a", "value": "second"}, {"key": "live/b/c", "value": "v"})
+        self.wait_for_text("detail-value", "second")
+        self.assertEqual(self.names("of 2."), ["a", "b/"])
+        self.click("#close")
+        self.node.request("DELETE", "live/b/c")
+        self.assertEqual(self.names("of 1."), ["a"])
+        self.put({"key": "live/a", "value": "third", "ttl_ms": 1000})
+        self.names("No keys match.")
+
+        self.browser.execute_cdp_cmd("Network.enable", {})
+        self.browser.execute_cdp_cmd("Network.setBlockedURLs", {"urls": ["*/watch*"]})
+
+        def is_retrying():
+            self.put({"key": "live/after", "value": "v"})
+            return self.text("live-status") == "retrying"
+        harness.wait_for(is_retrying, "the watch to fail")
+        self.put({"key": "live/last", "value": "v"})
+        self.browser.execute_cdp_cmd("Network.setBlockedURLs", {"urls": []})
+        self.assertEqual(self.names("of 2."), ["after", "last"])
+
+    def test_lists_only_the_keys_that_the_user_may_read(self):
         keys = Secrets()
-        node = harness.Node(harness.make_directory("reader"), *keys.secret).start()
-        self.addCleanup(node.kill)
-        for key in ("app/visible", "secret/hidden"):
-            self.assertEqual(keys.ctl(node, "put", key, "v").returncode, 0)
-        token = keys.user(node, "add", "reader", "--read", "app/")
-        keys.user(node, "remove", "anonymous")
-        harness.wait_for(lambda: node.http("gateway", "GET", "/").status == 401, "the new users")
-        self.browser.get(f"http://any:{token}@{node.http_address()}/")
-        self.assertEqual(self.list_keys("app/", "of 1.")[0][0], "app/visible")
+        self.start_node(*keys.secret)
+        self.put({"key": "app/visible", "value": "v"}, {"key": "secret/hidden", "value": "v"})
+        token = keys.user(self.node, "add", "reader", "--read", "app/")
+        other = keys.user(self.node, "add", "other", "--read", "secret/")
+        keys.user(self.node, "remove", "anonymous")
+        harness.wait_for(lambda: self.node.http("gateway", "GET", "/").status == 401, "the users")
+        self.browser.get(f"http://any:{token}@{self.node.http_address()}/")
+        self.assertEqual(self.list_keys("app/", "of 1."), ["visible"])
+        self.wait_for_text("live-status", "watching")
         self.assertEqual(self.list_keys("", "Permission denied: reader may not"), [])
         self.screenshot("keys-denied")
+
+        self.enter("token", "wrong")
+        self.assertEqual(self.list_keys("app/", "Permission denied"), [])
+        self.enter("token", other)
+        self.assertEqual(self.list_keys("app/", "Permission denied: other may not"), [])
+        self.assertEqual(self.list_keys("secret/", "of 1."), ["hidden"])
+        self.assertEqual(self.browser.execute_script(
+            "return [localStorage.length, sessionStorage.length, document.cookie]"), [0, 0, ""])
+        self.assertNotIn(other, self.browser.current_url)
+        self.wait_for_text("live-status", "watching")
+        keys.user(self.node, "remove", "other")
+        self.assertEqual(self.rows("Permission denied"), [])
+
+    @harness.long_only("status-page")
+    def test_skips_the_folders_of_a_million_keys(self):
+        self.start_node(shards=64)
+        folders = [f"f{i:02}/" for i in range(25)]
+        lines = harness.make_directory("million") / "keys.jsonl"
+        lines.write_text("".join(f'{{"key":"{folder}{i:05}","value":"v"}}\n'
+                                 for folder in folders for i in range(40000)), "utf-8")
+        result = self.node.ctl("import", lines)
+        self.assertEqual(result.returncode, 0, result)
+        self.click("#live")
+        started = time.monotonic()
+        self.assertEqual(self.list_keys("", "Entries 1 to 20."), folders[:20])
+        print(f"listed 20 folders in {time.monotonic() - started:.2f} s")
+        self.assertEqual(self.turn_page("next", "Entries 21 to 25 of 25."), folders[20:])
+        self.open_row(5)
+        self.assertEqual(self.names("Entries 1 to 20."), [f"{i:05}" for i in range(20)])
+        self.assertEqual(self.list_keys("f24/3999", "of 10.")[-1], "39999")
+        self.assertLessEqual(self.count_scans(), 30)
 
 
 if __name__ == "__main__":
