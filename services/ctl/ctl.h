@@ -49,6 +49,7 @@ enum ctl_exit ctl_lock(int argc, char **argv);
 enum ctl_exit ctl_status(int argc, char **argv);
 enum ctl_exit ctl_nodes(int argc, char **argv);
 enum ctl_exit ctl_shards(int argc, char **argv);
+enum ctl_exit ctl_top(int argc, char **argv);
 enum ctl_exit ctl_transfer(int argc, char **argv);
 enum ctl_exit ctl_move(int argc, char **argv);
 enum ctl_exit ctl_ok_to_stop(int argc, char **argv);
@@ -56,6 +57,7 @@ enum ctl_exit ctl_remove(int argc, char **argv);
 enum ctl_exit ctl_decommission(int argc, char **argv);
 enum ctl_exit ctl_placement(int argc, char **argv);
 enum ctl_exit ctl_idempotency(int argc, char **argv);
+enum ctl_exit ctl_cluster_version(int argc, char **argv);
 enum ctl_exit ctl_recover(int argc, char **argv);
 
 enum ctl_exit ctl_snapshot(int argc, char **argv);

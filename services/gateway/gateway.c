@@ -23,6 +23,7 @@
 #include "services/gateway/request/rate_limit.h"
 #include "services/gateway/request/status.h"
 #include "services/gateway/routing/dispatcher.h"
+#include "services/gateway/api/load.h"
 #include "services/gateway/api/ok_to_stop.h"
 #include "services/gateway/api/cluster_watch.h"
 #include "services/gateway/request/watch_orphans.h"
@@ -151,6 +152,7 @@ struct gateway {
     struct nk_shared_bytes processes;
     struct health_monitor *monitor;
     struct ok_to_stop *ok_to_stop;
+    struct gateway_load *load;
 
     /* When the shardhosts were last polled, when the routes last changed, and when frequent polling
      * ends. */
@@ -438,6 +440,15 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .ctx = gateway,
     };
     ok_to_stop_open(&checks, &gateway->ok_to_stop);
+    struct gateway_load_options load = {
+        .dispatcher = gateway->dispatcher,
+        .authorizer = gateway->authorizer,
+        .registry = &health_monitor_reports(gateway->monitor)->registry,
+        .total_shards = config->cluster.total_shards,
+        .completed = handle_request_completed,
+        .ctx = gateway,
+    };
+    gateway_load_open(&load, &gateway->load);
 
     struct admin_proxy_options proxy = {
         .authorizer = gateway->authorizer,
@@ -624,6 +635,7 @@ static void gateway_deinit(void **role)
     response_budget_deinit(&gateway->responses);
     rate_limit_deinit(&gateway->rate_limit);
     ok_to_stop_close(&gateway->ok_to_stop);
+    gateway_load_close(&gateway->load);
     health_monitor_close(&gateway->monitor);
     nk_calls_close(&gateway->calls);
     admin_proxy_close(&gateway->admin);
@@ -880,6 +892,9 @@ static void accept_request(struct gateway *gateway, struct gateway_request *requ
     case GATEWAY_HANDLER_OK_TO_STOP:
         ok_to_stop_accept(gateway->ok_to_stop, request, now);
         break;
+    case GATEWAY_HANDLER_LOAD:
+        gateway_load_accept(gateway->load, request, now);
+        break;
     case GATEWAY_HANDLER_SCAN:
         gateway_scans_accept(gateway->scans, request, now);
         break;
@@ -904,6 +919,9 @@ static void cancel_request(struct gateway *gateway, struct gateway_request *requ
         break;
     case GATEWAY_HANDLER_OK_TO_STOP:
         ok_to_stop_cancel(gateway->ok_to_stop, request);
+        break;
+    case GATEWAY_HANDLER_LOAD:
+        gateway_load_cancel(request);
         break;
     case GATEWAY_HANDLER_SCAN:
         gateway_scans_cancel(request);
@@ -1259,15 +1277,22 @@ static uint64_t poll_interval_min_us(const struct gateway *gateway)
 
 static void poll_reports(struct gateway *gateway, uint64_t now)
 {
-    struct nk_registry_version known = health_monitor_reports(gateway->monitor)->registry.version;
+    const struct nk_health_reports *reports = health_monitor_reports(gateway->monitor);
+    const struct gateway_router *router = gateway_dispatcher_router(gateway->dispatcher);
+    struct nk_registry_version known = reports->registry.version;
     Norikv__Internal__V1__ReportRequest request = NORIKV__INTERNAL__V1__REPORT_REQUEST__INIT;
     request.request_sent_us = now;
     ok_to_stop_prepare_poll(gateway->ok_to_stop, &request);
     request.registry_recovery = known.recovery;
     request.registry_index = known.index;
     struct nk_buf packed = {0};
-    nk_pack(&request.base, &packed);
-    gateway_dispatcher_request_positions(gateway->dispatcher, nk_buf_bytes(&packed), now);
+    for (uint32_t i = 0; i < gateway_router_node_count(router); i++) {
+        request.known_shards_hash =
+            nk_health_reports_known_hash(reports, gateway_router_node(router, i)->node_id, now);
+        nk_buf_clear(&packed);
+        nk_pack(&request.base, &packed);
+        gateway_dispatcher_request_positions(gateway->dispatcher, i, nk_buf_bytes(&packed), now);
+    }
     nk_buf_deinit(&packed);
     gateway->polled_us = now;
 }

@@ -46,6 +46,7 @@
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/api/watch_poll.h"
 #include "services/shardhost/api/scan.h"
+#include "services/shardhost/api/load.h"
 #include "services/shardhost/api/write.h"
 #include "services/shardhost/replica/change_history.h"
 #include "services/shardhost/replica/copy_space.h"
@@ -273,6 +274,9 @@ static uint64_t check_disk(struct host *host)
 
 static uint64_t flush_replies(struct host *host)
 {
+    if (replies_heartbeat_is_due(host->replies, host->tick_us)) {
+        replies_set_peers_on_time(host->replies, peers_are_on_time(host->peers));
+    }
     return replies_flush(host->replies, host->tick_us, peers_next_tick_us(host->peers));
 }
 
@@ -383,6 +387,7 @@ static const struct module modules[] = {
      .deadline = shutdown_next_us,
      .close = shutdown_close},
     {.open = watch_poll_open, .tick = watch_poll_tick, .close = watch_poll_close},
+    {.open = load_open, .close = load_close},
     {.tick = flush_replies},
     {.open = readiness_open, .tick = update_health, .close = readiness_close},
     {.tick = report_to_gossip},
@@ -558,6 +563,7 @@ static enum nk_err shardhost_init(const struct nk_service_context *context, void
         peer_addresses_connect(host);
         clock_anchors_open(host);
         clock_offsets_open(host);
+        scrub_load(host);
         err = startup_open_replicas(host, reason);
     }
     if (err == NK_OK) {

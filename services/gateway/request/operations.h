@@ -53,6 +53,9 @@ enum gateway_handler {
     /* api/ok_to_stop.h computes the response in the gateway. */
     GATEWAY_HANDLER_OK_TO_STOP,
 
+    /* api/load.h queries every shardhost and adds up their reports. */
+    GATEWAY_HANDLER_LOAD,
+
     /* api/scans.h reads several shards and merges their keys. */
     GATEWAY_HANDLER_SCAN,
 
@@ -179,6 +182,11 @@ struct gateway_operation {
     ROW(WATCH_POLL, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(WATCH_POLL)) \
     ROW(WATCH_WAKE, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(WATCH_WAKE)) \
     \
+    /* These calls send one internal LOAD_REPORT request to each shardhost. */ \
+    ROW(GET_LOAD, VIEW, IDEMPOTENT, LOAD, GATEWAY_METHOD(Admin, GetLoad)) \
+    ROW(GET_HOT_KEYS, ADMIN, IDEMPOTENT, LOAD, GATEWAY_METHOD(Admin, GetHotKeys)) \
+    ROW(LOAD_REPORT, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(LOAD_REPORT)) \
+    \
     /* Only the gateway itself submits the probe of shard 0, so the probe skips authorization. */ \
     ROW(PROBE, VIEW, IDEMPOTENT, DISPATCHER, \
         .routing = GATEWAY_ROUTE_SHARD, GATEWAY_SHARD_OP(PROBE)) \
@@ -208,6 +216,12 @@ struct gateway_operation {
         .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(SET_IDEMPOTENCY_TTL), .audit_field = 1) \
     ROW(PAUSE_PLACEMENT, OPERATE, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, PausePlacement), \
         .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(PAUSE_PLACEMENT), .audit_field = 1) \
+    ROW(HOLD_CLUSTER_VERSION, OPERATE, IDEMPOTENT, DISPATCHER, \
+        GATEWAY_METHOD(Admin, HoldClusterVersion), \
+        .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(HOLD_CLUSTER_VERSION)) \
+    ROW(RELEASE_CLUSTER_VERSION, ADMIN, IDEMPOTENT, DISPATCHER, \
+        GATEWAY_METHOD(Admin, ReleaseClusterVersion), \
+        .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(RELEASE_CLUSTER_VERSION)) \
     ROW(GET_PLACEMENT, VIEW, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, GetPlacement)) \
     ROW(RECOVER, ADMIN, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, Recover)) \
     ROW(ACCEPT_SHARD, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, AcceptShard), \
@@ -235,6 +249,7 @@ struct gateway_operation {
         GATEWAY_METHOD(Admin, FlushShard), .audit_field = 1) \
     ROW(COMPACT_SHARD, OPERATE, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, CompactShard), .audit_field = 1) \
+    ROW(COMPACT_SHARDS, OPERATE, NEEDS_KEY, ADMIN_PROXY, GATEWAY_METHOD(Admin, CompactShards)) \
     ROW(GET_OPERATION, OPERATE, IDEMPOTENT, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, GetOperation), .audit_field = 1) \
     ROW(LIST_OPERATIONS, OPERATE, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, ListOperations)) \

@@ -3,6 +3,7 @@
 #include "services/shardhost/api/backup_ops.h"
 #include "services/shardhost/api/get.h"
 #include "services/shardhost/api/health_report.h"
+#include "services/shardhost/api/load.h"
 #include "services/shardhost/api/placement_ops.h"
 #include "services/shardhost/api/recovery_ops.h"
 #include "services/shardhost/api/remove_node.h"
@@ -71,6 +72,8 @@ static const struct operation operations[] = {
     [OP(DECOMMISSION_NODE)] = {.serve_host = placement_ops_decommission},
     [OP(SET_REPLICATION_FACTOR)] = {.serve_host = placement_ops_set_replication_factor},
     [OP(SET_IDEMPOTENCY_TTL)] = {.serve_host = placement_ops_set_idempotency_ttl},
+    [OP(HOLD_CLUSTER_VERSION)] = {.serve_host = placement_ops_hold_version},
+    [OP(RELEASE_CLUSTER_VERSION)] = {.serve_host = placement_ops_release_version},
     [OP(GET_TIME)] = {.serve_host = retry_window_serve_time},
     [OP(PAUSE_PLACEMENT)] = {.serve_host = placement_ops_pause},
     [OP(PLACEMENT_STEPS)] = {.serve_host = placement_ops_execute_steps},
@@ -85,6 +88,7 @@ static const struct operation operations[] = {
     [OP(DROP_CHECKPOINTS)] = {.serve_host = backup_ops_serve},
     [OP(WATCH_POLL)] = {.serve_host = watch_poll_serve, .always_served = true},
     [OP(WATCH_WAKE)] = {.serve_host = watch_poll_wake, .always_served = true},
+    [OP(LOAD_REPORT)] = {.serve_host = load_serve_report, .always_served = true},
     [OP(HEALTH_REPORT)] = {.serve_host = serve_positions, .always_served = true},
 };
 
