@@ -49,11 +49,13 @@ _norikvctl_candidates() {
         'status') candidates='--addr --ca-file --cert-file --help --http --json --key-file --secret-file --server-name --timeout --tls --token-file --watch' ;;
         'nodes') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file --watch' ;;
         'shards') candidates='--addr --by --ca-file --cert-file --help --json --key-file --secret-file --server-name --sort --timeout --tls --token-file --watch' ;;
+        'top') candidates='--addr --ca-file --cert-file --help --json --key-file --limit --secret-file --server-name --timeout --tls --token-file --watch' ;;
         'ok-to-stop') candidates='--addr --ca-file --cert-file --help --json --key-file --retry-errors --secret-file --self --server-name --timeout --tls --token-file --wait' ;;
         'transfer') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --server-name --timeout --tls --to --token-file' ;;
         'move') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
         'placement') candidates='--addr --all --ca-file --cert-file --for --help --json --key-file --no-wait --only-nodes --secret-file --server-name --timeout --tls --token-file --wait --yes' ;;
         'idempotency') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --set-ttl --timeout --tls --token-file' ;;
+        'cluster-version') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file --yes' ;;
         'recover') candidates='--addr --ca-file --cert-file --confirm --discard-corrupt --help --json --key-file --lost --secret-file --server-name --timeout --tls --token-file' ;;
         'accept') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --server-name --shards --timeout --tls --token-file --yes' ;;
         'decommission') candidates='--addr --ca-file --cancel --cert-file --help --json --key-file --no-wait --secret-file --server-name --timeout --tls --token-file' ;;
@@ -74,9 +76,10 @@ _norikvctl_candidates() {
         esac
     elif [ -z "$has_arguments" ]; then
         case $command in
-        '') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement idempotency recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version help' ;;
-        'help') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement idempotency recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version' ;;
+        '') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version help' ;;
+        'help') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version' ;;
         'placement') candidates='plan pause resume set-replication-factor' ;;
+        'cluster-version') candidates='hold release' ;;
         'backup') candidates='create list show verify delete resume-deletion schedule' ;;
         'user') candidates='list add set rotate remove' ;;
         'inspect') candidates='sst manifest shard log' ;;
