@@ -121,8 +121,9 @@ struct peers {
     struct peers_state state;
     uint64_t penalty_changes;
 
-    /* The last result of nk_env.packet_bytes_max, and the earliest time of the next call. */
-    size_t packet_bytes;
+    /* The size of a frame that fills at least one packet, or 0 before the first probe, and the
+     * earliest time at which it is derived from nk_env.packet_bytes_max again. */
+    size_t large_frame_bytes;
     uint64_t packet_bytes_due_us;
 
     /* The time of the last peers_tick. */
@@ -234,9 +235,6 @@ void peers_queue_liveness(struct peers *peers, const struct liveness_message *me
 /* Queues the periodic probe early, so that it shares a frame with the heartbeat that has just been
  * queued. Does nothing unless the previous probe has completed in the current stream. */
 void peers_probe_with_heartbeat(struct peers *peers, struct peer *peer);
-
-/* Records the size of the body of a frame in the peer's stream. */
-void peers_record_frame_size(struct peers *peers, struct peer *peer, size_t size);
 
 /* Sends the periodic probe to the peer if it is due. */
 void peers_probe_if_due(struct peers *peers, struct peer *peer);

@@ -50,25 +50,12 @@ void peers_probe_if_due(struct peers *peers, struct peer *peer)
     send_probe_if_due(peers, peer, PROBE_INTERVAL_US, false);
 }
 
-/* Returns the size of a frame that fills at least one packet. */
-static size_t large_frame_bytes(const struct peers *peers)
-{
-    return peers->packet_bytes != 0 ? nk_min_size(peers->packet_bytes, FULL_PROBE_BYTES)
-                                    : FULL_PROBE_BYTES;
-}
-
-void peers_record_frame_size(struct peers *peers, struct peer *peer, size_t size)
-{
-    if (size >= large_frame_bytes(peers)) {
-        peer->large_frame_us = nk_mono_us(&peers->env->clock);
-        peer->large_frame_stream = liveness_stream(peers->liveness, peer->store);
-    }
-}
-
 static void read_packet_size(struct peers *peers, uint64_t now_us)
 {
-    if (peers->env->packet_bytes_max != NULL && now_us >= peers->packet_bytes_due_us) {
-        peers->packet_bytes = peers->env->packet_bytes_max();
+    if (now_us >= peers->packet_bytes_due_us) {
+        size_t bytes = peers->env->packet_bytes_max != NULL ? peers->env->packet_bytes_max() : 0;
+        peers->large_frame_bytes =
+            bytes != 0 ? nk_min_size(bytes, FULL_PROBE_BYTES) : FULL_PROBE_BYTES;
         peers->packet_bytes_due_us = now_us + PROBE_INTERVAL_MIN_US;
     }
 }
@@ -78,12 +65,16 @@ static void queue_probe(struct peers *peers, struct peer *peer,
                         Norikv__Internal__V1__PeerProbe *probe, bool full)
 {
     static const uint8_t padding[FULL_PROBE_BYTES];
-    uint64_t age_us = nk_mono_us(&peers->env->clock) - peer->large_frame_us;
+    uint64_t now_us = nk_mono_us(&peers->env->clock);
+    if (full || peers->large_frame_bytes == 0) {
+        read_packet_size(peers, now_us);
+    }
+    uint64_t age_us = now_us - peer->large_frame_us;
     if (!full && !probe->urgent && age_us < LARGE_FRAME_VALID_US &&
         peer->large_frame_stream == liveness_stream(peers->liveness, peer->store)) {
         probe->large_frame_age_us = nk_max_u64(probe->large_frame_age_us, age_us);
     } else {
-        probe->padding = (ProtobufCBinaryData){full ? sizeof padding : large_frame_bytes(peers),
+        probe->padding = (ProtobufCBinaryData){full ? sizeof padding : peers->large_frame_bytes,
                                                (uint8_t *)padding};
     }
     Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
@@ -110,7 +101,6 @@ static void send_probe_if_due(struct peers *peers, struct peer *peer, uint64_t i
                 now_us >= peer->full_probe_due_us;
     if (full) {
         peer->full_probe_due_us = now_us + FULL_PROBE_INTERVAL_US;
-        read_packet_size(peers, now_us);
     }
     Norikv__Internal__V1__PeerProbe probe = NORIKV__INTERNAL__V1__PEER_PROBE__INIT;
     probe.sent_us = now_us;

@@ -203,6 +203,9 @@ static bool next_liveness_event(struct peers *peers, struct peers_event *out_eve
         peers->before_heartbeat_returned = false;
         peers->messages_taken++;
         peers_queue_liveness(peers, message);
+        if (message->type == LIVENESS_MESSAGE_HEARTBEAT) {
+            peers_probe_with_heartbeat(peers, peers_find(peers, message->store));
+        }
     }
     return false;
 }

@@ -99,7 +99,6 @@ void peers_queue_liveness(struct peers *peers, const struct liveness_message *me
         break;
     case LIVENESS_MESSAGE_HEARTBEAT:
         send_heartbeat(peers, peer, &message->u.heartbeat, false);
-        peers_probe_with_heartbeat(peers, peer);
 
         /* Send a frame even if the window is full, because the number of an empty frame still lets
          * the peer detect a loss. */
@@ -192,7 +191,10 @@ static void flush_stream(struct peers *peers, struct peer *peer)
         if (liveness_send(peers->liveness, peer->store, &header)) {
             part.acknowledge = peer_stream_track(peer->stream, header.number, peers->outgoing.size,
                                                  nk_mono_us(&peers->env->clock));
-            peers_record_frame_size(peers, peer, peers->outgoing.size);
+            if (peers->large_frame_bytes != 0 && peers->outgoing.size >= peers->large_frame_bytes) {
+                peer->large_frame_us = nk_mono_us(&peers->env->clock);
+                peer->large_frame_stream = liveness_stream(peers->liveness, peer->store);
+            }
         } else {
             /* The incarnation of the peer is unknown, so only the header may be sent. */
             nk_buf_clear(&peers->outgoing);
