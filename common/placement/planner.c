@@ -554,7 +554,8 @@ static bool count_copy(const struct planner_cluster *cluster, const struct plann
 /* Sets the state of each step. A copy may start if it is among the first copies in the plan for
  * both its source and its target. Queued copies count toward the limits too, because later steps
  * could otherwise keep one of the two nodes busy at all times and starve an earlier step. A repair
- * waits only for other repairs. */
+ * waits only for other repairs, and not for those whose target is down, because an interrupted copy
+ * can keep its learner for minutes without sending any data. */
 static void schedule_steps(struct planner *planner)
 {
     const struct planner_cluster *cluster = planner->cluster;
@@ -573,7 +574,8 @@ static void schedule_steps(struct planner *planner)
             }
         } else if (step->to != PLANNER_NO_NODE) {
             within_limits = count_copy(cluster, step, copies);
-            if (step->from == PLANNER_NO_NODE || node_at(planner, step->from)->dead) {
+            bool is_repair = step->from == PLANNER_NO_NODE || node_at(planner, step->from)->dead;
+            if (is_repair && node_at(planner, step->to)->up) {
                 within_limits = count_copy(cluster, step, repairs);
             }
         }

@@ -293,7 +293,9 @@ static void check_schedule(struct model *model, const struct planner_plan *plan)
         }
         uint32_t sent = ++sending[model->shards[step->shard].leader];
         uint32_t received = ++receiving[step->to];
-        if (step->from == PLANNER_NO_NODE || projection_node_is_dead(&model->cluster, step->from)) {
+        bool is_repair =
+            step->from == PLANNER_NO_NODE || projection_node_is_dead(&model->cluster, step->from);
+        if (is_repair && !model->nodes[step->to].down) {
             sent = ++sending_repairs[model->shards[step->shard].leader];
             received = ++receiving_repairs[step->to];
         }
