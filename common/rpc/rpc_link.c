@@ -184,6 +184,7 @@ enum nk_rpc_frame_order nk_rpc_link_record_frame(struct nk_rpc_client *client,
     link->incarnation = frame->incarnation;
     link->frame_number = frame->number;
     link->received_us = now_us;
+    link->resume_ping_us = 0;
     if (nk_rpc_link_is_local(link) && !link->target->is_admin) {
         record_peer_status(client, frame->peers_on_time, now_us);
     }
@@ -355,6 +356,27 @@ static bool needs_padded_ping(const struct nk_rpc_client *client, struct nk_rpc_
     return link->sent_batch == 0 && !probed;
 }
 
+/* Keeps an idle link from timing out while the local shardhost monitors its peers, and otherwise
+ * requests heartbeats again.
+ *
+ * The batch that ends an idle period is followed by one ping if no frame arrives. If the batch was
+ * lost, the ping makes TCP retransmit it at once. TCP would otherwise wait for at least 200 ms, by
+ * which time the link has timed out. */
+static void check_idle_link(struct nk_rpc_client *client, struct nk_rpc_link *link, uint64_t now_us)
+{
+    if (link->idle && now_us < client->idle_until_us && link->state == NK_RPC_RESPONSIVE) {
+        link->received_us = now_us;
+        client->next_check_us = nk_min_u64(client->next_check_us, client->idle_until_us);
+    } else if (link->idle) {
+        send_ping(client, link, now_us);
+    } else if (link->resume_ping_us > now_us) {
+        client->next_check_us = nk_min_u64(client->next_check_us, link->resume_ping_us);
+    } else if (link->resume_ping_us != 0) {
+        link->resume_ping_us = 0;
+        send_ping(client, link, now_us);
+    }
+}
+
 enum nk_rpc_silence nk_rpc_link_check(struct nk_rpc_client *client, struct nk_rpc_link *link,
                                       uint64_t now_us)
 {
@@ -373,12 +395,7 @@ enum nk_rpc_silence nk_rpc_link_check(struct nk_rpc_client *client, struct nk_rp
     if (now_us >= client->congestion_end_us) {
         client->stats.congestion_us = 0;
     }
-    if (link->idle && now_us < client->idle_until_us && link->state == NK_RPC_RESPONSIVE) {
-        link->received_us = now_us;
-        client->next_check_us = nk_min_u64(client->next_check_us, client->idle_until_us);
-    } else if (link->idle) {
-        send_ping(client, link, now_us);
-    }
+    check_idle_link(client, link, now_us);
     enum nk_rpc_silence silence = NK_RPC_SILENCE_NONE;
     if (now_us >= broken_at_us(client, link)) {
         reconnect(client, link, now_us);
@@ -420,6 +437,7 @@ static void reconnect(struct nk_rpc_client *client, struct nk_rpc_link *link, ui
     link->frame_number = 0;
     link->received_us = now_us;
     link->idle = false;
+    link->resume_ping_us = 0;
     link->pinged_us = 0;
     link->positions_sent_us = 0;
     link->sent_batch = 0;
@@ -616,7 +634,9 @@ static void set_idle(struct nk_rpc_client *client, struct nk_rpc_link *link, boo
 {
     if (link->idle && !idle) {
         link->received_us = now_us - nk_min_u64(now_us, client->timeouts.silent_us / 2);
-        client->next_check_us = nk_min_u64(client->next_check_us, silent_at_us(client, link));
+        link->resume_ping_us = now_us + client->timeouts.heartbeat_us;
+        uint64_t due_us = nk_min_u64(link->resume_ping_us, silent_at_us(client, link));
+        client->next_check_us = nk_min_u64(client->next_check_us, due_us);
     } else if (idle) {
         client->next_check_us = nk_min_u64(client->next_check_us, client->idle_until_us);
     }

@@ -45,6 +45,9 @@ struct nk_rpc_link {
     bool idle;
     uint64_t used_us;
 
+    /* When to send a ping if no frame has arrived since the idle period ended, or 0. */
+    uint64_t resume_ping_us;
+
     /* When the last ping was sent. */
     uint64_t pinged_us;
 

@@ -730,6 +730,36 @@ Test(rpc_link, a_request_ends_the_idle_period)
     expect_timeout_after_idle_period(&fixture);
 }
 
+Test(rpc_link, one_ping_follows_an_unacknowledged_batch_that_ends_the_idle_period)
+{
+    struct fixture fixture;
+    open_idle_link(&fixture);
+    receive_local_heartbeat(&fixture, false);
+    cr_expect_eq(check_link(&fixture), NK_RPC_SILENCE_NONE);
+    cr_expect_eq(fixture.client->next_check_us, fixture.fake.now_us + 100);
+    uint64_t sent = fixture.link->sent_batch;
+    for (size_t i = 0; i < 3; i++) {
+        fixture.fake.now_us += 50;
+        cr_expect_eq(check_link(&fixture), NK_RPC_SILENCE_NONE);
+        cr_expect_eq(fixture.link->sent_batch, sent + (i > 0), "check %zu", i);
+    }
+    close_client(&fixture);
+}
+
+Test(rpc_link, no_ping_follows_the_idle_period_after_a_frame_has_arrived)
+{
+    struct fixture fixture;
+    open_idle_link(&fixture);
+    receive_local_heartbeat(&fixture, false);
+    cr_expect_eq(check_link(&fixture), NK_RPC_SILENCE_NONE);
+    uint64_t sent = fixture.link->sent_batch;
+    cr_expect_eq(receive_frame(&fixture, 7, 3), NK_RPC_FRAME_NEXT);
+    fixture.fake.now_us += 100;
+    cr_expect_eq(check_link(&fixture), NK_RPC_SILENCE_NONE);
+    cr_expect_eq(fixture.link->sent_batch, sent);
+    close_client(&fixture);
+}
+
 Test(rpc_link, backoff_doubles_up_to_the_limit)
 {
     static const uint64_t delays_ms[] = {5, 10, 20, 40, 80, 160, 160, 160};
