@@ -305,7 +305,7 @@ static void renew_report(struct nk_health_reports *reports, const char *node_id,
     for (size_t i = 0; i < host->led_count; i++) {
         struct nk_reported_shard *shard = &reports->shards[host->led_shards[i]];
         if (shard->leader != leader || shard->reported_us != previous.reported_us) {
-            /* The record has been replaced or discarded since. */
+            /* The record has been replaced or discarded since the previous report. */
             host->shards_hash = 0;
             continue;
         }

@@ -627,8 +627,8 @@ static size_t payload_bytes(const shard_requests *batch)
 }
 
 /* Records whether the heartbeats are suspended. When they resume, the shardhost responds at once.
- * It gets only half of the usual time, because it may have failed before the local shardhost could
- * notice that. */
+ * The timeout for this response is halved, because the shardhost may already have failed without
+ * the local shardhost having detected the failure. */
 static void set_idle(struct nk_rpc_client *client, struct nk_rpc_link *link, bool idle,
                      uint64_t now_us)
 {

@@ -289,7 +289,8 @@ static enum nk_err send_numbered(struct replies *replies, struct outbox *outbox,
     message->number = ++outbox->number;
     outbox->acknowledgment_due = false;
 
-    /* An idle gateway receives only one report at a time, which is not worth an acknowledgment. */
+    /* An unfragmented report to an idle gateway bypasses the send window, because the gateway
+     * requests only one report at a time. */
     bool lone_report = outbox->idle_until_us != 0 && message->fragment.len == 0;
     if (outbox->has_send_window && payload_bytes > 0 && !lone_report) {
         uint64_t now_us = nk_mono_us(&replies->context->env->clock);
