@@ -94,13 +94,24 @@ class Symptoms(unittest.TestCase):
                 source = (harness.SOURCE / "tests/system" / test).read_text("utf-8")
                 self.assertTrue(words in source, f"{test} does not contain {words}")
 
+    def test_an_excessive_reserve(self):
+        disk = shutil.disk_usage(harness.BUILD)
+        node = self.node("reserve-n0", "--set", f"disk.reserve_bytes={disk.total * 3 // 4}")
+        node.start()
+        self.expect_reported(node, "disk.reserve_bytes is more than half of the disk")
+        self.assertIn(disk.total // 4,
+                      [line.get("fields", {}).get("reserve_bytes") for line in node.log()])
+        # This machine may not have a quarter of its disk free. Other tests change the free space
+        # meanwhile, so either result is correct near that limit.
+        share = disk.free / disk.total
+        expected = [200] if share > 0.3 else [507] if share < 0.2 else [200, 507]
+        self.assertIn(node.http("gateway", "PUT", "/kv/key", "value").status, expected)
+
     def test_a_single_node(self):
-        reserve = shutil.disk_usage(harness.BUILD).total * 3 // 4
-        node = self.node("one-n0", "--set", f"disk.reserve_bytes={reserve}")
+        node = self.node("one-n0")
         disk = SlowDisk(node)
         node.start()
         self.expect_reported(node, "bootstrapped a new cluster", "data_dir was empty")
-        self.expect_reported(node, "disk.reserve_bytes is more than half of the disk")
         self.assertEqual(node.http("gateway", "PUT", "/kv/key", "value").status, 200)
         shutil.rmtree(node.data_dir / "run")
         self.expect_reported(node, "deleted files in data_dir/run")
