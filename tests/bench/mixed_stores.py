@@ -17,7 +17,7 @@ sys.path.insert(0, str(ROOT / "proto/clients/python"))
 
 # The package can be imported only after its directory has been added to the path.
 import norikv_client  # noqa: E402
-from norikv_client import kv_pb2  # noqa: E402
+from norikv_client import _threads, kv_pb2  # noqa: E402
 
 REQUEST_ERRORS = (norikv_client.Error, grpc.RpcError)
 TIMEOUT_SECONDS = 30
@@ -81,10 +81,11 @@ class NoriKV:
         This method bypasses Client.scan, whose conversion of each item to a Python object would be
         a large part of the measured time.
         """
-        client = next(self.clients)
+        client = next(self.clients)._inner
         request = kv_pb2.ScanRequest(range={"prefix": prefix}, limit=limit)
         while True:
-            page = client._call("Scan", request, kv_pb2.ScanResponse)
+            page = _threads.run(
+                client._transport.read("Scan", request, kv_pb2.ScanResponse, client._retry()))
             yield page.items
             if not page.next_page_token:
                 return
