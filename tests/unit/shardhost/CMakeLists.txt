@@ -11,10 +11,9 @@ nk_unit_test(shardhost
     test_host.c shardhost_test.c test_cluster.c test_watch.c
     api/deferred_write_test.c api/dispatch_test.c api/get_test.c api/write_test.c
       api/load_test.c api/ownership_test.c api/scan_test.c api/watch_poll_test.c
-    control/bootstrap/bootstrap_test.c control/evacuation_test.c control/replica_move_test.c
+    control/bootstrap/bootstrap_test.c control/evacuation_test.c
     lifecycle/readiness_test.c lifecycle/startup_test.c lifecycle/replay_test.c
-    catchup/catchup_test.c catchup/copy_budget_test.c catchup/snapshot_links_test.c
-      catchup/snapshot_source_test.c
+    catchup/copy_budget_test.c catchup/snapshot_links_test.c catchup/snapshot_source_test.c
     replica/copy_space_test.c replica/disk_pressure_test.c replica/log_clock_test.c
       replica/never_written_test.c
       replica/replica_test.c replica/replication_test.c replica/ttl_test.c
@@ -26,3 +25,8 @@ nk_unit_test(shardhost
     host/metrics_test.c
   DEPS shardhost unit_fake_env
   EXHAUSTIVE shardhost_disk_pressure/*)
+
+# These tests copy shards between hosts, which takes about as long as all of the tests above.
+nk_unit_test(shardhost_copies
+  SOURCES test_host.c test_cluster.c test_watch.c catchup/catchup_test.c control/replica_move_test.c
+  DEPS shardhost unit_fake_env)
