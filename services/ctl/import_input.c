@@ -185,7 +185,7 @@ static enum ctl_import_result finish_document(struct ctl_import_input *input,
         return CTL_IMPORT_FAILED;
     }
 
-    /* The count exceeds the number of entries if the user has removed some, which is no error. */
+    /* The count exceeds the number of entries if the user has removed some, which is valid. */
     if (input->has_more || (input->number == 0 && input->total_count > 0)) {
         nk_text_printf(reason,
                        "etcd returned only %" PRIu64 " of %" PRIu64
