@@ -312,7 +312,9 @@ class Misconfiguration(unittest.TestCase):
     def test_fails_if_a_port_is_in_use(self):
         for flag in ("--rpc-addr", "--http-addr"):
             with self.subTest(flag), socket.socket() as other:
-                other.bind(("127.0.0.1", 0))
+                # The ports that the server derives from the HTTP port must be free.
+                first, _ = harness.free_spaced_ports(len(harness.ROLES))
+                other.bind(("127.0.0.1", first))
                 other.listen()
                 address = f"127.0.0.1:{other.getsockname()[1]}"
                 self.expect_one_line(self.run_program(*self.base_flags(**{flag: address})),
