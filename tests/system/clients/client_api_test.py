@@ -231,7 +231,7 @@ class Credentials(conformance.Checks):
         cls.plaintext = cls.start_node("plaintext")
         cls.mutual = cls.start_node("mutual", *cls.keys.secure_flags,
                                     "--set", f"tls.client_ca_file={cls.keys.ca}")
-        cls.stranger = fixture.add_user("stranger", "--read", "elsewhere/")
+        cls.restricted = fixture.add_user("restricted", "--read", "elsewhere/")
         super().setUpClass()
 
     def assert_rejected(self, s, kind, cause, endpoints=None, **options):
@@ -272,7 +272,7 @@ class Credentials(conformance.Checks):
         self.assertIn("anonymous may not write", call.response()["message"])
 
     def check_missing_permission(self, s):
-        self.assert_rejected(s, "permission_denied", "stranger", token=self.stranger)
+        self.assert_rejected(s, "permission_denied", "restricted", token=self.restricted)
 
     def check_a_rejected_handshake_is_reported_although_another_node_is_down(self, s):
         links = s.links()
