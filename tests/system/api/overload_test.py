@@ -230,16 +230,28 @@ class Backlogs(unittest.TestCase):
         connection.send(http2.call(1, "/norikv.v1.Kv/Heartbeat", http2.message(b"")))
         harness.wait_for(lambda: connection.pump() or any(
             kind == http2.DATA for kind, *_ in connection.frames), "the first heartbeat")
-        with self.node.paused("gateway"):
-            connection.unsent += canceled_calls(range(3, 3600, 2))
-            connection.pump()
-        harness.wait_for(lambda: self.node.metric("gateway_admission_pauses_total", "gateway"),
-                         "a pause")
+        streams = itertools.count(3, 2)
 
-        # The gateway reads this ping after the pause, which lasts at least two intervals.
-        connection.sync()
-        kinds = [kind for kind, _, stream, _ in connection.frames if stream == 1]
-        self.assertGreaterEqual(kinds.count(http2.DATA), 3)
+        def count_heartbeats_in_next_pause():
+            pauses = self.node.metric("gateway_admission_pauses_total", "gateway")
+            with self.node.paused("gateway"):
+                connection.unsent += canceled_calls(itertools.islice(streams, 1800))
+                connection.pump()
+            harness.wait_for(
+                lambda: self.node.metric("gateway_admission_pauses_total", "gateway") > pauses,
+                "a pause")
+            connection.pump()
+            connection.frames.clear()
+            # The gateway reads this ping only after the pause.
+            connection.sync()
+            self.assertTrue(connection.open)
+            return sum(kind == http2.DATA and stream == 1
+                       for kind, _, stream, _ in connection.frames)
+
+        # A pause has a random length, and can end while gRPC is still processing the calls that
+        # caused it. Consecutive pauses grow exponentially, so one of them spans three heartbeats.
+        harness.wait_for(lambda: count_heartbeats_in_next_pause() >= 3,
+                         "three heartbeats within one pause")
 
     def test_a_paused_connection_is_closed_when_its_client_disconnects(self):
         self.start()
