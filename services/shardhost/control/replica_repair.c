@@ -157,6 +157,27 @@ static bool must_keep_learner(const struct replica *replica, const struct placem
            !has_other_target(current, stores);
 }
 
+/* Returns whether the group has a copy in progress that replaces a missing or failed replica, and
+ * another store could receive that copy. */
+static bool can_repair_elsewhere(const struct replica *replica,
+                                 const struct placement_plan *current,
+                                 const struct store_list *stores)
+{
+    const struct host *host = replica->host;
+    size_t working = 0;
+    bool is_copying = false;
+    for (size_t i = 0; i < current->count; i++) {
+        const struct placement_replica *member = &current->replicas[i];
+        bool is_copy = !member->voter && !member->caught_up;
+        is_copying |= is_copy;
+        working += !is_copy && !member->lost &&
+                   (member->store == host->identity.store ||
+                    peers_is_reachable(host->peers, member->store));
+    }
+    return is_copying && working < replica_replication_factor(replica) &&
+           has_other_target(current, stores);
+}
+
 /* Removes the group's learner if its copy has stalled. Returns whether the change was proposed. */
 static bool cancel_stalled_copy(struct replica *replica, const struct placement_plan *current,
                                 struct store_list *stores)
@@ -166,7 +187,8 @@ static bool cancel_stalled_copy(struct replica *replica, const struct placement_
         stalled_copies_reset(replica);
         return false;
     }
-    uint64_t stalled = stalled_copies_review(replica, current);
+    uint64_t stalled =
+        stalled_copies_review(replica, current, can_repair_elsewhere(replica, current, stores));
     if (stalled == 0) {
         return false;
     }

@@ -131,7 +131,7 @@ static bool awaits_overdue_flush(const struct replica *replica)
 /* A cancellation discards the copied data, so a copy may fail to reduce its backlog for as long as
  * it took to reach that backlog. A burst of writes then does not cancel the copy of a large
  * shard. */
-static bool has_stalled(const struct replica *replica)
+static bool has_stalled(const struct replica *replica, bool is_urgent)
 {
     const struct host *host = replica->host;
     const struct replica_copy_progress *copy = &replica->copy_progress;
@@ -140,13 +140,18 @@ static bool has_stalled(const struct replica *replica)
         caught_up_link_allowance_us(peers_link_delay_us(host->peers, copy->store));
     uint64_t backlog_timeout_us =
         nk_max_u64(BACKLOG_TIMEOUT_US_MIN, copy->backlog_reduced_us - copy->started_us);
-    uint64_t activity_timeout_us =
-        nk_max_u64(ACTIVITY_TIMEOUT_US, copy_grace_us(replica_size_bytes(replica)));
+    uint64_t grace_us = copy_grace_us(replica_size_bytes(replica));
+    if (is_urgent && !peers_is_reachable(host->peers, copy->store)) {
+        /* The target may have failed permanently, so wait only for a restart or a short outage. */
+        grace_us = nk_min_u64(grace_us, COPY_GRACE_S_MIN * NK_US_PER_SEC);
+    }
+    uint64_t activity_timeout_us = nk_max_u64(ACTIVITY_TIMEOUT_US, grace_us);
     return now_us >= copy->active_us + activity_timeout_us + allowance_us ||
            now_us >= copy->backlog_reduced_us + backlog_timeout_us || awaits_overdue_flush(replica);
 }
 
-uint64_t stalled_copies_review(struct replica *replica, const struct placement_plan *current)
+uint64_t stalled_copies_review(struct replica *replica, const struct placement_plan *current,
+                               bool is_urgent)
 {
     const struct raft_member *learner = NULL;
     for (size_t i = 0; i < current->count; i++) {
@@ -159,7 +164,7 @@ uint64_t stalled_copies_review(struct replica *replica, const struct placement_p
         return 0;
     }
     track_progress(replica, learner);
-    return has_stalled(replica) ? learner->store : 0;
+    return has_stalled(replica, is_urgent) ? learner->store : 0;
 }
 
 void stalled_copies_receive_progress(struct host *host, uint64_t store, uint32_t shard)

@@ -14,8 +14,10 @@ void stalled_copies_close(struct host *host);
 
 /* Updates the progress of the most recently added learner that has not caught up. Returns the
  * learner's store if the copy has stalled, and otherwise 0. This host must lead the group, and
- * `current` must describe it. */
-uint64_t stalled_copies_review(struct replica *replica, const struct placement_plan *current);
+ * `current` must describe it. If `is_urgent` is set, an unreachable learner has at most the
+ * minimum grace period. */
+uint64_t stalled_copies_review(struct replica *replica, const struct placement_plan *current,
+                               bool is_urgent);
 
 /* Handles an untrusted report that `store` is making progress with the snapshot of a shard. */
 void stalled_copies_receive_progress(struct host *host, uint64_t store, uint32_t shard);

@@ -30,3 +30,4 @@ nk_unit_test(shardhost
 nk_unit_test(shardhost_copies
   SOURCES test_host.c test_cluster.c test_watch.c catchup/catchup_test.c control/replica_move_test.c
   DEPS shardhost unit_fake_env)
+target_link_options(unit_shardhost_copies PRIVATE LINKER:--wrap=replica_size_bytes)

@@ -695,6 +695,55 @@ Test(shardhost_replica_move, copy_of_a_large_shard_is_canceled_if_its_target_doe
     test_cluster_close(&cluster);
 }
 
+/* If this is not 0, the leader's decisions use it as the size of every shard. */
+static uint64_t simulated_size_bytes;
+
+uint64_t __real_replica_size_bytes(const struct replica *replica);
+uint64_t __wrap_replica_size_bytes(const struct replica *replica);
+
+uint64_t __wrap_replica_size_bytes(const struct replica *replica)
+{
+    return simulated_size_bytes != 0 ? simulated_size_bytes : __real_replica_size_bytes(replica);
+}
+
+/* Returns whether host 0 cancels the copy when it reviews its group. The fixture has only three
+ * hosts, so `has_spare` adds a fourth store to the review. */
+static bool review_cancels_copy(struct test_cluster *cluster, bool has_spare)
+{
+    static struct store_list stores;
+    struct host *host = cluster->hosts[0].role;
+    store_list_init(&stores, host);
+    if (has_spare) {
+        stores.all[stores.all_count++] =
+            (struct placement_store){.id = STORE_2 + 1, .zone = "", .space_bytes = UINT64_MAX};
+    }
+    struct replica_repair_pass pass = replica_repair_begin(host, &stores);
+    struct placement_plan current;
+    (void)replica_repair_review(&pass, replica_at(cluster, 0), &current);
+    test_cluster_run(cluster, 100);
+    return !has_member(cluster, 0, STORE_2);
+}
+
+Test(shardhost_replica_move, repair_waits_one_minute_for_a_failed_target_if_another_exists)
+{
+    for (int is_repair = 0; is_repair <= 1; is_repair++) {
+        struct test_cluster cluster;
+        simulated_size_bytes = 0;
+        start_large_move(&cluster);
+        if (is_repair) {
+            test_cluster_change_registry(&cluster, set_replication_factor_to_three);
+        }
+        simulated_size_bytes = 20 * NK_GIB;
+        test_cluster_kill(&cluster, 2);
+        test_cluster_run(&cluster, 45000);
+        cr_expect_not(review_cancels_copy(&cluster, true));
+        test_cluster_run(&cluster, 25000);
+        cr_expect_not(review_cancels_copy(&cluster, false));
+        cr_expect_eq(review_cancels_copy(&cluster, true), is_repair);
+        test_cluster_close(&cluster);
+    }
+}
+
 Test(shardhost_replica_move, only_learner_is_kept_while_its_node_is_down)
 {
     struct test_cluster cluster;
