@@ -1045,6 +1045,10 @@ static enum nk_err add_request(struct admin *admin, nk_peer from, uint64_t id,
             *out_text = "failed to decode the request";
             return NK_INVALID;
         }
+
+        /* Some requests are stored in the admin state, whose size is limited, and the validation of
+         * a request does not bound its unknown fields. */
+        message_drop_unknown_fields(message);
         request = nk_alloc_zero(1, sizeof *request);
         request->admin = admin;
         request->token = token;

@@ -28,6 +28,29 @@ void message_set_text(char **field, const char *text)
     *field = copy;
 }
 
+void message_drop_unknown_fields(ProtobufCMessage *message)
+{
+    while (message->n_unknown_fields > 0) {
+        nk_free(message->unknown_fields[--message->n_unknown_fields].data);
+    }
+    for (size_t i = 0; i < message->descriptor->n_fields; i++) {
+        const ProtobufCFieldDescriptor *field = &message->descriptor->fields[i];
+        void *member = (char *)message + field->offset;
+        const void *quantifier = (char *)message + field->quantifier_offset;
+        bool is_oneof = (field->flags & PROTOBUF_C_FIELD_FLAG_ONEOF) != 0;
+        if (field->type != PROTOBUF_C_TYPE_MESSAGE ||
+            (is_oneof && *(const uint32_t *)quantifier != field->id)) {
+            continue;
+        }
+        bool is_repeated = field->label == PROTOBUF_C_LABEL_REPEATED;
+        ProtobufCMessage **children = is_repeated ? *(ProtobufCMessage ***)member : member;
+        size_t count = is_repeated ? *(const size_t *)quantifier : children[0] != NULL;
+        for (size_t k = 0; k < count; k++) {
+            message_drop_unknown_fields(children[k]);
+        }
+    }
+}
+
 void message_append(void *field, size_t *count, void *message)
 {
     void **list;

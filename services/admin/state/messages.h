@@ -14,6 +14,9 @@ void message_free(void *message);
 void message_set_text(char **field, const char *text);
 bool message_equal(const ProtobufCMessage *a, const ProtobufCMessage *b);
 
+/* Removes the unknown fields of a message and of the messages that it contains. */
+void message_drop_unknown_fields(ProtobufCMessage *message);
+
 /* Appends to a repeated message field and takes ownership of `message`. `field` is the address of
  * the field. */
 void message_append(void *field, size_t *count, void *message);

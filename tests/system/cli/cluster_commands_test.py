@@ -5,7 +5,7 @@ import re
 import subprocess
 import unittest
 
-from support import harness
+from support import clients, harness
 from support.cluster import Cluster
 from support.keys import Keys
 from support.norikvctl import (LONG_TIMEOUT, CliTest, CtlBytesTest, ctl, ctl_bytes, ctl_json,
@@ -190,6 +190,15 @@ class Maintenance(harness.NodeTest):
             entries = self.table_entries()
             return 'retained"' in entries and 'deleted"' not in entries
         harness.wait_for(is_compacted, "the obsolete tables to be deleted")
+
+    def test_unknown_fields_of_a_request_are_not_stored(self):
+        marker = b"value of an unknown field"
+        with clients.channel(self.node.rpc_address) as channel:
+            # Field 1 selects shard 0, and field 15 is unknown.
+            clients.StubClient(channel).raw("/norikv.v1.Admin/CompactShards",
+                                            b"\x08\x00\x7a%c%b" % (len(marker), marker))
+        for segment in (self.node.data_dir / "raft").glob("*.log"):
+            self.assertFalse(marker in segment.read_bytes(), segment)
 
     def test_rejects_invalid_shards(self):
         for words in (("flush",), ("flush", "x"), ("compact", "0", "--all"), ("compact", "2")):

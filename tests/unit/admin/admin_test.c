@@ -6,6 +6,7 @@
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "services/admin/admin.h"
 #include "services/admin/api.h"
+#include "services/admin/state/messages.h"
 #include "tests/unit/fake_env/fake_env.h"
 
 TestSuite(admin_role, .timeout = 10);
@@ -231,6 +232,19 @@ Test(admin_role, operators_cannot_fill_the_request_queue)
     cr_expect(queue_request(&fake, &admin, gateway, "RemoveUser", user));
     api_free(&admin.api);
     fake_env_close(&fake);
+}
+
+Test(admin_role, unknown_fields_are_dropped_from_nested_messages)
+{
+    /* Field 15 is unknown in both the request and its range, which is field 4. */
+    const uint8_t packed[] = {0x78, 1, 0x22, 2, 0x78, 1};
+    Norikv__V1__RestoreRequest *request =
+        norikv__v1__restore_request__unpack(NULL, sizeof packed, packed);
+    cr_assert_not_null(request);
+    message_drop_unknown_fields(&request->base);
+    cr_expect_not_null(request->range);
+    cr_expect_eq(protobuf_c_message_get_packed_size(&request->base), 2);
+    message_free(request);
 }
 
 /* Restarts the process after a delay, and returns the instability that it advertises. */
