@@ -821,10 +821,13 @@ static void complete_with_authorization(struct gateway *gateway, struct gateway_
     handle_request_completed(gateway, request);
 }
 
-/* Returns what a request counts toward the rate limit. Only key-value requests count, so that a
- * user can still view and operate the cluster. */
+/* Returns what a request counts toward the rate limit. Requests that view or operate the cluster
+ * are free, except for load queries, because they cause work on every shardhost. */
 static size_t rate_cost_of(const struct gateway_request *request)
 {
+    if (request->op == GATEWAY_OP_GET_LOAD) {
+        return 1;
+    }
     if (request->op != GATEWAY_OP_BATCH && request->op != GATEWAY_OP_TXN) {
         return !gateway_op_is_admin(request->op) &&
                gateway_operation_of(request->op)->permission != GATEWAY_PERMISSION_VIEW;
