@@ -16,6 +16,7 @@ import grpc
 from support import clients, harness, sst_reader
 
 GOLDEN = harness.SOURCE / "tests/golden/lsm"
+RECORDS_MIN = 500
 
 
 def inspect(*words, code=0):
@@ -118,7 +119,7 @@ class Tables(unittest.TestCase):
                 lines = inspect("sst", "--entries", str(path))
                 records += records_of(lines)
                 blocks += [line for line in lines if line.startswith("block ")]
-        self.assertGreater(len(records), 500)
+        self.assertGreater(len(records), RECORDS_MIN)
         self.assertTrue(any(f" compression={compression} " in line for line in blocks))
         self.assertTrue(any(" expires_ms=" in line for line in records))
 
@@ -130,14 +131,17 @@ class Tables(unittest.TestCase):
 
 
 def write_until_compacted(client, data_dir):
-    """Writes until a level below L0 has tables. The workload includes compressible and random
-    values, TTLs, binary keys and deletes. Compaction may drop the tombstones."""
+    """Writes until a level below L0 has tables, and the tables hold more than RECORDS_MIN records.
+    The workload includes compressible and random values, TTLs, binary keys and deletes."""
     number = 0
 
     def is_compacted():
-        return any(line.startswith("level number=") and not line.startswith("level number=0 ")
-                   for manifest in pathlib.Path(data_dir, "lsm").glob("shard-*/manifest")
-                   for line in inspect("shard", str(manifest.parent)))
+        levels = [dict(field.split("=") for field in line.split()[1:])
+                  for manifest in pathlib.Path(data_dir, "lsm").glob("shard-*/manifest")
+                  for line in inspect("shard", str(manifest.parent)) if line.startswith("level ")]
+        # A later compaction may drop each tombstone and the record that it deletes.
+        records = sum(int(level["records"]) - 2 * int(level["tombstones"]) for level in levels)
+        return records > RECORDS_MIN and any(level["number"] != "0" for level in levels)
 
     def put(key):
         """Returns False if the put was rejected because of backpressure."""
