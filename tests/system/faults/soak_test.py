@@ -1,6 +1,6 @@
-"""Runs five secured nodes under every data API operation, backups, changes of credentials and
-random faults. Checks the results, and checks that memory, file descriptors and disk usage level
-off.
+"""Runs five secured nodes under every data API operation, the workloads of the mixed benchmark,
+backups, changes of credentials and random faults. Checks the results, and checks that memory, file
+descriptors and disk usage level off.
 
 The amount of live data is constant, and the caches and logs are small enough to fill up within the
 first minutes, so continued growth indicates a leak. Because a restart would hide a leak, two of the
@@ -10,7 +10,8 @@ node. The usage is sampled after each fault, and appended to SAMPLES_FILE.
 
 NK_SOAK_SECONDS sets the minimum duration. The default is 3600. A shorter run may report the
 warm-up as a leak. The test also injects a minimum number of faults, so it takes longer on a slow or
-busy machine. The regular test suite runs only the tests of the leveling check."""
+busy machine. NK_SOAK_FAULTS overrides that number. The regular test suite runs only the tests of
+the leveling check."""
 
 import collections
 import contextlib
@@ -32,6 +33,7 @@ import grpc
 
 from support import clients, faults, harness, keys, leveling, network, slow_disk
 from support.bank import Bank
+from support.mixed_load import MixedLoad
 from support.watch_workload import Watcher, WatchWorkload
 
 DURATION_S = int(os.environ.get("NK_SOAK_SECONDS", 3600))
@@ -40,7 +42,7 @@ DURATION_S = int(os.environ.get("NK_SOAK_SECONDS", 3600))
 # fragments. With 1,200 faults, the leveling check ignores the first 400, so the drift includes the
 # end of the warm-up. The highest drift of a shardhost was 1.8 MiB in a run with this minimum, and
 # 3.3 MiB, which exceeds the limit, in a run with 600 faults.
-FAULTS_MIN = DURATION_S // 3
+FAULTS_MIN = max(int(os.environ.get("NK_SOAK_FAULTS", DURATION_S // 3)), leveling.SAMPLES_MIN)
 SAMPLES_FILE = harness.BUILD / "tests/system/soak-samples.csv"
 NODES = 5
 LONG_LIVED_NODES = 2
@@ -48,10 +50,14 @@ SHARDS = 16
 MIB = 1 << 20
 SEGMENT_MIB = 4
 RETAINED_LOG_MIB = 8
+# Idempotency records count as live data, and their number is proportional to the write rate, which
+# varies with the load of the machine. A short retention keeps that variation below the limits, but
+# still exceeds the time for which a fault can delay a retry.
+IDEMPOTENCY_TTL_MS = 60_000
 
 # Nodes are offline so often that the other nodes always retain as much of their log as they may.
 FLAGS = keys.settings(
-    limits__idempotency_ttl_ms=300_000, lsm__memtable_bytes="256KiB",
+    limits__idempotency_ttl_ms=IDEMPOTENCY_TTL_MS, lsm__memtable_bytes="256KiB",
     lsm__write_buffer_total_bytes="2MiB", lsm__block_cache_bytes="2MiB",
     raft__segment_bytes=f"{SEGMENT_MIB}MiB", raft__retained_log_bytes=f"{RETAINED_LOG_MIB}MiB",
     raft__entry_cache_bytes="2MiB", watch__history_bytes="1MiB")
@@ -501,6 +507,7 @@ class Soak(WatchWorkload):
         bank, records, operator = Bank(self, driver, b"north"), Records(self), Operator(self)
         watchers = [Watcher(self, driver.gateways, b"data/"),
                     Watcher(self, driver.gateways, b"data/", reconnects=True)]
+        mixed = MixedLoad(self, driver)
         usage = Usage()
         self.addCleanup(usage.print_trends)
         samples = csv.writer(self.enterContext(open(SAMPLES_FILE, "w", 1, "utf-8", newline="")))
@@ -509,7 +516,7 @@ class Soak(WatchWorkload):
         started = time.monotonic()
 
         def measure_after_recovery():
-            workers.wait_for_progress()
+            workers.wait_for_progress(calls=2)
             for watcher in watchers:
                 harness.wait_for(lambda watcher=watcher: watcher.synced_copy() is not None,
                                  "a watcher to be synced")
@@ -520,7 +527,7 @@ class Soak(WatchWorkload):
 
         with faults.Workers(*bank.workers(), records.step, self.increment, self.write_other_keys,
                             self.use_temporary_keys, self.use_multi_watch, self.use_new_connection,
-                            interval_s=0.05) as workers:
+                            *mixed.workers(), interval_s=0.05) as workers:
             while time.monotonic() - started < DURATION_S or usage.sample_count < FAULTS_MIN:
                 driver.run_round(measure_after_recovery)
                 operator.check_backups()
@@ -532,6 +539,7 @@ class Soak(WatchWorkload):
         bank.expect_each_write_counted_once()
         records.expect_scan(Records.KEYS)
         self.expect_copies_to_converge(watchers)
+        mixed.verify()
         harness.wait_for(lambda: not driver.call(
             lambda client: client.scan(range={"prefix": b"temporary-"})).items,
                          "the temporary keys to expire")
