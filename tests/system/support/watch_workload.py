@@ -103,7 +103,8 @@ class Watcher:
             left, right = (self._copy[key].value if key in self._copy else None for key in PAIR)
             self.case.assertEqual(left, right, "a transaction was split")
         if response.resume_token:
-            self.case.assertTrue(self._synced)
+            # A resumed watch may send tokens while it catches up.
+            self.case.assertTrue(exact or self._synced, "a token preceded the initial state's end")
             self._checkpoint = (response.resume_token, dict(self._copy))
 
     def _check_event(self, event, previous):
