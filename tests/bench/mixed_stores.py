@@ -44,10 +44,12 @@ class NoriKV:
         self.clients = None
 
     def open(self):
-        self.clients = itertools.cycle([
-            norikv_client.Client(self.endpoints[i:] + self.endpoints[:i], tls=self.tls,
-                                 token=self.token, timeout=TIMEOUT_SECONDS)
-            for i in range(len(self.endpoints))])
+        self.clients = itertools.cycle([self.connect(self.endpoints[i:] + self.endpoints[:i])
+                                        for i in range(len(self.endpoints))])
+
+    def connect(self, endpoints):
+        return norikv_client.Client(endpoints, tls=self.tls, token=self.token,
+                                    timeout=TIMEOUT_SECONDS)
 
     def get(self, key):
         """Returns the value of a key, or None if the key does not exist."""

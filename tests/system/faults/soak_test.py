@@ -73,8 +73,9 @@ LIMITS = {
     # The admin process of n0 is active. Its threads retain the 1 MiB buffers of backups.
     "memory n0 admin": leveling.Limits(drift=2.5, growth=6),
     # The other admin process is active only while n0 is unreachable, so it can warm up at any time.
-    # An active process uses about 16 MiB.
-    "memory * admin": leveling.Limits(ceiling=24),
+    # It needs 4 MiB, and a backup copies all shards at once, on threads whose allocators each
+    # retain up to two buffers.
+    "memory * admin": leveling.Limits(ceiling=4 + 2 * SHARDS),
     "memory *": leveling.Limits(drift=1, growth=3),
     # Temporary connections for snapshots, backups and relaying are open most of the time.
     "descriptors * shardhost": leveling.Limits(drift=6, growth=16),
@@ -507,7 +508,7 @@ class Soak(WatchWorkload):
         bank, records, operator = Bank(self, driver, b"north"), Records(self), Operator(self)
         watchers = [Watcher(self, driver.gateways, b"data/"),
                     Watcher(self, driver.gateways, b"data/", reconnects=True)]
-        mixed = MixedLoad(self, driver)
+        mixed = MixedLoad(self, driver, driver.long_lived)
         usage = Usage()
         self.addCleanup(usage.print_trends)
         samples = csv.writer(self.enterContext(open(SAMPLES_FILE, "w", 1, "utf-8", newline="")))

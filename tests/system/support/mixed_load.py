@@ -26,6 +26,20 @@ SETTINGS = mixed_runner.Settings(seconds=None, watchers=10, export_keys=3000)
 TOLERATED_STATUSES = {code.name for code in faults.RETRYABLE}
 
 
+class Store(mixed_stores.NoriKV):
+    """Keeps exactly one connection to each node in `measured`, because clients that fail over would
+    gather at these nodes and look like a leak of descriptors. The watchers and one further client
+    fail over among the other nodes."""
+
+    def __init__(self, driver, measured):
+        super().__init__([node.endpoint for node in driver.nodes if node not in measured],
+                         mixed_stores.norikv_client.TLS(driver.credentials.ca), driver.token)
+        self.groups = [self.endpoints, *([node.endpoint] for node in measured)]
+
+    def open(self):
+        self.clients = itertools.cycle([self.connect(endpoints) for endpoints in self.groups])
+
+
 class AllWatchers(workloads.SampledWatchers):
     """All watchers form one group, because their latency is not of interest."""
 
@@ -52,13 +66,12 @@ WORKLOADS = workloads.WORKLOADS | {"config": (workloads.Config, AllWatchers),
 
 class MixedLoad:
     """Writes the initial keys under "mixed/" and starts the watchers. `driver` is a faults.Driver
-    whose cluster requires TLS and tokens."""
+    whose cluster requires TLS and tokens. `measured` lists the nodes whose resource usage the test
+    checks."""
 
-    def __init__(self, case, driver):
+    def __init__(self, case, driver, measured):
         self.case = case
-        store = mixed_stores.NoriKV([node.endpoint for node in driver.nodes],
-                                    mixed_stores.norikv_client.TLS(driver.credentials.ca),
-                                    driver.token)
+        store = Store(driver, measured)
         store.open()
         self.workloads = {workload_class(store, f"mixed/{name}/".encode(), SETTINGS): name
                           for name, classes in WORKLOADS.items() for workload_class in classes}
