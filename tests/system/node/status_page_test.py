@@ -174,6 +174,84 @@ class Page(Browser, members.Test):
         self.assertEqual(self.text("load-status"), "")
 
 
+class ManyNodes(Browser, unittest.TestCase):
+    """Shows a cluster of 50 nodes in three zones, on the page of a single node."""
+
+    NAMES = [f"norikv-{i}" for i in range(50)]
+
+    def setUp(self):
+        node = harness.Node(harness.make_directory("many-nodes"), "--total-shards", "1").start()
+        self.addCleanup(node.kill)
+        self.open_page(node)
+
+    def show(self, reason, describe, shards=1024, above_watermark=False):
+        """Returns a summary of the page. `describe` returns the fields in which the node with
+        the given number differs from a healthy node, and None for a field to omit."""
+        healthy = {"addr": "192.0.2.1:7000", "role": "follower", "sync_us": 900, "reporting": True,
+                   "disk_free_bytes": 1 << 39, "replicas_following": 61, "lag_entries": 0,
+                   "replicas_not_following": 0, "links_down": 0}
+        nodes = [{field: value for field, value in {"id": name, **healthy, **describe(i)}.items()
+                  if value is not None} for i, name in enumerate(self.NAMES)]
+        used = range(min(shards, 1024))
+        health = {"status": "degraded" if reason else "healthy", "reason": reason, "nodes": nodes,
+                  "node_id": self.NAMES[0], "total_shards": shards, "active_shards": len(used),
+                  "shards": [{"id": i, "status": "healthy"} for i in used]}
+        view = {"nodes": nodes, "shards": [{"id": i, "replicas": [
+            {"node_id": self.NAMES[(i + k) % 50], "leader": k == 0} for k in range(3)]}
+            for i in used]}
+        placement = {"replication_factor": 3, "step_count": 0, "nodes": [
+            {"node_id": name, "zone": "abc"[i % 3], "leader_count": 20, "replica_count": 61,
+             "replica_bytes": 1 << 38, "above_watermark": above_watermark}
+            for i, name in enumerate(self.NAMES)]}
+
+        # The same script reads the result, because a poll in progress may overwrite it later.
+        page = self.browser.execute_script("""
+            const [health, view, placement] = JSON.parse(arguments[0]);
+            request = () => new Promise(() => {});
+            showCluster(health, view);
+            showPlacement(placement);
+            showCluster(health, view);
+            const zoneBox = $("zones").closest(".scroll");
+            return {
+              problems: [...$("problems").querySelectorAll("li")].map(
+                item => item.textContent.split(". ")[0]),
+              first_node: $("nodes").rows[0].cells[0].textContent,
+              nodes_height: $("nodes").closest("section").offsetHeight,
+              zones: [...$("zones").rows].map(row => row.cells[1].textContent),
+              zones_overflow: zoneBox.scrollWidth - zoneBox.clientWidth,
+              shard_count: $("shard-count").textContent,
+            }""", json.dumps([health, view, placement]))
+        self.screenshot(f"many-nodes-{reason or 'healthy'}")
+        return page
+
+    def test_remains_readable(self):
+        page = self.show("", lambda i: {})
+        self.assertEqual(page["problems"], [])
+        self.assertEqual(page["zones_overflow"], 0)
+        self.assertLess(page["nodes_height"], 600)
+
+        page = self.show("link-down", lambda i: {"links_down": 49 if i == 37 else 1})
+        self.assertEqual(page["problems"], [
+            "norikv-37 cannot reach 49 other nodes",
+            "49 nodes (norikv-0, norikv-1, norikv-2, norikv-3, norikv-4, …) "
+            "cannot reach 1 other node"])
+        self.assertEqual(page["first_node"], "norikv-37")
+
+        down = {"role": "failed", "reporting": False, "sync_us": None, "disk_free_bytes": None}
+        page = self.show("node-down", lambda i: down if i % 3 == 1 else {})
+        self.assertEqual(page["problems"], [
+            "17 nodes (norikv-1, norikv-4, norikv-7, norikv-10, norikv-13, …) are down"])
+        self.assertEqual(page["zones"], ["17 nodes", "17 nodes, 17 down", "16 nodes"])
+
+        def with_many_problems(i):
+            return {"links_down": i, "replicas_not_following": i, "set_aside_replicas": 1,
+                    "degraded_reason": f"slow links: {i}" if i > 1 else "disk slow"}
+        page = self.show("under-replicated", with_many_problems, 8192, above_watermark=True)
+        self.assertLessEqual(len(page["problems"]), 9, page)
+        self.assertIn("norikv-0 and norikv-1 are degraded: disk slow", page["problems"])
+        self.assertIn("the map shows the first 4,096", page["shard_count"])
+
+
 class KeyBrowser(Browser, unittest.TestCase):
     def start_node(self, *flags, shards=8):
         self.node = harness.Node(harness.make_directory(self.id().rsplit(".", 1)[-1]),
