@@ -4,6 +4,8 @@
 
 #include "common/base/units.h"
 
+#include "services/ctl/node_list.h"
+
 static bool is_receiving(const Norikv__V1__ShardInfo *shard, const char *node_id)
 {
     for (size_t i = 0; i < shard->n_copying; i++) {
@@ -47,7 +49,9 @@ static size_t count_pending_replicas(const Norikv__V1__ClusterView *view, const 
 
 void ctl_format_repairs(const Norikv__V1__ClusterView *view, const char *prefix, struct nk_buf *out)
 {
-    size_t lost = 0;
+    struct node_list receivers = {0};
+    struct nk_buf lines = {0};
+    size_t total_copying = 0;
     for (size_t i = 0; i < view->n_nodes; i++) {
         const char *node_id = view->nodes[i]->id;
         size_t copying = 0;
@@ -58,10 +62,22 @@ void ctl_format_repairs(const Norikv__V1__ClusterView *view, const char *prefix,
             held += !receiving && has_replica(view->shards[j], node_id);
         }
         if (copying > 0) {
-            nk_buf_printf(out, "%s%s is receiving replicas: %zu of %zu complete\n", prefix, node_id,
-                          held, held + copying + count_pending_replicas(view, node_id));
+            nk_buf_printf(&lines, "%s%s is receiving replicas: %zu of %zu complete\n", prefix,
+                          node_id, held, held + copying + count_pending_replicas(view, node_id));
+            node_list_add(&receivers, node_id);
+            total_copying += copying;
         }
     }
+
+    /* The estimates of several nodes cannot be added, because they count the same shards. */
+    if (receivers.count > NODE_LIST_NAMED_MAX) {
+        nk_buf_printf(out, "%s%s are receiving replicas: %zu in progress\n", prefix,
+                      node_list_format(&receivers), total_copying);
+    } else {
+        nk_buf_append(out, nk_buf_bytes(&lines));
+    }
+    nk_buf_deinit(&lines);
+    size_t lost = 0;
     for (size_t i = 0; i < view->n_shards; i++) {
         lost += view->shards[i]->lost > 0 && view->shards[i]->n_copying == 0;
     }

@@ -13,6 +13,7 @@
 #include "proto/norikv/v1/admin.pb-c.h"
 
 #include "services/ctl/json/json.h"
+#include "services/ctl/node_list.h"
 #include "services/ctl/output.h"
 #include "services/ctl/placement_wait.h"
 #include "services/ctl/repair.h"
@@ -26,8 +27,9 @@ static const char help[] =
     "progress, and the approximate amount of stored data. The amount of data counts each shard\n"
     "once, regardless of the number of replicas.\n"
     "\n"
-    "In a cluster of more than 12 nodes, only the nodes that have a problem are listed. The\n"
-    "nodes command and --json list all nodes.\n"
+    "In a cluster of more than 12 nodes, only the nodes that have a problem are listed, and\n"
+    "many nodes with the same problem share one line. The nodes command and --json list all\n"
+    "nodes.\n"
     "\n"
     "The line labeled \"risk\" shows the largest number of shards that would lose their quorum if\n"
     "a single node failed now. It is based on the same check as the ok-to-stop command. Counts\n"
@@ -46,8 +48,11 @@ static const char help[] =
     "Examples:\n"
     "  norikvctl status --watch\n";
 
-/* In a larger cluster, the nodes without a problem are summarized. */
+/* In a larger cluster, nodes in the same state are summarized. */
 #define LISTED_NODES_MAX ((size_t)12)
+
+/* The maximum number of lines about broken links. */
+#define LINK_LINES_MAX   ((size_t)3)
 
 struct status {
     const Norikv__V1__ClusterView *view;
@@ -137,6 +142,40 @@ static const char *format_shard_count(const struct ctl_health *health, size_t co
     return covers_all_shards(health, count) ? "all" : cell;
 }
 
+/* Prints a line that consists of the label, the nodes and one of the predicates. Prints nothing if
+ * the list is empty. */
+static void print_node_list(const char *label, struct node_list *list, const char *singular,
+                            const char *plural)
+{
+    if (list->count > 0) {
+        (void)printf("%-7s %s %s\n", label, node_list_format(list),
+                     node_list_choose(list, singular, plural));
+    }
+}
+
+static void print_absent_nodes(const struct ctl_health *health)
+{
+    struct node_list absent = {0};
+    uint32_t shards = 0;
+    for (size_t i = 0; i < health->node_count; i++) {
+        if (health->nodes[i].registered && !health->nodes[i].reporting) {
+            node_list_add(&absent, health->nodes[i].id);
+            shards = health->nodes[i].replicas_not_following;
+        }
+    }
+
+    /* The counts of several nodes cannot be added, because the nodes may share shards. */
+    if (absent.count == 1 && shards > 0) {
+        char cell[CTL_CELL_SIZE];
+        (void)printf("repair  %s is not reporting: %s shards are under-replicated\n",
+                     node_list_format(&absent), format_shard_count(health, shards, cell));
+    } else if (absent.count > 0) {
+        (void)printf("repair  %s %s not reporting: %s replicas are unavailable\n",
+                     node_list_format(&absent), node_list_choose(&absent, "is", "are"),
+                     node_list_choose(&absent, "its", "their"));
+    }
+}
+
 static void print_repairs(const struct status *status)
 {
     struct nk_buf lines = {0};
@@ -145,47 +184,66 @@ static void print_repairs(const struct status *status)
         (void)fwrite(lines.data, 1, lines.size, stdout);
     }
     nk_buf_deinit(&lines);
+    print_absent_nodes(status->health);
+    struct node_list lagging = {0};
+    struct node_list replaced = {0};
+    uint64_t replicas = 0;
     for (size_t i = 0; i < status->health->node_count; i++) {
         const struct ctl_health_node *node = &status->health->nodes[i];
-        if (node->registered && !node->reporting && node->replicas_not_following == 0) {
-            (void)printf("repair  %s is not reporting: its replicas are unavailable\n", node->id);
-        } else if (node->registered && !node->reporting) {
-            char cell[CTL_CELL_SIZE];
-            (void)printf("repair  %s is not reporting: %s shards are under-replicated\n", node->id,
-                         format_shard_count(status->health, node->replicas_not_following, cell));
-        } else if (node->replicas_not_following > 0) {
-            (void)printf("repair  %s has %u replicas that are not following their leaders\n",
-                         node->id, node->replicas_not_following);
+        if (node->reporting && node->replicas_not_following > 0) {
+            node_list_add(&lagging, node->id);
+            replicas += node->replicas_not_following;
         }
         if (node->previous_store_needed) {
-            (void)printf("repair  %s has a new store: keep its previous disk, because shards may "
-                         "still need it\n",
-                         node->id);
+            node_list_add(&replaced, node->id);
         }
     }
+    if (lagging.count > 0) {
+        (void)printf("repair  %s %s %" PRIu64 " replicas that are not following their leaders\n",
+                     node_list_format(&lagging), node_list_choose(&lagging, "has", "have"),
+                     replicas);
+    }
+    print_node_list(
+        "repair", &replaced,
+        "has a new store: keep its previous disk, because shards may still need it",
+        "have new stores: keep their previous disks, because shards may still need them");
 }
 
-/* Prints the nodes that have broken links. One isolated node breaks a link of every other node, so
- * a long list is reduced to the nodes with the most broken links. */
-static void print_links(const struct ctl_health *health)
+/* Adds the nodes that have the highest number of broken links below `limit` to the list, and
+ * returns that number. Returns 0 if there are no such nodes. */
+static uint32_t add_least_linked_nodes(const struct ctl_health *health, uint32_t limit,
+                                       struct node_list *list)
 {
-    size_t affected = 0;
     uint32_t most = 0;
     for (size_t i = 0; i < health->node_count; i++) {
-        affected += health->nodes[i].links_down > 0;
-        most = health->nodes[i].links_down > most ? health->nodes[i].links_down : most;
+        uint32_t links = health->nodes[i].links_down;
+        most = links < limit && links > most ? links : most;
     }
-    uint32_t threshold = affected > LISTED_NODES_MAX ? most / 2 : 0;
-    size_t listed = 0;
-    for (size_t i = 0; i < health->node_count && listed < LISTED_NODES_MAX; i++) {
-        if (health->nodes[i].links_down > threshold) {
-            (void)printf("network %s has no working link to %u of the other nodes\n",
-                         health->nodes[i].id, health->nodes[i].links_down);
-            listed++;
+    for (size_t i = 0; i < health->node_count && most > 0; i++) {
+        if (health->nodes[i].links_down == most) {
+            node_list_add(list, health->nodes[i].id);
         }
     }
-    if (listed < affected) {
-        (void)printf("network %zu more nodes lack a working link\n", affected - listed);
+    return most;
+}
+
+/* Prints one line for each number of broken links, and combines the lowest numbers if necessary.
+ * The highest number comes first, because one isolated node breaks a link of every other node. */
+static void print_links(const struct ctl_health *health)
+{
+    uint32_t limit = UINT32_MAX;
+    for (size_t line = 1; line <= LINK_LINES_MAX; line++) {
+        struct node_list list = {0};
+        uint32_t most = add_least_linked_nodes(health, limit, &list);
+        size_t exact_count = list.count;
+        for (limit = most; line == LINK_LINES_MAX && limit > 0;) {
+            limit = add_least_linked_nodes(health, limit, &list);
+        }
+        if (list.count > 0) {
+            (void)printf("network %s %s no working link to %s%u of the other nodes\n",
+                         node_list_format(&list), node_list_choose(&list, "has", "have"),
+                         list.count > exact_count ? "up to " : "", most);
+        }
     }
 }
 
@@ -232,6 +290,39 @@ static void print_missing_nodes(const struct ctl_health *health)
                      "          " CTL_PROGRAM " placement set-replication-factor %zu\n",
                      present + missing, present, present == 1 ? "node remains" : "nodes remain",
                      missing, missing == 1 ? "node" : "nodes", present);
+    }
+}
+
+static bool is_node_down(const Norikv__V1__ClusterView *view, const char *node_id)
+{
+    for (size_t i = 0; i < view->n_nodes; i++) {
+        if (strcmp(view->nodes[i]->id, node_id) == 0) {
+            return strcmp(ctl_view_node_state(view->nodes[i]), "down") == 0;
+        }
+    }
+    return false;
+}
+
+/* Prints the zones in which several nodes are down, because the names of the nodes do not show that
+ * they have a common cause. */
+static void print_failed_zones(const struct status *status)
+{
+    const Norikv__V1__Placement *placement = status->placement;
+    for (size_t i = 0; i < placement->n_nodes; i++) {
+        const char *zone = placement->nodes[i]->zone;
+        bool is_first = true;
+        size_t size = 0;
+        size_t down = 0;
+        for (size_t k = 0; k < placement->n_nodes && is_first; k++) {
+            if (strcmp(placement->nodes[k]->zone, zone) == 0) {
+                is_first = k >= i;
+                size++;
+                down += is_node_down(status->view, placement->nodes[k]->node_id);
+            }
+        }
+        if (is_first && zone[0] != '\0' && down > 1) {
+            (void)printf("zones   %zu of the %zu nodes in zone %s are down\n", down, size, zone);
+        }
     }
 }
 
@@ -289,27 +380,38 @@ static void print_blocked_shards(const struct status *status)
  * down, although they may prevent the repair of that node's replicas. */
 static void print_full_disks(const struct ctl_health *health)
 {
+    struct node_list full = {0};
+    struct node_list rebuilding = {0};
     for (size_t i = 0; i < health->node_count; i++) {
         const struct ctl_health_node *node = &health->nodes[i];
         if ((node->conditions & NK_CONDITION(DISK_FULL)) != 0) {
-            (void)printf("space   the disk of %s is full; enlarge it or delete data\n", node->id);
+            node_list_add(&full, node->id);
         } else if ((node->conditions & NK_CONDITION(REBUILD_NEEDS_SPACE)) != 0) {
-            (void)printf("space   %s has too little space to rebuild its diverged replicas; "
-                         "enlarge its disk\n",
-                         node->id);
+            node_list_add(&rebuilding, node->id);
         }
     }
+    if (full.count > 0) {
+        (void)printf("space   the %s of %s %s or delete data\n",
+                     node_list_choose(&full, "disk", "disks"), node_list_format(&full),
+                     node_list_choose(&full, "is full; enlarge it", "are full; enlarge them"));
+    }
+    print_node_list(
+        "space", &rebuilding,
+        "has too little space to rebuild its diverged replicas; enlarge its disk",
+        "have too little space to rebuild their diverged replicas; enlarge their disks");
 }
 
 static void print_space(const Norikv__V1__Placement *placement)
 {
     char cell[CTL_CELL_SIZE];
+    struct node_list full = {0};
     for (size_t i = 0; i < placement->n_nodes; i++) {
         if (placement->nodes[i]->above_watermark) {
-            (void)printf("space   %s is above its high watermark and accepts no new replicas\n",
-                         placement->nodes[i]->node_id);
+            node_list_add(&full, placement->nodes[i]->node_id);
         }
     }
+    print_node_list("space", &full, "is above its high watermark and accepts no new replicas",
+                    "are above their high watermark and accept no new replicas");
     if (strcmp(placement->spare_capacity, "sufficient") == 0) {
         (void)puts("space   the replicas of any one node would fit on the other nodes");
     } else if (strcmp(placement->spare_capacity, "insufficient") == 0) {
@@ -324,12 +426,15 @@ static void print_space(const Norikv__V1__Placement *placement)
 static void print_placement(const struct status *status)
 {
     const Norikv__V1__Placement *placement = status->placement;
+    print_failed_zones(status);
     print_zones(status);
+    struct node_list leaving = {0};
     for (size_t i = 0; i < placement->n_nodes; i++) {
         if (placement->nodes[i]->decommissioning) {
-            (void)printf("moves   %s is being decommissioned\n", placement->nodes[i]->node_id);
+            node_list_add(&leaving, placement->nodes[i]->node_id);
         }
     }
+    print_node_list("moves", &leaving, "is being decommissioned", "are being decommissioned");
     if (placement->paused || placement->step_count > 0) {
         (void)printf("moves   %" PRIu32 " pending%s (see " CTL_PROGRAM " placement plan)\n",
                      placement->step_count, placement->paused ? "; placement is paused" : "");
@@ -556,30 +661,60 @@ static void print_size(const struct status *status)
                  ctl_bytes(health->data_bytes, cell), note);
 }
 
+enum node_kind { NODE_DOWN, NODE_SUSPECT, NODE_UNDESCRIBED, NODE_DEGRADED, NODE_UP };
+
+static enum node_kind classify_node(const struct status *status,
+                                    const Norikv__V1__ClusterNode *node)
+{
+    const struct ctl_health_node *state = ctl_health_node(status->health, node->id);
+    if (strcmp(ctl_view_node_state(node), "up") != 0) {
+        return strcmp(ctl_view_node_state(node), "down") == 0 ? NODE_DOWN : NODE_SUSPECT;
+    }
+    return !state->described                   ? NODE_UNDESCRIBED
+           : state->degraded_reason[0] != '\0' ? NODE_DEGRADED
+                                               : NODE_UP;
+}
+
+static void print_node(const struct status *status, const Norikv__V1__ClusterNode *node)
+{
+    const struct ctl_health_node *state = ctl_health_node(status->health, node->id);
+    char sync[24];
+    ctl_view_sync(state, sync);
+    (void)printf("node    %s  %s  %s  sync %s%s%s\n", node->id, ctl_view_address(node),
+                 ctl_view_node_state(node), sync, state->degraded_reason[0] != '\0' ? ": " : "",
+                 state->degraded_reason);
+    if (state->described && strcmp(node->role, "failed") == 0) {
+        (void)puts("        Its shardhost is responding, but its gossip process is not.");
+    }
+}
+
 static void print_nodes(const struct status *status)
 {
+    static const char *const predicates[NODE_UP] = {
+        [NODE_DOWN] = "are down",
+        [NODE_SUSPECT] = "are suspect",
+        [NODE_UNDESCRIBED] = "are up, but their details are unknown",
+        [NODE_DEGRADED] = "are degraded (see " CTL_PROGRAM " nodes)",
+    };
     const Norikv__V1__ClusterView *view = status->view;
-    size_t omitted = 0;
+    struct node_list lists[NODE_UP + 1] = {0};
+    for (size_t i = 0; i < view->n_nodes && view->n_nodes > LISTED_NODES_MAX; i++) {
+        node_list_add(&lists[classify_node(status, view->nodes[i])], view->nodes[i]->id);
+    }
     for (size_t i = 0; i < view->n_nodes; i++) {
-        const Norikv__V1__ClusterNode *node = view->nodes[i];
-        const struct ctl_health_node *state = ctl_health_node(status->health, node->id);
-        if (view->n_nodes > LISTED_NODES_MAX && state->described &&
-            state->degraded_reason[0] == '\0' && strcmp(ctl_view_node_state(node), "up") == 0) {
-            omitted++;
-            continue;
-        }
-        char sync[24];
-        ctl_view_sync(state, sync);
-        (void)printf("node    %s  %s  %s  sync %s%s%s\n", node->id, ctl_view_address(node),
-                     ctl_view_node_state(node), sync, state->degraded_reason[0] != '\0' ? ": " : "",
-                     state->degraded_reason);
-        if (state->described && strcmp(node->role, "failed") == 0) {
-            (void)puts("        Its shardhost is responding, but its gossip process is not.");
+        enum node_kind kind = classify_node(status, view->nodes[i]);
+        if (lists[kind].count <= (kind == NODE_UP ? 0 : NODE_LIST_NAMED_MAX)) {
+            print_node(status, view->nodes[i]);
         }
     }
-    if (omitted > 0) {
+    for (enum node_kind kind = 0; kind < NODE_UP; kind++) {
+        if (lists[kind].count > NODE_LIST_NAMED_MAX) {
+            (void)printf("nodes   %s %s\n", node_list_format(&lists[kind]), predicates[kind]);
+        }
+    }
+    if (lists[NODE_UP].count > 0) {
         (void)printf("nodes   %zu of %zu are up and not degraded (see " CTL_PROGRAM " nodes)\n",
-                     omitted, view->n_nodes);
+                     lists[NODE_UP].count, view->n_nodes);
     }
 }
 

@@ -1,0 +1,204 @@
+/* Tests that `norikvctl status` remains readable with 50 nodes in three zones. The gRPC and HTTP
+ * clients are replaced with stubs. */
+
+#include <criterion/criterion.h>
+#include <criterion/redirect.h>
+#include <stdio.h>
+
+#include "common/base/units.h"
+#include "proto/norikv/v1/admin.pb-c.h"
+#include "services/ctl/http.h"
+#include "services/ctl/placement_wait.h"
+#include "services/ctl/view.h"
+
+#define NODE_COUNT 50
+
+static struct node {
+    char id[8];
+    Norikv__V1__ClusterNode view;
+    Norikv__V1__PlacementNode placement;
+
+    /* The fields of /health. A node that is not reporting has no details. */
+    bool reporting;
+    uint32_t links_down;
+    uint32_t not_following;
+    const char *degraded_reason;
+    bool disk_full;
+
+    /* Set if the node is receiving a replica of a shard. */
+    bool receiving;
+} nodes[NODE_COUNT];
+
+static char output[16 * NK_KIB];
+
+static void init_nodes(void)
+{
+    static const char *const zones[] = {"a", "b", "c"};
+    cr_redirect_stdout();
+    for (size_t i = 0; i < NODE_COUNT; i++) {
+        struct node *node = &nodes[i];
+        *node = (struct node){.reporting = true, .degraded_reason = ""};
+        (void)snprintf(node->id, sizeof node->id, "n%zu", i);
+        norikv__v1__cluster_node__init(&node->view);
+        norikv__v1__placement_node__init(&node->placement);
+        node->view.id = node->placement.node_id = node->id;
+        node->view.addr = (char *)"host:7000";
+        node->view.role = (char *)"follower";
+        node->placement.zone = (char *)zones[i % 3];
+    }
+}
+
+TestSuite(ctl_status, .timeout = 60, .init = init_nodes);
+
+static ProtobufCMessage *build_view(void)
+{
+    static Norikv__V1__ClusterView view = NORIKV__V1__CLUSTER_VIEW__INIT;
+    static Norikv__V1__ClusterNode *node_list[NODE_COUNT];
+    static Norikv__V1__ShardInfo shards[NODE_COUNT];
+    static Norikv__V1__ShardInfo *shard_list[NODE_COUNT];
+    for (size_t i = 0; i < NODE_COUNT; i++) {
+        node_list[i] = &nodes[i].view;
+        norikv__v1__shard_info__init(&shards[i]);
+        shards[i].copying = &nodes[i].view.id;
+        shards[i].n_copying = nodes[i].receiving;
+        shard_list[i] = &shards[i];
+    }
+    view.nodes = node_list;
+    view.shards = shard_list;
+    view.n_nodes = view.n_shards = NODE_COUNT;
+    return &view.base;
+}
+
+enum client_result client_call(const struct client *client, const struct client_method *method,
+                               const ProtobufCMessage *request, ProtobufCMessage **out_response,
+                               struct nk_text *reason)
+{
+    (void)request;
+    (void)reason;
+    static Norikv__V1__BackupStatus backup = NORIKV__V1__BACKUP_STATUS__INIT;
+    static Norikv__V1__Placement placement = NORIKV__V1__PLACEMENT__INIT;
+    static Norikv__V1__PlacementNode *list[NODE_COUNT];
+    for (size_t i = 0; i < NODE_COUNT; i++) {
+        list[i] = &nodes[i].placement;
+    }
+    placement.nodes = list;
+    placement.n_nodes = NODE_COUNT;
+    client_current_node(client)->http_port = 8080;
+    *out_response = method->response == &norikv__v1__placement__descriptor       ? &placement.base
+                    : method->response == &norikv__v1__backup_status__descriptor ? &backup.base
+                                                                                 : build_view();
+    return CLIENT_OK;
+}
+
+uint64_t client_attempt_timeout_ms(const struct client *client, uint64_t remaining_ms)
+{
+    (void)client;
+    return remaining_ms;
+}
+
+unsigned http_get(const struct nk_config_address *address, const char *path,
+                  const struct credential_files *files, uint64_t timeout_ms, struct nk_buf *out,
+                  struct nk_text *reason)
+{
+    (void)address;
+    (void)path;
+    (void)files;
+    (void)timeout_ms;
+    (void)reason;
+    nk_buf_append_string(out, "{\"status\":\"degraded\",\"total_shards\":1024,\"nodes\":[");
+    for (size_t i = 0; i < NODE_COUNT; i++) {
+        const struct node *node = &nodes[i];
+        nk_buf_printf(out,
+                      "%s{\"id\":\"%s\",\"reporting\":%s,\"links_down\":%u,\"conditions\":[%s],"
+                      "\"replicas_not_following\":%u,\"degraded_reason\":\"%s\"}",
+                      i > 0 ? "," : "", node->id,
+                      node->reporting ? "true,\"sync_us\":900" : "false", node->links_down,
+                      node->disk_full ? "\"disk-full\"" : "", node->not_following,
+                      node->degraded_reason);
+    }
+    nk_buf_append_string(out, "]}");
+    return 200;
+}
+
+enum ctl_exit ctl_fail(const char *command, const char *message)
+{
+    cr_assert_fail("norikvctl %s failed: %s", command, message);
+    return CTL_BAD;
+}
+
+const char *ctl_placement_explain(const char *reason)
+{
+    return reason;
+}
+
+/* Runs the command, stores its output, and checks the number of lines. */
+static void run_status(size_t lines_max)
+{
+    char *arguments[] = {(char *)"--addr=host:7000"};
+    (void)ctl_status((int)NK_COUNT_OF(arguments), arguments);
+    (void)fclose(stdout);
+    size_t size = fread(output, 1, sizeof output - 1, cr_get_redirected_stdout());
+    size_t lines = 0;
+    for (size_t i = 0; i < size; i++) {
+        lines += output[i] == '\n';
+    }
+    cr_expect_leq(lines, lines_max, "%s", output);
+}
+
+static void expect_output(const char *fragment)
+{
+    cr_expect_not_null(strstr(output, fragment), "missing: %s\n%s", fragment, output);
+}
+
+Test(ctl_status, summarizes_the_nodes_that_have_no_problem)
+{
+    nodes[3].degraded_reason = "disk slow";
+    run_status(7);
+    expect_output("node    n3  host:7000  up  sync 0.9 ms: disk slow\n"
+                  "nodes   49 of 50 are up and not degraded");
+}
+
+Test(ctl_status, names_an_isolated_node_first)
+{
+    for (size_t i = 0; i < NODE_COUNT; i++) {
+        nodes[i].links_down = i == 37 ? 49 : 1;
+    }
+    run_status(8);
+    expect_output("network n37 has no working link to 49 of the other nodes\n"
+                  "network 49 nodes (n0, n1, n2, n3, n4, ...) have no working link to 1 of");
+}
+
+Test(ctl_status, summarizes_a_failed_zone)
+{
+    for (size_t i = 0; i < NODE_COUNT; i++) {
+        nodes[i].receiving = i % 3 != 1;
+        if (i % 3 == 1) {
+            nodes[i].view.role = (char *)"failed";
+            nodes[i].reporting = false;
+            nodes[i].not_following = 60;
+        }
+    }
+    run_status(11);
+    expect_output("nodes   17 nodes (n1, n4, n7, n10, n13, ...) are down\n");
+    expect_output("repair  17 nodes (n1, n4, n7, n10, n13, ...) are not reporting");
+    expect_output("repair  33 nodes (n0, n2, n3, n5, n6, ...) are receiving replicas: 33 in");
+    expect_output("zones   17 of the 17 nodes in zone b are down\n");
+}
+
+Test(ctl_status, summarizes_problems_that_affect_all_nodes)
+{
+    for (uint32_t i = 0; i < NODE_COUNT; i++) {
+        nodes[i].links_down = i;
+        nodes[i].not_following = 2;
+        nodes[i].degraded_reason = "disk full";
+        nodes[i].disk_full = true;
+        nodes[i].placement.above_watermark = true;
+        nodes[i].placement.decommissioning = i < 2;
+    }
+    run_status(13);
+    expect_output("nodes   50 nodes (n0, n1, n2, n3, n4, ...) are degraded");
+    expect_output("have 100 replicas that are not following");
+    expect_output(
+        "network 47 nodes (n47, n46, n45, n44, n43, ...) have no working link to up to 47");
+    expect_output("moves   n0 and n1 are being decommissioned\n");
+}
