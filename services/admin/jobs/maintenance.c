@@ -4,12 +4,25 @@
 
 #include <stdio.h>
 
+#include "common/base/backoff.h"
+
 /* How long to wait for an unresponsive replica. */
 #define REPLICA_TIMEOUT_US (10 * NK_US_PER_SEC)
 
 /* The tasks hold no buffers, so all of them should run at once. The runner reduces this number to
  * an eighth under the smallest memory limit. */
 #define PARALLEL_TASKS     (8 * NK_COMPACT_SHARDS_MAX)
+
+/* How often a shard is started again because a replica was missing, and the pauses before that. */
+#define RETRIES_MAX        5U
+#define RETRY_PAUSE_US     (100 * NK_US_PER_MS)
+#define RETRY_PAUSE_US_MAX (2 * NK_US_PER_SEC)
+
+struct maintenance {
+    uint32_t retries;
+};
+
+static void start_maintenance(struct task *task);
 
 static size_t count_shards(struct job *job)
 {
@@ -25,7 +38,14 @@ static uint32_t shard_of(const struct task *task)
 static void report_maintenance_result(struct task *task)
 {
     struct job *job = task->job;
-    if (task_succeeded(task)) {
+    struct maintenance *maintenance = task->state;
+
+    /* A move may have removed the replica since the leader listed it, so request the list again.
+     * The other replicas do not repeat a compaction for the same operation. */
+    if (task->err == NK_NOT_FOUND && maintenance->retries < RETRIES_MAX) {
+        task_pause(task, nk_backoff(RETRY_PAUSE_US, RETRY_PAUSE_US_MAX, maintenance->retries++),
+                   start_maintenance);
+    } else if (task_succeeded(task)) {
         job_set_message(job, "shard %u was %s on all replicas", shard_of(task),
                         job->operation->kind == KIND(FLUSH) ? "flushed" : "compacted");
     }
@@ -43,6 +63,21 @@ static void report_all_shards(struct job *job)
     }
 }
 
+/* Returns whether a running node is receiving a copy of the task's shard. Waiting for the copy
+ * could take hours, during which no backup could start. */
+static bool is_receiving_copy(const struct task *task, const char *node_id)
+{
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(task->job->admin->gossip_client);
+    const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, shard_of(task));
+    const struct nk_cluster_member *host = nk_cluster_member(cluster, node_id, "shardhost");
+    for (size_t i = 0; shard != NULL && i < shard->replica_count; i++) {
+        if (strcmp(shard->replica_nodes[i], node_id) == 0) {
+            return (shard->copying >> i & 1) != 0 && host != NULL && host->state == NK_MEMBER_ALIVE;
+        }
+    }
+    return false;
+}
+
 static void call_replicas(struct task *task)
 {
     struct job *job = task->job;
@@ -56,6 +91,9 @@ static void call_replicas(struct task *task)
     Norikv__Internal__V1__StorageRequest request = NORIKV__INTERNAL__V1__STORAGE_REQUEST__INIT;
     request.operation = job->operation->id;
     for (size_t i = 0; point != NULL && i < point->n_nodes; i++) {
+        if (point->n_nodes > 1 && is_receiving_copy(task, point->nodes[i])) {
+            continue;
+        }
         struct nk_call call = {
             .callee = NK_CALLEE_SHARDHOST,
             .shard = shard_of(task),
@@ -84,4 +122,5 @@ static const struct step steps[] = {
     {0},
 };
 
-const struct job_type maintenance_job_type = {.steps = steps, .ignores_target = true};
+const struct job_type maintenance_job_type = {
+    .steps = steps, .task_state_size = sizeof(struct maintenance), .ignores_target = true};

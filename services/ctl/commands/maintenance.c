@@ -26,7 +26,7 @@
 #define MAINTENANCE_OPTIONS_HELP                                                                   \
     "  --all             process every shard\n" CTL_ADMIN_HELP "\n"                                \
     "The command prints a line for each operation. It stops at the first failure, for example\n"   \
-    "if a replica is down.\n"                                                                      \
+    "if a replica is down. A new replica that is still receiving its data is skipped.\n"           \
     "\n"                                                                                           \
     "Exit status: 0 on success; 1 if an operation failed; 2 on any other error.\n"
 

@@ -1,5 +1,5 @@
 """Tests that the move of a large shard resumes after link outages, and that `compact --all` uses
-all nodes.
+all nodes and tolerates moves.
 
 The long test moves a shard of NK_SHARD_MIB mebibytes, 5120 by default, and needs about six times
 that much disk space. It also prints the rates of a backup and of a node replacement."""
@@ -181,6 +181,43 @@ class CompactAll(unittest.TestCase):
         for node in nodes:
             for shard in (shard for shard in replicas if replicas[shard] == [node.node_id]):
                 self.assertTrue(list(node.data_dir.glob(f"lsm/shard-{shard}/*.sst")), shard)
+
+    def start_two_nodes(self, **settings):
+        """Returns a cluster with one replica of one shard, its node, and the other node."""
+        cluster = Cluster(self, *keys.settings(cluster__replication_factor=1, **settings),
+                          size=2, shards=1)
+        nodes = cluster.bootstrap()
+        cluster.json("placement", "pause")
+        cluster.write_every_shard()
+        return cluster, *(nodes if cluster.replicas()[0] == [nodes[0].node_id] else nodes[::-1])
+
+    def start_move(self, source, target):
+        return norikvctl.start(self, source.endpoint, "move", "0", source.node_id, target.node_id,
+                               stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+
+    def test_does_not_wait_for_a_copy(self):
+        cluster, source, target = self.start_two_nodes(
+            raft__segment_bytes=4 * MIB, raft__retained_log_bytes=8 * MIB,
+            raft__snapshot_rate_limit_bytes_per_s=64 << 10)
+        for number in range(32):
+            self.assertEqual(source.request("PUT", f"bulk{number}", os.urandom(MIB))[0], 200)
+        cluster.json("flush", "0")
+        moving = self.start_move(source, target)
+        harness.wait_for(lambda: all(f"{target.node_id} is receiving" in
+                                     cluster.ctl("status", via=node).stdout
+                                     for node in cluster.nodes), "the copy to start")
+        cluster.json("compact", "--all")
+        self.assertIsNone(moving.poll())
+
+    def test_tolerates_the_removal_of_a_replica(self):
+        cluster, source, target = self.start_two_nodes()
+        for _ in range(6):
+            moving = self.start_move(source, target)
+            while moving.poll() is None:
+                cluster.put("key", "value")
+                cluster.json("compact", "--all")
+            self.assertEqual(moving.returncode, 0)
+            source, target = target, source
 
 
 if __name__ == "__main__":
