@@ -1,7 +1,8 @@
 /* ZeroMQ accepts any number of connections, and buffers up to CHANNEL_CURVE_PART_BYTES_MAX for each
  * connection before authenticating it. The socket monitor reports the file descriptor on accept and
- * on disconnect, but not on a successful handshake. A connection is therefore treated as
- * unauthenticated until its first frame arrives. */
+ * on disconnect, but not on a successful handshake, and a ZAP request does not identify its
+ * connection. A connection is therefore pending until its first frame arrives, and only the number
+ * of pending connections that have been authenticated is known. */
 
 #include "authenticator.h"
 
@@ -32,7 +33,7 @@ struct authenticator {
     struct nk_audit *audit;
     void *zap;
 
-    /* The unauthenticated connections, oldest first. */
+    /* The pending connections, oldest first. */
     struct handshake *pending;
     size_t count;
     size_t capacity;
@@ -137,7 +138,6 @@ static void remove_pending(struct authenticator *authenticator, size_t at)
     authenticator->count--;
     memmove(&authenticator->pending[at], &authenticator->pending[at + 1],
             (authenticator->count - at) * sizeof *authenticator->pending);
-    authenticator->admitted = nk_min_size(authenticator->admitted, authenticator->count);
 }
 
 static void reject_pending(struct authenticator *authenticator, size_t at, const char *reason)
@@ -187,10 +187,12 @@ static void process_monitor_events(struct authenticator *authenticator)
         if (event == ZMQ_EVENT_ACCEPTED && !is_ipc((int)fd)) {
             add_pending(authenticator, (int)fd);
         }
-        if (authenticator->count > PENDING_MIN + PENDING_PER_LINK * authenticator->link_count) {
+        size_t limit = PENDING_MIN + PENDING_PER_LINK * authenticator->link_count;
+        if (authenticator->count > authenticator->admitted + limit) {
             evict_pending(authenticator);
         }
     }
+    authenticator->admitted = nk_min_size(authenticator->admitted, authenticator->count);
 }
 
 void authenticator_frame_received(struct authenticator *authenticator, const zmq_msg_t *frame)
@@ -226,10 +228,7 @@ static void send_zap_reply(struct authenticator *authenticator, zmsg_t *request)
     }
     bool authorized = zmsg_size(request) == PART_COUNT && zframe_streq(parts[MECHANISM], "CURVE") &&
                       is_cluster_key(authenticator->router->keys, parts[CLIENT_KEY]);
-
-    /* Process the monitor events first, because they include the accept of this connection. */
-    process_monitor_events(authenticator);
-    authenticator->admitted += authorized && authenticator->admitted < authenticator->count;
+    authenticator->admitted += authorized;
 
     /* The three empty parts are the status text, the user ID and the metadata. */
     while (zsock_send(authenticator->zap, "ffszzz", parts[VERSION], parts[REQUEST_ID],
@@ -240,6 +239,8 @@ static void send_zap_reply(struct authenticator *authenticator, zmsg_t *request)
 
 void authenticator_serve(struct authenticator *authenticator)
 {
+    /* Serve the requests before enforcing the limit. Every node that has connected while this
+     * process was starting is waiting for a ZAP reply, and must not count as unauthenticated. */
     zmsg_t *request;
     while ((request = channel_receive_control(authenticator->zap)) != NULL) {
         send_zap_reply(authenticator, request);

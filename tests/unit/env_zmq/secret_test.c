@@ -2,8 +2,10 @@
 
 #include <criterion/criterion.h>
 
+#include <arpa/inet.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <sys/socket.h>
 #include <unistd.h>
 #include <zmq.h>
 
@@ -214,4 +216,111 @@ Test(env_zmq_secret, frames_of_every_size_arrive_intact_in_both_directions)
     nk_buf_deinit(&data);
     env_zmq_close(&client);
     env_zmq_close(&server);
+}
+
+/* A server that has a secret and listens on a TCP port. */
+struct listener {
+    struct nk_registry *metrics;
+    struct nk_audit *audit;
+    struct env_zmq *zmq;
+    uint16_t port;
+};
+
+static void open_listener(struct listener *listener)
+{
+    static const struct nk_log_ops log_ops = {ignore_line};
+    nk_registry_open(&listener->metrics);
+    nk_audit_open(&(struct nk_log){.ops = &log_ops}, listener->metrics, &listener->audit);
+    char address[64];
+    (void)snprintf(address, sizeof address, "ipc://@norikv-listener-%d", getpid());
+    listener->zmq = open_zmq("a", (struct env_zmq_options){.bus_bind = address,
+                                                           .node_hosts = {"127.0.0.1"},
+                                                           .node_host_count = 1,
+                                                           .audit = listener->audit});
+    struct nk_net net = env_zmq_net(listener->zmq);
+    listener->port = net.ops->bus_port(net.ctx);
+}
+
+static void close_listener(struct listener *listener)
+{
+    env_zmq_close(&listener->zmq);
+    nk_audit_close(&listener->audit);
+    nk_registry_close(&listener->metrics);
+}
+
+static void poll_zmq(struct env_zmq *zmq)
+{
+    size_t count = 0;
+    (void)env_zmq_wait(zmq, 1);
+    (void)env_zmq_pump(zmq, &fast_clock, count_frame, &count);
+}
+
+Test(env_zmq_secret, closes_the_oldest_unauthenticated_connection_above_the_limit)
+{
+    enum { LINKS = 3, LIMIT = 32 + 2 * LINKS };
+    struct listener listener;
+    open_listener(&listener);
+    struct nk_net net = env_zmq_net(listener.zmq);
+    for (size_t i = 0; i < LINKS; i++) {
+        nk_peer peer;
+        cr_assert_eq(net.ops->open(net.ctx, "ipc://@norikv-absent", NK_LINK_REQUEST, &peer), NK_OK);
+    }
+    const struct sockaddr_in address = {.sin_family = AF_INET,
+                                        .sin_port = htons(listener.port),
+                                        .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
+    int fds[LIMIT + 1];
+    char greeting[64];
+    for (size_t i = 0; i <= LIMIT; i++) {
+        fds[i] = socket(AF_INET, SOCK_STREAM, 0);
+        cr_assert_eq(connect(fds[i], (const struct sockaddr *)&address, sizeof address), 0);
+        cr_assert_gt(recv(fds[i], greeting, sizeof greeting, 0), 0);
+    }
+    while (!has_rejected(listener.metrics, 1)) {
+        poll_zmq(listener.zmq);
+    }
+    cr_expect_not(has_rejected(listener.metrics, 2));
+    for (size_t i = 0; i <= LIMIT; i++) {
+        bool closed = recv(fds[i], greeting, sizeof greeting, i == 0 ? 0 : MSG_DONTWAIT) == 0;
+        cr_expect_eq(closed, i == 0, "connection %zu", i);
+        (void)close(fds[i]);
+    }
+    close_listener(&listener);
+}
+
+static long connected_links(struct nk_registry *metrics)
+{
+    static const char series[] = "\nnorikv_bus_links_connected ";
+    struct nk_buf page = {0};
+    nk_registry_render(metrics, NK_METRICS_TEXT, &page);
+    nk_buf_append_u8(&page, 0);
+    long count = atol(strstr((const char *)page.data, series) + strlen(series));
+    nk_buf_deinit(&page);
+    return count;
+}
+
+Test(env_zmq_secret, authenticated_connections_do_not_count_toward_the_limit)
+{
+    struct listener listener;
+    open_listener(&listener);
+    struct env_zmq *client = open_zmq("a", (struct env_zmq_options){0});
+    struct nk_registry *metrics;
+    nk_registry_open(&metrics);
+    env_zmq_register(client, metrics);
+    struct nk_net net = env_zmq_net(client);
+    char address[64];
+    (void)snprintf(address, sizeof address, "tcp://127.0.0.1:%u", listener.port);
+
+    /* The links send no frames. */
+    for (long count = 1; count <= 40; count++) {
+        nk_peer peer;
+        cr_assert_eq(net.ops->open(net.ctx, address, NK_LINK_REQUEST, &peer), NK_OK);
+        while (connected_links(metrics) < count) {
+            poll_zmq(client);
+            poll_zmq(listener.zmq);
+            cr_assert_not(has_rejected(listener.metrics, 1), "with %ld links", count);
+        }
+    }
+    env_zmq_close(&client);
+    nk_registry_close(&metrics);
+    close_listener(&listener);
 }
