@@ -103,6 +103,27 @@ Test(config_check, seeds_must_be_addresses)
     check(cases, NK_COUNT_OF(cases));
 }
 
+Test(config_check, accepts_up_to_64_seeds)
+{
+    char memory[1024];
+    struct nk_text seeds;
+    nk_text_init(&seeds, memory, sizeof memory);
+    for (unsigned count = 1; count <= 65; count++) {
+        nk_text_printf(&seeds, "%sa:%u", count > 1 ? "," : "", count);
+        const char *const flags[] = {"--node-id=n", "--data-dir=/d", "--seed-nodes", memory, NULL};
+        struct loading loading = {.flags = flags};
+        loading_run(&loading);
+        if (count <= 64) {
+            cr_assert_eq(loading.err, NK_OK, "%s", loading.error.text);
+            cr_expect_eq(loading.config->cluster.seed_nodes.count, count);
+        } else {
+            cr_expect_eq(loading.err, NK_INVALID);
+            cr_expect_not_null(strstr(loading.error.text, "up to 64"), "%s", loading.error.text);
+        }
+        loading_end(&loading);
+    }
+}
+
 Test(config_check, flag_can_resolve_conflict_in_file)
 {
     static const char *const flags[] = {"--set", "raft.lease_ms=300", NULL};
