@@ -1314,7 +1314,9 @@ static uint64_t poll_reports_if_due(struct gateway *gateway, uint64_t now)
             interval_us *= SETTLE_POLLS;
         }
     }
-    if (now - gateway->polled_us >= interval_us) {
+
+    /* start_probe reads the clock again, so its poll can be later than `now`. */
+    if (now >= gateway->polled_us + interval_us) {
         poll_reports(gateway, now);
     }
     return gateway->polled_us + interval_us;
