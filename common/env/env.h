@@ -40,6 +40,7 @@ struct nk_env {
     uint64_t open_files_max;
 
     /* Returns the size of the largest packet that this machine can send to another machine, or 0 if
-     * it is unknown. The call makes several system calls. The pointer may be NULL. */
+     * it is unknown. The call does not block, and the result may be several seconds old. The
+     * pointer may be NULL. */
     size_t (*packet_bytes_max)(void);
 };

@@ -75,7 +75,9 @@ void env_posix_trim_heap(uint64_t budget_bytes, uint64_t *trimmed_bytes);
 uint64_t env_posix_raise_file_limit(void);
 
 /* Returns the largest MTU of the active network interfaces other than loopback, but at least the
- * MTU of Ethernet. Returns 0 if the interfaces cannot be listed. */
+ * MTU of Ethernet. The value is read in the background, at most every ten seconds. Returns 0
+ * before the first reading has finished, or if the interfaces cannot be listed. Only one thread may
+ * call this function. */
 size_t env_posix_packet_bytes_max(void);
 
 /* The addresses that have been added to the main thread's heap since env_posix_tune_allocator. */

@@ -28,6 +28,8 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 
+#define MTU_REFRESH_US       (10 * NK_US_PER_SEC)
+
 #define HEAP_STEP_BYTES      (8 * (int)NK_MIB)
 
 /* The amount of free memory at the top of the heap beyond which malloc trims it. */
@@ -205,7 +207,7 @@ uint64_t env_posix_raise_file_limit(void)
     return setrlimit(RLIMIT_NOFILE, &raised) == 0 ? raised.rlim_cur : files.rlim_cur;
 }
 
-size_t env_posix_packet_bytes_max(void)
+static size_t read_largest_mtu(void)
 {
     struct ifaddrs *interfaces;
     if (getifaddrs(&interfaces) != 0) {
@@ -226,6 +228,32 @@ size_t env_posix_packet_bytes_max(void)
     }
     freeifaddrs(interfaces);
     return bytes;
+}
+
+static _Atomic size_t largest_mtu;
+
+static void refresh_largest_mtu(struct nk_detached_call *call)
+{
+    (void)call;
+    atomic_store(&largest_mtu, read_largest_mtu());
+}
+
+/* The interfaces are read on another thread, because getifaddrs() waits for a kernel lock that is
+ * held while any interface on the machine is reconfigured, for example when a container starts. */
+size_t env_posix_packet_bytes_max(void)
+{
+    static struct nk_detached_call call = {.run = refresh_largest_mtu};
+    static bool started;
+    static uint64_t due_us;
+    struct nk_clock clock = env_posix_clock();
+    uint64_t now_us = nk_mono_us(&clock);
+    if (now_us >= due_us && (!started || nk_detached_finished(&call))) {
+        struct nk_detached detached = env_posix_detached();
+        atomic_store(&call.finished, 0);
+        started = nk_detached_start(&detached, &call) == NK_OK;
+        due_us = now_us + MTU_REFRESH_US;
+    }
+    return atomic_load(&largest_mtu);
 }
 
 void env_posix_tune_allocator(struct env_posix_heap *out_heap)
