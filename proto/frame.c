@@ -5,14 +5,18 @@
 #include "common/base/crc32c.h"
 #include "common/base/limits.h"
 
-#define FRAME_MAGIC      0x4B4E
+#define FRAME_MAGIC    0x4B4E
 
 /* The protobuf tag of field 2047 with wire type 2, read as a little-endian u16. The identity is
  * placed at the start of the message rather than at the end, because clients control the last bytes
  * of some messages and could forge a trailing identity. */
-#define IDENTITY_TAG     0x7FFA
+#define IDENTITY_TAG   0x7FFA
 
-#define NAME_FIXED_BYTES ((size_t)10)
+/* Added to the role code of a name that includes a store ID. */
+#define NAME_HAS_STORE 0x80
+
+/* The roles, indexed by their codes. A role that is not listed has code 0 and is sent as text. */
+static const char *const role_names[] = {NULL, "shardhost", "gateway", "gossip", "admin"};
 
 static uint32_t frame_crc(const uint8_t *header, struct nk_bytes message)
 {
@@ -65,9 +69,21 @@ void nk_frame_seal(struct nk_buf *frame, enum nk_frame_type type)
     write_header(frame->data, frame->size, type);
 }
 
-static size_t name_size(const struct nk_process_name *name)
+static uint8_t role_code(const char *role)
 {
-    return NAME_FIXED_BYTES + strlen(name->role) + strlen(name->node_id);
+    for (size_t code = 1; code < NK_COUNT_OF(role_names); code++) {
+        if (strcmp(role, role_names[code]) == 0) {
+            return (uint8_t)code;
+        }
+    }
+    return 0;
+}
+
+static size_t name_size(const struct nk_process_name *name, uint8_t code)
+{
+    size_t store_size = name->store != 0 ? sizeof name->store : 0;
+    size_t role_size = code == 0 ? 1 + strlen(name->role) : 0;
+    return 1 + store_size + role_size + 1 + strlen(name->node_id);
 }
 
 static void encode_text(const char *text, struct nk_buf *out)
@@ -77,10 +93,15 @@ static void encode_text(const char *text, struct nk_buf *out)
     nk_buf_append(out, bytes);
 }
 
-static void encode_name(const struct nk_process_name *name, struct nk_buf *out)
+static void encode_name(const struct nk_process_name *name, uint8_t code, struct nk_buf *out)
 {
-    nk_put_u64(nk_buf_extend(out, 8), name->store);
-    encode_text(name->role, out);
+    nk_buf_append_u8(out, (uint8_t)(name->store != 0 ? code | NAME_HAS_STORE : code));
+    if (name->store != 0) {
+        nk_put_u64(nk_buf_extend(out, 8), name->store);
+    }
+    if (code == 0) {
+        encode_text(name->role, out);
+    }
     encode_text(name->node_id, out);
 }
 
@@ -92,12 +113,14 @@ void nk_frame_add_identity(struct nk_bytes frame, const struct nk_frame_identity
     (void)nk_buf_extend(out, NK_FRAME_HEADER_BYTES);
     nk_put_u16(nk_buf_extend(out, 2), IDENTITY_TAG);
     uint8_t length[NK_VARINT_BYTES_MAX];
-    size_t size =
-        NK_CLUSTER_ID_BYTES + name_size(&identity->sender) + name_size(&identity->receiver);
+    uint8_t sender_code = role_code(identity->sender.role);
+    uint8_t receiver_code = role_code(identity->receiver.role);
+    size_t size = NK_CLUSTER_ID_BYTES + name_size(&identity->sender, sender_code) +
+                  name_size(&identity->receiver, receiver_code);
     nk_buf_append(out, nk_bytes_of(length, nk_put_varint(length, size)));
     nk_buf_append(out, nk_bytes_of(identity->cluster_id, NK_CLUSTER_ID_BYTES));
-    encode_name(&identity->sender, out);
-    encode_name(&identity->receiver, out);
+    encode_name(&identity->sender, sender_code, out);
+    encode_name(&identity->receiver, receiver_code, out);
     nk_buf_append(
         out, nk_bytes_of(frame.data + NK_FRAME_HEADER_BYTES, frame.size - NK_FRAME_HEADER_BYTES));
     write_header(out->data + start, out->size - start, (enum nk_frame_type)frame.data[3]);
@@ -116,8 +139,16 @@ static void decode_text(struct nk_reader *reader, char *out_text, size_t capacit
 
 static void decode_name(struct nk_reader *reader, struct nk_process_name *out_name)
 {
-    out_name->store = nk_read_u64(reader);
-    decode_text(reader, out_name->role, sizeof out_name->role);
+    uint8_t first = nk_read_u8(reader);
+    size_t code = first % NAME_HAS_STORE;
+    out_name->store = first >= NAME_HAS_STORE ? nk_read_u64(reader) : 0;
+    if (code == 0) {
+        decode_text(reader, out_name->role, sizeof out_name->role);
+    } else if (code < NK_COUNT_OF(role_names)) {
+        memcpy(out_name->role, role_names[code], strlen(role_names[code]));
+    } else {
+        reader->failed = true;
+    }
     decode_text(reader, out_name->node_id, sizeof out_name->node_id);
 }
 

@@ -17,8 +17,10 @@
  *
  *   16   cluster ID of the sender, or zeros if the sender has not joined a cluster
  *        the sender and then the intended receiver, each as:
- *          u64  store ID
- *          u8   length of the role, followed by the role
+ *          u8   role: 1 shardhost, 2 gateway, 3 gossip, 4 admin, or 0 for any other name;
+ *               plus 128 if the process has a store ID
+ *          u64  store ID, if the process has one
+ *          u8   length of the role, followed by the role, if its code is 0
  *          u8   length of the node ID, followed by the node ID
  *
  * Receivers ignore any further bytes in the field, so later releases can extend it. */
