@@ -452,9 +452,9 @@ uint64_t replies_flush(struct replies *replies, uint64_t now_us, uint64_t wake_u
 {
     bool heartbeat_due = replies_heartbeat_is_due(replies, now_us);
     if (heartbeat_due) {
-        replies->heartbeat_us =
-            now_us + replies->context->config->raft.heartbeat_ms * (uint64_t)NK_US_PER_MS;
-        if (wake_us > now_us) {
+        uint64_t interval_us = replies->context->config->raft.heartbeat_ms * (uint64_t)NK_US_PER_MS;
+        replies->heartbeat_us = now_us + interval_us;
+        if (wake_us > now_us + interval_us / 2) {
             replies->heartbeat_us = nk_min_u64(replies->heartbeat_us, wake_us);
         }
     }

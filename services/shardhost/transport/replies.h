@@ -85,6 +85,6 @@ bool replies_heartbeat_is_due(const struct replies *replies, uint64_t now_us);
 void replies_set_peers_on_time(struct replies *replies, bool on_time);
 
 /* Sends the queued output and the heartbeats that are due. Returns the time of the next heartbeat,
- * or UINT64_MAX if no gateway is connected. Heartbeats are sent early if the host will wake up at
- * `wake_us` anyway, so that an idle host wakes up only once for gateway and peer heartbeats. */
+ * or UINT64_MAX if no gateway is connected. Heartbeats are sent up to half an interval early if the
+ * host will wake up at `wake_us` anyway, so that gateway and peer heartbeats share a wakeup. */
 uint64_t replies_flush(struct replies *replies, uint64_t now_us, uint64_t wake_us);

@@ -75,6 +75,22 @@ Test(shardhost_replies, an_idle_gateway_receives_no_heartbeats_until_its_next_ba
     test_host_close(&node);
 }
 
+Test(shardhost_replies, heartbeats_are_sent_at_most_half_an_interval_early)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    struct replies *replies = ((struct host *)node.role)->replies;
+    const Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+    replies_accept_batch(replies, fake_env_inbound_peer(&node.fake), &batch);
+    uint64_t interval_us = node.fake.context.config->raft.heartbeat_ms * (uint64_t)NK_US_PER_MS;
+    uint64_t now_us = node.fake.now_us + NK_US_PER_SEC;
+    cr_expect_eq(replies_flush(replies, now_us, now_us + interval_us / 4), now_us + interval_us);
+    now_us += interval_us;
+    uint64_t wake_us = now_us + interval_us / 4 * 3;
+    cr_expect_eq(replies_flush(replies, now_us, wake_us), wake_us);
+    test_host_close(&node);
+}
+
 Test(shardhost_replies, a_full_backlog_withholds_new_reads_and_drops_nothing)
 {
     static uint8_t value[VALUE_BYTES];
