@@ -5,6 +5,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "services/shardhost/engine/liveness/interval.h"
 
 /* The process is considered to have been paused if it has not ticked for this many heartbeat
  * intervals. */
@@ -149,7 +150,8 @@ void peers_record_acknowledgment_gap(const struct peers *peers, struct peer *pee
     }
     const struct nk_config *config = peers->config;
     uint64_t gap_ms = peers_now_ms(peers) - peer->alive_ms;
-    uint64_t slow_ms = config->raft.heartbeat_ms + config->raft.lease_ms / CONDITION_LEASE_SHARE +
+    uint64_t slow_ms = liveness_exchange_interval_ms(config->raft.heartbeat_ms) +
+                       config->raft.lease_ms / CONDITION_LEASE_SHARE +
                        peers_allowance_ms(peers, peer);
     condition_observe_delay(&peer->slow, nk_mono_us(&peers->env->clock), gap_ms * NK_US_PER_MS,
                             slow_ms * NK_US_PER_MS);
