@@ -15,6 +15,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/limits.h"
+#include "common/bus/bus.h"
 #include "services/shardhost/replica/copy_space.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/control/joins.h"
@@ -48,7 +49,7 @@ static void send_appends(struct replica *replica, uint64_t store, size_t window_
 void peer_messages_receive(struct host *host, nk_peer from, struct nk_bytes content)
 {
     nk_counter_add(&host->metrics.peer_received_bytes, content.size);
-    if (!peers_receive(host->peers, from, content)) {
+    if (!peers_receive(host->peers, from, nk_bus_last_identity(host->context->bus), content)) {
         nk_counter_add(&host->metrics.dropped_frames, 1);
     }
     process_peer_events(host);

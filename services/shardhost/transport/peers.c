@@ -42,12 +42,14 @@ void peers_close(struct peers **peers_p)
         peer_link_close(&peer->express.link, &peers->env->net);
         peer_stream_free(&peer->stream);
         nk_buf_deinit(&peer->blocked_frame);
+        nk_buf_deinit(&peer->sent_state);
         nk_free(peer);
     }
     liveness_close(&peers->liveness);
     nk_arena_deinit(&peers->arena);
     raft_codec_deinit(&peers->codec);
     nk_buf_deinit(&peers->outgoing);
+    nk_buf_deinit(&peers->packed_state);
     nk_free(peers->list);
     nk_free(peers);
     *peers_p = NULL;

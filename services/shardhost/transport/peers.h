@@ -21,6 +21,7 @@
  * the next. All functions must be called on the event loop thread. */
 
 #include "common/registry/cluster_registry.h"
+#include "proto/frame.h"
 #include "proto/norikv/internal/v1/membership.pb-c.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/store/identity.h"
@@ -193,7 +194,8 @@ struct peers_event {
 
 /* Processes a received frame. Returns false if it is not a valid peer frame. The caller must then
  * drain the events with peers_next. */
-bool peers_receive(struct peers *peers, nk_peer link, struct nk_bytes content);
+bool peers_receive(struct peers *peers, nk_peer link, const struct nk_frame_identity *identity,
+                   struct nk_bytes content);
 
 /* Expires store liveness support, schedules the heartbeats that are due and reconnects unresponsive
  * links. Must be called after the received frames have been processed. The function queries the

@@ -80,6 +80,10 @@ struct peer {
     struct peers_state state;
     bool state_known;
 
+    /* The encoded state that this host last reported to the peer, and the stream of that report. */
+    struct nk_buf sent_state;
+    uint64_t sent_state_stream;
+
     /* The incarnation that sent the last frame. */
     uint64_t incarnation;
 
@@ -121,10 +125,11 @@ struct peers {
     struct peers_state state;
     uint64_t penalty_changes;
 
-    /* The size of a frame that fills at least one packet, or 0 before the first probe, and the
-     * earliest time at which it is derived from nk_env.packet_bytes_max again. */
+    /* A scratch buffer for the encoding of `state`. */
+    struct nk_buf packed_state;
+
+    /* The size of a frame that fills at least one packet, or 0 before the first probe. */
     size_t large_frame_bytes;
-    uint64_t packet_bytes_due_us;
 
     /* The time of the last peers_tick. */
     uint64_t ticked_ms;
@@ -162,7 +167,8 @@ struct peers {
     /* The frame being processed, or NULL. It is allocated in `arena`. */
     Norikv__Internal__V1__PeerFrame *frame;
 
-    /* The link on which that frame arrived. */
+    /* The store that sent that frame, and the link on which it arrived. */
+    uint64_t frame_store;
     nk_peer frame_link;
 
     /* The number of messages in `frame` that have been consumed. */
@@ -212,7 +218,7 @@ void peers_record_acknowledgment_gap(const struct peers *peers, struct peer *pee
 /* ---- peers_lineage.c ---- */
 
 /* Returns whether the frame may be passed on to liveness. */
-bool peers_admit_frame(struct peers *peers, nk_peer link,
+bool peers_admit_frame(struct peers *peers, nk_peer link, const struct nk_frame_identity *identity,
                        const Norikv__Internal__V1__PeerFrame *frame);
 
 /* Notifies an unadmitted process (struct claimant) that it is a duplicate, if the store's admitted

@@ -17,18 +17,16 @@ static void track_claimant(struct peers *peers, struct peer *peer, nk_peer link,
 static void log_claimant(const struct peers *peers, struct peer *peer, const char *reason);
 static struct lineage_header unpack_lineage(const Norikv__Internal__V1__PeerFrame *frame);
 
-bool peers_admit_frame(struct peers *peers, nk_peer link,
+bool peers_admit_frame(struct peers *peers, nk_peer link, const struct nk_frame_identity *identity,
                        const Norikv__Internal__V1__PeerFrame *frame)
 {
-    struct peer *peer = peers_find(peers, frame->from);
-    if (peer == NULL || frame->to != peers->store) {
-        /* The bus cannot perform this check, because it has no list of peer stores. */
-        struct nk_frame_identity claimed = *nk_bus_last_identity(peers->bus);
-        claimed.sender = nk_process_name_of("shardhost", claimed.sender.node_id, frame->from);
-        claimed.receiver = nk_process_name_of("shardhost", "", frame->to);
-        nk_bus_reject(peers->bus,
-                      frame->to != peers->store ? NK_BUS_WRONG_RECEIVER : NK_BUS_UNKNOWN_STORE,
-                      &claimed);
+    struct peer *peer = peers_find(peers, identity->sender.store);
+    bool misaddressed = identity->receiver.store != peers->store;
+    if (peer == NULL || misaddressed) {
+        /* The bus cannot perform this check, because it has no list of peer stores, and because it
+         * accepts frames that name no receiver. */
+        nk_bus_reject(peers->bus, misaddressed ? NK_BUS_WRONG_RECEIVER : NK_BUS_UNKNOWN_STORE,
+                      identity);
         return false;
     }
     if (frame->duplicate_run != 0) {
@@ -93,8 +91,6 @@ void peers_reject_duplicate(struct peers *peers, struct peer *peer)
     }
     log_claimant(peers, peer, "another process with the same store ID is alive");
     Norikv__Internal__V1__PeerFrame notice = NORIKV__INTERNAL__V1__PEER_FRAME__INIT;
-    notice.from = peers->store;
-    notice.to = peer->store;
     notice.duplicate_run = claimant->run;
     struct nk_buf frame = {0};
     nk_frame_pack(&frame, NK_FRAME_PEER, &notice.base);

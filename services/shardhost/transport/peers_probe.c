@@ -13,7 +13,7 @@
 #define LARGE_FRAME_VALID_US   (PROBE_INTERVAL_US / 2)
 
 /* A full probe is larger than a jumbo frame, so it does not depend on the MTU. It is sent at the
- * start of each stream and at this interval, which is also when the MTU is read again. */
+ * start of each stream and at this interval. */
 #define FULL_PROBE_BYTES       ((size_t)(10 * NK_KIB))
 #define FULL_PROBE_INTERVAL_US (60 * NK_US_PER_SEC)
 
@@ -50,25 +50,14 @@ void peers_probe_if_due(struct peers *peers, struct peer *peer)
     send_probe_if_due(peers, peer, PROBE_INTERVAL_US, false);
 }
 
-static void read_packet_size(struct peers *peers, uint64_t now_us)
-{
-    if (now_us >= peers->packet_bytes_due_us) {
-        size_t bytes = peers->env->packet_bytes_max != NULL ? peers->env->packet_bytes_max() : 0;
-        peers->large_frame_bytes =
-            bytes != 0 ? nk_min_size(bytes, FULL_PROBE_BYTES) : FULL_PROBE_BYTES;
-        peers->packet_bytes_due_us = now_us + PROBE_INTERVAL_MIN_US;
-    }
-}
-
 /* Queues a probe, after adding either its padding or the age of the frame that replaces it. */
 static void queue_probe(struct peers *peers, struct peer *peer,
                         Norikv__Internal__V1__PeerProbe *probe, bool full)
 {
     static const uint8_t padding[FULL_PROBE_BYTES];
     uint64_t now_us = nk_mono_us(&peers->env->clock);
-    if (full || peers->large_frame_bytes == 0) {
-        read_packet_size(peers, now_us);
-    }
+    size_t bytes = peers->env->packet_bytes_max != NULL ? peers->env->packet_bytes_max() : 0;
+    peers->large_frame_bytes = bytes != 0 ? nk_min_size(bytes, FULL_PROBE_BYTES) : FULL_PROBE_BYTES;
     uint64_t age_us = now_us - peer->large_frame_us;
     if (!full && !probe->urgent && age_us < LARGE_FRAME_VALID_US &&
         peer->large_frame_stream == liveness_stream(peers->liveness, peer->store)) {
@@ -76,6 +65,10 @@ static void queue_probe(struct peers *peers, struct peer *peer,
     } else {
         probe->padding = (ProtobufCBinaryData){full ? sizeof padding : peers->large_frame_bytes,
                                                (uint8_t *)padding};
+
+        /* A request and a response often share a frame, and only the first needs padding. */
+        peer->large_frame_us = now_us;
+        peer->large_frame_stream = liveness_stream(peers->liveness, peer->store);
     }
     Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
     packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_PROBE;

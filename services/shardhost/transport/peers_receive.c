@@ -23,7 +23,8 @@ static void receive_heartbeat_reply(struct peers *peers, uint64_t from,
                                     const Norikv__Internal__V1__PeerHeartbeatReply *message);
 static bool send_requested_heartbeat(struct peers *peers);
 
-bool peers_receive(struct peers *peers, nk_peer link, struct nk_bytes content)
+bool peers_receive(struct peers *peers, nk_peer link, const struct nk_frame_identity *identity,
+                   struct nk_bytes content)
 {
     nk_arena_reset(&peers->arena);
     peers->frame = NULL;
@@ -31,10 +32,10 @@ bool peers_receive(struct peers *peers, nk_peer link, struct nk_bytes content)
     if (frame == NULL) {
         return false;
     }
-    if (!peers_admit_frame(peers, link, frame)) {
+    if (!peers_admit_frame(peers, link, identity, frame)) {
         return true;
     }
-    struct peer *peer = peers_find(peers, frame->from);
+    struct peer *peer = peers_find(peers, identity->sender.store);
     if (!accept_header(peers, peer, frame)) {
         return true;
     }
@@ -50,6 +51,7 @@ bool peers_receive(struct peers *peers, nk_peer link, struct nk_bytes content)
         return false;
     }
     peers->frame = frame;
+    peers->frame_store = peer->store;
     peers->frame_link = link;
     peers->frame_taken = 0;
     return true;
@@ -66,8 +68,8 @@ static bool accept_header(struct peers *peers, struct peer *peer,
                           const Norikv__Internal__V1__PeerFrame *frame)
 {
     struct liveness_header header = {
-        .from = frame->from,
-        .to = frame->to,
+        .from = peer->store,
+        .to = peers->store,
         .from_incarnation = frame->from_incarnation,
         .to_incarnation = frame->to_incarnation,
         .stream = frame->stream,
@@ -217,7 +219,7 @@ static bool next_frame_event(struct peers *peers, struct peers_event *out_event)
     while (peers->frame != NULL && peers->frame_taken < peers->frame->n_messages) {
         const Norikv__Internal__V1__PeerMessage *message =
             peers->frame->messages[peers->frame_taken++];
-        uint64_t from = peers->frame->from;
+        uint64_t from = peers->frame_store;
         if (peers->frame->express && !is_heartbeat_or_reply(message)) {
             continue;
         }
@@ -272,22 +274,20 @@ static void receive_heartbeat(struct peers *peers, uint64_t from,
                               const Norikv__Internal__V1__PeerHeartbeat *message)
 {
     struct peer *peer = peers_find(peers, from);
-
-    /* Ignore the host state in express heartbeats. They can overtake the ordered stream, so an
-     * older state could otherwise replace a newer one. */
-    if (!peers->frame->express) {
-        peers->penalty_changes += peer->state.penalty != message->penalty;
-        peer->state = (struct peers_state){message->disk_state,
-                                           message->penalty,
-                                           message->replica_capacity_bytes,
-                                           {message->registry_recovery, message->registry_index},
-                                           message->leader_count,
-                                           message->log_responsive,
-                                           message->rebuild_requested,
-                                           message->rebuild_store,
-                                           message->copy_space_bytes,
-                                           message->disk_reclaiming,
-                                           message->missing_replica_bytes};
+    const Norikv__Internal__V1__PeerState *state = message->state;
+    if (state != NULL) {
+        peers->penalty_changes += peer->state.penalty != state->penalty;
+        peer->state = (struct peers_state){state->disk_state,
+                                           state->penalty,
+                                           state->replica_capacity_bytes,
+                                           {state->registry_recovery, state->registry_index},
+                                           state->leader_count,
+                                           state->log_responsive,
+                                           state->rebuild_requested,
+                                           state->rebuild_store,
+                                           state->copy_space_bytes,
+                                           state->disk_reclaiming,
+                                           state->missing_replica_bytes};
         peer->state_known = true;
     }
     struct liveness_heartbeat heartbeat = {

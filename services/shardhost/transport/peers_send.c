@@ -115,6 +115,43 @@ void peers_queue_liveness(struct peers *peers, const struct liveness_message *me
     }
 }
 
+static Norikv__Internal__V1__PeerState pack_state(const struct peers *peers)
+{
+    Norikv__Internal__V1__PeerState state = NORIKV__INTERNAL__V1__PEER_STATE__INIT;
+    state.disk_state = peers->state.disk_state;
+    state.penalty = peers->state.penalty;
+    state.replica_capacity_bytes = peers->state.replica_capacity_bytes;
+    state.registry_recovery = peers->state.registry.recovery;
+    state.registry_index = peers->state.registry.index;
+    state.leader_count = peers->state.leader_count;
+    state.log_responsive = peers->state.log_responsive;
+    state.rebuild_requested = peers->state.rebuild_requested;
+    state.rebuild_store = peers->state.rebuild_store;
+    state.copy_space_bytes = peers->state.copy_space_bytes;
+    state.disk_reclaiming = peers->state.disk_reclaiming;
+    state.missing_replica_bytes = peers->state.missing_replica_bytes;
+    return state;
+}
+
+/* Records `state` as sent, and returns whether the peer needs it. An unchanged state is sent only
+ * once per stream, because the loss of a frame ends the stream. */
+static bool record_sent_state(struct peers *peers, struct peer *peer,
+                              const Norikv__Internal__V1__PeerState *state)
+{
+    uint64_t stream = liveness_stream(peers->liveness, peer->store);
+    nk_buf_clear(&peers->packed_state);
+    nk_pack(&state->base, &peers->packed_state);
+    struct nk_bytes packed = nk_buf_bytes(&peers->packed_state);
+    if (stream == peer->sent_state_stream &&
+        nk_bytes_equal(packed, nk_buf_bytes(&peer->sent_state))) {
+        return false;
+    }
+    peer->sent_state_stream = stream;
+    nk_buf_clear(&peer->sent_state);
+    nk_buf_append(&peer->sent_state, packed);
+    return true;
+}
+
 /* Queues a heartbeat in the stream, or sends a copy of it over the express link. */
 static void send_heartbeat(struct peers *peers, struct peer *peer,
                            const struct liveness_heartbeat *from, bool express)
@@ -123,18 +160,10 @@ static void send_heartbeat(struct peers *peers, struct peer *peer,
     heartbeat.number = from->number;
     heartbeat.sent_ms = from->sent_ms;
     heartbeat.receives_from_peer = from->receives_from_peer;
-    heartbeat.disk_state = peers->state.disk_state;
-    heartbeat.penalty = peers->state.penalty;
-    heartbeat.replica_capacity_bytes = peers->state.replica_capacity_bytes;
-    heartbeat.registry_recovery = peers->state.registry.recovery;
-    heartbeat.registry_index = peers->state.registry.index;
-    heartbeat.leader_count = peers->state.leader_count;
-    heartbeat.log_responsive = peers->state.log_responsive;
-    heartbeat.rebuild_requested = peers->state.rebuild_requested;
-    heartbeat.rebuild_store = peers->state.rebuild_store;
-    heartbeat.copy_space_bytes = peers->state.copy_space_bytes;
-    heartbeat.disk_reclaiming = peers->state.disk_reclaiming;
-    heartbeat.missing_replica_bytes = peers->state.missing_replica_bytes;
+    Norikv__Internal__V1__PeerState state = pack_state(peers);
+    if (!express && record_sent_state(peers, peer, &state)) {
+        heartbeat.state = &state;
+    }
     Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
     packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT;
     packed.heartbeat = &heartbeat;
@@ -254,8 +283,6 @@ static void seal_frame(struct peers *peers, struct peer *peer, const struct live
                        Norikv__Internal__V1__PeerFrame *part)
 {
     struct nk_buf *frame = &peers->outgoing;
-    part->from = header->from;
-    part->to = header->to;
     part->from_incarnation = header->from_incarnation;
     part->to_incarnation = header->to_incarnation;
     part->stream = header->stream;

@@ -31,6 +31,10 @@ struct mesh_host {
     struct fake_env fake;
     struct nk_service_context context;
     struct sim_net net;
+    struct nk_net_ops net_ops;
+
+    /* The intended receiver of each outgoing link, indexed by the link's handle. */
+    uint64_t link_stores[256];
     struct peers *peers;
     struct history history;
     struct lineage *lineage;
@@ -43,6 +47,7 @@ struct mesh_host {
     char log_memory[256];
     size_t links_opened;
     size_t frames_this_ms;
+    size_t frames_sent;
 
     /* The total size of the sent frames that exceed an Ethernet packet. */
     size_t large_frame_bytes;
@@ -51,6 +56,7 @@ struct mesh_host {
 struct frame {
     struct nk_list link;
     struct mesh_host *to;
+    struct nk_frame_identity identity;
 
     /* The receiver's handle for the link. */
     nk_peer inbound;
@@ -112,11 +118,14 @@ static enum nk_err net_send(void *ctx, struct sim_peer *to, struct nk_bytes byte
     if (mesh->frames_per_ms > 0 && host->frames_this_ms++ >= mesh->frames_per_ms) {
         return NK_BUSY;
     }
+    host->frames_sent++;
     host->large_frame_bytes += bytes.size > 1500 ? bytes.size : 0;
     bool too_large = mesh->drops_large_frames[host->at][at] && bytes.size > JUMBO_FRAME_BYTES;
     if (!mesh->cut[host->at][at] && !too_large) {
         struct frame *frame = nk_alloc_zero(1, sizeof *frame);
         frame->to = &mesh->hosts[at];
+        frame->identity.sender.store = store_of(host->at);
+        frame->identity.receiver.store = own_link ? host->link_stores[to->number] : store_of(at);
         frame->inbound =
             own_link ? sim_net_inbound(&frame->to->net, host, 1, to->number) : to->from_number;
         to->arrival_us = nk_max_u64(to->arrival_us, mesh->now_us + mesh->latency_ms * NK_US_PER_MS);
@@ -128,6 +137,13 @@ static enum nk_err net_send(void *ctx, struct sim_peer *to, struct nk_bytes byte
         nk_list_append(&mesh->frames, &frame->link);
     }
     return NK_OK;
+}
+
+static void net_set_receiver(void *ctx, nk_peer link, const struct nk_process_name *receiver)
+{
+    struct mesh_host *host = NK_CONTAINER_OF(ctx, struct mesh_host, net);
+    cr_assert_lt(link, NK_COUNT_OF(host->link_stores));
+    host->link_stores[link] = receiver->store;
 }
 
 static const struct sim_net_ops net_ops = {net_open, net_send, NULL};
@@ -181,6 +197,9 @@ static void mesh_open(struct mesh *mesh)
         host->net.clock_us = &mesh->now_us;
         host->env.clock = (struct nk_clock){&clock_ops, mesh};
         host->env.net = sim_net_handle(&host->net);
+        host->net_ops = *host->env.net.ops;
+        host->net_ops.set_receiver = net_set_receiver;
+        host->env.net.ops = &host->net_ops;
         host->context.env = &host->env;
         host->context.config = &mesh->config;
         open_bus(host);
@@ -221,6 +240,15 @@ static void drain_events(struct mesh_host *host)
     }
 }
 
+/* Passes a message to a host, with the identity that the bus would have reported. */
+static bool receive_from(struct mesh_host *host, uint64_t store, nk_peer link,
+                         struct nk_bytes message)
+{
+    struct nk_frame_identity identity = {.sender.store = store,
+                                         .receiver.store = store_of(host->at)};
+    return peers_receive(host->peers, link, &identity, message);
+}
+
 static void deliver_frames(struct mesh *mesh)
 {
     NK_LIST_FOR_EACH_SAFE (struct frame, frame, &mesh->frames, link) {
@@ -230,7 +258,8 @@ static void deliver_frames(struct mesh *mesh)
         struct nk_frame decoded;
         cr_assert_eq(nk_frame_decode(nk_buf_bytes(&frame->bytes), &decoded), NK_OK);
         cr_assert_eq(decoded.type, NK_FRAME_PEER);
-        cr_assert(peers_receive(frame->to->peers, frame->inbound, decoded.message));
+        cr_assert(
+            peers_receive(frame->to->peers, frame->inbound, &frame->identity, decoded.message));
         drain_events(frame->to);
         free_frame(frame);
     }
@@ -359,9 +388,9 @@ Test(shardhost_peers, messages_survive_a_round_trip)
     peers_flush(mesh.hosts[0].peers);
     struct frame *frame = NK_CONTAINER_OF(mesh.frames.prev, struct frame, link);
     cr_assert_eq(frame->to, &mesh.hosts[1], "the messages must share one frame");
-    cr_assert(peers_receive(mesh.hosts[1].peers, 1,
-                            nk_bytes_of(frame->bytes.data + NK_FRAME_HEADER_BYTES,
-                                        frame->bytes.size - NK_FRAME_HEADER_BYTES)));
+    cr_assert(receive_from(&mesh.hosts[1], store_of(0), 1,
+                           nk_bytes_of(frame->bytes.data + NK_FRAME_HEADER_BYTES,
+                                       frame->bytes.size - NK_FRAME_HEADER_BYTES)));
     struct peers_event event;
     cr_assert(peers_next(mesh.hosts[1].peers, &event));
     const struct raft_message *got = event.message;
@@ -779,10 +808,10 @@ Test(shardhost_peers, ignores_malformed_frames)
     mesh_open(&mesh);
     run_mesh(&mesh, 50);
     struct peers *peers = mesh.hosts[1].peers;
-    cr_expect_not(peers_receive(peers, 1, nk_bytes_of_string("\xff\xff")));
+    cr_expect_not(receive_from(&mesh.hosts[1], store_of(0), 1, nk_bytes_of_string("\xff\xff")));
     struct peers_event event;
     cr_expect_not(peers_next(peers, &event));
-    cr_expect(peers_receive(peers, 1, nk_bytes_of(NULL, 0)), "an empty frame is valid");
+    cr_expect(receive_from(&mesh.hosts[1], 0, 1, nk_bytes_of(NULL, 0)), "an empty frame is valid");
     cr_expect_not(peers_next(peers, &event), "an empty frame has no known sender");
     mesh_close(&mesh);
 }
@@ -802,14 +831,10 @@ Test(shardhost_peers, a_frame_for_another_store_or_from_an_unknown_store_is_repo
         {999, store_of(1), "norikv_bus_identity_rejections_total{reason=\"unknown_store\"}"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        Norikv__Internal__V1__PeerFrame frame = NORIKV__INTERNAL__V1__PEER_FRAME__INIT;
-        frame.from = cases[i].from;
-        frame.to = cases[i].to;
-        struct nk_buf packed = {0};
-        nk_pack(&frame.base, &packed);
-        cr_expect(peers_receive(host->peers, 1, nk_buf_bytes(&packed)));
+        struct nk_frame_identity identity = {.sender.store = cases[i].from,
+                                             .receiver.store = cases[i].to};
+        cr_expect(peers_receive(host->peers, 1, &identity, nk_bytes_of(NULL, 0)));
         cr_expect_eq(fake_env_metric(&host->fake, cases[i].series), 1);
-        nk_buf_deinit(&packed);
     }
     cr_expect_eq(host->fake.log_counts[NK_LOG_WARN], 1);
     cr_expect_eq(host->fake.log_counts[NK_LOG_INFO], 1);
@@ -866,6 +891,63 @@ Test(shardhost_peers, an_idle_link_carries_one_full_packet_per_probe_interval)
     }
     size_t packets = mesh.hosts[0].large_frame_bytes / ethernet_packet_bytes() / (HOSTS - 1);
     cr_expect(packets >= 10 && packets <= 24, "%zu packets in 20 seconds", packets);
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, an_idle_pair_exchanges_three_frames_per_heartbeat_interval)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    mesh.latency_ms = 2;
+    run_mesh(&mesh, 3000);
+    for (size_t at = 0; at < HOSTS; at++) {
+        mesh.hosts[at].frames_sent = 0;
+    }
+    run_mesh(&mesh, 100 * mesh.config.raft.heartbeat_ms);
+    size_t frames = 0;
+    for (size_t at = 0; at < HOSTS; at++) {
+        frames += mesh.hosts[at].frames_sent;
+    }
+    size_t per_pair = frames / (HOSTS * (HOSTS - 1) / 2);
+    cr_expect(per_pair >= 300 && per_pair <= 330, "%zu frames in 100 intervals", per_pair);
+    expect_stable_links(&mesh);
+    mesh_close(&mesh);
+}
+
+static uint32_t known_leader_count(const struct mesh *mesh, size_t at, size_t of)
+{
+    struct peers_state state;
+    cr_assert(peers_state_of(mesh->hosts[at].peers, store_of(of), &state));
+    return state.leader_count;
+}
+
+Test(shardhost_peers, the_host_state_is_repeated_only_after_a_loss_or_a_restart)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    struct peers *peers = mesh.hosts[0].peers;
+    run_mesh(&mesh, 500);
+    uint64_t before = peers_sent_bytes(peers);
+    run_mesh(&mesh, 475);
+    uint64_t without_state = peers_sent_bytes(peers) - before;
+    peers_set_local_state(peers,
+                          (struct peers_state){.leader_count = 7, .copy_space_bytes = UINT64_MAX});
+    run_mesh(&mesh, 150);
+    cr_expect_eq(known_leader_count(&mesh, 1, 0), 7);
+    before = peers_sent_bytes(peers);
+    run_mesh(&mesh, 475);
+    cr_expect_eq(peers_sent_bytes(peers) - before, without_state);
+
+    mesh.cut[0][1] = true;
+    peers_set_local_state(peers, (struct peers_state){.leader_count = 8});
+    run_mesh(&mesh, 150);
+    mesh.cut[0][1] = false;
+    run_mesh(&mesh, 250);
+    cr_expect_eq(known_leader_count(&mesh, 1, 0), 8);
+
+    start_host(&mesh, 1, 2);
+    run_mesh(&mesh, 1500);
+    cr_expect_eq(known_leader_count(&mesh, 1, 0), 8);
     mesh_close(&mesh);
 }
 
