@@ -186,8 +186,11 @@ static const struct nk_cluster_member *client_gateway(const struct nk_cluster *c
 {
     const struct nk_cluster_member *own = nk_cluster_member(cluster, node_id, "gateway");
     bool has_own = own != NULL && own->rpc_address[0] != '\0';
+    if (has_own && is_alive(own) && !own->leaving) {
+        return own;
+    }
     const struct nk_cluster_member *other = find_other_gateway(cluster, node_id);
-    return has_own && ((is_alive(own) && !own->leaving) || other == NULL) ? own : other;
+    return has_own && other == NULL ? own : other;
 }
 
 /* Returns the number of known shards, excluding the system shard, which sorts last and holds no

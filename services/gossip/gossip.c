@@ -2,7 +2,8 @@
  * view.
  *
  * Each frame updates the process table and the view and gets an immediate response. The tick that
- * follows a burst of frames publishes all changes as one delta and then serves snapshot requests.
+ * follows a burst of frames reviews the view: it expires leases, publishes all changes as one
+ * delta, and then serves snapshot requests. In a large cluster, reviews are rate-limited.
  * Registrations are persisted by a worker, so the event loop does not block on the disk.
  *
  * After a restart, gossip loads the registrations from the metadata store, but it does not know the
@@ -44,6 +45,12 @@
  * rebalancing, because every receiver processes the whole view after each update. */
 #define SHARDS_INTERVAL_MAX_US (500 * NK_US_PER_MS)
 #define SHARDS_BURST_US        (3 * NK_US_PER_SEC)
+
+/* Reviewing the view and applying its deltas take time in proportion to the number of processes,
+ * and so does the rate of frames. The minimum interval between reviews therefore grows by
+ * REVIEW_STEP_US for every REVIEW_STEP_PROCESSES processes. A small cluster has no such delay. */
+#define REVIEW_STEP_US         (8 * NK_US_PER_MS)
+#define REVIEW_STEP_PROCESSES  32
 
 /* The minimum interval between renderings of the JSON pages. */
 #define PAGES_INTERVAL_US      (100 * NK_US_PER_MS)
@@ -93,6 +100,9 @@ struct gossip {
 
     /* The time of the oldest unpublished change, or 0 if there is no such change. */
     uint64_t changed_us;
+
+    /* The earliest time of the next review of the view. */
+    uint64_t review_due_us;
 
     /* Shard changes are batched until this time. */
     uint64_t shards_due_us;
@@ -679,7 +689,7 @@ static bool in_startup_hold(struct gossip *gossip, uint64_t now)
 /* Returns whether pending changes should be published now. Every update sends a full view to each
  * watching client, so shard changes are rate-limited. The first change is published immediately,
  * and later changes within SHARDS_INTERVAL_US are batched. Membership changes and snapshot requests
- * are never delayed. */
+ * are handled in the next review. */
 static bool is_update_due(const struct gossip *gossip, uint64_t now)
 {
     return gossip_view_member_changed(view_of(gossip)) || gossip->snapshot_waiters.count > 0 ||
@@ -822,16 +832,8 @@ static void end_leases_of_rejected_clusters(struct gossip *gossip, uint64_t now)
     }
 }
 
-/* Runs all timers that are due and returns the next deadline. */
-static uint64_t run_timers(struct gossip *gossip, uint64_t now)
+static void expire_leases(struct gossip *gossip, uint64_t now)
 {
-    if (gossip->tick_due_us != 0 && now > gossip->tick_due_us + PAUSE_US) {
-        gossip_process_table_extend(&gossip->processes.table, now - gossip->tick_due_us);
-    }
-    uint64_t next_us = gossip_swim_driver_probe_known(gossip->swim_driver,
-                                                      gossip_view_cluster(view_of(gossip)), now);
-    next_us = nk_min_u64(next_us,
-                         gossip_swim_driver_tick(gossip->swim_driver, now, node_changed, gossip));
     if (gossip_peers_connecting(gossip->peers, now)) {
         /* Connecting to a distant peer can take longer than a lease period. Extend the leases of
          * the registrations that were restored from disk, so that they do not expire in the
@@ -842,6 +844,21 @@ static uint64_t run_timers(struct gossip *gossip, uint64_t now)
         end_leases_of_rejected_clusters(gossip, now);
     }
     gossip_processes_expire(&gossip->processes, now, delete_saved_registration, gossip);
+}
+
+/* Runs the timers that are due and returns the next deadline. Leases expire only in a review. */
+static uint64_t run_timers(struct gossip *gossip, bool reviewing, uint64_t now)
+{
+    if (gossip->tick_due_us != 0 && now > gossip->tick_due_us + PAUSE_US) {
+        gossip_process_table_extend(&gossip->processes.table, now - gossip->tick_due_us);
+    }
+    uint64_t next_us = gossip_swim_driver_probe_known(gossip->swim_driver,
+                                                      gossip_view_cluster(view_of(gossip)), now);
+    next_us = nk_min_u64(next_us,
+                         gossip_swim_driver_tick(gossip->swim_driver, now, node_changed, gossip));
+    if (reviewing) {
+        expire_leases(gossip, now);
+    }
     next_us = nk_min_u64(next_us, gossip_resolver_tick(gossip->resolver, now));
     if (gossip_resolver_take_change(gossip->resolver)) {
         /* Schedule the next tick immediately, so that it contacts the peers whose host names have
@@ -850,16 +867,14 @@ static uint64_t run_timers(struct gossip *gossip, uint64_t now)
         gossip_peers_refetch(gossip->peers);
     }
     next_us = nk_min_u64(next_us, gossip_peers_tick(gossip->peers, now));
-    next_us = nk_min_u64(next_us, gossip_process_table_next_us(&gossip->processes.table));
     return nk_min_u64(next_us, now + TICK_INTERVAL_MAX_US);
 }
 
-static uint64_t gossip_tick(void *role)
+/* Updates the record of this process, and publishes and saves the changes to the view. Returns the
+ * time at which the next review is needed. */
+static uint64_t review_view(struct gossip *gossip, uint64_t now)
 {
-    struct gossip *gossip = role;
-    uint64_t now = now_us(gossip);
-    nk_health_heartbeat(gossip->context->health);
-    uint64_t next_us = run_timers(gossip, now);
+    uint64_t next_us = gossip_process_table_next_us(&gossip->processes.table);
     publish_seed_stores(gossip);
     describe_network(gossip, now);
     follow_cluster(gossip);
@@ -882,8 +897,21 @@ static uint64_t gossip_tick(void *role)
     if (gossip->pages_stale) {
         next_us = nk_min_u64(next_us, gossip->pages_due_us);
     }
-    gossip->tick_due_us = next_us;
+    size_t process_count = nk_cluster_member_count(gossip_view_cluster(view_of(gossip)));
+    gossip->review_due_us = now + process_count / REVIEW_STEP_PROCESSES * REVIEW_STEP_US;
     return next_us;
+}
+
+static uint64_t gossip_tick(void *role)
+{
+    struct gossip *gossip = role;
+    uint64_t now = now_us(gossip);
+    nk_health_heartbeat(gossip->context->health);
+    bool reviewing = now >= gossip->review_due_us || gossip->stopping;
+    uint64_t next_us = run_timers(gossip, reviewing, now);
+    gossip->tick_due_us =
+        nk_min_u64(next_us, reviewing ? review_view(gossip, now) : gossip->review_due_us);
+    return gossip->tick_due_us;
 }
 
 /* ---- Shutdown ---- */

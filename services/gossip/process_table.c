@@ -15,7 +15,9 @@ static struct nk_bytes format_key(const char *node_id, const char *role, char *m
 {
     struct nk_text name;
     nk_text_init(&name, memory, NAME_BYTES_MAX);
-    nk_text_printf(&name, "%s/%s", node_id, role);
+    nk_text_add(&name, node_id);
+    nk_text_add(&name, "/");
+    nk_text_add(&name, role);
     return nk_bytes_of(name.data, name.size);
 }
 
@@ -298,7 +300,7 @@ void gossip_process_table_mark_removed(struct gossip_process_table *table, uint6
     size_t position = 0;
     for (struct gossip_registration *shardhost = gossip_process_table_next(table, &position);
          shardhost != NULL; shardhost = gossip_process_table_next(table, &position)) {
-        if (!is_shardhost(shardhost) || shardhost->member.state != NK_MEMBER_FAILED ||
+        if (shardhost->member.state != NK_MEMBER_FAILED || !is_shardhost(shardhost) ||
             shardhost->removed || !was_removed(table, shardhost->member.store)) {
             continue;
         }

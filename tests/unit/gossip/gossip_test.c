@@ -243,6 +243,48 @@ Test(gossip_role, batches_shard_changes)
     close_gossip(&gossip);
 }
 
+static void register_gateway_of_node(struct fixture *gossip, size_t number)
+{
+    char node_id[24];
+    (void)snprintf(node_id, sizeof node_id, "g%zu", number);
+    Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
+    member.node_id = node_id;
+    member.role = text("gateway");
+    member.incarnation = 9;
+    Norikv__Internal__V1__Register message = NORIKV__INTERNAL__V1__REGISTER__INIT;
+    message.member = &member;
+    fake_env_deliver(ops, gossip->role, gossip->peer, NK_FRAME_REGISTER, &message.base);
+    cr_assert_eq(last_response_error(gossip), NK_OK);
+}
+
+Test(gossip_role, batches_membership_changes_in_a_large_cluster)
+{
+    struct fixture gossip;
+    open_gossip(&gossip);
+    for (size_t i = 0; i < 200; i++) {
+        register_gateway_of_node(&gossip, i);
+    }
+    tick(&gossip);
+    cr_expect_eq(last_update(&gossip)->n_members, 201);
+    fake_env_clear_sent(&gossip.fake);
+    uint64_t due_us = 0;
+    for (size_t i = 200; i < 210; i++) {
+        fake_env_advance(&gossip.fake, 1);
+        register_gateway_of_node(&gossip, i);
+        due_us = ops->tick(gossip.role);
+    }
+    cr_expect_null(last_update(&gossip));
+
+    /* The role requests a tick for the pending changes. */
+    uint64_t delay_ms = (due_us - nk_mono_us(&gossip.fake.env.clock)) / NK_US_PER_MS;
+    cr_expect_lt(delay_ms, 50);
+    fake_env_advance(&gossip.fake, delay_ms);
+    tick(&gossip);
+    cr_assert_eq(fake_env_sent_count(&gossip.fake, NK_FRAME_STATE_UPDATE), 1);
+    cr_expect_eq(last_update(&gossip)->n_members, 10);
+    close_gossip(&gossip);
+}
+
 /* Reports a new shard every 50 ms for one second, and returns the number of published updates. */
 static size_t change_shards_for_a_second(struct fixture *gossip, uint32_t *next_shard)
 {
