@@ -1,5 +1,6 @@
 #include "frame_window.h"
 
+#include <stddef.h>
 #include <string.h>
 
 #include "limits.h"
@@ -16,7 +17,8 @@
 
 void nk_frame_window_init(struct nk_frame_window *window, enum nk_frame_window_kind kind)
 {
-    *window = (struct nk_frame_window){.kind = kind};
+    memset(window, 0, offsetof(struct nk_frame_window, flights));
+    window->kind = kind;
     nk_frame_window_reset_limit(window);
 }
 

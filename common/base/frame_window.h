@@ -45,8 +45,7 @@ struct nk_frame_window {
     enum nk_frame_window_kind kind;
     struct nk_send_window limit;
 
-    /* The unacknowledged frames, oldest first, and their total size. */
-    struct nk_frame_flight flights[NK_FRAME_WINDOW_FLIGHTS_MAX];
+    /* The number of unacknowledged frames, and their total size. */
     size_t flight_count;
     size_t in_flight;
 
@@ -58,6 +57,10 @@ struct nk_frame_window {
     /* When the newest sample was sent, and the bytes sent since then. */
     uint64_t sampled_us;
     size_t unsampled;
+
+    /* The unacknowledged frames, oldest first. The array is large and rarely filled, so it comes
+     * last and is not initialized. */
+    struct nk_frame_flight flights[NK_FRAME_WINDOW_FLIGHTS_MAX];
 };
 
 /* Initializes the window to its initial size, with no bytes in flight. */

@@ -6,6 +6,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/scan_interval.h"
 #include "common/rpc/rpc_link.h"
 #include "proto/frame.h"
 
@@ -304,5 +305,7 @@ uint64_t nk_rpc_check(struct nk_rpc_client *client, uint64_t now_us)
         }
     }
     client->stats.remote_round_trip_us = longest_us;
+    uint64_t interval_us = nk_scan_interval_us(client->target_count);
+    client->next_check_us = nk_max_u64(client->next_check_us, now_us + interval_us);
     return client->next_check_us;
 }

@@ -95,7 +95,6 @@ struct nk_rpc_link {
     uint64_t timed_since_us;
 
     struct nk_round_trip round_trip;
-    struct nk_frame_window window;
 
     /* The packed batch that is being sent in fragments, and the offset of the next fragment. Its
      * requests are already in `sent`. */
@@ -114,6 +113,8 @@ struct nk_rpc_link {
     /* The fragments of an incomplete message, and when the first of them arrived. */
     struct nk_buf fragments;
     uint64_t first_fragment_us;
+
+    struct nk_frame_window window;
 };
 
 /* The state of the search for a relay to one target. */
@@ -142,9 +143,9 @@ struct nk_rpc_target {
     uint64_t incarnation;
     enum nk_member_state state;
 
+    struct nk_rpc_relay_search search;
     struct nk_rpc_link direct;
     struct nk_rpc_link relayed;
-    struct nk_rpc_relay_search search;
 };
 
 struct nk_rpc_client {

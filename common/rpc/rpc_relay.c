@@ -137,7 +137,9 @@ void nk_rpc_relay_check(struct nk_rpc_client *client, struct nk_rpc_target *targ
                       : !on_time || client->stats.remote_round_trip_us > NK_LAN_ROUND_TRIP_US;
     if (!needed || direct->next_hop == NULL || nk_rpc_link_is_local(direct)) {
         *search = (struct nk_rpc_relay_search){.state = target->state};
-        nk_rpc_link_reset(client, relayed, NULL, now_us);
+        if (relayed->next_hop != NULL) {
+            nk_rpc_link_reset(client, relayed, NULL, now_us);
+        }
         return;
     }
     uint64_t deadline_us = attempt_deadline_us(client, target);
