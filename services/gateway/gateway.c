@@ -71,6 +71,7 @@
  * pending. */
 #define POLL_MIN_US               ((uint64_t)(40 * NK_US_PER_MS))
 #define POLL_US_PER_SHARD         ((uint64_t)10)
+#define POLL_US_PER_LINK          ((uint64_t)200)
 #define SETTLE_POLLS              4
 #define SETTLE_US                 ((uint64_t)(5 * NK_US_PER_SEC))
 
@@ -1278,6 +1279,15 @@ static uint64_t poll_interval_min_us(const struct gateway *gateway)
     return POLL_MIN_US + POLL_US_PER_SHARD * gateway->context.config->cluster.total_shards;
 }
 
+/* Returns the shortest interval between the polls that follow a change in the cluster. All gateways
+ * poll at that time, and each report lists the links of its shardhost, so the interval grows with
+ * the square of the number of nodes. The result is at least `base_us`. */
+static uint64_t change_poll_interval_us(const struct gateway *gateway, uint64_t base_us)
+{
+    uint64_t nodes = gateway_router_node_count(gateway_dispatcher_router(gateway->dispatcher));
+    return nk_max_u64(base_us, nk_min_u64(nodes * nodes * POLL_US_PER_LINK, PROBE_INTERVAL_US / 2));
+}
+
 static void poll_reports(struct gateway *gateway, uint64_t now)
 {
     const struct nk_health_reports *reports = health_monitor_reports(gateway->monitor);
@@ -1311,7 +1321,7 @@ static uint64_t poll_reports_if_due(struct gateway *gateway, uint64_t now)
             /* Poll even if a probe is slow to complete, so that the reports do not become stale. */
             interval_us = nk_max_u64(interval_us, PROBE_INTERVAL_US + 2 * PROBE_SLACK_US);
         } else {
-            interval_us *= SETTLE_POLLS;
+            interval_us = change_poll_interval_us(gateway, interval_us * SETTLE_POLLS);
         }
     }
 
@@ -1343,7 +1353,8 @@ static void start_probe(struct gateway *gateway)
     gateway->probe.done = probe_done;
     atomic_fetch_add(&gateway->submitted_count, 1);
     gateway_dispatcher_accept(gateway->dispatcher, &gateway->probe, now);
-    if (now - gateway->polled_us >= poll_interval_min_us(gateway)) {
+    if (now - gateway->polled_us >=
+        change_poll_interval_us(gateway, poll_interval_min_us(gateway))) {
         poll_reports(gateway, now);
     }
 }

@@ -14,9 +14,11 @@
  * this often. */
 #define EVALUATION_INTERVAL_MAX_US (2 * NK_US_PER_SEC)
 
-/* The minimum interval between evaluations is the number of shards divided by this value, in
- * milliseconds. This bounds the fraction of event loop time that evaluations use. */
+/* An evaluation visits every shard and every link between two nodes. The minimum interval between
+ * evaluations grows by a millisecond for this many shards or links, which bounds the fraction of
+ * event loop time that evaluations use. */
 #define SHARDS_PER_MS              8
+#define LINKS_PER_MS               32
 
 /* The state of a shard according to the routing table and gossip. */
 struct shard_route {
@@ -633,8 +635,10 @@ void health_monitor_publish(struct health_monitor *monitor, bool registered, uin
 {
     monitor->changed |= monitor->registered != registered;
     monitor->registered = registered;
-    uint64_t interval_us = monitor->changed ? monitor->total_shards / SHARDS_PER_MS * NK_US_PER_MS
-                                            : EVALUATION_INTERVAL_MAX_US;
+    uint64_t link_count = monitor->node_count * monitor->node_count;
+    uint64_t interval_min_ms = monitor->total_shards / SHARDS_PER_MS + link_count / LINKS_PER_MS;
+    uint64_t interval_us =
+        monitor->changed ? interval_min_ms * NK_US_PER_MS : EVALUATION_INTERVAL_MAX_US;
     if (monitor->urgent ||
         now_us - monitor->evaluated_us >= nk_min_u64(interval_us, EVALUATION_INTERVAL_MAX_US)) {
         evaluate_health(monitor, now_us);
