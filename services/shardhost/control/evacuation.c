@@ -301,7 +301,8 @@ uint64_t evacuation_tick(struct host *host)
      * transfers away from it. Otherwise, after a burst that saturated every host, the last host to
      * recover would give up the leadership of all its shards. */
     bool recovering = peers_saturation(host->peers) == PEERS_RECENTLY_SATURATED;
-    if (peers_lowest_penalty(host->peers) >= penalty - recovering * PENALTY_SATURATED) {
+    penalty -= recovering * PENALTY_SATURATED;
+    if (penalty == 0 || peers_lowest_penalty(host->peers) >= penalty) {
         host->evacuation->worse_since_us = 0;
         return UINT64_MAX;
     }

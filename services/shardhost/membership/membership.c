@@ -3,6 +3,7 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
+#include "common/base/scan_interval.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
 #include "common/bus/bus.h"
@@ -225,6 +226,7 @@ static void send_to_outdated_peers(struct membership *membership, uint64_t now_u
         NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__INIT;
     message.body_case = NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_REGISTRY;
     message.registry = (ProtobufCBinaryData){membership->encoded.size, membership->encoded.data};
+    membership->send_due_us = now_us + nk_scan_interval_us(peers_count(peers));
     for (size_t i = 0; i < peers_count(peers); i++) {
         uint64_t store = peers_store_at(peers, i);
         struct peers_state state;

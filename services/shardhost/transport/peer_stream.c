@@ -28,8 +28,6 @@ struct recent_delay {
 };
 
 struct peer_stream {
-    struct nk_frame_window window;
-
     /* The number of the first frame of at least LARGE_FRAME_BYTES on the current connection, or 0,
      * and whether the peer has acknowledged such a frame. */
     uint64_t first_large_number;
@@ -51,6 +49,8 @@ struct peer_stream {
     /* The arrival time of the first fragment since `received` last ended at a message boundary. */
     uint64_t first_fragment_us;
     struct recent_delay receive_delay;
+
+    struct nk_frame_window window;
 };
 
 struct peer_stream *peer_stream_new(void)

@@ -16,6 +16,7 @@ void peers_open(const struct nk_service_context *context, const struct identity 
     peers->config = context->config;
     peers->bus = context->bus;
     peers->store = identity->store;
+    nk_list_init(&peers->unflushed);
     nk_arena_init(&peers->arena, 64 * NK_KIB, FRAME_MEMORY_MAX);
     struct liveness_options options = {
         .store = identity->store,

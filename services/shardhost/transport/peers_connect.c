@@ -27,6 +27,7 @@ void peers_connect(struct peers *peers, uint64_t store, const char *bus_address)
         peer = nk_alloc_zero(1, sizeof *peer);
         peer->store = store;
         peer->stream = peer_stream_new();
+        nk_list_init(&peer->unflushed);
         size_t at = peers->count++;
         for (; at > 0 && peers->list[at - 1]->store > store; at--) {
             peers->list[at] = peers->list[at - 1];
@@ -45,7 +46,7 @@ void peers_disconnect(struct peers *peers, uint64_t store)
     if (peer != NULL && peer->address[0] != '\0') {
         peer_link_close(&peer->link, &peers->env->net);
         set_address(peers, peer, "");
-        peer->slow = (struct condition){0};
+        peers_clear_slow_condition(peers, peer);
     }
 }
 
@@ -141,7 +142,7 @@ static void select_address(struct peers *peers, struct peer *peer)
     set_address(peers, peer, use_proven ? peer->proven_address : peer->announced_address);
 }
 
-void peers_record_acknowledgment_gap(const struct peers *peers, struct peer *peer)
+void peers_record_acknowledgment_gap(struct peers *peers, struct peer *peer)
 {
     /* Ignore late frames from a disconnected peer. Only timely frames clear the slow condition, and
      * a disconnected peer sends no more frames, so the condition would never be cleared. */
@@ -153,8 +154,16 @@ void peers_record_acknowledgment_gap(const struct peers *peers, struct peer *pee
     uint64_t slow_ms = liveness_exchange_interval_ms(config->raft.heartbeat_ms) +
                        config->raft.lease_ms / CONDITION_LEASE_SHARE +
                        peers_allowance_ms(peers, peer);
+    peers->slow_count -= condition_is_active(&peer->slow);
     condition_observe_delay(&peer->slow, nk_mono_us(&peers->env->clock), gap_ms * NK_US_PER_MS,
                             slow_ms * NK_US_PER_MS);
+    peers->slow_count += condition_is_active(&peer->slow);
+}
+
+void peers_clear_slow_condition(struct peers *peers, struct peer *peer)
+{
+    peers->slow_count -= condition_is_active(&peer->slow);
+    peer->slow = (struct condition){0};
 }
 
 void peers_compensate_for_pause(struct peers *peers, uint64_t now)

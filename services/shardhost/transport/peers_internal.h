@@ -5,6 +5,7 @@
 
 #include "common/base/arena.h"
 #include "common/base/limits.h"
+#include "common/base/list.h"
 #include "services/shardhost/store/condition.h"
 #include "services/shardhost/transport/peer_link.h"
 #include "services/shardhost/transport/peer_stream.h"
@@ -58,6 +59,9 @@ struct peer {
     /* When the link was opened or last delivered an acknowledgment, excluding pauses of this
      * host. */
     uint64_t alive_ms;
+
+    /* Links the peer into peers.unflushed. */
+    struct nk_list unflushed;
 
     /* Set if a frame must be sent in this event loop iteration, even if it has no body. */
     bool frame_due;
@@ -153,6 +157,12 @@ struct peers {
     size_t count;
     size_t capacity;
 
+    /* The peers that may have a frame to send. peers_flush visits only these peers. */
+    struct nk_list unflushed;
+
+    /* The number of peers whose `slow` condition is active. */
+    uint32_t slow_count;
+
     /* The output of the last liveness call, and how much of it peers_next has consumed. */
     struct liveness_ready ready;
     size_t events_taken;
@@ -213,7 +223,9 @@ void peers_compensate_for_pause(struct peers *peers, uint64_t now);
 /* Records the time since the peer's last acknowledgment. Heartbeats are sent at fixed intervals, so
  * a long gap means that frames were delayed or lost. A high but constant latency does not cause a
  * gap, and neither does a backlog that is being drained steadily. */
-void peers_record_acknowledgment_gap(const struct peers *peers, struct peer *peer);
+void peers_record_acknowledgment_gap(struct peers *peers, struct peer *peer);
+
+void peers_clear_slow_condition(struct peers *peers, struct peer *peer);
 
 /* ---- peers_lineage.c ---- */
 
@@ -230,6 +242,9 @@ void peers_reject_duplicate(struct peers *peers, struct peer *peer);
 void peers_append_lineage(struct nk_buf *frame, const struct lineage_header *header);
 
 /* ---- peers_send.c ---- */
+
+/* Makes the next peers_flush visit the peer. Call it whenever a frame may have become due. */
+void peers_schedule_flush(struct peers *peers, struct peer *peer);
 
 /* These functions queue a copy of a message in the peer's stream. */
 void peers_queue_message(struct peers *peers, struct peer *peer,

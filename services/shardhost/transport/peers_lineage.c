@@ -37,6 +37,7 @@ bool peers_admit_frame(struct peers *peers, nk_peer link, const struct nk_frame_
     struct lineage_decision decision =
         lineage_receive(peers->lineage, peer->store, &header, peers_now_ms(peers));
     peer->frame_due |= decision.respond;
+    peers_schedule_flush(peers, peer);
     if (decision.newly_admitted) {
         peer->claimant = (struct claimant){0};
     }

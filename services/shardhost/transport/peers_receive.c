@@ -47,6 +47,7 @@ bool peers_receive(struct peers *peers, nk_peer link, const struct nk_frame_iden
     }
     receive_acknowledgment(peers, peer, frame);
     peer->acknowledgment_due |= frame->acknowledge;
+    peers_schedule_flush(peers, peer);
     if (frame->fragment.len > 0 && (frame->express || !reassemble_fragment(peers, peer, frame))) {
         return false;
     }
@@ -326,7 +327,7 @@ static void receive_heartbeat_reply(struct peers *peers, uint64_t from,
         /* Clear the slow condition at the first reply, because any earlier delays were caused by
          * the peer's downtime and by connection setup. */
         peer->replied = true;
-        peer->slow = (struct condition){0};
+        peers_clear_slow_condition(peers, peer);
     }
     peers_probe_if_due(peers, peer);
     memcpy(peer->proven_address, peer->address, sizeof peer->proven_address);

@@ -29,6 +29,7 @@ void peers_send(struct peers *peers, uint32_t shard, const struct raft_message *
         return;
     }
     limit_queue(peers, peer);
+    peers_schedule_flush(peers, peer);
     peer_stream_add_group(peer->stream, raft_codec_encode(&peers->codec, shard, message, time));
 }
 
@@ -70,6 +71,7 @@ void peers_queue_message(struct peers *peers, struct peer *peer,
                          Norikv__Internal__V1__PeerMessage *message)
 {
     limit_queue(peers, peer);
+    peers_schedule_flush(peers, peer);
     peer_stream_add(peer->stream, message);
 }
 
@@ -96,6 +98,7 @@ void peers_queue_liveness(struct peers *peers, const struct liveness_message *me
     switch (message->type) {
     case LIVENESS_MESSAGE_EMPTY:
         peer->frame_due = true;
+        peers_schedule_flush(peers, peer);
         break;
     case LIVENESS_MESSAGE_HEARTBEAT:
         send_heartbeat(peers, peer, &message->u.heartbeat, false);
@@ -196,11 +199,21 @@ static void send_heartbeat_reply(struct peers *peers, struct peer *peer,
 
 /* ---- Frames ---- */
 
+void peers_schedule_flush(struct peers *peers, struct peer *peer)
+{
+    if (!nk_list_linked(&peer->unflushed)) {
+        nk_list_append(&peers->unflushed, &peer->unflushed);
+    }
+}
+
 void peers_flush(struct peers *peers)
 {
-    for (size_t i = 0; i < peers->count; i++) {
-        flush_express(peers, peers->list[i]);
-        flush_stream(peers, peers->list[i]);
+    NK_LIST_FOR_EACH_SAFE (struct peer, peer, &peers->unflushed, unflushed) {
+        flush_express(peers, peer);
+        flush_stream(peers, peer);
+        if (peer->blocked_frame.size == 0 && peer_stream_queued_bytes(peer->stream) == 0) {
+            nk_list_remove(&peer->unflushed);
+        }
     }
     peers_track_saturation(peers);
 }

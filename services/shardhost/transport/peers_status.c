@@ -40,10 +40,11 @@ uint64_t peers_penalty_changes(const struct peers *peers)
 uint32_t peers_lowest_penalty(const struct peers *peers)
 {
     uint32_t lowest = UINT32_MAX;
-    struct peers_state state;
-    for (size_t i = 0; i < peers->count; i++) {
-        if (peers_state_of(peers, peers->list[i]->store, &state) && state.penalty < lowest) {
-            lowest = state.penalty;
+    for (size_t i = 0; i < peers->count && lowest > 0; i++) {
+        const struct peer *peer = peers->list[i];
+        if (peer->state_known && peer->state.penalty < lowest &&
+            peers_is_reachable(peers, peer->store)) {
+            lowest = peer->state.penalty;
         }
     }
     return lowest;
@@ -69,11 +70,7 @@ bool peers_is_slow(const struct peers *peers, uint64_t store)
 
 uint32_t peers_slow_count(const struct peers *peers)
 {
-    uint32_t count = 0;
-    for (size_t i = 0; i < peers->count; i++) {
-        count += condition_is_active(&peers->list[i]->slow);
-    }
-    return count;
+    return peers->slow_count;
 }
 
 bool peers_are_on_time(const struct peers *peers)

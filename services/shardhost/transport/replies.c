@@ -38,6 +38,9 @@ struct queued_message {
 struct outbox {
     nk_peer peer;
 
+    /* Links the outbox into replies.unflushed. */
+    struct nk_list unflushed;
+
     /* The number of the last frame sent to the gateway, or 0. */
     uint64_t number;
     uint64_t acknowledged;
@@ -58,11 +61,11 @@ struct outbox {
     /* The fragments of an incomplete batch from the gateway. */
     struct nk_buf fragments;
 
-    struct nk_frame_window window;
-
     /* The queued messages in the order of sending, and their total size. */
     struct nk_list backlog;
     size_t backlog_bytes;
+
+    struct nk_frame_window window;
 };
 
 struct shard_term {
@@ -79,6 +82,9 @@ struct replies {
 
     /* Maps each gateway's nk_peer to its outbox. */
     struct nk_map outboxes;
+
+    /* The outboxes that the next replies_flush must visit. */
+    struct nk_list unflushed;
 
     /* The total size of the backlogs. */
     size_t backlog_bytes;
@@ -198,6 +204,14 @@ void replies_not_leader(struct replies *replies, struct caller caller, const cha
     outbox->replies[outbox->count - 1]->leader_node = copy_text(&replies->arena, leader_node);
 }
 
+static void schedule_flush(struct replies *replies, struct outbox *outbox)
+{
+    if (!nk_list_linked(&outbox->unflushed)) {
+        nk_list_append(&replies->unflushed, &outbox->unflushed);
+    }
+}
+
+/* Returns the outbox of a gateway, which is created if necessary, and schedules its flush. */
 static struct outbox *outbox_of(struct replies *replies, nk_peer peer)
 {
     struct outbox *outbox = nk_map_get(&replies->outboxes, nk_map_key_u64(&peer));
@@ -206,8 +220,10 @@ static struct outbox *outbox_of(struct replies *replies, nk_peer peer)
         outbox->peer = peer;
         nk_frame_window_init(&outbox->window, NK_FRAME_WINDOW_RPC);
         nk_list_init(&outbox->backlog);
+        nk_list_init(&outbox->unflushed);
         (void)nk_map_put(&replies->outboxes, nk_map_key_u64(&peer), outbox);
     }
+    schedule_flush(replies, outbox);
     return outbox;
 }
 
@@ -460,16 +476,22 @@ uint64_t replies_flush(struct replies *replies, uint64_t now_us, uint64_t wake_u
     }
     size_t position = 0;
     struct nk_map_entry *entry;
-    while ((entry = nk_map_next(&replies->outboxes, &position)) != NULL) {
-        struct outbox *outbox = entry->value;
+    while ((heartbeat_due || replies->terms_changed) &&
+           (entry = nk_map_next(&replies->outboxes, &position)) != NULL) {
+        schedule_flush(replies, entry->value);
+    }
+    NK_LIST_FOR_EACH_SAFE (struct outbox, outbox, &replies->unflushed, unflushed) {
         bool needs_heartbeat = heartbeat_due && now_us >= outbox->idle_until_us;
         if ((needs_heartbeat || replies->terms_changed || outbox->count > 0 ||
              outbox->number == 0 || outbox->acknowledgment_due) &&
             send_outbox(replies, outbox) == NK_UNAVAILABLE) {
             /* If the gateway reconnects, its frame numbers restart at 1. */
             free_outbox(replies, outbox);
-        } else {
-            send_backlog(replies, outbox);
+            continue;
+        }
+        send_backlog(replies, outbox);
+        if (nk_list_empty(&outbox->backlog)) {
+            nk_list_remove(&outbox->unflushed);
         }
     }
     if (replies->terms_changed) {
@@ -492,6 +514,7 @@ void replies_open(const struct nk_service_context *context, struct metrics *metr
     replies->shard_terms = nk_alloc_zero(context->config->cluster.total_shards + (size_t)1,
                                          sizeof *replies->shard_terms);
     nk_map_init(&replies->outboxes);
+    nk_list_init(&replies->unflushed);
     nk_arena_init(&replies->arena, 64 * NK_KIB, 0);
     *out_replies = replies;
 }
@@ -518,6 +541,7 @@ static void free_outbox(struct replies *replies, struct outbox *outbox)
 {
     nk_peer peer = outbox->peer;
     (void)nk_map_remove(&replies->outboxes, nk_map_key_u64(&peer));
+    nk_list_remove(&outbox->unflushed);
     nk_buf_deinit(&outbox->fragments);
     drop_backlog(replies, outbox);
     nk_free(outbox->replies);
