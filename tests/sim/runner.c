@@ -24,8 +24,10 @@
 
 #define JOBS_MAX             64
 
-/* A seed that uses more CPU time than this is assumed to hang. */
+/* A seed that uses more CPU time than this is assumed to hang. The limit applies once for every
+ * SEED_CPU_NODES nodes, or part thereof. */
 #define SEED_CPU_SECONDS_MAX 120
+#define SEED_CPU_NODES       10
 
 /* A batch with at least this many seeds fails unless every event of its scenario has occurred. The
  * swarm scenario has its own limit. */
@@ -130,11 +132,17 @@ const struct nk_siphash_key *nk_table_hash_key(void)
     return &key;
 }
 
+static int cpu_limit_seconds(const struct run_command *command)
+{
+    uint64_t nodes = nk_max_u64(command->options.nodes, 1);
+    return SEED_CPU_SECONDS_MAX * (int)((nodes + SEED_CPU_NODES - 1) / SEED_CPU_NODES);
+}
+
 static void handle_cpu_timeout(int signal)
 {
     (void)signal;
     (void)printf("seed %llu: [availability] did not finish within %d seconds of CPU time\n",
-                 (unsigned long long)current_seed, SEED_CPU_SECONDS_MAX);
+                 (unsigned long long)current_seed, cpu_limit_seconds(current_command));
     print_replay(current_seed);
     abort();
 }
@@ -151,7 +159,7 @@ static bool run_once(uint64_t seed, const struct run_command *command,
                      struct sim_coverage *coverage, uint64_t *out_hash, uint64_t *out_events)
 {
     current_seed = seed;
-    set_cpu_limit(SEED_CPU_SECONDS_MAX);
+    set_cpu_limit(cpu_limit_seconds(command));
     struct sim_result result;
     if (command->backups) {
         backups_run_seed(command->tier == 2 ? &backups_tier_2 : &backups_tier_3, seed,

@@ -167,8 +167,13 @@ static void crash_at_disk_operation(struct sim_node *node)
 
 static void on_event_handled(struct sim_world *world)
 {
+    if (!world->crash_scheduled) {
+        return;
+    }
+    world->crash_scheduled = false;
     for (size_t i = 0; i < world->node_count; i++) {
         struct sim_node *node = &world->nodes[i];
+        world->crash_scheduled |= node->crash_scheduled;
         if (node->crash_scheduled && sim_fs_power_cut_reached(node->fs)) {
             crash_at_disk_operation(node);
         }

@@ -133,6 +133,7 @@ void sim_nemesis_schedule_crash(struct sim_node *node, uint64_t operations, bool
     sim_trace(node->world, "crash-scheduled", power ? "power-loss" : "kill", operations);
     sim_fs_cut_power_after(node->fs, operations);
     node->crash_scheduled = true;
+    node->world->crash_scheduled = true;
     node->crash_is_power_loss = power;
 }
 

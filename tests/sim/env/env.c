@@ -7,17 +7,27 @@
 
 struct sim_peer *sim_net_peer(struct sim_net *net, nk_peer number)
 {
-    for (size_t i = 0; i < net->peer_count; i++) {
-        if (net->peers[i].number == number) {
-            return &net->peers[i];
-        }
+    if (number == 0 || number >= net->next_number) {
+        return NULL;
     }
-    return NULL;
+    size_t i = net->positions[number - 1];
+    return i < net->peer_count && net->peers[i].number == number ? &net->peers[i] : NULL;
+}
+
+static void move_peer(struct sim_net *net, size_t from, size_t to)
+{
+    if (from != to) {
+        net->peers[to] = net->peers[from];
+        net->positions[net->peers[to].number - 1] = to;
+    }
 }
 
 static struct sim_peer *add_peer(struct sim_net *net)
 {
     net->peers = nk_grow(net->peers, net->peer_count, &net->peer_capacity, sizeof *net->peers);
+    net->positions = nk_grow(net->positions, net->next_number - 1, &net->position_capacity,
+                             sizeof *net->positions);
+    net->positions[net->next_number - 1] = net->peer_count;
     struct sim_peer *peer = &net->peers[net->peer_count++];
     *peer = (struct sim_peer){.number = net->next_number++};
     return peer;
@@ -26,14 +36,14 @@ static struct sim_peer *add_peer(struct sim_net *net)
 nk_peer sim_net_inbound(struct sim_net *net, const void *from, uint64_t from_incarnation,
                         nk_peer from_number)
 {
-    for (size_t i = 0; i < net->peer_count; i++) {
-        const struct sim_peer *peer = &net->peers[i];
-        if (peer->address[0] == '\0' && peer->from == from &&
-            peer->from_incarnation == from_incarnation && peer->from_number == from_number) {
-            return peer->number;
-        }
+    const uint64_t origin[] = {(uintptr_t)from, from_incarnation, from_number};
+    struct nk_bytes key = nk_bytes_of(origin, sizeof origin);
+    nk_peer known = (uintptr_t)nk_map_get(&net->inbound, key);
+    if (sim_net_peer(net, known) != NULL) {
+        return known;
     }
     struct sim_peer *peer = add_peer(net);
+    (void)nk_map_put(&net->inbound, key, (void *)(uintptr_t)peer->number);
     peer->from = from;
     peer->from_incarnation = from_incarnation;
     peer->from_number = from_number;
@@ -45,7 +55,7 @@ void sim_net_close_connections(struct sim_net *net, const void *from)
     size_t remaining = 0;
     for (size_t i = 0; i < net->peer_count; i++) {
         if (from != NULL && (net->peers[i].address[0] != '\0' || net->peers[i].from != from)) {
-            net->peers[remaining++] = net->peers[i];
+            move_peer(net, i, remaining++);
         }
     }
     net->peer_count = remaining;
@@ -73,7 +83,7 @@ static void net_close(void *ctx, nk_peer number)
     struct sim_net *net = ctx;
     struct sim_peer *peer = sim_net_peer(net, number);
     if (peer != NULL && peer->address[0] != '\0') {
-        *peer = net->peers[--net->peer_count];
+        move_peer(net, --net->peer_count, (size_t)(peer - net->peers));
     }
 }
 
@@ -138,12 +148,16 @@ static bool net_has_pending_frames(void *ctx)
 void sim_net_init(struct sim_net *net, const struct sim_net_ops *ops, void *ctx)
 {
     *net = (struct sim_net){.ops = ops, .ctx = ctx, .next_number = 1};
+    nk_map_init(&net->inbound);
 }
 
 void sim_net_deinit(struct sim_net *net)
 {
     nk_free(net->peers);
     net->peers = NULL;
+    nk_free(net->positions);
+    net->positions = NULL;
+    nk_map_deinit(&net->inbound);
 }
 
 struct nk_net sim_net_handle(struct sim_net *net)

@@ -24,14 +24,15 @@ struct sim_peer {
     /* The kind of link. It is valid only for an outbound connection. */
     enum nk_link_kind kind;
 
-    /* The remote address, or an empty string for an inbound connection. */
-    char address[256];
-
     /* The remote process, its incarnation and its handle for the link. They are valid only for an
      * inbound connection. */
     const void *from;
     uint64_t from_incarnation;
     nk_peer from_number;
+
+    /* The process that last had the address of an outbound connection, or NULL. The code that
+     * delivers frames maintains this field. */
+    void *to;
 
     /* The arrival time of the last frame sent to this peer. The code that delivers frames maintains
      * this field. */
@@ -39,6 +40,9 @@ struct sim_peer {
 
     /* The time at which the link was opened, or 0 if the owner has not set `clock_us`. */
     uint64_t opened_us;
+
+    /* The remote address, or an empty string for an inbound connection. */
+    char address[256];
 };
 
 struct sim_net_ops {
@@ -68,6 +72,14 @@ struct sim_net {
     size_t peer_count;
     size_t peer_capacity;
     nk_peer next_number;
+
+    /* Element i is the last position in `peers` of the connection with handle i + 1. */
+    size_t *positions;
+    size_t position_capacity;
+
+    /* Maps the origin of an inbound connection to its latest handle, which is stored as a
+     * pointer. */
+    struct nk_map inbound;
 
     /* The owner's simulated time, or NULL. */
     const uint64_t *clock_us;

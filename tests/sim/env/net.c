@@ -42,14 +42,23 @@ static bool is_local(const struct sim_process *from, const struct sim_process *t
     return from->node == to->node || from->world->shared_gossip;
 }
 
-/* Returns the process at an address, or NULL. */
-static struct sim_process *process_at(struct sim_process *from, const char *address)
+static bool has_address(const struct sim_process *from, const struct sim_process *to,
+                        const char *address)
 {
+    return !to->disabled && (strcmp(to->tcp_address, address) == 0 ||
+                             (is_local(from, to) && strcmp(to->net.bus_address, address) == 0));
+}
+
+/* Returns the process at the address of an outbound connection, or NULL. */
+static struct sim_process *find_receiver(struct sim_process *from, struct sim_peer *link)
+{
+    if (link->to != NULL && has_address(from, link->to, link->address)) {
+        return link->to;
+    }
     for (size_t i = 0; i < sim_process_count(from->world); i++) {
         struct sim_process *process = sim_process_at(from->world, i);
-        if (!process->disabled &&
-            (strcmp(process->tcp_address, address) == 0 ||
-             (is_local(from, process) && strcmp(process->net.bus_address, address) == 0))) {
+        if (has_address(from, process, link->address)) {
+            link->to = process;
             return process;
         }
     }
@@ -367,7 +376,7 @@ static enum nk_err net_send(void *ctx, struct sim_peer *peer, struct nk_bytes fr
     }
     bool outbound = peer->address[0] != '\0';
     struct sim_process *to =
-        outbound ? process_at(process, peer->address) : (struct sim_process *)(uintptr_t)peer->from;
+        outbound ? find_receiver(process, peer) : (struct sim_process *)(uintptr_t)peer->from;
     if (to == NULL || to->role == NULL ||
         (outbound ? is_in_handshake(process, peer, to) : !is_link_open(to, peer))) {
         return NK_UNAVAILABLE;
@@ -388,7 +397,7 @@ static void net_publish(void *ctx, struct nk_bytes frame)
     }
     for (size_t number = 0; number < sim_process_count(world); number++) {
         struct sim_process *to = sim_process_at(world, number);
-        for (size_t i = 0; to->role != NULL && is_local(process, to) && i < to->net.peer_count;
+        for (size_t i = 0; is_local(process, to) && to->role != NULL && i < to->net.peer_count;
              i++) {
             struct sim_peer *peer = &to->net.peers[i];
             if (strcmp(peer->address, process->net.publish_address) == 0 &&

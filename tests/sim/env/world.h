@@ -501,6 +501,9 @@ struct sim_world {
     struct sim_nemesis *nemesis;
     struct sim_wire *wire;
 
+    /* Set if any node may have `crash_scheduled` set. */
+    bool crash_scheduled;
+
     /* Set if any process has `kill_pending` set. */
     bool kill_pending;
 
