@@ -228,6 +228,16 @@ def processes_of(data_dir):
     return found
 
 
+def has_exited(pid):
+    """Returns whether all threads of a process have exited. A process disappears from
+    processes_of() earlier, because the kernel frees its memory before it closes its sockets."""
+    try:
+        status = pathlib.Path(f"/proc/{pid}/status").read_bytes()
+    except OSError:
+        return True
+    return b"\nState:\tZ" in status and b"\nThreads:\t1\n" in status
+
+
 class Process:
     """A program with a data directory, together with its child processes.
 
@@ -413,10 +423,12 @@ class Process:
         """Sends SIGKILL to all processes and waits for them to exit."""
         if self.process is None:
             return
-        for pid in (self.process.pid, *self.processes()):
+        pids = (self.process.pid, *self.processes())
+        for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         self._wait_for_all(30)
+        wait_for(lambda: all(map(has_exited, pids)), "the processes to close their files", 30)
 
     def kill_launcher(self):
         """Sends SIGKILL to the parent process only, and checks that its children also exit."""
