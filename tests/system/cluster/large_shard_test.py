@@ -1,7 +1,7 @@
 """Tests that the move of a large shard resumes after link outages, and that `compact --all` uses
 all nodes and tolerates moves.
 
-The long test moves a shard of NK_SHARD_MIB mebibytes, 5120 by default, and needs about six times
+The long test moves a shard of NK_SHARD_MIB mebibytes, 5120 by default, and needs about five times
 that much disk space. It also prints the rates of a backup and of a node replacement."""
 
 import contextlib
@@ -46,6 +46,9 @@ class LargeShard(unittest.TestCase):
     def setUp(self):
         settings = {"backup__target": harness.make_directory(f"{self._testMethodName}-backups")}
 
+        # The nodes share a disk, so each node would count the others' data toward its watermark.
+        settings["disk__high_watermark_percent"] = 100
+
         # A small shard would be replayed from the log, or copied before it can be interrupted.
         if SHARD_BYTES < 1024 * MIB:
             settings["raft__segment_bytes"] = 4 * MIB
@@ -59,8 +62,12 @@ class LargeShard(unittest.TestCase):
         self.cluster.json("placement", "pause")
         self.key_count = SHARD_BYTES // VALUE_BYTES
         harness.concurrently(self.put, range(self.key_count), 8)
-        self.leader = self.nodes[self.cluster.leaders()[0]]
+        self.find_leader()
         self.run_ctl("compact", "--all")
+
+    def find_leader(self):
+        name = harness.wait_for(lambda: self.cluster.leaders().get(0), "a leader")
+        self.leader = self.nodes[name]
 
     def put(self, number, via=None):
         node = via or self.cluster.nodes[0]
@@ -104,6 +111,7 @@ class LargeShard(unittest.TestCase):
     def move(self, outages):
         """Moves a follower's replica to the node that has none. Cuts that node off at equal
         intervals of the copy, and returns the number of bytes that the node has received."""
+        self.find_leader()
         replicas = self.cluster.replicas(via=self.leader)[0]
         source = next(name for name in replicas if name != self.leader.node_id)
         target, = (node for name, node in self.nodes.items() if name not in replicas)
@@ -150,10 +158,12 @@ class LargeShard(unittest.TestCase):
         self.cluster.wipe(replaced)
         started = time.monotonic()
         replaced.start(wait=False)
-        harness.wait_for(lambda: list(replaced.data_dir.glob("lsm/shard-0/*.sst")) and
-                         self.cluster.ctl("ok-to-stop", self.leader.node_id,
-                                          via=self.leader).returncode == 0,
-                         "the replacement to catch up", TIMEOUT_S)
+
+        def has_caught_up():
+            replaced.assert_running()
+            return list(replaced.data_dir.glob("lsm/shard-0/*.sst")) and self.cluster.ctl(
+                "ok-to-stop", self.leader.node_id, via=self.leader).returncode == 0
+        harness.wait_for(has_caught_up, "the replacement to catch up", TIMEOUT_S)
         print_rate("node replacement", time.monotonic() - started)
 
     def test_move_resumes_after_link_outages(self):
