@@ -5,7 +5,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "services/shardhost/engine/liveness/interval.h"
 
 /* The process is considered to have been paused if it has not ticked for this many heartbeat
  * intervals. */
@@ -151,8 +150,7 @@ void peers_record_acknowledgment_gap(struct peers *peers, struct peer *peer)
     }
     const struct nk_config *config = peers->config;
     uint64_t gap_ms = peers_now_ms(peers) - peer->alive_ms;
-    uint64_t slow_ms = liveness_exchange_interval_ms(config->raft.heartbeat_ms) +
-                       config->raft.lease_ms / CONDITION_LEASE_SHARE +
+    uint64_t slow_ms = config->raft.heartbeat_ms + config->raft.lease_ms / CONDITION_LEASE_SHARE +
                        peers_allowance_ms(peers, peer);
     peers->slow_count -= condition_is_active(&peer->slow);
     condition_observe_delay(&peer->slow, nk_mono_us(&peers->env->clock), gap_ms * NK_US_PER_MS,

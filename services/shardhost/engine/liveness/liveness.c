@@ -33,6 +33,7 @@ void liveness_open(const struct liveness_options *options, uint64_t now_ms,
     liveness->options = *options;
     liveness->now_ms = now_ms;
     liveness->votes_from_ms = votes_from_ms(options, now_ms);
+    liveness->heartbeats_due_ms = now_ms;
     *out_liveness = liveness;
 }
 
@@ -65,8 +66,8 @@ void liveness_add_peer(struct liveness *liveness, uint64_t store)
         .store = store,
         .last_received_ms = liveness->now_ms,
         .given_epoch = liveness_epoch_first(liveness),
-        .heartbeat_due_ms = liveness->now_ms,
     };
+    liveness->heartbeats_due_ms = liveness->now_ms;
 }
 
 void liveness_tick(struct liveness *liveness, uint64_t now_ms, bool frames_pending,
@@ -83,16 +84,20 @@ void liveness_tick(struct liveness *liveness, uint64_t now_ms, bool frames_pendi
         }
     }
     liveness_check_received_support(liveness);
-    liveness_send_due_heartbeats(liveness);
+    if (now_ms >= liveness->heartbeats_due_ms) {
+        liveness->heartbeats_due_ms = now_ms + liveness->options.heartbeat_ms;
+        for (size_t i = 0; i < liveness->peer_count; i++) {
+            liveness_heartbeat_send(liveness, &liveness->peers[i]);
+        }
+    }
     liveness_end(liveness, out_ready);
 }
 
 uint64_t liveness_next_tick_ms(const struct liveness *liveness)
 {
-    uint64_t next_ms = UINT64_MAX;
+    uint64_t next_ms = liveness->heartbeats_due_ms;
     for (size_t i = 0; i < liveness->peer_count; i++) {
         const struct liveness_peer *peer = &liveness->peers[i];
-        next_ms = nk_min_u64(next_ms, peer->heartbeat_due_ms);
         if (peer->given && peer->given_until_ms < next_ms) {
             next_ms = peer->given_until_ms;
         }

@@ -42,9 +42,6 @@ struct liveness_peer {
      * this number is greater than support.heartbeat. */
     uint64_t heartbeat;
 
-    /* The time of the next periodic heartbeat. */
-    uint64_t heartbeat_due_ms;
-
     /* Set if a read is waiting for another heartbeat to be sent after the one in flight. */
     bool heartbeat_requested;
 };
@@ -56,6 +53,7 @@ struct liveness {
 
     /* The number of the latest heartbeat to any peer. */
     uint64_t heartbeat;
+    uint64_t heartbeats_due_ms;
     struct liveness_peer *peers;
     size_t peer_count;
     size_t peer_capacity;
@@ -102,6 +100,3 @@ uint64_t liveness_active_until_ms(const struct liveness_peer *peer);
 /* Reports the peers whose support has become inactive since the last call. */
 void liveness_check_received_support(struct liveness *liveness);
 void liveness_heartbeat_send(struct liveness *liveness, struct liveness_peer *peer);
-
-/* Sends the periodic heartbeats that are due, and schedules the next ones. */
-void liveness_send_due_heartbeats(struct liveness *liveness);

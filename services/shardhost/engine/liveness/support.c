@@ -20,8 +20,6 @@
 #include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
-#include "interval.h"
-
 /* The sampling period of the round-trip time estimate. The estimate reflects an increase in latency
  * within two periods. */
 #define ROUND_TRIP_PERIOD_MS 1000
@@ -30,7 +28,6 @@
  * peer is detected within a bounded time. */
 #define ALLOWANCE_MAX_MS     4000
 
-static void advance_heartbeats(struct liveness *liveness, const struct liveness_peer *from);
 static uint32_t lapse_ms(const struct liveness *liveness);
 static void extend_support(struct liveness *liveness, struct liveness_peer *peer);
 static uint64_t lease_end_ms(const struct liveness *liveness,
@@ -83,7 +80,13 @@ void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
                 .lapse_ms = lapse_ms(liveness),
                 .express = heartbeat->express,
             };
-        advance_heartbeats(liveness, from);
+        uint64_t due_ms = liveness->heartbeats_due_ms;
+        if (due_ms > now_ms && due_ms - now_ms <= liveness->options.heartbeat_ms / 2) {
+            /* Send this node's heartbeats early, so that the nodes synchronize and an idle node
+             * wakes up only once for all peers. A deadline that has already passed is left
+             * unchanged, because it is used to measure event loop lag. */
+            liveness->heartbeats_due_ms = now_ms;
+        }
     }
     liveness_end(liveness, out_ready);
 }
@@ -145,45 +148,6 @@ void liveness_heartbeat_send(struct liveness *liveness, struct liveness_peer *pe
             .sent_ms = liveness->now_ms,
             .receives_from_peer = liveness_is_receiving(liveness, peer->store, liveness->now_ms),
         };
-}
-
-/* Returns whether this node starts the periodic exchange of heartbeats with the peer. The other
- * node sends its heartbeat together with its reply, so an exchange takes three frames. It would
- * take four if the heartbeats crossed. */
-static bool is_initiator(const struct liveness *liveness, const struct liveness_peer *peer)
-{
-    return liveness->options.store < peer->store;
-}
-
-void liveness_send_due_heartbeats(struct liveness *liveness)
-{
-    uint32_t interval_ms = liveness->options.heartbeat_ms;
-    for (size_t i = 0; i < liveness->peer_count; i++) {
-        struct liveness_peer *peer = &liveness->peers[i];
-        if (liveness->now_ms >= peer->heartbeat_due_ms) {
-            peer->heartbeat_due_ms =
-                liveness->now_ms + (is_initiator(liveness, peer)
-                                        ? liveness_exchange_interval_ms(interval_ms)
-                                        : interval_ms);
-            liveness_heartbeat_send(liveness, peer);
-        }
-    }
-}
-
-/* Makes heartbeats due immediately if they are due within half an interval. This applies to the
- * heartbeat for `from`, which then shares a frame with the reply, and to the heartbeats that this
- * node initiates, so that the nodes synchronize and an idle node wakes up less often. A deadline
- * that has already passed is left unchanged, because it is used to measure event loop lag. */
-static void advance_heartbeats(struct liveness *liveness, const struct liveness_peer *from)
-{
-    uint64_t now_ms = liveness->now_ms;
-    for (size_t i = 0; i < liveness->peer_count; i++) {
-        struct liveness_peer *peer = &liveness->peers[i];
-        if ((peer == from || is_initiator(liveness, peer)) &&
-            peer->heartbeat_due_ms <= now_ms + liveness->options.heartbeat_ms / 2) {
-            peer->heartbeat_due_ms = nk_min_u64(peer->heartbeat_due_ms, now_ms);
-        }
-    }
 }
 
 static void renew_support(struct liveness *liveness, struct liveness_peer *from,

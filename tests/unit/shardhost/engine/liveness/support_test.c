@@ -63,10 +63,7 @@ Test(liveness_support, heartbeats_synchronize_with_peer)
     solo_open(&solo);
     solo_connect(&solo);
     solo_tick(&solo, SOLO_HEARTBEAT_MS);
-
-    /* This node has the lower store ID, so it is the initiator. */
-    uint64_t interval_ms = SOLO_HEARTBEAT_MS * 95 / 100;
-    solo.now_ms += interval_ms - SOLO_HEARTBEAT_MS / 2 - 1;
+    solo.now_ms += SOLO_HEARTBEAT_MS / 2 - 1;
     solo_heartbeat(&solo, 1, true);
     solo_tick(&solo, 1);
     cr_assert_eq(solo.ready.message_count, 0,
@@ -74,29 +71,15 @@ Test(liveness_support, heartbeats_synchronize_with_peer)
     solo_heartbeat(&solo, 2, true);
     solo_tick(&solo, 0);
     cr_assert_not_null(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT));
-    solo_tick(&solo, interval_ms - 1);
+    solo_tick(&solo, SOLO_HEARTBEAT_MS - 1);
     cr_assert_eq(solo.ready.message_count, 0);
     solo_tick(&solo, 1);
     cr_assert_not_null(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT));
-    uint64_t due_ms = solo.now_ms + interval_ms;
+    uint64_t due_ms = solo.now_ms + SOLO_HEARTBEAT_MS;
     solo.now_ms += 2 * SOLO_HEARTBEAT_MS;
     solo_heartbeat(&solo, 3, true);
     cr_assert_eq(liveness_next_tick_ms(solo.liveness), due_ms,
                  "an overdue deadline must be left unchanged");
-    solo_close(&solo);
-}
-
-Test(liveness_support, heartbeat_is_not_delayed_by_a_silent_initiator)
-{
-    struct liveness_options options = solo_options();
-    options.store = SOLO_PEER + 1;
-    struct solo solo;
-    solo_open_with(&solo, &options);
-    for (size_t i = 0; i < 3; i++) {
-        solo_tick(&solo, SOLO_HEARTBEAT_MS);
-        cr_assert_eq(solo.ready.message_count, 1);
-        cr_assert_eq(liveness_next_tick_ms(solo.liveness), solo.now_ms + SOLO_HEARTBEAT_MS);
-    }
     solo_close(&solo);
 }
 
