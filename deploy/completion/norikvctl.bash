@@ -49,7 +49,7 @@ _norikvctl_candidates() {
         'status') candidates='--addr --ca-file --cert-file --help --http --json --key-file --secret-file --server-name --timeout --tls --token-file --watch' ;;
         'nodes') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file --watch' ;;
         'shards') candidates='--addr --by --ca-file --cert-file --help --json --key-file --secret-file --server-name --sort --timeout --tls --token-file --watch' ;;
-        'top') candidates='--addr --ca-file --cert-file --help --json --key-file --limit --secret-file --server-name --timeout --tls --token-file --watch' ;;
+        'top') candidates='--addr --ca-file --cert-file --help --json --key-file --limit --no-keys --secret-file --server-name --timeout --tls --token-file --watch' ;;
         'ok-to-stop') candidates='--addr --ca-file --cert-file --help --json --key-file --retry-errors --secret-file --self --server-name --timeout --tls --token-file --wait' ;;
         'transfer') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --server-name --timeout --tls --to --token-file' ;;
         'move') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;

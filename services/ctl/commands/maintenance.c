@@ -24,7 +24,9 @@
 #define ROUND_CANDIDATES_MAX ((size_t)512)
 
 #define MAINTENANCE_OPTIONS_HELP                                                                   \
-    "  --all             process every shard\n" CTL_ADMIN_HELP "\n"                                \
+    "  --all             process every shard\n" CTL_ADDRESS_HELP                                   \
+    "  --timeout TIME    timeout for each request; default 30s\n"                                  \
+    "  --json            print one line of JSON for each operation\n" CTL_CREDENTIALS_HELP "\n"    \
     "The command prints a line for each operation. It stops at the first failure, for example\n"   \
     "if a replica is down. A new replica that is still receiving its data is skipped.\n"           \
     "\n"                                                                                           \
@@ -53,8 +55,9 @@ static const char compact_help[] =
     "rewrites all data in the shard. Because compaction also runs automatically in the\n"
     "background, this command is mainly useful after you have deleted many keys.\n"
     "\n"
-    "Listed shards are compacted one at a time. With --all, shards on different nodes are\n"
-    "compacted concurrently, and each node compacts at most two shards at a time.\n"
+    "Listed shards are compacted one at a time. With --all, an operation includes further shards\n"
+    "if they have replicas on nodes that would otherwise be idle, up to two shards per node. If\n"
+    "every node stores every shard, the shards are therefore compacted one at a time.\n"
     "\n" MAINTENANCE_OPTIONS_HELP "\n"
     "Examples:\n"
     "  norikvctl compact 7\n"
@@ -232,6 +235,11 @@ static enum ctl_exit run_maintenance(const struct maintenance *maintenance, int 
     for (int i = 0; i < command.argument_count && command.exit == CTL_OK; i++) {
         (void)parse_shard_id(argv[i], &shard);
         process_shard(&command, maintenance->method, shard);
+    }
+    if (command.exit == CTL_BAD) {
+        (void)fprintf(stderr,
+                      "The command requires all replicas of a shard. Run norikvctl status to check "
+                      "whether a node is down.\n");
     }
     return ctl_admin_end(&command);
 }

@@ -20,8 +20,11 @@ static const char help[] =
     "operation of a batch or a transaction counts as one read or write. The rates of keys are\n"
     "estimated from a random sample. Binary data and control characters in keys are shown as "
     "\\xNN.\n"
+    "With --json, a key that is not valid UTF-8 is printed in the field key_base64.\n"
     "\n"
     "  --limit N         number of rows in each list, with at most 20 keys; default 10\n"
+    "  --no-keys         do not request the keys, which avoids a rejection in the audit log if\n"
+    "                    you are not an administrator\n"
     "  --watch           refresh every 2 seconds until interrupted\n" CTL_COMMON_HELP "\n"
     "Exit status: 0 on success; 1 if the result is incomplete, because a node did not respond or "
     "a\n"
@@ -29,12 +32,13 @@ static const char help[] =
     "\n"
     "Examples:\n"
     "  norikvctl top --watch\n"
-    "  norikvctl top --json | jq -r '.hot_keys[0].key'\n";
+    "  norikvctl top --json | jq '.hot_keys[0]'\n";
 
 struct top {
     struct ctl_admin command;
     uint32_t limit;
     bool watch;
+    bool no_keys;
 
     /* Why the gateway has rejected the request for the keys, or an empty string. The request is
      * then not repeated, because each denial is written to the audit log. */
@@ -56,6 +60,11 @@ struct summary {
     Norikv__V1__ShardLoad total;
     size_t leaderless_count;
 };
+
+static bool includes_keys(const struct top *top)
+{
+    return !top->no_keys && top->keys_denial[0] == '\0';
+}
 
 static double rate_of(const Norikv__V1__ShardLoad *shard)
 {
@@ -134,7 +143,7 @@ static void print_json(const struct top *top, const struct summary *summary)
     write_messages(&json, "missing_nodes", load->missing_nodes, load->n_missing_nodes);
     write_messages(&json, "busiest_shards", summary->busiest.shards, summary->busiest.count);
     write_messages(&json, "largest_shards", summary->largest.shards, summary->largest.count);
-    if (top->keys_denial[0] == '\0') {
+    if (includes_keys(top)) {
         write_messages(&json, "hot_keys", load->hot_keys, summary->key_count);
     }
     ctl_json_end(&json);
@@ -203,6 +212,7 @@ static void print_keys(const struct top *top, const struct summary *summary)
     static const char *const headers[] = {"SHARD", "LEADER", "SHARE", "READS/S", "WRITES/S", "KEY"};
     if (top->keys_denial[0] != '\0') {
         (void)printf("\nThe hottest keys are not shown: %s\n", top->keys_denial);
+        (void)printf("Add --no-keys to avoid a rejected request in the audit log.\n");
         return;
     }
     (void)printf("\nHottest keys (estimated):%s\n", summary->key_count == 0 ? " none" : "");
@@ -251,7 +261,7 @@ static const Norikv__V1__Load *fetch_load(struct top *top, char out_error[CLIENT
 {
     ProtobufCMessage *response = NULL;
     enum client_result result = CLIENT_REJECTED;
-    if (top->keys_denial[0] == '\0') {
+    if (includes_keys(top)) {
         result = call_method(top, "/norikv.v1.Admin/GetHotKeys", &response, out_error);
         if (result == CLIENT_REJECTED) {
             (void)snprintf(top->keys_denial, sizeof top->keys_denial, "%s", out_error);
@@ -283,7 +293,9 @@ static enum ctl_exit fetch_and_print_load(struct top *top)
         print_totals(&summary);
         print_shards(&summary, "Busiest shards", summary.busiest, rate_of);
         print_shards(&summary, "Largest shards", summary.largest, size_of);
-        print_keys(top, &summary);
+        if (!top->no_keys) {
+            print_keys(top, &summary);
+        }
     }
     return load->n_missing_nodes == 0 && summary.leaderless_count == 0 ? CTL_OK : CTL_BAD;
 }
@@ -295,6 +307,7 @@ enum ctl_exit ctl_top(int argc, char **argv)
     const struct ctl_option options[] = {
         CTL_COMMON_OPTIONS(&command->common),
         {"--limit", CTL_OPTION_COUNT, &top.limit},
+        {"--no-keys", CTL_OPTION_FLAG, &top.no_keys},
         {"--watch", CTL_OPTION_FLAG, &top.watch},
     };
     if (!ctl_admin_begin(command, help, options, NK_COUNT_OF(options), argc, argv, 0, 0)) {

@@ -200,6 +200,17 @@ class Maintenance(harness.NodeTest):
         for segment in (self.node.data_dir / "raft").glob("*.log"):
             self.assertFalse(marker in segment.read_bytes(), segment)
 
+    def test_releasing_the_cluster_version_requires_confirmation(self):
+        def run(*words):
+            return subprocess.run([harness.CTL, *words, "--addr", self.node.rpc_address, "--json"],
+                                  stdin=subprocess.DEVNULL, capture_output=True, text=True)
+        run("cluster-version", "hold").check_returncode()
+        harness.wait_for(lambda: json.loads(run("status").stdout)["version_held"], "the hold")
+        result = run("cluster-version", "release")
+        self.assertEqual((result.returncode, result.stdout), (2, ""))
+        self.assertIn("--yes", result.stderr)
+        self.assertFalse(json.loads(run("cluster-version", "release", "--yes").stdout).get("held"))
+
     def test_rejects_invalid_shards(self):
         for words in (("flush",), ("flush", "x"), ("compact", "0", "--all"), ("compact", "2")):
             with self.subTest(words):

@@ -282,7 +282,7 @@ class RollingUpgrade(unittest.TestCase):
         expect_state(CURRENT_VERSION, held=True, pending=True)
         self.assertEqual(cluster.json("cluster-version", "hold"), held)
 
-        self.assertFalse(cluster.json("cluster-version", "release").get("held"))
+        self.assertFalse(cluster.json("cluster-version", "release", "--yes").get("held"))
         expect_state(NEXT_VERSION, held=False, pending=False)
 
 

@@ -177,6 +177,15 @@ class LargeShard(unittest.TestCase):
 
 
 class CompactAll(unittest.TestCase):
+    def test_explains_a_failure_while_a_node_is_down(self):
+        cluster = Cluster(self, *keys.settings(), shards=1)
+        nodes = cluster.bootstrap()
+        cluster.write_every_shard()
+        nodes[2].kill()
+        result = cluster.ctl("compact", "--all")
+        self.assertEqual(result.returncode, 1, result.stderr)
+        self.assertIn("whether a node is down", result.stderr)
+
     def test_compacts_shards_on_different_nodes_concurrently(self):
         cluster = Cluster(self, *keys.settings(cluster__replication_factor=1), shards=9)
         nodes = cluster.bootstrap()
