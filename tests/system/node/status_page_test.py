@@ -363,6 +363,19 @@ class KeyBrowser(Browser, unittest.TestCase):
         self.assertEqual(self.browser.execute_script(
             "try { items.innerHTML = '<img>' } catch (error) { return error.name }"), "TypeError")
 
+        self.put({"key": "dir/ a b ", "value": "v"})
+        self.assertEqual(self.list_keys("dir/", "of 1."), [r"\x20a b\x20"])
+        self.assertEqual(self.browser.execute_script(
+            "openPrefix(''); return getComputedStyle(items).visibility"), "hidden")
+        self.wait_for_text("items", "dir/")
+
+        self.list_keys("dir/", "of 1.")
+        self.open_row(1)
+        self.browser.execute_script(
+            "showDetail({entry: {...detail.entry, expires: Date.now() - 1}, isGone: true});"
+            "window.summary = $('detail-summary').textContent")
+        self.assertRegex(self.browser.execute_script("return window.summary"), r" expired\Z")
+
     def test_shows_and_downloads_large_values(self):
         self.start_node()
         value = os.urandom(1 << 20)
