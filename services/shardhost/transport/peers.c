@@ -76,6 +76,13 @@ struct peer *peers_find(const struct peers *peers, uint64_t store)
     return low < peers->count && peers->list[low]->store == store ? peers->list[low] : NULL;
 }
 
+void peers_schedule_flush(struct peers *peers, struct peer *peer)
+{
+    if (!nk_list_linked(&peer->unflushed)) {
+        nk_list_append(&peers->unflushed, &peer->unflushed);
+    }
+}
+
 size_t peers_count(const struct peers *peers)
 {
     return peers->count;

@@ -201,6 +201,9 @@ static inline uint64_t peers_now_ms(const struct peers *peers)
 /* Returns the peer with this store ID, or NULL. */
 struct peer *peers_find(const struct peers *peers, uint64_t store);
 
+/* Makes the next peers_flush visit the peer. Call it whenever a frame may have become due. */
+void peers_schedule_flush(struct peers *peers, struct peer *peer);
+
 /* Returns whether the admitted process of the peer is alive (lineage_is_alive). */
 bool peers_process_is_alive(const struct peers *peers, const struct peer *peer);
 
@@ -242,9 +245,6 @@ void peers_reject_duplicate(struct peers *peers, struct peer *peer);
 void peers_append_lineage(struct nk_buf *frame, const struct lineage_header *header);
 
 /* ---- peers_send.c ---- */
-
-/* Makes the next peers_flush visit the peer. Call it whenever a frame may have become due. */
-void peers_schedule_flush(struct peers *peers, struct peer *peer);
 
 /* These functions queue a copy of a message in the peer's stream. */
 void peers_queue_message(struct peers *peers, struct peer *peer,

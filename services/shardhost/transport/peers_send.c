@@ -199,13 +199,6 @@ static void send_heartbeat_reply(struct peers *peers, struct peer *peer,
 
 /* ---- Frames ---- */
 
-void peers_schedule_flush(struct peers *peers, struct peer *peer)
-{
-    if (!nk_list_linked(&peer->unflushed)) {
-        nk_list_append(&peers->unflushed, &peer->unflushed);
-    }
-}
-
 void peers_flush(struct peers *peers)
 {
     NK_LIST_FOR_EACH_SAFE (struct peer, peer, &peers->unflushed, unflushed) {
