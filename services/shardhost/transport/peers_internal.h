@@ -196,14 +196,6 @@ static inline uint64_t peers_now_ms(const struct peers *peers)
     return nk_mono_us(&peers->env->clock) / NK_US_PER_MS;
 }
 
-/* Makes the next peers_flush visit the peer. Call it whenever a frame may have become due. */
-static inline void peers_schedule_flush(struct peers *peers, struct peer *peer)
-{
-    if (!nk_list_linked(&peer->unflushed)) {
-        nk_list_append(&peers->unflushed, &peer->unflushed);
-    }
-}
-
 /* ---- peers.c ---- */
 
 /* Returns the peer with this store ID, or NULL. */
