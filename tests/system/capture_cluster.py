@@ -32,6 +32,7 @@ USED_SHARDS = range(8)
 MINUTE_MS = 60 * 1000
 DAY_MS = 24 * 60 * MINUTE_MS
 CENTURY_MS = 100 * 365 * DAY_MS
+BACKUP_KEY = "0123456789abcdef" * 4
 
 # Nodes record the paths of their sockets, so they run in a private mount with a neutral name.
 ROOT = pathlib.Path("/srv")
@@ -180,7 +181,20 @@ class Capture(unittest.TestCase):
         tokens["revoked"] = tokens["writer"]
         tokens["writer"] = self.ctl("user", "rotate", "writer")["token"]
         self.ctl("user", "add", "certified", "--certificate", "--read", "")
+        tokens["overlapping"] = self.ctl("user", "add", "rotated", "--operator", "--read", "app/",
+                                         "--lifetime", "36500d")["token"]
+        tokens["rotated"] = self.ctl("user", "rotate", "rotated", "--overlap", "36000d")["token"]
         return tokens
+
+    def create_encrypted_backup(self):
+        """Restarts the nodes with a backup key, and returns the ID of a new backup."""
+        for node in self.nodes:
+            self.cluster.stop(node)
+            node.flags = (*node.flags, *self.keys.backup_key(BACKUP_KEY))
+            self.cluster.start(node)
+        self.cluster.wait_healthy()
+        self.client = clients.connect(self, self.nodes[0].rpc_address)
+        return self.ctl("backup", "create")["backup_id"]
 
     def add_and_decommission_node(self):
         """Leaves membership changes in the logs, and a removed node in the registry."""
@@ -202,13 +216,17 @@ class Capture(unittest.TestCase):
             self.put(key, key, repeat=8000)
         self.add_and_decommission_node()
         self.ctl("placement", "pause")
-        manifest = {"total_shards": SHARDS, "tokens": self.add_users()}
+        self.ctl("cluster-version", "hold")
+        manifest = {"total_shards": SHARDS, "tokens": self.add_users(),
+                    "users": self.ctl("user", "list")["users"],
+                    "idempotency": self.ctl("idempotency", "--set-ttl", "48h")}
 
         # An active schedule would run as soon as a test starts the cluster.
         self.ctl("backup", "schedule", "set", "weekly", "@weekly", "--keep-last", "3")
         self.ctl("backup", "schedule", "pause", "weekly")
         self.write_every_kind("flushed")
         manifest["backup_id"] = self.ctl("backup", "create")["backup_id"]
+        manifest["encrypted_backup"] = {"id": self.create_encrypted_backup(), "key": BACKUP_KEY}
         manifest["backup_keys"] = dict(self.entries)
         manifest["backup_calls"] = len(self.idempotent_calls)
         self.write_every_kind("logged")

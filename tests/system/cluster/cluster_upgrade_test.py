@@ -37,6 +37,7 @@ class Fixture(unittest.TestCase):
     """Base class for the tests of one release's recorded data."""
 
     def unpack(self, version):
+        self.version = version
         self.manifest = json.loads((GOLDEN / f"{version}.json").read_text("utf-8"))
         self.recorded = harness.make_directory(f"{self._testMethodName}-recorded")
         with tarfile.open(GOLDEN / f"{version}.tar.xz") as archive:
@@ -55,10 +56,15 @@ class Fixture(unittest.TestCase):
         for node in cluster.nodes:
             (self.recorded / node.node_id).rename(node.data_dir)
             self.shift_clock(node)
-        cluster.start()
+        cluster.start().wait_healthy()
+        status = cluster.json("status")
+        self.assertEqual((status["version"], status["version_held"]), (self.version, True))
+        self.ctl(cluster, "cluster-version", "release", "--yes")
         wait_for_cluster_version(CURRENT_VERSION, cluster.nodes)
-        cluster.wait_healthy()
         return cluster
+
+    def ctl(self, cluster, *words):
+        return cluster.json(*words, "--secret-file", self.keys.secret_file)
 
     def expect_keys(self, node, entries, elapsed_ms, same_versions=True):
         """Checks the keys of the manifest. At least `elapsed_ms` have passed since the capture."""
@@ -90,12 +96,12 @@ class Fixture(unittest.TestCase):
                                         headers=keys.bearer(self.manifest["tokens"][user]))
             self.assertEqual(status, expected, (user, method, path, body))
 
-    def restore_into_new_cluster(self, elapsed_ms, prepare=lambda node: None):
-        """Restores the backup, checks the keys, and returns the cluster."""
-        cluster = Cluster(self, *self.flags, size=1, shards=4, network=network.Network(self))
-        node, = cluster.bootstrap(prepare)
-        cluster.json("restore", self.manifest["backup_id"], "--restore-users",
-                     "--secret-file", self.keys.secret_file)
+    def restore_into_new_cluster(self, backup_id, elapsed_ms, *flags):
+        """Restores a backup, checks the keys, and returns the cluster."""
+        cluster = Cluster(self, *self.flags, *flags, size=1, shards=4,
+                          network=network.Network(self))
+        node, = cluster.bootstrap(self.shift_clock)
+        self.ctl(cluster, "restore", backup_id, "--restore-users")
         backed_up = self.manifest["backup_keys"]
         later = dict.fromkeys(self.manifest["keys"].keys() - backed_up.keys())
         self.expect_keys(node, {**backed_up, **later}, elapsed_ms, same_versions=False)
@@ -114,17 +120,12 @@ class RecordedReleases(Fixture):
     def for_each_release(self, check, excluded=()):
         versions = sorted(path.stem for path in GOLDEN.glob("*.json"))
         self.assertIn("0.9.0", versions)
-        versions = [version for version in versions if version not in excluded]
-        if not versions:
-            self.skipTest("no recorded release can be upgraded in place")
-        for version in versions:
+        self.assertIn("0.10.0", versions)
+        for version in (version for version in versions if version not in excluded):
             with self.subTest(version):
                 self.unpack(version)
                 check()
             self.doCleanups()
-
-    def ctl(self, cluster, *words):
-        return cluster.json(*words, "--secret-file", self.keys.secret_file)
 
     def expect_retries_to_be_detected(self, node, calls):
         client = clients.connect(self, node.rpc_address)
@@ -135,15 +136,26 @@ class RecordedReleases(Fixture):
             self.assertEqual(response, json_format.ParseDict(call["response"], type(response)()),
                              call)
 
-    def expect_users_and_schedules(self, cluster):
-        self.assertCountEqual([user["name"] for user in self.ctl(cluster, "user", "list")["users"]],
-                              ["anonymous", "certified", "operator", "reader", "writer"])
+    def expect_users_and_schedules(self, cluster, restored=False):
+        users = self.ctl(cluster, "user", "list")["users"]
+        if self.version == "0.9.0":
+            self.assertCountEqual([user["name"] for user in users],
+                                  ["anonymous", "certified", "operator", "reader", "writer"])
+            rotated = ()
+        else:
+            for user, recorded in zip(users, self.manifest["users"], strict=True):
+                if restored:
+                    recorded.pop("overlap_ends_ms", None)
+                self.assertEqual({field: user.get(field) for field in recorded}, recorded)
+            # A restore omits the tokens that a rotation has replaced.
+            rotated = (("rotated", "GET", "app/missing", 404),
+                       ("overlapping", "GET", "app/missing", 401 if restored else 404))
         node = cluster.nodes[0]
         harness.wait_for(lambda: node.request("GET", "missing", headers=keys.bearer(
             self.manifest["tokens"]["operator"]))[0] == 404, "the gateway to load the users")
         self.expect_users(node, ("writer", "DELETE", "missing", 403),
                           ("writer", "PUT", "scratch/key", 200),
-                          ("revoked", "PUT", "scratch/key", 401))
+                          ("revoked", "PUT", "scratch/key", 401), *rotated)
         schedule, = self.ctl(cluster, "backup", "schedule")["schedules"]
         self.assertEqual((schedule["name"], schedule["paused"]), ("weekly", True))
 
@@ -163,6 +175,7 @@ class RecordedReleases(Fixture):
         self.assertEqual([item.key.decode() for item in page.items],
                          live_keys(entries, self.ELAPSED_MS))
         self.expect_users_and_schedules(cluster)
+        self.assertEqual(self.ctl(cluster, "idempotency"), self.manifest["idempotency"])
         plan = self.ctl(cluster, "placement", "plan", "--only-nodes", "n0,n1,n2")
         self.assertTrue(plan["paused"], plan)
         self.assertIn(self.manifest["backup_id"],
@@ -174,18 +187,24 @@ class RecordedReleases(Fixture):
         # The cluster still owns its backup.
         self.ctl(cluster, "backup", "delete", self.manifest["backup_id"])
 
-    def check_backup(self):
-        cluster = self.restore_into_new_cluster(self.ELAPSED_MS, self.shift_clock)
+    def check_backup(self, backup_id, *flags):
+        cluster = self.restore_into_new_cluster(backup_id, self.ELAPSED_MS, *flags)
         self.expect_retries_to_be_detected(
             cluster.nodes[0], self.manifest["idempotent_calls"][:self.manifest["backup_calls"]])
-        self.expect_users_and_schedules(cluster)
+        self.expect_users_and_schedules(cluster, restored=True)
 
     def test_all_state_survives(self):
         # unsupported_version_test.py checks that the data directories of 0.9.0 are rejected.
         self.for_each_release(self.check_recorded_nodes, excluded=["0.9.0"])
 
     def test_the_backup_is_restored_into_a_new_cluster(self):
-        self.for_each_release(self.check_backup)
+        self.for_each_release(lambda: self.check_backup(self.manifest["backup_id"]))
+
+    def test_the_encrypted_backup_is_restored_into_a_new_cluster(self):
+        def check():
+            backup = self.manifest["encrypted_backup"]
+            self.check_backup(backup["id"], *self.keys.backup_key(backup["key"]))
+        self.for_each_release(check, excluded=["0.9.0"])
 
 
 class RollingUpgrade(unittest.TestCase):

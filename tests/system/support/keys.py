@@ -73,6 +73,13 @@ class Keys:
                              *settings(auth__required="true",
                                        auth__admin_token_file=self.root_file))
 
+    def backup_key(self, key):
+        """Writes a key of 64 hexadecimal digits to a file, and returns the flags that use it."""
+        path = self.directory / "backup.key"
+        path.touch(0o600)
+        path.write_text(f"{key}\n", "ascii")
+        return settings(backup__key_file=path)
+
     def proof(self, age_s=0):
         """Returns the token with which norikvctl proves that it has the cluster secret."""
         secret = bytes.fromhex(self.secret_file.read_text("utf-8"))
