@@ -894,7 +894,7 @@ Test(shardhost_peers, an_idle_link_carries_one_full_packet_per_probe_interval)
     mesh_close(&mesh);
 }
 
-Test(shardhost_peers, an_idle_pair_exchanges_three_frames_per_heartbeat_interval)
+Test(shardhost_peers, an_idle_pair_exchanges_four_frames_per_heartbeat_interval)
 {
     struct mesh mesh;
     mesh_open(&mesh);
@@ -909,7 +909,7 @@ Test(shardhost_peers, an_idle_pair_exchanges_three_frames_per_heartbeat_interval
         frames += mesh.hosts[at].frames_sent;
     }
     size_t per_pair = frames / (HOSTS * (HOSTS - 1) / 2);
-    cr_expect(per_pair >= 300 && per_pair <= 330, "%zu frames in 100 intervals", per_pair);
+    cr_expect(per_pair >= 400 && per_pair <= 410, "%zu frames in 100 intervals", per_pair);
     expect_stable_links(&mesh);
     mesh_close(&mesh);
 }
@@ -928,14 +928,14 @@ Test(shardhost_peers, the_host_state_is_repeated_only_after_a_loss_or_a_restart)
     struct peers *peers = mesh.hosts[0].peers;
     run_mesh(&mesh, 500);
     uint64_t before = peers_sent_bytes(peers);
-    run_mesh(&mesh, 475);
+    run_mesh(&mesh, 5 * mesh.config.raft.heartbeat_ms);
     uint64_t without_state = peers_sent_bytes(peers) - before;
     peers_set_local_state(peers,
                           (struct peers_state){.leader_count = 7, .copy_space_bytes = UINT64_MAX});
     run_mesh(&mesh, 150);
     cr_expect_eq(known_leader_count(&mesh, 1, 0), 7);
     before = peers_sent_bytes(peers);
-    run_mesh(&mesh, 475);
+    run_mesh(&mesh, 5 * mesh.config.raft.heartbeat_ms);
     cr_expect_eq(peers_sent_bytes(peers) - before, without_state);
 
     mesh.cut[0][1] = true;
