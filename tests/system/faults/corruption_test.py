@@ -90,7 +90,8 @@ class ThreeNodes(members.Test):
             node.start(wait=False)
         for node in self.nodes:
             harness.wait_for(lambda node=node: node.readyz_state() == "joining", "a new store")
-        harness.wait_for(lambda: self.run_ctl("status")[1].count("keep its previous disk") == 3,
+        warning = "n0, n1 and n2 have new stores: keep their previous disks"
+        harness.wait_for(lambda: warning in self.run_ctl("status")[1],
                          "status to report that the previous stores are needed")
         status, output = self.run_ctl("shards", "--json")
         self.assertEqual((status, [shard["leader"] for shard in json.loads(output)["shards"]]),

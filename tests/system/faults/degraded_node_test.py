@@ -244,6 +244,9 @@ class FullDisks(unittest.TestCase):
         harness.wait_for(lambda: small.metric("disk_free_bytes") > 24 << 20,
                          "space to be reclaimed")
         small.wait_ready()
+
+        # A leader may have started to replace a replica on the small disk just before it recovered.
+        self.cluster.wait_ok_to_stop(self.nodes[1])
         self.nodes[1].kill()
         for key in keys[:20]:
             self.assertEqual(len(small.value_of(key)) == 500000, key == keys[0])
