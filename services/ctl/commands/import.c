@@ -227,10 +227,12 @@ static void import_lines(struct import *import)
         enum ctl_import_result result = ctl_is_interrupted()
                                             ? CTL_IMPORT_FAILED
                                             : ctl_import_input_next(input, &arena, &entry, &reason);
-        if (result == CTL_IMPORT_END) {
+
+        /* Ctrl-C also terminates the writer of a pipe, so the input may have ended prematurely. */
+        if (result == CTL_IMPORT_END && !ctl_is_interrupted()) {
             break;
         }
-        if (result == CTL_IMPORT_FAILED) {
+        if (result == CTL_IMPORT_END || result == CTL_IMPORT_FAILED) {
             import->stop_line = input->number + 1;
             report_line(import, import->stop_line, ctl_is_interrupted() ? "interrupted" : memory);
         } else if (result == CTL_IMPORT_INVALID) {
