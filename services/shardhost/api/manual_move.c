@@ -75,6 +75,11 @@ enum nk_err manual_move_advance(struct replica *replica, const struct manual_mov
     const struct raft_member *leaving = find_member_on_node(replica, move->from_node, move->to);
     size_t count = raft_current_configuration(replica->raft)->count;
     if (target != NULL && target->before == RAFT_VOTER && target->after == RAFT_VOTER) {
+        if (leaving != NULL && leaving->after != RAFT_VOTER &&
+            count > replica_replication_factor(replica)) {
+            /* The target has taken over the vote, and the source is about to be removed. */
+            return NK_BUSY;
+        }
         if (leaving != NULL) {
             return reject_move("the node already has a replica of the shard", out_message);
         }
