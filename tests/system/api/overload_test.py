@@ -234,8 +234,9 @@ class Backlogs(unittest.TestCase):
 
         def count_heartbeats_in_next_pause():
             pauses = self.node.metric("gateway_admission_pauses_total", "gateway")
+            # The batch is small, because no heartbeat is sent while gRPC processes it.
             with self.node.paused("gateway"):
-                connection.unsent += canceled_calls(itertools.islice(streams, 1800))
+                connection.unsent += canceled_calls(itertools.islice(streams, 300))
                 connection.pump()
             harness.wait_for(
                 lambda: self.node.metric("gateway_admission_pauses_total", "gateway") > pauses,
