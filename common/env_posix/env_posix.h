@@ -91,6 +91,11 @@ struct env_posix_heap {
  * started. */
 void env_posix_tune_allocator(struct env_posix_heap *out_heap);
 
+/* Configures malloc to return each large block to the kernel when the block is freed. By default,
+ * glibc keeps such blocks in the heap of the thread that allocated them, so an idle process would
+ * retain the peak of every thread. This function is an alternative to env_posix_tune_allocator. */
+void env_posix_unmap_large_blocks(void);
+
 /* Asks the kernel to back the main thread's heap with transparent huge pages once the heap is
  * large. An event loop that serves many shards touches memory at random, and huge pages avoid most
  * of the resulting TLB misses.

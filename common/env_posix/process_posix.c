@@ -38,6 +38,9 @@
 /* Larger allocations use mmap. This is the highest threshold that glibc accepts. */
 #define MMAP_THRESHOLD_BYTES (32 * (int)NK_MIB)
 
+/* The initial mmap threshold of glibc. Setting it explicitly prevents glibc from raising it. */
+#define LARGE_BLOCK_BYTES    (128 * (int)NK_KIB)
+
 /* A smaller heap uses regular pages, because huge pages would increase the memory of an idle
  * process. */
 #define HUGE_HEAP_BYTES_MIN  ((size_t)(32 * NK_MIB))
@@ -262,6 +265,11 @@ void env_posix_tune_allocator(struct env_posix_heap *out_heap)
     (void)mallopt(M_TOP_PAD, HEAP_STEP_BYTES);
     (void)mallopt(M_TRIM_THRESHOLD, HEAP_SPARE_BYTES_MAX);
     (void)mallopt(M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES);
+}
+
+void env_posix_unmap_large_blocks(void)
+{
+    (void)mallopt(M_MMAP_THRESHOLD, LARGE_BLOCK_BYTES);
 }
 
 void env_posix_use_huge_pages(struct env_posix_heap *heap)

@@ -100,5 +100,8 @@ int main(int argc, char **argv)
         .open_env = open_target_and_keys,
         .close_env = close_target,
     };
+
+    /* Each worker thread allocates buffers for backup objects, and is idle between backups. */
+    env_posix_unmap_large_blocks();
     return program_main(&program, argc, argv);
 }

@@ -1,8 +1,9 @@
-"""Tests that backups respect the rate limit and adapt to the bandwidth between nodes.
+"""Tests that backups respect the rate limit, adapt to the bandwidth and release their memory.
 
 These tests do not check how fast a backup is. Use tests/bench/data_movement for that."""
 
 import time
+import unittest
 
 from support import backups, harness, network
 from support.backups import Values
@@ -25,6 +26,17 @@ class RateLimit(backups.Test):
         started = time.monotonic()
         cluster.json("backup", "verify", backup["backup_id"])
         self.assertGreaterEqual(time.monotonic() - started, limited_bytes / limit)
+
+
+class Memory(backups.Test):
+    @unittest.skipIf(harness.SANITIZED, "sanitizers replace the allocator")
+    def test_the_admin_process_releases_the_buffers_of_a_backup(self):
+        cluster = self.start_cluster(1, 16)
+        cluster.fill(Values(400, 100_000))
+        pid = cluster.nodes[0].pid("admin")
+        before = harness.anonymous_bytes(pid)
+        cluster.json("backup", "verify", cluster.back_up())
+        self.assertLess(harness.anonymous_bytes(pid) - before, 8 << 20)
 
 
 class LowBandwidth(backups.Test):

@@ -24,7 +24,6 @@ import math
 import os
 import pathlib
 import random
-import re
 import signal
 import time
 import unittest
@@ -70,12 +69,10 @@ LIMITS = {
     # warm-up. However, each worker thread's allocator retains that thread's peak, and a new peak
     # can add the 4 MiB of one subcompaction.
     "memory * shardhost": leveling.Limits(drift=3, growth=8),
-    # The admin process of n0 is active. Its threads retain the 1 MiB buffers of backups.
+    # The admin process of n0 is active. Its threads retain the small blocks of backups.
     "memory n0 admin": leveling.Limits(drift=2.5, growth=6),
     # The other admin process is active only while n0 is unreachable, so it can warm up at any time.
-    # It needs 4 MiB, and a backup copies all shards at once, on threads whose allocators each
-    # retain up to two buffers.
-    "memory * admin": leveling.Limits(ceiling=4 + 2 * SHARDS),
+    "memory * admin": leveling.Limits(ceiling=24),
     "memory *": leveling.Limits(drift=1, growth=3),
     # Temporary connections for snapshots, backups and relaying are open most of the time.
     "descriptors * shardhost": leveling.Limits(drift=6, growth=16),
@@ -107,13 +104,6 @@ def disable_huge_pages():
     assert ctypes.CDLL(None).prctl(*map(ctypes.c_ulong, (pr_set_thp_disable, 1, 0, 0, 0))) == 0
 
 
-def anonymous_bytes(pid):
-    """Returns the private memory of a process. Mapped files are excluded, because their resident
-    size depends on the code that has run so far, and on the memory pressure of the machine."""
-    status = pathlib.Path(f"/proc/{pid}/status").read_text("ascii")
-    return 1024 * sum(map(int, re.findall(r"(?:RssAnon|VmSwap):\s+(\d+) kB", status)))
-
-
 def descriptor_count(pid):
     """Returns the number of file descriptors of a process. Table files are counted only if they
     have been deleted, because the number of live tables rises and falls with each compaction."""
@@ -138,7 +128,7 @@ def disk_bytes(directory, excluded=()):
 
 
 def measure_process(name, pid):
-    return {f"memory {name}": anonymous_bytes(pid) / MIB,
+    return {f"memory {name}": harness.anonymous_bytes(pid) / MIB,
             f"descriptors {name}": descriptor_count(pid)}
 
 

@@ -187,6 +187,13 @@ def resident_bytes(pid):
     return int(re.search(r"VmRSS:\s+(\d+) kB", status)[1]) * 1024
 
 
+def anonymous_bytes(pid):
+    """Returns the private memory of a process. Mapped files are excluded, because their resident
+    size depends on the code that has run so far, and on the memory pressure of the machine."""
+    status = pathlib.Path(f"/proc/{pid}/status").read_text("ascii")
+    return 1024 * sum(map(int, re.findall(r"(?:RssAnon|VmSwap):\s+(\d+) kB", status)))
+
+
 def with_parent_death_signal(*command):
     """Wraps the command so that it is killed when the thread that started it exits.
 
