@@ -22,6 +22,10 @@
 /* The polling interval while a lookup is in progress. */
 #define LOOKUP_POLL_US             (5 * NK_US_PER_MS)
 
+/* How long a resolved seed waits for the lookups of the remaining seeds. SWIM preferably receives
+ * all seeds at once, because it contacts a seed that is added later only in its next period. */
+#define SEED_BATCH_US              (200 * NK_US_PER_MS)
+
 /* A cluster member logs a warning if it has found no peer after this time. */
 #define ISOLATION_WARNING_US       (5 * NK_US_PER_SEC)
 
@@ -61,6 +65,9 @@ struct gossip_swim_driver {
 
     /* The index of the seed that is being resolved or will be resolved next. */
     size_t seed_next;
+
+    /* When the newly resolved seeds must be passed to SWIM, or UINT64_MAX if there are none. */
+    uint64_t seeds_due_us;
     bool is_new;
 
     /* Set once this process has successfully claimed its node ID as a member of a cluster. */
@@ -127,6 +134,7 @@ void gossip_swim_driver_open(const struct nk_service_context *context, bool is_n
     driver->udp = &context->env->udp;
     driver->metrics = metrics;
     driver->lookup_due_us = has_seeds && driver->udp->ops != NULL ? 0 : UINT64_MAX;
+    driver->seeds_due_us = UINT64_MAX;
     driver->isolation_warning_us =
         has_seeds && !is_new ? nk_mono_us(&context->env->clock) + ISOLATION_WARNING_US : UINT64_MAX;
     swim_open(&options, &driver->swim);
@@ -378,6 +386,7 @@ static bool set_seeds(struct gossip_swim_driver *driver)
         }
     }
     swim_set_seeds(driver->swim, addresses, count);
+    driver->seeds_due_us = UINT64_MAX;
     driver->swim_due_us = 0;
     return all;
 }
@@ -396,7 +405,12 @@ static void resolve_seeds(struct gossip_swim_driver *driver, uint64_t now_us)
             driver->seed_next = 0;
             bool found = set_seeds(driver) && count_alive(driver) > 1;
             driver->lookup_due_us += found ? LOOKUP_INTERVAL_US : LOOKUP_INITIAL_INTERVAL_US;
+        } else if (seed->address_count > 0) {
+            driver->seeds_due_us = nk_min_u64(driver->seeds_due_us, now_us + SEED_BATCH_US);
         }
+    }
+    if (now_us >= driver->seeds_due_us) {
+        (void)set_seeds(driver);
     }
     if (!driver->looking_up && now_us >= driver->lookup_due_us) {
         const char *const *name = &names->items[driver->seed_next];

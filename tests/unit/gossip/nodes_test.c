@@ -19,6 +19,9 @@ TestSuite(gossip_nodes, .timeout = 60);
 #define DATAGRAMS_MAX 64
 #define DATAGRAM_MAX  1200
 
+/* A name whose lookup never completes. */
+#define HANGING_SEED  "hanging.example:7447"
+
 static const struct nk_role_ops *const ops = &gossip_role_ops;
 
 struct datagram {
@@ -61,6 +64,7 @@ struct node {
     /* The number of the node to which this node resolves the seed name. */
     size_t seed_number;
     bool looking_up;
+    bool lookup_hangs;
     struct datagram datagrams[DATAGRAMS_MAX];
     size_t datagram_count;
 };
@@ -127,7 +131,8 @@ static enum nk_err udp_start_lookup(void *ctx, const char *const *addresses, siz
 {
     struct node *node = ctx;
     cr_assert_eq(count, 1);
-    cr_assert_str_eq(addresses[0], node->cluster->seed);
+    node->lookup_hangs = strcmp(addresses[0], HANGING_SEED) == 0;
+    cr_assert(node->lookup_hangs || strcmp(addresses[0], node->cluster->seed) == 0);
     cr_assert_not(node->looking_up);
     node->looking_up = true;
     return NK_OK;
@@ -138,6 +143,9 @@ static bool udp_collect_lookup(void *ctx, struct nk_endpoint *out_endpoints, siz
 {
     struct node *node = ctx;
     cr_assert_geq(capacity, 1);
+    if (node->lookup_hangs) {
+        return false;
+    }
     *out_count = node->cluster->seed_known;
     out_endpoints[0] = address_of(node->seed_number);
     node->looking_up = false;
@@ -406,6 +414,20 @@ Test(gossip_nodes, retries_an_unresolvable_seed)
     cluster->seed_known = true;
     advance(cluster, 3000);
     cr_expect_eq(state_in(&cluster->nodes[1], "n1"), NK_MEMBER_ALIVE);
+    close_cluster(cluster);
+}
+
+Test(gossip_nodes, contacts_a_seed_while_the_lookup_of_another_seed_hangs)
+{
+    struct cluster *cluster = open_cluster();
+    struct node *node = &cluster->nodes[1];
+    const char *seeds[] = {cluster->seed, HANGING_SEED};
+    stop(node);
+    node->fake.config.cluster.seed_nodes = (struct nk_config_list){seeds, NK_COUNT_OF(seeds)};
+    start(node);
+    advance(cluster, 3000);
+    cr_expect(node->lookup_hangs);
+    cr_expect_eq(state_in(node, "n1"), NK_MEMBER_ALIVE);
     close_cluster(cluster);
 }
 
