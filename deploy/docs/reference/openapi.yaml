@@ -887,6 +887,7 @@ components:
               node_id: {type: string}
               reason: {type: string}
         hot_keys: {type: array, maxItems: 0}
+        hot_keys_permitted: {type: boolean, description: Whether the caller may call Admin.GetHotKeys.}
     Placement:
       type: object
       required: [replication_factor, paused, nodes, step_count, blocked_count, shards_at_zone_risk]

@@ -27,10 +27,12 @@
     "  --all             process every shard\n" CTL_ADDRESS_HELP                                   \
     "  --timeout TIME    timeout for each request; default 30s\n"                                  \
     "  --json            print one line of JSON for each operation\n" CTL_CREDENTIALS_HELP "\n"    \
-    "The command prints a line for each operation. It stops at the first failure, for example\n"   \
-    "if a replica is down. A new replica that is still receiving its data is skipped.\n"           \
+    "The command prints a line for each operation, and stops at the first failure. With --all,\n"  \
+    "it skips the shards that have a replica on a node that is down. It does not wait for a new\n" \
+    "replica that is still receiving its data.\n"                                                  \
     "\n"                                                                                           \
-    "Exit status: 0 on success; 1 if an operation failed; 2 on any other error.\n"
+    "Exit status: 0 on success; 1 if an operation failed or a shard was skipped; 2 on any other\n" \
+    "error.\n"
 
 static const char flush_help[] =
     "Usage: norikvctl flush [OPTION...] SHARD... | --all\n"
@@ -70,9 +72,9 @@ struct maintenance {
     /* The Admin method for one shard. */
     const char *method;
 
-    /* Implements --all. */
-    void (*process_all)(struct ctl_admin *command, const Norikv__V1__ClusterView *view,
-                        uint32_t total_shards);
+    /* Implements --all. Takes the shards from the end of `pending`, and may modify the array. */
+    void (*process_all)(struct ctl_admin *command, const Norikv__V1__ShardInfo **pending,
+                        size_t pending_count);
 };
 
 /* Shards that are compacted concurrently. */
@@ -89,22 +91,29 @@ static void process_shard(struct ctl_admin *command, const char *method, uint32_
     (void)fflush(stdout);
 }
 
-static void flush_all(struct ctl_admin *command, const Norikv__V1__ClusterView *view,
-                      uint32_t total_shards)
+static void flush_all(struct ctl_admin *command, const Norikv__V1__ShardInfo **pending,
+                      size_t pending_count)
 {
-    (void)view;
-    for (uint32_t shard = 0; shard < total_shards && command->exit == CTL_OK; shard++) {
-        process_shard(command, "FlushShard", shard);
+    while (pending_count > 0 && command->exit == CTL_OK) {
+        process_shard(command, "FlushShard", pending[--pending_count]->id);
     }
+}
+
+static bool has_replica_on(const Norikv__V1__ShardInfo *shard, const char *node_id)
+{
+    for (size_t i = 0; i < shard->n_replicas; i++) {
+        if (strcmp(shard->replicas[i]->node_id, node_id) == 0) {
+            return true;
+        }
+    }
+    return false;
 }
 
 static size_t count_replicas_on(const struct round *round, const char *node_id)
 {
     size_t count = 0;
     for (size_t i = 0; i < round->count; i++) {
-        for (size_t k = 0; k < round->shards[i]->n_replicas; k++) {
-            count += strcmp(round->shards[i]->replicas[k]->node_id, node_id) == 0;
-        }
+        count += has_replica_on(round->shards[i], node_id);
     }
     return count;
 }
@@ -154,8 +163,32 @@ static void compact_round(struct ctl_admin *command, const struct round *round)
     (void)fflush(stdout);
 }
 
-static void compact_all(struct ctl_admin *command, const Norikv__V1__ClusterView *view,
-                        uint32_t total_shards)
+static void compact_all(struct ctl_admin *command, const Norikv__V1__ShardInfo **pending,
+                        size_t pending_count)
+{
+    while (pending_count > 0 && command->exit == CTL_OK) {
+        struct round round = take_round(pending, &pending_count);
+        compact_round(command, &round);
+    }
+}
+
+static bool has_replica_down(const Norikv__V1__ClusterView *view,
+                             const Norikv__V1__ShardInfo *shard)
+{
+    for (size_t i = 0; i < view->n_nodes; i++) {
+        if (strcmp(ctl_view_node_state(view->nodes[i]), "down") == 0 &&
+            has_replica_on(shard, view->nodes[i]->id)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Processes the shards whose nodes are running, so that one node that is down does not prevent the
+ * maintenance of a large cluster. */
+static void process_available_shards(struct ctl_admin *command,
+                                     const struct maintenance *maintenance,
+                                     const Norikv__V1__ClusterView *view, uint32_t total_shards)
 {
     Norikv__V1__ShardInfo *shards = nk_alloc_zero(total_shards, sizeof *shards);
     const Norikv__V1__ShardInfo **pending = nk_alloc_zero(total_shards, sizeof *pending);
@@ -164,14 +197,20 @@ static void compact_all(struct ctl_admin *command, const Norikv__V1__ClusterView
             shards[view->shards[i]->id] = *view->shards[i];
         }
     }
-    for (uint32_t id = 0; id < total_shards; id++) {
+    size_t pending_count = 0;
+    for (uint32_t id = total_shards; id-- > 0;) {
         shards[id].id = id;
-        pending[total_shards - 1 - id] = &shards[id];
+        if (!has_replica_down(view, &shards[id])) {
+            pending[pending_count++] = &shards[id];
+        }
     }
-    size_t pending_count = total_shards;
-    while (pending_count > 0 && command->exit == CTL_OK) {
-        struct round round = take_round(pending, &pending_count);
-        compact_round(command, &round);
+    maintenance->process_all(command, pending, pending_count);
+    if (pending_count < total_shards && command->exit == CTL_OK) {
+        char line[TEXT_BYTES_MAX];
+        (void)snprintf(line, sizeof line, "skipped %zu of %u shards, because a replica is down",
+                       total_shards - pending_count, total_shards);
+        (void)ctl_fail(command->name, line);
+        command->exit = CTL_BAD;
     }
     nk_free(pending);
     nk_free(shards);
@@ -196,7 +235,7 @@ static void process_all_shards(struct ctl_admin *command, const struct maintenan
         if (total_shards == 0) {
             command->exit = ctl_fail(command->name, "the cluster has not reported its shards yet");
         } else {
-            maintenance->process_all(command, &view.cluster, total_shards);
+            process_available_shards(command, maintenance, &view.cluster, total_shards);
         }
     }
     ctl_view_deinit(&view);

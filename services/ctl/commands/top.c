@@ -23,8 +23,7 @@ static const char help[] =
     "With --json, a key that is not valid UTF-8 is printed in the field key_base64.\n"
     "\n"
     "  --limit N         number of rows in each list, with at most 20 keys; default 10\n"
-    "  --no-keys         do not request the keys, which avoids a rejection in the audit log if\n"
-    "                    you are not an administrator\n"
+    "  --no-keys         omit the keys, for example because you share the output\n"
     "  --watch           refresh every 2 seconds until interrupted\n" CTL_COMMON_HELP "\n"
     "Exit status: 0 on success; 1 if the result is incomplete, because a node did not respond or "
     "a\n"
@@ -40,9 +39,8 @@ struct top {
     bool watch;
     bool no_keys;
 
-    /* Why the gateway has rejected the request for the keys, or an empty string. The request is
-     * then not repeated, because each denial is written to the audit log. */
-    char keys_denial[CLIENT_ERROR_BYTES_MAX];
+    /* Whether the last response reported that the user may request the keys. */
+    bool keys_permitted;
 };
 
 struct ranking {
@@ -63,7 +61,7 @@ struct summary {
 
 static bool includes_keys(const struct top *top)
 {
-    return !top->no_keys && top->keys_denial[0] == '\0';
+    return !top->no_keys && top->keys_permitted;
 }
 
 static double rate_of(const Norikv__V1__ShardLoad *shard)
@@ -210,9 +208,8 @@ static void print_shards(const struct summary *summary, const char *title, struc
 static void print_keys(const struct top *top, const struct summary *summary)
 {
     static const char *const headers[] = {"SHARD", "LEADER", "SHARE", "READS/S", "WRITES/S", "KEY"};
-    if (top->keys_denial[0] != '\0') {
-        (void)printf("\nThe hottest keys are not shown: %s\n", top->keys_denial);
-        (void)printf("Add --no-keys to avoid a rejected request in the audit log.\n");
+    if (!top->keys_permitted) {
+        (void)printf("\nThe hottest keys are not shown, because you are not an administrator.\n");
         return;
     }
     (void)printf("\nHottest keys (estimated):%s\n", summary->key_count == 0 ? " none" : "");
@@ -255,20 +252,21 @@ static enum client_result call_method(struct top *top, const char *path,
     return client_call(&client, &method, &request.base, out_response, &reason);
 }
 
-/* Returns the load, with the keys if the user may see them. On failure, returns NULL and sets
- * `out_error`. */
+/* Returns the load, with the keys if the user may see them. The keys are requested only after the
+ * gateway has confirmed that permission, because a rejection would appear in the audit log. On
+ * failure, returns NULL and sets `out_error`. */
 static const Norikv__V1__Load *fetch_load(struct top *top, char out_error[CLIENT_ERROR_BYTES_MAX])
 {
     ProtobufCMessage *response = NULL;
-    enum client_result result = CLIENT_REJECTED;
+    enum client_result result = CLIENT_OK;
+    if (!includes_keys(top)) {
+        result = call_method(top, "/norikv.v1.Admin/GetLoad", &response, out_error);
+        top->keys_permitted =
+            result == CLIENT_OK && ((const Norikv__V1__Load *)response)->hot_keys_permitted;
+    }
     if (includes_keys(top)) {
         result = call_method(top, "/norikv.v1.Admin/GetHotKeys", &response, out_error);
-        if (result == CLIENT_REJECTED) {
-            (void)snprintf(top->keys_denial, sizeof top->keys_denial, "%s", out_error);
-        }
-    }
-    if (result == CLIENT_REJECTED) {
-        result = call_method(top, "/norikv.v1.Admin/GetLoad", &response, out_error);
+        top->keys_permitted = result == CLIENT_OK;
     }
     return result == CLIENT_OK ? (const Norikv__V1__Load *)response : NULL;
 }

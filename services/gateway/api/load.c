@@ -235,6 +235,8 @@ static struct call *new_call(struct gateway_load *load, struct gateway_request *
 
     Norikv__V1__Load *response = &call->response;
     norikv__v1__load__init(response);
+    response->hot_keys_permitted =
+        gateway_authorizer_permits(load->options.authorizer, request, GATEWAY_OP_GET_HOT_KEYS);
     response->hot_keys = allocate_zeroed(call, node_count * call->keys_max, sizeof(void *));
     response->missing_nodes =
         allocate_zeroed(call, node_count + load->options.registry->store_count, sizeof(void *));

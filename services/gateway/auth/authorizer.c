@@ -584,6 +584,21 @@ enum nk_err gateway_authorizer_check_admin(struct gateway_authorizer *authorizer
     return err;
 }
 
+bool gateway_authorizer_permits(struct gateway_authorizer *authorizer,
+                                const struct gateway_request *request, enum gateway_op op)
+{
+    char memory[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text ignored;
+    nk_text_init(&ignored, memory, sizeof memory);
+    struct gateway_identity identity = {0};
+    bool permitted =
+        gateway_authorizer_identify(authorizer, &request->caller, &identity, &ignored) == NK_OK &&
+        gateway_user_has_permission(identity.user, gateway_operation_of(op)->permission,
+                                    (struct nk_bytes){0});
+    gateway_identity_release(&identity);
+    return permitted;
+}
+
 /* Replaces the idempotency key of a request with `key`, which must be shorter than 128 bytes. The
  * field is appended to the message a second time, because protobuf parsers use the last occurrence
  * of a field. */

@@ -81,6 +81,11 @@ NK_MUST_CHECK enum nk_err gateway_authorizer_check_admin(struct gateway_authoriz
                                                          struct gateway_request *request,
                                                          struct nk_text *text);
 
+/* Returns whether the caller of an authorized request also has the permission for the Admin call
+ * `op`. A missing permission is not audited, because the caller has not attempted that call. */
+bool gateway_authorizer_permits(struct gateway_authorizer *authorizer,
+                                const struct gateway_request *request, enum gateway_op op);
+
 /* Authorizes a validated key-value request for `key`. If an authenticated user sent an idempotency
  * key, the message is rewritten with a key that is scoped to that user. Returns the errors of
  * gateway_authorizer_check. */

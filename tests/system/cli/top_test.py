@@ -106,10 +106,9 @@ class Top(unittest.TestCase):
         def count_denials():
             return node.metric("norikv_rejected_total", "gateway", check="authorization")
         denials = count_denials()
-        text = node.ctl("top", "--no-keys", *as_operator).stdout
+        text = keys.ctl(node, "top", "--no-keys").stdout
         self.assertIn("Busiest shards", text)
         self.assertNotIn("keys", text)
-        self.assertEqual(count_denials(), denials)
         text = node.ctl("top", *as_operator).stdout
         self.assertIn("keys are not shown", text)
         self.assertNotIn("popular", text)
@@ -124,9 +123,7 @@ class Top(unittest.TestCase):
         for report in map(json.loads, reports):
             self.assertIn("busiest_shards", report)
             self.assertNotIn("hot_keys", report)
-
-        # Each of the two commands has requested the keys only once.
-        self.assertEqual(count_denials(), denials + 2)
+        self.assertEqual(count_denials(), denials)
 
 
 if __name__ == "__main__":

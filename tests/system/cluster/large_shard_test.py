@@ -186,6 +186,24 @@ class CompactAll(unittest.TestCase):
         self.assertEqual(result.returncode, 1, result.stderr)
         self.assertIn("whether a node is down", result.stderr)
 
+    def test_skips_only_the_shards_of_a_node_that_is_down(self):
+        cluster = Cluster(self, size=4, shards=8)
+        first, *_, last = cluster.bootstrap()
+        cluster.json("placement", "pause")
+        cluster.write_every_shard()
+        available = [shard for shard, nodes in cluster.replicas().items()
+                     if last.node_id not in nodes]
+        self.assertTrue(available)
+        cluster.stop(last)
+        harness.wait_for(lambda: "down" in cluster.ctl("nodes", via=first).stdout,
+                         "the node to be reported as down")
+        for command in ("flush", "compact"):
+            result = cluster.ctl(command, "--all", via=first)
+            self.assertEqual(result.returncode, 1, result.stderr)
+            self.assertIn(f"skipped {8 - len(available)} of 8 shards", result.stderr)
+            self.assertEqual(result.stdout.splitlines(), [
+                f"shard {shard} was {command}ed on all replicas" for shard in sorted(available)])
+
     def test_compacts_shards_on_different_nodes_concurrently(self):
         cluster = Cluster(self, *keys.settings(cluster__replication_factor=1), shards=9)
         nodes = cluster.bootstrap()
