@@ -277,6 +277,28 @@ static void extend_timeouts(struct nk_rpc_link *link, uint64_t span_us, uint64_t
     link->progress_us = nk_min_u64(link->progress_us + span_us, now_us);
 }
 
+/* Updates the longest round-trip time, and decides whether to keep standby links. */
+static void measure_latency(struct nk_rpc_client *client, uint64_t now_us)
+{
+    client->stats.remote_round_trip_us = 0;
+    client->keeps_standby_links = false;
+    for (size_t i = 0; i < client->target_count; i++) {
+        struct nk_rpc_target *target = client->targets[i];
+        const struct nk_rpc_link *link = nk_rpc_route(target);
+        uint64_t round_trip_us =
+            link != NULL && !nk_rpc_link_is_local(link) ? nk_round_trip_get(&link->round_trip) : 0;
+        client->stats.remote_round_trip_us =
+            nk_max_u64(client->stats.remote_round_trip_us, round_trip_us);
+        if (round_trip_us <= NK_LAN_ROUND_TRIP_US) {
+            target->distant_since_us = 0;
+        } else if (target->distant_since_us == 0) {
+            target->distant_since_us = now_us;
+        } else if (now_us - target->distant_since_us >= NK_RPC_STANDBY_DELAY_MS * NK_US_PER_MS) {
+            client->keeps_standby_links = true;
+        }
+    }
+}
+
 uint64_t nk_rpc_check(struct nk_rpc_client *client, uint64_t now_us)
 {
     if (now_us < client->next_check_us) {
@@ -295,16 +317,11 @@ uint64_t nk_rpc_check(struct nk_rpc_client *client, uint64_t now_us)
         }
         check_link(client, &target->direct, now_us);
     }
-    uint64_t longest_us = 0;
     for (size_t i = 0; i < client->target_count; i++) {
         nk_rpc_relay_check(client, client->targets[i], now_us);
         check_link(client, &client->targets[i]->relayed, now_us);
-        const struct nk_rpc_link *link = nk_rpc_route(client->targets[i]);
-        if (link != NULL && !nk_rpc_link_is_local(link)) {
-            longest_us = nk_max_u64(longest_us, nk_round_trip_get(&link->round_trip));
-        }
     }
-    client->stats.remote_round_trip_us = longest_us;
+    measure_latency(client, now_us);
     uint64_t interval_us = nk_scan_interval_us(client->target_count);
     client->next_check_us = nk_max_u64(client->next_check_us, now_us + interval_us);
     return client->next_check_us;

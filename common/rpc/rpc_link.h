@@ -117,6 +117,11 @@ struct nk_rpc_link {
     struct nk_frame_window window;
 };
 
+/* How long a target must appear distant before the client opens standby links. A shardhost that is
+ * starting or busy also responds late for a few seconds. In a large cluster, that would frequently
+ * make every gateway connect to every node again. */
+#define NK_RPC_STANDBY_DELAY_MS ((uint64_t)10000)
+
 /* The state of the search for a relay to one target. */
 struct nk_rpc_relay_search {
     /* The relay used in the last attempt, as an offset from the target's number. Because the search
@@ -143,6 +148,9 @@ struct nk_rpc_target {
     uint64_t incarnation;
     enum nk_member_state state;
 
+    /* The time since which the round-trip time has exceeded that of a LAN in every check, or 0. */
+    uint64_t distant_since_us;
+
     struct nk_rpc_relay_search search;
     struct nk_rpc_link direct;
     struct nk_rpc_link relayed;
@@ -168,6 +176,9 @@ struct nk_rpc_client {
     /* Links may be idle until this time, because the local shardhost has recently reported that the
      * heartbeats of all other shardhosts are on time. */
     uint64_t idle_until_us;
+
+    /* Whether the network's latency is high enough to require standby links. */
+    bool keeps_standby_links;
 
     /* When stats.congestion_us expires. */
     uint64_t congestion_end_us;

@@ -132,9 +132,7 @@ void nk_rpc_relay_check(struct nk_rpc_client *client, struct nk_rpc_target *targ
     if (on_time) {
         client->next_check_us = nk_min_u64(client->next_check_us, late_at_us);
     }
-    bool needed = target->is_admin
-                      ? !direct_in_use
-                      : !on_time || client->stats.remote_round_trip_us > NK_LAN_ROUND_TRIP_US;
+    bool needed = target->is_admin ? !direct_in_use : !on_time || client->keeps_standby_links;
     if (!needed || direct->next_hop == NULL || nk_rpc_link_is_local(direct)) {
         *search = (struct nk_rpc_relay_search){.state = target->state};
         if (relayed->next_hop != NULL) {

@@ -1396,12 +1396,38 @@ static void set_round_trip(struct fixture *fixture, const char *node_id, uint64_
     nk_round_trip_add(round_trip, span_ms * NK_US_PER_MS, fixture->fake.now_us, NK_US_PER_SEC);
 }
 
+/* Sets the round-trip time of a node, and then advances the time with all nodes responding. */
+static void hold_round_trip(struct fixture *fixture, const char *node_id, uint64_t round_trip_ms,
+                            uint64_t span_ms)
+{
+    set_round_trip(fixture, node_id, round_trip_ms);
+    for (uint64_t passed_ms = 0; passed_ms < span_ms; passed_ms += 200) {
+        advance(fixture, 200);
+    }
+}
+
+Test(gateway_dispatcher, nodes_that_are_slow_in_turn_cause_no_standby_links)
+{
+    struct fixture fixture;
+    open_three(&fixture);
+    const struct nk_rpc_client *rpc = rpc_of(&fixture);
+    for (int round = 0; round < 4; round++) {
+        const char *slow = round % 2 == 0 ? "n1" : "n2";
+        hold_round_trip(&fixture, slow, 100, NK_RPC_STANDBY_DELAY_MS / 2);
+        for (size_t i = 0; i < rpc->target_count; i++) {
+            cr_expect_eq(rpc->targets[i]->relayed.peer, 0);
+        }
+        set_round_trip(&fixture, slow, 1);
+    }
+    close_dispatcher(&fixture);
+}
+
 Test(gateway_dispatcher, standby_link_takes_over_only_after_a_new_probe)
 {
     for (int probe_succeeds = 0; probe_succeeds <= 1; probe_succeeds++) {
         struct fixture fixture;
         open_three(&fixture);
-        set_round_trip(&fixture, "n1", 100);
+        hold_round_trip(&fixture, "n1", 100, NK_RPC_STANDBY_DELAY_MS);
         uint32_t node = gateway_router_find(gateway_dispatcher_router(fixture.dispatcher), "n1");
         struct nk_rpc_target *target = rpc_of(&fixture)->targets[node];
         struct nk_rpc_link *relayed = &target->relayed;
@@ -1432,7 +1458,7 @@ Test(gateway_dispatcher, a_pinged_relay_is_replaced_when_the_direct_link_recover
 {
     struct fixture fixture;
     open_three(&fixture);
-    set_round_trip(&fixture, "n2", 100);
+    hold_round_trip(&fixture, "n2", 100, NK_RPC_STANDBY_DELAY_MS);
     uint32_t node = gateway_router_find(gateway_dispatcher_router(fixture.dispatcher), "n1");
     struct nk_rpc_target *target = rpc_of(&fixture)->targets[node];
     nk_peer pinged = silence_leader(&fixture);
