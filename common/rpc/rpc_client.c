@@ -285,8 +285,12 @@ static void measure_latency(struct nk_rpc_client *client, uint64_t now_us)
     for (size_t i = 0; i < client->target_count; i++) {
         struct nk_rpc_target *target = client->targets[i];
         const struct nk_rpc_link *link = nk_rpc_route(target);
-        uint64_t round_trip_us =
-            link != NULL && !nk_rpc_link_is_local(link) ? nk_round_trip_get(&link->round_trip) : 0;
+
+        /* A distant target that recovers from an outage does not have to wait again. */
+        if (link == NULL || nk_rpc_link_is_local(link)) {
+            continue;
+        }
+        uint64_t round_trip_us = nk_round_trip_get(&link->round_trip);
         client->stats.remote_round_trip_us =
             nk_max_u64(client->stats.remote_round_trip_us, round_trip_us);
         if (round_trip_us <= NK_LAN_ROUND_TRIP_US) {

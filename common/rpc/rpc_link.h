@@ -148,7 +148,7 @@ struct nk_rpc_target {
     uint64_t incarnation;
     enum nk_member_state state;
 
-    /* The time since which the round-trip time has exceeded that of a LAN in every check, or 0. */
+    /* The time since which every measured round-trip time has exceeded that of a LAN, or 0. */
     uint64_t distant_since_us;
 
     struct nk_rpc_relay_search search;

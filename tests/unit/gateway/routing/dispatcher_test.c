@@ -1422,6 +1422,20 @@ Test(gateway_dispatcher, nodes_that_are_slow_in_turn_cause_no_standby_links)
     close_dispatcher(&fixture);
 }
 
+Test(gateway_dispatcher, standby_links_return_when_the_distant_node_recovers)
+{
+    struct fixture fixture;
+    open_three(&fixture);
+    hold_round_trip(&fixture, "n1", 100, NK_RPC_STANDBY_DELAY_MS);
+    (void)silence_leader(&fixture);
+    (void)silence_leader(&fixture);
+    cr_assert_not(rpc_of(&fixture)->keeps_standby_links);
+    heartbeat(&fixture, "n1");
+    advance(&fixture, 200);
+    cr_expect(rpc_of(&fixture)->keeps_standby_links);
+    close_dispatcher(&fixture);
+}
+
 Test(gateway_dispatcher, standby_link_takes_over_only_after_a_new_probe)
 {
     for (int probe_succeeds = 0; probe_succeeds <= 1; probe_succeeds++) {
