@@ -13,6 +13,7 @@ static const char help[] =
     "Hold or release the cluster version, which is the oldest release that may run in the\n"
     "cluster. It normally advances as soon as all nodes run a newer release, and the upgrade\n"
     "then cannot be rolled back. The status command shows the version and whether it is held.\n"
+    "An operator can hold the version, but only an administrator can release it.\n"
     "\n"
     "  hold              prevent the version from advancing; run this before an upgrade\n"
     "  release           end the hold, which finalizes the upgrade once all nodes are upgraded\n"

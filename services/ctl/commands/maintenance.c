@@ -28,8 +28,8 @@
     "  --timeout TIME    timeout for each request; default 30s\n"                                  \
     "  --json            print one line of JSON for each operation\n" CTL_CREDENTIALS_HELP "\n"    \
     "The command prints a line for each operation, and stops at the first failure. With --all,\n"  \
-    "it skips the shards that have a replica on a node that is down. It does not wait for a new\n" \
-    "replica that is still receiving its data.\n"                                                  \
+    "it skips the shards that have a replica on a node that is reported as down. It does not\n"    \
+    "wait for a new replica that is still receiving its data.\n"                                   \
     "\n"                                                                                           \
     "Exit status: 0 on success; 1 if an operation failed or a shard was skipped; 2 on any other\n" \
     "error.\n"
@@ -172,16 +172,34 @@ static void compact_all(struct ctl_admin *command, const Norikv__V1__ShardInfo *
     }
 }
 
-static bool has_replica_down(const Norikv__V1__ClusterView *view,
-                             const Norikv__V1__ShardInfo *shard)
+/* Returns the ID of a node that is down and may have a replica of the shard, or NULL. The replicas
+ * of a shard are unknown if it has had no leader since the cluster was restarted. */
+static const char *find_down_replica(const Norikv__V1__ClusterView *view,
+                                     const Norikv__V1__ShardInfo *shard)
 {
     for (size_t i = 0; i < view->n_nodes; i++) {
         if (strcmp(ctl_view_node_state(view->nodes[i]), "down") == 0 &&
-            has_replica_on(shard, view->nodes[i]->id)) {
-            return true;
+            (shard->n_replicas == 0 || has_replica_on(shard, view->nodes[i]->id))) {
+            return view->nodes[i]->id;
         }
     }
-    return false;
+    return NULL;
+}
+
+static void print_skipped_shard(const struct ctl_admin *command, uint32_t shard,
+                                const char *node_id)
+{
+    if (!command->common.json) {
+        (void)printf("shard %u was skipped, because %s is down\n", shard, node_id);
+        return;
+    }
+    struct nk_buf memory;
+    struct nk_json json;
+    ctl_json_begin(&json, &memory);
+    ctl_json_number(&json, "shard", shard);
+    ctl_json_text(&json, "state", "skipped");
+    ctl_json_text(&json, "node_id", node_id);
+    ctl_json_end(&json);
 }
 
 /* Processes the shards whose nodes are running, so that one node that is down does not prevent the
@@ -197,18 +215,24 @@ static void process_available_shards(struct ctl_admin *command,
             shards[view->shards[i]->id] = *view->shards[i];
         }
     }
-    size_t pending_count = 0;
-    for (uint32_t id = total_shards; id-- > 0;) {
+    size_t first = total_shards;
+    for (uint32_t id = 0; id < total_shards; id++) {
         shards[id].id = id;
-        if (!has_replica_down(view, &shards[id])) {
-            pending[pending_count++] = &shards[id];
+        const char *down = find_down_replica(view, &shards[id]);
+        if (down != NULL) {
+            print_skipped_shard(command, id, down);
+        } else {
+            pending[--first] = &shards[id];
         }
     }
-    maintenance->process_all(command, pending, pending_count);
-    if (pending_count < total_shards && command->exit == CTL_OK) {
+    maintenance->process_all(command, pending + first, total_shards - first);
+
+    /* Each skipped shard has left one element of `pending` unused. */
+    if (first > 0 && command->exit == CTL_OK) {
         char line[TEXT_BYTES_MAX];
-        (void)snprintf(line, sizeof line, "skipped %zu of %u shards, because a replica is down",
-                       total_shards - pending_count, total_shards);
+        (void)snprintf(line, sizeof line,
+                       "skipped %zu of %u shards; repeat the command when all nodes are up", first,
+                       total_shards);
         (void)ctl_fail(command->name, line);
         command->exit = CTL_BAD;
     }

@@ -191,18 +191,38 @@ class CompactAll(unittest.TestCase):
         first, *_, last = cluster.bootstrap()
         cluster.json("placement", "pause")
         cluster.write_every_shard()
-        available = [shard for shard, nodes in cluster.replicas().items()
-                     if last.node_id not in nodes]
-        self.assertTrue(available)
+        replicas = cluster.replicas()
+        skipped = [shard for shard in range(8) if last.node_id in replicas[shard]]
+        self.assertLess(len(skipped), 8)
         cluster.stop(last)
-        harness.wait_for(lambda: "down" in cluster.ctl("nodes", via=first).stdout,
-                         "the node to be reported as down")
+        self.wait_until_a_node_is_down(first)
         for command in ("flush", "compact"):
-            result = cluster.ctl(command, "--all", via=first)
+            result = first.ctl(command, "--all")
             self.assertEqual(result.returncode, 1, result.stderr)
-            self.assertIn(f"skipped {8 - len(available)} of 8 shards", result.stderr)
-            self.assertEqual(result.stdout.splitlines(), [
-                f"shard {shard} was {command}ed on all replicas" for shard in sorted(available)])
+            self.assertIn(f"skipped {len(skipped)} of 8 shards", result.stderr)
+            self.assertCountEqual(result.stdout.splitlines(), [
+                f"shard {shard} was skipped, because {last.node_id} is down" if shard in skipped
+                else f"shard {shard} was {command}ed on all replicas" for shard in range(8)])
+
+    def test_skips_the_shards_whose_replicas_are_unknown_after_a_restart(self):
+        cluster = Cluster(self, *keys.settings(cluster__replication_factor=1), size=4, shards=8)
+        *others, last = cluster.bootstrap()
+        cluster.json("placement", "pause")
+        cluster.write_every_shard()
+        lost = [shard for shard, nodes in cluster.replicas().items() if last.node_id in nodes]
+        for node in cluster.nodes:
+            node.kill()
+        cluster.start(*others)
+        self.wait_until_a_node_is_down(others[0])
+        harness.wait_for(lambda: sum(map(bool, cluster.leaders(via=others[0]).values()))
+                         == 8 - len(lost), "the other shards to have leaders")
+        lines = [*map(json.loads, others[0].ctl("flush", "--all", "--json").stdout.splitlines())]
+        self.assertCountEqual([line["shard"] for line in lines if line["state"] == "skipped"], lost)
+        self.assertEqual([line["state"] for line in lines].count("done"), 8 - len(lost))
+
+    def wait_until_a_node_is_down(self, via):
+        harness.wait_for(lambda: via.ctl("nodes").stdout.split().count("down") == 1,
+                         "one node to be reported as down")
 
     def test_compacts_shards_on_different_nodes_concurrently(self):
         cluster = Cluster(self, *keys.settings(cluster__replication_factor=1), shards=9)
