@@ -348,6 +348,9 @@ struct swarm {
     /* Set while the operator is returning the cluster to health. */
     bool faults_stopped;
 
+    /* The probability of losing a frame that was drawn for this seed, in parts per million. */
+    uint32_t frame_loss_chance;
+
     struct backups_target target;
     uint64_t target_operations;
 
