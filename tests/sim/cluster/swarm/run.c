@@ -200,9 +200,9 @@ static bool has_bootstrapped(struct swarm *swarm)
     return oracle_has_cluster(swarm->scenario.oracle);
 }
 
-/* Stops the random loss of frames in a large cluster until the next actions. A gateway that has lost
- * a frame discards that shardhost's report, and is not healthy until its next poll. With thousands
- * of links, some gateway would always be in that state. */
+/* Stops the random loss of frames in a large cluster until the next actions. A gateway that has
+ * lost a frame discards that shardhost's report, and is not healthy until its next poll. With
+ * thousands of links, some gateway would always be in that state. */
 static void suspend_frame_loss(struct sim_world *world)
 {
     if (world->options.nodes > SIM_INITIAL_NODES_MAX) {
