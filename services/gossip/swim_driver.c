@@ -22,8 +22,8 @@
 /* The polling interval while a lookup is in progress. */
 #define LOOKUP_POLL_US             (5 * NK_US_PER_MS)
 
-/* How long a resolved seed waits for the lookups of the remaining seeds. SWIM preferably receives
- * all seeds at once, because it contacts a seed that is added later only in its next period. */
+/* The maximum delay before a resolved seed is passed to SWIM. Seeds are passed in batches, because
+ * SWIM does not contact a seed that is added later until the next protocol period. */
 #define SEED_BATCH_US              (200 * NK_US_PER_MS)
 
 /* A cluster member logs a warning if it has found no peer after this time. */

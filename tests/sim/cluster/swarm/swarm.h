@@ -348,7 +348,7 @@ struct swarm {
     /* Set while the operator is returning the cluster to health. */
     bool faults_stopped;
 
-    /* The probability of losing a frame that was drawn for this seed, in parts per million. */
+    /* This seed's probability of frame loss, in parts per million. */
     uint32_t frame_loss_chance;
 
     struct backups_target target;
