@@ -105,9 +105,10 @@ void nk_rpc_set_target(struct nk_rpc_client *client, uint32_t number,
     }
     struct nk_rpc_target *target = client->targets[number];
     target->state = endpoint->state;
-    if (strcmp(target->address, endpoint->address) == 0 &&
-        strcmp(target->node_id, endpoint->node_id) == 0 &&
-        target->incarnation == endpoint->incarnation) {
+    if (strcmp(target->address, endpoint->address) != 0 ||
+        strcmp(target->node_id, endpoint->node_id) != 0) {
+        target->distant_since_us = 0;
+    } else if (target->incarnation == endpoint->incarnation) {
         return;
     }
     (void)snprintf(target->node_id, sizeof target->node_id, "%s", endpoint->node_id);

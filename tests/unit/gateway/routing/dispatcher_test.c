@@ -1436,6 +1436,19 @@ Test(gateway_dispatcher, standby_links_return_when_the_distant_node_recovers)
     close_dispatcher(&fixture);
 }
 
+Test(gateway_dispatcher, the_latency_of_a_previous_address_causes_no_standby_links)
+{
+    struct fixture fixture;
+    open_three(&fixture);
+    hold_round_trip(&fixture, "n1", 100, NK_RPC_STANDBY_DELAY_MS);
+    uint32_t node = gateway_router_find(gateway_dispatcher_router(fixture.dispatcher), "n1");
+    const struct nk_rpc_endpoint moved = {.node_id = "n1", .address = "tcp://192.0.2.1:1"};
+    cr_assert_neq(rpc_of(&fixture)->targets[node]->distant_since_us, 0);
+    nk_rpc_set_target(rpc_of(&fixture), node, &moved, fixture.fake.now_us);
+    cr_expect_eq(rpc_of(&fixture)->targets[node]->distant_since_us, 0);
+    close_dispatcher(&fixture);
+}
+
 Test(gateway_dispatcher, standby_link_takes_over_only_after_a_new_probe)
 {
     for (int probe_succeeds = 0; probe_succeeds <= 1; probe_succeeds++) {
