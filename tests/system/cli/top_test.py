@@ -4,6 +4,7 @@ import base64
 import itertools
 import json
 import os
+import signal
 import subprocess
 import unittest
 
@@ -124,6 +125,29 @@ class Top(unittest.TestCase):
             self.assertIn("busiest_shards", report)
             self.assertNotIn("hot_keys", report)
         self.assertEqual(count_denials(), denials)
+
+    def test_watch_continues_without_keys_when_the_permission_is_revoked(self):
+        keys = Keys()
+        node = harness.Node(harness.make_directory("revoked"), "--total-shards", "4",
+                            *keys.secret).start()
+        self.addCleanup(node.kill)
+        token_file = keys.directory / "alice.token"
+        token_file.write_text(keys.user(node, "add", "alice", "--admin"))
+        command = ("top", "--json", "--token-file", token_file)
+        harness.wait_for(lambda: "hot_keys" in node.ctl(*command).stdout, "the new user")
+        top = self.enterContext(subprocess.Popen(
+            [harness.CTL, *command, "--watch", "--addr", node.rpc_address],
+            stdout=subprocess.PIPE, stderr=subprocess.STDOUT))
+        self.addCleanup(top.kill)
+        self.assertIn("hot_keys", json.loads(top.stdout.readline()))
+
+        # Pause the command, so that the permission changes between two reports.
+        top.send_signal(signal.SIGSTOP)
+        keys.user(node, "set", "alice", "--operator")
+        harness.wait_for(lambda: "hot_keys" not in node.ctl(*command).stdout, "the revocation")
+        top.send_signal(signal.SIGCONT)
+        harness.wait_for(lambda: "hot_keys" not in json.loads(top.stdout.readline()),
+                         "a report without keys")
 
 
 if __name__ == "__main__":
