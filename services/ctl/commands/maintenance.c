@@ -186,19 +186,24 @@ static const char *find_down_replica(const Norikv__V1__ClusterView *view,
     return NULL;
 }
 
-static void print_skipped_shard(const struct ctl_admin *command, uint32_t shard,
+/* Prints a skipped shard. The node that is down is named only if it is known to have a replica. */
+static void print_skipped_shard(const struct ctl_admin *command, const Norikv__V1__ShardInfo *shard,
                                 const char *node_id)
 {
+    bool is_known = shard->n_replicas > 0;
     if (!command->common.json) {
-        (void)printf("shard %u was skipped, because %s is down\n", shard, node_id);
+        (void)printf("shard %u was skipped, because %s is down\n", shard->id,
+                     is_known ? node_id : "its replicas are unknown and a node");
         return;
     }
     struct nk_buf memory;
     struct nk_json json;
     ctl_json_begin(&json, &memory);
-    ctl_json_number(&json, "shard", shard);
+    ctl_json_number(&json, "shard", shard->id);
     ctl_json_text(&json, "state", "skipped");
-    ctl_json_text(&json, "node_id", node_id);
+    if (is_known) {
+        ctl_json_text(&json, "node_id", node_id);
+    }
     ctl_json_end(&json);
 }
 
@@ -220,7 +225,7 @@ static void process_available_shards(struct ctl_admin *command,
         shards[id].id = id;
         const char *down = find_down_replica(view, &shards[id]);
         if (down != NULL) {
-            print_skipped_shard(command, id, down);
+            print_skipped_shard(command, &shards[id], down);
         } else {
             pending[--first] = &shards[id];
         }

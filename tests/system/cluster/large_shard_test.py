@@ -217,7 +217,8 @@ class CompactAll(unittest.TestCase):
         harness.wait_for(lambda: sum(map(bool, cluster.leaders(via=others[0]).values()))
                          == 8 - len(lost), "the other shards to have leaders")
         lines = [*map(json.loads, others[0].ctl("flush", "--all", "--json").stdout.splitlines())]
-        self.assertCountEqual([line["shard"] for line in lines if line["state"] == "skipped"], lost)
+        self.assertCountEqual([line for line in lines if line["state"] == "skipped"],
+                              [{"shard": shard, "state": "skipped"} for shard in lost])
         self.assertEqual([line["state"] for line in lines].count("done"), 8 - len(lost))
 
     def wait_until_a_node_is_down(self, via):
