@@ -51,13 +51,14 @@ enum ctl_exit ctl_cluster_version(int argc, char **argv)
         CTL_COMMON_OPTIONS(&command.common),
         {"--yes", CTL_OPTION_FLAG, &yes},
     };
-    if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 1, 1)) {
+    if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 0, 1)) {
         return ctl_admin_end(&command);
     }
     static const char *const subcommands[] = {"hold", "release", NULL};
-    if (!ctl_is_subcommand(argv[0], subcommands)) {
-        command.exit = ctl_fail_subcommand(command.name, argv[0], subcommands);
-    } else if (strcmp(argv[0], "hold") == 0) {
+    const char *verb = command.argument_count > 0 ? argv[0] : "";
+    if (!ctl_is_subcommand(verb, subcommands)) {
+        command.exit = ctl_fail_subcommand(command.name, verb, subcommands);
+    } else if (strcmp(verb, "hold") == 0) {
         Norikv__V1__HoldClusterVersionRequest request =
             NORIKV__V1__HOLD_CLUSTER_VERSION_REQUEST__INIT;
         change_hold(&command, "HoldClusterVersion", &request.base);

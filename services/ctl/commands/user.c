@@ -284,7 +284,7 @@ enum ctl_exit ctl_user(int argc, char **argv)
         {"--overlap", CTL_OPTION_DURATION, &overlap_ms},
         {"--backup", CTL_OPTION_TEXT, &backup_id},
     };
-    if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 1, 2)) {
+    if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 0, 2)) {
         return ctl_admin_end(&command);
     }
     const struct verb *verb = NULL;
@@ -293,9 +293,10 @@ enum ctl_exit ctl_user(int argc, char **argv)
     }
     int credential_options = certificate + no_expiry + (lifetime_ms != 0);
     static const char *const subcommands[] = {"list", "add", "set", "rotate", "remove", NULL};
-    if (!ctl_is_subcommand(argv[0], subcommands)) {
-        command.exit = ctl_fail_subcommand(command.name, argv[0], subcommands);
-    } else if (verb == NULL && (command.argument_count > 1 || strcmp(argv[0], "list") != 0)) {
+    const char *word = command.argument_count > 0 ? argv[0] : "";
+    if (!ctl_is_subcommand(word, subcommands)) {
+        command.exit = ctl_fail_subcommand(command.name, word, subcommands);
+    } else if (verb == NULL && (command.argument_count > 1 || strcmp(word, "list") != 0)) {
         ctl_admin_usage_error(&command,
                               "expected list, add NAME, set NAME, rotate NAME or remove NAME");
     } else if ((admin || is_operator || read.count + write.count > 0) &&

@@ -36,6 +36,12 @@ class CommandLine(unittest.TestCase):
             with self.subTest(words):
                 self.assertEqual(ctl("", *words), (2, "", message + "\n"))
 
+    def test_lists_the_subcommands_if_none_is_given(self):
+        for command, expected in (("cluster-version", "hold or release"),
+                                  ("user", "list, add, set, rotate or remove")):
+            self.assertEqual(ctl("", command),
+                             (2, "", f"norikvctl {command}: expected {expected}\n"))
+
     def test_help_lists_valid_options_and_ends_with_examples(self):
         commands = re.findall(r"(?m)^  ([a-z-]+)", ctl("", "--help")[1].split("\n\n")[1])
         self.assertIn("put", commands)
