@@ -8,7 +8,7 @@
  *   pause N, resume N    Suspend or resume the process.
  *   partition N...       Separate these hosts from all others.
  *   heal                 Undo the partition.
- *   cluster N C          Assign host N to cluster C, starting with the next tick.
+ *   cluster N C          Assign host N to cluster C.
  *   clock-back           Give the next process a lower incarnation than all earlier processes.
  *   advance TIME         Advance the time, for example by 5s or 40ms.
  *   show N               Print the member list of host N.

@@ -12,9 +12,7 @@ bool swim_accepts_cluster(const struct swim *swim, uint64_t cluster)
     if (cluster == 0 || swim->cluster != 0) {
         return cluster == 0 || cluster == swim->cluster;
     }
-
-    /* If the cluster was just set, swim_cluster_join removes foreign members at the next tick. */
-    bool accepted = swim->cluster_next != 0 || swim->candidate == 0 || cluster == swim->candidate;
+    bool accepted = swim->candidate == 0 || cluster == swim->candidate;
     for (size_t i = 0; i < swim->seed_count; i++) {
         accepted = accepted || cluster == swim->seeds[i].cluster;
     }
@@ -76,7 +74,7 @@ bool swim_cluster_rejects(struct swim *swim, const struct swim_member *member, b
 
 void swim_cluster_join(struct swim *swim)
 {
-    swim->cluster = swim->cluster_next;
+    swim->cluster_changed = false;
     if (swim->self != NULL) {
         struct swim_member self = swim->self->member;
         self.cluster = swim->cluster;

@@ -111,8 +111,8 @@ struct swim {
      * reported last, or else the first cluster that was received in any packet, or 0. */
     uint64_t candidate;
 
-    /* The cluster that takes effect at the next tick. */
-    uint64_t cluster_next;
+    /* Set if the member table does not reflect `cluster` yet. The next step updates it. */
+    bool cluster_changed;
 
     /* The last sender from another cluster. Its state is 0 if there has been no such sender. */
     struct swim_member foreign;

@@ -89,7 +89,8 @@ const char *swim_seed_node(const struct swim *swim, const struct nk_endpoint *se
 
 void swim_set_cluster(struct swim *swim, uint64_t cluster)
 {
-    swim->cluster_next = cluster;
+    swim->cluster_changed |= cluster != swim->cluster;
+    swim->cluster = cluster;
 }
 
 const struct swim_member *swim_foreign(const struct swim *swim)
@@ -109,6 +110,9 @@ static void begin_step(struct swim *swim, uint64_t now_us)
         swim->probe.target = NULL;
         swim_suspicion_extend(swim, now_us - swim->next_tick_us);
         swim->next_tick_us = UINT64_MAX;
+    }
+    if (swim->cluster_changed) {
+        swim_cluster_join(swim);
     }
 }
 
@@ -139,9 +143,6 @@ void swim_tick(struct swim *swim, uint64_t now_us, struct swim_output *out_outpu
     begin_step(swim, now_us);
     if (swim->claim_after_us == UINT64_MAX) {
         swim->claim_after_us = now_us + swim->first_response_us;
-    }
-    if (swim->cluster_next != swim->cluster) {
-        swim_cluster_join(swim);
     }
     if (now_us >= swim->period_due_us) {
         swim_probe_expire(swim);

@@ -60,6 +60,24 @@ Test(swim, joins_immediately_without_seeds)
     swim_close(NULL);
 }
 
+Test(swim, a_new_cluster_applies_to_a_packet_that_arrives_before_the_next_tick)
+{
+    struct swim *swim = open_alone();
+    struct swim_member foreign = member_at("n2", 1);
+    foreign.cluster = 2;
+    struct forged ping;
+    forge_begin(&ping, FORGE_PING, 77, &foreign, "n1");
+    forge_end(&ping);
+    swim_set_cluster(swim, 1);
+    struct swim_output output;
+    receive(swim, &ping, &output);
+    cr_expect_eq(swim_counts(swim)->foreign, 1);
+    cr_expect_eq(output.packet_count, 0);
+    cr_expect_eq(swim_member_count(swim), 1);
+    cr_expect_eq(swim_member_at(swim, 0)->cluster, 1);
+    swim_close(&swim);
+}
+
 Test(swim, acks_a_ping_and_adds_the_sender)
 {
     struct swim *swim = open_alone();
