@@ -135,15 +135,6 @@ static uint32_t intern_store(struct report_arrays *arrays, uint64_t store)
     return (uint32_t)position;
 }
 
-static bool appears_alive(const struct host *host, uint64_t store)
-{
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
-    const struct nk_cluster_member *member =
-        nk_cluster_member(cluster, nk_cluster_node_of(cluster, store), "shardhost");
-    return store == host->identity.store || peers_is_reachable(host->peers, store) ||
-           (member != NULL && member->state == NK_MEMBER_ALIVE);
-}
-
 /* Adds the Raft group of a local leader to the report. The group is skipped unless a quorum has
  * recently confirmed the leadership, because a deposed leader may have an outdated
  * configuration. */
@@ -165,7 +156,7 @@ static void add_group(const struct replica *replica, uint64_t now_ms, struct rep
     for (size_t i = 0; i < configuration->count; i++) {
         const struct raft_member *member = &configuration->members[i];
         bool replicating = NK_BUG_INJECTED(live_voter_assumed_replicating)
-                               ? appears_alive(replica->host, member->store)
+                               ? membership_store_appears_alive(replica->host, member->store)
                                : raft_is_replicating(replica->raft, member->id);
         uint32_t flags = (member->before == RAFT_VOTER ? MEMBER_FLAG(OLD_VOTER) : 0) |
                          (member->after == RAFT_VOTER ? MEMBER_FLAG(NEW_VOTER) : 0) |

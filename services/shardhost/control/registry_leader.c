@@ -249,17 +249,6 @@ static void seed_registry(struct host *host)
     }
 }
 
-/* Returns whether the store appears to be running. A false positive is harmless, because it only
- * delays the replacement of the store. */
-static bool seems_alive(const struct host *host, const struct nk_store_record *record)
-{
-    const struct nk_cluster_member *member = nk_cluster_member(
-        nk_gossip_client_cluster(host->gossip_client), record->node_id, "shardhost");
-    return record->store == host->identity.store ||
-           peers_is_reachable(host->peers, record->store) ||
-           (member != NULL && member->store == record->store && member->state == NK_MEMBER_ALIVE);
-}
-
 /* Adds the stores with pending join requests to the registry. A new store replaces a node's current
  * store only if the new store is running and the current store is not. */
 static bool record_joins(struct host *host, struct nk_cluster_registry *registry)
@@ -276,7 +265,7 @@ static bool record_joins(struct host *host, struct nk_cluster_registry *registry
         if (!running) {
             continue;
         }
-        if (current == NULL || !seems_alive(host, current)) {
+        if (current == NULL || !membership_store_appears_alive(host, current->store)) {
             enum nk_err err = nk_cluster_registry_join(registry, request->store, request->node_id);
             if (err == NK_BUSY) {
                 log_blocked(host, "cannot record a new store", "the cluster registry is full");
@@ -506,6 +495,9 @@ enum nk_err registry_leader_remove_node(struct host *host, const char *node_id, 
         nk_text_add(reason, "cannot remove the only node of the cluster");
         return NK_CONFLICT;
     }
+
+    /* The caller cannot find a store that is registered under a placeholder name in gossip. */
+    alive |= in_service != NULL && membership_store_appears_alive(host, in_service->store);
     removal_check_refresh(host, &leader->removal_check, stores, count);
     err = check_removal(host, node_id, alive, reason);
     if (err != NK_OK) {

@@ -64,6 +64,15 @@ enum nk_store_state membership_store_state(const struct host *host, uint64_t sto
     return nk_cluster_registry_state(&host->membership->registry, store);
 }
 
+bool membership_store_appears_alive(const struct host *host, uint64_t store)
+{
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
+    const struct nk_cluster_member *member =
+        nk_cluster_member(cluster, nk_cluster_node_of(cluster, store), "shardhost");
+    return store == host->identity.store || peers_is_reachable(host->peers, store) ||
+           (member != NULL && member->state == NK_MEMBER_ALIVE);
+}
+
 struct nk_cluster_settings membership_settings(const struct host *host)
 {
     const struct nk_cluster_registry *registry = membership_registry(host);

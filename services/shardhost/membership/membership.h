@@ -46,6 +46,10 @@ bool membership_is_saved(const struct host *host);
  * NK_STORE_UNKNOWN. */
 enum nk_store_state membership_store_state(const struct host *host, uint64_t store);
 
+/* Returns whether gossip or this host's peer link reports that a store is running. The store's node
+ * ID need not be known. */
+bool membership_store_appears_alive(const struct host *host, uint64_t store);
+
 /* Returns the effective cluster settings. They are taken from the registry, or from the local
  * configuration if there is no registry. */
 struct nk_cluster_settings membership_settings(const struct host *host);

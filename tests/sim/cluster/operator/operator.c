@@ -201,11 +201,14 @@ void operator_perform_action(struct scenario *scenario)
 
 /* ---- Background tasks ---- */
 
-static bool is_member(struct scenario *scenario, const char *node_id)
+/* Also compares the stores, because a member that was unreachable during the bootstrap may be
+ * registered under a placeholder name. */
+static bool is_member(struct scenario *scenario, const struct nk_store_record *record)
 {
     machine_set members = machines_of_kind(scenario, SIM_NODE_MEMBER);
     for (struct machine *machine; (machine = machines_pop(scenario, &members)) != NULL;) {
-        if (strcmp(machine->node->node_id, node_id) == 0) {
+        if (strcmp(machine->node->node_id, record->node_id) == 0 ||
+            machine->store == record->store) {
             return true;
         }
     }
@@ -218,7 +221,7 @@ static const char *find_retired_node(struct scenario *scenario)
     const struct nk_cluster_registry *registry = oracle_registry(scenario->oracle);
     for (size_t i = 0; i < registry->store_count; i++) {
         const struct nk_store_record *record = &registry->stores[i];
-        if (nk_store_in_service(record->state) && !is_member(scenario, record->node_id)) {
+        if (nk_store_in_service(record->state) && !is_member(scenario, record)) {
             return record->node_id;
         }
     }

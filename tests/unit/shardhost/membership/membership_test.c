@@ -128,6 +128,27 @@ Test(shardhost_membership, unreachable_initial_member_remains_a_voter)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_membership, running_store_with_a_placeholder_name_cannot_be_removed)
+{
+    struct test_cluster cluster;
+    test_cluster_open_bootstrapped(&cluster);
+    const struct host *first = host_at(&cluster, 0);
+    size_t leader = (size_t)(replica_leader_node(first->by_shard[first->total_shards])[1] - '0');
+    uint64_t store = store_at(&cluster, (leader + 1) % TEST_CLUSTER_HOSTS);
+
+    /* A join request would restore the real name. Let the initial requests expire, and then change
+     * only the leader's copy of the registry. */
+    test_cluster_run(&cluster, 3000);
+    struct nk_store_record *record = (struct nk_store_record *)nk_cluster_registry_find(
+        membership_registry(host_at(&cluster, leader)), store);
+    char placeholder[NK_NODE_ID_BYTES_MAX + 1];
+    nk_store_placeholder_name(store, placeholder);
+    nk_store_placeholder_name(store, record->node_id);
+    cr_expect_eq(remove_node(&cluster, placeholder), NK_CONFLICT);
+    cr_expect_eq(membership_store_state(host_at(&cluster, leader), store), NK_STORE_ACTIVE);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_membership, restart_needs_neither_gossip_nor_the_system_shard)
 {
     struct test_cluster cluster;
