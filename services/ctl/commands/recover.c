@@ -488,7 +488,8 @@ static void recover(struct ctl_admin *command, Norikv__V1__RecoverRequest *reque
                        response->n_unavailable == count_action(response, ACTION(SKIP_CORRUPT))
                            ? "all up-to-date replicas of some shards are corrupt; add "
                              "--discard-corrupt to delete those replicas"
-                           : "some shards are still unavailable; check the disks of the surviving "
+                           : "some shards are still unavailable; resolve any divergence that "
+                             "\"norikvctl status\" reports, check the disks of the surviving "
                              "nodes and the network between them, and repeat the command");
         command->exit = CTL_BAD;
     }

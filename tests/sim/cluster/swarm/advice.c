@@ -4,6 +4,7 @@
  * run may end, but never which remedy is applied. */
 
 #include <inttypes.h>
+#include <stdlib.h>
 
 #include "common/service/node_condition.h"
 #include "tests/sim/cluster/operator/faults.h"
@@ -44,17 +45,24 @@ static bool reports_reason(struct swarm *swarm, const char *code)
     return health != NULL && strcmp(nk_health_reason(health), code) == 0;
 }
 
+/* Returns /health as a string, which is empty if the gateway is not running. The caller must
+ * release the buffer. */
+static struct nk_buf read_health_page(struct swarm *swarm)
+{
+    struct nk_health *health = read_health(swarm);
+    struct nk_buf page = {0};
+    if (health != NULL) {
+        nk_health_json(health, &page);
+    }
+    nk_buf_append_u8(&page, 0);
+    return page;
+}
+
 /* Returns whether /health shows a node with the condition. */
 static bool reports_condition(struct swarm *swarm, enum nk_node_condition condition)
 {
-    struct nk_health *health = read_health(swarm);
-    if (health == NULL) {
-        return false;
-    }
-    struct nk_buf page = {0};
-    nk_health_json(health, &page);
-    const char *code = nk_node_condition_code(condition);
-    bool found = memmem(page.data, page.size, code, strlen(code)) != NULL;
+    struct nk_buf page = read_health_page(swarm);
+    bool found = strstr((const char *)page.data, nk_node_condition_code(condition)) != NULL;
     nk_buf_deinit(&page);
     return found;
 }
@@ -66,6 +74,20 @@ static shard_set shards_in_condition(struct swarm *swarm, enum nk_shard_conditio
     for (uint32_t id = 0; health != NULL && id < swarm->total_shards; id++) {
         shards |= (shard_set)(nk_health_row(health, id)->condition == (int)condition) << id;
     }
+    return shards;
+}
+
+/* Returns the first diverged shard that each node lists in /health. The shard's own condition is
+ * not reported while its leader cannot commit entries. */
+static shard_set shards_listed_as_diverged(struct swarm *swarm)
+{
+    static const char field[] = "\"diverged_shards\":\"";
+    struct nk_buf page = read_health_page(swarm);
+    shard_set shards = 0;
+    for (char *rest = (char *)page.data; (rest = strstr(rest, field)) != NULL;) {
+        shards |= (shard_set)1 << strtoul(rest + strlen(field), &rest, 10);
+    }
+    nk_buf_deinit(&page);
     return shards;
 }
 
@@ -260,10 +282,12 @@ static void remedy_closed_shards(struct swarm *swarm)
     }
 }
 
-/* Gives the cluster time to repair a diverged shard, and then keeps a random replica. */
-static void remedy_diverged_shards(struct swarm *swarm)
+void advice_remedy_diverged_shards(struct swarm *swarm)
 {
     shard_set diverged = shards_in_condition(swarm, NK_SHARD_DIVERGED);
+    if (swarm->disaster.phase == DISASTER_FINAL_RECOVERY) {
+        diverged |= shards_listed_as_diverged(swarm);
+    }
     for (uint32_t id = 0; id < swarm->total_shards; id++) {
         struct divergence *divergence = &swarm->shards[id].divergence;
         divergence->reported_rounds = (diverged >> id & 1) ? divergence->reported_rounds + 1 : 0;
@@ -301,7 +325,7 @@ static bool run_round(struct swarm *swarm)
     bool unavailable = remedy_placement(swarm);
     remedy_suspended_deletion(swarm);
     remedy_closed_shards(swarm);
-    remedy_diverged_shards(swarm);
+    advice_remedy_diverged_shards(swarm);
     return unavailable;
 }
 

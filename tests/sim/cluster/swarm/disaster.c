@@ -330,6 +330,11 @@ static bool recover_within(struct swarm *swarm, uint64_t timeout_ms)
         if (run_recovery_round(swarm)) {
             return true;
         }
+
+        /* A diverged leader sends no snapshot until the operator has chosen a replica. */
+        if (swarm->disaster.phase == DISASTER_FINAL_RECOVERY) {
+            advice_remedy_diverged_shards(swarm);
+        }
     }
     return false;
 }

@@ -512,6 +512,10 @@ void interruptions_record(struct swarm *swarm, struct trap trap);
 /* Saves the remedies that the final response of a recovery recommends for the closed shards. */
 void advice_note_remedies(struct swarm *swarm, const Norikv__V1__RecoverResponse *response);
 
+/* Keeps a random replica of each shard that several consecutive calls have found to be diverged.
+ * The delay gives the cluster time to repair the shard. */
+void advice_remedy_diverged_shards(struct swarm *swarm);
+
 /* Performs the remedies for the problems that the cluster reports now. */
 void advice_follow_once(struct swarm *swarm);
 
