@@ -168,9 +168,10 @@ static enum nk_err issue_registry(struct recovery_plan *plan, struct nk_text *re
         highest = nk_max_u64(highest, plan->shards[id].highest_term);
     }
 
-    /* A restore raises terms to the Unix time, which the survivors may not have seen. */
+    /* A restore raises terms to the Unix time, which the survivors may not have seen. The margin
+     * also applies to that time, because elections can advance a term faster than the clock. */
     uint64_t term =
-        nk_max_u64(plan->input.wall_ms / 1000, nk_min_u64(highest, UINT32_MAX) + TERM_MARGIN);
+        nk_max_u64(plan->input.wall_ms / 1000, nk_min_u64(highest, UINT32_MAX)) + TERM_MARGIN;
     if (NK_BUG_INJECTED(recovery_term_not_raised)) {
         term = highest + 2;
     }

@@ -6,12 +6,18 @@
 #include "common/service/version.h"
 #include "proto/binary.h"
 
+#define WALL_SECONDS ((uint64_t)1800000000)
+
+struct outcome {
+    size_t recreated_count;
+    uint64_t term;
+};
+
 /* Plans a recovery from the loss of n2, which had the only replica of the system shard. An earlier
- * recovery has banned n3 and a previous store of n2, and has re-created shard 0 on n1. Returns the
- * number of shards listed as re-created. Appends the steps of the restart stage to `out_steps`,
- * unless it is NULL. */
-static size_t plan_recovery(uint64_t registry_index, bool names_n3, bool closed, bool has_secret,
-                            struct nk_buf *out_steps)
+ * recovery has banned n3 and a previous store of n2, and has re-created shard 0 on n1. Appends the
+ * steps of the restart stage to `out_steps`, unless it is NULL. */
+static struct outcome plan_recovery(uint64_t registry_index, bool names_n3, bool closed,
+                                    bool has_secret, struct nk_buf *out_steps)
 {
     struct nk_buf configuration = {0};
     const struct raft_configuration sole_voter = {.count = 1,
@@ -63,6 +69,7 @@ static size_t plan_recovery(uint64_t registry_index, bool names_n3, bool closed,
                                          .current = &reports,
                                          .gossip = gossip,
                                          .backups = &backups,
+                                         .wall_ms = WALL_SECONDS * 1000,
                                          .has_secret = has_secret};
 
     char text[256];
@@ -70,7 +77,7 @@ static size_t plan_recovery(uint64_t registry_index, bool names_n3, bool closed,
     nk_text_init(&reason, text, sizeof text);
     struct recovery_plan plan;
     cr_assert_eq(recovery_plan_init(&input, &plan, &reason), NK_OK, "%s", text);
-    size_t count = plan.registry.recreated_count;
+    struct outcome outcome = {plan.registry.recreated_count, plan.registry.recovery_term};
     if (out_steps != NULL) {
         plan.stage = RECOVERY_RESTART;
         recovery_plan_encode_steps(&plan, &report, out_steps);
@@ -78,12 +85,17 @@ static size_t plan_recovery(uint64_t registry_index, bool names_n3, bool closed,
     recovery_plan_deinit(&plan);
     nk_cluster_free(&gossip);
     nk_buf_deinit(&configuration);
-    return count;
+    return outcome;
 }
 
 static size_t count_recreated_shards(uint64_t registry_index, bool names_n3, bool closed)
 {
-    return plan_recovery(registry_index, names_n3, closed, false, NULL);
+    return plan_recovery(registry_index, names_n3, closed, false, NULL).recreated_count;
+}
+
+Test(recovery_plan, term_exceeds_the_elections_after_a_restore_that_the_survivors_missed)
+{
+    cr_expect_gt(plan_recovery(7, false, false, false, NULL).term, WALL_SECONDS + 1000);
 }
 
 Test(recovery_plan, keeps_the_recreated_shards_of_an_unfinished_recovery)
