@@ -74,6 +74,22 @@ static enum nk_err read_shard(const struct swarm *swarm, struct archived_backup 
     return err;
 }
 
+/* Returns whether the corrupt replica can serve without learning of a mismatch that a learner has
+ * found. A sole voter needs no peer, and a lost machine may return on the far side of a
+ * partition. */
+static bool may_be_unaware(const struct swarm_shard *shard)
+{
+    const struct sim_node *node = shard->divergence.victim->node;
+    const struct observed_replica *replica = &shard->replicas[node->number];
+    bool own_vote[RAFT_MEMBERS_MAX] = {false};
+    for (size_t i = 0; i < replica->configuration.count; i++) {
+        own_vote[i] = replica->configuration.members[i].id == replica->id;
+    }
+    return node->kind == SIM_NODE_LOST && replica->id != 0 &&
+           replica->condition == NK_SHARD_SERVING &&
+           raft_has_quorum(&replica->configuration, own_vote);
+}
+
 static void check_new_backup(struct swarm *swarm, const struct archived_backup *backup,
                              uint64_t began_ms)
 {
@@ -82,7 +98,8 @@ static void check_new_backup(struct swarm *swarm, const struct archived_backup *
         const struct divergence *divergence = &swarm->shards[id].divergence;
         complete &= backup->shards[id].present;
         if (backup->shards[id].has_corrupt_counter && divergence->state == DIVERGENCE_DETECTED &&
-            began_ms > divergence->detected_ms + MISMATCH_DELAY_MS) {
+            began_ms > divergence->detected_ms + MISMATCH_DELAY_MS &&
+            !may_be_unaware(&swarm->shards[id])) {
             sim_fail(swarm->scenario.world, SIM_CHECK_BACKUP,
                      "%s copied shard %u from a replica that was known to have diverged",
                      backup->id, id);
