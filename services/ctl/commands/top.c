@@ -258,6 +258,12 @@ static enum client_result call_method(struct top *top, const char *path,
 static const Norikv__V1__Load *fetch_load(struct top *top, char out_error[CLIENT_ERROR_BYTES_MAX])
 {
     ProtobufCMessage *response = NULL;
+    if (includes_keys(top) &&
+        call_method(top, "/norikv.v1.Admin/GetHotKeys", &response, out_error) == CLIENT_OK) {
+        return (const Norikv__V1__Load *)response;
+    }
+
+    /* The permission is not confirmed, or may have been revoked since the last report. */
     enum client_result result = call_method(top, "/norikv.v1.Admin/GetLoad", &response, out_error);
     top->keys_permitted =
         result == CLIENT_OK && ((const Norikv__V1__Load *)response)->hot_keys_permitted;
