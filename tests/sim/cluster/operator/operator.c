@@ -201,8 +201,8 @@ void operator_perform_action(struct scenario *scenario)
 
 /* ---- Background tasks ---- */
 
-/* Also compares the stores, because a member that was unreachable during the bootstrap may be
- * registered under a placeholder name. */
+/* Returns whether a member has the record's node ID or store. A member that was unreachable during
+ * the bootstrap may be registered under a placeholder name. */
 static bool is_member(struct scenario *scenario, const struct nk_store_record *record)
 {
     machine_set members = machines_of_kind(scenario, SIM_NODE_MEMBER);

@@ -105,7 +105,7 @@ void scenario_observe(struct sim_process *process)
 bool scenario_accept_mismatch(struct sim_process *process, uint64_t shard)
 {
     struct swarm *swarm = process->world->scenario->swarm;
-    return swarm != NULL && swarm_explains_mismatch(swarm, shard);
+    return swarm != NULL && swarm_explains_mismatch(swarm, process->node, shard);
 }
 
 bool scenario_expects_errors(const struct sim_process *process)

@@ -77,7 +77,7 @@ static enum nk_err read_shard(const struct swarm *swarm, struct archived_backup 
 /* Returns whether the corrupt replica can serve without learning of a mismatch that a learner has
  * found. A sole voter needs no peer, and a lost machine may return on the far side of a
  * partition. */
-static bool may_be_unaware(const struct swarm_shard *shard)
+static bool may_be_unaware(const struct swarm *swarm, const struct swarm_shard *shard)
 {
     const struct sim_node *node = shard->divergence.victim->node;
     const struct observed_replica *replica = &shard->replicas[node->number];
@@ -85,9 +85,8 @@ static bool may_be_unaware(const struct swarm_shard *shard)
     for (size_t i = 0; i < replica->configuration.count; i++) {
         own_vote[i] = replica->configuration.members[i].id == replica->id;
     }
-    return node->kind == SIM_NODE_LOST && replica->id != 0 &&
-           replica->condition == NK_SHARD_SERVING &&
-           raft_has_quorum(&replica->configuration, own_vote);
+    return node->kind == SIM_NODE_LOST && replica->id != 0 && swarm->disaster.partitioned &&
+           !shard->divergence.victim_reported && raft_has_quorum(&replica->configuration, own_vote);
 }
 
 static void check_new_backup(struct swarm *swarm, const struct archived_backup *backup,
@@ -99,7 +98,7 @@ static void check_new_backup(struct swarm *swarm, const struct archived_backup *
         complete &= backup->shards[id].present;
         if (backup->shards[id].has_corrupt_counter && divergence->state == DIVERGENCE_DETECTED &&
             began_ms > divergence->detected_ms + MISMATCH_DELAY_MS &&
-            !may_be_unaware(&swarm->shards[id])) {
+            !may_be_unaware(swarm, &swarm->shards[id])) {
             sim_fail(swarm->scenario.world, SIM_CHECK_BACKUP,
                      "%s copied shard %u from a replica that was known to have diverged",
                      backup->id, id);

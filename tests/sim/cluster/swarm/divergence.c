@@ -80,7 +80,7 @@ static bool may_have_spread(struct swarm *swarm, uint32_t shard)
     return spread;
 }
 
-bool swarm_explains_mismatch(struct swarm *swarm, uint64_t shard)
+bool swarm_explains_mismatch(struct swarm *swarm, const struct sim_node *reporter, uint64_t shard)
 {
     if (shard >= swarm->total_shards) {
         return false;
@@ -92,6 +92,8 @@ bool swarm_explains_mismatch(struct swarm *swarm, uint64_t shard)
         divergence->detected_ms = sim_wall_ms(divergence->victim->node);
         swarm_count(swarm, EVENT_DIVERGENCE_DETECTED);
     }
+    divergence->victim_reported |=
+        divergence->victim != NULL && divergence->victim->node == reporter;
     return divergence->state != DIVERGENCE_NONE;
 }
 

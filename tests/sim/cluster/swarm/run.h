@@ -44,4 +44,4 @@ void swarm_observe(struct swarm *swarm, struct sim_process *process);
 
 /* Records that a shardhost has logged a digest mismatch. Returns whether an injected divergence
  * explains it. */
-bool swarm_explains_mismatch(struct swarm *swarm, uint64_t shard);
+bool swarm_explains_mismatch(struct swarm *swarm, const struct sim_node *reporter, uint64_t shard);

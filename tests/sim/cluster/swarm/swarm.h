@@ -201,6 +201,9 @@ struct divergence {
     machine_set hosts;
     uint64_t detected_ms;
 
+    /* Whether the victim itself has logged the mismatch. */
+    bool victim_reported;
+
     /* The number of consecutive rounds in which the operator has seen the shard as diverged. */
     size_t reported_rounds;
 };
