@@ -12,7 +12,8 @@
 #include "services/admin/recovery/closure.h"
 #include "services/admin/state/users.h"
 
-/* The lost replicas are assumed to be fewer than this many terms ahead of the survivors. */
+/* The lost replicas are assumed to be fewer than this many terms ahead of the survivors or of the
+ * Unix time, whichever is higher. */
 #define TERM_MARGIN  ((uint64_t)1 << 20)
 
 #define STEP(name)   NORIKV__INTERNAL__V1__RECOVERY_STEP__ACTION__ACTION_##name

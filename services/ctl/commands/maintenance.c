@@ -192,8 +192,11 @@ static void print_skipped_shard(const struct ctl_admin *command, const Norikv__V
 {
     bool is_known = shard->n_replicas > 0;
     if (!command->common.json) {
-        (void)printf("shard %u was skipped, because %s is down\n", shard->id,
-                     is_known ? node_id : "its replicas are unknown and a node");
+        if (is_known) {
+            (void)printf("shard %u was skipped, because %s is down\n", shard->id, node_id);
+        } else {
+            (void)printf("shard %u was skipped, because its replicas are unknown\n", shard->id);
+        }
         return;
     }
     struct nk_buf memory;

@@ -496,7 +496,7 @@ enum nk_err registry_leader_remove_node(struct host *host, const char *node_id, 
         return NK_CONFLICT;
     }
 
-    /* The caller cannot find a store that is registered under a placeholder name in gossip. */
+    /* The caller looks up the node by its ID, which fails for a placeholder name. */
     alive |= in_service != NULL && membership_store_appears_alive(host, in_service->store);
     removal_check_refresh(host, &leader->removal_check, stores, count);
     err = check_removal(host, node_id, alive, reason);
