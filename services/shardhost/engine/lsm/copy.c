@@ -21,7 +21,7 @@
 
 enum presence {
     ABSENT,
-    /* An earlier process may have written the file, and it has not been verified. */
+    /* An earlier process may have written the file, and it has not been synced or verified. */
     UNCHECKED,
     CHECKED,
 };
@@ -241,6 +241,17 @@ static enum nk_err check_table(struct lsm_copy *copy, size_t index)
     return err;
 }
 
+static enum nk_err sync_table(struct lsm_copy *copy, const char *path)
+{
+    struct nk_file *file = NULL;
+    enum nk_err err = nk_fs_open(fs_of(copy), path, NK_FS_WRITE, &file);
+    if (err == NK_OK) {
+        err = nk_fs_sync(fs_of(copy), file);
+    }
+    nk_fs_close(fs_of(copy), &file);
+    return check_io(copy, err, "cannot sync table");
+}
+
 static enum nk_err link_table(struct lsm_copy *copy, size_t index, uint64_t *checked_bytes)
 {
     size_t same;
@@ -265,7 +276,12 @@ static enum nk_err link_table(struct lsm_copy *copy, size_t index, uint64_t *che
         return NK_OK;
     }
     *checked_bytes += copy->state.tables[index].meta.size_bytes;
-    err = check_table(copy, index);
+
+    /* The earlier process may have been killed between its last write and the sync. */
+    err = sync_table(copy, to);
+    if (err == NK_OK) {
+        err = check_table(copy, index);
+    }
 
     /* The previous copy did not receive the whole table, so it will be fetched again. */
     return err == NK_CORRUPT ? NK_OK : err;
@@ -365,6 +381,16 @@ static enum nk_err open_table(const struct lsm_copy *copy, struct nk_file **out_
                              : nk_fs_open(fs_of(copy), path, NK_FS_WRITE, out_file);
 }
 
+/* Restarts the current table after a failed sync. The kernel may have marked the unwritten pages as
+ * clean, so a second sync could succeed without making them durable. */
+static void discard_table(struct lsm_copy *copy)
+{
+    char path[NK_PATH_BYTES_MAX];
+    table_path(copy, copy->next, path);
+    (void)!remove_existing(copy, path);
+    copy->offset = 0;
+}
+
 static enum nk_err add_to_table(struct lsm_copy *copy, struct nk_bytes data)
 {
     const struct nk_fs *fs = fs_of(copy);
@@ -374,11 +400,15 @@ static enum nk_err add_to_table(struct lsm_copy *copy, struct nk_bytes data)
     if (err == NK_OK) {
         err = nk_fs_pwrite(fs, file, copy->offset, data);
     }
-    if (err == NK_OK && last) {
+    bool complete = err == NK_OK && last;
+    if (complete) {
         err = nk_fs_sync(fs, file);
     }
     nk_fs_close(fs, &file);
     err = check_io(copy, err, "cannot write table");
+    if (complete && err != NK_OK) {
+        discard_table(copy);
+    }
     if (err == NK_OK && last) {
         err = check_table(copy, copy->next);
     }

@@ -605,7 +605,8 @@ uint64_t lsm_copy_file_size(const struct lsm_copy *copy);
 
 /* Appends `data` to the file that lsm_copy_file returned, whose total size is `size`. Returns
  * NK_CORRUPT if the file is corrupt and must be fetched again from the beginning; lsm_copy_fault
- * has the details. After NK_NO_SPACE, NK_BUSY or NK_IO, nothing has been appended. */
+ * has the details. After NK_NO_SPACE, NK_BUSY or NK_IO, nothing has been appended, and
+ * lsm_copy_file returns the offset from which to continue. */
 NK_MUST_CHECK enum nk_err lsm_copy_add(struct lsm_copy *copy, uint64_t size, struct nk_bytes data);
 
 /* Returns whether lsm_copy_link must be called. This is true after the manifest has been received,

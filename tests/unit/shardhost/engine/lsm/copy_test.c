@@ -189,3 +189,73 @@ Test(lsm_copy, resumes_after_crash, .init = setup, .fini = teardown)
     }
     check_copy(directory, 100);
 }
+
+/* Copies a database with one table to copies/1, but does not complete the sync of that table. The
+ * process is either killed before the sync, or the sync fails. */
+static struct lsm_copy *copy_until_sync(bool kill)
+{
+    struct lsm_checkpoint *checkpoint = lsm_checkpoint_begin(rig.db);
+    struct lsm_copy *copy;
+    lsm_copy_new(rig.engine, "copies/1", NULL, &copy);
+    uint64_t offset;
+    const char *file;
+    do {
+        copy_chunks(copy, checkpoint, 1);
+        file = lsm_copy_file(copy, &offset);
+    } while (lsm_copy_file_size(copy) == 0 || offset + CHUNK_BYTES < lsm_copy_file_size(copy));
+    uint64_t size;
+    struct nk_buf data = {0};
+    cr_assert_eq(lsm_checkpoint_read(checkpoint, file, offset, CHUNK_BYTES, &data, &size), NK_OK);
+    lsm_checkpoint_end(&checkpoint);
+    if (kill) {
+        char path[NK_PATH_BYTES_MAX];
+        lsm_path("copies/1", file, path);
+        struct nk_fs fs = sim_fs_handle(rig.sim);
+        struct nk_file *table;
+        cr_assert_eq(nk_fs_open(&fs, path, NK_FS_WRITE, &table), NK_OK);
+        cr_assert_eq(nk_fs_pwrite(&fs, table, offset, nk_buf_bytes(&data)), NK_OK);
+        nk_fs_close(&fs, &table);
+    } else {
+        /* The operations are the open, the write and the sync. */
+        sim_fs_fail_at(rig.sim, 3, NK_IO);
+        cr_assert_eq(lsm_copy_add(copy, size, nk_buf_bytes(&data)), NK_IO);
+    }
+    nk_buf_deinit(&data);
+    return copy;
+}
+
+Test(lsm_copy, fetches_table_again_after_failed_sync, .init = setup, .fini = teardown)
+{
+    flush_keys(1, 50);
+    struct lsm_copy *copy = copy_until_sync(false);
+    uint64_t offset;
+    cr_expect_not_null(lsm_copy_file(copy, &offset));
+    cr_expect_eq(offset, 0);
+    copy_all(copy);
+    lsm_copy_free(&copy);
+    check_copy("copies/1", 50);
+}
+
+Test(lsm_copy, reused_table_survives_power_loss)
+{
+    for (uint64_t seed = 1; seed <= 10; seed++) {
+        setup();
+        flush_keys(1, 50);
+        struct lsm_copy *copy = copy_until_sync(true);
+        lsm_copy_free(&copy);
+        struct lsm_copy *previous;
+        cr_assert_eq(lsm_copy_open(rig.engine, "copies/1", &previous), NK_OK);
+        lsm_copy_new(rig.engine, "copies/2", &previous, &copy);
+        copy_all(copy);
+        lsm_copy_free(&copy);
+        check_copy("copies/2", 50);
+
+        rig_close(&rig);
+        struct nk_prng prng;
+        nk_prng_init(&prng, seed);
+        sim_fs_crash(rig.sim, &prng);
+        cr_assert_eq(lsm_open(rig.engine, OTHER, &rig.db, NULL), NK_OK);
+        cr_assert_str_eq(rig_get(&rig, "key-050"), "key-050");
+        teardown();
+    }
+}
