@@ -49,7 +49,7 @@ static void start_ceiling_write(struct gossip_epoch *epoch)
     if (epoch->job_running || !needs_ceiling(epoch)) {
         return;
     }
-    epoch->pending_ceiling = epoch->last + CEILING_STEP;
+    epoch->pending_ceiling = nk_max_u64(epoch->last, epoch->clock) + CEILING_STEP;
     epoch->job_started_us = nk_mono_us(&epoch->env->clock);
     epoch->job = (struct nk_job){.run = run_ceiling_write, .done = finish_ceiling_write};
     /* If the worker queue is full, the next call retries. */
@@ -112,7 +112,11 @@ void gossip_epoch_retry(struct gossip_epoch *epoch)
 
 uint64_t gossip_epoch_next(struct gossip_epoch *epoch, uint64_t wall_ms)
 {
-    epoch->last = nk_max_u64(epoch->last + 1, epoch_from_clock(wall_ms));
+    /* The limit leaves room for the changes that occur while the next ceiling is being written. If
+     * the ceiling cannot be written, only the clock orders the epochs across a restart. */
+    uint64_t limit = epoch->unsafe ? UINT64_MAX : epoch->ceiling - CEILING_STEP / 4;
+    epoch->clock = epoch_from_clock(wall_ms);
+    epoch->last = nk_max_u64(epoch->last + 1, nk_min_u64(epoch->clock, limit));
     return gossip_epoch_adopt(epoch);
 }
 

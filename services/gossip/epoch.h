@@ -8,17 +8,21 @@
  * The epochs of different publishers thus stay close without coordination, and a publisher can make
  * 4096 changes per millisecond before it runs ahead of the clock. The metadata store holds a
  * ceiling above all issued epochs. A worker raises the ceiling by one minute, 30 seconds before it
- * is reached, so the event loop does not wait for the disk.
+ * is reached, so the event loop does not wait for the disk. If the clock has passed the ceiling,
+ * the epoch follows the clock only after a higher ceiling has been persisted.
  *
  * A gossip process that restarts jumps ahead by up to a minute, and its peers then delay changes
- * until they have persisted a new ceiling. If the clock jumps forward or the disk hangs, an epoch
- * can briefly exceed the ceiling and could be issued again after a crash. */
+ * until they have persisted a new ceiling. If the disk fails or hangs, an epoch can exceed the
+ * ceiling and could be issued again after a crash. */
 
 #include "common/env/env.h"
 
 struct gossip_epoch {
     const struct nk_env *env;
     uint64_t last;
+
+    /* The wall clock at the last change, converted to an epoch. */
+    uint64_t clock;
 
     /* The persisted upper bound of `last`. */
     uint64_t ceiling;

@@ -43,7 +43,8 @@ Test(gossip_epoch, increases_and_follows_the_clock)
         /* The clock moves backward. */
         {WALL_MS - 1000, ((WALL_MS + 1) << 12) + 1},
         {0, ((WALL_MS + 1) << 12) + 2},
-        /* The clock is clamped to its maximum. */
+        /* The epoch waits for a new ceiling, and the clock is clamped to its maximum. */
+        {UINT64_MAX, (WALL_MS << 12) + CEILING_STEP * 3 / 4},
         {UINT64_MAX, (EPOCH_MAX >> 13) << 12},
         {WALL_MS, ((EPOCH_MAX >> 13) << 12) + 1},
     };
@@ -68,6 +69,21 @@ Test(gossip_epoch, increases_across_restarts)
             last = next;
         }
     }
+    fake_env_close(&fake);
+}
+
+Test(gossip_epoch, increases_after_a_crash_that_follows_a_clock_jump)
+{
+    struct fake_env fake;
+    fake_env_open(&fake);
+    struct gossip_epoch crashed;
+    cr_assert_eq(gossip_epoch_open(&crashed, &fake.env, WALL_MS), NK_OK);
+    uint64_t last = gossip_epoch_next(&crashed, WALL_MS + 3600000);
+
+    /* The job that writes the new ceiling has not run. */
+    struct gossip_epoch restarted;
+    cr_assert_eq(gossip_epoch_open(&restarted, &fake.env, WALL_MS), NK_OK);
+    cr_expect_gt(next_of(&fake, &restarted, WALL_MS), last);
     fake_env_close(&fake);
 }
 
