@@ -541,6 +541,7 @@ void sim_nemesis_stop(struct sim_world *world)
     }
     world->profile.frame_loss_chance = 0;
     world->profile.job_rejection_chance = 0;
+    world->profile.queue_frames_max = NK_PEER_QUEUE_FRAMES_MAX;
     memset(world->disconnected_until_us, 0, sizeof world->disconnected_until_us);
     memset(world->partitioned, 0, sizeof world->partitioned);
     for (size_t i = 0; i < sim_process_count(world); i++) {
