@@ -243,6 +243,24 @@ static bool is_unsaturated(const struct slow_network *run)
     return true;
 }
 
+static uint32_t count_led_shards(const struct slow_network *run, const struct sim_node *node)
+{
+    uint32_t count = 0;
+    for (uint32_t shard = 0; shard < run->shard_count; shard++) {
+        struct shardhost_replica replica;
+        count += inspect_replica(node, shard, &replica) && replica.is_leader;
+    }
+    return count;
+}
+
+/* Returns whether leader balancing may transfer a shard to a survivor, because that survivor has
+ * transferred more than its surplus to the restarted node. */
+static bool is_below_leader_share(const struct slow_network *run, const struct sim_node *node)
+{
+    return run->victim != NULL && count_led_shards(run, run->victim) > 0 &&
+           count_led_shards(run, node) < run->shard_count / run->world->node_count;
+}
+
 /* Detects elections by comparing the terms of all replicas. Terms that first appear on the
  * restarted node are ignored, because leader balancing may transfer a shard to that node. A replica
  * increases its term only for a transfer or after a successful pre-vote, and the candidate is
@@ -267,7 +285,8 @@ static void check_terms(struct slow_network *run)
                  * as under-replicated until the new leader has reached every follower over the
                  * saturated links. */
                 run->must_stay_healthy = false;
-            } else if (run->phase_without_elections != NULL) {
+            } else if (run->phase_without_elections != NULL &&
+                       !is_below_leader_share(run, &world->nodes[i])) {
                 sim_fail(world, SIM_CHECK_ELECTION, "shard %u had an election %s", shard,
                          run->phase_without_elections);
             }
