@@ -241,7 +241,7 @@ static enum nk_err check_table(struct lsm_copy *copy, size_t index)
     return err;
 }
 
-static enum nk_err sync_table(struct lsm_copy *copy, const char *path)
+static enum nk_err sync_table(const struct lsm_copy *copy, const char *path)
 {
     struct nk_file *file = NULL;
     enum nk_err err = nk_fs_open(fs_of(copy), path, NK_FS_WRITE, &file);
@@ -249,7 +249,7 @@ static enum nk_err sync_table(struct lsm_copy *copy, const char *path)
         err = nk_fs_sync(fs_of(copy), file);
     }
     nk_fs_close(fs_of(copy), &file);
-    return check_io(copy, err, "cannot sync table");
+    return err;
 }
 
 static enum nk_err link_table(struct lsm_copy *copy, size_t index, uint64_t *checked_bytes)
@@ -277,11 +277,12 @@ static enum nk_err link_table(struct lsm_copy *copy, size_t index, uint64_t *che
     }
     *checked_bytes += copy->state.tables[index].meta.size_bytes;
 
-    /* The earlier process may have been killed between its last write and the sync. */
-    err = sync_table(copy, to);
-    if (err == NK_OK) {
-        err = check_table(copy, index);
+    /* The earlier process may have been killed between its last write and the sync. A failed sync
+     * cannot be retried safely, so the table is then fetched again. */
+    if (sync_table(copy, to) != NK_OK) {
+        return NK_OK;
     }
+    err = check_table(copy, index);
 
     /* The previous copy did not receive the whole table, so it will be fetched again. */
     return err == NK_CORRUPT ? NK_OK : err;
