@@ -402,6 +402,14 @@ static void check_banned_stores_exit(struct swarm *swarm)
     }
 }
 
+/* Waits for the datagrams that are in flight. A datagram from a lost machine can cause a node ID
+ * conflict on its replacement, which is accepted only until the lost machine is retired. */
+static void drain_datagrams(struct scenario *scenario)
+{
+    const struct sim_profile *profile = &scenario->world->profile;
+    (void)scenario_wait(scenario, profile->frame_delay_us_max + profile->slow_frame_us_max);
+}
+
 static void retire_if_banned(struct machine *machine)
 {
     if (is_banned(machine)) {
@@ -449,6 +457,7 @@ static void run_disaster(struct swarm *swarm, machine_set victims)
     }
     (void)scenario_wait_random(scenario, 1, 1000);
     check_banned_stores_exit(swarm);
+    drain_datagrams(scenario);
     swarm->established &= swarm_members(swarm);
     swarm->leaving &= swarm_members(swarm);
     for_each_lost(scenario, retire_if_banned);
