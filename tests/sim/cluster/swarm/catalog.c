@@ -81,12 +81,9 @@ static bool may_be_unaware(const struct swarm *swarm, const struct swarm_shard *
 {
     const struct sim_node *node = shard->divergence.victim->node;
     const struct observed_replica *replica = &shard->replicas[node->number];
-    bool own_vote[RAFT_MEMBERS_MAX] = {false};
-    for (size_t i = 0; i < replica->configuration.count; i++) {
-        own_vote[i] = replica->configuration.members[i].id == replica->id;
-    }
     return node->kind == SIM_NODE_LOST && replica->id != 0 && swarm->disaster.partitioned &&
-           !shard->divergence.victim_reported && raft_has_quorum(&replica->configuration, own_vote);
+           !shard->divergence.victim_reported &&
+           raft_is_sole_voter(&replica->configuration, replica->id);
 }
 
 static void check_new_backup(struct swarm *swarm, const struct archived_backup *backup,
