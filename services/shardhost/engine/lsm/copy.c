@@ -252,6 +252,15 @@ static enum nk_err sync_table(const struct lsm_copy *copy, const char *path)
     return err;
 }
 
+/* Removes a table whose sync has failed, so that no copy reuses it. The kernel may have marked the
+ * unwritten pages as clean, so a second sync could succeed without making them durable. */
+static void discard_table(const struct lsm_copy *copy, size_t index)
+{
+    char path[NK_PATH_BYTES_MAX];
+    table_path(copy, index, path);
+    (void)!remove_existing(copy, path);
+}
+
 static enum nk_err link_table(struct lsm_copy *copy, size_t index, uint64_t *checked_bytes)
 {
     size_t same;
@@ -277,9 +286,10 @@ static enum nk_err link_table(struct lsm_copy *copy, size_t index, uint64_t *che
     }
     *checked_bytes += copy->state.tables[index].meta.size_bytes;
 
-    /* The earlier process may have been killed between its last write and the sync. A failed sync
-     * cannot be retried safely, so the table is then fetched again. */
+    /* The earlier process may have been killed between its last write and the sync. */
     if (sync_table(copy, to) != NK_OK) {
+        discard_table(previous, same);
+        discard_table(copy, index);
         return NK_OK;
     }
     err = check_table(copy, index);
@@ -382,16 +392,6 @@ static enum nk_err open_table(const struct lsm_copy *copy, struct nk_file **out_
                              : nk_fs_open(fs_of(copy), path, NK_FS_WRITE, out_file);
 }
 
-/* Restarts the current table after a failed sync. The kernel may have marked the unwritten pages as
- * clean, so a second sync could succeed without making them durable. */
-static void discard_table(struct lsm_copy *copy)
-{
-    char path[NK_PATH_BYTES_MAX];
-    table_path(copy, copy->next, path);
-    (void)!remove_existing(copy, path);
-    copy->offset = 0;
-}
-
 static enum nk_err add_to_table(struct lsm_copy *copy, struct nk_bytes data)
 {
     const struct nk_fs *fs = fs_of(copy);
@@ -408,7 +408,8 @@ static enum nk_err add_to_table(struct lsm_copy *copy, struct nk_bytes data)
     nk_fs_close(fs, &file);
     err = check_io(copy, err, "cannot write table");
     if (complete && err != NK_OK) {
-        discard_table(copy);
+        discard_table(copy, copy->next);
+        copy->offset = 0;
     }
     if (err == NK_OK && last) {
         err = check_table(copy, copy->next);

@@ -236,6 +236,32 @@ Test(lsm_copy, fetches_table_again_after_failed_sync, .init = setup, .fini = tea
     check_copy("copies/1", 50);
 }
 
+/* Starts a copy in `directory` that reuses the tables that a killed process left in `left`. */
+static struct lsm_copy *resume_copy(const char *left, const char *directory)
+{
+    struct lsm_copy *previous;
+    cr_assert_eq(lsm_copy_open(rig.engine, left, &previous), NK_OK);
+    struct lsm_copy *copy;
+    lsm_copy_new(rig.engine, directory, &previous, &copy);
+    return copy;
+}
+
+/* Completes and installs the copy in `left`, and checks that it survives a power loss. */
+static void check_resumed_copy_is_durable(const char *left, uint64_t seed)
+{
+    struct lsm_copy *copy = resume_copy(left, "copies/last");
+    copy_all(copy);
+    lsm_copy_free(&copy);
+    check_copy("copies/last", 50);
+
+    rig_close(&rig);
+    struct nk_prng prng;
+    nk_prng_init(&prng, seed);
+    sim_fs_crash(rig.sim, &prng);
+    cr_assert_eq(lsm_open(rig.engine, OTHER, &rig.db, NULL), NK_OK);
+    cr_assert_str_eq(rig_get(&rig, "key-050"), "key-050");
+}
+
 Test(lsm_copy, reused_table_survives_power_loss)
 {
     for (uint64_t seed = 1; seed <= 10; seed++) {
@@ -243,19 +269,39 @@ Test(lsm_copy, reused_table_survives_power_loss)
         flush_keys(1, 50);
         struct lsm_copy *copy = copy_until_sync(true);
         lsm_copy_free(&copy);
-        struct lsm_copy *previous;
-        cr_assert_eq(lsm_copy_open(rig.engine, "copies/1", &previous), NK_OK);
-        lsm_copy_new(rig.engine, "copies/2", &previous, &copy);
-        copy_all(copy);
-        lsm_copy_free(&copy);
-        check_copy("copies/2", 50);
-
-        rig_close(&rig);
-        struct nk_prng prng;
-        nk_prng_init(&prng, seed);
-        sim_fs_crash(rig.sim, &prng);
-        cr_assert_eq(lsm_open(rig.engine, OTHER, &rig.db, NULL), NK_OK);
-        cr_assert_str_eq(rig_get(&rig, "key-050"), "key-050");
+        check_resumed_copy_is_durable("copies/1", seed);
         teardown();
+    }
+}
+
+/* Fails one operation while an unsynced table is reused, and then kills the process again. Returns
+ * false if the reuse has fewer operations. */
+static bool check_fault_during_reuse(uint64_t operation, uint64_t seed)
+{
+    setup();
+    flush_keys(1, 50);
+    struct lsm_copy *copy = copy_until_sync(true);
+    lsm_copy_free(&copy);
+    copy = resume_copy("copies/1", "copies/2");
+    struct lsm_checkpoint *checkpoint = lsm_checkpoint_begin(rig.db);
+    while (!lsm_copy_links(copy)) {
+        cr_assert_eq(add_chunk(copy, checkpoint, false), NK_OK);
+    }
+    lsm_checkpoint_end(&checkpoint);
+    sim_fs_fail_at(rig.sim, operation, NK_IO);
+    enum nk_err err = lsm_copy_link(copy);
+    lsm_copy_free(&copy);
+    bool injected = sim_fs_io_faults(rig.sim) > 0;
+    sim_fs_fail_at(rig.sim, 0, NK_IO);
+    check_resumed_copy_is_durable(err == NK_OK ? "copies/2" : "copies/1", seed);
+    teardown();
+    return injected;
+}
+
+Test(lsm_copy, reused_table_survives_fault_and_power_loss)
+{
+    for (uint64_t seed = 1; seed <= 10; seed++) {
+        for (uint64_t operation = 1; check_fault_during_reuse(operation, seed); operation++) {
+        }
     }
 }
