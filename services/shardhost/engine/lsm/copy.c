@@ -241,17 +241,6 @@ static enum nk_err check_table(struct lsm_copy *copy, size_t index)
     return err;
 }
 
-static enum nk_err sync_table(const struct lsm_copy *copy, const char *path)
-{
-    struct nk_file *file = NULL;
-    enum nk_err err = nk_fs_open(fs_of(copy), path, NK_FS_WRITE, &file);
-    if (err == NK_OK) {
-        err = nk_fs_sync(fs_of(copy), file);
-    }
-    nk_fs_close(fs_of(copy), &file);
-    return err;
-}
-
 /* Removes a table whose sync has failed, so that no copy reuses it. The kernel may have marked the
  * unwritten pages as clean, so a second sync could succeed without making them durable. */
 static void discard_table(const struct lsm_copy *copy, size_t index)
@@ -287,7 +276,14 @@ static enum nk_err link_table(struct lsm_copy *copy, size_t index, uint64_t *che
     *checked_bytes += copy->state.tables[index].meta.size_bytes;
 
     /* The earlier process may have been killed between its last write and the sync. */
-    if (sync_table(copy, to) != NK_OK) {
+    struct nk_file *file;
+    err = nk_fs_open(fs_of(copy), to, NK_FS_WRITE, &file);
+    if (err != NK_OK) {
+        return check_io(copy, err, "cannot open table");
+    }
+    err = nk_fs_sync(fs_of(copy), file);
+    nk_fs_close(fs_of(copy), &file);
+    if (err != NK_OK) {
         discard_table(previous, same);
         discard_table(copy, index);
         return NK_OK;

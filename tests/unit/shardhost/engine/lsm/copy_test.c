@@ -274,11 +274,9 @@ Test(lsm_copy, reused_table_survives_power_loss)
     }
 }
 
-/* Fails one operation while an unsynced table is reused, and then kills the process again. Returns
- * false if the reuse has fewer operations. */
-static bool check_fault_during_reuse(uint64_t operation, uint64_t seed)
+/* Returns a copy in copies/2 that is about to reuse the unsynced table in copies/1. */
+static struct lsm_copy *copy_until_reuse(void)
 {
-    setup();
     flush_keys(1, 50);
     struct lsm_copy *copy = copy_until_sync(true);
     lsm_copy_free(&copy);
@@ -288,6 +286,15 @@ static bool check_fault_during_reuse(uint64_t operation, uint64_t seed)
         cr_assert_eq(add_chunk(copy, checkpoint, false), NK_OK);
     }
     lsm_checkpoint_end(&checkpoint);
+    return copy;
+}
+
+/* Fails one operation while an unsynced table is reused, and then kills the process again. Returns
+ * false if the reuse has fewer operations. */
+static bool check_fault_during_reuse(uint64_t operation, uint64_t seed)
+{
+    setup();
+    struct lsm_copy *copy = copy_until_reuse();
     sim_fs_fail_at(rig.sim, operation, NK_IO);
     enum nk_err err = lsm_copy_link(copy);
     lsm_copy_free(&copy);
@@ -303,5 +310,23 @@ Test(lsm_copy, reused_table_survives_fault_and_power_loss)
     for (uint64_t seed = 1; seed <= 10; seed++) {
         for (uint64_t operation = 1; check_fault_during_reuse(operation, seed); operation++) {
         }
+    }
+}
+
+Test(lsm_copy, reuses_table_after_descriptor_shortage)
+{
+    for (uint64_t operation = 1, count = 1; operation <= count; operation++) {
+        setup();
+        struct lsm_copy *copy = copy_until_reuse();
+        uint64_t first = sim_fs_operations(rig.sim);
+        sim_fs_fail_at(rig.sim, operation, NK_BUSY);
+        if (lsm_copy_link(copy) != NK_OK) {
+            cr_assert_eq(lsm_copy_link(copy), NK_OK);
+        }
+        count = sim_fs_operations(rig.sim) - first;
+        uint64_t offset;
+        cr_expect_null(lsm_copy_file(copy, &offset));
+        lsm_copy_free(&copy);
+        teardown();
     }
 }
