@@ -497,8 +497,8 @@ void replica_stage_hard_state(const struct replica *replica);
 void replica_persisted(struct replica *replica, uint64_t persist_id);
 
 /* Returns whether the replica may receive ticks. A tick can make a follower start an election, so
- * followers receive no ticks during shutdown, while a log sync has been in progress for a second or
- * more, or while a backlog on the link may be delaying the first append of a new leader. */
+ * followers receive no ticks during shutdown, or while a log sync has been in progress for a second
+ * or more. */
 bool replica_may_tick(const struct replica *replica);
 
 /* Advances the Raft timers. */

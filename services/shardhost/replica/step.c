@@ -130,33 +130,11 @@ void replica_persisted(struct replica *replica, uint64_t persist_id)
     }
 }
 
-/* Returns whether the replica has voted for a candidate whose first append may be queued behind the
- * large entries of other shards. A campaign would then depose a working leader. */
-static bool awaits_delayed_leader(const struct replica *replica)
-{
-    if (!replica_is_participating(replica)) {
-        return false;
-    }
-    struct raft_status status;
-    raft_get_status_without_lease(replica->raft, &status);
-    if (status.leader != 0 || status.last_term == status.term) {
-        return false;
-    }
-    const struct raft_configuration *group = raft_current_configuration(replica->raft);
-    for (size_t i = 0; i < group->count; i++) {
-        if (group->members[i].id == replica->log.vote_staged) {
-            return peers_is_receiving_backlog(replica->host->peers, group->members[i].store);
-        }
-    }
-    return false;
-}
-
 bool replica_may_tick(const struct replica *replica)
 {
     const struct host *host = replica->host;
     return replica->may_lead ||
-           (!host->stopping && !disk_log_is_slow(&host->disk, host_now_us(host)) &&
-            !awaits_delayed_leader(replica));
+           (!host->stopping && !disk_log_is_slow(&host->disk, host_now_us(host)));
 }
 
 void replica_tick(struct replica *replica)

@@ -298,9 +298,3 @@ uint64_t peer_stream_receive_delay_us(const struct peer_stream *stream, uint64_t
 {
     return current_delay_us(&stream->receive_delay, now_us);
 }
-
-bool peer_stream_is_receiving_backlog(const struct peer_stream *stream, uint64_t now_us)
-{
-    return stream->received.size > stream->received_taken &&
-           now_us - stream->first_fragment_us < PEER_STREAM_DELAY_US_MAX;
-}

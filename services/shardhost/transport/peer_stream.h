@@ -89,7 +89,3 @@ NK_MUST_CHECK enum nk_err peer_stream_reassemble(struct peer_stream *stream,
 /* Returns the longest recent period during which the peer was sending a backlog in fragments, which
  * delayed its later messages. The result is at most PEER_STREAM_DELAY_US_MAX. */
 uint64_t peer_stream_receive_delay_us(const struct peer_stream *stream, uint64_t now_us);
-
-/* Returns whether a partly received backlog is delaying the peer's later messages, and began to
- * arrive less than PEER_STREAM_DELAY_US_MAX ago. */
-bool peer_stream_is_receiving_backlog(const struct peer_stream *stream, uint64_t now_us);

@@ -254,9 +254,6 @@ size_t peers_unreachable_count(const struct peers *peers);
  * link, and frees up as the peer acknowledges frames. Returns 0 if the peer is unreachable. */
 size_t peers_available_window(const struct peers *peers, uint64_t store);
 
-/* Returns the result of peer_stream_is_receiving_backlog, or false if the store is unreachable. */
-bool peers_is_receiving_backlog(const struct peers *peers, uint64_t store);
-
 /* Returns the result of peer_stream_delay_us, or 0 if the store is not a peer. */
 uint64_t peers_link_delay_us(const struct peers *peers, uint64_t store);
 

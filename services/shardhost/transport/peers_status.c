@@ -106,13 +106,6 @@ size_t peers_available_window(const struct peers *peers, uint64_t store)
     return peer_stream_available_window(peer->stream);
 }
 
-bool peers_is_receiving_backlog(const struct peers *peers, uint64_t store)
-{
-    const struct peer *peer = peers_find(peers, store);
-    return peer != NULL && peers_is_reachable(peers, store) &&
-           peer_stream_is_receiving_backlog(peer->stream, nk_mono_us(&peers->env->clock));
-}
-
 uint64_t peers_link_delay_us(const struct peers *peers, uint64_t store)
 {
     const struct peer *peer = peers_find(peers, store);

@@ -91,6 +91,9 @@ struct slow_network {
     size_t key_count;
     size_t key_capacity;
 
+    /* The last term in which each shard's leader held a lease. */
+    uint64_t leased_terms[SHARDS_MAX + 1];
+
     /* The highest term of each shard, including the system shard, and the time of the last change.
      * A change fails the run while `phase_without_elections` is not NULL. */
     uint64_t terms[SHARDS_MAX + 1];
@@ -261,6 +264,29 @@ static bool is_below_leader_share(const struct slow_network *run, const struct s
            count_led_shards(run, node) < run->shard_count / run->world->node_count;
 }
 
+/* Returns whether a replica still leads the shard in a term below `term`. That rules out a leader
+ * transfer, in which the leader resigns before its successor campaigns. */
+static bool has_earlier_leader(const struct sim_world *world, uint32_t shard, uint64_t term)
+{
+    for (size_t i = 0; i < world->node_count; i++) {
+        struct shardhost_replica replica;
+        if (inspect_replica(&world->nodes[i], shard, &replica) && replica.is_leader &&
+            replica.term < term) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Returns whether the new `term` on `node` is a consequence of leader balancing. A transfer needs
+ * another election if the successor's first append is delayed, so that it never obtains a lease. */
+static bool is_caused_by_balancing(const struct slow_network *run, const struct sim_node *node,
+                                   uint32_t shard, uint64_t term)
+{
+    return (run->victim != NULL && run->leased_terms[shard] < run->terms[shard]) ||
+           (is_below_leader_share(run, node) && !has_earlier_leader(run->world, shard, term));
+}
+
 /* Detects elections by comparing the terms of all replicas. Terms that first appear on the
  * restarted node are ignored, because leader balancing may transfer a shard to that node. A replica
  * increases its term only for a transfer or after a successful pre-vote, and the candidate is
@@ -274,22 +300,27 @@ static void check_terms(struct slow_network *run)
             run->terms[shard] = nk_max_u64(run->terms[shard], replica.term);
         }
         for (size_t i = 0; i < world->node_count; i++) {
-            if (!inspect_replica(&world->nodes[i], shard, &replica) ||
-                replica.term <= run->terms[shard]) {
+            if (!inspect_replica(&world->nodes[i], shard, &replica)) {
                 continue;
             }
-            run->terms[shard] = replica.term;
-            run->term_changed_us = world->now_us;
+            if (replica.lease_valid) {
+                run->leased_terms[shard] = replica.term;
+            }
+            if (replica.term <= run->terms[shard]) {
+                continue;
+            }
             if (run->may_saturate && !is_unsaturated(run)) {
                 /* A saturated node is expected to transfer leadership. The shard is then reported
                  * as under-replicated until the new leader has reached every follower over the
                  * saturated links. */
                 run->must_stay_healthy = false;
             } else if (run->phase_without_elections != NULL &&
-                       !is_below_leader_share(run, &world->nodes[i])) {
+                       !is_caused_by_balancing(run, &world->nodes[i], shard, replica.term)) {
                 sim_fail(world, SIM_CHECK_ELECTION, "shard %u had an election %s", shard,
                          run->phase_without_elections);
             }
+            run->terms[shard] = replica.term;
+            run->term_changed_us = world->now_us;
         }
     }
 }

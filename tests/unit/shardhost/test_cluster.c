@@ -326,7 +326,11 @@ static size_t receiver_of(const struct test_cluster *cluster, size_t from,
 static void deliver_from(struct test_cluster *cluster, size_t from)
 {
     struct fake_env *fake = &cluster->hosts[from].fake;
-    for (size_t count = fake->frame_count; cluster->delivered[from] < count;
+    size_t rate = cluster->bytes_per_ms[from];
+    size_t *excess = &cluster->excess_bytes[from];
+    *excess = rate == 0 ? 0 : *excess - nk_min_size(*excess, rate);
+    for (size_t count = fake->frame_count;
+         cluster->delivered[from] < count && (rate == 0 || *excess < rate);
          cluster->delivered[from]++) {
         const struct fake_env_frame *frame = &fake->frames[cluster->delivered[from]];
         if (frame->type != NK_FRAME_PEER && frame->type != NK_FRAME_CHECKPOINT_REQUEST &&
@@ -335,6 +339,7 @@ static void deliver_from(struct test_cluster *cluster, size_t from)
         }
         size_t to = receiver_of(cluster, from, frame);
         cluster->frame_count++;
+        *excess += frame->bytes.size;
         if (cluster->running[to] && !cluster->cut[from][to] &&
             !(cluster->drops_snapshots && frame->type == NK_FRAME_CHECKPOINT_CHUNK)) {
             ops->receive(cluster->hosts[to].role, cluster->inbound[to][from],

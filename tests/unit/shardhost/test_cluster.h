@@ -23,6 +23,11 @@ struct test_cluster {
     /* If cut[a][b] is set, frames from a to b are dropped. */
     bool cut[TEST_CLUSTER_HOSTS][TEST_CLUSTER_HOSTS];
 
+    /* The rate at which each host sends to all of its peers together, or 0 for no limit, and the
+     * number of bytes that the host has sent ahead of that rate. */
+    size_t bytes_per_ms[TEST_CLUSTER_HOSTS];
+    size_t excess_bytes[TEST_CLUSTER_HOSTS];
+
     /* If set, all snapshot chunks are dropped. */
     bool drops_snapshots;
 

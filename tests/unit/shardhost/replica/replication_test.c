@@ -39,6 +39,54 @@ Test(shardhost_replication, acknowledges_put_when_durable_on_a_majority)
     test_cluster_close(&cluster);
 }
 
+/* Returns the replica of a data shard that the host leads. */
+static struct replica *find_led_replica(struct test_cluster *cluster, size_t at)
+{
+    const struct host *host = cluster->hosts[at].role;
+    for (uint32_t id = 0; id < host->total_shards; id++) {
+        if (host->by_shard[id]->is_leader) {
+            return host->by_shard[id];
+        }
+    }
+    cr_assert_fail("host %zu leads no shard", at);
+    return NULL;
+}
+
+/* Transfers a shard from host 0 to host 1, whose slow link carries a large value of another shard
+ * between the vote requests and the first append. Makes the transferred shard the current shard of
+ * every host. */
+static void elect_delayed_leader(struct test_cluster *cluster)
+{
+    test_cluster_open_bootstrapped(cluster);
+    struct replica *old_leader = find_led_replica(cluster, 0);
+    const struct host *host = cluster->hosts[1].role;
+    struct replica *successor = host->by_shard[old_leader->shard_id];
+    cluster->hosts[1].shard = find_led_replica(cluster, 1)->shard_id;
+    uint64_t term = successor->term;
+    cr_assert_eq(replica_transfer_leadership(old_leader, successor->replica_id), NK_OK);
+    for (size_t ms = 0; ms < 100 && successor->term == term; ms++) {
+        test_cluster_run(cluster, 1);
+    }
+
+    /* Two copies of the value take about two seconds. */
+    cluster->bytes_per_ms[1] = 1000;
+    (void)test_host_send_put(&cluster->hosts[1], "large", test_host_large_value());
+    test_cluster_run(cluster, 100);
+    cr_assert(successor->is_leader);
+    cr_assert_eq(old_leader->leader_store, 0, "the first append must still be queued");
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cluster->hosts[at].shard = successor->shard_id;
+    }
+}
+
+Test(shardhost_replication, replaces_a_new_leader_whose_first_append_is_delayed)
+{
+    struct test_cluster cluster;
+    elect_delayed_leader(&cluster);
+    cr_expect_neq(test_cluster_leader(&cluster, 600), 1);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_replication, fails_over_and_the_old_leader_catches_up)
 {
     struct test_cluster cluster;
