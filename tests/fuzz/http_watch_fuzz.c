@@ -42,21 +42,27 @@ static void check_response(struct nk_bytes packed, struct nk_arena *arena)
     struct nk_buf canonical = {0};
     nk_pack(&response->base, &canonical);
     struct watch_buffer *part = watch_buffer_new(nk_buf_bytes(&canonical));
+
+    /* protobuf-c preserves an unknown field with the number 0, which makes its output invalid. */
+    bool is_valid = nk_unpack(response->base.descriptor, nk_buf_bytes(&canonical), arena) != NULL;
     nk_buf_deinit(&canonical);
     const struct watch_response parts = {&part, 1, part->size};
     struct http_watch_writer writer;
     http_watch_writer_init(&writer, &parts, false);
     struct nk_buf event = {0};
-    for (bool is_complete = false; !is_complete;) {
-        is_complete = http_watch_write_chunk(&writer, &event);
-    }
+    enum http_watch_progress progress;
+    do {
+        progress = http_watch_write_chunk(&writer, &event);
+    } while (progress == HTTP_WATCH_PARTIAL);
+    NK_ASSERT(progress == HTTP_WATCH_COMPLETE || !is_valid);
     watch_buffer_unref(part);
     size_t line_count = 0;
     for (size_t i = 0; i < event.size; i++) {
         NK_ASSERT(event.data[i] >= ' ' || event.data[i] == '\n');
         line_count += event.data[i] == '\n';
     }
-    NK_ASSERT(line_count == (response->resume_token.len > 0 ? 3u : 2u));
+    size_t id_lines = response->resume_token.len > 0 ? 1 : 0;
+    NK_ASSERT(line_count == id_lines + (progress == HTTP_WATCH_COMPLETE ? 2 : 0));
     nk_buf_deinit(&event);
 }
 

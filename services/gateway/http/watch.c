@@ -97,14 +97,15 @@ static bool read_next_chunk(void *ctx, struct nk_buf *out)
         }
         http_watch_writer_init(&events->writer, &events->current->body, events->keys_only);
     }
-    if (http_watch_write_chunk(&events->writer, out)) {
+    enum http_watch_progress progress = http_watch_write_chunk(&events->writer, out);
+    if (progress == HTTP_WATCH_COMPLETE) {
         gateway_watch_consumed(events->gateway, &events->watch, events->current->body.size);
         (void)pthread_mutex_lock(&events->lock);
         free_response(events->current);
         (void)pthread_mutex_unlock(&events->lock);
         events->current = NULL;
     }
-    return true;
+    return progress != HTTP_WATCH_MALFORMED;
 }
 
 /* Removes the orphans at once, because the stream must not be aborted after this callback. */

@@ -1,6 +1,5 @@
 #include "services/gateway/http/watch_format.h"
 
-#include "common/base/assert.h"
 #include "common/base/units.h"
 #include "common/base/utf8.h"
 #include "common/data_json/data_json.h"
@@ -133,15 +132,19 @@ static void write_response_end(const struct watch_response *response, struct nk_
     nk_buf_printf(out, "],\"synced\":%s}\n\n", synced ? "true" : "false");
 }
 
-/* Writes a packed Event. If it has a large value, stops after the value's opening quote. */
-static void write_event(struct http_watch_writer *writer, struct nk_bytes packed,
+/* Writes a packed Event. If it has a large value, stops after the value's opening quote. Returns
+ * false if the event is malformed. */
+static bool write_event(struct http_watch_writer *writer, struct nk_bytes packed,
                         struct nk_buf *out)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, ARENA_CHUNK_BYTES, 0);
     const Norikv__V1__Event *event =
         (const Norikv__V1__Event *)nk_unpack(&norikv__v1__event__descriptor, packed, &arena);
-    NK_ASSERT(event != NULL);
+    if (event == NULL) {
+        nk_arena_deinit(&arena);
+        return false;
+    }
     bool has_value = !writer->keys_only && event->type == NORIKV__V1__EVENT__TYPE__PUT;
     struct nk_bytes value =
         find_field(find_field(packed, EVENT_KEY_VALUE).bytes, KEY_VALUE_VALUE).bytes;
@@ -160,6 +163,7 @@ static void write_event(struct http_watch_writer *writer, struct nk_bytes packed
         nk_data_json_write(&json, &event->base, has_value ? 0 : NK_DATA_JSON_KEYS_ONLY);
     }
     nk_arena_deinit(&arena);
+    return true;
 }
 
 /* Appends the escaped form of valid UTF-8, without quotes. */
@@ -193,7 +197,8 @@ static void write_value_slice(struct http_watch_writer *writer, struct nk_buf *o
     }
 }
 
-bool http_watch_write_chunk(struct http_watch_writer *writer, struct nk_buf *out)
+enum http_watch_progress http_watch_write_chunk(struct http_watch_writer *writer,
+                                                struct nk_buf *out)
 {
     const struct watch_response *response = writer->response;
     if (!writer->has_started) {
@@ -206,16 +211,16 @@ bool http_watch_write_chunk(struct http_watch_writer *writer, struct nk_buf *out
             write_value_slice(writer, out);
         } else if (writer->part == response->part_count) {
             write_response_end(response, out);
-            return true;
+            return HTTP_WATCH_COMPLETE;
         } else if (wire_next(watch_buffer_bytes(response->parts[writer->part]), &writer->offset,
                              &field) != NK_OK) {
             writer->part++;
             writer->offset = 0;
-        } else if (field.number == RESPONSE_EVENTS) {
-            write_event(writer, field.bytes, out);
+        } else if (field.number == RESPONSE_EVENTS && !write_event(writer, field.bytes, out)) {
+            return HTTP_WATCH_MALFORMED;
         }
     }
-    return false;
+    return HTTP_WATCH_PARTIAL;
 }
 
 void http_watch_write_error(enum nk_err err, const char *text, struct nk_buf *out)

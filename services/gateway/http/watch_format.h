@@ -35,9 +35,19 @@ struct http_watch_writer {
 void http_watch_writer_init(struct http_watch_writer *writer, const struct watch_response *response,
                             bool keys_only);
 
-/* Appends the next chunk, which has less than 64 KiB in addition to the token. Returns true if the
- * event is complete. */
-bool http_watch_write_chunk(struct http_watch_writer *writer, struct nk_buf *out);
+enum http_watch_progress {
+    HTTP_WATCH_PARTIAL,
+    HTTP_WATCH_COMPLETE,
+
+    /* A shardhost has sent a malformed KeyValue. The caller must end the stream, so that the client
+     * discards the incomplete event and resumes from its previous token. */
+    HTTP_WATCH_MALFORMED,
+};
+
+/* Appends the next chunk, which has less than 64 KiB in addition to the token. Returns the state of
+ * the server-sent event. */
+enum http_watch_progress http_watch_write_chunk(struct http_watch_writer *writer,
+                                                struct nk_buf *out);
 
 /* Appends an event of type "error", whose data has the form of an HTTP error body. */
 void http_watch_write_error(enum nk_err err, const char *text, struct nk_buf *out);

@@ -40,7 +40,7 @@ static void write_response(struct nk_bytes packed, bool keys_only)
     http_watch_writer_init(&writer, &response, keys_only);
     for (bool is_complete = false; !is_complete;) {
         size_t previous_size = out.size;
-        is_complete = http_watch_write_chunk(&writer, &out);
+        is_complete = http_watch_write_chunk(&writer, &out) != HTTP_WATCH_PARTIAL;
         cr_assert(out.size > previous_size && out.size - previous_size <= 64 * NK_KIB);
     }
     watch_buffer_unref(part);
@@ -51,6 +51,12 @@ static void expect_text(const char *expected)
     nk_buf_append_u8(&out, 0);
     cr_assert_str_eq((const char *)out.data, expected);
     nk_buf_clear(&out);
+}
+
+Test(watch_format, a_malformed_version_leaves_the_event_incomplete)
+{
+    write_response(BYTES("\012\010\022\006\012\001k\032\001\010"), false);
+    expect_text("data: {\"events\":[");
 }
 
 Test(watch_format, the_query_selects_a_key_or_a_range)
