@@ -22,7 +22,7 @@ static bool validate_request(struct kv *kv, struct nk_bytes payload)
     if (version >= NK_COUNT_OF(header_bytes) || payload.size < header_bytes[version]) {
         return false;
     }
-    enum kv_op op = (enum kv_op)(payload.data[1] & 0x3F);
+    enum kv_op op = (enum kv_op)payload.data[1];
     struct nk_bytes request =
         nk_bytes_of(payload.data + header_bytes[version], payload.size - header_bytes[version]);
     struct kv_stamp stamp = {.time = kv_time(kv)};

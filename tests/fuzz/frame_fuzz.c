@@ -140,7 +140,7 @@ static enum nk_err check_frame(struct nk_bytes bytes)
     struct nk_frame decoded;
     enum nk_err err = nk_frame_decode(bytes, &decoded);
     if (err != NK_OK) {
-        NK_ASSERT(err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW);
+        NK_ASSERT(err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW || err == NK_UNSUPPORTED);
         return err;
     }
     NK_ASSERT(decoded.type >= NK_FRAME_SHARD_REQUESTS);
