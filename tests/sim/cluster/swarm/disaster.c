@@ -1,6 +1,7 @@
 /* The phases of a disaster: the loss, the recovery and the replacement of the lost nodes. The
  * shards that await a restore afterward are left to advice.c. */
 
+#include "services/shardhost/shardhost.h"
 #include "tests/sim/cluster/operator/faults.h"
 #include "tests/sim/cluster/swarm/swarm.h"
 
@@ -140,6 +141,26 @@ void disaster_step(struct swarm *swarm)
 
 /* ---- Admin.Recover ---- */
 
+/* Returns whether a survivor has banned the machine, whose node ID now refers to a replacement. As
+ * in the manual, the operator then omits that ID, because Recover would ban the replacement if a
+ * fault made it unreachable. */
+static bool is_replaced(struct swarm *swarm, const struct machine *lost)
+{
+    bool banned = false;
+    bool has_replacement = false;
+    machine_set members = swarm_members(swarm);
+    for (struct machine *member; (member = machines_pop(&swarm->scenario, &members)) != NULL;) {
+        struct shardhost_store store = {0};
+        if (machine_shardhost(member) != NULL) {
+            shardhost_inspect_store(machine_shardhost(member), &store);
+        }
+        banned |=
+            store.registry != NULL && nk_cluster_registry_is_banned(store.registry, lost->store);
+        has_replacement |= strcmp(member->node->node_id, lost->node->node_id) == 0;
+    }
+    return banned && has_replacement;
+}
+
 static struct call *call_recover(struct swarm *swarm, bool confirm)
 {
     struct scenario *scenario = &swarm->scenario;
@@ -153,7 +174,8 @@ static struct call *call_recover(struct swarm *swarm, bool confirm)
         swarm->disaster.named_nodes = machines_of_kind(scenario, SIM_NODE_LOST);
     }
     for (size_t i = 0; i < scenario->world->node_count; i++) {
-        if ((swarm->disaster.named_nodes >> i & 1) != 0) {
+        if ((swarm->disaster.named_nodes >> i & 1) != 0 &&
+            !is_replaced(swarm, &scenario->machines[i])) {
             names[request.n_lost_nodes++] = scenario->machines[i].node->node_id;
         }
         if ((swarm->disaster.named_stores >> i & 1) != 0) {
