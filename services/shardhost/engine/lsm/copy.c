@@ -276,12 +276,14 @@ static enum nk_err link_table(struct lsm_copy *copy, size_t index, uint64_t *che
     *checked_bytes += copy->state.tables[index].meta.size_bytes;
 
     /* The earlier process may have been killed between its last write and the sync. */
-    struct nk_file *file;
+    struct nk_file *file = NULL;
     err = nk_fs_open(fs_of(copy), to, NK_FS_WRITE, &file);
-    if (err != NK_OK) {
-        return check_io(copy, err, "cannot open table");
+    if (err == NK_BUSY) {
+        return err;
     }
-    err = nk_fs_sync(fs_of(copy), file);
+    if (err == NK_OK) {
+        err = nk_fs_sync(fs_of(copy), file);
+    }
     nk_fs_close(fs_of(copy), &file);
     if (err != NK_OK) {
         discard_table(previous, same);
