@@ -283,20 +283,21 @@ static bool has_earlier_leader(const struct sim_world *world, uint32_t shard, ui
 static bool is_caused_by_balancing(const struct slow_network *run, const struct sim_node *node,
                                    uint32_t shard, uint64_t term)
 {
-    return (run->victim != NULL && run->leased_terms[shard] < run->terms[shard]) ||
+    return (run->victim != NULL && run->leased_terms[shard] + 1 == run->terms[shard]) ||
            (is_below_leader_share(run, node) && !has_earlier_leader(run->world, shard, term));
 }
 
 /* Detects elections by comparing the terms of all replicas. Terms that first appear on the
- * restarted node are ignored, because leader balancing may transfer a shard to that node. A replica
- * increases its term only for a transfer or after a successful pre-vote, and the candidate is
- * always the first replica to have the new term. */
+ * restarted node are ignored if the leader has resigned, because leader balancing may transfer a
+ * shard to that node. A replica increases its term only for a transfer or after a successful
+ * pre-vote, and the candidate is always the first replica to have the new term. */
 static void check_terms(struct slow_network *run)
 {
     struct sim_world *world = run->world;
     for (uint32_t shard = 0; shard <= run->shard_count; shard++) {
         struct shardhost_replica replica;
-        if (run->victim != NULL && inspect_replica(run->victim, shard, &replica)) {
+        if (run->victim != NULL && inspect_replica(run->victim, shard, &replica) &&
+            !has_earlier_leader(world, shard, replica.term)) {
             run->terms[shard] = nk_max_u64(run->terms[shard], replica.term);
         }
         for (size_t i = 0; i < world->node_count; i++) {
