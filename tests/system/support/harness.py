@@ -155,11 +155,11 @@ def version():
     return subprocess.check_output([program("server"), "--version"], text=True).split()[1]
 
 
-def ctl(address, *words, **variables):
+def ctl(address, *words, path=CTL, **variables):
     """Runs norikvctl with additional environment variables. Returns the CompletedProcess, with the
     output as text."""
     # Commands such as `restore` wait for a whole operation, so they get a longer timeout.
-    return subprocess.run([CTL, "--addr", address, *map(str, words)], stdin=subprocess.DEVNULL,
+    return subprocess.run([path, "--addr", address, *map(str, words)], stdin=subprocess.DEVNULL,
                           capture_output=True, text=True, check=False,
                           timeout=(10 if LONG else 4) * TIMEOUT_S, env={**os.environ, **variables})
 
