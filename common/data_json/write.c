@@ -102,21 +102,6 @@ static void write_bytes_field(struct nk_json *json, const char *name, struct nk_
     }
 }
 
-static void write_repeated_field(struct nk_json *json, const ProtobufCMessage *message,
-                                 const ProtobufCFieldDescriptor *field, const void *member,
-                                 unsigned flags)
-{
-    NK_ASSERT(field->type == PROTOBUF_C_TYPE_MESSAGE);
-    const void *count = (const char *)message + field->quantifier_offset;
-    ProtobufCMessage *const *items = *(ProtobufCMessage * *const *)member;
-    nk_json_name(json, field->name);
-    nk_json_open(json, '[');
-    for (size_t i = 0; i < *(const size_t *)count; i++) {
-        nk_data_json_write(json, items[i], flags);
-    }
-    nk_json_close(json, ']');
-}
-
 static void write_value(struct nk_json *json, const ProtobufCFieldDescriptor *field,
                         const void *member, unsigned flags)
 {
@@ -149,6 +134,23 @@ static void write_value(struct nk_json *json, const ProtobufCFieldDescriptor *fi
         NK_ASSERT(field->type == PROTOBUF_C_TYPE_UINT64);
         nk_json_number(json, *(const uint64_t *)member);
     }
+}
+
+static void write_repeated_field(struct nk_json *json, const ProtobufCMessage *message,
+                                 const ProtobufCFieldDescriptor *field, const void *member,
+                                 unsigned flags)
+{
+    NK_ASSERT(field->type == PROTOBUF_C_TYPE_MESSAGE || field->type == PROTOBUF_C_TYPE_STRING ||
+              field->type == PROTOBUF_C_TYPE_UINT32);
+    size_t item_size = field->type == PROTOBUF_C_TYPE_UINT32 ? sizeof(uint32_t) : sizeof(void *);
+    const void *count = (const char *)message + field->quantifier_offset;
+    const char *items = *(const void *const *)member;
+    nk_json_name(json, field->name);
+    nk_json_open(json, '[');
+    for (size_t i = 0; i < *(const size_t *)count; i++) {
+        write_value(json, field, items + i * item_size, flags);
+    }
+    nk_json_close(json, ']');
 }
 
 void nk_data_json_write_fields(struct nk_json *json, const ProtobufCMessage *message,

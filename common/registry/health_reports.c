@@ -79,6 +79,7 @@ void nk_health_reports_forget_host(struct nk_health_reports *reports, const char
         nk_free(host->led_shards);
         nk_free(host->corrupt_shards);
         nk_free(host->avoided_stores);
+        nk_buf_deinit(&reports->hosts[host - reports->hosts].problems);
         reports->hosts[host - reports->hosts] = reports->hosts[--reports->host_count];
     }
 }
@@ -177,6 +178,7 @@ static struct nk_reported_host *record_host(struct nk_health_reports *reports, c
         .corrupt_count = report->n_corrupt_shards,
     };
     (void)snprintf(host.node_id, sizeof host.node_id, "%s", node_id);
+    nk_buf_append(&host.problems, nk_bytes_of(report->problems.data, report->problems.len));
     if (report->placement != NULL) {
         host.postpones_moves = report->placement->postpones_moves;
         host.data_limit_bytes = report->placement->data_limit_bytes;

@@ -47,6 +47,9 @@ struct nk_reported_host {
     uint32_t *corrupt_shards;
     size_t corrupt_count;
 
+    /* ReplicationReport.problems, which has not been validated. */
+    struct nk_buf problems;
+
     /* The `shards_hash` of the last complete report, the time of that report, and the shards that
      * it lists. The hash is 0 if the next report must be complete. */
     uint64_t shards_hash;

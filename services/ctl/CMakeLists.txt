@@ -3,8 +3,8 @@ add_subdirectory(loadgen)
 nk_program(norikvctl
   SOURCES
     admin_call.c batcher.c clock.c credentials.c guard.c http.c kv.c lines.c main.c options.c
-    output.c placement_wait.c progress.c repair.c scanner.c shard_list.c tar.c view.c watcher.c
-    interrupt.c load_driver.c retry_window.c import_input.c import_losses.c node_list.c
+    output.c placement_wait.c progress.c repair.c scanner.c tar.c view.c watcher.c
+    interrupt.c load_driver.c retry_window.c import_input.c import_losses.c
     grpc/attempt.c grpc/call.c grpc/connection.c grpc/pipeline.c grpc/pool.c grpc/stream.c
     commands/bench.c commands/bench_report.c
     commands/backup.c commands/debug_bundle.c commands/delete.c commands/delete_prefix.c

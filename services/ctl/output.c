@@ -9,7 +9,8 @@
 #include "common/base/text.h"
 #include "common/base/units.h"
 #include "common/base/utf8.h"
-#include "services/ctl/shard_list.h"
+#include "common/service/shard_list.h"
+#include "common/service/size_text.h"
 
 void ctl_json_begin(struct nk_json *json, struct nk_buf *memory)
 {
@@ -144,14 +145,7 @@ void ctl_append_printable(struct nk_buf *out, struct nk_bytes bytes)
 
 const char *ctl_bytes(uint64_t bytes, char out[CTL_CELL_SIZE])
 {
-    static const char *const units[] = {"B", "KiB", "MiB", "GiB", "TiB"};
-    size_t unit = 0;
-    double value = (double)bytes;
-    for (; value >= 1024 && unit + 1 < sizeof units / sizeof *units; unit++) {
-        value /= 1024;
-    }
-    (void)snprintf(out, CTL_CELL_SIZE, "%.*f %s", unit > 0, value, units[unit]);
-    return out;
+    return nk_size_text(bytes, out);
 }
 
 const char *ctl_time(uint64_t wall_ms, char out[CTL_CELL_SIZE])

@@ -3,8 +3,7 @@
 #include <string.h>
 
 #include "common/base/units.h"
-
-#include "services/ctl/node_list.h"
+#include "common/service/node_list.h"
 
 static bool is_receiving(const Norikv__V1__ShardInfo *shard, const char *node_id)
 {

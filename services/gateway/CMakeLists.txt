@@ -1,12 +1,13 @@
 nk_library(gateway LAYER 8
   SOURCES gateway.c metrics.c
     api/admin_proxy.c api/batch.c api/cluster_watch.c api/ok_to_stop.c
-    api/load.c api/scan_merge.c api/scans.c
+    api/load.c api/problem_queries.c api/scan_merge.c api/scans.c
     watch/backfill.c watch/buffer_pool.c watch/catch_up.c watch/event_queue.c watch/feed.c
     watch/heartbeats.c watch/lock_queue.c watch/lock_waits.c
     watch/key_watches.c watch/messages.c watch/range_cover.c watch/range_index.c
     watch/resume_token.c watch/subscription.c watch/token_issuer.c watch/usage.c
-    health/cluster_health.c health/health_events.c health/monitor.c
+    health/advice.c health/cluster_health.c health/health_events.c health/monitor.c
+    health/problems.c
     routing/dispatcher.c routing/inflight.c routing/retry_policy.c routing/router.c
     auth/audit_action.c auth/authorizer.c auth/users.c auth/wait_queue.c
     request/range.c request/rate_limit.c request/response_budget.c request/scan_query.c

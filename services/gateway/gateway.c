@@ -25,6 +25,7 @@
 #include "services/gateway/routing/dispatcher.h"
 #include "services/gateway/api/load.h"
 #include "services/gateway/api/ok_to_stop.h"
+#include "services/gateway/api/problem_queries.h"
 #include "services/gateway/api/cluster_watch.h"
 #include "services/gateway/request/watch_orphans.h"
 #include "services/gateway/watch/heartbeats.h"
@@ -153,6 +154,7 @@ struct gateway {
     struct nk_shared_bytes processes;
     struct health_monitor *monitor;
     struct ok_to_stop *ok_to_stop;
+    struct problem_queries *problem_queries;
     struct gateway_load *load;
 
     /* When the shardhosts were last polled, when the routes last changed, and when frequent polling
@@ -461,6 +463,10 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     };
     admin_proxy_open(&proxy, &gateway->admin);
 
+    /* The two proxies must not generate the same tokens. */
+    proxy.random_seed++;
+    problem_queries_open(&proxy, gateway->monitor, &context->env->clock, &gateway->problem_queries);
+
     *out_role = gateway;
     return NK_OK;
 }
@@ -637,6 +643,7 @@ static void gateway_deinit(void **role)
     rate_limit_deinit(&gateway->rate_limit);
     ok_to_stop_close(&gateway->ok_to_stop);
     gateway_load_close(&gateway->load);
+    problem_queries_close(&gateway->problem_queries);
     health_monitor_close(&gateway->monitor);
     nk_calls_close(&gateway->calls);
     admin_proxy_close(&gateway->admin);
@@ -896,6 +903,9 @@ static void accept_request(struct gateway *gateway, struct gateway_request *requ
     case GATEWAY_HANDLER_OK_TO_STOP:
         ok_to_stop_accept(gateway->ok_to_stop, request, now);
         break;
+    case GATEWAY_HANDLER_PROBLEMS:
+        problem_queries_accept(gateway->problem_queries, request, now);
+        break;
     case GATEWAY_HANDLER_LOAD:
         gateway_load_accept(gateway->load, request, now);
         break;
@@ -923,6 +933,9 @@ static void cancel_request(struct gateway *gateway, struct gateway_request *requ
         break;
     case GATEWAY_HANDLER_OK_TO_STOP:
         ok_to_stop_cancel(gateway->ok_to_stop, request);
+        break;
+    case GATEWAY_HANDLER_PROBLEMS:
+        problem_queries_cancel(request);
         break;
     case GATEWAY_HANDLER_LOAD:
         gateway_load_cancel(request);

@@ -12,7 +12,7 @@ add_subdirectory(control/bootstrap/discovery)
 nk_library(shardhost LAYER 8
   SOURCES
     housekeeping.c inspect.c shardhost.c shutdown.c
-    api/backup_ops.c api/dispatch.c api/get.c api/read.c api/health_report.c api/peer_messages.c
+    api/backup_ops.c api/dispatch.c api/get.c api/read.c api/health_report.c api/host_problems.c api/peer_messages.c
       api/operations.c api/remove_node.c api/leader_transfer.c api/watch_poll.c
       api/load.c api/retry_window.c
       api/manual_move.c api/ownership.c api/placement_ops.c api/recovery_ops.c

@@ -2,7 +2,7 @@
 set(ctl ${PROJECT_SOURCE_DIR}/services/ctl)
 nk_program(bench_load
   SOURCES load.c protocols.c ${ctl}/clock.c ${ctl}/credentials.c ${ctl}/interrupt.c
-    ${ctl}/load_driver.c ${ctl}/options.c ${ctl}/output.c ${ctl}/shard_list.c
+    ${ctl}/load_driver.c ${ctl}/options.c ${ctl}/output.c
     ${ctl}/grpc/attempt.c ${ctl}/grpc/pool.c
   DEPS loadgen nk_env_posix nk_secret nk_service nk_proto nk_config nk_env nk_base
   SYSTEM grpc gpr)
@@ -13,7 +13,7 @@ endif()
 # Generates the load for the overload benchmark without the cost of a gRPC client.
 nk_program(bench_flood
   SOURCES flood.c http2_client.c ${ctl}/clock.c ${ctl}/credentials.c ${ctl}/options.c
-    ${ctl}/output.c ${ctl}/shard_list.c
+    ${ctl}/output.c
   DEPS loadgen nk_env_posix nk_secret nk_service nk_proto nk_config nk_env nk_base)
 
 # Measures the planning time for a large cluster.

@@ -412,6 +412,22 @@ paths:
               schema: {$ref: "#/components/schemas/Placement"}
         default: {$ref: "#/components/responses/Error"}
 
+  /meta/problems:
+    get:
+      operationId: getProblems
+      summary: List the problems of the cluster and their remedies
+      responses:
+        "200":
+          description: The Problem messages of admin.proto, the most urgent first.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [problems]
+                properties:
+                  problems: {type: array, items: {$ref: "#/components/schemas/Problem"}}
+        default: {$ref: "#/components/responses/Error"}
+
   /meta/load:
     get:
       operationId: getLoad
@@ -911,6 +927,7 @@ components:
             properties:
               reason: {type: string}
               count: {type: integer}
+              shards: {type: array, items: {type: integer}}
         spare_capacity: {type: string, enum: [sufficient, insufficient, no_spare_node, unknown]}
         capacity_shortfall_bytes: {type: integer}
         nodes:
@@ -935,6 +952,29 @@ components:
                 properties:
                   shard: {type: integer}
                   reason: {type: string}
+
+    Problem:
+      type: object
+      required: [code, nodes, shards, count, bytes, category, summary, remedies]
+      properties:
+        code: {type: string}
+        nodes: {type: array, items: {type: string}}
+        shards: {type: array, items: {type: integer}}
+        count: {type: integer}
+        bytes: {type: integer}
+        category: {type: string, description: Text for display.}
+        summary: {type: string, description: Text for display.}
+        detail: {type: string, description: Text for display.}
+        remedies:
+          type: array
+          items:
+            type: object
+            required: [action, description, command, only_if_lost]
+            properties:
+              action: {type: string}
+              description: {type: string, description: Text for display.}
+              command: {type: array, items: {type: string}}
+              only_if_lost: {type: boolean}
 
     BackupStatus:
       type: object

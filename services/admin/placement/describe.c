@@ -118,17 +118,23 @@ static void pack_step(const struct observation *observation, const struct planne
 static void pack_blocked_counts(const struct observation *observation,
                                 const struct planner_plan *plan, struct nk_buf *out)
 {
+    uint32_t *shards = nk_alloc_zero(observation->cluster.shard_count, sizeof *shards);
     for (enum planner_blocker blocker = 0; blocker <= PLANNER_BLOCKED_PAUSED; blocker++) {
         Norikv__V1__BlockedCount message = NORIKV__V1__BLOCKED_COUNT__INIT;
         message.reason = (char *)planner_blocker_name(blocker);
-        for (size_t id = 0; is_blocked(blocker) && id < observation->cluster.shard_count; id++) {
-            message.count += plan->blockers[id] == blocker;
+        for (uint32_t id = 0; is_blocked(blocker) && id < observation->cluster.shard_count; id++) {
+            if (plan->blockers[id] == blocker) {
+                shards[message.count++] = id;
+            }
         }
+        message.shards = shards;
+        message.n_shards = message.count;
         Norikv__V1__Placement part = NORIKV__V1__PLACEMENT__INIT;
         part.blocked_counts = (Norikv__V1__BlockedCount *[]){&message};
         part.n_blocked_counts = message.count > 0;
         nk_pack(&part.base, out);
     }
+    nk_free(shards);
 }
 
 void describe_placement(const struct observation *observation, const struct planner_plan *plan,

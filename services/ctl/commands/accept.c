@@ -3,9 +3,9 @@
 #include <stdio.h>
 
 #include "common/base/units.h"
+#include "common/service/shard_list.h"
 
 #include "services/ctl/admin_call.h"
-#include "services/ctl/shard_list.h"
 
 static const char help[] =
     "Usage: norikvctl accept [OPTION...] --shards LIST\n"

@@ -4,9 +4,9 @@
 #include <stdio.h>
 
 #include "common/base/units.h"
+#include "common/service/shard_list.h"
 
 #include "services/ctl/admin_call.h"
-#include "services/ctl/shard_list.h"
 
 #define SNAPSHOT_TIMEOUT_MS ((uint64_t)3600 * 1000)
 

@@ -8,10 +8,10 @@
 #include "common/base/alloc.h"
 #include "common/base/backoff.h"
 #include "common/base/units.h"
+#include "common/service/shard_list.h"
 
 #include "services/ctl/admin_call.h"
 #include "services/ctl/clock.h"
-#include "services/ctl/shard_list.h"
 
 /* The pause between rounds, which doubles while no shard becomes available. */
 #define PAUSE_MS_MIN     ((uint64_t)100)

@@ -1,9 +1,9 @@
 /* Implements "norikvctl restore". */
 
 #include "common/base/units.h"
+#include "common/service/shard_list.h"
 
 #include "services/ctl/admin_call.h"
-#include "services/ctl/shard_list.h"
 #include "services/ctl/user_table.h"
 
 static const char help[] =

@@ -9,6 +9,7 @@
 #include "proto/frame.h"
 #include "services/gateway/health/cluster_health.h"
 #include "services/gateway/health/health_events.h"
+#include "services/gateway/health/problems.h"
 
 /* Reports become stale over time without triggering an event, so health is reevaluated at least
  * this often. */
@@ -84,6 +85,7 @@ struct health_monitor {
     bool urgent;
 
     /* The result of the last evaluation. The reason is a static string. */
+    struct cluster_health health;
     enum nk_health_status status;
     const char *reason;
 };
@@ -153,6 +155,7 @@ void health_monitor_close(struct health_monitor **monitor)
 {
     health_events_close(&(*monitor)->events);
     nk_health_reports_deinit(&(*monitor)->reports);
+    cluster_health_deinit(&(*monitor)->health);
     nk_free((*monitor)->routes);
     nk_free(*monitor);
     *monitor = NULL;
@@ -409,9 +412,18 @@ static void publish_row(struct health_monitor *monitor, uint32_t id, enum nk_sha
     atomic_store_explicit(&row->status, (int)status, memory_order_relaxed);
 }
 
-/* Updates the per-shard entries of /health and counts the shards by state. If a shard has no report
- * and the gateway has no route to its leader, the shard is unavailable. If it has a route but no
- * report, its state is unknown. The state is also unknown before the cluster has bootstrapped. */
+/* Returns whether a shard has no report and the gateway has no route to its leader. If it has a
+ * route but no report, its state is unknown. The state is also unknown before the cluster has
+ * bootstrapped. */
+static bool is_unavailable(const struct health_monitor *monitor,
+                           const struct cluster_health *health, uint32_t id)
+{
+    const struct shard_route *route = &monitor->routes[id];
+    return health->shards[id].replication == SHARD_REPLICATION_UNREPORTED && !route->has_leader &&
+           (route->ever_led || has_registry(monitor));
+}
+
+/* Updates the per-shard entries of /health and counts the shards by state. */
 static struct nk_health_replication publish_shards(struct health_monitor *monitor,
                                                    const struct cluster_health *health)
 {
@@ -427,12 +439,11 @@ static struct nk_health_replication publish_shards(struct health_monitor *monito
             (uint32_t)nk_cluster_registry_missing_zones(&monitor->reports.registry),
     };
     for (uint32_t id = 0; id <= monitor->total_shards; id++) {
-        const struct shard_route *route = &monitor->routes[id];
         enum shard_replication replication = health->shards[id].replication;
         enum nk_shard_health status =
             replication == SHARD_REPLICATION_HEALTHY ? NK_SHARD_HEALTHY : NK_SHARD_DEGRADED;
         if (replication == SHARD_REPLICATION_UNREPORTED) {
-            if (route->has_leader || (!route->ever_led && !has_registry(monitor))) {
+            if (!is_unavailable(monitor, health, id)) {
                 summary.unknown++;
             } else {
                 status = NK_SHARD_UNAVAILABLE;
@@ -477,6 +488,13 @@ static bool runs_removed_store(const struct health_monitor *monitor, const char 
     const struct nk_reported_host *host = nk_health_reports_find_host(&monitor->reports, node_id);
     return host != NULL &&
            nk_cluster_registry_state(&monitor->reports.registry, host->store) == NK_STORE_REMOVED;
+}
+
+/* Returns whether the node at `index` is running but has not joined the cluster. */
+static bool is_joining(const struct health_monitor *monitor, size_t index)
+{
+    return !monitor->suspected[index] && !monitor->nodes[index].registered &&
+           !runs_removed_store(monitor, monitor->nodes[index].id);
 }
 
 /* Adds the state of each registered store to its node. Returns how many links are down. */
@@ -541,8 +559,7 @@ static void select_status(struct health_monitor *monitor, const struct cluster_h
         /* Gossip may list a dead node that never joined. No shard depends on such a node. */
         bool registered = monitor->nodes[i].registered;
         node_down |= monitor->suspected[i] && (registered || !has_registry(monitor));
-        joining |= !monitor->suspected[i] && !registered &&
-                   !runs_removed_store(monitor, monitor->nodes[i].id);
+        joining |= is_joining(monitor, i);
     }
     bool diverged = summary->conditions[NK_SHARD_DIVERGED] > 0 ||
                     (conditions & NK_CONDITION(REPLICAS_DIVERGED)) != 0;
@@ -604,7 +621,8 @@ static void evaluate_health(struct health_monitor *monitor, uint64_t now_us)
         health_events_observe(monitor->events, &summary, monitor->nodes, monitor->node_count,
                               now_us);
     }
-    cluster_health_deinit(&health);
+    cluster_health_deinit(&monitor->health);
+    monitor->health = health;
     monitor->changed = false;
     monitor->urgent = false;
     monitor->evaluated_us = now_us;
@@ -648,4 +666,38 @@ void health_monitor_publish(struct health_monitor *monitor, bool registered, uin
     nk_health_set_ready(monitor->context->health, ready, not_ready);
     nk_health_set(monitor->context->health, ready ? monitor->status : NK_UNHEALTHY,
                   ready ? monitor->reason : not_ready);
+}
+
+void health_monitor_find_problems(struct health_monitor *monitor,
+                                  const Norikv__V1__Placement *placement,
+                                  const Norikv__V1__BackupStatus *backup, uint64_t now_us,
+                                  struct nk_problem_list *list)
+{
+    /* Changes invalidate the details of the nodes until the next evaluation. */
+    if (monitor->changed) {
+        evaluate_health(monitor, now_us);
+    }
+    bool joining[NK_HEALTH_NODES_MAX];
+    for (size_t i = 0; i < monitor->node_count; i++) {
+        joining[i] = is_joining(monitor, i);
+    }
+    bool *unavailable = nk_alloc_zero(monitor->total_shards + 1, sizeof *unavailable);
+    for (uint32_t id = 0; id <= monitor->total_shards; id++) {
+        unavailable[id] = is_unavailable(monitor, &monitor->health, id);
+    }
+    const struct problem_facts facts = {
+        .reports = &monitor->reports,
+        .shards = monitor->health.shards,
+        .unavailable = unavailable,
+        .nodes = monitor->nodes,
+        .suspected = monitor->suspected,
+        .joining = joining,
+        .node_count = monitor->node_count,
+        .not_ready_reason = not_ready_reason(monitor),
+        .has_gossip = monitor->registered,
+        .placement = placement,
+        .backup = backup,
+    };
+    problems_find(&facts, list);
+    nk_free(unavailable);
 }

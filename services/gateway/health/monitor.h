@@ -9,6 +9,7 @@
 
 #include "common/service/service.h"
 #include "common/registry/health_reports.h"
+#include "common/registry/problem_list.h"
 #include "services/gateway/routing/router.h"
 
 struct health_monitor;
@@ -55,3 +56,10 @@ void health_monitor_stop(struct health_monitor *monitor);
  * and publishes the result. `registered` is true if the gateway is registered with gossip. Must be
  * called on every tick. */
 void health_monitor_publish(struct health_monitor *monitor, bool registered, uint64_t now_us);
+
+/* Adds the problems of the cluster (problems.h) to an empty list. `placement` and `backup` are the
+ * responses of the active admin process, and may be NULL. */
+void health_monitor_find_problems(struct health_monitor *monitor,
+                                  const Norikv__V1__Placement *placement,
+                                  const Norikv__V1__BackupStatus *backup, uint64_t now_us,
+                                  struct nk_problem_list *list);

@@ -23,6 +23,7 @@
  *   GET    /watch      ?key= or ?prefix=&start=&end=; Last-Event-ID
  *                      200, server-sent events
  *   GET    /meta/cluster, /meta/targets, /meta/backup, /meta/placement, /meta/load   JSON
+ *   GET    /meta/problems   JSON
  *   GET    /           the status page
  *
  * {key} is the path after "/kv/", percent-decoded once. It may contain any bytes, including '/' and

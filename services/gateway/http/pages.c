@@ -133,6 +133,24 @@ static void respond_with_placement(struct page_call *call)
     norikv__v1__placement__free_unpacked(placement, NULL);
 }
 
+static void respond_with_problems(struct page_call *call)
+{
+    struct nk_bytes packed = call->request.response;
+    Norikv__V1__GetProblemsResponse *response =
+        norikv__v1__get_problems_response__unpack(NULL, packed.size, packed.data);
+    if (response == NULL) {
+        http_call_reject_response(call->gateway, call->exchange);
+        return;
+    }
+
+    /* The placement and the backup status have routes of their own. */
+    Norikv__V1__GetProblemsResponse problems = *response;
+    problems.placement = NULL;
+    problems.backup = NULL;
+    http_call_respond_message(call->exchange, 200, &problems.base, 0, NULL);
+    norikv__v1__get_problems_response__free_unpacked(response, NULL);
+}
+
 const struct http_page *http_page_find(const char *path)
 {
     static const struct http_page pages[] = {
@@ -140,6 +158,7 @@ const struct http_page *http_page_find(const char *path)
         {"/meta/backup", GATEWAY_OP_GET_BACKUP_STATUS, respond_with_backup_status},
         {"/meta/cluster", GATEWAY_OP_AUTHORIZE_VIEW, respond_with_cluster_view},
         {"/meta/placement", GATEWAY_OP_GET_PLACEMENT, respond_with_placement},
+        {"/meta/problems", GATEWAY_OP_GET_PROBLEMS, respond_with_problems},
         {"/meta/targets", GATEWAY_OP_NONE, respond_with_targets},
     };
     for (size_t i = 0; i < NK_COUNT_OF(pages); i++) {

@@ -53,6 +53,9 @@ enum gateway_handler {
     /* api/ok_to_stop.h computes the response in the gateway. */
     GATEWAY_HANDLER_OK_TO_STOP,
 
+    /* api/problem_queries.h combines the gateway's reports with those of the admin process. */
+    GATEWAY_HANDLER_PROBLEMS,
+
     /* api/load.h queries every shardhost and adds up their reports. */
     GATEWAY_HANDLER_LOAD,
 
@@ -222,6 +225,7 @@ struct gateway_operation {
     ROW(RELEASE_CLUSTER_VERSION, ADMIN, IDEMPOTENT, DISPATCHER, \
         GATEWAY_METHOD(Admin, ReleaseClusterVersion), \
         .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(RELEASE_CLUSTER_VERSION)) \
+    ROW(GET_PROBLEMS, VIEW, IDEMPOTENT, PROBLEMS, GATEWAY_METHOD(Admin, GetProblems)) \
     ROW(GET_PLACEMENT, VIEW, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, GetPlacement)) \
     ROW(RECOVER, ADMIN, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, Recover)) \
     ROW(ACCEPT_SHARD, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, AcceptShard), \

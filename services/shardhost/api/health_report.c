@@ -5,6 +5,7 @@
 #include "common/base/injected_bug.h"
 #include "common/service/node_condition.h"
 #include "proto/frame.h"
+#include "services/shardhost/api/host_problems.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/control/group_plan.h"
@@ -345,6 +346,12 @@ static void send_positions(struct host *host, struct caller caller, uint64_t kno
     positions.degraded_reason = conditions;
     positions.corrupt_shards = corrupt_shards;
     positions.report = report;
+    struct nk_problem_list problems;
+    struct nk_buf packed_problems = {0};
+    nk_problem_list_init(&problems);
+    host_problems_find(host, &problems);
+    nk_problem_list_pack(&problems, &packed_problems);
+    report->problems = (ProtobufCBinaryData){packed_problems.size, packed_problems.data};
     Norikv__Internal__V1__DataSize leader_size = NORIKV__INTERNAL__V1__DATA_SIZE__INIT;
     leader_size.keys = (uint64_t)nk_gauge_get(&host->metrics.leader_keys);
     leader_size.bytes = (uint64_t)nk_gauge_get(&host->metrics.leader_data_bytes);
@@ -352,6 +359,8 @@ static void send_positions(struct host *host, struct caller caller, uint64_t kno
     const struct nk_buf *rows[] = {&shards, &committed, &applied, &sizes};
     omit_known_shards(&positions, arrays, rows, NK_COUNT_OF(rows), known_hash);
     replies_add(host->replies, caller, NK_OK, NULL, &positions.base);
+    nk_problem_list_deinit(&problems);
+    nk_buf_deinit(&packed_problems);
     nk_buf_deinit(&shards);
     nk_buf_deinit(&committed);
     nk_buf_deinit(&applied);

@@ -772,6 +772,17 @@ static void list_differing_nodes(const struct replica *replica, struct nk_text *
     nk_text_add(out, count > 0 ? ")" : "");
 }
 
+void verification_list_differing_nodes(const struct replica *replica, struct nk_text *out)
+{
+    for (size_t i = 0; i < replica->verification.sample_count; i++) {
+        const struct digest_sample *sample = &replica->verification.samples[i];
+        if (sample->differs) {
+            nk_text_printf(out, "%s%s", out->size > 0 ? ", " : "",
+                           peer_addresses_resolve_node(replica->host, sample->store));
+        }
+    }
+}
+
 static void list_diverged_shards(const struct host *host, bool rebuilding, struct nk_text *out)
 {
     size_t unlisted = 0;

@@ -93,3 +93,6 @@ void verification_list_unresolved(const struct host *host, struct nk_text *out);
 
 /* Appends the shards whose local replica must be rebuilt, as in "1, 7 and 3 more". */
 void verification_list_rebuilds(const struct host *host, struct nk_text *out);
+
+/* Writes the IDs of the nodes whose replicas differ from this replica to the empty text `out`. */
+void verification_list_differing_nodes(const struct replica *replica, struct nk_text *out);

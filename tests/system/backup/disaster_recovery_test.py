@@ -395,7 +395,7 @@ class DisasterRecovery(unittest.TestCase):
         harness.wait_for(lambda: "keys    unknown: no shard has a leader" in
                          self.text_output(survivor, "status"), "the outage to be reported")
         self.assertRegex(self.text_output(survivor, "status"),
-                         r"(?s)usage unknown.*Start the nodes.*norikvctl recover --help")
+                         r"(?s)usage unknown.*Start the nodes.*norikvctl recover --lost n")
         self.assertIn("with commas", self.text_output(survivor, "recover", "--lost", "n1", "n2"))
         for node in lost:
             shutil.rmtree(node.data_dir)

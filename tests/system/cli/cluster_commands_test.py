@@ -44,6 +44,7 @@ class SingleNodeStatus(CtlBytesTest):
         self.assertRegex(out.decode(), r"\Ahealth  healthy\nversion [\d.]+\n"
                                        r"node    node0  \S+  up  sync [\d.]+ ms(: .+)?\n"
                                        r"shards  \d+ in use of 1024\n"
+                                       r"(leaders node0 is degraded: .+\n.+\n.+\n)?"
                                        r"risk    if a node fails now, all shards may "
                                        r"become unavailable; every shard has only one replica\n"
                                        r"keys    about \d+\n"
@@ -77,6 +78,31 @@ class Status(CliTest):
         harness.wait_for(is_counted, "the keys to be counted")
         harness.wait_for(lambda: re.search(r"\nkeys    about 10\nbytes   [\d.]+ .iB\n",
                                            ctl(addresses, "status")[1]), "the size to be printed")
+
+    def test_lists_problems_without_an_admin_process_and_without_a_quorum(self):
+        cluster = Cluster(self, size=3, shards=4)
+        nodes = cluster.bootstrap()
+
+        def wait_for_problem(code, node_ids):
+            def find():
+                problems = cluster.json("status", via=nodes[0], code=None)["problems"]
+                return next((each for each in problems
+                             if each["code"] == code and each["nodes"] == node_ids), None)
+            return harness.wait_for(find, f"the problem {code}")
+
+        with nodes[0].paused("admin"), nodes[1].paused("admin"), nodes[2].paused("admin"):
+            wait_for_problem("ADMIN_UNAVAILABLE", [])
+        nodes[2].kill()
+        self.assertEqual([(each["action"], each["only_if_lost"])
+                          for each in wait_for_problem("NODE_DOWN", ["n2"])["remedies"]][0],
+                         ("START_NODES", False))
+        nodes[1].kill()
+        outage = wait_for_problem("SHARDS_UNAVAILABLE", ["n1", "n2"])
+        self.assertEqual(outage["remedies"][1]["command"],
+                         ["norikvctl", "recover", "--lost", "n1,n2"])
+        self.assertTrue(outage["remedies"][1]["only_if_lost"])
+        harness.wait_for(lambda: wait_for_problem("SHARDS_UNAVAILABLE", ["n1", "n2"])["shards"]
+                         == [0, 1, 2, 3, 4], "every shard to be listed")
 
     def test_explains_a_cluster_that_has_not_bootstrapped(self):
         for name, flags in (("insecure", ()), ("secured", Keys().secret)):

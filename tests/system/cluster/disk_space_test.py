@@ -45,7 +45,7 @@ class BlockedRepair(DiskSpaceTest):
         self.wait_for_plan(lambda plan: not plan["step_count"] and
                            [each["reason"] for each in plan["blocked_counts"]] == ["no_space"],
                            "the repair to stop")
-        self.wait_for_status("have too little disk space; add a node")
+        self.wait_for_status("have too little disk space\n        Add a node")
         self.cluster.write_every_shard()
 
         # A node that restarts must not wait for the blocked repair before it becomes ready.

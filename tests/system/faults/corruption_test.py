@@ -90,7 +90,7 @@ class ThreeNodes(members.Test):
             node.start(wait=False)
         for node in self.nodes:
             harness.wait_for(lambda node=node: node.readyz_state() == "joining", "a new store")
-        warning = "n0, n1 and n2 have new stores: keep their previous disks"
+        warning = "n0, n1 and n2 have new stores\n        Keep their previous disks"
         harness.wait_for(lambda: warning in self.run_ctl("status")[1],
                          "status to report that the previous stores are needed")
         status, output = self.run_ctl("shards", "--json")
@@ -157,7 +157,7 @@ class ThreeNodes(members.Test):
         node.kill()
         wait_for_status(
             f"in use of {members.SHARDS}, all under-replicated",
-            "n2 is not reporting: all shards are under-replicated",
+            "n2 is not reporting", "all shards are under-replicated",
             "risk    if a node fails now, all shards may become unavailable")
         shutil.rmtree(node.data_dir)
         node.start(wait=False)

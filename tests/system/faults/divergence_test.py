@@ -62,8 +62,8 @@ class Divergence(unittest.TestCase):
 
     def test_operator_chooses_a_replica_in_a_group_of_two(self):
         self.start_and_diverge(2)
-        self.wait_for_status("health  degraded: replicas-diverged", "accept --shards N --from NODE",
-                             r"n0 has diverged shards .*: 0 \(n1\)")
+        self.wait_for_status("health  degraded: replicas-diverged", "accept --shards 0 --from n0",
+                             "n0 differs from n1 in these shards.*: 0")
         self.cluster.json("placement", "set-replication-factor", "1", "--yes", "--no-wait")
         harness.wait_for(lambda: "diverged" in self.cluster.ctl("placement", "plan").stdout,
                          "the plan to be blocked")

@@ -84,6 +84,7 @@ GRPC = (
     ("Admin/GetPlacement", VIEWERS, {}),
     ("Admin/GetBackupStatus", VIEWERS, {}),
     ("Admin/GetLoad", VIEWERS, {}),
+    ("Admin/GetProblems", VIEWERS, {}),
 
     ("Admin/TransferShard", OPERATORS, SHARD),
     ("Admin/TransferNode", OPERATORS, NODE),
@@ -148,6 +149,7 @@ HTTP = (
     ("GET", "/meta/cluster", VIEWERS, None),
     ("GET", "/meta/backup", VIEWERS, None),
     ("GET", "/meta/placement", VIEWERS, None),
+    ("GET", "/meta/problems", VIEWERS, None),
     ("GET", "/meta/load", VIEWERS, None),
     ("GET", "/meta/targets", MONITORS, None),
     ("GET", "/metrics", MONITORS, None),

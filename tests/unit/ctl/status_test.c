@@ -1,15 +1,16 @@
 /* Tests that `norikvctl status` remains readable with 50 nodes in three zones. The gRPC and HTTP
- * clients are replaced with stubs. */
+ * clients are replaced with stubs, which use the gateway's code to list the problems. */
 
 #include <criterion/criterion.h>
 #include <criterion/redirect.h>
 #include <stdio.h>
 
 #include "common/base/units.h"
+#include "common/service/node_condition.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/ctl/http.h"
-#include "services/ctl/placement_wait.h"
 #include "services/ctl/view.h"
+#include "services/gateway/health/problems.h"
 
 #define NODE_COUNT 50
 
@@ -29,6 +30,7 @@ static struct node {
     bool receiving;
 } nodes[NODE_COUNT];
 
+static bool is_old_gateway;
 static char output[16 * NK_KIB];
 
 static void init_nodes(void)
@@ -69,24 +71,78 @@ static ProtobufCMessage *build_view(void)
     return &view.base;
 }
 
+static void find_problems(Norikv__V1__GetProblemsResponse *response)
+{
+    static struct nk_health_node health_nodes[NODE_COUNT];
+    static struct nk_store_record stores[NODE_COUNT];
+    static const bool none[NODE_COUNT];
+    static struct nk_problem_list list;
+    for (size_t i = 0; i < NODE_COUNT; i++) {
+        struct nk_health_node *node = &health_nodes[i];
+        *node = (struct nk_health_node){
+            .registered = true,
+            .reporting = nodes[i].reporting,
+            .links_down = nodes[i].links_down,
+            .replicas_not_following = nodes[i].not_following,
+            .conditions = nodes[i].disk_full ? NK_CONDITION(DISK_FULL) : 0,
+        };
+        stores[i] = (struct nk_store_record){.store = i + 1, .state = NK_STORE_ACTIVE};
+        memcpy(node->id, nodes[i].id, sizeof nodes[i].id);
+        memcpy(stores[i].node_id, nodes[i].id, sizeof nodes[i].id);
+        (void)snprintf(stores[i].zone, sizeof stores[i].zone, "%s", nodes[i].placement.zone);
+        (void)snprintf(node->degraded_reason, sizeof node->degraded_reason, "%s",
+                       nodes[i].degraded_reason);
+    }
+    const struct shard_health healthy = {.replication = SHARD_REPLICATION_HEALTHY};
+    struct nk_reported_shard shard = {0};
+    const struct problem_facts facts = {
+        .reports = &(struct nk_health_reports){.shards = &shard,
+                                               .registry.stores = stores,
+                                               .registry.store_count = NODE_COUNT},
+        .shards = &healthy,
+        .unavailable = none,
+        .nodes = health_nodes,
+        .suspected = none,
+        .joining = none,
+        .node_count = NODE_COUNT,
+        .not_ready_reason = "",
+        .has_gossip = true,
+        .placement = response->placement,
+        .backup = response->backup,
+    };
+    nk_problem_list_init(&list);
+    problems_find(&facts, &list);
+    response->problems = list.items;
+    response->n_problems = list.count;
+}
+
 enum client_result client_call(const struct client *client, const struct client_method *method,
                                const ProtobufCMessage *request, ProtobufCMessage **out_response,
                                struct nk_text *reason)
 {
     (void)request;
-    (void)reason;
+    static Norikv__V1__GetProblemsResponse response = NORIKV__V1__GET_PROBLEMS_RESPONSE__INIT;
     static Norikv__V1__BackupStatus backup = NORIKV__V1__BACKUP_STATUS__INIT;
     static Norikv__V1__Placement placement = NORIKV__V1__PLACEMENT__INIT;
     static Norikv__V1__PlacementNode *list[NODE_COUNT];
+    client_current_node(client)->http_port = 8080;
+    if (method->response != response.base.descriptor) {
+        *out_response = build_view();
+        return CLIENT_OK;
+    }
+    if (is_old_gateway) {
+        nk_text_add(reason, "unknown method");
+        return CLIENT_REJECTED;
+    }
     for (size_t i = 0; i < NODE_COUNT; i++) {
         list[i] = &nodes[i].placement;
     }
     placement.nodes = list;
     placement.n_nodes = NODE_COUNT;
-    client_current_node(client)->http_port = 8080;
-    *out_response = method->response == &norikv__v1__placement__descriptor       ? &placement.base
-                    : method->response == &norikv__v1__backup_status__descriptor ? &backup.base
-                                                                                 : build_view();
+    response.placement = &placement;
+    response.backup = &backup;
+    find_problems(&response);
+    *out_response = &response.base;
     return CLIENT_OK;
 }
 
@@ -126,11 +182,6 @@ enum ctl_exit ctl_fail(const char *command, const char *message)
     return CTL_BAD;
 }
 
-const char *ctl_placement_explain(const char *reason)
-{
-    return reason;
-}
-
 /* Runs the command, stores its output, and checks the number of lines. */
 static void run_status(size_t lines_max)
 {
@@ -153,7 +204,7 @@ static void expect_output(const char *fragment)
 Test(ctl_status, summarizes_the_nodes_that_have_no_problem)
 {
     nodes[3].degraded_reason = "disk slow";
-    run_status(7);
+    run_status(10);
     expect_output("node    n3  host:7000  up  sync 0.9 ms: disk slow\n"
                   "nodes   49 of 50 are up and not degraded");
 }
@@ -163,8 +214,9 @@ Test(ctl_status, names_an_isolated_node_first)
     for (size_t i = 0; i < NODE_COUNT; i++) {
         nodes[i].links_down = i == 37 ? 49 : 1;
     }
-    run_status(8);
+    run_status(10);
     expect_output("network n37 has no working link to 49 of the other nodes\n"
+                  "        Check the firewall and the MTU.\n"
                   "network 49 nodes (n0, n1, n2, n3, n4, ...) have no working link to 1 of");
 }
 
@@ -178,10 +230,11 @@ Test(ctl_status, summarizes_a_failed_zone)
             nodes[i].not_following = 60;
         }
     }
-    run_status(11);
+    run_status(15);
     expect_output("nodes   17 nodes (n1, n4, n7, n10, n13, ...) are down\n");
     expect_output("repair  17 nodes (n1, n4, n7, n10, n13, ...) are not reporting");
     expect_output("repair  33 nodes (n0, n2, n3, n5, n6, ...) are receiving replicas: 33 in");
+    expect_output(" run\n          norikvctl remove NODE\n");
     expect_output("zones   17 of the 17 nodes in zone b are down\n");
 }
 
@@ -195,10 +248,17 @@ Test(ctl_status, summarizes_problems_that_affect_all_nodes)
         nodes[i].placement.above_watermark = true;
         nodes[i].placement.decommissioning = i < 2;
     }
-    run_status(13);
+    run_status(17);
     expect_output("nodes   50 nodes (n0, n1, n2, n3, n4, ...) are degraded");
-    expect_output("have 100 replicas that are not following");
-    expect_output(
-        "network 47 nodes (n47, n46, n45, n44, n43, ...) have no working link to up to 47");
+    expect_output("have replicas that are not following their leaders: 100\n");
+    expect_output("network 47 nodes (n1, n2, n3, n4, n5, ...) have no working link to up to 47");
     expect_output("moves   n0 and n1 are being decommissioned\n");
+}
+
+Test(ctl_status, explains_why_an_old_gateway_gives_no_advice)
+{
+    is_old_gateway = true;
+    run_status(7);
+    expect_output("health  degraded\n");
+    expect_output("advice  unavailable: unknown method; a gateway older than 0.11.0 cannot");
 }

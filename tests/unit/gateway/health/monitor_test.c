@@ -3,6 +3,7 @@
 #include <criterion/criterion.h>
 
 #include "common/service/node_condition.h"
+#include "services/gateway/health/advice.h"
 #include "services/gateway/health/monitor.h"
 #include "tests/unit/fake_env/fake_env.h"
 
@@ -449,4 +450,137 @@ Test(health_monitor, reports_a_failed_node_at_once_even_if_another_node_recovers
     expect_health(&fixture, "node-down", true);
     nk_cluster_free(&cluster);
     close_monitor(&fixture);
+}
+
+/* ---- Problems ---- */
+
+static void open_healthy_pair(struct fixture *fixture)
+{
+    open_monitor(fixture, 2);
+    struct nk_cluster *cluster = two_nodes();
+    update_routes(fixture, cluster);
+    nk_cluster_free(&cluster);
+    poll(fixture);
+}
+
+/* Checks the codes, nodes, shards and commands of all problems. The commands that depend on a
+ * permanent loss are marked with "?". */
+static void expect_problems(struct fixture *fixture, const Norikv__V1__Placement *placement,
+                            const char *expected)
+{
+    const Norikv__V1__BackupStatus backup = NORIKV__V1__BACKUP_STATUS__INIT;
+    struct nk_problem_list list;
+    nk_problem_list_init(&list);
+    health_monitor_find_problems(fixture->monitor, placement, &backup, fixture->fake.now_us, &list);
+    struct nk_buf text = {0};
+    for (size_t i = 0; i < list.count; i++) {
+        const Norikv__V1__Problem *problem = list.items[i];
+        nk_buf_append_string(&text, protobuf_c_enum_descriptor_get_value(
+                                        &norikv__v1__problem__code__descriptor, (int)problem->code)
+                                        ->name);
+        for (size_t k = 0; k < problem->n_nodes; k++) {
+            nk_buf_printf(&text, " %s", problem->nodes[k]);
+        }
+        for (size_t k = 0; k < problem->n_shards; k++) {
+            nk_buf_printf(&text, " %u", problem->shards[k]);
+        }
+        for (size_t k = 0; k < problem->n_remedies; k++) {
+            const Norikv__V1__Remedy *remedy = problem->remedies[k];
+            for (size_t word = 1; word < remedy->n_command; word++) {
+                nk_buf_printf(&text, "%s %s",
+                              word > 1               ? ""
+                              : remedy->only_if_lost ? " ?"
+                                                     : " $",
+                              remedy->command[word]);
+            }
+        }
+        nk_buf_append_u8(&text, '\n');
+    }
+    nk_buf_append_u8(&text, '\0');
+    cr_expect_str_eq((const char *)text.data, expected);
+    nk_buf_deinit(&text);
+    nk_problem_list_deinit(&list);
+}
+
+static const Norikv__V1__Placement idle_placement = NORIKV__V1__PLACEMENT__INIT;
+
+static void silence_store(struct fixture *fixture, size_t store)
+{
+    fixture->reports.stores[store].silent = true;
+    for (size_t i = 0; i < 10; i++) {
+        poll(fixture);
+    }
+}
+
+Test(health_monitor, recommends_a_removal_while_the_cluster_has_a_quorum)
+{
+    struct fixture fixture;
+    open_healthy_pair(&fixture);
+    expect_problems(&fixture, &idle_placement, "");
+    expect_problems(&fixture, NULL, "ADMIN_UNAVAILABLE\n");
+    silence_store(&fixture, 1);
+    expect_problems(&fixture, &idle_placement,
+                    "NODE_DOWN n2 ? remove n2\nUNDER_REPLICATED 0 1 2 3 4 $ ok-to-stop NODE\n");
+    close_monitor(&fixture);
+}
+
+Test(health_monitor, recommends_a_recovery_instead_after_the_loss_of_the_quorum)
+{
+    struct fixture fixture;
+    open_healthy_pair(&fixture);
+    struct nk_cluster *cluster = two_nodes();
+    gateway_router_set_reachable(fixture.router, gateway_router_find(fixture.router, "n1"), false);
+    health_monitor_update_routes(fixture.monitor, cluster, fixture.router);
+    silence_store(&fixture, 0);
+    expect_problems(&fixture, NULL,
+                    "NODE_DOWN n1\nSHARDS_UNAVAILABLE n1 0 1 2 3 4 ? recover --lost n1\n"
+                    "ADMIN_UNAVAILABLE\n");
+    nk_cluster_free(&cluster);
+    close_monitor(&fixture);
+}
+
+Test(health_monitor, validates_the_problems_that_shardhosts_report)
+{
+    struct nk_problem_list list;
+    nk_problem_list_init(&list);
+    (void)nk_problem_add(&list, (Norikv__V1__Problem__Code)9999, "");
+    nk_problem_add_shard(&list, nk_problem_add(&list, NK_PROBLEM(REPLICAS_CORRUPT), ""), 2);
+    nk_problem_add_shard(&list, nk_problem_add(&list, NK_PROBLEM(ONLY_COPY_CORRUPT), ""),
+                         SHARDS + 1);
+    struct nk_buf packed = {0};
+    nk_problem_list_pack(&list, &packed);
+    struct fixture fixture;
+    open_healthy_pair(&fixture);
+    fixture.reports.stores[0].problems = fixture.reports.stores[1].problems = nk_buf_bytes(&packed);
+    poll(&fixture);
+    expect_problems(&fixture, &idle_placement,
+                    "REPLICAS_CORRUPT n1 2\nREPLICAS_CORRUPT n2 2\nCODE_UNSPECIFIED n1 n2\n");
+    close_monitor(&fixture);
+    nk_buf_deinit(&packed);
+    nk_problem_list_deinit(&list);
+}
+
+/* Expands every template, which also shows that each code has a row in the table. */
+Test(health_monitor, has_advice_for_every_code)
+{
+    const ProtobufCEnumDescriptor *codes = &norikv__v1__problem__code__descriptor;
+    for (size_t i = 0; i < 2 * (size_t)codes->n_values; i++) {
+        const ProtobufCEnumValue *code = &codes->values[i / 2];
+        struct nk_problem_list list;
+        nk_problem_list_init(&list);
+        Norikv__V1__Problem *problem =
+            nk_problem_add(&list, (Norikv__V1__Problem__Code)code->value, "");
+        for (uint32_t id = 0; i % 2 == 1 && id < SHARDS; id++) {
+            nk_problem_add_node(&list, problem, "n1");
+            nk_problem_add_shard(&list, problem, id);
+        }
+        advice_add(&list, SHARDS);
+        cr_expect_eq((int)problem->code, code->value, "%s has no advice", code->name);
+        for (size_t k = 0; k < problem->n_remedies; k++) {
+            cr_expect_eq(problem->remedies[k]->n_command > 0,
+                         problem->remedies[k]->action == NORIKV__V1__REMEDY__ACTION__RUN_COMMAND,
+                         "%s", code->name);
+        }
+        nk_problem_list_deinit(&list);
+    }
 }

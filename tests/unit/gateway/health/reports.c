@@ -3,6 +3,7 @@
 #include <criterion/criterion.h>
 
 #include "common/service/version.h"
+#include "proto/binary.h"
 #include "proto/frame.h"
 
 #define FIRST_STORE ((uint64_t)100)
@@ -71,6 +72,7 @@ void reports_pack(const struct reports *reports, size_t store, uint64_t request_
     report.store = FIRST_STORE + store;
     report.conditions = reports->stores[store].conditions;
     report.corrupt_shards = (uint32_t[]){0};
+    report.problems = nk_binary_of(reports->stores[store].problems);
     report.n_corrupt_shards = reports->stores[store].shard0_corrupt;
     report.stores = (uint64_t[REPORTS_STORES_MAX]){0};
     report.link_store = (uint64_t[REPORTS_STORES_MAX]){0};

@@ -14,6 +14,9 @@ struct reports_store {
     bool shard0_corrupt;
     uint64_t disk_free_bytes;
 
+    /* ReplicationReport.problems. */
+    struct nk_bytes problems;
+
     /* Whether the leaders have stopped replicating to the store, and how far the store lags behind
      * them. */
     bool detached;

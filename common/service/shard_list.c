@@ -1,4 +1,4 @@
-#include "services/ctl/shard_list.h"
+#include "common/service/shard_list.h"
 
 #include <string.h>
 

@@ -1,4 +1,4 @@
-#include "services/ctl/node_list.h"
+#include "common/service/node_list.h"
 
 #include "common/base/text.h"
 #include "common/base/units.h"

@@ -1,7 +1,7 @@
 #include <criterion/criterion.h>
 
 #include "common/base/units.h"
-#include "services/ctl/shard_list.h"
+#include "common/service/shard_list.h"
 
 /* Parses `text` and formats the result. `expected` is NULL if the list must be rejected. */
 static void expect_normalized(const char *text, const char *expected)

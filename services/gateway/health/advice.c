@@ -1,0 +1,409 @@
+/* The strings of the table are templates with the following fields:
+ *
+ *   {nodes}        the problem's nodes; abbreviated in text, and complete in a command
+ *   {node}         the problem's only node, or the placeholder NODE if it has several
+ *   {node_count}   the number of nodes
+ *   {shards}       the problem's shards; abbreviated in text, and complete in a command
+ *   {shard_count}  "1 shard", "7 shards" or "all shards"; uses `count` if no shards are listed
+ *   {count}, {bytes}, {detail}  the fields of the same names
+ *   {is|are}       the first word for one node, and otherwise the second
+ *   {is/are}       the first word for one shard, and otherwise the second
+ *
+ * A command is split at its spaces before the fields are expanded. */
+
+#include "services/gateway/health/advice.h"
+
+#include <string.h>
+
+#include "common/base/assert.h"
+#include "common/base/units.h"
+#include "common/service/node_list.h"
+#include "common/service/shard_list.h"
+#include "common/service/size_text.h"
+
+#define REMEDIES_MAX ((size_t)5)
+
+#define DO(name)     .action = NORIKV__V1__REMEDY__ACTION__##name
+#define RUN(text)    DO(RUN_COMMAND), .command = text
+
+/* A problem and its context. */
+struct subject {
+    const Norikv__V1__Problem *problem;
+    const struct nk_problem_list *list;
+    uint32_t total_shards;
+};
+
+struct remedy_row {
+    const char *description;
+    Norikv__V1__Remedy__Action action;
+    const char *command;
+    bool only_if_lost;
+
+    /* If this is not NULL, the remedy is omitted unless the function returns true. */
+    bool (*applies)(const struct subject *subject);
+};
+
+struct advice_row {
+    Norikv__V1__Problem__Code code;
+    const char *category;
+    const char *summary;
+
+    /* The alternatives, in order of preference. */
+    struct remedy_row remedies[REMEDIES_MAX];
+};
+
+static bool has_nodes(const struct subject *subject)
+{
+    return subject->problem->n_nodes > 0;
+}
+
+static bool has_no_nodes(const struct subject *subject)
+{
+    return !has_nodes(subject);
+}
+
+static bool has_only_data_shards(const struct subject *subject)
+{
+    const Norikv__V1__Problem *problem = subject->problem;
+    return problem->n_shards > 0 && problem->shards[problem->n_shards - 1] < subject->total_shards;
+}
+
+static bool has_all_data_shards(const struct subject *subject)
+{
+    return subject->problem->n_shards >= subject->total_shards;
+}
+
+static bool is_cluster_available(const struct subject *subject)
+{
+    for (size_t i = 0; i < subject->list->count; i++) {
+        Norikv__V1__Problem__Code code = subject->list->items[i]->code;
+        if (code == NK_PROBLEM(SHARDS_UNAVAILABLE) || code == NK_PROBLEM(NO_REGISTRY)) {
+            return false;
+        }
+    }
+    return true;
+}
+
+/* clang-format off */
+#define REOPENING_REMEDIES \
+    {"To restore a new cluster, including its users and schedules, run", \
+     RUN("norikvctl restore BACKUP"), .applies = has_all_data_shards}, \
+    {"To restore only the keys from a backup in \"norikvctl backup list\", run", \
+     RUN("norikvctl restore BACKUP --shards {shards} --replace")}, \
+    {"To reopen the shards with their current contents instead, run", \
+     RUN("norikvctl accept --shards {shards}")}
+
+/* The rows are in order of urgency, and causes precede their symptoms. */
+static const struct advice_row rows[] = {
+    {NK_PROBLEM(NO_REGISTRY), "cluster",
+     "the cluster has not finished bootstrapping, or no node that has joined it is running",
+     {{"Start all nodes, and check /readyz on their shardhosts.", DO(START_NODES)}}},
+    {NK_PROBLEM(GATEWAY_NOT_READY), "gateway", "this gateway is not ready: {detail}",
+     {{"Use another gateway, and see \"A gateway is not ready\" in the troubleshooting guide.",
+       DO(MANUAL)}}},
+    {NK_PROBLEM(GOSSIP_UNREACHABLE), "gossip", "this gateway cannot reach a gossip process",
+     {{"Reads and writes are not affected. Restart the gossip process.", DO(MANUAL)}}},
+
+    {NK_PROBLEM(NODE_DOWN), "repair", "{nodes} {is|are} not reporting",
+     {{"Start {it|them} before you stop any other node.", DO(START_NODES)},
+      {"If {the|a} node is permanently lost and will not be replaced, run",
+       RUN("norikvctl remove {node}"), .only_if_lost = true, .applies = is_cluster_available}}},
+    {NK_PROBLEM(ZONE_DOWN), "zones", "{node_count} of the {count} nodes in zone {detail} are down",
+     {{"Check the power and the network of the zone.", DO(MANUAL)}}},
+    {NK_PROBLEM(NODE_SUSPECT), "gossip", "{nodes} {is|are} not responding to probes",
+     {{"Check the {node's|nodes'} load and network if this lasts for more than a few seconds.",
+       DO(MANUAL)}}},
+    {NK_PROBLEM(GOSSIP_DOWN), "gossip",
+     "on {nodes}, the shardhost is responding, but its gossip process is not",
+     {{"The shards are not affected. Restart the gossip {process|processes}.", DO(MANUAL)}}},
+    {NK_PROBLEM(STORE_FENCED), "fenced",
+     "the {disk|disks} of {nodes} {was|were} cloned or rolled back",
+     {{"See \"A store is fenced\" in the troubleshooting guide.", DO(MANUAL)}}},
+    {NK_PROBLEM(NODE_NOT_JOINED), "repair",
+     "{nodes} {is|are} running, but {has|have} not joined the cluster",
+     {{"If this persists, check /readyz on {its shardhost|their shardhosts}.", DO(MANUAL)}}},
+    {NK_PROBLEM(DISK_STALLED), "disk", "the {disk|disks} of {nodes} {is|are} stalled",
+     {{"Check the kernel log, and replace a disk that does not recover.", DO(MANUAL)}}},
+    {NK_PROBLEM(DISK_FULL), "space", "the {disk|disks} of {nodes} {is|are} full",
+     {{"Enlarge {it|them}, or delete data.", DO(ENLARGE_DISKS)}}},
+    {NK_PROBLEM(LINKS_DOWN), "network",
+     "{nodes} {has|have} no working link to {detail}{count} of the other nodes",
+     {{"Check the firewall and the MTU.", DO(MANUAL)}}},
+
+    {NK_PROBLEM(SHARDS_UNAVAILABLE), "outage",
+     "{shard_count} {has/have} no leader, and {rejects/reject} reads and writes",
+     {{"Start the nodes that are down, with their original disks.", DO(START_NODES),
+       .applies = has_nodes},
+      {"If their data is permanently lost, preview a recovery with",
+       RUN("norikvctl recover --lost {nodes}"), .only_if_lost = true, .applies = has_nodes},
+      {"If this persists, or if a recovery was interrupted, examine the replicas with",
+       RUN("norikvctl recover"), .applies = has_no_nodes}}},
+    {NK_PROBLEM(AWAITING_RESTORE), "closed",
+     "these shards reject requests and are awaiting a restore: {shards}",
+     {{"After a recovery, print the command that preserves the most data for each shard with",
+       RUN("norikvctl recover")},
+      REOPENING_REMEDIES}},
+    {NK_PROBLEM(RESTORING), "closed",
+     "these shards reject requests until their restore completes: {shards}",
+     {{"Wait while this command lists a running restore:", RUN("norikvctl operations")},
+      REOPENING_REMEDIES}},
+
+    {NK_PROBLEM(ONLY_COPY_CORRUPT), "corrupt",
+     "{nodes} has the only replica of these shards, and it is corrupt: {shards}",
+     {{"Only their keys are unavailable. The node's shardhost log lists the corrupt files.",
+       DO(MANUAL)},
+      {"Restore a backup into a new cluster, or restore data_dir from a copy.", DO(MANUAL)}}},
+    {NK_PROBLEM(REPLICAS_CORRUPT), "corrupt",
+     "{nodes} has corrupt replicas of these shards: {shards}",
+     {{"They are replaced automatically from the other replicas. Test the node's disk.",
+       DO(MANUAL)}}},
+    {NK_PROBLEM(REPLICAS_DIVERGED), "digest",
+     "{nodes} differs from {detail} in these shards, and no independent majority agrees: {shards}",
+     {{"The shards are not moved or repaired. To keep the data of {node}, run",
+       RUN("norikvctl accept --shards {shards} --from {node}")},
+      {"To use a backup instead, run", RUN("norikvctl restore BACKUP --shards {shards} --replace"),
+       .applies = has_only_data_shards}}},
+    {NK_PROBLEM(SHARDS_DIVERGED), "digest", "the replicas of these shards have diverged: {shards}",
+     {{"If the shards are not repaired automatically, keep one node's data with",
+       RUN("norikvctl accept --shards {shards} --from NODE")}}},
+    {NK_PROBLEM(REPLICAS_REBUILDING), "digest",
+     "{nodes} has diverged from the other replicas of these shards: {shards}",
+     {{"Its replicas do not serve requests, and are rebuilt automatically.", DO(MANUAL)}}},
+    {NK_PROBLEM(REBUILD_NEEDS_SPACE), "space",
+     "{nodes} {has|have} too little space to rebuild {its|their} diverged replicas",
+     {{"Enlarge {its disk|their disks}.", DO(ENLARGE_DISKS)}}},
+    {NK_PROBLEM(DATA_SET_ASIDE), "digest",
+     "{nodes} {keeps|keep} the data of diverged replicas in data_dir/diverged: {count}",
+     {{"Test the memory and the disk, and delete that directory when you no longer need it.",
+       DO(MANUAL)}}},
+
+    {NK_PROBLEM(PREVIOUS_STORE_NEEDED), "repair", "{nodes} {has a new store|have new stores}",
+     {{"Keep {its previous disk|their previous disks}, because shards may still need {it|them}.",
+       DO(MANUAL)}}},
+    {NK_PROBLEM(TOO_FEW_NODES), "repair",
+     "only {node_count} {node remains|nodes remain}, so the shards have fewer replicas than before",
+     {{"Add nodes. The cluster needs {count} more.", DO(ADD_NODES)},
+      {"To accept the lower redundancy instead, run",
+       RUN("norikvctl placement set-replication-factor {node_count}")}}},
+    {NK_PROBLEM(BLOCKED_BY_SPACE), "blocked",
+     "{shard_count} cannot be repaired or moved: the nodes that could receive a replica have too "
+     "little disk space",
+     {{"Add a node.", DO(ADD_NODES)},
+      {"Alternatively, enlarge the disks or delete data.", DO(ENLARGE_DISKS)}}},
+    {NK_PROBLEM(BLOCKED_BY_NODE_COUNT), "blocked",
+     "{shard_count} cannot be repaired or moved: no other node can take a replica",
+     {{"Add a node.", DO(ADD_NODES)},
+      {"To cancel the decommission of {nodes} instead, run",
+       RUN("norikvctl decommission {node} --cancel"), .applies = has_nodes}}},
+    {NK_PROBLEM(BLOCKED_BY_DOWN_NODES), "blocked",
+     "{shard_count} cannot be repaired or moved: the nodes that could receive a replica are down, "
+     "partitioned or being rebuilt",
+     {{"Start those nodes, or add a node.", DO(MANUAL)}}},
+    {NK_PROBLEM(BLOCKED_BY_LINKS), "blocked",
+     "{shard_count} cannot be repaired or moved: {its leader has/their leaders have} no working "
+     "link to the nodes that could receive a replica",
+     {{"Check the network between the nodes.", DO(MANUAL)}}},
+    {NK_PROBLEM(BLOCKED_BY_STALLED_COPIES), "blocked",
+     "{shard_count} cannot be repaired or moved: earlier copies made no progress",
+     {{"Check the logs of the nodes that sent and received the copies.", DO(MANUAL)}}},
+    {NK_PROBLEM(REPLICAS_LAGGING), "repair",
+     "{nodes} {has|have} replicas that are not following their leaders: {count}", {{0}}},
+    {NK_PROBLEM(UNDER_REPLICATED), "repair", "{shard_count} {is/are} under-replicated",
+     {{"Before you stop a node, run", RUN("norikvctl ok-to-stop NODE")}}},
+    {NK_PROBLEM(REPLICATION_UNKNOWN), "repair",
+     "the replication state of {shard_count} is unknown, because no leader has reported it",
+     {{"If this persists, check the load and the network of the nodes.", DO(MANUAL)}}},
+    {NK_PROBLEM(NODE_DEGRADED), "leaders", "{nodes} {is|are} degraded: {detail}",
+     {{"{Its|Their} leaders move to healthier nodes if there are any. For details, run",
+       RUN("norikvctl nodes")}}},
+
+    {NK_PROBLEM(ABOVE_WATERMARK), "space",
+     "{nodes} {is above its|are above their} high watermark and {accepts|accept} no new replicas",
+     {{0}}},
+    {NK_PROBLEM(NO_SPARE_CAPACITY), "space",
+     "warning: too little disk space to repair the loss of a node ({bytes} short)",
+     {{"Add a node, or enlarge the disks.", DO(MANUAL)}}},
+    {NK_PROBLEM(ZONE_MISSING), "zones",
+     "warning: node.zone is not set on {nodes}, so the effect of a zone failure is unknown",
+     {{"Set node.zone on every node.", DO(MANUAL)}}},
+    {NK_PROBLEM(ZONE_RISK), "zones",
+     "{shard_count} would not tolerate the loss of one of {its/their} zones", {{0}}},
+    {NK_PROBLEM(ADMIN_UNAVAILABLE), "admin",
+     "no active admin process has responded, so problems with placement and backups are unknown",
+     {{"If the system shard has a leader, check the admin process on the leader's node.",
+       DO(MANUAL), .applies = is_cluster_available}}},
+    {NK_PROBLEM(BACKUP_TARGET_FAILING), "backup", "warning: the target is failing",
+     {{"Check the log of the active admin process.", DO(MANUAL)}}},
+    {NK_PROBLEM(BACKUP_TARGET_HUNG), "backup", "warning: the target is not responding",
+     {{"Check the server or the file system that stores the backups.", DO(MANUAL)}}},
+    {NK_PROBLEM(BACKUP_DELETION_SUSPENDED), "backup",
+     "warning: deletion is suspended, because a second writer was detected or a recovery lost the "
+     "system shard",
+     {{"Follow \"Resume deletion\" in the manual, and then run",
+       RUN("norikvctl backup resume-deletion")}}},
+
+    /* The last row applies to unknown codes. */
+    {NK_PROBLEM(CODE_UNSPECIFIED), "unknown",
+     "{nodes} {reports|report} a problem that this gateway does not recognize",
+     {{"Use a gateway that runs the newest release in the cluster.", DO(MANUAL)}}},
+};
+/* clang-format on */
+
+/* ---- Templates ---- */
+
+static size_t count_shards(const Norikv__V1__Problem *problem)
+{
+    return problem->n_shards > 0 ? problem->n_shards : (size_t)problem->count;
+}
+
+static void append_nodes(const Norikv__V1__Problem *problem, bool in_command, struct nk_buf *out)
+{
+    struct node_list nodes = {0};
+    for (size_t i = 0; i < problem->n_nodes; i++) {
+        node_list_add(&nodes, problem->nodes[i]);
+        if (in_command) {
+            nk_buf_printf(out, "%s%s", i > 0 ? "," : "", problem->nodes[i]);
+        }
+    }
+    if (!in_command) {
+        nk_buf_printf(out, "%s", node_list_format(&nodes));
+    }
+}
+
+/* Appends one of the two alternatives in `field`. Returns false if it has no `separator`. */
+static bool append_alternative(struct nk_bytes field, char separator, bool first,
+                               struct nk_buf *out)
+{
+    const uint8_t *middle = memchr(field.data, separator, field.size);
+    if (middle != NULL) {
+        size_t size = (size_t)(middle - field.data);
+        nk_buf_append(out, first ? nk_bytes_of(field.data, size)
+                                 : nk_bytes_of(middle + 1, field.size - size - 1));
+    }
+    return middle != NULL;
+}
+
+static bool is_field(struct nk_bytes field, const char *name)
+{
+    return nk_bytes_equal(field, nk_bytes_of_string(name));
+}
+
+static void append_field(const struct subject *subject, struct nk_bytes field, bool in_command,
+                         struct nk_buf *out)
+{
+    const Norikv__V1__Problem *problem = subject->problem;
+    size_t shard_count = count_shards(problem);
+    char size[NK_SIZE_TEXT_BYTES];
+    if (is_field(field, "nodes")) {
+        append_nodes(problem, in_command, out);
+    } else if (is_field(field, "node")) {
+        nk_buf_printf(out, "%s", problem->n_nodes == 1 ? problem->nodes[0] : "NODE");
+    } else if (is_field(field, "node_count")) {
+        nk_buf_printf(out, "%zu", problem->n_nodes);
+    } else if (is_field(field, "shards")) {
+        (in_command ? shard_list_format : shard_list_summarize)(out, problem->shards,
+                                                                problem->n_shards);
+    } else if (is_field(field, "shard_count") && shard_count > subject->total_shards) {
+        nk_buf_printf(out, "all shards");
+    } else if (is_field(field, "shard_count")) {
+        nk_buf_printf(out, "%zu %s", shard_count, shard_count == 1 ? "shard" : "shards");
+    } else if (is_field(field, "count")) {
+        nk_buf_printf(out, "%" PRIu64, problem->count);
+    } else if (is_field(field, "bytes")) {
+        nk_buf_printf(out, "%s", nk_size_text(problem->bytes, size));
+    } else if (is_field(field, "detail")) {
+        nk_buf_printf(out, "%s", problem->detail);
+    } else {
+        bool is_known = append_alternative(field, '|', problem->n_nodes == 1, out) ||
+                        append_alternative(field, '/', shard_count == 1, out);
+        NK_ASSERT(is_known);
+    }
+}
+
+/* Expands the first `size` bytes of a template. The list owns the result. */
+static char *expand_template(struct nk_problem_list *list, const struct subject *subject,
+                             const char *template, size_t size, bool in_command)
+{
+    struct nk_buf text = {0};
+    for (size_t i = 0; i < size; i++) {
+        if (template[i] == '{') {
+            size_t length = strcspn(&template[i + 1], "}");
+            append_field(subject, nk_bytes_of(&template[i + 1], length), in_command, &text);
+            i += length + 1;
+        } else {
+            nk_buf_append_u8(&text, (uint8_t)template[i]);
+        }
+    }
+    char *result = nk_problem_list_copy_text(list, nk_buf_bytes(&text));
+    nk_buf_deinit(&text);
+    return result;
+}
+
+/* ---- Problems ---- */
+
+static Norikv__V1__Remedy *build_remedy(struct nk_problem_list *list, const struct subject *subject,
+                                        const struct remedy_row *row)
+{
+    Norikv__V1__Remedy *remedy = nk_arena_alloc(&list->arena, sizeof *remedy);
+    norikv__v1__remedy__init(remedy);
+    remedy->action = row->action;
+    remedy->only_if_lost = row->only_if_lost;
+    remedy->description =
+        expand_template(list, subject, row->description, strlen(row->description), false);
+    const char *word = row->command != NULL ? row->command : "";
+    remedy->command = nk_arena_alloc(&list->arena, (strlen(word) + 1) * sizeof(char *));
+    while (*word != '\0') {
+        size_t size = strcspn(word, " ");
+        remedy->command[remedy->n_command++] = expand_template(list, subject, word, size, true);
+        word += size + strspn(word + size, " ");
+    }
+    return remedy;
+}
+
+static size_t find_row(const Norikv__V1__Problem *problem)
+{
+    size_t index = 0;
+    while (index + 1 < NK_COUNT_OF(rows) && rows[index].code != problem->code) {
+        index++;
+    }
+    return index;
+}
+
+/* The sort is stable, so problems with the same code keep their order. */
+static void sort_problems(struct nk_problem_list *list)
+{
+    Norikv__V1__Problem **unsorted =
+        nk_arena_alloc(&list->arena, (list->count + 1) * sizeof(void *));
+    for (size_t i = 0; i < list->count; i++) {
+        unsorted[i] = list->items[i];
+    }
+    size_t count = 0;
+    for (size_t index = 0; index < NK_COUNT_OF(rows); index++) {
+        for (size_t i = 0; i < list->count; i++) {
+            if (find_row(unsorted[i]) == index) {
+                list->items[count++] = unsorted[i];
+            }
+        }
+    }
+}
+
+void advice_add(struct nk_problem_list *list, uint32_t total_shards)
+{
+    sort_problems(list);
+    for (size_t i = 0; i < list->count; i++) {
+        Norikv__V1__Problem *problem = list->items[i];
+        const struct advice_row *row = &rows[find_row(problem)];
+        const struct subject subject = {problem, list, total_shards};
+        problem->code = row->code;
+        problem->category = (char *)row->category;
+        problem->summary =
+            expand_template(list, &subject, row->summary, strlen(row->summary), false);
+        problem->remedies = nk_arena_alloc(&list->arena, REMEDIES_MAX * sizeof(void *));
+        for (size_t k = 0; k < REMEDIES_MAX && row->remedies[k].description != NULL; k++) {
+            if (row->remedies[k].applies == NULL || row->remedies[k].applies(&subject)) {
+                problem->remedies[problem->n_remedies++] =
+                    build_remedy(list, &subject, &row->remedies[k]);
+            }
+        }
+    }
+}

@@ -1,0 +1,36 @@
+#pragma once
+
+/* Determines the problems of the cluster from what a gateway knows. This module finds the facts of
+ * each problem, and advice.h adds its text and remedies. It is pure: it performs no I/O, reads no
+ * clock and keeps no state. ../README.md explains how to add a problem. */
+
+#include "common/registry/problem_list.h"
+#include "common/service/health.h"
+#include "services/gateway/health/cluster_health.h"
+
+/* All pointers are borrowed for the duration of a call. */
+struct problem_facts {
+    const struct nk_health_reports *reports;
+
+    /* The state of each data shard and of the system shard, and whether it is unavailable. */
+    const struct shard_health *shards;
+    const bool *unavailable;
+
+    /* The nodes of /health, and for each of them whether it is suspected and whether it is running
+     * without having joined the cluster. */
+    const struct nk_health_node *nodes;
+    const bool *suspected;
+    const bool *joining;
+    size_t node_count;
+
+    /* The check that fails this gateway's /readyz, or an empty string. */
+    const char *not_ready_reason;
+    bool has_gossip;
+
+    /* The responses of the active admin process. Each is NULL if it did not arrive in time. */
+    const Norikv__V1__Placement *placement;
+    const Norikv__V1__BackupStatus *backup;
+};
+
+/* Adds the cluster's problems to an empty list, with their advice, the most urgent first. */
+void problems_find(const struct problem_facts *facts, struct nk_problem_list *list);

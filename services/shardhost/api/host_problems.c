@@ -1,0 +1,50 @@
+#include "services/shardhost/api/host_problems.h"
+
+#include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/replica/digest_comparison.h"
+#include "services/shardhost/replica/replica.h"
+#include "services/shardhost/replica/set_aside.h"
+
+static void find_corrupt_replicas(const struct host *host, struct nk_problem_list *list)
+{
+    for (uint32_t id = 0; host->totals.quarantined_count > 0 && id < host->shard_count; id++) {
+        const struct replica *replica = host->by_shard[id];
+        if (replica != NULL && replica->state == REPLICA_QUARANTINED) {
+            Norikv__V1__Problem__Code code = lifecycle_has_other_replicas(host, id)
+                                                 ? NK_PROBLEM(REPLICAS_CORRUPT)
+                                                 : NK_PROBLEM(ONLY_COPY_CORRUPT);
+            nk_problem_add_shard(list, nk_problem_get(list, code, ""), id);
+        }
+    }
+}
+
+/* Groups the unresolved divergences by the nodes whose replicas differ from this host's. */
+static void find_diverged_replicas(const struct host *host, struct nk_problem_list *list)
+{
+    for (uint32_t id = 0; verification_diverged_count(host) > 0 && id < host->shard_count; id++) {
+        const struct replica *replica = host->by_shard[id];
+        if (replica == NULL || !replica->verification.diverged) {
+            continue;
+        }
+        if (replica->rebuild.stage != REBUILD_NONE) {
+            nk_problem_add_shard(list, nk_problem_get(list, NK_PROBLEM(REPLICAS_REBUILDING), ""),
+                                 id);
+            continue;
+        }
+        char nodes[NK_HEALTH_DIVERGED_BYTES];
+        struct nk_text text;
+        nk_text_init(&text, nodes, sizeof nodes);
+        verification_list_differing_nodes(replica, &text);
+        const char *detail = text.size > 0 ? nodes : "another replica";
+        nk_problem_add_shard(list, nk_problem_get(list, NK_PROBLEM(REPLICAS_DIVERGED), detail), id);
+    }
+}
+
+void host_problems_find(const struct host *host, struct nk_problem_list *list)
+{
+    find_corrupt_replicas(host, list);
+    find_diverged_replicas(host, list);
+    if (set_aside_count(host) > 0) {
+        nk_problem_add(list, NK_PROBLEM(DATA_SET_ASIDE), "")->count = set_aside_count(host);
+    }
+}
