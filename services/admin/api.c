@@ -251,13 +251,6 @@ static enum nk_err flush_shard(struct request *request)
     return err == NK_OK ? start_operation(request, KIND(FLUSH), "", "", &job_template) : err;
 }
 
-static enum nk_err compact_shard(struct request *request)
-{
-    job_record job_template;
-    enum nk_err err = parse_shard_request(request, &job_template);
-    return err == NK_OK ? start_operation(request, KIND(COMPACT), "", "", &job_template) : err;
-}
-
 static enum nk_err compact_shards(struct request *request)
 {
     job_record job_template = NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
@@ -336,6 +329,15 @@ static enum nk_err start_restore(struct request *request)
 {
     Norikv__V1__RestoreRequest *parameters = (void *)request->message;
     const Norikv__V1__RestoreRange *range = parameters->range;
+
+    /* The gateway converts a restore of shards to RestoreShards, unless it runs version 0.10.0. */
+    if (parameters->n_shards > 0) {
+        return reject_request(request, NK_INVALID,
+                              "this gateway cannot restore shards until it has been upgraded");
+    }
+    if (parameters->keep_existing || parameters->replace) {
+        return reject_request(request, NK_INVALID, "keep_existing and replace require shards");
+    }
     enum nk_err err = validate_backup_id(request, parameters->backup_id);
     if (err == NK_OK && range != NULL &&
         nk_max_size(nk_max_size(range->prefix.len, range->new_prefix.len),
@@ -723,7 +725,6 @@ static const struct method methods[] = {
     {"Restore", &norikv__v1__restore_request__descriptor, start_restore, false},
     {"RestoreShards", &norikv__v1__restore_shards_request__descriptor, start_shard_restore, false},
     {"FlushShard", &norikv__v1__shard_info__descriptor, flush_shard, false},
-    {"CompactShard", &norikv__v1__shard_info__descriptor, compact_shard, false},
     {"CompactShards", &norikv__v1__compact_shards_request__descriptor, compact_shards, false},
     {"Recover", &norikv__v1__recover_request__descriptor, recover_cluster, false},
     {"GetOperation", &norikv__v1__operation_request__descriptor, get_operation, false},

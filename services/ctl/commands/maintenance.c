@@ -70,7 +70,7 @@ struct maintenance {
     const char *help;
 
     /* The Admin method for one shard. */
-    const char *method;
+    void (*process_one)(struct ctl_admin *command, uint32_t shard);
 
     /* Implements --all. Takes the shards from the end of `pending`, and may modify the array. */
     void (*process_all)(struct ctl_admin *command, const Norikv__V1__ShardInfo **pending,
@@ -83,11 +83,11 @@ struct round {
     size_t count;
 };
 
-static void process_shard(struct ctl_admin *command, const char *method, uint32_t shard)
+static void flush_shard(struct ctl_admin *command, uint32_t shard)
 {
     Norikv__V1__ShardInfo request = NORIKV__V1__SHARD_INFO__INIT;
     request.id = shard;
-    ctl_admin_operate(command, method, &request.base);
+    ctl_admin_operate(command, "FlushShard", &request.base);
     (void)fflush(stdout);
 }
 
@@ -95,7 +95,7 @@ static void flush_all(struct ctl_admin *command, const Norikv__V1__ShardInfo **p
                       size_t pending_count)
 {
     while (pending_count > 0 && command->exit == CTL_OK) {
-        process_shard(command, "FlushShard", pending[--pending_count]->id);
+        flush_shard(command, pending[--pending_count]->id);
     }
 }
 
@@ -161,6 +161,13 @@ static void compact_round(struct ctl_admin *command, const struct round *round)
     request.n_shards = round->count;
     ctl_admin_operate(command, "CompactShards", &request.base);
     (void)fflush(stdout);
+}
+
+static void compact_shard(struct ctl_admin *command, uint32_t shard)
+{
+    Norikv__V1__ShardInfo info = NORIKV__V1__SHARD_INFO__INIT;
+    info.id = shard;
+    compact_round(command, &(struct round){.shards = {&info}, .count = 1});
 }
 
 static void compact_all(struct ctl_admin *command, const Norikv__V1__ShardInfo **pending,
@@ -305,7 +312,7 @@ static enum ctl_exit run_maintenance(const struct maintenance *maintenance, int 
     }
     for (int i = 0; i < command.argument_count && command.exit == CTL_OK; i++) {
         (void)parse_shard_id(argv[i], &shard);
-        process_shard(&command, maintenance->method, shard);
+        maintenance->process_one(&command, shard);
     }
     if (command.exit == CTL_BAD) {
         (void)fprintf(stderr,
@@ -317,13 +324,12 @@ static enum ctl_exit run_maintenance(const struct maintenance *maintenance, int 
 
 enum ctl_exit ctl_flush(int argc, char **argv)
 {
-    static const struct maintenance flush = {"flush", flush_help, "FlushShard", flush_all};
+    static const struct maintenance flush = {"flush", flush_help, flush_shard, flush_all};
     return run_maintenance(&flush, argc, argv);
 }
 
 enum ctl_exit ctl_compact(int argc, char **argv)
 {
-    static const struct maintenance compact = {"compact", compact_help, "CompactShard",
-                                               compact_all};
+    static const struct maintenance compact = {"compact", compact_help, compact_shard, compact_all};
     return run_maintenance(&compact, argc, argv);
 }

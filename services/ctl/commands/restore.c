@@ -58,7 +58,7 @@ static ProtobufCBinaryData to_binary_data(const char *text)
 }
 
 /* Adds the shards in `list` to the request, and sends it. */
-static void restore_shards(struct ctl_admin *command, Norikv__V1__RestoreShardsRequest *request,
+static void restore_shards(struct ctl_admin *command, Norikv__V1__RestoreRequest *request,
                            const char *list, bool yes)
 {
     if (!shard_list_parse(list, &command->arena, &request->shards, &request->n_shards)) {
@@ -67,7 +67,10 @@ static void restore_shards(struct ctl_admin *command, Norikv__V1__RestoreShardsR
                ctl_admin_confirm(command, yes,
                                  "All keys in the listed shards will be deleted, including those "
                                  "that are newer than the backup.")) {
-        ctl_admin_operate(command, "RestoreShards", &request->base);
+        /* Version 0.10.0 would ignore the shards and attempt a full restore. It rejects this
+         * digest, which later versions ignore. */
+        request->users_digest = to_binary_data("-");
+        ctl_admin_operate(command, "Restore", &request->base);
     }
 }
 
@@ -133,15 +136,6 @@ enum ctl_exit ctl_restore(int argc, char **argv)
                                         "--keep-existing or --skip-corrupt");
     } else if (restore_users && (shards != NULL || has_range)) {
         ctl_admin_usage_error(&command, "--restore-users applies only to a full restore");
-    } else if (shards != NULL) {
-        Norikv__V1__RestoreShardsRequest request = NORIKV__V1__RESTORE_SHARDS_REQUEST__INIT;
-        request.idempotency_key = command.idempotency_key;
-        request.backup_id = argv[0];
-        request.skip_corrupt = skip_corrupt;
-        request.keep_existing = keep_existing;
-        request.replace = replace;
-        request.allow_unauthenticated = allow_unauthenticated;
-        restore_shards(&command, &request, shards, yes);
     } else {
         Norikv__V1__RestoreRange range = NORIKV__V1__RESTORE_RANGE__INIT;
         range.prefix = to_binary_data(prefix);
@@ -154,7 +148,11 @@ enum ctl_exit ctl_restore(int argc, char **argv)
         request.skip_corrupt = skip_corrupt;
         request.range = has_range ? &range : NULL;
         request.allow_unauthenticated = allow_unauthenticated;
-        if (!restore_users || review_users(&command, &request, yes)) {
+        request.keep_existing = keep_existing;
+        request.replace = replace;
+        if (shards != NULL) {
+            restore_shards(&command, &request, shards, yes);
+        } else if (!restore_users || review_users(&command, &request, yes)) {
             ctl_admin_operate(&command, "Restore", &request.base);
         }
     }

@@ -4,7 +4,9 @@
 #include "common/base/assert.h"
 #include "common/base/prng.h"
 #include "common/base/utf8.h"
+#include "proto/binary.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
+#include "proto/norikv/v1/admin.pb-c.h"
 
 /* gRPC clients accept 8 KiB of trailers, and percent-encoding can triple the size of a message. */
 #define LONG_TEXT_BYTES_MAX  ((size_t)2048)
@@ -92,13 +94,43 @@ static void handle_admin_response(struct nk_call *rpc, enum nk_err err, const ch
                      text);
 }
 
+/* If the request restores selected shards, appends it to `out` as a request of the internal method
+ * RestoreShards. A separate method is needed, because an admin process of version 0.10.0 would
+ * ignore RestoreRequest.shards and attempt a full restore. Returns false if the request selects
+ * both shards and a range. */
+static bool convert_shard_restore(const struct gateway_request *request, struct nk_buf *out)
+{
+    Norikv__V1__RestoreRequest *restore =
+        request->op == GATEWAY_OP_RESTORE ? norikv__v1__restore_request__unpack(
+                                                NULL, request->message.size, request->message.data)
+                                          : NULL;
+    if (restore == NULL) {
+        return true;
+    }
+    bool is_valid = restore->n_shards == 0 || restore->range == NULL;
+    if (is_valid && restore->n_shards > 0) {
+        Norikv__V1__RestoreShardsRequest selection = NORIKV__V1__RESTORE_SHARDS_REQUEST__INIT;
+        selection.idempotency_key = restore->idempotency_key;
+        selection.backup_id = restore->backup_id;
+        selection.skip_corrupt = restore->skip_corrupt;
+        selection.shards = restore->shards;
+        selection.n_shards = restore->n_shards;
+        selection.keep_existing = restore->keep_existing;
+        selection.replace = restore->replace;
+        selection.allow_unauthenticated = restore->allow_unauthenticated;
+        nk_pack(&selection.base, out);
+    }
+    norikv__v1__restore_request__free_unpacked(restore, NULL);
+    return is_valid;
+}
+
 void admin_proxy_accept(struct admin_proxy *proxy, struct gateway_request *request, uint64_t now_us)
 {
     char memory[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
     size_t bytes_max =
-        REQUEST_BYTES_MAX + (request->op == GATEWAY_OP_RESTORE_SHARDS ? SHARD_LIST_BYTES_MAX : 0);
+        REQUEST_BYTES_MAX + (request->op == GATEWAY_OP_RESTORE ? SHARD_LIST_BYTES_MAX : 0);
     if (request->message.size > bytes_max) {
         nk_text_printf(&text, "the request exceeds %zu bytes", bytes_max);
         complete_request(proxy, request, NK_TOO_LARGE, memory);
@@ -114,16 +146,23 @@ void admin_proxy_accept(struct admin_proxy *proxy, struct gateway_request *reque
                          "OVERLOADED: too many admin calls are in progress");
         return;
     }
+    struct nk_buf converted = {0};
+    if (!convert_shard_restore(request, &converted)) {
+        complete_request(proxy, request, NK_INVALID, "shards cannot be combined with range");
+        return;
+    }
+    bool is_converted = converted.size > 0;
     Norikv__Internal__V1__AdminCall message = NORIKV__INTERNAL__V1__ADMIN_CALL__INIT;
-    message.method = (char *)gateway_operation_of(request->op)->name;
-    message.request =
-        (ProtobufCBinaryData){request->message.size, (uint8_t *)request->message.data};
+    message.method =
+        (char *)(is_converted ? "RestoreShards" : gateway_operation_of(request->op)->name);
+    message.request = nk_binary_of(is_converted ? nk_buf_bytes(&converted) : request->message);
     message.user = request->user;
     message.token = nk_prng_next(&proxy->prng);
     struct admin_call *call = nk_alloc_zero(1, sizeof *call);
     call->proxy = proxy;
     call->request = request;
     nk_pack(&message.base, &call->message);
+    nk_buf_deinit(&converted);
     call->call = (struct nk_call){
         .callee = NK_CALLEE_ACTIVE_ADMIN,
         .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_ADMIN,

@@ -3,6 +3,7 @@
 #include <inttypes.h>
 
 #include "common/base/units.h"
+#include "common/service/shard_list.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "proto/wire.h"
 
@@ -30,6 +31,15 @@ static void append_number(struct nk_buf *out, const char *label, uint64_t value)
     }
 }
 
+/* Appends a list of shards, abbreviated if it is long, unless it is empty. */
+static void append_shards(struct nk_buf *out, const uint32_t *shards, size_t count)
+{
+    if (count > 0) {
+        nk_buf_append_string(out, " shards=");
+        shard_list_summarize(out, shards, count);
+    }
+}
+
 /* Appends the field that identifies the subject of the call. If the field is repeated, its last
  * value is used. Returns false if the message is malformed. */
 static bool append_subject(const struct gateway_operation *operation, struct nk_bytes message,
@@ -44,7 +54,7 @@ static bool append_subject(const struct gateway_operation *operation, struct nk_
     }
 
     /* Protobuf omits a field whose value is 0, so a call about shard 0 has no subject field. */
-    bool names_shard = strstr(operation->name, "Shard") != NULL;
+    bool names_shard = operation->audit_field != 0 && strstr(operation->name, "Shard") != NULL;
     if (subject.type == WIRE_BYTES) {
         size_t size = nk_min_size(subject.bytes.size, SUBJECT_BYTES_MAX);
         append_bytes(out, " ", nk_bytes_of(subject.bytes.data, size));
@@ -103,20 +113,22 @@ static bool append_restore(struct nk_bytes message, struct nk_buf *out)
         return false;
     }
     append_number(out, " allow_unauthenticated=", request->allow_unauthenticated != 0);
-    append_number(out, " restore_users=", request->users_digest.len > 0);
+    append_number(out, " restore_users=", request->n_shards == 0 && request->users_digest.len > 0);
+    append_shards(out, request->shards, request->n_shards);
+    append_number(out, " replace=", request->replace != 0);
     norikv__v1__restore_request__free_unpacked(request, NULL);
     return true;
 }
 
-static bool append_shard_restore(struct nk_bytes message, struct nk_buf *out)
+static bool append_compaction(struct nk_bytes message, struct nk_buf *out)
 {
-    Norikv__V1__RestoreShardsRequest *request =
-        norikv__v1__restore_shards_request__unpack(NULL, message.size, message.data);
+    Norikv__V1__CompactShardsRequest *request =
+        norikv__v1__compact_shards_request__unpack(NULL, message.size, message.data);
     if (request == NULL) {
         return false;
     }
-    append_number(out, " allow_unauthenticated=", request->allow_unauthenticated != 0);
-    norikv__v1__restore_shards_request__free_unpacked(request, NULL);
+    append_shards(out, request->shards, request->n_shards);
+    norikv__v1__compact_shards_request__free_unpacked(request, NULL);
     return true;
 }
 
@@ -131,8 +143,8 @@ bool audit_action_format(enum gateway_op op, struct nk_bytes message, struct nk_
         well_formed = append_recovery(message, out);
     } else if (well_formed && op == GATEWAY_OP_RESTORE) {
         well_formed = append_restore(message, out);
-    } else if (well_formed && op == GATEWAY_OP_RESTORE_SHARDS) {
-        well_formed = append_shard_restore(message, out);
+    } else if (well_formed && op == GATEWAY_OP_COMPACT_SHARDS) {
+        well_formed = append_compaction(message, out);
     }
     nk_buf_append_u8(out, '\0');
     return well_formed;

@@ -16,6 +16,7 @@
 
 /* The key range in a Restore request. A restore without a range also replaces the users. */
 #define RESTORE_RANGE_FIELD     4
+#define RESTORE_SHARDS_FIELD    7
 
 /* The interval at which the metrics of expiring tokens are updated. */
 #define TOKEN_COUNT_INTERVAL_US NK_US_PER_SEC
@@ -548,7 +549,10 @@ static enum gateway_permission required_permission(const struct gateway_authoriz
     size_t position = 0;
     struct wire_field field;
     while (restores_users && wire_next(request->message, &position, &field) == NK_OK) {
-        restores_users = field.number != RESTORE_RANGE_FIELD;
+        /* A packed list of shards may be empty, in which case it selects nothing. */
+        bool selects_shards = field.number == RESTORE_SHARDS_FIELD &&
+                              (field.type != WIRE_BYTES || field.bytes.size > 0);
+        restores_users = field.number != RESTORE_RANGE_FIELD && !selects_shards;
     }
     return restores_users ? GATEWAY_PERMISSION_MANAGE_USERS
                           : gateway_operation_of(request->op)->permission;

@@ -247,12 +247,8 @@ struct gateway_operation {
         GATEWAY_METHOD(Admin, ResumeBackupDeletion)) \
     ROW(GET_BACKUP_STATUS, VIEW, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, GetBackupStatus)) \
     ROW(RESTORE, ADMIN, NEEDS_KEY, ADMIN_PROXY, GATEWAY_METHOD(Admin, Restore), .audit_field = 2) \
-    ROW(RESTORE_SHARDS, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
-        GATEWAY_METHOD(Admin, RestoreShards), .audit_field = 2) \
     ROW(FLUSH_SHARD, OPERATE, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, FlushShard), .audit_field = 1) \
-    ROW(COMPACT_SHARD, OPERATE, NEEDS_KEY, ADMIN_PROXY, \
-        GATEWAY_METHOD(Admin, CompactShard), .audit_field = 1) \
     ROW(COMPACT_SHARDS, OPERATE, NEEDS_KEY, ADMIN_PROXY, GATEWAY_METHOD(Admin, CompactShards)) \
     ROW(GET_OPERATION, OPERATE, IDEMPOTENT, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, GetOperation), .audit_field = 1) \

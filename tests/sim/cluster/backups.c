@@ -600,7 +600,7 @@ static void check_records_survive(struct backup_scenario *scenario, struct backu
 {
     char key[24];
     uint32_t shards[] = {0, 1, 2};
-    Norikv__V1__RestoreShardsRequest request = NORIKV__V1__RESTORE_SHARDS_REQUEST__INIT;
+    Norikv__V1__RestoreRequest request = NORIKV__V1__RESTORE_REQUEST__INIT;
     request.backup_id = backup->id;
     request.shards = shards;
     request.n_shards = scenario->settings.total_shards;
@@ -608,9 +608,9 @@ static void check_records_survive(struct backup_scenario *scenario, struct backu
     NK_ASSERT(request.n_shards <= NK_COUNT_OF(shards));
     do {
         request.idempotency_key = next_idempotency_key(scenario, key);
-    } while (!has_succeeded(
-                 run_operation(scenario, GATEWAY_OP_RESTORE_SHARDS, &request.base, NULL, NULL)) &&
-             !scenario->failed);
+    } while (
+        !has_succeeded(run_operation(scenario, GATEWAY_OP_RESTORE, &request.base, NULL, NULL)) &&
+        !scenario->failed);
     write_bulk_keys(scenario, scenario->writes[first].key);
     for (size_t number = first; number < scenario->write_count; number++) {
         check_idempotent_replay(scenario, number);

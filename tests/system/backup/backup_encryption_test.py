@@ -168,8 +168,8 @@ class Encryption(backups.Test):
                       ("restore", plain, "--shards", "0-1", "--replace")):
             self.expect_error(cluster.ctl(*words), 1, "is not authenticated")
             cluster.json(*words, "--allow-unauthenticated")
-        self.assertLessEqual({f"{method} {plain} allow_unauthenticated=1"
-                              for method in ("Restore", "RestoreShards")}, self.actions(cluster))
+        self.assertLessEqual({f"Restore {plain} allow_unauthenticated=1{options}"
+                              for options in ("", " shards=0-1 replace=1")}, self.actions(cluster))
         cluster.back_up()
         self.restart(node, NEW_KEY, OLD_KEY)
         newest = cluster.back_up()

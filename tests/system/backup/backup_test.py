@@ -126,16 +126,16 @@ class Commands(backups.Test):
         cluster = self.start_cluster(3, 1)
         values = Values(30, 10000)
 
-        def table_bytes(method):
-            self.assertEqual(cluster.json("operations", cluster.admin(method, id=0).id)["state"],
-                             "done")
+        def table_bytes(method, **request):
+            operation = cluster.admin(method, **request)
+            self.assertEqual(cluster.json("operations", operation.id)["state"], "done")
             return lambda: [sum(path.stat().st_size for path in node.data_dir.glob("lsm/shard-0/*"))
                             // 100000 for node in cluster.nodes]
         cluster.fill(values)
-        self.assertEqual(table_bytes("FlushShard")(), [3, 3, 3])
+        self.assertEqual(table_bytes("FlushShard", id=0)(), [3, 3, 3])
         cluster.fill(values)
-        self.assertEqual(table_bytes("FlushShard")(), [6, 6, 6])
-        sizes = table_bytes("CompactShard")
+        self.assertEqual(table_bytes("FlushShard", id=0)(), [6, 6, 6])
+        sizes = table_bytes("CompactShards", shards=[0])
         harness.wait_for(lambda: sizes() == [3, 3, 3], "the replaced tables to be deleted")
         self.assertEqual(cluster.mismatched_keys(values), [])
 
@@ -348,7 +348,7 @@ class Targets(backups.Test):
                          "the copy to start")
         pinned = set(node.data_dir.rglob("*.sst"))
         cluster.fill(Values(10, 1000))
-        cluster.admin("CompactShard", id=0)
+        cluster.admin("CompactShards", shards=[0])
         harness.wait_for(lambda: not all(path.exists() for path in pinned),
                          "the obsolete tables to be deleted")
         self.assertEqual(cluster.json("operations", operation["id"], "--cancel")["state"],

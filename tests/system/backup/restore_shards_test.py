@@ -140,12 +140,14 @@ class RestoreShards(backups.Test):
         self.expect_error(cluster.ctl("accept", "--shards", "0-8"), 2, "highest shard ID is 7")
 
         request = {"backup_id": backup, "shards": [1], "idempotency_key": "once"}
-        self.assertEqual(cluster.admin("RestoreShards", **request).id,
-                         cluster.admin("RestoreShards", **request).id)
-        for shards, key in (([], ""), ([2, 1], ""), ([1, 1], ""), ([SHARDS], ""), ([2], "once")):
+        self.assertEqual(cluster.admin("Restore", **request).id,
+                         cluster.admin("Restore", **request).id)
+        for fields in ({"replace": True}, {"keep_existing": True}, {"shards": [1], "range": {}},
+                       {"shards": [2, 1]}, {"shards": [1, 1]}, {"shards": [SHARDS]},
+                       {"shards": [2], "idempotency_key": "once"}):
             with self.assertRaises(grpc.RpcError) as caught:
-                cluster.admin("RestoreShards", backup_id=backup, shards=shards, idempotency_key=key)
-            self.assertEqual(caught.exception.code(), grpc.StatusCode.INVALID_ARGUMENT, shards)
+                cluster.admin("Restore", backup_id=backup, **fields)
+            self.assertEqual(caught.exception.code(), grpc.StatusCode.INVALID_ARGUMENT, fields)
 
     def test_versions_increase_if_the_term_is_above_the_unix_time(self):
         cluster, backup = self.filled_cluster()

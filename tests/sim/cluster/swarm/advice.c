@@ -230,7 +230,7 @@ void advice_note_remedies(struct swarm *swarm, const Norikv__V1__RecoverResponse
  * contains. Returns false if there is no such remedy. */
 static bool follow_recovery_remedies(struct swarm *swarm, shard_set closed)
 {
-    struct operator_job job = {.op = GATEWAY_OP_RESTORE_SHARDS};
+    struct operator_job job = {.op = GATEWAY_OP_RESTORE};
     bool accepted = false;
     for (uint32_t id = 0; id < swarm->total_shards; id++) {
         struct swarm_shard *shard = &swarm->shards[id];
@@ -264,7 +264,7 @@ static void remedy_closed_shards(struct swarm *swarm)
 {
     shard_set closed = shards_in_condition(swarm, NK_SHARD_AWAITING_RESTORE) |
                        shards_in_condition(swarm, NK_SHARD_RESTORING);
-    struct operator_job job = {.op = GATEWAY_OP_RESTORE_SHARDS, .mode = RESTORE_REPLACE};
+    struct operator_job job = {.op = GATEWAY_OP_RESTORE, .mode = RESTORE_REPLACE};
     if (closed == 0 || !jobs_are_finished(swarm) || follow_recovery_remedies(swarm, closed) ||
         !choose_backup(swarm, closed, &job)) {
         return;

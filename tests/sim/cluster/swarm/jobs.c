@@ -18,19 +18,16 @@ static uint32_t first_shard(shard_set shards)
 static struct call *submit_restore(struct swarm *swarm, struct machine *via, char *key)
 {
     struct operator_job *job = &swarm->job;
-    if (job->op == GATEWAY_OP_RESTORE) {
+    Norikv__V1__RestoreRequest request = NORIKV__V1__RESTORE_REQUEST__INIT;
+    request.idempotency_key = key;
+    request.backup_id = job->backup->id;
+    if (job->mode == RESTORE_RANGE) {
         Norikv__V1__RestoreRange range = NORIKV__V1__RESTORE_RANGE__INIT;
         range.prefix = nk_binary_of(writers_prefix(swarm, first_shard(job->shards)));
-        Norikv__V1__RestoreRequest request = NORIKV__V1__RESTORE_REQUEST__INIT;
-        request.idempotency_key = key;
-        request.backup_id = job->backup->id;
         request.range = &range;
         return call_submit(via, job->op, &request.base);
     }
     uint32_t shards[SWARM_SHARDS_MAX];
-    Norikv__V1__RestoreShardsRequest request = NORIKV__V1__RESTORE_SHARDS_REQUEST__INIT;
-    request.idempotency_key = key;
-    request.backup_id = job->backup->id;
     request.shards = shards;
     for (shard_set rest = job->shards; rest != 0; rest &= rest - 1) {
         shards[request.n_shards++] = first_shard(rest);
@@ -173,7 +170,7 @@ bool jobs_run(struct swarm *swarm, struct operator_job job)
     swarm->job = job;
     sim_trace(swarm->scenario.world, gateway_operation_of(job.op)->name,
               job.backup != NULL ? job.backup->id : "", job.shards);
-    if (job.op == GATEWAY_OP_RESTORE || job.op == GATEWAY_OP_RESTORE_SHARDS) {
+    if (job.op == GATEWAY_OP_RESTORE) {
         sim_trace(swarm->scenario.world, "restore-mode", "", job.mode);
         prepare_restore(swarm);
     }
@@ -232,16 +229,14 @@ void jobs_delete_backup(struct swarm *swarm)
 void jobs_restore_backup(struct swarm *swarm)
 {
     struct nk_prng *prng = swarm->scenario.prng;
-    struct operator_job job = {.op = GATEWAY_OP_RESTORE_SHARDS, .backup = obtain_backup(swarm)};
+    struct operator_job job = {.op = GATEWAY_OP_RESTORE, .backup = obtain_backup(swarm)};
     if (job.backup == NULL) {
         return;
     }
     job.mode = swarm_chance(swarm, 40) ? RESTORE_REPLACE
                                        : (enum restore_mode)nk_prng_below(prng, RESTORE_MODE_COUNT);
     job.shards = (shard_set)1 << swarm_draw_shard(swarm);
-    if (job.mode == RESTORE_RANGE) {
-        job.op = GATEWAY_OP_RESTORE;
-    } else {
+    if (job.mode != RESTORE_RANGE) {
         job.shards |= (shard_set)nk_prng_below(prng, (uint64_t)1 << swarm->total_shards);
         job.overrides_backups = true;
     }
@@ -257,9 +252,12 @@ void jobs_maintain_shard(struct swarm *swarm)
     Norikv__V1__ShardInfo request = NORIKV__V1__SHARD_INFO__INIT;
     request.id = swarm_draw_shard(swarm);
     swarm->trap.shard = request.id;
-    struct call *call =
-        call_submit(machines_draw_running(&swarm->scenario),
-                    flush ? GATEWAY_OP_FLUSH_SHARD : GATEWAY_OP_COMPACT_SHARD, &request.base);
+    Norikv__V1__CompactShardsRequest compaction = NORIKV__V1__COMPACT_SHARDS_REQUEST__INIT;
+    compaction.shards = &request.id;
+    compaction.n_shards = 1;
+    struct machine *via = machines_draw_running(&swarm->scenario);
+    struct call *call = flush ? call_submit(via, GATEWAY_OP_FLUSH_SHARD, &request.base)
+                              : call_submit(via, GATEWAY_OP_COMPACT_SHARDS, &compaction.base);
     (void)scenario_wait(&swarm->scenario, SCENARIO_STEP_US);
     interruptions_run(swarm, WAIT_MS / 3);
     call_close(&call);

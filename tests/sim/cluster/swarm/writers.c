@@ -125,8 +125,7 @@ size_t writers_number_of(const struct swarm *swarm, uint32_t shard, struct nk_by
 
 static bool is_being_restored(const struct swarm *swarm, uint32_t shard)
 {
-    return (swarm->job.op == GATEWAY_OP_RESTORE || swarm->job.op == GATEWAY_OP_RESTORE_SHARDS) &&
-           (swarm->job.shards >> shard & 1) != 0;
+    return swarm->job.op == GATEWAY_OP_RESTORE && (swarm->job.shards >> shard & 1) != 0;
 }
 
 static bool is_being_replaced(const struct swarm *swarm, uint32_t shard)
