@@ -1,25 +1,47 @@
-/* The operator decides only on the basis of what the cluster reports: the health status, the
- * conditions of the shards, the placement plan, the response of Recover and the list of backups.
- * Beyond that, the operator knows only which machines exist. The ground truth determines when the
- * run may end, but never which remedy is applied. */
+/* The operator reads the problems that "norikvctl status" prints, and performs their remedies. A
+ * command is executed from its argument vector, as norikvctl would execute it. Beyond the output of
+ * commands, the operator knows only which machines exist. The ground truth determines when the run
+ * may end, but never which remedy is applied.
+ *
+ * The functions that perform a remedy return false if it does not apply, for example because no
+ * spare machine exists. The operator then tries the problem's next remedy. */
 
 #include <inttypes.h>
 #include <stdlib.h>
 
-#include "common/service/node_condition.h"
+#include "common/registry/problem_list.h"
+#include "common/service/shard_list.h"
 #include "tests/sim/cluster/operator/faults.h"
 #include "tests/sim/cluster/swarm/swarm.h"
 
 /* The operator acts only on a report that is newer than the previous remedy. */
-#define ROUND_US           (700 * NK_US_PER_MS)
+#define ROUND_US          (700 * NK_US_PER_MS)
 
-/* The number of consecutive rounds with unavailable shards after which the operator recovers. */
-#define UNAVAILABLE_ROUNDS 8
+/* The default timeout of norikvctl. Unlike swarm_call, it outlasts the gateway's wait for an admin
+ * process. */
+#define STATUS_TIMEOUT_US (5 * NK_US_PER_SEC)
+
+/* The number of consecutive rounds for which the operator lets the cluster repair an outage or a
+ * divergence by itself. */
+#define PATIENCE_ROUNDS   8
 
 /* The remedies may need several times as long as a single repair. */
-#define TIMEOUT_FACTOR     4
+#define TIMEOUT_FACTOR    4
 
-#define REMEDY(name)       NORIKV__V1__CLOSED_SHARD__REMEDY__##name
+/* The probabilities in percent that the operator prefers a later remedy, and that the operator
+ * repeats a command, for example because its response was lost. */
+#define SKIP_PERCENT      20
+#define REPEAT_PERCENT    20
+
+#define REMEDY(name)      NORIKV__V1__CLOSED_SHARD__REMEDY__##name
+#define ACTION(name)      NORIKV__V1__REMEDY__ACTION__##name
+
+/* A remedy, and the output in which the operator has read it. */
+struct advice {
+    const Norikv__V1__GetProblemsResponse *status;
+    const Norikv__V1__Problem *problem;
+    const Norikv__V1__Remedy *remedy;
+};
 
 static struct machine *find_member(struct swarm *swarm, const char *node_id)
 {
@@ -32,155 +54,199 @@ static struct machine *find_member(struct swarm *swarm, const char *node_id)
     return NULL;
 }
 
-/* Returns the state from which a random gateway generates /health, or NULL if it is not running. */
-static struct nk_health *read_health(struct swarm *swarm)
+/* Returns the problems that a random gateway lists, or NULL if it does not respond. */
+static const Norikv__V1__GetProblemsResponse *read_status(struct swarm *swarm)
 {
-    struct machine *via = machines_draw_running(&swarm->scenario);
-    return via != NULL ? via->node->processes[SIM_GATEWAY].context.health : NULL;
-}
-
-static bool reports_reason(struct swarm *swarm, const char *code)
-{
-    struct nk_health *health = read_health(swarm);
-    return health != NULL && strcmp(nk_health_reason(health), code) == 0;
-}
-
-/* Returns /health as a string, which is empty if the gateway is not running. The caller must
- * release the buffer. */
-static struct nk_buf read_health_page(struct swarm *swarm)
-{
-    struct nk_health *health = read_health(swarm);
-    struct nk_buf page = {0};
-    if (health != NULL) {
-        nk_health_json(health, &page);
+    Norikv__V1__GetProblemsRequest request = NORIKV__V1__GET_PROBLEMS_REQUEST__INIT;
+    struct scenario *scenario = &swarm->scenario;
+    uint64_t deadline_us = scenario->world->now_us + STATUS_TIMEOUT_US;
+    struct call *call =
+        call_submit(machines_draw_running(scenario), GATEWAY_OP_GET_PROBLEMS, &request.base);
+    while (call_result(call) == CALL_PENDING && scenario->world->now_us < deadline_us &&
+           scenario_wait(scenario, SCENARIO_STEP_US)) {
     }
-    nk_buf_append_u8(&page, 0);
-    return page;
+    const Norikv__V1__GetProblemsResponse *status =
+        call_unpack(call, &norikv__v1__get_problems_response__descriptor, &swarm->responses);
+    call_close(&call);
+    return status;
 }
 
-/* Returns whether /health shows a node with the condition. */
-static bool reports_condition(struct swarm *swarm, enum nk_node_condition condition)
+/* ---- Arguments ---- */
+
+/* Returns the argument that follows `word` in the command, "" if `word` is the last argument, or
+ * NULL if the command does not contain it. */
+static const char *argument_after(const struct advice *advice, const char *word)
 {
-    struct nk_buf page = read_health_page(swarm);
-    bool found = strstr((const char *)page.data, nk_node_condition_code(condition)) != NULL;
-    nk_buf_deinit(&page);
-    return found;
+    const Norikv__V1__Remedy *remedy = advice->remedy;
+    for (size_t i = 1; i < remedy->n_command; i++) {
+        if (strcmp(remedy->command[i], word) == 0) {
+            return i + 1 < remedy->n_command ? remedy->command[i + 1] : "";
+        }
+    }
+    return NULL;
 }
 
-static shard_set shards_in_condition(struct swarm *swarm, enum nk_shard_condition condition)
+/* Returns the value of --shards, which may include the system shard. */
+static shard_set shards_argument(struct swarm *swarm, const struct advice *advice)
 {
-    struct nk_health *health = read_health(swarm);
+    const char *list = argument_after(advice, "--shards");
+    uint32_t *ids;
+    size_t count = 0;
+    if (list != NULL && !shard_list_parse(list, &swarm->responses, &ids, &count)) {
+        sim_fail(swarm->scenario.world, SIM_CHECK_ADVICE, "invalid list of shards: %s", list);
+    }
     shard_set shards = 0;
-    for (uint32_t id = 0; health != NULL && id < swarm->total_shards; id++) {
-        shards |= (shard_set)(nk_health_row(health, id)->condition == (int)condition) << id;
+    for (size_t i = 0; i < count; i++) {
+        shards |= (shard_set)1 << ids[i];
     }
     return shards;
 }
 
-/* Returns the first diverged shard that each node lists in /health. The shard's own condition is
- * not reported while its leader cannot commit entries. */
-static shard_set shards_listed_as_diverged(struct swarm *swarm)
+/* Returns the node ID that follows `word`. The placeholder NODE is replaced with a random node of
+ * the problem, or with a random member if the problem lists no nodes. */
+static char *node_argument(struct swarm *swarm, const struct advice *advice, const char *word)
 {
-    static const char field[] = "\"diverged_shards\":\"";
-    struct nk_buf page = read_health_page(swarm);
-    shard_set shards = 0;
-    for (char *rest = (char *)page.data; (rest = strstr(rest, field)) != NULL;) {
-        shards |= (shard_set)1 << strtoul(rest + strlen(field), &rest, 10);
+    const Norikv__V1__Problem *problem = advice->problem;
+    const char *argument = argument_after(advice, word);
+    if (strcmp(argument, "NODE") != 0) {
+        return (char *)argument;
     }
-    nk_buf_deinit(&page);
+    return problem->n_nodes > 0
+               ? problem->nodes[nk_prng_below(swarm->scenario.prng, problem->n_nodes)]
+               : machines_draw(&swarm->scenario, swarm_members(swarm))->node->node_id;
+}
+
+static shard_set shards_of(const Norikv__V1__Problem *problem)
+{
+    shard_set shards = 0;
+    for (size_t i = 0; i < problem->n_shards; i++) {
+        shards |= (shard_set)1 << problem->shards[i];
+    }
     return shards;
 }
 
-static bool is_blocked_by(const Norikv__V1__Placement *plan, const char *code)
+/* Sends the request of a command, sometimes twice. Returns whether a call has succeeded. */
+static bool send_command(struct swarm *swarm, enum gateway_op op, const ProtobufCMessage *request,
+                         const ProtobufCMessageDescriptor *response_type)
 {
-    bool blocked = false;
-    for (size_t i = 0; i < plan->n_blocked; i++) {
-        blocked |= strcmp(plan->blocked[i]->reason, code) == 0;
+    bool succeeded = swarm_call(swarm, op, request, response_type) != NULL;
+    if (swarm_chance(swarm, REPEAT_PERCENT)) {
+        swarm_count(swarm, EVENT_ADVICE_REPEATED);
+        succeeded |= swarm_call(swarm, op, request, response_type) != NULL;
     }
-    return blocked;
+    return succeeded;
 }
 
 /* ---- Nodes and disks ---- */
 
-static void remedy_node(struct swarm *swarm, const Norikv__V1__Placement *plan,
-                        const Norikv__V1__PlacementNode *node)
+static bool start_nodes(struct swarm *swarm, const struct advice *advice)
 {
-    struct machine *machine = find_member(swarm, node->node_id);
-    if (node->down && machine == NULL) {
-        Norikv__V1__RemoveNodeRequest request = NORIKV__V1__REMOVE_NODE_REQUEST__INIT;
-        request.node_id = node->node_id;
-        if (swarm_call(swarm, GATEWAY_OP_REMOVE_NODE, &request.base,
-                       &norikv__v1__remove_node_response__descriptor) != NULL) {
-            swarm_count(swarm, EVENT_ADVICE_REMOVE_NODE);
-        }
-    } else if (node->down && machine->state == MACHINE_OFF) {
+    const Norikv__V1__Problem *problem = advice->problem;
+    machine_set named = problem->n_nodes == 0 ? swarm_members(swarm) : 0;
+    for (size_t i = 0; i < problem->n_nodes; i++) {
+        struct machine *machine = find_member(swarm, problem->nodes[i]);
+        named |= machine != NULL ? machine_bit(machine) : 0;
+    }
+    machine_set stopped = named & machines_members_in(&swarm->scenario, MACHINE_OFF);
+    bool applies = stopped != 0;
+    for (struct machine *machine; (machine = machines_pop(&swarm->scenario, &stopped)) != NULL;) {
         swarm_count(swarm, EVENT_ADVICE_START_NODE);
         machine_start(machine);
-    } else if (machine != NULL && node->decommissioning && is_blocked_by(plan, "too_few_nodes") &&
-               (swarm_chance(swarm, 50) || !actions_add_node(swarm))) {
-        (void)actions_request_decommission(swarm, machine, true);
     }
+    return applies;
 }
 
-static void remedy_missing_nodes(struct swarm *swarm, const Norikv__V1__Placement *plan)
+/* The operator first waits until the nodes that were added earlier are listed. */
+static bool add_node(struct swarm *swarm, const struct advice *advice)
 {
-    if (machine_set_size(swarm_members(swarm)) > plan->n_nodes) {
-        return;
+    const Norikv__V1__Placement *placement = advice->status->placement;
+    if (placement == NULL || machine_set_size(swarm_members(swarm)) > placement->n_nodes) {
+        return true;
     }
-    if (swarm_chance(swarm, 80) && actions_add_node(swarm)) {
+    bool added = actions_add_node(swarm);
+    if (added) {
         swarm_count(swarm, EVENT_ADVICE_ADD_NODE);
-        return;
     }
+    return added;
+}
+
+static bool enlarge_disks(struct swarm *swarm)
+{
+    swarm_count(swarm, EVENT_ADVICE_ENLARGE_DISKS);
+    actions_enlarge_disks(swarm);
+    return true;
+}
+
+static bool run_remove(struct swarm *swarm, const struct advice *advice)
+{
+    Norikv__V1__RemoveNodeRequest request = NORIKV__V1__REMOVE_NODE_REQUEST__INIT;
+    request.node_id = node_argument(swarm, advice, "remove");
+    if (advice->remedy->only_if_lost && find_member(swarm, request.node_id) != NULL) {
+        return false;
+    }
+    if (send_command(swarm, GATEWAY_OP_REMOVE_NODE, &request.base,
+                     &norikv__v1__remove_node_response__descriptor)) {
+        swarm_count(swarm, EVENT_ADVICE_REMOVE_NODE);
+    }
+    return true;
+}
+
+static bool run_decommission(struct swarm *swarm, const struct advice *advice)
+{
+    struct machine *machine = find_member(swarm, node_argument(swarm, advice, "decommission"));
+    if (machine != NULL) {
+        (void)actions_request_decommission(swarm, machine,
+                                           argument_after(advice, "--cancel") != NULL);
+    }
+    return machine != NULL;
+}
+
+static bool run_set_replication_factor(struct swarm *swarm, const struct advice *advice)
+{
     Norikv__V1__SetReplicationFactorRequest request =
         NORIKV__V1__SET_REPLICATION_FACTOR_REQUEST__INIT;
-    request.replication_factor = (uint32_t)plan->n_nodes;
+    request.replication_factor =
+        (uint32_t)strtoul(argument_after(advice, "set-replication-factor"), NULL, 10);
     swarm->scenario.requested_factors |= (uint32_t)1 << request.replication_factor;
     swarm_count(swarm, EVENT_ADVICE_LOWER_FACTOR);
-    (void)swarm_call(swarm, GATEWAY_OP_SET_REPLICATION_FACTOR, &request.base,
-                     &norikv__v1__set_replication_factor_response__descriptor);
-}
-
-/* Returns whether the plan reports shards that have no quorum. */
-static bool remedy_placement(struct swarm *swarm)
-{
-    Norikv__V1__GetPlacementRequest request = NORIKV__V1__GET_PLACEMENT_REQUEST__INIT;
-    request.limit = SWARM_SHARDS_MAX + 1;
-    const Norikv__V1__Placement *plan = swarm_call(swarm, GATEWAY_OP_GET_PLACEMENT, &request.base,
-                                                   &norikv__v1__placement__descriptor);
-    if (plan == NULL || plan->n_nodes == 0) {
-        /* The manual's remedy for a cluster without a registry is to start all nodes. */
-        scenario_start_members(&swarm->scenario);
-        return reports_reason(swarm, "no-leaders");
-    }
-    for (size_t i = 0; i < plan->n_nodes; i++) {
-        remedy_node(swarm, plan, plan->nodes[i]);
-    }
-    if (is_blocked_by(plan, "no_space") || reports_condition(swarm, NK_CONDITION_DISK_FULL) ||
-        reports_condition(swarm, NK_CONDITION_REBUILD_NEEDS_SPACE)) {
-        swarm_count(swarm, EVENT_ADVICE_ENLARGE_DISKS);
-        actions_enlarge_disks(swarm);
-    }
-    if (reports_reason(swarm, "too-few-nodes")) {
-        remedy_missing_nodes(swarm, plan);
-    }
-    return is_blocked_by(plan, "no_quorum") || is_blocked_by(plan, "no_leader") ||
-           is_blocked_by(plan, "no_report");
+    (void)send_command(swarm, GATEWAY_OP_SET_REPLICATION_FACTOR, &request.base,
+                       &norikv__v1__set_replication_factor_response__descriptor);
+    return true;
 }
 
 /* ---- Shards ---- */
 
-static void accept_shard(struct swarm *swarm, uint32_t shard, struct machine *from)
+/* `from` is the node whose replica is kept, or NULL for a closed shard. */
+static void accept_shard(struct swarm *swarm, uint32_t shard, char *from)
 {
     Norikv__V1__AcceptShardRequest request = NORIKV__V1__ACCEPT_SHARD_REQUEST__INIT;
     request.shard = shard;
     if (from != NULL) {
-        request.from_node_id = from->node->node_id;
-        swarm_count(swarm, EVENT_ADVICE_CHOOSE_REPLICA);
-    } else {
-        swarm_count(swarm, EVENT_ADVICE_ACCEPT);
+        request.from_node_id = from;
     }
-    (void)swarm_call(swarm, GATEWAY_OP_ACCEPT_SHARD, &request.base,
-                     &norikv__v1__accept_shard_response__descriptor);
+    swarm_count(swarm, from != NULL ? EVENT_ADVICE_CHOOSE_REPLICA : EVENT_ADVICE_ACCEPT);
+    (void)send_command(swarm, GATEWAY_OP_ACCEPT_SHARD, &request.base,
+                       &norikv__v1__accept_shard_response__descriptor);
+}
+
+/* The operator cannot tell which replica is correct, and may keep a corrupt one. */
+static bool run_accept(struct swarm *swarm, const struct advice *advice)
+{
+    shard_set shards = shards_argument(swarm, advice);
+    char *from =
+        argument_after(advice, "--from") != NULL ? node_argument(swarm, advice, "--from") : NULL;
+    for (uint32_t id = 0; id <= swarm->total_shards; id++) {
+        if ((shards >> id & 1) == 0) {
+            continue;
+        }
+        if (from == NULL) {
+            writers_abandon_backups(swarm, id);
+        } else if (find_member(swarm, from) == swarm->shards[id].divergence.victim) {
+            divergence_exempt(swarm, id);
+        }
+        accept_shard(swarm, id, from);
+    }
+    return true;
 }
 
 /* Finds the newest intact backup that contains a shard, and the other shards of `wanted` that it
@@ -211,6 +277,30 @@ static bool choose_backup(struct swarm *swarm, shard_set wanted, struct operator
     }
     return list != NULL;
 }
+
+/* A restore without --shards is meant for a new cluster, which this cluster is not. */
+static bool run_restore(struct swarm *swarm, const struct advice *advice)
+{
+    shard_set shards = shards_argument(swarm, advice);
+    struct operator_job job = {
+        .op = GATEWAY_OP_RESTORE,
+        .mode =
+            argument_after(advice, "--replace") != NULL ? RESTORE_REPLACE : RESTORE_EMPTY_SHARDS,
+    };
+    if (shards == 0 || !jobs_are_finished(swarm)) {
+        return false;
+    }
+    if (!choose_backup(swarm, shards, &job)) {
+        return true;
+    }
+    if (job.backup != NULL) {
+        swarm_count(swarm, EVENT_ADVICE_RESTORE);
+        (void)jobs_run(swarm, job);
+    }
+    return job.backup != NULL;
+}
+
+/* ---- Recoveries ---- */
 
 void advice_note_remedies(struct swarm *swarm, const Norikv__V1__RecoverResponse *response)
 {
@@ -259,79 +349,198 @@ static bool follow_recovery_remedies(struct swarm *swarm, shard_set closed)
     return accepted || job.shards != 0;
 }
 
-/* Without a recommendation, the operator restores the newest backup or accepts the contents. */
-static void remedy_closed_shards(struct swarm *swarm)
+/* Prints the commands for the closed shards, unless an earlier output is still at hand, and runs
+ * them. */
+static bool reopen_shards(struct swarm *swarm, shard_set closed)
 {
-    shard_set closed = shards_in_condition(swarm, NK_SHARD_AWAITING_RESTORE) |
-                       shards_in_condition(swarm, NK_SHARD_RESTORING);
-    struct operator_job job = {.op = GATEWAY_OP_RESTORE, .mode = RESTORE_REPLACE};
-    if (closed == 0 || !jobs_are_finished(swarm) || follow_recovery_remedies(swarm, closed) ||
-        !choose_backup(swarm, closed, &job)) {
-        return;
+    if (follow_recovery_remedies(swarm, closed)) {
+        return true;
     }
-    if (job.backup != NULL && swarm_chance(swarm, 80)) {
-        swarm_count(swarm, EVENT_ADVICE_RESTORE);
-        (void)jobs_run(swarm, job);
-        return;
+    Norikv__V1__RecoverRequest request = NORIKV__V1__RECOVER_REQUEST__INIT;
+    const Norikv__V1__RecoverResponse *response = swarm_call(
+        swarm, GATEWAY_OP_RECOVER, &request.base, &norikv__v1__recover_response__descriptor);
+    if (response != NULL && response->n_unavailable == 0) {
+        advice_note_remedies(swarm, response);
     }
-    for (uint32_t id = 0; id < swarm->total_shards; id++) {
-        if ((closed >> id & 1) != 0) {
-            writers_abandon_backups(swarm, id);
-            accept_shard(swarm, id, NULL);
+    return follow_recovery_remedies(swarm, closed);
+}
+
+/* disaster.c performs the dialog of a recovery. While faults are in effect, it decides by itself
+ * when to do so. */
+static bool run_recover(struct swarm *swarm, const struct advice *advice)
+{
+    if (advice->problem->code == NK_PROBLEM(AWAITING_RESTORE)) {
+        return reopen_shards(swarm, shards_of(advice->problem));
+    }
+    bool applies = swarm->faults_stopped && swarm->outage_rounds >= PATIENCE_ROUNDS &&
+                   machines_of_kind(&swarm->scenario, SIM_NODE_LOST) != 0;
+    if (applies) {
+        swarm->outage_rounds = 0;
+        swarm_count(swarm, EVENT_ADVICE_RECOVER);
+        disaster_finish_recovery(swarm);
+    }
+    return applies;
+}
+
+static bool run_resume_deletion(struct swarm *swarm, const struct advice *advice)
+{
+    (void)advice;
+    Norikv__V1__ResumeBackupDeletionRequest request =
+        NORIKV__V1__RESUME_BACKUP_DELETION_REQUEST__INIT;
+    swarm_count(swarm, EVENT_ADVICE_RESUME_DELETION);
+    (void)send_command(swarm, GATEWAY_OP_RESUME_BACKUP_DELETION, &request.base,
+                       &norikv__v1__resume_backup_deletion_response__descriptor);
+    return true;
+}
+
+/* ---- Remedies ---- */
+
+/* Fails the run if the command is unknown, so that no advice remains untested. */
+static bool run_command(struct swarm *swarm, const struct advice *advice)
+{
+    static const struct {
+        const char *name;
+        const char *subcommand;
+
+        /* NULL for a command that only prints information. */
+        bool (*run)(struct swarm *swarm, const struct advice *advice);
+    } commands[] = {
+        {"accept", NULL, run_accept},
+        {"backup", "resume-deletion", run_resume_deletion},
+        {"decommission", NULL, run_decommission},
+        {"nodes", NULL, NULL},
+        {"ok-to-stop", NULL, NULL},
+        {"operations", NULL, NULL},
+        {"placement", "set-replication-factor", run_set_replication_factor},
+        {"recover", NULL, run_recover},
+        {"remove", NULL, run_remove},
+        {"restore", NULL, run_restore},
+    };
+    const char *name = advice->remedy->command[1];
+    for (size_t i = 0; i < NK_COUNT_OF(commands); i++) {
+        if (strcmp(commands[i].name, name) == 0 &&
+            (commands[i].subcommand == NULL ||
+             strcmp(commands[i].subcommand, argument_after(advice, name)) == 0)) {
+            return commands[i].run != NULL && commands[i].run(swarm, advice);
         }
+    }
+    sim_fail(swarm->scenario.world, SIM_CHECK_ADVICE, "the operator cannot run the command %s",
+             name);
+    return true;
+}
+
+static bool perform_remedy(struct swarm *swarm, const struct advice *advice)
+{
+    switch (advice->remedy->action) {
+    case ACTION(RUN_COMMAND):
+        return run_command(swarm, advice);
+    case ACTION(START_NODES):
+        return start_nodes(swarm, advice);
+    case ACTION(ADD_NODES):
+        return add_node(swarm, advice);
+    case ACTION(ENLARGE_DISKS):
+        return enlarge_disks(swarm);
+    default:
+        return false;
+    }
+}
+
+static bool is_divergence(const Norikv__V1__Problem *problem)
+{
+    return problem->code == NK_PROBLEM(REPLICAS_DIVERGED) ||
+           problem->code == NK_PROBLEM(SHARDS_DIVERGED);
+}
+
+/* Performs the first remedy that applies. The operator sometimes skips a remedy that has an
+ * alternative, but never the commands of a recovery, because they preserve the most data. */
+static void remedy_problem(struct swarm *swarm, const Norikv__V1__GetProblemsResponse *status,
+                           const Norikv__V1__Problem *problem)
+{
+    bool is_closed =
+        problem->code == NK_PROBLEM(AWAITING_RESTORE) || problem->code == NK_PROBLEM(RESTORING);
+    if (is_closed && !jobs_are_finished(swarm)) {
+        return;
+    }
+    for (size_t i = 0; i < problem->n_remedies; i++) {
+        const struct advice advice = {status, problem, problem->remedies[i]};
+        bool may_skip = i + 1 < problem->n_remedies && argument_after(&advice, "recover") == NULL;
+        if (!(may_skip && swarm_chance(swarm, SKIP_PERCENT)) && perform_remedy(swarm, &advice)) {
+            return;
+        }
+    }
+}
+
+/* Remedies one random divergence that has persisted. Each node of a diverged shard has a problem of
+ * its own, whose command keeps that node's data. */
+static void remedy_divergence(struct swarm *swarm, const Norikv__V1__GetProblemsResponse *status)
+{
+    shard_set diverged = 0;
+    for (size_t i = 0; i < status->n_problems; i++) {
+        diverged |= is_divergence(status->problems[i]) ? shards_of(status->problems[i]) : 0;
+    }
+    shard_set recent = 0;
+    for (uint32_t id = 0; id <= swarm->total_shards; id++) {
+        size_t *rounds = &swarm->shards[id].divergence.reported_rounds;
+        *rounds = (diverged >> id & 1) != 0 ? *rounds + 1 : 0;
+        recent |= (shard_set)(*rounds <= PATIENCE_ROUNDS) << id;
+    }
+    const Norikv__V1__Problem *chosen = NULL;
+    for (size_t i = 0, count = 0; i < status->n_problems; i++) {
+        const Norikv__V1__Problem *problem = status->problems[i];
+        if (is_divergence(problem) && (shards_of(problem) & recent) == 0 &&
+            nk_prng_below(swarm->scenario.prng, ++count) == 0) {
+            chosen = problem;
+        }
+    }
+    if (chosen != NULL) {
+        remedy_problem(swarm, status, chosen);
     }
 }
 
 void advice_remedy_diverged_shards(struct swarm *swarm)
 {
-    shard_set diverged = shards_in_condition(swarm, NK_SHARD_DIVERGED);
-    if (swarm->disaster.phase == DISASTER_FINAL_RECOVERY) {
-        diverged |= shards_listed_as_diverged(swarm);
-    }
-    for (uint32_t id = 0; id < swarm->total_shards; id++) {
-        struct divergence *divergence = &swarm->shards[id].divergence;
-        divergence->reported_rounds = (diverged >> id & 1) ? divergence->reported_rounds + 1 : 0;
-        struct machine *from = divergence->reported_rounds > UNAVAILABLE_ROUNDS
-                                   ? machines_draw(&swarm->scenario, replicas_hosts(swarm, id))
-                                   : NULL;
-        if (from != NULL && from == divergence->victim) {
-            divergence_exempt(swarm, id);
-        }
-        if (from != NULL) {
-            accept_shard(swarm, id, from);
-        }
-    }
-}
-
-static void remedy_suspended_deletion(struct swarm *swarm)
-{
-    Norikv__V1__GetBackupStatusRequest query = NORIKV__V1__GET_BACKUP_STATUS_REQUEST__INIT;
-    const Norikv__V1__BackupStatus *status = swarm_call(
-        swarm, GATEWAY_OP_GET_BACKUP_STATUS, &query.base, &norikv__v1__backup_status__descriptor);
-    if (status != NULL && status->deletion_suspended) {
-        Norikv__V1__ResumeBackupDeletionRequest request =
-            NORIKV__V1__RESUME_BACKUP_DELETION_REQUEST__INIT;
-        swarm_count(swarm, EVENT_ADVICE_RESUME_DELETION);
-        (void)swarm_call(swarm, GATEWAY_OP_RESUME_BACKUP_DELETION, &request.base,
-                         &norikv__v1__resume_backup_deletion_response__descriptor);
+    const Norikv__V1__GetProblemsResponse *status = read_status(swarm);
+    if (status != NULL) {
+        remedy_divergence(swarm, status);
     }
 }
 
 /* ---- Rounds ---- */
 
-/* Returns whether the cluster reports unavailable shards. */
-static bool run_round(struct swarm *swarm)
-{
-    bool unavailable = remedy_placement(swarm);
-    remedy_suspended_deletion(swarm);
-    remedy_closed_shards(swarm);
-    advice_remedy_diverged_shards(swarm);
-    return unavailable;
-}
-
 void advice_follow_once(struct swarm *swarm)
 {
-    (void)run_round(swarm);
+    if (machines_members_in(&swarm->scenario, MACHINE_OFF) == swarm_members(swarm)) {
+        scenario_start_members(&swarm->scenario);
+    }
+    const Norikv__V1__GetProblemsResponse *status = read_status(swarm);
+    if (status == NULL) {
+        return;
+    }
+    bool has_outage = false;
+    for (size_t i = 0; i < status->n_problems; i++) {
+        sim_trace(swarm->scenario.world, "problem", status->problems[i]->summary, 0);
+        has_outage |= status->problems[i]->code == NK_PROBLEM(SHARDS_UNAVAILABLE);
+    }
+    swarm->outage_rounds = has_outage && swarm->faults_stopped ? swarm->outage_rounds + 1 : 0;
+
+    /* A recovery makes the rest of the output obsolete. */
+    for (size_t i = 0, rounds = swarm->outage_rounds; i < status->n_problems; i++) {
+        if (swarm->outage_rounds != rounds) {
+            return;
+        }
+        if (!is_divergence(status->problems[i])) {
+            remedy_problem(swarm, status, status->problems[i]);
+        }
+    }
+    remedy_divergence(swarm, status);
+}
+
+static bool reports_health(struct swarm *swarm)
+{
+    struct machine *via = machines_draw_running(&swarm->scenario);
+    struct nk_health *health =
+        via != NULL ? via->node->processes[SIM_GATEWAY].context.health : NULL;
+    return health != NULL && nk_health_reason(health)[0] == '\0';
 }
 
 static bool is_healthy(struct swarm *swarm, struct nk_text *reason)
@@ -341,7 +550,21 @@ static bool is_healthy(struct swarm *swarm, struct nk_text *reason)
     }
     nk_text_add(reason, jobs_are_finished(swarm) ? "nodes are missing, or a shard is not serving"
                                                  : "an operation has not finished");
-    return jobs_are_finished(swarm) && replicas_are_intact(swarm) && reports_reason(swarm, "");
+    return jobs_are_finished(swarm) && replicas_are_intact(swarm) && reports_health(swarm);
+}
+
+static void fail_with_status(struct swarm *swarm, uint64_t timeout_ms, const char *reason)
+{
+    const Norikv__V1__GetProblemsResponse *status = read_status(swarm);
+    char problems[512];
+    struct nk_text text;
+    nk_text_init(&text, problems, sizeof problems);
+    for (size_t i = 0; status != NULL && i < status->n_problems; i++) {
+        nk_text_printf(&text, "%s%s", i > 0 ? "; " : "", status->problems[i]->summary);
+    }
+    sim_fail(swarm->scenario.world, SIM_CHECK_ADVICE,
+             "the operator did not reach health in %" PRIu64 " ms: %s (reported: %s)", timeout_ms,
+             reason, text.size > 0 ? problems : "nothing");
 }
 
 void advice_reach_health(struct swarm *swarm)
@@ -351,7 +574,7 @@ void advice_reach_health(struct swarm *swarm)
     uint64_t timeout_ms = TIMEOUT_FACTOR * world->options.recovery_ms;
     uint64_t deadline_us = world->now_us + timeout_ms * NK_US_PER_MS;
     uint64_t round_us = 0;
-    size_t unavailable_rounds = 0;
+    swarm->outage_rounds = 0;
     while (scenario_wait(scenario, 5 * SCENARIO_STEP_US)) {
         char buffer[1024];
         struct nk_text reason;
@@ -360,19 +583,11 @@ void advice_reach_health(struct swarm *swarm)
             return;
         }
         if (world->now_us >= deadline_us) {
-            struct nk_health *health = read_health(swarm);
-            sim_fail(world, SIM_CHECK_ADVICE,
-                     "the operator did not reach health in %" PRIu64 " ms (reported: %s): %s",
-                     timeout_ms, health != NULL ? nk_health_reason(health) : "nothing", buffer);
+            fail_with_status(swarm, timeout_ms, buffer);
         } else if (world->now_us >= round_us) {
             sim_trace(world, "unhealthy", buffer, 0);
-            unavailable_rounds = run_round(swarm) ? unavailable_rounds + 1 : 0;
+            advice_follow_once(swarm);
             round_us = world->now_us + ROUND_US;
-        }
-        if (unavailable_rounds >= UNAVAILABLE_ROUNDS &&
-            machines_of_kind(scenario, SIM_NODE_LOST) != 0) {
-            unavailable_rounds = 0;
-            disaster_finish_recovery(swarm);
         }
     }
 }

@@ -45,6 +45,8 @@ static const char *const event_names[EVENT_COUNT] = {
     [EVENT_ADVICE_ACCEPT] = "advice: accept a shard",
     [EVENT_ADVICE_CHOOSE_REPLICA] = "advice: choose a replica of a diverged shard",
     [EVENT_ADVICE_RESUME_DELETION] = "advice: resume the deletion of backups",
+    [EVENT_ADVICE_RECOVER] = "advice: recover the cluster",
+    [EVENT_ADVICE_REPEATED] = "advice: command repeated",
 };
 
 static const struct action {

@@ -77,6 +77,8 @@ enum swarm_event {
     EVENT_ADVICE_ACCEPT,
     EVENT_ADVICE_CHOOSE_REPLICA,
     EVENT_ADVICE_RESUME_DELETION,
+    EVENT_ADVICE_RECOVER,
+    EVENT_ADVICE_REPEATED,
     EVENT_COUNT,
 };
 
@@ -351,6 +353,9 @@ struct swarm {
     /* Set while the operator is returning the cluster to health. */
     bool faults_stopped;
 
+    /* The number of consecutive rounds since then in which the operator has seen an outage. */
+    size_t outage_rounds;
+
     /* This seed's probability of frame loss, in parts per million. */
     uint32_t frame_loss_chance;
 
@@ -515,7 +520,7 @@ void interruptions_record(struct swarm *swarm, struct trap trap);
 /* Saves the remedies that the final response of a recovery recommends for the closed shards. */
 void advice_note_remedies(struct swarm *swarm, const Norikv__V1__RecoverResponse *response);
 
-/* Keeps a random replica of each shard that several consecutive calls have found to be diverged.
+/* Remedies a divergence that several consecutive calls have found, and ignores all other problems.
  * The delay gives the cluster time to repair the shard. */
 void advice_remedy_diverged_shards(struct swarm *swarm);
 
