@@ -10,7 +10,10 @@
 #include "common/base/buf.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 
-#define NK_PROBLEM(name) NORIKV__V1__PROBLEM__CODE__##name
+#define NK_PROBLEM(name)        NORIKV__V1__PROBLEM__CODE__##name
+
+/* The size of a buffer for Problem.detail. Gateways truncate longer details. */
+#define NK_PROBLEM_DETAIL_BYTES ((size_t)256)
 
 struct nk_problem_list {
     Norikv__V1__Problem **items;

@@ -316,20 +316,6 @@ void nk_health_write_nodes(struct nk_json *json, const struct nk_health_node *no
             nk_json_number(json, nodes[i].disk_free_bytes);
             nk_json_name(json, "degraded_reason");
             nk_json_text(json, nodes[i].degraded_reason);
-            nk_json_name(json, "corrupt_shards");
-            nk_json_text(json, nodes[i].corrupt_shards);
-            if (nodes[i].diverged_shards[0] != '\0') {
-                nk_json_name(json, "diverged_shards");
-                nk_json_text(json, nodes[i].diverged_shards);
-            }
-            if (nodes[i].rebuilding_shards[0] != '\0') {
-                nk_json_name(json, "rebuilding_shards");
-                nk_json_text(json, nodes[i].rebuilding_shards);
-            }
-            if (nodes[i].set_aside_replicas > 0) {
-                nk_json_name(json, "set_aside_replicas");
-                nk_json_number(json, nodes[i].set_aside_replicas);
-            }
             write_conditions(json, nodes[i].conditions);
         }
         if (nodes[i].registered) {

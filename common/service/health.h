@@ -41,8 +41,7 @@ struct nk_health_row {
     _Atomic uint64_t data_bytes;
 };
 
-#define NK_HEALTH_DETAIL_BYTES   ((size_t)128)
-#define NK_HEALTH_DIVERGED_BYTES ((size_t)256)
+#define NK_HEALTH_DETAIL_BYTES ((size_t)128)
 
 struct nk_health_node {
     char id[65];
@@ -62,18 +61,6 @@ struct nk_health_node {
 
     /* Why the node is degraded and should not lead shards, or an empty string. */
     char degraded_reason[NK_HEALTH_DETAIL_BYTES];
-
-    /* A human-readable list of the shards whose only replica is on this node and is corrupt. */
-    char corrupt_shards[NK_HEALTH_DETAIL_BYTES];
-
-    /* A human-readable list of this node's shards whose divergence is unresolved, with the nodes
-     * whose replicas differ from this node's. */
-    char diverged_shards[NK_HEALTH_DIVERGED_BYTES];
-
-    /* A human-readable list of the shards whose replica on this node has diverged and must be
-     * rebuilt, and the number of diverged replicas whose data the node has set aside. */
-    char rebuilding_shards[NK_HEALTH_DETAIL_BYTES];
-    uint32_t set_aside_replicas;
 
     /* A set of conditions (node_condition.h). Valid if `has_details` is set. */
     uint32_t conditions;

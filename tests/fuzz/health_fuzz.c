@@ -50,7 +50,7 @@ static void fuzz_document(struct nk_bytes input)
     NK_ASSERT(health.reason != NULL);
     for (size_t i = 0; i < health.node_count; i++) {
         const struct ctl_health_node *node = ctl_health_node(&health, health.nodes[i].id);
-        NK_ASSERT(strlen(node->degraded_reason) + strlen(node->corrupt_shards) <= input.size);
+        NK_ASSERT(strlen(node->degraded_reason) <= input.size);
     }
     NK_ASSERT(ctl_health_shard_status(&health, 0) != NULL);
     NK_ASSERT(ctl_health_shard_status(&health, health.total_shards) != NULL);

@@ -798,16 +798,6 @@ components:
         sync_us: {type: integer, description: The average latency of a log sync in microseconds.}
         disk_free_bytes: {type: integer}
         degraded_reason: {type: string, description: Text for display.}
-        corrupt_shards: {type: string, description: Text for display.}
-        diverged_shards:
-          type: string
-          description: Text for display. Present only if a shard on the node has an unresolved divergence.
-        rebuilding_shards:
-          type: string
-          description: Text for display. Present only if a diverged replica on the node must be rebuilt.
-        set_aside_replicas:
-          type: integer
-          description: The number of diverged replicas whose data is in data_dir/diverged. Present only if it is not 0.
         conditions:
           description: Codes such as disk-full, disk-slow, disk-stalled or store-fenced.
           type: array

@@ -5,7 +5,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/limits.h"
-#include "common/service/node_condition.h"
 
 static const char *text_field(const json_t *object, const char *name, const char *fallback)
 {
@@ -29,18 +28,6 @@ static uint32_t count_field(const json_t *object, const char *name)
     return count;
 }
 
-static uint32_t parse_conditions(const json_t *codes)
-{
-    uint32_t conditions = 0;
-    for (size_t i = 0; i < json_array_size(codes); i++) {
-        const char *code = json_string_value(json_array_get(codes, i));
-        for (enum nk_node_condition each = 0; code != NULL && each < NK_CONDITION_COUNT; each++) {
-            conditions |= (uint32_t)(strcmp(code, nk_node_condition_code(each)) == 0) << each;
-        }
-    }
-    return conditions;
-}
-
 static struct ctl_health_node parse_node(json_t *object)
 {
     return (struct ctl_health_node){
@@ -48,16 +35,7 @@ static struct ctl_health_node parse_node(json_t *object)
         .described = json_is_integer(json_object_get(object, "sync_us")),
         .sync_us = count_field(object, "sync_us"),
         .degraded_reason = text_field(object, "degraded_reason", ""),
-        .corrupt_shards = text_field(object, "corrupt_shards", ""),
-        .diverged_shards = text_field(object, "diverged_shards", ""),
-        .rebuilding_shards = text_field(object, "rebuilding_shards", ""),
-        .set_aside_replicas = count_field(object, "set_aside_replicas"),
-        .conditions = parse_conditions(json_object_get(object, "conditions")),
         .registered = json_is_boolean(json_object_get(object, "reporting")),
-        .reporting = json_is_true(json_object_get(object, "reporting")),
-        .replicas_not_following = count_field(object, "replicas_not_following"),
-        .links_down = count_field(object, "links_down"),
-        .previous_store_needed = json_is_true(json_object_get(object, "previous_store_needed")),
         .object = object,
     };
 }
@@ -153,11 +131,7 @@ void ctl_health_deinit(struct ctl_health *health)
 
 const struct ctl_health_node *ctl_health_node(const struct ctl_health *health, const char *node_id)
 {
-    static const struct ctl_health_node unknown = {.id = "",
-                                                   .degraded_reason = "",
-                                                   .corrupt_shards = "",
-                                                   .diverged_shards = "",
-                                                   .rebuilding_shards = ""};
+    static const struct ctl_health_node unknown = {.id = "", .degraded_reason = ""};
     for (size_t i = 0; i < health->node_count; i++) {
         if (strcmp(health->nodes[i].id, node_id) == 0) {
             return &health->nodes[i];

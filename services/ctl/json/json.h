@@ -15,24 +15,13 @@ struct ctl_health_node {
     const char *id;
 
     /* Whether the gateway has received details from the node's shardhost. If not, the following
-     * fields are zero or empty. The strings are intended for display only. */
+     * fields are zero or empty. The string is intended for display only. */
     bool described;
     uint64_t sync_us;
     const char *degraded_reason;
-    const char *corrupt_shards;
-    const char *diverged_shards;
-    const char *rebuilding_shards;
-    uint32_t set_aside_replicas;
 
-    /* A set of conditions (node_condition.h). Unknown conditions are omitted. */
-    uint32_t conditions;
-
-    /* Whether the cluster registry lists the node. If not, the next fields are zero. */
+    /* Whether the cluster registry lists the node. */
     bool registered;
-    bool reporting;
-    uint32_t replicas_not_following;
-    uint32_t links_down;
-    bool previous_store_needed;
 
     /* Private to health_page.c. */
     void *object;

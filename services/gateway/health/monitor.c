@@ -231,13 +231,6 @@ static void update_nodes(struct health_monitor *monitor, const struct nk_cluster
             nodes[i].leader_size = previous->leader_size;
             memcpy(nodes[i].degraded_reason, previous->degraded_reason,
                    sizeof previous->degraded_reason);
-            memcpy(nodes[i].corrupt_shards, previous->corrupt_shards,
-                   sizeof previous->corrupt_shards);
-            memcpy(nodes[i].diverged_shards, previous->diverged_shards,
-                   sizeof previous->diverged_shards);
-            memcpy(nodes[i].rebuilding_shards, previous->rebuilding_shards,
-                   sizeof previous->rebuilding_shards);
-            nodes[i].set_aside_replicas = previous->set_aside_replicas;
         }
     }
     memcpy(monitor->nodes, nodes, count * sizeof *nodes);
@@ -346,16 +339,6 @@ static void record_positions(struct health_monitor *monitor, const char *node_id
         (void)snprintf(node->degraded_reason, sizeof node->degraded_reason, "%s",
                        positions->degraded_reason);
         nk_utf8_sanitize(node->degraded_reason);
-        (void)snprintf(node->corrupt_shards, sizeof node->corrupt_shards, "%s",
-                       positions->corrupt_shards);
-        nk_utf8_sanitize(node->corrupt_shards);
-        (void)snprintf(node->diverged_shards, sizeof node->diverged_shards, "%s",
-                       positions->diverged_shards);
-        nk_utf8_sanitize(node->diverged_shards);
-        (void)snprintf(node->rebuilding_shards, sizeof node->rebuilding_shards, "%s",
-                       positions->rebuilding_shards);
-        nk_utf8_sanitize(node->rebuilding_shards);
-        node->set_aside_replicas = positions->set_aside_replicas;
     }
 }
 

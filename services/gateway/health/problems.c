@@ -202,7 +202,7 @@ static bool has_valid_shards(const uint32_t *shards, size_t count, uint32_t tota
 static void copy_reported_problem(struct nk_problem_list *list, const char *node_id,
                                   const Norikv__V1__Problem *reported)
 {
-    char detail[NK_HEALTH_DIVERGED_BYTES];
+    char detail[NK_PROBLEM_DETAIL_BYTES];
     (void)snprintf(detail, sizeof detail, "%s", reported->detail);
     nk_utf8_sanitize(detail);
     Norikv__V1__Problem *problem = reported->n_shards > 0

@@ -19,10 +19,6 @@
 #include "services/shardhost/lifecycle/replica_id_writer.h"
 #include "services/shardhost/replica/digest_comparison.h"
 #include "services/shardhost/replica/rebuild.h"
-#include "services/shardhost/replica/set_aside.h"
-
-/* The maximum number of corrupt shards that a report lists by ID. */
-#define LISTED_MAX        ((size_t)12)
 
 #define MEMBER_FLAG(name) ((uint32_t)NORIKV__INTERNAL__V1__MEMBER_FLAG__MEMBER_FLAG_##name)
 
@@ -77,25 +73,19 @@ static uint64_t *as_u64(const struct nk_buf *array, size_t *out_count)
     return (uint64_t *)(void *)array->data;
 }
 
-/* Counts the shards whose local replica is corrupt and that have no other replica. If `out` is not
- * NULL, also appends their IDs to `out`, as in "1, 7 and 3 more". */
-static size_t list_corrupt_only_copies(const struct host *host, struct nk_text *out)
+/* Returns whether the only replica of some shard is on this host and is corrupt. */
+static bool has_corrupt_only_copy(const struct host *host)
 {
-    size_t count = 0;
     if (host->totals.quarantined_count == 0) {
-        return 0;
+        return false;
     }
     NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
-        bool only_copy = replica->state == REPLICA_QUARANTINED &&
-                         !lifecycle_has_other_replicas(host, replica->shard_id);
-        if (only_copy && ++count <= LISTED_MAX && out != NULL) {
-            nk_text_printf(out, "%s%" PRIu32, count > 1 ? ", " : "", replica->shard_id);
+        if (replica->state == REPLICA_QUARANTINED &&
+            !lifecycle_has_other_replicas(host, replica->shard_id)) {
+            return true;
         }
     }
-    if (count > LISTED_MAX && out != NULL) {
-        nk_text_printf(out, " and %zu more", count - LISTED_MAX);
-    }
-    return count;
+    return false;
 }
 
 /* Returns the current conditions of this host as a bit mask. */
@@ -109,7 +99,7 @@ static uint32_t active_conditions(const struct host *host)
         [NK_CONDITION_EVENT_LOOP_SLOW] = evacuation_loop_is_slow(host),
         [NK_CONDITION_LEADERS_DRAINED] = evacuation_drain(host).since_us != 0,
         [NK_CONDITION_REPLICAS_CORRUPT] = host->totals.quarantined_count > 0,
-        [NK_CONDITION_ONLY_COPY_CORRUPT] = list_corrupt_only_copies(host, NULL) > 0,
+        [NK_CONDITION_ONLY_COPY_CORRUPT] = has_corrupt_only_copy(host),
         [NK_CONDITION_STORE_FENCED] = fencing_is_fenced(host),
         [NK_CONDITION_REPLICAS_DIVERGED] = verification_diverged_count(host) > 0,
         [NK_CONDITION_REBUILD_NEEDS_SPACE] = rebuild_needs_space(host),
@@ -328,23 +318,10 @@ static void send_positions(struct host *host, struct caller caller, uint64_t kno
     positions.sync_us =
         (uint32_t)nk_min_u64(disk_commit_us(&host->disk, host_now_us(host)), UINT32_MAX);
     char conditions[NK_HEALTH_DETAIL_BYTES];
-    char corrupt_shards[NK_HEALTH_DETAIL_BYTES];
-    char diverged_shards[NK_HEALTH_DIVERGED_BYTES];
-    char rebuilding_shards[NK_HEALTH_DETAIL_BYTES];
     struct nk_text text;
     nk_text_init(&text, conditions, sizeof conditions);
     evacuation_explain(host, &text);
-    nk_text_init(&text, corrupt_shards, sizeof corrupt_shards);
-    (void)list_corrupt_only_copies(host, &text);
-    nk_text_init(&text, diverged_shards, sizeof diverged_shards);
-    verification_list_unresolved(host, &text);
-    nk_text_init(&text, rebuilding_shards, sizeof rebuilding_shards);
-    verification_list_rebuilds(host, &text);
-    positions.diverged_shards = diverged_shards;
-    positions.rebuilding_shards = rebuilding_shards;
-    positions.set_aside_replicas = set_aside_count(host);
     positions.degraded_reason = conditions;
-    positions.corrupt_shards = corrupt_shards;
     positions.report = report;
     struct nk_problem_list problems;
     struct nk_buf packed_problems = {0};

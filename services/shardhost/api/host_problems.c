@@ -31,7 +31,7 @@ static void find_diverged_replicas(const struct host *host, struct nk_problem_li
                                  id);
             continue;
         }
-        char nodes[NK_HEALTH_DIVERGED_BYTES];
+        char nodes[NK_PROBLEM_DETAIL_BYTES];
         struct nk_text text;
         nk_text_init(&text, nodes, sizeof nodes);
         verification_list_differing_nodes(replica, &text);

@@ -17,9 +17,6 @@
  * interval, and the messages of one slice share a frame. */
 #define SLICE_COUNT          ((uint32_t)32)
 
-/* No further shard is added to a list that has reached this size. */
-#define LISTED_BYTES_MAX     ((size_t)80)
-
 /* The backoff with which an incomplete round is repeated. */
 #define ROUND_TIMEOUT_US     NK_US_PER_SEC
 #define ROUND_TIMEOUT_US_MAX (16 * NK_US_PER_SEC)
@@ -759,19 +756,6 @@ size_t verification_diverged_count(const struct host *host)
     return host->verification->diverged_count;
 }
 
-static void list_differing_nodes(const struct replica *replica, struct nk_text *out)
-{
-    size_t count = 0;
-    for (size_t i = 0; i < replica->verification.sample_count; i++) {
-        const struct digest_sample *sample = &replica->verification.samples[i];
-        if (sample->differs) {
-            nk_text_printf(out, "%s%s", count++ > 0 ? ", " : " (",
-                           peer_addresses_resolve_node(replica->host, sample->store));
-        }
-    }
-    nk_text_add(out, count > 0 ? ")" : "");
-}
-
 void verification_list_differing_nodes(const struct replica *replica, struct nk_text *out)
 {
     for (size_t i = 0; i < replica->verification.sample_count; i++) {
@@ -781,37 +765,6 @@ void verification_list_differing_nodes(const struct replica *replica, struct nk_
                            peer_addresses_resolve_node(replica->host, sample->store));
         }
     }
-}
-
-static void list_diverged_shards(const struct host *host, bool rebuilding, struct nk_text *out)
-{
-    size_t unlisted = 0;
-    for (uint32_t id = 0; verification_diverged_count(host) > 0 && id < host->shard_count; id++) {
-        const struct replica *replica = host->by_shard[id];
-        if (replica == NULL || !replica->verification.diverged ||
-            (replica->rebuild.stage != REBUILD_NONE) != rebuilding) {
-            continue;
-        }
-        if (out->size >= LISTED_BYTES_MAX) {
-            unlisted++;
-        } else {
-            nk_text_printf(out, "%s%" PRIu32, out->size > 0 ? ", " : "", id);
-            list_differing_nodes(replica, out);
-        }
-    }
-    if (unlisted > 0) {
-        nk_text_printf(out, " and %zu more", unlisted);
-    }
-}
-
-void verification_list_unresolved(const struct host *host, struct nk_text *out)
-{
-    list_diverged_shards(host, false, out);
-}
-
-void verification_list_rebuilds(const struct host *host, struct nk_text *out)
-{
-    list_diverged_shards(host, true, out);
 }
 
 /* ---- Life cycle ---- */

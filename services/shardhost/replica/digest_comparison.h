@@ -87,12 +87,5 @@ NK_MUST_CHECK enum nk_err verification_check_kept(struct replica *replica,
 /* Returns the number of local replicas that are known to be affected by a divergence. */
 size_t verification_diverged_count(const struct host *host);
 
-/* Appends the shards whose divergence is unresolved, each with the nodes from which the local
- * replica is known to differ, as in "1 (node0, node2), 7 and 3 more". */
-void verification_list_unresolved(const struct host *host, struct nk_text *out);
-
-/* Appends the shards whose local replica must be rebuilt, as in "1, 7 and 3 more". */
-void verification_list_rebuilds(const struct host *host, struct nk_text *out);
-
 /* Writes the IDs of the nodes whose replicas differ from this replica to the empty text `out`. */
 void verification_list_differing_nodes(const struct replica *replica, struct nk_text *out);

@@ -26,7 +26,6 @@ class SingleNodeStatus(CtlBytesTest):
         self.assertGreater(node.pop("sync_us"), 0)
         # The node may be degraded if the machine is busy.
         self.assertIsInstance(node.pop("degraded_reason"), str)
-        self.assertEqual(node.pop("corrupt_shards"), "")
         self.assertGreater(node.pop("disk_free_bytes"), 0)
         self.assertLessEqual(set(node.pop("conditions")), {"disk-slow", "event-loop-slow"})
         self.assertEqual(status["nodes"],

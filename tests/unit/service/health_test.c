@@ -170,8 +170,7 @@ Test(service_health, json_includes_all_fields)
          .role = "follower",
          .has_details = true,
          .sync_us = 9000,
-         .degraded_reason = "disk slow",
-         .corrupt_shards = "1, 7"},
+         .degraded_reason = "disk slow"},
     };
     nk_health_set_nodes(health, nodes, NK_COUNT_OF(nodes));
     nk_health_set(health, NK_DEGRADED, "no-gossip");
@@ -184,7 +183,7 @@ Test(service_health, json_includes_all_fields)
                 "\"nodes\":[{\"id\":\"n1\",\"addr\":\"g1:7447\",\"role\":\"leader\"},"
                 "{\"id\":\"n2\",\"addr\":\"\",\"role\":\"follower\",\"sync_us\":9000,"
                 "\"disk_free_bytes\":0,"
-                "\"degraded_reason\":\"disk slow\",\"corrupt_shards\":\"1, 7\",\"conditions\":[]}],"
+                "\"degraded_reason\":\"disk slow\",\"conditions\":[]}],"
                 "\"shards\":[{\"id\":0,\"status\":\"healthy\",\"is_leader\":false,\"raft_term\":10,"
                 "\"commit_index\":20,\"last_applied\":30,\"data_bytes\":0},"
                 "{\"id\":2,\"status\":\"degraded\",\"is_leader\":true,\"raft_term\":12,"

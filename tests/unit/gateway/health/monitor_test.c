@@ -329,12 +329,11 @@ Test(health_monitor, shows_node_details_only_while_reachable)
     report.conditions = NK_CONDITION(ONLY_COPY_CORRUPT);
     positions.sync_us = 85000;
     positions.degraded_reason = (char *)"disk slow";
-    positions.corrupt_shards = (char *)"1, 7";
     uint8_t packed[64];
     size_t size = norikv__internal__v1__shard_positions__pack(&positions, packed);
     cr_expect(health_monitor_add_report(fixture.monitor, "n1", nk_bytes_of(packed, size), 0));
     static const char expected[] = "\"sync_us\":85000,\"disk_free_bytes\":0,"
-                                   "\"degraded_reason\":\"disk slow\",\"corrupt_shards\":\"1, 7\"";
+                                   "\"degraded_reason\":\"disk slow\"";
     expect_health(&fixture, expected, true);
     expect_health(&fixture, "\"reason\":\"shard-quarantined\"", true);
     update_routes(&fixture, cluster);

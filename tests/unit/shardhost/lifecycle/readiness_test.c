@@ -2,6 +2,7 @@
 
 #include <criterion/criterion.h>
 
+#include "common/registry/problem_list.h"
 #include "services/shardhost/engine/raftlog/raftlog.h"
 #include "services/shardhost/lifecycle/readiness.h"
 #include "services/shardhost/lifecycle/destroy.h"
@@ -38,8 +39,8 @@ static void log_entry_after_a_gap(const struct nk_fs *fs)
     raftlog_close(&log);
 }
 
-/* Checks the reported list of shards whose only copy is corrupt. */
-static void expect_corrupt_only_copies(struct test_host *node, const char *shards)
+/* Checks that the node reports its corrupt replicas as repairable. */
+static void expect_repairable_corruption(struct test_host *node)
 {
     uint64_t id = test_host_send(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_HEALTH_REPORT,
                                  nk_bytes_of(NULL, 0));
@@ -49,7 +50,11 @@ static void expect_corrupt_only_copies(struct test_host *node, const char *shard
     Norikv__Internal__V1__ShardPositions *positions = norikv__internal__v1__shard_positions__unpack(
         NULL, reply->response.len, reply->response.data);
     cr_assert_not_null(positions);
-    cr_expect_str_eq(positions->corrupt_shards, shards);
+    Norikv__V1__GetProblemsResponse *list = norikv__v1__get_problems_response__unpack(
+        NULL, positions->report->problems.len, positions->report->problems.data);
+    cr_assert_eq(list->n_problems, 1);
+    cr_expect_eq(list->problems[0]->code, NK_PROBLEM(REPLICAS_CORRUPT));
+    norikv__v1__get_problems_response__free_unpacked(list, NULL);
     norikv__internal__v1__shard_positions__free_unpacked(positions, NULL);
 }
 
@@ -80,7 +85,7 @@ Test(shardhost_readiness, not_ready_with_a_corrupt_replica)
     struct host *host = cluster.hosts[2].role;
     cr_assert_null(host->by_shard[TEST_HOST_SHARD]->raft);
     cr_expect_str_eq(readiness_failed_check(host), "replicas-corrupt");
-    expect_corrupt_only_copies(&cluster.hosts[2], "");
+    expect_repairable_corruption(&cluster.hosts[2]);
     test_cluster_close(&cluster);
 }
 

@@ -8,6 +8,7 @@
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "proto/norikv/internal/v1/recovery.pb-c.h"
 #include "proto/norikv/v1/admin.pb-c.h"
+#include "services/shardhost/api/host_problems.h"
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/control/group_change.h"
 #include "services/shardhost/control/group_plan.h"
@@ -94,15 +95,34 @@ static void open_written_cluster(void)
     write_and_verify();
 }
 
+/* Formats the unresolved divergences that a host reports, as in "1 (node0, node2), 7". */
+static void list_unresolved(const struct host *host, struct nk_text *out)
+{
+    struct nk_problem_list list;
+    nk_problem_list_init(&list);
+    host_problems_find(host, &list);
+    for (size_t i = 0; i < list.count; i++) {
+        const Norikv__V1__Problem *problem = list.items[i];
+        for (size_t k = 0; problem->code == NK_PROBLEM(REPLICAS_DIVERGED) && k < problem->n_shards;
+             k++) {
+            nk_text_printf(out, "%s%u", out->size > 0 ? ", " : "", problem->shards[k]);
+            if (strcmp(problem->detail, "another replica") != 0) {
+                nk_text_printf(out, " (%s)", problem->detail);
+            }
+        }
+    }
+    nk_problem_list_deinit(&list);
+}
+
 /* The arguments are the lists of unresolved shards that the three hosts must report. */
 static void expect_mismatches(const char *first, const char *second, const char *third)
 {
     const char *expected[] = {first, second, third};
     for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
-        char memory[NK_HEALTH_DIVERGED_BYTES];
+        char memory[NK_PROBLEM_DETAIL_BYTES];
         struct nk_text text;
         nk_text_init(&text, memory, sizeof memory);
-        verification_list_unresolved(host_at(at), &text);
+        list_unresolved(host_at(at), &text);
         cr_expect_str_eq(memory, expected[at], "host %zu reports \"%s\"", at, memory);
     }
 }
