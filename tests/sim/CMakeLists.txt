@@ -16,7 +16,8 @@ set(sim_sources
   cluster/operator/placement.c cluster/swarm/actions.c cluster/swarm/advice.c
   cluster/swarm/catalog.c cluster/swarm/disaster.c cluster/swarm/divergence.c
   cluster/swarm/interruptions.c cluster/swarm/jobs.c cluster/swarm/replicas.c cluster/swarm/run.c
-  cluster/swarm/writers.c
+  cluster/swarm/writers.c cluster/swarm/model.c cluster/swarm/mutators.c cluster/swarm/upgrade.c
+  cluster/swarm/watchers.c
   cluster/operator/run.c cluster/partial_partition.c cluster/profile.c cluster/leader_transfers.c
   cluster/run.c cluster/slow_network.c cluster/wall_clock.c cluster/workload/bulk_keys.c
   cluster/workload/client.c cluster/workload/generator.c cluster/workload/idempotency.c
@@ -27,12 +28,14 @@ set(sim_sources
   shardhost/setup.c cluster/workload/record.c cluster/data_api/actor.c cluster/data_api/bank.c
   cluster/data_api/batcher.c cluster/data_api/counters.c cluster/data_api/items.c
   cluster/data_api/locks.c cluster/data_api/messages.c cluster/data_api/replicas.c
-  cluster/data_api/run.c cluster/data_api/scanner.c cluster/data_api/stream.c
+  cluster/data_api/run.c cluster/data_api/scanner.c cluster/stream.c
   cluster/data_api/subscriber.c cluster/data_api/unwatched.c cluster/data_api/writer.c
   cluster/data_api/late_attempts.c)
 set(sim_deps gateway shardhost gossip admin archive nk_rpc nk_service nk_proto nk_config nk_observe sim_env sim_consensus)
 
 nk_program(norikv-sim OWN_HOOKS SOURCES ${sim_sources} DEPS ${sim_deps})
+set_source_files_properties(cluster/swarm/upgrade.c PROPERTIES
+  COMPILE_DEFINITIONS NK_BUILD_VERSION="${PROJECT_VERSION}")
 
 # The quick tier runs a few seeds of each tier and scenario.
 function(nk_quick_sim_test name)

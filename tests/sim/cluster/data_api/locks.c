@@ -8,7 +8,8 @@
  * clock, which exceeds the true time only by what clock faults may have added to log time. */
 
 #include "tests/sim/cluster/data_api/actor.h"
-#include "tests/sim/cluster/data_api/stream.h"
+#include "tests/sim/cluster/data_api/messages.h"
+#include "tests/sim/cluster/stream.h"
 
 #define LOCK_KEY     "lock/{main}"
 #define RECONNECT_US (50 * NK_US_PER_MS)
@@ -98,7 +99,8 @@ static void watch_lock(struct contender *contender)
     request.send_initial_state = true;
     contender->synced = false;
     contender->key_exists = false;
-    if (!stream_open(&contender->stream, &request)) {
+    if (!stream_open(&contender->stream, workload_gateway(contender->stream.world->workload),
+                     &request)) {
         actor_wake(&contender->actor, RECONNECT_US);
     }
 }
@@ -247,6 +249,6 @@ void locks_open(struct data_api *api)
             actor_open(api, &contender_ops, sizeof *contender, lock->ttl_ms / 2 * NK_US_PER_MS);
         contender->lock = lock;
         contender->stream =
-            (struct stream){.api = api, .received = on_response, .closed = on_closed};
+            (struct stream){.world = api->world, .received = on_response, .closed = on_closed};
     }
 }

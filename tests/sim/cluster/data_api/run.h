@@ -5,7 +5,6 @@
  *
  *   run.c          the phases of a run, and the coverage counters
  *   actor.c        the requests and retries of one client
- *   stream.c       one watch at a gateway
  *   messages.c     request construction
  *   bank.c         transfers between accounts, and audits of the total
  *   counters.c     increments

@@ -9,7 +9,8 @@
 
 #include "tests/sim/cluster/data_api/actor.h"
 #include "tests/sim/cluster/data_api/items.h"
-#include "tests/sim/cluster/data_api/stream.h"
+#include "tests/sim/cluster/data_api/messages.h"
+#include "tests/sim/cluster/stream.h"
 
 #define STEP_US_MAX       (100 * NK_US_PER_MS)
 #define READ_PAUSE_US_MAX (2 * NK_US_PER_SEC)
@@ -269,7 +270,7 @@ static bool is_same_transaction(const Norikv__V1__Event *a, const Norikv__V1__Ev
 static void on_response(struct stream *stream, const Norikv__V1__WatchResponse *response)
 {
     struct subscriber *subscriber = NK_CONTAINER_OF(stream, struct subscriber, stream);
-    struct data_api *api = stream->api;
+    struct data_api *api = stream->world->data_api;
     struct copy earlier = subscriber->copy;
     for (size_t i = 0; i < response->n_events && !api->world->failed; i++) {
         apply_event(subscriber, &earlier, response->events[i]);
@@ -328,13 +329,13 @@ static void on_closed(struct stream *stream, enum nk_err err)
 {
     struct subscriber *subscriber = NK_CONTAINER_OF(stream, struct subscriber, stream);
     if (err == NK_OUT_OF_RANGE) {
-        if (stream->api->phase == PHASE_UNWATCHED) {
+        if (stream->world->data_api->phase == PHASE_UNWATCHED) {
             check_loss_is_justified(subscriber);
         }
-        data_api_count(stream->api, EVENT_WATCH_OUT_OF_RANGE);
+        data_api_count(stream->world->data_api, EVENT_WATCH_OUT_OF_RANGE);
         nk_buf_clear(&subscriber->token);
     } else if (err == NK_INTERRUPTED && !stream->gateway->terminating) {
-        data_api_count(stream->api, EVENT_WATCH_INTERRUPTED);
+        data_api_count(stream->world->data_api, EVENT_WATCH_INTERRUPTED);
         check_final_token(subscriber);
     }
 }
@@ -364,7 +365,8 @@ static void open_stream(struct subscriber *subscriber)
         subscriber->state = SUBSCRIBER_STARTING;
     }
     subscriber->opened = items_start_read(api);
-    (void)stream_open(&subscriber->stream, &request);
+    (void)stream_open(&subscriber->stream, workload_gateway(subscriber->stream.world->workload),
+                      &request);
 }
 
 /* Fails the `stall` check if a stream neither makes progress nor fails. */
@@ -504,7 +506,7 @@ void subscribers_open(struct data_api *api)
             actor_open(api, &subscriber_ops, sizeof *subscriber, 5 * STEP_US_MAX);
         subscriber->number = i;
         subscriber->stream =
-            (struct stream){.api = api, .received = on_response, .closed = on_closed};
+            (struct stream){.world = api->world, .received = on_response, .closed = on_closed};
         items_draw_range(api, i == 0, &subscriber->range);
         if (i > 0 && data_api_chance(api, 20)) {
             subscriber->key =

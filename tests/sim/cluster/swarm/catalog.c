@@ -45,7 +45,7 @@ bool catalog_has_write(const struct swarm *swarm, uint32_t shard, size_t number,
 
 /* ---- New backups ---- */
 
-static enum nk_err read_shard(const struct swarm *swarm, struct archived_backup *backup,
+static enum nk_err read_shard(struct swarm *swarm, struct archived_backup *backup,
                               const Norikv__Internal__V1__ArchivedShard *files,
                               struct nk_text *reason)
 {
@@ -61,6 +61,9 @@ static enum nk_err read_shard(const struct swarm *swarm, struct archived_backup 
         checkpoint_reader_select(reader, writers_prefix(swarm, id), (struct nk_bytes){0}, false);
         struct checkpoint_record record;
         while ((err = checkpoint_reader_next(reader, 0, &record)) == NK_OK) {
+            if (models_read_record(swarm, id, &record, shard)) {
+                continue;
+            }
             size_t number = writers_number_of(swarm, id, record.key);
             if (number == SIZE_MAX) {
                 shard->has_corrupt_counter = divergence_is_corrupt(record.value);
@@ -86,13 +89,15 @@ static bool may_be_unaware(const struct swarm *swarm, const struct swarm_shard *
            raft_is_sole_voter(&replica->configuration, replica->id);
 }
 
-static void check_new_backup(struct swarm *swarm, const struct archived_backup *backup,
-                             uint64_t began_ms)
+static void check_new_backup(struct swarm *swarm, struct archived_backup *backup, uint64_t began_ms)
 {
     bool complete = true;
     for (uint32_t id = 0; id < swarm->total_shards; id++) {
         const struct divergence *divergence = &swarm->shards[id].divergence;
         complete &= backup->shards[id].present;
+        if (backup->shards[id].present) {
+            models_check_backup(swarm, id, &backup->shards[id], began_ms);
+        }
         if (backup->shards[id].has_corrupt_counter && divergence->state == DIVERGENCE_DETECTED &&
             began_ms > divergence->detected_ms + MISMATCH_DELAY_MS &&
             !may_be_unaware(swarm, &swarm->shards[id])) {
@@ -112,6 +117,9 @@ static enum nk_err add_backup(struct swarm *swarm, const struct archive *archive
     backup->archive = *archive;
     backup->published_us = swarm->scenario.world->now_us;
     backup->exists = true;
+    for (uint32_t shard = 0; shard < swarm->total_shards; shard++) {
+        memset(backup->shards[shard].values, 0xff, sizeof backup->shards[shard].values);
+    }
     swarm->backups =
         nk_grow(swarm->backups, swarm->backup_count, &swarm->backup_capacity, sizeof backup);
     swarm->backups[swarm->backup_count++] = backup;

@@ -23,7 +23,8 @@ static struct call *submit_restore(struct swarm *swarm, struct machine *via, cha
     request.backup_id = job->backup->id;
     if (job->mode == RESTORE_RANGE) {
         Norikv__V1__RestoreRange range = NORIKV__V1__RESTORE_RANGE__INIT;
-        range.prefix = nk_binary_of(writers_prefix(swarm, first_shard(job->shards)));
+        range.prefix = nk_binary_of(writers_tag(swarm, first_shard(job->shards)));
+        range.start = nk_binary_of(writers_prefix(swarm, first_shard(job->shards)));
         request.range = &range;
         return call_submit(via, job->op, &request.base);
     }
@@ -72,6 +73,7 @@ static void record_restore(struct swarm *swarm)
         }
         if (durable) {
             writers_restore_succeeded(swarm, shard);
+            models_restore_succeeded(swarm, shard);
         }
         swarm_count(swarm, job->mode == RESTORE_RANGE     ? EVENT_RANGE_RESTORED
                            : job->mode == RESTORE_REPLACE ? EVENT_SHARD_REPLACED
@@ -141,6 +143,7 @@ static void prepare_restore(struct swarm *swarm)
     for (shard_set rest = job->shards; rest != 0; rest &= rest - 1) {
         uint32_t shard = first_shard(rest);
         writers_restore_requested(swarm, shard);
+        models_restore_requested(swarm, shard);
         if (job->overrides_backups) {
             writers_abandon_backups(swarm, shard);
         }

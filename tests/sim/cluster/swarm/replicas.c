@@ -63,6 +63,7 @@ static void record_restart(struct swarm *swarm, uint32_t id, raft_term term)
     oracle_record_restart(swarm->scenario.oracle, id, term);
     if (id < swarm->total_shards) {
         writers_shard_restarted(swarm, id);
+        models_shard_restarted(swarm, id);
         divergence_exempt(swarm, id);
     }
 }

@@ -25,6 +25,16 @@ static const char *const event_names[EVENT_COUNT] = {
     [EVENT_WRITE_VERIFIED] = "write verified in a healthy cluster",
     [EVENT_WRITE_LOST] = "write discarded by a recovery or a restore",
     [EVENT_WRITE_ONLY_IN_BACKUP] = "write survived only in a backup",
+    [EVENT_READ_EXACT] = "key read while it had one possible state",
+    [EVENT_READ_AMBIGUOUS] = "key read while it had several possible states",
+    [EVENT_KEY_EXPIRED] = "key expired",
+    [EVENT_RETRY_RECOGNIZED] = "retry returned the original version",
+    [EVENT_RETRY_AFTER_LOSS] = "retry verified after its record was discarded or restored",
+    [EVENT_RETRY_REJECTED] = "retry rejected after its window",
+    [EVENT_WATCH_EVENT_VERIFIED] = "watch event verified",
+    [EVENT_WATCH_RESTARTED] = "watch started again after OUT_OF_RANGE",
+    [EVENT_VERSION_HELD] = "previous cluster version held",
+    [EVENT_VERSION_RELEASED] = "hold of the cluster version released",
     [EVENT_BACKUP_PUBLISHED] = "complete backup published",
     [EVENT_BACKUP_INCOMPLETE] = "incomplete backup published",
     [EVENT_BACKUP_EXPIRED] = "backup deleted by retention",
@@ -68,6 +78,7 @@ static const struct action {
     {FEATURE_FACTORS, 1, actions_change_factor},
     {FEATURE_DIVERGENCE, 3, divergence_inject},
     {FEATURE_CRASHES, 1, actions_crash},
+    {FEATURE_HELD_VERSION, 1, upgrade_release},
 };
 
 size_t swarm_event_count(void)
@@ -108,7 +119,10 @@ void swarm_step(struct swarm *swarm)
 
     /* The writers must see the shards once more before a restore is known to have ended. */
     writers_step(swarm);
+    mutators_step(swarm);
+    watchers_step(swarm);
     jobs_step(swarm);
+    models_step(swarm);
     replicas_step(swarm);
     disaster_step(swarm);
 }
@@ -173,7 +187,8 @@ static void draw_features(struct swarm *swarm)
 {
     struct scenario *scenario = &swarm->scenario;
     for (enum swarm_feature feature = 0; feature < FEATURE_COUNT; feature++) {
-        uint32_t percent = feature == FEATURE_SMALL_DISKS ? FEATURE_PERCENT / 2 : FEATURE_PERCENT;
+        bool is_rare = feature == FEATURE_SMALL_DISKS || feature == FEATURE_HELD_VERSION;
+        uint32_t percent = is_rare ? FEATURE_PERCENT / 2 : FEATURE_PERCENT;
         swarm->features |= (uint32_t)swarm_chance(swarm, percent) << feature;
     }
     sim_trace(scenario->world, "features", "", swarm->features);
@@ -222,6 +237,7 @@ static void start_cluster(struct swarm *swarm)
     }
     swarm->frame_loss_chance = scenario->world->profile.frame_loss_chance;
     suspend_frame_loss(scenario->world);
+    upgrade_prepare(swarm);
     scenario_start_members(scenario);
 
     /* Every node is a seed, and each lookup is delayed by up to slow_frame_us_max. Gossip resolves
@@ -230,7 +246,9 @@ static void start_cluster(struct swarm *swarm)
     (void)swarm_await(swarm,
                       extra_lookups * scenario->world->profile.slow_frame_us_max / NK_US_PER_MS,
                       has_bootstrapped);
-    if (!scenario_await_health(scenario, SIM_CHECK_CLUSTER, "the first start")) {
+    (void)scenario_await_health(scenario, SIM_CHECK_CLUSTER, "the first start");
+    upgrade_install(swarm);
+    if (scenario->world->failed) {
         return;
     }
     record_health(swarm);
@@ -336,6 +354,7 @@ static void run_rounds(struct swarm *swarm)
         if (!world->failed) {
             record_health(swarm);
             writers_verify(swarm);
+            mutators_verify(swarm);
         }
     }
 }
@@ -356,14 +375,20 @@ void swarm_run_seed(uint64_t seed, const struct sim_options *options, struct sim
     swarm.shards = nk_alloc_zero(swarm.total_shards + 1, sizeof *swarm.shards);
     nk_arena_init(&swarm.responses, 4 * NK_KIB, 0);
     shard_writers_open(&swarm);
+    models_open(&swarm);
+    mutators_open(&swarm);
+    watchers_open(&swarm);
     draw_features(&swarm);
     start_cluster(&swarm);
     run_rounds(&swarm);
 
     shard_writers_close(&swarm);
+    mutators_close(&swarm);
     call_close(&swarm.job.call);
     call_close(&swarm.move);
     scenario_deinit(scenario, out_result);
+    watchers_close(&swarm);
+    models_close(&swarm);
     for (size_t i = 0; i < swarm.backup_count; i++) {
         nk_free(swarm.backups[i]);
     }

@@ -12,6 +12,10 @@
  *   interruptions.c  the interruption of a long-running operation in a chosen phase
  *   advice.c         the operator who returns the cluster to health
  *   writers.c        the clients, and the writes that each shard must contain
+ *   mutators.c       the clients that overwrite and delete keys, and repeat old requests
+ *   model.c          the states that those keys may have
+ *   watchers.c       the watches of those keys
+ *   upgrade.c        the hold of the previous cluster version
  *   catalog.c        the actual contents of the backups
  *   replicas.c       the actual state of the replicas
  *

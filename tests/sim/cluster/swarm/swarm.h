@@ -9,15 +9,19 @@
 #include "common/base/arena.h"
 #include "common/service/shard_condition.h"
 #include "proto/norikv/v1/admin.pb-c.h"
+#include "services/shardhost/engine/checkpoint_reader/checkpoint_reader.h"
 #include "services/shardhost/engine/raft/raft.h"
 #include "tests/sim/cluster/operator/calls.h"
 #include "tests/sim/cluster/operator/oracle.h"
 #include "tests/sim/cluster/swarm/run.h"
 
-#define SWARM_SHARDS_MAX 30
+#define SWARM_SHARDS_MAX   30
 
 /* The number of keys after which the client of a shard only reads. */
-#define SWARM_WRITES_MAX 1000
+#define SWARM_WRITES_MAX   1000
+
+/* The number of keys per shard that are overwritten and deleted. */
+#define SWARM_MUTABLE_KEYS 12
 
 /* A set of data shards. Bit i stands for shard i. */
 typedef uint32_t shard_set;
@@ -39,6 +43,8 @@ enum swarm_feature {
     FEATURE_SMALL_DISKS,
     FEATURE_CRASHES,
     FEATURE_PARTITIONS,
+    FEATURE_WATCHES,
+    FEATURE_HELD_VERSION,
     FEATURE_COUNT,
 };
 
@@ -57,6 +63,16 @@ enum swarm_event {
     EVENT_WRITE_VERIFIED,
     EVENT_WRITE_LOST,
     EVENT_WRITE_ONLY_IN_BACKUP,
+    EVENT_READ_EXACT,
+    EVENT_READ_AMBIGUOUS,
+    EVENT_KEY_EXPIRED,
+    EVENT_RETRY_RECOGNIZED,
+    EVENT_RETRY_AFTER_LOSS,
+    EVENT_RETRY_REJECTED,
+    EVENT_WATCH_EVENT_VERIFIED,
+    EVENT_WATCH_RESTARTED,
+    EVENT_VERSION_HELD,
+    EVENT_VERSION_RELEASED,
     EVENT_BACKUP_PUBLISHED,
     EVENT_BACKUP_INCOMPLETE,
     EVENT_BACKUP_EXPIRED,
@@ -233,6 +249,12 @@ struct archived_shard {
     struct position position;
     bool has_corrupt_counter;
     bool writes[SWARM_WRITES_MAX];
+
+    /* The value of each mutable key, or SIZE_MAX if it is missing. */
+    size_t values[SWARM_MUTABLE_KEYS];
+
+    /* The version in the idempotency record of each mutation, or zero if it may be missing. */
+    struct position records[SWARM_WRITES_MAX];
 };
 
 struct archived_backup {
@@ -329,6 +351,12 @@ struct swarm {
     uint32_t total_shards;
     struct swarm_shard *shards;
     struct shard_writer *writers;
+    struct shard_model *models;
+    struct mutator *mutators;
+    struct watcher *watchers;
+
+    /* Set once the operator has asked to release the hold of the cluster version. */
+    bool version_released;
 
     /* The machines that have been members since the cluster was last healthy, so that every member
      * knows their stores. */
@@ -549,6 +577,16 @@ bool writers_are_idle(struct swarm *swarm);
 /* Returns the key of a shard's counter, which is also the prefix of the client's other keys. */
 struct nk_bytes writers_prefix(const struct swarm *swarm, uint32_t shard);
 
+/* Returns the hash tag with which all keys of a shard start. */
+struct nk_bytes writers_tag(const struct swarm *swarm, uint32_t shard);
+
+/* Returns whether the operator's current job restores keys of the shard. */
+bool writers_is_being_restored(const struct swarm *swarm, uint32_t shard);
+
+/* Returns whether the shard's last recovery may have discarded the entry at `position`. */
+bool writers_may_be_rolled_back(const struct swarm *swarm, uint32_t shard,
+                                struct position position);
+
 /* Returns the number of the write that created `key`, or SIZE_MAX for the counter. The key must
  * start with the shard's prefix. */
 size_t writers_number_of(const struct swarm *swarm, uint32_t shard, struct nk_bytes key);
@@ -568,6 +606,55 @@ void writers_abandon_backups(struct swarm *swarm, uint32_t shard);
 /* Returns the number of acknowledged writes that the shard has lost and that no backup contains any
  * longer, and allows their loss. */
 size_t writers_drop_unrecoverable(struct swarm *swarm, uint32_t shard);
+
+/* ---- model.c, mutators.c and watchers.c ---- */
+
+/* These functions must be called in this order, after shard_writers_open. */
+void models_open(struct swarm *swarm);
+void mutators_open(struct swarm *swarm);
+void watchers_open(struct swarm *swarm);
+
+/* mutators_close must be called before the world is closed, and the other two afterward. */
+void mutators_close(struct swarm *swarm);
+void watchers_close(struct swarm *swarm);
+void models_close(struct swarm *swarm);
+
+/* Records the end of the restores that have failed. */
+void models_step(struct swarm *swarm);
+
+/* Handle the completed requests and send new requests. */
+void mutators_step(struct swarm *swarm);
+void watchers_step(struct swarm *swarm);
+
+/* Reads the mutable keys of a healthy cluster until the short TTLs have ended and the watchers have
+ * exact copies, or fails the run. */
+void mutators_verify(struct swarm *swarm);
+
+/* Each of these functions updates the possible states of a shard's mutable keys. */
+void models_shard_restarted(struct swarm *swarm, uint32_t shard);
+void models_restore_requested(struct swarm *swarm, uint32_t shard);
+void models_restore_succeeded(struct swarm *swarm, uint32_t shard);
+
+/* Adds a record of a backup to `archived` and returns true if it is a mutable key. */
+bool models_read_record(struct swarm *swarm, uint32_t shard, const struct checkpoint_record *record,
+                        struct archived_shard *archived);
+
+/* Checks that each mutable key had its archived value at some time since the wall clock time
+ * `began_ms`, and notes the idempotency records that the backup must contain. */
+void models_check_backup(struct swarm *swarm, uint32_t shard, struct archived_shard *archived,
+                         uint64_t began_ms);
+
+/* ---- upgrade.c ---- */
+
+/* Chooses the version with which the processes start. Must be followed by upgrade_install. */
+void upgrade_prepare(struct swarm *swarm);
+
+/* If the cluster was bootstrapped with the previous version, holds that version and restarts the
+ * members with the current one. */
+void upgrade_install(struct swarm *swarm);
+
+/* Asks the cluster to release the hold. */
+void upgrade_release(struct swarm *swarm);
 
 /* ---- catalog.c ---- */
 

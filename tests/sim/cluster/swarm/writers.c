@@ -103,6 +103,12 @@ struct nk_bytes writers_prefix(const struct swarm *swarm, uint32_t shard)
     return nk_bytes_of_string(swarm->writers[shard].prefix);
 }
 
+struct nk_bytes writers_tag(const struct swarm *swarm, uint32_t shard)
+{
+    struct nk_bytes prefix = writers_prefix(swarm, shard);
+    return nk_bytes_of(prefix.data, prefix.size - 1);
+}
+
 static struct nk_bytes format_key(const struct shard_writer *writer, size_t number,
                                   char out[KEY_SIZE])
 {
@@ -123,18 +129,18 @@ size_t writers_number_of(const struct swarm *swarm, uint32_t shard, struct nk_by
 
 /* ---- Expectations ---- */
 
-static bool is_being_restored(const struct swarm *swarm, uint32_t shard)
+bool writers_is_being_restored(const struct swarm *swarm, uint32_t shard)
 {
     return swarm->job.op == GATEWAY_OP_RESTORE && (swarm->job.shards >> shard & 1) != 0;
 }
 
 static bool is_being_replaced(const struct swarm *swarm, uint32_t shard)
 {
-    return is_being_restored(swarm, shard) && swarm->job.mode == RESTORE_REPLACE;
+    return writers_is_being_restored(swarm, shard) && swarm->job.mode == RESTORE_REPLACE;
 }
 
 /* A recovery may discard an entry only if no survivor had applied it. */
-static bool may_be_rolled_back(const struct swarm *swarm, uint32_t shard, struct position position)
+bool writers_may_be_rolled_back(const struct swarm *swarm, uint32_t shard, struct position position)
 {
     const struct shard_restart *restart = &swarm->shards[shard].restart;
     return position.term < restart->term && position.index > restart->applied;
@@ -144,7 +150,7 @@ static bool may_be_rolled_back(const struct swarm *swarm, uint32_t shard, struct
 static void require_write(struct swarm *swarm, uint32_t shard, struct write *write,
                           struct position position)
 {
-    if (!may_be_rolled_back(swarm, shard, position) && !is_being_replaced(swarm, shard)) {
+    if (!writers_may_be_rolled_back(swarm, shard, position) && !is_being_replaced(swarm, shard)) {
         write->expectation = WRITE_REQUIRED;
         write->position = position;
     }
@@ -167,7 +173,7 @@ void writers_shard_restarted(struct swarm *swarm, uint32_t shard)
     for (size_t i = 0; i < writer->count; i++) {
         struct write *write = &writer->writes[i];
         if (write->expectation == WRITE_REQUIRED &&
-            may_be_rolled_back(swarm, shard, write->position)) {
+            writers_may_be_rolled_back(swarm, shard, write->position)) {
             bool in_backup =
                 catalog_has_write(swarm, shard, i, write->position, swarm->disaster.loss_us);
             write->expectation = in_backup ? WRITE_IN_BACKUP : WRITE_OPTIONAL;
@@ -309,7 +315,7 @@ static void check_missing_write(struct swarm *swarm, uint32_t shard, size_t numb
                  write->expectation == WRITE_IN_BACKUP ? ", which a backup contains" : "",
                  restart->term, restart->applied);
     } else if (write->expectation == WRITE_OPTIONAL && write->acknowledged &&
-               !is_being_restored(swarm, shard)) {
+               !writers_is_being_restored(swarm, shard)) {
         write->expectation = WRITE_ABSENT;
         swarm->coverage->counts[EVENT_WRITE_LOST]++;
     }

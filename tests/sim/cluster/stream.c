@@ -1,6 +1,7 @@
-#include "tests/sim/cluster/data_api/stream.h"
+#include "tests/sim/cluster/stream.h"
 
 #include "common/base/assert.h"
+#include "proto/frame.h"
 
 static void on_response(struct gateway_watch *watch, const struct watch_response *parts)
 {
@@ -11,18 +12,23 @@ static void on_response(struct gateway_watch *watch, const struct watch_response
     stream->unconsumed_bytes += parts->size;
     struct nk_buf packed = {0};
     watch_response_copy(parts, &packed);
-    const Norikv__V1__WatchResponse *response =
-        message_unpack(stream->api, &norikv__v1__watch_response__descriptor, nk_buf_bytes(&packed));
-    nk_buf_deinit(&packed);
+    struct nk_arena arena;
+    nk_arena_init(&arena, 4 * NK_KIB, 0);
+    const void *response =
+        nk_unpack(&norikv__v1__watch_response__descriptor, nk_buf_bytes(&packed), &arena);
     if (response != NULL) {
         stream->received(stream, response);
+    } else {
+        sim_fail(stream->world, SIM_CHECK_RESPONSE, "failed to decode a WatchResponse");
     }
+    nk_arena_deinit(&arena);
+    nk_buf_deinit(&packed);
 }
 
 static void on_closed(struct gateway_watch *watch, enum nk_err err)
 {
     struct stream *stream = NK_CONTAINER_OF(watch, struct stream, watch);
-    struct sim_world *world = stream->api->world;
+    struct sim_world *world = stream->world;
     if (stream->gateway->terminating) {
         err = NK_INTERRUPTED;
     }
@@ -41,11 +47,12 @@ static void on_closed(struct gateway_watch *watch, enum nk_err err)
     }
 }
 
-bool stream_open(struct stream *stream, const Norikv__V1__WatchRequest *request)
+bool stream_open(struct stream *stream, struct sim_process *gateway,
+                 const Norikv__V1__WatchRequest *request)
 {
     NK_ASSERT(stream->state == STREAM_CLOSED);
-    struct sim_world *world = stream->api->world;
-    stream->gateway = workload_gateway(world->workload);
+    struct sim_world *world = stream->world;
+    stream->gateway = gateway;
     if (stream->gateway->role == NULL) {
         return false;
     }

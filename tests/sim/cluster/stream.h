@@ -1,9 +1,11 @@
 #pragma once
 
-/* A key watch at a random gateway. The stream decodes the responses and rejects errors that the API
+/* A key watch at a gateway. The stream decodes the responses and rejects errors that the API
  * does not allow. Its owner sets the fields of the first group and zeroes the others. */
 
-#include "tests/sim/cluster/data_api/messages.h"
+#include "proto/norikv/v1/kv.pb-c.h"
+#include "services/gateway/gateway.h"
+#include "tests/sim/env/world.h"
 
 enum stream_state {
     STREAM_CLOSED,
@@ -14,7 +16,7 @@ enum stream_state {
 };
 
 struct stream {
-    struct data_api *api;
+    struct sim_world *world;
 
     /* Delivers a response, which is valid during the call. */
     void (*received)(struct stream *stream, const Norikv__V1__WatchResponse *response);
@@ -37,9 +39,10 @@ struct stream {
     struct nk_buf request;
 };
 
-/* Opens a stream that is closed. Returns false if the chosen gateway is not running. `closed` may
+/* Opens a stream that is closed. Returns false if the gateway is not running. `closed` may
  * be called before this function returns. */
-bool stream_open(struct stream *stream, const Norikv__V1__WatchRequest *request);
+bool stream_open(struct stream *stream, struct sim_process *gateway,
+                 const Norikv__V1__WatchRequest *request);
 
 /* Starts to close the stream. Does nothing unless the stream is open. */
 void stream_close(struct stream *stream);
