@@ -518,14 +518,16 @@ uint64_t sim_nemesis_injected(const struct sim_world *world, size_t kind)
     return world->nemesis->injected[kind];
 }
 
-/* Stops the disk faults. A shardhost that has encountered an I/O error is restarted, because the
- * error state persists until the process exits. */
+/* Stops the disk faults. A scheduled crash happens now, because an idle shardhost might never
+ * reach the chosen disk operation. In a cluster of one or two nodes, a shardhost is also restarted
+ * after an I/O error, because no other voter can repair a quarantined replica. */
 static void repair_disk(struct sim_node *node)
 {
     sim_fs_limit_space(node->fs, UINT64_MAX);
     sim_fs_exhaust_descriptors(node->fs, false);
     node->disk_slow_until_us = 0;
-    if (sim_fs_io_faults(node->fs) != node->io_faults_at_start || node->crash_scheduled) {
+    bool io_failed = sim_fs_io_faults(node->fs) != node->io_faults_at_start;
+    if (node->crash_scheduled || (io_failed && node->world->node_count < 3)) {
         sim_process_kill(&node->processes[SIM_SHARDHOST], 10 * NK_US_PER_MS);
     }
     sim_fs_fail_at(node->fs, 0, NK_IO);

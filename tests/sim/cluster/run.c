@@ -54,7 +54,8 @@ void tier3_verify_recovery(struct sim_world *world, const char *after)
     sim_world_require(world, end_us, sim_is_quiescent, SIM_CHECK_QUIESCENCE, after);
 }
 
-/* Flips a bit while all nodes are down. Reads may then fail, but must not return wrong data. */
+/* Flips a bit while all nodes of a small cluster are down. Reads may then fail, but must not return
+ * wrong data. */
 static void read_after_bit_flip(struct sim_world *world)
 {
     sim_trace(world, "bit-flip", "", 0);
@@ -198,7 +199,7 @@ void tier3_run_seed(uint64_t seed, const struct sim_options *options, struct sim
         }
         tier3_verify_recovery(world, "the final power loss");
     }
-    if (!world->failed && world->profile.flip_bit_at_end) {
+    if (!world->failed && world->profile.flip_bit_at_end && world->node_count < 3) {
         read_after_bit_flip(world);
     } else if (!world->failed && world->node_count >= 3) {
         corrupt_and_repair(world);

@@ -110,12 +110,7 @@ static void check_shutdown(struct sim_process *process)
         sim_trace(world, "stopped", process->name, 0);
         sim_process_kill(process, process->stop_restart_us);
     } else if (world->now_us >= process->stop_deadline_us) {
-        bool disk_full =
-            process->role_type == SIM_SHARDHOST &&
-            sim_fs_space_faults(process->node->fs) != process->node->space_faults_at_start;
-        if (!disk_full) {
-            sim_fail(world, SIM_CHECK_EXIT, "%s did not shut down in time", process->name);
-        }
+        sim_fail(world, SIM_CHECK_EXIT, "%s did not shut down in time", process->name);
         sim_process_kill(process, process->stop_restart_us);
     }
 }

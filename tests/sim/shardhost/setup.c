@@ -86,7 +86,7 @@ static void on_callback_ends(struct sim_process *process, const char *callback)
 {
     const struct tier2 *tier2 = process->world->tier2;
     uint64_t calls = count_disk_calls(process) - tier2->disk_calls;
-    if (calls > 0 && tier2->bootstrapped && !tier2->joining && process->role_type != SIM_ADMIN) {
+    if (calls > 0 && tier2->bootstrapped && !tier2->joining) {
         sim_fail(process->world, SIM_CHECK_EVENT_LOOP,
                  "%s made %llu disk calls on its event loop while handling %s", process->name,
                  (unsigned long long)calls, callback);

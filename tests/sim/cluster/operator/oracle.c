@@ -541,12 +541,14 @@ void oracle_check_healthy_report(struct oracle *oracle, const struct machine *re
     }
 }
 
-/* The replicas on a lost machine are not observed, but they count if the machine has returned. */
+/* The replicas on a lost machine are not observed, but they count if the machine has returned
+ * and has not been banned. */
 static bool is_lost_machine_running(const struct oracle *oracle)
 {
     machine_set lost = machines_of_kind(oracle->scenario, SIM_NODE_LOST);
     for (struct machine *machine; (machine = machines_pop(oracle->scenario, &lost)) != NULL;) {
-        if (machine_shardhost(machine) != NULL) {
+        if (machine_shardhost(machine) != NULL &&
+            !nk_cluster_registry_is_banned(&oracle->registry, machine->store)) {
             return true;
         }
     }
