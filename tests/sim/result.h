@@ -12,7 +12,7 @@ struct sim_result {
     uint64_t events;
 };
 
-#define SIM_COVERAGE_MAX 128
+#define SIM_COVERAGE_MAX 256
 
 /* The number of times that each event of a scenario has occurred in a batch of seeds. The scenario
  * defines the meaning of the indexes. */
