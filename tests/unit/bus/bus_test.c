@@ -154,6 +154,22 @@ Test(bus, rejects_a_frame_for_another_node_role_or_store)
     tear_down(&fixture);
 }
 
+Test(bus, rejects_frames_only_from_a_banned_store)
+{
+    struct fixture fixture;
+    set_up(&fixture, ours);
+    struct nk_store_record stores[] = {{.store = 7, .banned = true}, {.store = 8}};
+    nk_bus_ban_stores(fixture.bus,
+                      &(struct nk_cluster_registry){.stores = stores, .store_count = 2});
+    struct nk_frame_identity identity = from_gateway(ours);
+    identity.sender = nk_process_name_of("shardhost", "n2", 7);
+    cr_expect_neq(request(&fixture, &identity), NK_OK);
+    identity.sender = nk_process_name_of("shardhost", "n2", 8);
+    cr_expect_eq(request(&fixture, &identity), NK_OK);
+    cr_expect_eq(rejected(&fixture, "banned_store"), 1);
+    tear_down(&fixture);
+}
+
 Test(bus, link_accepts_responses_only_from_its_receiver)
 {
     struct fixture fixture;

@@ -127,6 +127,15 @@ Test(cluster_registry, zones_are_missing_only_if_another_node_in_service_has_one
     cr_expect_eq(nk_cluster_registry_missing_zones(&registry), 0);
 }
 
+Test(cluster_registry, the_planner_receives_the_zone_of_each_store)
+{
+    strcpy(registry.stores[1].zone, "east");
+    struct planner_node *nodes = nk_cluster_registry_planner_nodes(&registry);
+    cr_expect_str_eq(nodes[0].zone, "");
+    cr_expect_str_eq(nodes[1].zone, "east");
+    nk_free(nodes);
+}
+
 Test(cluster_registry, the_system_shard_has_its_own_replication_factor)
 {
     cr_assert_eq(nk_cluster_registry_join(&registry, 14, "d"), NK_OK);

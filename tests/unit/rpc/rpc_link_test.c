@@ -620,6 +620,27 @@ Test(rpc_link, relayed_link_has_a_send_window_from_the_start)
     nk_free(bytes);
 }
 
+Test(rpc_link, tries_every_relay_in_turn)
+{
+    struct fixture fixture;
+    open_link(&fixture);
+    static const struct nk_rpc_endpoint others[] = {{.node_id = "n2", .address = "fake://n2"},
+                                                    {.node_id = "n3", .address = "fake://n3"}};
+    for (uint32_t i = 0; i < NK_COUNT_OF(others); i++) {
+        nk_rpc_set_target(fixture.client, i + 1, &others[i], fixture.fake.now_us);
+    }
+    fixture.client->targets[0]->direct.state = NK_RPC_RESPONSIVE;
+    fixture.client->targets[1]->direct.state = NK_RPC_RESPONSIVE;
+    struct nk_rpc_target *target = fixture.client->targets[2];
+    target->direct.state = NK_RPC_SILENT;
+    for (uint32_t attempt = 0; attempt < 4; attempt++) {
+        nk_rpc_relay_check(fixture.client, target, fixture.fake.now_us);
+        cr_expect_eq(target->search.relay, attempt % 2, "attempt %u", attempt);
+        fixture.fake.now_us = target->search.deadline_us;
+    }
+    close_client(&fixture);
+}
+
 /* Opens a standby link to a second target, whose direct link has timed out. */
 static struct nk_rpc_target *open_standby_link(struct fixture *fixture)
 {

@@ -56,6 +56,9 @@ Test(gateway_retry, never_retries_a_lost_write_without_idempotency_key)
     } cases[] = {
         {GATEWAY_OP_PUT, false, GATEWAY_DECISION_UNKNOWN},
         {GATEWAY_OP_DELETE, false, GATEWAY_DECISION_UNKNOWN},
+        {GATEWAY_OP_INCREMENT, false, GATEWAY_DECISION_UNKNOWN},
+        {GATEWAY_OP_TXN, false, GATEWAY_DECISION_UNKNOWN},
+        {GATEWAY_OP_INCREMENT, true, GATEWAY_DECISION_RETRY},
         {GATEWAY_OP_PUT, true, GATEWAY_DECISION_RETRY},
         {GATEWAY_OP_DELETE, true, GATEWAY_DECISION_RETRY},
         {GATEWAY_OP_GET, false, GATEWAY_DECISION_RETRY},

@@ -346,3 +346,16 @@ Test(gateway_router, ignores_out_of_range_shards)
     gateway_router_close(&router);
     nk_cluster_free(&cluster);
 }
+
+Test(gateway_router, a_range_has_one_shard_only_if_all_of_its_keys_have_the_same_tag)
+{
+    struct gateway_router *router;
+    gateway_router_open("n1", 4, &router);
+    struct nk_key_range range = {nk_bytes_of_string("{a}1"), nk_bytes_of_string("{a}9")};
+    uint32_t shard;
+    cr_assert(gateway_router_shard_of_range(router, range, &shard));
+    cr_expect_eq(shard, gateway_router_shard_of_key(router, range.start));
+    range.end = nk_bytes_of_string("{b}9");
+    cr_expect_not(gateway_router_shard_of_range(router, range, &shard));
+    gateway_router_close(&router);
+}

@@ -162,6 +162,33 @@ Test(gateway_key_watches, resumes_after_the_token)
     finish(&second);
 }
 
+Test(gateway_key_watches, an_entry_that_the_history_returns_before_the_live_feed_is_delivered_once)
+{
+    struct client first;
+    struct client second;
+    open_synced(&first, OPTIONS(.prefix = "a"));
+    write_and_settle("a", 1);
+    rig_run(&rig, 1000);
+    write_and_settle("a", 1);
+
+    /* The last entry that the live feed has seen belongs to another key of the shard. */
+    char other[] = "b";
+    while (rig_shard_of(other) != rig_shard_of("a")) {
+        other[0]++;
+    }
+    write_and_settle(other, 1);
+    rig.racing_key = "a";
+    client_open(&second, &rig, OPTIONS(.prefix = "a", .token = nk_buf_bytes(&first.token)));
+    rig_settle(&rig);
+    cr_assert(rig.delays_live_polls);
+    client_expect(&second, "a@2 synced |");
+    rig.delays_live_polls = false;
+    rig_run(&rig, 200);
+    client_expect(&second, "a@4 |");
+    client_close(&first);
+    finish(&second);
+}
+
 Test(gateway_key_watches, rejects_tokens_that_the_cluster_did_not_issue)
 {
     uint32_t shard = rig_shard_of("a");

@@ -213,6 +213,14 @@ static bool serve_poll(struct rig *rig, size_t host, struct rig_poll *held)
         &norikv__internal__v1__watch_poll__descriptor,
         nk_bytes_of(held->request->request.data, held->request->request.len), &rig->arena);
     cr_assert(poll != NULL && poll->n_ranges >= 1 && poll->n_ranges <= NK_WATCH_RANGES_MAX);
+    if (!poll->live && rig->racing_key != NULL) {
+        (void)rig_write(rig, rig->racing_key, 1);
+        rig->racing_key = NULL;
+        rig->delays_live_polls = true;
+    }
+    if (poll->live && rig->delays_live_polls) {
+        return false;
+    }
     struct model_response response = {0};
     for (size_t i = 0; i < poll->n_shard; i++) {
         uint32_t shard = poll->shard[i];

@@ -69,6 +69,11 @@ struct rig {
     size_t log_sizes[RIG_SHARDS];
     size_t log_capacities[RIG_SHARDS];
 
+    /* If not NULL, this key is written just before the next poll of the history is served. Polls of
+     * the live feed then get no response until the test clears `delays_live_polls`. */
+    const char *racing_key;
+    bool delays_live_polls;
+
     /* The scan that the test must complete, or NULL. */
     struct gateway_request *scan;
 

@@ -4,6 +4,8 @@
 
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/scan.pb-c.h"
+#include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/replica/replica.h"
 #include "services/shardhost/shardhost.h"
 #include "tests/unit/shardhost/test_cluster.h"
 
@@ -213,5 +215,27 @@ Test(shardhost_scan, each_consistency_level_has_the_rules_of_a_get)
     expect_page(leader, leased, 1, 1);
     const Norikv__Internal__V1__ShardReply *reply = test_host_reply(leader, unconfirmed);
     cr_expect(reply == NULL || reply->err == NK_NOT_LEADER);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_scan, a_shard_that_another_host_leads_is_not_covered)
+{
+    static struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    const struct host *host = cluster.hosts[0].role;
+    const struct raft_configuration *members =
+        raft_current_configuration(host->by_shard[TEST_HOST_SHARD]->raft);
+    struct replica *other;
+    cr_assert_eq(
+        lifecycle_create_replica(cluster.hosts[1].role, TEST_HOST_SHARD + 1, 2, members, &other),
+        NK_OK);
+    replica_campaign(other);
+    test_cluster_run(&cluster, 500);
+    cr_assert(other->is_leader && host->by_shard[TEST_HOST_SHARD + 1] != NULL);
+    uint64_t lease = send_scan(&cluster.hosts[0], request_for(2, "lease"));
+    uint64_t stale = send_scan(&cluster.hosts[0], request_for(2, "stale_ok"));
+    test_cluster_run(&cluster, 20);
+    expect_page(&cluster.hosts[0], lease, 1, 0);
+    expect_page(&cluster.hosts[0], stale, 2, 0);
     test_cluster_close(&cluster);
 }

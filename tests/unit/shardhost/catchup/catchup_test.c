@@ -212,6 +212,42 @@ Test(shardhost_catchup, catches_up_from_the_log_after_a_leader_restart)
     test_cluster_close(&cluster);
 }
 
+static void wait_for_leader(struct test_cluster *cluster, size_t at)
+{
+    for (size_t ms = 0; status_of(cluster, at).role != RAFT_ROLE_LEADER; ms++) {
+        cr_assert_lt(ms, 5000, "host %zu did not become the leader", at);
+        test_cluster_run(cluster, 1);
+    }
+    test_cluster_run(cluster, 50);
+}
+
+/* The leader's log contains overwritten entries at the indexes that the follower needs first. */
+Test(shardhost_catchup, catches_up_across_overwritten_entries)
+{
+    struct test_cluster cluster;
+    test_cluster_open_retaining(&cluster, NK_GIB);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cluster.hosts[at].fake.config.raft.entry_cache_bytes = LOG_BYTES;
+    }
+    cr_assert_eq(test_cluster_put(&cluster, 0, "first", "1"), NK_OK);
+    evacuation_set_draining(cluster.hosts[2].role, true);
+    test_cluster_isolate(&cluster, 0, true);
+    write_for(&cluster, "overwritten", 20, 20);
+    wait_for_leader(&cluster, 1);
+    test_cluster_kill(&cluster, 2);
+    test_cluster_isolate(&cluster, 0, false);
+    test_cluster_run(&cluster, 500);
+    evacuation_set_draining(cluster.hosts[1].role, true);
+    wait_for_leader(&cluster, 0);
+    write_for(&cluster, "cold", COLD_KEYS, COLD_KEYS);
+
+    start_follower(&cluster);
+    expect_caught_up(&cluster);
+    cr_expect_gt(catchup_sent_bytes(&cluster), 0);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "overwritten5", "stale_ok"), "");
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_catchup, catch_up_resumes_after_a_follower_disk_stall)
 {
     struct test_cluster cluster;

@@ -4,6 +4,7 @@
 
 #include <criterion/criterion.h>
 
+#include "common/base/send_window.h"
 #include "tests/unit/shardhost/test_cluster.h"
 
 #define SOURCE_STORE 101
@@ -72,6 +73,25 @@ Test(shardhost_snapshot_links, canceled_requests_do_not_fill_the_window_of_a_reu
         (void)start_fetch();
         snapshot_link_release(&source, &request);
     }
+}
+
+Test(shardhost_snapshot_links, the_chunks_in_flight_fit_into_the_window)
+{
+    struct chunk_request requests[8];
+    struct snapshot_link *references[NK_COUNT_OF(requests)];
+    for (size_t i = 0; i < NK_COUNT_OF(requests); i++) {
+        requests[i] = (struct chunk_request){.shard = i, .file = "1.sst", .max_bytes = NK_MIB};
+        references[i] = snapshot_link_acquire(links, SOURCE_STORE);
+        snapshot_link_submit(references[i], &requests[i]);
+    }
+    flush_after(0);
+    size_t requested_bytes = 0;
+    for (size_t i = 0; i < NK_COUNT_OF(requests); i++) {
+        requested_bytes += requests[i].state == CHUNK_REQUEST_SENT ? requests[i].reserved_bytes : 0;
+        snapshot_link_release(&references[i], &requests[i]);
+    }
+    cr_expect_gt(requested_bytes, 0);
+    cr_expect_leq(requested_bytes, NK_SEND_WINDOW_DEFAULT_BYTES);
 }
 
 Test(shardhost_snapshot_links, shutdown_closes_an_unused_connection)

@@ -14,14 +14,18 @@
 static struct test_host node;
 static uint64_t checkpoint_id;
 
+/* The last entry that a new checkpoint must contain. */
+static uint64_t required_index;
+
 static uint64_t send_storage_request(Norikv__Internal__V1__ShardOp op, uint64_t operation)
 {
     Norikv__Internal__V1__StorageRequest request = NORIKV__INTERNAL__V1__STORAGE_REQUEST__INIT;
     request.operation = operation;
+    request.index = required_index;
     return test_host_send_message(&node, op, &request.base);
 }
 
-static uint64_t take_checkpoint(uint64_t operation)
+static const Norikv__Internal__V1__PinnedCheckpoint *pin_checkpoint(uint64_t operation)
 {
     uint64_t take = send_storage_request(OP(TAKE_CHECKPOINT), operation);
     test_host_settle(&node);
@@ -30,7 +34,12 @@ static uint64_t take_checkpoint(uint64_t operation)
     const ProtobufCMessage *checkpoint =
         nk_unpack(&norikv__internal__v1__pinned_checkpoint__descriptor,
                   nk_bytes_of(response.data, response.len), &node.fake.unpacked);
-    return ((const Norikv__Internal__V1__PinnedCheckpoint *)checkpoint)->id;
+    return (const Norikv__Internal__V1__PinnedCheckpoint *)checkpoint;
+}
+
+static uint64_t take_checkpoint(uint64_t operation)
+{
+    return pin_checkpoint(operation)->id;
 }
 
 static uint64_t send_read(void)
@@ -80,6 +89,20 @@ Test(shardhost_snapshot_source, only_another_backup_replaces_the_checkpoint)
     cr_expect_eq(take_checkpoint(OPERATION), checkpoint_id);
     cr_expect_neq(take_checkpoint(OPERATION + 1), checkpoint_id);
     cr_expect_eq(read_after(0), NK_NOT_FOUND);
+}
+
+Test(shardhost_snapshot_source, backup_checkpoint_includes_the_writes_in_the_memtable)
+{
+    uint64_t put = test_host_send_put(&node, "unflushed", "1");
+    test_host_settle(&node);
+    cr_assert_eq(test_host_err(&node, put), NK_OK);
+    const struct replica *replica = ((struct host *)node.role)->by_shard[TEST_HOST_SHARD];
+    required_index = replica_applied(replica).index;
+
+    /* This request starts the flush, and the sender would repeat it. */
+    (void)send_storage_request(OP(TAKE_CHECKPOINT), OPERATION + 1);
+    test_host_settle(&node);
+    cr_expect_geq(pin_checkpoint(OPERATION + 1)->index, required_index);
 }
 
 Test(shardhost_snapshot_source, release_waits_for_reads_in_progress)

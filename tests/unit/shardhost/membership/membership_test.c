@@ -6,6 +6,7 @@
 #include "common/registry/registry_file.h"
 #include "common/service/version.h"
 #include "proto/norikv/v1/admin.pb-c.h"
+#include "services/shardhost/control/registry_leader.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/shardhost.h"
@@ -77,16 +78,13 @@ static void start_as_new_store(struct test_cluster *cluster, size_t at)
     test_cluster_gossip(cluster);
 }
 
-/* Resends the request to the node that the response redirects to, as a gateway does. */
-static enum nk_err remove_node(struct test_cluster *cluster, const char *node_id)
+/* Sends a request to the leader of the system shard, following redirects as a gateway would. */
+static enum nk_err change_registry(struct test_cluster *cluster, Norikv__Internal__V1__ShardOp op,
+                                   const ProtobufCMessage *request)
 {
-    Norikv__V1__RemoveNodeRequest request = NORIKV__V1__REMOVE_NODE_REQUEST__INIT;
-    request.node_id = (char *)node_id;
     size_t at = 0;
     for (size_t attempt = 0; attempt < 30; attempt++) {
-        uint64_t id = test_host_send_message(&cluster->hosts[at],
-                                             NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_REMOVE_NODE,
-                                             &request.base);
+        uint64_t id = test_host_send_message(&cluster->hosts[at], op, request);
         test_cluster_run(cluster, 100);
         const Norikv__Internal__V1__ShardReply *reply = test_host_reply(&cluster->hosts[at], id);
         if (reply->err != NK_NOT_LEADER) {
@@ -95,6 +93,22 @@ static enum nk_err remove_node(struct test_cluster *cluster, const char *node_id
         at = reply->leader_node[0] != '\0' ? (size_t)(reply->leader_node[1] - '0') : at;
     }
     return NK_TIMEOUT;
+}
+
+static enum nk_err remove_node(struct test_cluster *cluster, const char *node_id)
+{
+    Norikv__V1__RemoveNodeRequest request = NORIKV__V1__REMOVE_NODE_REQUEST__INIT;
+    request.node_id = (char *)node_id;
+    return change_registry(cluster, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_REMOVE_NODE,
+                           &request.base);
+}
+
+static enum nk_err decommission_node(struct test_cluster *cluster, const char *node_id)
+{
+    Norikv__V1__DecommissionNodeRequest request = NORIKV__V1__DECOMMISSION_NODE_REQUEST__INIT;
+    request.node_id = (char *)node_id;
+    return change_registry(cluster, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DECOMMISSION_NODE,
+                           &request.base);
 }
 
 Test(shardhost_membership, every_group_forms_at_bootstrap_without_a_request)
@@ -118,8 +132,13 @@ Test(shardhost_membership, unreachable_initial_member_remains_a_voter)
 {
     struct test_cluster cluster;
     test_cluster_start_bootstrap(&cluster);
+
+    /* The bootstrap is delayed until the third host has been silent for longer than any timeout. */
+    test_cluster_isolate(&cluster, 1, true);
     test_cluster_isolate(&cluster, 2, true);
     test_cluster_run(&cluster, 2000);
+    cluster.cut[0][1] = cluster.cut[1][0] = false;
+    test_cluster_run(&cluster, 4000);
     cr_expect_null(membership_registry(host_at(&cluster, 2)));
     cr_expect_eq(count_votes(&cluster, 0, store_at(&cluster, 2)), group_count(&cluster));
     test_cluster_isolate(&cluster, 2, false);
@@ -332,6 +351,41 @@ Test(shardhost_membership, node_is_removed_only_when_it_is_down_and_no_quorum_ne
     cr_expect_eq(membership_store_state(host_at(&cluster, 1), store), NK_STORE_REMOVED);
     cr_expect_eq(count_votes(&cluster, 0, store), 0);
     cr_expect_eq(remove_node(&cluster, "n2"), NK_OK, "the request can be repeated");
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_membership, decommission_must_leave_enough_nodes_for_the_replication_factor)
+{
+    struct test_cluster cluster;
+    test_cluster_open_bootstrapped(&cluster);
+    cr_expect_eq(decommission_node(&cluster, "n2"), NK_CONFLICT);
+    cr_expect_eq(membership_store_state(host_at(&cluster, 0), store_at(&cluster, 2)),
+                 NK_STORE_ACTIVE);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_membership, decommissioning_store_remains_until_its_replicas_have_moved)
+{
+    struct test_cluster cluster;
+    test_cluster_open_bootstrapped(&cluster);
+    uint64_t store = store_at(&cluster, 2);
+
+    /* The API would reject this change, because no node can receive the replicas. */
+    size_t leader = 0;
+    while (registry_leader_check_current(host_at(&cluster, leader)) != NK_OK) {
+        cr_assert_lt(++leader, TEST_CLUSTER_HOSTS);
+    }
+    struct nk_cluster_registry next;
+    nk_cluster_registry_copy(membership_registry(host_at(&cluster, leader)), &next);
+    next.stores[nk_cluster_registry_find_node(&next, "n2") - next.stores].state =
+        NK_STORE_DECOMMISSIONING;
+    registry_leader_propose(host_at(&cluster, leader), &next);
+    for (size_t second = 0; second < 5; second++) {
+        test_cluster_gossip(&cluster);
+        test_cluster_run(&cluster, 1000);
+    }
+    cr_expect_eq(membership_store_state(host_at(&cluster, 0), store), NK_STORE_DECOMMISSIONING);
+    cr_expect_eq(count_votes(&cluster, 0, store), group_count(&cluster));
     test_cluster_close(&cluster);
 }
 

@@ -159,6 +159,41 @@ Test(shardhost_replication, follower_redirects_and_serves_stale_reads)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_replication, read_only_transaction_uses_the_strongest_consistency_of_its_gets)
+{
+    static const struct {
+        const char *levels[2];
+        enum nk_err on_follower;
+    } cases[] = {{{"stale_ok", "stale_ok"}, NK_OK},
+                 {{"stale_ok", "linearizable"}, NK_NOT_LEADER},
+                 {{"lease", "stale_ok"}, NK_NOT_LEADER}};
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    test_cluster_run(&cluster, 200);
+    struct test_host *follower = &cluster.hosts[1];
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        Norikv__V1__GetRequest gets[2];
+        Norikv__V1__Op ops[2];
+        for (size_t k = 0; k < 2; k++) {
+            norikv__v1__get_request__init(&gets[k]);
+            gets[k].key = test_host_key(follower, "a");
+            gets[k].consistency = (char *)(uintptr_t)cases[i].levels[k];
+            norikv__v1__op__init(&ops[k]);
+            ops[k].op_case = NORIKV__V1__OP__OP_GET;
+            ops[k].get = &gets[k];
+        }
+        Norikv__V1__TxnRequest txn = NORIKV__V1__TXN_REQUEST__INIT;
+        txn.ops = (Norikv__V1__Op *[]){&ops[0], &ops[1]};
+        txn.n_ops = 2;
+        uint64_t id = test_host_send_message(
+            follower, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN_READ, &txn.base);
+        test_cluster_run(&cluster, 20);
+        cr_expect_eq(test_host_err(follower, id), cases[i].on_follower, "case %zu", i);
+    }
+    test_cluster_close(&cluster);
+}
+
 static uint64_t send_transfer(struct test_cluster *cluster, size_t at, const char *node_id)
 {
     Norikv__V1__ShardReplica replica = NORIKV__V1__SHARD_REPLICA__INIT;
@@ -362,6 +397,55 @@ Test(shardhost_replication, former_leader_redirects_get_of_an_expired_key)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_replication, leader_that_steps_down_redirects_a_get_that_waits_for_a_clock_entry)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct test_host *leader = &cluster.hosts[0];
+
+    /* The sweep of the first key postpones the sweep of the second until after the get. */
+    (void)test_host_send_put_with_ttl(leader, "swept", 50);
+    uint64_t put = test_host_send_put_with_ttl(leader, "a", 100);
+    test_cluster_run(&cluster, 300);
+    cr_assert_eq(test_host_err(leader, put), NK_OK);
+    test_cluster_isolate(&cluster, 0, true);
+    uint64_t get = test_host_send_get(leader, "a", "");
+    test_cluster_run(&cluster, 10);
+    cr_assert_null(test_host_reply(leader, get), "the get must wait for the CLOCK entry");
+    test_cluster_run(&cluster, 900);
+    cr_expect_eq(test_host_err(leader, get), NK_NOT_LEADER);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_replication, write_that_a_snapshot_covers_has_an_unknown_outcome)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cluster.hosts[at].fake.config.raft.entry_cache_bytes = 8 * NK_KIB;
+    }
+
+    /* The followers receive the write, but the leader does not receive their acknowledgments. */
+    cluster.cut[1][0] = cluster.cut[2][0] = true;
+    uint64_t put = test_host_send_put(&cluster.hosts[0], "a", "2");
+    test_cluster_run(&cluster, 5);
+    test_cluster_isolate(&cluster, 0, true);
+    test_cluster_run(&cluster, 700);
+    size_t leader = test_cluster_leader(&cluster, 0);
+    cr_assert_neq(leader, 0);
+    for (size_t i = 0; i < 12; i++) {
+        cr_assert_eq(test_cluster_put(&cluster, leader, "other", test_host_long_value()), NK_OK);
+    }
+    cr_assert_null(test_host_reply(&cluster.hosts[0], put));
+    test_cluster_isolate(&cluster, 0, false);
+    test_cluster_run(&cluster, 1000);
+    cr_expect_str_eq(test_cluster_get(&cluster, 0, "a", "stale_ok"), "2");
+    cr_expect_eq(test_host_err(&cluster.hosts[0], put), NK_TIMEOUT);
+    cr_expect_not_null(strstr(test_host_reply(&cluster.hosts[0], put)->message, "snapshot"));
+    test_cluster_close(&cluster);
+}
+
 /* The followers restart with wall clocks that are an hour ahead, and must take log time from the
  * leader. */
 Test(shardhost_replication, log_time_continues_across_failover)
@@ -456,6 +540,27 @@ Test(shardhost_replication, corrupt_leader_steps_down_and_is_repaired)
     test_cluster_kill(&cluster, 3 - leader);
     cr_expect_eq(test_cluster_put(&cluster, leader, "a", "3"), NK_OK,
                  "the repaired replica must count toward the quorum");
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_replication, replica_that_was_waiting_for_a_prefetch_applies_again_after_its_repair)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    test_cluster_run(&cluster, 200);
+    const struct host *host = cluster.hosts[1].role;
+    struct replica *replica = host->by_shard[TEST_HOST_SHARD];
+
+    /* A prefetch that finds corruption leaves the replica in this state. */
+    replica->apply.paused = true;
+    struct lsm_fault fault = {.err = NK_CORRUPT, .file = "x.sst", .what = "checksum"};
+    replica_quarantine(replica, NK_CORRUPT, "applying an entry", &fault);
+    test_cluster_run(&cluster, 500);
+    cr_assert_eq(host->totals.quarantined_count, 0);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK);
+    test_cluster_run(&cluster, 200);
+    cr_expect_str_eq(test_cluster_get(&cluster, 1, "a", "stale_ok"), "2");
     test_cluster_close(&cluster);
 }
 

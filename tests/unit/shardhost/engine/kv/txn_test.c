@@ -239,3 +239,21 @@ Test(kv_txn, applies_a_transaction_whose_blocks_do_not_fit_in_the_cache)
     nk_free(value);
     store_stop(&store);
 }
+
+Test(kv_txn, deletes_a_key_whose_block_is_not_in_the_cache)
+{
+    struct store store;
+    store_start(&store);
+    struct request op;
+    struct request txn = txn_of(&op, 1, (struct request){.op = KV_OP_DELETE});
+    (void)store_put(&store, op.key, "value");
+    store_flush(&store);
+    store_close(&store);
+    store_recover(&store);
+    struct kv_result result;
+    struct lsm_sequence version = {store.term, store.entry_count + 1};
+    cr_expect_eq(apply_without_blocking(&store, &txn, version, &result), 1);
+    cr_expect(result.ops[0].tombstoned);
+    cr_expect_str_eq(store_get(&store, op.key), "");
+    store_stop(&store);
+}

@@ -114,6 +114,15 @@ Test(lsm_checkpoint, opens_as_independent_database, .init = setup, .fini = teard
     check_contents(&rig, 60);
 }
 
+Test(lsm_checkpoint, contains_the_keys_of_every_table, .init = setup, .fini = teardown)
+{
+    flush_entries(&rig, 1, KEYS);
+    flush_entries(&rig, KEYS + 1, KEYS + 2);
+    cr_assert_eq(make_checkpoint(&rig), NK_OK);
+    cr_assert_eq(open_at(&rig, CHECKPOINT), NK_OK);
+    check_contents(&rig, KEYS + 2);
+}
+
 Test(lsm_checkpoint, supports_empty_database, .init = setup, .fini = teardown)
 {
     cr_assert_eq(make_checkpoint(&rig), NK_OK);

@@ -474,6 +474,20 @@ Test(raft_leader, changes_voters_through_joint_consensus)
     solo_close(&solo);
 }
 
+/* A follower that is not in the attached configuration destroys its replica. */
+Test(raft_leader, sends_its_configuration_only_after_it_is_established)
+{
+    struct solo solo;
+    solo_open(&solo, 3);
+    solo_lead(&solo);
+    cr_expect_null(solo_append_to(&solo, 3)->members);
+    solo_supported_by(&solo, 2);
+    solo_acked(&solo, 2, 1);
+    cr_assert_eq(solo_status(&solo).commit, 1);
+    cr_expect_not_null(solo_append_to(&solo, 3)->members);
+    solo_close(&solo);
+}
+
 Test(raft_leader, rejects_voters_that_do_not_support_leader)
 {
     struct raft_configuration wanted = solo_voters(3);

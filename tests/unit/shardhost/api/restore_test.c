@@ -1,0 +1,61 @@
+/* Tests how a shardhost serves a shard that is being restored. */
+
+#include <criterion/criterion.h>
+
+#include "proto/norikv/internal/v1/backup.pb-c.h"
+#include "proto/norikv/internal/v1/scan.pb-c.h"
+#include "services/shardhost/engine/kv/command.h"
+#include "services/shardhost/replica/replica.h"
+#include "tests/unit/shardhost/test_host.h"
+
+#define OP(name) NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
+
+static struct test_host node;
+
+static void setup(void)
+{
+    test_host_open_leading(&node);
+}
+
+static void teardown(void)
+{
+    test_host_close(&node);
+}
+
+TestSuite(shardhost_restore, .init = setup, .fini = teardown, .timeout = 60);
+
+static enum nk_err result_of(uint64_t id)
+{
+    test_host_settle(&node);
+    return test_host_err(&node, id);
+}
+
+/* Closes the shard for a restore whose backup has versions below the term `term_min`. */
+static enum nk_err close_shard(uint64_t term_min)
+{
+    Norikv__Internal__V1__RestoreCommand command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
+    command.step = KV_RESTORE_STEP(CLOSE);
+    command.operation = 1;
+    command.term_min = term_min;
+    return result_of(test_host_send_message(&node, OP(RESTORE), &command.base));
+}
+
+Test(shardhost_restore, a_closed_shard_serves_no_read)
+{
+    cr_assert_eq(close_shard(0), NK_OK);
+    cr_expect_eq(result_of(test_host_send_get(&node, "first", "")), NK_RESTORING);
+    cr_expect_eq(result_of(test_host_send_get(&node, "first", "stale_ok")), NK_RESTORING);
+    Norikv__Internal__V1__ShardScanRequest scan = NORIKV__INTERNAL__V1__SHARD_SCAN_REQUEST__INIT;
+    scan.shards = &node.shard;
+    scan.n_shards = 1;
+    scan.items_max = 100;
+    scan.bytes_max = NK_MIB;
+    cr_expect_eq(result_of(test_host_send_message(&node, OP(SCAN), &scan.base)), NK_RESTORING);
+}
+
+Test(shardhost_restore, the_term_advances_beyond_the_versions_of_the_backup_first)
+{
+    cr_expect_eq(close_shard(1000), NK_NOT_LEADER);
+    cr_expect_eq(close_shard(1000), NK_OK);
+    cr_expect_geq(((struct host *)node.role)->by_shard[node.shard]->term, 1000);
+}
