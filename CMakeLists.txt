@@ -2,7 +2,7 @@ cmake_minimum_required(VERSION 3.25)
 project(norikv VERSION 0.11.0 LANGUAGES C)
 
 option(NK_INVARIANTS "check expensive invariants (NK_INVARIANT)" OFF)
-option(NK_INJECT_BUGS "let norikv-sim enable the bugs in common/base/injected_bug.h" OFF)
+option(NK_INJECT_BUGS "let the tests enable the bugs in common/base/injected_bug.h" OFF)
 option(NK_FUZZ "build the fuzz targets with libFuzzer instead of the replay main" OFF)
 option(NK_REQUIRE_TESTS "treat the dependencies of the tests as required" OFF)
 option(NK_COVERAGE "record line coverage; requires Clang" OFF)

@@ -33,6 +33,9 @@ function(nk_quick_tests kind)
   set_tests_properties(${ARGN} PROPERTIES COST ${cost} PROCESSORS ${NK_SLOTS_PER_CORE})
 endfunction()
 
+# Test programs that include these objects can run with an injected bug.
+add_library(enable_bug OBJECT runner/enable_bug.c)
+
 add_subdirectory(script)
 add_subdirectory(sim)
 add_subdirectory(stress)

@@ -1,7 +1,8 @@
 #pragma once
 
-/* Injected bugs test the simulator itself. When one is enabled at run time, a check must detect it
- * (see tests/sim/bugs.txt). Without NK_INJECT_BUGS, NK_BUG_INJECTED is the constant false. */
+/* Injected bugs verify the tests themselves. When one is enabled at run time, the test and the
+ * simulator check that tests/sim/bugs.txt names must detect it. Without NK_INJECT_BUGS,
+ * NK_BUG_INJECTED is the constant false. */
 
 #include <stdbool.h>
 

@@ -30,9 +30,8 @@ foreach(entry ${entries})
     # The shell reads NK_FIRST_SEED when the test runs, rather than when CMake runs.
     set(command sh -c [[exec "$0" --first "${NK_FIRST_SEED:-100001}" "$@"]]
       $<TARGET_FILE:norikv-sim> --jobs 2 --keep-going)
-  elseif(program STREQUAL "sim.finds")
-    set(command ${NK_PYTHON} -B ${PROJECT_SOURCE_DIR}/tests/sim/find_bugs.py
-      $<TARGET_FILE:norikv-sim>)
+  elseif(program STREQUAL "bug")
+    set(command ${NK_PYTHON} -B ${PROJECT_SOURCE_DIR}/tests/sim/check_bugs.py ${PROJECT_BINARY_DIR})
   elseif(program STREQUAL "bench.simulated_scale")
     set(command $<TARGET_FILE:bench_simulated_scale>)
   elseif(program MATCHES "^unit\\." AND TARGET unit_${subject})

@@ -5,6 +5,7 @@ nk_program(run_script
     ${PROJECT_SOURCE_DIR}/tests/unit/gossip/swim/lan.c
     ${PROJECT_SOURCE_DIR}/tests/unit/placement/cluster_model.c
   DEPS lsm placement sim_consensus swim)
+target_link_libraries(run_script PRIVATE enable_bug)
 foreach(language liveness lsm placement raft swim)
   file(GLOB scripts CONFIGURE_DEPENDS ${language}/*.txt)
   add_test(NAME script.${language} COMMAND run_script ${language} ${scripts})

@@ -111,31 +111,23 @@ nk_sim_test(data_api.same_trace --data-api --first 50001 --seeds 3 --twice)
 
 nk_sim_test(directed --tier 1 --directed --seeds 400 --keep-going)
 
-# Every injected bug must be listed in bugs.txt, and one of the listed checks must detect it. The
-# search starts at the recorded seed.
+# Every injected bug must be listed in bugs.txt. The test bug.NAME verifies that the tests in the
+# bug's entry fail with it.
 set(sim_bug_header ${PROJECT_SOURCE_DIR}/common/base/injected_bug.h)
 set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS bugs.txt ${sim_bug_header})
 file(READ ${sim_bug_header} sim_bug_declarations)
 string(REGEX MATCHALL " X\\([a-z_]+\\)" sim_unlisted_bugs "${sim_bug_declarations}")
 file(STRINGS bugs.txt sim_bugs REGEX "^[a-z]")
-foreach(line ${sim_bugs})
-  string(REPLACE " " ";" line "${line}")
-  list(POP_FRONT line bug mode checks first)
+list(TRANSFORM sim_bugs REPLACE " .*" "")
+foreach(bug ${sim_bugs})
   list(REMOVE_ITEM sim_unlisted_bugs " X(${bug})")
-  string(REPLACE "/" ";--" mode "${mode}")
   if(NK_INJECT_BUGS)
-    nk_sim_test(finds.${bug}
-      --tier ${mode} --bug ${bug} --first ${first} --seeds 5000 --expect-failure ${checks})
+    add_test(NAME bug.${bug} COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/check_bugs.py
+      ${PROJECT_BINARY_DIR} ${bug})
+    set_tests_properties(bug.${bug} PROPERTIES LABELS sim TIMEOUT 300
+      PROCESSORS ${NK_SLOTS_PER_CORE})
   endif()
 endforeach()
 if(sim_unlisted_bugs)
   message(FATAL_ERROR "injected bugs missing from tests/sim/bugs.txt:${sim_unlisted_bugs}")
-endif()
-if(NK_INJECT_BUGS)
-  # This bug must be detected after a failover, and not only after a restart.
-  nk_sim_test(finds.retry_not_idempotent.three_nodes
-    --nodes 3 --bug retry_not_idempotent --seeds 1000 --expect-failure history)
-  # The same bug also makes the gateways report a degraded cluster as healthy.
-  nk_sim_test(finds.live_voter_assumed_replicating.health
-    --operator --bug live_voter_assumed_replicating --seeds 1000 --expect-failure health)
 endif()

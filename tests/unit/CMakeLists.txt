@@ -6,6 +6,7 @@
 function(nk_unit_test name)
   cmake_parse_arguments(T "" "" "SOURCES;DEPS;SYSTEM;EXHAUSTIVE" ${ARGN})
   nk_program(unit_${name} SOURCES ${T_SOURCES} DEPS ${T_DEPS} SYSTEM ${T_SYSTEM} criterion)
+  target_link_libraries(unit_${name} PRIVATE enable_bug)
   # Criterion's assertions expand to so much code that optimizing the test cases doubles their
   # compile time. The code under test and the models that it is compared with remain optimized.
   list(FILTER T_SOURCES INCLUDE REGEX "_test\\.c$")

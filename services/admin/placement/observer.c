@@ -1,7 +1,6 @@
 #include "services/admin/placement/observer.h"
 
 #include "common/base/alloc.h"
-#include "common/base/injected_bug.h"
 #include "common/bus/bus.h"
 #include "common/placement/placement.h"
 #include "common/registry/health_reports.h"
@@ -225,9 +224,6 @@ static bool is_reliable_target(const struct nk_health_reports *reports,
 static void capture_node(struct observer *observer, size_t position, struct planner_node *node)
 {
     const struct nk_reported_host *host = find_working_host(&observer->reports, position);
-    if (NK_BUG_INJECTED(zones_ignored)) {
-        node->zone = NULL;
-    }
     if (host == NULL) {
         node->down = true;
         return;
