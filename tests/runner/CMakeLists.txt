@@ -2,6 +2,8 @@ if(NOT NK_FUZZ)
   add_test(NAME runner.summary COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/summary_test.py)
   set_tests_properties(runner.summary PROPERTIES LABELS runner TIMEOUT 300 ENVIRONMENT
     "NK_BUILD_DIR=${PROJECT_BINARY_DIR};PYTHONPATH=${PROJECT_SOURCE_DIR}/tests/system")
+  add_test(NAME runner.run COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/run_test.py)
+  set_tests_properties(runner.run PROPERTIES LABELS runner TIMEOUT 300)
 endif()
 
 if(NK_SANITIZE AND NOT NK_FUZZ)
