@@ -376,7 +376,6 @@ static bool run_recover(struct swarm *swarm, const struct advice *advice)
                    machines_of_kind(&swarm->scenario, SIM_NODE_LOST) != 0;
     if (applies) {
         swarm->outage_rounds = 0;
-        swarm_count(swarm, EVENT_ADVICE_RECOVER);
         disaster_finish_recovery(swarm);
     }
     return applies;
@@ -502,6 +501,40 @@ void advice_remedy_diverged_shards(struct swarm *swarm)
     const Norikv__V1__GetProblemsResponse *status = read_status(swarm);
     if (status != NULL) {
         remedy_divergence(swarm, status);
+    }
+}
+
+/* Returns the remedy that recommends a recovery from an outage, or NULL. */
+static const Norikv__V1__Remedy *find_recovery(const Norikv__V1__GetProblemsResponse *status)
+{
+    for (size_t i = 0; status != NULL && i < status->n_problems; i++) {
+        const Norikv__V1__Problem *problem = status->problems[i];
+        for (size_t k = 0; k < problem->n_remedies; k++) {
+            const struct advice advice = {status, problem, problem->remedies[k]};
+            if (problem->code == NK_PROBLEM(SHARDS_UNAVAILABLE) &&
+                argument_after(&advice, "recover") != NULL) {
+                return advice.remedy;
+            }
+        }
+    }
+    return NULL;
+}
+
+void advice_await_recovery(struct swarm *swarm)
+{
+    struct sim_world *world = swarm->scenario.world;
+    uint64_t deadline_us = world->now_us + world->options.recovery_ms * NK_US_PER_MS;
+    while (!replicas_all_shards_available(swarm)) {
+        if (find_recovery(read_status(swarm)) != NULL) {
+            swarm_count(swarm, EVENT_ADVICE_RECOVER);
+            return;
+        }
+        if (world->now_us >= deadline_us) {
+            sim_fail(world, SIM_CHECK_ADVICE, "status does not recommend a recovery in an outage");
+        }
+        if (!scenario_wait(&swarm->scenario, ROUND_US)) {
+            return;
+        }
     }
 }
 

@@ -397,6 +397,7 @@ static void recover_shards(struct swarm *swarm)
     faults_suspend(scenario->faults);
     for_each_lost(scenario, machine_power_off);
     if (!complete || !replicas_all_shards_available(swarm)) {
+        advice_await_recovery(swarm);
         disaster_finish_recovery(swarm);
     }
 }

@@ -552,6 +552,10 @@ void advice_note_remedies(struct swarm *swarm, const Norikv__V1__RecoverResponse
  * The delay gives the cluster time to repair the shard. */
 void advice_remedy_diverged_shards(struct swarm *swarm);
 
+/* Waits until the cluster recommends a recovery or every shard is available, or fails the run. No
+ * fault may be in effect. */
+void advice_await_recovery(struct swarm *swarm);
+
 /* Performs the remedies for the problems that the cluster reports now. */
 void advice_follow_once(struct swarm *swarm);
 
