@@ -13,6 +13,8 @@
 /* Shards are blocked briefly during every move, so only a longer stall is reported. */
 #define STALL_US         (3 * NK_US_PER_SEC)
 
+#define SEE_STATUS       "; for the remedies, run " CTL_PROGRAM " status"
+
 struct wait_progress {
     bool on_terminal;
     uint64_t started_us;
@@ -49,21 +51,16 @@ const char *ctl_placement_explain(const char *reason)
         {"no_quorum", "too few replicas are available for a quorum"},
         {"no_leader", "the shard has no leader"},
         {"joint_configuration", "a membership change is in progress"},
-        {"diverged",
-         "the replicas have diverged; run " CTL_PROGRAM " accept --shards N --from NODE"},
+        {"diverged", "the replicas have diverged" SEE_STATUS},
         {"replica_unavailable", "another replica is down or lagging"},
-        {"too_few_nodes", "no other node can take the replica; add a node, or remove the dead node "
-                          "or cancel the decommission"},
-        {"targets_down",
-         "the nodes that could receive the replica are down, partitioned or being rebuilt; start "
-         "them or add a node"},
+        {"too_few_nodes", "no other node can take the replica" SEE_STATUS},
+        {"targets_down", "the nodes that could receive the replica are down, partitioned or being "
+                         "rebuilt" SEE_STATUS},
         {"no_link", "the shard's leader has no working link to the nodes that could receive the "
-                    "replica; check the network between the nodes"},
+                    "replica" SEE_STATUS},
         {"no_space",
-         "the nodes that could receive the replica have too little disk space; add a node, "
-         "enlarge the disks or delete data"},
-        {"copies_stalled", "earlier copies made no progress; check the logs of the shard's leader "
-                           "and of the nodes that could receive the replica"},
+         "the nodes that could receive the replica have too little disk space" SEE_STATUS},
+        {"copies_stalled", "earlier copies made no progress" SEE_STATUS},
     };
     for (size_t i = 0; i < NK_COUNT_OF(explanations); i++) {
         if (strcmp(explanations[i][0], reason) == 0) {
