@@ -41,8 +41,8 @@ static bool mark_listed_shards(const char *text, bool *listed)
     }
 }
 
-bool shard_list_parse(const char *text, struct nk_arena *arena, uint32_t **out_shards,
-                      size_t *out_count)
+bool nk_shard_list_parse(const char *text, struct nk_arena *arena, uint32_t **out_shards,
+                         size_t *out_count)
 {
     bool *listed = nk_alloc_zero(NK_SHARDS_MAX, sizeof *listed);
     bool valid = mark_listed_shards(text, listed);
@@ -82,12 +82,12 @@ static void format_items(struct nk_buf *out, const uint32_t *shards, size_t coun
     out->data[out->size] = '\0';
 }
 
-void shard_list_format(struct nk_buf *out, const uint32_t *shards, size_t count)
+void nk_shard_list_format(struct nk_buf *out, const uint32_t *shards, size_t count)
 {
     format_items(out, shards, count, SIZE_MAX);
 }
 
-void shard_list_summarize(struct nk_buf *out, const uint32_t *shards, size_t count)
+void nk_shard_list_summarize(struct nk_buf *out, const uint32_t *shards, size_t count)
 {
     format_items(out, shards, count, SUMMARY_ITEMS_MAX);
 }

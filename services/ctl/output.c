@@ -74,7 +74,7 @@ void ctl_table_add_number(struct ctl_table *table, uint64_t number)
 
 void ctl_table_add_ranges(struct ctl_table *table, const uint32_t *numbers, size_t count)
 {
-    shard_list_format(&table->cells, numbers, count);
+    nk_shard_list_format(&table->cells, numbers, count);
 
     /* This call also terminates the cell. */
     ctl_table_add(table, count > 0 ? "" : "-");

@@ -48,7 +48,7 @@ static size_t count_pending_replicas(const Norikv__V1__ClusterView *view, const 
 
 void ctl_format_repairs(const Norikv__V1__ClusterView *view, const char *prefix, struct nk_buf *out)
 {
-    struct node_list receivers = {0};
+    struct nk_node_list receivers = {0};
     struct nk_buf lines = {0};
     size_t total_copying = 0;
     for (size_t i = 0; i < view->n_nodes; i++) {
@@ -63,15 +63,15 @@ void ctl_format_repairs(const Norikv__V1__ClusterView *view, const char *prefix,
         if (copying > 0) {
             nk_buf_printf(&lines, "%s%s is receiving replicas: %zu of %zu complete\n", prefix,
                           node_id, held, held + copying + count_pending_replicas(view, node_id));
-            node_list_add(&receivers, node_id);
+            nk_node_list_add(&receivers, node_id);
             total_copying += copying;
         }
     }
 
     /* The estimates of several nodes cannot be added, because they count the same shards. */
-    if (receivers.count > NODE_LIST_NAMED_MAX) {
+    if (receivers.count > NK_NODE_LIST_NAMED_MAX) {
         nk_buf_printf(out, "%s%s are receiving replicas: %zu in progress\n", prefix,
-                      node_list_format(&receivers), total_copying);
+                      nk_node_list_format(&receivers), total_copying);
     } else {
         nk_buf_append(out, nk_buf_bytes(&lines));
     }

@@ -39,7 +39,7 @@ static void print_accepted(const struct ctl_admin *command, const uint32_t *shar
         ctl_json_numbers(&json, "accepted", shards, count);
         ctl_json_end(&json);
     } else {
-        shard_list_format(&memory, shards, count);
+        nk_shard_list_format(&memory, shards, count);
         (void)printf("accepted %s %s\n", count == 1 ? "shard" : "shards",
                      (const char *)memory.data);
     }
@@ -83,7 +83,7 @@ enum ctl_exit ctl_accept(int argc, char **argv)
     }
     uint32_t *shards;
     size_t count;
-    if (!shard_list_parse(list, &command.arena, &shards, &count)) {
+    if (!nk_shard_list_parse(list, &command.arena, &shards, &count)) {
         ctl_admin_usage_error(&command,
                               "--shards requires a list of shard IDs, such as 3,17,40-45");
     } else if (ctl_admin_confirm(

@@ -234,7 +234,7 @@ static void print_backup(const Norikv__V1__Backup *backup)
     (void)printf("finished  %s UTC\n", ctl_time(backup->ended_ms, a));
     if (backup->n_missing_shards > 0) {
         struct nk_buf list = {0};
-        shard_list_format(&list, backup->missing_shards, backup->n_missing_shards);
+        nk_shard_list_format(&list, backup->missing_shards, backup->n_missing_shards);
         (void)printf("shards    all except %s (%u of %u contain data)\n", (const char *)list.data,
                      backup->shard_count, backup->total_shards);
         nk_buf_deinit(&list);

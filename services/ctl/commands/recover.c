@@ -94,7 +94,7 @@ static size_t count_data_shards(const recover_response *plan, const uint32_t *sh
 static void print_shard_ids(const uint32_t *shards, size_t count)
 {
     struct nk_buf list = {0};
-    shard_list_format(&list, shards, count);
+    nk_shard_list_format(&list, shards, count);
     (void)fputs((const char *)list.data, stdout);
     nk_buf_deinit(&list);
 }
@@ -318,7 +318,7 @@ static void print_remedies(const recover_response *result)
             size_t count =
                 collect_group(result, first, has_same_command, printed, shards, &last_write_ms);
             struct nk_buf list = {0};
-            shard_list_format(&list, shards, count);
+            nk_shard_list_format(&list, shards, count);
             (void)putchar('\n');
             print_remedy(result->closed_shards[first], (const char *)list.data);
             nk_buf_deinit(&list);

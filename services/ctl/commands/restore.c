@@ -61,7 +61,7 @@ static ProtobufCBinaryData to_binary_data(const char *text)
 static void restore_shards(struct ctl_admin *command, Norikv__V1__RestoreRequest *request,
                            const char *list, bool yes)
 {
-    if (!shard_list_parse(list, &command->arena, &request->shards, &request->n_shards)) {
+    if (!nk_shard_list_parse(list, &command->arena, &request->shards, &request->n_shards)) {
         ctl_admin_usage_error(command, "--shards requires a list of shard IDs, such as 3,17,40-45");
     } else if (!request->replace ||
                ctl_admin_confirm(command, yes,

@@ -154,12 +154,12 @@ static const char *format_shard_count(const struct ctl_health *health, size_t co
 
 /* Prints a line that consists of the label, the nodes and one of the predicates. Prints nothing if
  * the list is empty. */
-static void print_node_list(const char *label, struct node_list *list, const char *singular,
+static void print_node_list(const char *label, struct nk_node_list *list, const char *singular,
                             const char *plural)
 {
     if (list->count > 0) {
-        (void)printf("%-7s %s %s\n", label, node_list_format(list),
-                     node_list_choose(list, singular, plural));
+        (void)printf("%-7s %s %s\n", label, nk_node_list_format(list),
+                     nk_node_list_choose(list, singular, plural));
     }
 }
 
@@ -256,10 +256,10 @@ static void print_placement(const struct status *status)
 {
     const Norikv__V1__Placement *placement = status->placement;
     print_zones(status);
-    struct node_list leaving = {0};
+    struct nk_node_list leaving = {0};
     for (size_t i = 0; i < placement->n_nodes; i++) {
         if (placement->nodes[i]->decommissioning) {
-            node_list_add(&leaving, placement->nodes[i]->node_id);
+            nk_node_list_add(&leaving, placement->nodes[i]->node_id);
         }
     }
     print_node_list("moves", &leaving, "is being decommissioned", "are being decommissioned");
@@ -403,19 +403,19 @@ static void print_nodes(const struct status *status)
         [NODE_DEGRADED] = "are degraded (see " CTL_PROGRAM " nodes)",
     };
     const Norikv__V1__ClusterView *view = status->view;
-    struct node_list lists[NODE_UP + 1] = {0};
+    struct nk_node_list lists[NODE_UP + 1] = {0};
     for (size_t i = 0; i < view->n_nodes && view->n_nodes > LISTED_NODES_MAX; i++) {
-        node_list_add(&lists[classify_node(status, view->nodes[i])], view->nodes[i]->id);
+        nk_node_list_add(&lists[classify_node(status, view->nodes[i])], view->nodes[i]->id);
     }
     for (size_t i = 0; i < view->n_nodes; i++) {
         enum node_kind kind = classify_node(status, view->nodes[i]);
-        if (lists[kind].count <= (kind == NODE_UP ? 0 : NODE_LIST_NAMED_MAX)) {
+        if (lists[kind].count <= (kind == NODE_UP ? 0 : NK_NODE_LIST_NAMED_MAX)) {
             print_node(status, view->nodes[i]);
         }
     }
     for (enum node_kind kind = 0; kind < NODE_UP; kind++) {
-        if (lists[kind].count > NODE_LIST_NAMED_MAX) {
-            (void)printf("nodes   %s %s\n", node_list_format(&lists[kind]), predicates[kind]);
+        if (lists[kind].count > NK_NODE_LIST_NAMED_MAX) {
+            (void)printf("nodes   %s %s\n", nk_node_list_format(&lists[kind]), predicates[kind]);
         }
     }
     if (lists[NODE_UP].count > 0) {

@@ -36,7 +36,7 @@ static void append_shards(struct nk_buf *out, const uint32_t *shards, size_t cou
 {
     if (count > 0) {
         nk_buf_append_string(out, " shards=");
-        shard_list_summarize(out, shards, count);
+        nk_shard_list_summarize(out, shards, count);
     }
 }
 

@@ -258,15 +258,15 @@ static size_t count_shards(const Norikv__V1__Problem *problem)
 
 static void append_nodes(const Norikv__V1__Problem *problem, bool in_command, struct nk_buf *out)
 {
-    struct node_list nodes = {0};
+    struct nk_node_list nodes = {0};
     for (size_t i = 0; i < problem->n_nodes; i++) {
-        node_list_add(&nodes, problem->nodes[i]);
+        nk_node_list_add(&nodes, problem->nodes[i]);
         if (in_command) {
             nk_buf_printf(out, "%s%s", i > 0 ? "," : "", problem->nodes[i]);
         }
     }
     if (!in_command) {
-        nk_buf_printf(out, "%s", node_list_format(&nodes));
+        nk_buf_printf(out, "%s", nk_node_list_format(&nodes));
     }
 }
 
@@ -301,8 +301,8 @@ static void append_field(const struct subject *subject, struct nk_bytes field, b
     } else if (is_field(field, "node_count")) {
         nk_buf_printf(out, "%zu", problem->n_nodes);
     } else if (is_field(field, "shards")) {
-        (in_command ? shard_list_format : shard_list_summarize)(out, problem->shards,
-                                                                problem->n_shards);
+        (in_command ? nk_shard_list_format : nk_shard_list_summarize)(out, problem->shards,
+                                                                      problem->n_shards);
     } else if (is_field(field, "shard_count") && shard_count > subject->total_shards) {
         nk_buf_printf(out, "all shards");
     } else if (is_field(field, "shard_count")) {

@@ -10,9 +10,9 @@ static void expect_normalized(const char *text, const char *expected)
     nk_arena_init(&arena, 4 * NK_KIB, 0);
     uint32_t *shards = NULL;
     size_t count = 0;
-    cr_assert_eq(shard_list_parse(text, &arena, &shards, &count), expected != NULL, "%s", text);
+    cr_assert_eq(nk_shard_list_parse(text, &arena, &shards, &count), expected != NULL, "%s", text);
     struct nk_buf out = {0};
-    shard_list_format(&out, shards, count);
+    nk_shard_list_format(&out, shards, count);
     cr_assert_str_eq((const char *)out.data, expected != NULL ? expected : "");
     cr_assert_eq(out.size, strlen((const char *)out.data));
     nk_buf_deinit(&out);
@@ -31,10 +31,10 @@ Test(shard_list, summary_has_at_most_ten_items)
 {
     static const uint32_t shards[] = {0, 1, 2, 4, 6, 8, 10, 12, 14, 16, 18, 20, 22, 23, 25};
     struct nk_buf out = {0};
-    shard_list_summarize(&out, shards, 12);
+    nk_shard_list_summarize(&out, shards, 12);
     cr_expect_str_eq((const char *)out.data, "0-2,4,6,8,10,12,14,16,18,20");
     nk_buf_clear(&out);
-    shard_list_summarize(&out, shards, NK_COUNT_OF(shards));
+    nk_shard_list_summarize(&out, shards, NK_COUNT_OF(shards));
     cr_expect_str_eq((const char *)out.data, "0-2,4,6,8,10,12,14,16,18,20 and 3 more");
     nk_buf_deinit(&out);
     expect_normalized("0,2,4,6,8,10,12,14,16,18,20", "0,2,4,6,8,10,12,14,16,18,20");

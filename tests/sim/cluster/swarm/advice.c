@@ -92,7 +92,7 @@ static shard_set shards_argument(struct swarm *swarm, const struct advice *advic
     const char *list = argument_after(advice, "--shards");
     uint32_t *ids;
     size_t count = 0;
-    if (list != NULL && !shard_list_parse(list, &swarm->responses, &ids, &count)) {
+    if (list != NULL && !nk_shard_list_parse(list, &swarm->responses, &ids, &count)) {
         sim_fail(swarm->scenario.world, SIM_CHECK_ADVICE, "invalid list of shards: %s", list);
     }
     shard_set shards = 0;
