@@ -54,7 +54,7 @@ EVERYONE = MONITORS | EXPIRED | {"anonymous", "unknown token"}
 
 # Each row has the admitted callers and the fields of the request. A method has several rows if its
 # permission depends on the request. Most Admin requests name something that does not exist, so that
-# they have no effect when they are admitted.
+# they have no effect when they are admitted. The bytes of "suffix" are appended to the request.
 KEY = {"key": b"k"}
 PUT = {**KEY, "value": b"1"}
 INCREMENT = {**KEY, "delta": 1}
@@ -119,6 +119,8 @@ GRPC = (
     ("Admin/DeleteSchedule", ADMINS, {}),
 
     ("Admin/Restore", USER_ADMINS, BACKUP),
+    # A packed list of shards that is present but empty does not restrict the restore.
+    ("Admin/Restore", USER_ADMINS, {**BACKUP, "suffix": b"\x3a\x00"}),
     ("Admin/AddUser", USER_ADMINS, USER),
     ("Admin/SetUser", USER_ADMINS, USER),
     ("Admin/RotateUser", USER_ADMINS, USER),
@@ -213,8 +215,11 @@ class Caller:
         request, response = (clients.message_class(each)
                              for each in (method.input_type, method.output_type))
         call = self.channel.unary_stream(f"/{method.containing_service.full_name}/{method.name}",
-                                         request.SerializeToString, response.FromString)
-        return call(request(**fields), timeout=harness.TIMEOUT_S, metadata=self.headers.items())
+                                         response_deserializer=response.FromString)
+        fields = dict(fields)
+        suffix = fields.pop("suffix", b"")
+        return call(request(**fields).SerializeToString() + suffix, timeout=harness.TIMEOUT_S,
+                    metadata=self.headers.items())
 
     def grpc(self, name, fields):
         stream = self.start_grpc(name, fields)
