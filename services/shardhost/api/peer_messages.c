@@ -385,6 +385,21 @@ uint64_t peer_messages_flush(struct host *host)
 
 /* ---- Timers ---- */
 
+static void report_backoff(struct host *host)
+{
+    int64_t backoff_ms = (int64_t)liveness_backoff_ms(peers_liveness(host->peers));
+    int64_t previous_ms = nk_gauge_get(&host->metrics.election_backoff_ms);
+    if (backoff_ms != 0 && previous_ms == 0) {
+        nk_log_info(&host->env->log, "shardhost",
+                    "heartbeats were delayed; extending the election timeout",
+                    NK_LOG_NUMBER("backoff_ms", (uint64_t)backoff_ms));
+    } else if (backoff_ms == 0 && previous_ms != 0) {
+        nk_log_info(&host->env->log, "shardhost", "restored the configured election timeout",
+                    NK_LOG_NUMBER("timeout_ms", host->config->raft.election_timeout_min_ms));
+    }
+    nk_gauge_set(&host->metrics.election_backoff_ms, backoff_ms);
+}
+
 uint64_t peer_messages_tick(struct host *host)
 {
     if (peer_addresses_are_stale(host)) {
@@ -394,6 +409,7 @@ uint64_t peer_messages_tick(struct host *host)
     }
     peers_tick(host->peers);
     process_peer_events(host);
+    report_backoff(host);
     return UINT64_MAX;
 }
 

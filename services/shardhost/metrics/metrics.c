@@ -247,6 +247,10 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
         "with lower scores. Each slow peer adds 1, a saturated network adds 500, a slow Raft log "
         "or event loop adds 1000, a full disk adds 10000, and a stalled Raft log adds 100000.",
         &metrics->penalty);
+    nk_registry_gauge(registry, "shardhost_election_backoff_milliseconds",
+                      "Time that this node currently adds to its election timeout, because a node "
+                      "that seemed to have failed responded again.",
+                      &metrics->election_backoff_ms);
     nk_registry_counter(registry, "shardhost_leader_evacuations_total",
                         "Number of leadership transfers started because this node was degraded or "
                         "was being drained of leaders.",

@@ -114,7 +114,8 @@ uint64_t peers_allowance_ms(const struct peers *peers, const struct peer *peer)
 
 uint64_t peers_link_timeout_ms(const struct peers *peers, const struct peer *peer)
 {
-    return peers->config->raft.election_timeout_max_ms + peers_allowance_ms(peers, peer);
+    return peers->config->raft.election_timeout_max_ms + peers_allowance_ms(peers, peer) +
+           liveness_backoff_ms(peers->liveness);
 }
 
 void peers_request_heartbeat(struct peers *peers, uint64_t store)

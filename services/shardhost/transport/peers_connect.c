@@ -171,6 +171,7 @@ void peers_compensate_for_pause(struct peers *peers, uint64_t now)
     if (paused_ms < (uint64_t)PAUSE_HEARTBEATS * peers->config->raft.heartbeat_ms) {
         return;
     }
+    liveness_record_pause(peers->liveness, paused_ms, now);
     for (size_t i = 0; i < peers->count; i++) {
         struct peer *peer = peers->list[i];
         peer->alive_ms = nk_min_u64(peer->alive_ms + paused_ms, now);

@@ -70,6 +70,14 @@ void liveness_add_peer(struct liveness *liveness, uint64_t store)
     liveness->heartbeats_due_ms = liveness->now_ms;
 }
 
+/* Returns when the support for the peer expires. The backoff is added here so that it also extends
+ * the support that is already running. */
+static uint64_t support_deadline_ms(const struct liveness *liveness,
+                                    const struct liveness_peer *peer)
+{
+    return peer->given_until_ms + liveness_backoff_ms(liveness);
+}
+
 void liveness_tick(struct liveness *liveness, uint64_t now_ms, bool frames_pending,
                    struct liveness_ready *out_ready)
 {
@@ -79,7 +87,7 @@ void liveness_tick(struct liveness *liveness, uint64_t now_ms, bool frames_pendi
      * while there is a backlog. */
     uint64_t grace_ms = frames_pending ? liveness->options.support_ms : 0;
     for (size_t i = 0; i < liveness->peer_count; i++) {
-        if (now_ms >= liveness->peers[i].given_until_ms + grace_ms) {
+        if (now_ms >= support_deadline_ms(liveness, &liveness->peers[i]) + grace_ms) {
             liveness_support_end(liveness, &liveness->peers[i]);
         }
     }
@@ -98,8 +106,8 @@ uint64_t liveness_next_tick_ms(const struct liveness *liveness)
     uint64_t next_ms = liveness->heartbeats_due_ms;
     for (size_t i = 0; i < liveness->peer_count; i++) {
         const struct liveness_peer *peer = &liveness->peers[i];
-        if (peer->given && peer->given_until_ms < next_ms) {
-            next_ms = peer->given_until_ms;
+        if (peer->given) {
+            next_ms = nk_min_u64(next_ms, support_deadline_ms(liveness, peer));
         }
         if (peer->support.active) {
             next_ms = nk_min_u64(next_ms, liveness_active_until_ms(peer));

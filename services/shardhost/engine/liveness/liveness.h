@@ -230,6 +230,11 @@ void liveness_tick(struct liveness *liveness, uint64_t now_ms, bool frames_pendi
                    struct liveness_ready *out_ready);
 uint64_t liveness_next_tick_ms(const struct liveness *liveness);
 
+/* Records that this node did not run for `paused_ms`, which may start a backoff. The host calls
+ * this before the tick that follows the pause, because the heartbeats that were sent in the
+ * meantime may not have been received yet. */
+void liveness_record_pause(struct liveness *liveness, uint64_t paused_ms, uint64_t now_ms);
+
 /* ---- Queries for Raft groups ---- */
 
 /* Returns the epoch of this node's support for the peer. Starts the support if necessary, but does
@@ -253,6 +258,11 @@ uint64_t liveness_round_trip_ms(const struct liveness *liveness, uint64_t store)
  * result is 0 on a LAN. */
 uint64_t liveness_allowance_ms(const struct liveness *liveness, uint64_t store);
 
+/* Returns the extra time for which this node waits for any silent peer, because a peer that seemed
+ * to have failed has recently responded again. The result is 0 in a calm cluster, and at most three
+ * times `support_ms`. */
+uint64_t liveness_backoff_ms(const struct liveness *liveness);
+
 /* Returns the end of the waiting period after a restart. Until then, local replicas must not vote,
  * grant pre-votes, campaign or accept a leadership transfer. */
 uint64_t liveness_votes_from_ms(const struct liveness *liveness);
@@ -273,7 +283,7 @@ void liveness_request_heartbeat(struct liveness *liveness, uint64_t store, uint6
 uint64_t liveness_last_received_ms(const struct liveness *liveness, uint64_t store);
 
 /* Returns whether a frame was received from the peer within the last `lease_ms` plus
- * liveness_allowance_ms(). */
+ * liveness_allowance_ms() and liveness_backoff_ms(). */
 bool liveness_is_receiving(const struct liveness *liveness, uint64_t store, uint64_t now_ms);
 
 /* Appends a one-line description of the peer's state, for traces and script tests. */

@@ -35,6 +35,9 @@ struct liveness_peer {
     uint64_t given_epoch;
     uint64_t given_until_ms;
 
+    /* When a heartbeat from the peer's current incarnation last extended the support, or 0. */
+    uint64_t extended_ms;
+
     struct liveness_support support;
     struct nk_round_trip round_trip_ms;
 
@@ -50,6 +53,10 @@ struct liveness {
     struct liveness_options options;
     uint64_t now_ms;
     uint64_t votes_from_ms;
+
+    /* The result of liveness_backoff_ms, which applies until `backoff_until_ms`. */
+    uint64_t backoff_ms;
+    uint64_t backoff_until_ms;
 
     /* The number of the latest heartbeat to any peer. */
     uint64_t heartbeat;

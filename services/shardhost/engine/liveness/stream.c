@@ -111,6 +111,7 @@ static bool accept_header(struct liveness *liveness, struct liveness_peer *from,
         /* The peer has restarted, so the leaders that this node supported no longer exist. */
         liveness_support_end(liveness, from);
         from->incarnation = header->from_incarnation;
+        from->extended_ms = 0;
 
         /* The peer has a new incarnation, so the stream number must be higher than any number that
          * either node has used before. */

@@ -28,6 +28,14 @@
  * peer is detected within a bounded time. */
 #define ALLOWANCE_MAX_MS     4000
 
+/* A backoff extends the support to at most this multiple of its configured duration. A longer
+ * silence is an outage, which the elections were right to work around. */
+#define BACKOFF_FACTOR_MAX   4
+
+/* A backoff ends after this time without another false suspicion. It equals the time for which a
+ * host remains degraded after its last symptom. */
+#define BACKOFF_DURATION_MS  30000
+
 static uint32_t lapse_ms(const struct liveness *liveness);
 static void extend_support(struct liveness *liveness, struct liveness_peer *peer);
 static uint64_t lease_end_ms(const struct liveness *liveness,
@@ -55,6 +63,34 @@ uint64_t liveness_give_support(struct liveness *liveness, uint64_t store, uint64
     return to->given_epoch;
 }
 
+/* Starts or renews the backoff if a silence between this node and a running peer exceeded the
+ * configured timeout, which proves that the timeout was too short (P11). A silence that only the
+ * current backoff has bridged counts as well, because the elections would otherwise resume whenever
+ * the backoff ends. The backoff applies to all peers, because pauses rarely affect only one
+ * machine. See Dadgar et al., "Lifeguard: Local Health Awareness for More Accurate Failure
+ * Detection" (2018). */
+static void record_silence(struct liveness *liveness, const struct liveness_peer *peer,
+                           uint64_t silence_ms)
+{
+    uint64_t support_ms = liveness->options.support_ms;
+    uint64_t limit_ms = BACKOFF_FACTOR_MAX * support_ms;
+    silence_ms -= nk_min_u64(silence_ms, liveness_allowance_ms(liveness, peer->store));
+    if (peer->extended_ms != 0 && silence_ms >= support_ms && silence_ms < limit_ms) {
+        liveness->backoff_ms = nk_max_u64(liveness_backoff_ms(liveness),
+                                          nk_min_u64(2 * silence_ms, limit_ms) - support_ms);
+        liveness->backoff_until_ms = liveness->now_ms + BACKOFF_DURATION_MS;
+    }
+}
+
+void liveness_record_pause(struct liveness *liveness, uint64_t paused_ms, uint64_t now_ms)
+{
+    NK_ASSERT(now_ms >= liveness->now_ms);
+    liveness->now_ms = now_ms;
+    for (size_t i = 0; i < liveness->peer_count; i++) {
+        record_silence(liveness, &liveness->peers[i], paused_ms);
+    }
+}
+
 void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
                                 const struct liveness_heartbeat *heartbeat, uint64_t now_ms,
                                 struct liveness_ready *out_ready)
@@ -65,6 +101,8 @@ void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
      * that can send but not receive would be supported forever. */
     if (heartbeat->receives_from_peer || NK_BUG_INJECTED(support_without_inbound_link)) {
         struct liveness_peer *from = liveness_peer(liveness, store);
+        record_silence(liveness, from, now_ms - from->extended_ms);
+        from->extended_ms = now_ms;
         extend_support(liveness, from);
 
         /* Local leaders that are no longer supported by a quorum must resign before the reply is
@@ -109,9 +147,9 @@ static uint32_t lapse_ms(const struct liveness *liveness)
 /* Extends this node's support for the peer. The support does not end automatically at the deadline,
  * but only when liveness_tick finds that the deadline has passed.
  *
- * The deadline includes extra time for network latency. Heartbeat replies do not report this extra
- * time, so no lease depends on it, and a restarted node only has to wait for support_ms before it
- * votes. */
+ * The deadline includes the allowance, and liveness_tick adds the backoff. Heartbeat replies do not
+ * report this extra time, so no lease depends on it, and a restarted node only has to wait for
+ * support_ms before it votes. */
 static void extend_support(struct liveness *liveness, struct liveness_peer *peer)
 {
     peer->given = true;
@@ -235,11 +273,17 @@ uint64_t liveness_allowance_ms(const struct liveness *liveness, uint64_t store)
                : nk_min_u64(2 * liveness_round_trip_ms(liveness, store), ALLOWANCE_MAX_MS);
 }
 
+uint64_t liveness_backoff_ms(const struct liveness *liveness)
+{
+    return liveness->now_ms < liveness->backoff_until_ms ? liveness->backoff_ms : 0;
+}
+
 bool liveness_is_receiving(const struct liveness *liveness, uint64_t store, uint64_t now_ms)
 {
     const struct liveness_peer *peer = liveness_find(liveness, store);
-    return peer != NULL && now_ms - peer->last_received_ms <
-                               liveness->options.lease_ms + liveness_allowance_ms(liveness, store);
+    uint64_t timeout_ms = liveness->options.lease_ms + liveness_allowance_ms(liveness, store) +
+                          liveness_backoff_ms(liveness);
+    return peer != NULL && now_ms - peer->last_received_ms < timeout_ms;
 }
 
 struct liveness_support liveness_received_support(const struct liveness *liveness, uint64_t store)

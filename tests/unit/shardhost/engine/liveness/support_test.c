@@ -119,7 +119,7 @@ Test(liveness_support, pending_frames_postpone_end_of_support)
 
     /* A permanent backlog of frames from other peers must not postpone the expiry of support
      * forever. */
-    solo.now_ms += 2 * SOLO_SUPPORT_MS;
+    solo.now_ms += 2 * SOLO_SUPPORT_MS + liveness_backoff_ms(solo.liveness);
     liveness_tick(solo.liveness, solo.now_ms, true, &solo.ready);
     cr_assert(solo_has_event(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
     solo_close(&solo);
@@ -361,4 +361,94 @@ Test(liveness_support, decreasing_time_aborts, .signal = SIGABRT)
     solo_open(&solo);
     solo_tick(&solo, 0);
     liveness_tick(solo.liveness, solo.now_ms - 1, false, &solo.ready);
+}
+
+/* ---- Backoff ---- */
+
+/* Delivers two heartbeats that are `silence_ms` apart. */
+static void fall_silent(struct solo *solo, uint64_t silence_ms)
+{
+    solo_heartbeat(solo, 1, true);
+    solo_tick(solo, silence_ms);
+    solo_heartbeat(solo, 2, true);
+}
+
+/* Returns how long the support lasts if no further heartbeat arrives. */
+static uint64_t measure_support_ms(struct solo *solo)
+{
+    uint64_t start_ms = solo->now_ms;
+    do {
+        solo_tick(solo, 1);
+    } while (!solo_has_event(solo, LIVENESS_SUPPORT_GIVEN_ENDED));
+    return solo->now_ms - start_ms;
+}
+
+static void stay_calm(struct solo *solo, uint64_t duration_ms)
+{
+    for (uint64_t i = 0; i < duration_ms / SOLO_HEARTBEAT_MS; i++) {
+        fall_silent(solo, SOLO_HEARTBEAT_MS);
+    }
+}
+
+Test(liveness_support, false_suspicion_extends_the_support_but_not_the_lease)
+{
+    static const struct {
+        uint64_t silence_ms;
+        uint64_t support_ms;
+    } cases[] = {{399, 400}, {400, 800}, {550, 1100}, {1599, 1600}, {1600, 400}, {60000, 400}};
+    for (size_t i = 0; i < sizeof cases / sizeof cases[0]; i++) {
+        struct solo solo;
+        solo_open(&solo);
+        solo_connect(&solo);
+        fall_silent(&solo, cases[i].silence_ms);
+        cr_expect_eq(
+            solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT_REPLY)->u.reply.support_duration_ms,
+            SOLO_SUPPORT_MS);
+        cr_expect_eq(measure_support_ms(&solo), cases[i].support_ms, "case %zu", i);
+        solo_close(&solo);
+    }
+}
+
+Test(liveness_support, backoff_lasts_until_the_pauses_end)
+{
+    struct solo solo;
+    solo_open(&solo);
+    solo_connect(&solo);
+    fall_silent(&solo, 550);
+    uint64_t epoch = epoch_given(&solo);
+    for (size_t i = 0; i < 5; i++) {
+        stay_calm(&solo, 20000);
+        fall_silent(&solo, 550);
+    }
+    cr_expect_eq(epoch_given(&solo), epoch, "the support must not have ended again");
+    stay_calm(&solo, 30000);
+    cr_expect_eq(measure_support_ms(&solo), SOLO_SUPPORT_MS);
+    solo_close(&solo);
+}
+
+Test(liveness_support, restart_of_a_peer_is_not_a_false_suspicion)
+{
+    struct solo solo;
+    solo_open(&solo);
+    solo_connect(&solo);
+    solo_heartbeat(&solo, 1, true);
+    solo_tick(&solo, 550);
+    cr_assert(solo_frame(&solo, 2, 2, 1));
+    solo_heartbeat(&solo, 1, true);
+    cr_expect_eq(measure_support_ms(&solo), SOLO_SUPPORT_MS);
+    solo_close(&solo);
+}
+
+Test(liveness_support, own_pause_extends_the_running_support)
+{
+    struct solo solo;
+    solo_open(&solo);
+    solo_connect(&solo);
+    liveness_record_pause(solo.liveness, 550, solo.now_ms);
+    cr_expect_eq(liveness_backoff_ms(solo.liveness), 0, "a slow start must not count");
+    solo_heartbeat(&solo, 1, true);
+    solo.now_ms += 550;
+    liveness_record_pause(solo.liveness, 550, solo.now_ms);
+    cr_expect_eq(measure_support_ms(&solo), 550);
+    solo_close(&solo);
 }
