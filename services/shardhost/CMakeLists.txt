@@ -42,6 +42,7 @@ nk_library(shardhost LAYER 8
       transport/peers_send.c transport/peers_status.c transport/pending.c transport/raft_codec.c
       transport/relay.c transport/replies.c
     store/bootstrap_record.c store/condition.c store/disk.c store/disk_stall.c
+      store/sync_latency.c
       store/group_commit.c store/identity.c store/meta_value.c store/replica_ids.c
     metrics/metrics.c
   DEPS kv lsm raft lineage liveness discovery placement raftlog nk_view nk_bus nk_registry

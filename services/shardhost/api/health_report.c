@@ -95,7 +95,7 @@ static uint32_t active_conditions(const struct host *host)
         [NK_CONDITION_STOPPING] = host->stopping,
         [NK_CONDITION_DISK_STALLED] = disk_stalled(&host->disk),
         [NK_CONDITION_DISK_FULL] = host->disk.full,
-        [NK_CONDITION_DISK_SLOW] = condition_is_active(&host->disk.slow_log),
+        [NK_CONDITION_DISK_SLOW] = disk_is_slow(&host->disk),
         [NK_CONDITION_EVENT_LOOP_SLOW] = evacuation_loop_is_slow(host),
         [NK_CONDITION_LEADERS_DRAINED] = evacuation_drain(host).since_us != 0,
         [NK_CONDITION_REPLICAS_CORRUPT] = host->totals.quarantined_count > 0,

@@ -41,6 +41,9 @@ struct evacuation {
     /* The earliest time of the next round of leader transfers. */
     uint64_t transfer_due_us;
 
+    /* The time at which the sync latency is next compared with that of the peers. */
+    uint64_t comparison_due_us;
+
     /* The value of peers_state.missing_replica_bytes. */
     uint64_t missing_replica_bytes;
 };
@@ -57,6 +60,38 @@ static void measure_loop_lag(struct host *host, uint64_t now_us)
     } else if (due_us != UINT64_MAX) {
         condition_observe_delay(&host->evacuation->slow_loop, now_us,
                                 now_us - nk_min_u64(due_us, now_us), slow_us);
+    }
+}
+
+/* Compares this host's sync latency with that of the reachable peers, once per heartbeat. */
+static void compare_sync_latency(struct host *host, uint64_t now_us)
+{
+    struct sync_latency *latency = &host->disk.sync_latency;
+
+    /* The result of a probe is evaluated at once, because probe_slow_log would repeat the probe. */
+    if (now_us < host->evacuation->comparison_due_us &&
+        !condition_awaits_recovery(&latency->slower_than_peers, now_us)) {
+        return;
+    }
+    host->evacuation->comparison_due_us = now_us + host->config->raft.heartbeat_ms * NK_US_PER_MS;
+    uint64_t *peers_us = nk_alloc_zero(peers_count(host->peers) + 1, sizeof *peers_us);
+    size_t count = 0;
+    for (size_t i = 0; i < peers_count(host->peers); i++) {
+        struct peers_state state;
+        if (peers_state_of(host->peers, peers_store_at(host->peers, i), &state) &&
+            state.sync_us != 0) {
+            peers_us[count++] = state.sync_us;
+        }
+    }
+    bool was_slower = condition_is_active(&latency->slower_than_peers);
+    sync_latency_compare(latency, now_us, peers_us, count);
+    nk_free(peers_us);
+    if (condition_is_active(&latency->slower_than_peers) != was_slower) {
+        nk_log_warn(&host->env->log, "shardhost",
+                    was_slower ? "disk is no longer slower than those of the other nodes"
+                               : "disk is slower than those of the other nodes",
+                    NK_LOG_NUMBER("sync_us", latency->median_us),
+                    NK_LOG_NUMBER("peer_sync_us", latency->peers_us));
     }
 }
 
@@ -85,12 +120,16 @@ static uint32_t condition_penalty(const struct host *host)
                 !NK_BUG_INJECTED(no_leader_transfer_on_full_disk);
     bool stalled = condition_is_active(&host->disk.unwritable_log) &&
                    !NK_BUG_INJECTED(no_leader_transfer_on_slow_disk);
-    bool slow = (condition_is_active(&host->disk.slow_log) &&
-                 !NK_BUG_INJECTED(no_leader_transfer_on_slow_disk)) ||
-                condition_is_active(&host->evacuation->slow_loop);
+    bool slow_loop = condition_is_active(&host->evacuation->slow_loop);
+    bool slow = (disk_is_slow(&host->disk) && !NK_BUG_INJECTED(no_leader_transfer_on_slow_disk)) ||
+                slow_loop;
     bool saturated = peers_saturation(host->peers) != PEERS_NOT_SATURATED;
-    return count_slow_links(host) * PENALTY_SLOW_PEER + saturated * PENALTY_SATURATED +
-           slow * PENALTY_SLOW + full * PENALTY_DISK_FULL + stalled * PENALTY_STALLED;
+
+    /* A host that is short of CPU time cannot measure its links. If it counted them, hosts that are
+     * equally short of CPU time would have different penalties. */
+    uint32_t slow_links = slow_loop ? 0 : count_slow_links(host);
+    return slow_links * PENALTY_SLOW_PEER + saturated * PENALTY_SATURATED + slow * PENALTY_SLOW +
+           full * PENALTY_DISK_FULL + stalled * PENALTY_STALLED;
 }
 
 /* Gets a peer's state, or returns false if the peer is unreachable. A slow link adds to the penalty
@@ -207,7 +246,7 @@ static void evacuate_leaders(struct host *host, uint64_t now_us, bool early)
             NK_LOG_NUMBER("shards", count),
             NK_LOG_NUMBER("disk_full", condition_is_active(&host->disk.fullness)),
             NK_LOG_NUMBER("log_stalled", condition_is_active(&host->disk.unwritable_log)),
-            NK_LOG_NUMBER("log_slow", condition_is_active(&host->disk.slow_log)),
+            NK_LOG_NUMBER("log_slow", disk_is_slow(&host->disk)),
             NK_LOG_NUMBER("event_loop_slow", condition_is_active(&host->evacuation->slow_loop)),
             NK_LOG_NUMBER("peers_slow", count_slow_links(host)),
             NK_LOG_NUMBER("network_saturated", peers_saturation(host->peers) == PEERS_SATURATED),
@@ -246,8 +285,11 @@ static uint64_t evacuate_when_due(struct host *host, uint64_t now_us)
  * otherwise never become eligible for leadership again. */
 static void probe_slow_log(struct host *host, uint64_t now_us)
 {
-    if (!condition_awaits_recovery(&host->disk.slow_log, now_us) || host->stopping ||
-        fencing_is_fenced(host) || !group_commit_idle(host->group_commit)) {
+    bool awaits_recovery =
+        condition_awaits_recovery(&host->disk.slow_log, now_us) ||
+        condition_awaits_recovery(&host->disk.sync_latency.slower_than_peers, now_us);
+    if (!awaits_recovery || host->stopping || fencing_is_fenced(host) ||
+        !group_commit_idle(host->group_commit)) {
         return;
     }
     for (uint32_t id = 0; id < host->shard_count; id++) {
@@ -267,6 +309,7 @@ void evacuation_set_missing_replica_bytes(struct host *host, uint64_t bytes)
 uint64_t evacuation_tick(struct host *host)
 {
     uint64_t now_us = host_now_us(host);
+    compare_sync_latency(host, now_us);
     probe_slow_log(host, now_us);
     measure_loop_lag(host, now_us);
     uint32_t degradation = condition_penalty(host);
@@ -285,6 +328,7 @@ uint64_t evacuation_tick(struct host *host)
     struct peers_state state = {
         .disk_state = disk_reported_state(&host->disk, now_us),
         .penalty = reported,
+        .sync_us = (uint32_t)nk_min_u64(host->disk.sync_latency.median_us, UINT32_MAX),
         .replica_capacity_bytes = disk_pressure_replica_capacity_bytes(host),
         .registry = membership_version(host),
         .leader_count = (uint32_t)host->totals.leader_count,
@@ -362,7 +406,7 @@ void evacuation_explain(const struct host *host, struct nk_text *out)
         {condition_is_active(&host->disk.fullness), "disk full"},
         {condition_is_active(&host->disk.unwritable_log),
          host->disk.log_full ? "no space for the log" : "disk stalled"},
-        {condition_is_active(&host->disk.slow_log), "disk slow"},
+        {disk_is_slow(&host->disk), "disk slow"},
         {condition_is_active(&host->evacuation->slow_loop), "CPU overloaded"},
         {peers_saturation(host->peers) != PEERS_NOT_SATURATED, "network saturated"},
         {slow_links > 0, "slow links: "},

@@ -11,6 +11,7 @@
 #include "services/shardhost/metrics/metrics.h"
 #include "services/shardhost/store/condition.h"
 #include "services/shardhost/store/job_counter.h"
+#include "services/shardhost/store/sync_latency.h"
 
 /* The ability of a disk to accept writes (disk_pressure.h), from best to worst. The values are sent
  * in heartbeats and must not change. */
@@ -106,7 +107,11 @@ struct disk {
     /* When the current group commit started, or 0 if no group commit is running. */
     uint64_t commit_since_us;
 
+    /* Active while group commits are slow enough to endanger leases. */
     struct condition slow_log;
+
+    /* group_commit.c adds the samples, and evacuation.c compares them with those of the peers. */
+    struct sync_latency sync_latency;
 
     /* Active while the log accepts no writes, because of disk_log_is_slow or `log_full`. */
     struct condition unwritable_log;
@@ -125,6 +130,13 @@ struct disk {
 static inline bool disk_stalled(const struct disk *disk)
 {
     return disk->log_stalled_us != 0 || disk->trees_stalled_us != 0;
+}
+
+/* Returns whether the log is slow, either in absolute terms or relative to the other hosts. */
+static inline bool disk_is_slow(const struct disk *disk)
+{
+    return condition_is_active(&disk->slow_log) ||
+           condition_is_active(&disk->sync_latency.slower_than_peers);
 }
 
 /* Returns whether the disk lacks space only until the pending flushes have finished. disk_state

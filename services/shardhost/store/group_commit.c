@@ -51,6 +51,10 @@ struct group_commit {
 
     /* Owned by the worker until the job completes. */
     enum nk_err job_err;
+
+    /* When the worker finished the job. Unlike the time of the completion callback, it does not
+     * depend on how busy the event loop is. */
+    uint64_t job_ended_us;
     enum nk_err fault;
 
     /* Remains set while a failed group commit waits for its retry. */
@@ -137,13 +141,14 @@ static void write_log(struct nk_job *job)
 {
     struct group_commit *commit = NK_CONTAINER_OF(job, struct group_commit, job);
     commit->job_err = raftlog_write_and_sync(commit->log);
+    commit->job_ended_us = nk_mono_us(&commit->env->clock);
 }
 
 static void log_written(struct nk_job *job)
 {
     struct group_commit *commit = NK_CONTAINER_OF(job, struct group_commit, job);
     uint64_t now_us = nk_mono_us(&commit->env->clock);
-    uint64_t took_us = now_us - commit->disk->commit_since_us;
+    uint64_t started_us = commit->disk->commit_since_us;
     disk_set_commit_start(commit->disk, 0);
     commit->resource_shortage = commit->job_err == NK_BUSY;
     if (commit->job_err == NK_NO_SPACE) {
@@ -157,7 +162,9 @@ static void log_written(struct nk_job *job)
     } else {
         commit->running = false;
         raftlog_end_group_commit(commit->log);
-        disk_record_commit(commit->disk, now_us, took_us);
+        disk_record_commit(commit->disk, now_us, now_us - started_us);
+        sync_latency_add(&commit->disk->sync_latency, now_us, commit->job_ended_us - started_us,
+                         commit->bytes);
         disk_set_log_full(commit->disk, false);
         disk_log_written(commit->disk, commit->bytes);
         commit->bytes = 0;

@@ -66,6 +66,9 @@ struct peers_state {
     /* The leader penalty (evacuation.h), which is 0 for a healthy host. */
     uint32_t penalty;
 
+    /* The median duration of the recent log syncs (sync_latency.h), or 0 if it is unknown. */
+    uint32_t sync_us;
+
     /* The result of disk_pressure_replica_capacity_bytes. */
     uint64_t replica_capacity_bytes;
 

@@ -280,6 +280,7 @@ static void receive_heartbeat(struct peers *peers, uint64_t from,
         peers->penalty_changes += peer->state.penalty != state->penalty;
         peer->state = (struct peers_state){state->disk_state,
                                            state->penalty,
+                                           state->sync_us,
                                            state->replica_capacity_bytes,
                                            {state->registry_recovery, state->registry_index},
                                            state->leader_count,

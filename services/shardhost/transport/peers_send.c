@@ -123,6 +123,7 @@ static Norikv__Internal__V1__PeerState pack_state(const struct peers *peers)
     Norikv__Internal__V1__PeerState state = NORIKV__INTERNAL__V1__PEER_STATE__INIT;
     state.disk_state = peers->state.disk_state;
     state.penalty = peers->state.penalty;
+    state.sync_us = peers->state.sync_us;
     state.replica_capacity_bytes = peers->state.replica_capacity_bytes;
     state.registry_recovery = peers->state.registry.recovery;
     state.registry_index = peers->state.registry.index;

@@ -22,6 +22,7 @@ nk_unit_test(shardhost
     membership/cluster_version_test.c membership/fencing_test.c membership/membership_test.c
     transport/peers_test.c transport/raft_codec_test.c transport/replies_test.c
     store/condition_test.c store/disk_test.c store/group_commit_test.c
+      store/sync_latency_test.c
     maintenance/log_truncation_test.c maintenance/expiration_test.c maintenance/scrub_test.c
     host/metrics_test.c
   DEPS shardhost unit_fake_env

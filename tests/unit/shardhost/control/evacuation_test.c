@@ -267,6 +267,37 @@ Test(shardhost_evacuation, slow_host_loses_leaders_until_it_recovers)
     test_cluster_close(&cluster);
 }
 
+/* Writes for `duration_ms`, while the syncs of the first `slow_count` hosts take 50 ms. */
+static void write_with_slow_syncs(struct test_cluster *cluster, size_t slow_count,
+                                  uint64_t duration_ms)
+{
+    for (uint64_t ms = 0; ms < duration_ms; ms += 100) {
+        (void)test_host_send_put(&cluster->hosts[test_cluster_leader(cluster, 700)], "a", "1");
+        for (size_t at = 0; at < slow_count; at++) {
+            cluster->disk_stalled[at] = true;
+        }
+        test_cluster_run(cluster, 50);
+        memset(cluster->disk_stalled, 0, sizeof cluster->disk_stalled);
+        test_cluster_run(cluster, 50);
+    }
+}
+
+Test(shardhost_evacuation, moves_leaders_from_a_disk_that_is_slower_than_its_peers)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct host *slow = cluster.hosts[0].role;
+    write_with_slow_syncs(&cluster, TEST_CLUSTER_HOSTS, 8000);
+    cr_expect_eq(nk_gauge_get(&slow->metrics.penalty), 0);
+    cr_expect_eq(test_cluster_leader(&cluster, 0), 0);
+    write_with_slow_syncs(&cluster, 1, 10000);
+    cr_expect_eq(nk_gauge_get(&slow->metrics.penalty), PENALTY_SLOW);
+    cr_expect_neq(test_cluster_leader(&cluster, 700), 0);
+    test_cluster_run(&cluster, 36000);
+    cr_expect_eq(nk_gauge_get(&slow->metrics.penalty), 0, "a probe must detect the recovery");
+    test_cluster_close(&cluster);
+}
+
 /* No other replica could be elected, and the current leader can still serve reads. */
 Test(shardhost_evacuation, stalled_leader_stays_if_no_successor_can_be_elected)
 {
