@@ -115,6 +115,7 @@ void nk_rpc_set_target(struct nk_rpc_client *client, uint32_t number,
     (void)snprintf(target->address, sizeof target->address, "%s", endpoint->address);
     target->is_admin = endpoint->is_admin;
     target->incarnation = endpoint->incarnation;
+    target->direct.resuming = false;
     nk_rpc_link_reset(client, &target->relayed, NULL, now_us);
     nk_rpc_link_reset(client, &target->direct, target->address[0] != '\0' ? &target->direct : NULL,
                       now_us);
@@ -129,6 +130,16 @@ enum nk_rpc_link_state nk_rpc_target_state(const struct nk_rpc_client *client, u
 {
     return nk_rpc_route(client->targets[target]) != NULL ? NK_RPC_RESPONSIVE
                                                          : client->targets[target]->direct.state;
+}
+
+static bool is_resuming(const struct nk_rpc_link *link)
+{
+    return link->resuming && link->state == NK_RPC_CONNECTING;
+}
+
+bool nk_rpc_target_is_resuming(const struct nk_rpc_client *client, uint32_t target)
+{
+    return is_resuming(&client->targets[target]->direct);
 }
 
 uint32_t nk_rpc_target_of(const struct nk_rpc_request *request)
@@ -244,6 +255,7 @@ bool nk_rpc_receive(struct nk_rpc_client *client, nk_peer from, struct nk_bytes 
     }
     bool decoded = deliver_replies(client, link, frame, now_us);
     if (order != NK_RPC_FRAME_NEXT) {
+        link->resuming = link->state == NK_RPC_RESPONSIVE || is_resuming(link);
         handle_link_loss(client, link, NK_RPC_CONNECTING);
     }
     if (order == NK_RPC_FRAME_GAP) {

@@ -169,6 +169,11 @@ void nk_rpc_set_target(struct nk_rpc_client *client, uint32_t target,
  * Otherwise, returns the state of the direct link. */
 enum nk_rpc_link_state nk_rpc_target_state(const struct nk_rpc_client *client, uint32_t target);
 
+/* Returns whether a responsive link to the target is being reopened because of a lost frame. The
+ * link accepts no requests meanwhile, but nothing indicates that the target has failed. The state
+ * ends, with a call to `reachable`, when the target responds or the link becomes silent. */
+bool nk_rpc_target_is_resuming(const struct nk_rpc_client *client, uint32_t target);
+
 /* Queues a request for the next flush, after detaching it if necessary. The target must be
  * responsive, unless it is an admin process that is too old to respond to pings. */
 void nk_rpc_enqueue(struct nk_rpc_client *client, uint32_t target, struct nk_rpc_request *request);

@@ -32,6 +32,10 @@ struct nk_rpc_link {
     nk_peer peer;
     enum nk_rpc_link_state state;
 
+    /* Set if the link was responsive until it was reopened because of a lost frame. The value is
+     * meaningful only in the CONNECTING state of a direct link. */
+    bool resuming;
+
     /* The target's incarnation and the number of its last frame. Both are 0 until the first frame
      * arrives on this connection, except that activating a standby link sets the incarnation. */
     uint64_t incarnation;

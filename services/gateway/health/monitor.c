@@ -73,6 +73,9 @@ struct health_monitor {
 
     /* Set if the user list is missing or stale. */
     bool users_unavailable;
+
+    /* The result of is_isolated at the last evaluation. */
+    bool isolated;
     bool registered;
     bool stopping;
 
@@ -193,10 +196,17 @@ static struct nk_health_node *find_node(struct health_monitor *monitor, const ch
     return NULL;
 }
 
+/* Returns whether a shardhost responds. A lost frame is no evidence of a failure, and a large
+ * cluster would rarely be healthy if it counted as one. */
+static bool is_responding(const struct gateway_node *node)
+{
+    return node->reachable || node->resuming;
+}
+
 static bool is_node_reachable(const struct gateway_router *router, const char *node_id)
 {
     uint32_t number = gateway_router_find(router, node_id);
-    return number != GATEWAY_NODE_NONE && gateway_router_node(router, number)->reachable;
+    return number != GATEWAY_NODE_NONE && is_responding(gateway_router_node(router, number));
 }
 
 static bool is_node_suspected(const struct gateway_router *router, const char *node_id)
@@ -206,7 +216,7 @@ static bool is_node_suspected(const struct gateway_router *router, const char *n
         return false;
     }
     const struct gateway_node *node = gateway_router_node(router, number);
-    return node->listed && (node->state != NK_MEMBER_ALIVE || !node->reachable);
+    return node->listed && (node->state != NK_MEMBER_ALIVE || !is_responding(node));
 }
 
 /* Replaces the list of nodes, and records which nodes are suspected. The details that a node has
@@ -304,7 +314,7 @@ size_t health_monitor_update_routes(struct health_monitor *monitor,
     }
     monitor->reachable_count = 0;
     for (uint32_t i = 0; i < gateway_router_node_count(router); i++) {
-        monitor->reachable_count += gateway_router_node(router, i)->reachable ? 1 : 0;
+        monitor->reachable_count += is_responding(gateway_router_node(router, i)) ? 1 : 0;
     }
     nk_health_set_cluster_version(monitor->context->health, nk_cluster_version(cluster));
     monitor->changed = true;
@@ -529,6 +539,27 @@ static bool is_leaderless(const struct health_monitor *monitor)
     return bootstrapped;
 }
 
+/* Returns whether the gateway reaches neither a majority of the nodes nor the leaders of half of
+ * the data shards, so that another gateway can probably serve more requests. Neither test suffices
+ * alone. Elections and unavailable shards affect all gateways alike, and a minority of the nodes
+ * may lead all shards, for example after the other nodes have failed one at a time. */
+static bool is_isolated(const struct health_monitor *monitor, const struct cluster_health *health)
+{
+    size_t members = 0;
+    size_t reporting = 0;
+    for (size_t i = 0; i < health->store_count; i++) {
+        if (nk_store_in_service(monitor->reports.registry.stores[i].state)) {
+            members++;
+            reporting += health->stores[i].reporting;
+        }
+    }
+    size_t led = 0;
+    for (uint32_t id = 0; id < monitor->total_shards; id++) {
+        led += monitor->routes[id].has_leader;
+    }
+    return members > 1 && 2 * reporting <= members && 2 * led < monitor->total_shards;
+}
+
 /* Selects the health status and its reason. Root causes take precedence over their symptoms. */
 static void select_status(struct health_monitor *monitor, const struct cluster_health *health,
                           const struct nk_health_replication *summary)
@@ -587,6 +618,7 @@ static void evaluate_health(struct health_monitor *monitor, uint64_t now_us)
     struct nk_health_replication summary = publish_shards(monitor, &health);
     uint32_t links_down = publish_nodes(monitor, &health);
     select_status(monitor, &health, &summary);
+    monitor->isolated = is_isolated(monitor, &health);
     struct health_metrics *metrics = &monitor->metrics;
     nk_gauge_set(&metrics->healthy, summary.healthy);
     nk_gauge_set(&metrics->under_replicated, summary.under_replicated);
@@ -611,8 +643,8 @@ static void evaluate_health(struct health_monitor *monitor, uint64_t now_us)
     monitor->evaluated_us = now_us;
 }
 
-/* Returns the reason why the gateway is not ready, or an empty string if it is ready. */
-static const char *not_ready_reason(const struct health_monitor *monitor)
+/* Returns the reason why the gateway cannot serve any request, or an empty string. */
+static const char *out_of_service_reason(const struct health_monitor *monitor)
 {
     if (monitor->stopping) {
         return "stopping";
@@ -644,11 +676,15 @@ void health_monitor_publish(struct health_monitor *monitor, bool registered, uin
         now_us - monitor->evaluated_us >= nk_min_u64(interval_us, EVALUATION_INTERVAL_MAX_US)) {
         evaluate_health(monitor, now_us);
     }
-    const char *not_ready = not_ready_reason(monitor);
-    bool ready = not_ready[0] == '\0';
-    nk_health_set_ready(monitor->context->health, ready, not_ready);
-    nk_health_set(monitor->context->health, ready ? monitor->status : NK_UNHEALTHY,
-                  ready ? monitor->reason : not_ready);
+    const char *reason = out_of_service_reason(monitor);
+    bool in_service = reason[0] == '\0';
+    nk_health_set(monitor->context->health, in_service ? monitor->status : NK_UNHEALTHY,
+                  in_service ? monitor->reason : reason);
+
+    /* An isolated gateway still reports the state of the cluster in /health, because it cannot tell
+     * a partition from the failure of the other nodes. */
+    const char *not_ready = in_service && monitor->isolated ? "isolated" : reason;
+    nk_health_set_ready(monitor->context->health, not_ready[0] == '\0', not_ready);
 }
 
 void health_monitor_find_problems(struct health_monitor *monitor,

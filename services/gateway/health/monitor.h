@@ -4,8 +4,8 @@
  * and the log events about redundancy. It stores the shardhosts' reports
  * (health_reports.h) and derives everything from cluster_health_evaluate.
  *
- * Readiness requires only that some shardhost responds, because one unavailable shard must not take
- * the gateway out of service. All functions must be called on the event loop thread. */
+ * A gateway is not ready if it is cut off from most of the cluster, but an unavailable shard does
+ * not affect its readiness. All functions must be called on the event loop thread. */
 
 #include "common/service/service.h"
 #include "common/registry/health_reports.h"

@@ -155,6 +155,8 @@ static void handle_reachability(void *ctx, uint32_t node, bool reachable)
         dispatcher->reconnected_us = dispatcher->now_us;
     }
     gateway_router_set_reachable(dispatcher->router, node, reachable);
+    gateway_router_set_resuming(dispatcher->router, node,
+                                nk_rpc_target_is_resuming(dispatcher->rpc, node));
 }
 
 static void handle_leaders(void *ctx, uint32_t node, const shard_replies *frame, bool complete)

@@ -100,6 +100,14 @@ void gateway_router_set_reachable(struct gateway_router *router, uint32_t node, 
     }
 }
 
+void gateway_router_set_resuming(struct gateway_router *router, uint32_t node, bool resuming)
+{
+    if (router->nodes[node].resuming != resuming) {
+        router->nodes[node].resuming = resuming;
+        router->generation++;
+    }
+}
+
 /* Announcements are ordered by term, because a deposed leader's message may arrive after the
  * message of its successor. Each term has at most one leader. */
 void gateway_router_set_leader(struct gateway_router *router, uint32_t node, uint32_t shard,

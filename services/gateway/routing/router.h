@@ -31,6 +31,9 @@ struct gateway_node {
     /* Set if a direct or relayed link to the node is responsive. */
     bool reachable;
 
+    /* Set while the link to the node is being reopened after a lost frame. */
+    bool resuming;
+
     /* The smoothed round-trip time. It is 0 for the local node and before the first measurement. */
     uint64_t round_trip_us;
 };
@@ -61,6 +64,9 @@ void gateway_router_update(struct gateway_router *router, const struct nk_cluste
 
 /* Records whether a node has a responsive link. */
 void gateway_router_set_reachable(struct gateway_router *router, uint32_t node, bool reachable);
+
+/* Records the result of nk_rpc_target_is_resuming for a node. */
+void gateway_router_set_resuming(struct gateway_router *router, uint32_t node, bool resuming);
 
 /* Records that a node leads `shard` in `term`, or that it no longer leads the shard if `term` is 0.
  * Invalid shard numbers are ignored. */

@@ -98,10 +98,14 @@ class Failover(unittest.TestCase):
         wait_for_health(200, "healthy", "")
         self.nodes[2].kill()
         wait_for_health(200, "degraded", "node-down")
+        self.assertEqual(self.nodes[0].readyz("gateway"), "ok\n")
         self.nodes[1].kill()
         wait_for_health(503, "unhealthy", "no-leaders")
+        harness.wait_for(lambda: self.nodes[0].readyz("gateway") == "isolated\n",
+                         "the gateway to fail its readiness check")
         self.nodes[1].start(wait=False)
         wait_for_health(200, "degraded", "node-down")
+        harness.wait_for(lambda: self.nodes[0].is_ready("gateway"), "the gateway to be ready")
         self.nodes[2].start(wait=False)
         wait_for_health(200, "healthy", "")
 

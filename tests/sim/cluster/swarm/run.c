@@ -217,16 +217,6 @@ static bool has_bootstrapped(struct swarm *swarm)
     return oracle_has_cluster(swarm->scenario.oracle);
 }
 
-/* Stops the random loss of frames in a large cluster until the next actions. A gateway that has
- * lost a frame discards that shardhost's report, and is not healthy until its next poll. With
- * thousands of links, some gateway would always be in that state. */
-static void suspend_frame_loss(struct sim_world *world)
-{
-    if (world->options.nodes > SIM_INITIAL_NODES_MAX) {
-        world->profile.frame_loss_chance = 0;
-    }
-}
-
 static void start_cluster(struct swarm *swarm)
 {
     struct scenario *scenario = &swarm->scenario;
@@ -235,8 +225,6 @@ static void start_cluster(struct swarm *swarm)
     for (uint64_t i = 0; i < nodes; i++) {
         (void)machine_provision(scenario, SIM_NODE_MEMBER);
     }
-    swarm->frame_loss_chance = scenario->world->profile.frame_loss_chance;
-    suspend_frame_loss(scenario->world);
     upgrade_prepare(swarm);
     scenario_start_members(scenario);
 
@@ -288,7 +276,6 @@ static void run_actions(struct swarm *swarm)
     struct sim_world *world = scenario->world;
     uint64_t end_us = world->now_us + world->options.run_ms * NK_US_PER_MS;
     swarm->faults_stopped = false;
-    world->profile.frame_loss_chance = swarm->frame_loss_chance;
     for (uint64_t count = nk_prng_between(scenario->prng, 3, 10);
          count > 0 && world->now_us < end_us && !world->failed; count--) {
         if (swarm_has(swarm, FEATURE_PARTITIONS)) {
@@ -304,7 +291,6 @@ static void run_actions(struct swarm *swarm)
     }
     swarm->faults_stopped = true;
     faults_suspend(scenario->faults);
-    suspend_frame_loss(world);
 }
 
 /* Writes a part of the data for which the small disks had space, after the repairs have run. */

@@ -384,9 +384,6 @@ struct swarm {
     /* The number of consecutive rounds since then in which the operator has seen an outage. */
     size_t outage_rounds;
 
-    /* This seed's probability of frame loss, in parts per million. */
-    uint32_t frame_loss_chance;
-
     struct backups_target target;
     uint64_t target_operations;
 

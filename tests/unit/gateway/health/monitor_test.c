@@ -196,6 +196,65 @@ Test(health_monitor, reports_the_reason_for_degradation)
     }
 }
 
+Test(health_monitor, lost_frame_does_not_affect_the_health)
+{
+    struct fixture fixture;
+    open_monitor(&fixture, 2);
+    struct nk_cluster *cluster = two_nodes();
+    update_routes(&fixture, cluster);
+    poll(&fixture);
+    uint32_t node = gateway_router_find(fixture.router, "n2");
+    gateway_router_set_reachable(fixture.router, node, false);
+    for (int resuming = 1; resuming >= 0; resuming--) {
+        gateway_router_set_resuming(fixture.router, node, resuming);
+        health_monitor_update_routes(fixture.monitor, cluster, fixture.router);
+        publish(&fixture, true);
+        expect(&fixture, resuming ? NK_HEALTHY : NK_DEGRADED, "", resuming ? "resuming" : "silent");
+    }
+    nk_cluster_free(&cluster);
+    close_monitor(&fixture);
+}
+
+Test(health_monitor, is_not_ready_if_most_nodes_and_most_leaders_are_unreachable)
+{
+    static const struct {
+        const char *name;
+        size_t node_count;
+        size_t reachable_count;
+        uint32_t led_count;
+        const char *not_ready_reason;
+    } cases[] = {
+        {"one node of three", 3, 1, 0, "isolated"},
+        {"a learner without its voter", 2, 1, 0, "isolated"},
+        {"a minority with one leader", 5, 2, 1, "isolated"},
+        {"a minority with half of the leaders", 5, 2, SHARDS / 2, ""},
+        {"one unavailable shard", 5, 3, SHARDS - 1, ""},
+        {"elections in all shards", 3, 2, 0, ""},
+        {"a single node without leaders", 1, 1, 0, ""},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct fixture fixture;
+        open_monitor(&fixture, cases[i].node_count);
+        struct nk_cluster *cluster = nodes_single(SHARDS);
+        for (size_t at = 1; at < cases[i].node_count; at++) {
+            bool silent = at >= cases[i].reachable_count;
+            fixture.reports.stores[at].silent = silent;
+            nodes_put(cluster, fixture.reports.registry.stores[at].node_id, 7,
+                      silent ? NK_MEMBER_FAILED : NK_MEMBER_ALIVE, NULL);
+        }
+        for (uint32_t id = cases[i].led_count; id < SHARDS; id++) {
+            nodes_shard(cluster, id, "", "n1");
+            fixture.reports.leaders[id] = -1;
+        }
+        update_routes(&fixture, cluster);
+        poll(&fixture);
+        expect(&fixture, cases[i].led_count == 0 ? NK_UNHEALTHY : NK_DEGRADED,
+               cases[i].not_ready_reason, cases[i].name);
+        nk_cluster_free(&cluster);
+        close_monitor(&fixture);
+    }
+}
+
 Test(health_monitor, leaderless_cluster_is_unhealthy_but_ready)
 {
     struct fixture fixture;

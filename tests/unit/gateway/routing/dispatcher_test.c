@@ -826,6 +826,23 @@ Test(gateway_dispatcher, treats_a_frame_gap_as_a_lost_attempt)
     }
 }
 
+Test(gateway_dispatcher, node_resumes_after_a_frame_gap_until_its_link_is_silent)
+{
+    struct fixture fixture;
+    open_single(&fixture);
+    const struct gateway_node *node =
+        gateway_router_node(gateway_dispatcher_router(fixture.dispatcher), 0);
+    fixture.hosts[0].number++;
+    heartbeat(&fixture, "n1");
+    cr_expect(!node->reachable && node->resuming);
+    for (size_t i = 0; i < 5; i++) {
+        fake_env_advance(&fixture.fake, 100);
+        tick(&fixture);
+    }
+    cr_expect(!node->reachable && !node->resuming);
+    close_dispatcher(&fixture);
+}
+
 Test(gateway_dispatcher, stale_reads_try_the_nearest_replica_first)
 {
     static const char *const levels[] = {"stale_ok", "eventual", "bounded_staleness", "lease"};
