@@ -40,6 +40,8 @@ struct nk_health {
     _Atomic(const char *) ready_reason;
     _Atomic bool leaving;
     _Atomic bool loopback_only;
+    _Atomic uint64_t certificate_expires_s;
+    _Atomic uint64_t client_ca_expires_s;
 
     /* Always true in roles other than the gateway. */
     _Atomic bool shard0_responsive;
@@ -111,6 +113,23 @@ void nk_health_set_ready(struct nk_health *health, bool ready, const char *reaso
 
     /* A thread that sees the new state must also see its reason. */
     atomic_store_explicit(&health->ready, ready, memory_order_release);
+}
+
+void nk_health_set_expirations(struct nk_health *health, uint64_t certificate_s,
+                               uint64_t client_ca_s)
+{
+    atomic_store_explicit(&health->certificate_expires_s, certificate_s, memory_order_relaxed);
+    atomic_store_explicit(&health->client_ca_expires_s, client_ca_s, memory_order_relaxed);
+}
+
+uint64_t nk_health_certificate_expires_s(const struct nk_health *health)
+{
+    return atomic_load_explicit(&health->certificate_expires_s, memory_order_relaxed);
+}
+
+uint64_t nk_health_client_ca_expires_s(const struct nk_health *health)
+{
+    return atomic_load_explicit(&health->client_ca_expires_s, memory_order_relaxed);
 }
 
 void nk_health_leave(struct nk_health *health)

@@ -131,6 +131,13 @@ void nk_health_heartbeat(struct nk_health *health);
 void nk_health_set(struct nk_health *health, enum nk_health_status status, const char *reason);
 void nk_health_set_ready(struct nk_health *health, bool ready, const char *reason);
 
+/* Stores and returns the Unix times, in seconds, at which the process's certificate and its client
+ * CA expire. A time is 0 unless it has passed or is close (see struct nk_tls_expirations). */
+void nk_health_set_expirations(struct nk_health *health, uint64_t certificate_s,
+                               uint64_t client_ca_s);
+uint64_t nk_health_certificate_expires_s(const struct nk_health *health);
+uint64_t nk_health_client_ca_expires_s(const struct nk_health *health);
+
 /* Permanently marks the process as not ready with the reason "stopping", overriding
  * nk_health_set_ready. */
 void nk_health_leave(struct nk_health *health);

@@ -10,6 +10,12 @@
 #define FILE_BYTES_MAX    ((size_t)NK_MIB)
 #define SECONDS_PER_DAY   (24 * 60 * 60)
 
+/* A certificate is about to expire during its last two weeks, as in the alert
+ * NorikvCertificateExpires. For a short-lived certificate, the period is limited to the last
+ * quarter of the lifetime, because issuers such as cert-manager renew it after two thirds. */
+#define WARNING_S_MAX     (14 * SECONDS_PER_DAY)
+#define WARNING_DIVISOR   4
+
 /* The number of consecutive failed reloads before an error is logged. Brief failures are expected
  * because the certificate and the key are not replaced atomically. */
 #define FAILURE_THRESHOLD 3
@@ -26,6 +32,9 @@ struct nk_tls {
 
     /* The number of consecutive failed reloads. */
     unsigned failures;
+
+    /* The expiration time of each file that has expired or is about to expire, or 0. */
+    int64_t reported_s[FILE_COUNT];
     struct nk_gauge days_left[FILE_COUNT];
     struct nk_gauge unusable;
 };
@@ -64,10 +73,16 @@ static int find_expiry(struct files *files, size_t file)
         return error;
     }
     files->expires_s[file] = INT64_MAX;
+    files->warning_s[file] = INT64_MAX;
     for (unsigned i = 0; i < count; i++) {
         int64_t expires_s = gnutls_x509_crt_get_expiration_time(certificates[i]);
         files->expires_s[file] =
             expires_s < files->expires_s[file] ? expires_s : files->expires_s[file];
+        int64_t period_s =
+            (expires_s - gnutls_x509_crt_get_activation_time(certificates[i])) / WARNING_DIVISOR;
+        int64_t warning_s = expires_s - (period_s < WARNING_S_MAX ? period_s : WARNING_S_MAX);
+        files->warning_s[file] =
+            warning_s < files->warning_s[file] ? warning_s : files->warning_s[file];
         gnutls_x509_crt_deinit(certificates[i]);
     }
     gnutls_free(certificates);
@@ -152,13 +167,43 @@ static enum nk_err reload_files(struct nk_tls *tls, struct nk_text *reason)
     return NK_OK;
 }
 
-static void update_expiry_gauges(struct nk_tls *tls)
+/* Updates the gauge of a file. If the file has expired or is about to expire, logs that once for
+ * each new certificate and whenever the number of remaining days changes. */
+static void check_file_expiry(struct nk_tls *tls, size_t file, const char *path)
 {
     int64_t now_s = (int64_t)(nk_wall_ms(&tls->options.clock) / NK_MS_PER_SEC);
-    for (size_t i = 0; i < FILE_COUNT; i++) {
-        int64_t left_s = tls->files->expires_s[i] - now_s;
-        nk_gauge_set(&tls->days_left[i], left_s / SECONDS_PER_DAY - (left_s < 0));
+    int64_t expires_s = tls->files->expires_s[file];
+    int64_t left_s = expires_s - now_s;
+    int64_t days_left = left_s / SECONDS_PER_DAY - (left_s < 0);
+    bool changed =
+        tls->reported_s[file] != expires_s || nk_gauge_get(&tls->days_left[file]) != days_left;
+    nk_gauge_set(&tls->days_left[file], days_left);
+    tls->reported_s[file] = now_s >= tls->files->warning_s[file] ? expires_s : 0;
+    if (tls->reported_s[file] == 0 || !changed) {
+        return;
     }
+    if (left_s < 0) {
+        nk_log_error(&tls->options.log, "tls", "a certificate has expired",
+                     NK_LOG_TEXT("setting", settings[file]), NK_LOG_TEXT("file", path));
+    } else {
+        nk_log_warn(&tls->options.log, "tls", "a certificate is about to expire",
+                    NK_LOG_TEXT("setting", settings[file]), NK_LOG_TEXT("file", path),
+                    NK_LOG_NUMBER("days_left", (uint64_t)days_left));
+    }
+}
+
+static void check_expiry(struct nk_tls *tls)
+{
+    check_file_expiry(tls, FILE_CHAIN, tls->options.config->tls.cert_file);
+    if (tls->files->plain.client_ca != NULL) {
+        check_file_expiry(tls, FILE_CLIENT_CA, tls->options.config->tls.client_ca_file);
+    }
+}
+
+struct nk_tls_expirations nk_tls_expirations(const struct nk_tls *tls)
+{
+    return (struct nk_tls_expirations){(uint64_t)tls->reported_s[FILE_CHAIN],
+                                       (uint64_t)tls->reported_s[FILE_CLIENT_CA]};
 }
 
 static void register_expiry_gauge(struct nk_tls *tls, size_t file)
@@ -183,7 +228,7 @@ enum nk_err nk_tls_open(const struct nk_tls_options *options, struct nk_tls **ou
         nk_free(tls);
         return err;
     }
-    update_expiry_gauges(tls);
+    check_expiry(tls);
     register_expiry_gauge(tls, FILE_CHAIN);
     if (tls->files->plain.client_ca != NULL) {
         register_expiry_gauge(tls, FILE_CLIENT_CA);
@@ -221,7 +266,7 @@ void nk_tls_refresh(struct nk_tls *tls)
                     NK_LOG_TEXT("cert_file", tls->options.config->tls.cert_file));
     }
     nk_gauge_set(&tls->unusable, tls->failures >= FAILURE_THRESHOLD);
-    update_expiry_gauges(tls);
+    check_expiry(tls);
 }
 
 struct nk_clock tls_clock(const struct nk_tls *tls)

@@ -16,6 +16,9 @@ struct files {
 
     /* The earliest expiration time of the certificates in each file. */
     int64_t expires_s[FILE_COUNT];
+
+    /* The time from which a certificate in each file is about to expire. */
+    int64_t warning_s[FILE_COUNT];
     gnutls_certificate_credentials_t credentials;
     gnutls_priority_t priorities;
 

@@ -46,6 +46,17 @@ void nk_tls_close(struct nk_tls **tls);
  * second from a single thread. */
 void nk_tls_refresh(struct nk_tls *tls);
 
+/* The Unix times, in seconds, at which tls.cert_file and tls.client_ca_file expire. A time is 0
+ * unless a certificate in the file has expired or is about to expire. */
+struct nk_tls_expirations {
+    uint64_t certificate_s;
+    uint64_t client_ca_s;
+};
+
+/* Returns the expirations that nk_tls_open or the last nk_tls_refresh has found and logged. Must be
+ * called on the thread that calls nk_tls_refresh. */
+struct nk_tls_expirations nk_tls_expirations(const struct nk_tls *tls);
+
 /* Returns a reference to the current files, which the caller releases with nk_tls_release. May be
  * called on any thread. */
 const struct nk_tls_files *nk_tls_acquire(struct nk_tls *tls);

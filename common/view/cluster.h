@@ -93,6 +93,11 @@ struct nk_cluster_member {
     /* Set if the process serves its clients over TLS. */
     bool tls;
 
+    /* For a gateway, the Unix times in seconds at which tls.cert_file and tls.client_ca_file
+     * expire. A time is 0 unless it has passed or is close. */
+    uint64_t certificate_expires_s;
+    uint64_t client_ca_expires_s;
+
     /* Set by a gossip process that cannot reach its seeds because it listens only on loopback. */
     bool loopback_only;
 

@@ -117,6 +117,8 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
     out_member->bus_port = (uint16_t)message->bus_port;
     out_member->rpc_any_host = message->rpc_any_host;
     out_member->leaving = message->leaving;
+    out_member->certificate_expires_s = message->certificate_expires_s;
+    out_member->client_ca_expires_s = message->client_ca_expires_s;
     out_member->state = (enum nk_member_state)message->state;
     out_member->total_shards = message->total_shards;
     out_member->store = message->store;
@@ -205,6 +207,8 @@ void nk_cluster_member_write(const struct nk_cluster_member *member,
     out_message->rpc_address = (char *)member->rpc_address;
     out_message->rpc_any_host = member->rpc_any_host;
     out_message->leaving = member->leaving;
+    out_message->certificate_expires_s = member->certificate_expires_s;
+    out_message->client_ca_expires_s = member->client_ca_expires_s;
     out_message->http_address = (char *)member->http_address;
     out_message->state = (Norikv__Internal__V1__MemberState)member->state;
     out_message->total_shards = member->total_shards;

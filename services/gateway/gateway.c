@@ -182,6 +182,7 @@ static void open_lock_waits(struct gateway *gateway);
 static enum nk_err reject_stopping_watch(struct gateway_watch *watch);
 static uint64_t send_heartbeats(struct gateway *gateway, uint64_t now);
 static void publish_processes(struct gateway *gateway, const struct nk_cluster *cluster);
+static void announce_expirations(struct gateway *gateway);
 static uint64_t now_us(const struct gateway *gateway);
 static uint64_t longest_round_trip_us(const struct gateway *gateway);
 static void apply_cluster_state(struct gateway *gateway);
@@ -547,6 +548,7 @@ static uint64_t gateway_tick(void *role)
             gateway->monitor, nk_gossip_client_cluster(gateway->gossip_client), router);
         nk_gauge_set(&gateway->metrics.shardhosts, (int64_t)reachable);
     }
+    announce_expirations(gateway);
     health_monitor_set_congestion(gateway->monitor, rpc_stats->congestion_us);
     health_monitor_set_port_healthy(gateway->monitor, is_grpc_port_healthy(gateway, now));
     health_monitor_publish(gateway->monitor, nk_gossip_client_registered(gateway->gossip_client),
@@ -817,6 +819,22 @@ static void publish_processes(struct gateway *gateway, const struct nk_cluster *
     }
     nk_shared_bytes_set(&gateway->processes, nk_buf_bytes(&processes));
     nk_buf_deinit(&processes);
+}
+
+/* Adds expiring certificates to this gateway's gossip record, so that every gateway can report
+ * them. Clients can no longer ask this gateway once its certificate has expired. */
+static void announce_expirations(struct gateway *gateway)
+{
+    uint64_t certificate_s = nk_health_certificate_expires_s(gateway->context.health);
+    uint64_t client_ca_s = nk_health_client_ca_expires_s(gateway->context.health);
+    const struct nk_cluster_member *current = nk_gossip_client_self(gateway->gossip_client);
+    if (current->certificate_expires_s != certificate_s ||
+        current->client_ca_expires_s != client_ca_s) {
+        struct nk_cluster_member self = *current;
+        self.certificate_expires_s = certificate_s;
+        self.client_ca_expires_s = client_ca_s;
+        nk_gossip_client_set_self(gateway->gossip_client, &self);
+    }
 }
 
 static void complete_with_authorization(struct gateway *gateway, struct gateway_request *request)

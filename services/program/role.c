@@ -745,6 +745,15 @@ static void restore_run_dir(struct process *process)
 
 /* ---- Running and closing ---- */
 
+static void publish_expirations(struct process *process)
+{
+    if (process->tls != NULL) {
+        struct nk_tls_expirations expirations = nk_tls_expirations(process->tls);
+        nk_health_set_expirations(process->health, expirations.certificate_s,
+                                  expirations.client_ca_s);
+    }
+}
+
 static void each_second(void *ctx)
 {
     struct process *process = ctx;
@@ -756,10 +765,12 @@ static void each_second(void *ctx)
     if (process->tls != NULL) {
         nk_tls_refresh(process->tls);
     }
+    publish_expirations(process);
 }
 
 static enum nk_err run_event_loop(struct process *process, struct nk_text *reason)
 {
+    publish_expirations(process);
     struct nk_run_options options = {
         .ops = process->program->role,
         .role = process->role,

@@ -56,6 +56,11 @@ struct health_monitor {
     size_t listed_count;
     size_t node_count;
 
+    /* The expiring certificates in the gossip records of the running gateways. */
+    struct expiring_certificate *certificates;
+    size_t certificate_count;
+    size_t certificate_capacity;
+
     /* The number of shardhosts that respond. */
     size_t reachable_count;
 
@@ -160,6 +165,7 @@ void health_monitor_close(struct health_monitor **monitor)
     nk_health_reports_deinit(&(*monitor)->reports);
     cluster_health_deinit(&(*monitor)->health);
     nk_free((*monitor)->routes);
+    nk_free((*monitor)->certificates);
     nk_free(*monitor);
     *monitor = NULL;
 }
@@ -276,6 +282,29 @@ static void update_shard_routes(struct health_monitor *monitor, const struct nk_
     };
 }
 
+static void add_certificate(struct health_monitor *monitor, const struct nk_cluster_member *member,
+                            const char *setting, uint64_t expires_s)
+{
+    if (expires_s == 0 || member->state == NK_MEMBER_FAILED) {
+        return;
+    }
+    monitor->certificates = nk_grow(monitor->certificates, monitor->certificate_count,
+                                    &monitor->certificate_capacity, sizeof *monitor->certificates);
+    struct expiring_certificate *added = &monitor->certificates[monitor->certificate_count++];
+    *added = (struct expiring_certificate){.setting = setting, .expires_s = expires_s};
+    memcpy(added->node_id, member->node_id, sizeof added->node_id);
+}
+
+static void update_certificates(struct health_monitor *monitor, const struct nk_cluster *cluster)
+{
+    monitor->certificate_count = 0;
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        add_certificate(monitor, member, "tls.cert_file", member->certificate_expires_s);
+        add_certificate(monitor, member, "tls.client_ca_file", member->client_ca_expires_s);
+    }
+}
+
 void health_monitor_update_bootstrap(struct health_monitor *monitor,
                                      const struct nk_cluster *cluster)
 {
@@ -307,6 +336,7 @@ size_t health_monitor_update_routes(struct health_monitor *monitor,
 {
     update_nodes(monitor, cluster, router);
     update_shard_routes(monitor, cluster, router);
+    update_certificates(monitor, cluster);
     for (size_t i = monitor->reports.host_count; i-- > 0;) {
         if (!is_node_reachable(router, monitor->reports.hosts[i].node_id)) {
             nk_health_reports_forget_host(&monitor->reports, monitor->reports.hosts[i].node_id);
@@ -712,7 +742,11 @@ void health_monitor_find_problems(struct health_monitor *monitor,
         .suspected = monitor->suspected,
         .joining = joining,
         .node_count = monitor->node_count,
-        .not_ready_reason = not_ready_reason(monitor),
+        .not_ready_reason = out_of_service_reason(monitor),
+        .isolated = monitor->isolated,
+        .certificates = monitor->certificates,
+        .certificate_count = monitor->certificate_count,
+        .now_s = nk_wall_ms(&monitor->context->env->clock) / NK_MS_PER_SEC,
         .has_gossip = monitor->registered,
         .placement = placement,
         .backup = backup,

@@ -10,6 +10,8 @@
 /* The maximum number of problems about broken links. */
 #define LINK_PROBLEMS_MAX ((size_t)3)
 
+#define SECONDS_PER_DAY   ((uint64_t)24 * 60 * 60)
+
 static bool has_registry(const struct problem_facts *facts)
 {
     return facts->reports->registry.store_count > 0;
@@ -38,9 +40,26 @@ static void find_gateway_problems(const struct problem_facts *facts, struct nk_p
     }
     if (facts->not_ready_reason[0] != '\0') {
         (void)nk_problem_add(list, NK_PROBLEM(GATEWAY_NOT_READY), facts->not_ready_reason);
+    } else if (facts->isolated) {
+        (void)nk_problem_add(list, NK_PROBLEM(GATEWAY_ISOLATED), "");
     }
     if (!facts->has_gossip) {
         (void)nk_problem_add(list, NK_PROBLEM(GOSSIP_UNREACHABLE), "");
+    }
+}
+
+static void find_certificate_problems(const struct problem_facts *facts,
+                                      struct nk_problem_list *list)
+{
+    for (size_t i = 0; i < facts->certificate_count; i++) {
+        const struct expiring_certificate *certificate = &facts->certificates[i];
+        bool expired = facts->now_s > certificate->expires_s;
+        Norikv__V1__Problem *problem = nk_problem_get(
+            list, expired ? NK_PROBLEM(CERTIFICATE_EXPIRED) : NK_PROBLEM(CERTIFICATE_EXPIRING),
+            certificate->setting);
+        uint64_t days = expired ? 0 : (certificate->expires_s - facts->now_s) / SECONDS_PER_DAY;
+        problem->count = problem->n_nodes == 0 ? days : nk_min_u64(problem->count, days);
+        nk_problem_add_node(list, problem, certificate->node_id);
     }
 }
 
@@ -398,6 +417,7 @@ static void find_admin_problems(const struct problem_facts *facts, struct nk_pro
 void problems_find(const struct problem_facts *facts, struct nk_problem_list *list)
 {
     find_gateway_problems(facts, list);
+    find_certificate_problems(facts, list);
     find_node_states(facts, list);
     find_node_conditions(facts, list);
     find_broken_links(facts, list);

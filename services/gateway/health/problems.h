@@ -8,6 +8,17 @@
 #include "common/service/health.h"
 #include "services/gateway/health/cluster_health.h"
 
+/* A certificate of a gateway that has expired or is about to expire. */
+struct expiring_certificate {
+    char node_id[NK_NODE_ID_BYTES_MAX + 1];
+
+    /* A static string with the name of the setting that specifies the file. */
+    const char *setting;
+
+    /* The Unix time of the expiration, in seconds. */
+    uint64_t expires_s;
+};
+
 /* All pointers are borrowed for the duration of a call. */
 struct problem_facts {
     const struct nk_health_reports *reports;
@@ -23,9 +34,15 @@ struct problem_facts {
     const bool *joining;
     size_t node_count;
 
-    /* The check that fails this gateway's /readyz, or an empty string. */
+    /* The check other than `isolated` that fails this gateway's /readyz, or an empty string. */
     const char *not_ready_reason;
+    bool isolated;
     bool has_gossip;
+
+    /* The certificates that the running gateways report, and the current Unix time in seconds. */
+    const struct expiring_certificate *certificates;
+    size_t certificate_count;
+    uint64_t now_s;
 
     /* The responses of the active admin process. Each is NULL if it did not arrive in time. */
     const Norikv__V1__Placement *placement;

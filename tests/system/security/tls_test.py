@@ -157,6 +157,27 @@ class Server(unittest.TestCase):
                 found.add(connection.getpeercert(binary_form=True))
         return found
 
+    def test_expiration_appears_in_the_log_and_in_status(self):
+        keys, node = self.keys, self.node
+        file = keys.directory / "server.pem"
+
+        def install(end):
+            shutil.copy(keys.reissue("server", "next", end, "127.0.0.1")[0], file)
+
+        def status():
+            return keys.ctl(node, "status").stdout
+        self.assertNotIn("certificate", status())
+        install(time.time() + 3.5 * 86400)
+        harness.wait_for(lambda: "tls.cert_file is about to expire (days left: 3)" in status(),
+                         "status to warn about the certificate")
+        self.assertEqual([fields["days_left"]
+                          for fields in node.log_fields("a certificate is about to expire")], [3])
+        install(time.time() - 60)
+        harness.wait_for(lambda: node.log_fields("a certificate has expired"), "the log message")
+        keys.issue("server", *keys.names)
+        harness.wait_for(lambda: "healthy" in (text := status()) and "certificate" not in text,
+                         "the warning to disappear")
+
     def test_certificates_are_replaced_under_load(self):
         keys, node = self.keys, self.node
         persistent_client = clients.StubClient(keys.root_channel(node.rpc_address))

@@ -591,7 +591,8 @@ Test(health_monitor, recommends_a_recovery_instead_after_the_loss_of_the_quorum)
     health_monitor_update_routes(fixture.monitor, cluster, fixture.router);
     silence_store(&fixture, 0);
     expect_problems(&fixture, NULL,
-                    "NODE_DOWN n1\nSHARDS_UNAVAILABLE n1 0 1 2 3 4 ? recover --lost n1\n"
+                    "NODE_DOWN n1\nGATEWAY_ISOLATED\n"
+                    "SHARDS_UNAVAILABLE n1 0 1 2 3 4 ? recover --lost n1\n"
                     "ADMIN_UNAVAILABLE\n");
     nk_cluster_free(&cluster);
     close_monitor(&fixture);
@@ -641,4 +642,22 @@ Test(health_monitor, has_advice_for_every_code)
         }
         nk_problem_list_deinit(&list);
     }
+}
+
+Test(health_monitor, reports_the_certificates_of_all_gateways)
+{
+    struct fixture fixture;
+    open_monitor(&fixture, 2);
+    struct nk_cluster *cluster = two_nodes();
+    nodes_put(cluster, "n2", 7, NK_MEMBER_ALIVE, "n2:7447");
+    struct nk_cluster_member gateway = *nk_cluster_member(cluster, "n2", "gateway");
+    uint64_t now_s = fixture.fake.wall_ms / NK_MS_PER_SEC;
+    gateway.certificate_expires_s = now_s - 60;
+    gateway.client_ca_expires_s = now_s + 60;
+    cr_assert_eq(nk_cluster_put_member(cluster, &gateway), NK_OK);
+    update_routes(&fixture, cluster);
+    poll(&fixture);
+    expect_problems(&fixture, &idle_placement, "CERTIFICATE_EXPIRED n2\nCERTIFICATE_EXPIRING n2\n");
+    nk_cluster_free(&cluster);
+    close_monitor(&fixture);
 }
