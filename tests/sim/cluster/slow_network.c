@@ -649,9 +649,10 @@ static void draw_network(struct slow_network *run)
             NK_US_PER_MS;
     }
 
-    /* A large value takes 420 ms to send, as 1 MiB does at 20 Mbit/s. The two copies that a
-     * leader sends use half of one link. */
-    uint64_t send_ms = 420;
+    /* A large value takes 420 ms to send, as 1 MiB does at 20 Mbit/s. Values are smaller under
+     * bufferbloat, because a gateway forwards a value in a single frame, which would be queued
+     * ahead of the heartbeats. The two copies that a leader sends use half of one link. */
+    uint64_t send_ms = kind == NETWORK_BUFFERBLOAT ? 40 : 420;
     run->large_value_bytes = nk_min_size(bytes_per_s * send_ms / 1000 / 8 * 8, NK_VALUE_BYTES_MAX);
     run->large_interval_us = 4 * send_ms * NK_US_PER_MS;
 }
