@@ -92,6 +92,23 @@ static bool skip_bytes(struct nk_bytes message, size_t *position, uint64_t size,
     return true;
 }
 
+bool wire_find_u32(struct nk_bytes message, uint32_t number, uint32_t *out_value)
+{
+    uint32_t value = 0;
+    struct wire_field field;
+    enum nk_err err;
+    for (size_t position = 0; (err = wire_next(message, &position, &field)) == NK_OK;) {
+        if (field.number == number && field.type != WIRE_VARINT) {
+            return false;
+        }
+        value = field.number == number ? (uint32_t)field.value : value;
+    }
+    if (err == NK_NOT_FOUND) {
+        *out_value = value;
+    }
+    return err == NK_NOT_FOUND;
+}
+
 size_t wire_put_header(uint8_t *out, uint32_t number, enum wire_type type, uint64_t varint)
 {
     NK_ASSERT(number < 16);

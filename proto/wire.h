@@ -35,6 +35,10 @@ struct wire_field {
 NK_MUST_CHECK
 enum nk_err wire_next(struct nk_bytes message, size_t *position, struct wire_field *out_field);
 
+/* Finds the value of a uint32 field, which is 0 if the field is absent. Returns false if the
+ * message is malformed or the field has another type. */
+bool wire_find_u32(struct nk_bytes message, uint32_t number, uint32_t *out_value);
+
 /* ---- Encoding ---- */
 
 #define WIRE_HEADER_BYTES_MAX (1 + NK_VARINT_BYTES_MAX)

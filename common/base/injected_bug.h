@@ -79,6 +79,8 @@
     X(outdated_survivor_opened)                                                                    \
     /* A digest mismatch is only logged, so a diverged replica can be copied. */                   \
     X(divergence_only_logged)                                                                      \
+    /* Replicas with equal digests count as equal, whatever data they store. */                    \
+    X(stored_data_not_compared)                                                                    \
     /* Copies of replicas may use all space up to the disk reserve. */                             \
     X(copies_ignore_watermark)                                                                     \
     /* An installed snapshot is mistaken for corruption at startup. */                             \

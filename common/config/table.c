@@ -292,8 +292,8 @@ static const struct config_key keys[] = {
      .default_text = "30000",
      .min = 100,
      .max = 3600000,
-     .help = "Interval at which the replicas of a shard compare their digests to detect "
-             "divergence. Shards without new log entries are skipped"},
+     .help = "Interval at which the replicas of a shard compare their digests. A node also spends "
+             "up to about one second per interval on reading the stored data to compare it"},
     {.name = "raft.segment_bytes",
      .type = CONFIG_BYTES,
      FIELD(raft.segment_bytes),

@@ -62,6 +62,7 @@ _norikvctl_candidates() {
         'remove') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
         'flush') candidates='--addr --all --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
         'compact') candidates='--addr --all --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'compare') candidates='--addr --all --ca-file --cert-file --help --json --key-file --keys --last --secret-file --server-name --shards --timeout --tls --token-file' ;;
         'snapshot') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
         'backup') candidates='--addr --allow-unauthenticated --ca-file --cert-file --help --json --key-file --no-wait --secret-file --server-name --shards --timeout --tls --token-file' ;;
         'backup schedule') candidates='--addr --ca-file --cert-file --help --json --keep-daily --keep-last --keep-weekly --key-file --secret-file --server-name --timeout --tls --token-file --verify' ;;
@@ -76,8 +77,8 @@ _norikvctl_candidates() {
         esac
     elif [ -z "$has_arguments" ]; then
         case $command in
-        '') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version help' ;;
-        'help') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version' ;;
+        '') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept decommission remove flush compact compare snapshot backup restore operations user bench debug-bundle inspect version help' ;;
+        'help') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept decommission remove flush compact compare snapshot backup restore operations user bench debug-bundle inspect version' ;;
         'placement') candidates='plan pause resume set-replication-factor' ;;
         'cluster-version') candidates='hold release' ;;
         'backup') candidates='create list show verify delete resume-deletion schedule' ;;

@@ -204,6 +204,14 @@ groups:
           action: "Run `norikvctl status`. If it reports no majority, choose the data to keep with `norikvctl accept --shards N --from NODE`."
           runbook: deploy/docs/troubleshooting.md#replicas-have-diverged
 
+      - alert: NorikvReplicasNotCompared
+        expr: shardhost_comparison_age_seconds > 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "A replica on {{ $labels.node_id }} has not been verified for two weeks"
+          action: "Run `norikvctl compare --all --last` to find the shard."
+          runbook: deploy/docs/troubleshooting.md#replicas-have-not-been-compared
+
       - alert: NorikvDivergedDataSetAside
         expr: shardhost_set_aside_replicas > 0
         labels: {severity: warning}

@@ -326,6 +326,21 @@ tests:
               runbook: deploy/docs/troubleshooting.md#replicas-have-diverged
 
   - interval: 1m
+    name: NorikvReplicasNotCompared
+    input_series:
+      - {series: 'shardhost_comparison_age_seconds{node_id="node0"}', values: '1300000x20'}
+      - {series: 'shardhost_comparison_age_seconds{node_id="node1"}', values: '200000x20'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: NorikvReplicasNotCompared
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node0}
+            exp_annotations:
+              summary: "A replica on node0 has not been verified for two weeks"
+              action: "Run `norikvctl compare --all --last` to find the shard."
+              runbook: deploy/docs/troubleshooting.md#replicas-have-not-been-compared
+
+  - interval: 1m
     name: NorikvDivergedDataSetAside
     input_series:
       - {series: 'shardhost_set_aside_replicas{node_id="node0"}', values: '2x20'}

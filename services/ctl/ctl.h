@@ -69,6 +69,7 @@ enum ctl_exit ctl_operations(int argc, char **argv);
 
 enum ctl_exit ctl_flush(int argc, char **argv);
 enum ctl_exit ctl_compact(int argc, char **argv);
+enum ctl_exit ctl_compare(int argc, char **argv);
 
 enum ctl_exit ctl_user(int argc, char **argv);
 

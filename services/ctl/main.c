@@ -52,6 +52,7 @@ static const struct command {
     {"remove", "NODE", "permanently remove a node from the cluster", ctl_remove},
     {"flush", "SHARD...", "write the memtables of shards to disk", ctl_flush},
     {"compact", "SHARD...", "reclaim the space of deleted and expired keys", ctl_compact},
+    {"compare", "--shards LIST", "check that replicas store the same data", ctl_compare},
     {"snapshot", "SHARD", "back up one shard", ctl_snapshot},
     {"backup", "create|list|show|verify|delete|resume-deletion|schedule", "manage backups",
      ctl_backup},

@@ -333,3 +333,11 @@ const char *ctl_view_address(const Norikv__V1__ClusterNode *node)
 {
     return is_node_up(node) ? node->addr : "-";
 }
+
+uint32_t ctl_view_total_shards(const struct ctl_view *view)
+{
+    /* The view may omit shards without a leader, and /health may be unreachable. */
+    size_t count = view->cluster.n_shards;
+    return view->health->total_shards == 0 && count > 0 ? view->cluster.shards[count - 1]->id + 1
+                                                        : view->health->total_shards;
+}

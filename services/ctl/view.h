@@ -111,3 +111,6 @@ const char *ctl_view_address(const Norikv__V1__ClusterNode *node);
 /* Appends the output of "status --json" for the view. Implemented in commands/status.c. */
 void ctl_status_json(const struct ctl_common *common, const struct ctl_view *view,
                      struct nk_buf *out);
+
+/* Returns the number of data shards, or 0 if it is unknown. */
+uint32_t ctl_view_total_shards(const struct ctl_view *view);

@@ -14,7 +14,7 @@ nk_library(shardhost LAYER 8
     housekeeping.c inspect.c shardhost.c shutdown.c
     api/backup_ops.c api/dispatch.c api/get.c api/read.c api/health_report.c api/host_problems.c api/peer_messages.c
       api/operations.c api/remove_node.c api/leader_transfer.c api/watch_poll.c
-      api/load.c api/retry_window.c
+      api/comparison_ops.c api/load.c api/retry_window.c
       api/manual_move.c api/ownership.c api/placement_ops.c api/recovery_ops.c
       api/scan.c api/scan_shards.c api/txn_read.c api/write.c
     control/bootstrap/bootstrap.c control/bootstrap/initial_replicas.c control/group_plan.c
@@ -33,8 +33,8 @@ nk_library(shardhost LAYER 8
       replica/leader_events.c replica/log_clock.c replica/propose.c replica/quarantine.c
       replica/read_index.c replica/replica.c replica/report.c replica/requests.c replica/status.c
       replica/step.c replica/table_read.c replica/work_queues.c replica/write_response.c
-      replica/shard_condition.c
-      replica/digest_comparison.c replica/rebuild.c replica/set_aside.c replica/warming.c
+      replica/shard_condition.c replica/comparison.c replica/data_hash.c
+      replica/verification.c replica/rebuild.c replica/set_aside.c replica/warming.c
     membership/clock_offsets.c membership/cluster_version.c membership/fencing.c
       membership/membership.c membership/peer_addresses.c
     transport/peer_link.c transport/peer_stream.c transport/peers.c transport/peers_lineage.c

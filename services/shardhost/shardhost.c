@@ -58,7 +58,8 @@
 #include "services/shardhost/maintenance/expiration.h"
 #include "services/shardhost/housekeeping.h"
 #include "services/shardhost/shutdown.h"
-#include "services/shardhost/replica/digest_comparison.h"
+#include "services/shardhost/replica/data_hash.h"
+#include "services/shardhost/replica/verification.h"
 #include "services/shardhost/replica/rebuild.h"
 #include "services/shardhost/replica/set_aside.h"
 #include "services/shardhost/replica/warming.h"
@@ -108,8 +109,9 @@ static const struct host_hooks hooks = {
     .leadership_changed = group_review_leadership_changed,
     .repair_needed = group_review_wake,
     .stopped_serving = compaction_clear_disk_full,
-    .replica_closed = verification_forget,
+    .replica_closing = verification_forget,
     .entries_applied = expiration_schedule,
+    .data_hashed = verification_review,
     .change_recorded = watch_poll_observe,
     .store_activated = replica_repair_await_store,
     .registry_changed = handle_registry_change,
@@ -377,6 +379,7 @@ static const struct module modules[] = {
      .deadline = log_sender_next_us,
      .close = log_sender_close},
     {.tick = compaction_begin, .deadline = compaction_next_us},
+    {.open = data_hash_open, .tick = data_hash_tick, .close = data_hash_close},
     {.open = scrub_open, .tick = scrub_tick, .close = scrub_close},
     {.open = expiration_open, .tick = expiration_tick, .close = expiration_close},
 

@@ -265,12 +265,7 @@ static void process_all_shards(struct ctl_admin *command, const struct maintenan
     if (!ctl_view_fetch(&client, NULL, &view, &reason)) {
         command->exit = ctl_fail(command->name, line);
     } else {
-        /* The view may omit shards without a leader, and /health may be unreachable. */
-        size_t count = view.cluster.n_shards;
-        uint32_t total_shards = view.health->total_shards;
-        if (total_shards == 0 && count > 0) {
-            total_shards = view.cluster.shards[count - 1]->id + 1;
-        }
+        uint32_t total_shards = ctl_view_total_shards(&view);
         if (total_shards == 0) {
             command->exit = ctl_fail(command->name, "the cluster has not reported its shards yet");
         } else {

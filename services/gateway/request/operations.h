@@ -74,6 +74,7 @@ enum gateway_validation {
     GATEWAY_VALIDATE_TXN,
     GATEWAY_VALIDATE_TRANSFER,
     GATEWAY_VALIDATE_ACCEPT,
+    GATEWAY_VALIDATE_ANY_SHARD,
     GATEWAY_VALIDATE_NODE,
 };
 
@@ -231,6 +232,12 @@ struct gateway_operation {
     ROW(ACCEPT_SHARD, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, AcceptShard), \
         .validation = GATEWAY_VALIDATE_ACCEPT, .routing = GATEWAY_ROUTE_SHARD, \
         GATEWAY_SHARD_OP(ACCEPT), .audit_field = 1) \
+    ROW(COMPARE_SHARD, OPERATE, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, CompareShard), \
+        .validation = GATEWAY_VALIDATE_ANY_SHARD, .routing = GATEWAY_ROUTE_SHARD, \
+        GATEWAY_SHARD_OP(COMPARE_SHARD), .audit_field = 1) \
+    ROW(LIST_REPLICA_RECORDS, ADMIN, IDEMPOTENT, DISPATCHER, \
+        GATEWAY_METHOD(Admin, ListReplicaRecords), .validation = GATEWAY_VALIDATE_ANY_SHARD, \
+        .routing = GATEWAY_ROUTE_SHARD, GATEWAY_SHARD_OP(LIST_REPLICA_RECORDS), .audit_field = 1) \
     \
     ROW(SNAPSHOT_SHARD, OPERATE, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, SnapshotShard), .audit_field = 1) \

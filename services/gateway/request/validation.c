@@ -121,6 +121,23 @@ enum nk_err gateway_validate_accept(struct nk_bytes message, uint32_t total_shar
     return err;
 }
 
+enum nk_err gateway_validate_any_shard(struct nk_bytes message, uint32_t total_shards,
+                                       uint32_t *out_shard, struct nk_text *text)
+{
+    uint32_t shard = 0;
+    enum nk_err err = check_size("the request", message.size, TRANSFER_BYTES_MAX, text);
+    if (err == NK_OK && !wire_find_u32(message, 1, &shard)) {
+        nk_text_add(text, "the request is malformed");
+        return NK_INVALID;
+    }
+    err = err == NK_OK ? check_shard_id(shard, total_shards + 1, text) : err;
+    if (err == NK_OK) {
+        /* The router does not track the system shard, so a shardhost redirects the request. */
+        *out_shard = shard < total_shards ? shard : 0;
+    }
+    return err;
+}
+
 enum nk_err gateway_validate_transfer(struct nk_bytes message, uint32_t total_shards,
                                       struct nk_arena *arena, uint32_t *out_shard,
                                       struct nk_text *text)

@@ -63,6 +63,11 @@ enum nk_err gateway_validate_accept(struct nk_bytes message, uint32_t total_shar
                                     struct nk_arena *arena, uint32_t *out_shard,
                                     struct nk_text *text);
 
+/* Works like gateway_validate_transfer, for a request whose first field is the ID of a data shard
+ * or of the system shard. */
+NK_MUST_CHECK enum nk_err gateway_validate_any_shard(struct nk_bytes message, uint32_t total_shards,
+                                                     uint32_t *out_shard, struct nk_text *text);
+
 /* Validates a request whose first field is a node ID. Errors are reported as in
  * gateway_validate_key_value. */
 NK_MUST_CHECK enum nk_err gateway_validate_node(struct nk_bytes message, struct nk_text *text);

@@ -501,6 +501,9 @@ static enum nk_err validate_and_route(struct gateway_dispatcher *dispatcher,
         err = gateway_validate_accept(request->message, total_shards, &dispatcher->arena,
                                       &named_shard, text);
         break;
+    case GATEWAY_VALIDATE_ANY_SHARD:
+        err = gateway_validate_any_shard(request->message, total_shards, &named_shard, text);
+        break;
     case GATEWAY_VALIDATE_NODE:
         err = gateway_validate_node(request->message, text);
         break;

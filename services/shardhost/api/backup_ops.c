@@ -12,7 +12,7 @@
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/membership/clock_offsets.h"
-#include "services/shardhost/replica/digest_comparison.h"
+#include "services/shardhost/replica/verification.h"
 #include "services/shardhost/replica/shard_condition.h"
 #include "services/shardhost/replica/table_read.h"
 

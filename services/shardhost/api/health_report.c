@@ -17,7 +17,7 @@
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/replica/shard_condition.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
-#include "services/shardhost/replica/digest_comparison.h"
+#include "services/shardhost/replica/verification.h"
 #include "services/shardhost/replica/rebuild.h"
 
 #define MEMBER_FLAG(name) ((uint32_t)NORIKV__INTERNAL__V1__MEMBER_FLAG__MEMBER_FLAG_##name)

@@ -1,7 +1,7 @@
 #include "services/shardhost/api/host_problems.h"
 
 #include "services/shardhost/lifecycle/lifecycle.h"
-#include "services/shardhost/replica/digest_comparison.h"
+#include "services/shardhost/replica/verification.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/replica/set_aside.h"
 

@@ -1,6 +1,8 @@
 #include "services/shardhost/api/operations.h"
 
+#include "proto/wire.h"
 #include "services/shardhost/api/backup_ops.h"
+#include "services/shardhost/api/comparison_ops.h"
 #include "services/shardhost/api/get.h"
 #include "services/shardhost/api/health_report.h"
 #include "services/shardhost/api/load.h"
@@ -19,6 +21,17 @@
 static struct nk_bytes body_of(const Norikv__Internal__V1__ShardRequest *request)
 {
     return nk_bytes_of(request->request.data, request->request.len);
+}
+
+/* Returns the shard of a request whose first field is a shard ID. A gateway addresses a request for
+ * the system shard to shard 0. */
+static uint32_t find_named_shard(struct host *host,
+                                 const Norikv__Internal__V1__ShardRequest *request)
+{
+    uint32_t shard;
+    return wire_find_u32(body_of(request), 1, &shard) && shard == host->total_shards
+               ? shard
+               : request->shard;
 }
 
 static void serve_positions(struct host *host, struct caller caller,
@@ -64,8 +77,10 @@ static const struct operation operations[] = {
     [OP(PROBE)] = {.serve_replica = get_serve},
     [OP(READ_POINT)] = {.serve_replica = serve_read_point},
     [OP(RESTORE)] = {.serve_replica = serve_restore},
-    [OP(ACCEPT)] = {.serve_replica = recovery_ops_accept,
-                    .find_shard = recovery_ops_accepted_shard},
+    [OP(ACCEPT)] = {.serve_replica = recovery_ops_accept, .find_shard = find_named_shard},
+    [OP(COMPARE_SHARD)] = {.serve_replica = comparison_ops_compare, .find_shard = find_named_shard},
+    [OP(LIST_REPLICA_RECORDS)] = {.serve_replica = comparison_ops_list_records,
+                                  .find_shard = find_named_shard},
     [OP(TRANSFER)] = {.serve_replica = leader_transfer_serve_shard},
     [OP(TRANSFER_NODE)] = {.serve_host = serve_transfer_node},
     [OP(REMOVE_NODE)] = {.serve_host = serve_remove_node},

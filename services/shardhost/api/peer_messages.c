@@ -29,7 +29,7 @@
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/control/group_review.h"
-#include "services/shardhost/replica/digest_comparison.h"
+#include "services/shardhost/replica/verification.h"
 #include "services/shardhost/replica/set_aside.h"
 #include "services/shardhost/replica/warming.h"
 

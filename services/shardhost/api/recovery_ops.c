@@ -11,7 +11,7 @@
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/membership/membership.h"
-#include "services/shardhost/replica/digest_comparison.h"
+#include "services/shardhost/replica/verification.h"
 #include "services/shardhost/replica/shard_condition.h"
 
 #define ACTION(name) NORIKV__INTERNAL__V1__RECOVERY_STEP__ACTION__ACTION_##name
@@ -386,14 +386,6 @@ static const Norikv__V1__AcceptShardRequest *unpack_accept(struct host *host, st
     nk_arena_reset(&host->decode);
     return (const void *)nk_unpack(&norikv__v1__accept_shard_request__descriptor, bytes,
                                    &host->decode);
-}
-
-uint32_t recovery_ops_accepted_shard(struct host *host,
-                                     const Norikv__Internal__V1__ShardRequest *request)
-{
-    const Norikv__V1__AcceptShardRequest *accept =
-        unpack_accept(host, nk_bytes_of_binary(request->request));
-    return accept != NULL && accept->shard == host->total_shards ? accept->shard : request->shard;
 }
 
 void recovery_ops_accept(const struct request *request)

@@ -14,10 +14,5 @@ void recovery_ops_report(struct host *host, struct caller caller,
 void recovery_ops_execute_steps(struct host *host, struct caller caller,
                                 const Norikv__Internal__V1__ShardRequest *request);
 
-/* Returns the shard of an AcceptShard request. A gateway addresses a request for the system shard
- * to a data shard, because it has no route to the system shard. */
-uint32_t recovery_ops_accepted_shard(struct host *host,
-                                     const Norikv__Internal__V1__ShardRequest *request);
-
 /* Serves Admin.AcceptShard on the leader, and responds once the decision has been applied. */
 void recovery_ops_accept(const struct request *request);

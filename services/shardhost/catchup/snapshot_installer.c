@@ -31,7 +31,7 @@
 #include "services/shardhost/catchup/snapshot_links.h"
 #include "services/shardhost/catchup/copy_budget.h"
 #include "services/shardhost/replica/copy_space.h"
-#include "services/shardhost/replica/digest_comparison.h"
+#include "services/shardhost/replica/verification.h"
 #include "services/shardhost/replica/rebuild.h"
 #include "services/shardhost/replica/set_aside.h"
 
@@ -643,6 +643,7 @@ static void finish_install(struct snapshot_fetch *fetch)
         return;
     }
     verification_forget(replica);
+    kv_set_independent(replica->kv, false);
     notify_installed(fetch);
     verification_review(replica);
     nk_log_info(&host->env->log, "shardhost.snapshot", "snapshot installed",

@@ -5,7 +5,7 @@
 #include "common/base/backoff.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/control/planned_stops.h"
-#include "services/shardhost/replica/digest_comparison.h"
+#include "services/shardhost/replica/verification.h"
 #include "services/shardhost/replica/replica.h"
 
 #define LOG_INTERVAL_US       (2 * NK_US_PER_SEC)
@@ -79,8 +79,9 @@ enum nk_err group_change_transfer_leadership(struct replica *replica, raft_id su
     return err;
 }
 
-/* Returns whether the digests permit the removal of a member that may have the last correct copy.
- * The member may be unable to send a digest, so the other voters are compared as well. */
+/* Returns whether a comparison of the data permits the removal of a member that may have the last
+ * correct copy. The member may be unable to take part, so the other members are compared as
+ * well. */
 static bool may_remove_member(struct replica *replica, const struct placement_plan *current,
                               const struct raft_member *member)
 {
@@ -98,7 +99,7 @@ static bool may_remove_member(struct replica *replica, const struct placement_pl
     for (size_t i = 0; permitted && i < members->count; i++) {
         const struct raft_member *other = &members->members[i];
         const struct placement_replica *entry = placement_find(current, other->store);
-        permitted = other->id == replica->replica_id || !entry->voter || !entry->caught_up ||
+        permitted = other->id == replica->replica_id || !entry->caught_up ||
                     verification_compare_member(replica, other);
     }
     return permitted;
@@ -139,7 +140,7 @@ bool group_change_propose(struct replica *replica, const struct placement_plan *
         return false;
     }
     replica->group_change.assigned_ids++;
-    verification_prepare_removal(replica);
+    verification_expire_comparison(replica);
     group_change_record(host, plan->reason);
     return true;
 }

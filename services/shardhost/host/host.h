@@ -29,11 +29,14 @@ struct host_hooks {
     /* A replica was quarantined or removed. */
     void (*stopped_serving)(struct replica *replica);
 
-    /* A replica has been closed and is about to be freed. */
-    void (*replica_closed)(struct replica *replica);
+    /* A replica is about to be closed and freed. */
+    void (*replica_closing)(struct replica *replica);
 
     /* A replica has applied a batch of entries. */
     void (*entries_applied)(struct replica *replica);
+
+    /* A replica has computed its data hash. */
+    void (*data_hashed)(struct replica *replica);
 
     /* A change of a data shard was recorded in the change history. */
     void (*change_recorded)(const struct replica *replica, const struct kv_change *change);
@@ -123,6 +126,7 @@ struct host {
     struct bootstrap *bootstrap;
     struct clock_anchors *clock_anchors;
     struct clock_offsets *clock_offsets;
+    struct data_hashes *data_hashes;
     struct destroy *destroy;
     struct fencing *fencing;
     struct group_change *group_change;

@@ -4,13 +4,11 @@
 #include "common/base/alloc.h"
 #include "common/base/codec.h"
 #include "services/shardhost/lifecycle/readiness.h"
+#include "services/shardhost/replica/data_hash.h"
 #include "services/shardhost/store/meta_value.h"
-
-#define BYTES_PER_S      (8 * NK_MIB)
 
 /* The minimum pause between two tables. */
 #define PAUSE_US         (10 * NK_US_PER_MS)
-#define PASS_INTERVAL_US (24 * 3600 * NK_US_PER_SEC)
 #define SAVE_INTERVAL_US (10 * NK_US_PER_SEC)
 
 /* The saved position consists of the format version, the shard and the table number. It needs no
@@ -82,7 +80,8 @@ static void verify_table_done(struct nk_job *job)
     replica_unpin_tables(replica);
     lsm_checkpoint_end(&scrub->tables);
     nk_counter_add(&host->metrics.scrubbed_bytes, scrub->bytes);
-    scrub->due_us = host_now_us(host) + PAUSE_US + scrub->bytes * NK_US_PER_SEC / BYTES_PER_S;
+    scrub->due_us =
+        host_now_us(host) + PAUSE_US + scrub->bytes * NK_US_PER_SEC / VERIFICATION_BYTES_PER_S;
     if (scrub->err == NK_CORRUPT || scrub->err == NK_IO) {
         replica_quarantine(replica, scrub->err, "scrubbing", lsm_last_fault(replica->db));
     }
@@ -96,23 +95,25 @@ static void verify_table_done(struct nk_job *job)
 
 static bool has_tables_to_check(const struct replica *replica)
 {
-    return replica != NULL && replica_has_peers(replica) && !replica->installer.installing &&
+    return replica != NULL && replica->state == REPLICA_RUNNING && !replica->installer.installing &&
            lsm_durable(replica->db).index > 0;
 }
 
 uint64_t scrub_tick(struct host *host)
 {
     struct scrub *scrub = host->scrub;
-    if (scrub->tables != NULL || host->stopping || !readiness_was_ready(host) ||
-        host_now_us(host) < scrub->due_us) {
+    if (scrub->tables != NULL || host->stopping || !readiness_was_ready(host)) {
         return UINT64_MAX;
+    }
+    if (host_now_us(host) < scrub->due_us) {
+        return scrub->due_us;
     }
     while (scrub->remaining_shards > 0 && !has_tables_to_check(host->by_shard[scrub->shard])) {
         finish_shard(scrub);
     }
     if (scrub->remaining_shards == 0) {
-        start_pass(scrub, host_now_us(host) + PASS_INTERVAL_US);
-        return UINT64_MAX;
+        start_pass(scrub, host_now_us(host) + VERIFICATION_PAUSE_US_MAX);
+        return scrub->due_us;
     }
     struct replica *replica = host->by_shard[scrub->shard];
     scrub->tables = lsm_checkpoint_begin(replica->db);

@@ -1,22 +1,21 @@
 #pragma once
 
-/* Detects corruption in rarely read tables while other replicas can still repair it.
+/* Detects corruption in rarely read tables while another replica or a backup can still repair it.
  *
  * A worker verifies the checksums of one table at a time, at up to 8 MiB per second. The first pass
  * starts when the host is ready, and each later pass starts a day after the previous one finished.
  * The position is saved every ten seconds. After a restart, the pass starts at that position and
  * wraps around, so that frequent restarts do not leave the last shards unverified.
  *
- * Shards with a single replica are skipped, because a quarantine would also make their intact keys
- * unavailable. All functions must be called on the event loop thread. */
+ * All functions must be called on the event loop thread. */
 
 #include "common/env/worker.h"
 #include "services/shardhost/engine/lsm/lsm.h"
 
 struct host;
 
-/* Starts verifying the next table if one is due. Call it in every tick. No timer is needed, because
- * a host with peers wakes up regularly to send heartbeats. */
+/* Starts verifying the next table if one is due. Call it in every tick. Returns the monotonic time
+ * at which the next table is due, or UINT64_MAX. */
 uint64_t scrub_tick(struct host *host);
 
 /* Reads the saved position and schedules the first pass. Blocks on the disk, so call it only during

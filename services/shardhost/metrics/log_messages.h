@@ -9,5 +9,5 @@
 #define SHARDHOST_LOG_QUARANTINED                                                                  \
     "the shard is quarantined because its data is corrupt or unreadable"
 #define SHARDHOST_LOG_DISK_STALLED "disk stalled: an I/O call has not returned"
-#define SHARDHOST_LOG_DIVERGED     "replica digests differ"
+#define SHARDHOST_LOG_DIVERGED     "replicas differ"
 #define SHARDHOST_LOG_REBUILDING   "replica has diverged and will be rebuilt"

@@ -200,8 +200,19 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
                         &metrics->digest_matches);
     nk_registry_counter(
         registry, "shardhost_digest_mismatches_total",
-        "Total number of comparisons in which another replica had a different digest.",
+        "Total number of comparisons in which another replica had a different digest or different "
+        "data.",
         &metrics->digest_mismatches);
+    nk_registry_counter(registry, "shardhost_data_matches_total",
+                        "Total number of comparisons in which another replica had the same data.",
+                        &metrics->data_matches);
+    nk_registry_counter(registry, "shardhost_compared_bytes_total",
+                        "Total size of the records that were read to compare the data of replicas.",
+                        &metrics->hashed_bytes);
+    nk_registry_gauge(registry, "shardhost_comparison_age_seconds",
+                      "Longest time since the data of a local replica was found to equal that of "
+                      "all other replicas, or since the replica was opened.",
+                      &metrics->comparison_age);
     nk_registry_gauge(
         registry, "shardhost_diverged_shards",
         "Number of local replicas that are being rebuilt because they have diverged, or whose "

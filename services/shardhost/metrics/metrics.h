@@ -64,6 +64,9 @@ struct metrics {
     struct nk_counter scanned_shards;
     struct nk_gauge quarantined_shards;
     struct nk_gauge diverged_shards;
+    struct nk_counter hashed_bytes;
+    struct nk_counter data_matches;
+    struct nk_gauge comparison_age;
     struct nk_counter digest_matches;
     struct nk_counter digest_mismatches;
     struct nk_gauge expiration_records;

@@ -11,7 +11,8 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
-#include "services/shardhost/replica/digest_comparison.h"
+#include "services/shardhost/replica/comparison.h"
+#include "services/shardhost/replica/verification.h"
 #include "services/shardhost/replica/warming.h"
 #include "services/shardhost/replica/write_response.h"
 
@@ -161,9 +162,7 @@ static enum nk_err apply_entry(struct replica *replica, const struct raft_entry 
     if (err == NK_OK) {
         log_configuration_change(replica, entry);
         complete_waiting_requests(replica, entry, &result);
-        if (entry->index == replica->verification.requested_index) {
-            verification_publish_digest(replica);
-        }
+        comparison_sample_applied(replica, entry->index);
     }
     return err;
 }

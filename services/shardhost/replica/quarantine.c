@@ -13,8 +13,8 @@ static void leave_group(struct replica *replica);
 static void set_quarantined_count(struct host *host, size_t count);
 
 /* Returns whether host->totals.quarantined_count includes the replica. A diverged replica is
- * reported separately, and does not make the host unready, because a bug in the digest could affect
- * all hosts at once. */
+ * reported separately, and does not make the host unready, because a bug in the comparison could
+ * affect all hosts at once. */
 static bool is_corrupt(const struct replica *replica)
 {
     return replica->state != REPLICA_RUNNING && replica->rebuild.stage == REBUILD_NONE;

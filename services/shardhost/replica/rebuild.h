@@ -1,10 +1,10 @@
 #pragma once
 
-/* Rebuilds the replicas that have diverged from their groups (digest_comparison.h).
+/* Rebuilds the replicas that have diverged from their groups (verification.h).
  *
  * Such a replica stops leading and serving at once, and is later repaired from a snapshot like a
  * corrupt replica. Only the host that has the "turn" fetches these snapshots, so that a bug in the
- * digest cannot make all hosts replace their data together. Hosts request the turn in their
+ * comparison cannot make all hosts replace their data together. Hosts request the turn in their
  * heartbeats, and the leader of the system shard grants it in its own heartbeats.
  *
  * A replica continues to apply entries while it waits for the turn or for disk space. Its entries

@@ -58,6 +58,7 @@ void replica_open_raft(struct replica *replica, raft_id replica_id,
 void replica_free(struct replica *replica)
 {
     struct host *host = replica->host;
+    host->hooks->replica_closing(replica);
     NK_ASSERT(replica->compaction.running_count == 0 && replica->readers.count == 0);
     replica_expire_requests(replica, UINT64_MAX);
     work_queues_detach(replica);
@@ -69,7 +70,6 @@ void replica_free(struct replica *replica)
     host->by_shard[replica->shard_id] = NULL;
     host->replica_count--;
     nk_gauge_set(&host->metrics.replicas, (int64_t)host->replica_count);
-    replica->host->hooks->replica_closed(replica);
     nk_free(replica);
 }
 

@@ -233,15 +233,54 @@ struct replica_installer {
     uint32_t early_report_count;
 };
 
-/* The state of digest_comparison.c. */
+enum comparison_kind {
+    COMPARISON_DIGEST,
+    COMPARISON_DATA,
+    COMPARISON_KIND_COUNT,
+};
+
+/* The current round of one kind (comparison.h). */
+struct comparison_round {
+    /* The replica takes its sample when it applies the entry at this index. */
+    raft_index index;
+
+    /* The monotonic time at which the round times out, or 0 if it is complete. */
+    uint64_t retry_us;
+
+    /* The number of consecutive incomplete rounds that this replica has started, including the
+     * current round. */
+    uint32_t incomplete_count;
+};
+
+/* The last data round that a leader has requested. */
+struct data_round {
+    /* A random number, or 0 before the first round. */
+    uint64_t id;
+    bool urgent;
+
+    /* The position and the digest of the local snapshot. */
+    struct lsm_sequence last;
+    struct kv_digest digest;
+
+    /* The monotonic times of the request and of the last sample. */
+    uint64_t started_us;
+    uint64_t sampled_us;
+};
+
+/* The state of comparison.c. */
+struct replica_comparison {
+    struct comparison_round rounds[COMPARISON_KIND_COUNT];
+
+    /* Set if a sample has been recorded. verification.c clears the flags. */
+    bool has_new_sample[COMPARISON_KIND_COUNT];
+
+    struct member_samples *members;
+    size_t member_count;
+    struct data_round data;
+};
+
+/* The state of verification.c. */
 struct replica_verification {
-    /* The replica publishes its digest when it applies the entry at this index. */
-    raft_index requested_index;
-
-    /* The last digest of each member that has published one. */
-    struct digest_sample *samples;
-    size_t sample_count;
-
     /* The state machine's divergence at the last review. */
     struct kv_divergence reviewed;
 
@@ -249,20 +288,20 @@ struct replica_verification {
      * member. The replica must then not be copied, and its group must not change. */
     bool diverged;
 
-    /* Set if a digest has been recorded since the last review. */
-    bool has_new_sample;
-
-    /* No round starts before this monotonic time, because the last round is incomplete. */
-    uint64_t retry_us;
-    uint32_t incomplete_rounds;
-
-    /* Until the monotonic time `recent_until_us`, a removal or an operator's choice may rely on
-     * the digests at `recent_index` or later. */
-    raft_index recent_index;
-    uint64_t recent_until_us;
+    /* The data round that was started for a removal or for an operator's choice, or 0. */
+    uint64_t requested_round;
 
     /* The term in which an operator chose to keep this replica while it was the leader, or 0. */
     raft_term chosen_term;
+
+    /* The monotonic time at which the next periodic data round is due. */
+    uint64_t data_due_us;
+
+    /* The wall clock time at which the data of all members was last found to be equal, or 0. */
+    uint64_t matched_wall_ms;
+
+    /* The monotonic time of that comparison or else of the first visit, or 0 before that visit. */
+    uint64_t unverified_since_us;
 };
 
 enum rebuild_stage {
@@ -358,6 +397,11 @@ struct replica {
     struct replica_source source;
     struct replica_installer installer;
     struct replica_verification verification;
+    struct replica_comparison comparison;
+
+    /* The computation of data_hash.c, or NULL. */
+    struct data_hash *data_hash;
+
     struct replica_rebuild rebuild;
     struct replica_set_aside set_aside;
 };

@@ -1,7 +1,7 @@
 #pragma once
 
 /* Preserves the data of a replica that is affected by a divergence, before a snapshot replaces the
- * data or the replica is destroyed. The digest cannot prove which replica is correct, so only an
+ * data or the replica is destroyed. A comparison cannot prove which replica is correct, so only an
  * operator deletes the preserved data.
  *
  * A replica that was offline or far behind does not know of the divergence. Every append that can

@@ -7,7 +7,7 @@
 
 static void warm_fields(const struct replica *replica)
 {
-    nk_warm(replica, offsetof(struct replica, verification.samples));
+    nk_warm(replica, offsetof(struct replica, comparison.members));
 }
 
 static void warm_parts(const struct replica *replica, unsigned parts, unsigned depth)

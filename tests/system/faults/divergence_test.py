@@ -1,5 +1,7 @@
 """Makes a replica diverge, and resolves it as the troubleshooting guide describes."""
 
+import base64
+import json
 import re
 import shutil
 import unittest
@@ -29,14 +31,16 @@ class Divergence(unittest.TestCase):
         self.cluster = Cluster(self, *flags, size=size, shards=1).start()
         self.wait_for_status("health  healthy")
         self.cluster.json("put", "counter", str(COUNTER))
+        self.assertEqual(self.cluster.ctl("compare", "--all").stdout,
+                         "shard 0: equal\nshard 1: equal\n")
+        self.assertRegex(self.cluster.ctl("compare", "--shards", "0", "--last").stdout,
+                         r"shard 0: equal at \d{4}-")
         self.backup = self.cluster.back_up()
         self.cluster.json("flush", "0")
         victim = self.cluster.nodes[-1]
         victim.stop()
         corrupt_counter_undetectably(victim)
         victim.start()
-        self.wait_for_status("health  healthy")
-        self.cluster.ctl("incr", "counter")
         return victim
 
     def wait_for_status(self, *patterns):
@@ -51,7 +55,7 @@ class Divergence(unittest.TestCase):
                              "n2 has diverged from the other replicas of these shards: 0")
         self.wait_for_status("health  healthy", "n2 keeps the data of diverged replicas")
         self.cluster.json("transfer", "0", "n2")
-        self.assertEqual(int(self.cluster.ctl("incr", "counter").stdout), COUNTER + 2)
+        self.assertEqual(int(self.cluster.ctl("incr", "counter").stdout), COUNTER + 1)
 
         saved, = victim.data_dir.glob("diverged/shard-0-*")
         self.assertEqual(self.cluster.ctl("inspect", "shard", "--check", saved).returncode, 0)
@@ -59,6 +63,27 @@ class Divergence(unittest.TestCase):
         shutil.rmtree(saved.parent)
         harness.wait_for(lambda: victim.metric("shardhost_set_aside_replicas") == 0,
                          "the node to notice the deletion")
+
+    def test_the_keys_that_differ_are_listed_while_other_keys_change(self):
+        self.start_and_diverge(2)
+        self.wait_for_status("norikvctl compare --shards 0 --keys")
+
+        # The records need several pages.
+        path = harness.make_directory("import") / "keys.jsonl"
+        path.write_text("".join(json.dumps({"key": f"{number:0500}", "value": "v"}) + "\n"
+                                for number in range(1500)), "utf-8")
+        self.assertEqual(self.cluster.ctl("import", path).returncode, 0)
+        with self.cluster.load():
+            text = self.cluster.ctl("compare", "--shards", "0", "--keys")
+            output = self.cluster.ctl("compare", "--shards", "0", "--keys", "--json").stdout
+        self.assertEqual(text.returncode, 1)
+        self.assertRegex(text.stdout, rf"(?s)key counter\n.*n0 .* {COUNTER}\n.*1 key differs")
+        summary, difference = map(json.loads, output.splitlines())
+        self.assertEqual(summary["state"], "diverged")
+        values = {replica["node_id"]: base64.b64decode(replica["value_base64"])
+                  for replica in difference["replicas"]}
+        self.assertEqual(values["n0"], str(COUNTER).encode())
+        self.assertNotEqual(values["n1"], values["n0"])
 
     def test_operator_chooses_a_replica_in_a_group_of_two(self):
         self.start_and_diverge(2)
@@ -76,7 +101,7 @@ class Divergence(unittest.TestCase):
         # Shard 1 is the system shard, which has not diverged.
         self.cluster.json("accept", "--shards", "0-1", "--from", "n0")
         self.wait_for_status("health  healthy", "n1 keeps the data of diverged replicas")
-        self.assertEqual(int(self.cluster.ctl("get", "counter").stdout), COUNTER + 1)
+        self.assertEqual(int(self.cluster.ctl("get", "counter").stdout), COUNTER)
 
     def test_replacing_the_contents_clears_the_divergence(self):
         self.start_and_diverge(2)

@@ -18,7 +18,7 @@ nk_unit_test(shardhost
     replica/copy_space_test.c replica/disk_pressure_test.c replica/log_clock_test.c
       replica/never_written_test.c
       replica/replica_test.c replica/replication_test.c replica/ttl_test.c
-      replica/wrong_clock_test.c replica/change_history_test.c replica/digest_comparison_test.c
+      replica/wrong_clock_test.c replica/change_history_test.c replica/verification_test.c
     membership/cluster_version_test.c membership/fencing_test.c membership/membership_test.c
     transport/peers_test.c transport/raft_codec_test.c transport/replies_test.c
     store/condition_test.c store/disk_test.c store/group_commit_test.c

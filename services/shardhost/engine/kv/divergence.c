@@ -58,12 +58,12 @@ struct kv_divergence kv_divergence(const struct kv *kv)
     return kv->divergence;
 }
 
-bool kv_digest_is_independent(const struct kv *kv)
+bool kv_is_independent(const struct kv *kv)
 {
-    return kv->digest_owner == kv->replica;
+    return kv->origin == kv->replica;
 }
 
-void kv_confirm_digest(struct kv *kv)
+void kv_set_independent(struct kv *kv, bool independent)
 {
-    kv->digest_owner = kv->replica;
+    kv->origin = independent ? kv->replica : 0;
 }

@@ -38,7 +38,7 @@ enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options, struct 
     kv->db = db;
     kv->shard = options->shard;
     kv->replica = options->replica;
-    kv->digest_owner = options->replica;
+    kv->origin = options->replica;
     kv->digest.first = 1;
     kv->arena = options->arena;
     nk_buf_init(&kv->scratch);
@@ -305,7 +305,7 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
     kv->index.removed = nk_read_u64(&reader);
     kv->index.cursor.expire_at_ms = nk_read_u64(&reader);
     kv->index.cursor.serial = nk_read_u64(&reader);
-    kv->digest_owner = nk_read_u64(&reader);
+    kv->origin = nk_read_u64(&reader);
     kv->divergence.resolved_index = nk_read_u64(&reader);
     uint8_t divergence = nk_read_u8(&reader);
     kv->divergence.state = (enum kv_divergence_state)divergence;
@@ -356,7 +356,7 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
     nk_put_u64(image + 71, kv->index.removed);
     nk_put_u64(image + 79, kv->index.cursor.expire_at_ms);
     nk_put_u64(image + 87, kv->index.cursor.serial);
-    nk_put_u64(image + 95, kv->digest_owner);
+    nk_put_u64(image + 95, kv->origin);
     nk_put_u64(image + 103, kv->divergence.resolved_index);
     image[111] = (uint8_t)kv->divergence.state;
     nk_put_u64(image + 112, kv->divergence.command_index);

@@ -41,7 +41,7 @@ enum kv_op {
     /* The request comes from kv_sweep_plan. */
     KV_OP_SWEEP = 7,
 
-    /* Restarts the digest at this entry. It has no request. */
+    /* Restarts the digest at this entry. It has no request, and only 0.10.0 proposes it. */
     KV_OP_RESTART_DIGEST = 8,
 
     /* The request comes from kv_divergence_request_encode. */
@@ -331,15 +331,55 @@ void kv_provide_records(struct kv *kv, struct nk_bytes records);
  * thread. Returns NK_BUSY or a read error on failure. */
 NK_MUST_CHECK enum nk_err kv_reader_has_keys(const struct kv_reader *reader, bool *out_has);
 
+/* ---- Records (records.c) ----
+ *
+ * Replicas at the same log index have the same live records, regardless of their compactions. These
+ * functions block on disk I/O, and may be called on any thread. */
+
+struct kv_record {
+    /* The key in the tree, whose first byte is the key space (FORMAT.md, "Records"). */
+    struct nk_bytes key;
+    struct nk_bytes value;
+    struct lsm_sequence version;
+    uint64_t expire_at_ms;
+
+    /* False for a tombstone or an expired record, which another replica may have dropped. */
+    bool live;
+};
+
+/* An iterator over all key spaces, which reads the tables and bypasses the block cache. */
+struct kv_records {
+    struct lsm_iter *iter;
+    uint64_t time_ms;
+
+    /* An estimate of the uncompressed size of the records that have been passed. */
+    uint64_t read_bytes;
+};
+
+/* Opens an iterator at the tree key `start`, which may be empty. `reader` must outlive it. */
+void kv_records_open(const struct kv_reader *reader, struct nk_bytes start,
+                     struct kv_records *out_records);
+
+/* Closes the iterator. A zeroed struct is also accepted. */
+void kv_records_close(struct kv_records *records);
+
+/* Returns the newest record of the next key, which is valid until the next call. Returns
+ * NK_NOT_FOUND at the end, or an error of lsm_iter_next. */
+NK_MUST_CHECK enum nk_err kv_records_next(struct kv_records *records, struct kv_record *out_record);
+
+/* Returns the hash of a live record. The data hash of a replica starts at 0, and is the `seed` for
+ * each of its live records in turn. */
+uint64_t kv_record_hash(const struct kv_record *record, uint64_t seed);
+
 /* ---- Divergence (divergence.c) ---- */
 
-/* Returns false if the state came from a snapshot of another replica, and kv_confirm_digest has not
- * been called since. The digest then repeats any error of that replica. */
-bool kv_digest_is_independent(const struct kv *kv);
+/* Returns false if the state is a copy of another replica, and would repeat any error of that
+ * replica. */
+bool kv_is_independent(const struct kv *kv);
 
-/* Records that all replicas had the same digest at an index that this state machine has reached.
- * The record is persisted with the next applied entry. */
-void kv_confirm_digest(struct kv *kv);
+/* Records that a snapshot has replaced the state, or that a comparison of the data has shown that
+ * the copy did not inherit an error. The record is persisted with the next applied entry. */
+void kv_set_independent(struct kv *kv, bool independent);
 
 /* The values are stored in the state image. */
 enum kv_divergence_state {

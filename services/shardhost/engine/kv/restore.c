@@ -187,7 +187,7 @@ static void clear_shard(struct kv *kv, struct lsm_sequence version)
 {
     lsm_clear(kv->db);
     kv->digest = (struct kv_digest){.first = version.index};
-    kv->digest_owner = kv->replica;
+    kv->origin = kv->replica;
     kv->divergence.state = KV_DIVERGENCE_NONE;
     kv->divergence.resolved_index = version.index;
 

@@ -39,10 +39,10 @@ struct kv {
     struct kv_restore restore;
     struct kv_divergence divergence;
 
-    /* The ID of the local replica, and the ID of the replica that was the first to compute the
-     * digest since all replicas last agreed. A snapshot carries the latter to its receiver. */
+    /* The ID of the local replica, and the ID of the replica that was independent in this state, or
+     * 0. A snapshot carries the latter to its receiver, which is therefore not independent. */
     uint64_t replica;
-    uint64_t digest_owner;
+    uint64_t origin;
 
     /* Sessions created at or before this log index are ignored. It is nonzero only for an injected
      * bug. */

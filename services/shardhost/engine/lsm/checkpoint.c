@@ -71,15 +71,7 @@ void lsm_checkpoint_applied(const struct lsm_checkpoint *checkpoint,
 
 bool lsm_checkpoint_pins_obsolete_tables(const struct lsm_checkpoint *checkpoint)
 {
-    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
-        const struct lsm_level *level = &checkpoint->version->levels[i];
-        for (size_t t = 0; t < level->count; t++) {
-            if (lsm_table_is_obsolete(level->tables[t])) {
-                return true;
-            }
-        }
-    }
-    return false;
+    return lsm_version_has_obsolete_tables(checkpoint->version);
 }
 
 /* ---- Listing and reading (any thread) ---- */

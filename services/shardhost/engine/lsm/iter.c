@@ -11,6 +11,8 @@
 #include "common/base/assert.h"
 #include "services/shardhost/engine/lsm/merge.h"
 
+#define READAHEAD_BYTES ((size_t)(64 * NK_KIB))
+
 enum position {
     /* Just before the first key that is at or after `gap`. */
     POSITION_GAP,
@@ -59,8 +61,9 @@ static void add_run(struct lsm_iter *iter, struct lsm_table *const *tables, size
     }
 }
 
-void lsm_iter_open(struct lsm_snapshot *snapshot, struct nk_bytes start, struct nk_bytes limit,
-                   struct lsm_iter **out_iter)
+/* See lsm_merge_init for `ahead_bytes`. */
+static void open_iterator(struct lsm_snapshot *snapshot, struct nk_bytes start,
+                          struct nk_bytes limit, size_t ahead_bytes, struct lsm_iter **out_iter)
 {
     struct lsm_iter *iter = nk_alloc(sizeof *iter + start.size + limit.size);
     *iter = (struct lsm_iter){.scope.reach = LSM_DISK, .position = POSITION_START};
@@ -73,8 +76,8 @@ void lsm_iter_open(struct lsm_snapshot *snapshot, struct nk_bytes start, struct 
     for (size_t i = 1; i < LSM_LEVEL_COUNT; i++) {
         source_max += levels[i].count > 0;
     }
-    lsm_merge_init(&iter->merge, source_max, 0);
-    iter->merge.scope = &iter->scope;
+    lsm_merge_init(&iter->merge, source_max, ahead_bytes);
+    iter->merge.scope = ahead_bytes == 0 ? &iter->scope : NULL;
     for (size_t i = 0; i < superversion->memtable_count; i++) {
         lsm_merge_add_memtable(&iter->merge, superversion->memtables[i], snapshot->index_max);
     }
@@ -87,6 +90,23 @@ void lsm_iter_open(struct lsm_snapshot *snapshot, struct nk_bytes start, struct 
         }
     }
     *out_iter = iter;
+}
+
+void lsm_iter_open(struct lsm_snapshot *snapshot, struct nk_bytes start, struct nk_bytes limit,
+                   struct lsm_iter **out_iter)
+{
+    open_iterator(snapshot, start, limit, 0, out_iter);
+}
+
+void lsm_iter_open_uncached(struct lsm_snapshot *snapshot, struct nk_bytes start,
+                            struct lsm_iter **out_iter)
+{
+    open_iterator(snapshot, start, (struct nk_bytes){0}, READAHEAD_BYTES, out_iter);
+}
+
+bool lsm_snapshot_pins_obsolete_tables(const struct lsm_snapshot *snapshot)
+{
+    return lsm_version_has_obsolete_tables(snapshot->superversion->version);
 }
 
 void lsm_iter_close(struct lsm_iter **iter)

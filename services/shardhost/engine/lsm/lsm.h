@@ -405,6 +405,10 @@ struct lsm_snapshot;
 struct lsm_snapshot *lsm_snapshot_acquire(struct lsm_db *db);
 void lsm_snapshot_release(struct lsm_snapshot **snapshot);
 
+/* Returns whether the snapshot contains a table that the database no longer needs. Only such a
+ * snapshot occupies additional disk space. Must be called on the event loop thread. */
+bool lsm_snapshot_pins_obsolete_tables(const struct lsm_snapshot *snapshot);
+
 /* Looks up a key in a snapshot, like lsm_get. May be called concurrently from any thread. */
 NK_MUST_CHECK
 enum nk_err lsm_snapshot_get(struct lsm_snapshot *snapshot, struct nk_bytes key,
@@ -422,6 +426,11 @@ struct lsm_iter;
 void lsm_iter_open(struct lsm_snapshot *snapshot, struct nk_bytes start, struct nk_bytes limit,
                    struct lsm_iter **out_iter);
 void lsm_iter_close(struct lsm_iter **iter);
+
+/* Opens an iterator without an upper bound that reads its data blocks from the files, and does not
+ * add them to the block cache. It can only move forward. */
+void lsm_iter_open_uncached(struct lsm_snapshot *snapshot, struct nk_bytes start,
+                            struct lsm_iter **out_iter);
 
 /* Returns the next or previous record, or NK_NOT_FOUND at the end of the range. The key and value
  * are valid until the iterator moves. If `out_value` is NULL, a large value is not read from

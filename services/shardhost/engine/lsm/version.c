@@ -136,3 +136,16 @@ bool lsm_version_valid(const struct lsm_version *version)
     }
     return true;
 }
+
+bool lsm_version_has_obsolete_tables(const struct lsm_version *version)
+{
+    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        const struct lsm_level *level = &version->levels[i];
+        for (size_t t = 0; t < level->count; t++) {
+            if (lsm_table_is_obsolete(level->tables[t])) {
+                return true;
+            }
+        }
+    }
+    return false;
+}

@@ -46,5 +46,8 @@ void lsm_version_apply(const struct lsm_version *base, const struct lsm_change *
 size_t lsm_version_table_count(const struct lsm_version *version);
 uint64_t lsm_version_bytes(const struct lsm_version *version);
 
+/* Returns whether the version contains a table that the database no longer needs. */
+bool lsm_version_has_obsolete_tables(const struct lsm_version *version);
+
 /* Returns whether every level satisfies the ordering invariants described above. */
 bool lsm_version_valid(const struct lsm_version *version);

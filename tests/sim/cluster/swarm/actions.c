@@ -114,12 +114,13 @@ void actions_decommission(struct swarm *swarm)
     }
 }
 
-void actions_vacate(struct swarm *swarm, uint32_t shard, struct machine *leader)
+void actions_vacate(struct swarm *swarm, uint32_t shard, struct machine *leader, size_t count_max)
 {
     struct scenario *scenario = &swarm->scenario;
     machine_set hosts = replicas_hosts(swarm, shard);
     machine_set remaining = hosts & ~machine_bit(leader);
-    for (struct machine *from; (from = machines_pop(scenario, &remaining)) != NULL;) {
+    for (struct machine *from;
+         count_max-- > 0 && (from = machines_pop(scenario, &remaining)) != NULL;) {
         struct machine *to = obtain_target(swarm, shard, hosts);
         if (to == NULL) {
             return;

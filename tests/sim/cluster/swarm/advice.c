@@ -43,7 +43,7 @@ struct advice {
     const Norikv__V1__Remedy *remedy;
 };
 
-static struct machine *find_member(struct swarm *swarm, const char *node_id)
+struct machine *advice_find_member(struct swarm *swarm, const char *node_id)
 {
     machine_set members = swarm_members(swarm);
     for (struct machine *machine; (machine = machines_pop(&swarm->scenario, &members)) != NULL;) {
@@ -144,7 +144,7 @@ static bool start_nodes(struct swarm *swarm, const struct advice *advice)
     const Norikv__V1__Problem *problem = advice->problem;
     machine_set named = problem->n_nodes == 0 ? swarm_members(swarm) : 0;
     for (size_t i = 0; i < problem->n_nodes; i++) {
-        struct machine *machine = find_member(swarm, problem->nodes[i]);
+        struct machine *machine = advice_find_member(swarm, problem->nodes[i]);
         named |= machine != NULL ? machine_bit(machine) : 0;
     }
     machine_set stopped = named & machines_members_in(&swarm->scenario, MACHINE_OFF);
@@ -181,7 +181,7 @@ static bool run_remove(struct swarm *swarm, const struct advice *advice)
 {
     Norikv__V1__RemoveNodeRequest request = NORIKV__V1__REMOVE_NODE_REQUEST__INIT;
     request.node_id = node_argument(swarm, advice, "remove");
-    if (advice->remedy->only_if_lost && find_member(swarm, request.node_id) != NULL) {
+    if (advice->remedy->only_if_lost && advice_find_member(swarm, request.node_id) != NULL) {
         return false;
     }
     if (send_command(swarm, GATEWAY_OP_REMOVE_NODE, &request.base,
@@ -193,7 +193,8 @@ static bool run_remove(struct swarm *swarm, const struct advice *advice)
 
 static bool run_decommission(struct swarm *swarm, const struct advice *advice)
 {
-    struct machine *machine = find_member(swarm, node_argument(swarm, advice, "decommission"));
+    struct machine *machine =
+        advice_find_member(swarm, node_argument(swarm, advice, "decommission"));
     if (machine != NULL) {
         (void)actions_request_decommission(swarm, machine,
                                            argument_after(advice, "--cancel") != NULL);
@@ -229,7 +230,34 @@ static void accept_shard(struct swarm *swarm, uint32_t shard, char *from)
                        &norikv__v1__accept_shard_response__descriptor);
 }
 
-/* The operator cannot tell which replica is correct, and may keep a corrupt one. */
+static bool run_compare(struct swarm *swarm, const struct advice *advice)
+{
+    for (uint32_t id = 0; id < swarm->total_shards; id++) {
+        if ((shards_argument(swarm, advice) >> id & 1) != 0) {
+            divergence_compare_keys(swarm, id);
+        }
+    }
+    return false;
+}
+
+/* Returns whether the operator keeps the replica of a node. The operator recognizes a corrupt value
+ * if a comparison has shown it, and otherwise may keep it. */
+static bool chooses_replica(struct swarm *swarm, uint32_t shard, const char *node_id)
+{
+    const struct divergence *divergence = &swarm->shards[shard].divergence;
+    const struct machine *machine = advice_find_member(swarm, node_id);
+    if (machine == NULL) {
+        return true;
+    }
+    if ((divergence->seen_corrupt & machine_bit(machine)) != 0 && divergence->seen_correct != 0) {
+        return false;
+    }
+    if (divergence_affects(machine, shard)) {
+        divergence_exempt(swarm, shard);
+    }
+    return true;
+}
+
 static bool run_accept(struct swarm *swarm, const struct advice *advice)
 {
     shard_set shards = shards_argument(swarm, advice);
@@ -241,8 +269,8 @@ static bool run_accept(struct swarm *swarm, const struct advice *advice)
         }
         if (from == NULL) {
             writers_abandon_backups(swarm, id);
-        } else if (find_member(swarm, from) == swarm->shards[id].divergence.victim) {
-            divergence_exempt(swarm, id);
+        } else if (!chooses_replica(swarm, id, from)) {
+            continue;
         }
         accept_shard(swarm, id, from);
     }
@@ -406,6 +434,7 @@ static bool run_command(struct swarm *swarm, const struct advice *advice)
     } commands[] = {
         {"accept", NULL, run_accept},
         {"backup", "resume-deletion", run_resume_deletion},
+        {"compare", NULL, run_compare},
         {"decommission", NULL, run_decommission},
         {"nodes", NULL, NULL},
         {"ok-to-stop", NULL, NULL},

@@ -64,7 +64,7 @@ static void record_restart(struct swarm *swarm, uint32_t id, raft_term term)
     if (id < swarm->total_shards) {
         writers_shard_restarted(swarm, id);
         models_shard_restarted(swarm, id);
-        divergence_exempt(swarm, id);
+        divergence_shard_restarted(swarm, id);
     }
 }
 
@@ -226,11 +226,12 @@ void replicas_check_recovery(struct swarm *swarm, const Norikv__V1__RecoverRespo
 
 /* Updates the time since which a defect has existed. Returns whether the cluster must have detected
  * the defect by now. */
-static bool is_overdue(const struct swarm *swarm, bool exists, uint64_t *since_us)
+static bool is_overdue(const struct swarm *swarm, bool exists, uint64_t delay_us,
+                       uint64_t *since_us)
 {
     uint64_t now_us = swarm->scenario.world->now_us;
     *since_us = !exists ? 0 : *since_us != 0 ? *since_us : now_us;
-    return exists && now_us - *since_us > ORACLE_HEALTH_DELAY_US;
+    return exists && now_us - *since_us > delay_us;
 }
 
 /* Compares the leader's digest with those of the other replicas that have applied the same entries.
@@ -248,7 +249,7 @@ static bool is_mismatch_overdue(struct swarm *swarm, uint32_t id,
             replica->applied == leader->applied && replica->digest_first == leader->digest_first;
         differs |= replica->digest != leader->digest;
     }
-    return comparable && is_overdue(swarm, differs, &shard->mismatch_us);
+    return comparable && is_overdue(swarm, differs, swarm_detection_us(swarm), &shard->mismatch_us);
 }
 
 /* Returns a defect of the shard that the health status must reflect by now, or NULL. The oracle
@@ -263,9 +264,10 @@ static const char *find_overdue_defect(struct swarm *swarm, uint32_t id)
         return NULL;
     }
     const struct observed_replica *leader = &shard->replicas[machine->node->number];
-    bool shrunk =
-        is_overdue(swarm, leader->configuration.count < swarm->redundancy, &shard->shrunk_us);
-    bool closed = is_overdue(swarm, leader->condition != NK_SHARD_SERVING, &shard->closed_us);
+    bool shrunk = is_overdue(swarm, leader->configuration.count < swarm->redundancy,
+                             ORACLE_HEALTH_DELAY_US, &shard->shrunk_us);
+    bool closed = is_overdue(swarm, leader->condition != NK_SHARD_SERVING, ORACLE_HEALTH_DELAY_US,
+                             &shard->closed_us);
     return is_mismatch_overdue(swarm, id, leader) ? "has replicas with different digests"
            : closed                               ? "is not serving"
            : shrunk                               ? "has fewer replicas than it once had"

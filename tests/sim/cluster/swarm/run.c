@@ -46,6 +46,7 @@ static const char *const event_names[EVENT_COUNT] = {
     [EVENT_DECOMMISSIONED] = "node decommissioned",
     [EVENT_DIVERGENCE_DETECTED] = "divergence detected",
     [EVENT_DIVERGENCE_REPAIRED] = "divergence repaired",
+    [EVENT_DIVERGENCE_OF_TWO] = "two replicas corrupted",
     [EVENT_ADVICE_START_NODE] = "advice: start a node",
     [EVENT_ADVICE_REMOVE_NODE] = "advice: remove a node",
     [EVENT_ADVICE_ADD_NODE] = "advice: add a node",
@@ -124,6 +125,7 @@ void swarm_step(struct swarm *swarm)
     jobs_step(swarm);
     models_step(swarm);
     replicas_step(swarm);
+    divergence_step(swarm);
     disaster_step(swarm);
 }
 
@@ -176,6 +178,9 @@ static void configure_node(struct swarm *swarm, struct nk_config *config, uint64
     if (swarm_has(swarm, FEATURE_DIVERGENCE)) {
         config->lsm.compression = NK_CONFIG_COMPRESSION_NONE;
     }
+    if (swarm->has_rare_comparisons) {
+        config->raft.verify_interval_ms = RARE_COMPARISON_MS;
+    }
 
     /* With small tables, a compaction needs little space and does not rewrite the ballast. */
     if (swarm_has(swarm, FEATURE_SMALL_DISKS)) {
@@ -193,6 +198,7 @@ static void draw_features(struct swarm *swarm)
     }
     sim_trace(scenario->world, "features", "", swarm->features);
     scenario->changes_placement = swarm_has(swarm, FEATURE_ZONES);
+    swarm->has_rare_comparisons = swarm_has(swarm, FEATURE_DIVERGENCE) && swarm_chance(swarm, 50);
     uint64_t dead_after_ms = nk_prng_between(scenario->prng, 1000, 2000);
     for (size_t i = 0; i < scenario->world->node_count; i++) {
         configure_node(swarm, &scenario->world->nodes[i].config, dead_after_ms);
@@ -337,6 +343,9 @@ static void run_rounds(struct swarm *swarm)
             use_remaining_space(swarm);
         }
         advice_reach_health(swarm);
+        if (!world->failed && divergence_await_detection(swarm)) {
+            advice_reach_health(swarm);
+        }
         if (!world->failed) {
             record_health(swarm);
             writers_verify(swarm);

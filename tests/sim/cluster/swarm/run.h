@@ -8,7 +8,7 @@
  *   actions.c        moves, decommissions, outages and small disks
  *   jobs.c           the operations that the admin process runs, such as backups and restores
  *   disaster.c       the permanent loss of nodes, and the recovery
- *   divergence.c     the corruption of a replica that only the digests can detect
+ *   divergence.c     the corruption of replicas that no checksum can detect
  *   interruptions.c  the interruption of a long-running operation in a chosen phase
  *   advice.c         the operator who returns the cluster to health
  *   writers.c        the clients, and the writes that each shard must contain

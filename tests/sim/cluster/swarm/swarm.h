@@ -84,6 +84,7 @@ enum swarm_event {
     EVENT_DECOMMISSIONED,
     EVENT_DIVERGENCE_DETECTED,
     EVENT_DIVERGENCE_REPAIRED,
+    EVENT_DIVERGENCE_OF_TWO,
     EVENT_ADVICE_START_NODE,
     EVENT_ADVICE_REMOVE_NODE,
     EVENT_ADVICE_ADD_NODE,
@@ -199,25 +200,37 @@ enum divergence_state {
     /* A replica is corrupt, but no shardhost has detected a mismatch. */
     DIVERGENCE_LATENT,
 
-    /* The mismatch was detected before the corruption was copied, so the correct value must
-     * prevail. */
+    /* A shardhost has detected the mismatch. */
     DIVERGENCE_DETECTED,
 
     /* The correct value has prevailed, and was read from a healthy cluster. */
     DIVERGENCE_REPAIRED,
 
-    /* The corrupt value may prevail, because it was copied before it was detected, or because of a
-     * recovery or a decision of the operator. */
+    /* The corrupt value may prevail, because no correct replica could be compared with it, or
+     * because of a recovery or a decision of the operator. */
     DIVERGENCE_EXEMPT,
 };
 
 struct divergence {
     enum divergence_state state;
+
+    /* The first machine that was corrupted. */
     struct machine *victim;
 
-    /* The members of the group when the replica was corrupted. */
+    /* The members of the group when it last had a correct replica. */
     machine_set hosts;
     uint64_t detected_ms;
+
+    /* Set once a leader has known of the mismatch. */
+    bool leader_knows;
+
+    /* The last time at which a correct replica was current, and whether that was too long ago. */
+    uint64_t witnessed_us;
+    bool lacks_witness;
+
+    /* The machines whose values the operator's last comparison has shown. */
+    machine_set seen_correct;
+    machine_set seen_corrupt;
 
     /* Whether the victim itself has logged the mismatch. */
     bool victim_reported;
@@ -340,12 +353,18 @@ struct disaster {
     uint32_t return_chance;
 };
 
+/* With this interval, a corrupt replica is often copied before it has been compared. */
+#define RARE_COMPARISON_MS ((uint64_t)4000)
+
 struct swarm {
     struct scenario scenario;
     struct sim_coverage *coverage;
 
     /* Bit i is set if the seed enables feature i. */
     uint32_t features;
+
+    /* Whether raft.verify_interval_ms is RARE_COMPARISON_MS. */
+    bool has_rare_comparisons;
 
     /* The number of data shards. `shards` has one more element for the system shard. */
     uint32_t total_shards;
@@ -431,6 +450,13 @@ uint32_t swarm_draw_shard(struct swarm *swarm);
 void *swarm_call(struct swarm *swarm, enum gateway_op op, const ProtobufCMessage *request,
                  const ProtobufCMessageDescriptor *response_type);
 
+/* Returns the time within which the replicas of a shard must have been compared. */
+static inline uint64_t swarm_detection_us(const struct swarm *swarm)
+{
+    return ORACLE_HEALTH_DELAY_US +
+           (swarm->has_rare_comparisons ? 3 * RARE_COMPARISON_MS * NK_US_PER_MS : 0);
+}
+
 /* Waits until `condition` holds. Returns false after `timeout_ms`, or if a check has failed. */
 bool swarm_await(struct swarm *swarm, uint64_t timeout_ms, bool (*condition)(struct swarm *swarm));
 
@@ -448,9 +474,9 @@ bool actions_move_has_ended(struct swarm *swarm);
 /* Requests or cancels a decommission. Returns whether the request has succeeded. */
 bool actions_request_decommission(struct swarm *swarm, struct machine *machine, bool cancel);
 
-/* Makes `leader` the leader of a shard and moves all other replicas to new machines, as in a
- * hardware refresh. */
-void actions_vacate(struct swarm *swarm, uint32_t shard, struct machine *leader);
+/* Makes `leader` the leader of a shard and moves up to `count_max` other replicas to new machines,
+ * as in a hardware refresh. */
+void actions_vacate(struct swarm *swarm, uint32_t shard, struct machine *leader, size_t count_max);
 
 /* Starts a few placement changes and elections, without waiting for them to finish. */
 void actions_churn(struct swarm *swarm);
@@ -513,6 +539,18 @@ bool divergence_is_corrupt(struct nk_bytes counter);
 
 /* Allows the corrupt value of the shard's counter to prevail, if the shard has one. */
 void divergence_exempt(struct swarm *swarm, uint32_t shard);
+void divergence_step(struct swarm *swarm);
+void divergence_shard_restarted(struct swarm *swarm, uint32_t shard);
+
+/* Returns whether the machine's tables of the shard contain a corrupt value. */
+bool divergence_affects(const struct machine *machine, uint32_t shard);
+
+/* Runs the calls of "norikvctl compare --keys", and records which replicas had a corrupt value. */
+void divergence_compare_keys(struct swarm *swarm, uint32_t shard);
+
+/* Checks that a healthy cluster detects the corruption that it has not detected yet, without a
+ * client's request. Returns false if there was no such corruption. */
+bool divergence_await_detection(struct swarm *swarm);
 
 /* Checks the value of the counter that a healthy cluster has returned. */
 void divergence_check_counter(struct swarm *swarm, uint32_t shard, struct nk_bytes counter);
@@ -552,6 +590,9 @@ void advice_remedy_diverged_shards(struct swarm *swarm);
 /* Waits until the cluster recommends a recovery or every shard is available, or fails the run. No
  * fault may be in effect. */
 void advice_await_recovery(struct swarm *swarm);
+
+/* Returns the member that has a node ID, or NULL. */
+struct machine *advice_find_member(struct swarm *swarm, const char *node_id);
 
 /* Performs the remedies for the problems that the cluster reports now. */
 void advice_follow_once(struct swarm *swarm);

@@ -1,6 +1,7 @@
-/* Tests the comparison of replica digests in one shard on three hosts. */
+/* Tests the comparison of digests and data in one shard on three hosts. */
 
 #include <criterion/criterion.h>
+#include <stdio.h>
 
 #include "common/service/shard_condition.h"
 #include "proto/binary.h"
@@ -17,10 +18,12 @@
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/replica/apply.h"
+#include "services/shardhost/replica/comparison.h"
+#include "services/shardhost/replica/data_hash.h"
 #include "services/shardhost/replica/rebuild.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/replica/set_aside.h"
-#include "services/shardhost/replica/digest_comparison.h"
+#include "services/shardhost/replica/verification.h"
 
 #include "tests/unit/shardhost/test_cluster.h"
 
@@ -156,6 +159,38 @@ static bool is_fetching(size_t at)
 static void diverge(size_t at)
 {
     replica_at(at)->kv->digest.hash += 1 + at;
+}
+
+/* Flips a bit in the value of the key "a", which must be in the replica's memtable. */
+static void corrupt_value(size_t at)
+{
+    struct kv_reader reader;
+    struct kv_records records;
+    struct kv_record record;
+    kv_reader_acquire(replica_at(at)->kv, &reader);
+    kv_records_open(&reader, nk_bytes_of_string("ka"), &records);
+    cr_assert_eq(kv_records_next(&records, &record), NK_OK);
+    *(uint8_t *)(uintptr_t)record.value.data ^= 8;
+    kv_records_close(&records);
+    kv_reader_release(&reader);
+    cr_assert_str_eq(test_cluster_get(&cluster, at, "a", "stale_ok"), "9");
+}
+
+static void expect_values(const char *expected)
+{
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cr_expect_str_eq(test_cluster_get(&cluster, at, "a", "stale_ok"), expected, "host %zu", at);
+    }
+}
+
+/* Opens a cluster in which no periodic data round is due, as with a large data set. */
+static void open_cluster_between_data_rounds(void)
+{
+    open_written_cluster();
+    while (!comparison_has_ended(replica_at(0), COMPARISON_DATA)) {
+        test_cluster_run(&cluster, 1);
+    }
+    replica_at(0)->verification.data_due_us = UINT64_MAX;
 }
 
 static void replace_with_snapshot(size_t at)
@@ -413,7 +448,7 @@ Test(shardhost_verification, removal_waits_for_a_comparison)
 Test(shardhost_verification, copy_is_not_a_witness_until_all_replicas_agree)
 {
     open_cluster_with_copied_divergence();
-    cr_expect_not(kv_digest_is_independent(replica_at(1)->kv));
+    cr_expect_not(kv_is_independent(replica_at(1)->kv));
     cr_assert_eq(keep(0), NK_OK);
     test_cluster_run(&cluster, REBUILD_MS);
     expect_rebuilt(1 << 2);
@@ -945,20 +980,19 @@ Test(shardhost_verification, second_decision_on_the_same_digests_is_ignored)
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_verification, restarts_digests_that_begin_at_different_indexes)
+Test(shardhost_verification, digests_that_begin_at_different_indexes_are_not_compared)
 {
     open_written_cluster();
     replica_at(1)->kv->digest = (struct kv_digest){.first = 1, .hash = 7};
     write_and_verify();
-    cr_expect_eq(kv_digest(replica_at(1)->kv).first, kv_digest(replica_at(0)->kv).first);
     cr_expect_eq(nk_counter_get(&host_at(1)->metrics.digest_mismatches), 0);
-    diverge(2);
-    write_and_verify();
-    expect_rebuilding(1 << 2);
+    corrupt_value(1);
+    run_rounds();
+    expect_rebuilding(1 << 1);
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_verification, does_not_restart_digests_while_followers_differ)
+Test(shardhost_verification, leader_records_a_mismatch_between_followers)
 {
     open_written_cluster();
     replica_at(0)->kv->digest = (struct kv_digest){.first = 1, .hash = 7};
@@ -992,5 +1026,126 @@ Test(shardhost_verification, ignores_other_histories_and_former_members)
     }
     verification_receive(host_at(0), store, &wrong);
     expect_mismatches("3 (n2)", "", "");
+    test_cluster_close(&cluster);
+}
+
+/* ---- Stored data ---- */
+
+Test(shardhost_verification, corrupt_value_of_an_idle_shard_is_repaired_without_a_request)
+{
+    open_written_cluster();
+    corrupt_value(0);
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    expect_rebuilt(1 << 0);
+    expect_values("1");
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, copy_of_a_corrupt_leader_does_not_outvote_the_correct_replica)
+{
+    open_cluster_between_data_rounds();
+    corrupt_value(0);
+    replace_with_snapshot(1);
+    cr_assert_str_eq(test_cluster_get(&cluster, 1, "a", "stale_ok"), "9");
+
+    /* The histories are equal, but the copy itself causes a comparison of the data. */
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    expect_mismatches("3 (n2)", "3 (n2)", "3 (n0, n1)");
+    cr_expect_eq(kv_divergence(replica_at(0)->kv).resolved_index, 0);
+    cr_assert_eq(keep(2), NK_OK);
+    test_cluster_run(&cluster, 3 * REBUILD_MS);
+    expect_values("1");
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, copy_gets_a_vote_when_its_data_has_matched)
+{
+    open_cluster_between_data_rounds();
+    replace_with_snapshot(1);
+    run_rounds();
+    cr_expect(kv_is_independent(replica_at(1)->kv));
+    corrupt_value(2);
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    expect_rebuilt(1 << 2);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, copy_gets_no_vote_by_matching_only_its_source)
+{
+    open_written_cluster();
+    test_cluster_isolate(&cluster, 2, true);
+    replace_with_snapshot(1);
+    uint64_t matches = nk_counter_get(&host_at(1)->metrics.data_matches);
+    test_cluster_run(&cluster, REBUILD_MS);
+    cr_assert_gt(nk_counter_get(&host_at(1)->metrics.data_matches), matches);
+    cr_expect_not(kv_is_independent(replica_at(1)->kv));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, removal_waits_for_a_comparison_of_the_data)
+{
+    open_cluster_between_data_rounds();
+    corrupt_value(0);
+    cr_expect_not(try_to_remove(2));
+    expect_rebuilding(1 << 0);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, compaction_does_not_change_the_data_hash)
+{
+    open_written_cluster();
+    for (size_t i = 0; i < 3; i++) {
+        lsm_request_flush(replica_at(1)->db);
+        write_and_verify();
+    }
+    lsm_request_compaction(replica_at(1)->db);
+    uint64_t matches = nk_counter_get(&host_at(1)->metrics.data_matches);
+    run_rounds();
+    cr_expect_gt(nk_counter_get(&host_at(1)->metrics.data_matches), matches);
+    cr_expect_eq(nk_counter_get(&host_at(1)->metrics.digest_mismatches), 0);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, periodic_round_outlasts_its_timeout_and_obeys_the_rate_limit)
+{
+    open_cluster_between_data_rounds();
+    uint64_t seconds = 3;
+    static char value[256 * NK_KIB];
+    memset(value, 'v', sizeof value - 1);
+    for (size_t i = 0; i < seconds * VERIFICATION_BYTES_PER_S / sizeof value; i++) {
+        char key[24];
+        (void)snprintf(key, sizeof key, "large-%zu", i);
+        cr_assert_eq(test_cluster_put(&cluster, 0, key, value), NK_OK);
+    }
+    uint64_t matches = nk_counter_get(&host_at(0)->metrics.data_matches);
+    comparison_start_data_round(replica_at(0), false);
+    for (uint64_t ms = 0; ms < seconds * 1000 - 100; ms += 100) {
+        test_cluster_run(&cluster, 100);
+        cr_assert_not(comparison_has_ended(replica_at(0), COMPARISON_DATA));
+    }
+    test_cluster_run(&cluster, 1000);
+    cr_expect_geq(nk_counter_get(&host_at(0)->metrics.data_matches), matches + 2);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, member_of_the_previous_release_ends_a_round_but_proves_nothing)
+{
+    open_cluster_between_data_rounds();
+    struct replica *leader = replica_at(0);
+    comparison_start_data_round(leader, true);
+    Norikv__Internal__V1__PeerDigest old = NORIKV__INTERNAL__V1__PEER_DIGEST__INIT;
+    old.shard = TEST_HOST_SHARD;
+    old.from = replica_at(2)->replica_id;
+    old.index = replica_applied(leader).index;
+    old.index_term = replica_applied(leader).term;
+    old.first_index = kv_digest(leader->kv).first;
+    old.hash = kv_digest(leader->kv).hash;
+    test_cluster_isolate(&cluster, 2, true);
+    verification_receive(host_at(0), host_at(2)->identity.store, &old);
+    test_cluster_run(&cluster, 50);
+    cr_expect(comparison_is_complete(leader, COMPARISON_DATA));
+    cr_expect_not(comparison_samples_match(comparison_data_sample(leader, leader->replica_id),
+                                           comparison_data_sample(leader, old.from)));
+    expect_mismatches("", "", "");
     test_cluster_close(&cluster);
 }

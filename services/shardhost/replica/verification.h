@@ -1,13 +1,13 @@
 #pragma once
 
-/* Detects replicas that have diverged, by comparing the digests of their state machines (kv.h), and
- * decides which replicas must be rebuilt.
+/* Decides when the replicas of a shard are compared (comparison.h), and which replicas must be
+ * rebuilt if they differ.
  *
- * Each replica is visited once per raft.verify_interval_ms. A leader that has committed new entries
- * then starts a round, in which every member sends its digest at the leader's commit index to all
- * other members. The leader records a mismatch in the log. It resolves the divergence with another
- * entry when a majority of independent voters agree, or when an operator chooses a replica. The
- * replicas that this entry lists are rebuilt (rebuild.h).
+ * The digests of a shard with new entries are compared once per raft.verify_interval_ms. The stored
+ * data is compared periodically, after a copy, before a removal and on an operator's request. The
+ * leader records a mismatch of either kind in the log, and then compares the data. It resolves the
+ * divergence with another entry when a majority of independent voters agree, or when an operator
+ * chooses a replica. The replicas that this entry lists are rebuilt (rebuild.h).
  *
  * All functions must be called on the event loop thread. */
 
@@ -29,12 +29,9 @@ uint64_t verification_tick(struct host *host);
 void verification_receive(struct host *host, uint64_t store,
                           const Norikv__Internal__V1__PeerDigest *message);
 
-/* Sends the replica's current digest to the other members. Call it immediately after applying the
- * entry at replica->verification.requested_index. It does not step Raft. */
-void verification_publish_digest(struct replica *replica);
-
-/* Acts on the divergence that the state machine has recorded, which may quarantine the replica.
- * Call it after opening a running replica, and after reporting applied entries to Raft. */
+/* Acts on the divergence that the state machine has recorded, which may quarantine the replica,
+ * and on new samples. Call it after opening a running replica, and after reporting applied entries
+ * to Raft. */
 void verification_review(struct replica *replica);
 
 /* Discards the results of all comparisons. Call it when a snapshot has replaced the replica's
@@ -43,7 +40,7 @@ void verification_forget(struct replica *replica);
 
 /* ---- Requests to the leader ---- */
 
-/* Returns true if the member's digest has been compared since a removal was first requested, or if
+/* Returns true if the member's data has been compared since a removal was first requested, or if
  * the member cannot respond. Otherwise, starts a round, and the caller must retry. The shard must
  * not have diverged. */
 bool verification_compare_member(struct replica *replica, const struct raft_member *member);
@@ -51,8 +48,8 @@ bool verification_compare_member(struct replica *replica, const struct raft_memb
 /* Returns whether several consecutive rounds have timed out, because a member did not respond. */
 bool verification_has_timed_out(const struct replica *replica);
 
-/* Starts a round for the removal that may follow a configuration change. */
-void verification_prepare_removal(struct replica *replica);
+/* Requires a new comparison for the next removal. Call it when the configuration changes. */
+void verification_expire_comparison(struct replica *replica);
 
 /* Records that an operator has chosen the leader's own replica, or has decided to replace the
  * contents of all replicas. The leader may then be copied before the decision is committed, because
@@ -68,7 +65,7 @@ void verification_withdraw_choice(struct replica *replica);
 bool verification_permits_copy(const struct replica *replica);
 
 /* Proposes to resolve a divergence by keeping the contents of `member`, and of the members that
- * have the same digest. Returns NK_OK or NK_BUSY, after which the caller must retry until the shard
+ * have the same data. Returns NK_OK or NK_BUSY, after which the caller must retry until the shard
  * is no longer diverged. Returns NK_CONFLICT, and sets *out_message, if the member cannot be the
  * source of a rebuild. */
 NK_MUST_CHECK enum nk_err verification_keep_member(struct replica *replica,
