@@ -3,11 +3,14 @@
  * In mode 0, the rest is up to three segment files with two-byte length prefixes. Mode 1 also fixes
  * the checksums, so that the input reaches the decoder. A failed open must report a fault and
  * modify no file. After a successful open and an append, the next open must return the same records
- * plus the new record.
+ * plus the new record. A salvage must modify no file, and must agree with the open.
  *
  * In mode 2, the rest is a sequence of operations, including crashes and I/O errors. Entries are
  * numbered. Recovery must return a contiguous range that includes the last acknowledged entry and
- * every entry that is still needed. */
+ * every entry that is still needed. Finally, one bit is flipped. If recovery skips the corrupt
+ * batch, it must still return every needed entry. */
+
+#include <stdio.h>
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
@@ -105,11 +108,22 @@ static uint64_t digest_of_files(const struct sim_fs *sim)
 
 static const struct raftlog_options options = {.segment_bytes = 4096, .recycled_max = 1};
 
+static void ignore_gap(void *visitor)
+{
+    (void)visitor;
+}
+
 static void fuzz_files(struct nk_reader *input, bool sealed)
 {
     struct sim_fs *sim = make_files(input, sealed);
     struct nk_fs fs = sim_fs_handle(sim);
     uint64_t before = digest_of_files(sim);
+    struct seen salvaged = {0};
+    const struct raftlog_salvage salvage = {hash_record, ignore_gap, &salvaged};
+    struct raftlog_losses losses = {0};
+    enum nk_err salvage_err = raftlog_salvage(&fs, "raft", &salvage, &losses);
+    NK_ASSERT(salvage_err == NK_OK || salvage_err == NK_FORMAT_TOO_NEW);
+    NK_ASSERT(digest_of_files(sim) == before);
     struct seen first = {0};
     struct raftlog *log = NULL;
     struct raftlog_fault fault = {0};
@@ -117,10 +131,12 @@ static void fuzz_files(struct nk_reader *input, bool sealed)
     if (err != NK_OK) {
         NK_ASSERT(err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW);
         NK_ASSERT(fault.err == err);
+        NK_ASSERT(salvage_err != NK_OK || losses.rejected);
         NK_ASSERT(digest_of_files(sim) == before);
         sim_fs_free(&sim);
         return;
     }
+    NK_ASSERT(salvage_err == NK_OK && salvaged.digest == first.digest);
     struct raftlog_record record = {
         .kind = RAFTLOG_ENTRY, .shard = 1, .term = 2, .index = 3, .payload = {NULL, 0}};
     raftlog_stage(log, &record);
@@ -171,8 +187,17 @@ struct history {
 
     /* The next entry number expected during recovery, or SIZE_MAX before the first entry. */
     size_t next;
-    size_t first;
+
+    /* The entries that the last recovery returned. */
+    bool recovered[ENTRIES_MAX];
 };
+
+static void mark_recovered_record(void *visitor, const struct raftlog_record *record)
+{
+    if (record->kind == RAFTLOG_ENTRY) {
+        ((struct history *)visitor)->recovered[record->term - 1] = true;
+    }
+}
 
 static void check_recovered_record(void *visitor, const struct raftlog_record *record)
 {
@@ -185,7 +210,6 @@ static void check_recovered_record(void *visitor, const struct raftlog_record *r
     NK_ASSERT(record->term <= history->entry_count);
     size_t number = (size_t)record->term - 1;
     if (history->next == SIZE_MAX) {
-        history->first = number;
         history->next = number;
     }
     NK_ASSERT(number == history->next);
@@ -197,9 +221,10 @@ static void check_recovered_record(void *visitor, const struct raftlog_record *r
         NK_ASSERT(record->payload.data[i] == (uint8_t)(number + i));
     }
     history->next++;
+    mark_recovered_record(history, record);
 }
 
-/* Checks that every entry before `first` was released, discarded or overwritten. */
+/* Checks that every entry that is missing was released, discarded or overwritten. */
 static void check_needed(const struct history *history)
 {
     uint64_t overwritten_from[SHARDS];
@@ -210,7 +235,7 @@ static void check_needed(const struct history *history)
                       entry->index > history->released[entry->shard] &&
                       i >= history->forgotten[entry->shard];
         if (needed) {
-            NK_ASSERT(i >= history->first);
+            NK_ASSERT(history->recovered[i]);
         }
         overwritten_from[entry->shard] = nk_min_u64(overwritten_from[entry->shard], entry->index);
     }
@@ -220,7 +245,7 @@ static void open_and_check(struct history *history)
 {
     struct nk_fs fs = sim_fs_handle(history->sim);
     history->next = SIZE_MAX;
-    history->first = history->entry_count;
+    memset(history->recovered, 0, sizeof history->recovered);
     enum nk_err err =
         raftlog_open(&fs, "raft", &options, check_recovered_record, history, &history->log, NULL);
     NK_ASSERT(err == NK_OK);
@@ -352,9 +377,42 @@ static void run_operation(struct history *history, uint8_t operation, uint8_t ar
     case 9:
         write_group_commit(history);
         break;
+    case 10:
+        raftlog_stage_checkpoint(history->log);
+        break;
     default:
         stage_entry(history, shard, last + 1, (size_t)argument * 8);
         break;
+    }
+}
+
+/* Writes a checkpoint, corrupts one of the last two segments, and recovers. */
+static void corrupt_and_recover(struct history *history)
+{
+    for (uint32_t shard = 0; shard < SHARDS; shard++) {
+        raftlog_release(history->log, shard, history->released[shard], 0);
+    }
+    raftlog_stage_checkpoint(history->log);
+    write_group_commit(history);
+    write_group_commit(history);
+    uint64_t newest = raftlog_durable_position(history->log) >> 32;
+    raftlog_close(&history->log);
+    char name[64];
+    (void)snprintf(name, sizeof name, "raft/%016" PRIx64 ".log",
+                   newest - nk_prng_below(&history->prng, 2));
+    if (!sim_fs_exists(history->sim, name)) {
+        return;
+    }
+    struct nk_buf file = {0};
+    sim_fs_read(history->sim, name, &file);
+    sim_fs_flip_bits(history->sim, name, nk_prng_below(&history->prng, file.size), 1);
+    nk_buf_deinit(&file);
+    struct nk_fs fs = sim_fs_handle(history->sim);
+    memset(history->recovered, 0, sizeof history->recovered);
+    if (raftlog_open(&fs, "raft", &options, mark_recovered_record, history, &history->log, NULL) ==
+            NK_OK &&
+        raftlog_skipped_batch(history->log) != NULL) {
+        check_needed(history);
     }
 }
 
@@ -370,6 +428,7 @@ static void fuzz_history(struct nk_reader *input)
         run_operation(&history, operation, nk_read_u8(input));
     }
     crash_and_recover(&history, true);
+    corrupt_and_recover(&history);
     raftlog_close(&history.log);
     sim_fs_free(&history.sim);
 }

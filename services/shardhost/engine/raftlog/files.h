@@ -53,6 +53,9 @@ struct raftlog_files {
     struct raftlog_stats stats;
     struct raftlog_fault fault;
     struct raftlog_torn_tail cut;
+
+    /* The first batch that recovery has skipped. `err` is NK_OK if there is no such batch. */
+    struct raftlog_fault skipped;
 };
 
 void raftlog_files_init(struct raftlog_files *files, const struct nk_fs *fs, const char *directory,

@@ -243,7 +243,7 @@ static void state_encode(const struct raftlog_state *state, struct nk_buf *out)
 
 void raftlog_record_encode(const struct raftlog_record *record, struct nk_buf *out)
 {
-    NK_ASSERT(is_valid_record(record));
+    NK_ASSERT(is_valid_record(record) || raftlog_is_checkpoint(record));
     NK_ASSERT(body_size(record) <= RAFTLOG_PAYLOAD_BYTES_MAX);
     uint8_t *header = nk_buf_extend(out, RAFTLOG_RECORD_HEADER_BYTES);
     nk_put_u32(header + RECORD_LENGTH, (uint32_t)body_size(record));

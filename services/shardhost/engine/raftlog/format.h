@@ -16,6 +16,10 @@
  * them. */
 #define RAFTLOG_OPTIONAL_KIND       128
 
+/* A CHECKPOINT record is optional, and its payload has one 8-byte digest per bucket of shards. */
+#define RAFTLOG_CHECKPOINT_KIND     128
+#define RAFTLOG_CHECKPOINT_BYTES    ((size_t)8 * RAFTLOG_BUCKETS)
+
 /* A batch exceeds this size only if it consists of a single record. */
 #define RAFTLOG_BATCH_BYTES_MAX     ((size_t)1 << 20)
 #define RAFTLOG_PAYLOAD_BYTES_MAX   ((size_t)1 << 28)
@@ -42,6 +46,12 @@ struct raftlog_batch_header {
     /* The file offset at which this batch's group commit starts. commit_start <= offset. */
     uint64_t commit_start;
 };
+
+static inline bool raftlog_is_checkpoint(const struct raftlog_record *record)
+{
+    return (int)record->kind == RAFTLOG_CHECKPOINT_KIND &&
+           record->payload.size == RAFTLOG_CHECKPOINT_BYTES;
+}
 
 /* Rounds `size` up to a multiple of the sector size. */
 static inline uint64_t raftlog_sectors(uint64_t size)

@@ -1,6 +1,7 @@
 /* Prints the contents of a segment for `norikvctl inspect log`. It validates the segment in the
  * same way as recovery, but continues past corrupt data. README.md describes the output. */
 
+#include "common/base/codec.h"
 #include "common/base/hex.h"
 #include "services/shardhost/engine/raftlog/format.h"
 #include "services/shardhost/engine/raftlog/files.h"
@@ -275,8 +276,26 @@ static enum nk_err inspect_records(struct inspector *inspector,
     return NK_OK;
 }
 
+/* Lists the buckets that contain shards. */
+static void add_checkpoint(struct inspector *inspector, struct nk_bytes digests)
+{
+    begin_line(inspector, "checkpoint");
+    const char *separator = " buckets=";
+    for (size_t i = 0; i < RAFTLOG_BUCKETS; i++) {
+        if (nk_get_u64(digests.data + 8 * i) != 0) {
+            nk_text_printf(&inspector->line, "%s%zu", separator, i);
+            separator = ",";
+        }
+    }
+    end_line(inspector);
+}
+
 static void add_record(struct inspector *inspector, const struct raftlog_record *record)
 {
+    if (raftlog_is_checkpoint(record)) {
+        add_checkpoint(inspector, record->payload);
+        return;
+    }
     switch (record->kind) {
     case RAFTLOG_ENTRY:
         begin_line(inspector, "entry");

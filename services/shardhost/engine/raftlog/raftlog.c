@@ -31,6 +31,9 @@ struct raftlog {
     struct raftlog_buffer *running;
     uint64_t segment_bytes;
 
+    /* Set once the caller has requested a checkpoint. */
+    bool writes_checkpoints;
+
     /* This limit is passed to `files` when the next group commit begins. */
     uint32_t recycled_max;
 
@@ -82,8 +85,17 @@ enum nk_err raftlog_open(const struct nk_fs *fs, const char *directory,
     }
     NK_INVARIANT(raftlog_index_check(&log->segment_index));
     log->durable = log->end;
+    if (log->segment_index.gap_sequence == log->end.sequence) {
+        /* Only a closed segment can be dropped, and followers are served only from later ones. */
+        raftlog_close_segment(log);
+    }
     *out_log = log;
     return NK_OK;
+}
+
+const struct raftlog_fault *raftlog_skipped_batch(const struct raftlog *log)
+{
+    return log->files.skipped.err != NK_OK ? &log->files.skipped : NULL;
 }
 
 const struct raftlog_torn_tail *raftlog_torn_tail(const struct raftlog *log)
@@ -138,6 +150,29 @@ size_t raftlog_staged_bytes(const struct raftlog *log)
     return log->staged->bytes.size;
 }
 
+void raftlog_stage_checkpoint(struct raftlog *log)
+{
+    log->writes_checkpoints = true;
+    if (log->segment_index.ends_with_checkpoint && !log->segment_index.checkpoint_outdated) {
+        return;
+    }
+    struct raftlog_record record;
+    size_t position = 0;
+    while (raftlog_index_next_unlogged_release(&log->segment_index, &position, &record)) {
+        stage_record(log, &record);
+    }
+    uint8_t digests[RAFTLOG_CHECKPOINT_BYTES];
+    raftlog_index_digest(&log->segment_index, digests);
+    record = (struct raftlog_record){.kind = (enum raftlog_kind)RAFTLOG_CHECKPOINT_KIND,
+                                     .payload = nk_bytes_of(digests, sizeof digests)};
+    stage_record(log, &record);
+}
+
+bool raftlog_checkpoint_is_outdated(const struct raftlog *log)
+{
+    return log->segment_index.checkpoint_outdated;
+}
+
 static void copy_states(struct raftlog *log, const struct raftlog_segment *segment)
 {
     struct raftlog_record state;
@@ -179,6 +214,11 @@ bool raftlog_begin_group_commit(struct raftlog *log)
     }
     log->files.options.recycled_max = log->recycled_max;
     plan_drops(log);
+    if (log->writes_checkpoints && log->staged->drop_count > 0 && log->staged->record_count > 0) {
+        /* Earlier checkpoints may cover records of the dropped segments. A group commit without
+         * records stays empty, so that it succeeds on a full disk. */
+        raftlog_stage_checkpoint(log);
+    }
     NK_INVARIANT(raftlog_index_check(&log->segment_index));
     raftlog_buffer_finish(log->staged, &log->end);
     log->last_unneeded = raftlog_index_last_unneeded(&log->segment_index);

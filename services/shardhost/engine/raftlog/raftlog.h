@@ -135,9 +135,12 @@ NK_MUST_CHECK enum nk_err raftlog_exists(const struct nk_fs *fs, const char *dir
  * at the end. Entries that follow the last entry in the tables but have a lower term are obsolete
  * too. See "Conflicts with a snapshot" in FORMAT.md.
  *
- * Returns NK_CORRUPT if synced data is invalid or a segment is missing, and NK_FORMAT_TOO_NEW if a
- * later version wrote the log. The files are not modified in these cases. On any failure, fills in
- * *out_fault unless it is NULL. */
+ * A corrupt batch is skipped if a later checkpoint proves that all of its records are superseded
+ * (raftlog_skipped_batch).
+ *
+ * Returns NK_CORRUPT if any other synced data is invalid or a segment is missing, and
+ * NK_FORMAT_TOO_NEW if a later version wrote the log. The files are not modified in these cases. On
+ * any failure, fills in *out_fault unless it is NULL. */
 NK_MUST_CHECK
 enum nk_err raftlog_open(const struct nk_fs *fs, const char *directory,
                          const struct raftlog_options *options,
@@ -149,6 +152,11 @@ enum nk_err raftlog_open(const struct nk_fs *fs, const char *directory,
  * marker is missing. In a recycled segment, a batch with a corrupt header is discarded without
  * being reported here. */
 const struct raftlog_torn_tail *raftlog_torn_tail(const struct raftlog *log);
+
+/* Returns the location of the first corrupt batch that raftlog_open skipped, or NULL. After a skip,
+ * the visited entries up to a shard's released index may be incomplete or may have been
+ * overwritten, so the caller must not replay them. */
+const struct raftlog_fault *raftlog_skipped_batch(const struct raftlog *log);
 
 /* Closes the log, discarding any staged records, and sets *log to NULL. Does nothing if it already
  * is NULL. No write may be in progress. */
@@ -230,6 +238,54 @@ bool raftlog_oldest_holder(const struct raftlog *log, bool (*skip)(void *ctx, ui
  * shards released their entries one by one, oldest first, at a pace at which all shards take
  * `round_bytes` of log growth. Segments that are retained only for followers are not counted. */
 uint64_t raftlog_projected_bytes(const struct raftlog *log, uint64_t round_bytes);
+
+/* ---- Checkpoints ----
+ *
+ * A checkpoint is a digest of the records that are still needed. It lets recovery prove that an
+ * earlier corrupt batch contained no such record. */
+
+/* A checkpoint has one digest for all shards with the same ID modulo this number. */
+#define RAFTLOG_BUCKETS 64
+
+/* Stages the STATE record of each shard that has released entries since its last one, followed by a
+ * checkpoint. Does nothing if the log already ends with an up-to-date checkpoint. The cost is
+ * proportional to the number of shards. After the first call, the log also adds a checkpoint to the
+ * group commits that write records and drop segments. */
+void raftlog_stage_checkpoint(struct raftlog *log);
+
+/* Returns whether entries have been released or segments dropped since the last checkpoint. */
+bool raftlog_checkpoint_is_outdated(const struct raftlog *log);
+
+/* ---- Salvage ---- */
+
+struct raftlog_salvage {
+    /* Receives the intact records, as in raftlog_open. */
+    void (*visit)(void *visitor, const struct raftlog_record *record);
+
+    /* Called at each position at which records of any shard may be missing. */
+    void (*visit_gap)(void *visitor);
+    void *visitor;
+};
+
+struct raftlog_losses {
+    /* Set if raftlog_open would reject the log, or if there is no log. */
+    bool rejected;
+
+    /* Bit i is set unless the shards of bucket i are known to have lost no needed record. */
+    uint64_t buckets;
+};
+
+static inline bool raftlog_may_have_lost(struct raftlog_losses losses, uint32_t shard)
+{
+    return (losses.buckets >> shard % RAFTLOG_BUCKETS & 1) != 0;
+}
+
+/* Reads the intact records of a log that may be corrupt, unreadable, incomplete or missing. Does
+ * not modify anything. Blocks on I/O. Returns NK_FORMAT_TOO_NEW if a later version wrote the log,
+ * NK_IO if the directory cannot be listed, or NK_BUSY. */
+NK_MUST_CHECK enum nk_err raftlog_salvage(const struct nk_fs *fs, const char *directory,
+                                          const struct raftlog_salvage *salvage,
+                                          struct raftlog_losses *out_losses);
 
 /* ---- Reading entries for lagging followers ----
  *

@@ -1,5 +1,8 @@
 /* Implements the steps under "Recovery" in FORMAT.md. The whole log is validated before anything is
- * written, so a rejected log is left unmodified. */
+ * written, so a rejected log is left unmodified.
+ *
+ * A gap is a range of the log that was synced and cannot be read. A salvage reads the log in the
+ * same way as a recovery, but treats all corruption as a gap and writes nothing. */
 
 #include "services/shardhost/engine/raftlog/recover.h"
 
@@ -14,6 +17,8 @@
 /* A segment file that was found in the directory. */
 struct segment_file {
     uint64_t sequence;
+
+    /* 0 in the first segment of a log, and if the header is corrupt. */
     uint64_t previous_length;
 };
 
@@ -23,7 +28,14 @@ struct recovery {
     void (*visit)(void *visitor, const struct raftlog_record *record);
     void *visitor;
 
-    /* The segments, which are sorted and consecutive after find_segments. */
+    /* NULL unless the log is being salvaged. */
+    void (*visit_gap)(void *visitor);
+
+    /* The first gap, whose `err` is NK_OK if there is no gap, and what the gaps may have lost. */
+    struct raftlog_fault first_gap;
+    struct raftlog_losses losses;
+
+    /* The segments, which are sorted after find_segments. */
     struct segment_file *segments;
     size_t segment_count;
     size_t segment_capacity;
@@ -46,6 +58,64 @@ static enum nk_err recovery_fault(struct recovery *recovery, enum nk_err err, ui
                                   const char *reason)
 {
     return raftlog_files_fault(recovery->files, err, recovery->name, offset, reason);
+}
+
+static bool is_salvaging(const struct recovery *recovery)
+{
+    return recovery->visit_gap != NULL;
+}
+
+/* ---- Gaps ---- */
+
+/* Until a checkpoint proves otherwise, a gap may have contained any record. */
+static void mark_records_missing(struct recovery *recovery)
+{
+    recovery->losses.buckets = UINT64_MAX;
+    if (is_salvaging(recovery)) {
+        recovery->visit_gap(recovery->visitor);
+    }
+}
+
+static void add_gap(struct recovery *recovery, uint64_t offset, const char *reason)
+{
+    if (recovery->first_gap.err == NK_OK) {
+        (void)recovery_fault(recovery, NK_CORRUPT, offset, reason);
+        recovery->first_gap = recovery->files->fault;
+        recovery->files->fault = (struct raftlog_fault){0};
+    }
+    raftlog_index_add_gap(recovery->segment_index);
+    mark_records_missing(recovery);
+}
+
+/* Returns whether a salvage continues after `err`, at which a recovery fails. */
+static bool salvage_tolerates(struct recovery *recovery, enum nk_err err)
+{
+    bool tolerated = is_salvaging(recovery) && (err == NK_CORRUPT || err == NK_IO);
+    recovery->losses.rejected |= tolerated;
+    return tolerated;
+}
+
+/* Compares the records that were read with those that the writer of a checkpoint had. The last
+ * checkpoint decides, because earlier ones may cover segments that have been dropped since. */
+static void compare_checkpoint(struct recovery *recovery, struct nk_bytes expected)
+{
+    uint8_t actual[RAFTLOG_CHECKPOINT_BYTES];
+    raftlog_index_digest(recovery->segment_index, actual);
+    recovery->losses.buckets = 0;
+    for (size_t i = 0; i < RAFTLOG_BUCKETS; i++) {
+        bool differs = memcmp(actual + 8 * i, expected.data + 8 * i, 8) != 0;
+        recovery->losses.buckets |= (uint64_t)differs << i;
+    }
+}
+
+static enum nk_err check_gaps(struct recovery *recovery)
+{
+    if (recovery->losses.buckets != 0 && !is_salvaging(recovery)) {
+        recovery->files->fault = recovery->first_gap;
+        return NK_CORRUPT;
+    }
+    recovery->files->skipped = recovery->first_gap;
+    return NK_OK;
 }
 
 /* ---- Listing the directory ---- */
@@ -111,6 +181,16 @@ static enum nk_err find_segments(struct recovery *recovery)
     if (err != NK_OK) {
         return recovery_fault(recovery, err, 0, "failed to list the log directory");
     }
+    if (recovery->segment_count > 0) {
+        qsort(recovery->segments, recovery->segment_count, sizeof recovery->segments[0],
+              compare_segments);
+    }
+    return NK_OK;
+}
+
+static enum nk_err check_segments_are_consecutive(struct recovery *recovery)
+{
+    struct raftlog_files *files = recovery->files;
     if (files->marker_sequence > recovery->newest) {
         raftlog_segment_name(files->marker_sequence, ".log", recovery->name);
         return recovery_fault(recovery, NK_CORRUPT, 0, "the newest segment is missing");
@@ -120,8 +200,6 @@ static enum nk_err find_segments(struct recovery *recovery)
                    ? recovery_fault(recovery, NK_CORRUPT, 0, "all segments are missing")
                    : NK_OK;
     }
-    qsort(recovery->segments, recovery->segment_count, sizeof recovery->segments[0],
-          compare_segments);
     for (size_t i = 1; i < recovery->segment_count; i++) {
         if (recovery->segments[i].sequence != recovery->segments[i - 1].sequence + 1) {
             raftlog_segment_name(recovery->segments[i - 1].sequence + 1, ".log", recovery->name);
@@ -157,32 +235,39 @@ static enum nk_err load_bytes(struct recovery *recovery, uint64_t offset, size_t
     return err == NK_OK ? NK_OK : recovery_fault(recovery, err, offset, "failed to read segment");
 }
 
+static enum nk_err read_header(struct recovery *recovery, struct segment_file *found)
+{
+    enum nk_err err = open_segment(recovery, found->sequence, NK_FS_READ);
+    if (err != NK_OK) {
+        return err;
+    }
+    if (recovery->scan.file_size < RAFTLOG_SECTOR_BYTES) {
+        return recovery_fault(recovery, NK_CORRUPT, 0, "segment header is truncated");
+    }
+    struct nk_bytes sector;
+    err = load_bytes(recovery, 0, RAFTLOG_SECTOR_BYTES, &sector);
+    if (err != NK_OK) {
+        return err;
+    }
+    struct raftlog_segment_header header;
+    err = raftlog_segment_header_decode(sector.data, &header);
+    if (err == NK_FORMAT_TOO_NEW) {
+        return recovery_fault(recovery, err, 0, "segment was written by a newer version");
+    }
+    if (err != NK_OK || header.sequence != found->sequence) {
+        return recovery_fault(recovery, NK_CORRUPT, 0, "segment header is corrupt");
+    }
+    found->previous_length = header.previous_length;
+    return NK_OK;
+}
+
 static enum nk_err read_headers(struct recovery *recovery)
 {
     for (size_t i = 0; i < recovery->segment_count; i++) {
-        struct segment_file *found = &recovery->segments[i];
-        enum nk_err err = open_segment(recovery, found->sequence, NK_FS_READ);
-        if (err != NK_OK) {
+        enum nk_err err = read_header(recovery, &recovery->segments[i]);
+        if (err != NK_OK && !salvage_tolerates(recovery, err)) {
             return err;
         }
-        if (recovery->scan.file_size < RAFTLOG_SECTOR_BYTES) {
-            return recovery_fault(recovery, NK_CORRUPT, 0, "segment header is truncated");
-        }
-        struct nk_bytes sector;
-        err = load_bytes(recovery, 0, RAFTLOG_SECTOR_BYTES, &sector);
-        if (err != NK_OK) {
-            return err;
-        }
-        struct raftlog_segment_header header;
-        err = raftlog_segment_header_decode(sector.data, &header);
-        if (err == NK_FORMAT_TOO_NEW) {
-            return recovery_fault(recovery, err, 0, "segment was written by a newer version");
-        }
-        if (err != NK_OK || header.sequence != found->sequence) {
-            return recovery_fault(recovery, NK_CORRUPT, 0, "segment header is corrupt");
-        }
-        found->previous_length = header.previous_length;
-
         close_segment(recovery);
     }
     return NK_OK;
@@ -214,7 +299,12 @@ static enum nk_err visit_records(struct recovery *recovery, const struct raftlog
                                   err == NK_CORRUPT ? "malformed record"
                                                     : "record was written by a newer version");
         }
-        if ((int)record.kind < RAFTLOG_OPTIONAL_KIND) {
+        if (raftlog_is_checkpoint(&record)) {
+            raftlog_index_add_record(recovery->segment_index, &record);
+            if (recovery->first_gap.err != NK_OK) {
+                compare_checkpoint(recovery, record.payload);
+            }
+        } else if ((int)record.kind < RAFTLOG_OPTIONAL_KIND) {
             raftlog_index_add_record(recovery->segment_index, &record);
             recovery->visit(recovery->visitor, &record);
         }
@@ -224,12 +314,13 @@ static enum nk_err visit_records(struct recovery *recovery, const struct raftlog
                                            "trailing data after the last record of a batch");
 }
 
-/* Visits the batches of a segment up to `limit` or the first invalid batch. Sets *out_end to the
- * end of the last valid batch, and *out_commit_start to the start of that batch's group commit. */
+/* Visits the batches of a segment from *position up to `limit` or the first invalid batch. Advances
+ * *position to the end of the last valid batch, and sets *out_commit_start to the start of that
+ * batch's group commit. */
 static enum nk_err visit_batches(struct recovery *recovery, uint64_t sequence, uint64_t limit,
-                                 uint64_t *out_end, uint64_t *out_commit_start)
+                                 uint64_t *position, uint64_t *out_commit_start)
 {
-    uint64_t offset = RAFTLOG_SECTOR_BYTES;
+    uint64_t offset = *position;
     *out_commit_start = offset;
     while (offset < limit) {
         struct raftlog_batch batch;
@@ -247,30 +338,44 @@ static enum nk_err visit_batches(struct recovery *recovery, uint64_t sequence, u
         *out_commit_start = batch.header.commit_start;
         offset += raftlog_sectors(batch.header.length);
     }
-    *out_end = offset;
+    *position = offset;
     return NK_OK;
 }
 
+/* Advances *offset from an invalid batch to the next valid batch, or to `limit` or beyond. Every
+ * sector is examined, because the length of the invalid batch cannot be trusted. */
+static enum nk_err skip_gap(struct recovery *recovery, uint64_t sequence, uint64_t limit,
+                            uint64_t *offset, const char *reason)
+{
+    add_gap(recovery, *offset, reason);
+    enum nk_err err = NK_OK;
+    bool valid = false;
+    while (err == NK_OK && !valid && (*offset += RAFTLOG_SECTOR_BYTES) < limit) {
+        struct raftlog_batch batch;
+        err = read_batch(recovery, sequence, *offset, limit, &batch, &valid);
+    }
+    return err;
+}
+
+/* `length` is UINT64_MAX if it is unknown, which only a salvage allows. */
 static enum nk_err read_closed_segment(struct recovery *recovery, const struct segment_file *found,
                                        uint64_t length)
 {
     enum nk_err err = open_segment(recovery, found->sequence, NK_FS_READ);
-    if (err != NK_OK) {
-        return err;
+    uint64_t limit = nk_min_u64(length, recovery->scan.file_size);
+    uint64_t offset = RAFTLOG_SECTOR_BYTES;
+    while (err == NK_OK && offset < limit) {
+        uint64_t commit_start;
+        err = visit_batches(recovery, found->sequence, limit, &offset, &commit_start);
+        if (err == NK_OK && offset < limit) {
+            err = skip_gap(recovery, found->sequence, limit, &offset,
+                           "corrupt batch in a closed segment");
+        }
     }
-    if (length > recovery->scan.file_size) {
-        return recovery_fault(recovery, NK_CORRUPT, recovery->scan.file_size,
-                              "segment is truncated");
+    if (err == NK_OK && limit < length) {
+        err = recovery_fault(recovery, NK_CORRUPT, limit, "segment is truncated");
     }
-    uint64_t end;
-    uint64_t commit_start;
-    err = visit_batches(recovery, found->sequence, length, &end, &commit_start);
-    if (err == NK_OK && end != length) {
-        err = recovery_fault(recovery, NK_CORRUPT, end, "corrupt batch in a closed segment");
-    }
-    if (err == NK_OK) {
-        close_segment(recovery);
-    }
+    close_segment(recovery);
     return err;
 }
 
@@ -320,14 +425,24 @@ static enum nk_err measure_torn_tail(struct recovery *recovery, uint64_t sequenc
     return NK_OK;
 }
 
-/* Scans the remainder of the newest segment after the first invalid batch, which is at `end`.
- * Returns NK_CORRUPT if it finds a batch of a later group commit. Such a batch proves that the
- * invalid batch had been synced and therefore is not a torn write. Sets *out_leftover if it finds
- * valid batches that belong to the torn group commit itself. */
+/* The valid batches that follow an invalid batch in the newest segment. */
+enum tail {
+    TAIL_EMPTY,
+
+    /* The batches belong to the same group commit as the invalid batch. */
+    TAIL_TORN,
+
+    /* A batch of a later group commit proves that the invalid batch had been synced, and therefore
+     * is not a torn write. */
+    TAIL_SYNCED,
+};
+
+/* Classifies the remainder of the newest segment after the invalid batch at `end`. */
 static enum nk_err check_tail(struct recovery *recovery, uint64_t sequence, uint64_t end,
-                              bool *out_leftover)
+                              enum tail *out_tail)
 {
-    *out_leftover = false;
+    *out_tail = TAIL_EMPTY;
+    recovery->cut_bytes = 0;
     uint64_t offset = end;
     while (offset < recovery->scan.file_size) {
         struct raftlog_batch batch;
@@ -347,10 +462,10 @@ static enum nk_err check_tail(struct recovery *recovery, uint64_t sequence, uint
             continue;
         }
         if (batch.header.commit_start > end) {
-            return recovery_fault(recovery, NK_CORRUPT, end,
-                                  "corrupt batch followed by synced data");
+            *out_tail = TAIL_SYNCED;
+            return NK_OK;
         }
-        *out_leftover = true;
+        *out_tail = TAIL_TORN;
         recovery->cut_bytes = offset + batch.header.length - end;
         offset += raftlog_sectors(batch.header.length);
     }
@@ -409,26 +524,47 @@ static enum nk_err rewrite_tail(struct recovery *recovery, uint64_t commit_start
                : recovery_fault(recovery, err, end, "failed to rewrite the tail of the log");
 }
 
+/* Visits the newest segment. Sets *out_end to the end of the log, and the other results as
+ * visit_batches and check_tail do. */
+static enum nk_err visit_newest_segment(struct recovery *recovery, uint64_t sequence,
+                                        uint64_t *out_end, uint64_t *out_commit_start,
+                                        enum tail *out_tail)
+{
+    uint64_t limit = recovery->scan.file_size;
+    enum nk_err err = NK_OK;
+    *out_end = RAFTLOG_SECTOR_BYTES;
+    do {
+        err = visit_batches(recovery, sequence, limit, out_end, out_commit_start);
+        if (err == NK_OK) {
+            err = check_tail(recovery, sequence, *out_end, out_tail);
+        }
+        if (err == NK_OK && *out_tail == TAIL_SYNCED) {
+            err = skip_gap(recovery, sequence, limit, out_end,
+                           "corrupt batch followed by synced data");
+        }
+    } while (err == NK_OK && *out_tail == TAIL_SYNCED);
+    if (err == NK_OK) {
+        err = check_gaps(recovery);
+    }
+    return err == NK_OK ? check_synced(recovery, sequence, *out_end) : err;
+}
+
 static enum nk_err read_newest_segment(struct recovery *recovery, const struct segment_file *found,
                                        struct raftlog_end *out_end)
 {
-    enum nk_err err = open_segment(recovery, found->sequence, NK_FS_WRITE);
-    if (err != NK_OK) {
+    uint64_t end = 0;
+    uint64_t commit_start = 0;
+    enum tail tail = TAIL_EMPTY;
+    enum nk_err err =
+        open_segment(recovery, found->sequence, is_salvaging(recovery) ? NK_FS_READ : NK_FS_WRITE);
+    if (err == NK_OK) {
+        err = visit_newest_segment(recovery, found->sequence, &end, &commit_start, &tail);
+    }
+    if (err != NK_OK || is_salvaging(recovery)) {
         return err;
     }
-    uint64_t end;
-    uint64_t commit_start;
-    err = visit_batches(recovery, found->sequence, recovery->scan.file_size, &end, &commit_start);
-    bool leftover = false;
-    if (err == NK_OK) {
-        err = check_tail(recovery, found->sequence, end, &leftover);
-    }
-    if (err == NK_OK) {
-        err = check_synced(recovery, found->sequence, end);
-    }
-    if (err == NK_OK) {
-        err = rewrite_tail(recovery, commit_start, end, leftover);
-    }
+    bool leftover = tail == TAIL_TORN;
+    err = rewrite_tail(recovery, commit_start, end, leftover);
     if (err != NK_OK) {
         return err;
     }
@@ -501,6 +637,9 @@ enum nk_err raftlog_recover(struct raftlog_files *files,
         err = find_segments(&recovery);
     }
     if (err == NK_OK) {
+        err = check_segments_are_consecutive(&recovery);
+    }
+    if (err == NK_OK) {
         err = recovery.segment_count > 0 ? read_segments(&recovery, out_end)
                                          : create_first_segment(&recovery, out_end);
     }
@@ -519,5 +658,73 @@ enum nk_err raftlog_recover(struct raftlog_files *files,
     }
     raftlog_scan_deinit(&recovery.scan);
     nk_free(recovery.segments);
+    return err;
+}
+
+/* ---- Salvage ---- */
+
+/* Reads one segment. The index receives consecutive sequence numbers, because segments may be
+ * missing. The end of a segment is known only from the header of its successor. */
+static enum nk_err salvage_segment(struct recovery *recovery, size_t i)
+{
+    const struct segment_file *found = &recovery->segments[i];
+    raftlog_index_add_segment(recovery->segment_index, i + 1, 0);
+    bool is_last = i + 1 == recovery->segment_count;
+    if (is_last && recovery->files->marker_sequence <= found->sequence) {
+        struct raftlog_end end;
+        return read_newest_segment(recovery, found, &end);
+    }
+    bool has_length =
+        !is_last && found[1].sequence == found->sequence + 1 && found[1].previous_length > 0;
+    return read_closed_segment(recovery, found, has_length ? found[1].previous_length : UINT64_MAX);
+}
+
+static enum nk_err salvage_segments(struct recovery *recovery)
+{
+    if (recovery->segment_count == 0) {
+        mark_records_missing(recovery);
+    }
+    enum nk_err err = read_headers(recovery);
+    for (size_t i = 0; err == NK_OK && i < recovery->segment_count; i++) {
+        err = salvage_segment(recovery, i);
+        if (salvage_tolerates(recovery, err)) {
+            add_gap(recovery, 0, "segment is unreadable");
+            err = NK_OK;
+        }
+        close_segment(recovery);
+    }
+    return err;
+}
+
+enum nk_err raftlog_salvage(const struct nk_fs *fs, const char *directory,
+                            const struct raftlog_salvage *salvage,
+                            struct raftlog_losses *out_losses)
+{
+    struct raftlog_files files;
+    struct raftlog_segment_index *segment_index = nk_alloc(sizeof *segment_index);
+    raftlog_files_init(&files, fs, directory, &(struct raftlog_options){0});
+    raftlog_index_init(segment_index);
+    struct recovery recovery = {.files = &files,
+                                .segment_index = segment_index,
+                                .visit = salvage->visit,
+                                .visitor = salvage->visitor,
+                                .visit_gap = salvage->visit_gap};
+    bool exists;
+    enum nk_err err = raftlog_exists(fs, directory, &exists);
+    if (err == NK_OK && exists) {
+        err = find_segments(&recovery);
+    }
+    if (err == NK_OK) {
+        err = salvage_segments(&recovery);
+    }
+    if (err == NK_OK) {
+        recovery.losses.rejected |= recovery.losses.buckets != 0;
+        *out_losses = recovery.losses;
+    }
+    raftlog_scan_deinit(&recovery.scan);
+    nk_free(recovery.segments);
+    raftlog_index_deinit(segment_index);
+    nk_free(segment_index);
+    raftlog_files_deinit(&files);
     return err;
 }

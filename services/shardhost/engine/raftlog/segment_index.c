@@ -2,9 +2,10 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/codec.h"
+#include "common/base/hash.h"
 #include "common/base/units.h"
 #include "common/base/warm.h"
-#include "services/shardhost/engine/raftlog/format.h"
 
 static struct raftlog_segment *segment_of(const struct nk_list *link)
 {
@@ -119,6 +120,7 @@ static void shard_free(struct raftlog_shard *shard)
     }
     nk_list_remove(&shard->state);
     raftlog_spans_deinit(&shard->spans);
+    raftlog_terms_deinit(&shard->terms);
     nk_free(shard);
 }
 
@@ -210,11 +212,19 @@ static void truncate_configurations(struct raftlog_shard *shard, uint64_t index)
     }
 }
 
+/* Returns the oldest segment from which entries can be read for followers. */
+static uint64_t oldest_readable(const struct raftlog_segment_index *segment_index)
+{
+    return nk_max_u64(segment_of(segment_index->segments.next)->sequence,
+                      segment_index->gap_sequence + 1);
+}
+
 static void track_entry(struct raftlog_segment_index *segment_index, struct raftlog_shard *shard,
                         const struct raftlog_record *record)
 {
     uint64_t index = record->index;
-    raftlog_spans_trim(&shard->spans, segment_of(segment_index->segments.next)->sequence);
+    raftlog_terms_add(&shard->terms, (struct raftlog_position){index, record->term});
+    raftlog_spans_trim(&shard->spans, oldest_readable(segment_index));
     raftlog_spans_add(&shard->spans, newest_segment(segment_index)->sequence,
                       (struct raftlog_position){index, record->term});
     truncate_holds(shard, index);
@@ -259,6 +269,15 @@ static struct nk_bytes configuration_bytes(const struct raftlog_shard *shard, ui
     return found != NULL ? nk_bytes_of(found->bytes, found->size) : nk_bytes_of(NULL, 0);
 }
 
+static uint64_t hash_record(const struct raftlog_record *record)
+{
+    struct nk_buf encoded = {0};
+    raftlog_record_encode(record, &encoded);
+    uint64_t hash = nk_xxh64(nk_buf_bytes(&encoded), 0);
+    nk_buf_deinit(&encoded);
+    return hash;
+}
+
 /* Updates the shard's state from a STATE record. The record's configurations replace the stored
  * configurations up to the released index, and the configuration of the previous snapshot. The old
  * configurations are freed last, because the record may point into them. */
@@ -280,6 +299,8 @@ static void track_state(struct raftlog_shard *shard, const struct raftlog_record
     shard->logged_released = state->released;
     shard->logged_never_written = state->never_written;
     shard->base = state->base;
+    shard->state_hash = hash_record(record);
+    raftlog_terms_trim(&shard->terms, state->released.index);
     add_configuration(shard, state->released.index, state->configuration, false);
     if (state->base.index > 0) {
         add_configuration(shard, state->base.index, state->base_configuration, true);
@@ -293,6 +314,11 @@ static void track_state(struct raftlog_shard *shard, const struct raftlog_record
 void raftlog_index_add_record(struct raftlog_segment_index *segment_index,
                               const struct raftlog_record *record)
 {
+    segment_index->ends_with_checkpoint = raftlog_is_checkpoint(record);
+    if (segment_index->ends_with_checkpoint) {
+        segment_index->checkpoint_outdated = false;
+        return;
+    }
     if (record->kind == RAFTLOG_FORGET) {
         struct raftlog_shard *shard = nk_map_remove(&segment_index->shards, key_of(&record->shard));
         if (shard != NULL) {
@@ -311,6 +337,33 @@ void raftlog_index_add_record(struct raftlog_segment_index *segment_index,
     link_state(shard, newest_segment(segment_index));
 }
 
+/* A lost record may have overwritten any earlier entry, so the terms of those entries must not be
+ * sent to followers. */
+void raftlog_index_add_gap(struct raftlog_segment_index *segment_index)
+{
+    segment_index->gap_sequence = newest_segment(segment_index)->sequence;
+    size_t position = 0;
+    for (struct nk_map_entry *entry = nk_map_next(&segment_index->shards, &position); entry != NULL;
+         entry = nk_map_next(&segment_index->shards, &position)) {
+        raftlog_spans_deinit(&((struct raftlog_shard *)entry->value)->spans);
+    }
+}
+
+void raftlog_index_digest(const struct raftlog_segment_index *segment_index,
+                          uint8_t out[RAFTLOG_CHECKPOINT_BYTES])
+{
+    memset(out, 0, RAFTLOG_CHECKPOINT_BYTES);
+    size_t position = 0;
+    for (struct nk_map_entry *entry = nk_map_next(&segment_index->shards, &position); entry != NULL;
+         entry = nk_map_next(&segment_index->shards, &position)) {
+        const struct raftlog_shard *shard = entry->value;
+        uint8_t *digest = out + (size_t)8 * (shard->id % RAFTLOG_BUCKETS);
+        uint64_t hash =
+            raftlog_terms_hash(&shard->terms, shard->logged_released, shard->state_hash);
+        nk_put_u64(digest, nk_get_u64(digest) + hash);
+    }
+}
+
 static void release_entries(struct raftlog_segment_index *segment_index, uint32_t shard_id,
                             struct raftlog_position position, bool never_written)
 {
@@ -320,6 +373,7 @@ static void release_entries(struct raftlog_segment_index *segment_index, uint32_
     }
     shard->released = position;
     shard->released_never_written = never_written;
+    segment_index->checkpoint_outdated |= position.index > shard->logged_released.index;
     NK_LIST_FOR_EACH_SAFE (struct raftlog_hold, hold, &shard->holds, shard_link) {
         /* Later entries with a lower term conflict with the released entry, so they are obsolete
          * too. */
@@ -451,7 +505,7 @@ const struct raftlog_spans *raftlog_index_spans(const struct raftlog_segment_ind
     if (shard == NULL) {
         return NULL;
     }
-    raftlog_spans_trim(&shard->spans, segment_of(segment_index->segments.next)->sequence);
+    raftlog_spans_trim(&shard->spans, oldest_readable(segment_index));
     return &shard->spans;
 }
 
@@ -462,6 +516,20 @@ static struct raftlog_record state_record(const struct raftlog_shard *shard)
         .kind = RAFTLOG_STATE, .shard = shard->id, .term = shard->term, .index = shard->vote};
     complete_state(shard, &record.state);
     return record;
+}
+
+bool raftlog_index_next_unlogged_release(const struct raftlog_segment_index *segment_index,
+                                         size_t *position, struct raftlog_record *out_record)
+{
+    for (struct nk_map_entry *entry = nk_map_next(&segment_index->shards, position); entry != NULL;
+         entry = nk_map_next(&segment_index->shards, position)) {
+        const struct raftlog_shard *shard = entry->value;
+        if (!nk_list_empty(&shard->state) && shard->released.index > shard->logged_released.index) {
+            *out_record = state_record(shard);
+            return true;
+        }
+    }
+    return false;
 }
 
 bool raftlog_index_worth_dropping(const struct raftlog_segment_index *segment_index,
@@ -526,6 +594,7 @@ void raftlog_index_drop(struct raftlog_segment_index *segment_index)
     NK_ASSERT(nk_list_empty(&segment->states));
     nk_list_remove(&segment->link);
     segment_index->segment_count--;
+    segment_index->checkpoint_outdated = true;
     segment_index->closed_bytes -= segment->length;
     nk_free(segment);
 }

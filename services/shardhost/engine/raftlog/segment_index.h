@@ -18,8 +18,9 @@
 #include "common/base/list.h"
 #include "common/base/map.h"
 
-#include "services/shardhost/engine/raftlog/raftlog.h"
+#include "services/shardhost/engine/raftlog/format.h"
 #include "services/shardhost/engine/raftlog/spans.h"
+#include "services/shardhost/engine/raftlog/terms.h"
 
 struct raftlog_segment {
     struct nk_list link;
@@ -57,9 +58,13 @@ struct raftlog_shard {
     bool logged_never_written;
     struct raftlog_position base;
 
+    /* The hash of that record, or 0 if there is no STATE record. */
+    uint64_t state_hash;
+
     /* The configurations in ascending index order. The first one may precede `logged_released`. */
     struct nk_list configurations;
     struct raftlog_spans spans;
+    struct raftlog_terms terms;
 };
 
 struct raftlog_configuration {
@@ -106,6 +111,14 @@ struct raftlog_segment_index {
 
     /* See raftlog_set_retained_max. */
     uint64_t retained_max;
+
+    /* The newest segment that has a gap, or 0. Followers are served only from later segments. */
+    uint64_t gap_sequence;
+
+    /* Whether entries have been released or segments dropped since the last checkpoint, and
+     * whether that checkpoint is the last record. */
+    bool checkpoint_outdated;
+    bool ends_with_checkpoint;
 };
 
 void raftlog_index_init(struct raftlog_segment_index *segment_index);
@@ -118,6 +131,19 @@ void raftlog_index_add_segment(struct raftlog_segment_index *segment_index, uint
 /* Updates the index for a record that was added to the newest segment. */
 void raftlog_index_add_record(struct raftlog_segment_index *segment_index,
                               const struct raftlog_record *record);
+
+/* Records that the newest segment has lost records at the current position. */
+void raftlog_index_add_gap(struct raftlog_segment_index *segment_index);
+
+/* Computes the payload of a CHECKPOINT record at the current position. */
+void raftlog_index_digest(const struct raftlog_segment_index *segment_index,
+                          uint8_t out[RAFTLOG_CHECKPOINT_BYTES]);
+
+/* Stores in *out_record the STATE record of the next shard whose released index is not in the log
+ * yet, or returns false. *position is a cursor that starts at 0. The record is valid until the next
+ * call to raftlog_index_add_record. */
+bool raftlog_index_next_unlogged_release(const struct raftlog_segment_index *segment_index,
+                                         size_t *position, struct raftlog_record *out_record);
 
 void raftlog_index_release(struct raftlog_segment_index *segment_index, uint32_t shard,
                            struct raftlog_position position);

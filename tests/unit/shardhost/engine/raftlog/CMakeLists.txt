@@ -1,5 +1,5 @@
 nk_unit_test(raftlog
-  SOURCES crash_test.c golden_test.c inspect_test.c format_test.c segment_index_test.c model.c raftlog_test.c retained_test.c
+  SOURCES checkpoint_test.c crash_test.c golden_test.c inspect_test.c format_test.c segment_index_test.c model.c raftlog_test.c retained_test.c
   DEPS raftlog sim_fs
   EXHAUSTIVE raftlog_crash/*)
 target_compile_definitions(unit_raftlog PRIVATE

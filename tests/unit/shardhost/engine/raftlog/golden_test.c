@@ -1,5 +1,5 @@
 /* tests/golden/raftlog/v3 holds a log in the current format. It must remain readable, and the
- * writer must reproduce it byte for byte. */
+ * writer must reproduce it byte for byte. v3-checkpoint holds a segment with a checkpoint. */
 
 #include <criterion/criterion.h>
 #include <stdarg.h>
@@ -137,19 +137,25 @@ static void write_log(struct sim_fs *sim)
     raftlog_close(&log);
 }
 
+/* Copies a golden file to the log directory, and returns its contents until the next call. */
+static struct nk_bytes load_golden_file(struct sim_fs *sim, const char *directory, const char *file)
+{
+    char path[sizeof GOLDEN_DIRECTORY + 128];
+    (void)snprintf(path, sizeof path, "%s/%s/%s", GOLDEN_DIRECTORY, directory, file);
+    FILE *stream = fopen(path, "rb");
+    cr_assert_not_null(stream, "%s", path);
+    static uint8_t bytes[65536];
+    size_t size = fread(bytes, 1, sizeof bytes, stream);
+    (void)fclose(stream);
+    (void)snprintf(path, sizeof path, "raft/%s", file);
+    sim_fs_put(sim, path, nk_bytes_of(bytes, size));
+    return nk_bytes_of(bytes, size);
+}
+
 static void load_golden(struct sim_fs *sim)
 {
     for (size_t i = 0; i < NK_COUNT_OF(names); i++) {
-        char path[sizeof GOLDEN_DIRECTORY + 128];
-        (void)snprintf(path, sizeof path, "%s/v3/%s", GOLDEN_DIRECTORY, names[i]);
-        FILE *file = fopen(path, "rb");
-        cr_assert_not_null(file, "%s", path);
-        static uint8_t bytes[65536];
-        size_t size = fread(bytes, 1, sizeof bytes, file);
-        (void)fclose(file);
-        char name[64];
-        (void)snprintf(name, sizeof name, "raft/%s", names[i]);
-        sim_fs_put(sim, name, nk_bytes_of(bytes, size));
+        (void)load_golden_file(sim, "v3", names[i]);
     }
 }
 
@@ -194,5 +200,38 @@ Test(raftlog_golden, writes_golden_bytes)
     nk_buf_deinit(&left);
     nk_buf_deinit(&right);
     sim_fs_free(&golden);
+    sim_fs_free(&sim);
+}
+
+Test(raftlog_golden, writes_and_verifies_the_golden_checkpoint)
+{
+    struct sim_fs *sim = sim_fs_new(1);
+    struct nk_fs fs = sim_fs_handle(sim);
+    static struct transcript transcript;
+    struct raftlog *log = NULL;
+    const struct raftlog_options large = {.segment_bytes = 4096};
+    cr_assert_eq(raftlog_open(&fs, "raft", &large, visit, &transcript, &log, NULL), NK_OK);
+    struct raftlog_state replica = {.replica = 1, .configuration = nk_bytes_of_string("a")};
+    stage_state(log, 7, 2, 1, &replica);
+    stage(log, RAFTLOG_ENTRY, 7, 1, 1, 2, nk_bytes_of_string("flushed"));
+    write_group_commit(log);
+    stage(log, RAFTLOG_ENTRY, 7, 1, 2, 2, nk_bytes_of_string("live"));
+    stage(log, RAFTLOG_ENTRY, 7, 2, 3, 2, nk_bytes_of_string("live"));
+    stage_state(log, 7 + RAFTLOG_BUCKETS, 1, 0, &replica);
+    raftlog_release(log, 7, 1, 1);
+    raftlog_stage_checkpoint(log);
+    write_group_commit(log);
+    raftlog_close(&log);
+    struct nk_buf written = {0};
+    sim_fs_read(sim, "raft/0000000000000001.log", &written);
+    sim_fs_remove(sim, "raft");
+    cr_expect(nk_bytes_equal(nk_buf_bytes(&written),
+                             load_golden_file(sim, "v3-checkpoint", "0000000000000001.log")));
+    nk_buf_deinit(&written);
+
+    sim_fs_flip_bits(sim, "raft/0000000000000001.log", 600, 1);
+    log = open_golden(sim, &transcript);
+    cr_expect_not_null(raftlog_skipped_batch(log));
+    raftlog_close(&log);
     sim_fs_free(&sim);
 }

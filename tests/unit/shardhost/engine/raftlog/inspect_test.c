@@ -28,6 +28,9 @@ Test(raftlog_inspect, continues_past_corrupt_batch)
         struct raftlog_record record = {
             .kind = RAFTLOG_ENTRY, .shard = 7, .term = 1, .index = index};
         raftlog_stage(log, &record);
+        if (index == 3) {
+            raftlog_stage_checkpoint(log);
+        }
         cr_assert(raftlog_begin_group_commit(log));
         cr_assert_eq(raftlog_write_and_sync(log), NK_OK);
         raftlog_end_group_commit(log);
@@ -42,14 +45,15 @@ Test(raftlog_inspect, continues_past_corrupt_batch)
     cr_expect_eq(corruption_count, 1);
     nk_buf_append_u8(&text, 0);
     cr_expect_str_eq((const char *)text.data,
-                     "segment sequence=1 bytes=2048 version=3 previous_length=0\n"
+                     "segment sequence=1 bytes=2560 version=3 previous_length=0\n"
                      "batch offset=512 bytes=60 commit_start=512 records=1\n"
                      "entry shard=7 version=1.1 kind=0 bytes=0\n"
                      "CORRUPT data/raft/0000000000000001.log at 1024: corrupt batch followed by "
                      "synced data\n"
-                     "batch offset=1536 bytes=60 commit_start=1536 records=1\n"
+                     "batch offset=1536 bytes=600 commit_start=1536 records=2\n"
                      "entry shard=7 version=1.3 kind=0 bytes=0\n"
-                     "total batches=2 records=2\n"
+                     "checkpoint buckets=7\n"
+                     "total batches=2 records=3\n"
                      "end corruptions=1\n");
     nk_buf_deinit(&text);
     sim_fs_free(&sim);

@@ -950,12 +950,17 @@ Test(raftlog, bit_flip_never_yields_wrong_record)
             sim_fs_flip_bits(sim, names[i], offset, (uint8_t)(1 << offset % 8));
             struct raftlog_fault fault = {0};
             enum nk_err err = try_open(sim, &transcript, &fault);
-            cr_assert_eq(memcmp(original.text, transcript.text, transcript.size), 0);
             if (err == NK_CORRUPT) {
+                /* The records after the corrupt batch have been visited too. */
+                for (const char *line = strtok(transcript.text, "\n"); line != NULL;
+                     line = strtok(NULL, "\n")) {
+                    cr_assert_not_null(strstr(original.text, line));
+                }
                 cr_assert_str_eq(fault.file, names[i], "%zu %s", offset, fault.what);
                 corrupt++;
             } else {
                 cr_assert_eq(err, NK_OK);
+                cr_assert_eq(memcmp(original.text, transcript.text, transcript.size), 0);
                 cr_assert(transcript.count == 10 || transcript.count == 8, "%s %zu", names[i],
                           offset);
                 cr_assert(transcript.count == 10 || i == 2,
