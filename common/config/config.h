@@ -226,6 +226,7 @@ struct nk_config_command {
     /* The directory named by --ready, or NULL. */
     const char *ready_dir;
     bool print_config;
+    bool salvage;
     bool help;
     bool version;
 };

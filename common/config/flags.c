@@ -116,7 +116,7 @@ static enum nk_err flag_next(struct flag_iterator *iterator, struct nk_config_er
     struct nk_bytes name = iterator->flag.name;
     iterator->key = key_of_flag(name);
     if (name_equals(name, "--print-config") || name_equals(name, "--help") ||
-        name_equals(name, "--version")) {
+        name_equals(name, "--version") || name_equals(name, "--salvage")) {
         iterator->kind = FLAG_COMMAND;
         return iterator->flag.value.data == NULL ? NK_OK
                                                  : flag_error(error, name, "takes no value");
@@ -163,6 +163,7 @@ enum nk_err nk_config_read_command(const char *const *arguments, size_t argument
             command.ready_dir = (const char *)iterator.flag.value.data;
         } else if (iterator.kind == FLAG_COMMAND) {
             command.print_config |= name_equals(iterator.flag.name, "--print-config");
+            command.salvage |= name_equals(iterator.flag.name, "--salvage");
             command.help |= name_equals(iterator.flag.name, "--help");
             command.version |= name_equals(iterator.flag.name, "--version");
         }

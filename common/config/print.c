@@ -177,6 +177,8 @@ void nk_config_help(const char *program, struct nk_buf *out)
     append_line(out, "--print-config", "Print the effective settings and their sources, and exit");
     append_line(out, "--ready DIR",
                 "Exit with status 0 if the process that uses data directory DIR is ready");
+    append_line(out, "--salvage",
+                "Recover the intact shards of a stopped node with a corrupt data_dir, and exit");
     append_line(out, "--help", "Print this help and exit");
     append_line(out, "--version", "Print the version and exit");
     append_line(

@@ -13,6 +13,11 @@
 #include "common/service/audit.h"
 #include "common/service/health.h"
 
+/* The end of every message with which a shardhost rejects its corrupt or incomplete store. */
+#define NK_SALVAGE_ADVICE                                                                          \
+    "to keep the intact shards, stop the node and run \"norikv-server --salvage\" with the "       \
+    "node's usual settings"
+
 struct nk_bus;
 struct nk_secret;
 

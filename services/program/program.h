@@ -29,6 +29,9 @@ struct program_base {
     const char *const *arguments;
     size_t argument_count;
 
+    /* Whether the arguments include --salvage. */
+    bool salvage;
+
     /* Becomes readable when a shutdown signal arrives. */
     int stop_fd;
     struct env_posix_log *writer;
@@ -188,6 +191,12 @@ struct program {
     /* Returns whether corrupt metadata can be discarded because the cluster can rebuild it. If this
      * is NULL, the metadata can always be discarded. */
     bool (*meta_is_replaceable)(const struct nk_fs *fs);
+
+    /* Implements --salvage, or is NULL if the role has no data. It runs instead of the role, with a
+     * context that has only the environment, the settings and the secret. It appends a report for
+     * stdout to `out`. */
+    enum nk_err (*salvage)(const struct nk_service_context *context, struct nk_buf *out,
+                           struct nk_text *reason);
 
     /* Whether the worker pools are sized by the CPU count. Otherwise the role gets one read thread
      * and `background_threads` background threads (at least one). */

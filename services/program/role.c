@@ -95,6 +95,7 @@ struct process {
 };
 
 static enum nk_err open_all(struct process *process, struct nk_text *reason);
+static enum nk_err run_salvage(struct process *process, struct nk_text *reason);
 static enum nk_err open_workers(struct process *process, struct nk_text *reason);
 static enum nk_err open_meta(struct process *process, struct nk_text *reason);
 static enum nk_err open_security(struct process *process, struct nk_text *reason);
@@ -144,9 +145,9 @@ int program_main(const struct program *program, int argc, char **argv)
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
-    const char *stage = "cannot start";
-    err = open_all(&process, &reason);
-    if (err == NK_OK) {
+    const char *stage = process.base.salvage ? "cannot salvage" : "cannot start";
+    err = process.base.salvage ? run_salvage(&process, &reason) : open_all(&process, &reason);
+    if (err == NK_OK && !process.base.salvage) {
         if (!process.base.config->server.supervised) {
             program_log_memory_budget(&process.base);
         }
@@ -211,6 +212,37 @@ static enum nk_err open_all(struct process *process, struct nk_text *reason)
     return write_run_file(process, reason);
 }
 
+/* Takes the role's locks, but opens no port. */
+static enum nk_err run_salvage(struct process *process, struct nk_text *reason)
+{
+    if (process->program->salvage == NULL) {
+        nk_text_add(reason, "only norikv-server and norikv-shardhost support --salvage");
+        return NK_INVALID;
+    }
+    enum nk_err err = program_open(&process->base, reason);
+    if (err == NK_OK) {
+        err = open_workers(process, reason);
+    }
+    process->context =
+        (struct nk_service_context){.env = &process->env, .config = process->base.config};
+    if (err == NK_OK) {
+        err = program_credentials_read(&process->credentials, false, &process->context, reason);
+    }
+    if (err == NK_OK) {
+        err = open_meta(process, reason);
+    }
+    struct nk_buf report = {0};
+    if (err == NK_OK) {
+        err = process->program->salvage(&process->context, &report, reason);
+    }
+    if (report.size > 0) {
+        (void)fwrite(report.data, 1, report.size, stdout);
+        (void)fflush(stdout);
+    }
+    nk_buf_deinit(&report);
+    return err;
+}
+
 /* Initializes the role. After an I/O error, adds the failed operation and file name to the role's
  * error message. */
 static enum nk_err init_role(struct process *process, struct nk_text *reason)
@@ -265,7 +297,7 @@ static enum nk_err open_workers(struct process *process, struct nk_text *reason)
 }
 
 /* Moves a corrupt metadata file aside, provided that the cluster can rebuild its contents or
- * replace this store. Returns whether the file was renamed. */
+ * replace this store, or that the store is being salvaged. Returns whether the file was renamed. */
 static bool quarantine_meta(const struct process *process, const char *reason)
 {
     char file[64];
@@ -275,7 +307,8 @@ static bool quarantine_meta(const struct process *process, const char *reason)
     (void)snprintf(file, sizeof file, "meta/%s/data.mdb", role);
     (void)snprintf(renamed, sizeof renamed, "meta/%s/corrupt.mdb", role);
     const struct program *program = process->program;
-    if ((program->meta_is_replaceable != NULL && !program->meta_is_replaceable(&fs)) ||
+    if ((program->meta_is_replaceable != NULL && !process->base.salvage &&
+         !program->meta_is_replaceable(&fs)) ||
         nk_fs_rename(&fs, file, renamed) != NK_OK) {
         return false;
     }
@@ -302,10 +335,8 @@ static enum nk_err open_meta(struct process *process, struct nk_text *reason)
     if (err == NK_CORRUPT && quarantine_meta(process, line)) {
         err = nk_meta_lmdb_open(path, &process->meta, reason);
     } else if (err == NK_CORRUPT) {
-        nk_text_printf(
-            reason,
-            "%s; the file was not modified; on a single node, restore data_dir from a backup",
-            line);
+        nk_text_printf(reason, "%s; the file was not modified%s", line,
+                       process->program->salvage != NULL ? "; " NK_SALVAGE_ADVICE : "");
 
         /* Report a configuration error, because a restart would fail in the same way. */
         err = NK_INVALID;

@@ -69,6 +69,7 @@ enum nk_err program_settings(struct program_base *base, int argc, char **argv, b
                           base->name, (int)strcspn(variable, "="), variable);
         }
     }
+    base->salvage = command.salvage;
     *out_done = output.size > 0;
     print_output(&output);
     nk_buf_deinit(&output);

@@ -7,6 +7,7 @@
  * child, and 1 for any other failure. */
 
 #include <poll.h>
+#include <unistd.h>
 
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
@@ -14,6 +15,7 @@
 
 #include "children.h"
 #include "layout.h"
+#include "spawn_posix.h"
 
 #define TEXT_BYTES_MAX            1024
 #define PREVIOUS_CHILDREN_WAIT_MS 5000
@@ -27,6 +29,22 @@ static enum nk_err await_http_addresses(const struct nk_config *config, struct n
 static enum nk_err await_address(const char *address, struct nk_text *reason);
 static enum nk_err run_children(struct program_base *base, int *out_code, struct nk_text *reason);
 
+/* Replaces this process with norikv-shardhost, which implements --salvage. Returns only on
+ * failure. */
+static enum nk_err exec_shardhost(char **argv, struct nk_text *reason)
+{
+    char memory[NK_PATH_BYTES_MAX];
+    struct nk_text path;
+    nk_text_init(&path, memory, sizeof memory);
+    if (server_find_program("shardhost", &path) == NK_OK) {
+        argv[0] = memory;
+        (void)execv(memory, argv);
+        argv[0] = NULL;
+    }
+    nk_text_add(reason, "failed to execute norikv-shardhost, which performs the salvage");
+    return NK_IO;
+}
+
 int main(int argc, char **argv)
 {
     struct program_base base = {.name = "norikv-server", .role = "server"};
@@ -37,7 +55,7 @@ int main(int argc, char **argv)
         char line[TEXT_BYTES_MAX];
         struct nk_text reason;
         nk_text_init(&reason, line, sizeof line);
-        err = open_all(&base, &reason);
+        err = base.salvage ? exec_shardhost(argv, &reason) : open_all(&base, &reason);
         if (err == NK_OK) {
             err = run_children(&base, &code, &reason);
         }

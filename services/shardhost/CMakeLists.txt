@@ -17,6 +17,7 @@ nk_library(shardhost LAYER 8
       api/comparison_ops.c api/load.c api/retry_window.c
       api/manual_move.c api/ownership.c api/placement_ops.c api/recovery_ops.c
       api/scan.c api/scan_shards.c api/txn_read.c api/write.c
+    salvage/remains.c salvage/salvage.c
     control/bootstrap/bootstrap.c control/bootstrap/initial_replicas.c control/group_plan.c
       control/joins.c control/evacuation.c control/registry_leader.c control/registry_seed.c
       control/replica_repair.c control/planned_stops.c control/removal_check.c
@@ -35,6 +36,7 @@ nk_library(shardhost LAYER 8
       replica/step.c replica/table_read.c replica/work_queues.c replica/write_response.c
       replica/shard_condition.c replica/comparison.c replica/data_hash.c
       replica/verification.c replica/rebuild.c replica/set_aside.c replica/warming.c
+      replica/known_faults.c
     membership/clock_offsets.c membership/cluster_version.c membership/fencing.c
       membership/membership.c membership/peer_addresses.c
     transport/peer_link.c transport/peer_stream.c transport/peers.c transport/peers_lineage.c
@@ -48,5 +50,5 @@ nk_library(shardhost LAYER 8
   DEPS kv lsm raft lineage liveness discovery placement raftlog nk_view nk_bus nk_registry
     nk_service nk_proto nk_config nk_observe nk_env nk_base)
 
-nk_layers(shardhost . api control maintenance lifecycle catchup replica membership host
+nk_layers(shardhost . salvage api control maintenance lifecycle catchup replica membership host
   transport store metrics engine)

@@ -14,6 +14,7 @@
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/change_history.h"
 #include "services/shardhost/replica/clock_anchors.h"
+#include "services/shardhost/replica/known_faults.h"
 #include "services/shardhost/replica/leader_events.h"
 #include "services/shardhost/transport/relay.h"
 
@@ -132,6 +133,7 @@ static void run_periodic_tasks(struct host *host, uint64_t now_us)
     }
     host->housekeeping->removed = host->housekeeping->removed || remove_node_is_complete(host);
     leader_events_tick(host->leader_events);
+    known_faults_save(host);
     relay_tick(host->relay);
     clock_offsets_tick(host);
     destroy_log_summary(host);

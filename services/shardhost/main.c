@@ -11,6 +11,7 @@ int main(int argc, char **argv)
         .has_bus = true,
         .bus_port_offset = 1,
         .meta_is_replaceable = shardhost_is_replaceable,
+        .salvage = shardhost_salvage,
         .scales_workers = true,
     };
     return program_main(&program, argc, argv);

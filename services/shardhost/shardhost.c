@@ -27,6 +27,7 @@
 #include "services/shardhost/control/stalled_copies.h"
 #include "services/shardhost/control/planned_stops.h"
 #include "services/shardhost/control/joins.h"
+#include "services/shardhost/replica/known_faults.h"
 #include "services/shardhost/replica/leader_events.h"
 #include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/maintenance/log_truncation.h"
@@ -57,6 +58,7 @@
 #include "services/shardhost/maintenance/scrub.h"
 #include "services/shardhost/maintenance/expiration.h"
 #include "services/shardhost/housekeeping.h"
+#include "services/shardhost/salvage/salvage.h"
 #include "services/shardhost/shutdown.h"
 #include "services/shardhost/replica/data_hash.h"
 #include "services/shardhost/replica/verification.h"
@@ -397,6 +399,7 @@ static const struct module modules[] = {
 
     /* These modules run only when other modules call them. */
     {.open = peer_addresses_open, .close = peer_addresses_close},
+    {.open = known_faults_open, .close = known_faults_close},
     {.open = store_reset_open, .close = store_reset_close},
     {.close = clock_anchors_close},
     {.close = clock_offsets_close},
@@ -582,10 +585,17 @@ static enum nk_err shardhost_init(const struct nk_service_context *context, void
     if (err == NK_NOT_FOUND || err == NK_CORRUPT) {
         peer_addresses_load(host);
         bool replaced = store_reset_set_aside(host, reason);
+        if (!replaced) {
+            nk_text_add(reason, "; " NK_SALVAGE_ADVICE);
+        }
         err = err == NK_NOT_FOUND && !replaced ? NK_INVALID : NK_CORRUPT;
     }
     if (err == NK_OK) {
         store_reset_load(host);
+        if (raftlog_skipped_batch(host->log) != NULL) {
+            /* The corrupt segment is deleted once its entries have been flushed. */
+            log_truncation_request_flush(host);
+        }
         set_aside_load(host);
         estimate_space(host);
         disk_measure_space(&host->disk);
@@ -715,6 +725,12 @@ const struct nk_role_ops shardhost_role_ops = {
     .deinit = shardhost_deinit,
     .fault = shardhost_fault,
 };
+
+enum nk_err shardhost_salvage(const struct nk_service_context *context, struct nk_buf *out,
+                              struct nk_text *reason)
+{
+    return salvage_store(context, out, reason);
+}
 
 bool shardhost_is_replaceable(const struct nk_fs *fs)
 {

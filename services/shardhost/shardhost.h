@@ -8,6 +8,10 @@
 
 extern const struct nk_role_ops shardhost_role_ops;
 
+/* Salvages the data directory of a shardhost that is not running. See salvage/salvage.h. */
+NK_MUST_CHECK enum nk_err shardhost_salvage(const struct nk_service_context *context,
+                                            struct nk_buf *out, struct nk_text *reason);
+
 /* ---- Inspection, for tests that compare replicas across processes ---- */
 
 #define SHARDHOST_MEMBERS_MAX 16

@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "services/shardhost/control/evacuation.h"
+#include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/replica/clock_anchors.h"
 #include "services/shardhost/replica/replica.h"
@@ -20,6 +21,9 @@ struct shutdown {
 
     /* Whether SHUTDOWN_TIMEOUT_US has passed. The shutdown then waits only for the log. */
     bool timed_out;
+
+    /* Whether the final checkpoint of the log has been requested. */
+    bool checkpointed;
 
     enum nk_err fault;
 };
@@ -69,6 +73,18 @@ static bool leaders_are_transferred(const struct host *host)
     return true;
 }
 
+/* Ends the log with a checkpoint. It waits until all other disk work has completed, so that an
+ * unresponsive disk does not turn this optional write into a failed shutdown. */
+static void write_final_checkpoint(struct host *host)
+{
+    if (!host->shutdown->checkpointed && host->jobs.running == 0 &&
+        group_commit_idle(host->group_commit)) {
+        host->shutdown->checkpointed = true;
+        log_truncation_checkpoint(host);
+        group_commit_begin(host->group_commit);
+    }
+}
+
 /* Enforces the shutdown timeout. Log records that have not been written by then are a fatal error,
  * whereas unfinished reads and flushes can be abandoned without losing data. */
 uint64_t shutdown_tick(struct host *host)
@@ -79,6 +95,7 @@ uint64_t shutdown_tick(struct host *host)
     }
     if (!host->shutdown->timed_out) {
         clock_anchors_save(host);
+        write_final_checkpoint(host);
     }
     if (!leaders_are_transferred(host) || host->pending.count > 0) {
         host->shutdown->busy_us = now_us;

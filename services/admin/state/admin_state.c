@@ -1,5 +1,7 @@
 #include "services/admin/state/admin_state.h"
 
+#include "common/registry/recovery.h"
+
 static void stamp_admin_state(void *value, uint64_t writer)
 {
     Norikv__Internal__V1__AdminState *state = value;
@@ -19,7 +21,7 @@ static bool is_valid_admin_state(const void *value)
 }
 
 const struct system_record_type admin_state_type = {
-    .key = "admin",
+    .key = NK_ADMIN_STATE_KEY,
     .descriptor = &norikv__internal__v1__admin_state__descriptor,
     .stamp = stamp_admin_state,
     .is_valid = is_valid_admin_state,

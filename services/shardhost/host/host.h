@@ -134,6 +134,7 @@ struct host {
     struct housekeeping *housekeeping;
     struct initial_replicas *initial_replicas;
     struct joins *joins;
+    struct known_faults *known_faults;
     struct evacuation *evacuation;
     struct leader_balance *leader_balance;
     struct leader_events *leader_events;

@@ -55,13 +55,13 @@ enum nk_err data_dir_check(const struct host *host, bool is_new, struct nk_text 
     }
     if (is_new && (log || trees)) {
         nk_text_add(reason, "data_dir contains data, but its identity (meta/shardhost) is missing; "
-                            "restore it, or start with an empty data_dir");
+                            "restore it if you can");
         return NK_NOT_FOUND;
     }
     if (!log && (host->identity.log_created || trees)) {
         nk_text_add(reason, "the raft log (data_dir/" DATA_LOG_DIRECTORY
                             ") is missing or empty, so acknowledged writes may be lost; restore "
-                            "it, or start with an empty data_dir");
+                            "it if you can");
         return NK_NOT_FOUND;
     }
     return NK_OK;

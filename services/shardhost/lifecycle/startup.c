@@ -16,8 +16,12 @@
  * released positions.
  *
  * A corrupt shard is quarantined, and the log retains its records. If the shard has no other
- * replica and the log still has all its entries, its tables are rebuilt instead. A corrupt log
- * makes startup fail. */
+ * replica and the log still has all its entries, its tables are rebuilt instead. Tables count as
+ * corrupt if they cannot be opened, or if a fault that an earlier process found is still present
+ * (known_faults.h).
+ *
+ * A corrupt log makes startup fail, unless the log proves that it has lost only released entries
+ * and superseded votes. No released entry may be replayed in that case. */
 
 #include "services/shardhost/lifecycle/startup.h"
 
@@ -29,6 +33,7 @@
 #include "services/shardhost/catchup/snapshot_installer.h"
 #include "services/shardhost/lifecycle/replay.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/replica/known_faults.h"
 
 #define LOG_RESERVE_BYTES (1 * NK_MIB)
 #define LOG_AHEAD_BYTES   ((size_t)(64 * NK_KIB))
@@ -65,6 +70,7 @@ static enum nk_err reread_log(struct startup *startup,
 static bool skip_never_written(struct startup *startup, uint32_t id);
 static bool discard_outdated_tables(struct startup *startup, uint32_t id);
 static void warn_about_truncated_log(const struct host *host);
+static void warn_about_skipped_batch(const struct host *host);
 static void explain_log_fault(const struct raftlog_fault *fault, struct nk_text *reason);
 static void explain_shard_fault(const struct startup *startup, struct nk_text *reason);
 static void free_recovered(struct recovered **by_shard, uint32_t total);
@@ -182,6 +188,7 @@ static enum nk_err open_log(struct startup *startup, struct nk_text *reason)
         explain_log_fault(&fault, reason);
         return err;
     }
+    warn_about_skipped_batch(host);
     metrics_add_log(host->context->metrics, raftlog_stats(host->log));
     group_commit_open(host->context, host->log, &host->disk, &host->group_commit);
     if (host->identity.log_created) {
@@ -285,6 +292,16 @@ static void warn_about_truncated_log(const struct host *host)
     }
 }
 
+static void warn_about_skipped_batch(const struct host *host)
+{
+    const struct raftlog_fault *skipped = raftlog_skipped_batch(host->log);
+    if (skipped != NULL) {
+        nk_log_warn(&host->env->log, "shardhost",
+                    "skipped corrupt raft log records that are no longer needed; check the disk",
+                    NK_LOG_TEXT("file", skipped->file), NK_LOG_NUMBER("offset", skipped->offset));
+    }
+}
+
 static void explain_log_fault(const struct raftlog_fault *fault, struct nk_text *reason)
 {
     nk_text_printf(reason, "the raft log cannot be opened: %s, %s at offset %" PRIu64 ": %s",
@@ -342,6 +359,10 @@ static struct recovered *recovered_shard(struct startup *startup, uint32_t id)
     struct lsm_db *db = NULL;
     struct lsm_fault fault = {0};
     enum nk_err err = lsm_open(startup->host->engine, directory, &db, &fault);
+    if (err == NK_OK && (err = known_faults_verify(startup->host, id, db)) != NK_OK) {
+        fault = *lsm_last_fault(db);
+        lsm_close(&db);
+    }
     if (err != NK_OK && !is_shard_corruption(err)) {
         startup->err = err;
         startup->shard = id;
@@ -404,6 +425,13 @@ static void drop_empty(struct startup *startup, uint32_t id)
     }
 }
 
+/* Returns whether the replay depends on released entries that a skipped batch may have held. */
+static bool needs_skipped_entries(const struct host *host, const struct replay *replay)
+{
+    return raftlog_skipped_batch(host->log) != NULL &&
+           (replay->tables_lost || replay->applied.index < replay->released.index);
+}
+
 /* Rebuilds the tables from the log if it is complete. The tables are preserved after an I/O error,
  * because that error may be transient. */
 static void rebuild_tables(struct host *host, uint32_t id, struct recovered *recovered)
@@ -411,6 +439,7 @@ static void rebuild_tables(struct host *host, uint32_t id, struct recovered *rec
     char directory[64];
     replica_directory(id, directory, sizeof directory);
     if (recovered->fault.err != NK_IO && replay_is_complete(&recovered->replay) &&
+        !needs_skipped_entries(host, &recovered->replay) &&
         lsm_remove(host->engine, directory) == NK_OK) {
         nk_log_warn(&host->env->log, "shardhost",
                     "rebuilding corrupt or missing tables from the log", NK_LOG_NUMBER("shard", id),
@@ -430,6 +459,10 @@ static enum nk_err start_recovered(struct host *host, uint32_t id, struct recove
     if (recovered->db != NULL) {
         const char *what;
         enum nk_err err = replay_check(replay, &what);
+        if (err == NK_OK && needs_skipped_entries(host, replay)) {
+            what = "the tables are missing entries that a corrupt log batch may have contained";
+            err = NK_CORRUPT;
+        }
         if (err != NK_OK) {
             warn_about_inconsistency(host, id, replay, what);
         }
@@ -495,7 +528,7 @@ static bool open_without_tables(struct host *host, uint32_t id, const struct rec
     /* A replica that was added to an existing group learns the configuration from its entries. */
     bool is_learner = members.size == 0 && replay->applied.index == 0;
     if (replay->replica == 0 || (replay->applied.index > 0 && replay->applied.term == 0) ||
-        replay_check(replay, &what) != NK_OK ||
+        replay_check(replay, &what) != NK_OK || needs_skipped_entries(host, replay) ||
         (!is_learner && !raft_configuration_decode(members, &restore.configuration)) ||
         !lifecycle_has_other_replicas(host, id)) {
         return false;

@@ -3,6 +3,8 @@
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
 #include "common/placement/placement.h"
+#include "common/service/version.h"
+#include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/replica/replica.h"
 #include "common/base/alloc.h"
 
@@ -279,10 +281,23 @@ void log_truncation_update_retention(struct host *host, uint64_t now_us)
     raftlog_set_retained_max(host->log, max_bytes);
 }
 
+void log_truncation_checkpoint(struct host *host)
+{
+    const char *message;
+    if (cluster_version_current(host) >= NK_VERSION_0_11 && !host->disk.full &&
+        !disk_stalled(&host->disk) &&
+        group_commit_check_writable(host->group_commit, &message) == NK_OK) {
+        raftlog_stage_checkpoint(host->log);
+    }
+}
+
 void log_truncation_check(struct host *host, uint64_t now_us)
 {
     struct log_truncation *truncation = host->log_truncation;
     log_truncation_update_retention(host, now_us);
+    if (raftlog_checkpoint_is_outdated(host->log) && !host->stopping) {
+        log_truncation_checkpoint(host);
+    }
     struct raftlog_stats *stats = raftlog_stats(host->log);
     bool full = host->disk.nearly_full;
     bool elapsed = now_us - truncation->checked_us >= (full ? CHECK_FULL_US : CHECK_US);

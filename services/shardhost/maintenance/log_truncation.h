@@ -34,8 +34,13 @@ struct host;
  * heavy load segments can be deleted before the next check. */
 void log_truncation_update_retention(struct host *host, uint64_t now_us);
 
-/* Evaluates the flush and retention rules. Call it once per second. */
+/* Evaluates the flush and retention rules, and stages a checkpoint if a flush has made the last one
+ * outdated. Call it once per second. */
 void log_truncation_check(struct host *host, uint64_t now_us);
+
+/* Stages a checkpoint of the log (raftlog_stage_checkpoint). Does nothing before cluster version
+ * 0.11, or while the disk is full or stalled, because a checkpoint is never required. */
+void log_truncation_checkpoint(struct host *host);
 
 /* Flushes the memtables that the rules select. Call it once per tick. Returns the monotonic time
  * in microseconds at which it must be called again, or UINT64_MAX if no timer is needed. */

@@ -7,6 +7,7 @@
 #include "common/base/injected_bug.h"
 #include "services/shardhost/metrics/log_messages.h"
 #include "services/shardhost/replica/apply.h"
+#include "services/shardhost/replica/known_faults.h"
 
 static void stop_serving(struct replica *replica);
 static void leave_group(struct replica *replica);
@@ -42,6 +43,9 @@ void replica_quarantine(struct replica *replica, enum nk_err err, const char *ac
                      NK_LOG_TEXT("error", nk_err_name(err)), NK_LOG_TEXT("operation", activity),
                      NK_LOG_TEXT("file", fault->file), NK_LOG_NUMBER("offset", fault->offset),
                      NK_LOG_TEXT("detail", fault->what != NULL ? fault->what : ""));
+    }
+    if (replica->db != NULL) {
+        known_faults_add(host, replica->shard_id, fault);
     }
     set_quarantined_count(host, host->totals.quarantined_count + 1);
     replica_stop_for_repair(replica);

@@ -22,8 +22,8 @@ static bool ends_with(const char *name, const char *suffix)
 }
 
 /* Adds the matching files of a directory to the candidates. Reservoir sampling makes every
- * candidate equally likely. The last file is skipped unless `with_last` is set. */
-static void consider_directory(struct selection *selection, const char *directory, bool with_last)
+ * candidate equally likely. */
+static void consider_directory(struct selection *selection, const char *directory)
 {
     if (!sim_fs_exists(selection->fs, directory)) {
         return;
@@ -31,49 +31,46 @@ static void consider_directory(struct selection *selection, const char *director
     struct nk_buf names = {0};
     sim_fs_list(selection->fs, directory, &names);
     nk_buf_append_u8(&names, '\0');
-    const char *previous = NULL;
     for (char *name = (char *)names.data, *end; (end = strchr(name, '\n')) != NULL;
          name = end + 1) {
         *end = '\0';
         if (!ends_with(name, selection->suffix)) {
             continue;
         }
-        const char *candidate = with_last ? name : previous;
-        if (candidate != NULL &&
-            nk_prng_below(selection->prng, ++selection->candidate_count) == 0) {
+        if (nk_prng_below(selection->prng, ++selection->candidate_count) == 0) {
             (void)snprintf(selection->corruption.file, sizeof selection->corruption.file, "%s/%s",
-                           directory, candidate);
+                           directory, name);
         }
-        previous = name;
     }
     nk_buf_deinit(&names);
 }
 
 /* Picks a random file. The name in the result is empty if there is no candidate. */
 static struct sim_corruption pick_file(struct sim_fs *fs, uint32_t shard_count,
-                                       struct nk_prng *prng, bool with_newest_segment)
+                                       struct nk_prng *prng)
 {
     static const char *const suffixes[] = {".sst", ".sst", "manifest", ".log"};
     struct selection selection = {.fs = fs, .prng = prng};
     selection.suffix = suffixes[nk_prng_below(prng, NK_COUNT_OF(suffixes))];
-    consider_directory(&selection, "raft", with_newest_segment);
+    consider_directory(&selection, "raft");
     for (uint32_t shard = 0; shard < shard_count; shard++) {
         char directory[64];
         (void)snprintf(directory, sizeof directory, "lsm/shard-%u", shard);
-        consider_directory(&selection, directory, true);
+        consider_directory(&selection, directory);
     }
     return selection.corruption;
 }
 
-/* Flips one bit in the chosen file. If `at_end` is set, the bit is in the last nonzero byte, which
- * belongs to a segment's last group commit. */
+/* Flips one bit in the chosen file, but not in the zeros that are preallocated after the end of the
+ * log. If `at_end` is set, the bit is in the last nonzero byte, which belongs to a segment's last
+ * group commit. Elsewhere in a segment, recovery may be able to skip the batch. */
 static void flip_bit(struct sim_fs *fs, struct nk_prng *prng, bool at_end,
                      struct sim_corruption *corruption)
 {
     struct nk_buf contents = {0};
     sim_fs_read(fs, corruption->file, &contents);
     size_t size = contents.size;
-    while (at_end && size > 0 && contents.data[size - 1] == 0) {
+    while (size > 0 && contents.data[size - 1] == 0) {
         size--;
     }
     nk_buf_deinit(&contents);
@@ -101,7 +98,7 @@ void sim_wipe_disk(struct sim_fs *fs, struct sim_meta *meta)
 
 struct sim_corruption sim_corrupt_bit(struct sim_fs *fs, uint32_t shard_count, struct nk_prng *prng)
 {
-    struct sim_corruption corruption = pick_file(fs, shard_count, prng, false);
+    struct sim_corruption corruption = pick_file(fs, shard_count, prng);
     if (corruption.file[0] != '\0') {
         flip_bit(fs, prng, false, &corruption);
     }
@@ -111,7 +108,7 @@ struct sim_corruption sim_corrupt_bit(struct sim_fs *fs, uint32_t shard_count, s
 struct sim_corruption sim_corrupt_store(struct sim_fs *fs, struct sim_meta *meta,
                                         uint32_t shard_count, struct nk_prng *prng)
 {
-    struct sim_corruption corruption = pick_file(fs, shard_count, prng, true);
+    struct sim_corruption corruption = pick_file(fs, shard_count, prng);
     uint64_t kind = nk_prng_below(prng, 8);
     if (kind == 0) {
         sim_meta_clear(meta);

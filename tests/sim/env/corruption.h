@@ -14,8 +14,8 @@ struct sim_corruption {
     uint64_t offset;
 };
 
-/* Flips one bit in a table, a manifest or a log segment. The newest segment is excluded, because a
- * corrupt last group commit is lost if there is no other replica (raftlog/FORMAT.md, section 7). */
+/* Flips one bit in a table, a manifest or a log segment. The node must not have lost power,
+ * because a corrupt last group commit is then undetectable (raftlog/FORMAT.md, section 7). */
 struct sim_corruption sim_corrupt_bit(struct sim_fs *fs, uint32_t shard_count,
                                       struct nk_prng *prng);
 

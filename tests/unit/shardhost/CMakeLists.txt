@@ -14,6 +14,7 @@ nk_unit_test(shardhost
       api/watch_poll_test.c
     control/bootstrap/bootstrap_test.c control/evacuation_test.c
     lifecycle/readiness_test.c lifecycle/startup_test.c lifecycle/replay_test.c
+      lifecycle/salvage_test.c
     catchup/copy_budget_test.c catchup/snapshot_links_test.c catchup/snapshot_source_test.c
     replica/copy_space_test.c replica/disk_pressure_test.c replica/log_clock_test.c
       replica/never_written_test.c

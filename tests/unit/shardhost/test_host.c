@@ -12,7 +12,7 @@
 
 static const struct nk_role_ops *const ops = &shardhost_role_ops;
 
-static char reason_memory[256];
+static char reason_memory[512];
 
 enum nk_err test_host_try_start(struct test_host *node, const char **out_reason)
 {

@@ -166,6 +166,9 @@ Test(shardhost_ttl, reclaims_expired_records_without_writes)
         (void)snprintf(key, sizeof key, "key-%zu", i);
         put_with_ttl(&node, key, 100 * SECOND_MS);
     }
+
+    /* A checkpoint follows the last flush within a second. */
+    advance_clock(&node, SECOND_MS);
     uint64_t written = fake_env_metric(&node.fake, "wal_records_total");
     advance_clock(&node, 90 * SECOND_MS);
     cr_expect_eq(fake_env_metric(&node.fake, "wal_records_total"), written);
@@ -174,6 +177,7 @@ Test(shardhost_ttl, reclaims_expired_records_without_writes)
         advance_clock(&node, SECOND_MS);
     }
     cr_expect_eq(table_count(&node), 0);
+    advance_clock(&node, SECOND_MS);
     uint64_t after_reclaim = fake_env_metric(&node.fake, "wal_records_total");
     for (size_t i = 0; i < 100; i++) {
         advance_clock(&node, SECOND_MS);

@@ -548,6 +548,9 @@ Test(shardhost_disk, logs_read_stall_and_recovery)
     struct test_host node;
     test_host_open_cold(&node);
     (void)test_host_send_put(&node, "small", "1");
+
+    /* Let the checkpoint be written, so that the stall affects only the read. */
+    fake_env_advance(&node.fake, 1000);
     test_host_settle(&node);
     node.tables.on_read = stall_call;
     (void)test_host_send_get(&node, "k0", "");
@@ -561,6 +564,12 @@ static void delay_call_by_two_seconds(struct test_host *node)
     fake_env_advance(&node->fake, 2000);
     test_host_tick(node);
     cr_expect_eq(fake_env_metric(&node->fake, "shardhost_disk_stalled"), 0);
+
+    /* The tick may have started to write a checkpoint, which has its own worker in production. */
+    node->tables.on_read = NULL;
+    (void)fake_env_run_jobs(&node->fake);
+    node->fake.in_job = true;
+    node->tables.on_read = delay_call_by_two_seconds;
 }
 
 /* A long job is not a stall as long as each of its calls completes. */

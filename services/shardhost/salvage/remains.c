@@ -1,0 +1,236 @@
+#include "services/shardhost/salvage/remains.h"
+
+#include "common/base/alloc.h"
+#include "services/shardhost/lifecycle/data_dir.h"
+#include "services/shardhost/replica/known_faults.h"
+#include "services/shardhost/replica/replica.h"
+
+/* ---- Tables ---- */
+
+static enum nk_err read_state_image(struct lsm_db *db, uint32_t id, struct shard_remains *shard)
+{
+    struct nk_arena arena;
+    kv_arena_init(&arena);
+    struct kv *kv;
+    enum nk_err err = kv_open(db, &(struct kv_options){.shard = id, .arena = &arena}, &kv);
+    if (err == NK_OK) {
+        shard->time = kv_time(kv);
+        shard->has_tables = lsm_durable(db).index > 0;
+        replay_init(&shard->replay, lsm_durable(db));
+        kv_close(&kv);
+    }
+    nk_arena_deinit(&arena);
+    return err;
+}
+
+static enum nk_err read_tables(const struct nk_service_context *context, struct lsm_engine *engine,
+                               uint32_t id, struct shard_remains *shard)
+{
+    char directory[64];
+    replica_directory(id, directory, sizeof directory);
+    struct lsm_db *db = NULL;
+    enum nk_err err = lsm_open(engine, directory, &db, NULL);
+    if (err == NK_OK) {
+        err = known_faults_verify_all_tables(db);
+    }
+    if (err == NK_OK) {
+        err = read_state_image(db, id, shard);
+    }
+    lsm_close(&db);
+    shard->tables_corrupt = err == NK_CORRUPT || err == NK_IO;
+    if (shard->tables_corrupt) {
+        nk_log_warn(&context->env->log, "shardhost.salvage",
+                    "the tables of a shard are corrupt or unreadable", NK_LOG_NUMBER("shard", id),
+                    NK_LOG_TEXT("error", nk_err_name(err)));
+    }
+    return shard->tables_corrupt ? NK_OK : err;
+}
+
+static enum nk_err read_all_tables(const struct nk_service_context *context,
+                                   struct remains *remains, struct nk_text *reason)
+{
+    const struct lsm_options options = {
+        .memtable_bytes = context->config->lsm.memtable_bytes,
+        .write_buffer_total_bytes = context->config->lsm.write_buffer_total_bytes,
+        .block_cache_bytes = context->config->lsm.block_cache_bytes,
+        .ephemeral_prefix = KV_SESSION_PREFIX,
+    };
+    struct lsm_engine *engine;
+    lsm_engine_open(&context->env->fs, &options, &engine);
+    enum nk_err err = NK_OK;
+    for (uint32_t id = 0; err == NK_OK && id < remains->shard_count; id++) {
+        err = read_tables(context, engine, id, &remains->shards[id]);
+        if (err != NK_OK) {
+            nk_text_printf(reason, "failed to read the tables of shard %" PRIu32 ": %s", id,
+                           nk_err_name(err));
+        }
+    }
+    lsm_engine_close(&engine);
+    return err;
+}
+
+/* ---- The first pass over the log ---- */
+
+static bool lists_peers(struct nk_bytes encoded)
+{
+    struct raft_configuration configuration;
+    return !raft_configuration_decode(encoded, &configuration) || configuration.count != 1;
+}
+
+/* Collects the facts that the replay needs before it sees the first record. */
+static void survey_record(void *visitor, const struct raftlog_record *record)
+{
+    struct remains *remains = visitor;
+    if (record->shard >= remains->shard_count) {
+        remains->losses.rejected = true;
+        return;
+    }
+    struct shard_remains *shard = &remains->shards[record->shard];
+    const struct raftlog_state *state = &record->state;
+    remains->highest_term = nk_max_u64(remains->highest_term, record->term);
+    if (record->kind == RAFTLOG_STATE) {
+        shard->had_peers |= lists_peers(state->configuration);
+    } else if (record->entry_kind == RAFTLOG_CONFIGURATION_KIND) {
+        shard->had_peers |= lists_peers(record->payload);
+    }
+    if (state->never_written || record->kind == RAFTLOG_FORGET) {
+        shard->empty_position = (struct lsm_sequence){state->released.term, state->released.index};
+    }
+}
+
+static void ignore_gap(void *visitor)
+{
+    (void)visitor;
+}
+
+/* ---- The second pass ---- */
+
+struct lsm_sequence remains_last_position(const struct shard_remains *shard)
+{
+    const struct replay *replay = &shard->replay;
+    const struct replay_entry *last =
+        replay->count > 0 ? &replay->entries[replay->count - 1] : NULL;
+    return last != NULL ? (struct lsm_sequence){last->term, last->index} : replay->applied;
+}
+
+/* Returns whether the first entry after a gap makes the entries in that gap irrelevant. That is the
+ * case if the entry overwrites everything after the tables, or if it directly follows the last
+ * entry and that entry cannot have been overwritten in the gap. A leader never overwrites its own
+ * entries, and a replica without peers never overwrites any. */
+static bool bridges_gap(const struct shard_remains *shard, const struct raftlog_record *record)
+{
+    struct lsm_sequence last = remains_last_position(shard);
+    return record->index <= shard->replay.applied.index + 1 ||
+           (shard->continuity == REMAINS_AFTER_GAP && record->index == last.index + 1 &&
+            (record->term == last.term || !shard->had_peers));
+}
+
+static void replay_record(void *visitor, const struct raftlog_record *record)
+{
+    struct remains *remains = visitor;
+    if (record->shard >= remains->shard_count) {
+        return;
+    }
+    struct shard_remains *shard = &remains->shards[record->shard];
+    shard->existed = record->kind != RAFTLOG_FORGET;
+    if (record->kind == RAFTLOG_ENTRY && shard->continuity != REMAINS_CONTINUOUS) {
+        shard->continuity = bridges_gap(shard, record) ? REMAINS_CONTINUOUS : REMAINS_BROKEN;
+    }
+    if (record->kind != RAFTLOG_ENTRY || shard->continuity == REMAINS_CONTINUOUS) {
+        replay_add(&shard->replay, record);
+    }
+}
+
+static void replay_gap(void *visitor)
+{
+    struct remains *remains = visitor;
+    for (uint32_t id = 0; id < remains->shard_count; id++) {
+        if (remains->shards[id].continuity == REMAINS_CONTINUOUS) {
+            remains->shards[id].continuity = REMAINS_AFTER_GAP;
+        }
+    }
+}
+
+/* Decides whether the remains are complete. Returns NK_FORMAT_TOO_NEW for an unknown entry. */
+static enum nk_err assess_shard(struct remains *remains, uint32_t id)
+{
+    struct shard_remains *shard = &remains->shards[id];
+    struct replay *replay = &shard->replay;
+    bool has_records = shard->existed;
+    shard->existed |= shard->has_tables || shard->tables_corrupt;
+    for (size_t i = 0; i < replay->count; i++) {
+        const struct replay_entry *entry = &replay->entries[i];
+        if (entry->kind == RAFT_ENTRY_COMMAND) {
+            kv_time_follow(&shard->time,
+                           nk_bytes_of(replay->payloads.data + entry->offset, entry->size));
+        }
+    }
+
+    /* The last vote may be lost. It is not needed, because the new replica has another ID. */
+    replay->term = nk_max_u64(replay->term, remains_last_position(shard).term);
+    remains->highest_term = nk_max_u64(remains->highest_term, replay->term);
+    const char *what;
+    enum nk_err err = replay_check(replay, &what);
+    bool has_last_entry =
+        shard->continuity == REMAINS_CONTINUOUS ||
+        (shard->continuity == REMAINS_AFTER_GAP && !raftlog_may_have_lost(remains->losses, id));
+
+    /* A log without entries does not prove that corrupt tables were empty. */
+    bool replaces_tables = !shard->tables_corrupt || (replay->count > 0 && !replay->had_base);
+
+    /* A checkpoint does not cover released entries, which a gap may have overwritten. */
+    bool has_first_entries = !shard->had_peers || replay->applied.index >= replay->released.index;
+    shard->complete =
+        err == NK_OK && has_records && has_first_entries && has_last_entry && replaces_tables;
+    return err == NK_FORMAT_TOO_NEW ? err : NK_OK;
+}
+
+static enum nk_err read_log_remains(const struct nk_fs *fs, struct remains *remains)
+{
+    struct raftlog_losses losses = {0};
+    const struct raftlog_salvage survey = {survey_record, ignore_gap, remains};
+    enum nk_err err = raftlog_salvage(fs, DATA_LOG_DIRECTORY, &survey, &losses);
+    for (uint32_t id = 0; id < remains->shard_count; id++) {
+        if (!remains->shards[id].has_tables) {
+            replay_init(&remains->shards[id].replay, remains->shards[id].empty_position);
+        }
+    }
+    if (err == NK_OK) {
+        const struct raftlog_salvage replay = {replay_record, replay_gap, remains};
+        err = raftlog_salvage(fs, DATA_LOG_DIRECTORY, &replay, &losses);
+    }
+    remains->losses.rejected |= losses.rejected;
+    remains->losses.buckets = losses.buckets;
+    for (uint32_t id = 0; err == NK_OK && id < remains->shard_count; id++) {
+        err = assess_shard(remains, id);
+    }
+    return err;
+}
+
+enum nk_err remains_read(const struct nk_service_context *context, struct remains *out_remains,
+                         struct nk_text *reason)
+{
+    uint32_t shard_count = context->config->cluster.total_shards + 1;
+    *out_remains = (struct remains){
+        .shards = nk_alloc_zero(shard_count, sizeof *out_remains->shards),
+        .shard_count = shard_count,
+    };
+    enum nk_err err = read_all_tables(context, out_remains, reason);
+    if (err != NK_OK) {
+        return err;
+    }
+    err = read_log_remains(&context->env->fs, out_remains);
+    if (err != NK_OK) {
+        nk_text_printf(reason, "failed to read the raft log: %s", nk_err_name(err));
+    }
+    return err;
+}
+
+void remains_deinit(struct remains *remains)
+{
+    for (uint32_t id = 0; id < remains->shard_count; id++) {
+        replay_deinit(&remains->shards[id].replay);
+    }
+    nk_free(remains->shards);
+    *remains = (struct remains){0};
+}

@@ -1,0 +1,66 @@
+#pragma once
+
+/* Determines what is left of each replica in a store whose log or tables may be corrupt or missing.
+ * The remains of a replica are always a state that the replica once had: its tables, if all of them
+ * are intact, and the log entries that follow them without a hole. The functions block on the disk,
+ * and change no file except for the orphans that lsm_open deletes. */
+
+#include "common/service/service.h"
+#include "services/shardhost/engine/kv/kv.h"
+#include "services/shardhost/lifecycle/replay.h"
+
+/* How the entries that are being read relate to the last gap in the log. */
+enum remains_continuity {
+    REMAINS_CONTINUOUS,
+
+    /* The shard has had no entry since the gap, so the gap may hide its last entries. */
+    REMAINS_AFTER_GAP,
+
+    /* The entries after a gap could not be joined to the earlier ones, and were left out. */
+    REMAINS_BROKEN,
+};
+
+struct shard_remains {
+    /* The position from which the log is replayed, and the entries after it. */
+    struct replay replay;
+
+    /* Whether `replay.applied` is the position of intact tables, and whether the shard's directory
+     * is corrupt or unreadable. */
+    bool has_tables;
+    bool tables_corrupt;
+
+    /* The timestamp of the last command. */
+    struct kv_time time;
+
+    /* Set if the store has had a replica of the shard, according to its log or its tables. */
+    bool existed;
+
+    /* Set if the remains are proven to include every entry that the replica had persisted. */
+    bool complete;
+
+    /* The remaining fields are used while the log is read. */
+    enum remains_continuity continuity;
+
+    /* The latest position up to which the replica is known to have applied no command. */
+    struct lsm_sequence empty_position;
+
+    /* Set if any configuration in the log has another member, or cannot be decoded. */
+    bool had_peers;
+};
+
+struct remains {
+    /* Indexed by shard ID, including the system shard. */
+    struct shard_remains *shards;
+    uint32_t shard_count;
+    struct raftlog_losses losses;
+    uint64_t highest_term;
+};
+
+/* Verifies all tables and reads the log. On failure, explains the error in `reason`. The caller
+ * must call remains_deinit in either case. */
+NK_MUST_CHECK enum nk_err remains_read(const struct nk_service_context *context,
+                                       struct remains *out_remains, struct nk_text *reason);
+void remains_deinit(struct remains *remains);
+
+/* Returns the position of the last entry of the remains, which is zero if nothing is left. */
+struct lsm_sequence remains_last_position(const struct shard_remains *shard);

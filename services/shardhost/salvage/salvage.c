@@ -1,0 +1,559 @@
+/* A salvage first reads everything, and then changes the data directory in this order:
+ *
+ *   1. Write the new log to NEW_LOG.
+ *   2. Delete the identity, so that the node cannot start until the salvage is complete.
+ *   3. Move the corrupt tables and the old log to salvaged/<number>/, and rename the new log.
+ *   4. Write the registry, and then the new identity.
+ *
+ * After a crash, the next salvage starts over from whichever log is in place. */
+
+#include "services/shardhost/salvage/salvage.h"
+
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "common/registry/recovery.h"
+#include "common/registry/registry_file.h"
+#include "proto/frame.h"
+#include "services/shardhost/control/group_plan.h"
+#include "services/shardhost/lifecycle/data_dir.h"
+#include "services/shardhost/membership/cluster_version.h"
+#include "services/shardhost/replica/replica.h"
+#include "services/shardhost/salvage/remains.h"
+#include "services/shardhost/store/bootstrap_record.h"
+
+#define DIRECTORY   "salvaged"
+
+/* The new log is written under the first name, and gets the second once it is complete. */
+#define PARTIAL_LOG "raft.partial"
+#define NEW_LOG     "raft.new"
+#define NAME_BYTES  96
+
+struct salvage {
+    const struct nk_service_context *context;
+    const struct nk_fs *fs;
+    struct nk_cluster_registry registry;
+    struct remains remains;
+
+    /* Set if the store's own metadata would let it start. */
+    bool metadata_intact;
+
+    /* Set if no other node can have a replica, so that the groups can be restarted at once. */
+    bool alone;
+    struct identity identity;
+
+    /* The directory that receives the old files. */
+    char directory[NAME_BYTES / 2];
+};
+
+static enum nk_err explain_salvage_error(enum nk_err err, const char *what, struct nk_text *reason)
+{
+    if (err != NK_OK) {
+        nk_text_printf(reason, "failed to %s: %s", what, nk_err_name(err));
+    }
+    return err;
+}
+
+static uint32_t system_shard_of(const struct salvage *salvage)
+{
+    return salvage->context->config->cluster.total_shards;
+}
+
+static bool is_own_store(const struct salvage *salvage, const struct nk_store_record *record)
+{
+    return strcmp(record->node_id, salvage->context->config->node_id) == 0;
+}
+
+/* ---- Examining the store ---- */
+
+/* The registry replaces the identity as the source of the cluster ID and as the check of the
+ * settings, because the identity may be lost. */
+static enum nk_err read_registry(struct salvage *salvage, struct nk_text *reason)
+{
+    struct nk_cluster_registry *registry = &salvage->registry;
+    enum nk_err err = nk_registry_file_read(salvage->fs, registry);
+    if (err != NK_OK) {
+        nk_text_printf(reason,
+                       "failed to read data_dir/" NK_REGISTRY_FILE
+                       ": %s; check data_dir, or restore a backup into a new cluster",
+                       nk_err_name(err));
+        return err;
+    }
+    bool is_listed = false;
+    salvage->alone = true;
+    for (size_t i = 0; i < registry->store_count; i++) {
+        const struct nk_store_record *record = &registry->stores[i];
+        is_listed |= is_own_store(salvage, record) && record->state != NK_STORE_REMOVED;
+        salvage->alone &= is_own_store(salvage, record) || record->state == NK_STORE_REMOVED;
+    }
+    if (!is_listed || registry->settings.total_shards != system_shard_of(salvage)) {
+        nk_text_add(reason, "node_id or cluster.total_shards does not match data_dir, or the node "
+                            "was removed from its cluster; use the settings of the node");
+        return NK_INVALID;
+    }
+    return cluster_version_check(registry->cluster_version, reason);
+}
+
+static enum nk_err read_metadata(struct salvage *salvage, struct nk_text *reason)
+{
+    char memory[512];
+    struct nk_text problem;
+    nk_text_init(&problem, memory, sizeof memory);
+    struct identity identity;
+    enum nk_err err = identity_read(salvage->context, &identity, &problem);
+    if (err == NK_OK) {
+        struct replica_ids ids = {0};
+        err = replica_ids_open(salvage->context, &ids, &problem);
+        replica_ids_close(&ids);
+    }
+    salvage->metadata_intact = err == NK_OK;
+    if (err == NK_OK || err == NK_CORRUPT || err == NK_NOT_FOUND) {
+        return NK_OK;
+    }
+    nk_text_add(reason, memory);
+    return err;
+}
+
+/* Returns whether the store cannot start, or has a fault that no other node can repair. In a
+ * cluster, a replica with corrupt tables is repaired by its group or by a recovery. */
+static bool needs_salvage(const struct salvage *salvage)
+{
+    bool needed = !salvage->metadata_intact || salvage->remains.losses.rejected;
+    for (uint32_t id = 0; id < salvage->remains.shard_count; id++) {
+        const struct shard_remains *shard = &salvage->remains.shards[id];
+        bool lacks_records = shard->has_tables && !replay_tables_behind(&shard->replay);
+        needed |= salvage->alone ? shard->tables_corrupt || (shard->existed && !shard->complete)
+                                 : lacks_records && !shard->complete;
+    }
+    return needed;
+}
+
+/* ---- The registry ---- */
+
+/* Issues the registry of a recovery in which the new store is the only survivor. */
+static enum nk_err issue_salvage_registry(struct salvage *salvage, struct nk_text *reason)
+{
+    struct nk_cluster_registry *registry = &salvage->registry;
+    const struct nk_config *config = salvage->context->config;
+    uint64_t term =
+        nk_recovery_term(nk_max_u64(salvage->remains.highest_term, registry->recovery_term),
+                         nk_wall_ms(&salvage->context->env->clock));
+    if (term > UINT32_MAX) {
+        nk_text_add(reason, "the new Raft term would exceed 2^32; check the clock");
+        return NK_CONFLICT;
+    }
+    registry->recovery_term = (uint32_t)term;
+    registry->version = (struct nk_registry_version){.recovery = registry->version.recovery + 1};
+    nk_free(registry->recreated_shards);
+    registry->recreated_shards = nk_alloc_zero(salvage->remains.shard_count, sizeof(uint32_t));
+    registry->recreated_count = 0;
+    for (uint32_t id = 0; id < salvage->remains.shard_count; id++) {
+        const struct shard_remains *shard = &salvage->remains.shards[id];
+        if (!shard->complete && remains_last_position(shard).index == 0) {
+            registry->recreated_shards[registry->recreated_count++] = id;
+        }
+    }
+    enum nk_err err = NK_OK;
+    for (size_t i = 0; err == NK_OK && i < registry->store_count; i++) {
+        if (registry->stores[i].state != NK_STORE_REMOVED) {
+            err = nk_cluster_registry_ban(registry, registry->stores[i].store, config->node_id);
+        }
+    }
+    if (err == NK_OK) {
+        err = nk_cluster_registry_join(registry, salvage->identity.store, config->node_id);
+        (void)nk_cluster_registry_set_zone(registry, salvage->identity.store, config->node.zone);
+    }
+    return explain_salvage_error(err, "add the new store to the cluster registry", reason);
+}
+
+static enum nk_err write_registry(const struct salvage *salvage)
+{
+    struct nk_buf encoded = {0};
+    nk_cluster_registry_encode(&salvage->registry, NK_REGISTRY_COMPLETE, &encoded);
+    enum nk_err err = nk_registry_file_write(salvage->fs, nk_buf_bytes(&encoded));
+    nk_buf_deinit(&encoded);
+    return err;
+}
+
+/* ---- The new log ---- */
+
+/* Stages the STATE records of the new replica. On a single node, the replica is the only voter of
+ * its group. Otherwise, it has no configuration, and an ID that no leader assigns, because term 0
+ * has no leader. It then neither votes nor campaigns until a recovery promotes it. */
+static void stage_replica(const struct salvage *salvage, struct raftlog *log, uint32_t id)
+{
+    const struct shard_remains *shard = &salvage->remains.shards[id];
+    raft_term term = salvage->alone ? salvage->registry.recovery_term : shard->replay.term;
+    raft_id replica = group_plan_replica_id(salvage->alone ? term - 1 : 0, 0);
+    struct nk_buf encoded = {0};
+    if (salvage->alone) {
+        const struct raft_configuration sole_voter = {
+            .members = {{replica, salvage->identity.store, RAFT_VOTER, RAFT_VOTER}}, .count = 1};
+        raft_configuration_encode(&sole_voter, &encoded);
+    }
+    struct raftlog_record state = {.kind = RAFTLOG_STATE, .shard = id, .term = term};
+    state.state.replica = replica;
+    state.state.configuration = nk_buf_bytes(&encoded);
+    raftlog_stage(log, &state);
+    struct lsm_sequence applied = shard->replay.applied;
+    if (shard->has_tables) {
+        raftlog_release(log, id, applied.index, applied.term);
+    } else {
+        raftlog_release_never_written(log, id, applied.index, applied.term);
+    }
+
+    /* The log fills in the released position only once it knows the shard. */
+    raftlog_stage(log, &state);
+    nk_buf_deinit(&encoded);
+}
+
+/* Stages the surviving entries. The configurations name the old store, so they become no-ops. */
+static void stage_entries(struct raftlog *log, uint32_t id, const struct replay *replay)
+{
+    struct raft_entry *entries = replay_entries(replay);
+    for (size_t i = 0; i < replay->count; i++) {
+        bool is_command = entries[i].kind == RAFT_ENTRY_COMMAND;
+        const struct raftlog_record record = {
+            .kind = RAFTLOG_ENTRY,
+            .shard = id,
+            .term = entries[i].term,
+            .index = entries[i].index,
+            .entry_kind = is_command ? RAFT_ENTRY_COMMAND : RAFT_ENTRY_NOOP,
+            .payload = is_command ? entries[i].payload : (struct nk_bytes){0},
+        };
+        raftlog_stage(log, &record);
+    }
+    nk_free(entries);
+}
+
+/* The command repeats the last timestamp, so that log time continues as after a restart. */
+static void stage_first_command(const struct salvage *salvage, struct raftlog *log, uint32_t id,
+                                const Norikv__Internal__V1__RestoreCommand *command)
+{
+    const struct shard_remains *shard = &salvage->remains.shards[id];
+    struct kv_stamp stamp = {.time = shard->time};
+    if (stamp.time.wall_ms == 0) {
+        stamp.time.wall_ms = nk_wall_ms(&salvage->context->env->clock);
+    }
+    struct nk_buf request = {0};
+    struct nk_buf payload = {0};
+    nk_pack(&command->base, &request);
+    kv_command_encode(KV_OP_RESTORE, &stamp, nk_buf_bytes(&request), &payload);
+    const struct raftlog_record record = {
+        .kind = RAFTLOG_ENTRY,
+        .shard = id,
+        .term = salvage->registry.recovery_term,
+        .index = remains_last_position(shard).index + 1,
+        .entry_kind = RAFT_ENTRY_COMMAND,
+        .payload = nk_buf_bytes(&payload),
+    };
+    raftlog_stage(log, &record);
+    nk_buf_deinit(&payload);
+    nk_buf_deinit(&request);
+}
+
+/* Stages the command with which a recovery restarts a shard that may have lost writes. */
+static void stage_closure(const struct salvage *salvage, struct raftlog *log, uint32_t id)
+{
+    const struct shard_remains *shard = &salvage->remains.shards[id];
+    struct lsm_sequence last = remains_last_position(shard);
+    if (id == system_shard_of(salvage)) {
+        struct nk_recovery_system_command first;
+        if (nk_recovery_system_command_init(&first, &salvage->registry,
+                                            salvage->context->secret != NULL, last.term,
+                                            last.index) != NULL) {
+            stage_first_command(salvage, log, id, &first.command);
+        }
+        nk_recovery_system_command_deinit(&first);
+        return;
+    }
+    Norikv__Internal__V1__SurvivorPosition survivor = NORIKV__INTERNAL__V1__SURVIVOR_POSITION__INIT;
+    survivor.term = last.term;
+    survivor.index = last.index;
+    survivor.wall_ms = shard->time.wall_ms;
+    Norikv__Internal__V1__RestoreCommand command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
+    command.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__AWAIT;
+    command.survivor = &survivor;
+    stage_first_command(salvage, log, id, &command);
+}
+
+static void collect_file_name(void *visitor, const char *name)
+{
+    nk_buf_append(visitor, nk_bytes_of(name, strlen(name) + 1));
+}
+
+/* Deletes an unused new log. */
+static enum nk_err remove_log(const struct nk_fs *fs, const char *directory)
+{
+    struct nk_buf names = {0};
+    enum nk_err err = nk_fs_list(fs, directory, collect_file_name, &names);
+    for (size_t at = 0; err == NK_OK && at < names.size;) {
+        const char *name = (const char *)names.data + at;
+        char path[NK_PATH_BYTES_MAX];
+        (void)snprintf(path, sizeof path, "%s/%s", directory, name);
+        err = nk_fs_remove(fs, path);
+        at += strlen(name) + 1;
+    }
+    nk_buf_deinit(&names);
+    if (err == NK_OK) {
+        err = nk_fs_remove(fs, directory);
+    }
+    return err == NK_OK ? nk_fs_sync_dir(fs, "") : err == NK_NOT_FOUND ? NK_OK : err;
+}
+
+static void ignore_record(void *visitor, const struct raftlog_record *record)
+{
+    (void)visitor;
+    (void)record;
+}
+
+static enum nk_err sync_staged_records(struct raftlog *log)
+{
+    if (!raftlog_begin_group_commit(log)) {
+        return NK_OK;
+    }
+    enum nk_err err = raftlog_write_and_sync(log);
+    if (err == NK_OK) {
+        raftlog_end_group_commit(log);
+    }
+    return err;
+}
+
+static enum nk_err write_new_log(const struct salvage *salvage)
+{
+    const struct raftlog_options options = {
+        .segment_bytes = salvage->context->config->raft.segment_bytes, .sync_markers = true};
+    struct raftlog *log = NULL;
+    enum nk_err err = remove_log(salvage->fs, PARTIAL_LOG);
+    if (err == NK_OK) {
+        err = raftlog_open(salvage->fs, PARTIAL_LOG, &options, ignore_record, NULL, &log, NULL);
+    }
+    for (uint32_t id = 0; err == NK_OK && id < salvage->remains.shard_count; id++) {
+        const struct shard_remains *shard = &salvage->remains.shards[id];
+        if (salvage->alone || remains_last_position(shard).index > 0) {
+            stage_replica(salvage, log, id);
+            stage_entries(log, id, &shard->replay);
+        }
+        if (salvage->alone && !shard->complete) {
+            stage_closure(salvage, log, id);
+        }
+        if (raftlog_staged_bytes(log) >= options.segment_bytes) {
+            err = sync_staged_records(log);
+        }
+    }
+    if (err == NK_OK) {
+        err = sync_staged_records(log);
+    }
+    raftlog_close(&log);
+    return err;
+}
+
+/* ---- Replacing the files ---- */
+
+/* Renames `from`, which may be missing, and syncs `to_parent` and then `from_parent`. */
+static enum nk_err move_durably(const struct nk_fs *fs, const char *from_parent, const char *from,
+                                const char *to_parent, const char *to)
+{
+    enum nk_err err = nk_fs_rename(fs, from, to);
+    if (err == NK_OK) {
+        err = nk_fs_sync_dir(fs, to_parent);
+    }
+    return err == NK_OK ? nk_fs_sync_dir(fs, from_parent) : err == NK_NOT_FOUND ? NK_OK : err;
+}
+
+/* Resolves an interrupted step 3. The new log takes effect if the old log has been moved away. */
+static enum nk_err settle_new_log(const struct nk_fs *fs)
+{
+    bool has_log;
+    bool has_new_log = false;
+    enum nk_err err = raftlog_exists(fs, DATA_LOG_DIRECTORY, &has_log);
+    if (err == NK_OK) {
+        err = raftlog_exists(fs, NEW_LOG, &has_new_log);
+    }
+    if (err != NK_OK || !has_new_log) {
+        return err;
+    }
+    if (has_log) {
+        err = remove_log(fs, PARTIAL_LOG);
+        return err == NK_OK ? move_durably(fs, "", NEW_LOG, "", PARTIAL_LOG) : err;
+    }
+
+    /* Locking the data directory creates an empty log directory. */
+    err = remove_log(fs, DATA_LOG_DIRECTORY);
+    return err == NK_OK ? move_durably(fs, "", NEW_LOG, "", DATA_LOG_DIRECTORY) : err;
+}
+
+static enum nk_err create_salvage_directory(struct salvage *salvage)
+{
+    enum nk_err err = nk_fs_mkdir(salvage->fs, DIRECTORY);
+    if (err == NK_OK || err == NK_CONFLICT) {
+        err = nk_fs_sync_dir(salvage->fs, "");
+    }
+    for (uint32_t number = 1; err == NK_OK || err == NK_CONFLICT; number++) {
+        (void)snprintf(salvage->directory, sizeof salvage->directory, DIRECTORY "/%" PRIu32,
+                       number);
+        err = nk_fs_mkdir(salvage->fs, salvage->directory);
+        if (err == NK_OK) {
+            return nk_fs_sync_dir(salvage->fs, DIRECTORY);
+        }
+    }
+    return err;
+}
+
+/* Moves a tree or the log, whose name within `parent` is the last component of `path`. */
+static enum nk_err move_to_salvage_directory(const struct salvage *salvage, const char *parent,
+                                             const char *path)
+{
+    const char *slash = strrchr(path, '/');
+    char target[2 * NAME_BYTES];
+    (void)snprintf(target, sizeof target, "%s/%s", salvage->directory,
+                   slash != NULL ? slash + 1 : path);
+    return move_durably(salvage->fs, parent, path, salvage->directory, target);
+}
+
+static enum nk_err replace_files(struct salvage *salvage)
+{
+    const struct nk_meta *meta = &salvage->context->env->meta;
+    enum nk_err err = create_salvage_directory(salvage);
+    if (err == NK_OK) {
+        err = meta->ops->remove(meta->ctx, nk_bytes_of_string(IDENTITY_KEY));
+    }
+    if (err == NK_OK) {
+        err = move_durably(salvage->fs, "", PARTIAL_LOG, "", NEW_LOG);
+    }
+    for (uint32_t id = 0; err == NK_OK && id < salvage->remains.shard_count; id++) {
+        char tree[64];
+        replica_directory(id, tree, sizeof tree);
+        if (salvage->remains.shards[id].tables_corrupt) {
+            err = move_to_salvage_directory(salvage, DATA_TREES_DIRECTORY, tree);
+        }
+    }
+    if (err == NK_OK) {
+        err = move_to_salvage_directory(salvage, "", DATA_LOG_DIRECTORY);
+    }
+    return err == NK_OK ? settle_new_log(salvage->fs) : err;
+}
+
+static enum nk_err write_new_metadata(struct salvage *salvage, struct nk_text *reason)
+{
+    enum nk_err err = salvage->alone ? write_registry(salvage) : NK_OK;
+    if (err == NK_OK) {
+        err = replica_ids_remove(salvage->context);
+    }
+    if (err == NK_OK) {
+        err = bootstrap_record_remove(&salvage->context->env->meta);
+    }
+    if (err != NK_OK && err != NK_NOT_FOUND) {
+        return explain_salvage_error(err, "write the metadata of the new store", reason);
+    }
+    identity_join_cluster(&salvage->identity, salvage->registry.cluster_id);
+    identity_mark_log_created(&salvage->identity);
+    return identity_write(salvage->context, &salvage->identity, reason);
+}
+
+static enum nk_err replace_store(struct salvage *salvage, struct nk_text *reason)
+{
+    struct nk_prng prng;
+    nk_prng_init(&prng, salvage->context->env->random_seed);
+    do {
+        identity_init(&salvage->identity, &prng);
+    } while (nk_cluster_registry_find(&salvage->registry, salvage->identity.store) != NULL);
+    enum nk_err err = salvage->alone ? issue_salvage_registry(salvage, reason) : NK_OK;
+    if (err == NK_OK) {
+        err = explain_salvage_error(write_new_log(salvage), "write the new raft log", reason);
+    }
+    if (err == NK_OK) {
+        err = explain_salvage_error(replace_files(salvage), "replace the corrupt files", reason);
+    }
+    return err == NK_OK ? write_new_metadata(salvage, reason) : err;
+}
+
+/* ---- The report ---- */
+
+/* Appends the data shards that are incomplete as a list such as 3,17,40-45, and returns their
+ * number. */
+static uint32_t list_closed_shards(const struct salvage *salvage, struct nk_buf *out)
+{
+    const struct shard_remains *shards = salvage->remains.shards;
+    uint32_t count = 0;
+    for (uint32_t id = 0; id < system_shard_of(salvage); id++) {
+        if (shards[id].complete) {
+            continue;
+        }
+        if (id == 0 || shards[id - 1].complete) {
+            nk_buf_printf(out, "%s%" PRIu32, count > 0 ? "," : "", id);
+        } else if (id + 1 == system_shard_of(salvage) || shards[id + 1].complete) {
+            nk_buf_printf(out, "-%" PRIu32, id);
+        }
+        count++;
+    }
+    return count;
+}
+
+static void report_single_node(const struct salvage *salvage, struct nk_buf *out)
+{
+    struct nk_buf list = {0};
+    uint32_t closed = list_closed_shards(salvage, &list);
+    nk_buf_printf(out, "%" PRIu32 " of %" PRIu32 " shards are intact.\n",
+                  system_shard_of(salvage) - closed, system_shard_of(salvage));
+    if (closed > 0) {
+        nk_buf_printf(out, "These shards may have lost writes and are closed: %.*s\n",
+                      (int)list.size, (const char *)list.data);
+    }
+    if (!salvage->remains.shards[system_shard_of(salvage)].complete) {
+        nk_buf_printf(out,
+                      "The system shard may have lost changes. Check the users and the backup "
+                      "schedules.%s\n",
+                      salvage->context->secret != NULL ? " Anonymous access is now denied." : "");
+    }
+    nk_buf_printf(out, "Start the node%s.\n",
+                  closed > 0 ? ", and run \"norikvctl recover\" to see how to reopen each shard"
+                             : "");
+    nk_buf_deinit(&list);
+}
+
+static void report_salvage(const struct salvage *salvage, struct nk_buf *out)
+{
+    nk_buf_printf(out,
+                  "Salvaged data_dir as the new store %016" PRIx64
+                  ". The old log and any corrupt tables are in data_dir/%s.\n",
+                  salvage->identity.store, salvage->directory);
+    if (salvage->alone) {
+        report_single_node(salvage, out);
+    } else {
+        nk_buf_printf(out,
+                      "Start the node. Shards that have a quorum on other nodes are repaired "
+                      "automatically.\nTo restart the other shards from the salvaged data, run "
+                      "\"norikvctl recover --lost %s\".\n",
+                      salvage->context->config->node_id);
+    }
+}
+
+enum nk_err salvage_store(const struct nk_service_context *context, struct nk_buf *out,
+                          struct nk_text *reason)
+{
+    struct salvage salvage = {.context = context, .fs = &context->env->fs};
+    enum nk_err err = read_registry(&salvage, reason);
+    if (err == NK_OK) {
+        err = read_metadata(&salvage, reason);
+    }
+    if (err == NK_OK) {
+        err = explain_salvage_error(settle_new_log(salvage.fs), "resume an interrupted salvage",
+                                    reason);
+    }
+    if (err == NK_OK) {
+        err = remains_read(context, &salvage.remains, reason);
+    }
+    if (err == NK_OK && needs_salvage(&salvage)) {
+        err = replace_store(&salvage, reason);
+        if (err == NK_OK) {
+            report_salvage(&salvage, out);
+        }
+    } else if (err == NK_OK) {
+        nk_buf_append_string(out, "The store needs no salvage and was not changed. Start the node, "
+                                  "and run \"norikvctl status\".\n");
+    }
+    remains_deinit(&salvage.remains);
+    nk_cluster_registry_deinit(&salvage.registry);
+    return err;
+}

@@ -1,0 +1,224 @@
+"""Tests nodes whose corrupt data no peer can repair. A node must serve correct data, or report the
+fault and name a command after which it serves its intact shards."""
+
+import json
+import random
+import re
+import shutil
+import subprocess
+import unittest
+
+from support import harness
+from support.cluster import Cluster
+
+SHARDS = 8
+TRIALS = 200 if harness.LONG else 10
+
+# Each trial corrupts a file of the next kind.
+PATTERNS = ("raft/*.log", "lsm/shard-*/*.sst", "lsm/shard-*/manifest", "meta/shardhost/data.mdb",
+            "raft/*.log", "registry", "raft/*.log", "lsm/shard-*/*.sst", "meta/*/data.mdb", "**/*")
+
+
+def salvage(node):
+    """Runs the command that the node's log names, and returns its output."""
+    program, flag = re.search(r'run \\"(norikv-\w+) (--\S+)\\"',
+                              node.log_path.read_text("utf-8")).groups()
+    return subprocess.run([harness.program(program.removeprefix("norikv-")), flag,
+                           *node.command()[1:]], check=True, stdout=subprocess.PIPE,
+                          text=True).stdout
+
+
+def status_of(node):
+    return node.ctl("status").stdout
+
+
+def flip_written_bit(path, rng):
+    """Flips a random bit before the zeros that are preallocated at the end of a file."""
+    data = bytearray(path.read_bytes())
+    offset = rng.randrange(len(data.rstrip(b"\0")) or len(data))
+    data[offset] ^= 1 << rng.randrange(8)
+    path.write_bytes(data)
+    return offset
+
+
+class OneNode(unittest.TestCase):
+    """The node has keys that are only in tables, in tables and the log, and only in the log."""
+
+    @classmethod
+    def setUpClass(cls):
+        cls.template = cls.make_node("template").start()
+        rng = random.Random(1)
+        cls.history = {f"key{i}": [] for i in range(48)}
+        while len(list(cls.template.data_dir.glob("raft/*.log"))) < 2:
+            assert cls.template.request("PUT", "filler", rng.randbytes(60000))[0] == 200
+        for step, share in (("old", 1), ("flushed", 2), ("logged", 6)):
+            for key in list(cls.history)[::share]:
+                value = f"{step} {key} ".encode() + rng.randbytes(200)
+                assert cls.template.request("PUT", key, value)[0] == 200
+                cls.history[key].append(value)
+            if step != "logged":
+                assert cls.template.ctl("flush", "--all").returncode == 0
+        first_segment = cls.template.data_dir / "raft/0000000000000001.log"
+        harness.wait_for(lambda: not first_segment.exists(), "the log to be truncated")
+        assert cls.template.stop() == 0
+
+    @staticmethod
+    def make_node(name):
+        return harness.Node(harness.make_directory(name), "--total-shards", str(SHARDS),
+                            "--set", "raft.segment_bytes=4MiB")
+
+    def copy_node(self, name):
+        node = self.make_node(name)
+        self.addCleanup(node.kill)
+        shutil.copytree(self.template.data_dir, node.data_dir,
+                        ignore=shutil.ignore_patterns("*.bus*"))
+        return node
+
+    def start(self, node):
+        """Starts the node, and returns False if its shardhost rejects the data directory."""
+        def outcome():
+            if "--salvage" in node.log_path.read_text("utf-8"):
+                return "rejected"
+            return all(map(node.is_ready, node.roles)) and "ready"
+        node.log_path.write_text("")
+        node.start(wait=False)
+        try:
+            if harness.wait_for(outcome, "the node to start or fail") == "ready":
+                return True
+        except AssertionError:
+            if outcome() != "rejected":
+                raise
+        node.kill()
+        return False
+
+    def read_keys(self, node):
+        """Checks every value that the node serves, and returns the error of each other key."""
+        def read(key):
+            status, body = node.request("GET", key)
+            if status != 200 and status not in harness.RETRYABLE_STATUSES:
+                self.assertNotEqual(status, 404, key)
+            error = re.search(rb"SHARD_QUARANTINED|AWAITING_RESTORE", body)
+            return (status == 200 or error) and (status, error[0] if status != 200 else body)
+        errors = {}
+        for key, values in self.history.items():
+            status, body = harness.wait_for(lambda key=key: read(key), f"a response for {key}")
+            if status == 200:
+                self.assertEqual(body, values[-1], key)
+            else:
+                errors[key] = body.decode()
+        return errors
+
+    def expect_closed_shards(self, node, errors):
+        """Checks that the unavailable keys are reported, and that their shards can be reopened."""
+        self.assertEqual(set(errors.values()), {"AWAITING_RESTORE"})
+        harness.wait_for(lambda: node.ctl("status").returncode == 1, "status to report the shards")
+        harness.wait_for(lambda: node.ctl("accept", "--yes", "--shards",
+                                          f"0-{SHARDS - 1}").returncode == 0, "the shards to open")
+        for key in errors:
+            body = node.value_of(key)
+            self.assertTrue(body in self.history[key] or b"NOT_FOUND" in body.upper(), key)
+
+    def run_trial(self, node):
+        """Returns how the node has handled its corrupt file."""
+        outcome = "served"
+        if not self.start(node):
+            report = salvage(node)
+            self.assertTrue(self.start(node), report)
+            outcome = "salvaged"
+        elif "skipped corrupt raft log records" in node.log_path.read_text("utf-8"):
+            outcome = "skipped"
+        errors = self.read_keys(node)
+        if outcome == "salvaged" and errors:
+            self.assertIn("are closed", report)
+        elif errors or node.metric("shardhost_quarantined_shards") > 0:
+            self.assertLess(len(errors), len(self.history) / 2)
+            harness.wait_for(lambda: "recover --discard-corrupt" in status_of(node), "advice")
+            self.assertEqual(node.ctl("status").returncode, 1)
+            self.assertEqual(node.stop(), 0)
+            self.assertTrue(self.start(node))
+            self.assertEqual(node.metric("shardhost_quarantined_shards"), 1, "after a restart")
+            node.ctl("recover", "--discard-corrupt", "--confirm")
+            outcome = "discarded"
+            errors = self.read_keys(node)
+        if errors:
+            self.expect_closed_shards(node, errors)
+        self.assertEqual(node.request("PUT", "key0", "new")[0], 200)
+        return outcome + (" with closed shards" if errors else "")
+
+    def test_random_bit_flips(self):
+        harness.print_replay_command()
+
+        def trial(number):
+            rng = random.Random(harness.SEED + number)
+            node = self.copy_node(f"trial{number}")
+            path = rng.choice(sorted(path for path in node.data_dir.glob(PATTERNS[number % 10])
+                                     if path.is_file() and path.stat().st_size > 0))
+            offset = flip_written_bit(path, rng)
+            try:
+                outcome = self.run_trial(node)
+            except AssertionError as error:
+                raise AssertionError(f"offset {offset} of {path}") from error
+            node.kill()
+            shutil.rmtree(node.data_dir)
+            return outcome
+        outcomes = list(harness.concurrently(trial, range(TRIALS), threads=6))
+        print({outcome: outcomes.count(outcome) for outcome in sorted(set(outcomes))})
+
+    def test_flushed_log_record_is_skipped(self):
+        node = self.copy_node("flushed")
+        path = max(node.data_dir.glob("raft/*.log"))
+        path.write_bytes(path.read_bytes().replace(b"flushed key2 ", b"Flushed key2 "))
+        self.assertEqual(self.run_trial(node), "skipped")
+
+    def test_salvage_closes_the_shard_of_a_lost_write_and_raises_versions(self):
+        node = self.copy_node("logged")
+        path = max(node.data_dir.glob("raft/*.log"))
+        path.write_bytes(path.read_bytes().replace(b"logged key6 ", b"Logged key6 "))
+        self.assertFalse(self.start(node))
+        self.assertIn(f"{SHARDS - 1} of {SHARDS} shards are intact", salvage(node))
+        self.assertTrue(self.start(node))
+        errors = self.read_keys(node)
+        self.assertIn("key6", errors)
+        self.assertIn("norikvctl accept --shards", node.ctl("recover").stdout)
+        self.expect_closed_shards(node, errors)
+        self.assertEqual(node.value_of("key6"), self.history["key6"][-2])
+        version = json.loads(node.request("PUT", "key6", "new")[1])["version"]
+        self.assertGreater(int(version["term"]), 1 << 30)
+        harness.wait_healthy(node)
+
+    def test_salvage_rejects_a_running_node(self):
+        node = self.copy_node("running").start()
+        result = subprocess.run([*node.command(), "--salvage"], check=False, capture_output=True)
+        self.assertEqual(result.returncode, 78)
+        self.assertFalse((node.data_dir / "salvaged").exists())
+
+
+class Clusters(unittest.TestCase):
+    """Salvages a node of a cluster that cannot reset the node's store."""
+
+    def salvage_first_node(self, cluster):
+        for i in range(40):
+            cluster.put(f"key{i}", f"value {i}")
+        node = next(node for node in cluster.nodes if node.node_id == cluster.leaders()[0])
+        self.assertEqual(node.stop(), 0)
+        (node.data_dir / "meta/shardhost/data.mdb").unlink()
+        self.assertEqual(node.start(wait=False).wait_for_exit(), 78)
+        self.assertIn(f"recover --lost {node.node_id}", salvage(node))
+        node.start(wait=False)
+        cluster.wait_for_success("recover", "--lost", node.node_id)
+        harness.wait_for(lambda: cluster.ctl("recover", "--lost", node.node_id, "--confirm")
+                         and len(cluster.leaders()) >= SHARDS, "the recovery to finish")
+        cluster.wait_for_success("accept", "--yes", "--shards", f"0-{SHARDS - 1}")
+        harness.wait_healthy(*cluster.nodes)
+        cluster.expect_acknowledged_writes(via=[node])
+
+    def test_only_replicas_of_a_node_are_recovered(self):
+        self.salvage_first_node(
+            Cluster(self, "--set", "cluster.replication_factor=1", size=3, shards=SHARDS).start())
+
+    def test_voter_of_two_nodes_is_recovered(self):
+        self.salvage_first_node(Cluster(self, size=2, shards=SHARDS).start())
+
+
+if __name__ == "__main__":
+    harness.main()

@@ -1,0 +1,314 @@
+/* Tests how a single node survives corruption: by skipping obsolete log records, by remembering
+ * faults, and by a salvage. */
+
+#include <criterion/criterion.h>
+#include <stdio.h>
+
+#include "common/registry/registry_file.h"
+#include "common/service/version.h"
+#include "services/shardhost/membership/membership.h"
+#include "services/shardhost/replica/replica.h"
+#include "services/shardhost/replica/shard_condition.h"
+#include "services/shardhost/salvage/salvage.h"
+
+#include "tests/unit/shardhost/test_host.h"
+
+TestSuite(shardhost_salvage, .timeout = 120);
+
+#define SEGMENT "raft/0000000000000001.log"
+
+static char report[1024];
+
+static struct host *host_of(const struct test_host *node)
+{
+    return node->role;
+}
+
+static void run_for_seconds(struct test_host *node, int seconds)
+{
+    for (int i = 0; i < seconds; i++) {
+        fake_env_advance(&node->fake, 1200);
+        test_host_settle(node);
+    }
+}
+
+static void start(struct test_host *node)
+{
+    const char *reason;
+    cr_assert_eq(test_host_try_start(node, &reason), NK_OK, "%s", reason);
+    test_host_connect_gateway(node);
+    test_host_settle(node);
+}
+
+static void put(struct test_host *node, uint32_t shard, const char *key, const char *value)
+{
+    node->shard = shard;
+    uint64_t id = test_host_send_put(node, key, value);
+    test_host_settle(node);
+    cr_assert_eq(test_host_err(node, id), NK_OK);
+}
+
+static void expect_value(struct test_host *node, uint32_t shard, const char *key, const char *value)
+{
+    node->shard = shard;
+    uint64_t id = test_host_send_get(node, key, "");
+    test_host_settle(node);
+    cr_expect_str_eq(test_host_value(node, id), value, "shard %u, key %s", shard, key);
+}
+
+static bool is_closed(const struct test_host *node, uint32_t shard)
+{
+    return replica_shard_condition(host_of(node)->by_shard[shard]) == NK_SHARD_AWAITING_RESTORE;
+}
+
+/* Flips a bit in the first occurrence of `text` in a file. */
+static void corrupt_text(struct test_host *node, const char *name, const char *text)
+{
+    struct nk_buf file = {0};
+    sim_fs_read(node->fake.fs, name, &file);
+    const uint8_t *found = memmem(file.data, file.size, text, strlen(text));
+    cr_assert_not_null(found);
+    sim_fs_flip_bits(node->fake.fs, name, (uint64_t)(found - file.data), 1);
+    nk_buf_deinit(&file);
+}
+
+static void corrupt_table(struct test_host *node)
+{
+    sim_fs_flip_bits(node->fake.fs, "lsm/shard-3/0000000001.sst", 5, 1);
+}
+
+static enum nk_err salvage(struct test_host *node)
+{
+    struct nk_text reason;
+    nk_text_init(&reason, report, sizeof report);
+    struct nk_buf out = {0};
+    enum nk_err err = salvage_store(&node->fake.context, &out, &reason);
+    nk_text_add_bytes(&reason, nk_buf_bytes(&out));
+    nk_buf_deinit(&out);
+    return err;
+}
+
+/* Shard 3 has one key in a table and two in the log, and shard 5 has one key in the log. A
+ * checkpoint follows all of them. */
+static void open_with_keys(struct test_host *node)
+{
+    test_host_open(node);
+    put(node, 3, "a", "in a table");
+    lsm_request_flush(host_of(node)->by_shard[3]->db);
+    test_host_settle(node);
+    put(node, 5, "a", "in another shard");
+    put(node, 3, "b", "before the last");
+    put(node, 3, "c", "the last write");
+    run_for_seconds(node, 2);
+}
+
+static void expect_all_keys(struct test_host *node)
+{
+    expect_value(node, 3, "a", "in a table");
+    expect_value(node, 3, "b", "before the last");
+    expect_value(node, 3, "c", "the last write");
+    expect_value(node, 5, "a", "in another shard");
+}
+
+static void expect_salvage_advice(struct test_host *node)
+{
+    const char *reason;
+    cr_assert_neq(test_host_try_start(node, &reason), NK_OK);
+    cr_expect_not_null(strstr(reason, "norikv-server --salvage"), "%s", reason);
+}
+
+/* ---- Obsolete log records ---- */
+
+Test(shardhost_salvage, starts_without_a_flushed_entry_and_deletes_its_segment)
+{
+    struct test_host node;
+    open_with_keys(&node);
+    test_host_kill(&node);
+    corrupt_text(&node, SEGMENT, "in a table");
+    cr_assert_eq(salvage(&node), NK_OK);
+    cr_expect_not_null(strstr(report, "needs no salvage"), "%s", report);
+    start(&node);
+    expect_all_keys(&node);
+    run_for_seconds(&node, 5);
+    cr_expect_not(sim_fs_exists(node.fake.fs, SEGMENT));
+    test_host_kill(&node);
+    start(&node);
+    expect_all_keys(&node);
+    test_host_close(&node);
+}
+
+Test(shardhost_salvage, does_not_rebuild_tables_without_a_skipped_entry)
+{
+    struct test_host node;
+    open_with_keys(&node);
+    test_host_kill(&node);
+    corrupt_text(&node, SEGMENT, "in a table");
+    sim_fs_remove(node.fake.fs, "lsm/shard-3");
+    start(&node);
+    cr_expect_eq(host_of(&node)->by_shard[3]->state, REPLICA_QUARANTINED);
+    test_host_close(&node);
+}
+
+/* ---- Known faults ---- */
+
+/* Opens a node whose log no longer has the entries of the table, and lets a read find a fault. */
+static void open_with_known_fault(struct test_host *node)
+{
+    open_with_keys(node);
+    test_host_kill(node);
+    corrupt_text(node, SEGMENT, "in a table");
+    corrupt_table(node);
+    start(node);
+    node->shard = 3;
+    uint64_t id = test_host_send_get(node, "a", "");
+    test_host_settle(node);
+    cr_assert_neq(test_host_err(node, id), NK_OK);
+    cr_assert_eq(host_of(node)->totals.quarantined_count, 1);
+    test_host_kill(node);
+}
+
+Test(shardhost_salvage, remembers_a_fault_until_the_table_is_intact)
+{
+    struct test_host node;
+    open_with_known_fault(&node);
+    for (int i = 0; i < 2; i++) {
+        const char *reason;
+        cr_assert_eq(test_host_try_start(&node, &reason), NK_OK);
+        cr_expect_eq(host_of(&node)->totals.quarantined_count, 1, "before the first tick");
+        test_host_settle(&node);
+        test_host_kill(&node);
+    }
+
+    /* A second flip restores the file. */
+    corrupt_table(&node);
+    start(&node);
+    expect_all_keys(&node);
+    test_host_close(&node);
+}
+
+/* ---- Salvage ---- */
+
+Test(shardhost_salvage, closes_only_the_shard_that_lost_an_entry)
+{
+    const char *const lost[] = {"before the last", "the last write"};
+    for (size_t i = 0; i < NK_COUNT_OF(lost); i++) {
+        struct test_host node;
+        open_with_keys(&node);
+        uint64_t old_store = host_of(&node)->identity.store;
+        raft_term old_term = host_of(&node)->by_shard[3]->term;
+        test_host_kill(&node);
+        corrupt_text(&node, SEGMENT, lost[i]);
+        expect_salvage_advice(&node);
+        cr_assert_eq(salvage(&node), NK_OK, "%s", report);
+        cr_expect_not_null(strstr(report, "are closed: 3\n"), "%s", report);
+        cr_expect(sim_fs_exists(node.fake.fs, "salvaged/1/" SEGMENT));
+        cr_assert_eq(salvage(&node), NK_OK, "%s", report);
+        cr_expect_not_null(strstr(report, "needs no salvage"), "%s", report);
+
+        start(&node);
+        const struct host *host = host_of(&node);
+        cr_expect_neq(host->identity.store, old_store);
+        cr_expect(nk_cluster_registry_is_banned(membership_registry(host), old_store));
+        cr_expect_gt(host->by_shard[5]->term, old_term + (1 << 20));
+        cr_expect(is_closed(&node, 3) && !is_closed(&node, 5) && !is_closed(&node, 7));
+        expect_value(&node, 5, "a", "in another shard");
+        put(&node, 7, "a", "new");
+        test_host_close(&node);
+    }
+}
+
+Test(shardhost_salvage, closes_every_shard_if_the_log_is_missing)
+{
+    struct test_host node;
+    open_with_keys(&node);
+    test_host_kill(&node);
+    sim_fs_remove(node.fake.fs, "raft");
+    expect_salvage_advice(&node);
+    cr_assert_eq(salvage(&node), NK_OK, "%s", report);
+    start(&node);
+    for (uint32_t shard = 0; shard < host_of(&node)->total_shards; shard++) {
+        cr_assert(is_closed(&node, shard), "shard %u", shard);
+    }
+    cr_expect(host_of(&node)->by_shard[host_of(&node)->total_shards]->is_leader);
+    test_host_close(&node);
+}
+
+Test(shardhost_salvage, loses_nothing_if_only_the_metadata_or_rebuildable_tables_are_lost)
+{
+    for (int tables = 0; tables < 2; tables++) {
+        struct test_host node;
+        open_with_keys(&node);
+        test_host_kill(&node);
+        if (tables) {
+            corrupt_table(&node);
+        } else {
+            sim_meta_clear(&node.fake.meta);
+            expect_salvage_advice(&node);
+        }
+        cr_assert_eq(salvage(&node), NK_OK, "%s", report);
+        cr_expect_null(strstr(report, "closed"), "%s", report);
+        start(&node);
+        expect_all_keys(&node);
+        test_host_close(&node);
+    }
+}
+
+Test(shardhost_salvage, sets_corrupt_tables_aside)
+{
+    struct test_host node;
+    open_with_known_fault(&node);
+    cr_assert_eq(salvage(&node), NK_OK, "%s", report);
+    cr_expect(sim_fs_exists(node.fake.fs, "salvaged/1/shard-3/0000000001.sst"));
+    start(&node);
+    cr_expect(is_closed(&node, 3));
+    cr_expect_eq(host_of(&node)->totals.quarantined_count, 0);
+    expect_value(&node, 5, "a", "in another shard");
+    test_host_close(&node);
+}
+
+Test(shardhost_salvage, can_be_repeated_after_a_power_failure_at_any_point)
+{
+    for (uint64_t operations = 0, done = 0; !done; operations++) {
+        struct test_host node;
+        open_with_keys(&node);
+        test_host_kill(&node);
+        corrupt_text(&node, SEGMENT, "the last write");
+        sim_fs_cut_power_after(node.fake.fs, operations);
+        done = salvage(&node) == NK_OK && !sim_fs_power_cut_reached(node.fake.fs);
+        struct nk_prng prng;
+        nk_prng_init(&prng, operations);
+        sim_fs_crash(node.fake.fs, &prng);
+        if (!done) {
+            expect_salvage_advice(&node);
+            cr_assert_eq(salvage(&node), NK_OK, "%d: %s", (int)operations, report);
+        }
+        start(&node);
+        cr_assert(is_closed(&node, 3) && !is_closed(&node, 5), "%d", (int)operations);
+        expect_value(&node, 5, "a", "in another shard");
+        test_host_close(&node);
+    }
+}
+
+/* A release of 0.10 must find the files that it would have written itself. */
+Test(shardhost_salvage, writes_no_checkpoint_while_the_cluster_version_is_held)
+{
+    struct test_host node;
+    test_host_open(&node);
+    struct nk_cluster_registry registry;
+    nk_cluster_registry_copy(membership_registry(host_of(&node)), &registry);
+    test_host_kill(&node);
+    registry.cluster_version = nk_version_parse("0.10.0");
+    registry.version_held = true;
+    registry.version.recovery++;
+    struct nk_buf encoded = {0};
+    nk_cluster_registry_encode(&registry, NK_REGISTRY_COMPLETE, &encoded);
+    cr_assert_eq(nk_registry_file_write(&node.fake.env.fs, nk_buf_bytes(&encoded)), NK_OK);
+    nk_buf_deinit(&encoded);
+    nk_cluster_registry_deinit(&registry);
+    start(&node);
+    put(&node, 3, "a", "in a table");
+    lsm_request_flush(host_of(&node)->by_shard[3]->db);
+    run_for_seconds(&node, 3);
+    cr_expect(raftlog_checkpoint_is_outdated(host_of(&node)->log));
+    test_host_close(&node);
+}
