@@ -37,6 +37,9 @@ FAULT_METRICS = (("shardhost_digest_mismatches_total", {}), ("shardhost_diverged
                  ("shardhost_quarantined_shards", {}),
                  ("norikv_frames_dropped_total", {"reason": "invalid"}))
 
+# The values of a log line's `error` field which mean that a process could not read some data.
+UNREADABLE_ERRORS = ("corrupt", "format_too_new", "unsupported")
+
 
 class MixedCluster(Cluster):
     """A cluster in which each node has a `release`, whose norikvctl is used for that node."""
@@ -129,11 +132,17 @@ class ReleaseUpgrade(WatchWorkload):
 
     # ---- Checks ----
 
+    def expect_no_logged_fault(self, node):
+        for line in node.log():
+            self.assertFalse(line["level"] == "ERROR" or
+                             line.get("fields", {}).get("error") in UNREADABLE_ERRORS or
+                             line["message"].startswith("child process has exited"),
+                             f"{node.node_id} logged {line}")
+
     def expect_no_fault(self, node):
         for name, labels in FAULT_METRICS:
             self.assertEqual(set(node.series(name, **labels)), {0}, f"{name} of {node.node_id}")
-        self.assertEqual([line for line in node.log() if line["level"] == "ERROR" or
-                          line["message"].startswith("child process has exited")], [], node.node_id)
+        self.expect_no_logged_fault(node)
         for name in ("lost", "diverged"):
             self.assertEqual(list(node.data_dir.glob(f"{name}/*")), [])
 
@@ -223,7 +232,12 @@ class ReleaseUpgrade(WatchWorkload):
             if needs_snapshot:
                 self.write_bulk_data()
             self.install(node, release)
-            self.cluster.start(node)
+            node.start(wait=False)
+
+            def is_ready():
+                self.expect_no_logged_fault(node)
+                return node.is_ready("shardhost")
+            harness.wait_for(is_ready, f"{node.node_id} to be ready")
             self.cluster.wait_healthy()
         if needs_snapshot:
             harness.wait_for(lambda: node.metric("shardhost_snapshots_installed_total"),
