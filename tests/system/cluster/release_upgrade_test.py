@@ -296,6 +296,11 @@ class ReleaseUpgrade(WatchWorkload):
         self.restart(second, self.new, needs_snapshot=True)
         self.check_backups()
 
+        # Each replica has been written by both releases, at different times.
+        result = self.cluster.ctl("compare", "--all")
+        self.assertEqual(result.returncode, 0, result)
+        self.assertTrue(any(node.metric("shardhost_data_matches_total") for node in self.nodes))
+
     def test_upgrade_rollback_and_final_upgrade(self):
         bank, records = Bank(self, self.driver, b"north"), Records(self)
         watchers = [Watcher(self, self.driver.gateways, b"data/", reconnects=reconnects)
