@@ -146,13 +146,25 @@ void nk_bus_set_cluster_version(struct nk_bus *bus, uint32_t version)
     }
 }
 
+bool nk_bus_ban_store(struct nk_bus *bus, uint64_t store)
+{
+    return store != 0 && !NK_BUG_INJECTED(ban_not_enforced) &&
+           nk_map_put(&bus->banned_stores, nk_map_key_u64(&store), bus) == NULL;
+}
+
 void nk_bus_ban_stores(struct nk_bus *bus, const struct nk_cluster_registry *registry)
 {
     for (size_t i = 0; i < registry->store_count; i++) {
-        if (registry->stores[i].banned && !NK_BUG_INJECTED(ban_not_enforced)) {
-            (void)nk_map_put(&bus->banned_stores, nk_map_key_u64(&registry->stores[i].store), bus);
+        if (registry->stores[i].banned) {
+            (void)nk_bus_ban_store(bus, registry->stores[i].store);
         }
     }
+}
+
+bool nk_bus_is_banned(const struct nk_bus *bus, uint64_t store)
+{
+    return bus->banned_stores.count > 0 &&
+           nk_map_get(&bus->banned_stores, nk_map_key_u64(&store)) != NULL;
 }
 
 void nk_bus_remember_gossip(struct nk_bus *bus, const struct nk_endpoint *addresses, size_t count)
@@ -345,8 +357,7 @@ static bool find_mismatch(const struct nk_bus *bus, const struct remote *remote,
 {
     if (nk_bus_is_foreign(bus, identity->cluster_id)) {
         *out_rejection = NK_BUS_WRONG_CLUSTER;
-    } else if (bus->banned_stores.count > 0 &&
-               nk_map_get(&bus->banned_stores, nk_map_key_u64(&identity->sender.store)) != NULL) {
+    } else if (nk_bus_is_banned(bus, identity->sender.store)) {
         *out_rejection = NK_BUS_BANNED_STORE;
     } else if (names_conflict(&identity->receiver, &bus->self.sender)) {
         *out_rejection = NK_BUS_WRONG_RECEIVER;

@@ -104,6 +104,10 @@ void nk_bus_set_cluster_version(struct nk_bus *bus, uint32_t version);
  * those frames with NK_FRAME_BANNED, which makes the sender stop serving and exit. */
 void nk_bus_ban_stores(struct nk_bus *bus, const struct nk_cluster_registry *registry);
 
+/* Bans one store, like nk_bus_ban_stores. Returns whether the ban is new. */
+bool nk_bus_ban_store(struct nk_bus *bus, uint64_t store);
+bool nk_bus_is_banned(const struct nk_bus *bus, uint64_t store);
+
 /* Replaces the remembered UDP addresses of gossip processes with a copy of `addresses`. `count`
  * must not exceed NK_BUS_GOSSIP_ADDRESSES_MAX. */
 void nk_bus_remember_gossip(struct nk_bus *bus, const struct nk_endpoint *addresses, size_t count);

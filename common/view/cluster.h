@@ -70,6 +70,9 @@ struct nk_cluster_member {
     uint64_t removed_stores[NK_CLUSTER_REMOVED_MAX];
     size_t removed_count;
 
+    /* Bit i is set if a recovery has banned `removed_stores[i]`. */
+    uint32_t banned_mask;
+
     /* The UDP address of a gossip process on another node. The port is 0 if it is unknown. */
     struct nk_endpoint gossip_address;
 
@@ -148,6 +151,11 @@ struct nk_cluster_shard {
     /* Set when the leader reports that the shard has applied at least one command. A shard is
      * considered active only if this flag is set. */
     bool written;
+
+    /* The log position of a committed write that some member lacked when the leader reported it, or
+     * zeros. A recovery uses it to recognize an outdated survivor. */
+    uint64_t write_term;
+    uint64_t write_index;
 };
 
 struct nk_cluster;

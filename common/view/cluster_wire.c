@@ -101,6 +101,7 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
         message->total_shards > NK_SHARDS_MAX || message->bus_port > UINT16_MAX ||
         !gossip_address_valid(message) || !host_valid(message) || !seeds_valid(message) ||
         message->n_removed_stores > NK_CLUSTER_REMOVED_MAX ||
+        message->banned_mask >> message->n_removed_stores != 0 ||
         !nk_cluster_zone_valid(message->zone) ||
         (message->cluster_id.len != 0 &&
          message->cluster_id.len != sizeof out_member->cluster_id)) {
@@ -134,6 +135,7 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
                nk_min_size(message->n_settings, SETTING_COUNT) * sizeof(uint64_t));
     }
     out_member->removed_count = message->n_removed_stores;
+    out_member->banned_mask = message->banned_mask;
     for (size_t i = 0; i < message->n_removed_stores; i++) {
         out_member->removed_stores[i] = message->removed_stores[i];
     }
@@ -191,6 +193,8 @@ enum nk_err nk_cluster_shard_read(const Norikv__Internal__V1__ShardState *messag
     out_shard->lost = message->lost;
     out_shard->copying = message->copying;
     out_shard->written = !message->never_written;
+    out_shard->write_term = message->write_term;
+    out_shard->write_index = message->write_index;
     return NK_OK;
 }
 
@@ -222,6 +226,7 @@ void nk_cluster_member_write(const struct nk_cluster_member *member,
     out_message->n_settings = member->settings.total_shards != 0 ? SETTING_COUNT : 0;
     out_message->removed_stores = (uint64_t *)member->removed_stores;
     out_message->n_removed_stores = member->removed_count;
+    out_message->banned_mask = member->banned_mask;
     out_message->seed_stores = (uint64_t *)member->seed_stores;
     out_message->n_seed_stores = member->seed_count;
     out_message->seeds_missing = (char *)member->seeds_missing;
@@ -264,4 +269,6 @@ void nk_cluster_shard_write(const struct nk_cluster_shard *shard, char **replica
     out_message->lost = shard->lost;
     out_message->copying = shard->copying;
     out_message->never_written = !shard->written;
+    out_message->write_term = shard->write_term;
+    out_message->write_index = shard->write_index;
 }

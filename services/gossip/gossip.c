@@ -85,6 +85,9 @@ struct gossip {
     struct gossip_peers *peers;
     struct gossip_metrics metrics;
 
+    /* The last store that has registered from this data directory, or 0. */
+    uint64_t store;
+
     /* The deadline returned by the last tick, or 0 before the first tick. */
     uint64_t tick_due_us;
 
@@ -358,6 +361,35 @@ static void follow_cluster(struct gossip *gossip)
     nk_bus_set_cluster_version(bus, nk_cluster_version(gossip_view_cluster(view_of(gossip))));
 }
 
+static void adopt_bans(struct gossip *gossip, const struct nk_cluster_member *shardhost)
+{
+    for (size_t i = 0; i < shardhost->removed_count; i++) {
+        uint64_t store = shardhost->removed_stores[i];
+        if ((shardhost->banned_mask >> i & 1) != 0 && nk_bus_ban_store(gossip->bus, store)) {
+            gossip_swim_driver_ban_store(gossip->swim_driver, store);
+            gossip_peers_refetch(gossip->peers);
+        }
+    }
+}
+
+/* Enforces the bans that the shardhosts have published, and identifies this process by the store of
+ * its node. If that store is banned, the bus notifies the local shardhost, which then exits. */
+static void follow_bans(struct gossip *gossip)
+{
+    const struct nk_cluster *cluster = gossip_view_cluster(view_of(gossip));
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (member->banned_mask != 0 && !nk_bus_is_banned(gossip->bus, member->store)) {
+            adopt_bans(gossip, member);
+        }
+    }
+    uint64_t store = gossip_local_store(cluster, gossip->context->config->node_id);
+    gossip->store = store != 0 ? store : gossip->store;
+    if (nk_cluster_version(cluster) >= NK_VERSION_0_11) {
+        gossip_swim_driver_set_store(gossip->swim_driver, gossip->store);
+    }
+}
+
 static enum nk_err gossip_init(const struct nk_service_context *context, void **out_role,
                                struct nk_text *reason)
 {
@@ -397,6 +429,7 @@ static enum nk_err gossip_init(const struct nk_service_context *context, void **
     gossip_swim_driver_open(context, !has_known_cluster(gossip), gossip->resolver, &gossip->metrics,
                             &gossip->swim_driver);
     follow_cluster(gossip);
+    follow_bans(gossip);
     if (gossip_process_table_incomplete(&gossip->processes.table)) {
         gossip->hold_until_us = now_us(gossip) + STARTUP_HOLD_US;
     }
@@ -878,6 +911,7 @@ static uint64_t review_view(struct gossip *gossip, uint64_t now)
     publish_seed_stores(gossip);
     describe_network(gossip, now);
     follow_cluster(gossip);
+    follow_bans(gossip);
     record_change_time(gossip, now);
     if (in_startup_hold(gossip, now)) {
         next_us = nk_min_u64(next_us, gossip->hold_until_us);

@@ -251,6 +251,15 @@ static void import_member(struct gossip_peers *peers, struct peer *peer,
     if (gossip_peers_reject_foreign(peers, &member)) {
         return;
     }
+    if (nk_bus_is_banned(peers->bus, member.store)) {
+        /* The record must not displace the shardhost that has replaced the banned store. */
+        const struct gossip_registration *known =
+            gossip_process_table_find(&peers->processes->table, member.node_id, member.role);
+        if (known == NULL || known->member.store != member.store) {
+            return;
+        }
+        member.state = NK_MEMBER_FAILED;
+    }
     if (strcmp(member.role, "gossip") == 0) {
         member.gossip_address = peer->address;
     }
@@ -273,6 +282,11 @@ static void import_member(struct gossip_peers *peers, struct peer *peer,
 static void apply_update(struct gossip_peers *peers, struct peer *peer,
                          const Norikv__Internal__V1__StateUpdate *update, uint64_t now_us)
 {
+    /* SWIM admits the gossip process of a banned store if its packets do not include the store. */
+    if (nk_bus_is_banned(peers->bus, gossip_local_store(peer->cluster, peer->node_id))) {
+        gossip_processes_owner_changed(peers->processes, peer->node_id, NK_MEMBER_FAILED, now_us);
+        return;
+    }
     for (size_t i = 0; i < update->n_members; i++) {
         import_member(peers, peer, update->members[i], now_us);
     }

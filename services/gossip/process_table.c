@@ -115,6 +115,12 @@ static bool is_local_address(const char *bus_address)
     return strncmp(bus_address, "ipc:", 4) == 0;
 }
 
+uint64_t gossip_local_store(const struct nk_cluster *cluster, const char *node_id)
+{
+    const struct nk_cluster_member *shardhost = nk_cluster_member(cluster, node_id, "shardhost");
+    return shardhost != NULL && is_local_address(shardhost->bus_address) ? shardhost->store : 0;
+}
+
 /* Returns the length of a bus address without its port. */
 static size_t host_length(const char *bus_address)
 {

@@ -145,3 +145,7 @@ struct gossip_registration *gossip_process_table_next(const struct gossip_proces
 /* Returns true if `member` is an exact copy of `known`, and need not be published again. */
 bool gossip_member_unchanged(const struct nk_cluster_member *known,
                              const struct nk_cluster_member *member);
+
+/* Returns the store that shares its data directory with the gossip process of `node_id`, or 0.
+ * `cluster` must be a view that this gossip process has published. */
+uint64_t gossip_local_store(const struct nk_cluster *cluster, const char *node_id);

@@ -592,6 +592,17 @@ void gossip_swim_driver_set_cluster(struct gossip_swim_driver *driver, const uin
     }
 }
 
+void gossip_swim_driver_set_store(struct gossip_swim_driver *driver, uint64_t store)
+{
+    swim_set_store(driver->swim, store);
+}
+
+void gossip_swim_driver_ban_store(struct gossip_swim_driver *driver, uint64_t store)
+{
+    driver->swim_due_us = 0;
+    swim_ban_store(driver->swim, store);
+}
+
 /* ---- Node ID conflicts ---- */
 
 static void describe_conflict(const struct swim_member *holder, struct nk_text *out)

@@ -11,10 +11,10 @@
 #define SHARDS_PER_DELTA ((size_t)4096)
 
 /* Upper bounds on the encoded size of a shard and a member, including protobuf tags and lengths. */
-#define SHARD_BYTES_MAX  ((NK_CLUSTER_REPLICAS_MAX + 1) * (NK_NODE_ID_BYTES_MAX + 2) + 32)
+#define SHARD_BYTES_MAX  ((NK_CLUSTER_REPLICAS_MAX + 1) * (NK_NODE_ID_BYTES_MAX + 2) + 54)
 #define MEMBER_BYTES_MAX                                                                           \
     (5 * (NK_ADDRESS_BYTES_MAX + 4) + NK_NODE_ID_BYTES_MAX +                                       \
-     11 * (NK_CLUSTER_SEEDS_MAX + NK_CLUSTER_REMOVED_MAX) + 328)
+     11 * (NK_CLUSTER_SEEDS_MAX + NK_CLUSTER_REMOVED_MAX) + 334)
 #define MEMBERS_BYTES_MAX (NK_MEMBERS_MAX * MEMBER_BYTES_MAX)
 
 static_assert(MEMBERS_BYTES_MAX * 2 + SHARDS_PER_DELTA * SHARD_BYTES_MAX <
@@ -129,6 +129,12 @@ static struct nk_cluster_shard merge_report(const struct nk_cluster_shard *known
     return from_leader || known->leader_node[0] == '\0' ? *report : *known;
 }
 
+static bool has_later_write(const struct nk_cluster_shard *a, const struct nk_cluster_shard *b)
+{
+    return a->write_term != b->write_term ? a->write_term > b->write_term
+                                          : a->write_index > b->write_index;
+}
+
 void gossip_view_report(struct gossip_view *view, const char *node_id,
                         const struct nk_cluster_shard *shard)
 {
@@ -138,12 +144,15 @@ void gossip_view_report(struct gossip_view *view, const char *node_id,
     }
     const struct nk_cluster_shard *known = nk_cluster_shard(view->cluster, report.shard);
     if (known != NULL) {
-        if (report.term < known->term) {
-            return;
+        if (report.term <= known->term) {
+            report = report.term == known->term ? merge_report(known, &report, node_id) : *known;
         }
-        if (report.term == known->term) {
-            report = merge_report(known, &report, node_id);
-        }
+
+        /* A write remains committed under later leaders, which may not have reported one yet. */
+        const struct nk_cluster_shard *latest = has_later_write(shard, known) ? shard : known;
+        report.write_term = latest->write_term;
+        report.write_index = latest->write_index;
+
         /* Comparing bytes cannot miss a field. Different padding only causes an extra update. */
         /* NOLINTNEXTLINE(bugprone-suspicious-memory-comparison) */
         if (memcmp(known, &report, sizeof report) == 0) {

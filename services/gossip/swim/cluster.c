@@ -4,7 +4,10 @@
  * A process that has not joined a cluster yet accepts the cluster of any seed that has responded.
  * Until a seed reports a cluster, the process accepts the first cluster that it discovers. It
  * rejects all other clusters, because it may have reached them only through an address that used to
- * belong to a member, and must not join them. */
+ * belong to a member, and must not join them.
+ *
+ * The members of banned stores are kept out in the same way, so that they cannot compete for the
+ * node IDs of their replacements. */
 #include "internal.h"
 
 bool swim_accepts_cluster(const struct swim *swim, uint64_t cluster)
@@ -19,9 +22,18 @@ bool swim_accepts_cluster(const struct swim *swim, uint64_t cluster)
     return accepted;
 }
 
+static bool is_banned(const struct swim *swim, const struct swim_member *member)
+{
+    bool banned = false;
+    for (size_t i = 0; i < swim->banned_count; i++) {
+        banned |= swim->banned_stores[i] == member->store;
+    }
+    return banned;
+}
+
 static bool is_foreign(const struct swim *swim, const struct swim_member *member)
 {
-    return !swim_accepts_cluster(swim, member->cluster);
+    return !swim_accepts_cluster(swim, member->cluster) || is_banned(swim, member);
 }
 
 static void remove_foreign_members(struct swim *swim)
@@ -58,14 +70,16 @@ bool swim_cluster_rejects(struct swim *swim, const struct swim_member *member, b
     if (!is_foreign(swim, member)) {
         return false;
     }
-    if (direct) {
+    bool banned = is_banned(swim, member);
+    if (direct && !banned) {
         swim->counts.foreign++;
         swim->foreign = *member;
         swim->foreign.state = SWIM_STATE_ALIVE;
     }
-    /* The process may have been added before it joined a cluster. */
+    /* The process may have been added before its cluster or its store was known. */
     struct swim_entry *known = swim_members_find(swim, member->node_id);
-    if (known != NULL && known != swim->self && known->member.cluster == 0 &&
+    if (known != NULL && known != swim->self &&
+        (banned ? known->member.store : known->member.cluster) == 0 &&
         known->member.incarnation == member->incarnation) {
         swim_members_remove(swim, known);
     }
@@ -78,6 +92,7 @@ void swim_cluster_join(struct swim *swim)
     if (swim->self != NULL) {
         struct swim_member self = swim->self->member;
         self.cluster = swim->cluster;
+        self.store = swim->store;
 
         /* Increment the refutation count, so that this record supersedes the copies on other
          * members. */

@@ -40,6 +40,7 @@ void swim_identity_claim(struct swim *swim)
         .state = SWIM_STATE_ALIVE,
         .bus_port = swim->bus_port,
         .cluster = swim->cluster,
+        .store = swim->store,
     };
     memcpy(self.node_id, swim->node_id, sizeof self.node_id);
     swim->holder_acked = false;

@@ -111,7 +111,18 @@ struct swim {
      * reported last, or else the first cluster that was received in any packet, or 0. */
     uint64_t candidate;
 
-    /* Set if the member table does not reflect `cluster` yet. The next step updates it. */
+    /* The argument of swim_set_store, and whether that function has been called. */
+    uint64_t store;
+    bool sends_stores;
+
+    /* Set during a step that responds to a push-pull request without stores. */
+    bool omits_stores;
+    uint64_t *banned_stores;
+    size_t banned_count;
+    size_t banned_capacity;
+
+    /* Set if the member table does not reflect `cluster`, `store` or the bans yet. The next step
+     * updates it. */
     bool cluster_changed;
 
     /* The last sender from another cluster. Its state is 0 if there has been no such sender. */

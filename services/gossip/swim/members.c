@@ -141,6 +141,12 @@ void swim_members_merge(struct swim *swim, const struct swim_member *report, boo
          * address. */
         member.address = known->address;
     }
+    if (same_process && member.store == 0) {
+        /* The report may have passed through a packet without stores. */
+        member.store = known->store;
+    } else if (same_process && known->store == 0) {
+        known->store = member.store;
+    }
     if (is_newer(&member, known)) {
         (void)swim_members_put(swim, &member);
     } else if (same_process && !nk_endpoint_equal(&member.address, &known->address)) {

@@ -4,14 +4,16 @@
 #include "common/base/crc32c.h"
 
 #define MAGIC            0x534E
-#define VERSION          2
+#define VERSION_MIN      2
+#define VERSION_STORES   3
+#define VERSION_OFFSET   2
 #define CRC_OFFSET       4
 #define SEQUENCE_OFFSET  8
 #define MORE_OFFSET      12
 #define SENDER_OFFSET    13
 
 #define NODE_ID_BYTES    (1 + NK_NODE_ID_BYTES_MAX)
-#define MEMBER_BYTES_MAX (1 + NODE_ID_BYTES + 8 + 4 + 16 + 2 + 2 + 8)
+#define MEMBER_BYTES_MAX (1 + NODE_ID_BYTES + 8 + 4 + 16 + 2 + 2 + 8 + 8)
 
 /* A packet must hold the header and several members with node IDs of maximum length. */
 static_assert(SENDER_OFFSET + MEMBER_BYTES_MAX + NODE_ID_BYTES + 4 * MEMBER_BYTES_MAX <
@@ -49,7 +51,7 @@ static void read_node_id(struct nk_reader *reader, char *out_node_id)
 
 /* Reads a member record. The maximum incarnation is rejected, so that incrementing cannot
  * overflow. */
-static void read_member(struct nk_reader *reader, struct swim_member *out_member)
+static void read_member(struct nk_reader *reader, bool has_store, struct swim_member *out_member)
 {
     memset(out_member, 0, sizeof *out_member);
     out_member->state = (enum swim_state)nk_read_u8(reader);
@@ -60,6 +62,7 @@ static void read_member(struct nk_reader *reader, struct swim_member *out_member
     out_member->address.port = nk_read_u16(reader);
     out_member->bus_port = nk_read_u16(reader);
     out_member->cluster = nk_read_u64(reader);
+    out_member->store = has_store ? nk_read_u64(reader) : 0;
     reader->failed |= out_member->state > SWIM_STATE_FAILED || out_member->node_id[0] == '\0' ||
                       out_member->incarnation == 0 || out_member->incarnation == UINT64_MAX;
     if (!reader->failed) {
@@ -67,20 +70,21 @@ static void read_member(struct nk_reader *reader, struct swim_member *out_member
     }
 }
 
-bool swim_packet_next(struct nk_reader *members, struct swim_member *out_member)
+bool swim_packet_next(const struct swim_header *header, struct nk_reader *members,
+                      struct swim_member *out_member)
 {
     if (nk_reader_remaining(members) == 0 || *members->next == 0) {
         return false;
     }
-    read_member(members, out_member);
+    read_member(members, header->has_stores, out_member);
     members->failed |= out_member->address.port == 0;
     return !members->failed;
 }
 
-static bool members_valid(struct nk_reader members)
+static bool members_valid(const struct swim_header *header, struct nk_reader members)
 {
     struct swim_member member;
-    while (swim_packet_next(&members, &member)) {
+    while (swim_packet_next(header, &members, &member)) {
     }
     while (!members.failed && nk_reader_remaining(&members) > 0) {
         members.failed = nk_read_u8(&members) != 0;
@@ -104,27 +108,30 @@ static bool checksum_valid(struct nk_bytes packet)
 bool swim_is_old_packet(struct nk_bytes packet)
 {
     return packet.size >= SENDER_OFFSET && nk_get_u16(packet.data) == MAGIC &&
-           packet.data[2] < VERSION && checksum_valid(packet);
+           packet.data[VERSION_OFFSET] < VERSION_MIN && checksum_valid(packet);
 }
 
 bool swim_packet_decode(struct nk_bytes packet, struct swim_header *out_header,
                         struct nk_reader *out_members)
 {
     if (packet.size < SENDER_OFFSET || packet.size > SWIM_PACKET_BYTES_MAX ||
-        nk_get_u16(packet.data) != MAGIC || packet.data[2] != VERSION ||
-        packet.data[3] < SWIM_PING || packet.data[3] > SWIM_SYNC_RESPONSE ||
-        !checksum_valid(packet) || packet.data[MORE_OFFSET] > 1) {
+        nk_get_u16(packet.data) != MAGIC || packet.data[VERSION_OFFSET] < VERSION_MIN ||
+        packet.data[VERSION_OFFSET] > VERSION_STORES || packet.data[3] < SWIM_PING ||
+        packet.data[3] > SWIM_SYNC_RESPONSE || !checksum_valid(packet) ||
+        packet.data[MORE_OFFSET] > 1) {
         return false;
     }
     out_header->type = (enum swim_packet_type)packet.data[3];
     out_header->sequence = nk_get_u32(packet.data + SEQUENCE_OFFSET);
     out_header->more = packet.data[MORE_OFFSET] == 1;
+    out_header->has_stores = packet.data[VERSION_OFFSET] == VERSION_STORES;
     struct nk_reader reader =
         nk_reader_of(nk_bytes_of(packet.data + SENDER_OFFSET, packet.size - SENDER_OFFSET));
-    read_member(&reader, &out_header->sender);
+    read_member(&reader, out_header->has_stores, &out_header->sender);
     read_node_id(&reader, out_header->node_id);
     *out_members = reader;
-    return !reader.failed && out_header->sender.state <= SWIM_STATE_ALIVE && members_valid(reader);
+    return !reader.failed && out_header->sender.state <= SWIM_STATE_ALIVE &&
+           members_valid(out_header, reader);
 }
 
 /* ---- Writing ---- */
@@ -142,6 +149,11 @@ static void write_node_id(struct swim_packet *packet, const char *node_id)
     write_bytes(packet, node_id, size);
 }
 
+static size_t store_bytes(const struct swim_packet *packet)
+{
+    return packet->bytes[VERSION_OFFSET] == VERSION_STORES ? sizeof(uint64_t) : 0;
+}
+
 static void write_member(struct swim_packet *packet, const struct swim_member *member)
 {
     uint8_t numbers[8 + 4];
@@ -157,6 +169,9 @@ static void write_member(struct swim_packet *packet, const struct swim_member *m
     write_bytes(packet, numbers, sizeof numbers);
     write_bytes(packet, member->address.ip, sizeof member->address.ip);
     write_bytes(packet, rest, sizeof rest);
+    uint8_t store[sizeof(uint64_t)];
+    nk_put_u64(store, member->store);
+    write_bytes(packet, store, store_bytes(packet));
 }
 
 void swim_packet_begin(struct swim_writer *writer, const struct swim_header *header,
@@ -165,7 +180,7 @@ void swim_packet_begin(struct swim_writer *writer, const struct swim_header *hea
     struct swim_packet *packet = writer->packet;
     writer->size_max = nk_min_size(size_max, SWIM_PACKET_BYTES_MAX);
     nk_put_u16(packet->bytes, MAGIC);
-    packet->bytes[2] = VERSION;
+    packet->bytes[VERSION_OFFSET] = header->has_stores ? VERSION_STORES : VERSION_MIN;
     packet->bytes[3] = (uint8_t)header->type;
     nk_put_u32(packet->bytes + SEQUENCE_OFFSET, header->sequence);
     packet->bytes[MORE_OFFSET] = 0;
@@ -177,7 +192,8 @@ void swim_packet_begin(struct swim_writer *writer, const struct swim_header *hea
 bool swim_packet_add(struct swim_writer *writer, const struct swim_member *member)
 {
     struct swim_packet *packet = writer->packet;
-    size_t size = MEMBER_BYTES_MAX - NK_NODE_ID_BYTES_MAX + strlen(member->node_id);
+    size_t size = MEMBER_BYTES_MAX - NK_NODE_ID_BYTES_MAX - sizeof(uint64_t) +
+                  strlen(member->node_id) + store_bytes(packet);
     if (packet->size + size > writer->size_max) {
         return false;
     }

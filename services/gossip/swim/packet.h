@@ -3,7 +3,7 @@
 /* The SWIM wire format. Integers are little-endian.
  *
  *    0  u16  magic 0x534E ("NS")
- *    2  u8   version: 2
+ *    2  u8   version: 2 or 3
  *    3  u8   enum swim_packet_type
  *    4  u32  CRC-32C of all other bytes
  *    8  u32  sequence number of the probe or exchange, echoed in the response
@@ -15,7 +15,7 @@
  * A member record has this layout:
  *
  *    u8 state, u8 length and node ID, u64 incarnation, u32 refutations,
- *    16 bytes IP address, u16 port, u16 bus port, u64 cluster
+ *    16 bytes IP address, u16 port, u16 bus port, u64 cluster, and in version 3, u64 store
  *
  * The sender's address is swim_options.advertised, which may be zeros. All other members have an
  * address. */
@@ -42,6 +42,9 @@ struct swim_header {
     enum swim_packet_type type;
     uint32_t sequence;
     bool more;
+
+    /* Set for version 3. */
+    bool has_stores;
     struct swim_member sender;
     char node_id[NK_NODE_ID_BYTES_MAX + 1];
 };
@@ -52,7 +55,8 @@ struct swim_header {
  * Otherwise, `out_members` can be passed to swim_packet_next. */
 bool swim_packet_decode(struct nk_bytes packet, struct swim_header *out_header,
                         struct nk_reader *out_members);
-bool swim_packet_next(struct nk_reader *members, struct swim_member *out_member);
+bool swim_packet_next(const struct swim_header *header, struct nk_reader *members,
+                      struct swim_member *out_member);
 
 /* ---- Writing ---- */
 

@@ -20,12 +20,14 @@ void swim_start_packet(struct swim *swim, enum swim_packet_type type, uint32_t s
                        struct swim_writer *out_writer)
 {
     struct swim_header header = {.type = type, .sequence = sequence};
+    header.has_stores = swim->sends_stores && !swim->omits_stores;
     if (swim->self != NULL) {
         header.sender = swim->self->member;
     } else {
         memcpy(header.sender.node_id, swim->node_id, sizeof swim->node_id);
         header.sender.incarnation = swim->incarnation;
         header.sender.cluster = swim->cluster;
+        header.sender.store = swim->store;
     }
     header.sender.address = swim->advertised;
     memcpy(header.node_id, node_id, strlen(node_id));

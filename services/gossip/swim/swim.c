@@ -47,6 +47,7 @@ void swim_close(struct swim **swim_p)
     nk_free(swim->entries);
     nk_free(swim->packets);
     nk_free(swim->events);
+    nk_free(swim->banned_stores);
     nk_free(swim);
     *swim_p = NULL;
 }
@@ -91,6 +92,22 @@ void swim_set_cluster(struct swim *swim, uint64_t cluster)
 {
     swim->cluster_changed |= cluster != swim->cluster;
     swim->cluster = cluster;
+}
+
+void swim_set_store(struct swim *swim, uint64_t store)
+{
+    swim->cluster_changed |= store != swim->store;
+    swim->store = store;
+    swim->sends_stores = true;
+}
+
+void swim_ban_store(struct swim *swim, uint64_t store)
+{
+    NK_ASSERT(store != 0);
+    swim->banned_stores = nk_grow(swim->banned_stores, swim->banned_count, &swim->banned_capacity,
+                                  sizeof *swim->banned_stores);
+    swim->banned_stores[swim->banned_count++] = store;
+    swim->cluster_changed = true;
 }
 
 const struct swim_member *swim_foreign(const struct swim *swim)
@@ -193,7 +210,10 @@ static void dispatch_packet(struct swim *swim, const struct swim_header *header,
         swim_probe_receive_ack(swim, header);
         break;
     case SWIM_SYNC:
+        /* A process of version 0.10.0 needs this response to learn that it is too old to join. */
+        swim->omits_stores = !header->has_stores;
         swim_push_pull_receive(swim, header, response_max);
+        swim->omits_stores = false;
         break;
     case SWIM_SYNC_RESPONSE:
         swim_push_pull_record_seed(swim, header);
@@ -203,12 +223,17 @@ static void dispatch_packet(struct swim *swim, const struct swim_header *header,
 }
 
 /* Sends an empty response to a process from another cluster, so that it also detects the
- * mismatch. */
+ * mismatch. A process of a banned store uses the response to connect to this process, and thereby
+ * learns of the ban. The response omits the holder of the receiver's node ID, which the receiver
+ * would try to supersede. */
 static void send_cluster_mismatch(struct swim *swim, const struct swim_header *header)
 {
     struct swim_writer writer;
-    swim_start_packet(swim, SWIM_SYNC_RESPONSE, header->sequence, "", &header->sender,
+    const struct swim_member receiver = {.address = header->sender.address};
+    swim->omits_stores = !header->has_stores;
+    swim_start_packet(swim, SWIM_SYNC_RESPONSE, header->sequence, "", &receiver,
                       SWIM_PACKET_BYTES_MAX, &writer);
+    swim->omits_stores = false;
     swim_packet_end(&writer, false);
 }
 
@@ -264,7 +289,7 @@ void swim_receive(struct swim *swim, const struct nk_endpoint *from,
         record_sender(swim, header.sender, address);
         char last[NK_NODE_ID_BYTES_MAX + 1] = "";
         struct swim_member member;
-        while (swim_packet_next(&members, &member)) {
+        while (swim_packet_next(&header, &members, &member)) {
             apply_report(swim, &member, false);
             memcpy(last, member.node_id, sizeof last);
         }

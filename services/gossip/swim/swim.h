@@ -62,6 +62,10 @@ struct swim_member {
     /* The cluster that the member belongs to, or 0 if it has not joined or the cluster is
      * unknown. */
     uint64_t cluster;
+
+    /* The store with which the member shares its data directory, or 0 if there is no such store or
+     * it is unknown. */
+    uint64_t store;
 };
 
 struct swim_options {
@@ -144,6 +148,14 @@ void swim_set_seeds(struct swim *swim, const struct nk_endpoint *seeds, size_t c
 /* Sets the cluster that this node belongs to, or 0 for no cluster. Members of other clusters are
  * then removed, and their packets are dropped. */
 void swim_set_cluster(struct swim *swim, uint64_t cluster);
+
+/* Sets the store of this process, which may be 0. From the first call onward, packets include the
+ * stores of the members, in a format that version 0.10.0 cannot read. */
+void swim_set_store(struct swim *swim, uint64_t store);
+
+/* Removes the members of a store, and ignores their packets and all reports about them. Each store
+ * must be passed only once. */
+void swim_ban_store(struct swim *swim, uint64_t store);
 
 /* Returns whether members of the given cluster are accepted. A `cluster` of 0 denotes processes
  * that have not joined a cluster. Until swim_set_cluster is called, the clusters of the seeds are

@@ -249,7 +249,9 @@ static void publish_removals(struct host *host)
 {
     struct nk_cluster_member self = *nk_gossip_client_self(host->gossip_client);
     const struct nk_cluster_member *published = nk_gossip_client_self(host->gossip_client);
+    const struct nk_cluster_registry *registry = membership_registry(host);
     self.removed_count = 0;
+    self.banned_mask = 0;
     memset(self.removed_stores, 0, sizeof self.removed_stores);
     for (size_t pass = 0; pass < 2; pass++) {
         struct nk_reader entries = entries_of(host);
@@ -258,11 +260,15 @@ static void publish_removals(struct host *host)
             const char *node =
                 nk_cluster_node_of(nk_gossip_client_cluster(host->gossip_client), entry.store);
             if (is_removed(&entry) && (node[0] != '\0') == (pass == 0)) {
+                bool banned =
+                    registry != NULL && nk_cluster_registry_is_banned(registry, entry.store);
+                self.banned_mask |= (uint32_t)banned << self.removed_count;
                 self.removed_stores[self.removed_count++] = entry.store;
             }
         }
     }
-    if (memcmp(self.removed_stores, published->removed_stores, sizeof self.removed_stores) != 0) {
+    if (memcmp(self.removed_stores, published->removed_stores, sizeof self.removed_stores) != 0 ||
+        self.banned_mask != published->banned_mask) {
         nk_gossip_client_set_self(host->gossip_client, &self);
     }
 }

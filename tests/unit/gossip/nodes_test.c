@@ -6,6 +6,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/limits.h"
+#include "common/service/version.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "services/gossip/gossip.h"
 #include "services/gossip/process_table.h"
@@ -53,6 +54,10 @@ struct node {
     /* The store ID and the cluster ID of the shardhost. */
     uint8_t data;
     uint8_t cluster_id[16];
+
+    /* The cluster version and the banned store that the shardhost publishes, or zeros. */
+    uint32_t cluster_version;
+    uint64_t banned_store;
 
     /* If set, the shardhost registers with the next node. */
     bool registers_with_next_node;
@@ -241,6 +246,11 @@ static void register_shardhost(const struct node *owner, const struct node *regi
     member.bus_address = text("ipc://run/shardhost.bus");
     member.bus_port = 9001;
     member.store = owner->data;
+    member.cluster_version = owner->cluster_version;
+    uint64_t banned_store = owner->banned_store;
+    member.removed_stores = &banned_store;
+    member.n_removed_stores = banned_store != 0;
+    member.banned_mask = banned_store != 0;
     member.cluster_id =
         (ProtobufCBinaryData){sizeof owner->cluster_id, (uint8_t *)owner->cluster_id};
     Norikv__Internal__V1__Register message = NORIKV__INTERNAL__V1__REGISTER__INIT;
@@ -736,4 +746,68 @@ Test(gossip_nodes, new_node_does_not_confuse_its_seed_with_a_node_of_another_clu
     cr_expect_eq(shardhost_in(new_node, "n1")->store, seed->data);
     cr_expect_eq(state_in(new_node, "n1"), NK_MEMBER_ALIVE);
     close_cluster(cluster);
+}
+
+/* Node 0 is lost behind a partition, but keeps running and leading shard 0. Node 1 has banned its
+ * store. */
+static struct cluster *open_cluster_with_a_banned_node(uint32_t cluster_version)
+{
+    struct cluster *cluster = open_cluster();
+    for (size_t i = 0; i < NODES; i++) {
+        cluster->nodes[i].data = (uint8_t)(i + 1);
+        cluster->nodes[i].cluster_id[0] = 'A';
+        cluster->nodes[i].cluster_version = cluster_version;
+    }
+    advance(cluster, 5000);
+    cluster->partitioned = true;
+    advance(cluster, 10000);
+    cluster->nodes[0].led_shards = 1;
+    cluster->nodes[0].term = 9;
+    report_shards(&cluster->nodes[0]);
+    cluster->nodes[1].banned_store = cluster->nodes[0].data;
+    advance(cluster, 2000);
+    return cluster;
+}
+
+Test(gossip_nodes, banned_node_does_not_displace_its_replacement)
+{
+    struct cluster *cluster = open_cluster_with_a_banned_node(NK_VERSION_0_11);
+    struct node *banned = &cluster->nodes[0];
+    struct node *survivor = &cluster->nodes[1];
+    struct node *replacement = &cluster->nodes[2];
+    stop(replacement);
+    memcpy(replacement->node_id, banned->node_id, sizeof replacement->node_id);
+    replacement->seed_number = survivor->number;
+    replacement->data = 9;
+    start(replacement);
+    advance(cluster, 5000);
+
+    /* The restart gives the banned process a higher incarnation than that of its replacement. */
+    stop(banned);
+    banned->fake.config.cluster.seed_nodes.count = 0;
+    banned->fake.context.incarnation = (uint64_t)1 << 62;
+    start(banned);
+    advance(cluster, 3000);
+    cluster->partitioned = false;
+    for (size_t i = 0; i < 10; i++) {
+        advance(cluster, 1000);
+        cr_assert_eq(state_in(survivor, "n1"), NK_MEMBER_ALIVE);
+        cr_assert_eq(shardhost_in(survivor, "n1")->store, replacement->data);
+    }
+    close_cluster(cluster);
+}
+
+Test(gossip_nodes, reports_of_a_banned_node_are_ignored_in_every_cluster_version)
+{
+    const uint32_t versions[] = {nk_version_parse("0.10.0"), NK_VERSION_0_11};
+    for (size_t i = 0; i < NK_COUNT_OF(versions); i++) {
+        struct cluster *cluster = open_cluster_with_a_banned_node(versions[i]);
+        cluster->partitioned = false;
+        advance(cluster, 10000);
+        for (size_t k = 1; k < NODES; k++) {
+            cr_expect_neq(state_in(&cluster->nodes[k], "n1"), NK_MEMBER_ALIVE);
+            cr_expect_null(leader_in(&cluster->nodes[k], 0));
+        }
+        close_cluster(cluster);
+    }
 }

@@ -368,3 +368,21 @@ Test(gossip_view, aborts_on_a_non_increasing_epoch, .signal = SIGABRT)
     put(view, "n4", "admin", NK_MEMBER_ALIVE);
     gossip_view_delta(view, 5, &frame);
 }
+
+Test(gossip_view, keeps_the_latest_write_of_any_report)
+{
+    struct gossip_view *view = open_view();
+    struct nk_cluster_shard old_leader = shard_of(0, 2, "n1", "n1");
+    old_leader.write_term = 2;
+    old_leader.write_index = 10;
+    gossip_view_report(view, "n1", &old_leader);
+    struct nk_cluster_shard new_leader = shard_of(0, 3, "n2", "n2");
+    gossip_view_report(view, "n2", &new_leader);
+    cr_expect_eq(nk_cluster_shard(gossip_view_cluster(view), 0)->write_index, 10);
+
+    old_leader.write_index = 12;
+    gossip_view_report(view, "n1", &old_leader);
+    cr_expect_eq(nk_cluster_shard(gossip_view_cluster(view), 0)->write_index, 12);
+    cr_expect_str_eq(nk_cluster_shard(gossip_view_cluster(view), 0)->leader_node, "n2");
+    gossip_view_free(&view);
+}
