@@ -77,6 +77,10 @@
     X(retention_ignores_recovery)                                                                  \
     /* A recovery opens a shard whose survivor was replaced or is behind a backup. */              \
     X(outdated_survivor_opened)                                                                    \
+    /* A recovery opens a shard although a leader has reported a write that its survivor lacks. */ \
+    X(missed_writes_ignored)                                                                       \
+    /* A confirmed recovery bans every unreachable store of the named nodes. */                    \
+    X(recovery_not_bound_to_stores)                                                                \
     /* A digest mismatch is only logged, so a diverged replica can be copied. */                   \
     X(divergence_only_logged)                                                                      \
     /* Replicas with equal digests count as equal, whatever data they store. */                    \

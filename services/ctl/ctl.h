@@ -34,6 +34,10 @@ enum ctl_exit ctl_fail_subcommand(const char *command, const char *word,
  * them. Prints an error and returns false if an option is invalid. */
 bool ctl_skip_leading_options(const char *command, int *argc, char ***argv);
 
+/* Returns the program's arguments after its name, followed by NULL. Parsing moves the positional
+ * arguments of a command, so the result is exact only for a command that has no such arguments. */
+char **ctl_command_line(void);
+
 enum ctl_exit ctl_put(int argc, char **argv);
 enum ctl_exit ctl_get(int argc, char **argv);
 enum ctl_exit ctl_delete(int argc, char **argv);

@@ -207,8 +207,16 @@ static enum ctl_exit dispatch_command(int argc, char **argv)
     return run_command(strcmp(argv[0], "--version") == 0 ? "version" : argv[0], argc - 1, argv + 1);
 }
 
+static char **command_line;
+
+char **ctl_command_line(void)
+{
+    return command_line;
+}
+
 int main(int argc, char **argv)
 {
+    command_line = argv + 1;
     return flush_output(dispatch_command(argc > 0 ? argc - 1 : 0, argv + 1));
 }
 

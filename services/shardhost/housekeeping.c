@@ -95,6 +95,7 @@ static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t 
 {
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         replica_expire_requests(replica, now_us);
+        replica_report_missed_write(replica);
         snapshot_installer_review_copy(replica);
         if (!host->stopping) {
             replica_maintain_log_time(replica, now_us, wall_ms);

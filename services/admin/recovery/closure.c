@@ -125,6 +125,22 @@ static enum standing standing_of(const struct closure_input *input,
                : STANDING_MEMBER;
 }
 
+/* ---- Missed writes ---- */
+
+/* Returns whether any view has a committed write that the replica's log does not reach. */
+static bool has_missed_writes(const struct recovery_reports *reports,
+                              const recovery_replica *replica)
+{
+    bool missed = false;
+    for (size_t i = 0; i < reports->count; i++) {
+        const gossiped_group *group = find_group(reports->items[i].message, replica->shard);
+        missed |= group != NULL && (group->write_term != replica->last_term
+                                        ? group->write_term > replica->last_term
+                                        : group->write_index > replica->last_index);
+    }
+    return missed && !NK_BUG_INJECTED(missed_writes_ignored);
+}
+
 /* ---- Backups ---- */
 
 static bool is_behind(const survivor_position *position, const struct shard_backup *backup)
@@ -200,6 +216,8 @@ bool closure_of_restart(const struct closure_input *input, uint32_t shard,
     } else if (plan->best_is_behind) {
         /* The missing entries may include an order to rebuild this replica. */
         *reason = REASON(BEHIND_REPLICA);
+    } else if (has_missed_writes(input->reports, replica)) {
+        *reason = REASON(MISSED_WRITES);
     } else if (standing == STANDING_UNKNOWN) {
         *reason = REASON(MEMBERS_UNKNOWN);
     } else if (input->backups->error[0] != '\0') {

@@ -185,3 +185,13 @@ enum nk_err lost_stores_ban(const Norikv__V1__RecoverRequest *request,
     }
     return valid ? NK_OK : NK_CONFLICT;
 }
+
+bool lost_stores_is_replacement(const struct nk_cluster_registry *registry, size_t position)
+{
+    for (size_t i = 0; i < position; i++) {
+        if (strcmp(registry->stores[i].node_id, registry->stores[position].node_id) == 0) {
+            return true;
+        }
+    }
+    return false;
+}

@@ -19,3 +19,7 @@ NK_MUST_CHECK enum nk_err lost_stores_ban(const Norikv__V1__RecoverRequest *requ
                                           const struct nk_cluster *gossip,
                                           struct nk_cluster_registry *registry,
                                           struct nk_text *reason);
+
+/* Returns whether an earlier record in `registry` has the node ID of the record at `position`. The
+ * operator may then have meant the earlier store by that ID. */
+bool lost_stores_is_replacement(const struct nk_cluster_registry *registry, size_t position);

@@ -1,5 +1,7 @@
 #include "services/admin/recovery/plan.h"
 
+#include <inttypes.h>
+#include <stdio.h>
 #include <stdlib.h>
 
 #include "common/base/alloc.h"
@@ -7,6 +9,7 @@
 #include "common/base/codec.h"
 #include "common/base/hash.h"
 #include "common/base/injected_bug.h"
+#include "common/service/version.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "services/admin/recovery/closure.h"
@@ -39,6 +42,16 @@ static bool needs_restart(const struct recovery_plan *plan, uint32_t shard)
 {
     enum shard_verdict verdict = plan->shards[shard].verdict;
     return verdict == SHARD_QUORUM_LOST || verdict == SHARD_DATA_LOST || is_discarded(plan, shard);
+}
+
+static bool has_backup(const struct recovery_plan *plan)
+{
+    bool found = false;
+    for (uint32_t id = 0; id < system_shard(plan); id++) {
+        found |= plan->input.backups->shards[id].id != NULL ||
+                 plan->input.backups->corrupt_shards[id].id != NULL;
+    }
+    return found;
 }
 
 static struct closure_input closure_input_of(const struct recovery_plan *plan)
@@ -130,6 +143,9 @@ static bool can_reuse_registry(const struct recovery_plan *plan)
             return false;
         }
     }
+    if (plan->input.request->after_term >= registry->recovery_term) {
+        return false;
+    }
 
     /* Two admin processes may have issued different registries with the same version. */
     for (size_t i = 0; i < plan->input.current->count; i++) {
@@ -164,7 +180,7 @@ static void activate_survivors(struct nk_cluster_registry *registry)
 static enum nk_err issue_registry(struct recovery_plan *plan, struct nk_text *reason)
 {
     struct nk_cluster_registry *registry = &plan->registry;
-    uint64_t highest = registry->recovery_term;
+    uint64_t highest = nk_max_u64(registry->recovery_term, plan->input.request->after_term);
     for (uint32_t id = 0; id <= system_shard(plan); id++) {
         highest = nk_max_u64(highest, plan->shards[id].highest_term);
     }
@@ -178,12 +194,17 @@ static enum nk_err issue_registry(struct recovery_plan *plan, struct nk_text *re
     }
     if (term > UINT32_MAX) {
         nk_text_add(reason,
-                    "the new Raft term would exceed 2^32; check the clock of the admin process");
+                    "the new Raft term would exceed 2^32; check --after-version and the clock of "
+                    "the admin process");
         return NK_CONFLICT;
     }
     registry->recovery_term = (uint32_t)term;
     registry->version = (struct nk_registry_version){.recovery = registry->version.recovery + 1};
     activate_survivors(registry);
+
+    /* Only a leader of the system shard can show that the survivors have not missed a hold. An
+     * unwanted hold can be released, but the cluster version never decreases. */
+    registry->version_held |= plan->shards[system_shard(plan)].verdict != SHARD_AVAILABLE;
     return NK_OK;
 }
 
@@ -258,6 +279,11 @@ static enum nk_err choose_stage(struct recovery_plan *plan, struct nk_text *reas
     }
     if (!has_shards_to_restart(plan)) {
         plan->stage = RECOVERY_IDLE;
+        uint64_t after_term = plan->input.request->after_term;
+        if (after_term > 0 && after_term >= newest->recovery_term) {
+            nk_text_add(reason, "no shard needs a restart, so --after-version cannot take effect");
+            return NK_CONFLICT;
+        }
         return NK_OK;
     }
     if ((record_recreated_shards(plan) || !can_reuse_registry(plan)) &&
@@ -277,6 +303,86 @@ static enum nk_err choose_stage(struct recovery_plan *plan, struct nk_text *reas
     plan->stage = banned ? RECOVERY_RESTART : RECOVERY_BAN;
     return NK_OK;
 }
+
+/* ---- Binding a request to a plan ---- */
+
+static bool is_new_ban(const struct recovery_plan *plan, const struct nk_store_record *record)
+{
+    return record->banned && !nk_cluster_registry_is_banned(
+                                 recovery_reports_registry(plan->input.current), record->store);
+}
+
+/* Returns whether the plan bans a store for which the operator has given an ambiguous node ID. A
+ * removed store is banned whether or not it is named. */
+static bool bans_replacement(const struct recovery_plan *plan, size_t position)
+{
+    const struct nk_store_record *record = &plan->registry.stores[position];
+    return is_new_ban(plan, record) && lost_stores_is_replacement(&plan->registry, position) &&
+           nk_cluster_registry_state(recovery_reports_registry(plan->input.current),
+                                     record->store) != NK_STORE_REMOVED;
+}
+
+static bool needs_review(const struct recovery_plan *plan)
+{
+    bool discards = false;
+    for (uint32_t id = 0; id <= system_shard(plan); id++) {
+        discards |= is_discarded(plan, id);
+    }
+    return plan->stage != RECOVERY_IDLE &&
+           (discards || !has_all_bans(plan, recovery_reports_registry(plan->input.current)));
+}
+
+/* The result does not depend on the order of the stores, or on whether the ban has been saved. The
+ * fingerprint of a shard covers the IDs of all surviving stores. */
+static uint64_t hash_plan(const struct recovery_plan *plan)
+{
+    uint64_t hash = 0;
+    for (size_t i = 0; i < plan->registry.store_count; i++) {
+        const struct nk_store_record *record = &plan->registry.stores[i];
+        hash += record->banned ? nk_xxh64(nk_bytes_of(&record->store, sizeof record->store), 0) : 0;
+    }
+    for (uint32_t id = 0; id <= system_shard(plan); id++) {
+        if (needs_restart(plan, id)) {
+            struct closure closure;
+            const uint64_t fields[] = {id, plan->shards[id].fingerprint,
+                                       find_closure(plan, id, &closure)};
+            hash = nk_xxh64(nk_bytes_of(fields, sizeof fields), hash);
+        }
+    }
+    return hash;
+}
+
+/* A request without a plan ID identifies stores only by their node IDs. It may therefore ban only
+ * the first store of each node, which remains the same store however often it is repeated. */
+static enum nk_err bind_request(struct recovery_plan *plan, struct nk_text *reason)
+{
+    const Norikv__V1__RecoverRequest *request = plan->input.request;
+    if (!needs_review(plan)) {
+        return NK_OK;
+    }
+    (void)snprintf(plan->id, sizeof plan->id, "%016" PRIx64, hash_plan(plan));
+    if (strcmp(request->plan_id, plan->id) == 0 || NK_BUG_INJECTED(recovery_not_bound_to_stores)) {
+        return NK_OK;
+    }
+    if (request->plan_id[0] != '\0') {
+        nk_text_add(reason, "the situation has changed since this plan was made; to review the "
+                            "current plan, run the command without --plan and --confirm");
+        return NK_CONFLICT;
+    }
+    for (size_t i = 0; request->confirm && i < plan->registry.store_count; i++) {
+        if (bans_replacement(plan, i)) {
+            nk_text_printf(reason,
+                           "the unreachable store of %s is a replacement, which may still be "
+                           "running; if it is lost too, review the plan without --confirm, and run "
+                           "the command that it prints",
+                           plan->registry.stores[i].node_id);
+            return NK_CONFLICT;
+        }
+    }
+    return NK_OK;
+}
+
+/* ---- Planning ---- */
 
 /* Returns whether corrupt replicas make a shard unavailable, which requires no lost node. */
 static bool has_corrupt_shard(const struct recovery_reports *reports)
@@ -313,6 +419,9 @@ enum nk_err recovery_plan_init(const struct recovery_input *input, struct recove
         err = choose_stage(&plan, reason);
     }
     if (err == NK_OK) {
+        err = bind_request(&plan, reason);
+    }
+    if (err == NK_OK) {
         *out_plan = plan;
     } else {
         recovery_plan_deinit(&plan);
@@ -331,6 +440,45 @@ void recovery_plan_deinit(struct recovery_plan *plan)
  *
  * Protobuf merges concatenated messages, so each element of a list is packed separately. */
 
+/* Returns whether the first command of the system shard suspends the deletion of backups. A
+ * survivor may have missed a change to a retention policy, and a deletion cannot be undone. Before
+ * cluster version 0.11.0, the command can amend only one record, and the user list takes
+ * priority. */
+static bool suspends_deletion(const struct recovery_plan *plan)
+{
+    uint32_t id = system_shard(plan);
+    bool may_have_backups = has_backup(plan) || plan->input.backups->error[0] != '\0';
+    return is_recreated(plan, id) ||
+           (needs_restart(plan, id) && may_have_backups &&
+            (!plan->input.has_secret || plan->registry.cluster_version >= NK_VERSION_0_11));
+}
+
+/* A replica was current when it received its last write. Its contact with the leader extends that
+ * time, unless there is a reason to close the shard. */
+static uint64_t last_current_ms(const struct recovery_plan *plan, uint32_t id)
+{
+    const Norikv__Internal__V1__RecoveryReplica *replica = plan->shards[id].best.replica;
+    struct closure closure;
+    return find_closure(plan, id, &closure)
+               ? replica->last_write_ms
+               : nk_max_u64(replica->last_write_ms, replica->leader_contact_ms);
+}
+
+static void describe_lost_store(const struct recovery_plan *plan, size_t position,
+                                struct nk_buf *out)
+{
+    char store_id[17];
+    (void)snprintf(store_id, sizeof store_id, "%016" PRIx64, plan->registry.stores[position].store);
+    Norikv__V1__LostStore message = NORIKV__V1__LOST_STORE__INIT;
+    message.node_id = plan->registry.stores[position].node_id;
+    message.store_id = store_id;
+    message.node_id_reused = bans_replacement(plan, position);
+    Norikv__V1__RecoverResponse part = NORIKV__V1__RECOVER_RESPONSE__INIT;
+    part.lost_stores = (Norikv__V1__LostStore *[]){&message};
+    part.n_lost_stores = 1;
+    nk_pack(&part.base, out);
+}
+
 static void describe_shard(const struct recovery_plan *plan, uint32_t id, struct nk_buf *out)
 {
     const struct shard_plan *shard = &plan->shards[id];
@@ -345,6 +493,7 @@ static void describe_shard(const struct recovery_plan *plan, uint32_t id, struct
         message.last_term = shard->best.replica->last_term;
         message.last_index = shard->best.replica->last_index;
         message.learner = !shard->best_is_voter;
+        message.current_ms = last_current_ms(plan, id);
     } else if (shard->verdict == SHARD_CORRUPT) {
         message.action = ACTION(SKIP_CORRUPT);
     }
@@ -380,10 +529,10 @@ void recovery_plan_describe(const struct recovery_plan *plan, struct nk_buf *out
     head.n_recreated_shards = plan->registry.recreated_count;
     head.banned = has_all_bans(plan, newest);
     head.backup_error = (char *)plan->input.backups->error;
-    for (uint32_t id = 0; id < system_shard(plan); id++) {
-        head.has_backup |= plan->input.backups->shards[id].id != NULL ||
-                           plan->input.backups->corrupt_shards[id].id != NULL;
-    }
+    head.has_backup = has_backup(plan);
+    head.plan_id = (char *)plan->id;
+    head.version_held = plan->registry.version_held;
+    head.suspends_deletion = suspends_deletion(plan);
     head.n_surviving_nodes = reports->count;
     head.surviving_nodes = nk_alloc_zero(reports->count, sizeof *head.surviving_nodes);
     for (size_t i = 0; i < reports->count; i++) {
@@ -392,6 +541,11 @@ void recovery_plan_describe(const struct recovery_plan *plan, struct nk_buf *out
     qsort(head.surviving_nodes, reports->count, sizeof *head.surviving_nodes, compare_node_ids);
     nk_pack(&head.base, out);
     nk_free(head.surviving_nodes);
+    for (size_t i = 0; i < plan->registry.store_count; i++) {
+        if (is_new_ban(plan, &plan->registry.stores[i])) {
+            describe_lost_store(plan, i, out);
+        }
+    }
     for (uint32_t id = 0; id <= system_shard(plan); id++) {
         if (plan->shards[id].verdict != SHARD_AVAILABLE) {
             describe_shard(plan, id, out);
@@ -477,6 +631,41 @@ static Norikv__Internal__V1__RestoredRecord make_record(const struct system_reco
     return record;
 }
 
+/* An import that names a survivor prepends its values, which protobuf merges with the stored
+ * values. The first entry for anonymous applies, so the survivor keeps its other users. A stored
+ * admin state cannot override the suspension, because a field that is false is not encoded. */
+static void encode_system_promotion(const struct recovery_plan *plan, struct nk_buf *out)
+{
+    const Norikv__Internal__V1__RecoveryReplica *replica =
+        plan->shards[system_shard(plan)].best.replica;
+    struct nk_buf users = {0};
+    encode_anonymous_denial(&users);
+    struct nk_buf state = {0};
+    Norikv__Internal__V1__AdminState suspension = NORIKV__INTERNAL__V1__ADMIN_STATE__INIT;
+    suspension.deletion_suspended = true;
+    nk_pack(&suspension.base, &state);
+    Norikv__Internal__V1__RestoredRecord users_record = make_record(&users_record_type, &users);
+    Norikv__Internal__V1__RestoredRecord state_record = make_record(&admin_state_type, &state);
+
+    Norikv__Internal__V1__SurvivorPosition survivor = NORIKV__INTERNAL__V1__SURVIVOR_POSITION__INIT;
+    survivor.term = replica->last_term;
+    survivor.index = replica->last_index;
+    Norikv__Internal__V1__RestoredRecord *records[2];
+    Norikv__Internal__V1__RestoreCommand command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
+    command.survivor = &survivor;
+    command.records = records;
+    if (plan->input.has_secret) {
+        records[command.n_records++] = &users_record;
+    }
+    if (suspends_deletion(plan)) {
+        records[command.n_records++] = &state_record;
+    }
+    encode_step(plan, system_shard(plan), STEP(PROMOTE), replica,
+                command.n_records > 0 ? &command : NULL, out);
+    nk_buf_deinit(&state);
+    nk_buf_deinit(&users);
+}
+
 static void encode_promotion(const struct recovery_plan *plan, uint32_t id, struct nk_buf *out)
 {
     const Norikv__Internal__V1__RecoveryReplica *replica = plan->shards[id].best.replica;
@@ -498,21 +687,8 @@ static void encode_promotion(const struct recovery_plan *plan, uint32_t id, stru
         encode_step(plan, id, STEP(PROMOTE), replica, &command, out);
         nk_buf_deinit(&state);
         nk_buf_deinit(&users);
-    } else if (id == system_shard(plan) && plan->input.has_secret) {
-        /* An import that names a survivor prepends its value. Protobuf merges the two lists, and
-         * the first entry for anonymous applies, so the survivor keeps its other users. */
-        struct nk_buf users = {0};
-        encode_anonymous_denial(&users);
-        Norikv__Internal__V1__RestoredRecord record = make_record(&users_record_type, &users);
-        Norikv__Internal__V1__SurvivorPosition survivor =
-            NORIKV__INTERNAL__V1__SURVIVOR_POSITION__INIT;
-        survivor.term = replica->last_term;
-        survivor.index = replica->last_index;
-        command.survivor = &survivor;
-        command.records = (Norikv__Internal__V1__RestoredRecord *[]){&record};
-        command.n_records = 1;
-        encode_step(plan, id, STEP(PROMOTE), replica, &command, out);
-        nk_buf_deinit(&users);
+    } else if (id == system_shard(plan)) {
+        encode_system_promotion(plan, out);
     } else {
         encode_step(plan, id, STEP(PROMOTE), replica, NULL, out);
     }

@@ -44,10 +44,15 @@ struct recovery_plan {
 
     /* One element for each shard, ending with the system shard. */
     struct shard_plan *shards;
+
+    /* Identifies the plan in hexadecimal digits. It is empty if the plan bans no further store and
+     * deletes no replica, because it then only completes what an operator has confirmed. */
+    char id[17];
 };
 
-/* Returns NK_CONFLICT and fills in `reason` if the recovery is not allowed. On success, the caller
- * must release the plan with recovery_plan_deinit. */
+/* Returns NK_CONFLICT and fills in `reason` if the recovery is not allowed, or if the request is
+ * not bound to this plan although it must be. On success, the caller must release the plan with
+ * recovery_plan_deinit. */
 NK_MUST_CHECK enum nk_err recovery_plan_init(const struct recovery_input *input,
                                              struct recovery_plan *out_plan,
                                              struct nk_text *reason);

@@ -35,16 +35,17 @@ static const char help[] =
     "This can lose acknowledged writes, and the data directories of the lost nodes can never be\n"
     "used again. If a lost node can be repaired, start it instead.\n"
     "\n"
-    "A shard without a current survivor, or whose survivor is older than a backup, rejects\n"
-    "clients until you restore or accept it. The command prints the commands for these shards.\n"
-    "To print them again after the recovery, run the command without --lost.\n"
+    "A shard whose survivor is missing or is known to be outdated rejects clients until you\n"
+    "restore or accept it. The command prints the commands for these shards. To print them\n"
+    "again after the recovery, run the command without --lost.\n"
     "\n"
-    "Without --confirm, the command only prints the plan. All other nodes must be running, so\n"
-    "check that the plan lists all of them as surviving nodes. If the command is interrupted,\n"
-    "repeat it.\n"
+    "Without --confirm, the command only prints the plan, and the command that carries out\n"
+    "exactly that plan. All other nodes must be running, so check that the plan lists all of\n"
+    "them as surviving nodes. If the printed command is interrupted, repeat it.\n"
     "\n"
-    "If the cluster has a secret and the system shard restarts, anonymous clients lose all\n"
-    "access. To grant it again, run \"norikvctl user set anonymous --admin\".\n"
+    "If the system shard restarts, the cluster version is held and the deletion of backups is\n"
+    "suspended. If the cluster has a secret, anonymous clients also lose all access. The\n"
+    "command prints how to undo each of these changes.\n"
     "\n"
     "On a secured cluster, use the token of root (auth.admin_token_file) or the cluster secret.\n"
     "Without the system shard, a gateway accepts other users only until it restarts or its\n"
@@ -52,6 +53,11 @@ static const char help[] =
     "\n"
     "  --lost NODES      the comma-separated IDs of the nodes whose data is lost\n"
     "  --confirm         carry out the plan, and wait until every shard has a leader\n"
+    "  --plan ID         fail if the situation has changed since the plan with this ID was\n"
+    "                    printed; required if a lost node has had another data directory\n"
+    "  --after-version VERSION\n"
+    "                    give the restarted shards versions above VERSION, such as the highest\n"
+    "                    fencing token that your applications have received\n"
     "  --discard-corrupt\n"
     "                    if all up-to-date replicas of a shard are corrupt, delete them, and\n"
     "                    restart the shard from an older replica or empty; omit --lost if no\n"
@@ -61,7 +67,7 @@ static const char help[] =
     "\n"
     "Examples:\n"
     "  norikvctl recover --lost n2,n3\n"
-    "  norikvctl recover --lost n2,n3 --confirm --secret-file cluster.secret\n";
+    "  norikvctl recover --lost n2,n3 --plan 5d1f0c27a9e3b846 --confirm\n";
 
 static size_t count_action(const recover_response *plan,
                            Norikv__V1__UnavailableShard__Action action)
@@ -99,11 +105,40 @@ static void print_shard_ids(const uint32_t *shards, size_t count)
     nk_buf_deinit(&list);
 }
 
-static void print_action(const Norikv__V1__UnavailableShard *shard)
+struct age {
+    uint64_t count;
+
+    /* One of 'd', 'h', 'm' and 's'. */
+    char unit;
+};
+
+static struct age age_of(uint64_t wall_ms)
+{
+    static const struct {
+        uint64_t seconds;
+        char suffix;
+    } units[] = {{86400, 'd'}, {3600, 'h'}, {60, 'm'}, {1, 's'}};
+    uint64_t now_s = (uint64_t)time(NULL);
+    uint64_t age_s = now_s - nk_min_u64(wall_ms / NK_MS_PER_SEC, now_s);
+    size_t unit = 0;
+    while (unit + 1 < NK_COUNT_OF(units) && age_s < 2 * units[unit].seconds) {
+        unit++;
+    }
+    return (struct age){age_s / units[unit].seconds, units[unit].suffix};
+}
+
+/* `current_ms` is the earliest value of that field among the shards with the same action. */
+static void print_action(const Norikv__V1__UnavailableShard *shard, uint64_t current_ms)
 {
     if (shard->action == ACTION(PROMOTE)) {
         (void)printf("Restart from the replica on %s%s", shard->node_id,
                      shard->learner ? ", which was not a voter and may be incomplete" : "");
+        struct age age = age_of(current_ms);
+        if (current_ms != 0) {
+            (void)printf(" (last known to be current %" PRIu64 "%c ago)", age.count, age.unit);
+        } else {
+            (void)fputs(" (not known to have been current)", stdout);
+        }
     } else if (shard->action == ACTION(RECREATE)) {
         (void)fputs("Re-create as empty shards, because no intact replica has survived", stdout);
     } else if (shard->action == ACTION(SKIP_CORRUPT)) {
@@ -117,10 +152,11 @@ static bool has_same_action(const Norikv__V1__UnavailableShard *a,
                             const Norikv__V1__UnavailableShard *b)
 {
     return a->action == b->action && a->learner == b->learner &&
-           strcmp(a->node_id, b->node_id) == 0;
+           strcmp(a->node_id, b->node_id) == 0 && (a->current_ms == 0) == (b->current_ms == 0) &&
+           age_of(a->current_ms).unit == age_of(b->current_ms).unit;
 }
 
-/* Prints the unavailable shards, grouped by their action. */
+/* Prints the unavailable shards, grouped by their action and the magnitude of their age. */
 static void print_actions(const recover_response *plan)
 {
     bool *printed = nk_alloc_zero(plan->n_unavailable, sizeof *printed);
@@ -130,13 +166,16 @@ static void print_actions(const recover_response *plan)
             continue;
         }
         size_t count = 0;
+        uint64_t current_ms = UINT64_MAX;
         for (size_t i = first; i < plan->n_unavailable; i++) {
-            if (has_same_action(plan->unavailable[first], plan->unavailable[i])) {
+            if (i == first ||
+                (!printed[i] && has_same_action(plan->unavailable[first], plan->unavailable[i]))) {
                 printed[i] = true;
                 shards[count++] = plan->unavailable[i]->shard;
+                current_ms = nk_min_u64(current_ms, plan->unavailable[i]->current_ms);
             }
         }
-        print_action(plan->unavailable[first]);
+        print_action(plan->unavailable[first], current_ms);
         (void)puts(":");
         size_t data_count = count_data_shards(plan, shards, count);
         if (data_count > 0) {
@@ -163,6 +202,8 @@ static const char *describe_reason(Norikv__V1__ClosedShard__Reason reason)
         return "survivor is behind the backup";
     case REASON(BEHIND_REPLICA):
         return "survivor is behind another replica";
+    case REASON(MISSED_WRITES):
+        return "survivor has missed writes";
     case REASON(MEMBERS_UNKNOWN):
         return "survivor may have been replaced";
     case REASON(BACKUPS_UNREADABLE):
@@ -174,19 +215,9 @@ static const char *describe_reason(Norikv__V1__ClosedShard__Reason reason)
 
 static void add_age(struct ctl_table *table, uint64_t wall_ms)
 {
-    static const struct {
-        uint64_t seconds;
-        char suffix;
-    } units[] = {{86400, 'd'}, {3600, 'h'}, {60, 'm'}, {1, 's'}};
-    uint64_t now_s = (uint64_t)time(NULL);
-    uint64_t age_s = now_s - nk_min_u64(wall_ms / NK_MS_PER_SEC, now_s);
-    size_t unit = 0;
-    while (unit + 1 < NK_COUNT_OF(units) && age_s < 2 * units[unit].seconds) {
-        unit++;
-    }
+    struct age age = age_of(wall_ms);
     char cell[CTL_CELL_SIZE];
-    (void)snprintf(cell, sizeof cell, "%" PRIu64 "%c ago", age_s / units[unit].seconds,
-                   units[unit].suffix);
+    (void)snprintf(cell, sizeof cell, "%" PRIu64 "%c ago", age.count, age.unit);
     ctl_table_add(table, wall_ms != 0 ? cell : "-");
 }
 
@@ -328,13 +359,17 @@ static void print_remedies(const recover_response *result)
     nk_free(printed);
 }
 
-static void print_surviving_nodes(const recover_response *plan)
+static void print_stores(const recover_response *plan)
 {
     (void)fputs("\nSurviving nodes: ", stdout);
     for (size_t i = 0; i < plan->n_surviving_nodes; i++) {
         (void)printf("%s%s", i > 0 ? ", " : "", plan->surviving_nodes[i]);
     }
     (void)putchar('\n');
+    for (size_t i = 0; i < plan->n_lost_stores; i++) {
+        (void)printf("%-17s%s on %s\n", i == 0 ? "Lost stores:" : "",
+                     plan->lost_stores[i]->store_id, plan->lost_stores[i]->node_id);
+    }
 }
 
 static bool restarts_system_shard(const recover_response *plan)
@@ -356,9 +391,57 @@ static void warn_about_anonymous_access(FILE *stream)
                 stream);
 }
 
+/* The settings that a recovery changes because the survivors may have missed a change to them. */
+struct precautions {
+    bool holds_version;
+    bool suspends_deletion;
+    bool denies_anonymous;
+};
+
+static void add_precautions(const recover_response *plan, struct precautions *precautions)
+{
+    precautions->holds_version |= plan->version_held && !is_complete(plan);
+    precautions->suspends_deletion |= plan->suspends_deletion;
+    precautions->denies_anonymous |= restarts_system_shard(plan);
+}
+
+static void print_precautions(struct precautions precautions, FILE *stream)
+{
+    if (precautions.holds_version) {
+        (void)fputs(
+            "Warning: The cluster version is held after the recovery, so no upgrade becomes\n"
+            "final until you run \"norikvctl cluster-version release\".\n",
+            stream);
+    }
+    if (precautions.suspends_deletion) {
+        (void)fputs(
+            "Warning: No backups are deleted after the recovery. Review the schedules, and\n"
+            "then run \"norikvctl backup resume-deletion\".\n",
+            stream);
+    }
+    if (precautions.denies_anonymous) {
+        warn_about_anonymous_access(stream);
+    }
+}
+
+static void warn_about_replacements(const recover_response *plan)
+{
+    for (size_t i = 0; i < plan->n_lost_stores; i++) {
+        const Norikv__V1__LostStore *lost = plan->lost_stores[i];
+        if (lost->node_id_reused) {
+            (void)printf("Warning: Store %s has replaced an earlier store of %s. If it is only\n"
+                         "unreachable, this plan discards the writes that it has acknowledged.\n",
+                         lost->store_id, lost->node_id);
+        }
+    }
+}
+
 static void print_warnings(const recover_response *plan)
 {
-    (void)puts("\nWarning: A recovery can lose acknowledged writes and changes to users.\n"
+    (void)putchar('\n');
+    warn_about_replacements(plan);
+    (void)puts("Warning: A recovery can lose acknowledged writes, and changes to users, backup\n"
+               "schedules and placement. It cancels all decommissions.\n"
                "Warning: A recovery discards the data of every node not listed as surviving.\n"
                "Warning: Wipe the data directories of the lost nodes before you start them again,\n"
                "because together they may still form a quorum.");
@@ -368,12 +451,11 @@ static void print_warnings(const recover_response *plan)
     }
     if (count_data_shards(plan, plan->recreated_shards, plan->n_recreated_shards) <
         plan->n_recreated_shards) {
-        (void)puts("Warning: All users and backup schedules are lost with the system shard.\n"
-                   "No backups are deleted until you run \"norikvctl backup resume-deletion\".");
+        (void)puts("Warning: All users and backup schedules are lost with the system shard.");
     }
-    if (restarts_system_shard(plan)) {
-        warn_about_anonymous_access(stdout);
-    }
+    struct precautions precautions = {0};
+    add_precautions(plan, &precautions);
+    print_precautions(precautions, stdout);
 }
 
 static const char *describe_availability(const recover_response *result)
@@ -391,7 +473,7 @@ static void print_plan(const recover_response *plan)
         print_closed_shards(plan);
     } else if (has_changes(plan) || plan->banned) {
         print_closed_shards(plan);
-        print_surviving_nodes(plan);
+        print_stores(plan);
         print_warnings(plan);
     } else if (count_action(plan, ACTION(SKIP_CORRUPT)) == 0) {
         (void)puts(
@@ -403,7 +485,8 @@ static void print_plan(const recover_response *plan)
     (void)fflush(stdout);
 }
 
-static void print_outcome(const recover_response *result, bool was_complete, bool restarts_system)
+static void print_outcome(const recover_response *result, bool was_complete,
+                          struct precautions precautions)
 {
     if (!result->banned) {
         return;
@@ -412,10 +495,40 @@ static void print_outcome(const recover_response *result, bool was_complete, boo
         (void)printf("\nThe recovery is complete, %s.\n", describe_availability(result));
         (void)puts("To restore redundancy, start replacement nodes with empty data directories.");
     }
-    if (restarts_system) {
-        warn_about_anonymous_access(stdout);
-    }
+    print_precautions(precautions, stdout);
     print_remedies(result);
+}
+
+/* Prints a space and an argument, which is quoted if a shell would interpret it. */
+static void print_argument(const char *word)
+{
+    static const char plain[] = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
+                                "0123456789-_.,:/=@+";
+    if (word[0] != '\0' && word[strspn(word, plain)] == '\0') {
+        (void)printf(" %s", word);
+        return;
+    }
+    (void)fputs(" '", stdout);
+    for (; *word != '\0'; word++) {
+        (void)(*word == '\'' ? fputs("'\\''", stdout) : putchar(*word));
+    }
+    (void)putchar('\'');
+}
+
+/* Repeats the command line, so that the printed command also has the options for the connection. */
+static void print_confirmation(const recover_response *plan,
+                               const Norikv__V1__RecoverRequest *request)
+{
+    (void)fputs("\nNothing was changed. To carry out this plan, run:\n  " CTL_PROGRAM, stdout);
+    for (char **word = ctl_command_line(); *word != NULL; word++) {
+        if (strcmp(*word, "--") != 0) {
+            print_argument(*word);
+        }
+    }
+    if (plan->plan_id[0] != '\0' && request->plan_id[0] == '\0') {
+        (void)printf(" --plan %s", plan->plan_id);
+    }
+    (void)puts(" --confirm");
 }
 
 /* ---- Requests ---- */
@@ -430,9 +543,10 @@ static const recover_response *call_recover(struct ctl_admin *command,
 }
 
 /* Repeats the confirmed request until it has finished or stalled. Returns the last response, or
- * NULL after an error. Sets *restarts_system if any round plans to restart the system shard. */
-static const recover_response *
-run_recovery(struct ctl_admin *command, Norikv__V1__RecoverRequest *request, bool *restarts_system)
+ * NULL after an error. Adds the precautions of all rounds to *precautions. */
+static const recover_response *run_recovery(struct ctl_admin *command,
+                                            Norikv__V1__RecoverRequest *request,
+                                            struct precautions *precautions)
 {
     request->confirm = true;
     command->waiting = true;
@@ -441,7 +555,7 @@ run_recovery(struct ctl_admin *command, Norikv__V1__RecoverRequest *request, boo
     uint64_t idle_rounds = 0;
     const recover_response *response;
     while ((response = call_recover(command, request)) != NULL) {
-        *restarts_system |= restarts_system_shard(response);
+        add_precautions(response, precautions);
         if (response->n_unavailable < fewest) {
             fewest = response->n_unavailable;
             idle_rounds = 0;
@@ -459,28 +573,39 @@ run_recovery(struct ctl_admin *command, Norikv__V1__RecoverRequest *request, boo
 static void recover(struct ctl_admin *command, Norikv__V1__RecoverRequest *request, bool confirm)
 {
     const recover_response *response = call_recover(command, request);
+    if (response != NULL && !response->banned && response->n_lost_stores == 0 &&
+        (request->plan_id[0] != '\0' || request->after_term != 0)) {
+        (void)ctl_fail(command->name, "the active admin process runs version 0.10.0, which would "
+                                      "ignore --plan and --after-version; upgrade that process");
+        command->exit = CTL_BAD;
+        return;
+    }
     bool was_complete = response != NULL && is_complete(response);
     if (response != NULL && !command->common.json) {
         print_plan(response);
     }
-    bool restarts_system = response != NULL && restarts_system_shard(response);
+    struct precautions precautions = {0};
+    if (response != NULL) {
+        add_precautions(response, &precautions);
+    }
     if (response != NULL && confirm && !was_complete) {
-        response = run_recovery(command, request, &restarts_system);
+        response = run_recovery(command, request, &precautions);
     }
 
-    /* The warning also explains a failure, because an anonymous caller loses its own access. */
-    if (restarts_system && (response == NULL || command->common.json)) {
-        warn_about_anonymous_access(stderr);
-    }
     if (response == NULL) {
+        /* The warning may explain the failure, because an anonymous caller loses its own access. */
+        if (precautions.denies_anonymous) {
+            warn_about_anonymous_access(stderr);
+        }
         return;
     }
     if (command->common.json) {
+        print_precautions(precautions, stderr);
         ctl_json_message(&response->base);
     } else if (!confirm && has_changes(response)) {
-        (void)puts("\nNothing was changed. To carry out this plan, add --confirm.");
+        print_confirmation(response, request);
     } else {
-        print_outcome(response, was_complete, restarts_system);
+        print_outcome(response, was_complete, precautions);
     }
     if (confirm && response->n_unavailable > 0) {
         (void)fflush(stdout);
@@ -513,10 +638,14 @@ enum ctl_exit ctl_recover(int argc, char **argv)
     struct ctl_texts lost = {0};
     bool confirm = false;
     bool discard_corrupt = false;
+    const char *plan_id = NULL;
+    struct ctl_version after_version = {0};
     const struct ctl_option options[] = {
         CTL_COMMON_OPTIONS(&command.common),
         {"--lost", CTL_OPTION_TEXTS, &lost},
         {"--confirm", CTL_OPTION_FLAG, &confirm},
+        {"--plan", CTL_OPTION_TEXT, &plan_id},
+        {"--after-version", CTL_OPTION_VERSION, &after_version},
         {"--discard-corrupt", CTL_OPTION_FLAG, &discard_corrupt},
     };
     if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 0, INT_MAX)) {
@@ -527,10 +656,16 @@ enum ctl_exit ctl_recover(int argc, char **argv)
             &command, "unexpected argument; separate node IDs with commas, as in --lost n2,n3");
         return ctl_admin_end(&command);
     }
+    if (plan_id != NULL && plan_id[0] == '\0') {
+        ctl_admin_usage_error(&command, "--plan requires the ID of a plan");
+        return ctl_admin_end(&command);
+    }
     struct nk_arena names;
     nk_arena_init(&names, NK_KIB, 0);
     Norikv__V1__RecoverRequest request = NORIKV__V1__RECOVER_REQUEST__INIT;
     request.discard_corrupt = discard_corrupt;
+    request.plan_id = plan_id != NULL ? (char *)plan_id : request.plan_id;
+    request.after_term = after_version.term;
     for (size_t i = 0; i < lost.count; i++) {
         add_lost_nodes(lost.items[i], &names, &request);
     }

@@ -101,6 +101,8 @@ static bool append_recovery(struct nk_bytes message, struct nk_buf *out)
     }
     append_number(out, " confirm=", request->confirm != 0);
     append_number(out, " discard_corrupt=", request->discard_corrupt != 0);
+    append_bytes(out, " plan=", nk_bytes_of_string(request->plan_id));
+    append_number(out, " after_term=", request->after_term);
     norikv__v1__recover_request__free_unpacked(request, NULL);
     return true;
 }

@@ -252,8 +252,8 @@ static const struct advice_row rows[] = {
     {NK_PROBLEM(BACKUP_TARGET_HUNG), "backup", "warning: the target is not responding",
      {{"Check the server or the file system that stores the backups.", DO(MANUAL)}}},
     {NK_PROBLEM(BACKUP_DELETION_SUSPENDED), "backup",
-     "warning: deletion is suspended, because a second writer was detected or a recovery lost the "
-     "system shard",
+     "warning: deletion is suspended, because a second writer was detected or a recovery "
+     "restarted the system shard",
      {{"Follow \"Resume deletion\" in the manual, and then run",
        RUN("norikvctl backup resume-deletion")}}},
 

@@ -123,6 +123,7 @@ static Norikv__Internal__V1__RecoveryReplica *describe_replica(const struct repl
     message->may_vote = replica_is_participating(replica);
     message->leads = replica->is_leader && status.confirmed && has_applied_current_term(replica);
     message->last_write_ms = log_clock_last_stamp(&replica->clock).wall_ms;
+    message->leader_contact_ms = replica->leader_contact_ms;
     if (!message->corrupt && replica->kv != NULL) {
         describe_divergence(replica, message);
         describe_restore_phase(replica, arena, message);
@@ -146,6 +147,8 @@ static Norikv__Internal__V1__GossipedGroup *describe_group(const struct nk_clust
     norikv__internal__v1__gossiped_group__init(group);
     group->shard = shard->shard;
     group->term = shard->term;
+    group->write_term = shard->write_term;
+    group->write_index = shard->write_index;
     group->node_hashes = nk_arena_alloc(arena, (shard->replica_count + 1) * sizeof(uint32_t));
     for (size_t i = 0; i < shard->replica_count; i++) {
         if ((shard->lost >> i & 1) == 0) {

@@ -25,6 +25,8 @@
 
 #include "services/shardhost/lifecycle/startup.h"
 
+#include <stdio.h>
+
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
@@ -108,6 +110,11 @@ enum nk_err startup_load_identity(struct host *host, uint32_t *out_previous_supp
         *out_previous_support_ms = identity->support_ms;
         /* From this point, files may be written in a format that an earlier release cannot read. */
         err = identity_start(host->context, identity, reason);
+    }
+    if (err == NK_OK) {
+        char store[17];
+        (void)snprintf(store, sizeof store, "%016" PRIx64, identity->store);
+        nk_log_info(&host->env->log, "shardhost", "opening store", NK_LOG_TEXT("store", store));
     }
     return err;
 }

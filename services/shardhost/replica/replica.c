@@ -97,11 +97,13 @@ void replica_attach_tables(struct replica *replica, struct lsm_db *db)
 
 static void record_change(void *ctx, const struct kv_change *change)
 {
-    const struct replica *replica = ctx;
+    struct replica *replica = ctx;
     struct host *host = replica->host;
     change_history_record(host->change_history, replica->shard_id, change, host->tick_us);
     if (change->type == KV_CHANGE_EXPIRE) {
         nk_counter_add(&host->metrics.expired_keys, 1);
+    } else {
+        replica->apply.last_write = change->version;
     }
     host->hooks->change_recorded(replica, change);
 }

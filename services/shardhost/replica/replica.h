@@ -90,6 +90,13 @@ struct replica_reported {
     /* The result of replica_is_written. */
     bool written;
 
+    /* The last write that replica_report_missed_write has reported, the index of the one that it
+     * reported before that in the same term, and the index of the last write at its previous
+     * call. */
+    struct lsm_sequence write;
+    raft_index previous_write_index;
+    raft_index reviewed_write_index;
+
     /* The last term with a known leader. */
     raft_term leader_term;
 };
@@ -99,6 +106,10 @@ struct replica_apply {
     /* Whether the next entry has to wait, and whether a worker is reading blocks for it. */
     bool paused;
     bool fetching;
+
+    /* The last entry that has changed a user key, or zeros. Until the first such change after the
+     * tables were opened, it is their last entry of any kind. */
+    struct lsm_sequence last_write;
 };
 
 /* The workers that are reading the tables (replica_pin_tables). */
@@ -371,6 +382,10 @@ struct replica {
     uint64_t leader_store;
     bool is_leader;
 
+    /* The wall clock time of the last contact with the previous leader, or 0. If this replica was
+     * that leader, it is the time of its last contact with a majority. */
+    uint64_t leader_contact_ms;
+
     /* Whether a leader transfer is in progress. Writes then wait for the next leader. */
     bool transferring;
 
@@ -633,6 +648,11 @@ void replica_expire_requests(struct replica *replica, uint64_t now_us);
 /* If this replica is the leader, reports to gossip which members have lost their data and which
  * members are receiving a copy. Bit i of `copying` corresponds to member i. */
 void replica_report_repair(struct replica *replica, uint32_t copying);
+
+/* Reports the position of the last write to gossip if this replica leads, and a member that is
+ * unreachable or slow lacks that write. Nodes without a replica can then show that the member is
+ * outdated if it becomes the only survivor. Must be called periodically. */
+void replica_report_missed_write(struct replica *replica);
 
 /* Fills in the description of the shard that is reported to gossip. */
 void replica_describe(const struct replica *replica, struct nk_cluster_shard *out_info);

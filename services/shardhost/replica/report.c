@@ -36,6 +36,42 @@ void replica_report_repair(struct replica *replica, uint32_t copying)
     }
 }
 
+/* A member may have received entries that it has not acknowledged, and a new leader does not know
+ * the log of an unreachable member at all. The member could therefore have the first write that is
+ * reported for it, but not the second, which is applied after it has fallen behind. Further reports
+ * would only change the cluster view throughout an outage. */
+void replica_report_missed_write(struct replica *replica)
+{
+    struct replica_reported *reported = &replica->reported;
+    struct lsm_sequence write = replica->apply.last_write;
+    if (!replica->is_leader || replica->shard_id == replica->host->total_shards ||
+        replica_applied(replica).term != replica->term || write.index == reported->write.index) {
+        return;
+    }
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    bool may_be_missed = false;
+    bool missed = false;
+    for (size_t i = 0; i < members->count; i++) {
+        const struct raft_member *member = &members->members[i];
+        raft_index match = raft_match(replica->raft, member->id);
+        if (member->id != replica->replica_id && match < write.index &&
+            match >= reported->previous_write_index) {
+            may_be_missed = true;
+            missed |= match < reported->reviewed_write_index ||
+                      !peers_is_reachable(replica->host->peers, member->store);
+        }
+    }
+    reported->reviewed_write_index = write.index;
+    if (missed) {
+        reported->previous_write_index =
+            reported->write.term == replica->term ? reported->write.index : 0;
+        reported->write = write;
+        replica_report_leader(replica);
+    } else if (may_be_missed) {
+        work_queues_request_housekeeping(replica->host);
+    }
+}
+
 void replica_clear_copying(struct replica *replica)
 {
     replica->reported.copying = 0;
@@ -51,6 +87,8 @@ void replica_describe(const struct replica *replica, struct nk_cluster_shard *ou
     lost &= ~replica->reported.copying;
     *out_info = (struct nk_cluster_shard){.shard = replica->shard_id, .term = replica->term};
     out_info->written = replica_is_written(replica);
+    out_info->write_term = replica->reported.write.term;
+    out_info->write_index = replica->reported.write.index;
     for (size_t i = 0; members != NULL && i < members->count; i++) {
         const char *node = peer_addresses_resolve_node(host, members->members[i].store);
 

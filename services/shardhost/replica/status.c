@@ -8,6 +8,39 @@
 
 static void handle_leader_change(struct replica *replica, bool is_leader, raft_term term);
 
+/* Returns the time since this host last received frames from a majority of the group. */
+static uint64_t majority_silence_ms(const struct replica *replica)
+{
+    const struct raft_configuration *group = raft_current_configuration(replica->raft);
+    uint64_t silences_ms[RAFT_MEMBERS_MAX];
+    for (size_t i = 0; i < group->count; i++) {
+        silences_ms[i] = peers_silence_ms(replica->host->peers, group->members[i].store);
+    }
+    uint64_t shortest_ms = UINT64_MAX;
+    for (size_t i = 0; i < group->count; i++) {
+        bool heard[RAFT_MEMBERS_MAX];
+        for (size_t k = 0; k < group->count; k++) {
+            heard[k] = silences_ms[k] <= silences_ms[i];
+        }
+        if (silences_ms[i] < shortest_ms && raft_has_quorum(group, heard)) {
+            shortest_ms = silences_ms[i];
+        }
+    }
+    return shortest_ms;
+}
+
+/* The time at which a replica notices the loss of its leader is not used, because the process may
+ * have been paused for a long time. */
+static void record_leader_contact(struct replica *replica)
+{
+    const struct host *host = replica->host;
+    uint64_t wall_ms = nk_wall_ms(&host->env->clock);
+    uint64_t silence_ms = replica->leader_store == host->identity.store
+                              ? majority_silence_ms(replica)
+                              : peers_silence_ms(host->peers, replica->leader_store);
+    replica->leader_contact_ms = wall_ms - nk_min_u64(silence_ms, wall_ms);
+}
+
 void replica_update_status(struct replica *replica)
 {
     struct host *host = replica->host;
@@ -30,6 +63,9 @@ void replica_update_status(struct replica *replica)
                         (replica->requests.awaiting_read_index.count > 0 &&
                          !NK_BUG_INJECTED(pending_reads_never_complete))));
     replica->transferring = status.transferring;
+    if (replica->leader_store != 0 && replica->leader_store != status.leader_store) {
+        record_leader_contact(replica);
+    }
     replica->leader_store = status.leader_store;
     replica->may_lead = is_leader || raft_current_configuration(replica->raft)->count == 1 ||
                         (status.role != RAFT_ROLE_FOLLOWER && status.last == 0);
@@ -67,6 +103,7 @@ static void handle_leader_change(struct replica *replica, bool is_leader, raft_t
     bool new_term = term != replica->term;
     replica->term = term;
     replica_clear_copying(replica);
+    replica->reported.previous_write_index = 0;
     replica->log.proposed_at_us = 0;
     host->hooks->leadership_changed(replica, new_term);
     if (is_leader) {

@@ -101,6 +101,14 @@ bool peers_is_reachable(const struct peers *peers, uint64_t store)
     return liveness_is_receiving(peers->liveness, store, peers_now_ms(peers));
 }
 
+uint64_t peers_silence_ms(const struct peers *peers, uint64_t store)
+{
+    if (peers_find(peers, store) == NULL) {
+        return store == peers->store ? 0 : UINT64_MAX;
+    }
+    return peers_now_ms(peers) - liveness_last_received_ms(peers->liveness, store);
+}
+
 bool peers_process_is_alive(const struct peers *peers, const struct peer *peer)
 {
     return peers->lineage != NULL &&

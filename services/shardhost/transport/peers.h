@@ -246,6 +246,10 @@ void peers_request_all_heartbeats(struct peers *peers);
  * gossip. */
 bool peers_is_reachable(const struct peers *peers, uint64_t store);
 
+/* Returns the time since the last frame from the store. The result is 0 for the local store, and
+ * UINT64_MAX for a store that is not a peer. */
+uint64_t peers_silence_ms(const struct peers *peers, uint64_t store);
+
 /* Returns whether every connected peer has sent a frame within one and a half heartbeat
  * intervals. */
 bool peers_are_on_time(const struct peers *peers);

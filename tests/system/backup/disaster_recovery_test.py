@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import shutil
 import unittest
 
@@ -64,6 +65,11 @@ class DisasterRecovery(unittest.TestCase):
             self.cluster.json(*command.split())
         return commands
 
+    def printed_command(self, lost):
+        """Returns the arguments of the command that the preview prints."""
+        output = self.text_output(self.cluster.running()[0], "recover", "--lost", lost)
+        return shlex.split(re.search(r"(?m)^  norikvctl (.* --confirm)$", output)[1])
+
     def expect_banned(self, *nodes):
         earlier_counts = [node.log_path.read_text().count(BANNED) for node in nodes]
         for node in nodes:
@@ -99,7 +105,8 @@ class DisasterRecovery(unittest.TestCase):
             self.assertEqual(self.cluster.json(*recover, "--confirm"), {
                 "total_shards": SHARDS, "unavailable": [], "recreated_shards": [], "banned": True,
                 "surviving_nodes": [survivor.node_id], "closed_shards": [], "backup_error": "",
-                "has_backup": False})
+                "has_backup": False, "plan_id": "", "lost_stores": [], "version_held": True,
+                "suspends_deletion": False})
         self.cluster.wait_for_success("user", "set", "anonymous", "--admin", *credentials)
         self.cluster.wait_too_few_nodes()
         key = self.cluster.create(0)
@@ -293,7 +300,8 @@ class DisasterRecovery(unittest.TestCase):
         self.assertEqual([shard[field] for field in ("shard", "remedy", "backup_id",
                                                      "corrupt_backup_id")],
                          [0, "restore", intact, corrupt])
-        self.cluster.json("recover", "--lost", "n1,n2", "--confirm")
+        self.expect_rejected("n1,n2", "is a replacement")
+        self.cluster.json(*self.printed_command("n1,n2"))
         harness.wait_for(lambda: "  norikvctl recover\n" in self.text_output(nodes[0], "status"),
                          "the advice")
         self.assertIn(f"Backup {corrupt} has newer data", self.text_output(nodes[0], "recover"))
@@ -316,6 +324,9 @@ class DisasterRecovery(unittest.TestCase):
         wait_for_backups(("good", False))
         self.lose(*nodes[1:])
         self.cluster.json("recover", "--lost", "n1,n2,n3", "--confirm")
+        harness.wait_for(lambda: self.cluster.wait_for_success("backup", "list")[
+            "deletion_suspended"], "the suspension")
+        self.cluster.json("backup", "resume-deletion")
         for node in nodes[1:3]:
             shutil.rmtree(node.data_dir)
         self.cluster.start(*nodes[1:3])
@@ -368,6 +379,31 @@ class DisasterRecovery(unittest.TestCase):
         self.assertRegex(command, rf"restore {backup} --shards 0\S* --replace")
         self.cluster.expect_acknowledged_writes()
         self.assertGreater(self.version(survivor, key), version)
+
+    def test_survivor_that_is_known_to_have_missed_a_write_is_closed(self):
+        (_, outdated, *lost), _ = self.back_up_with_shard_0_on_a_fourth_node("missed-write")
+        self.cluster.wait_ok_to_stop(outdated)
+        outdated.kill()
+
+        # Only a plan shows whether the leader's report has arrived, and a plan needs the loss.
+        def plan_after_a_missed_write():
+            del self.cluster.acknowledged[self.cluster.create(0)]
+            harness.wait_for(lambda: self.cluster.json("recover", "--lost", "n1", code=None),
+                             "gossip to detect the failure")
+            for node in lost:
+                node.kill()
+            outdated.start(wait=False)
+            closed = self.wait_for_plan("n2,n3")["closed_shards"]
+            if not closed:
+                outdated.kill()
+                self.cluster.start(*lost)
+            return closed
+        closed = harness.wait_for(plan_after_a_missed_write, "the shard to be closed")
+        self.assertEqual([(shard["shard"], shard["reason"]) for shard in closed],
+                         [(0, "missed_writes")])
+        self.cluster.json(*self.printed_command("n2,n3"))
+        self.assertEqual(self.follow_advice(), ["accept --shards 0"])
+        self.cluster.expect_acknowledged_writes()
 
     def test_restore_that_spans_a_recovery_fails_and_can_be_repeated(self):
         nodes, backup = self.back_up_with_shard_0_on_a_fourth_node("interrupted-restore")

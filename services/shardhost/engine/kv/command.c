@@ -317,7 +317,7 @@ static bool restore_within_limits(const Norikv__Internal__V1__RestoreCommand *co
                            command->step != KV_RESTORE_STEP(ACCEPT);
     bool prepends = command->step == KV_RESTORE_STEP(IMPORT) && command->survivor != NULL;
     bool within = (uint32_t)command->step <= KV_RESTORE_STEP(ACCEPT) &&
-                  (!prepends || (command->n_records == 1 && !command->records[0]->session)) &&
+                  (!prepends || command->n_records > 0) &&
                   (!needs_operation || command->operation > 0) &&
                   (command->step != KV_RESTORE_STEP(AWAIT) || command->survivor != NULL) &&
                   command->n_records <= KV_RESTORE_RECORDS_MAX;
@@ -326,7 +326,7 @@ static bool restore_within_limits(const Norikv__Internal__V1__RestoreCommand *co
         size_t key_max = record->session ? NK_IDEMPOTENCY_KEY_BYTES_MAX : NK_KEY_BYTES_MAX;
         within = record->key.len >= 1 && record->key.len <= key_max &&
                  record->value.len <= NK_VALUE_BYTES_MAX &&
-                 (!record->session || record->ttl_ms > 0);
+                 (!record->session || (record->ttl_ms > 0 && !prepends));
     }
     return within;
 }

@@ -12,7 +12,7 @@
  * late from an admin process that has been replaced. Operation IDs increase, so the shard ignores
  * commands with a lower ID than the last one that it has seen.
  *
- * The exception is an import that names a survivor, which prepends its value to an existing key. It
+ * The exception is an import that names a survivor, which prepends its values to existing keys. It
  * is never repeated, because only a recovery appends it, as the first command of a restart. */
 
 #include "restore.h"
@@ -121,6 +121,16 @@ static enum nk_err prepend_record(struct kv *kv, struct lsm_sequence version,
         err = NK_OK;
     }
     nk_buf_deinit(&current);
+    return err;
+}
+
+static enum nk_err prepend_records(struct kv *kv, struct lsm_sequence version,
+                                   const restore_command *command, struct kv_result *result)
+{
+    enum nk_err err = NK_OK;
+    for (size_t i = 0; err == NK_OK && i < command->n_records; i++) {
+        err = prepend_record(kv, version, command->records[i], result);
+    }
     return err;
 }
 
@@ -256,9 +266,8 @@ enum nk_err kv_restore_execute(struct kv *kv, struct lsm_sequence version,
     struct kv_restore next = kv->restore;
     result->err = advance_restore(&next, restore);
     if (restore->step == KV_RESTORE_STEP(IMPORT) && result->err == NK_OK) {
-        enum nk_err err = restore->survivor != NULL
-                              ? prepend_record(kv, version, restore->records[0], result)
-                              : import_records(kv, version, restore, result);
+        enum nk_err err = restore->survivor != NULL ? prepend_records(kv, version, restore, result)
+                                                    : import_records(kv, version, restore, result);
         if (err != NK_OK) {
             return err;
         }

@@ -15,6 +15,10 @@ struct situation {
     uint64_t view_terms[2];
     bool listed[2];
 
+    /* The write that the view of n4 has, or zeros. */
+    uint64_t write_term;
+    uint64_t write_index;
+
     /* Whether the cluster consists of n1 to n3 only. */
     bool three_nodes;
 
@@ -61,6 +65,8 @@ static void expect_closure(struct situation situation, int reason, int remedy)
         messages[i].highest_replica_ids = &situation.spare_id;
         items[i].message = &messages[i];
     }
+    groups[1].write_term = situation.write_term;
+    groups[1].write_index = situation.write_index;
     struct nk_store_record stores[] = {
         {.store = 1, .node_id = "n1", .state = NK_STORE_ACTIVE},
         {.store = 2, .node_id = "n2", .state = NK_STORE_REMOVED, .banned = true},
@@ -135,4 +141,12 @@ Test(recovery_closure, unknown_members_close_the_shard_only_if_a_replacement_was
     EXPECT(OPEN, OPEN, .three_nodes = true);
     EXPECT(OPEN, OPEN, .spare_id = 0);
     EXPECT(OPEN, OPEN, .spare_id = 2);
+}
+
+Test(recovery_closure, survivor_that_lacks_a_reported_write_is_closed)
+{
+    EXPECT(REASON(MISSED_WRITES), REMEDY(ACCEPT), CURRENT, .write_term = 2, .write_index = 11);
+    EXPECT(REASON(MISSED_WRITES), REMEDY(ACCEPT), CURRENT, .write_term = 3, .write_index = 5);
+    EXPECT(OPEN, OPEN, CURRENT, .write_term = 2, .write_index = 10);
+    EXPECT(OPEN, OPEN, CURRENT, .write_term = 1, .write_index = 99);
 }

@@ -8,16 +8,42 @@
 
 #define WALL_SECONDS ((uint64_t)1800000000)
 
-struct outcome {
-    size_t recreated_count;
-    uint64_t term;
+/* The store of n2 is lost, which had the only replica of the system shard. An earlier recovery has
+ * banned n3 and another store of n2, and has re-created shard 0 on n1. */
+struct situation {
+    /* Whether the system shard has yet to store the registry of the earlier recovery. */
+    bool unfinished;
+    bool names_n3;
+    bool closed;
+    bool has_secret;
+
+    /* Whether the lost store has replaced the banned store of n2, instead of preceding it. */
+    bool replacement_lost;
+
+    /* Whether n1 has a replica of the system shard, and the number of its additional entries. */
+    bool system_survivor;
+    uint64_t extra_entries;
+    bool has_backup;
+
+    /* The cluster version, or 0 for the version of this program. */
+    uint32_t cluster_version;
+
+    /* The fields of the request. `plan_id` may be NULL. */
+    bool confirm;
+    char *plan_id;
+    uint64_t after_term;
 };
 
-/* Plans a recovery from the loss of n2, which had the only replica of the system shard. An earlier
- * recovery has banned n3 and a previous store of n2, and has re-created shard 0 on n1. Appends the
- * steps of the restart stage to `out_steps`, unless it is NULL. */
-static struct outcome plan_recovery(uint64_t registry_index, bool names_n3, bool closed,
-                                    bool has_secret, struct nk_buf *out_steps)
+struct outcome {
+    enum nk_err err;
+    size_t recreated_count;
+    uint64_t term;
+    bool version_held;
+    char plan_id[17];
+};
+
+/* Appends the steps of the restart stage to `out_steps`, unless it is NULL. */
+static struct outcome plan_recovery(struct situation situation, struct nk_buf *out_steps)
 {
     struct nk_buf configuration = {0};
     const struct raft_configuration sole_voter = {.count = 1,
@@ -29,12 +55,23 @@ static struct outcome plan_recovery(uint64_t registry_index, bool names_n3, bool
         .last_term = 1,
         .last_index = 1,
         .configuration = nk_binary_of(nk_buf_bytes(&configuration)),
-        .awaiting_restore = closed ? &no_survivor : NULL,
+        .awaiting_restore = situation.closed ? &no_survivor : NULL,
+    };
+    struct nk_buf system_configuration = {0};
+    const struct raft_configuration two_voters = {
+        .count = 2, .members = {{1, 1, RAFT_VOTER, RAFT_VOTER}, {2, 2, RAFT_VOTER, RAFT_VOTER}}};
+    raft_configuration_encode(&two_voters, &system_configuration);
+    Norikv__Internal__V1__RecoveryReplica system_replica = {
+        .shard = 1,
+        .id = 1,
+        .last_term = 1,
+        .last_index = 1 + situation.extra_entries,
+        .configuration = nk_binary_of(nk_buf_bytes(&system_configuration)),
     };
     const Norikv__Internal__V1__RecoveryReport message = {
         .store = 1,
-        .n_replicas = 1,
-        .replicas = (Norikv__Internal__V1__RecoveryReplica *[]){&replica},
+        .n_replicas = situation.system_survivor ? 2 : 1,
+        .replicas = (Norikv__Internal__V1__RecoveryReplica *[]){&replica, &system_replica},
         .n_highest_replica_ids = 2,
         .highest_replica_ids = (uint64_t[]){1, 0},
     };
@@ -44,11 +81,17 @@ static struct outcome plan_recovery(uint64_t registry_index, bool names_n3, bool
         {.store = 3, .node_id = "n3", .state = NK_STORE_REMOVED, .banned = true},
         {.store = 4, .node_id = "n2", .state = NK_STORE_REMOVED, .banned = true},
     };
+    if (situation.replacement_lost) {
+        struct nk_store_record lost = stores[1];
+        stores[1] = stores[3];
+        stores[3] = lost;
+    }
     struct nk_first_configuration first = {.member_count = 1, .voter_count = 1};
     struct recovery_report report = {.node_id = "n1", .message = &message};
     report.registry = (struct nk_cluster_registry){
-        .version = {.recovery = 1, .index = registry_index},
-        .cluster_version = nk_version_current(),
+        .version = {.recovery = 1, .index = situation.unfinished ? 0 : 7},
+        .cluster_version =
+            situation.cluster_version != 0 ? situation.cluster_version : nk_version_current(),
         .settings.total_shards = 1,
         .recreated_shards = (uint32_t[]){0},
         .recreated_count = 1,
@@ -58,71 +101,77 @@ static struct outcome plan_recovery(uint64_t registry_index, bool names_n3, bool
     };
     const struct recovery_reports reports = {.total_shards = 1, .items = &report, .count = 1};
     const Norikv__V1__RecoverRequest request = {
-        .n_lost_nodes = names_n3 ? 2 : 1,
+        .confirm = situation.confirm,
+        .plan_id = situation.plan_id != NULL ? situation.plan_id : (char[]){""},
+        .after_term = situation.after_term,
+        .n_lost_nodes = situation.names_n3 ? 2 : 1,
         .lost_nodes = (char *[]){stores[1].node_id, stores[2].node_id}};
     struct nk_cluster *gossip;
     nk_cluster_new(&gossip);
     struct shard_backup no_backup[2] = {0};
-    const struct newest_backups backups = {.shards = no_backup, .corrupt_shards = no_backup};
+    struct shard_backup backup[2] = {{.id = situation.has_backup ? "backup" : NULL}};
+    const struct newest_backups backups = {.shards = backup, .corrupt_shards = no_backup};
     const struct recovery_input input = {.request = &request,
                                          .previous = &reports,
                                          .current = &reports,
                                          .gossip = gossip,
                                          .backups = &backups,
                                          .wall_ms = WALL_SECONDS * 1000,
-                                         .has_secret = has_secret};
+                                         .has_secret = situation.has_secret};
 
     char text[256];
     struct nk_text reason;
     nk_text_init(&reason, text, sizeof text);
-    struct recovery_plan plan;
-    cr_assert_eq(recovery_plan_init(&input, &plan, &reason), NK_OK, "%s", text);
-    struct outcome outcome = {plan.registry.recreated_count, plan.registry.recovery_term};
+    struct recovery_plan plan = {0};
+    struct outcome outcome = {.err = recovery_plan_init(&input, &plan, &reason)};
+    outcome.recreated_count = plan.registry.recreated_count;
+    outcome.term = plan.registry.recovery_term;
+    outcome.version_held = plan.registry.version_held;
+    memcpy(outcome.plan_id, plan.id, sizeof plan.id);
     if (out_steps != NULL) {
+        cr_assert_eq(outcome.err, NK_OK, "%s", text);
         plan.stage = RECOVERY_RESTART;
         recovery_plan_encode_steps(&plan, &report, out_steps);
     }
     recovery_plan_deinit(&plan);
     nk_cluster_free(&gossip);
     nk_buf_deinit(&configuration);
+    nk_buf_deinit(&system_configuration);
     return outcome;
 }
 
-static size_t count_recreated_shards(uint64_t registry_index, bool names_n3, bool closed)
-{
-    return plan_recovery(registry_index, names_n3, closed, false, NULL).recreated_count;
-}
+#define PLAN(...) plan_recovery((struct situation){__VA_ARGS__}, NULL)
 
 Test(recovery_plan, term_exceeds_the_elections_after_a_restore_that_the_survivors_missed)
 {
-    cr_expect_gt(plan_recovery(7, false, false, false, NULL).term, WALL_SECONDS + 1000);
+    cr_expect_gt(PLAN(0).term, WALL_SECONDS + 1000);
 }
 
 Test(recovery_plan, keeps_the_recreated_shards_of_an_unfinished_recovery)
 {
-    cr_expect_eq(count_recreated_shards(0, false, false), 2);
+    cr_expect_eq(PLAN(.unfinished = true).recreated_count, 2);
 }
 
 Test(recovery_plan, replaces_the_recreated_shards_of_a_finished_recovery)
 {
-    cr_expect_eq(count_recreated_shards(7, false, false), 1);
+    cr_expect_eq(PLAN(0).recreated_count, 1);
 }
 
 Test(recovery_plan, keeps_the_recreated_shards_if_a_node_is_added_to_the_command)
 {
-    cr_expect_eq(count_recreated_shards(7, true, false), 2);
+    cr_expect_eq(PLAN(.names_n3 = true).recreated_count, 2);
 }
 
 Test(recovery_plan, keeps_the_recreated_shards_while_one_of_them_is_closed)
 {
-    cr_expect_eq(count_recreated_shards(7, false, true), 2);
+    cr_expect_eq(PLAN(.closed = true).recreated_count, 2);
 }
 
 Test(recovery_plan, a_recreated_system_shard_denies_anonymous_access_if_there_is_a_secret)
 {
     for (size_t has_secret = 0; has_secret < 2; has_secret++) {
         struct nk_buf bytes = {0};
-        (void)plan_recovery(7, false, false, has_secret, &bytes);
+        (void)plan_recovery((struct situation){.has_secret = has_secret}, &bytes);
         Norikv__Internal__V1__RecoverySteps *steps =
             norikv__internal__v1__recovery_steps__unpack(NULL, bytes.size, bytes.data);
         const Norikv__Internal__V1__RestoreCommand *command =
@@ -142,4 +191,64 @@ Test(recovery_plan, a_recreated_system_shard_denies_anonymous_access_if_there_is
         norikv__internal__v1__recovery_steps__free_unpacked(steps, NULL);
         nk_buf_deinit(&bytes);
     }
+}
+
+Test(recovery_plan, bans_a_replacement_only_with_the_id_of_the_plan)
+{
+    cr_expect_eq(PLAN(.confirm = true).err, NK_OK);
+    cr_expect_eq(PLAN(.replacement_lost = true, .confirm = true).err, NK_CONFLICT);
+    struct outcome preview = PLAN(.replacement_lost = true);
+    cr_assert_eq(preview.err, NK_OK);
+    cr_expect_eq(PLAN(.replacement_lost = true, .confirm = true, .plan_id = preview.plan_id).err,
+                 NK_OK);
+}
+
+Test(recovery_plan, rejects_the_id_of_a_plan_whose_survivor_has_changed)
+{
+    struct outcome preview = PLAN(.system_survivor = true);
+    cr_expect_eq(PLAN(.system_survivor = true, .confirm = true, .plan_id = preview.plan_id).err,
+                 NK_OK);
+    cr_expect_eq(PLAN(.system_survivor = true, .extra_entries = 1, .confirm = true,
+                      .plan_id = preview.plan_id)
+                     .err,
+                 NK_CONFLICT);
+}
+
+Test(recovery_plan, term_exceeds_the_term_in_the_request)
+{
+    cr_expect_gt(PLAN(.after_term = 2 * WALL_SECONDS).term, 2 * WALL_SECONDS + 1000);
+    cr_expect_gt(PLAN(.after_term = 1).term, WALL_SECONDS + 1000);
+    cr_expect_eq(PLAN(.after_term = UINT64_MAX).err, NK_CONFLICT);
+}
+
+Test(recovery_plan, holds_the_cluster_version_if_the_system_shard_has_no_leader)
+{
+    cr_expect(PLAN(0).version_held);
+    cr_expect(PLAN(.system_survivor = true).version_held);
+}
+
+/* Returns the number of records in the first command of the system shard. */
+static size_t count_amended_records(struct situation situation)
+{
+    struct nk_buf bytes = {0};
+    situation.system_survivor = true;
+    (void)plan_recovery(situation, &bytes);
+    Norikv__Internal__V1__RecoverySteps *steps =
+        norikv__internal__v1__recovery_steps__unpack(NULL, bytes.size, bytes.data);
+    const Norikv__Internal__V1__RestoreCommand *command =
+        steps->steps[steps->n_steps - 1]->first_command;
+    size_t count = command != NULL ? command->n_records : 0;
+    norikv__internal__v1__recovery_steps__free_unpacked(steps, NULL);
+    nk_buf_deinit(&bytes);
+    return count;
+}
+
+Test(recovery_plan, suspends_deletion_with_a_command_that_the_cluster_version_allows)
+{
+    cr_expect_eq(count_amended_records((struct situation){0}), 0);
+    cr_expect_eq(count_amended_records((struct situation){.has_backup = true}), 1);
+    struct situation secured = {.has_backup = true, .has_secret = true};
+    cr_expect_eq(count_amended_records(secured), 2);
+    secured.cluster_version = nk_version_parse("0.10.0");
+    cr_expect_eq(count_amended_records(secured), 1);
 }

@@ -105,8 +105,13 @@ Test(kv_restore, import_with_a_survivor_prepends_to_a_long_value_on_disk)
     cr_expect(strcmp(store_get(&store, "a"), value) == 0);
 
     record.key.data = (uint8_t *)"b";
+    Norikv__Internal__V1__RestoredRecord second = record;
+    second.key.data = (uint8_t *)"c";
+    command.records = (Norikv__Internal__V1__RestoredRecord *[]){&record, &second};
+    command.n_records = 2;
     cr_expect_eq(apply_restore(&store, &command).err, NK_OK);
     cr_expect_str_eq(store_get(&store, "b"), "new");
+    cr_expect_str_eq(store_get(&store, "c"), "new");
     store_stop(&store);
 }
 
