@@ -4,6 +4,8 @@
 
 #include <inttypes.h>
 
+#include "common/service/version.h"
+#include "services/shardhost/shardhost.h"
 #include "tests/sim/cluster/operator/calls.h"
 #include "tests/sim/cluster/operator/faults.h"
 #include "tests/sim/cluster/operator/scenario.h"
@@ -66,25 +68,38 @@ static struct machine *machine_of(const struct sim_process *process)
     return &process->world->scenario->machines[process->node->number];
 }
 
-/* Returns whether the machine is lost, or has the node ID of a lost machine. */
-static bool has_lost_node_id(const struct machine *machine)
+/* Returns whether the machine's shardhost knows that `store` is banned, and the cluster version
+ * allows SWIM to identify the gossip process of that store. */
+static bool knows_ban(const struct machine *machine, uint64_t store)
+{
+    struct shardhost_store local = {0};
+    if (machine_shardhost(machine) != NULL) {
+        shardhost_inspect_store(machine_shardhost(machine), &local);
+    }
+    return local.registry != NULL && local.registry->cluster_version >= NK_VERSION_0_11 &&
+           nk_cluster_registry_is_banned(local.registry, store);
+}
+
+/* Returns whether a lost machine has the same node ID, and the machine cannot know that the lost
+ * machine is banned. Either of them may then win the conflict. */
+static bool competes_with_lost_machine(const struct machine *machine)
 {
     machine_set lost = machines_of_kind(machine->scenario, SIM_NODE_LOST);
     for (struct machine *other; (other = machines_pop(machine->scenario, &lost)) != NULL;) {
-        if (strcmp(other->node->node_id, machine->node->node_id) == 0) {
+        if (strcmp(other->node->node_id, machine->node->node_id) == 0 &&
+            !knows_ban(machine, other->store)) {
             return true;
         }
     }
     return false;
 }
 
-/* Gossip is unaware of bans, so a lost node may win a node ID conflict with its replacement. */
 static bool may_be_rejected(const struct sim_process *process)
 {
     const struct machine *machine = machine_of(process);
     const struct nk_cluster_registry *registry = oracle_registry(machine->scenario->oracle);
     return machine->node->kind == SIM_NODE_CLONE || machine->node->kind == SIM_NODE_LOST ||
-           (process->role_type == SIM_GOSSIP && has_lost_node_id(machine)) ||
+           (process->role_type == SIM_GOSSIP && competes_with_lost_machine(machine)) ||
            nk_cluster_registry_state(registry, machine->store) == NK_STORE_REMOVED;
 }
 

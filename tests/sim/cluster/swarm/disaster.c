@@ -1,7 +1,12 @@
 /* The phases of a disaster: the loss, the recovery and the replacement of the lost nodes. The
- * shards that await a restore afterward are left to advice.c. */
+ * shards that await a restore afterward are left to advice.c.
+ *
+ * The operator's requests depend only on the responses of Recover, and on what the operator knows
+ * about the machines: which of them are lost, and the store IDs in their logs. The registry and the
+ * replicas only determine the faults, the checks and the end of a phase. */
 
-#include "services/shardhost/shardhost.h"
+#include <inttypes.h>
+
 #include "tests/sim/cluster/operator/faults.h"
 #include "tests/sim/cluster/swarm/swarm.h"
 
@@ -10,6 +15,10 @@
 
 /* A run has at most this many disasters, because they take most of its time. */
 #define DISASTERS_MAX 2
+
+/* Gossip detects a failure within this time, and delivers a report of a leader to every member,
+ * even if some frames are lost. */
+#define GOSSIP_MS     6000
 
 /* ---- Lost machines ---- */
 
@@ -58,7 +67,7 @@ static void replace_lost_machine(struct machine *lost)
 {
     struct scenario *scenario = lost->scenario;
     if ((scenario->swarm->established & machine_bit(lost)) != 0 &&
-        machines_of_kind(scenario, SIM_NODE_SPARE) != 0 && nk_prng_chance(scenario->prng, 600000)) {
+        machines_of_kind(scenario, SIM_NODE_SPARE) != 0 && nk_prng_chance(scenario->prng, 750000)) {
         struct machine *replacement = machine_provision(scenario, SIM_NODE_MEMBER);
         memcpy(replacement->node->node_id, lost->node->node_id, sizeof lost->node->node_id);
         machine_start(replacement);
@@ -141,41 +150,22 @@ void disaster_step(struct swarm *swarm)
 
 /* ---- Admin.Recover ---- */
 
-/* Returns whether a survivor has banned the machine, whose node ID now refers to a replacement. As
- * in the manual, the operator then omits that ID, because Recover would ban the replacement if a
- * fault made it unreachable. */
-static bool is_replaced(struct swarm *swarm, const struct machine *lost)
-{
-    bool banned = false;
-    bool has_replacement = false;
-    machine_set members = swarm_members(swarm);
-    for (struct machine *member; (member = machines_pop(&swarm->scenario, &members)) != NULL;) {
-        struct shardhost_store store = {0};
-        if (machine_shardhost(member) != NULL) {
-            shardhost_inspect_store(machine_shardhost(member), &store);
-        }
-        banned |=
-            store.registry != NULL && nk_cluster_registry_is_banned(store.registry, lost->store);
-        has_replacement |= strcmp(member->node->node_id, lost->node->node_id) == 0;
-    }
-    return banned && has_replacement;
-}
-
-static struct call *call_recover(struct swarm *swarm, bool confirm)
+/* `plan_id` is NULL for a preview, and "" for a confirmation that is not bound to a plan. */
+static struct call *call_recover(struct swarm *swarm, struct machine *via, const char *plan_id)
 {
     struct scenario *scenario = &swarm->scenario;
     char placeholders[SIM_NODES_MAX][NK_NODE_ID_BYTES_MAX + 1];
     char *names[2 * SIM_NODES_MAX + 1];
     Norikv__V1__RecoverRequest request = NORIKV__V1__RECOVER_REQUEST__INIT;
-    request.confirm = confirm;
+    request.confirm = plan_id != NULL;
+    request.plan_id = plan_id != NULL ? (char *)plan_id : request.plan_id;
     request.discard_corrupt = swarm->disaster.discard_corrupt;
     request.lost_nodes = names;
     if ((swarm->disaster.named_nodes | swarm->disaster.named_stores) == 0) {
         swarm->disaster.named_nodes = machines_of_kind(scenario, SIM_NODE_LOST);
     }
     for (size_t i = 0; i < scenario->world->node_count; i++) {
-        if ((swarm->disaster.named_nodes >> i & 1) != 0 &&
-            !is_replaced(swarm, &scenario->machines[i])) {
+        if ((swarm->disaster.named_nodes >> i & 1) != 0) {
             names[request.n_lost_nodes++] = scenario->machines[i].node->node_id;
         }
         if ((swarm->disaster.named_stores >> i & 1) != 0) {
@@ -186,7 +176,7 @@ static struct call *call_recover(struct swarm *swarm, bool confirm)
     if (swarm->disaster.retired_name[0] != '\0') {
         names[request.n_lost_nodes++] = swarm->disaster.retired_name;
     }
-    return call_submit(machines_draw_running(scenario), GATEWAY_OP_RECOVER, &request.base);
+    return call_submit(via, GATEWAY_OP_RECOVER, &request.base);
 }
 
 static bool starts_with_name(struct nk_bytes text, const char *name)
@@ -281,9 +271,9 @@ static bool interrupt_recovery(struct swarm *swarm)
 }
 
 /* Calls Recover once. Returns the response, or NULL if the call has failed. */
-static const Norikv__V1__RecoverResponse *await_recover(struct swarm *swarm, bool confirm)
+static const Norikv__V1__RecoverResponse *await_recover(struct swarm *swarm, const char *plan_id)
 {
-    struct call *call = call_recover(swarm, confirm);
+    struct call *call = call_recover(swarm, machines_draw_running(&swarm->scenario), plan_id);
     while (call_result(call) == CALL_PENDING && !interrupt_recovery(swarm) &&
            scenario_wait(&swarm->scenario, SCENARIO_STEP_US)) {
     }
@@ -291,10 +281,7 @@ static const Norikv__V1__RecoverResponse *await_recover(struct swarm *swarm, boo
         call_unpack(call, &norikv__v1__recover_response__descriptor, &swarm->responses);
     if (response != NULL) {
         sim_trace(swarm->scenario.world, "recover", "unavailable shards", response->n_unavailable);
-        for (size_t i = 0; i < response->n_unavailable; i++) {
-            swarm->disaster.discard_corrupt |= response->unavailable[i]->action ==
-                                               NORIKV__V1__UNAVAILABLE_SHARD__ACTION__SKIP_CORRUPT;
-        }
+        swarm->disaster.suspends_deletion |= response->suspends_deletion;
     } else {
         correct_names(swarm, call_response(call));
         name_retired_node(swarm, call_response(call));
@@ -303,32 +290,80 @@ static const Norikv__V1__RecoverResponse *await_recover(struct swarm *swarm, boo
     return response;
 }
 
-/* Reviews the plan, as the manual requires. Returns whether it lists all survivors. The review is
- * omitted if Recover is certain to know them all, which is the case for established members. */
-static bool plan_lists_all_survivors(struct swarm *swarm)
+static bool lists_as_survivor(const Norikv__V1__RecoverResponse *plan,
+                              const struct machine *machine)
 {
-    machine_set newcomers = swarm_members(swarm) & swarm->joined & ~swarm->established;
-    if (newcomers == 0 || has_banned_stores(swarm)) {
-        return true;
+    bool listed = false;
+    for (size_t i = 0; i < plan->n_surviving_nodes; i++) {
+        listed |= strcmp(plan->surviving_nodes[i], machine->node->node_id) == 0;
     }
-    const Norikv__V1__RecoverResponse *plan = await_recover(swarm, false);
-    bool all_listed = plan != NULL;
-    for (struct machine *machine;
-         all_listed && (machine = machines_pop(&swarm->scenario, &newcomers)) != NULL;) {
-        all_listed = false;
-        for (size_t i = 0; i < plan->n_surviving_nodes; i++) {
-            all_listed |= strcmp(plan->surviving_nodes[i], machine->node->node_id) == 0;
-        }
-    }
-    return all_listed;
+    return listed;
 }
 
-/* Confirms the plan if it is acceptable. Returns whether the recovery is complete or
- * unnecessary. */
+static bool lists_as_lost(const Norikv__V1__RecoverResponse *plan, const struct machine *machine)
+{
+    char store_id[17];
+    (void)snprintf(store_id, sizeof store_id, "%016" PRIx64, machine->store);
+    bool listed = false;
+    for (size_t i = 0; i < plan->n_lost_stores; i++) {
+        listed |= strcmp(plan->lost_stores[i]->store_id, store_id) == 0;
+    }
+    return listed;
+}
+
+/* Reviews a plan, as the manual requires. It must list every member that has logged its join as a
+ * survivor, and must not list the store of any member as lost. */
+static bool is_acceptable(struct swarm *swarm, const Norikv__V1__RecoverResponse *plan)
+{
+    bool acceptable = true;
+    machine_set members = swarm_members(swarm);
+    for (struct machine *member; (member = machines_pop(&swarm->scenario, &members)) != NULL;) {
+        bool has_joined = (swarm->joined & machine_bit(member)) != 0;
+        acceptable &= !lists_as_lost(plan, member) &&
+                      (plan->banned || !has_joined || lists_as_survivor(plan, member));
+    }
+    return acceptable;
+}
+
+/* Adds --discard-corrupt if the response recommends it. Returns whether the option is new. */
+static bool add_discard_option(struct disaster *disaster, const Norikv__V1__RecoverResponse *plan)
+{
+    bool had_option = disaster->discard_corrupt;
+    for (size_t i = 0; i < plan->n_unavailable; i++) {
+        disaster->discard_corrupt |=
+            plan->unavailable[i]->action == NORIKV__V1__UNAVAILABLE_SHARD__ACTION__SKIP_CORRUPT;
+    }
+    return disaster->discard_corrupt != had_option;
+}
+
+/* Reviews a plan unless the operator has one, and runs the command that the plan prints. After a
+ * failure, the operator either repeats that command or reviews a new plan. Returns the last
+ * response, or NULL. */
+static const Norikv__V1__RecoverResponse *review_and_confirm(struct swarm *swarm)
+{
+    struct disaster *disaster = &swarm->disaster;
+    if (!disaster->reviewed) {
+        const Norikv__V1__RecoverResponse *plan = await_recover(swarm, NULL);
+        if (plan == NULL || !is_acceptable(swarm, plan) || add_discard_option(disaster, plan)) {
+            return NULL;
+        }
+        if (plan->plan_id[0] != '\0') {
+            (void)snprintf(disaster->plan_id, sizeof disaster->plan_id, "%s", plan->plan_id);
+        } else if (!plan->banned) {
+            /* No shard is known to have lost its quorum, so the plan prints no command. */
+            return plan;
+        }
+    }
+    const Norikv__V1__RecoverResponse *response = await_recover(swarm, disaster->plan_id);
+    disaster->reviewed =
+        response != NULL ? !add_discard_option(disaster, response) : swarm_chance(swarm, 50);
+    return response;
+}
+
+/* Returns whether the recovery is complete or unnecessary. */
 static bool run_recovery_round(struct swarm *swarm)
 {
-    const Norikv__V1__RecoverResponse *response =
-        plan_lists_all_survivors(swarm) ? await_recover(swarm, true) : NULL;
+    const Norikv__V1__RecoverResponse *response = review_and_confirm(swarm);
     if (swarm->scenario.world->now_us < swarm->disaster.loss_us + SETTLE_US) {
         return false;
     }
@@ -365,6 +400,7 @@ void disaster_finish_recovery(struct swarm *swarm)
 {
     struct sim_world *world = swarm->scenario.world;
     swarm->disaster.phase = DISASTER_FINAL_RECOVERY;
+    swarm->disaster.reviewed = false;
     if (!recover_within(swarm, 2 * world->options.recovery_ms)) {
         sim_fail(world, SIM_CHECK_RECOVERY, "the recovery did not finish without faults");
     }
@@ -402,6 +438,71 @@ static void recover_shards(struct swarm *swarm)
     }
 }
 
+/* The output of the recovery recommends this command. If it is omitted, advice.c runs it later. */
+static void resume_deletion(struct swarm *swarm)
+{
+    Norikv__V1__ResumeBackupDeletionRequest request =
+        NORIKV__V1__RESUME_BACKUP_DELETION_REQUEST__INIT;
+    if (swarm->disaster.suspends_deletion && swarm_chance(swarm, 80)) {
+        (void)swarm_call(swarm, GATEWAY_OP_RESUME_BACKUP_DELETION, &request.base,
+                         &norikv__v1__resume_backup_deletion_response__descriptor);
+    }
+}
+
+/* Returns the members that have the node ID of a banned machine. */
+static machine_set find_replacements(struct swarm *swarm)
+{
+    machine_set replacements = 0;
+    machine_set lost = machines_of_kind(&swarm->scenario, SIM_NODE_LOST);
+    for (struct machine *old; (old = machines_pop(&swarm->scenario, &lost)) != NULL;) {
+        machine_set members = is_banned(old) ? swarm_members(swarm) : 0;
+        for (struct machine *new; (new = machines_pop(&swarm->scenario, &members)) != NULL;) {
+            replacements |=
+                strcmp(new->node->node_id, old->node->node_id) == 0 ? machine_bit(new) : 0;
+        }
+    }
+    return replacements;
+}
+
+static bool replacements_have_majority(struct swarm *swarm)
+{
+    machine_set replacements = find_replacements(swarm);
+    for (uint32_t id = 0; id < swarm->total_shards; id++) {
+        machine_set hosts = replicas_hosts(swarm, id);
+        if (2 * machine_set_size(hosts & replacements) > machine_set_size(hosts)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Repeats the command of a finished recovery on a survivor that cannot reach the replacements, as a
+ * script would. The command may or may not include the ID of its plan. */
+static void repeat_recovery(struct swarm *swarm)
+{
+    struct scenario *scenario = &swarm->scenario;
+    struct disaster *disaster = &swarm->disaster;
+    machine_set replacements = find_replacements(swarm);
+    if (machine_set_size(replacements) < 2 || !swarm_chance(swarm, 70) ||
+        !swarm_await(swarm, GOSSIP_MS, replacements_have_majority) ||
+        !scenario_wait_random(scenario, 500, 1500)) {
+        return;
+    }
+    swarm_count(swarm, EVENT_RECOVERY_REPEATED);
+    faults_isolate(scenario->faults, replacements);
+    bool omits_plan = !disaster->discard_corrupt && swarm_chance(swarm, 50);
+    for (uint64_t until_us = scenario->world->now_us + 2 * GOSSIP_MS * NK_US_PER_MS;
+         scenario->world->now_us < until_us && scenario_wait_random(scenario, 1, 300);) {
+        struct call *call =
+            call_recover(swarm, disaster->survivor, omits_plan ? "" : disaster->plan_id);
+        while (call_result(call) == CALL_PENDING && scenario->world->now_us < until_us &&
+               scenario_wait(scenario, SCENARIO_STEP_US)) {
+        }
+        call_close(&call);
+    }
+    faults_suspend(scenario->faults);
+}
+
 /* Starts all banned stores at once, so that they may form a quorum, and waits until they exit. */
 static void check_banned_stores_exit(struct swarm *swarm)
 {
@@ -426,7 +527,8 @@ static void check_banned_stores_exit(struct swarm *swarm)
 }
 
 /* Waits for the datagrams that are in flight. A datagram from a lost machine can cause a node ID
- * conflict on its replacement, which is accepted only until the lost machine is retired. */
+ * conflict on a replacement that has not learned of the ban yet. That is accepted only until the
+ * lost machine is retired. */
 static void drain_datagrams(struct scenario *scenario)
 {
     const struct sim_profile *profile = &scenario->world->profile;
@@ -464,20 +566,24 @@ static void run_disaster(struct swarm *swarm, machine_set victims)
     disaster->named_stores = 0;
     disaster->retired_name[0] = '\0';
     disaster->discard_corrupt = false;
-
-    /* Recover would also ban an unreachable replacement, because its node is named as lost. Early
-     * replacements are therefore not combined with partitions. */
+    disaster->plan_id[0] = '\0';
+    disaster->reviewed = false;
+    disaster->suspends_deletion = false;
     bool replace_early = swarm_chance(swarm, 30);
     if (replace_early) {
         swarm_count(swarm, EVENT_EARLY_REPLACEMENT);
         for_each_lost(scenario, replace_lost_machine);
-    } else if (swarm_has(swarm, FEATURE_PARTITIONS)) {
+    }
+    if (swarm_has(swarm, FEATURE_PARTITIONS)) {
         faults_resume(scenario->faults);
     }
     recover_shards(swarm);
+    disaster->witness.machine = NULL;
+    resume_deletion(swarm);
     if (!replace_early) {
         for_each_lost(scenario, replace_lost_machine);
     }
+    repeat_recovery(swarm);
     (void)scenario_wait_random(scenario, 1, 1000);
     check_banned_stores_exit(swarm);
     drain_datagrams(scenario);
@@ -530,6 +636,85 @@ void disaster_strike(struct swarm *swarm)
         victims |= swarm_chance(swarm, 65) ? machine_bit(machine) : 0;
     }
     if (victims != 0) {
+        run_disaster(swarm, victims);
+    } else {
+        faults_suspend(scenario->faults);
+    }
+}
+
+/* ---- Outdated survivors ---- */
+
+/* Returns the sum of the incarnations of a machine's processes, or 0 if one of them is down. */
+static uint64_t count_starts(const struct machine *machine)
+{
+    uint64_t starts = 0;
+    for (size_t role = 0; role < SIM_ROLE_COUNT; role++) {
+        if (machine->node->processes[role].role == NULL) {
+            return 0;
+        }
+        starts += machine->node->processes[role].incarnation;
+    }
+    return starts;
+}
+
+bool disaster_is_known_missing(const struct swarm *swarm, uint32_t shard, struct position position)
+{
+    const struct witness *witness = &swarm->disaster.witness;
+    return witness->machine != NULL && witness->shard == shard &&
+           witness->machine->node->kind == SIM_NODE_MEMBER &&
+           count_starts(witness->machine) == witness->starts &&
+           swarm->shards[shard].restart.last <= witness->outdated.index &&
+           position.index > witness->outdated.index &&
+           !position_precedes(witness->acknowledged, position);
+}
+
+/* Lets the shard acknowledge writes without the replica on `outdated`, and gives the cluster time
+ * to spread that knowledge. The result has no machine if no leader has lasted long enough. */
+static struct witness witness_outage(struct swarm *swarm, uint32_t shard, struct machine *machine,
+                                     const struct machine *outdated)
+{
+    struct scenario *scenario = &swarm->scenario;
+    const struct observed_replica *replicas = swarm->shards[shard].replicas;
+    (void)scenario_wait_random(scenario, 2000, 3000);
+    struct witness witness = {
+        .starts = count_starts(machine),
+        .shard = shard,
+        .outdated = replicas[outdated->node->number].last,
+        .acknowledged = writers_last_acknowledged(swarm, shard),
+    };
+    for (size_t attempt = 0; attempt < 3 && witness.machine == NULL; attempt++) {
+        const struct machine *leader = replicas_leader(swarm, shard);
+        uint64_t starts = leader != NULL ? count_starts(leader) : 0;
+        raft_term term = leader != NULL ? replicas[leader->node->number].last.term : 0;
+        (void)scenario_wait(scenario, GOSSIP_MS * NK_US_PER_MS);
+        if (witness.starts != 0 && starts != 0 && leader == replicas_leader(swarm, shard) &&
+            count_starts(leader) == starts && replicas[leader->node->number].last.term == term) {
+            swarm_count(swarm, EVENT_WITNESSED_OUTAGE);
+            witness.machine = machine;
+        }
+    }
+    return witness;
+}
+
+void disaster_strike_after_outage(struct swarm *swarm)
+{
+    struct scenario *scenario = &swarm->scenario;
+    uint32_t shard = swarm_draw_shard(swarm);
+    machine_set hosts = replicas_hosts(swarm, shard);
+    struct machine *outdated = machines_draw(scenario, hosts & swarm->established);
+    if (outdated == NULL || machine_set_size(hosts) < 3 || !choose_survivor(swarm, hosts)) {
+        return;
+    }
+    faults_suspend(scenario->faults);
+    if (swarm_chance(swarm, 50)) {
+        machine_power_off(outdated);
+    } else {
+        faults_isolate(scenario->faults, machine_bit(outdated));
+    }
+    struct witness witness = witness_outage(swarm, shard, swarm->disaster.survivor, outdated);
+    machine_set victims = hosts & swarm_members(swarm) & ~machine_bit(outdated);
+    if (victims != 0 && !scenario->world->failed) {
+        swarm->disaster.witness = witness;
         run_disaster(swarm, victims);
     } else {
         faults_suspend(scenario->faults);

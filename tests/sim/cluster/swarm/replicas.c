@@ -93,6 +93,10 @@ void replicas_observe(struct swarm *swarm, const struct machine *machine)
             observed->last.term + 1 < term && replica.voter_count == 1) {
             record_restart(swarm, id, term);
         }
+        if (id < swarm->total_shards && replica.condition != observed->condition &&
+            replica.condition != NK_SHARD_SERVING && replica.last_term + 1 >= shard->restart.term) {
+            writers_shard_closed(swarm, id);
+        }
         observed->id = replica.replica_id;
         observed->last = (struct position){replica.last_term, replica.last};
         observed->applied_max =

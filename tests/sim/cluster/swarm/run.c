@@ -16,6 +16,9 @@ static const char *const event_names[EVENT_COUNT] = {
     [EVENT_OBSOLETE_SURVIVOR] = "node with replaced replicas returned for a recovery",
     [EVENT_SECOND_DISASTER] = "second disaster",
     [EVENT_EARLY_REPLACEMENT] = "lost nodes replaced before the recovery",
+    [EVENT_WITNESSED_OUTAGE] = "survivor missed writes while another survivor was running",
+    [EVENT_WRITE_KNOWN_MISSING] = "write lost that the survivors know to be missing",
+    [EVENT_RECOVERY_REPEATED] = "recovery repeated while the replacements were unreachable",
     [EVENT_RECOVERY_CRASH] = "survivor crashed during the recovery",
     [EVENT_RETURN_BEFORE_BAN] = "lost node returned before the ban",
     [EVENT_RETURN_AFTER_BAN] = "lost node returned after the ban",
@@ -196,6 +199,13 @@ static void draw_features(struct swarm *swarm)
         uint32_t percent = is_rare ? FEATURE_PERCENT / 2 : FEATURE_PERCENT;
         swarm->features |= (uint32_t)swarm_chance(swarm, percent) << feature;
     }
+    if (swarm_has(swarm, FEATURE_DISASTERS) && swarm_chance(swarm, 40)) {
+        /* The replicas of the offline node must not be replaced, and no backup may reveal that they
+         * are outdated. */
+        swarm->begins_with_outage = true;
+        swarm->features &= ~((uint32_t)1 << FEATURE_OUTAGES | (uint32_t)1 << FEATURE_SMALL_DISKS |
+                             (uint32_t)1 << FEATURE_SCHEDULES);
+    }
     sim_trace(scenario->world, "features", "", swarm->features);
     scenario->changes_placement = swarm_has(swarm, FEATURE_ZONES);
     swarm->has_rare_comparisons = swarm_has(swarm, FEATURE_DIVERGENCE) && swarm_chance(swarm, 50);
@@ -227,7 +237,9 @@ static void start_cluster(struct swarm *swarm)
 {
     struct scenario *scenario = &swarm->scenario;
     const struct sim_options *options = &scenario->world->options;
-    uint64_t nodes = options->nodes != 0 ? options->nodes : nk_prng_between(scenario->prng, 3, 5);
+    uint64_t nodes_min = swarm->begins_with_outage ? 4 : 3;
+    uint64_t nodes =
+        options->nodes != 0 ? options->nodes : nk_prng_between(scenario->prng, nodes_min, 5);
     for (uint64_t i = 0; i < nodes; i++) {
         (void)machine_provision(scenario, SIM_NODE_MEMBER);
     }
@@ -331,6 +343,9 @@ static void provoke_repair(struct swarm *swarm)
 static void run_rounds(struct swarm *swarm)
 {
     struct sim_world *world = swarm->scenario.world;
+    if (swarm->begins_with_outage && !world->failed) {
+        disaster_strike_after_outage(swarm);
+    }
     bool repairs_first = swarm->has_small_disks && swarm_chance(swarm, 60);
     if (repairs_first) {
         provoke_repair(swarm);

@@ -54,6 +54,9 @@ enum swarm_event {
     EVENT_OBSOLETE_SURVIVOR,
     EVENT_SECOND_DISASTER,
     EVENT_EARLY_REPLACEMENT,
+    EVENT_WITNESSED_OUTAGE,
+    EVENT_WRITE_KNOWN_MISSING,
+    EVENT_RECOVERY_REPEATED,
     EVENT_RECOVERY_CRASH,
     EVENT_RETURN_BEFORE_BAN,
     EVENT_RETURN_AFTER_BAN,
@@ -319,6 +322,22 @@ enum disaster_phase {
     DISASTER_FINAL_RECOVERY,
 };
 
+/* A member without a replica of a shard that has been running and connected while the shard
+ * acknowledged writes without one of its replicas. */
+struct witness {
+    /* NULL if the disaster has no witness. */
+    struct machine *machine;
+
+    /* The sum of the incarnations of the machine's processes. */
+    uint64_t starts;
+    uint32_t shard;
+
+    /* The last entry of the outdated replica, and a later write that was acknowledged several
+     * seconds before the loss. */
+    struct position outdated;
+    struct position acknowledged;
+};
+
 /* The current or last disaster. */
 struct disaster {
     enum disaster_phase phase;
@@ -341,6 +360,15 @@ struct disaster {
     /* The ID of a retired machine that Recover has reported as down, or "". Gossip can still list a
      * node that was lost before it joined. */
     char retired_name[NK_NODE_ID_BYTES_MAX + 1];
+
+    /* The ID of the plan that the operator has reviewed, and whether the operator is carrying that
+     * plan out. */
+    char plan_id[17];
+    bool reviewed;
+
+    /* Set if a plan has announced that the deletion of backups will be suspended. */
+    bool suspends_deletion;
+    struct witness witness;
 
     /* Set once a plan has reported a shard whose only survivors are waiting to be rebuilt. */
     bool discard_corrupt;
@@ -389,6 +417,10 @@ struct swarm {
 
     /* The number of replicas that a data shard must have for the cluster to be called healthy. */
     size_t redundancy;
+
+    /* Set if the run begins with disaster_strike_after_outage, which needs a node without a replica
+     * of a shard. */
+    bool begins_with_outage;
 
     /* Set from actions_shrink_disks until actions_enlarge_disks. */
     bool has_small_disks;
@@ -516,6 +548,14 @@ void jobs_maintain_shard(struct swarm *swarm);
 /* Loses a random set of members permanently, and recovers the shards that have no quorum. */
 void disaster_strike(struct swarm *swarm);
 
+/* Like disaster_strike, but first lets one replica of a shard miss writes, and then loses the other
+ * replicas. No earlier disaster may have occurred. */
+void disaster_strike_after_outage(struct swarm *swarm);
+
+/* Returns whether a shard that has just been restarted lacks the write at `position`, and a
+ * surviving process has had the time to learn of that. */
+bool disaster_is_known_missing(const struct swarm *swarm, uint32_t shard, struct position position);
+
 /* Like disaster_strike, but loses only `victim`. Returns false, and does nothing, if no other
  * member could take the role of the survivor. */
 bool disaster_lose_node(struct swarm *swarm, struct machine *victim);
@@ -633,11 +673,15 @@ bool writers_may_be_rolled_back(const struct swarm *swarm, uint32_t shard,
  * start with the shard's prefix. */
 size_t writers_number_of(const struct swarm *swarm, uint32_t shard, struct nk_bytes key);
 
+/* Returns the version of the last write that the client of a shard has seen acknowledged. */
+struct position writers_last_acknowledged(const struct swarm *swarm, uint32_t shard);
+
 /* Reads every shard of a healthy cluster, and checks its contents. */
 void writers_verify(struct swarm *swarm);
 
 /* Each of these functions updates the writes that a shard must contain. */
 void writers_shard_restarted(struct swarm *swarm, uint32_t shard);
+void writers_shard_closed(struct swarm *swarm, uint32_t shard);
 void writers_restore_requested(struct swarm *swarm, uint32_t shard);
 void writers_restore_succeeded(struct swarm *swarm, uint32_t shard);
 

@@ -24,6 +24,10 @@ enum expectation {
      * clients without the write unless the operator decides so. */
     WRITE_IN_BACKUP,
 
+    /* A recovery has discarded the write, and the survivors know that it is missing. The shard must
+     * be closed before it serves clients without the write. */
+    WRITE_KNOWN_MISSING,
+
     /* The write has been discarded, and must not reappear. */
     WRITE_ABSENT,
 };
@@ -176,10 +180,19 @@ void writers_shard_restarted(struct swarm *swarm, uint32_t shard)
             writers_may_be_rolled_back(swarm, shard, write->position)) {
             bool in_backup =
                 catalog_has_write(swarm, shard, i, write->position, swarm->disaster.loss_us);
-            write->expectation = in_backup ? WRITE_IN_BACKUP : WRITE_OPTIONAL;
+            bool known = disaster_is_known_missing(swarm, shard, write->position);
+            write->expectation = in_backup ? WRITE_IN_BACKUP
+                                 : known   ? WRITE_KNOWN_MISSING
+                                           : WRITE_OPTIONAL;
+            swarm->coverage->counts[EVENT_WRITE_KNOWN_MISSING] += known;
             swarm->coverage->counts[EVENT_WRITE_ONLY_IN_BACKUP] += in_backup;
         }
     }
+}
+
+void writers_shard_closed(struct swarm *swarm, uint32_t shard)
+{
+    relax_expectations(&swarm->writers[shard], WRITE_KNOWN_MISSING);
 }
 
 void writers_restore_requested(struct swarm *swarm, uint32_t shard)
@@ -280,6 +293,11 @@ static void record_put(struct swarm *swarm, uint32_t shard, const Norikv__V1__Pu
     }
 }
 
+struct position writers_last_acknowledged(const struct swarm *swarm, uint32_t shard)
+{
+    return swarm->writers[shard].latest;
+}
+
 void writers_add_ballast(struct swarm *swarm, uint32_t shard, uint64_t bytes)
 {
     swarm->writers[shard].ballast_wanted += bytes;
@@ -307,12 +325,15 @@ static void check_missing_write(struct swarm *swarm, uint32_t shard, size_t numb
 {
     struct write *write = &swarm->writers[shard].writes[number];
     const struct shard_restart *restart = &swarm->shards[shard].restart;
-    if (write->expectation == WRITE_REQUIRED || write->expectation == WRITE_IN_BACKUP) {
+    if (write->expectation == WRITE_REQUIRED || write->expectation == WRITE_IN_BACKUP ||
+        write->expectation == WRITE_KNOWN_MISSING) {
         sim_fail(swarm->scenario.world, SIM_CHECK_DURABILITY,
                  "shard %u is serving without write %zu at %" PRIu64 ".%" PRIu64
                  "%s (restart term %" PRIu64 ", applied index %" PRIu64 ")",
                  shard, number, write->position.term, write->position.index,
-                 write->expectation == WRITE_IN_BACKUP ? ", which a backup contains" : "",
+                 write->expectation == WRITE_IN_BACKUP       ? ", which a backup contains"
+                 : write->expectation == WRITE_KNOWN_MISSING ? ", which is known to be missing"
+                                                             : "",
                  restart->term, restart->applied);
     } else if (write->expectation == WRITE_OPTIONAL && write->acknowledged &&
                !writers_is_being_restored(swarm, shard)) {
