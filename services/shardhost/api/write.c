@@ -11,6 +11,7 @@
 
 #include "common/base/limits.h"
 #include "common/base/round_trip.h"
+#include "proto/norikv/v1/kv.pb-c.h"
 #include "proto/wire.h"
 #include "services/shardhost/api/ownership.h"
 #include "services/shardhost/api/retry_window.h"
@@ -30,8 +31,9 @@
  * counted. */
 #define COMMIT_ROUND_TRIPS    16
 
-/* The field number of RestoreCommand.records. */
+/* The field numbers of RestoreCommand.records and TxnRequest.ops. */
 #define RESTORE_RECORDS_FIELD 5
+#define TXN_OPS_FIELD         1
 
 struct write {
     /* Whether writes are waiting for the log or for memory, so that new writes must wait too. */
@@ -136,16 +138,50 @@ static bool commit_is_overdue(const struct replica *replica)
     return now_us >= lan_deadline_us + COMMIT_ROUND_TRIPS * round_trip_us;
 }
 
-static bool imports_records(struct nk_bytes restore_command)
+static bool has_field(struct nk_bytes message, uint32_t number)
 {
     size_t position = 0;
     struct wire_field field;
-    while (wire_next(restore_command, &position, &field) == NK_OK) {
-        if (field.number == RESTORE_RECORDS_FIELD) {
+    while (wire_next(message, &position, &field) == NK_OK) {
+        if (field.number == number) {
             return true;
         }
     }
     return false;
+}
+
+static bool txn_adds_data(struct nk_bytes txn)
+{
+    size_t position = 0;
+    struct wire_field field;
+    while (wire_next(txn, &position, &field) == NK_OK) {
+        if (field.number == TXN_OPS_FIELD && field.type == WIRE_BYTES &&
+            (has_field(field.bytes, NORIKV__V1__OP__OP_PUT) ||
+             has_field(field.bytes, NORIKV__V1__OP__OP_INCREMENT))) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Returns whether the write can store a value. All other writes are accepted on a full disk,
+ * because they are the means of freeing space. So are the writes to the system shard, because a
+ * repair may depend on them. */
+static bool adds_data(const struct request *write)
+{
+    if (write->replica->shard_id == write->replica->host->total_shards) {
+        return false;
+    }
+    switch (op_of(write)) {
+    case KV_OP_DELETE:
+        return false;
+    case KV_OP_TXN:
+        return txn_adds_data(write->bytes);
+    case KV_OP_RESTORE:
+        return has_field(write->bytes, RESTORE_RECORDS_FIELD);
+    default:
+        return true;
+    }
 }
 
 /* Returns NK_OK, or the error with which the write must be rejected immediately. */
@@ -165,17 +201,12 @@ static enum nk_err check_write_admission(const struct request *write, const char
         return NK_NOT_LEADER;
     }
     enum nk_err err = replica_check_open(write->replica, out_message);
-    bool is_closed = err != NK_OK;
-    if (is_closed && op_of(write) != KV_OP_RESTORE) {
+    if (err != NK_OK && op_of(write) != KV_OP_RESTORE) {
         return err;
     }
-    /* Writes to the system shard are accepted even when the disk is full, as deletes are, because a
-     * repair may depend on them. The commands that clear or reopen a closed shard are also
-     * accepted, because its keys cannot be deleted in any other way. */
-    bool is_put =
-        is_closed ? imports_records(write->bytes)
-                  : op_of(write) != KV_OP_DELETE && write->replica->shard_id != host->total_shards;
-    err = disk_pressure_check_write(write->replica, is_put, out_message);
+    err = disk_pressure_is_restricted(host)
+              ? disk_pressure_check_write(write->replica, adds_data(write), out_message)
+              : NK_OK;
     if (err == NK_OK) {
         err = group_commit_check_writable(host->group_commit, out_message);
     }

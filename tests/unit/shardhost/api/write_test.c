@@ -631,3 +631,51 @@ Test(shardhost_writes, commit_timeout_grows_with_the_round_trip_time)
     }
     test_cluster_close(&cluster);
 }
+
+static enum nk_err send_and_settle(struct test_host *node, Norikv__Internal__V1__ShardOp op,
+                                   const ProtobufCMessage *request)
+{
+    uint64_t id = test_host_send_message(node, op, request);
+    test_host_settle(node);
+    return test_host_err(node, id);
+}
+
+Test(shardhost_writes, a_full_disk_accepts_the_writes_that_store_no_value)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    uint64_t used_bytes = sim_fs_used_bytes(node.fake.fs);
+    sim_fs_limit_space(node.fake.fs, used_bytes + 3 * NK_MIB);
+    sim_fs_set_foreign_bytes(node.fake.fs, 40 * NK_MIB);
+    disk_measure_space(&((struct host *)node.role)->disk);
+    Norikv__V1__DeleteRequest deletion = NORIKV__V1__DELETE_REQUEST__INIT;
+    Norikv__V1__CheckRequest check = NORIKV__V1__CHECK_REQUEST__INIT;
+    Norikv__V1__PutRequest put = NORIKV__V1__PUT_REQUEST__INIT;
+    Norikv__V1__IncrementRequest increment = NORIKV__V1__INCREMENT_REQUEST__INIT;
+    deletion.key = check.key = put.key = increment.key = test_host_key(&node, "a");
+    Norikv__V1__Op delete_op = NORIKV__V1__OP__INIT;
+    Norikv__V1__Op other_op = NORIKV__V1__OP__INIT;
+    delete_op.op_case = NORIKV__V1__OP__OP_DELETE;
+    delete_op.delete_ = &deletion;
+    Norikv__V1__TxnRequest txn = NORIKV__V1__TXN_REQUEST__INIT;
+    txn.ops = (Norikv__V1__Op *[]){&delete_op, &other_op};
+    txn.n_ops = 2;
+    const Norikv__Internal__V1__ShardOp op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN;
+    other_op.op_case = NORIKV__V1__OP__OP_CHECK;
+    other_op.check = &check;
+    cr_expect_eq(send_and_settle(&node, op, &txn.base), NK_OK);
+    other_op.op_case = NORIKV__V1__OP__OP_PUT;
+    other_op.put = &put;
+    cr_expect_eq(send_and_settle(&node, op, &txn.base), NK_NO_SPACE);
+    other_op.op_case = NORIKV__V1__OP__OP_INCREMENT;
+    other_op.increment = &increment;
+    cr_expect_eq(send_and_settle(&node, op, &txn.base), NK_NO_SPACE);
+
+    Norikv__Internal__V1__RestoreCommand restore = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
+    restore.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__CLOSE;
+    restore.operation = 1;
+    cr_expect_eq(
+        send_and_settle(&node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE, &restore.base),
+        NK_OK);
+    test_host_close(&node);
+}

@@ -99,8 +99,9 @@ Test(shardhost_disk, closed_shard_can_be_accepted_below_the_reserve)
     test_host_settle(&node);
     cr_expect_eq(test_host_err(&node, accept), NK_OK);
 
-    /* A restore that could not write its keys does not close a serving shard. */
-    cr_expect_eq(run_restore_step(&node, KV_RESTORE_STEP(CLOSE), 3), NK_NO_SPACE);
+    /* A restore may free space, so it can close a serving shard. The admin process checks first
+     * that the backup fits. */
+    cr_expect_eq(run_restore_step(&node, KV_RESTORE_STEP(CLOSE), 3), NK_OK);
     test_host_close(&node);
 }
 
