@@ -85,7 +85,7 @@
     X(divergence_only_logged)                                                                      \
     /* Replicas with equal digests count as equal, whatever data they store. */                    \
     X(stored_data_not_compared)                                                                    \
-    /* Copies of replicas may use all space up to the disk reserve. */                             \
+    /* Copies leave no margin for writes above the disk reserve. */                                \
     X(copies_ignore_watermark)                                                                     \
     /* An installed snapshot is mistaken for corruption at startup. */                             \
     X(snapshot_mistaken_for_corruption)                                                            \

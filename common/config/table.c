@@ -580,8 +580,8 @@ static const struct config_key keys[] = {
      .default_text = "85",
      .min = 10,
      .max = 100,
-     .help = "Disk usage above which the node declines new replicas, and its replicas are moved to "
-             "nodes that have free space. The watermark does not limit writes"},
+     .help = "Disk usage above which the node receives replicas only for repairs, and its replicas "
+             "are moved to nodes that have free space. The watermark does not limit writes"},
 
     {.name = "backup.target",
      .type = CONFIG_PATH_OR_URL,

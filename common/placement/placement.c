@@ -1,23 +1,9 @@
-/* A new replica is placed in the zone that has the fewest replicas of its shard, and there on the
- * store with the fewest replicas. Ties are broken by a hash of the shard ID and the store ID, so
- * that different shards choose different stores. This is rendezvous hashing (Thaler and
- * Ravishankar, "A Name-Based Mapping Scheme for Rendezvous", 1996). */
-
 #include "common/placement/placement.h"
 
 #include "common/base/assert.h"
-#include "common/base/codec.h"
-#include "common/base/hash.h"
 #include "common/base/injected_bug.h"
 #include "common/base/units.h"
-
-static uint64_t rendezvous_weight(uint32_t shard, uint64_t store)
-{
-    uint8_t pair[12];
-    nk_put_u32(pair, shard);
-    nk_put_u64(pair + 4, store);
-    return nk_xxh64(nk_bytes_of(pair, sizeof pair), 0);
-}
+#include "common/placement/target_rank.h"
 
 const struct placement_replica *placement_find(const struct placement_plan *plan, uint64_t store)
 {
@@ -49,16 +35,40 @@ static struct zones list_zones(const struct placement_plan *plan,
     return zones;
 }
 
-/* The store with the lowest rank receives the replica. */
-static uint64_t store_rank(const struct placement_store *store, uint32_t shard,
-                           const struct zones *zones)
+static uint64_t capacity_of(const struct placement_store *store)
 {
-    uint64_t peers = 0;
-    for (size_t i = 0; store->zone != NULL && i < zones->count; i++) {
-        peers += strcmp(zones->names[i], store->zone) == 0;
+    return nk_min_u64(store->capacity_bytes, CAPACITY_BYTES_MAX);
+}
+
+static uint64_t share_usage(const struct placement_store *stores, size_t store_count)
+{
+    uint64_t data_bytes = 0;
+    uint64_t capacity_bytes = 0;
+    for (size_t i = 0; i < store_count; i++) {
+        data_bytes += stores[i].used_bytes;
+        capacity_bytes += capacity_of(&stores[i]);
     }
-    return peers << 56 | (uint64_t)store->replica_count << 32 |
-           ~rendezvous_weight(shard, store->id) >> 32;
+    return fair_share_usage(data_bytes, capacity_bytes);
+}
+
+static struct target_candidate describe_store(const struct placement_store *store,
+                                              const struct zones *zones, uint64_t share)
+{
+    uint64_t capacity = capacity_of(store);
+    uint64_t move_limit = bytes_at_usage(USAGE_FULL - USAGE_GAP, capacity);
+    struct target_candidate candidate = {
+        .store = store->id,
+        .replica_count = store->replica_count,
+        .replica_bytes = store->used_bytes,
+        .capacity_bytes = capacity,
+        .share_bytes = bytes_at_usage(share, capacity),
+        .move_space_bytes = move_limit - nk_min_u64(store->used_bytes, move_limit),
+        .watermark_space_bytes = capacity - nk_min_u64(store->used_bytes, capacity),
+    };
+    for (size_t i = 0; store->zone != NULL && i < zones->count; i++) {
+        candidate.zone_peers += strcmp(zones->names[i], store->zone) == 0;
+    }
+    return candidate;
 }
 
 /* Adds a replica on the best store that does not have one and has space for it. Returns false if
@@ -67,10 +77,12 @@ static bool add_best_store(struct placement_plan *plan, uint32_t shard, uint64_t
                            const struct placement_store *stores, size_t store_count, bool voter)
 {
     struct zones zones = list_zones(plan, stores, store_count);
+    uint64_t share = share_usage(stores, store_count);
     uint64_t best = 0;
     uint64_t best_rank = UINT64_MAX;
     for (size_t i = 0; i < store_count; i++) {
-        uint64_t rank = store_rank(&stores[i], shard, &zones);
+        struct target_candidate candidate = describe_store(&stores[i], &zones, share);
+        uint64_t rank = target_rank(&candidate, shard, size_bytes, COPY_FOR_REPAIR);
         if (rank < best_rank && !stores[i].excluded && size_bytes <= stores[i].space_bytes &&
             placement_find(plan, stores[i].id) == NULL) {
             best = stores[i].id;

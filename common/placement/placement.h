@@ -30,8 +30,13 @@ struct placement_store {
      * still counts in the groups that it belongs to. */
     bool excluded;
 
-    /* The size of the largest replica that the store would accept. */
+    /* The size of the largest replica that the store would accept for a repair. */
     uint64_t space_bytes;
+
+    /* The size that the store's replicas may reach below its high watermark, and their current
+     * size. */
+    uint64_t capacity_bytes;
+    uint64_t used_bytes;
 };
 
 struct placement_replica {

@@ -37,6 +37,9 @@ enum planner_node_state {
 
 /* A store in the cluster registry, and the observed state of its node. */
 struct planner_node {
+    /* The ID only breaks ties between the targets of a repair. */
+    uint64_t store;
+
     /* The failure domain. A node whose zone is NULL or "" is its own zone. */
     const char *zone;
     enum planner_node_state state;
@@ -58,6 +61,10 @@ struct planner_node {
      * their current size. */
     uint64_t capacity_bytes;
     uint64_t used_bytes;
+
+    /* The size that the node's replicas may reach if a repair has no target below the watermark. A
+     * value below `capacity_bytes` has no effect. */
+    uint64_t repair_limit_bytes;
 
     /* Set if the disk has reached its reserve, so that a learner on it cannot catch up. */
     bool disk_full;

@@ -4,45 +4,9 @@
 #include "common/base/assert.h"
 #include "common/base/map.h"
 
-/* The *usage* of a node is the size of its replicas in thousandths of its capacity, so a usage of
- * USAGE_FULL is the high watermark. */
-#define USAGE_FULL         ((uint64_t)1000)
-
-/* The distance between the usage at which a node gives up replicas and the usage up to which it
- * receives them. The gap prevents a replica from being moved back and forth. */
-#define USAGE_GAP          ((uint64_t)50)
-
-/* A node's fair share is never below this usage. While the disks have plenty of space, the replica
- * counts are balanced instead, because they determine the distribution of the requests. */
-#define USAGE_SHARE_MIN    ((uint64_t)500)
-
-/* Larger capacities are truncated, so that their sum does not overflow. */
-#define CAPACITY_BYTES_MAX ((uint64_t)1 << 50)
-
-/* A rank packs several criteria into one integer, with the most significant criterion first. This
- * is the width of a criterion that holds a replica count. */
-#define RANK_COUNT_BITS    32
-
-/* The width of a criterion that holds a number of zone peers. */
-#define RANK_PEERS_BITS    4
-
-/* The width of a criterion that holds a usage. */
-#define RANK_USAGE_BITS    16
-
 static uint64_t saturating_subtract(uint64_t a, uint64_t b)
 {
     return a > b ? a - b : 0;
-}
-
-static uint64_t usage_of(uint64_t bytes, uint64_t capacity_bytes)
-{
-    uint64_t usage = bytes / nk_max_u64(capacity_bytes / USAGE_FULL, 1);
-    return nk_min_u64(usage, ((uint64_t)1 << RANK_USAGE_BITS) - 1);
-}
-
-static uint64_t bytes_at_usage(uint64_t usage, uint64_t capacity_bytes)
-{
-    return capacity_bytes / USAGE_FULL * usage;
 }
 
 /* ---- Nodes ---- */
@@ -69,7 +33,9 @@ static struct projected_node project_node(const struct planner_cluster *cluster,
         .copies_stalled = input->copies_stalled,
         .capacity_bytes = capacity,
         .move_space_bytes = saturating_subtract(move_limit, input->used_bytes),
-        .repair_space_bytes = saturating_subtract(capacity, input->used_bytes),
+        .watermark_space_bytes = saturating_subtract(capacity, input->used_bytes),
+        .repair_space_bytes =
+            saturating_subtract(nk_max_u64(capacity, input->repair_limit_bytes), input->used_bytes),
         .above_watermark = input->used_bytes > capacity,
         .excess_bytes = saturating_subtract(input->used_bytes, capacity),
     };
@@ -205,8 +171,7 @@ static void assign_shares(struct projection *projection)
         const struct projected_node *node = &projection->nodes[i];
         capacity_bytes += node->up && !node->decommissioning ? node->capacity_bytes : 0;
     }
-    uint64_t average = nk_min_u64(usage_of(data_bytes, capacity_bytes), USAGE_FULL);
-    uint64_t share = nk_max_u64(average + USAGE_GAP, USAGE_SHARE_MIN);
+    uint64_t share = fair_share_usage(data_bytes, capacity_bytes);
     for (size_t i = 0; i < cluster->node_count; i++) {
         struct projected_node *node = &projection->nodes[i];
         node->share_bytes = bytes_at_usage(share, node->capacity_bytes);
@@ -359,18 +324,21 @@ size_t projection_choose_source(const struct projection *projection, const struc
     return best;
 }
 
-/* The node with the lowest rank receives the replica. A repair accepts a worse zone to avoid a node
- * to which a copy has stalled. A move does not, because a move to a worse zone would be blocked. */
-static uint64_t target_rank(const struct projected_node *node, size_t peers, uint64_t size_bytes,
-                            enum copy_purpose purpose)
+static struct target_candidate describe_target(const struct projection *projection, size_t position,
+                                               size_t zone_peers)
 {
-    uint64_t rank = node->copies_stalled && purpose == COPY_FOR_REPAIR;
-    rank = rank << RANK_PEERS_BITS | peers;
-    rank = rank << 1 | node->copies_stalled;
-    rank = rank << 1 | (size_bytes >= node->move_space_bytes);
-    bool exceeds_share = node->replica_bytes + size_bytes > node->share_bytes;
-    rank = rank << RANK_USAGE_BITS | (exceeds_share ? usage_with(node, size_bytes) : 0);
-    return rank << RANK_COUNT_BITS | node->replica_count;
+    const struct projected_node *node = &projection->nodes[position];
+    return (struct target_candidate){
+        .store = projection->cluster->nodes[position].store,
+        .zone_peers = zone_peers,
+        .copies_stalled = node->copies_stalled,
+        .replica_count = node->replica_count,
+        .replica_bytes = node->replica_bytes,
+        .capacity_bytes = node->capacity_bytes,
+        .share_bytes = node->share_bytes,
+        .move_space_bytes = node->move_space_bytes,
+        .watermark_space_bytes = node->watermark_space_bytes,
+    };
 }
 
 uint16_t projection_choose_target(const struct projection *projection, const struct group *group,
@@ -387,9 +355,9 @@ uint16_t projection_choose_target(const struct projection *projection, const str
 
     uint64_t size_bytes = group->shard->size_bytes;
 
-    /* The high watermark does not apply to a repair of the system shard. */
-    bool exempt = purpose == COPY_FOR_REPAIR &&
-                  group == &projection->groups[projection->cluster->shard_count - 1];
+    /* No disk limit applies to a repair of the system shard. */
+    uint32_t shard = (uint32_t)(group - projection->groups);
+    bool exempt = purpose == COPY_FOR_REPAIR && shard + 1 == projection->cluster->shard_count;
     uint16_t best = PLANNER_NO_NODE;
     uint64_t best_rank = UINT64_MAX;
     for (size_t i = 0; i < projection->target_count; i++) {
@@ -397,7 +365,9 @@ uint16_t projection_choose_target(const struct projection *projection, const str
         const struct projected_node *node = &projection->nodes[position];
         uint64_t space_bytes =
             purpose == COPY_FOR_REPAIR ? node->repair_space_bytes : node->move_space_bytes;
-        uint64_t rank = target_rank(node, peers_in_zone[node->zone], size_bytes, purpose);
+        struct target_candidate candidate =
+            describe_target(projection, position, peers_in_zone[node->zone]);
+        uint64_t rank = target_rank(&candidate, shard, exempt ? 0 : size_bytes, purpose);
         if (rank < best_rank && (size_bytes < space_bytes || exempt) &&
             !projection_has_replica(group->shard, position) &&
             !projection_avoids(projection, group, position)) {
@@ -425,6 +395,8 @@ void projection_apply(struct projection *projection, const struct group *group, 
         target->replica_count += to != group->learner;
         target->replica_bytes += to != group->learner ? size_bytes : 0;
         target->move_space_bytes = saturating_subtract(target->move_space_bytes, size_bytes);
+        target->watermark_space_bytes =
+            saturating_subtract(target->watermark_space_bytes, size_bytes);
         target->repair_space_bytes = saturating_subtract(target->repair_space_bytes, size_bytes);
     }
 }

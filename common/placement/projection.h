@@ -4,6 +4,7 @@
  * have after the steps planned so far, and ranks nodes as sources and targets of the next step. */
 
 #include "common/placement/planner.h"
+#include "common/placement/target_rank.h"
 
 struct projected_node {
     /* The position of the first node in the same zone. */
@@ -33,10 +34,11 @@ struct projected_node {
     uint64_t share_bytes;
     uint64_t overload_bytes;
 
-    /* The space that remains below the limit for moves and below the high watermark. Planned
+    /* The space that remains below the limit for moves, below the high watermark and below the limit for repairs. Planned
      * removals do not increase these values, because a copy could start before the space is
      * freed. */
     uint64_t move_space_bytes;
+    uint64_t watermark_space_bytes;
     uint64_t repair_space_bytes;
 
     /* Whether the disk is above the high watermark now, and the amount that the node must still
@@ -74,12 +76,6 @@ struct projection {
     /* The nodes that accept replicas. */
     uint16_t *targets;
     size_t target_count;
-};
-
-/* Selects the disk limit that applies to a target. */
-enum copy_purpose {
-    COPY_FOR_REPAIR,
-    COPY_FOR_MOVE,
 };
 
 /* The projection borrows `cluster` until projection_deinit. */

@@ -28,10 +28,10 @@ static uint64_t simulate_failure(const struct projection *projection, size_t fai
     const struct planner_cluster *cluster = projection->cluster;
     for (size_t i = 0; i < cluster->node_count; i++) {
         const struct planner_node *node = &cluster->nodes[i];
-        space_bytes[i] =
-            projection->nodes[i].accepts_replicas
-                ? node->capacity_bytes - nk_min_u64(node->used_bytes, node->capacity_bytes)
-                : 0;
+        uint64_t limit_bytes = nk_max_u64(node->capacity_bytes, node->repair_limit_bytes);
+        space_bytes[i] = projection->nodes[i].accepts_replicas
+                             ? limit_bytes - nk_min_u64(node->used_bytes, limit_bytes)
+                             : 0;
     }
     uint64_t shortfall_bytes = 0;
     for (size_t id = 0; id + 1 < cluster->shard_count; id++) {

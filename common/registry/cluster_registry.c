@@ -96,6 +96,7 @@ struct planner_node *nk_cluster_registry_planner_nodes(const struct nk_cluster_r
     struct planner_node *nodes = nk_alloc_zero(registry->store_count, sizeof *nodes);
     for (size_t i = 0; i < registry->store_count; i++) {
         enum nk_store_state state = registry->stores[i].state;
+        nodes[i].store = registry->stores[i].store;
         nodes[i].zone = NK_BUG_INJECTED(zones_ignored) ? "" : registry->stores[i].zone;
         nodes[i].state = state == NK_STORE_ACTIVE            ? PLANNER_NODE_ACTIVE
                          : state == NK_STORE_DECOMMISSIONING ? PLANNER_NODE_DECOMMISSIONING

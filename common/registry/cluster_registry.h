@@ -148,7 +148,7 @@ bool nk_cluster_registry_is_banned(const struct nk_cluster_registry *registry, u
 size_t nk_cluster_registry_count(const struct nk_cluster_registry *registry,
                                  enum nk_store_state state);
 
-/* Returns one planner node for each record, with only the zone and the state set. The caller must
+/* Returns one planner node for each record, with only the ID, zone and state set. The caller must
  * free the array, which borrows the zones from the registry. */
 struct planner_node *nk_cluster_registry_planner_nodes(const struct nk_cluster_registry *registry);
 

@@ -181,6 +181,7 @@ static struct nk_reported_host *record_host(struct nk_health_reports *reports, c
     nk_buf_append(&host.problems, nk_bytes_of(report->problems.data, report->problems.len));
     if (report->placement != NULL) {
         host.postpones_moves = report->placement->postpones_moves;
+        host.repair_limit_bytes = report->placement->repair_limit_bytes;
         host.data_limit_bytes = report->placement->data_limit_bytes;
         host.data_bytes = report->placement->data_bytes;
         host.avoided_count = report->placement->n_avoided_stores;

@@ -59,6 +59,7 @@ struct nk_reported_host {
 
     /* These values are 0 unless the report had a PlacementReport. */
     uint64_t data_limit_bytes;
+    uint64_t repair_limit_bytes;
     uint64_t data_bytes;
     bool postpones_moves;
 

@@ -58,6 +58,7 @@ _norikvctl_candidates() {
         'cluster-version') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file --yes' ;;
         'recover') candidates='--addr --after-version --ca-file --cert-file --confirm --discard-corrupt --help --json --key-file --lost --plan --secret-file --server-name --timeout --tls --token-file' ;;
         'accept') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --server-name --shards --timeout --tls --token-file --yes' ;;
+        'release-data') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file --yes' ;;
         'decommission') candidates='--addr --ca-file --cancel --cert-file --help --json --key-file --no-wait --secret-file --server-name --timeout --tls --token-file' ;;
         'remove') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
         'flush') candidates='--addr --all --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
@@ -77,8 +78,8 @@ _norikvctl_candidates() {
         esac
     elif [ -z "$has_arguments" ]; then
         case $command in
-        '') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept decommission remove flush compact compare snapshot backup restore operations user bench debug-bundle inspect version help' ;;
-        'help') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept decommission remove flush compact compare snapshot backup restore operations user bench debug-bundle inspect version' ;;
+        '') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept release-data decommission remove flush compact compare snapshot backup restore operations user bench debug-bundle inspect version help' ;;
+        'help') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept release-data decommission remove flush compact compare snapshot backup restore operations user bench debug-bundle inspect version' ;;
         'placement') candidates='plan pause resume set-replication-factor' ;;
         'cluster-version') candidates='hold release' ;;
         'backup') candidates='create list show verify delete resume-deletion schedule' ;;

@@ -13,7 +13,7 @@ nk_program(norikvctl
     commands/put.c commands/remove.c commands/restore.c commands/scan.c commands/schedule.c
     commands/shards.c commands/status.c commands/transfer.c commands/txn.c commands/user.c
     commands/decommission.c commands/placement.c commands/recover.c commands/accept.c
-    commands/compare.c record_diff.c
+    commands/compare.c record_diff.c commands/release_data.c
     commands/idempotency.c commands/touch.c commands/version.c commands/watch.c
     commands/cluster_version.c commands/top.c
   DEPS ctl_json lsm_inspect raftlog nk_env_posix nk_data_json nk_secret nk_registry nk_service

@@ -69,6 +69,7 @@ enum ctl_exit ctl_backup(int argc, char **argv);
 enum ctl_exit ctl_backup_schedule(int argc, char **argv);
 enum ctl_exit ctl_restore(int argc, char **argv);
 enum ctl_exit ctl_accept(int argc, char **argv);
+enum ctl_exit ctl_release_data(int argc, char **argv);
 enum ctl_exit ctl_operations(int argc, char **argv);
 
 enum ctl_exit ctl_flush(int argc, char **argv);

@@ -14,7 +14,7 @@ nk_library(shardhost LAYER 8
     housekeeping.c inspect.c shardhost.c shutdown.c
     api/backup_ops.c api/dispatch.c api/get.c api/read.c api/health_report.c api/host_problems.c api/peer_messages.c
       api/operations.c api/remove_node.c api/leader_transfer.c api/watch_poll.c
-      api/comparison_ops.c api/load.c api/retry_window.c
+      api/comparison_ops.c api/load.c api/release_data.c api/retry_window.c
       api/manual_move.c api/ownership.c api/placement_ops.c api/recovery_ops.c
       api/scan.c api/scan_shards.c api/txn_read.c api/write.c
     salvage/remains.c salvage/salvage.c
@@ -27,10 +27,11 @@ nk_library(shardhost LAYER 8
       maintenance/expiration.c
     lifecycle/destroy.c lifecycle/lifecycle.c lifecycle/readiness.c lifecycle/startup.c
       lifecycle/data_dir.c lifecycle/replay.c lifecycle/replica_id_writer.c lifecycle/store_reset.c
+      lifecycle/lost_data.c
     catchup/entry_cache.c catchup/log_sender.c catchup/snapshot_links.c
-      catchup/snapshot_installer.c catchup/snapshot_source.c
+      catchup/snapshot_installer.c catchup/snapshot_source.c catchup/snapshot_space.c
     replica/disk_pressure.c replica/apply.c replica/change_history.c replica/clock_anchors.c
-      replica/clock_command.c replica/copy_space.c
+      replica/clock_command.c replica/copy_space.c replica/release_check.c
       replica/leader_events.c replica/log_clock.c replica/propose.c replica/quarantine.c
       replica/read_index.c replica/replica.c replica/report.c replica/requests.c replica/status.c
       replica/step.c replica/table_read.c replica/work_queues.c replica/write_response.c

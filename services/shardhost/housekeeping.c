@@ -5,6 +5,7 @@
 #include "services/shardhost/catchup/snapshot_installer.h"
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/lifecycle/destroy.h"
+#include "services/shardhost/lifecycle/lost_data.h"
 #include "services/shardhost/lifecycle/store_reset.h"
 #include "services/shardhost/maintenance/compaction.h"
 #include "services/shardhost/maintenance/log_truncation.h"
@@ -130,7 +131,8 @@ static void run_periodic_tasks(struct host *host, uint64_t now_us)
     disk_check_space(&host->disk);
     snapshot_source_expire(host);
     if (!fencing_is_fenced(host)) {
-        store_reset_tick(host);
+        store_reset_update_marker(host);
+        lost_data_tick(host);
     }
     host->housekeeping->removed = host->housekeeping->removed || remove_node_is_complete(host);
     leader_events_tick(host->leader_events);

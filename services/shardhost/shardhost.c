@@ -31,6 +31,7 @@
 #include "services/shardhost/replica/leader_events.h"
 #include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/maintenance/log_truncation.h"
+#include "services/shardhost/lifecycle/lost_data.h"
 #include "services/shardhost/lifecycle/store_reset.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/membership/peer_addresses.h"
@@ -63,6 +64,7 @@
 #include "services/shardhost/replica/data_hash.h"
 #include "services/shardhost/replica/verification.h"
 #include "services/shardhost/replica/rebuild.h"
+#include "services/shardhost/replica/release_check.h"
 #include "services/shardhost/replica/set_aside.h"
 #include "services/shardhost/replica/warming.h"
 
@@ -401,6 +403,8 @@ static const struct module modules[] = {
     {.open = peer_addresses_open, .close = peer_addresses_close},
     {.open = known_faults_open, .close = known_faults_close},
     {.open = store_reset_open, .close = store_reset_close},
+    {.open = lost_data_open, .close = lost_data_close},
+    {.open = release_check_open, .close = release_check_close},
     {.close = clock_anchors_close},
     {.close = clock_offsets_close},
     {.open = work_queues_open, .close = work_queues_close},
@@ -596,6 +600,7 @@ static enum nk_err shardhost_init(const struct nk_service_context *context, void
             /* The corrupt segment is deleted once its entries have been flushed. */
             log_truncation_request_flush(host);
         }
+        lost_data_load(host);
         set_aside_load(host);
         estimate_space(host);
         disk_measure_space(&host->disk);

@@ -1,7 +1,7 @@
 /* Restores a backup by writing its records through the Raft logs of the shards. There are four
  * stages.
  *
- *   1. Check that no shard contains keys.
+ *   1. Check that no shard contains keys, and that the backup fits on the disks.
  *   2. Close each shard, which then enters a new term and rejects clients. Check for keys again,
  *      because a client may have written in the meantime. Then verify all objects of the backup.
  *   3. Import the users, the missing records and the schedules. The users come first, so that they
@@ -22,6 +22,7 @@
 #include "common/base/hash.h"
 #include "common/base/injected_bug.h"
 #include "common/registry/users.h"
+#include "services/admin/backup/restore_space.h"
 #include "services/admin/backup/verify.h"
 #include "services/admin/backup/schedules.h"
 #include "services/admin/state/users.h"
@@ -58,6 +59,7 @@ struct restore {
     Norikv__Internal__V1__Manifest *manifest;
     uint64_t backup_hash;
     uint64_t term_min;
+    struct restore_space space;
 
     /* The median of the nodes' wall clocks, and the monotonic time at which it was received. */
     uint64_t cluster_wall_ms;
@@ -409,10 +411,34 @@ static uint32_t shard_of_task(const struct task *task)
     return selection != NULL ? selection->shards[task->index] : (uint32_t)task->index;
 }
 
+/* Returns the size of the backup's data for a shard of this cluster. If the backup has another number
+ * of shards, the keys are assumed to spread evenly. */
+static uint64_t backup_bytes_of(const struct job *job, uint32_t shard)
+{
+    const Norikv__Internal__V1__Manifest *manifest = ((struct restore *)job->state)->manifest;
+    bool same_sharding = has_same_sharding(job);
+    uint64_t bytes = 0;
+    for (size_t i = 0; i < manifest->n_shards; i++) {
+        const Norikv__V1__BackupShard *summary = manifest->shards[i]->summary;
+        bytes += !same_sharding || summary->id == shard ? summary->bytes : 0;
+    }
+    return same_sharding ? bytes : bytes / job->admin->identity.total_shards;
+}
+
+static void check_space(struct job *job)
+{
+    char memory[ADMIN_TEXT_SIZE];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    if (!restore_space_fits(&((struct restore *)job->state)->space, &reason)) {
+        job_fail(job, "%s", memory);
+    }
+}
+
 static void handle_empty_check(struct task *task)
 {
     struct job *job = task->job;
-    const struct restore *restore = job->state;
+    struct restore *restore = job->state;
     const Norikv__Internal__V1__ReadPoint *point =
         task_succeeded(task) ? task_response(task, &norikv__internal__v1__read_point__descriptor)
                              : NULL;
@@ -422,6 +448,7 @@ static void handle_empty_check(struct task *task)
     if (job->record->stage == STAGE_CHECK_EMPTY) {
         job->record->previous_restore_operation =
             nk_max_u64(job->record->previous_restore_operation, point->restore_operation);
+        restore_space_add(&restore->space, point, backup_bytes_of(job, shard_of_task(task)));
     }
     if (replaces_shards(job)) {
         return;
@@ -915,6 +942,7 @@ static void release_restore(struct job *job)
 {
     struct restore *restore = job->state;
     verifier_deinit(&restore->verifier);
+    restore_space_deinit(&restore->space);
     if (restore->backup_hash != 0) {
         nk_arena_deinit(&restore->arena);
     }
@@ -927,7 +955,7 @@ static const struct step steps[] = {
     {.name = "reading the time", .count = count_time_reads, .begin = read_cluster_time},
     {.name = "reading the manifest", .count = count_load, .begin = load_manifest},
     {"checking for existing keys", STAGE_CHECK_EMPTY, count_shards, SHARDS_PARALLEL,
-     check_shard_is_empty, NULL},
+     check_shard_is_empty, check_space},
     {"closing shards", STAGE_CLOSE, count_shards, SHARDS_PARALLEL, close_shard, NULL},
     {"checking for existing keys", STAGE_CLOSE, count_shards, SHARDS_PARALLEL, check_shard_is_empty,
      NULL},

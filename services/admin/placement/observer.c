@@ -229,6 +229,7 @@ static void capture_node(struct observer *observer, size_t position, struct plan
         return;
     }
     node->capacity_bytes = host->data_limit_bytes;
+    node->repair_limit_bytes = host->repair_limit_bytes;
     node->used_bytes = host->data_bytes;
     node->disk_full = (host->conditions & NK_CONDITION(DISK_FULL)) != 0;
 }

@@ -197,6 +197,20 @@ static const struct advice_row rows[] = {
      {{"Add nodes. The cluster needs {count} more.", DO(ADD_NODES)},
       {"To accept the lower redundancy instead, run",
        RUN("norikvctl placement set-replication-factor {node_count}")}}},
+    {NK_PROBLEM(LOST_DATA_RETAINED), "space",
+     "{nodes} {needs|need} the {bytes} in data_dir/lost, but that data may be the last copy of "
+     "some writes",
+     {{"Start any node that is down, move that directory to another disk, or enlarge the disk.",
+       DO(ENLARGE_DISKS)},
+      {"To delete the directory instead, run", RUN("norikvctl release-data {node}")}}},
+    {NK_PROBLEM(OUTDATED_TABLES_RETAINED), "space",
+     "{nodes} needs the {bytes} of its outdated tables for snapshots, but cannot confirm that the "
+     "other replicas hold these shards: {shards}",
+     {{"Start any node that is down, or enlarge the disk.", DO(ENLARGE_DISKS)},
+      {"To delete the tables instead, run", RUN("norikvctl release-data {node}")}}},
+    {NK_PROBLEM(SNAPSHOTS_NEED_SPACE), "space",
+     "{nodes} has too little space for the snapshots ({bytes}) of these shards: {shards}",
+     {{"Enlarge its disk, or delete data.", DO(ENLARGE_DISKS)}}},
     {NK_PROBLEM(BLOCKED_BY_SPACE), "blocked",
      "{shard_count} cannot be repaired or moved: the nodes that could receive a replica have too "
      "little disk space",
@@ -233,7 +247,8 @@ static const struct advice_row rows[] = {
      "warning: on {nodes}, a certificate in {detail} is about to expire (days left: {count})",
      {{"Replace the file. The gateway reloads it without a restart.", DO(MANUAL)}}},
     {NK_PROBLEM(ABOVE_WATERMARK), "space",
-     "{nodes} {is above its|are above their} high watermark and {accepts|accept} no new replicas",
+     "{nodes} {is above its|are above their} high watermark and {accepts|accept} new replicas only "
+     "for repairs",
      {{0}}},
     {NK_PROBLEM(NO_SPARE_CAPACITY), "space",
      "warning: too little disk space to repair the loss of a node ({bytes} short)",

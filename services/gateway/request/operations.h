@@ -204,6 +204,9 @@ struct gateway_operation {
     ROW(TRANSFER_NODE, OPERATE, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, TransferNode), \
         .validation = GATEWAY_VALIDATE_NODE, .routing = GATEWAY_ROUTE_ANY, \
         GATEWAY_SHARD_OP(TRANSFER_NODE), .audit_field = 1) \
+    ROW(RELEASE_DATA, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, ReleaseData), \
+        .validation = GATEWAY_VALIDATE_NODE, .routing = GATEWAY_ROUTE_ANY, \
+        GATEWAY_SHARD_OP(RELEASE_DATA), .audit_field = 1) \
     ROW(REMOVE_NODE, OPERATE, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, RemoveNode), \
         .validation = GATEWAY_VALIDATE_NODE, .routing = GATEWAY_ROUTE_ANY, \
         GATEWAY_SHARD_OP(REMOVE_NODE), .audit_field = 1) \

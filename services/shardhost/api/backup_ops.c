@@ -13,6 +13,8 @@
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/membership/clock_offsets.h"
 #include "services/shardhost/replica/verification.h"
+#include "services/shardhost/replica/copy_space.h"
+#include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/shard_condition.h"
 #include "services/shardhost/replica/table_read.h"
 
@@ -26,6 +28,58 @@ static ProtobufCMessage *unpack_request(struct host *host, const ProtobufCMessag
 }
 
 /* ---- Read indexes and restores, on the leader ---- */
+
+/* Lists the space on the members' disks, and returns their number. A full disk is omitted if the
+ * shard accepts puts without it, so that the disk cannot prevent a restore. */
+static size_t list_space(const struct replica *replica,
+                         Norikv__Internal__V1__NodeSpace out[RAFT_MEMBERS_MAX])
+{
+    const struct host *host = replica->host;
+    const char *message;
+    bool rejects_puts = disk_pressure_check_write(replica, true, &message) == NK_NO_SPACE;
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    size_t count = 0;
+    for (size_t i = 0; i < members->count; i++) {
+        int64_t bytes;
+        if (copy_space_for_restore(host, members->members[i].store, &bytes) &&
+            (bytes >= 0 || rejects_puts)) {
+            norikv__internal__v1__node_space__init(&out[count]);
+            out[count].node_id =
+                (char *)(uintptr_t)peer_addresses_resolve_node(host, members->members[i].store);
+            out[count++].bytes = bytes;
+        }
+    }
+    return count;
+}
+
+/* Checks one import of a key range, whose total size is not known in advance. Returns false after
+ * responding if the import does not fit. The error is not NK_NO_SPACE, which the admin process would
+ * retry. */
+static bool admit_range_import(const struct request *request)
+{
+    struct host *host = request->replica->host;
+    Norikv__Internal__V1__NodeSpace space[RAFT_MEMBERS_MAX];
+    size_t count = list_space(request->replica, space);
+    int64_t free_bytes = INT64_MAX;
+    for (size_t i = 0; i < count; i++) {
+        free_bytes = space[i].bytes < free_bytes ? space[i].bytes : free_bytes;
+    }
+    if (free_bytes < (int64_t)request->bytes.size) {
+        replies_add(host->replies, request->caller, NK_CONFLICT,
+                    "DISK_FULL: the restore would fill the disk of a node; free disk space and "
+                    "repeat the restore",
+                    NULL);
+        return false;
+    }
+
+    /* The reported space does not account for the entries that have yet to be applied. */
+    if (free_bytes < (int64_t)(request->bytes.size + host->totals.entry_bytes)) {
+        replies_add(host->replies, request->caller, NK_BUSY,
+                    "OVERLOADED: waiting for earlier imports", NULL);
+        return false;
+    }
+    return true;
+}
 
 static void reply_read_point(const struct request *request, bool has_keys)
 {
@@ -55,6 +109,14 @@ static void reply_read_point(const struct request *request, bool has_keys)
     point.restoring_backup = restore.phase == KV_PHASE_FILLING ? restore.backup : 0;
     point.restore_operation = restore.operation;
     point.recovery = membership_version(replica->host).recovery;
+    Norikv__Internal__V1__NodeSpace space[RAFT_MEMBERS_MAX];
+    Norikv__Internal__V1__NodeSpace *pointers[RAFT_MEMBERS_MAX];
+    point.size_bytes = replica_size_bytes(replica);
+    point.space = pointers;
+    point.n_space = list_space(replica, space);
+    for (size_t i = 0; i < point.n_space; i++) {
+        pointers[i] = &space[i];
+    }
     replies_add(replica->host->replies, request->caller, NK_OK, NULL, &point.base);
 }
 
@@ -144,6 +206,9 @@ bool backup_ops_admit_restore(const struct request *request)
     if (command->operation == 0 && replica_check_open(replica, NULL) != NK_OK) {
         replies_add(host->replies, request->caller, NK_RESTORING,
                     "cannot restore a key range into a shard that is waiting for a restore", NULL);
+        return false;
+    }
+    if (command->operation == 0 && command->n_records > 0 && !admit_range_import(request)) {
         return false;
     }
     if (command->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__CLOSE &&

@@ -18,6 +18,7 @@
 #include "services/shardhost/replica/shard_condition.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
 #include "services/shardhost/replica/verification.h"
+#include "services/shardhost/replica/copy_space.h"
 #include "services/shardhost/replica/rebuild.h"
 
 #define MEMBER_FLAG(name) ((uint32_t)NORIKV__INTERNAL__V1__MEMBER_FLAG__MEMBER_FLAG_##name)
@@ -241,7 +242,12 @@ static void build_placement_report(const struct host *host, struct report_arrays
     }
     out->avoided_stores = as_u64(&arrays->avoided_stores, &out->n_avoided_stores);
     out->postpones_moves = planned_stops_exist(host);
-    out->data_limit_bytes = disk_data_limit_bytes(&host->disk);
+
+    /* A snapshot that does not fit lowers the capacity, so that the planner moves replicas away. */
+    uint64_t limit_bytes = disk_data_limit_bytes(&host->disk);
+    out->data_limit_bytes =
+        limit_bytes - nk_min_u64(copy_space_shortage(host).excess_bytes, limit_bytes);
+    out->repair_limit_bytes = copy_space_repair_limit_bytes(host, 0);
     out->data_bytes = host->disk.data_bytes;
 }
 

@@ -1,5 +1,6 @@
 #include "services/shardhost/api/host_problems.h"
 
+#include "services/shardhost/api/release_data.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/replica/verification.h"
 #include "services/shardhost/replica/replica.h"
@@ -40,10 +41,43 @@ static void find_diverged_replicas(const struct host *host, struct nk_problem_li
     }
 }
 
+static void add_obsolete_data(struct nk_problem_list *list, Norikv__V1__Problem__Code code,
+                              uint64_t bytes, const struct nk_buf *shards)
+{
+    if (bytes == 0 && shards->size == 0) {
+        return;
+    }
+    Norikv__V1__Problem *problem = nk_problem_add(list, code, "");
+    problem->bytes = bytes;
+    for (size_t i = 0; i < shards->size / sizeof(uint32_t); i++) {
+        nk_problem_add_shard(list, problem, ((const uint32_t *)(const void *)shards->data)[i]);
+    }
+}
+
+static void find_space_shortages(const struct host *host, struct nk_problem_list *list)
+{
+    struct obsolete_data data = release_data_list(host);
+    add_obsolete_data(list, NK_PROBLEM(LOST_DATA_RETAINED), data.lost_bytes, &data.lost_shards);
+    add_obsolete_data(list, NK_PROBLEM(OUTDATED_TABLES_RETAINED), data.replica_bytes,
+                      &data.replica_shards);
+    release_data_deinit(&data);
+    for (uint32_t id = 0; !work_queue_is_empty(host, WORK_SNAPSHOT) && id < host->shard_count;
+         id++) {
+        const struct replica *replica = host->by_shard[id];
+        if (replica != NULL && replica->snapshot_space.state == SNAPSHOT_SPACE_INSUFFICIENT) {
+            Norikv__V1__Problem *problem =
+                nk_problem_get(list, NK_PROBLEM(SNAPSHOTS_NEED_SPACE), "");
+            problem->bytes += replica->snapshot_space.needed_bytes;
+            nk_problem_add_shard(list, problem, id);
+        }
+    }
+}
+
 void host_problems_find(const struct host *host, struct nk_problem_list *list)
 {
     find_corrupt_replicas(host, list);
     find_diverged_replicas(host, list);
+    find_space_shortages(host, list);
     if (set_aside_count(host) > 0) {
         nk_problem_add(list, NK_PROBLEM(DATA_SET_ASIDE), "")->count = set_aside_count(host);
     }

@@ -248,6 +248,19 @@ static void drain_node(struct host *host, struct caller caller, bool may_lead)
     }
 }
 
+bool leader_transfer_require_node(struct host *host, struct caller caller, const char *node_id)
+{
+    if (strcmp(node_id, host->config->node_id) == 0) {
+        return true;
+    }
+    if (live_store_of(host, node_id) == 0) {
+        replies_add(host->replies, caller, NK_CONFLICT, missing_store_message(host, node_id), NULL);
+    } else {
+        replies_not_leader(host->replies, caller, node_id);
+    }
+    return false;
+}
+
 void leader_transfer_serve_node(struct host *host, struct caller caller, struct nk_bytes message)
 {
     struct nk_arena arena;
@@ -257,12 +270,7 @@ void leader_transfer_serve_node(struct host *host, struct caller caller, struct 
             &norikv__v1__transfer_node_request__descriptor, message, &arena);
     if (request == NULL) {
         replies_add(host->replies, caller, NK_INVALID, "the request does not specify a node", NULL);
-    } else if (live_store_of(host, request->node_id) == 0) {
-        replies_add(host->replies, caller, NK_CONFLICT,
-                    missing_store_message(host, request->node_id), NULL);
-    } else if (strcmp(request->node_id, host->config->node_id) != 0) {
-        replies_not_leader(host->replies, caller, request->node_id);
-    } else {
+    } else if (leader_transfer_require_node(host, caller, request->node_id)) {
         drain_node(host, caller, request->may_lead);
     }
     nk_arena_deinit(&arena);

@@ -8,6 +8,7 @@
 #include "services/shardhost/api/load.h"
 #include "services/shardhost/api/placement_ops.h"
 #include "services/shardhost/api/recovery_ops.h"
+#include "services/shardhost/api/release_data.h"
 #include "services/shardhost/api/remove_node.h"
 #include "services/shardhost/api/retry_window.h"
 #include "services/shardhost/api/scan.h"
@@ -83,6 +84,7 @@ static const struct operation operations[] = {
                                   .find_shard = find_named_shard},
     [OP(TRANSFER)] = {.serve_replica = leader_transfer_serve_shard},
     [OP(TRANSFER_NODE)] = {.serve_host = serve_transfer_node},
+    [OP(RELEASE_DATA)] = {.serve_host = release_data_serve},
     [OP(REMOVE_NODE)] = {.serve_host = serve_remove_node},
     [OP(DECOMMISSION_NODE)] = {.serve_host = placement_ops_decommission},
     [OP(SET_REPLICATION_FACTOR)] = {.serve_host = placement_ops_set_replication_factor},

@@ -30,6 +30,7 @@
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/control/group_review.h"
 #include "services/shardhost/replica/verification.h"
+#include "services/shardhost/replica/release_check.h"
 #include "services/shardhost/replica/set_aside.h"
 #include "services/shardhost/replica/warming.h"
 
@@ -78,6 +79,12 @@ static void receive_membership_message(struct host *host, uint64_t store,
         break;
     case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_SNAPSHOT_PROGRESS:
         stalled_copies_receive_progress(host, store, message->snapshot_progress->shard);
+        break;
+    case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_RELEASE_CHECK_REQUEST:
+        release_check_respond(host, store, message->release_check_request);
+        break;
+    case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_RELEASE_CHECK_RESPONSE:
+        release_check_receive(host, message->release_check_response);
         break;
     default:
         /* Ignore unknown message types, which a newer release may send. */
@@ -150,20 +157,13 @@ static bool should_create_replica(const struct host *host, const struct peers_ev
             type == RAFT_MESSAGE_PRE_VOTE);
 }
 
-/* Returns whether the disk has space for the replica that the message would create. */
-static bool admit_copy(struct host *host, const struct raft_message *message)
-{
-    bool fits = message->copy_bytes == 0 || message->copy_bytes <= copy_space_available_bytes(host);
-    nk_counter_add(&host->metrics.declined_copies, !fits);
-    return fits;
-}
-
 /* Reserves space for the part of the shard that a learner has yet to receive. The permanent
- * learner of a group of two is not a new copy. Like a voter, it reserves the whole size of a
- * snapshot when it starts the fetch. The same applies to a learner whose data is set aside. */
+ * learner of a group of two is not a new copy. Like a voter, it reserves space for each
+ * snapshot (snapshot_space.h). The same applies to a learner whose data is set aside. */
 static void reserve_copy(struct replica *replica, const struct raft_message *message)
 {
     if (message->copy_bytes > 0 && !copy_space_is_reserved(replica) &&
+        replica->snapshot_space.state == SNAPSHOT_SPACE_UNCHECKED &&
         !set_aside_is_required(replica) &&
         !(replica_is_written(replica) && raft_current_configuration(replica->raft)->count == 2)) {
         uint64_t copied_bytes = nk_min_u64(replica_size_bytes(replica), message->copy_bytes);
@@ -226,7 +226,7 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
          * replica ID. */
         copy.to = replica->replica_id;
     }
-    if (should_create_replica(host, event) && admit_copy(host, message) &&
+    if (should_create_replica(host, event) && copy_space_admit(host, message) &&
         lifecycle_create_replica(host, event->shard, message->to, message->first_configuration,
                                  &replica) != NK_OK) {
         /* The sender retries on the next stream or election. */

@@ -1,6 +1,7 @@
 /* A snapshot transfer (struct snapshot_fetch) goes through these stages:
  *
  *   copy     Request the next chunk over the shared link (snapshot_links.h).
+ *   replace  A worker deletes the replica's tables if they are corrupt or their space is needed.
  *   append   A worker appends the chunk to the local copy (lsm.h), which verifies each file.
  *   log      Record the snapshot in the Raft log before the tables change (raftlog/README.md).
  *   install  The engine replaces the tables. No entries are applied in the meantime.
@@ -30,8 +31,8 @@
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/catchup/snapshot_links.h"
 #include "services/shardhost/catchup/copy_budget.h"
-#include "services/shardhost/replica/copy_space.h"
 #include "services/shardhost/replica/verification.h"
+#include "services/shardhost/catchup/snapshot_space.h"
 #include "services/shardhost/replica/rebuild.h"
 #include "services/shardhost/replica/set_aside.h"
 
@@ -131,7 +132,10 @@ struct snapshot_fetch {
     uint64_t size;
     enum nk_err err;
 
-    /* A new, empty tree that replaces corrupt tables. */
+    /* Set from the release of the replica's tables until they have been deleted. */
+    bool deletes_tables;
+
+    /* A new, empty tree that replaces corrupt or released tables. */
     struct lsm_db *db;
 
     /* The group commit that contains the snapshot's log record, or 0 if it is not staged yet. */
@@ -236,7 +240,8 @@ static bool is_making_progress(const struct replica *replica)
 {
     const struct host *host = replica->host;
     const struct snapshot_fetch *fetch = replica->installer.fetch;
-    if (host_now_us(host) < replica->installer.retry_us || disk_stalled(&host->disk)) {
+    if (host_now_us(host) < replica->installer.retry_us || disk_stalled(&host->disk) ||
+        replica->snapshot_space.state >= SNAPSHOT_SPACE_UNCONFIRMED) {
         return false;
     }
     bool needs_budget = fetch == NULL || fetch->stage == STAGE_RETAIN ||
@@ -297,19 +302,6 @@ static bool can_skip(const struct replica *replica)
            raft_may_install(replica->raft, replica->last_step.offered_snapshot->index);
 }
 
-/* Returns whether the disk has space for the offered snapshot. A member of the group cannot decline
- * a snapshot, because the shard would then lack a replica indefinitely. The snapshot needs its
- * space only until it has replaced the old tables, so snapshots that exceed the high watermark are
- * fetched one at a time. The snapshot must fit if the old tables are set aside. */
-static bool has_space_for_fetch(const struct replica *replica)
-{
-    const struct host *host = replica->host;
-    const struct snapshot_installer *installer = host->snapshot_installer;
-    bool is_only_fetch = installer->repairs.charged_bytes + installer->moves.charged_bytes == 0;
-    return copy_space_is_reserved(replica) || (is_only_fetch && !set_aside_is_required(replica)) ||
-           replica->last_step.offered_snapshot->size_bytes <= copy_space_available_bytes(host);
-}
-
 static bool can_start_fetch(const struct replica *replica)
 {
     const struct host *host = replica->host;
@@ -321,8 +313,7 @@ static bool can_start_fetch(const struct replica *replica)
     return replica->last_step.offered_snapshot != NULL && !leads && replica->leader_store != 0 &&
            !host->stopping && replica->rebuild.stage != REBUILD_WAITING &&
            (can_skip(replica) || (host_now_us(host) >= replica->installer.retry_us &&
-                                  budget_admits(replica, replica->last_step.offered_snapshot) &&
-                                  has_space_for_fetch(replica)));
+                                  budget_admits(replica, replica->last_step.offered_snapshot)));
 }
 
 static void start_snapshot_fetch(struct snapshot_fetch *fetch)
@@ -335,9 +326,6 @@ static void start_snapshot_fetch(struct snapshot_fetch *fetch)
     fetch->claims_priority = needs_priority(fetch);
     fetch->link = snapshot_link_acquire(host->snapshot_installer->links, replica->leader_store);
     fetch->charge = copy_budget_acquire(budget_of(fetch), fetch->snapshot.size_bytes);
-    if (!copy_space_is_reserved(replica)) {
-        copy_space_reserve(replica, fetch->snapshot.size_bytes, fetch->snapshot.index);
-    }
     fetch->retry_us = 0;
     fetch->commit = 0;
     directory_of(replica->shard_id, ++fetch->number, directory);
@@ -353,6 +341,7 @@ static void retain_copy(struct snapshot_fetch *fetch)
     struct host *host = fetch->replica->host;
     snapshot_link_release(&fetch->link, &fetch->request);
     copy_budget_release(budget_of(fetch), &fetch->charge);
+    snapshot_space_end(fetch->replica);
     fetch->replica->installer.fetched_bytes = 0;
     fetch->stage = STAGE_RETAIN;
     fetch->retained_us = host_now_us(host);
@@ -435,6 +424,56 @@ static uint64_t next_chunk_bytes_max(const struct snapshot_fetch *fetch, uint64_
     return file_size > offset ? file_size - offset : FIRST_MANIFEST_CHUNK_BYTES;
 }
 
+static void replace_tables_run(struct nk_job *job)
+{
+    struct snapshot_fetch *fetch = NK_CONTAINER_OF(job, struct snapshot_fetch, job);
+    struct lsm_engine *engine = fetch->replica->host->engine;
+    char directory[64];
+    replica_directory(fetch->replica->shard_id, directory, sizeof directory);
+    fetch->err = lsm_remove(engine, directory);
+    if (fetch->err == NK_OK) {
+        fetch->err = lsm_open(engine, directory, &fetch->db, NULL);
+    }
+}
+
+static void replace_tables_done(struct nk_job *job)
+{
+    struct snapshot_fetch *fetch = NK_CONTAINER_OF(job, struct snapshot_fetch, job);
+    job_counter_end(&fetch->replica->host->jobs);
+
+    /* After an error, the job is submitted again. */
+    fetch->stage = STAGE_COPY;
+    if (fetch->err == NK_OK) {
+        fetch->deletes_tables = false;
+        fetch->failure_count = 0;
+        replica_attach_tables(fetch->replica, fetch->db);
+    } else {
+        retry_later(fetch);
+    }
+    disk_check_space(&fetch->replica->host->disk);
+}
+
+/* Returns whether the fetch has the space for its next file. Otherwise, advances the search for
+ * space. */
+static bool acquire_space(struct snapshot_fetch *fetch)
+{
+    struct replica *replica = fetch->replica;
+    if (!fetch->deletes_tables) {
+        uint64_t bytes = replica->snapshot_space.state != SNAPSHOT_SPACE_RESERVED
+                             ? lsm_copy_missing_bytes(fetch->copy)
+                             : 0;
+        enum snapshot_space_action action =
+            bytes > 0 ? snapshot_space_acquire(replica, &fetch->snapshot, bytes)
+                      : SNAPSHOT_SPACE_FETCH;
+        if (action != SNAPSHOT_SPACE_DELETE_TABLES) {
+            return action == SNAPSHOT_SPACE_FETCH;
+        }
+        fetch->deletes_tables = true;
+    }
+    submit_stage_job(fetch, STAGE_REPLACE, replace_tables_run, replace_tables_done);
+    return false;
+}
+
 static void request_next_chunk(struct snapshot_fetch *fetch)
 {
     uint64_t offset;
@@ -447,6 +486,10 @@ static void request_next_chunk(struct snapshot_fetch *fetch)
     if (fetch->request.state != CHUNK_REQUEST_IDLE ||
         host_now_us(host) < nk_max_u64(fetch->retry_us, fetch->replica->installer.retry_us) ||
         (fetch->charge == 0 && !budget_admits(fetch->replica, &fetch->snapshot))) {
+        return;
+    }
+    if (!acquire_space(fetch)) {
+        copy_budget_release(budget, &fetch->charge);
         return;
     }
     if (fetch->charge == 0) {
@@ -532,33 +575,6 @@ static void log_snapshot_position(struct snapshot_fetch *fetch)
     raftlog_stage(replica->host->log, &state);
     nk_buf_deinit(&configuration);
     fetch->commit = group_commit_next(replica->host->group_commit);
-}
-
-static void replace_tables_run(struct nk_job *job)
-{
-    struct snapshot_fetch *fetch = NK_CONTAINER_OF(job, struct snapshot_fetch, job);
-    struct lsm_engine *engine = fetch->replica->host->engine;
-    char directory[64];
-    replica_directory(fetch->replica->shard_id, directory, sizeof directory);
-    fetch->err = lsm_remove(engine, directory);
-    if (fetch->err == NK_OK) {
-        fetch->err = lsm_open(engine, directory, &fetch->db, NULL);
-    }
-}
-
-static void replace_tables_done(struct nk_job *job)
-{
-    struct snapshot_fetch *fetch = NK_CONTAINER_OF(job, struct snapshot_fetch, job);
-    job_counter_end(&fetch->replica->host->jobs);
-
-    /* After an error, STAGE_LOG submits the job again. */
-    fetch->stage = STAGE_LOG;
-    if (fetch->err == NK_OK) {
-        fetch->failure_count = 0;
-        replica_attach_tables(fetch->replica, fetch->db);
-    } else {
-        retry_later(fetch);
-    }
 }
 
 static void advance_install(struct snapshot_fetch *fetch)
@@ -713,6 +729,17 @@ static void submit_stage_job(struct snapshot_fetch *fetch, enum stage stage,
     }
 }
 
+/* A nearly full disk keeps a copy only for a replica that is certain to need another snapshot. */
+static bool should_retain(const struct snapshot_fetch *fetch)
+{
+    const struct replica *replica = fetch->replica;
+    const struct host *host = replica->host;
+    bool lacks_space =
+        replica->state == REPLICA_REPAIRING ? host->disk.full : host->disk.nearly_full;
+    return host_now_us(host) - fetch->retained_us < RETAIN_US && !lacks_space &&
+           replica->state != REPLICA_REMOVED;
+}
+
 static void run_stage(struct snapshot_fetch *fetch)
 {
     struct replica *replica = fetch->replica;
@@ -728,8 +755,7 @@ static void run_stage(struct snapshot_fetch *fetch)
         }
         if (can_start_fetch(replica)) {
             (can_skip(replica) ? start_skip : start_snapshot_fetch)(fetch);
-        } else if (host_now_us(host) - fetch->retained_us >= RETAIN_US || host->disk.nearly_full ||
-                   replica->state == REPLICA_REMOVED) {
+        } else if (!should_retain(fetch)) {
             fetch->stage = STAGE_REMOVE;
         }
         break;
@@ -863,6 +889,8 @@ void snapshot_installer_recover(struct host *host)
 void snapshot_installer_close_replica(struct replica *replica)
 {
     if (replica->installer.fetch != NULL) {
+        /* The reservation ends with the replica, and no job may start while the host closes. */
+        work_queue_remove(replica, WORK_RESERVATION);
         free_fetch(replica->installer.fetch);
     }
 }

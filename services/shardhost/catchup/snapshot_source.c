@@ -184,6 +184,14 @@ static bool has_expired(const struct checkpoint *checkpoint)
     const struct replica *replica = checkpoint->replica;
     uint64_t idle_us = host_now_us(replica->host) - checkpoint->active_us;
     if (!is_for_backup(checkpoint)) {
+        /* Obsolete tables must not use up the reserve. The follower receives a new checkpoint, and
+         * reuses the tables that have not changed. */
+        const struct disk *disk = &replica->host->disk;
+        if (checkpoint->tables != NULL && disk->free_bytes < disk->reserve_bytes &&
+            lsm_checkpoint_pins_obsolete_tables(checkpoint->tables)) {
+            return true;
+        }
+
         /* A follower that returns can resume its fetch only if the checkpoint still exists. */
         uint64_t grace_us =
             lacks_space(replica->host) ? 0 : copy_grace_us(checkpoint->snapshot.size_bytes);

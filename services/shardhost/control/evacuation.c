@@ -43,9 +43,6 @@ struct evacuation {
 
     /* The time at which the sync latency is next compared with that of the peers. */
     uint64_t comparison_due_us;
-
-    /* The value of peers_state.missing_replica_bytes. */
-    uint64_t missing_replica_bytes;
 };
 
 /* Measures event loop lag as the delay in sending heartbeats. */
@@ -301,11 +298,6 @@ static void probe_slow_log(struct host *host, uint64_t now_us)
     }
 }
 
-void evacuation_set_missing_replica_bytes(struct host *host, uint64_t bytes)
-{
-    host->evacuation->missing_replica_bytes = bytes;
-}
-
 uint64_t evacuation_tick(struct host *host)
 {
     uint64_t now_us = host_now_us(host);
@@ -335,10 +327,9 @@ uint64_t evacuation_tick(struct host *host)
         .log_responsive = disk_log_is_responsive(&host->disk, now_us),
         .rebuild_requested = rebuild_is_requested(host),
         .rebuild_store = rebuild_granted_store(host),
-        .copy_space_bytes = copy_space_available_bytes(host),
         .disk_reclaiming = disk_is_reclaiming(&host->disk),
-        .missing_replica_bytes = host->evacuation->missing_replica_bytes,
     };
+    copy_space_describe(host, &state);
     peers_set_local_state(host->peers, state);
 
     /* The penalty for recent saturation prevents transfers to this host, but does not cause

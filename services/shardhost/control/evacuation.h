@@ -78,6 +78,3 @@ bool evacuation_loop_is_slow(const struct host *host);
 
 void evacuation_open(struct host *host);
 void evacuation_close(struct host *host);
-
-/* Sets peers_state.missing_replica_bytes, which evacuation_tick publishes with the penalty. */
-void evacuation_set_missing_replica_bytes(struct host *host, uint64_t bytes);

@@ -1,12 +1,12 @@
 #include "services/shardhost/control/group_review.h"
 
 #include "common/base/alloc.h"
-#include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/control/group_change.h"
 #include "services/shardhost/control/leader_balance.h"
 #include "services/shardhost/control/replica_move.h"
 #include "services/shardhost/control/replica_repair.h"
 #include "services/shardhost/control/stalled_copies.h"
+#include "services/shardhost/replica/copy_space.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/replica.h"
 
@@ -45,9 +45,9 @@ static bool review_groups(struct host *host)
         }
     }
     nk_free(stores);
-    evacuation_set_missing_replica_bytes(host, repair.missing_bytes);
-    return repair.copies.charged_bytes > 0 || repair.changing || balance.transfer_count > 0 ||
-           balance.postponed;
+    copy_space_set_missing(host, repair.missing_bytes, repair.unplaced_bytes);
+    return repair.unplaced_bytes > 0 || repair.copies.charged_bytes > 0 || repair.changing ||
+           balance.transfer_count > 0 || balance.postponed;
 }
 
 uint64_t group_review_tick(struct host *host)

@@ -355,6 +355,9 @@ bool replica_repair_review(struct replica_repair_pass *pass, struct replica *rep
     if (out_current->count < replica_replication_factor(replica)) {
         pass->missing_bytes = nk_max_u64(pass->missing_bytes, copy_space_needed_bytes(replica));
     }
+    if (copy_space_lacks_member(replica, 0)) {
+        pass->unplaced_bytes += copy_space_needed_bytes(replica);
+    }
     if (!settled) {
         pass->changing = true;
         return false;

@@ -24,6 +24,9 @@ struct replica_repair_pass {
 
     /* The size of the largest reviewed shard that has too few members, or 0. */
     uint64_t missing_bytes;
+
+    /* The total size of the reviewed shards for which copy_space_lacks_member is true. */
+    uint64_t unplaced_bytes;
 };
 
 void replica_repair_open(struct host *host);

@@ -10,11 +10,19 @@ bool store_list_has_disk_space(const struct host *host, uint64_t store)
     return !peers_state_of(host->peers, store, &state) || state.disk_state == DISK_AVAILABLE;
 }
 
+/* A host of version 0.10 reports only the space below its watermark. */
+static uint64_t repair_space_bytes(const struct peers_state *state)
+{
+    return nk_max_u64(state->repair_space_bytes, state->copy_space_bytes);
+}
+
 bool store_list_accepts_copy(const struct replica *leader, uint64_t store)
 {
     struct peers_state state;
     return !peers_state_of(leader->host->peers, store, &state) ||
-           copy_space_needed_bytes(leader) <= state.copy_space_bytes;
+           copy_space_needed_bytes(leader) <= (copy_space_lacks_member(leader, 0)
+                                                   ? repair_space_bytes(&state)
+                                                   : state.copy_space_bytes);
 }
 
 bool store_list_is_active(const struct host *host, uint64_t store)
@@ -47,27 +55,32 @@ static void add_zones(const struct nk_cluster_registry *registry, struct store_l
     }
 }
 
-static void list_stores(const struct host *host, struct store_list *out_stores)
+void store_list_init(struct store_list *stores, const struct host *host)
 {
     size_t peer_count = peers_count(host->peers);
-    out_stores->count = 0;
-    for (size_t i = 0; i <= peer_count && out_stores->count < NK_MEMBERS_MAX; i++) {
+    stores->count = 0;
+    for (size_t i = 0; i <= peer_count && stores->count < NK_MEMBERS_MAX; i++) {
         uint64_t store = i < peer_count ? peers_store_at(host->peers, i) : host->identity.store;
         struct peers_state state = {.leader_count = (uint32_t)host->totals.leader_count};
+        if (i == peer_count) {
+            copy_space_describe(host, &state);
+        }
         if (store_list_is_active(host, store) &&
             (i == peer_count || peers_state_of(host->peers, store, &state))) {
-            out_stores->loads[out_stores->count] =
-                (struct placement_load){store, state.leader_count};
-            out_stores->all[out_stores->count++] = (struct placement_store){
+            stores->loads[stores->count] = (struct placement_load){store, state.leader_count};
+            stores->all[stores->count++] = (struct placement_store){
                 .id = store,
                 .excluded =
                     !store_list_has_disk_space(host, store) || stalled_copies_avoid(host, store),
-                .space_bytes = state.copy_space_bytes,
+                .replica_count = state.replica_count,
+                .space_bytes = repair_space_bytes(&state),
+                .capacity_bytes = nk_max_u64(state.capacity_bytes, state.copy_space_bytes),
+                .used_bytes = state.used_bytes,
             };
         }
     }
-    out_stores->all_count = out_stores->count;
-    add_zones(membership_registry(host), out_stores);
+    stores->all_count = stores->count;
+    add_zones(membership_registry(host), stores);
 }
 
 void store_list_count_replica(struct store_list *stores, uint64_t store, uint64_t size_bytes)
@@ -76,6 +89,7 @@ void store_list_count_replica(struct store_list *stores, uint64_t store, uint64_
     if (load != NULL) {
         struct placement_store *entry = &stores->all[load - stores->loads];
         entry->replica_count++;
+        entry->used_bytes += size_bytes;
         entry->space_bytes -= nk_min_u64(size_bytes, entry->space_bytes);
     }
 }
@@ -86,21 +100,4 @@ void store_list_exclude(struct store_list *stores, uint64_t store)
     if (load != NULL) {
         stores->all[load - stores->loads].excluded = true;
     }
-}
-
-static void count_replicas(const struct host *host, struct store_list *stores)
-{
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
-        const struct raft_configuration *members =
-            replica_is_participating(replica) ? raft_current_configuration(replica->raft) : NULL;
-        for (size_t i = 0; members != NULL && i < members->count; i++) {
-            store_list_count_replica(stores, members->members[i].store, 0);
-        }
-    }
-}
-
-void store_list_init(struct store_list *stores, const struct host *host)
-{
-    list_stores(host, stores);
-    count_replicas(host, stores);
 }

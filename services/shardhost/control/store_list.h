@@ -13,8 +13,7 @@ struct store_list {
     struct placement_load loads[NK_MEMBERS_MAX];
     size_t count;
 
-    /* The stores of `loads` in the same order, followed by the other stores in service. The replica
-     * counts cover only the groups that also have a replica on this host. */
+    /* The stores of `loads` in the same order, followed by the other stores in service. */
     struct placement_store all[NK_STORES_MAX];
     size_t all_count;
 };

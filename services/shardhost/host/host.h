@@ -61,6 +61,12 @@ struct host_totals {
     size_t retained_bytes;
 };
 
+/* The replicas that the groups led by this host lack. Only copy_space.c modifies these fields. */
+struct host_missing {
+    uint64_t largest_bytes;
+    uint64_t total_bytes;
+};
+
 struct host {
     const struct nk_service_context *context;
     const struct nk_env *env;
@@ -108,6 +114,7 @@ struct host {
     size_t replica_count;
 
     struct host_totals totals;
+    struct host_missing missing;
 
     /* The recent changes of the data shards. Only replica.c records changes. */
     struct change_history *change_history;
@@ -141,11 +148,13 @@ struct host {
     struct load *load;
     struct log_truncation *log_truncation;
     struct log_sender *log_sender;
+    struct lost_data *lost_data;
     struct membership *membership;
     struct peer_addresses *peer_addresses;
     struct readiness *readiness;
     struct rebuild *rebuild;
     struct registry_leader *registry_leader;
+    struct release_checks *release_checks;
     struct replica_id_writer *replica_id_writer;
     struct replica_moves *replica_moves;
     struct replica_repair *replica_repair;

@@ -82,9 +82,7 @@ static bool is_replica_in_use(const struct destruction *destruction)
 {
     const struct replica *replica = destruction->replica;
     const struct group_commit *commit = replica->host->group_commit;
-    return replica->compaction.running_count > 0 || replica->readers.count > 0 ||
-           replica->apply.fetching || replica->installer.fetch != NULL ||
-           replica->source.checkpoint != NULL || replica->source.backup != NULL ||
+    return replica_tables_in_use(replica) || replica->installer.fetch != NULL ||
            (!group_commit_written(commit, destruction->commit) && !group_commit_idle(commit));
 }
 
@@ -176,17 +174,6 @@ void destroy_close(struct host *host)
 
 /* ---- Leaderless replicas ---- */
 
-/* Returns the store that leads the shard according to gossip, or 0 if it is unknown or is this
- * store. */
-static uint64_t gossiped_leader_store(const struct host *host, uint32_t shard)
-{
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
-    const struct nk_cluster_shard *gossiped = nk_cluster_shard(cluster, shard);
-    const struct nk_cluster_member *leader =
-        gossiped != NULL ? nk_cluster_member(cluster, gossiped->leader_node, "shardhost") : NULL;
-    return leader != NULL && leader->store != host->identity.store ? leader->store : 0;
-}
-
 void destroy_probe_leaders(struct host *host)
 {
     NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
@@ -203,7 +190,7 @@ void destroy_probe_leaders(struct host *host)
             .type = RAFT_MESSAGE_PRE_VOTE,
             .from = replica->replica_id,
             .from_store = host->identity.store,
-            .to_store = gossiped_leader_store(host, replica->shard_id),
+            .to_store = peer_addresses_gossiped_leader(host, replica->shard_id),
             .term = replica->term + 1,
         };
         if (probe.to_store != 0) {

@@ -142,18 +142,10 @@ static bool expects_new_replica(const struct host *host, const struct nk_cluster
                nk_min_size(membership_settings(host).replication_factor, SAFE_GROUP_SIZE);
 }
 
-/* Returns whether the disk is full, or a leader reports a missing replica that does not fit below
- * this disk's high watermark. */
+/* Returns whether the disk is full, or a leader reports a missing replica that does not fit. */
 static bool lacks_space_for_replica(const struct host *host)
 {
-    uint64_t missing_bytes = 0;
-    for (size_t i = 0; i < peers_count(host->peers); i++) {
-        struct peers_state state;
-        if (peers_state_of(host->peers, peers_store_at(host->peers, i), &state)) {
-            missing_bytes = nk_max_u64(missing_bytes, state.missing_replica_bytes);
-        }
-    }
-    return host->disk.full || missing_bytes > copy_space_available_bytes(host);
+    return host->disk.full || copy_space_blocks_repair(host);
 }
 
 /* Returns whether the store is empty and the system shard has no known leader. Only leaders publish

@@ -8,13 +8,9 @@
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/membership/peer_addresses.h"
 
-#include "services/shardhost/lifecycle/readiness.h"
+#include "services/shardhost/lifecycle/lost_data.h"
 
-#define DIRECTORY              "lost"
 #define MARKER_FILE            "replaceable"
-
-/* The deepest directory has the form lost/1/lsm/shard-7. */
-#define DEPTH_MAX              ((size_t)4)
 
 /* With fewer other stores, this store may be the sole voter of a group. */
 #define OTHER_STORES_MIN       ((size_t)2)
@@ -30,9 +26,6 @@ struct store_reset {
     /* Whether MARKER_FILE exists, and whether a worker is creating or removing it. */
     bool has_marker;
     bool marker_job_running;
-
-    /* Whether DIRECTORY has yet to be deleted. */
-    bool lost_data_present;
 };
 
 /* ---- Other copies ---- */
@@ -135,15 +128,15 @@ bool store_reset_has_copies(const struct host *host)
 
 static enum nk_err create_incident_directory(const struct nk_fs *fs, char out_path[64])
 {
-    enum nk_err err = nk_fs_mkdir(fs, DIRECTORY);
+    enum nk_err err = nk_fs_mkdir(fs, LOST_DIRECTORY);
     if (err == NK_OK || err == NK_CONFLICT) {
         err = NK_CONFLICT;
         for (int i = 1; i <= INCIDENT_MAX && err == NK_CONFLICT; i++) {
-            (void)snprintf(out_path, 64, DIRECTORY "/%d", i);
+            (void)snprintf(out_path, 64, LOST_DIRECTORY "/%d", i);
             err = nk_fs_mkdir(fs, out_path);
         }
     }
-    return err == NK_OK ? nk_fs_sync_dir(fs, DIRECTORY) : err;
+    return err == NK_OK ? nk_fs_sync_dir(fs, LOST_DIRECTORY) : err;
 }
 
 static enum nk_err copy_contents(const struct nk_fs *fs, struct nk_file *from, struct nk_file *to)
@@ -231,135 +224,9 @@ bool store_reset_set_aside(struct host *host, struct nk_text *reason)
     return true;
 }
 
-/* ---- Deleting old data ---- */
-
-struct cleanup_job {
-    struct nk_job job;
-    struct host *host;
-    enum nk_err err;
-};
-
-static void collect_name(void *visitor, const char *name)
-{
-    nk_buf_append(visitor, nk_bytes_of(name, strlen(name) + 1));
-}
-
-/* Deletes the first leaf directory under lost/. Each call restarts at the top, so the deletion
- * needs no recursion and can resume after a crash. */
-static enum nk_err remove_leaf_directory(const struct nk_fs *fs, bool *out_finished)
-{
-    char path[256] = DIRECTORY;
-    enum nk_err err = NK_CONFLICT;
-    for (size_t depth = 0; depth <= DEPTH_MAX && err == NK_CONFLICT; depth++) {
-        struct nk_buf names = {0};
-        err = nk_fs_list(fs, path, collect_name, &names);
-        size_t size = strlen(path);
-        for (size_t at = 0; err == NK_OK && at < names.size;) {
-            const char *name = (const char *)names.data + at;
-            (void)snprintf(path + size, sizeof path - size, "/%s", name);
-            err = nk_fs_remove(fs, path);
-            at += strlen(name) + 1;
-        }
-        if (err == NK_OK) {
-            path[size] = '\0';
-            err = nk_fs_remove(fs, path);
-            *out_finished = depth == 0;
-        }
-        nk_buf_deinit(&names);
-    }
-    return err;
-}
-
-static void delete_lost_data_run(struct nk_job *job)
-{
-    struct cleanup_job *cleanup = NK_CONTAINER_OF(job, struct cleanup_job, job);
-    bool finished = false;
-    while (!finished && cleanup->err == NK_OK) {
-        cleanup->err = remove_leaf_directory(&cleanup->host->env->fs, &finished);
-    }
-}
-
-static void delete_lost_data_done(struct nk_job *job)
-{
-    struct cleanup_job *cleanup = NK_CONTAINER_OF(job, struct cleanup_job, job);
-    struct host *host = cleanup->host;
-    job_counter_end(&host->jobs);
-    if (cleanup->err == NK_OK) {
-        nk_log_info(&host->env->log, "shardhost",
-                    "deleted the data of the reset store because all shards are fully replicated",
-                    NK_LOG_TEXT("directory", DIRECTORY));
-    }
-    nk_free(cleanup);
-}
-
-static void ignore_name(void *visitor, const char *name)
-{
-    (void)visitor;
-    (void)name;
-}
-
 void store_reset_load(struct host *host)
 {
     host->store_reset->has_marker = store_reset_is_replaceable(&host->env->fs);
-    host->store_reset->lost_data_present =
-        nk_fs_list(&host->env->fs, DIRECTORY, ignore_name, NULL) == NK_OK;
-    if (host->store_reset->lost_data_present) {
-        /* This store replaces a lost store, so it must catch up before it is ready. */
-        readiness_record_join(host, true);
-    }
-}
-
-/* Returns whether every shard is fully replicated without the node's earlier stores.
- *
- * The check is based on the registry, which marks a replaced store as removed only after all
- * leaders have confirmed that their shards are fully replicated. Because an operator can remove a
- * store before then, the function also verifies that gossip reports no under-replicated group. */
-static bool earlier_stores_are_replaced(const struct host *host)
-{
-    const struct nk_cluster_registry *registry = membership_registry(host);
-    if (membership_store_state(host, host->identity.store) != NK_STORE_ACTIVE ||
-        nk_cluster_registry_missing_nodes(registry) > 0) {
-        return false;
-    }
-    bool any_removed = false;
-    for (size_t i = 0; i < registry->store_count; i++) {
-        const struct nk_store_record *record = &registry->stores[i];
-        if (strcmp(record->node_id, host->config->node_id) == 0) {
-            /* A banned store may hold the only copy of writes that a recovery has lost. */
-            if (record->state == NK_STORE_REPLACED || record->banned) {
-                return false;
-            }
-            any_removed |= record->state == NK_STORE_REMOVED;
-        }
-    }
-    for (uint32_t id = 0; any_removed && id < host->shard_count; id++) {
-        const struct nk_cluster_shard *shard =
-            nk_cluster_shard(nk_gossip_client_cluster(host->gossip_client), id);
-        if (shard == NULL || shard->leader_node[0] == '\0' || (shard->lost | shard->copying) != 0 ||
-            shard->replica_count < nk_cluster_registry_expected_replicas(registry, id)) {
-            return false;
-        }
-    }
-    return any_removed;
-}
-
-void store_reset_tick(struct host *host)
-{
-    store_reset_update_marker(host);
-    if (!host->store_reset->lost_data_present || host->stopping ||
-        !earlier_stores_are_replaced(host)) {
-        return;
-    }
-    struct cleanup_job *cleanup = nk_alloc_zero(1, sizeof *cleanup);
-    cleanup->host = host;
-    cleanup->job = (struct nk_job){.run = delete_lost_data_run, .done = delete_lost_data_done};
-    if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &cleanup->job) == NK_OK) {
-        job_counter_begin(&host->jobs);
-        /* If the deletion fails, it is retried after the next start. */
-        host->store_reset->lost_data_present = false;
-    } else {
-        nk_free(cleanup);
-    }
 }
 
 void store_reset_open(struct host *host)

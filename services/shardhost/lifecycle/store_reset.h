@@ -6,8 +6,8 @@
  * the cluster has other copies, the data is moved to `lost/`, and the next start creates a new
  * store with the same node_id. The groups then replace the old store automatically.
  *
- * The old data is retained until every shard is fully replicated again, even if disk space is low.
- * Until then it may be the last copy, because a power failure can corrupt several logs at once. A
+ * The old data may be the last copy, because a power failure can corrupt several logs at once, so
+ * lost_data.h deletes it only on evidence. A
  * copy of the old metadata is saved as well, so that an operator can restore the store. All
  * functions must be called on the event loop thread. */
 
@@ -28,10 +28,6 @@ void store_reset_load(struct host *host);
  * have at least two more copies of the data. A store whose identity has been lost checks for the
  * file to determine whether it can safely be replaced. */
 void store_reset_update_marker(struct host *host);
-
-/* Updates the `replaceable` file, and deletes the old data in the background once that is safe.
- * Call it once per second. */
-void store_reset_tick(struct host *host);
 
 /* Returns whether other nodes have copies of this store's data. Does not read the store's
  * metadata. */

@@ -347,3 +347,12 @@ const char *peer_addresses_resolve_node(const struct host *host, uint64_t store)
     const char *node = nk_cluster_node_of(nk_gossip_client_cluster(host->gossip_client), store);
     return node[0] != '\0' ? node : peer_addresses_node(host, store);
 }
+
+uint64_t peer_addresses_gossiped_leader(const struct host *host, uint32_t shard)
+{
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
+    const struct nk_cluster_shard *gossiped = nk_cluster_shard(cluster, shard);
+    const struct nk_cluster_member *leader =
+        gossiped != NULL ? nk_cluster_member(cluster, gossiped->leader_node, "shardhost") : NULL;
+    return leader != NULL && leader->store != host->identity.store ? leader->store : 0;
+}

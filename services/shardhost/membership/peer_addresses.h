@@ -43,3 +43,7 @@ void peer_addresses_invalidate(struct host *host);
 
 /* Returns the node that runs or ran the store, or "" if it is unknown. */
 const char *peer_addresses_resolve_node(const struct host *host, uint64_t store);
+
+/* Returns the store that leads the shard according to gossip, or 0 if it is unknown or is this
+ * store. */
+uint64_t peer_addresses_gossiped_leader(const struct host *host, uint32_t shard);

@@ -231,8 +231,12 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
                         &metrics->installed_checkpoints);
     nk_registry_counter(registry, "shardhost_copies_declined_total",
                         "Number of times that this node declined a new replica because its disk "
-                        "would have exceeded the high watermark.",
+                        "had too little space.",
                         &metrics->declined_copies);
+    nk_registry_counter(registry, "shardhost_copies_released_total",
+                        "Number of obsolete copies of shards that this node has deleted because a "
+                        "repair needed their space.",
+                        &metrics->released_copies);
     nk_registry_gauge(registry, "shardhost_retained_bytes",
                       "Total size in bytes of the applied log entries that are cached in memory "
                       "for lagging followers.",

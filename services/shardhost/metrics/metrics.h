@@ -38,6 +38,7 @@ struct metrics {
     struct nk_counter catchup_read_bytes;
     struct nk_counter installed_checkpoints;
     struct nk_counter declined_copies;
+    struct nk_counter released_copies;
     struct nk_gauge retained_bytes;
     struct nk_gauge disk_free_bytes;
     struct nk_gauge disk_stalled;

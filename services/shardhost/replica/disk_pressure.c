@@ -1,6 +1,7 @@
 #include "services/shardhost/replica/disk_pressure.h"
 
 #include "common/base/injected_bug.h"
+#include "services/shardhost/replica/copy_space.h"
 
 /* The same data may take up to a quarter more space on another host. */
 #define SIZE_MARGIN_DIVISOR 4
@@ -155,9 +156,9 @@ uint64_t disk_pressure_replica_capacity_bytes(const struct host *host)
     uint64_t usable = disk->free_bytes + lsm_engine_space(host->engine).table_bytes;
     usable -= nk_min_u64(disk->reserve_bytes, usable);
 
-    /* The host would decline replacements that exceed the high watermark. The leader adds the
-     * margin to the size of the replicas, so it is added to the watermark too. */
-    uint64_t limit = nk_min_u64(disk_data_limit_bytes(disk), usable);
+    /* The host would decline replacements that exceed its limit for repairs. The leader adds the
+     * margin to the size of the replicas, so it is added to that limit too. */
+    uint64_t limit = nk_min_u64(copy_space_repair_limit_bytes(host, 0), usable);
     return nk_min_u64(usable, limit + limit / SIZE_MARGIN_DIVISOR) / host->replica_count;
 }
 

@@ -35,7 +35,7 @@ bool disk_pressure_is_restricted(const struct host *host);
 bool disk_pressure_withholds_entries(const struct replica *replica, uint64_t store);
 
 /* Returns the maximum average table size per replica that would fit on this host's disk without
- * using the reserve or exceeding the high watermark. Returns 0 unless the disk is full and its
+ * using the reserve or exceeding the limit for repairs. Returns 0 unless the disk is full and its
  * state is DISK_CRITICAL or worse, and also if the disk would be full even without any tables. */
 uint64_t disk_pressure_replica_capacity_bytes(const struct host *host);
 

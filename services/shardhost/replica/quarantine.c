@@ -51,6 +51,14 @@ void replica_quarantine(struct replica *replica, enum nk_err err, const char *ac
     replica_stop_for_repair(replica);
 }
 
+void replica_stop_for_release(struct replica *replica)
+{
+    if (replica->state == REPLICA_RUNNING) {
+        set_quarantined_count(replica->host, replica->host->totals.quarantined_count + 1);
+        replica_stop_for_repair(replica);
+    }
+}
+
 bool replica_is_sole_member(const struct replica *replica)
 {
     const struct raft_configuration *members = replica_members(replica);

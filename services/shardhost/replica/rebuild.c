@@ -133,12 +133,12 @@ static bool lacks_space(const struct replica *replica)
 {
     if (is_in_stage(replica, REBUILD_WAITING)) {
         return replica_size_bytes(replica) + replica->rebuild.excess_bytes >
-               copy_space_available_bytes(replica->host);
+               copy_space_repair_bytes(replica->host, 0);
     }
     const struct raft_snapshot *offered = replica->last_step.offered_snapshot;
     return offered != NULL && replica_is_participating(replica) && !replica->is_leader &&
            !copy_space_is_reserved(replica) &&
-           offered->size_bytes > copy_space_available_bytes(replica->host) &&
+           offered->size_bytes > copy_space_repair_bytes(replica->host, 0) &&
            set_aside_is_required(replica);
 }
 
@@ -210,7 +210,7 @@ static bool review_fetch(struct replica *replica, bool turn)
         uint64_t size_bytes = replica->last_step.offered_snapshot->size_bytes;
         replica->rebuild.excess_bytes =
             size_bytes - nk_min_u64(replica_size_bytes(replica), size_bytes);
-        postpone_rebuild(replica, "the snapshot does not fit below the high watermark");
+        postpone_rebuild(replica, "the snapshot does not fit beside the diverged data");
     } else if (host->tick_us >= replica->rebuild.progress_us + STALL_US) {
         host->rebuild->resume_us = host->tick_us + YIELD_US;
         postpone_rebuild(replica, "no snapshot data has arrived");

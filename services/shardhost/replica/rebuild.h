@@ -41,5 +41,5 @@ void rebuild_record_progress(struct replica *replica);
 void rebuild_end(struct replica *replica);
 
 /* Returns whether a replica whose data must be set aside is waiting because a second copy does not
- * fit below the high watermark. */
+ * fit on the disk. */
 bool rebuild_needs_space(const struct host *host);

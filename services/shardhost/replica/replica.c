@@ -132,6 +132,13 @@ void replica_close_tables(struct replica *replica)
     lsm_close(&replica->db);
 }
 
+bool replica_tables_in_use(const struct replica *replica)
+{
+    return replica->compaction.running_count > 0 || replica->readers.count > 0 ||
+           replica->apply.fetching || replica->source.checkpoint != NULL ||
+           replica->source.backup != NULL;
+}
+
 void replica_pin_tables(struct replica *replica)
 {
     replica->readers.count++;

@@ -214,6 +214,37 @@ struct replica_reservation {
     raft_index index;
 };
 
+/* Whether a snapshot fits on the disk. The states from SNAPSHOT_SPACE_CONFIRMING on mean that the
+ * snapshot does not fit beside the tables that it will replace. */
+enum snapshot_space_state {
+    /* No fetch has received its manifest. */
+    SNAPSHOT_SPACE_UNCHECKED,
+    SNAPSHOT_SPACE_RESERVED,
+
+    /* The snapshot fits when other copies have finished. */
+    SNAPSHOT_SPACE_QUEUED,
+
+    /* The tables are released when the other voters have confirmed that they hold the shard. */
+    SNAPSHOT_SPACE_CONFIRMING,
+
+    /* The confirmation has failed, so the tables are released only on an operator's request. */
+    SNAPSHOT_SPACE_UNCONFIRMED,
+
+    /* The snapshot would not fit without the tables either, or the tables must be set aside. */
+    SNAPSHOT_SPACE_INSUFFICIENT,
+};
+
+/* The state of snapshot_space.c. It is reset when a fetch ends. */
+struct replica_snapshot_space {
+    enum snapshot_space_state state;
+
+    /* The size of the snapshot's tables that have yet to be fetched. */
+    uint64_t needed_bytes;
+
+    /* Set if an operator has requested the release of the tables. */
+    bool release_forced;
+};
+
 /* The state of snapshot_source.c. */
 struct replica_source {
     /* The checkpoints for this leader's followers and for a backup. Either may be NULL. */
@@ -409,6 +440,7 @@ struct replica {
     struct replica_compaction compaction;
     struct replica_id_writer_state id_writer;
     struct replica_reservation reservation;
+    struct replica_snapshot_space snapshot_space;
     struct replica_source source;
     struct replica_installer installer;
     struct replica_verification verification;
@@ -461,6 +493,9 @@ void replica_close_tables(struct replica *replica);
 /* Returns the size of the replica's tables and memtables, or 0 if it has no LSM tree. The cost is
  * proportional to the number of tables. */
 uint64_t replica_size_bytes(const struct replica *replica);
+
+/* Returns whether a job or a checkpoint is using the tables, so that they cannot be closed. */
+bool replica_tables_in_use(const struct replica *replica);
 
 /* Records that a worker is reading the replica's tables. The replica is not deleted until the
  * matching call of replica_unpin_tables. */
@@ -664,6 +699,10 @@ void replica_describe(const struct replica *replica, struct nk_cluster_shard *ou
  * usually lsm_last_fault. */
 void replica_quarantine(struct replica *replica, enum nk_err err, const char *activity,
                         const struct lsm_fault *fault);
+
+/* Quarantines a running replica whose intact tables are about to be deleted. Unlike
+ * replica_stop_for_repair, it counts the replica as quarantined, as a restart would. */
+void replica_stop_for_release(struct replica *replica);
 
 /* Returns whether the group has no other member from which the replica could be repaired. */
 bool replica_is_sole_member(const struct replica *replica);

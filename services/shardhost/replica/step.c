@@ -37,7 +37,7 @@ enum nk_err replica_step(struct replica *replica, const struct raft_event *event
     update_log_clock(replica, event, &ready, now_us);
     for (size_t i = 0; i < ready.message_count; i++) {
         struct raft_message message = ready.messages[i];
-        message.copy_bytes = copy_space_announced_bytes(replica, &message);
+        copy_space_announce(replica, &message);
         if ((message.snapshot != NULL || message.members != NULL) && replica->kv != NULL) {
             /* The recipient may have to set its data aside (set_aside.h). */
             message.divergence_index = replica_logged_divergence(replica).command_index;

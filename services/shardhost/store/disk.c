@@ -159,23 +159,31 @@ enum disk_state disk_state(const struct disk *disk)
     return !restricted ? DISK_AVAILABLE : critical ? DISK_CRITICAL : DISK_FULL;
 }
 
+uint64_t disk_data_max_bytes(const struct disk *disk)
+{
+    return disk->total_bytes == 0
+               ? INT64_MAX
+               : saturating_subtract(disk->total_bytes - disk->other_bytes, disk->reserve_bytes);
+}
+
+uint64_t disk_margin_bytes(const struct disk *disk)
+{
+    return NK_BUG_INJECTED(copies_ignore_watermark) ? 0 : disk->reserve_bytes / 4;
+}
+
 uint64_t disk_data_limit_bytes(const struct disk *disk)
 {
     if (disk->total_bytes == 0) {
         return UINT64_MAX;
     }
     uint64_t usable_bytes = disk->total_bytes - disk->other_bytes;
-    if (NK_BUG_INJECTED(copies_ignore_watermark)) {
-        return saturating_subtract(usable_bytes, disk->reserve_bytes);
-    }
     uint32_t free_percent = 100 - disk->context->config->disk.high_watermark_percent;
     uint64_t below_watermark =
         saturating_subtract(usable_bytes, disk->total_bytes / 100 * free_percent);
 
-    /* On a small disk, the reserve can be larger than the space above the watermark. A margin
-     * leaves space for writes after the last copy. */
+    /* On a small disk, the reserve can be larger than the space above the watermark. */
     uint64_t below_reserve =
-        saturating_subtract(usable_bytes, disk->reserve_bytes + disk->reserve_bytes / 4);
+        saturating_subtract(disk_data_max_bytes(disk), disk_margin_bytes(disk));
     return nk_min_u64(nk_max_u64(below_watermark, below_reserve / SHARED_DISK_DIVISOR),
                       below_reserve);
 }

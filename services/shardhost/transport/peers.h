@@ -91,6 +91,19 @@ struct peers_state {
 
     /* The size of the largest shard that the host leads and that has too few members, or 0. */
     uint64_t missing_replica_bytes;
+
+    /* The total size of the shards that the host leads and that lack a reachable member. */
+    uint64_t unplaced_bytes;
+
+    /* The results of copy_space_repair_bytes and copy_space_spare_bytes. Version 0.10 reports
+     * neither these fields nor the following ones. */
+    uint64_t repair_space_bytes;
+    int64_t spare_bytes;
+
+    /* The results of disk_data_limit_bytes and copy_space_used_bytes, and the number of replicas. */
+    uint64_t capacity_bytes;
+    uint64_t used_bytes;
+    uint32_t replica_count;
 };
 
 /* Sets the state that this host reports in its heartbeats. */

@@ -289,7 +289,13 @@ static void receive_heartbeat(struct peers *peers, uint64_t from,
                                            state->rebuild_store,
                                            state->copy_space_bytes,
                                            state->disk_reclaiming,
-                                           state->missing_replica_bytes};
+                                           state->missing_replica_bytes,
+                                           state->unplaced_bytes,
+                                           state->repair_space_bytes,
+                                           state->spare_bytes,
+                                           state->capacity_bytes,
+                                           state->used_bytes,
+                                           state->replica_count};
         peer->state_known = true;
     }
     struct liveness_heartbeat heartbeat = {

@@ -134,6 +134,12 @@ static Norikv__Internal__V1__PeerState pack_state(const struct peers *peers)
     state.copy_space_bytes = peers->state.copy_space_bytes;
     state.disk_reclaiming = peers->state.disk_reclaiming;
     state.missing_replica_bytes = peers->state.missing_replica_bytes;
+    state.unplaced_bytes = peers->state.unplaced_bytes;
+    state.repair_space_bytes = peers->state.repair_space_bytes;
+    state.spare_bytes = peers->state.spare_bytes;
+    state.capacity_bytes = peers->state.capacity_bytes;
+    state.used_bytes = peers->state.used_bytes;
+    state.replica_count = peers->state.replica_count;
     return state;
 }
 

@@ -36,6 +36,7 @@ enum field {
     FIELD_REPLY_OPTIONAL = 26,
     FIELD_COPY_BYTES = 27,
     FIELD_DIVERGENCE_INDEX = 28,
+    FIELD_COPY_FOR_REPAIR = 29,
     FIELD_LOG_MS_TERM = 30,
     FIELD_LIMIT,
 };
@@ -86,6 +87,7 @@ static void encode_numbers(struct raft_codec *codec, uint32_t shard,
         [FIELD_REPLY_OPTIONAL] = message->reply_optional,
         [FIELD_COPY_BYTES] = message->copy_bytes,
         [FIELD_DIVERGENCE_INDEX] = message->divergence_index,
+        [FIELD_COPY_FOR_REPAIR] = message->copy_for_repair,
         [FIELD_LOG_MS_TERM] = time.term,
     };
     uint8_t bytes[FIELD_LIMIT * FIELD_HEADER_BYTES_MAX];
@@ -248,6 +250,7 @@ static void store_numbers(struct raft_codec *codec, const uint64_t numbers[FIELD
     message->replicated = numbers[FIELD_REPLICATED];
     message->reply_optional = numbers[FIELD_REPLY_OPTIONAL];
     message->copy_bytes = numbers[FIELD_COPY_BYTES];
+    message->copy_for_repair = numbers[FIELD_COPY_FOR_REPAIR];
     message->divergence_index = numbers[FIELD_DIVERGENCE_INDEX];
     message->rejected_index = numbers[FIELD_REJECTED_INDEX];
     message->durable = numbers[FIELD_DURABLE];

@@ -522,6 +522,12 @@ void sim_fs_set_foreign_bytes(struct sim_fs *fs, uint64_t bytes)
     fs->foreign_bytes = bytes;
 }
 
+void sim_fs_add_space(struct sim_fs *fs, uint64_t bytes)
+{
+    fs->space_limit += bytes < UINT64_MAX - fs->space_limit ? bytes : 0;
+    fs->foreign_bytes -= bytes < fs->foreign_bytes ? bytes : fs->foreign_bytes;
+}
+
 bool sim_fs_exists(const struct sim_fs *fs, const char *name)
 {
     return sim_tree_find(&fs->tree, name) != NULL;

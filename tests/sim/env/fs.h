@@ -85,6 +85,9 @@ void sim_fs_limit_space(struct sim_fs *fs, uint64_t bytes);
 /* Adds space that other users of a limited disk occupy to the capacity that it reports. */
 void sim_fs_set_foreign_bytes(struct sim_fs *fs, uint64_t bytes);
 
+/* Raises a space limit by `bytes`, by deleting foreign data if possible. */
+void sim_fs_add_space(struct sim_fs *fs, uint64_t bytes);
+
 /* ---- Direct access ---- */
 
 /* The following functions bypass fault injection and do not count as operations. A file that is

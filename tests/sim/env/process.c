@@ -61,6 +61,7 @@ static void log_event(void *ctx, enum nk_log_level level, const char *target, co
                       fields[i].number);
         }
     }
+    process->node->used_disk_margin |= strcmp(message, SHARDHOST_LOG_REPAIR_USES_MARGIN) == 0;
     if (process->node->corrupted && strcmp(message, SHARDHOST_LOG_FENCED) == 0) {
         process->node->wipe_pending = true;
     } else if (strcmp(message, SHARDHOST_LOG_DIVERGED) == 0 ||

@@ -279,6 +279,9 @@ struct sim_node {
 
     /* Set when the store has been fenced because corruption destroyed acknowledged log records. */
     bool wipe_pending;
+
+    /* Set once a repair has been completed with the space that is normally left for writes. */
+    bool used_disk_margin;
 };
 
 struct sim_options {

@@ -2,9 +2,12 @@
 
 Each node has its own small tmpfs file system."""
 
+import contextlib
 import itertools
 import os
 import shutil
+import subprocess
+import threading
 import time
 
 from support import harness, keys, namespaces, placement, sharding
@@ -14,15 +17,19 @@ MIB = 1 << 20
 
 
 class DiskSpaceTest(placement.Test):
-    def create_cluster(self, disks_mib, shards):
-        flags = keys.settings(disk__reserve_bytes=0, raft__segment_bytes="4MiB",
-                              lsm__write_buffer_total_bytes="16MiB", lsm__memtable_bytes="4MiB")
+    def create_cluster(self, disks_mib, shards, **settings):
+        flags = keys.settings(**{
+            "disk__reserve_bytes": 0, "raft__segment_bytes": "4MiB",
+            "lsm__write_buffer_total_bytes": "16MiB", "lsm__memtable_bytes": "4MiB", **settings})
         self.cluster = Cluster(self, *flags, size=len(disks_mib), shards=shards)
         for node, mib in zip(self.cluster.nodes, disks_mib):
             namespaces.mount_tmpfs(self, node.data_dir, f"{mib}m")
         nodes = self.cluster.bootstrap()
-        self.wait_settled()
+        self.wait_settled(min(3, len(nodes)))
         return nodes
+
+    def flush(self):
+        harness.wait_for(lambda: self.cluster.ctl("flush", "--all").returncode == 0, "a flush")
 
     def wait_for_status(self, text):
         harness.wait_for(lambda: text in self.cluster.ctl("status").stdout,
@@ -58,6 +65,147 @@ class BlockedRepair(DiskSpaceTest):
         self.wait_settled()
         self.cluster.wait_healthy()
         self.cluster.expect_acknowledged_writes()
+
+
+class EqualDisks(DiskSpaceTest):
+    """Three equal disks that still accept writes can be repaired without a larger disk.
+
+    Each test fills the disks to a percentage, either evenly or with 80% of the data in one shard."""
+
+    SHARDS = 16
+    VALUE_BYTES = MIB // 4
+
+    def fill_disks(self, disk_mib, percent, skewed):
+        self.disk_mib = disk_mib
+
+        # A compaction needs space for several tables, so they must be small relative to the reserve.
+        self.nodes = self.create_cluster([disk_mib] * 3, self.SHARDS, raft__retained_log_bytes=0,
+                                         raft__entry_cache_bytes="1MiB", lsm__table_bytes="1MiB",
+                                         lsm__memtable_bytes="1MiB")
+        tags = sharding.one_key_per_shard(self.SHARDS)
+        shards = list(range(self.SHARDS)) + [0] * (4 * self.SHARDS - 5) * skewed
+        count = disk_mib * MIB * percent // 100 // self.VALUE_BYTES
+        self.keys = [(shard, f"%7B{tags[shard].decode()}%7D{number:05}")
+                     for number, shard in zip(range(count), itertools.cycle(shards))]
+        self.write(key for _, key in self.keys)
+        self.flush()
+        self.cluster.wait_healthy()
+
+    def write(self, names):
+        harness.concurrently(lambda key: self.cluster.put(key, os.urandom(self.VALUE_BYTES)),
+                             list(names), 4)
+
+    def replace_disk(self, node):
+        node.kill()
+        subprocess.run(["umount", "--lazy", node.data_dir], check=True)
+        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={self.disk_mib}m", "nk-test",
+                        node.data_dir], check=True)
+
+    def reset_store(self, node):
+        node.kill()
+        max(node.data_dir.glob("raft/*.log")).unlink()
+
+    def miss_writes(self, node):
+        """Overwrites a key of each shard, which exceeds the entry cache of the leaders."""
+        node.kill()
+        self.write(dict(self.keys).values())
+
+    def check_repair(self, fault):
+        node = self.nodes[2]
+        self.cluster.wait_ok_to_stop(node)
+        fault(node)
+        self.cluster.write_every_shard()
+        free_bytes = []
+        finished = threading.Event()
+
+        def sample_disks():
+            while not finished.wait(0.01):
+                free_bytes.extend((shutil.disk_usage(each.data_dir).free, each.node_id)
+                                  for each in self.nodes)
+
+        logged = [len(each.log()) for each in self.nodes]
+        sampler = threading.Thread(target=sample_disks)
+        sampler.start()
+        try:
+            node.start(wait=False)
+            self.cluster.wait_healthy()
+            self.wait_settled()
+            self.cluster.wait_ok_to_stop(self.nodes[0])
+        finally:
+            finished.set()
+            sampler.join()
+        self.assertGreater(node.metric("shardhost_snapshots_installed_total"), 0)
+        for each, offset in zip(self.nodes, logged):
+            self.assertEqual(each.log_fields("disk full; rejecting puts", offset), [])
+        reserve_bytes = min(64, self.disk_mib // 8) * MIB
+        self.assertGreater(min(free_bytes)[0], reserve_bytes // 2, min(free_bytes))
+
+        # The repaired node is now required for every quorum.
+        self.nodes[0].kill()
+        self.cluster.write_every_shard()
+        self.cluster.expect_acknowledged_writes()
+
+
+def add_repair_test(cls, disk_mib, percent, skewed, fault, decorate=lambda test: test):
+    def test(self):
+        self.fill_disks(disk_mib, percent, skewed)
+        self.check_repair(getattr(self, fault))
+    shape = "one_large_shard" if skewed else "equal_shards"
+    setattr(cls, f"test_{fault}_at_{percent}_percent_with_{shape}", decorate(test))
+
+
+class SmallRepairs(EqualDisks):
+    """An eighth of a small disk is reserved, so 83% is nearly the most that accepts writes."""
+
+
+class RepairMatrix(EqualDisks):
+    """A disk must have at least 640 MiB to accept writes when it is 89% full."""
+
+
+for FAULT in ("replace_disk", "reset_store", "miss_writes"):
+    add_repair_test(SmallRepairs, 128, 83 if FAULT == "replace_disk" else 60, True, FAULT)
+    for PERCENT, SKEWED in itertools.product((45, 60, 89), (False, True)):
+        add_repair_test(RepairMatrix, 768 if PERCENT > 80 else 256, PERCENT, SKEWED, FAULT,
+                        harness.long_only("repair-space"))
+
+
+class Restores(DiskSpaceTest):
+    @staticmethod
+    def log_bytes(node):
+        total = 0
+        for segment in node.data_dir.glob("raft/*.log"):
+            with contextlib.suppress(FileNotFoundError):
+                total += segment.stat().st_size
+        return total
+
+    def test_a_restore_fills_no_disk_and_can_shrink_a_full_one(self):
+        node, = self.create_cluster([64], 4, backup__target=harness.make_directory("backups"))
+        self.cluster.write_every_shard()
+        small = self.cluster.back_up()
+        for _ in range(40):
+            self.cluster.create(0, os.urandom(MIB // 2))
+        large = self.cluster.back_up()
+
+        def fill_disk(free_mib):
+            self.flush()
+            harness.wait_for(lambda: self.log_bytes(node) < 2 * MIB, "the log to be truncated")
+            filler = node.data_dir / "filler"
+            filler.unlink(missing_ok=True)
+            filler.write_bytes(bytes(shutil.disk_usage(node.data_dir).free - free_mib * MIB))
+            harness.wait_for(lambda: abs(node.metric("disk_free_bytes") / MIB - free_mib) < 2,
+                             "the disk to be measured")
+
+        fill_disk(5)
+        harness.wait_for(lambda: node.log_fields("disk full; rejecting puts"), "the disk to be full")
+        result = self.cluster.ctl("restore", small, "--shards", "0", "--replace", "--yes")
+        self.assertEqual(result.returncode, 0, result.stderr)
+
+        fill_disk(16)
+        for words in (("--shards", "0", "--replace", "--yes"), ("--prefix", "")):
+            result = self.cluster.ctl("restore", large, *words)
+            self.assertNotEqual(result.returncode, 0)
+            self.assertIn("DISK_FULL", result.stdout + result.stderr)
+            self.cluster.write_every_shard()
 
 
 class UnequalDisks(DiskSpaceTest):

@@ -197,8 +197,10 @@ static void start_copy(struct model *model, const struct planner_step *step)
         require(model, target->used_bytes * 100 < target->capacity_bytes * 95,
                 "a move uses 95% of the target's capacity");
     } else if (step->shard + 1 < model->cluster.shard_count) {
-        require(model, target->used_bytes <= target->capacity_bytes,
-                "a repair exceeds the high watermark");
+        require(model,
+                target->used_bytes <=
+                    nk_max_u64(target->capacity_bytes, target->repair_limit_bytes),
+                "a repair exceeds the limit for repairs");
     }
 }
 

@@ -1,3 +1,4 @@
+#include "common/base/prng.h"
 #include "common/placement/placement.h"
 
 #include <criterion/criterion.h>
@@ -65,11 +66,11 @@ Test(placement, initial_replicas_cover_all_zones)
 
 Test(placement, repair_prefers_the_zone_of_the_lost_replica_to_an_emptier_store)
 {
-    const struct placement_store stores[] = {{11, "a", 9, false, 0},
-                                             {22, "b", 9, true, 0},
-                                             {33, "c", 9, true, 0},
-                                             {44, "b", 0, false, 0},
-                                             {55, "c", 9, false, 0}};
+    const struct placement_store stores[] = {{11, "a", 9, false, 0, 0, 0},
+                                             {22, "b", 9, true, 0, 0, 0},
+                                             {33, "c", 9, true, 0, 0, 0},
+                                             {44, "b", 0, false, 0, 0, 0},
+                                             {55, "c", 9, false, 0, 0, 0}};
     const struct placement_replica group[] = {
         {11, true, true, false}, {22, true, true, false}, {33, true, true, true}};
     cr_expect_eq(placement_grow(7, 0, 3, stores, 5, group, 3).replicas[3].store, 55);
@@ -256,5 +257,64 @@ Test(placement, shrink_to_two_replicas_leaves_the_vote_with_the_leader)
         cr_expect_eq(voters_in(&pair), 1);
         cr_expect(placement_find(&pair, leader)->voter);
         cr_expect_null(placement_shrink(33 - leader, 2, leader, &pair).reason);
+    }
+}
+
+/* Shard 0 lacks one of its five replicas. The nodes differ in their zones, capacities and replicas. */
+Test(placement, leaders_choose_the_repair_target_that_the_planner_names)
+{
+    enum { NODE_COUNT = 7, SHARD_COUNT = 9 };
+    static const char *const zones[] = {"a", "b", "c"};
+    for (uint64_t seed = 0; seed < 500; seed++) {
+        struct nk_prng prng;
+        nk_prng_init(&prng, seed);
+        struct planner_node nodes[NODE_COUNT];
+        struct placement_store stores[NODE_COUNT];
+        for (size_t i = 0; i < NODE_COUNT; i++) {
+            nodes[i] = (struct planner_node){
+                .store = 11 * (i + 1),
+                .zone = zones[nk_prng_below(&prng, 3)],
+                .capacity_bytes = nk_prng_between(&prng, 2, 12) * NK_GIB,
+                .repair_limit_bytes = 20 * NK_GIB,
+            };
+            stores[i] = (struct placement_store){.id = nodes[i].store,
+                                                 .zone = nodes[i].zone,
+                                                 .capacity_bytes = nodes[i].capacity_bytes,
+                                                 .space_bytes = 10 * NK_GIB};
+        }
+        struct planner_shard shards[SHARD_COUNT] = {0};
+        for (size_t id = 0; id < SHARD_COUNT; id++) {
+            struct planner_shard *shard = &shards[id];
+            bool is_system = id + 1 == SHARD_COUNT;
+            shard->size_bytes = is_system ? 0 : id == 0 ? NK_MIB : NK_GIB;
+            shard->leader = (uint16_t)nk_prng_below(&prng, NODE_COUNT);
+            size_t count = is_system ? planner_system_replicas(nodes, NODE_COUNT) : id == 0 ? 4 : 5;
+            for (; shard->replica_count < count; shard->replica_count++) {
+                uint16_t node = (uint16_t)((shard->leader + shard->replica_count) % NODE_COUNT);
+                shard->replicas[shard->replica_count] =
+                    (struct planner_replica){.node = node, .voter = true};
+                stores[node].replica_count++;
+                stores[node].used_bytes = nodes[node].used_bytes += shard->size_bytes;
+            }
+        }
+        struct placement_replica members[4];
+        for (size_t i = 0; i < NK_COUNT_OF(members); i++) {
+            members[i] = (struct placement_replica){nodes[shards[0].replicas[i].node].store, true,
+                                                    true, false};
+        }
+        const struct planner_cluster cluster = {
+            .settings = {.replication_factor = 5, .dead_after_ms = 1, .max_concurrent_copies = 1},
+            .nodes = nodes,
+            .node_count = NODE_COUNT,
+            .shards = shards,
+            .shard_count = SHARD_COUNT,
+        };
+        struct planner_plan plan;
+        planner_plan(&cluster, &plan);
+        cr_assert(plan.step_count > 0 && plan.steps[0].shard == 0);
+        struct placement_plan next =
+            placement_grow(0, NK_MIB, 5, stores, NODE_COUNT, members, NK_COUNT_OF(members));
+        cr_expect_eq(next.replicas[4].store, nodes[plan.steps[0].to].store, "seed %d", (int)seed);
+        planner_plan_deinit(&plan);
     }
 }

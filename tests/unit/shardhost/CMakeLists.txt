@@ -32,5 +32,6 @@ nk_unit_test(shardhost
 # These tests copy shards between hosts, which takes about as long as all of the tests above.
 nk_unit_test(shardhost_copies
   SOURCES test_host.c test_cluster.c test_watch.c catchup/catchup_test.c control/replica_move_test.c
+    replica/release_check_test.c
   DEPS shardhost unit_fake_env)
 target_link_options(unit_shardhost_copies PRIVATE LINKER:--wrap=replica_size_bytes)

@@ -151,6 +151,18 @@ enum nk_err lsm_copy_open(struct lsm_engine *engine, const char *directory,
     return NK_OK;
 }
 
+enum nk_err lsm_read_position(struct lsm_engine *engine, const char *directory,
+                              struct lsm_sequence *out_position)
+{
+    struct lsm_copy *copy;
+    enum nk_err err = lsm_copy_open(engine, directory, &copy);
+    if (err == NK_OK) {
+        *out_position = copy->state.position.applied;
+        lsm_copy_free(&copy);
+    }
+    return err;
+}
+
 /* ---- Progress ---- */
 
 bool lsm_copy_links(const struct lsm_copy *copy)
@@ -177,6 +189,15 @@ const char *lsm_copy_file(struct lsm_copy *copy, uint64_t *out_offset)
 uint64_t lsm_copy_file_size(const struct lsm_copy *copy)
 {
     return copy->decoded ? copy->state.tables[copy->next].meta.size_bytes : 0;
+}
+
+uint64_t lsm_copy_missing_bytes(const struct lsm_copy *copy)
+{
+    uint64_t bytes = 0;
+    for (size_t i = 0; copy->written && i < copy->state.table_count; i++) {
+        bytes += copy->tables[i] != CHECKED ? copy->state.tables[i].meta.size_bytes : 0;
+    }
+    return bytes;
 }
 
 /* Removes an existing file. Files are never overwritten in place, because they may be hard-linked

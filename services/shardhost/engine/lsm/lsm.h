@@ -171,6 +171,11 @@ void lsm_open_new(struct lsm_engine *engine, const char *directory, struct lsm_d
  * progress. */
 void lsm_close(struct lsm_db **db);
 
+/* Reads the durable position of a closed database without modifying it. Returns NK_NOT_FOUND if the
+ * directory has no manifest, or NK_CORRUPT, NK_BUSY or NK_IO. Blocks on disk I/O. */
+NK_MUST_CHECK enum nk_err lsm_read_position(struct lsm_engine *engine, const char *directory,
+                                            struct lsm_sequence *out_position);
+
 /* Removes a closed database or a checkpoint, and succeeds if it does not exist. The removal is
  * atomic: after a crash, the next lsm_open or lsm_remove deletes any remaining files. After NK_IO,
  * the call must be retried before the directory is reused. Blocks on disk I/O, and may be called on
@@ -611,6 +616,10 @@ const char *lsm_copy_file(struct lsm_copy *copy, uint64_t *out_offset);
 /* Returns the size of the table whose name lsm_copy_file has just returned, or 0 if that file is
  * the manifest. */
 uint64_t lsm_copy_file_size(const struct lsm_copy *copy);
+
+/* Returns the size of the tables that the copy lacks, or 0 until the manifest has been received and
+ * the reusable tables have been linked. A partly received table counts in full. */
+uint64_t lsm_copy_missing_bytes(const struct lsm_copy *copy);
 
 /* Appends `data` to the file that lsm_copy_file returned, whose total size is `size`. Returns
  * NK_CORRUPT if the file is corrupt and must be fetched again from the beginning; lsm_copy_fault

@@ -108,9 +108,10 @@ struct raft_message {
      * only if it has something new to report. */
     bool reply_optional;
 
-    /* In an append, the disk space that the recipient needs for its copy of the data, or 0. Only
-     * the hosts set and read this field. */
+    /* In an append, the disk space that the recipient needs for its copy of the data, or 0, and
+     * whether the group lacks a replica without the recipient. Only the hosts set and read these fields. */
     uint64_t copy_bytes;
+    bool copy_for_repair;
 
     /* In an append with `members` or `snapshot`, the last entry that recorded or resolved a
      * divergence of the state machines, or 0. Only the hosts set and read this field. */

@@ -218,6 +218,7 @@ void actions_shrink_disks(struct swarm *swarm)
     struct scenario *scenario = &swarm->scenario;
     machine_set members = swarm_members(swarm);
     swarm->has_small_disks = true;
+    swarm->has_fixed_disks = swarm_chance(swarm, 50);
     for (struct machine *machine; (machine = machines_pop(scenario, &members)) != NULL;) {
         struct sim_fs *fs = machine->node->fs;
         uint64_t limit = sim_fs_used_bytes(fs) + RESERVE_BYTES + WORKLOAD_BYTES +
@@ -233,10 +234,11 @@ void actions_shrink_disks(struct swarm *swarm)
     (void)scenario_wait_random(scenario, 1100, 1500);
 }
 
-void actions_enlarge_disks(struct swarm *swarm)
+void actions_enlarge_disks(struct swarm *swarm, machine_set machines)
 {
-    swarm->has_small_disks = false;
-    for (size_t i = 0; i < swarm->scenario.world->node_count; i++) {
-        sim_fs_limit_space(swarm->scenario.machines[i].node->fs, 16 * NK_GIB);
+    swarm_count(swarm, EVENT_ADVICE_ENLARGE_DISKS);
+    for (struct machine *machine; (machine = machines_pop(&swarm->scenario, &machines)) != NULL;) {
+        sim_trace(swarm->scenario.world, "enlarge-disk", machine->node->node_id, WORKLOAD_BYTES);
+        sim_fs_add_space(machine->node->fs, WORKLOAD_BYTES);
     }
 }

@@ -139,15 +139,21 @@ static bool send_command(struct swarm *swarm, enum gateway_op op, const Protobuf
 
 /* ---- Nodes and disks ---- */
 
-static bool start_nodes(struct swarm *swarm, const struct advice *advice)
+/* Returns the members that the problem names, or all members if it names no node. */
+static machine_set machines_of_problem(struct swarm *swarm, const Norikv__V1__Problem *problem)
 {
-    const Norikv__V1__Problem *problem = advice->problem;
     machine_set named = problem->n_nodes == 0 ? swarm_members(swarm) : 0;
     for (size_t i = 0; i < problem->n_nodes; i++) {
         struct machine *machine = advice_find_member(swarm, problem->nodes[i]);
         named |= machine != NULL ? machine_bit(machine) : 0;
     }
-    machine_set stopped = named & machines_members_in(&swarm->scenario, MACHINE_OFF);
+    return named;
+}
+
+static bool start_nodes(struct swarm *swarm, const struct advice *advice)
+{
+    machine_set stopped = machines_of_problem(swarm, advice->problem) &
+                          machines_members_in(&swarm->scenario, MACHINE_OFF);
     bool applies = stopped != 0;
     for (struct machine *machine; (machine = machines_pop(&swarm->scenario, &stopped)) != NULL;) {
         swarm_count(swarm, EVENT_ADVICE_START_NODE);
@@ -170,11 +176,24 @@ static bool add_node(struct swarm *swarm, const struct advice *advice)
     return added;
 }
 
-static bool enlarge_disks(struct swarm *swarm)
+static bool enlarge_disks(struct swarm *swarm, const struct advice *advice)
 {
-    swarm_count(swarm, EVENT_ADVICE_ENLARGE_DISKS);
-    actions_enlarge_disks(swarm);
-    return true;
+    const Norikv__V1__Problem *problem = advice->problem;
+    bool applies =
+        !swarm->has_fixed_disks || advice->remedy == problem->remedies[problem->n_remedies - 1];
+    if (applies) {
+        actions_enlarge_disks(swarm, machines_of_problem(swarm, problem));
+    }
+    return applies;
+}
+
+/* The command gives up a copy of the data, so the operator first waits for the faults to end. */
+static bool run_release_data(struct swarm *swarm, const struct advice *advice)
+{
+    Norikv__V1__ReleaseDataRequest request = NORIKV__V1__RELEASE_DATA_REQUEST__INIT;
+    request.node_id = node_argument(swarm, advice, "release-data");
+    return swarm->faults_stopped && send_command(swarm, GATEWAY_OP_RELEASE_DATA, &request.base,
+                                                 &norikv__v1__release_data_response__descriptor);
 }
 
 static bool run_remove(struct swarm *swarm, const struct advice *advice)
@@ -441,6 +460,7 @@ static bool run_command(struct swarm *swarm, const struct advice *advice)
         {"operations", NULL, NULL},
         {"placement", "set-replication-factor", run_set_replication_factor},
         {"recover", NULL, run_recover},
+        {"release-data", NULL, run_release_data},
         {"remove", NULL, run_remove},
         {"restore", NULL, run_restore},
     };
@@ -467,7 +487,7 @@ static bool perform_remedy(struct swarm *swarm, const struct advice *advice)
     case ACTION(ADD_NODES):
         return add_node(swarm, advice);
     case ACTION(ENLARGE_DISKS):
-        return enlarge_disks(swarm);
+        return enlarge_disks(swarm, advice);
     default:
         return false;
     }

@@ -98,6 +98,9 @@ static void handle_poll(struct swarm *swarm)
     if (operation->state >= NORIKV__V1__OPERATION__STATE__DONE) {
         sim_trace(swarm->scenario.world, "job-finished", operation->message, operation->state);
         job->op = GATEWAY_OP_NONE;
+        if (strstr(operation->message, "DISK_FULL") != NULL) {
+            actions_enlarge_disks(swarm, swarm_members(swarm));
+        }
     }
 }
 
@@ -139,7 +142,6 @@ static void plan_interruption(struct swarm *swarm, enum operation_phase first,
 static void prepare_restore(struct swarm *swarm)
 {
     const struct operator_job *job = &swarm->job;
-    swarm->may_lack_space |= swarm->has_small_disks;
     for (shard_set rest = job->shards; rest != 0; rest &= rest - 1) {
         uint32_t shard = first_shard(rest);
         writers_restore_requested(swarm, shard);

@@ -422,12 +422,11 @@ struct swarm {
      * of a shard. */
     bool begins_with_outage;
 
-    /* Set from actions_shrink_disks until actions_enlarge_disks. */
+    /* Set by actions_shrink_disks. */
     bool has_small_disks;
 
-    /* Set if a restore may have filled a small disk. Unlike a repair, a restore adds data at the
-     * operator's request. */
-    bool may_lack_space;
+    /* Set if the operator enlarges a disk only when no other remedy remains. */
+    bool has_fixed_disks;
 
     /* Set while the operator is returning the cluster to health. */
     bool faults_stopped;
@@ -523,7 +522,9 @@ void actions_cause_outage(struct swarm *swarm);
 
 /* Leaves most members only slightly more free space than the clients need. */
 void actions_shrink_disks(struct swarm *swarm);
-void actions_enlarge_disks(struct swarm *swarm);
+
+/* Adds about as much space to the disks as the clients need, which may not be enough for a repair. */
+void actions_enlarge_disks(struct swarm *swarm, machine_set machines);
 
 /* ---- jobs.c ---- */
 

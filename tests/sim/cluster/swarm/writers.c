@@ -384,11 +384,20 @@ static void check_page(struct swarm *swarm, uint32_t shard, const Norikv__V1__Sc
 
 /* ---- Steps ---- */
 
+static bool repair_has_used_margin(const struct sim_world *world)
+{
+    bool used = false;
+    for (size_t i = 0; i < world->node_count; i++) {
+        used |= world->nodes[i].used_disk_margin;
+    }
+    return used;
+}
+
 static void handle_response(struct swarm *swarm, uint32_t shard)
 {
     struct shard_writer *writer = &swarm->writers[shard];
     struct nk_bytes bytes = call_response(writer->call);
-    if (call_error(writer->call) == NK_NO_SPACE && !swarm->may_lack_space) {
+    if (call_error(writer->call) == NK_NO_SPACE && !repair_has_used_margin(swarm->scenario.world)) {
         sim_fail(swarm->scenario.world, SIM_CHECK_SPACE,
                  "shard %u rejected a write, although the disks had space for all writes: %.*s",
                  shard, (int)bytes.size, (const char *)bytes.data);

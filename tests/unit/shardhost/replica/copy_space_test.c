@@ -1,4 +1,4 @@
-/* Tests that a host accepts only the copies that fit below its high watermark. */
+/* Tests that a host accepts only the copies that fit on its disk. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -82,6 +82,17 @@ static void open_cluster(struct test_cluster *cluster, uint64_t space_bytes)
     test_cluster_run(cluster, 1500);
 }
 
+/* Leaves host 2 with about `spare_bytes` above its reserve. The disk has 32 MiB, so the margin for
+ * writes is 1 MiB, and other files have filled the disk far beyond its watermark. */
+static void limit_spare_space(struct test_cluster *cluster, uint64_t spare_bytes)
+{
+    struct sim_fs *fs = cluster->hosts[2].fake.fs;
+    uint64_t limit_bytes = sim_fs_used_bytes(fs) + 4 * NK_MIB + spare_bytes;
+    sim_fs_limit_space(fs, limit_bytes);
+    sim_fs_set_foreign_bytes(fs, 32 * NK_MIB - limit_bytes);
+    test_cluster_run(cluster, 1500);
+}
+
 static size_t count_copies_on_host_2(struct test_cluster *cluster)
 {
     const struct host *host = host_at(cluster, 2);
@@ -130,15 +141,30 @@ Test(shardhost_copy_space, a_repair_waits_for_space_without_trying)
 {
     struct test_cluster cluster;
     open_cluster(&cluster, SHARD_BYTES / 2);
+    limit_spare_space(&cluster, SHARD_BYTES / 2);
     test_cluster_change_registry(&cluster, set_factor_to_three);
     test_cluster_run(&cluster, 7000);
     cr_expect_eq(count_copies_on_host_2(&cluster), 0);
     cr_expect_eq(count_declined(&cluster), 0);
-    cluster.hosts[2].fake.config.disk.high_watermark_percent = 85;
-    sim_fs_limit_space(cluster.hosts[2].fake.fs, 64 * SHARD_BYTES);
+    limit_spare_space(&cluster, 8 * SHARD_BYTES);
     test_cluster_run(&cluster, 7000);
     cr_expect_eq(count_copies_on_host_2(&cluster), 2);
     test_cluster_close(&cluster);
+}
+
+/* Either shard would fit in the margin, but only the larger disk can complete the repair. */
+Test(shardhost_copy_space, a_repair_uses_the_margin_only_if_it_completes)
+{
+    for (size_t completes = 0; completes < 2; completes++) {
+        struct test_cluster cluster;
+        open_cluster(&cluster, SHARD_BYTES / 2);
+        limit_spare_space(&cluster, SHARD_BYTES * 3 / 2 + completes * SHARD_BYTES * 5 / 4);
+        test_cluster_change_registry(&cluster, set_factor_to_three);
+        test_cluster_run(&cluster, 12000);
+        cr_expect_eq(count_copies_on_host_2(&cluster), 2 * completes);
+        cr_expect_not(host_at(&cluster, 2)->disk.full);
+        test_cluster_close(&cluster);
+    }
 }
 
 /* The missing replicas are much larger than any replica that the host has. */
@@ -146,6 +172,7 @@ Test(shardhost_copy_space, a_restarted_host_does_not_wait_for_a_replica_that_can
 {
     struct test_cluster cluster;
     open_cluster(&cluster, SHARD_BYTES / 2);
+    limit_spare_space(&cluster, SHARD_BYTES / 2);
     test_cluster_change_registry(&cluster, set_factor_to_three);
     test_cluster_run(&cluster, 7000);
     test_cluster_kill(&cluster, 2);
@@ -184,12 +211,8 @@ Test(shardhost_copy_space, a_voter_above_the_watermark_still_receives_a_snapshot
     }
     cr_assert_eq(test_cluster_put(&cluster, 0, "a", "last"), NK_OK);
     test_cluster_start(&cluster, 2);
-
-    /* The reservation stands for other copies that have taken all of the space. */
     struct host *host = host_at(&cluster, 2);
-    struct replica *other;
-    cr_assert_eq(lifecycle_create_replica(host, FIRST_SHARD, 1, NULL, &other), NK_OK);
-    copy_space_reserve(other, UINT64_MAX, UINT64_MAX);
+    limit_spare_space(&cluster, SHARD_BYTES);
     test_cluster_run(&cluster, 5000);
     cr_expect_eq(copy_space_available_bytes(host), 0);
     cr_expect_gt(fake_env_metric(fake, "shardhost_snapshots_installed_total"), 0);
@@ -210,7 +233,10 @@ Test(shardhost_copy_space, a_permanent_learner_reserves_its_whole_snapshot)
     for (size_t i = 0; i < 200; i++) {
         cr_assert_eq(test_cluster_put(&cluster, 0, "a", test_host_long_value()), NK_OK);
     }
-    cluster.drops_snapshots = true;
+
+    /* Without its retained copy of the first snapshot, the learner can reuse no table. */
+    cr_assert_eq(nk_fs_rename(&cluster.hosts[2].fake.env.fs, "fetched", "unused"), NK_OK);
+    cluster.hosts[2].fake.config.raft.snapshot_rate_limit_bytes_per_s = SHARD_BYTES / 8;
     test_cluster_start(&cluster, 2);
     test_cluster_run(&cluster, 3000);
     const struct replica *learner = host_at(&cluster, 2)->by_shard[FIRST_SHARD];

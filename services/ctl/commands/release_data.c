@@ -1,0 +1,82 @@
+/* Implements "norikvctl release-data". */
+
+#include <inttypes.h>
+#include <stdio.h>
+
+#include "common/base/units.h"
+
+#include "services/ctl/admin_call.h"
+#include "common/service/shard_list.h"
+
+static const char help[] =
+    "Usage: norikvctl release-data [OPTION...] NODE\n"
+    "\n"
+    "Delete the obsolete data that the status command reports for NODE, so that a repair has\n"
+    "enough disk space. The data is the directory data_dir/lost, or the tables of replicas that\n"
+    "are waiting for a snapshot. Data that was set aside after a divergence is not deleted.\n"
+    "\n"
+    "A node deletes such data by itself once the other replicas have confirmed that they hold\n"
+    "the shard. The data that remains may be the last copy of some writes, so first start any\n"
+    "node that is down, or copy the data directory to another disk.\n"
+    "\n"
+    "On a terminal, the command asks for confirmation.\n"
+    "\n"
+    "  --yes             do not ask for confirmation\n" CTL_ADMIN_HELP "\n"
+    "Exit status: 0 on success, even if there was nothing to delete; 1 if the request was\n"
+    "rejected; 2 on any other error.\n"
+    "\n"
+    "Examples:\n"
+    "  norikvctl release-data node2\n";
+
+static void print_json(const Norikv__V1__ReleaseDataResponse *response)
+{
+    struct nk_buf memory = {0};
+    struct nk_json json;
+    ctl_json_begin(&json, &memory);
+    ctl_json_number(&json, "lost_bytes", response->lost_bytes);
+    ctl_json_numbers(&json, "lost_shards", response->lost_shards, response->n_lost_shards);
+    ctl_json_number(&json, "replica_bytes", response->replica_bytes);
+    ctl_json_numbers(&json, "replica_shards", response->replica_shards, response->n_replica_shards);
+    ctl_json_end(&json);
+    nk_buf_deinit(&memory);
+}
+
+static void print_text(const Norikv__V1__ReleaseDataResponse *response)
+{
+    if (response->lost_bytes > 0) {
+        (void)printf("deleting data_dir/lost (%" PRIu64 " bytes)\n", response->lost_bytes);
+    }
+    if (response->n_replica_shards > 0) {
+        struct nk_buf list = {0};
+        nk_shard_list_format(&list, response->replica_shards, response->n_replica_shards);
+        (void)printf("deleting the outdated tables of %s %s (%" PRIu64 " bytes)\n",
+                     response->n_replica_shards == 1 ? "shard" : "shards", (const char *)list.data,
+                     response->replica_bytes);
+        nk_buf_deinit(&list);
+    } else if (response->lost_bytes == 0) {
+        (void)puts("no data is waiting to be released");
+    }
+}
+
+enum ctl_exit ctl_release_data(int argc, char **argv)
+{
+    struct ctl_admin command = {.name = "release-data"};
+    bool yes = false;
+    const struct ctl_option options[] = {
+        CTL_COMMON_OPTIONS(&command.common),
+        {"--yes", CTL_OPTION_FLAG, &yes},
+    };
+    if (ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 1, 1) &&
+        ctl_admin_confirm(&command, yes,
+                          "The node's obsolete data will be deleted, even if it is the last copy "
+                          "of some writes.")) {
+        Norikv__V1__ReleaseDataRequest request = NORIKV__V1__RELEASE_DATA_REQUEST__INIT;
+        request.node_id = argv[0];
+        const Norikv__V1__ReleaseDataResponse *response = ctl_admin_call(
+            &command, "ReleaseData", &request.base, &norikv__v1__release_data_response__descriptor);
+        if (response != NULL) {
+            (command.common.json ? print_json : print_text)(response);
+        }
+    }
+    return ctl_admin_end(&command);
+}

@@ -1,0 +1,402 @@
+#include "services/shardhost/lifecycle/lost_data.h"
+
+#include <inttypes.h>
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "services/shardhost/lifecycle/readiness.h"
+#include "services/shardhost/membership/membership.h"
+#include "services/shardhost/replica/copy_space.h"
+#include "services/shardhost/replica/release_check.h"
+
+/* The deepest directory has the form lost/1/lsm/shard-7. */
+#define DEPTH_MAX  ((size_t)4)
+#define PATH_BYTES ((size_t)256)
+
+enum tree_state {
+    TREE_PRESENT,
+    TREE_DELETING,
+    TREE_DELETED,
+};
+
+/* The tables of one shard in one numbered subdirectory. */
+struct lost_tree {
+    uint64_t incident;
+    uint32_t shard;
+    enum tree_state state;
+    uint64_t bytes;
+
+    /* The last entry in the tables, or zero if the manifest cannot be read. */
+    struct lsm_sequence position;
+};
+
+struct lost_data {
+    struct host *host;
+
+    /* Whether the directory exists. */
+    bool present;
+    struct lost_tree *trees;
+    size_t tree_count;
+    size_t tree_capacity;
+    uint64_t log_bytes;
+
+    /* Set if the last tick needed space, but no check had succeeded or was in progress. */
+    bool unconfirmed;
+
+    /* Set if an operator has requested the deletion. */
+    bool forced;
+
+    /* While `deleting` is set, the job reads the trees and no other code modifies them. It deletes
+     * the whole directory if `reason` is set, and otherwise the trees in TREE_DELETING. */
+    struct nk_job job;
+    bool deleting;
+    const char *reason;
+    enum nk_err err;
+};
+
+void lost_data_open(struct host *host)
+{
+    host->lost_data = nk_alloc_zero(1, sizeof *host->lost_data);
+    host->lost_data->host = host;
+}
+
+void lost_data_close(struct host *host)
+{
+    nk_free(host->lost_data->trees);
+    nk_free(host->lost_data);
+    host->lost_data = NULL;
+}
+
+/* ---- Listing ---- */
+
+static void collect_name(void *visitor, const char *name)
+{
+    nk_buf_append(visitor, nk_bytes_of(name, strlen(name) + 1));
+}
+
+/* Returns the total size of the readable files in a directory. */
+static uint64_t directory_bytes(const struct nk_fs *fs, const char *directory)
+{
+    uint64_t total_bytes = 0;
+    struct nk_buf names = {0};
+    (void)!nk_fs_list(fs, directory, collect_name, &names);
+    for (size_t at = 0; at < names.size; at += strlen((const char *)names.data + at) + 1) {
+        char path[2 * PATH_BYTES];
+        (void)snprintf(path, sizeof path, "%s/%s", directory, (const char *)names.data + at);
+        struct nk_file *file = NULL;
+        uint64_t bytes;
+        if (nk_fs_open(fs, path, NK_FS_READ, &file) == NK_OK &&
+            nk_fs_size(fs, file, &bytes) == NK_OK) {
+            total_bytes += bytes;
+        }
+        nk_fs_close(fs, &file);
+    }
+    nk_buf_deinit(&names);
+    return total_bytes;
+}
+
+static void tree_directory(const struct lost_tree *tree, char out[PATH_BYTES])
+{
+    int size = snprintf(out, PATH_BYTES, LOST_DIRECTORY "/%" PRIu64 "/", tree->incident);
+    replica_directory(tree->shard, out + size, PATH_BYTES - (size_t)size);
+}
+
+static void load_incident(struct lost_data *lost, uint64_t incident)
+{
+    struct host *host = lost->host;
+    char path[PATH_BYTES];
+    (void)snprintf(path, sizeof path, LOST_DIRECTORY "/%" PRIu64 "/raft", incident);
+    lost->log_bytes += directory_bytes(&host->env->fs, path);
+    for (uint32_t shard = 0; shard < host->shard_count; shard++) {
+        struct lost_tree tree = {.incident = incident, .shard = shard};
+        tree_directory(&tree, path);
+        tree.bytes = directory_bytes(&host->env->fs, path);
+        if (tree.bytes > 0) {
+            (void)!lsm_read_position(host->engine, path, &tree.position);
+            lost->trees = nk_grow(lost->trees, lost->tree_count, &lost->tree_capacity, sizeof tree);
+            lost->trees[lost->tree_count++] = tree;
+        }
+    }
+}
+
+void lost_data_load(struct host *host)
+{
+    struct lost_data *lost = host->lost_data;
+    struct nk_buf names = {0};
+    lost->present = nk_fs_list(&host->env->fs, LOST_DIRECTORY, collect_name, &names) == NK_OK;
+    for (size_t at = 0; at < names.size; at += strlen((const char *)names.data + at) + 1) {
+        uint64_t incident;
+        if (nk_text_parse_u64(nk_bytes_of_string((const char *)names.data + at), &incident)) {
+            load_incident(lost, incident);
+        }
+    }
+    nk_buf_deinit(&names);
+    if (lost->present) {
+        /* This store replaces a lost store, so it must catch up before it is ready. */
+        readiness_record_join(host, true);
+    }
+}
+
+uint64_t lost_data_bytes(const struct host *host)
+{
+    const struct lost_data *lost = host->lost_data;
+    uint64_t bytes = lost->log_bytes;
+    for (size_t i = 0; i < lost->tree_count; i++) {
+        bytes += lost->trees[i].state != TREE_DELETED ? lost->trees[i].bytes : 0;
+    }
+    return bytes;
+}
+
+void lost_data_list_shards(const struct host *host, struct nk_buf *out)
+{
+    const struct lost_data *lost = host->lost_data;
+    bool *remains = nk_alloc_zero(host->shard_count, sizeof *remains);
+    for (size_t i = 0; i < lost->tree_count; i++) {
+        remains[lost->trees[i].shard] |= lost->trees[i].state != TREE_DELETED;
+    }
+    for (uint32_t shard = 0; shard < host->shard_count; shard++) {
+        if (remains[shard]) {
+            nk_buf_append(out, nk_bytes_of(&shard, sizeof shard));
+        }
+    }
+    nk_free(remains);
+}
+
+/* ---- Deleting ---- */
+
+/* Deletes the first leaf directory under lost/. Each call restarts at the top, so the deletion
+ * needs no recursion and can resume after a crash. */
+static enum nk_err remove_leaf_directory(const struct nk_fs *fs, bool *out_finished)
+{
+    char path[PATH_BYTES] = LOST_DIRECTORY;
+    enum nk_err err = NK_CONFLICT;
+    for (size_t depth = 0; depth <= DEPTH_MAX && err == NK_CONFLICT; depth++) {
+        struct nk_buf names = {0};
+        err = nk_fs_list(fs, path, collect_name, &names);
+        size_t size = strlen(path);
+        for (size_t at = 0; err == NK_OK && at < names.size;) {
+            const char *name = (const char *)names.data + at;
+            (void)snprintf(path + size, sizeof path - size, "/%s", name);
+            err = nk_fs_remove(fs, path);
+            at += strlen(name) + 1;
+        }
+        if (err == NK_OK) {
+            path[size] = '\0';
+            err = nk_fs_remove(fs, path);
+            *out_finished = depth == 0;
+        }
+        nk_buf_deinit(&names);
+    }
+    return err;
+}
+
+static void delete_lost_data_run(struct nk_job *job)
+{
+    struct lost_data *lost = NK_CONTAINER_OF(job, struct lost_data, job);
+    lost->err = NK_OK;
+    for (bool finished = lost->reason == NULL; !finished && lost->err == NK_OK;) {
+        lost->err = remove_leaf_directory(&lost->host->env->fs, &finished);
+    }
+    for (size_t i = 0; i < lost->tree_count && lost->err == NK_OK; i++) {
+        if (lost->trees[i].state == TREE_DELETING) {
+            char path[PATH_BYTES];
+            tree_directory(&lost->trees[i], path);
+            lost->err = lsm_remove(lost->host->engine, path);
+        }
+    }
+}
+
+/* Moves the trees in TREE_DELETING to `state`, and returns their number. */
+static size_t finish_trees(struct lost_data *lost, enum tree_state state)
+{
+    size_t count = 0;
+    for (size_t i = 0; i < lost->tree_count; i++) {
+        if (lost->trees[i].state == TREE_DELETING) {
+            lost->trees[i].state = state;
+            count++;
+        }
+    }
+    return count;
+}
+
+static void delete_lost_data_done(struct nk_job *job)
+{
+    struct lost_data *lost = NK_CONTAINER_OF(job, struct lost_data, job);
+    struct host *host = lost->host;
+    job_counter_end(&host->jobs);
+    lost->deleting = false;
+
+    /* An operator may have moved the directory away. */
+    bool deleted = lost->err == NK_OK || lost->err == NK_NOT_FOUND;
+    size_t count = finish_trees(lost, deleted ? TREE_DELETED : TREE_PRESENT);
+    if (!deleted) {
+        nk_log_warn(&host->env->log, "shardhost", "failed to delete the data of the reset store",
+                    NK_LOG_TEXT("directory", LOST_DIRECTORY),
+                    NK_LOG_TEXT("error", nk_err_name(lost->err)));
+
+        /* Unless the error is transient, the deletion is retried after the next start or on an
+         * operator's request. */
+        lost->present = nk_err_is_shortage(lost->err);
+        lost->unconfirmed = true;
+    } else if (lost->reason != NULL) {
+        nk_log_info(&host->env->log, "shardhost", "deleted the data of the reset store",
+                    NK_LOG_TEXT("directory", LOST_DIRECTORY), NK_LOG_TEXT("reason", lost->reason));
+        nk_free(lost->trees);
+        *lost = (struct lost_data){.host = host};
+    } else {
+        nk_log_info(&host->env->log, "shardhost",
+                    "released tables of the reset store to make space",
+                    NK_LOG_TEXT("directory", LOST_DIRECTORY), NK_LOG_NUMBER("shards", count));
+        nk_counter_add(&host->metrics.released_copies, count);
+    }
+    disk_check_space(&host->disk);
+}
+
+static void start_deletion(struct lost_data *lost, const char *reason)
+{
+    lost->reason = reason;
+    lost->job = (struct nk_job){.run = delete_lost_data_run, .done = delete_lost_data_done};
+    lost->deleting =
+        nk_worker_submit(&lost->host->env->worker, NK_LANE_BACKGROUND, &lost->job) == NK_OK;
+    if (lost->deleting) {
+        job_counter_begin(&lost->host->jobs);
+    } else {
+        (void)finish_trees(lost, TREE_PRESENT);
+    }
+}
+
+/* ---- Deciding ---- */
+
+/* Returns whether every shard is fully replicated without the node's earlier stores.
+ *
+ * The check is based on the registry, which marks a replaced store as removed only after all
+ * leaders have confirmed that their shards are fully replicated. Because an operator can remove a
+ * store before then, the function also verifies that gossip reports no under-replicated group. */
+static bool earlier_stores_are_replaced(const struct host *host)
+{
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    if (membership_store_state(host, host->identity.store) != NK_STORE_ACTIVE ||
+        nk_cluster_registry_missing_nodes(registry) > 0) {
+        return false;
+    }
+    bool any_removed = false;
+    for (size_t i = 0; i < registry->store_count; i++) {
+        const struct nk_store_record *record = &registry->stores[i];
+        if (strcmp(record->node_id, host->config->node_id) == 0) {
+            /* A banned store may hold the only copy of writes that a recovery has lost. */
+            if (record->state == NK_STORE_REPLACED || record->banned) {
+                return false;
+            }
+            any_removed |= record->state == NK_STORE_REMOVED;
+        }
+    }
+    for (uint32_t id = 0; any_removed && id < host->shard_count; id++) {
+        const struct nk_cluster_shard *shard =
+            nk_cluster_shard(nk_gossip_client_cluster(host->gossip_client), id);
+        if (shard == NULL || shard->leader_node[0] == '\0' || (shard->lost | shard->copying) != 0 ||
+            shard->replica_count < nk_cluster_registry_expected_replicas(registry, id)) {
+            return false;
+        }
+    }
+    return any_removed;
+}
+
+/* Returns the space that the disk lacks to stay below its high watermark after it has received the
+ * missing replicas and the waiting snapshots. */
+static uint64_t shortage_bytes(const struct host *host)
+{
+    uint64_t wanted_bytes = copy_space_used_bytes(host) + copy_space_unplaced_bytes(host) +
+                            copy_space_shortage(host).bytes;
+    return wanted_bytes - nk_min_u64(disk_data_limit_bytes(&host->disk), wanted_bytes);
+}
+
+static bool has_new_copy(const struct host *host, uint32_t shard)
+{
+    const struct replica *replica = host->by_shard[shard];
+    return replica != NULL && replica->state == REPLICA_RUNNING && replica_is_written(replica);
+}
+
+/* Checks enough trees to free `bytes`, and starts to delete those that are confirmed. Shards that
+ * this store has already copied come first. Returns whether any check has succeeded or is in
+ * progress. */
+static bool release_trees(struct lost_data *lost, uint64_t bytes)
+{
+    uint64_t chosen_bytes = 0;
+    bool confirmed = false;
+    for (size_t i = 0; i < 2 * lost->tree_count && chosen_bytes < bytes; i++) {
+        struct lost_tree *tree = &lost->trees[i % lost->tree_count];
+        if (tree->state != TREE_PRESENT ||
+            has_new_copy(lost->host, tree->shard) != (i < lost->tree_count)) {
+            continue;
+        }
+        enum release_verdict verdict = release_check_poll(lost->host, tree->shard, tree->position);
+        chosen_bytes +=
+            verdict == RELEASE_CONFIRMED || verdict == RELEASE_PENDING ? tree->bytes : 0;
+        tree->state = verdict == RELEASE_CONFIRMED ? TREE_DELETING : TREE_PRESENT;
+        confirmed |= verdict == RELEASE_CONFIRMED;
+    }
+    if (confirmed) {
+        start_deletion(lost, NULL);
+    }
+    return chosen_bytes > 0;
+}
+
+/* Deletes the log once every shard has been confirmed. The log continues each shard after its
+ * oldest tables, or from the beginning. Returns false if a check has failed. */
+static bool release_log(struct lost_data *lost)
+{
+    struct host *host = lost->host;
+    struct lsm_sequence *positions = nk_alloc_zero(host->shard_count, sizeof *positions);
+    bool *seen = nk_alloc_zero(host->shard_count, sizeof *seen);
+    for (size_t i = 0; i < lost->tree_count; i++) {
+        const struct lost_tree *tree = &lost->trees[i];
+        if (!seen[tree->shard] || tree->position.index < positions[tree->shard].index) {
+            positions[tree->shard] = tree->position;
+        }
+        seen[tree->shard] = true;
+    }
+    bool failed = false;
+    bool pending = false;
+    for (uint32_t shard = 0; shard < host->shard_count && !failed; shard++) {
+        enum release_verdict verdict = release_check_poll(host, shard, positions[shard]);
+        failed = verdict == RELEASE_UNCONFIRMED || verdict == RELEASE_DENIED;
+        pending |= verdict == RELEASE_PENDING;
+    }
+    nk_free(positions);
+    nk_free(seen);
+    if (!failed && !pending) {
+        start_deletion(lost, "its space is needed, and the other voters hold all shards");
+    }
+    return !failed;
+}
+
+void lost_data_tick(struct host *host)
+{
+    struct lost_data *lost = host->lost_data;
+    if (!lost->present || lost->deleting || host->stopping) {
+        return;
+    }
+    lost->unconfirmed = false;
+    uint64_t bytes = shortage_bytes(host);
+    if (lost->forced) {
+        start_deletion(lost, "an operator has released it");
+    } else if (earlier_stores_are_replaced(host)) {
+        start_deletion(lost, "all shards are fully replicated");
+    } else if (bytes > 0 && membership_store_state(host, host->identity.store) == NK_STORE_ACTIVE) {
+        bool has_trees = lost_data_bytes(host) > lost->log_bytes;
+        lost->unconfirmed = !(has_trees ? release_trees(lost, bytes) : release_log(lost));
+    }
+}
+
+bool lost_data_awaits_operator(const struct host *host)
+{
+    return host->lost_data->unconfirmed && !host->lost_data->forced &&
+           (host->disk.full || copy_space_blocks_repair(host) ||
+            copy_space_shortage(host).bytes > 0);
+}
+
+void lost_data_force_release(struct host *host)
+{
+    host->lost_data->forced = lost_data_bytes(host) > 0;
+    host->lost_data->present |= host->lost_data->forced;
+}
