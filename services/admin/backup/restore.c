@@ -10,7 +10,7 @@
  *
  * A restore of selected shards applies these stages to those shards only, and omits the users and
  * schedules. If it replaces the shards, it ignores their keys, and deletes them at the beginning of
- * stage 3. A restore of a key range only verifies and imports. */
+ * stage 3. A restore of a key range only verifies, imports and fences its imports. */
 
 #include "proto/binary.h"
 #include "services/admin/backup/job_types.h"
@@ -23,6 +23,7 @@
 #include "common/base/injected_bug.h"
 #include "common/registry/users.h"
 #include "services/admin/backup/restore_space.h"
+#include "common/service/version.h"
 #include "services/admin/backup/verify.h"
 #include "services/admin/backup/schedules.h"
 #include "services/admin/state/users.h"
@@ -68,6 +69,9 @@ struct restore {
     /* The bounds of the key range, intersected with its prefix. */
     struct nk_buf start;
     struct nk_buf limit;
+
+    /* The ticket of the save that includes all of JobRecord.fences. */
+    uint64_t fences_ticket;
 
     /* The index of the manifest shard at which this process started or resumed the import. */
     size_t first;
@@ -512,17 +516,18 @@ static restore_command command_of(const struct job *job,
     return command;
 }
 
-/* Sends a restore command to the shard's leader. Commands that reopen a shard have no timeout,
- * because the shard would otherwise remain closed. */
+/* Sends a restore command to the shard's leader. Commands that end a restore have no timeout,
+ * because the shard would otherwise remain closed, or accept late imports. */
 static void send_command(struct task *task, uint32_t shard, const restore_command *command,
                          task_function *next)
 {
-    bool reopens = command->step == STEP(OPEN) || command->step == STEP(ABANDON);
+    bool ends_restore = command->step == STEP(OPEN) || command->step == STEP(ABANDON) ||
+                        command->step == STEP(FENCE);
     struct nk_call call = {
         .callee = NK_CALLEE_LEADER,
         .shard = shard,
         .op = SHARD_OP(RESTORE),
-        .timeout_us = reopens ? UINT64_MAX : JOB_CALL_TIMEOUT_US,
+        .timeout_us = ends_restore ? UINT64_MAX : JOB_CALL_TIMEOUT_US,
     };
     task_call(task, call, &command->base, next);
 }
@@ -548,6 +553,60 @@ static void open_shard(struct task *task)
 {
     restore_command command = command_of(task->job, STEP(OPEN));
     send_command(task, shard_of_task(task), &command, task_finish);
+}
+
+/* ---- Fences ----
+ *
+ * A range restore imports into shards that serve clients. An import that arrives after the end of
+ * the restore, for example from an admin process that was paused, would recreate keys that clients
+ * have deleted since. Before the first import into a shard, the job therefore saves a number above
+ * the shard's operation number. Its imports are valid only below that number, and the process that
+ * ends the job raises every such shard to it. A process that has been replaced cannot save, so it
+ * cannot import into any other shard. */
+
+static uint64_t fence_of(const struct job *job, uint32_t shard)
+{
+    return shard < job->record->n_fences ? job->record->fences[shard] : 0;
+}
+
+static bool needs_fence(const struct job *job, uint32_t shard)
+{
+    return range_of(job) != NULL && fence_of(job, shard) == 0 &&
+           nk_cluster_version(nk_gossip_client_cluster(job->admin->gossip_client)) >=
+               NK_VERSION_0_11;
+}
+
+static void save_fence(struct job *job, uint32_t shard, uint64_t fence)
+{
+    if (job->record->n_fences == 0) {
+        job->record->n_fences = job->admin->identity.total_shards;
+        job->record->fences = nk_alloc_zero(job->record->n_fences, sizeof *job->record->fences);
+    }
+    job->record->fences[shard] = fence;
+    job_save(job);
+    ((struct restore *)job->state)->fences_ticket = job->ticket;
+}
+
+static size_t count_fences(struct job *job)
+{
+    return job->record->n_fences;
+}
+
+static void fence_shard(struct task *task)
+{
+    restore_command command = command_of(task->job, STEP(FENCE));
+    command.operation = fence_of(task->job, (uint32_t)task->index);
+    if (command.operation != 0) {
+        send_command(task, (uint32_t)task->index, &command, task_finish);
+    }
+}
+
+/* Keeps the record of a finished operation small. */
+static void clear_fences(struct job *job)
+{
+    nk_free(job->record->fences);
+    job->record->fences = NULL;
+    job->record->n_fences = 0;
 }
 
 /* ---- Importing ---- */
@@ -711,6 +770,7 @@ static void send_items(struct task *task)
     restore_command command = command_of(task->job, STEP(IMPORT));
     command.records = records;
     uint32_t shard = import->items[import->sent].shard;
+    command.fence = fence_of(task->job, shard);
     size_t bytes = 0;
     while (import->sent < import->count && import->items[import->sent].shard == shard &&
            command.n_records < COMMAND_RECORDS_MAX && bytes < COMMAND_BYTES) {
@@ -721,14 +781,45 @@ static void send_items(struct task *task)
     send_command(task, shard, &command, send_batch);
 }
 
+static bool can_send_items(const struct task *task)
+{
+    const struct import *import = task->state;
+    return import->sent < import->count &&
+           !needs_fence(task->job, import->items[import->sent].shard);
+}
+
+static void receive_operation_number(struct task *task)
+{
+    const struct import *import = task->state;
+    uint32_t shard = import->items[import->sent].shard;
+    const Norikv__Internal__V1__ReadPoint *point =
+        task_succeeded(task) ? task_response(task, &norikv__internal__v1__read_point__descriptor)
+                             : NULL;
+    if (point == NULL) {
+        return;
+    }
+    if (needs_fence(task->job, shard)) {
+        save_fence(task->job, shard, point->restore_operation + 1);
+    }
+    send_batch(task);
+}
+
 static void send_batch(struct task *task)
 {
+    const struct restore *restore = task->job->state;
+    const struct system_record *state = task->job->admin->state;
     struct import *import = task->state;
     if (!task_succeeded(task)) {
         return;
     }
-    if (import->sent < import->count) {
-        for (size_t i = 0; i < COMMANDS_PARALLEL && import->sent < import->count; i++) {
+    task->on_response = NULL;
+    if (!system_record_is_complete(state, restore->fences_ticket)) {
+        task_await_record(task, state, restore->fences_ticket, send_batch);
+    } else if (import->sent < import->count && !can_send_items(task)) {
+        task_read_point(task, import->items[import->sent].shard, NULL, receive_operation_number);
+    } else if (import->sent < import->count) {
+        task->on_response = range_of(task->job) != NULL ? count_written : NULL;
+        for (size_t i = 0; i < COMMANDS_PARALLEL && can_send_items(task); i++) {
             send_items(task);
         }
     } else if (import->at_end) {
@@ -759,7 +850,6 @@ static void import_shard(struct task *task)
     for (size_t i = 0; i < operation->n_corrupt_shards; i++) {
         import->at_end |= operation->corrupt_shards[i] == id;
     }
-    task->on_response = range_of(task->job) != NULL ? count_written : NULL;
     send_batch(task);
 }
 
@@ -966,6 +1056,7 @@ static const struct step steps[] = {
     {"restoring users", STAGE_IMPORT, count_user_restores, 1, restore_users, NULL},
     {"restoring shards", STAGE_IMPORT, count_imports, IMPORT_PARALLEL, import_shard,
      restore_schedules},
+    {"fencing imports", STAGE_OPEN, count_fences, SHARDS_PARALLEL, fence_shard, clear_fences},
     {"waiting for gateways", STAGE_OPEN, count_waits, 1, wait_for_gateways, NULL},
     {"opening shards", STAGE_OPEN, count_shards, SHARDS_PARALLEL, open_shard,
      report_restore_result},
@@ -973,6 +1064,7 @@ static const struct step steps[] = {
 };
 
 static const struct step cleanup[] = {
+    {"fencing imports", 0, count_fences, SHARDS_PARALLEL, fence_shard, clear_fences},
     {"opening shards", 0, count_shards_to_reopen, SHARDS_PARALLEL, abandon_shard, NULL},
     {0},
 };

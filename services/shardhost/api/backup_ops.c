@@ -189,7 +189,8 @@ bool backup_ops_admit_restore(const struct request *request)
     /* Every survivor saves the registry of a recovery before any shard is rolled back, so this
      * check also detects writes that other shards have lost. */
     if (command->recovery < membership_version(host).recovery &&
-        command->step != NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__ABANDON) {
+        command->step != NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__ABANDON &&
+        command->step != NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__FENCE) {
         replies_add(
             host->replies, request->caller, NK_CONFLICT,
             "a recovery may have discarded keys that this restore had written; repeat the restore",

@@ -316,7 +316,7 @@ static bool restore_within_limits(const Norikv__Internal__V1__RestoreCommand *co
                            command->step != KV_RESTORE_STEP(AWAIT) &&
                            command->step != KV_RESTORE_STEP(ACCEPT);
     bool prepends = command->step == KV_RESTORE_STEP(IMPORT) && command->survivor != NULL;
-    bool within = (uint32_t)command->step <= KV_RESTORE_STEP(ACCEPT) &&
+    bool within = (uint32_t)command->step <= KV_RESTORE_STEP(FENCE) &&
                   (!prepends || command->n_records > 0) &&
                   (!needs_operation || command->operation > 0) &&
                   (command->step != KV_RESTORE_STEP(AWAIT) || command->survivor != NULL) &&

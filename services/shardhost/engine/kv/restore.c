@@ -10,7 +10,8 @@
  *
  * An import writes only missing records, so every command is idempotent. Commands can also arrive
  * late from an admin process that has been replaced. Operation IDs increase, so the shard ignores
- * commands with a lower ID than the last one that it has seen.
+ * commands with a lower ID than the last one that it has seen. The imports of a range restore leave
+ * the shard open, so they name the ID that the restore sets with "fence" when it ends.
  *
  * The exception is an import that names a survivor, which prepends its values to existing keys. It
  * is never repeated, because only a recovery appends it, as the first command of a restart. */
@@ -138,7 +139,8 @@ static enum nk_err prepend_records(struct kv *kv, struct lsm_sequence version,
 static enum nk_err admit_import(struct kv_restore *restore, const restore_command *command)
 {
     if (command->operation == 0) {
-        return kv_phase_error(restore->phase);
+        bool fenced = command->fence != 0 && restore->operation >= command->fence;
+        return fenced ? NK_CONFLICT : kv_phase_error(restore->phase);
     }
     if (restore->phase == KV_PHASE_OPEN || command->operation != restore->operation) {
         return NK_CONFLICT;
@@ -240,6 +242,12 @@ static enum nk_err advance_restore(struct kv_restore *restore, const restore_com
         return NK_OK;
     case KV_RESTORE_STEP(ACCEPT):
         accept_contents(restore);
+        return NK_OK;
+    case KV_RESTORE_STEP(FENCE):
+        /* A closed shard needs no fence, because its number rises before it serves again. */
+        if (restore->phase == KV_PHASE_OPEN) {
+            restore->operation = nk_max_u64(restore->operation, command->operation);
+        }
         return NK_OK;
     default:
         return change_phase(restore, command) ? NK_OK : NK_CONFLICT;

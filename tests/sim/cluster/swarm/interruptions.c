@@ -3,6 +3,7 @@
  * operator interrupts the operation during that pause. */
 
 #include "common/base/assert.h"
+#include "common/service/version.h"
 #include "services/admin/admin.h"
 #include "tests/sim/cluster/swarm/swarm.h"
 
@@ -66,6 +67,7 @@ static const struct {
     [INTERRUPTION_CANCEL] = {"canceled", FEATURE_CANCELLATIONS},
     [INTERRUPTION_CRASH] = {"crashed", FEATURE_CRASHES},
     [INTERRUPTION_DELETE_INPUT] = {"input deleted", FEATURE_DELETIONS},
+    [INTERRUPTION_FREEZE] = {"admin process frozen", FEATURE_PARTITIONS},
 };
 
 /* ---- Coverage ---- */
@@ -73,7 +75,8 @@ static const struct {
 static bool is_possible(enum operation_phase phase, enum interruption interruption)
 {
     return phase != PHASE_NONE &&
-           !(interruption == INTERRUPTION_CANCEL && phases[phase].ignores_cancel);
+           !(interruption == INTERRUPTION_CANCEL && phases[phase].ignores_cancel) &&
+           !(interruption == INTERRUPTION_FREEZE && phases[phase].kind == KIND(KIND_UNSPECIFIED));
 }
 
 /* Returns the number of possible combinations that precede the given one. */
@@ -281,6 +284,20 @@ static void crash_operation(struct swarm *swarm, struct sim_process *process)
     }
 }
 
+/* Pauses an admin process until another one has taken over, and usually finished, its operation.
+ * The process then continues with outdated state. */
+static bool freeze_operation(struct swarm *swarm, struct trap trap)
+{
+    bool restores_range = swarm->job.op == GATEWAY_OP_RESTORE && swarm->job.mode == RESTORE_RANGE;
+    if (restores_range &&
+        oracle_registry(swarm->scenario.oracle)->cluster_version < NK_VERSION_0_11) {
+        return false;
+    }
+    uint64_t pause_us = nk_prng_between(swarm->scenario.prng, 2000, 8000) * NK_US_PER_MS;
+    sim_process_pause(trap.process, pause_us);
+    return scenario_wait(&swarm->scenario, pause_us);
+}
+
 /* Deletes the backup that the operation reads, or loses a node with a replica that it reads. */
 static bool delete_input(struct swarm *swarm, struct trap trap)
 {
@@ -343,6 +360,8 @@ void interruptions_run(struct swarm *swarm, uint64_t timeout_ms)
         interrupted = cancel_operation(swarm, trap);
     } else if (trap.interruption == INTERRUPTION_CRASH) {
         crash_operation(swarm, trap.process);
+    } else if (trap.interruption == INTERRUPTION_FREEZE) {
+        interrupted = freeze_operation(swarm, trap);
     } else {
         interrupted = delete_input(swarm, trap);
     }

@@ -82,6 +82,36 @@ Test(kv_restore, closed_shard_rejects_writes_after_restart)
     store_stop(&store);
 }
 
+Test(kv_restore, fence_rejects_the_late_imports_of_a_range_restore)
+{
+    struct store store;
+    store_start(&store);
+    Norikv__Internal__V1__RestoredRecord record = NORIKV__INTERNAL__V1__RESTORED_RECORD__INIT;
+    record.key = (ProtobufCBinaryData){1, (uint8_t *)"a"};
+    record.value = (ProtobufCBinaryData){3, (uint8_t *)"old"};
+    restore_command command = command_of(STEP(IMPORT), 0);
+    command.fence = 1;
+    command.records = (Norikv__Internal__V1__RestoredRecord *[]){&record};
+    command.n_records = 1;
+    cr_expect_eq(apply_restore(&store, &command).written, 1);
+    cr_expect_eq(step(&store, STEP(FENCE), 1), NK_OK);
+    store_flush(&store);
+    store_close(&store);
+    store_recover(&store);
+    record.key.data = (uint8_t *)"b";
+    cr_expect_eq(apply_restore(&store, &command).err, NK_CONFLICT);
+    cr_expect_str_eq(store_get(&store, "b"), "");
+
+    /* A late fence affects neither the next range restore nor a restore of the whole shard. */
+    command.fence = 2;
+    cr_expect_eq(step(&store, STEP(FENCE), 1), NK_OK);
+    cr_expect_eq(apply_restore(&store, &command).written, 1);
+    cr_expect_eq(step(&store, STEP(CLOSE), 2), NK_OK);
+    cr_expect_eq(step(&store, STEP(FENCE), 3), NK_OK);
+    cr_expect_eq(import_key(&store, 2, "c").written, 1);
+    store_stop(&store);
+}
+
 Test(kv_restore, import_with_a_survivor_prepends_to_a_long_value_on_disk)
 {
     static char value[16 * 1024] = "new";
