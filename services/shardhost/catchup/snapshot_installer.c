@@ -626,7 +626,7 @@ static void finish_install(struct snapshot_fetch *fetch)
     struct replica *replica = fetch->replica;
     struct host *host = replica->host;
     if (lsm_ingesting(replica->db)) {
-        if (replica->compaction.paused) {
+        if (lsm_work_is_paused(replica->db)) {
             /* The engine retries every second, and a retry is not progress until it succeeds. */
             fetch->retry_us = host_now_us(host) + SNAPSHOT_PROGRESS_INTERVAL_US;
             copy_budget_release(budget_of(fetch), &fetch->charge);

@@ -84,9 +84,12 @@ static void compaction_job_done(struct nk_job *job)
 void compaction_retry(struct host *host)
 {
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
-        if (replica->compaction.paused &&
-            (replica->state == REPLICA_RUNNING || replica->installer.installing ||
-             replica->rebuild.stage != REBUILD_NONE)) {
+        /* An installation is resumed after any error, because it is the repair of the tables. */
+        bool resumes = replica->installer.installing && replica->db != NULL
+                           ? lsm_work_is_paused(replica->db)
+                           : replica->compaction.paused && (replica->state == REPLICA_RUNNING ||
+                                                            replica->rebuild.stage != REBUILD_NONE);
+        if (resumes) {
             replica->compaction.paused = false;
             lsm_resume_work(replica->db);
         } else if (replica->compaction.tree_full && replica->compaction.running_count == 0 &&

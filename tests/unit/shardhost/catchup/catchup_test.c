@@ -156,6 +156,46 @@ Test(shardhost_catchup, snapshot_fetch_resumes_after_a_crash)
     test_cluster_close(&cluster);
 }
 
+/* Fails each disk operation of the installation in turn. */
+Test(shardhost_catchup, snapshot_installation_survives_an_io_error)
+{
+    bool failed = true;
+    for (uint64_t operation = 1; failed; operation++) {
+        struct test_cluster cluster;
+        test_cluster_open(&cluster);
+        cluster.hosts[0].fake.config.raft.entry_cache_bytes = VALUE_BYTES;
+        test_cluster_kill(&cluster, 2);
+        write_for(&cluster, "cold", 1, 20);
+        test_cluster_run(&cluster, 2000);
+        start_follower(&cluster);
+        const struct host *host = cluster.hosts[2].role;
+        const struct replica *replica = host->by_shard[TEST_HOST_SHARD];
+
+        /* Run the follower's jobs between its ticks, in order to stop before the installation. */
+        cluster.disk_stalled[2] = true;
+        for (size_t ms = 0; !replica->installer.installing; ms++) {
+            cr_assert_lt(ms, 5000, "the follower did not install a snapshot");
+            (void)fake_env_run_jobs(&cluster.hosts[2].fake);
+            test_cluster_run(&cluster, 1);
+        }
+        cluster.disk_stalled[2] = false;
+        struct sim_fs *fs = cluster.hosts[2].fake.fs;
+        sim_fs_fail_at(fs, operation, NK_IO);
+        while (replica->installer.installing && sim_fs_io_faults(fs) == 0) {
+            test_cluster_run(&cluster, 1);
+        }
+        sim_fs_fail_at(fs, 0, NK_IO);
+        failed = sim_fs_io_faults(fs) > 0 && status_of(&cluster, 2).applied < 20;
+        cr_assert(failed || operation > 1);
+        for (size_t ms = 0; status_of(&cluster, 2).applied < status_of(&cluster, 0).commit; ms++) {
+            cr_assert_lt(ms, 10000, "stuck after operation %u failed", (unsigned)operation);
+            test_cluster_run(&cluster, 1);
+        }
+        expect_cold_key_on_follower(&cluster, "");
+        test_cluster_close(&cluster);
+    }
+}
+
 /* ---- Catch-up from the log ---- */
 
 static uint64_t catchup_sent_bytes(const struct test_cluster *cluster)
