@@ -4,9 +4,6 @@
 #include "common/base/alloc.h"
 #include "tests/sim/cluster/swarm/swarm.h"
 
-/* The time that the admin process and all replicas may need to learn of a detected mismatch. */
-#define MISMATCH_DELAY_MS 2000
-
 struct archived_backup *catalog_find(const struct swarm *swarm, const char *id)
 {
     for (size_t i = 0; i < swarm->backup_count; i++) {

@@ -264,12 +264,26 @@ static bool has_no_latent_corruption(struct swarm *swarm)
     return !latent;
 }
 
+/* Returns whether the gateways have had time to learn of every mismatch. */
+static bool are_mismatches_reported(struct swarm *swarm)
+{
+    bool reported = true;
+    for (uint32_t id = 0; id < swarm->total_shards; id++) {
+        const struct divergence *divergence = &swarm->shards[id].divergence;
+        reported &=
+            divergence->state != DIVERGENCE_DETECTED ||
+            sim_wall_ms(divergence->victim->node) > divergence->detected_ms + MISMATCH_DELAY_MS;
+    }
+    return reported;
+}
+
 bool divergence_await_detection(struct swarm *swarm)
 {
-    if (has_no_latent_corruption(swarm)) {
+    if (has_no_latent_corruption(swarm) && are_mismatches_reported(swarm)) {
         return false;
     }
     (void)swarm_await(swarm, swarm_detection_us(swarm) / NK_US_PER_MS, has_no_latent_corruption);
+    (void)swarm_await(swarm, 2 * MISMATCH_DELAY_MS, are_mismatches_reported);
     for (uint32_t id = 0; id < swarm->total_shards; id++) {
         machine_set hosts = replicas_hosts(swarm, id);
         struct nk_bytes counter;

@@ -119,6 +119,12 @@ static bool is_possible(const struct key_state *state)
     return state->superseded_anchor == SIZE_MAX;
 }
 
+static bool expires_soon(const struct shard_model *model, const struct key_state *state)
+{
+    return state->value != MODEL_MISSING &&
+           model->mutations[state->value].ttl_ms % MODEL_DISTANT_MS != 0;
+}
+
 static bool may_execute(const struct mutation *mutation)
 {
     return mutation->open_attempts > 0 && !mutation->recorded;
@@ -185,8 +191,7 @@ static void add_future_states(struct shard_model *model, size_t key)
     for (size_t i = 0; i < model->keys[key].count; i++) {
         const struct key_state *state = &model->keys[key].states[i];
         may_be_missing |=
-            is_possible(state) && (state->value == MODEL_MISSING ||
-                                   model->mutations[state->value].ttl_ms % MODEL_DISTANT_MS != 0);
+            is_possible(state) && (state->value == MODEL_MISSING || expires_soon(model, state));
     }
     if (may_be_missing) {
         add_future_state(model, key, source->values[key], SIZE_MAX);
@@ -570,7 +575,7 @@ void models_restore_requested(struct swarm *swarm, uint32_t shard)
     add_all_future_states(model);
 }
 
-/* Returns whether a mutation of the key may have been executed during the restore. */
+/* Returns whether a mutation or an expiration may have changed the key after its import. */
 static bool was_mutated_during_restore(const struct shard_model *model, size_t key)
 {
     bool mutated = false;
@@ -578,6 +583,11 @@ static bool was_mutated_during_restore(const struct shard_model *model, size_t k
         const struct mutation *mutation = &model->mutations[i];
         mutated |= mutation->key == key &&
                    (may_execute(mutation) || mutation->active_us >= model->restore.requested_us);
+    }
+    for (size_t i = 0; !model->restore.replaces && i < model->keys[key].count; i++) {
+        const struct key_state *state = &model->keys[key].states[i];
+        mutated |=
+            expires_soon(model, state) && state->superseded_us >= model->restore.requested_us;
     }
     return mutated;
 }

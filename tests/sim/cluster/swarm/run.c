@@ -127,6 +127,7 @@ void swarm_step(struct swarm *swarm)
     watchers_step(swarm);
     jobs_step(swarm);
     models_step(swarm);
+    upgrade_step(swarm);
     replicas_step(swarm);
     divergence_step(swarm);
     disaster_step(swarm);

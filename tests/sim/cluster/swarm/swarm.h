@@ -23,6 +23,9 @@
 /* The number of keys per shard that are overwritten and deleted. */
 #define SWARM_MUTABLE_KEYS 12
 
+/* The time that the other processes may need to learn of a detected mismatch. */
+#define MISMATCH_DELAY_MS  2000
+
 /* A set of data shards. Bit i stands for shard i. */
 typedef uint32_t shard_set;
 
@@ -403,8 +406,8 @@ struct swarm {
     struct mutator *mutators;
     struct watcher *watchers;
 
-    /* Set once the operator has asked to release the hold of the cluster version. */
-    bool version_released;
+    /* Set from the hold of the previous cluster version until the operator asks to release it. */
+    bool holds_version;
 
     /* The machines that have been members since the cluster was last healthy, so that every member
      * knows their stores. */
@@ -740,6 +743,9 @@ void upgrade_prepare(struct swarm *swarm);
 /* If the cluster was bootstrapped with the previous version, holds that version and restarts the
  * members with the current one. */
 void upgrade_install(struct swarm *swarm);
+
+/* Fails the run if a held version has advanced. */
+void upgrade_step(struct swarm *swarm);
 
 /* Asks the cluster to release the hold. */
 void upgrade_release(struct swarm *swarm);

@@ -38,6 +38,7 @@ void upgrade_install(struct swarm *swarm)
                  "a new cluster does not hold its version");
     }
     claims_previous_version = false;
+    swarm->holds_version = true;
     machine_set members = swarm_members(swarm);
     for (struct machine *machine; (machine = machines_pop(scenario, &members)) != NULL;) {
         machine_power_off(machine);
@@ -48,11 +49,20 @@ void upgrade_install(struct swarm *swarm)
     swarm_count(swarm, EVENT_VERSION_HELD);
 }
 
+void upgrade_step(struct swarm *swarm)
+{
+    uint32_t version = oracle_registry(swarm->scenario.oracle)->cluster_version;
+    if (swarm->holds_version && version != nk_version_parse(PREVIOUS_VERSION)) {
+        sim_fail(swarm->scenario.world, SIM_CHECK_CLUSTER,
+                 "the cluster version has advanced although it is held");
+    }
+}
+
 void upgrade_release(struct swarm *swarm)
 {
     Norikv__V1__ReleaseClusterVersionRequest request =
         NORIKV__V1__RELEASE_CLUSTER_VERSION_REQUEST__INIT;
-    swarm->version_released = true;
+    swarm->holds_version = false;
     if (swarm_call(swarm, GATEWAY_OP_RELEASE_CLUSTER_VERSION, &request.base,
                    &norikv__v1__cluster_version__descriptor) != NULL) {
         swarm_count(swarm, EVENT_VERSION_RELEASED);
