@@ -25,6 +25,9 @@ struct situation {
     uint64_t extra_entries;
     bool has_backup;
 
+    /* Whether each replica of n1 already leads its shard as the only voter. */
+    bool restarted;
+
     /* The cluster version, or 0 for the version of this program. */
     uint32_t cluster_version;
 
@@ -55,17 +58,20 @@ static struct outcome plan_recovery(struct situation situation, struct nk_buf *o
         .last_term = 1,
         .last_index = 1,
         .configuration = nk_binary_of(nk_buf_bytes(&configuration)),
+        .leads = situation.restarted,
         .awaiting_restore = situation.closed ? &no_survivor : NULL,
     };
     struct nk_buf system_configuration = {0};
     const struct raft_configuration two_voters = {
         .count = 2, .members = {{1, 1, RAFT_VOTER, RAFT_VOTER}, {2, 2, RAFT_VOTER, RAFT_VOTER}}};
-    raft_configuration_encode(&two_voters, &system_configuration);
+    raft_configuration_encode(situation.restarted ? &sole_voter : &two_voters,
+                              &system_configuration);
     Norikv__Internal__V1__RecoveryReplica system_replica = {
         .shard = 1,
         .id = 1,
         .last_term = 1,
         .last_index = 1 + situation.extra_entries,
+        .leads = situation.restarted,
         .configuration = nk_binary_of(nk_buf_bytes(&system_configuration)),
     };
     const Norikv__Internal__V1__RecoveryReport message = {
@@ -165,6 +171,13 @@ Test(recovery_plan, keeps_the_recreated_shards_if_a_node_is_added_to_the_command
 Test(recovery_plan, keeps_the_recreated_shards_while_one_of_them_is_closed)
 {
     cr_expect_eq(PLAN(.closed = true).recreated_count, 2);
+}
+
+Test(recovery_plan, keeps_the_recreated_shards_when_no_shard_is_left_to_restart)
+{
+    struct outcome outcome = PLAN(.unfinished = true, .system_survivor = true, .restarted = true);
+    cr_expect_eq(outcome.err, NK_OK);
+    cr_expect_eq(outcome.recreated_count, 1);
 }
 
 Test(recovery_plan, a_recreated_system_shard_denies_anonymous_access_if_there_is_a_secret)
