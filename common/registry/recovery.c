@@ -3,6 +3,7 @@
 #include "common/base/codec.h"
 #include "common/base/hash.h"
 #include "common/registry/users.h"
+#include "common/service/version.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 
@@ -17,12 +18,22 @@ uint64_t nk_recovery_term(uint64_t highest_term, uint64_t wall_ms)
     return nk_max_u64(wall_ms / 1000, nk_min_u64(highest_term, UINT32_MAX)) + TERM_MARGIN;
 }
 
-/* Appends the admin state with which a re-created system shard starts. The record of the cluster's
- * backups is lost and operation IDs start again, so deletion is suspended, and new backups are
- * written to a new directory. */
-static void encode_initial_admin_state(const struct nk_cluster_registry *registry,
-                                       struct nk_buf *out)
+/* A survivor may have missed a change to a retention policy, and a deletion cannot be undone.
+ * Before cluster version 0.11.0, the command can amend only one record, and the user list takes
+ * priority. */
+bool nk_recovery_suspends_deletion(const struct nk_system_restart *restart)
 {
+    return restart->last_index == 0 ||
+           (restart->may_have_backups &&
+            (!restart->has_secret || restart->registry->cluster_version >= NK_VERSION_0_11));
+}
+
+/* Appends an admin state that suspends the deletion of backups. A re-created shard has lost the
+ * record of the cluster's backups, and its operation IDs start again, so it also writes new backups
+ * to a new directory. */
+static void encode_admin_state(const struct nk_system_restart *restart, struct nk_buf *out)
+{
+    const struct nk_cluster_registry *registry = restart->registry;
     uint8_t directory[2 * sizeof(uint64_t)];
     struct nk_bytes cluster_id = nk_bytes_of(registry->cluster_id, sizeof registry->cluster_id);
     nk_put_u64(directory, nk_xxh64(cluster_id, registry->recovery_term));
@@ -30,7 +41,7 @@ static void encode_initial_admin_state(const struct nk_cluster_registry *registr
     Norikv__Internal__V1__BackupOwnership ownership = NORIKV__INTERNAL__V1__BACKUP_OWNERSHIP__INIT;
     ownership.directory = (ProtobufCBinaryData){sizeof directory, directory};
     Norikv__Internal__V1__AdminState state = NORIKV__INTERNAL__V1__ADMIN_STATE__INIT;
-    state.ownership = &ownership;
+    state.ownership = restart->last_index == 0 ? &ownership : NULL;
     state.deletion_suspended = true;
     nk_pack(&state.base, out);
 }
@@ -59,27 +70,29 @@ static void add_system_record(struct nk_recovery_system_command *first, const ch
 
 Norikv__Internal__V1__RestoreCommand *
 nk_recovery_system_command_init(struct nk_recovery_system_command *first,
-                                const struct nk_cluster_registry *registry, bool has_secret,
-                                uint64_t last_term, uint64_t last_index)
+                                const struct nk_system_restart *restart)
 {
     *first = (struct nk_recovery_system_command){
         .command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT,
         .survivor = NORIKV__INTERNAL__V1__SURVIVOR_POSITION__INIT,
     };
     first->command.records = first->record_list;
-    if (last_index == 0) {
-        encode_initial_admin_state(registry, &first->values[0]);
+    if (nk_recovery_suspends_deletion(restart)) {
+        encode_admin_state(restart, &first->values[first->command.n_records]);
         add_system_record(first, NK_ADMIN_STATE_KEY);
-    } else {
-        /* An import that names a survivor prepends its value. Protobuf merges the two lists, and
-         * the first entry for anonymous applies, so the survivor keeps its other users. */
-        first->survivor.term = last_term;
-        first->survivor.index = last_index;
-        first->command.survivor = &first->survivor;
     }
-    if (has_secret) {
+    if (restart->has_secret) {
         encode_anonymous_denial(&first->values[first->command.n_records]);
         add_system_record(first, NK_USERS_KEY);
+    }
+    if (restart->last_index > 0) {
+        /* An import that names a survivor prepends its values, which protobuf merges with the
+         * stored values. The first entry for anonymous applies, so the survivor keeps its other
+         * users. A stored admin state cannot override the suspension, because a field that is false
+         * is not encoded. */
+        first->survivor.term = restart->last_term;
+        first->survivor.index = restart->last_index;
+        first->command.survivor = &first->survivor;
     }
     return first->command.n_records > 0 ? &first->command : NULL;
 }

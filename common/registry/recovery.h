@@ -14,6 +14,21 @@
  * known term and the Unix time. The caller must reject a result above UINT32_MAX. */
 uint64_t nk_recovery_term(uint64_t highest_term, uint64_t wall_ms);
 
+/* The restart of a system shard that may have lost writes. */
+struct nk_system_restart {
+    /* The registry of the recovery. */
+    const struct nk_cluster_registry *registry;
+    bool has_secret;
+    bool may_have_backups;
+
+    /* The end of the surviving log, or 0 if the shard is re-created. */
+    uint64_t last_term;
+    uint64_t last_index;
+};
+
+/* Returns whether the first command of the shard suspends the deletion of backups. */
+bool nk_recovery_suspends_deletion(const struct nk_system_restart *restart);
+
 /* The first command of a restarted system shard. `command` points into the other fields. */
 struct nk_recovery_system_command {
     Norikv__Internal__V1__RestoreCommand command;
@@ -23,12 +38,9 @@ struct nk_recovery_system_command {
     struct nk_buf values[2];
 };
 
-/* Builds the first command of a system shard that may have lost writes, and returns it, or NULL if
- * the shard needs no command. The surviving log ends at `last_term` and `last_index`, which are 0
- * if the shard is re-created. `registry` must contain the term of the recovery. The caller must
- * call nk_recovery_system_command_deinit in either case. */
+/* Builds the first command of the shard and returns it, or NULL if the shard needs no command. The
+ * caller must call nk_recovery_system_command_deinit in either case. */
 Norikv__Internal__V1__RestoreCommand *
 nk_recovery_system_command_init(struct nk_recovery_system_command *first,
-                                const struct nk_cluster_registry *registry, bool has_secret,
-                                uint64_t last_term, uint64_t last_index);
+                                const struct nk_system_restart *restart);
 void nk_recovery_system_command_deinit(struct nk_recovery_system_command *first);

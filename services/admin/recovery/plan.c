@@ -6,18 +6,12 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/codec.h"
 #include "common/base/hash.h"
 #include "common/base/injected_bug.h"
-#include "common/service/version.h"
+#include "common/registry/recovery.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "services/admin/recovery/closure.h"
-#include "services/admin/state/users.h"
-
-/* The lost replicas are assumed to be fewer than this many terms ahead of the survivors or of the
- * Unix time, whichever is higher. */
-#define TERM_MARGIN  ((uint64_t)1 << 20)
 
 #define STEP(name)   NORIKV__INTERNAL__V1__RECOVERY_STEP__ACTION__ACTION_##name
 #define ACTION(name) NORIKV__V1__UNAVAILABLE_SHARD__ACTION__##name
@@ -184,11 +178,7 @@ static enum nk_err issue_registry(struct recovery_plan *plan, struct nk_text *re
     for (uint32_t id = 0; id <= system_shard(plan); id++) {
         highest = nk_max_u64(highest, plan->shards[id].highest_term);
     }
-
-    /* A restore raises terms to the Unix time, which the survivors may not have seen. The margin
-     * also applies to that time, because elections can advance a term faster than the clock. */
-    uint64_t term =
-        nk_max_u64(plan->input.wall_ms / 1000, nk_min_u64(highest, UINT32_MAX)) + TERM_MARGIN;
+    uint64_t term = nk_recovery_term(highest, plan->input.wall_ms);
     if (NK_BUG_INJECTED(recovery_term_not_raised)) {
         term = highest + 2;
     }
@@ -440,17 +430,28 @@ void recovery_plan_deinit(struct recovery_plan *plan)
  *
  * Protobuf merges concatenated messages, so each element of a list is packed separately. */
 
-/* Returns whether the first command of the system shard suspends the deletion of backups. A
- * survivor may have missed a change to a retention policy, and a deletion cannot be undone. Before
- * cluster version 0.11.0, the command can amend only one record, and the user list takes
- * priority. */
+/* The system shard must need a restart. */
+static struct nk_system_restart system_restart_of(const struct recovery_plan *plan)
+{
+    struct nk_system_restart restart = {
+        .registry = &plan->registry,
+        .has_secret = plan->input.has_secret,
+        .may_have_backups = has_backup(plan) || plan->input.backups->error[0] != '\0',
+    };
+    if (!is_recreated(plan, system_shard(plan))) {
+        restart.last_term = plan->shards[system_shard(plan)].best.replica->last_term;
+        restart.last_index = plan->shards[system_shard(plan)].best.replica->last_index;
+    }
+    return restart;
+}
+
 static bool suspends_deletion(const struct recovery_plan *plan)
 {
-    uint32_t id = system_shard(plan);
-    bool may_have_backups = has_backup(plan) || plan->input.backups->error[0] != '\0';
-    return is_recreated(plan, id) ||
-           (needs_restart(plan, id) && may_have_backups &&
-            (!plan->input.has_secret || plan->registry.cluster_version >= NK_VERSION_0_11));
+    if (!needs_restart(plan, system_shard(plan))) {
+        return false;
+    }
+    const struct nk_system_restart restart = system_restart_of(plan);
+    return nk_recovery_suspends_deletion(&restart);
 }
 
 /* A replica was current when it received its last write. Its contact with the leader extends that
@@ -593,79 +594,6 @@ static void encode_step(const struct recovery_plan *plan, uint32_t shard,
     nk_pack(&part.base, out);
 }
 
-/* Appends the admin state with which a re-created system shard starts. The record of the cluster's
- * backups is lost and operation IDs start again, so deletion is suspended, and new backups are
- * written to a new directory. */
-static void encode_initial_admin_state(const struct nk_cluster_registry *registry,
-                                       struct nk_buf *out)
-{
-    uint8_t directory[ARCHIVE_DIRECTORY_ID_BYTES];
-    struct nk_bytes cluster_id = nk_bytes_of(registry->cluster_id, sizeof registry->cluster_id);
-    nk_put_u64(directory, nk_xxh64(cluster_id, registry->recovery_term));
-    nk_put_u64(directory + 8, nk_xxh64(cluster_id, nk_get_u64(directory)));
-    Norikv__Internal__V1__BackupOwnership ownership = NORIKV__INTERNAL__V1__BACKUP_OWNERSHIP__INIT;
-    ownership.directory = (ProtobufCBinaryData){sizeof directory, directory};
-    Norikv__Internal__V1__AdminState state = NORIKV__INTERNAL__V1__ADMIN_STATE__INIT;
-    state.ownership = &ownership;
-    state.deletion_suspended = true;
-    nk_pack(&state.base, out);
-}
-
-/* Appends a user list that only denies anonymous access. Every restart of the system shard writes
- * this list, because no survivor can show that it has not missed the removal of that access. */
-static void encode_anonymous_denial(struct nk_buf *out)
-{
-    Norikv__V1__User anonymous = users_denied_anonymous();
-    Norikv__Internal__V1__UserList list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
-    list.users = (Norikv__V1__User *[]){&anonymous};
-    list.n_users = 1;
-    nk_pack(&list.base, out);
-}
-
-static Norikv__Internal__V1__RestoredRecord make_record(const struct system_record_type *type,
-                                                        const struct nk_buf *value)
-{
-    Norikv__Internal__V1__RestoredRecord record = NORIKV__INTERNAL__V1__RESTORED_RECORD__INIT;
-    record.key = nk_binary_of(nk_bytes_of_string(type->key));
-    record.value = nk_binary_of(nk_buf_bytes(value));
-    return record;
-}
-
-/* An import that names a survivor prepends its values, which protobuf merges with the stored
- * values. The first entry for anonymous applies, so the survivor keeps its other users. A stored
- * admin state cannot override the suspension, because a field that is false is not encoded. */
-static void encode_system_promotion(const struct recovery_plan *plan, struct nk_buf *out)
-{
-    const Norikv__Internal__V1__RecoveryReplica *replica =
-        plan->shards[system_shard(plan)].best.replica;
-    struct nk_buf users = {0};
-    encode_anonymous_denial(&users);
-    struct nk_buf state = {0};
-    Norikv__Internal__V1__AdminState suspension = NORIKV__INTERNAL__V1__ADMIN_STATE__INIT;
-    suspension.deletion_suspended = true;
-    nk_pack(&suspension.base, &state);
-    Norikv__Internal__V1__RestoredRecord users_record = make_record(&users_record_type, &users);
-    Norikv__Internal__V1__RestoredRecord state_record = make_record(&admin_state_type, &state);
-
-    Norikv__Internal__V1__SurvivorPosition survivor = NORIKV__INTERNAL__V1__SURVIVOR_POSITION__INIT;
-    survivor.term = replica->last_term;
-    survivor.index = replica->last_index;
-    Norikv__Internal__V1__RestoredRecord *records[2];
-    Norikv__Internal__V1__RestoreCommand command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
-    command.survivor = &survivor;
-    command.records = records;
-    if (plan->input.has_secret) {
-        records[command.n_records++] = &users_record;
-    }
-    if (suspends_deletion(plan)) {
-        records[command.n_records++] = &state_record;
-    }
-    encode_step(plan, system_shard(plan), STEP(PROMOTE), replica,
-                command.n_records > 0 ? &command : NULL, out);
-    nk_buf_deinit(&state);
-    nk_buf_deinit(&users);
-}
-
 static void encode_promotion(const struct recovery_plan *plan, uint32_t id, struct nk_buf *out)
 {
     const Norikv__Internal__V1__RecoveryReplica *replica = plan->shards[id].best.replica;
@@ -675,20 +603,12 @@ static void encode_promotion(const struct recovery_plan *plan, uint32_t id, stru
         command.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__AWAIT;
         command.survivor = &closure.survivor;
         encode_step(plan, id, STEP(PROMOTE), replica, &command, out);
-    } else if (id == system_shard(plan) && is_recreated(plan, id)) {
-        struct nk_buf state = {0};
-        struct nk_buf users = {0};
-        encode_initial_admin_state(&plan->registry, &state);
-        encode_anonymous_denial(&users);
-        Norikv__Internal__V1__RestoredRecord records[] = {make_record(&admin_state_type, &state),
-                                                          make_record(&users_record_type, &users)};
-        command.records = (Norikv__Internal__V1__RestoredRecord *[]){&records[0], &records[1]};
-        command.n_records = plan->input.has_secret ? 2 : 1;
-        encode_step(plan, id, STEP(PROMOTE), replica, &command, out);
-        nk_buf_deinit(&state);
-        nk_buf_deinit(&users);
     } else if (id == system_shard(plan)) {
-        encode_system_promotion(plan, out);
+        const struct nk_system_restart restart = system_restart_of(plan);
+        struct nk_recovery_system_command first;
+        encode_step(plan, id, STEP(PROMOTE), replica,
+                    nk_recovery_system_command_init(&first, &restart), out);
+        nk_recovery_system_command_deinit(&first);
     } else {
         encode_step(plan, id, STEP(PROMOTE), replica, NULL, out);
     }

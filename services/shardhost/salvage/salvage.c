@@ -258,10 +258,15 @@ static void stage_closure(const struct salvage *salvage, struct raftlog *log, ui
     const struct shard_remains *shard = &salvage->remains.shards[id];
     struct lsm_sequence last = remains_last_position(shard);
     if (id == system_shard_of(salvage)) {
+        const struct nk_system_restart restart = {
+            .registry = &salvage->registry,
+            .has_secret = salvage->context->secret != NULL,
+            .may_have_backups = true,
+            .last_term = last.term,
+            .last_index = last.index,
+        };
         struct nk_recovery_system_command first;
-        if (nk_recovery_system_command_init(&first, &salvage->registry,
-                                            salvage->context->secret != NULL, last.term,
-                                            last.index) != NULL) {
+        if (nk_recovery_system_command_init(&first, &restart) != NULL) {
             stage_first_command(salvage, log, id, &first.command);
         }
         nk_recovery_system_command_deinit(&first);

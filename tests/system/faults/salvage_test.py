@@ -186,6 +186,18 @@ class OneNode(unittest.TestCase):
         self.assertGreater(int(version["term"]), 1 << 30)
         harness.wait_healthy(node)
 
+    def test_salvage_without_a_log_keeps_the_tables_and_suspends_deletion(self):
+        node = self.copy_node("missing")
+        shutil.rmtree(node.data_dir / "raft")
+        self.assertFalse(self.start(node))
+        self.assertIn("The system shard may have lost changes", salvage(node))
+        self.assertTrue(self.start(node))
+        errors = self.read_keys(node)
+        self.assertEqual(set(errors), set(self.history))
+        self.expect_closed_shards(node, errors)
+        self.assertEqual(node.value_of("key2"), self.history["key2"][-1])
+        harness.wait_for(lambda: "resume-deletion" in status_of(node), "the suspension")
+
     def test_salvage_rejects_a_running_node(self):
         node = self.copy_node("running").start()
         result = subprocess.run([*node.command(), "--salvage"], check=False, capture_output=True)
