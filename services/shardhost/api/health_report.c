@@ -247,7 +247,7 @@ static void build_placement_report(const struct host *host, struct report_arrays
     uint64_t limit_bytes = disk_data_limit_bytes(&host->disk);
     out->data_limit_bytes =
         limit_bytes - nk_min_u64(copy_space_shortage(host).excess_bytes, limit_bytes);
-    out->repair_limit_bytes = copy_space_repair_limit_bytes(host, 0);
+    out->repair_limit_bytes = copy_space_repair_limit_bytes(host);
     out->data_bytes = host->disk.data_bytes;
 }
 

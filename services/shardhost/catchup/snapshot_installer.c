@@ -118,6 +118,9 @@ struct snapshot_fetch {
 
     /* The local copy of `snapshot`. In STAGE_RETAIN, it is the most recent copy. */
     struct lsm_copy *copy;
+
+    /* The size of the replica's tables when `copy` was installed, or 0 if it has not been. */
+    uint64_t installed_bytes;
     struct chunk_request request;
     uint64_t requested_us;
 
@@ -328,6 +331,7 @@ static void start_snapshot_fetch(struct snapshot_fetch *fetch)
     fetch->charge = copy_budget_acquire(budget_of(fetch), fetch->snapshot.size_bytes);
     fetch->retry_us = 0;
     fetch->commit = 0;
+    fetch->installed_bytes = 0;
     directory_of(replica->shard_id, ++fetch->number, directory);
     struct lsm_copy *previous = fetch->copy;
     lsm_copy_new(host->engine, directory, &previous, &fetch->copy);
@@ -621,6 +625,15 @@ static void notify_installed(struct snapshot_fetch *fetch)
     nk_counter_add(&replica->host->metrics.installed_checkpoints, 1);
 }
 
+static uint64_t table_bytes_of(const struct replica *replica)
+{
+    struct lsm_shape shape = {0};
+    if (replica->db != NULL) {
+        lsm_get_shape(replica->db, &shape);
+    }
+    return shape.table_bytes;
+}
+
 static void finish_install(struct snapshot_fetch *fetch)
 {
     struct replica *replica = fetch->replica;
@@ -658,6 +671,7 @@ static void finish_install(struct snapshot_fetch *fetch)
     if (replica_reopen(replica, fetch->snapshot.index) != NK_OK) {
         return;
     }
+    fetch->installed_bytes = table_bytes_of(replica);
     verification_forget(replica);
     kv_set_independent(replica->kv, false);
     notify_installed(fetch);
@@ -729,13 +743,15 @@ static void submit_stage_job(struct snapshot_fetch *fetch, enum stage stage,
     }
 }
 
-/* A nearly full disk keeps a copy only for a replica that is certain to need another snapshot. */
+/* An installed copy consists of hard links, so it occupies additional space only after a compaction
+ * has rewritten the replica's tables. Until then, even a nearly full disk keeps it, because the next
+ * snapshot could otherwise need the space of the tables again. */
 static bool should_retain(const struct snapshot_fetch *fetch)
 {
     const struct replica *replica = fetch->replica;
     const struct host *host = replica->host;
-    bool lacks_space =
-        replica->state == REPLICA_REPAIRING ? host->disk.full : host->disk.nearly_full;
+    bool lacks_space = host->disk.full || (host->disk.nearly_full && fetch->installed_bytes != 0 &&
+                                           fetch->installed_bytes != table_bytes_of(replica));
     return host_now_us(host) - fetch->retained_us < RETAIN_US && !lacks_space &&
            replica->state != REPLICA_REMOVED;
 }
@@ -794,8 +810,9 @@ void snapshot_installer_run(struct replica *replica)
     }
     enum stage before = fetch->stage;
     run_stage(fetch);
-    /* Start these two stages immediately, because no event would trigger them later. */
-    if (fetch->stage != before && (fetch->stage == STAGE_COPY || fetch->stage == STAGE_LOG)) {
+    /* Start these stages immediately, because no event would trigger them later. */
+    if (fetch->stage != before &&
+        (fetch->stage == STAGE_COPY || fetch->stage == STAGE_LOG || fetch->stage == STAGE_REMOVE)) {
         run_stage(fetch);
     }
     renew_priority(fetch);

@@ -184,14 +184,6 @@ static bool has_expired(const struct checkpoint *checkpoint)
     const struct replica *replica = checkpoint->replica;
     uint64_t idle_us = host_now_us(replica->host) - checkpoint->active_us;
     if (!is_for_backup(checkpoint)) {
-        /* Obsolete tables must not use up the reserve. The follower receives a new checkpoint, and
-         * reuses the tables that have not changed. */
-        const struct disk *disk = &replica->host->disk;
-        if (checkpoint->tables != NULL && disk->free_bytes < disk->reserve_bytes &&
-            lsm_checkpoint_pins_obsolete_tables(checkpoint->tables)) {
-            return true;
-        }
-
         /* A follower that returns can resume its fetch only if the checkpoint still exists. */
         uint64_t grace_us =
             lacks_space(replica->host) ? 0 : copy_grace_us(checkpoint->snapshot.size_bytes);
@@ -386,6 +378,15 @@ static void submit_deferred_reads(struct checkpoint *checkpoint)
     }
 }
 
+/* Returns whether the checkpoint keeps obsolete tables on a disk whose free space has fallen below the
+ * reserve. The follower then receives a new checkpoint, and reuses the tables that have not changed. */
+static bool uses_reserve(const struct checkpoint *checkpoint)
+{
+    const struct disk *disk = &checkpoint->replica->host->disk;
+    return disk->free_bytes < disk->reserve_bytes &&
+           lsm_checkpoint_pins_obsolete_tables(checkpoint->tables);
+}
+
 void snapshot_source_run(struct replica *replica)
 {
     struct host *host = replica->host;
@@ -407,7 +408,8 @@ void snapshot_source_run(struct replica *replica)
         }
     } else if (!verification_permits_copy(replica) ||
                (checkpoint->tables != NULL &&
-                (wanted || offered == NULL || offered->id != checkpoint->snapshot.id))) {
+                (wanted || offered == NULL || offered->id != checkpoint->snapshot.id ||
+                 uses_reserve(checkpoint)))) {
         release_checkpoint(checkpoint);
     } else {
         if (checkpoint->tables == NULL) {

@@ -76,6 +76,11 @@ static void compaction_job_done(struct nk_job *job)
     if (err != NK_OK && !nk_err_is_shortage(err) && !ingest_failed) {
         replica_quarantine(replica, err, "flushing or compacting", lsm_last_fault(replica->db));
     }
+    if (replica->source.checkpoint != NULL || replica->installer.fetch != NULL) {
+        /* A snapshot keeps the compaction's inputs, so the free space can fall quickly. */
+        disk_check_space(&host->disk);
+        work_queue_add(replica, WORK_SNAPSHOT);
+    }
     struct lsm_sequence durable = lsm_durable(replica->db);
     raftlog_release(host->log, replica->shard_id, durable.index, durable.term);
     work_queues_request_housekeeping(host);

@@ -58,7 +58,7 @@ void copy_space_describe(const struct host *host, struct peers_state *state)
     state->missing_replica_bytes = host->missing.largest_bytes;
     state->unplaced_bytes = host->missing.total_bytes;
     state->copy_space_bytes = copy_space_available_bytes(host);
-    state->repair_space_bytes = copy_space_repair_bytes(host, 0);
+    state->repair_space_bytes = copy_space_repair_bytes(host);
     state->spare_bytes = copy_space_spare_bytes(host);
     state->capacity_bytes = disk_data_limit_bytes(&host->disk);
     state->used_bytes = copy_space_used_bytes(host);
@@ -111,17 +111,17 @@ uint64_t copy_space_unplaced_bytes(const struct host *host)
 
 /* The margin is worth using only to complete a repair. If some shards stay under-replicated in any
  * case, a few more replicas would merely make the cluster reject writes as well. */
-uint64_t copy_space_repair_limit_bytes(const struct host *host, uint64_t copy_bytes)
+uint64_t copy_space_repair_limit_bytes(const struct host *host)
 {
     uint64_t max_bytes = disk_data_max_bytes(&host->disk);
-    uint64_t missing_bytes = nk_max_u64(copy_space_unplaced_bytes(host), copy_bytes);
+    uint64_t missing_bytes = copy_space_unplaced_bytes(host);
     bool completes = missing_bytes > 0 && missing_bytes <= space_below(host, max_bytes);
     return saturating_subtract(max_bytes, completes ? 0 : disk_margin_bytes(&host->disk));
 }
 
-uint64_t copy_space_repair_bytes(const struct host *host, uint64_t copy_bytes)
+uint64_t copy_space_repair_bytes(const struct host *host)
 {
-    return space_below(host, copy_space_repair_limit_bytes(host, copy_bytes));
+    return space_below(host, copy_space_repair_limit_bytes(host));
 }
 
 bool copy_space_admit(struct host *host, const struct raft_message *message)
@@ -130,7 +130,7 @@ bool copy_space_admit(struct host *host, const struct raft_message *message)
     if (bytes == 0) {
         return true;
     }
-    bool fits = bytes <= (message->copy_for_repair ? copy_space_repair_bytes(host, bytes)
+    bool fits = bytes <= (message->copy_for_repair ? copy_space_repair_bytes(host)
                                                    : copy_space_available_bytes(host));
     nk_counter_add(&host->metrics.declined_copies, !fits);
     if (fits && bytes + disk_margin_bytes(&host->disk) > (uint64_t)copy_space_spare_bytes(host)) {
@@ -163,7 +163,7 @@ bool copy_space_blocks_repair(const struct host *host)
             missing_bytes = nk_max_u64(missing_bytes, state.missing_replica_bytes);
         }
     }
-    return missing_bytes > 0 && missing_bytes > copy_space_repair_bytes(host, missing_bytes);
+    return missing_bytes > 0 && missing_bytes > copy_space_repair_bytes(host);
 }
 
 struct copy_space_shortage copy_space_shortage(const struct host *host)

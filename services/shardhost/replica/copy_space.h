@@ -54,9 +54,9 @@ int64_t copy_space_spare_bytes(const struct host *host);
 uint64_t copy_space_unplaced_bytes(const struct host *host);
 
 /* Return the size that the replicas may reach by repairs, and the part of it that is neither used nor
- * reserved. `copy_bytes` is the size of a copy that the leaders may not have reported, or 0. */
-uint64_t copy_space_repair_limit_bytes(const struct host *host, uint64_t copy_bytes);
-uint64_t copy_space_repair_bytes(const struct host *host, uint64_t copy_bytes);
+ * reserved. */
+uint64_t copy_space_repair_limit_bytes(const struct host *host);
+uint64_t copy_space_repair_bytes(const struct host *host);
 
 /* Returns whether the disk has space for the replica that the message would create. */
 bool copy_space_admit(struct host *host, const struct raft_message *message);

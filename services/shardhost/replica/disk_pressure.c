@@ -158,7 +158,7 @@ uint64_t disk_pressure_replica_capacity_bytes(const struct host *host)
 
     /* The host would decline replacements that exceed its limit for repairs. The leader adds the
      * margin to the size of the replicas, so it is added to that limit too. */
-    uint64_t limit = nk_min_u64(copy_space_repair_limit_bytes(host, 0), usable);
+    uint64_t limit = nk_min_u64(copy_space_repair_limit_bytes(host), usable);
     return nk_min_u64(usable, limit + limit / SIZE_MARGIN_DIVISOR) / host->replica_count;
 }
 

@@ -133,12 +133,12 @@ static bool lacks_space(const struct replica *replica)
 {
     if (is_in_stage(replica, REBUILD_WAITING)) {
         return replica_size_bytes(replica) + replica->rebuild.excess_bytes >
-               copy_space_repair_bytes(replica->host, 0);
+               copy_space_repair_bytes(replica->host);
     }
     const struct raft_snapshot *offered = replica->last_step.offered_snapshot;
     return offered != NULL && replica_is_participating(replica) && !replica->is_leader &&
            !copy_space_is_reserved(replica) &&
-           offered->size_bytes > copy_space_repair_bytes(replica->host, 0) &&
+           offered->size_bytes > copy_space_repair_bytes(replica->host) &&
            set_aside_is_required(replica);
 }
 

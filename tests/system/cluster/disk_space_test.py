@@ -89,6 +89,11 @@ class EqualDisks(DiskSpaceTest):
                      for number, shard in zip(range(count), itertools.cycle(shards))]
         self.write(key for _, key in self.keys)
         self.flush()
+
+        # Compactions may use the reserve, whereas the repair must not.
+        harness.wait_for(
+            lambda: not any(node.metric("lsm_compaction_debt_bytes") for node in self.nodes),
+            "the compactions to finish")
         self.cluster.wait_healthy()
 
     def write(self, names):

@@ -202,6 +202,38 @@ Test(shardhost_release_check, a_snapshot_that_cannot_fit_is_not_fetched)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_release_check, a_checkpoint_does_not_keep_obsolete_tables_in_the_reserve)
+{
+    struct test_cluster cluster;
+    open_with_outdated_follower(&cluster, VALUE_COUNT + 1);
+    cluster.drops_snapshots = true;
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 2000);
+    cr_assert_not_null(replica_at(&cluster, 0)->source.checkpoint);
+    struct sim_fs *fs = cluster.hosts[0].fake.fs;
+    uint64_t limit_bytes = sim_fs_used_bytes(fs) + 8 * NK_MIB + SHARD_BYTES / 2;
+    sim_fs_limit_space(fs, limit_bytes);
+    sim_fs_set_foreign_bytes(fs, 64 * NK_MIB - limit_bytes);
+    write_values(&cluster, 2);
+    cr_expect_lt(sim_fs_used_bytes(fs) + 8 * NK_MIB, limit_bytes);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_release_check, a_nearly_full_disk_retains_a_snapshot_until_its_tables_change)
+{
+    struct test_cluster cluster;
+    open_with_outdated_follower(&cluster, VALUE_COUNT + 1);
+    test_cluster_start(&cluster, 2);
+    run_without_filling_disk(&cluster, 5000);
+    cr_assert_not_null(replica_at(&cluster, 2)->installer.fetch);
+    cr_assert_eq(test_cluster_put(&cluster, test_cluster_leader(&cluster, 1000), "a", "1"), NK_OK);
+    test_cluster_run(&cluster, 200);
+    lsm_request_flush(replica_at(&cluster, 2)->db);
+    test_cluster_run(&cluster, 10);
+    cr_expect_null(replica_at(&cluster, 2)->installer.fetch);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_release_check, a_copy_that_precedes_a_divergence_is_kept)
 {
     struct test_cluster cluster;
