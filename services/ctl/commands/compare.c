@@ -46,13 +46,18 @@ static const comparison *call_compare(struct ctl_admin *command, uint32_t shard,
                           &norikv__v1__compare_shard_response__descriptor);
 }
 
-/* Starts a comparison, and returns its result or that of a comparison that has replaced it. */
+/* Starts a comparison and returns its result. A new leader may report an older comparison, so the
+ * function starts again if the ID changes, unless the replicas are already known to differ. */
 static const comparison *await_comparison(struct ctl_admin *command, uint32_t shard)
 {
     const comparison *result = call_compare(command, shard, true);
     for (uint32_t polls = 0; result != NULL && result->running; polls++) {
+        uint64_t id = result->comparison_id;
         (void)poll(NULL, 0, (int)nk_backoff(1, CLIENT_BACKOFF_MAX_MS, polls));
         result = call_compare(command, shard, false);
+        if (result != NULL && result->comparison_id != id && !result->diverged) {
+            result = call_compare(command, shard, true);
+        }
     }
     return result;
 }
@@ -161,7 +166,7 @@ static bool compare_shard(struct ctl_admin *command, uint32_t shard, bool is_las
         compare_keys(command, shard, result);
     }
     (void)fflush(stdout);
-    return is_equal || (is_last && !result->diverged);
+    return is_equal;
 }
 
 /* Lists the data shards and the system shard. Sets the exit status on failure. */

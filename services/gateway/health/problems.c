@@ -321,6 +321,7 @@ static void find_diverged_shards(const struct problem_facts *facts, struct nk_pr
     for (size_t i = 0; i < list->count; i++) {
         const Norikv__V1__Problem *problem = list->items[i];
         bool describes = problem->code == NK_PROBLEM(REPLICAS_DIVERGED) ||
+                         problem->code == NK_PROBLEM(REPLICAS_COMPARING) ||
                          problem->code == NK_PROBLEM(REPLICAS_REBUILDING);
         for (size_t k = 0; describes && k < problem->n_shards; k++) {
             described[problem->shards[k]] = true;

@@ -6,6 +6,7 @@
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/replica/comparison.h"
 #include "services/shardhost/replica/table_read.h"
+#include "services/shardhost/replica/verification.h"
 
 /* A page ends with the record at which the response or the data that was read reaches a limit. */
 #define PAGE_BYTES_MAX (256 * NK_KIB)
@@ -66,7 +67,7 @@ void comparison_ops_compare(const struct request *request)
         return;
     }
     if (compare->start) {
-        comparison_start_data_round(replica, true);
+        verification_start_comparison(replica);
     }
     reply_comparison(request);
 }

@@ -32,6 +32,11 @@ static void find_diverged_replicas(const struct host *host, struct nk_problem_li
                                  id);
             continue;
         }
+        if (verification_seeks_majority(replica)) {
+            nk_problem_add_shard(list, nk_problem_get(list, NK_PROBLEM(REPLICAS_COMPARING), ""),
+                                 id);
+            continue;
+        }
         char nodes[NK_PROBLEM_DETAIL_BYTES];
         struct nk_text text;
         nk_text_init(&text, nodes, sizeof nodes);

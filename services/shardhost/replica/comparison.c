@@ -214,7 +214,7 @@ static void record_sample(struct replica *replica, uint64_t store, const peer_di
         .round_id = message->data_round,
         .has_data_hash = kind == COMPARISON_DATA && message->hashes_data,
         .data_hash = message->data_hash,
-        .independent = message->independent,
+        .independent = message->data_is_independent,
         .differs = sender->of[kind].differs,
     };
     const struct member_samples *local = find_member(replica, replica->replica_id);
@@ -259,7 +259,11 @@ static peer_digest describe_sample(const struct replica *replica, struct lsm_seq
     message.index_term = last.term;
     message.first_index = digest.first;
     message.hash = digest.hash;
-    message.independent = kv_is_independent(replica->kv);
+    message.data_is_independent = kv_is_independent(replica->kv);
+
+    /* A leader of version 0.10.0 would otherwise find a majority of equal digests, and would end a
+     * divergence of the data without rebuilding any replica. */
+    message.independent = message.data_is_independent && !replica->verification.diverged;
     return message;
 }
 

@@ -130,10 +130,12 @@ static void hash_slice_done(struct nk_job *job)
     }
 }
 
-/* Returns whether the snapshot keeps compacted tables on a disk that needs their space. */
+/* Returns whether the snapshot keeps compacted tables on a disk that needs their space. An urgent
+ * hash continues until the disk is full, because it may precede the move that frees the disk. */
 static bool wastes_scarce_space(const struct data_hash *computation)
 {
-    return computation->replica->host->disk.nearly_full &&
+    const struct disk *disk = &computation->replica->host->disk;
+    return (computation->request.urgent ? disk->full : disk->nearly_full) &&
            lsm_snapshot_pins_obsolete_tables(computation->reader.snapshot);
 }
 

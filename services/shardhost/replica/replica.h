@@ -330,7 +330,10 @@ struct replica_verification {
      * member. The replica must then not be copied, and its group must not change. */
     bool diverged;
 
-    /* The data round that was started for a removal or for an operator's choice, or 0. */
+    /* Set once a data round that follows the record of the current divergence has ended. */
+    bool compared_since_divergence;
+
+    /* The data round that was started for a removal or for an operator, or 0. */
     uint64_t requested_round;
 
     /* The term in which an operator chose to keep this replica while it was the leader, or 0. */
@@ -486,6 +489,9 @@ void replica_attach_tables(struct replica *replica, struct lsm_db *db);
 /* Replaces the replica's state machine, if it has one, and takes ownership of `kv`. The shard's
  * change history restarts at the position of the tables, which must have been attached. */
 void replica_attach_state_machine(struct replica *replica, struct kv *kv);
+
+/* Enables the formats of the state machine that the cluster version permits. */
+void replica_follow_cluster_version(struct replica *replica);
 
 /* Closes the LSM tree and the state machine. No job may be using them. */
 void replica_close_tables(struct replica *replica);

@@ -44,6 +44,7 @@ static void set_diverged(struct replica *replica, bool diverged)
         *count = diverged ? *count + 1 : *count - 1;
         replica->verification.diverged = diverged;
         replica->verification.chosen_term = 0;
+        replica->verification.compared_since_divergence = false;
         nk_gauge_set(&replica->host->metrics.diverged_shards, (int64_t)*count);
     }
 }
@@ -177,6 +178,7 @@ static void review_data_round(struct replica *replica)
     if (local == NULL) {
         return;
     }
+    replica_follow_cluster_version(replica);
     state->data_due_us = replica->comparison.data.started_us + data_interval_us(host);
     size_t equal_count = 0;
     size_t independent_count = 0;
@@ -212,6 +214,7 @@ static void review_recorded_divergence(struct replica *replica, struct kv_diverg
     struct replica_verification *state = &replica->verification;
     if (divergence.resolved_index != state->reviewed.resolved_index) {
         comparison_reset(replica, divergence.resolved_index);
+        state->data_due_us = 0;
     }
 
     /* Flush the change, because a restarted replica would otherwise be unaware of it until a leader
@@ -256,14 +259,19 @@ void verification_review(struct replica *replica)
 
 /* ---- Requests to the leader ---- */
 
+void verification_start_comparison(struct replica *replica)
+{
+    comparison_start_data_round(replica, true);
+    replica->verification.requested_round = replica->comparison.data.id;
+}
+
 /* Starts an urgent data round, unless one that was requested earlier is still in progress. */
 static void request_data_round(struct replica *replica)
 {
     struct replica_verification *state = &replica->verification;
     if (state->requested_round != replica->comparison.data.id ||
         comparison_has_ended(replica, COMPARISON_DATA)) {
-        comparison_start_data_round(replica, true);
-        state->requested_round = replica->comparison.data.id;
+        verification_start_comparison(replica);
     }
 }
 
@@ -463,6 +471,8 @@ static void visit_replica(struct replica *replica)
         nk_max_u64(host->verification->age_us, host_now_us(host) - state->unverified_since_us);
     comparison_drop_former_members(replica);
     update_diverged(replica);
+    state->compared_since_divergence |=
+        round_covers_divergence(replica) && comparison_has_ended(replica, COMPARISON_DATA);
     if (replica->is_leader) {
         decide_divergence(replica);
     }
@@ -490,6 +500,13 @@ static bool member_wants_data_round(const struct replica *replica)
     return wanted;
 }
 
+/* A member that has missed the last round may be the only one that can reveal a wrong copy. */
+static bool is_data_round_due(const struct replica *replica)
+{
+    return replica->host->tick_us >= replica->verification.data_due_us ||
+           !comparison_is_complete(replica, COMPARISON_DATA);
+}
+
 /* Starts the data round of the next shard that this host leads and that needs one. The rounds run
  * one at a time, because each member keeps a snapshot until it has computed its hash. A round that
  * is merely due starts only with a slice, which limits the messages of many small shards. */
@@ -504,8 +521,7 @@ static void start_next_data_round(struct host *host, bool is_slice)
         struct replica *replica =
             host->by_shard[(verification->data_shard + i) % host->shard_count];
         if (may_start_data_round(replica) &&
-            ((is_slice && host->tick_us >= replica->verification.data_due_us) ||
-             member_wants_data_round(replica))) {
+            ((is_slice && is_data_round_due(replica)) || member_wants_data_round(replica))) {
             verification->data_shard = replica->shard_id;
             comparison_start_data_round(replica, replica->verification.diverged);
             return;
@@ -556,6 +572,12 @@ uint64_t verification_tick(struct host *host)
 size_t verification_diverged_count(const struct host *host)
 {
     return host->verification->diverged_count;
+}
+
+bool verification_seeks_majority(const struct replica *replica)
+{
+    return replica->verification.diverged && !replica->verification.compared_since_divergence &&
+           !comparison_has_ended(replica, COMPARISON_DATA);
 }
 
 void verification_list_differing_nodes(const struct replica *replica, struct nk_text *out)

@@ -40,6 +40,10 @@ void verification_forget(struct replica *replica);
 
 /* ---- Requests to the leader ---- */
 
+/* Starts an urgent data round in place of the current one. No periodic round replaces its result
+ * during the next few seconds. */
+void verification_start_comparison(struct replica *replica);
+
 /* Returns true if the member's data has been compared since a removal was first requested, or if
  * the member cannot respond. Otherwise, starts a round, and the caller must retry. The shard must
  * not have diverged. */
@@ -83,6 +87,10 @@ NK_MUST_CHECK enum nk_err verification_check_kept(struct replica *replica,
 
 /* Returns the number of local replicas that are known to be affected by a divergence. */
 size_t verification_diverged_count(const struct host *host);
+
+/* Returns whether a diverged replica is in the data round that decides whether a majority
+ * exists. */
+bool verification_seeks_majority(const struct replica *replica);
 
 /* Writes the IDs of the nodes whose replicas differ from this replica to the empty text `out`. */
 void verification_list_differing_nodes(const struct replica *replica, struct nk_text *out);

@@ -60,10 +60,15 @@ struct kv_divergence kv_divergence(const struct kv *kv)
 
 bool kv_is_independent(const struct kv *kv)
 {
-    return kv->origin == kv->replica;
+    return kv->independent;
 }
 
 void kv_set_independent(struct kv *kv, bool independent)
 {
-    kv->origin = independent ? kv->replica : 0;
+    kv->independent = independent;
+}
+
+void kv_persist_independence(struct kv *kv)
+{
+    kv->persists_independence = true;
 }

@@ -38,7 +38,7 @@ enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options, struct 
     kv->db = db;
     kv->shard = options->shard;
     kv->replica = options->replica;
-    kv->origin = options->replica;
+    kv->independent = true;
     kv->digest.first = 1;
     kv->arena = options->arena;
     nk_buf_init(&kv->scratch);
@@ -305,7 +305,7 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
     kv->index.removed = nk_read_u64(&reader);
     kv->index.cursor.expire_at_ms = nk_read_u64(&reader);
     kv->index.cursor.serial = nk_read_u64(&reader);
-    kv->origin = nk_read_u64(&reader);
+    kv->independent = nk_read_u64(&reader) == ~kv->replica;
     kv->divergence.resolved_index = nk_read_u64(&reader);
     uint8_t divergence = nk_read_u8(&reader);
     kv->divergence.state = (enum kv_divergence_state)divergence;
@@ -335,6 +335,14 @@ uint64_t kv_expiry_limit_ms(struct nk_bytes image)
     return nk_max_u64(nk_get_u64(image.data + 79), 1) - 1;
 }
 
+/* A snapshot carries the origin to a replica with another ID, which is therefore not independent.
+ * Version 0.10.0 stores the ID itself as soon as the digests have matched, which is no evidence
+ * about the data, so only the complement is trusted. */
+static uint64_t encode_origin(const struct kv *kv)
+{
+    return !kv->independent ? 0 : kv->persists_independence ? ~kv->replica : kv->replica;
+}
+
 void kv_commit(struct kv *kv, struct lsm_sequence version)
 {
     if (kv->provided.size > 0) {
@@ -356,7 +364,7 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
     nk_put_u64(image + 71, kv->index.removed);
     nk_put_u64(image + 79, kv->index.cursor.expire_at_ms);
     nk_put_u64(image + 87, kv->index.cursor.serial);
-    nk_put_u64(image + 95, kv->origin);
+    nk_put_u64(image + 95, encode_origin(kv));
     nk_put_u64(image + 103, kv->divergence.resolved_index);
     image[111] = (uint8_t)kv->divergence.state;
     nk_put_u64(image + 112, kv->divergence.command_index);

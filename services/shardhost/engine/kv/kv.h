@@ -373,13 +373,17 @@ uint64_t kv_record_hash(const struct kv_record *record, uint64_t seed);
 
 /* ---- Divergence (divergence.c) ---- */
 
-/* Returns false if the state is a copy of another replica, and would repeat any error of that
- * replica. */
+/* Returns false if the state may be a copy of another replica, and would then repeat any error of
+ * that replica. That includes every state that version 0.10.0 has written. */
 bool kv_is_independent(const struct kv *kv);
 
 /* Records that a snapshot has replaced the state, or that a comparison of the data has shown that
- * the copy did not inherit an error. The record is persisted with the next applied entry. */
+ * the copy did not inherit an error. */
 void kv_set_independent(struct kv *kv, bool independent);
+
+/* Lets independence survive a restart, from the next applied entry on. Requires cluster version
+ * 0.11.0, because the state image otherwise remains that of 0.10.0. */
+void kv_persist_independence(struct kv *kv);
 
 /* The values are stored in the state image. */
 enum kv_divergence_state {

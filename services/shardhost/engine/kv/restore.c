@@ -199,7 +199,7 @@ static void clear_shard(struct kv *kv, struct lsm_sequence version)
 {
     lsm_clear(kv->db);
     kv->digest = (struct kv_digest){.first = version.index};
-    kv->origin = kv->replica;
+    kv->independent = true;
     kv->divergence.state = KV_DIVERGENCE_NONE;
     kv->divergence.resolved_index = version.index;
 

@@ -39,10 +39,12 @@ struct kv {
     struct kv_restore restore;
     struct kv_divergence divergence;
 
-    /* The ID of the local replica, and the ID of the replica that was independent in this state, or
-     * 0. A snapshot carries the latter to its receiver, which is therefore not independent. */
+    /* The ID of the local replica. */
     uint64_t replica;
-    uint64_t origin;
+
+    /* See kv_is_independent and kv_persist_independence. */
+    bool independent;
+    bool persists_independence;
 
     /* Sessions created at or before this log index are ignored. It is nonzero only for an injected
      * bug. */

@@ -72,6 +72,14 @@ static void advance(struct test_cluster *cluster, size_t at, struct replica_move
     test_cluster_run(cluster, 150);
 }
 
+/* Sends the request that starts the comparison before a removal, and changes nothing. */
+static void compare_replicas(struct test_cluster *cluster, size_t at, struct replica_move move)
+{
+    advance(cluster, at, move);
+    cr_expect(replica_at(cluster, at)->is_leader);
+    cr_expect_eq(raft_current_configuration(replica_at(cluster, at)->raft)->count, 3);
+}
+
 static size_t member_count(struct test_cluster *cluster, size_t at)
 {
     return raft_current_configuration(replica_at(cluster, at)->raft)->count;
@@ -97,6 +105,7 @@ Test(shardhost_replica_move, each_request_causes_one_change)
         advance(&cluster, 0, move);
         test_cluster_run(&cluster, 2000);
         cr_expect_eq(member_count(&cluster, 0), 3);
+        compare_replicas(&cluster, 0, move);
         advance(&cluster, 0, move);
         cr_expect(has_member(&cluster, 0, STORE_2) && !has_member(&cluster, 0, STORE_1));
         cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "1");
@@ -134,6 +143,7 @@ Test(shardhost_replica_move, manual_move_takes_precedence)
     advance(&cluster, 0, manual);
     advance(&cluster, 0, (struct replica_move){.from = STORE_0, .to = STORE_2});
     cr_assert(replica_at(&cluster, 0) != NULL && member_count(&cluster, 0) == 3);
+    compare_replicas(&cluster, 0, manual);
     advance(&cluster, 0, manual);
     cr_expect(has_member(&cluster, 0, STORE_0) && !has_member(&cluster, 0, STORE_1));
     test_cluster_close(&cluster);
@@ -176,12 +186,10 @@ Test(shardhost_replica_move, leader_transfers_leadership_before_its_replica_is_r
     cr_assert(replica_at(&cluster, 0)->is_leader);
     const struct replica_move move = {.from = STORE_0, .to = STORE_2, .manual = true};
     advance(&cluster, 0, move);
+    compare_replicas(&cluster, 0, move);
     advance(&cluster, 0, move);
     cr_assert(replica_at(&cluster, 1)->is_leader);
-
-    /* The first request to the new leader starts a comparison of the digests. */
-    advance(&cluster, 1, move);
-    cr_expect(has_member(&cluster, 1, STORE_0));
+    compare_replicas(&cluster, 1, move);
     advance(&cluster, 1, move);
     cr_expect(has_member(&cluster, 1, STORE_2) && !has_member(&cluster, 1, STORE_0));
     test_cluster_close(&cluster);

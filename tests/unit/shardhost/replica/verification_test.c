@@ -1149,3 +1149,49 @@ Test(shardhost_verification, member_of_the_previous_release_ends_a_round_but_pro
     expect_mismatches("", "", "");
     test_cluster_close(&cluster);
 }
+
+Test(shardhost_verification, copy_is_compared_with_a_witness_that_returns)
+{
+    open_cluster_between_data_rounds();
+    corrupt_value(0);
+    test_cluster_isolate(&cluster, 2, true);
+    replace_with_snapshot(1);
+    while (!comparison_has_ended(replica_at(0), COMPARISON_DATA)) {
+        test_cluster_run(&cluster, 1);
+    }
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        replica_at(at)->verification.data_due_us = UINT64_MAX;
+    }
+    test_cluster_isolate(&cluster, 2, false);
+    test_cluster_run(&cluster, REBUILD_MS);
+    cr_expect(replica_at(0)->verification.diverged);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, operator_is_not_asked_to_choose_before_the_data_is_compared)
+{
+    open_cluster_between_data_rounds();
+    corrupt_value(0);
+    comparison_start_data_round(replica_at(0), true);
+    while (kv_divergence(replica_at(0)->kv).state == KV_DIVERGENCE_NONE) {
+        test_cluster_run(&cluster, 1);
+    }
+    cr_expect(verification_seeks_majority(replica_at(0)));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, state_in_the_format_of_the_previous_release_counts_as_a_copy)
+{
+    open_cluster_between_data_rounds();
+    replica_at(1)->kv->persists_independence = false;
+    kv_persist_independence(replica_at(2)->kv);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    run_rounds();
+    for (size_t at = 1; at <= 2; at++) {
+        lsm_request_flush(replica_at(at)->db);
+        run_rounds();
+        restart_host(at);
+        cr_expect_eq(kv_is_independent(replica_at(at)->kv), at == 2);
+    }
+    test_cluster_close(&cluster);
+}
