@@ -34,9 +34,9 @@ struct projected_node {
     uint64_t share_bytes;
     uint64_t overload_bytes;
 
-    /* The space that remains below the limit for moves, below the high watermark and below the limit for repairs. Planned
-     * removals do not increase these values, because a copy could start before the space is
-     * freed. */
+    /* The space that remains below the limit for moves, below the high watermark and below the
+     * limit for repairs. Planned removals do not increase these values, because a copy could start
+     * before the space is freed. */
     uint64_t move_space_bytes;
     uint64_t watermark_space_bytes;
     uint64_t repair_space_bytes;

@@ -415,8 +415,8 @@ static uint32_t shard_of_task(const struct task *task)
     return selection != NULL ? selection->shards[task->index] : (uint32_t)task->index;
 }
 
-/* Returns the size of the backup's data for a shard of this cluster. If the backup has another number
- * of shards, the keys are assumed to spread evenly. */
+/* Returns the size of the backup's data for a shard of this cluster. If the backup has another
+ * number of shards, the keys are assumed to spread evenly. */
 static uint64_t backup_bytes_of(const struct job *job, uint32_t shard)
 {
     const Norikv__Internal__V1__Manifest *manifest = ((struct restore *)job->state)->manifest;

@@ -53,8 +53,8 @@ static size_t list_space(const struct replica *replica,
 }
 
 /* Checks one import of a key range, whose total size is not known in advance. Returns false after
- * responding if the import does not fit. The error is not NK_NO_SPACE, which the admin process would
- * retry. */
+ * responding if the import does not fit. The error is not NK_NO_SPACE, which the admin process
+ * would retry. */
 static bool admit_range_import(const struct request *request)
 {
     struct host *host = request->replica->host;

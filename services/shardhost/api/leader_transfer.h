@@ -21,6 +21,6 @@ void leader_transfer_serve_shard(const struct request *request);
  * transfers. */
 void leader_transfer_serve_node(struct host *host, struct caller caller, struct nk_bytes message);
 
-/* Returns true if this host runs on the node `node_id`. Otherwise, redirects the caller to that node,
- * or responds with NK_CONFLICT if the node is unknown or down. */
+/* Returns true if this host runs on the node `node_id`. Otherwise, redirects the caller to that
+ * node, or responds with NK_CONFLICT if the node is unknown or down. */
 bool leader_transfer_require_node(struct host *host, struct caller caller, const char *node_id);

@@ -744,8 +744,8 @@ static void submit_stage_job(struct snapshot_fetch *fetch, enum stage stage,
 }
 
 /* An installed copy consists of hard links, so it occupies additional space only after a compaction
- * has rewritten the replica's tables. Until then, even a nearly full disk keeps it, because the next
- * snapshot could otherwise need the space of the tables again. */
+ * has rewritten the replica's tables. Until then, even a nearly full disk keeps it, because the
+ * next snapshot could otherwise need the space of the tables again. */
 static bool should_retain(const struct snapshot_fetch *fetch)
 {
     const struct replica *replica = fetch->replica;

@@ -378,8 +378,9 @@ static void submit_deferred_reads(struct checkpoint *checkpoint)
     }
 }
 
-/* Returns whether the checkpoint keeps obsolete tables on a disk whose free space has fallen below the
- * reserve. The follower then receives a new checkpoint, and reuses the tables that have not changed. */
+/* Returns whether the checkpoint keeps obsolete tables on a disk whose free space has fallen below
+ * the reserve. The follower then receives a new checkpoint, and reuses the tables that have not
+ * changed. */
 static bool uses_reserve(const struct checkpoint *checkpoint)
 {
     const struct disk *disk = &checkpoint->replica->host->disk;

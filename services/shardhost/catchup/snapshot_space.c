@@ -17,8 +17,9 @@ static uint64_t saturating_subtract(uint64_t a, uint64_t b)
 }
 
 /* A single snapshot may use all space above the reserve, whereas concurrent snapshots leave the
- * margin unless they belong to learners, which have already been admitted. A disk that is already full receives snapshots for as long as it receives entries
- * (disk_pressure.h), because the quorum for a delete may depend on them. */
+ * margin unless they belong to learners, which have already been admitted. A disk that is already
+ * full receives snapshots for as long as it receives entries (disk_pressure.h), because the quorum
+ * for a delete may depend on them. */
 static struct free_space measure_free_space(const struct replica *replica)
 {
     const struct disk *disk = &replica->host->disk;
@@ -33,8 +34,8 @@ static struct free_space measure_free_space(const struct replica *replica)
 }
 
 /* Returns the space that the release of the tables would free. The tables that the snapshot reuses
- * are hard links, and remain on the disk. The size of tables that could not be opened is unknown, so
- * they are assumed to be as large as the snapshot. */
+ * are hard links, and remain on the disk. The size of tables that could not be opened is unknown,
+ * so they are assumed to be as large as the snapshot. */
 static uint64_t releasable_bytes(const struct replica *replica,
                                  const struct raft_snapshot *snapshot, uint64_t needed_bytes)
 {

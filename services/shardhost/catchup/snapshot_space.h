@@ -6,8 +6,8 @@
  * earlier snapshot can be reused. A member of a group cannot decline a snapshot, so the fetch waits
  * until the snapshot fits. If the snapshot fits only in place of the replica's tables, the replica
  * releases them, provided that the other voters have confirmed that they hold the shard
- * (replica/release_check.h). The replica keeps its term, vote and log, and is then in the same state
- * as a replica whose tables are missing at startup.
+ * (replica/release_check.h). The replica keeps its term, vote and log, and is then in the same
+ * state as a replica whose tables are missing at startup.
  *
  * All functions must be called on the event loop thread. */
 
@@ -33,7 +33,8 @@ enum snapshot_space_action snapshot_space_acquire(struct replica *replica,
 /* Releases the space of a fetch that has ended. */
 void snapshot_space_end(struct replica *replica);
 
-/* Returns whether the snapshot needs the space of the replica's tables, but the release check has failed. */
+/* Returns whether the snapshot needs the space of the replica's tables, but the release check has
+ * failed. */
 bool snapshot_space_awaits_operator(const struct replica *replica);
 
 /* Lets such a replica release its tables without a confirmation. The permission ends with the

@@ -4,8 +4,8 @@
  *
  * The directory is deleted when every shard is fully replicated again. If its space is needed
  * earlier, the tables are released shard by shard, each after a release check
- * (replica/release_check.h). The old log contains entries of all shards, so it is released last, and
- * requires a check of every shard. All functions must be called on the event loop thread. */
+ * (replica/release_check.h). The old log contains entries of all shards, so it is released last,
+ * and requires a check of every shard. All functions must be called on the event loop thread. */
 
 #include "services/shardhost/host/host.h"
 

@@ -53,16 +53,16 @@ int64_t copy_space_spare_bytes(const struct host *host);
 /* Returns the total size of the replicas that the cluster lacks, according to the leaders. */
 uint64_t copy_space_unplaced_bytes(const struct host *host);
 
-/* Return the size that the replicas may reach by repairs, and the part of it that is neither used nor
- * reserved. */
+/* Return the size that the replicas may reach by repairs, and the part of it that is neither used
+ * nor reserved. */
 uint64_t copy_space_repair_limit_bytes(const struct host *host);
 uint64_t copy_space_repair_bytes(const struct host *host);
 
 /* Returns whether the disk has space for the replica that the message would create. */
 bool copy_space_admit(struct host *host, const struct raft_message *message);
 
-/* Gets the number of bytes by which a restore may enlarge the replicas on `store`, which is negative if
- * the store's disk is full. Returns false if the store has not reported its space. */
+/* Gets the number of bytes by which a restore may enlarge the replicas on `store`, which is
+ * negative if the store's disk is full. Returns false if the store has not reported its space. */
 bool copy_space_for_restore(const struct host *host, uint64_t store, int64_t *out_bytes);
 
 /* Returns whether another leader reports a missing replica that does not fit on this disk. */

@@ -180,8 +180,8 @@ enum release_verdict release_check_poll(struct host *host, uint32_t shard,
     struct check *check = &checks->by_shard[shard];
     const check_response *response = &check->response;
 
-    /* A recovery restarts groups in a term above all earlier terms. Neither value ever decreases, so
-     * further requests would be pointless. */
+    /* A recovery restarts groups in a term above all earlier terms. Neither value ever decreases,
+     * so further requests would be pointless. */
     if (response->divergence_index > position.index || response->recovery_term > position.term) {
         return RELEASE_DENIED;
     }

@@ -3,11 +3,11 @@
 /* Obtains the evidence that this host needs before it deletes an obsolete copy of a shard, such as
  * the tables in lost/ or the tables that a snapshot will replace.
  *
- * The host asks the shard's leader, which appends an entry to the log. The copy may be released once
- * a majority of the voters, not counting this store, has persisted that entry and has intact tables.
- * In a group of three, that means both other voters. The copy is kept if the shard has diverged or
- * the cluster has been recovered since the copy's last entry, because the copy may then hold data
- * that no voter has.
+ * The host asks the shard's leader, which appends an entry to the log. The copy may be released
+ * once a majority of the voters, not counting this store, has persisted that entry and has intact
+ * tables. In a group of three, that means both other voters. The copy is kept if the shard has
+ * diverged or the cluster has been recovered since the copy's last entry, because the copy may then
+ * hold data that no voter has.
  *
  * The leader keeps no state, because each request names the entry from the previous response. A
  * leader of version 0.10 ignores the requests. All functions must be called on the event loop
@@ -36,8 +36,9 @@ void release_check_open(struct host *host);
 void release_check_close(struct host *host);
 
 /* Returns whether a copy of `shard` that ends at `position` may be deleted, and sends the next
- * request if it is due. The caller must repeat the call for as long as it needs the space. `position`
- * is zero if it is unknown. The call may propose an entry, so it must not occur during a Raft step. */
+ * request if it is due. The caller must repeat the call for as long as it needs the space.
+ * `position` is zero if it is unknown. The call may propose an entry, so it must not occur during a
+ * Raft step. */
 enum release_verdict release_check_poll(struct host *host, uint32_t shard,
                                         struct lsm_sequence position);
 

@@ -148,8 +148,8 @@ static inline bool disk_is_reclaiming(const struct disk *disk)
 
 enum disk_state disk_state(const struct disk *disk);
 
-/* Returns the value of `data_bytes` at which the disk is full, or INT64_MAX if the disk has not been
- * measured. */
+/* Returns the value of `data_bytes` at which the disk is full, or INT64_MAX if the disk has not
+ * been measured. */
 uint64_t disk_data_max_bytes(const struct disk *disk);
 
 /* Returns the space above the reserve that copies normally leave free for writes. */

@@ -100,7 +100,8 @@ struct peers_state {
     uint64_t repair_space_bytes;
     int64_t spare_bytes;
 
-    /* The results of disk_data_limit_bytes and copy_space_used_bytes, and the number of replicas. */
+    /* The results of disk_data_limit_bytes and copy_space_used_bytes, and the number of
+     * replicas. */
     uint64_t capacity_bytes;
     uint64_t used_bytes;
     uint32_t replica_count;

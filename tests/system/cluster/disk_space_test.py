@@ -70,7 +70,7 @@ class BlockedRepair(DiskSpaceTest):
 class EqualDisks(DiskSpaceTest):
     """Three equal disks that still accept writes can be repaired without a larger disk.
 
-    Each test fills the disks to a percentage, either evenly or with 80% of the data in one shard."""
+    Each test fills the disks to a percentage, evenly or with 80% of the data in one shard."""
 
     SHARDS = 16
     VALUE_BYTES = MIB // 4
@@ -78,7 +78,7 @@ class EqualDisks(DiskSpaceTest):
     def fill_disks(self, disk_mib, percent, skewed):
         self.disk_mib = disk_mib
 
-        # A compaction needs space for several tables, so they must be small relative to the reserve.
+        # A compaction needs space for several tables, so they must be smaller than the reserve.
         self.nodes = self.create_cluster([disk_mib] * 3, self.SHARDS, raft__retained_log_bytes=0,
                                          raft__entry_cache_bytes="1MiB", lsm__table_bytes="1MiB",
                                          lsm__memtable_bytes="1MiB")
@@ -201,7 +201,7 @@ class Restores(DiskSpaceTest):
                              "the disk to be measured")
 
         fill_disk(5)
-        harness.wait_for(lambda: node.log_fields("disk full; rejecting puts"), "the disk to be full")
+        harness.wait_for(lambda: node.log_fields("disk full; rejecting puts"), "a full disk")
         result = self.cluster.ctl("restore", small, "--shards", "0", "--replace", "--yes")
         self.assertEqual(result.returncode, 0, result.stderr)
 

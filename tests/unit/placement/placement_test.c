@@ -260,7 +260,8 @@ Test(placement, shrink_to_two_replicas_leaves_the_vote_with_the_leader)
     }
 }
 
-/* Shard 0 lacks one of its five replicas. The nodes differ in their zones, capacities and replicas. */
+/* Shard 0 lacks one of its five replicas. The nodes differ in their zones, capacities and
+ * replicas. */
 Test(placement, leaders_choose_the_repair_target_that_the_planner_names)
 {
     enum { NODE_COUNT = 7, SHARD_COUNT = 9 };

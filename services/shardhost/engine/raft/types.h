@@ -109,7 +109,8 @@ struct raft_message {
     bool reply_optional;
 
     /* In an append, the disk space that the recipient needs for its copy of the data, or 0, and
-     * whether the group lacks a replica without the recipient. Only the hosts set and read these fields. */
+     * whether the group lacks a replica without the recipient. Only the hosts set and read these
+     * fields. */
     uint64_t copy_bytes;
     bool copy_for_repair;
 

@@ -527,7 +527,8 @@ void actions_cause_outage(struct swarm *swarm);
 /* Leaves most members only slightly more free space than the clients need. */
 void actions_shrink_disks(struct swarm *swarm);
 
-/* Adds about as much space to the disks as the clients need, which may not be enough for a repair. */
+/* Adds about as much space to the disks as the clients need, which may not be enough for a
+ * repair. */
 void actions_enlarge_disks(struct swarm *swarm, machine_set machines);
 
 /* ---- jobs.c ---- */
