@@ -4,8 +4,6 @@
 
 #include "common/base/alloc.h"
 #include "common/service/meta_writer.h"
-#include "common/service/version.h"
-#include "services/shardhost/membership/cluster_version.h"
 
 #define KEY_BYTES    32
 #define TABLE_SUFFIX ".sst"
@@ -46,8 +44,7 @@ void known_faults_add(struct host *host, uint32_t shard, const struct lsm_fault 
 void known_faults_save(struct host *host)
 {
     struct known_faults *faults = host->known_faults;
-    if (!faults->unsaved || nk_meta_writer_busy(&faults->writer) ||
-        cluster_version_current(host) < NK_VERSION_0_11) {
+    if (!faults->unsaved || nk_meta_writer_busy(&faults->writer)) {
         return;
     }
     size_t position = 0;

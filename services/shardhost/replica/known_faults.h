@@ -6,15 +6,15 @@
  * The record is the value "fault/<shard>" in meta/shardhost. It holds the name of the corrupt
  * table, or is empty if the fault was not in one table. A record is not a verdict: startup verifies
  * the table again, so a fault ends when the table has been replaced or restored, or when a read
- * error was transient. Nothing is written before cluster version 0.11. All functions must be called
- * on the event loop thread. */
+ * error was transient. The record is written at every cluster version, because version 0.10.0
+ * ignores it. All functions must be called on the event loop thread. */
 
 #include "services/shardhost/host/host.h"
 
 /* Starts persisting a fault that was found in the open tables of `shard`. */
 void known_faults_add(struct host *host, uint32_t shard, const struct lsm_fault *fault);
 
-/* Retries the writes that have failed or were not allowed yet. Call it once per second. */
+/* Retries the writes that have failed. Call it once per second. */
 void known_faults_save(struct host *host);
 
 /* Verifies the table that the shard's record names, or all tables if it names none, and deletes the
