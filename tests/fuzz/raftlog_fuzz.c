@@ -121,7 +121,7 @@ static void fuzz_files(struct nk_reader *input, bool sealed)
     struct seen salvaged = {0};
     const struct raftlog_salvage salvage = {hash_record, ignore_gap, &salvaged};
     struct raftlog_losses losses = {0};
-    enum nk_err salvage_err = raftlog_salvage(&fs, "raft", &salvage, &losses);
+    enum nk_err salvage_err = raftlog_salvage(&fs, "raft", &salvage, &losses, NULL);
     NK_ASSERT(salvage_err == NK_OK || salvage_err == NK_FORMAT_TOO_NEW);
     NK_ASSERT(digest_of_files(sim) == before);
     struct seen first = {0};

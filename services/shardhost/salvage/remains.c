@@ -1,6 +1,9 @@
 #include "services/shardhost/salvage/remains.h"
 
+#include <stdio.h>
+
 #include "common/base/alloc.h"
+#include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/lifecycle/data_dir.h"
 #include "services/shardhost/replica/known_faults.h"
 #include "services/shardhost/replica/replica.h"
@@ -15,6 +18,7 @@ static enum nk_err read_state_image(struct lsm_db *db, uint32_t id, struct shard
     enum nk_err err = kv_open(db, &(struct kv_options){.shard = id, .arena = &arena}, &kv);
     if (err == NK_OK) {
         shard->time = kv_time(kv);
+        shard->restore = kv_restore(kv);
         shard->has_tables = lsm_durable(db).index > 0;
         replay_init(&shard->replay, lsm_durable(db));
         kv_close(&kv);
@@ -24,30 +28,40 @@ static enum nk_err read_state_image(struct lsm_db *db, uint32_t id, struct shard
 }
 
 static enum nk_err read_tables(const struct nk_service_context *context, struct lsm_engine *engine,
-                               uint32_t id, struct shard_remains *shard)
+                               uint32_t id, struct shard_remains *shard, struct nk_text *reason)
 {
     char directory[64];
     replica_directory(id, directory, sizeof directory);
     struct lsm_db *db = NULL;
-    enum nk_err err = lsm_open(engine, directory, &db, NULL);
+    struct lsm_fault fault = {0};
+    enum nk_err err = lsm_open(engine, directory, &db, &fault);
     if (err == NK_OK) {
         err = known_faults_verify_all_tables(db);
-    }
-    if (err == NK_OK) {
-        err = read_state_image(db, id, shard);
+        if (err == NK_OK) {
+            err = read_state_image(db, id, shard);
+        }
+        fault = *lsm_last_fault(db);
     }
     lsm_close(&db);
-    shard->tables_corrupt = err == NK_CORRUPT || err == NK_IO;
+    const char *file = fault.file[0] != '\0' ? fault.file : directory;
+    shard->tables_corrupt = err == NK_CORRUPT;
     if (shard->tables_corrupt) {
-        nk_log_warn(&context->env->log, "shardhost.salvage",
-                    "the tables of a shard are corrupt or unreadable", NK_LOG_NUMBER("shard", id),
-                    NK_LOG_TEXT("error", nk_err_name(err)));
+        nk_log_warn(&context->env->log, "shardhost.salvage", "the tables of a shard are corrupt",
+                    NK_LOG_NUMBER("shard", id), NK_LOG_TEXT("file", file));
+        return NK_OK;
     }
-    return shard->tables_corrupt ? NK_OK : err;
+    if (err != NK_OK) {
+        nk_text_printf(reason, "failed to read data_dir/%s: %s", file, nk_err_name(err));
+    }
+    if (err == NK_IO) {
+        nk_text_printf(reason,
+                       "; make the file readable, or move %s out of data_dir to give up its tables",
+                       directory);
+    }
+    return err;
 }
 
-static enum nk_err read_all_tables(const struct nk_service_context *context,
-                                   struct remains *remains, struct nk_text *reason)
+static struct lsm_engine *open_engine(const struct nk_service_context *context)
 {
     const struct lsm_options options = {
         .memtable_bytes = context->config->lsm.memtable_bytes,
@@ -57,12 +71,46 @@ static enum nk_err read_all_tables(const struct nk_service_context *context,
     };
     struct lsm_engine *engine;
     lsm_engine_open(&context->env->fs, &options, &engine);
+    return engine;
+}
+
+static enum nk_err read_all_tables(const struct nk_service_context *context,
+                                   struct remains *remains, struct nk_text *reason)
+{
+    struct lsm_engine *engine = open_engine(context);
     enum nk_err err = NK_OK;
     for (uint32_t id = 0; err == NK_OK && id < remains->shard_count; id++) {
-        err = read_tables(context, engine, id, &remains->shards[id]);
-        if (err != NK_OK) {
-            nk_text_printf(reason, "failed to read the tables of shard %" PRIu32 ": %s", id,
-                           nk_err_name(err));
+        err = read_tables(context, engine, id, &remains->shards[id], reason);
+    }
+    lsm_engine_close(&engine);
+    return err;
+}
+
+static enum nk_err link_tree(struct lsm_engine *engine, uint32_t id, const char *directory)
+{
+    char tree[64];
+    replica_directory(id, tree, sizeof tree);
+    struct lsm_db *db = NULL;
+    enum nk_err err = lsm_open(engine, tree, &db, NULL);
+    if (err == NK_OK) {
+        char target[NK_PATH_BYTES_MAX];
+        (void)snprintf(target, sizeof target, "%s/shard-%" PRIu32, directory, id);
+        struct lsm_checkpoint *checkpoint = lsm_checkpoint_begin(db);
+        err = lsm_checkpoint_save(checkpoint, target);
+        lsm_checkpoint_end(&checkpoint);
+    }
+    lsm_close(&db);
+    return err;
+}
+
+enum nk_err remains_link_tables(const struct nk_service_context *context,
+                                const struct remains *remains, const char *directory)
+{
+    struct lsm_engine *engine = open_engine(context);
+    enum nk_err err = NK_OK;
+    for (uint32_t id = 0; err == NK_OK && id < remains->shard_count; id++) {
+        if (remains->shards[id].has_tables) {
+            err = link_tree(engine, id, directory);
         }
     }
     lsm_engine_close(&engine);
@@ -71,10 +119,21 @@ static enum nk_err read_all_tables(const struct nk_service_context *context,
 
 /* ---- The first pass over the log ---- */
 
-static bool lists_peers(struct nk_bytes encoded)
+/* The replica itself is recognized by its ID, because the registry does not list the store of an
+ * interrupted salvage. */
+static void survey_configuration(struct remains *remains, struct shard_remains *shard,
+                                 struct nk_bytes encoded)
 {
     struct raft_configuration configuration;
-    return !raft_configuration_decode(encoded, &configuration) || configuration.count != 1;
+    bool decoded = raft_configuration_decode(encoded, &configuration);
+    shard->had_peers |= !decoded || configuration.count != 1;
+    for (size_t i = 0; decoded && i < configuration.count; i++) {
+        const struct raft_member *member = &configuration.members[i];
+        shard->has_configuration = true;
+        remains->has_unlisted_peers |=
+            member->id != shard->replica &&
+            nk_cluster_registry_find(remains->registry, member->store) == NULL;
+    }
 }
 
 /* Collects the facts that the replay needs before it sees the first record. */
@@ -89,9 +148,10 @@ static void survey_record(void *visitor, const struct raftlog_record *record)
     const struct raftlog_state *state = &record->state;
     remains->highest_term = nk_max_u64(remains->highest_term, record->term);
     if (record->kind == RAFTLOG_STATE) {
-        shard->had_peers |= lists_peers(state->configuration);
+        shard->replica = state->replica;
+        survey_configuration(remains, shard, state->configuration);
     } else if (record->entry_kind == RAFTLOG_CONFIGURATION_KIND) {
-        shard->had_peers |= lists_peers(record->payload);
+        survey_configuration(remains, shard, record->payload);
     }
     if (state->never_written || record->kind == RAFTLOG_FORGET) {
         shard->empty_position = (struct lsm_sequence){state->released.term, state->released.index};
@@ -151,6 +211,26 @@ static void replay_gap(void *visitor)
     }
 }
 
+static void follow_commands(struct shard_remains *shard)
+{
+    const struct replay *replay = &shard->replay;
+    for (size_t i = 0; i < replay->count; i++) {
+        const struct replay_entry *entry = &replay->entries[i];
+        if (entry->kind != RAFT_ENTRY_COMMAND) {
+            continue;
+        }
+        struct nk_bytes payload = nk_bytes_of(replay->payloads.data + entry->offset, entry->size);
+        kv_time_follow(&shard->time, payload);
+        shard->ends_with_restore = kv_command_has_op(payload, KV_OP_RESTORE);
+        if (shard->ends_with_restore) {
+            struct nk_arena arena;
+            kv_arena_init(&arena);
+            kv_restore_follow(&shard->restore, payload, &arena);
+            nk_arena_deinit(&arena);
+        }
+    }
+}
+
 /* Decides whether the remains are complete. Returns NK_FORMAT_TOO_NEW for an unknown entry. */
 static enum nk_err assess_shard(struct remains *remains, uint32_t id)
 {
@@ -158,13 +238,11 @@ static enum nk_err assess_shard(struct remains *remains, uint32_t id)
     struct replay *replay = &shard->replay;
     bool has_records = shard->existed;
     shard->existed |= shard->has_tables || shard->tables_corrupt;
-    for (size_t i = 0; i < replay->count; i++) {
-        const struct replay_entry *entry = &replay->entries[i];
-        if (entry->kind == RAFT_ENTRY_COMMAND) {
-            kv_time_follow(&shard->time,
-                           nk_bytes_of(replay->payloads.data + entry->offset, entry->size));
-        }
-    }
+    follow_commands(shard);
+
+    /* Only a salvage in a cluster creates such a replica, so the log that it replaced had peers. */
+    remains->has_unlisted_peers |=
+        shard->replica == group_plan_replica_id(0, 0) && !shard->has_configuration;
 
     /* The last vote may be lost. It is not needed, because the new replica has another ID. */
     replay->term = nk_max_u64(replay->term, remains_last_position(shard).term);
@@ -185,11 +263,12 @@ static enum nk_err assess_shard(struct remains *remains, uint32_t id)
     return err == NK_FORMAT_TOO_NEW ? err : NK_OK;
 }
 
-static enum nk_err read_log_remains(const struct nk_fs *fs, struct remains *remains)
+static enum nk_err read_log_remains(const struct nk_fs *fs, struct remains *remains,
+                                    struct raftlog_fault *fault)
 {
     struct raftlog_losses losses = {0};
     const struct raftlog_salvage survey = {survey_record, ignore_gap, remains};
-    enum nk_err err = raftlog_salvage(fs, DATA_LOG_DIRECTORY, &survey, &losses);
+    enum nk_err err = raftlog_salvage(fs, DATA_LOG_DIRECTORY, &survey, &losses, fault);
     for (uint32_t id = 0; id < remains->shard_count; id++) {
         if (!remains->shards[id].has_tables) {
             replay_init(&remains->shards[id].replay, remains->shards[id].empty_position);
@@ -197,7 +276,7 @@ static enum nk_err read_log_remains(const struct nk_fs *fs, struct remains *rema
     }
     if (err == NK_OK) {
         const struct raftlog_salvage replay = {replay_record, replay_gap, remains};
-        err = raftlog_salvage(fs, DATA_LOG_DIRECTORY, &replay, &losses);
+        err = raftlog_salvage(fs, DATA_LOG_DIRECTORY, &replay, &losses, fault);
     }
     remains->losses.rejected |= losses.rejected;
     remains->losses.buckets = losses.buckets;
@@ -207,21 +286,28 @@ static enum nk_err read_log_remains(const struct nk_fs *fs, struct remains *rema
     return err;
 }
 
-enum nk_err remains_read(const struct nk_service_context *context, struct remains *out_remains,
+enum nk_err remains_read(const struct nk_service_context *context,
+                         const struct nk_cluster_registry *registry, struct remains *out_remains,
                          struct nk_text *reason)
 {
     uint32_t shard_count = context->config->cluster.total_shards + 1;
     *out_remains = (struct remains){
         .shards = nk_alloc_zero(shard_count, sizeof *out_remains->shards),
         .shard_count = shard_count,
+        .registry = registry,
     };
     enum nk_err err = read_all_tables(context, out_remains, reason);
     if (err != NK_OK) {
         return err;
     }
-    err = read_log_remains(&context->env->fs, out_remains);
+    struct raftlog_fault fault = {.file = DATA_LOG_DIRECTORY};
+    err = read_log_remains(&context->env->fs, out_remains, &fault);
     if (err != NK_OK) {
-        nk_text_printf(reason, "failed to read the raft log: %s", nk_err_name(err));
+        nk_text_printf(reason, "failed to read data_dir/%s: %s", fault.file, nk_err_name(err));
+    }
+    if (err == NK_IO) {
+        nk_text_add(reason, "; make the file readable, or replace it with an empty file to give up "
+                            "its records");
     }
     return err;
 }

@@ -1,6 +1,6 @@
 /* A salvage first reads everything, and then changes the data directory in this order:
  *
- *   1. Write the new log to NEW_LOG.
+ *   1. Write the new log to NEW_LOG. In a cluster, link the intact tables into salvaged/<number>/.
  *   2. Delete the identity, so that the node cannot start until the salvage is complete.
  *   3. Move the corrupt tables and the old log to salvaged/<number>/, and rename the new log.
  *   4. Write the registry, and then the new identity.
@@ -80,11 +80,9 @@ static enum nk_err read_registry(struct salvage *salvage, struct nk_text *reason
         return err;
     }
     bool is_listed = false;
-    salvage->alone = true;
     for (size_t i = 0; i < registry->store_count; i++) {
         const struct nk_store_record *record = &registry->stores[i];
         is_listed |= is_own_store(salvage, record) && record->state != NK_STORE_REMOVED;
-        salvage->alone &= is_own_store(salvage, record) || record->state == NK_STORE_REMOVED;
     }
     if (!is_listed || registry->settings.total_shards != system_shard_of(salvage)) {
         nk_text_add(reason, "node_id or cluster.total_shards does not match data_dir, or the node "
@@ -112,6 +110,17 @@ static enum nk_err read_metadata(struct salvage *salvage, struct nk_text *reason
     }
     nk_text_add(reason, memory);
     return err;
+}
+
+/* The registry file is not sufficient, because it may be older than the log. */
+static bool is_only_store(const struct salvage *salvage)
+{
+    bool alone = !salvage->remains.has_unlisted_peers;
+    for (size_t i = 0; i < salvage->registry.store_count; i++) {
+        const struct nk_store_record *record = &salvage->registry.stores[i];
+        alone &= is_own_store(salvage, record) || record->state == NK_STORE_REMOVED;
+    }
+    return alone;
 }
 
 /* Returns whether the store cannot start, or has a fault that no other node can repair. In a
@@ -420,6 +429,11 @@ static enum nk_err replace_files(struct salvage *salvage)
 {
     const struct nk_meta *meta = &salvage->context->env->meta;
     enum nk_err err = create_salvage_directory(salvage);
+    if (err == NK_OK && !salvage->alone) {
+        /* A group that has a leader deletes the salvaged replica, even if a recovery has re-created
+         * the shard empty. */
+        err = remains_link_tables(salvage->context, &salvage->remains, salvage->directory);
+    }
     if (err == NK_OK) {
         err = meta->ops->remove(meta->ctx, nk_bytes_of_string(IDENTITY_KEY));
     }
@@ -475,19 +489,24 @@ static enum nk_err replace_store(struct salvage *salvage, struct nk_text *reason
 
 /* ---- The report ---- */
 
-/* Appends the data shards that are incomplete as a list such as 3,17,40-45, and returns their
- * number. */
+/* A complete shard can have been closed earlier, for example by an interrupted salvage. */
+static bool is_intact(const struct shard_remains *shard)
+{
+    return shard->complete && shard->restore.phase != KV_PHASE_AWAITING;
+}
+
+/* Appends the closed data shards as a list such as 3,17,40-45, and returns their number. */
 static uint32_t list_closed_shards(const struct salvage *salvage, struct nk_buf *out)
 {
     const struct shard_remains *shards = salvage->remains.shards;
     uint32_t count = 0;
     for (uint32_t id = 0; id < system_shard_of(salvage); id++) {
-        if (shards[id].complete) {
+        if (is_intact(&shards[id])) {
             continue;
         }
-        if (id == 0 || shards[id - 1].complete) {
+        if (id == 0 || is_intact(&shards[id - 1])) {
             nk_buf_printf(out, "%s%" PRIu32, count > 0 ? "," : "", id);
-        } else if (id + 1 == system_shard_of(salvage) || shards[id + 1].complete) {
+        } else if (id + 1 == system_shard_of(salvage) || is_intact(&shards[id + 1])) {
             nk_buf_printf(out, "-%" PRIu32, id);
         }
         count++;
@@ -505,7 +524,8 @@ static void report_single_node(const struct salvage *salvage, struct nk_buf *out
         nk_buf_printf(out, "These shards may have lost writes and are closed: %.*s\n",
                       (int)list.size, (const char *)list.data);
     }
-    if (!salvage->remains.shards[system_shard_of(salvage)].complete) {
+    const struct shard_remains *system_shard = &salvage->remains.shards[system_shard_of(salvage)];
+    if (!system_shard->complete || system_shard->ends_with_restore) {
         nk_buf_printf(out,
                       "The system shard may have lost changes. Check the users and the backup "
                       "schedules.%s\n",
@@ -521,16 +541,19 @@ static void report_salvage(const struct salvage *salvage, struct nk_buf *out)
 {
     nk_buf_printf(out,
                   "Salvaged data_dir as the new store %016" PRIx64
-                  ". The old log and any corrupt tables are in data_dir/%s.\n",
-                  salvage->identity.store, salvage->directory);
+                  ". The old log and %s are in data_dir/%s.\n",
+                  salvage->identity.store, salvage->alone ? "any corrupt tables" : "all tables",
+                  salvage->directory);
     if (salvage->alone) {
         report_single_node(salvage, out);
     } else {
-        nk_buf_printf(out,
-                      "Start the node. Shards that have a quorum on other nodes are repaired "
-                      "automatically.\nTo restart the other shards from the salvaged data, run "
-                      "\"norikvctl recover --lost %s\".\n",
-                      salvage->context->config->node_id);
+        nk_buf_printf(
+            out,
+            "Start the node. Shards that have a quorum on other nodes are repaired "
+            "automatically.\nTo restart the other shards from the salvaged data, run "
+            "\"norikvctl recover --lost %s\".\nIf a recovery has already restarted shards without "
+            "this node, their salvaged data remains only in data_dir/%s.\n",
+            salvage->context->config->node_id, salvage->directory);
     }
 }
 
@@ -543,11 +566,13 @@ enum nk_err salvage_store(const struct nk_service_context *context, struct nk_bu
         err = read_metadata(&salvage, reason);
     }
     if (err == NK_OK) {
-        err = explain_salvage_error(settle_new_log(salvage.fs), "resume an interrupted salvage",
+        err = explain_salvage_error(settle_new_log(salvage.fs),
+                                    "read data_dir/raft, or to resume an interrupted salvage",
                                     reason);
     }
     if (err == NK_OK) {
-        err = remains_read(context, &salvage.remains, reason);
+        err = remains_read(context, &salvage.registry, &salvage.remains, reason);
+        salvage.alone = is_only_store(&salvage);
     }
     if (err == NK_OK && needs_salvage(&salvage)) {
         err = replace_store(&salvage, reason);

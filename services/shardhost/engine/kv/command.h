@@ -67,9 +67,6 @@ struct kv_command {
 NK_MUST_CHECK enum nk_err kv_command_decode(struct nk_bytes payload, struct nk_arena *arena,
                                             struct kv_command *out_command);
 
-/* Returns whether the payload begins with the header of a command of type `op`. */
-bool kv_command_has_op(struct nk_bytes payload, enum kv_op op);
-
 /* Decodes a client request into the request fields of *command. Returns false if it is
  * malformed. The fields may point into `request`. */
 bool kv_request_decode(enum kv_op op, struct nk_bytes request, struct nk_arena *arena,

@@ -70,6 +70,9 @@ struct kv_stamp {
 void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_bytes request,
                        struct nk_buf *out);
 
+/* Returns whether the payload begins with the header of a command of type `op`. */
+bool kv_command_has_op(struct nk_bytes payload, enum kv_op op);
+
 /* Advances *last to the timestamp of the command in `payload`, unless that timestamp is earlier
  * than *last. Does nothing if the payload is not a command. */
 void kv_time_follow(struct kv_time *last, struct nk_bytes payload);

@@ -280,12 +280,13 @@ static inline bool raftlog_may_have_lost(struct raftlog_losses losses, uint32_t 
     return (losses.buckets >> shard % RAFTLOG_BUCKETS & 1) != 0;
 }
 
-/* Reads the intact records of a log that may be corrupt, unreadable, incomplete or missing. Does
- * not modify anything. Blocks on I/O. Returns NK_FORMAT_TOO_NEW if a later version wrote the log,
- * NK_IO if the directory cannot be listed, or NK_BUSY. */
+/* Reads the intact records of a log that may be corrupt, incomplete or missing. Does not modify
+ * anything. Blocks on I/O. Returns NK_FORMAT_TOO_NEW if a later version wrote the log, NK_IO or
+ * NK_BUSY, and describes the error in *out_fault unless it is NULL. */
 NK_MUST_CHECK enum nk_err raftlog_salvage(const struct nk_fs *fs, const char *directory,
                                           const struct raftlog_salvage *salvage,
-                                          struct raftlog_losses *out_losses);
+                                          struct raftlog_losses *out_losses,
+                                          struct raftlog_fault *out_fault);
 
 /* ---- Reading entries for lagging followers ----
  *

@@ -87,10 +87,11 @@ static void add_gap(struct recovery *recovery, uint64_t offset, const char *reas
     mark_records_missing(recovery);
 }
 
-/* Returns whether a salvage continues after `err`, at which a recovery fails. */
+/* Returns whether a salvage continues after `err`, at which a recovery fails. An I/O error is not
+ * tolerated, because the file may be intact. */
 static bool salvage_tolerates(struct recovery *recovery, enum nk_err err)
 {
-    bool tolerated = is_salvaging(recovery) && (err == NK_CORRUPT || err == NK_IO);
+    bool tolerated = is_salvaging(recovery) && err == NK_CORRUPT;
     recovery->losses.rejected |= tolerated;
     return tolerated;
 }
@@ -688,7 +689,7 @@ static enum nk_err salvage_segments(struct recovery *recovery)
     for (size_t i = 0; err == NK_OK && i < recovery->segment_count; i++) {
         err = salvage_segment(recovery, i);
         if (salvage_tolerates(recovery, err)) {
-            add_gap(recovery, 0, "segment is unreadable");
+            add_gap(recovery, 0, "segment is corrupt");
             err = NK_OK;
         }
         close_segment(recovery);
@@ -698,7 +699,7 @@ static enum nk_err salvage_segments(struct recovery *recovery)
 
 enum nk_err raftlog_salvage(const struct nk_fs *fs, const char *directory,
                             const struct raftlog_salvage *salvage,
-                            struct raftlog_losses *out_losses)
+                            struct raftlog_losses *out_losses, struct raftlog_fault *out_fault)
 {
     struct raftlog_files files;
     struct raftlog_segment_index *segment_index = nk_alloc(sizeof *segment_index);
@@ -711,7 +712,9 @@ enum nk_err raftlog_salvage(const struct nk_fs *fs, const char *directory,
                                 .visit_gap = salvage->visit_gap};
     bool exists;
     enum nk_err err = raftlog_exists(fs, directory, &exists);
-    if (err == NK_OK && exists) {
+    if (err != NK_OK) {
+        err = recovery_fault(&recovery, err, 0, "failed to list the log directory");
+    } else if (exists) {
         err = find_segments(&recovery);
     }
     if (err == NK_OK) {
@@ -720,6 +723,8 @@ enum nk_err raftlog_salvage(const struct nk_fs *fs, const char *directory,
     if (err == NK_OK) {
         recovery.losses.rejected |= recovery.losses.buckets != 0;
         *out_losses = recovery.losses;
+    } else if (out_fault != NULL) {
+        *out_fault = files.fault;
     }
     raftlog_scan_deinit(&recovery.scan);
     nk_free(recovery.segments);

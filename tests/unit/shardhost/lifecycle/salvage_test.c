@@ -15,7 +15,9 @@
 
 TestSuite(shardhost_salvage, .timeout = 120);
 
-#define SEGMENT "raft/0000000000000001.log"
+#define SEGMENT     "raft/0000000000000001.log"
+#define TABLE       "lsm/shard-3/0000000001.sst"
+#define OTHER_STORE ((uint64_t)77)
 
 static char report[1024];
 
@@ -74,7 +76,7 @@ static void corrupt_text(struct test_host *node, const char *name, const char *t
 
 static void corrupt_table(struct test_host *node)
 {
-    sim_fs_flip_bits(node->fake.fs, "lsm/shard-3/0000000001.sst", 5, 1);
+    sim_fs_flip_bits(node->fake.fs, TABLE, 5, 1);
 }
 
 static enum nk_err salvage(struct test_host *node)
@@ -117,6 +119,38 @@ static void expect_salvage_advice(struct test_host *node)
     cr_expect_not_null(strstr(reason, "norikv-server --salvage"), "%s", reason);
 }
 
+static void kill_and_edit_registry(struct test_host *node,
+                                   void (*edit)(struct nk_cluster_registry *registry))
+{
+    struct nk_cluster_registry registry;
+    nk_cluster_registry_copy(membership_registry(host_of(node)), &registry);
+    test_host_kill(node);
+    edit(&registry);
+    struct nk_buf encoded = {0};
+    nk_cluster_registry_encode(&registry, NK_REGISTRY_COMPLETE, &encoded);
+    cr_assert_eq(nk_registry_file_write(&node->fake.env.fs, nk_buf_bytes(&encoded)), NK_OK);
+    nk_buf_deinit(&encoded);
+    nk_cluster_registry_deinit(&registry);
+}
+
+static void hold_previous_version(struct nk_cluster_registry *registry)
+{
+    registry->cluster_version = nk_version_parse("0.10.0");
+    registry->version_held = true;
+    registry->version.recovery++;
+}
+
+static void add_other_store(struct nk_cluster_registry *registry)
+{
+    cr_assert_eq(nk_cluster_registry_join(registry, OTHER_STORE, "other"), NK_OK);
+}
+
+static void add_removed_store(struct nk_cluster_registry *registry)
+{
+    add_other_store(registry);
+    cr_assert_eq(nk_cluster_registry_ban(registry, OTHER_STORE, "other"), NK_OK);
+}
+
 /* ---- Obsolete log records ---- */
 
 Test(shardhost_salvage, starts_without_a_flushed_entry_and_deletes_its_segment)
@@ -152,10 +186,14 @@ Test(shardhost_salvage, does_not_rebuild_tables_without_a_skipped_entry)
 /* ---- Known faults ---- */
 
 /* Opens a node whose log no longer has the entries of the table, and lets a read find a fault. */
-static void open_with_known_fault(struct test_host *node)
+static void open_with_known_fault(struct test_host *node, bool version_held)
 {
     open_with_keys(node);
-    test_host_kill(node);
+    if (version_held) {
+        kill_and_edit_registry(node, hold_previous_version);
+    } else {
+        test_host_kill(node);
+    }
     corrupt_text(node, SEGMENT, "in a table");
     corrupt_table(node);
     start(node);
@@ -167,10 +205,10 @@ static void open_with_known_fault(struct test_host *node)
     test_host_kill(node);
 }
 
-Test(shardhost_salvage, remembers_a_fault_until_the_table_is_intact)
+static void check_fault_is_remembered(bool version_held)
 {
     struct test_host node;
-    open_with_known_fault(&node);
+    open_with_known_fault(&node, version_held);
     for (int i = 0; i < 2; i++) {
         const char *reason;
         cr_assert_eq(test_host_try_start(&node, &reason), NK_OK);
@@ -184,6 +222,16 @@ Test(shardhost_salvage, remembers_a_fault_until_the_table_is_intact)
     start(&node);
     expect_all_keys(&node);
     test_host_close(&node);
+}
+
+Test(shardhost_salvage, remembers_a_fault_until_the_table_is_intact)
+{
+    check_fault_is_remembered(false);
+}
+
+Test(shardhost_salvage, remembers_a_fault_while_the_cluster_version_is_held)
+{
+    check_fault_is_remembered(true);
 }
 
 /* ---- Salvage ---- */
@@ -256,7 +304,7 @@ Test(shardhost_salvage, loses_nothing_if_only_the_metadata_or_rebuildable_tables
 Test(shardhost_salvage, sets_corrupt_tables_aside)
 {
     struct test_host node;
-    open_with_known_fault(&node);
+    open_with_known_fault(&node, false);
     cr_assert_eq(salvage(&node), NK_OK, "%s", report);
     cr_expect(sim_fs_exists(node.fake.fs, "salvaged/1/shard-3/0000000001.sst"));
     start(&node);
@@ -281,6 +329,7 @@ Test(shardhost_salvage, can_be_repeated_after_a_power_failure_at_any_point)
         if (!done) {
             expect_salvage_advice(&node);
             cr_assert_eq(salvage(&node), NK_OK, "%d: %s", (int)operations, report);
+            cr_assert_not_null(strstr(report, "are closed: 3\n"), "%s", report);
         }
         start(&node);
         cr_assert(is_closed(&node, 3) && !is_closed(&node, 5), "%d", (int)operations);
@@ -289,22 +338,130 @@ Test(shardhost_salvage, can_be_repeated_after_a_power_failure_at_any_point)
     }
 }
 
+Test(shardhost_salvage, repeats_its_warnings_after_an_interruption)
+{
+    struct test_host node;
+    open_with_keys(&node);
+    test_host_kill(&node);
+    sim_fs_remove(node.fake.fs, "raft");
+    for (int i = 0; i < 2; i++) {
+        cr_assert_eq(salvage(&node), NK_OK, "%s", report);
+        cr_expect_not_null(strstr(report, "\n0 of "), "%s", report);
+        cr_expect_not_null(strstr(report, "The system shard may have lost"), "%s", report);
+        sim_meta_clear(&node.fake.meta);
+    }
+    test_host_close(&node);
+}
+
+Test(shardhost_salvage, fails_and_names_the_file_after_any_read_error)
+{
+    struct test_host node;
+    open_with_keys(&node);
+    test_host_kill(&node);
+    bool named_table = false;
+    bool named_segment = false;
+
+    /* The loop ends when a salvage finishes without reaching the fault. */
+    uint64_t faults = sim_fs_io_faults(node.fake.fs);
+    for (uint64_t operation = 1; sim_fs_io_faults(node.fake.fs) == faults; operation++, faults++) {
+        sim_fs_fail_at(node.fake.fs, operation, NK_IO);
+        enum nk_err err = salvage(&node);
+        cr_assert_not(sim_fs_exists(node.fake.fs, "salvaged"), "%s", report);
+        named_table |= err == NK_IO && strstr(report, TABLE) != NULL;
+        named_segment |= err == NK_IO && strstr(report, SEGMENT) != NULL;
+    }
+    sim_fs_fail_at(node.fake.fs, 0, NK_IO);
+    cr_expect(named_table && named_segment);
+    start(&node);
+    expect_all_keys(&node);
+    test_host_close(&node);
+}
+
+/* An operator has replaced the newest segment, which has no sync marker, with an empty file. */
+Test(shardhost_salvage, closes_the_shards_of_a_segment_that_was_given_up)
+{
+    struct test_host node;
+    open_with_keys(&node);
+    test_host_kill(&node);
+    sim_fs_put(node.fake.fs, "raft/0000000000000002.log", (struct nk_bytes){0});
+    cr_assert_eq(salvage(&node), NK_OK, "%s", report);
+    start(&node);
+    cr_expect(is_closed(&node, 3) && is_closed(&node, 5));
+    test_host_close(&node);
+}
+
+Test(shardhost_salvage, keeps_the_tables_of_a_cluster_member_after_its_replicas_are_deleted)
+{
+    struct test_host node;
+    open_with_keys(&node);
+    kill_and_edit_registry(&node, add_other_store);
+    sim_meta_clear(&node.fake.meta);
+    cr_assert_eq(salvage(&node), NK_OK, "%s", report);
+    cr_assert(sim_fs_exists(node.fake.fs, TABLE));
+    sim_fs_remove(node.fake.fs, "lsm/shard-3");
+    cr_expect(sim_fs_exists(node.fake.fs, "salvaged/1/shard-3/manifest"));
+    cr_assert(sim_fs_exists(node.fake.fs, "salvaged/1/shard-3/0000000001.sst"));
+    test_host_close(&node);
+}
+
+/* Logs a configuration of shard 5 that includes OTHER_STORE. */
+static void log_other_member(struct test_host *node)
+{
+    const struct replica *replica = host_of(node)->by_shard[5];
+    struct raft_configuration members = *raft_current_configuration(replica->raft);
+    members.members[members.count++] =
+        (struct raft_member){replica->replica_id + 1, OTHER_STORE, RAFT_VOTER, RAFT_VOTER};
+    struct nk_buf encoded = {0};
+    raft_configuration_encode(&members, &encoded);
+    struct lsm_sequence applied;
+    struct nk_bytes image;
+    lsm_applied(replica->db, &applied, &image);
+    raftlog_stage(host_of(node)->log,
+                  &(struct raftlog_record){.kind = RAFTLOG_ENTRY,
+                                           .shard = 5,
+                                           .term = replica->term,
+                                           .index = applied.index + 1,
+                                           .entry_kind = RAFT_ENTRY_CONFIGURATION,
+                                           .payload = nk_buf_bytes(&encoded)});
+    nk_buf_deinit(&encoded);
+    put(node, 3, "d", "synced after the configuration");
+}
+
+Test(shardhost_salvage, restarts_no_group_if_the_log_names_a_store_that_the_registry_lacks)
+{
+    struct test_host node;
+    open_with_keys(&node);
+    log_other_member(&node);
+    test_host_kill(&node);
+
+    /* The second salvage finds only the log of the first. */
+    for (int i = 0; i < 2; i++) {
+        sim_meta_clear(&node.fake.meta);
+        cr_assert_eq(salvage(&node), NK_OK, "%s", report);
+        cr_expect_not_null(strstr(report, "recover --lost"), "%s", report);
+    }
+    test_host_close(&node);
+}
+
+Test(shardhost_salvage, restarts_the_groups_if_the_other_store_has_been_removed)
+{
+    struct test_host node;
+    open_with_keys(&node);
+    log_other_member(&node);
+    kill_and_edit_registry(&node, add_removed_store);
+    sim_meta_clear(&node.fake.meta);
+    cr_assert_eq(salvage(&node), NK_OK, "%s", report);
+    start(&node);
+    expect_all_keys(&node);
+    test_host_close(&node);
+}
+
 /* A release of 0.10 must find the files that it would have written itself. */
 Test(shardhost_salvage, writes_no_checkpoint_while_the_cluster_version_is_held)
 {
     struct test_host node;
     test_host_open(&node);
-    struct nk_cluster_registry registry;
-    nk_cluster_registry_copy(membership_registry(host_of(&node)), &registry);
-    test_host_kill(&node);
-    registry.cluster_version = nk_version_parse("0.10.0");
-    registry.version_held = true;
-    registry.version.recovery++;
-    struct nk_buf encoded = {0};
-    nk_cluster_registry_encode(&registry, NK_REGISTRY_COMPLETE, &encoded);
-    cr_assert_eq(nk_registry_file_write(&node.fake.env.fs, nk_buf_bytes(&encoded)), NK_OK);
-    nk_buf_deinit(&encoded);
-    nk_cluster_registry_deinit(&registry);
+    kill_and_edit_registry(&node, hold_previous_version);
     start(&node);
     put(&node, 3, "a", "in a table");
     lsm_request_flush(host_of(&node)->by_shard[3]->db);

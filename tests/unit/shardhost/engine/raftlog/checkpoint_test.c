@@ -43,7 +43,7 @@ static struct raftlog_losses salvage(struct fixture *fixture)
     fixture->record_count = fixture->gap_count = 0;
     struct raftlog_losses losses;
     const struct raftlog_salvage visitor = {count_record, count_gap, fixture};
-    cr_assert_eq(raftlog_salvage(&fixture->fs, "raft", &visitor, &losses), NK_OK);
+    cr_assert_eq(raftlog_salvage(&fixture->fs, "raft", &visitor, &losses, NULL), NK_OK);
     return losses;
 }
 
