@@ -16,6 +16,7 @@
 #include "services/shardhost/replica/change_history.h"
 #include "services/shardhost/replica/clock_anchors.h"
 #include "services/shardhost/replica/known_faults.h"
+#include "services/shardhost/replica/missed_writes.h"
 #include "services/shardhost/replica/leader_events.h"
 #include "services/shardhost/transport/relay.h"
 
@@ -137,6 +138,7 @@ static void run_periodic_tasks(struct host *host, uint64_t now_us)
     host->housekeeping->removed = host->housekeeping->removed || remove_node_is_complete(host);
     leader_events_tick(host->leader_events);
     known_faults_save(host);
+    missed_writes_save(host);
     relay_tick(host->relay);
     clock_offsets_tick(host);
     destroy_log_summary(host);

@@ -28,6 +28,7 @@
 #include "services/shardhost/control/planned_stops.h"
 #include "services/shardhost/control/joins.h"
 #include "services/shardhost/replica/known_faults.h"
+#include "services/shardhost/replica/missed_writes.h"
 #include "services/shardhost/replica/leader_events.h"
 #include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/maintenance/log_truncation.h"
@@ -402,6 +403,7 @@ static const struct module modules[] = {
     /* These modules run only when other modules call them. */
     {.open = peer_addresses_open, .close = peer_addresses_close},
     {.open = known_faults_open, .close = known_faults_close},
+    {.open = missed_writes_open, .close = missed_writes_close},
     {.open = store_reset_open, .close = store_reset_close},
     {.open = lost_data_open, .close = lost_data_close},
     {.open = release_check_open, .close = release_check_close},
@@ -601,6 +603,7 @@ static enum nk_err shardhost_init(const struct nk_service_context *context, void
             log_truncation_request_flush(host);
         }
         lost_data_load(host);
+        missed_writes_load(host);
         set_aside_load(host);
         estimate_space(host);
         disk_measure_space(&host->disk);

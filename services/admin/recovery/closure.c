@@ -127,7 +127,7 @@ static enum standing standing_of(const struct closure_input *input,
 
 /* ---- Missed writes ---- */
 
-/* Returns whether any view has a committed write that the replica's log does not reach. */
+/* Returns whether any host knows a committed write that the replica's log does not reach. */
 static bool has_missed_writes(const struct recovery_reports *reports,
                               const recovery_replica *replica)
 {

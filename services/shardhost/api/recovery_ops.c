@@ -11,6 +11,7 @@
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/membership/membership.h"
+#include "services/shardhost/replica/missed_writes.h"
 #include "services/shardhost/replica/verification.h"
 #include "services/shardhost/replica/shard_condition.h"
 
@@ -140,15 +141,25 @@ static Norikv__Internal__V1__RecoveryReplica *describe_replica(const struct repl
     return message;
 }
 
-static Norikv__Internal__V1__GossipedGroup *describe_group(const struct nk_cluster_shard *shard,
+/* Returns NULL if the host knows nothing about the group. */
+static Norikv__Internal__V1__GossipedGroup *describe_group(const struct host *host, uint32_t id,
                                                            struct nk_arena *arena)
 {
+    const struct nk_cluster_shard *shard =
+        nk_cluster_shard(nk_gossip_client_cluster(host->gossip_client), id);
+    struct lsm_sequence missed = missed_writes_position(host, id);
+    if (shard == NULL && missed.index == 0) {
+        return NULL;
+    }
     Norikv__Internal__V1__GossipedGroup *group = nk_arena_alloc(arena, sizeof *group);
     norikv__internal__v1__gossiped_group__init(group);
-    group->shard = shard->shard;
+    group->shard = id;
+    group->write_term = missed.term;
+    group->write_index = missed.index;
+    if (shard == NULL) {
+        return group;
+    }
     group->term = shard->term;
-    group->write_term = shard->write_term;
-    group->write_index = shard->write_index;
     group->node_hashes = nk_arena_alloc(arena, (shard->replica_count + 1) * sizeof(uint32_t));
     for (size_t i = 0; i < shard->replica_count; i++) {
         if ((shard->lost >> i & 1) == 0) {
@@ -192,12 +203,12 @@ void recovery_ops_report(struct host *host, struct caller caller,
             report.replicas[report.n_replicas++] = describe_replica(replica, &arena);
         }
     }
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
-    report.groups =
-        nk_arena_alloc(&arena, (nk_cluster_shard_count(cluster) + 1) * sizeof *report.groups);
-    for (; report.n_groups < nk_cluster_shard_count(cluster); report.n_groups++) {
-        report.groups[report.n_groups] =
-            describe_group(nk_cluster_shard_at(cluster, report.n_groups), &arena);
+    report.groups = nk_arena_alloc(&arena, host->shard_count * sizeof *report.groups);
+    for (uint32_t shard = 0; shard < host->shard_count; shard++) {
+        Norikv__Internal__V1__GossipedGroup *group = describe_group(host, shard, &arena);
+        if (group != NULL) {
+            report.groups[report.n_groups++] = group;
+        }
     }
     replies_add(host->replies, caller, NK_OK, NULL, &report.base);
     nk_arena_deinit(&arena);

@@ -150,6 +150,7 @@ struct host {
     struct log_sender *log_sender;
     struct lost_data *lost_data;
     struct membership *membership;
+    struct missed_writes *missed_writes;
     struct peer_addresses *peer_addresses;
     struct readiness *readiness;
     struct rebuild *rebuild;

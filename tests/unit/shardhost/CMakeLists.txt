@@ -17,7 +17,7 @@ nk_unit_test(shardhost
       lifecycle/salvage_test.c
     catchup/copy_budget_test.c catchup/snapshot_links_test.c catchup/snapshot_source_test.c
     replica/copy_space_test.c replica/disk_pressure_test.c replica/log_clock_test.c
-      replica/never_written_test.c
+      replica/missed_writes_test.c replica/never_written_test.c
       replica/replica_test.c replica/replication_test.c replica/ttl_test.c
       replica/wrong_clock_test.c replica/change_history_test.c replica/verification_test.c
     membership/cluster_version_test.c membership/fencing_test.c membership/membership_test.c

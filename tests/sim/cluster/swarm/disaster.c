@@ -7,6 +7,7 @@
 
 #include <inttypes.h>
 
+#include "common/service/version.h"
 #include "tests/sim/cluster/operator/faults.h"
 #include "tests/sim/cluster/swarm/swarm.h"
 
@@ -662,7 +663,8 @@ bool disaster_is_known_missing(const struct swarm *swarm, uint32_t shard, struct
     const struct witness *witness = &swarm->disaster.witness;
     return witness->machine != NULL && witness->shard == shard &&
            witness->machine->node->kind == SIM_NODE_MEMBER &&
-           count_starts(witness->machine) == witness->starts &&
+           (count_starts(witness->machine) == witness->starts ||
+            (witness->durable_store != 0 && witness->machine->store == witness->durable_store)) &&
            swarm->shards[shard].restart.last <= witness->outdated.index &&
            position.index > witness->outdated.index &&
            !position_precedes(witness->acknowledged, position);
@@ -676,8 +678,11 @@ static struct witness witness_outage(struct swarm *swarm, uint32_t shard, struct
     struct scenario *scenario = &swarm->scenario;
     const struct observed_replica *replicas = swarm->shards[shard].replicas;
     (void)scenario_wait_random(scenario, 2000, 3000);
+    bool is_durable = oracle_registry(scenario->oracle)->cluster_version >= NK_VERSION_0_11 &&
+                      !swarm_has(swarm, FEATURE_SMALL_DISKS);
     struct witness witness = {
         .starts = count_starts(machine),
+        .durable_store = is_durable ? machine->store : 0,
         .shard = shard,
         .outdated = replicas[outdated->node->number].last,
         .acknowledged = writers_last_acknowledged(swarm, shard),
@@ -715,6 +720,9 @@ void disaster_strike_after_outage(struct swarm *swarm)
     machine_set victims = hosts & swarm_members(swarm) & ~machine_bit(outdated);
     if (victims != 0 && !scenario->world->failed) {
         swarm->disaster.witness = witness;
+        if (witness.machine != NULL && witness.durable_store != 0 && swarm_chance(swarm, 50)) {
+            machine_power_off(witness.machine);
+        }
         run_disaster(swarm, victims);
     } else {
         faults_suspend(scenario->faults);
