@@ -312,25 +312,51 @@ static bool bans_replacement(const struct recovery_plan *plan, size_t position)
                                      record->store) != NK_STORE_REMOVED;
 }
 
-static bool needs_review(const struct recovery_plan *plan)
+/* Returns whether a ban or a deleted replica can explain why the shard has no quorum. Otherwise,
+ * its best survivor is an ordinary voter whose peers have failed for another reason. */
+static bool is_affected_by_recovery(const struct recovery_plan *plan, uint32_t id)
 {
-    bool discards = false;
-    for (uint32_t id = 0; id <= system_shard(plan); id++) {
-        discards |= is_discarded(plan, id);
+    const struct shard_plan *shard = &plan->shards[id];
+    if (!shard->best_is_voter || shard->best_is_behind) {
+        return true;
     }
-    return plan->stage != RECOVERY_IDLE &&
-           (discards || !has_all_bans(plan, recovery_reports_registry(plan->input.current)));
+    struct raft_configuration configuration = shard_plan_configuration(shard->best.replica);
+    bool affected = false;
+    for (size_t i = 0; i < configuration.count; i++) {
+        affected |= nk_cluster_registry_is_banned(&plan->registry, configuration.members[i].store);
+    }
+    return affected;
 }
 
-/* The result does not depend on the order of the stores, or on whether the ban has been saved. The
- * fingerprint of a shard covers the IDs of all surviving stores. */
-static uint64_t hash_plan(const struct recovery_plan *plan)
+/* Returns whether the plan only completes the recovery that has issued the newest registry. A plan
+ * that bans or re-creates anything else, or restarts a shard again, issues another registry. */
+static bool completes_last_recovery(const struct recovery_plan *plan)
+{
+    for (uint32_t id = 0; id <= system_shard(plan); id++) {
+        if (needs_restart(plan, id) &&
+            (is_discarded(plan, id) || !is_affected_by_recovery(plan, id))) {
+            return false;
+        }
+    }
+    const struct nk_cluster_registry *newest = recovery_reports_registry(plan->input.current);
+    return nk_registry_version_compare(plan->registry.version, newest->version) == 0;
+}
+
+/* The result does not depend on the order of the stores, or on whether the ban has been saved. */
+static uint32_t hash_bans(const struct recovery_plan *plan)
 {
     uint64_t hash = 0;
     for (size_t i = 0; i < plan->registry.store_count; i++) {
         const struct nk_store_record *record = &plan->registry.stores[i];
         hash += record->banned ? nk_xxh64(nk_bytes_of(&record->store, sizeof record->store), 0) : 0;
     }
+    return (uint32_t)hash;
+}
+
+/* The fingerprint of a shard covers the IDs of all surviving stores. */
+static uint32_t hash_restarts(const struct recovery_plan *plan)
+{
+    uint64_t hash = 0;
     for (uint32_t id = 0; id <= system_shard(plan); id++) {
         if (needs_restart(plan, id)) {
             struct closure closure;
@@ -339,19 +365,25 @@ static uint64_t hash_plan(const struct recovery_plan *plan)
             hash = nk_xxh64(nk_bytes_of(fields, sizeof fields), hash);
         }
     }
-    return hash;
+    return (uint32_t)hash;
 }
 
-/* A request without a plan ID identifies stores only by their node IDs. It may therefore ban only
+/* The first half of a plan ID identifies the bans. The second half changes as the shards restart,
+ * so it is ignored while the recovery with those bans is being completed.
+ *
+ * A request without a plan ID identifies stores only by their node IDs. It may therefore ban only
  * the first store of each node, which remains the same store however often it is repeated. */
 static enum nk_err bind_request(struct recovery_plan *plan, struct nk_text *reason)
 {
     const Norikv__V1__RecoverRequest *request = plan->input.request;
-    if (!needs_review(plan)) {
+    if (plan->stage == RECOVERY_IDLE) {
         return NK_OK;
     }
-    (void)snprintf(plan->id, sizeof plan->id, "%016" PRIx64, hash_plan(plan));
-    if (strcmp(request->plan_id, plan->id) == 0 || NK_BUG_INJECTED(recovery_not_bound_to_stores)) {
+    (void)snprintf(plan->id, sizeof plan->id, "%08" PRIx32 "%08" PRIx32, hash_bans(plan),
+                   hash_restarts(plan));
+    size_t compared_bytes = completes_last_recovery(plan) ? sizeof plan->id / 2 : sizeof plan->id;
+    if (strncmp(request->plan_id, plan->id, compared_bytes) == 0 ||
+        NK_BUG_INJECTED(recovery_not_bound_to_stores)) {
         return NK_OK;
     }
     if (request->plan_id[0] != '\0') {

@@ -45,8 +45,7 @@ struct recovery_plan {
     /* One element for each shard, ending with the system shard. */
     struct shard_plan *shards;
 
-    /* Identifies the plan in hexadecimal digits. It is empty if the plan bans no further store and
-     * deletes no replica, because it then only completes what an operator has confirmed. */
+    /* Identifies the plan in hexadecimal digits. It is empty in RECOVERY_IDLE. */
     char id[17];
 };
 

@@ -25,6 +25,15 @@ struct situation {
     uint64_t extra_entries;
     bool has_backup;
 
+    /* Whether a recovery has already banned the lost store, and saved a term of 1000. */
+    bool banned;
+
+    /* Whether shard 0 has a leader. Its group has no member on a lost store. */
+    bool data_shard_available;
+
+    /* The current term of n1's replica of the system shard. */
+    uint64_t system_term;
+
     /* Whether each replica of n1 already leads its shard as the only voter. */
     bool restarted;
 
@@ -58,7 +67,7 @@ static struct outcome plan_recovery(struct situation situation, struct nk_buf *o
         .last_term = 1,
         .last_index = 1,
         .configuration = nk_binary_of(nk_buf_bytes(&configuration)),
-        .leads = situation.restarted,
+        .leads = situation.restarted || situation.data_shard_available,
         .awaiting_restore = situation.closed ? &no_survivor : NULL,
     };
     struct nk_buf system_configuration = {0};
@@ -69,6 +78,7 @@ static struct outcome plan_recovery(struct situation situation, struct nk_buf *o
     Norikv__Internal__V1__RecoveryReplica system_replica = {
         .shard = 1,
         .id = 1,
+        .term = situation.system_term,
         .last_term = 1,
         .last_index = 1 + situation.extra_entries,
         .leads = situation.restarted,
@@ -87,6 +97,10 @@ static struct outcome plan_recovery(struct situation situation, struct nk_buf *o
         {.store = 3, .node_id = "n3", .state = NK_STORE_REMOVED, .banned = true},
         {.store = 4, .node_id = "n2", .state = NK_STORE_REMOVED, .banned = true},
     };
+    if (situation.banned) {
+        stores[1].state = NK_STORE_REMOVED;
+        stores[1].banned = true;
+    }
     if (situation.replacement_lost) {
         struct nk_store_record lost = stores[1];
         stores[1] = stores[3];
@@ -98,6 +112,7 @@ static struct outcome plan_recovery(struct situation situation, struct nk_buf *o
         .version = {.recovery = 1, .index = situation.unfinished ? 0 : 7},
         .cluster_version =
             situation.cluster_version != 0 ? situation.cluster_version : nk_version_current(),
+        .recovery_term = situation.banned ? 1000 : 0,
         .settings.total_shards = 1,
         .recreated_shards = (uint32_t[]){0},
         .recreated_count = 1,
@@ -225,6 +240,42 @@ Test(recovery_plan, rejects_the_id_of_a_plan_whose_survivor_has_changed)
                       .plan_id = preview.plan_id)
                      .err,
                  NK_CONFLICT);
+}
+
+Test(recovery_plan, an_outdated_id_only_completes_its_own_recovery)
+{
+    struct outcome preview = PLAN(.system_survivor = true);
+    const struct situation interrupted = {.system_survivor = true,
+                                          .data_shard_available = true,
+                                          .banned = true,
+                                          .unfinished = true,
+                                          .confirm = true,
+                                          .plan_id = preview.plan_id};
+    cr_expect_eq(plan_recovery(interrupted, NULL).err, NK_OK);
+
+    struct situation finished = interrupted;
+    finished.restarted = true;
+    cr_expect_eq(plan_recovery(finished, NULL).err, NK_OK);
+
+    struct situation other_bans = interrupted;
+    other_bans.plan_id = (char[]){"0123456789abcdef"};
+    cr_expect_eq(plan_recovery(other_bans, NULL).err, NK_CONFLICT);
+
+    struct situation failed_again = interrupted;
+    failed_again.system_term = 1000;
+    cr_expect_eq(plan_recovery(failed_again, NULL).err, NK_CONFLICT);
+
+    struct situation other_failure = interrupted;
+    other_failure.data_shard_available = false;
+    other_failure.extra_entries = 1;
+    cr_expect_eq(plan_recovery(other_failure, NULL).err, NK_CONFLICT);
+
+    /* A plan that bans no further store can be reviewed and confirmed as well. */
+    other_failure.plan_id = NULL;
+    preview = plan_recovery(other_failure, NULL);
+    cr_assert_str_not_empty(preview.plan_id);
+    other_failure.plan_id = preview.plan_id;
+    cr_expect_eq(plan_recovery(other_failure, NULL).err, NK_OK);
 }
 
 Test(recovery_plan, term_exceeds_the_term_in_the_request)
