@@ -43,6 +43,9 @@ struct lost_data {
     /* Set if the last tick needed space, but no check had succeeded or was in progress. */
     bool unconfirmed;
 
+    /* The shard at which the last check of all shards has failed. */
+    uint32_t failed_shard;
+
     /* Set if an operator has requested the deletion. */
     bool forced;
 
@@ -267,7 +270,8 @@ static void start_deletion(struct lost_data *lost, const char *reason)
 
 /* ---- Deciding ---- */
 
-/* Returns whether every shard is fully replicated without the node's earlier stores.
+/* Returns whether every shard is fully replicated without the node's earlier stores, and no
+ * recovery has followed their reset, because it would have banned them.
  *
  * The check is based on the registry, which marks a replaced store as removed only after all
  * leaders have confirmed that their shards are fully replicated. Because an operator can remove a
@@ -299,6 +303,23 @@ static bool earlier_stores_are_replaced(const struct host *host)
         }
     }
     return any_removed;
+}
+
+/* Returns whether no replica on this store may have inherited an error from its source. Until then,
+ * the old tables may be the only evidence against that source. A replica that was copied requests a
+ * comparison of its data by itself (verification.h). */
+static bool new_copies_are_verified(const struct host *host)
+{
+    for (uint32_t shard = 0; shard < host->shard_count; shard++) {
+        const struct replica *replica = host->by_shard[shard];
+        if (replica != NULL && replica->state != REPLICA_REMOVED &&
+            (replica->state != REPLICA_RUNNING || replica->kv == NULL ||
+             replica->verification.diverged ||
+             (kv_is_written(replica->kv) && !kv_is_independent(replica->kv)))) {
+            return false;
+        }
+    }
+    return true;
 }
 
 /* Returns the space that the disk lacks to stay below its high watermark after it has received the
@@ -341,9 +362,13 @@ static bool release_trees(struct lost_data *lost, uint64_t bytes)
     return chosen_bytes > 0;
 }
 
-/* Deletes the log once every shard has been confirmed. The log continues each shard after its
- * oldest tables, or from the beginning. Returns false if a check has failed. */
-static bool release_log(struct lost_data *lost)
+typedef enum release_verdict release_poll(struct host *host, uint32_t shard,
+                                          struct lsm_sequence position);
+
+/* Deletes the directory once every shard has been confirmed. The log continues each shard after its
+ * oldest tables, or from the beginning. Returns false if a check has failed. The next call begins
+ * with that check, so that a lasting failure does not keep adding entries to the other shards. */
+static bool release_directory(struct lost_data *lost, release_poll *poll, const char *reason)
 {
     struct host *host = lost->host;
     struct lsm_sequence *positions = nk_alloc_zero(host->shard_count, sizeof *positions);
@@ -357,15 +382,17 @@ static bool release_log(struct lost_data *lost)
     }
     bool failed = false;
     bool pending = false;
-    for (uint32_t shard = 0; shard < host->shard_count && !failed; shard++) {
-        enum release_verdict verdict = release_check_poll(host, shard, positions[shard]);
+    for (uint32_t i = 0; i < host->shard_count && !failed; i++) {
+        uint32_t shard = (lost->failed_shard + i) % host->shard_count;
+        enum release_verdict verdict = poll(host, shard, positions[shard]);
         failed = verdict == RELEASE_UNCONFIRMED || verdict == RELEASE_DENIED;
+        lost->failed_shard = failed ? shard : lost->failed_shard;
         pending |= verdict == RELEASE_PENDING;
     }
     nk_free(positions);
     nk_free(seen);
     if (!failed && !pending) {
-        start_deletion(lost, "its space is needed, and the other voters hold all shards");
+        start_deletion(lost, reason);
     }
     return !failed;
 }
@@ -380,11 +407,16 @@ void lost_data_tick(struct host *host)
     uint64_t bytes = shortage_bytes(host);
     if (lost->forced) {
         start_deletion(lost, "an operator has released it");
-    } else if (earlier_stores_are_replaced(host)) {
-        start_deletion(lost, "all shards are fully replicated");
-    } else if (bytes > 0 && membership_store_state(host, host->identity.store) == NK_STORE_ACTIVE) {
+    } else if (earlier_stores_are_replaced(host) && new_copies_are_verified(host)) {
+        (void)release_directory(lost, release_check_poll_unrecovered,
+                                "all shards are fully replicated and verified");
+    }
+    if (!lost->deleting && bytes > 0 &&
+        membership_store_state(host, host->identity.store) == NK_STORE_ACTIVE) {
+        const char *reason = "its space is needed, and the other voters hold all shards";
         bool has_trees = lost_data_bytes(host) > lost->log_bytes;
-        lost->unconfirmed = !(has_trees ? release_trees(lost, bytes) : release_log(lost));
+        lost->unconfirmed = !(has_trees ? release_trees(lost, bytes)
+                                        : release_directory(lost, release_check_poll, reason));
     }
 }
 

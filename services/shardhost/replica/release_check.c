@@ -173,16 +173,24 @@ static void send_request(struct host *host, uint32_t shard, struct check *check)
 enum release_verdict release_check_poll(struct host *host, uint32_t shard,
                                         struct lsm_sequence position)
 {
+    /* A recovery restarts groups in a term above all earlier terms. That term never decreases, so
+     * further requests would be pointless. */
+    const struct check *checks = host->release_checks->by_shard;
+    return checks != NULL && checks[shard].response.recovery_term > position.term
+               ? RELEASE_DENIED
+               : release_check_poll_unrecovered(host, shard, position);
+}
+
+enum release_verdict release_check_poll_unrecovered(struct host *host, uint32_t shard,
+                                                    struct lsm_sequence position)
+{
     struct release_checks *checks = host->release_checks;
     if (checks->by_shard == NULL) {
         checks->by_shard = nk_alloc_zero(host->shard_count, sizeof *checks->by_shard);
     }
     struct check *check = &checks->by_shard[shard];
     const check_response *response = &check->response;
-
-    /* A recovery restarts groups in a term above all earlier terms. Neither value ever decreases,
-     * so further requests would be pointless. */
-    if (response->divergence_index > position.index || response->recovery_term > position.term) {
+    if (response->divergence_index > position.index) {
         return RELEASE_DENIED;
     }
     uint64_t now_us = host_now_us(host);

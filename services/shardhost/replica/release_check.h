@@ -42,6 +42,11 @@ void release_check_close(struct host *host);
 enum release_verdict release_check_poll(struct host *host, uint32_t shard,
                                         struct lsm_sequence position);
 
+/* Works like release_check_poll, for a caller that has other evidence that no recovery has followed
+ * the copy. A low term then does not prevent the release. */
+enum release_verdict release_check_poll_unrecovered(struct host *host, uint32_t shard,
+                                                    struct lsm_sequence position);
+
 /* Responds to the request of the peer `store`. */
 void release_check_respond(struct host *host, uint64_t store,
                            const Norikv__Internal__V1__ReleaseCheckRequest *request);

@@ -245,7 +245,9 @@ Test(shardhost_membership, keeps_lost_data_until_all_groups_are_replicated)
     cr_expect(sim_fs_exists(cluster.hosts[2].fake.fs, "lost/1"));
     test_cluster_run(&cluster, 6000);
     test_cluster_gossip(&cluster);
-    test_cluster_run(&cluster, 2000);
+
+    /* The deletion waits for a comparison of the new copies, and then for a release check. */
+    test_cluster_run(&cluster, cluster.hosts[2].fake.config.raft.verify_interval_ms + 6000);
     cr_expect_not(sim_fs_exists(cluster.hosts[2].fake.fs, "lost/1"));
     test_cluster_close(&cluster);
 }

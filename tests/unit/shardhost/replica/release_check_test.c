@@ -260,11 +260,9 @@ Test(shardhost_release_check, a_copy_that_precedes_a_divergence_is_kept)
 
 /* ---- lost/ ---- */
 
-/* Makes host 2 reset its store, so that its disk has no space for a second copy of the shard. */
-static void open_with_reset_store(struct test_cluster *cluster, bool recovered)
+/* Makes host 2 move its data to lost/ and restart with a new store. */
+static void reset_store(struct test_cluster *cluster)
 {
-    test_cluster_open_bootstrapped(cluster);
-    write_values(cluster, VALUE_COUNT);
     test_cluster_run(cluster, 2000);
     test_cluster_kill(cluster, 2);
     struct test_host *node = &cluster->hosts[2];
@@ -272,6 +270,14 @@ static void open_with_reset_store(struct test_cluster *cluster, bool recovered)
     const char *reason;
     cr_assert_eq(test_host_try_start(node, &reason), NK_CORRUPT, "%s", reason);
     test_cluster_start(cluster, 2);
+}
+
+/* Makes host 2 reset its store, so that its disk has no space for a second copy of the shard. */
+static void open_with_reset_store(struct test_cluster *cluster, bool recovered)
+{
+    test_cluster_open_bootstrapped(cluster);
+    write_values(cluster, VALUE_COUNT);
+    reset_store(cluster);
     fill_disk(cluster);
     struct host *host = host_at(cluster, 2);
     disk_measure_space(&host->disk);
@@ -316,5 +322,70 @@ Test(shardhost_release_check, a_reset_store_keeps_data_that_precedes_a_recovery)
     cr_expect_not(sim_fs_exists(cluster.hosts[2].fake.fs, "lost"));
     cr_expect(replica_at(&cluster, 2) != NULL &&
               replica_size_bytes(replica_at(&cluster, 2)) > SHARD_BYTES / 2);
+    test_cluster_close(&cluster);
+}
+
+static bool has_lost_directory(struct test_cluster *cluster)
+{
+    return sim_fs_exists(cluster->hosts[2].fake.fs, "lost");
+}
+
+/* Resets the store of host 2, which has enough space, and runs until the old store is removed. */
+static void open_with_replaced_store(struct test_cluster *cluster)
+{
+    test_cluster_open_bootstrapped(cluster);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cluster->hosts[at].fake.config.raft.entry_cache_bytes = 0;
+        cluster->hosts[at].fake.config.raft.verify_interval_ms = 1000;
+    }
+    write_values(cluster, 2);
+    uint64_t old = host_at(cluster, 2)->identity.store;
+    reset_store(cluster);
+    for (size_t i = 0; membership_store_state(host_at(cluster, 2), old) != NK_STORE_REMOVED; i++) {
+        cr_assert_lt(i, 600);
+        test_cluster_gossip(cluster);
+        test_cluster_run(cluster, 50);
+    }
+    cr_assert(has_lost_directory(cluster));
+}
+
+Test(shardhost_release_check, a_replaced_store_is_deleted_despite_an_earlier_recovery)
+{
+    struct test_cluster cluster;
+    open_with_replaced_store(&cluster);
+
+    /* The recovery has not banned the old store, so it counts as preceding the reset. */
+    test_cluster_change_registry(&cluster, record_recovery);
+    run_with_gossip(&cluster, 10);
+    cr_expect_not(has_lost_directory(&cluster));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_release_check, a_replaced_store_is_kept_until_the_new_copy_is_verified)
+{
+    struct test_cluster cluster;
+    open_with_replaced_store(&cluster);
+    test_cluster_gossip(&cluster);
+    for (size_t ms = 0; ms < 10000; ms++) {
+        kv_set_independent(replica_at(&cluster, 2)->kv, false);
+        test_cluster_run(&cluster, 1);
+    }
+    cr_expect(has_lost_directory(&cluster));
+    run_with_gossip(&cluster, 10);
+    cr_expect_not(has_lost_directory(&cluster));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_release_check, a_replaced_store_is_kept_if_only_gossip_shows_the_other_voters)
+{
+    struct test_cluster cluster;
+    open_with_replaced_store(&cluster);
+    test_cluster_gossip(&cluster);
+    test_cluster_kill(&cluster, 1);
+    test_cluster_run(&cluster, 10000);
+    cr_expect(has_lost_directory(&cluster));
+    test_cluster_start(&cluster, 1);
+    run_with_gossip(&cluster, 15);
+    cr_expect_not(has_lost_directory(&cluster));
     test_cluster_close(&cluster);
 }
