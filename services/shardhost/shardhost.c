@@ -597,6 +597,9 @@ static enum nk_err shardhost_init(const struct nk_service_context *context, void
         err = err == NK_NOT_FOUND && !replaced ? NK_INVALID : NK_CORRUPT;
     }
     if (err == NK_OK) {
+        char store[17];
+        (void)snprintf(store, sizeof store, "%016" PRIx64, host->identity.store);
+        nk_log_info(&host->env->log, "shardhost", "opened store", NK_LOG_TEXT("store", store));
         store_reset_load(host);
         if (raftlog_skipped_batch(host->log) != NULL) {
             /* The corrupt segment is deleted once its entries have been flushed. */

@@ -388,16 +388,16 @@ uint64_t peer_messages_flush(struct host *host)
 static void report_backoff(struct host *host)
 {
     int64_t backoff_ms = (int64_t)liveness_backoff_ms(peers_liveness(host->peers));
-    int64_t previous_ms = nk_gauge_get(&host->metrics.election_backoff_ms);
-    if (backoff_ms != 0 && previous_ms == 0) {
+    int64_t previous_us = nk_gauge_get(&host->metrics.election_backoff_us);
+    if (backoff_ms != 0 && previous_us == 0) {
         nk_log_info(&host->env->log, "shardhost",
                     "heartbeats were delayed; extending the election timeout",
                     NK_LOG_NUMBER("backoff_ms", (uint64_t)backoff_ms));
-    } else if (backoff_ms == 0 && previous_ms != 0) {
+    } else if (backoff_ms == 0 && previous_us != 0) {
         nk_log_info(&host->env->log, "shardhost", "restored the configured election timeout",
                     NK_LOG_NUMBER("timeout_ms", host->config->raft.election_timeout_min_ms));
     }
-    nk_gauge_set(&host->metrics.election_backoff_ms, backoff_ms);
+    nk_gauge_set(&host->metrics.election_backoff_us, backoff_ms * (int64_t)NK_US_PER_MS);
 }
 
 uint64_t peer_messages_tick(struct host *host)

@@ -111,11 +111,6 @@ enum nk_err startup_load_identity(struct host *host, uint32_t *out_previous_supp
         /* From this point, files may be written in a format that an earlier release cannot read. */
         err = identity_start(host->context, identity, reason);
     }
-    if (err == NK_OK) {
-        char store[17];
-        (void)snprintf(store, sizeof store, "%016" PRIx64, identity->store);
-        nk_log_info(&host->env->log, "shardhost", "opening store", NK_LOG_TEXT("store", store));
-    }
     return err;
 }
 

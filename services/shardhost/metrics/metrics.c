@@ -262,10 +262,13 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
         "with lower scores. Each slow peer adds 1, a saturated network adds 500, a slow Raft log "
         "or event loop adds 1000, a full disk adds 10000, and a stalled Raft log adds 100000.",
         &metrics->penalty);
-    nk_registry_gauge(registry, "shardhost_election_backoff_milliseconds",
-                      "Time that this node currently adds to its election timeout, because a node "
-                      "that seemed to have failed responded again.",
-                      &metrics->election_backoff_ms);
+    const struct nk_metric backoff = {
+        .name = "shardhost_election_backoff_seconds",
+        .help = "Time that this node currently adds to its election timeout, because a node that "
+                "seemed to have failed responded again.",
+        .scale = NK_SCALE_US_AS_SECONDS,
+    };
+    (void)nk_registry_add_gauge(registry, &backoff, &metrics->election_backoff_us);
     nk_registry_counter(registry, "shardhost_leader_evacuations_total",
                         "Number of leadership transfers started because this node was degraded or "
                         "was being drained of leaders.",

@@ -43,7 +43,7 @@ struct metrics {
     struct nk_gauge disk_free_bytes;
     struct nk_gauge disk_stalled;
     struct nk_gauge penalty;
-    struct nk_gauge election_backoff_ms;
+    struct nk_gauge election_backoff_us;
     struct nk_counter leader_evacuations;
 
     /* The estimated number of keys. */

@@ -9,7 +9,6 @@ import contextlib
 import json
 import os
 import random
-import shutil
 import subprocess
 import threading
 import time

@@ -244,7 +244,8 @@ class Misconfiguration(unittest.TestCase):
         lsm = node.data_dir / "lsm"
         saved = self.directory / "saved"
         shutil.copytree(lsm, saved)
-        for lost in (["shard-1"], ["shard-1", "shard-2", "shard-3"], ["shard-1", "shard-1 file"]):
+        for lost, shards in ((["shard-1"], "1"), (["shard-1", "shard-2", "shard-3"], "1-3"),
+                             (["shard-1", "shard-1 file"], "1")):
             with self.subTest(lost):
                 for name in lost:
                     if name.endswith("file"):
@@ -256,8 +257,6 @@ class Misconfiguration(unittest.TestCase):
                     node.start()
                     quarantined = self.count_quarantined(node)
                     health = node.http("shardhost", "GET", "/health").body
-                    shards = ", ".join(str(i) for i in range(1, len(lost) + 1)
-                                       if f"shard-{i}" in lost or i == 1)
                     harness.wait_for(lambda: f"it is corrupt: {shards}\n" in self.status(node),
                                      "the status to list the corrupt shards")
                     self.assertEqual(node.stop(), 0)
