@@ -213,13 +213,14 @@ static void evacuate_leaders(struct host *host, uint64_t now_us, bool early)
 {
     /* On a slow link, a leadership transfer would time out while queued behind the backlog, and the
      * leader would then accept new writes again. Repeating the request extends the transfer until
-     * the backlog has been sent. */
+     * the backlog has been sent. A transfer that has timed out nevertheless, for example during a
+     * pause, is repeated at once, because the backlog would grow again during a backoff. */
     bool congested = peers_are_congested(host->peers);
     size_t count = 0;
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         bool in_progress = replica->transferring;
         if (!replica->is_leader ||
-            (in_progress ? !congested : now_us < replica->evacuation.retry_us) ||
+            (!congested && (in_progress || now_us < replica->evacuation.retry_us)) ||
             (early && !other_logs_are_responsive(replica))) {
             continue;
         }
