@@ -188,7 +188,7 @@ static const struct advice_row rows[] = {
      "{nodes} {has|have} too little space to rebuild {its|their} diverged replicas",
      {{"Enlarge {its disk|their disks}.", DO(ENLARGE_DISKS)}}},
     {NK_PROBLEM(DATA_SET_ASIDE), "verify",
-     "{nodes} {keeps|keep} the data of diverged replicas in data_dir/diverged: {count}",
+     "{nodes} {keeps|keep} the data of diverged replicas in data_dir/diverged ({count} in total)",
      {{"Test the memory and the disk, and delete that directory when you no longer need it.",
        DO(MANUAL)}}},
 
@@ -236,7 +236,7 @@ static const struct advice_row rows[] = {
      "{shard_count} cannot be repaired or moved: earlier copies made no progress",
      {{"Check the logs of the nodes that sent and received the copies.", DO(MANUAL)}}},
     {NK_PROBLEM(REPLICAS_LAGGING), "repair",
-     "{nodes} {has|have} replicas that are not following their leaders: {count}", {{0}}},
+     "{nodes} {has|have} replicas that are not following their leaders ({count} in total)", {{0}}},
     {NK_PROBLEM(UNDER_REPLICATED), "repair", "{shard_count} {is/are} under-replicated",
      {{"Before you stop a node, run", RUN("norikvctl ok-to-stop NODE")}}},
     {NK_PROBLEM(REPLICATION_UNKNOWN), "repair",

@@ -250,7 +250,7 @@ Test(ctl_status, summarizes_problems_that_affect_all_nodes)
     }
     run_status(17);
     expect_output("nodes   50 nodes (n0, n1, n2, n3, n4, ...) are degraded");
-    expect_output("have replicas that are not following their leaders: 100\n");
+    expect_output("have replicas that are not following their leaders (100 in total)\n");
     expect_output("network 47 nodes (n1, n2, n3, n4, n5, ...) have no working link to up to 47");
     expect_output("moves   n0 and n1 are being decommissioned\n");
 }
