@@ -61,6 +61,9 @@ static void log_event(void *ctx, enum nk_log_level level, const char *target, co
     (void)field_count;
     fake->log_counts[level]++;
     (void)snprintf(fake->log_message, sizeof fake->log_message, "%s", message);
+    if (level == NK_LOG_ERROR) {
+        (void)snprintf(fake->error_message, sizeof fake->error_message, "%s", message);
+    }
 }
 
 static const struct nk_log_ops log_ops = {log_event};

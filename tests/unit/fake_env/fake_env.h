@@ -76,8 +76,9 @@ struct fake_env {
     struct fake_env_fault faults[FAKE_ENV_CALL_COUNT];
     uint64_t log_counts[NK_LOG_ERROR + 1];
 
-    /* The most recent log message. */
+    /* The most recent log message, and the most recent one of level NK_LOG_ERROR. */
     char log_message[160];
+    char error_message[160];
 
     /* Owns the messages that fake_env_message returns. */
     struct nk_arena unpacked;

@@ -406,8 +406,9 @@ Test(shardhost_startup, quarantines_missing_tree_if_the_log_is_truncated)
 
     /* The first start leaves an empty tree behind. */
     for (size_t start = 0; start < 2; start++) {
+        node.fake.error_message[0] = '\0';
         must_start(&node);
-        cr_expect_str_eq(node.fake.log_message,
+        cr_expect_str_eq(node.fake.error_message,
                          "the shard is quarantined because its data is corrupt or unreadable");
         expect_quarantined(&node, 3);
         expect_replica_reported(&node, 3);
