@@ -143,14 +143,16 @@ static bool effective_peer_state(const struct host *host, uint64_t store,
 }
 
 /* Returns whether a voter that is not caught up may become the leader, because this host's network
- * is what holds it back. The voter catches up during the transfer, which stops new writes. */
+ * is what holds it back. The voter catches up during the transfer, which stops new writes. The
+ * missing entries keep aging meanwhile, so the limit on the lag applies only to the first transfer
+ * of a term. Giving up later would leave this leader with a backlog that only grows. */
 static bool lags_behind_saturated_link(const struct replica *replica, raft_id id)
 {
     const struct host *host = replica->host;
     uint64_t lag_ms;
     return peers_saturation(host->peers) != PEERS_NOT_SATURATED &&
            raft_lag(replica->raft, id, host_now_us(host) / NK_US_PER_MS, &lag_ms) &&
-           lag_ms <= SATURATED_LAG_MS_MAX;
+           (lag_ms <= SATURATED_LAG_MS_MAX || replica->evacuation.term == replica->term);
 }
 
 /* Returns the voter with the lowest penalty below this host's, or 0. A voter that is not caught up
@@ -335,8 +337,11 @@ uint64_t evacuation_tick(struct host *host)
 
     /* The penalty for recent saturation prevents transfers to this host, but does not cause
      * transfers away from it. Otherwise, after a burst that saturated every host, the last host to
-     * recover would give up the leadership of all its shards. */
-    bool recovering = peers_saturation(host->peers) == PEERS_RECENTLY_SATURATED;
+     * recover would give up the leadership of all its shards. An evacuation that has begun
+     * continues while a link is congested, because an interruption would let the backlog grow
+     * again. */
+    bool recovering = peers_saturation(host->peers) == PEERS_RECENTLY_SATURATED &&
+                      (host->evacuation->worse_since_us == 0 || !peers_are_congested(host->peers));
     penalty -= recovering * PENALTY_SATURATED;
     if (penalty == 0 || peers_lowest_penalty(host->peers) >= penalty) {
         host->evacuation->worse_since_us = 0;
