@@ -7,8 +7,6 @@
 #include "common/base/codec.h"
 #include "common/base/crc32c.h"
 #include "common/service/meta_writer.h"
-#include "common/service/version.h"
-#include "services/shardhost/membership/cluster_version.h"
 
 #define VERSION         ((uint32_t)1)
 #define SHARDS_PER_PAGE ((uint32_t)1024)
@@ -119,7 +117,7 @@ void missed_writes_save(struct host *host)
             missed->pages[shard / SHARDS_PER_PAGE].unsaved = true;
         }
     }
-    if (nk_meta_writer_busy(&missed->writer) || cluster_version_current(host) < NK_VERSION_0_11) {
+    if (nk_meta_writer_busy(&missed->writer)) {
         return;
     }
     for (uint32_t number = 0; number < missed->page_count; number++) {

@@ -4,8 +4,12 @@
  * for each data shard (see replica_report_missed_write). A recovery needs these positions to
  * recognize an outdated survivor, and a power failure erases all cluster views.
  *
- * Each value "missed-writes/<number>" in meta/shardhost covers 1,024 shards. Nothing is written
- * before cluster version 0.11, and a corrupt value is ignored. The encoding is little-endian:
+ * Each value "missed-writes/<number>" in meta/shardhost covers 1,024 shards. A corrupt value is
+ * ignored. The values are written at every cluster version, because version 0.10.0 never reads or
+ * lists them. They remain valid after a rollback, because a position that was once committed is a
+ * lower bound forever, and a recovery or a restore continues in a higher term.
+ *
+ * The encoding is little-endian:
  *
  *   0    4       version, 1
  *   4    16384   the term and the index for each shard, or zeros

@@ -7,7 +7,6 @@
 
 #include <inttypes.h>
 
-#include "common/service/version.h"
 #include "tests/sim/cluster/operator/faults.h"
 #include "tests/sim/cluster/swarm/swarm.h"
 
@@ -678,8 +677,7 @@ static struct witness witness_outage(struct swarm *swarm, uint32_t shard, struct
     struct scenario *scenario = &swarm->scenario;
     const struct observed_replica *replicas = swarm->shards[shard].replicas;
     (void)scenario_wait_random(scenario, 2000, 3000);
-    bool is_durable = oracle_registry(scenario->oracle)->cluster_version >= NK_VERSION_0_11 &&
-                      !swarm_has(swarm, FEATURE_SMALL_DISKS);
+    bool is_durable = !swarm_has(swarm, FEATURE_SMALL_DISKS);
     struct witness witness = {
         .starts = count_starts(machine),
         .durable_store = is_durable ? machine->store : 0,
