@@ -168,6 +168,30 @@ static void activate_survivors(struct nk_cluster_registry *registry)
     }
 }
 
+static bool has_log_entries(const Norikv__Internal__V1__RecoveryReport *report)
+{
+    bool found = false;
+    for (size_t i = 0; i < report->n_replicas; i++) {
+        found |= report->replicas[i]->last_index > 0;
+    }
+    return found;
+}
+
+/* Adds the salvaged stores to a registry that has no active store left. Shards without survivors
+ * are re-created on active stores, so the recovery needs at least one. Empty stores are not added,
+ * because their previous data may still be waiting in lost/. */
+static void admit_salvaged_stores(struct recovery_plan *plan)
+{
+    for (size_t i = 0; i < plan->input.current->count; i++) {
+        const struct recovery_report *report = &plan->input.current->items[i];
+        if (has_log_entries(report->message)) {
+            /* A store that has been removed from the cluster is rejected. */
+            (void)!nk_cluster_registry_join(&plan->registry, report->message->store,
+                                            report->node_id);
+        }
+    }
+}
+
 /* Turns the plan's registry into a version that supersedes every version that the lost nodes could
  * have committed. All shards restart in the same term, because the last term of a shard without
  * survivors is unknown. */
@@ -191,6 +215,9 @@ static enum nk_err issue_registry(struct recovery_plan *plan, struct nk_text *re
     registry->recovery_term = (uint32_t)term;
     registry->version = (struct nk_registry_version){.recovery = registry->version.recovery + 1};
     activate_survivors(registry);
+    if (nk_cluster_registry_count(registry, NK_STORE_ACTIVE) == 0) {
+        admit_salvaged_stores(plan);
+    }
 
     /* Only a leader of the system shard can show that the survivors have not missed a hold. An
      * unwanted hold can be released, but the cluster version never decreases. */
@@ -282,7 +309,8 @@ static enum nk_err choose_stage(struct recovery_plan *plan, struct nk_text *reas
     }
     if (nk_cluster_registry_count(&plan->registry, NK_STORE_ACTIVE) == 0) {
         nk_text_add(reason,
-                    "no member of the cluster has survived; restore a backup into a new cluster");
+                    "no member of the cluster has survived; salvage any data in data_dir/lost, or "
+                    "restore a backup into a new cluster");
         return NK_CONFLICT;
     }
 

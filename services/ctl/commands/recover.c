@@ -444,7 +444,7 @@ static void print_warnings(const recover_response *plan)
                "schedules and placement. It cancels all decommissions.\n"
                "Warning: A recovery discards the data of every node not listed as surviving.\n"
                "Warning: Wipe the data directories of the lost nodes before you start them again,\n"
-               "because together they may still form a quorum.");
+               "because together they may still form a quorum. Do not wipe a salvaged node.");
     if (!plan->has_backup && plan->backup_error[0] == '\0') {
         (void)puts("Warning: No backup of this cluster was found. If you expected one, make sure\n"
                    "that backup.target is mounted, because a backup may be newer than a survivor.");

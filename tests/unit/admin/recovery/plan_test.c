@@ -37,6 +37,10 @@ struct situation {
     /* Whether each replica of n1 already leads its shard as the only voter. */
     bool restarted;
 
+    /* Whether n1 has a new store, which the registry does not list, and whether it has no data. */
+    bool new_store;
+    bool empty;
+
     /* The cluster version, or 0 for the version of this program. */
     uint32_t cluster_version;
 
@@ -85,8 +89,8 @@ static struct outcome plan_recovery(struct situation situation, struct nk_buf *o
         .configuration = nk_binary_of(nk_buf_bytes(&system_configuration)),
     };
     const Norikv__Internal__V1__RecoveryReport message = {
-        .store = 1,
-        .n_replicas = situation.system_survivor ? 2 : 1,
+        .store = situation.new_store ? 5 : 1,
+        .n_replicas = situation.empty ? 0 : 1 + (size_t)situation.system_survivor,
         .replicas = (Norikv__Internal__V1__RecoveryReplica *[]){&replica, &system_replica},
         .n_highest_replica_ids = 2,
         .highest_replica_ids = (uint64_t[]){1, 0},
@@ -125,8 +129,8 @@ static struct outcome plan_recovery(struct situation situation, struct nk_buf *o
         .confirm = situation.confirm,
         .plan_id = situation.plan_id != NULL ? situation.plan_id : (char[]){""},
         .after_term = situation.after_term,
-        .n_lost_nodes = situation.names_n3 ? 2 : 1,
-        .lost_nodes = (char *[]){stores[1].node_id, stores[2].node_id}};
+        .n_lost_nodes = situation.names_n3 || situation.new_store ? 2 : 1,
+        .lost_nodes = (char *[]){stores[1].node_id, stores[situation.new_store ? 0 : 2].node_id}};
     struct nk_cluster *gossip;
     nk_cluster_new(&gossip);
     struct shard_backup no_backup[2] = {0};
@@ -166,6 +170,12 @@ static struct outcome plan_recovery(struct situation situation, struct nk_buf *o
 Test(recovery_plan, term_exceeds_the_elections_after_a_restore_that_the_survivors_missed)
 {
     cr_expect_gt(PLAN(0).term, WALL_SECONDS + 1000);
+}
+
+Test(recovery_plan, proceeds_without_any_member_only_if_a_new_store_has_data)
+{
+    cr_expect_eq(PLAN(.new_store = true).err, NK_OK);
+    cr_expect_eq(PLAN(.new_store = true, .empty = true).err, NK_CONFLICT);
 }
 
 Test(recovery_plan, keeps_the_recreated_shards_of_an_unfinished_recovery)
