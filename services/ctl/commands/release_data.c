@@ -11,13 +11,13 @@
 static const char help[] =
     "Usage: norikvctl release-data [OPTION...] NODE\n"
     "\n"
-    "Delete the obsolete data that the status command reports for NODE, so that a repair has\n"
-    "enough disk space. The data is the directory data_dir/lost, or the tables of replicas that\n"
-    "are waiting for a snapshot. Data that was set aside after a divergence is not deleted.\n"
+    "Delete all obsolete data that the status command reports for NODE. The data is the directory\n"
+    "data_dir/lost or data_dir/salvaged, or the tables of replicas that are waiting for a\n"
+    "snapshot. Data that was set aside after a divergence is not deleted.\n"
     "\n"
-    "A node deletes such data by itself once the other replicas have confirmed that they hold\n"
-    "the shard. The data that remains may be the last copy of some writes, so first start any\n"
-    "node that is down, or copy the data directory to another disk.\n"
+    "Except for data_dir/salvaged, a node deletes such data by itself once the other replicas\n"
+    "have confirmed that they hold the shard. The data that remains may be the last copy of some\n"
+    "writes, so first start any node that is down, or copy the data directory to another disk.\n"
     "\n"
     "On a terminal, the command asks for confirmation.\n"
     "\n"
@@ -37,6 +37,7 @@ static void print_json(const Norikv__V1__ReleaseDataResponse *response)
     ctl_json_numbers(&json, "lost_shards", response->lost_shards, response->n_lost_shards);
     ctl_json_number(&json, "replica_bytes", response->replica_bytes);
     ctl_json_numbers(&json, "replica_shards", response->replica_shards, response->n_replica_shards);
+    ctl_json_number(&json, "salvaged_bytes", response->salvaged_bytes);
     ctl_json_end(&json);
     nk_buf_deinit(&memory);
 }
@@ -46,6 +47,9 @@ static void print_text(const Norikv__V1__ReleaseDataResponse *response)
     if (response->lost_bytes > 0) {
         (void)printf("deleting data_dir/lost (%" PRIu64 " bytes)\n", response->lost_bytes);
     }
+    if (response->salvaged_bytes > 0) {
+        (void)printf("deleting data_dir/salvaged (%" PRIu64 " bytes)\n", response->salvaged_bytes);
+    }
     if (response->n_replica_shards > 0) {
         struct nk_buf list = {0};
         nk_shard_list_format(&list, response->replica_shards, response->n_replica_shards);
@@ -53,7 +57,7 @@ static void print_text(const Norikv__V1__ReleaseDataResponse *response)
                      response->n_replica_shards == 1 ? "shard" : "shards", (const char *)list.data,
                      response->replica_bytes);
         nk_buf_deinit(&list);
-    } else if (response->lost_bytes == 0) {
+    } else if (response->lost_bytes == 0 && response->salvaged_bytes == 0) {
         (void)puts("no data is waiting to be released");
     }
 }

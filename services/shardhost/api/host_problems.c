@@ -2,6 +2,7 @@
 
 #include "services/shardhost/api/release_data.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/lifecycle/lost_data.h"
 #include "services/shardhost/replica/verification.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/replica/set_aside.h"
@@ -62,7 +63,12 @@ static void add_obsolete_data(struct nk_problem_list *list, Norikv__V1__Problem_
 static void find_space_shortages(const struct host *host, struct nk_problem_list *list)
 {
     struct obsolete_data data = release_data_list(host);
-    add_obsolete_data(list, NK_PROBLEM(LOST_DATA_RETAINED), data.lost_bytes, &data.lost_shards);
+    Norikv__V1__Problem__Code lost_code = lost_data_awaits_operator(host)
+                                              ? NK_PROBLEM(LOST_DATA_RETAINED)
+                                              : NK_PROBLEM(LOST_DATA_LEFT);
+    add_obsolete_data(list, lost_code, data.lost_bytes, &data.lost_shards);
+    add_obsolete_data(list, NK_PROBLEM(SALVAGED_DATA_LEFT), data.salvaged_bytes,
+                      &(struct nk_buf){0});
     add_obsolete_data(list, NK_PROBLEM(OUTDATED_TABLES_RETAINED), data.replica_bytes,
                       &data.replica_shards);
     release_data_deinit(&data);

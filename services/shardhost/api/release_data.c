@@ -10,9 +10,12 @@
 struct obsolete_data release_data_list(const struct host *host)
 {
     struct obsolete_data data = {0};
-    if (lost_data_awaits_operator(host)) {
-        data.lost_bytes = lost_data_bytes(host);
+    if (lost_data_is_releasable(host, LOST_DATA_RESET)) {
+        data.lost_bytes = lost_data_bytes(host, LOST_DATA_RESET);
         lost_data_list_shards(host, &data.lost_shards);
+    }
+    if (lost_data_is_releasable(host, LOST_DATA_SALVAGED)) {
+        data.salvaged_bytes = lost_data_bytes(host, LOST_DATA_SALVAGED);
     }
     for (uint32_t id = 0; !work_queue_is_empty(host, WORK_SNAPSHOT) && id < host->shard_count;
          id++) {
@@ -41,8 +44,12 @@ static void release_listed_data(struct host *host, struct caller caller)
     response.replica_bytes = data.replica_bytes;
     response.replica_shards = (uint32_t *)(void *)data.replica_shards.data;
     response.n_replica_shards = data.replica_shards.size / sizeof(uint32_t);
+    response.salvaged_bytes = data.salvaged_bytes;
     if (data.lost_bytes > 0) {
-        lost_data_force_release(host);
+        lost_data_force_release(host, LOST_DATA_RESET);
+    }
+    if (data.salvaged_bytes > 0) {
+        lost_data_force_release(host, LOST_DATA_SALVAGED);
     }
     for (size_t i = 0; i < response.n_replica_shards; i++) {
         snapshot_space_force_release(host->by_shard[response.replica_shards[i]]);

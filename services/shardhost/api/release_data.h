@@ -1,7 +1,8 @@
 #pragma once
 
-/* Lists and releases the obsolete data whose space a repair needs, but whose release check has
- * failed (replica/release_check.h). All functions must be called on the event loop thread. */
+/* Lists and releases the obsolete data that a host does not delete by itself, for example because
+ * its release check has failed (replica/release_check.h). All functions must be called on the event
+ * loop thread. */
 
 #include "services/shardhost/host/host.h"
 
@@ -10,6 +11,9 @@ struct obsolete_data {
     /* The contents of lost/. */
     uint64_t lost_bytes;
     struct nk_buf lost_shards;
+
+    /* The contents of salvaged/. */
+    uint64_t salvaged_bytes;
 
     /* The tables that snapshots will replace. */
     uint64_t replica_bytes;

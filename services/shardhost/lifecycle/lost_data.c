@@ -30,8 +30,10 @@ struct lost_tree {
     struct lsm_sequence position;
 };
 
+/* The contents of one directory. host->lost_data is an array that is indexed by lost_data_kind. */
 struct lost_data {
     struct host *host;
+    const char *directory;
 
     /* Whether the directory exists. */
     bool present;
@@ -59,13 +61,18 @@ struct lost_data {
 
 void lost_data_open(struct host *host)
 {
-    host->lost_data = nk_alloc_zero(1, sizeof *host->lost_data);
-    host->lost_data->host = host;
+    host->lost_data = nk_alloc_zero(LOST_DATA_KIND_COUNT, sizeof *host->lost_data);
+    host->lost_data[LOST_DATA_RESET] =
+        (struct lost_data){.host = host, .directory = LOST_DIRECTORY};
+    host->lost_data[LOST_DATA_SALVAGED] =
+        (struct lost_data){.host = host, .directory = SALVAGED_DIRECTORY};
 }
 
 void lost_data_close(struct host *host)
 {
-    nk_free(host->lost_data->trees);
+    for (size_t kind = 0; kind < LOST_DATA_KIND_COUNT; kind++) {
+        nk_free(host->lost_data[kind].trees);
+    }
     nk_free(host->lost_data);
     host->lost_data = NULL;
 }
@@ -98,9 +105,10 @@ static uint64_t directory_bytes(const struct nk_fs *fs, const char *directory)
     return total_bytes;
 }
 
-static void tree_directory(const struct lost_tree *tree, char out[PATH_BYTES])
+static void tree_directory(const struct lost_data *lost, const struct lost_tree *tree,
+                           char out[PATH_BYTES])
 {
-    int size = snprintf(out, PATH_BYTES, LOST_DIRECTORY "/%" PRIu64 "/", tree->incident);
+    int size = snprintf(out, PATH_BYTES, "%s/%" PRIu64 "/", lost->directory, tree->incident);
     replica_directory(tree->shard, out + size, PATH_BYTES - (size_t)size);
 }
 
@@ -108,11 +116,11 @@ static void load_incident(struct lost_data *lost, uint64_t incident)
 {
     struct host *host = lost->host;
     char path[PATH_BYTES];
-    (void)snprintf(path, sizeof path, LOST_DIRECTORY "/%" PRIu64 "/raft", incident);
+    (void)snprintf(path, sizeof path, "%s/%" PRIu64 "/raft", lost->directory, incident);
     lost->log_bytes += directory_bytes(&host->env->fs, path);
     for (uint32_t shard = 0; shard < host->shard_count; shard++) {
         struct lost_tree tree = {.incident = incident, .shard = shard};
-        tree_directory(&tree, path);
+        tree_directory(lost, &tree, path);
         tree.bytes = directory_bytes(&host->env->fs, path);
         if (tree.bytes > 0) {
             (void)!lsm_read_position(host->engine, path, &tree.position);
@@ -122,11 +130,11 @@ static void load_incident(struct lost_data *lost, uint64_t incident)
     }
 }
 
-void lost_data_load(struct host *host)
+static void load_directory(struct lost_data *lost)
 {
-    struct lost_data *lost = host->lost_data;
     struct nk_buf names = {0};
-    lost->present = nk_fs_list(&host->env->fs, LOST_DIRECTORY, collect_name, &names) == NK_OK;
+    lost->present =
+        nk_fs_list(&lost->host->env->fs, lost->directory, collect_name, &names) == NK_OK;
     for (size_t at = 0; at < names.size; at += strlen((const char *)names.data + at) + 1) {
         uint64_t incident;
         if (nk_text_parse_u64(nk_bytes_of_string((const char *)names.data + at), &incident)) {
@@ -134,15 +142,22 @@ void lost_data_load(struct host *host)
         }
     }
     nk_buf_deinit(&names);
-    if (lost->present) {
+}
+
+void lost_data_load(struct host *host)
+{
+    for (size_t kind = 0; kind < LOST_DATA_KIND_COUNT; kind++) {
+        load_directory(&host->lost_data[kind]);
+    }
+    if (host->lost_data[LOST_DATA_RESET].present) {
         /* This store replaces a lost store, so it must catch up before it is ready. */
         readiness_record_join(host, true);
     }
 }
 
-uint64_t lost_data_bytes(const struct host *host)
+uint64_t lost_data_bytes(const struct host *host, enum lost_data_kind kind)
 {
-    const struct lost_data *lost = host->lost_data;
+    const struct lost_data *lost = &host->lost_data[kind];
     uint64_t bytes = lost->log_bytes;
     for (size_t i = 0; i < lost->tree_count; i++) {
         bytes += lost->trees[i].state != TREE_DELETED ? lost->trees[i].bytes : 0;
@@ -152,7 +167,7 @@ uint64_t lost_data_bytes(const struct host *host)
 
 void lost_data_list_shards(const struct host *host, struct nk_buf *out)
 {
-    const struct lost_data *lost = host->lost_data;
+    const struct lost_data *lost = &host->lost_data[LOST_DATA_RESET];
     bool *remains = nk_alloc_zero(host->shard_count, sizeof *remains);
     for (size_t i = 0; i < lost->tree_count; i++) {
         remains[lost->trees[i].shard] |= lost->trees[i].state != TREE_DELETED;
@@ -167,11 +182,13 @@ void lost_data_list_shards(const struct host *host, struct nk_buf *out)
 
 /* ---- Deleting ---- */
 
-/* Deletes the first leaf directory under lost/. Each call restarts at the top, so the deletion
+/* Deletes the first leaf directory under `top`. Each call restarts at the top, so the deletion
  * needs no recursion and can resume after a crash. */
-static enum nk_err remove_leaf_directory(const struct nk_fs *fs, bool *out_finished)
+static enum nk_err remove_leaf_directory(const struct nk_fs *fs, const char *top,
+                                         bool *out_finished)
 {
-    char path[PATH_BYTES] = LOST_DIRECTORY;
+    char path[PATH_BYTES];
+    (void)snprintf(path, sizeof path, "%s", top);
     enum nk_err err = NK_CONFLICT;
     for (size_t depth = 0; depth <= DEPTH_MAX && err == NK_CONFLICT; depth++) {
         struct nk_buf names = {0};
@@ -198,12 +215,12 @@ static void delete_lost_data_run(struct nk_job *job)
     struct lost_data *lost = NK_CONTAINER_OF(job, struct lost_data, job);
     lost->err = NK_OK;
     for (bool finished = lost->reason == NULL; !finished && lost->err == NK_OK;) {
-        lost->err = remove_leaf_directory(&lost->host->env->fs, &finished);
+        lost->err = remove_leaf_directory(&lost->host->env->fs, lost->directory, &finished);
     }
     for (size_t i = 0; i < lost->tree_count && lost->err == NK_OK; i++) {
         if (lost->trees[i].state == TREE_DELETING) {
             char path[PATH_BYTES];
-            tree_directory(&lost->trees[i], path);
+            tree_directory(lost, &lost->trees[i], path);
             lost->err = lsm_remove(lost->host->engine, path);
         }
     }
@@ -233,23 +250,24 @@ static void delete_lost_data_done(struct nk_job *job)
     bool deleted = lost->err == NK_OK || lost->err == NK_NOT_FOUND;
     size_t count = finish_trees(lost, deleted ? TREE_DELETED : TREE_PRESENT);
     if (!deleted) {
-        nk_log_warn(&host->env->log, "shardhost", "failed to delete the data of the reset store",
-                    NK_LOG_TEXT("directory", LOST_DIRECTORY),
+        nk_log_warn(&host->env->log, "shardhost", "failed to delete the data of a previous store",
+                    NK_LOG_TEXT("directory", lost->directory),
                     NK_LOG_TEXT("error", nk_err_name(lost->err)));
 
         /* Unless the error is transient, the deletion is retried after the next start or on an
          * operator's request. */
         lost->present = nk_err_is_shortage(lost->err);
+        lost->forced &= lost->present;
         lost->unconfirmed = true;
     } else if (lost->reason != NULL) {
-        nk_log_info(&host->env->log, "shardhost", "deleted the data of the reset store",
-                    NK_LOG_TEXT("directory", LOST_DIRECTORY), NK_LOG_TEXT("reason", lost->reason));
+        nk_log_info(&host->env->log, "shardhost", "deleted the data of a previous store",
+                    NK_LOG_TEXT("directory", lost->directory), NK_LOG_TEXT("reason", lost->reason));
         nk_free(lost->trees);
-        *lost = (struct lost_data){.host = host};
+        *lost = (struct lost_data){.host = host, .directory = lost->directory};
     } else {
         nk_log_info(&host->env->log, "shardhost",
                     "released tables of the reset store to make space",
-                    NK_LOG_TEXT("directory", LOST_DIRECTORY), NK_LOG_NUMBER("shards", count));
+                    NK_LOG_TEXT("directory", lost->directory), NK_LOG_NUMBER("shards", count));
         nk_counter_add(&host->metrics.released_copies, count);
     }
     disk_check_space(&host->disk);
@@ -269,6 +287,21 @@ static void start_deletion(struct lost_data *lost, const char *reason)
 }
 
 /* ---- Deciding ---- */
+
+/* Returns whether gossip reports a leader and all replicas for every shard. */
+static bool is_fully_replicated(const struct host *host)
+{
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    for (uint32_t id = 0; id < host->shard_count; id++) {
+        const struct nk_cluster_shard *shard =
+            nk_cluster_shard(nk_gossip_client_cluster(host->gossip_client), id);
+        if (shard == NULL || shard->leader_node[0] == '\0' || (shard->lost | shard->copying) != 0 ||
+            shard->replica_count < nk_cluster_registry_expected_replicas(registry, id)) {
+            return false;
+        }
+    }
+    return true;
+}
 
 /* Returns whether every shard is fully replicated without the node's earlier stores, and no
  * recovery has followed their reset, because it would have banned them.
@@ -294,15 +327,7 @@ static bool earlier_stores_are_replaced(const struct host *host)
             any_removed |= record->state == NK_STORE_REMOVED;
         }
     }
-    for (uint32_t id = 0; any_removed && id < host->shard_count; id++) {
-        const struct nk_cluster_shard *shard =
-            nk_cluster_shard(nk_gossip_client_cluster(host->gossip_client), id);
-        if (shard == NULL || shard->leader_node[0] == '\0' || (shard->lost | shard->copying) != 0 ||
-            shard->replica_count < nk_cluster_registry_expected_replicas(registry, id)) {
-            return false;
-        }
-    }
-    return any_removed;
+    return any_removed && is_fully_replicated(host);
 }
 
 /* Returns whether no replica on this store may have inherited an error from its source. Until then,
@@ -399,36 +424,56 @@ static bool release_directory(struct lost_data *lost, release_poll *poll, const 
 
 void lost_data_tick(struct host *host)
 {
-    struct lost_data *lost = host->lost_data;
+    for (size_t kind = 0; kind < LOST_DATA_KIND_COUNT && !host->stopping; kind++) {
+        if (host->lost_data[kind].forced && !host->lost_data[kind].deleting) {
+            start_deletion(&host->lost_data[kind], "an operator has released it");
+        }
+    }
+    struct lost_data *lost = &host->lost_data[LOST_DATA_RESET];
     if (!lost->present || lost->deleting || host->stopping) {
         return;
     }
     lost->unconfirmed = false;
     uint64_t bytes = shortage_bytes(host);
-    if (lost->forced) {
-        start_deletion(lost, "an operator has released it");
-    } else if (earlier_stores_are_replaced(host) && new_copies_are_verified(host)) {
+    if (earlier_stores_are_replaced(host) && new_copies_are_verified(host)) {
         (void)release_directory(lost, release_check_poll_unrecovered,
                                 "all shards are fully replicated and verified");
     }
     if (!lost->deleting && bytes > 0 &&
         membership_store_state(host, host->identity.store) == NK_STORE_ACTIVE) {
         const char *reason = "its space is needed, and the other voters hold all shards";
-        bool has_trees = lost_data_bytes(host) > lost->log_bytes;
+        bool has_trees = lost_data_bytes(host, LOST_DATA_RESET) > lost->log_bytes;
         lost->unconfirmed = !(has_trees ? release_trees(lost, bytes)
                                         : release_directory(lost, release_check_poll, reason));
     }
 }
 
-bool lost_data_awaits_operator(const struct host *host)
+static bool lacks_space(const struct host *host)
 {
-    return host->lost_data->unconfirmed && !host->lost_data->forced &&
-           (host->disk.full || copy_space_blocks_repair(host) ||
-            copy_space_shortage(host).bytes > 0);
+    return host->disk.full || copy_space_blocks_repair(host) || copy_space_shortage(host).bytes > 0;
 }
 
-void lost_data_force_release(struct host *host)
+bool lost_data_awaits_operator(const struct host *host)
 {
-    host->lost_data->forced = lost_data_bytes(host) > 0;
-    host->lost_data->present |= host->lost_data->forced;
+    const struct lost_data *lost = &host->lost_data[LOST_DATA_RESET];
+    return lost->unconfirmed && !lost->forced && lacks_space(host);
+}
+
+bool lost_data_is_releasable(const struct host *host, enum lost_data_kind kind)
+{
+    if (host->lost_data[kind].forced || lost_data_bytes(host, kind) == 0) {
+        return false;
+    }
+    bool needs_space =
+        kind == LOST_DATA_RESET ? lost_data_awaits_operator(host) : lacks_space(host);
+    return needs_space ||
+           (nk_store_in_service(membership_store_state(host, host->identity.store)) &&
+            is_fully_replicated(host));
+}
+
+void lost_data_force_release(struct host *host, enum lost_data_kind kind)
+{
+    struct lost_data *lost = &host->lost_data[kind];
+    lost->forced = lost_data_bytes(host, kind) > 0;
+    lost->present |= lost->forced;
 }

@@ -610,7 +610,9 @@ void advice_follow_once(struct swarm *swarm)
         if (swarm->outage_rounds != rounds) {
             return;
         }
-        if (!is_divergence(status->problems[i])) {
+        /* A notice requires no action, so the cluster must become healthy without one. */
+        bool is_notice = status->problems[i]->code == NK_PROBLEM(LOST_DATA_LEFT);
+        if (!is_notice && !is_divergence(status->problems[i])) {
             remedy_problem(swarm, status, status->problems[i]);
         }
     }

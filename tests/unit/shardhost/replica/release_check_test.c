@@ -315,8 +315,8 @@ Test(shardhost_release_check, a_reset_store_keeps_data_that_precedes_a_recovery)
     struct test_cluster cluster;
     open_with_reset_store(&cluster, true);
     run_with_gossip(&cluster, 20);
-    cr_assert_geq(lost_data_bytes(host_at(&cluster, 2)), SHARD_BYTES / 2);
-    cr_expect_eq(reported_bytes(&cluster), lost_data_bytes(host_at(&cluster, 2)));
+    cr_assert_geq(lost_data_bytes(host_at(&cluster, 2), LOST_DATA_RESET), SHARD_BYTES / 2);
+    cr_expect_eq(reported_bytes(&cluster), lost_data_bytes(host_at(&cluster, 2), LOST_DATA_RESET));
     request_release(&cluster);
     run_with_gossip(&cluster, 10);
     cr_expect_not(sim_fs_exists(cluster.hosts[2].fake.fs, "lost"));
@@ -361,18 +361,52 @@ Test(shardhost_release_check, a_replaced_store_is_deleted_despite_an_earlier_rec
     test_cluster_close(&cluster);
 }
 
+/* Runs while the new copy is unverified, which prevents the automatic deletion of lost/. */
+static void run_unverified(struct test_cluster *cluster, size_t span_ms)
+{
+    test_cluster_gossip(cluster);
+    for (size_t ms = 0; ms < span_ms; ms++) {
+        kv_set_independent(replica_at(cluster, 2)->kv, false);
+        test_cluster_run(cluster, 1);
+    }
+}
+
 Test(shardhost_release_check, a_replaced_store_is_kept_until_the_new_copy_is_verified)
 {
     struct test_cluster cluster;
     open_with_replaced_store(&cluster);
-    test_cluster_gossip(&cluster);
-    for (size_t ms = 0; ms < 10000; ms++) {
-        kv_set_independent(replica_at(&cluster, 2)->kv, false);
-        test_cluster_run(&cluster, 1);
-    }
+    run_unverified(&cluster, 10000);
     cr_expect(has_lost_directory(&cluster));
     run_with_gossip(&cluster, 10);
     cr_expect_not(has_lost_directory(&cluster));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_release_check, an_operator_can_release_lost_data_whose_space_is_not_needed)
+{
+    struct test_cluster cluster;
+    open_with_replaced_store(&cluster);
+    run_unverified(&cluster, 3000);
+    cr_expect_gt(reported_bytes(&cluster), 0);
+    cr_expect_not(lost_data_awaits_operator(host_at(&cluster, 2)));
+    request_release(&cluster);
+    run_unverified(&cluster, 3000);
+    cr_expect_not(has_lost_directory(&cluster));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_release_check, lost_data_is_not_released_before_the_shards_are_repaired)
+{
+    struct test_cluster cluster;
+    test_cluster_open_bootstrapped(&cluster);
+    write_values(&cluster, 2);
+    test_cluster_kill(&cluster, 1);
+    reset_store(&cluster);
+    run_with_gossip(&cluster, 3);
+    cr_expect_eq(reported_bytes(&cluster), 0);
+    request_release(&cluster);
+    run_with_gossip(&cluster, 3);
+    cr_expect(has_lost_directory(&cluster));
     test_cluster_close(&cluster);
 }
 
