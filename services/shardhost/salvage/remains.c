@@ -3,7 +3,6 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
-#include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/lifecycle/data_dir.h"
 #include "services/shardhost/replica/known_faults.h"
 #include "services/shardhost/replica/replica.h"
@@ -94,7 +93,7 @@ static enum nk_err link_tree(struct lsm_engine *engine, uint32_t id, const char 
     enum nk_err err = lsm_open(engine, tree, &db, NULL);
     if (err == NK_OK) {
         char target[NK_PATH_BYTES_MAX];
-        (void)snprintf(target, sizeof target, "%s/shard-%" PRIu32, directory, id);
+        (void)snprintf(target, sizeof target, "%s/%s", directory, tree);
         struct lsm_checkpoint *checkpoint = lsm_checkpoint_begin(db);
         err = lsm_checkpoint_save(checkpoint, target);
         lsm_checkpoint_end(&checkpoint);
@@ -240,10 +239,6 @@ static enum nk_err assess_shard(struct remains *remains, uint32_t id)
     shard->existed |= shard->has_tables || shard->tables_corrupt;
     follow_commands(shard);
 
-    /* Only a salvage in a cluster creates such a replica, so the log that it replaced had peers. */
-    remains->has_unlisted_peers |=
-        shard->replica == group_plan_replica_id(0, 0) && !shard->has_configuration;
-
     /* The last vote may be lost. It is not needed, because the new replica has another ID. */
     replay->term = nk_max_u64(replay->term, remains_last_position(shard).term);
     remains->highest_term = nk_max_u64(remains->highest_term, replay->term);
@@ -260,7 +255,23 @@ static enum nk_err assess_shard(struct remains *remains, uint32_t id)
     bool has_first_entries = !shard->had_peers || replay->applied.index >= replay->released.index;
     shard->complete =
         err == NK_OK && has_records && has_first_entries && has_last_entry && replaces_tables;
+    shard->lacks_records = shard->has_tables && !shard->complete && !replay_tables_behind(replay);
     return err == NK_FORMAT_TOO_NEW ? err : NK_OK;
+}
+
+/* Only a checkpoint can prove that a gap hides no configuration, because the entries that follow a
+ * flush do not. If a shard lacks records that no gap explains, the log has lost segments or is
+ * older than the tables. */
+static bool has_current_members(const struct remains *remains)
+{
+    uint32_t system_id = remains->shard_count - 1;
+    const struct shard_remains *system_shard = &remains->shards[system_id];
+    bool current = system_shard->has_configuration && !system_shard->replay.forgotten &&
+                   !raftlog_may_have_lost(remains->losses, system_id);
+    for (uint32_t id = 0; id < remains->shard_count; id++) {
+        current &= !remains->shards[id].lacks_records || raftlog_may_have_lost(remains->losses, id);
+    }
+    return current;
 }
 
 static enum nk_err read_log_remains(const struct nk_fs *fs, struct remains *remains,
@@ -283,6 +294,7 @@ static enum nk_err read_log_remains(const struct nk_fs *fs, struct remains *rema
     for (uint32_t id = 0; err == NK_OK && id < remains->shard_count; id++) {
         err = assess_shard(remains, id);
     }
+    remains->has_current_members = has_current_members(remains);
     return err;
 }
 

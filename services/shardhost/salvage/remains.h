@@ -43,6 +43,9 @@ struct shard_remains {
     /* Set if the remains are proven to include every entry that the replica had persisted. */
     bool complete;
 
+    /* Set if the log lacks records of the shard although its tables are intact and up to date. */
+    bool lacks_records;
+
     /* The remaining fields are used while the log is read. */
     enum remains_continuity continuity;
 
@@ -69,6 +72,9 @@ struct remains {
     /* Set if the log shows that a group has had a member that `registry` does not list, which means
      * that the registry is outdated. */
     bool has_unlisted_peers;
+
+    /* Set if the log proves that it contains the latest configuration of the system shard. */
+    bool has_current_members;
     const struct nk_cluster_registry *registry;
 };
 
@@ -80,7 +86,7 @@ NK_MUST_CHECK enum nk_err remains_read(const struct nk_service_context *context,
                                        struct remains *out_remains, struct nk_text *reason);
 void remains_deinit(struct remains *remains);
 
-/* Durably saves each intact tree as `directory`/shard-N. The tables are hard links. */
+/* Durably saves each intact tree as `directory`/lsm/shard-N. The tables are hard links. */
 NK_MUST_CHECK enum nk_err remains_link_tables(const struct nk_service_context *context,
                                               const struct remains *remains, const char *directory);
 

@@ -17,12 +17,11 @@
 #include "proto/frame.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/lifecycle/data_dir.h"
+#include "services/shardhost/lifecycle/lost_data.h"
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/salvage/remains.h"
 #include "services/shardhost/store/bootstrap_record.h"
-
-#define DIRECTORY   "salvaged"
 
 /* The new log is written under the first name, and gets the second once it is complete. */
 #define PARTIAL_LOG "raft.partial"
@@ -112,10 +111,15 @@ static enum nk_err read_metadata(struct salvage *salvage, struct nk_text *reason
     return err;
 }
 
-/* The registry file is not sufficient, because it may be older than the log. */
+/* Returns whether there is proof that the store has no peers. The registry file is not sufficient,
+ * because it may be outdated. The system shard adds a replica on the second store that joins, so
+ * its current configuration would show a peer that the file lacks. The settings are checked as
+ * well, because the whole data directory may be an old copy. */
 static bool is_only_store(const struct salvage *salvage)
 {
-    bool alone = !salvage->remains.has_unlisted_peers;
+    const struct nk_config *config = salvage->context->config;
+    bool alone = salvage->remains.has_current_members && !salvage->remains.has_unlisted_peers &&
+                 config->cluster.seed_nodes.count <= 1 && config->cluster.bootstrap_expect <= 1;
     for (size_t i = 0; i < salvage->registry.store_count; i++) {
         const struct nk_store_record *record = &salvage->registry.stores[i];
         alone &= is_own_store(salvage, record) || record->state == NK_STORE_REMOVED;
@@ -123,16 +127,14 @@ static bool is_only_store(const struct salvage *salvage)
     return alone;
 }
 
-/* Returns whether the store cannot start, or has a fault that no other node can repair. In a
- * cluster, a replica with corrupt tables is repaired by its group or by a recovery. */
+/* Returns whether the store cannot start, or has intact tables that it cannot use and that no other
+ * node can replace. A replica with corrupt tables is repaired by its group or by a recovery. */
 static bool needs_salvage(const struct salvage *salvage)
 {
     bool needed = !salvage->metadata_intact || salvage->remains.losses.rejected;
     for (uint32_t id = 0; id < salvage->remains.shard_count; id++) {
         const struct shard_remains *shard = &salvage->remains.shards[id];
-        bool lacks_records = shard->has_tables && !replay_tables_behind(&shard->replay);
-        needed |= salvage->alone ? shard->tables_corrupt || (shard->existed && !shard->complete)
-                                 : lacks_records && !shard->complete;
+        needed |= salvage->alone ? shard->has_tables && !shard->complete : shard->lacks_records;
     }
     return needed;
 }
@@ -397,32 +399,38 @@ static enum nk_err settle_new_log(const struct nk_fs *fs)
     return err == NK_OK ? move_durably(fs, "", NEW_LOG, "", DATA_LOG_DIRECTORY) : err;
 }
 
-static enum nk_err create_salvage_directory(struct salvage *salvage)
+/* Returns NK_CONFLICT if the directory exists, in which case it is durable as well. */
+static enum nk_err create_durably(const struct nk_fs *fs, const char *parent, const char *path)
 {
-    enum nk_err err = nk_fs_mkdir(salvage->fs, DIRECTORY);
-    if (err == NK_OK || err == NK_CONFLICT) {
-        err = nk_fs_sync_dir(salvage->fs, "");
-    }
-    for (uint32_t number = 1; err == NK_OK || err == NK_CONFLICT; number++) {
-        (void)snprintf(salvage->directory, sizeof salvage->directory, DIRECTORY "/%" PRIu32,
-                       number);
-        err = nk_fs_mkdir(salvage->fs, salvage->directory);
-        if (err == NK_OK) {
-            return nk_fs_sync_dir(salvage->fs, DIRECTORY);
-        }
-    }
-    return err;
+    enum nk_err err = nk_fs_mkdir(fs, path);
+    enum nk_err sync_err = err == NK_OK || err == NK_CONFLICT ? nk_fs_sync_dir(fs, parent) : err;
+    return sync_err != NK_OK ? sync_err : err;
 }
 
-/* Moves a tree or the log, whose name within `parent` is the last component of `path`. */
+static enum nk_err create_salvage_directory(struct salvage *salvage)
+{
+    enum nk_err err = create_durably(salvage->fs, "", SALVAGED_DIRECTORY);
+    err = err == NK_OK ? NK_CONFLICT : err;
+    for (uint32_t number = 1; err == NK_CONFLICT; number++) {
+        (void)snprintf(salvage->directory, sizeof salvage->directory,
+                       SALVAGED_DIRECTORY "/%" PRIu32, number);
+        err = create_durably(salvage->fs, SALVAGED_DIRECTORY, salvage->directory);
+    }
+    char trees[NAME_BYTES];
+    (void)snprintf(trees, sizeof trees, "%s/" DATA_TREES_DIRECTORY, salvage->directory);
+    return err == NK_OK ? create_durably(salvage->fs, salvage->directory, trees) : err;
+}
+
+/* Moves a tree or the log from the directory `parent` to the same path in the salvage directory. */
 static enum nk_err move_to_salvage_directory(const struct salvage *salvage, const char *parent,
                                              const char *path)
 {
-    const char *slash = strrchr(path, '/');
+    char target_parent[2 * NAME_BYTES];
     char target[2 * NAME_BYTES];
-    (void)snprintf(target, sizeof target, "%s/%s", salvage->directory,
-                   slash != NULL ? slash + 1 : path);
-    return move_durably(salvage->fs, parent, path, salvage->directory, target);
+    (void)snprintf(target_parent, sizeof target_parent, "%s%s%s", salvage->directory,
+                   parent[0] != '\0' ? "/" : "", parent);
+    (void)snprintf(target, sizeof target, "%s/%s", salvage->directory, path);
+    return move_durably(salvage->fs, parent, path, target_parent, target);
 }
 
 static enum nk_err replace_files(struct salvage *salvage)
@@ -546,15 +554,28 @@ static void report_salvage(const struct salvage *salvage, struct nk_buf *out)
                   salvage->directory);
     if (salvage->alone) {
         report_single_node(salvage, out);
-    } else {
-        nk_buf_printf(
-            out,
-            "Start the node. Shards that have a quorum on other nodes are repaired "
-            "automatically.\nTo restart the other shards from the salvaged data, run "
-            "\"norikvctl recover --lost %s\".\nIf a recovery has already restarted shards without "
-            "this node, their salvaged data remains only in data_dir/%s.\n",
-            salvage->context->config->node_id, salvage->directory);
+        return;
     }
+    nk_buf_printf(
+        out,
+        "Start the node. Shards that have a quorum on other nodes are repaired automatically.\n"
+        "To restart any other shards, also on a single node, run \"norikvctl recover --lost %s\".\n"
+        "If other nodes need a salvage too, salvage them first, and add them to --lost.\n"
+        "If a recovery has already restarted shards without this node, their salvaged data remains "
+        "only in data_dir/%s.\n",
+        salvage->context->config->node_id, salvage->directory);
+}
+
+static void report_unchanged_store(const struct salvage *salvage, struct nk_buf *out)
+{
+    bool has_corrupt_tables = false;
+    for (uint32_t id = 0; id < salvage->remains.shard_count; id++) {
+        has_corrupt_tables |= salvage->remains.shards[id].tables_corrupt;
+    }
+    nk_buf_printf(out,
+                  "The store needs no salvage and was not changed.\n"
+                  "Start the node, and run \"norikvctl status\"%s.\n",
+                  has_corrupt_tables ? ", which shows how to repair the corrupt tables" : "");
 }
 
 enum nk_err salvage_store(const struct nk_service_context *context, struct nk_buf *out,
@@ -580,8 +601,7 @@ enum nk_err salvage_store(const struct nk_service_context *context, struct nk_bu
             report_salvage(&salvage, out);
         }
     } else if (err == NK_OK) {
-        nk_buf_append_string(out, "The store needs no salvage and was not changed. Start the node, "
-                                  "and run \"norikvctl status\".\n");
+        report_unchanged_store(&salvage, out);
     }
     remains_deinit(&salvage.remains);
     nk_cluster_registry_deinit(&salvage.registry);

@@ -1,6 +1,6 @@
 #pragma once
 
-/* Turns a store that cannot start, or whose only copies of some shards are corrupt, into a new
+/* Turns a store that cannot start, or that cannot use its only copies of some shards, into a new
  * store with the same node ID. README.md describes the design. */
 
 #include "common/service/service.h"

@@ -19,6 +19,11 @@ PATTERNS = ("raft/*.log", "lsm/shard-*/*.sst", "lsm/shard-*/manifest", "meta/sha
             "raft/*.log", "registry", "raft/*.log", "lsm/shard-*/*.sst", "meta/*/data.mdb", "**/*")
 
 
+def run_salvage(node):
+    return subprocess.run([*node.command(), "--salvage"], check=True, stdout=subprocess.PIPE,
+                          text=True).stdout
+
+
 def salvage(node):
     """Runs the command that the node's log names, and returns its output."""
     program, flag = re.search(r'run \\"(norikv-\w+) (--\S+)\\"',
@@ -28,8 +33,40 @@ def salvage(node):
                           text=True).stdout
 
 
+def wait_joining(*nodes):
+    harness.wait_for(lambda: all(node.readyz_state() == "joining" for node in nodes), "new stores")
+
+
+def recover(*lost):
+    """Runs the command that the plan prints, once the plan lists the nodes as surviving."""
+    node = lost[0]
+    names = [other.node_id for other in lost]
+
+    def plan():
+        output = node.ctl("recover", "--lost", ",".join(names)).stdout
+        return (re.search("Surviving nodes: .*" + ".*".join(names), output)
+                and re.search(r"recover --lost .* --confirm", output))
+    result = node.ctl(*harness.wait_for(plan, "a recovery plan")[0].split())
+    assert result.returncode == 0, result
+
+
 def status_of(node):
     return node.ctl("status").stdout
+
+
+def release(case, node, directory):
+    """Deletes a directory with the command that status prints for it."""
+    def has_notice():
+        problems = json.loads(node.ctl("status", "--json").stdout)["problems"]
+        return any(problem["code"] == f"{directory.upper()}_DATA_LEFT"
+                   and node.node_id in problem["nodes"] for problem in problems)
+    harness.wait_for(lambda: has_notice() and node.ctl("status").returncode == 0,
+                     "a notice in a healthy cluster")
+    case.assertIn("norikvctl release-data", status_of(node))
+    case.assertIn(f"deleting data_dir/{directory}",
+                  node.ctl("release-data", "--yes", node.node_id).stdout)
+    harness.wait_for(lambda: not (node.data_dir / directory).exists(), "the deletion")
+    harness.wait_for(lambda: not has_notice(), "the notice to disappear")
 
 
 def flip_written_bit(path, rng):
@@ -91,6 +128,16 @@ class OneNode(unittest.TestCase):
         node.kill()
         return False
 
+    def start_salvaged(self, node, report):
+        """Follows the instructions in the report of a salvage."""
+        if "recover --lost" in report:
+            node.start(wait=False)
+            wait_joining(node)
+            recover(node)
+            node.wait_ready()
+        else:
+            self.assertTrue(self.start(node), report)
+
     def read_keys(self, node):
         """Checks every value that the node serves, and returns the error of each other key."""
         def read(key):
@@ -123,13 +170,13 @@ class OneNode(unittest.TestCase):
         outcome = "served"
         if not self.start(node):
             report = salvage(node)
-            self.assertTrue(self.start(node), report)
+            self.start_salvaged(node, report)
             outcome = "salvaged"
         elif "skipped corrupt raft log records" in node.log_path.read_text("utf-8"):
             outcome = "skipped"
         errors = self.read_keys(node)
         if outcome == "salvaged" and errors:
-            self.assertIn("are closed", report)
+            self.assertRegex(report, "are closed|recover --lost")
         elif errors or node.metric("shardhost_quarantined_shards") > 0:
             self.assertLess(len(errors), len(self.history) / 2)
             harness.wait_for(lambda: "recover --discard-corrupt" in status_of(node), "advice")
@@ -185,13 +232,13 @@ class OneNode(unittest.TestCase):
         version = json.loads(node.request("PUT", "key6", "new")[1])["version"]
         self.assertGreater(int(version["term"]), 1 << 30)
         harness.wait_healthy(node)
+        release(self, node, "salvaged")
 
     def test_salvage_without_a_log_keeps_the_tables_and_suspends_deletion(self):
         node = self.copy_node("missing")
         shutil.rmtree(node.data_dir / "raft")
         self.assertFalse(self.start(node))
-        self.assertIn("The system shard may have lost changes", salvage(node))
-        self.assertTrue(self.start(node))
+        self.start_salvaged(node, salvage(node))
         errors = self.read_keys(node)
         self.assertEqual(set(errors), set(self.history))
         self.expect_closed_shards(node, errors)
@@ -206,7 +253,7 @@ class OneNode(unittest.TestCase):
 
 
 class Clusters(unittest.TestCase):
-    """Salvages a node of a cluster that cannot reset the node's store."""
+    """Salvages the nodes of a cluster."""
 
     def salvage_first_node(self, cluster):
         for i in range(40):
@@ -230,6 +277,80 @@ class Clusters(unittest.TestCase):
 
     def test_voter_of_two_nodes_is_recovered(self):
         self.salvage_first_node(Cluster(self, size=2, shards=SHARDS).start())
+
+    def test_outdated_registry_and_lost_log_do_not_roll_back_the_cluster(self):
+        cluster = Cluster(self, size=1, shards=SHARDS)
+        first, = cluster.bootstrap()
+        cluster.write_every_shard()
+        self.assertEqual(cluster.ctl("flush", "--all").returncode, 0)
+        registry = (first.data_dir / "registry").read_bytes()
+        cluster.start(cluster.add_node(), cluster.add_node())
+        cluster.wait_replicas_on(*cluster.nodes)
+        cluster.stop(first)
+        cluster.write_every_shard()
+        (first.data_dir / "registry").write_bytes(registry)
+        shutil.rmtree(first.data_dir / "raft")
+        self.assertIn("recover --lost", run_salvage(first))
+        cluster.start(first).wait_healthy()
+        cluster.expect_acknowledged_writes()
+
+    def test_all_logs_are_unusable(self):
+        """Follows the manual after every node has moved its data to lost/."""
+        cluster = Cluster(self, shards=SHARDS)
+        nodes = cluster.bootstrap()
+        cluster.write_every_shard()
+        self.assertEqual(cluster.ctl("flush", "--all").returncode, 0)
+        cluster.write_every_shard()
+        for node in nodes:
+            cluster.wait_ok_to_stop(node)
+            harness.wait_for((node.data_dir / "replaceable").exists, "the marker file")
+        cluster.kill()
+        for node in nodes:
+            segment = min(node.data_dir.glob("raft/*.log"))
+            segment.write_bytes(b"?" + segment.read_bytes()[1:])
+            node.start(wait=False)
+        wait_joining(*nodes)
+        harness.wait_for(lambda: "salvage any data in data_dir/lost" in cluster.ctl(
+            "recover", "--lost", "n0,n1,n2").stderr, "the recovery to reject the empty stores")
+
+        for node in nodes:
+            self.assertEqual(node.stop(), 0)
+        for node in nodes:
+            for part in ("raft", "lsm"):
+                (node.data_dir / part).rename(node.directory / f"empty-{part}")
+                (node.data_dir / "lost/1" / part).rename(node.data_dir / part)
+            (node.data_dir / "lost/1/data.mdb").rename(node.data_dir / "meta/shardhost/data.mdb")
+            shutil.rmtree(node.data_dir / "lost")
+            run_salvage(node)
+        for node in nodes:
+            node.start(wait=False)
+        wait_joining(*nodes)
+        recover(*nodes)
+        cluster.wait_for_success("accept", "--yes", "--shards", f"0-{SHARDS - 1}")
+        cluster.wait_healthy()
+        cluster.expect_acknowledged_writes()
+        release(self, nodes[0], "salvaged")
+
+    def test_lost_data_is_released_after_a_recovery(self):
+        cluster = Cluster(self, shards=SHARDS)
+        reset = cluster.bootstrap()[1:]
+        cluster.write_every_shard()
+        self.assertEqual(cluster.ctl("flush", "--all").returncode, 0)
+        for node in reset:
+            cluster.wait_ok_to_stop(node)
+            harness.wait_for((node.data_dir / "replaceable").exists, "the marker file")
+        cluster.kill()
+        for node in reset:
+            shutil.rmtree(node.data_dir / "raft")
+        for node in cluster.nodes:
+            node.start(wait=False)
+        wait_joining(*reset)
+        recover(*reset)
+        cluster.wait_for_success("accept", "--yes", "--shards", f"0-{SHARDS - 1}")
+        cluster.wait_healthy()
+        release(self, reset[0], "lost")
+        self.assertTrue((reset[1].data_dir / "lost").exists())
+        cluster.expect_acknowledged_writes()
 
 
 if __name__ == "__main__":

@@ -265,23 +265,63 @@ Test(shardhost_salvage, closes_only_the_shard_that_lost_an_entry)
     }
 }
 
-Test(shardhost_salvage, closes_every_shard_if_the_log_is_missing)
+/* Salvages the store, and checks that the new store cannot overrule a running cluster. */
+static void salvage_without_authority(struct test_host *node)
+{
+    cr_assert_eq(salvage(node), NK_OK, "%s", report);
+    cr_expect_not_null(strstr(report, "recover --lost"), "%s", report);
+    start(node);
+    run_for_seconds(node, 3);
+    const struct host *host = host_of(node);
+    cr_expect_eq(membership_version(host).recovery, 0);
+    cr_assert_not_null(host->by_shard[3]);
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
+        cr_expect_not(replica->is_leader, "shard %u", replica->shard_id);
+    }
+}
+
+/* Without the log, nothing shows whether the registry file predates the other nodes. */
+Test(shardhost_salvage, restarts_no_group_if_the_log_is_missing)
 {
     struct test_host node;
     open_with_keys(&node);
     test_host_kill(&node);
     sim_fs_remove(node.fake.fs, "raft");
     expect_salvage_advice(&node);
-    cr_assert_eq(salvage(&node), NK_OK, "%s", report);
-    start(&node);
-    for (uint32_t shard = 0; shard < host_of(&node)->total_shards; shard++) {
-        cr_assert(is_closed(&node, shard), "shard %u", shard);
-    }
-    cr_expect(host_of(&node)->by_shard[host_of(&node)->total_shards]->is_leader);
+    salvage_without_authority(&node);
     test_host_close(&node);
 }
 
-Test(shardhost_salvage, loses_nothing_if_only_the_metadata_or_rebuildable_tables_are_lost)
+Test(shardhost_salvage, restarts_no_group_if_the_log_is_older_than_the_tables)
+{
+    struct test_host node;
+    open_with_keys(&node);
+    struct nk_buf segment = {0};
+    sim_fs_read(node.fake.fs, SEGMENT, &segment);
+    put(&node, 3, "d", "after the copy");
+    lsm_request_flush(host_of(&node)->by_shard[3]->db);
+    test_host_settle(&node);
+    test_host_kill(&node);
+    sim_fs_remove(node.fake.fs, SEGMENT);
+    sim_fs_remove(node.fake.fs, "raft/0000000000000001.top");
+    sim_fs_put(node.fake.fs, SEGMENT, nk_buf_bytes(&segment));
+    nk_buf_deinit(&segment);
+    salvage_without_authority(&node);
+    test_host_close(&node);
+}
+
+Test(shardhost_salvage, restarts_no_group_if_the_settings_describe_a_cluster)
+{
+    struct test_host node;
+    open_with_keys(&node);
+    test_host_kill(&node);
+    sim_meta_clear(&node.fake.meta);
+    node.fake.config.cluster.bootstrap_expect = 3;
+    salvage_without_authority(&node);
+    test_host_close(&node);
+}
+
+Test(shardhost_salvage, loses_nothing_if_only_the_metadata_and_rebuildable_tables_are_lost)
 {
     for (int tables = 0; tables < 2; tables++) {
         struct test_host node;
@@ -289,10 +329,9 @@ Test(shardhost_salvage, loses_nothing_if_only_the_metadata_or_rebuildable_tables
         test_host_kill(&node);
         if (tables) {
             corrupt_table(&node);
-        } else {
-            sim_meta_clear(&node.fake.meta);
-            expect_salvage_advice(&node);
         }
+        sim_meta_clear(&node.fake.meta);
+        expect_salvage_advice(&node);
         cr_assert_eq(salvage(&node), NK_OK, "%s", report);
         cr_expect_null(strstr(report, "closed"), "%s", report);
         start(&node);
@@ -301,12 +340,28 @@ Test(shardhost_salvage, loses_nothing_if_only_the_metadata_or_rebuildable_tables
     }
 }
 
-Test(shardhost_salvage, sets_corrupt_tables_aside)
+Test(shardhost_salvage, changes_nothing_if_only_a_table_is_corrupt)
 {
     struct test_host node;
     open_with_known_fault(&node, false);
     cr_assert_eq(salvage(&node), NK_OK, "%s", report);
-    cr_expect(sim_fs_exists(node.fake.fs, "salvaged/1/shard-3/0000000001.sst"));
+    cr_expect_not_null(strstr(report, "how to repair the corrupt tables"), "%s", report);
+    cr_expect_not(sim_fs_exists(node.fake.fs, "salvaged"));
+
+    /* A second flip restores the file. */
+    corrupt_table(&node);
+    start(&node);
+    expect_all_keys(&node);
+    test_host_close(&node);
+}
+
+Test(shardhost_salvage, sets_corrupt_tables_aside)
+{
+    struct test_host node;
+    open_with_known_fault(&node, false);
+    sim_meta_clear(&node.fake.meta);
+    cr_assert_eq(salvage(&node), NK_OK, "%s", report);
+    cr_expect(sim_fs_exists(node.fake.fs, "salvaged/1/" TABLE));
     start(&node);
     cr_expect(is_closed(&node, 3));
     cr_expect_eq(host_of(&node)->totals.quarantined_count, 0);
@@ -342,11 +397,18 @@ Test(shardhost_salvage, repeats_its_warnings_after_an_interruption)
 {
     struct test_host node;
     open_with_keys(&node);
+    uint32_t system_shard = host_of(&node)->total_shards;
+    lsm_request_flush(host_of(&node)->by_shard[system_shard]->db);
+    run_for_seconds(&node, 2);
     test_host_kill(&node);
-    sim_fs_remove(node.fake.fs, "raft");
+    char table[64];
+    (void)snprintf(table, sizeof table, "lsm/shard-%u/0000000001.sst", system_shard);
+    sim_fs_flip_bits(node.fake.fs, table, 5, 1);
+    corrupt_text(&node, SEGMENT, "registry");
+    corrupt_text(&node, SEGMENT, "the last write");
     for (int i = 0; i < 2; i++) {
         cr_assert_eq(salvage(&node), NK_OK, "%s", report);
-        cr_expect_not_null(strstr(report, "\n0 of "), "%s", report);
+        cr_expect_not_null(strstr(report, "are closed: 3\n"), "%s", report);
         cr_expect_not_null(strstr(report, "The system shard may have lost"), "%s", report);
         sim_meta_clear(&node.fake.meta);
     }
@@ -378,15 +440,13 @@ Test(shardhost_salvage, fails_and_names_the_file_after_any_read_error)
 }
 
 /* An operator has replaced the newest segment, which has no sync marker, with an empty file. */
-Test(shardhost_salvage, closes_the_shards_of_a_segment_that_was_given_up)
+Test(shardhost_salvage, restarts_no_group_if_the_newest_segment_was_given_up)
 {
     struct test_host node;
     open_with_keys(&node);
     test_host_kill(&node);
     sim_fs_put(node.fake.fs, "raft/0000000000000002.log", (struct nk_bytes){0});
-    cr_assert_eq(salvage(&node), NK_OK, "%s", report);
-    start(&node);
-    cr_expect(is_closed(&node, 3) && is_closed(&node, 5));
+    salvage_without_authority(&node);
     test_host_close(&node);
 }
 
@@ -399,8 +459,8 @@ Test(shardhost_salvage, keeps_the_tables_of_a_cluster_member_after_its_replicas_
     cr_assert_eq(salvage(&node), NK_OK, "%s", report);
     cr_assert(sim_fs_exists(node.fake.fs, TABLE));
     sim_fs_remove(node.fake.fs, "lsm/shard-3");
-    cr_expect(sim_fs_exists(node.fake.fs, "salvaged/1/shard-3/manifest"));
-    cr_assert(sim_fs_exists(node.fake.fs, "salvaged/1/shard-3/0000000001.sst"));
+    cr_expect(sim_fs_exists(node.fake.fs, "salvaged/1/lsm/shard-3/manifest"));
+    cr_assert(sim_fs_exists(node.fake.fs, "salvaged/1/lsm/shard-3/0000000001.sst"));
     test_host_close(&node);
 }
 
