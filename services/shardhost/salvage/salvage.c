@@ -190,12 +190,16 @@ static enum nk_err write_registry(const struct salvage *salvage)
 
 /* Stages the STATE records of the new replica. On a single node, the replica is the only voter of
  * its group. Otherwise, it has no configuration, and an ID that no leader assigns, because term 0
- * has no leader. It then neither votes nor campaigns until a recovery promotes it. */
+ * has no leader. It then neither votes nor campaigns until a recovery promotes it. The ID
+ * depends on the store, because a replica is deleted only if its ID is not that of a member, and
+ * another salvaged replica may become a member. */
 static void stage_replica(const struct salvage *salvage, struct raftlog *log, uint32_t id)
 {
     const struct shard_remains *shard = &salvage->remains.shards[id];
     raft_term term = salvage->alone ? salvage->registry.recovery_term : shard->replay.term;
-    raft_id replica = group_plan_replica_id(salvage->alone ? term - 1 : 0, 0);
+    raft_id replica = salvage->alone
+                          ? group_plan_replica_id(term - 1, 0)
+                          : group_plan_replica_id(0, (uint32_t)(salvage->identity.store >> 40));
     struct nk_buf encoded = {0};
     if (salvage->alone) {
         const struct raft_configuration sole_voter = {

@@ -34,7 +34,8 @@ def salvage(node):
 
 
 def wait_joining(*nodes):
-    harness.wait_for(lambda: all(node.readyz_state() == "joining" for node in nodes), "new stores")
+    harness.wait_for(lambda: all(node.readyz_state() == "joining" and node.readyz("gateway")
+                                 for node in nodes), "new stores")
 
 
 def recover(*lost):
@@ -234,7 +235,7 @@ class OneNode(unittest.TestCase):
         harness.wait_healthy(node)
         release(self, node, "salvaged")
 
-    def test_salvage_without_a_log_keeps_the_tables_and_suspends_deletion(self):
+    def test_salvage_without_a_log_keeps_the_tables(self):
         node = self.copy_node("missing")
         shutil.rmtree(node.data_dir / "raft")
         self.assertFalse(self.start(node))
@@ -243,6 +244,16 @@ class OneNode(unittest.TestCase):
         self.assertEqual(set(errors), set(self.history))
         self.expect_closed_shards(node, errors)
         self.assertEqual(node.value_of("key2"), self.history["key2"][-1])
+        harness.wait_healthy(node)
+
+    def test_salvage_without_the_system_shard_suspends_deletion(self):
+        node = self.copy_node("system")
+        shutil.rmtree(node.data_dir / f"lsm/shard-{SHARDS}")
+        (node.data_dir / "meta/shardhost/data.mdb").unlink()
+        self.assertFalse(self.start(node))
+        self.assertIn("The system shard may have lost changes", salvage(node))
+        self.assertTrue(self.start(node))
+        self.assertEqual(self.read_keys(node), {})
         harness.wait_for(lambda: "resume-deletion" in status_of(node), "the suspension")
 
     def test_salvage_rejects_a_running_node(self):
