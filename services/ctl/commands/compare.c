@@ -12,7 +12,7 @@
 #include "services/ctl/record_diff.h"
 #include "services/ctl/view.h"
 
-#define TEXT_BYTES_MAX 1024
+#define REASON(name) NORIKV__V1__COMPARED_REPLICA__REASON__##name
 
 static const char help[] =
     "Usage: norikvctl compare [OPTION...] --shards LIST | --all\n"
@@ -27,8 +27,8 @@ static const char help[] =
     "  --last            print the time of the last comparison instead of starting one\n"
     "  --keys            also print each key that differs, with its value on each "
     "node\n" CTL_ADMIN_HELP "\n"
-    "Exit status: 0 if the replicas are equal; 1 if they differ, or if a replica could not be\n"
-    "compared; 2 on any other error.\n"
+    "Exit status: 0 if the replicas are equal or a shard has only one; 1 if they differ, or if\n"
+    "a replica could not be compared; 2 on any other error.\n"
     "\n"
     "Examples:\n"
     "  norikvctl compare --all\n"
@@ -62,7 +62,7 @@ static const comparison *await_comparison(struct ctl_admin *command, uint32_t sh
     return result;
 }
 
-/* Returns "equal", "diverged" or "incomplete". */
+/* Returns "equal", "diverged", "incomplete" or "single_replica". */
 static const char *describe_result(const comparison *result, bool is_last)
 {
     bool diverged = result->diverged;
@@ -75,8 +75,32 @@ static const char *describe_result(const comparison *result, bool is_last)
                         replica->data_hash != result->replicas[k]->data_hash;
         }
     }
+    if (!diverged && result->n_replicas == 1) {
+        return "single_replica";
+    }
     complete = is_last ? result->last_match_ms != 0 : complete;
     return diverged ? "diverged" : complete ? "equal" : "incomplete";
+}
+
+struct reason_name {
+    const char *code;
+    const char *text;
+};
+
+static struct reason_name describe_reason(const Norikv__V1__ComparedReplica *replica)
+{
+    switch (replica->reason) {
+    case REASON(UNREACHABLE):
+        return (struct reason_name){"unreachable", "the node is down or unreachable"};
+    case REASON(OLD_VERSION):
+        return (struct reason_name){"old_version", "the node still runs version 0.10.0"};
+    case REASON(DISK_FULL):
+        return (struct reason_name){"disk_full", "the node's disk is full"};
+    case REASON(CATCHING_UP):
+        return (struct reason_name){"catching_up", "the replica is catching up or being rebuilt"};
+    default:
+        return (struct reason_name){"no_response", "the replica did not respond in time"};
+    }
 }
 
 static void print_json(uint32_t shard, const char *state, const comparison *result)
@@ -85,6 +109,8 @@ static void print_json(uint32_t shard, const char *state, const comparison *resu
     struct nk_json json;
     ctl_json_begin(&json, &memory);
     ctl_json_number(&json, "shard", shard);
+    nk_json_name(&json, "system_shard");
+    nk_json_bool(&json, result->system_shard);
     ctl_json_text(&json, "state", state);
     ctl_json_number(&json, "last_match_ms", result->last_match_ms);
     nk_json_name(&json, "replicas");
@@ -99,6 +125,8 @@ static void print_json(uint32_t shard, const char *state, const comparison *resu
             ctl_json_text(&json, "data_hash", hash);
             nk_json_name(&json, "independent");
             nk_json_bool(&json, replica->independent);
+        } else {
+            ctl_json_text(&json, "reason", describe_reason(replica).code);
         }
         nk_json_close(&json, '}');
     }
@@ -110,19 +138,25 @@ static void print_text(uint32_t shard, const char *state, const comparison *resu
 {
     char cell[CTL_CELL_SIZE];
     bool is_diverged = strcmp(state, "diverged") == 0;
+    (void)printf("shard %u%s: ", shard, result->system_shard ? " (system)" : "");
+    if (strcmp(state, "single_replica") == 0) {
+        (void)puts("only one replica, so there is nothing to compare");
+        return;
+    }
     if (is_last && !is_diverged && result->last_match_ms == 0) {
-        (void)printf("shard %u: not compared since its leader started\n", shard);
+        (void)puts("not compared since its leader started");
         return;
     }
     if (is_last && !is_diverged) {
-        (void)printf("shard %u: equal at %s\n", shard, ctl_time(result->last_match_ms, cell));
+        (void)printf("equal at %s\n", ctl_time(result->last_match_ms, cell));
         return;
     }
-    (void)printf("shard %u: %s\n", shard, state);
+    (void)puts(state);
     for (size_t i = 0; i < result->n_replicas; i++) {
         const Norikv__V1__ComparedReplica *replica = result->replicas[i];
         if (!replica->compared) {
-            (void)printf("  %s: not compared\n", replica->node_id);
+            (void)printf("  %s: not compared, because %s\n", replica->node_id,
+                         describe_reason(replica).text);
         } else if (is_diverged) {
             (void)printf("  %s: data hash %016" PRIx64 "%s\n", replica->node_id, replica->data_hash,
                          replica->independent ? "" : ", copied from another replica");
@@ -147,7 +181,7 @@ static void compare_keys(struct ctl_admin *command, uint32_t shard, const compar
     }
 }
 
-/* Returns whether the replicas were found to be equal. */
+/* Returns whether the replicas were found to be equal, or the shard has only one replica. */
 static bool compare_shard(struct ctl_admin *command, uint32_t shard, bool is_last, bool keys)
 {
     const comparison *result =
@@ -156,7 +190,7 @@ static bool compare_shard(struct ctl_admin *command, uint32_t shard, bool is_las
         return false;
     }
     const char *state = describe_result(result, is_last);
-    bool is_equal = strcmp(state, "equal") == 0;
+    bool is_equal = strcmp(state, "equal") == 0 || strcmp(state, "single_replica") == 0;
     if (command->common.json) {
         print_json(shard, state, result);
     } else {
@@ -172,7 +206,7 @@ static bool compare_shard(struct ctl_admin *command, uint32_t shard, bool is_las
 /* Lists the data shards and the system shard. Sets the exit status on failure. */
 static void list_all_shards(struct ctl_admin *command, uint32_t **out_shards, size_t *out_count)
 {
-    char line[TEXT_BYTES_MAX];
+    char line[CLIENT_ERROR_BYTES_MAX];
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
     const struct client client = ctl_client(&command->common, NULL);

@@ -5,8 +5,11 @@
 #include "proto/frame.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/replica/comparison.h"
+#include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/table_read.h"
 #include "services/shardhost/replica/verification.h"
+
+#define REASON(name)   NORIKV__V1__COMPARED_REPLICA__REASON__##name
 
 /* A page ends with the record at which the response or the data that was read reaches a limit. */
 #define PAGE_BYTES_MAX (256 * NK_KIB)
@@ -26,6 +29,24 @@ static const void *unpack_request(const struct request *request,
 
 /* ---- Comparisons ---- */
 
+/* Returns why a member has no data hash. `sample` is its response to the round, or NULL. */
+static Norikv__V1__ComparedReplica__Reason explain_missing_hash(const struct replica *replica,
+                                                                const struct raft_member *member,
+                                                                const struct sample *sample)
+{
+    if (sample != NULL) {
+        return REASON(OLD_VERSION);
+    }
+    if (comparison_is_responsive(replica, member)) {
+        return REASON(NO_RESPONSE);
+    }
+    if (!peers_is_reachable(replica->host->peers, member->store)) {
+        return REASON(UNREACHABLE);
+    }
+    return disk_pressure_withholds_entries(replica, member->store) ? REASON(DISK_FULL)
+                                                                   : REASON(CATCHING_UP);
+}
+
 static void reply_comparison(const struct request *request)
 {
     const struct replica *replica = request->replica;
@@ -42,6 +63,8 @@ static void reply_comparison(const struct request *request)
             members[i].compared = true;
             members[i].data_hash = sample->data_hash;
             members[i].independent = sample->independent;
+        } else {
+            members[i].reason = explain_missing_hash(replica, &group->members[i], sample);
         }
     }
     Norikv__V1__CompareShardResponse response = NORIKV__V1__COMPARE_SHARD_RESPONSE__INIT;
@@ -49,6 +72,7 @@ static void reply_comparison(const struct request *request)
     response.running = !comparison_has_ended(replica, COMPARISON_DATA);
     response.diverged = replica->verification.diverged;
     response.last_match_ms = replica->verification.matched_wall_ms;
+    response.system_shard = replica->shard_id == replica->host->config->cluster.total_shards;
     response.replicas = pointers;
     response.n_replicas = group->count;
     replies_add(replica->host->replies, request->caller, NK_OK, NULL, &response.base);

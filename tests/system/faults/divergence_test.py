@@ -32,7 +32,7 @@ class Divergence(unittest.TestCase):
         self.wait_for_status("health  healthy")
         self.cluster.json("put", "counter", str(COUNTER))
         self.assertEqual(self.cluster.ctl("compare", "--all").stdout,
-                         "shard 0: equal\nshard 1: equal\n")
+                         "shard 0: equal\nshard 1 (system): equal\n")
         self.assertRegex(self.cluster.ctl("compare", "--shards", "0", "--last").stdout,
                          r"shard 0: equal at \d{4}-")
         self.backup = self.cluster.back_up()
@@ -48,6 +48,28 @@ class Divergence(unittest.TestCase):
             status = self.cluster.ctl("status").stdout
             return all(re.search(pattern, status) for pattern in patterns)
         harness.wait_for(is_shown, f"norikvctl status to show {patterns}")
+
+    def test_compare_explains_why_it_has_not_compared_a_replica(self):
+        cluster = Cluster(self, size=2, shards=1)
+        leader, learner = cluster.bootstrap()
+        cluster.put("key", b"value")
+        learner.kill()
+        harness.wait_for(lambda: leader.ctl("compare", "--shards", "0").stdout ==
+                         "shard 0: incomplete\n"
+                         "  n1: not compared, because the node is down or unreachable\n",
+                         "compare to name the node that is down")
+        result = cluster.json("compare", "--shards", "0", code=1)
+        self.assertEqual([replica.get("reason") for replica in result["replicas"]],
+                         [None, "unreachable"])
+
+    def test_compare_does_not_call_a_single_replica_equal(self):
+        cluster = Cluster(self, size=1, shards=1)
+        cluster.bootstrap()
+        for options in ((), ("--last",)):
+            result = cluster.ctl("compare", "--all", *options)
+            self.assertEqual((result.returncode, result.stdout), (
+                0, "shard 0: only one replica, so there is nothing to compare\n"
+                   "shard 1 (system): only one replica, so there is nothing to compare\n"))
 
     def test_minority_is_set_aside_and_rebuilt(self):
         victim = self.start_and_diverge(3)
