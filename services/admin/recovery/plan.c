@@ -594,6 +594,7 @@ void recovery_plan_describe(const struct recovery_plan *plan, struct nk_buf *out
     head.plan_id = (char *)plan->id;
     head.version_held = plan->registry.version_held;
     head.suspends_deletion = suspends_deletion(plan);
+    head.denies_anonymous = plan->input.has_secret && needs_restart(plan, system_shard(plan));
     head.n_surviving_nodes = reports->count;
     head.surviving_nodes = nk_alloc_zero(reports->count, sizeof *head.surviving_nodes);
     for (size_t i = 0; i < reports->count; i++) {

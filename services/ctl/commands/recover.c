@@ -191,9 +191,9 @@ static void print_actions(const recover_response *plan)
     nk_free(printed);
 }
 
-static const char *describe_reason(Norikv__V1__ClosedShard__Reason reason)
+static const char *describe_reason(const closed_shard *shard)
 {
-    switch (reason) {
+    switch (shard->reason) {
     case REASON(NO_SURVIVOR):
         return "no survivor";
     case REASON(REPLACED):
@@ -209,7 +209,8 @@ static const char *describe_reason(Norikv__V1__ClosedShard__Reason reason)
     case REASON(BACKUPS_UNREADABLE):
         return "backups are unreadable";
     default:
-        return "already closed";
+        return shard->remedy == REMEDY(REPEAT_RESTORE) ? "restore is unfinished"
+                                                       : "closed by an earlier command";
     }
 }
 
@@ -253,9 +254,17 @@ static void print_closed_shards(const recover_response *plan)
     if (plan->n_closed_shards == 0) {
         return;
     }
-    (void)puts("\nThe recovery closes these shards until you restore or accept them:");
+
+    /* A shard does not record why it was closed, so only the plan that closes it has a reason. */
+    bool closes = false;
+    for (size_t i = 0; i < plan->n_closed_shards; i++) {
+        closes |= plan->closed_shards[i]->reason != REASON(ALREADY_CLOSED);
+    }
+    (void)printf("\n%s until you restore or accept them:\n",
+                 closes ? "The recovery closes these shards" : "These shards remain closed");
     struct ctl_table table;
-    ctl_table_init(&table, headers, NK_COUNT_OF(headers));
+    size_t first_column = closes ? 0 : 1;
+    ctl_table_init(&table, headers + first_column, NK_COUNT_OF(headers) - first_column);
     bool *printed = nk_alloc_zero(plan->n_closed_shards, sizeof *printed);
     uint32_t *shards = nk_alloc_zero(plan->n_closed_shards, sizeof *shards);
     for (size_t first = 0; first < plan->n_closed_shards; first++) {
@@ -265,7 +274,9 @@ static void print_closed_shards(const recover_response *plan)
         const closed_shard *shard = plan->closed_shards[first];
         uint64_t last_write_ms;
         size_t count = collect_group(plan, first, has_same_row, printed, shards, &last_write_ms);
-        ctl_table_add(&table, describe_reason(shard->reason));
+        if (closes) {
+            ctl_table_add(&table, describe_reason(shard));
+        }
         add_age(&table, last_write_ms);
         add_age(&table, shard->backup_ms);
         ctl_table_add(&table, shard->remedy == REMEDY(READ_BACKUPS) ? "unknown"
@@ -383,45 +394,47 @@ static bool restarts_system_shard(const recover_response *plan)
     return false;
 }
 
-static void warn_about_anonymous_access(FILE *stream)
-{
-    (void)fputs("Warning: If the cluster has a secret, restarting the system shard denies all\n"
-                "anonymous access, so norikvctl needs --secret-file or --token-file. To grant the\n"
-                "access again, run \"norikvctl user set anonymous --admin\".\n",
-                stream);
-}
-
-/* The settings that a recovery changes because the survivors may have missed a change to them. */
+/* The warnings that have been printed about the settings that a recovery changes because the
+ * survivors may have missed a change to them. */
 struct precautions {
     bool holds_version;
     bool suspends_deletion;
     bool denies_anonymous;
 };
 
-static void add_precautions(const recover_response *plan, struct precautions *precautions)
+/* Prints the warnings of the plan that are not yet in *printed, and adds them. */
+static void print_precautions(const recover_response *plan, struct precautions *printed,
+                              FILE *stream)
 {
-    precautions->holds_version |= plan->version_held && !is_complete(plan);
-    precautions->suspends_deletion |= plan->suspends_deletion;
-    precautions->denies_anonymous |= restarts_system_shard(plan);
-}
-
-static void print_precautions(struct precautions precautions, FILE *stream)
-{
-    if (precautions.holds_version) {
+    if (!has_changes(plan) && !plan->banned) {
+        return;
+    }
+    if (plan->version_held && !is_complete(plan) && !printed->holds_version) {
+        printed->holds_version = true;
         (void)fputs(
             "Warning: The cluster version is held after the recovery, so no upgrade becomes\n"
             "final until you run \"norikvctl cluster-version release\".\n",
             stream);
     }
-    if (precautions.suspends_deletion) {
+    if (plan->suspends_deletion && !printed->suspends_deletion) {
+        printed->suspends_deletion = true;
         (void)fputs(
             "Warning: No backups are deleted after the recovery. Review the schedules, and\n"
             "then run \"norikvctl backup resume-deletion\".\n",
             stream);
     }
-    if (precautions.denies_anonymous) {
-        warn_about_anonymous_access(stream);
+
+    /* Version 0.10.0 sends no plan ID, and does not report whether the cluster has a secret. */
+    bool may_deny = plan->plan_id[0] == '\0' && restarts_system_shard(plan);
+    if ((plan->denies_anonymous || may_deny) && !printed->denies_anonymous) {
+        printed->denies_anonymous = true;
+        (void)fputs(
+            "Warning: Restarting the system shard of a cluster with a secret denies all\n"
+            "anonymous access, so norikvctl needs --secret-file or --token-file. To grant the\n"
+            "access again, run \"norikvctl user set anonymous --admin\".\n",
+            stream);
     }
+    (void)fflush(stream);
 }
 
 static void warn_about_replacements(const recover_response *plan)
@@ -438,7 +451,6 @@ static void warn_about_replacements(const recover_response *plan)
 
 static void print_warnings(const recover_response *plan)
 {
-    (void)putchar('\n');
     warn_about_replacements(plan);
     (void)puts("Warning: A recovery can lose acknowledged writes, and changes to users, backup\n"
                "schedules and placement. It cancels all decommissions.\n"
@@ -453,9 +465,6 @@ static void print_warnings(const recover_response *plan)
         plan->n_recreated_shards) {
         (void)puts("Warning: All users and backup schedules are lost with the system shard.");
     }
-    struct precautions precautions = {0};
-    add_precautions(plan, &precautions);
-    print_precautions(precautions, stdout);
 }
 
 static const char *describe_availability(const recover_response *result)
@@ -464,7 +473,8 @@ static const char *describe_availability(const recover_response *result)
                                        : "and every shard is available";
 }
 
-static void print_plan(const recover_response *plan)
+/* `is_reviewed` omits the general warnings, which the preview of the plan has printed. */
+static void print_plan(const recover_response *plan, bool is_reviewed)
 {
     print_actions(plan);
     if (is_complete(plan)) {
@@ -474,7 +484,10 @@ static void print_plan(const recover_response *plan)
     } else if (has_changes(plan) || plan->banned) {
         print_closed_shards(plan);
         print_stores(plan);
-        print_warnings(plan);
+        (void)putchar('\n');
+        if (!is_reviewed) {
+            print_warnings(plan);
+        }
     } else if (count_action(plan, ACTION(SKIP_CORRUPT)) == 0) {
         (void)puts(
             "No shard has lost its quorum. Use \"norikvctl remove\" to remove the lost nodes.");
@@ -485,8 +498,7 @@ static void print_plan(const recover_response *plan)
     (void)fflush(stdout);
 }
 
-static void print_outcome(const recover_response *result, bool was_complete,
-                          struct precautions precautions)
+static void print_outcome(const recover_response *result, bool was_complete)
 {
     if (!result->banned) {
         return;
@@ -495,7 +507,6 @@ static void print_outcome(const recover_response *result, bool was_complete,
         (void)printf("\nThe recovery is complete, %s.\n", describe_availability(result));
         (void)puts("To restore redundancy, start replacement nodes with empty data directories.");
     }
-    print_precautions(precautions, stdout);
     print_remedies(result);
 }
 
@@ -543,7 +554,7 @@ static const recover_response *call_recover(struct ctl_admin *command,
 }
 
 /* Repeats the confirmed request until it has finished or stalled. Returns the last response, or
- * NULL after an error. Adds the precautions of all rounds to *precautions. */
+ * NULL after an error. Prints the precautions that a later round adds. */
 static const recover_response *run_recovery(struct ctl_admin *command,
                                             Norikv__V1__RecoverRequest *request,
                                             struct precautions *precautions)
@@ -555,7 +566,7 @@ static const recover_response *run_recovery(struct ctl_admin *command,
     uint64_t idle_rounds = 0;
     const recover_response *response;
     while ((response = call_recover(command, request)) != NULL) {
-        add_precautions(response, precautions);
+        print_precautions(response, precautions, command->common.json ? stderr : stdout);
         if (response->n_unavailable < fewest) {
             fewest = response->n_unavailable;
             idle_rounds = 0;
@@ -582,30 +593,25 @@ static void recover(struct ctl_admin *command, Norikv__V1__RecoverRequest *reque
     }
     bool was_complete = response != NULL && is_complete(response);
     if (response != NULL && !command->common.json) {
-        print_plan(response);
+        print_plan(response, confirm && request->plan_id[0] != '\0');
     }
     struct precautions precautions = {0};
     if (response != NULL) {
-        add_precautions(response, &precautions);
+        print_precautions(response, &precautions, command->common.json ? stderr : stdout);
     }
     if (response != NULL && confirm && !was_complete) {
         response = run_recovery(command, request, &precautions);
     }
 
     if (response == NULL) {
-        /* The warning may explain the failure, because an anonymous caller loses its own access. */
-        if (precautions.denies_anonymous) {
-            warn_about_anonymous_access(stderr);
-        }
         return;
     }
     if (command->common.json) {
-        print_precautions(precautions, stderr);
         ctl_json_message(&response->base);
     } else if (!confirm && has_changes(response)) {
         print_confirmation(response, request);
     } else {
-        print_outcome(response, was_complete, precautions);
+        print_outcome(response, was_complete);
     }
     if (confirm && response->n_unavailable > 0) {
         (void)fflush(stdout);

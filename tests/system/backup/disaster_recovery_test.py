@@ -106,7 +106,7 @@ class DisasterRecovery(unittest.TestCase):
                 "total_shards": SHARDS, "unavailable": [], "recreated_shards": [], "banned": True,
                 "surviving_nodes": [survivor.node_id], "closed_shards": [], "backup_error": "",
                 "has_backup": False, "plan_id": "", "lost_stores": [], "version_held": True,
-                "suspends_deletion": False})
+                "suspends_deletion": False, "denies_anonymous": False})
         self.cluster.wait_for_success("user", "set", "anonymous", "--admin", *credentials)
         self.cluster.wait_too_few_nodes()
         key = self.cluster.create(0)
@@ -156,9 +156,9 @@ class DisasterRecovery(unittest.TestCase):
         (*lost, survivor), credentials = self.create_cluster_with_secret()
         self.lose(*lost)
         output = self.text_output(survivor, "recover", "--lost", "n0,n1", "--confirm", *credentials)
-        plan, result = output.split("The recovery is complete")
-        for text in (plan, result):
-            self.assertIn("norikvctl user set anonymous --admin", text)
+        self.assertIn("The recovery is complete", output)
+        for command in ("user set anonymous --admin", "cluster-version release"):
+            self.assertEqual(output.count(command), 1, output)
         harness.wait_for(lambda: survivor.request("GET", "key")[0] == 401, "the denial")
         users = self.cluster.wait_for_success("user", "list", *credentials)["users"]
         self.assertEqual([(user["name"], user["admin"]) for user in users], [("anonymous", False)])
@@ -401,7 +401,12 @@ class DisasterRecovery(unittest.TestCase):
         closed = harness.wait_for(plan_after_a_missed_write, "the shard to be closed")
         self.assertEqual([(shard["shard"], shard["reason"]) for shard in closed],
                          [(0, "missed_writes")])
-        self.cluster.json(*self.printed_command("n2,n3"))
+        self.assertNotIn("anonymous", self.text_output(outdated, "recover", "--lost", "n2,n3"))
+        result = self.cluster.ctl(*self.printed_command("n2,n3"))
+        self.assertEqual(result.returncode, 0, result)
+        self.assertNotIn("can lose acknowledged writes", result.stdout)
+        self.assertRegex(self.text_output(outdated, "recover"),
+                         "These shards remain closed.*\nSURVIVOR'S LAST WRITE")
         self.assertEqual(self.follow_advice(), ["accept --shards 0"])
         self.cluster.expect_acknowledged_writes()
 
