@@ -205,8 +205,8 @@ static void print_risk(const struct ctl_health *health)
     } else if (covers_all_shards(health, replication->unknown)) {
         (void)puts("risk    unknown: no replication report for any shard");
     } else if (replication->unknown > 0) {
-        (void)printf("risk    unknown: no replication report for %u shards\n",
-                     replication->unknown);
+        (void)printf("risk    unknown: no replication report for %u %s\n", replication->unknown,
+                     replication->unknown == 1 ? "shard" : "shards");
     } else if (replication->unavailable > health->total_shards) {
         (void)puts("risk    every shard is unavailable");
     } else if (replication->at_risk_if_a_node_fails == 0) {
@@ -214,6 +214,8 @@ static void print_risk(const struct ctl_health *health)
     } else {
         if (covers_all_shards(health, replication->at_risk_if_a_node_fails)) {
             (void)fputs("risk    if a node fails now, all shards may become unavailable", stdout);
+        } else if (replication->at_risk_if_a_node_fails == 1) {
+            (void)fputs("risk    if a node fails now, 1 shard may become unavailable", stdout);
         } else {
             (void)printf("risk    if a node fails now, up to %u shards become unavailable",
                          replication->at_risk_if_a_node_fails);
@@ -221,7 +223,8 @@ static void print_risk(const struct ctl_health *health)
         if (covers_all_shards(health, replication->single_copy)) {
             (void)fputs("; every shard has only one replica", stdout);
         } else if (replication->single_copy > 0) {
-            (void)printf("; %u have only one replica", replication->single_copy);
+            (void)printf("; %u %s only one replica", replication->single_copy,
+                         replication->single_copy == 1 ? "has" : "have");
         }
         (void)putchar('\n');
     }

@@ -31,6 +31,7 @@ struct subject {
     const Norikv__V1__Problem *problem;
     const struct nk_problem_list *list;
     uint32_t total_shards;
+    bool was_recovered;
 };
 
 struct remedy_row {
@@ -68,9 +69,11 @@ static bool has_only_data_shards(const struct subject *subject)
     return problem->n_shards > 0 && problem->shards[problem->n_shards - 1] < subject->total_shards;
 }
 
-static bool has_all_data_shards(const struct subject *subject)
+/* A cluster that was created for a restore starts with all data shards closed. A recovery can close
+ * all of them as well. */
+static bool may_be_new_cluster(const struct subject *subject)
 {
-    return subject->problem->n_shards >= subject->total_shards;
+    return subject->problem->n_shards >= subject->total_shards && !subject->was_recovered;
 }
 
 static bool is_cluster_available(const struct subject *subject)
@@ -87,8 +90,8 @@ static bool is_cluster_available(const struct subject *subject)
 /* clang-format off */
 #define REOPENING_REMEDIES \
     {"To restore a new cluster, including its users and schedules, run", \
-     RUN("norikvctl restore BACKUP"), .applies = has_all_data_shards}, \
-    {"To restore only the keys from a backup in \"norikvctl backup list\", run", \
+     RUN("norikvctl restore BACKUP"), .applies = may_be_new_cluster}, \
+    {"To restore the keys from a backup in \"norikvctl backup list\", run", \
      RUN("norikvctl restore BACKUP --shards {shards} --replace")}, \
     {"To reopen the shards with their current contents instead, run", \
      RUN("norikvctl accept --shards {shards}")}
@@ -99,19 +102,23 @@ static const struct advice_row rows[] = {
      "the cluster has not finished bootstrapping, or no node that has joined it is running",
      {{"Start all nodes, and check /readyz on their shardhosts.", DO(START_NODES)}}},
     {NK_PROBLEM(GATEWAY_NOT_READY), "gateway", "this gateway is not ready: {detail}",
-     {{"Use another gateway, and see \"A gateway is not ready\" in the troubleshooting guide.",
-       DO(MANUAL)}}},
+     {{"Use another gateway.", DO(MANUAL), .applies = is_cluster_available},
+      {"See \"A gateway is not ready\" in the troubleshooting guide.", DO(MANUAL)}}},
     {NK_PROBLEM(GOSSIP_UNREACHABLE), "gossip", "this gateway cannot reach a gossip process",
      {{"Reads and writes are not affected. Restart the gossip process.", DO(MANUAL)}}},
 
     {NK_PROBLEM(NODE_DOWN), "repair", "{nodes} {is|are} not reporting",
      {{"Start {it|them} before you stop any other node.", DO(START_NODES)},
+      {"If {its|a node's} data is lost, start a replacement with the same node_id and an empty "
+       "data directory.",
+       DO(MANUAL), .only_if_lost = true, .applies = is_cluster_available},
       {"If {the|a} node is permanently lost and will not be replaced, run",
        RUN("norikvctl remove {node}"), .only_if_lost = true, .applies = is_cluster_available}}},
     {NK_PROBLEM(GATEWAY_ISOLATED), "gateway",
      "this gateway is not ready, because it cannot reach most of the cluster",
-     {{"If the other nodes are running, check the network, and use one of their gateways.",
-       DO(MANUAL)}}},
+     {{"If the other nodes are down, no gateway is ready until they return or are recovered.",
+       DO(MANUAL)},
+      {"If they are running, check the network between them and this node.", DO(MANUAL)}}},
     {NK_PROBLEM(ZONE_DOWN), "zones", "{node_count} of the {count} nodes in zone {detail} are down",
      {{"Check the power and the network of the zone.", DO(MANUAL)}}},
     {NK_PROBLEM(NODE_SUSPECT), "gossip", "{nodes} {is|are} not responding to probes",
@@ -428,13 +435,13 @@ static void sort_problems(struct nk_problem_list *list)
     }
 }
 
-void advice_add(struct nk_problem_list *list, uint32_t total_shards)
+void advice_add(struct nk_problem_list *list, uint32_t total_shards, bool was_recovered)
 {
     sort_problems(list);
     for (size_t i = 0; i < list->count; i++) {
         Norikv__V1__Problem *problem = list->items[i];
         const struct advice_row *row = &rows[find_row(problem)];
-        const struct subject subject = {problem, list, total_shards};
+        const struct subject subject = {problem, list, total_shards, was_recovered};
         problem->code = row->code;
         problem->category = (char *)row->category;
         problem->summary =

@@ -8,5 +8,5 @@
 
 /* Sorts the problems by urgency, and sets their categories, summaries and remedies. A problem with
  * an unknown code, which a newer shardhost may report, gets a generic summary. `total_shards` is
- * the number of data shards. */
-void advice_add(struct nk_problem_list *list, uint32_t total_shards);
+ * the number of data shards, and `was_recovered` is set if the cluster has ever been recovered. */
+void advice_add(struct nk_problem_list *list, uint32_t total_shards, bool was_recovered);

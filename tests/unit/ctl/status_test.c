@@ -31,6 +31,9 @@ static struct node {
 } nodes[NODE_COUNT];
 
 static bool is_old_gateway;
+
+/* Additional members of the /health object, each followed by a comma. */
+static const char *health_members = "";
 static char output[16 * NK_KIB];
 
 static void init_nodes(void)
@@ -161,7 +164,8 @@ unsigned http_get(const struct nk_config_address *address, const char *path,
     (void)files;
     (void)timeout_ms;
     (void)reason;
-    nk_buf_append_string(out, "{\"status\":\"degraded\",\"total_shards\":1024,\"nodes\":[");
+    nk_buf_printf(out, "{%s\"status\":\"degraded\",\"total_shards\":1024,\"nodes\":[",
+                  health_members);
     for (size_t i = 0; i < NODE_COUNT; i++) {
         const struct node *node = &nodes[i];
         nk_buf_printf(out,
@@ -230,7 +234,7 @@ Test(ctl_status, summarizes_a_failed_zone)
             nodes[i].not_following = 60;
         }
     }
-    run_status(15);
+    run_status(16);
     expect_output("nodes   17 nodes (n1, n4, n7, n10, n13, ...) are down\n");
     expect_output("repair  17 nodes (n1, n4, n7, n10, n13, ...) are not reporting");
     expect_output("repair  33 nodes (n0, n2, n3, n5, n6, ...) are receiving replicas: 33 in");
@@ -253,6 +257,14 @@ Test(ctl_status, summarizes_problems_that_affect_all_nodes)
     expect_output("have replicas that are not following their leaders (100 in total)\n");
     expect_output("network 47 nodes (n1, n2, n3, n4, n5, ...) have no working link to up to 47");
     expect_output("moves   n0 and n1 are being decommissioned\n");
+}
+
+Test(ctl_status, uses_the_singular_for_one_shard_at_risk)
+{
+    health_members = "\"replication\":{\"healthy\":1025,\"under_replicated\":0,\"unavailable\":0,"
+                     "\"unknown\":0,\"single_copy\":1,\"at_risk_if_a_node_fails\":1},";
+    run_status(10);
+    expect_output("if a node fails now, 1 shard may become unavailable; 1 has only one replica\n");
 }
 
 Test(ctl_status, explains_why_an_old_gateway_gives_no_advice)

@@ -633,7 +633,7 @@ Test(health_monitor, has_advice_for_every_code)
             nk_problem_add_node(&list, problem, "n1");
             nk_problem_add_shard(&list, problem, id);
         }
-        advice_add(&list, SHARDS);
+        advice_add(&list, SHARDS, false);
         cr_expect_eq((int)problem->code, code->value, "%s has no advice", code->name);
         for (size_t k = 0; k < problem->n_remedies; k++) {
             cr_expect_eq(problem->remedies[k]->n_command > 0,
@@ -642,6 +642,48 @@ Test(health_monitor, has_advice_for_every_code)
         }
         nk_problem_list_deinit(&list);
     }
+}
+
+/* Returns whether a remedy of a problem that affects n1 and all data shards contains `text`. */
+static bool advises(Norikv__V1__Problem__Code code, bool has_outage, bool was_recovered,
+                    const char *text)
+{
+    struct nk_problem_list list;
+    nk_problem_list_init(&list);
+    Norikv__V1__Problem *problem = nk_problem_add(&list, code, "");
+    nk_problem_add_node(&list, problem, "n1");
+    for (uint32_t id = 0; id < SHARDS; id++) {
+        nk_problem_add_shard(&list, problem, id);
+    }
+    if (has_outage) {
+        (void)nk_problem_add(&list, NK_PROBLEM(SHARDS_UNAVAILABLE), "");
+    }
+    advice_add(&list, SHARDS, was_recovered);
+    bool found = false;
+    for (size_t i = 0; i < problem->n_remedies; i++) {
+        found |= strstr(problem->remedies[i]->description, text) != NULL;
+    }
+    nk_problem_list_deinit(&list);
+    return found;
+}
+
+Test(health_monitor, recommends_no_other_gateway_in_an_outage)
+{
+    cr_expect(advises(NK_PROBLEM(GATEWAY_NOT_READY), false, false, "another gateway"));
+    cr_expect_not(advises(NK_PROBLEM(GATEWAY_NOT_READY), true, false, "another gateway"));
+    cr_expect(advises(NK_PROBLEM(GATEWAY_ISOLATED), true, false, "no gateway is ready"));
+}
+
+Test(health_monitor, recommends_a_replacement_only_while_the_cluster_has_a_quorum)
+{
+    cr_expect(advises(NK_PROBLEM(NODE_DOWN), false, false, "start a replacement"));
+    cr_expect_not(advises(NK_PROBLEM(NODE_DOWN), true, false, "start a replacement"));
+}
+
+Test(health_monitor, does_not_treat_a_recovered_cluster_as_new)
+{
+    cr_expect(advises(NK_PROBLEM(AWAITING_RESTORE), false, false, "new cluster"));
+    cr_expect_not(advises(NK_PROBLEM(AWAITING_RESTORE), false, true, "new cluster"));
 }
 
 Test(health_monitor, reports_the_certificates_of_all_gateways)
