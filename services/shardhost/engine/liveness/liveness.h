@@ -230,9 +230,9 @@ void liveness_tick(struct liveness *liveness, uint64_t now_ms, bool frames_pendi
                    struct liveness_ready *out_ready);
 uint64_t liveness_next_tick_ms(const struct liveness *liveness);
 
-/* Records that this node did not run for `paused_ms`, which may start a backoff. The host calls
- * this before the tick that follows the pause, because the heartbeats that were sent in the
- * meantime may not have been received yet. */
+/* Records that this node did not run for `paused_ms`, which postpones the end of its support for
+ * the peers and may start a backoff. The host calls this before the tick that follows the pause,
+ * because the heartbeats that were sent in the meantime may not have been received yet. */
 void liveness_record_pause(struct liveness *liveness, uint64_t paused_ms, uint64_t now_ms);
 
 /* ---- Queries for Raft groups ---- */

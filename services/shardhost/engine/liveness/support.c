@@ -82,12 +82,28 @@ static void record_silence(struct liveness *liveness, const struct liveness_peer
     }
 }
 
+/* Returns the deadline of a support that starts now. */
+static uint64_t fresh_support_end_ms(const struct liveness *liveness,
+                                     const struct liveness_peer *peer)
+{
+    return liveness->now_ms + liveness->options.support_ms +
+           liveness_allowance_ms(liveness, peer->store);
+}
+
 void liveness_record_pause(struct liveness *liveness, uint64_t paused_ms, uint64_t now_ms)
 {
     NK_ASSERT(now_ms >= liveness->now_ms);
     liveness->now_ms = now_ms;
+
+    /* A node has no evidence about its peers for the time in which it did not run (P12). One
+     * heartbeat interval of each pause still counts, so that a node that is paused between all of
+     * its ticks eventually detects a crash. */
+    uint64_t excused_ms = paused_ms - nk_min_u64(paused_ms, liveness->options.heartbeat_ms);
     for (size_t i = 0; i < liveness->peer_count; i++) {
-        record_silence(liveness, &liveness->peers[i], paused_ms);
+        struct liveness_peer *peer = &liveness->peers[i];
+        record_silence(liveness, peer, paused_ms);
+        peer->given_until_ms =
+            nk_min_u64(peer->given_until_ms + excused_ms, fresh_support_end_ms(liveness, peer));
     }
 }
 
@@ -153,8 +169,7 @@ static uint32_t lapse_ms(const struct liveness *liveness)
 static void extend_support(struct liveness *liveness, struct liveness_peer *peer)
 {
     peer->given = true;
-    peer->given_until_ms = liveness->now_ms + liveness->options.support_ms +
-                           liveness_allowance_ms(liveness, peer->store);
+    peer->given_until_ms = fresh_support_end_ms(liveness, peer);
 }
 
 void liveness_support_end(struct liveness *liveness, struct liveness_peer *peer)

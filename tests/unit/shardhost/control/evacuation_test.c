@@ -375,6 +375,35 @@ Test(shardhost_evacuation, uniformly_slow_disks_cause_no_transfers)
     test_cluster_close(&cluster);
 }
 
+static void pause_all_hosts(struct test_cluster *cluster, uint64_t span_ms)
+{
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        fake_env_advance(&cluster->hosts[at].fake, span_ms);
+    }
+}
+
+static const struct replica *first_replica(const struct test_cluster *cluster)
+{
+    const struct host *host = cluster->hosts[0].role;
+    return host->by_shard[TEST_HOST_SHARD];
+}
+
+Test(shardhost_evacuation, pause_of_all_hosts_moves_no_leader)
+{
+    static const uint64_t pauses_ms[] = {350, 450, 2000, 20000};
+    for (size_t i = 0; i < NK_COUNT_OF(pauses_ms); i++) {
+        struct test_cluster cluster;
+        test_cluster_open(&cluster);
+        test_cluster_run(&cluster, 1020);
+        uint64_t term = first_replica(&cluster)->term;
+        pause_all_hosts(&cluster, pauses_ms[i]);
+        test_cluster_run(&cluster, 3000);
+        cr_expect_eq(test_cluster_leader(&cluster, 0), 0);
+        cr_expect_eq(first_replica(&cluster)->term, term, "%" PRIu64 " ms", pauses_ms[i]);
+        test_cluster_close(&cluster);
+    }
+}
+
 /* Only the link between hosts 0 and 1 is slow, so host 2 should become the leader. */
 Test(shardhost_evacuation, moves_leaders_away_from_a_slow_link)
 {

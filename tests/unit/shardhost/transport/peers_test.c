@@ -716,10 +716,12 @@ Test(shardhost_peers, support_does_not_expire_while_frames_are_queued)
     mesh_open(&mesh);
     run_mesh(&mesh, 250);
     struct mesh_host *host = &mesh.hosts[0];
-    mesh.now_us += mesh.config.raft.election_timeout_min_ms * NK_US_PER_MS;
     host->net.has_pending_frames = true;
-    peers_tick(host->peers);
-    drain_events(host);
+    for (uint64_t ms = 0; ms < mesh.config.raft.election_timeout_min_ms; ms++) {
+        mesh.now_us += NK_US_PER_MS;
+        peers_tick(host->peers);
+        drain_events(host);
+    }
     cr_expect_eq(host->event_counts[PEERS_SUPPORT_GIVEN_ENDED], 0);
     host->net.has_pending_frames = false;
     peers_tick(host->peers);

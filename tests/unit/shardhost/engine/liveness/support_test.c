@@ -449,6 +449,35 @@ Test(liveness_support, own_pause_extends_the_running_support)
     solo_heartbeat(&solo, 1, true);
     solo.now_ms += 550;
     liveness_record_pause(solo.liveness, 550, solo.now_ms);
-    cr_expect_eq(measure_support_ms(&solo), 550);
+    cr_expect_eq(liveness_backoff_ms(solo.liveness), 700);
+    cr_expect_eq(measure_support_ms(&solo), SOLO_SUPPORT_MS - SOLO_HEARTBEAT_MS + 700);
+    solo_close(&solo);
+}
+
+/* These pauses are too short or too long to start a backoff. */
+Test(liveness_support, own_pause_counts_as_one_heartbeat_interval)
+{
+    static const uint64_t pauses_ms[] = {399, 60000};
+    for (size_t i = 0; i < sizeof pauses_ms / sizeof pauses_ms[0]; i++) {
+        struct solo solo;
+        solo_open(&solo);
+        solo_connect(&solo);
+        solo_heartbeat(&solo, 1, true);
+        solo.now_ms += pauses_ms[i];
+        liveness_record_pause(solo.liveness, pauses_ms[i], solo.now_ms);
+        cr_expect_eq(measure_support_ms(&solo), SOLO_SUPPORT_MS - SOLO_HEARTBEAT_MS);
+        solo_close(&solo);
+    }
+}
+
+Test(liveness_support, own_pause_does_not_add_to_a_heartbeat_that_follows_it)
+{
+    struct solo solo;
+    solo_open(&solo);
+    solo_connect(&solo);
+    solo.now_ms += 60000;
+    solo_heartbeat(&solo, 1, true);
+    liveness_record_pause(solo.liveness, 60000, solo.now_ms);
+    cr_expect_eq(measure_support_ms(&solo), SOLO_SUPPORT_MS);
     solo_close(&solo);
 }
