@@ -1,6 +1,7 @@
 """Tests three nodes under load while one node is degraded by a full, slow or hung disk, a paused
 process, or the loss of a third of its packets. The node must give up leadership of its shards for
-the duration of the fault, and clients must be affected only briefly.
+the duration of the fault, and clients must be affected only briefly. A fault that affects all nodes
+equally must move no leaders.
 
 Request latencies and election counts are printed. Only the long run checks the latencies, because
 that requires an idle machine."""
@@ -140,6 +141,24 @@ class DegradedNode(unittest.TestCase):
     def test_tolerates_a_slow_disk(self):
         degraded = self.nodes[1]
         self.run_with_fault(degraded, self.disks[degraded].delayed(1000000), self.nodes)
+
+    def test_equally_slow_disks_move_no_leaders(self):
+        """Each delay lasts longer than a node needs to report a slow disk and to transfer its
+        leaders."""
+        self.cluster.wait_leaders_balanced()
+        leaders, elections = self.cluster.leaders(), harness.elections(self.nodes)
+        load = Load(self.nodes)
+        try:
+            for delay_us in (50_000, 200_000):
+                for disk in self.disks.values():
+                    disk.set(delay_us)
+                time.sleep(FAULT_SECONDS)
+        finally:
+            load.finish()
+        self.assertEqual(load.failures(), [])
+        self.assertGreaterEqual(max(seconds for _, seconds, _ in load.results), 0.2)
+        self.assertEqual((self.cluster.leaders(), harness.elections(self.nodes)),
+                         (leaders, elections))
 
     def test_tolerates_a_hung_disk(self):
         degraded = self.nodes[1]
