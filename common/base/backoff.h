@@ -5,6 +5,9 @@
 
 #include "common/base/prng.h"
 
+/* The time after the last symptom at which an intermittent fault of a node is considered over. */
+#define NK_CALM_PERIOD_MS ((uint64_t)30000)
+
 /* Returns `initial` doubled `attempt` times, capped at `max`. The first retry is attempt 0. The
  * computation cannot overflow, so the caller need not limit `attempt`. */
 static inline uint64_t nk_backoff(uint64_t initial, uint64_t max, uint64_t attempt)

@@ -10,7 +10,6 @@
 
 /* The size of the excerpt of a value, and how much of it precedes the first difference. */
 #define EXCERPT_BYTES ((size_t)48)
-#define CONTEXT_BYTES ((size_t)16)
 
 typedef Norikv__V1__ListReplicaRecordsResponse page;
 typedef Norikv__V1__ReplicaRecord record;
@@ -180,7 +179,7 @@ static size_t find_excerpt(const struct diff *diff, const struct key_records *re
         }
         common = other != NULL ? nk_min_size(common, size) : common;
     }
-    return common < EXCERPT_BYTES ? 0 : common - CONTEXT_BYTES;
+    return common < EXCERPT_BYTES ? 0 : common - EXCERPT_BYTES / 3;
 }
 
 static void add_excerpt(struct ctl_table *table, const record *found, size_t offset)

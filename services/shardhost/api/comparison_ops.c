@@ -9,11 +9,7 @@
 #include "services/shardhost/replica/table_read.h"
 #include "services/shardhost/replica/verification.h"
 
-#define REASON(name)   NORIKV__V1__COMPARED_REPLICA__REASON__##name
-
-/* A page ends with the record at which the response or the data that was read reaches a limit. */
-#define PAGE_BYTES_MAX (256 * NK_KIB)
-#define READ_BYTES_MAX (4 * NK_MIB)
+#define REASON(name) NORIKV__V1__COMPARED_REPLICA__REASON__##name
 
 static const void *unpack_request(const struct request *request,
                                   const ProtobufCMessageDescriptor *type)
@@ -123,6 +119,8 @@ static void append_record(struct nk_buf *page, const struct kv_record *record, b
     nk_pack(&part.base, page);
 }
 
+/* A page ends with the record at which the response fills a frame, or at which as much data has
+ * been read as for a page of a scan. */
 static void list_records_run(struct nk_job *job)
 {
     struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
@@ -144,8 +142,9 @@ static void list_records_run(struct nk_job *job)
         if (record.live) {
             append_record(&read->value, &record, options.values);
         }
-        is_full = (record.live && ++count == options.limit) || read->value.size >= PAGE_BYTES_MAX ||
-                  records.read_bytes >= READ_BYTES_MAX;
+        is_full = (record.live && ++count == options.limit) ||
+                  read->value.size >= NK_FRAME_BYTES_SOFT ||
+                  records.read_bytes >= NK_SCAN_PAGE_BYTES;
     }
     nk_pack(&end.base, &read->value);
     kv_records_close(&records);
@@ -166,7 +165,7 @@ static void list_records_done(struct nk_job *job)
         replies_add(replica->host->replies, request->caller, NK_BUSY, HOST_SHORTAGE_TEXT, NULL);
     } else if (request != NULL) {
         struct nk_arena arena;
-        nk_arena_init(&arena, PAGE_BYTES_MAX, 0);
+        nk_arena_init(&arena, NK_FRAME_BYTES_SOFT, 0);
         replies_add(replica->host->replies, request->caller, NK_OK, NULL,
                     nk_unpack(&norikv__v1__list_replica_records_response__descriptor,
                               nk_buf_bytes(&read->value), &arena));

@@ -4,17 +4,17 @@
 
 #include "services/shardhost/store/condition.h"
 
+#include "common/base/backoff.h"
 #include "common/base/units.h"
 
 #define CONDITION_US  NK_US_PER_SEC
-#define RECOVERY_US   (30 * NK_US_PER_SEC)
 #define DRAIN_DIVISOR 2
 
 void condition_observe(struct condition *condition, uint64_t now_us, bool bad)
 {
     if (bad) {
         condition->last_symptom_us = now_us;
-    } else if (now_us - condition->last_symptom_us >= RECOVERY_US) {
+    } else if (condition_awaits_recovery(condition, now_us)) {
         condition->last_symptom_us = 0;
     }
 }
@@ -34,5 +34,6 @@ void condition_observe_delay(struct condition *condition, uint64_t now_us, uint6
 
 bool condition_awaits_recovery(const struct condition *condition, uint64_t now_us)
 {
-    return condition_is_active(condition) && now_us - condition->last_symptom_us >= RECOVERY_US;
+    return condition_is_active(condition) &&
+           now_us - condition->last_symptom_us >= NK_CALM_PERIOD_MS * NK_US_PER_MS;
 }

@@ -4,8 +4,8 @@
  * disk, a delayed event loop or a slow link.
  *
  * A condition becomes active at its first symptom. It is cleared by a healthy observation made at
- * least RECOVERY_US after the last symptom. This prevents leader flapping, and ensures that a slow
- * disk is not considered healthy merely because it is idle. Times come from nk_mono_us. */
+ * least NK_CALM_PERIOD_MS after the last symptom. This prevents leader flapping, and ensures that a
+ * slow disk is not considered healthy merely because it is idle. Times come from nk_mono_us. */
 
 #include <stdbool.h>
 #include <stdint.h>

@@ -17,6 +17,7 @@
 #include "node.h"
 
 #include "common/base/assert.h"
+#include "common/base/backoff.h"
 #include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
@@ -31,10 +32,6 @@
 /* A backoff extends the support to at most this multiple of its configured duration. A longer
  * silence is an outage, which the elections were right to work around. */
 #define BACKOFF_FACTOR_MAX   4
-
-/* A backoff ends after this time without another false suspicion. It equals the time for which a
- * host remains degraded after its last symptom. */
-#define BACKOFF_DURATION_MS  30000
 
 static uint32_t lapse_ms(const struct liveness *liveness);
 static void extend_support(struct liveness *liveness, struct liveness_peer *peer);
@@ -78,7 +75,7 @@ static void record_silence(struct liveness *liveness, const struct liveness_peer
     if (peer->extended_ms != 0 && silence_ms >= support_ms && silence_ms < limit_ms) {
         liveness->backoff_ms = nk_max_u64(liveness_backoff_ms(liveness),
                                           nk_min_u64(2 * silence_ms, limit_ms) - support_ms);
-        liveness->backoff_until_ms = liveness->now_ms + BACKOFF_DURATION_MS;
+        liveness->backoff_until_ms = liveness->now_ms + NK_CALM_PERIOD_MS;
     }
 }
 
