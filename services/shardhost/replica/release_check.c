@@ -4,9 +4,6 @@
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/shard_condition.h"
 
-/* A response is evidence for this long after its request was sent. */
-#define VALID_US (5 * NK_US_PER_SEC)
-
 typedef Norikv__Internal__V1__ReleaseCheckRequest check_request;
 typedef Norikv__Internal__V1__ReleaseCheckResponse check_response;
 
@@ -137,9 +134,17 @@ void release_check_receive(struct host *host, const check_response *response)
     }
 }
 
+/* Returns the time for which a response is evidence after its request was sent. It covers several
+ * requests, which are sent once per election timeout, because a confirmation needs at least two. */
+static uint64_t validity_us(const struct host *host)
+{
+    return 8 * host->config->raft.election_timeout_max_ms * NK_US_PER_MS;
+}
+
 static bool has_valid_response(const struct host *host, const struct check *check)
 {
-    return check->response.sent_us != 0 && host_now_us(host) < check->response.sent_us + VALID_US;
+    return check->response.sent_us != 0 &&
+           host_now_us(host) < check->response.sent_us + validity_us(host);
 }
 
 static void send_request(struct host *host, uint32_t shard, struct check *check)
@@ -204,6 +209,6 @@ enum release_verdict release_check_poll_unrecovered(struct host *host, uint32_t 
     bool failed =
         has_valid_response(host, check)
             ? response->index == 0
-            : check->waiting_since_us != 0 && now_us >= check->waiting_since_us + VALID_US;
+            : check->waiting_since_us != 0 && now_us >= check->waiting_since_us + validity_us(host);
     return failed ? RELEASE_UNCONFIRMED : RELEASE_PENDING;
 }
