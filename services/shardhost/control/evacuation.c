@@ -41,6 +41,9 @@ struct evacuation {
     /* The earliest time of the next round of leader transfers. */
     uint64_t transfer_due_us;
 
+    /* Set if the last round of this evacuation found a transfer in progress. */
+    bool transferring;
+
     /* The time at which the sync latency is next compared with that of the peers. */
     uint64_t comparison_due_us;
 };
@@ -219,8 +222,10 @@ static void evacuate_leaders(struct host *host, uint64_t now_us, bool early)
      * pause, is repeated at once, because the backlog would grow again during a backoff. */
     bool congested = peers_are_congested(host->peers);
     size_t count = 0;
+    host->evacuation->transferring = false;
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         bool in_progress = replica->transferring;
+        host->evacuation->transferring |= in_progress;
         if (!replica->is_leader ||
             (!congested && (in_progress || now_us < replica->evacuation.retry_us)) ||
             (early && !other_logs_are_responsive(replica))) {
@@ -338,13 +343,16 @@ uint64_t evacuation_tick(struct host *host)
     /* The penalty for recent saturation prevents transfers to this host, but does not cause
      * transfers away from it. Otherwise, after a burst that saturated every host, the last host to
      * recover would give up the leadership of all its shards. An evacuation that has begun
-     * continues while a link is congested, because an interruption would let the backlog grow
-     * again. */
-    bool recovering = peers_saturation(host->peers) == PEERS_RECENTLY_SATURATED &&
-                      (host->evacuation->worse_since_us == 0 || !peers_are_congested(host->peers));
+     * continues while a transfer is in progress or a link is congested, because an interruption
+     * would let the backlog grow again. Congestion alone is not sufficient, because each
+     * acknowledgment opens the send window for a moment. */
+    bool continues = host->evacuation->worse_since_us != 0 &&
+                     (host->evacuation->transferring || peers_are_congested(host->peers));
+    bool recovering = peers_saturation(host->peers) == PEERS_RECENTLY_SATURATED && !continues;
     penalty -= recovering * PENALTY_SATURATED;
     if (penalty == 0 || peers_lowest_penalty(host->peers) >= penalty) {
         host->evacuation->worse_since_us = 0;
+        host->evacuation->transferring = false;
         return UINT64_MAX;
     }
     if (host->evacuation->worse_since_us == 0) {

@@ -435,6 +435,90 @@ Test(shardhost_evacuation, dead_peer_causes_no_penalty)
     test_cluster_close(&cluster);
 }
 
+/* ---- Saturated links ---- */
+
+/* Runs until host 0 is no longer the leader or `span_ms` has passed, and returns whether host 0
+ * has accepted a write. The clients offer twice as much data as its link can replicate. */
+static bool overload_leader(struct test_cluster *cluster, uint64_t span_ms)
+{
+    uint64_t last_index = last_index_of(cluster, 0);
+    bool accepted = false;
+    for (uint64_t ms = 0; ms < span_ms && first_replica(cluster)->is_leader; ms += 50) {
+        for (size_t i = 0; i < 8 && !first_replica(cluster)->transferring; i++) {
+            (void)test_host_send_put(&cluster->hosts[0], "a", test_host_long_value());
+        }
+        test_cluster_run(cluster, 50);
+        accepted |= first_replica(cluster)->is_leader && last_index_of(cluster, 0) > last_index;
+    }
+    return accepted;
+}
+
+/* Saturates the 5 Mbit/s link of host 0 until a leader transfer has started. Each of the
+ * `large_count` values at the start of the backlog adds more than three seconds to the transfer. */
+static void open_with_saturated_leader(struct test_cluster *cluster, size_t large_count)
+{
+    test_cluster_open(cluster);
+    test_cluster_run(cluster, 1000);
+    cluster->bytes_per_ms[0] = 625;
+    for (size_t i = 0; i < large_count; i++) {
+        (void)test_host_send_put(&cluster->hosts[0], "a", test_host_large_value());
+    }
+    for (size_t i = 0; i < 400 && !first_replica(cluster)->transferring; i++) {
+        (void)overload_leader(cluster, 50);
+    }
+    cr_assert(first_replica(cluster)->transferring);
+}
+
+/* Checks that the transfer in progress completes without another interruption. */
+static void expect_completed_transfer(struct test_cluster *cluster)
+{
+    cr_expect_not(overload_leader(cluster, 60000), "the transfer must not be interrupted");
+    cr_expect_neq(test_cluster_leader(cluster, 2000), 0);
+    test_cluster_close(cluster);
+}
+
+Test(shardhost_evacuation, saturated_leader_stops_writes_until_a_follower_has_caught_up)
+{
+    struct test_cluster cluster;
+    open_with_saturated_leader(&cluster, 0);
+    expect_completed_transfer(&cluster);
+}
+
+Test(shardhost_evacuation, saturated_leader_continues_a_transfer_beyond_the_lag_limit)
+{
+    struct test_cluster cluster;
+    open_with_saturated_leader(&cluster, 9);
+    expect_completed_transfer(&cluster);
+}
+
+/* The host counts as saturated only while all of its links are. The link to host 2 becomes idle,
+ * because the leader withholds entries from a full disk. The filler makes that disk's reserve large
+ * enough for the entries that are in flight. */
+Test(shardhost_evacuation, saturated_leader_continues_a_transfer_while_one_link_is_congested)
+{
+    struct test_cluster cluster;
+    open_with_saturated_leader(&cluster, 2);
+    static uint8_t filler[32 * NK_MIB];
+    sim_fs_put(cluster.hosts[2].fake.fs, "filler", nk_bytes_of(filler, sizeof filler));
+    test_cluster_limit_disk(&cluster, 2, 40);
+    const struct peers *peers = first_replica(&cluster)->host->peers;
+    for (size_t ms = 0; ms < 20000 && peers_saturation(peers) == PEERS_SATURATED; ms++) {
+        test_cluster_run(&cluster, 1);
+    }
+    cr_assert(first_replica(&cluster)->transferring);
+    expect_completed_transfer(&cluster);
+}
+
+/* After the pause, the peers appear unreachable for a moment, so the transfer times out. */
+Test(shardhost_evacuation, saturated_leader_repeats_an_interrupted_transfer_without_a_backoff)
+{
+    struct test_cluster cluster;
+    open_with_saturated_leader(&cluster, 0);
+    pause_all_hosts(&cluster, 950);
+    cr_assert(overload_leader(&cluster, 3000), "the pause must interrupt the transfer");
+    expect_completed_transfer(&cluster);
+}
+
 /* ---- Admin.TransferNode ---- */
 
 static uint64_t send_transfer_node(struct test_cluster *cluster, size_t at, const char *node_id,
