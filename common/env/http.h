@@ -1,7 +1,7 @@
 #pragma once
 
 /* The interface between an HTTP server and a role's request handlers, which keeps the handlers
- * independent of the HTTP library. common/ops_http implements the exchanges, and the gateway's HTTP
+ * independent of the HTTP library. common/http implements the exchanges, and the gateway's HTTP
  * frontend implements a handler. */
 
 #include "common/base/buf.h"

@@ -9,7 +9,7 @@
 #include "common/env_posix/env_posix.h"
 #include "common/env_zmq/env_zmq.h"
 #include "common/meta_lmdb/meta_lmdb.h"
-#include "common/ops_http/ops_http.h"
+#include "common/http/server.h"
 #include "common/service/version.h"
 
 /* Opens, runs and closes a role. Closing a component that was never opened does nothing, so a
@@ -29,7 +29,7 @@
 /* Limits on HTTP connections. The gateway serves clients, whereas the other roles serve only
  * monitoring systems. HTTP gets at most a quarter of the descriptors, so that clients cannot
  * prevent the process from opening data files or connecting to peers. */
-#define HTTP_CLIENTS_MAX  OPS_HTTP_CONNECTIONS
+#define HTTP_CLIENTS_MAX  HTTP_SERVER_CONNECTIONS
 #define HTTP_MONITORS_MAX 128
 #define HTTP_FD_DIVISOR   4
 
@@ -75,7 +75,7 @@ struct process {
     /* `poll` is NULL unless the event loop runs the frontend. */
     struct nk_loop_frontend polled_frontend;
     struct gate gate;
-    struct ops_http *http;
+    struct http_server *http;
 
     /* The body of /settings. */
     struct nk_buf settings_page;
@@ -628,7 +628,7 @@ static const char *advertised_address(const struct process *process, const char 
 
 static void add_connection(void *http, int fd)
 {
-    ops_http_add(http, fd);
+    http_server_add(http, fd);
 }
 
 /* Listens on http_addr. If the default port is in use, this may fall back to a free port, because
@@ -700,7 +700,7 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
         process->context.metrics_token != NULL) {
         nk_settings_print_redacted(process->base.settings, &process->settings_page);
     }
-    struct ops_http_options options = {
+    struct http_server_options options = {
         .listen_fd = listener.fds[0],
         .address = listener.address,
         .health = process->health,
@@ -713,20 +713,20 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
             (unsigned)((config->limits.http_idle_timeout_ms + NK_MS_PER_SEC - 1) / NK_MS_PER_SEC),
         .connection_max = (unsigned)process->http_connection_max,
         .body_total_bytes_max =
-            nk_min_u64(config->memory.request_bytes / 2, OPS_HTTP_BODY_TOTAL_BYTES),
+            nk_min_u64(config->memory.request_bytes / 2, HTTP_SERVER_BODY_TOTAL_BYTES),
         .tls = process->tls,
         .metrics_token = process->context.metrics_token,
         .audit = process->audit,
         .allowed_hosts = must_validate_host(process) ? config : NULL,
     };
-    err = ops_http_open(&options, &process->http, reason);
+    err = http_server_open(&options, &process->http, reason);
     if (err != NK_OK) {
         env_posix_unbind(&listener);
         return err;
     }
     env_posix_accept_start(&listener, add_connection, process->http, &process->http_acceptor);
     process->context.http_address =
-        advertised_address(process, ops_http_address(process->http), process->http_advertised);
+        advertised_address(process, http_server_address(process->http), process->http_advertised);
     return NK_OK;
 }
 
@@ -737,7 +737,7 @@ static enum nk_err write_run_file(struct process *process, struct nk_text *reaso
     const struct nk_net *net = &process->env.net;
     struct program_run_file file = {.pid = (uint64_t)getpid(), .tls = process->tls != NULL};
     (void)snprintf(file.rpc_addr, sizeof file.rpc_addr, "%s", process->rpc_bound);
-    (void)snprintf(file.http_addr, sizeof file.http_addr, "%s", ops_http_address(process->http));
+    (void)snprintf(file.http_addr, sizeof file.http_addr, "%s", http_server_address(process->http));
     enum nk_err err =
         program_run_file_write(&process->env.fs, process->base.role, process->base.config->node_id,
                                &file, net->ops->bus_address(net->ctx));
@@ -826,7 +826,7 @@ static enum nk_err run_event_loop(struct process *process, struct nk_text *reaso
     nk_log_info(&process->env.log, process->base.role, "serving",
                 NK_LOG_TEXT("node_id", process->context.config->node_id),
                 NK_LOG_TEXT("rpc_addr", process->rpc_bound),
-                NK_LOG_TEXT("http_addr", ops_http_address(process->http)),
+                NK_LOG_TEXT("http_addr", http_server_address(process->http)),
                 NK_LOG_TEXT("version", nk_version_text()));
     enum nk_err err = nk_run(&options, &process->stuck, reason);
     if (err == NK_OK && process->stuck) {
@@ -845,7 +845,7 @@ static enum nk_err run_event_loop(struct process *process, struct nk_text *reaso
 static void leaving(void *ctx)
 {
     struct process *process = ctx;
-    ops_http_drain(process->http);
+    http_server_drain(process->http);
 }
 
 static void stopping(void *ctx)
@@ -855,7 +855,7 @@ static void stopping(void *ctx)
         process->program->frontend->stop(process->frontend);
     }
     env_posix_accept_stop(&process->http_acceptor);
-    ops_http_stop(process->http);
+    http_server_stop(process->http);
 }
 
 static void after_tick(void *ctx)
@@ -871,7 +871,7 @@ static void close_all(struct process *process)
         program->abort_requests(process->frontend, process->role);
     }
     env_posix_accept_stop(&process->http_acceptor);
-    ops_http_close(&process->http);
+    http_server_close(&process->http);
     nk_buf_deinit(&process->settings_page);
     if (program->frontend != NULL) {
         program->frontend->close(&process->frontend);

@@ -8,7 +8,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/units.h"
-#include "common/ops_http/head.h"
+#include "common/http/head.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/request/validation.h"
 #include "services/gateway/http/message.h"
@@ -109,7 +109,7 @@ static bool has_name(struct nk_bytes line, const char *name_and_colon)
     return line.size >= size && strncasecmp((const char *)line.data, name_and_colon, size) == 0;
 }
 
-/* Passes each line that contains a colon to ops_http as a header. */
+/* Passes each line that contains a colon to the HTTP server as a header. */
 static void check_head(const char *version, struct nk_bytes lines)
 {
     struct head head = {.method = "PUT", .target = nk_bytes_of_string("/"), .version = version};

@@ -1,6 +1,6 @@
 /* Shuts down the HTTP server under load. Clients use persistent connections and sometimes
  * disconnect in the middle of a body. Meanwhile, one thread updates the health state and another
- * sends delayed responses. ops_http_stress.c tests the request handoff alone at a higher rate.
+ * sends delayed responses. http_server_stress.c tests the request handoff alone at a higher rate.
  *
  * Every response must be complete and match its request. Every accepted request must get exactly
  * one response, even if the client has disconnected. The server must not close a connection
@@ -20,7 +20,7 @@
 #include "common/base/mpsc.h"
 #include "common/base/prng.h"
 #include "common/env_posix/env_posix.h"
-#include "common/ops_http/ops_http.h"
+#include "common/http/server.h"
 #include "tests/stress/thread.h"
 
 #define CLIENTS       4
@@ -37,7 +37,7 @@ struct deferred {
 };
 
 struct stress {
-    struct ops_http *http;
+    struct http_server *http;
     struct nk_health *health;
     struct nk_registry *metrics;
     struct nk_counter counter;
@@ -398,7 +398,7 @@ static void open_http(const struct nk_clock *clock)
     struct env_posix_listener listener;
     enum nk_err err = env_posix_listen("127.0.0.1:0", &listener, &reason);
     NK_ASSERT(err == NK_OK);
-    const struct ops_http_options options = {
+    const struct http_server_options options = {
         .listen_fd = listener.fds[0],
         .address = listener.address,
         .health = stress.health,
@@ -407,9 +407,9 @@ static void open_http(const struct nk_clock *clock)
         .clock = *clock,
         .log = {&log_ops, NULL, NK_LOG_INFO},
     };
-    err = ops_http_open(&options, &stress.http, &reason);
+    err = http_server_open(&options, &stress.http, &reason);
     NK_ASSERT(err == NK_OK);
-    const char *port = strrchr(ops_http_address(stress.http), ':');
+    const char *port = strrchr(http_server_address(stress.http), ':');
     NK_ASSERT(port != NULL);
     stress.address.sin_family = AF_INET;
     stress.address.sin_port = htons((uint16_t)strtoul(port + 1, NULL, 10));
@@ -437,14 +437,14 @@ int main(void)
         (void)usleep(1000);
     }
     atomic_store(&stress.stopping, true);
-    ops_http_stop(stress.http);
+    http_server_stop(stress.http);
     for (size_t i = 0; i < CLIENTS; i++) {
         stress_join(clients[i]);
     }
     bool open = defer_response(NULL);
     NK_ASSERT(open);
     stress_join(responder);
-    ops_http_close(&stress.http);
+    http_server_close(&stress.http);
     atomic_store(&stress.ended, true);
     stress_join(loop);
     NK_ASSERT(atomic_load(&stress.accepted) == atomic_load(&stress.responded));

@@ -19,7 +19,7 @@ EXTERNAL_APIS = (
     ExternalApi("gRPC", r"grpc/.*", r"grpc_.*|gpr_.*",
                 ("services/gateway/grpc", "services/ctl/grpc", "tests")),
     ExternalApi("libmicrohttpd", r"microhttpd.h", r"MHD_.*",
-                ("common/ops_http", "services/gateway/http", "tests/unit/ops_http")),
+                ("common/http", "services/gateway/http", "tests/unit/http")),
     ExternalApi("libcurl", r"curl/.*", r"curl_.*",
                 ("services/gateway/node_metrics", "services/admin/backup/target",
                  "services/ctl/http.c")),
@@ -44,14 +44,14 @@ EXTERNAL_APIS = (
                 # gateway/grpc runs the threads of the gRPC workers, and node_metrics runs a
                 # thread that fetches the metrics of other processes. meta_lmdb must serialize LMDB
                 # calls, because both the event loop and a worker use it. ctl/guard.c runs the
-                # command of "norikvctl lock". ops_http/stream.c runs a thread that waits for
+                # command of "norikvctl lock". http/stream.c runs a thread that waits for
                 # clients to disconnect. The watch files lock the responses that the event loop
                 # shares with the threads of the frontends.
                 ("common/env_posix", "common/meta_lmdb", "services/server",
                  "services/gateway/grpc", "services/gateway/node_metrics",
                  "services/gateway/http/watch.c", "services/gateway/request/watch_orphans.c",
                  "services/gateway/request/watch_orphans.h", "services/ctl/guard.c",
-                 "common/ops_http/stream.c", "tests")),
+                 "common/http/stream.c", "tests")),
 )
 
 PURE_SYMBOLS = {

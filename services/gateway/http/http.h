@@ -1,6 +1,6 @@
 #pragma once
 
-/* The gateway's HTTP frontend. It only translates between common/ops_http exchanges and
+/* The gateway's HTTP frontend. It only translates between common/http exchanges and
  * gateway_request objects.
  *
  *   PUT    /kv/{key}   body: the value; ?ttl_ms=, ?keep_ttl=; If-Match, If-None-Match: *,

@@ -397,7 +397,7 @@ class Matrix(UsersTest):
         # The gateway cannot list its HTTP routes, so they are collected from its source and manual.
         routes = {(method, re.sub(r"(?<=^/kv/)k|\?.*", "", target)) for method, target, *_ in HTTP}
         paths = {path for directory in ("services/gateway/http", "services/gateway/node_metrics",
-                                        "common/ops_http")
+                                        "common/http")
                  for file in (harness.SOURCE / directory).glob("*.[ch]")
                  for path in re.findall(r'"(/[\w./-]*)"', file.read_text("utf-8"))}
         manual = (harness.SOURCE / "deploy/docs/reference/openapi.yaml").read_text("utf-8")

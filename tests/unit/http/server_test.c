@@ -6,11 +6,11 @@
 #include <unistd.h>
 
 #include "common/base/units.h"
-#include "common/ops_http/link.h"
+#include "common/http/link.h"
 
 #include "fixture.h"
 
-TestSuite(ops_http, .timeout = 60);
+TestSuite(http_server, .timeout = 60);
 
 #define TEXT(text) {(const uint8_t *)(text), sizeof(text) - 1}
 
@@ -34,7 +34,7 @@ static void send_request(const char *request)
 
 /* ---- Request parsing ---- */
 
-Test(ops_http, passes_request_through_unchanged, .init = open_fixture, .fini = close_fixture)
+Test(http_server, passes_request_through_unchanged, .init = open_fixture, .fini = close_fixture)
 {
     send_request("PATCH /echo?a=%41&&b=+?c# HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\na\nb");
     cr_expect_eq(reply.status, 200);
@@ -46,7 +46,7 @@ Test(ops_http, passes_request_through_unchanged, .init = open_fixture, .fini = c
     cr_expect_str_eq(reply.body, "PUT\n/echo\n\nabcde");
 }
 
-Test(ops_http, accepts_absolute_form_target, .init = open_fixture, .fini = close_fixture)
+Test(http_server, accepts_absolute_form_target, .init = open_fixture, .fini = close_fixture)
 {
     send_request("GET http://x:80/echo?q HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_str_eq(reply.body, "GET\n/echo\nq\n");
@@ -54,7 +54,7 @@ Test(ops_http, accepts_absolute_form_target, .init = open_fixture, .fini = close
     cr_expect_eq(reply.status, 404, "the path / has no route");
 }
 
-Test(ops_http, trims_and_counts_headers, .init = open_fixture, .fini = close_fixture)
+Test(http_server, trims_and_counts_headers, .init = open_fixture, .fini = close_fixture)
 {
     static const struct {
         const char *lines;
@@ -76,7 +76,7 @@ Test(ops_http, trims_and_counts_headers, .init = open_fixture, .fini = close_fix
     }
 }
 
-Test(ops_http, rejects_long_targets_and_headers_with_json, .init = open_fixture,
+Test(http_server, rejects_long_targets_and_headers_with_json, .init = open_fixture,
      .fini = close_fixture)
 {
     static char request[12000];
@@ -97,7 +97,7 @@ Test(ops_http, rejects_long_targets_and_headers_with_json, .init = open_fixture,
     cr_expect_str_eq(reply_header(&reply, "Content-Type"), "application/json");
 }
 
-Test(ops_http, rejects_headers_larger_than_library_buffer, .init = open_fixture,
+Test(http_server, rejects_headers_larger_than_library_buffer, .init = open_fixture,
      .fini = close_fixture)
 {
     static char request[40000];
@@ -111,7 +111,7 @@ Test(ops_http, rejects_headers_larger_than_library_buffer, .init = open_fixture,
 
 /* ---- Responses ---- */
 
-Test(ops_http, responds_from_another_thread, .init = open_fixture, .fini = close_fixture)
+Test(http_server, responds_from_another_thread, .init = open_fixture, .fini = close_fixture)
 {
     int fd = fixture_connect(&fixture);
     for (size_t i = 0; i < FIXTURE_THREADS_MAX; i++) {
@@ -123,7 +123,8 @@ Test(ops_http, responds_from_another_thread, .init = open_fixture, .fini = close
     (void)close(fd);
 }
 
-Test(ops_http, pending_request_does_not_block_others, .init = open_fixture, .fini = close_fixture)
+Test(http_server, pending_request_does_not_block_others, .init = open_fixture,
+     .fini = close_fixture)
 {
     int fd = fixture_connect(&fixture);
     fixture_send(fd, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
@@ -136,7 +137,7 @@ Test(ops_http, pending_request_does_not_block_others, .init = open_fixture, .fin
     (void)close(fd);
 }
 
-Test(ops_http, survives_client_disconnects, .init = open_fixture, .fini = close_fixture)
+Test(http_server, survives_client_disconnects, .init = open_fixture, .fini = close_fixture)
 {
     int fd = fixture_connect(&fixture);
     fixture_send(fd, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
@@ -161,7 +162,7 @@ Test(ops_http, survives_client_disconnects, .init = open_fixture, .fini = close_
     cr_expect_eq(reply.status, 200);
 }
 
-Test(ops_http, no_content_response_has_no_length, .init = open_fixture, .fini = close_fixture)
+Test(http_server, no_content_response_has_no_length, .init = open_fixture, .fini = close_fixture)
 {
     int fd = fixture_connect(&fixture);
     fixture_send(fd, "DELETE /held HTTP/1.1\r\nHost: x\r\n\r\n");
@@ -178,7 +179,7 @@ Test(ops_http, no_content_response_has_no_length, .init = open_fixture, .fini = 
     (void)close(fd);
 }
 
-Test(ops_http, escapes_error_messages, .init = open_fixture, .fini = close_fixture)
+Test(http_server, escapes_error_messages, .init = open_fixture, .fini = close_fixture)
 {
     send_request("GET /rejected HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_eq(reply.status, 418);
@@ -201,7 +202,7 @@ static void put_echo(int fd, const char *path, size_t size, const char *more)
     }
 }
 
-Test(ops_http, oversized_body_does_not_close_connection, .init = open_fixture,
+Test(http_server, oversized_body_does_not_close_connection, .init = open_fixture,
      .fini = close_fixture)
 {
     int fd = fixture_connect(&fixture);
@@ -226,7 +227,7 @@ Test(ops_http, oversized_body_does_not_close_connection, .init = open_fixture,
     (void)close(fd);
 }
 
-Test(ops_http, rejects_huge_body_without_reading_it, .init = open_fixture, .fini = close_fixture)
+Test(http_server, rejects_huge_body_without_reading_it, .init = open_fixture, .fini = close_fixture)
 {
     static const char *const lengths[] = {"2097153", "9223372036854775807", "99999999999999999999"};
     for (size_t i = 0; i < NK_COUNT_OF(lengths); i++) {
@@ -241,7 +242,7 @@ Test(ops_http, rejects_huge_body_without_reading_it, .init = open_fixture, .fini
     }
 }
 
-Test(ops_http, rejects_oversized_body_before_100_continue, .init = open_fixture,
+Test(http_server, rejects_oversized_body_before_100_continue, .init = open_fixture,
      .fini = close_fixture)
 {
     int fd = fixture_connect(&fixture);
@@ -273,7 +274,8 @@ static void send_chunks(int fd, size_t count)
     }
 }
 
-Test(ops_http, discards_limited_amount_of_chunked_body, .init = open_fixture, .fini = close_fixture)
+Test(http_server, discards_limited_amount_of_chunked_body, .init = open_fixture,
+     .fini = close_fixture)
 {
     static const char head[] =
         "PUT /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n";
@@ -295,7 +297,7 @@ Test(ops_http, discards_limited_amount_of_chunked_body, .init = open_fixture, .f
     (void)close(fd);
 }
 
-Test(ops_http, enforces_total_body_budget)
+Test(http_server, enforces_total_body_budget)
 {
     fixture_open(&fixture, &(struct fixture_limits){.body_total_bytes_max = 1500});
     int slow = fixture_connect(&fixture);
@@ -340,7 +342,7 @@ Test(ops_http, enforces_total_body_budget)
 
 /* ---- Connections ---- */
 
-Test(ops_http, evicts_idle_clients_at_connection_limit)
+Test(http_server, evicts_idle_clients_at_connection_limit)
 {
     fixture_open(&fixture, &(struct fixture_limits){.connection_max = 4});
     int silent[20];
@@ -357,7 +359,7 @@ Test(ops_http, evicts_idle_clients_at_connection_limit)
     fixture_close(&fixture);
 }
 
-Test(ops_http, evicts_unauthenticated_connections_beyond_the_reserve_first)
+Test(http_server, evicts_unauthenticated_connections_beyond_the_reserve_first)
 {
     /* The reserve of this pool is four connections. */
     enum { USER_COUNT = 11, LINK_COUNT = 16 };
@@ -386,7 +388,7 @@ Test(ops_http, evicts_unauthenticated_connections_beyond_the_reserve_first)
     nk_shares_deinit(&shares);
 }
 
-Test(ops_http, does_not_evict_pending_requests)
+Test(http_server, does_not_evict_pending_requests)
 {
     fixture_open(&fixture, &(struct fixture_limits){.connection_max = 4});
     int first = fixture_connect(&fixture);
@@ -411,7 +413,7 @@ Test(ops_http, does_not_evict_pending_requests)
 
 /* A client that sends its request very slowly must not be able to tie up a connection or the memory
  * budget for request bodies. */
-Test(ops_http, evicts_slow_requests)
+Test(http_server, evicts_slow_requests)
 {
     fixture_open(&fixture, &(struct fixture_limits){.body_total_bytes_max = 1000});
     int slow = fixture_connect(&fixture);
@@ -425,12 +427,12 @@ Test(ops_http, evicts_slow_requests)
         fixture_receive(fd, &reply);
     } while (reply.status != 429);
 
-    fixture_advance(&fixture, OPS_HTTP_IDLE_TIMEOUT_S * 1000 / 2);
+    fixture_advance(&fixture, HTTP_SERVER_IDLE_TIMEOUT_S * 1000 / 2);
     put_echo(fd, "/echo", 1000, "");
     fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 429, "the slow request has not timed out yet");
 
-    fixture_advance(&fixture, OPS_HTTP_IDLE_TIMEOUT_S * 1000 / 2);
+    fixture_advance(&fixture, HTTP_SERVER_IDLE_TIMEOUT_S * 1000 / 2);
     send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect(fixture_is_closed(slow));
     put_echo(fd, "/echo", 1000, "");
@@ -442,12 +444,12 @@ Test(ops_http, evicts_slow_requests)
     fixture_close(&fixture);
 }
 
-Test(ops_http, does_not_time_out_slow_handlers, .init = open_fixture, .fini = close_fixture)
+Test(http_server, does_not_time_out_slow_handlers, .init = open_fixture, .fini = close_fixture)
 {
     int fd = fixture_connect(&fixture);
     fixture_send(fd, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
     struct nk_http_exchange *held = fixture_take_held(&fixture);
-    fixture_advance(&fixture, 10 * OPS_HTTP_IDLE_TIMEOUT_S * 1000);
+    fixture_advance(&fixture, 10 * HTTP_SERVER_IDLE_TIMEOUT_S * 1000);
     send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     struct nk_http_response response = {.status = 200};
     held->ops->respond(held, &response);
@@ -457,7 +459,8 @@ Test(ops_http, does_not_time_out_slow_handlers, .init = open_fixture, .fini = cl
 }
 
 /* A load balancer with a 60-second idle timeout may reuse a connection after that long. */
-Test(ops_http, keeps_idle_connection_beyond_60_seconds, .init = open_fixture, .fini = close_fixture)
+Test(http_server, keeps_idle_connection_beyond_60_seconds, .init = open_fixture,
+     .fini = close_fixture)
 {
     int fd = fixture_connect(&fixture);
     for (int i = 0; i < 3; i++) {
@@ -472,7 +475,7 @@ Test(ops_http, keeps_idle_connection_beyond_60_seconds, .init = open_fixture, .f
     (void)close(fd);
 }
 
-Test(ops_http, closes_idle_connections)
+Test(http_server, closes_idle_connections)
 {
     fixture_open(&fixture, &(struct fixture_limits){.idle_timeout_s = 1});
     static const char *const partial_requests[] = {
@@ -491,13 +494,13 @@ Test(ops_http, closes_idle_connections)
     fixture_close(&fixture);
 }
 
-Test(ops_http, stop_completes_pending_requests, .init = open_fixture, .fini = close_fixture)
+Test(http_server, stop_completes_pending_requests, .init = open_fixture, .fini = close_fixture)
 {
     int fd = fixture_connect(&fixture);
     fixture_send(fd, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
     struct nk_http_exchange *held = fixture_take_held(&fixture);
-    ops_http_stop(fixture.http);
-    ops_http_stop(fixture.http);
+    http_server_stop(fixture.http);
+    http_server_stop(fixture.http);
     struct nk_http_response response = {.status = 200};
     held->ops->respond(held, &response);
     fixture_receive(fd, &reply);
@@ -507,13 +510,13 @@ Test(ops_http, stop_completes_pending_requests, .init = open_fixture, .fini = cl
     (void)close(fd);
 }
 
-Test(ops_http, stop_refuses_new_connections, .init = open_fixture, .fini = close_fixture)
+Test(http_server, stop_refuses_new_connections, .init = open_fixture, .fini = close_fixture)
 {
     int fd = fixture_connect(&fixture);
     struct sockaddr_in server;
     socklen_t size = sizeof server;
     cr_assert_eq(getpeername(fd, (struct sockaddr *)&server, &size), 0);
-    ops_http_stop(fixture.http);
+    http_server_stop(fixture.http);
     int late = socket(AF_INET, SOCK_STREAM, 0);
     cr_assert_geq(late, 0);
     cr_expect_eq(connect(late, (const struct sockaddr *)&server, size), -1);
@@ -521,7 +524,7 @@ Test(ops_http, stop_refuses_new_connections, .init = open_fixture, .fini = close
     (void)close(fd);
 }
 
-Test(ops_http, closes_during_partial_requests, .init = open_fixture)
+Test(http_server, closes_during_partial_requests, .init = open_fixture)
 {
     /* libmicrohttpd 0.9.75 abandons this request (see README.md). */
     static char dropped[4000] = "GET /echo\0?";
@@ -549,7 +552,8 @@ Test(ops_http, closes_during_partial_requests, .init = open_fixture)
 
 /* ---- Connections that were accepted elsewhere ---- */
 
-Test(ops_http, serves_externally_accepted_connection, .init = open_fixture, .fini = close_fixture)
+Test(http_server, serves_externally_accepted_connection, .init = open_fixture,
+     .fini = close_fixture)
 {
     static const char request[] = "GET /healthz HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
     char memory[256];
@@ -564,7 +568,7 @@ Test(ops_http, serves_externally_accepted_connection, .init = open_fixture, .fin
     cr_assert_eq(connect(client, (const struct sockaddr *)(const void *)&bound, size), 0);
     int served = accept4(listener.fds[0], NULL, NULL, SOCK_NONBLOCK);
     cr_assert_geq(served, 0);
-    ops_http_add(fixture.http, served);
+    http_server_add(fixture.http, served);
     cr_assert_eq(write(client, request, sizeof request - 1), (ssize_t)sizeof request - 1);
     char response[1024] = "";
     cr_assert_gt(read(client, response, sizeof response - 1), 0);

@@ -95,7 +95,7 @@ enum route_kind routes_classify(const struct exchange *exchange)
     return route != NULL ? route->kind : ROUTE_OTHER;
 }
 
-bool routes_serve(struct exchange *exchange, const struct ops_http_options *options)
+bool routes_serve(struct exchange *exchange, const struct http_server_options *options)
 {
     const struct route *route = route_of(exchange);
     if (route == NULL || route->render == NULL ||

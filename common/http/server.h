@@ -23,10 +23,10 @@
 #include "common/service/health.h"
 #include "common/tls/tls.h"
 
-struct ops_http;
+struct http_server;
 
-struct ops_http_options {
-    /* A non-blocking listening socket. The server owns it if ops_http_open succeeds. */
+struct http_server_options {
+    /* A non-blocking listening socket. The server owns it if http_server_open succeeds. */
     int listen_fd;
 
     /* The bound address as host:port. */
@@ -45,14 +45,14 @@ struct ops_http_options {
     struct nk_clock clock;
     struct nk_log log;
 
-    /* The connection limit, or 0 for OPS_HTTP_CONNECTIONS. */
+    /* The connection limit, or 0 for HTTP_SERVER_CONNECTIONS. */
     unsigned connection_max;
 
     /* The timeout for an idle connection, for receiving a request and for sending a response, or 0
-     * for OPS_HTTP_IDLE_TIMEOUT_S. */
+     * for HTTP_SERVER_IDLE_TIMEOUT_S. */
     unsigned idle_timeout_s;
 
-    /* The memory budget for request bodies, or 0 for OPS_HTTP_BODY_TOTAL_BYTES. */
+    /* The memory budget for request bodies, or 0 for HTTP_SERVER_BODY_TOTAL_BYTES. */
     size_t body_total_bytes_max;
 
     /* These fields are optional, and must remain valid until the server is closed. See access.h. */
@@ -65,31 +65,31 @@ struct ops_http_options {
     const struct nk_config *allowed_hosts;
 };
 
-#define OPS_HTTP_CONNECTIONS      1024u
+#define HTTP_SERVER_CONNECTIONS      1024u
 
 /* This exceeds the 60-second idle timeout of common load balancers. */
-#define OPS_HTTP_IDLE_TIMEOUT_S   75u
-#define OPS_HTTP_BODY_TOTAL_BYTES ((size_t)(64 * NK_MIB))
+#define HTTP_SERVER_IDLE_TIMEOUT_S   75u
+#define HTTP_SERVER_BODY_TOTAL_BYTES ((size_t)(64 * NK_MIB))
 
 /* Starts the server. On failure, returns NK_IO and appends a message to `reason`. */
-NK_MUST_CHECK enum nk_err ops_http_open(const struct ops_http_options *options,
-                                        struct ops_http **out_http, struct nk_text *reason);
+NK_MUST_CHECK enum nk_err http_server_open(const struct http_server_options *options,
+                                           struct http_server **out_http, struct nk_text *reason);
 
 /* Returns the bound address as host:port. The string is valid until the server is closed. */
-const char *ops_http_address(const struct ops_http *http);
+const char *http_server_address(const struct http_server *http);
 
 /* Serves a non-blocking connection that was accepted elsewhere, taking ownership of `fd`. May be
- * called on any thread, but not after ops_http_stop. */
-void ops_http_add(struct ops_http *http, int fd);
+ * called on any thread, but not after http_server_stop. */
+void http_server_add(struct http_server *http, int fd);
 
 /* Closes each connection after its next response from now on, but still accepts connections. */
-void ops_http_drain(struct ops_http *http);
+void http_server_drain(struct http_server *http);
 
 /* Stops accepting connections, and closes each existing connection after its next response.
  * Requests in progress are still served. Does not block. */
-void ops_http_stop(struct ops_http *http);
+void http_server_stop(struct http_server *http);
 
 /* Stops the server, waits briefly for responses to be sent, and frees it. The handler must have
  * responded to every request and released every stream. Sets *http to NULL, and does nothing if
  * it is already NULL. */
-void ops_http_close(struct ops_http **http);
+void http_server_close(struct http_server **http);

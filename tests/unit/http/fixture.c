@@ -138,7 +138,7 @@ void fixture_open(struct fixture *fixture, const struct fixture_limits *limits)
     nk_text_init(&reason, memory, sizeof memory);
     struct env_posix_listener listener;
     cr_assert_eq(env_posix_listen("127.0.0.1:0", &listener, &reason), NK_OK, "%s", memory);
-    const struct ops_http_options options = {
+    const struct http_server_options options = {
         .listen_fd = listener.fds[0],
         .address = listener.address,
         .health = fixture->health,
@@ -150,7 +150,7 @@ void fixture_open(struct fixture *fixture, const struct fixture_limits *limits)
         .idle_timeout_s = limits->idle_timeout_s,
         .body_total_bytes_max = limits->body_total_bytes_max,
     };
-    enum nk_err err = ops_http_open(&options, &fixture->http, &reason);
+    enum nk_err err = http_server_open(&options, &fixture->http, &reason);
     cr_assert_eq(err, NK_OK, "%s", memory);
 }
 
@@ -159,7 +159,7 @@ void fixture_close(struct fixture *fixture)
     for (size_t i = 0; i < fixture->responder_count; i++) {
         (void)pthread_join(fixture->responders[i], NULL);
     }
-    ops_http_close(&fixture->http);
+    http_server_close(&fixture->http);
     nk_health_close(&fixture->health);
     nk_registry_close(&fixture->metrics);
     env_posix_log_close(&fixture->posix_log);
@@ -170,7 +170,7 @@ void fixture_close(struct fixture *fixture)
 
 int fixture_connect(const struct fixture *fixture)
 {
-    const char *port = strrchr(ops_http_address(fixture->http), ':') + 1;
+    const char *port = strrchr(http_server_address(fixture->http), ':') + 1;
     struct sockaddr_in address = {
         .sin_family = AF_INET,
         .sin_port = htons((uint16_t)strtoul(port, NULL, 10)),

@@ -14,7 +14,7 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
-#include "common/ops_http/ops_http.h"
+#include "common/http/server.h"
 
 #define CLIENTS       6u
 #define REQUESTS_EACH 3000u
@@ -25,7 +25,7 @@ struct stress {
     struct nk_clock clock;
     struct env_posix_log *posix_log;
     struct nk_health *health;
-    struct ops_http *http;
+    struct http_server *http;
     uint16_t port;
 
     /* Protects the queue and `ended`. */
@@ -169,7 +169,7 @@ static void open_all(struct stress *stress)
     struct env_posix_listener listener;
     enum nk_err err = env_posix_listen("127.0.0.1:0", &listener, &reason);
     NK_ASSERT(err == NK_OK);
-    const struct ops_http_options options = {
+    const struct http_server_options options = {
         .listen_fd = listener.fds[0],
         .address = listener.address,
         .health = stress->health,
@@ -177,12 +177,12 @@ static void open_all(struct stress *stress)
         .clock = stress->clock,
         .log = env_posix_log(stress->posix_log),
     };
-    err = ops_http_open(&options, &stress->http, &reason);
+    err = http_server_open(&options, &stress->http, &reason);
     if (err != NK_OK) {
         (void)fprintf(stderr, "%s\n", memory);
         exit(1);
     }
-    const char *port = strrchr(ops_http_address(stress->http), ':') + 1;
+    const char *port = strrchr(http_server_address(stress->http), ':') + 1;
     stress->port = (uint16_t)strtoul(port, NULL, 10);
 }
 
@@ -203,7 +203,7 @@ int main(void)
     for (size_t i = 0; i < CLIENTS; i++) {
         (void)pthread_join(clients[i], NULL);
     }
-    ops_http_stop(stress.http);
+    http_server_stop(stress.http);
     (void)pthread_mutex_lock(&stress.lock);
     stress.ended = true;
     (void)pthread_cond_broadcast(&stress.changed);
@@ -211,7 +211,7 @@ int main(void)
     for (size_t i = 0; i < RESPONDERS; i++) {
         (void)pthread_join(responders[i], NULL);
     }
-    ops_http_close(&stress.http);
+    http_server_close(&stress.http);
     nk_health_close(&stress.health);
     env_posix_log_close(&stress.posix_log);
     NK_ASSERT(stress.responded == stress.dispatched);

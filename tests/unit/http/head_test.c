@@ -1,9 +1,9 @@
 #include <criterion/criterion.h>
 
 #include "common/base/units.h"
-#include "common/ops_http/head.h"
+#include "common/http/head.h"
 
-TestSuite(ops_http_head, .timeout = 5);
+TestSuite(http_head, .timeout = 5);
 
 #define TEXT(text) nk_bytes_of((text), sizeof(text) - 1)
 
@@ -46,7 +46,7 @@ static void check(const char *version, const struct lines_case *cases, size_t co
     }
 }
 
-Test(ops_http_head, accepts_valid_headers)
+Test(http_head, accepts_valid_headers)
 {
     static const struct lines_case cases[] = {
         CASE("Host: x\r\n", 0),
@@ -60,7 +60,7 @@ Test(ops_http_head, accepts_valid_headers)
     check("HTTP/1.1", cases, NK_COUNT_OF(cases));
 }
 
-Test(ops_http_head, rejects_malformed_header_lines)
+Test(http_head, rejects_malformed_header_lines)
 {
     static const struct lines_case cases[] = {
         CASE("Host : x\r\n", 400),
@@ -80,7 +80,7 @@ Test(ops_http_head, rejects_malformed_header_lines)
     check("HTTP/1.1", cases, NK_COUNT_OF(cases));
 }
 
-Test(ops_http_head, rejects_ambiguous_length_or_host)
+Test(http_head, rejects_ambiguous_length_or_host)
 {
     static const struct lines_case cases[] = {
         CASE("", 400),
@@ -113,7 +113,7 @@ Test(ops_http_head, rejects_ambiguous_length_or_host)
     check("HTTP/1.0", old, NK_COUNT_OF(old));
 }
 
-Test(ops_http_head, rejects_invalid_targets)
+Test(http_head, rejects_invalid_targets)
 {
     static const struct lines_case cases[] = {
         CASE("/", 0),       CASE("*", 0),        CASE("/\xe4\xb8\x96?#", 0),
@@ -127,7 +127,7 @@ Test(ops_http_head, rejects_invalid_targets)
     }
 }
 
-Test(ops_http_head, rejects_invalid_methods)
+Test(http_head, rejects_invalid_methods)
 {
     static const char *const methods[] = {"", "GET\t", "\rGET", "G/T"};
     struct head head = head_with("HTTP/1.1", TEXT("Host: x\r\n"));
@@ -137,7 +137,7 @@ Test(ops_http_head, rejects_invalid_methods)
     }
 }
 
-Test(ops_http_head, distinguishes_long_target_from_long_headers)
+Test(http_head, distinguishes_long_target_from_long_headers)
 {
     static uint8_t target[HEAD_TARGET_BYTES_MAX + 1];
     memset(target, 'a', sizeof target);

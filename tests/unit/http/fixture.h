@@ -5,7 +5,7 @@
 #include <pthread.h>
 
 #include "common/env_posix/env_posix.h"
-#include "common/ops_http/ops_http.h"
+#include "common/http/server.h"
 
 /* The test handler serves these routes for every method:
  *
@@ -24,7 +24,7 @@ struct fixture {
     struct env_posix_log *posix_log;
     struct nk_health *health;
     struct nk_registry *metrics;
-    struct ops_http *http;
+    struct http_server *http;
 
     /* The number of calls to request(). */
     _Atomic unsigned request_count;

@@ -8,7 +8,7 @@
 
 #include "common/base/buf.h"
 #include "common/base/units.h"
-#include "common/ops_http/head.h"
+#include "common/http/head.h"
 #include "tests/unit/skip.h"
 
 #include "fixture.h"
@@ -42,7 +42,7 @@ static void close_fixture(void)
     fixture_close(&fixture);
 }
 
-TestSuite(ops_http_framing, .timeout = 60, .init = open_fixture, .fini = close_fixture);
+TestSuite(http_framing, .timeout = 60, .init = open_fixture, .fini = close_fixture);
 
 static bool library_is_before_1_0(void)
 {
@@ -88,7 +88,7 @@ static void expect_rejections(const struct rejection_case *cases, size_t count)
     }
 }
 
-Test(ops_http_framing, rejects_malformed_request_lines)
+Test(http_framing, rejects_malformed_request_lines)
 {
     const struct rejection_case cases[] = {
         CASE("GET /e cho HTTP/1.1\r\n" HOST "\r\n", library_is_before_1_0() ? NO_RESPONSE : 400),
@@ -101,7 +101,7 @@ Test(ops_http_framing, rejects_malformed_request_lines)
     expect_rejections(cases, NK_COUNT_OF(cases));
 }
 
-Test(ops_http_framing, rejects_malformed_headers)
+Test(http_framing, rejects_malformed_headers)
 {
     const struct rejection_case cases[] = {
         CASE("GET /echo HTTP/1.1\r\n\r\n", 400),
@@ -118,7 +118,7 @@ Test(ops_http_framing, rejects_malformed_headers)
     expect_rejections(cases, NK_COUNT_OF(cases));
 }
 
-Test(ops_http_framing, rejects_invalid_content_lengths)
+Test(http_framing, rejects_invalid_content_lengths)
 {
     const struct rejection_case cases[] = {
         CASE(PUT "Content-Length:\r\n\r\na", 400),
@@ -135,7 +135,7 @@ Test(ops_http_framing, rejects_invalid_content_lengths)
     expect_rejections(cases, NK_COUNT_OF(cases));
 }
 
-Test(ops_http_framing, rejects_invalid_transfer_encodings)
+Test(http_framing, rejects_invalid_transfer_encodings)
 {
     const struct rejection_case cases[] = {
         CASE(PUT CHUNKED "Content-Length: 3\r\n" CHUNKS, 400),
@@ -152,7 +152,7 @@ Test(ops_http_framing, rejects_invalid_transfer_encodings)
     expect_rejections(cases, NK_COUNT_OF(cases));
 }
 
-Test(ops_http_framing, rejects_malformed_chunks_and_trailers)
+Test(http_framing, rejects_malformed_chunks_and_trailers)
 {
     const struct rejection_case cases[] = {
         CASE(PUT CHUNKED "\r\nzz\r\n", 400),
@@ -166,7 +166,7 @@ Test(ops_http_framing, rejects_malformed_chunks_and_trailers)
     expect_rejections(cases, NK_COUNT_OF(cases));
 }
 
-Test(ops_http_framing, rejects_folded_headers_that_change_the_request)
+Test(http_framing, rejects_folded_headers_that_change_the_request)
 {
     const struct rejection_case cases[] = {
         CASE(PUT "Content-Length:\r\n 31\r\n\r\n" GET "\r\n", 400),
@@ -177,7 +177,7 @@ Test(ops_http_framing, rejects_folded_headers_that_change_the_request)
     expect_rejections(cases, NK_COUNT_OF(cases));
 }
 
-Test(ops_http_framing, rejects_ambiguities_hidden_by_older_libraries)
+Test(http_framing, rejects_ambiguities_hidden_by_older_libraries)
 {
     if (library_is_before_1_0()) {
         skip_test("requires libmicrohttpd 1.0");
@@ -202,7 +202,7 @@ Test(ops_http_framing, rejects_ambiguities_hidden_by_older_libraries)
 
 /* Version 1.0.1 counts the LF after a chunk extension as data, and then rejects the chunk. Whatever
  * the last byte of the chunk is, a valid request must never deliver a shifted body. */
-Test(ops_http_framing, chunk_extension_does_not_corrupt_body)
+Test(http_framing, chunk_extension_does_not_corrupt_body)
 {
     for (const char *last = "c\r\n"; *last != '\0'; last++) {
         char text[128];
@@ -225,7 +225,7 @@ static struct nk_bytes request_with_parameters(size_t count)
     return nk_bytes_of_string(request);
 }
 
-Test(ops_http_framing, limits_query_parameters)
+Test(http_framing, limits_query_parameters)
 {
     cr_expect_eq(fixture_status(&fixture, request_with_parameters(HEAD_PARAMETERS_MAX)), 200);
     cr_expect_eq(send_invalid_request(request_with_parameters(HEAD_PARAMETERS_MAX + 1)), 414);

@@ -6,7 +6,7 @@
 
 #include "fixture.h"
 
-TestSuite(ops_http_routes, .timeout = 60);
+TestSuite(http_routes, .timeout = 60);
 
 static struct fixture fixture;
 static struct reply reply;
@@ -36,8 +36,7 @@ static void expect_page(const char *path, unsigned status, const char *type, con
     cr_expect_str_eq(reply.body, body, "%s: %s", path, reply.body);
 }
 
-Test(ops_http_routes, health_routes_reflect_health_state, .init = open_fixture,
-     .fini = close_fixture)
+Test(http_routes, health_routes_reflect_health_state, .init = open_fixture, .fini = close_fixture)
 {
     static const char plain[] = "text/plain; charset=utf-8";
     expect_page("/health/quick", 503, plain, "UNAVAILABLE");
@@ -64,7 +63,7 @@ Test(ops_http_routes, health_routes_reflect_health_state, .init = open_fixture,
     cr_expect_eq(reply.status, 200, "degraded is not unhealthy");
 }
 
-Test(ops_http_routes, negotiates_metrics_format, .init = open_fixture, .fini = close_fixture)
+Test(http_routes, negotiates_metrics_format, .init = open_fixture, .fini = close_fixture)
 {
     get("/metrics");
     cr_expect_eq(reply.status, 200);
@@ -79,7 +78,7 @@ Test(ops_http_routes, negotiates_metrics_format, .init = open_fixture, .fini = c
     cr_expect_not_null(strstr(reply.body, "# EOF\n"), "%s", reply.body);
 }
 
-Test(ops_http_routes, disabled_metrics_return_404)
+Test(http_routes, disabled_metrics_return_404)
 {
     fixture_open(&fixture, &(struct fixture_limits){.no_metrics = true});
     get("/metrics");
@@ -87,7 +86,7 @@ Test(ops_http_routes, disabled_metrics_return_404)
     fixture_close(&fixture);
 }
 
-Test(ops_http_routes, head_returns_length_without_body, .init = open_fixture, .fini = close_fixture)
+Test(http_routes, head_returns_length_without_body, .init = open_fixture, .fini = close_fixture)
 {
     nk_health_heartbeat(fixture.health);
     int fd = fixture_connect(&fixture);
@@ -101,8 +100,7 @@ Test(ops_http_routes, head_returns_length_without_body, .init = open_fixture, .f
     (void)close(fd);
 }
 
-Test(ops_http_routes, one_connection_serves_many_requests, .init = open_fixture,
-     .fini = close_fixture)
+Test(http_routes, one_connection_serves_many_requests, .init = open_fixture, .fini = close_fixture)
 {
     static const char *const lines[] = {"GET /metrics",  "GET /health",   "PUT /health",
                                         "GET /nope",     "GET /rejected", "GET /echo",
@@ -123,8 +121,7 @@ Test(ops_http_routes, one_connection_serves_many_requests, .init = open_fixture,
     (void)close(fd);
 }
 
-Test(ops_http_routes, other_methods_return_405_with_allow, .init = open_fixture,
-     .fini = close_fixture)
+Test(http_routes, other_methods_return_405_with_allow, .init = open_fixture, .fini = close_fixture)
 {
     static const char *const paths[] = {"/health", "/health/quick", "/healthz", "/readyz",
                                         "/metrics"};
@@ -144,7 +141,7 @@ Test(ops_http_routes, other_methods_return_405_with_allow, .init = open_fixture,
     }
 }
 
-Test(ops_http_routes, other_paths_return_404, .init = open_fixture, .fini = close_fixture)
+Test(http_routes, other_paths_return_404, .init = open_fixture, .fini = close_fixture)
 {
     static const char *const paths[] = {"/",       "/health/",  "/healthz/", "//health", "/nope",
                                         "/Health", "/metrics2", "*",         "/%68ealth"};

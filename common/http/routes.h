@@ -3,10 +3,10 @@
 /* The health, metrics and settings routes that every process serves. */
 
 #include "exchange.h"
-#include "ops_http.h"
+#include "server.h"
 
 /* Responds to the request and returns true if its path is one of these routes. */
-bool routes_serve(struct exchange *exchange, const struct ops_http_options *options);
+bool routes_serve(struct exchange *exchange, const struct http_server_options *options);
 
 /* Determines the credentials that a route requires (see access.h). */
 enum route_kind {

@@ -77,7 +77,7 @@ Test(defer, the_callback_runs_once_even_if_the_client_has_disconnected)
     cr_assert_eq(setsockopt(fd, SOL_SOCKET, SO_LINGER, &reset, sizeof reset), 0);
     (void)close(fd);
     exchange->ops->defer(exchange, build_response);
-    ops_http_close(&fixture.http);
+    http_server_close(&fixture.http);
     cr_assert_eq(build_count, 1);
 }
 

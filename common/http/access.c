@@ -8,7 +8,7 @@
 #include "link.h"
 #include "routes.h"
 
-static bool deny_request(const struct ops_http_options *options, struct exchange *exchange,
+static bool deny_request(const struct http_server_options *options, struct exchange *exchange,
                          enum nk_audit_check check, const char *reason)
 {
     nk_audit(options->audit, &(struct nk_audit_event){.check = check,
@@ -19,7 +19,7 @@ static bool deny_request(const struct ops_http_options *options, struct exchange
     return false;
 }
 
-static bool has_metrics_token(const struct ops_http_options *options,
+static bool has_metrics_token(const struct http_server_options *options,
                               struct nk_http_exchange *exchange)
 {
     size_t count;
@@ -30,7 +30,7 @@ static bool has_metrics_token(const struct ops_http_options *options,
 
 /* Verifies the client certificate. The result is cached per connection until the certificate
  * expires. */
-static bool check_certificate(const struct ops_http_options *options, struct exchange *exchange)
+static bool check_certificate(const struct http_server_options *options, struct exchange *exchange)
 {
     struct link *link = exchange->link;
     if (link->files == NULL || link->files->client_ca == NULL) {
@@ -85,7 +85,7 @@ static bool is_allowed_host(const struct nk_config *config, struct nk_bytes head
            is_configured_host(config, host);
 }
 
-static bool check_host(const struct ops_http_options *options, struct exchange *exchange)
+static bool check_host(const struct http_server_options *options, struct exchange *exchange)
 {
     struct nk_http_exchange *base = &exchange->base;
     size_t count;
@@ -103,7 +103,7 @@ static bool check_host(const struct ops_http_options *options, struct exchange *
     return false;
 }
 
-bool access_check(const struct ops_http_options *options, struct exchange *exchange)
+bool access_check(const struct http_server_options *options, struct exchange *exchange)
 {
     if (!check_host(options, exchange)) {
         return false;

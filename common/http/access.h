@@ -14,9 +14,9 @@
  * DNS rebinding, in which a web page points its own host name at the server's address. */
 
 #include "exchange.h"
-#include "ops_http.h"
+#include "server.h"
 
 /* Returns whether the request may proceed, and sends an error response if it may not. Returns
  * false without a response if the request must wait until the handler has loaded its users. Must be
  * called on the HTTP thread. */
-bool access_check(const struct ops_http_options *options, struct exchange *exchange);
+bool access_check(const struct http_server_options *options, struct exchange *exchange);

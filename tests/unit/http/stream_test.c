@@ -136,7 +136,7 @@ Test(stream, streams_use_at_most_half_of_the_connections)
     cr_assert_eq(start_stream(&subjects[3], "d"), 200);
     end_stream(&subjects[1], "");
     end_stream(&subjects[3], "");
-    ops_http_close(&fixture.http);
+    http_server_close(&fixture.http);
     for (size_t i = 0; i < NK_COUNT_OF(subjects); i++) {
         (void)close(subjects[i].fd);
     }
@@ -148,7 +148,7 @@ Test(stream, an_idle_stream_outlives_the_request_timeout)
     struct subject subject;
     cr_assert_eq(start_stream(&subject, "one"), 200);
     expect_bytes(subject.fd, "3\r\none\r\n");
-    fixture_advance(&fixture, 2 * OPS_HTTP_IDLE_TIMEOUT_S * NK_MS_PER_SEC);
+    fixture_advance(&fixture, 2 * HTTP_SERVER_IDLE_TIMEOUT_S * NK_MS_PER_SEC);
 
     /* Each request evicts the connections that have exceeded the timeout. */
     cr_assert_eq(
@@ -184,7 +184,7 @@ Test(stream, a_client_that_does_not_read_cannot_block_shutdown)
     await_count(&subject.chunk_count, 1);
     nk_free(chunk);
     end_stream(&subject, "last");
-    ops_http_close(&fixture.http);
+    http_server_close(&fixture.http);
     cr_assert_eq(subject.chunk_count, 1);
     cr_assert_eq(subject.closed_count, 1);
     (void)close(subject.fd);

@@ -14,7 +14,7 @@
  *     still sending may then miss the response. Responses are therefore deferred to the last call
  *     unless the body is too large to discard. */
 
-#include "ops_http.h"
+#include "server.h"
 
 #include <errno.h>
 #include <linux/tcp.h>
@@ -50,7 +50,7 @@
 static_assert(CONNECTION_MEMORY_BYTES >= 2 * HEAD_BYTES_MAX,
               "slightly oversized headers must reach head_check");
 
-struct ops_http {
+struct http_server {
     struct MHD_Daemon *daemon;
 
     int listen_fd;
@@ -58,7 +58,7 @@ struct ops_http {
     char address[ADDRESS_BYTES];
 
     /* The options with defaults applied. `options.handler` points to the `handler` field below. */
-    struct ops_http_options options;
+    struct http_server_options options;
     struct nk_http_handler handler;
 
     struct exchanges exchanges;
@@ -81,7 +81,7 @@ struct ops_http {
     struct nk_host_table hosts;
 };
 
-static enum nk_err start_daemon(struct ops_http *http);
+static enum nk_err start_daemon(struct http_server *http);
 static void on_connection_event(void *http, struct MHD_Connection *connection, void **link,
                                 enum MHD_ConnectionNotificationCode change);
 static void *save_raw_target(void *http, const char *target, struct MHD_Connection *connection);
@@ -90,22 +90,23 @@ static void end_exchange(void *http, struct MHD_Connection *connection, void **e
 static enum MHD_Result handle_request(void *http, struct MHD_Connection *connection,
                                       const char *url, const char *method, const char *version,
                                       const char *upload, size_t *upload_size, void **exchange);
-static struct exchange *begin_exchange(struct ops_http *http, struct MHD_Connection *connection,
+static struct exchange *begin_exchange(struct http_server *http, struct MHD_Connection *connection,
                                        const char *method, const char *version);
-static void close_slow_links(struct ops_http *http);
+static void close_slow_links(struct http_server *http);
 static struct link *link_of(struct MHD_Connection *connection);
-static void route_request(struct ops_http *http, struct exchange *exchange);
+static void route_request(struct http_server *http, struct exchange *exchange);
 static bool should_defer_response(const struct exchange *exchange);
-static bool consume_body(struct ops_http *http, struct exchange *exchange, struct nk_bytes chunk);
-static bool body_fits(struct ops_http *http, struct exchange *exchange, uint64_t more);
-static enum MHD_Result dispatch_request(struct ops_http *http, struct exchange *exchange);
-static enum MHD_Result continue_exchange(struct ops_http *http, struct exchange *exchange);
-static enum MHD_Result queue_response(struct ops_http *http, struct exchange *exchange);
+static bool consume_body(struct http_server *http, struct exchange *exchange,
+                         struct nk_bytes chunk);
+static bool body_fits(struct http_server *http, struct exchange *exchange, uint64_t more);
+static enum MHD_Result dispatch_request(struct http_server *http, struct exchange *exchange);
+static enum MHD_Result continue_exchange(struct http_server *http, struct exchange *exchange);
+static enum MHD_Result queue_response(struct http_server *http, struct exchange *exchange);
 static size_t skip_unescape(void *http, struct MHD_Connection *connection, char *text);
 static void log_library_message(void *http, const char *format, va_list arguments)
     __attribute__((format(printf, 2, 0)));
 
-static void free_server(struct ops_http *http)
+static void free_server(struct http_server *http)
 {
     nk_host_table_deinit(&http->hosts);
     nk_shares_deinit(&http->body_shares);
@@ -114,10 +115,10 @@ static void free_server(struct ops_http *http)
     nk_free(http);
 }
 
-enum nk_err ops_http_open(const struct ops_http_options *options, struct ops_http **out_http,
-                          struct nk_text *reason)
+enum nk_err http_server_open(const struct http_server_options *options,
+                             struct http_server **out_http, struct nk_text *reason)
 {
-    struct ops_http *http = nk_alloc_zero(1, sizeof *http);
+    struct http_server *http = nk_alloc_zero(1, sizeof *http);
     http->listen_fd = options->listen_fd;
     int size = snprintf(http->address, sizeof http->address, "%s", options->address);
     NK_ASSERT((size_t)size < sizeof http->address);
@@ -127,13 +128,13 @@ enum nk_err ops_http_open(const struct ops_http_options *options, struct ops_htt
         http->options.handler = &http->handler;
     }
     if (options->connection_max == 0) {
-        http->options.connection_max = OPS_HTTP_CONNECTIONS;
+        http->options.connection_max = HTTP_SERVER_CONNECTIONS;
     }
     if (options->idle_timeout_s == 0) {
-        http->options.idle_timeout_s = OPS_HTTP_IDLE_TIMEOUT_S;
+        http->options.idle_timeout_s = HTTP_SERVER_IDLE_TIMEOUT_S;
     }
     if (options->body_total_bytes_max == 0) {
-        http->options.body_total_bytes_max = OPS_HTTP_BODY_TOTAL_BYTES;
+        http->options.body_total_bytes_max = HTTP_SERVER_BODY_TOTAL_BYTES;
     }
 
     /* Streams are never evicted, so they must leave connections for probes and other requests. */
@@ -154,12 +155,12 @@ enum nk_err ops_http_open(const struct ops_http_options *options, struct ops_htt
     return NK_OK;
 }
 
-const char *ops_http_address(const struct ops_http *http)
+const char *http_server_address(const struct http_server *http)
 {
     return http->address;
 }
 
-void ops_http_add(struct ops_http *http, int fd)
+void http_server_add(struct http_server *http, int fd)
 {
     struct sockaddr_storage peer = {0};
     socklen_t size = sizeof peer;
@@ -172,17 +173,17 @@ void ops_http_add(struct ops_http *http, int fd)
     (void)MHD_add_connection(http->daemon, fd, (const struct sockaddr *)&peer, size);
 }
 
-void ops_http_drain(struct ops_http *http)
+void http_server_drain(struct http_server *http)
 {
     atomic_store_explicit(&http->exchanges.draining, true, memory_order_relaxed);
 }
 
-void ops_http_stop(struct ops_http *http)
+void http_server_stop(struct http_server *http)
 {
     if (http->is_stopped) {
         return;
     }
-    ops_http_drain(http);
+    http_server_drain(http);
     MHD_socket listener = MHD_quiesce_daemon(http->daemon);
     NK_ASSERT(listener == http->listen_fd);
 
@@ -192,13 +193,13 @@ void ops_http_stop(struct ops_http *http)
     http->is_stopped = true;
 }
 
-void ops_http_close(struct ops_http **http_p)
+void http_server_close(struct http_server **http_p)
 {
     if (http_p == NULL || *http_p == NULL) {
         return;
     }
-    struct ops_http *http = *http_p;
-    ops_http_stop(http);
+    struct http_server *http = *http_p;
+    http_server_stop(http);
     for (int waited_ms = 0; waited_ms < CLOSE_GRACE_MS && http->exchanges.count > 0; waited_ms++) {
         (void)poll(NULL, 0, 1);
     }
@@ -216,7 +217,7 @@ void ops_http_close(struct ops_http **http_p)
     *http_p = NULL;
 }
 
-static enum nk_err start_daemon(struct ops_http *http)
+static enum nk_err start_daemon(struct http_server *http)
 {
     unsigned flags =
         MHD_USE_EPOLL_INTERNAL_THREAD | MHD_ALLOW_SUSPEND_RESUME | MHD_USE_ITC | MHD_USE_ERROR_LOG;
@@ -248,7 +249,7 @@ static enum nk_err start_daemon(struct ops_http *http)
 
 /* ---- Connections (HTTP thread) ---- */
 
-static struct link *open_link(struct ops_http *http, struct MHD_Connection *connection)
+static struct link *open_link(struct http_server *http, struct MHD_Connection *connection)
 {
     int fd = MHD_get_connection_info(connection, MHD_CONNECTION_INFO_CONNECTION_FD)->connect_fd;
     close_slow_links(http);
@@ -278,7 +279,7 @@ static bool client_sent_data(int fd)
     return getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &size) == 0 && info.tcpi_bytes_received > 1;
 }
 
-static void close_link(struct ops_http *http, struct link *link)
+static void close_link(struct http_server *http, struct link *link)
 {
     if (link->session != NULL && !link->established && client_sent_data(link->fd)) {
         nk_audit(http->options.audit, &(struct nk_audit_event){.check = NK_AUDIT_TLS,
@@ -304,7 +305,7 @@ static void on_connection_event(void *ctx, struct MHD_Connection *connection, vo
     }
 }
 
-static void close_slow_links(struct ops_http *http)
+static void close_slow_links(struct http_server *http)
 {
     uint64_t now_us = nk_mono_us(&http->options.clock);
     uint64_t timeout_us = http->options.idle_timeout_s * NK_US_PER_SEC;
@@ -322,7 +323,7 @@ static struct link *link_of(struct MHD_Connection *connection)
 /* Saves the raw target before libmicrohttpd parses it. */
 static void *save_raw_target(void *ctx, const char *target, struct MHD_Connection *connection)
 {
-    struct ops_http *http = ctx;
+    struct http_server *http = ctx;
     struct link *link = link_of(connection);
     link_set_target(link, target);
     link_mark_waiting(link, &http->waiting, nk_mono_us(&http->options.clock));
@@ -360,7 +361,7 @@ static struct head read_head(struct MHD_Connection *connection, const char *targ
     return head;
 }
 
-static struct exchange *begin_exchange(struct ops_http *http, struct MHD_Connection *connection,
+static struct exchange *begin_exchange(struct http_server *http, struct MHD_Connection *connection,
                                        const char *method, const char *version)
 {
     close_slow_links(http);
@@ -396,7 +397,7 @@ static void end_exchange(void *ctx, struct MHD_Connection *connection, void **ex
 {
     (void)connection;
     (void)code;
-    struct ops_http *http = ctx;
+    struct http_server *http = ctx;
     struct exchange *exchange = *exchange_p;
     if (exchange == NULL) {
         return;
@@ -441,7 +442,7 @@ static enum MHD_Result handle_request(void *ctx, struct MHD_Connection *connecti
                                       size_t *upload_size, void **exchange_p)
 {
     (void)url;
-    struct ops_http *http = ctx;
+    struct http_server *http = ctx;
     struct exchange *exchange = *exchange_p;
     if (exchange == NULL) {
         exchange = begin_exchange(http, connection, method, version);
@@ -466,7 +467,7 @@ static enum MHD_Result handle_request(void *ctx, struct MHD_Connection *connecti
     return exchange->stage == EXCHANGE_BODY ? dispatch_request(http, exchange) : MHD_YES;
 }
 
-static void route_request(struct ops_http *http, struct exchange *exchange)
+static void route_request(struct http_server *http, struct exchange *exchange)
 {
     struct nk_http_exchange *base = &exchange->base;
     if (!access_check(&http->options, exchange)) {
@@ -499,7 +500,7 @@ static bool should_defer_response(const struct exchange *exchange)
 
 /* Buffers a chunk of the body, or discards it if a response already exists. Returns false if too
  * much data has been discarded. */
-static bool consume_body(struct ops_http *http, struct exchange *exchange, struct nk_bytes chunk)
+static bool consume_body(struct http_server *http, struct exchange *exchange, struct nk_bytes chunk)
 {
     if (!exchange_has_response(exchange) && body_fits(http, exchange, chunk.size)) {
         nk_buf_append(&exchange->body, chunk);
@@ -514,7 +515,7 @@ static bool consume_body(struct ops_http *http, struct exchange *exchange, struc
 
 /* Returns whether `more` bytes of body are within the limits, and sends an error response if
  * not. */
-static bool body_fits(struct ops_http *http, struct exchange *exchange, uint64_t more)
+static bool body_fits(struct http_server *http, struct exchange *exchange, uint64_t more)
 {
     if (more > exchange->body_max - exchange->body.size) {
         char message[64];
@@ -553,7 +554,7 @@ static bool body_fits(struct ops_http *http, struct exchange *exchange, uint64_t
 
 /* Counts a connection as busy. Sends an error response and returns false if its user has too many
  * busy connections, because the server could then evict none for a new client. */
-static bool acquire_busy_slot(struct ops_http *http, struct exchange *exchange)
+static bool acquire_busy_slot(struct http_server *http, struct exchange *exchange)
 {
     nk_share_user user = exchange->base.share_user;
     if (exchange->is_busy) {
@@ -574,7 +575,7 @@ static bool acquire_busy_slot(struct ops_http *http, struct exchange *exchange)
 
 /* Passes a complete request to the handler, and suspends the connection unless the handler responds
  * immediately. */
-static enum MHD_Result dispatch_request(struct ops_http *http, struct exchange *exchange)
+static enum MHD_Result dispatch_request(struct http_server *http, struct exchange *exchange)
 {
     if (!acquire_busy_slot(http, exchange)) {
         return queue_response(http, exchange);
@@ -602,7 +603,7 @@ static enum MHD_Result dispatch_request(struct ops_http *http, struct exchange *
 }
 
 /* Sends the handler's response, or routes the request again if the handler called retry(). */
-static enum MHD_Result continue_exchange(struct ops_http *http, struct exchange *exchange)
+static enum MHD_Result continue_exchange(struct http_server *http, struct exchange *exchange)
 {
     if (exchange->build != NULL) {
         exchange_build_response(exchange);
@@ -618,7 +619,7 @@ static enum MHD_Result continue_exchange(struct ops_http *http, struct exchange 
                                            : dispatch_request(http, exchange);
 }
 
-static enum MHD_Result queue_response(struct ops_http *http, struct exchange *exchange)
+static enum MHD_Result queue_response(struct http_server *http, struct exchange *exchange)
 {
     /* A stream has no limit on its total time. libmicrohttpd's idle timeout closes the connection
      * if the client stops reading. */
@@ -641,12 +642,12 @@ static size_t skip_unescape(void *ctx, struct MHD_Connection *connection, char *
  * will. */
 static void log_library_message(void *ctx, const char *format, va_list arguments)
 {
-    struct ops_http *http = ctx;
+    struct http_server *http = ctx;
     char text[256];
     int size = vsnprintf(text, sizeof text, format, arguments);
     if (size > 0) {
         text[strcspn(text, "\n")] = '\0';
-        nk_log_debug(&http->options.log, "ops_http", "libmicrohttpd message",
+        nk_log_debug(&http->options.log, "http", "libmicrohttpd message",
                      NK_LOG_TEXT("text", text));
     }
 }

@@ -1,4 +1,0 @@
-nk_library(nk_ops_http LAYER 9
-  SOURCES access.c exchange.c head.c json_body.c link.c ops_http.c routes.c stream.c
-  DEPS nk_base nk_config nk_env nk_observe nk_secret nk_service nk_tls
-  SYSTEM microhttpd)
