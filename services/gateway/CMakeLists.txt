@@ -2,8 +2,9 @@ nk_library(gateway LAYER 8
   SOURCES gateway.c metrics.c
     api/admin_proxy.c api/batch.c api/cluster_watch.c api/ok_to_stop.c
     api/load.c api/problem_queries.c api/scan_merge.c api/scans.c
+    locks/lock_queue.c locks/lock_waits.c
     watch/backfill.c watch/buffer_pool.c watch/catch_up.c watch/event_queue.c watch/feed.c
-    watch/heartbeats.c watch/lock_queue.c watch/lock_waits.c
+    watch/heartbeats.c
     watch/key_watches.c watch/messages.c watch/range_cover.c watch/range_index.c
     watch/resume_token.c watch/subscription.c watch/token_issuer.c watch/usage.c
     health/advice.c health/cluster_health.c health/health_events.c health/monitor.c
@@ -19,4 +20,4 @@ nk_library(gateway LAYER 8
 add_subdirectory(grpc)
 add_subdirectory(http)
 add_subdirectory(node_metrics)
-nk_layers(gateway grpc,http,node_metrics . api watch health routing auth request)
+nk_layers(gateway grpc,http,node_metrics . api locks watch health routing auth request)

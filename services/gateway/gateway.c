@@ -30,7 +30,7 @@
 #include "services/gateway/request/watch_orphans.h"
 #include "services/gateway/watch/heartbeats.h"
 #include "services/gateway/watch/key_watches.h"
-#include "services/gateway/watch/lock_waits.h"
+#include "services/gateway/locks/lock_waits.h"
 #include "services/gateway/watch/messages.h"
 
 /* The frontends pass requests and watches to the event loop thread through four lock-free queues.

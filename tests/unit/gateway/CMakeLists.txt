@@ -9,7 +9,7 @@ nk_unit_test(gateway
     request/op_list_test.c request/txn_test.c request/validation_test.c
     request/rate_limit_test.c request/watch_orphans_test.c
     watch/key_watches_test.c watch/messages_test.c watch/ranges_test.c watch/rig.c
-    watch/lock_queue_test.c
+    locks/lock_queue_test.c
   DEPS gateway unit_fake_env)
 add_subdirectory(grpc)
 add_subdirectory(http)

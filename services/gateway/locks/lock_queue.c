@@ -1,4 +1,4 @@
-#include "services/gateway/watch/lock_queue.h"
+#include "services/gateway/locks/lock_queue.h"
 
 /* A queue that has lost this many handovers no longer yields. */
 #define YIELD_LOSSES_MAX 32

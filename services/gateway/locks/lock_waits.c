@@ -1,4 +1,4 @@
-#include "services/gateway/watch/lock_waits.h"
+#include "services/gateway/locks/lock_waits.h"
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
@@ -11,7 +11,7 @@
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/request/status.h"
 #include "services/gateway/request/validation.h"
-#include "services/gateway/watch/lock_queue.h"
+#include "services/gateway/locks/lock_queue.h"
 #include "services/gateway/watch/messages.h"
 
 /* A distant gateway learns of a release and writes the key up to one round trip later than the

@@ -1,4 +1,4 @@
-#include "services/gateway/watch/lock_queue.h"
+#include "services/gateway/locks/lock_queue.h"
 
 #include <criterion/criterion.h>
 
