@@ -2,10 +2,11 @@ add_subdirectory(json)
 add_subdirectory(loadgen)
 nk_program(norikvctl
   SOURCES
-    admin_call.c batcher.c clock.c credentials.c guard.c http.c kv.c lines.c main.c options.c
+    admin_call.c guard.c import_input.c import_losses.c kv.c lines.c load_driver.c main.c options.c
     output.c placement_wait.c progress.c repair.c scanner.c tar.c view.c watcher.c
-    interrupt.c load_driver.c retry_window.c import_input.c import_losses.c
-    grpc/attempt.c grpc/call.c grpc/connection.c grpc/pipeline.c grpc/pool.c grpc/stream.c
+    client/batcher.c client/clock.c client/credentials.c client/http.c client/interrupt.c
+    client/retry_window.c client/grpc/attempt.c client/grpc/call.c client/grpc/connection.c
+    client/grpc/pipeline.c client/grpc/pool.c client/grpc/stream.c
     commands/bench.c commands/bench_report.c
     commands/backup.c commands/debug_bundle.c commands/delete.c commands/delete_prefix.c
     commands/get.c commands/import.c commands/incr.c commands/inspect.c commands/lock.c

@@ -18,7 +18,7 @@
 #include "common/base/alloc.h"
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
-#include "services/ctl/clock.h"
+#include "services/ctl/client/clock.h"
 
 /* The timeout of poll() does not advance while the machine is suspended, so the clock is read at
  * least this often. */

@@ -6,7 +6,7 @@
 #include "common/base/units.h"
 #include "common/data_json/data_json.h"
 #include "common/secret/secret.h"
-#include "services/ctl/retry_window.h"
+#include "services/ctl/client/retry_window.h"
 
 /* The arena holds the keys of the command line and one response. */
 #define ARENA_CHUNK_BYTES ((size_t)(64 * NK_KIB))

@@ -3,8 +3,8 @@
 #include <sys/resource.h>
 
 #include "common/base/units.h"
-#include "services/ctl/clock.h"
-#include "services/ctl/interrupt.h"
+#include "services/ctl/client/clock.h"
+#include "services/ctl/client/interrupt.h"
 #include "services/ctl/loadgen/loadgen.h"
 
 #define WAIT_US_MAX (100 * NK_US_PER_MS)

@@ -2,7 +2,7 @@
 
 /* Connects a load generator to the network and the clock. tests/bench also uses this file. */
 
-#include "services/ctl/client.h"
+#include "services/ctl/client/client.h"
 
 struct loadgen;
 struct loadgen_codec;

@@ -3,7 +3,7 @@
 /* Parses the command line. Options may appear anywhere before "--". A negative number is not an
  * option. */
 
-#include "services/ctl/client.h"
+#include "services/ctl/client/client.h"
 
 #define CTL_ADDRESS_DEFAULT         "127.0.0.1:7447"
 #define CTL_ADDRESS_VARIABLE        "NORIKV_ADDR"

@@ -6,7 +6,7 @@
 
 #include "common/base/units.h"
 
-#include "services/ctl/clock.h"
+#include "services/ctl/client/clock.h"
 
 #define POLL_INTERVAL_MS 250
 

@@ -5,7 +5,7 @@
 
 #include "common/base/text.h"
 #include "common/base/units.h"
-#include "services/ctl/clock.h"
+#include "services/ctl/client/clock.h"
 
 #define DRAW_INTERVAL_US (200 * NK_US_PER_MS)
 #define ERASE_LINE       "\r\033[K"

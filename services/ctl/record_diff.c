@@ -6,7 +6,7 @@
 #include "common/base/assert.h"
 #include "common/data_json/data_json.h"
 #include "proto/binary.h"
-#include "services/ctl/client.h"
+#include "services/ctl/client/client.h"
 
 /* The size of the excerpt of a value, and how much of it precedes the first difference. */
 #define EXCERPT_BYTES ((size_t)48)

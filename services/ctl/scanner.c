@@ -5,7 +5,7 @@
 #include "common/base/units.h"
 #include "common/data_json/data_json.h"
 
-#include "services/ctl/clock.h"
+#include "services/ctl/client/clock.h"
 #include "services/ctl/progress.h"
 
 /* The gateway reduces a page size that exceeds its own limit. */

@@ -7,8 +7,8 @@
 #include "common/base/alloc.h"
 #include "common/base/units.h"
 
-#include "services/ctl/clock.h"
-#include "services/ctl/http.h"
+#include "services/ctl/client/clock.h"
+#include "services/ctl/client/http.h"
 #include "services/ctl/json/json.h"
 #include "services/ctl/output.h"
 

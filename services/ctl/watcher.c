@@ -4,7 +4,7 @@
 #include "common/base/limits.h"
 #include "common/base/map.h"
 #include "proto/binary.h"
-#include "services/ctl/clock.h"
+#include "services/ctl/client/clock.h"
 
 /* A response of many small events needs several times its encoded size when it is decoded. */
 #define ARENA_CHUNK_BYTES ((size_t)(64 * NK_KIB))

@@ -1,9 +1,9 @@
 # The load generator, which system tests also use, and the echo server that provides a baseline.
 set(ctl ${PROJECT_SOURCE_DIR}/services/ctl)
 nk_program(bench_load
-  SOURCES load.c protocols.c ${ctl}/clock.c ${ctl}/credentials.c ${ctl}/interrupt.c
-    ${ctl}/load_driver.c ${ctl}/options.c ${ctl}/output.c
-    ${ctl}/grpc/attempt.c ${ctl}/grpc/pool.c
+  SOURCES load.c protocols.c ${ctl}/client/clock.c ${ctl}/client/credentials.c
+    ${ctl}/client/interrupt.c ${ctl}/load_driver.c ${ctl}/options.c ${ctl}/output.c
+    ${ctl}/client/grpc/attempt.c ${ctl}/client/grpc/pool.c
   DEPS loadgen nk_env_posix nk_secret nk_service nk_proto nk_config nk_env nk_base
   SYSTEM grpc gpr)
 if(NOT NK_SANITIZE)
@@ -12,8 +12,8 @@ endif()
 
 # Generates the load for the overload benchmark without the cost of a gRPC client.
 nk_program(bench_flood
-  SOURCES flood.c http2_client.c ${ctl}/clock.c ${ctl}/credentials.c ${ctl}/options.c
-    ${ctl}/output.c
+  SOURCES flood.c http2_client.c ${ctl}/client/clock.c ${ctl}/client/credentials.c
+    ${ctl}/options.c ${ctl}/output.c
   DEPS loadgen nk_env_posix nk_secret nk_service nk_proto nk_config nk_env nk_base)
 
 # Measures the planning time for a large cluster.

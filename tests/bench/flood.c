@@ -32,7 +32,7 @@
 #include <unistd.h>
 
 #include "common/base/units.h"
-#include "services/ctl/clock.h"
+#include "services/ctl/client/clock.h"
 #include "services/ctl/loadgen/protocol.h"
 #include "services/ctl/loadgen/results.h"
 #include "services/ctl/options.h"

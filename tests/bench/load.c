@@ -30,8 +30,8 @@
 
 #include "common/base/hash.h"
 #include "common/base/units.h"
-#include "services/ctl/clock.h"
-#include "services/ctl/interrupt.h"
+#include "services/ctl/client/clock.h"
+#include "services/ctl/client/interrupt.h"
 #include "services/ctl/load_driver.h"
 #include "services/ctl/options.h"
 #include "services/ctl/output.h"

@@ -9,9 +9,9 @@
 #include "common/env_posix/env_posix.h"
 #include "proto/binary.h"
 
-#include "services/ctl/batcher.h"
-#include "services/ctl/clock.h"
-#include "services/ctl/interrupt.h"
+#include "services/ctl/client/batcher.h"
+#include "services/ctl/client/clock.h"
+#include "services/ctl/client/interrupt.h"
 #include "services/ctl/kv.h"
 #include "services/ctl/load_driver.h"
 #include "services/ctl/loadgen/loadgen.h"

@@ -8,7 +8,7 @@
 #include "common/service/shard_list.h"
 
 #include "services/ctl/admin_call.h"
-#include "services/ctl/client.h"
+#include "services/ctl/client/client.h"
 #include "services/ctl/record_diff.h"
 #include "services/ctl/view.h"
 

@@ -17,7 +17,7 @@
 #include "common/env_posix/env_posix.h"
 
 #include "services/ctl/admin_call.h"
-#include "services/ctl/http.h"
+#include "services/ctl/client/http.h"
 #include "services/ctl/json/json.h"
 #include "services/ctl/tar.h"
 #include "services/ctl/view.h"

@@ -6,7 +6,7 @@
 #include "common/base/alloc.h"
 #include "common/base/units.h"
 #include "proto/binary.h"
-#include "services/ctl/batcher.h"
+#include "services/ctl/client/batcher.h"
 
 #include "delete_prefix.h"
 

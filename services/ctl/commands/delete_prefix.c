@@ -6,7 +6,7 @@
 
 #include "common/data_json/data_json.h"
 
-#include "services/ctl/batcher.h"
+#include "services/ctl/client/batcher.h"
 #include "services/ctl/progress.h"
 #include "services/ctl/scanner.h"
 

@@ -9,7 +9,7 @@
 #include "common/data_json/data_json.h"
 
 #include "proto/binary.h"
-#include "services/ctl/batcher.h"
+#include "services/ctl/client/batcher.h"
 #include "services/ctl/kv.h"
 
 static const char help[] =

@@ -7,10 +7,10 @@
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
 
-#include "services/ctl/batcher.h"
+#include "services/ctl/client/batcher.h"
 #include "services/ctl/import_input.h"
 #include "services/ctl/import_losses.h"
-#include "services/ctl/interrupt.h"
+#include "services/ctl/client/interrupt.h"
 #include "services/ctl/kv.h"
 #include "services/ctl/progress.h"
 

@@ -12,10 +12,10 @@
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
 
-#include "services/ctl/clock.h"
+#include "services/ctl/client/clock.h"
 #include "services/ctl/guard.h"
 #include "services/ctl/kv.h"
-#include "services/ctl/retry_window.h"
+#include "services/ctl/client/retry_window.h"
 
 #define TTL_MS_DEFAULT    ((uint64_t)20000)
 #define TTL_MS_MIN        ((uint64_t)1000)

@@ -10,7 +10,7 @@
 #include "common/config/config.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 
-#include "services/ctl/clock.h"
+#include "services/ctl/client/clock.h"
 #include "services/ctl/ctl.h"
 #include "services/ctl/options.h"
 #include "services/ctl/output.h"

@@ -11,7 +11,7 @@
 #include "common/service/shard_list.h"
 
 #include "services/ctl/admin_call.h"
-#include "services/ctl/clock.h"
+#include "services/ctl/client/clock.h"
 
 /* The pause between rounds, which doubles while no shard becomes available. */
 #define PAUSE_MS_MIN     ((uint64_t)100)

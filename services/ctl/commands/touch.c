@@ -5,9 +5,9 @@
 
 #include "common/base/units.h"
 
-#include "services/ctl/clock.h"
+#include "services/ctl/client/clock.h"
 #include "services/ctl/kv.h"
-#include "services/ctl/retry_window.h"
+#include "services/ctl/client/retry_window.h"
 
 static const char help[] =
     "Usage: norikvctl touch [OPTION...] --ttl TIME KEY\n"

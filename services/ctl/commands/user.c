@@ -9,7 +9,7 @@
 #include "common/data_json/data_json.h"
 
 #include "services/ctl/admin_call.h"
-#include "services/ctl/clock.h"
+#include "services/ctl/client/clock.h"
 #include "services/ctl/user_table.h"
 
 static const char help[] =

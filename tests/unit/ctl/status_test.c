@@ -8,7 +8,7 @@
 #include "common/base/units.h"
 #include "common/service/node_condition.h"
 #include "proto/norikv/v1/admin.pb-c.h"
-#include "services/ctl/http.h"
+#include "services/ctl/client/http.h"
 #include "services/ctl/view.h"
 #include "services/gateway/health/problems.h"
 

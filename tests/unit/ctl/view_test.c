@@ -6,7 +6,7 @@
 #include <stdio.h>
 
 #include "common/base/units.h"
-#include "services/ctl/http.h"
+#include "services/ctl/client/http.h"
 #include "services/ctl/json/json.h"
 #include "services/ctl/view.h"
 

@@ -1,10 +1,10 @@
-#include "services/ctl/retry_window.h"
+#include "services/ctl/client/retry_window.h"
 
 #include <poll.h>
 
 #include "common/base/units.h"
 #include "proto/norikv/v1/kv.pb-c.h"
-#include "services/ctl/clock.h"
+#include "services/ctl/client/clock.h"
 
 /* The time is requested again after this interval, because the local clock drifts. */
 #define READING_VALID_US  (60 * NK_US_PER_SEC)

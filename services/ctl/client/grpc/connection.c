@@ -6,7 +6,7 @@
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
 #include "proto/norikv/v1/kv.pb-c.h"
-#include "services/ctl/clock.h"
+#include "services/ctl/client/clock.h"
 
 /* The silence limit doubles each time that every node has been silent, because on a very slow link
  * a large response delays the heartbeats behind it. A handshake has a lower maximum, so that the

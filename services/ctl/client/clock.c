@@ -1,4 +1,4 @@
-#include "services/ctl/clock.h"
+#include "services/ctl/client/clock.h"
 
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"

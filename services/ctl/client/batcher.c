@@ -1,4 +1,4 @@
-#include "services/ctl/batcher.h"
+#include "services/ctl/client/batcher.h"
 
 #include <poll.h>
 
@@ -10,9 +10,9 @@
 #include "common/data_json/data_json.h"
 #include "common/env_posix/env_posix.h"
 #include "proto/frame.h"
-#include "services/ctl/clock.h"
-#include "services/ctl/interrupt.h"
-#include "services/ctl/retry_window.h"
+#include "services/ctl/client/clock.h"
+#include "services/ctl/client/interrupt.h"
+#include "services/ctl/client/retry_window.h"
 
 /* The packed size of a batch that has more than one operation. */
 #define BATCH_BYTES_MAX         ((size_t)(512 * NK_KIB))

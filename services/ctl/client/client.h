@@ -10,7 +10,7 @@
 #include "common/base/arena.h"
 #include "common/base/text.h"
 
-#include "services/ctl/credentials.h"
+#include "services/ctl/client/credentials.h"
 
 /* The pauses between retries grow from the first value to the second. */
 #define CLIENT_BACKOFF_FIRST_MS ((uint64_t)20)

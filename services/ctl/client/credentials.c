@@ -1,4 +1,4 @@
-#include "services/ctl/credentials.h"
+#include "services/ctl/client/credentials.h"
 
 #include <stdio.h>
 #include <stdlib.h>

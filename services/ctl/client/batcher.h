@@ -8,7 +8,7 @@
 
 #include "proto/norikv/v1/kv.pb-c.h"
 
-#include "services/ctl/client.h"
+#include "services/ctl/client/client.h"
 
 struct ctl_batcher;
 

@@ -7,7 +7,7 @@
 #include <grpc/grpc.h>
 #include <grpc/slice.h>
 
-#include "services/ctl/client.h"
+#include "services/ctl/client/client.h"
 
 /* The tag of a batch of gRPC operations. */
 struct attempt_batch {

@@ -4,7 +4,7 @@
 
 #include "common/config/config.h"
 
-#include "services/ctl/credentials.h"
+#include "services/ctl/client/credentials.h"
 
 /* Sends GET `path` and appends the response body to `out`. Returns the HTTP status. If no response
  * arrives within the timeout, returns 0 and appends the cause to `reason`. */

@@ -1,4 +1,4 @@
-#include "services/ctl/interrupt.h"
+#include "services/ctl/client/interrupt.h"
 
 #include <signal.h>
 #include <stddef.h>

@@ -1,4 +1,4 @@
-#include "services/ctl/http.h"
+#include "services/ctl/client/http.h"
 
 #include <curl/curl.h>
 #include <stdio.h>

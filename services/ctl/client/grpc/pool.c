@@ -7,7 +7,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/units.h"
-#include "services/ctl/clock.h"
+#include "services/ctl/client/clock.h"
 
 #include "attempt.h"
 

@@ -4,7 +4,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/units.h"
-#include "services/ctl/clock.h"
+#include "services/ctl/client/clock.h"
 
 #include "connection.h"
 

@@ -4,7 +4,7 @@
  * that their records expire soon after the last retry. The field is derived from Kv.GetTime, whose
  * result is cached for the whole process. */
 
-#include "services/ctl/client.h"
+#include "services/ctl/client/client.h"
 
 struct ctl_retry_window {
     /* How long the write may be retried. The caller sets this field and zeroes the others. */
