@@ -6,31 +6,33 @@
 
 #include "services/gateway/grpc/internal.h"
 
-struct rpc_batch {
+struct frontend_batch {
     grpc_op ops[4];
     size_t count;
 };
 
 /* Adds the initial metadata, which consists of one entry, or is empty if `entry` is NULL. */
-void rpc_batch_send_metadata(struct rpc_batch *batch, grpc_metadata *entry);
+void frontend_batch_send_metadata(struct frontend_batch *batch, grpc_metadata *entry);
 
-void rpc_batch_send_message(struct rpc_batch *batch, grpc_byte_buffer *message);
+void frontend_batch_send_message(struct frontend_batch *batch, grpc_byte_buffer *message);
 
 /* Adds the final status for `err`. `details` and `trailer` may be NULL. `details` must remain valid
  * only until the batch has started, because gRPC takes its own reference. */
-void rpc_batch_send_status(struct rpc_batch *batch, enum nk_err err, grpc_slice *details,
-                           grpc_metadata *trailer);
+void frontend_batch_send_status(struct frontend_batch *batch, enum nk_err err, grpc_slice *details,
+                                grpc_metadata *trailer);
 
 /* Delays the completion event until the call has closed. gRPC sets *out_canceled to a nonzero value
  * if the call was canceled. */
-void rpc_batch_receive_close(struct rpc_batch *batch, int *out_canceled);
+void frontend_batch_receive_close(struct frontend_batch *batch, int *out_canceled);
 
 /* Starts the batch and asserts that gRPC accepts it. The completion handler may already have freed
  * the call when this function returns. */
-void rpc_batch_start(const struct rpc_batch *batch, grpc_call *call, struct rpc_tag *tag);
+void frontend_batch_start(const struct frontend_batch *batch, grpc_call *call,
+                          struct frontend_tag *tag);
 
 /* Starts a batch that receives one message. *out_message is NULL if no message arrives. */
-void rpc_receive_message(grpc_call *call, grpc_byte_buffer **out_message, struct rpc_tag *tag);
+void frontend_receive_message(grpc_call *call, grpc_byte_buffer **out_message,
+                              struct frontend_tag *tag);
 
 /* Starts a batch that completes when the call has closed. */
-void rpc_receive_close(grpc_call *call, int *out_canceled, struct rpc_tag *tag);
+void frontend_receive_close(grpc_call *call, int *out_canceled, struct frontend_tag *tag);

@@ -1,4 +1,5 @@
-/* Implements Meta.WatchCluster by forwarding the updates of a gateway_watch to an rpc_stream. */
+/* Implements Meta.WatchCluster by forwarding the updates of a gateway_watch to a
+ * frontend_stream. */
 
 #include "services/gateway/grpc/stream.h"
 
@@ -14,29 +15,29 @@
 #define FIELD_EPOCH 1
 
 struct watch_call {
-    struct rpc_worker *worker;
+    struct frontend_worker *worker;
     grpc_call *call;
     struct call_owner owner;
-    struct rpc_tag received_tag;
+    struct frontend_tag received_tag;
     grpc_byte_buffer *payload;
 
     /* The address that the client connected to, or an empty string if unknown. */
     char address[NK_ADDRESS_BYTES_MAX + 1];
-    struct rpc_stream stream;
+    struct frontend_stream stream;
     struct gateway_watch watch;
 };
 
 static void read_authority(struct nk_bytes authority, char out_address[NK_ADDRESS_BYTES_MAX + 1]);
-static void watch_received(struct rpc_tag *tag, bool ok);
+static void watch_received(struct frontend_tag *tag, bool ok);
 static bool read_epoch(grpc_byte_buffer *payload, uint64_t *out_epoch);
 static void watch_changed(struct gateway_watch *watch, struct nk_bytes view);
 static void watch_finished(struct gateway_watch *watch, enum nk_err err);
-static void watch_closed(struct rpc_stream *stream);
-static void watch_release(struct rpc_stream *stream);
+static void watch_closed(struct frontend_stream *stream);
+static void watch_release(struct frontend_stream *stream);
 
-void rpc_cluster_watch_start(struct rpc_worker *worker, grpc_call *grpc_call,
-                             struct nk_bytes authority, const struct gateway_caller *caller,
-                             uint64_t deadline_us)
+void frontend_cluster_watch_start(struct frontend_worker *worker, grpc_call *grpc_call,
+                                  struct nk_bytes authority, const struct gateway_caller *caller,
+                                  uint64_t deadline_us)
 {
     struct watch_call *call = nk_alloc_zero(1, sizeof *call);
     call->worker = worker;
@@ -46,7 +47,7 @@ void rpc_cluster_watch_start(struct rpc_worker *worker, grpc_call *grpc_call,
     call->watch.deadline_us = deadline_us;
     read_authority(authority, call->address);
     call->received_tag.event = watch_received;
-    rpc_receive_message(grpc_call, &call->payload, &call->received_tag);
+    frontend_receive_message(grpc_call, &call->payload, &call->received_tag);
 }
 
 /* Copies the :authority header, or writes an empty string if the header is not a valid address. The
@@ -71,14 +72,14 @@ static void read_authority(struct nk_bytes authority, char out_address[NK_ADDRES
     }
 }
 
-static void watch_received(struct rpc_tag *tag, bool ok)
+static void watch_received(struct frontend_tag *tag, bool ok)
 {
     /* A failed receive leaves the payload NULL, which is checked below. */
     (void)ok;
     struct watch_call *call = NK_CONTAINER_OF(tag, struct watch_call, received_tag);
     struct gateway_grpc *frontend = call->worker->frontend;
-    if (!rpc_admit(call->worker, call->call, CALL_KIND_ORDINARY, &call->owner,
-                   call->payload != NULL)) {
+    if (!frontend_admit(call->worker, call->call, CALL_KIND_ORDINARY, &call->owner,
+                        call->payload != NULL)) {
         grpc_byte_buffer_destroy(call->payload);
         nk_free(call);
         return;
@@ -86,8 +87,8 @@ static void watch_received(struct rpc_tag *tag, bool ok)
     bool valid = read_epoch(call->payload, &call->watch.epoch);
     grpc_byte_buffer_destroy(call->payload);
     if (!valid) {
-        rpc_reply(call->worker, call->call, NULL, NK_INVALID,
-                  "the request is not a valid norikv.v1.ClusterView");
+        frontend_reply(call->worker, call->call, NULL, NK_INVALID,
+                       "the request is not a valid norikv.v1.ClusterView");
         call_limits_release(&frontend->calls, CALL_KIND_ORDINARY, &call->owner);
         nk_free(call);
         return;
@@ -98,7 +99,7 @@ static void watch_received(struct rpc_tag *tag, bool ok)
     call->stream.closed = watch_closed;
     call->stream.release = watch_release;
     call->stream.metadata = &frontend->http_port;
-    rpc_stream_start(&call->stream, call->worker, call->call);
+    frontend_stream_start(&call->stream, call->worker, call->call);
     gateway_watch_open(frontend->gateway, &call->watch);
 }
 
@@ -106,7 +107,7 @@ static bool read_epoch(grpc_byte_buffer *payload, uint64_t *out_epoch)
 {
     grpc_slice slice;
     struct nk_bytes message;
-    bool valid = rpc_read_message(payload, &slice, &message);
+    bool valid = frontend_read_message(payload, &slice, &message);
     size_t position = 0;
     struct wire_field field;
     enum nk_err err = NK_OK;
@@ -131,7 +132,7 @@ static void watch_changed(struct gateway_watch *watch, struct nk_bytes view)
         grpc_slice_unref(frontend->view);
         frontend->view = grpc_slice_from_copied_buffer((const char *)view.data, view.size);
     }
-    rpc_stream_send_latest(&call->stream, grpc_raw_byte_buffer_create(&frontend->view, 1));
+    frontend_stream_send_latest(&call->stream, grpc_raw_byte_buffer_create(&frontend->view, 1));
 }
 
 /* Finishes the stream. Runs on the event loop thread, or on the worker's thread if the
@@ -143,10 +144,10 @@ static void watch_finished(struct gateway_watch *watch, enum nk_err err)
                        : err == NK_BUSY       ? "OVERLOADED: too many watches are open"
                        : err == NK_CANCELLED  ? "the client canceled the call"
                                               : "NOT_LEADER: the gateway is shutting down";
-    rpc_stream_finish(&call->stream, err, text);
+    frontend_stream_finish(&call->stream, err, text);
 }
 
-static void watch_closed(struct rpc_stream *stream)
+static void watch_closed(struct frontend_stream *stream)
 {
     struct watch_call *call = NK_CONTAINER_OF(stream, struct watch_call, stream);
     struct gateway_grpc *frontend = call->worker->frontend;
@@ -154,7 +155,7 @@ static void watch_closed(struct rpc_stream *stream)
     gateway_watch_close(frontend->gateway, &call->watch);
 }
 
-static void watch_release(struct rpc_stream *stream)
+static void watch_release(struct frontend_stream *stream)
 {
     nk_free(NK_CONTAINER_OF(stream, struct watch_call, stream));
 }

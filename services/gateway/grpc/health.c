@@ -23,42 +23,42 @@ typedef Grpc__Health__V1__HealthCheckResponse__ServingStatus serving_status;
 #define UNKNOWN     GRPC__HEALTH__V1__HEALTH_CHECK_RESPONSE__SERVING_STATUS__SERVICE_UNKNOWN
 
 struct check_call {
-    struct rpc_incoming incoming;
+    struct frontend_incoming incoming;
 };
 
 struct health_watch {
-    struct rpc_incoming incoming;
-    struct rpc_stream stream;
+    struct frontend_incoming incoming;
+    struct frontend_stream stream;
 
-    /* The link in rpc_worker.health_watches. Only the worker's thread accesses it. */
+    /* The link in frontend_worker.health_watches. Only the worker's thread accesses it. */
     struct nk_list list;
 
     /* Whether this server provides the requested service. */
     bool known;
 };
 
-static void check_arrived(struct rpc_tag *tag, bool ok);
-static void health_watch_arrived(struct rpc_tag *tag, bool ok);
-static void health_watch_closed(struct rpc_stream *stream);
-static void health_watch_release(struct rpc_stream *stream);
+static void check_arrived(struct frontend_tag *tag, bool ok);
+static void health_watch_arrived(struct frontend_tag *tag, bool ok);
+static void health_watch_closed(struct frontend_stream *stream);
+static void health_watch_release(struct frontend_stream *stream);
 static enum nk_err read_service(grpc_byte_buffer *payload, bool *out_known);
-static bool is_serving(const struct rpc_worker *worker);
+static bool is_serving(const struct frontend_worker *worker);
 static grpc_byte_buffer *pack_health_response(serving_status status);
 
-void rpc_health_check_request(struct rpc_endpoint *endpoint)
+void frontend_health_check_request(struct frontend_endpoint *endpoint)
 {
     struct check_call *call = nk_alloc_zero(1, sizeof *call);
-    rpc_incoming_request(&call->incoming, endpoint, check_arrived);
+    frontend_incoming_request(&call->incoming, endpoint, check_arrived);
 }
 
-void rpc_health_watch_request(struct rpc_endpoint *endpoint)
+void frontend_health_watch_request(struct frontend_endpoint *endpoint)
 {
     struct health_watch *watch = nk_alloc_zero(1, sizeof *watch);
     nk_list_init(&watch->list);
-    rpc_incoming_request(&watch->incoming, endpoint, health_watch_arrived);
+    frontend_incoming_request(&watch->incoming, endpoint, health_watch_arrived);
 }
 
-void rpc_health_poll(struct rpc_worker *worker)
+void frontend_health_poll(struct frontend_worker *worker)
 {
     bool serving = is_serving(worker);
     if (serving == worker->reported_serving) {
@@ -67,72 +67,74 @@ void rpc_health_poll(struct rpc_worker *worker)
     worker->reported_serving = serving;
     NK_LIST_FOR_EACH (struct health_watch, watch, &worker->health_watches, list) {
         if (watch->known) {
-            rpc_stream_send_latest(&watch->stream,
-                                   pack_health_response(serving ? SERVING : NOT_SERVING));
+            frontend_stream_send_latest(&watch->stream,
+                                        pack_health_response(serving ? SERVING : NOT_SERVING));
         }
     }
 }
 
-static void check_arrived(struct rpc_tag *tag, bool ok)
+static void check_arrived(struct frontend_tag *tag, bool ok)
 {
     struct check_call *call = NK_CONTAINER_OF(tag, struct check_call, incoming.tag);
-    struct rpc_worker *worker = call->incoming.endpoint->worker;
-    if (rpc_incoming_admit(&call->incoming, ok, NULL)) {
+    struct frontend_worker *worker = call->incoming.endpoint->worker;
+    if (frontend_incoming_admit(&call->incoming, ok, NULL)) {
         bool known = false;
         enum nk_err err = read_service(call->incoming.payload, &known);
         if (err != NK_OK) {
-            rpc_reply(worker, call->incoming.call, NULL, err,
-                      "the request is not a valid grpc.health.v1.HealthCheckRequest");
+            frontend_reply(worker, call->incoming.call, NULL, err,
+                           "the request is not a valid grpc.health.v1.HealthCheckRequest");
         } else if (!known) {
-            rpc_reply(worker, call->incoming.call, NULL, NK_NOT_FOUND, "unknown service");
+            frontend_reply(worker, call->incoming.call, NULL, NK_NOT_FOUND, "unknown service");
         } else {
-            rpc_reply(worker, call->incoming.call,
-                      pack_health_response(is_serving(worker) ? SERVING : NOT_SERVING), NK_OK, "");
+            frontend_reply(worker, call->incoming.call,
+                           pack_health_response(is_serving(worker) ? SERVING : NOT_SERVING), NK_OK,
+                           "");
         }
-        rpc_incoming_finish(&call->incoming);
+        frontend_incoming_finish(&call->incoming);
     }
-    rpc_incoming_release(&call->incoming);
+    frontend_incoming_release(&call->incoming);
     nk_free(call);
 }
 
-static void health_watch_arrived(struct rpc_tag *tag, bool ok)
+static void health_watch_arrived(struct frontend_tag *tag, bool ok)
 {
     struct health_watch *watch = NK_CONTAINER_OF(tag, struct health_watch, incoming.tag);
-    struct rpc_worker *worker = watch->incoming.endpoint->worker;
-    if (!rpc_incoming_admit(&watch->incoming, ok, NULL)) {
-        rpc_incoming_release(&watch->incoming);
+    struct frontend_worker *worker = watch->incoming.endpoint->worker;
+    if (!frontend_incoming_admit(&watch->incoming, ok, NULL)) {
+        frontend_incoming_release(&watch->incoming);
         nk_free(watch);
         return;
     }
     enum nk_err err = read_service(watch->incoming.payload, &watch->known);
-    rpc_incoming_release(&watch->incoming);
+    frontend_incoming_release(&watch->incoming);
     if (err != NK_OK) {
-        rpc_reply(worker, watch->incoming.call, NULL, err,
-                  "the request is not a valid grpc.health.v1.HealthCheckRequest");
-        rpc_incoming_finish(&watch->incoming);
+        frontend_reply(worker, watch->incoming.call, NULL, err,
+                       "the request is not a valid grpc.health.v1.HealthCheckRequest");
+        frontend_incoming_finish(&watch->incoming);
         nk_free(watch);
         return;
     }
 
     /* Update the existing watches first, which also refreshes `reported_serving`. */
-    rpc_health_poll(worker);
+    frontend_health_poll(worker);
     watch->stream.closed = health_watch_closed;
     watch->stream.release = health_watch_release;
-    rpc_stream_start(&watch->stream, worker, watch->incoming.call);
+    frontend_stream_start(&watch->stream, worker, watch->incoming.call);
     nk_list_append(&worker->health_watches, &watch->list);
     serving_status status = worker->reported_serving ? SERVING : NOT_SERVING;
-    rpc_stream_send_latest(&watch->stream, pack_health_response(watch->known ? status : UNKNOWN));
+    frontend_stream_send_latest(&watch->stream,
+                                pack_health_response(watch->known ? status : UNKNOWN));
 }
 
-static void health_watch_closed(struct rpc_stream *stream)
+static void health_watch_closed(struct frontend_stream *stream)
 {
     struct health_watch *watch = NK_CONTAINER_OF(stream, struct health_watch, stream);
-    rpc_incoming_finish(&watch->incoming);
+    frontend_incoming_finish(&watch->incoming);
     nk_list_remove(&watch->list);
-    rpc_stream_finish(stream, NK_CANCELLED, "the client canceled the call");
+    frontend_stream_finish(stream, NK_CANCELLED, "the client canceled the call");
 }
 
-static void health_watch_release(struct rpc_stream *stream)
+static void health_watch_release(struct frontend_stream *stream)
 {
     nk_free(NK_CONTAINER_OF(stream, struct health_watch, stream));
 }
@@ -146,7 +148,7 @@ static enum nk_err read_service(grpc_byte_buffer *payload, bool *out_known)
     struct nk_arena arena;
     nk_arena_init(&arena, NK_KIB, ARENA_BYTES_MAX);
     const health_request *request = NULL;
-    if (rpc_read_message(payload, &slice, &message)) {
+    if (frontend_read_message(payload, &slice, &message)) {
         request = (const health_request *)nk_unpack(
             &grpc__health__v1__health_check_request__descriptor, message, &arena);
     }
@@ -158,7 +160,7 @@ static enum nk_err read_service(grpc_byte_buffer *payload, bool *out_known)
     return request != NULL ? NK_OK : NK_INVALID;
 }
 
-static bool is_serving(const struct rpc_worker *worker)
+static bool is_serving(const struct frontend_worker *worker)
 {
     const char *reason = NULL;
     return nk_health_ready(worker->frontend->options.health, &reason) &&
@@ -173,5 +175,5 @@ static grpc_byte_buffer *pack_health_response(serving_status status)
     size_t size = grpc__health__v1__health_check_response__get_packed_size(&response);
     NK_ASSERT(size <= sizeof bytes);
     (void)grpc__health__v1__health_check_response__pack(&response, bytes);
-    return rpc_copy_to_buffer(nk_bytes_of(bytes, size));
+    return frontend_copy_to_buffer(nk_bytes_of(bytes, size));
 }

@@ -24,22 +24,22 @@
 #define METADATA_ENTRIES_MAX    ((size_t)64)
 
 struct reply {
-    struct rpc_tag tag;
-    struct rpc_worker *worker;
+    struct frontend_tag tag;
+    struct frontend_worker *worker;
     grpc_call *call;
     grpc_byte_buffer *message;
     grpc_slice text;
     int canceled;
 };
 
-static void reply_sent(struct rpc_tag *tag, bool ok);
+static void reply_sent(struct frontend_tag *tag, bool ok);
 
-void rpc_queue_ref(struct rpc_worker *worker)
+void frontend_queue_ref(struct frontend_worker *worker)
 {
     atomic_fetch_add(&worker->ref_count, 1);
 }
 
-void rpc_queue_unref(struct rpc_worker *worker)
+void frontend_queue_unref(struct frontend_worker *worker)
 {
     if (atomic_fetch_sub(&worker->ref_count, 1) == 1) {
         grpc_completion_queue_shutdown(worker->queue);
@@ -47,17 +47,18 @@ void rpc_queue_unref(struct rpc_worker *worker)
     }
 }
 
-void rpc_incoming_request(struct rpc_incoming *incoming, struct rpc_endpoint *endpoint,
-                          void (*event)(struct rpc_tag *tag, bool ok))
+void frontend_incoming_request(struct frontend_incoming *incoming,
+                               struct frontend_endpoint *endpoint,
+                               void (*event)(struct frontend_tag *tag, bool ok))
 {
-    struct rpc_worker *worker = endpoint->worker;
+    struct frontend_worker *worker = endpoint->worker;
     incoming->tag.event = event;
     incoming->endpoint = endpoint;
     incoming->call = NULL;
     incoming->payload = NULL;
     grpc_metadata_array_init(&incoming->metadata);
-    rpc_queue_ref(worker);
-    rpc_tsan_release(&incoming->tag);
+    frontend_queue_ref(worker);
+    frontend_tsan_release(&incoming->tag);
     grpc_call_error error = grpc_server_request_registered_call(
         worker->server, endpoint->handle, &incoming->call, &incoming->deadline, &incoming->metadata,
         endpoint->method.has_payload ? &incoming->payload : NULL, worker->queue, worker->queue,
@@ -70,9 +71,9 @@ static struct nk_bytes bytes_of_slice(const grpc_slice *slice)
     return nk_bytes_of(GRPC_SLICE_START_PTR(*slice), GRPC_SLICE_LENGTH(*slice));
 }
 
-bool rpc_identify_caller(struct rpc_worker *worker, grpc_call *call,
-                         const grpc_metadata_array *metadata, uint64_t *out_connection,
-                         struct gateway_caller *out_caller)
+bool frontend_identify_caller(struct frontend_worker *worker, grpc_call *call,
+                              const grpc_metadata_array *metadata, uint64_t *out_connection,
+                              struct gateway_caller *out_caller)
 {
     const struct relay_client *client = NULL;
     *out_caller = (struct gateway_caller){0};
@@ -92,7 +93,7 @@ bool rpc_identify_caller(struct rpc_worker *worker, grpc_call *call,
         }
     }
     if (client == NULL) {
-        rpc_reply(worker, call, NULL, NK_CANCELLED, "the connection of the call is unknown");
+        frontend_reply(worker, call, NULL, NK_CANCELLED, "the connection of the call is unknown");
         return false;
     }
     out_caller->address = client->address;
@@ -110,44 +111,46 @@ bool rpc_identify_caller(struct rpc_worker *worker, grpc_call *call,
         relay_set_user(worker->relay, *out_connection, out_caller->user);
     }
     if (metadata->count > METADATA_ENTRIES_MAX + 1) {
-        rpc_reply(worker, call, NULL, NK_TOO_LARGE, "the call has more than 64 metadata entries");
+        frontend_reply(worker, call, NULL, NK_TOO_LARGE,
+                       "the call has more than 64 metadata entries");
         return false;
     }
     return true;
 }
 
-bool rpc_incoming_admit(struct rpc_incoming *incoming, bool ok, struct gateway_caller *out_caller)
+bool frontend_incoming_admit(struct frontend_incoming *incoming, bool ok,
+                             struct gateway_caller *out_caller)
 {
-    struct rpc_worker *worker = incoming->endpoint->worker;
-    const struct rpc_method *method = &incoming->endpoint->method;
+    struct frontend_worker *worker = incoming->endpoint->worker;
+    const struct frontend_method *method = &incoming->endpoint->method;
     if (!ok) {
-        rpc_queue_unref(worker);
+        frontend_queue_unref(worker);
         return false;
     }
     worker->arrived_count++;
     method->request_call(incoming->endpoint);
     struct gateway_caller ignored;
     struct gateway_caller *caller = out_caller != NULL ? out_caller : &ignored;
-    if (!rpc_identify_caller(worker, incoming->call, &incoming->metadata, &incoming->connection,
-                             caller)) {
+    if (!frontend_identify_caller(worker, incoming->call, &incoming->metadata,
+                                  &incoming->connection, caller)) {
         return false;
     }
     incoming->owner = (struct call_owner){caller->address, caller->user};
-    return rpc_admit(worker, incoming->call, method->kind, &incoming->owner,
-                     !method->has_payload || incoming->payload != NULL);
+    return frontend_admit(worker, incoming->call, method->kind, &incoming->owner,
+                          !method->has_payload || incoming->payload != NULL);
 }
 
-void rpc_incoming_finish(struct rpc_incoming *incoming)
+void frontend_incoming_finish(struct frontend_incoming *incoming)
 {
     call_limits_release(&incoming->endpoint->worker->frontend->calls,
                         incoming->endpoint->method.kind, &incoming->owner);
 }
 
-bool rpc_admit(struct rpc_worker *worker, grpc_call *call, enum call_kind kind,
-               const struct call_owner *owner, bool is_complete)
+bool frontend_admit(struct frontend_worker *worker, grpc_call *call, enum call_kind kind,
+                    const struct call_owner *owner, bool is_complete)
 {
     if (!is_complete) {
-        rpc_reply(worker, call, NULL, NK_INVALID, "the request message is incomplete");
+        frontend_reply(worker, call, NULL, NK_INVALID, "the request message is incomplete");
         return false;
     }
     const char *rejection = call_limits_acquire(&worker->frontend->calls, kind, owner);
@@ -161,11 +164,11 @@ bool rpc_admit(struct rpc_worker *worker, grpc_call *call, enum call_kind kind,
                                           .action = "gRPC stream without credentials",
                                           .reason = rejection});
     }
-    rpc_reply(worker, call, NULL, NK_BUSY, rejection);
+    frontend_reply(worker, call, NULL, NK_BUSY, rejection);
     return false;
 }
 
-void rpc_incoming_release(struct rpc_incoming *incoming)
+void frontend_incoming_release(struct frontend_incoming *incoming)
 {
     grpc_metadata_array_destroy(&incoming->metadata);
     if (incoming->payload != NULL) {
@@ -174,8 +177,8 @@ void rpc_incoming_release(struct rpc_incoming *incoming)
     }
 }
 
-bool rpc_read_message(grpc_byte_buffer *payload, grpc_slice *out_slice,
-                      struct nk_bytes *out_message)
+bool frontend_read_message(grpc_byte_buffer *payload, grpc_slice *out_slice,
+                           struct nk_bytes *out_message)
 {
     grpc_byte_buffer_reader reader;
     grpc_slice *first = NULL;
@@ -202,7 +205,7 @@ bool rpc_read_message(grpc_byte_buffer *payload, grpc_slice *out_slice,
     return true;
 }
 
-grpc_byte_buffer *rpc_copy_to_buffer(struct nk_bytes bytes)
+grpc_byte_buffer *frontend_copy_to_buffer(struct nk_bytes bytes)
 {
     grpc_slice slice = grpc_slice_malloc(bytes.size);
     if (bytes.size > 0) {
@@ -213,7 +216,7 @@ grpc_byte_buffer *rpc_copy_to_buffer(struct nk_bytes bytes)
     return buffer;
 }
 
-uint64_t rpc_deadline_us(const struct gateway_grpc *frontend, gpr_timespec deadline)
+uint64_t frontend_deadline_us(const struct gateway_grpc *frontend, gpr_timespec deadline)
 {
     if (gpr_time_cmp(deadline, gpr_inf_future(deadline.clock_type)) == 0) {
         return UINT64_MAX;
@@ -227,8 +230,8 @@ uint64_t rpc_deadline_us(const struct gateway_grpc *frontend, gpr_timespec deadl
     return nk_mono_us(&frontend->options.clock) + remaining_us - margin_us;
 }
 
-void rpc_reply(struct rpc_worker *worker, grpc_call *call, grpc_byte_buffer *message,
-               enum nk_err err, const char *text)
+void frontend_reply(struct frontend_worker *worker, grpc_call *call, grpc_byte_buffer *message,
+                    enum nk_err err, const char *text)
 {
     struct reply *reply = nk_alloc_zero(1, sizeof *reply);
     reply->tag.event = reply_sent;
@@ -236,17 +239,17 @@ void rpc_reply(struct rpc_worker *worker, grpc_call *call, grpc_byte_buffer *mes
     reply->call = call;
     reply->message = message;
     reply->text = grpc_slice_from_copied_string(text);
-    struct rpc_batch batch = {0};
-    rpc_batch_send_metadata(&batch, NULL);
+    struct frontend_batch batch = {0};
+    frontend_batch_send_metadata(&batch, NULL);
     if (message != NULL) {
-        rpc_batch_send_message(&batch, message);
+        frontend_batch_send_message(&batch, message);
     }
-    rpc_batch_send_status(&batch, err, &reply->text, NULL);
-    rpc_batch_receive_close(&batch, &reply->canceled);
-    rpc_batch_start(&batch, call, &reply->tag);
+    frontend_batch_send_status(&batch, err, &reply->text, NULL);
+    frontend_batch_receive_close(&batch, &reply->canceled);
+    frontend_batch_start(&batch, call, &reply->tag);
 }
 
-static void reply_sent(struct rpc_tag *tag, bool ok)
+static void reply_sent(struct frontend_tag *tag, bool ok)
 {
     /* A failure only means that the client has disconnected. */
     (void)ok;
@@ -256,6 +259,6 @@ static void reply_sent(struct rpc_tag *tag, bool ok)
     }
     grpc_slice_unref(reply->text);
     grpc_call_unref(reply->call);
-    rpc_queue_unref(reply->worker);
+    frontend_queue_unref(reply->worker);
     nk_free(reply);
 }

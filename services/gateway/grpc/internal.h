@@ -16,14 +16,14 @@
 
 /* Identifies a gRPC operation. Each operation produces exactly one completion event with its
  * tag. */
-struct rpc_tag {
-    void (*event)(struct rpc_tag *tag, bool ok);
+struct frontend_tag {
+    void (*event)(struct frontend_tag *tag, bool ok);
 };
 
-struct rpc_endpoint;
+struct frontend_endpoint;
 
 /* Describes a served method. */
-struct rpc_method {
+struct frontend_method {
     const char *name;
 
     /* Whether the client sends a single message, which gRPC delivers with the call. */
@@ -40,22 +40,22 @@ struct rpc_method {
     enum gateway_watch_kind watch_kind;
 
     /* Requests one more call from gRPC. */
-    void (*request_call)(struct rpc_endpoint *endpoint);
+    void (*request_call)(struct frontend_endpoint *endpoint);
 };
 
-#define RPC_METHODS_MAX ((size_t)GATEWAY_OP_END + 8)
+#define FRONTEND_METHODS_MAX ((size_t)GATEWAY_OP_END + 8)
 
 /* A method of one worker's server. */
-struct rpc_endpoint {
-    struct rpc_method method;
-    struct rpc_worker *worker;
+struct frontend_endpoint {
+    struct frontend_method method;
+    struct frontend_worker *worker;
 
     /* The handle returned by grpc_server_register_method. */
     void *handle;
 };
 
 /* The state of unary.c that all workers share. */
-struct rpc_admission {
+struct frontend_admission {
     /* Protects `control`, its tickets and `has_requests`. */
     pthread_mutex_t lock;
     struct gateway_admission control;
@@ -67,7 +67,7 @@ struct rpc_admission {
 };
 
 /* The state of unary.c for one worker. */
-struct rpc_unary {
+struct frontend_unary {
     /* The calls whose response is ready to be sent. Any thread may add a call. */
     struct nk_mpsc responses;
 
@@ -82,23 +82,23 @@ struct rpc_unary {
 };
 
 /* A worker passes through these states in order. worker.c describes the transitions. */
-enum rpc_worker_state {
-    RPC_WORKER_SERVING,
-    RPC_WORKER_AWAITING_PARTIAL_CALLS,
-    RPC_WORKER_DRAINING,
-    RPC_WORKER_SENDING_LAST_RESPONSES,
-    RPC_WORKER_FLUSHING,
-    RPC_WORKER_DISCONNECTED,
+enum frontend_worker_state {
+    FRONTEND_WORKER_SERVING,
+    FRONTEND_WORKER_AWAITING_PARTIAL_CALLS,
+    FRONTEND_WORKER_DRAINING,
+    FRONTEND_WORKER_SENDING_LAST_RESPONSES,
+    FRONTEND_WORKER_FLUSHING,
+    FRONTEND_WORKER_DISCONNECTED,
 };
 
 /* A gRPC server with its completion queue and its connections. */
-struct rpc_worker {
+struct frontend_worker {
     /* These fields are constant while the worker runs. */
     struct gateway_grpc *frontend;
     struct relay *relay;
     grpc_server *server;
     grpc_completion_queue *queue;
-    struct rpc_endpoint endpoints[RPC_METHODS_MAX];
+    struct frontend_endpoint endpoints[FRONTEND_METHODS_MAX];
     size_t endpoint_count;
     pthread_t thread;
 
@@ -115,9 +115,9 @@ struct rpc_worker {
     _Atomic uint64_t heartbeat_us;
 
     /* The remaining fields belong to the worker's thread. */
-    enum rpc_worker_state state;
+    enum frontend_worker_state state;
     uint64_t state_deadline_us;
-    struct rpc_tag stopped_tag;
+    struct frontend_tag stopped_tag;
     bool is_queue_shut_down;
 
     /* Whether the last iteration left completion events in the queue. */
@@ -134,7 +134,7 @@ struct rpc_worker {
 
     /* The number of calls that gRPC has delivered. */
     uint64_t arrived_count;
-    struct rpc_unary unary;
+    struct frontend_unary unary;
     struct nk_list health_watches;
 
     /* The open MultiWatch calls whose credentials were valid at `permissions_generation`, and those
@@ -151,7 +151,7 @@ struct gateway_grpc {
     /* These fields are constant once gateway_grpc_serve has returned. `gateway` is NULL before. */
     struct gateway_grpc_options options;
     struct gateway *gateway;
-    struct rpc_worker *workers;
+    struct frontend_worker *workers;
 
     /* The "norikv-http-port" metadata, which advertises this node's HTTP port. */
     grpc_metadata http_port;
@@ -163,7 +163,7 @@ struct gateway_grpc {
     /* The limits and metrics that the workers share. */
     struct connection_table connections;
     struct call_limits calls;
-    struct rpc_admission admission;
+    struct frontend_admission admission;
     struct read_scheduler_metrics read_metrics;
     struct nk_gauge connection_limit;
 
@@ -176,48 +176,49 @@ struct gateway_grpc {
 
 /* ---- Workers ---- */
 
-/* Writes made before rpc_tsan_release are visible to the worker after rpc_tsan_acquire. gRPC's
- * locks provide this ordering. The macros only annotate it for ThreadSanitizer, because the library
- * is not instrumented. */
+/* Writes made before frontend_tsan_release are visible to the worker after frontend_tsan_acquire.
+ * gRPC's locks provide this ordering. The macros only annotate it for ThreadSanitizer, because the
+ * library is not instrumented. */
 #if defined(__has_feature)
 #if __has_feature(thread_sanitizer)
-#define RPC_TSAN 1
+#define FRONTEND_TSAN 1
 #endif
 #endif
-#if defined(RPC_TSAN) || defined(__SANITIZE_THREAD__)
+#if defined(FRONTEND_TSAN) || defined(__SANITIZE_THREAD__)
 void __tsan_acquire(void *address);
 void __tsan_release(void *address);
-#define rpc_tsan_release(tag) __tsan_release(tag)
-#define rpc_tsan_acquire(tag) __tsan_acquire(tag)
+#define frontend_tsan_release(tag) __tsan_release(tag)
+#define frontend_tsan_acquire(tag) __tsan_acquire(tag)
 #else
-#define rpc_tsan_release(tag) ((void)(tag))
-#define rpc_tsan_acquire(tag) ((void)(tag))
+#define frontend_tsan_release(tag) ((void)(tag))
+#define frontend_tsan_acquire(tag) ((void)(tag))
 #endif
 
 /* Acquires and releases a reference to the completion queue. Each call holds one from the time it
  * is requested until it is released. May be called on any thread. */
-void rpc_queue_ref(struct rpc_worker *worker);
-void rpc_queue_unref(struct rpc_worker *worker);
+void frontend_queue_ref(struct frontend_worker *worker);
+void frontend_queue_unref(struct frontend_worker *worker);
 
 /* Initializes a worker whose poller is ready. It takes ownership of the server. These
  * two functions run on the event loop thread, before and after the worker. */
-void rpc_worker_init(struct rpc_worker *worker, struct gateway_grpc *frontend, grpc_server *server);
-void rpc_worker_deinit(struct rpc_worker *worker);
+void frontend_worker_init(struct frontend_worker *worker, struct gateway_grpc *frontend,
+                          grpc_server *server);
+void frontend_worker_deinit(struct frontend_worker *worker);
 
 /* Runs one iteration without blocking. */
-void rpc_worker_iterate(struct rpc_worker *worker);
+void frontend_worker_iterate(struct frontend_worker *worker);
 
 /* Returns whether another iteration is needed even though the poller may not be readable. */
-bool rpc_worker_has_work(struct rpc_worker *worker);
+bool frontend_worker_has_work(struct frontend_worker *worker);
 
 /* Runs the worker on the calling thread until the frontend is closed and all calls have ended. */
-void rpc_worker_run(struct rpc_worker *worker);
+void frontend_worker_run(struct frontend_worker *worker);
 
 /* ---- Incoming calls ---- */
 
-struct rpc_incoming {
-    struct rpc_tag tag;
-    struct rpc_endpoint *endpoint;
+struct frontend_incoming {
+    struct frontend_tag tag;
+    struct frontend_endpoint *endpoint;
     grpc_call *call;
     gpr_timespec deadline;
     grpc_metadata_array metadata;
@@ -226,94 +227,97 @@ struct rpc_incoming {
      * payload. */
     grpc_byte_buffer *payload;
 
-    /* The ID of the call's connection and its client, set by rpc_incoming_admit. */
+    /* The ID of the call's connection and its client, set by frontend_incoming_admit. */
     uint64_t connection;
     struct call_owner owner;
 };
 
 /* Acquires a queue reference and requests a call from gRPC. `event` runs when the call arrives, or
  * with `ok` set to false if the server shuts down first. */
-void rpc_incoming_request(struct rpc_incoming *incoming, struct rpc_endpoint *endpoint,
-                          void (*event)(struct rpc_tag *tag, bool ok));
+void frontend_incoming_request(struct frontend_incoming *incoming,
+                               struct frontend_endpoint *endpoint,
+                               void (*event)(struct frontend_tag *tag, bool ok));
 
 /* Admits a call and requests the next one. The arrival handler must call this first. Returns false
  * if no call arrived or the call was rejected, in which case the call and its queue reference are
  * released. Sets *out_caller unless it is NULL. */
-bool rpc_incoming_admit(struct rpc_incoming *incoming, bool ok, struct gateway_caller *out_caller);
+bool frontend_incoming_admit(struct frontend_incoming *incoming, bool ok,
+                             struct gateway_caller *out_caller);
 
-/* Admits a call that was not requested with rpc_incoming_request. Returns false if the call was
- * rejected and released. Otherwise the caller must eventually call call_limits_release. */
-bool rpc_admit(struct rpc_worker *worker, grpc_call *call, enum call_kind kind,
-               const struct call_owner *owner, bool is_complete);
+/* Admits a call that was not requested with frontend_incoming_request. Returns false if the call
+ * was rejected and released. Otherwise the caller must eventually call call_limits_release. */
+bool frontend_admit(struct frontend_worker *worker, grpc_call *call, enum call_kind kind,
+                    const struct call_owner *owner, bool is_complete);
 
-/* Removes a call admitted by rpc_incoming_admit from the counts of open calls. */
-void rpc_incoming_finish(struct rpc_incoming *incoming);
+/* Removes a call admitted by frontend_incoming_admit from the counts of open calls. */
+void frontend_incoming_finish(struct frontend_incoming *incoming);
 
 /* Frees the metadata and payload of a call, but not the call itself. */
-void rpc_incoming_release(struct rpc_incoming *incoming);
+void frontend_incoming_release(struct frontend_incoming *incoming);
 
 /* Finds the connection of a call that has just arrived, and identifies its client. Returns
  * false if the connection no longer exists or the call has too many metadata entries, in which case
  * the call has been rejected and released. */
-bool rpc_identify_caller(struct rpc_worker *worker, grpc_call *call,
-                         const grpc_metadata_array *metadata, uint64_t *out_connection,
-                         struct gateway_caller *out_caller);
+bool frontend_identify_caller(struct frontend_worker *worker, grpc_call *call,
+                              const grpc_metadata_array *metadata, uint64_t *out_connection,
+                              struct gateway_caller *out_caller);
 
 /* Returns the message as contiguous bytes, copying it only if it spans several slices. The bytes
  * are valid while both `payload` and *out_slice are alive. Returns false if the payload cannot be
  * read. */
-bool rpc_read_message(grpc_byte_buffer *payload, grpc_slice *out_slice,
-                      struct nk_bytes *out_message);
+bool frontend_read_message(grpc_byte_buffer *payload, grpc_slice *out_slice,
+                           struct nk_bytes *out_message);
 
 /* Copies `bytes` into a new gRPC buffer. May be called on any thread. */
-grpc_byte_buffer *rpc_copy_to_buffer(struct nk_bytes bytes);
+grpc_byte_buffer *frontend_copy_to_buffer(struct nk_bytes bytes);
 
 /* Converts the client's deadline to nk_mono_us time, minus a margin for delivering the response.
  * Returns UINT64_MAX if there is no deadline. */
-uint64_t rpc_deadline_us(const struct gateway_grpc *frontend, gpr_timespec deadline);
+uint64_t frontend_deadline_us(const struct gateway_grpc *frontend, gpr_timespec deadline);
 
 /* Finishes a call by sending `message`, if not NULL, and the status for `err` with a copy of
  * `text`. Takes ownership of `message`, and releases the call and its queue reference. */
-void rpc_reply(struct rpc_worker *worker, grpc_call *call, grpc_byte_buffer *message,
-               enum nk_err err, const char *text);
+void frontend_reply(struct frontend_worker *worker, grpc_call *call, grpc_byte_buffer *message,
+                    enum nk_err err, const char *text);
 
 /* ---- Method handlers ---- */
 
 /* These four functions run on the event loop thread, before and after the workers. */
-void rpc_admission_init(struct rpc_admission *admission,
-                        const struct gateway_grpc_options *options);
-void rpc_admission_deinit(struct rpc_admission *admission);
-void rpc_unary_init(struct rpc_unary *unary);
-void rpc_unary_deinit(struct rpc_unary *unary);
-void rpc_unary_request_call(struct rpc_endpoint *endpoint);
+void frontend_admission_init(struct frontend_admission *admission,
+                             const struct gateway_grpc_options *options);
+void frontend_admission_deinit(struct frontend_admission *admission);
+void frontend_unary_init(struct frontend_unary *unary);
+void frontend_unary_deinit(struct frontend_unary *unary);
+void frontend_unary_request_call(struct frontend_endpoint *endpoint);
 
 /* Passes up to `count_max` queued responses to gRPC. Returns true if more responses remain. */
-bool rpc_unary_send_responses(struct rpc_worker *worker, size_t count_max);
+bool frontend_unary_send_responses(struct frontend_worker *worker, size_t count_max);
 
 /* Starts the waiting requests that now fit, and passes the new requests to the event loop. Call it
  * at the end of each iteration. Returns the time of the next required call, or UINT64_MAX. */
-uint64_t rpc_unary_submit(struct rpc_worker *worker, uint64_t now_us);
+uint64_t frontend_unary_submit(struct frontend_worker *worker, uint64_t now_us);
 
 /* Starts a WatchCluster stream. Takes ownership of `call`. */
-void rpc_cluster_watch_start(struct rpc_worker *worker, grpc_call *call, struct nk_bytes authority,
-                             const struct gateway_caller *caller, uint64_t deadline_us);
-void rpc_watch_request(struct rpc_endpoint *endpoint);
-void rpc_multi_watch_request(struct rpc_endpoint *endpoint);
+void frontend_cluster_watch_start(struct frontend_worker *worker, grpc_call *call,
+                                  struct nk_bytes authority, const struct gateway_caller *caller,
+                                  uint64_t deadline_us);
+void frontend_watch_request(struct frontend_endpoint *endpoint);
+void frontend_multi_watch_request(struct frontend_endpoint *endpoint);
 
 /* Ends the MultiWatch calls whose credentials are no longer valid, even if they have no watches.
  * Call it periodically. A call that has not delivered its status by the next time is canceled. */
-void rpc_multi_watch_reauthorize(struct rpc_worker *worker);
-void rpc_health_check_request(struct rpc_endpoint *endpoint);
-void rpc_health_watch_request(struct rpc_endpoint *endpoint);
+void frontend_multi_watch_reauthorize(struct frontend_worker *worker);
+void frontend_health_check_request(struct frontend_endpoint *endpoint);
+void frontend_health_watch_request(struct frontend_endpoint *endpoint);
 
 /* Notifies the health watches if the serving status has changed. */
-void rpc_health_poll(struct rpc_worker *worker);
-void rpc_reflection_request(struct rpc_endpoint *endpoint);
+void frontend_health_poll(struct frontend_worker *worker);
+void frontend_reflection_request(struct frontend_endpoint *endpoint);
 
 /* Requests a call to any method that is not registered with gRPC. */
-void rpc_unregistered_request(struct rpc_worker *worker);
+void frontend_unregistered_request(struct frontend_worker *worker);
 
-/* Redirects gRPC's internal logging to options->log until rpc_log_deinit. `options` is borrowed.
- * May be called on any thread. */
-void rpc_log_init(const struct gateway_grpc_options *options);
-void rpc_log_deinit(void);
+/* Redirects gRPC's internal logging to options->log until frontend_log_deinit. `options` is
+ * borrowed. May be called on any thread. */
+void frontend_log_init(const struct gateway_grpc_options *options);
+void frontend_log_deinit(void);

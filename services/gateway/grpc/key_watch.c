@@ -22,18 +22,18 @@
 struct request_reader {
     struct watch_call *call;
     grpc_call *grpc_call;
-    struct rpc_tag received_tag;
+    struct frontend_tag received_tag;
     grpc_byte_buffer *payload;
 };
 
 /* Admits a call and reads its credentials. Returns NULL if no call arrived or it was rejected. */
-static struct watch_call *admit_watch_call(struct rpc_incoming *incoming, bool ok,
+static struct watch_call *admit_watch_call(struct frontend_incoming *incoming, bool ok,
                                            bool is_multiplexed)
 {
-    struct rpc_worker *worker = incoming->endpoint->worker;
+    struct frontend_worker *worker = incoming->endpoint->worker;
     struct gateway *gateway = worker->frontend->gateway;
     struct gateway_caller caller;
-    if (!rpc_incoming_admit(incoming, ok, &caller)) {
+    if (!frontend_incoming_admit(incoming, ok, &caller)) {
         return NULL;
     }
 
@@ -46,8 +46,8 @@ static struct watch_call *admit_watch_call(struct rpc_incoming *incoming, bool o
         enum nk_err err = gateway_authorize(gateway, &caller, GATEWAY_PERMISSION_VIEW,
                                             (struct nk_bytes){0}, &text);
         if (err != NK_OK) {
-            rpc_reply(worker, incoming->call, NULL, err, memory);
-            rpc_incoming_finish(incoming);
+            frontend_reply(worker, incoming->call, NULL, err, memory);
+            frontend_incoming_finish(incoming);
             return NULL;
         }
     }
@@ -56,14 +56,14 @@ static struct watch_call *admit_watch_call(struct rpc_incoming *incoming, bool o
 
 /* ---- Watch, WaitForLock and Heartbeat ---- */
 
-static void watch_arrived(struct rpc_tag *tag, bool ok)
+static void watch_arrived(struct frontend_tag *tag, bool ok)
 {
-    struct rpc_incoming *incoming = NK_CONTAINER_OF(tag, struct rpc_incoming, tag);
+    struct frontend_incoming *incoming = NK_CONTAINER_OF(tag, struct frontend_incoming, tag);
     struct watch_call *call = admit_watch_call(incoming, ok, false);
     if (call != NULL) {
         grpc_slice slice;
         struct nk_bytes request;
-        if (rpc_read_message(incoming->payload, &slice, &request)) {
+        if (frontend_read_message(incoming->payload, &slice, &request)) {
             watch_call_add(call, 0, request);
         } else {
             watch_call_fail(call, NK_INVALID, "failed to read the request message");
@@ -71,13 +71,14 @@ static void watch_arrived(struct rpc_tag *tag, bool ok)
         grpc_slice_unref(slice);
         watch_call_release(call);
     }
-    rpc_incoming_release(incoming);
+    frontend_incoming_release(incoming);
     nk_free(incoming);
 }
 
-void rpc_watch_request(struct rpc_endpoint *endpoint)
+void frontend_watch_request(struct frontend_endpoint *endpoint)
 {
-    rpc_incoming_request(nk_alloc_zero(1, sizeof(struct rpc_incoming)), endpoint, watch_arrived);
+    frontend_incoming_request(nk_alloc_zero(1, sizeof(struct frontend_incoming)), endpoint,
+                              watch_arrived);
 }
 
 /* ---- MultiWatch ---- */
@@ -100,7 +101,7 @@ static void execute_request(struct request_reader *reader,
     }
 }
 
-static void request_received(struct rpc_tag *tag, bool ok)
+static void request_received(struct frontend_tag *tag, bool ok)
 {
     /* The payload is NULL if the client has half-closed the stream or the call has ended. */
     (void)ok;
@@ -115,7 +116,7 @@ static void request_received(struct rpc_tag *tag, bool ok)
     struct nk_arena arena;
     nk_arena_init(&arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
     const ProtobufCMessage *request =
-        rpc_read_message(reader->payload, &slice, &bytes)
+        frontend_read_message(reader->payload, &slice, &bytes)
             ? nk_unpack(&norikv__v1__multi_watch_request__descriptor, bytes, &arena)
             : NULL;
     execute_request(reader, (const Norikv__V1__MultiWatchRequest *)request);
@@ -124,25 +125,25 @@ static void request_received(struct rpc_tag *tag, bool ok)
     grpc_byte_buffer_destroy(reader->payload);
     reader->payload = NULL;
     watch_call_credit(reader->call, MESSAGE_PREFIX_BYTES + bytes.size);
-    rpc_receive_message(reader->grpc_call, &reader->payload, &reader->received_tag);
+    frontend_receive_message(reader->grpc_call, &reader->payload, &reader->received_tag);
 }
 
-static void multi_watch_arrived(struct rpc_tag *tag, bool ok)
+static void multi_watch_arrived(struct frontend_tag *tag, bool ok)
 {
-    struct rpc_incoming *incoming = NK_CONTAINER_OF(tag, struct rpc_incoming, tag);
+    struct frontend_incoming *incoming = NK_CONTAINER_OF(tag, struct frontend_incoming, tag);
     struct watch_call *call = admit_watch_call(incoming, ok, true);
     if (call != NULL) {
         struct request_reader *reader = nk_alloc(sizeof *reader);
         *reader = (struct request_reader){
             .call = call, .grpc_call = incoming->call, .received_tag.event = request_received};
-        rpc_receive_message(reader->grpc_call, &reader->payload, &reader->received_tag);
+        frontend_receive_message(reader->grpc_call, &reader->payload, &reader->received_tag);
     }
-    rpc_incoming_release(incoming);
+    frontend_incoming_release(incoming);
     nk_free(incoming);
 }
 
-void rpc_multi_watch_request(struct rpc_endpoint *endpoint)
+void frontend_multi_watch_request(struct frontend_endpoint *endpoint)
 {
-    rpc_incoming_request(nk_alloc_zero(1, sizeof(struct rpc_incoming)), endpoint,
-                         multi_watch_arrived);
+    frontend_incoming_request(nk_alloc_zero(1, sizeof(struct frontend_incoming)), endpoint,
+                              multi_watch_arrived);
 }

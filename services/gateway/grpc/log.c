@@ -45,26 +45,26 @@ static void set_target(const struct gateway_grpc_options *options)
     (void)pthread_mutex_unlock(&target_lock);
 }
 
-void rpc_log_init(const struct gateway_grpc_options *options)
+void frontend_log_init(const struct gateway_grpc_options *options)
 {
     set_target(options);
     gpr_set_log_function(forward_log_line);
     gpr_set_log_verbosity(GPR_LOG_SEVERITY_ERROR);
 }
 
-void rpc_log_deinit(void)
+void frontend_log_deinit(void)
 {
     set_target(NULL);
 }
 
 #else
 
-void rpc_log_init(const struct gateway_grpc_options *options)
+void frontend_log_init(const struct gateway_grpc_options *options)
 {
     (void)options;
 }
 
-void rpc_log_deinit(void)
+void frontend_log_deinit(void)
 {
 }
 

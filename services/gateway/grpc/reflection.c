@@ -32,11 +32,11 @@ typedef Grpc__Reflection__V1__ServerReflectionResponse reflection_response;
 /* A reflection stream. At any time it is receiving a request, sending a response or sending the
  * final status. */
 struct reflection_stream {
-    struct rpc_incoming incoming;
-    struct rpc_tag closed_tag;
-    struct rpc_tag received_tag;
-    struct rpc_tag sent_tag;
-    struct rpc_tag status_tag;
+    struct frontend_incoming incoming;
+    struct frontend_tag closed_tag;
+    struct frontend_tag received_tag;
+    struct frontend_tag sent_tag;
+    struct frontend_tag status_tag;
 
     /* The number of outstanding events among `closed_tag` and `status_tag`. */
     unsigned pending;
@@ -61,13 +61,13 @@ struct reply {
     Grpc__Reflection__V1__ErrorResponse error;
 };
 
-static void reflection_arrived(struct rpc_tag *tag, bool ok);
+static void reflection_arrived(struct frontend_tag *tag, bool ok);
 static void receive_request(struct reflection_stream *stream);
-static void request_received(struct rpc_tag *tag, bool ok);
-static void response_sent(struct rpc_tag *tag, bool ok);
+static void request_received(struct frontend_tag *tag, bool ok);
+static void response_sent(struct frontend_tag *tag, bool ok);
 static void finish_reflection(struct reflection_stream *stream, enum nk_err err, const char *text);
-static void status_sent(struct rpc_tag *tag, bool ok);
-static void reflection_closed(struct rpc_tag *tag, bool ok);
+static void status_sent(struct frontend_tag *tag, bool ok);
+static void reflection_closed(struct frontend_tag *tag, bool ok);
 static void release_if_done(struct reflection_stream *stream);
 static grpc_byte_buffer *handle_request(grpc_byte_buffer *payload);
 static bool build_response(const reflection_request *request, struct reply *reply);
@@ -79,19 +79,19 @@ static void reply_not_found(struct reply *reply, const char *message);
 static void add_file_and_imports(struct reply *reply, struct descriptor_file file);
 static bool find_declaring_file(const char *symbol, struct descriptor_file *out_file);
 
-void rpc_reflection_request(struct rpc_endpoint *endpoint)
+void frontend_reflection_request(struct frontend_endpoint *endpoint)
 {
     struct reflection_stream *stream = nk_alloc_zero(1, sizeof *stream);
-    rpc_incoming_request(&stream->incoming, endpoint, reflection_arrived);
+    frontend_incoming_request(&stream->incoming, endpoint, reflection_arrived);
 }
 
 /* ---- Stream handling ---- */
 
-static void reflection_arrived(struct rpc_tag *tag, bool ok)
+static void reflection_arrived(struct frontend_tag *tag, bool ok)
 {
     struct reflection_stream *stream = NK_CONTAINER_OF(tag, struct reflection_stream, incoming.tag);
-    if (!rpc_incoming_admit(&stream->incoming, ok, NULL)) {
-        rpc_incoming_release(&stream->incoming);
+    if (!frontend_incoming_admit(&stream->incoming, ok, NULL)) {
+        frontend_incoming_release(&stream->incoming);
         nk_free(stream);
         return;
     }
@@ -100,27 +100,27 @@ static void reflection_arrived(struct rpc_tag *tag, bool ok)
     stream->received_tag.event = request_received;
     stream->sent_tag.event = response_sent;
     stream->status_tag.event = status_sent;
-    rpc_receive_close(stream->incoming.call, &stream->canceled, &stream->closed_tag);
+    frontend_receive_close(stream->incoming.call, &stream->canceled, &stream->closed_tag);
     receive_request(stream);
 }
 
 static void receive_request(struct reflection_stream *stream)
 {
-    rpc_receive_message(stream->incoming.call, &stream->payload, &stream->received_tag);
+    frontend_receive_message(stream->incoming.call, &stream->payload, &stream->received_tag);
 }
 
 /* Returns a batch that contains the initial metadata unless it has already been sent. */
-static struct rpc_batch new_send_batch(struct reflection_stream *stream)
+static struct frontend_batch new_send_batch(struct reflection_stream *stream)
 {
-    struct rpc_batch batch = {0};
+    struct frontend_batch batch = {0};
     if (!stream->metadata_sent) {
-        rpc_batch_send_metadata(&batch, NULL);
+        frontend_batch_send_metadata(&batch, NULL);
         stream->metadata_sent = true;
     }
     return batch;
 }
 
-static void request_received(struct rpc_tag *tag, bool ok)
+static void request_received(struct frontend_tag *tag, bool ok)
 {
     struct reflection_stream *stream = NK_CONTAINER_OF(tag, struct reflection_stream, received_tag);
     if (!ok || stream->payload == NULL) {
@@ -134,12 +134,12 @@ static void request_received(struct rpc_tag *tag, bool ok)
         finish_reflection(stream, NK_INVALID, "the request is not a valid ServerReflectionRequest");
         return;
     }
-    struct rpc_batch batch = new_send_batch(stream);
-    rpc_batch_send_message(&batch, stream->reply);
-    rpc_batch_start(&batch, stream->incoming.call, &stream->sent_tag);
+    struct frontend_batch batch = new_send_batch(stream);
+    frontend_batch_send_message(&batch, stream->reply);
+    frontend_batch_start(&batch, stream->incoming.call, &stream->sent_tag);
 }
 
-static void response_sent(struct rpc_tag *tag, bool ok)
+static void response_sent(struct frontend_tag *tag, bool ok)
 {
     struct reflection_stream *stream = NK_CONTAINER_OF(tag, struct reflection_stream, sent_tag);
     grpc_byte_buffer_destroy(stream->reply);
@@ -154,19 +154,19 @@ static void response_sent(struct rpc_tag *tag, bool ok)
 static void finish_reflection(struct reflection_stream *stream, enum nk_err err, const char *text)
 {
     grpc_slice details = grpc_slice_from_static_string(text);
-    struct rpc_batch batch = new_send_batch(stream);
-    rpc_batch_send_status(&batch, err, &details, NULL);
-    rpc_batch_start(&batch, stream->incoming.call, &stream->status_tag);
+    struct frontend_batch batch = new_send_batch(stream);
+    frontend_batch_send_status(&batch, err, &details, NULL);
+    frontend_batch_start(&batch, stream->incoming.call, &stream->status_tag);
 }
 
-static void status_sent(struct rpc_tag *tag, bool ok)
+static void status_sent(struct frontend_tag *tag, bool ok)
 {
     /* A failure only means that the client has disconnected. */
     (void)ok;
     release_if_done(NK_CONTAINER_OF(tag, struct reflection_stream, status_tag));
 }
 
-static void reflection_closed(struct rpc_tag *tag, bool ok)
+static void reflection_closed(struct frontend_tag *tag, bool ok)
 {
     /* The close operation always succeeds. The stream is finished when its pending receive or send
      * fails. */
@@ -180,14 +180,14 @@ static void release_if_done(struct reflection_stream *stream)
     if (--stream->pending > 0) {
         return;
     }
-    struct rpc_worker *worker = stream->incoming.endpoint->worker;
+    struct frontend_worker *worker = stream->incoming.endpoint->worker;
     NK_ASSERT(stream->payload == NULL);
     NK_ASSERT(stream->reply == NULL);
-    rpc_incoming_finish(&stream->incoming);
-    rpc_incoming_release(&stream->incoming);
+    frontend_incoming_finish(&stream->incoming);
+    frontend_incoming_release(&stream->incoming);
     grpc_call_unref(stream->incoming.call);
     nk_free(stream);
-    rpc_queue_unref(worker);
+    frontend_queue_unref(worker);
 }
 
 /* ---- Responses ---- */
@@ -200,7 +200,7 @@ static grpc_byte_buffer *handle_request(grpc_byte_buffer *payload)
     grpc_slice slice;
     struct nk_bytes message;
     reflection_request *request = NULL;
-    if (rpc_read_message(payload, &slice, &message)) {
+    if (frontend_read_message(payload, &slice, &message)) {
         request = (reflection_request *)nk_unpack(
             &grpc__reflection__v1__server_reflection_request__descriptor, message, &arena);
     }
@@ -211,7 +211,7 @@ static grpc_byte_buffer *handle_request(grpc_byte_buffer *payload)
         reply.response.valid_host = request->host;
         struct nk_buf out = {0};
         nk_pack(&reply.response.base, &out);
-        buffer = rpc_copy_to_buffer(nk_buf_bytes(&out));
+        buffer = frontend_copy_to_buffer(nk_buf_bytes(&out));
         nk_buf_deinit(&out);
     }
     nk_arena_deinit(&arena);

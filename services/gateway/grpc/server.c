@@ -49,50 +49,50 @@
 
 /* The streaming methods of Kv and the standard gRPC services. The unary methods of NoriKV come
  * from the operation table. */
-static const struct rpc_method methods[] = {
+static const struct frontend_method methods[] = {
     {.name = "/norikv.v1.Kv/Watch",
      .has_payload = true,
      .prefetch_count = PREFETCH_MANY,
      .kind = CALL_KIND_WATCH,
      .watch_kind = GATEWAY_WATCH_KEYS,
-     .request_call = rpc_watch_request},
+     .request_call = frontend_watch_request},
     {.name = "/norikv.v1.Kv/WaitForLock",
      .has_payload = true,
      .prefetch_count = PREFETCH_FEW,
      .kind = CALL_KIND_WATCH,
      .watch_kind = GATEWAY_WATCH_LOCK,
-     .request_call = rpc_watch_request},
+     .request_call = frontend_watch_request},
     {.name = "/norikv.v1.Kv/Heartbeat",
      .has_payload = true,
      .prefetch_count = PREFETCH_FEW,
      .kind = CALL_KIND_HEARTBEAT,
      .watch_kind = GATEWAY_WATCH_HEARTBEAT,
-     .request_call = rpc_watch_request},
+     .request_call = frontend_watch_request},
     {.name = "/norikv.v1.Kv/MultiWatch",
      .prefetch_count = PREFETCH_FEW,
      .kind = CALL_KIND_WATCH,
      .watch_kind = GATEWAY_WATCH_KEYS,
-     .request_call = rpc_multi_watch_request},
+     .request_call = frontend_multi_watch_request},
     {.name = "/grpc.health.v1.Health/Check",
      .has_payload = true,
      .prefetch_count = PREFETCH_FEW,
-     .request_call = rpc_health_check_request},
+     .request_call = frontend_health_check_request},
     {.name = "/grpc.health.v1.Health/Watch",
      .has_payload = true,
      .prefetch_count = PREFETCH_FEW,
      .kind = CALL_KIND_PUBLIC_STREAM,
-     .request_call = rpc_health_watch_request},
+     .request_call = frontend_health_watch_request},
     {.name = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
      .prefetch_count = PREFETCH_FEW,
      .kind = CALL_KIND_PUBLIC_STREAM,
-     .request_call = rpc_reflection_request},
+     .request_call = frontend_reflection_request},
     {.name = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
      .prefetch_count = PREFETCH_FEW,
      .kind = CALL_KIND_PUBLIC_STREAM,
-     .request_call = rpc_reflection_request},
+     .request_call = frontend_reflection_request},
 };
-static_assert(GATEWAY_OP_END + NK_COUNT_OF(methods) <= RPC_METHODS_MAX,
-              "RPC_METHODS_MAX is too small");
+static_assert(GATEWAY_OP_END + NK_COUNT_OF(methods) <= FRONTEND_METHODS_MAX,
+              "FRONTEND_METHODS_MAX is too small");
 
 static grpc_server *create_server(const struct gateway_grpc_options *options,
                                   grpc_resource_quota *quota)
@@ -139,24 +139,25 @@ static grpc_server *create_server(const struct gateway_grpc_options *options,
     return grpc_server_create(&all, NULL);
 }
 
-static void register_method(struct rpc_worker *worker, struct rpc_method method)
+static void register_method(struct frontend_worker *worker, struct frontend_method method)
 {
     void *handle = grpc_server_register_method(
         worker->server, method.name, NULL,
         method.has_payload ? GRPC_SRM_PAYLOAD_READ_INITIAL_BYTE_BUFFER : GRPC_SRM_PAYLOAD_NONE, 0);
     NK_ASSERT(handle != NULL);
-    worker->endpoints[worker->endpoint_count++] = (struct rpc_endpoint){method, worker, handle};
+    worker->endpoints[worker->endpoint_count++] =
+        (struct frontend_endpoint){method, worker, handle};
 }
 
-static void register_methods(struct rpc_worker *worker)
+static void register_methods(struct frontend_worker *worker)
 {
     for (enum gateway_op op = GATEWAY_OP_FIRST; op < GATEWAY_OP_END; op++) {
-        const struct rpc_method method = {
+        const struct frontend_method method = {
             .name = gateway_operation_of(op)->grpc_path,
             .has_payload = true,
             .prefetch_count = gateway_op_is_admin(op) ? PREFETCH_FEW : PREFETCH_MANY,
             .op = op,
-            .request_call = rpc_unary_request_call,
+            .request_call = frontend_unary_request_call,
         };
         if (method.name != NULL) {
             register_method(worker, method);
@@ -184,17 +185,17 @@ static void start_servers(struct gateway_grpc *frontend)
     grpc_resource_quota *quota = grpc_resource_quota_create("norikv");
     grpc_resource_quota_resize(quota, quota_bytes);
     for (size_t i = 0; i < options->worker_count; i++) {
-        struct rpc_worker *worker = &frontend->workers[i];
-        rpc_worker_init(worker, frontend, create_server(options, quota));
+        struct frontend_worker *worker = &frontend->workers[i];
+        frontend_worker_init(worker, frontend, create_server(options, quota));
         register_methods(worker);
         grpc_server_start(worker->server);
         for (size_t j = 0; j < worker->endpoint_count; j++) {
-            struct rpc_endpoint *endpoint = &worker->endpoints[j];
+            struct frontend_endpoint *endpoint = &worker->endpoints[j];
             for (unsigned count = 0; count < endpoint->method.prefetch_count; count++) {
                 endpoint->method.request_call(endpoint);
             }
         }
-        rpc_unregistered_request(worker);
+        frontend_unregistered_request(worker);
     }
     grpc_resource_quota_unref(quota);
 }
@@ -245,13 +246,13 @@ enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options, const 
     frontend->options = *options;
     frontend->workers = nk_alloc_zero(options->worker_count, sizeof *frontend->workers);
     frontend->view = grpc_empty_slice();
-    rpc_log_init(&frontend->options);
+    frontend_log_init(&frontend->options);
     connection_table_init(&frontend->connections,
                           nk_min_size(options->connections_max,
                                       options->descriptors_max / RELAY_CONNECTION_DESCRIPTORS),
                           options->connections_max * BLOCKED_BYTES_PER_CONNECTION, options->audit);
     call_limits_init(&frontend->calls, options->inflight_max, frontend->connections.count_max);
-    rpc_admission_init(&frontend->admission, options);
+    frontend_admission_init(&frontend->admission, options);
     register_metrics(frontend);
     bool is_ready = true;
     for (size_t i = 0; i < options->worker_count; i++) {
@@ -270,7 +271,7 @@ enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options, const 
 
 static void *run_worker_thread(void *worker)
 {
-    rpc_worker_run(worker);
+    frontend_worker_run(worker);
     return NULL;
 }
 
@@ -292,7 +293,7 @@ int gateway_grpc_serve(struct gateway_grpc *frontend, struct gateway *gateway)
         return frontend->workers[0].poller.fd;
     }
     for (size_t i = 0; i < frontend->options.worker_count; i++) {
-        struct rpc_worker *worker = &frontend->workers[i];
+        struct frontend_worker *worker = &frontend->workers[i];
         int error = pthread_create(&worker->thread, NULL, run_worker_thread, worker);
         NK_ASSERT(error == 0);
         (void)pthread_setname_np(worker->thread, "grpc-worker");
@@ -302,11 +303,11 @@ int gateway_grpc_serve(struct gateway_grpc *frontend, struct gateway *gateway)
 
 bool gateway_grpc_poll(struct gateway_grpc *frontend, bool is_readable)
 {
-    struct rpc_worker *worker = &frontend->workers[0];
-    if (is_readable || rpc_worker_has_work(worker)) {
-        rpc_worker_iterate(worker);
+    struct frontend_worker *worker = &frontend->workers[0];
+    if (is_readable || frontend_worker_has_work(worker)) {
+        frontend_worker_iterate(worker);
     }
-    return rpc_worker_has_work(worker);
+    return frontend_worker_has_work(worker);
 }
 
 static void wake_workers(struct gateway_grpc *frontend)
@@ -328,14 +329,14 @@ static void finish_workers(struct gateway_grpc *frontend)
     atomic_store(&frontend->closing, true);
     gateway_grpc_stop(frontend);
     if (!has_threads(frontend)) {
-        rpc_worker_run(&frontend->workers[0]);
+        frontend_worker_run(&frontend->workers[0]);
     }
     for (size_t i = 0; has_threads(frontend) && i < frontend->options.worker_count; i++) {
         int error = pthread_join(frontend->workers[i].thread, NULL);
         NK_ASSERT(error == 0);
     }
     for (size_t i = 0; i < frontend->options.worker_count; i++) {
-        rpc_worker_deinit(&frontend->workers[i]);
+        frontend_worker_deinit(&frontend->workers[i]);
     }
 }
 
@@ -352,14 +353,14 @@ void gateway_grpc_close(struct gateway_grpc **frontend_pointer)
     for (size_t i = 0; i < frontend->options.worker_count; i++) {
         poller_deinit(&frontend->workers[i].poller);
     }
-    rpc_admission_deinit(&frontend->admission);
+    frontend_admission_deinit(&frontend->admission);
     call_limits_deinit(&frontend->calls);
     connection_table_deinit(&frontend->connections);
     grpc_slice_unref(frontend->view);
 
     /* grpc_shutdown is not called, because it can wait ten seconds for a thread that gRPC starts
      * after a blocked write. The process is about to exit. */
-    rpc_log_deinit();
+    frontend_log_deinit();
     nk_free(frontend->workers);
     nk_free(frontend);
     *frontend_pointer = NULL;

@@ -13,15 +13,16 @@
 /* The owner, the close event and the status event each hold a reference. */
 #define INITIAL_REFERENCES 3
 
-static void flush_stream(struct rpc_stream *stream);
-static void send_message(struct rpc_stream *stream, grpc_byte_buffer *message);
-static void send_status(struct rpc_stream *stream, const char *text);
-static void stream_closed(struct rpc_tag *tag, bool ok);
-static void stream_sent(struct rpc_tag *tag, bool ok);
-static void status_sent(struct rpc_tag *tag, bool ok);
-static void stream_unref(struct rpc_stream *stream);
+static void flush_stream(struct frontend_stream *stream);
+static void send_message(struct frontend_stream *stream, grpc_byte_buffer *message);
+static void send_status(struct frontend_stream *stream, const char *text);
+static void stream_closed(struct frontend_tag *tag, bool ok);
+static void stream_sent(struct frontend_tag *tag, bool ok);
+static void status_sent(struct frontend_tag *tag, bool ok);
+static void stream_unref(struct frontend_stream *stream);
 
-void rpc_stream_start(struct rpc_stream *stream, struct rpc_worker *worker, grpc_call *call)
+void frontend_stream_start(struct frontend_stream *stream, struct frontend_worker *worker,
+                           grpc_call *call)
 {
     stream->worker = worker;
     stream->call = call;
@@ -34,10 +35,10 @@ void rpc_stream_start(struct rpc_stream *stream, struct rpc_worker *worker, grpc
     atomic_init(&stream->ref_count, INITIAL_REFERENCES);
     stream->metadata_sent = false;
     stream->current = NULL;
-    rpc_receive_close(call, &stream->canceled, &stream->closed_tag);
+    frontend_receive_close(call, &stream->canceled, &stream->closed_tag);
 }
 
-void rpc_stream_send_latest(struct rpc_stream *stream, grpc_byte_buffer *message)
+void frontend_stream_send_latest(struct frontend_stream *stream, grpc_byte_buffer *message)
 {
     grpc_byte_buffer *replaced = atomic_exchange(&stream->next, message);
     if (replaced != NULL) {
@@ -47,7 +48,7 @@ void rpc_stream_send_latest(struct rpc_stream *stream, grpc_byte_buffer *message
     poller_wake(&stream->worker->poller);
 }
 
-void rpc_stream_finish(struct rpc_stream *stream, enum nk_err err, const char *text)
+void frontend_stream_finish(struct frontend_stream *stream, enum nk_err err, const char *text)
 {
     stream->status_err = err;
     atomic_store(&stream->status_text, text);
@@ -56,7 +57,7 @@ void rpc_stream_finish(struct rpc_stream *stream, enum nk_err err, const char *t
     stream_unref(stream);
 }
 
-static void flush_stream(struct rpc_stream *stream)
+static void flush_stream(struct frontend_stream *stream)
 {
     while (atomic_load(&stream->next) != NULL || atomic_load(&stream->status_text) != NULL) {
         if (atomic_exchange(&stream->sending, true)) {
@@ -77,56 +78,56 @@ static void flush_stream(struct rpc_stream *stream)
     }
 }
 
-static void send_message(struct rpc_stream *stream, grpc_byte_buffer *message)
+static void send_message(struct frontend_stream *stream, grpc_byte_buffer *message)
 {
-    struct rpc_batch batch = {0};
+    struct frontend_batch batch = {0};
     if (!stream->metadata_sent) {
-        rpc_batch_send_metadata(&batch, stream->metadata);
+        frontend_batch_send_metadata(&batch, stream->metadata);
         stream->metadata_sent = true;
     }
-    rpc_batch_send_message(&batch, message);
+    frontend_batch_send_message(&batch, message);
     stream->current = message;
-    rpc_batch_start(&batch, stream->call, &stream->sent_tag);
+    frontend_batch_start(&batch, stream->call, &stream->sent_tag);
 }
 
-static void send_status(struct rpc_stream *stream, const char *text)
+static void send_status(struct frontend_stream *stream, const char *text)
 {
-    struct rpc_batch batch = {0};
+    struct frontend_batch batch = {0};
     if (!stream->metadata_sent) {
-        rpc_batch_send_metadata(&batch, stream->metadata);
+        frontend_batch_send_metadata(&batch, stream->metadata);
     }
     grpc_slice details = grpc_slice_from_static_string(text);
-    rpc_batch_send_status(&batch, stream->status_err, &details, NULL);
-    rpc_batch_start(&batch, stream->call, &stream->status_tag);
+    frontend_batch_send_status(&batch, stream->status_err, &details, NULL);
+    frontend_batch_start(&batch, stream->call, &stream->status_tag);
 }
 
-static void stream_closed(struct rpc_tag *tag, bool ok)
+static void stream_closed(struct frontend_tag *tag, bool ok)
 {
     /* This operation always succeeds. */
     (void)ok;
-    struct rpc_stream *stream = NK_CONTAINER_OF(tag, struct rpc_stream, closed_tag);
+    struct frontend_stream *stream = NK_CONTAINER_OF(tag, struct frontend_stream, closed_tag);
     stream->closed(stream);
     stream_unref(stream);
 }
 
-static void stream_sent(struct rpc_tag *tag, bool ok)
+static void stream_sent(struct frontend_tag *tag, bool ok)
 {
     /* If the send failed, the client has disconnected and the close event will follow. */
     (void)ok;
-    struct rpc_stream *stream = NK_CONTAINER_OF(tag, struct rpc_stream, sent_tag);
+    struct frontend_stream *stream = NK_CONTAINER_OF(tag, struct frontend_stream, sent_tag);
     grpc_byte_buffer_destroy(stream->current);
     stream->current = NULL;
     atomic_store(&stream->sending, false);
     flush_stream(stream);
 }
 
-static void status_sent(struct rpc_tag *tag, bool ok)
+static void status_sent(struct frontend_tag *tag, bool ok)
 {
     (void)ok;
-    stream_unref(NK_CONTAINER_OF(tag, struct rpc_stream, status_tag));
+    stream_unref(NK_CONTAINER_OF(tag, struct frontend_stream, status_tag));
 }
 
-static void stream_unref(struct rpc_stream *stream)
+static void stream_unref(struct frontend_stream *stream)
 {
     if (atomic_fetch_sub(&stream->ref_count, 1) > 1) {
         return;
@@ -137,7 +138,7 @@ static void stream_unref(struct rpc_stream *stream)
         grpc_byte_buffer_destroy(unsent);
     }
     grpc_call_unref(stream->call);
-    struct rpc_worker *worker = stream->worker;
+    struct frontend_worker *worker = stream->worker;
     stream->release(stream);
-    rpc_queue_unref(worker);
+    frontend_queue_unref(worker);
 }

@@ -4,29 +4,29 @@
  * queued, and a newer message replaces the queued one. A slow client therefore uses memory for at
  * most two messages, and receives the latest state when it resumes reading.
  *
- * The owner holds a reference until rpc_stream_finish, and gRPC holds references until its last
- * event. Dropping the last reference calls `release`. */
+ * The owner holds a reference until frontend_stream_finish, and gRPC holds references until its
+ * last event. Dropping the last reference calls `release`. */
 
 #include "services/gateway/grpc/internal.h"
 
-struct rpc_stream {
-    /* The owner sets `closed`, `release` and `metadata` before rpc_stream_start. */
+struct frontend_stream {
+    /* The owner sets `closed`, `release` and `metadata` before frontend_stream_start. */
 
     /* Called once, on the worker's thread, when the call has closed. The owner must then
      * finish the stream if it has not already done so. */
-    void (*closed)(struct rpc_stream *stream);
+    void (*closed)(struct frontend_stream *stream);
 
     /* Frees the stream. May be called on any thread. */
-    void (*release)(struct rpc_stream *stream);
+    void (*release)(struct frontend_stream *stream);
 
     /* Optional initial metadata, borrowed until `release`. */
     grpc_metadata *metadata;
 
-    struct rpc_worker *worker;
+    struct frontend_worker *worker;
     grpc_call *call;
-    struct rpc_tag closed_tag;
-    struct rpc_tag sent_tag;
-    struct rpc_tag status_tag;
+    struct frontend_tag closed_tag;
+    struct frontend_tag sent_tag;
+    struct frontend_tag status_tag;
     int canceled;
 
     /* The queued message, or NULL. */
@@ -47,12 +47,13 @@ struct rpc_stream {
 };
 
 /* Starts the stream and takes ownership of `call`. */
-void rpc_stream_start(struct rpc_stream *stream, struct rpc_worker *worker, grpc_call *call);
+void frontend_stream_start(struct frontend_stream *stream, struct frontend_worker *worker,
+                           grpc_call *call);
 
-/* Queues a message and takes ownership of it. May be called on any thread before rpc_stream_finish,
- * but not concurrently. */
-void rpc_stream_send_latest(struct rpc_stream *stream, grpc_byte_buffer *message);
+/* Queues a message and takes ownership of it. May be called on any thread before
+ * frontend_stream_finish, but not concurrently. */
+void frontend_stream_send_latest(struct frontend_stream *stream, grpc_byte_buffer *message);
 
 /* Finishes the stream and drops the queued message. `text` must be a static string. Call it exactly
  * once, on any thread, and do not access the stream afterward. */
-void rpc_stream_finish(struct rpc_stream *stream, enum nk_err err, const char *text);
+void frontend_stream_finish(struct frontend_stream *stream, enum nk_err err, const char *text);

@@ -23,14 +23,14 @@
 #define FREE_CALLS_MAX ((size_t)2048)
 
 struct call {
-    /* The link in rpc_unary.free_calls. */
+    /* The link in frontend_unary.free_calls. */
     struct nk_list list;
 
-    /* The link in rpc_unary.responses. */
+    /* The link in frontend_unary.responses. */
     struct nk_mpsc_node response_node;
-    struct rpc_incoming incoming;
-    struct rpc_tag closed_tag;
-    struct rpc_tag sent_tag;
+    struct frontend_incoming incoming;
+    struct frontend_tag closed_tag;
+    struct frontend_tag sent_tag;
 
     /* The number of outstanding events among `closed_tag` and `sent_tag`. */
     unsigned pending;
@@ -59,19 +59,20 @@ struct call {
     bool is_sending;
 };
 
-static void call_arrived(struct rpc_tag *tag, bool ok);
+static void call_arrived(struct frontend_tag *tag, bool ok);
 static void admit_call(struct call *call);
 static void handle_admission(struct gateway_admission_ticket *ticket,
                              enum gateway_admission_decision decision);
 static void call_done(struct gateway_request *request);
-static void call_response_sent(struct rpc_tag *tag, bool ok);
-static void call_closed(struct rpc_tag *tag, bool ok);
+static void call_response_sent(struct frontend_tag *tag, bool ok);
+static void call_closed(struct frontend_tag *tag, bool ok);
 static void call_release_if_done(struct call *call);
 static void call_recycle(struct call *call);
 
-void rpc_admission_init(struct rpc_admission *admission, const struct gateway_grpc_options *options)
+void frontend_admission_init(struct frontend_admission *admission,
+                             const struct gateway_grpc_options *options)
 {
-    *admission = (struct rpc_admission){.lock = PTHREAD_MUTEX_INITIALIZER};
+    *admission = (struct frontend_admission){.lock = PTHREAD_MUTEX_INITIALIZER};
 
     /* Watch calls may use the other half of the calls. */
     const struct gateway_admission_limits limits = {.units_max = options->requests_max,
@@ -87,53 +88,53 @@ void rpc_admission_init(struct rpc_admission *admission, const struct gateway_gr
                         &admission->rejected_calls);
 }
 
-void rpc_admission_deinit(struct rpc_admission *admission)
+void frontend_admission_deinit(struct frontend_admission *admission)
 {
     gateway_admission_deinit(&admission->control);
     (void)pthread_mutex_destroy(&admission->lock);
 }
 
-void rpc_unary_init(struct rpc_unary *unary)
+void frontend_unary_init(struct frontend_unary *unary)
 {
     nk_mpsc_init(&unary->responses);
     nk_list_init(&unary->free_calls);
 }
 
-void rpc_unary_deinit(struct rpc_unary *unary)
+void frontend_unary_deinit(struct frontend_unary *unary)
 {
     NK_LIST_FOR_EACH_SAFE (struct call, call, &unary->free_calls, list) {
         nk_free(call);
     }
 }
 
-static struct rpc_worker *worker_of(const struct call *call)
+static struct frontend_worker *worker_of(const struct call *call)
 {
     return call->incoming.endpoint->worker;
 }
 
-static uint64_t now_us(const struct rpc_worker *worker)
+static uint64_t now_us(const struct frontend_worker *worker)
 {
     return nk_mono_us(&worker->frontend->options.clock);
 }
 
-static struct gateway_admission *lock_admission(const struct rpc_worker *worker)
+static struct gateway_admission *lock_admission(const struct frontend_worker *worker)
 {
     (void)pthread_mutex_lock(&worker->frontend->admission.lock);
     return &worker->frontend->admission.control;
 }
 
-static void unlock_admission(const struct rpc_worker *worker)
+static void unlock_admission(const struct frontend_worker *worker)
 {
-    struct rpc_admission *admission = &worker->frontend->admission;
+    struct frontend_admission *admission = &worker->frontend->admission;
     nk_gauge_set(&admission->waiting_calls, (int64_t)admission->control.waiting_count);
     (void)pthread_mutex_unlock(&admission->lock);
 }
 
 /* ---- Requests ---- */
 
-void rpc_unary_request_call(struct rpc_endpoint *endpoint)
+void frontend_unary_request_call(struct frontend_endpoint *endpoint)
 {
-    struct rpc_unary *unary = &endpoint->worker->unary;
+    struct frontend_unary *unary = &endpoint->worker->unary;
     struct call *call = NK_LIST_FIRST(struct call, &unary->free_calls, list);
     if (call == NULL) {
         call = nk_alloc_zero(1, sizeof *call);
@@ -142,15 +143,15 @@ void rpc_unary_request_call(struct rpc_endpoint *endpoint)
         nk_list_remove(&call->list);
         unary->free_count--;
     }
-    rpc_incoming_request(&call->incoming, endpoint, call_arrived);
+    frontend_incoming_request(&call->incoming, endpoint, call_arrived);
 }
 
-static void call_arrived(struct rpc_tag *tag, bool ok)
+static void call_arrived(struct frontend_tag *tag, bool ok)
 {
     struct call *call = NK_CONTAINER_OF(tag, struct call, incoming.tag);
     memset(&call->request, 0, sizeof call->request);
-    if (!rpc_incoming_admit(&call->incoming, ok, &call->request.caller)) {
-        rpc_incoming_release(&call->incoming);
+    if (!frontend_incoming_admit(&call->incoming, ok, &call->request.caller)) {
+        frontend_incoming_release(&call->incoming);
         call_recycle(call);
         return;
     }
@@ -159,13 +160,13 @@ static void call_arrived(struct rpc_tag *tag, bool ok)
 
 static void admit_call(struct call *call)
 {
-    struct rpc_worker *worker = worker_of(call);
+    struct frontend_worker *worker = worker_of(call);
     struct gateway_request *request = &call->request;
-    if (!rpc_read_message(call->incoming.payload, &call->message, &request->message)) {
-        rpc_reply(worker, call->incoming.call, NULL, NK_INVALID,
-                  "failed to read the request message");
-        rpc_incoming_finish(&call->incoming);
-        rpc_incoming_release(&call->incoming);
+    if (!frontend_read_message(call->incoming.payload, &call->message, &request->message)) {
+        frontend_reply(worker, call->incoming.call, NULL, NK_INVALID,
+                       "failed to read the request message");
+        frontend_incoming_finish(&call->incoming);
+        frontend_incoming_release(&call->incoming);
         call_recycle(call);
         return;
     }
@@ -182,7 +183,7 @@ static void admit_call(struct call *call)
     worker->unary.open_count++;
 
     request->op = call->incoming.endpoint->method.op;
-    request->deadline_us = rpc_deadline_us(worker->frontend, call->incoming.deadline);
+    request->deadline_us = frontend_deadline_us(worker->frontend, call->incoming.deadline);
     request->done = call_done;
     request->keeps_response = true;
     struct gateway_admission *admission = lock_admission(worker);
@@ -191,7 +192,7 @@ static void admit_call(struct call *call)
     unlock_admission(worker);
     call->pending = 1u + call->watches_close;
     if (call->watches_close) {
-        rpc_receive_close(call->incoming.call, &call->canceled, &call->closed_tag);
+        frontend_receive_close(call->incoming.call, &call->canceled, &call->closed_tag);
     }
 }
 
@@ -222,9 +223,9 @@ static void handle_admission(struct gateway_admission_ticket *ticket,
     }
 }
 
-uint64_t rpc_unary_submit(struct rpc_worker *worker, uint64_t now)
+uint64_t frontend_unary_submit(struct frontend_worker *worker, uint64_t now)
 {
-    struct rpc_admission *shared = &worker->frontend->admission;
+    struct frontend_admission *shared = &worker->frontend->admission;
     struct gateway_admission *admission = lock_admission(worker);
     if (admission->waiting_count > 0) {
         gateway_admission_refresh(admission, now_us(worker));
@@ -246,9 +247,9 @@ uint64_t rpc_unary_submit(struct rpc_worker *worker, uint64_t now)
 static void call_done(struct gateway_request *request)
 {
     struct call *call = NK_CONTAINER_OF(request, struct call, request);
-    struct rpc_worker *worker = worker_of(call);
+    struct frontend_worker *worker = worker_of(call);
     if (request->err == NK_OK) {
-        call->response = rpc_copy_to_buffer(request->response);
+        call->response = frontend_copy_to_buffer(request->response);
     } else if (request->long_text != NULL) {
         call->long_text = nk_strdup(request->long_text);
     }
@@ -260,11 +261,11 @@ static void call_done(struct gateway_request *request)
 static void send_response(struct call *call)
 {
     const struct gateway_request *request = &call->request;
-    struct rpc_batch batch = {0};
-    rpc_batch_send_metadata(&batch, NULL);
+    struct frontend_batch batch = {0};
+    frontend_batch_send_metadata(&batch, NULL);
     grpc_slice text = grpc_empty_slice();
     if (request->err == NK_OK) {
-        rpc_batch_send_message(&batch, call->response);
+        frontend_batch_send_message(&batch, call->response);
     } else {
         text = grpc_slice_from_copied_string(call->long_text != NULL ? call->long_text
                                                                      : request->text);
@@ -279,11 +280,11 @@ static void send_response(struct call *call)
          * whole batch. */
         trailer = grpc_header_nonbin_value_is_legal(call->hint.value) ? &call->hint : NULL;
     }
-    rpc_batch_send_status(&batch, request->err, request->err != NK_OK ? &text : NULL, trailer);
+    frontend_batch_send_status(&batch, request->err, request->err != NK_OK ? &text : NULL, trailer);
     if (!call->watches_close) {
-        rpc_batch_receive_close(&batch, &call->canceled);
+        frontend_batch_receive_close(&batch, &call->canceled);
     }
-    rpc_batch_start(&batch, call->incoming.call, &call->sent_tag);
+    frontend_batch_start(&batch, call->incoming.call, &call->sent_tag);
     grpc_slice_unref(text);
 }
 
@@ -291,7 +292,7 @@ static void send_response(struct call *call)
  * a client that does not read its socket could otherwise fill the limit with rejections. */
 static void account_for_send(struct call *call)
 {
-    struct rpc_worker *worker = worker_of(call);
+    struct frontend_worker *worker = worker_of(call);
     const struct gateway_request *request = &call->request;
     if (request->charge != NULL) {
         relay_add_response(worker->relay, call->incoming.connection);
@@ -307,13 +308,13 @@ static void account_for_send(struct call *call)
     }
     unlock_admission(worker);
     if (!call->is_sending) {
-        rpc_incoming_finish(&call->incoming);
+        frontend_incoming_finish(&call->incoming);
     }
 }
 
-bool rpc_unary_send_responses(struct rpc_worker *worker, size_t count_max)
+bool frontend_unary_send_responses(struct frontend_worker *worker, size_t count_max)
 {
-    struct rpc_unary *unary = &worker->unary;
+    struct frontend_unary *unary = &worker->unary;
     if (unary->unsent == NULL) {
         unary->unsent = nk_mpsc_take_all(&unary->responses);
     }
@@ -328,7 +329,7 @@ bool rpc_unary_send_responses(struct rpc_worker *worker, size_t count_max)
 
 /* ---- Completion ---- */
 
-static void call_response_sent(struct rpc_tag *tag, bool ok)
+static void call_response_sent(struct frontend_tag *tag, bool ok)
 {
     /* A failure only means that the client has disconnected. */
     (void)ok;
@@ -337,7 +338,7 @@ static void call_response_sent(struct rpc_tag *tag, bool ok)
 
 static void cancel_call(struct call *call)
 {
-    struct rpc_worker *worker = worker_of(call);
+    struct frontend_worker *worker = worker_of(call);
     struct gateway_admission *admission = lock_admission(worker);
     enum gateway_admission_state state = call->ticket.state;
     if (state == ADMISSION_WAITING) {
@@ -351,7 +352,7 @@ static void cancel_call(struct call *call)
     }
 }
 
-static void call_closed(struct rpc_tag *tag, bool ok)
+static void call_closed(struct frontend_tag *tag, bool ok)
 {
     /* This operation always succeeds. */
     (void)ok;
@@ -368,7 +369,7 @@ static void call_release_if_done(struct call *call)
     if (--call->pending > 0) {
         return;
     }
-    struct rpc_worker *worker = worker_of(call);
+    struct frontend_worker *worker = worker_of(call);
     grpc_slice_unref(call->message);
     if (call->response != NULL) {
         grpc_byte_buffer_destroy(call->response);
@@ -380,22 +381,22 @@ static void call_release_if_done(struct call *call)
     if (call->has_hint) {
         grpc_slice_unref(call->hint.value);
     }
-    rpc_incoming_release(&call->incoming);
+    frontend_incoming_release(&call->incoming);
     grpc_call_unref(call->incoming.call);
     if (call->is_sending) {
         struct gateway_admission *admission = lock_admission(worker);
         gateway_admission_release(admission, &call->ticket, NK_CANCELLED, now_us(worker));
         unlock_admission(worker);
-        rpc_incoming_finish(&call->incoming);
+        frontend_incoming_finish(&call->incoming);
     }
     worker->unary.open_count--;
     call_recycle(call);
-    rpc_queue_unref(worker);
+    frontend_queue_unref(worker);
 }
 
 static void call_recycle(struct call *call)
 {
-    struct rpc_worker *worker = worker_of(call);
+    struct frontend_worker *worker = worker_of(call);
     nk_free(call->long_text);
     call->long_text = NULL;
     if (worker->unary.free_count >= FREE_CALLS_MAX / worker->frontend->options.worker_count) {

@@ -14,26 +14,26 @@
 #define TEXT_BYTES_MAX 160
 
 struct unregistered_call {
-    struct rpc_tag tag;
-    struct rpc_worker *worker;
+    struct frontend_tag tag;
+    struct frontend_worker *worker;
     grpc_call *call;
     grpc_call_details details;
     grpc_metadata_array metadata;
 };
 
-static void unregistered_call_arrived(struct rpc_tag *tag, bool ok);
-static void reject_unknown_method(struct rpc_worker *worker, grpc_call *call,
+static void unregistered_call_arrived(struct frontend_tag *tag, bool ok);
+static void reject_unknown_method(struct frontend_worker *worker, grpc_call *call,
                                   struct nk_bytes method);
 
-void rpc_unregistered_request(struct rpc_worker *worker)
+void frontend_unregistered_request(struct frontend_worker *worker)
 {
     struct unregistered_call *call = nk_alloc_zero(1, sizeof *call);
     call->tag.event = unregistered_call_arrived;
     call->worker = worker;
     grpc_call_details_init(&call->details);
     grpc_metadata_array_init(&call->metadata);
-    rpc_queue_ref(worker);
-    rpc_tsan_release(&call->tag);
+    frontend_queue_ref(worker);
+    frontend_tsan_release(&call->tag);
     grpc_call_error error =
         grpc_server_request_call(worker->server, &call->call, &call->details, &call->metadata,
                                  worker->queue, worker->queue, &call->tag);
@@ -48,32 +48,32 @@ static void start_call(struct unregistered_call *call)
     struct gateway_caller caller;
     if (!nk_bytes_equal(method, nk_bytes_of_string("/norikv.v1.Meta/WatchCluster"))) {
         reject_unknown_method(call->worker, call->call, method);
-    } else if (rpc_identify_caller(call->worker, call->call, &call->metadata, &connection,
-                                   &caller)) {
-        rpc_cluster_watch_start(call->worker, call->call,
-                                nk_bytes_of(GRPC_SLICE_START_PTR(call->details.host),
-                                            GRPC_SLICE_LENGTH(call->details.host)),
-                                &caller,
-                                rpc_deadline_us(call->worker->frontend, call->details.deadline));
+    } else if (frontend_identify_caller(call->worker, call->call, &call->metadata, &connection,
+                                        &caller)) {
+        frontend_cluster_watch_start(
+            call->worker, call->call,
+            nk_bytes_of(GRPC_SLICE_START_PTR(call->details.host),
+                        GRPC_SLICE_LENGTH(call->details.host)),
+            &caller, frontend_deadline_us(call->worker->frontend, call->details.deadline));
     }
 }
 
-static void unregistered_call_arrived(struct rpc_tag *tag, bool ok)
+static void unregistered_call_arrived(struct frontend_tag *tag, bool ok)
 {
     struct unregistered_call *call = NK_CONTAINER_OF(tag, struct unregistered_call, tag);
     if (ok) {
         call->worker->arrived_count++;
-        rpc_unregistered_request(call->worker);
+        frontend_unregistered_request(call->worker);
         start_call(call);
     } else {
-        rpc_queue_unref(call->worker);
+        frontend_queue_unref(call->worker);
     }
     grpc_call_details_destroy(&call->details);
     grpc_metadata_array_destroy(&call->metadata);
     nk_free(call);
 }
 
-static void reject_unknown_method(struct rpc_worker *worker, grpc_call *call,
+static void reject_unknown_method(struct frontend_worker *worker, grpc_call *call,
                                   struct nk_bytes method)
 {
     char memory[TEXT_BYTES_MAX];
@@ -83,5 +83,5 @@ static void reject_unknown_method(struct rpc_worker *worker, grpc_call *call,
     nk_text_add(&text, admin ? "this version does not support " : "unknown method ");
     nk_text_add_bytes(&text, method);
     nk_utf8_sanitize(memory);
-    rpc_reply(worker, call, NULL, NK_UNSUPPORTED, memory);
+    frontend_reply(worker, call, NULL, NK_UNSUPPORTED, memory);
 }

@@ -59,14 +59,14 @@ enum call_state {
 };
 
 struct watch_call {
-    struct rpc_worker *worker;
+    struct frontend_worker *worker;
     grpc_call *call;
     struct call_owner owner;
     struct gateway_caller caller;
-    const struct rpc_method *method;
+    const struct frontend_method *method;
     bool is_multiplexed;
-    struct rpc_tag closed_tag;
-    struct rpc_tag sent_tag;
+    struct frontend_tag closed_tag;
+    struct frontend_tag sent_tag;
     int canceled;
 
     /* The deadline of the call on the gateway's clock. */
@@ -314,20 +314,20 @@ static void send_next(struct watch_call *call)
     if (!sends_status && call->current == NULL && !needs_metadata) {
         return;
     }
-    struct rpc_batch batch = {0};
+    struct frontend_batch batch = {0};
     if (!call->metadata_sent) {
-        rpc_batch_send_metadata(&batch, NULL);
+        frontend_batch_send_metadata(&batch, NULL);
         call->metadata_sent = true;
     }
     if (call->current != NULL) {
         call->buffer = new_byte_buffer(call->current);
-        rpc_batch_send_message(&batch, call->buffer);
+        frontend_batch_send_message(&batch, call->buffer);
     } else if (sends_status) {
-        rpc_batch_send_status(&batch, call->status_err, &call->status_text, NULL);
+        frontend_batch_send_status(&batch, call->status_err, &call->status_text, NULL);
         call->state = CALL_FINISHED;
     }
     call->is_sending = true;
-    rpc_batch_start(&batch, call->call, &call->sent_tag);
+    frontend_batch_start(&batch, call->call, &call->sent_tag);
     poller_wake(&call->worker->poller);
 }
 
@@ -341,16 +341,16 @@ static void flush_and_unlock(struct watch_call *call)
     if (!is_unused) {
         return;
     }
-    struct rpc_worker *worker = call->worker;
+    struct frontend_worker *worker = call->worker;
     (void)pthread_mutex_destroy(&call->lock);
     nk_map_deinit(&call->by_id);
     grpc_slice_unref(call->status_text);
     grpc_call_unref(call->call);
     nk_free(call);
-    rpc_queue_unref(worker);
+    frontend_queue_unref(worker);
 }
 
-static void batch_sent(struct rpc_tag *tag, bool ok)
+static void batch_sent(struct frontend_tag *tag, bool ok)
 {
     struct watch_call *call = NK_CONTAINER_OF(tag, struct watch_call, sent_tag);
     lock_call(call);
@@ -366,7 +366,7 @@ static void batch_sent(struct rpc_tag *tag, bool ok)
     flush_and_unlock(call);
 }
 
-static void call_closed(struct rpc_tag *tag, bool ok)
+static void call_closed(struct frontend_tag *tag, bool ok)
 {
     /* This operation always succeeds. */
     (void)ok;
@@ -461,7 +461,7 @@ static void watch_closed(struct gateway_watch *base, enum nk_err err)
 
 /* ---- The owner's interface ---- */
 
-struct watch_call *watch_call_start(const struct rpc_incoming *incoming,
+struct watch_call *watch_call_start(const struct frontend_incoming *incoming,
                                     const struct gateway_caller *caller, bool is_multiplexed)
 {
     struct gateway_grpc *frontend = incoming->endpoint->worker->frontend;
@@ -475,7 +475,7 @@ struct watch_call *watch_call_start(const struct rpc_incoming *incoming,
         .is_multiplexed = is_multiplexed,
         .closed_tag.event = call_closed,
         .sent_tag.event = batch_sent,
-        .deadline_us = rpc_deadline_us(frontend, incoming->deadline),
+        .deadline_us = frontend_deadline_us(frontend, incoming->deadline),
         .id_salt = nk_mono_us(&frontend->options.clock) ^ (uintptr_t)call,
         .connection = incoming->connection,
         .lock = PTHREAD_RECURSIVE_MUTEX_INITIALIZER_NP,
@@ -492,7 +492,7 @@ struct watch_call *watch_call_start(const struct rpc_incoming *incoming,
     nk_map_init(&call->by_id);
     watch_orphan_owner_init(&call->orphans, gateway_watch_orphans(frontend->gateway), abort_call);
     watch_call_credit(call, CALL_CREDIT_BYTES);
-    rpc_receive_close(call->call, &call->canceled, &call->closed_tag);
+    frontend_receive_close(call->call, &call->canceled, &call->closed_tag);
     lock_call(call);
     flush_and_unlock(call);
     return call;
@@ -586,7 +586,7 @@ static void reauthorize_call(struct watch_call *call)
     flush_and_unlock(call);
 }
 
-void rpc_multi_watch_reauthorize(struct rpc_worker *worker)
+void frontend_multi_watch_reauthorize(struct frontend_worker *worker)
 {
     /* Only cancellation ends a call whose client grants no flow control window. */
     NK_LIST_FOR_EACH_SAFE (struct watch_call, call, &worker->revoked_calls, link) {

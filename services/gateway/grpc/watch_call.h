@@ -14,7 +14,7 @@ struct watch_call;
 /* Takes ownership of an admitted call, but not of its metadata and payload. The caller holds a
  * reference until watch_call_release. A multiplexed call sends MultiWatchResponse messages. Any
  * other call has one watch, whose error becomes the status of the call. */
-struct watch_call *watch_call_start(const struct rpc_incoming *incoming,
+struct watch_call *watch_call_start(const struct frontend_incoming *incoming,
                                     const struct gateway_caller *caller, bool is_multiplexed);
 
 /* Opens a watch with a copy of the packed request. Fails the call if `id` is in use. */

@@ -12,7 +12,7 @@
  * polls again with an exponential backoff.
  *
  * The completion queue must not be used after it has been shut down, so it is reference counted
- * (see rpc_queue_ref). Each call holds a reference from its request until its release, and the
+ * (see frontend_queue_ref). Each call holds a reference from its request until its release, and the
  * server holds one until it has stopped. Waiting for the server alone is not enough, because calls
  * can outlive their connections. */
 
@@ -62,17 +62,18 @@
 static void attach_connection(void *ctx, int fd)
 {
     grpc_server_credentials *credentials = grpc_insecure_server_credentials_create();
-    grpc_server_add_channel_from_fd(((struct rpc_worker *)ctx)->server, fd, credentials);
+    grpc_server_add_channel_from_fd(((struct frontend_worker *)ctx)->server, fd, credentials);
     grpc_server_credentials_release(credentials);
 }
 
-static void server_stopped(struct rpc_tag *tag, bool ok)
+static void server_stopped(struct frontend_tag *tag, bool ok)
 {
     (void)ok;
-    rpc_queue_unref(NK_CONTAINER_OF(tag, struct rpc_worker, stopped_tag));
+    frontend_queue_unref(NK_CONTAINER_OF(tag, struct frontend_worker, stopped_tag));
 }
 
-void rpc_worker_init(struct rpc_worker *worker, struct gateway_grpc *frontend, grpc_server *server)
+void frontend_worker_init(struct frontend_worker *worker, struct gateway_grpc *frontend,
+                          grpc_server *server)
 {
     const struct relay_options options = {
         .poller = &worker->poller,
@@ -93,24 +94,24 @@ void rpc_worker_init(struct rpc_worker *worker, struct gateway_grpc *frontend, g
 
     /* The server holds the first reference. */
     atomic_init(&worker->ref_count, 1);
-    rpc_unary_init(&worker->unary);
+    frontend_unary_init(&worker->unary);
     nk_list_init(&worker->health_watches);
     nk_list_init(&worker->multi_watch_calls);
     nk_list_init(&worker->revoked_calls);
     poller_wake(&worker->poller);
 }
 
-void rpc_worker_deinit(struct rpc_worker *worker)
+void frontend_worker_deinit(struct frontend_worker *worker)
 {
     relay_free(worker->relay);
-    rpc_unary_deinit(&worker->unary);
+    frontend_unary_deinit(&worker->unary);
     grpc_server_destroy(worker->server);
     grpc_completion_queue_destroy(worker->queue);
 }
 
 /* ---- Periodic tasks ---- */
 
-static bool owns_listener(const struct rpc_worker *worker)
+static bool owns_listener(const struct frontend_worker *worker)
 {
     return worker == &worker->frontend->workers[0];
 }
@@ -125,13 +126,13 @@ static bool are_workers_running(const struct gateway_grpc *frontend, uint64_t no
 }
 
 /* Runs the periodic tasks if they are due, and returns the time of their next run. */
-static uint64_t run_periodic_tasks(struct rpc_worker *worker, uint64_t now_us)
+static uint64_t run_periodic_tasks(struct frontend_worker *worker, uint64_t now_us)
 {
     struct gateway_grpc *frontend = worker->frontend;
     if (now_us >= atomic_load(&worker->heartbeat_us) + HEARTBEAT_US) {
         atomic_store(&worker->heartbeat_us, now_us);
         relay_close_expired(worker->relay, now_us);
-        rpc_multi_watch_reauthorize(worker);
+        frontend_multi_watch_reauthorize(worker);
         if (owns_listener(worker) && listener_check(&frontend->listener) &&
             are_workers_running(frontend, now_us)) {
             gateway_record_port_heartbeat(frontend->gateway);
@@ -139,7 +140,7 @@ static uint64_t run_periodic_tasks(struct rpc_worker *worker, uint64_t now_us)
     }
     uint64_t next_us = atomic_load(&worker->heartbeat_us) + HEARTBEAT_US;
     if (!nk_list_empty(&worker->health_watches)) {
-        rpc_health_poll(worker);
+        frontend_health_poll(worker);
         next_us = nk_min_u64(next_us, now_us + HEALTH_POLL_US);
     }
     return next_us;
@@ -147,7 +148,7 @@ static uint64_t run_periodic_tasks(struct rpc_worker *worker, uint64_t now_us)
 
 /* ---- Shutdown ---- */
 
-static void enter_state(struct rpc_worker *worker, enum rpc_worker_state state,
+static void enter_state(struct frontend_worker *worker, enum frontend_worker_state state,
                         uint64_t deadline_us)
 {
     worker->state = state;
@@ -157,12 +158,12 @@ static void enter_state(struct rpc_worker *worker, enum rpc_worker_state state,
 
 /* Takes the next step of a shutdown if it is due. Returns the time at which the current step times
  * out. */
-static uint64_t advance_shutdown(struct rpc_worker *worker, uint64_t now_us)
+static uint64_t advance_shutdown(struct frontend_worker *worker, uint64_t now_us)
 {
     struct gateway_grpc *frontend = worker->frontend;
     bool has_timed_out = now_us >= worker->state_deadline_us;
     switch (worker->state) {
-    case RPC_WORKER_SERVING:
+    case FRONTEND_WORKER_SERVING:
         if (!atomic_load(&frontend->stopping)) {
             return UINT64_MAX;
         }
@@ -172,35 +173,36 @@ static uint64_t advance_shutdown(struct rpc_worker *worker, uint64_t now_us)
         /* New streams are hidden before the server shuts down, because gRPC would then fail them
          * with CANCELLED, which clients do not retry. */
         relay_stop(worker->relay);
-        enter_state(worker, RPC_WORKER_AWAITING_PARTIAL_CALLS, now_us + PARTIAL_CALL_TIMEOUT_US);
+        enter_state(worker, FRONTEND_WORKER_AWAITING_PARTIAL_CALLS,
+                    now_us + PARTIAL_CALL_TIMEOUT_US);
         break;
-    case RPC_WORKER_AWAITING_PARTIAL_CALLS:
+    case FRONTEND_WORKER_AWAITING_PARTIAL_CALLS:
         if (has_timed_out || worker->arrived_count >= relay_progress(worker->relay)->stream_count) {
-            rpc_tsan_release(&worker->stopped_tag);
+            frontend_tsan_release(&worker->stopped_tag);
             grpc_server_shutdown_and_notify(worker->server, worker->queue, &worker->stopped_tag);
-            enter_state(worker, RPC_WORKER_DRAINING, UINT64_MAX);
+            enter_state(worker, FRONTEND_WORKER_DRAINING, UINT64_MAX);
         }
         break;
-    case RPC_WORKER_DRAINING:
+    case FRONTEND_WORKER_DRAINING:
         if (atomic_load(&frontend->closing)) {
-            enter_state(worker, RPC_WORKER_SENDING_LAST_RESPONSES,
+            enter_state(worker, FRONTEND_WORKER_SENDING_LAST_RESPONSES,
                         now_us + LAST_RESPONSE_TIMEOUT_US);
         }
         break;
-    case RPC_WORKER_SENDING_LAST_RESPONSES:
+    case FRONTEND_WORKER_SENDING_LAST_RESPONSES:
         if (has_timed_out || (worker->unary.open_count == 0 &&
                               atomic_load(&worker->draining_watch_call_count) == 0)) {
             grpc_server_cancel_all_calls(worker->server);
-            enter_state(worker, RPC_WORKER_FLUSHING, now_us + FLUSH_TIMEOUT_US);
+            enter_state(worker, FRONTEND_WORKER_FLUSHING, now_us + FLUSH_TIMEOUT_US);
         }
         break;
-    case RPC_WORKER_FLUSHING:
+    case FRONTEND_WORKER_FLUSHING:
         if (has_timed_out || relay_connection_count(worker->relay) == 0) {
             relay_disconnect_all(worker->relay);
-            enter_state(worker, RPC_WORKER_DISCONNECTED, UINT64_MAX);
+            enter_state(worker, FRONTEND_WORKER_DISCONNECTED, UINT64_MAX);
         }
         break;
-    case RPC_WORKER_DISCONNECTED:
+    case FRONTEND_WORKER_DISCONNECTED:
         break;
     }
     return worker->state_deadline_us;
@@ -212,7 +214,7 @@ static uint64_t advance_shutdown(struct rpc_worker *worker, uint64_t now_us)
  *
  * A poll serves at most one socket, so a timeout does not mean that gRPC has read its input. Each
  * socket pair that the relay has emptied takes a poll too, because it has become writable. */
-static size_t handle_completions(struct rpc_worker *worker)
+static size_t handle_completions(struct frontend_worker *worker)
 {
     size_t event_count = 0;
     size_t fruitless_count = 0;
@@ -222,8 +224,8 @@ static size_t handle_completions(struct rpc_worker *worker)
         grpc_event event =
             grpc_completion_queue_next(worker->queue, gpr_inf_past(GPR_CLOCK_MONOTONIC), NULL);
         if (event.type == GRPC_OP_COMPLETE) {
-            struct rpc_tag *tag = event.tag;
-            rpc_tsan_acquire(tag);
+            struct frontend_tag *tag = event.tag;
+            frontend_tsan_acquire(tag);
             tag->event(tag, event.success != 0);
             event_count++;
             fruitless_count = 0;
@@ -242,10 +244,10 @@ static size_t handle_completions(struct rpc_worker *worker)
 
 /* Sends the queued responses, and relays the data of the ready sockets. Returns the number of
  * sockets. */
-static size_t transfer_data(struct rpc_worker *worker)
+static size_t transfer_data(struct frontend_worker *worker)
 {
     relay_suspend_input(worker->relay, true);
-    while (rpc_unary_send_responses(worker, RESPONSES_PER_RELAY)) {
+    while (frontend_unary_send_responses(worker, RESPONSES_PER_RELAY)) {
         (void)poller_dispatch(&worker->poller);
     }
 
@@ -255,7 +257,7 @@ static size_t transfer_data(struct rpc_worker *worker)
 }
 
 /* Performs steps 1 to 3, and sets the delay after which to poll gRPC again. */
-static void serve_connections(struct rpc_worker *worker)
+static void serve_connections(struct frontend_worker *worker)
 {
     const struct relay_progress *progress = relay_progress(worker->relay);
     const struct relay_progress before = *progress;
@@ -281,30 +283,30 @@ static void serve_connections(struct rpc_worker *worker)
                                                     is_active ? RECHECK_US : HEARTBEAT_US);
 }
 
-void rpc_worker_iterate(struct rpc_worker *worker)
+void frontend_worker_iterate(struct frontend_worker *worker)
 {
     serve_connections(worker);
     uint64_t now_us = nk_mono_us(&worker->frontend->options.clock);
     uint64_t next_us = now_us + worker->recheck_us;
-    next_us = nk_min_u64(next_us, rpc_unary_submit(worker, now_us));
+    next_us = nk_min_u64(next_us, frontend_unary_submit(worker, now_us));
     next_us = nk_min_u64(next_us, run_periodic_tasks(worker, now_us));
     next_us = nk_min_u64(next_us, relay_tick(worker->relay, now_us));
     next_us = nk_min_u64(next_us, advance_shutdown(worker, now_us));
     poller_set_deadline(&worker->poller, next_us, now_us);
 }
 
-bool rpc_worker_has_work(struct rpc_worker *worker)
+bool frontend_worker_has_work(struct frontend_worker *worker)
 {
     return worker->has_backlog || poller_is_woken(&worker->poller);
 }
 
-void rpc_worker_run(struct rpc_worker *worker)
+void frontend_worker_run(struct frontend_worker *worker)
 {
     poller_claim(&worker->poller);
-    while (worker->state != RPC_WORKER_DISCONNECTED || !worker->is_queue_shut_down) {
-        if (!rpc_worker_has_work(worker)) {
+    while (worker->state != FRONTEND_WORKER_DISCONNECTED || !worker->is_queue_shut_down) {
+        if (!frontend_worker_has_work(worker)) {
             poller_wait(&worker->poller);
         }
-        rpc_worker_iterate(worker);
+        frontend_worker_iterate(worker);
     }
 }
