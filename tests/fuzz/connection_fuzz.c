@@ -1,14 +1,14 @@
-/* Drives a relay with three connections. Bit 0 of the first byte enables TLS. Each further
+/* Drives a bridge with three connections. Bit 0 of the first byte enables TLS. Each further
  * operation is one byte, whose two low bits select the connection and whose remaining bits select
  * an `enum operation`. A send is followed by a length byte and its data.
  *
  * Each side must receive a prefix of what the other side has sent, every header block must carry
  * the ID of its own connection, and a connection that stays open must eventually deliver all data.
- * The relay must never spin, and must free every connection whose sockets are closed. */
+ * The bridge must never spin, and must free every connection whose sockets are closed. */
 
 #include <sys/socket.h>
 
-#include "tests/unit/gateway/grpc/relay_rig.h"
+#include "tests/unit/gateway/grpc/bridge_rig.h"
 
 #define CONNECTION_COUNT 3
 
@@ -119,7 +119,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
         rig_disconnect(&connections[i]);
     }
     rig_run(&rig);
-    NK_ASSERT(relay_connection_count(rig.relay) == 0);
+    NK_ASSERT(bridge_connection_count(rig.bridge) == 0);
     rig_close(&rig);
     return 0;
 }

@@ -20,7 +20,7 @@
 #define DEADLINE_MARGIN_DIVISOR 8
 
 /* gRPC charges each metadata entry to its memory quota until the call ends, but the quota provides
- * only NK_GATEWAY_CALL_BYTES for each call. The limit excludes the relay's own entry. */
+ * only NK_GATEWAY_CALL_BYTES for each call. The limit excludes the bridge's own entry. */
 #define METADATA_ENTRIES_MAX    ((size_t)64)
 
 struct reply {
@@ -75,7 +75,7 @@ bool frontend_identify_caller(struct frontend_worker *worker, grpc_call *call,
                               const grpc_metadata_array *metadata, uint64_t *out_connection,
                               struct gateway_caller *out_caller)
 {
-    const struct relay_client *client = NULL;
+    const struct bridge_client *client = NULL;
     *out_caller = (struct gateway_caller){0};
     for (size_t i = 0; i < metadata->count; i++) {
         struct nk_bytes key = bytes_of_slice(&metadata->metadata[i].key);
@@ -86,9 +86,9 @@ bool frontend_identify_caller(struct frontend_worker *worker, grpc_call *call,
             nk_token_of_header(nk_bytes_of(value.data, is_first ? value.size : 0),
                                out_caller->token);
         } else if (nk_bytes_equal(key, nk_bytes_of_string(FRAMES_ID_HEADER))) {
-            /* The relay's header is the last one, so it overrides any that the client sent. */
+            /* The bridge's header is the last one, so it overrides any that the client sent. */
             client = frames_parse_id(value, out_connection)
-                         ? relay_find(worker->relay, *out_connection)
+                         ? bridge_find(worker->bridge, *out_connection)
                          : NULL;
         }
     }
@@ -108,7 +108,7 @@ bool frontend_identify_caller(struct frontend_worker *worker, grpc_call *call,
     bool needs_user = client->user == NK_SHARE_UNKNOWN && !gateway_must_wait(gateway, out_caller);
     gateway_identify(gateway, out_caller);
     if (needs_user && out_caller->user != NK_SHARE_UNKNOWN) {
-        relay_set_user(worker->relay, *out_connection, out_caller->user);
+        bridge_set_user(worker->bridge, *out_connection, out_caller->user);
     }
     if (metadata->count > METADATA_ENTRIES_MAX + 1) {
         frontend_reply(worker, call, NULL, NK_TOO_LARGE,

@@ -11,7 +11,7 @@
 #include "services/gateway/grpc/call_limits.h"
 #include "services/gateway/grpc/grpc.h"
 #include "services/gateway/grpc/transport/listener.h"
-#include "services/gateway/grpc/transport/relay.h"
+#include "services/gateway/grpc/transport/bridge.h"
 #include "services/gateway/request/admission.h"
 
 /* Identifies a gRPC operation. Each operation produces exactly one completion event with its
@@ -95,7 +95,7 @@ enum frontend_worker_state {
 struct frontend_worker {
     /* These fields are constant while the worker runs. */
     struct gateway_grpc *frontend;
-    struct relay *relay;
+    struct bridge *bridge;
     grpc_server *server;
     grpc_completion_queue *queue;
     struct frontend_endpoint endpoints[FRONTEND_METHODS_MAX];
@@ -129,7 +129,7 @@ struct frontend_worker {
     /* The time after which the queue is polled even if no socket is ready. */
     uint64_t recheck_us;
 
-    /* The relay's output count up to which gRPC has been polled. */
+    /* The bridge's output count up to which gRPC has been polled. */
     uint64_t polled_output_count;
 
     /* The number of calls that gRPC has delivered. */

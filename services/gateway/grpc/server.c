@@ -204,12 +204,13 @@ static void start_servers(struct gateway_grpc *frontend)
 static enum nk_err assign_connection(void *ctx, int fd, const struct nk_endpoint *peer)
 {
     const struct gateway_grpc *frontend = ctx;
-    struct relay *chosen = frontend->workers[0].relay;
+    struct bridge *chosen = frontend->workers[0].bridge;
     for (size_t i = 1; i < frontend->options.worker_count; i++) {
-        struct relay *relay = frontend->workers[i].relay;
-        chosen = relay_connection_count(relay) < relay_connection_count(chosen) ? relay : chosen;
+        struct bridge *bridge = frontend->workers[i].bridge;
+        chosen =
+            bridge_connection_count(bridge) < bridge_connection_count(chosen) ? bridge : chosen;
     }
-    return relay_add(chosen, fd, peer);
+    return bridge_add(chosen, fd, peer);
 }
 
 static void register_metrics(struct gateway_grpc *frontend)
@@ -249,7 +250,7 @@ enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options, const 
     frontend_log_init(&frontend->options);
     connection_table_init(&frontend->connections,
                           nk_min_size(options->connections_max,
-                                      options->descriptors_max / RELAY_CONNECTION_DESCRIPTORS),
+                                      options->descriptors_max / BRIDGE_CONNECTION_DESCRIPTORS),
                           options->connections_max * BLOCKED_BYTES_PER_CONNECTION, options->audit);
     call_limits_init(&frontend->calls, options->inflight_max, frontend->connections.count_max);
     frontend_admission_init(&frontend->admission, options);

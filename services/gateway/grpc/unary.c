@@ -295,10 +295,10 @@ static void account_for_send(struct call *call)
     struct frontend_worker *worker = worker_of(call);
     const struct gateway_request *request = &call->request;
     if (request->charge != NULL) {
-        relay_add_response(worker->relay, call->incoming.connection);
+        bridge_add_response(worker->bridge, call->incoming.connection);
     }
     if (call->is_rejected) {
-        relay_record_rejection(worker->relay, call->incoming.connection, request->deadline_us);
+        bridge_record_rejection(worker->bridge, call->incoming.connection, request->deadline_us);
     }
     struct gateway_admission *admission = lock_admission(worker);
     call->is_sending = call->ticket.state == ADMISSION_RUNNING;
@@ -375,7 +375,7 @@ static void call_release_if_done(struct call *call)
         grpc_byte_buffer_destroy(call->response);
     }
     if (call->request.charge != NULL) {
-        relay_remove_response(worker->relay, call->incoming.connection);
+        bridge_remove_response(worker->bridge, call->incoming.connection);
         gateway_release_response(worker->frontend->gateway, call->request.charge);
     }
     if (call->has_hint) {

@@ -75,7 +75,7 @@ struct watch_call {
     /* Randomizes the keys of `by_id`, so that a client cannot choose IDs that collide. */
     uint64_t id_salt;
 
-    /* The call's connection, and the total that has been passed to relay_credit. Only the worker
+    /* The call's connection, and the total that has been passed to bridge_credit. Only the worker
      * uses these fields. */
     uint64_t connection;
     int64_t credit_bytes;
@@ -373,7 +373,7 @@ static void call_closed(struct frontend_tag *tag, bool ok)
     struct watch_call *call = NK_CONTAINER_OF(tag, struct watch_call, closed_tag);
     call_limits_release(&call->worker->frontend->calls, call->method->kind, &call->owner);
     nk_list_remove(&call->link);
-    relay_credit(call->worker->relay, call->connection, -call->credit_bytes);
+    bridge_credit(call->worker->bridge, call->connection, -call->credit_bytes);
     lock_call(call);
     call->is_closed = true;
     if (call->has_drained) {
@@ -547,7 +547,7 @@ void watch_call_credit(struct watch_call *call, size_t bytes)
     /* Only the worker sets `is_closed`, so it can read the field without the lock. */
     if (!call->is_closed) {
         call->credit_bytes += (int64_t)bytes;
-        relay_credit(call->worker->relay, call->connection, (int64_t)bytes);
+        bridge_credit(call->worker->bridge, call->connection, (int64_t)bytes);
     }
 }
 

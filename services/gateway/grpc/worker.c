@@ -1,7 +1,7 @@
 /* The loop of a worker. Each iteration performs these steps:
  *
  *   1. Pass the queued responses to gRPC, which writes them to the socket pairs.
- *   2. Relay the data of all ready sockets, so that the responses of a connection share packets.
+ *   2. Forward the data of all ready sockets, so that the responses of a connection share packets.
  *   3. Poll gRPC without blocking until it has read its input, and handle its completion events.
  *   4. Wake the event loop once for all new requests.
  *
@@ -31,7 +31,7 @@
 
 /* The number of responses after which the socket pairs are emptied. Each response is a separate
  * write, and a pair holds only a few hundred writes. */
-#define RESPONSES_PER_RELAY      64
+#define RESPONSES_PER_BRIDGE     64
 
 /* The number of consecutive polls without progress after which the worker assumes that another
  * thread is polling gRPC's sockets. */
@@ -75,7 +75,7 @@ static void server_stopped(struct frontend_tag *tag, bool ok)
 void frontend_worker_init(struct frontend_worker *worker, struct gateway_grpc *frontend,
                           grpc_server *server)
 {
-    const struct relay_options options = {
+    const struct bridge_options options = {
         .poller = &worker->poller,
         .table = &frontend->connections,
         .metrics = &frontend->read_metrics,
@@ -85,7 +85,7 @@ void frontend_worker_init(struct frontend_worker *worker, struct gateway_grpc *f
         .ctx = worker,
     };
     worker->frontend = frontend;
-    worker->relay = relay_new(&options);
+    worker->bridge = bridge_new(&options);
     worker->server = server;
     worker->queue = grpc_completion_queue_create_for_next(NULL);
     grpc_server_register_completion_queue(server, worker->queue, NULL);
@@ -103,7 +103,7 @@ void frontend_worker_init(struct frontend_worker *worker, struct gateway_grpc *f
 
 void frontend_worker_deinit(struct frontend_worker *worker)
 {
-    relay_free(worker->relay);
+    bridge_free(worker->bridge);
     frontend_unary_deinit(&worker->unary);
     grpc_server_destroy(worker->server);
     grpc_completion_queue_destroy(worker->queue);
@@ -131,7 +131,7 @@ static uint64_t run_periodic_tasks(struct frontend_worker *worker, uint64_t now_
     struct gateway_grpc *frontend = worker->frontend;
     if (now_us >= atomic_load(&worker->heartbeat_us) + HEARTBEAT_US) {
         atomic_store(&worker->heartbeat_us, now_us);
-        relay_close_expired(worker->relay, now_us);
+        bridge_close_expired(worker->bridge, now_us);
         frontend_multi_watch_reauthorize(worker);
         if (owns_listener(worker) && listener_check(&frontend->listener) &&
             are_workers_running(frontend, now_us)) {
@@ -172,12 +172,13 @@ static uint64_t advance_shutdown(struct frontend_worker *worker, uint64_t now_us
         }
         /* New streams are hidden before the server shuts down, because gRPC would then fail them
          * with CANCELLED, which clients do not retry. */
-        relay_stop(worker->relay);
+        bridge_stop(worker->bridge);
         enter_state(worker, FRONTEND_WORKER_AWAITING_PARTIAL_CALLS,
                     now_us + PARTIAL_CALL_TIMEOUT_US);
         break;
     case FRONTEND_WORKER_AWAITING_PARTIAL_CALLS:
-        if (has_timed_out || worker->arrived_count >= relay_progress(worker->relay)->stream_count) {
+        if (has_timed_out ||
+            worker->arrived_count >= bridge_progress(worker->bridge)->stream_count) {
             frontend_tsan_release(&worker->stopped_tag);
             grpc_server_shutdown_and_notify(worker->server, worker->queue, &worker->stopped_tag);
             enter_state(worker, FRONTEND_WORKER_DRAINING, UINT64_MAX);
@@ -197,8 +198,8 @@ static uint64_t advance_shutdown(struct frontend_worker *worker, uint64_t now_us
         }
         break;
     case FRONTEND_WORKER_FLUSHING:
-        if (has_timed_out || relay_connection_count(worker->relay) == 0) {
-            relay_disconnect_all(worker->relay);
+        if (has_timed_out || bridge_connection_count(worker->bridge) == 0) {
+            bridge_disconnect_all(worker->bridge);
             enter_state(worker, FRONTEND_WORKER_DISCONNECTED, UINT64_MAX);
         }
         break;
@@ -213,7 +214,7 @@ static uint64_t advance_shutdown(struct frontend_worker *worker, uint64_t now_us
 /* Polls gRPC and handles its events. Returns the number of events.
  *
  * A poll serves at most one socket, so a timeout does not mean that gRPC has read its input. Each
- * socket pair that the relay has emptied takes a poll too, because it has become writable. */
+ * socket pair that the bridge has emptied takes a poll too, because it has become writable. */
 static size_t handle_completions(struct frontend_worker *worker)
 {
     size_t event_count = 0;
@@ -231,36 +232,36 @@ static size_t handle_completions(struct frontend_worker *worker)
             fruitless_count = 0;
         } else if (event.type == GRPC_QUEUE_SHUTDOWN) {
             worker->is_queue_shut_down = true;
-        } else if (worker->polled_output_count < relay_progress(worker->relay)->output_count) {
+        } else if (worker->polled_output_count < bridge_progress(worker->bridge)->output_count) {
             worker->polled_output_count++;
         } else {
             size_t previous_count = unread_count;
-            unread_count = relay_unread_count(worker->relay);
+            unread_count = bridge_unread_count(worker->bridge);
             fruitless_count = unread_count < previous_count ? 0 : fruitless_count + 1;
         }
     }
     return event_count;
 }
 
-/* Sends the queued responses, and relays the data of the ready sockets. Returns the number of
+/* Sends the queued responses, and forwards the data of the ready sockets. Returns the number of
  * sockets. */
 static size_t transfer_data(struct frontend_worker *worker)
 {
-    relay_suspend_input(worker->relay, true);
-    while (frontend_unary_send_responses(worker, RESPONSES_PER_RELAY)) {
+    bridge_suspend_input(worker->bridge, true);
+    while (frontend_unary_send_responses(worker, RESPONSES_PER_BRIDGE)) {
         (void)poller_dispatch(&worker->poller);
     }
 
     /* Requests wait in the sockets, where they exert backpressure, rather than inside gRPC. */
-    relay_suspend_input(worker->relay, worker->has_backlog);
+    bridge_suspend_input(worker->bridge, worker->has_backlog);
     return poller_dispatch(&worker->poller);
 }
 
 /* Performs steps 1 to 3, and sets the delay after which to poll gRPC again. */
 static void serve_connections(struct frontend_worker *worker)
 {
-    const struct relay_progress *progress = relay_progress(worker->relay);
-    const struct relay_progress before = *progress;
+    const struct bridge_progress *progress = bridge_progress(worker->bridge);
+    const struct bridge_progress before = *progress;
     uint64_t arrived_before = worker->arrived_count;
     bool is_woken = poller_take_wakeup(&worker->poller);
     size_t socket_count = transfer_data(worker);
@@ -269,7 +270,7 @@ static void serve_connections(struct frontend_worker *worker)
 
     /* Another thread is at work if input is still unread, if a message has caused no event, or if
      * output has appeared that this worker has not caused. */
-    bool has_unread = relay_unread_count(worker->relay) > 0;
+    bool has_unread = bridge_unread_count(worker->bridge) > 0;
     bool has_output = progress->output_count > before.output_count;
     bool expects_event =
         (has_unread && socket_count > 0) ||
@@ -290,7 +291,7 @@ void frontend_worker_iterate(struct frontend_worker *worker)
     uint64_t next_us = now_us + worker->recheck_us;
     next_us = nk_min_u64(next_us, frontend_unary_submit(worker, now_us));
     next_us = nk_min_u64(next_us, run_periodic_tasks(worker, now_us));
-    next_us = nk_min_u64(next_us, relay_tick(worker->relay, now_us));
+    next_us = nk_min_u64(next_us, bridge_tick(worker->bridge, now_us));
     next_us = nk_min_u64(next_us, advance_shutdown(worker, now_us));
     poller_set_deadline(&worker->poller, next_us, now_us);
 }

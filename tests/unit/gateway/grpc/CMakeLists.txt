@@ -1,3 +1,3 @@
 nk_unit_test(gateway_grpc
-  SOURCES connection_table_test.c read_scheduler_test.c relay_rig.c relay_test.c
+  SOURCES connection_table_test.c read_scheduler_test.c bridge_rig.c bridge_test.c
   DEPS gateway_grpc SYSTEM gnutls)

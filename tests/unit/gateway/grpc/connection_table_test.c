@@ -3,7 +3,7 @@
 
 #include <criterion/criterion.h>
 
-#include "tests/unit/gateway/grpc/relay_rig.h"
+#include "tests/unit/gateway/grpc/bridge_rig.h"
 
 static struct rig rig;
 static struct connection_entry entries[18];

@@ -1,4 +1,4 @@
-#include "tests/unit/gateway/grpc/relay_rig.h"
+#include "tests/unit/gateway/grpc/bridge_rig.h"
 
 #include <errno.h>
 #include <gnutls/x509.h>
@@ -90,13 +90,13 @@ void rig_open(struct rig *rig, bool has_tls)
     enum nk_err err = poller_init(&rig->poller);
     NK_ASSERT(err == NK_OK);
     connection_table_init(&rig->table, 16, 8 * NK_MIB, rig->audit);
-    rig->relay = relay_new(&(struct relay_options){&rig->poller, &rig->table, &rig->metrics, clock,
-                                                   rig->tls, record_attached_socket, rig});
+    rig->bridge = bridge_new(&(struct bridge_options){
+        &rig->poller, &rig->table, &rig->metrics, clock, rig->tls, record_attached_socket, rig});
 }
 
 void rig_close(struct rig *rig)
 {
-    relay_free(rig->relay);
+    bridge_free(rig->bridge);
     connection_table_deinit(&rig->table);
     poller_deinit(&rig->poller);
     if (rig->tls != NULL) {
@@ -114,14 +114,14 @@ void rig_run(struct rig *rig)
     for (size_t count = 0; idle_count < 2; count++) {
         NK_ASSERT(count < 10000);
         idle_count = poller_dispatch(&rig->poller) == 0 ? idle_count + 1 : 0;
-        (void)relay_tick(rig->relay, rig->now_us);
+        (void)bridge_tick(rig->bridge, rig->now_us);
     }
 }
 
 void rig_advance(struct rig *rig, uint64_t duration_us)
 {
     rig->now_us += duration_us;
-    relay_close_expired(rig->relay, rig->now_us);
+    bridge_close_expired(rig->bridge, rig->now_us);
     rig_run(rig);
 }
 
@@ -151,7 +151,7 @@ void rig_connect(struct rig *rig, struct rig_connection *connection, uint8_t hos
                                         .sin_addr.s_addr = htonl(0x0A000000u + host)};
     *connection = (struct rig_connection){
         .address = nk_endpoint_of(&address), .client.fd = pair[0], .server.fd = -1};
-    enum nk_err err = relay_add(rig->relay, pair[1], &connection->address);
+    enum nk_err err = bridge_add(rig->bridge, pair[1], &connection->address);
     NK_ASSERT(err == NK_OK);
     if (sends_preface) {
         if (rig->tls != NULL) {
@@ -232,7 +232,7 @@ static void verify_id_frame(const struct rig *rig, const struct rig_connection *
     NK_ASSERT(frame[2] == ID_FRAME_BYTES - HEADER_BYTES && frame[3] == 9 && frame[4] == 4);
     bool is_valid = frames_parse_id(nk_bytes_of(frame + ID_FRAME_BYTES - ID_BYTES, ID_BYTES), &id);
     NK_ASSERT(is_valid);
-    const struct relay_client *client = relay_find(rig->relay, id);
+    const struct bridge_client *client = bridge_find(rig->bridge, id);
     NK_ASSERT(client != NULL ? nk_endpoint_equal(&client->address, &connection->address)
                              : connection->server.fd < 0);
 }

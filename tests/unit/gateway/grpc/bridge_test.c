@@ -3,7 +3,7 @@
 #include <criterion/criterion.h>
 
 #include "services/gateway/grpc/transport/frames.h"
-#include "tests/unit/gateway/grpc/relay_rig.h"
+#include "tests/unit/gateway/grpc/bridge_rig.h"
 
 #define FRAME(text) nk_bytes_of(text, sizeof(text) - 1)
 #define SETTINGS    "\0\0\0\4\0\0\0\0\0"
@@ -24,11 +24,11 @@ static void close_rig(void)
 {
     rig_disconnect(&connection);
     rig_run(&rig);
-    cr_expect_eq(relay_connection_count(rig.relay), 0);
+    cr_expect_eq(bridge_connection_count(rig.bridge), 0);
     rig_close(&rig);
 }
 
-TestSuite(relay, .fini = close_rig);
+TestSuite(bridge, .fini = close_rig);
 
 /* Sends DATA frames until the socket is full, and returns their total size. */
 static size_t fill_socket(struct rig_socket *socket)
@@ -36,7 +36,7 @@ static size_t fill_socket(struct rig_socket *socket)
     static const uint8_t frame[9 + 4096] = {0, 0x10, 0, 0, 0, 0, 0, 0, 1};
     size_t size = 0;
     for (; rig_send(socket, nk_bytes_of(frame, sizeof frame)) > 0; size += sizeof frame) {
-        cr_assert_lt(size, 2 * NK_MIB, "the relay does not exert backpressure");
+        cr_assert_lt(size, 2 * NK_MIB, "the bridge does not exert backpressure");
         rig_run(&rig);
     }
     return size;
@@ -49,7 +49,7 @@ static void receive_all(struct rig_socket *socket)
     } while (rig_receive(socket) > 0);
 }
 
-Test(relay, a_header_block_gains_the_connection_id_however_it_is_split)
+Test(bridge, a_header_block_gains_the_connection_id_however_it_is_split)
 {
     static const char frames[] = "\0\0\1\1\0\0\0\0\1a\0\0\0\11\4\0\0\0\1\0\0\1\1\5\0\0\0\3b";
     connect_client(true);
@@ -59,10 +59,10 @@ Test(relay, a_header_block_gains_the_connection_id_however_it_is_split)
     }
     receive_all(&connection.server);
     cr_expect(rig_verify(&rig, &connection));
-    cr_expect_eq(relay_progress(rig.relay)->stream_count, 2);
+    cr_expect_eq(bridge_progress(rig.bridge)->stream_count, 2);
 }
 
-Test(relay, each_direction_stops_and_resumes_without_losing_data)
+Test(bridge, each_direction_stops_and_resumes_without_losing_data)
 {
     connect_client(false);
     cr_expect_gt(fill_socket(&connection.client), 0);
@@ -72,7 +72,7 @@ Test(relay, each_direction_stops_and_resumes_without_losing_data)
     cr_expect(rig_verify(&rig, &connection));
 }
 
-Test(relay, a_slow_client_receives_the_output_of_a_closed_server)
+Test(bridge, a_slow_client_receives_the_output_of_a_closed_server)
 {
     connect_client(true);
     (void)fill_socket(&connection.server);
@@ -83,22 +83,22 @@ Test(relay, a_slow_client_receives_the_output_of_a_closed_server)
     cr_expect(connection.client.has_eof);
 }
 
-Test(relay, input_counts_as_unread_until_the_server_has_read_it)
+Test(bridge, input_counts_as_unread_until_the_server_has_read_it)
 {
     connect_client(false);
-    cr_expect_eq(relay_unread_count(rig.relay), 1);
+    cr_expect_eq(bridge_unread_count(rig.bridge), 1);
     receive_all(&connection.server);
-    cr_expect_eq(relay_unread_count(rig.relay), 0);
+    cr_expect_eq(bridge_unread_count(rig.bridge), 0);
     rig_close_socket(&connection.client);
     receive_all(&connection.server);
     cr_expect(connection.server.has_eof);
-    cr_expect_eq(relay_unread_count(rig.relay), 1);
+    cr_expect_eq(bridge_unread_count(rig.bridge), 1);
     rig_close_socket(&connection.server);
     rig_run(&rig);
-    cr_expect_eq(relay_unread_count(rig.relay), 0);
+    cr_expect_eq(bridge_unread_count(rig.bridge), 0);
 }
 
-Test(relay, a_client_that_accepts_no_output_is_closed_after_a_minute)
+Test(bridge, a_client_that_accepts_no_output_is_closed_after_a_minute)
 {
     connect_client(false);
     rig_advance(&rig, 100 * NK_US_PER_SEC);
@@ -111,18 +111,18 @@ Test(relay, a_client_that_accepts_no_output_is_closed_after_a_minute)
     cr_expect(connection.server.has_eof);
 }
 
-Test(relay, a_handshake_times_out_after_ten_seconds)
+Test(bridge, a_handshake_times_out_after_ten_seconds)
 {
     rig_open(&rig, true);
     rig_connect(&rig, &connection, 1, false);
     (void)rig_send(&connection.client, FRAME("\26\3"));
     rig_advance(&rig, 9 * NK_US_PER_SEC);
-    cr_expect_eq(relay_connection_count(rig.relay), 1);
+    cr_expect_eq(bridge_connection_count(rig.bridge), 1);
     rig_advance(&rig, NK_US_PER_SEC);
-    cr_expect_eq(relay_connection_count(rig.relay), 0);
+    cr_expect_eq(bridge_connection_count(rig.bridge), 0);
 }
 
-Test(relay, handshakes_do_not_delay_established_connections)
+Test(bridge, handshakes_do_not_delay_established_connections)
 {
     struct rig_connection other;
     connect_client(true);
@@ -133,12 +133,12 @@ Test(relay, handshakes_do_not_delay_established_connections)
     cr_expect_eq(poller_dispatch(&rig.poller), 2);
     cr_expect_gt(rig_receive(&connection.server), 0);
     cr_expect_eq(nk_gauge_get(&rig.table.count), 2);
-    (void)relay_tick(rig.relay, rig.now_us);
+    (void)bridge_tick(rig.bridge, rig.now_us);
     cr_expect_eq(nk_gauge_get(&rig.table.count), 1);
     rig_disconnect(&other);
 }
 
-Test(relay, another_protocol_never_reaches_the_server)
+Test(bridge, another_protocol_never_reaches_the_server)
 {
     rig_open(&rig, false);
     rig_connect(&rig, &connection, 1, false);
@@ -170,7 +170,7 @@ static void send_fields(uint8_t stream, size_t count)
     nk_buf_deinit(&frame);
 }
 
-Test(relay, a_header_block_with_too_many_fields_closes_the_connection)
+Test(bridge, a_header_block_with_too_many_fields_closes_the_connection)
 {
     connect_client(false);
     send_fields(1, FRAMES_BLOCK_FIELDS_MAX);
@@ -180,7 +180,7 @@ Test(relay, a_header_block_with_too_many_fields_closes_the_connection)
     cr_expect(connection.server.has_eof);
 }
 
-Test(relay, a_large_control_frame_never_reaches_the_server)
+Test(bridge, a_large_control_frame_never_reaches_the_server)
 {
     connect_client(false);
     receive_all(&connection.server);
@@ -190,13 +190,13 @@ Test(relay, a_large_control_frame_never_reaches_the_server)
     cr_expect(connection.server.has_eof);
 }
 
-Test(relay, new_streams_are_hidden_during_shutdown)
+Test(bridge, new_streams_are_hidden_during_shutdown)
 {
     connect_client(false);
     receive_all(&connection.server);
-    relay_stop(rig.relay);
+    bridge_stop(rig.bridge);
     (void)rig_send(&connection.client, FRAME(HEADERS SETTINGS));
     rig_run(&rig);
     cr_expect_eq(rig_receive(&connection.server), sizeof SETTINGS - 1);
-    cr_expect_eq(relay_progress(rig.relay)->stream_count, 0);
+    cr_expect_eq(bridge_progress(rig.bridge)->stream_count, 0);
 }

@@ -1,8 +1,8 @@
-/* A connection has two sockets, which close independently. If the client disconnects, the relay
+/* A connection has two sockets, which close independently. If the client disconnects, the bridge
  * sends EOF to the server and discards its output until it closes too. If the server closes first,
  * the client still receives the remaining output. The connection is freed when both are closed. */
 
-#include "services/gateway/grpc/transport/relay.h"
+#include "services/gateway/grpc/transport/bridge.h"
 
 #include <errno.h>
 #include <linux/sockios.h>
@@ -55,9 +55,9 @@ struct peer_socket {
 };
 
 struct connection {
-    struct relay *relay;
+    struct bridge *bridge;
     uint64_t id;
-    struct relay_client identity;
+    struct bridge_client identity;
     struct connection_entry entry;
     struct peer_socket client;
     struct peer_socket server;
@@ -67,8 +67,8 @@ struct connection {
     struct frames frames;
     struct read_scheduler_connection scheduler;
 
-    /* The nodes in relay.added, in relay.open or relay.closed, in relay.unread and in
-     * relay.handshakes. */
+    /* The nodes in bridge.added, in bridge.open or bridge.closed, in bridge.unread and in
+     * bridge.handshakes. */
     struct nk_mpsc_node added_node;
     struct nk_list link;
     struct nk_list unread_link;
@@ -80,7 +80,7 @@ struct connection {
     uint64_t accepted_us;
     uint64_t received_us;
 
-    /* The sum of the values passed to relay_credit. */
+    /* The sum of the values passed to bridge_credit. */
     int64_t credit_bytes;
 
     /* The number of unsent responses, and when the client last accepted data or had none to
@@ -89,8 +89,8 @@ struct connection {
     uint64_t progress_us;
 };
 
-struct relay {
-    struct relay_options options;
+struct bridge {
+    struct bridge_options options;
 
     /* Any thread may use these two fields. */
     struct nk_mpsc added;
@@ -109,7 +109,7 @@ struct relay {
     /* The connections whose TLS handshakes have input, oldest first. */
     struct nk_list handshakes;
     struct read_scheduler scheduler;
-    struct relay_progress progress;
+    struct bridge_progress progress;
     bool is_input_suspended;
     bool is_stopping;
 
@@ -120,9 +120,9 @@ struct relay {
     struct nk_buf filtered;
 };
 
-static uint64_t now_us(const struct relay *relay)
+static uint64_t now_us(const struct bridge *bridge)
 {
-    return nk_mono_us(&relay->options.clock);
+    return nk_mono_us(&bridge->options.clock);
 }
 
 static uint64_t random_u64(void)
@@ -133,9 +133,9 @@ static uint64_t random_u64(void)
     return number;
 }
 
-static struct connection *find_connection(const struct relay *relay, uint64_t id)
+static struct connection *find_connection(const struct bridge *bridge, uint64_t id)
 {
-    return nk_map_get(&relay->by_id, nk_map_key_u64(&id));
+    return nk_map_get(&bridge->by_id, nk_map_key_u64(&id));
 }
 
 /* ---- Sockets ---- */
@@ -184,17 +184,17 @@ static size_t send_unsent(struct peer_socket *socket)
     return sent;
 }
 
-/* Reads into relay->received. Returns NK_BUSY if no data is available, or NK_UNAVAILABLE at EOF or
+/* Reads into bridge->received. Returns NK_BUSY if no data is available, or NK_UNAVAILABLE at EOF or
  * after a failure. */
-static enum nk_err read_socket(struct relay *relay, const struct peer_socket *socket,
+static enum nk_err read_socket(struct bridge *bridge, const struct peer_socket *socket,
                                size_t bytes_max, struct nk_bytes *out_bytes)
 {
     ssize_t size =
-        recv(socket->base.fd, relay->received, nk_min_size(bytes_max, sizeof relay->received), 0);
+        recv(socket->base.fd, bridge->received, nk_min_size(bytes_max, sizeof bridge->received), 0);
     if (size <= 0) {
         return size < 0 && (errno == EAGAIN || errno == EINTR) ? NK_BUSY : NK_UNAVAILABLE;
     }
-    *out_bytes = nk_bytes_of(relay->received, (size_t)size);
+    *out_bytes = nk_bytes_of(bridge->received, (size_t)size);
     return NK_OK;
 }
 
@@ -211,12 +211,12 @@ static void close_socket(struct peer_socket *socket)
 
 static void set_unread(struct connection *connection, bool is_unread)
 {
-    struct relay *relay = connection->relay;
-    relay->unread_count -= nk_list_linked(&connection->unread_link);
+    struct bridge *bridge = connection->bridge;
+    bridge->unread_count -= nk_list_linked(&connection->unread_link);
     nk_list_remove(&connection->unread_link);
     if (is_unread) {
-        nk_list_append(&relay->unread, &connection->unread_link);
-        relay->unread_count++;
+        nk_list_append(&bridge->unread, &connection->unread_link);
+        bridge->unread_count++;
     }
 }
 
@@ -244,7 +244,7 @@ static void report_usage(struct connection *connection)
     };
     usage.unmetered_bytes =
         nk_min_size(usage.cost_bytes, frames->unmetered_bytes + usage.blocked_bytes);
-    connection_table_update(connection->relay->options.table, &connection->entry, usage);
+    connection_table_update(connection->bridge->options.table, &connection->entry, usage);
 }
 
 static bool wants_input(const struct connection *connection)
@@ -256,7 +256,7 @@ static bool wants_input(const struct connection *connection)
 
 static void request_events(struct connection *connection)
 {
-    struct poller *poller = connection->relay->options.poller;
+    struct poller *poller = connection->bridge->options.poller;
     struct peer_socket *client = &connection->client;
     struct peer_socket *server = &connection->server;
     if (is_open(client)) {
@@ -273,12 +273,12 @@ static void request_events(struct connection *connection)
 
 static void close_client(struct connection *connection)
 {
-    struct relay *relay = connection->relay;
+    struct bridge *bridge = connection->bridge;
     if (!is_open(&connection->client)) {
         return;
     }
-    connection_table_remove(relay->options.table, &connection->entry);
-    read_scheduler_remove(&relay->scheduler, &connection->scheduler);
+    connection_table_remove(bridge->options.table, &connection->entry);
+    read_scheduler_remove(&bridge->scheduler, &connection->scheduler);
     nk_list_remove(&connection->handshake_link);
     close_socket(&connection->client);
     nk_tls_stream_free(&connection->tls);
@@ -292,7 +292,7 @@ static void close_client(struct connection *connection)
 static void reject_client(struct connection *connection, enum nk_audit_check check,
                           const char *reason)
 {
-    connection_table_audit(connection->relay->options.table, &connection->entry, check, reason);
+    connection_table_audit(connection->bridge->options.table, &connection->entry, check, reason);
     close_client(connection);
 }
 
@@ -308,7 +308,7 @@ static void update_connection(struct connection *connection)
         report_usage(connection);
     } else if (!is_open(&connection->server)) {
         nk_list_remove(&connection->link);
-        nk_list_append(&connection->relay->closed, &connection->link);
+        nk_list_append(&connection->bridge->closed, &connection->link);
     }
     request_events(connection);
 }
@@ -324,20 +324,20 @@ static void send_to_client(struct connection *connection, struct nk_bytes bytes)
 {
     bool owed_output = owes_output(connection);
     if (send_data(&connection->client, bytes) >= PROGRESS_BYTES || !owed_output) {
-        connection->progress_us = now_us(connection->relay);
+        connection->progress_us = now_us(connection->bridge);
     }
 }
 
 static void forward_output(struct connection *connection, struct nk_bytes bytes)
 {
-    struct relay *relay = connection->relay;
+    struct bridge *bridge = connection->bridge;
     frames_sent(&connection->frames, bytes);
     if (connection->tls != NULL) {
-        nk_buf_clear(&relay->ciphertext);
-        if (nk_tls_stream_send(connection->tls, bytes, &relay->ciphertext) != NK_OK) {
+        nk_buf_clear(&bridge->ciphertext);
+        if (nk_tls_stream_send(connection->tls, bytes, &bridge->ciphertext) != NK_OK) {
             close_client(connection);
         }
-        bytes = nk_buf_bytes(&relay->ciphertext);
+        bytes = nk_buf_bytes(&bridge->ciphertext);
     }
     send_to_client(connection, bytes);
 }
@@ -346,12 +346,12 @@ static void forward_output(struct connection *connection, struct nk_bytes bytes)
  * output, which the size of the pair limits, because the poller would keep reporting the hangup. */
 static void read_server(struct connection *connection, bool has_hung_up)
 {
-    struct relay *relay = connection->relay;
-    relay->progress.output_count++;
+    struct bridge *bridge = connection->bridge;
+    bridge->progress.output_count++;
     for (int i = 0; has_hung_up || (i < OUTPUT_READS_MAX && !is_blocked(&connection->client));
          i++) {
         struct nk_bytes bytes;
-        enum nk_err err = read_socket(relay, &connection->server, OUTPUT_READ_BYTES, &bytes);
+        enum nk_err err = read_socket(bridge, &connection->server, OUTPUT_READ_BYTES, &bytes);
         if (err == NK_UNAVAILABLE) {
             close_socket(&connection->server);
             set_unread(connection, false);
@@ -383,7 +383,7 @@ static void handle_server_events(struct poller_socket *socket, uint32_t events)
 /* Creates the socket pair. Returns NK_BUSY if the process is out of descriptors. */
 static enum nk_err attach_server(struct connection *connection)
 {
-    const struct relay_options *options = &connection->relay->options;
+    const struct bridge_options *options = &connection->bridge->options;
     int pair[2];
     if (socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0, pair) != 0) {
         return NK_BUSY;
@@ -406,37 +406,37 @@ static enum nk_err attach_server(struct connection *connection)
 static const char *decrypt_input(struct connection *connection, struct nk_bytes *bytes,
                                  bool *out_is_closed)
 {
-    struct relay *relay = connection->relay;
+    struct bridge *bridge = connection->bridge;
     const char *reason = NULL;
-    nk_buf_clear(&relay->plaintext);
-    nk_buf_clear(&relay->ciphertext);
-    *out_is_closed = nk_tls_stream_receive(connection->tls, *bytes, &relay->plaintext,
-                                           &relay->ciphertext, &reason) != NK_OK;
-    send_to_client(connection, nk_buf_bytes(&relay->ciphertext));
+    nk_buf_clear(&bridge->plaintext);
+    nk_buf_clear(&bridge->ciphertext);
+    *out_is_closed = nk_tls_stream_receive(connection->tls, *bytes, &bridge->plaintext,
+                                           &bridge->ciphertext, &reason) != NK_OK;
+    send_to_client(connection, nk_buf_bytes(&bridge->ciphertext));
     connection->identity.certificate = *nk_tls_stream_client(connection->tls);
-    *bytes = nk_buf_bytes(&relay->plaintext);
+    *bytes = nk_buf_bytes(&bridge->plaintext);
     return reason;
 }
 
 /* Filters HTTP/2 data and passes it to the server. */
 static void forward_input(struct connection *connection, struct nk_bytes bytes)
 {
-    struct relay *relay = connection->relay;
+    struct bridge *bridge = connection->bridge;
     struct frames *frames = &connection->frames;
     const struct frames before = *frames;
-    frames->closing = relay->is_stopping;
-    nk_buf_clear(&relay->filtered);
-    frames_received(frames, bytes, connection->received_us, &relay->filtered);
+    frames->closing = bridge->is_stopping;
+    nk_buf_clear(&bridge->filtered);
+    frames_received(frames, bytes, connection->received_us, &bridge->filtered);
     if (frames->violation != NULL) {
         reject_client(connection, NK_AUDIT_LIMIT, frames->violation);
         return;
     }
-    if (relay->filtered.size > 0 && !connection->is_attached &&
+    if (bridge->filtered.size > 0 && !connection->is_attached &&
         attach_server(connection) != NK_OK) {
         reject_client(connection, NK_AUDIT_LIMIT, "the gateway is out of file descriptors");
         return;
     }
-    if (send_data(&connection->server, nk_buf_bytes(&relay->filtered)) > 0) {
+    if (send_data(&connection->server, nk_buf_bytes(&bridge->filtered)) > 0) {
         set_unread(connection, true);
     }
     const struct read_scheduler_read read = {
@@ -444,23 +444,23 @@ static void forward_input(struct connection *connection, struct nk_bytes bytes)
         .complete = frames->complete_count - before.complete_count,
         .canceled = frames->canceled_count - before.canceled_count,
     };
-    relay->progress.input_count++;
-    relay->progress.message_read_count += frames->data_bytes > before.data_bytes;
-    relay->progress.stream_count += read.opened;
-    relay->progress.request_count += read.complete;
-    read_scheduler_record_read(&relay->scheduler, &connection->scheduler, read,
+    bridge->progress.input_count++;
+    bridge->progress.message_read_count += frames->data_bytes > before.data_bytes;
+    bridge->progress.stream_count += read.opened;
+    bridge->progress.request_count += read.complete;
+    read_scheduler_record_read(&bridge->scheduler, &connection->scheduler, read,
                                connection->received_us);
 }
 
 static void read_client(struct connection *connection)
 {
-    struct relay *relay = connection->relay;
-    size_t bytes_max = read_scheduler_read_limit(&relay->scheduler, &connection->scheduler);
+    struct bridge *bridge = connection->bridge;
+    size_t bytes_max = read_scheduler_read_limit(&bridge->scheduler, &connection->scheduler);
     if (bytes_max == 0 || !wants_input(connection)) {
         return;
     }
     struct nk_bytes bytes;
-    enum nk_err err = read_socket(relay, &connection->client, bytes_max, &bytes);
+    enum nk_err err = read_socket(bridge, &connection->client, bytes_max, &bytes);
     if (err == NK_BUSY) {
         return;
     }
@@ -474,7 +474,7 @@ static void read_client(struct connection *connection)
     } else if (is_closed) {
         close_client(connection);
     } else {
-        connection->received_us = now_us(relay);
+        connection->received_us = now_us(bridge);
         forward_input(connection, bytes);
     }
 }
@@ -486,13 +486,13 @@ static void handle_client_events(struct poller_socket *socket, uint32_t events)
         return;
     }
     if ((events & EPOLLOUT) != 0 && send_unsent(&connection->client) > 0) {
-        connection->progress_us = now_us(connection->relay);
+        connection->progress_us = now_us(connection->bridge);
     }
     if ((events & (EPOLLHUP | EPOLLERR | EPOLLRDHUP)) != 0) {
         close_client(connection);
     } else if ((events & EPOLLIN) != 0 && connection->tls != NULL && !connection->is_attached) {
-        nk_list_append(&connection->relay->handshakes, &connection->handshake_link);
-    } else if ((events & EPOLLIN) != 0 && !connection->relay->is_input_suspended) {
+        nk_list_append(&connection->bridge->handshakes, &connection->handshake_link);
+    } else if ((events & EPOLLIN) != 0 && !connection->bridge->is_input_suspended) {
         read_client(connection);
     }
     update_connection(connection);
@@ -505,8 +505,8 @@ static size_t apply_read_scheduler_mode(struct read_scheduler_connection *schedu
     int fd = connection->client.base.fd;
     if (scheduled->mode == READ_SCHEDULER_CLOSING) {
         /* The poller reports the hangup, because the scheduler must not be called from here. */
-        connection_table_audit(connection->relay->options.table, &connection->entry, NK_AUDIT_LIMIT,
-                               "too many calls were canceled during a pause");
+        connection_table_audit(connection->bridge->options.table, &connection->entry,
+                               NK_AUDIT_LIMIT, "too many calls were canceled during a pause");
         (void)shutdown(fd, SHUT_RDWR);
         return 0;
     }
@@ -522,123 +522,123 @@ static size_t apply_read_scheduler_mode(struct read_scheduler_connection *schedu
 
 /* ---- Adding and removing connections ---- */
 
-struct relay *relay_new(const struct relay_options *options)
+struct bridge *bridge_new(const struct bridge_options *options)
 {
-    struct relay *relay = nk_alloc_zero(1, sizeof *relay);
-    relay->options = *options;
-    nk_mpsc_init(&relay->added);
-    nk_list_init(&relay->open);
-    nk_list_init(&relay->closed);
-    nk_list_init(&relay->unread);
-    nk_list_init(&relay->handshakes);
-    nk_map_init(&relay->by_id);
-    read_scheduler_init(&relay->scheduler, apply_read_scheduler_mode, options->metrics,
+    struct bridge *bridge = nk_alloc_zero(1, sizeof *bridge);
+    bridge->options = *options;
+    nk_mpsc_init(&bridge->added);
+    nk_list_init(&bridge->open);
+    nk_list_init(&bridge->closed);
+    nk_list_init(&bridge->unread);
+    nk_list_init(&bridge->handshakes);
+    nk_map_init(&bridge->by_id);
+    read_scheduler_init(&bridge->scheduler, apply_read_scheduler_mode, options->metrics,
                         random_u64());
-    return relay;
+    return bridge;
 }
 
-enum nk_err relay_add(struct relay *relay, int fd, const struct nk_endpoint *peer)
+enum nk_err bridge_add(struct bridge *bridge, int fd, const struct nk_endpoint *peer)
 {
     struct connection *connection = nk_alloc(sizeof *connection);
-    uint64_t now = now_us(relay);
+    uint64_t now = now_us(bridge);
     *connection = (struct connection){
-        .relay = relay,
+        .bridge = bridge,
         .identity.address = *peer,
-        .identity.user = relay->options.table->initial_user,
+        .identity.user = bridge->options.table->initial_user,
         .entry = {.fd = fd, .peer = *peer},
         .client.base = {.fd = fd, .ready = handle_client_events},
         .server.base.fd = -1,
         .accepted_us = now,
         .received_us = now,
     };
-    enum nk_err err = connection_table_add(relay->options.table, &connection->entry, now);
+    enum nk_err err = connection_table_add(bridge->options.table, &connection->entry, now);
     if (err != NK_OK) {
         (void)close(fd);
         nk_free(connection);
         return err;
     }
-    atomic_fetch_add(&relay->connection_count, 1);
-    if (nk_mpsc_push(&relay->added, &connection->added_node)) {
-        poller_wake(relay->options.poller);
+    atomic_fetch_add(&bridge->connection_count, 1);
+    if (nk_mpsc_push(&bridge->added, &connection->added_node)) {
+        poller_wake(bridge->options.poller);
     }
     return NK_OK;
 }
 
-size_t relay_connection_count(const struct relay *relay)
+size_t bridge_connection_count(const struct bridge *bridge)
 {
-    return atomic_load(&relay->connection_count);
+    return atomic_load(&bridge->connection_count);
 }
 
-static void start_connection(struct relay *relay, struct connection *connection)
+static void start_connection(struct bridge *bridge, struct connection *connection)
 {
     do {
         connection->id = random_u64();
-    } while (find_connection(relay, connection->id) != NULL);
-    (void)nk_map_put(&relay->by_id, nk_map_key_u64(&connection->id), connection);
+    } while (find_connection(bridge, connection->id) != NULL);
+    (void)nk_map_put(&bridge->by_id, nk_map_key_u64(&connection->id), connection);
     frames_init(&connection->frames, connection->id);
     read_scheduler_connection_init(&connection->scheduler);
     nk_list_init(&connection->link);
     nk_list_init(&connection->unread_link);
     nk_list_init(&connection->handshake_link);
-    nk_list_append(&relay->open, &connection->link);
+    nk_list_append(&bridge->open, &connection->link);
     int fd = connection->client.base.fd;
     set_socket_option(fd, IPPROTO_TCP, TCP_NODELAY, 1);
     set_socket_option(fd, IPPROTO_TCP, TCP_NOTSENT_LOWAT, (int)UNSENT_BYTES_MAX);
     set_socket_option(fd, IPPROTO_TCP, TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS);
-    if (relay->is_stopping ||
-        poller_add(relay->options.poller, &connection->client.base, EPOLLIN) != NK_OK) {
+    if (bridge->is_stopping ||
+        poller_add(bridge->options.poller, &connection->client.base, EPOLLIN) != NK_OK) {
         close_client(connection);
         update_connection(connection);
-    } else if (relay->options.tls != NULL) {
-        connection->tls = nk_tls_stream_new(relay->options.tls);
+    } else if (bridge->options.tls != NULL) {
+        connection->tls = nk_tls_stream_new(bridge->options.tls);
     }
 }
 
-static void start_added_connections(struct relay *relay)
+static void start_added_connections(struct bridge *bridge)
 {
-    struct nk_mpsc_node *node = nk_mpsc_take_all(&relay->added);
+    struct nk_mpsc_node *node = nk_mpsc_take_all(&bridge->added);
     while (node != NULL) {
         struct connection *connection = NK_CONTAINER_OF(node, struct connection, added_node);
         node = node->next;
-        start_connection(relay, connection);
+        start_connection(bridge, connection);
     }
 }
 
-static void free_connections(struct relay *relay, struct nk_list *connections)
+static void free_connections(struct bridge *bridge, struct nk_list *connections)
 {
     NK_LIST_FOR_EACH_SAFE (struct connection, connection, connections, link) {
         close_client(connection);
         close_socket(&connection->server);
         set_unread(connection, false);
         nk_list_remove(&connection->link);
-        (void)nk_map_remove(&relay->by_id, nk_map_key_u64(&connection->id));
+        (void)nk_map_remove(&bridge->by_id, nk_map_key_u64(&connection->id));
         frames_deinit(&connection->frames);
         nk_free(connection);
-        atomic_fetch_sub(&relay->connection_count, 1);
+        atomic_fetch_sub(&bridge->connection_count, 1);
     }
 }
 
-void relay_free(struct relay *relay)
+void bridge_free(struct bridge *bridge)
 {
-    relay->is_stopping = true;
-    start_added_connections(relay);
-    free_connections(relay, &relay->open);
-    free_connections(relay, &relay->closed);
-    nk_map_deinit(&relay->by_id);
-    nk_buf_deinit(&relay->plaintext);
-    nk_buf_deinit(&relay->ciphertext);
-    nk_buf_deinit(&relay->filtered);
-    nk_free(relay);
+    bridge->is_stopping = true;
+    start_added_connections(bridge);
+    free_connections(bridge, &bridge->open);
+    free_connections(bridge, &bridge->closed);
+    nk_map_deinit(&bridge->by_id);
+    nk_buf_deinit(&bridge->plaintext);
+    nk_buf_deinit(&bridge->ciphertext);
+    nk_buf_deinit(&bridge->filtered);
+    nk_free(bridge);
 }
 
 /* Continues the oldest handshakes, and returns whether there were any. */
-static bool continue_handshakes(struct relay *relay, uint64_t deadline_us)
+static bool continue_handshakes(struct bridge *bridge, uint64_t deadline_us)
 {
     int count = 0;
-    while (!nk_list_empty(&relay->handshakes) && count < HANDSHAKE_STEPS_MAX &&
-           (count == 0 || now_us(relay) < deadline_us)) {
+    while (!nk_list_empty(&bridge->handshakes) && count < HANDSHAKE_STEPS_MAX &&
+           (count == 0 || now_us(bridge) < deadline_us)) {
         struct connection *connection =
-            NK_LIST_FIRST(struct connection, &relay->handshakes, handshake_link);
+            NK_LIST_FIRST(struct connection, &bridge->handshakes, handshake_link);
         nk_list_remove(&connection->handshake_link);
         read_client(connection);
         update_connection(connection);
@@ -647,20 +647,20 @@ static bool continue_handshakes(struct relay *relay, uint64_t deadline_us)
     return count > 0;
 }
 
-uint64_t relay_tick(struct relay *relay, uint64_t now)
+uint64_t bridge_tick(struct bridge *bridge, uint64_t now)
 {
-    start_added_connections(relay);
-    if (continue_handshakes(relay, now + HANDSHAKE_BUDGET_US)) {
+    start_added_connections(bridge);
+    if (continue_handshakes(bridge, now + HANDSHAKE_BUDGET_US)) {
         /* More handshakes may be waiting, and the last step may have produced input. */
-        poller_wake(relay->options.poller);
+        poller_wake(bridge->options.poller);
     }
-    free_connections(relay, &relay->closed);
-    return read_scheduler_tick(&relay->scheduler, now);
+    free_connections(bridge, &bridge->closed);
+    return read_scheduler_tick(&bridge->scheduler, now);
 }
 
-void relay_close_expired(struct relay *relay, uint64_t now)
+void bridge_close_expired(struct bridge *bridge, uint64_t now)
 {
-    NK_LIST_FOR_EACH_SAFE (struct connection, connection, &relay->open, link) {
+    NK_LIST_FOR_EACH_SAFE (struct connection, connection, &bridge->open, link) {
         if (!is_open(&connection->client)) {
             continue;
         }
@@ -675,10 +675,10 @@ void relay_close_expired(struct relay *relay, uint64_t now)
     }
 }
 
-void relay_stop(struct relay *relay)
+void bridge_stop(struct bridge *bridge)
 {
-    relay->is_stopping = true;
-    NK_LIST_FOR_EACH_SAFE (struct connection, connection, &relay->open, link) {
+    bridge->is_stopping = true;
+    NK_LIST_FOR_EACH_SAFE (struct connection, connection, &bridge->open, link) {
         if (!connection->is_attached) {
             close_client(connection);
             update_connection(connection);
@@ -686,9 +686,9 @@ void relay_stop(struct relay *relay)
     }
 }
 
-void relay_disconnect_all(struct relay *relay)
+void bridge_disconnect_all(struct bridge *bridge)
 {
-    NK_LIST_FOR_EACH_SAFE (struct connection, connection, &relay->open, link) {
+    NK_LIST_FOR_EACH_SAFE (struct connection, connection, &bridge->open, link) {
         close_client(connection);
         update_connection(connection);
     }
@@ -696,14 +696,14 @@ void relay_disconnect_all(struct relay *relay)
 
 /* ---- Progress ---- */
 
-void relay_suspend_input(struct relay *relay, bool is_suspended)
+void bridge_suspend_input(struct bridge *bridge, bool is_suspended)
 {
-    relay->is_input_suspended = is_suspended;
+    bridge->is_input_suspended = is_suspended;
 }
 
-const struct relay_progress *relay_progress(const struct relay *relay)
+const struct bridge_progress *bridge_progress(const struct bridge *bridge)
 {
-    return &relay->progress;
+    return &bridge->progress;
 }
 
 /* Returns whether the server is expected to read more from a connection. The only evidence that it
@@ -716,50 +716,50 @@ static bool is_unread(const struct connection *connection)
             ioctl(connection->server.base.fd, SIOCOUTQ, &queued_bytes) == 0 && queued_bytes > 0);
 }
 
-size_t relay_unread_count(struct relay *relay)
+size_t bridge_unread_count(struct bridge *bridge)
 {
     struct connection *oldest;
-    while ((oldest = NK_LIST_FIRST(struct connection, &relay->unread, unread_link)) != NULL &&
+    while ((oldest = NK_LIST_FIRST(struct connection, &bridge->unread, unread_link)) != NULL &&
            !is_unread(oldest)) {
         set_unread(oldest, false);
     }
-    return relay->unread_count;
+    return bridge->unread_count;
 }
 
 /* ---- Calls ---- */
 
-const struct relay_client *relay_find(const struct relay *relay, uint64_t id)
+const struct bridge_client *bridge_find(const struct bridge *bridge, uint64_t id)
 {
-    const struct connection *connection = find_connection(relay, id);
+    const struct connection *connection = find_connection(bridge, id);
     return connection != NULL ? &connection->identity : NULL;
 }
 
-void relay_set_user(struct relay *relay, uint64_t id, nk_share_user user)
+void bridge_set_user(struct bridge *bridge, uint64_t id, nk_share_user user)
 {
-    struct connection *connection = find_connection(relay, id);
+    struct connection *connection = find_connection(bridge, id);
     if (connection != NULL) {
         connection->identity.user = user;
-        connection_table_set_user(relay->options.table, &connection->entry, user);
+        connection_table_set_user(bridge->options.table, &connection->entry, user);
     }
 }
 
-void relay_record_rejection(struct relay *relay, uint64_t id, uint64_t deadline_us)
+void bridge_record_rejection(struct bridge *bridge, uint64_t id, uint64_t deadline_us)
 {
-    struct connection *connection = find_connection(relay, id);
+    struct connection *connection = find_connection(bridge, id);
     if (connection != NULL && is_open(&connection->client)) {
-        read_scheduler_record_rejection(&relay->scheduler, &connection->scheduler, deadline_us,
-                                        now_us(relay));
+        read_scheduler_record_rejection(&bridge->scheduler, &connection->scheduler, deadline_us,
+                                        now_us(bridge));
         request_events(connection);
     }
 }
 
-void relay_credit(struct relay *relay, uint64_t id, int64_t bytes)
+void bridge_credit(struct bridge *bridge, uint64_t id, int64_t bytes)
 {
-    struct connection *connection = find_connection(relay, id);
+    struct connection *connection = find_connection(bridge, id);
     if (connection == NULL) {
         return;
     }
-    /* The stream of a finished call is still charged until its status has been relayed. */
+    /* The stream of a finished call is still charged until its status has been forwarded. */
     if (bytes < 0 && is_open(&connection->server)) {
         read_server(connection, false);
     }
@@ -767,18 +767,19 @@ void relay_credit(struct relay *relay, uint64_t id, int64_t bytes)
     update_connection(connection);
 }
 
-void relay_add_response(struct relay *relay, uint64_t id)
+void bridge_add_response(struct bridge *bridge, uint64_t id)
 {
-    struct connection *connection = find_connection(relay, id);
+    struct connection *connection = find_connection(bridge, id);
     if (connection != NULL) {
-        connection->progress_us = owes_output(connection) ? connection->progress_us : now_us(relay);
+        connection->progress_us =
+            owes_output(connection) ? connection->progress_us : now_us(bridge);
         connection->response_count++;
     }
 }
 
-void relay_remove_response(struct relay *relay, uint64_t id)
+void bridge_remove_response(struct bridge *bridge, uint64_t id)
 {
-    struct connection *connection = find_connection(relay, id);
+    struct connection *connection = find_connection(bridge, id);
     if (connection != NULL) {
         connection->response_count--;
     }

@@ -1,11 +1,11 @@
 #pragma once
 
-/* Runs a relay on a manual clock. The caller plays both the clients and the server, over real
+/* Runs a bridge on a manual clock. The caller plays both the clients and the server, over real
  * sockets. */
 
 #include <gnutls/gnutls.h>
 
-#include "services/gateway/grpc/transport/relay.h"
+#include "services/gateway/grpc/transport/bridge.h"
 
 /* One end of a connection. `fd` is -1 while the socket is not open. */
 struct rig_socket {
@@ -35,19 +35,19 @@ struct rig {
     struct poller poller;
     struct connection_table table;
     struct read_scheduler_metrics metrics;
-    struct relay *relay;
+    struct bridge *bridge;
 
-    /* The server's socket that the relay has created last, or -1. */
+    /* The server's socket that the bridge has created last, or -1. */
     int attached_fd;
 };
 
 void rig_open(struct rig *rig, bool has_tls);
 void rig_close(struct rig *rig);
 
-/* Runs the relay until it has nothing to do. */
+/* Runs the bridge until it has nothing to do. */
 void rig_run(struct rig *rig);
 
-/* Advances the clock, and runs the relay's periodic tasks. */
+/* Advances the clock, and runs the bridge's periodic tasks. */
 void rig_advance(struct rig *rig, uint64_t duration_us);
 
 /* Connects a client from 10.0.0.`host`, and sends the HTTP/2 preface if `sends_preface` is set. */
