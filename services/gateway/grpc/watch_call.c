@@ -96,7 +96,7 @@ struct watch_call {
     /* The watches of a multiplexed call. */
     struct nk_map by_id;
 
-    /* The watches that have queued responses, in the order of their turns. */
+    /* The watches that have queued responses, in round-robin order. */
     struct nk_list ready;
 
     /* The remaining responses of ended watches, which are sent first. */

@@ -1,7 +1,7 @@
 #pragma once
 
 /* The sending side of a streaming call of Kv. It owns the call's watches, queues
- * their responses, and sends one response at a time, taking turns among the watches.
+ * their responses, and sends one response at a time, serving the watches in round-robin order.
  *
  * A response counts toward its watch's backlog until gRPC has written it, so the gateway stops
  * delivering to a client that does not read. All functions must be called on the worker's

@@ -198,43 +198,43 @@ bool backfill_can_resume(const struct backfill *backfill, nk_share_user user)
 
     /* A few subscriptions may resume even if slow clients hold that part of the budget. */
     return context->cursor_bytes < bytes_max / 2 + (is_light ? bytes_max / 8 : 0) ||
-           backfill->resume_turn_count < backfill->feeds.running_max;
+           backfill->resume_slot_count < backfill->feeds.running_max;
 }
 
 void backfill_begin_resume(struct backfill *backfill, struct subscription *subscription)
 {
-    subscription->turn = BACKFILL_TURN_RESUME;
-    backfill->resume_turn_count++;
+    subscription->slot = BACKFILL_SLOT_RESUME;
+    backfill->resume_slot_count++;
 }
 
 static void enqueue_scan(struct backfill *backfill, struct subscription *subscription)
 {
     struct usage_account *connection = subscription->usage.connection;
-    if (connection->scan_turn_count == CONNECTION_SCANS_MAX) {
-        nk_list_append(&connection->awaiting_scan_turn, &subscription->backfill_link);
+    if (connection->scan_slot_count == CONNECTION_SCANS_MAX) {
+        nk_list_append(&connection->awaiting_scan_slot, &subscription->backfill_link);
         return;
     }
-    connection->scan_turn_count++;
-    subscription->turn = BACKFILL_TURN_SCAN;
+    connection->scan_slot_count++;
+    subscription->slot = BACKFILL_SLOT_SCAN;
     nk_list_append(&backfill->scans.ready, &subscription->backfill_link);
     backfill->scans.may_start = true;
 }
 
-static void end_turn(struct backfill *backfill, struct subscription *subscription)
+static void end_slot(struct backfill *backfill, struct subscription *subscription)
 {
-    if (subscription->turn == BACKFILL_TURN_RESUME) {
-        backfill->resume_turn_count--;
-    } else if (subscription->turn == BACKFILL_TURN_SCAN) {
+    if (subscription->slot == BACKFILL_SLOT_RESUME) {
+        backfill->resume_slot_count--;
+    } else if (subscription->slot == BACKFILL_SLOT_SCAN) {
         struct usage_account *connection = subscription->usage.connection;
-        connection->scan_turn_count--;
+        connection->scan_slot_count--;
         struct subscription *next =
-            NK_LIST_FIRST(struct subscription, &connection->awaiting_scan_turn, backfill_link);
+            NK_LIST_FIRST(struct subscription, &connection->awaiting_scan_slot, backfill_link);
         if (next != NULL) {
             nk_list_remove(&next->backfill_link);
             enqueue_scan(backfill, next);
         }
     }
-    subscription->turn = BACKFILL_TURN_NONE;
+    subscription->slot = BACKFILL_SLOT_NONE;
 }
 
 static bool is_client_ready(const struct subscription *subscription)
@@ -259,7 +259,7 @@ void backfill_schedule(struct backfill *backfill, struct subscription *subscript
         !nk_list_linked(&subscription->backfill_link)) {
         if (job_must_wait(subscription)) {
             waits = true;
-            end_turn(backfill, subscription);
+            end_slot(backfill, subscription);
         } else if (is_scanning) {
             enqueue_scan(backfill, subscription);
         } else {
@@ -293,7 +293,7 @@ void backfill_remove(struct backfill *backfill, struct subscription *subscriptio
     }
     nk_list_remove(&subscription->backfill_link);
     nk_list_remove(&subscription->wait_link);
-    end_turn(backfill, subscription);
+    end_slot(backfill, subscription);
     struct backfill_job *job = subscription->job;
     if (job == NULL) {
         return;
@@ -372,7 +372,7 @@ static struct catch_up *open_group(struct backfill *backfill)
         }
         nk_list_remove(&subscription->backfill_link);
         if (job_must_wait(subscription)) {
-            end_turn(backfill, subscription);
+            end_slot(backfill, subscription);
             backfill_schedule(backfill, subscription);
             continue;
         }
@@ -409,7 +409,7 @@ static struct subscription *take_ready(struct backfill *backfill, struct backfil
         if (!job_must_wait(subscription)) {
             break;
         }
-        end_turn(backfill, subscription);
+        end_slot(backfill, subscription);
         backfill_schedule(backfill, subscription);
     }
     return subscription;

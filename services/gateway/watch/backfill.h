@@ -30,8 +30,8 @@ struct backfill {
     struct backfill_jobs scans;
     struct backfill_jobs feeds;
 
-    /* The number of subscriptions that have BACKFILL_TURN_RESUME. */
-    size_t resume_turn_count;
+    /* The number of subscriptions that have BACKFILL_SLOT_RESUME. */
+    size_t resume_slot_count;
 
     /* The subscriptions that have a scan job, and the groups that are catching up. */
     struct nk_list scanning;

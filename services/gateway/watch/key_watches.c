@@ -58,7 +58,7 @@ struct key_watches {
     size_t removed_count;
     uint64_t cover_rebuild_us;
 
-    /* Set if a subscription has passed its first barrier, but waits for its turn to resume. */
+    /* Set if a subscription has passed its first barrier, but waits for a slot to resume. */
     bool has_waiting_resumes;
 
     /* The earliest time of the next search for stalled clients. */

@@ -34,7 +34,7 @@ enum subscription_state {
 };
 
 /* The limited resource that a subscription holds until its next job ends (backfill.c). */
-enum backfill_turn { BACKFILL_TURN_NONE, BACKFILL_TURN_SCAN, BACKFILL_TURN_RESUME };
+enum backfill_slot { BACKFILL_SLOT_NONE, BACKFILL_SLOT_SCAN, BACKFILL_SLOT_RESUME };
 
 /* The state that all subscriptions of a gateway share. */
 struct subscription_context {
@@ -168,7 +168,7 @@ struct subscription {
     struct backfill_job *job;
     struct catch_up_member *member;
     struct nk_buf page_token;
-    enum backfill_turn turn;
+    enum backfill_slot slot;
 
     uint8_t range_end[];
 };

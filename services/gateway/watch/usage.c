@@ -17,7 +17,7 @@ static struct usage_account *acquire_account(struct usage_table *table, struct n
     struct usage_account *account = nk_map_get(&table->accounts, key);
     if (account == NULL) {
         account = nk_alloc_zero(1, sizeof *account);
-        nk_list_init(&account->awaiting_scan_turn);
+        nk_list_init(&account->awaiting_scan_slot);
         (void)nk_map_put(&table->accounts, key, account);
     }
     account->watch_count++;

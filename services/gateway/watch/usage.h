@@ -13,9 +13,9 @@ struct usage_account {
     int64_t bytes;
 
     /* These fields belong to backfill.c. They are the number of a connection's subscriptions that
-     * have a turn to scan, and the subscriptions that wait for a turn. */
-    size_t scan_turn_count;
-    struct nk_list awaiting_scan_turn;
+     * have a slot to scan, and the subscriptions that wait for a slot. */
+    size_t scan_slot_count;
+    struct nk_list awaiting_scan_slot;
 };
 
 struct usage_table {

@@ -5,7 +5,8 @@
  * Sweeps are paced by a window rather than by a rate, because a fixed rate could be lower than the
  * rate at which clients write keys with a TTL. The window limits the records that are planned or
  * proposed but not applied, across all shards. However many keys expire at once, a client's write
- * therefore waits behind a few milliseconds of sweeping at most. Shards with a backlog take turns.
+ * therefore waits behind a few milliseconds of sweeping at most. Shards with a backlog are swept in
+ * round-robin order.
  *
  * Nothing here is persisted. The state machine records when the next sweep is due. */
 
@@ -271,7 +272,7 @@ static void finish_plan(struct planned_sweep *planned, bool was_planned)
     } else if (was_planned) {
         propose_sweep(replica, shard, &planned->sweep);
     } else {
-        /* The job ended before the shard's turn, so the shard retains its place in the queue. */
+        /* The job ended before it reached the shard, which retains its place in the queue. */
         shard->state = SWEEP_WAITING;
         set_timer(host->expiration, shard, shard->timer.order);
     }

@@ -31,7 +31,7 @@ void replica_quarantine(struct replica *replica, enum nk_err err, const char *ac
         return;
     }
 
-    /* A corrupt replica cannot apply entries, so it is repaired without waiting for a turn. */
+    /* A corrupt replica cannot apply entries, so it is repaired without waiting for a permit. */
     replica->rebuild.stage = REBUILD_NONE;
     if (err == NK_NOT_FOUND && !replica_is_sole_member(replica)) {
         nk_log_warn(&host->env->log, "shardhost.shard",

@@ -8,12 +8,13 @@
 
 #define REVIEW_INTERVAL_US (100 * NK_US_PER_MS)
 
-/* The minimum time between choosing a host and granting it the turn. Within this time, the previous
- * holder notices that it has lost the turn or its connection to the host that granted it. */
+/* The minimum time between choosing a host and granting it the permit. Within this time, the
+ * previous holder notices that it has lost the permit or its connection to the host that granted
+ * it. */
 #define GRANT_DELAY_US     (3 * NK_US_PER_SEC)
 
 /* If a rebuild makes no progress for STALL_US, its host finishes the other rebuilds in progress and
- * then gives up the turn for YIELD_US. */
+ * then gives up the permit for YIELD_US. */
 #define STALL_US           (60 * NK_US_PER_SEC)
 #define YIELD_US           (10 * NK_US_PER_SEC)
 
@@ -31,7 +32,7 @@ struct rebuild {
     /* The shard whose rebuild started last. The search for the next shard begins after it. */
     uint32_t last_shard;
 
-    /* On the leader of the system shard, the store that has the turn from `grant_us` on, or 0. */
+    /* On the leader of the system shard, the store that has the permit from `grant_us` on, or 0. */
     uint64_t holder;
     uint64_t grant_us;
 };
@@ -47,11 +48,11 @@ void rebuild_close(struct host *host)
     host->rebuild = NULL;
 }
 
-/* ---- Granting the turn ---- */
+/* ---- Granting the permit ---- */
 
-/* Returns whether this host grants the turn. A new leader does so before it has committed an entry,
- * because its quorum may depend on a replica that must be rebuilt first. Such a leader has no
- * lease, but it resigns after an election timeout if no quorum supports it. */
+/* Returns whether this host grants the permit. A new leader does so before it has committed an
+ * entry, because its quorum may depend on a replica that must be rebuilt first. Such a leader has
+ * no lease, but it resigns after an election timeout if no quorum supports it. */
 static bool leads_system_shard(const struct host *host)
 {
     const struct replica *system = host->by_shard[host->total_shards];
@@ -63,7 +64,7 @@ static bool leads_system_shard(const struct host *host)
     return status.confirmed || !status.established;
 }
 
-static bool requests_turn(const struct host *host, uint64_t store)
+static bool requests_permit(const struct host *host, uint64_t store)
 {
     struct peers_state state;
     return store == host->identity.store
@@ -79,7 +80,7 @@ static uint64_t next_requester(const struct host *host, uint64_t previous)
         uint64_t store = peers_store_at(host->peers, i);
 
         /* The differences wrap around. */
-        if (requests_turn(host, store) && (next == 0 || store - previous < next - previous)) {
+        if (requests_permit(host, store) && (next == 0 || store - previous < next - previous)) {
             next = store;
         }
     }
@@ -91,7 +92,7 @@ static void choose_holder(struct host *host)
     struct rebuild *rebuild = host->rebuild;
     if (!leads_system_shard(host)) {
         rebuild->holder = 0;
-    } else if (rebuild->holder == 0 || !requests_turn(host, rebuild->holder)) {
+    } else if (rebuild->holder == 0 || !requests_permit(host, rebuild->holder)) {
         rebuild->holder = next_requester(host, rebuild->holder);
         if (rebuild->holder != 0) {
             uint64_t lease_us = host->config->raft.lease_ms * NK_US_PER_MS;
@@ -108,7 +109,7 @@ uint64_t rebuild_granted_store(const struct host *host)
     return host->tick_us >= host->rebuild->grant_us ? host->rebuild->holder : 0;
 }
 
-static bool has_turn(const struct host *host)
+static bool has_permit(const struct host *host)
 {
     bool granted = rebuild_granted_store(host) == host->identity.store;
     for (size_t i = 0; !granted && i < peers_count(host->peers); i++) {
@@ -197,14 +198,14 @@ static void postpone_rebuild(struct replica *replica, const char *reason)
 }
 
 /* Postpones a rebuild that cannot continue. Returns whether the rebuild is still in progress. */
-static bool review_fetch(struct replica *replica, bool turn)
+static bool review_fetch(struct replica *replica, bool permit)
 {
     struct host *host = replica->host;
     if (replica->installer.installing) {
         /* An installation cannot be canceled. */
         return true;
     }
-    if (!turn) {
+    if (!permit) {
         postpone_rebuild(replica, "the leader of the system shard no longer permits it");
     } else if (lacks_space(replica)) {
         uint64_t size_bytes = replica->last_step.offered_snapshot->size_bytes;
@@ -239,16 +240,16 @@ static bool start_rebuilds(struct host *host, size_t count_max)
     return count > 0;
 }
 
-/* Returns whether the host needs the turn. */
+/* Returns whether the host needs the permit. */
 static bool review_rebuilds(struct host *host)
 {
     struct rebuild *rebuild = host->rebuild;
-    bool turn = has_turn(host);
+    bool permit = has_permit(host);
     size_t fetching = 0;
     rebuild->pending = false;
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         rebuild->pending |= replica->rebuild.stage != REBUILD_NONE;
-        fetching += is_in_stage(replica, REBUILD_FETCHING) && review_fetch(replica, turn);
+        fetching += is_in_stage(replica, REBUILD_FETCHING) && review_fetch(replica, permit);
     }
     if (host->tick_us < rebuild->resume_us) {
         rebuild->resume_us = fetching > 0 ? host->tick_us + YIELD_US : rebuild->resume_us;
@@ -257,7 +258,7 @@ static bool review_rebuilds(struct host *host)
 
     /* A replica pins the log once it has requested its snapshot, so it does not request a snapshot
      * that would have to wait for other rebuilds. */
-    size_t limit = turn ? host->config->placement.max_concurrent_copies : 0;
+    size_t limit = permit ? host->config->placement.max_concurrent_copies : 0;
     return start_rebuilds(host, limit - nk_min_size(fetching, limit)) || fetching > 0;
 }
 

@@ -3,11 +3,11 @@
 /* Rebuilds the replicas that have diverged from their groups (verification.h).
  *
  * Such a replica stops leading and serving at once, and is later repaired from a snapshot like a
- * corrupt replica. Only the host that has the "turn" fetches these snapshots, so that a bug in the
- * comparison cannot make all hosts replace their data together. Hosts request the turn in their
- * heartbeats, and the leader of the system shard grants it in its own heartbeats.
+ * corrupt replica. Only the host that has the "permit" fetches these snapshots, so that a bug in
+ * the comparison cannot make all hosts replace their data together. Hosts request the permit in
+ * their heartbeats, and the leader of the system shard grants it in its own heartbeats.
  *
- * A replica continues to apply entries while it waits for the turn or for disk space. Its entries
+ * A replica continues to apply entries while it waits for the permit or for disk space. Its entries
  * would otherwise prevent the truncation of the log that all shards share.
  *
  * All functions must be called on the event loop thread. */
@@ -21,14 +21,14 @@ struct replica;
 void rebuild_open(struct host *host);
 void rebuild_close(struct host *host);
 
-/* Grants the turn, and starts or postpones rebuilds. Returns UINT64_MAX, because heartbeats wake
+/* Grants the permit, and starts or postpones rebuilds. Returns UINT64_MAX, because heartbeats wake
  * the host. */
 uint64_t rebuild_tick(struct host *host);
 
-/* Returns whether this host needs the turn. */
+/* Returns whether this host needs the permit. */
 bool rebuild_is_requested(const struct host *host);
 
-/* Returns the store to which this host grants the turn, or 0. */
+/* Returns the store to which this host grants the permit, or 0. */
 uint64_t rebuild_granted_store(const struct host *host);
 
 /* Takes a running replica out of service until it has been rebuilt. */

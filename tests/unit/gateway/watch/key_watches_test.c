@@ -296,7 +296,7 @@ Test(gateway_key_watches, the_scans_of_one_connection_leave_jobs_for_the_others)
     rig_settle(&rig);
     cr_expect_eq(rig.held_scan_count, scan_count + 1);
 
-    /* Each waiting watch gets its turn when an earlier scan ends. */
+    /* Each waiting watch gets a slot when an earlier scan ends. */
     for (size_t i = 0; i < COUNT; i++) {
         client_close(&clients[i]);
         rig_settle(&rig);

@@ -31,7 +31,7 @@ TestSuite(shardhost_verification, .timeout = 60);
 
 #define INTERVAL_MS  ((uint64_t)200)
 
-/* The time within which a host takes its turn and rebuilds a replica. */
+/* The time within which a host obtains the permit and rebuilds a replica. */
 #define REBUILD_MS   ((uint64_t)5000)
 
 #define SYSTEM_SHARD UINT32_MAX
@@ -78,7 +78,8 @@ static void restart_host(size_t at)
     set_interval(INTERVAL_MS);
 }
 
-/* Creates the system shard, whose leader grants the turn to rebuild. Host 0 is the first leader. */
+/* Creates the system shard, whose leader grants the permit to rebuild. Host 0 is the first
+ * leader. */
 static void create_system_shard(void)
 {
     struct host *host = host_at(0);
@@ -504,7 +505,7 @@ Test(shardhost_verification, hosts_that_cannot_reach_each_other_rebuild_in_turn)
     test_cluster_run(&cluster, 2 * REBUILD_MS);
     cr_assert_neq(is_fetching(0), is_fetching(1));
 
-    /* A host that is cut off from the other hosts loses its turn. */
+    /* A host that is cut off from the other hosts loses its permit. */
     size_t first = is_fetching(1);
     test_cluster_isolate(&cluster, first, true);
     for (uint64_t ms = 0; ms < 2 * REBUILD_MS; ms++) {
@@ -570,21 +571,21 @@ Test(shardhost_verification, blocked_copy_does_not_delay_other_repairs)
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_verification, stalled_host_gives_up_its_turn_despite_other_snapshots)
+Test(shardhost_verification, stalled_host_gives_up_its_permit_despite_other_snapshots)
 {
     open_cluster_with_copied_divergence();
     cluster.drops_snapshots = true;
     cr_assert_eq(keep(2), NK_OK);
-    unsigned hosts_with_turn = 0;
+    unsigned hosts_with_permit = 0;
     for (uint64_t ms = 0; ms < 80 * 1000; ms += 10) {
         for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
             fake_env_advance(&cluster.hosts[at].fake, 9);
             nk_counter_add(&host_at(at)->metrics.snapshot_received_bytes, 1);
-            hosts_with_turn |= (unsigned)is_fetching(at) << at;
+            hosts_with_permit |= (unsigned)is_fetching(at) << at;
         }
         test_cluster_run(&cluster, 1);
     }
-    cr_expect_eq(hosts_with_turn, 1 << 0 | 1 << 1);
+    cr_expect_eq(hosts_with_permit, 1 << 0 | 1 << 1);
     test_cluster_close(&cluster);
 }
 

@@ -81,7 +81,7 @@ static void receive(void *ctx, uint64_t store, uint64_t from, const void *conten
                           .period = pair->follows});
 }
 
-static uint64_t turn(void *ctx, uint64_t store, uint64_t now_ms)
+static uint64_t end_iteration(void *ctx, uint64_t store, uint64_t now_ms)
 {
     (void)ctx;
     (void)store;
@@ -147,7 +147,7 @@ struct mesh *mesh_open(const struct network_options *options, uint32_t append_ev
         .heartbeat_replied = ignore,
         .before_heartbeat = ignore,
         .receive = receive,
-        .iteration_end = turn,
+        .iteration_end = end_iteration,
         .release = nk_free,
         .describe = describe,
     };
