@@ -1,9 +1,9 @@
 add_subdirectory(backup/archive)
 nk_library(admin LAYER 8
   SOURCES admin.c api.c
-    backup/create.c backup/cron.c backup/deletion.c backup/locations.c backup/manager.c
-    backup/newest_backups.c backup/ownership.c backup/queue_hooks.c backup/restore.c
-    backup/restore_space.c
+    backup/create.c backup/cron.c backup/deletion.c backup/exposure.c backup/locations.c
+    backup/manager.c backup/newest_backups.c backup/ownership.c backup/queue_hooks.c
+    backup/restore.c backup/restore_space.c
     backup/retention.c backup/schedules.c backup/retrying_target.c backup/transfer_windows.c
     backup/verify.c
     jobs/maintenance.c jobs/queue.c jobs/runner.c

@@ -602,8 +602,8 @@ static enum nk_err list_backup_users(struct request *request)
     if (err == NK_OK) {
         uint8_t digest[ARCHIVE_HASH_BYTES];
         archive_manifest_hash_users(manifest, digest);
-        users_list_for_review(request->admin, manifest->users, manifest->n_users,
-                              (ProtobufCBinaryData){sizeof digest, digest}, &request->response);
+        users_list_for_review(manifest, (ProtobufCBinaryData){sizeof digest, digest},
+                              &request->response);
     }
     nk_arena_deinit(&arena);
     return err == NK_UNAUTHENTICATED ? NK_CONFLICT : err;

@@ -1,16 +1,19 @@
 /* Restores a backup by writing its records through the Raft logs of the shards. There are four
  * stages.
  *
- *   1. Check that no shard contains keys, and that the backup fits on the disks.
+ *   1. Check that the restore exposes no keys to anonymous clients, that no shard contains keys,
+ *      and that the backup fits on the disks.
  *   2. Close each shard, which then enters a new term and rejects clients. Check for keys again,
  *      because a client may have written in the meantime. Then verify all objects of the backup.
- *   3. Import the users, the missing records and the schedules. The users come first, so that they
- *      protect the records even if the restore fails and an operator accepts the shards.
- *   4. Wait until the gateways have loaded the users, and open the shards.
+ *   3. Import the users, wait until the gateways have loaded them, and import the missing records
+ *      and the schedules. The users come first, so that they protect the records even if the
+ *      restore fails and an operator accepts the shards.
+ *   4. Open the shards.
  *
  * A restore of selected shards applies these stages to those shards only, and omits the users and
  * schedules. If it replaces the shards, it ignores their keys, and deletes them at the beginning of
- * stage 3. A restore of a key range only verifies, imports and fences its imports. */
+ * stage 3. A restore of a key range only checks for exposure, verifies, imports and fences its
+ * imports. */
 
 #include "proto/binary.h"
 #include "services/admin/backup/job_types.h"
@@ -22,6 +25,7 @@
 #include "common/base/hash.h"
 #include "common/base/injected_bug.h"
 #include "common/registry/users.h"
+#include "services/admin/backup/exposure.h"
 #include "services/admin/backup/restore_space.h"
 #include "common/service/version.h"
 #include "services/admin/backup/verify.h"
@@ -69,6 +73,9 @@ struct restore {
     /* The bounds of the key range, intersected with its prefix. */
     struct nk_buf start;
     struct nk_buf limit;
+
+    /* Set once this process has given the gateways time to load the users. */
+    bool gateways_have_users;
 
     /* The ticket of the save that includes all of JobRecord.fences. */
     uint64_t fences_ticket;
@@ -138,6 +145,12 @@ static bool allows_unauthenticated(const struct job *job)
                                      : job->record->restore->allow_unauthenticated;
 }
 
+static bool assumes_anonymous_access(const struct job *job)
+{
+    return selection_of(job) != NULL ? selection_of(job)->assume_anonymous_access
+                                     : job->record->restore->assume_anonymous_access;
+}
+
 static int compare_shard_ids(const void *a, const void *b)
 {
     uint32_t left = *(const uint32_t *)a;
@@ -158,7 +171,7 @@ static bool is_destination(const struct job *job, uint32_t shard)
  * The age of the backup is subtracted from every TTL. It is computed from the median of the nodes'
  * wall clocks, because keys would expire early if the clock of this node were ahead. */
 
-static size_t count_time_reads(struct job *job)
+static size_t count_unless_opening(struct job *job)
 {
     return job->record->stage < STAGE_OPEN;
 }
@@ -396,6 +409,80 @@ static void report_corruption(struct job *job)
                        operation->backup_id);
         message_set_text(&job->operation->warning, memory);
     }
+}
+
+/* ---- Anonymous access ---- */
+
+/* Returns whether users_anonymous_of_backup is exact rather than an upper bound. */
+static bool knows_source_permissions(const struct job *job)
+{
+    const struct restore *restore = job->state;
+    return restore->manifest->anonymous != NULL || assumes_anonymous_access(job);
+}
+
+/* Returns the permissions that anonymous clients had in the cluster that made the backup. If they
+ * are unknown, returns no permissions. */
+static Norikv__V1__User source_permissions(const struct job *job)
+{
+    const struct restore *restore = job->state;
+    return knows_source_permissions(job) ? users_anonymous_of_backup(restore->manifest)
+                                         : users_denied_anonymous();
+}
+
+static bool exposes_keys(const struct job *job)
+{
+    const struct restore *restore = job->state;
+    const struct admin *admin = job->admin;
+
+    /* In this case, add_restored_users restricts anonymous clients before any key is imported. */
+    if (is_full_restore(job) && admin->context->secret != NULL && !users_have_anonymous(admin)) {
+        return false;
+    }
+    struct restored_keys keys = {
+        .range = {nk_buf_bytes(&restore->start), nk_buf_bytes(&restore->limit)}};
+    if (range_of(job) != NULL) {
+        keys.prefix = nk_bytes_of_binary(range_of(job)->prefix);
+        keys.new_prefix = nk_bytes_of_binary(range_of(job)->new_prefix);
+    }
+    Norikv__V1__User target = users_effective_anonymous(admin);
+
+    /* If this cluster made the backup, its own settings supply the missing information. */
+    if (!knows_source_permissions(job) &&
+        archive_manifest_has_origin(restore->manifest, admin->identity.cluster_id)) {
+        Norikv__V1__User bound = users_anonymous_of_backup(restore->manifest);
+        return exposure_is_possible(&bound, &target, &keys) ||
+               exposure_is_possible(&target, &target, &keys);
+    }
+    Norikv__V1__User source = source_permissions(job);
+    return exposure_is_possible(&source, &target, &keys);
+}
+
+static void reject_exposure(struct task *task)
+{
+    struct job *job = task->job;
+    if (!exposes_keys(job)) {
+        return;
+    }
+    const char *remedy = job->admin->context->secret != NULL
+                             ? "restrict their access with norikvctl user remove anonymous"
+                             : "set cluster.secret_file on all nodes";
+    if (knows_source_permissions(job)) {
+        job_fail(job,
+                 "anonymous clients could read restored keys that they could not read when %s was "
+                 "made; %s, and repeat the restore",
+                 job->operation->backup_id, remedy);
+    } else {
+        job_fail(job,
+                 "anonymous clients could read restored keys, and %s does not record whether they "
+                 "could read the original keys; %s, or use --assume-anonymous-access if the "
+                 "original cluster did not set auth.required",
+                 job->operation->backup_id, remedy);
+    }
+}
+
+static void check_exposure(struct task *task)
+{
+    task_load_users(task, reject_exposure);
 }
 
 /* ---- The shards of this cluster ---- */
@@ -887,13 +974,19 @@ static bool trusts_users(const struct job *job)
            job->record->restore->users_digest.len > 0;
 }
 
-/* An empty list leaves anonymous clients with full access, so it requires the same trust as any
- * other list. An attacker could have removed the users from the manifest. */
+/* Returns the permissions that a full restore gives to anonymous clients. An attacker could have
+ * changed them in the manifest, so they require the same trust as the other users. */
+static Norikv__V1__User restored_permissions(const struct job *job)
+{
+    return trusts_users(job) ? source_permissions(job) : users_denied_anonymous();
+}
+
 static size_t count_user_restores(struct job *job)
 {
     const struct restore *restore = job->state;
-    return is_full_restore(job) && (restore->manifest->n_users > 0 ||
-                                    (job->admin->context->secret != NULL && !trusts_users(job)));
+    return is_full_restore(job) &&
+           (restore->manifest->n_users > 0 ||
+            (job->admin->context->secret != NULL && !restored_permissions(job).admin));
 }
 
 /* Appends to the operation's warning, unless an earlier attempt has already done so. */
@@ -909,9 +1002,9 @@ static void append_warning(struct job *job, const char *warning)
     }
 }
 
-/* Adds the users from the backup exactly once. If they cannot be trusted, revokes the default
- * permissions of anonymous clients instead. The list is saved together with the ID of this
- * operation, so that a repeated attempt can be detected. */
+/* Replaces the default permissions of anonymous clients, and adds the other users from the backup
+ * exactly once if they can be trusted. The list is saved together with the ID of this operation, so
+ * that a repeated attempt can be detected. */
 static void add_restored_users(struct task *task)
 {
     struct job *job = task->job;
@@ -927,16 +1020,28 @@ static void add_restored_users(struct task *task)
                             "and anonymous lost its default permissions; list the users with "
                             "norikvctl user list --backup and add them again, or run norikvctl "
                             "user set anonymous --admin");
+    } else if (!knows_source_permissions(job)) {
+        append_warning(job,
+                       "anonymous lost its default permissions because the backup does not record "
+                       "whether auth.required was set; to grant access, run norikvctl user set "
+                       "anonymous");
     }
-    if (list->restored_through >= job->operation->id) {
+
+    /* An admin process of version 0.10.0 may have restored the users without this entry. */
+    Norikv__V1__User anonymous = restored_permissions(job);
+    bool adds_anonymous = !anonymous.admin && !users_have_anonymous(job->admin);
+    bool adds_users = list->restored_through < job->operation->id;
+    if (!adds_anonymous && !adds_users) {
         return;
     }
-    if (trusts_users(job)) {
-        for (size_t i = 0; i < restore->manifest->n_users; i++) {
+    for (size_t i = 0; i < restore->manifest->n_users && adds_users && trusts_users(job); i++) {
+        if (strcmp(restore->manifest->users[i]->name, NK_USER_ANONYMOUS) != 0) {
             users_restore(job->admin, restore->manifest->users[i]);
         }
-    } else {
-        Norikv__V1__User anonymous = users_denied_anonymous();
+    }
+
+    /* This entry comes last, so that it cannot displace a user from a full list. */
+    if (adds_anonymous) {
         users_restore(job->admin, &anonymous);
     }
 
@@ -951,9 +1056,23 @@ static void restore_users(struct task *task)
     task_load_users(task, add_restored_users);
 }
 
-static size_t count_waits(struct job *job)
+/* A partial restore also waits if it depends on anonymous access being restricted, because an
+ * operator may have restricted it just now. */
+static size_t count_waits_before_import(struct job *job)
 {
-    return is_full_restore(job);
+    return is_full_restore(job) || !source_permissions(job).admin;
+}
+
+/* Version 0.10.0 does not wait before the import, so a job that resumes in the last stage waits
+ * there. */
+static size_t count_waits_before_opening(struct job *job)
+{
+    return is_full_restore(job) && !((struct restore *)job->state)->gateways_have_users;
+}
+
+static void finish_wait(struct job *job)
+{
+    ((struct restore *)job->state)->gateways_have_users = true;
 }
 
 static void pause_if_users_exist(struct task *task)
@@ -963,9 +1082,9 @@ static void pause_if_users_exist(struct task *task)
     }
 }
 
-/* Gives the gateways time to load the users, so that they enforce access control before the shards
- * open. It checks the cluster's users, because the manifest is not loaded if the job resumes in
- * this stage. */
+/* Gives the gateways time to load the users, so that they enforce access control before clients can
+ * reach the restored keys. It checks the cluster's users, because the manifest is not loaded if the
+ * job resumes in the last stage. */
 static void wait_for_gateways(struct task *task)
 {
     task_load_users(task, pause_if_users_exist);
@@ -1042,8 +1161,9 @@ static void release_restore(struct job *job)
 }
 
 static const struct step steps[] = {
-    {.name = "reading the time", .count = count_time_reads, .begin = read_cluster_time},
+    {.name = "reading the time", .count = count_unless_opening, .begin = read_cluster_time},
     {.name = "reading the manifest", .count = count_load, .begin = load_manifest},
+    {.name = "checking anonymous access", .count = count_unless_opening, .begin = check_exposure},
     {"checking for existing keys", STAGE_CHECK_EMPTY, count_shards, SHARDS_PARALLEL,
      check_shard_is_empty, check_space},
     {"closing shards", STAGE_CLOSE, count_shards, SHARDS_PARALLEL, close_shard, NULL},
@@ -1054,10 +1174,12 @@ static const struct step steps[] = {
     {"deleting existing keys", STAGE_IMPORT, count_shards_to_clear, SHARDS_PARALLEL, clear_shard,
      NULL},
     {"restoring users", STAGE_IMPORT, count_user_restores, 1, restore_users, NULL},
+    {"waiting for gateways", STAGE_IMPORT, count_waits_before_import, 1, wait_for_gateways,
+     finish_wait},
     {"restoring shards", STAGE_IMPORT, count_imports, IMPORT_PARALLEL, import_shard,
      restore_schedules},
     {"fencing imports", STAGE_OPEN, count_fences, SHARDS_PARALLEL, fence_shard, clear_fences},
-    {"waiting for gateways", STAGE_OPEN, count_waits, 1, wait_for_gateways, NULL},
+    {"waiting for gateways", STAGE_OPEN, count_waits_before_opening, 1, wait_for_gateways, NULL},
     {"opening shards", STAGE_OPEN, count_shards, SHARDS_PARALLEL, open_shard,
      report_restore_result},
     {0},

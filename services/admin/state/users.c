@@ -362,6 +362,41 @@ void users_list(const struct admin *admin, struct nk_buf *response)
     message_free(listing);
 }
 
+user_message users_effective_anonymous(const struct admin *admin)
+{
+    if (admin->context->secret == NULL || admin->config->auth.required) {
+        return anonymous(admin->context->secret == NULL);
+    }
+    const user_message *stored = find_user(admin, NK_USER_ANONYMOUS);
+    return stored != NULL ? *stored : anonymous(true);
+}
+
+bool users_have_anonymous(const struct admin *admin)
+{
+    return find_user(admin, NK_USER_ANONYMOUS) != NULL;
+}
+
+user_message users_anonymous_of_backup(const Norikv__Internal__V1__Manifest *manifest)
+{
+    const user_message *entry = manifest->anonymous;
+    for (size_t i = 0; i < manifest->n_users && entry == NULL; i++) {
+        entry = is_anonymous(manifest->users[i]) ? manifest->users[i] : NULL;
+    }
+
+    /* Only the permissions are copied, because a forged entry could have a name and a token. */
+    user_message user = anonymous(entry == NULL || entry->admin);
+    if (entry != NULL) {
+        user.operator_ = entry->operator_;
+        user.read = entry->read;
+        user.n_read = entry->n_read;
+        user.write = entry->write;
+        user.n_write = entry->n_write;
+    }
+    bool valid =
+        prefixes_are_valid(user.read, user.n_read) && prefixes_are_valid(user.write, user.n_write);
+    return valid ? user : anonymous(false);
+}
+
 void users_restore(struct admin *admin, const user_message *user)
 {
     char memory[1];
@@ -401,22 +436,17 @@ static bool prepare_review(user_message *user)
     return valid;
 }
 
-void users_list_for_review(const struct admin *admin, user_message *const *users, size_t count,
-                           ProtobufCBinaryData digest, struct nk_buf *response)
+void users_list_for_review(Norikv__Internal__V1__Manifest *manifest, ProtobufCBinaryData digest,
+                           struct nk_buf *response)
 {
-    user_message default_anonymous = anonymous(!admin->config->auth.required);
+    user_message first = users_anonymous_of_backup(manifest);
     Norikv__V1__ListUsersResponse listing = NORIKV__V1__LIST_USERS_RESPONSE__INIT;
     listing.users_digest = digest;
-    listing.users = nk_alloc((count + 1) * sizeof *listing.users);
-    listing.users[listing.n_users++] = &default_anonymous;
-    for (size_t i = 0; i < count; i++) {
-        if (!prepare_review(users[i])) {
-            continue;
-        }
-        if (!is_anonymous(users[i])) {
-            listing.users[listing.n_users++] = users[i];
-        } else if (listing.users[0] == &default_anonymous) {
-            listing.users[0] = users[i];
+    listing.users = nk_alloc((manifest->n_users + 1) * sizeof *listing.users);
+    listing.users[listing.n_users++] = &first;
+    for (size_t i = 0; i < manifest->n_users; i++) {
+        if (!is_anonymous(manifest->users[i]) && prepare_review(manifest->users[i])) {
+            listing.users[listing.n_users++] = manifest->users[i];
         }
     }
     nk_pack(&listing.base, response);

@@ -25,6 +25,19 @@ void users_list(const struct admin *admin, struct nk_buf *response);
  * caller must free the copy with message_free. */
 Norikv__V1__User *users_copy_without_tokens(const Norikv__V1__User *user);
 
+/* Returns the permissions of anonymous clients, taking into account the settings of this process.
+ * The result points into the user list. */
+Norikv__V1__User users_effective_anonymous(const struct admin *admin);
+
+/* Returns whether the user list has an entry for anonymous, which overrides the default
+ * permissions. */
+bool users_have_anonymous(const struct admin *admin);
+
+/* Returns the permissions that anonymous clients had in the cluster that made a backup. If the
+ * manifest lacks the field `anonymous`, the result is only an upper bound, because auth.required
+ * may have been set. The result points into the manifest. */
+Norikv__V1__User users_anonymous_of_backup(const Norikv__Internal__V1__Manifest *manifest);
+
 /* Adds a user from a backup, without its previous tokens, unless a user with the same name or token
  * exists. If the entry for anonymous cannot be stored, anonymous access is denied. */
 void users_restore(struct admin *admin, const Norikv__V1__User *user);
@@ -33,6 +46,6 @@ void users_restore(struct admin *admin, const Norikv__V1__User *user);
 Norikv__V1__User users_denied_anonymous(void);
 
 /* Encodes the ListUsersResponse with which an administrator reviews the users of a backup. The list
- * starts with anonymous, even if the backup has no such entry. Modifies `users`. Thread-safe. */
-void users_list_for_review(const struct admin *admin, Norikv__V1__User *const *users, size_t count,
-                           ProtobufCBinaryData digest, struct nk_buf *response);
+ * starts with anonymous, even if the backup has no such entry. Modifies the users. Thread-safe. */
+void users_list_for_review(Norikv__Internal__V1__Manifest *manifest, ProtobufCBinaryData digest,
+                           struct nk_buf *response);

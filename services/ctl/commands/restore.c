@@ -29,6 +29,9 @@ static const char help[] =
     "target can add users to an unencrypted backup, so its users are omitted by default, and\n"
     "anonymous clients lose their default permissions.\n"
     "\n"
+    "A restore fails if anonymous clients could read restored keys that they could not read\n"
+    "when the backup was made.\n"
+    "\n"
     "  --prefix TEXT     restore the keys that start with TEXT; \"\" selects all keys\n"
     "  --start KEY       restore the keys that are greater than or equal to KEY\n"
     "  --end KEY         restore the keys that are less than KEY\n"
@@ -41,6 +44,9 @@ static const char help[] =
     "                    terminal, the command asks for confirmation\n"
     "  --allow-unauthenticated\n"
     "                    accept an unencrypted backup although backup.key_file is set\n"
+    "  --assume-anonymous-access\n"
+    "                    assume that auth.required was not set when the backup was made;\n"
+    "                    applies only to the backups of versions before 0.11.0\n"
     "  --yes             do not ask for confirmation\n"
     "  --skip-corrupt    skip and report the shards that are corrupt or missing in the "
     "backup\n" CTL_NO_WAIT_HELP CTL_ADMIN_HELP "\n"
@@ -104,6 +110,7 @@ enum ctl_exit ctl_restore(int argc, char **argv)
     bool skip_corrupt = false;
     bool restore_users = false;
     bool allow_unauthenticated = false;
+    bool assume_anonymous_access = false;
     const struct ctl_option options[] = {
         CTL_COMMON_OPTIONS(&command.common),
         CTL_NO_WAIT_OPTION(&command),
@@ -118,6 +125,7 @@ enum ctl_exit ctl_restore(int argc, char **argv)
         {"--skip-corrupt", CTL_OPTION_FLAG, &skip_corrupt},
         {"--restore-users", CTL_OPTION_FLAG, &restore_users},
         {"--allow-unauthenticated", CTL_OPTION_FLAG, &allow_unauthenticated},
+        {"--assume-anonymous-access", CTL_OPTION_FLAG, &assume_anonymous_access},
     };
     if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 1, 1)) {
         return ctl_admin_end(&command);
@@ -148,6 +156,7 @@ enum ctl_exit ctl_restore(int argc, char **argv)
         request.skip_corrupt = skip_corrupt;
         request.range = has_range ? &range : NULL;
         request.allow_unauthenticated = allow_unauthenticated;
+        request.assume_anonymous_access = assume_anonymous_access;
         request.keep_existing = keep_existing;
         request.replace = replace;
         if (shards != NULL) {

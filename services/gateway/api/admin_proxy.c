@@ -118,6 +118,7 @@ static bool convert_shard_restore(const struct gateway_request *request, struct 
         selection.keep_existing = restore->keep_existing;
         selection.replace = restore->replace;
         selection.allow_unauthenticated = restore->allow_unauthenticated;
+        selection.assume_anonymous_access = restore->assume_anonymous_access;
         nk_pack(&selection.base, out);
     }
     norikv__v1__restore_request__free_unpacked(restore, NULL);

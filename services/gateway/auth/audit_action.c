@@ -4,6 +4,7 @@
 
 #include "common/base/units.h"
 #include "common/service/shard_list.h"
+#include "proto/binary.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "proto/wire.h"
 
@@ -107,6 +108,21 @@ static bool append_recovery(struct nk_bytes message, struct nk_buf *out)
     return true;
 }
 
+/* Appends the prefix even if it is empty, so that the action differs from a full restore. */
+static void append_range(struct nk_buf *out, const Norikv__V1__RestoreRange *range)
+{
+    append_bytes(out, " prefix=", nk_bytes_of_binary(range->prefix));
+    if (range->start.len > 0) {
+        append_bytes(out, " start=", nk_bytes_of_binary(range->start));
+    }
+    if (range->end.len > 0) {
+        append_bytes(out, " end=", nk_bytes_of_binary(range->end));
+    }
+    if (range->new_prefix.len > 0) {
+        append_bytes(out, " to_prefix=", nk_bytes_of_binary(range->new_prefix));
+    }
+}
+
 static bool append_restore(struct nk_bytes message, struct nk_buf *out)
 {
     Norikv__V1__RestoreRequest *request =
@@ -116,6 +132,10 @@ static bool append_restore(struct nk_bytes message, struct nk_buf *out)
     }
     append_number(out, " allow_unauthenticated=", request->allow_unauthenticated != 0);
     append_number(out, " restore_users=", request->n_shards == 0 && request->users_digest.len > 0);
+    append_number(out, " assume_anonymous_access=", request->assume_anonymous_access != 0);
+    if (request->range != NULL) {
+        append_range(out, request->range);
+    }
     append_shards(out, request->shards, request->n_shards);
     append_number(out, " replace=", request->replace != 0);
     norikv__v1__restore_request__free_unpacked(request, NULL);

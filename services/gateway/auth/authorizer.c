@@ -14,9 +14,10 @@
 #include "services/gateway/auth/users.h"
 #include "proto/wire.h"
 
-/* The key range in a Restore request. A restore without a range also replaces the users. */
+/* The fields of a Restore request that determine the required permission. */
 #define RESTORE_RANGE_FIELD     4
 #define RESTORE_SHARDS_FIELD    7
+#define RESTORE_ASSUME_FIELD    10
 
 /* The interval at which the metrics of expiring tokens are updated. */
 #define TOKEN_COUNT_INTERVAL_US NK_US_PER_SEC
@@ -541,21 +542,25 @@ enum nk_err gateway_authorizer_check_range(struct gateway_authorizer *authorizer
 
 /* ---- Requests ---- */
 
-/* Returns the permission that an Admin call requires. */
+/* Returns the permission that an Admin call requires. Anonymous clients may neither start a full
+ * restore, which replaces the users, nor declare that they could read the keys of a backup. */
 static enum gateway_permission required_permission(const struct gateway_authorizer *authorizer,
                                                    const struct gateway_request *request)
 {
-    bool restores_users = request->op == GATEWAY_OP_RESTORE && authorizer->context->secret != NULL;
+    bool is_checked = request->op == GATEWAY_OP_RESTORE && authorizer->context->secret != NULL;
+    bool restores_users = is_checked;
+    bool assumes_access = false;
     size_t position = 0;
     struct wire_field field;
-    while (restores_users && wire_next(request->message, &position, &field) == NK_OK) {
+    while (is_checked && wire_next(request->message, &position, &field) == NK_OK) {
         /* A packed list of shards may be empty, in which case it selects nothing. */
         bool selects_shards = field.number == RESTORE_SHARDS_FIELD &&
                               (field.type != WIRE_BYTES || field.bytes.size > 0);
-        restores_users = field.number != RESTORE_RANGE_FIELD && !selects_shards;
+        restores_users &= field.number != RESTORE_RANGE_FIELD && !selects_shards;
+        assumes_access |= field.number == RESTORE_ASSUME_FIELD;
     }
-    return restores_users ? GATEWAY_PERMISSION_MANAGE_USERS
-                          : gateway_operation_of(request->op)->permission;
+    return restores_users || assumes_access ? GATEWAY_PERMISSION_MANAGE_USERS
+                                            : gateway_operation_of(request->op)->permission;
 }
 
 enum nk_err gateway_authorizer_check_admin(struct gateway_authorizer *authorizer,

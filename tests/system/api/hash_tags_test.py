@@ -68,7 +68,8 @@ class HashTags(backups.Test):
             cluster = self.start_cluster(1, SHARDS)
             backup_id, = cluster.backups()
             self.assertIn("without hash tags",
-                          cluster.json("restore", backup_id, *options)["warning"])
+                          cluster.json("restore", backup_id, "--assume-anonymous-access",
+                                       *options)["warning"])
             self.assertEqual(cluster.mismatched_keys(values), [])
             cluster.destroy()
 

@@ -14,8 +14,8 @@ from support.faulty_s3 import FaultyS3
 OLD_KEY, NEW_KEY = "11" * 32, "22" * 32
 FORGED_TOKEN = "f" * 64
 
-# The field number of Manifest.users.
-MANIFEST_USERS = 4
+# The field numbers of Manifest.users and Manifest.anonymous.
+MANIFEST_USERS, MANIFEST_ANONYMOUS = 4, 8
 
 
 def sha256(data):
@@ -169,7 +169,8 @@ class Encryption(backups.Test):
             self.expect_error(cluster.ctl(*words), 1, "is not authenticated")
             cluster.json(*words, "--allow-unauthenticated")
         self.assertLessEqual({f"Restore {plain} allow_unauthenticated=1{options}"
-                              for options in ("", " shards=0-1 replace=1")}, self.actions(cluster))
+                              for options in (" prefix=", " shards=0-1 replace=1")},
+                             self.actions(cluster))
         cluster.back_up()
         self.restart(node, NEW_KEY, OLD_KEY)
         newest = cluster.back_up()
@@ -254,8 +255,12 @@ class Encryption(backups.Test):
         old.destroy()
         manifest, = self.files("*/backups/*")
         fields = parse_fields(manifest.read_bytes()[12:-32])
-        without_users = [field for field in fields if field[0] != MANIFEST_USERS]
-        self.assertEqual(len(without_users), len(fields) - 1)
+        without_users = [field for field in fields
+                         if field[0] not in (MANIFEST_USERS, MANIFEST_ANONYMOUS)]
+        self.assertEqual(len(without_users), len(fields) - 2)
+        user = clients.stub_module("norikv.v1.admin_pb2").User
+        forged = [*without_users,
+                  (MANIFEST_ANONYMOUS, user(name="other", admin=True).SerializeToString())]
 
         def restore(forged_fields, *options):
             write_manifest(manifest, forged_fields)
@@ -265,12 +270,13 @@ class Encryption(backups.Test):
             return result.stderr, self.statuses(new, None)[0]
 
         self.assertEqual(restore(without_users)[1], 401)
-        review, status = restore(without_users, "--restore-users")
+        self.assertEqual(restore(without_users, "--restore-users")[1], 401)
+        self.assertEqual(restore(forged)[1], 401)
+        review, status = restore(forged, "--restore-users")
         self.assertRegex(review, "anonymous +none +admin ")
         self.assertEqual(status, 200)
 
         # These users leave no space for the entry of anonymous.
-        user = clients.stub_module("norikv.v1.admin_pb2").User
         padding = [(MANIFEST_USERS, user(name=f"u{i}", certificate=True).SerializeToString())
                    for i in range(1024)]
         self.assertEqual(restore(padding + fields, "--restore-users")[1], 401)

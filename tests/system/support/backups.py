@@ -19,10 +19,9 @@ def wait_until_stalled(cluster, operation, step):
     harness.wait_for(is_stalled, f"the operation to stall while {step}")
 
 
-@contextlib.contextmanager
-def stalled_restore(cluster, s3, *words, after_objects=0):
-    """Starts a restore from a FaultyS3, and yields its operation ID. The import reads
-    `after_objects` objects, and then stalls until the `with` block exits."""
+def import_faults(after_objects=0):
+    """Returns a function for FaultyS3.injecting that stalls the import of a restore once it has
+    read `after_objects` objects."""
     reads = collections.Counter()
     lock = threading.Lock()
 
@@ -34,8 +33,14 @@ def stalled_restore(cluster, s3, *words, after_objects=0):
         with lock:
             reads[path] += 1
             return 503 if reads.total() - len(reads) > after_objects else None
+    return choose_fault
 
-    with s3.injecting(choose_fault):
+
+@contextlib.contextmanager
+def stalled_restore(cluster, s3, *words, after_objects=0):
+    """Starts a restore from a FaultyS3, and yields its operation ID. The import reads
+    `after_objects` objects, and then stalls until the `with` block exits."""
+    with s3.injecting(import_faults(after_objects)):
         operation = cluster.json("restore", *words, "--no-wait")["id"]
         wait_until_stalled(cluster, operation, "restoring shards")
         yield operation

@@ -192,7 +192,8 @@ archive_manifest_require_authentic(const struct archive *archive,
                                    const Norikv__Internal__V1__Manifest *manifest,
                                    struct nk_text *reason);
 
-/* Computes a hash of the manifest's users, including their credentials. */
+/* Computes a hash of the manifest's users, including their credentials and the permissions of
+ * anonymous clients. */
 void archive_manifest_hash_users(const Norikv__Internal__V1__Manifest *manifest,
                                  uint8_t out_sha256[ARCHIVE_HASH_BYTES]);
 

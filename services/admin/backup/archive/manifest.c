@@ -290,6 +290,9 @@ void archive_manifest_hash_users(const Norikv__Internal__V1__Manifest *manifest,
     list.n_users = manifest->n_users;
     struct nk_buf packed = {0};
     nk_pack(&list.base, &packed);
+    Norikv__Internal__V1__Manifest permissions = NORIKV__INTERNAL__V1__MANIFEST__INIT;
+    permissions.anonymous = manifest->anonymous;
+    nk_pack(&permissions.base, &packed);
     archive_hash(nk_buf_bytes(&packed), out_sha256);
     nk_buf_deinit(&packed);
 }
