@@ -14,7 +14,7 @@
  * DNS rebinding, in which a web page points its own host name at the server's address. */
 
 #include "exchange.h"
-#include "server.h"
+#include "http.h"
 
 /* Returns whether the request may proceed, and sends an error response if it may not. Returns
  * false without a response if the request must wait until the handler has loaded its users. Must be

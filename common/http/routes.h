@@ -3,7 +3,7 @@
 /* The health, metrics and settings routes that every process serves. */
 
 #include "exchange.h"
-#include "server.h"
+#include "http.h"
 
 /* Responds to the request and returns true if its path is one of these routes. */
 bool routes_serve(struct exchange *exchange, const struct http_server_options *options);

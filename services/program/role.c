@@ -9,7 +9,7 @@
 #include "common/env_posix/env_posix.h"
 #include "common/env_zmq/env_zmq.h"
 #include "common/meta_lmdb/meta_lmdb.h"
-#include "common/http/server.h"
+#include "common/http/http.h"
 #include "common/service/version.h"
 
 /* Opens, runs and closes a role. Closing a component that was never opened does nothing, so a

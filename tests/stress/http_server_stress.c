@@ -14,7 +14,7 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
-#include "common/http/server.h"
+#include "common/http/http.h"
 
 #define CLIENTS       6u
 #define REQUESTS_EACH 3000u

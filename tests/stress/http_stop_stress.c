@@ -20,7 +20,7 @@
 #include "common/base/mpsc.h"
 #include "common/base/prng.h"
 #include "common/env_posix/env_posix.h"
-#include "common/http/server.h"
+#include "common/http/http.h"
 #include "tests/stress/thread.h"
 
 #define CLIENTS       4

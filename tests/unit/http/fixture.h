@@ -5,7 +5,7 @@
 #include <pthread.h>
 
 #include "common/env_posix/env_posix.h"
-#include "common/http/server.h"
+#include "common/http/http.h"
 
 /* The test handler serves these routes for every method:
  *

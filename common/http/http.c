@@ -14,7 +14,7 @@
  *     still sending may then miss the response. Responses are therefore deferred to the last call
  *     unless the body is too large to discard. */
 
-#include "server.h"
+#include "http.h"
 
 #include <errno.h>
 #include <linux/tcp.h>
