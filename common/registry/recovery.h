@@ -8,7 +8,11 @@
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 
 /* The key of norikv.internal.v1.AdminState in the system shard. */
-#define NK_ADMIN_STATE_KEY "admin"
+#define NK_ADMIN_STATE_KEY        "admin"
+
+/* The salvage of a single node replaces the bytes of the cluster ID that precede this offset. The
+ * other bytes are the cluster's lineage, which never changes. */
+#define NK_CLUSTER_LINEAGE_OFFSET 8
 
 /* Returns a term that exceeds every term that a lost replica can have reached, given the highest
  * known term and the Unix time. The caller must reject a result above UINT32_MAX. */

@@ -79,7 +79,7 @@ static enum nk_err read_backup(const struct archive *archive, const char *id,
         err = *out_done ? NK_OK : archive_manifest_require_authentic(archive, manifest, reason);
         *out_done = *out_done || (err == NK_OK && add_manifest(manifest, marks, backups));
     } else if (err == NK_UNAUTHENTICATED) {
-        *out_done = memcmp(label.origin, identity->cluster_id, sizeof label.origin) != 0;
+        *out_done = !archive_origin_matches(label.origin, identity->cluster_id);
     }
     if (err == NK_UNAUTHENTICATED && !*out_done && !backups->skipped_unauthenticated) {
         backups->skipped_unauthenticated = true;

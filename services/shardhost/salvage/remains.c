@@ -220,8 +220,15 @@ static void follow_commands(struct shard_remains *shard)
         }
         struct nk_bytes payload = nk_bytes_of(replay->payloads.data + entry->offset, entry->size);
         kv_time_follow(&shard->time, payload);
-        shard->ends_with_restore = kv_command_has_op(payload, KV_OP_RESTORE);
-        if (shard->ends_with_restore) {
+        bool is_restore = kv_command_has_op(payload, KV_OP_RESTORE);
+
+        /* In a system shard that has data, a salvage begins its term with the command that keeps
+         * the backup directory. That command does not indicate a loss. */
+        raft_term previous_term = i > 0 ? replay->entries[i - 1].term : replay->applied.term;
+        if (!is_restore || previous_term == 0 || previous_term == entry->term) {
+            shard->ends_with_restore = is_restore;
+        }
+        if (is_restore) {
             struct nk_arena arena;
             kv_arena_init(&arena);
             kv_restore_follow(&shard->restore, payload, &arena);

@@ -33,7 +33,8 @@ struct shard_remains {
     /* The timestamp of the last command. */
     struct kv_time time;
 
-    /* The restore phase after the last command, and whether that command is a restore command. */
+    /* The restore phase after the last command, and whether that command is a restore command. The
+     * command with which a salvage keeps the backup directory is skipped. */
     struct kv_restore restore;
     bool ends_with_restore;
 

@@ -3,7 +3,8 @@
  *   1. Write the new log to NEW_LOG. In a cluster, link the intact tables into salvaged/<number>/.
  *   2. Delete the identity, so that the node cannot start until the salvage is complete.
  *   3. Move the corrupt tables and the old log to salvaged/<number>/, and rename the new log.
- *   4. Write the registry, and then the new identity.
+ *   4. On a single node, delete the metadata of the other roles, and write the registry.
+ *   5. Write the new identity.
  *
  * After a crash, the next salvage starts over from whichever log is in place. */
 
@@ -12,8 +13,11 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
+#include "common/base/codec.h"
+#include "common/base/hash.h"
 #include "common/registry/recovery.h"
 #include "common/registry/registry_file.h"
+#include "proto/binary.h"
 #include "proto/frame.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/lifecycle/data_dir.h"
@@ -40,6 +44,9 @@ struct salvage {
     /* Set if no other node can have a replica, so that the groups can be restarted at once. */
     bool alone;
     struct identity identity;
+
+    /* The cluster ID that the salvage of a single node replaces. */
+    uint8_t former_cluster_id[NK_CLUSTER_ID_BYTES];
 
     /* The directory that receives the old files. */
     char directory[NAME_BYTES / 2];
@@ -141,6 +148,17 @@ static bool needs_salvage(const struct salvage *salvage)
 
 /* ---- The registry ---- */
 
+/* Makes the new store a cluster of its own. The data directory may be an old copy of a node that
+ * has gained peers since, and they would adopt the recovery and discard their newer data. Every
+ * protocol rejects another cluster ID. The lineage remains, because it identifies the backups. */
+static void replace_cluster_id(struct salvage *salvage)
+{
+    uint8_t *id = salvage->registry.cluster_id;
+    memcpy(salvage->former_cluster_id, id, NK_CLUSTER_ID_BYTES);
+    _Static_assert(NK_CLUSTER_LINEAGE_OFFSET == sizeof(uint64_t), "the lineage must not change");
+    nk_put_u64(id, nk_xxh64(nk_bytes_of(id, NK_CLUSTER_ID_BYTES), salvage->identity.store) | 1);
+}
+
 /* Issues the registry of a recovery in which the new store is the only survivor. */
 static enum nk_err issue_salvage_registry(struct salvage *salvage, struct nk_text *reason)
 {
@@ -153,6 +171,7 @@ static enum nk_err issue_salvage_registry(struct salvage *salvage, struct nk_tex
         nk_text_add(reason, "the new Raft term would exceed 2^32; check the clock");
         return NK_CONFLICT;
     }
+    replace_cluster_id(salvage);
     registry->recovery_term = (uint32_t)term;
     registry->version = (struct nk_registry_version){.recovery = registry->version.recovery + 1};
     nk_free(registry->recreated_shards);
@@ -242,8 +261,8 @@ static void stage_entries(struct raftlog *log, uint32_t id, const struct replay 
 }
 
 /* The command repeats the last timestamp, so that log time continues as after a restart. */
-static void stage_first_command(const struct salvage *salvage, struct raftlog *log, uint32_t id,
-                                const Norikv__Internal__V1__RestoreCommand *command)
+static void stage_command(const struct salvage *salvage, struct raftlog *log, uint32_t id,
+                          uint64_t index, const Norikv__Internal__V1__RestoreCommand *command)
 {
     const struct shard_remains *shard = &salvage->remains.shards[id];
     struct kv_stamp stamp = {.time = shard->time};
@@ -258,7 +277,7 @@ static void stage_first_command(const struct salvage *salvage, struct raftlog *l
         .kind = RAFTLOG_ENTRY,
         .shard = id,
         .term = salvage->registry.recovery_term,
-        .index = remains_last_position(shard).index + 1,
+        .index = index,
         .entry_kind = RAFT_ENTRY_COMMAND,
         .payload = nk_buf_bytes(&payload),
     };
@@ -267,8 +286,34 @@ static void stage_first_command(const struct salvage *salvage, struct raftlog *l
     nk_buf_deinit(&request);
 }
 
+/* Stages a command that keeps the backups in their directory, whose default name is the cluster ID.
+ * The command prepends its value to the admin state, so a directory that is already recorded takes
+ * priority. */
+static void stage_backup_directory(const struct salvage *salvage, struct raftlog *log,
+                                   uint64_t index)
+{
+    Norikv__Internal__V1__BackupOwnership ownership = NORIKV__INTERNAL__V1__BACKUP_OWNERSHIP__INIT;
+    ownership.directory =
+        nk_binary_of(nk_bytes_of(salvage->former_cluster_id, sizeof salvage->former_cluster_id));
+    Norikv__Internal__V1__AdminState state = NORIKV__INTERNAL__V1__ADMIN_STATE__INIT;
+    state.ownership = &ownership;
+    struct nk_buf value = {0};
+    nk_pack(&state.base, &value);
+    Norikv__Internal__V1__RestoredRecord record = NORIKV__INTERNAL__V1__RESTORED_RECORD__INIT;
+    record.key = nk_binary_of(nk_bytes_of_string(NK_ADMIN_STATE_KEY));
+    record.value = nk_binary_of(nk_buf_bytes(&value));
+    Norikv__Internal__V1__SurvivorPosition survivor = NORIKV__INTERNAL__V1__SURVIVOR_POSITION__INIT;
+    Norikv__Internal__V1__RestoreCommand command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
+    command.survivor = &survivor;
+    command.records = (Norikv__Internal__V1__RestoredRecord *[]){&record};
+    command.n_records = 1;
+    stage_command(salvage, log, system_shard_of(salvage), index, &command);
+    nk_buf_deinit(&value);
+}
+
 /* Stages the command with which a recovery restarts a shard that may have lost writes. */
-static void stage_closure(const struct salvage *salvage, struct raftlog *log, uint32_t id)
+static void stage_closure(const struct salvage *salvage, struct raftlog *log, uint32_t id,
+                          uint64_t index)
 {
     const struct shard_remains *shard = &salvage->remains.shards[id];
     struct lsm_sequence last = remains_last_position(shard);
@@ -282,7 +327,7 @@ static void stage_closure(const struct salvage *salvage, struct raftlog *log, ui
         };
         struct nk_recovery_system_command first;
         if (nk_recovery_system_command_init(&first, &restart) != NULL) {
-            stage_first_command(salvage, log, id, &first.command);
+            stage_command(salvage, log, id, index, &first.command);
         }
         nk_recovery_system_command_deinit(&first);
         return;
@@ -294,7 +339,7 @@ static void stage_closure(const struct salvage *salvage, struct raftlog *log, ui
     Norikv__Internal__V1__RestoreCommand command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
     command.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__AWAIT;
     command.survivor = &survivor;
-    stage_first_command(salvage, log, id, &command);
+    stage_command(salvage, log, id, index, &command);
 }
 
 static void collect_file_name(void *visitor, const char *name)
@@ -350,12 +395,16 @@ static enum nk_err write_new_log(const struct salvage *salvage)
     }
     for (uint32_t id = 0; err == NK_OK && id < salvage->remains.shard_count; id++) {
         const struct shard_remains *shard = &salvage->remains.shards[id];
-        if (salvage->alone || remains_last_position(shard).index > 0) {
+        uint64_t last_index = remains_last_position(shard).index;
+        if (salvage->alone || last_index > 0) {
             stage_replica(salvage, log, id);
             stage_entries(log, id, &shard->replay);
         }
+        if (salvage->alone && id == system_shard_of(salvage) && last_index > 0) {
+            stage_backup_directory(salvage, log, ++last_index);
+        }
         if (salvage->alone && !shard->complete) {
-            stage_closure(salvage, log, id);
+            stage_closure(salvage, log, id, ++last_index);
         }
         if (raftlog_staged_bytes(log) >= options.segment_bytes) {
             err = sync_staged_records(log);
@@ -465,9 +514,30 @@ static enum nk_err replace_files(struct salvage *salvage)
     return err == NK_OK ? settle_new_log(salvage->fs) : err;
 }
 
+/* Deletes the metadata of the node's other roles, which binds them to the former cluster ID. They
+ * rebuild it at their next start, as they do after corruption. */
+static enum nk_err remove_metadata_of_other_roles(const struct nk_fs *fs)
+{
+    static const char *const directories[] = {"meta/gossip", "meta/gateway", "meta/admin"};
+    enum nk_err err = NK_OK;
+    for (size_t i = 0; err == NK_OK && i < NK_COUNT_OF(directories); i++) {
+        char path[NAME_BYTES];
+        (void)snprintf(path, sizeof path, "%s/data.mdb", directories[i]);
+        err = nk_fs_remove(fs, path);
+        if (err == NK_OK || err == NK_NOT_FOUND) {
+            err = nk_fs_sync_dir(fs, directories[i]);
+        }
+        err = err == NK_NOT_FOUND ? NK_OK : err;
+    }
+    return err;
+}
+
 static enum nk_err write_new_metadata(struct salvage *salvage, struct nk_text *reason)
 {
-    enum nk_err err = salvage->alone ? write_registry(salvage) : NK_OK;
+    enum nk_err err = salvage->alone ? remove_metadata_of_other_roles(salvage->fs) : NK_OK;
+    if (err == NK_OK && salvage->alone) {
+        err = write_registry(salvage);
+    }
     if (err == NK_OK) {
         err = replica_ids_remove(salvage->context);
     }
@@ -543,6 +613,9 @@ static void report_single_node(const struct salvage *salvage, struct nk_buf *out
                       "schedules.%s\n",
                       salvage->context->secret != NULL ? " Anonymous access is now denied." : "");
     }
+    nk_buf_printf(out,
+                  "The node has a new cluster ID. If any role runs separately, stop it, delete "
+                  "meta/ROLE/data.mdb in its data_dir, and start it again.\n");
     nk_buf_printf(out, "Start the node%s.\n",
                   closed > 0 ? ", and run \"norikvctl recover\" to see how to reopen each shard"
                              : "");

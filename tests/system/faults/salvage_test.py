@@ -305,6 +305,59 @@ class Clusters(unittest.TestCase):
         cluster.start(first).wait_healthy()
         cluster.expect_acknowledged_writes()
 
+    def test_old_copy_of_a_single_node_does_not_roll_back_the_cluster(self):
+        cluster = Cluster(self, size=1, shards=SHARDS)
+        first, = cluster.bootstrap()
+        cluster.write_every_shard()
+        self.assertEqual(first.stop(), 0)
+        copy = shutil.copytree(first.data_dir, first.directory / "copy",
+                               ignore=shutil.ignore_patterns("*.bus*"))
+        cluster.start(first)
+        others = [cluster.add_node(), cluster.add_node()]
+        cluster.start(*others).wait_replicas_on(*cluster.nodes)
+        cluster.write_every_shard()
+        cluster.wipe(first)
+        copy.rename(first.data_dir)
+        (first.data_dir / "meta/shardhost/data.mdb").unlink()
+        report = run_salvage(first)
+        self.assertIn(f"{SHARDS} of {SHARDS} shards are intact", report)
+        store = re.search(r"new store (\w+)", report)[1]
+
+        def logs():
+            return "".join(node.log_path.read_text("utf-8") for node in others)
+        cluster.start(first)
+        harness.wait_for(lambda: store in logs() or "cluster ID mismatch" in
+                         logs() + first.log_path.read_text("utf-8"), "the nodes to meet")
+        cluster.write_every_shard(via=others)
+        cluster.expect_acknowledged_writes(via=others)
+
+        first.kill()
+        shutil.rmtree(first.data_dir)
+        first.flags = (*cluster.seed_flags(others), *cluster.flags)
+        cluster.start(first).wait_healthy()
+        cluster.expect_acknowledged_writes()
+
+    def test_single_node_keeps_its_backups(self):
+        cluster = Cluster(self, size=1, shards=SHARDS)
+        node, = cluster.bootstrap()
+        cluster.write_every_shard()
+        before = cluster.back_up()
+        cluster.put("key", "a lost write")
+        for _ in range(2):
+            cluster.write_every_shard()
+        self.assertEqual(node.stop(), 0)
+        path = max(node.data_dir.glob("raft/*.log"))
+        path.write_bytes(path.read_bytes().replace(b"a lost write", b"A lost write"))
+        self.assertIn("are closed", run_salvage(node))
+        cluster.start()
+        harness.wait_for(lambda: "accept --shards" in cluster.ctl("recover").stdout, "the advice")
+        self.assertNotIn("No backup of this cluster", cluster.ctl("recover").stdout)
+        cluster.wait_for_success("accept", "--yes", "--shards", f"0-{SHARDS - 1}")
+        after = cluster.back_up()
+        backups = cluster.backups()
+        self.assertEqual(backups[before]["cluster_id"], backups[after]["cluster_id"])
+        self.assertTrue(backups[before]["own"] and backups[after]["own"])
+
     def test_all_logs_are_unusable(self):
         """Follows the manual after every node has moved its data to lost/."""
         cluster = Cluster(self, shards=SHARDS)

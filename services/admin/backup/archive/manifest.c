@@ -10,6 +10,7 @@
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/limits.h"
+#include "common/registry/recovery.h"
 #include "proto/frame.h"
 
 #include "keys.h"
@@ -213,7 +214,9 @@ static enum nk_err decrypt_manifest(struct nk_bytes body, const struct nk_secret
             ? unpack_manifest(nk_buf_bytes(&data), label.key_id, arena)
             : NULL;
     nk_buf_deinit(&data);
-    if (manifest == NULL || !archive_manifest_has_origin(manifest, label.origin)) {
+    if (manifest == NULL ||
+        !nk_bytes_equal(nk_bytes_of(manifest->origin.data, manifest->origin.len),
+                        nk_bytes_of(label.origin, sizeof label.origin))) {
         return NK_CORRUPT;
     }
     *out_manifest = manifest;
@@ -378,10 +381,16 @@ enum nk_err archive_manifest_remove(const struct archive *archive, const char *i
                                reason);
 }
 
+bool archive_origin_matches(const uint8_t origin[16], const uint8_t cluster_id[16])
+{
+    const size_t offset = NK_CLUSTER_LINEAGE_OFFSET;
+    return memcmp(origin + offset, cluster_id + offset, 16 - offset) == 0;
+}
+
 bool archive_manifest_has_origin(const Norikv__Internal__V1__Manifest *manifest,
                                  const uint8_t cluster_id[16])
 {
-    return manifest->origin.len == 16 && memcmp(manifest->origin.data, cluster_id, 16) == 0;
+    return manifest->origin.len == 16 && archive_origin_matches(manifest->origin.data, cluster_id);
 }
 
 void archive_manifest_visit(const Norikv__Internal__V1__Manifest *manifest,

@@ -385,6 +385,7 @@ Test(shardhost_salvage, can_be_repeated_after_a_power_failure_at_any_point)
             expect_salvage_advice(&node);
             cr_assert_eq(salvage(&node), NK_OK, "%d: %s", (int)operations, report);
             cr_assert_not_null(strstr(report, "are closed: 3\n"), "%s", report);
+            cr_assert_null(strstr(report, "system shard"), "%s", report);
         }
         start(&node);
         cr_assert(is_closed(&node, 3) && !is_closed(&node, 5), "%d", (int)operations);

@@ -71,7 +71,7 @@ static void encode(char *id, struct archive_object object, const struct nk_secre
     manifest.summary->whole = true;
     manifest.shards = (Norikv__Internal__V1__ArchivedShard *[]){&shard};
     manifest.n_shards = 1;
-    manifest.origin = (ProtobufCBinaryData){16, (uint8_t[16]){0x1a}};
+    manifest.origin = (ProtobufCBinaryData){16, (uint8_t[16]){[15] = 0x1a}};
     archive_manifest_encode(&manifest, keys, out);
 }
 
@@ -529,10 +529,11 @@ Test(admin_archive, a_sweep_keeps_the_objects_of_backups_that_it_cannot_authenti
 }
 
 /* Checks the operation number of the backup that a recovery would recommend, or 0 for no backup,
- * and whether the search reports an error. `cluster` is the first byte of the cluster ID. */
+ * and whether the search reports an error. `cluster` is the last byte of the cluster ID. The first
+ * byte differs from that of the backups, as it does after a salvage. */
 static void expect_newest(struct fixture *fixture, uint8_t cluster, uint64_t operation, bool fails)
 {
-    const struct admin_identity identity = {.cluster_id = {cluster}, .total_shards = 1};
+    const struct admin_identity identity = {.cluster_id = {1, [15] = cluster}, .total_shards = 1};
     struct newest_backups newest;
     newest_backups_read(&fixture->target, &identity, &newest);
     const char *id = newest.shards[0].id;
