@@ -74,12 +74,8 @@ struct nk_config {
         /* This process's part of the budget, without the headroom, or 0 if there is no limit. */
         uint64_t process_bytes;
 
-        /* The gateway's limits on gRPC connections and calls, requests, responses and watches. */
-        uint64_t connection_count;
-        uint64_t call_count;
-        uint64_t request_bytes;
-        uint64_t response_bytes;
-        uint64_t watch_bytes;
+        /* The gateway's memory for its clients, which is its budget plus three margins. */
+        uint64_t client_bytes;
 
         /* The shardhost's limits on unapplied requests, unsent responses and scan iterators. */
         uint64_t pending_bytes;

@@ -12,15 +12,9 @@
 
 #define LEVEL_MAX              ((uint64_t)10000)
 
-/* This fraction of the limit is left for allocator fragmentation, table metadata, connections, and
- * the kernel's socket buffers, inodes and dirty pages. */
+/* This fraction of the limit is left for allocator fragmentation, table metadata, and the
+ * kernel's socket buffers, inodes and dirty pages. */
 #define HEADROOM_DIVISOR       5
-
-/* The gRPC connections of a gateway may use this fraction of the limit, which is a part of the
- * headroom. An idle connection needs 25 KiB, or 40 KiB with TLS. */
-#define CONNECTIONS_DIVISOR    8
-#define CONNECTION_BYTES       (32 * NK_KIB)
-#define CONNECTIONS_MAX        ((uint64_t)32768)
 
 /* A smaller write buffer still holds this many full memtables, so that one shard can accept writes
  * while its previous memtables are being flushed. */
@@ -80,11 +74,7 @@ static const struct pool pools[] = {
     {FIELD(memory.pending_bytes), SHARDHOST, 12 * NK_MIB, 1, 15, NK_SHARDHOST_BYTES_MAX},
     {FIELD(memory.reply_bytes), SHARDHOST, 4 * NK_MIB, 1, 100, NK_SHARDHOST_REPLY_BYTES_MAX},
     {FIELD(memory.scan_bytes), SHARDHOST, 8 * NK_MIB, 1, 100, NK_SHARDHOST_SCAN_BYTES_MAX},
-    {FIELD(limits.inflight_max), GATEWAY, 2048, 2 * NK_KIB, 4, 0},
-    {FIELD(memory.call_count), GATEWAY, 512, NK_GATEWAY_CALL_BYTES, 25, NK_GATEWAY_CALLS_MAX},
-    {FIELD(memory.request_bytes), GATEWAY, 8 * NK_MIB, 2, 30, NK_GATEWAY_INFLIGHT_BYTES_MAX},
-    {FIELD(memory.response_bytes), GATEWAY, 12 * NK_MIB, 2, 60, NK_GATEWAY_RESPONSE_BYTES_MAX},
-    {FIELD(memory.watch_bytes), GATEWAY, 8 * NK_MIB, 1, 50, NK_KEY_WATCH_BYTES_MAX},
+    {FIELD(memory.client_bytes), GATEWAY, 60 * NK_MIB, 1, 40, NK_GATEWAY_CLIENT_BYTES_MAX},
     {FIELD(memory.backup_bytes), ADMIN, 8 * NK_MIB, 1, 8, NK_ADMIN_BACKUP_BYTES_MAX},
 };
 
@@ -121,7 +111,6 @@ static void set_value(struct nk_config *config, const struct pool *pool, uint64_
 
 void config_memory_defaults(struct nk_config *config)
 {
-    config->memory.connection_count = CONNECTIONS_MAX;
     for (size_t i = 0; i < NK_COUNT_OF(pools); i++) {
         if (pools[i].max != 0) {
             set_value(config, &pools[i], pools[i].max);
@@ -320,8 +309,6 @@ enum nk_err config_apply_memory_limit(struct nk_settings *settings,
     fix_explicit_pools(&budget, settings);
     uint64_t level = find_level(&budget, config->memory.limit_bytes);
     reduce_pools(settings, &budget, level);
-    config->memory.connection_count = nk_min_u64(
-        config->memory.limit_bytes / CONNECTIONS_DIVISOR / CONNECTION_BYTES, CONNECTIONS_MAX);
     config->memory.needed_bytes = needed_bytes(&budget, level);
     config->memory.process_bytes = used_bytes(&budget, process_of(input->role), level);
     return NK_OK;

@@ -6,7 +6,10 @@
 
 #include "common/base/buf.h"
 #include "common/base/endpoint.h"
-#include "common/base/share.h"
+
+/* See common/accounts/accounts.h. */
+struct nk_account;
+struct nk_charge;
 
 struct nk_http_field {
     const char *name;
@@ -36,8 +39,8 @@ struct nk_http_response {
 struct nk_http_stream_source {
     /* Appends the next chunk to `out`, or nothing if no data is available, in which case the server
      * waits for wake(). Returns false if the body is complete after this chunk. The server asks for
-     * a chunk only when it has sent the previous one. Chunks count toward no budget, so they should
-     * not exceed 64 KiB. */
+     * a chunk only when it has sent the previous one. Chunks are charged without waiting for
+     * memory, so they should not exceed 64 KiB. */
     bool (*read)(void *ctx, struct nk_buf *out);
 
     /* The final callback. It is called when the body is complete, the client has disconnected or
@@ -55,10 +58,6 @@ struct nk_http_stream {
     /* Wakes the stream for the last time and drops the reference. From then on, read() must either
      * append data or return false. The handler must call this function exactly once. */
     void (*release)(struct nk_http_stream *stream);
-
-    /* Closes the connection without sending the rest of the body. This function may also be called
-     * after release(), but only until the closed() callback returns. */
-    void (*abort)(struct nk_http_stream *stream);
 };
 
 /* A request and its response. The exchange is valid until the handler responds. The path and the
@@ -83,19 +82,25 @@ struct nk_http_exchange {
     /* The Unix time at which that certificate expires, or 0 if there is no certificate. */
     uint64_t certificate_expires_ms;
 
-    /* The user whose shares of the connections, streams and bodies the request uses. The handler
-     * may set this field once, and must do so before it accepts a body. */
-    nk_share_user share_user;
+    /* The account of the connection, and the charge of the exchange, which is NULL until identify()
+     * has returned. The server charges the body and the response. The handler may add to the
+     * charge, and the server closes it when it has sent the response or started a stream. */
+    struct nk_account *account;
+    struct nk_charge *charge;
 
-    /* Reserved for the handler. `credential` can hold the result of verifying the client. */
-    void *user;
+    /* begin() may set the number of copies that the handler will make of the body. */
+    size_t body_copies;
+
+    /* request() and wait() may set this callback. The server calls it at most once, on the HTTP
+     * thread, if the charge is reclaimed. It may run concurrently with the response or after it.
+     * The handler must still respond, but the connection is closed. */
+    void (*cancel)(struct nk_http_exchange *exchange);
+
+    /* Reserved for the handler. The server passes `state` to nk_free when the exchange has ended,
+     * and the other fields can hold the result of identify(). */
+    void *state;
+    uint64_t user;
     uint8_t credential[40];
-
-    /* The handler may set this callback before it responds. The server calls it on the HTTP thread
-     * when the response has been sent or discarded. */
-    void (*finished)(void *ctx, void *argument);
-    void *finished_ctx;
-    void *finished_argument;
 };
 
 struct nk_http_exchange_ops {
@@ -122,8 +127,7 @@ struct nk_http_exchange_ops {
      * the request again, and the handler must not use the exchange. May be called on any thread. */
     void (*retry)(struct nk_http_exchange *exchange);
 
-    /* Sends the status and the headers of `response`, and then reads the body from `source`. If too
-     * many streams are open, sends an error response instead and returns NULL. In both cases, the
+    /* Sends the status and the headers of `response`, and then reads the body from `source`. The
      * handler must not use the exchange afterward. May be called on any thread, but not from
      * begin(). */
     struct nk_http_stream *(*respond_stream)(struct nk_http_exchange *exchange,
@@ -132,10 +136,7 @@ struct nk_http_exchange_ops {
 
     /* Schedules `build` on the HTTP thread, so that the calling thread does not have to encode a
      * large response. `build` is called exactly once, even if the client has disconnected, and must
-     * call respond() or respond_error(). May be called on any thread, but not from begin().
-     *
-     * The server never discards a response, so the handler must limit the memory of its unsent
-     * responses with the `finished` callback. */
+     * call respond() or respond_error(). May be called on any thread, but not from begin(). */
     void (*defer)(struct nk_http_exchange *exchange,
                   void (*build)(struct nk_http_exchange *exchange));
 };
@@ -156,6 +157,11 @@ struct nk_http_handler {
     void (*request)(void *ctx, struct nk_http_exchange *exchange);
 
     void *ctx;
+
+    /* Assigns the account to the client's user, before authorize() and begin(). It is not called
+     * for probes, or for monitoring requests that need no user. Returns false after sending an
+     * error response. It must be set if authorize() is. */
+    bool (*identify)(void *ctx, struct nk_http_exchange *exchange);
 
     /* Authorizes a request for /settings, or a request for a token-protected monitoring route that
      * does not include the token. Returns true if the client is a user with permission to read the

@@ -96,6 +96,11 @@ void env_posix_tune_allocator(struct env_posix_heap *out_heap);
  * retain the peak of every thread. This function is an alternative to env_posix_tune_allocator. */
 void env_posix_unmap_large_blocks(void);
 
+/* Configures malloc to use one heap for all threads, so that memory which one thread has freed is
+ * available to the others. With a heap for each thread, a budget that moves from one thread to
+ * another would be resident twice. Must be called before any thread is started. */
+void env_posix_use_one_heap(void);
+
 /* Asks the kernel to back the main thread's heap with transparent huge pages once the heap is
  * large. An event loop that serves many shards touches memory at random, and huge pages avoid most
  * of the resulting TLB misses.
@@ -207,19 +212,6 @@ NK_MUST_CHECK enum nk_err env_posix_bind_udp(const char *address,
 
 /* Closes the listener's sockets. */
 void env_posix_unbind(struct env_posix_listener *listener);
-
-struct env_posix_acceptor;
-
-/* Starts a thread that accepts connections on all sockets of `listener` except the first, which the
- * server library polls itself. The acceptor takes ownership of these sockets. Each accepted
- * descriptor is passed to `take`, which becomes responsible for closing it. If there is only one
- * socket, no thread is started and *out_acceptor is set to NULL. */
-void env_posix_accept_start(const struct env_posix_listener *listener,
-                            void (*take)(void *ctx, int fd), void *ctx,
-                            struct env_posix_acceptor **out_acceptor);
-
-/* Stops and joins the thread, and closes its sockets. */
-void env_posix_accept_stop(struct env_posix_acceptor **acceptor);
 
 struct env_posix_hosts {
     char names[ENV_POSIX_LISTEN_MAX][INET6_ADDRSTRLEN + 2];

@@ -10,17 +10,12 @@
 #include <errno.h>
 #include <netdb.h>
 #include <netinet/in.h>
-#include <poll.h>
-#include <pthread.h>
 #include <stdio.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
-#include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/config/config.h"
-
-#define ACCEPT_PAUSE_MS 10
 
 static enum nk_err bind_all(const char *address, int type, struct env_posix_listener *out_listener,
                             struct nk_text *reason);
@@ -102,77 +97,6 @@ void env_posix_unbind(struct env_posix_listener *listener)
         (void)close(listener->fds[i]);
     }
     listener->count = 0;
-}
-
-/* ---- Accepting connections on additional sockets ---- */
-
-struct env_posix_acceptor {
-    struct env_posix_listener listener;
-    void (*on_accept)(void *ctx, int fd);
-    void *ctx;
-    pthread_t thread;
-};
-
-/* Accepts connections until the sockets are shut down, which makes poll() report an error. */
-static void *accept_loop(void *argument)
-{
-    const struct env_posix_acceptor *acceptor = argument;
-    size_t count = acceptor->listener.count;
-    struct pollfd sockets[ENV_POSIX_LISTEN_MAX];
-    for (size_t i = 0; i < count; i++) {
-        sockets[i] = (struct pollfd){.fd = acceptor->listener.fds[i], .events = POLLIN};
-    }
-    for (;;) {
-        (void)poll(sockets, (nfds_t)count, -1);
-        for (size_t i = 0; i < count; i++) {
-            if ((sockets[i].revents & (POLLHUP | POLLERR | POLLNVAL)) != 0) {
-                return NULL;
-            }
-            if ((sockets[i].revents & POLLIN) == 0) {
-                continue;
-            }
-            int fd = accept4(sockets[i].fd, NULL, NULL, SOCK_CLOEXEC | SOCK_NONBLOCK);
-            if (fd >= 0) {
-                acceptor->on_accept(acceptor->ctx, fd);
-            } else if (errno == EMFILE || errno == ENFILE) {
-                /* Wait for a descriptor to become available. */
-                (void)poll(NULL, 0, ACCEPT_PAUSE_MS);
-            }
-        }
-    }
-}
-
-void env_posix_accept_start(const struct env_posix_listener *listener,
-                            void (*on_accept)(void *ctx, int fd), void *ctx,
-                            struct env_posix_acceptor **out_acceptor)
-{
-    *out_acceptor = NULL;
-    if (listener->count <= 1) {
-        return;
-    }
-    struct env_posix_acceptor *acceptor = nk_alloc(sizeof *acceptor);
-    *acceptor = (struct env_posix_acceptor){.on_accept = on_accept, .ctx = ctx};
-    for (size_t i = 1; i < listener->count; i++) {
-        acceptor->listener.fds[acceptor->listener.count++] = listener->fds[i];
-    }
-    int failed = pthread_create(&acceptor->thread, NULL, accept_loop, acceptor);
-    NK_ASSERT(failed == 0);
-    *out_acceptor = acceptor;
-}
-
-void env_posix_accept_stop(struct env_posix_acceptor **acceptor)
-{
-    if (acceptor == NULL || *acceptor == NULL) {
-        return;
-    }
-    struct env_posix_listener *listener = &(*acceptor)->listener;
-    for (size_t i = 0; i < listener->count; i++) {
-        (void)shutdown(listener->fds[i], SHUT_RDWR);
-    }
-    (void)pthread_join((*acceptor)->thread, NULL);
-    env_posix_unbind(listener);
-    nk_free(*acceptor);
-    *acceptor = NULL;
 }
 
 /* ---- Hosts ---- */

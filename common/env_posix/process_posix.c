@@ -272,6 +272,11 @@ void env_posix_unmap_large_blocks(void)
     (void)mallopt(M_MMAP_THRESHOLD, LARGE_BLOCK_BYTES);
 }
 
+void env_posix_use_one_heap(void)
+{
+    (void)mallopt(M_ARENA_MAX, 1);
+}
+
 void env_posix_use_huge_pages(struct env_posix_heap *heap)
 {
     /* With an argument of 0, sbrk() returns a cached value. */

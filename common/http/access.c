@@ -28,22 +28,20 @@ static bool has_metrics_token(const struct http_server_options *options,
     return count == 1 && nk_token_equal(token, options->metrics_token);
 }
 
-/* Verifies the client certificate. The result is cached per connection until the certificate
- * expires. */
 static bool check_certificate(const struct http_server_options *options, struct exchange *exchange)
 {
-    struct link *link = exchange->link;
-    if (link->files == NULL || link->files->client_ca == NULL) {
+    const struct nk_tls_client *certificate = &exchange->link->certificate;
+    if (certificate->rejection != NULL) {
+        return deny_request(options, exchange, NK_AUDIT_TLS, certificate->rejection);
+    }
+    if (certificate->expires_ms == 0) {
         return true;
     }
-    if (link->client.rejection == NULL && nk_wall_ms(&options->clock) >= link->client.expires_ms) {
-        nk_tls_verify(link->session, &link->client);
+    if (nk_wall_ms(&options->clock) >= certificate->expires_ms) {
+        return deny_request(options, exchange, NK_AUDIT_TLS, "the client certificate has expired");
     }
-    if (link->client.rejection != NULL) {
-        return deny_request(options, exchange, NK_AUDIT_TLS, link->client.rejection);
-    }
-    exchange->base.certificate_name = link->client.name;
-    exchange->base.certificate_expires_ms = link->client.expires_ms;
+    exchange->base.certificate_name = certificate->name;
+    exchange->base.certificate_expires_ms = certificate->expires_ms;
     return true;
 }
 
@@ -109,24 +107,21 @@ bool access_check(const struct http_server_options *options, struct exchange *ex
         return false;
     }
     enum route_kind kind = routes_classify(exchange);
-    if (kind == ROUTE_PROBE) {
-        return true;
-    }
     struct nk_http_exchange *base = &exchange->base;
     const struct nk_http_handler *handler = options->handler;
     bool has_users = handler != NULL && handler->authorize != NULL;
-    if (has_users && kind == ROUTE_SETTINGS) {
-        return check_certificate(options, exchange) && handler->authorize(handler->ctx, base);
+    if (kind == ROUTE_PROBE ||
+        ((kind == ROUTE_MONITORING || !has_users) &&
+         (options->metrics_token == NULL || has_metrics_token(options, base)))) {
+        return exchange_charge(exchange, 0);
     }
-    if (has_users && kind == ROUTE_OTHER) {
-        return check_certificate(options, exchange);
+    if (!has_users) {
+        return deny_request(options, exchange, NK_AUDIT_AUTHENTICATION,
+                            "the token in auth.metrics_token_file is required");
     }
-    if (options->metrics_token == NULL || has_metrics_token(options, base)) {
-        return true;
-    }
-    if (has_users) {
-        return check_certificate(options, exchange) && handler->authorize(handler->ctx, base);
-    }
-    return deny_request(options, exchange, NK_AUDIT_AUTHENTICATION,
-                        "the token in auth.metrics_token_file is required");
+
+    /* The charge is opened last, because a connection that has work cannot change its user. */
+    return check_certificate(options, exchange) && handler->identify(handler->ctx, base) &&
+           exchange_charge(exchange, 0) &&
+           (kind == ROUTE_OTHER || handler->authorize(handler->ctx, base));
 }

@@ -17,6 +17,6 @@
 #include "http.h"
 
 /* Returns whether the request may proceed, and sends an error response if it may not. Returns
- * false without a response if the request must wait until the handler has loaded its users. Must be
- * called on the HTTP thread. */
+ * false without a response if the request must wait until the handler has loaded its users. A
+ * request that proceeds or waits has an open charge. Must be called on the HTTP thread. */
 bool access_check(const struct http_server_options *options, struct exchange *exchange);

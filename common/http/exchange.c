@@ -79,8 +79,9 @@ static void send_reply(struct exchange *exchange, const struct nk_http_response 
 static void respond(struct nk_http_exchange *base, const struct nk_http_response *reply)
 {
     struct MHD_Response *response = NULL;
+    size_t bytes = reply->body.size;
     if (reply->content_type != NULL && strcmp(reply->content_type, "application/json") == 0) {
-        response = create_json_response(reply->body);
+        response = create_json_response(reply->body, &bytes);
     }
     if (response == NULL) {
         /* The cast is safe because MHD_RESPMEM_MUST_COPY only reads the buffer. */
@@ -88,6 +89,7 @@ static void respond(struct nk_http_exchange *base, const struct nk_http_response
             reply->body.size, (void *)(uintptr_t)reply->body.data, MHD_RESPMEM_MUST_COPY);
     }
     NK_ASSERT(response != NULL);
+    nk_charge_set_output(base->charge, bytes);
     send_reply((struct exchange *)base, reply, response);
 }
 
@@ -98,13 +100,8 @@ static struct nk_http_stream *respond_stream(struct nk_http_exchange *base,
     struct exchange *exchange = (struct exchange *)base;
     NK_ASSERT(exchange->stage == EXCHANGE_SERVED);
     struct nk_http_stream *stream = NULL;
-    struct MHD_Response *response = stream_create_response(exchange->all->streams, exchange->link,
-                                                           base->share_user, source, &stream);
-    if (response == NULL) {
-        exchange_respond_error(exchange, MHD_HTTP_TOO_MANY_REQUESTS, "RESOURCE_EXHAUSTED",
-                               "OVERLOADED: too many HTTP streams are open");
-        return NULL;
-    }
+    struct MHD_Response *response =
+        stream_create_response(exchange->link, &exchange->all->poller, source, &stream);
     exchange->is_streamed = true;
     send_reply(exchange, reply, response);
     return stream;
@@ -205,10 +202,8 @@ void exchange_free(struct exchange **exchange)
     if ((*exchange)->response != NULL) {
         MHD_destroy_response((*exchange)->response);
     }
-    const struct nk_http_exchange *base = &(*exchange)->base;
-    if (base->finished != NULL) {
-        base->finished(base->finished_ctx, base->finished_argument);
-    }
+    nk_charge_close(&(*exchange)->charge);
+    nk_free((*exchange)->base.state);
     nk_buf_deinit(&(*exchange)->body);
     nk_free((*exchange)->target);
     nk_free(*exchange);
@@ -221,6 +216,7 @@ void exchange_respond_owned(struct exchange *exchange, unsigned status, const ch
     struct MHD_Response *response =
         MHD_create_response_from_buffer_with_free_callback(body->size, body->data, nk_free);
     NK_ASSERT(response != NULL);
+    nk_charge_set_output(exchange->base.charge, body->capacity);
     nk_buf_init(body);
     set_response(exchange, status, content_type, response);
 }
@@ -237,6 +233,31 @@ void exchange_reject(struct exchange *exchange, const struct head_rejection *rej
     exchange->is_rejected = true;
     respond_error(&exchange->base, rejection->status, rejection->code, rejection->message, &close,
                   1);
+}
+
+bool exchange_charge(struct exchange *exchange, size_t bytes)
+{
+    struct nk_http_exchange *base = &exchange->base;
+    bool fits = base->charge != NULL ? nk_charge_grow(base->charge, bytes)
+                                     : nk_charge_open(&exchange->charge, base->account, bytes,
+                                                      &exchange->all->reclaimed);
+    if (fits) {
+        base->charge = &exchange->charge;
+    } else {
+        exchange_respond_error(exchange, MHD_HTTP_TOO_MANY_REQUESTS, "RESOURCE_EXHAUSTED",
+                               "OVERLOADED: too much request data in flight; retry later");
+    }
+    return fits;
+}
+
+void exchange_cancel(struct exchange *exchange)
+{
+    void (*cancel)(struct nk_http_exchange *) = exchange->base.cancel;
+    exchange->base.cancel = NULL;
+    link_disconnect(exchange->link);
+    if (cancel != NULL) {
+        cancel(&exchange->base);
+    }
 }
 
 bool exchange_has_response(const struct exchange *exchange)
@@ -257,6 +278,9 @@ static void set_response(struct exchange *exchange, unsigned status, const char 
     /* This header makes a browser prompt for the token. */
     if (status == MHD_HTTP_UNAUTHORIZED) {
         add_field(response, MHD_HTTP_HEADER_WWW_AUTHENTICATE, "Basic realm=\"NoriKV\"");
+    }
+    if (status == MHD_HTTP_TOO_MANY_REQUESTS) {
+        add_field(response, MHD_HTTP_HEADER_RETRY_AFTER, "1");
     }
     if (atomic_load_explicit(&exchange->all->draining, memory_order_relaxed)) {
         add_field(response, MHD_HTTP_HEADER_CONNECTION, "close");
@@ -279,6 +303,7 @@ static void return_to_server(struct exchange *exchange)
         atomic_exchange_explicit(&exchange->response_state, RESPONSE_READY, memory_order_acq_rel);
     if (before == RESPONSE_SUSPENDED) {
         MHD_resume_connection(connection);
+        nk_poller_wake(&all->poller);
     }
     if (is_pending) {
         size_t pending = atomic_fetch_sub_explicit(&all->pending_count, 1, memory_order_acq_rel);

@@ -18,6 +18,7 @@
 #include <stdatomic.h>
 
 #include "common/base/buf.h"
+#include "common/bridge/poller.h"
 #include "common/env/http.h"
 
 #include "head.h"
@@ -47,12 +48,12 @@ struct exchanges {
     /* If set, each connection is closed after its next response. */
     _Atomic bool draining;
 
-    /* The number of exchanges whose response has not been sent completely. */
-    _Atomic size_t count;
-
     /* The number of exchanges that are waiting for the handler to respond. */
     _Atomic size_t pending_count;
-    struct streams *streams;
+
+    /* The poller of the HTTP thread, and the queue for the charges of the exchanges. */
+    struct nk_poller poller;
+    struct nk_reclaim_queue reclaimed;
 };
 
 struct exchange {
@@ -62,13 +63,10 @@ struct exchange {
     struct MHD_Connection *connection;
     struct link *link;
     enum exchange_stage stage;
+    struct nk_charge charge;
 
     /* Set by exchange_reject. */
     bool is_rejected;
-
-    /* Set while the exchange counts toward the server's busy connections, as `busy_user`. */
-    bool is_busy;
-    nk_share_user busy_user;
 
     /* Set if the handler cannot authorize the request yet, so wait() replaces request(). */
     bool must_wait;
@@ -99,6 +97,13 @@ struct exchange *exchange_new(struct exchanges *all, struct MHD_Connection *conn
 void exchange_free(struct exchange **exchange);
 
 bool exchange_has_response(const struct exchange *exchange);
+
+/* Opens the charge unless it has been opened, and adds `bytes` to it. Sends an error response and
+ * returns false if they do not fit. */
+bool exchange_charge(struct exchange *exchange, size_t bytes);
+
+/* Closes the connection of an exchange whose charge has been reclaimed, and cancels its request. */
+void exchange_cancel(struct exchange *exchange);
 
 /* Calls the callback of defer(), which produces the response. */
 void exchange_build_response(struct exchange *exchange);

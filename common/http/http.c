@@ -1,4 +1,5 @@
-/* Runs the libmicrohttpd daemon on a single thread and drives each request through its stages.
+/* Runs the listener, the bridge and the libmicrohttpd daemon on a single thread, and drives each
+ * request through its stages. libmicrohttpd sees only the plaintext of the bridge's socket pairs.
  *
  * libmicrohttpd calls handle_request() when the headers are complete, for each chunk of the body,
  * at the end of the request, and after a suspended connection is resumed. This file works around
@@ -16,33 +17,37 @@
 
 #include "http.h"
 
-#include <errno.h>
-#include <linux/tcp.h>
+#include <limits.h>
 #include <microhttpd.h>
-#include <netinet/in.h>
-#include <poll.h>
-#include <stdarg.h>
+#include <pthread.h>
 #include <stdio.h>
+#include <sys/epoll.h>
 #include <sys/socket.h>
-#include <unistd.h>
+#include <sys/un.h>
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/limits.h"
+#include "common/bridge/listener.h"
 
 #include "access.h"
 #include "exchange.h"
 #include "head.h"
 #include "link.h"
 #include "routes.h"
-#include "stream.h"
 
 /* The per-connection buffer for request and response headers. */
 #define CONNECTION_MEMORY_BYTES ((size_t)(16 * NK_KIB))
 
+/* The memory of a connection and its current exchange, apart from the target. */
+#define CONNECTION_BYTES        (CONNECTION_MEMORY_BYTES + (size_t)(6 * NK_KIB))
+
+/* The most that a socket pair holds while libmicrohttpd is not reading it. */
+#define PIPELINED_BYTES         ((size_t)(256 * NK_KIB))
+
 /* The largest body that is read and discarded in order to deliver an error response. */
 #define DISCARD_BYTES_MAX       ((uint64_t)NK_REQUEST_BYTES_MAX)
-#define CLOSE_GRACE_MS          1000
+#define CLOSE_GRACE_US          NK_US_PER_SEC
 
 /* The buffer size for a host name, brackets and a port. */
 #define ADDRESS_BYTES           272
@@ -51,37 +56,40 @@ static_assert(CONNECTION_MEMORY_BYTES >= 2 * HEAD_BYTES_MAX,
               "slightly oversized headers must reach head_check");
 
 struct http_server {
-    struct MHD_Daemon *daemon;
-
-    int listen_fd;
-    bool is_stopped;
+    pthread_t thread;
     char address[ADDRESS_BYTES];
+    int listen_fds[NK_LISTENER_SOCKETS_MAX];
 
-    /* The options with defaults applied. `options.handler` points to the `handler` field below. */
+    /* `options.handler` points to the `handler` field below. */
     struct http_server_options options;
     struct nk_http_handler handler;
 
     struct exchanges exchanges;
+    _Atomic bool is_stopped;
+    _Atomic bool is_closing;
 
-    /* Only the HTTP thread accesses the remaining fields. */
-    size_t body_total_bytes;
-    size_t link_count;
-    struct nk_shares body_shares;
-    struct nk_shares link_shares;
+    /* Only the HTTP thread accesses the remaining fields. `daemon_socket` is the epoll descriptor
+     * of the daemon. */
+    struct nk_listener listener;
+    struct nk_bridge *bridge;
+    struct MHD_Daemon *daemon;
+    struct nk_poller_socket daemon_socket;
+    uint64_t check_us;
 
-    /* The connections whose request has been passed to the handler and has not ended. They cannot
-     * be evicted while the handler has the request or streams its response. */
-    size_t busy_count;
-    struct nk_shares busy_shares;
+    /* The number of exchanges whose response has not been written completely. */
+    size_t exchange_count;
 
-    /* The connections that are waiting for their clients, oldest first. */
-    struct nk_list waiting;
-
-    /* The per-host resource usage. Each record is a struct host. */
-    struct nk_host_table hosts;
+    /* The links that libmicrohttpd has not started yet, newest first, and the links whose input has
+     * ended. */
+    struct nk_list starting;
+    struct nk_list ended;
 };
 
 static enum nk_err start_daemon(struct http_server *http);
+static void *run_http_thread(void *http);
+static void attach_client(void *http, struct nk_connection *client, int fd);
+static void receive_input(struct nk_connection *client, struct nk_bytes *input, struct nk_buf *out);
+static void detach_client(struct nk_connection *client);
 static void on_connection_event(void *http, struct MHD_Connection *connection, void **link,
                                 enum MHD_ConnectionNotificationCode change);
 static void *save_raw_target(void *http, const char *target, struct MHD_Connection *connection);
@@ -92,64 +100,73 @@ static enum MHD_Result handle_request(void *http, struct MHD_Connection *connect
                                       const char *upload, size_t *upload_size, void **exchange);
 static struct exchange *begin_exchange(struct http_server *http, struct MHD_Connection *connection,
                                        const char *method, const char *version);
-static void close_slow_links(struct http_server *http);
 static struct link *link_of(struct MHD_Connection *connection);
 static void route_request(struct http_server *http, struct exchange *exchange);
 static bool should_defer_response(const struct exchange *exchange);
-static bool consume_body(struct http_server *http, struct exchange *exchange,
-                         struct nk_bytes chunk);
-static bool body_fits(struct http_server *http, struct exchange *exchange, uint64_t more);
+static bool consume_body(struct exchange *exchange, struct nk_bytes chunk);
+static bool admit_body(struct exchange *exchange, uint64_t more);
 static enum MHD_Result dispatch_request(struct http_server *http, struct exchange *exchange);
+static enum MHD_Result await_response(struct http_server *http, struct exchange *exchange);
 static enum MHD_Result continue_exchange(struct http_server *http, struct exchange *exchange);
-static enum MHD_Result queue_response(struct http_server *http, struct exchange *exchange);
+static enum MHD_Result queue_response(struct exchange *exchange);
 static size_t skip_unescape(void *http, struct MHD_Connection *connection, char *text);
-static void log_library_message(void *http, const char *format, va_list arguments)
-    __attribute__((format(printf, 2, 0)));
+
+static struct nk_bridge *select_bridge(void *http)
+{
+    return ((struct http_server *)http)->bridge;
+}
 
 static void free_server(struct http_server *http)
 {
-    nk_host_table_deinit(&http->hosts);
-    nk_shares_deinit(&http->body_shares);
-    nk_shares_deinit(&http->link_shares);
-    nk_shares_deinit(&http->busy_shares);
+    nk_listener_close(&http->listener);
+    nk_bridge_free(http->bridge);
+    nk_poller_deinit(&http->exchanges.poller);
     nk_free(http);
 }
 
 enum nk_err http_server_open(const struct http_server_options *options,
                              struct http_server **out_http, struct nk_text *reason)
 {
+    static const struct nk_bridge_protocol protocol = {
+        .name = "HTTP connection",
+        .tls_protocol = NK_TLS_HTTP1,
+        .connection_bytes = CONNECTION_BYTES,
+        .attach = attach_client,
+        .receive = receive_input,
+        .closed = detach_client,
+    };
     struct http_server *http = nk_alloc_zero(1, sizeof *http);
-    http->listen_fd = options->listen_fd;
     int size = snprintf(http->address, sizeof http->address, "%s", options->address);
     NK_ASSERT((size_t)size < sizeof http->address);
+    NK_ASSERT(options->listen_fd_count <= NK_COUNT_OF(http->listen_fds));
+    memcpy(http->listen_fds, options->listen_fds, options->listen_fd_count * sizeof(int));
     http->options = *options;
     if (options->handler != NULL) {
         http->handler = *options->handler;
         http->options.handler = &http->handler;
     }
-    if (options->connection_max == 0) {
-        http->options.connection_max = HTTP_SERVER_CONNECTIONS;
-    }
-    if (options->idle_timeout_s == 0) {
-        http->options.idle_timeout_s = HTTP_SERVER_IDLE_TIMEOUT_S;
-    }
-    if (options->body_total_bytes_max == 0) {
-        http->options.body_total_bytes_max = HTTP_SERVER_BODY_TOTAL_BYTES;
-    }
-
-    /* Streams are never evicted, so they must leave connections for probes and other requests. */
-    http->exchanges.streams = streams_open(http->options.connection_max / 2);
-    nk_host_table_init(&http->hosts, sizeof(struct host));
-    nk_shares_init(&http->body_shares, NK_SHARE_BYTES);
-    nk_shares_init(&http->link_shares, NK_SHARE_ITEMS);
-    nk_shares_init(&http->busy_shares, NK_SHARE_ITEMS);
-    nk_list_init(&http->waiting);
-    enum nk_err err = start_daemon(http);
-    if (err != NK_OK) {
+    nk_list_init(&http->starting);
+    nk_list_init(&http->ended);
+    struct nk_poller *poller = &http->exchanges.poller;
+    bool is_ready = nk_poller_init(poller) == NK_OK;
+    nk_reclaim_queue_init(&http->exchanges.reclaimed, options->budget, nk_poller_waker(poller));
+    http->bridge = nk_bridge_new(&(struct nk_bridge_options){.protocol = &protocol,
+                                                             .ctx = http,
+                                                             .poller = poller,
+                                                             .budget = options->budget,
+                                                             .clock = options->clock,
+                                                             .audit = options->audit,
+                                                             .tls = options->tls});
+    is_ready &= nk_listener_open(&http->listener, poller, http->listen_fds,
+                                 options->listen_fd_count, select_bridge, http) == NK_OK;
+    if (!is_ready || start_daemon(http) != NK_OK ||
+        pthread_create(&http->thread, NULL, run_http_thread, http) != 0) {
         nk_text_printf(reason, "%s: failed to start the HTTP server", http->address);
-        streams_close(&http->exchanges.streams);
+        if (http->daemon != NULL) {
+            MHD_stop_daemon(http->daemon);
+        }
         free_server(http);
-        return err;
+        return NK_IO;
     }
     *out_http = http;
     return NK_OK;
@@ -160,19 +177,6 @@ const char *http_server_address(const struct http_server *http)
     return http->address;
 }
 
-void http_server_add(struct http_server *http, int fd)
-{
-    struct sockaddr_storage peer = {0};
-    socklen_t size = sizeof peer;
-    if (getpeername(fd, (struct sockaddr *)&peer, &size) != 0) {
-        /* The client has already disconnected. */
-        (void)close(fd);
-        return;
-    }
-    /* libmicrohttpd closes the descriptor on failure. */
-    (void)MHD_add_connection(http->daemon, fd, (const struct sockaddr *)&peer, size);
-}
-
 void http_server_drain(struct http_server *http)
 {
     atomic_store_explicit(&http->exchanges.draining, true, memory_order_relaxed);
@@ -180,17 +184,17 @@ void http_server_drain(struct http_server *http)
 
 void http_server_stop(struct http_server *http)
 {
-    if (http->is_stopped) {
+    if (atomic_load(&http->is_stopped)) {
         return;
     }
     http_server_drain(http);
-    MHD_socket listener = MHD_quiesce_daemon(http->daemon);
-    NK_ASSERT(listener == http->listen_fd);
 
-    /* libmicrohttpd may use the descriptor until the daemon has stopped, so it must remain open.
-     * Shutting it down makes the kernel reject new connections. */
-    (void)shutdown(listener, SHUT_RDWR);
-    http->is_stopped = true;
+    /* The kernel rejects new connections from now on, and the HTTP thread closes the sockets. */
+    for (size_t i = 0; i < http->options.listen_fd_count; i++) {
+        (void)shutdown(http->listen_fds[i], SHUT_RDWR);
+    }
+    atomic_store(&http->is_stopped, true);
+    nk_poller_wake(&http->exchanges.poller);
 }
 
 void http_server_close(struct http_server **http_p)
@@ -200,116 +204,211 @@ void http_server_close(struct http_server **http_p)
     }
     struct http_server *http = *http_p;
     http_server_stop(http);
-    for (int waited_ms = 0; waited_ms < CLOSE_GRACE_MS && http->exchanges.count > 0; waited_ms++) {
-        (void)poll(NULL, 0, 1);
-    }
-    streams_stop_monitor(http->exchanges.streams);
-    MHD_stop_daemon(http->daemon);
-    streams_close(&http->exchanges.streams);
-    (void)close(http->listen_fd);
+    atomic_store(&http->is_closing, true);
+    nk_poller_wake(&http->exchanges.poller);
+    int error = pthread_join(http->thread, NULL);
+    NK_ASSERT(error == 0);
 
     /* Check this only after the daemon has stopped, because until then the handler may still be
      * rejecting a late request. */
     NK_ASSERT(http->exchanges.pending_count == 0);
-    NK_ASSERT(http->exchanges.count == 0);
-    NK_ASSERT(http->link_count == 0);
+    NK_ASSERT(http->exchange_count == 0);
     free_server(http);
     *http_p = NULL;
 }
 
+/* The daemon runs in every iteration, so its events only have to end the wait. */
+static void ignore_events(struct nk_poller_socket *socket, uint32_t events)
+{
+    (void)socket, (void)events;
+}
+
 static enum nk_err start_daemon(struct http_server *http)
 {
-    unsigned flags =
-        MHD_USE_EPOLL_INTERNAL_THREAD | MHD_ALLOW_SUSPEND_RESUME | MHD_USE_ITC | MHD_USE_ERROR_LOG;
-    /* libmicrohttpd requires a certificate at startup. Each connection later replaces it with the
-     * current certificate. */
-    const struct nk_tls_files *files =
-        http->options.tls != NULL ? nk_tls_acquire(http->options.tls) : NULL;
-    struct MHD_OptionItem tls[4] = {{MHD_OPTION_END, 0, NULL}};
-    if (files != NULL) {
-        /* With epoll, version 0.9.75 busy-loops while a handshake waits for the client. */
-        flags = (flags & ~(unsigned)MHD_USE_EPOLL) | MHD_USE_POLL | MHD_USE_TLS;
-        tls[0] = (struct MHD_OptionItem){MHD_OPTION_HTTPS_MEM_CERT, 0, (char *)files->chain};
-        tls[1] = (struct MHD_OptionItem){MHD_OPTION_HTTPS_MEM_KEY, 0, (char *)files->key};
-        tls[2] = (struct MHD_OptionItem){MHD_OPTION_HTTPS_PRIORITIES, 0, (char *)NK_TLS_PRIORITIES};
-    }
-    /* The logger must be the first option so that it receives errors about the other options. */
+    unsigned flags = MHD_USE_EPOLL | MHD_USE_NO_LISTEN_SOCKET | MHD_ALLOW_SUSPEND_RESUME;
+
+    /* The library's log is disabled, because it would report for every response that a socket pair
+     * has no TCP options. */
     http->daemon = MHD_start_daemon(
-        flags, 0, NULL, NULL, handle_request, http, MHD_OPTION_EXTERNAL_LOGGER, log_library_message,
-        http, MHD_OPTION_LISTEN_SOCKET, http->listen_fd, MHD_OPTION_CONNECTION_LIMIT,
-        http->options.connection_max, MHD_OPTION_CONNECTION_TIMEOUT, http->options.idle_timeout_s,
+        flags, 0, NULL, NULL, handle_request, http, MHD_OPTION_CONNECTION_LIMIT, (unsigned)INT_MAX,
+        MHD_OPTION_CONNECTION_TIMEOUT, http->options.idle_timeout_s,
         MHD_OPTION_CONNECTION_MEMORY_LIMIT, CONNECTION_MEMORY_BYTES, MHD_OPTION_NOTIFY_CONNECTION,
         on_connection_event, http, MHD_OPTION_URI_LOG_CALLBACK, save_raw_target, http,
         MHD_OPTION_NOTIFY_COMPLETED, end_exchange, http, MHD_OPTION_UNESCAPE_CALLBACK,
-        skip_unescape, http, MHD_OPTION_STRICT_FOR_CLIENT, 1, MHD_OPTION_ARRAY, tls,
-        MHD_OPTION_END);
-    nk_tls_release(&files);
-    return http->daemon != NULL ? NK_OK : NK_IO;
+        skip_unescape, http, MHD_OPTION_STRICT_FOR_CLIENT, 1, MHD_OPTION_END);
+    if (http->daemon == NULL) {
+        return NK_IO;
+    }
+    http->daemon_socket = (struct nk_poller_socket){
+        .fd = MHD_get_daemon_info(http->daemon, MHD_DAEMON_INFO_EPOLL_FD)->epoll_fd,
+        .ready = ignore_events};
+    return nk_poller_add(&http->exchanges.poller, &http->daemon_socket, EPOLLIN);
+}
+
+/* ---- The HTTP thread ---- */
+
+static void run_daemon(struct http_server *http)
+{
+    struct nk_charge *charge;
+    while ((charge = nk_reclaim_queue_take(&http->exchanges.reclaimed)) != NULL) {
+        exchange_cancel(NK_CONTAINER_OF(charge, struct exchange, charge));
+    }
+    (void)MHD_run(http->daemon);
+    NK_LIST_FOR_EACH (struct link, link, &http->ended, node) {
+        link_repeat_eof(link);
+    }
+
+    /* The periodic checks wake the thread often enough for the idle timeout. */
+    MHD_UNSIGNED_LONG_LONG timeout_ms;
+    if (MHD_get_timeout(http->daemon, &timeout_ms) == MHD_YES && timeout_ms == 0) {
+        nk_poller_wake(&http->exchanges.poller);
+    }
+}
+
+/* Cancels the exchange of a link that has ended because the budget has reclaimed its connection.
+ * Only the charge of the connection is queued in that case. */
+static void cancel_if_reclaimed(const struct link *link)
+{
+    if (link->exchange != NULL && !nk_charge_grow(link->exchange->base.charge, 0)) {
+        exchange_cancel(link->exchange);
+    }
+}
+
+static void run_periodic_checks(struct http_server *http)
+{
+    uint64_t now_us = nk_mono_us(&http->options.clock);
+    if (now_us >= http->check_us) {
+        http->check_us = now_us + NK_BRIDGE_CHECK_US;
+        (void)nk_listener_check(&http->listener);
+        nk_bridge_check_stalls(http->bridge, now_us);
+        NK_LIST_FOR_EACH (struct link, link, &http->ended, node) {
+            cancel_if_reclaimed(link);
+        }
+    }
+    nk_poller_set_deadline(&http->exchanges.poller, http->check_us, now_us);
+}
+
+static void run_iteration(struct http_server *http)
+{
+    struct nk_poller *poller = &http->exchanges.poller;
+    run_periodic_checks(http);
+    if (!nk_poller_take_wakeup(poller)) {
+        nk_poller_wait(poller);
+        (void)nk_poller_take_wakeup(poller);
+    }
+    if (atomic_load(&http->is_stopped)) {
+        nk_listener_close(&http->listener);
+    }
+    (void)nk_poller_dispatch(poller);
+    while (nk_bridge_read_next(http->bridge)) {
+    }
+    nk_bridge_tick(http->bridge);
+    if (http->daemon != NULL) {
+        run_daemon(http);
+    }
+}
+
+static void *run_http_thread(void *ctx)
+{
+    struct http_server *http = ctx;
+    const struct nk_clock *clock = &http->options.clock;
+    nk_poller_claim(&http->exchanges.poller);
+    while (!atomic_load(&http->is_closing)) {
+        run_iteration(http);
+    }
+
+    /* Let the daemon write the last responses, and then let the bridge send them. */
+    uint64_t deadline_us = nk_mono_us(clock) + CLOSE_GRACE_US;
+    while (http->exchange_count > 0 && nk_mono_us(clock) < deadline_us) {
+        run_iteration(http);
+    }
+    MHD_stop_daemon(http->daemon);
+    http->daemon = NULL;
+    nk_bridge_stop(http->bridge);
+    nk_poller_wake(&http->exchanges.poller);
+    while (nk_bridge_connection_count(http->bridge) > 0 && nk_mono_us(clock) < deadline_us) {
+        run_iteration(http);
+    }
+    return NULL;
 }
 
 /* ---- Connections (HTTP thread) ---- */
 
-static struct link *open_link(struct http_server *http, struct MHD_Connection *connection)
+static void handle_end_of_input(struct nk_poller_socket *socket, uint32_t events)
+{
+    (void)events;
+    struct link *link = NK_CONTAINER_OF(socket, struct link, socket);
+    link->has_ended = true;
+    nk_list_append(&link->http->ended, &link->node);
+    if (link->stream != NULL) {
+        link->stream->wake(link->stream);
+    }
+    cancel_if_reclaimed(link);
+}
+
+static void attach_client(void *ctx, struct nk_connection *client, int fd)
+{
+    struct http_server *http = ctx;
+    struct link *link = nk_alloc(sizeof *link);
+    *link = (struct link){.http = http,
+                          .client = client,
+                          .socket = {.fd = fd, .ready = handle_end_of_input},
+                          .peer = client->peer,
+                          .certificate = client->certificate};
+    nk_list_init(&link->node);
+    nk_list_prepend(&http->starting, &link->node);
+    client->state = link;
+    client->need = NK_CONNECTION_NEEDS_INPUT;
+
+    /* libmicrohttpd closes the descriptor on failure, and may start the connection only later. */
+    const struct sockaddr_un address = {.sun_family = AF_UNIX};
+    (void)MHD_add_connection(http->daemon, fd, (const struct sockaddr *)&address, sizeof address);
+}
+
+/* Charges a connection that pipelines its requests for the input that waits in its socket pair. */
+static void receive_input(struct nk_connection *client, struct nk_bytes *input, struct nk_buf *out)
+{
+    if (client->need == NK_CONNECTION_NEEDS_NOTHING) {
+        client->bytes = PIPELINED_BYTES;
+    }
+    nk_buf_append(out, *input);
+    *input = (struct nk_bytes){0};
+}
+
+static void detach_client(struct nk_connection *client)
+{
+    struct link *link = client->state;
+    link->client = NULL;
+    link_free_if_closed(link);
+}
+
+static struct link *start_link(struct http_server *http, struct MHD_Connection *connection)
 {
     int fd = MHD_get_connection_info(connection, MHD_CONNECTION_INFO_CONNECTION_FD)->connect_fd;
-    close_slow_links(http);
-    if (++http->link_count >= http->options.connection_max) {
-        link_evict_one(&http->waiting, &http->link_shares, http->options.connection_max);
+    struct link *link = NK_LIST_FIRST(struct link, &http->starting, node);
+    while (link->socket.fd != fd) {
+        link = NK_LIST_NEXT(struct link, link, &http->starting, node);
     }
-    struct link *link = link_new(connection, &http->waiting, fd, nk_mono_us(&http->options.clock));
-    link->peer = nk_endpoint_of(
-        MHD_get_connection_info(connection, MHD_CONNECTION_INFO_CLIENT_ADDRESS)->client_addr);
-    link->host = nk_host_table_acquire(&http->hosts, &link->peer);
-    nk_shares_add(&http->link_shares, link->user, 1);
-    if (http->options.tls != NULL) {
-        link->session =
-            MHD_get_connection_info(connection, MHD_CONNECTION_INFO_GNUTLS_SESSION)->tls_session;
-        link->files = nk_tls_acquire(http->options.tls);
-        nk_tls_serve(link->files, link->session, &link->established);
+    nk_list_remove(&link->node);
+    link->connection = connection;
+    if (nk_poller_add(&http->exchanges.poller, &link->socket, EPOLLRDHUP | EPOLLONESHOT) != NK_OK) {
+        link_disconnect(link);
     }
     return link;
-}
-
-/* Returns whether the client has sent any data. A load balancer's TCP health check sends only a
- * FIN, which counts as one byte. */
-static bool client_sent_data(int fd)
-{
-    struct tcp_info info = {0};
-    socklen_t size = sizeof info;
-    return getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &size) == 0 && info.tcpi_bytes_received > 1;
-}
-
-static void close_link(struct http_server *http, struct link *link)
-{
-    if (link->session != NULL && !link->established && client_sent_data(link->fd)) {
-        nk_audit(http->options.audit, &(struct nk_audit_event){.check = NK_AUDIT_TLS,
-                                                               .address = link->peer,
-                                                               .action = "HTTP connection",
-                                                               .reason = "TLS handshake failed"});
-    }
-    NK_ASSERT(http->link_count > 0);
-    http->link_count--;
-    nk_shares_remove(&http->link_shares, link->user, 1);
-    nk_host_table_release(&http->hosts, &link->peer);
-    link_free(&link);
 }
 
 static void on_connection_event(void *ctx, struct MHD_Connection *connection, void **link_p,
                                 enum MHD_ConnectionNotificationCode change)
 {
+    struct link *link = *link_p;
     if (change == MHD_CONNECTION_NOTIFY_STARTED) {
-        *link_p = open_link(ctx, connection);
+        *link_p = start_link(ctx, connection);
     } else {
-        close_link(ctx, *link_p);
+        link->connection = NULL;
+        nk_list_remove(&link->node);
+        link_free_if_closed(link);
         *link_p = NULL;
     }
-}
-
-static void close_slow_links(struct http_server *http)
-{
-    uint64_t now_us = nk_mono_us(&http->options.clock);
-    uint64_t timeout_us = http->options.idle_timeout_s * NK_US_PER_SEC;
-    link_evict_older(&http->waiting, now_us > timeout_us ? now_us - timeout_us : 0);
 }
 
 static struct link *link_of(struct MHD_Connection *connection)
@@ -323,15 +422,19 @@ static struct link *link_of(struct MHD_Connection *connection)
 /* Saves the raw target before libmicrohttpd parses it. */
 static void *save_raw_target(void *ctx, const char *target, struct MHD_Connection *connection)
 {
-    struct http_server *http = ctx;
+    (void)ctx;
     struct link *link = link_of(connection);
-    link_set_target(link, target);
-    link_mark_waiting(link, &http->waiting, nk_mono_us(&http->options.clock));
+    nk_free(link->target);
+    link->target = nk_strdup(target);
+    link_set_need(link, NK_CONNECTION_NEEDS_INPUT);
+    if (link->client != NULL) {
+        link->client->bytes = nk_max_size(link->client->bytes, strlen(target));
+    }
 
     /* If the parameters do not fit in its buffer, version 0.9.75 waits for more input instead of
      * responding. The request is invalid in any case, so signal the end of the input. */
     if (MHD_get_version()[0] == '0' && head_has_too_many_parameters(nk_bytes_of_string(target))) {
-        (void)shutdown(link->fd, SHUT_RD);
+        (void)shutdown(link->socket.fd, SHUT_RD);
     }
     return NULL;
 }
@@ -364,27 +467,22 @@ static struct head read_head(struct MHD_Connection *connection, const char *targ
 static struct exchange *begin_exchange(struct http_server *http, struct MHD_Connection *connection,
                                        const char *method, const char *version)
 {
-    close_slow_links(http);
     struct link *link = link_of(connection);
     const struct head head = read_head(connection, link->target, method, version);
     const struct head_rejection *rejection = head_check(&head);
     struct exchange *exchange = exchange_new(&http->exchanges, connection, link->target);
     link->target = NULL;
+    link->exchange = exchange;
     exchange->link = link;
     exchange->content_length = head.is_chunked ? UINT64_MAX : head.content_length;
     exchange->base.method = method;
     exchange->base.peer = link->peer;
-    atomic_fetch_add_explicit(&http->exchanges.count, 1, memory_order_relaxed);
+    exchange->base.account = link->client->account;
+    http->exchange_count++;
     if (rejection != NULL) {
         exchange_reject(exchange, rejection);
     } else {
         route_request(http, exchange);
-    }
-    nk_share_user user = exchange->base.share_user;
-    if (user != NK_SHARE_NONE && user != link->user) {
-        nk_shares_remove(&http->link_shares, link->user, 1);
-        nk_shares_add(&http->link_shares, user, 1);
-        link->user = user;
     }
     return exchange;
 }
@@ -406,17 +504,12 @@ static void end_exchange(void *ctx, struct MHD_Connection *connection, void **ex
         /* The connection has closed, but the handler still has to release its state. */
         exchange_build_response(exchange);
     }
-    NK_ASSERT(http->body_total_bytes >= exchange->body.size);
-    http->body_total_bytes -= exchange->body.size;
-    exchange->link->host->body_bytes -= exchange->body.size;
-    nk_shares_remove(&http->body_shares, exchange->base.share_user, exchange->body.size);
-    http->busy_count -= exchange->is_busy;
-    nk_shares_remove(&http->busy_shares, exchange->busy_user, exchange->is_busy);
-    link_mark_waiting(exchange->link, &http->waiting, nk_mono_us(&http->options.clock));
+    link_set_need(exchange->link, NK_CONNECTION_IDLE);
+    exchange->link->exchange = NULL;
+    exchange->link->stream = NULL;
     exchange_free(&exchange);
     *exchange_p = NULL;
-    size_t before = atomic_fetch_sub_explicit(&http->exchanges.count, 1, memory_order_release);
-    NK_ASSERT(before > 0);
+    http->exchange_count--;
 }
 
 /* Rejects a request with invalid trailer fields. Returns false if the connection must be closed
@@ -444,6 +537,10 @@ static enum MHD_Result handle_request(void *ctx, struct MHD_Connection *connecti
     (void)url;
     struct http_server *http = ctx;
     struct exchange *exchange = *exchange_p;
+    if (exchange == NULL && link_of(connection)->client == NULL) {
+        /* The account no longer exists, and no client would receive the response. */
+        return MHD_NO;
+    }
     if (exchange == NULL) {
         exchange = begin_exchange(http, connection, method, version);
         *exchange_p = exchange;
@@ -451,10 +548,10 @@ static enum MHD_Result handle_request(void *ctx, struct MHD_Connection *connecti
             exchange->stage = EXCHANGE_BODY;
             return MHD_YES;
         }
-        return queue_response(http, exchange);
+        return queue_response(exchange);
     }
     if (*upload_size > 0) {
-        bool proceed = consume_body(http, exchange, nk_bytes_of(upload, *upload_size));
+        bool proceed = consume_body(exchange, nk_bytes_of(upload, *upload_size));
         *upload_size = 0;
         return proceed ? MHD_YES : MHD_NO;
     }
@@ -464,7 +561,8 @@ static enum MHD_Result handle_request(void *ctx, struct MHD_Connection *connecti
     if (exchange_has_response(exchange)) {
         return continue_exchange(http, exchange);
     }
-    return exchange->stage == EXCHANGE_BODY ? dispatch_request(http, exchange) : MHD_YES;
+    return exchange->stage == EXCHANGE_BODY ? dispatch_request(http, exchange)
+                                            : await_response(http, exchange);
 }
 
 static void route_request(struct http_server *http, struct exchange *exchange)
@@ -481,7 +579,7 @@ static void route_request(struct http_server *http, struct exchange *exchange)
         !http->handler.begin(http->handler.ctx, base, &exchange->body_max)) {
         exchange_respond_error(exchange, MHD_HTTP_NOT_FOUND, "UNIMPLEMENTED", "no such route");
     } else if (!exchange_has_response(exchange) && exchange->content_length != UINT64_MAX) {
-        (void)body_fits(http, exchange, exchange->content_length);
+        (void)admit_body(exchange, exchange->content_length);
     }
 }
 
@@ -500,22 +598,21 @@ static bool should_defer_response(const struct exchange *exchange)
 
 /* Buffers a chunk of the body, or discards it if a response already exists. Returns false if too
  * much data has been discarded. */
-static bool consume_body(struct http_server *http, struct exchange *exchange, struct nk_bytes chunk)
+static bool consume_body(struct exchange *exchange, struct nk_bytes chunk)
 {
-    if (!exchange_has_response(exchange) && body_fits(http, exchange, chunk.size)) {
+    /* route_request has admitted a body of known length, unless the request must wait. */
+    bool is_admitted = exchange->content_length != UINT64_MAX && !exchange->must_wait;
+    if (!exchange_has_response(exchange) && (is_admitted || admit_body(exchange, chunk.size))) {
         nk_buf_append(&exchange->body, chunk);
-        http->body_total_bytes += chunk.size;
-        exchange->link->host->body_bytes += chunk.size;
-        nk_shares_add(&http->body_shares, exchange->base.share_user, chunk.size);
         return true;
     }
     exchange->discarded_bytes += chunk.size;
     return exchange->discarded_bytes <= DISCARD_BYTES_MAX;
 }
 
-/* Returns whether `more` bytes of body are within the limits, and sends an error response if
- * not. */
-static bool body_fits(struct http_server *http, struct exchange *exchange, uint64_t more)
+/* Charges `more` bytes of body. Sends an error response and returns false if they exceed the limit
+ * of the handler or do not fit. */
+static bool admit_body(struct exchange *exchange, uint64_t more)
 {
     if (more > exchange->body_max - exchange->body.size) {
         char message[64];
@@ -530,74 +627,36 @@ static bool body_fits(struct http_server *http, struct exchange *exchange, uint6
         exchange_respond_error(exchange, MHD_HTTP_CONTENT_TOO_LARGE, "INVALID_ARGUMENT", message);
         return false;
     }
-    const struct link *link = exchange->link;
-    size_t budget = http->options.body_total_bytes_max;
-    nk_share_user user = exchange->base.share_user;
-    size_t held = nk_shares_held(&http->body_shares, user);
-
-    /* The whole body is one item, so that the first body of a user may enter the reserve. */
-    size_t size = exchange->body.size;
-    const struct nk_share_request request = {.user = user,
-                                             .amount = size + (size_t)more,
-                                             .held = held - nk_min_size(held, size),
-                                             .used = http->body_total_bytes - size,
-                                             .capacity = budget};
-    if (!nk_share_fits(NK_SHARE_BYTES, request) ||
-        (link->host->body_bytes + more > budget / 2 && !nk_endpoint_is_localhost(&link->peer) &&
-         !nk_shares_is_light(&http->body_shares, user, (size_t)more, budget))) {
-        exchange_respond_error(exchange, MHD_HTTP_TOO_MANY_REQUESTS, "RESOURCE_EXHAUSTED",
-                               "OVERLOADED: too much request data in flight");
-        return false;
-    }
-    return true;
+    return more == 0 || exchange_charge(exchange, (size_t)more * (1 + exchange->base.body_copies));
 }
 
-/* Counts a connection as busy. Sends an error response and returns false if its user has too many
- * busy connections, because the server could then evict none for a new client. */
-static bool acquire_busy_slot(struct http_server *http, struct exchange *exchange)
-{
-    nk_share_user user = exchange->base.share_user;
-    if (exchange->is_busy) {
-        return true;
-    }
-    if (!nk_shares_allow(&http->busy_shares, user, 1, http->busy_count,
-                         http->options.connection_max)) {
-        exchange_respond_error(exchange, MHD_HTTP_TOO_MANY_REQUESTS, "RESOURCE_EXHAUSTED",
-                               "OVERLOADED: too many HTTP requests are in progress");
-        return false;
-    }
-    exchange->is_busy = true;
-    exchange->busy_user = user;
-    http->busy_count++;
-    nk_shares_add(&http->busy_shares, user, 1);
-    return true;
-}
-
-/* Passes a complete request to the handler, and suspends the connection unless the handler responds
- * immediately. */
+/* Passes a complete request to the handler. The connection is suspended only in the next call of
+ * handle_request, because libmicrohttpd would otherwise read from it when it is resumed, and would
+ * discard the response if the client had ended its input. */
 static enum MHD_Result dispatch_request(struct http_server *http, struct exchange *exchange)
 {
-    if (!acquire_busy_slot(http, exchange)) {
-        return queue_response(http, exchange);
-    }
     exchange->stage = EXCHANGE_SERVED;
     exchange->base.body = nk_buf_bytes(&exchange->body);
-    link_mark_busy(exchange->link);
+    link_set_need(exchange->link, NK_CONNECTION_NEEDS_NOTHING);
     atomic_fetch_add_explicit(&http->exchanges.pending_count, 1, memory_order_relaxed);
     if (exchange->must_wait) {
         http->handler.wait(http->handler.ctx, &exchange->base);
     } else {
         http->handler.request(http->handler.ctx, &exchange->base);
     }
-    if (exchange_has_response(exchange)) {
-        return continue_exchange(http, exchange);
-    }
+    return exchange_has_response(exchange) ? continue_exchange(http, exchange) : MHD_YES;
+}
+
+/* Suspends the connection until the handler has responded. */
+static enum MHD_Result await_response(struct http_server *http, struct exchange *exchange)
+{
     MHD_suspend_connection(exchange->connection);
     int expected = RESPONSE_NONE;
     if (!atomic_compare_exchange_strong_explicit(&exchange->response_state, &expected,
                                                  RESPONSE_SUSPENDED, memory_order_acq_rel,
                                                  memory_order_acquire)) {
         MHD_resume_connection(exchange->connection);
+        nk_poller_wake(&http->exchanges.poller);
     }
     return MHD_YES;
 }
@@ -607,24 +666,28 @@ static enum MHD_Result continue_exchange(struct http_server *http, struct exchan
 {
     if (exchange->build != NULL) {
         exchange_build_response(exchange);
-        return queue_response(http, exchange);
+        return queue_response(exchange);
     }
     if (exchange->response == NULL) {
         exchange->stage = EXCHANGE_BODY;
         exchange->must_wait = false;
+        exchange->base.cancel = NULL;
+        nk_free(exchange->base.state);
+        exchange->base.state = NULL;
         atomic_store(&exchange->response_state, RESPONSE_NONE);
         route_request(http, exchange);
     }
-    return exchange_has_response(exchange) ? queue_response(http, exchange)
+    return exchange_has_response(exchange) ? queue_response(exchange)
                                            : dispatch_request(http, exchange);
 }
 
-static enum MHD_Result queue_response(struct http_server *http, struct exchange *exchange)
+static enum MHD_Result queue_response(struct exchange *exchange)
 {
-    /* A stream has no limit on its total time. libmicrohttpd's idle timeout closes the connection
-     * if the client stops reading. */
-    if (!exchange->is_streamed) {
-        link_mark_waiting(exchange->link, &http->waiting, nk_mono_us(&http->options.clock));
+    link_set_need(exchange->link, NK_CONNECTION_NEEDS_NOTHING);
+    if (exchange->is_streamed) {
+        /* The handler charges the stream itself, so that it can end the stream with an error. */
+        nk_charge_close(&exchange->charge);
+        exchange->base.charge = NULL;
     }
     return MHD_queue_response(exchange->connection, exchange->status, exchange->response);
 }
@@ -636,18 +699,4 @@ static size_t skip_unescape(void *ctx, struct MHD_Connection *connection, char *
     (void)ctx;
     (void)connection;
     return strlen(text);
-}
-
-/* Logs a libmicrohttpd message. The level is debug because clients can trigger these messages at
- * will. */
-static void log_library_message(void *ctx, const char *format, va_list arguments)
-{
-    struct http_server *http = ctx;
-    char text[256];
-    int size = vsnprintf(text, sizeof text, format, arguments);
-    if (size > 0) {
-        text[strcspn(text, "\n")] = '\0';
-        nk_log_debug(&http->options.log, "http", "libmicrohttpd message",
-                     NK_LOG_TEXT("text", text));
-    }
 }

@@ -6,18 +6,14 @@
  *
  * The server rejects some requests before the handler sees them: malformed headers and unsupported
  * transfer codings (400), targets over 4 KiB (414), headers over 8 KiB (431), bodies over the
- * handler's limit (413), and bodies that exceed the shared memory budget (429). A host other than
- * localhost may use at most half of that budget. If the handler names the user of a request, the
- * bodies, the streams and the connections are also divided among users (common/base/share.h).
- *
- * README.md describes how slow clients are disconnected. */
+ * handler's limit (413), and bodies that do not fit in the budget (429). */
 
+#include "common/accounts/accounts.h"
 #include "common/base/err.h"
 #include "common/base/text.h"
 #include "common/base/units.h"
 #include "common/env/clock.h"
 #include "common/env/http.h"
-#include "common/env/log.h"
 #include "common/observe/observe.h"
 #include "common/service/audit.h"
 #include "common/service/health.h"
@@ -26,8 +22,9 @@
 struct http_server;
 
 struct http_server_options {
-    /* A non-blocking listening socket. The server owns it if http_server_open succeeds. */
-    int listen_fd;
+    /* Non-blocking listening sockets, which the server closes even if http_server_open fails. */
+    const int *listen_fds;
+    size_t listen_fd_count;
 
     /* The bound address as host:port. */
     const char *address;
@@ -43,17 +40,12 @@ struct http_server_options {
     /* The handler for additional routes, or NULL. The struct is copied. */
     const struct nk_http_handler *handler;
     struct nk_clock clock;
-    struct nk_log log;
 
-    /* The connection limit, or 0 for HTTP_SERVER_CONNECTIONS. */
-    unsigned connection_max;
+    /* The budget for connections and exchanges. It must remain valid until the server is closed. */
+    struct nk_budget *budget;
 
-    /* The timeout for an idle connection, for receiving a request and for sending a response, or 0
-     * for HTTP_SERVER_IDLE_TIMEOUT_S. */
+    /* The time after which an idle connection is closed, or 0 for no limit. */
     unsigned idle_timeout_s;
-
-    /* The memory budget for request bodies, or 0 for HTTP_SERVER_BODY_TOTAL_BYTES. */
-    size_t body_total_bytes_max;
 
     /* These fields are optional, and must remain valid until the server is closed. See access.h. */
     struct nk_tls *tls;
@@ -65,22 +57,12 @@ struct http_server_options {
     const struct nk_config *allowed_hosts;
 };
 
-#define HTTP_SERVER_CONNECTIONS      1024u
-
-/* This exceeds the 60-second idle timeout of common load balancers. */
-#define HTTP_SERVER_IDLE_TIMEOUT_S   75u
-#define HTTP_SERVER_BODY_TOTAL_BYTES ((size_t)(64 * NK_MIB))
-
 /* Starts the server. On failure, returns NK_IO and appends a message to `reason`. */
 NK_MUST_CHECK enum nk_err http_server_open(const struct http_server_options *options,
                                            struct http_server **out_http, struct nk_text *reason);
 
 /* Returns the bound address as host:port. The string is valid until the server is closed. */
 const char *http_server_address(const struct http_server *http);
-
-/* Serves a non-blocking connection that was accepted elsewhere, taking ownership of `fd`. May be
- * called on any thread, but not after http_server_stop. */
-void http_server_add(struct http_server *http, int fd);
 
 /* Closes each connection after its next response from now on, but still accepts connections. */
 void http_server_drain(struct http_server *http);

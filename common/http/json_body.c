@@ -60,7 +60,7 @@ static ssize_t read_json_body(void *ctx, uint64_t position, char *out, size_t ca
     return size > 0 ? (ssize_t)size : MHD_CONTENT_READER_END_OF_STREAM;
 }
 
-struct MHD_Response *create_json_response(struct nk_bytes body)
+struct MHD_Response *create_json_response(struct nk_bytes body, size_t *out_bytes)
 {
     if (body.size <= BLOCK_BYTES || memmem(body.data, body.size, ESCAPE_START, 4) == NULL) {
         return NULL;
@@ -76,5 +76,6 @@ struct MHD_Response *create_json_response(struct nk_bytes body)
     struct MHD_Response *response =
         MHD_create_response_from_callback(body.size, BLOCK_BYTES, read_json_body, stored, nk_free);
     NK_ASSERT(response != NULL);
+    *out_bytes = stored->size + BLOCK_BYTES;
     return response;
 }

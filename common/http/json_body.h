@@ -9,5 +9,5 @@
 #include "common/base/buf.h"
 
 /* Returns a response with a copy of the valid JSON text `body`, or NULL if the body is small or has
- * no such escapes. */
-struct MHD_Response *create_json_response(struct nk_bytes body);
+ * no such escapes. Stores the memory of a response in *out_bytes. */
+struct MHD_Response *create_json_response(struct nk_bytes body, size_t *out_bytes);

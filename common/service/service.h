@@ -45,6 +45,9 @@ struct nk_service_context {
     /* NULL in the simulator. */
     struct nk_audit *audit;
 
+    /* The budget for the clients of this process (common/accounts). A gateway requires it. */
+    struct nk_budget *budget;
+
     /* Whether the client ports are reachable from other machines. */
     bool exposed;
 

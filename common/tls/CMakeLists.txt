@@ -1,4 +1,4 @@
-nk_library(nk_tls LAYER 8
-  SOURCES files.c session.c stream.c
+nk_library(nk_tls LAYER 7
+  SOURCES files.c probe.c stream.c support.c
   DEPS nk_base nk_env nk_config nk_observe
-  SYSTEM gnutls)
+  SYSTEM ssl crypto)

@@ -1,6 +1,8 @@
 #include "files.h"
 
-#include <gnutls/x509.h>
+#include <openssl/err.h>
+#include <openssl/pem.h>
+#include <time.h>
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
@@ -28,7 +30,7 @@ struct nk_tls {
 
     /* Protects the `files` pointer. */
     atomic_flag lock;
-    struct files *files;
+    struct tls_files *files;
 
     /* The number of consecutive failed reloads. */
     unsigned failures;
@@ -39,12 +41,8 @@ struct nk_tls {
     struct nk_gauge unusable;
 };
 
-static gnutls_datum_t datum_of(const struct nk_buf *text)
-{
-    return (gnutls_datum_t){text->data, (unsigned)text->size - 1};
-}
-
-static enum nk_err read_texts(const struct nk_tls *tls, struct files *files, struct nk_text *reason)
+static enum nk_err read_texts(const struct nk_tls *tls, struct tls_files *files,
+                              struct nk_text *reason)
 {
     const struct nk_config *config = tls->options.config;
     const char *paths[FILE_COUNT] = {config->tls.cert_file, config->tls.key_file,
@@ -54,76 +52,98 @@ static enum nk_err read_texts(const struct nk_tls *tls, struct files *files, str
             nk_text_printf(reason, " (%s)", settings[i]);
             return NK_INVALID;
         }
-        nk_buf_append_u8(&files->texts[i], 0);
     }
-    files->plain.chain = (const char *)files->texts[FILE_CHAIN].data;
-    files->plain.key = (const char *)files->texts[FILE_KEY].data;
-    files->plain.client_ca = (const char *)files->texts[FILE_CLIENT_CA].data;
+    files->has_client_ca = config->tls.client_ca_file[0] != '\0';
     return NK_OK;
 }
 
-/* Records the earliest expiration time in a certificate file. Returns 0 or a GnuTLS error code. */
-static int find_expiry(struct files *files, size_t file)
+static BIO *open_text(const struct nk_buf *text)
 {
-    gnutls_datum_t text = datum_of(&files->texts[file]);
-    gnutls_x509_crt_t *certificates;
-    unsigned count;
-    int error = gnutls_x509_crt_list_import2(&certificates, &count, &text, GNUTLS_X509_FMT_PEM, 0);
-    if (error < 0) {
-        return error;
+    BIO *bio = BIO_new_mem_buf(text->size > 0 ? (const char *)text->data : "", (int)text->size);
+    NK_ASSERT(bio != NULL);
+    return bio;
+}
+
+static void record_expiry(struct tls_files *files, size_t file, const X509 *certificate)
+{
+    int64_t expires_s = tls_unix_time_s(X509_get0_notAfter(certificate));
+    int64_t period_s =
+        (expires_s - tls_unix_time_s(X509_get0_notBefore(certificate))) / WARNING_DIVISOR;
+    int64_t warning_s = expires_s - (period_s < WARNING_S_MAX ? period_s : WARNING_S_MAX);
+    if (expires_s < files->expires_s[file]) {
+        files->expires_s[file] = expires_s;
     }
+    if (warning_s < files->warning_s[file]) {
+        files->warning_s[file] = warning_s;
+    }
+}
+
+static bool add_certificate(SSL_CTX *context, size_t file, X509 *certificate, bool is_first)
+{
+    if (file == FILE_CLIENT_CA) {
+        return X509_STORE_add_cert(SSL_CTX_get_cert_store(context), certificate) == 1 &&
+               SSL_CTX_add_client_CA(context, certificate) == 1;
+    }
+    return is_first ? SSL_CTX_use_certificate(context, certificate) == 1
+                    : SSL_CTX_add1_chain_cert(context, certificate) == 1;
+}
+
+/* The empty password prevents OpenSSL from prompting for one. */
+static char no_password[] = "";
+
+/* Adds the certificates of a file to the context. Returns false if one is invalid or there are
+ * none. */
+static bool load_certificates(struct tls_files *files, size_t file)
+{
     files->expires_s[file] = INT64_MAX;
     files->warning_s[file] = INT64_MAX;
-    for (unsigned i = 0; i < count; i++) {
-        int64_t expires_s = gnutls_x509_crt_get_expiration_time(certificates[i]);
-        files->expires_s[file] =
-            expires_s < files->expires_s[file] ? expires_s : files->expires_s[file];
-        int64_t period_s =
-            (expires_s - gnutls_x509_crt_get_activation_time(certificates[i])) / WARNING_DIVISOR;
-        int64_t warning_s = expires_s - (period_s < WARNING_S_MAX ? period_s : WARNING_S_MAX);
-        files->warning_s[file] =
-            warning_s < files->warning_s[file] ? warning_s : files->warning_s[file];
-        gnutls_x509_crt_deinit(certificates[i]);
+    BIO *text = open_text(&files->texts[file]);
+    size_t count = 0;
+    bool is_valid = true;
+    X509 *certificate;
+    while (is_valid && (certificate = PEM_read_bio_X509(text, NULL, NULL, no_password)) != NULL) {
+        record_expiry(files, file, certificate);
+        is_valid = add_certificate(files->context, file, certificate, count++ == 0);
+        X509_free(certificate);
     }
-    gnutls_free(certificates);
-    return 0;
+    BIO_free(text);
+    if (!is_valid || count == 0 || ERR_GET_REASON(ERR_peek_last_error()) != PEM_R_NO_START_LINE) {
+        return false;
+    }
+    ERR_clear_error();
+    return true;
 }
 
-static enum nk_err parse_files(struct files *files, struct nk_text *reason)
+static bool load_key(struct tls_files *files)
 {
-    bool is_initialized = gnutls_certificate_allocate_credentials(&files->credentials) == 0 &&
-                          gnutls_priority_init(&files->priorities, NK_TLS_PRIORITIES, NULL) == 0 &&
-                          gnutls_session_ticket_key_generate(&files->ticket_key) == 0;
-    NK_ASSERT(is_initialized);
-    size_t file = FILE_CHAIN;
-    int error = find_expiry(files, file);
-    if (error >= 0) {
-        file = FILE_KEY;
-        gnutls_datum_t chain = datum_of(&files->texts[FILE_CHAIN]);
-        gnutls_datum_t key = datum_of(&files->texts[FILE_KEY]);
-        error = gnutls_certificate_set_x509_key_mem(files->credentials, &chain, &key,
-                                                    GNUTLS_X509_FMT_PEM);
-    }
-    if (error >= 0 && files->plain.client_ca != NULL) {
-        file = FILE_CLIENT_CA;
-        gnutls_datum_t authorities = datum_of(&files->texts[file]);
-        error = find_expiry(files, file);
-        error = error < 0 ? error
-                          : gnutls_certificate_set_x509_trust_mem(files->credentials, &authorities,
-                                                                  GNUTLS_X509_FMT_PEM);
-    }
-    if (error < 0) {
-        nk_text_printf(reason, "%s%s%s", settings[file],
-                       file == FILE_KEY
-                           ? " must contain the certificate's key in PEM format, without a "
-                             "password: "
-                           : " must contain certificates in PEM format: ",
-                       gnutls_strerror(error));
-    }
-    return error < 0 ? NK_INVALID : NK_OK;
+    BIO *text = open_text(&files->texts[FILE_KEY]);
+    EVP_PKEY *key = PEM_read_bio_PrivateKey(text, NULL, NULL, no_password);
+    bool is_valid = key != NULL &&
+                    X509_check_private_key(SSL_CTX_get0_certificate(files->context), key) == 1 &&
+                    SSL_CTX_use_PrivateKey(files->context, key) == 1;
+    EVP_PKEY_free(key);
+    BIO_free(text);
+    return is_valid;
 }
 
-static bool contents_equal(const struct files *a, const struct files *b)
+static enum nk_err parse_files(struct tls_files *files, struct nk_text *reason)
+{
+    tls_stream_configure(files);
+    size_t count = files->has_client_ca ? FILE_COUNT : FILE_CLIENT_CA;
+    for (size_t file = 0; file < count; file++) {
+        if (file == FILE_KEY ? !load_key(files) : !load_certificates(files, file)) {
+            nk_text_printf(reason, "%s must contain %s: %s", settings[file],
+                           file == FILE_KEY
+                               ? "the certificate's key in PEM format, without a password"
+                               : "certificates in PEM format",
+                           tls_take_error());
+            return NK_INVALID;
+        }
+    }
+    return NK_OK;
+}
+
+static bool contents_equal(const struct tls_files *a, const struct tls_files *b)
 {
     bool same = true;
     for (size_t i = 0; i < FILE_COUNT; i++) {
@@ -132,38 +152,22 @@ static bool contents_equal(const struct files *a, const struct files *b)
     return same;
 }
 
-static void release_files(struct files *files)
-{
-    if (files != NULL && atomic_fetch_sub(&files->references, 1) == 1) {
-        if (files->credentials != NULL) {
-            gnutls_certificate_free_credentials(files->credentials);
-            gnutls_priority_deinit(files->priorities);
-            gnutls_memset(files->ticket_key.data, 0, files->ticket_key.size);
-            gnutls_free(files->ticket_key.data);
-        }
-        for (size_t i = 0; i < FILE_COUNT; i++) {
-            nk_buf_deinit(&files->texts[i]);
-        }
-        nk_free(files);
-    }
-}
-
 static enum nk_err reload_files(struct nk_tls *tls, struct nk_text *reason)
 {
-    struct files *previous = tls->files;
-    struct files *files = nk_alloc_zero(1, sizeof *files);
+    struct tls_files *previous = tls->files;
+    struct tls_files *files = nk_alloc_zero(1, sizeof *files);
     atomic_init(&files->references, 1);
     enum nk_err err = read_texts(tls, files, reason);
     if (err != NK_OK || (previous != NULL && contents_equal(files, previous)) ||
         (err = parse_files(files, reason)) != NK_OK) {
-        release_files(files);
+        tls_files_release(files);
         return err;
     }
-    files->plain.number = previous != NULL ? previous->plain.number + 1 : 1;
+    files->number = previous != NULL ? previous->number + 1 : 1;
     nk_spin_lock(&tls->lock);
     tls->files = files;
     nk_spin_unlock(&tls->lock);
-    release_files(previous);
+    tls_files_release(previous);
     return NK_OK;
 }
 
@@ -195,7 +199,7 @@ static void check_file_expiry(struct nk_tls *tls, size_t file, const char *path)
 static void check_expiry(struct nk_tls *tls)
 {
     check_file_expiry(tls, FILE_CHAIN, tls->options.config->tls.cert_file);
-    if (tls->files->plain.client_ca != NULL) {
+    if (tls->files->has_client_ca) {
         check_file_expiry(tls, FILE_CLIENT_CA, tls->options.config->tls.client_ca_file);
     }
 }
@@ -230,7 +234,7 @@ enum nk_err nk_tls_open(const struct nk_tls_options *options, struct nk_tls **ou
     }
     check_expiry(tls);
     register_expiry_gauge(tls, FILE_CHAIN);
-    if (tls->files->plain.client_ca != NULL) {
+    if (tls->files->has_client_ca) {
         register_expiry_gauge(tls, FILE_CLIENT_CA);
     }
     nk_registry_gauge(options->metrics, "tls_files_unusable",
@@ -244,7 +248,7 @@ enum nk_err nk_tls_open(const struct nk_tls_options *options, struct nk_tls **ou
 void nk_tls_close(struct nk_tls **tls)
 {
     if (*tls != NULL) {
-        release_files((*tls)->files);
+        tls_files_release((*tls)->files);
         nk_free(*tls);
         *tls = NULL;
     }
@@ -255,13 +259,13 @@ void nk_tls_refresh(struct nk_tls *tls)
     char line[1024];
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
-    uint64_t number = tls->files->plain.number;
+    uint64_t number = tls->files->number;
     tls->failures = reload_files(tls, &reason) == NK_OK ? 0 : tls->failures + 1;
     if (tls->failures == FAILURE_THRESHOLD) {
         nk_log_error(&tls->options.log, "tls",
                      "failed to reload TLS files; keeping the current certificate",
                      NK_LOG_TEXT("reason", line));
-    } else if (tls->files->plain.number != number) {
+    } else if (tls->files->number != number) {
         nk_log_info(&tls->options.log, "tls", "reloaded the TLS files",
                     NK_LOG_TEXT("cert_file", tls->options.config->tls.cert_file));
     }
@@ -269,22 +273,11 @@ void nk_tls_refresh(struct nk_tls *tls)
     check_expiry(tls);
 }
 
-struct nk_clock tls_clock(const struct nk_tls *tls)
-{
-    return tls->options.clock;
-}
-
-const struct nk_tls_files *nk_tls_acquire(struct nk_tls *tls)
+struct nk_tls_stream *nk_tls_stream_new(struct nk_tls *tls, enum nk_tls_protocol protocol)
 {
     nk_spin_lock(&tls->lock);
-    struct files *files = tls->files;
+    struct tls_files *files = tls->files;
     atomic_fetch_add(&files->references, 1);
     nk_spin_unlock(&tls->lock);
-    return &files->plain;
-}
-
-void nk_tls_release(const struct nk_tls_files **files)
-{
-    release_files((struct files *)(uintptr_t)*files);
-    *files = NULL;
+    return tls_stream_new(files, tls->options.clock, protocol);
 }

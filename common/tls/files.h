@@ -1,32 +1,45 @@
 #pragma once
 
-#include <gnutls/gnutls.h>
+#include <openssl/ssl.h>
 
 #include "common/tls/tls.h"
 
 enum { FILE_CHAIN, FILE_KEY, FILE_CLIENT_CA, FILE_COUNT };
 
-struct files {
-    /* Must be the first member so that pointers can be cast. */
-    struct nk_tls_files plain;
+/* An immutable snapshot of the TLS files. The key has been checked against the certificate. */
+struct tls_files {
     _Atomic size_t references;
 
-    /* The NUL-terminated contents of each file. A buffer is empty if its file is not configured. */
+    /* The generation, which starts at 1 and increases with each reload. */
+    uint64_t number;
+
+    /* The contents of each file. A buffer is empty if its file is not configured. */
     struct nk_buf texts[FILE_COUNT];
+    bool has_client_ca;
 
     /* The earliest expiration time of the certificates in each file. */
     int64_t expires_s[FILE_COUNT];
 
     /* The time from which a certificate in each file is about to expire. */
     int64_t warning_s[FILE_COUNT];
-    gnutls_certificate_credentials_t credentials;
-    gnutls_priority_t priorities;
 
-    /* Encrypts session tickets. A reload replaces it, so no session outlives its files. */
-    gnutls_datum_t ticket_key;
+    /* Each context has its own key for session tickets, so no session outlives its files. */
+    SSL_CTX *context;
+    BIO_METHOD *transport;
 };
 
-struct nk_clock tls_clock(const struct nk_tls *tls);
+/* Drops a reference. Thread-safe. */
+void tls_files_release(struct tls_files *files);
 
-/* Makes a server session present the certificate, and request one if there are client CAs. */
-void tls_present_certificate(const struct files *files, gnutls_session_t session);
+/* Implements nk_tls_stream_new, and takes over a reference to `files`. */
+struct nk_tls_stream *tls_stream_new(struct tls_files *files, struct nk_clock clock,
+                                     enum nk_tls_protocol protocol);
+
+/* Creates the `context` and the `transport` of streams, without any certificates. */
+void tls_stream_configure(struct tls_files *files);
+
+/* Returns a certificate's time as seconds since the Unix epoch, or 0 if it is malformed. */
+int64_t tls_unix_time_s(const ASN1_TIME *time);
+
+/* Returns a static description of this thread's oldest OpenSSL error, and clears all errors. */
+const char *tls_take_error(void);

@@ -1,85 +1,355 @@
-/* The server side of a TLS connection whose socket the caller reads and writes. GnuTLS's transport
- * functions use the buffers of the current call. */
+/* The server side of a TLS connection whose socket the caller reads and writes. OpenSSL reads and
+ * writes the buffers of the current call through a BIO that holds no data itself. */
 
 #include "files.h"
 
-#include <errno.h>
+#include <openssl/err.h>
+#include <openssl/x509v3.h>
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/units.h"
 
 /* The maximum size of a record's plaintext (RFC 8446, section 5.1). */
-#define RECORD_BYTES ((size_t)(16 * NK_KIB))
+#define RECORD_BYTES        ((size_t)(16 * NK_KIB))
+
+/* The maximum size of a client's certificates. Any message of this size fits in the buffer that
+ * OpenSSL has allocated for the handshake. */
+#define CHAIN_BYTES_MAX     ((long)(16 * NK_KIB))
+
+/* The measured memory of OpenSSL 3.0 for a session, for a partial record and for an unfinished
+ * handshake. OpenSSL allocates the declared size of a ClientHello when its header arrives. */
+#define SESSION_BYTES       ((size_t)(18 * NK_KIB))
+#define PARTIAL_BYTES       ((size_t)(18 * NK_KIB))
+#define HANDSHAKE_BYTES     ((size_t)(72 * NK_KIB))
+#define PARTIAL_HELLO_BYTES ((size_t)(176 * NK_KIB))
+
+/* The memory that OpenSSL keeps for each byte of a client's handshake messages, and in addition for
+ * each byte of ASN.1 that no trusted CA has signed. Each element of two bytes is a heap object. */
+#define MESSAGE_FACTOR      12
+#define ASN1_FACTOR         64
+
+/* The part of a verified certificate that a session ticket preserves. */
+struct identity {
+    uint64_t expires_ms;
+    char name[NK_TLS_NAME_SIZE];
+};
 
 struct nk_tls_stream {
-    gnutls_session_t session;
-    const struct nk_tls_files *files;
+    SSL *session;
+    struct tls_files *files;
     struct nk_clock clock;
+    enum nk_tls_protocol protocol;
+    bool has_received;
     bool is_established;
     struct nk_tls_client client;
 
-    /* The ciphertext that GnuTLS has not read yet, and the buffer for its output. */
+    /* The memory that depends on the client's handshake messages. */
+    size_t parsed_bytes;
+
+    /* The ciphertext that OpenSSL has not read yet, and the buffer for its output. */
     struct nk_bytes input;
     struct nk_buf *output;
 };
 
-static ssize_t pull_input(void *ctx, void *data, size_t capacity)
+static const char certificate_required[] = "a client certificate is required";
+
+/* ---- The transport ---- */
+
+static int read_input(BIO *bio, char *data, size_t capacity, size_t *out_size)
 {
-    struct nk_tls_stream *stream = ctx;
+    struct nk_tls_stream *stream = BIO_get_data(bio);
     size_t size = nk_min_size(capacity, stream->input.size);
+    BIO_clear_retry_flags(bio);
+    *out_size = size;
     if (size == 0) {
-        gnutls_transport_set_errno(stream->session, EAGAIN);
-        return -1;
+        BIO_set_retry_read(bio);
+        return 0;
     }
     memcpy(data, stream->input.data, size);
     stream->input = nk_bytes_of(stream->input.data + size, stream->input.size - size);
-    return (ssize_t)size;
+    stream->parsed_bytes += stream->is_established ? 0 : size * MESSAGE_FACTOR;
+    return 1;
 }
 
-static int has_input(void *ctx, unsigned timeout_ms)
+static int write_output(BIO *bio, const char *data, size_t size, size_t *out_size)
 {
-    (void)timeout_ms;
-    return ((const struct nk_tls_stream *)ctx)->input.size > 0;
+    nk_buf_append(((struct nk_tls_stream *)BIO_get_data(bio))->output, nk_bytes_of(data, size));
+    *out_size = size;
+    return 1;
 }
 
-static ssize_t push_output(void *ctx, const void *data, size_t size)
+static long control_transport(BIO *bio, int command, long number, void *pointer)
 {
-    nk_buf_append(((struct nk_tls_stream *)ctx)->output, nk_bytes_of(data, size));
-    return (ssize_t)size;
+    (void)bio, (void)number, (void)pointer;
+    return command == BIO_CTRL_FLUSH;
 }
 
-struct nk_tls_stream *nk_tls_stream_new(struct nk_tls *tls)
+/* ---- Client certificates ---- */
+
+static const char *describe_verify_error(int error)
 {
-    static unsigned char http2[] = "h2";
-    struct nk_tls_stream *stream = nk_alloc_zero(1, sizeof *stream);
-    stream->files = nk_tls_acquire(tls);
-    stream->clock = tls_clock(tls);
-    const struct files *files = (const struct files *)stream->files;
-    gnutls_datum_t protocol = {http2, sizeof http2 - 1};
+    switch (error) {
+    case X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT:
+    case X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY:
+    case X509_V_ERR_UNABLE_TO_VERIFY_LEAF_SIGNATURE:
+    case X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT:
+    case X509_V_ERR_SELF_SIGNED_CERT_IN_CHAIN:
+    case X509_V_ERR_CERT_SIGNATURE_FAILURE:
+        return "the client certificate is signed by an unknown authority";
+    case X509_V_ERR_CERT_HAS_EXPIRED:
+    case X509_V_ERR_CERT_NOT_YET_VALID:
+        return "the client certificate has expired or is not yet valid";
+    default:
+        return "the client certificate is not valid for client authentication";
+    }
+}
+
+/* Returns whether a CRL distribution point is named relative to the issuer, which RFC 5280, section
+ * 4.2.1.13, discourages. Verification copies the issuer's name for each such point, so a small
+ * certificate could take 100 MiB. */
+static bool has_relative_crl_name(const X509 *certificate)
+{
+    CRL_DIST_POINTS *points =
+        X509_get_ext_d2i(certificate, NID_crl_distribution_points, NULL, NULL);
+    bool is_relative = false;
+    for (int i = 0; i < sk_DIST_POINT_num(points); i++) {
+        const DIST_POINT_NAME *name = sk_DIST_POINT_value(points, i)->distpoint;
+        is_relative |= name != NULL && name->type != 0;
+    }
+    CRL_DIST_POINTS_free(points);
+    return is_relative;
+}
+
+static struct identity identity_of(const STACK_OF(X509) * chain)
+{
+    struct identity identity = {.expires_ms = UINT64_MAX};
+    for (int i = 0; i < sk_X509_num(chain); i++) {
+        int64_t expires_s = tls_unix_time_s(X509_get0_notAfter(sk_X509_value(chain, i)));
+        identity.expires_ms = nk_min_u64(identity.expires_ms, (uint64_t)expires_s * NK_MS_PER_SEC);
+    }
+    const X509_NAME *subject = X509_get_subject_name(sk_X509_value(chain, 0));
+    const X509_NAME_ENTRY *entry =
+        X509_NAME_get_entry(subject, X509_NAME_get_index_by_NID(subject, NID_commonName, -1));
+    unsigned char *name = NULL;
+    int size = entry != NULL ? ASN1_STRING_to_UTF8(&name, X509_NAME_ENTRY_get_data(entry)) : 0;
+    if (size > 0 && (size_t)size < sizeof identity.name && memchr(name, 0, (size_t)size) == NULL) {
+        memcpy(identity.name, name, (size_t)size);
+    }
+    OPENSSL_free(name);
+    return identity;
+}
+
+/* Verifies the certificates of a full handshake, and stores the identity of a valid chain in the
+ * session. The client has proven that it has the key only when the handshake has finished. */
+static int verify_chain(X509_STORE_CTX *store, void *ctx)
+{
+    (void)ctx;
+    SSL *session = X509_STORE_CTX_get_ex_data(store, SSL_get_ex_data_X509_STORE_CTX_idx());
+    struct nk_tls_stream *stream = SSL_get_app_data(session);
+    const STACK_OF(X509) *sent = X509_STORE_CTX_get0_untrusted(store);
+    bool is_valid = true;
+    for (int i = 0; i < sk_X509_num(sent); i++) {
+        is_valid &= !has_relative_crl_name(sk_X509_value(sent, i));
+    }
+    if (is_valid) {
+        X509_STORE_CTX_set_time(store, 0, (time_t)(nk_wall_ms(&stream->clock) / NK_MS_PER_SEC));
+        is_valid = X509_verify_cert(store) == 1;
+    } else {
+        X509_STORE_CTX_set_error(store, X509_V_ERR_INVALID_EXTENSION);
+    }
+    const STACK_OF(X509) *chain = X509_STORE_CTX_get0_chain(store);
+    for (int i = 0; i < sk_X509_num(sent); i++) {
+        const X509 *certificate = sk_X509_value(sent, i);
+        if (!is_valid || i >= sk_X509_num(chain) ||
+            X509_cmp(certificate, sk_X509_value(chain, i)) != 0) {
+            stream->parsed_bytes += (size_t)i2d_X509(certificate, NULL) * ASN1_FACTOR;
+        }
+    }
+    if (is_valid) {
+        const struct identity identity = identity_of(chain);
+        int is_stored =
+            SSL_SESSION_set1_ticket_appdata(SSL_get_session(session), &identity, sizeof identity);
+        NK_ASSERT(is_stored == 1);
+    } else {
+        stream->client.rejection = describe_verify_error(X509_STORE_CTX_get_error(store));
+    }
+    ERR_clear_error();
+    return is_valid || stream->protocol == NK_TLS_HTTP1;
+}
+
+/* Returns the identity of a session, which is zeroed if it has no valid certificate. */
+static struct identity read_identity(SSL_SESSION *session)
+{
+    struct identity identity = {0};
+    void *data;
+    size_t size;
+    if (SSL_SESSION_get0_ticket_appdata(session, &data, &size) == 1 && size == sizeof identity) {
+        memcpy(&identity, data, size);
+    }
+    return identity;
+}
+
+/* Requires a full handshake unless the certificate of a ticket is still valid. */
+static SSL_TICKET_RETURN check_ticket(SSL *session, SSL_SESSION *ticket, const unsigned char *key,
+                                      size_t key_size, SSL_TICKET_STATUS status, void *ctx)
+{
+    (void)key, (void)key_size, (void)ctx;
+    const struct nk_tls_stream *stream = SSL_get_app_data(session);
+    bool is_usable = (status == SSL_TICKET_SUCCESS || status == SSL_TICKET_SUCCESS_RENEW) &&
+                     (!stream->files->has_client_ca ||
+                      nk_wall_ms(&stream->clock) < read_identity(ticket).expires_ms);
+    return !is_usable                     ? SSL_TICKET_RETURN_IGNORE_RENEW
+           : status == SSL_TICKET_SUCCESS ? SSL_TICKET_RETURN_USE
+                                          : SSL_TICKET_RETURN_USE_RENEW;
+}
+
+/* ---- The handshake ---- */
+
+/* Accounts for the extensions of a ClientHello that OpenSSL decodes as ASN.1. */
+static int measure_hello(SSL *session, int *out_alert, void *ctx)
+{
+    (void)out_alert, (void)ctx;
+    static const unsigned types[] = {TLSEXT_TYPE_certificate_authorities,
+                                     TLSEXT_TYPE_status_request};
+    struct nk_tls_stream *stream = SSL_get_app_data(session);
+    for (size_t i = 0; i < NK_COUNT_OF(types); i++) {
+        const unsigned char *data;
+        size_t size;
+        if (SSL_client_hello_get0_ext(session, types[i], &data, &size) == 1) {
+            stream->parsed_bytes += size * ASN1_FACTOR;
+        }
+    }
+    return SSL_CLIENT_HELLO_SUCCESS;
+}
+
+/* The HTTP port also completes the handshake of a gRPC client, which can then report that it has
+ * connected to the wrong port. */
+static int select_protocol(SSL *session, const unsigned char **out_name, unsigned char *out_size,
+                           const unsigned char *offered, unsigned offered_size, void *ctx)
+{
+    (void)ctx;
+    bool is_http2 = ((struct nk_tls_stream *)SSL_get_app_data(session))->protocol == NK_TLS_HTTP2;
+    struct nk_bytes wanted = nk_bytes_of_string(is_http2 ? "\2h2" : "\10http/1.1\10http/1.0");
+    unsigned char *name;
+    if (SSL_select_next_proto(&name, out_size, wanted.data, (unsigned)wanted.size, offered,
+                              offered_size) != OPENSSL_NPN_NEGOTIATED) {
+        return is_http2 ? SSL_TLSEXT_ERR_ALERT_FATAL : SSL_TLSEXT_ERR_NOACK;
+    }
+    *out_name = name;
+    return SSL_TLSEXT_ERR_OK;
+}
+
+void tls_stream_configure(struct tls_files *files)
+{
+    static const unsigned char session_context[] = "norikv";
+    SSL_CTX *context = files->context = SSL_CTX_new(TLS_server_method());
+    BIO_METHOD *transport = files->transport = BIO_meth_new(BIO_TYPE_SOURCE_SINK, "norikv");
+
+    /* All cipher suites have forward secrecy and AEAD. Finite field groups are excluded because a
+     * client could make the server spend far more CPU time on them. ML-KEM needs OpenSSL 3.5. */
     bool is_configured =
-        gnutls_init(&stream->session, GNUTLS_SERVER | GNUTLS_NONBLOCK) == 0 &&
-        gnutls_priority_set(stream->session, files->priorities) == 0 &&
-        gnutls_alpn_set_protocols(stream->session, &protocol, 1, GNUTLS_ALPN_MANDATORY) == 0 &&
-        gnutls_session_ticket_enable_server(stream->session, &files->ticket_key) == 0;
+        context != NULL && transport != NULL && BIO_meth_set_read_ex(transport, read_input) == 1 &&
+        BIO_meth_set_write_ex(transport, write_output) == 1 &&
+        BIO_meth_set_ctrl(transport, control_transport) == 1 &&
+        SSL_CTX_set_min_proto_version(context, TLS1_2_VERSION) == 1 &&
+        SSL_CTX_set_cipher_list(context, "ECDHE+AESGCM:ECDHE+CHACHA20") == 1 &&
+        (SSL_CTX_set1_groups_list(context, "X25519MLKEM768:X25519:P-256:P-384:P-521") == 1 ||
+         SSL_CTX_set1_groups_list(context, "X25519:P-256:P-384:P-521") == 1) &&
+        SSL_CTX_set_session_id_context(context, session_context, sizeof session_context) == 1 &&
+        SSL_CTX_set_num_tickets(context, 1) == 1 &&
+        SSL_CTX_set_session_ticket_cb(context, NULL, check_ticket, NULL) == 1 &&
+        X509_STORE_set_flags(SSL_CTX_get_cert_store(context), X509_V_FLAG_PARTIAL_CHAIN) == 1;
     NK_ASSERT(is_configured);
-    tls_present_certificate(files, stream->session);
-    gnutls_handshake_set_timeout(stream->session, GNUTLS_INDEFINITE_TIMEOUT);
-    gnutls_transport_set_ptr(stream->session, stream);
-    gnutls_transport_set_pull_function(stream->session, pull_input);
-    gnutls_transport_set_pull_timeout_function(stream->session, has_input);
-    gnutls_transport_set_push_function(stream->session, push_output);
+    ERR_clear_error();
+    (void)SSL_CTX_set_options(context, SSL_OP_NO_RENEGOTIATION);
+    (void)SSL_CTX_set_mode(context, SSL_MODE_RELEASE_BUFFERS | SSL_MODE_NO_AUTO_CHAIN);
+    (void)SSL_CTX_set_session_cache_mode(context, SSL_SESS_CACHE_OFF);
+    (void)SSL_CTX_set_max_cert_list(context, CHAIN_BYTES_MAX);
+    SSL_CTX_set_cert_verify_callback(context, verify_chain, NULL);
+    SSL_CTX_set_client_hello_cb(context, measure_hello, NULL);
+    SSL_CTX_set_alpn_select_cb(context, select_protocol, NULL);
+}
+
+/* Continues the handshake. Returns the reason why it has failed, or NULL. */
+static const char *continue_handshake(struct nk_tls_stream *stream)
+{
+    if (!stream->has_received && stream->input.size > 0 &&
+        stream->input.data[0] != SSL3_RT_HANDSHAKE) {
+        /* OpenSSL sends no alert in this case, but our gRPC clients need one to recognize TLS. */
+        static const uint8_t alert[] = {
+            SSL3_RT_ALERT, 3, 3, 0, 2, SSL3_AL_FATAL, SSL3_AD_UNEXPECTED_MESSAGE};
+        if (stream->protocol == NK_TLS_HTTP2) {
+            nk_buf_append(stream->output, nk_bytes_of(alert, sizeof alert));
+        }
+        return "the client did not start a TLS handshake";
+    }
+    stream->has_received |= stream->input.size > 0;
+    int result = SSL_accept(stream->session);
+    if (result != 1) {
+        if (SSL_get_error(stream->session, result) == SSL_ERROR_WANT_READ) {
+            return NULL;
+        }
+        if (ERR_GET_REASON(ERR_peek_error()) == SSL_R_PEER_DID_NOT_RETURN_A_CERTIFICATE) {
+            stream->client.rejection = certificate_required;
+        }
+        const char *error = tls_take_error();
+        return stream->client.rejection != NULL ? stream->client.rejection : error;
+    }
+    if (stream->files->has_client_ca) {
+        const struct identity identity = read_identity(SSL_get_session(stream->session));
+        stream->client.expires_ms = identity.expires_ms;
+        memcpy(stream->client.name, identity.name, sizeof identity.name);
+        if (identity.expires_ms == 0 && stream->client.rejection == NULL) {
+            stream->client.rejection = certificate_required;
+        }
+    }
+    stream->is_established = true;
+    return NULL;
+}
+
+/* ---- Streams ---- */
+
+struct nk_tls_stream *tls_stream_new(struct tls_files *files, struct nk_clock clock,
+                                     enum nk_tls_protocol protocol)
+{
+    struct nk_tls_stream *stream = nk_alloc_zero(1, sizeof *stream);
+    stream->files = files;
+    stream->clock = clock;
+    stream->protocol = protocol;
+    stream->session = SSL_new(stream->files->context);
+    BIO *bio = BIO_new(stream->files->transport);
+    NK_ASSERT(stream->session != NULL && bio != NULL);
+    BIO_set_data(bio, stream);
+    BIO_set_init(bio, 1);
+    SSL_set_bio(stream->session, bio, bio);
+    int is_stored = SSL_set_app_data(stream->session, stream);
+    NK_ASSERT(is_stored == 1);
+    if (stream->files->has_client_ca) {
+        int required = protocol == NK_TLS_HTTP2 ? SSL_VERIFY_FAIL_IF_NO_PEER_CERT : 0;
+        SSL_set_verify(stream->session, SSL_VERIFY_PEER | required, NULL);
+    }
     return stream;
 }
 
 void nk_tls_stream_free(struct nk_tls_stream **stream)
 {
     if (*stream != NULL) {
-        gnutls_deinit((*stream)->session);
-        nk_tls_release(&(*stream)->files);
+        SSL_free((*stream)->session);
+        tls_files_release((*stream)->files);
         nk_free(*stream);
         *stream = NULL;
     }
+}
+
+bool nk_tls_stream_is_established(const struct nk_tls_stream *stream)
+{
+    return stream->is_established;
+}
+
+bool nk_tls_stream_has_ended(const struct nk_tls_stream *stream)
+{
+    return (SSL_get_shutdown(stream->session) & SSL_RECEIVED_SHUTDOWN) != 0;
 }
 
 const struct nk_tls_client *nk_tls_stream_client(const struct nk_tls_stream *stream)
@@ -87,73 +357,32 @@ const struct nk_tls_client *nk_tls_stream_client(const struct nk_tls_stream *str
     return &stream->client;
 }
 
-/* Returns whether GnuTLS needs more input. It also returns GNUTLS_E_AGAIN after a message that
- * carries no data, such as a key update. */
-static bool is_starved(const struct nk_tls_stream *stream, ssize_t result)
+size_t nk_tls_stream_bytes(const struct nk_tls_stream *stream)
 {
-    return result == GNUTLS_E_AGAIN && stream->input.size == 0;
-}
-
-static const char *describe_handshake_error(int error)
-{
-    switch (error) {
-    case GNUTLS_E_UNEXPECTED_PACKET_LENGTH:
-    case GNUTLS_E_UNEXPECTED_PACKET:
-        return "the client did not start a TLS handshake";
-    case GNUTLS_E_RECEIVED_DISALLOWED_NAME:
-        return "the client's server name is an IPv6 address or an invalid host name";
-    default:
-        return gnutls_strerror(error);
+    const SSL *session = stream->session;
+    const struct nk_buf *texts = stream->files->texts;
+    size_t bytes = SESSION_BYTES + stream->parsed_bytes;
+    if (stream->has_received && SSL_in_init(session)) {
+        /* The buffers also hold the server's certificates and the names of the client CAs. */
+        return bytes + HANDSHAKE_BYTES + 2 * (texts[FILE_CHAIN].size + texts[FILE_CLIENT_CA].size) +
+               (SSL_get_state(session) == TLS_ST_SR_CLNT_HELLO ? PARTIAL_HELLO_BYTES : 0);
     }
+    bool is_between_records =
+        !SSL_has_pending(session) && strcmp(SSL_rstate_string(session), "RH") == 0;
+    return bytes + (is_between_records ? 0 : PARTIAL_BYTES);
 }
 
-/* Continues the handshake. Returns the reason why it has failed, or NULL. */
-static const char *continue_handshake(struct nk_tls_stream *stream)
+/* Decrypts all complete records. Returns false after an error. */
+static bool decrypt_records(struct nk_tls_stream *stream, struct nk_buf *plaintext)
 {
     int result;
     do {
-        result = gnutls_handshake(stream->session);
-    } while (result == GNUTLS_E_AGAIN && !is_starved(stream, result));
-    if (result == GNUTLS_E_AGAIN) {
-        return NULL;
-    }
-    if (result == GNUTLS_E_FATAL_ALERT_RECEIVED) {
-        const char *alert = gnutls_alert_get_name(gnutls_alert_get(stream->session));
-        return alert != NULL ? alert : gnutls_strerror(result);
-    }
-    if (result != 0) {
-        (void)gnutls_alert_send_appropriate(stream->session, result);
-        return describe_handshake_error(result);
-    }
-
-    /* The certificate is verified after the handshake, so that a resumed session is checked too. */
-    if (stream->files->client_ca != NULL) {
-        struct nk_tls_client client;
-        nk_tls_verify(stream->session, &client);
-        if (client.rejection != NULL) {
-            (void)gnutls_alert_send(stream->session, GNUTLS_AL_FATAL, GNUTLS_A_BAD_CERTIFICATE);
-            return client.rejection;
-        }
-        stream->client = client;
-    }
-    stream->is_established = true;
-    return NULL;
-}
-
-/* Decrypts all complete records. Returns false at the end of the stream or after an error, which
- * includes an attempt to renegotiate (RFC 9113, section 9.2.1). */
-static bool decrypt_records(struct nk_tls_stream *stream, struct nk_buf *plaintext)
-{
-    for (;;) {
         nk_buf_reserve(plaintext, RECORD_BYTES);
-        ssize_t result =
-            gnutls_record_recv(stream->session, plaintext->data + plaintext->size, RECORD_BYTES);
-        if (result > 0) {
-            plaintext->size += (size_t)result;
-        } else if (result != GNUTLS_E_AGAIN || is_starved(stream, result)) {
-            return result == GNUTLS_E_AGAIN;
-        }
-    }
+        result = SSL_read(stream->session, plaintext->data + plaintext->size, RECORD_BYTES);
+        plaintext->size += result > 0 ? (size_t)result : 0;
+    } while (result > 0);
+    int error = SSL_get_error(stream->session, result);
+    return error == SSL_ERROR_WANT_READ || error == SSL_ERROR_ZERO_RETURN;
 }
 
 enum nk_err nk_tls_stream_receive(struct nk_tls_stream *stream, struct nk_bytes ciphertext,
@@ -162,8 +391,10 @@ enum nk_err nk_tls_stream_receive(struct nk_tls_stream *stream, struct nk_bytes 
 {
     stream->input = ciphertext;
     stream->output = reply;
+    ERR_clear_error();
     const char *rejection = stream->is_established ? NULL : continue_handshake(stream);
-    if (stream->client.expires_ms != 0 && nk_wall_ms(&stream->clock) >= stream->client.expires_ms) {
+    if (stream->is_established && stream->protocol == NK_TLS_HTTP2 &&
+        stream->files->has_client_ca && nk_wall_ms(&stream->clock) >= stream->client.expires_ms) {
         /* No alert is sent, because gRPC clients would fail their calls with UNKNOWN instead of
          * the retryable UNAVAILABLE. */
         rejection = "the client certificate has expired";
@@ -179,14 +410,18 @@ enum nk_err nk_tls_stream_send(struct nk_tls_stream *stream, struct nk_bytes pla
                                struct nk_buf *ciphertext)
 {
     NK_ASSERT(stream->is_established);
+    stream->input = (struct nk_bytes){0};
     stream->output = ciphertext;
-    for (size_t at = 0; at < plaintext.size;) {
-        ssize_t size =
-            gnutls_record_send(stream->session, plaintext.data + at, plaintext.size - at);
-        if (size <= 0) {
-            return NK_UNAVAILABLE;
-        }
-        at += (size_t)size;
+    size_t size;
+    bool is_sent = plaintext.size == 0 ||
+                   SSL_write_ex(stream->session, plaintext.data, plaintext.size, &size) == 1;
+    return is_sent ? NK_OK : NK_UNAVAILABLE;
+}
+
+void nk_tls_stream_end(struct nk_tls_stream *stream, struct nk_buf *ciphertext)
+{
+    if (stream->is_established && stream->protocol == NK_TLS_HTTP1) {
+        stream->output = ciphertext;
+        (void)SSL_shutdown(stream->session);
     }
-    return NK_OK;
 }

@@ -1,7 +1,7 @@
 #pragma once
 
 /* Loads the gateway's TLS files, reloads them when they change, and manages the TLS sessions of the
- * HTTP and gRPC ports. This is the only library that calls GnuTLS, which libmicrohttpd uses too. */
+ * HTTP and gRPC ports. This is the only library that calls libssl. */
 
 #include "common/base/buf.h"
 #include "common/config/config.h"
@@ -25,17 +25,6 @@ struct nk_tls_options {
     struct nk_registry *metrics;
 };
 
-/* An immutable snapshot of the TLS files. The key has been checked against the certificate. */
-struct nk_tls_files {
-    /* The generation, which starts at 1 and increases with each reload. */
-    uint64_t number;
-    const char *chain;
-    const char *key;
-
-    /* The CAs for client certificates, or NULL if clients do not need a certificate. */
-    const char *client_ca;
-};
-
 /* Loads the configured files. Returns NK_INVALID if a file is unreadable or invalid. */
 NK_MUST_CHECK enum nk_err nk_tls_open(const struct nk_tls_options *options, struct nk_tls **out_tls,
                                       struct nk_text *reason);
@@ -57,39 +46,7 @@ struct nk_tls_expirations {
  * called on the thread that calls nk_tls_refresh. */
 struct nk_tls_expirations nk_tls_expirations(const struct nk_tls *tls);
 
-/* Returns a reference to the current files, which the caller releases with nk_tls_release. May be
- * called on any thread. */
-const struct nk_tls_files *nk_tls_acquire(struct nk_tls *tls);
-void nk_tls_release(const struct nk_tls_files **files);
-
-/* ---- Sessions ----
- *
- * `session` is a gnutls_session_t, which only one thread may use. */
-
-/* Allows TLS 1.2 and 1.3, and only cipher suites with forward secrecy and AEAD. */
-#define NK_TLS_PRIORITIES                                                                          \
-    "NORMAL:-VERS-TLS1.0:-VERS-TLS1.1:-KX-ALL:+ECDHE-ECDSA:+ECDHE-RSA:"                            \
-    "-CIPHER-ALL:+AES-256-GCM:+AES-128-GCM:+CHACHA20-POLY1305"
-#define NK_TLS_NAME_SIZE ((size_t)65)
-
-/* Configures a session before its handshake to present the certificate in `files`, and to request a
- * client certificate if client CAs are configured. `files` must outlive the session. *established
- * is set when the handshake succeeds. */
-void nk_tls_serve(const struct nk_tls_files *files, void *session, bool *established);
-
-struct nk_tls_client {
-    /* A static string that explains why the certificate was rejected, or NULL if it is valid. */
-    const char *rejection;
-
-    /* The expiration time in milliseconds since the Unix epoch. */
-    uint64_t expires_ms;
-
-    /* The first common name, or "" if it is missing or too long. */
-    char name[NK_TLS_NAME_SIZE];
-};
-
-/* Verifies the client's certificate after the handshake. */
-void nk_tls_verify(void *session, struct nk_tls_client *out_client);
+/* ---- Probes ---- */
 
 /* Performs a TLS handshake on a non-blocking socket, sends `request` and returns the number of
  * response bytes received. It is meant only for probing the local node, and does not verify the
@@ -99,12 +56,38 @@ size_t nk_tls_probe(int fd, int timeout_ms, struct nk_bytes request, char *out_r
 
 /* ---- Streams ----
  *
- * A stream is the server side of an HTTP/2 connection over TLS. It performs no I/O, and only one
+ * A stream is the server side of a TLS 1.2 or 1.3 connection. It performs no I/O, and only one
  * thread may use it at a time. It keeps the files that were current when it was created. */
+
+#define NK_TLS_NAME_SIZE ((size_t)65)
+
+struct nk_tls_client {
+    /* A static string that explains why the certificate was rejected, or NULL if it is valid. */
+    const char *rejection;
+
+    /* The earliest expiration time in the chain, in milliseconds since the Unix epoch. */
+    uint64_t expires_ms;
+
+    /* The first common name, or "" if it is missing or too long. */
+    char name[NK_TLS_NAME_SIZE];
+};
 
 struct nk_tls_stream;
 
-struct nk_tls_stream *nk_tls_stream_new(struct nk_tls *tls);
+/* The application protocol of a port. If client CAs are configured, NK_TLS_HTTP2 requires a valid
+ * certificate. NK_TLS_HTTP1 only requests one, and the caller must check it for each request. */
+enum nk_tls_protocol { NK_TLS_HTTP2, NK_TLS_HTTP1 };
+
+struct nk_tls_stream *nk_tls_stream_new(struct nk_tls *tls, enum nk_tls_protocol protocol);
+
+/* Returns whether the handshake has succeeded. */
+bool nk_tls_stream_is_established(const struct nk_tls_stream *stream);
+
+/* Returns whether the client has ended its data with close_notify. The stream can still send. */
+bool nk_tls_stream_has_ended(const struct nk_tls_stream *stream);
+
+/* Returns an upper bound on the memory that the stream holds, in bytes. */
+size_t nk_tls_stream_bytes(const struct nk_tls_stream *stream);
 
 /* Frees the stream and sets *stream to NULL. Does nothing if *stream is NULL. */
 void nk_tls_stream_free(struct nk_tls_stream **stream);
@@ -114,7 +97,7 @@ void nk_tls_stream_free(struct nk_tls_stream **stream);
  *
  * Returns NK_DENIED and sets *out_rejection to a static string if the handshake has failed, or if a
  * required client certificate is missing, invalid or has expired since the handshake. Returns
- * NK_UNAVAILABLE if the client has ended the stream or sent an invalid record. After an error, the
+ * NK_UNAVAILABLE if the client has sent an invalid record or a fatal alert. After an error, the
  * caller must discard `plaintext` and free the stream. */
 NK_MUST_CHECK enum nk_err nk_tls_stream_receive(struct nk_tls_stream *stream,
                                                 struct nk_bytes ciphertext,
@@ -126,6 +109,10 @@ NK_MUST_CHECK enum nk_err nk_tls_stream_receive(struct nk_tls_stream *stream,
 NK_MUST_CHECK enum nk_err nk_tls_stream_send(struct nk_tls_stream *stream,
                                              struct nk_bytes plaintext, struct nk_buf *ciphertext);
 
-/* Returns the client's verified certificate. It is zeroed during the handshake, and if client
- * certificates are not required. */
+/* Appends close_notify if the protocol needs it to distinguish the end of a response from a
+ * truncation, as HTTP/1.0 does. The stream must not have failed. */
+void nk_tls_stream_end(struct nk_tls_stream *stream, struct nk_buf *ciphertext);
+
+/* Returns the result of verifying the client's certificate, once the stream is established. It is
+ * zeroed if no client CAs are configured. */
 const struct nk_tls_client *nk_tls_stream_client(const struct nk_tls_stream *stream);

@@ -273,6 +273,26 @@ groups:
           action: "Reduce the write rate, or use a faster disk or more nodes."
           runbook: deploy/docs/troubleshooting.md#requests-fail-with-overloaded
 
+      # Probation is excluded, because it only borrows memory that the users do not need.
+      - alert: NorikvBudgetNearLimit
+        expr: (gateway_budget_bytes - gateway_probation_bytes) / gateway_budget_limit_bytes > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the gateway on {{ $labels.node_id }} is using {{ $value | humanizePercentage }} of its budget"
+          action: "Reduce the clients' concurrency, raise the memory limit, or add gateways."
+          runbook: deploy/docs/troubleshooting.md#a-gateways-budget-is-full
+
+      - alert: NorikvWorkReclaimed
+        # The duration exceeds the range, so that a single burst does not cause an alert.
+        expr: rate(gateway_budget_reclaimed_total[5m]) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the gateway on {{ $labels.node_id }} keeps ending connections, requests or watches"
+          action: "Find the clients and the reasons in the audit log."
+          runbook: deploy/docs/troubleshooting.md#a-gateway-is-reclaiming-work
+
       - alert: NorikvReadsWaitForMemory
         expr: min_over_time(gateway_reads_waiting_for_memory[1m]) > 0
         for: 5m
@@ -347,7 +367,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "the gateway on {{ $labels.node_id }} is running out of gRPC connections"
+          summary: "the gateway on {{ $labels.node_id }} is running out of connections"
           action: "Check whether clients are leaking connections, or add gateways."
           runbook: deploy/docs/troubleshooting.md#a-gateway-is-running-out-of-connections
 

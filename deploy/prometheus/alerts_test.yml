@@ -461,6 +461,41 @@ tests:
               runbook: deploy/docs/troubleshooting.md#requests-are-failing
 
   - interval: 1m
+    name: NorikvBudgetNearLimit
+    input_series:
+      - {series: 'gateway_budget_bytes{node_id="node0"}', values: '96x20'}
+      - {series: 'gateway_probation_bytes{node_id="node0"}', values: '1x20'}
+      - {series: 'gateway_budget_limit_bytes{node_id="node0"}', values: '100x20'}
+      - {series: 'gateway_budget_bytes{node_id="node1"}', values: '96x20'}
+      - {series: 'gateway_probation_bytes{node_id="node1"}', values: '50x20'}
+      - {series: 'gateway_budget_limit_bytes{node_id="node1"}', values: '100x20'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: NorikvBudgetNearLimit
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node0}
+            exp_annotations:
+              summary: "the gateway on node0 is using 95% of its budget"
+              action: "Reduce the clients' concurrency, raise the memory limit, or add gateways."
+              runbook: deploy/docs/troubleshooting.md#a-gateways-budget-is-full
+
+  - interval: 1m
+    name: NorikvWorkReclaimed
+    input_series:
+      - {series: 'gateway_budget_reclaimed_total{node_id="node0"}', values: '0+60x20'}
+      - {series: 'gateway_budget_reclaimed_total{node_id="node1"}', values: '0x10 5000x10'}
+      - {series: 'gateway_budget_reclaimed_total{node_id="node2"}', values: '0+1x20'}
+    alert_rule_test:
+      - eval_time: 14m
+        alertname: NorikvWorkReclaimed
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node0}
+            exp_annotations:
+              summary: "the gateway on node0 keeps ending connections, requests or watches"
+              action: "Find the clients and the reasons in the audit log."
+              runbook: deploy/docs/troubleshooting.md#a-gateway-is-reclaiming-work
+
+  - interval: 1m
     name: NorikvReadsWaitForMemory
     input_series:
       - {series: 'gateway_reads_waiting_for_memory{node_id="node0"}', values: '7x20'}
@@ -573,7 +608,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, node_id: node0}
             exp_annotations:
-              summary: "the gateway on node0 is running out of gRPC connections"
+              summary: "the gateway on node0 is running out of connections"
               action: "Check whether clients are leaking connections, or add gateways."
               runbook: deploy/docs/troubleshooting.md#a-gateway-is-running-out-of-connections
 

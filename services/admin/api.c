@@ -13,7 +13,6 @@
 #include "common/base/alloc.h"
 #include "common/bus/bus.h"
 #include "common/base/hash.h"
-#include "common/base/share.h"
 #include "common/service/version.h"
 #include "services/admin/backup/locations.h"
 #include "services/admin/jobs/queue.h"
@@ -1008,34 +1007,26 @@ void api_free(struct api **api)
     *api = NULL;
 }
 
-/* Returns the user whose share of the queue a request takes. A request does not carry the role of
- * its caller, but only administrators can change users. Status queries name no user, so they count
- * as one user together with the anonymous requests. */
-static nk_share_user share_user_of(const struct admin *admin, const struct method *method,
-                                   uint64_t user)
-{
-    if (admin->context->secret == NULL || method == &marker_method) {
-        return NK_SHARE_NONE;
-    }
-    return nk_share_user_of(nk_bytes_of(&user, sizeof user),
-                            method->type == &norikv__v1__user__descriptor);
-}
-
 /* Queues a request, or updates the queued request that has the same token. On failure, sets
  * *out_text to the error message. */
 static enum nk_err add_request(struct admin *admin, nk_peer from, uint64_t id,
                                const struct method *method, uint64_t token, uint64_t user,
                                struct nk_bytes bytes, const char **out_text)
 {
-    struct nk_share_request share = {
-        .user = share_user_of(admin, method, user), .amount = 1, .capacity = REQUESTS_MAX};
+    size_t count = 0;
+    size_t own_count = 0;
     struct request *request = NULL;
     NK_LIST_FOR_EACH (struct request, other, &admin->api->requests, link) {
-        share.used++;
-        share.held += share_user_of(admin, other->method, other->user) == share.user;
+        count++;
+        own_count += method != &marker_method && other->user == user;
         request = other->token == token && other->method == method ? other : request;
     }
-    if (request == NULL && !nk_share_fits(NK_SHARE_ITEMS, share)) {
+
+    /* A user may hold only eight times as many requests as remain free. Status queries name no
+     * user, so they count together with the anonymous requests. Changes to users have a higher
+     * limit, because an administrator needs them to remove the users that fill the queue. */
+    size_t count_max = REQUESTS_MAX * (method->type == &norikv__v1__user__descriptor ? 2 : 1);
+    if (request == NULL && count + own_count / 8 >= count_max) {
         *out_text = "OVERLOADED: too many requests are queued at the admin process";
         return NK_BUSY;
     }

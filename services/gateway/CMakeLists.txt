@@ -3,19 +3,19 @@ nk_library(gateway LAYER 8
     api/admin_proxy.c api/batch.c api/cluster_watch.c api/ok_to_stop.c
     api/load.c api/problem_queries.c api/scan_merge.c api/scans.c
     locks/lock_queue.c locks/lock_waits.c
-    watch/backfill.c watch/buffer_pool.c watch/catch_up.c watch/event_queue.c watch/feed.c
+    watch/backfill.c watch/catch_up.c watch/event_queue.c watch/feed.c
     watch/heartbeats.c
     watch/key_watches.c watch/messages.c watch/range_cover.c watch/range_index.c
-    watch/resume_token.c watch/subscription.c watch/token_issuer.c watch/usage.c
+    watch/resume_token.c watch/subscription.c watch/token_issuer.c
     health/advice.c health/cluster_health.c health/health_events.c health/monitor.c
     health/problems.c
     routing/dispatcher.c routing/inflight.c routing/retry_policy.c routing/router.c
-    auth/audit_action.c auth/authorizer.c auth/users.c auth/wait_queue.c
-    request/range.c request/rate_limit.c request/response_budget.c request/scan_query.c
+    auth/audit_action.c auth/authorizer.c auth/users.c
+    request/range.c request/rate_limit.c request/scan_query.c
     request/token.c
-    request/operations.c request/status.c request/watch_orphans.c request/watch_response.c
-    request/admission.c request/op_list.c request/txn.c request/validation.c
-  DEPS nk_secret nk_rpc nk_view nk_bus nk_registry nk_service nk_proto nk_config nk_observe nk_env
+    request/operations.c request/status.c request/watch_response.c
+    request/deadlines.c request/op_list.c request/txn.c request/validation.c
+  DEPS nk_accounts nk_secret nk_rpc nk_view nk_bus nk_registry nk_service nk_proto nk_config nk_observe nk_env
     placement nk_base)
 add_subdirectory(grpc)
 add_subdirectory(http)

@@ -17,9 +17,10 @@
 #include "services/gateway/api/admin_proxy.h"
 #include "services/gateway/api/batch.h"
 #include "services/gateway/api/scans.h"
-#include "services/gateway/auth/wait_queue.h"
+#include "services/gateway/auth/users.h"
 #include "services/gateway/health/monitor.h"
 #include "services/gateway/metrics.h"
+#include "services/gateway/request/deadlines.h"
 #include "services/gateway/request/rate_limit.h"
 #include "services/gateway/request/status.h"
 #include "services/gateway/routing/dispatcher.h"
@@ -27,7 +28,6 @@
 #include "services/gateway/api/ok_to_stop.h"
 #include "services/gateway/api/problem_queries.h"
 #include "services/gateway/api/cluster_watch.h"
-#include "services/gateway/request/watch_orphans.h"
 #include "services/gateway/watch/heartbeats.h"
 #include "services/gateway/watch/key_watches.h"
 #include "services/gateway/locks/lock_waits.h"
@@ -62,9 +62,6 @@
  * travels first through gossip and then from the gateway to the client. */
 #define PROBE_ROUND_TRIPS         4
 #define LEAVE_ROUND_TRIPS         2
-
-/* The memory that is assumed for each key watch in order to limit their number. */
-#define KEY_WATCH_BYTES           (NK_KEY_WATCH_BYTES_MAX / NK_KEY_WATCHES_MAX)
 
 /* The gateway normally polls the shardhosts for reports whenever it sends a probe. If the cluster
  * is unhealthy and has changed within the last SETTLE_US, the gateway polls more often, so that
@@ -112,8 +109,9 @@ struct gateway {
     /* The generation of the router that was last passed to the health monitor. */
     uint64_t reported_generation;
 
-    /* Any thread may return a charge. */
-    struct response_budget responses;
+    /* The watches that the budget has reclaimed. Any thread may add one. */
+    struct nk_reclaim_queue reclaimed_watches;
+    struct gateway_deadlines deadlines;
     struct gateway_dispatcher *dispatcher;
     struct gateway_scans *scans;
     struct gateway_batches *batches;
@@ -129,16 +127,15 @@ struct gateway {
     uint64_t authorized_generation;
     struct rate_limit rate_limit;
 
-    /* The requests and watches that arrived before the user list was loaded. */
-    struct wait_queue *waiting_requests;
-    struct wait_queue *waiting_watches;
+    /* The requests and watches that arrived before the user list was loaded, by deadline. */
+    struct nk_heap waiting_requests;
+    struct nk_heap waiting_watches;
 
     /* Any thread may read the published JSON documents. */
     struct cluster_watches *cluster_watches;
 
     /* Any thread may report consumed responses. */
     struct key_watches *key_watches;
-    struct watch_orphans watch_orphans;
     struct lock_waits *lock_waits;
 
     /* The heartbeats of all kinds of watches, and the watches of the kind
@@ -180,6 +177,7 @@ static void open_member(struct gateway *gateway);
 static void open_key_watches(struct gateway *gateway);
 static void open_lock_waits(struct gateway *gateway);
 static enum nk_err reject_stopping_watch(struct gateway_watch *watch);
+static enum nk_err set_overloaded(struct gateway_watch *watch, const char *message);
 static uint64_t send_heartbeats(struct gateway *gateway, uint64_t now);
 static void publish_processes(struct gateway *gateway, const struct nk_cluster *cluster);
 static void announce_expirations(struct gateway *gateway);
@@ -187,6 +185,7 @@ static uint64_t now_us(const struct gateway *gateway);
 static uint64_t longest_round_trip_us(const struct gateway *gateway);
 static void apply_cluster_state(struct gateway *gateway);
 static void resume_waiters(struct gateway *gateway);
+static void end_reclaimed_watches(struct gateway *gateway);
 static void drain_request_queues(struct gateway *gateway);
 static void drain_watch_queues(struct gateway *gateway);
 static void handle_request_completed(void *ctx, struct gateway_request *request);
@@ -230,9 +229,10 @@ bool gateway_has_users(const struct gateway *gateway)
     return gateway->context.secret != NULL;
 }
 
-void gateway_identify(struct gateway *gateway, struct gateway_caller *caller)
+bool gateway_identify(struct gateway *gateway, struct gateway_caller *caller)
 {
     gateway_authorizer_attribute(gateway->authorizer, caller);
+    return caller->account == NULL || nk_account_assign(caller->account, caller->user);
 }
 
 uint64_t gateway_permissions_generation(const struct gateway *gateway)
@@ -282,9 +282,9 @@ void gateway_wake(struct gateway *gateway)
     nk_worker_wake(&gateway->context.env->worker);
 }
 
-void gateway_count_unsubmitted(struct gateway *gateway, const struct gateway_request *request)
+void gateway_count_rejection(struct gateway *gateway, enum gateway_op op)
 {
-    gateway_metrics_count_status(&gateway->metrics, request->op, request->err);
+    gateway_metrics_count_status(&gateway->metrics, op, NK_BUSY);
 }
 
 void gateway_cancel(struct gateway *gateway, struct gateway_request *request)
@@ -292,11 +292,6 @@ void gateway_cancel(struct gateway *gateway, struct gateway_request *request)
     if (transition_from_live(&request->progress, GATEWAY_PROGRESS_CANCELED)) {
         wake_loop_if_first(gateway, nk_mpsc_push(&gateway->cancels, &request->cancel_node));
     }
-}
-
-void gateway_release_response(struct gateway *gateway, struct response_charge *charge)
-{
-    wake_loop_if_first(gateway, response_budget_return(&gateway->responses, charge));
 }
 
 void gateway_report_fault(struct gateway *gateway, enum nk_err err, const char *detail,
@@ -307,12 +302,22 @@ void gateway_report_fault(struct gateway *gateway, enum nk_err err, const char *
 
 void gateway_watch_open(struct gateway *gateway, struct gateway_watch *watch)
 {
-    if (register_submission(gateway)) {
-        wake_loop_if_first(gateway, nk_mpsc_push(&gateway->watch_opens, &watch->node));
-        return;
+    enum nk_err err = NK_OK;
+    if (!register_submission(gateway)) {
+        err = reject_stopping_watch(watch);
+    } else if (watch->caller.account != NULL &&
+               !nk_charge_open(&watch->charge, watch->caller.account,
+                               GATEWAY_WATCH_BYTES + watch->message.size,
+                               &gateway->reclaimed_watches)) {
+        atomic_fetch_sub(&gateway->submitted_count, 1);
+        err = set_overloaded(watch, GATEWAY_REJECTED_TEXT);
     }
-    atomic_store(&watch->progress, GATEWAY_PROGRESS_COMPLETED);
-    watch->closed(watch, reject_stopping_watch(watch));
+    if (err == NK_OK) {
+        wake_loop_if_first(gateway, nk_mpsc_push(&gateway->watch_opens, &watch->node));
+    } else {
+        atomic_store(&watch->progress, GATEWAY_PROGRESS_COMPLETED);
+        watch->closed(watch, err);
+    }
 }
 
 void gateway_watch_close(struct gateway *gateway, struct gateway_watch *watch)
@@ -325,11 +330,6 @@ void gateway_watch_close(struct gateway *gateway, struct gateway_watch *watch)
 void gateway_watch_consumed(struct gateway *gateway, struct gateway_watch *watch, size_t size)
 {
     wake_loop_if_first(gateway, key_watches_consumed(gateway->key_watches, watch, size));
-}
-
-struct watch_orphans *gateway_watch_orphans(struct gateway *gateway)
-{
-    return &gateway->watch_orphans;
 }
 
 void gateway_view_json(struct gateway *gateway, const struct nk_http_client *client,
@@ -362,6 +362,11 @@ bool gateway_process_address(struct gateway *gateway, const char *role, char *ou
 
 /* ---- Role callbacks ---- */
 
+static void wake_event_loop(void *gateway)
+{
+    gateway_wake(gateway);
+}
+
 static enum nk_err gateway_init(const struct nk_service_context *context, void **out_role,
                                 struct nk_text *reason)
 {
@@ -383,7 +388,9 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     nk_calls_open(&gateway->context, gateway->gossip_client, &gateway->calls);
     gateway_authorizer_open(&gateway->context, gateway->calls, &gateway->authorizer);
     rate_limit_init(&gateway->rate_limit, config->limits.user_requests_per_s);
-    response_budget_init(&gateway->responses, config->memory.response_bytes);
+    gateway_deadlines_init(&gateway->deadlines);
+    nk_reclaim_queue_init(&gateway->reclaimed_watches, context->budget,
+                          (struct nk_waker){wake_event_loop, gateway});
     struct gateway_dispatcher_options options = {
         .env = context->env,
         .metrics = context->metrics,
@@ -393,9 +400,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
                    .value_bytes_max = config->limits.max_value_bytes},
         .timeouts = nk_rpc_timeouts_of(config),
         .request_timeout_us = config->limits.request_timeout_ms * NK_US_PER_MS,
-        .inflight_max = nk_min_size(config->limits.inflight_max, NK_GATEWAY_INFLIGHT_MAX),
-        .inflight_bytes_max = config->memory.request_bytes,
-        .responses = &gateway->responses,
+        .budget = context->budget,
         .authorizer = gateway->authorizer,
         .completed = handle_request_completed,
         .positions = handle_shard_positions,
@@ -406,7 +411,6 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .dispatcher = gateway->dispatcher,
         .authorizer = gateway->authorizer,
         .total_shards = config->cluster.total_shards,
-        .bytes_max = nk_min_size(config->memory.response_bytes, NK_GATEWAY_SCAN_BYTES_MAX),
         .completed = handle_request_completed,
         .ctx = gateway,
     };
@@ -415,24 +419,20 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .dispatcher = gateway->dispatcher,
         .authorizer = gateway->authorizer,
         .limits = options.limits,
-        .bytes_max = nk_min_size(config->memory.request_bytes + config->memory.response_bytes,
-                                 NK_GATEWAY_BATCH_BYTES_MAX),
         .operation_completed = count_batch_operation,
         .completed = handle_request_completed,
         .ctx = gateway,
     };
     gateway_batches_open(&batch_options, &gateway->batches);
-    cluster_watches_open(NK_GATEWAY_WATCHERS_MAX, config->node_id, &gateway->cluster_watches);
+    cluster_watches_open(config->node_id, &gateway->cluster_watches);
     open_key_watches(gateway);
     open_lock_waits(gateway);
     nk_heap_init(&gateway->heartbeats);
     nk_list_init(&gateway->heartbeat_streams);
-    size_t waiting_bytes =
-        nk_min_size(config->memory.request_bytes / 2, NK_GATEWAY_WAITING_BYTES_MAX);
-    wait_queue_open(NK_GATEWAY_WAITING_MAX, waiting_bytes, &gateway->waiting_requests);
-    wait_queue_open(NK_GATEWAY_WAITING_MAX, waiting_bytes, &gateway->waiting_watches);
+    nk_heap_init(&gateway->waiting_requests);
+    nk_heap_init(&gateway->waiting_watches);
     nk_shared_bytes_init(&gateway->processes);
-    gateway_metrics_init(&gateway->metrics, context->metrics);
+    gateway_metrics_init(&gateway->metrics, context->metrics, nk_budget_metrics(context->budget));
     health_monitor_open(&gateway->context, &gateway->monitor);
     uint64_t poll_us = poll_interval_min_us(gateway);
     struct ok_to_stop_options checks = {
@@ -490,6 +490,11 @@ static void gateway_receive(void *role, nk_peer from, struct nk_bytes frame)
     }
 }
 
+static uint64_t first_deadline_us(const struct nk_heap *waiters)
+{
+    return waiters->count > 0 ? nk_heap_peek(waiters)->order : UINT64_MAX;
+}
+
 static uint64_t gateway_tick(void *role)
 {
     struct gateway *gateway = role;
@@ -498,12 +503,12 @@ static uint64_t gateway_tick(void *role)
     if (nk_gossip_client_generation(gateway->gossip_client) != gateway->generation) {
         apply_cluster_state(gateway);
     }
-    response_budget_collect(&gateway->responses);
     resume_waiters(gateway);
     drain_request_queues(gateway);
     drain_watch_queues(gateway);
-    next_us = nk_min_u64(next_us, wait_queue_next_deadline_us(gateway->waiting_requests));
-    next_us = nk_min_u64(next_us, wait_queue_next_deadline_us(gateway->waiting_watches));
+    end_reclaimed_watches(gateway);
+    next_us = nk_min_u64(next_us, first_deadline_us(&gateway->waiting_requests));
+    next_us = nk_min_u64(next_us, first_deadline_us(&gateway->waiting_watches));
     uint64_t now = now_us(gateway);
     bool stopping = atomic_load(&gateway->stopping);
     if (stopping) {
@@ -559,18 +564,11 @@ static uint64_t gateway_tick(void *role)
     }
     nk_gauge_set(&gateway->metrics.inflight_requests,
                  (int64_t)gateway_dispatcher_inflight_count(gateway->dispatcher));
-    nk_gauge_set(&gateway->metrics.inflight_bytes,
-                 (int64_t)gateway_dispatcher_inflight_bytes(gateway->dispatcher));
-    nk_gauge_set(&gateway->metrics.batch_bytes, (int64_t)gateway_batches_bytes(gateway->batches));
-    nk_gauge_set(&gateway->metrics.response_bytes,
-                 (int64_t)(gateway->responses.bytes + gateway->responses.speculative_bytes));
-    nk_gauge_set(&gateway->metrics.waiting_reads, (int64_t)gateway->responses.waiting_count);
     nk_gauge_set(&gateway->metrics.relayed, rpc_stats->relayed_count);
     nk_gauge_set(&gateway->metrics.watches,
                  (int64_t)cluster_watches_count(gateway->cluster_watches));
     nk_gauge_set(&gateway->metrics.waiting_for_users,
-                 (int64_t)(wait_queue_count(gateway->waiting_requests) +
-                           wait_queue_count(gateway->waiting_watches)));
+                 (int64_t)(gateway->waiting_requests.count + gateway->waiting_watches.count));
     next_us = nk_min_u64(next_us, now + HEARTBEAT_INTERVAL_US);
     if (!stopping && !gateway->probe_running) {
         next_us = nk_min_u64(next_us, gateway->probe_due_us + PROBE_SLACK_US);
@@ -638,10 +636,9 @@ static void gateway_deinit(void **role)
     lock_waits_close(&gateway->lock_waits);
     nk_heap_deinit(&gateway->heartbeats);
     key_watches_close(&gateway->key_watches);
-    watch_orphans_deinit(&gateway->watch_orphans);
     gateway_dispatcher_close(&gateway->dispatcher);
     gateway_batches_close(&gateway->batches);
-    response_budget_deinit(&gateway->responses);
+    gateway_deadlines_deinit(&gateway->deadlines);
     rate_limit_deinit(&gateway->rate_limit);
     ok_to_stop_close(&gateway->ok_to_stop);
     gateway_load_close(&gateway->load);
@@ -650,8 +647,8 @@ static void gateway_deinit(void **role)
     nk_calls_close(&gateway->calls);
     admin_proxy_close(&gateway->admin);
     gateway_authorizer_close(&gateway->authorizer);
-    wait_queue_close(&gateway->waiting_requests);
-    wait_queue_close(&gateway->waiting_watches);
+    nk_heap_deinit(&gateway->waiting_requests);
+    nk_heap_deinit(&gateway->waiting_watches);
     cluster_watches_close(&gateway->cluster_watches);
     nk_shared_bytes_deinit(&gateway->processes);
     nk_gossip_client_close(&gateway->gossip_client);
@@ -734,8 +731,8 @@ static void open_key_watches(struct gateway *gateway)
         .cluster_id = nk_bus_cluster_id(context->bus),
         .total_shards = context->config->cluster.total_shards,
         .key_bytes_max = context->config->limits.max_key_bytes,
-        .count_max = context->config->memory.watch_bytes / KEY_WATCH_BYTES,
-        .bytes_max = context->config->memory.watch_bytes,
+        .budget = context->budget,
+        .waker = {wake_event_loop, gateway},
         .queue_bytes_max = context->config->watch.history_bytes,
         .random_seed = context->env->random_seed,
         .submit = submit_watch_scan,
@@ -744,9 +741,6 @@ static void open_key_watches(struct gateway *gateway)
         .ctx = gateway,
     };
     key_watches_open(&options, &gateway->key_watches);
-
-    /* The limit equals the budget for responses, because all watches can end at once. */
-    watch_orphans_init(&gateway->watch_orphans, options.bytes_max / 2);
 }
 
 static void open_lock_watch(void *ctx, struct gateway_watch *watch)
@@ -871,7 +865,7 @@ static size_t rate_cost_of(const struct gateway_request *request)
 static bool is_rate_limited(const struct gateway *gateway, const struct gateway_caller *caller)
 {
     return gateway->context.config->limits.user_requests_per_s != 0 &&
-           caller->user != NK_SHARE_UNKNOWN && !nk_share_user_is_admin(caller->user);
+           caller->user != NK_USER_ID_UNKNOWN && !gateway_user_id_is_admin(caller->user);
 }
 
 /* Charges requests to the rate limit of a user. Returns false if they must be rejected. */
@@ -887,24 +881,30 @@ static bool charge_rate(struct gateway *gateway, const struct gateway_caller *ca
     return is_allowed;
 }
 
-/* Starts a batch, unless its client is not reading its responses. The results of writes cannot
- * wait for memory like the responses of reads, so they would otherwise accumulate. */
-static void accept_batch(struct gateway *gateway, struct gateway_request *request, uint64_t now)
+/* Returns why a request is rejected as an overload, or NULL. */
+static const char *admit_request(struct gateway *gateway, struct gateway_request *request,
+                                 uint64_t now)
 {
-    if (response_budget_is_overdrawn(&gateway->responses, &request->caller)) {
-        gateway_request_set_error(request, NK_BUSY,
-                                  "this connection has too many unread responses");
-        handle_request_completed(gateway, request);
-    } else {
-        gateway_batches_accept(gateway->batches, request, now);
+    if (request->caller.user == NK_USER_ID_UNKNOWN &&
+        !gateway_identify(gateway, &request->caller)) {
+        return GATEWAY_REJECTED_TEXT;
     }
+    if (is_rate_limited(gateway, &request->caller) &&
+        !charge_rate(gateway, &request->caller, rate_cost_of(request))) {
+        return RATE_LIMIT_TEXT;
+    }
+    if (!gateway_deadlines_admit(&gateway->deadlines, request, now)) {
+        nk_counter_add(&gateway->metrics.deadline_rejections, 1);
+        return "the request is unlikely to complete before its deadline";
+    }
+    return NULL;
 }
 
 static void accept_request(struct gateway *gateway, struct gateway_request *request, uint64_t now)
 {
-    if (is_rate_limited(gateway, &request->caller) &&
-        !charge_rate(gateway, &request->caller, rate_cost_of(request))) {
-        gateway_request_set_error(request, NK_BUSY, RATE_LIMIT_TEXT);
+    const char *rejection = admit_request(gateway, request, now);
+    if (rejection != NULL) {
+        gateway_request_set_error(request, NK_BUSY, rejection);
         handle_request_completed(gateway, request);
         return;
     }
@@ -913,7 +913,7 @@ static void accept_request(struct gateway *gateway, struct gateway_request *requ
         gateway_dispatcher_accept(gateway->dispatcher, request, now);
         break;
     case GATEWAY_HANDLER_BATCH:
-        accept_batch(gateway, request, now);
+        gateway_batches_accept(gateway->batches, request, now);
         break;
     case GATEWAY_HANDLER_ADMIN_PROXY:
         admin_proxy_accept(gateway->admin, request, now);
@@ -938,7 +938,7 @@ static void accept_request(struct gateway *gateway, struct gateway_request *requ
 
 static void cancel_request(struct gateway *gateway, struct gateway_request *request)
 {
-    wait_queue_remove(gateway->waiting_requests, &request->waiter);
+    nk_heap_remove(&gateway->waiting_requests, &request->waiter);
     switch (gateway_operation_of(request->op)->handler) {
     case GATEWAY_HANDLER_DISPATCHER:
         gateway_dispatcher_cancel(gateway->dispatcher, request);
@@ -978,6 +978,15 @@ static enum nk_err reject_stopping_watch(struct gateway_watch *watch)
     }
     (void)snprintf(watch->text, sizeof watch->text, STOPPING_TEXT);
     return NK_INTERRUPTED;
+}
+
+/* Sets the message of a watch that ends because of an overload, and returns its error. */
+static enum nk_err set_overloaded(struct gateway_watch *watch, const char *message)
+{
+    struct nk_text text;
+    nk_text_init(&text, watch->text, sizeof watch->text);
+    gateway_status_text(gateway_status_of(NK_BUSY), message, &text);
+    return NK_BUSY;
 }
 
 /* Validates and authorizes a Heartbeat stream. A missing or stale user list is no evidence against
@@ -1033,6 +1042,12 @@ static uint64_t send_heartbeats(struct gateway *gateway, uint64_t now)
 
 static enum nk_err add_watch(struct gateway *gateway, struct gateway_watch *watch)
 {
+    if (watch->is_reclaimed) {
+        return set_overloaded(watch, GATEWAY_RECLAIMED_TEXT);
+    }
+    if (watch->caller.user == NK_USER_ID_UNKNOWN && !gateway_identify(gateway, &watch->caller)) {
+        return set_overloaded(watch, GATEWAY_REJECTED_TEXT);
+    }
     gateway_caller_forget_proof(&watch->caller);
     if (atomic_load(&gateway->stopping)) {
         return reject_stopping_watch(watch);
@@ -1040,8 +1055,7 @@ static enum nk_err add_watch(struct gateway *gateway, struct gateway_watch *watc
     switch (watch->kind) {
     case GATEWAY_WATCH_KEYS:
         if (is_rate_limited(gateway, &watch->caller) && !charge_rate(gateway, &watch->caller, 1)) {
-            (void)snprintf(watch->text, sizeof watch->text, "OVERLOADED: " RATE_LIMIT_TEXT);
-            return NK_BUSY;
+            return set_overloaded(watch, RATE_LIMIT_TEXT);
         }
         return key_watches_add(gateway->key_watches, watch, now_us(gateway));
     case GATEWAY_WATCH_LOCK:
@@ -1052,7 +1066,10 @@ static enum nk_err add_watch(struct gateway *gateway, struct gateway_watch *watc
         break;
     }
     enum nk_err err = authorize_cluster_watch(gateway, watch);
-    return err == NK_OK ? cluster_watches_add(gateway->cluster_watches, watch) : err;
+    if (err == NK_OK) {
+        cluster_watches_add(gateway->cluster_watches, watch);
+    }
+    return err;
 }
 
 static void remove_watch(struct gateway *gateway, struct gateway_watch *watch)
@@ -1076,13 +1093,30 @@ static void remove_watch(struct gateway *gateway, struct gateway_watch *watch)
 
 static void accept_watch(struct gateway *gateway, struct gateway_watch *watch)
 {
+    watch->is_accepted = true;
     enum nk_err err = add_watch(gateway, watch);
     if (err != NK_OK) {
         terminate_watch(gateway, watch, err);
     }
 }
 
-/* Queues a request until the user list has been loaded, or rejects it if the queue is full. */
+/* Ends the watches that the budget has reclaimed. A watch that is still in the queue of new watches
+ * is rejected when it leaves that queue. */
+static void end_reclaimed_watches(struct gateway *gateway)
+{
+    struct nk_charge *charge;
+    while ((charge = nk_reclaim_queue_take(&gateway->reclaimed_watches)) != NULL) {
+        struct gateway_watch *watch = NK_CONTAINER_OF(charge, struct gateway_watch, charge);
+        watch->is_reclaimed = true;
+        if (watch->is_accepted && watch->kind == GATEWAY_WATCH_KEYS) {
+            key_watches_fail(gateway->key_watches, watch, NK_BUSY, GATEWAY_RECLAIMED_TEXT);
+        } else if (watch->is_accepted || nk_heap_contains(&watch->waiter)) {
+            terminate_watch(gateway, watch, set_overloaded(watch, GATEWAY_RECLAIMED_TEXT));
+        }
+    }
+}
+
+/* Queues a request until the user list has been loaded. */
 static void delay_request(struct gateway *gateway, struct gateway_request *request)
 {
     uint64_t deadline_us = request->deadline_us != UINT64_MAX
@@ -1096,26 +1130,27 @@ static void delay_request(struct gateway *gateway, struct gateway_request *reque
         handler == GATEWAY_HANDLER_SCAN) {
         request->deadline_us = deadline_us;
     }
-    if (wait_queue_add(gateway->waiting_requests, &request->waiter, request->caller.user,
-                       request->message.size, deadline_us) != NK_OK) {
-        gateway_request_set_error(request, NK_BUSY,
-                                  "too many requests are waiting for the user list");
-        handle_request_completed(gateway, request);
-    }
+    request->waiter.order = deadline_us;
+    nk_heap_push(&gateway->waiting_requests, &request->waiter);
 }
 
 /* Queues a watch like delay_request. The wait is limited to the request timeout even if the
  * deadline is later, because a stream's deadline covers its whole lifetime. */
 static void delay_watch(struct gateway *gateway, struct gateway_watch *watch)
 {
-    uint64_t deadline_us = nk_min_u64(watch->deadline_us != 0 ? watch->deadline_us : UINT64_MAX,
-                                      gateway_default_deadline_us(gateway));
-    if (wait_queue_add(gateway->waiting_watches, &watch->waiter, watch->caller.user,
-                       watch->message.size, deadline_us) != NK_OK) {
-        (void)snprintf(watch->text, sizeof watch->text,
-                       "OVERLOADED: too many watches are waiting for the user list");
-        terminate_watch(gateway, watch, NK_BUSY);
+    watch->waiter.order = nk_min_u64(watch->deadline_us != 0 ? watch->deadline_us : UINT64_MAX,
+                                     gateway_default_deadline_us(gateway));
+    nk_heap_push(&gateway->waiting_watches, &watch->waiter);
+}
+
+static struct nk_heap_node *take_waiter(struct nk_heap *waiters, uint64_t due_us)
+{
+    struct nk_heap_node *waiter = nk_heap_peek(waiters);
+    if (waiter == NULL || waiter->order > due_us) {
+        return NULL;
     }
+    nk_heap_remove(waiters, waiter);
+    return waiter;
 }
 
 /* Dequeues and processes all waiting requests and watches once the user list has been loaded or
@@ -1126,15 +1161,13 @@ static void resume_waiters(struct gateway *gateway)
     bool loading =
         gateway_authorizer_is_loading(gateway->authorizer) && !atomic_load(&gateway->stopping);
     uint64_t due_us = loading ? now_us(gateway) : UINT64_MAX;
-    struct gateway_waiter *waiter;
-    while ((waiter = wait_queue_pop(gateway->waiting_requests, due_us)) != NULL) {
+    struct nk_heap_node *waiter;
+    while ((waiter = take_waiter(&gateway->waiting_requests, due_us)) != NULL) {
         struct gateway_request *request = NK_CONTAINER_OF(waiter, struct gateway_request, waiter);
-        gateway_identify(gateway, &request->caller);
         accept_request(gateway, request, now_us(gateway));
     }
-    while ((waiter = wait_queue_pop(gateway->waiting_watches, due_us)) != NULL) {
+    while ((waiter = take_waiter(&gateway->waiting_watches, due_us)) != NULL) {
         struct gateway_watch *watch = NK_CONTAINER_OF(waiter, struct gateway_watch, waiter);
-        gateway_identify(gateway, &watch->caller);
         accept_watch(gateway, watch);
     }
 }
@@ -1151,9 +1184,6 @@ static void drain_request_queues(struct gateway *gateway)
         struct gateway_request *request =
             NK_CONTAINER_OF(node, struct gateway_request, submit_node);
         node = node->next;
-        if (request->caller.user == NK_SHARE_NONE) {
-            gateway_identify(gateway, &request->caller);
-        }
         if (gateway_must_wait(gateway, &request->caller)) {
             delay_request(gateway, request);
         } else {
@@ -1176,9 +1206,6 @@ static void drain_watch_queues(struct gateway *gateway)
     while (node != NULL) {
         struct gateway_watch *watch = NK_CONTAINER_OF(node, struct gateway_watch, node);
         node = node->next;
-        if (watch->caller.user == NK_SHARE_NONE) {
-            gateway_identify(gateway, &watch->caller);
-        }
         heartbeats_start(&gateway->heartbeats, watch, now_us(gateway));
         if (watch->kind != GATEWAY_WATCH_HEARTBEAT && gateway_must_wait(gateway, &watch->caller)) {
             delay_watch(gateway, watch);
@@ -1228,13 +1255,14 @@ static void release_request(struct gateway *gateway, struct gateway_request *req
         nk_text_init(&text, request->text, sizeof request->text);
         nk_text_add(&text, "the client canceled the request");
     }
+    uint64_t now = now_us(gateway);
     if (gateway_operation_of(request->op)->metric_label != NULL) {
-        gateway_metrics_count(&gateway->metrics, request, now_us(gateway) - request->submitted_us);
+        gateway_metrics_count(&gateway->metrics, request, now - request->submitted_us);
     }
-    if (request->keeps_response && request->err == NK_OK &&
-        request->response.size > RESPONSE_SMALL_BYTES) {
-        request->charge =
-            response_budget_charge(&gateway->responses, &request->caller, request->response.size);
+    gateway_deadlines_release(&gateway->deadlines, request, now);
+    size_t response_bytes = request->err == NK_OK ? request->response.size : 0;
+    if (response_bytes > GATEWAY_SMALL_RESPONSE_BYTES || request->output.held_bytes > 0) {
+        nk_charge_set_output(request->charge, response_bytes);
     }
     nk_buf_deinit(&request->rewritten);
     gateway->released_count++;
@@ -1252,15 +1280,15 @@ static void terminate_watch(struct gateway *gateway, struct gateway_watch *watch
 
 static void release_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err)
 {
-    wait_queue_remove(gateway->waiting_watches, &watch->waiter);
+    nk_heap_remove(&gateway->waiting_watches, &watch->waiter);
     remove_watch(gateway, watch);
+    nk_charge_close(&watch->charge);
     gateway->released_count++;
     watch->closed(watch, err);
 }
 
 static void terminate_all_watches(struct gateway *gateway)
 {
-    watch_orphans_remove_limit(&gateway->watch_orphans);
     lock_waits_stop(gateway->lock_waits, STOPPING_TEXT);
     key_watches_stop(gateway->key_watches);
     NK_LIST_FOR_EACH_SAFE (struct gateway_watch, stream, &gateway->heartbeat_streams, link) {

@@ -9,7 +9,6 @@
 extern const struct nk_role_ops gateway_role_ops;
 
 struct gateway;
-struct watch_orphans;
 
 /* Returns the configuration, which is valid until deinit. Thread-safe. */
 const struct nk_config *gateway_config(const struct gateway *gateway);
@@ -26,11 +25,12 @@ const char *gateway_http_address(const struct gateway *gateway);
 /* Returns whether the cluster can have users, which requires a cluster secret. Thread-safe. */
 bool gateway_has_users(const struct gateway *gateway);
 
-/* Verifies the caller's credentials and sets caller->user, so that a frontend can charge its own
- * pools to that user. Later checks of the same caller do not repeat the verification. Invalid
- * credentials result in NK_SHARE_UNKNOWN, and are not audited. Does nothing if the cluster has no
- * users. Thread-safe. */
-void gateway_identify(struct gateway *gateway, struct gateway_caller *caller);
+/* Verifies the caller's credentials and sets caller->user. Later checks of the same caller do not
+ * repeat the verification. The user is unknown while the user list is loading, and if the
+ * credentials are invalid, which is not audited. Then assigns caller->account, unless it is NULL,
+ * to the user. Returns false if the connection does not fit into that user's account, in which case
+ * a new request must be rejected. Thread-safe. */
+bool gateway_identify(struct gateway *gateway, struct gateway_caller *caller);
 
 /* Returns a number that increases whenever a caller may have lost a permission. The watches that
  * lost their permission have been closed by then. Thread-safe. */
@@ -65,29 +65,25 @@ void gateway_submit(struct gateway *gateway, struct gateway_request *request);
 NK_MUST_CHECK bool gateway_enqueue(struct gateway *gateway, struct gateway_request *request);
 void gateway_wake(struct gateway *gateway);
 
-/* Adds a request that the frontend has failed without submitting it to the request metrics.
- * Thread-safe. */
-void gateway_count_unsubmitted(struct gateway *gateway, const struct gateway_request *request);
+/* Adds a request that the budget has rejected to the request metrics. Thread-safe. */
+void gateway_count_rejection(struct gateway *gateway, enum gateway_op op);
 
 /* Cancels a submitted request. `done` receives NK_CANCELLED unless the request has already
  * completed. Call this function at most once, from any thread. It may run concurrently with `done`,
  * so the request must remain valid until both have returned. */
 void gateway_cancel(struct gateway *gateway, struct gateway_request *request);
 
-/* Reports that the frontend has sent or discarded a response. `charge` is the request's field of
- * that name, and must not be NULL. Every charge must be released before deinit. Thread-safe. */
-void gateway_release_response(struct gateway *gateway, struct response_charge *charge);
-
 /* Logs `detail` with a new error ID, and appends a message with that ID to `text`. A frontend calls
  * this function from `done` if it cannot decode a successful response. */
 void gateway_report_fault(struct gateway *gateway, enum nk_err err, const char *detail,
                           struct nk_text *text);
 
-/* Opens a watch. During shutdown, `closed` is called immediately on the calling thread.
- * Thread-safe.
+/* Opens a watch, and charges it to caller.account. If the watch does not fit or the gateway is
+ * shutting down, `closed` is called immediately on the calling thread. Thread-safe.
  *
- * `closed` receives NK_BUSY if too many watches are open, or an error from gateway_authorize if the
- * caller lacks or loses the permission. At shutdown, a cluster watch receives NK_UNAVAILABLE.
+ * `closed` receives NK_BUSY if the budget rejects or reclaims the watch, or an error from
+ * gateway_authorize if the caller lacks or loses the permission. At shutdown, a cluster watch
+ * receives NK_UNAVAILABLE.
  *
  * A lock wait and a Heartbeat stream receive NK_INVALID or NK_TOO_LARGE if the request is
  * malformed, and NK_INTERRUPTED at shutdown. A key watch can also receive these errors:
@@ -96,7 +92,6 @@ void gateway_report_fault(struct gateway *gateway, enum nk_err err, const char *
  *   have both a resume token and `send_initial_state`.
  * - NK_INTERRUPTED at shutdown, or if a watched shard is unavailable. The client can resume with
  *   its last token.
- * - NK_BUSY if the gateway needs the memory of the watch. The client can resume in the same way.
  * - NK_OUT_OF_RANGE if events have been lost. The client must start again without a token. */
 void gateway_watch_open(struct gateway *gateway, struct gateway_watch *watch);
 
@@ -108,10 +103,6 @@ void gateway_watch_open(struct gateway *gateway, struct gateway_watch *watch);
  * Thread-safe. The call may run concurrently with `closed` or after it, as long as the watch and
  * the gateway are still valid, and then has no effect. */
 void gateway_watch_consumed(struct gateway *gateway, struct gateway_watch *watch, size_t size);
-
-/* Returns the account to which a frontend must charge the responses that it still holds when a key
- * watch has closed. It is valid until deinit. Thread-safe. */
-struct watch_orphans *gateway_watch_orphans(struct gateway *gateway);
 
 /* Closes an open watch, after which `closed` receives NK_CANCELLED. The threading rules of
  * gateway_cancel apply. */

@@ -35,19 +35,11 @@ static enum nk_err frontend_open(const struct nk_service_context *context, struc
     const struct gateway_grpc_options options = {
         .worker_count = worker_count(config),
         .request_bytes_max = config->limits.request_max_bytes,
-        /* The gateway role enforces its own in-flight limits. The frontend's limit also covers
-         * calls that never reach the role. */
-        .inflight_max = config->memory.call_count,
-        .connections_max = config->memory.connection_count,
-        /* The other half is left for the bus and for files. */
-        .descriptors_max = context->env->open_files_max / 2,
-        .requests_max = config->limits.inflight_max,
-        .request_total_bytes_max = config->memory.request_bytes,
+        .budget = context->budget,
         .connection_age_ms = config->limits.connection_age_ms,
         .adaptive_window = config->limits.adaptive_window,
         .clock = context->env->clock,
         .log = context->env->log,
-        .metrics = context->metrics,
         .health = context->health,
         .tls = tls,
         .audit = context->audit,
@@ -111,5 +103,8 @@ int main(int argc, char **argv)
         .serves_node_metrics = true,
         .abort_requests = shut_down_role,
     };
+
+    /* Clients decide which thread allocates the budget: a bridge, gRPC, ZeroMQ or the loop. */
+    env_posix_use_one_heap();
     return program_main(&program, argc, argv);
 }

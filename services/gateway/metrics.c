@@ -13,9 +13,42 @@ static enum gateway_outcome outcome_of(enum nk_err err);
 static void add_duration(struct nk_registry *registry, struct nk_histogram *histogram,
                          const char *operation, const char *status, const char *result);
 
-void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *registry)
+static void add_budget_metrics(struct nk_registry *registry, struct nk_budget_metrics *budget)
+{
+    nk_registry_gauge(registry, "gateway_budget_bytes",
+                      "Memory that is charged to the gateway's clients, in bytes.",
+                      &budget->used[NK_RESOURCE_BYTES]);
+    nk_registry_gauge(registry, "gateway_budget_limit_bytes",
+                      "Size of the budget for the gateway's clients, in bytes.",
+                      &budget->limit[NK_RESOURCE_BYTES]);
+    nk_registry_gauge(registry, "gateway_probation_bytes",
+                      "Part of gateway_budget_bytes that belongs to connections on probation.",
+                      &budget->on_probation[NK_RESOURCE_BYTES]);
+    nk_registry_gauge(registry, "gateway_connections", "Number of open gRPC and HTTP connections.",
+                      &budget->used[NK_RESOURCE_CONNECTIONS]);
+    nk_registry_gauge(registry, "gateway_connections_limit",
+                      "Number of gRPC and HTTP connections that the limit on open files allows.",
+                      &budget->limit[NK_RESOURCE_CONNECTIONS]);
+    nk_registry_gauge(registry, "gateway_probation_connections",
+                      "Number of open connections that do not belong to a user yet.",
+                      &budget->on_probation[NK_RESOURCE_CONNECTIONS]);
+    nk_registry_gauge(registry, "gateway_reads_waiting_for_memory",
+                      "Number of reads that are waiting for memory for their responses.",
+                      &budget->waiting);
+    nk_registry_counter(registry, "gateway_budget_rejected_total",
+                        "Total number of times that new work did not fit into the budget.",
+                        &budget->rejected);
+    nk_registry_counter(registry, "gateway_budget_reclaimed_total",
+                        "Total number of connections, requests and watches that the gateway ended "
+                        "because it needed their memory or their client had stalled.",
+                        &budget->reclaimed);
+}
+
+void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *registry,
+                          struct nk_budget_metrics *budget)
 {
     *metrics = (struct gateway_metrics){0};
+    add_budget_metrics(registry, budget);
     for (enum gateway_op op = GATEWAY_OP_FIRST; op < GATEWAY_OP_END; op++) {
         const struct gateway_operation *operation = gateway_operation_of(op);
         if (operation->metric_label == NULL) {
@@ -55,17 +88,10 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
     nk_registry_gauge(registry, "gateway_inflight_requests",
                       "Number of requests that the gateway is currently processing.",
                       &metrics->inflight_requests);
-    nk_registry_gauge(registry, "gateway_inflight_bytes",
-                      "Total size of the requests in flight, in bytes.", &metrics->inflight_bytes);
-    nk_registry_gauge(registry, "gateway_batch_bytes",
-                      "Memory used by the batches in progress, in bytes.", &metrics->batch_bytes);
-    nk_registry_gauge(registry, "gateway_response_bytes",
-                      "Memory in bytes that holds unsent responses or is reserved for the "
-                      "responses of reads in progress.",
-                      &metrics->response_bytes);
-    nk_registry_gauge(registry, "gateway_reads_waiting_for_memory",
-                      "Number of reads that are waiting for memory for their responses.",
-                      &metrics->waiting_reads);
+    nk_registry_counter(registry, "gateway_admission_rejected_total",
+                        "Total number of requests that were rejected because they were unlikely to "
+                        "complete before their deadlines.",
+                        &metrics->deadline_rejections);
     nk_registry_gauge(registry, "gateway_heartbeat_streams", "Number of open Heartbeat streams.",
                       &metrics->heartbeat_streams);
     nk_registry_gauge(

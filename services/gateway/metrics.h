@@ -37,22 +37,20 @@ struct gateway_metrics {
     struct nk_histogram failed[GATEWAY_OP_END];
     struct nk_gauge epoch;
     struct nk_gauge inflight_requests;
-    struct nk_gauge inflight_bytes;
-    struct nk_gauge batch_bytes;
-    struct nk_gauge response_bytes;
-    struct nk_gauge waiting_reads;
     struct nk_gauge watches;
     struct nk_gauge heartbeat_streams;
     struct nk_gauge waiting_for_users;
     struct nk_gauge relayed;
     struct nk_gauge shardhosts;
     struct nk_counter rate_limited;
+    struct nk_counter deadline_rejections;
 
     /* Counts received frames that were dropped as invalid. */
     struct nk_counter invalid_frames;
 };
 
-void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *registry);
+void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *registry,
+                          struct nk_budget_metrics *budget);
 
 /* Records a completed request, whose operation must have a metric label. `duration_us` is the time
  * since the request was submitted. */

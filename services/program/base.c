@@ -151,6 +151,11 @@ static void warn_about_obsolete_settings(const struct program_base *base)
                     "telemetry.prometheus.port has no effect; /metrics is served at http_addr",
                     NK_LOG_TEXT("http_addr", config->http_addr));
     }
+    if (config->limits.inflight_max != 0) {
+        nk_log_warn(&base->log, base->role,
+                    "limits.inflight_max has no effect; memory.limit_bytes determines the budget",
+                    NK_LOG_NUMBER("configured", config->limits.inflight_max));
+    }
     if (config->limits.idempotency_max_per_shard != 0) {
         nk_log_warn(&base->log, base->role,
                     "limits.idempotency_max_per_shard has no effect; idempotency records expire by "
@@ -218,12 +223,7 @@ void program_log_memory_budget(const struct program_base *base)
     }
     if (is_node || strcmp(base->role, "gateway") == 0) {
         nk_log_info(&base->log, base->role, "gateway memory limits",
-                    NK_LOG_NUMBER("inflight_max", config->limits.inflight_max),
-                    NK_LOG_NUMBER("connections_max", config->memory.connection_count),
-                    NK_LOG_NUMBER("calls_max", config->memory.call_count),
-                    NK_LOG_NUMBER("request_bytes", config->memory.request_bytes),
-                    NK_LOG_NUMBER("response_bytes", config->memory.response_bytes),
-                    NK_LOG_NUMBER("watch_bytes", config->memory.watch_bytes));
+                    NK_LOG_NUMBER("client_bytes", config->memory.client_bytes));
     }
     if (config->memory.needed_bytes > config->memory.limit_bytes) {
         nk_log_warn(&base->log, base->role,

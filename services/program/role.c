@@ -3,6 +3,7 @@
 #include <stdio.h>
 #include <unistd.h>
 
+#include "common/accounts/accounts.h"
 #include "common/base/alloc.h"
 #include "common/base/codec.h"
 #include "common/base/limits.h"
@@ -15,23 +16,27 @@
 /* Opens, runs and closes a role. Closing a component that was never opened does nothing, so a
  * failed startup uses the same cleanup path as a graceful shutdown. */
 
-#define TEXT_BYTES_MAX    1024
-#define ADDRESS_BYTES     (NK_ADDRESS_BYTES_MAX + 1)
+#define TEXT_BYTES_MAX        1024
+#define ADDRESS_BYTES         (NK_ADDRESS_BYTES_MAX + 1)
 
 /* The shutdown timeout. It is longer than the role's own timeout for draining requests. */
-#define STOP_TIMEOUT_MS   10000
-#define FINISH_TIMEOUT_MS 1000
-#define WORKER_READ_MAX   4
+#define STOP_TIMEOUT_MS       10000
+#define FINISH_TIMEOUT_MS     1000
+#define WORKER_READ_MAX       4
 
 /* The lowest acceptable limit on open files. A role opens 25 to 35 descriptors at startup. */
-#define FILES_MIN         64
+#define FILES_MIN             64
 
-/* Limits on HTTP connections. The gateway serves clients, whereas the other roles serve only
- * monitoring systems. HTTP gets at most a quarter of the descriptors, so that clients cannot
- * prevent the process from opening data files or connecting to peers. */
-#define HTTP_CLIENTS_MAX  HTTP_SERVER_CONNECTIONS
-#define HTTP_MONITORS_MAX 128
-#define HTTP_FD_DIVISOR   4
+/* A client connection has a TCP socket and a socket pair. */
+#define FILES_PER_CONNECTION  3
+
+/* The clients of a gateway may use three fifths of its descriptors. The other roles serve only
+ * monitoring systems, which get a small budget and at most a quarter of the descriptors. The rest
+ * ensures that clients cannot prevent a process from opening files or connecting to peers. */
+#define CLIENT_FILES_DIVISOR  5
+#define MONITOR_FILES_DIVISOR (4 * FILES_PER_CONNECTION)
+#define MONITORS_MAX          64
+#define MONITOR_BYTES         ((size_t)(32 * NK_MIB))
 
 /* Responds with 503 on the role's HTTP routes until the role is initialized. The port has to be
  * bound first, because the role advertises its address. */
@@ -44,7 +49,7 @@ struct gate {
 struct process {
     const struct program *program;
     struct program_base base;
-    uint64_t http_connection_max;
+    size_t connections_max;
     struct env_posix_worker *worker;
     struct env_posix_heap heap;
     uint64_t trimmed_bytes;
@@ -79,9 +84,6 @@ struct process {
 
     /* The body of /settings. */
     struct nk_buf settings_page;
-
-    /* Accepts connections on additional addresses. NULL if there is only one address. */
-    struct env_posix_acceptor *http_acceptor;
     void *role;
 
     /* Whether the run file has been written. */
@@ -268,10 +270,10 @@ static enum nk_err open_workers(struct process *process, struct nk_text *reason)
             file_max, (uint64_t)FILES_MIN);
         return NK_INVALID;
     }
-    process->http_connection_max =
-        nk_min_u64(process->program->frontend != NULL ? HTTP_CLIENTS_MAX : HTTP_MONITORS_MAX,
-                   file_max / HTTP_FD_DIVISOR);
-    process->env.open_files_max = file_max - process->http_connection_max;
+    process->connections_max = process->program->frontend != NULL
+                                   ? file_max / CLIENT_FILES_DIVISOR
+                                   : nk_min_u64(file_max / MONITOR_FILES_DIVISOR, MONITORS_MAX);
+    process->env.open_files_max = file_max - process->connections_max * FILES_PER_CONNECTION;
     process->env.packet_bytes_max = env_posix_packet_bytes_max;
     process->env.log = process->base.log;
     process->env.clock = env_posix_clock();
@@ -549,6 +551,16 @@ static enum nk_err open_bus(struct process *process, struct nk_text *reason)
     return NK_OK;
 }
 
+/* The memory for the clients of a gateway includes the three margins of the budget. */
+static struct nk_budget *new_budget(const struct process *process)
+{
+    size_t margin_bytes =
+        process->base.config->memory.client_bytes / (NK_BUDGET_MARGIN_DIVISOR + 3);
+    size_t bytes = process->program->frontend != NULL ? margin_bytes * NK_BUDGET_MARGIN_DIVISOR
+                                                      : MONITOR_BYTES;
+    return nk_budget_new(bytes, process->connections_max, process->audit);
+}
+
 /* Creates the metrics registry, the audit log, the health state and the role's context. */
 static void open_observability(struct process *process)
 {
@@ -577,6 +589,7 @@ static void open_observability(struct process *process)
         .rpc_address = "",
         .http_address = "",
         .audit = process->audit,
+        .budget = new_budget(process),
     };
 }
 
@@ -598,10 +611,16 @@ static bool gate_begin(void *ctx, struct nk_http_exchange *exchange, size_t *out
            gate->inner.begin(gate->inner.ctx, exchange, out_body_max);
 }
 
+static bool gate_identify(void *ctx, struct nk_http_exchange *exchange)
+{
+    struct gate *gate = ctx;
+    return gate_is_open(gate, exchange) && gate->inner.identify(gate->inner.ctx, exchange);
+}
+
 static bool gate_authorize(void *ctx, struct nk_http_exchange *exchange)
 {
     struct gate *gate = ctx;
-    return gate_is_open(gate, exchange) && gate->inner.authorize(gate->inner.ctx, exchange);
+    return gate->inner.authorize(gate->inner.ctx, exchange);
 }
 
 static void gate_wait(void *ctx, struct nk_http_exchange *exchange)
@@ -624,11 +643,6 @@ static const char *advertised_address(const struct process *process, const char 
     nk_config_advertise(process->context.config->advertise_host, bound, process->host_name,
                         &address);
     return out_address;
-}
-
-static void add_connection(void *http, int fd)
-{
-    http_server_add(http, fd);
 }
 
 /* Listens on http_addr. If the default port is in use, this may fall back to a free port, because
@@ -684,8 +698,13 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
         process->context.rpc_address =
             advertised_address(process, process->rpc_bound, process->rpc_advertised);
     }
-    struct nk_http_handler handler = {gate_begin, gate_request, &process->gate,
-                                      program->frontend != NULL ? gate_authorize : NULL, gate_wait};
+    struct nk_http_handler handler = {.begin = gate_begin,
+                                      .request = gate_request,
+                                      .ctx = &process->gate,
+                                      .identify = gate_identify,
+                                      .authorize =
+                                          program->frontend != NULL ? gate_authorize : NULL,
+                                      .wait = gate_wait};
     enum nk_err err = listen_http(process, &listener, reason);
     if (err != NK_OK) {
         return err;
@@ -701,19 +720,17 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
         nk_settings_print_redacted(process->base.settings, &process->settings_page);
     }
     struct http_server_options options = {
-        .listen_fd = listener.fds[0],
+        .listen_fds = listener.fds,
+        .listen_fd_count = listener.count,
         .address = listener.address,
         .health = process->health,
         .metrics = has_own_page ? process->metrics : NULL,
         .settings = nk_buf_bytes(&process->settings_page),
         .handler = program->http_handler != NULL ? &handler : NULL,
         .clock = process->env.clock,
-        .log = process->env.log,
         .idle_timeout_s =
             (unsigned)((config->limits.http_idle_timeout_ms + NK_MS_PER_SEC - 1) / NK_MS_PER_SEC),
-        .connection_max = (unsigned)process->http_connection_max,
-        .body_total_bytes_max =
-            nk_min_u64(config->memory.request_bytes / 2, HTTP_SERVER_BODY_TOTAL_BYTES),
+        .budget = process->context.budget,
         .tls = process->tls,
         .metrics_token = process->context.metrics_token,
         .audit = process->audit,
@@ -721,10 +738,8 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
     };
     err = http_server_open(&options, &process->http, reason);
     if (err != NK_OK) {
-        env_posix_unbind(&listener);
         return err;
     }
-    env_posix_accept_start(&listener, add_connection, process->http, &process->http_acceptor);
     process->context.http_address =
         advertised_address(process, http_server_address(process->http), process->http_advertised);
     return NK_OK;
@@ -854,7 +869,6 @@ static void stopping(void *ctx)
     if (process->program->frontend != NULL) {
         process->program->frontend->stop(process->frontend);
     }
-    env_posix_accept_stop(&process->http_acceptor);
     http_server_stop(process->http);
 }
 
@@ -870,7 +884,6 @@ static void close_all(struct process *process)
     if (process->role != NULL && program->abort_requests != NULL) {
         program->abort_requests(process->frontend, process->role);
     }
-    env_posix_accept_stop(&process->http_acceptor);
     http_server_close(&process->http);
     nk_buf_deinit(&process->settings_page);
     if (program->frontend != NULL) {
@@ -894,5 +907,6 @@ static void close_all(struct process *process)
         program->close_env();
     }
     nk_meta_lmdb_close(&process->meta);
+    nk_budget_free(&process->context.budget);
     program_close(&process->base);
 }

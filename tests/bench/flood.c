@@ -2,16 +2,19 @@
  * writes HTTP/2 frames directly, because a gRPC client that shares a machine with the servers
  * saturates before they do. It overwrites fixed keys, so use it only on disposable clusters.
  *
- *   usage: bench_flood --target IPV4:PORT... (--rate N | --callers N) [--connections 1]
- *                      [--seconds 5] [--window 1] [--timeout 500ms] [--keys 100000]
+ *   usage: bench_flood --target IPV4:PORT... [--rate N] [--callers N] [--backoff 10ms]
+ *                      [--connections 1] [--seconds 5] [--window 1] [--timeout 500ms]
+ *                      [--keys 100000] [--authorization 'Bearer TOKEN']
  *
  * --rate starts N calls per second regardless of the responses (an open loop). With --callers, each
- * caller starts a call when its previous call has ended, or 10 ms later if that call failed.
+ * caller starts a call when its previous call has ended, or after --backoff if that call failed.
+ * With both options, a call that is due is skipped if all callers are busy or backing off.
  *
  * Connections are assigned to the targets round-robin, and calls are assigned to the connections
  * round-robin. Each connection sends its oldest call first, with the remaining time as the gRPC
  * timeout. An expired call is dropped if it has not been sent, and canceled otherwise. Calls are
- * not retried, and closed connections are not reopened.
+ * not retried. If the server closes a connection, for example after GOAWAY, its open calls count as
+ * rejected, and the program reconnects at once.
  *
  * After --seconds, the program waits for the remaining calls, so each call has one outcome:
  *
@@ -48,7 +51,6 @@
 
 /* The pause between iterations. It lets each system call transfer many calls. */
 #define POLL_INTERVAL_US 500
-#define BACKOFF_US       (10 * NK_US_PER_MS)
 
 /* The server reports a timeout shortly before the client's deadline. Status codes are not decoded,
  * so an error after this share of the timeout is assumed to be a timeout. */
@@ -72,8 +74,14 @@ static struct {
     uint32_t window_seconds;
     uint32_t keys;
     uint64_t timeout_ms;
-} options = {
-    .connections = 1, .seconds = 5, .window_seconds = 1, .keys = 100000, .timeout_ms = 500};
+    uint64_t backoff_ms;
+    const char *authorization;
+} options = {.backoff_ms = 10,
+             .connections = 1,
+             .seconds = 5,
+             .window_seconds = 1,
+             .keys = 100000,
+             .timeout_ms = 500};
 
 /* Calls are numbered from 0 in the order in which they start. A call's number determines its
  * connection and its stream ID, so no lookup table is needed. */
@@ -87,9 +95,13 @@ static struct {
     uint64_t oldest_call;
     uint64_t call_count;
 
+    /* The number of calls that have been due at the given rate, including the skipped calls. */
+    uint64_t due_count;
+
     /* The connections, and the number of the next call that each of them will send. */
     struct http2_client clients[CONNECTIONS_MAX];
     uint64_t next_call[CONNECTIONS_MAX];
+    uint64_t closed_connections;
 
     /* The callers of a closed loop that can start a call now, and a ring of the times at which the
      * other callers' backoffs end. */
@@ -164,7 +176,8 @@ static void finish_call(uint64_t number, enum outcome outcome)
     if (options.callers > 0 && outcome == SUCCEEDED) {
         run.idle_callers++;
     } else if (options.callers > 0) {
-        run.backoff_ends_us[run.backoffs_started++ % CALLERS_MAX] = run.now_us + BACKOFF_US;
+        run.backoff_ends_us[run.backoffs_started++ % CALLERS_MAX] =
+            run.now_us + options.backoff_ms * NK_US_PER_MS;
     }
 }
 
@@ -192,16 +205,21 @@ static void handle_stream_event(struct http2_client *client, uint32_t stream_id,
 static uint64_t take_due_calls(void)
 {
     uint64_t end_us = options.seconds * NK_US_PER_SEC;
+    uint64_t count = run.now_us < end_us ? options.callers : 0;
     if (options.rate > 0) {
-        return nk_min_u64(run.now_us, end_us) * options.rate / NK_US_PER_SEC - run.call_count;
+        count = nk_min_u64(run.now_us, end_us) * options.rate / NK_US_PER_SEC - run.due_count;
+        run.due_count += count;
+    }
+    if (options.callers == 0) {
+        return count;
     }
     while (run.backoffs_ended < run.backoffs_started &&
            run.backoff_ends_us[run.backoffs_ended % CALLERS_MAX] <= run.now_us) {
         run.backoffs_ended++;
         run.idle_callers++;
     }
-    uint32_t count = run.now_us < end_us ? run.idle_callers : 0;
-    run.idle_callers -= count;
+    count = nk_min_u64(count, run.idle_callers);
+    run.idle_callers -= (uint32_t)count;
     return count;
 }
 
@@ -214,7 +232,7 @@ static void start_calls(void)
 
         /* A call of an open loop starts when it was due, even if this program is running late. */
         uint64_t started_us =
-            options.rate > 0 ? run.call_count * NK_US_PER_SEC / options.rate : run.now_us;
+            options.callers == 0 ? run.call_count * NK_US_PER_SEC / options.rate : run.now_us;
         *call_at(number) = (struct call){.started_us = started_us, .state = CALL_QUEUED};
     }
 }
@@ -259,6 +277,32 @@ static void send_calls(size_t connection)
     http2_client_send(client);
 }
 
+static void connect_client(size_t connection, const char *path)
+{
+    const char *target = options.targets.items[connection % options.targets.count];
+    run.clients[connection] = (struct http2_client){
+        .path = path, .authorization = options.authorization, .on_event = handle_stream_event};
+    if (!http2_client_connect(&run.clients[connection], target)) {
+        (void)fprintf(stderr, "bench_flood: failed to connect to %s: %s\n", target,
+                      strerror(errno));
+        exit(2);
+    }
+}
+
+/* Replaces a closed connection. Its stream IDs continue, because they need not start at 1. */
+static void reconnect_client(size_t connection)
+{
+    struct http2_client *client = &run.clients[connection];
+    for (uint64_t number = run.oldest_call; number < run.next_call[connection]; number++) {
+        if (client_of(number) == client && call_at(number)->state != CALL_FINISHED) {
+            finish_call(number, REJECTED);
+        }
+    }
+    run.closed_connections++;
+    http2_client_deinit(client);
+    connect_client(connection, client->path);
+}
+
 static void receive_responses(void)
 {
     struct pollfd sockets[CONNECTIONS_MAX];
@@ -269,6 +313,9 @@ static void receive_responses(void)
     for (size_t i = 0; i < options.connections; i++) {
         if (sockets[i].revents != 0) {
             http2_client_receive(&run.clients[i]);
+        }
+        if (run.clients[i].fd < 0) {
+            reconnect_client(i);
         }
     }
 }
@@ -303,10 +350,6 @@ static void print_report(void)
 {
     static const char *const outcome_names[OUTCOME_COUNT] = {
         [SUCCEEDED] = "succeeded", [REJECTED] = "rejected", [LATE] = "late", [UNSENT] = "unsent"};
-    uint64_t closed_connections = 0;
-    for (size_t i = 0; i < options.connections; i++) {
-        closed_connections += run.clients[i].fd < 0;
-    }
     double cpu_us = (double)clock() / CLOCKS_PER_SEC * NK_US_PER_SEC;
 
     struct nk_buf memory;
@@ -316,7 +359,7 @@ static void print_report(void)
     for (size_t i = 0; i < OUTCOME_COUNT; i++) {
         ctl_json_number(&json, outcome_names[i], run.outcomes[i]);
     }
-    ctl_json_number(&json, "closed_connections", closed_connections);
+    ctl_json_number(&json, "closed_connections", run.closed_connections);
     loadgen_json_decimal(&json, "generator_cores", cpu_us / (double)run.now_us);
     loadgen_results_write_json(&run.results, &json);
     ctl_json_end(&json);
@@ -333,6 +376,8 @@ static void parse_options(int argc, char **argv)
         {"--window", CTL_OPTION_COUNT, &options.window_seconds},
         {"--keys", CTL_OPTION_COUNT, &options.keys},
         {"--timeout", CTL_OPTION_DURATION, &options.timeout_ms},
+        {"--backoff", CTL_OPTION_DURATION, &options.backoff_ms},
+        {"--authorization", CTL_OPTION_TEXT, &options.authorization},
     };
     char error[CLIENT_ERROR_BYTES_MAX];
     struct nk_text reason;
@@ -343,7 +388,9 @@ static void parse_options(int argc, char **argv)
     exit_unless(parsed, error);
     exit_unless(argument_count == 0, "unexpected argument");
     exit_unless(options.targets.count > 0, "--target is required");
-    exit_unless((options.rate > 0) != (options.callers > 0), "specify either --rate or --callers");
+    exit_unless(options.rate > 0 || options.callers > 0, "specify --rate or --callers");
+    exit_unless(options.authorization == NULL || strlen(options.authorization) < 127,
+                "--authorization is too long");
     exit_unless(options.callers <= CALLERS_MAX, "--callers must be at most 4096");
     exit_unless(options.connections > 0 && options.connections <= CONNECTIONS_MAX,
                 "--connections must be from 1 to 256");
@@ -359,14 +406,8 @@ int main(int argc, char **argv)
     loadgen_dataset_init(&dataset, 1);
     const char *path = encode_next_request();
     for (size_t i = 0; i < options.connections; i++) {
-        const char *target = options.targets.items[i % options.targets.count];
-        run.clients[i] = (struct http2_client){.path = path, .on_event = handle_stream_event};
+        connect_client(i, path);
         run.next_call[i] = i;
-        if (!http2_client_connect(&run.clients[i], target)) {
-            (void)fprintf(stderr, "bench_flood: failed to connect to %s: %s\n", target,
-                          strerror(errno));
-            return 2;
-        }
     }
 
     run_calls();

@@ -142,14 +142,16 @@ static void append_headers(struct http2_client *client, uint64_t timeout_ms)
         {":authority", "localhost"},
         {"content-type", "application/grpc"},
         {"te", "trailers"},
+        {"authorization", client->authorization},
     };
+    size_t count = NK_COUNT_OF(constant) - (client->authorization == NULL);
     struct nk_buf *out = &client->output;
     nk_buf_append_u8(out, HPACK_INDEXED | INDEX_METHOD_POST);
     nk_buf_append_u8(out, HPACK_INDEXED | INDEX_SCHEME_HTTP);
-    for (size_t i = 0; i < NK_COUNT_OF(constant); i++) {
+    for (size_t i = 0; i < count; i++) {
         if (client->headers_indexed) {
             /* The newest entry of the dynamic table has the lowest index. */
-            size_t index = INDEX_FIRST_DYNAMIC + NK_COUNT_OF(constant) - 1 - i;
+            size_t index = INDEX_FIRST_DYNAMIC + count - 1 - i;
             nk_buf_append_u8(out, (uint8_t)(HPACK_INDEXED | index));
         } else {
             append_literal_header(out, HPACK_LITERAL_WITH_INDEXING, constant[i][0], constant[i][1]);

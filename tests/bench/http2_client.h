@@ -15,9 +15,11 @@ enum http2_event {
 };
 
 struct http2_client {
-    /* The caller sets these fields before http2_client_connect. The path must be shorter than 127
-     * bytes. `on_event` is also called for streams that have already ended. */
+    /* The caller sets these fields before http2_client_connect. The strings must be shorter than
+     * 127 bytes, and `authorization` may be NULL. `on_event` is also called for streams that have
+     * already ended. */
     const char *path;
+    const char *authorization;
     void (*on_event)(struct http2_client *client, uint32_t stream_id, enum http2_event event);
 
     /* The socket, or -1 after the connection has been closed. */

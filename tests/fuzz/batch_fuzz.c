@@ -81,13 +81,11 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
         .node_id = "n1",
         .total_shards = 4,
         .request_timeout_us = NK_US_PER_SEC,
-        .inflight_max = NK_BATCH_OPS_MAX,
-        .inflight_bytes_max = NK_REQUEST_BYTES_MAX,
+        .budget = fake.context.budget,
     };
     struct outcome outcome = {0};
     struct gateway_batches_options options = {
         .limits = limits,
-        .bytes_max = NK_GATEWAY_BATCH_BYTES_MAX,
         .operation_completed = count_operation,
         .completed = check_completion,
         .ctx = &outcome,

@@ -74,21 +74,21 @@ static void execute(struct rig *rig, struct rig_connection *connection, enum ope
         rig_disconnect(connection);
         rig_run(rig);
         rig_connect(rig, connection, host, true);
-    } else if (operation == CLIENT_SEND_RAW && rig->tls != NULL) {
+    } else if (operation == CLIENT_SEND_RAW && rig->has_tls) {
         struct nk_bytes data = take_data(input);
         (void)send(connection->client.fd, data.data, data.size, MSG_NOSIGNAL);
         (void)rig_receive(&connection->client);
         rig_close_socket(&connection->client);
     } else {
-        rig_advance(rig, operation == ADVANCE_CLOCK ? 4 * NK_US_PER_SEC : 0);
+        rig_advance(rig, operation == ADVANCE_CLOCK ? 12 * NK_US_PER_SEC : 0);
     }
 }
 
-/* Receives the remaining data. The clock advances so that any pause ends. */
+/* Receives the remaining data. */
 static void drain(struct rig *rig, struct rig_connection *connection)
 {
-    for (int idle_count = 0; idle_count < 8;) {
-        rig_advance(rig, NK_US_PER_SEC);
+    for (int idle_count = 0; idle_count < 2;) {
+        rig_run(rig);
         size_t size = rig_receive(&connection->client) + rig_receive(&connection->server);
         idle_count = size > 0 ? 0 : idle_count + 1;
     }
@@ -119,7 +119,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
         rig_disconnect(&connections[i]);
     }
     rig_run(&rig);
-    NK_ASSERT(bridge_connection_count(rig.bridge) == 0);
+    NK_ASSERT(nk_bridge_connection_count(rig.bridge) == 0);
     rig_close(&rig);
     return 0;
 }

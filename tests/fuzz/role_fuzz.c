@@ -515,7 +515,6 @@ static void configure(struct nk_config *config)
     config->lsm.write_buffer_total_bytes = 32 * NK_KIB;
     config->lsm.block_cache_bytes = 16 * NK_KIB;
     config->raft.segment_bytes = 16 * NK_KIB;
-    config->limits.inflight_max = REQUESTS_MAX / 2;
     config->disk.reserve_bytes = 0;
 }
 

@@ -3,7 +3,7 @@ add_subdirectory(raft)
 add_library(sim_fs STATIC env/fs.c env/fs_data.c env/fs_tree.c)
 target_link_libraries(sim_fs PUBLIC nk_base nk_env)
 add_library(sim_env STATIC env/env.c env/in_process_cluster.c)
-target_link_libraries(sim_env PUBLIC nk_base nk_env nk_rpc nk_service nk_observe nk_config sim_fs)
+target_link_libraries(sim_env PUBLIC nk_accounts nk_base nk_env nk_rpc nk_service nk_observe nk_config sim_fs)
 if(NK_FUZZ OR NOT TARGET shardhost OR NOT TARGET gateway OR NOT TARGET gossip OR NOT TARGET admin)
   return()
 endif()
@@ -30,7 +30,7 @@ set(sim_sources
   cluster/data_api/locks.c cluster/data_api/messages.c cluster/data_api/replicas.c
   cluster/data_api/run.c cluster/data_api/scanner.c cluster/stream.c
   cluster/data_api/subscriber.c cluster/data_api/unwatched.c cluster/data_api/writer.c
-  cluster/data_api/late_attempts.c)
+  cluster/data_api/late_attempts.c cluster/frontend.c)
 set(sim_deps gateway shardhost gossip admin archive nk_rpc nk_service nk_proto nk_config nk_observe sim_env sim_consensus)
 
 nk_program(norikv-sim OWN_HOOKS SOURCES ${sim_sources} DEPS ${sim_deps})

@@ -23,8 +23,8 @@
 
 struct stress {
     struct nk_clock clock;
-    struct env_posix_log *posix_log;
     struct nk_health *health;
+    struct nk_budget *budget;
     struct http_server *http;
     uint16_t port;
 
@@ -158,8 +158,6 @@ static void open_all(struct stress *stress)
     (void)pthread_mutex_init(&stress->lock, NULL);
     (void)pthread_cond_init(&stress->changed, NULL);
     stress->clock = env_posix_clock();
-    const struct env_posix_log_options log = {.fd = STDERR_FILENO, .level_min = NK_LOG_ERROR};
-    env_posix_log_open(&log, &stress->posix_log);
     nk_health_open(&stress->clock, "stress", "n", 1, &stress->health);
     const struct nk_http_handler handler = {
         .begin = handle_headers, .request = handle_body, .ctx = stress};
@@ -169,13 +167,15 @@ static void open_all(struct stress *stress)
     struct env_posix_listener listener;
     enum nk_err err = env_posix_listen("127.0.0.1:0", &listener, &reason);
     NK_ASSERT(err == NK_OK);
+    stress->budget = nk_budget_new(256 * NK_MIB, 1024, NULL);
     const struct http_server_options options = {
-        .listen_fd = listener.fds[0],
+        .listen_fds = listener.fds,
+        .listen_fd_count = listener.count,
+        .budget = stress->budget,
         .address = listener.address,
         .health = stress->health,
         .handler = &handler,
         .clock = stress->clock,
-        .log = env_posix_log(stress->posix_log),
     };
     err = http_server_open(&options, &stress->http, &reason);
     if (err != NK_OK) {
@@ -212,8 +212,8 @@ int main(void)
         (void)pthread_join(responders[i], NULL);
     }
     http_server_close(&stress.http);
+    nk_budget_free(&stress.budget);
     nk_health_close(&stress.health);
-    env_posix_log_close(&stress.posix_log);
     NK_ASSERT(stress.responded == stress.dispatched);
     NK_ASSERT(stress.received == CLIENTS * (REQUESTS_EACH - (REQUESTS_EACH + 96) / 97));
     (void)printf("%llu responses sent, %llu responses received\n",

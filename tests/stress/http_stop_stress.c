@@ -37,6 +37,7 @@ struct deferred {
 };
 
 struct stress {
+    struct nk_budget *budget;
     struct http_server *http;
     struct nk_health *health;
     struct nk_registry *metrics;
@@ -369,20 +370,8 @@ static void *run_client(void *argument)
 
 /* ---- Setup ---- */
 
-static void log_event(void *ctx, enum nk_log_level level, const char *target, const char *message,
-                      const struct nk_log_field *fields, size_t field_count)
-{
-    (void)ctx;
-    (void)level;
-    (void)target;
-    (void)message;
-    (void)fields;
-    (void)field_count;
-}
-
 static void open_http(const struct nk_clock *clock)
 {
-    static const struct nk_log_ops log_ops = {log_event};
     static const struct nk_http_handler handler = {.begin = handler_begin,
                                                    .request = handler_request};
     nk_health_open(clock, "shardhost", "node0", 4, &stress.health);
@@ -398,14 +387,16 @@ static void open_http(const struct nk_clock *clock)
     struct env_posix_listener listener;
     enum nk_err err = env_posix_listen("127.0.0.1:0", &listener, &reason);
     NK_ASSERT(err == NK_OK);
+    stress.budget = nk_budget_new(256 * NK_MIB, 1024, NULL);
     const struct http_server_options options = {
-        .listen_fd = listener.fds[0],
+        .listen_fds = listener.fds,
+        .listen_fd_count = listener.count,
+        .budget = stress.budget,
         .address = listener.address,
         .health = stress.health,
         .metrics = stress.metrics,
         .handler = &handler,
         .clock = *clock,
-        .log = {&log_ops, NULL, NK_LOG_INFO},
     };
     err = http_server_open(&options, &stress.http, &reason);
     NK_ASSERT(err == NK_OK);
@@ -445,6 +436,7 @@ int main(void)
     NK_ASSERT(open);
     stress_join(responder);
     http_server_close(&stress.http);
+    nk_budget_free(&stress.budget);
     atomic_store(&stress.ended, true);
     stress_join(loop);
     NK_ASSERT(atomic_load(&stress.accepted) == atomic_load(&stress.responded));

@@ -32,7 +32,7 @@ endforeach()
 # memory usage, or do not exercise threads.
 set(threaded_subjects backup gossip contract key_commands data_http http malformed_http2
   misconfiguration ops overload replication startup tls users cluster_view key_watch connections
-  lock_queue)
+  lock_queue budget)
 
 file(GLOB test_files RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS */*_test.py)
 foreach(test_file ${test_files})
@@ -67,6 +67,9 @@ set_tests_properties(system.backup_clone system.backup_faults system.bandwidth s
 
 # This test gets a whole core, because a failover must finish within its 3-second request timeout.
 set_tests_properties(system.partition PROPERTIES PROCESSORS ${NK_SLOTS_PER_CORE})
+
+# This test gets a whole core, because its attacker uses all the CPU time that it can get.
+set_tests_properties(system.hostile_traffic PROPERTIES PROCESSORS ${NK_SLOTS_PER_CORE})
 
 # These tests also get a whole core, because the clients treat a two-second stall as a failure.
 set_tests_properties(system.client_api system.client_faults system.client_locks

@@ -11,8 +11,8 @@ simulator, which must use the public interfaces like any other program."""
 import os
 import re
 
-PUBLIC_DIRECTORIES = {"common/base", "common/env", "common/registry", "common/rpc",
-                      "common/service", "common/view", "proto"}
+PUBLIC_DIRECTORIES = {"common/base", "common/bridge", "common/env", "common/registry",
+                      "common/rpc", "common/service", "common/view", "proto"}
 WHITE_BOX_TESTS = ("tests/unit/", "tests/fuzz/", "tests/script/", "tests/stress/", "tests/bench/")
 
 INCLUDE = re.compile(r'^[ \t]*#[ \t]*include[ \t]+"([^"]+)"', re.MULTILINE)

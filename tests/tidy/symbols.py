@@ -26,10 +26,10 @@ EXTERNAL_APIS = (
     ExternalApi("Jansson", r"jansson.h", r"json_.*",
                 ("common/data_json", "services/program/run_dir.c", "services/ctl/json")),
     ExternalApi("Expat", r"expat.h", r"XML_.*", ("services/admin/backup/target",)),
-    # Only other libraries use OpenSSL.
-    ExternalApi("OpenSSL", r"openssl/.*", r"SSL_.*|EVP_.*|X509_.*", ()),
-    ExternalApi("GnuTLS", r"gnutls/.*", r"gnutls_.*",
-                ("common/tls", "services/admin/backup/archive", "tests/unit/gateway/grpc")),
+    ExternalApi("OpenSSL", r"openssl/.*", r"SSL_.*|EVP_.*|X509_.*",
+                ("common/tls", "services/admin/backup/archive", "tests/unit")),
+    # Only other libraries use GnuTLS.
+    ExternalApi("GnuTLS", r"gnutls/.*", r"gnutls_.*", ()),
     ExternalApi("libsodium", r"sodium.h", r"sodium_.*|crypto_.*|randombytes_.*",
                 ("common/secret",)),
     # The unit test calls LMDB directly in order to create files as a different release would write
@@ -44,14 +44,12 @@ EXTERNAL_APIS = (
                 # gateway/grpc runs the threads of the gRPC workers, and node_metrics runs a
                 # thread that fetches the metrics of other processes. meta_lmdb must serialize LMDB
                 # calls, because both the event loop and a worker use it. ctl/guard.c runs the
-                # command of "norikvctl lock". http/stream.c runs a thread that waits for
-                # clients to disconnect. The watch files lock the responses that the event loop
-                # shares with the threads of the frontends.
+                # command of "norikvctl lock". http/http.c runs the HTTP thread. The budget and
+                # the responses of watches are shared with the threads of the frontends.
                 ("common/env_posix", "common/meta_lmdb", "services/server",
                  "services/gateway/grpc", "services/gateway/node_metrics",
-                 "services/gateway/http/watch.c", "services/gateway/request/watch_orphans.c",
-                 "services/gateway/request/watch_orphans.h", "services/ctl/guard.c",
-                 "common/http/stream.c", "tests")),
+                 "services/gateway/http/watch.c", "services/gateway/request/watch_response.c",
+                 "services/ctl/guard.c", "common/accounts", "common/http/http.c", "tests")),
 )
 
 PURE_SYMBOLS = {

@@ -518,6 +518,10 @@ components:
         The request is invalid (400, 413, 414) or unauthorized (401, 403), the cluster is overloaded
         (429), unavailable (503) or out of space (507), the request timed out (504), or an internal
         error occurred (500). After 500 or 504, a write may have been applied.
+      headers:
+        Retry-After:
+          description: With status 429, the number of seconds to wait before a retry.
+          schema: {type: string, pattern: "^[0-9]+$"}
       content:
         application/json:
           schema: {$ref: "#/components/schemas/Error"}

@@ -11,7 +11,6 @@
 /* gRPC clients accept 8 KiB of trailers, and percent-encoding can triple the size of a message. */
 #define LONG_TEXT_BYTES_MAX  ((size_t)2048)
 
-#define CALLS_MAX            ((size_t)64)
 #define REQUEST_BYTES_MAX    ((size_t)(16 * NK_KIB))
 
 /* A shard ID occupies up to three bytes in a packed list. */
@@ -21,7 +20,6 @@ struct admin_proxy {
     struct admin_proxy_options options;
     struct nk_prng prng;
     size_t count;
-    struct nk_shares shares;
 
     /* The storage for `long_text` of the request that is being completed. */
     char long_text[LONG_TEXT_BYTES_MAX];
@@ -39,14 +37,12 @@ void admin_proxy_open(const struct admin_proxy_options *options, struct admin_pr
     struct admin_proxy *proxy = nk_alloc_zero(1, sizeof *proxy);
     proxy->options = *options;
     nk_prng_init(&proxy->prng, options->random_seed);
-    nk_shares_init(&proxy->shares, NK_SHARE_ITEMS);
     *out_proxy = proxy;
 }
 
 void admin_proxy_close(struct admin_proxy **proxy)
 {
     NK_ASSERT((*proxy)->count == 0);
-    nk_shares_deinit(&(*proxy)->shares);
     nk_free(*proxy);
     *proxy = NULL;
 }
@@ -72,7 +68,6 @@ static void complete_request(struct admin_proxy *proxy, struct gateway_request *
 static void free_admin_call(struct admin_call *call)
 {
     call->proxy->count--;
-    nk_shares_remove(&call->proxy->shares, call->request->caller.user, 1);
     call->request->entry = NULL;
     nk_buf_deinit(&call->message);
     nk_free(call);
@@ -142,11 +137,6 @@ void admin_proxy_accept(struct admin_proxy *proxy, struct gateway_request *reque
         complete_request(proxy, request, err, memory);
         return;
     }
-    if (!nk_shares_allow(&proxy->shares, request->caller.user, 1, proxy->count, CALLS_MAX)) {
-        complete_request(proxy, request, NK_BUSY,
-                         "OVERLOADED: too many admin calls are in progress");
-        return;
-    }
     struct nk_buf converted = {0};
     if (!convert_shard_restore(request, &converted)) {
         complete_request(proxy, request, NK_INVALID, "shards cannot be combined with range");
@@ -175,7 +165,6 @@ void admin_proxy_accept(struct admin_proxy *proxy, struct gateway_request *reque
     };
     request->entry = call;
     proxy->count++;
-    nk_shares_add(&proxy->shares, request->caller.user, 1);
     nk_call_begin(proxy->options.calls, &call->call);
 }
 

@@ -1,8 +1,7 @@
-/* The size of the values is not known in advance, so the response budget is enforced in two steps.
- * Each get is first sent with an equal share of the budget as its response limit. If the value is
- * larger, the shardhost returns only its size, and the get is repeated once that much of the budget
- * has been reserved for it. A batch therefore receives at most twice the budget from the
- * shardhosts, and needs a second round trip only for unusually large values. */
+/* A response is limited to 4 MiB, but the size of the values is not known in advance. Each get is
+ * therefore first sent with at most an equal part of that size as its limit. If the value is
+ * larger, the shardhost returns only its size, and the get is repeated if the response still has
+ * that much space. Only unusually large values therefore need a second round trip. */
 
 #include "services/gateway/api/batch.h"
 
@@ -13,6 +12,7 @@
 #include "common/base/table_hash.h"
 #include "services/gateway/request/op_list.h"
 #include "services/gateway/request/status.h"
+#include "services/gateway/routing/inflight.h"
 #include "proto/wire.h"
 
 /* The field numbers of BatchResponse and OpResult. */
@@ -24,7 +24,7 @@
 /* An upper bound on the tags, lengths and status code around the payload of one result. */
 #define RESULT_FRAMING_BYTES    ((size_t)12)
 
-/* The part of the budget that each operation reserves from the start, so that its error always
+/* The part of the response that each operation reserves from the start, so that its error always
  * fits. The response to a write is smaller than that. */
 #define RESULT_RESERVED_BYTES   (RESULT_FRAMING_BYTES + GATEWAY_TEXT_BYTES_MAX)
 
@@ -49,9 +49,12 @@ struct batch_op {
     struct batch_slot *slot;
     struct nk_bytes idempotency_key;
 
-    /* The part of the response budget that is reserved until the operation completes. */
+    /* The part of the response that is reserved until the operation completes. */
     size_t reserved_bytes;
 };
+
+/* The charge of an incomplete operation, which includes its in-flight entry and a small result. */
+#define OP_BYTES (sizeof(struct batch_op) + sizeof(struct gateway_entry) + RESULT_RESERVED_BYTES)
 
 struct batch_slot {
     /* The operation, or NULL if it has completed. */
@@ -69,16 +72,10 @@ struct batch {
     /* The encoded elements of BatchResponse.results, in the order of completion. */
     struct nk_buf results;
 
-    /* Counts the results of the gets toward the share of the client's connection. */
-    struct response_reservation partial;
-
-    /* The part of the response budget that is neither used nor reserved. */
+    /* The part of the response that is neither used nor reserved. */
     size_t available_bytes;
 
-    /* This batch's part of gateway_batches.bytes. */
-    size_t charged_bytes;
     size_t get_count;
-    size_t completed_count;
     size_t failed_count;
 
     /* The number of incomplete operations, plus one while the operations are being submitted. */
@@ -89,8 +86,6 @@ struct batch {
 
 struct gateway_batches {
     struct gateway_batches_options options;
-    size_t bytes;
-    struct nk_shares shares;
 };
 
 void gateway_batches_open(const struct gateway_batches_options *options,
@@ -98,47 +93,18 @@ void gateway_batches_open(const struct gateway_batches_options *options,
 {
     struct gateway_batches *batches = nk_alloc(sizeof *batches);
     *batches = (struct gateway_batches){.options = *options};
-    nk_shares_init(&batches->shares, NK_SHARE_BYTES);
     *out_batches = batches;
 }
 
 void gateway_batches_close(struct gateway_batches **batches)
 {
-    NK_ASSERT((*batches)->bytes == 0);
-    nk_shares_deinit(&(*batches)->shares);
     nk_free(*batches);
     *batches = NULL;
 }
 
-size_t gateway_batches_bytes(const struct gateway_batches *batches)
-{
-    return batches->bytes;
-}
-
-static bool has_memory_for(const struct gateway_batches *batches,
-                           const struct gateway_request *request, size_t bytes)
-{
-    return nk_shares_allow(&batches->shares, request->caller.user, bytes, batches->bytes,
-                           batches->options.bytes_max);
-}
-
-static void charge_memory(struct batch *batch, size_t bytes)
-{
-    batch->charged_bytes += bytes;
-    batch->batches->bytes += bytes;
-    nk_shares_add(&batch->batches->shares, batch->request->caller.user, bytes);
-}
-
-static void release_memory(struct batch *batch, size_t bytes)
-{
-    batch->charged_bytes -= bytes;
-    batch->batches->bytes -= bytes;
-    nk_shares_remove(&batch->batches->shares, batch->request->caller.user, bytes);
-}
-
 static void free_op(struct batch_op *op)
 {
-    release_memory(op->batch, sizeof *op);
+    nk_charge_remove(op->batch->request->charge, OP_BYTES);
     op->slot->op = NULL;
     nk_buf_deinit(&op->internal.request.rewritten);
     nk_free(op);
@@ -152,8 +118,6 @@ static void free_batch(struct batch *batch)
         }
     }
     batch->request->entry = NULL;
-    release_memory(batch, batch->charged_bytes);
-    gateway_dispatcher_release_partial(batch->batches->options.dispatcher, &batch->partial);
     nk_buf_deinit(&batch->results);
     nk_free(batch);
 }
@@ -199,7 +163,7 @@ static void store_result(struct batch_op *op, enum nk_err err, struct nk_bytes p
 
     NK_ASSERT(slot->result_bytes <= batch->available_bytes + op->reserved_bytes);
     batch->available_bytes = batch->available_bytes + op->reserved_bytes - slot->result_bytes;
-    charge_memory(batch, slot->result_bytes);
+    gateway_dispatcher_hold_result(batch->request, slot->result_bytes);
     batch->batches->options.operation_completed(batch->batches->options.ctx, kind, err);
 }
 
@@ -240,7 +204,7 @@ static bool response_fits(const struct batch_op *op, size_t bytes)
     return RESULT_FRAMING_BYTES + bytes <= op->batch->available_bytes + op->reserved_bytes;
 }
 
-/* Reserves space for the response to a get that exceeded its share of the budget. */
+/* Reserves space for the response to a get that exceeded its part of the response. */
 static bool reserve_response(struct gateway_internal_request *internal, uint32_t bytes)
 {
     struct batch_op *op = NK_CONTAINER_OF(internal, struct batch_op, internal);
@@ -265,9 +229,6 @@ static void complete_op(struct gateway_request *request)
             request, NK_RESPONSE_FULL,
             "the value does not fit into the response, which is limited to 4 MiB; read the "
             "key in another request");
-    } else if (bytes > RESULT_RESERVED_BYTES &&
-               !has_memory_for(op->batch->batches, request, bytes)) {
-        gateway_request_set_error(request, NK_BUSY, "too many batches in progress on this gateway");
     }
     if (request->err == NK_TIMEOUT && NK_BUG_INJECTED(batch_timeout_reported_as_failure)) {
         gateway_request_set_error(request, NK_EXPIRED, "the deadline has passed");
@@ -275,14 +236,7 @@ static void complete_op(struct gateway_request *request)
     store_result(op, request->err,
                  request->err == NK_OK ? request->response : nk_bytes_of_string(request->text));
     struct batch *batch = op->batch;
-    if (request->op == GATEWAY_OP_GET && request->err == NK_OK) {
-        gateway_dispatcher_hold_partial(batch->batches->options.dispatcher, &batch->partial,
-                                        request);
-    }
-    batch->request->waited_for_memory |= request->waited_for_memory;
     free_op(op);
-    atomic_store_explicit(&batch->request->completed_cost, ++batch->completed_count,
-                          memory_order_relaxed);
     decrement_pending(batch);
 }
 
@@ -294,11 +248,8 @@ static void create_op(struct batch *batch, struct batch_slot *slot, struct gatew
     struct batch_op *op = nk_alloc(sizeof *op);
     slot->op = op;
     *op = (struct batch_op){
-        .internal = {.request = {.op = nested.op,
-                                 .caller.address = batch->request->caller.address,
-                                 .caller.user = batch->request->caller.user,
-                                 .message = nested.message,
-                                 .done = complete_op},
+        .internal = {.request = {.op = nested.op, .message = nested.message, .done = complete_op},
+                     .parent = batch->request,
                      .destination = GATEWAY_TO_KEY},
         .batch = batch,
         .slot = slot,
@@ -378,9 +329,8 @@ static enum nk_err create_batch(struct gateway_batches *batches, struct gateway_
         return err;
     }
     size_t batch_bytes = sizeof(struct batch) + list.count * sizeof(struct batch_slot);
-    size_t state_bytes = batch_bytes + list.count * sizeof(struct batch_op);
-    if (!has_memory_for(batches, request, state_bytes + request->message.size)) {
-        nk_text_add(text, "too many batches in progress on this gateway");
+    if (!nk_charge_grow(request->charge, batch_bytes + list.count * OP_BYTES)) {
+        nk_text_add(text, GATEWAY_REJECTED_TEXT);
         return NK_BUSY;
     }
     struct batch *batch = nk_alloc_zero(1, batch_bytes);
@@ -392,7 +342,6 @@ static enum nk_err create_batch(struct gateway_batches *batches, struct gateway_
         .pending_count = list.count + 1,
         .count = list.count,
     };
-    charge_memory(batch, state_bytes + request->message.size);
     err = read_ops(batch, &list, text);
     if (err != NK_OK) {
         free_batch(batch);
@@ -445,6 +394,7 @@ static void submit_ops(struct batch *batch, const struct gateway_identity *ident
         internal->request.deadline_us = deadline_us;
         if (internal->request.op == GATEWAY_OP_GET) {
             internal->response_bytes_max = (uint32_t)share_bytes;
+            internal->part_count = (uint32_t)batch->get_count;
             internal->allow_response = reserve_response;
         }
         gateway_dispatcher_submit(options->dispatcher, internal, now_us);

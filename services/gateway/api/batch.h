@@ -20,9 +20,6 @@ struct gateway_batches_options {
     struct gateway_authorizer *authorizer;
     struct gateway_limits limits;
 
-    /* The memory that all batches together may use for their requests, state and results. */
-    size_t bytes_max;
-
     /* Called with the status of each operation, for the metrics. */
     void (*operation_completed)(void *ctx, enum gateway_op op, enum nk_err err);
 
@@ -40,13 +37,10 @@ void gateway_batches_close(struct gateway_batches **batches);
 
 /* Starts a batch, which may complete before this function returns. The batch fails as a whole,
  * without executing any operation, if the caller is not authenticated, the cluster version is too
- * old, the memory limit has been reached, or the request is malformed or too large, contains a
+ * old, the batch does not fit into the budget, or the request is malformed or too large, contains a
  * check, or writes a key that another of its operations uses. */
 void gateway_batches_accept(struct gateway_batches *batches, struct gateway_request *request,
                             uint64_t now_us);
 
 /* Drops a canceled batch and cancels its remaining operations, unless it has already completed. */
 void gateway_batches_cancel(struct gateway_batches *batches, struct gateway_request *request);
-
-/* Returns the memory that counts toward `bytes_max`. */
-size_t gateway_batches_bytes(const struct gateway_batches *batches);

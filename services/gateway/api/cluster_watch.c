@@ -11,8 +11,6 @@ struct cluster_watches {
     /* One entry for each open watch. */
     struct nk_list entries;
     size_t count;
-    struct nk_shares shares;
-    size_t count_max;
 
     /* The epoch of the current view, or 0 before the first view. */
     uint64_t epoch;
@@ -41,12 +39,10 @@ struct watch_entry {
 static void send_view(struct cluster_watches *watches, struct gateway_watch *watch);
 static void publish_json(struct cluster_watches *watches, const struct nk_cluster *cluster);
 
-void cluster_watches_open(size_t count_max, const char *node_id,
-                          struct cluster_watches **out_watches)
+void cluster_watches_open(const char *node_id, struct cluster_watches **out_watches)
 {
     struct cluster_watches *watches = nk_alloc(sizeof *watches);
-    *watches = (struct cluster_watches){.count_max = count_max, .node_id = node_id};
-    nk_shares_init(&watches->shares, NK_SHARE_ITEMS);
+    *watches = (struct cluster_watches){.node_id = node_id};
     nk_list_init(&watches->entries);
     nk_shared_bytes_init(&watches->view_template);
     nk_shared_bytes_init(&watches->targets_json);
@@ -66,7 +62,6 @@ void cluster_watches_close(struct cluster_watches **watches)
     nk_shared_bytes_deinit(&(*watches)->targets_json);
     nk_buf_deinit(&(*watches)->view);
     nk_buf_deinit(&(*watches)->scratch);
-    nk_shares_deinit(&(*watches)->shares);
     nk_free(*watches);
     *watches = NULL;
 }
@@ -76,21 +71,15 @@ size_t cluster_watches_count(const struct cluster_watches *watches)
     return watches->count;
 }
 
-enum nk_err cluster_watches_add(struct cluster_watches *watches, struct gateway_watch *watch)
+void cluster_watches_add(struct cluster_watches *watches, struct gateway_watch *watch)
 {
-    if (!nk_shares_allow(&watches->shares, watch->caller.user, 1, watches->count,
-                         watches->count_max)) {
-        return NK_BUSY;
-    }
     struct watch_entry *entry = nk_alloc(sizeof *entry);
     entry->watch = watch;
     nk_list_init(&entry->list);
     nk_list_append(&watches->entries, &entry->list);
     watch->entry = entry;
     watches->count++;
-    nk_shares_add(&watches->shares, watch->caller.user, 1);
     send_view(watches, watch);
-    return NK_OK;
 }
 
 void cluster_watches_remove(struct cluster_watches *watches, struct gateway_watch *watch)
@@ -104,7 +93,6 @@ void cluster_watches_remove(struct cluster_watches *watches, struct gateway_watc
     nk_free(entry);
     watch->entry = NULL;
     watches->count--;
-    nk_shares_remove(&watches->shares, watch->caller.user, 1);
 }
 
 struct gateway_watch *cluster_watches_next(const struct cluster_watches *watches,

@@ -9,20 +9,17 @@
 
 struct cluster_watches;
 
-/* Creates an empty set of at most `count_max` watches. `node_id` is borrowed until
+/* Creates an empty set. `node_id` is borrowed until
  * cluster_watches_close. */
-void cluster_watches_open(size_t count_max, const char *node_id,
-                          struct cluster_watches **out_watches);
+void cluster_watches_open(const char *node_id, struct cluster_watches **out_watches);
 
 /* Frees the set and sets *watches to NULL. No watch may be open. */
 void cluster_watches_close(struct cluster_watches **watches);
 
 size_t cluster_watches_count(const struct cluster_watches *watches);
 
-/* Adds a watch, which may receive the current view during the call. Returns NK_BUSY if too many
- * watches are open. */
-NK_MUST_CHECK
-enum nk_err cluster_watches_add(struct cluster_watches *watches, struct gateway_watch *watch);
+/* Adds a watch, which may receive the current view during the call. */
+void cluster_watches_add(struct cluster_watches *watches, struct gateway_watch *watch);
 
 /* Removes a watch. Does nothing if the watch is not in the set. */
 void cluster_watches_remove(struct cluster_watches *watches, struct gateway_watch *watch);

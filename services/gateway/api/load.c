@@ -10,8 +10,11 @@
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/gateway/request/status.h"
 
-#define CALLS_MAX    ((size_t)16)
 #define HOT_KEYS_MAX ((size_t)20)
+
+/* The memory of a query for each node and for each shard, including the reports in transit. */
+#define NODE_BYTES   ((size_t)(64 * NK_KIB))
+#define SHARD_BYTES  ((size_t)256)
 
 typedef Norikv__Internal__V1__LoadReport load_report;
 
@@ -46,7 +49,6 @@ struct call {
 struct gateway_load {
     struct gateway_load_options options;
     size_t call_count;
-    struct nk_shares shares;
 
     /* The response that is being passed to the `completed` callback. */
     struct nk_buf packed;
@@ -56,14 +58,12 @@ void gateway_load_open(const struct gateway_load_options *options, struct gatewa
 {
     struct gateway_load *load = nk_alloc_zero(1, sizeof *load);
     load->options = *options;
-    nk_shares_init(&load->shares, NK_SHARE_ITEMS);
     *out_load = load;
 }
 
 void gateway_load_close(struct gateway_load **load)
 {
     NK_ASSERT((*load)->call_count == 0);
-    nk_shares_deinit(&(*load)->shares);
     nk_buf_deinit(&(*load)->packed);
     nk_free(*load);
     *load = NULL;
@@ -85,7 +85,6 @@ static void *copy_bytes(struct call *call, struct nk_bytes bytes)
 static void free_call(struct call *call)
 {
     call->load->call_count--;
-    nk_shares_remove(&call->load->shares, call->request->caller.user, 1);
     call->request->entry = NULL;
     nk_buf_deinit(&call->message);
     nk_arena_deinit(&call->arena);
@@ -223,7 +222,6 @@ static struct call *new_call(struct gateway_load *load, struct gateway_request *
     call->request = request;
     request->entry = call;
     load->call_count++;
-    nk_shares_add(&load->shares, request->caller.user, 1);
     nk_arena_init(&call->arena, 64 * NK_KIB, SIZE_MAX);
     call->pending_count = 1;
     call->parts = allocate_zeroed(call, node_count, sizeof *call->parts);
@@ -259,8 +257,6 @@ static void submit_part(struct call *call, uint32_t node, const char *node_id, u
     call->pending_count++;
     part->call = call;
     part->node_id = copy_bytes(call, nk_bytes_of_string(node_id));
-    part->internal.request.caller.address = call->request->caller.address;
-    part->internal.request.caller.user = call->request->caller.user;
     part->internal.request.op = GATEWAY_OP_LOAD_REPORT;
     part->internal.request.message = nk_buf_bytes(&call->message);
     part->internal.request.deadline_us = deadline_us;
@@ -298,8 +294,11 @@ static enum nk_err admit_call(struct gateway_load *load, struct gateway_request 
         nk_text_add(text, "this gateway has not received the list of nodes yet");
         return NK_UNAVAILABLE;
     }
-    if (!nk_shares_allow(&load->shares, request->caller.user, 1, load->call_count, CALLS_MAX)) {
-        nk_text_add(text, "too many load queries are in progress");
+    size_t node_count =
+        gateway_router_node_count(gateway_dispatcher_router(load->options.dispatcher));
+    if (!nk_charge_grow(request->charge,
+                        node_count * NODE_BYTES + load->options.total_shards * SHARD_BYTES)) {
+        nk_text_add(text, GATEWAY_REJECTED_TEXT);
         return NK_BUSY;
     }
     return NK_OK;

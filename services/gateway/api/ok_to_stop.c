@@ -8,7 +8,6 @@
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/gateway/health/cluster_health.h"
 
-#define CHECKS_MAX        ((size_t)16)
 #define REQUEST_BYTES_MAX ((size_t)(16 * NK_KIB))
 
 /* The number of round trips allowed for a check. The check waits for a report that is already in
@@ -34,7 +33,6 @@ struct ok_to_stop {
     struct ok_to_stop_options options;
     struct nk_list pending;
     size_t count;
-    struct nk_shares shares;
 };
 
 void ok_to_stop_open(const struct ok_to_stop_options *options, struct ok_to_stop **out_checks)
@@ -42,14 +40,12 @@ void ok_to_stop_open(const struct ok_to_stop_options *options, struct ok_to_stop
     struct ok_to_stop *checks = nk_alloc_zero(1, sizeof *checks);
     checks->options = *options;
     nk_list_init(&checks->pending);
-    nk_shares_init(&checks->shares, NK_SHARE_ITEMS);
     *out_checks = checks;
 }
 
 void ok_to_stop_close(struct ok_to_stop **checks)
 {
     NK_ASSERT((*checks)->count == 0);
-    nk_shares_deinit(&(*checks)->shares);
     nk_free(*checks);
     *checks = NULL;
 }
@@ -62,7 +58,12 @@ bool ok_to_stop_pending(const struct ok_to_stop *checks)
 void ok_to_stop_prepare_poll(const struct ok_to_stop *checks,
                              Norikv__Internal__V1__ReportRequest *request)
 {
+    uint64_t newest_us = 0;
     NK_LIST_FOR_EACH (const struct stop_check, check, &checks->pending, link) {
+        if (check->since_us < newest_us) {
+            continue;
+        }
+        newest_us = check->since_us;
         request->probe_age_max_us =
             nk_max_u64(request->request_sent_us, check->since_us + 1) - check->since_us;
         request->stopping_nodes = check->message->node_ids;
@@ -76,7 +77,6 @@ void ok_to_stop_cancel(struct ok_to_stop *checks, struct gateway_request *reques
     if (check != NULL) {
         request->entry = NULL;
         checks->count--;
-        nk_shares_remove(&checks->shares, request->caller.user, 1);
         nk_list_remove(&check->link);
         nk_arena_deinit(&check->arena);
         nk_free(check);
@@ -125,15 +125,12 @@ void ok_to_stop_accept(struct ok_to_stop *checks, struct gateway_request *reques
         complete_check(checks, request, err, denial, "");
         return;
     }
-    if (!nk_shares_allow(&checks->shares, request->caller.user, 1, checks->count, CHECKS_MAX)) {
-        complete_check(checks, request, NK_BUSY, "OVERLOADED: too many checks are in progress", "");
-        return;
-    }
     struct stop_check *check = nk_alloc_zero(1, sizeof *check);
     nk_arena_init(&check->arena, 4 * NK_KIB, 32 * REQUEST_BYTES_MAX);
     check->request = request;
     check->message = (const Norikv__V1__OkToStopRequest *)nk_unpack(
         &norikv__v1__ok_to_stop_request__descriptor, request->message, &check->arena);
+    nk_charge_add(request->charge, check->arena.total_bytes);
     check->since_us = nk_max_u64(now_us, 1);
     check->due_us = now_us + checks->options.interval_us;
     check->deadline_us = now_us + checks->options.timeout_us +
@@ -141,7 +138,6 @@ void ok_to_stop_accept(struct ok_to_stop *checks, struct gateway_request *reques
     nk_list_init(&check->link);
     nk_list_append(&checks->pending, &check->link);
     checks->count++;
-    nk_shares_add(&checks->shares, request->caller.user, 1);
     request->entry = check;
     if (!is_valid_request(check->message)) {
         complete_check(checks, request, NK_INVALID,
@@ -283,12 +279,15 @@ uint64_t ok_to_stop_tick(struct ok_to_stop *checks, uint64_t now_us)
                            "the deadline passed before the shardhosts had reported", "");
             continue;
         }
-        bool due = now_us >= check->due_us;
-        check->due_us = due ? now_us + checks->options.interval_us : check->due_us;
-        next_us = nk_min_u64(next_us, nk_min_u64(check->due_us, check->request->deadline_us));
-        if (due) {
+        if (now_us >= check->due_us) {
+            /* An evaluation visits every shard, so the checks are served one per tick. */
+            check->due_us = now_us + checks->options.interval_us;
+            nk_list_remove(&check->link);
+            nk_list_append(&checks->pending, &check->link);
             evaluate_check(checks, check, now_us >= check->deadline_us, now_us);
+            return now_us;
         }
+        next_us = nk_min_u64(next_us, nk_min_u64(check->due_us, check->request->deadline_us));
     }
     return next_us;
 }

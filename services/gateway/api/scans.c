@@ -8,7 +8,6 @@
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/scan.pb-c.h"
 #include "services/gateway/api/scan_merge.h"
-#include "services/gateway/request/admission.h"
 #include "services/gateway/request/status.h"
 
 /* Each part may return this much more than its share of the page. */
@@ -47,24 +46,13 @@ struct scan {
     size_t covered_count;
     struct nk_list parts;
     size_t part_count;
-
-    /* This scan's share of scans->bytes. */
-    size_t bytes;
-
-    /* Counts the responses of the parts toward the share of the client's connection. */
-    struct response_reservation partial;
 };
 
 struct gateway_scans {
     struct gateway_scans_options options;
 
-    /* The number of scans in progress, how many of them read several shards, and the memory that
-     * their parts hold. */
+    /* The number of scans in progress. */
     size_t count;
-    size_t multi_shard_count;
-    size_t bytes;
-    struct nk_shares multi_shard_shares;
-    struct nk_shares byte_shares;
 
     /* The parts that the dispatcher has completed since the last tick. They are processed later,
      * because the dispatcher's callback must not call into the dispatcher. */
@@ -73,8 +61,6 @@ struct gateway_scans {
     /* The page that is being passed to the `completed` callback. */
     struct nk_buf page;
 };
-
-static const char overloaded_text[] = "too many scans in progress on this gateway";
 
 /* ---- Completion ---- */
 
@@ -88,12 +74,7 @@ static void free_scan(struct scan *scan)
         nk_arena_deinit(&part->arena);
         nk_free(part);
     }
-    gateway_dispatcher_release_partial(scans->options.dispatcher, &scan->partial);
     scans->count--;
-    scans->multi_shard_count -= scan->shard_count > 1;
-    scans->bytes -= scan->bytes;
-    nk_shares_remove(&scans->multi_shard_shares, scan->request->caller.user, scan->shard_count > 1);
-    nk_shares_remove(&scans->byte_shares, scan->request->caller.user, scan->bytes);
     scan->request->entry = NULL;
     nk_free(scan);
 }
@@ -155,41 +136,15 @@ static void complete_with_page(struct scan *scan)
 
 /* ---- Parts ---- */
 
-static void add_bytes(struct scan *scan, size_t bytes)
-{
-    scan->bytes += bytes;
-    scan->scans->bytes += bytes;
-    nk_shares_add(&scan->scans->byte_shares, scan->request->caller.user, bytes);
-}
-
-/* Returns whether a scan may take another `bytes`. Its own parts do not count, because a page could
- * otherwise never fit. */
-static bool has_memory_for(const struct scan *scan, size_t bytes)
-{
-    const struct gateway_scans *scans = scan->scans;
-    nk_share_user user = scan->request->caller.user;
-    size_t held = nk_shares_held(&scans->byte_shares, user);
-    return nk_share_fits(NK_SHARE_BYTES,
-                         (struct nk_share_request){.user = user,
-                                                   .amount = bytes,
-                                                   .held = held - nk_min_size(held, scan->bytes),
-                                                   .used = scans->bytes - scan->bytes,
-                                                   .capacity = scans->options.bytes_max});
-}
-
 static void handle_part_done(struct gateway_request *request)
 {
     struct part *part = NK_CONTAINER_OF(request, struct part, internal.request);
     struct gateway_scans *scans = part->scan->scans;
-    part->scan->request->waited_for_memory |= request->waited_for_memory;
-    if (request->err == NK_OK && !has_memory_for(part->scan, request->response.size)) {
-        gateway_request_set_error(request, NK_BUSY, overloaded_text);
-    } else if (request->err == NK_OK) {
+    if (request->err == NK_OK) {
         part->response =
             (const part_response *)nk_unpack(&norikv__internal__v1__shard_scan_response__descriptor,
                                              request->response, &part->arena);
-        add_bytes(part->scan, part->arena.total_bytes);
-        gateway_dispatcher_hold_partial(scans->options.dispatcher, &part->scan->partial, request);
+        gateway_dispatcher_hold_result(part->scan->request, part->arena.total_bytes);
     }
     nk_list_append(&scans->completed, &part->completed_link);
 }
@@ -241,10 +196,10 @@ static void submit_part(struct scan *scan, const uint32_t *shards, size_t count,
     scan->part_count++;
     nk_arena_init(&part->arena, 4 * NK_KIB, NK_FRAME_BYTES_MAX);
     pack_part_request(part);
-    add_bytes(scan, size + part->message.capacity);
+    gateway_dispatcher_hold_result(scan->request, size + part->message.capacity);
 
-    part->internal.request.caller.address = scan->request->caller.address;
-    part->internal.request.caller.user = scan->request->caller.user;
+    part->internal.parent = scan->request;
+    part->internal.part_count = (uint32_t)((scan->shard_count + count - 1) / count);
     part->internal.request.op = GATEWAY_OP_SCAN_SHARDS;
     part->internal.request.message = nk_buf_bytes(&part->message);
     part->internal.request.deadline_us = scan->deadline_us;
@@ -326,10 +281,6 @@ static void process_part(struct part *part, uint64_t now_us)
                                            : part->response->n_shards) == scan->shard_count) {
         complete_with_page(scan);
     } else if (!NK_BUG_INJECTED(scan_omits_uncovered_shards)) {
-        atomic_store_explicit(&scan->request->completed_cost,
-                              ADMISSION_SCAN_COST * scan->covered_count / scan->shard_count,
-                              memory_order_relaxed);
-
         /* As with a get, only the first attempt of a stale read goes to the nearest replica. */
         submit_parts(scan, uncovered, uncovered_count, false, now_us);
     }
@@ -360,10 +311,6 @@ static enum nk_err admit_scan(struct scan *scan, struct nk_text *text)
     if (err == NK_OK && scans->options.authorizer != NULL) {
         err = gateway_authorizer_check_range(scans->options.authorizer, &request->caller,
                                              scan->query.range, text);
-    }
-    if (err == NK_OK && !has_memory_for(scan, 0)) {
-        nk_text_add(text, overloaded_text);
-        err = NK_BUSY;
     }
     return err;
 }
@@ -412,15 +359,7 @@ void gateway_scans_accept(struct gateway_scans *scans, struct gateway_request *r
             : now_us + gateway_dispatcher_default_timeout_us(scans->options.dispatcher);
     uint32_t *shards = nk_alloc(scans->options.total_shards * sizeof *shards);
     scan->shard_count = select_shards(scan, shards);
-    bool fits = scan->shard_count <= 1 ||
-                nk_shares_allow(&scans->multi_shard_shares, request->caller.user, 1,
-                                scans->multi_shard_count, NK_GATEWAY_SCANS_MAX);
-    scans->multi_shard_count += scan->shard_count > 1;
-    nk_shares_add(&scans->multi_shard_shares, request->caller.user, scan->shard_count > 1);
-    if (!fits) {
-        gateway_request_set_error(request, NK_BUSY, overloaded_text);
-        complete_scan(scan);
-    } else if (scan->shard_count > 0) {
+    if (scan->shard_count > 0) {
         submit_parts(scan, shards, scan->shard_count, scan->query.any_replica, now_us);
     } else {
         request->err = NK_OK;
@@ -443,8 +382,6 @@ void gateway_scans_open(const struct gateway_scans_options *options,
     struct gateway_scans *scans = nk_alloc_zero(1, sizeof *scans);
     scans->options = *options;
     nk_list_init(&scans->completed);
-    nk_shares_init(&scans->multi_shard_shares, NK_SHARE_ITEMS);
-    nk_shares_init(&scans->byte_shares, NK_SHARE_BYTES);
     *out_scans = scans;
 }
 
@@ -452,8 +389,6 @@ void gateway_scans_close(struct gateway_scans **scans)
 {
     NK_ASSERT((*scans)->count == 0);
     nk_buf_deinit(&(*scans)->page);
-    nk_shares_deinit(&(*scans)->multi_shard_shares);
-    nk_shares_deinit(&(*scans)->byte_shares);
     nk_free(*scans);
     *scans = NULL;
 }

@@ -17,9 +17,6 @@ struct gateway_scans_options {
     struct gateway_authorizer *authorizer;
     uint32_t total_shards;
 
-    /* The memory for the parts of all scans. */
-    size_t bytes_max;
-
     /* Called exactly once for each accepted request that is not canceled. */
     void (*completed)(void *ctx, struct gateway_request *request);
     void *ctx;

@@ -346,13 +346,11 @@ static bool accept_until(struct gateway_authorizer *authorizer, uint64_t expires
 }
 
 /* Returns the user of a caller that needs the user list, and whose credential has been hashed. */
-static nk_share_user find_share_user(struct gateway_authorizer *authorizer,
-                                     const struct gateway_caller *caller)
+static nk_user_id find_user_id(struct gateway_authorizer *authorizer,
+                               const struct gateway_caller *caller)
 {
-    /* Until the list has been loaded, each credential counts as a user. */
     if (gateway_authorizer_is_loading(authorizer)) {
-        return nk_share_user_of(
-            nk_bytes_of(caller->credential.hash, sizeof caller->credential.hash), false);
+        return NK_USER_ID_UNKNOWN;
     }
     struct nk_shared_bytes_block *block;
     const struct gateway_user *user =
@@ -360,29 +358,29 @@ static nk_share_user find_share_user(struct gateway_authorizer *authorizer,
     bool is_valid =
         user != NULL && accept_until(authorizer, user->expires_ms) &&
         gateway_user_has_permission(user, GATEWAY_PERMISSION_VIEW, (struct nk_bytes){0});
-    nk_share_user share_user = is_valid ? user->share_user : NK_SHARE_UNKNOWN;
+    nk_user_id id = is_valid ? user->id : NK_USER_ID_UNKNOWN;
     nk_shared_bytes_release(block);
-    return share_user;
+    return id;
 }
 
 void gateway_authorizer_attribute(struct gateway_authorizer *authorizer,
                                   struct gateway_caller *caller)
 {
     if (authorizer->context->secret == NULL) {
+        caller->user = NK_USER_ID_ANONYMOUS;
         return;
     }
-    caller->user = NK_SHARE_UNKNOWN;
+    caller->user = NK_USER_ID_UNKNOWN;
     if (!accept_until(authorizer, caller->certificate_expires_ms)) {
         return;
     }
     enum nk_err err = verify_built_in(authorizer->context, caller, &caller->credential.kind);
     if (err == NK_OK) {
         bool is_root = caller->credential.kind == GATEWAY_CREDENTIAL_ROOT;
-        caller->user =
-            nk_share_user_of(nk_bytes_of_string(is_root ? NK_USER_ROOT : NK_USER_SECRET), true);
+        caller->user = gateway_user_id_of(is_root ? NK_USER_ROOT : NK_USER_SECRET, true);
     } else if (err == NK_NOT_FOUND) {
         gateway_users_hash_credential(caller);
-        caller->user = find_share_user(authorizer, caller);
+        caller->user = find_user_id(authorizer, caller);
     }
 }
 

@@ -5,7 +5,7 @@
  * Without a cluster secret, credentials are ignored and every client is the anonymous user. With a
  * secret, the gateway polls the system shard for the user list twice a second. Requests are
  * rejected until the first poll succeeds, and whenever the list is older than
- * auth.users_max_age_ms. The gateway delays requests in the first case (wait_queue.h). The built-in
+ * auth.users_max_age_ms. The gateway delays requests in the first case. The built-in
  * users "root" and "secret" do not depend on the list.
  *
  * Functions must be called on the event loop thread unless they are marked as thread-safe. */
@@ -53,7 +53,7 @@ bool gateway_authorizer_needs_users(const struct gateway_authorizer *authorizer,
  * called before nk_calls_tick. */
 uint64_t gateway_authorizer_tick(struct gateway_authorizer *authorizer, uint64_t now_us);
 
-/* Implements gateway_identify. Thread-safe. */
+/* Sets caller->user as gateway_identify describes. Thread-safe. */
 void gateway_authorizer_attribute(struct gateway_authorizer *authorizer,
                                   struct gateway_caller *caller);
 

@@ -3,6 +3,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 
+#include "common/base/hash.h"
 #include "common/base/codec.h"
 #include "common/registry/users.h"
 
@@ -122,10 +123,8 @@ void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool requ
     for (size_t i = 0; i < table->count; i++) {
         struct gateway_user *user = &table->users[i];
         user->grants_offset += (uint32_t)((capacity - i) * sizeof *user);
-        user->share_user =
-            nk_share_user_of(nk_bytes_of_string(user->name),
-                             gateway_user_has_permission(user, GATEWAY_PERMISSION_MANAGE_USERS,
-                                                         (struct nk_bytes){0}));
+        user->id =
+            user->anonymous ? NK_USER_ID_ANONYMOUS : gateway_user_id_of(user->name, user->admin);
     }
     nk_buf_append(out, nk_buf_bytes(&grants));
     nk_buf_deinit(&grants);
@@ -233,4 +232,16 @@ bool gateway_user_may_read_range(const struct gateway_user *user, struct nk_key_
         }
     }
     return false;
+}
+
+/* The highest bit marks an administrator. The next bit is always set, so that the ID differs from
+ * the reserved IDs. */
+nk_user_id gateway_user_id_of(const char *name, bool is_admin)
+{
+    return nk_xxh64(nk_bytes_of_string(name), 0) >> 2 | (uint64_t)(is_admin ? 3 : 1) << 62;
+}
+
+bool gateway_user_id_is_admin(nk_user_id id)
+{
+    return id >> 63 != 0;
 }

@@ -17,7 +17,7 @@ struct gateway_user {
     bool anonymous;
 
     /* All credentials of a user have the same value. */
-    nk_share_user share_user;
+    nk_user_id id;
 
     /* The Unix time at which the token expires, or 0 if it does not expire. */
     uint64_t expires_ms;
@@ -31,6 +31,10 @@ struct gateway_user {
     uint32_t grants_offset;
     uint32_t grants_bytes;
 };
+
+/* Returns the ID of a named user, from which gateway_user_id_is_admin recovers `is_admin`. */
+nk_user_id gateway_user_id_of(const char *name, bool is_admin);
+bool gateway_user_id_is_admin(nk_user_id id);
 
 /* Writes the table to `out`, which must be empty. Invalid users are skipped. If `required` is set,
  * the anonymous user has no permissions. Otherwise, the anonymous user is an administrator unless

@@ -5,50 +5,26 @@
 
 #include <grpc/byte_buffer.h>
 
-#include "common/base/alloc.h"
 #include "common/base/limits.h"
 #include "common/base/units.h"
-#include "services/gateway/grpc/batch.h"
 #include "proto/wire.h"
 
 /* The field number of the epoch in norikv.v1.ClusterView. */
 #define FIELD_EPOCH 1
 
 struct watch_call {
-    struct frontend_worker *worker;
-    grpc_call *call;
-    struct call_owner owner;
-    struct frontend_tag received_tag;
-    grpc_byte_buffer *payload;
+    struct frontend_stream stream;
 
     /* The address that the client connected to, or an empty string if unknown. */
     char address[NK_ADDRESS_BYTES_MAX + 1];
-    struct frontend_stream stream;
     struct gateway_watch watch;
 };
 
 static void read_authority(struct nk_bytes authority, char out_address[NK_ADDRESS_BYTES_MAX + 1]);
-static void watch_received(struct frontend_tag *tag, bool ok);
-static bool read_epoch(grpc_byte_buffer *payload, uint64_t *out_epoch);
+static bool read_epoch(struct nk_bytes message, uint64_t *out_epoch);
 static void watch_changed(struct gateway_watch *watch, struct nk_bytes view);
 static void watch_finished(struct gateway_watch *watch, enum nk_err err);
 static void watch_closed(struct frontend_stream *stream);
-static void watch_release(struct frontend_stream *stream);
-
-void frontend_cluster_watch_start(struct frontend_worker *worker, grpc_call *grpc_call,
-                                  struct nk_bytes authority, const struct gateway_caller *caller,
-                                  uint64_t deadline_us)
-{
-    struct watch_call *call = nk_alloc_zero(1, sizeof *call);
-    call->worker = worker;
-    call->call = grpc_call;
-    call->watch.caller = *caller;
-    call->owner = (struct call_owner){caller->address, caller->user};
-    call->watch.deadline_us = deadline_us;
-    read_authority(authority, call->address);
-    call->received_tag.event = watch_received;
-    frontend_receive_message(grpc_call, &call->payload, &call->received_tag);
-}
 
 /* Copies the :authority header, or writes an empty string if the header is not a valid address. The
  * port may be missing if the client library used its default port. The library then also uses that
@@ -72,42 +48,37 @@ static void read_authority(struct nk_bytes authority, char out_address[NK_ADDRES
     }
 }
 
-static void watch_received(struct frontend_tag *tag, bool ok)
+static void start_cluster_watch(struct frontend_call *base)
 {
-    /* A failed receive leaves the payload NULL, which is checked below. */
-    (void)ok;
-    struct watch_call *call = NK_CONTAINER_OF(tag, struct watch_call, received_tag);
-    struct gateway_grpc *frontend = call->worker->frontend;
-    if (!frontend_admit(call->worker, call->call, CALL_KIND_ORDINARY, &call->owner,
-                        call->payload != NULL)) {
-        grpc_byte_buffer_destroy(call->payload);
-        nk_free(call);
+    struct watch_call *call = NK_CONTAINER_OF(base, struct watch_call, stream.base);
+    struct gateway_grpc *frontend = base->worker->frontend;
+    if (!read_epoch(base->message, &call->watch.epoch)) {
+        frontend_call_reply(base, NULL, NK_INVALID,
+                            "the request is not a valid norikv.v1.ClusterView");
         return;
     }
-    bool valid = read_epoch(call->payload, &call->watch.epoch);
-    grpc_byte_buffer_destroy(call->payload);
-    if (!valid) {
-        frontend_reply(call->worker, call->call, NULL, NK_INVALID,
-                       "the request is not a valid norikv.v1.ClusterView");
-        call_limits_release(&frontend->calls, CALL_KIND_ORDINARY, &call->owner);
-        nk_free(call);
-        return;
-    }
+    gateway_caller_forget_proof(&base->caller);
+    read_authority(frontend_bytes_of(&base->details.host), call->address);
+    call->watch.caller = base->caller;
+    call->watch.deadline_us = frontend_deadline_us(base);
     call->watch.address = call->address;
     call->watch.changed = watch_changed;
     call->watch.closed = watch_finished;
     call->stream.closed = watch_closed;
-    call->stream.release = watch_release;
     call->stream.metadata = &frontend->http_port;
-    frontend_stream_start(&call->stream, call->worker, call->call);
+    frontend_stream_start(&call->stream);
     gateway_watch_open(frontend->gateway, &call->watch);
 }
 
-static bool read_epoch(grpc_byte_buffer *payload, uint64_t *out_epoch)
+const struct frontend_handler frontend_cluster_watch_handler = {
+    .call_bytes = sizeof(struct watch_call),
+    .has_payload = true,
+    .start = start_cluster_watch,
+};
+
+static bool read_epoch(struct nk_bytes message, uint64_t *out_epoch)
 {
-    grpc_slice slice;
-    struct nk_bytes message;
-    bool valid = frontend_read_message(payload, &slice, &message);
+    bool valid = true;
     size_t position = 0;
     struct wire_field field;
     enum nk_err err = NK_OK;
@@ -117,7 +88,6 @@ static bool read_epoch(grpc_byte_buffer *payload, uint64_t *out_epoch)
             *out_epoch = field.value;
         }
     }
-    grpc_slice_unref(slice);
     return valid && err == NK_NOT_FOUND;
 }
 
@@ -126,11 +96,14 @@ static bool read_epoch(grpc_byte_buffer *payload, uint64_t *out_epoch)
 static void watch_changed(struct gateway_watch *watch, struct nk_bytes view)
 {
     struct watch_call *call = NK_CONTAINER_OF(watch, struct watch_call, watch);
-    struct gateway_grpc *frontend = call->worker->frontend;
+    struct gateway_grpc *frontend = call->stream.base.worker->frontend;
     if (!nk_bytes_equal(view, nk_bytes_of(GRPC_SLICE_START_PTR(frontend->view),
                                           GRPC_SLICE_LENGTH(frontend->view)))) {
         grpc_slice_unref(frontend->view);
         frontend->view = grpc_slice_from_copied_buffer((const char *)view.data, view.size);
+
+        /* The stream may also hold its previous view. */
+        nk_charge_set_output(&call->stream.base.stream.charge, 2 * view.size);
     }
     frontend_stream_send_latest(&call->stream, grpc_raw_byte_buffer_create(&frontend->view, 1));
 }
@@ -141,7 +114,6 @@ static void watch_finished(struct gateway_watch *watch, enum nk_err err)
 {
     struct watch_call *call = NK_CONTAINER_OF(watch, struct watch_call, watch);
     const char *text = watch->text[0] != '\0' ? watch->text
-                       : err == NK_BUSY       ? "OVERLOADED: too many watches are open"
                        : err == NK_CANCELLED  ? "the client canceled the call"
                                               : "NOT_LEADER: the gateway is shutting down";
     frontend_stream_finish(&call->stream, err, text);
@@ -150,12 +122,5 @@ static void watch_finished(struct gateway_watch *watch, enum nk_err err)
 static void watch_closed(struct frontend_stream *stream)
 {
     struct watch_call *call = NK_CONTAINER_OF(stream, struct watch_call, stream);
-    struct gateway_grpc *frontend = call->worker->frontend;
-    call_limits_release(&frontend->calls, CALL_KIND_ORDINARY, &call->owner);
-    gateway_watch_close(frontend->gateway, &call->watch);
-}
-
-static void watch_release(struct frontend_stream *stream)
-{
-    nk_free(NK_CONTAINER_OF(stream, struct watch_call, stream));
+    gateway_watch_close(stream->base.worker->frontend->gateway, &call->watch);
 }

@@ -23,19 +23,6 @@ struct gateway_grpc_options {
     /* Larger requests are rejected. */
     size_t request_bytes_max;
 
-    /* The maximum number of concurrent calls, including streams. */
-    size_t inflight_max;
-
-    /* The maximum numbers of connections, and of the file descriptors that they may use. */
-    size_t connections_max;
-    size_t descriptors_max;
-
-    /* The number of requests and batch operations that the gateway role can have in flight. */
-    size_t requests_max;
-
-    /* The memory for the requests in progress. */
-    size_t request_total_bytes_max;
-
     /* The maximum age of a connection, or 0 for no limit. */
     uint32_t connection_age_ms;
 
@@ -44,9 +31,8 @@ struct gateway_grpc_options {
     struct nk_clock clock;
     struct nk_log log;
 
-    /* `metrics`, `health`, `tls` and `audit` are borrowed until gateway_grpc_close. The metrics
-     * must not be rendered afterward. */
-    struct nk_registry *metrics;
+    /* The remaining pointers are borrowed until gateway_grpc_close. */
+    struct nk_budget *budget;
     struct nk_health *health;
 
     /* NULL disables TLS. */

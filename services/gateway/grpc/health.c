@@ -5,7 +5,6 @@
 
 #include <grpc/byte_buffer.h>
 
-#include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/units.h"
 #include "proto/grpc/health/v1/health.pb-c.h"
@@ -22,12 +21,7 @@ typedef Grpc__Health__V1__HealthCheckResponse__ServingStatus serving_status;
 #define NOT_SERVING GRPC__HEALTH__V1__HEALTH_CHECK_RESPONSE__SERVING_STATUS__NOT_SERVING
 #define UNKNOWN     GRPC__HEALTH__V1__HEALTH_CHECK_RESPONSE__SERVING_STATUS__SERVICE_UNKNOWN
 
-struct check_call {
-    struct frontend_incoming incoming;
-};
-
 struct health_watch {
-    struct frontend_incoming incoming;
     struct frontend_stream stream;
 
     /* The link in frontend_worker.health_watches. Only the worker's thread accesses it. */
@@ -37,26 +31,9 @@ struct health_watch {
     bool known;
 };
 
-static void check_arrived(struct frontend_tag *tag, bool ok);
-static void health_watch_arrived(struct frontend_tag *tag, bool ok);
-static void health_watch_closed(struct frontend_stream *stream);
-static void health_watch_release(struct frontend_stream *stream);
-static enum nk_err read_service(grpc_byte_buffer *payload, bool *out_known);
+static enum nk_err read_service(struct nk_bytes message, bool *out_known);
 static bool is_serving(const struct frontend_worker *worker);
 static grpc_byte_buffer *pack_health_response(serving_status status);
-
-void frontend_health_check_request(struct frontend_endpoint *endpoint)
-{
-    struct check_call *call = nk_alloc_zero(1, sizeof *call);
-    frontend_incoming_request(&call->incoming, endpoint, check_arrived);
-}
-
-void frontend_health_watch_request(struct frontend_endpoint *endpoint)
-{
-    struct health_watch *watch = nk_alloc_zero(1, sizeof *watch);
-    nk_list_init(&watch->list);
-    frontend_incoming_request(&watch->incoming, endpoint, health_watch_arrived);
-}
 
 void frontend_health_poll(struct frontend_worker *worker)
 {
@@ -73,90 +50,77 @@ void frontend_health_poll(struct frontend_worker *worker)
     }
 }
 
-static void check_arrived(struct frontend_tag *tag, bool ok)
+static void reject_invalid_request(struct frontend_call *call)
 {
-    struct check_call *call = NK_CONTAINER_OF(tag, struct check_call, incoming.tag);
-    struct frontend_worker *worker = call->incoming.endpoint->worker;
-    if (frontend_incoming_admit(&call->incoming, ok, NULL)) {
-        bool known = false;
-        enum nk_err err = read_service(call->incoming.payload, &known);
-        if (err != NK_OK) {
-            frontend_reply(worker, call->incoming.call, NULL, err,
-                           "the request is not a valid grpc.health.v1.HealthCheckRequest");
-        } else if (!known) {
-            frontend_reply(worker, call->incoming.call, NULL, NK_NOT_FOUND, "unknown service");
-        } else {
-            frontend_reply(worker, call->incoming.call,
-                           pack_health_response(is_serving(worker) ? SERVING : NOT_SERVING), NK_OK,
-                           "");
-        }
-        frontend_incoming_finish(&call->incoming);
-    }
-    frontend_incoming_release(&call->incoming);
-    nk_free(call);
+    frontend_call_reply(call, NULL, NK_INVALID,
+                        "the request is not a valid grpc.health.v1.HealthCheckRequest");
 }
 
-static void health_watch_arrived(struct frontend_tag *tag, bool ok)
+static void start_health_check(struct frontend_call *call)
 {
-    struct health_watch *watch = NK_CONTAINER_OF(tag, struct health_watch, incoming.tag);
-    struct frontend_worker *worker = watch->incoming.endpoint->worker;
-    if (!frontend_incoming_admit(&watch->incoming, ok, NULL)) {
-        frontend_incoming_release(&watch->incoming);
-        nk_free(watch);
-        return;
+    bool known = false;
+    if (read_service(call->message, &known) != NK_OK) {
+        reject_invalid_request(call);
+    } else if (!known) {
+        frontend_call_reply(call, NULL, NK_NOT_FOUND, "unknown service");
+    } else {
+        frontend_call_reply(call,
+                            pack_health_response(is_serving(call->worker) ? SERVING : NOT_SERVING),
+                            NK_OK, "");
     }
-    enum nk_err err = read_service(watch->incoming.payload, &watch->known);
-    frontend_incoming_release(&watch->incoming);
-    if (err != NK_OK) {
-        frontend_reply(worker, watch->incoming.call, NULL, err,
-                       "the request is not a valid grpc.health.v1.HealthCheckRequest");
-        frontend_incoming_finish(&watch->incoming);
-        nk_free(watch);
+}
+
+static void health_watch_closed(struct frontend_stream *stream)
+{
+    nk_list_remove(&NK_CONTAINER_OF(stream, struct health_watch, stream)->list);
+    frontend_stream_finish(stream, NK_CANCELLED, "the client canceled the call");
+}
+
+static void start_health_watch(struct frontend_call *call)
+{
+    struct health_watch *watch = NK_CONTAINER_OF(call, struct health_watch, stream.base);
+    struct frontend_worker *worker = call->worker;
+    if (read_service(call->message, &watch->known) != NK_OK) {
+        reject_invalid_request(call);
         return;
     }
 
     /* Update the existing watches first, which also refreshes `reported_serving`. */
     frontend_health_poll(worker);
     watch->stream.closed = health_watch_closed;
-    watch->stream.release = health_watch_release;
-    frontend_stream_start(&watch->stream, worker, watch->incoming.call);
+    frontend_stream_start(&watch->stream);
     nk_list_append(&worker->health_watches, &watch->list);
     serving_status status = worker->reported_serving ? SERVING : NOT_SERVING;
     frontend_stream_send_latest(&watch->stream,
                                 pack_health_response(watch->known ? status : UNKNOWN));
 }
 
-static void health_watch_closed(struct frontend_stream *stream)
-{
-    struct health_watch *watch = NK_CONTAINER_OF(stream, struct health_watch, stream);
-    frontend_incoming_finish(&watch->incoming);
-    nk_list_remove(&watch->list);
-    frontend_stream_finish(stream, NK_CANCELLED, "the client canceled the call");
-}
+const struct frontend_handler frontend_health_check_handler = {
+    .call_bytes = sizeof(struct frontend_call),
+    .has_payload = true,
+    .is_public = true,
+    .start = start_health_check,
+};
 
-static void health_watch_release(struct frontend_stream *stream)
-{
-    nk_free(NK_CONTAINER_OF(stream, struct health_watch, stream));
-}
+const struct frontend_handler frontend_health_watch_handler = {
+    .call_bytes = sizeof(struct health_watch),
+    .has_payload = true,
+    .is_public = true,
+    .start = start_health_watch,
+};
 
 /* Parses a request and sets *out_known if it names norikv.v1.Kv or the whole server (an empty
  * name). */
-static enum nk_err read_service(grpc_byte_buffer *payload, bool *out_known)
+static enum nk_err read_service(struct nk_bytes message, bool *out_known)
 {
-    grpc_slice slice;
-    struct nk_bytes message;
     struct nk_arena arena;
     nk_arena_init(&arena, NK_KIB, ARENA_BYTES_MAX);
-    const health_request *request = NULL;
-    if (frontend_read_message(payload, &slice, &message)) {
-        request = (const health_request *)nk_unpack(
-            &grpc__health__v1__health_check_request__descriptor, message, &arena);
-    }
+    const health_request *request = (const health_request *)nk_unpack(
+        &grpc__health__v1__health_check_request__descriptor, message, &arena);
     if (request != NULL) {
         *out_known = request->service[0] == '\0' || strcmp(request->service, "norikv.v1.Kv") == 0;
     }
     nk_arena_deinit(&arena);
-    grpc_slice_unref(slice);
     return request != NULL ? NK_OK : NK_INVALID;
 }
 

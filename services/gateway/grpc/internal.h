@@ -7,12 +7,9 @@
 #include <grpc/slice.h>
 #include <pthread.h>
 
-#include "common/base/list.h"
-#include "services/gateway/grpc/call_limits.h"
+#include "common/bridge/listener.h"
 #include "services/gateway/grpc/grpc.h"
-#include "services/gateway/grpc/transport/listener.h"
-#include "services/gateway/grpc/transport/bridge.h"
-#include "services/gateway/request/admission.h"
+#include "services/gateway/grpc/transport/connections.h"
 
 /* Identifies a gRPC operation. Each operation produces exactly one completion event with its
  * tag. */
@@ -20,50 +17,53 @@ struct frontend_tag {
     void (*event)(struct frontend_tag *tag, bool ok);
 };
 
-struct frontend_endpoint;
+struct frontend_call;
 
-/* Describes a served method. */
+/* Serves one kind of call. */
+struct frontend_handler {
+    /* The size of the handler's state, whose first member is a struct frontend_call. */
+    size_t call_bytes;
+
+    /* What the call is charged in addition to its stream. */
+    size_t charge_bytes;
+
+    /* Whether the client sends a single message, which is received before `start`. */
+    bool has_payload;
+
+    /* Whether the method needs no credentials. Such a call leaves its connection on probation. */
+    bool is_public;
+
+    /* Takes ownership of an admitted call, whose remaining state is zeroed. */
+    void (*start)(struct frontend_call *call);
+};
+
 struct frontend_method {
     const char *name;
-
-    /* Whether the client sends a single message, which gRPC delivers with the call. */
-    bool has_payload;
+    const struct frontend_handler *handler;
 
     /* The number of calls to request from gRPC in advance. */
     unsigned prefetch_count;
-    enum call_kind kind;
 
-    /* The operation of a Kv or Admin method. */
+    /* The operation of a unary method of Kv or Admin. */
     enum gateway_op op;
 
     /* The kind of the watches of a streaming Kv method. */
     enum gateway_watch_kind watch_kind;
 
-    /* Requests one more call from gRPC. */
-    void (*request_call)(struct frontend_endpoint *endpoint);
+    /* gRPC provides the :authority header only for methods that are not registered, so this method
+     * receives the calls of all such methods. */
+    bool needs_authority;
 };
 
-#define FRONTEND_METHODS_MAX ((size_t)GATEWAY_OP_END + 8)
+#define FRONTEND_METHODS_MAX ((size_t)GATEWAY_OP_END + 9)
 
 /* A method of one worker's server. */
 struct frontend_endpoint {
     struct frontend_method method;
     struct frontend_worker *worker;
 
-    /* The handle returned by grpc_server_register_method. */
+    /* The handle returned by grpc_server_register_method, or NULL. */
     void *handle;
-};
-
-/* The state of unary.c that all workers share. */
-struct frontend_admission {
-    /* Protects `control`, its tickets and `has_requests`. */
-    pthread_mutex_t lock;
-    struct gateway_admission control;
-
-    /* Whether the next worker that ends an iteration has to wake the event loop. */
-    bool has_requests;
-    struct nk_gauge waiting_calls;
-    struct nk_counter rejected_calls;
 };
 
 /* The state of unary.c for one worker. */
@@ -77,8 +77,8 @@ struct frontend_unary {
     /* The number of calls whose response has not been sent completely. */
     size_t open_count;
 
-    struct nk_list free_calls;
-    size_t free_count;
+    /* Whether the event loop has to be woken at the end of the iteration. */
+    bool has_requests;
 };
 
 /* A worker passes through these states in order. worker.c describes the transitions. */
@@ -95,7 +95,7 @@ enum frontend_worker_state {
 struct frontend_worker {
     /* These fields are constant while the worker runs. */
     struct gateway_grpc *frontend;
-    struct bridge *bridge;
+    struct nk_bridge *bridge;
     grpc_server *server;
     grpc_completion_queue *queue;
     struct frontend_endpoint endpoints[FRONTEND_METHODS_MAX];
@@ -103,7 +103,10 @@ struct frontend_worker {
     pthread_t thread;
 
     /* Any thread may wake the poller and use the fields in this group. */
-    struct poller poller;
+    struct nk_poller poller;
+
+    /* The calls that the budget has reclaimed. */
+    struct nk_reclaim_queue reclaimed;
 
     /* The number of references to `queue`. See worker.c. */
     _Atomic size_t ref_count;
@@ -132,15 +135,17 @@ struct frontend_worker {
     /* The bridge's output count up to which gRPC has been polled. */
     uint64_t polled_output_count;
 
-    /* The number of calls that gRPC has delivered. */
+    struct http2_connections connections;
+
+    /* The number of calls that gRPC has delivered, together with their single message if they have
+     * one. */
     uint64_t arrived_count;
     struct frontend_unary unary;
     struct nk_list health_watches;
 
-    /* The open MultiWatch calls whose credentials were valid at `permissions_generation`, and those
-     * whose credentials were not. */
-    struct nk_list multi_watch_calls;
-    struct nk_list revoked_calls;
+    /* The admitted calls that have not finished, and the generation at which their credentials were
+     * last checked. */
+    struct nk_list calls;
     uint64_t permissions_generation;
 
     /* The serving status that was last sent to the health watches. */
@@ -160,15 +165,8 @@ struct gateway_grpc {
     _Atomic bool stopping;
     _Atomic bool closing;
 
-    /* The limits and metrics that the workers share. */
-    struct connection_table connections;
-    struct call_limits calls;
-    struct frontend_admission admission;
-    struct read_scheduler_metrics read_metrics;
-    struct nk_gauge connection_limit;
-
     /* The first worker owns the listener. */
-    struct listener listener;
+    struct nk_listener listener;
 
     /* The view that was sent last. Only cluster_watch.c accesses it, on the event loop thread. */
     grpc_slice view;
@@ -214,108 +212,122 @@ bool frontend_worker_has_work(struct frontend_worker *worker);
 /* Runs the worker on the calling thread until the frontend is closed and all calls have ended. */
 void frontend_worker_run(struct frontend_worker *worker);
 
-/* ---- Incoming calls ---- */
+/* ---- Calls ---- */
 
-struct frontend_incoming {
-    struct frontend_tag tag;
-    struct frontend_endpoint *endpoint;
-    grpc_call *call;
-    gpr_timespec deadline;
-    grpc_metadata_array metadata;
+enum frontend_call_state {
+    FRONTEND_CALL_LIVE,
 
-    /* The request message. It is NULL if the message was incomplete or the method has no
-     * payload. */
-    grpc_byte_buffer *payload;
-
-    /* The ID of the call's connection and its client, set by frontend_incoming_admit. */
-    uint64_t connection;
-    struct call_owner owner;
+    /* The credentials are no longer valid. The call is canceled unless it ends by itself soon. */
+    FRONTEND_CALL_REVOKED,
+    FRONTEND_CALL_CANCELED,
 };
 
-/* Acquires a queue reference and requests a call from gRPC. `event` runs when the call arrives, or
- * with `ok` set to false if the server shuts down first. */
-void frontend_incoming_request(struct frontend_incoming *incoming,
-                               struct frontend_endpoint *endpoint,
-                               void (*event)(struct frontend_tag *tag, bool ok));
+/* The state that all kinds of calls have. A handler may use the fields up to `revoked`. */
+struct frontend_call {
+    struct frontend_worker *worker;
+    const struct frontend_method *method;
+    grpc_call *grpc;
+    grpc_call_details details;
 
-/* Admits a call and requests the next one. The arrival handler must call this first. Returns false
- * if no call arrived or the call was rejected, in which case the call and its queue reference are
- * released. Sets *out_caller unless it is NULL. */
-bool frontend_incoming_admit(struct frontend_incoming *incoming, bool ok,
-                             struct gateway_caller *out_caller);
+    /* `caller.account` is valid until frontend_call_finish. */
+    struct gateway_caller caller;
+    struct frames_call stream;
 
-/* Admits a call that was not requested with frontend_incoming_request. Returns false if the call
- * was rejected and released. Otherwise the caller must eventually call call_limits_release. */
-bool frontend_admit(struct frontend_worker *worker, grpc_call *call, enum call_kind kind,
-                    const struct call_owner *owner, bool is_complete);
+    /* A copy of the latest message, which `message` refers to. */
+    grpc_slice message_copy;
+    struct nk_bytes message;
 
-/* Removes a call admitted by frontend_incoming_admit from the counts of open calls. */
-void frontend_incoming_finish(struct frontend_incoming *incoming);
+    /* Set while a send is in progress or the request has not arrived. Any thread may write it. */
+    _Atomic bool is_waiting;
 
-/* Frees the metadata and payload of a call, but not the call itself. */
-void frontend_incoming_release(struct frontend_incoming *incoming);
+    /* The size of the response of a unary call while it is being sent. */
+    size_t unsent_bytes;
 
-/* Finds the connection of a call that has just arrived, and identifies its client. Returns
- * false if the connection no longer exists or the call has too many metadata entries, in which case
- * the call has been rejected and released. */
-bool frontend_identify_caller(struct frontend_worker *worker, grpc_call *call,
-                              const grpc_metadata_array *metadata, uint64_t *out_connection,
-                              struct gateway_caller *out_caller);
+    /* Set once the call may have changed data, after which it must not fail as an overload. */
+    bool may_have_effect;
 
-/* Returns the message as contiguous bytes, copying it only if it spans several slices. The bytes
- * are valid while both `payload` and *out_slice are alive. Returns false if the payload cannot be
- * read. */
-bool frontend_read_message(grpc_byte_buffer *payload, grpc_slice *out_slice,
-                           struct nk_bytes *out_message);
+    /* If this is not NULL, it is called when the credentials have been revoked. */
+    void (*revoked)(struct frontend_call *call, enum nk_err err, const char *text);
+
+    /* The remaining fields are private to call.c. */
+    struct frontend_endpoint *endpoint;
+    struct frontend_tag tag;
+    grpc_metadata_array metadata;
+    grpc_byte_buffer *payload;
+    int canceled;
+    uint64_t connection_id;
+    struct nk_list link;
+    enum frontend_call_state state;
+
+    /* The call's part of http2_connection.canceled_bytes. */
+    size_t canceled_bytes;
+
+    /* The value of `stream.progress` at the last check, and the time at which the call last made
+     * progress. */
+    uint64_t checked_progress;
+    uint64_t since_us;
+};
+
+/* Requests one more call from gRPC. When the call arrives, it is identified, admitted and passed to
+ * its handler, and the next call is requested. Each call holds a reference to the queue. */
+void frontend_request_call(struct frontend_endpoint *endpoint);
+
+/* Replaces call->message with a copy of `payload`, which it destroys. A copy is necessary because a
+ * small message would keep a whole read buffer of gRPC. */
+void frontend_call_read(struct frontend_call *call, grpc_byte_buffer *payload);
+
+/* Frees call->message. */
+void frontend_call_drop_message(struct frontend_call *call);
+
+/* Sends `message`, if not NULL, and the status for `err` with a copy of `text`, and then finishes
+ * and frees the call. Takes ownership of `message`. The call must not have started another batch
+ * that sends or that waits for its end. */
+void frontend_call_reply(struct frontend_call *call, grpc_byte_buffer *message, enum nk_err err,
+                         const char *text);
+
+/* Counts the call as rejected, which closes a connection that does not back off. */
+void frontend_call_count_rejection(const struct frontend_call *call);
+
+/* Closes the charge of a call that has ended. It may be called again. */
+void frontend_call_finish(struct frontend_call *call);
+
+/* Frees a finished call together with the state of its handler. May be called on any thread. */
+void frontend_call_free(struct frontend_call *call);
+
+/* Cancels the calls that the budget has reclaimed. Call it in each iteration. */
+void frontend_cancel_reclaimed_calls(struct frontend_worker *worker);
+
+/* Reports stalled calls to the budget, and ends the calls whose credentials have been revoked. Call
+ * it every NK_BRIDGE_CHECK_US. */
+void frontend_check_calls(struct frontend_worker *worker, uint64_t now_us);
+
+static inline struct nk_bytes frontend_bytes_of(const grpc_slice *slice)
+{
+    return nk_bytes_of(GRPC_SLICE_START_PTR(*slice), GRPC_SLICE_LENGTH(*slice));
+}
 
 /* Copies `bytes` into a new gRPC buffer. May be called on any thread. */
 grpc_byte_buffer *frontend_copy_to_buffer(struct nk_bytes bytes);
 
 /* Converts the client's deadline to nk_mono_us time, minus a margin for delivering the response.
  * Returns UINT64_MAX if there is no deadline. */
-uint64_t frontend_deadline_us(const struct gateway_grpc *frontend, gpr_timespec deadline);
-
-/* Finishes a call by sending `message`, if not NULL, and the status for `err` with a copy of
- * `text`. Takes ownership of `message`, and releases the call and its queue reference. */
-void frontend_reply(struct frontend_worker *worker, grpc_call *call, grpc_byte_buffer *message,
-                    enum nk_err err, const char *text);
+uint64_t frontend_deadline_us(const struct frontend_call *call);
 
 /* ---- Method handlers ---- */
 
-/* These four functions run on the event loop thread, before and after the workers. */
-void frontend_admission_init(struct frontend_admission *admission,
-                             const struct gateway_grpc_options *options);
-void frontend_admission_deinit(struct frontend_admission *admission);
-void frontend_unary_init(struct frontend_unary *unary);
-void frontend_unary_deinit(struct frontend_unary *unary);
-void frontend_unary_request_call(struct frontend_endpoint *endpoint);
+extern const struct frontend_handler frontend_unary_handler;
+extern const struct frontend_handler frontend_watch_handler;
+extern const struct frontend_handler frontend_multi_watch_handler;
+extern const struct frontend_handler frontend_cluster_watch_handler;
+extern const struct frontend_handler frontend_health_check_handler;
+extern const struct frontend_handler frontend_health_watch_handler;
+extern const struct frontend_handler frontend_reflection_handler;
 
 /* Passes up to `count_max` queued responses to gRPC. Returns true if more responses remain. */
 bool frontend_unary_send_responses(struct frontend_worker *worker, size_t count_max);
 
-/* Starts the waiting requests that now fit, and passes the new requests to the event loop. Call it
- * at the end of each iteration. Returns the time of the next required call, or UINT64_MAX. */
-uint64_t frontend_unary_submit(struct frontend_worker *worker, uint64_t now_us);
-
-/* Starts a WatchCluster stream. Takes ownership of `call`. */
-void frontend_cluster_watch_start(struct frontend_worker *worker, grpc_call *call,
-                                  struct nk_bytes authority, const struct gateway_caller *caller,
-                                  uint64_t deadline_us);
-void frontend_watch_request(struct frontend_endpoint *endpoint);
-void frontend_multi_watch_request(struct frontend_endpoint *endpoint);
-
-/* Ends the MultiWatch calls whose credentials are no longer valid, even if they have no watches.
- * Call it periodically. A call that has not delivered its status by the next time is canceled. */
-void frontend_multi_watch_reauthorize(struct frontend_worker *worker);
-void frontend_health_check_request(struct frontend_endpoint *endpoint);
-void frontend_health_watch_request(struct frontend_endpoint *endpoint);
-
 /* Notifies the health watches if the serving status has changed. */
 void frontend_health_poll(struct frontend_worker *worker);
-void frontend_reflection_request(struct frontend_endpoint *endpoint);
-
-/* Requests a call to any method that is not registered with gRPC. */
-void frontend_unregistered_request(struct frontend_worker *worker);
 
 /* Redirects gRPC's internal logging to options->log until frontend_log_deinit. `options` is
  * borrowed. May be called on any thread. */

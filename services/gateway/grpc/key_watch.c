@@ -1,85 +1,42 @@
-/* Admits the streaming calls of Kv, and passes their requests to a watch_call. */
+/* Passes the requests of the streaming calls of Kv to a watch_call. */
 
 #include "services/gateway/grpc/watch_call.h"
 
 #include <grpc/byte_buffer.h>
 
-#include "common/base/alloc.h"
 #include "common/base/units.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/grpc/batch.h"
 
-#define ARENA_CHUNK_BYTES    ((size_t)NK_KIB)
+#define ARENA_CHUNK_BYTES ((size_t)NK_KIB)
 
 /* Bounds the memory that a malicious request can use when it is decoded. */
-#define ARENA_BYTES_MAX      (2 * NK_REQUEST_BYTES_MAX)
+#define ARENA_BYTES_MAX   (2 * NK_REQUEST_BYTES_MAX)
 
-/* The size of the flag and the length that precede each gRPC message. */
-#define MESSAGE_PREFIX_BYTES ((size_t)5)
-
-/* The receiving side of a MultiWatch call. */
+/* A MultiWatch call with its receiving side. */
 struct request_reader {
-    struct watch_call *call;
-    grpc_call *grpc_call;
+    struct watch_call call;
     struct frontend_tag received_tag;
     grpc_byte_buffer *payload;
 };
 
-/* Admits a call and reads its credentials. Returns NULL if no call arrived or it was rejected. */
-static struct watch_call *admit_watch_call(struct frontend_incoming *incoming, bool ok,
-                                           bool is_multiplexed)
-{
-    struct frontend_worker *worker = incoming->endpoint->worker;
-    struct gateway *gateway = worker->frontend->gateway;
-    struct gateway_caller caller;
-    if (!frontend_incoming_admit(incoming, ok, &caller)) {
-        return NULL;
-    }
-
-    /* Each watch is authorized when it is created. This check prevents unauthenticated clients from
-     * filling the limit with calls that have no watches. */
-    if (is_multiplexed && !gateway_must_wait(gateway, &caller)) {
-        char memory[GATEWAY_TEXT_BYTES_MAX];
-        struct nk_text text;
-        nk_text_init(&text, memory, sizeof memory);
-        enum nk_err err = gateway_authorize(gateway, &caller, GATEWAY_PERMISSION_VIEW,
-                                            (struct nk_bytes){0}, &text);
-        if (err != NK_OK) {
-            frontend_reply(worker, incoming->call, NULL, err, memory);
-            frontend_incoming_finish(incoming);
-            return NULL;
-        }
-    }
-    return watch_call_start(incoming, &caller, is_multiplexed);
-}
-
 /* ---- Watch, WaitForLock and Heartbeat ---- */
 
-static void watch_arrived(struct frontend_tag *tag, bool ok)
+static void start_watch(struct frontend_call *base)
 {
-    struct frontend_incoming *incoming = NK_CONTAINER_OF(tag, struct frontend_incoming, tag);
-    struct watch_call *call = admit_watch_call(incoming, ok, false);
-    if (call != NULL) {
-        grpc_slice slice;
-        struct nk_bytes request;
-        if (frontend_read_message(incoming->payload, &slice, &request)) {
-            watch_call_add(call, 0, request);
-        } else {
-            watch_call_fail(call, NK_INVALID, "failed to read the request message");
-        }
-        grpc_slice_unref(slice);
-        watch_call_release(call);
-    }
-    frontend_incoming_release(incoming);
-    nk_free(incoming);
+    struct watch_call *call = NK_CONTAINER_OF(base, struct watch_call, base);
+    watch_call_start(call, false);
+    watch_call_add(call, 0, base->message);
+    frontend_call_drop_message(base);
+    watch_call_release(call);
 }
 
-void frontend_watch_request(struct frontend_endpoint *endpoint)
-{
-    frontend_incoming_request(nk_alloc_zero(1, sizeof(struct frontend_incoming)), endpoint,
-                              watch_arrived);
-}
+const struct frontend_handler frontend_watch_handler = {
+    .call_bytes = sizeof(struct watch_call),
+    .has_payload = true,
+    .start = start_watch,
+};
 
 /* ---- MultiWatch ---- */
 
@@ -87,17 +44,17 @@ static void execute_request(struct request_reader *reader,
                             const Norikv__V1__MultiWatchRequest *request)
 {
     if (request == NULL) {
-        watch_call_fail(reader->call, NK_INVALID,
+        watch_call_fail(&reader->call, NK_INVALID,
                         "the request is not a valid norikv.v1.MultiWatchRequest");
     } else if (request->action_case == NORIKV__V1__MULTI_WATCH_REQUEST__ACTION_CREATE) {
         struct nk_buf packed = {0};
         nk_pack(&request->create->base, &packed);
-        watch_call_add(reader->call, request->watch_id, nk_buf_bytes(&packed));
+        watch_call_add(&reader->call, request->watch_id, nk_buf_bytes(&packed));
         nk_buf_deinit(&packed);
     } else if (request->action_case == NORIKV__V1__MULTI_WATCH_REQUEST__ACTION_CANCEL) {
-        watch_call_cancel(reader->call, request->watch_id);
+        watch_call_cancel(&reader->call, request->watch_id);
     } else {
-        watch_call_fail(reader->call, NK_INVALID, "the request has neither create nor cancel");
+        watch_call_fail(&reader->call, NK_INVALID, "the request has neither create nor cancel");
     }
 }
 
@@ -107,43 +64,45 @@ static void request_received(struct frontend_tag *tag, bool ok)
     (void)ok;
     struct request_reader *reader = NK_CONTAINER_OF(tag, struct request_reader, received_tag);
     if (reader->payload == NULL) {
-        watch_call_release(reader->call);
-        nk_free(reader);
+        watch_call_release(&reader->call);
         return;
     }
-    grpc_slice slice;
-    struct nk_bytes bytes;
+    struct frontend_call *base = &reader->call.base;
+    frontend_call_read(base, reader->payload);
+    reader->payload = NULL;
     struct nk_arena arena;
     nk_arena_init(&arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
-    const ProtobufCMessage *request =
-        frontend_read_message(reader->payload, &slice, &bytes)
-            ? nk_unpack(&norikv__v1__multi_watch_request__descriptor, bytes, &arena)
-            : NULL;
-    execute_request(reader, (const Norikv__V1__MultiWatchRequest *)request);
+    execute_request(reader,
+                    (const Norikv__V1__MultiWatchRequest *)nk_unpack(
+                        &norikv__v1__multi_watch_request__descriptor, base->message, &arena));
     nk_arena_deinit(&arena);
-    grpc_slice_unref(slice);
-    grpc_byte_buffer_destroy(reader->payload);
-    reader->payload = NULL;
-    watch_call_credit(reader->call, MESSAGE_PREFIX_BYTES + bytes.size);
-    frontend_receive_message(reader->grpc_call, &reader->payload, &reader->received_tag);
+    frontend_call_drop_message(base);
+    frontend_receive_message(base->grpc, &reader->payload, &reader->received_tag);
 }
 
-static void multi_watch_arrived(struct frontend_tag *tag, bool ok)
+/* Each watch is authorized when it is created. The call is authorized too, so that a client without
+ * valid credentials receives its error at once. */
+static void start_multi_watch(struct frontend_call *base)
 {
-    struct frontend_incoming *incoming = NK_CONTAINER_OF(tag, struct frontend_incoming, tag);
-    struct watch_call *call = admit_watch_call(incoming, ok, true);
-    if (call != NULL) {
-        struct request_reader *reader = nk_alloc(sizeof *reader);
-        *reader = (struct request_reader){
-            .call = call, .grpc_call = incoming->call, .received_tag.event = request_received};
-        frontend_receive_message(reader->grpc_call, &reader->payload, &reader->received_tag);
+    struct request_reader *reader = NK_CONTAINER_OF(base, struct request_reader, call.base);
+    struct gateway *gateway = base->worker->frontend->gateway;
+    if (!gateway_must_wait(gateway, &base->caller)) {
+        char memory[GATEWAY_TEXT_BYTES_MAX];
+        struct nk_text text;
+        nk_text_init(&text, memory, sizeof memory);
+        enum nk_err err = gateway_authorize(gateway, &base->caller, GATEWAY_PERMISSION_VIEW,
+                                            (struct nk_bytes){0}, &text);
+        if (err != NK_OK) {
+            frontend_call_reply(base, NULL, err, memory);
+            return;
+        }
     }
-    frontend_incoming_release(incoming);
-    nk_free(incoming);
+    watch_call_start(&reader->call, true);
+    reader->received_tag.event = request_received;
+    frontend_receive_message(base->grpc, &reader->payload, &reader->received_tag);
 }
 
-void frontend_multi_watch_request(struct frontend_endpoint *endpoint)
-{
-    frontend_incoming_request(nk_alloc_zero(1, sizeof(struct frontend_incoming)), endpoint,
-                              multi_watch_arrived);
-}
+const struct frontend_handler frontend_multi_watch_handler = {
+    .call_bytes = sizeof(struct request_reader),
+    .start = start_multi_watch,
+};

@@ -30,7 +30,7 @@ static void forward_log_line(gpr_log_func_args *args)
 {
     enum nk_log_level level = args->severity == GPR_LOG_SEVERITY_ERROR ? NK_LOG_WARN : NK_LOG_DEBUG;
     (void)pthread_mutex_lock(&target_lock);
-    if (target != NULL && (strcasestr(args->message, "assertion") != NULL || within_rate_limit())) {
+    if (target != NULL && within_rate_limit()) {
         NK_LOG_AT(&target->log, level, "gateway.grpc", "gRPC library message",
                   NK_LOG_TEXT("message", args->message), NK_LOG_TEXT("file", args->file),
                   NK_LOG_NUMBER("line", args->line));

@@ -5,7 +5,6 @@
 
 #include <grpc/byte_buffer.h>
 
-#include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/units.h"
 #include "common/base/utf8.h"
@@ -32,7 +31,7 @@ typedef Grpc__Reflection__V1__ServerReflectionResponse reflection_response;
 /* A reflection stream. At any time it is receiving a request, sending a response or sending the
  * final status. */
 struct reflection_stream {
-    struct frontend_incoming incoming;
+    struct frontend_call base;
     struct frontend_tag closed_tag;
     struct frontend_tag received_tag;
     struct frontend_tag sent_tag;
@@ -61,7 +60,6 @@ struct reply {
     Grpc__Reflection__V1__ErrorResponse error;
 };
 
-static void reflection_arrived(struct frontend_tag *tag, bool ok);
 static void receive_request(struct reflection_stream *stream);
 static void request_received(struct frontend_tag *tag, bool ok);
 static void response_sent(struct frontend_tag *tag, bool ok);
@@ -69,7 +67,7 @@ static void finish_reflection(struct reflection_stream *stream, enum nk_err err,
 static void status_sent(struct frontend_tag *tag, bool ok);
 static void reflection_closed(struct frontend_tag *tag, bool ok);
 static void release_if_done(struct reflection_stream *stream);
-static grpc_byte_buffer *handle_request(grpc_byte_buffer *payload);
+static grpc_byte_buffer *handle_request(struct nk_bytes message);
 static bool build_response(const reflection_request *request, struct reply *reply);
 static void reply_with_file(struct reply *reply, const char *name);
 static void reply_with_symbol(struct reply *reply, const char *symbol);
@@ -79,34 +77,30 @@ static void reply_not_found(struct reply *reply, const char *message);
 static void add_file_and_imports(struct reply *reply, struct descriptor_file file);
 static bool find_declaring_file(const char *symbol, struct descriptor_file *out_file);
 
-void frontend_reflection_request(struct frontend_endpoint *endpoint)
-{
-    struct reflection_stream *stream = nk_alloc_zero(1, sizeof *stream);
-    frontend_incoming_request(&stream->incoming, endpoint, reflection_arrived);
-}
-
 /* ---- Stream handling ---- */
 
-static void reflection_arrived(struct frontend_tag *tag, bool ok)
+static void start_reflection(struct frontend_call *call)
 {
-    struct reflection_stream *stream = NK_CONTAINER_OF(tag, struct reflection_stream, incoming.tag);
-    if (!frontend_incoming_admit(&stream->incoming, ok, NULL)) {
-        frontend_incoming_release(&stream->incoming);
-        nk_free(stream);
-        return;
-    }
+    struct reflection_stream *stream = NK_CONTAINER_OF(call, struct reflection_stream, base);
     stream->pending = 2;
     stream->closed_tag.event = reflection_closed;
     stream->received_tag.event = request_received;
     stream->sent_tag.event = response_sent;
     stream->status_tag.event = status_sent;
-    frontend_receive_close(stream->incoming.call, &stream->canceled, &stream->closed_tag);
+    frontend_receive_close(stream->base.grpc, &stream->canceled, &stream->closed_tag);
     receive_request(stream);
 }
 
+const struct frontend_handler frontend_reflection_handler = {
+    .call_bytes = sizeof(struct reflection_stream),
+    .is_public = true,
+    .start = start_reflection,
+};
+
 static void receive_request(struct reflection_stream *stream)
 {
-    frontend_receive_message(stream->incoming.call, &stream->payload, &stream->received_tag);
+    nk_charge_set_output(&stream->base.stream.charge, 0);
+    frontend_receive_message(stream->base.grpc, &stream->payload, &stream->received_tag);
 }
 
 /* Returns a batch that contains the initial metadata unless it has already been sent. */
@@ -127,8 +121,9 @@ static void request_received(struct frontend_tag *tag, bool ok)
         finish_reflection(stream, NK_OK, "");
         return;
     }
-    stream->reply = handle_request(stream->payload);
-    grpc_byte_buffer_destroy(stream->payload);
+    frontend_call_read(&stream->base, stream->payload);
+    stream->reply = handle_request(stream->base.message);
+    frontend_call_drop_message(&stream->base);
     stream->payload = NULL;
     if (stream->reply == NULL) {
         finish_reflection(stream, NK_INVALID, "the request is not a valid ServerReflectionRequest");
@@ -136,7 +131,9 @@ static void request_received(struct frontend_tag *tag, bool ok)
     }
     struct frontend_batch batch = new_send_batch(stream);
     frontend_batch_send_message(&batch, stream->reply);
-    frontend_batch_start(&batch, stream->incoming.call, &stream->sent_tag);
+    nk_charge_set_output(&stream->base.stream.charge, grpc_byte_buffer_length(stream->reply));
+    atomic_store(&stream->base.is_waiting, true);
+    frontend_batch_start(&batch, stream->base.grpc, &stream->sent_tag);
 }
 
 static void response_sent(struct frontend_tag *tag, bool ok)
@@ -144,6 +141,7 @@ static void response_sent(struct frontend_tag *tag, bool ok)
     struct reflection_stream *stream = NK_CONTAINER_OF(tag, struct reflection_stream, sent_tag);
     grpc_byte_buffer_destroy(stream->reply);
     stream->reply = NULL;
+    atomic_store(&stream->base.is_waiting, false);
     if (ok) {
         receive_request(stream);
     } else {
@@ -156,7 +154,7 @@ static void finish_reflection(struct reflection_stream *stream, enum nk_err err,
     grpc_slice details = grpc_slice_from_static_string(text);
     struct frontend_batch batch = new_send_batch(stream);
     frontend_batch_send_status(&batch, err, &details, NULL);
-    frontend_batch_start(&batch, stream->incoming.call, &stream->status_tag);
+    frontend_batch_start(&batch, stream->base.grpc, &stream->status_tag);
 }
 
 static void status_sent(struct frontend_tag *tag, bool ok)
@@ -180,30 +178,21 @@ static void release_if_done(struct reflection_stream *stream)
     if (--stream->pending > 0) {
         return;
     }
-    struct frontend_worker *worker = stream->incoming.endpoint->worker;
     NK_ASSERT(stream->payload == NULL);
     NK_ASSERT(stream->reply == NULL);
-    frontend_incoming_finish(&stream->incoming);
-    frontend_incoming_release(&stream->incoming);
-    grpc_call_unref(stream->incoming.call);
-    nk_free(stream);
-    frontend_queue_unref(worker);
+    frontend_call_finish(&stream->base);
+    frontend_call_free(&stream->base);
 }
 
 /* ---- Responses ---- */
 
 /* Returns the serialized response, or NULL if the request is invalid. */
-static grpc_byte_buffer *handle_request(grpc_byte_buffer *payload)
+static grpc_byte_buffer *handle_request(struct nk_bytes message)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, NK_KIB, REQUEST_BYTES_MAX);
-    grpc_slice slice;
-    struct nk_bytes message;
-    reflection_request *request = NULL;
-    if (frontend_read_message(payload, &slice, &message)) {
-        request = (reflection_request *)nk_unpack(
-            &grpc__reflection__v1__server_reflection_request__descriptor, message, &arena);
-    }
+    reflection_request *request = (reflection_request *)nk_unpack(
+        &grpc__reflection__v1__server_reflection_request__descriptor, message, &arena);
     grpc_byte_buffer *buffer = NULL;
     struct reply reply;
     if (request != NULL && build_response(request, &reply)) {
@@ -215,7 +204,6 @@ static grpc_byte_buffer *handle_request(grpc_byte_buffer *payload)
         nk_buf_deinit(&out);
     }
     nk_arena_deinit(&arena);
-    grpc_slice_unref(slice);
     return buffer;
 }
 

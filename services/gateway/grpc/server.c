@@ -6,96 +6,63 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/limits.h"
 #include "common/base/units.h"
 
 /* The maximum number of concurrent calls per connection. Clients queue additional calls. */
-#define CONNECTION_STREAMS_MAX       1024
+#define CONNECTION_STREAMS_MAX  1024
 
-#define METADATA_BYTES_MAX           (16 * (int)NK_KIB)
+#define METADATA_BYTES_MAX      (16 * (int)NK_KIB)
 
 /* Without an adaptive window, gRPC would accept only frames of up to 16 KiB. */
-#define FRAME_BYTES_MAX              (4 * (int)NK_MIB)
+#define FRAME_BYTES_MAX         (4 * (int)NK_MIB)
 
 /* An idle connection is pinged, and closed if the ping is not acknowledged in time. The timeout
  * allows for a busy client. Connections without calls are also pinged, because dead connections
  * would otherwise never be closed. */
-#define KEEPALIVE_TIME_MS            60000
-#define KEEPALIVE_TIMEOUT_MS         20000
+#define KEEPALIVE_TIME_MS       60000
+#define KEEPALIVE_TIMEOUT_MS    20000
 
 /* The time that calls have to finish after their connection reaches its maximum age. */
-#define CONNECTION_GRACE_MS          60000
+#define CONNECTION_GRACE_MS     60000
 
 /* Clients that send pings more often than this are disconnected. */
-#define CLIENT_PING_INTERVAL_MS      5000
+#define CLIENT_PING_INTERVAL_MS 5000
 
 /* Compression is disabled, because a small compressed message can expand to hundreds of MiB before
  * gRPC checks its size. */
-#define IDENTITY_ONLY                (1 << GRPC_COMPRESS_NONE)
-
-/* The upper bound of gRPC's memory quota in a cluster without users. The quota covers open calls
- * and incomplete requests. Above it, gRPC resets streams, and clients receive
- * RESOURCE_EXHAUSTED. */
-#define MEMORY_BYTES_MAX             (2 * NK_GATEWAY_INFLIGHT_BYTES_MAX)
-
-/* The average memory that the blocked buffers of the connections may hold. The total is a quarter
- * of the memory limit, from which the number of connections is derived. */
-#define BLOCKED_BYTES_PER_CONNECTION ((size_t)(64 * NK_KIB))
+#define IDENTITY_ONLY           (1 << GRPC_COMPRESS_NONE)
 
 /* The number of calls to request from gRPC in advance for each method. Further calls wait
  * inside gRPC until they are requested. Higher values increase the CPU time per call. */
-#define PREFETCH_MANY                8
-#define PREFETCH_FEW                 4
+#define PREFETCH_MANY           8
+#define PREFETCH_FEW            4
 
-/* The streaming methods of Kv and the standard gRPC services. The unary methods of NoriKV come
+/* The streaming methods and the standard gRPC services. The unary methods of NoriKV come
  * from the operation table. */
 static const struct frontend_method methods[] = {
-    {.name = "/norikv.v1.Kv/Watch",
-     .has_payload = true,
-     .prefetch_count = PREFETCH_MANY,
-     .kind = CALL_KIND_WATCH,
-     .watch_kind = GATEWAY_WATCH_KEYS,
-     .request_call = frontend_watch_request},
-    {.name = "/norikv.v1.Kv/WaitForLock",
-     .has_payload = true,
-     .prefetch_count = PREFETCH_FEW,
-     .kind = CALL_KIND_WATCH,
-     .watch_kind = GATEWAY_WATCH_LOCK,
-     .request_call = frontend_watch_request},
-    {.name = "/norikv.v1.Kv/Heartbeat",
-     .has_payload = true,
-     .prefetch_count = PREFETCH_FEW,
-     .kind = CALL_KIND_HEARTBEAT,
-     .watch_kind = GATEWAY_WATCH_HEARTBEAT,
-     .request_call = frontend_watch_request},
-    {.name = "/norikv.v1.Kv/MultiWatch",
-     .prefetch_count = PREFETCH_FEW,
-     .kind = CALL_KIND_WATCH,
-     .watch_kind = GATEWAY_WATCH_KEYS,
-     .request_call = frontend_multi_watch_request},
-    {.name = "/grpc.health.v1.Health/Check",
-     .has_payload = true,
-     .prefetch_count = PREFETCH_FEW,
-     .request_call = frontend_health_check_request},
-    {.name = "/grpc.health.v1.Health/Watch",
-     .has_payload = true,
-     .prefetch_count = PREFETCH_FEW,
-     .kind = CALL_KIND_PUBLIC_STREAM,
-     .request_call = frontend_health_watch_request},
-    {.name = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
-     .prefetch_count = PREFETCH_FEW,
-     .kind = CALL_KIND_PUBLIC_STREAM,
-     .request_call = frontend_reflection_request},
-    {.name = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
-     .prefetch_count = PREFETCH_FEW,
-     .kind = CALL_KIND_PUBLIC_STREAM,
-     .request_call = frontend_reflection_request},
+    {"/norikv.v1.Kv/Watch", &frontend_watch_handler, PREFETCH_MANY,
+     .watch_kind = GATEWAY_WATCH_KEYS},
+    {"/norikv.v1.Kv/WaitForLock", &frontend_watch_handler, PREFETCH_FEW,
+     .watch_kind = GATEWAY_WATCH_LOCK},
+    {"/norikv.v1.Kv/Heartbeat", &frontend_watch_handler, PREFETCH_FEW,
+     .watch_kind = GATEWAY_WATCH_HEARTBEAT},
+    {"/norikv.v1.Kv/MultiWatch", &frontend_multi_watch_handler, PREFETCH_FEW,
+     .watch_kind = GATEWAY_WATCH_KEYS},
+    {"/norikv.v1.Meta/WatchCluster", &frontend_cluster_watch_handler, PREFETCH_FEW,
+     .needs_authority = true},
+    {"/grpc.health.v1.Health/Check", &frontend_health_check_handler,
+     .prefetch_count = PREFETCH_FEW},
+    {"/grpc.health.v1.Health/Watch", &frontend_health_watch_handler,
+     .prefetch_count = PREFETCH_FEW},
+    {"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", &frontend_reflection_handler,
+     .prefetch_count = PREFETCH_FEW},
+    {"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", &frontend_reflection_handler,
+     .prefetch_count = PREFETCH_FEW},
 };
 static_assert(GATEWAY_OP_END + NK_COUNT_OF(methods) <= FRONTEND_METHODS_MAX,
               "FRONTEND_METHODS_MAX is too small");
 
-static grpc_server *create_server(const struct gateway_grpc_options *options,
-                                  grpc_resource_quota *quota)
+static grpc_server *create_server(const struct gateway_grpc_options *options)
 {
     uint32_t age_ms = options->connection_age_ms;
     const struct {
@@ -115,14 +82,14 @@ static grpc_server *create_server(const struct gateway_grpc_options *options,
         {GRPC_ARG_HTTP2_BDP_PROBE, options->adaptive_window},
         {GRPC_ARG_HTTP2_MAX_FRAME_SIZE, FRAME_BYTES_MAX},
 
-        /* The gateway enforces the deadlines of running requests itself. Streams and requests that
-         * wait for admission rely on the client, which cancels a call when it expires. */
+        /* The gateway enforces the deadlines of running requests itself. Streams rely on the
+         * client, which cancels a call when it expires. */
         {GRPC_ARG_ENABLE_DEADLINE_CHECKS, 0},
 
         /* The gateway does not serve channelz. */
         {GRPC_ARG_ENABLE_CHANNELZ, 0},
     };
-    grpc_arg args[NK_COUNT_OF(settings) + 1];
+    grpc_arg args[NK_COUNT_OF(settings)];
     for (size_t i = 0; i < NK_COUNT_OF(settings); i++) {
         args[i].type = GRPC_ARG_INTEGER;
 
@@ -130,21 +97,18 @@ static grpc_server *create_server(const struct gateway_grpc_options *options,
         args[i].key = (char *)(uintptr_t)settings[i].key;
         args[i].value.integer = settings[i].value;
     }
-    grpc_arg *last = &args[NK_COUNT_OF(settings)];
-    last->type = GRPC_ARG_POINTER;
-    last->key = (char *)(uintptr_t)GRPC_ARG_RESOURCE_QUOTA;
-    last->value.pointer.p = quota;
-    last->value.pointer.vtable = grpc_resource_quota_arg_vtable();
     const grpc_channel_args all = {.num_args = NK_COUNT_OF(args), .args = args};
     return grpc_server_create(&all, NULL);
 }
 
 static void register_method(struct frontend_worker *worker, struct frontend_method method)
 {
-    void *handle = grpc_server_register_method(
-        worker->server, method.name, NULL,
-        method.has_payload ? GRPC_SRM_PAYLOAD_READ_INITIAL_BYTE_BUFFER : GRPC_SRM_PAYLOAD_NONE, 0);
-    NK_ASSERT(handle != NULL);
+    void *handle = NULL;
+    if (!method.needs_authority) {
+        handle = grpc_server_register_method(worker->server, method.name, NULL,
+                                             GRPC_SRM_PAYLOAD_NONE, 0);
+        NK_ASSERT(handle != NULL);
+    }
     worker->endpoints[worker->endpoint_count++] =
         (struct frontend_endpoint){method, worker, handle};
 }
@@ -154,10 +118,9 @@ static void register_methods(struct frontend_worker *worker)
     for (enum gateway_op op = GATEWAY_OP_FIRST; op < GATEWAY_OP_END; op++) {
         const struct frontend_method method = {
             .name = gateway_operation_of(op)->grpc_path,
-            .has_payload = true,
+            .handler = &frontend_unary_handler,
             .prefetch_count = gateway_op_is_admin(op) ? PREFETCH_FEW : PREFETCH_MANY,
             .op = op,
-            .request_call = frontend_unary_request_call,
         };
         if (method.name != NULL) {
             register_method(worker, method);
@@ -168,69 +131,35 @@ static void register_methods(struct frontend_worker *worker)
     }
 }
 
-/* Gives each worker its own server, because a server delivers calls to any of its queues. The
- * servers share one memory quota. */
+/* Gives each worker its own server, because a server delivers calls to any of its queues. */
 static void start_servers(struct gateway_grpc *frontend)
 {
     const struct gateway_grpc_options *options = &frontend->options;
-    size_t calls_max = options->inflight_max + frontend->connections.count_max;
-    size_t quota_bytes = 2 * options->request_total_bytes_max + calls_max * NK_GATEWAY_CALL_BYTES;
-    if (gateway_has_users(frontend->gateway)) {
-        /* The table closes connections near the quota, so the quota must cover all calls that the
-         * gateway admits. */
-        connection_table_enable_users(&frontend->connections, quota_bytes);
-    } else {
-        quota_bytes = nk_min_size(quota_bytes, MEMORY_BYTES_MAX);
-    }
-    grpc_resource_quota *quota = grpc_resource_quota_create("norikv");
-    grpc_resource_quota_resize(quota, quota_bytes);
     for (size_t i = 0; i < options->worker_count; i++) {
         struct frontend_worker *worker = &frontend->workers[i];
-        frontend_worker_init(worker, frontend, create_server(options, quota));
+        frontend_worker_init(worker, frontend, create_server(options));
         register_methods(worker);
         grpc_server_start(worker->server);
         for (size_t j = 0; j < worker->endpoint_count; j++) {
             struct frontend_endpoint *endpoint = &worker->endpoints[j];
             for (unsigned count = 0; count < endpoint->method.prefetch_count; count++) {
-                endpoint->method.request_call(endpoint);
+                frontend_request_call(endpoint);
             }
         }
-        frontend_unregistered_request(worker);
     }
-    grpc_resource_quota_unref(quota);
 }
 
-/* Passes a new connection to the worker with the fewest connections. */
-static enum nk_err assign_connection(void *ctx, int fd, const struct nk_endpoint *peer)
+/* Returns the bridge of the worker with the fewest connections. */
+static struct nk_bridge *select_bridge(void *ctx)
 {
     const struct gateway_grpc *frontend = ctx;
-    struct bridge *chosen = frontend->workers[0].bridge;
+    struct nk_bridge *chosen = frontend->workers[0].bridge;
     for (size_t i = 1; i < frontend->options.worker_count; i++) {
-        struct bridge *bridge = frontend->workers[i].bridge;
-        chosen =
-            bridge_connection_count(bridge) < bridge_connection_count(chosen) ? bridge : chosen;
+        struct nk_bridge *bridge = frontend->workers[i].bridge;
+        chosen = nk_bridge_connection_count(bridge) < nk_bridge_connection_count(chosen) ? bridge
+                                                                                         : chosen;
     }
-    return bridge_add(chosen, fd, peer);
-}
-
-static void register_metrics(struct gateway_grpc *frontend)
-{
-    struct nk_registry *metrics = frontend->options.metrics;
-    nk_registry_gauge(metrics, "gateway_connections", "Number of open gRPC connections.",
-                      &frontend->connections.count);
-    nk_gauge_set(&frontend->connection_limit, (int64_t)frontend->connections.count_max);
-    nk_registry_gauge(metrics, "gateway_connections_limit",
-                      "Maximum number of gRPC connections, which depends on the limits on memory "
-                      "and open files.",
-                      &frontend->connection_limit);
-    nk_registry_counter(metrics, "gateway_admission_pauses_total",
-                        "Total number of times that the gateway stopped reading from a gRPC "
-                        "connection because too many of its calls were rejected or canceled.",
-                        &frontend->read_metrics.pauses);
-    nk_registry_counter(metrics, "gateway_connection_resumes_total",
-                        "Total number of times that the gateway resumed reading from a gRPC "
-                        "connection after a burst of calls or a pause.",
-                        &frontend->read_metrics.turns);
+    return chosen;
 }
 
 static bool has_threads(const struct gateway_grpc *frontend)
@@ -248,19 +177,12 @@ enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options, const 
     frontend->workers = nk_alloc_zero(options->worker_count, sizeof *frontend->workers);
     frontend->view = grpc_empty_slice();
     frontend_log_init(&frontend->options);
-    connection_table_init(&frontend->connections,
-                          nk_min_size(options->connections_max,
-                                      options->descriptors_max / BRIDGE_CONNECTION_DESCRIPTORS),
-                          options->connections_max * BLOCKED_BYTES_PER_CONNECTION, options->audit);
-    call_limits_init(&frontend->calls, options->inflight_max, frontend->connections.count_max);
-    frontend_admission_init(&frontend->admission, options);
-    register_metrics(frontend);
     bool is_ready = true;
     for (size_t i = 0; i < options->worker_count; i++) {
-        is_ready &= poller_init(&frontend->workers[i].poller) == NK_OK;
+        is_ready &= nk_poller_init(&frontend->workers[i].poller) == NK_OK;
     }
-    is_ready &= listener_open(&frontend->listener, &frontend->workers[0].poller, fds, fd_count,
-                              assign_connection, frontend) == NK_OK;
+    is_ready &= nk_listener_open(&frontend->listener, &frontend->workers[0].poller, fds, fd_count,
+                                 select_bridge, frontend) == NK_OK;
     if (!is_ready) {
         nk_text_add(reason, "too many open files for server.gateway_workers; raise ulimit -n");
         gateway_grpc_close(&frontend);
@@ -285,12 +207,14 @@ int gateway_grpc_serve(struct gateway_grpc *frontend, struct gateway *gateway)
     frontend->http_port.value =
         grpc_slice_from_static_string(http_port != NULL ? http_port + 1 : "0");
     start_servers(frontend);
+    struct nk_gauge *limits = nk_budget_metrics(frontend->options.budget)->limit;
     nk_log_info(&frontend->options.log, "gateway.grpc", "accepting gRPC connections",
                 NK_LOG_NUMBER("workers", frontend->options.worker_count),
-                NK_LOG_NUMBER("connections_limit", frontend->connections.count_max),
-                NK_LOG_NUMBER("limit_from_memory", frontend->options.connections_max));
+                NK_LOG_NUMBER("budget_bytes", (uint64_t)nk_gauge_get(&limits[NK_RESOURCE_BYTES])),
+                NK_LOG_NUMBER("connections_limit",
+                              (uint64_t)nk_gauge_get(&limits[NK_RESOURCE_CONNECTIONS])));
     if (!has_threads(frontend)) {
-        poller_claim(&frontend->workers[0].poller);
+        nk_poller_claim(&frontend->workers[0].poller);
         return frontend->workers[0].poller.fd;
     }
     for (size_t i = 0; i < frontend->options.worker_count; i++) {
@@ -314,7 +238,7 @@ bool gateway_grpc_poll(struct gateway_grpc *frontend, bool is_readable)
 static void wake_workers(struct gateway_grpc *frontend)
 {
     for (size_t i = 0; i < frontend->options.worker_count; i++) {
-        poller_wake(&frontend->workers[i].poller);
+        nk_poller_wake(&frontend->workers[i].poller);
     }
 }
 
@@ -350,13 +274,10 @@ void gateway_grpc_close(struct gateway_grpc **frontend_pointer)
     if (frontend->gateway != NULL) {
         finish_workers(frontend);
     }
-    listener_close(&frontend->listener);
+    nk_listener_close(&frontend->listener);
     for (size_t i = 0; i < frontend->options.worker_count; i++) {
-        poller_deinit(&frontend->workers[i].poller);
+        nk_poller_deinit(&frontend->workers[i].poller);
     }
-    frontend_admission_deinit(&frontend->admission);
-    call_limits_deinit(&frontend->calls);
-    connection_table_deinit(&frontend->connections);
     grpc_slice_unref(frontend->view);
 
     /* grpc_shutdown is not called, because it can wait ten seconds for a thread that gRPC starts

@@ -21,11 +21,9 @@ static void stream_sent(struct frontend_tag *tag, bool ok);
 static void status_sent(struct frontend_tag *tag, bool ok);
 static void stream_unref(struct frontend_stream *stream);
 
-void frontend_stream_start(struct frontend_stream *stream, struct frontend_worker *worker,
-                           grpc_call *call)
+void frontend_stream_start(struct frontend_stream *stream)
 {
-    stream->worker = worker;
-    stream->call = call;
+    frontend_call_drop_message(&stream->base);
     stream->closed_tag.event = stream_closed;
     stream->sent_tag.event = stream_sent;
     stream->status_tag.event = status_sent;
@@ -35,7 +33,7 @@ void frontend_stream_start(struct frontend_stream *stream, struct frontend_worke
     atomic_init(&stream->ref_count, INITIAL_REFERENCES);
     stream->metadata_sent = false;
     stream->current = NULL;
-    frontend_receive_close(call, &stream->canceled, &stream->closed_tag);
+    frontend_receive_close(stream->base.grpc, &stream->canceled, &stream->closed_tag);
 }
 
 void frontend_stream_send_latest(struct frontend_stream *stream, grpc_byte_buffer *message)
@@ -45,7 +43,7 @@ void frontend_stream_send_latest(struct frontend_stream *stream, grpc_byte_buffe
         grpc_byte_buffer_destroy(replaced);
     }
     flush_stream(stream);
-    poller_wake(&stream->worker->poller);
+    nk_poller_wake(&stream->base.worker->poller);
 }
 
 void frontend_stream_finish(struct frontend_stream *stream, enum nk_err err, const char *text)
@@ -53,7 +51,7 @@ void frontend_stream_finish(struct frontend_stream *stream, enum nk_err err, con
     stream->status_err = err;
     atomic_store(&stream->status_text, text);
     flush_stream(stream);
-    poller_wake(&stream->worker->poller);
+    nk_poller_wake(&stream->base.worker->poller);
     stream_unref(stream);
 }
 
@@ -87,7 +85,8 @@ static void send_message(struct frontend_stream *stream, grpc_byte_buffer *messa
     }
     frontend_batch_send_message(&batch, message);
     stream->current = message;
-    frontend_batch_start(&batch, stream->call, &stream->sent_tag);
+    atomic_store(&stream->base.is_waiting, true);
+    frontend_batch_start(&batch, stream->base.grpc, &stream->sent_tag);
 }
 
 static void send_status(struct frontend_stream *stream, const char *text)
@@ -98,7 +97,7 @@ static void send_status(struct frontend_stream *stream, const char *text)
     }
     grpc_slice details = grpc_slice_from_static_string(text);
     frontend_batch_send_status(&batch, stream->status_err, &details, NULL);
-    frontend_batch_start(&batch, stream->call, &stream->status_tag);
+    frontend_batch_start(&batch, stream->base.grpc, &stream->status_tag);
 }
 
 static void stream_closed(struct frontend_tag *tag, bool ok)
@@ -106,6 +105,7 @@ static void stream_closed(struct frontend_tag *tag, bool ok)
     /* This operation always succeeds. */
     (void)ok;
     struct frontend_stream *stream = NK_CONTAINER_OF(tag, struct frontend_stream, closed_tag);
+    frontend_call_finish(&stream->base);
     stream->closed(stream);
     stream_unref(stream);
 }
@@ -117,6 +117,10 @@ static void stream_sent(struct frontend_tag *tag, bool ok)
     struct frontend_stream *stream = NK_CONTAINER_OF(tag, struct frontend_stream, sent_tag);
     grpc_byte_buffer_destroy(stream->current);
     stream->current = NULL;
+    if (atomic_load(&stream->next) == NULL) {
+        nk_charge_set_output(&stream->base.stream.charge, 0);
+    }
+    atomic_store(&stream->base.is_waiting, false);
     atomic_store(&stream->sending, false);
     flush_stream(stream);
 }
@@ -137,8 +141,5 @@ static void stream_unref(struct frontend_stream *stream)
     if (unsent != NULL) {
         grpc_byte_buffer_destroy(unsent);
     }
-    grpc_call_unref(stream->call);
-    struct frontend_worker *worker = stream->worker;
-    stream->release(stream);
-    frontend_queue_unref(worker);
+    frontend_call_free(&stream->base);
 }

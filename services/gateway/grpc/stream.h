@@ -5,25 +5,22 @@
  * most two messages, and receives the latest state when it resumes reading.
  *
  * The owner holds a reference until frontend_stream_finish, and gRPC holds references until its
- * last event. Dropping the last reference calls `release`. */
+ * last event. Dropping the last reference frees the call, on any thread. */
 
 #include "services/gateway/grpc/internal.h"
 
 struct frontend_stream {
-    /* The owner sets `closed`, `release` and `metadata` before frontend_stream_start. */
+    struct frontend_call base;
+
+    /* The owner sets `closed` and `metadata` before frontend_stream_start. */
 
     /* Called once, on the worker's thread, when the call has closed. The owner must then
      * finish the stream if it has not already done so. */
     void (*closed)(struct frontend_stream *stream);
 
-    /* Frees the stream. May be called on any thread. */
-    void (*release)(struct frontend_stream *stream);
-
-    /* Optional initial metadata, borrowed until `release`. */
+    /* Optional initial metadata, which must outlive the stream. */
     grpc_metadata *metadata;
 
-    struct frontend_worker *worker;
-    grpc_call *call;
     struct frontend_tag closed_tag;
     struct frontend_tag sent_tag;
     struct frontend_tag status_tag;
@@ -46,9 +43,7 @@ struct frontend_stream {
     _Atomic int ref_count;
 };
 
-/* Starts the stream and takes ownership of `call`. */
-void frontend_stream_start(struct frontend_stream *stream, struct frontend_worker *worker,
-                           grpc_call *call);
+void frontend_stream_start(struct frontend_stream *stream);
 
 /* Queues a message and takes ownership of it. May be called on any thread before
  * frontend_stream_finish, but not concurrently. */

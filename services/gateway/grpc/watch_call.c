@@ -11,16 +11,14 @@
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/grpc/batch.h"
 #include "services/gateway/request/status.h"
-#include "services/gateway/request/watch_orphans.h"
 #include "proto/wire.h"
 
-/* FRAMES_STREAM_BYTES allows for a call with a pending request. An established watch call needs
- * about 14 KiB, so the difference is credited, which lets one host open 10,000 calls. */
-#define CALL_CREDIT_BYTES ((size_t)(10 * NK_KIB))
+/* The memory of the response that ends a watch of a multiplexed call. */
+#define ENDING_BYTES   (sizeof(struct response) + 2 * GATEWAY_TEXT_BYTES_MAX)
 
 /* The field numbers of norikv.v1.MultiWatchResponse. */
-#define FIELD_WATCH_ID    1
-#define FIELD_RESPONSE    2
+#define FIELD_WATCH_ID 1
+#define FIELD_RESPONSE 2
 
 struct response {
     struct nk_list link;
@@ -29,9 +27,11 @@ struct response {
     grpc_slice prefix;
     struct watch_response body;
 
-    /* The watch, or NULL if the response is orphaned. */
+    /* The watch, or NULL if the watch has ended. */
     struct key_watch *watch;
-    struct watch_orphan orphan;
+
+    /* Whether the call is charged ENDING_BYTES for this response. */
+    bool is_ending;
 };
 
 struct key_watch {
@@ -47,72 +47,6 @@ struct key_watch {
 
     /* The bytes of base.message. */
     uint8_t request[];
-};
-
-enum call_state {
-    CALL_OPEN,
-    /* The status will be sent when all watches have ended and their responses have been sent. */
-    CALL_DRAINING,
-    /* The status will be sent as soon as no response is in flight. */
-    CALL_FINISHING,
-    CALL_FINISHED,
-};
-
-struct watch_call {
-    struct frontend_worker *worker;
-    grpc_call *call;
-    struct call_owner owner;
-    struct gateway_caller caller;
-    const struct frontend_method *method;
-    bool is_multiplexed;
-    struct frontend_tag closed_tag;
-    struct frontend_tag sent_tag;
-    int canceled;
-
-    /* The deadline of the call on the gateway's clock. */
-    uint64_t deadline_us;
-
-    /* Randomizes the keys of `by_id`, so that a client cannot choose IDs that collide. */
-    uint64_t id_salt;
-
-    /* The call's connection, and the total that has been passed to bridge_credit. Only the worker
-     * uses these fields. */
-    uint64_t connection;
-    int64_t credit_bytes;
-
-    /* The link in the worker's `multi_watch_calls` or `revoked_calls`, until the call is closed. */
-    struct nk_list link;
-
-    /* Protects the remaining fields and the watches. */
-    pthread_mutex_t lock;
-
-    /* The call is freed when the owner has released it, gRPC has reported that it is closed, no
-     * batch is in flight and `watches` is empty. */
-    bool is_released;
-    bool is_closed;
-    bool is_sending;
-    struct nk_list watches;
-
-    /* The watches of a multiplexed call. */
-    struct nk_map by_id;
-
-    /* The watches that have queued responses, in round-robin order. */
-    struct nk_list ready;
-
-    /* The remaining responses of ended watches, which are sent first. */
-    struct nk_list endings;
-    struct watch_orphan_owner orphans;
-
-    /* The response in flight and its buffer, or NULL. */
-    struct response *current;
-    grpc_byte_buffer *buffer;
-    bool metadata_sent;
-    enum call_state state;
-
-    /* Set if the call is counted in worker->draining_watch_call_count. */
-    bool has_drained;
-    enum nk_err status_err;
-    grpc_slice status_text;
 };
 
 static void lock_call(struct watch_call *call)
@@ -195,29 +129,15 @@ static struct response *new_ending(uint64_t id, enum nk_err err, const char *tex
     return response;
 }
 
-static void orphan_response(struct watch_call *call, struct response *response)
-{
-    response->watch = NULL;
-    watch_orphan_add(&response->orphan, &call->orphans, &response->body);
-}
-
-/* Cancels a call whose client has left its orphaned responses unread. Only cancellation makes gRPC
- * release a response that it has partly sent. The lock of the call may be held by any thread. */
-static void abort_call(struct watch_orphan_owner *owner)
-{
-    struct watch_call *call = NK_CONTAINER_OF(owner, struct watch_call, orphans);
-    (void)grpc_call_cancel_with_status(call->call, GRPC_STATUS_RESOURCE_EXHAUSTED,
-                                       "OVERLOADED: the client is not reading the stream", NULL);
-    poller_wake(&call->worker->poller);
-}
-
 static void free_response(struct watch_call *call, struct response *response)
 {
     if (response->watch != NULL) {
-        gateway_watch_consumed(call->worker->frontend->gateway, &response->watch->base,
+        gateway_watch_consumed(call->base.worker->frontend->gateway, &response->watch->base,
                                response->body.size);
     }
-    watch_orphan_remove(&response->orphan);
+    if (response->is_ending) {
+        nk_charge_remove(&call->base.stream.charge, ENDING_BYTES);
+    }
     nk_list_remove(&response->link);
     grpc_slice_unref(response->prefix);
     watch_response_deinit(&response->body);
@@ -255,7 +175,7 @@ static void cancel_watch(struct key_watch *watch)
 {
     if (!watch->is_canceled) {
         watch->is_canceled = true;
-        gateway_watch_close(watch->call->worker->frontend->gateway, &watch->base);
+        gateway_watch_close(watch->call->base.worker->frontend->gateway, &watch->base);
     }
 }
 
@@ -287,7 +207,7 @@ static void drain_call(struct watch_call *call, enum nk_err err, const char *tex
         call->state = CALL_DRAINING;
         set_status(call, err, text);
         call->has_drained = true;
-        atomic_fetch_add(&call->worker->draining_watch_call_count, 1);
+        atomic_fetch_add(&call->base.worker->draining_watch_call_count, 1);
     }
 }
 
@@ -307,10 +227,11 @@ static void send_next(struct watch_call *call)
     bool sends_status = call->state == CALL_FINISHING;
     call->current = sends_status ? NULL : take_next_response(call);
 
-    /* Some clients of a bidirectional call send nothing until they have received the metadata.
-     * Canceling a lock wait is normal, and does not count toward a pause after the metadata. */
-    bool needs_metadata = !call->metadata_sent &&
-                          (call->is_multiplexed || call->method->watch_kind == GATEWAY_WATCH_LOCK);
+    /* Some clients of a bidirectional call send nothing until they have received the metadata, and
+     * a waiter for a lock may not receive a response for a long time. */
+    bool needs_metadata =
+        !call->metadata_sent &&
+        (call->is_multiplexed || call->base.method->watch_kind == GATEWAY_WATCH_LOCK);
     if (!sends_status && call->current == NULL && !needs_metadata) {
         return;
     }
@@ -327,8 +248,9 @@ static void send_next(struct watch_call *call)
         call->state = CALL_FINISHED;
     }
     call->is_sending = true;
-    frontend_batch_start(&batch, call->call, &call->sent_tag);
-    poller_wake(&call->worker->poller);
+    atomic_store(&call->base.is_waiting, true);
+    frontend_batch_start(&batch, call->base.grpc, &call->sent_tag);
+    nk_poller_wake(&call->base.worker->poller);
 }
 
 /* Sends whatever is due, unlocks the call, and frees it if nothing refers to it any longer. */
@@ -341,13 +263,10 @@ static void flush_and_unlock(struct watch_call *call)
     if (!is_unused) {
         return;
     }
-    struct frontend_worker *worker = call->worker;
     (void)pthread_mutex_destroy(&call->lock);
     nk_map_deinit(&call->by_id);
     grpc_slice_unref(call->status_text);
-    grpc_call_unref(call->call);
-    nk_free(call);
-    frontend_queue_unref(worker);
+    frontend_call_free(&call->base);
 }
 
 static void batch_sent(struct frontend_tag *tag, bool ok)
@@ -355,6 +274,7 @@ static void batch_sent(struct frontend_tag *tag, bool ok)
     struct watch_call *call = NK_CONTAINER_OF(tag, struct watch_call, sent_tag);
     lock_call(call);
     call->is_sending = false;
+    atomic_store(&call->base.is_waiting, false);
     if (call->current != NULL) {
         grpc_byte_buffer_destroy(call->buffer);
         free_response(call, call->current);
@@ -371,13 +291,11 @@ static void call_closed(struct frontend_tag *tag, bool ok)
     /* This operation always succeeds. */
     (void)ok;
     struct watch_call *call = NK_CONTAINER_OF(tag, struct watch_call, closed_tag);
-    call_limits_release(&call->worker->frontend->calls, call->method->kind, &call->owner);
-    nk_list_remove(&call->link);
-    bridge_credit(call->worker->bridge, call->connection, -call->credit_bytes);
+    frontend_call_finish(&call->base);
     lock_call(call);
     call->is_closed = true;
     if (call->has_drained) {
-        atomic_fetch_sub(&call->worker->draining_watch_call_count, 1);
+        atomic_fetch_sub(&call->base.worker->draining_watch_call_count, 1);
     }
     finish_call(call, NK_CANCELLED, "the client canceled the call");
     flush_and_unlock(call);
@@ -433,14 +351,14 @@ static void watch_closed(struct gateway_watch *base, enum nk_err err)
     (void)nk_map_remove(&call->by_id, nk_map_key_u64(&key));
     if (gateway_watch_is_resumable(err) && call->state < CALL_FINISHING) {
         NK_LIST_FOR_EACH_SAFE (struct response, response, &watch->responses, link) {
-            orphan_response(call, response);
+            response->watch = NULL;
             nk_list_remove(&response->link);
             nk_list_append(&call->endings, &response->link);
         }
     }
     free_responses(call, &watch->responses);
     if (call->current != NULL && call->current->watch == watch) {
-        orphan_response(call, call->current);
+        call->current->watch = NULL;
     }
 
     /* Only key watches have last responses for which a shutdown must wait. At shutdown, one status
@@ -448,11 +366,12 @@ static void watch_closed(struct gateway_watch *base, enum nk_err err)
     if (base->kind != GATEWAY_WATCH_KEYS) {
         finish_call(call, err, text);
     } else if (!call->is_multiplexed ||
-               (err == NK_INTERRUPTED && atomic_load(&call->worker->frontend->stopping))) {
+               (err == NK_INTERRUPTED && atomic_load(&call->base.worker->frontend->stopping))) {
         drain_call(call, err, text);
     } else if (call->state == CALL_OPEN) {
         struct response *ending = new_ending(watch->id, err, text);
-        orphan_response(call, ending);
+        ending->is_ending = true;
+        nk_charge_add(&call->base.stream.charge, ENDING_BYTES);
         nk_list_append(&call->endings, &ending->link);
     }
     nk_free(watch);
@@ -461,41 +380,33 @@ static void watch_closed(struct gateway_watch *base, enum nk_err err)
 
 /* ---- The owner's interface ---- */
 
-struct watch_call *watch_call_start(const struct frontend_incoming *incoming,
-                                    const struct gateway_caller *caller, bool is_multiplexed)
+/* Ends a multiplexed call even if it has no watches. */
+static void drain_revoked_call(struct frontend_call *base, enum nk_err err, const char *text)
 {
-    struct gateway_grpc *frontend = incoming->endpoint->worker->frontend;
-    struct watch_call *call = nk_alloc(sizeof *call);
-    *call = (struct watch_call){
-        .worker = incoming->endpoint->worker,
-        .call = incoming->call,
-        .owner = incoming->owner,
-        .caller = *caller,
-        .method = &incoming->endpoint->method,
-        .is_multiplexed = is_multiplexed,
-        .closed_tag.event = call_closed,
-        .sent_tag.event = batch_sent,
-        .deadline_us = frontend_deadline_us(frontend, incoming->deadline),
-        .id_salt = nk_mono_us(&frontend->options.clock) ^ (uintptr_t)call,
-        .connection = incoming->connection,
-        .lock = PTHREAD_RECURSIVE_MUTEX_INITIALIZER_NP,
-        .status_text = grpc_empty_slice(),
-    };
-    gateway_caller_forget_proof(&call->caller);
-    nk_list_init(&call->link);
-    if (is_multiplexed) {
-        nk_list_append(&call->worker->multi_watch_calls, &call->link);
-    }
+    struct watch_call *call = NK_CONTAINER_OF(base, struct watch_call, base);
+    lock_call(call);
+    drain_call(call, err, text);
+    flush_and_unlock(call);
+}
+
+void watch_call_start(struct watch_call *call, bool is_multiplexed)
+{
+    call->is_multiplexed = is_multiplexed;
+    call->closed_tag.event = call_closed;
+    call->sent_tag.event = batch_sent;
+    call->deadline_us = frontend_deadline_us(&call->base);
+    call->id_salt = nk_mono_us(&call->base.worker->frontend->options.clock) ^ (uintptr_t)call;
+    call->lock = (pthread_mutex_t)PTHREAD_RECURSIVE_MUTEX_INITIALIZER_NP;
+    call->status_text = grpc_empty_slice();
+    call->base.revoked = is_multiplexed ? drain_revoked_call : NULL;
+    gateway_caller_forget_proof(&call->base.caller);
     nk_list_init(&call->watches);
     nk_list_init(&call->ready);
     nk_list_init(&call->endings);
     nk_map_init(&call->by_id);
-    watch_orphan_owner_init(&call->orphans, gateway_watch_orphans(frontend->gateway), abort_call);
-    watch_call_credit(call, CALL_CREDIT_BYTES);
-    frontend_receive_close(call->call, &call->canceled, &call->closed_tag);
+    frontend_receive_close(call->base.grpc, &call->canceled, &call->closed_tag);
     lock_call(call);
     flush_and_unlock(call);
-    return call;
 }
 
 void watch_call_add(struct watch_call *call, uint64_t id, struct nk_bytes request)
@@ -510,10 +421,10 @@ void watch_call_add(struct watch_call *call, uint64_t id, struct nk_bytes reques
         if (request.size > 0) {
             memcpy(watch->request, request.data, request.size);
         }
-        watch->base.kind = call->method->watch_kind;
+        watch->base.kind = call->base.method->watch_kind;
         watch->base.message = nk_bytes_of(watch->request, request.size);
         watch->base.deadline_us = call->deadline_us;
-        watch->base.caller = call->caller;
+        watch->base.caller = call->base.caller;
         watch->base.responded = queue_response;
         watch->base.changed = replace_responses;
         watch->base.heartbeat = queue_heartbeat;
@@ -526,7 +437,7 @@ void watch_call_add(struct watch_call *call, uint64_t id, struct nk_bytes reques
         if (call->is_multiplexed) {
             (void)nk_map_put(&call->by_id, nk_map_key_u64(&key), watch);
         }
-        gateway_watch_open(call->worker->frontend->gateway, &watch->base);
+        gateway_watch_open(call->base.worker->frontend->gateway, &watch->base);
     }
     flush_and_unlock(call);
 }
@@ -542,15 +453,6 @@ void watch_call_cancel(struct watch_call *call, uint64_t id)
     flush_and_unlock(call);
 }
 
-void watch_call_credit(struct watch_call *call, size_t bytes)
-{
-    /* Only the worker sets `is_closed`, so it can read the field without the lock. */
-    if (!call->is_closed) {
-        call->credit_bytes += (int64_t)bytes;
-        bridge_credit(call->worker->bridge, call->connection, (int64_t)bytes);
-    }
-}
-
 void watch_call_fail(struct watch_call *call, enum nk_err err, const char *text)
 {
     lock_call(call);
@@ -563,43 +465,4 @@ void watch_call_release(struct watch_call *call)
     lock_call(call);
     call->is_released = true;
     flush_and_unlock(call);
-}
-
-/* ---- Revoked credentials ---- */
-
-static void reauthorize_call(struct watch_call *call)
-{
-    char memory[GATEWAY_TEXT_BYTES_MAX];
-    struct nk_text text;
-    nk_text_init(&text, memory, sizeof memory);
-    enum nk_err err = gateway_authorize(call->worker->frontend->gateway, &call->caller,
-                                        GATEWAY_PERMISSION_VIEW, (struct nk_bytes){0}, &text);
-
-    /* A missing or stale user list is no evidence against the credentials. */
-    if (err == NK_OK || err == NK_UNAVAILABLE) {
-        return;
-    }
-    nk_list_remove(&call->link);
-    nk_list_append(&call->worker->revoked_calls, &call->link);
-    lock_call(call);
-    drain_call(call, err, memory);
-    flush_and_unlock(call);
-}
-
-void frontend_multi_watch_reauthorize(struct frontend_worker *worker)
-{
-    /* Only cancellation ends a call whose client grants no flow control window. */
-    NK_LIST_FOR_EACH_SAFE (struct watch_call, call, &worker->revoked_calls, link) {
-        nk_list_remove(&call->link);
-        (void)grpc_call_cancel_with_status(call->call, GRPC_STATUS_UNAUTHENTICATED,
-                                           "the credentials are no longer valid", NULL);
-        poller_wake(&worker->poller);
-    }
-    uint64_t generation = gateway_permissions_generation(worker->frontend->gateway);
-    if (generation != worker->permissions_generation) {
-        worker->permissions_generation = generation;
-        NK_LIST_FOR_EACH_SAFE (struct watch_call, call, &worker->multi_watch_calls, link) {
-            reauthorize_call(call);
-        }
-    }
 }

@@ -25,9 +25,12 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 
-/* The number of completion events after which an iteration ends even though more events are ready.
- * A unary call has three events. */
-#define ITERATION_EVENTS_MAX     512
+/* The new streams and the input after which an iteration stops reading, and the number of
+ * completion events after which it ends even though more events are ready. A unary call has four
+ * events. */
+#define ITERATION_STREAMS_MAX    (2 * FRAMES_SLICE_STREAMS)
+#define ITERATION_BYTES_MAX      (8 * NK_BRIDGE_READ_BYTES)
+#define ITERATION_EVENTS_MAX     (4 * ITERATION_STREAMS_MAX)
 
 /* The number of responses after which the socket pairs are emptied. Each response is a separate
  * write, and a pair holds only a few hundred writes. */
@@ -47,7 +50,7 @@
 #define HEALTH_POLL_US           (100 * NK_US_PER_MS)
 
 /* The interval between the periodic tasks. A worker that misses several of them is stuck. */
-#define HEARTBEAT_US             (500 * NK_US_PER_MS)
+#define HEARTBEAT_US             NK_BRIDGE_CHECK_US
 #define STUCK_US                 (4 * HEARTBEAT_US)
 
 /* How long shutdown waits for partially received calls. The message normally follows the metadata
@@ -75,17 +78,19 @@ static void server_stopped(struct frontend_tag *tag, bool ok)
 void frontend_worker_init(struct frontend_worker *worker, struct gateway_grpc *frontend,
                           grpc_server *server)
 {
-    const struct bridge_options options = {
+    const struct nk_bridge_options options = {
+        .protocol = &http2_protocol,
+        .ctx = &worker->connections,
         .poller = &worker->poller,
-        .table = &frontend->connections,
-        .metrics = &frontend->read_metrics,
+        .budget = frontend->options.budget,
         .clock = frontend->options.clock,
+        .audit = frontend->options.audit,
         .tls = frontend->options.tls,
-        .attach = attach_connection,
-        .ctx = worker,
     };
     worker->frontend = frontend;
-    worker->bridge = bridge_new(&options);
+    http2_connections_init(&worker->connections, options.clock, attach_connection, worker);
+    worker->bridge = nk_bridge_new(&options);
+    nk_reclaim_queue_init(&worker->reclaimed, options.budget, nk_poller_waker(&worker->poller));
     worker->server = server;
     worker->queue = grpc_completion_queue_create_for_next(NULL);
     grpc_server_register_completion_queue(server, worker->queue, NULL);
@@ -94,17 +99,16 @@ void frontend_worker_init(struct frontend_worker *worker, struct gateway_grpc *f
 
     /* The server holds the first reference. */
     atomic_init(&worker->ref_count, 1);
-    frontend_unary_init(&worker->unary);
+    nk_mpsc_init(&worker->unary.responses);
     nk_list_init(&worker->health_watches);
-    nk_list_init(&worker->multi_watch_calls);
-    nk_list_init(&worker->revoked_calls);
-    poller_wake(&worker->poller);
+    nk_list_init(&worker->calls);
+    nk_poller_wake(&worker->poller);
 }
 
 void frontend_worker_deinit(struct frontend_worker *worker)
 {
-    bridge_free(worker->bridge);
-    frontend_unary_deinit(&worker->unary);
+    nk_bridge_free(worker->bridge);
+    http2_connections_deinit(&worker->connections);
     grpc_server_destroy(worker->server);
     grpc_completion_queue_destroy(worker->queue);
 }
@@ -131,9 +135,9 @@ static uint64_t run_periodic_tasks(struct frontend_worker *worker, uint64_t now_
     struct gateway_grpc *frontend = worker->frontend;
     if (now_us >= atomic_load(&worker->heartbeat_us) + HEARTBEAT_US) {
         atomic_store(&worker->heartbeat_us, now_us);
-        bridge_close_expired(worker->bridge, now_us);
-        frontend_multi_watch_reauthorize(worker);
-        if (owns_listener(worker) && listener_check(&frontend->listener) &&
+        nk_bridge_check_stalls(worker->bridge, now_us);
+        frontend_check_calls(worker, now_us);
+        if (owns_listener(worker) && nk_listener_check(&frontend->listener) &&
             are_workers_running(frontend, now_us)) {
             gateway_record_port_heartbeat(frontend->gateway);
         }
@@ -153,7 +157,7 @@ static void enter_state(struct frontend_worker *worker, enum frontend_worker_sta
 {
     worker->state = state;
     worker->state_deadline_us = deadline_us;
-    poller_wake(&worker->poller);
+    nk_poller_wake(&worker->poller);
 }
 
 /* Takes the next step of a shutdown if it is due. Returns the time at which the current step times
@@ -168,17 +172,17 @@ static uint64_t advance_shutdown(struct frontend_worker *worker, uint64_t now_us
             return UINT64_MAX;
         }
         if (owns_listener(worker)) {
-            listener_close(&frontend->listener);
+            nk_listener_close(&frontend->listener);
         }
         /* New streams are hidden before the server shuts down, because gRPC would then fail them
          * with CANCELLED, which clients do not retry. */
-        bridge_stop(worker->bridge);
+        worker->connections.is_stopping = true;
+        nk_bridge_stop(worker->bridge);
         enter_state(worker, FRONTEND_WORKER_AWAITING_PARTIAL_CALLS,
                     now_us + PARTIAL_CALL_TIMEOUT_US);
         break;
     case FRONTEND_WORKER_AWAITING_PARTIAL_CALLS:
-        if (has_timed_out ||
-            worker->arrived_count >= bridge_progress(worker->bridge)->stream_count) {
+        if (has_timed_out || worker->arrived_count >= worker->connections.progress.stream_count) {
             frontend_tsan_release(&worker->stopped_tag);
             grpc_server_shutdown_and_notify(worker->server, worker->queue, &worker->stopped_tag);
             enter_state(worker, FRONTEND_WORKER_DRAINING, UINT64_MAX);
@@ -198,8 +202,8 @@ static uint64_t advance_shutdown(struct frontend_worker *worker, uint64_t now_us
         }
         break;
     case FRONTEND_WORKER_FLUSHING:
-        if (has_timed_out || bridge_connection_count(worker->bridge) == 0) {
-            bridge_disconnect_all(worker->bridge);
+        if (has_timed_out || nk_bridge_connection_count(worker->bridge) == 0) {
+            nk_bridge_disconnect_all(worker->bridge);
             enter_state(worker, FRONTEND_WORKER_DISCONNECTED, UINT64_MAX);
         }
         break;
@@ -232,11 +236,11 @@ static size_t handle_completions(struct frontend_worker *worker)
             fruitless_count = 0;
         } else if (event.type == GRPC_QUEUE_SHUTDOWN) {
             worker->is_queue_shut_down = true;
-        } else if (worker->polled_output_count < bridge_progress(worker->bridge)->output_count) {
+        } else if (worker->polled_output_count < nk_bridge_progress(worker->bridge)->output_count) {
             worker->polled_output_count++;
         } else {
             size_t previous_count = unread_count;
-            unread_count = bridge_unread_count(worker->bridge);
+            unread_count = nk_bridge_unread_count(worker->bridge);
             fruitless_count = unread_count < previous_count ? 0 : fruitless_count + 1;
         }
     }
@@ -247,35 +251,44 @@ static size_t handle_completions(struct frontend_worker *worker)
  * sockets. */
 static size_t transfer_data(struct frontend_worker *worker)
 {
-    bridge_suspend_input(worker->bridge, true);
     while (frontend_unary_send_responses(worker, RESPONSES_PER_BRIDGE)) {
-        (void)poller_dispatch(&worker->poller);
+        (void)nk_poller_dispatch(&worker->poller);
     }
+    size_t socket_count = nk_poller_dispatch(&worker->poller);
 
     /* Requests wait in the sockets, where they exert backpressure, rather than inside gRPC. */
-    bridge_suspend_input(worker->bridge, worker->has_backlog);
-    return poller_dispatch(&worker->poller);
+    const struct http2_progress *input = &worker->connections.progress;
+    const struct http2_progress before = *input;
+    while (
+        !worker->has_backlog && input->stream_count - before.stream_count < ITERATION_STREAMS_MAX &&
+        input->bytes - before.bytes < ITERATION_BYTES_MAX && nk_bridge_read_next(worker->bridge)) {
+        socket_count++;
+    }
+    return socket_count;
 }
 
 /* Performs steps 1 to 3, and sets the delay after which to poll gRPC again. */
 static void serve_connections(struct frontend_worker *worker)
 {
-    const struct bridge_progress *progress = bridge_progress(worker->bridge);
-    const struct bridge_progress before = *progress;
+    const struct nk_bridge_progress *progress = nk_bridge_progress(worker->bridge);
+    const struct nk_bridge_progress before = *progress;
+    const struct http2_progress *input = &worker->connections.progress;
+    const struct http2_progress input_before = *input;
     uint64_t arrived_before = worker->arrived_count;
-    bool is_woken = poller_take_wakeup(&worker->poller);
+    bool is_woken = nk_poller_take_wakeup(&worker->poller);
     size_t socket_count = transfer_data(worker);
     size_t event_count = handle_completions(worker);
     worker->has_backlog = event_count == ITERATION_EVENTS_MAX;
 
     /* Another thread is at work if input is still unread, if a message has caused no event, or if
      * output has appeared that this worker has not caused. */
-    bool has_unread = bridge_unread_count(worker->bridge) > 0;
+    bool has_unread = nk_bridge_unread_count(worker->bridge) > 0;
     bool has_output = progress->output_count > before.output_count;
     bool expects_event =
         (has_unread && socket_count > 0) ||
-        progress->request_count - before.request_count > worker->arrived_count - arrived_before ||
-        progress->message_read_count - before.message_read_count > event_count ||
+        input->request_count - input_before.request_count >
+            worker->arrived_count - arrived_before ||
+        input->message_read_count - input_before.message_read_count > event_count ||
         (has_output && !is_woken && !worker->expects_output);
     worker->expects_output = event_count > 0 || progress->input_count > before.input_count;
     bool is_active = is_woken || has_unread || socket_count + event_count > 0;
@@ -289,24 +302,28 @@ void frontend_worker_iterate(struct frontend_worker *worker)
     serve_connections(worker);
     uint64_t now_us = nk_mono_us(&worker->frontend->options.clock);
     uint64_t next_us = now_us + worker->recheck_us;
-    next_us = nk_min_u64(next_us, frontend_unary_submit(worker, now_us));
+    if (worker->unary.has_requests) {
+        worker->unary.has_requests = false;
+        gateway_wake(worker->frontend->gateway);
+    }
     next_us = nk_min_u64(next_us, run_periodic_tasks(worker, now_us));
-    next_us = nk_min_u64(next_us, bridge_tick(worker->bridge, now_us));
+    frontend_cancel_reclaimed_calls(worker);
+    nk_bridge_tick(worker->bridge);
     next_us = nk_min_u64(next_us, advance_shutdown(worker, now_us));
-    poller_set_deadline(&worker->poller, next_us, now_us);
+    nk_poller_set_deadline(&worker->poller, next_us, now_us);
 }
 
 bool frontend_worker_has_work(struct frontend_worker *worker)
 {
-    return worker->has_backlog || poller_is_woken(&worker->poller);
+    return worker->has_backlog || nk_poller_is_woken(&worker->poller);
 }
 
 void frontend_worker_run(struct frontend_worker *worker)
 {
-    poller_claim(&worker->poller);
+    nk_poller_claim(&worker->poller);
     while (worker->state != FRONTEND_WORKER_DISCONNECTED || !worker->is_queue_shut_down) {
         if (!frontend_worker_has_work(worker)) {
-            poller_wait(&worker->poller);
+            nk_poller_wait(&worker->poller);
         }
         frontend_worker_iterate(worker);
     }

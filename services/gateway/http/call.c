@@ -18,9 +18,7 @@
 static const struct nk_http_field no_store = {"Cache-Control", "no-store"};
 
 struct call {
-    struct gateway_request request;
-    struct gateway *gateway;
-    struct nk_http_exchange *exchange;
+    struct http_call base;
     struct nk_buf message;
 
     /* The If-None-Match headers of a read, or empty. */
@@ -31,10 +29,10 @@ static void call_done(struct gateway_request *request);
 static void respond_to_read(const struct call *call, const struct http_result *result);
 static void respond_to_write(const struct call *call, const struct http_result *result);
 
-void http_call_read_caller(struct gateway *gateway, struct nk_http_exchange *exchange,
-                           struct gateway_caller *out_caller)
+void http_call_read_caller(struct nk_http_exchange *exchange, struct gateway_caller *out_caller)
 {
-    *out_caller = (struct gateway_caller){.address = exchange->peer};
+    *out_caller = (struct gateway_caller){
+        .address = exchange->peer, .account = exchange->account, .user = exchange->user};
     size_t count;
     struct nk_bytes value = exchange->ops->header(exchange, "Authorization", &count);
     if (count > 0) {
@@ -47,21 +45,27 @@ void http_call_read_caller(struct gateway *gateway, struct nk_http_exchange *exc
     }
     static_assert(sizeof out_caller->credential <= sizeof exchange->credential,
                   "the exchange must hold a credential");
-    if (exchange->share_user == NK_SHARE_NONE) {
-        gateway_identify(gateway, out_caller);
-        exchange->share_user = out_caller->user;
-        memcpy(exchange->credential, &out_caller->credential, sizeof out_caller->credential);
-    } else {
-        out_caller->user = exchange->share_user;
-        memcpy(&out_caller->credential, exchange->credential, sizeof out_caller->credential);
+    memcpy(&out_caller->credential, exchange->credential, sizeof out_caller->credential);
+}
+
+bool http_call_identify(void *gateway, struct nk_http_exchange *exchange)
+{
+    struct gateway_caller caller;
+    http_call_read_caller(exchange, &caller);
+    if (!gateway_identify(gateway, &caller)) {
+        http_call_respond_error(exchange, NK_BUSY, "OVERLOADED: " GATEWAY_REJECTED_TEXT);
+        return false;
     }
+    exchange->user = caller.user;
+    memcpy(exchange->credential, &caller.credential, sizeof caller.credential);
+    return true;
 }
 
 bool http_call_authorize(struct gateway *gateway, struct nk_http_exchange *exchange,
                          enum gateway_permission permission, struct nk_bytes key)
 {
     struct gateway_caller caller;
-    http_call_read_caller(gateway, exchange, &caller);
+    http_call_read_caller(exchange, &caller);
     char memory[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
@@ -72,51 +76,69 @@ bool http_call_authorize(struct gateway *gateway, struct nk_http_exchange *excha
     return err == NK_OK;
 }
 
+void *http_call_new(struct gateway *gateway, struct nk_http_exchange *exchange, size_t size)
+{
+    struct http_call *call = nk_alloc_zero(1, size);
+    call->gateway = gateway;
+    call->exchange = exchange;
+    http_call_read_caller(exchange, &call->request.caller);
+    exchange->state = call;
+    return call;
+}
+
+static void cancel_call(struct nk_http_exchange *exchange)
+{
+    struct http_call *call = exchange->state;
+    gateway_cancel(call->gateway, &call->request);
+}
+
+void http_call_start(struct http_call *call)
+{
+    struct gateway_request *request = &call->request;
+    struct nk_http_exchange *exchange = call->exchange;
+    request->charge = exchange->charge;
+
+    /* The server has already charged the copies of the body. */
+    size_t size = request->message.size - nk_min_size(request->message.size, exchange->body.size);
+    if (nk_charge_grow(request->charge, GATEWAY_REQUEST_BYTES + GATEWAY_REQUEST_COPIES * size)) {
+        exchange->cancel = cancel_call;
+        gateway_submit(call->gateway, request);
+    } else {
+        gateway_request_set_error(request, NK_BUSY, GATEWAY_REJECTED_TEXT);
+        gateway_count_rejection(call->gateway, request->op);
+        request->done(request);
+    }
+}
+
 void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange,
                       const struct http_request *request)
 {
-    struct call *call = nk_alloc_zero(1, sizeof *call);
-    call->gateway = gateway;
-    call->exchange = exchange;
+    struct call *call = http_call_new(gateway, exchange, sizeof *call);
     http_message_write(request, exchange->body, &call->message);
-    http_call_read_caller(gateway, exchange, &call->request.caller);
     if (request->op == GATEWAY_OP_GET) {
         exchange->ops->join_headers(exchange, "If-None-Match", &call->if_none_match);
     }
-    call->request.op = request->op;
-    call->request.message = nk_buf_bytes(&call->message);
+    call->base.request.op = request->op;
+    call->base.request.message = nk_buf_bytes(&call->message);
 
     /* Use the configured request timeout. */
-    call->request.deadline_us = UINT64_MAX;
-    call->request.done = call_done;
-    call->request.keeps_response = true;
-    gateway_submit(gateway, &call->request);
-}
-
-static void release_charge(void *gateway, void *charge)
-{
-    gateway_release_response(gateway, charge);
-}
-
-void http_call_hold_charge(struct gateway *gateway, struct nk_http_exchange *exchange,
-                           const struct gateway_request *request)
-{
-    if (request->charge != NULL) {
-        exchange->finished = release_charge;
-        exchange->finished_ctx = gateway;
-        exchange->finished_argument = request->charge;
-    }
+    call->base.request.deadline_us = UINT64_MAX;
+    call->base.request.done = call_done;
+    http_call_start(&call->base);
 }
 
 /* Sends the response. Runs on the event loop thread, or on the HTTP thread if the gateway rejects
  * the request immediately. */
 static void call_done(struct gateway_request *request)
 {
-    struct call *call = NK_CONTAINER_OF(request, struct call, request);
-    http_call_hold_charge(call->gateway, call->exchange, request);
+    struct call *call = NK_CONTAINER_OF(request, struct call, base.request);
+
+    /* The server may free the call as soon as it has the response. */
+    struct nk_buf message = call->message;
+    struct nk_buf if_none_match = call->if_none_match;
     struct http_result result;
     if (request->err != NK_OK) {
-        http_call_respond_error(call->exchange, request->err, request->text);
+        http_call_respond_error(call->base.exchange, request->err, request->text);
     } else if (http_message_read(request->op, request->response, &result)) {
         if (request->op == GATEWAY_OP_GET) {
             respond_to_read(call, &result);
@@ -124,16 +146,15 @@ static void call_done(struct gateway_request *request)
             respond_to_write(call, &result);
         }
     } else {
-        http_call_reject_response(call->gateway, call->exchange);
+        http_call_reject_response(call->base.gateway, call->base.exchange);
     }
-    nk_buf_deinit(&call->message);
-    nk_buf_deinit(&call->if_none_match);
-    nk_free(call);
+    nk_buf_deinit(&message);
+    nk_buf_deinit(&if_none_match);
 }
 
 static void respond_to_read(const struct call *call, const struct http_result *result)
 {
-    struct nk_http_exchange *exchange = call->exchange;
+    struct nk_http_exchange *exchange = call->base.exchange;
     if (!result->found) {
         http_call_respond_error(exchange, NK_NOT_FOUND, "no such key");
         return;
@@ -164,18 +185,18 @@ static void respond_to_write(const struct call *call, const struct http_result *
         [GATEWAY_OP_DELETE] = &norikv__v1__delete_response__descriptor,
         [GATEWAY_OP_INCREMENT] = &norikv__v1__increment_response__descriptor,
     };
-    const struct gateway_request *request = &call->request;
+    const struct gateway_request *request = &call->base.request;
     ProtobufCMessage *response = protobuf_c_message_unpack(
         types[request->op], NULL, request->response.size, request->response.data);
     if (response == NULL) {
-        http_call_reject_response(call->gateway, call->exchange);
+        http_call_reject_response(call->base.gateway, call->base.exchange);
         return;
     }
 
     /* A deleted key has no entity tag. */
     char etag[HTTP_ETAG_BYTES];
     http_etag_write(&result->version, etag);
-    http_call_respond_message(call->exchange, 200, response, 0,
+    http_call_respond_message(call->base.exchange, 200, response, 0,
                               request->op == GATEWAY_OP_DELETE ? NULL : etag);
     protobuf_c_message_free_unpacked(response, NULL);
 }

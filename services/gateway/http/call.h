@@ -1,25 +1,38 @@
 #pragma once
 
-/* Submits /kv/{key} requests to the gateway and sends the responses. */
+/* Submits requests to the gateway, and sends the responses of /kv/{key}. */
 
 #include "services/gateway/http/request.h"
 
 struct nk_http_exchange;
+
+/* A request of the gateway. It is the first member of the exchange's `state`, which the server
+ * frees, so it must not be used after the response. */
+struct http_call {
+    struct gateway_request request;
+    struct gateway *gateway;
+    struct nk_http_exchange *exchange;
+};
+
+/* Allocates the exchange's state as a zeroed struct of `size` bytes that starts with an http_call,
+ * and sets the caller of its request. Must be called on the HTTP thread. */
+void *http_call_new(struct gateway *gateway, struct nk_http_exchange *exchange, size_t size);
+
+/* Charges and submits a request, and cancels it if the charge is reclaimed. If the request does not
+ * fit, `done` receives NK_BUSY immediately. Must be called on the HTTP thread. */
+void http_call_start(struct http_call *call);
 
 /* Submits a request. The response is produced on the event loop thread, or immediately if the
  * gateway is shutting down. */
 void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange,
                       const struct http_request *request);
 
-/* Reads the client's address and credentials, and identifies its user once per exchange. Must be
- * called on the HTTP thread. */
-void http_call_read_caller(struct gateway *gateway, struct nk_http_exchange *exchange,
-                           struct gateway_caller *out_caller);
+/* Implements the identify() callback of the handler. */
+bool http_call_identify(void *gateway, struct nk_http_exchange *exchange);
 
-/* Makes the server release the charge of the request's response, if any, when the exchange has
- * finished. Must be called from the request's `done` callback, before responding. */
-void http_call_hold_charge(struct gateway *gateway, struct nk_http_exchange *exchange,
-                           const struct gateway_request *request);
+/* Reads the client's address and credentials, and the user that http_call_identify has found. Must
+ * be called on the HTTP thread. */
+void http_call_read_caller(struct nk_http_exchange *exchange, struct gateway_caller *out_caller);
 
 /* Sends a message of the key-value API as JSON. `json_flags` are those of nk_data_json_write, and
  * `etag` may be NULL. Thread-safe. */

@@ -34,7 +34,7 @@ static void reject_method(struct nk_http_exchange *exchange, const char *allowed
 static bool authorize_server_route(void *gateway, struct nk_http_exchange *exchange)
 {
     struct gateway_caller caller;
-    http_call_read_caller(gateway, exchange, &caller);
+    http_call_read_caller(exchange, &caller);
     enum gateway_permission permission = strcmp(exchange->path, "/settings") == 0
                                              ? GATEWAY_PERMISSION_OPERATE
                                              : GATEWAY_PERMISSION_VIEW;
@@ -50,11 +50,7 @@ static void wait_for_users(void *gateway, struct nk_http_exchange *exchange)
 static bool route_request(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
 {
     struct gateway *gateway = ctx;
-    if (gateway_has_users(gateway)) {
-        /* The server needs the user before it reads the body or passes on the request. */
-        struct gateway_caller caller;
-        http_call_read_caller(gateway, exchange, &caller);
-    }
+    exchange->body_copies = GATEWAY_REQUEST_COPIES;
     if (http_page_find(exchange->path) != NULL) {
         if (strcmp(exchange->method, "GET") != 0 && strcmp(exchange->method, "HEAD") != 0) {
             reject_method(exchange, "GET, HEAD");
@@ -135,7 +131,7 @@ static bool authorize_before_body(struct gateway *gateway, struct nk_http_exchan
                                   enum gateway_permission permission, struct nk_bytes key)
 {
     struct gateway_caller caller;
-    http_call_read_caller(gateway, exchange, &caller);
+    http_call_read_caller(exchange, &caller);
     return gateway_must_wait(gateway, &caller) ||
            http_call_authorize(gateway, exchange, permission, key);
 }
@@ -242,6 +238,10 @@ static void reject_method(struct nk_http_exchange *exchange, const char *allowed
 
 struct nk_http_handler gateway_http_handler(struct gateway *gateway)
 {
-    return (struct nk_http_handler){route_request, serve_request, gateway, authorize_server_route,
-                                    wait_for_users};
+    return (struct nk_http_handler){.begin = route_request,
+                                    .request = serve_request,
+                                    .ctx = gateway,
+                                    .identify = http_call_identify,
+                                    .authorize = authorize_server_route,
+                                    .wait = wait_for_users};
 }

@@ -1,6 +1,5 @@
 #include "services/gateway/http/json_call.h"
 
-#include "common/base/alloc.h"
 #include "common/base/units.h"
 #include "common/env/http.h"
 #include "proto/frame.h"
@@ -14,21 +13,13 @@
 #define ARENA_BYTES_MAX   (4 * NK_RESPONSE_BYTES_MAX)
 
 struct json_call {
-    struct gateway_request request;
-    struct gateway *gateway;
-    struct nk_http_exchange *exchange;
+    struct http_call base;
     const struct http_json_route *route;
     unsigned json_flags;
 
     /* The packed request until the gateway completes it, and then the packed response. */
     struct nk_buf message;
 };
-
-static void free_call(struct json_call *call)
-{
-    nk_buf_deinit(&call->message);
-    nk_free(call);
-}
 
 static unsigned status_of(const ProtobufCMessage *response)
 {
@@ -40,7 +31,7 @@ static unsigned status_of(const ProtobufCMessage *response)
 /* Runs on the HTTP thread. */
 static void encode_response(struct nk_http_exchange *exchange)
 {
-    struct json_call *call = exchange->user;
+    struct json_call *call = exchange->state;
     struct nk_arena arena;
     nk_arena_init(&arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
     const ProtobufCMessage *response =
@@ -51,43 +42,36 @@ static void encode_response(struct nk_http_exchange *exchange)
         http_call_respond_error(exchange, NK_CORRUPT, "failed to decode the response");
     }
     nk_arena_deinit(&arena);
-    free_call(call);
+    nk_buf_deinit(&call->message);
 }
 
-/* Runs on the event loop thread, or on the HTTP thread if the gateway is shutting down. */
+/* Runs on the event loop thread, or on the HTTP thread if the request is rejected at once. */
 static void finish_json_call(struct gateway_request *request)
 {
-    struct json_call *call = NK_CONTAINER_OF(request, struct json_call, request);
-    struct nk_http_exchange *exchange = call->exchange;
+    struct json_call *call = NK_CONTAINER_OF(request, struct json_call, base.request);
+    struct nk_http_exchange *exchange = call->base.exchange;
+    nk_buf_deinit(&call->message);
     if (request->err != NK_OK) {
         http_call_respond_error(exchange, request->err, request->text);
-        free_call(call);
         return;
     }
-    http_call_hold_charge(call->gateway, exchange, request);
-    nk_buf_clear(&call->message);
     nk_buf_append(&call->message, request->response);
-    exchange->user = call;
     exchange->ops->defer(exchange, encode_response);
 }
 
 void http_json_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange,
                            struct http_json_request *request)
 {
-    struct json_call *call = nk_alloc_zero(1, sizeof *call);
-    call->gateway = gateway;
-    call->exchange = exchange;
+    struct json_call *call = http_call_new(gateway, exchange, sizeof *call);
     call->route = request->route;
     call->json_flags = request->json_flags;
     call->message = request->message;
     nk_buf_init(&request->message);
-    http_call_read_caller(gateway, exchange, &call->request.caller);
-    call->request.op = request->route->op;
-    call->request.message = nk_buf_bytes(&call->message);
+    call->base.request.op = request->route->op;
+    call->base.request.message = nk_buf_bytes(&call->message);
 
     /* Use the configured request timeout. */
-    call->request.deadline_us = UINT64_MAX;
-    call->request.done = finish_json_call;
-    call->request.keeps_response = true;
-    gateway_submit(gateway, &call->request);
+    call->base.request.deadline_us = UINT64_MAX;
+    call->base.request.done = finish_json_call;
+    http_call_start(&call->base);
 }

@@ -2,7 +2,6 @@
 
 #include <string.h>
 
-#include "common/base/alloc.h"
 #include "common/base/units.h"
 #include "common/service/json.h"
 #include "proto/norikv/v1/admin.pb-c.h"
@@ -13,9 +12,7 @@ extern const uint8_t http_status_html[];
 extern const size_t http_status_html_size;
 
 struct page_call {
-    struct gateway_request request;
-    struct gateway *gateway;
-    struct nk_http_exchange *exchange;
+    struct http_call base;
     struct nk_http_client client;
     const struct http_page *page;
 };
@@ -36,7 +33,7 @@ static void respond_with_json(struct page_call *call, struct nk_buf *body)
 {
     const struct nk_http_response response = {
         .status = 200, .content_type = "application/json", .body = nk_buf_bytes(body)};
-    call->exchange->ops->respond(call->exchange, &response);
+    call->base.exchange->ops->respond(call->base.exchange, &response);
     nk_buf_deinit(body);
 }
 
@@ -57,20 +54,20 @@ static void respond_with_status_page(struct page_call *call)
         .field_count = 1,
         .body = nk_bytes_of(http_status_html, http_status_html_size),
     };
-    call->exchange->ops->respond(call->exchange, &response);
+    call->base.exchange->ops->respond(call->base.exchange, &response);
 }
 
 static void respond_with_cluster_view(struct page_call *call)
 {
     struct nk_buf body = {0};
-    gateway_view_json(call->gateway, &call->client, &body);
+    gateway_view_json(call->base.gateway, &call->client, &body);
     respond_with_json(call, &body);
 }
 
 static void respond_with_targets(struct page_call *call)
 {
     struct nk_buf body = {0};
-    gateway_targets_json(call->gateway, &call->client, &body);
+    gateway_targets_json(call->base.gateway, &call->client, &body);
     respond_with_json(call, &body);
 }
 
@@ -90,11 +87,11 @@ static const char *target_health_name(Norikv__V1__BackupStatus__TargetHealth hea
 
 static void respond_with_backup_status(struct page_call *call)
 {
-    struct nk_bytes packed = call->request.response;
+    struct nk_bytes packed = call->base.request.response;
     Norikv__V1__BackupStatus *status =
         norikv__v1__backup_status__unpack(NULL, packed.size, packed.data);
     if (status == NULL) {
-        http_call_reject_response(call->gateway, call->exchange);
+        http_call_reject_response(call->base.gateway, call->base.exchange);
         return;
     }
     struct nk_buf body = {0};
@@ -122,24 +119,24 @@ static void respond_with_backup_status(struct page_call *call)
 
 static void respond_with_placement(struct page_call *call)
 {
-    struct nk_bytes packed = call->request.response;
+    struct nk_bytes packed = call->base.request.response;
     Norikv__V1__Placement *placement =
         norikv__v1__placement__unpack(NULL, packed.size, packed.data);
     if (placement == NULL) {
-        http_call_reject_response(call->gateway, call->exchange);
+        http_call_reject_response(call->base.gateway, call->base.exchange);
         return;
     }
-    http_call_respond_message(call->exchange, 200, &placement->base, 0, NULL);
+    http_call_respond_message(call->base.exchange, 200, &placement->base, 0, NULL);
     norikv__v1__placement__free_unpacked(placement, NULL);
 }
 
 static void respond_with_problems(struct page_call *call)
 {
-    struct nk_bytes packed = call->request.response;
+    struct nk_bytes packed = call->base.request.response;
     Norikv__V1__GetProblemsResponse *response =
         norikv__v1__get_problems_response__unpack(NULL, packed.size, packed.data);
     if (response == NULL) {
-        http_call_reject_response(call->gateway, call->exchange);
+        http_call_reject_response(call->base.gateway, call->base.exchange);
         return;
     }
 
@@ -147,7 +144,7 @@ static void respond_with_problems(struct page_call *call)
     Norikv__V1__GetProblemsResponse problems = *response;
     problems.placement = NULL;
     problems.backup = NULL;
-    http_call_respond_message(call->exchange, 200, &problems.base, 0, NULL);
+    http_call_respond_message(call->base.exchange, 200, &problems.base, 0, NULL);
     norikv__v1__get_problems_response__free_unpacked(response, NULL);
 }
 
@@ -171,27 +168,23 @@ const struct http_page *http_page_find(const char *path)
 
 static void finish_page_call(struct gateway_request *request)
 {
-    struct page_call *call = NK_CONTAINER_OF(request, struct page_call, request);
+    struct page_call *call = NK_CONTAINER_OF(request, struct page_call, base.request);
     if (request->err == NK_OK) {
         call->page->respond(call);
     } else {
-        http_call_respond_error(call->exchange, request->err, request->text);
+        http_call_respond_error(call->base.exchange, request->err, request->text);
     }
-    nk_free(call);
 }
 
 void http_page_serve(struct gateway *gateway, struct nk_http_exchange *exchange,
                      const struct http_page *page)
 {
     size_t count;
-    struct page_call *call = nk_alloc_zero(1, sizeof *call);
-    call->gateway = gateway;
-    call->exchange = exchange;
+    struct page_call *call = http_call_new(gateway, exchange, sizeof *call);
     call->client =
         (struct nk_http_client){exchange->ops->header(exchange, "Host", &count), exchange->peer};
     call->page = page;
-    struct gateway_request *request = &call->request;
-    http_call_read_caller(gateway, exchange, &request->caller);
+    struct gateway_request *request = &call->base.request;
 
     /* Authorize on this thread if possible, so that the status page remains available while the
      * event loop is stalled or shutting down. */
@@ -210,13 +203,13 @@ void http_page_serve(struct gateway *gateway, struct nk_http_exchange *exchange,
          * abandoned requests accumulate. */
         request->deadline_us = gateway_default_deadline_us(gateway);
         request->done = finish_page_call;
-        gateway_submit(gateway, request);
+        http_call_start(&call->base);
     }
 }
 
 static void retry_exchange(struct page_call *call)
 {
-    call->exchange->ops->retry(call->exchange);
+    call->base.exchange->ops->retry(call->base.exchange);
 }
 
 void http_page_wait_for_users(struct gateway *gateway, struct nk_http_exchange *exchange)

@@ -4,17 +4,17 @@
 
 #include "services/gateway/http/watch.h"
 
+#include <pthread.h>
+
 #include "common/base/alloc.h"
 #include "common/base/units.h"
 
 #include "services/gateway/http/call.h"
 #include "services/gateway/http/watch_format.h"
-#include "services/gateway/request/watch_orphans.h"
 
 struct queued_response {
     struct nk_list link;
     struct watch_response body;
-    struct watch_orphan orphan;
 };
 
 struct event_stream {
@@ -27,23 +27,19 @@ struct event_stream {
     _Atomic int ref_count;
 
     /* Only the watch's callbacks access these fields. `exchange` is NULL after the first response,
-     * and `stream` is NULL unless the server has accepted the stream. */
+     * and `stream` is NULL until then. */
     struct nk_http_exchange *exchange;
     struct nk_http_stream *stream;
 
     /* The first of `responses` while the HTTP thread is encoding it with `writer`, or NULL. */
     struct queued_response *current;
     struct http_watch_writer writer;
-    struct watch_orphan_owner orphans;
 
     /* Protects the remaining fields. */
     pthread_mutex_t lock;
 
     /* The unsent responses, oldest first. */
     struct nk_list responses;
-
-    /* Set when the HTTP stream has closed. */
-    bool is_closed;
 
     /* Set when the watch has closed, after which `err` and `text` do not change. */
     bool has_ended;
@@ -54,7 +50,6 @@ struct event_stream {
 static void free_response(struct queued_response *response)
 {
     nk_list_remove(&response->link);
-    watch_orphan_remove(&response->orphan);
     watch_response_deinit(&response->body);
     nk_free(response);
 }
@@ -108,12 +103,10 @@ static bool read_next_chunk(void *ctx, struct nk_buf *out)
     return progress != HTTP_WATCH_MALFORMED;
 }
 
-/* Removes the orphans at once, because the stream must not be aborted after this callback. */
 static void handle_stream_closed(void *ctx)
 {
     struct event_stream *events = ctx;
     (void)pthread_mutex_lock(&events->lock);
-    events->is_closed = true;
     free_responses(events);
     (void)pthread_mutex_unlock(&events->lock);
     gateway_watch_close(events->gateway, &events->watch);
@@ -135,10 +128,6 @@ static void start_event_stream(struct event_stream *events)
     atomic_fetch_add(&events->ref_count, 1);
     events->stream = events->exchange->ops->respond_stream(events->exchange, &response, &source);
     events->exchange = NULL;
-    if (events->stream == NULL) {
-        atomic_fetch_sub(&events->ref_count, 1);
-        gateway_watch_close(events->gateway, &events->watch);
-    }
 }
 
 static void queue_watch_response(struct gateway_watch *watch, const struct watch_response *body)
@@ -152,7 +141,7 @@ static void queue_watch_response(struct gateway_watch *watch, const struct watch
     (void)pthread_mutex_unlock(&events->lock);
     if (events->exchange != NULL) {
         start_event_stream(events);
-    } else if (events->stream != NULL) {
+    } else {
         events->stream->wake(events->stream);
     }
 }
@@ -170,25 +159,12 @@ static void queue_heartbeat(struct gateway_watch *watch, struct nk_bytes message
     }
 }
 
-static void abort_event_stream(struct watch_orphan_owner *owner)
-{
-    struct event_stream *events = NK_CONTAINER_OF(owner, struct event_stream, orphans);
-    events->stream->abort(events->stream);
-}
-
 static void end_event_stream(struct event_stream *events, enum nk_err err)
 {
-    watch_orphan_owner_init(&events->orphans, gateway_watch_orphans(events->gateway),
-                            abort_event_stream);
     (void)pthread_mutex_lock(&events->lock);
     events->has_ended = true;
     events->err = err;
     memcpy(events->text, events->watch.text, sizeof events->text);
-    if (!events->is_closed) {
-        NK_LIST_FOR_EACH (struct queued_response, response, &events->responses, link) {
-            watch_orphan_add(&response->orphan, &events->orphans, &response->body);
-        }
-    }
     (void)pthread_mutex_unlock(&events->lock);
     events->stream->release(events->stream);
 }
@@ -199,7 +175,7 @@ static void handle_watch_closed(struct gateway_watch *watch, enum nk_err err)
     struct event_stream *events = NK_CONTAINER_OF(watch, struct event_stream, watch);
     if (events->exchange != NULL) {
         http_call_respond_error(events->exchange, err, watch->text);
-    } else if (events->stream != NULL) {
+    } else {
         end_event_stream(events, err);
     }
     unref_event_stream(events);
@@ -228,6 +204,6 @@ void http_watch_serve(struct gateway *gateway, struct nk_http_exchange *exchange
     events->watch.responded = queue_watch_response;
     events->watch.heartbeat = queue_heartbeat;
     events->watch.closed = handle_watch_closed;
-    http_call_read_caller(gateway, exchange, &events->watch.caller);
+    http_call_read_caller(exchange, &events->watch.caller);
     gateway_watch_open(gateway, &events->watch);
 }

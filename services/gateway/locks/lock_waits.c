@@ -4,6 +4,7 @@
 #include "common/base/assert.h"
 #include "common/base/backoff.h"
 #include "common/base/heap.h"
+#include "common/base/map.h"
 #include "common/rpc/rpc_client.h"
 #include "common/service/copy_string.h"
 #include "proto/binary.h"
@@ -277,6 +278,9 @@ static void open_watch(struct lock *lock)
         .responded = handle_watch_response,
         .closed = handle_watch_closed,
     };
+
+    /* The watch can outlive the waiter's account. The charges of the waiters cover its memory. */
+    lock->watch.caller.account = NULL;
     lock->is_watching = true;
     lock->observed = LOCK_KEY_FREE;
     lock->term = 0;

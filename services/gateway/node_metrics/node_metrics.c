@@ -190,6 +190,12 @@ static void handle_request(void *ctx, struct nk_http_exchange *exchange)
     (void)curl_multi_wakeup(scraper->transfers);
 }
 
+static bool identify_client(void *ctx, struct nk_http_exchange *exchange)
+{
+    const struct node_metrics *scraper = ctx;
+    return scraper->fallback.identify(scraper->fallback.ctx, exchange);
+}
+
 static bool authorize_request(void *ctx, struct nk_http_exchange *exchange)
 {
     const struct node_metrics *scraper = ctx;
@@ -207,8 +213,12 @@ struct nk_http_handler node_metrics_handler(struct node_metrics *scraper, struct
 {
     scraper->gateway = gateway;
     scraper->fallback = fallback;
-    return (struct nk_http_handler){begin_request, handle_request, scraper, authorize_request,
-                                    wait_for_users};
+    return (struct nk_http_handler){.begin = begin_request,
+                                    .request = handle_request,
+                                    .ctx = scraper,
+                                    .identify = identify_client,
+                                    .authorize = authorize_request,
+                                    .wait = wait_for_users};
 }
 
 /* ---- Scrape thread ---- */

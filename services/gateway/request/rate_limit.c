@@ -20,7 +20,7 @@ static void free_full_buckets(struct rate_limit *limit, uint64_t now_ns)
     const struct nk_map_entry *entry;
     while ((entry = nk_map_next(&limit->full_ns, &position)) != NULL) {
         if (*(const uint64_t *)entry->value <= now_ns) {
-            nk_share_user user;
+            nk_user_id user;
             memcpy(&user, entry->key, sizeof user);
             nk_free(nk_map_remove(&limit->full_ns, nk_map_key_u64(&user)));
         }
@@ -33,7 +33,7 @@ void rate_limit_deinit(struct rate_limit *limit)
     nk_map_deinit(&limit->full_ns);
 }
 
-bool rate_limit_charge(struct rate_limit *limit, nk_share_user user, size_t count, uint64_t now_us)
+bool rate_limit_charge(struct rate_limit *limit, nk_user_id user, size_t count, uint64_t now_us)
 {
     uint64_t now_ns = now_us * NS_PER_US;
     uint64_t *full_ns = nk_map_get(&limit->full_ns, nk_map_key_u64(&user));

@@ -4,7 +4,8 @@
  * equivalent to a token bucket that holds the requests of one second. This module performs no I/O
  * and is not thread-safe. */
 
-#include "common/base/share.h"
+#include "common/accounts/accounts.h"
+#include "common/base/map.h"
 
 /* The fields are private. */
 struct rate_limit {
@@ -20,4 +21,4 @@ void rate_limit_deinit(struct rate_limit *limit);
 /* Charges `count` requests to `user`, or returns false if its bucket is empty. The charge may
  * exceed the contents of the bucket, so that a batch that is larger than the rate can still run.
  * The rate must not be 0. */
-bool rate_limit_charge(struct rate_limit *limit, nk_share_user user, size_t count, uint64_t now_us);
+bool rate_limit_charge(struct rate_limit *limit, nk_user_id user, size_t count, uint64_t now_us);

@@ -2,20 +2,36 @@
 
 /* The types that the frontends and the gateway's modules exchange. */
 
+#include "common/accounts/accounts.h"
 #include "common/base/buf.h"
 #include "common/base/err.h"
 #include "common/base/heap.h"
 #include "common/base/limits.h"
 #include "common/base/list.h"
 #include "common/base/mpsc.h"
-#include "common/base/share.h"
 #include "common/secret/secret.h"
 #include "common/view/cluster.h"
 #include "common/service/service.h"
 #include "services/gateway/request/operations.h"
 #include "services/gateway/request/watch_response.h"
 
-#define GATEWAY_TEXT_BYTES_MAX ((size_t)256)
+#define GATEWAY_TEXT_BYTES_MAX       ((size_t)256)
+
+/* A response of up to this size needs no reservation. */
+#define GATEWAY_SMALL_RESPONSE_BYTES ((size_t)(4 * NK_KIB))
+
+/* The charge of a request is this fixed cost, which includes a small response, plus a multiple of
+ * its size. The copies are the message, its rewritten form and the frame to the shardhost. */
+#define GATEWAY_REQUEST_BYTES        ((size_t)(4 * NK_KIB) + GATEWAY_SMALL_RESPONSE_BYTES)
+#define GATEWAY_REQUEST_COPIES       3
+
+/* The charge of a watch of any kind is this fixed cost plus the size of its request. */
+#define GATEWAY_WATCH_BYTES          ((size_t)(4 * NK_KIB))
+
+/* The status message of work that the budget has rejected, and of work that it has reclaimed. */
+#define GATEWAY_REJECTED_TEXT        "the gateway has no capacity left for this user; retry later"
+#define GATEWAY_RECLAIMED_TEXT                                                                     \
+    "the gateway needed the memory, or the client had stalled; retry later"
 
 enum gateway_credential_kind {
     GATEWAY_CREDENTIAL_UNVERIFIED = 0,
@@ -47,9 +63,12 @@ struct gateway_caller {
     /* The Unix time at which the client certificate expires, or 0 if there is no certificate. */
     uint64_t certificate_expires_ms;
 
-    /* gateway_identify sets these fields. `user` selects the share of each pool that the caller
-     * uses, and grants no permission. */
-    nk_share_user user;
+    /* The account of the client's connection, or NULL if the work is not charged. The charge of the
+     * request or watch keeps it valid. */
+    struct nk_account *account;
+
+    /* gateway_identify sets these fields. `user` grants no permission. */
+    nk_user_id user;
     struct gateway_credential credential;
 };
 
@@ -62,13 +81,20 @@ static inline void gateway_caller_forget_proof(struct gateway_caller *caller)
     }
 }
 
-/* The state of a request or watch that is waiting for the user list (auth/wait_queue.h). */
-struct gateway_waiter {
-    struct nk_list link;
-    bool queued;
-    nk_share_user user;
-    size_t bytes;
-    uint64_t deadline_us;
+/* The memory for the response to a request, which all of its reads share (routing/dispatcher.c). */
+struct gateway_output {
+    enum { OUTPUT_SPECULATIVE, OUTPUT_WAITING, OUTPUT_RESERVED } state;
+
+    /* The number of reads in progress, and the memory that is reserved or awaited for them. */
+    size_t read_count;
+    size_t reserved_bytes;
+    uint64_t waiting_since_us;
+
+    /* The size of the results that a batch or scan has collected. */
+    size_t held_bytes;
+
+    /* The withheld reads. The list is initialized only while `read_count` is not 0. */
+    struct nk_list waiting;
 };
 
 /* A client request. The frontend owns it and must not move it between gateway_submit and `done`.
@@ -86,18 +112,17 @@ struct gateway_request {
     uint64_t deadline_us;
     void (*done)(struct gateway_request *request);
 
-    /* Set if the frontend keeps a copy of the response after `done`. See `charge`. */
-    bool keeps_response;
+    /* The open charge of the request, or NULL if the request is not charged. The frontend charges
+     * GATEWAY_REQUEST_BYTES and the copies of the message. The gateway adds its own state, and sets
+     * the output to the size of the response before `done`. The frontend closes the charge when it
+     * has sent the response, and cancels the request if the charge is reclaimed. */
+    struct nk_charge *charge;
 
     /* The result, which is valid during `done`. status.h maps `err` to a status, and `text` is a
      * human-readable UTF-8 message. On success, `response` is the packed response. */
     enum nk_err err;
     char text[GATEWAY_TEXT_BYTES_MAX];
     struct nk_bytes response;
-
-    /* If this is not NULL, the response counts against the gateway's memory until the frontend
-     * passes this pointer to gateway_release_response. It is set only if `keeps_response` is. */
-    struct response_charge *charge;
 
     /* The complete message if an admin error does not fit in `text`, for example because it
      * contains a long path. Otherwise NULL. */
@@ -106,12 +131,9 @@ struct gateway_request {
     /* Set if a batch has succeeded although some of its operations timed out or found no leader. */
     bool partly_unavailable;
 
-    /* Set if a read has waited for memory, so that its latency says nothing about other reads. */
-    bool waited_for_memory;
-
-    /* The part of the cost of a batch or scan (admission.h) whose work has completed. The frontend
-     * zeroes this field, and may read it at any time. */
-    _Atomic size_t completed_cost;
+    /* The time for which the reads of the request have waited for memory, which says nothing about
+     * the latency of other requests. */
+    uint64_t memory_wait_us;
 
     /* The leader's host:port if `err` is NK_NOT_LEADER and the leader is known. Otherwise empty. */
     char leader_hint[256];
@@ -119,7 +141,9 @@ struct gateway_request {
     /* The remaining fields are private to the gateway. The frontend must zero them. */
     struct nk_mpsc_node submit_node;
     struct nk_mpsc_node cancel_node;
-    struct gateway_waiter waiter;
+
+    /* The node in the heap of those that wait for the user list. */
+    struct nk_heap_node waiter;
 
     /* A value of enum gateway_progress. */
     _Atomic int progress;
@@ -127,6 +151,11 @@ struct gateway_request {
 
     /* The state of the module that is serving the request. */
     void *entry;
+
+    struct gateway_output output;
+
+    /* The load of the connection while the request counts toward it (deadlines.h), or NULL. */
+    struct connection_load *load;
 
     /* A copy of `message` whose idempotency key is scoped to the user. */
     struct nk_buf rewritten;
@@ -200,8 +229,7 @@ struct gateway_watch {
     void (*heartbeat)(struct gateway_watch *watch, struct nk_bytes response);
 
     /* The final callback. It may free the watch, subject to the rules of gateway_watch_close and
-     * gateway_watch_consumed. The responses that the frontend has not sent yet no longer count
-     * toward the gateway's memory limit. The frontend should still send them if
+     * gateway_watch_consumed. The frontend should still send its remaining responses if
      * gateway_watch_is_resumable(err), because the last one has the final resume token, and must
      * otherwise discard them. */
     void (*closed)(struct gateway_watch *watch, enum nk_err err);
@@ -211,9 +239,14 @@ struct gateway_watch {
     char text[GATEWAY_TEXT_BYTES_MAX];
 
     /* The remaining fields are private to the gateway. The subscriber must zero them. */
+    struct nk_charge charge;
+    bool is_accepted;
+    bool is_reclaimed;
     struct nk_mpsc_node node;
     struct nk_mpsc_node close_node;
-    struct gateway_waiter waiter;
+
+    /* The node in the heap of those that wait for the user list. */
+    struct nk_heap_node waiter;
     _Atomic int progress;
     void *entry;
     struct nk_heap_node heartbeat_timer;

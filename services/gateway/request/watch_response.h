@@ -1,42 +1,51 @@
 #pragma once
 
 /* The responses of key watches. A response consists of immutable, reference-counted buffers, so
- * that any number of watches can send an event without copying it. All functions are
- * thread-safe. */
+ * that any number of watches can send an event without copying it. The buffers of one user belong
+ * to a *pool*, which stores equal contents once and charges them to the user until they are freed.
+ * All functions are thread-safe. */
 
 #include <stdatomic.h>
 
+#include "common/accounts/accounts.h"
 #include "common/base/buf.h"
 
-/* The reasons for which the event loop holds a buffer (watch/buffer_pool.h). */
-enum watch_buffer_use {
-    /* The event is being offered to the watches of its key. */
-    WATCH_BUFFER_OFFERED,
-
-    /* The event is in the queue of a watch that cannot send it yet. */
-    WATCH_BUFFER_QUEUED,
-
-    /* The buffer is part of a response that the frontend has not consumed. */
-    WATCH_BUFFER_SENT,
-    WATCH_BUFFER_USE_COUNT,
-};
+/* The approximate size of a buffer's header and of its entry in the pool. */
+#define WATCH_BUFFER_OVERHEAD_BYTES ((size_t)192)
 
 /* One or more complete fields of a packed norikv.v1.WatchResponse. */
 struct watch_buffer {
+    /* These fields are private. */
     _Atomic size_t ref_count;
-
-    /* These fields are private to watch/buffer_pool.c. */
+    struct watch_pool *pool;
     uint64_t hash;
-    uint32_t use_counts[WATCH_BUFFER_USE_COUNT];
 
-    /* This field is private to watch_orphans.c. */
-    uint32_t orphan_count;
+    /* This field is private to watch/event_queue.c. */
+    size_t queued_count;
 
     size_t size;
     uint8_t data[];
 };
 
-/* Returns a copy of `bytes` with one reference. */
+/* Creates a pool. The sizes of its buffers are added to `gauge` until watch_pool_close. `budget`
+ * must outlive all of the buffers. */
+struct watch_pool *watch_pool_open(struct nk_budget *budget, nk_user_id user, uint64_t random_seed,
+                                   struct nk_gauge *gauge);
+
+/* Sets *pool to NULL. The pool and its charge remain until its last buffer has been freed. */
+void watch_pool_close(struct watch_pool **pool);
+
+/* Returns a new reference to a buffer with the contents of `bytes`. */
+struct watch_buffer *watch_pool_intern(struct watch_pool *pool, struct nk_bytes bytes);
+
+/* These functions charge and release other memory that the user's watches share. */
+void watch_pool_add(struct watch_pool *pool, size_t bytes);
+void watch_pool_remove(struct watch_pool *pool, size_t bytes);
+
+/* Returns all memory of the pool, including the overhead. */
+size_t watch_pool_bytes(const struct watch_pool *pool);
+
+/* Returns a copy of `bytes` that has one reference and is not charged. */
 struct watch_buffer *watch_buffer_new(struct nk_bytes bytes);
 
 /* Adds a reference and returns the buffer. */
@@ -57,8 +66,9 @@ struct watch_response {
     size_t size;
 };
 
-/* Returns a response that has its own references to the same parts. The caller releases it with
- * watch_response_deinit. */
+/* Returns a response that has its own references to the same parts, and charges the caller's record
+ * of it to their pool. The caller releases it with watch_response_deinit, and may keep it after
+ * the watch has closed. */
 struct watch_response watch_response_clone(const struct watch_response *response);
 
 /* Releases a clone and leaves it empty. Accepts a zeroed struct. */

@@ -38,8 +38,7 @@
 /* An upper bound on the size of a GetResponse, excluding its value. */
 #define GET_OVERHEAD_BYTES    ((size_t)128)
 
-/* The response limit of one part of a batch or scan whose client has no memory left. It is lower
- * than RESPONSE_SMALL_BYTES, because one call can have a thousand parts. */
+/* The lowest response limit of one part of a batch or scan, which the charge of the part covers. */
 #define PART_BYTES_MIN        ((size_t)256)
 
 /* The backoff of a read for whose response the shardhost had no memory. Each attempt reads the
@@ -92,8 +91,9 @@ static enum nk_err add_entry(struct gateway_dispatcher *dispatcher, struct gatew
 static void start_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
 static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
 static void schedule_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
-static void limit_response(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
-static void release_reservation(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
+static void limit_response(struct gateway_entry *entry);
+static void release_output(struct gateway_entry *entry);
+static void resume_granted_reads(struct gateway_dispatcher *dispatcher);
 static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
                               const shard_reply *reply);
 static void retry_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
@@ -128,9 +128,11 @@ static struct gateway_entry *entry_of(struct nk_rpc_request *request)
     return NK_CONTAINER_OF(request, struct gateway_entry, rpc);
 }
 
-static struct gateway_entry *entry_of_reservation(struct response_reservation *reservation)
+/* Returns the client's request, of which the entry may be a part. */
+static struct gateway_request *client_request_of(const struct gateway_entry *entry)
 {
-    return NK_CONTAINER_OF(reservation, struct gateway_entry, reservation);
+    return entry->internal != NULL && entry->internal->parent != NULL ? entry->internal->parent
+                                                                      : entry->request;
 }
 
 static void handle_rpc_reply(void *ctx, uint32_t node, const struct nk_rpc_link *link,
@@ -200,8 +202,7 @@ void gateway_dispatcher_open(const struct gateway_dispatcher_options *options,
     struct gateway_dispatcher *dispatcher = nk_alloc_zero(1, sizeof *dispatcher);
     dispatcher->options = *options;
     gateway_router_open(options->node_id, options->total_shards, &dispatcher->router);
-    gateway_inflight_init(&dispatcher->inflight, options->inflight_max,
-                          options->inflight_bytes_max);
+    gateway_inflight_init(&dispatcher->inflight);
     nk_rpc_open(options->env, options->timeouts, &rpc_handler, dispatcher, &dispatcher->rpc);
     nk_arena_init(&dispatcher->arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
     nk_prng_init(&dispatcher->prng, options->env->random_seed);
@@ -229,24 +230,6 @@ void gateway_dispatcher_close(struct gateway_dispatcher **dispatcher)
     *dispatcher = NULL;
 }
 
-void gateway_dispatcher_hold_partial(struct gateway_dispatcher *dispatcher,
-                                     struct response_reservation *results,
-                                     const struct gateway_request *part)
-{
-    if (dispatcher->options.responses != NULL) {
-        response_budget_add_partial(dispatcher->options.responses, results, &part->caller,
-                                    part->response.size);
-    }
-}
-
-void gateway_dispatcher_release_partial(struct gateway_dispatcher *dispatcher,
-                                        struct response_reservation *results)
-{
-    if (dispatcher->options.responses != NULL) {
-        response_budget_release(dispatcher->options.responses, results);
-    }
-}
-
 const struct gateway_router *gateway_dispatcher_router(const struct gateway_dispatcher *dispatcher)
 {
     return dispatcher->router;
@@ -260,11 +243,6 @@ const struct nk_rpc_client *gateway_dispatcher_rpc(const struct gateway_dispatch
 size_t gateway_dispatcher_inflight_count(const struct gateway_dispatcher *dispatcher)
 {
     return dispatcher->inflight.count;
-}
-
-size_t gateway_dispatcher_inflight_bytes(const struct gateway_dispatcher *dispatcher)
-{
-    return dispatcher->inflight.bytes;
 }
 
 void gateway_dispatcher_request_positions(struct gateway_dispatcher *dispatcher, uint32_t node,
@@ -320,7 +298,7 @@ void gateway_dispatcher_cancel(struct gateway_dispatcher *dispatcher,
     struct gateway_entry *entry = request->entry;
     if (entry != NULL) {
         nk_rpc_cancel(dispatcher->rpc, &entry->rpc);
-        release_reservation(dispatcher, entry);
+        release_output(entry);
         gateway_inflight_remove(&dispatcher->inflight, entry);
     }
 }
@@ -410,16 +388,8 @@ uint64_t gateway_dispatcher_tick(struct gateway_dispatcher *dispatcher, uint64_t
     while ((entry = gateway_inflight_due(&dispatcher->inflight, now_us)) != NULL) {
         dispatch_entry(dispatcher, entry);
     }
-    struct response_budget *responses = dispatcher->options.responses;
-    struct response_reservation *granted = NULL;
-    while (responses != NULL && (granted = response_budget_next(responses)) != NULL) {
-        dispatch_entry(dispatcher, entry_of_reservation(granted));
-    }
+    resume_granted_reads(dispatcher);
     nk_rpc_flush(dispatcher->rpc, now_us);
-    if (responses != NULL && responses->may_grant) {
-        /* A request that could not be sent has released its reservation. */
-        return now_us;
-    }
     if (dispatcher->inflight.count > 0) {
         next_check_us = nk_min_u64(next_check_us, redirect_due_us(dispatcher));
     }
@@ -438,10 +408,11 @@ void gateway_dispatcher_stop(struct gateway_dispatcher *dispatcher)
     while ((entry = gateway_inflight_due(&dispatcher->inflight, UINT64_MAX)) != NULL) {
         fail_unsent(dispatcher, entry);
     }
-    struct response_budget *responses = dispatcher->options.responses;
-    struct response_reservation *waiting = NULL;
-    while (responses != NULL && (waiting = response_budget_any_waiting(responses)) != NULL) {
-        fail_unsent(dispatcher, entry_of_reservation(waiting));
+    for (uint32_t slot = 0; slot < dispatcher->inflight.slot_count; slot++) {
+        entry = gateway_inflight_at(&dispatcher->inflight, slot);
+        if (entry != NULL && nk_list_linked(&entry->place)) {
+            fail_unsent(dispatcher, entry);
+        }
     }
     nk_rpc_for_each(dispatcher->rpc, NK_RPC_QUEUED, fail_queued);
 }
@@ -588,11 +559,7 @@ static enum nk_err add_entry(struct gateway_dispatcher *dispatcher, struct gatew
     if (gateway_operation_of(request->op)->retry == GATEWAY_RETRY_NEEDS_KEY) {
         deadline_us = nk_min_u64(deadline_us, dispatcher->now_us + WRITE_TIMEOUT_US_MAX);
     }
-    enum nk_err err = gateway_inflight_add(&dispatcher->inflight, request, deadline_us, out_entry);
-    if (err != NK_OK) {
-        nk_text_add(text, "too many requests in flight on this gateway");
-        return err;
-    }
+    *out_entry = gateway_inflight_add(&dispatcher->inflight, request, deadline_us);
     (*out_entry)->accepted_us = dispatcher->now_us;
     return NK_OK;
 }
@@ -632,7 +599,7 @@ static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway
     }
     entry->dispatched_us = dispatcher->now_us;
     gateway_inflight_unschedule(&dispatcher->inflight, entry);
-    limit_response(dispatcher, entry);
+    limit_response(entry);
     nk_rpc_enqueue(dispatcher->rpc, target, &entry->rpc);
 }
 
@@ -657,7 +624,7 @@ static bool should_fail_early(const struct gateway_dispatcher *dispatcher,
 static void schedule_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
     /* A read of an unavailable shard must not hold memory that other reads could use. */
-    release_reservation(dispatcher, entry);
+    release_output(entry);
     entry->withheld_count = 0;
     if (should_fail_early(dispatcher, entry)) {
         complete_entry(dispatcher, entry, NK_NO_QUORUM, no_quorum_text);
@@ -667,52 +634,143 @@ static void schedule_retry(struct gateway_dispatcher *dispatcher, struct gateway
                           dispatcher->now_us + nk_rpc_backoff_us(entry->attempt_count++));
 }
 
-/* Returns the size of the largest response that a read can have, or 0 if the response of the
- * request does not count against the budget. */
-static size_t largest_response_bytes(const struct gateway_dispatcher *dispatcher,
-                                     const struct gateway_entry *entry)
+/* ---- Memory for responses ----
+ *
+ * Every read carries a response limit, and the shardhost replies to a larger response with only its
+ * size. The first attempt uses a speculative reservation. A withheld read waits until the budget
+ * has granted its size. A batch or scan then reserves its largest possible response at once,
+ * because incomplete requests would otherwise wait for each other's memory. */
+
+/* Returns the size of the largest response that a read can have, or 0 if the entry is no read. */
+static size_t largest_response_bytes(const struct gateway_entry *entry)
 {
-    if (dispatcher->options.responses == NULL) {
-        return 0;
-    }
-    if (entry->op == GATEWAY_OP_GET) {
-        return entry->response_bytes_max != 0
-                   ? nk_min_size(entry->response_bytes_max, NK_VALUE_BYTES_MAX + GET_OVERHEAD_BYTES)
-                   : NK_VALUE_BYTES_MAX + GET_OVERHEAD_BYTES;
-    }
-    return entry->op == GATEWAY_OP_TXN_READ || entry->op == GATEWAY_OP_SCAN_SHARDS
+    return entry->op == GATEWAY_OP_GET ? NK_VALUE_BYTES_MAX + GET_OVERHEAD_BYTES
+           : entry->op == GATEWAY_OP_TXN_READ || entry->op == GATEWAY_OP_SCAN_SHARDS
                ? NK_RESPONSE_BYTES_MAX
                : 0;
 }
 
-/* Sets the response limit of the next attempt, and reserves memory if the read has none. */
-static void limit_response(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
+static bool has_charged_response(const struct gateway_entry *entry)
 {
-    size_t largest_bytes = largest_response_bytes(dispatcher, entry);
-    if (largest_bytes == 0) {
-        entry->rpc.response_bytes_max = entry->response_bytes_max;
-        return;
-    }
-    struct response_budget *responses = dispatcher->options.responses;
-    const struct gateway_caller *client = &entry->request->caller;
-    size_t bytes = RESPONSE_SMALL_BYTES;
-    if (entry->reservation.state != RESERVATION_NONE ||
-        response_budget_speculate(responses, &entry->reservation, client, entry->op,
-                                  largest_bytes)) {
-        bytes = entry->reservation.bytes;
-    } else if (entry->internal != NULL && entry->op == GATEWAY_OP_GET &&
-               !response_budget_reserve_small(responses, &entry->reservation, client,
-                                              nk_min_size(bytes, largest_bytes))) {
-        /* A batch can have a thousand gets, whereas a scan has only one part per shardhost. */
-        bytes = PART_BYTES_MIN;
-    }
-    entry->rpc.response_bytes_max = (uint32_t)nk_min_size(bytes, largest_bytes);
+    return largest_response_bytes(entry) > 0 && client_request_of(entry)->charge != NULL;
 }
 
-static void release_reservation(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
+static size_t part_count_of(const struct gateway_entry *entry)
 {
-    if (entry->reservation.state != RESERVATION_NONE) {
-        response_budget_release(dispatcher->options.responses, &entry->reservation);
+    return entry->internal != NULL ? nk_max_size(entry->internal->part_count, 1) : 1;
+}
+
+static size_t largest_total_bytes(const struct gateway_entry *entry)
+{
+    return nk_min_size(part_count_of(entry) * largest_response_bytes(entry), NK_RESPONSE_BYTES_MAX);
+}
+
+static void charge_output(struct gateway_request *request)
+{
+    const struct gateway_output *output = &request->output;
+    if (output->state != OUTPUT_WAITING) {
+        nk_charge_set_output(request->charge,
+                             nk_max_size(output->reserved_bytes, output->held_bytes));
+    }
+}
+
+void gateway_dispatcher_hold_result(struct gateway_request *request, size_t bytes)
+{
+    request->output.held_bytes += bytes;
+    if (request->output.held_bytes > request->output.reserved_bytes) {
+        charge_output(request);
+    }
+}
+
+/* Sets the response limit of the next attempt. The first read of a request reserves memory. */
+static void limit_response(struct gateway_entry *entry)
+{
+    entry->rpc.response_bytes_max = entry->response_bytes_max;
+    if (!has_charged_response(entry)) {
+        return;
+    }
+    struct gateway_request *request = client_request_of(entry);
+    struct gateway_output *output = &request->output;
+    if (output->read_count == 0) {
+        nk_list_init(&output->waiting);
+        output->reserved_bytes =
+            output->held_bytes + nk_charge_speculate(request->charge, largest_total_bytes(entry));
+    }
+    output->read_count += !entry->holds_output;
+    entry->holds_output = true;
+    size_t bytes = nk_max_size(output->state != OUTPUT_WAITING ? output->reserved_bytes : 0,
+                               GATEWAY_SMALL_RESPONSE_BYTES) /
+                   part_count_of(entry);
+    bytes = nk_max_size(nk_max_size(bytes, PART_BYTES_MIN), entry->reserved_bytes);
+    if (entry->response_bytes_max == 0 || bytes < entry->response_bytes_max) {
+        entry->rpc.response_bytes_max = (uint32_t)nk_min_size(bytes, largest_response_bytes(entry));
+    }
+}
+
+/* Ends a read's use of its request's reservation. The last read returns the reservation. */
+static void release_output(struct gateway_entry *entry)
+{
+    struct gateway_request *request = client_request_of(entry);
+    nk_list_remove(&entry->place);
+    if (entry->holds_output && --request->output.read_count == 0) {
+        request->output = (struct gateway_output){.held_bytes = request->output.held_bytes};
+        charge_output(request);
+    }
+    entry->holds_output = false;
+    entry->reserved_bytes = 0;
+}
+
+static void wake_event_loop(void *dispatcher)
+{
+    nk_worker_wake(&((struct gateway_dispatcher *)dispatcher)->options.env->worker);
+}
+
+/* Repeats a withheld read as soon as there is memory for a response of `bytes`. */
+static void reserve_output(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
+                           size_t bytes)
+{
+    struct gateway_request *request = client_request_of(entry);
+    struct gateway_output *output = &request->output;
+
+    /* Reserve a margin, because a response that keeps growing would never fit otherwise. */
+    entry->reserved_bytes = (uint32_t)nk_min_size(bytes + bytes / 8, largest_response_bytes(entry));
+    size_t wanted_bytes =
+        part_count_of(entry) > 1 ? largest_total_bytes(entry) : entry->reserved_bytes;
+    nk_rpc_detach(&entry->rpc);
+    if (output->state != OUTPUT_WAITING && output->reserved_bytes >= wanted_bytes) {
+        dispatch_entry(dispatcher, entry);
+        return;
+    }
+    nk_list_append(&output->waiting, &entry->place);
+    if (output->state != OUTPUT_WAITING) {
+        /* A speculative reservation is kept only while other reads may need it. */
+        output->reserved_bytes = output->read_count > 1 ? output->reserved_bytes : 0;
+        charge_output(request);
+        size_t charged_bytes = nk_max_size(output->reserved_bytes, output->held_bytes);
+        output->state = OUTPUT_WAITING;
+        output->reserved_bytes = wanted_bytes;
+        output->waiting_since_us = dispatcher->now_us;
+        nk_charge_await_output(request->charge,
+                               wanted_bytes - nk_min_size(charged_bytes, wanted_bytes), request,
+                               (struct nk_waker){wake_event_loop, dispatcher});
+    }
+}
+
+static void resume_granted_reads(struct gateway_dispatcher *dispatcher)
+{
+    struct gateway_request *request;
+    while ((request = nk_budget_grant_output(dispatcher->options.budget)) != NULL) {
+        request->output.state = OUTPUT_RESERVED;
+        request->memory_wait_us += dispatcher->now_us - request->output.waiting_since_us;
+
+        /* Dispatching the last read can complete and free the request. */
+        struct nk_list *waiting = &request->output.waiting;
+        for (bool is_last = nk_list_empty(waiting); !is_last;) {
+            struct gateway_entry *entry = NK_LIST_FIRST(struct gateway_entry, waiting, place);
+            nk_list_remove(&entry->place);
+            is_last = nk_list_empty(waiting);
+            dispatch_entry(dispatcher, entry);
+        }
     }
 }
 
@@ -732,27 +790,16 @@ static bool fetch_withheld_response(struct gateway_dispatcher *dispatcher,
         }
         entry->response_bytes_max = bytes;
     }
-    size_t largest_bytes = largest_response_bytes(dispatcher, entry);
-    if (largest_bytes != 0 && largest_bytes <= entry->rpc.response_bytes_max) {
+    if (entry->holds_output && largest_response_bytes(entry) <= entry->rpc.response_bytes_max) {
         return false;
     }
     if (dispatcher->stopping) {
         fail_unsent(dispatcher, entry);
-    } else if (largest_bytes == 0) {
+    } else if (entry->holds_output) {
+        reserve_output(dispatcher, entry, bytes);
+    } else {
         entry->rpc.response_bytes_max = bytes;
         start_entry(dispatcher, entry);
-    } else {
-        /* Reserve a margin, because a response that keeps growing would never fit otherwise. */
-        struct response_budget *responses = dispatcher->options.responses;
-        const struct gateway_caller *client = &entry->request->caller;
-        size_t wanted_bytes = nk_min_size((size_t)bytes + bytes / 8, largest_bytes);
-        entry->request->waited_for_memory |=
-            !response_budget_has_space(responses, client, wanted_bytes);
-        nk_rpc_detach(&entry->rpc);
-
-        /* The heap of deadlines has numbered the entries in the order of their arrival. */
-        response_budget_wait(responses, &entry->reservation, client, wanted_bytes,
-                             entry->deadline.sequence);
     }
     return true;
 }
@@ -766,11 +813,13 @@ static void await_shardhost_memory(struct gateway_dispatcher *dispatcher,
         fail_unsent(dispatcher, entry);
         return;
     }
-    entry->request->waited_for_memory = true;
     uint64_t delay_us = nk_backoff_jittered(WITHHELD_RETRY_US_MIN, WITHHELD_RETRY_US_MAX,
                                             entry->withheld_count++, &dispatcher->prng);
+    client_request_of(entry)->memory_wait_us += delay_us;
     gateway_inflight_wait(&dispatcher->inflight, entry, dispatcher->now_us + delay_us);
 }
+
+/* ---- Replies and retries ---- */
 
 /* Returns whether to retry an attempt that a shardhost or its send queue has rejected as an
  * overload. They do not know the user, so only the gateway can direct the rejections to the user
@@ -782,7 +831,7 @@ static bool should_retry_overload(const struct gateway_dispatcher *dispatcher,
     uint64_t halfway_us = entry->accepted_us + (entry->rpc.deadline_us - entry->accepted_us) / 2;
     return !is_for_one_node(entry) && !gateway_op_is_admin(entry->request->op) &&
            dispatcher->now_us + nk_rpc_backoff_us(entry->attempt_count) < halfway_us &&
-           gateway_inflight_is_outweighed(&dispatcher->inflight, entry->request->caller.user);
+           nk_account_is_outweighed(client_request_of(entry)->caller.account);
 }
 
 static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
@@ -956,8 +1005,7 @@ static void expire_entry(struct gateway_dispatcher *dispatcher, struct gateway_e
     nk_rpc_cancel(dispatcher->rpc, &entry->rpc);
     if (err == NK_TIMEOUT) {
         complete_entry(dispatcher, entry, err, unknown_outcome_text);
-    } else if (!outstanding &&
-               (entry->reservation.state == RESERVATION_WAITING || entry->withheld_count > 0)) {
+    } else if (!outstanding && (nk_list_linked(&entry->place) || entry->withheld_count > 0)) {
         complete_entry(
             dispatcher, entry, NK_BUSY,
             "timed out waiting for memory for the response; send fewer large reads at a time");
@@ -991,7 +1039,7 @@ static void complete_entry(struct gateway_dispatcher *dispatcher, struct gateway
 {
     struct gateway_request *request = entry->request;
     bool is_internal = entry->internal != NULL;
-    release_reservation(dispatcher, entry);
+    release_output(entry);
     gateway_inflight_remove(&dispatcher->inflight, entry);
     set_result(dispatcher, request, err, message);
     if (is_internal) {

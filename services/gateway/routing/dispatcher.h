@@ -9,13 +9,12 @@
  *
  * A waiting request has a retry timer in the in-flight table. The RPC client holds the queued and
  * the sent requests. A retry skips the wait if another node may have become the leader. A read
- * whose response was withheld waits in the response budget instead of waiting for a timer. All
+ * whose response was withheld waits for memory instead of waiting for a timer. All
  * functions must be called on the event loop thread unless noted otherwise. */
 
 #include "common/rpc/rpc_client.h"
 #include "common/observe/observe.h"
 #include "services/gateway/auth/authorizer.h"
-#include "services/gateway/request/response_budget.h"
 #include "services/gateway/request/validation.h"
 #include "services/gateway/routing/router.h"
 
@@ -32,13 +31,8 @@ struct gateway_dispatcher_options {
     /* The timeout of requests that have no deadline. */
     uint64_t request_timeout_us;
 
-    /* The maximum number of requests in flight, and the maximum total size of their messages. */
-    size_t inflight_max;
-    size_t inflight_bytes_max;
-
-    /* The budget for the responses of reads, which is borrowed. If it is NULL, the responses are
-     * not limited. */
-    struct response_budget *responses;
+    /* The budget to which the charges of the requests belong. It is borrowed. */
+    struct nk_budget *budget;
 
     /* If the authorizer is NULL, every request is allowed. */
     struct gateway_authorizer *authorizer;
@@ -69,10 +63,14 @@ enum gateway_destination {
 /* A request that a module of the gateway submits as one part of a client's call. That module is
  * responsible for validation and authorization. */
 struct gateway_internal_request {
-    /* The owner sets `op`, `message`, `deadline_us` and `done`, and zeroes the private fields. For
-     * a client, it also sets `caller.address` and `caller.user`, whose shares the request uses. The
+    /* The owner sets `op`, `message`, `deadline_us` and `done`, and zeroes the private fields. The
      * dispatcher calls `done` instead of its `completed` callback, under the same rules. */
     struct gateway_request request;
+
+    /* The client's request, to which the response of a read is charged, or NULL. The response is
+     * expected to be one of `part_count` equal parts of the client's response. */
+    struct gateway_request *parent;
+    uint32_t part_count;
     enum gateway_destination destination;
     struct nk_bytes key;
     uint32_t shard;
@@ -105,8 +103,8 @@ void gateway_dispatcher_close(struct gateway_dispatcher **dispatcher);
 void gateway_dispatcher_accept(struct gateway_dispatcher *dispatcher,
                                struct gateway_request *request, uint64_t now_us);
 
-/* Accepts an internal request, which is borrowed until it completes or is canceled. It counts
- * toward the in-flight limits, and its `done` callback may run before this function returns. */
+/* Accepts an internal request, which is borrowed until it completes or is canceled. Its `done`
+ * callback may run before this function returns. */
 void gateway_dispatcher_submit(struct gateway_dispatcher *dispatcher,
                                struct gateway_internal_request *internal, uint64_t now_us);
 
@@ -154,15 +152,9 @@ void gateway_dispatcher_fault(struct gateway_dispatcher *dispatcher, enum nk_err
 const struct gateway_router *gateway_dispatcher_router(const struct gateway_dispatcher *dispatcher);
 const struct nk_rpc_client *gateway_dispatcher_rpc(const struct gateway_dispatcher *dispatcher);
 
-/* Counts the response to an internal read toward its client's share of the budget for responses,
- * until gateway_dispatcher_release_partial is called for `results`. Both functions may be called
- * from a completion callback. */
-void gateway_dispatcher_hold_partial(struct gateway_dispatcher *dispatcher,
-                                     struct response_reservation *results,
-                                     const struct gateway_request *part);
-void gateway_dispatcher_release_partial(struct gateway_dispatcher *dispatcher,
-                                        struct response_reservation *results);
+/* Adds `bytes` of partial results to the output of a batch or scan, until the request completes. It
+ * may be called from a completion callback. */
+void gateway_dispatcher_hold_result(struct gateway_request *request, size_t bytes);
 
-/* These functions return the number of requests in flight and the total size of their messages. */
+/* Returns the number of requests in flight. */
 size_t gateway_dispatcher_inflight_count(const struct gateway_dispatcher *dispatcher);
-size_t gateway_dispatcher_inflight_bytes(const struct gateway_dispatcher *dispatcher);

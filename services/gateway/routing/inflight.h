@@ -2,17 +2,15 @@
 
 /* The in-flight table holds every request that has been accepted but has not completed.
  *
- * The table limits both the number of requests and their total size. One entry is reserved for the
- * gateway's own probe, so that a full table is not mistaken for a failure of shard 0. The polls of
- * key watches also have their own entries, so that an overload does not end every watch. An entry's
- * ID combines its slot with a generation number, so a late reply never matches a newer request in
- * the same slot.
+ * The table has no limit of its own, because the requests are charged to the budget. An entry's ID
+ * combines its slot with a generation number, so a late reply never matches a newer request in the
+ * same slot.
  *
  * All functions must be called on the event loop thread. */
 
 #include "common/base/heap.h"
 #include "common/rpc/rpc_client.h"
-#include "services/gateway/request/response_budget.h"
+#include "services/gateway/request/request.h"
 
 struct gateway_entry {
     /* The node in the heap of deadlines. */
@@ -21,11 +19,9 @@ struct gateway_entry {
     /* The node in the heap of retry times. It is in the heap only while a retry is scheduled. */
     struct nk_heap_node retry;
 
-    /* Links a free entry into `unused`. While the entry is in use, the dispatcher may use this link
-     * for its own lists. */
+    /* The dispatcher uses this link for its own lists. */
     struct nk_list place;
 
-    /* The request, or NULL if the entry is free. */
     struct gateway_request *request;
 
     /* The operation that is sent to the shardhost, which determines whether it may be resent. It
@@ -39,10 +35,13 @@ struct gateway_entry {
     struct nk_rpc_request rpc;
     uint64_t accepted_us;
 
-    /* For a read, the owner's limit on the response or 0, and the memory that is reserved for the
-     * response. The limit of an attempt is the lower of the two. */
+    /* For a read, the owner's limit on the response or 0, and the size for which memory has been
+     * reserved after the response was withheld, or 0. */
     uint32_t response_bytes_max;
-    struct response_reservation reservation;
+    uint32_t reserved_bytes;
+
+    /* Whether the entry counts in gateway_output.read_count. */
+    bool holds_output;
 
     /* The number of consecutive attempts for whose response the shardhost had no memory. */
     uint32_t withheld_count;
@@ -74,39 +73,27 @@ static inline void gateway_entry_set_op(struct gateway_entry *entry, enum gatewa
 }
 
 struct gateway_inflight {
-    /* The array has `capacity` entries plus those that are reserved for the probe and the polls. */
-    struct gateway_entry *entries;
-    size_t capacity;
-
-    /* The number of entries in use, including the probe and the polls. */
     size_t count;
-    bool has_probe;
-    size_t poll_count;
 
-    /* The total size of the messages, excluding those of the polls. */
-    size_t bytes;
-    size_t bytes_max;
-    struct nk_shares count_shares;
-    struct nk_shares byte_shares;
-    struct nk_list unused;
+    /* An array of `slot_count` slots, and the first of a list of the unused ones. */
+    struct inflight_slot *slots;
+    uint32_t slot_count;
+    uint32_t unused_slot;
     struct nk_heap deadlines;
     struct nk_heap retries;
 };
 
-void gateway_inflight_init(struct gateway_inflight *inflight, size_t count_max, size_t bytes_max);
+void gateway_inflight_init(struct gateway_inflight *inflight);
 
 /* Releases the table, which must be empty. */
 void gateway_inflight_deinit(struct gateway_inflight *inflight);
 
-/* Adds a request without scheduling a retry. Returns NK_BUSY if the table has no space for its
- * user. At most one probe may be in the table at a time. */
-NK_MUST_CHECK
-enum nk_err gateway_inflight_add(struct gateway_inflight *inflight, struct gateway_request *request,
-                                 uint64_t deadline_us, struct gateway_entry **out_entry);
+/* Adds a request without scheduling a retry. */
+struct gateway_entry *gateway_inflight_add(struct gateway_inflight *inflight,
+                                           struct gateway_request *request, uint64_t deadline_us);
 
-/* Returns whether a user holds little of the table, while the other users together hold more
- * requests or more bytes. */
-bool gateway_inflight_is_outweighed(const struct gateway_inflight *inflight, nk_share_user user);
+/* Returns the entry in a slot below `slot_count`, or NULL if the slot is unused. */
+struct gateway_entry *gateway_inflight_at(struct gateway_inflight *inflight, uint32_t slot);
 
 /* Returns the entry with the given ID, or NULL if there is no such entry. */
 struct gateway_entry *gateway_inflight_find(struct gateway_inflight *inflight, uint64_t id);

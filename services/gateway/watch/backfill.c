@@ -6,27 +6,23 @@
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "proto/wire.h"
+#include "services/gateway/request/status.h"
 #include "services/gateway/watch/catch_up.h"
 
 /* The limit applies separately to each kind of job. */
-#define JOBS_MAX             ((size_t)32)
+#define JOBS_MAX          ((size_t)32)
 
-/* A feed job can receive a full poll response from every node at once, and no budget covers these
- * responses. A gateway therefore runs one such job for this much of its memory for watches. */
-#define FEED_JOB_BYTES       (2 * NK_WATCH_POLL_BYTES_SOFT)
-#define FEED_JOBS_MIN        ((size_t)4)
-
-/* A scan keeps its job while it waits for the memory of its connection, so a connection may use
- * only some of the jobs. */
-#define CONNECTION_SCANS_MAX (JOBS_MAX / 4)
+/* A feed job can receive a full poll response from every node at once, and these responses are not
+ * charged. A gateway therefore runs one such job for this much of its budget. */
+#define FEED_JOB_BYTES    (8 * NK_WATCH_POLL_BYTES_SOFT)
+#define FEED_JOBS_MIN     ((size_t)4)
 
 /* How long a page of the initial state is retried if the cluster is overloaded. The live feed
  * reports an unavailable shard much earlier. */
-#define SCAN_RETRY_US        ((uint64_t)(60 * NK_US_PER_SEC))
+#define SCAN_RETRY_US     ((uint64_t)(60 * NK_US_PER_SEC))
 
-/* How often consumed responses are released, and throttled subscriptions therefore check whether
- * the gateway's budget has space again. */
-#define BUDGET_RECHECK_US    ((uint64_t)(20 * NK_US_PER_MS))
+/* How often throttled subscriptions check whether the budget has space again. */
+#define BUDGET_RECHECK_US ((uint64_t)(20 * NK_US_PER_MS))
 
 /* The field numbers of norikv.v1.ScanResponse. */
 enum scan_response_field { SCAN_ITEMS = 1, SCAN_NEXT_PAGE_TOKEN };
@@ -41,6 +37,10 @@ struct backfill_job {
     struct nk_buf scan_message;
     bool scan_in_progress;
 
+    /* The scan has a charge of its own, because it can outlive its watch. The charge also keeps the
+     * caller's account valid, and covers the page until it is delivered. */
+    struct nk_charge charge;
+
     /* The time of the first attempt of the scan, the number of retries, and the time of the next
      * retry, which is 0 unless the job is waiting for it. */
     uint64_t started_us;
@@ -50,6 +50,7 @@ struct backfill_job {
 
 static void free_job(struct backfill_job *job)
 {
+    nk_charge_close(&job->charge);
     nk_buf_deinit(&job->scan_message);
     nk_free(job);
 }
@@ -105,6 +106,8 @@ static void scan_done(struct gateway_request *scan)
     nk_buf_clear(&job->scan_message);
     if (scan->err == NK_OK) {
         nk_buf_append(&job->scan_message, scan->response);
+    } else if (scan->err == NK_CANCELLED) {
+        gateway_request_set_error(scan, NK_BUSY, GATEWAY_RECLAIMED_TEXT);
     }
     job->subscription->context->feeds.tick_due = true;
 }
@@ -130,6 +133,14 @@ static void start_scan(struct backfill *backfill, struct backfill_job *job)
         .done = scan_done,
     };
     job->scan_in_progress = true;
+    struct nk_account *account = job->scan.caller.account;
+    size_t bytes = GATEWAY_REQUEST_BYTES + GATEWAY_REQUEST_COPIES * job->scan_message.size;
+    if (account != NULL && !nk_charge_open(&job->charge, account, bytes, &backfill->reclaimed)) {
+        gateway_request_set_error(&job->scan, NK_BUSY, GATEWAY_REJECTED_TEXT);
+        scan_done(&job->scan);
+        return;
+    }
+    job->scan.charge = account != NULL ? &job->charge : NULL;
     backfill->options->submit(backfill->options->ctx, &job->scan);
 }
 
@@ -143,18 +154,16 @@ static bool run_scan(struct backfill *backfill, struct backfill_job *job)
     if (job->scan_in_progress || job->retry_us != 0) {
         return false;
     }
+    nk_charge_close(&job->charge);
     enum nk_err err = job->scan.err;
     if ((err == NK_BUSY || err == NK_TIMEOUT || err == NK_EXPIRED) &&
         now_us < job->started_us + SCAN_RETRY_US) {
         job->retry_us = now_us + nk_rpc_backoff_us(job->retry_count++);
         return false;
     }
-
-    /* A throttled subscription discards its page and reads it again later, because the concurrent
-     * scans of one client could otherwise fill the reserved part of the budget. */
     if (err != NK_OK) {
         fail_scan(job->subscription, &job->scan);
-    } else if (!subscription_is_throttled(job->subscription)) {
+    } else {
         deliver_page(job->subscription, nk_buf_bytes(&job->scan_message));
     }
     return true;
@@ -167,74 +176,17 @@ void backfill_init(struct backfill *backfill, struct subscription_context *conte
 {
     *backfill = (struct backfill){.context = context, .options = options};
     backfill->scans.running_max = JOBS_MAX;
+    size_t budget_bytes =
+        (size_t)nk_gauge_get(&nk_budget_metrics(options->budget)->limit[NK_RESOURCE_BYTES]);
     backfill->feeds.running_max =
-        nk_min_size(nk_max_size(options->bytes_max / FEED_JOB_BYTES, FEED_JOBS_MIN), JOBS_MAX);
+        nk_min_size(nk_max_size(budget_bytes / FEED_JOB_BYTES, FEED_JOBS_MIN), JOBS_MAX);
     nk_list_init(&backfill->paused);
     nk_list_init(&backfill->throttled);
-    nk_list_init(&backfill->scans.ready);
-    nk_list_init(&backfill->feeds.ready);
+    nk_list_init(&backfill->scans.queues);
+    nk_list_init(&backfill->feeds.queues);
     nk_list_init(&backfill->scanning);
     nk_list_init(&backfill->groups);
-    nk_shares_init(&backfill->scans.shares, NK_SHARE_ITEMS);
-    nk_shares_init(&backfill->feeds.shares, NK_SHARE_ITEMS);
-}
-
-void backfill_deinit(struct backfill *backfill)
-{
-    nk_shares_deinit(&backfill->scans.shares);
-    nk_shares_deinit(&backfill->feeds.shares);
-}
-
-static bool has_job_share(const struct backfill_jobs *jobs, nk_share_user user)
-{
-    return nk_shares_allow(&jobs->shares, user, 1, jobs->running_count, jobs->running_max);
-}
-
-bool backfill_can_resume(const struct backfill *backfill, nk_share_user user)
-{
-    const struct subscription_context *context = backfill->context;
-    size_t bytes_max = context->cursor_bytes_max;
-    bool is_light = nk_shares_is_light(&context->cursor_shares, user, 0, bytes_max);
-
-    /* A few subscriptions may resume even if slow clients hold that part of the budget. */
-    return context->cursor_bytes < bytes_max / 2 + (is_light ? bytes_max / 8 : 0) ||
-           backfill->resume_slot_count < backfill->feeds.running_max;
-}
-
-void backfill_begin_resume(struct backfill *backfill, struct subscription *subscription)
-{
-    subscription->slot = BACKFILL_SLOT_RESUME;
-    backfill->resume_slot_count++;
-}
-
-static void enqueue_scan(struct backfill *backfill, struct subscription *subscription)
-{
-    struct usage_account *connection = subscription->usage.connection;
-    if (connection->scan_slot_count == CONNECTION_SCANS_MAX) {
-        nk_list_append(&connection->awaiting_scan_slot, &subscription->backfill_link);
-        return;
-    }
-    connection->scan_slot_count++;
-    subscription->slot = BACKFILL_SLOT_SCAN;
-    nk_list_append(&backfill->scans.ready, &subscription->backfill_link);
-    backfill->scans.may_start = true;
-}
-
-static void end_slot(struct backfill *backfill, struct subscription *subscription)
-{
-    if (subscription->slot == BACKFILL_SLOT_RESUME) {
-        backfill->resume_slot_count--;
-    } else if (subscription->slot == BACKFILL_SLOT_SCAN) {
-        struct usage_account *connection = subscription->usage.connection;
-        connection->scan_slot_count--;
-        struct subscription *next =
-            NK_LIST_FIRST(struct subscription, &connection->awaiting_scan_slot, backfill_link);
-        if (next != NULL) {
-            nk_list_remove(&next->backfill_link);
-            enqueue_scan(backfill, next);
-        }
-    }
-    subscription->slot = BACKFILL_SLOT_NONE;
+    nk_reclaim_queue_init(&backfill->reclaimed, options->budget, options->waker);
 }
 
 static bool is_client_ready(const struct subscription *subscription)
@@ -259,14 +211,10 @@ void backfill_schedule(struct backfill *backfill, struct subscription *subscript
         !nk_list_linked(&subscription->backfill_link)) {
         if (job_must_wait(subscription)) {
             waits = true;
-            end_slot(backfill, subscription);
         } else if (is_scanning) {
-            enqueue_scan(backfill, subscription);
+            backfill_enqueue(&backfill->scans, JOB_SCAN, subscription);
         } else {
-            struct backfill_jobs *jobs = &backfill->feeds;
-            nk_list_append(&jobs->ready, &subscription->backfill_link);
-            jobs->may_start =
-                jobs->may_start || has_job_share(jobs, subscription->watch->caller.user);
+            backfill_enqueue(&backfill->feeds, JOB_FEED, subscription);
         }
     }
 
@@ -293,15 +241,13 @@ void backfill_remove(struct backfill *backfill, struct subscription *subscriptio
     }
     nk_list_remove(&subscription->backfill_link);
     nk_list_remove(&subscription->wait_link);
-    end_slot(backfill, subscription);
     struct backfill_job *job = subscription->job;
     if (job == NULL) {
         return;
     }
     subscription->job = NULL;
     backfill->scans.running_count--;
-    nk_shares_remove(&backfill->scans.shares, subscription->watch->caller.user, 1);
-    backfill->scans.may_start = true;
+    subscription->user->jobs[JOB_SCAN].running_count--;
     if (job->scan_in_progress) {
         job->subscription = NULL;
         backfill->options->cancel(backfill->options->ctx, &job->scan);
@@ -315,7 +261,6 @@ void backfill_wake(struct backfill *backfill)
     uint64_t now_us = backfill->context->feeds.now_us;
     if (now_us >= backfill->recheck_us) {
         backfill->recheck_us = now_us + BUDGET_RECHECK_US;
-        subscriptions_release_consumed(backfill->context);
         NK_LIST_FOR_EACH (struct subscription, throttled, &backfill->throttled, wait_link) {
             if (!subscription_is_throttled(throttled)) {
                 subscription_mark_changed(throttled);
@@ -346,6 +291,13 @@ static void run_group(struct backfill *backfill, struct catch_up *group)
 
 void backfill_run_jobs(struct backfill *backfill)
 {
+    struct nk_charge *reclaimed;
+    while ((reclaimed = nk_reclaim_queue_take(&backfill->reclaimed)) != NULL) {
+        struct backfill_job *job = NK_CONTAINER_OF(reclaimed, struct backfill_job, charge);
+        if (job->scan_in_progress) {
+            backfill->options->cancel(backfill->options->ctx, &job->scan);
+        }
+    }
     NK_LIST_FOR_EACH_SAFE (struct catch_up, group, &backfill->groups, link) {
         run_group(backfill, group);
     }
@@ -357,100 +309,82 @@ void backfill_run_jobs(struct backfill *backfill)
     }
 }
 
-/* Opens a group with the first ready subscriptions whose users have a share left. The other
- * subscriptions keep their place. Returns NULL if no subscription can start. */
-static struct catch_up *open_group(struct backfill *backfill)
+/* Returns the queue of the next user that may start a job, or NULL. As with output in the budget, a
+ * user may hold only as many jobs as remain free, so slow jobs do not delay other users. */
+static struct job_queue *next_queue(struct backfill_jobs *jobs)
 {
-    struct backfill_jobs *jobs = &backfill->feeds;
-    struct catch_up *group = NULL;
-    size_t count = 0;
-    NK_LIST_FOR_EACH_SAFE (struct subscription, subscription, &jobs->ready, backfill_link) {
-        nk_share_user user = subscription->watch->caller.user;
-        bool is_in_group = group != NULL && nk_shares_held(&group->member_shares, user) > 0;
-        if (!is_in_group && !has_job_share(jobs, user)) {
-            continue;
-        }
-        nk_list_remove(&subscription->backfill_link);
-        if (job_must_wait(subscription)) {
-            end_slot(backfill, subscription);
-            backfill_schedule(backfill, subscription);
-            continue;
-        }
-        if (group == NULL) {
-            group = catch_up_open(backfill->context, &backfill->groups, jobs);
-        }
-        catch_up_add(group, subscription);
-        if (++count == CATCH_UP_MEMBERS_MAX) {
-            break;
+    size_t free_count = jobs->running_max - jobs->running_count;
+    if (free_count == 0) {
+        return NULL;
+    }
+    NK_LIST_FOR_EACH_SAFE (struct job_queue, queue, &jobs->queues, link) {
+        if (nk_list_empty(&queue->ready)) {
+            nk_list_remove(&queue->link);
+        } else if (queue->running_count < free_count) {
+            nk_list_remove(&queue->link);
+            nk_list_append(&jobs->queues, &queue->link);
+            return queue;
         }
     }
-    jobs->running_count += group != NULL;
-    return group;
-}
-
-static void start_groups(struct backfill *backfill)
-{
-    struct backfill_jobs *jobs = &backfill->feeds;
-    struct catch_up *group;
-    while (jobs->may_start && jobs->running_count < jobs->running_max &&
-           (group = open_group(backfill)) != NULL) {
-        run_group(backfill, group);
-    }
-    jobs->may_start = false;
+    return NULL;
 }
 
 /* Dequeues the next subscription that can use a job, or returns NULL. */
-static struct subscription *take_ready(struct backfill *backfill, struct backfill_jobs *jobs)
+static struct subscription *take_ready(struct backfill *backfill, struct job_queue *queue)
 {
     struct subscription *subscription;
-    while ((subscription = NK_LIST_FIRST(struct subscription, &jobs->ready, backfill_link)) !=
+    while ((subscription = NK_LIST_FIRST(struct subscription, &queue->ready, backfill_link)) !=
            NULL) {
         nk_list_remove(&subscription->backfill_link);
         if (!job_must_wait(subscription)) {
             break;
         }
-        end_slot(backfill, subscription);
         backfill_schedule(backfill, subscription);
     }
     return subscription;
 }
 
-/* Starts the ready scans in order. A scan whose user has no share left keeps its place. */
-static void start_scans(struct backfill *backfill)
+/* Opens a group with the ready subscriptions of the next users. Returns NULL if no subscription can
+ * start. */
+static struct catch_up *open_group(struct backfill *backfill)
 {
-    if (!backfill->scans.may_start) {
-        return;
+    struct catch_up *group = NULL;
+    size_t count = 0;
+    struct job_queue *queue;
+    while (count < CATCH_UP_MEMBERS_MAX && (queue = next_queue(&backfill->feeds)) != NULL) {
+        struct subscription *subscription;
+        while (count < CATCH_UP_MEMBERS_MAX &&
+               (subscription = take_ready(backfill, queue)) != NULL) {
+            if (count++ == 0) {
+                group = catch_up_open(backfill->context, &backfill->groups, &backfill->feeds);
+            }
+            catch_up_add(group, subscription);
+        }
     }
-    backfill->scans.may_start = false;
-    struct backfill_jobs *jobs = &backfill->scans;
-    struct nk_list skipped;
-    nk_list_init(&skipped);
-    struct subscription *subscription;
-    while (jobs->running_count < jobs->running_max &&
-           (subscription = take_ready(backfill, jobs)) != NULL) {
-        nk_share_user user = subscription->watch->caller.user;
-        if (!has_job_share(jobs, user)) {
-            nk_list_prepend(&skipped, &subscription->backfill_link);
+    backfill->feeds.running_count += group != NULL;
+    return group;
+}
+
+void backfill_start_jobs(struct backfill *backfill)
+{
+    struct catch_up *group;
+    while ((group = open_group(backfill)) != NULL) {
+        run_group(backfill, group);
+    }
+    struct job_queue *queue;
+    while ((queue = next_queue(&backfill->scans)) != NULL) {
+        struct subscription *subscription = take_ready(backfill, queue);
+        if (subscription == NULL) {
             continue;
         }
         nk_list_append(&backfill->scanning, &subscription->backfill_link);
-        jobs->running_count++;
-        nk_shares_add(&backfill->scans.shares, user, 1);
+        backfill->scans.running_count++;
+        queue->running_count++;
         struct backfill_job *job = subscription->job = nk_alloc_zero(1, sizeof *job);
         job->subscription = subscription;
         job->started_us = backfill->context->feeds.now_us;
         start_scan(backfill, job);
     }
-    NK_LIST_FOR_EACH_SAFE (struct subscription, waiting, &skipped, backfill_link) {
-        nk_list_remove(&waiting->backfill_link);
-        nk_list_prepend(&jobs->ready, &waiting->backfill_link);
-    }
-}
-
-void backfill_start_jobs(struct backfill *backfill)
-{
-    start_groups(backfill);
-    start_scans(backfill);
 }
 
 uint64_t backfill_next_us(const struct backfill *backfill)

@@ -12,16 +12,10 @@
 /* The jobs of one kind. The kinds have separate limits, because the history may be overwritten
  * while a job waits behind slow scans. */
 struct backfill_jobs {
-    /* The subscriptions that wait for a job. */
-    struct nk_list ready;
+    /* The job queues in round-robin order. Every queue that has ready subscriptions is listed. */
+    struct nk_list queues;
     size_t running_count;
     size_t running_max;
-
-    /* The running jobs of each user. A group counts for every user that has a member in it. */
-    struct nk_shares shares;
-
-    /* Whether another job may have become able to start. */
-    bool may_start;
 };
 
 struct backfill {
@@ -30,8 +24,8 @@ struct backfill {
     struct backfill_jobs scans;
     struct backfill_jobs feeds;
 
-    /* The number of subscriptions that have BACKFILL_SLOT_RESUME. */
-    size_t resume_slot_count;
+    /* The reclaimed charges of scans. */
+    struct nk_reclaim_queue reclaimed;
 
     /* The subscriptions that have a scan job, and the groups that are catching up. */
     struct nk_list scanning;
@@ -50,15 +44,17 @@ struct backfill {
 /* Both pointers are borrowed. */
 void backfill_init(struct backfill *backfill, struct subscription_context *context,
                    const struct key_watches_options *options);
-void backfill_deinit(struct backfill *backfill);
 
-/* Returns whether another subscription of `user` may resume in all shards. Its cursors are large,
- * so it waits without them while other subscriptions use half of the budget for cursors. A light
- * user may use another eighth. If NK_SHARE_NONE may resume, every user may. */
-bool backfill_can_resume(const struct backfill *backfill, nk_share_user user);
-
-/* Counts such a subscription as resuming until its first job has ended. */
-void backfill_begin_resume(struct backfill *backfill, struct subscription *subscription);
+/* Makes a subscription wait for a job of `jobs`, which must be of the given kind. */
+static inline void backfill_enqueue(struct backfill_jobs *jobs, enum job_kind kind,
+                                    struct subscription *subscription)
+{
+    struct job_queue *queue = &subscription->user->jobs[kind];
+    nk_list_append(&queue->ready, &subscription->backfill_link);
+    if (!nk_list_linked(&queue->link)) {
+        nk_list_append(&jobs->queues, &queue->link);
+    }
+}
 
 /* Arranges the next step of a subscription that needs a job or space in its output. */
 void backfill_schedule(struct backfill *backfill, struct subscription *subscription);
@@ -66,7 +62,7 @@ void backfill_schedule(struct backfill *backfill, struct subscription *subscript
 /* Dequeues a subscription and removes it from its job. */
 void backfill_remove(struct backfill *backfill, struct subscription *subscription);
 
-/* Releases consumed responses, and marks the waiting subscriptions that can continue as changed. */
+/* Marks the waiting subscriptions that can continue as changed. */
 void backfill_wake(struct backfill *backfill);
 
 /* Delivers the results of the jobs, and ends those that cannot continue. Their subscriptions are

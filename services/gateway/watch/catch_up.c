@@ -38,7 +38,6 @@ struct catch_up *catch_up_open(struct subscription_context *context, struct nk_l
     group->jobs = jobs;
     group->must_restart = true;
     nk_list_init(&group->members);
-    nk_shares_init(&group->member_shares, NK_SHARE_ITEMS);
     nk_list_append(groups, &group->link);
     range_index_init(&group->index, context->feeds.now_us);
     return group;
@@ -50,8 +49,17 @@ void catch_up_close(struct catch_up *group)
     nk_list_remove(&group->link);
     feed_close(&group->feed);
     range_cover_clear(&group->cover);
-    nk_shares_deinit(&group->member_shares);
     nk_free(group);
+}
+
+static bool has_member_of(const struct catch_up *group, const struct watch_user *user)
+{
+    NK_LIST_FOR_EACH (const struct subscription, subscription, &group->members, backfill_link) {
+        if (subscription->user == user) {
+            return true;
+        }
+    }
+    return false;
 }
 
 void catch_up_add(struct catch_up *group, struct subscription *subscription)
@@ -65,11 +73,9 @@ void catch_up_add(struct catch_up *group, struct subscription *subscription)
         .overflowed = subscription->overflowed,
     };
     nk_list_init(&member->entry_link);
+    subscription->user->jobs[JOB_FEED].running_count += !has_member_of(group, subscription->user);
     nk_list_append(&group->members, &subscription->backfill_link);
     range_index_insert(&group->index, &member->index_node);
-    nk_share_user user = subscription->watch->caller.user;
-    nk_shares_add(&group->jobs->shares, user, nk_shares_held(&group->member_shares, user) == 0);
-    nk_shares_add(&group->member_shares, user, 1);
 }
 
 struct catch_up *catch_up_remove(struct subscription *subscription)
@@ -81,12 +87,7 @@ struct catch_up *catch_up_remove(struct subscription *subscription)
     struct catch_up *group = member->group;
     nk_list_remove(&subscription->backfill_link);
     range_index_remove(&group->index, &member->index_node);
-    nk_share_user user = subscription->watch->caller.user;
-    nk_shares_remove(&group->member_shares, user, 1);
-    if (nk_shares_held(&group->member_shares, user) == 0) {
-        nk_shares_remove(&group->jobs->shares, user, 1);
-        group->jobs->may_start = true;
-    }
+    subscription->user->jobs[JOB_FEED].running_count -= !has_member_of(group, subscription->user);
     subscription->member = NULL;
     nk_free(member);
     return group;
@@ -127,13 +128,13 @@ static void move_cursor(struct subscription *subscription, uint32_t shard, uint6
 
 /* Adds an event to a member that needs it, and records the member in `receivers`. */
 static void offer_event(struct catch_up_member *member, struct offered_event *offered,
-                        struct nk_list *receivers)
+                        size_t entry_size, struct nk_list *receivers)
 {
     if (offered->index <= needed_cursor(member, offered->shard)) {
         return;
     }
     if (!nk_list_linked(&member->entry_link)) {
-        if (!subscription_begin_entry(member->subscription)) {
+        if (!subscription_begin_entry(member->subscription, entry_size)) {
             member->state = MEMBER_FULL;
             return;
         }
@@ -160,9 +161,9 @@ static void deliver_entry(void *ctx, uint32_t shard, uint64_t index, struct nk_b
         for (struct range_node *node = range_index_first(&group->index, key); node != NULL;
              node = range_index_next(node, key)) {
             offer_event(NK_CONTAINER_OF(node, struct catch_up_member, index_node), &offered,
-                        &receivers);
+                        events.size, &receivers);
         }
-        offered_event_release(group->context, &offered);
+        offered_event_release(&offered);
     }
     NK_LIST_FOR_EACH_SAFE (struct catch_up_member, member, &receivers, entry_link) {
         nk_list_remove(&member->entry_link);
@@ -242,7 +243,9 @@ static void fail_shard(void *ctx, uint32_t shard, enum nk_err err)
         /* Other subscriptions need not repeat this poll. They can be numerous, so they are searched
          * for only one shard per feed. */
         if (!group->must_restart) {
-            fail_up_to(&group->jobs->ready, shard, cursor, err);
+            NK_LIST_FOR_EACH (struct job_queue, queue, &group->jobs->queues, link) {
+                fail_up_to(&queue->ready, shard, cursor, err);
+            }
             NK_LIST_FOR_EACH (struct catch_up, other, group->groups, link) {
                 fail_up_to(&other->members, shard, cursor, err);
             }
@@ -310,9 +313,11 @@ bool catch_up_tick(struct catch_up *group, struct nk_list *out_finished)
         }
         bool is_deferred = subscription->member->state == MEMBER_DEFERRED;
         (void)catch_up_remove(subscription);
-        nk_list_append(is_deferred ? &group->jobs->ready : out_finished,
-                       &subscription->backfill_link);
-        group->jobs->may_start = group->jobs->may_start || is_deferred;
+        if (is_deferred) {
+            backfill_enqueue(group->jobs, JOB_FEED, subscription);
+        } else {
+            nk_list_append(out_finished, &subscription->backfill_link);
+        }
 
         /* The remaining members must not wait for the range and the cursors of this member. */
         group->must_restart = group->must_restart || is_behind;

@@ -17,9 +17,8 @@ struct catch_up {
     /* The borrowed pool of jobs, which lists the subscriptions that wait for a group. */
     struct backfill_jobs *jobs;
 
-    /* The members, linked by subscription.backfill_link, and their number for each user. */
+    /* The members, linked by subscription.backfill_link. */
     struct nk_list members;
-    struct nk_shares member_shares;
     struct range_index index;
     struct range_cover cover;
     struct feed *feed;

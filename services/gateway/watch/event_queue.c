@@ -9,19 +9,37 @@ struct run {
 };
 
 /* The cost of an element of a growing array. */
-#define RUN_BYTES (2 * sizeof(struct run))
+#define RUN_BYTES   (2 * sizeof(struct run))
 
-struct queued_event *queued_event_new(struct buffer_pool *pool, struct watch_buffer *buffer,
+/* The approximate cost of a struct queued_event. */
+#define EVENT_BYTES ((size_t)48)
+
+static void add_overhead(struct queue_memory *memory, size_t bytes)
+{
+    memory->bytes += bytes;
+    watch_pool_add(memory->pool, bytes);
+}
+
+static void remove_overhead(struct queue_memory *memory, size_t bytes)
+{
+    memory->bytes -= bytes;
+    watch_pool_remove(memory->pool, bytes);
+}
+
+struct queued_event *queued_event_new(struct queue_memory *memory, struct watch_buffer *buffer,
                                       uint32_t shard, uint64_t index)
 {
-    buffer_pool_acquire(pool, buffer, WATCH_BUFFER_QUEUED);
+    add_overhead(memory, EVENT_BYTES);
+    if (watch_buffer_ref(buffer)->queued_count++ == 0) {
+        memory->bytes += WATCH_BUFFER_OVERHEAD_BYTES + buffer->size;
+    }
     struct queued_event *event = nk_alloc(sizeof *event);
     *event =
         (struct queued_event){.buffer = buffer, .index = index, .shard = shard, .ref_count = 1};
     return event;
 }
 
-void queued_event_unref(struct buffer_pool *pool, struct queued_event *event)
+void queued_event_unref(struct queue_memory *memory, struct queued_event *event)
 {
     if (event == NULL || --event->ref_count > 0) {
         return;
@@ -32,7 +50,11 @@ void queued_event_unref(struct buffer_pool *pool, struct queued_event *event)
     if (event->next != NULL) {
         event->next->previous = NULL;
     }
-    buffer_pool_release(pool, event->buffer, WATCH_BUFFER_QUEUED);
+    if (--event->buffer->queued_count == 0) {
+        memory->bytes -= WATCH_BUFFER_OVERHEAD_BYTES + event->buffer->size;
+    }
+    watch_buffer_unref(event->buffer);
+    remove_overhead(memory, EVENT_BYTES);
     nk_free(event);
 }
 
@@ -56,7 +78,7 @@ static bool extend_run(struct run *run, struct queued_event *event)
     return true;
 }
 
-void event_queue_push(struct buffer_pool *pool, struct event_queue *queue,
+void event_queue_push(struct queue_memory *memory, struct event_queue *queue,
                       struct queued_event *event)
 {
     event->ref_count++;
@@ -64,22 +86,22 @@ void event_queue_push(struct buffer_pool *pool, struct event_queue *queue,
     struct run *runs = fifo_first(&queue->runs);
     if (runs == NULL || !extend_run(&runs[fifo_count(&queue->runs, sizeof *runs) - 1], event)) {
         fifo_push(&queue->runs, &(struct run){event, event}, sizeof *runs);
-        pool->bytes[WATCH_BUFFER_QUEUED] += RUN_BYTES;
+        add_overhead(memory, RUN_BYTES);
     }
 }
 
-void event_queue_pop(struct buffer_pool *pool, struct event_queue *queue)
+void event_queue_pop(struct queue_memory *memory, struct event_queue *queue)
 {
     struct run *run = fifo_first(&queue->runs);
     struct queued_event *event = run->first;
     if (event == run->last) {
         fifo_pop(&queue->runs, sizeof *run);
-        pool->bytes[WATCH_BUFFER_QUEUED] -= RUN_BYTES;
+        remove_overhead(memory, RUN_BYTES);
     } else {
         run->first = event->next;
     }
     queue->bytes -= event->buffer->size;
-    queued_event_unref(pool, event);
+    queued_event_unref(memory, event);
 }
 
 void event_queue_rewind_cursors(const struct event_queue *queue, uint32_t first_shard,

@@ -2,12 +2,16 @@
 
 /* The events that a watch cannot send yet. Watches of the same range queue the same sequence of
  * events, so they share one chain of them, and each watch stores only the ends of its part of the
- * chain. The memory of the queues therefore does not grow with the number of such watches.
- *
- * All memory is charged to WATCH_BUFFER_QUEUED in the pool. */
+ * chain. The memory of the queues therefore does not grow with the number of such watches. */
 
-#include "services/gateway/watch/buffer_pool.h"
+#include "services/gateway/request/watch_response.h"
 #include "services/gateway/watch/fifo.h"
+
+/* The pool to which the queues of one user are charged, and their part of its memory. */
+struct queue_memory {
+    struct watch_pool *pool;
+    size_t bytes;
+};
 
 struct queued_event {
     struct watch_buffer *buffer;
@@ -31,12 +35,12 @@ struct event_queue {
     size_t bytes;
 };
 
-/* Returns an event with one reference. `buffer` must have a use. */
-struct queued_event *queued_event_new(struct buffer_pool *pool, struct watch_buffer *buffer,
+/* Returns an event with one reference. The event adds a reference to `buffer`. */
+struct queued_event *queued_event_new(struct queue_memory *memory, struct watch_buffer *buffer,
                                       uint32_t shard, uint64_t index);
 
 /* Drops a reference. Accepts NULL. */
-void queued_event_unref(struct buffer_pool *pool, struct queued_event *event);
+void queued_event_unref(struct queue_memory *memory, struct queued_event *event);
 
 static inline bool event_queue_is_empty(const struct event_queue *queue)
 {
@@ -47,11 +51,11 @@ static inline bool event_queue_is_empty(const struct event_queue *queue)
 const struct queued_event *event_queue_first(const struct event_queue *queue);
 
 /* Appends an event, which must be newer than the events in the queue, and adds a reference. */
-void event_queue_push(struct buffer_pool *pool, struct event_queue *queue,
+void event_queue_push(struct queue_memory *memory, struct event_queue *queue,
                       struct queued_event *event);
 
 /* Removes the oldest event. */
-void event_queue_pop(struct buffer_pool *pool, struct event_queue *queue);
+void event_queue_pop(struct queue_memory *memory, struct event_queue *queue);
 
 /* Moves each cursor back to before the queued events of its shard. `cursors[0]` belongs to
  * `first_shard`. */

@@ -3,13 +3,11 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
+#include "common/base/map.h"
 #include "common/service/copy_string.h"
 #include "services/gateway/request/status.h"
 #include "services/gateway/watch/backfill.h"
 #include "services/gateway/watch/token_issuer.h"
-
-/* The interval between searches for stalled clients while responses are throttled. */
-#define BUDGET_CHECK_US    ((uint64_t)NK_US_PER_SEC)
 
 /* The longest time for which the live feed continues to read the range of a closed watch. */
 #define COVER_REBUILD_US   ((uint64_t)(10 * NK_US_PER_SEC))
@@ -44,7 +42,6 @@ struct key_watches {
      * the element of `in_one_shard` for its shard. */
     struct nk_list subscriptions;
     size_t count;
-    struct nk_shares shares;
     struct range_index index;
     struct nk_list in_all_shards;
     struct nk_list *in_one_shard;
@@ -58,11 +55,8 @@ struct key_watches {
     size_t removed_count;
     uint64_t cover_rebuild_us;
 
-    /* Set if a subscription has passed its first barrier, but waits for a slot to resume. */
-    bool has_waiting_resumes;
-
-    /* The earliest time of the next search for stalled clients. */
-    uint64_t budget_check_us;
+    /* Maps the ID of each user that has subscriptions to its struct watch_user. */
+    struct nk_map users;
 
     struct nk_gauge open_gauge;
     struct nk_gauge bytes_gauge;
@@ -84,7 +78,7 @@ static void register_metrics(struct key_watches *watches, struct nk_registry *re
                       &watches->context.lagging);
     nk_registry_gauge(registry, "gateway_key_watch_buffered_bytes",
                       "Memory used by the events that have not been sent to watching clients yet, "
-                      "in bytes. An event that several watches share counts once.",
+                      "in bytes. An event that several watches of a user share counts once.",
                       &watches->bytes_gauge);
     nk_registry_counter(registry, "gateway_key_watch_events_total",
                         "Total number of events delivered to key watches, including their initial "
@@ -127,10 +121,11 @@ static void count_failure(struct key_watches *watches, enum nk_err err)
 
 /* Decides whether a subscription receives the entry at `index`. If the subscription is attached but
  * cannot accept the entry, detaches the shard just before the entry. */
-static void offer_entry(struct subscription *subscription, uint32_t shard, uint64_t index)
+static void offer_entry(struct subscription *subscription, uint32_t shard, uint64_t index,
+                        size_t size)
 {
     if (subscription_cursor(subscription, shard) == FEED_CURSOR_NONE &&
-        !subscription_begin_entry(subscription)) {
+        !subscription_begin_entry(subscription, size)) {
         subscription_set_cursor(subscription, shard, index - 1);
     }
 }
@@ -156,14 +151,14 @@ static void deliver_entry(void *ctx, uint32_t shard, uint64_t index, struct nk_b
                 NK_CONTAINER_OF(node, struct subscription, index_node);
             if (follows_shard(subscription, shard) && subscription->entry_number != entry_number) {
                 subscription->entry_number = entry_number;
-                offer_entry(subscription, shard, index);
+                offer_entry(subscription, shard, index, events.size);
             }
             if (follows_shard(subscription, shard) &&
                 subscription_cursor(subscription, shard) == FEED_CURSOR_NONE) {
                 subscription_add_event(subscription, &offered);
             }
         }
-        offered_event_release(&watches->context, &offered);
+        offered_event_release(&offered);
     }
 }
 
@@ -284,17 +279,6 @@ static void start_subscription(struct key_watches *watches, struct subscription 
     if (subscription->request.resumes) {
         token_issuer_resume(&watches->tokens, subscription);
     }
-    if (subscription->shards.count > 1 && subscription->detached_count > 0) {
-        backfill_begin_resume(&watches->backfill, subscription);
-    }
-}
-
-static bool must_wait_to_resume(const struct key_watches *watches,
-                                const struct subscription *subscription)
-{
-    return subscription->state == SUBSCRIPTION_OPENING && subscription->request.resumes &&
-           subscription->shards.count > 1 &&
-           !backfill_can_resume(&watches->backfill, subscription->watch->caller.user);
 }
 
 static uint64_t last_barrier_of(const struct key_watches *watches, struct shard_span shards)
@@ -310,7 +294,6 @@ static uint64_t last_barrier_of(const struct key_watches *watches, struct shard_
 static void complete_barriers(struct key_watches *watches)
 {
     struct nk_list *waiting = &watches->context.awaiting_barrier;
-    watches->has_waiting_resumes = false;
     if (nk_list_empty(waiting)) {
         return;
     }
@@ -323,57 +306,15 @@ static void complete_barriers(struct key_watches *watches)
         if (passed < subscription->barrier) {
             continue;
         }
-        if (must_wait_to_resume(watches, subscription)) {
-            watches->has_waiting_resumes = true;
-        } else {
-            nk_list_remove(&subscription->barrier_link);
-            subscription_mark_changed(subscription);
-            if (subscription->state == SUBSCRIPTION_OPENING) {
-                start_subscription(watches, subscription);
-            }
+        nk_list_remove(&subscription->barrier_link);
+        subscription_mark_changed(subscription);
+        if (subscription->state == SUBSCRIPTION_OPENING) {
+            start_subscription(watches, subscription);
         }
     }
 }
 
 /* ---- Ticks ---- */
-
-/* While subscriptions are waiting for the budget for responses, tries to free half of it. Fails the
- * subscriptions that hold at least an equal share of that half, and have consumed nothing of the
- * output that they had at the previous check. Otherwise, stalled clients could delay the waiting
- * subscriptions indefinitely. */
-static void evict_stalled_clients(struct key_watches *watches)
-{
-    struct subscription_context *context = &watches->context;
-    if (nk_list_empty(&watches->backfill.throttled) ||
-        context->feeds.now_us < watches->budget_check_us) {
-        return;
-    }
-    watches->budget_check_us = context->feeds.now_us + BUDGET_CHECK_US;
-    size_t holder_count = 0;
-    NK_LIST_FOR_EACH (struct watch_usage, usage, &context->usage.charged, link) {
-        holder_count++;
-    }
-    size_t target_bytes = context->response_bytes_max / 2;
-    size_t remaining_bytes = subscriptions_response_bytes(context);
-    NK_LIST_FOR_EACH (struct subscription, subscription, &watches->subscriptions, link) {
-        uint64_t consumed_bytes =
-            subscription->output_bytes - (uint64_t)subscription_backlog_bytes(subscription);
-        bool is_stalled = consumed_bytes < subscription->checked_output_bytes &&
-                          consumed_bytes == subscription->checked_consumed_bytes;
-        subscription->checked_consumed_bytes = consumed_bytes;
-        subscription->checked_output_bytes = subscription->output_bytes;
-        if (!is_stalled || remaining_bytes <= target_bytes) {
-            continue;
-        }
-        size_t share_bytes = subscription_response_share(subscription);
-        if (share_bytes * holder_count >= target_bytes) {
-            remaining_bytes -= nk_min_size(remaining_bytes, share_bytes);
-            subscription_fail(subscription, NK_BUSY,
-                              "the client is reading too slowly, and the gateway needs the memory "
-                              "of its events; resume the watch with its last token");
-        }
-    }
-}
 
 /* Sends the responses of the changed subscriptions, and closes the failed ones. */
 static void process_changes(struct key_watches *watches)
@@ -410,15 +351,12 @@ void key_watches_tick(struct key_watches *watches, uint64_t now_us)
     backfill_run_jobs(&watches->backfill);
     bool live_advanced = feed_tick(context->live);
     follow_recovery(watches);
-    if (live_advanced ||
-        (watches->has_waiting_resumes && backfill_can_resume(&watches->backfill, NK_SHARE_NONE))) {
+    if (live_advanced) {
         complete_barriers(watches);
     }
     token_issuer_tick(&watches->tokens);
-    evict_stalled_clients(watches);
     process_changes(watches);
     backfill_start_jobs(&watches->backfill);
-    nk_gauge_set(&watches->bytes_gauge, (int64_t)context->buffers.total_bytes);
 }
 
 uint64_t key_watches_next_us(const struct key_watches *watches)
@@ -446,15 +384,9 @@ void key_watches_open(const struct key_watches_options *options, struct key_watc
     nk_arena_init(&context->feeds.arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
     nk_list_init(&context->awaiting_barrier);
     nk_list_init(&context->changed);
-    nk_list_init(&context->with_queue);
     context->cluster_id = options->cluster_id;
-    context->response_bytes_max = options->bytes_max / 2;
-    context->queued_bytes_max = options->bytes_max / 4;
-    context->cursor_bytes_max = options->bytes_max / 4;
     context->queue_bytes_max = options->queue_bytes_max;
-    buffer_pool_init(&context->buffers, options->random_seed);
-    usage_init(&context->usage);
-    nk_shares_init(&context->cursor_shares, NK_SHARE_BYTES);
+    nk_map_init(&watches->users);
     struct feed_options live = {
         .context = &context->feeds,
         .live = true,
@@ -465,7 +397,6 @@ void key_watches_open(const struct key_watches_options *options, struct key_watc
     };
     feed_open(&live, &context->live);
     backfill_init(&watches->backfill, context, &watches->options);
-    nk_shares_init(&watches->shares, NK_SHARE_ITEMS);
     nk_list_init(&watches->subscriptions);
     range_index_init(&watches->index, options->random_seed);
     nk_list_init(&watches->in_all_shards);
@@ -483,14 +414,10 @@ void key_watches_close(struct key_watches **watches)
     NK_ASSERT((*watches)->count == 0);
     feed_close(&(*watches)->context.live);
     nk_arena_deinit(&(*watches)->context.feeds.arena);
-    usage_deinit(&(*watches)->context.usage);
-    nk_shares_deinit(&(*watches)->context.cursor_shares);
-    backfill_deinit(&(*watches)->backfill);
-    buffer_pool_deinit(&(*watches)->context.buffers);
+    nk_map_deinit(&(*watches)->users);
     range_cover_clear(&(*watches)->cover);
     token_issuer_deinit(&(*watches)->tokens);
     nk_free((*watches)->in_one_shard);
-    nk_shares_deinit(&(*watches)->shares);
     nk_free(*watches);
     *watches = NULL;
 }
@@ -511,28 +438,60 @@ static enum nk_err admit_watch(struct key_watches *watches, const struct gateway
         err = gateway_authorizer_check_range(watches->options.authorizer, &watch->caller,
                                              out_request->range, text);
     }
-    if (err == NK_OK && !nk_shares_allow(&watches->shares, watch->caller.user, 1, watches->count,
-                                         watches->options.count_max)) {
-        nk_text_printf(text, "this gateway already has %zu watches", watches->count);
-        err = NK_BUSY;
-    }
     return err;
 }
 
-static struct subscription *new_subscription(struct subscription_context *context,
+static struct watch_user *acquire_user(struct key_watches *watches, nk_user_id id)
+{
+    struct watch_user *user = nk_map_get(&watches->users, nk_map_key_u64(&id));
+    if (user == NULL) {
+        user = nk_alloc_zero(1, sizeof *user);
+        user->id = id;
+        user->pool = watch_pool_open(watches->options.budget, id, watches->options.random_seed,
+                                     &watches->bytes_gauge);
+        user->queues.pool = user->pool;
+        nk_list_init(&user->with_queue);
+        for (size_t i = 0; i < JOB_KIND_COUNT; i++) {
+            nk_list_init(&user->jobs[i].ready);
+            nk_list_init(&user->jobs[i].link);
+        }
+        (void)nk_map_put(&watches->users, nk_map_key_u64(&id), user);
+    }
+    user->subscription_count++;
+    return user;
+}
+
+static void release_user(struct key_watches *watches, struct watch_user *user)
+{
+    if (--user->subscription_count > 0) {
+        return;
+    }
+    for (size_t i = 0; i < JOB_KIND_COUNT; i++) {
+        nk_list_remove(&user->jobs[i].link);
+    }
+    watch_pool_close(&user->pool);
+    (void)nk_map_remove(&watches->users, nk_map_key_u64(&user->id));
+    nk_free(user);
+}
+
+static struct subscription *new_subscription(struct key_watches *watches,
                                              struct gateway_watch *watch,
                                              const struct watch_request *request)
 {
     struct nk_bytes end = request->range.end;
     struct subscription *subscription = nk_alloc_zero(1, sizeof *subscription + end.size);
-    subscription->context = context;
+    subscription->context = &watches->context;
+
+    /* The shared memory must belong to the same user as the connection that is throttled for it. */
+    const struct nk_account *account = watch->caller.account;
+    subscription->user =
+        acquire_user(watches, account != NULL ? nk_account_user(account) : watch->caller.user);
     subscription->watch = watch;
     subscription->request = *request;
     if (end.size > 0) {
         subscription->request.range.end.data = memcpy(subscription->range_end, end.data, end.size);
     }
     subscription->index_node.range = subscription->request.range;
-    usage_add(&context->usage, &subscription->usage, watch);
     nk_list_init(&subscription->barrier_link);
     nk_list_init(&subscription->changed_link);
     nk_list_init(&subscription->shard_link);
@@ -558,11 +517,10 @@ enum nk_err key_watches_add(struct key_watches *watches, struct gateway_watch *w
         return err;
     }
     watches->context.feeds.now_us = now_us;
-    struct subscription *subscription = new_subscription(&watches->context, watch, &request);
+    struct subscription *subscription = new_subscription(watches, watch, &request);
     watch->entry = subscription;
     nk_list_append(&watches->subscriptions, &subscription->link);
     nk_gauge_set(&watches->open_gauge, (int64_t)++watches->count);
-    nk_shares_add(&watches->shares, watch->caller.user, 1);
     range_index_insert(&watches->index, &subscription->index_node);
     range_cover_add(&watches->cover, request.range);
     set_shards(watches, subscription, shards_of_range(watches, request.range));
@@ -585,11 +543,20 @@ void key_watches_remove(struct key_watches *watches, struct gateway_watch *watch
     nk_list_remove(&subscription->barrier_link);
     nk_list_remove(&subscription->changed_link);
     nk_list_remove(&subscription->link);
+    release_user(watches, subscription->user);
     nk_free(subscription);
     nk_gauge_set(&watches->open_gauge, (int64_t)--watches->count);
-    nk_shares_remove(&watches->shares, watch->caller.user, 1);
     if (watches->removed_count++ == 0) {
         watches->cover_rebuild_us = watches->context.feeds.now_us + COVER_REBUILD_US;
+    }
+}
+
+void key_watches_fail(struct key_watches *watches, struct gateway_watch *watch, enum nk_err err,
+                      const char *message)
+{
+    if (watch->entry != NULL) {
+        subscription_fail(watch->entry, err, message);
+        watches->context.feeds.tick_due = true;
     }
 }
 

@@ -11,17 +11,18 @@ struct key_watches_options {
      * that. The cluster ID is not read before a shardhost has responded. */
     struct gateway_dispatcher *dispatcher;
     struct gateway_authorizer *authorizer;
+    struct nk_budget *budget;
     struct nk_registry *metrics;
     const uint8_t *cluster_id;
     uint32_t total_shards;
     size_t key_bytes_max;
-    size_t count_max;
 
-    /* The memory for the responses, queued events and cursors of all watches, and the total size of
-     * the events that one watch may queue. */
-    size_t bytes_max;
+    /* The total size of the events that one watch may queue. */
     size_t queue_bytes_max;
     uint64_t random_seed;
+
+    /* Wakes the event loop when the budget has reclaimed a scan. */
+    struct nk_waker waker;
 
     /* These callbacks behave like gateway_submit and gateway_cancel, and are used for scans. */
     void (*submit)(void *ctx, struct gateway_request *request);
@@ -46,6 +47,11 @@ NK_MUST_CHECK enum nk_err key_watches_add(struct key_watches *watches, struct ga
 
 /* Removes a watch without calling `failed`. Does nothing if the watch is not in the set. */
 void key_watches_remove(struct key_watches *watches, struct gateway_watch *watch);
+
+/* Fails a watch, which first receives its final token if the error is resumable. The next call of
+ * key_watches_tick calls `failed`. Does nothing if the watch is not in the set. */
+void key_watches_fail(struct key_watches *watches, struct gateway_watch *watch, enum nk_err err,
+                      const char *message);
 
 /* Implements gateway_watch_consumed. Returns true if the caller must wake the event loop.
  * Thread-safe. */

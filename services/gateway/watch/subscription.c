@@ -7,16 +7,6 @@
 
 #define DEFAULT_WINDOW_BYTES ((int64_t)NK_MIB)
 
-/* The last quarter of the budget for responses is reserved for connections whose backlog is less
- * than this size, and the last eighth for such hosts. A client that stops reading therefore cannot
- * fill the budget, regardless of its number of watches. */
-#define SMALL_BACKLOG_BYTES  ((int64_t)NK_MIB)
-
-/* A subscription may exceed the budget for responses if its queue and the backlog of its connection
- * total at most this size. Slow clients fill even the reserved parts of a small budget, and would
- * otherwise delay every event of a client that keeps up. */
-#define LIGHT_BACKLOG_BYTES  ((size_t)(64 * NK_KIB))
-
 /* A response of this size is sent before another entry is added. */
 #define RESPONSE_BYTES_SOFT  ((size_t)(256 * NK_KIB))
 
@@ -90,15 +80,21 @@ static size_t cursors_size(const struct subscription *subscription)
     return subscription->shards.count * sizeof *subscription->cursors;
 }
 
-static void allocate_cursors(struct subscription *subscription)
+/* Returns false if the cursors do not fit. A resumption is new work, but an overflow cannot be
+ * denied, because it would end an established watch. */
+static bool allocate_cursors(struct subscription *subscription)
 {
+    struct gateway_watch *watch = subscription->watch;
+    if (subscription->overflowed || watch->caller.account == NULL) {
+        nk_charge_add(&watch->charge, cursors_size(subscription));
+    } else if (!nk_charge_grow(&watch->charge, cursors_size(subscription))) {
+        return false;
+    }
     subscription->cursors = nk_alloc(cursors_size(subscription));
     for (uint32_t i = 0; i < subscription->shards.count; i++) {
         subscription->cursors[i] = FEED_CURSOR_NONE;
     }
-    subscription->context->cursor_bytes += cursors_size(subscription);
-    nk_shares_add(&subscription->context->cursor_shares, subscription->watch->caller.user,
-                  cursors_size(subscription));
+    return true;
 }
 
 static void free_cursors(struct subscription *subscription)
@@ -106,9 +102,7 @@ static void free_cursors(struct subscription *subscription)
     if (subscription->cursors != NULL) {
         nk_free(subscription->cursors);
         subscription->cursors = NULL;
-        subscription->context->cursor_bytes -= cursors_size(subscription);
-        nk_shares_remove(&subscription->context->cursor_shares, subscription->watch->caller.user,
-                         cursors_size(subscription));
+        nk_charge_remove(&subscription->watch->charge, cursors_size(subscription));
     }
 }
 
@@ -122,19 +116,12 @@ uint64_t subscription_cursor(const struct subscription *subscription, uint32_t s
 void subscription_set_cursor(struct subscription *subscription, uint32_t shard, uint64_t cursor)
 {
     uint64_t previous = subscription_cursor(subscription, shard);
-    if (cursor == previous) {
+    if (cursor == previous || subscription->state == SUBSCRIPTION_FAILED) {
         return;
     }
-    if (subscription->cursors == NULL) {
-        const struct subscription_context *context = subscription->context;
-        if (!nk_shares_allow(&context->cursor_shares, subscription->watch->caller.user,
-                             cursors_size(subscription), context->cursor_bytes,
-                             context->cursor_bytes_max)) {
-            subscription_fail(subscription, NK_BUSY,
-                              "too many watches are catching up on this gateway");
-            return;
-        }
-        allocate_cursors(subscription);
+    if (subscription->cursors == NULL && !allocate_cursors(subscription)) {
+        subscription_fail(subscription, NK_BUSY, GATEWAY_REJECTED_TEXT);
+        return;
     }
     subscription->cursors[shard - subscription->shards.first] = cursor;
     if (previous == FEED_CURSOR_NONE) {
@@ -194,71 +181,14 @@ int64_t subscription_backlog_bytes(const struct subscription *subscription)
     return atomic_load(&subscription->watch->backlog_bytes);
 }
 
-size_t subscriptions_response_bytes(const struct subscription_context *context)
-{
-    return context->buffers.bytes[WATCH_BUFFER_SENT] + context->tail_bytes;
-}
-
-size_t subscription_response_share(const struct subscription *subscription)
-{
-    size_t bytes = subscription->tail.size;
-    struct watch_buffer *const *parts = fifo_first(&subscription->parts);
-    for (size_t i = 0; i < fifo_count(&subscription->parts, sizeof *parts); i++) {
-        bytes += buffer_pool_share(parts[i], WATCH_BUFFER_SENT);
-    }
-    return bytes;
-}
-
-/* Releases the parts within the first `end_bytes` of the output. */
-static void release_parts(struct subscription *subscription, uint64_t end_bytes)
-{
-    struct watch_buffer **part;
-    while ((part = fifo_first(&subscription->parts)) != NULL &&
-           subscription->released_bytes + (*part)->size <= end_bytes) {
-        subscription->released_bytes += (*part)->size;
-        buffer_pool_release(&subscription->context->buffers, *part, WATCH_BUFFER_SENT);
-        fifo_pop(&subscription->parts, sizeof *part);
-    }
-}
-
-static void release_consumed_parts(struct subscription *subscription)
-{
-    usage_update(&subscription->context->usage, &subscription->usage);
-    release_parts(subscription, subscription->output_bytes - (uint64_t)subscription->usage.bytes);
-}
-
-void subscriptions_release_consumed(struct subscription_context *context)
-{
-    NK_LIST_FOR_EACH_SAFE (struct watch_usage, usage, &context->usage.charged, link) {
-        release_consumed_parts(NK_CONTAINER_OF(usage, struct subscription, usage));
-    }
-}
-
-static bool has_light_backlog(const struct subscription *subscription)
-{
-    return subscription->state != SUBSCRIPTION_SCANNING && subscription->queue.bytes > 0 &&
-           subscription->queue.bytes + (size_t)subscription->usage.connection->bytes <=
-               LIGHT_BACKLOG_BYTES;
-}
-
+/* The user's queues do not count as its output, so they cannot prevent the sending that would empty
+ * them. */
 bool subscription_is_throttled(const struct subscription *subscription)
 {
-    const struct nk_shares *shares = &subscription->context->usage.shares;
-    nk_share_user user = subscription->watch->caller.user;
-    size_t bytes = subscriptions_response_bytes(subscription->context);
-    size_t bytes_max = subscription->context->response_bytes_max;
-    size_t reserved_bytes = 0;
-    if (has_light_backlog(subscription)) {
-        /* The last entry or page of another subscription exceeded the budget by less than this. */
-        bytes_max += NK_RESPONSE_BYTES_MAX;
-    } else if (subscription->usage.connection->bytes >= SMALL_BACKLOG_BYTES) {
-        reserved_bytes = bytes_max / 4;
-    } else if (subscription->usage.host->bytes >= SMALL_BACKLOG_BYTES &&
-               !nk_shares_is_light(shares, user, 0, bytes_max)) {
-        reserved_bytes = bytes_max / 8;
-    }
-    return bytes + reserved_bytes >= bytes_max ||
-           !nk_shares_allow(shares, user, 1, bytes, bytes_max);
+    const struct watch_user *user = subscription->user;
+    return !nk_charge_may_add_output(
+        &subscription->watch->charge, watch_pool_bytes(user->pool) - user->queues.bytes,
+        subscription_backlog_bytes(subscription) < (int64_t)GATEWAY_SMALL_RESPONSE_BYTES);
 }
 
 bool subscription_is_full(const struct subscription *subscription)
@@ -271,40 +201,59 @@ bool subscription_is_full(const struct subscription *subscription)
 static void count_output(struct subscription *subscription, size_t size)
 {
     subscription->response_size += size;
-    subscription->output_bytes += size;
     atomic_fetch_add(&subscription->watch->backlog_bytes, (int64_t)size);
-    usage_update(&subscription->context->usage, &subscription->usage);
     subscription_mark_changed(subscription);
+}
+
+/* Returns the part of a tail that is charged to the pool. The charge of the watch covers a small
+ * tail, which exists only until the end of the tick. The fan-out of one small event could otherwise
+ * exceed the margins of a full budget, and end established watches. */
+static size_t tail_charge(size_t size)
+{
+    return size - nk_min_size(size, GATEWAY_SMALL_RESPONSE_BYTES);
 }
 
 /* Counts the bytes that have been appended to the tail since it had `previous_size`. */
 static void count_tail(struct subscription *subscription, size_t previous_size)
 {
-    subscription->context->tail_bytes += subscription->tail.size - previous_size;
+    watch_pool_add(subscription->user->pool,
+                   tail_charge(subscription->tail.size) - tail_charge(previous_size));
     count_output(subscription, subscription->tail.size - previous_size);
 }
 
+/* Takes over a reference to `part`. */
 static void append_part(struct subscription *subscription, struct watch_buffer *part)
 {
-    fifo_push(&subscription->parts, &part, sizeof part);
-    subscription->response_part_count++;
+    nk_buf_append(&subscription->parts, nk_bytes_of(&part, sizeof part));
 }
 
-static void free_tail(struct subscription *subscription)
+/* Returns the parts of the response that is being built. */
+static struct watch_response response_of(const struct subscription *subscription)
 {
-    subscription->context->tail_bytes -= subscription->tail.size;
-    nk_buf_deinit(&subscription->tail);
+    struct watch_buffer *const *parts = (const void *)subscription->parts.data;
+    return (struct watch_response){parts, subscription->parts.size / sizeof *parts,
+                                   subscription->response_size};
 }
 
 /* Turns the tail into a part, which watches with the same events then share. */
 static void seal_tail(struct subscription *subscription)
 {
     if (subscription->tail.size > 0) {
-        append_part(subscription,
-                    buffer_pool_intern(&subscription->context->buffers,
-                                       nk_buf_bytes(&subscription->tail), WATCH_BUFFER_SENT));
-        free_tail(subscription);
+        struct watch_pool *pool = subscription->user->pool;
+        watch_pool_remove(pool, tail_charge(subscription->tail.size));
+        append_part(subscription, watch_pool_intern(pool, nk_buf_bytes(&subscription->tail)));
+        nk_buf_deinit(&subscription->tail);
     }
+}
+
+static void free_response(struct subscription *subscription)
+{
+    const struct watch_response response = response_of(subscription);
+    for (size_t i = 0; i < response.part_count; i++) {
+        watch_buffer_unref(response.parts[i]);
+    }
+    nk_buf_deinit(&subscription->parts);
+    subscription->response_size = 0;
 }
 
 void subscription_flush(struct subscription *subscription)
@@ -313,17 +262,20 @@ void subscription_flush(struct subscription *subscription)
         return;
     }
     seal_tail(subscription);
-    struct watch_buffer *const *parts = fifo_first(&subscription->parts);
-    const struct watch_response response = {
-        .parts = parts + fifo_count(&subscription->parts, sizeof *parts) -
-                 subscription->response_part_count,
-        .part_count = subscription->response_part_count,
-        .size = subscription->response_size,
-    };
-    subscription->response_part_count = 0;
-    subscription->response_size = 0;
+    const struct watch_response response = response_of(subscription);
     subscription->watch->responded(subscription->watch, &response);
-    release_consumed_parts(subscription);
+    free_response(subscription);
+}
+
+/* Returns whether another entry can be sent. A flush can free memory, because the response may turn
+ * out to be shared. */
+static bool make_space_for_entry(struct subscription *subscription)
+{
+    if (!subscription_is_full(subscription)) {
+        return true;
+    }
+    subscription_flush(subscription);
+    return !subscription_is_full(subscription);
 }
 
 static void flush_if_large(struct subscription *subscription)
@@ -346,8 +298,7 @@ static void send_buffer(struct subscription *subscription, struct watch_buffer *
 {
     if (buffer->size >= LARGE_EVENT_BYTES) {
         seal_tail(subscription);
-        buffer_pool_acquire(&subscription->context->buffers, buffer, WATCH_BUFFER_SENT);
-        append_part(subscription, buffer);
+        append_part(subscription, watch_buffer_ref(buffer));
         count_output(subscription, buffer->size);
     } else {
         size_t previous_size = subscription->tail.size;
@@ -362,25 +313,34 @@ static struct watch_buffer *buffer_of_event(const struct subscription *subscript
                                             struct offered_event *offered)
 {
     bool keys_only = subscription->request.keys_only;
-    if (offered->buffers[keys_only] == NULL) {
+    struct watch_user *user = subscription->user;
+    struct offered_copy *copy = &user->offered;
+    if (copy->buffers[0] == NULL && copy->buffers[1] == NULL) {
+        copy->next = offered->users;
+        offered->users = user;
+    }
+    if (copy->buffers[keys_only] == NULL) {
         struct nk_buf encoded = {0};
         watch_response_add_event(&encoded, &offered->event, keys_only);
-        offered->buffers[keys_only] = buffer_pool_intern(
-            &subscription->context->buffers, nk_buf_bytes(&encoded), WATCH_BUFFER_OFFERED);
+        copy->buffers[keys_only] = watch_pool_intern(user->pool, nk_buf_bytes(&encoded));
         nk_buf_deinit(&encoded);
     }
-    return offered->buffers[keys_only];
+    return copy->buffers[keys_only];
 }
 
-void offered_event_release(struct subscription_context *context, struct offered_event *offered)
+void offered_event_release(struct offered_event *offered)
 {
-    for (size_t i = 0; i < NK_COUNT_OF(offered->buffers); i++) {
-        queued_event_unref(&context->buffers, offered->queued[i]);
-        offered->queued[i] = NULL;
-        if (offered->buffers[i] != NULL) {
-            buffer_pool_release(&context->buffers, offered->buffers[i], WATCH_BUFFER_OFFERED);
-            offered->buffers[i] = NULL;
+    while (offered->users != NULL) {
+        struct watch_user *user = offered->users;
+        struct offered_copy *copy = &user->offered;
+        for (size_t i = 0; i < NK_COUNT_OF(copy->buffers); i++) {
+            queued_event_unref(&user->queues, copy->queued[i]);
+            if (copy->buffers[i] != NULL) {
+                watch_buffer_unref(copy->buffers[i]);
+            }
         }
+        offered->users = copy->next;
+        *copy = (struct offered_copy){0};
     }
 }
 
@@ -401,7 +361,7 @@ void subscription_add_initial_key(struct subscription *subscription, struct nk_b
     struct offered_event offered = {.event.key_value = key_value};
     flush_if_large(subscription);
     send_event(subscription, &offered);
-    offered_event_release(subscription->context, &offered);
+    offered_event_release(&offered);
 }
 
 void subscription_add_token(struct subscription *subscription, struct nk_bytes token, bool synced)
@@ -419,7 +379,7 @@ void subscription_add_token(struct subscription *subscription, struct nk_bytes t
 
 static void pop_queued_event(struct subscription *subscription)
 {
-    event_queue_pop(&subscription->context->buffers, &subscription->queue);
+    event_queue_pop(&subscription->user->queues, &subscription->queue);
     if (event_queue_is_empty(&subscription->queue)) {
         nk_list_remove(&subscription->queue_link);
     }
@@ -439,43 +399,43 @@ static void overflow_queue(struct subscription *subscription)
     }
 }
 
-/* Overflows the longest queues until all queues fit into their budget. A client that is only
- * slightly behind therefore keeps its events, however many other clients have stopped reading. */
-static void enforce_queue_budget(struct subscription_context *context)
+/* Overflows the longest queues of a user until its queues fit into the budget. A client that is
+ * only slightly behind therefore keeps its events, however many others have stopped reading. */
+static void enforce_queue_budget(struct watch_user *user, struct nk_charge *charge)
 {
-    const size_t *queued_bytes = &context->buffers.bytes[WATCH_BUFFER_QUEUED];
-    while (*queued_bytes > context->queued_bytes_max && !nk_list_empty(&context->with_queue)) {
+    while (!nk_list_empty(&user->with_queue) &&
+           !nk_charge_may_add_output(charge, user->queues.bytes, false)) {
         size_t longest_bytes = 0;
-        NK_LIST_FOR_EACH (struct subscription, subscription, &context->with_queue, queue_link) {
+        NK_LIST_FOR_EACH (struct subscription, subscription, &user->with_queue, queue_link) {
             longest_bytes = nk_max_size(longest_bytes, subscription->queue.bytes);
         }
 
         /* Free more than is necessary, so that the next event does not repeat this search. */
-        size_t target_bytes = context->queued_bytes_max - context->queued_bytes_max / 8;
-        NK_LIST_FOR_EACH_SAFE (struct subscription, subscription, &context->with_queue,
-                               queue_link) {
-            if (*queued_bytes > target_bytes && subscription->queue.bytes >= longest_bytes / 2) {
+        size_t target_bytes = user->queues.bytes - user->queues.bytes / 8;
+        NK_LIST_FOR_EACH_SAFE (struct subscription, subscription, &user->with_queue, queue_link) {
+            if (user->queues.bytes >= target_bytes &&
+                subscription->queue.bytes >= longest_bytes / 2) {
                 overflow_queue(subscription);
             }
         }
     }
 }
 
-/* Returns the queue element for an event, which `offered` holds a reference to. Subscriptions with
+/* Returns the queue element for an event, which the offered copy refers to. Subscriptions with
  * different ranges do not share elements, because their chains would diverge at every event. */
 static struct queued_event *element_of_event(const struct subscription *subscription,
                                              struct offered_event *offered)
 {
-    struct buffer_pool *pool = &subscription->context->buffers;
+    struct watch_user *user = subscription->user;
     bool keys_only = subscription->request.keys_only;
     struct nk_key_range range = subscription->request.range;
-    struct nk_key_range *queued_range = &offered->queued_ranges[keys_only];
-    struct queued_event **queued = &offered->queued[keys_only];
+    struct nk_key_range *queued_range = &user->offered.queued_ranges[keys_only];
+    struct queued_event **queued = &user->offered.queued[keys_only];
     if (*queued == NULL || !nk_bytes_equal(queued_range->start, range.start) ||
         !nk_bytes_equal(queued_range->end, range.end)) {
-        queued_event_unref(pool, *queued);
-        *queued = queued_event_new(pool, buffer_of_event(subscription, offered), offered->shard,
-                                   offered->index);
+        queued_event_unref(&user->queues, *queued);
+        *queued = queued_event_new(&user->queues, buffer_of_event(subscription, offered),
+                                   offered->shard, offered->index);
         *queued_range = range;
     }
     return *queued;
@@ -483,18 +443,17 @@ static struct queued_event *element_of_event(const struct subscription *subscrip
 
 static void queue_event(struct subscription *subscription, struct offered_event *offered)
 {
-    struct subscription_context *context = subscription->context;
+    struct watch_user *user = subscription->user;
     if (event_queue_is_empty(&subscription->queue)) {
-        nk_list_append(&context->with_queue, &subscription->queue_link);
+        nk_list_append(&user->with_queue, &subscription->queue_link);
     }
-    event_queue_push(&context->buffers, &subscription->queue,
-                     element_of_event(subscription, offered));
+    event_queue_push(&user->queues, &subscription->queue, element_of_event(subscription, offered));
     subscription_mark_changed(subscription);
-    if (subscription->queue.bytes > context->queue_bytes_max ||
+    if (subscription->queue.bytes > subscription->context->queue_bytes_max ||
         NK_BUG_INJECTED(watch_backlog_left_in_history)) {
         overflow_queue(subscription);
     }
-    enforce_queue_budget(context);
+    enforce_queue_budget(user, &subscription->watch->charge);
 }
 
 static bool waits_for_initial_state(const struct subscription *subscription)
@@ -503,11 +462,20 @@ static bool waits_for_initial_state(const struct subscription *subscription)
            !NK_BUG_INJECTED(initial_state_overwrites_events);
 }
 
-bool subscription_begin_entry(struct subscription *subscription)
+/* Returns whether the backlog remains so small that it needs no permission from the budget. A
+ * client that keeps up therefore receives small events however full the budget is. */
+static bool remains_small(const struct subscription *subscription, size_t entry_size)
 {
-    subscription->queues_entry = waits_for_initial_state(subscription) ||
-                                 !event_queue_is_empty(&subscription->queue) ||
-                                 subscription_is_full(subscription);
+    int64_t backlog_bytes = subscription_backlog_bytes(subscription);
+    return backlog_bytes < watch_window_bytes(subscription->watch) &&
+           (size_t)backlog_bytes + entry_size <= GATEWAY_SMALL_RESPONSE_BYTES;
+}
+
+bool subscription_begin_entry(struct subscription *subscription, size_t size)
+{
+    subscription->queues_entry =
+        waits_for_initial_state(subscription) || !event_queue_is_empty(&subscription->queue) ||
+        !(remains_small(subscription, size) || make_space_for_entry(subscription));
     if (subscription->queues_entry) {
         return !subscription->overflowed;
     }
@@ -545,14 +513,8 @@ static void set_counted_as_lagging(struct subscription *subscription, bool laggi
 
 void subscription_drain_queue(struct subscription *subscription)
 {
-    while (!event_queue_is_empty(&subscription->queue) && !waits_for_initial_state(subscription)) {
-        /* A flush can free space, because the response may turn out to be shared. */
-        if (subscription_is_full(subscription)) {
-            subscription_flush(subscription);
-        }
-        if (subscription_is_full(subscription)) {
-            break;
-        }
+    while (!event_queue_is_empty(&subscription->queue) && !waits_for_initial_state(subscription) &&
+           make_space_for_entry(subscription)) {
         send_queued_entry(subscription);
     }
     set_counted_as_lagging(subscription, subscription_is_lagging(subscription));
@@ -565,10 +527,9 @@ void subscription_release(struct subscription *subscription)
         pop_queued_event(subscription);
     }
     set_counted_as_lagging(subscription, false);
-    free_tail(subscription);
-    release_parts(subscription, UINT64_MAX);
+    seal_tail(subscription);
+    free_response(subscription);
     nk_buf_deinit(&subscription->page_token);
-    usage_remove(&subscription->context->usage, &subscription->usage);
 
     /* From now on, key_watches_consumed finds no backlog and has no effect. */
     atomic_store(&subscription->watch->backlog_bytes, 0);

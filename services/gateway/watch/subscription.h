@@ -9,13 +9,10 @@
  * which is always behind the live feed, until catch_up.c has read the missed entries. */
 
 #include "common/base/heap.h"
-#include "services/gateway/watch/buffer_pool.h"
 #include "services/gateway/watch/event_queue.h"
 #include "services/gateway/watch/feed.h"
-#include "services/gateway/watch/fifo.h"
 #include "services/gateway/watch/messages.h"
 #include "services/gateway/watch/range_index.h"
-#include "services/gateway/watch/usage.h"
 
 enum subscription_state {
     /* The subscription has no position until the live feed has passed its first barrier. */
@@ -33,8 +30,44 @@ enum subscription_state {
     SUBSCRIPTION_FAILED,
 };
 
-/* The limited resource that a subscription holds until its next job ends (backfill.c). */
-enum backfill_slot { BACKFILL_SLOT_NONE, BACKFILL_SLOT_SCAN, BACKFILL_SLOT_RESUME };
+enum job_kind { JOB_SCAN, JOB_FEED, JOB_KIND_COUNT };
+
+/* One user's part of a struct backfill_jobs. */
+struct job_queue {
+    /* The subscriptions that wait for a job, and the link in backfill_jobs.queues. */
+    struct nk_list ready;
+    struct nk_list link;
+
+    /* A group counts for every user that has a member in it. */
+    size_t running_count;
+};
+
+/* One user's copy of the event that is being offered. */
+struct offered_copy {
+    /* The encoded event with and without its value. Each is created when it is first needed. */
+    struct watch_buffer *buffers[2];
+
+    /* For each encoding, the element that was queued last and the range of its subscription. The
+     * following subscriptions with that range share the element. */
+    struct queued_event *queued[2];
+    struct nk_key_range queued_ranges[2];
+
+    /* The next user that has a copy, or NULL. */
+    struct watch_user *next;
+};
+
+/* The state that the subscriptions of one user share. */
+struct watch_user {
+    nk_user_id id;
+    size_t subscription_count;
+    struct watch_pool *pool;
+    struct offered_copy offered;
+
+    /* The memory of the queues, and the subscriptions whose queue is not empty. */
+    struct queue_memory queues;
+    struct nk_list with_queue;
+    struct job_queue jobs[JOB_KIND_COUNT];
+};
 
 /* The state that all subscriptions of a gateway share. */
 struct subscription_context {
@@ -53,49 +86,28 @@ struct subscription_context {
     /* Numbers the entries that the feeds deliver. */
     uint64_t entry_number;
 
-    /* Responses, queues and cursors have separate budgets, because a subscription needs its queue
-     * when there is no memory for its responses, and cursors when there is none for its queue. */
-    size_t response_bytes_max;
-    size_t queued_bytes_max;
-    size_t cursor_bytes_max;
-
     /* The limit of subscription.queue.bytes. */
     size_t queue_bytes_max;
-    struct buffer_pool buffers;
-
-    /* The total size of subscription.tail, and of subscription.cursors. */
-    size_t tail_bytes;
-    size_t cursor_bytes;
-    struct nk_shares cursor_shares;
-    struct usage_table usage;
-
-    /* The subscriptions whose queue is not empty. */
-    struct nk_list with_queue;
     struct nk_counter events;
     struct nk_counter overflows;
     struct nk_gauge lagging;
 };
 
 /* An event that is being offered to one or more subscriptions. The caller sets the first three
- * fields, zeroes the others, and finally calls offered_event_release. */
+ * fields, zeroes the last, and calls offered_event_release before it offers another event. */
 struct offered_event {
     struct watch_event event;
     uint32_t shard;
     uint64_t index;
 
-    /* The encoded event with and without its value. Each is created when it is first needed. */
-    struct watch_buffer *buffers[2];
-
-    /* For each encoding, the element that was queued last and the range of its subscription. The
-     * following subscriptions with that range share the element. */
-    struct queued_event *queued[2];
-    struct nk_key_range queued_ranges[2];
+    /* The first user that has a copy of the event, or NULL. */
+    struct watch_user *users;
 };
 
 struct subscription {
     struct subscription_context *context;
     struct gateway_watch *watch;
-    struct watch_usage usage;
+    struct watch_user *user;
     enum subscription_state state;
 
     /* The error, if the state is SUBSCRIPTION_FAILED. The message is in `watch->text`. */
@@ -130,16 +142,11 @@ struct subscription {
     /* Whether the subscription is counted in subscription_context.lagging. */
     bool counted_as_lagging;
 
-    /* The buffers of the unconsumed responses. The response that is being built has `response_size`
-     * bytes, and consists of the last `response_part_count` buffers followed by `tail`. */
-    struct fifo parts;
-    size_t response_part_count;
-    size_t response_size;
+    /* The response that is being built has `response_size` bytes. It consists of the buffers to
+     * which `parts` holds references, followed by `tail`. */
+    struct nk_buf parts;
     struct nk_buf tail;
-
-    /* The total size of the output so far, and of the output that has been removed from `parts`. */
-    uint64_t output_bytes;
-    uint64_t released_bytes;
+    size_t response_size;
 
     /* Whether the output has had events since the last token. */
     bool has_new_events;
@@ -148,11 +155,6 @@ struct subscription {
     struct nk_list link;
     struct nk_list shard_link;
     struct range_node index_node;
-
-    /* The total sizes of the output and of its consumed part at the last search for stalled
-     * clients. */
-    uint64_t checked_output_bytes;
-    uint64_t checked_consumed_bytes;
 
     /* The fields in this group belong to token_issuer.c. */
     struct nk_heap_node token_timer;
@@ -168,7 +170,6 @@ struct subscription {
     struct backfill_job *job;
     struct catch_up_member *member;
     struct nk_buf page_token;
-    enum backfill_slot slot;
 
     uint8_t range_end[];
 };
@@ -193,7 +194,7 @@ void subscription_await_barrier(struct subscription *subscription);
 uint64_t subscription_cursor(const struct subscription *subscription, uint32_t shard);
 
 /* Detaches a shard or moves its cursor, or attaches the shard if `cursor` is FEED_CURSOR_NONE.
- * Fails the subscription if the budget for cursors is exhausted. */
+ * Fails a resuming subscription if its cursors do not fit into the budget. */
 void subscription_set_cursor(struct subscription *subscription, uint32_t shard, uint64_t cursor);
 
 /* Returns whether the subscription has queued events or detached shards. */
@@ -217,31 +218,22 @@ int64_t watch_resume_bytes(const struct gateway_watch *watch);
 /* Returns the size of the output that the frontend has not consumed. */
 int64_t subscription_backlog_bytes(const struct subscription *subscription);
 
-/* Returns the memory that the unconsumed responses of all subscriptions occupy. */
-size_t subscriptions_response_bytes(const struct subscription_context *context);
-
-/* Returns the subscription's part of that memory. A shared buffer is divided among its users. */
-size_t subscription_response_share(const struct subscription *subscription);
-
-/* Releases the responses that the frontends have consumed. */
-void subscriptions_release_consumed(struct subscription_context *context);
-
-/* Returns whether the budget for responses is full, or its remainder is reserved for other
- * clients. */
+/* Returns whether the budget has no memory for more output of the subscription. May reclaim stalled
+ * work to make space. */
 bool subscription_is_throttled(const struct subscription *subscription);
 
 /* Returns whether the subscription's window is full or the subscription is throttled. */
 bool subscription_is_full(const struct subscription *subscription);
 
-/* Starts a log entry, whose events are sent in one response. Returns false if the subscription can
- * neither send nor queue the entry. */
-bool subscription_begin_entry(struct subscription *subscription);
+/* Starts a log entry, whose events are sent in one response. `size` is the size of all its
+ * events. Returns false if the subscription can neither send nor queue the entry. */
+bool subscription_begin_entry(struct subscription *subscription, size_t size);
 
 /* Sends or queues an event of the current entry. This may overflow the queue of any subscription.
  * The cursors of that subscription then move back to before its queued events, and the caller must
  * not add the rest of the entry to it. */
 void subscription_add_event(struct subscription *subscription, struct offered_event *offered);
-void offered_event_release(struct subscription_context *context, struct offered_event *offered);
+void offered_event_release(struct offered_event *offered);
 
 /* Sends a packed KeyValue of the initial state as a PUT event. */
 void subscription_add_initial_key(struct subscription *subscription, struct nk_bytes key_value);
@@ -256,5 +248,5 @@ void subscription_add_token(struct subscription *subscription, struct nk_bytes t
 /* Passes the response to the frontend, unless it is empty. */
 void subscription_flush(struct subscription *subscription);
 
-/* Frees the cursors, the queue and the responses, and returns their memory to the budgets. */
+/* Frees the cursors, the queue and the response that is being built. */
 void subscription_release(struct subscription *subscription);

@@ -80,7 +80,7 @@ static void draw_settings(struct sim_world *world)
     config->disk.reserve_bytes = nk_prng_chance(prng, 500000) ? 0 : 32 * NK_KIB;
     config->limits.max_value_bytes = 16 * NK_KIB;
     config->limits.request_timeout_ms = (uint32_t)nk_prng_between(prng, 50, 3000);
-    config->limits.inflight_max = nk_prng_chance(prng, 100000) ? 3 : 1024;
+    world->profile.has_greedy_user = nk_prng_chance(prng, 100000);
     if (nk_prng_chance(prng, 300000)) {
         config->limits.idempotency_ttl_ms = nk_prng_between(prng, 200, 5000);
     }
@@ -187,9 +187,6 @@ static void draw_for_data_api(struct sim_world *world, struct nk_prng *prng)
         config->watch.history_bytes = nk_prng_between(prng, 4, 16) * NK_KIB;
     }
     config->backup.target = "/target";
-
-    /* Every operation of a batch counts toward the in-flight limit. */
-    config->limits.inflight_max = (uint32_t)nk_max_u64(config->limits.inflight_max, 12);
     world->profile.focus_deep_trees = false;
 }
 

@@ -39,6 +39,7 @@ static void on_closed(struct gateway_watch *watch, enum nk_err err)
         sim_fail(world, SIM_CHECK_RESPONSE, "a watch failed with the error %s \"%s\"",
                  nk_err_name(err), watch->text);
     }
+    frontend_watch_closed(stream->gateway, &stream->connection, watch);
     stream->state = STREAM_CLOSED;
     stream->unconsumed_bytes = 0;
     if (!world->closing) {
@@ -67,7 +68,7 @@ bool stream_open(struct stream *stream, struct sim_process *gateway,
     };
     stream->state = STREAM_OPEN;
     sim_trace(world, "stream-opened", stream->gateway->name, request->resume_token.len);
-    gateway_watch_open(stream->gateway->role, &stream->watch);
+    frontend_open_watch(stream->gateway, &stream->connection, &stream->watch);
     return true;
 }
 

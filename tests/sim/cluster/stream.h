@@ -5,7 +5,7 @@
 
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/gateway.h"
-#include "tests/sim/env/world.h"
+#include "tests/sim/cluster/frontend.h"
 
 enum stream_state {
     STREAM_CLOSED,
@@ -35,6 +35,7 @@ struct stream {
     size_t unconsumed_bytes;
 
     /* The remaining fields are private to stream.c. */
+    struct frontend_connection connection;
     struct gateway_watch watch;
     struct nk_buf request;
 };

@@ -1,6 +1,8 @@
 #include "tests/sim/env/env.h"
 
+#include "common/accounts/accounts.h"
 #include "common/base/alloc.h"
+#include "common/base/limits.h"
 #include "proto/frame.h"
 
 /* ---- Connections ---- */
@@ -308,6 +310,7 @@ struct nk_meta sim_meta_handle(struct sim_meta *meta)
 
 void sim_context_open(struct nk_service_context *context, const char *role)
 {
+    context->budget = nk_budget_new(NK_GATEWAY_CLIENT_BYTES_MAX, UINT16_MAX, NULL);
     nk_registry_open(&context->metrics);
     nk_health_open(&context->env->clock, role, context->config->node_id,
                    context->config->cluster.total_shards, &context->health);
@@ -318,5 +321,6 @@ void sim_context_close(struct nk_service_context *context)
     if (context->metrics != NULL) {
         nk_registry_close(&context->metrics);
         nk_health_close(&context->health);
+        nk_budget_free(&context->budget);
     }
 }

@@ -139,10 +139,10 @@ struct nk_meta sim_meta_handle(struct sim_meta *meta);
 
 /* ---- Service context ---- */
 
-/* Creates the metrics registry and the health state of a context whose environment and
+/* Creates the metrics registry, the health state and the budget of a context whose environment and
  * configuration are set. */
 void sim_context_open(struct nk_service_context *context, const char *role);
 
-/* Closes the metrics registry and the health state. Does nothing if the context is already
- * closed. */
+/* Closes the context, and asserts that its budget is back at zero. Does nothing if the context is
+ * already closed. */
 void sim_context_close(struct nk_service_context *context);

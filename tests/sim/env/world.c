@@ -56,6 +56,7 @@ static const char *const check_names[SIM_CHECK_COUNT] = {
     [SIM_CHECK_ELECTION] = "election",
     [SIM_CHECK_FAILOVER] = "failover",
     [SIM_CHECK_ROUTING] = "routing",
+    [SIM_CHECK_BUDGET] = "budget",
     [SIM_CHECK_SNAPSHOT] = "snapshot",
     [SIM_CHECK_TXN] = "txn",
     [SIM_CHECK_COUNTER] = "counter",

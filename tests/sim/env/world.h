@@ -61,6 +61,7 @@ enum sim_check {
     SIM_CHECK_AVAILABILITY,
     SIM_CHECK_QUIESCENCE,
     SIM_CHECK_ROUTING,
+    SIM_CHECK_BUDGET,
     SIM_CHECK_REPAIR,
     SIM_CHECK_DIVERGENCE,
     SIM_CHECK_DIGEST,
@@ -367,6 +368,9 @@ struct sim_profile {
     /* Set if a bit on a disk is flipped at the end of the run. */
     bool flip_bit_at_end;
 
+    /* Whether a second user fills the budgets of the gateways (cluster/frontend.h). */
+    bool has_greedy_user;
+
     /* The only node whose wall clock is ever set incorrectly in the --wrong-clock scenario. */
     size_t wrong_clock_node;
 
@@ -501,6 +505,7 @@ struct sim_world {
     /* The state of --data-api, or NULL. */
     struct data_api *data_api;
     struct sim_workload *workload;
+    struct sim_greedy_user *greedy_user;
     struct sim_nemesis *nemesis;
     struct sim_wire *wire;
 

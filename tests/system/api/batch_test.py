@@ -134,17 +134,6 @@ class OneNode(BatchTest, harness.NodeTest):
         self.assertLess(peak_memory() - before, 100 * MIB)
 
 
-class Limits(BatchTest, harness.NodeTest):
-    flags = ("--total-shards", "2", *keys.settings(limits__inflight_max=10))
-
-    def test_each_operation_counts_toward_the_in_flight_limit(self):
-        client = clients.connect(self, self.node.rpc_address)
-        results = self.batch(client, [put(b"%d" % i) for i in range(12)])
-        self.expect_codes(results, *["OK"] * 10, *["RESOURCE_EXHAUSTED"] * 2)
-        self.assertRegex(results[-1].message, "^OVERLOADED")
-        self.assertFalse(client.get(key=b"11").HasField("version"))
-
-
 class Permissions(BatchTest):
     def test_each_operation_is_authorized_and_scoped_to_the_user(self):
         secrets = keys.Keys()
@@ -208,20 +197,24 @@ class UnavailableShards(BatchTest):
             self.assertEqual(self.node.value_of(self.remote[0].decode()), b"value")
 
     def test_cancellation_and_shutdown_release_a_waiting_batch(self):
-        def start_waiting_batch():
-            request = self.client.request("Kv", "Batch", {"ops": [put(self.local[0]),
+        def start_waiting_batch(value):
+            request = self.client.request("Kv", "Batch", {"ops": [put(self.local[0], value),
                                                                   get(self.remote[0])]})
             call = self.client.method("Kv", "Batch").future(request, timeout=600)
-            harness.wait_for(lambda: self.node.metric("gateway_batch_bytes", "gateway") > 0,
+            harness.wait_for(lambda: self.client.get(key=self.local[0]).value == value,
                              "the batch to arrive")
             return call
 
-        self.other.kill()
-        start_waiting_batch().cancel()
-        harness.wait_for(lambda: self.node.metric("gateway_batch_bytes", "gateway") == 0,
-                         "the batch to be released")
+        def budget_bytes():
+            return self.node.metric("gateway_budget_bytes", "gateway")
 
-        call = start_waiting_batch()
+        self.other.kill()
+        call = start_waiting_batch(bytes(MIB))
+        self.assertGreater(budget_bytes(), MIB)
+        call.cancel()
+        harness.wait_for(lambda: budget_bytes() < MIB, "the batch to be released")
+
+        call = start_waiting_batch(b"second")
         self.assertEqual(self.node.stop(), 0, self.node.log_tail())
         self.expect_codes(call.result().results, "OK", "UNAVAILABLE")
 

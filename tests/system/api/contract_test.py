@@ -604,24 +604,6 @@ class DegradedNode(unittest.TestCase):
         client.put(key=b"a", value=b"3")
         self.assertEqual(client.get(key=b"a").value, b"3")
 
-    def test_calls_above_the_inflight_limit_are_rejected_immediately(self):
-        node, client = self.start("--set", "limits.inflight_max=10",
-                                  "--set", "limits.request_timeout_ms=60000")
-        client.put(key=b"a", value=b"1")
-        with node.paused("shardhost"):
-            put = client.method("Kv", "Put")
-            waiting = [put.future(client.request("Kv", "Put", {"key": b"a", "value": b"2"}),
-                                  timeout=60) for _ in range(20)]
-            harness.wait_for(lambda: sum(call.done() for call in waiting) >= 10,
-                             "ten calls to be rejected")
-            rejected = [call for call in waiting if call.done()]
-        self.assertEqual(len(rejected), 10)
-        for call in rejected:
-            self.assertEqual(call.code(), Code.RESOURCE_EXHAUSTED)
-            self.assertTrue(call.details().startswith("OVERLOADED"), call.details())
-        for call in set(waiting) - set(rejected):
-            self.assertEqual(call.code(), Code.OK)
-
     def test_writes_that_outpace_flushes_are_throttled(self):
         """The clients write to all 1,024 shards without pausing. The total is three times the
         memtable budget, so the writes outpace the flushes on any disk."""

@@ -338,26 +338,6 @@ class Frontends(Watches, harness.NodeTest):
         for stream in streams:
             self.assertEqual(read_events(stream, 1), [("PUT", b"shared", value)])
 
-    def test_watches_that_lose_their_memory_can_resume(self):
-        client = self.connect(SMALL_WINDOW)
-        names = [b"unread/%d" % number for number in range(100)]
-
-        # The gateway ends the oldest watches first, and concurrent calls can arrive in any order.
-        streams = []
-        for name in names:
-            streams.append(self.watch(client, key=name))
-            read_until_synced(streams[-1])
-
-        # One connection may fill 96 MiB, so the last watches wait until the first ones have ended.
-        for name in names:
-            self.client.put(key=name, value=bytes(MIB))
-        self.assertEqual(len(read_events(streams[-1], 1)), 1)
-        self.assertEqual(len(read_events(streams[0], 1)), 1)
-        token = final_token(streams[0])
-        self.assertEqual(streams[0].code().name, "RESOURCE_EXHAUSTED")
-        self.assertIn("resume the watch", streams[0].details())
-        self.assertTrue(token)
-
     def test_ended_watches_that_share_an_unread_response_keep_their_status(self):
         client = self.connect(SMALL_WINDOW)
         token = self.add_user("stalled", "--read", "ended")
@@ -429,7 +409,7 @@ class Frontends(Watches, harness.NodeTest):
 
 
 class RemoteClient(Watches, unittest.TestCase):
-    """The client is on another machine, so the gateway's limits per host apply to it."""
+    """The client is on another machine."""
 
     def setUp(self):
         self.node = network.Network(self).add_node(0, *FLAGS).start()
@@ -457,47 +437,54 @@ class RemoteClient(Watches, unittest.TestCase):
             connection.close()
         self.wait_for_open_watches(0)
 
-    def test_consumed_requests_do_not_count_toward_the_memory_limit(self):
-        # Field 15 is unknown, and pads the request to 1 MiB. The limit is 320 MiB.
-        padded = kv.MultiWatchRequest(cancel={}).SerializeToString() + b"\x7a\x80\x80\x40" + \
-            bytes(MIB)
-        call = self.client.channel.stream_stream("/norikv.v1.Kv/MultiWatch")
-        self.assertEqual(final_status(call(iter([padded] * 340), timeout=harness.TIMEOUT_S)), "OK")
-
 
 class SmallGateway(Watches, unittest.TestCase):
-    """The gateway has about 6 MiB for the unsent responses of ended watches."""
+    """The history leaves the gateway only its smallest budget, which is about 50 MiB."""
 
     def setUp(self):
         self.node = harness.Node(harness.make_directory(self.id().rpartition(".")[2]), *FLAGS,
-                                 *keys.settings(memory__limit_bytes=512 * MIB)).start()
+                                 *keys.settings(memory__limit_bytes=512 * MIB,
+                                                watch__history_bytes=256 * MIB)).start()
         self.addCleanup(self.node.kill)
         self.client = self.connect()
 
-    def test_the_oldest_unread_responses_of_ended_watches_are_discarded(self):
+    def test_consumed_requests_do_not_count_toward_the_budget(self):
+        # Field 15 is unknown, and pads the request to 1 MiB.
+        padded = kv.MultiWatchRequest(cancel={}).SerializeToString() + b"\x7a\x80\x80\x40" + \
+            bytes(MIB)
+        call = self.client.channel.stream_stream("/norikv.v1.Kv/MultiWatch")
+        self.assertEqual(final_status(call(iter([padded] * 100), timeout=harness.TIMEOUT_S)), "OK")
+
+    def test_stalled_watches_lose_their_memory_and_can_resume(self):
         # A value of zeros has 6 MiB in JSON, which is more than the socket buffers hold.
         events = self.event_stream("key=http")
         events.until_synced()
         self.client.put(key=b"http", value=bytes(MIB))
 
-        # Each further stalled watch makes the gateway end an earlier one.
+        # The gateway ends the oldest stalled work first, and concurrent calls arrive in any order.
         client = self.connect(SMALL_WINDOW)
-        names = [b"%d" % number for number in range(16)]
-        streams = [self.watch(client, key=name) for name in names]
-        for stream in streams:
-            read_until_synced(stream)
+        names = [b"unread/%d" % number for number in range(100)]
+        stalled = []
         for name in names:
-            self.client.put(key=name, value=bytes(MIB))
-        harness.wait_for(lambda: self.node.metric("gateway_key_watches", "gateway") <= 8,
-                         "nine watches to end")
+            stream = self.watch(client, key=name)
+            stalled.append((stream, read_until_synced(stream)[1]))
+        active = self.watch(range={"prefix": b"unread/"})
+        read_until_synced(active)
+
+        # The writer is the same user, so it is rejected until the watches count as stalled.
+        for name in names:
+            clients.retry(lambda name=name: self.client.put(key=name, value=bytes(MIB)),
+                          [grpc.StatusCode.RESOURCE_EXHAUSTED])
+            self.assertEqual(read_events(active, 1)[0][1], name)
+        stream, token = stalled[0]
+        self.assertEqual(final_status(stream), "RESOURCE_EXHAUSTED")
+        self.assertRegex(stream.details(), "^OVERLOADED")
+        client.close()
+        self.wait_for_open_watches(1)
         with self.assertRaises((http.client.IncompleteRead, ConnectionError)):
             events.response.read()
-
-        # A stopping gateway ends the remaining watches with another status.
-        self.node.process.terminate()
-        outcomes = {(bool(final_token(stream)), stream.code().name) for stream in streams}
-        outcomes = {outcome for outcome in outcomes if outcome[1] != "UNAVAILABLE"}
-        self.assertEqual(outcomes, {(False, "RESOURCE_EXHAUSTED"), (True, "RESOURCE_EXHAUSTED")})
+        self.assertEqual(read_events(self.watch(key=names[0], resume_token=token), 1)[0][1],
+                         names[0])
 
 
 class Interruptions(Watches, unittest.TestCase):

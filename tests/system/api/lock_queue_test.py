@@ -181,15 +181,7 @@ class Heartbeats(backups.Test):
             self.assertIn({"events": [], "synced": True}, lines)
             self.assertEqual([next(lines) for _ in range(3)], [{"events": [], "synced": False}] * 3)
 
-        # A connection has a limited number of Heartbeat streams.
-        request = kv.HeartbeatRequest(interval_ms=60_000)
-        others = [open_stream(client, "Heartbeat", request) for _ in range(15)]
-        for stream in others:
-            next(stream)
-        with self.assertRaisesRegex(grpc.RpcError, "too many Heartbeat streams"):
-            next(open_stream(client, "Heartbeat", request))
-        self.assertEqual(total(cluster, "gateway_heartbeat_streams"), 16)
-
+        self.assertEqual(total(cluster, "gateway_heartbeat_streams"), 1)
         self.assertEqual(node.stop(), 0)
         for stream, _ in streams:
             with self.assertRaises(grpc.RpcError) as raised:

@@ -8,8 +8,6 @@ import collections
 import contextlib
 import http.client
 import os
-import pathlib
-import re
 import resource
 import socket
 import struct
@@ -20,7 +18,9 @@ import time
 import grpc
 
 from support import clients, harness, http2
+from support.cgroups import Cgroup
 from support.cluster import Cluster
+from support.keys import status_of
 
 MIB = 1 << 20
 LIMIT_BYTES = 512 * MIB
@@ -33,8 +33,13 @@ LARGE_VALUE = os.urandom(1_000_000)
 
 def peak_bytes(node):
     """Returns the sum of the highest resident sizes that the node's processes have had."""
-    statuses = (pathlib.Path(f"/proc/{pid}/status").read_text("ascii") for pid in node.processes())
-    return sum(int(re.search(r"VmHWM:\s+(\d+) kB", status)[1]) * 1024 for status in statuses)
+    return sum(map(harness.peak_resident_bytes, node.processes()))
+
+
+def wait_for_release(node):
+    """Waits until only idle connections are charged to the gateway's budget."""
+    harness.wait_for(lambda: node.metric("gateway_budget_bytes", "gateway") < MIB,
+                     "the memory to be released")
 
 
 class Reader(clients.Assertions):
@@ -105,8 +110,7 @@ class Limit(Reader):
         nodes = Cluster(self, *LIMIT_FLAGS).bootstrap()
         self.write_large_values(nodes[0])
         self.assertEqual(self.read_burst(nodes[0], 384), {"OK": 384})
-        harness.wait_for(lambda: nodes[0].metric("gateway_response_bytes", "gateway") == 0,
-                         "the memory to be released")
+        wait_for_release(nodes[0])
         for node in nodes:
             self.expect_within_limit(node)
             self.assertEqual(node.metric("shardhost_dropped_replies_total"), 0)
@@ -121,34 +125,35 @@ class Limit(Reader):
             connection.send(b"".join(
                 http2.call(2 * number + 1, "/norikv.v1.Kv/Get", http2.message(b"\x0a\x01k"))
                 for number in range(first, first + 30)))
-            harness.wait_for(lambda first=first: connection.pump() or first + 30 == len(
-                {stream for kind, _, stream, _ in connection.frames if kind == http2.HEADERS}),
-                "the headers of the responses")
+            connection.wait_for_headers(first + 30)
 
     def test_unread_responses_do_not_lock_out_other_clients(self):
-        node = self.new_node(*LIMIT_FLAGS).start()
+        # The gateway's budget holds about 2,200 calls.
+        node = self.new_node("--total-shards", "8", "--set", "memory.limit_bytes=256MiB").start()
         client = clients.connect(self, node.rpc_address)
         clients.retry(lambda: client.put(key=b"k", value=b"v"))
-        for _ in range(3):
+        for _ in range(4):
             self.leave_responses_unread(node, 720)
-        self.assertEqual(client.get(key=b"k").value, b"v")
 
-        # These connections are light enough to use the reserve, but belong to one remote host.
+        # A client on the same host must wait until the calls count as stalled, but not until they
+        # time out.
+        harness.wait_for(lambda: status_of(client.get, key=b"k") == "OK", "a get to succeed", 20)
+
         node.kill()
         client = clients.connect(self, node.start().rpc_address)
         clients.retry(lambda: client.get(key=b"k"))
-        for _ in range(72):
+        for _ in range(96):
             self.leave_responses_unread(node, 30, "127.0.0.2")
         self.assertEqual(client.get(key=b"k").value, b"v")
 
     def test_stalled_batches_leave_memory_for_other_connections(self):
         node = self.new_node("--total-shards", "8", *LIMIT_FLAGS).start()
         client = clients.connect(self, node.rpc_address)
-        for key, size in (b"large", 50_000), (b"small", 4_000):
+        for key, size in (b"large", 50_000), (b"small", 10_000):
             clients.retry(lambda key=key, size=size: client.put(key=key, value=bytes(size)))
         large, small = {"get": {"key": b"large"}}, {"get": {"key": b"small"}}
 
-        # The second source stands for a load balancer, whose clients share the limit of one host.
+        # The second source stands for a load balancer, whose clients count as one host.
         for source in "127.0.0.1", "127.0.0.2":
             for ops in [large] * 60, [small] * 300 + [large]:
                 with self.subTest(source=source, count=len(ops)):
@@ -176,8 +181,7 @@ class Limit(Reader):
                 harness.wait_for(lambda reader=reader: reader.pump() or 50_000 < sum(
                     len(body) for kind, _, _, body in reader.frames if kind == http2.DATA),
                     "the response to a get", 3)
-        harness.wait_for(lambda: node.metric("gateway_response_bytes", "gateway") == 0,
-                         "the memory to be released")
+        wait_for_release(node)
 
     def test_the_limit_bounds_the_number_of_grpc_connections(self):
         _, file_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -187,7 +191,7 @@ class Limit(Reader):
         descriptors = f"/proc/{node.pid('gateway')}/fd"
         initial_count = len(os.listdir(descriptors))
         with contextlib.ExitStack() as stack:
-            for _ in range(1300):
+            for _ in range(2000):
                 connection = stack.enter_context(
                     socket.create_connection((host, int(port)), timeout=harness.TIMEOUT_S))
                 with contextlib.suppress(ConnectionError):
@@ -195,9 +199,10 @@ class Limit(Reader):
                     connection.recv(1)
             # Each connection has three descriptors.
             count = (len(os.listdir(descriptors)) - initial_count) / 3
-            self.assertAlmostEqual(count, 1024, delta=128)
+            self.assertGreater(count, 1000)
+            self.assertLess(count * 32 * 1024, node.metric("gateway_budget_limit_bytes", "gateway"))
 
-            # The gateway closes idle connections to make space for a new client.
+            # The gateway closes connections without calls to make space for a new client.
             client = clients.connect(self, node.rpc_address)
             clients.retry(lambda: client.put(key=b"k", value=b"v"))
 
@@ -215,8 +220,7 @@ class Limit(Reader):
                 return response.status, len(response.read()) > 4 * len(LARGE_VALUE)
         self.assertEqual(set(harness.concurrently(read, range(48), threads=48)), {(200, True)})
         self.assertGreater(node.metric("shardhost_withheld_replies_total"), 0)
-        harness.wait_for(lambda: node.metric("gateway_response_bytes", "gateway") == 0,
-                         "the memory to be released")
+        wait_for_release(node)
         self.expect_within_limit(node)
 
     def test_unread_http_responses_do_not_displace_the_response_to_a_write(self):
@@ -234,41 +238,6 @@ class Limit(Reader):
             responses.append(connection.getresponse())
         for response in responses:
             self.assertEqual((response.status, response.read().count(b"\\u0000")), (200, 1_000_000))
-
-
-class Cgroup:
-    """A memory cgroup without swap. With cgroup v2, it is a sibling of the test's own cgroup,
-    because a cgroup that has processes cannot have children with controllers."""
-
-    def __init__(self, case, limit_bytes):
-        lines = pathlib.Path("/proc/self/cgroup").read_text("utf-8").splitlines()
-        own = dict(line.split(":", 2)[1:] for line in lines)
-        self.is_v1 = "memory" in own
-        parent = (pathlib.Path("/sys/fs/cgroup/memory" + own["memory"]) if self.is_v1
-                  else pathlib.Path("/sys/fs/cgroup" + os.path.dirname(own[""])))
-        self.path = parent / f"norikv-test-{os.getpid()}"
-        try:
-            self.path.mkdir()
-        except OSError as error:
-            case.skipTest(f"cannot create a cgroup: {error}")
-        case.addCleanup(self.remove)
-        self.write("memory.limit_in_bytes" if self.is_v1 else "memory.max", limit_bytes)
-        self.write("memory.swappiness" if self.is_v1 else "memory.swap.max", 0)
-        if self.is_v1:
-            self.write("memory.oom_control", 0)
-        self.wrapper = ("sh", "-c", 'echo 0 >"$0" && exec "$@"', str(self.path / "cgroup.procs"))
-
-    def write(self, name, value):
-        (self.path / name).write_text(str(value), "ascii")
-
-    def kills(self):
-        events = self.path / ("memory.oom_control" if self.is_v1 else "memory.events")
-        return int(re.search(r"(?m)^oom_kill (\d+)", events.read_text("ascii"))[1])
-
-    def remove(self):
-        harness.wait_for(lambda: not (self.path / "cgroup.procs").read_text("ascii"),
-                         "the cgroup to be empty")
-        self.path.rmdir()
 
 
 @harness.long_only("memory-limit")

@@ -689,6 +689,7 @@ class Lifecycle(unittest.TestCase):
         self.assertTrue(any(line["level"] == "INFO" for line in node.log()))
         host, port = node.http_address().rsplit(":", 1)
         with socket.create_connection((host, int(port)), timeout=harness.TIMEOUT_S) as idle:
+            idle.sendall(b"G")
             self.assertEqual(idle.recv(1), b"", "the idle connection was not closed")
 
     def test_idle_connections_do_not_exhaust_file_descriptors(self):

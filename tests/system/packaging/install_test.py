@@ -84,11 +84,11 @@ class Installed(unittest.TestCase):
         self.assertEqual((root / "DEBIAN/conffiles").read_text("utf-8"),
                          "/etc/norikv/norikv.yaml\n")
         depends = run("dpkg-deb", "--field", package, "Depends")
-        for name in ("ca-certificates", "openssl", "libcurl", "libczmq", "libexpat", "libgnutls",
+        for name in ("ca-certificates", "openssl", "libcurl", "libczmq", "libexpat", "libssl",
                      "libgrpc", "libjansson", "liblmdb", "liblz4", "libmicrohttpd", "libprotobuf-c",
                      "libsodium", "libyaml", "libzmq", "libzstd"):
             self.assertIn(name, depends)
-        self.assertNotIn("libssl", depends)
+        self.assertNotIn("libgnutls", depends)
         self.assertEqual(exec_start(root / "usr" / UNIT),
                          ["/usr/bin/norikv-server", "--config", "/etc/norikv/norikv.yaml"])
         for script in ("postinst", "prerm", "postrm"):

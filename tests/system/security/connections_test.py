@@ -1,5 +1,5 @@
-"""Tests that the gateway's workers attribute each call to the right connection, release everything
-that a connection has used, and share their limits."""
+"""Tests that the gateway's workers attribute each call to the right connection, and release
+everything that a connection has used."""
 
 import itertools
 import os
@@ -66,7 +66,8 @@ class Identities(unittest.TestCase):
     def idle_usage(self):
         """Returns the gateway's descriptors and resident MiB once all connections have closed."""
         pid = self.node.pid("gateway")
-        harness.wait_for(lambda: self.node.metric("gateway_connections", "gateway") == 0,
+        # The remaining connection is the one that reads the metric.
+        harness.wait_for(lambda: self.node.metric("gateway_connections", "gateway") == 1,
                          "the connections to close")
         return len(os.listdir(f"/proc/{pid}/fd")), harness.resident_bytes(pid) >> 20
 
@@ -94,41 +95,15 @@ class Identities(unittest.TestCase):
         self.assertEqual(self.node.stop(), 0)
 
     def test_a_client_cannot_choose_its_connection_id(self):
-        forged = {"norikv_connection": b"a" * 16}
+        forged = {"norikv_connection": b"a" * 40}
         self.assertEqual(self.status_of("bob", put(1, "bob/a", **forged)), http2.OK)
         self.assertEqual(self.status_of("bob", put(1, "alice/a", **forged)), PERMISSION_DENIED)
 
-        # The last field declares a value that takes in the 36 bytes of the gateway's header.
-        block = http2.headers(http2.PUT, **forged) + b"\0\5x-bin" + bytes([1 + 36]) + b"\0"
+        # The last field declares a value that takes in the 60 bytes of the gateway's header.
+        block = http2.headers(http2.PUT, **forged) + b"\0\5x-bin" + bytes([1 + 60]) + b"\0"
         frames = (http2.frame(http2.HEADERS, http2.END_HEADERS, 1, block)
                   + http2.frame(http2.DATA, http2.END_STREAM, 1, http2.message(http2.VALID_PUT)))
         self.assertEqual(self.status_of("bob", frames), CANCELLED)
-
-
-class SharedLimits(harness.NodeTest):
-    flags = ("--total-shards", "2", *WORKERS)
-
-    def connect(self, source=None):
-        connection = http2.Connection(self.node.rpc_address, source)
-        self.addCleanup(connection.socket.close)
-        return connection
-
-    def test_the_limit_on_a_hosts_streams_covers_all_workers(self):
-        connections = [self.connect("127.0.0.2") for _ in range(4)]
-        for connection in connections:
-            connection.send(http2.for_streams(
-                300, lambda stream: http2.call(stream, http2.HEALTH_WATCH, http2.message(b""))))
-
-        def count_frames(kind, flags=0):
-            return sum(frame[0] == kind and frame[1] & flags == flags
-                       for connection in connections for frame in connection.frames)
-
-        # An accepted watch receives one message, and a rejected watch receives only its status.
-        harness.wait_for(lambda: any(connection.pump() for connection in connections)
-                         or count_frames(http2.DATA)
-                         + count_frames(http2.HEADERS, http2.END_STREAM) == 1200, "all responses")
-        self.assertEqual(count_frames(http2.DATA), 1024)
-        self.assertEqual(self.node.metric("gateway_connections", "gateway"), 4)
 
 
 if __name__ == "__main__":

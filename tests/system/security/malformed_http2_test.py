@@ -21,11 +21,11 @@ from support.http2 import (ACK, CANCEL, CONTINUATION, DATA, DEADLINE_EXCEEDED, E
                            OK, PING, PREFACE, PUT, REFLECTION, RESOURCE_EXHAUSTED, RST_STREAM,
                            SETTINGS, UNAVAILABLE, UNIMPLEMENTED, VALID_PUT, WATCH, WINDOW_UPDATE,
                            Connection, call, for_streams, frame, headers, literal, message,
-                           open_stream)
+                           open_stream, wait_until_read)
 
 REQUEST_MAX = 2 << 20
-# The gateway's memory limit for gRPC.
-MEMORY_MAX = 512 << 20
+# An upper bound on the gateway's budget, given the memory limit of its node.
+MEMORY_MAX = 256 << 20
 # An allowance for the gateway's other memory, allocator caches and sanitizer overhead.
 MEMORY_OVERHEAD = 1 << 30
 # ThreadSanitizer adds two bytes of shadow memory to every byte.
@@ -144,7 +144,7 @@ class MemoryHog(Connection):
 
 
 class MisbehavingClients(harness.NodeTest):
-    flags = ("--total-shards", "8")
+    flags = ("--total-shards", "8", "--set", "memory.limit_bytes=1GiB")
     keep_ports = True
 
     def setUp(self):
@@ -193,12 +193,7 @@ class MisbehavingClients(harness.NodeTest):
         harness.wait_for(self.is_serving, "other clients to be served")
         for hog in hogs:
             hog.close(reset=False)
-
-        # Under memory pressure, gRPC also closes idle connections, such as that of the client.
-        self.client.close()
-        harness.wait_for(lambda: self.node.metric("gateway_connections", "gateway") == 0,
-                         "the connections to close")
-        self.client = clients.connect(self, self.node.rpc_address)
+        self.wait_for_release()
         self.expect_service()
 
     def leave_unread(self, source, method, request, count):
@@ -210,10 +205,14 @@ class MisbehavingClients(harness.NodeTest):
             connection.send(call(stream, f"/norikv.v1.Kv/{method}", body))
         return connection
 
-    def response_bytes(self):
-        return self.node.metric("gateway_response_bytes", "gateway")
+    def budget_bytes(self):
+        return self.node.metric("gateway_budget_bytes", "gateway")
 
-    def test_unread_responses_are_limited_and_never_dropped(self):
+    def wait_for_release(self):
+        """Waits until only a few idle connections are charged."""
+        harness.wait_for(lambda: self.budget_bytes() < 1 << 19, "the memory to be released")
+
+    def test_unread_responses_are_limited_and_do_not_block_other_clients(self):
         get = {"key": b"big"}
         self.client.put(**get, value=bytes(1 << 20))
         slow = self.leave_unread("127.0.0.2", "Get", get, 1)
@@ -224,7 +223,8 @@ class MisbehavingClients(harness.NodeTest):
         harness.wait_for(lambda: hogs[0].pump() or any(
             kind == HEADERS and b"OVERLOADED" in body for kind, _, _, body in hogs[0].frames),
             "a read to be rejected")
-        self.assertLess(self.response_bytes(), MEMORY_MAX)
+        self.assertLess(self.budget_bytes(),
+                        self.node.metric("gateway_budget_limit_bytes", "gateway"))
         self.assertEqual(len(self.client.get(**get).value), 1 << 20)
         slow.send(b"".join(frame(WINDOW_UPDATE, 0, stream, struct.pack(">I", 2 << 20))
                            for stream in (0, 1)))
@@ -233,16 +233,8 @@ class MisbehavingClients(harness.NodeTest):
             hog.sync()
             self.assertTrue(hog.open)
             hog.close(reset=False)
-        harness.wait_for(lambda: self.response_bytes() == 0, "the memory to be released")
+        self.wait_for_release()
         self.expect_service()
-
-    @harness.long_only("unread-responses")
-    def test_a_connection_that_never_reads_is_closed(self):
-        self.client.put(key=b"big", value=bytes(1 << 20))
-        stalled = self.leave_unread(None, "Get", {"key": b"big"}, 1)
-        harness.wait_for(lambda: stalled.pump() or not stalled.open, "the connection to close")
-        self.assertIn("the client is not reading its responses", self.node.log_tail())
-        harness.wait_for(lambda: self.response_bytes() == 0, "the memory to be released")
 
     def is_serving(self):
         """Returns whether a get succeeds. Under memory pressure, any stream may be reset."""
@@ -273,7 +265,7 @@ class MisbehavingClients(harness.NodeTest):
     def test_a_response_that_is_being_sent_survives_a_shutdown(self):
         self.client.put(key=b"big", value=bytes(20000))
         slow = self.leave_unread(None, "Get", {"key": b"big"}, 1)
-        harness.wait_for(self.response_bytes, "the response")
+        slow.wait_for_headers(1)
         os.kill(self.gateway, signal.SIGTERM)
         harness.wait_for(slow.received_goaway, "the shutdown to begin")
         slow.send(b"".join(frame(WINDOW_UPDATE, 0, stream, struct.pack(">I", 2 << 20))
@@ -339,6 +331,10 @@ class DescriptorExhaustion(unittest.TestCase):
             with self.subTest(sent):
                 held = self.connect(self.node.rpc_address, 300, sent)
                 held += self.connect(self.node.http_address(), 300, b"GET /he"[:number])
+
+                # A connection that is accepted later could displace a client on probation.
+                for address in (self.node.rpc_address, self.node.http_address()):
+                    wait_until_read(address)
                 self.expect_service(b"held%d" % number)
                 for connection in held:
                     connection.close()
@@ -354,11 +350,12 @@ class DescriptorExhaustion(unittest.TestCase):
         active.recv(1)
         for connection in flood:
             connection.close()
-        harness.wait_for(lambda: metric("gateway_connections") == 1, "the flood to end")
+        # The second connection is the one that reads the metric.
+        harness.wait_for(lambda: metric("gateway_connections") == 2, "the flood to end")
         idle, = self.connect(self.node.rpc_address, 1, handshake)
         idle.settimeout(0.2)
 
-        # A connection counts as idle after one second.
+        # A connection would count as stalled after one second.
         for _ in range(20):
             active.sendall(frame(WINDOW_UPDATE, 0, 0, (1).to_bytes(4, "big")))
             with contextlib.suppress(socket.timeout):

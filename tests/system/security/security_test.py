@@ -26,8 +26,9 @@ from support.leader_aware import LeaderAwareClient
 FLOOD = 1_000_000 if harness.LONG else 3000
 SHARDS = 4
 BUS_ROLES = ("shardhost", "gossip", "admin")
-# Use a different source address, because localhost is exempt from the limits.
+# The attacker has its own address, because clients without credentials are distinguished by host.
 UNTRUSTED_ADDRESS = "127.0.0.9"
+PROBATION_FULL = "the budget is exhausted, and the client has not authenticated"
 TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 TLS.check_hostname, TLS.verify_mode = False, ssl.CERT_NONE
 TLS.set_alpn_protocols(["h2"])
@@ -111,9 +112,10 @@ def recording(ports):
 
 
 class SecuredClusterTest(unittest.TestCase):
-    def start(self, count):
+    def start(self, count, *flags):
         self.keys = Keys()
-        self.nodes = Cluster(self, size=count, shards=SHARDS, credentials=self.keys).start().nodes
+        self.nodes = Cluster(self, *flags, size=count, shards=SHARDS,
+                             credentials=self.keys).start().nodes
         self.node = self.nodes[0]
 
     @contextlib.contextmanager
@@ -291,7 +293,8 @@ class PeerAuthentication(SecuredClusterTest):
 
 class ResourceLimits(SecuredClusterTest):
     def setUp(self):
-        self.start(1)
+        # The gateway's budget is about 145 MiB.
+        self.start(1, "--set", "memory.limit_bytes=768MiB")
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
@@ -317,11 +320,8 @@ class ResourceLimits(SecuredClusterTest):
                                                     frames))
                 self.expect_audit_event(reason)
 
-    def test_connections_are_limited_per_host(self):
+    def test_bus_handshakes_are_limited_per_host(self):
         with self.client_load():
-            for _ in range(1100):
-                self.open(self.node.rpc_port)
-            self.expect_audit_event("connections without a call")
             first = self.open(bus_port(self.node, "shardhost"))
             for _ in range(40):
                 self.open(first.getpeername()[1]).sendall(b"\xff")
@@ -329,12 +329,6 @@ class ResourceLimits(SecuredClusterTest):
             self.node.kill_role("admin")
             # This succeeds only if the restarted admin process can connect to the shardhost.
             self.keys.user(self.node, "list")
-            with socket.create_connection(self.node.http_address().split(":")) as own:
-                for _ in range(1100):
-                    self.open(port_of(self.node.http_address()))
-                with TLS.wrap_socket(own) as sock:
-                    sock.sendall(b"GET /readyz HTTP/1.0\r\n\r\n")
-                    self.assertIn(b" 200 ", sock.recv(100))
 
     def connect_http2(self, small_buffer=False):
         """Returns a connection that has acknowledged the server's settings and stopped reading."""
@@ -359,20 +353,20 @@ class ResourceLimits(SecuredClusterTest):
                 sock.sendall(chunk)
                 window -= data_bytes
 
-    def expect_bounded(self, connection_count, chunks, reason="exceed the memory limit"):
+    def expect_bounded(self, connection_count, chunks):
         before = rejections(self.node, "limit")
         with contextlib.ExitStack() as connections, self.client_load():
             for _ in range(connection_count):
                 with contextlib.suppress(ConnectionError, ssl.SSLError):
                     self.send(connections.enter_context(self.connect_http2()), chunks)
             harness.wait_for(lambda: rejections(self.node, "limit") > before, "a rejection")
-            self.expect_audit_event(reason)
+            self.expect_audit_event(PROBATION_FULL)
             with self.keys.channel(self.node.rpc_address) as channel:
                 watch = channel.unary_stream(h2.HEALTH_WATCH)(b"", timeout=60)
                 self.assertEqual(next(watch), b"\x08\1")
         print(f"peak memory of the gateway: {memory_mib(self.node)['gateway']} MiB")
         if not harness.SANITIZED:
-            self.assertLess(memory_mib(self.node)["gateway"], 640)
+            self.assertLess(memory_mib(self.node)["gateway"], 384)
 
     def test_incomplete_calls_use_bounded_memory(self):
         chunk = h2.message(b"x" * 16000, length=1 << 20)
@@ -386,50 +380,40 @@ class ResourceLimits(SecuredClusterTest):
     def test_unauthenticated_streams_are_limited(self):
         watches = h2.for_streams(1000,
                                  lambda stream: h2.call(stream, h2.HEALTH_WATCH, h2.message(b"")))
-        self.expect_bounded(3, [(watches, 5000)], "health and reflection streams")
+        self.expect_bounded(12, [(watches, 5000)])
 
     def test_resetting_calls_without_reading_uses_bounded_memory(self):
-        """While the responses are blocked, the test also opens many connections concurrently, so
-        that gRPC runs TLS handshakes on multiple threads."""
+        """While the responses are blocked, other connections must still be served."""
         sock = self.connect_http2(small_buffer=True)
         client_port = sock.getsockname()[1]
         streams = itertools.count(1, 2)
-        last_read_at = time.monotonic()
-
-        def prevent_tcp_timeout():
-            """Discards a few responses every five seconds, because the kernel closes a connection
-            whose output has made no progress for 20 seconds."""
-            nonlocal last_read_at
-            if time.monotonic() - last_read_at >= 5:
-                last_read_at = time.monotonic()
-                os.read(sock.fileno(), 2048)
 
         def call_and_reset():
             batch = [*itertools.islice(streams, 400)]
             sock.sendall(b"".join(h2.call(stream, h2.PUT, h2.message(h2.VALID_PUT))
                                   for stream in batch))
-            # Send at most 8,000 resets per second, which is about half of FRAMES_NON_REQUEST_MAX.
+            # Send at most 8,000 resets per second, which is about half of FRAMES_WASTE_MAX.
             time.sleep(0.05)
             sock.sendall(b"".join(h2.frame(h2.RST_STREAM, 0, each, h2.CANCEL) for each in batch))
-            # A long backlog during a pause would close the connection before the memory limit.
+            # The resets of a long backlog could exceed that limit when they are read together.
             harness.wait_for(lambda: not any(
                 each.unread_bytes for each in h2.server_sockets(self.node.rpc_address)
                 if each.client_port == client_port), "the gateway to read the calls")
-            prevent_tcp_timeout()
 
         def responds_to_ping(_):
             with connect(self.node.rpc_port, tls=True) as other:
                 other.sendall(h2.PREFACE + h2.frame(h2.SETTINGS, 0, 0)
                               + h2.frame(h2.PING, 0, 0, b"12345678"))
                 return any(b"12345678" in data for data in iter(lambda: other.recv(999), b""))
-        for _ in range(10):
+        # These calls take about half of the budget.
+        for _ in range(5):
             call_and_reset()
         with concurrent.futures.ThreadPoolExecutor(40) as pool:
             self.assertTrue(all(pool.map(responds_to_ping, range(400))))
         with self.assertRaises((ConnectionError, ssl.SSLError)):
             for _ in range(150):
                 call_and_reset()
-        self.expect_audit_event("exceed the memory limit")
+        self.expect_audit_event(PROBATION_FULL)
 
     def test_partial_handshake_uses_no_cpu(self):
         def seconds():
@@ -443,12 +427,14 @@ class ResourceLimits(SecuredClusterTest):
 
     def test_limits_apply_before_settings_are_acknowledged(self):
         bomb = h2.headers(h2.PUT) + b"\x40\1x\1y" + b"\xbe" * 16000
-        for make in (lambda stream: h2.frame(h2.HEADERS, h2.END_HEADERS, stream, bomb),
-                     lambda stream: h2.open_stream(stream, h2.WATCH)):
+        for count, make in ((100, lambda stream: h2.frame(h2.HEADERS, h2.END_HEADERS, stream,
+                                                          bomb)),
+                            (20000, lambda stream: h2.open_stream(stream, h2.WATCH))):
             self.assertTrue(is_closed_by_server(self.open(self.node.rpc_port, tls=True), h2.PREFACE
                                                 + h2.frame(h2.SETTINGS, 0, 0) +
-                                                h2.for_streams(5000, make)))
-        self.expect_audit_event("exceeded the limits")
+                                                h2.for_streams(count, make)))
+        self.expect_audit_event("too many fields")
+        self.expect_audit_event(PROBATION_FULL)
         self.assertEqual(rejections(self.node, "limit"), 2)
 
     def test_reserved_grpc_headers_do_not_crash_the_gateway(self):

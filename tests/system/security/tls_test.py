@@ -109,11 +109,12 @@ class Certificates(unittest.TestCase):
         first = connect()
         self.assertTrue(responds_to_ping(first))
         session = first.session
+        self.assertTrue(connect(session).session_reused)
         harness.wait_for(lambda: time.time() > end + 1, "the certificate to expire")
 
         def resume():
             resumed = connect(session)
-            self.assertTrue(resumed.session_reused)
+            self.assertFalse(resumed.session_reused)
             return responds_to_ping(resumed)
         self.expect_counted(resume, False)
         self.expect_counted(lambda: responds_to_ping(first, b""), False)
@@ -131,7 +132,6 @@ class Certificates(unittest.TestCase):
         for reason in ("is required", "has expired", "unknown authority"):
             self.expect_counted(lambda r=reason: run(self.node, self.invalid[r]), "TlsError")
 
-        # None of these names may be sent in the handshake, but each must be verified.
         self.keys = Keys(names=("127.0.0.1", "::1", "my_host"))
         node = start(self, self.keys, "names")
         for name in self.keys.names:
@@ -227,19 +227,26 @@ class Server(unittest.TestCase):
                               self.node.rpc_address), capture_output=True, text=True, check=False)
         self.assertIn("the node uses TLS; specify --ca-file", ctl.stderr)
 
-    def test_an_ipv6_address_needs_a_server_name(self):
+    def test_every_name_in_the_certificate_can_be_used(self):
+        keys = Keys(names=("127.0.0.1", "::1", "shop_norikv"))
         node = harness.WildcardNode(harness.make_directory("ipv6"), "--total-shards", "4",
-                                    *self.keys.secure_flags)
+                                    *keys.secure_flags)
         self.addCleanup(node.kill)
         port = node.start().rpc_address.rsplit(":", 1)[1]
-        words = ("put", "a", "1", "--addr", f"[::1]:{port}", "--ca-file", self.keys.ca,
-                 "--token-file", self.keys.root_file)
-        self.assertEqual(harness.ctl("", *words, "--server-name", "norikv").stdout, "OK\n")
-        status = harness.ctl("", "nodes", *words[3:], "--server-name", "norikv").stdout
+        words = ("put", "a", "1", "--addr", f"[::1]:{port}", "--ca-file", keys.ca,
+                 "--token-file", keys.root_file)
+        for flags in ((), ("--server-name", "shop_norikv")):
+            self.assertEqual(harness.ctl("", *words, *flags).stdout, "OK\n", flags)
+        status = harness.ctl("", "nodes", *words[3:], "--server-name", "shop_norikv").stdout
         self.assertIn(f":{port}", status)
-        self.assertNotIn("norikv ", status)
-        for flags, hint in (((), "requires --server-name"), (("--server-name", "x"), "Peer name")):
-            self.assertIn(hint, harness.ctl("", *words, *flags, "--timeout", "2s").stderr)
+        self.assertNotIn("shop_norikv", status)
+        self.assertIn("Peer name",
+                      harness.ctl("", *words, "--server-name", "x", "--timeout", "2s").stderr)
+        http_port = node.http_address().rsplit(":", 1)[1]
+        for host in ("[::1]", "shop_norikv"):
+            subprocess.run(("curl", "-sSf", "--noproxy", "*", "--cacert", keys.ca, "--connect-to",
+                            "::127.0.0.1:", f"https://{host}:{http_port}/healthz"),
+                           stdout=subprocess.DEVNULL, check=True)
 
     def test_norikvctl_reports_a_certificate_mismatch_on_the_http_port(self):
         # The server name does not apply to the HTTP port, and the certificate lacks localhost.

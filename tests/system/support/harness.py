@@ -187,6 +187,11 @@ def resident_bytes(pid):
     return int(re.search(r"VmRSS:\s+(\d+) kB", status)[1]) * 1024
 
 
+def peak_resident_bytes(pid):
+    status = pathlib.Path(f"/proc/{pid}/status").read_text(encoding="ascii")
+    return int(re.search(r"VmHWM:\s+(\d+) kB", status)[1]) * 1024
+
+
 def anonymous_bytes(pid):
     """Returns the private memory of a process. Mapped files are excluded, because their resident
     size depends on the code that has run so far, and on the memory pressure of the machine."""

@@ -1,11 +1,13 @@
 """A raw HTTP/2 client for gRPC calls, which gives a test control over every frame."""
 
 import collections
+import contextlib
 import pathlib
 import re
 import socket
 import ssl
 import struct
+import sys
 
 from support import harness
 
@@ -15,14 +17,19 @@ DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION =
 END_STREAM, END_HEADERS, ACK = 1, 4, 1
 # The identifier of SETTINGS_INITIAL_WINDOW_SIZE.
 INITIAL_WINDOW_SIZE = 4
+WINDOW_BYTES_MAX = (1 << 31) - 1
 CANCEL = struct.pack(">I", 8)
 
+GET = "/norikv.v1.Kv/Get"
 PUT = "/norikv.v1.Kv/Put"
 WATCH = "/norikv.v1.Meta/WatchCluster"
 HEALTH_WATCH = "/grpc.health.v1.Health/Watch"
 REFLECTION = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
 # A serialized PutRequest with a key and a value.
 VALID_PUT = b"\x0a\x07hostile\x12\x01v"
+
+# A complete TLS record with the start of a ClientHello that declares a size of 128 KiB.
+PARTIAL_HELLO = b"\x16\3\1\0\x08\1\1\xff\xf0\3\3\0\0"
 
 OK, INVALID_ARGUMENT, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNIMPLEMENTED, UNAVAILABLE = (
     "0", "3", "4", "8", "12", "14")
@@ -32,21 +39,43 @@ WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 # Some tests wait for a response on each of hundreds of connections in turn.
 POLL_INTERVAL_S = 0.002
 
-ServerSocket = collections.namedtuple("ServerSocket", "client_port unread_bytes inode")
+ServerSocket = collections.namedtuple("ServerSocket", "client_port unread_bytes")
 
 
 def server_sockets(address):
-    """Returns the sockets on the port of `address`, as listed in /proc/net/tcp."""
-    port = int(address.rsplit(":", 1)[1])
+    """Returns the sockets whose local IPv4 address is `address`, as listed in /proc/net/tcp."""
+    host, port = address.rsplit(":", 1)
+    local = f"{int.from_bytes(socket.inet_aton(host), sys.byteorder):08X}:{int(port):04X}"
     rows = [line.split() for table in pathlib.Path("/proc/net").glob("tcp*")
             for line in table.read_text("ascii").splitlines()[1:]]
-    return [ServerSocket(int(row[2].split(":")[1], 16), int(row[4].split(":")[1], 16), row[9])
-            for row in rows if row[1].endswith(f":{port:04X}")]
+    return [ServerSocket(int(row[2].split(":")[1], 16), int(row[4].split(":")[1], 16))
+            for row in rows if row[1].endswith(local)]
+
+
+def wait_until_read(address):
+    """Waits until the server has accepted all connections to a port, and has read their data."""
+    harness.wait_for(lambda: not any(each.unread_bytes for each in server_sockets(address)),
+                     f"{address} to be read")
+
+
+def client_hello():
+    """Returns the first message of a TLS handshake."""
+    output = ssl.MemoryBIO()
+    with contextlib.suppress(ssl.SSLWantReadError):
+        harness.UNVERIFIED_TLS.wrap_bio(ssl.MemoryBIO(), output).do_handshake()
+    return output.read()
 
 
 def frame(kind, flags, stream, body=b""):
     return (struct.pack(">I", len(body))[1:] + bytes([kind, flags]) + struct.pack(">I", stream)
             + body)
+
+
+def set_window(size):
+    """Returns the frames that limit the response data of each stream to `size` bytes, and remove
+    the limit of the connection."""
+    return (frame(SETTINGS, 0, 0, struct.pack(">HI", INITIAL_WINDOW_SIZE, size))
+            + frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", WINDOW_BYTES_MAX - 65535)))
 
 
 def literal(name, value, indexed=False):
@@ -83,8 +112,8 @@ def open_stream(stream, path, **more):
     return frame(HEADERS, END_HEADERS, stream, headers(path, **more))
 
 
-def call(stream, path, body, end=True):
-    return open_stream(stream, path) + frame(DATA, END_STREAM if end else 0, stream, body)
+def call(stream, path, body, end=True, **more):
+    return open_stream(stream, path, **more) + frame(DATA, END_STREAM if end else 0, stream, body)
 
 
 def for_streams(count, make):
@@ -99,6 +128,7 @@ class Connection:
         host, port = address.rsplit(":", 1)
         self.socket = socket.create_connection((host, int(port)), timeout=harness.TIMEOUT_S,
                                                source_address=source and (source, 0))
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if tls_context:
             tls_context.set_alpn_protocols(["h2"])
             self.socket = tls_context.wrap_socket(self.socket, server_hostname=host)
@@ -158,6 +188,12 @@ class Connection:
         result = harness.wait_for(poll_status, f"a status of stream {stream}",
                                   interval_s=POLL_INTERVAL_S)
         return None if result == "closed" else result
+
+    def wait_for_headers(self, count):
+        """Waits until `count` streams have received headers, which flow control does not delay."""
+        harness.wait_for(lambda: self.pump() or count <= len(
+            {stream for kind, _, stream, _ in self.frames if kind == HEADERS}),
+            f"the headers of {count} responses", interval_s=POLL_INTERVAL_S)
 
     def sync(self):
         """Waits for a PING acknowledgment, which shows that the server has read all prior data."""

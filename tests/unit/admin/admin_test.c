@@ -210,11 +210,8 @@ Test(admin_role, operators_cannot_fill_the_request_queue)
     struct fake_env fake;
     fake_env_open(&fake);
 
-    /* The queue only checks whether a secret exists. */
-    struct nk_service_context context = fake.context;
-    context.secret = (const void *)&fake;
-    struct admin admin = {.context = &context,
-                          .env = context.env,
+    struct admin admin = {.context = &fake.context,
+                          .env = &fake.env,
                           .api = api_new(),
                           .active = true,
                           .identity.known = true};
@@ -223,7 +220,7 @@ Test(admin_role, operators_cannot_fill_the_request_queue)
     while (queue_request(&fake, &admin, gateway, "ListBackups", 1)) {
         count++;
     }
-    cr_expect_eq(count, 240);
+    cr_expect_eq(count, 228);
     uint64_t user = 2;
     while (queue_request(&fake, &admin, gateway, "ListBackups", user)) {
         user++;

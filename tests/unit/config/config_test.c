@@ -56,7 +56,6 @@ Test(config, has_documented_defaults)
     cr_expect_eq(config.limits.idempotency_max_per_shard, 0);
     cr_expect_eq(config.limits.request_timeout_ms, 5000);
     cr_expect_eq(config.limits.http_idle_timeout_ms, 75000);
-    cr_expect_eq(config.limits.inflight_max, 16384);
     cr_expect_eq(config.disk.reserve_bytes, 256 * NK_MIB);
     cr_expect_eq(config.log.level, NK_CONFIG_LOG_INFO);
     cr_expect_eq(config.log.format, NK_CONFIG_LOG_JSON);

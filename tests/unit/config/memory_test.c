@@ -30,7 +30,6 @@ Test(config_memory, the_defaults_apply_where_they_fit)
     struct loading loading = load("server", 2560, NULL);
     cr_expect_eq(cache_bytes(loading.config), cache_bytes(&defaults));
     cr_expect_eq(loading.config->lsm.memtable_bytes, defaults.lsm.memtable_bytes);
-    cr_expect_eq(loading.config->limits.inflight_max, defaults.limits.inflight_max);
     loading_end(&loading);
 
     loading = load("server", 2048, "lsm: {max_background_jobs: 4}");
@@ -40,9 +39,7 @@ Test(config_memory, the_defaults_apply_where_they_fit)
     loading = load("server", 8192, NULL);
     cr_expect_eq(cache_bytes(loading.config), cache_bytes(&defaults));
     cr_expect_eq(loading.config->lsm.max_background_jobs, 0);
-    cr_expect_eq(loading.config->memory.connection_count, 32768);
-    cr_expect_eq(loading.config->memory.call_count, NK_GATEWAY_CALLS_MAX);
-    cr_expect_eq(loading.config->memory.response_bytes, NK_GATEWAY_RESPONSE_BYTES_MAX);
+    cr_expect_eq(loading.config->memory.client_bytes, NK_GATEWAY_CLIENT_BYTES_MAX);
     cr_expect_eq(loading.config->memory.scan_bytes, NK_SHARDHOST_SCAN_BYTES_MAX);
     loading_end(&loading);
 }
@@ -57,7 +54,6 @@ Test(config_memory, every_accepted_limit_is_respected)
         cr_expect_eq(config->memory.limit_bytes, mib * NK_MIB);
         cr_expect_leq(config->memory.needed_bytes, config->memory.limit_bytes);
         cr_expect_lt(cache_bytes(config), config->memory.limit_bytes / 2);
-        cr_expect_eq(config->memory.connection_count, 4 * mib);
         cr_expect_geq(cache_bytes(config), previous_bytes);
         cr_expect_leq(config->lsm.memtable_bytes, config->lsm.write_buffer_total_bytes / 4);
         previous_bytes = cache_bytes(config);
@@ -71,7 +67,7 @@ Test(config_memory, a_standalone_process_has_the_limit_to_itself)
     struct loading shardhost = load("shardhost", 512, NULL);
     struct loading gateway = load("gateway", 512, NULL);
     cr_expect_gt(cache_bytes(shardhost.config), cache_bytes(node.config));
-    cr_expect_gt(gateway.config->memory.response_bytes, node.config->memory.response_bytes);
+    cr_expect_gt(gateway.config->memory.client_bytes, node.config->memory.client_bytes);
 
     static const char *const flags[] = {"--node-id=n1", "--data-dir=/d", "--as-child",
                                         "127.0.0.1:0", NULL};

@@ -74,35 +74,3 @@ Test(env_posix_listen, rebinds_port_in_time_wait)
     env_posix_unbind(&listener);
     expect_bind(listener.address, NK_OK, "");
 }
-
-static void write_byte(void *ctx, int fd)
-{
-    (void)ctx;
-    cr_expect_eq(write(fd, "x", 1), 1);
-    (void)close(fd);
-}
-
-Test(env_posix_listen, accepts_on_additional_sockets)
-{
-    struct reason reason;
-    struct env_posix_listener listener;
-    struct env_posix_listener other;
-    struct env_posix_acceptor *acceptor = NULL;
-    cr_assert_eq(env_posix_listen("127.0.0.1:0", &listener, reason_init(&reason)), NK_OK);
-    env_posix_accept_start(&listener, write_byte, NULL, &acceptor);
-    cr_expect_null(acceptor, "one socket needs no thread");
-    cr_assert_eq(env_posix_listen("127.0.0.1:0", &other, reason_init(&reason)), NK_OK);
-    listener.fds[listener.count++] = other.fds[0];
-    env_posix_accept_start(&listener, write_byte, NULL, &acceptor);
-    for (int i = 0; i < 3; i++) {
-        char byte = 0;
-        int client = connect_to(other.fds[0]);
-        cr_expect_eq(read(client, &byte, 1), 1);
-        cr_expect_eq(byte, 'x');
-        (void)close(client);
-    }
-    env_posix_accept_stop(&acceptor);
-    cr_expect_null(acceptor);
-    expect_bind(other.address, NK_OK, "");
-    (void)close(listener.fds[0]);
-}

@@ -8,6 +8,7 @@
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "services/gateway/gateway.h"
 #include "tests/unit/fake_env/fake_env.h"
+#include "tests/unit/gateway/connection.h"
 
 TestSuite(gateway_role, .timeout = 20);
 
@@ -390,6 +391,62 @@ Test(gateway_role, watch_receives_views_and_closes_once)
     cr_expect_eq(subscriber.closed, 1);
 }
 
+static void open_watch_on(struct fixture *fixture, struct subscriber *subscriber,
+                          const struct test_connection *connection)
+{
+    *subscriber = (struct subscriber){
+        .watch = {.caller.account = connection->account, .changed = changed, .closed = closed}};
+    gateway_watch_open(fixture->role, &subscriber->watch);
+}
+
+Test(gateway_role, a_watch_that_does_not_fit_is_rejected)
+{
+    struct fixture fixture;
+    struct test_connection connection;
+    struct subscriber subscribers[2];
+    open_gateway(&fixture);
+    test_connection_open(&connection, fixture.fake.context.budget, NK_USER_ID_ANONYMOUS);
+    (void)test_connection_fill(&connection, GATEWAY_WATCH_BYTES);
+    open_watch_on(&fixture, &subscribers[0], &connection);
+    open_watch_on(&fixture, &subscribers[1], &connection);
+    tick(&fixture);
+    cr_expect_eq(subscribers[0].closed, 0);
+    cr_expect_eq(subscribers[1].closed, 1);
+    cr_expect_str_eq(subscribers[1].watch.text, "OVERLOADED: " GATEWAY_REJECTED_TEXT);
+    test_connection_close(&connection);
+    ops->stop(fixture.role);
+    tick(&fixture);
+    cr_expect_eq(budget_used_bytes(fixture.fake.context.budget), 0);
+    close_gateway(&fixture);
+}
+
+Test(gateway_role, a_reclaimed_watch_closes_once_at_every_stage)
+{
+    enum { QUEUED, WAITING_FOR_USERS, ACCEPTED, STAGE_COUNT };
+    for (int stage = 0; stage < STAGE_COUNT; stage++) {
+        struct fixture fixture;
+        struct test_connection greedy;
+        struct test_connection light;
+        struct subscriber subscriber;
+        (stage == WAITING_FOR_USERS ? open_secured_gateway : open_gateway)(&fixture);
+        test_connection_open(&greedy, fixture.fake.context.budget, NK_USER_ID_ANONYMOUS);
+        (void)test_connection_fill(&greedy, GATEWAY_WATCH_BYTES);
+        open_watch_on(&fixture, &subscriber, &greedy);
+        if (stage != QUEUED) {
+            tick(&fixture);
+        }
+        test_connection_open(&light, fixture.fake.context.budget, 2);
+        (void)test_connection_charge(&light, 1);
+        tick(&fixture);
+        cr_expect_eq(subscriber.err, NK_BUSY, "stage %d", stage);
+        cr_expect_str_eq(subscriber.watch.text, "OVERLOADED: " GATEWAY_RECLAIMED_TEXT);
+        test_connection_close(&light);
+        test_connection_close(&greedy);
+        close_gateway(&fixture);
+        cr_expect_eq(subscriber.closed, 1, "stage %d", stage);
+    }
+}
+
 Test(gateway_role, redirects_clients_before_shutdown)
 {
     for (int has_other_gateway = 0; has_other_gateway < 2; has_other_gateway++) {
@@ -545,23 +602,18 @@ Test(gateway_role, requests_wait_for_the_user_list_until_their_deadline)
     close_gateway(&fixture);
 }
 
-Test(gateway_role, waiting_requests_are_limited_and_complete_on_cancel_or_shutdown)
+Test(gateway_role, waiting_requests_complete_on_cancel_or_shutdown)
 {
-    static struct test_request requests[NK_GATEWAY_WAITING_MAX + 1];
+    static struct test_request requests[3];
     struct fixture fixture;
     open_secured_gateway(&fixture);
     struct subscriber subscriber = {.watch = {.changed = changed, .closed = closed}};
     gateway_watch_open(fixture.role, &subscriber.watch);
     for (size_t i = 0; i < NK_COUNT_OF(requests); i++) {
-        /* The last request comes from another user. */
         requests[i] = get_request();
-        requests[i].request.caller.token[0] = i < NK_GATEWAY_WAITING_MAX ? 'a' : 'b';
         gateway_submit(fixture.role, &requests[i].request);
     }
     tick(&fixture);
-    cr_expect_eq(requests[NK_GATEWAY_WAITING_MAX / 16 * 15 - 1].done, 0);
-    cr_expect_eq(requests[NK_GATEWAY_WAITING_MAX / 16 * 15].request.err, NK_BUSY);
-    cr_expect_eq(requests[NK_GATEWAY_WAITING_MAX].done, 0);
 
     gateway_cancel(fixture.role, &requests[0].request);
     gateway_watch_close(fixture.role, &subscriber.watch);

@@ -36,7 +36,8 @@ Test(gateway_metrics, maps_each_error_to_a_status_label)
         struct fake_env fake;
         fake_env_open(&fake);
         struct gateway_metrics metrics;
-        gateway_metrics_init(&metrics, fake.context.metrics);
+        gateway_metrics_init(&metrics, fake.context.metrics,
+                             nk_budget_metrics(fake.context.budget));
         struct gateway_request request = {.op = GATEWAY_OP_DELETE, .err = cases[i].err};
         gateway_metrics_count(&metrics, &request, 1000);
         char series[128];
@@ -68,7 +69,8 @@ Test(gateway_metrics, labels_durations_by_result)
         struct fake_env fake;
         fake_env_open(&fake);
         struct gateway_metrics metrics;
-        gateway_metrics_init(&metrics, fake.context.metrics);
+        gateway_metrics_init(&metrics, fake.context.metrics,
+                             nk_budget_metrics(fake.context.budget));
         struct gateway_request request = {.op = cases[i].op, .err = cases[i].err};
         request.response = nk_bytes_of_string(cases[i].response);
         gateway_metrics_count(&metrics, &request, 3000);

@@ -31,7 +31,7 @@ TestSuite(defer, .init = open_fixture, .fini = close_fixture, .timeout = 60);
 /* Responds with as many bytes as `user` specifies, or with 500 on the wrong thread. */
 static void build_response(struct nk_http_exchange *exchange)
 {
-    size_t size = (size_t)(uintptr_t)exchange->user;
+    size_t size = exchange->user;
     void *body = nk_alloc_zero(size, 1);
     const struct nk_http_response response = {
         .status = pthread_equal(pthread_self(), test_thread) ? 500 : 200,
@@ -47,7 +47,7 @@ static struct nk_http_exchange *hold_request(const char *method, size_t response
     fixture_send(*out_fd, method);
     fixture_send(*out_fd, " /held HTTP/1.1\r\nHost: a\r\n\r\n");
     struct nk_http_exchange *exchange = fixture_take_held(&fixture);
-    exchange->user = (void *)(uintptr_t)response_bytes;
+    exchange->user = response_bytes;
     return exchange;
 }
 
@@ -81,10 +81,12 @@ Test(defer, the_callback_runs_once_even_if_the_client_has_disconnected)
     cr_assert_eq(build_count, 1);
 }
 
-Test(defer, an_unread_response_does_not_affect_other_clients)
+Test(defer, an_unread_response_is_charged_and_does_not_affect_other_clients)
 {
     int slow;
     cr_assert_eq(deferred_status("GET", LARGE_BYTES, &slow), 200);
+    cr_expect_geq(nk_gauge_get(&nk_budget_metrics(fixture.budget)->used[NK_RESOURCE_BYTES]),
+                  (int64_t)LARGE_BYTES);
     cr_expect_eq(status_on_new_connection("GET", NK_MIB), 200);
     cr_expect_eq(status_on_new_connection("POST", NK_MIB), 200);
     (void)close(slow);

@@ -10,6 +10,7 @@
 #include <netinet/in.h>
 #include <unistd.h>
 
+#include "common/base/alloc.h"
 #include "common/base/buf.h"
 #include "common/base/units.h"
 
@@ -44,10 +45,34 @@ static void echo(struct nk_http_exchange *exchange)
     nk_buf_deinit(&body);
 }
 
+static bool identify_client(void *ctx, struct nk_http_exchange *exchange)
+{
+    (void)ctx;
+    size_t count;
+    size_t size = exchange->ops->header(exchange, "Authorization", &count).size;
+    bool fits = nk_account_assign(exchange->account, NK_USER_ID_ANONYMOUS + size);
+    if (!fits) {
+        exchange->ops->respond_error(exchange, 429, "RESOURCE_EXHAUSTED", "OVERLOADED", NULL, 0);
+    }
+    return fits;
+}
+
+static bool authorize_client(void *ctx, struct nk_http_exchange *exchange)
+{
+    (void)ctx, (void)exchange;
+    return true;
+}
+
+static void count_cancellation(struct nk_http_exchange *exchange)
+{
+    (*(struct fixture **)exchange->state)->cancel_count++;
+}
+
 static bool handle_headers(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
 {
     (void)ctx;
     *out_body_max = FIXTURE_BODY_MAX;
+    exchange->body_copies = FIXTURE_BODY_COPIES;
     if (strcmp(exchange->path, "/rejected") == 0) {
         exchange->ops->respond_error(exchange, 418, "TEAPOT", "no \"coffee\"", NULL, 0);
         return true;
@@ -74,6 +99,8 @@ static void handle_request(void *ctx, struct nk_http_exchange *exchange)
     }
     (void)pthread_mutex_lock(&fixture->lock);
     if (strcmp(exchange->path, "/held") == 0) {
+        exchange->state = memcpy(nk_alloc(sizeof fixture), &fixture, sizeof fixture);
+        exchange->cancel = count_cancellation;
         fixture->held = exchange;
     } else {
         cr_assert_lt(fixture->responder_count, FIXTURE_THREADS_MAX);
@@ -96,6 +123,15 @@ struct nk_http_exchange *fixture_take_held(struct fixture *fixture)
         (void)poll(NULL, 0, held == NULL ? 1 : 0);
     }
     return held;
+}
+
+void fixture_await_connections(const struct fixture *fixture, int64_t count)
+{
+    struct nk_gauge *used = &nk_budget_metrics(fixture->budget)->used[NK_RESOURCE_CONNECTIONS];
+    for (int waited_ms = 0; nk_gauge_get(used) != count; waited_ms++) {
+        cr_assert_lt(waited_ms, HANG_TIMEOUT_MS, "wrong number of connections");
+        (void)poll(NULL, 0, 1);
+    }
 }
 
 /* ---- The daemon ---- */
@@ -121,34 +157,47 @@ void fixture_advance(struct fixture *fixture, uint64_t span_ms)
     atomic_fetch_add(&fixture->added_us, span_ms * NK_US_PER_MS);
 }
 
+void fixture_exceed_stall_timeout(struct fixture *fixture)
+{
+    struct pollfd silent = {.fd = fixture_connect(fixture), .events = POLLIN};
+    while (poll(&silent, 1, 1) == 0) {
+        fixture_advance(fixture, NK_STALL_TIMEOUT_US / NK_US_PER_MS);
+    }
+    (void)close(silent.fd);
+}
+
 void fixture_open(struct fixture *fixture, const struct fixture_limits *limits)
 {
     memset(fixture, 0, sizeof *fixture);
     (void)pthread_mutex_init(&fixture->lock, NULL);
     fixture->clock = (struct nk_clock){&clock_ops, fixture};
-    const struct env_posix_log_options log = {.fd = STDERR_FILENO, .level_min = NK_LOG_ERROR};
-    env_posix_log_open(&log, &fixture->posix_log);
     nk_registry_open(&fixture->metrics);
     nk_registry_add_build_info(fixture->metrics, "1.2.3", "test");
     nk_health_open(&fixture->clock, "test", "node7", 16, &fixture->health);
-    const struct nk_http_handler handler = {
-        .begin = handle_headers, .request = handle_request, .ctx = fixture};
+    const struct nk_http_handler handler = {.begin = handle_headers,
+                                            .request = handle_request,
+                                            .ctx = fixture,
+                                            .identify = identify_client,
+                                            .authorize = authorize_client};
+    fixture->budget =
+        nk_budget_new(limits->bytes_max > 0 ? limits->bytes_max : 256 * NK_MIB,
+                      limits->connections_max > 0 ? limits->connections_max : 256, NULL);
     char memory[256];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
     struct env_posix_listener listener;
     cr_assert_eq(env_posix_listen("127.0.0.1:0", &listener, &reason), NK_OK, "%s", memory);
     const struct http_server_options options = {
-        .listen_fd = listener.fds[0],
+        .listen_fds = listener.fds,
+        .listen_fd_count = listener.count,
         .address = listener.address,
         .health = fixture->health,
         .metrics = limits->no_metrics ? NULL : fixture->metrics,
         .handler = &handler,
         .clock = fixture->clock,
-        .log = env_posix_log(fixture->posix_log),
-        .connection_max = limits->connection_max,
+        .budget = fixture->budget,
         .idle_timeout_s = limits->idle_timeout_s,
-        .body_total_bytes_max = limits->body_total_bytes_max,
+        .tls = limits->tls,
     };
     enum nk_err err = http_server_open(&options, &fixture->http, &reason);
     cr_assert_eq(err, NK_OK, "%s", memory);
@@ -160,9 +209,9 @@ void fixture_close(struct fixture *fixture)
         (void)pthread_join(fixture->responders[i], NULL);
     }
     http_server_close(&fixture->http);
+    nk_budget_free(&fixture->budget);
     nk_health_close(&fixture->health);
     nk_registry_close(&fixture->metrics);
-    env_posix_log_close(&fixture->posix_log);
     (void)pthread_mutex_destroy(&fixture->lock);
 }
 

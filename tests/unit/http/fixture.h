@@ -13,21 +13,27 @@
  *     X-Echo header.
  *   - /later responds with the body from another thread.
  *   - /rejected responds with 418 from begin().
- *   - /held does not respond. The test obtains the exchange from fixture_take_held(). */
+ *   - /held does not respond. The test obtains the exchange from fixture_take_held().
+ *
+ * The length of the Authorization header selects the user. */
 #define FIXTURE_BODY_MAX    ((size_t)1000)
+
+/* This many copies make a body larger than the connection that carries it. */
+#define FIXTURE_BODY_COPIES ((size_t)999)
 #define FIXTURE_THREADS_MAX ((size_t)256)
 
 struct fixture {
     /* The real clock plus the offset from fixture_advance. */
     struct nk_clock clock;
     _Atomic uint64_t added_us;
-    struct env_posix_log *posix_log;
     struct nk_health *health;
     struct nk_registry *metrics;
+    struct nk_budget *budget;
     struct http_server *http;
 
-    /* The number of calls to request(). */
+    /* The number of calls to request() and cancel(). */
     _Atomic unsigned request_count;
+    _Atomic unsigned cancel_count;
 
     /* Protects the fields below. */
     pthread_mutex_t lock;
@@ -36,18 +42,25 @@ struct fixture {
     size_t responder_count;
 };
 
-/* A zero field selects the server's default. */
+/* A zero field selects a default. */
 struct fixture_limits {
-    unsigned connection_max;
+    size_t connections_max;
     unsigned idle_timeout_s;
-    size_t body_total_bytes_max;
+    size_t bytes_max;
     bool no_metrics;
+    struct nk_tls *tls;
 };
 
 void fixture_open(struct fixture *fixture, const struct fixture_limits *limits);
 void fixture_close(struct fixture *fixture);
 
 void fixture_advance(struct fixture *fixture, uint64_t span_ms);
+
+/* Advances the clock until the server has closed a new connection that sends nothing. */
+void fixture_exceed_stall_timeout(struct fixture *fixture);
+
+/* Waits until the budget holds this number of connections. */
+void fixture_await_connections(const struct fixture *fixture, int64_t count);
 
 /* Waits for a request to /held and passes its exchange to the caller. */
 struct nk_http_exchange *fixture_take_held(struct fixture *fixture);

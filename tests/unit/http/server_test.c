@@ -1,12 +1,13 @@
 #include <criterion/criterion.h>
 #include <netinet/in.h>
+#include <poll.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
 #include "common/base/units.h"
-#include "common/http/link.h"
+#include "tests/unit/tls/authority.h"
 
 #include "fixture.h"
 
@@ -297,54 +298,73 @@ Test(http_server, discards_limited_amount_of_chunked_body, .init = open_fixture,
     (void)close(fd);
 }
 
-Test(http_server, enforces_total_body_budget)
+static int hold_large_request(struct nk_http_exchange **out_held)
 {
-    fixture_open(&fixture, &(struct fixture_limits){.body_total_bytes_max = 1500});
-    int slow = fixture_connect(&fixture);
-    fixture_send(slow, "PUT /held HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nab");
-    struct nk_http_exchange *held = fixture_take_held(&fixture);
+    int fd = fixture_connect(&fixture);
+    put_echo(fd, "/held", FIXTURE_BODY_MAX, "");
+    *out_held = fixture_take_held(&fixture);
+    return fd;
+}
+
+Test(http_server, rejects_a_body_that_does_not_fit_in_the_budget)
+{
+    fixture_open(&fixture, &(struct fixture_limits){.bytes_max = 1800000});
+    struct nk_http_exchange *held;
+    int first = hold_large_request(&held);
     int fd = fixture_connect(&fixture);
     put_echo(fd, "/echo", 1000, "");
     fixture_receive(fd, &reply);
-    cr_expect_eq(reply.status, 200, "1002 of 1500 bytes");
-
-    int second = fixture_connect(&fixture);
-    fixture_send(second, "PUT /held HTTP/1.1\r\nHost: x\r\nContent-Length: 500\r\n\r\n");
-    char body[500];
-    memset(body, 'b', sizeof body);
-    fixture_send_bytes(second, nk_bytes_of(body, sizeof body));
-    struct nk_http_exchange *second_held = fixture_take_held(&fixture);
-    put_echo(fd, "/echo", 999, "");
-    fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 429);
     cr_expect_not_null(strstr(reply.body, "OVERLOADED"));
-    put_echo(fd, "/echo", 998, "");
+    cr_expect_str_eq(reply_header(&reply, "Retry-After"), "1");
+    put_echo(fd, "/echo", 100, "");
     fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 200);
 
-    struct nk_http_response response = {.status = 200};
-    held->ops->respond(held, &response);
-    second_held->ops->respond(second_held, &response);
-    fixture_receive(second, &reply);
-    fixture_receive(slow, &reply);
-
-    /* After another request on this connection, the previous body has certainly been freed. */
-    fixture_send(second, "GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
-    fixture_receive(second, &reply);
+    held->ops->respond(held, &(struct nk_http_response){.status = 200});
+    fixture_receive(first, &reply);
     put_echo(fd, "/echo", 1000, "");
     fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 200);
-    (void)close(slow);
-    (void)close(second);
+    (void)close(first);
     (void)close(fd);
     fixture_close(&fixture);
+}
+
+Test(http_server, a_reclaimed_exchange_is_canceled_and_disconnected)
+{
+    /* The other user first needs the memory of the exchange, and then its connection. */
+    static const struct fixture_limits limits[] = {{.bytes_max = 2200000}, {.connections_max = 2}};
+    for (size_t i = 0; i < NK_COUNT_OF(limits); i++) {
+        fixture_open(&fixture, &limits[i]);
+        struct nk_http_exchange *held[2];
+        int fds[] = {hold_large_request(&held[0]), hold_large_request(&held[1]),
+                     fixture_connect(&fixture)};
+        put_echo(fds[2], "/echo", 300, "Authorization: other\r\n");
+        fixture_receive(fds[2], &reply);
+        cr_expect_eq(reply.status, 200);
+        cr_expect(fixture_is_closed(fds[1]));
+        while (fixture.cancel_count == 0) {
+            (void)poll(NULL, 0, 1);
+        }
+        for (size_t j = 0; j < NK_COUNT_OF(held); j++) {
+            held[j]->ops->respond(held[j], &(struct nk_http_response){.status = 200});
+        }
+        fixture_receive(fds[0], &reply);
+        cr_expect_eq(reply.status, 200);
+        fixture_close(&fixture);
+        cr_expect_eq(fixture.cancel_count, 1);
+        for (size_t j = 0; j < NK_COUNT_OF(fds); j++) {
+            (void)close(fds[j]);
+        }
+    }
 }
 
 /* ---- Connections ---- */
 
 Test(http_server, evicts_idle_clients_at_connection_limit)
 {
-    fixture_open(&fixture, &(struct fixture_limits){.connection_max = 4});
+    fixture_open(&fixture, &(struct fixture_limits){.connections_max = 4});
     int silent[20];
     for (size_t i = 0; i < NK_COUNT_OF(silent); i++) {
         silent[i] = fixture_connect(&fixture);
@@ -359,38 +379,23 @@ Test(http_server, evicts_idle_clients_at_connection_limit)
     fixture_close(&fixture);
 }
 
-Test(http_server, evicts_unauthenticated_connections_beyond_the_reserve_first)
+Test(http_server, serves_probes_when_users_hold_all_connections)
 {
-    /* The reserve of this pool is four connections. */
-    enum { USER_COUNT = 11, LINK_COUNT = 16 };
-    struct host host = {0};
-    struct nk_list queue;
-    struct nk_shares shares;
-    struct link *links[LINK_COUNT];
-    nk_list_init(&queue);
-    nk_shares_init(&shares, NK_SHARE_ITEMS);
-    for (size_t i = 0; i < LINK_COUNT; i++) {
-        links[i] = link_new(NULL, &queue, -1, i);
-        links[i]->host = &host;
-        if (i < USER_COUNT) {
-            links[i]->user = nk_share_user_of(nk_bytes_of_string("user"), false);
-        }
-        nk_shares_add(&shares, links[i]->user, 1);
-    }
-    link_evict_one(&queue, &shares, LINK_COUNT);
-    cr_expect_not(nk_list_linked(&links[USER_COUNT]->queue_node));
-    nk_shares_remove(&shares, NK_SHARE_UNKNOWN, 1);
-    link_evict_one(&queue, &shares, LINK_COUNT);
-    cr_expect_not(nk_list_linked(&links[0]->queue_node));
-    for (size_t i = 0; i < LINK_COUNT; i++) {
-        link_free(&links[i]);
-    }
-    nk_shares_deinit(&shares);
+    fixture_open(&fixture, &(struct fixture_limits){.connections_max = 1});
+    struct nk_http_exchange *held;
+    int fd = hold_large_request(&held);
+    send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
+    cr_expect_eq(reply.status, 429);
+    send_request("GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n");
+    cr_expect_eq(reply.status, 200);
+    held->ops->respond(held, &(struct nk_http_response){.status = 200});
+    (void)close(fd);
+    fixture_close(&fixture);
 }
 
 Test(http_server, does_not_evict_pending_requests)
 {
-    fixture_open(&fixture, &(struct fixture_limits){.connection_max = 4});
+    fixture_open(&fixture, &(struct fixture_limits){.connections_max = 4});
     int first = fixture_connect(&fixture);
     fixture_send(first, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
     struct nk_http_exchange *held = fixture_take_held(&fixture);
@@ -411,75 +416,88 @@ Test(http_server, does_not_evict_pending_requests)
     fixture_close(&fixture);
 }
 
-/* A client that sends its request very slowly must not be able to tie up a connection or the memory
- * budget for request bodies. */
-Test(http_server, evicts_slow_requests)
-{
-    fixture_open(&fixture, &(struct fixture_limits){.body_total_bytes_max = 1000});
-    int slow = fixture_connect(&fixture);
-    fixture_send(slow, "PUT /held HTTP/1.1\r\nHost: x\r\nContent-Length: 900\r\n\r\n");
-    int fd = fixture_connect(&fixture);
-
-    /* Repeat until the server has buffered part of the slow body. */
-    do {
-        fixture_send(slow, "slow");
-        put_echo(fd, "/echo", 1000, "");
-        fixture_receive(fd, &reply);
-    } while (reply.status != 429);
-
-    fixture_advance(&fixture, HTTP_SERVER_IDLE_TIMEOUT_S * 1000 / 2);
-    put_echo(fd, "/echo", 1000, "");
-    fixture_receive(fd, &reply);
-    cr_expect_eq(reply.status, 429, "the slow request has not timed out yet");
-
-    fixture_advance(&fixture, HTTP_SERVER_IDLE_TIMEOUT_S * 1000 / 2);
-    send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
-    cr_expect(fixture_is_closed(slow));
-    put_echo(fd, "/echo", 1000, "");
-    fixture_receive(fd, &reply);
-    cr_expect_eq(reply.status, 200, "the newer connection must not be evicted");
-    (void)close(fd);
-    (void)close(slow);
-    cr_expect_null(fixture.held);
-    fixture_close(&fixture);
-}
-
-Test(http_server, does_not_time_out_slow_handlers, .init = open_fixture, .fini = close_fixture)
-{
-    int fd = fixture_connect(&fixture);
-    fixture_send(fd, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
-    struct nk_http_exchange *held = fixture_take_held(&fixture);
-    fixture_advance(&fixture, 10 * HTTP_SERVER_IDLE_TIMEOUT_S * 1000);
-    send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
-    struct nk_http_response response = {.status = 200};
-    held->ops->respond(held, &response);
-    fixture_receive(fd, &reply);
-    cr_expect_eq(reply.status, 200);
-    (void)close(fd);
-}
-
-/* A load balancer with a 60-second idle timeout may reuse a connection after that long. */
-Test(http_server, keeps_idle_connection_beyond_60_seconds, .init = open_fixture,
+Test(http_server, only_partial_requests_time_out_as_stalled, .init = open_fixture,
      .fini = close_fixture)
 {
-    int fd = fixture_connect(&fixture);
-    for (int i = 0; i < 3; i++) {
-        fixture_send(fd, "GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
-        fixture_receive(fd, &reply);
-        cr_expect_eq(reply.status, 200);
-        fixture_advance(&fixture, 61000);
+    int partial = fixture_connect(&fixture);
+    fixture_send(partial, "PUT /held HTTP/1.1\r\nHost: x\r\nContent-Length: 900\r\n\r\nslow");
+    int idle = fixture_connect(&fixture);
+    put_echo(idle, "/echo", 1, "");
+    fixture_receive(idle, &reply);
+    struct nk_http_exchange *held;
+    int pending = hold_large_request(&held);
 
-        /* A new request triggers the eviction of slow connections. */
-        send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
-    }
+    /* The first check after the input only records the progress. */
+    fixture_exceed_stall_timeout(&fixture);
+    fixture_exceed_stall_timeout(&fixture);
+    cr_expect(fixture_is_closed(partial));
+    held->ops->respond(held, &(struct nk_http_response){.status = 200});
+    fixture_receive(pending, &reply);
+    cr_expect_eq(reply.status, 200);
+    put_echo(idle, "/echo", 1, "");
+    fixture_receive(idle, &reply);
+    cr_expect_eq(reply.status, 200);
+    (void)close(partial);
+    (void)close(idle);
+    (void)close(pending);
+}
+
+/* The end of the input waits behind more data than libmicrohttpd reads at once. */
+Test(http_server, frees_a_connection_that_ends_during_a_body, .init = open_fixture,
+     .fini = close_fixture)
+{
+    static const char body[100000];
+    int fd = fixture_connect(&fixture);
+    fixture_await_connections(&fixture, 1);
+    fixture_send(fd, "PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 200000\r\n\r\n");
+    fixture_send_bytes(fd, nk_bytes_of(body, sizeof body));
     (void)close(fd);
+    fixture_await_connections(&fixture, 0);
+}
+
+Test(http_server, responds_after_close_notify_and_sends_its_own)
+{
+    struct test_authority authority;
+    test_authority_open(&authority, env_posix_clock(), false);
+    fixture_open(&fixture, &(struct fixture_limits){.tls = authority.tls});
+
+    /* libmicrohttpd would serve its oldest connection before it reads the end of the input. */
+    int older = fixture_connect(&fixture);
+    SSL *session = SSL_new(authority.clients);
+    cr_assert(SSL_set_fd(session, older) == 1 && SSL_connect(session) == 1);
+    static const char first[] = "GET /echo HTTP/1.1\r\nHost: x\r\n\r\n";
+    cr_assert_gt(SSL_write(session, first, sizeof first - 1), 0);
+    SSL_free(session);
+
+    int fd = fixture_connect(&fixture);
+    session = SSL_new(authority.clients);
+    cr_assert(SSL_set_fd(session, fd) == 1 && SSL_connect(session) == 1);
+
+    /* The request and the alert arrive together. */
+    static const char request[] = "GET /held HTTP/1.1\r\nHost: x\r\n\r\n";
+    SSL_set0_wbio(session, BIO_new(BIO_s_mem()));
+    cr_assert(SSL_write(session, request, sizeof request - 1) > 0 && SSL_shutdown(session) == 0);
+    char data[1024];
+    int size = BIO_read(SSL_get_wbio(session), data, sizeof data);
+    fixture_send_bytes(fd, nk_bytes_of(data, (size_t)size));
+    struct nk_http_exchange *held = fixture_take_held(&fixture);
+    fixture_exceed_stall_timeout(&fixture);
+    held->ops->respond(held, &(struct nk_http_response){.status = 200});
+    cr_assert_gt(SSL_read(session, data, sizeof data), 13);
+    cr_expect_arr_eq(data, "HTTP/1.1 200 ", 13);
+    cr_expect_eq(SSL_get_error(session, SSL_read(session, data, 1)), SSL_ERROR_ZERO_RETURN);
+    SSL_free(session);
+    (void)close(older);
+    (void)close(fd);
+    fixture_close(&fixture);
+    test_authority_close(&authority);
 }
 
 Test(http_server, closes_idle_connections)
 {
     fixture_open(&fixture, &(struct fixture_limits){.idle_timeout_s = 1});
     static const char *const partial_requests[] = {
-        "", "GET /echo HTTP/1.1\r\nHo",
+        "GET /echo HTTP/1.1\r\nHo",
         "PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nhalf", "\x16\x03\x01\x02"};
     int fds[NK_COUNT_OF(partial_requests)];
     for (size_t i = 0; i < NK_COUNT_OF(partial_requests); i++) {
@@ -548,31 +566,4 @@ Test(http_server, closes_during_partial_requests, .init = open_fixture)
     for (size_t i = 0; i < NK_COUNT_OF(partial_requests); i++) {
         (void)close(fds[i]);
     }
-}
-
-/* ---- Connections that were accepted elsewhere ---- */
-
-Test(http_server, serves_externally_accepted_connection, .init = open_fixture,
-     .fini = close_fixture)
-{
-    static const char request[] = "GET /healthz HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
-    char memory[256];
-    struct nk_text reason;
-    nk_text_init(&reason, memory, sizeof memory);
-    struct env_posix_listener listener;
-    cr_assert_eq(env_posix_listen("127.0.0.1:0", &listener, &reason), NK_OK, "%s", memory);
-    struct sockaddr_in bound;
-    socklen_t size = sizeof bound;
-    cr_assert_eq(getsockname(listener.fds[0], (struct sockaddr *)(void *)&bound, &size), 0);
-    int client = socket(AF_INET, SOCK_STREAM, 0);
-    cr_assert_eq(connect(client, (const struct sockaddr *)(const void *)&bound, size), 0);
-    int served = accept4(listener.fds[0], NULL, NULL, SOCK_NONBLOCK);
-    cr_assert_geq(served, 0);
-    http_server_add(fixture.http, served);
-    cr_assert_eq(write(client, request, sizeof request - 1), (ssize_t)sizeof request - 1);
-    char response[1024] = "";
-    cr_assert_gt(read(client, response, sizeof response - 1), 0);
-    cr_expect_eq(strncmp(response, "HTTP/1.1 200 ", 13), 0, "%s", response);
-    (void)close(client);
-    env_posix_unbind(&listener);
 }

@@ -67,7 +67,6 @@ static unsigned start_stream(struct subject *subject, const char *first_chunk)
     subject->stream = exchange->ops->respond_stream(exchange, &response, &source);
     struct reply reply;
     fixture_receive_head(subject->fd, &reply);
-    cr_assert_eq(subject->stream != NULL, reply.status == 200);
     return reply.status;
 }
 
@@ -90,7 +89,7 @@ static void close_fixture(void)
     fixture_close(&fixture);
 }
 
-TestSuite(stream, .fini = close_fixture);
+TestSuite(stream, .fini = close_fixture, .timeout = 60);
 
 Test(stream, chunks_arrive_in_order_and_the_connection_is_reusable)
 {
@@ -124,42 +123,20 @@ Test(stream, an_idle_stream_is_closed_when_its_client_disconnects)
     end_stream(&subject, "discarded");
 }
 
-Test(stream, streams_use_at_most_half_of_the_connections)
-{
-    fixture_open(&fixture, &(struct fixture_limits){.connection_max = 5});
-    struct subject subjects[4];
-    cr_assert_eq(start_stream(&subjects[0], "a"), 200);
-    cr_assert_eq(start_stream(&subjects[1], "b"), 200);
-    cr_assert_eq(start_stream(&subjects[2], "c"), 429);
-    end_stream(&subjects[0], "");
-    await_count(&subjects[0].closed_count, 1);
-    cr_assert_eq(start_stream(&subjects[3], "d"), 200);
-    end_stream(&subjects[1], "");
-    end_stream(&subjects[3], "");
-    http_server_close(&fixture.http);
-    for (size_t i = 0; i < NK_COUNT_OF(subjects); i++) {
-        (void)close(subjects[i].fd);
-    }
-}
-
-Test(stream, an_idle_stream_outlives_the_request_timeout)
+Test(stream, an_idle_stream_outlives_the_stall_timeout)
 {
     fixture_open(&fixture, &(struct fixture_limits){0});
     struct subject subject;
     cr_assert_eq(start_stream(&subject, "one"), 200);
     expect_bytes(subject.fd, "3\r\none\r\n");
-    fixture_advance(&fixture, 2 * HTTP_SERVER_IDLE_TIMEOUT_S * NK_MS_PER_SEC);
-
-    /* Each request evicts the connections that have exceeded the timeout. */
-    cr_assert_eq(
-        fixture_status(&fixture, nk_bytes_of_string("GET /echo HTTP/1.1\r\nHost: a\r\n\r\n")), 200);
+    fixture_exceed_stall_timeout(&fixture);
     end_stream(&subject, "last");
     expect_bytes(subject.fd, "4\r\nlast\r\n");
     await_count(&subject.closed_count, 1);
     (void)close(subject.fd);
 }
 
-Test(stream, a_released_stream_that_is_not_being_read_can_be_aborted)
+Test(stream, a_released_stream_that_is_not_being_read_times_out)
 {
     fixture_open(&fixture, &(struct fixture_limits){0});
     size_t size = 32 * NK_MIB;
@@ -169,8 +146,9 @@ Test(stream, a_released_stream_that_is_not_being_read_can_be_aborted)
     await_count(&subject.chunk_count, 1);
     nk_free(chunk);
     end_stream(&subject, "last");
-    subject.stream->abort(subject.stream);
-    await_count(&subject.closed_count, 1);
+    while (subject.closed_count == 0) {
+        fixture_exceed_stall_timeout(&fixture);
+    }
     (void)close(subject.fd);
 }
 

@@ -124,9 +124,9 @@ export function openChannel(endpoint: string, tls: TlsOptions | undefined): grpc
   const credentials = grpc.credentials.createFromSecureContext(loadTls(tls), {
     checkServerIdentity: (_, certificate) => checkServerIdentity(name, certificate),
   });
-  // grpc-js always sends a server name, but Node.js rejects an IP address, and the gateway rejects
-  // an underscore. The placeholder does not affect which name is verified.
-  const sentName = isIP(name) || name.includes("_") ? "norikv.invalid" : name;
+  // grpc-js always sends a server name, but Node.js rejects an IP address, as RFC 6066 requires.
+  // The placeholder does not affect which name is verified.
+  const sentName = isIP(name) ? "norikv.invalid" : name;
   return new grpc.Client(target, credentials,
                          {...CHANNEL_OPTIONS, "grpc.ssl_target_name_override": sentName});
 }

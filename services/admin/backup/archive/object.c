@@ -3,7 +3,7 @@
 #include <inttypes.h>
 #include <stdio.h>
 
-#include <gnutls/crypto.h>
+#include <openssl/evp.h>
 
 #include "keys.h"
 #include "names.h"
@@ -27,11 +27,11 @@ const char *archive_path(const struct archive *archive, const char *directory, c
     return out;
 }
 
-/* GnuTLS uses the SHA instructions of the CPU, whereas libsodium does not. */
+/* OpenSSL uses the SHA instructions of the CPU, whereas libsodium does not. */
 void archive_hash(struct nk_bytes data, uint8_t out_sha256[ARCHIVE_HASH_BYTES])
 {
-    int result = gnutls_hash_fast(GNUTLS_DIG_SHA256, data.data, data.size, out_sha256);
-    NK_ASSERT(result == 0);
+    int result = EVP_Digest(data.data, data.size, out_sha256, NULL, EVP_sha256(), NULL);
+    NK_ASSERT(result == 1);
 }
 
 void archive_keyed_hash(const struct nk_cipher *cipher, struct nk_bytes data,

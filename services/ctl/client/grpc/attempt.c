@@ -250,10 +250,6 @@ bool attempt_was_disconnected(const struct attempt *attempt)
 
 static const char *connection_hint(const struct client *client, const struct attempt *attempt)
 {
-    if (details_contain(attempt, "ILLEGAL_PARAMETER") ||
-        details_contain(attempt, "illegal parameter")) {
-        return " (with TLS, an IPv6 address or a name with an underscore requires --server-name)";
-    }
     if (details_contain(attempt, "certificate verify failed")) {
         return " (the node's certificate has expired, or --ca-file does not contain its CA "
                "certificate)";

@@ -1,51 +1,45 @@
 #pragma once
 
 /* Tracks the frames of one HTTP/2 connection (RFC 9113, section 4.1) in both directions, without
- * decoding headers. It estimates the memory used by open streams and rejects the following abuses,
- * which gRPC 1.51 does not limit:
+ * decoding headers. It bounds the memory that gRPC holds for the connection's input, and rejects
+ * the following abuses, which gRPC 1.51 does not limit:
  *
  *   - long runs of CONTINUATION frames, each of which makes gRPC parse the header block again
  *     (CVE-2023-33953);
- *   - excess streams and headers from a client that never acknowledges the server's SETTINGS;
- *   - floods of cheap frames that start no call: RST_STREAM (CVE-2023-44487), SETTINGS,
- *     PRIORITY, empty DATA and unknown types;
- *   - large control frames, such as GOAWAY, which gRPC buffers outside of its memory quota.
+ *   - floods of rejected calls, and of cheap frames that start no call: RST_STREAM
+ *     (CVE-2023-44487), SETTINGS, PRIORITY, empty DATA and unknown types;
+ *   - large control frames, such as GOAWAY, which gRPC buffers.
  *
- * The module also appends a header with the connection's ID to each header block, because gRPC has
- * no reliable way to identify the connection of a call. A client can send the same header, and can
- * hide the appended header by leaving its last field incomplete, so the ID must be unpredictable.
+ * The module also appends a header with the IDs of the connection and the stream to each header
+ * block, because gRPC has no reliable way to identify either. A client can send the same header,
+ * and can hide the appended header by leaving its last field incomplete, so the value is
+ * authenticated.
  *
  * All other validation is left to gRPC. This module performs no I/O and is not thread-safe. */
 
+#include "common/accounts/accounts.h"
 #include "common/base/buf.h"
+#include "common/base/err.h"
 #include "common/base/map.h"
-#include "common/base/units.h"
 #include "services/gateway/grpc/transport/field_counter.h"
 
-/* The connection is closed if a header block exceeds this size. For smaller blocks, gRPC itself
+/* The connection is closed if a header block exceeds these limits. For smaller blocks, gRPC itself
  * rejects oversized metadata with a status code. */
 #define FRAMES_BLOCK_BYTES_MAX   ((size_t)(64 * NK_KIB))
 #define FRAMES_BLOCK_FRAMES_MAX  ((size_t)16)
-
-/* The connection is also closed if a header block has more fields than this. gRPC would size all
- * later calls of the connection for that many fields, even if it never delivers the call. */
 #define FRAMES_BLOCK_FIELDS_MAX  ((size_t)96)
 
 /* The limit on the size of a frame that carries neither headers nor data. */
 #define FRAMES_CONTROL_BYTES_MAX ((size_t)(4 * NK_KIB))
 
+/* The limit on the rejected calls and the frames without request data in one second. */
+#define FRAMES_WASTE_MAX         ((size_t)16384)
+
+/* The number of streams that one call of frames_received opens. */
+#define FRAMES_SLICE_STREAMS     ((size_t)64)
+
 /* The name of the header whose value frames_parse_id decodes. */
 #define FRAMES_ID_HEADER         "norikv-connection"
-
-/* The limit on header bytes received before the client acknowledges the server's SETTINGS. */
-#define FRAMES_EARLY_BYTES_MAX   ((size_t)(512 * NK_KIB))
-#define FRAMES_STREAMS_MAX       ((size_t)4096)
-
-/* The limit on frames per second that carry no request data. */
-#define FRAMES_NON_REQUEST_MAX   ((size_t)16384)
-
-/* The estimated memory that gRPC and the gateway use for each stream. */
-#define FRAMES_STREAM_BYTES      ((size_t)(24 * NK_KIB))
 
 struct frames_header {
     size_t size;
@@ -68,25 +62,17 @@ struct frames {
     /* A static description of the first violation, or NULL if there is no violation. */
     const char *violation;
 
-    /* The estimated memory used by the streams. */
-    size_t cost_bytes;
+    /* The memory of the streams that no call pays for, and of the frames that gRPC cannot forget
+     * before its current write has completed. It matters only while the output is blocked, because
+     * gRPC otherwise frees this memory at once. */
+    size_t blocked_bytes;
 
-    /* The part of `cost_bytes` that is not expected to count toward gRPC's memory quota. It
-     * consists of the gateway's own state, and of the worst case for the headers of the calls that
-     * gRPC has delivered, because the limits on open calls cover those. */
-    size_t unmetered_bytes;
-
-    /* The total number of streams opened, of those whose request has arrived completely, and of
-     * those that the client reset before the server had begun to respond. */
+    /* The total number of streams opened, and of those whose request has arrived completely. */
     uint64_t stream_count;
     uint64_t complete_count;
-    uint64_t canceled_count;
 
     /* The total size of the DATA payloads that have arrived. */
     uint64_t data_bytes;
-
-    /* Whether the client has sent its preface and the header of a frame. */
-    bool has_frames;
 
     /* Set by the caller during shutdown. New header blocks are then dropped. The GOAWAY frame that
      * gRPC sends informs the client that their streams were not processed (RFC 9113, section
@@ -98,40 +84,92 @@ struct frames {
     struct frames_reader in;
     struct frames_reader out;
 
-    /* Maps a stream ID to its cost and flags, which are stored in the pointer value. */
-    struct nk_map streams;
+    /* Whether the client has sent its preface and the header of a frame. */
+    bool has_frames;
 
-    /* The part of `cost_bytes` that belongs to streams reset by the client. */
-    size_t reset_bytes;
+    /* Maps a stream ID to a struct frames_stream. */
+    struct nk_map streams;
     uint32_t last_stream_id;
 
-    /* Whether the current header block is being hidden. */
+    /* The part of `blocked_bytes` that frames_drained releases. */
+    size_t retained_bytes;
+
+    /* The total size of the input that has been forwarded, and the most in one call. */
+    uint64_t forwarded_bytes;
+    size_t slice_bytes_max;
+
+    /* Whether a header block is incomplete, and whether it is being hidden. */
+    bool is_in_block;
     bool hiding;
-    bool settings_sent;
-    bool settings_acknowledged;
     size_t block_bytes;
     size_t block_frames;
     struct field_counter block_fields;
-    size_t early_bytes;
-    size_t non_request_count;
-    uint64_t non_request_second;
+
+    /* The most fields in one block. gRPC sizes all later calls of the connection for that many. */
+    size_t fields_max;
+    size_t waste_count;
+    uint64_t waste_second;
+};
+
+/* The part of a call that pays for its stream. The caller zeroes it, and may use `charge`. */
+struct frames_call {
+    struct nk_charge charge;
+
+    /* The caller sets this flag when further input should no longer be denied. Until then, and if
+     * the unconsumed input is large, the charge is reclaimed if the input does not fit. */
+    bool is_established;
+
+    /* Increases whenever a DATA frame of the stream makes progress in either direction. */
+    uint64_t progress;
+
+    /* The remaining fields are private. `stream` is NULL once the stream has closed. */
+    struct frames_stream *stream;
+    size_t input_bytes;
 };
 
 void frames_init(struct frames *frames, uint64_t id);
 void frames_deinit(struct frames *frames);
 
-/* Processes bytes from the client, and appends the bytes that gRPC should receive to `out`. Stops
- * at the first violation. */
-void frames_received(struct frames *frames, struct nk_bytes bytes, uint64_t now_us,
+/* Consumes bytes from the client, and appends the bytes that gRPC should receive to `out`, which
+ * must be empty. Stops at the first violation, and after FRAMES_SLICE_STREAMS new streams. */
+void frames_received(struct frames *frames, struct nk_bytes *bytes, uint64_t now_us,
                      struct nk_buf *out);
 
-/* Decodes the value of FRAMES_ID_HEADER. Returns false if it is malformed. */
-bool frames_parse_id(struct nk_bytes value, uint64_t *out_id);
-
-/* Processes bytes sent to the client. After the first call, even with no bytes, the client is
- * assumed to be able to acknowledge the server's SETTINGS. */
+/* Processes bytes sent to the client. */
 void frames_sent(struct frames *frames, struct nk_bytes bytes);
 
-/* Subtracts the streams that the client has reset from the memory estimate. Call this function only
- * when no write is in progress, because gRPC retains reset streams until the write completes. */
+/* Reports that the client has accepted all output. */
 void frames_drained(struct frames *frames);
+
+/* Returns the memory of gRPC's read buffer, of an incomplete header block and of this module. */
+size_t frames_buffer_bytes(const struct frames *frames);
+
+/* Returns whether the preface, a frame or a header block is incomplete. */
+bool frames_need_input(const struct frames *frames);
+
+static inline bool frames_has_streams(const struct frames *frames)
+{
+    return frames->streams.count > 0;
+}
+
+/* Counts a rejected call toward FRAMES_WASTE_MAX, which is checked when the next stream opens. */
+void frames_count_rejection(struct frames *frames);
+
+/* Appends a GOAWAY frame for a violation, unless a frame has been sent only in part. */
+void frames_write_goaway(const struct frames *frames, struct nk_buf *out);
+
+/* Decodes the value of FRAMES_ID_HEADER. Returns false if it is malformed or forged. */
+bool frames_parse_id(struct nk_bytes value, uint64_t *out_connection, uint32_t *out_stream);
+
+/* Opens the charge of a call for its stream plus `bytes`, as nk_charge_open does. Returns
+ * NK_CANCELLED if the stream has closed, or NK_BUSY if the call does not fit. */
+NK_MUST_CHECK enum nk_err frames_call_open(struct frames_call *call, struct frames *frames,
+                                           uint32_t stream_id, struct nk_account *account,
+                                           size_t bytes, struct nk_reclaim_queue *queue);
+
+/* Reports that a message of `bytes` has been taken from gRPC, and releases its part of the
+ * charge. That part is at least GATEWAY_REQUEST_COPIES times its size. */
+void frames_call_consume(struct frames_call *call, size_t bytes);
+
+/* Closes the charge, after which the connection pays for the stream. It may be called again. */
+void frames_call_close(struct frames_call *call);

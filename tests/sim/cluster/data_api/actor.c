@@ -68,8 +68,9 @@ static enum outcome classify_result(const struct actor_attempt *attempt)
     if (request_had_no_effect(request->err)) {
         return OUTCOME_NO_EFFECT;
     }
-    bool is_unknown = (request->err == NK_TIMEOUT && actor->retry != RETRY_READ) ||
-                      (request->err == NK_CANCELLED && attempt->canceled);
+    bool is_unknown =
+        (request->err == NK_TIMEOUT && actor->retry != RETRY_READ) ||
+        (request->err == NK_CANCELLED && (attempt->canceled || frontend_was_reclaimed(request)));
     if (!is_unknown) {
         sim_fail(actor->api->world, SIM_CHECK_RESPONSE, "a %s received the error %s \"%s\"",
                  actor->ops->name, nk_err_name(request->err), request->text);

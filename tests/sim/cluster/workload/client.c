@@ -332,7 +332,7 @@ static bool is_allowed_error(const struct client *client, const struct attempt *
     case NK_TIMEOUT:
         return is_write(request);
     case NK_CANCELLED:
-        return attempt->canceled;
+        return attempt->canceled || frontend_was_reclaimed(&attempt->request);
     default:
         return false;
     }

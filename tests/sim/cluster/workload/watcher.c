@@ -77,6 +77,7 @@ static void on_watch_closed(struct gateway_watch *watch, enum nk_err err)
 {
     struct watcher *watcher = NK_CONTAINER_OF(watch, struct watcher, watch);
     watcher->open = false;
+    frontend_watch_closed(watcher->gateway, &watcher->connection, watch);
     if (!watcher->world->closing) {
         sim_trace(watcher->world, "watch-closed", nk_err_name(err), 0);
         schedule_step(watcher, 20 * NK_US_PER_MS);
@@ -112,7 +113,7 @@ static void subscribe(struct watcher *watcher)
     }
     watcher->watch = (struct gateway_watch){
         .epoch = watcher->last_epoch, .changed = on_view_changed, .closed = on_watch_closed};
-    gateway_watch_open(gateway->role, &watcher->watch);
+    frontend_open_watch(gateway, &watcher->connection, &watcher->watch);
     if (!world->workload->verifying) {
         schedule_step(watcher, nk_prng_below(&world->prng_clients, subscription_us_max));
     }

@@ -120,6 +120,7 @@ void sim_workload_open(struct sim_world *world)
         workload->think_us_max = 200 * NK_US_PER_MS;
     }
     bulk_open(world);
+    frontend_open(world);
     for (size_t i = 0; i < workload->client_count; i++) {
         client_open(world, i);
     }
@@ -144,6 +145,7 @@ void sim_workload_close(struct sim_world *world)
         nk_free(workload->keys[i].records);
     }
     bulk_close(world);
+    frontend_close(world);
     nk_map_deinit(&workload->views);
     nk_map_deinit(&workload->versions);
     nk_buf_deinit(&workload->timestamps_us);
@@ -181,7 +183,7 @@ void workload_submit(struct sim_workload *workload, struct sim_process *gateway,
                      struct gateway_request *request)
 {
     workload->requests_without_deadline += request->deadline_us == UINT64_MAX;
-    gateway_submit(gateway->role, request);
+    frontend_submit(gateway, request);
 }
 
 void workload_end_request(struct sim_workload *workload, const struct gateway_request *request)
@@ -214,6 +216,7 @@ void sim_workload_delivered(struct sim_world *world, struct nk_bytes message)
 void sim_workload_gateway_exiting(struct sim_process *gateway)
 {
     struct sim_workload *workload = gateway->world->workload;
+    frontend_gateway_exiting(gateway);
     for (size_t i = 0; workload != NULL && i < workload->client_count; i++) {
         if (workload->clients[i].gateway == gateway) {
             client_gateway_exiting(&workload->clients[i]);

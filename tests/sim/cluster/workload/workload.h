@@ -15,6 +15,7 @@
 #include "common/base/limits.h"
 #include "services/gateway/gateway.h"
 #include "tests/sim/check/linearizable.h"
+#include "tests/sim/cluster/frontend.h"
 #include "tests/sim/cluster/tier3.h"
 
 #define CLIENTS_MAX          12
@@ -194,6 +195,7 @@ struct client {
 struct watcher {
     struct sim_world *world;
     struct sim_event event;
+    struct frontend_connection connection;
     struct gateway_watch watch;
 
     /* The gateway on which the watch is open. */

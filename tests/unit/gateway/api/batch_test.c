@@ -1,4 +1,4 @@
-/* Tests the deadlines, response budget, memory limit and routing of batches. The test acts as the
+/* Tests the deadlines, response limit, charges and routing of batches. The test acts as the
  * only shardhost. */
 
 #include <criterion/criterion.h>
@@ -9,6 +9,7 @@
 #include "services/gateway/api/batch.h"
 #include "services/gateway/request/status.h"
 #include "tests/unit/fake_env/fake_env.h"
+#include "tests/unit/gateway/connection.h"
 #include "tests/unit/gateway/nodes.h"
 
 TestSuite(gateway_batch, .timeout = 60);
@@ -23,6 +24,7 @@ struct fixture {
     struct fake_env fake;
     struct gateway_dispatcher *dispatcher;
     struct gateway_batches *batches;
+    struct test_connection connection;
     uint64_t frame_number;
 
     /* The batch under test and its packed message. */
@@ -94,10 +96,11 @@ static void announce_cluster(struct fixture *fixture)
     deliver(fixture, NULL);
 }
 
-static void open_fixture(struct fixture *fixture, size_t bytes_max)
+static void open_fixture(struct fixture *fixture)
 {
     *fixture = (struct fixture){0};
     fake_env_open(&fixture->fake);
+    test_connection_open(&fixture->connection, fixture->fake.context.budget, NK_USER_ID_ANONYMOUS);
     nk_arena_init(&fixture->arena, 64 * NK_KIB, 4 * NK_RESPONSE_BYTES_MAX);
     struct gateway_dispatcher_options dispatcher = {
         .env = &fixture->fake.env,
@@ -106,25 +109,18 @@ static void open_fixture(struct fixture *fixture, size_t bytes_max)
         .timeouts = {NK_US_PER_SEC, 60 * NK_US_PER_SEC, 120 * NK_US_PER_SEC},
         .total_shards = SHARDS,
         .request_timeout_us = 5 * NK_US_PER_SEC,
-        .inflight_max = NK_BATCH_OPS_MAX,
-        .inflight_bytes_max = NK_REQUEST_BYTES_MAX,
+        .budget = fixture->fake.context.budget,
     };
     gateway_dispatcher_open(&dispatcher, &fixture->dispatcher);
     struct gateway_batches_options batches = {
         .dispatcher = fixture->dispatcher,
         .limits = {NK_KEY_BYTES_MAX, NK_VALUE_BYTES_MAX},
-        .bytes_max = bytes_max,
         .operation_completed = ignore_operation,
         .completed = record_completion,
         .ctx = fixture,
     };
     gateway_batches_open(&batches, &fixture->batches);
     announce_cluster(fixture);
-}
-
-static void open_default(struct fixture *fixture)
-{
-    open_fixture(fixture, NK_GATEWAY_BATCH_BYTES_MAX);
 }
 
 static void close_fixture(struct fixture *fixture)
@@ -134,6 +130,7 @@ static void close_fixture(struct fixture *fixture)
     gateway_batches_close(&fixture->batches);
     nk_buf_deinit(&fixture->message);
     nk_arena_deinit(&fixture->arena);
+    test_connection_close(&fixture->connection);
     fake_env_close(&fixture->fake);
 }
 
@@ -159,9 +156,11 @@ static void add_op(struct fixture *fixture, enum gateway_op kind, const char *ke
 
 static void submit(struct fixture *fixture, uint64_t deadline_us)
 {
-    fixture->request = (struct gateway_request){.op = GATEWAY_OP_BATCH,
-                                                .message = nk_buf_bytes(&fixture->message),
-                                                .deadline_us = deadline_us};
+    fixture->request =
+        (struct gateway_request){.op = GATEWAY_OP_BATCH,
+                                 .message = nk_buf_bytes(&fixture->message),
+                                 .deadline_us = deadline_us,
+                                 .charge = test_connection_charge(&fixture->connection, 0)};
     gateway_batches_accept(fixture->batches, &fixture->request, fixture->fake.now_us);
     deliver(fixture, NULL);
 }
@@ -204,7 +203,7 @@ static void expect_result(const struct fixture *fixture, size_t index, enum nk_e
 Test(gateway_batch, responds_before_the_deadline_if_a_shard_does_not_reply)
 {
     struct fixture fixture;
-    open_default(&fixture);
+    open_fixture(&fixture);
     add_op(&fixture, GATEWAY_OP_PUT, "a");
     add_op(&fixture, GATEWAY_OP_GET, "b");
     add_op(&fixture, GATEWAY_OP_PUT, "c");
@@ -225,7 +224,7 @@ Test(gateway_batch, responds_before_the_deadline_if_a_shard_does_not_reply)
 Test(gateway_batch, cancellation_reaches_the_shardhost)
 {
     struct fixture fixture;
-    open_default(&fixture);
+    open_fixture(&fixture);
     add_op(&fixture, GATEWAY_OP_PUT, "a");
     add_op(&fixture, GATEWAY_OP_GET, "b");
     add_op(&fixture, GATEWAY_OP_GET, "c");
@@ -240,12 +239,12 @@ Test(gateway_batch, cancellation_reaches_the_shardhost)
     close_fixture(&fixture);
 }
 
-Test(gateway_batch, receives_at_most_twice_the_budget_whatever_the_size_of_the_values)
+Test(gateway_batch, receives_at_most_twice_the_response_limit_whatever_the_size_of_the_values)
 {
     static const size_t sizes[] = {0, 3000, 3900, 4200, 64 * NK_KIB, NK_VALUE_BYTES_MAX};
     for (size_t i = 0; i < NK_COUNT_OF(sizes); i++) {
         struct fixture fixture;
-        open_default(&fixture);
+        open_fixture(&fixture);
         for (size_t op = 0; op < NK_BATCH_OPS_MAX; op++) {
             add_op(&fixture, GATEWAY_OP_GET, "key");
         }
@@ -267,7 +266,7 @@ Test(gateway_batch, receives_at_most_twice_the_budget_whatever_the_size_of_the_v
 Test(gateway_batch, repeats_a_get_whose_value_has_grown)
 {
     struct fixture fixture;
-    open_default(&fixture);
+    open_fixture(&fixture);
     for (size_t op = 0; op < 100; op++) {
         add_op(&fixture, GATEWAY_OP_GET, "key");
     }
@@ -283,41 +282,62 @@ Test(gateway_batch, repeats_a_get_whose_value_has_grown)
     close_fixture(&fixture);
 }
 
-Test(gateway_batch, memory_limit_rejects_batches_and_values_but_not_the_results_of_writes)
+Test(gateway_batch, a_full_budget_rejects_batches_and_delays_values_but_not_writes)
 {
     struct fixture fixture;
-    open_fixture(&fixture, 64 * NK_KIB);
-    add_op(&fixture, GATEWAY_OP_GET, "a");
-    add_op(&fixture, GATEWAY_OP_PUT, "b");
-    submit(&fixture, UINT64_MAX);
-    (void)reply_to(&fixture, 0, 64 * NK_KIB);
-    (void)reply_to(&fixture, 1, 0);
-    expect_result(&fixture, 0, NK_BUSY);
-    expect_result(&fixture, 1, NK_OK);
-
+    open_fixture(&fixture);
+    struct nk_charge *unread = test_connection_fill(&fixture.connection, 64 * NK_KIB);
     for (size_t op = 0; op < 500; op++) {
         add_op(&fixture, GATEWAY_OP_GET, "a");
     }
     submit(&fixture, UINT64_MAX);
     cr_expect_eq(fixture.request.err, NK_BUSY);
-    cr_expect_eq(fixture.sent_count, 2);
+    cr_expect_eq(fixture.sent_count, 0);
+
+    fixture.completions = 0;
+    nk_buf_clear(&fixture.message);
+    add_op(&fixture, GATEWAY_OP_GET, "a");
+    add_op(&fixture, GATEWAY_OP_GET, "b");
+    add_op(&fixture, GATEWAY_OP_PUT, "c");
+    submit(&fixture, UINT64_MAX);
+    cr_expect_eq(reply_to(&fixture, 0, 64 * NK_KIB), 0);
+    cr_expect_eq(reply_to(&fixture, 1, 64 * NK_KIB), 0);
+    (void)reply_to(&fixture, 2, 0);
+    cr_assert_eq(fixture.sent_count, 3);
+
+    /* One reservation serves both gets, and is replaced by the results at the end. */
+    nk_charge_close(unread);
+    deliver(&fixture, NULL);
+    cr_assert_eq(fixture.sent_count, 5);
+    cr_expect_geq(budget_used_bytes(fixture.fake.context.budget), 2 * NK_VALUE_BYTES_MAX);
+    for (size_t op = 0; op < 2; op++) {
+        (void)reply_to(&fixture, 3 + op, 64 * NK_KIB);
+    }
+    for (size_t op = 0; op < 3; op++) {
+        expect_result(&fixture, op, NK_OK);
+    }
+    size_t used_bytes = budget_used_bytes(fixture.fake.context.budget);
+    cr_expect(used_bytes > 128 * NK_KIB && used_bytes < 130 * NK_KIB, "%zu bytes", used_bytes);
     close_fixture(&fixture);
 }
 
-Test(gateway_batch, completed_operations_release_their_memory_and_their_cost)
+Test(gateway_batch, completed_operations_release_their_memory)
 {
     struct fixture fixture;
-    open_default(&fixture);
+    open_fixture(&fixture);
+
+    /* The batch does not speculate, because more than half of the budget is in use. */
+    (void)test_connection_fill(&fixture.connection, NK_MIB);
+    size_t other_bytes = budget_used_bytes(fixture.fake.context.budget);
     for (size_t op = 0; op < 100; op++) {
         add_op(&fixture, GATEWAY_OP_GET, "a");
     }
     submit(&fixture, UINT64_MAX);
-    size_t initial_bytes = gateway_batches_bytes(fixture.batches);
+    size_t initial_bytes = budget_used_bytes(fixture.fake.context.budget) - other_bytes;
     for (size_t op = 1; op < 100; op++) {
         (void)reply_to(&fixture, op, 1);
     }
-    cr_expect_eq(fixture.request.completed_cost, 99);
-    cr_expect_lt(gateway_batches_bytes(fixture.batches), initial_bytes / 10);
+    cr_expect_lt(budget_used_bytes(fixture.fake.context.budget) - other_bytes, initial_bytes / 10);
     gateway_batches_cancel(fixture.batches, &fixture.request);
     close_fixture(&fixture);
 }
@@ -325,7 +345,7 @@ Test(gateway_batch, completed_operations_release_their_memory_and_their_cost)
 Test(gateway_batch, routes_a_tagged_key_by_its_tag)
 {
     struct fixture fixture;
-    open_default(&fixture);
+    open_fixture(&fixture);
     add_op(&fixture, GATEWAY_OP_PUT, "cart/{42}/items");
     submit(&fixture, UINT64_MAX);
     cr_assert_eq(fixture.sent_count, 1);

@@ -40,11 +40,11 @@ Test(gateway_watch, delivers_only_newer_epochs)
     } cases[] = {{0, 1, 2}, {99, 1, 2}, {100, 0, 1}, {101, 0, 0}, {UINT64_MAX, 0, 0}};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct cluster_watches *watches;
-        cluster_watches_open(4, "n1", &watches);
+        cluster_watches_open("n1", &watches);
         struct nk_cluster *cluster = nodes_single(2);
         cluster_watches_publish(watches, cluster);
         struct subscriber subscriber = subscriber_at(cases[i].known_epoch);
-        cr_assert_eq(cluster_watches_add(watches, &subscriber.watch), NK_OK);
+        cluster_watches_add(watches, &subscriber.watch);
         cr_expect_eq(subscriber.received, cases[i].at_once, "case %zu", i);
         nk_cluster_set_position(cluster, 50, 2, 101);
         cluster_watches_publish(watches, cluster);
@@ -63,9 +63,9 @@ Test(gateway_watch, delivers_only_newer_epochs)
 Test(gateway_watch, sends_nothing_before_the_first_view)
 {
     struct cluster_watches *watches;
-    cluster_watches_open(4, "n1", &watches);
+    cluster_watches_open("n1", &watches);
     struct subscriber subscriber = subscriber_at(0);
-    cr_assert_eq(cluster_watches_add(watches, &subscriber.watch), NK_OK);
+    cluster_watches_add(watches, &subscriber.watch);
     cr_expect_eq(subscriber.received, 0);
     struct nk_buf text = {0};
     cluster_watches_view_json(watches, &(struct nk_http_client){0}, &text);
@@ -79,31 +79,15 @@ Test(gateway_watch, sends_nothing_before_the_first_view)
     cluster_watches_close(&watches);
 }
 
-Test(gateway_watch, limits_the_number_of_watches)
-{
-    struct cluster_watches *watches;
-    cluster_watches_open(2, "n1", &watches);
-    struct subscriber subscribers[] = {subscriber_at(0), subscriber_at(0), subscriber_at(0)};
-    cr_expect_eq(cluster_watches_add(watches, &subscribers[0].watch), NK_OK);
-    cr_expect_eq(cluster_watches_add(watches, &subscribers[1].watch), NK_OK);
-    cr_expect_eq(cluster_watches_add(watches, &subscribers[2].watch), NK_BUSY);
-    cluster_watches_remove(watches, &subscribers[0].watch);
-    cr_expect_eq(cluster_watches_next(watches, NULL), &subscribers[1].watch);
-    cr_expect_eq(cluster_watches_add(watches, &subscribers[2].watch), NK_OK);
-    cluster_watches_remove(watches, &subscribers[1].watch);
-    cluster_watches_remove(watches, &subscribers[2].watch);
-    cr_expect_null(cluster_watches_next(watches, NULL));
-    cluster_watches_close(&watches);
-}
-
 Test(gateway_watch, removed_watch_receives_no_updates)
 {
     struct cluster_watches *watches;
-    cluster_watches_open(2, "n1", &watches);
+    cluster_watches_open("n1", &watches);
     struct subscriber subscribers[] = {subscriber_at(0), subscriber_at(0)};
-    cr_assert_eq(cluster_watches_add(watches, &subscribers[0].watch), NK_OK);
-    cr_assert_eq(cluster_watches_add(watches, &subscribers[1].watch), NK_OK);
+    cluster_watches_add(watches, &subscribers[0].watch);
+    cluster_watches_add(watches, &subscribers[1].watch);
     cluster_watches_remove(watches, &subscribers[0].watch);
+    cr_expect_eq(cluster_watches_next(watches, NULL), &subscribers[1].watch);
     struct nk_cluster *cluster = nodes_single(2);
     cluster_watches_publish(watches, cluster);
     cr_expect_eq(subscribers[0].received, 0);
@@ -117,7 +101,7 @@ Test(gateway_watch, removed_watch_receives_no_updates)
 Test(gateway_watch, view_uses_the_address_each_client_dialed)
 {
     struct cluster_watches *watches;
-    cluster_watches_open(4, "n1", &watches);
+    cluster_watches_open("n1", &watches);
     struct nk_cluster *cluster = nodes_single(2);
     cluster_watches_publish(watches, cluster);
     static const char *const addresses[] = {"a:1", "longer.example:17447", "a:1"};
@@ -125,7 +109,7 @@ Test(gateway_watch, view_uses_the_address_each_client_dialed)
     for (size_t i = 0; i < NK_COUNT_OF(addresses); i++) {
         subscribers[i] = subscriber_at(0);
         subscribers[i].watch.address = addresses[i];
-        cr_assert_eq(cluster_watches_add(watches, &subscribers[i].watch), NK_OK);
+        cluster_watches_add(watches, &subscribers[i].watch);
         cr_expect_eq(subscribers[i].received, 1);
     }
     cr_expect_eq(subscribers[1].view_bytes - subscribers[0].view_bytes,

@@ -53,14 +53,11 @@ static void setup(void)
         .timeouts = {NK_US_PER_SEC, 60 * NK_US_PER_SEC, 120 * NK_US_PER_SEC},
         .total_shards = SHARDS,
         .request_timeout_us = 5 * NK_US_PER_SEC,
-        .inflight_max = 100,
-        .inflight_bytes_max = NK_REQUEST_BYTES_MAX,
+        .budget = fake.context.budget,
     };
     gateway_dispatcher_open(&dispatcher_options, &dispatcher);
-    struct gateway_scans_options options = {.dispatcher = dispatcher,
-                                            .total_shards = SHARDS,
-                                            .bytes_max = 64 * NK_MIB,
-                                            .completed = count_completion};
+    struct gateway_scans_options options = {
+        .dispatcher = dispatcher, .total_shards = SHARDS, .completed = count_completion};
     gateway_scans_open(&options, &scans);
     struct nk_cluster *cluster = nodes_single(SHARDS);
     gateway_dispatcher_update_cluster(dispatcher, cluster, fake.now_us);

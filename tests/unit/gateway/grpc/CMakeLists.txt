@@ -1,3 +1,3 @@
 nk_unit_test(gateway_grpc
-  SOURCES connection_table_test.c read_scheduler_test.c bridge_rig.c bridge_test.c
-  DEPS gateway_grpc SYSTEM gnutls)
+  SOURCES bridge_rig.c bridge_test.c frames_test.c ../connection.c ../../tls/authority.c
+  DEPS gateway_grpc SYSTEM ssl crypto)

@@ -1,58 +1,25 @@
 #include "tests/unit/gateway/grpc/bridge_rig.h"
 
 #include <errno.h>
-#include <gnutls/x509.h>
 #include <netinet/in.h>
+#include <openssl/err.h>
+#include <signal.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
-#include "services/gateway/grpc/transport/frames.h"
-
 #define PREFACE        "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 #define HEADER_BYTES   ((size_t)9)
-#define ID_BYTES       ((size_t)16)
+#define ID_BYTES       ((size_t)40)
+#define RECORD_BYTES   ((size_t)16384)
+#define GOAWAY_BYTES   (HEADER_BYTES + 8)
 
-/* The size of the frame that carries the connection ID. */
+/* The size of the frame that carries the IDs of the connection and the stream. */
 #define ID_FRAME_BYTES (HEADER_BYTES + 3 + strlen(FRAMES_ID_HEADER) + ID_BYTES)
 
 static uint64_t read_clock(void *ctx)
 {
-    return ((const struct rig *)ctx)->now_us;
-}
-
-static void discard_event(void *ctx, enum nk_log_level level, const char *target,
-                          const char *message, const struct nk_log_field *fields, size_t count)
-{
-    (void)ctx, (void)level, (void)target, (void)message, (void)fields, (void)count;
-}
-
-/* Serves a self-signed certificate for the path "cert", and its key for any other path. */
-static enum nk_err read_pem(const char *path, size_t bytes_max, struct nk_buf *out,
-                            struct nk_text *reason)
-{
-    static gnutls_datum_t texts[2];
-    (void)bytes_max, (void)reason;
-    if (texts[0].data == NULL) {
-        gnutls_x509_privkey_t key;
-        gnutls_x509_crt_t cert;
-        bool ok = gnutls_x509_privkey_init(&key) == 0 && gnutls_x509_crt_init(&cert) == 0 &&
-                  gnutls_x509_privkey_generate(key, GNUTLS_PK_ECDSA, 256, 0) == 0 &&
-                  gnutls_x509_crt_set_key(cert, key) == 0 &&
-                  gnutls_x509_crt_set_version(cert, 3) == 0 &&
-                  gnutls_x509_crt_set_serial(cert, "\1", 1) == 0 &&
-                  gnutls_x509_crt_set_dn(cert, "CN=test", NULL) == 0 &&
-                  gnutls_x509_crt_set_activation_time(cert, 1) == 0 &&
-                  gnutls_x509_crt_set_expiration_time(cert, INT32_MAX) == 0 &&
-                  gnutls_x509_crt_sign2(cert, cert, key, GNUTLS_DIG_SHA256, 0) == 0 &&
-                  gnutls_x509_crt_export2(cert, GNUTLS_X509_FMT_PEM, &texts[0]) == 0 &&
-                  gnutls_x509_privkey_export2(key, GNUTLS_X509_FMT_PEM, &texts[1]) == 0;
-        NK_ASSERT(ok);
-        gnutls_x509_crt_deinit(cert);
-        gnutls_x509_privkey_deinit(key);
-    }
-    const gnutls_datum_t *text = &texts[strcmp(path, "cert") != 0];
-    nk_buf_append(out, nk_bytes_of(text->data, text->size));
-    return NK_OK;
+    struct rig *rig = ctx;
+    return rig->now_us += rig->us_per_clock_read;
 }
 
 static void record_attached_socket(void *ctx, int fd)
@@ -62,49 +29,38 @@ static void record_attached_socket(void *ctx, int fd)
     rig->attached_fd = fd;
 }
 
-static void open_tls(struct rig *rig, struct nk_clock clock)
-{
-    char memory[256];
-    struct nk_text reason;
-    nk_text_init(&reason, memory, sizeof memory);
-    rig->config.tls.cert_file = "cert";
-    rig->config.tls.key_file = "key";
-    rig->config.tls.client_ca_file = "";
-    const struct nk_tls_options options = {&rig->config, read_pem, clock, rig->log, rig->registry};
-    bool ok = nk_tls_open(&options, &rig->tls, &reason) == NK_OK &&
-              gnutls_certificate_allocate_credentials(&rig->client_credentials) == 0;
-    NK_ASSERT(ok);
-}
-
 void rig_open(struct rig *rig, bool has_tls)
 {
     static const struct nk_clock_ops clock_ops = {read_clock, read_clock};
-    static const struct nk_log_ops log_ops = {discard_event};
     const struct nk_clock clock = {&clock_ops, rig};
-    *rig = (struct rig){.now_us = NK_US_PER_SEC, .log.ops = &log_ops, .attached_fd = -1};
-    nk_registry_open(&rig->registry);
-    nk_audit_open(&rig->log, rig->registry, &rig->audit);
+    *rig = (struct rig){.now_us = NK_US_PER_SEC, .has_tls = has_tls, .attached_fd = -1};
+
+    /* The TLS clients write to their sockets without MSG_NOSIGNAL. */
+    (void)signal(SIGPIPE, SIG_IGN);
     if (has_tls) {
-        open_tls(rig, clock);
+        test_authority_open(&rig->authority, clock, false);
     }
-    enum nk_err err = poller_init(&rig->poller);
+    enum nk_err err = nk_poller_init(&rig->poller);
     NK_ASSERT(err == NK_OK);
-    connection_table_init(&rig->table, 16, 8 * NK_MIB, rig->audit);
-    rig->bridge = bridge_new(&(struct bridge_options){
-        &rig->poller, &rig->table, &rig->metrics, clock, rig->tls, record_attached_socket, rig});
+    rig->budget = nk_budget_new(8 * NK_MIB, RIG_CONNECTIONS_MAX, NULL);
+    http2_connections_init(&rig->connections, clock, record_attached_socket, rig);
+    rig->bridge = nk_bridge_new(&(struct nk_bridge_options){.protocol = &http2_protocol,
+                                                            .ctx = &rig->connections,
+                                                            .poller = &rig->poller,
+                                                            .budget = rig->budget,
+                                                            .clock = clock,
+                                                            .tls = rig->authority.tls});
 }
 
 void rig_close(struct rig *rig)
 {
-    bridge_free(rig->bridge);
-    connection_table_deinit(&rig->table);
-    poller_deinit(&rig->poller);
-    if (rig->tls != NULL) {
-        gnutls_certificate_free_credentials(rig->client_credentials);
-        nk_tls_close(&rig->tls);
+    nk_bridge_free(rig->bridge);
+    http2_connections_deinit(&rig->connections);
+    nk_budget_free(&rig->budget);
+    nk_poller_deinit(&rig->poller);
+    if (rig->has_tls) {
+        test_authority_close(&rig->authority);
     }
-    nk_audit_close(&rig->audit);
-    nk_registry_close(&rig->registry);
 }
 
 void rig_run(struct rig *rig)
@@ -113,32 +69,33 @@ void rig_run(struct rig *rig)
     size_t idle_count = 0;
     for (size_t count = 0; idle_count < 2; count++) {
         NK_ASSERT(count < 10000);
-        idle_count = poller_dispatch(&rig->poller) == 0 ? idle_count + 1 : 0;
-        (void)bridge_tick(rig->bridge, rig->now_us);
+        size_t work_count = nk_poller_dispatch(&rig->poller);
+        work_count += nk_poller_take_wakeup(&rig->poller);
+        work_count += nk_bridge_read_next(rig->bridge);
+        nk_bridge_tick(rig->bridge);
+        idle_count = work_count == 0 ? idle_count + 1 : 0;
     }
 }
 
 void rig_advance(struct rig *rig, uint64_t duration_us)
 {
-    rig->now_us += duration_us;
-    bridge_close_expired(rig->bridge, rig->now_us);
+    for (uint64_t us = 0; us < duration_us; us += NK_BRIDGE_CHECK_US) {
+        rig->now_us += NK_BRIDGE_CHECK_US;
+        nk_bridge_check_stalls(rig->bridge, rig->now_us);
+    }
     rig_run(rig);
 }
 
-static void perform_handshake(struct rig *rig, struct rig_socket *client)
+bool rig_continue_handshake(struct rig *rig, struct rig_socket *client)
 {
-    bool ok =
-        gnutls_init(&client->session, GNUTLS_CLIENT | GNUTLS_NONBLOCK | GNUTLS_NO_SIGNAL) == 0 &&
-        gnutls_set_default_priority(client->session) == 0 &&
-        gnutls_credentials_set(client->session, GNUTLS_CRD_CERTIFICATE, rig->client_credentials) ==
-            0;
-    NK_ASSERT(ok);
-    gnutls_transport_set_int(client->session, client->fd);
-    int result;
-    while ((result = gnutls_handshake(client->session)) == GNUTLS_E_AGAIN) {
-        rig_run(rig);
+    if (client->session == NULL) {
+        client->session = SSL_new(rig->authority.clients);
+        (void)SSL_set_fd(client->session, client->fd);
     }
-    NK_ASSERT(result == 0);
+    ERR_clear_error();
+    int result = SSL_connect(client->session);
+    NK_ASSERT(result == 1 || SSL_get_error(client->session, result) == SSL_ERROR_WANT_READ);
+    return result == 1;
 }
 
 void rig_connect(struct rig *rig, struct rig_connection *connection, uint8_t host,
@@ -151,11 +108,10 @@ void rig_connect(struct rig *rig, struct rig_connection *connection, uint8_t hos
                                         .sin_addr.s_addr = htonl(0x0A000000u + host)};
     *connection = (struct rig_connection){
         .address = nk_endpoint_of(&address), .client.fd = pair[0], .server.fd = -1};
-    enum nk_err err = bridge_add(rig->bridge, pair[1], &connection->address);
-    NK_ASSERT(err == NK_OK);
+    nk_bridge_add(rig->bridge, pair[1], &connection->address);
     if (sends_preface) {
-        if (rig->tls != NULL) {
-            perform_handshake(rig, &connection->client);
+        while (rig->has_tls && !rig_continue_handshake(rig, &connection->client)) {
+            rig_run(rig);
         }
         (void)rig_send(&connection->client, nk_bytes_of_string(PREFACE));
     }
@@ -175,9 +131,7 @@ void rig_close_socket(struct rig_socket *socket)
 static void free_socket(struct rig_socket *socket)
 {
     rig_close_socket(socket);
-    if (socket->session != NULL) {
-        gnutls_deinit(socket->session);
-    }
+    SSL_free(socket->session);
     nk_buf_deinit(&socket->sent);
     nk_buf_deinit(&socket->received);
 }
@@ -193,10 +147,10 @@ size_t rig_send(struct rig_socket *socket, struct nk_bytes bytes)
     if (socket->fd < 0 || bytes.size == 0) {
         return 0;
     }
-    ssize_t size = socket->session != NULL
-                       ? gnutls_record_send(socket->session, bytes.data, bytes.size)
-                       : send(socket->fd, bytes.data, bytes.size, MSG_NOSIGNAL);
-    if (size < 0 && socket->session != NULL) {
+    ssize_t size = socket->session != NULL ? SSL_write(socket->session, bytes.data,
+                                                       (int)nk_min_size(bytes.size, RECORD_BYTES))
+                                           : send(socket->fd, bytes.data, bytes.size, MSG_NOSIGNAL);
+    if (size <= 0 && socket->session != NULL) {
         rig_close_socket(socket);
     }
     bytes.size = size > 0 ? (size_t)size : 0;
@@ -207,17 +161,17 @@ size_t rig_send(struct rig_socket *socket, struct nk_bytes bytes)
 size_t rig_receive(struct rig_socket *socket)
 {
     size_t size_before = socket->received.size;
-    uint8_t data[16384];
-
-    /* GnuTLS also returns GNUTLS_E_AGAIN after each session ticket. */
-    for (int blocked_count = 0; socket->fd >= 0 && !socket->has_eof && blocked_count < 4;) {
-        ssize_t size = socket->session != NULL
-                           ? gnutls_record_recv(socket->session, data, sizeof data)
-                           : recv(socket->fd, data, sizeof data, 0);
+    uint8_t data[RECORD_BYTES];
+    while (socket->fd >= 0 && !socket->has_eof) {
+        ERR_clear_error();
+        ssize_t size = socket->session != NULL ? SSL_read(socket->session, data, sizeof data)
+                                               : recv(socket->fd, data, sizeof data, 0);
         if (size > 0) {
             nk_buf_append(&socket->received, nk_bytes_of(data, (size_t)size));
-        } else if (socket->session != NULL ? size == GNUTLS_E_AGAIN : size < 0 && errno == EAGAIN) {
-            blocked_count++;
+        } else if (socket->session != NULL
+                       ? SSL_get_error(socket->session, (int)size) == SSL_ERROR_WANT_READ
+                       : size < 0 && errno == EAGAIN) {
+            break;
         } else {
             socket->has_eof = true;
         }
@@ -229,12 +183,14 @@ static void verify_id_frame(const struct rig *rig, const struct rig_connection *
                             const uint8_t *frame)
 {
     uint64_t id = 0;
+    uint32_t stream = 0;
     NK_ASSERT(frame[2] == ID_FRAME_BYTES - HEADER_BYTES && frame[3] == 9 && frame[4] == 4);
-    bool is_valid = frames_parse_id(nk_bytes_of(frame + ID_FRAME_BYTES - ID_BYTES, ID_BYTES), &id);
-    NK_ASSERT(is_valid);
-    const struct bridge_client *client = bridge_find(rig->bridge, id);
-    NK_ASSERT(client != NULL ? nk_endpoint_equal(&client->address, &connection->address)
-                             : connection->server.fd < 0);
+    bool is_valid =
+        frames_parse_id(nk_bytes_of(frame + ID_FRAME_BYTES - ID_BYTES, ID_BYTES), &id, &stream);
+    NK_ASSERT(is_valid && memcmp(frame + 5, &(uint32_t){htonl(stream)}, sizeof stream) == 0);
+    const struct http2_connection *found = http2_connections_find(&rig->connections, id);
+    NK_ASSERT(found != NULL ? nk_endpoint_equal(&found->base->peer, &connection->address)
+                            : connection->server.fd < 0);
 }
 
 /* Compares the frames that the server has received with those that the client has sent. Returns
@@ -270,6 +226,11 @@ bool rig_verify(const struct rig *rig, const struct rig_connection *connection)
 {
     struct nk_bytes sent = nk_buf_bytes(&connection->server.sent);
     struct nk_bytes received = nk_buf_bytes(&connection->client.received);
-    NK_ASSERT(nk_bytes_starts_with(sent, received));
+    if (!nk_bytes_starts_with(sent, received)) {
+        NK_ASSERT(received.size >= GOAWAY_BYTES);
+        received.size -= GOAWAY_BYTES;
+        NK_ASSERT(memcmp(received.data + received.size, "\0\0\10\7", 4) == 0);
+        NK_ASSERT(nk_bytes_starts_with(sent, received));
+    }
     return verify_input(rig, connection) && sent.size == received.size;
 }

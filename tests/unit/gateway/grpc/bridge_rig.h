@@ -1,11 +1,12 @@
 #pragma once
 
-/* Runs a bridge on a manual clock. The caller plays both the clients and the server, over real
- * sockets. */
+/* Runs a bridge with the HTTP/2 protocol on a manual clock. The caller plays both the clients and
+ * the server, over real sockets. */
 
-#include <gnutls/gnutls.h>
+#include "services/gateway/grpc/transport/connections.h"
+#include "tests/unit/tls/authority.h"
 
-#include "services/gateway/grpc/transport/bridge.h"
+#define RIG_CONNECTIONS_MAX 4
 
 /* One end of a connection. `fd` is -1 while the socket is not open. */
 struct rig_socket {
@@ -13,7 +14,7 @@ struct rig_socket {
     bool has_eof;
 
     /* The client's TLS session, or NULL. */
-    gnutls_session_t session;
+    SSL *session;
     struct nk_buf sent;
     struct nk_buf received;
 };
@@ -26,16 +27,15 @@ struct rig_connection {
 
 struct rig {
     uint64_t now_us;
-    struct nk_registry *registry;
-    struct nk_log log;
-    struct nk_audit *audit;
-    struct nk_config config;
-    struct nk_tls *tls;
-    gnutls_certificate_credentials_t client_credentials;
-    struct poller poller;
-    struct connection_table table;
-    struct read_scheduler_metrics metrics;
-    struct bridge *bridge;
+
+    /* The amount by which each read of the clock advances it. */
+    uint64_t us_per_clock_read;
+    bool has_tls;
+    struct test_authority authority;
+    struct nk_poller poller;
+    struct nk_budget *budget;
+    struct http2_connections connections;
+    struct nk_bridge *bridge;
 
     /* The server's socket that the bridge has created last, or -1. */
     int attached_fd;
@@ -55,6 +55,9 @@ void rig_connect(struct rig *rig, struct rig_connection *connection, uint8_t hos
                  bool sends_preface);
 void rig_disconnect(struct rig_connection *connection);
 
+/* Starts or continues the TLS handshake of a client. Returns whether it has finished. */
+bool rig_continue_handshake(struct rig *rig, struct rig_socket *client);
+
 /* Sends as much as the socket accepts, and returns that size. With TLS, the size is at most that of
  * one record, and a socket that is full is closed. */
 size_t rig_send(struct rig_socket *socket, struct nk_bytes bytes);
@@ -63,6 +66,7 @@ size_t rig_send(struct rig_socket *socket, struct nk_bytes bytes);
 size_t rig_receive(struct rig_socket *socket);
 void rig_close_socket(struct rig_socket *socket);
 
-/* Asserts that each side has received a prefix of what the other side has sent, and that every
- * header block has gained the ID of its connection. Returns whether nothing is missing. */
+/* Asserts that each side has received a prefix of what the other side has sent, apart from a final
+ * GOAWAY frame, and that every header block has gained its IDs. Returns whether nothing is
+ * missing. */
 bool rig_verify(const struct rig *rig, const struct rig_connection *connection);

@@ -1,8 +1,9 @@
-/* Tests backpressure, timeouts and the closing of the two sockets of a connection. */
+/* Tests backpressure, scheduling, charges, stalls and the closing of the two sockets of a
+ * connection in common/bridge, together with the HTTP/2 protocol. */
 
 #include <criterion/criterion.h>
 
-#include "services/gateway/grpc/transport/frames.h"
+#include "tests/unit/gateway/connection.h"
 #include "tests/unit/gateway/grpc/bridge_rig.h"
 
 #define FRAME(text) nk_bytes_of(text, sizeof(text) - 1)
@@ -24,7 +25,8 @@ static void close_rig(void)
 {
     rig_disconnect(&connection);
     rig_run(&rig);
-    cr_expect_eq(bridge_connection_count(rig.bridge), 0);
+    cr_expect_eq(nk_bridge_connection_count(rig.bridge), 0);
+    cr_expect_eq(budget_used_bytes(rig.budget), 0);
     rig_close(&rig);
 }
 
@@ -59,16 +61,19 @@ Test(bridge, a_header_block_gains_the_connection_id_however_it_is_split)
     }
     receive_all(&connection.server);
     cr_expect(rig_verify(&rig, &connection));
-    cr_expect_eq(bridge_progress(rig.bridge)->stream_count, 2);
+    cr_expect_eq(rig.connections.progress.stream_count, 2);
 }
 
 Test(bridge, each_direction_stops_and_resumes_without_losing_data)
 {
     connect_client(false);
     cr_expect_gt(fill_socket(&connection.client), 0);
-    cr_expect_gt(fill_socket(&connection.server), 0);
+    size_t used_bytes = budget_used_bytes(rig.budget);
+    size_t output_bytes = fill_socket(&connection.server);
+    cr_expect_gt(budget_used_bytes(rig.budget), used_bytes + output_bytes / 2);
     receive_all(&connection.server);
     receive_all(&connection.client);
+    cr_expect_lt(budget_used_bytes(rig.budget), used_bytes);
     cr_expect(rig_verify(&rig, &connection));
 }
 
@@ -86,24 +91,24 @@ Test(bridge, a_slow_client_receives_the_output_of_a_closed_server)
 Test(bridge, input_counts_as_unread_until_the_server_has_read_it)
 {
     connect_client(false);
-    cr_expect_eq(bridge_unread_count(rig.bridge), 1);
+    cr_expect_eq(nk_bridge_unread_count(rig.bridge), 1);
     receive_all(&connection.server);
-    cr_expect_eq(bridge_unread_count(rig.bridge), 0);
+    cr_expect_eq(nk_bridge_unread_count(rig.bridge), 0);
     rig_close_socket(&connection.client);
     receive_all(&connection.server);
     cr_expect(connection.server.has_eof);
-    cr_expect_eq(bridge_unread_count(rig.bridge), 1);
+    cr_expect_eq(nk_bridge_unread_count(rig.bridge), 1);
     rig_close_socket(&connection.server);
     rig_run(&rig);
-    cr_expect_eq(bridge_unread_count(rig.bridge), 0);
+    cr_expect_eq(nk_bridge_unread_count(rig.bridge), 0);
 }
 
-Test(bridge, a_client_that_accepts_no_output_is_closed_after_a_minute)
+Test(bridge, a_client_that_accepts_no_output_is_closed_after_the_stall_timeout)
 {
     connect_client(false);
     rig_advance(&rig, 100 * NK_US_PER_SEC);
     (void)fill_socket(&connection.server);
-    rig_advance(&rig, 59 * NK_US_PER_SEC);
+    rig_advance(&rig, NK_STALL_TIMEOUT_US);
     receive_all(&connection.server);
     cr_expect_not(connection.server.has_eof);
     rig_advance(&rig, NK_US_PER_SEC);
@@ -111,15 +116,87 @@ Test(bridge, a_client_that_accepts_no_output_is_closed_after_a_minute)
     cr_expect(connection.server.has_eof);
 }
 
-Test(bridge, a_handshake_times_out_after_ten_seconds)
+Test(bridge, an_incomplete_frame_times_out_only_without_progress)
+{
+    connect_client(false);
+    for (size_t i = 0; i < 3; i++) {
+        (void)rig_send(&connection.client, FRAME("\0"));
+        rig_run(&rig);
+        rig_advance(&rig, NK_STALL_TIMEOUT_US);
+        receive_all(&connection.client);
+        cr_expect_not(connection.client.has_eof);
+    }
+    rig_advance(&rig, NK_US_PER_SEC);
+    receive_all(&connection.client);
+    cr_expect(connection.client.has_eof);
+}
+
+Test(bridge, a_stalled_handshake_times_out)
 {
     rig_open(&rig, true);
     rig_connect(&rig, &connection, 1, false);
     (void)rig_send(&connection.client, FRAME("\26\3"));
-    rig_advance(&rig, 9 * NK_US_PER_SEC);
-    cr_expect_eq(bridge_connection_count(rig.bridge), 1);
+    rig_run(&rig);
+    rig_advance(&rig, NK_STALL_TIMEOUT_US);
+    cr_expect_eq(nk_bridge_connection_count(rig.bridge), 1);
     rig_advance(&rig, NK_US_PER_SEC);
-    cr_expect_eq(bridge_connection_count(rig.bridge), 0);
+    cr_expect_eq(nk_bridge_connection_count(rig.bridge), 0);
+}
+
+Test(bridge, a_reclaimed_connection_is_closed_on_both_sides)
+{
+    struct rig_connection others[RIG_CONNECTIONS_MAX];
+    connect_client(false);
+    for (size_t i = 0; i < NK_COUNT_OF(others); i++) {
+        rig_connect(&rig, &others[i], 1, true);
+    }
+    receive_all(&connection.client);
+    receive_all(&connection.server);
+    cr_expect(connection.client.has_eof && connection.server.has_eof);
+    for (size_t i = 0; i < NK_COUNT_OF(others); i++) {
+        receive_all(&others[i].client);
+        cr_expect_not(others[i].client.has_eof);
+        rig_disconnect(&others[i]);
+    }
+}
+
+Test(bridge, a_burst_of_streams_does_not_delay_another_connection)
+{
+    struct rig_connection other;
+    connect_client(false);
+    rig_connect(&rig, &other, 2, true);
+    uint8_t frame[] = HEADERS;
+    for (; frame[8] < 200; frame[8] += 2) {
+        (void)rig_send(&connection.client, nk_bytes_of(frame, sizeof frame - 1));
+    }
+    (void)rig_send(&other.client, FRAME(HEADERS));
+    (void)nk_poller_dispatch(&rig.poller);
+    cr_expect(nk_bridge_read_next(rig.bridge) && nk_bridge_read_next(rig.bridge));
+    cr_expect_eq(rig.connections.progress.stream_count, FRAMES_SLICE_STREAMS + 1);
+    receive_all(&connection.server);
+    cr_expect(rig_verify(&rig, &connection));
+    rig_disconnect(&other);
+}
+
+Test(bridge, a_started_handshake_runs_before_a_new_one)
+{
+    struct rig_connection other;
+    rig_open(&rig, true);
+    rig_connect(&rig, &connection, 1, false);
+    rig_connect(&rig, &other, 2, false);
+    cr_assert_not(rig_continue_handshake(&rig, &connection.client));
+    rig_run(&rig);
+    cr_assert_not(rig_continue_handshake(&rig, &other.client));
+    cr_assert(rig_continue_handshake(&rig, &connection.client));
+
+    /* With this clock, each tick has time for one step. */
+    rig.us_per_clock_read = NK_US_PER_SEC;
+    (void)nk_poller_dispatch(&rig.poller);
+    nk_bridge_tick(rig.bridge);
+    cr_expect_not(rig_continue_handshake(&rig, &other.client));
+    nk_bridge_tick(rig.bridge);
+    cr_expect(rig_continue_handshake(&rig, &other.client));
+    rig_disconnect(&other);
 }
 
 Test(bridge, handshakes_do_not_delay_established_connections)
@@ -130,11 +207,13 @@ Test(bridge, handshakes_do_not_delay_established_connections)
     rig_connect(&rig, &other, 2, false);
     (void)rig_send(&other.client, FRAME("this is not a ClientHello"));
     (void)rig_send(&connection.client, FRAME(HEADERS));
-    cr_expect_eq(poller_dispatch(&rig.poller), 2);
+    (void)nk_poller_dispatch(&rig.poller);
+    cr_expect(nk_bridge_read_next(rig.bridge));
+    cr_expect_not(nk_bridge_read_next(rig.bridge));
     cr_expect_gt(rig_receive(&connection.server), 0);
-    cr_expect_eq(nk_gauge_get(&rig.table.count), 2);
-    (void)bridge_tick(rig.bridge, rig.now_us);
-    cr_expect_eq(nk_gauge_get(&rig.table.count), 1);
+    cr_expect_eq(nk_bridge_connection_count(rig.bridge), 2);
+    nk_bridge_tick(rig.bridge);
+    cr_expect_eq(nk_bridge_connection_count(rig.bridge), 1);
     rig_disconnect(&other);
 }
 
@@ -145,7 +224,8 @@ Test(bridge, another_protocol_never_reaches_the_server)
     (void)rig_send(&connection.client, FRAME("GET / HTTP/1.1\r\n"));
     receive_all(&connection.client);
     cr_expect(connection.client.has_eof);
-    cr_expect_lt(rig.attached_fd, 0);
+    connection.server.fd = rig.attached_fd;
+    cr_expect_eq(rig_receive(&connection.server), 0);
 }
 
 /* Sends a block with a priority, a size update and `count` fields of every kind, byte by byte. */
@@ -194,9 +274,9 @@ Test(bridge, new_streams_are_hidden_during_shutdown)
 {
     connect_client(false);
     receive_all(&connection.server);
-    bridge_stop(rig.bridge);
+    rig.connections.is_stopping = true;
     (void)rig_send(&connection.client, FRAME(HEADERS SETTINGS));
     rig_run(&rig);
     cr_expect_eq(rig_receive(&connection.server), sizeof SETTINGS - 1);
-    cr_expect_eq(bridge_progress(rig.bridge)->stream_count, 0);
+    cr_expect_eq(rig.connections.progress.stream_count, 0);
 }

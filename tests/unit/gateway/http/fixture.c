@@ -4,6 +4,7 @@
 #include <stdio.h>
 #include <strings.h>
 
+#include "common/base/alloc.h"
 #include "common/base/limits.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "services/gateway/http/http.h"
@@ -147,9 +148,6 @@ static void exchange_respond(struct nk_http_exchange *exchange,
     record_response(test_call, response->status, response->content_type, response->fields,
                     response->field_count);
     nk_buf_append(&test_call->body, response->body);
-    if (exchange->finished != NULL) {
-        exchange->finished(exchange->finished_ctx, exchange->finished_argument);
-    }
 }
 
 static void exchange_respond_error(struct nk_http_exchange *exchange, unsigned status,
@@ -187,6 +185,7 @@ void fixture_send(struct fixture *fixture, struct test_call *test_call, const ch
     test_call->exchange.query = mark != NULL ? mark + 1 : "";
     test_call->headers = headers;
     const struct nk_http_handler *handler = &fixture->handler;
+    cr_assert(handler->identify(handler->ctx, &test_call->exchange));
     test_call->is_route = handler->begin(handler->ctx, &test_call->exchange, &test_call->body_max);
     if (test_call->is_route && test_call->response_count == 0) {
         test_call->exchange.body = nk_bytes_of_string(body);
@@ -202,6 +201,8 @@ void fixture_send(struct fixture *fixture, struct test_call *test_call, const ch
 void test_call_deinit(struct test_call *test_call)
 {
     nk_buf_deinit(&test_call->body);
+    nk_free(test_call->exchange.state);
+    test_call->exchange.state = NULL;
 }
 
 /* ---- The shardhost ---- */

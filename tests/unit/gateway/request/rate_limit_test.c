@@ -18,7 +18,7 @@ static void tear_down(void)
 
 TestSuite(gateway_rate_limit, .init = set_up, .fini = tear_down);
 
-static size_t count_admitted(nk_share_user user, uint64_t now_us)
+static size_t count_admitted(nk_user_id user, uint64_t now_us)
 {
     size_t count = 0;
     while (rate_limit_charge(&limit, user, 1, now_us)) {

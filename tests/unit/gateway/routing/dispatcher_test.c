@@ -14,6 +14,7 @@
 #include "services/gateway/routing/dispatcher.h"
 #include "tests/unit/fake_env/fake_env.h"
 
+#include "tests/unit/gateway/connection.h"
 #include "tests/unit/gateway/nodes.h"
 
 TestSuite(gateway_dispatcher, .timeout = 60);
@@ -44,7 +45,7 @@ struct host {
 struct fixture {
     struct fake_env fake;
     struct gateway_dispatcher *dispatcher;
-    struct response_budget responses;
+    struct test_connection connection;
     struct host hosts[3];
     uint64_t term;
 
@@ -74,7 +75,7 @@ static void open_dispatcher(struct fixture *fixture)
 {
     *fixture = (struct fixture){0};
     fake_env_open(&fixture->fake);
-    response_budget_init(&fixture->responses, 3 * NK_RESPONSE_BYTES_MAX);
+    test_connection_open(&fixture->connection, fixture->fake.context.budget, NK_USER_ID_ANONYMOUS);
     struct gateway_dispatcher_options options = {
         .env = &fixture->fake.env,
         .metrics = fixture->fake.context.metrics,
@@ -83,9 +84,7 @@ static void open_dispatcher(struct fixture *fixture)
         .total_shards = SHARDS,
         .limits = {.key_bytes_max = 16, .value_bytes_max = 1024},
         .request_timeout_us = 5 * NK_US_PER_SEC,
-        .inflight_max = 8,
-        .inflight_bytes_max = 4096,
-        .responses = &fixture->responses,
+        .budget = fixture->fake.context.budget,
         .completed = record_completion,
     };
     gateway_dispatcher_open(&options, &fixture->dispatcher);
@@ -94,7 +93,7 @@ static void open_dispatcher(struct fixture *fixture)
 static void close_dispatcher(struct fixture *fixture)
 {
     gateway_dispatcher_close(&fixture->dispatcher);
-    response_budget_deinit(&fixture->responses);
+    test_connection_close(&fixture->connection);
     fake_env_close(&fixture->fake);
 }
 
@@ -996,25 +995,6 @@ Test(gateway_dispatcher, waits_for_a_single_shardhost_to_restart)
     close_dispatcher(&fixture);
 }
 
-Test(gateway_dispatcher, rejects_requests_when_the_table_is_full)
-{
-    struct fixture fixture;
-    open_dispatcher(&fixture);
-    struct test_request test_request[9];
-    for (size_t i = 0; i < NK_COUNT_OF(test_request); i++) {
-        test_request[i] = put_request(false);
-        accept(&fixture, &test_request[i]);
-    }
-    expect_completion(&test_request[8], NK_BUSY,
-                      "OVERLOADED: too many requests in flight on this gateway");
-    cr_expect_eq(test_request[7].completions, 0);
-    gateway_dispatcher_abort_all(fixture.dispatcher);
-    for (size_t i = 0; i < 8; i++) {
-        expect_completion(&test_request[i], NK_NOT_LEADER, NO_LEADER);
-    }
-    close_dispatcher(&fixture);
-}
-
 Test(gateway_dispatcher, fails_on_a_full_queue_and_retries_a_closed_link)
 {
     static const struct {
@@ -1039,11 +1019,12 @@ Test(gateway_dispatcher, fails_on_a_full_queue_and_retries_a_closed_link)
     }
 }
 
-static struct test_request put_of(const char *user)
+static struct test_request charged_to(struct test_connection *connection,
+                                      struct test_request request)
 {
-    struct test_request put = put_request(false);
-    put.request.caller.user = nk_share_user_of(nk_bytes_of_string(user), false);
-    return put;
+    request.request.caller.account = connection->account;
+    request.request.charge = test_connection_charge(connection, GATEWAY_REQUEST_BYTES);
+    return request;
 }
 
 Test(gateway_dispatcher, retries_an_overload_only_for_the_user_that_holds_less)
@@ -1053,11 +1034,13 @@ Test(gateway_dispatcher, retries_an_overload_only_for_the_user_that_holds_less)
     open_single(&fixture);
     struct test_request greedy[4];
     for (size_t i = 0; i < NK_COUNT_OF(greedy); i++) {
-        greedy[i] = put_of("greedy");
+        greedy[i] = charged_to(&fixture.connection, put_request(false));
         dispatch(&fixture, &greedy[i]);
     }
     uint64_t greedy_id = last_batch(&fixture)->requests[0]->id;
-    struct test_request other = put_of("other");
+    struct test_connection light;
+    test_connection_open(&light, fixture.fake.context.budget, 2);
+    struct test_request other = charged_to(&light, put_request(false));
     uint64_t accepted_us = fixture.fake.now_us;
     fake_env_fail(&fixture.fake, FAKE_ENV_NET_SEND, 1, NK_BUSY);
     dispatch(&fixture, &other);
@@ -1075,6 +1058,7 @@ Test(gateway_dispatcher, retries_an_overload_only_for_the_user_that_holds_less)
     expect_completion(&other, NK_BUSY, "OVERLOADED: full");
     cr_expect_gt(fixture.fake.now_us - accepted_us, 2 * NK_US_PER_SEC);
     cr_expect_lt(fixture.fake.now_us - accepted_us, 3 * NK_US_PER_SEC);
+    test_connection_close(&light);
     close_dispatcher(&fixture);
 }
 
@@ -1594,12 +1578,12 @@ Test(gateway_dispatcher, only_the_default_deadline_grows_with_the_round_trip_tim
     }
 }
 
-/* Replies to a request that its response of 100,000 bytes was withheld. */
-static void withhold_request(struct fixture *fixture, uint64_t id, enum nk_err err)
+/* Replies to the last request that its response of 100,000 bytes was withheld. */
+static void reply_withheld(struct fixture *fixture, enum nk_err err)
 {
     reply_message reply = NORIKV__INTERNAL__V1__SHARD_REPLY__INIT;
     reply_message *list[] = {&reply};
-    reply.id = id;
+    reply.id = last_batch(fixture)->requests[0]->id;
     reply.err = (uint32_t)err;
     reply.withheld_bytes = 100000;
     replies_message replies = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
@@ -1608,18 +1592,14 @@ static void withhold_request(struct fixture *fixture, uint64_t id, enum nk_err e
     deliver_replies(fixture, "n1", &replies);
 }
 
-static void reply_withheld(struct fixture *fixture, enum nk_err err)
+/* Sends a get whose client has filled the budget with an unread response. Returns that charge. */
+static struct nk_charge *withhold_get(struct fixture *fixture, struct test_request *get)
 {
-    withhold_request(fixture, last_batch(fixture)->requests[0]->id, err);
-}
-
-/* Sends a get whose client has left all memory for responses unread. Returns that charge. */
-static struct response_charge *withhold_get(struct fixture *fixture, struct test_request *get)
-{
-    struct response_charge *charge = response_budget_charge(
-        &fixture->responses, &get->request.caller, fixture->responses.bytes_max);
+    *get = charged_to(&fixture->connection, *get);
+    struct nk_charge *charge = test_connection_fill(&fixture->connection, 64 * NK_KIB);
     dispatch(fixture, get);
-    cr_expect_eq(last_batch(fixture)->requests[0]->response_bytes_max, RESPONSE_SMALL_BYTES);
+    cr_expect_eq(last_batch(fixture)->requests[0]->response_bytes_max,
+                 GATEWAY_SMALL_RESPONSE_BYTES);
     reply_withheld(fixture, NK_RESPONSE_FULL);
     advance(fixture, 100);
     cr_expect_eq(batches(fixture), 1);
@@ -1627,11 +1607,50 @@ static struct response_charge *withhold_get(struct fixture *fixture, struct test
     return charge;
 }
 
-static void release_charge(struct fixture *fixture, struct response_charge *charge)
+static void release_charge(struct fixture *fixture, struct nk_charge *charge)
 {
-    cr_expect(response_budget_return(&fixture->responses, charge));
-    response_budget_collect(&fixture->responses);
+    nk_charge_close(charge);
     tick(fixture);
+}
+
+static size_t used_bytes(const struct fixture *fixture)
+{
+    return budget_used_bytes(fixture->fake.context.budget);
+}
+
+Test(gateway_dispatcher, a_read_reserves_its_largest_response_only_while_its_shard_is_available)
+{
+    struct fixture fixture;
+    open_single(&fixture);
+    struct test_request get = charged_to(&fixture.connection, get_request());
+    dispatch(&fixture, &get);
+    size_t limit = last_batch(&fixture)->requests[0]->response_bytes_max;
+    cr_expect_gt(limit, NK_VALUE_BYTES_MAX);
+    cr_expect_eq(used_bytes(&fixture), GATEWAY_REQUEST_BYTES + limit);
+    reply_to_last(&fixture, "n1", &(struct canned_reply){.err = NK_NOT_LEADER});
+    cr_expect_eq(used_bytes(&fixture), GATEWAY_REQUEST_BYTES);
+    gateway_dispatcher_abort_all(fixture.dispatcher);
+    close_dispatcher(&fixture);
+}
+
+Test(gateway_dispatcher, a_canceled_or_reclaimed_read_stops_waiting_for_memory)
+{
+    for (int is_reclaimed = 0; is_reclaimed < 2; is_reclaimed++) {
+        struct fixture fixture;
+        open_single(&fixture);
+        struct test_request get = get_request();
+        struct nk_charge *charge = withhold_get(&fixture, &get);
+        if (is_reclaimed) {
+            nk_charge_reclaim(get.request.charge, "test");
+        } else {
+            gateway_dispatcher_cancel(fixture.dispatcher, &get.request);
+        }
+        release_charge(&fixture, charge);
+        cr_expect_eq(batches(&fixture), 1);
+        cr_expect_eq(used_bytes(&fixture), is_reclaimed ? 0 : GATEWAY_REQUEST_BYTES);
+        gateway_dispatcher_cancel(fixture.dispatcher, &get.request);
+        close_dispatcher(&fixture);
+    }
 }
 
 Test(gateway_dispatcher, a_withheld_read_is_repeated_when_both_processes_have_memory)
@@ -1639,7 +1658,12 @@ Test(gateway_dispatcher, a_withheld_read_is_repeated_when_both_processes_have_me
     struct fixture fixture;
     open_single(&fixture);
     struct test_request get = get_request();
-    release_charge(&fixture, withhold_get(&fixture, &get));
+    struct nk_charge *charge = withhold_get(&fixture, &get);
+    uint64_t wakes = fixture.fake.wakes;
+    release_charge(&fixture, charge);
+    cr_expect_eq(fixture.fake.wakes, wakes + 1);
+    cr_expect_eq(get.request.memory_wait_us, 100 * NK_US_PER_MS);
+    cr_expect_geq(used_bytes(&fixture), GATEWAY_REQUEST_BYTES + 100000);
     cr_expect_eq(batches(&fixture), 2);
     cr_expect_geq(last_batch(&fixture)->requests[0]->response_bytes_max, 100000);
 
@@ -1650,23 +1674,20 @@ Test(gateway_dispatcher, a_withheld_read_is_repeated_when_both_processes_have_me
     cr_expect_eq(batches(&fixture), 3);
     reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "value"});
     cr_expect_str_eq(get.response, "value");
-    cr_expect_eq(fixture.responses.bytes, 0);
+    cr_expect_eq(used_bytes(&fixture), GATEWAY_REQUEST_BYTES);
     close_dispatcher(&fixture);
 }
 
-Test(gateway_dispatcher, withheld_reads_are_repeated_in_the_order_of_their_arrival)
+Test(gateway_dispatcher, reads_are_repeated_in_the_order_in_which_they_were_withheld)
 {
     struct fixture fixture;
     open_single(&fixture);
     struct test_request first = get_request();
-    struct test_request second = get_request();
-    struct response_charge *charge = response_budget_charge(
-        &fixture.responses, &first.request.caller, fixture.responses.bytes_max);
-    dispatch(&fixture, &first);
+    struct test_request second = charged_to(&fixture.connection, get_request());
+    struct nk_charge *charge = withhold_get(&fixture, &first);
     uint64_t first_id = last_batch(&fixture)->requests[0]->id;
     dispatch(&fixture, &second);
     reply_withheld(&fixture, NK_RESPONSE_FULL);
-    withhold_request(&fixture, first_id, NK_RESPONSE_FULL);
     release_charge(&fixture, charge);
     cr_assert_eq(last_batch(&fixture)->n_requests, 2);
     cr_expect_eq(last_batch(&fixture)->requests[0]->id, first_id);
@@ -1684,17 +1705,20 @@ Test(gateway_dispatcher, a_small_scan_does_not_wait_behind_the_large_reads_of_it
     struct fixture fixture;
     open_single(&fixture);
     struct test_request get = get_request();
-    struct response_charge *charge = withhold_get(&fixture, &get);
+    struct nk_charge *charge = withhold_get(&fixture, &get);
+    struct gateway_request parent = {.charge = test_connection_charge(&fixture.connection, 0)};
     struct gateway_internal_request scan = {
         .request = {.op = GATEWAY_OP_SCAN_SHARDS,
                     .deadline_us = fixture.fake.now_us + NK_US_PER_SEC,
                     .done = ignore_completion},
+        .parent = &parent,
         .destination = GATEWAY_TO_SHARD,
     };
     gateway_dispatcher_submit(fixture.dispatcher, &scan, fixture.fake.now_us);
     tick(&fixture);
     cr_assert_eq(batches(&fixture), 2);
-    cr_expect_eq(last_batch(&fixture)->requests[0]->response_bytes_max, RESPONSE_SMALL_BYTES);
+    cr_expect_eq(last_batch(&fixture)->requests[0]->response_bytes_max,
+                 GATEWAY_SMALL_RESPONSE_BYTES);
     gateway_dispatcher_abort_all(fixture.dispatcher);
     release_charge(&fixture, charge);
     close_dispatcher(&fixture);
@@ -1706,7 +1730,7 @@ Test(gateway_dispatcher, a_read_that_waits_for_memory_until_its_deadline_is_over
     open_single(&fixture);
     struct test_request get = get_request();
     get.request.deadline_us = fixture.fake.now_us + 200 * NK_US_PER_MS;
-    struct response_charge *charge = withhold_get(&fixture, &get);
+    struct nk_charge *charge = withhold_get(&fixture, &get);
     advance(&fixture, 100);
     cr_expect_eq(get.completions, 1);
     cr_expect_eq(get.request.err, NK_BUSY);
@@ -1719,7 +1743,7 @@ Test(gateway_dispatcher, a_read_that_waits_for_memory_fails_at_shutdown)
     struct fixture fixture;
     open_single(&fixture);
     struct test_request get = get_request();
-    struct response_charge *charge = withhold_get(&fixture, &get);
+    struct nk_charge *charge = withhold_get(&fixture, &get);
     gateway_dispatcher_stop(fixture.dispatcher);
     cr_expect_eq(get.request.err, NK_UNAVAILABLE);
     release_charge(&fixture, charge);

@@ -1,4 +1,4 @@
-/* Tests the limits, IDs and timers of the in-flight table, and the slot reserved for the probe. */
+/* Tests the IDs and timers of the in-flight table. */
 
 #include <criterion/criterion.h>
 #include <signal.h>
@@ -7,85 +7,23 @@
 
 TestSuite(gateway_inflight, .timeout = 10);
 
-#define COUNT_MAX 2
-#define BYTES_MAX 100
-
-static struct gateway_request request_of(enum gateway_op op, size_t bytes)
+Test(gateway_inflight, finds_every_entry_after_the_table_has_grown)
 {
-    static const uint8_t message[BYTES_MAX + 1];
-    struct gateway_request request = {.op = op, .message = nk_bytes_of(message, bytes)};
-    return request;
-}
-
-Test(gateway_inflight, enforces_count_and_byte_limits)
-{
+    static struct gateway_request requests[1000];
     struct gateway_inflight inflight;
-    gateway_inflight_init(&inflight, COUNT_MAX, BYTES_MAX);
-    struct gateway_request first = request_of(GATEWAY_OP_PUT, BYTES_MAX - 1);
-    struct gateway_request large = request_of(GATEWAY_OP_PUT, 2);
-    struct gateway_request second = request_of(GATEWAY_OP_PUT, 1);
-    struct gateway_request third = request_of(GATEWAY_OP_GET, 0);
-    struct gateway_entry *entry = NULL;
-    cr_assert_eq(gateway_inflight_add(&inflight, &first, 1, &entry), NK_OK);
-    cr_assert_eq(gateway_inflight_add(&inflight, &large, 1, &entry), NK_BUSY);
-    cr_assert_eq(gateway_inflight_add(&inflight, &second, 1, &entry), NK_OK);
-    cr_assert_eq(gateway_inflight_add(&inflight, &third, 1, &entry), NK_BUSY);
-    gateway_inflight_remove(&inflight, first.entry);
-    cr_assert_eq(gateway_inflight_add(&inflight, &third, 1, &entry), NK_OK);
-    gateway_inflight_remove(&inflight, second.entry);
-    gateway_inflight_remove(&inflight, third.entry);
-    gateway_inflight_deinit(&inflight);
-}
-
-Test(gateway_inflight, clients_cannot_displace_watch_polls)
-{
-    struct gateway_inflight inflight;
-    gateway_inflight_init(&inflight, 1, BYTES_MAX);
-    struct gateway_request put = request_of(GATEWAY_OP_PUT, BYTES_MAX);
-    struct gateway_request get = request_of(GATEWAY_OP_GET, 1);
-    struct gateway_request poll = request_of(GATEWAY_OP_WATCH_POLL, BYTES_MAX + 1);
-    struct gateway_request wake = request_of(GATEWAY_OP_WATCH_WAKE, 0);
-    struct gateway_entry *entry = NULL;
-    cr_assert_eq(gateway_inflight_add(&inflight, &put, 1, &entry), NK_OK);
-    cr_assert_eq(gateway_inflight_add(&inflight, &poll, 1, &entry), NK_OK);
-    cr_assert_eq(gateway_inflight_add(&inflight, &wake, 1, &entry), NK_OK);
-    cr_assert_eq(gateway_inflight_find(&inflight, entry->rpc.id), entry);
-    cr_assert_eq(gateway_inflight_add(&inflight, &get, 1, &entry), NK_BUSY);
-
-    /* Polls do not displace clients either. */
-    gateway_inflight_remove(&inflight, put.entry);
-    cr_assert_eq(gateway_inflight_add(&inflight, &get, 1, &entry), NK_OK);
-    gateway_inflight_remove(&inflight, get.entry);
-    gateway_inflight_remove(&inflight, poll.entry);
-    gateway_inflight_remove(&inflight, wake.entry);
-    gateway_inflight_deinit(&inflight);
-}
-
-Test(gateway_inflight, probe_has_a_reserved_slot)
-{
-    struct gateway_inflight inflight;
-    gateway_inflight_init(&inflight, COUNT_MAX, BYTES_MAX);
-    struct gateway_request probe = request_of(GATEWAY_OP_PROBE, 0);
-    struct gateway_request puts[COUNT_MAX + 1];
-    struct gateway_entry *entry = NULL;
-    for (size_t round = 0; round < 2; round++) {
-        /* Add the probe first in round 0 and last in round 1. */
-        if (round == 0) {
-            cr_assert_eq(gateway_inflight_add(&inflight, &probe, 1, &entry), NK_OK);
+    gateway_inflight_init(&inflight);
+    for (size_t i = 0; i < NK_COUNT_OF(requests); i++) {
+        requests[i].op = GATEWAY_OP_PUT;
+        (void)gateway_inflight_add(&inflight, &requests[i], 1);
+        if (i % 3 == 2) {
+            gateway_inflight_remove(&inflight, requests[i - 1].entry);
         }
-        for (size_t i = 0; i < COUNT_MAX; i++) {
-            puts[i] = request_of(GATEWAY_OP_PUT, 1);
-            cr_assert_eq(gateway_inflight_add(&inflight, &puts[i], 1, &entry), NK_OK);
-        }
-        puts[COUNT_MAX] = request_of(GATEWAY_OP_PUT, 1);
-        cr_assert_eq(gateway_inflight_add(&inflight, &puts[COUNT_MAX], 1, &entry), NK_BUSY);
-        if (round == 1) {
-            cr_assert_eq(gateway_inflight_add(&inflight, &probe, 1, &entry), NK_OK);
-        }
-        cr_assert_eq(gateway_inflight_find(&inflight, entry->rpc.id), entry);
-        gateway_inflight_remove(&inflight, probe.entry);
-        for (size_t i = 0; i < COUNT_MAX; i++) {
-            gateway_inflight_remove(&inflight, puts[i].entry);
+    }
+    for (size_t i = 0; i < NK_COUNT_OF(requests); i++) {
+        struct gateway_entry *entry = requests[i].entry;
+        if (entry != NULL) {
+            cr_assert_eq(gateway_inflight_find(&inflight, entry->rpc.id), entry);
+            gateway_inflight_remove(&inflight, entry);
         }
     }
     gateway_inflight_deinit(&inflight);
@@ -94,12 +32,11 @@ Test(gateway_inflight, probe_has_a_reserved_slot)
 Test(gateway_inflight, does_not_reuse_ids)
 {
     struct gateway_inflight inflight;
-    gateway_inflight_init(&inflight, 1, BYTES_MAX);
-    struct gateway_request request = request_of(GATEWAY_OP_PUT, 1);
-    struct gateway_entry *entry = NULL;
+    gateway_inflight_init(&inflight);
+    struct gateway_request request = {.op = GATEWAY_OP_PUT};
     uint64_t previous_id = 0;
     for (size_t i = 0; i < 100; i++) {
-        cr_assert_eq(gateway_inflight_add(&inflight, &request, 1, &entry), NK_OK);
+        struct gateway_entry *entry = gateway_inflight_add(&inflight, &request, 1);
         cr_assert_neq(entry->rpc.id, previous_id);
         cr_assert_null(gateway_inflight_find(&inflight, previous_id));
         cr_assert_eq(gateway_inflight_find(&inflight, entry->rpc.id), entry);
@@ -113,14 +50,11 @@ Test(gateway_inflight, does_not_reuse_ids)
 Test(gateway_inflight, orders_deadlines_and_retries_by_time)
 {
     struct gateway_inflight inflight;
-    gateway_inflight_init(&inflight, COUNT_MAX, BYTES_MAX);
+    gateway_inflight_init(&inflight);
     cr_assert_eq(gateway_inflight_next_us(&inflight), UINT64_MAX);
-    struct gateway_request requests[] = {request_of(GATEWAY_OP_PUT, 1),
-                                         request_of(GATEWAY_OP_GET, 1)};
-    struct gateway_entry *first = NULL;
-    struct gateway_entry *second = NULL;
-    cr_assert_eq(gateway_inflight_add(&inflight, &requests[0], 200, &first), NK_OK);
-    cr_assert_eq(gateway_inflight_add(&inflight, &requests[1], 100, &second), NK_OK);
+    struct gateway_request requests[] = {{.op = GATEWAY_OP_PUT}, {.op = GATEWAY_OP_GET}};
+    struct gateway_entry *first = gateway_inflight_add(&inflight, &requests[0], 200);
+    struct gateway_entry *second = gateway_inflight_add(&inflight, &requests[1], 100);
     cr_expect_eq(gateway_inflight_next_us(&inflight), 100);
     cr_expect_null(gateway_inflight_expired(&inflight, 99));
     cr_expect_eq(gateway_inflight_expired(&inflight, 100), second);
@@ -149,9 +83,8 @@ Test(gateway_inflight, orders_deadlines_and_retries_by_time)
 Test(gateway_inflight, deinit_aborts_with_pending_requests, .signal = SIGABRT)
 {
     struct gateway_inflight inflight;
-    gateway_inflight_init(&inflight, COUNT_MAX, BYTES_MAX);
-    struct gateway_request request = request_of(GATEWAY_OP_PUT, 1);
-    struct gateway_entry *entry = NULL;
-    cr_assert_eq(gateway_inflight_add(&inflight, &request, 1, &entry), NK_OK);
+    gateway_inflight_init(&inflight);
+    struct gateway_request request = {.op = GATEWAY_OP_PUT};
+    (void)gateway_inflight_add(&inflight, &request, 1);
     gateway_inflight_deinit(&inflight);
 }

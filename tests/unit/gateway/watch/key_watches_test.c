@@ -9,6 +9,8 @@
 
 #define OPTIONS(...) ((struct client_options){__VA_ARGS__})
 
+enum { GREEDY_USER = NK_USER_ID_ANONYMOUS + 1, OTHER_USER };
+
 static struct rig rig;
 
 static void open_rig(void)
@@ -46,6 +48,11 @@ static void finish(struct client *client)
 static uint64_t metric(const char *name)
 {
     return fake_env_metric(&rig.fake, name);
+}
+
+static size_t budget_bytes(void)
+{
+    return (size_t)nk_gauge_get(&nk_budget_metrics(rig.budget)->used[NK_RESOURCE_BYTES]);
 }
 
 /* Discards the history of all hosts, as writes to other keys would. */
@@ -105,13 +112,12 @@ Test(gateway_key_watches, keys_only_omits_the_values_of_one_watch)
 
 Test(gateway_key_watches, idle_watches_share_one_poll_per_second)
 {
-    struct client *clients = nk_alloc_zero(1001, sizeof *clients);
-    for (size_t i = 0; i <= 1000; i++) {
+    struct client *clients = nk_alloc_zero(1000, sizeof *clients);
+    for (size_t i = 0; i < 1000; i++) {
         char prefix[16];
         (void)snprintf(prefix, sizeof prefix, "p%zu/", i);
         client_open(&clients[i], &rig, OPTIONS(.prefix = prefix));
     }
-    cr_expect_eq(clients[1000].err, NK_BUSY);
     rig_run(&rig, 20000);
     cr_expect_leq(fake_env_metric(&rig.fake, "gateway_key_watch_polls_total"), 22);
     write_and_settle("p617/x", 1);
@@ -119,7 +125,6 @@ Test(gateway_key_watches, idle_watches_share_one_poll_per_second)
         client_expect(&clients[i], i == 617 ? "synced | p617/x@1 |" : "synced |");
         client_close(&clients[i]);
     }
-    client_close(&clients[1000]);
     nk_free(clients);
 
     rig_run(&rig, 1000);
@@ -280,7 +285,7 @@ Test(gateway_key_watches, the_initial_state_outlasts_the_history_and_an_overload
     finish(&client);
 }
 
-Test(gateway_key_watches, the_scans_of_one_connection_leave_jobs_for_the_others)
+Test(gateway_key_watches, the_scans_of_one_user_leave_jobs_for_the_others)
 {
     enum { COUNT = 40 };
     rig.holds_scans = true;
@@ -292,11 +297,11 @@ Test(gateway_key_watches, the_scans_of_one_connection_leave_jobs_for_the_others)
     size_t scan_count = rig.held_scan_count;
     struct client other;
     client_open(&other, &rig,
-                OPTIONS(.prefix = "a", .send_initial_state = true, .address.port = 1));
+                OPTIONS(.prefix = "a", .send_initial_state = true, .user = OTHER_USER));
     rig_settle(&rig);
     cr_expect_eq(rig.held_scan_count, scan_count + 1);
 
-    /* Each waiting watch gets a slot when an earlier scan ends. */
+    /* Each waiting watch gets a job when an earlier scan ends. */
     for (size_t i = 0; i < COUNT; i++) {
         client_close(&clients[i]);
         rig_settle(&rig);
@@ -306,26 +311,33 @@ Test(gateway_key_watches, the_scans_of_one_connection_leave_jobs_for_the_others)
     finish(&other);
 }
 
-Test(gateway_key_watches, more_watches_can_resume_than_the_budget_has_cursors_for)
+Test(gateway_key_watches, a_scan_whose_charge_is_reclaimed_is_retried)
 {
-    enum { COUNT = 200, CURSOR_ARRAYS = 64 };
-    reopen_rig(sizeof(uint64_t) * RIG_SHARDS * CURSOR_ARRAYS * 4);
-    struct client first;
-    open_synced(&first, OPTIONS(.prefix = "a"));
-    write_and_settle("b", 1);
-    struct client *clients = nk_alloc_zero(COUNT, sizeof *clients);
-    for (size_t i = 0; i < COUNT; i++) {
-        client_open(&clients[i], &rig, OPTIONS(.prefix = "a", .token = nk_buf_bytes(&first.token)));
-    }
+    struct client client;
+    client_open(&client, &rig, OPTIONS(.prefix = "a", .send_initial_state = true));
     rig_settle(&rig);
+    nk_charge_reclaim(rig.scan->charge, "test");
+    rig_settle(&rig);
+    cr_expect_null(rig.scan);
+    rig_run(&rig, 500);
+    rig_complete_scan(&rig, "a", 0, true);
+    rig_settle(&rig);
+    client_expect(&client, "a@0 | synced |");
+    finish(&client);
+}
 
-    /* Such a small gateway runs four jobs beside its live feed. */
-    cr_expect_leq(rig.hosts[0].peak_poll_count, 5);
-    for (size_t i = 0; i < COUNT; i++) {
-        client_expect(&clients[i], "synced |");
-        client_close(&clients[i]);
-    }
-    nk_free(clients);
+Test(gateway_key_watches, a_resumption_whose_cursors_do_not_fit_can_be_repeated)
+{
+    struct client first;
+    struct client second;
+    open_synced(&first, OPTIONS(.prefix = "a"));
+    write_and_settle("a", 1);
+    client_open(&second, &rig, OPTIONS(.prefix = "a", .token = nk_buf_bytes(&first.token)));
+    nk_charge_add(&second.connection, RIG_BYTES_MAX - budget_bytes());
+    rig_settle(&rig);
+    cr_expect_eq(second.err, NK_BUSY);
+    client_close(&second);
+    expect_resumed(&first, "a", "a@1 synced |");
     finish(&first);
 }
 
@@ -409,25 +421,22 @@ Test(gateway_key_watches, a_token_that_waits_for_an_offline_replica_does_not_del
 }
 
 /* Resumes a watch of "a" that has missed the entries after `index`. */
-static void resume_as(struct client *client, const char *user, uint64_t index)
+static void resume_as(struct client *client, nk_user_id user, uint64_t index)
 {
     uint64_t cursors[RIG_SHARDS] = {0};
     cursors[rig_shard_of("a")] = index;
     struct nk_buf token = {0};
     resume_token_encode(&(struct resume_token){.cluster_id = {1}, .shards = {0, RIG_SHARDS}},
                         cursors, &token);
-    client_open(client, &rig,
-                OPTIONS(.prefix = "a", .token = nk_buf_bytes(&token),
-                        .user = nk_share_user_of(nk_bytes_of_string(user), false)));
+    client_open(client, &rig, OPTIONS(.prefix = "a", .token = nk_buf_bytes(&token), .user = user));
     nk_buf_deinit(&token);
 }
 
-/* Checks that a user can resume while the resumptions of another user wait for an offline replica,
- * and that the waiting resumptions get a job afterward. */
-static void expect_fair_resumption(size_t bytes_max)
+/* The resumptions of the greedy user wait for an offline replica. */
+Test(gateway_key_watches, one_user_cannot_take_all_jobs_that_read_the_history)
 {
     enum { GREEDY_COUNT = 900 };
-    reopen_rig(bytes_max);
+    reopen_rig(8 * NK_MIB);
     rig.hosts[2].silent = true;
     rig_run(&rig, 2000);
     (void)rig_write(&rig, "a", 1);
@@ -435,11 +444,11 @@ static void expect_fair_resumption(size_t bytes_max)
     (void)rig_write(&rig, "a", 1);
     struct client *greedy = nk_alloc_zero(GREEDY_COUNT, sizeof *greedy);
     for (size_t i = 0; i < GREEDY_COUNT; i++) {
-        resume_as(&greedy[i], "greedy", i < GREEDY_COUNT - 1 ? 0 : 1);
+        resume_as(&greedy[i], GREEDY_USER, i < GREEDY_COUNT - 1 ? 0 : 1);
     }
     rig_settle(&rig);
     struct client other;
-    resume_as(&other, "other", 1);
+    resume_as(&other, OTHER_USER, 1);
     rig_settle(&rig);
     cr_expect_eq(other.synced_count, 1);
     cr_expect_eq(greedy[GREEDY_COUNT - 1].synced_count, 0);
@@ -450,16 +459,6 @@ static void expect_fair_resumption(size_t bytes_max)
     }
     nk_free(greedy);
     finish(&other);
-}
-
-Test(gateway_key_watches, one_user_cannot_take_all_jobs_that_read_the_history)
-{
-    expect_fair_resumption(4 * NK_MIB);
-}
-
-Test(gateway_key_watches, one_user_cannot_take_all_cursors_for_resumptions)
-{
-    expect_fair_resumption(64 * NK_KIB);
 }
 
 Test(gateway_key_watches, a_stalled_client_does_not_delay_the_watches_that_resume_with_it)
@@ -801,6 +800,7 @@ Test(gateway_key_watches, a_client_that_falls_out_of_the_history_fails_alone)
 Test(gateway_key_watches, the_longest_queues_overflow_first)
 {
     static const char *const keys[] = {"a", "b", "c", "d"};
+    reopen_rig(36 * NK_MIB);
     struct client clients[NK_COUNT_OF(keys)];
     for (size_t i = 0; i < NK_COUNT_OF(keys); i++) {
         open_synced(&clients[i], OPTIONS(.key = keys[i], .window_bytes = 1));
@@ -810,7 +810,7 @@ Test(gateway_key_watches, the_longest_queues_overflow_first)
         }
     }
     cr_expect_gt(metric("gateway_key_watch_overflows_total"), 0);
-    cr_expect_leq(metric("gateway_key_watch_buffered_bytes"), RIG_BYTES_MAX / 4 + 5 * NK_MIB);
+    cr_expect_leq(metric("gateway_key_watch_buffered_bytes"), 21 * NK_MIB);
     for (size_t i = NK_COUNT_OF(keys) - 1; i > 0; i--) {
         continue_reading(&clients[i]);
         cr_expect_eq(clients[i].value_bytes, 8 * NK_MIB);
@@ -842,6 +842,7 @@ Test(gateway_key_watches, watches_share_the_memory_of_an_event)
     write_and_settle("a", NK_MIB);
     rig_run(&rig, 3000);
     cr_expect_leq(metric("gateway_key_watch_buffered_bytes"), 2 * NK_MIB + 64 * NK_KIB);
+    cr_expect_leq(budget_bytes(), COUNT * GATEWAY_WATCH_BYTES + 2 * NK_MIB + 128 * NK_KIB);
     for (size_t i = 0; i < COUNT; i++) {
         continue_reading(&clients[i]);
         cr_expect(clients[i].err == NK_OK && clients[i].value_bytes == 2 * NK_MIB, "client %zu", i);
@@ -879,107 +880,132 @@ Test(gateway_key_watches, watches_of_one_range_share_their_queue)
     rig_close(&rig);
 }
 
-/* This many stalled watches, each with a value of its own, need more than the budget. */
-enum { STALLED_COUNT = 35 };
-
-struct stalled_client {
+Test(gateway_key_watches, responses_are_charged_until_the_frontend_releases_them)
+{
     struct client client;
-    char key[8];
-};
+    open_synced(&client, OPTIONS(.key = "a"));
+    client.stalled = true;
+    write_and_settle("a", NK_MIB);
+    cr_expect_gt(budget_bytes(), NK_MIB);
+    client_consume(&client);
+    cr_expect_lt(budget_bytes(), 32 * NK_KIB);
 
-/* Opens stalled watches on `connection_count` connections of one host, and writes their keys. */
-static struct stalled_client *fill_budget(size_t connection_count)
-{
-    struct stalled_client *stalled = nk_alloc_zero(STALLED_COUNT, sizeof *stalled);
-    for (size_t i = 0; i < STALLED_COUNT; i++) {
-        uint16_t port = (uint16_t)(1 + i % connection_count);
-        (void)snprintf(stalled[i].key, sizeof stalled[i].key, "a%zu", i);
-        open_synced(&stalled[i].client, OPTIONS(.key = stalled[i].key, .address.port = port));
-        stalled[i].client.stalled = true;
-        write_and_settle(stalled[i].key, NK_MIB);
-    }
-    return stalled;
-}
-
-Test(gateway_key_watches, stalled_clients_cannot_keep_the_budget_but_can_resume)
-{
-    struct stalled_client *stalled = fill_budget(1);
-    struct client healthy;
-    client_open(&healthy, &rig, OPTIONS(.key = "b", .address.port = 1));
+    /* A reclaimed watch ends with a token that follows its unread response. */
+    write_and_settle("a", NK_MIB);
+    nk_charge_reclaim(&client.watch.charge, "test");
     rig_settle(&rig);
-    write_and_settle("b", 1);
-    client_expect(&healthy, "synced |");
-
-    /* The other stalled watches take the memory that the first check frees. */
-    rig_run(&rig, 2100);
-    cr_expect_eq(healthy.value_bytes, 1);
-    cr_expect_eq(stalled[0].client.err, NK_BUSY);
-    expect_resumed(&stalled[0].client, stalled[0].key, "synced |");
-    for (size_t i = 0; i < STALLED_COUNT; i++) {
-        client_close(&stalled[i].client);
-    }
-    nk_free(stalled);
-    finish(&healthy);
-}
-
-Test(gateway_key_watches, a_client_that_reads_slowly_is_not_stalled)
-{
-    struct stalled_client *slow = fill_budget(1);
-    for (size_t step = 0; step < 6; step++) {
-        for (size_t i = 0; i < STALLED_COUNT; i++) {
-            struct client *client = &slow[i].client;
-            size_t size = nk_min_size(client->backlog_bytes, NK_KIB);
-            (void)key_watches_consumed(rig.watches, &client->watch, size);
-            client->backlog_bytes -= size;
-        }
-        rig_run(&rig, 500);
-    }
-    for (size_t i = 0; i < STALLED_COUNT; i++) {
-        cr_expect_eq(slow[i].client.err, NK_OK);
-        client_close(&slow[i].client);
-    }
-    nk_free(slow);
+    cr_expect_eq(client.err, NK_BUSY);
+    cr_expect_gt(budget_bytes(), NK_MIB);
+    expect_resumed(&client, "a", "synced |");
+    client_close(&client);
+    cr_expect_eq(budget_bytes(), 0);
     rig_close(&rig);
 }
 
-/* Stalls enough watches from one host to fill the budget, and checks that a client at `address`
- * receives an event while the clock stands still. */
-static void expect_no_delay(size_t connection_count, struct nk_endpoint address, size_t value_size)
+/* This many stalled watches, each with a value of its own, need more than the budget. */
+enum { STALLED_COUNT = 40, STALLED_BUDGET_BYTES = 32 * NK_MIB };
+
+/* Fills the budget and its margin with the stalled watches of `user`, and checks that an anonymous
+ * client receives an event while the clock stands still. */
+static void expect_no_delay(nk_user_id user, size_t value_size, bool reports_stall)
 {
-    struct stalled_client *stalled = fill_budget(connection_count);
-    cr_expect_eq(stalled[STALLED_COUNT - 1].client.value_bytes, 0);
+    reopen_rig(STALLED_BUDGET_BYTES);
     struct client healthy;
-    open_synced(&healthy, OPTIONS(.key = "b", .address = address));
+    open_synced(&healthy, OPTIONS(.key = "b"));
+    struct client *stalled = nk_alloc_zero(STALLED_COUNT, sizeof *stalled);
+    char keys[STALLED_COUNT][8];
+    for (size_t i = 0; i < STALLED_COUNT; i++) {
+        (void)snprintf(keys[i], sizeof keys[i], "a%zu", i);
+        open_synced(&stalled[i], OPTIONS(.key = keys[i], .user = user));
+        stalled[i].stalled = true;
+    }
+    for (size_t i = 0; i < STALLED_COUNT; i++) {
+        write_and_settle(keys[i], NK_MIB);
+    }
+    cr_expect_eq(stalled[STALLED_COUNT - 1].value_bytes, 0);
+    cr_expect_leq(budget_bytes(), STALLED_BUDGET_BYTES + 3 * NK_MIB);
+    nk_charge_set_stall(&stalled[0].connection, reports_stall ? NK_STALLED_US : 0);
     write_and_settle("b", value_size);
     cr_expect_eq(healthy.value_bytes, value_size);
 
     /* The throttled watches catch up when their client reads again. */
     for (size_t i = 0; i < STALLED_COUNT; i++) {
-        continue_reading(&stalled[i].client);
+        continue_reading(&stalled[i]);
     }
     rig_run(&rig, 100);
     for (size_t i = 0; i < STALLED_COUNT; i++) {
-        cr_expect_eq(stalled[i].client.err, NK_OK);
-        cr_expect_eq(stalled[i].client.value_bytes, NK_MIB);
-        client_close(&stalled[i].client);
+        cr_expect_eq(stalled[i].err, i == 0 && reports_stall ? NK_BUSY : NK_OK);
+        cr_expect_eq(stalled[i].value_bytes, NK_MIB);
+        client_close(&stalled[i]);
     }
     nk_free(stalled);
     finish(&healthy);
 }
 
-Test(gateway_key_watches, a_stalled_connection_does_not_delay_another_connection)
+Test(gateway_key_watches, a_stalled_user_does_not_delay_another_user)
 {
-    expect_no_delay(1, (struct nk_endpoint){.port = 2}, 100 * NK_KIB);
+    expect_no_delay(GREEDY_USER, 100 * NK_KIB, false);
 }
 
-Test(gateway_key_watches, a_stalled_host_does_not_delay_another_host)
+Test(gateway_key_watches, stalled_connections_do_not_delay_a_small_event_for_their_user)
 {
-    expect_no_delay(SIZE_MAX, (struct nk_endpoint){.ip = {1}, .port = 1}, 100 * NK_KIB);
+    expect_no_delay(NK_USER_ID_ANONYMOUS, 1, false);
 }
 
-Test(gateway_key_watches, stalled_connections_do_not_delay_a_small_event_for_their_host)
+Test(gateway_key_watches, a_large_event_reclaims_a_stalled_connection_of_its_user)
 {
-    expect_no_delay(SIZE_MAX, (struct nk_endpoint){.port = UINT16_MAX}, 1);
+    expect_no_delay(NK_USER_ID_ANONYMOUS, 100 * NK_KIB, true);
+}
+
+Test(gateway_key_watches, an_anonymous_host_cannot_queue_at_the_expense_of_a_larger_host)
+{
+    reopen_rig(4 * NK_MIB);
+    struct client larger;
+    struct client stalled;
+    open_synced(&larger, OPTIONS(.key = "b", .address.ip = {1}));
+    nk_charge_add(&larger.connection, 100 * NK_KIB);
+    open_synced(&stalled, OPTIONS(.key = "a"));
+    stalled.stalled = true;
+    for (size_t i = 0; i < 60; i++) {
+        write_and_settle("a", 100 * NK_KIB);
+    }
+    cr_expect_lt(budget_bytes(), 4 * NK_MIB);
+    client_expect(&larger, "");
+    client_close(&larger);
+    finish(&stalled);
+}
+
+Test(gateway_key_watches, established_watches_continue_while_their_user_fills_the_budget)
+{
+    struct client client;
+    open_synced(&client, OPTIONS(.prefix = ""));
+    nk_charge_add(&client.connection, RIG_BYTES_MAX - budget_bytes());
+    client.stalled = true;
+    for (size_t i = 0; i < 3; i++) {
+        write_and_settle("a", 100 * NK_KIB);
+    }
+    continue_reading(&client);
+    rig_run(&rig, 100);
+    client_expect(&client, "a@1 | a@2 | a@3 |");
+    finish(&client);
+}
+
+Test(gateway_key_watches, the_fan_out_of_a_small_event_fits_into_a_full_budget)
+{
+    enum { COUNT = 250 };
+    reopen_rig(NK_MIB);
+    struct client *clients = nk_alloc_zero(COUNT, sizeof *clients);
+    for (size_t i = 0; i < COUNT; i++) {
+        open_synced(&clients[i], OPTIONS(.key = "a"));
+    }
+    write_and_settle("a", 900);
+    rig_settle(&rig);
+    for (size_t i = 0; i < COUNT; i++) {
+        client_expect(&clients[i], "a@1 |");
+        client_close(&clients[i]);
+    }
+    nk_free(clients);
+    rig_close(&rig);
 }
 
 Test(gateway_key_watches, shutdown_interrupts_all_watches)

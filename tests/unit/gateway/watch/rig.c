@@ -333,11 +333,25 @@ void rig_elect(struct rig *rig, size_t host)
     send_heartbeats(rig);
 }
 
+static void fail_reclaimed_watches(struct rig *rig)
+{
+    struct nk_charge *charge;
+    while ((charge = nk_reclaim_queue_take(&rig->reclaimed_connections)) != NULL) {
+        key_watches_fail(rig->watches, &NK_CONTAINER_OF(charge, struct client, connection)->watch,
+                         NK_BUSY, GATEWAY_RECLAIMED_TEXT);
+    }
+    while ((charge = nk_reclaim_queue_take(&rig->reclaimed_watches)) != NULL) {
+        key_watches_fail(rig->watches, NK_CONTAINER_OF(charge, struct gateway_watch, charge),
+                         NK_BUSY, GATEWAY_RECLAIMED_TEXT);
+    }
+}
+
 void rig_settle(struct rig *rig)
 {
     /* With an old lease, the gateway repeats its polls until time has passed. */
     size_t rounds_max = rig->hosts[rig->leader].lease_age_ms > 0 ? 3 : 10000;
     for (size_t round = 0; round < rounds_max; round++) {
+        fail_reclaimed_watches(rig);
         key_watches_tick(rig->watches, rig->fake.now_us);
         (void)gateway_dispatcher_tick(rig->dispatcher, rig->fake.now_us);
         bool tick_due = key_watches_next_us(rig->watches) <= rig->fake.now_us;
@@ -409,6 +423,12 @@ static void record_failure(void *ctx, struct gateway_watch *watch, enum nk_err e
     (void)ctx;
     cr_assert_neq(watch->text[0], '\0');
     NK_CONTAINER_OF(watch, struct client, watch)->err = err;
+    nk_charge_close(&watch->charge);
+}
+
+static void ignore_wakeup(void *ctx)
+{
+    (void)ctx;
 }
 
 static void announce_cluster(struct rig *rig)
@@ -431,14 +451,17 @@ void rig_open(struct rig *rig, size_t bytes_max)
     *rig = (struct rig){.cluster_id = {1}};
     fake_env_open(&rig->fake);
     nk_arena_init(&rig->arena, NK_KIB, 0);
+    rig->budget = nk_budget_new(bytes_max, 10000, NULL);
+    const struct nk_waker waker = {ignore_wakeup, NULL};
+    nk_reclaim_queue_init(&rig->reclaimed_connections, rig->budget, waker);
+    nk_reclaim_queue_init(&rig->reclaimed_watches, rig->budget, waker);
     struct gateway_dispatcher_options dispatcher = {
         .env = &rig->fake.env,
         .metrics = rig->fake.context.metrics,
         .node_id = "n1",
         .timeouts = {100 * NK_US_PER_MS, 400 * NK_US_PER_MS, 1200 * NK_US_PER_MS},
         .total_shards = RIG_SHARDS,
-        .inflight_max = 256,
-        .inflight_bytes_max = NK_MIB,
+        .budget = rig->budget,
     };
     gateway_dispatcher_open(&dispatcher, &rig->dispatcher);
     gateway_authorizer_open(&rig->fake.context, NULL, &rig->authorizer);
@@ -449,8 +472,8 @@ void rig_open(struct rig *rig, size_t bytes_max)
         .cluster_id = rig->cluster_id,
         .total_shards = RIG_SHARDS,
         .key_bytes_max = NK_KEY_BYTES_MAX,
-        .count_max = 1000,
-        .bytes_max = bytes_max,
+        .budget = rig->budget,
+        .waker = waker,
         .queue_bytes_max = RIG_QUEUE_BYTES_MAX,
         .submit = submit_scan,
         .cancel = cancel_scan,
@@ -470,6 +493,7 @@ void rig_close(struct rig *rig)
     key_watches_close(&rig->watches);
     gateway_dispatcher_close(&rig->dispatcher);
     gateway_authorizer_close(&rig->authorizer);
+    nk_budget_free(&rig->budget);
     for (size_t shard = 0; shard < RIG_SHARDS; shard++) {
         nk_free(rig->logs[shard]);
     }
@@ -508,6 +532,8 @@ static void record_response(struct gateway_watch *watch, const struct watch_resp
     }
     norikv__v1__watch_response__free_unpacked(response, NULL);
     nk_buf_deinit(&packed);
+    const struct watch_response clone = watch_response_clone(parts);
+    nk_buf_append(&client->backlog, nk_bytes_of(&clone, sizeof clone));
     client->backlog_bytes += parts->size;
     if (!client->stalled) {
         client_consume(client);
@@ -535,15 +561,22 @@ void client_open(struct client *client, struct rig *rig, struct client_options o
     client->watch.kind = GATEWAY_WATCH_KEYS;
     client->watch.message = nk_buf_bytes(&client->request);
     client->watch.window_bytes = options.window_bytes;
-    client->watch.caller.address = options.address;
-    client->watch.caller.user = options.user;
     client->watch.responded = record_response;
+    struct gateway_caller *caller = &client->watch.caller;
+    caller->user = nk_max_u64(options.user, NK_USER_ID_ANONYMOUS);
+    caller->account =
+        nk_account_open(&client->connection, &options.address, 1, &rig->reclaimed_connections);
+    cr_assert(nk_account_assign(caller->account, caller->user));
+    cr_assert(nk_charge_open(&client->watch.charge, caller->account, GATEWAY_WATCH_BYTES,
+                             &rig->reclaimed_watches));
     client->err = key_watches_add(rig->watches, &client->watch, rig->fake.now_us);
 }
 
 void client_close(struct client *client)
 {
     key_watches_remove(client->rig->watches, &client->watch);
+    nk_charge_close(&client->watch.charge);
+    nk_charge_close(&client->connection);
     client_consume(client);
     nk_buf_deinit(&client->request);
     nk_buf_deinit(&client->trace);
@@ -555,6 +588,11 @@ void client_close(struct client *client)
 
 void client_consume(struct client *client)
 {
+    struct watch_response *responses = (void *)client->backlog.data;
+    for (size_t i = 0; i < client->backlog.size / sizeof *responses; i++) {
+        watch_response_deinit(&responses[i]);
+    }
+    nk_buf_deinit(&client->backlog);
     (void)key_watches_consumed(client->rig->watches, &client->watch, client->backlog_bytes);
     client->backlog_bytes = 0;
 }

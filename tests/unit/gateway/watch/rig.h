@@ -11,7 +11,7 @@
 #define RIG_HOSTS           3
 #define RIG_POLLS           256
 
-/* The gateway has 32 MiB for responses and 16 MiB for queues, of which a watch may use half. */
+/* The default budget, and the limit of one queue. */
 #define RIG_BYTES_MAX       (64 * NK_MIB)
 #define RIG_QUEUE_BYTES_MAX (8 * NK_MIB)
 
@@ -53,6 +53,9 @@ struct rig_host {
 
 struct rig {
     struct fake_env fake;
+    struct nk_budget *budget;
+    struct nk_reclaim_queue reclaimed_connections;
+    struct nk_reclaim_queue reclaimed_watches;
     struct gateway_dispatcher *dispatcher;
     struct gateway_authorizer *authorizer;
     struct key_watches *watches;
@@ -83,8 +86,9 @@ struct rig {
     struct nk_arena arena;
 };
 
-/* A watch and everything that it has received. */
+/* A watch on a connection of its own, and everything that it has received. */
 struct client {
+    struct nk_charge connection;
     struct gateway_watch watch;
     struct rig *rig;
     struct nk_buf request;
@@ -101,8 +105,9 @@ struct client {
     struct nk_buf token;
     size_t token_count;
 
-    /* While `stalled` is set, responses are not consumed, and add to `backlog_bytes`. */
+    /* While `stalled` is set, responses remain in `backlog`, an array of struct watch_response. */
     bool stalled;
+    struct nk_buf backlog;
     size_t backlog_bytes;
 
     /* NK_OK while the watch is open. */
@@ -118,10 +123,12 @@ struct client_options {
     struct nk_bytes token;
     uint32_t window_bytes;
     struct nk_endpoint address;
-    nk_share_user user;
+
+    /* The client is anonymous if this is 0. */
+    nk_user_id user;
 };
 
-/* `bytes_max` is the memory for all watches. */
+/* `bytes_max` is the size of the budget. Closing checks that all of it has been released. */
 void rig_open(struct rig *rig, size_t bytes_max);
 void rig_close(struct rig *rig);
 

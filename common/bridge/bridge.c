@@ -1,0 +1,777 @@
+/* A connection has two sockets, which close independently. If the client disconnects, the bridge
+ * sends EOF to the server and discards its output until it closes too. If the client only ends its
+ * input, or if the server closes first, the client still receives the remaining output. The
+ * connection is freed when both sockets are closed. */
+
+#include "common/bridge/bridge.h"
+
+#include <errno.h>
+#include <linux/sockios.h>
+#include <netinet/in.h>
+#include <netinet/tcp.h>
+#include <sys/epoll.h>
+#include <sys/ioctl.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+#include "common/base/alloc.h"
+#include "common/base/mpsc.h"
+#include "common/service/audit.h"
+
+#define OUTPUT_READ_BYTES   ((size_t)(64 * NK_KIB))
+
+/* The number of reads from a socket pair before the bridge serves its other sockets. */
+#define OUTPUT_READS_MAX    8
+
+/* The kernel doubles this size, and the result is the most that either direction of a pair holds.
+ * It also limits the unsent data in a TCP socket, which could otherwise grow to several MiB. */
+#define SOCKET_BUFFER_BYTES ((size_t)(128 * NK_KIB))
+
+/* The memory of an idle connection in the bridge and in the kernel. */
+#define CONNECTION_BYTES    ((size_t)(8 * NK_KIB))
+
+/* A step of a TLS handshake can take milliseconds, so each tick starts steps only for this long. */
+#define HANDSHAKE_SLICE_US  NK_US_PER_MS
+
+/* A socket, whose descriptor is -1 while it is not open, and the data that it has not accepted. */
+struct peer_socket {
+    struct nk_poller_socket base;
+    struct nk_buf unsent;
+};
+
+/* The queues of connections that have input. A handshake that has started is continued before a new
+ * one, so that a burst of clients cannot prevent each other's handshakes from finishing. */
+enum input_queue { QUEUE_DATA, QUEUE_STARTED_HANDSHAKE, QUEUE_NEW_HANDSHAKE, QUEUE_COUNT };
+
+struct connection {
+    struct nk_connection base;
+    struct nk_bridge *bridge;
+    struct peer_socket client;
+    struct peer_socket server;
+    struct nk_charge charge;
+    size_t charged_bytes;
+
+    /* The output in the client's socket at the last check, and whether any may have been added. */
+    size_t queued_bytes;
+    bool has_sent;
+
+    /* NULL without TLS. */
+    struct nk_tls_stream *tls;
+
+    /* The plaintext that the protocol has not consumed yet. */
+    struct nk_buf input;
+
+    /* The nodes in nk_bridge.added, in `open` or `closed`, in `unread` and in `queues`. */
+    struct nk_mpsc_node added_node;
+    struct nk_list link;
+    struct nk_list unread_link;
+    struct nk_list queue_link;
+
+    /* Whether the client has sent any data, and whether its input has ended. */
+    bool has_received;
+    bool has_ended;
+
+    /* Whether the server has been given a socket, which it may since have closed. */
+    bool is_attached;
+
+    /* Whether the client has made progress since the last check, and the time of the last check at
+     * which it had made progress or was not being waited for. */
+    bool has_progressed;
+    uint64_t progress_us;
+};
+
+struct nk_bridge {
+    struct nk_bridge_options options;
+
+    /* Any thread may use these four fields. */
+    struct nk_mpsc added;
+    _Atomic bool has_waiting_handshakes;
+    _Atomic size_t connection_count;
+    struct nk_reclaim_queue reclaimed;
+
+    struct nk_list open;
+
+    /* The connections that the next tick frees. Their events may still be pending until then. */
+    struct nk_list closed;
+
+    /* The connections whose input the server may not have read yet, oldest first. */
+    struct nk_list unread;
+    size_t unread_count;
+    struct nk_list queues[QUEUE_COUNT];
+    struct nk_bridge_progress progress;
+    bool is_stopping;
+
+    /* Scratch memory for the data of one read, before and after TLS and the protocol. */
+    uint8_t received[OUTPUT_READ_BYTES];
+    struct nk_buf plaintext;
+    struct nk_buf ciphertext;
+    struct nk_buf filtered;
+};
+
+/* ---- Sockets ---- */
+
+static bool is_open(const struct peer_socket *socket)
+{
+    return socket->base.fd >= 0;
+}
+
+static bool is_blocked(const struct peer_socket *socket)
+{
+    return socket->unsent.size > 0;
+}
+
+static void set_socket_option(int fd, int level, int name, int value)
+{
+    (void)setsockopt(fd, level, name, &value, sizeof value);
+}
+
+/* Returns the number of bytes that the socket has consumed. A failed socket discards the data,
+ * because the poller reports the failure as well. */
+static size_t write_socket(const struct peer_socket *socket, struct nk_bytes bytes)
+{
+    ssize_t size = send(socket->base.fd, bytes.data, bytes.size, MSG_NOSIGNAL);
+    return size >= 0 ? (size_t)size : errno == EAGAIN || errno == EINTR ? 0 : bytes.size;
+}
+
+/* Sends or buffers data, and returns the number of bytes sent. */
+static size_t send_data(struct peer_socket *socket, struct nk_bytes bytes)
+{
+    if (!is_open(socket) || bytes.size == 0) {
+        return 0;
+    }
+    size_t sent = is_blocked(socket) ? 0 : write_socket(socket, bytes);
+    nk_buf_append(&socket->unsent, nk_bytes_of(bytes.data + sent, bytes.size - sent));
+    return sent;
+}
+
+/* Sends buffered data, and returns the number of bytes sent. */
+static size_t send_unsent(struct peer_socket *socket)
+{
+    struct nk_buf unsent = socket->unsent;
+    nk_buf_init(&socket->unsent);
+    size_t sent = send_data(socket, nk_buf_bytes(&unsent));
+    nk_buf_deinit(&unsent);
+    return sent;
+}
+
+/* Reads into bridge->received. Returns NK_BUSY if no data is available, or NK_UNAVAILABLE at EOF or
+ * after a failure. */
+static enum nk_err read_socket(struct nk_bridge *bridge, const struct peer_socket *socket,
+                               size_t bytes_max, struct nk_bytes *out_bytes)
+{
+    ssize_t size = recv(socket->base.fd, bridge->received, bytes_max, 0);
+    if (size <= 0) {
+        return size < 0 && (errno == EAGAIN || errno == EINTR) ? NK_BUSY : NK_UNAVAILABLE;
+    }
+    *out_bytes = nk_bytes_of(bridge->received, (size_t)size);
+    return NK_OK;
+}
+
+static void close_socket(struct peer_socket *socket)
+{
+    if (is_open(socket)) {
+        (void)close(socket->base.fd);
+        socket->base.fd = -1;
+        nk_buf_deinit(&socket->unsent);
+    }
+}
+
+/* ---- The state of a connection ---- */
+
+static void set_unread(struct connection *connection, bool is_unread)
+{
+    struct nk_bridge *bridge = connection->bridge;
+    bridge->unread_count -= nk_list_linked(&connection->unread_link);
+    nk_list_remove(&connection->unread_link);
+    if (is_unread) {
+        nk_list_append(&bridge->unread, &connection->unread_link);
+        bridge->unread_count++;
+    }
+}
+
+/* Returns the memory that the buffers of a blocked direction hold. */
+static size_t blocked_bytes(const struct peer_socket *socket)
+{
+    return is_blocked(socket) ? socket->unsent.capacity + 2 * SOCKET_BUFFER_BYTES : 0;
+}
+
+static size_t memory_of(const struct connection *connection)
+{
+    return CONNECTION_BYTES + connection->bridge->options.protocol->connection_bytes +
+           (connection->tls != NULL ? nk_tls_stream_bytes(connection->tls) : 0) +
+           connection->input.capacity + connection->queued_bytes +
+           blocked_bytes(&connection->client) + blocked_bytes(&connection->server) +
+           connection->base.bytes +
+           (is_blocked(&connection->client) ? connection->base.blocked_bytes : 0);
+}
+
+static void update_charge(struct connection *connection)
+{
+    size_t bytes = memory_of(connection);
+    if (bytes > connection->charged_bytes) {
+        nk_charge_add(&connection->charge, bytes - connection->charged_bytes);
+    } else if (bytes < connection->charged_bytes) {
+        nk_charge_remove(&connection->charge, connection->charged_bytes - bytes);
+    }
+    connection->charged_bytes = bytes;
+}
+
+static bool wants_input(const struct connection *connection)
+{
+    return is_open(&connection->client) && !connection->has_ended &&
+           !is_blocked(&connection->server) &&
+           (is_open(&connection->server) || !connection->is_attached);
+}
+
+static bool is_handshaking(const struct connection *connection)
+{
+    return connection->tls != NULL && !nk_tls_stream_is_established(connection->tls);
+}
+
+static bool has_received_close_notify(const struct connection *connection)
+{
+    return connection->tls != NULL && nk_tls_stream_has_ended(connection->tls);
+}
+
+static enum input_queue queue_of(const struct connection *connection)
+{
+    return !is_handshaking(connection) ? QUEUE_DATA
+           : connection->has_received  ? QUEUE_STARTED_HANDSHAKE
+                                       : QUEUE_NEW_HANDSHAKE;
+}
+
+static void enqueue_connection(struct connection *connection)
+{
+    if (!nk_list_linked(&connection->queue_link) && wants_input(connection)) {
+        nk_list_append(&connection->bridge->queues[queue_of(connection)], &connection->queue_link);
+    }
+}
+
+/* A queued connection normally keeps its input event, which saves two system calls for each read. A
+ * new handshake may wait long, and is dropped if its client gives up meanwhile. */
+static void request_events(struct connection *connection)
+{
+    struct nk_poller *poller = connection->bridge->options.poller;
+    struct peer_socket *client = &connection->client;
+    struct peer_socket *server = &connection->server;
+    if (is_open(client)) {
+        bool awaits_handshake =
+            nk_list_linked(&connection->queue_link) && queue_of(connection) == QUEUE_NEW_HANDSHAKE;
+        uint32_t input_events = awaits_handshake          ? EPOLLRDHUP
+                                : wants_input(connection) ? EPOLLIN
+                                                          : 0u;
+        nk_poller_modify(poller, &client->base,
+                         input_events | (is_blocked(client) ? EPOLLOUT : 0u));
+    }
+    if (is_open(server)) {
+        nk_poller_modify(poller, &server->base,
+                         (is_blocked(client) ? 0u : EPOLLIN) |
+                             (is_blocked(server) ? EPOLLOUT : 0u));
+    }
+}
+
+/* Passes the end of the client's input to the server. */
+static void end_input(struct connection *connection)
+{
+    if (is_open(&connection->server) && !connection->has_ended) {
+        nk_buf_deinit(&connection->server.unsent);
+        (void)shutdown(connection->server.base.fd, SHUT_WR);
+        set_unread(connection, true);
+    }
+    connection->has_ended = true;
+}
+
+static void close_client(struct connection *connection)
+{
+    end_input(connection);
+    nk_list_remove(&connection->queue_link);
+    close_socket(&connection->client);
+    nk_tls_stream_free(&connection->tls);
+}
+
+static void reject_client(struct connection *connection, enum nk_audit_check check,
+                          const char *reason)
+{
+    const struct nk_bridge_options *options = &connection->bridge->options;
+    nk_audit(options->audit, &(struct nk_audit_event){.check = check,
+                                                      .address = connection->base.peer,
+                                                      .action = options->protocol->name,
+                                                      .reason = reason});
+    close_client(connection);
+}
+
+/* Audits a client that disconnects during its handshake. A TCP health check sends no data. */
+static void audit_abandoned_handshake(struct connection *connection)
+{
+    if (is_handshaking(connection) && connection->has_received) {
+        reject_client(connection, NK_AUDIT_TLS, "TLS handshake failed");
+    }
+}
+
+static void send_close_notify(struct connection *connection)
+{
+    struct nk_buf *ciphertext = &connection->bridge->ciphertext;
+    if (connection->tls != NULL) {
+        nk_buf_clear(ciphertext);
+        nk_tls_stream_end(connection->tls, ciphertext);
+        (void)send_data(&connection->client, nk_buf_bytes(ciphertext));
+    }
+}
+
+/* Completes any change of a connection. It applies the new state to the budget and the poller, or
+ * schedules the connection to be freed. */
+static void update_connection(struct connection *connection)
+{
+    const struct nk_bridge_protocol *protocol = connection->bridge->options.protocol;
+    if (!is_open(&connection->server) && !is_blocked(&connection->client) &&
+        (connection->is_attached || connection->has_ended)) {
+        send_close_notify(connection);
+        close_client(connection);
+    }
+    if (!is_open(&connection->client) && !is_open(&connection->server)) {
+        nk_list_remove(&connection->link);
+        nk_list_append(&connection->bridge->closed, &connection->link);
+        return;
+    }
+    if (connection->is_attached && !is_blocked(&connection->client) && protocol->drained != NULL) {
+        protocol->drained(&connection->base);
+    }
+    if (connection->input.size > 0 || has_received_close_notify(connection)) {
+        enqueue_connection(connection);
+    }
+    connection->base.is_blocked = is_blocked(&connection->client);
+    update_charge(connection);
+    request_events(connection);
+}
+
+/* ---- From the server to the client ---- */
+
+static void send_to_client(struct connection *connection, struct nk_bytes bytes)
+{
+    struct nk_bridge *bridge = connection->bridge;
+    if (connection->tls != NULL) {
+        nk_buf_clear(&bridge->ciphertext);
+        if (nk_tls_stream_send(connection->tls, bytes, &bridge->ciphertext) != NK_OK) {
+            close_client(connection);
+        }
+        bytes = nk_buf_bytes(&bridge->ciphertext);
+    }
+    connection->has_sent = true;
+    connection->has_progressed |= send_data(&connection->client, bytes) > 0;
+}
+
+/* Reads the server's output while the client accepts it. After a hangup, reads all remaining
+ * output, which the size of the pair limits, because the poller would keep reporting the hangup. */
+static void read_server(struct connection *connection, bool has_hung_up)
+{
+    struct nk_bridge *bridge = connection->bridge;
+    bridge->progress.output_count++;
+    for (int i = 0; has_hung_up || (i < OUTPUT_READS_MAX && !is_blocked(&connection->client));
+         i++) {
+        struct nk_bytes bytes;
+        enum nk_err err = read_socket(bridge, &connection->server, OUTPUT_READ_BYTES, &bytes);
+        if (err == NK_UNAVAILABLE) {
+            close_socket(&connection->server);
+            set_unread(connection, false);
+        }
+        if (err != NK_OK) {
+            return;
+        }
+        if (bridge->options.protocol->sent != NULL) {
+            bridge->options.protocol->sent(&connection->base, bytes);
+        }
+        send_to_client(connection, bytes);
+        if (bytes.size < OUTPUT_READ_BYTES && !has_hung_up) {
+            return;
+        }
+    }
+}
+
+static void handle_server_events(struct nk_poller_socket *socket, uint32_t events)
+{
+    struct connection *connection = NK_CONTAINER_OF(socket, struct connection, server.base);
+    if ((events & EPOLLOUT) != 0 && send_unsent(&connection->server) > 0) {
+        set_unread(connection, true);
+    }
+    if ((events & (EPOLLIN | EPOLLHUP | EPOLLERR)) != 0) {
+        read_server(connection, (events & (EPOLLHUP | EPOLLERR)) != 0);
+    }
+    update_connection(connection);
+}
+
+/* ---- From the client to the server ---- */
+
+/* Creates the socket pair. Returns NK_BUSY if the process is out of descriptors. */
+static enum nk_err attach_server(struct connection *connection)
+{
+    const struct nk_bridge_options *options = &connection->bridge->options;
+    int pair[2];
+    if (socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0, pair) != 0) {
+        return NK_BUSY;
+    }
+    connection->server.base =
+        (struct nk_poller_socket){.fd = pair[0], .ready = handle_server_events};
+    enum nk_err err = nk_poller_add(options->poller, &connection->server.base, EPOLLIN);
+    if (err != NK_OK) {
+        close_socket(&connection->server);
+        (void)close(pair[1]);
+        return err;
+    }
+    set_socket_option(pair[0], SOL_SOCKET, SO_SNDBUF, (int)SOCKET_BUFFER_BYTES);
+    set_socket_option(pair[1], SOL_SOCKET, SO_SNDBUF, (int)SOCKET_BUFFER_BYTES);
+    connection->is_attached = true;
+    options->protocol->attach(options->ctx, &connection->base, pair[1]);
+    return NK_OK;
+}
+
+/* Returns the plaintext of `bytes`, which is empty if the stream has failed. */
+static struct nk_bytes decrypt_input(struct connection *connection, struct nk_bytes bytes)
+{
+    struct nk_bridge *bridge = connection->bridge;
+    const char *rejection = NULL;
+    nk_buf_clear(&bridge->plaintext);
+    nk_buf_clear(&bridge->ciphertext);
+    enum nk_err err = nk_tls_stream_receive(connection->tls, bytes, &bridge->plaintext,
+                                            &bridge->ciphertext, &rejection);
+    (void)send_data(&connection->client, nk_buf_bytes(&bridge->ciphertext));
+    connection->base.certificate = *nk_tls_stream_client(connection->tls);
+    if (rejection != NULL) {
+        reject_client(connection, NK_AUDIT_TLS, rejection);
+    } else if (err != NK_OK) {
+        close_client(connection);
+    }
+    return err == NK_OK ? nk_buf_bytes(&bridge->plaintext) : (struct nk_bytes){0};
+}
+
+/* Passes plaintext to the server, and keeps the part that the protocol has not consumed. */
+static void forward_input(struct connection *connection, struct nk_bytes input)
+{
+    struct nk_bridge *bridge = connection->bridge;
+    if (!connection->is_attached && attach_server(connection) != NK_OK) {
+        reject_client(connection, NK_AUDIT_LIMIT, "the process is out of file descriptors");
+        return;
+    }
+    struct nk_bytes output = input;
+    if (bridge->options.protocol->receive != NULL) {
+        nk_buf_clear(&bridge->filtered);
+        bridge->options.protocol->receive(&connection->base, &input, &bridge->filtered);
+        nk_buf_append(&connection->input, input);
+        output = nk_buf_bytes(&bridge->filtered);
+    }
+    if (!connection->has_ended && send_data(&connection->server, output) > 0) {
+        set_unread(connection, true);
+    }
+    bridge->progress.input_count++;
+}
+
+static void read_client(struct connection *connection)
+{
+    struct nk_bytes bytes;
+    enum nk_err err =
+        has_received_close_notify(connection)
+            ? NK_UNAVAILABLE
+            : read_socket(connection->bridge, &connection->client, NK_BRIDGE_READ_BYTES, &bytes);
+    if (err == NK_UNAVAILABLE) {
+        audit_abandoned_handshake(connection);
+        end_input(connection);
+    }
+    if (err != NK_OK) {
+        return;
+    }
+    connection->has_received = true;
+    if (!is_blocked(&connection->client)) {
+        connection->has_progressed = true;
+        nk_charge_set_stall(&connection->charge, 0);
+    }
+    if (connection->tls != NULL) {
+        bytes = decrypt_input(connection, bytes);
+    }
+    if (bytes.size > 0) {
+        forward_input(connection, bytes);
+    }
+}
+
+/* Serves the first connection of a queue. Returns false if the queue is empty. */
+static bool serve_queue(struct nk_bridge *bridge, enum input_queue queue)
+{
+    struct connection *connection =
+        NK_LIST_FIRST(struct connection, &bridge->queues[queue], queue_link);
+    if (connection == NULL) {
+        return false;
+    }
+    nk_list_remove(&connection->queue_link);
+    if (wants_input(connection) && connection->input.size == 0) {
+        read_client(connection);
+    } else if (wants_input(connection)) {
+        struct nk_buf input = connection->input;
+        nk_buf_init(&connection->input);
+        forward_input(connection, nk_buf_bytes(&input));
+        nk_buf_deinit(&input);
+    }
+    update_connection(connection);
+    return true;
+}
+
+bool nk_bridge_read_next(struct nk_bridge *bridge)
+{
+    return serve_queue(bridge, QUEUE_DATA);
+}
+
+static void handle_client_events(struct nk_poller_socket *socket, uint32_t events)
+{
+    struct connection *connection = NK_CONTAINER_OF(socket, struct connection, client.base);
+    if (!is_open(&connection->client)) {
+        return;
+    }
+    if ((events & EPOLLOUT) != 0) {
+        connection->has_progressed |= send_unsent(&connection->client) > 0;
+    }
+    if ((events & (EPOLLHUP | EPOLLERR | EPOLLRDHUP)) != 0) {
+        audit_abandoned_handshake(connection);
+        close_client(connection);
+    } else if ((events & EPOLLIN) != 0) {
+        enqueue_connection(connection);
+    }
+    update_connection(connection);
+}
+
+void nk_connection_reject(struct nk_connection *base, struct nk_bytes last_output,
+                          const char *reason)
+{
+    struct connection *connection = NK_CONTAINER_OF(base, struct connection, base);
+    if (is_open(&connection->client)) {
+        send_to_client(connection, last_output);
+        reject_client(connection, NK_AUDIT_LIMIT, reason);
+        update_connection(connection);
+    }
+}
+
+/* ---- Adding and removing connections ---- */
+
+struct nk_bridge *nk_bridge_new(const struct nk_bridge_options *options)
+{
+    struct nk_bridge *bridge = nk_alloc_zero(1, sizeof *bridge);
+    bridge->options = *options;
+    nk_mpsc_init(&bridge->added);
+    nk_reclaim_queue_init(&bridge->reclaimed, options->budget, nk_poller_waker(options->poller));
+    nk_list_init(&bridge->open);
+    nk_list_init(&bridge->closed);
+    nk_list_init(&bridge->unread);
+    for (size_t i = 0; i < QUEUE_COUNT; i++) {
+        nk_list_init(&bridge->queues[i]);
+    }
+    return bridge;
+}
+
+void nk_bridge_add(struct nk_bridge *bridge, int fd, const struct nk_endpoint *peer)
+{
+    struct connection *connection = nk_alloc(sizeof *connection);
+    *connection = (struct connection){
+        .base.peer = *peer,
+        .bridge = bridge,
+        .client.base = {.fd = fd, .ready = handle_client_events},
+        .server.base.fd = -1,
+    };
+    atomic_fetch_add(&bridge->connection_count, 1);
+    if (nk_mpsc_push(&bridge->added, &connection->added_node)) {
+        nk_poller_wake(bridge->options.poller);
+    }
+}
+
+size_t nk_bridge_connection_count(const struct nk_bridge *bridge)
+{
+    return atomic_load(&bridge->connection_count);
+}
+
+bool nk_bridge_has_waiting_handshakes(const struct nk_bridge *bridge)
+{
+    return atomic_load(&bridge->has_waiting_handshakes);
+}
+
+static void start_connection(struct nk_bridge *bridge, struct connection *connection)
+{
+    const struct nk_bridge_options *options = &bridge->options;
+    nk_list_init(&connection->link);
+    nk_list_init(&connection->unread_link);
+    nk_list_init(&connection->queue_link);
+    nk_list_append(&bridge->open, &connection->link);
+    connection->progress_us = nk_mono_us(&options->clock);
+    int fd = connection->client.base.fd;
+    set_socket_option(fd, IPPROTO_TCP, TCP_NODELAY, 1);
+    set_socket_option(fd, IPPROTO_TCP, TCP_NOTSENT_LOWAT, (int)SOCKET_BUFFER_BYTES);
+    set_socket_option(fd, IPPROTO_TCP, TCP_USER_TIMEOUT, (int)(NK_STALL_TIMEOUT_US / NK_US_PER_MS));
+    if (!bridge->is_stopping) {
+        if (options->tls != NULL) {
+            connection->tls = nk_tls_stream_new(options->tls, options->protocol->tls_protocol);
+        }
+        connection->charged_bytes = memory_of(connection);
+        connection->base.account = nk_account_open(&connection->charge, &connection->base.peer,
+                                                   connection->charged_bytes, &bridge->reclaimed);
+    }
+    if (connection->base.account == NULL ||
+        nk_poller_add(options->poller, &connection->client.base, EPOLLIN) != NK_OK) {
+        close_client(connection);
+        update_connection(connection);
+    }
+}
+
+static void start_added_connections(struct nk_bridge *bridge)
+{
+    struct nk_mpsc_node *node = nk_mpsc_take_all(&bridge->added);
+    while (node != NULL) {
+        struct connection *connection = NK_CONTAINER_OF(node, struct connection, added_node);
+        node = node->next;
+        start_connection(bridge, connection);
+    }
+}
+
+static void free_connections(struct nk_bridge *bridge, struct nk_list *connections)
+{
+    NK_LIST_FOR_EACH_SAFE (struct connection, connection, connections, link) {
+        close_client(connection);
+        close_socket(&connection->server);
+        set_unread(connection, false);
+        nk_list_remove(&connection->link);
+        if (connection->is_attached && bridge->options.protocol->closed != NULL) {
+            bridge->options.protocol->closed(&connection->base);
+        }
+        nk_charge_close(&connection->charge);
+        nk_buf_deinit(&connection->input);
+        nk_free(connection);
+        atomic_fetch_sub(&bridge->connection_count, 1);
+    }
+}
+
+void nk_bridge_free(struct nk_bridge *bridge)
+{
+    bridge->is_stopping = true;
+    start_added_connections(bridge);
+    free_connections(bridge, &bridge->open);
+    free_connections(bridge, &bridge->closed);
+    nk_buf_deinit(&bridge->plaintext);
+    nk_buf_deinit(&bridge->ciphertext);
+    nk_buf_deinit(&bridge->filtered);
+    nk_free(bridge);
+}
+
+static bool continue_handshake(struct nk_bridge *bridge)
+{
+    return serve_queue(bridge, QUEUE_STARTED_HANDSHAKE) || serve_queue(bridge, QUEUE_NEW_HANDSHAKE);
+}
+
+/* Continues handshakes for one time slice, and returns whether there were any. */
+static bool continue_handshakes(struct nk_bridge *bridge)
+{
+    if (nk_list_empty(&bridge->queues[QUEUE_STARTED_HANDSHAKE]) &&
+        nk_list_empty(&bridge->queues[QUEUE_NEW_HANDSHAKE])) {
+        return false;
+    }
+    uint64_t deadline_us = nk_mono_us(&bridge->options.clock) + HANDSHAKE_SLICE_US;
+    while (continue_handshake(bridge) && nk_mono_us(&bridge->options.clock) < deadline_us) {
+    }
+    return true;
+}
+
+void nk_bridge_tick(struct nk_bridge *bridge)
+{
+    start_added_connections(bridge);
+    if (continue_handshakes(bridge) || !nk_list_empty(&bridge->queues[QUEUE_DATA])) {
+        /* More input may be waiting, and the last step of a handshake may have produced input. */
+        nk_poller_wake(bridge->options.poller);
+    }
+    for (struct nk_charge *charge; (charge = nk_reclaim_queue_take(&bridge->reclaimed)) != NULL;) {
+        struct connection *connection = NK_CONTAINER_OF(charge, struct connection, charge);
+
+        /* The kernel would otherwise keep the unsent output after the socket has been closed. */
+        (void)setsockopt(connection->client.base.fd, SOL_SOCKET, SO_LINGER,
+                         &(struct linger){.l_onoff = connection->has_sent}, sizeof(struct linger));
+        close_client(connection);
+        update_connection(connection);
+    }
+    free_connections(bridge, &bridge->closed);
+    atomic_store(&bridge->has_waiting_handshakes,
+                 !nk_list_empty(&bridge->queues[QUEUE_NEW_HANDSHAKE]));
+}
+
+/* Charges the output that the kernel holds for a client. */
+static void measure_queued_output(struct connection *connection)
+{
+    int queued_bytes = 0;
+    if (connection->has_sent) {
+        (void)ioctl(connection->client.base.fd, SIOCOUTQNSD, &queued_bytes);
+    }
+    connection->queued_bytes = (size_t)queued_bytes;
+    connection->has_sent = queued_bytes > 0;
+    update_charge(connection);
+}
+
+void nk_bridge_check_stalls(struct nk_bridge *bridge, uint64_t now_us)
+{
+    NK_LIST_FOR_EACH (struct connection, connection, &bridge->open, link) {
+        measure_queued_output(connection);
+        enum nk_connection_need need =
+            connection->is_attached ? connection->base.need : NK_CONNECTION_NEEDS_INPUT;
+        if (is_blocked(&connection->client)) {
+            need = NK_CONNECTION_NEEDS_INPUT;
+        } else if (nk_list_linked(&connection->queue_link)) {
+            need = NK_CONNECTION_NEEDS_NOTHING;
+        }
+        if (connection->has_progressed || need == NK_CONNECTION_NEEDS_NOTHING) {
+            connection->has_progressed = false;
+            connection->progress_us = now_us;
+        }
+        uint64_t waited_us = now_us - nk_min_u64(connection->progress_us, now_us);
+        if (need == NK_CONNECTION_IDLE) {
+            waited_us = waited_us < bridge->options.protocol->idle_us
+                            ? 0
+                            : nk_min_u64(waited_us, NK_STALLED_US);
+        }
+        nk_charge_set_stall(&connection->charge, waited_us);
+    }
+}
+
+void nk_bridge_stop(struct nk_bridge *bridge)
+{
+    bridge->is_stopping = true;
+    NK_LIST_FOR_EACH_SAFE (struct connection, connection, &bridge->open, link) {
+        if (!connection->is_attached) {
+            close_client(connection);
+            update_connection(connection);
+        }
+    }
+}
+
+void nk_bridge_disconnect_all(struct nk_bridge *bridge)
+{
+    NK_LIST_FOR_EACH_SAFE (struct connection, connection, &bridge->open, link) {
+        close_client(connection);
+        update_connection(connection);
+    }
+}
+
+/* ---- Progress ---- */
+
+const struct nk_bridge_progress *nk_bridge_progress(const struct nk_bridge *bridge)
+{
+    return &bridge->progress;
+}
+
+/* Returns whether the server is expected to read more from a connection. The only evidence that it
+ * has read EOF is that it closes its socket. */
+static bool is_unread(const struct connection *connection)
+{
+    int queued_bytes = 0;
+    return !is_blocked(&connection->client) &&
+           (connection->has_ended ||
+            (ioctl(connection->server.base.fd, SIOCOUTQ, &queued_bytes) == 0 && queued_bytes > 0));
+}
+
+size_t nk_bridge_unread_count(struct nk_bridge *bridge)
+{
+    struct connection *oldest;
+    while ((oldest = NK_LIST_FIRST(struct connection, &bridge->unread, unread_link)) != NULL &&
+           !is_unread(oldest)) {
+        set_unread(oldest, false);
+    }
+    return bridge->unread_count;
+}

@@ -1,0 +1,151 @@
+#pragma once
+
+/* Serves the client connections of one thread, and passes their plaintext to a server library, such
+ * as gRPC or libmicrohttpd, through socket pairs:
+ *
+ *   client <-- TCP --> TLS <--> protocol filter <-- socket pair --> server
+ *
+ * The bridge opens an account for each connection (accounts.h), charges the connection's buffers to
+ * it, reports its stalls, and closes it when it is reclaimed. A direction is not read while its
+ * destination cannot accept more data, so each connection buffers at most one read per direction.
+ *
+ * Unless noted otherwise, the functions and callbacks run on the thread of the poller, and times
+ * are microseconds on the monotonic clock. */
+
+#include "common/accounts/accounts.h"
+#include "common/bridge/poller.h"
+#include "common/env/clock.h"
+#include "common/tls/tls.h"
+
+/* The size of one read from a client. */
+#define NK_BRIDGE_READ_BYTES ((size_t)(32 * NK_KIB))
+
+/* The interval at which the owner calls nk_bridge_check_stalls. */
+#define NK_BRIDGE_CHECK_US   (NK_STALLED_US / 2)
+
+struct nk_bridge;
+
+/* What a connection needs from its client, apart from accepting output. */
+enum nk_connection_need {
+    NK_CONNECTION_NEEDS_NOTHING,
+
+    /* A request has arrived in part. The connection stalls and times out without input. */
+    NK_CONNECTION_NEEDS_INPUT,
+
+    /* Closing the connection would lose no work. It counts as stalled after
+     * nk_bridge_protocol.idle_us, but never times out. */
+    NK_CONNECTION_IDLE,
+};
+
+/* The part of a connection that its protocol sees. It is valid until the `closed` callback. */
+struct nk_connection {
+    struct nk_endpoint peer;
+
+    /* The result of nk_tls_stream_client, which is zeroed without TLS. */
+    struct nk_tls_client certificate;
+    struct nk_account *account;
+
+    /* Whether the client is not accepting all of its output. */
+    bool is_blocked;
+
+    /* The protocol may set the remaining fields at any time. The two sizes are the memory that the
+     * server holds for the connection beyond the fixed cost and the charges of its requests. They
+     * take effect after the next callback or check. `blocked_bytes` counts only while the client is
+     * not accepting output. */
+    void *state;
+    enum nk_connection_need need;
+    size_t bytes;
+    size_t blocked_bytes;
+};
+
+struct nk_bridge_protocol {
+    /* The action in audit events, such as "gRPC connection". */
+    const char *name;
+    enum nk_tls_protocol tls_protocol;
+
+    /* The memory that the server needs for an idle connection. */
+    size_t connection_bytes;
+
+    /* The time after which an idle connection may be reclaimed, if longer than NK_STALLED_US. */
+    uint64_t idle_us;
+
+    /* Passes ownership of a non-blocking socket to the server when the client first sends
+     * plaintext. The server must close or shut down the socket after reading EOF. The other
+     * callbacks are optional, and are called only after this one. */
+    void (*attach)(void *ctx, struct nk_connection *connection, int fd);
+
+    /* Consumes at least one byte of *input, and appends the data for the server to `out`. The rest
+     * is offered again after the other connections have been served. */
+    void (*receive)(struct nk_connection *connection, struct nk_bytes *input, struct nk_buf *out);
+
+    /* Observes data on its way to the client, and that the client has accepted all of it. */
+    void (*sent)(struct nk_connection *connection, struct nk_bytes output);
+    void (*drained)(struct nk_connection *connection);
+
+    /* Called when both the client and the server have closed the connection. */
+    void (*closed)(struct nk_connection *connection);
+};
+
+/* All pointers are borrowed until nk_bridge_free. */
+struct nk_bridge_options {
+    const struct nk_bridge_protocol *protocol;
+    void *ctx;
+    struct nk_poller *poller;
+    struct nk_budget *budget;
+    struct nk_clock clock;
+
+    /* Either may be NULL. */
+    struct nk_audit *audit;
+    struct nk_tls *tls;
+};
+
+/* The numbers of times that data has been passed to the server and taken from it. */
+struct nk_bridge_progress {
+    uint64_t input_count;
+    uint64_t output_count;
+};
+
+struct nk_bridge *nk_bridge_new(const struct nk_bridge_options *options);
+
+/* Closes all connections and frees the bridge. No other thread may be using it. */
+void nk_bridge_free(struct nk_bridge *bridge);
+
+/* Takes ownership of a client's non-blocking socket, which is served after the next nk_bridge_tick.
+ * Thread-safe. */
+void nk_bridge_add(struct nk_bridge *bridge, int fd, const struct nk_endpoint *peer);
+
+/* Returns the number of connections. Thread-safe. */
+size_t nk_bridge_connection_count(const struct nk_bridge *bridge);
+
+/* Returns whether the last tick has left TLS handshakes that have not started. Thread-safe. */
+bool nk_bridge_has_waiting_handshakes(const struct nk_bridge *bridge);
+
+/* Passes some input of the next connection to the server. nk_poller_dispatch only queues the
+ * connections that have input, and this function serves them in round-robin order. Returns false if
+ * the queue was empty. */
+bool nk_bridge_read_next(struct nk_bridge *bridge);
+
+/* Starts new connections, continues a few TLS handshakes, and closes and frees connections. Call it
+ * once per iteration, outside of nk_poller_dispatch. It wakes the poller if work remains. */
+void nk_bridge_tick(struct nk_bridge *bridge);
+
+/* Reports to the budget how long each connection has been waiting for its client. */
+void nk_bridge_check_stalls(struct nk_bridge *bridge, uint64_t now_us);
+
+const struct nk_bridge_progress *nk_bridge_progress(const struct nk_bridge *bridge);
+
+/* Returns an upper bound on the number of connections whose input or EOF the server has not read
+ * yet. It is 0 if the server has read everything, except on connections whose clients are not
+ * reading their output. */
+size_t nk_bridge_unread_count(struct nk_bridge *bridge);
+
+/* Closes the connections that have not reached the server, and all later ones. */
+void nk_bridge_stop(struct nk_bridge *bridge);
+
+/* Closes all client sockets, and discards their unsent output. */
+void nk_bridge_disconnect_all(struct nk_bridge *bridge);
+
+/* Sends `last_output` if the socket accepts it, and disconnects the client. `reason` is written to
+ * the audit log. It may be called from the `receive` callback. */
+void nk_connection_reject(struct nk_connection *connection, struct nk_bytes last_output,
+                          const char *reason);

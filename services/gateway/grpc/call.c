@@ -1,0 +1,425 @@
+/* The life of a call apart from its method: arrival, admission, stalls and cancellation. */
+
+#include "services/gateway/grpc/internal.h"
+
+#include <grpc/byte_buffer.h>
+#include <grpc/byte_buffer_reader.h>
+#include <grpc/support/time.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/utf8.h"
+#include "services/gateway/grpc/batch.h"
+#include "services/gateway/request/status.h"
+
+/* The gateway's deadline is earlier than the client's by up to this margin, so that a descriptive
+ * error reaches the client before the client times out. */
+#define DEADLINE_MARGIN_US_MAX  ((uint64_t)(20 * NK_US_PER_MS))
+
+/* The margin is at most one eighth of the client's remaining time. */
+#define DEADLINE_MARGIN_DIVISOR 8
+
+static void call_arrived(struct frontend_tag *tag, bool ok);
+
+void frontend_queue_ref(struct frontend_worker *worker)
+{
+    atomic_fetch_add(&worker->ref_count, 1);
+}
+
+void frontend_queue_unref(struct frontend_worker *worker)
+{
+    if (atomic_fetch_sub(&worker->ref_count, 1) == 1) {
+        grpc_completion_queue_shutdown(worker->queue);
+        nk_poller_wake(&worker->poller);
+    }
+}
+
+static struct http2_connection *connection_of(const struct frontend_call *call)
+{
+    return http2_connections_find(&call->worker->connections, call->connection_id);
+}
+
+/* ---- Arrival ---- */
+
+void frontend_request_call(struct frontend_endpoint *endpoint)
+{
+    struct frontend_worker *worker = endpoint->worker;
+    struct frontend_call *call = nk_alloc_zero(1, endpoint->method.handler->call_bytes);
+    call->worker = worker;
+    call->endpoint = endpoint;
+    call->method = &endpoint->method;
+    call->tag.event = call_arrived;
+    call->message_copy = grpc_empty_slice();
+    nk_list_init(&call->link);
+    grpc_call_details_init(&call->details);
+    grpc_metadata_array_init(&call->metadata);
+    frontend_queue_ref(worker);
+    frontend_tsan_release(&call->tag);
+    grpc_call_error error =
+        endpoint->method.needs_authority
+            ? grpc_server_request_call(worker->server, &call->grpc, &call->details, &call->metadata,
+                                       worker->queue, worker->queue, &call->tag)
+            : grpc_server_request_registered_call(worker->server, endpoint->handle, &call->grpc,
+                                                  &call->details.deadline, &call->metadata, NULL,
+                                                  worker->queue, worker->queue, &call->tag);
+    NK_ASSERT(error == GRPC_CALL_OK);
+}
+
+/* Reads the credentials of a call, and returns its connection or NULL. */
+static struct http2_connection *read_metadata(struct frontend_call *call, uint32_t *out_stream_id)
+{
+    struct gateway_caller *caller = &call->caller;
+    bool has_id = false;
+    for (size_t i = 0; i < call->metadata.count; i++) {
+        struct nk_bytes key = frontend_bytes_of(&call->metadata.metadata[i].key);
+        struct nk_bytes value = frontend_bytes_of(&call->metadata.metadata[i].value);
+        if (nk_bytes_equal(key, nk_bytes_of_string("authorization"))) {
+            /* A duplicate header makes the token invalid. */
+            bool is_first = caller->token[0] == '\0';
+            nk_token_of_header(nk_bytes_of(value.data, is_first ? value.size : 0), caller->token);
+        } else if (nk_bytes_equal(key, nk_bytes_of_string(FRAMES_ID_HEADER))) {
+            /* Our own header is the last one, so it overrides any that the client sent. */
+            has_id = frames_parse_id(value, &call->connection_id, out_stream_id);
+        }
+    }
+    struct http2_connection *connection = has_id ? connection_of(call) : NULL;
+    if (connection != NULL) {
+        const struct nk_tls_client *certificate = &connection->base->certificate;
+        static_assert(sizeof caller->certificate_name == sizeof certificate->name,
+                      "a certificate name must fit");
+        memcpy(caller->certificate_name, certificate->name, sizeof certificate->name);
+        caller->certificate_expires_ms = certificate->expires_ms;
+        caller->address = connection->base->peer;
+        caller->account = connection->base->account;
+    }
+    return connection;
+}
+
+/* Identifies the client and opens the charge. Returns the errors of frames_call_open. */
+static enum nk_err admit_call(struct frontend_call *call)
+{
+    struct frontend_worker *worker = call->worker;
+    const struct frontend_handler *handler = call->method->handler;
+    uint32_t stream_id = 0;
+    struct http2_connection *connection = read_metadata(call, &stream_id);
+    if (connection == NULL) {
+        return NK_CANCELLED;
+    }
+    if (!handler->is_public && !gateway_identify(worker->frontend->gateway, &call->caller)) {
+        return NK_BUSY;
+    }
+    if (!handler->is_public && call->caller.user != NK_USER_ID_UNKNOWN) {
+        connection->caller = call->caller;
+    }
+    enum nk_err err =
+        frames_call_open(&call->stream, &connection->frames, stream_id, call->caller.account,
+                         handler->charge_bytes, &worker->reclaimed);
+    if (err == NK_OK) {
+        nk_list_append(&worker->calls, &call->link);
+    }
+    return err;
+}
+
+static void reject_unknown_method(struct frontend_call *call, struct nk_bytes method)
+{
+    char memory[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    bool admin = nk_bytes_starts_with(method, nk_bytes_of_string("/norikv.v1.Admin/"));
+    nk_text_add(&text, admin ? "this version does not support " : "unknown method ");
+    nk_text_add_bytes(&text, method);
+    nk_utf8_sanitize(memory);
+    frontend_call_reply(call, NULL, NK_UNSUPPORTED, memory);
+}
+
+static void start_call(struct frontend_call *call)
+{
+    atomic_store_explicit(&call->is_waiting, false, memory_order_relaxed);
+    call->stream.is_established = true;
+    call->method->handler->start(call);
+}
+
+static void request_received(struct frontend_tag *tag, bool ok)
+{
+    /* A failed receive leaves the payload NULL. */
+    (void)ok;
+    struct frontend_call *call = NK_CONTAINER_OF(tag, struct frontend_call, tag);
+    grpc_byte_buffer *payload = call->payload;
+    call->payload = NULL;
+    call->worker->arrived_count++;
+    if (payload == NULL) {
+        frontend_call_reply(call, NULL, NK_INVALID, "the request message is incomplete");
+        return;
+    }
+
+    /* The last part of the message may not have fitted, although the call is not canceled yet. */
+    if (call->state == FRONTEND_CALL_CANCELED || !nk_charge_grow(&call->stream.charge, 0)) {
+        grpc_byte_buffer_destroy(payload);
+        frontend_call_reply(call, NULL, NK_BUSY, "OVERLOADED: " GATEWAY_REJECTED_TEXT);
+        return;
+    }
+    frontend_call_read(call, payload);
+    start_call(call);
+}
+
+static void call_arrived(struct frontend_tag *tag, bool ok)
+{
+    struct frontend_call *call = NK_CONTAINER_OF(tag, struct frontend_call, tag);
+    if (!ok) {
+        frontend_call_free(call);
+        return;
+    }
+    call->worker->arrived_count++;
+    frontend_request_call(call->endpoint);
+    struct nk_bytes method = frontend_bytes_of(&call->details.method);
+    if (call->method->needs_authority &&
+        !nk_bytes_equal(method, nk_bytes_of_string(call->method->name))) {
+        reject_unknown_method(call, method);
+        return;
+    }
+    enum nk_err err = admit_call(call);
+    if (err == NK_BUSY) {
+        gateway_count_rejection(call->worker->frontend->gateway, call->method->op);
+        frontend_call_count_rejection(call);
+        frontend_call_reply(call, NULL, err, "OVERLOADED: " GATEWAY_REJECTED_TEXT);
+    } else if (err != NK_OK) {
+        frontend_call_reply(call, NULL, err, "the connection or stream of the call is unknown");
+    } else if (call->method->handler->has_payload) {
+        /* The call has not arrived completely. */
+        call->worker->arrived_count--;
+        atomic_store_explicit(&call->is_waiting, true, memory_order_relaxed);
+        call->tag.event = request_received;
+        frontend_receive_message(call->grpc, &call->payload, &call->tag);
+    } else {
+        start_call(call);
+    }
+}
+
+/* ---- Messages ---- */
+
+void frontend_call_drop_message(struct frontend_call *call)
+{
+    grpc_slice_unref(call->message_copy);
+    call->message_copy = grpc_empty_slice();
+    call->message = (struct nk_bytes){0};
+}
+
+void frontend_call_read(struct frontend_call *call, grpc_byte_buffer *payload)
+{
+    frontend_call_drop_message(call);
+    grpc_byte_buffer_reader reader;
+    int is_readable = grpc_byte_buffer_reader_init(&reader, payload);
+
+    /* Only decompression can fail, and it is disabled. */
+    NK_ASSERT(is_readable);
+    call->message_copy = grpc_byte_buffer_reader_readall(&reader);
+    call->message = frontend_bytes_of(&call->message_copy);
+    grpc_byte_buffer_reader_destroy(&reader);
+    grpc_byte_buffer_destroy(payload);
+    frames_call_consume(&call->stream, call->message.size);
+}
+
+grpc_byte_buffer *frontend_copy_to_buffer(struct nk_bytes bytes)
+{
+    grpc_slice slice = grpc_slice_malloc(bytes.size);
+    if (bytes.size > 0) {
+        memcpy(GRPC_SLICE_START_PTR(slice), bytes.data, bytes.size);
+    }
+    grpc_byte_buffer *buffer = grpc_raw_byte_buffer_create(&slice, 1);
+    grpc_slice_unref(slice);
+    return buffer;
+}
+
+uint64_t frontend_deadline_us(const struct frontend_call *call)
+{
+    gpr_timespec deadline = call->details.deadline;
+    if (gpr_time_cmp(deadline, gpr_inf_future(deadline.clock_type)) == 0) {
+        return UINT64_MAX;
+    }
+    gpr_timespec remaining = gpr_time_sub(gpr_convert_clock_type(deadline, GPR_CLOCK_MONOTONIC),
+                                          gpr_now(GPR_CLOCK_MONOTONIC));
+    uint64_t remaining_us = remaining.tv_sec < 0 ? 0
+                                                 : (uint64_t)remaining.tv_sec * NK_US_PER_SEC +
+                                                       (uint64_t)remaining.tv_nsec / 1000;
+    uint64_t margin_us = nk_min_u64(remaining_us / DEADLINE_MARGIN_DIVISOR, DEADLINE_MARGIN_US_MAX);
+    return nk_mono_us(&call->worker->frontend->options.clock) + remaining_us - margin_us;
+}
+
+/* ---- The end of a call ---- */
+
+static void reply_sent(struct frontend_tag *tag, bool ok)
+{
+    /* A failure only means that the client has disconnected. */
+    (void)ok;
+    struct frontend_call *call = NK_CONTAINER_OF(tag, struct frontend_call, tag);
+    grpc_byte_buffer_destroy(call->payload);
+    frontend_call_finish(call);
+    frontend_call_free(call);
+}
+
+void frontend_call_reply(struct frontend_call *call, grpc_byte_buffer *message, enum nk_err err,
+                         const char *text)
+{
+    frontend_call_drop_message(call);
+    atomic_store_explicit(&call->is_waiting, true, memory_order_relaxed);
+    call->tag.event = reply_sent;
+    call->payload = message;
+    grpc_slice details = grpc_slice_from_copied_string(text);
+    struct frontend_batch batch = {0};
+    frontend_batch_send_metadata(&batch, NULL);
+    if (message != NULL) {
+        frontend_batch_send_message(&batch, message);
+    }
+    frontend_batch_send_status(&batch, err, &details, NULL);
+    frontend_batch_receive_close(&batch, &call->canceled);
+    frontend_batch_start(&batch, call->grpc, &call->tag);
+    grpc_slice_unref(details);
+}
+
+void frontend_call_count_rejection(const struct frontend_call *call)
+{
+    struct http2_connection *connection = connection_of(call);
+    if (connection != NULL) {
+        frames_count_rejection(&connection->frames);
+    }
+}
+
+static void set_canceled_bytes(struct frontend_call *call, size_t bytes)
+{
+    struct http2_connection *connection =
+        bytes != call->canceled_bytes ? connection_of(call) : NULL;
+    if (connection != NULL) {
+        http2_connection_add_canceled(connection, (int64_t)bytes - (int64_t)call->canceled_bytes);
+        call->canceled_bytes = bytes;
+    }
+}
+
+void frontend_call_finish(struct frontend_call *call)
+{
+    set_canceled_bytes(call, 0);
+    nk_list_remove(&call->link);
+    frames_call_close(&call->stream);
+}
+
+void frontend_call_free(struct frontend_call *call)
+{
+    struct frontend_worker *worker = call->worker;
+    frontend_call_drop_message(call);
+    grpc_call_details_destroy(&call->details);
+    grpc_metadata_array_destroy(&call->metadata);
+    if (call->grpc != NULL) {
+        grpc_call_unref(call->grpc);
+    }
+    nk_free(call);
+    frontend_queue_unref(worker);
+}
+
+/* ---- Stalls, reclamation and revocation ---- */
+
+/* Cancels a call, which is the only way to end it if its client grants no flow control window. */
+static void cancel_call(struct frontend_call *call, enum nk_err err, const char *text)
+{
+    if (call->may_have_effect) {
+        err = NK_TIMEOUT;
+        text = "COMMIT_TIMEOUT: the gateway canceled the call; the request may have been applied";
+    }
+    call->state = FRONTEND_CALL_CANCELED;
+    set_canceled_bytes(call, call->unsent_bytes);
+    (void)grpc_call_cancel_with_status(call->grpc, (grpc_status_code)gateway_status_of(err)->grpc,
+                                       text, NULL);
+    nk_poller_wake(&call->worker->poller);
+}
+
+void frontend_cancel_reclaimed_calls(struct frontend_worker *worker)
+{
+    for (struct nk_charge *charge; (charge = nk_reclaim_queue_take(&worker->reclaimed)) != NULL;) {
+        cancel_call(NK_CONTAINER_OF(charge, struct frontend_call, stream.charge), NK_BUSY,
+                    "OVERLOADED: " GATEWAY_RECLAIMED_TEXT);
+    }
+}
+
+/* Returns whether a call is waiting for its client alone. While the whole connection is blocked, a
+ * call may only be waiting behind the others, and the stall timer of the connection applies. */
+static bool is_stalled(const struct frontend_call *call)
+{
+    if (!atomic_load_explicit(&call->is_waiting, memory_order_relaxed) ||
+        call->stream.progress != call->checked_progress || call->since_us == 0) {
+        return false;
+    }
+    const struct http2_connection *connection = connection_of(call);
+    return connection == NULL || !connection->base->is_blocked;
+}
+
+static void check_call(struct frontend_call *call, uint64_t now_us)
+{
+    if (call->state == FRONTEND_CALL_REVOKED) {
+        cancel_call(call, NK_UNAUTHENTICATED, "the credentials are no longer valid");
+    }
+    if (!is_stalled(call)) {
+        call->checked_progress = call->stream.progress;
+        call->since_us = now_us;
+    }
+    nk_charge_set_stall(&call->stream.charge, now_us - call->since_us);
+}
+
+static void reauthorize_connection(struct gateway *gateway, struct http2_connection *connection)
+{
+    if (connection->caller.user != NK_USER_ID_UNKNOWN) {
+        connection->caller.account = NULL;
+        (void)gateway_identify(gateway, &connection->caller);
+        if (connection->caller.user == NK_USER_ID_UNKNOWN) {
+            nk_account_revoke(connection->base->account);
+        }
+    }
+}
+
+/* An Admin call that is in progress is spared, because it may itself have changed the users. */
+static void reauthorize_call(struct gateway *gateway, struct frontend_call *call)
+{
+    if (call->method->handler->is_public || call->state != FRONTEND_CALL_LIVE ||
+        (call->method->op != GATEWAY_OP_NONE && gateway_op_is_admin(call->method->op) &&
+         !atomic_load_explicit(&call->is_waiting, memory_order_relaxed))) {
+        return;
+    }
+    char memory[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    enum nk_err err = gateway_authorize(gateway, &call->caller, GATEWAY_PERMISSION_VIEW,
+                                        (struct nk_bytes){0}, &text);
+
+    /* A missing or stale user list is no evidence against the credentials. */
+    if (err == NK_OK) {
+        struct http2_connection *connection = connection_of(call);
+        if (gateway_identify(gateway, &call->caller) && connection != NULL) {
+            connection->caller = call->caller;
+        }
+    } else if (err != NK_UNAVAILABLE) {
+        call->state = FRONTEND_CALL_REVOKED;
+        if (call->revoked != NULL) {
+            call->revoked(call, err, memory);
+        }
+    }
+}
+
+void frontend_check_calls(struct frontend_worker *worker, uint64_t now_us)
+{
+    NK_LIST_FOR_EACH (struct frontend_call, call, &worker->calls, link) {
+        check_call(call, now_us);
+    }
+    struct gateway *gateway = worker->frontend->gateway;
+    uint64_t generation = gateway_permissions_generation(gateway);
+    if (generation == worker->permissions_generation) {
+        return;
+    }
+    worker->permissions_generation = generation;
+
+    /* The connections come first, so that a call that is still valid restores its connection. */
+    size_t position = 0;
+    for (struct nk_map_entry *entry;
+         (entry = nk_map_next(&worker->connections.by_id, &position)) != NULL;) {
+        reauthorize_connection(gateway, entry->value);
+    }
+    NK_LIST_FOR_EACH (struct frontend_call, call, &worker->calls, link) {
+        reauthorize_call(gateway, call);
+    }
+}

@@ -1,0 +1,34 @@
+#pragma once
+
+/* Rejects the requests that are unlikely to complete before their deadlines, so that an overloaded
+ * cluster spends little time on requests that would time out. README.md ("Rejection by deadline")
+ * explains the rule. Times are microseconds on the monotonic clock. */
+
+#include "common/base/map.h"
+#include "services/gateway/request/request.h"
+
+/* The fields are private. */
+struct gateway_deadlines {
+    /* Maps the account of each connection that has running requests to a struct connection_load. */
+    struct nk_map connections;
+
+    /* The sum of the connections' numbers of running requests, and the sum of their squares. */
+    size_t count;
+    size_t squares;
+
+    /* The running requests, and the moving average of the latency, indexed by enum gateway_op. */
+    size_t count_by_op[GATEWAY_OP_END];
+    uint64_t latency_us[GATEWAY_OP_END];
+};
+
+void gateway_deadlines_init(struct gateway_deadlines *deadlines);
+void gateway_deadlines_deinit(struct gateway_deadlines *deadlines);
+
+/* Counts a request as running, and returns whether it has enough time left. Admin requests and
+ * requests without an account always have. The request must be released in either case. */
+bool gateway_deadlines_admit(struct gateway_deadlines *deadlines, struct gateway_request *request,
+                             uint64_t now_us);
+
+/* Records the result of a request. Does nothing if the request has not been counted. */
+void gateway_deadlines_release(struct gateway_deadlines *deadlines, struct gateway_request *request,
+                               uint64_t now_us);

@@ -1,0 +1,1 @@
+nk_unit_test(accounts SOURCES accounts_test.c model_test.c DEPS nk_accounts)

@@ -1,0 +1,123 @@
+/* Tests what the frames of a connection are charged, and the limit on wasted frames. bridge_test.c
+ * tests the forwarding of frames. */
+
+#include <criterion/criterion.h>
+
+#include "services/gateway/grpc/transport/frames.h"
+#include "services/gateway/request/request.h"
+#include "tests/unit/gateway/connection.h"
+
+#define BYTES(text)  nk_bytes_of(text, sizeof(text) - 1)
+#define BUDGET_BYTES ((size_t)NK_MIB)
+
+enum { DATA = 0, HEADERS = 1, RST_STREAM = 3, END_STREAM = 1, END_HEADERS = 4 };
+
+static struct nk_budget *budget;
+static struct test_connection connection;
+static struct frames frames;
+static struct frames_call call;
+static uint64_t now_us;
+
+static void receive(struct nk_bytes bytes)
+{
+    struct nk_buf out = {0};
+    frames_received(&frames, &bytes, now_us, &out);
+    nk_buf_deinit(&out);
+}
+
+static void receive_frame(uint8_t type, uint8_t flags, uint8_t stream, size_t size)
+{
+    static uint8_t frame[9 + 16384];
+    memcpy(frame, (uint8_t[]){0, (uint8_t)(size >> 8), (uint8_t)size, type, flags, 0, 0, 0, stream},
+           9);
+    receive(nk_bytes_of(frame, 9 + size));
+}
+
+static enum nk_err open_call(uint32_t stream)
+{
+    return frames_call_open(&call, &frames, stream, connection.account, 0, &connection.reclaimed);
+}
+
+/* Opens a connection with a call on stream 1. */
+static void set_up(void)
+{
+    budget = nk_budget_new(BUDGET_BYTES, 1, NULL);
+    test_connection_open(&connection, budget, NK_USER_ID_ANONYMOUS);
+    frames_init(&frames, 1);
+    receive(BYTES("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"));
+    receive_frame(HEADERS, END_HEADERS, 1, 0);
+    cr_assert_eq(open_call(1), NK_OK);
+}
+
+static void tear_down(void)
+{
+    frames_deinit(&frames);
+    frames_call_close(&call);
+    test_connection_close(&connection);
+    nk_budget_free(&budget);
+}
+
+TestSuite(frames, .init = set_up, .fini = tear_down, .timeout = 20);
+
+Test(frames, a_message_is_charged_until_it_is_consumed)
+{
+    size_t fixed_bytes = budget_used_bytes(budget);
+    receive_frame(DATA, END_STREAM, 1, 10005);
+    size_t message_bytes = budget_used_bytes(budget) - fixed_bytes;
+    cr_expect_geq(message_bytes, GATEWAY_REQUEST_COPIES * 10000);
+    cr_expect_lt(message_bytes, GATEWAY_REQUEST_COPIES * 10100);
+    frames_call_consume(&call, 10000);
+    cr_expect_eq(budget_used_bytes(budget), fixed_bytes);
+}
+
+Test(frames, tiny_frames_pay_for_the_input_between_them)
+{
+    for (size_t i = 0; i < BUDGET_BYTES / 16384; i++) {
+        receive_frame(DATA, 0, 1, 1);
+        receive_frame(DATA, 0, 3, 16384);
+    }
+    cr_expect_eq(nk_reclaim_queue_take(&connection.reclaimed), &call.charge);
+}
+
+Test(frames, messages_in_flight_do_not_accumulate_a_charge)
+{
+    receive_frame(DATA, 0, 1, 105);
+    for (size_t i = 0; i < 10000; i++) {
+        receive_frame(DATA, 0, 1, 105);
+        frames_call_consume(&call, 100);
+    }
+    cr_expect_null(nk_reclaim_queue_take(&connection.reclaimed));
+}
+
+Test(frames, the_connection_pays_for_a_stream_without_a_call_until_it_closes)
+{
+    size_t fixed_bytes = budget_used_bytes(budget);
+    cr_expect_eq(frames.blocked_bytes, 0);
+    frames_call_close(&call);
+    cr_expect_eq(frames.blocked_bytes, fixed_bytes);
+    frames_sent(&frames, BYTES("\0\0\0\1\5\0\0\0\1"));
+    cr_expect_eq(frames.blocked_bytes, 0);
+
+    /* gRPC keeps a stream that the client has reset until its current write has completed. */
+    receive_frame(HEADERS, END_HEADERS, 3, 0);
+    receive_frame(RST_STREAM, 0, 3, 4);
+    cr_expect_eq(open_call(3), NK_CANCELLED);
+    cr_expect_eq(frames.blocked_bytes, fixed_bytes);
+    frames_drained(&frames);
+    cr_expect_eq(frames.blocked_bytes, 0);
+}
+
+Test(frames, resets_and_rejections_are_limited_per_second)
+{
+    for (size_t second = 0; second < 2; second++) {
+        now_us += NK_US_PER_SEC;
+        receive_frame(DATA, 0, 3, 1);
+        for (size_t i = 0; i < FRAMES_WASTE_MAX / 2; i++) {
+            frames_count_rejection(&frames);
+            receive_frame(RST_STREAM, 0, 3, 4);
+        }
+        cr_assert_null(frames.violation);
+    }
+    receive_frame(RST_STREAM, 0, 3, 4);
+    cr_expect_not_null(frames.violation);
+}
