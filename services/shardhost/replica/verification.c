@@ -357,6 +357,21 @@ static bool can_lead_rebuild(const struct replica *replica, const struct sample 
     return can_lead;
 }
 
+/* Makes a learner a voter, so that it can lead the rebuild of all other voters. No member is
+ * removed, and the learner is current, so the group keeps its data and its quorum. */
+static void promote_kept_learner(struct replica *replica, raft_id id)
+{
+    struct raft_configuration group = *raft_current_configuration(replica->raft);
+    group.members[raft_member_position(&group, id)].after = RAFT_VOTER;
+
+    /* If the proposal is rejected, the operator's next attempt repeats it. */
+    if (replica_configure(replica, &group) == NK_OK) {
+        nk_log_info(&replica->host->env->log, "shardhost.shard",
+                    "promoting the learner that an operator has chosen",
+                    NK_LOG_NUMBER("shard", replica->shard_id));
+    }
+}
+
 static bool check_reachable(const struct replica *replica, const struct raft_member *member,
                             const char **out_message)
 {
@@ -385,8 +400,8 @@ enum nk_err verification_keep_member(struct replica *replica, const struct raft_
         return NK_BUSY;
     }
     if (!can_lead_rebuild(replica, kept)) {
-        *out_message = "the node's replica is not a voter; choose another node";
-        return NK_CONFLICT;
+        promote_kept_learner(replica, member->id);
+        return NK_BUSY;
     }
     return propose_resolution(replica, kept) == NK_OK ? NK_OK : NK_BUSY;
 }

@@ -589,6 +589,24 @@ Test(shardhost_verification, stalled_host_gives_up_its_permit_despite_other_snap
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_verification, operator_keeps_a_learner_that_differs_from_all_voters)
+{
+    open_written_cluster();
+    struct raft_configuration group = *raft_current_configuration(replica_at(0)->raft);
+    group.members[2].after = RAFT_LEARNER;
+    cr_assert_eq(replica_configure(replica_at(0), &group), NK_OK);
+    test_cluster_run(&cluster, 10);
+    diverge(0);
+    diverge(1);
+    write_and_verify();
+    test_cluster_run(&cluster, REBUILD_MS);
+    cr_assert_eq(member_at(0, 2)->after, RAFT_LEARNER);
+    cr_assert_eq(keep(2), NK_OK);
+    test_cluster_run(&cluster, 3 * REBUILD_MS);
+    expect_rebuilt(1 << 0 | 1 << 1);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_verification, operator_decides_in_a_group_of_two)
 {
     open_written_cluster();
