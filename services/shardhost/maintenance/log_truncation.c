@@ -204,7 +204,8 @@ uint64_t log_truncation_tick(struct host *host)
 uint64_t log_truncation_reclaimable_bytes(const struct host *host, uint64_t memtable_bytes)
 {
     /* An active segment below CLOSE_BYTES_FULL is not closed. */
-    uint64_t remaining_bytes = memtable_bytes + CLOSE_BYTES_FULL;
+    uint64_t remaining_bytes =
+        memtable_bytes + nk_min_u64(raftlog_newest_bytes(host->log), CLOSE_BYTES_FULL);
     uint64_t log_bytes = raftlog_bytes(host->log);
     return log_bytes - nk_min_u64(remaining_bytes, log_bytes);
 }

@@ -2,6 +2,7 @@
 
 #include <criterion/criterion.h>
 
+#include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/replica/replica.h"
 
 #include "tests/unit/shardhost/test_host.h"
@@ -68,6 +69,14 @@ Test(shardhost_log_truncation, flushes_follow_log_growth)
     /* After the first segment, each shard is flushed about once per three segments. */
     cr_expect_geq(flush_count(), 3 * SHARDS);
     cr_expect_leq(flush_count(), 5 * SHARDS);
+}
+
+Test(shardhost_log_truncation, closed_segments_are_reclaimable_however_small_they_are)
+{
+    (void)write_segments(3, SHARDS);
+    cr_assert_gt(segment_count(), 1);
+    cr_expect_eq(log_truncation_reclaimable_bytes(host, 0),
+                 raftlog_bytes(host->log) - raftlog_newest_bytes(host->log));
 }
 
 /* Few shards pin the oldest segment, but all of them pin the next one. */
