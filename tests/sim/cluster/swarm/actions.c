@@ -11,6 +11,9 @@
 #define CAPACITY_BYTES (40 * WORKLOAD_BYTES)
 #define RESERVE_BYTES  (CAPACITY_BYTES / 8)
 
+/* The shardhosts measure their disks once per second. */
+#define MEASURED_MS    1100
+
 /* The time for which the operator waits for a move or a decommission. */
 #define MOVE_WAIT_MS   3000
 
@@ -212,7 +215,8 @@ void actions_cause_outage(struct swarm *swarm)
 
 /* ---- Disks ---- */
 
-/* Other data occupies most of each disk, because the simulator could not afford to write it. */
+/* Other data occupies most of each disk, because the simulator could not afford to write it. That
+ * data appears at once, so placement is paused until every shardhost has measured its disk. */
 void actions_shrink_disks(struct swarm *swarm)
 {
     struct scenario *scenario = &swarm->scenario;
@@ -220,6 +224,7 @@ void actions_shrink_disks(struct swarm *swarm)
     swarm->has_small_disks = true;
     swarm->has_fixed_disks = swarm_chance(swarm, 50);
     for (struct machine *machine; (machine = machines_pop(scenario, &members)) != NULL;) {
+        sim_process_pause(&machine->node->processes[SIM_ADMIN], MEASURED_MS * NK_US_PER_MS);
         struct sim_fs *fs = machine->node->fs;
         uint64_t limit = sim_fs_used_bytes(fs) + RESERVE_BYTES + WORKLOAD_BYTES +
                          nk_prng_below(scenario->prng, WORKLOAD_BYTES);
@@ -229,9 +234,7 @@ void actions_shrink_disks(struct swarm *swarm)
             sim_fs_set_foreign_bytes(fs, CAPACITY_BYTES - limit);
         }
     }
-
-    /* The shardhosts measure their disks once per second. */
-    (void)scenario_wait_random(scenario, 1100, 1500);
+    (void)scenario_wait_random(scenario, MEASURED_MS, 1500);
 }
 
 void actions_enlarge_disks(struct swarm *swarm, machine_set machines)
