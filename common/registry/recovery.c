@@ -1,5 +1,7 @@
 #include "common/registry/recovery.h"
 
+#include <string.h>
+
 #include "common/base/codec.h"
 #include "common/base/hash.h"
 #include "common/registry/users.h"
@@ -9,7 +11,28 @@
 
 /* The lost replicas are assumed to be fewer than this many terms ahead of the survivors or of the
  * Unix time, whichever is higher. */
-#define TERM_MARGIN ((uint64_t)1 << 20)
+#define TERM_MARGIN    ((uint64_t)1 << 20)
+
+#define LINEAGE_OFFSET 8
+
+/* An ID that a bootstrap has created begins with an odd number. After a salvage, it begins with
+ * twice the number of salvages. */
+static uint32_t generation_of(const uint8_t id[16])
+{
+    return nk_get_u32(id) % 2 == 1 ? 0 : nk_get_u32(id) / 2;
+}
+
+void nk_cluster_id_advance(uint8_t id[16], uint64_t store)
+{
+    nk_put_u32(id + 4, (uint32_t)nk_xxh64(nk_bytes_of(id, NK_CLUSTER_ID_BYTES), store));
+    nk_put_u32(id, 2 * (generation_of(id) + 1));
+}
+
+bool nk_cluster_id_descends_from(const uint8_t id[16], const uint8_t origin[16])
+{
+    size_t offset = generation_of(origin) < generation_of(id) ? LINEAGE_OFFSET : 0;
+    return memcmp(id + offset, origin + offset, NK_CLUSTER_ID_BYTES - offset) == 0;
+}
 
 /* A restore raises terms to the Unix time, which the survivors may not have seen. The margin also
  * applies to that time, because elections can advance a term faster than the clock. */

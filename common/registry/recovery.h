@@ -8,11 +8,15 @@
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 
 /* The key of norikv.internal.v1.AdminState in the system shard. */
-#define NK_ADMIN_STATE_KEY        "admin"
+#define NK_ADMIN_STATE_KEY "admin"
 
-/* The salvage of a single node replaces the bytes of the cluster ID that precede this offset. The
- * other bytes are the cluster's lineage, which never changes. */
-#define NK_CLUSTER_LINEAGE_OFFSET 8
+/* Replaces the cluster ID of a salvaged single node with an ID of the next generation. The second
+ * half of the ID, its lineage, does not change. `store` distinguishes the salvages of several
+ * copies. */
+void nk_cluster_id_advance(uint8_t id[16], uint64_t store);
+
+/* Returns whether `id` is equal to `origin`, or is a later generation of the same lineage. */
+bool nk_cluster_id_descends_from(const uint8_t id[16], const uint8_t origin[16]);
 
 /* Returns a term that exceeds every term that a lost replica can have reached, given the highest
  * known term and the Unix time. The caller must reject a result above UINT32_MAX. */

@@ -4,6 +4,7 @@
 
 #include "common/base/alloc.h"
 #include "common/service/copy_string.h"
+#include "common/registry/recovery.h"
 
 static void add_candidate(struct shard_backup *newest, struct shard_backup candidate)
 {
@@ -79,7 +80,7 @@ static enum nk_err read_backup(const struct archive *archive, const char *id,
         err = *out_done ? NK_OK : archive_manifest_require_authentic(archive, manifest, reason);
         *out_done = *out_done || (err == NK_OK && add_manifest(manifest, marks, backups));
     } else if (err == NK_UNAUTHENTICATED) {
-        *out_done = !archive_origin_matches(label.origin, identity->cluster_id);
+        *out_done = !nk_cluster_id_descends_from(identity->cluster_id, label.origin);
     }
     if (err == NK_UNAUTHENTICATED && !*out_done && !backups->skipped_unauthenticated) {
         backups->skipped_unauthenticated = true;

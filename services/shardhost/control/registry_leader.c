@@ -118,7 +118,11 @@ static enum nk_err adopt_stored_registry(struct host *host, struct system_read *
         nk_cluster_registry_decode(nk_buf_bytes(&read->registry), NK_REGISTRY_COMPLETE, &registry);
     if (err == NK_OK) {
         registry.version.index = read->state.key_version.index;
-        read->state.registry_version = registry.version;
+
+        /* The registry from before a salvage has another cluster ID, and must be overwritten. */
+        bool is_own =
+            memcmp(registry.cluster_id, host->identity.cluster_id, NK_CLUSTER_ID_BYTES) == 0;
+        read->state.registry_version = is_own ? registry.version : (struct nk_registry_version){0};
         if (nk_registry_version_compare(registry.version, membership_version(host)) != 0) {
             /* A store may have received replicas if its decommission was briefly canceled. */
             removal_check_deinit(&host->registry_leader->decommission_check);

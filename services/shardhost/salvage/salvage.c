@@ -14,7 +14,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/codec.h"
-#include "common/base/hash.h"
 #include "common/registry/recovery.h"
 #include "common/registry/registry_file.h"
 #include "proto/binary.h"
@@ -150,13 +149,11 @@ static bool needs_salvage(const struct salvage *salvage)
 
 /* Makes the new store a cluster of its own. The data directory may be an old copy of a node that
  * has gained peers since, and they would adopt the recovery and discard their newer data. Every
- * protocol rejects another cluster ID. The lineage remains, because it identifies the backups. */
+ * protocol rejects another cluster ID. */
 static void replace_cluster_id(struct salvage *salvage)
 {
-    uint8_t *id = salvage->registry.cluster_id;
-    memcpy(salvage->former_cluster_id, id, NK_CLUSTER_ID_BYTES);
-    _Static_assert(NK_CLUSTER_LINEAGE_OFFSET == sizeof(uint64_t), "the lineage must not change");
-    nk_put_u64(id, nk_xxh64(nk_bytes_of(id, NK_CLUSTER_ID_BYTES), salvage->identity.store) | 1);
+    memcpy(salvage->former_cluster_id, salvage->registry.cluster_id, NK_CLUSTER_ID_BYTES);
+    nk_cluster_id_advance(salvage->registry.cluster_id, salvage->identity.store);
 }
 
 /* Issues the registry of a recovery in which the new store is the only survivor. */
@@ -288,7 +285,8 @@ static void stage_command(const struct salvage *salvage, struct raftlog *log, ui
 
 /* Stages a command that keeps the backups in their directory, whose default name is the cluster ID.
  * The command prepends its value to the admin state, so a directory that is already recorded takes
- * priority. */
+ * priority. It also suspends deletion, because the backups may belong to peers that this data
+ * directory does not know. */
 static void stage_backup_directory(const struct salvage *salvage, struct raftlog *log,
                                    uint64_t index)
 {
@@ -297,6 +295,7 @@ static void stage_backup_directory(const struct salvage *salvage, struct raftlog
         nk_binary_of(nk_bytes_of(salvage->former_cluster_id, sizeof salvage->former_cluster_id));
     Norikv__Internal__V1__AdminState state = NORIKV__INTERNAL__V1__ADMIN_STATE__INIT;
     state.ownership = &ownership;
+    state.deletion_suspended = true;
     struct nk_buf value = {0};
     nk_pack(&state.base, &value);
     Norikv__Internal__V1__RestoredRecord record = NORIKV__INTERNAL__V1__RESTORED_RECORD__INIT;

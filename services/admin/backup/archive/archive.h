@@ -208,9 +208,8 @@ NK_MUST_CHECK enum nk_err archive_manifest_put(const struct archive *archive, co
 NK_MUST_CHECK enum nk_err archive_manifest_remove(const struct archive *archive, const char *id,
                                                   struct nk_text *reason);
 
-/* These functions return whether the cluster with the given ID, or a clone of that cluster, made
- * the backup. They compare only the lineage, because a salvage changes the rest of the ID. */
-bool archive_origin_matches(const uint8_t origin[16], const uint8_t cluster_id[16]);
+/* Returns whether the cluster with the given ID, or a clone of that cluster, made the backup. This
+ * includes the backups from before a salvage changed the ID. */
 bool archive_manifest_has_origin(const Norikv__Internal__V1__Manifest *manifest,
                                  const uint8_t cluster_id[16]);
 

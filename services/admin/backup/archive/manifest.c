@@ -381,16 +381,11 @@ enum nk_err archive_manifest_remove(const struct archive *archive, const char *i
                                reason);
 }
 
-bool archive_origin_matches(const uint8_t origin[16], const uint8_t cluster_id[16])
-{
-    const size_t offset = NK_CLUSTER_LINEAGE_OFFSET;
-    return memcmp(origin + offset, cluster_id + offset, 16 - offset) == 0;
-}
-
 bool archive_manifest_has_origin(const Norikv__Internal__V1__Manifest *manifest,
                                  const uint8_t cluster_id[16])
 {
-    return manifest->origin.len == 16 && archive_origin_matches(manifest->origin.data, cluster_id);
+    return manifest->origin.len == 16 &&
+           nk_cluster_id_descends_from(cluster_id, manifest->origin.data);
 }
 
 void archive_manifest_visit(const Norikv__Internal__V1__Manifest *manifest,

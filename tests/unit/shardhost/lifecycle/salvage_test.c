@@ -517,6 +517,26 @@ Test(shardhost_salvage, restarts_the_groups_if_the_other_store_has_been_removed)
     test_host_close(&node);
 }
 
+Test(shardhost_salvage, records_its_registry_even_if_the_file_predates_an_earlier_salvage)
+{
+    struct test_host node;
+    open_with_keys(&node);
+    struct nk_buf old_file = {0};
+    nk_cluster_registry_encode(membership_registry(host_of(&node)), NK_REGISTRY_COMPLETE,
+                               &old_file);
+    for (int i = 0; i < 2; i++) {
+        test_host_kill(&node);
+        cr_assert_eq(nk_registry_file_write(&node.fake.env.fs, nk_buf_bytes(&old_file)), NK_OK);
+        sim_meta_clear(&node.fake.meta);
+        cr_assert_eq(salvage(&node), NK_OK, "%s", report);
+        start(&node);
+        run_for_seconds(&node, 3);
+        cr_expect_gt(membership_version(host_of(&node)).index, 0, "salvage %d: %s", i, report);
+    }
+    nk_buf_deinit(&old_file);
+    test_host_close(&node);
+}
+
 /* A release of 0.10 must find the files that it would have written itself. */
 Test(shardhost_salvage, writes_no_checkpoint_while_the_cluster_version_is_held)
 {

@@ -533,7 +533,7 @@ Test(admin_archive, a_sweep_keeps_the_objects_of_backups_that_it_cannot_authenti
  * byte differs from that of the backups, as it does after a salvage. */
 static void expect_newest(struct fixture *fixture, uint8_t cluster, uint64_t operation, bool fails)
 {
-    const struct admin_identity identity = {.cluster_id = {1, [15] = cluster}, .total_shards = 1};
+    const struct admin_identity identity = {.cluster_id = {2, [15] = cluster}, .total_shards = 1};
     struct newest_backups newest;
     newest_backups_read(&fixture->target, &identity, &newest);
     const char *id = newest.shards[0].id;
