@@ -48,7 +48,7 @@ static const struct command {
     {"recover", "--lost NODES", "recover shards that have lost a majority of their replicas",
      ctl_recover},
     {"accept", "--shards LIST", "keep the contents of closed or diverged shards", ctl_accept},
-    {"release-data", "NODE", "delete the obsolete data of a node", ctl_release_data},
+    {"release-data", "NODE DATA", "delete obsolete data of a node", ctl_release_data},
     {"decommission", "NODE", "move all replicas off a node, and remove it", ctl_decommission},
     {"remove", "NODE", "permanently remove a node from the cluster", ctl_remove},
     {"flush", "SHARD...", "write the memtables of shards to disk", ctl_flush},

@@ -2,6 +2,7 @@
 
 #include <inttypes.h>
 #include <stdio.h>
+#include <string.h>
 
 #include "common/base/units.h"
 
@@ -9,11 +10,12 @@
 #include "common/service/shard_list.h"
 
 static const char help[] =
-    "Usage: norikvctl release-data [OPTION...] NODE\n"
+    "Usage: norikvctl release-data [OPTION...] NODE DATA\n"
     "\n"
-    "Delete all obsolete data that the status command reports for NODE. The data is the directory\n"
-    "data_dir/lost or data_dir/salvaged, or the tables of replicas that are waiting for a\n"
-    "snapshot. Data that was set aside after a divergence is not deleted.\n"
+    "Delete obsolete data that the status command reports for NODE. DATA is \"lost\" or\n"
+    "\"salvaged\" for that directory in data_dir, or \"tables\" for the tables of replicas that "
+    "are\n"
+    "waiting for a snapshot. Data that was set aside after a divergence is not deleted.\n"
     "\n"
     "Except for data_dir/salvaged, a node deletes such data by itself once the other replicas\n"
     "have confirmed that they hold the shard. The data that remains may be the last copy of some\n"
@@ -26,7 +28,7 @@ static const char help[] =
     "rejected; 2 on any other error.\n"
     "\n"
     "Examples:\n"
-    "  norikvctl release-data node2\n";
+    "  norikvctl release-data node2 lost\n";
 
 static void print_json(const Norikv__V1__ReleaseDataResponse *response)
 {
@@ -62,6 +64,23 @@ static void print_text(const Norikv__V1__ReleaseDataResponse *response)
     }
 }
 
+/* Parses the argument DATA. Reports a usage error and returns false if it is unknown. */
+static bool parse_data(struct ctl_admin *command, const char *name,
+                       Norikv__V1__ReleaseDataRequest__Data *out_data)
+{
+    if (strcmp(name, "lost") == 0) {
+        *out_data = NORIKV__V1__RELEASE_DATA_REQUEST__DATA__LOST;
+    } else if (strcmp(name, "salvaged") == 0) {
+        *out_data = NORIKV__V1__RELEASE_DATA_REQUEST__DATA__SALVAGED;
+    } else if (strcmp(name, "tables") == 0) {
+        *out_data = NORIKV__V1__RELEASE_DATA_REQUEST__DATA__TABLES;
+    } else {
+        ctl_admin_usage_error(command, "DATA must be lost, salvaged or tables");
+        return false;
+    }
+    return true;
+}
+
 enum ctl_exit ctl_release_data(int argc, char **argv)
 {
     struct ctl_admin command = {.name = "release-data"};
@@ -70,11 +89,12 @@ enum ctl_exit ctl_release_data(int argc, char **argv)
         CTL_COMMON_OPTIONS(&command.common),
         {"--yes", CTL_OPTION_FLAG, &yes},
     };
-    if (ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 1, 1) &&
+    Norikv__V1__ReleaseDataRequest request = NORIKV__V1__RELEASE_DATA_REQUEST__INIT;
+    if (ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 2, 2) &&
+        parse_data(&command, argv[1], &request.data) &&
         ctl_admin_confirm(&command, yes,
-                          "The node's obsolete data will be deleted, even if it is the last copy "
+                          "The data will be deleted, even if it is the last copy "
                           "of some writes.")) {
-        Norikv__V1__ReleaseDataRequest request = NORIKV__V1__RELEASE_DATA_REQUEST__INIT;
         request.node_id = argv[0];
         const Norikv__V1__ReleaseDataResponse *response = ctl_admin_call(
             &command, "ReleaseData", &request.base, &norikv__v1__release_data_response__descriptor);

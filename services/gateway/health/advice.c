@@ -87,6 +87,21 @@ static bool is_cluster_available(const struct subject *subject)
     return true;
 }
 
+/* Returns whether no shard is unavailable, closed, corrupt or diverged. Old data may otherwise be
+ * the only good copy of a shard. */
+static bool are_shards_intact(const struct subject *subject)
+{
+    for (size_t i = 0; i < subject->list->count; i++) {
+        Norikv__V1__Problem__Code code = subject->list->items[i]->code;
+        if (code == NK_PROBLEM(AWAITING_RESTORE) || code == NK_PROBLEM(RESTORING) ||
+            code == NK_PROBLEM(ONLY_COPY_CORRUPT) || code == NK_PROBLEM(REPLICAS_DIVERGED) ||
+            code == NK_PROBLEM(SHARDS_DIVERGED) || code == NK_PROBLEM(REPLICAS_COMPARING)) {
+            return false;
+        }
+    }
+    return is_cluster_available(subject);
+}
+
 /* clang-format off */
 #define REOPENING_REMEDIES \
     {"To restore a new cluster, including its users and schedules, run", \
@@ -212,12 +227,12 @@ static const struct advice_row rows[] = {
      "some writes",
      {{"Start any node that is down, move that directory to another disk, or enlarge the disk.",
        DO(ENLARGE_DISKS)},
-      {"To delete the directory instead, run", RUN("norikvctl release-data {node}")}}},
+      {"To delete the directory instead, run", RUN("norikvctl release-data {node} lost")}}},
     {NK_PROBLEM(OUTDATED_TABLES_RETAINED), "space",
      "{nodes} needs the {bytes} of its outdated tables for snapshots, but cannot confirm that the "
      "other replicas hold these shards: {shards}",
      {{"Start any node that is down, or enlarge the disk.", DO(ENLARGE_DISKS)},
-      {"To delete the tables instead, run", RUN("norikvctl release-data {node}")}}},
+      {"To delete the tables instead, run", RUN("norikvctl release-data {node} tables")}}},
     {NK_PROBLEM(SNAPSHOTS_NEED_SPACE), "space",
      "{nodes} has too little space for the snapshots ({bytes}) of these shards: {shards}",
      {{"Enlarge its disk, or delete data.", DO(ENLARGE_DISKS)}}},
@@ -266,11 +281,11 @@ static const struct advice_row rows[] = {
     {NK_PROBLEM(LOST_DATA_LEFT), "space",
      "notice: {nodes} {keeps|keep} {bytes} of old data in data_dir/lost",
      {{"It may hold writes that a recovery has lost. If you do not need it, run",
-       RUN("norikvctl release-data {node}")}}},
+       RUN("norikvctl release-data {node} lost"), .applies = are_shards_intact}}},
     {NK_PROBLEM(SALVAGED_DATA_LEFT), "space",
      "notice: {nodes} {keeps|keep} {bytes} of old data in data_dir/salvaged",
      {{"It may hold writes that a recovery has lost. If you do not need it, run",
-       RUN("norikvctl release-data {node}")}}},
+       RUN("norikvctl release-data {node} salvaged"), .applies = are_shards_intact}}},
     {NK_PROBLEM(ZONE_MISSING), "zones",
      "warning: node.zone is not set on {nodes}, so the effect of a zone failure is unknown",
      {{"Set node.zone on every node.", DO(MANUAL)}}},

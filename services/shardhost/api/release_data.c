@@ -7,6 +7,8 @@
 #include "services/shardhost/catchup/snapshot_space.h"
 #include "services/shardhost/lifecycle/lost_data.h"
 
+#define DATA(name) NORIKV__V1__RELEASE_DATA_REQUEST__DATA__##name
+
 struct obsolete_data release_data_list(const struct host *host)
 {
     struct obsolete_data data = {0};
@@ -34,25 +36,26 @@ void release_data_deinit(struct obsolete_data *data)
     nk_buf_deinit(&data->replica_shards);
 }
 
-static void release_listed_data(struct host *host, struct caller caller)
+static void release_listed_data(struct host *host, struct caller caller,
+                                Norikv__V1__ReleaseDataRequest__Data kind)
 {
     struct obsolete_data data = release_data_list(host);
     Norikv__V1__ReleaseDataResponse response = NORIKV__V1__RELEASE_DATA_RESPONSE__INIT;
-    response.lost_bytes = data.lost_bytes;
-    response.lost_shards = (uint32_t *)(void *)data.lost_shards.data;
-    response.n_lost_shards = data.lost_shards.size / sizeof(uint32_t);
-    response.replica_bytes = data.replica_bytes;
-    response.replica_shards = (uint32_t *)(void *)data.replica_shards.data;
-    response.n_replica_shards = data.replica_shards.size / sizeof(uint32_t);
-    response.salvaged_bytes = data.salvaged_bytes;
-    if (data.lost_bytes > 0) {
+    if (kind == DATA(LOST) && data.lost_bytes > 0) {
+        response.lost_bytes = data.lost_bytes;
+        response.lost_shards = (uint32_t *)(void *)data.lost_shards.data;
+        response.n_lost_shards = data.lost_shards.size / sizeof(uint32_t);
         lost_data_force_release(host, LOST_DATA_RESET);
-    }
-    if (data.salvaged_bytes > 0) {
+    } else if (kind == DATA(SALVAGED) && data.salvaged_bytes > 0) {
+        response.salvaged_bytes = data.salvaged_bytes;
         lost_data_force_release(host, LOST_DATA_SALVAGED);
-    }
-    for (size_t i = 0; i < response.n_replica_shards; i++) {
-        snapshot_space_force_release(host->by_shard[response.replica_shards[i]]);
+    } else if (kind == DATA(TABLES)) {
+        response.replica_bytes = data.replica_bytes;
+        response.replica_shards = (uint32_t *)(void *)data.replica_shards.data;
+        response.n_replica_shards = data.replica_shards.size / sizeof(uint32_t);
+        for (size_t i = 0; i < response.n_replica_shards; i++) {
+            snapshot_space_force_release(host->by_shard[response.replica_shards[i]]);
+        }
     }
     replies_add(host->replies, caller, NK_OK, NULL, &response.base);
     release_data_deinit(&data);
@@ -67,7 +70,10 @@ void release_data_serve(struct host *host, struct caller caller,
                                 nk_bytes_of_binary(request->request), &host->decode);
     if (release == NULL) {
         replies_add(host->replies, caller, NK_INVALID, "malformed ReleaseDataRequest", NULL);
+    } else if (release->data < DATA(LOST) || release->data > DATA(TABLES)) {
+        replies_add(host->replies, caller, NK_INVALID, "data must be LOST, SALVAGED or TABLES",
+                    NULL);
     } else if (leader_transfer_require_node(host, caller, release->node_id)) {
-        release_listed_data(host, caller);
+        release_listed_data(host, caller, release->data);
     }
 }

@@ -25,6 +25,6 @@ struct obsolete_data {
 struct obsolete_data release_data_list(const struct host *host);
 void release_data_deinit(struct obsolete_data *data);
 
-/* Handles SHARD_OP_RELEASE_DATA (Admin.ReleaseData), which deletes exactly the listed data. */
+/* Handles SHARD_OP_RELEASE_DATA (Admin.ReleaseData), which deletes the listed data of one kind. */
 void release_data_serve(struct host *host, struct caller caller,
                         const Norikv__Internal__V1__ShardRequest *request);

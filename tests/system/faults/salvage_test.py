@@ -63,9 +63,10 @@ def release(case, node, directory):
                    and node.node_id in problem["nodes"] for problem in problems)
     harness.wait_for(lambda: has_notice() and node.ctl("status").returncode == 0,
                      "a notice in a healthy cluster")
-    case.assertIn("norikvctl release-data", status_of(node))
+    case.assertRegex(status_of(node), rf"norikvctl release-data \S+ {directory}")
+    case.assertIn("no data", node.ctl("release-data", "--yes", node.node_id, "tables").stdout)
     case.assertIn(f"deleting data_dir/{directory}",
-                  node.ctl("release-data", "--yes", node.node_id).stdout)
+                  node.ctl("release-data", "--yes", node.node_id, directory).stdout)
     harness.wait_for(lambda: not (node.data_dir / directory).exists(), "the deletion")
     harness.wait_for(lambda: not has_notice(), "the notice to disappear")
 
@@ -352,11 +353,14 @@ class Clusters(unittest.TestCase):
         cluster.start()
         harness.wait_for(lambda: "accept --shards" in cluster.ctl("recover").stdout, "the advice")
         self.assertNotIn("No backup of this cluster", cluster.ctl("recover").stdout)
+        harness.wait_for(lambda: "data_dir/salvaged" in status_of(node), "the notice")
+        self.assertNotIn("release-data", status_of(node))
         cluster.wait_for_success("accept", "--yes", "--shards", f"0-{SHARDS - 1}")
         after = cluster.back_up()
         backups = cluster.backups()
         self.assertEqual(backups[before]["cluster_id"], backups[after]["cluster_id"])
         self.assertTrue(backups[before]["own"] and backups[after]["own"])
+        self.assertIn("resume-deletion", status_of(node))
 
     def test_all_logs_are_unusable(self):
         """Follows the manual after every node has moved its data to lost/."""

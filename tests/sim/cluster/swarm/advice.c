@@ -192,6 +192,10 @@ static bool run_release_data(struct swarm *swarm, const struct advice *advice)
 {
     Norikv__V1__ReleaseDataRequest request = NORIKV__V1__RELEASE_DATA_REQUEST__INIT;
     request.node_id = node_argument(swarm, advice, "release-data");
+    const char *data = advice->remedy->command[3];
+    request.data = strcmp(data, "lost") == 0     ? NORIKV__V1__RELEASE_DATA_REQUEST__DATA__LOST
+                   : strcmp(data, "tables") == 0 ? NORIKV__V1__RELEASE_DATA_REQUEST__DATA__TABLES
+                                                 : NORIKV__V1__RELEASE_DATA_REQUEST__DATA__SALVAGED;
     return swarm->faults_stopped && send_command(swarm, GATEWAY_OP_RELEASE_DATA, &request.base,
                                                  &norikv__v1__release_data_response__descriptor);
 }
@@ -578,6 +582,9 @@ void advice_await_recovery(struct swarm *swarm)
             swarm_count(swarm, EVENT_ADVICE_RECOVER);
             return;
         }
+
+        /* A diverged leader sends no snapshot, so its shard can lack a quorum until `accept`. */
+        advice_remedy_diverged_shards(swarm);
         if (world->now_us >= deadline_us) {
             sim_fail(world, SIM_CHECK_ADVICE, "status does not recommend a recovery in an outage");
         }

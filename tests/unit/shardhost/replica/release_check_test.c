@@ -103,11 +103,14 @@ static uint64_t reported_bytes(struct test_cluster *cluster)
     return data.lost_bytes + data.replica_bytes;
 }
 
-static void request_release(struct test_cluster *cluster)
+#define DATA(name) NORIKV__V1__RELEASE_DATA_REQUEST__DATA__##name
+
+static void request_release(struct test_cluster *cluster, Norikv__V1__ReleaseDataRequest__Data data)
 {
     Norikv__V1__ReleaseDataRequest request = NORIKV__V1__RELEASE_DATA_REQUEST__INIT;
     char node_id[] = "n2";
     request.node_id = node_id;
+    request.data = data;
     uint64_t id = test_host_send_message(
         &cluster->hosts[2], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RELEASE_DATA, &request.base);
     test_cluster_run(cluster, 10);
@@ -178,7 +181,7 @@ Test(shardhost_release_check, tables_without_evidence_are_released_only_by_an_op
         run_without_filling_disk(&cluster, 20000);
         cr_assert_eq(count_released(&cluster), 0, "case %zu", i);
         cr_expect_geq(reported_bytes(&cluster), SHARD_BYTES / 2, "case %zu", i);
-        request_release(&cluster);
+        request_release(&cluster, DATA(TABLES));
         run_without_filling_disk(&cluster, 5000);
         cr_expect_str_eq(test_cluster_get(&cluster, 2, "last", "stale_ok"), "new", "case %zu", i);
         cr_expect_eq(reported_bytes(&cluster), 0, "case %zu", i);
@@ -192,7 +195,7 @@ Test(shardhost_release_check, a_snapshot_that_cannot_fit_is_not_fetched)
     open_with_outdated_follower(&cluster, 2 * VALUE_COUNT);
     test_cluster_start(&cluster, 2);
     run_without_filling_disk(&cluster, 5000);
-    request_release(&cluster);
+    request_release(&cluster, DATA(TABLES));
     run_without_filling_disk(&cluster, 2000);
     cr_expect_eq(replica_at(&cluster, 2)->snapshot_space.state, SNAPSHOT_SPACE_INSUFFICIENT);
     cr_expect_eq(count_released(&cluster), 0);
@@ -317,7 +320,7 @@ Test(shardhost_release_check, a_reset_store_keeps_data_that_precedes_a_recovery)
     run_with_gossip(&cluster, 20);
     cr_assert_geq(lost_data_bytes(host_at(&cluster, 2), LOST_DATA_RESET), SHARD_BYTES / 2);
     cr_expect_eq(reported_bytes(&cluster), lost_data_bytes(host_at(&cluster, 2), LOST_DATA_RESET));
-    request_release(&cluster);
+    request_release(&cluster, DATA(LOST));
     run_with_gossip(&cluster, 10);
     cr_expect_not(sim_fs_exists(cluster.hosts[2].fake.fs, "lost"));
     cr_expect(replica_at(&cluster, 2) != NULL &&
@@ -389,7 +392,7 @@ Test(shardhost_release_check, an_operator_can_release_lost_data_whose_space_is_n
     run_unverified(&cluster, 3000);
     cr_expect_gt(reported_bytes(&cluster), 0);
     cr_expect_not(lost_data_awaits_operator(host_at(&cluster, 2)));
-    request_release(&cluster);
+    request_release(&cluster, DATA(LOST));
     run_unverified(&cluster, 3000);
     cr_expect_not(has_lost_directory(&cluster));
     test_cluster_close(&cluster);
@@ -404,7 +407,7 @@ Test(shardhost_release_check, lost_data_is_not_released_before_the_shards_are_re
     reset_store(&cluster);
     run_with_gossip(&cluster, 3);
     cr_expect_eq(reported_bytes(&cluster), 0);
-    request_release(&cluster);
+    request_release(&cluster, DATA(LOST));
     run_with_gossip(&cluster, 3);
     cr_expect(has_lost_directory(&cluster));
     test_cluster_close(&cluster);
