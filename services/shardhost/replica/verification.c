@@ -357,8 +357,8 @@ static bool can_lead_rebuild(const struct replica *replica, const struct sample 
     return can_lead;
 }
 
-/* Makes a learner a voter, so that it can lead the rebuild of all other voters. No member is
- * removed, and the learner is current, so the group keeps its data and its quorum. */
+/* Makes a learner a voter, so that it can lead the rebuild of all other voters. The learner
+ * must be receiving entries, because the new quorum may need it. No member is removed. */
 static void promote_kept_learner(struct replica *replica, raft_id id)
 {
     struct raft_configuration group = *raft_current_configuration(replica->raft);
@@ -400,6 +400,11 @@ enum nk_err verification_keep_member(struct replica *replica, const struct raft_
         return NK_BUSY;
     }
     if (!can_lead_rebuild(replica, kept)) {
+        if (!comparison_is_responsive(replica, member)) {
+            *out_message = "the node's replica is a learner that is not receiving entries; check "
+                           "its disk, or choose another node";
+            return NK_CONFLICT;
+        }
         promote_kept_learner(replica, member->id);
         return NK_BUSY;
     }
