@@ -95,7 +95,8 @@ static bool are_shards_intact(const struct subject *subject)
         Norikv__V1__Problem__Code code = subject->list->items[i]->code;
         if (code == NK_PROBLEM(AWAITING_RESTORE) || code == NK_PROBLEM(RESTORING) ||
             code == NK_PROBLEM(ONLY_COPY_CORRUPT) || code == NK_PROBLEM(REPLICAS_DIVERGED) ||
-            code == NK_PROBLEM(SHARDS_DIVERGED) || code == NK_PROBLEM(REPLICAS_COMPARING)) {
+            code == NK_PROBLEM(SHARDS_DIVERGED) || code == NK_PROBLEM(REPLICAS_COMPARING) ||
+            code == NK_PROBLEM(REPLICAS_REBUILDING) || code == NK_PROBLEM(REPLICAS_CORRUPT)) {
             return false;
         }
     }
@@ -300,8 +301,8 @@ static const struct advice_row rows[] = {
     {NK_PROBLEM(BACKUP_TARGET_HUNG), "backup", "warning: the target is not responding",
      {{"Check the server or the file system that stores the backups.", DO(MANUAL)}}},
     {NK_PROBLEM(BACKUP_DELETION_SUSPENDED), "backup",
-     "warning: deletion is suspended, because a second writer was detected or a recovery "
-     "restarted the system shard",
+     "warning: deletion is suspended, because a second writer was detected, or a recovery or "
+     "salvage restarted the system shard",
      {{"Follow \"Resume deletion\" in the manual, and then run",
        RUN("norikvctl backup resume-deletion")}}},
 

@@ -615,6 +615,8 @@ static void report_single_node(const struct salvage *salvage, struct nk_buf *out
     nk_buf_printf(out,
                   "The node has a new cluster ID. If any role runs separately, stop it, delete "
                   "meta/ROLE/data.mdb in its data_dir, and start it again.\n");
+    nk_buf_printf(out,
+                  "Backups are not deleted until you run \"norikvctl backup resume-deletion\".\n");
     nk_buf_printf(out, "Start the node%s.\n",
                   closed > 0 ? ", and run \"norikvctl recover\" to see how to reopen each shard"
                              : "");

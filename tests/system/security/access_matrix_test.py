@@ -109,7 +109,7 @@ GRPC = (
     ("Admin/SetIdempotencyTtl", ADMINS, {}),
     ("Admin/ReleaseClusterVersion", ADMINS, {}),
     ("Admin/Recover", ADMINS, {"lost_nodes": ["none"]}),
-    ("Admin/ReleaseData", ADMINS, NODE),
+    ("Admin/ReleaseData", ADMINS, {**NODE, "data": 1}),
     ("Admin/AcceptShard", ADMINS, {"shard": 999}),
     ("Admin/ListReplicaRecords", ADMINS, {"shard": 999}),
     ("Admin/DeleteBackup", ADMINS, BACKUP),
