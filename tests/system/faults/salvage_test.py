@@ -56,17 +56,24 @@ def status_of(node):
 
 
 def release(case, node, directory):
-    """Deletes a directory with the command that status prints for it."""
+    """Deletes a directory with the command that status prints for it. A node offers the directory
+    while its gossip view shows full replication, and that view converges after the health does."""
     def has_notice():
         problems = json.loads(node.ctl("status", "--json").stdout)["problems"]
         return any(problem["code"] == f"{directory.upper()}_DATA_LEFT"
                    and node.node_id in problem["nodes"] for problem in problems)
-    harness.wait_for(lambda: has_notice() and node.ctl("status").returncode == 0,
-                     "a notice in a healthy cluster")
-    case.assertRegex(status_of(node), rf"norikvctl release-data \S+ {directory}")
-    case.assertIn("no data", node.ctl("release-data", "--yes", node.node_id, "tables").stdout)
-    case.assertIn(f"deleting data_dir/{directory}",
-                  node.ctl("release-data", "--yes", node.node_id, directory).stdout)
+
+    def is_recommended():
+        status = node.ctl("status")
+        return (status.returncode == 0
+                and re.search(rf"norikvctl release-data \S+ {directory}", status.stdout))
+
+    def release_data(data):
+        return node.ctl("release-data", "--yes", node.node_id, data).stdout
+    harness.wait_for(lambda: has_notice() and is_recommended(), "a notice in a healthy cluster")
+    case.assertIn("no data", release_data("tables"))
+    harness.wait_for(lambda: f"deleting data_dir/{directory}" in release_data(directory),
+                     "the node to offer the directory")
     harness.wait_for(lambda: not (node.data_dir / directory).exists(), "the deletion")
     harness.wait_for(lambda: not has_notice(), "the notice to disappear")
 
