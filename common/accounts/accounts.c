@@ -263,7 +263,7 @@ static void update_wait_links(struct nk_account *account, bool is_waiting)
     }
 }
 
-/* Ends the wait of a charge, and sets its output. */
+/* Sets the output size of a charge, and stops it from waiting for memory. */
 static void set_output(struct nk_charge *charge, size_t bytes)
 {
     struct nk_account *account = charge->account;

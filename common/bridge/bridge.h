@@ -29,7 +29,7 @@ struct nk_bridge;
 enum nk_connection_need {
     NK_CONNECTION_NEEDS_NOTHING,
 
-    /* A request has arrived in part. The connection stalls and times out without input. */
+    /* A request is incomplete. The connection times out if no more input arrives. */
     NK_CONNECTION_NEEDS_INPUT,
 
     /* Closing the connection would lose no work. It counts as stalled after

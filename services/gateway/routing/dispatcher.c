@@ -128,7 +128,7 @@ static struct gateway_entry *entry_of(struct nk_rpc_request *request)
     return NK_CONTAINER_OF(request, struct gateway_entry, rpc);
 }
 
-/* Returns the client's request, of which the entry may be a part. */
+/* Returns the client's request that contains the entry. */
 static struct gateway_request *client_request_of(const struct gateway_entry *entry)
 {
     return entry->internal != NULL && entry->internal->parent != NULL ? entry->internal->parent
