@@ -159,41 +159,47 @@ class KeyValue(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., version: _Optional[_Union[Version, _Mapping]] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
 
 class MultiWatchRequest(_message.Message):
-    __slots__ = ["cancel", "create", "watch_id"]
+    __slots__ = ["cancel", "create", "wait_for_lock", "watch_id"]
     CANCEL_FIELD_NUMBER: _ClassVar[int]
     CREATE_FIELD_NUMBER: _ClassVar[int]
+    WAIT_FOR_LOCK_FIELD_NUMBER: _ClassVar[int]
     WATCH_ID_FIELD_NUMBER: _ClassVar[int]
     cancel: WatchCancel
     create: WatchRequest
+    wait_for_lock: WaitForLockRequest
     watch_id: int
-    def __init__(self, watch_id: _Optional[int] = ..., create: _Optional[_Union[WatchRequest, _Mapping]] = ..., cancel: _Optional[_Union[WatchCancel, _Mapping]] = ...) -> None: ...
+    def __init__(self, watch_id: _Optional[int] = ..., create: _Optional[_Union[WatchRequest, _Mapping]] = ..., cancel: _Optional[_Union[WatchCancel, _Mapping]] = ..., wait_for_lock: _Optional[_Union[WaitForLockRequest, _Mapping]] = ...) -> None: ...
 
 class MultiWatchResponse(_message.Message):
-    __slots__ = ["end", "response", "watch_id"]
+    __slots__ = ["end", "lock", "response", "watch_id"]
     END_FIELD_NUMBER: _ClassVar[int]
+    LOCK_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_FIELD_NUMBER: _ClassVar[int]
     WATCH_ID_FIELD_NUMBER: _ClassVar[int]
     end: WatchEnd
+    lock: WaitForLockResponse
     response: WatchResponse
     watch_id: int
-    def __init__(self, watch_id: _Optional[int] = ..., response: _Optional[_Union[WatchResponse, _Mapping]] = ..., end: _Optional[_Union[WatchEnd, _Mapping]] = ...) -> None: ...
+    def __init__(self, watch_id: _Optional[int] = ..., response: _Optional[_Union[WatchResponse, _Mapping]] = ..., end: _Optional[_Union[WatchEnd, _Mapping]] = ..., lock: _Optional[_Union[WaitForLockResponse, _Mapping]] = ...) -> None: ...
 
 class Op(_message.Message):
-    __slots__ = ["check", "delete", "get", "increment", "put"]
+    __slots__ = ["check", "delete", "get", "increment", "put", "touch"]
     CHECK_FIELD_NUMBER: _ClassVar[int]
     DELETE_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
     INCREMENT_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
+    TOUCH_FIELD_NUMBER: _ClassVar[int]
     check: CheckRequest
     delete: DeleteRequest
     get: GetRequest
     increment: IncrementRequest
     put: PutRequest
-    def __init__(self, get: _Optional[_Union[GetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., increment: _Optional[_Union[IncrementRequest, _Mapping]] = ..., check: _Optional[_Union[CheckRequest, _Mapping]] = ...) -> None: ...
+    touch: TouchRequest
+    def __init__(self, get: _Optional[_Union[GetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., increment: _Optional[_Union[IncrementRequest, _Mapping]] = ..., check: _Optional[_Union[CheckRequest, _Mapping]] = ..., touch: _Optional[_Union[TouchRequest, _Mapping]] = ...) -> None: ...
 
 class OpResult(_message.Message):
-    __slots__ = ["check", "code", "current_version", "delete", "get", "increment", "message", "put"]
+    __slots__ = ["check", "code", "current_version", "delete", "get", "increment", "message", "put", "touch"]
     CHECK_FIELD_NUMBER: _ClassVar[int]
     CODE_FIELD_NUMBER: _ClassVar[int]
     CURRENT_VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -202,6 +208,7 @@ class OpResult(_message.Message):
     INCREMENT_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
+    TOUCH_FIELD_NUMBER: _ClassVar[int]
     check: CheckResponse
     code: int
     current_version: Version
@@ -210,7 +217,68 @@ class OpResult(_message.Message):
     increment: IncrementResponse
     message: str
     put: PutResponse
-    def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., increment: _Optional[_Union[IncrementResponse, _Mapping]] = ..., check: _Optional[_Union[CheckResponse, _Mapping]] = ..., current_version: _Optional[_Union[Version, _Mapping]] = ...) -> None: ...
+    touch: TouchResponse
+    def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., increment: _Optional[_Union[IncrementResponse, _Mapping]] = ..., check: _Optional[_Union[CheckResponse, _Mapping]] = ..., touch: _Optional[_Union[TouchResponse, _Mapping]] = ..., current_version: _Optional[_Union[Version, _Mapping]] = ...) -> None: ...
+
+class PipelineCall(_message.Message):
+    __slots__ = ["delete", "get", "id", "increment", "put", "timeout_ms", "touch", "txn"]
+    DELETE_FIELD_NUMBER: _ClassVar[int]
+    GET_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    INCREMENT_FIELD_NUMBER: _ClassVar[int]
+    PUT_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    TOUCH_FIELD_NUMBER: _ClassVar[int]
+    TXN_FIELD_NUMBER: _ClassVar[int]
+    delete: DeleteRequest
+    get: GetRequest
+    id: int
+    increment: IncrementRequest
+    put: PutRequest
+    timeout_ms: int
+    touch: TouchRequest
+    txn: TxnRequest
+    def __init__(self, id: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., increment: _Optional[_Union[IncrementRequest, _Mapping]] = ..., touch: _Optional[_Union[TouchRequest, _Mapping]] = ..., txn: _Optional[_Union[TxnRequest, _Mapping]] = ...) -> None: ...
+
+class PipelineError(_message.Message):
+    __slots__ = ["code", "message"]
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    code: int
+    message: str
+    def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ...) -> None: ...
+
+class PipelineRequest(_message.Message):
+    __slots__ = ["calls"]
+    CALLS_FIELD_NUMBER: _ClassVar[int]
+    calls: _containers.RepeatedCompositeFieldContainer[PipelineCall]
+    def __init__(self, calls: _Optional[_Iterable[_Union[PipelineCall, _Mapping]]] = ...) -> None: ...
+
+class PipelineResponse(_message.Message):
+    __slots__ = ["results"]
+    RESULTS_FIELD_NUMBER: _ClassVar[int]
+    results: _containers.RepeatedCompositeFieldContainer[PipelineResult]
+    def __init__(self, results: _Optional[_Iterable[_Union[PipelineResult, _Mapping]]] = ...) -> None: ...
+
+class PipelineResult(_message.Message):
+    __slots__ = ["delete", "error", "get", "id", "increment", "put", "touch", "txn"]
+    DELETE_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    GET_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    INCREMENT_FIELD_NUMBER: _ClassVar[int]
+    PUT_FIELD_NUMBER: _ClassVar[int]
+    TOUCH_FIELD_NUMBER: _ClassVar[int]
+    TXN_FIELD_NUMBER: _ClassVar[int]
+    delete: DeleteResponse
+    error: PipelineError
+    get: GetResponse
+    id: int
+    increment: IncrementResponse
+    put: PutResponse
+    touch: TouchResponse
+    txn: TxnResponse
+    def __init__(self, id: _Optional[int] = ..., error: _Optional[_Union[PipelineError, _Mapping]] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., increment: _Optional[_Union[IncrementResponse, _Mapping]] = ..., touch: _Optional[_Union[TouchResponse, _Mapping]] = ..., txn: _Optional[_Union[TxnResponse, _Mapping]] = ...) -> None: ...
 
 class PutRequest(_message.Message):
     __slots__ = ["idempotency_key", "if_match", "keep_ttl", "key", "retry_until_ms", "ttl_ms", "value"]
@@ -246,11 +314,12 @@ class PutResponse(_message.Message):
     def __init__(self, version: _Optional[_Union[Version, _Mapping]] = ..., meta: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class ScanRequest(_message.Message):
-    __slots__ = ["consistency", "keys_only", "limit", "page_token", "range", "reverse", "segment", "total_segments"]
+    __slots__ = ["consistency", "keys_only", "limit", "page_token", "prefer_snapshot", "range", "reverse", "segment", "total_segments"]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     KEYS_ONLY_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    PREFER_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     RANGE_FIELD_NUMBER: _ClassVar[int]
     REVERSE_FIELD_NUMBER: _ClassVar[int]
     SEGMENT_FIELD_NUMBER: _ClassVar[int]
@@ -259,19 +328,42 @@ class ScanRequest(_message.Message):
     keys_only: bool
     limit: int
     page_token: bytes
+    prefer_snapshot: bool
     range: KeyRange
     reverse: bool
     segment: int
     total_segments: int
-    def __init__(self, range: _Optional[_Union[KeyRange, _Mapping]] = ..., limit: _Optional[int] = ..., page_token: _Optional[bytes] = ..., reverse: bool = ..., keys_only: bool = ..., consistency: _Optional[str] = ..., segment: _Optional[int] = ..., total_segments: _Optional[int] = ...) -> None: ...
+    def __init__(self, range: _Optional[_Union[KeyRange, _Mapping]] = ..., limit: _Optional[int] = ..., page_token: _Optional[bytes] = ..., reverse: bool = ..., keys_only: bool = ..., consistency: _Optional[str] = ..., segment: _Optional[int] = ..., total_segments: _Optional[int] = ..., prefer_snapshot: bool = ...) -> None: ...
 
 class ScanResponse(_message.Message):
-    __slots__ = ["items", "next_page_token"]
+    __slots__ = ["is_snapshot", "items", "next_page_token"]
+    IS_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     ITEMS_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    is_snapshot: bool
     items: _containers.RepeatedCompositeFieldContainer[KeyValue]
     next_page_token: bytes
-    def __init__(self, items: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., next_page_token: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, items: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., next_page_token: _Optional[bytes] = ..., is_snapshot: bool = ...) -> None: ...
+
+class TouchRequest(_message.Message):
+    __slots__ = ["idempotency_key", "if_match", "key", "retry_until_ms", "ttl_ms"]
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _ClassVar[int]
+    IF_MATCH_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    RETRY_UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    idempotency_key: str
+    if_match: Version
+    key: bytes
+    retry_until_ms: int
+    ttl_ms: int
+    def __init__(self, key: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., idempotency_key: _Optional[str] = ..., if_match: _Optional[_Union[Version, _Mapping]] = ..., retry_until_ms: _Optional[int] = ...) -> None: ...
+
+class TouchResponse(_message.Message):
+    __slots__ = ["version"]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    version: Version
+    def __init__(self, version: _Optional[_Union[Version, _Mapping]] = ...) -> None: ...
 
 class TxnRequest(_message.Message):
     __slots__ = ["idempotency_key", "ops", "retry_until_ms"]
