@@ -13,7 +13,7 @@ nk_library(gateway LAYER 8
     auth/audit_action.c auth/authorizer.c auth/users.c
     request/range.c request/rate_limit.c request/scan_query.c
     request/token.c
-    request/operations.c request/status.c request/watch_response.c
+    request/operations.c request/pipeline_calls.c request/status.c request/watch_response.c
     request/deadlines.c request/op_list.c request/txn.c request/validation.c
   DEPS nk_accounts nk_secret nk_rpc nk_view nk_bus nk_registry nk_service nk_proto nk_config nk_observe nk_env
     placement nk_base)

@@ -78,7 +78,6 @@
 #define ROUTES_QUIET_US           NK_US_PER_SEC
 
 #define RATE_LIMIT_TEXT           "this user has exceeded limits.user_requests_per_s; retry later"
-#define STOPPING_TEXT             "the gateway is shutting down; use another gateway"
 
 struct gateway {
     /* The context is constant after init. */
@@ -95,8 +94,10 @@ struct gateway {
     /* The time of the gRPC port's last heartbeat, or 0 if there has been no heartbeat. */
     _Atomic uint64_t port_heartbeat_us;
 
-    /* The value of `authorized_generation` at the end of the last tick. */
+    /* Copies of the event loop's state. The first is `authorized_generation` at the end of the last
+     * tick. */
     _Atomic uint64_t permissions_generation;
+    _Atomic uint32_t cluster_version;
 
     /* The remaining fields belong to the event loop thread unless noted otherwise. */
     uint64_t released_count;
@@ -229,6 +230,11 @@ bool gateway_has_users(const struct gateway *gateway)
     return gateway->context.secret != NULL;
 }
 
+uint32_t gateway_cluster_version(const struct gateway *gateway)
+{
+    return atomic_load(&gateway->cluster_version);
+}
+
 bool gateway_identify(struct gateway *gateway, struct gateway_caller *caller)
 {
     gateway_authorizer_attribute(gateway->authorizer, caller);
@@ -285,6 +291,12 @@ void gateway_wake(struct gateway *gateway)
 void gateway_count_rejection(struct gateway *gateway, enum gateway_op op)
 {
     gateway_metrics_count_status(&gateway->metrics, op, NK_BUSY);
+}
+
+void gateway_count_pipelined(struct gateway *gateway, size_t call_count)
+{
+    nk_counter_add(&gateway->metrics.pipeline_messages, 1);
+    nk_counter_add(&gateway->metrics.pipeline_calls, call_count);
 }
 
 void gateway_cancel(struct gateway *gateway, struct gateway_request *request)
@@ -792,6 +804,9 @@ static void apply_cluster_state(struct gateway *gateway)
     gateway_dispatcher_update_cluster(gateway->dispatcher, cluster, now_us(gateway));
     cluster_watches_publish(gateway->cluster_watches, cluster);
     publish_processes(gateway, cluster);
+    if (nk_cluster_version(cluster) != 0) {
+        atomic_store(&gateway->cluster_version, nk_cluster_version(cluster));
+    }
     health_monitor_update_bootstrap(gateway->monitor, cluster);
     nk_gauge_set(&gateway->metrics.epoch, (int64_t)nk_cluster_epoch(cluster));
 
@@ -976,7 +991,7 @@ static enum nk_err reject_stopping_watch(struct gateway_watch *watch)
     if (watch->kind == GATEWAY_WATCH_KEYS) {
         return key_watches_reject_stopping(watch);
     }
-    (void)snprintf(watch->text, sizeof watch->text, STOPPING_TEXT);
+    (void)snprintf(watch->text, sizeof watch->text, GATEWAY_STOPPING_TEXT);
     return NK_INTERRUPTED;
 }
 
@@ -1289,7 +1304,7 @@ static void release_watch(struct gateway *gateway, struct gateway_watch *watch, 
 
 static void terminate_all_watches(struct gateway *gateway)
 {
-    lock_waits_stop(gateway->lock_waits, STOPPING_TEXT);
+    lock_waits_stop(gateway->lock_waits, GATEWAY_STOPPING_TEXT);
     key_watches_stop(gateway->key_watches);
     NK_LIST_FOR_EACH_SAFE (struct gateway_watch, stream, &gateway->heartbeat_streams, link) {
         terminate_watch(gateway, stream, reject_stopping_watch(stream));

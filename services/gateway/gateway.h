@@ -25,6 +25,9 @@ const char *gateway_http_address(const struct gateway *gateway);
 /* Returns whether the cluster can have users, which requires a cluster secret. Thread-safe. */
 bool gateway_has_users(const struct gateway *gateway);
 
+/* Returns the last known cluster version, or 0 if it has never been known. Thread-safe. */
+uint32_t gateway_cluster_version(const struct gateway *gateway);
+
 /* Verifies the caller's credentials and sets caller->user. Later checks of the same caller do not
  * repeat the verification. The user is unknown while the user list is loading, and if the
  * credentials are invalid, which is not audited. Then assigns caller->account, unless it is NULL,
@@ -67,6 +70,9 @@ void gateway_wake(struct gateway *gateway);
 
 /* Adds a request that the budget has rejected to the request metrics. Thread-safe. */
 void gateway_count_rejection(struct gateway *gateway, enum gateway_op op);
+
+/* Adds a message of a Pipeline stream to the metrics. Thread-safe. */
+void gateway_count_pipelined(struct gateway *gateway, size_t call_count);
 
 /* Cancels a submitted request. `done` receives NK_CANCELLED unless the request has already
  * completed. Call this function at most once, from any thread. It may run concurrently with `done`,

@@ -92,6 +92,12 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
                         "Total number of requests that were rejected because they were unlikely to "
                         "complete before their deadlines.",
                         &metrics->deadline_rejections);
+    nk_registry_counter(registry, "gateway_pipeline_messages_total",
+                        "Total number of messages received on Pipeline streams.",
+                        &metrics->pipeline_messages);
+    nk_registry_counter(registry, "gateway_pipeline_calls_total",
+                        "Total number of calls received on Pipeline streams.",
+                        &metrics->pipeline_calls);
     nk_registry_gauge(registry, "gateway_heartbeat_streams", "Number of open Heartbeat streams.",
                       &metrics->heartbeat_streams);
     nk_registry_gauge(

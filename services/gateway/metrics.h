@@ -44,6 +44,8 @@ struct gateway_metrics {
     struct nk_gauge shardhosts;
     struct nk_counter rate_limited;
     struct nk_counter deadline_rejections;
+    struct nk_counter pipeline_messages;
+    struct nk_counter pipeline_calls;
 
     /* Counts received frames that were dropped as invalid. */
     struct nk_counter invalid_frames;

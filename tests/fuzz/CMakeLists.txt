@@ -39,6 +39,7 @@ nk_fuzz(import SOURCES ${PROJECT_SOURCE_DIR}/services/ctl/lines.c
 nk_fuzz(lsm SOURCES ../unit/shardhost/engine/lsm/history.c ../unit/shardhost/engine/lsm/model.c DEPS lsm sim_fs)
 nk_fuzz(manifest DEPS lsm_inspect lsm sim_fs)
 nk_fuzz(metrics DEPS nk_observe)
+nk_fuzz(pipeline DEPS gateway nk_proto)
 nk_fuzz(raftlog DEPS raftlog sim_fs)
 nk_fuzz(registry DEPS nk_registry nk_service)
 nk_fuzz(request DEPS gateway kv nk_proto)

@@ -230,6 +230,12 @@ grpc_byte_buffer *frontend_copy_to_buffer(struct nk_bytes bytes)
     return buffer;
 }
 
+uint64_t frontend_deadline_after(uint64_t now_us, uint64_t timeout_us)
+{
+    return now_us + timeout_us -
+           nk_min_u64(timeout_us / DEADLINE_MARGIN_DIVISOR, DEADLINE_MARGIN_US_MAX);
+}
+
 uint64_t frontend_deadline_us(const struct frontend_call *call)
 {
     gpr_timespec deadline = call->details.deadline;
@@ -241,8 +247,8 @@ uint64_t frontend_deadline_us(const struct frontend_call *call)
     uint64_t remaining_us = remaining.tv_sec < 0 ? 0
                                                  : (uint64_t)remaining.tv_sec * NK_US_PER_SEC +
                                                        (uint64_t)remaining.tv_nsec / 1000;
-    uint64_t margin_us = nk_min_u64(remaining_us / DEADLINE_MARGIN_DIVISOR, DEADLINE_MARGIN_US_MAX);
-    return nk_mono_us(&call->worker->frontend->options.clock) + remaining_us - margin_us;
+    return frontend_deadline_after(nk_mono_us(&call->worker->frontend->options.clock),
+                                   remaining_us);
 }
 
 /* ---- The end of a call ---- */
@@ -274,6 +280,23 @@ void frontend_call_reply(struct frontend_call *call, grpc_byte_buffer *message, 
     frontend_batch_receive_close(&batch, &call->canceled);
     frontend_batch_start(&batch, call->grpc, &call->tag);
     grpc_slice_unref(details);
+}
+
+bool frontend_call_authorize(struct frontend_call *call)
+{
+    struct gateway *gateway = call->worker->frontend->gateway;
+    if (gateway_must_wait(gateway, &call->caller)) {
+        return true;
+    }
+    char memory[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    enum nk_err err = gateway_authorize(gateway, &call->caller, GATEWAY_PERMISSION_VIEW,
+                                        (struct nk_bytes){0}, &text);
+    if (err != NK_OK) {
+        frontend_call_reply(call, NULL, err, memory);
+    }
+    return err == NK_OK;
 }
 
 void frontend_call_count_rejection(const struct frontend_call *call)
@@ -321,7 +344,7 @@ static void cancel_call(struct frontend_call *call, enum nk_err err, const char 
 {
     if (call->may_have_effect) {
         err = NK_TIMEOUT;
-        text = "COMMIT_TIMEOUT: the gateway canceled the call; the request may have been applied";
+        text = GATEWAY_CANCELED_WRITE_TEXT;
     }
     call->state = FRONTEND_CALL_CANCELED;
     set_canceled_bytes(call, call->unsent_bytes);

@@ -47,7 +47,7 @@ struct frontend_method {
     /* The operation of a unary method of Kv or Admin. */
     enum gateway_op op;
 
-    /* The kind of the watches of a streaming Kv method. */
+    /* The kind of the watch of a streaming Kv method that has only one. */
     enum gateway_watch_kind watch_kind;
 
     /* gRPC provides the :authority header only for methods that are not registered, so this method
@@ -55,7 +55,10 @@ struct frontend_method {
     bool needs_authority;
 };
 
-#define FRONTEND_METHODS_MAX ((size_t)GATEWAY_OP_END + 9)
+#define FRONTEND_METHODS_MAX          ((size_t)GATEWAY_OP_END + 10)
+
+/* The maximum number of concurrent calls per connection. Clients queue additional calls. */
+#define FRONTEND_CONNECTION_CALLS_MAX 1024
 
 /* A method of one worker's server. */
 struct frontend_endpoint {
@@ -76,9 +79,18 @@ struct frontend_unary {
 
     /* The number of calls whose response has not been sent completely. */
     size_t open_count;
+};
 
-    /* Whether the event loop has to be woken at the end of the iteration. */
-    bool has_requests;
+/* The state of pipeline.c for one worker. */
+struct frontend_pipelines {
+    /* The pipelined calls that have completed, and those that the budget has reclaimed. Any thread
+     * may add a call. */
+    struct nk_mpsc completed;
+    struct nk_reclaim_queue reclaimed;
+
+    /* All streams, and those that may have to start a gRPC operation. */
+    struct nk_list streams;
+    struct nk_list changed;
 };
 
 /* A worker passes through these states in order. worker.c describes the transitions. */
@@ -140,7 +152,11 @@ struct frontend_worker {
     /* The number of calls that gRPC has delivered, together with their single message if they have
      * one. */
     uint64_t arrived_count;
+
+    /* Whether the event loop has to be woken at the end of the iteration. */
+    bool has_requests;
     struct frontend_unary unary;
+    struct frontend_pipelines pipelines;
     struct nk_list health_watches;
 
     /* The admitted calls that have not finished, and the generation at which their credentials were
@@ -240,7 +256,7 @@ struct frontend_call {
     /* Set while a send is in progress or the request has not arrived. Any thread may write it. */
     _Atomic bool is_waiting;
 
-    /* The size of the response of a unary call while it is being sent. */
+    /* The size of the responses of a unary call or a pipeline that have not been sent. */
     size_t unsent_bytes;
 
     /* Set once the call may have changed data, after which it must not fail as an overload. */
@@ -285,6 +301,10 @@ void frontend_call_drop_message(struct frontend_call *call);
 void frontend_call_reply(struct frontend_call *call, grpc_byte_buffer *message, enum nk_err err,
                          const char *text);
 
+/* Returns true unless the credentials of a streaming call are invalid. In that case, replies with
+ * the error and frees the call, so that its client does not have to send a request to find out. */
+bool frontend_call_authorize(struct frontend_call *call);
+
 /* Counts the call as rejected, which closes a connection that does not back off. */
 void frontend_call_count_rejection(const struct frontend_call *call);
 
@@ -309,13 +329,17 @@ static inline struct nk_bytes frontend_bytes_of(const grpc_slice *slice)
 /* Copies `bytes` into a new gRPC buffer. May be called on any thread. */
 grpc_byte_buffer *frontend_copy_to_buffer(struct nk_bytes bytes);
 
-/* Converts the client's deadline to nk_mono_us time, minus a margin for delivering the response.
- * Returns UINT64_MAX if there is no deadline. */
+/* Returns the gateway's deadline for a client's timeout, which leaves a margin for delivering the
+ * response. */
+uint64_t frontend_deadline_after(uint64_t now_us, uint64_t timeout_us);
+
+/* Returns that deadline for a call as nk_mono_us time, or UINT64_MAX if there is no deadline. */
 uint64_t frontend_deadline_us(const struct frontend_call *call);
 
 /* ---- Method handlers ---- */
 
 extern const struct frontend_handler frontend_unary_handler;
+extern const struct frontend_handler frontend_pipeline_handler;
 extern const struct frontend_handler frontend_watch_handler;
 extern const struct frontend_handler frontend_multi_watch_handler;
 extern const struct frontend_handler frontend_cluster_watch_handler;
@@ -325,6 +349,19 @@ extern const struct frontend_handler frontend_reflection_handler;
 
 /* Passes up to `count_max` queued responses to gRPC. Returns true if more responses remain. */
 bool frontend_unary_send_responses(struct frontend_worker *worker, size_t count_max);
+
+void frontend_pipelines_init(struct frontend_worker *worker);
+
+/* Passes the results of the completed calls to gRPC, and cancels the reclaimed calls. Call it in
+ * each iteration. */
+void frontend_pipelines_send_results(struct frontend_worker *worker);
+
+/* Stops counting the calls in progress toward the backpressure of their streams. Call it every
+ * NK_BRIDGE_CHECK_US. */
+void frontend_pipelines_check(struct frontend_worker *worker);
+
+/* Makes every stream end after the results of its calls. The caller must wake the worker. */
+void frontend_pipelines_stop(struct frontend_worker *worker);
 
 /* Notifies the health watches if the serving status has changed. */
 void frontend_health_poll(struct frontend_worker *worker);

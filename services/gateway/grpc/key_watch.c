@@ -27,7 +27,7 @@ static void start_watch(struct frontend_call *base)
 {
     struct watch_call *call = NK_CONTAINER_OF(base, struct watch_call, base);
     watch_call_start(call, false);
-    watch_call_add(call, 0, base->message);
+    watch_call_add(call, 0, base->method->watch_kind, base->message);
     frontend_call_drop_message(base);
     watch_call_release(call);
 }
@@ -40,6 +40,15 @@ const struct frontend_handler frontend_watch_handler = {
 
 /* ---- MultiWatch ---- */
 
+static void add_watch(struct request_reader *reader, uint64_t id, enum gateway_watch_kind kind,
+                      const ProtobufCMessage *request)
+{
+    struct nk_buf packed = {0};
+    nk_pack(request, &packed);
+    watch_call_add(&reader->call, id, kind, nk_buf_bytes(&packed));
+    nk_buf_deinit(&packed);
+}
+
 static void execute_request(struct request_reader *reader,
                             const Norikv__V1__MultiWatchRequest *request)
 {
@@ -47,14 +56,13 @@ static void execute_request(struct request_reader *reader,
         watch_call_fail(&reader->call, NK_INVALID,
                         "the request is not a valid norikv.v1.MultiWatchRequest");
     } else if (request->action_case == NORIKV__V1__MULTI_WATCH_REQUEST__ACTION_CREATE) {
-        struct nk_buf packed = {0};
-        nk_pack(&request->create->base, &packed);
-        watch_call_add(&reader->call, request->watch_id, nk_buf_bytes(&packed));
-        nk_buf_deinit(&packed);
+        add_watch(reader, request->watch_id, GATEWAY_WATCH_KEYS, &request->create->base);
+    } else if (request->action_case == NORIKV__V1__MULTI_WATCH_REQUEST__ACTION_WAIT_FOR_LOCK) {
+        add_watch(reader, request->watch_id, GATEWAY_WATCH_LOCK, &request->wait_for_lock->base);
     } else if (request->action_case == NORIKV__V1__MULTI_WATCH_REQUEST__ACTION_CANCEL) {
         watch_call_cancel(&reader->call, request->watch_id);
     } else {
-        watch_call_fail(&reader->call, NK_INVALID, "the request has neither create nor cancel");
+        watch_call_fail(&reader->call, NK_INVALID, "the request has no action");
     }
 }
 
@@ -80,23 +88,12 @@ static void request_received(struct frontend_tag *tag, bool ok)
     frontend_receive_message(base->grpc, &reader->payload, &reader->received_tag);
 }
 
-/* Each watch is authorized when it is created. The call is authorized too, so that a client without
- * valid credentials receives its error at once. */
 static void start_multi_watch(struct frontend_call *base)
 {
-    struct request_reader *reader = NK_CONTAINER_OF(base, struct request_reader, call.base);
-    struct gateway *gateway = base->worker->frontend->gateway;
-    if (!gateway_must_wait(gateway, &base->caller)) {
-        char memory[GATEWAY_TEXT_BYTES_MAX];
-        struct nk_text text;
-        nk_text_init(&text, memory, sizeof memory);
-        enum nk_err err = gateway_authorize(gateway, &base->caller, GATEWAY_PERMISSION_VIEW,
-                                            (struct nk_bytes){0}, &text);
-        if (err != NK_OK) {
-            frontend_call_reply(base, NULL, err, memory);
-            return;
-        }
+    if (!frontend_call_authorize(base)) {
+        return;
     }
+    struct request_reader *reader = NK_CONTAINER_OF(base, struct request_reader, call.base);
     watch_call_start(&reader->call, true);
     reader->received_tag.event = request_received;
     frontend_receive_message(base->grpc, &reader->payload, &reader->received_tag);

@@ -8,9 +8,6 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 
-/* The maximum number of concurrent calls per connection. Clients queue additional calls. */
-#define CONNECTION_STREAMS_MAX  1024
-
 #define METADATA_BYTES_MAX      (16 * (int)NK_KIB)
 
 /* Without an adaptive window, gRPC would accept only frames of up to 16 KiB. */
@@ -40,14 +37,14 @@
 /* The streaming methods and the standard gRPC services. The unary methods of NoriKV come
  * from the operation table. */
 static const struct frontend_method methods[] = {
+    {"/norikv.v1.Kv/Pipeline", &frontend_pipeline_handler, .prefetch_count = PREFETCH_FEW},
     {"/norikv.v1.Kv/Watch", &frontend_watch_handler, PREFETCH_MANY,
      .watch_kind = GATEWAY_WATCH_KEYS},
     {"/norikv.v1.Kv/WaitForLock", &frontend_watch_handler, PREFETCH_FEW,
      .watch_kind = GATEWAY_WATCH_LOCK},
     {"/norikv.v1.Kv/Heartbeat", &frontend_watch_handler, PREFETCH_FEW,
      .watch_kind = GATEWAY_WATCH_HEARTBEAT},
-    {"/norikv.v1.Kv/MultiWatch", &frontend_multi_watch_handler, PREFETCH_FEW,
-     .watch_kind = GATEWAY_WATCH_KEYS},
+    {"/norikv.v1.Kv/MultiWatch", &frontend_multi_watch_handler, .prefetch_count = PREFETCH_FEW},
     {"/norikv.v1.Meta/WatchCluster", &frontend_cluster_watch_handler, PREFETCH_FEW,
      .needs_authority = true},
     {"/grpc.health.v1.Health/Check", &frontend_health_check_handler,
@@ -71,7 +68,7 @@ static grpc_server *create_server(const struct gateway_grpc_options *options)
     } settings[] = {
         {GRPC_ARG_MAX_RECEIVE_MESSAGE_LENGTH, (int)options->request_bytes_max},
         {GRPC_ARG_MAX_METADATA_SIZE, METADATA_BYTES_MAX},
-        {GRPC_ARG_MAX_CONCURRENT_STREAMS, CONNECTION_STREAMS_MAX},
+        {GRPC_ARG_MAX_CONCURRENT_STREAMS, FRONTEND_CONNECTION_CALLS_MAX},
         {GRPC_COMPRESSION_CHANNEL_ENABLED_ALGORITHMS_BITSET, IDENTITY_ONLY},
         {GRPC_ARG_KEEPALIVE_TIME_MS, KEEPALIVE_TIME_MS},
         {GRPC_ARG_KEEPALIVE_TIMEOUT_MS, KEEPALIVE_TIMEOUT_MS},

@@ -161,7 +161,7 @@ static void start_unary_call(struct frontend_call *base)
     call->pending = 2;
     worker->unary.open_count++;
     frontend_receive_close(base->grpc, &call->canceled, &call->closed_tag);
-    worker->unary.has_requests |= gateway_enqueue(worker->frontend->gateway, request);
+    worker->has_requests |= gateway_enqueue(worker->frontend->gateway, request);
 }
 
 const struct frontend_handler frontend_unary_handler = {

@@ -19,6 +19,7 @@
 /* The field numbers of norikv.v1.MultiWatchResponse. */
 #define FIELD_WATCH_ID 1
 #define FIELD_RESPONSE 2
+#define FIELD_LOCK     4
 
 struct response {
     struct nk_list link;
@@ -73,8 +74,9 @@ static struct response *new_watch_response(struct key_watch *watch, struct nk_by
     size_t header_size = 0;
     if (watch->call->is_multiplexed) {
         header_size = wire_put_header(header, FIELD_WATCH_ID, WIRE_VARINT, watch->id);
-        header_size += wire_put_header(header + header_size, FIELD_RESPONSE, WIRE_BYTES,
-                                       start.size + body->size);
+        uint32_t field = watch->base.kind == GATEWAY_WATCH_LOCK ? FIELD_LOCK : FIELD_RESPONSE;
+        header_size +=
+            wire_put_header(header + header_size, field, WIRE_BYTES, start.size + body->size);
     }
     struct response *response = new_response(header_size + start.size);
     memcpy(GRPC_SLICE_START_PTR(response->prefix), header, header_size);
@@ -363,7 +365,7 @@ static void watch_closed(struct gateway_watch *base, enum nk_err err)
 
     /* Only key watches have last responses for which a shutdown must wait. At shutdown, one status
      * replaces the endings of all watches of a multiplexed call. */
-    if (base->kind != GATEWAY_WATCH_KEYS) {
+    if (base->kind != GATEWAY_WATCH_KEYS && !call->is_multiplexed) {
         finish_call(call, err, text);
     } else if (!call->is_multiplexed ||
                (err == NK_INTERRUPTED && atomic_load(&call->base.worker->frontend->stopping))) {
@@ -409,7 +411,8 @@ void watch_call_start(struct watch_call *call, bool is_multiplexed)
     flush_and_unlock(call);
 }
 
-void watch_call_add(struct watch_call *call, uint64_t id, struct nk_bytes request)
+void watch_call_add(struct watch_call *call, uint64_t id, enum gateway_watch_kind kind,
+                    struct nk_bytes request)
 {
     uint64_t key = id ^ call->id_salt;
     lock_call(call);
@@ -421,7 +424,7 @@ void watch_call_add(struct watch_call *call, uint64_t id, struct nk_bytes reques
         if (request.size > 0) {
             memcpy(watch->request, request.data, request.size);
         }
-        watch->base.kind = call->base.method->watch_kind;
+        watch->base.kind = kind;
         watch->base.message = nk_bytes_of(watch->request, request.size);
         watch->base.deadline_us = call->deadline_us;
         watch->base.caller = call->base.caller;

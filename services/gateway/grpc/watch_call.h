@@ -69,7 +69,8 @@ struct watch_call {
 void watch_call_start(struct watch_call *call, bool is_multiplexed);
 
 /* Opens a watch with a copy of the packed request. Fails the call if `id` is in use. */
-void watch_call_add(struct watch_call *call, uint64_t id, struct nk_bytes request);
+void watch_call_add(struct watch_call *call, uint64_t id, enum gateway_watch_kind kind,
+                    struct nk_bytes request);
 
 /* Cancels a watch of a multiplexed call. An unknown ID is ignored, because the watch may have ended
  * while the request was in transit. */

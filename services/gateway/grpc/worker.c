@@ -100,6 +100,7 @@ void frontend_worker_init(struct frontend_worker *worker, struct gateway_grpc *f
     /* The server holds the first reference. */
     atomic_init(&worker->ref_count, 1);
     nk_mpsc_init(&worker->unary.responses);
+    frontend_pipelines_init(worker);
     nk_list_init(&worker->health_watches);
     nk_list_init(&worker->calls);
     nk_poller_wake(&worker->poller);
@@ -137,6 +138,7 @@ static uint64_t run_periodic_tasks(struct frontend_worker *worker, uint64_t now_
         atomic_store(&worker->heartbeat_us, now_us);
         nk_bridge_check_stalls(worker->bridge, now_us);
         frontend_check_calls(worker, now_us);
+        frontend_pipelines_check(worker);
         if (owns_listener(worker) && nk_listener_check(&frontend->listener) &&
             are_workers_running(frontend, now_us)) {
             gateway_record_port_heartbeat(frontend->gateway);
@@ -178,6 +180,7 @@ static uint64_t advance_shutdown(struct frontend_worker *worker, uint64_t now_us
          * with CANCELLED, which clients do not retry. */
         worker->connections.is_stopping = true;
         nk_bridge_stop(worker->bridge);
+        frontend_pipelines_stop(worker);
         enter_state(worker, FRONTEND_WORKER_AWAITING_PARTIAL_CALLS,
                     now_us + PARTIAL_CALL_TIMEOUT_US);
         break;
@@ -195,8 +198,9 @@ static uint64_t advance_shutdown(struct frontend_worker *worker, uint64_t now_us
         }
         break;
     case FRONTEND_WORKER_SENDING_LAST_RESPONSES:
-        if (has_timed_out || (worker->unary.open_count == 0 &&
-                              atomic_load(&worker->draining_watch_call_count) == 0)) {
+        if (has_timed_out ||
+            (worker->unary.open_count == 0 && nk_list_empty(&worker->pipelines.streams) &&
+             atomic_load(&worker->draining_watch_call_count) == 0)) {
             grpc_server_cancel_all_calls(worker->server);
             enter_state(worker, FRONTEND_WORKER_FLUSHING, now_us + FLUSH_TIMEOUT_US);
         }
@@ -251,6 +255,7 @@ static size_t handle_completions(struct frontend_worker *worker)
  * sockets. */
 static size_t transfer_data(struct frontend_worker *worker)
 {
+    frontend_pipelines_send_results(worker);
     while (frontend_unary_send_responses(worker, RESPONSES_PER_BRIDGE)) {
         (void)nk_poller_dispatch(&worker->poller);
     }
@@ -302,8 +307,8 @@ void frontend_worker_iterate(struct frontend_worker *worker)
     serve_connections(worker);
     uint64_t now_us = nk_mono_us(&worker->frontend->options.clock);
     uint64_t next_us = now_us + worker->recheck_us;
-    if (worker->unary.has_requests) {
-        worker->unary.has_requests = false;
+    if (worker->has_requests) {
+        worker->has_requests = false;
         gateway_wake(worker->frontend->gateway);
     }
     next_us = nk_min_u64(next_us, run_periodic_tasks(worker, now_us));

@@ -33,6 +33,11 @@
 #define GATEWAY_RECLAIMED_TEXT                                                                     \
     "the gateway needed the memory, or the client had stalled; retry later"
 
+/* The status message of a write that the gateway has canceled, and of work during a shutdown. */
+#define GATEWAY_CANCELED_WRITE_TEXT                                                                \
+    "COMMIT_TIMEOUT: the gateway canceled the call; the request may have been applied"
+#define GATEWAY_STOPPING_TEXT "the gateway is shutting down; use another gateway"
+
 enum gateway_credential_kind {
     GATEWAY_CREDENTIAL_UNVERIFIED = 0,
     GATEWAY_CREDENTIAL_ROOT,

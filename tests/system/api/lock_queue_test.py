@@ -5,6 +5,7 @@ import concurrent.futures
 import contextlib
 import http.client
 import json
+import queue
 import threading
 
 import grpc
@@ -79,6 +80,29 @@ class LockQueues(backups.Test):
         with self.assertRaises(grpc.RpcError) as raised:
             next(open_stream(cluster.client(), "WaitForLock", kv.WaitForLockRequest()))
         self.assertEqual(raised.exception.code(), grpc.StatusCode.INVALID_ARGUMENT)
+
+    def test_waits_share_a_multi_watch_stream_and_end_separately(self):
+        cluster = self.start_cluster(1, 2)
+        cluster.call("put", key=KEY)
+        requests = queue.Queue()
+        self.addCleanup(requests.put, None)
+        stream = open_stream(cluster.client(), "MultiWatch", iter(requests.get, None))
+
+        def expect(watch_id, state):
+            self.assertEqual(next(stream),
+                             kv.MultiWatchResponse(watch_id=watch_id, lock={"state": state}))
+        for watch_id in (1, 2):
+            requests.put(kv.MultiWatchRequest(watch_id=watch_id, wait_for_lock={"key": KEY}))
+            expect(watch_id, State.QUEUED)
+        requests.put(kv.MultiWatchRequest(watch_id=3, wait_for_lock={}))
+        self.assertEqual(next(stream).end.code, grpc.StatusCode.INVALID_ARGUMENT.value[0])
+        requests.put(kv.MultiWatchRequest(watch_id=1, cancel={}))
+        self.assertEqual(next(stream).end.code, grpc.StatusCode.CANCELLED.value[0])
+        cluster.call("delete", key=KEY)
+        expect(2, State.TURN)
+        self.assertEqual(cluster.nodes[0].stop(), 0)
+        with self.assertRaisesRegex(grpc.RpcError, "(?s)UNAVAILABLE.*shutting down"):
+            list(stream)
 
     def test_a_restore_that_removes_the_key_wakes_the_oldest_waiter(self):
         cluster = self.start_cluster(1, 1)

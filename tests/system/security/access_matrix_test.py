@@ -72,9 +72,12 @@ GRPC = (
     *((method, admitted, {"ops": [operation]})
       for method in ("Kv/Batch", "Kv/Txn") for admitted, operation in OPERATIONS),
     ("Kv/Txn", READERS, {"ops": [{"check": {**KEY, "if_match": {"term": 1, "index": 1}}}]}),
+    *(("Kv/Pipeline", admitted, {"calls": [operation]}) for admitted, operation in OPERATIONS),
+    ("Kv/Pipeline", WRITERS, {"calls": [{"txn": {"ops": [{"put": PUT}]}}]}),
     ("Kv/Scan", READERS, {"range": {"prefix": b"k"}}),
     ("Kv/Scan", ADMINS, {}),
     ("Kv/Watch", READERS, KEY),
+    ("Kv/MultiWatch", READER_WRITERS, {"wait_for_lock": KEY}),
     ("Kv/MultiWatch", READERS, {"create": KEY}),
     ("Kv/WaitForLock", READER_WRITERS, KEY),
     ("Kv/Heartbeat", VIEWERS, {"interval_ms": 60_000}),
@@ -228,6 +231,8 @@ class Caller:
         stream = self.start_grpc(name, fields)
         try:
             response = next(stream)
+            if name == "Kv/Pipeline":
+                return outcome_of(CODES[next(stream).results[0].error.code])
         except grpc.RpcError as error:
             return outcome_of(error.code().name)
         finally:
@@ -342,9 +347,11 @@ class Matrix(UsersTest):
 
     def open_streams(self, caller, role):
         """Opens every kind of stream that requires a permission and admits the role. Returns the
-        gRPC streams by method name, and the HTTP response."""
+        gRPC streams by method name, and the HTTP response. A half-closed pipeline does not stay
+        open, so budget_test.py tests its revocation."""
         streams = {name: caller.start_grpc(name, fields) for name, admitted, fields in GRPC
-                   if METHODS[name].name in STREAMING and admitted != EVERYONE and role in admitted}
+                   if METHODS[name].name in STREAMING - {"Pipeline"} and admitted != EVERYONE
+                   and role in admitted}
         for name, stream in streams.items():
             response = next(stream)
             self.assertFalse(name == "Kv/MultiWatch" and response.HasField("end"), response)

@@ -84,6 +84,9 @@ class Connection:
     def watch(self):
         return self.start("Kv/Watch", **KEY)
 
+    def pipeline(self):
+        return clients.Pipeline(self.case, self.client, self.options["metadata"])
+
 
 class BudgetTest(UsersTest):
     def start_with_users(self, *flags, wrapper=()):
@@ -289,6 +292,37 @@ class Limits(BudgetTest):
         self.assertEqual(keys["OK"] - stored, set())
         self.assertEqual(keys[OVERLOADED] & stored, set())
 
+    def test_a_forwarded_write_of_a_pipeline_never_fails_with_overloaded(self):
+        self.start_with_users(*SMALL_MEMORY)
+        greedy, other = (self.connect(name).pipeline() for name in ("greedy", "other"))
+        numbers = itertools.count()
+
+        def start_puts(pipeline):
+            """Returns the keys by ID. The invalid call fails at once, after the puts."""
+            keys = [f"put/{number}" for number in itertools.islice(numbers, 100)]
+            ids = pipeline.send(*({"put": {"key": key.encode(), "value": bytes(8000),
+                                           "idempotency_key": key}, "timeout_ms": 600_000}
+                                  for key in keys))
+            pipeline.run({})
+            return dict(zip(ids, map(str.encode, keys)))
+
+        puts = {}
+        with self.node.paused("shardhost"):
+            while not self.metric("budget_rejected_total"):
+                self.assertLess(len(puts), 3000, "no put was rejected")
+                puts |= start_puts(greedy)
+            other_puts = start_puts(other)
+        self.assertEqual({result.error.message for result in other.wait(other_puts)}, {""})
+
+        keys = collections.defaultdict(set)
+        for result in greedy.wait(puts):
+            keys[result.error.message.split(":")[0]].add(puts[result.id])
+        self.assertEqual(set(keys), {"", "OVERLOADED", "COMMIT_TIMEOUT"})
+        stored = {item.key for item in self.root.call("Kv/Scan", range={"prefix": b"put/"},
+                                                      keys_only=True, limit=10000).items}
+        self.assertEqual(keys[""] - stored, set())
+        self.assertEqual(keys["OVERLOADED"] & stored, set())
+
     def test_calls_wait_for_the_user_list_during_a_flood_without_credentials(self):
         self.start_with_users(*SMALL_MEMORY, *settings(limits__request_timeout_ms=60000))
         with self.node.paused("shardhost"):
@@ -381,6 +415,12 @@ class Revocation(BudgetTest):
             next(removed)
         self.root.call("Kv/Delete", **KEY)
         self.assertIn(kv.WaitForLockResponse(state="TURN"), other)
+
+    def test_a_pipeline_ends_with_its_credentials(self):
+        removed, other = (self.connect(name).pipeline() for name in ("greedy", "other"))
+        self.root.call("Admin/RemoveUser", name="greedy")
+        self.assertEqual(removed.call.code(), grpc.StatusCode.UNAUTHENTICATED)
+        self.assertTrue(other.run({"get": KEY})[0].HasField("get"))
 
     def test_a_multi_watch_without_watches_ends_with_its_credentials(self):
         def open_stream(name):
@@ -522,6 +562,21 @@ class Charges(unittest.TestCase):
         gets = http2.set_window(0) + http2.for_streams(
             10, lambda stream: http2.call(stream, http2.GET, http2.message(b"\x0a\1k")))
         self.check(40, lambda: self.send_frames(gets).wait_for_headers(10))
+
+    def test_unread_pipeline_results(self):
+        self.start()
+        self.assertEqual(self.node.request("PUT", "k", bytes(4000))[0], 200)
+        request = kv.PipelineRequest(calls=[{"get": {"key": b"k"}}] * 200).SerializeToString()
+        frames = http2.set_window(0) + http2.call(1, "/norikv.v1.Kv/Pipeline",
+                                                  http2.message(request), end=False)
+        totals = itertools.count(200, 200)
+
+        def add_pipeline():
+            total = next(totals)
+            self.send_frames(frames)
+            harness.wait_for(lambda: self.node.metric("kv_requests_total", "gateway",
+                                                      operation="get") == total, f"{total} gets")
+        self.check(40, add_pipeline)
 
     def test_unread_http_responses(self):
         self.start()

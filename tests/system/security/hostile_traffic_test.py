@@ -47,6 +47,7 @@ class Victim:
         case.addCleanup(self.http.close)
         self.keys = [f"v/{number}" for number in range(KEY_COUNT)]
         timeout_s = float(SECONDS) + 4 * harness.TIMEOUT_S
+        self.pipeline = clients.Pipeline(case, self.client, timeout_s=timeout_s)
         self.watches = {key: [watcher.watch(timeout=timeout_s, key=key.encode())
                               for _ in range(WATCH_CALLS)] for key in self.keys}
         self.multi_watch = watcher.method("Kv", "MultiWatch")(
@@ -70,12 +71,14 @@ class Victim:
         self.case.assertEqual(list(itertools.islice(values, count)), [value] * count)
 
     def run_round(self):
-        """Writes the next key, and reads it over gRPC, an old and a new HTTP connection."""
+        """Writes the next key, and reads it over gRPC, a pipeline, and two HTTP connections."""
         started = time.monotonic()
         key, value = self.keys[self.rounds % KEY_COUNT], b"%d" % self.rounds
         self.client.put(key=key.encode(), value=value, timeout=harness.TIMEOUT_S)
         self.case.assertEqual(self.client.get(key=key.encode(), timeout=harness.TIMEOUT_S).value,
                               value)
+        result, = self.pipeline.run({"get": {"key": key.encode()}})
+        self.case.assertEqual(result.get.value, value, result.error)
         headers = bearer(TOKENS["victim"])
         self.http.request("GET", f"/kv/{key}", headers=headers)
         self.case.assertEqual(self.http.getresponse().read(), value)

@@ -46,7 +46,7 @@ CLIENT_HELLO = h2.client_hello()
 
 KV = "/norikv.v1.Kv/"
 PATHS = (*(KV + name for name in ("Put", "Get", "Batch", "Scan", "Watch", "MultiWatch",
-                                  "WaitForLock", "Heartbeat")),
+                                  "WaitForLock", "Heartbeat", "Pipeline")),
          h2.WATCH, h2.HEALTH_WATCH, h2.REFLECTION, "/grpc.health.v1.Health/Check", "/none")
 UNKNOWN_TYPE = 0xAA
 
@@ -133,6 +133,7 @@ class Client:
             (KV + "Get", key, 1),
             (KV + "Put", field(1, b"h/hot") + field(2, self.rng.randbytes(200)), 1),
             (KV + "Batch", field(1, field(1, key)) * self.rng.choice((3, 50)), 1),
+            (KV + "Pipeline", field(1, field(3, key)) * self.rng.choice((3, 50)), 3),
             (KV + "Scan", field(1, prefix), 1),
             (KV + "Watch", field(2, prefix) + send_initial_state, 1),
             (KV + "WaitForLock", key, 1), (KV + "Heartbeat", b"", 1), (h2.WATCH, b"", 1),
@@ -239,6 +240,17 @@ def unread_watches(client):
         frames += h2.frame(h2.DATA, 0, 1, h2.message(watch_id + create))
     put = h2.message(field(1, b"h/hot") + field(2, client.rng.randbytes(2000)))
     client.send(frames + client.call(3, h2.PUT, put))
+
+
+@attack(10)
+def unread_pipelines(client):
+    rng = client.rng
+    client.start_http2(rng.choice((0, h2.WINDOW_BYTES_MAX)))
+    call = field(1, rng.choice((field(3, field(1, client.random_key())), b"",
+                                field(4, field(1, b"h/hot") + field(2, rng.randbytes(8))))))
+    data = h2.message(call * rng.choice((1, 100, 1000))) * rng.choice((1, 3))
+    client.send(h2.for_streams(rng.choice((1, 5)), lambda stream: client.call(
+        stream, KV + "Pipeline", data, end=False)))
 
 
 @attack(8)

@@ -195,6 +195,26 @@ class Connection:
             {stream for kind, _, stream, _ in self.frames if kind == HEADERS}),
             f"the headers of {count} responses", interval_s=POLL_INTERVAL_S)
 
+    def read_messages(self, stream, count):
+        """Opens the flow control windows, and returns the first `count` messages of a stream."""
+        increment = struct.pack(">I", 1 << 30)
+        self.send(frame(WINDOW_UPDATE, 0, 0, increment)
+                  + frame(WINDOW_UPDATE, 0, stream, increment))
+        data, messages, frame_count = bytearray(), [], 0
+
+        def has_all_messages():
+            nonlocal frame_count
+            self.pump()
+            data.extend(b"".join(body for kind, _, each, body in self.frames[frame_count:]
+                                 if (kind, each) == (DATA, stream)))
+            frame_count = len(self.frames)
+            while len(data) >= (end := 5 + int.from_bytes(data[1:5], "big")):
+                messages.append(bytes(data[5:end]))
+                del data[:end]
+            return len(messages) >= count
+        harness.wait_for(has_all_messages, f"{count} messages", interval_s=POLL_INTERVAL_S)
+        return messages[:count]
+
     def sync(self):
         """Waits for a PING acknowledgment, which shows that the server has read all prior data."""
         self.send(frame(PING, 0, 0, b"settled?"))
