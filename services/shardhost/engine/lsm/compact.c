@@ -340,8 +340,7 @@ static enum nk_err merge_record(struct lsm_subcompaction *sub, struct nk_bytes k
         if (lsm_key_is_ephemeral(sub->compaction->options, key) || !key_may_exist_below(sub, key)) {
             return NK_OK;
         }
-        entry->tombstone = true;
-        entry->expire_at_ms = 0;
+        *entry = (struct lsm_entry){.sequence = entry->sequence, .tombstone = true};
         value.size = 0;
     }
     return put_record(sub, key, entry, value);

@@ -7,9 +7,10 @@
 
 #define TAG_TOMBSTONE 1
 #define TAG_EXPIRES   2
-#define TAG_KNOWN     (TAG_TOMBSTONE | TAG_EXPIRES)
+#define TAG_ORIGIN    4
+#define TAG_KNOWN     (TAG_TOMBSTONE | TAG_EXPIRES | TAG_ORIGIN)
 
-static_assert(LSM_ENTRY_BYTES_MAX == 1 + 3 * NK_VARINT_BYTES_MAX, "tag and three varints");
+static_assert(LSM_ENTRY_BYTES_MAX == 1 + 5 * NK_VARINT_BYTES_MAX, "tag and five varints");
 
 void lsm_key_separator(struct nk_bytes last, struct nk_bytes next, struct nk_buf *out)
 {
@@ -33,11 +34,16 @@ size_t lsm_entry_encode(const struct lsm_entry *entry, uint8_t *out)
 {
     size_t size = 0;
     out[size++] = (uint8_t)((entry->tombstone ? TAG_TOMBSTONE : 0) |
-                            (entry->expire_at_ms != 0 ? TAG_EXPIRES : 0));
+                            (entry->expire_at_ms != 0 ? TAG_EXPIRES : 0) |
+                            (entry->origin.index != 0 ? TAG_ORIGIN : 0));
     size += nk_put_varint(out + size, entry->sequence.term);
     size += nk_put_varint(out + size, entry->sequence.index);
     if (entry->expire_at_ms != 0) {
         size += nk_put_varint(out + size, entry->expire_at_ms);
+    }
+    if (entry->origin.index != 0) {
+        size += nk_put_varint(out + size, entry->origin.term);
+        size += nk_put_varint(out + size, entry->origin.index);
     }
     return size;
 }
@@ -57,6 +63,13 @@ enum nk_err lsm_entry_decode(struct nk_bytes payload, struct lsm_entry *out_entr
         entry.expire_at_ms = lsm_read_varint(&reader);
     }
     entry.tombstone = (tag & TAG_TOMBSTONE) != 0;
+    if ((tag & TAG_ORIGIN) != 0) {
+        entry.origin.term = lsm_read_varint(&reader);
+        entry.origin.index = lsm_read_varint(&reader);
+        if (entry.origin.index == 0 || entry.tombstone) {
+            return NK_CORRUPT;
+        }
+    }
     if (reader.failed || (tag & ~TAG_KNOWN) != 0) {
         return NK_CORRUPT;
     }

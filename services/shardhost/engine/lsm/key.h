@@ -9,8 +9,8 @@
 
 #define LSM_KEY_BYTES_MAX   (NK_KEY_BYTES_MAX + 1)
 
-/* The maximum encoded size of the tag, term, index and expiry time. */
-#define LSM_ENTRY_BYTES_MAX ((size_t)31)
+/* The maximum encoded size of the tag, sequence, expiry time and origin. */
+#define LSM_ENTRY_BYTES_MAX ((size_t)51)
 
 /* Reads a varint like nk_read_varint, with a fast path for one- and two-byte values. */
 static inline uint64_t lsm_read_varint(struct nk_reader *reader)
@@ -58,6 +58,7 @@ size_t lsm_entry_encode(const struct lsm_entry *entry, uint8_t *out);
 static inline bool lsm_entry_equal(const struct lsm_entry *a, const struct lsm_entry *b)
 {
     return a->sequence.term == b->sequence.term && a->sequence.index == b->sequence.index &&
+           a->origin.term == b->origin.term && a->origin.index == b->origin.index &&
            a->expire_at_ms == b->expire_at_ms && a->tombstone == b->tombstone;
 }
 

@@ -201,6 +201,11 @@ struct lsm_record {
     struct nk_bytes value;
     struct lsm_sequence sequence;
 
+    /* If the record repeats the value of an older record, the position at which that value was
+     * first written. Otherwise, and for a tombstone, it is {0,0}. It does not affect the order of
+     * records. Version 0.10.0 cannot read a table in which a record has an origin. */
+    struct lsm_sequence origin;
+
     /* The log time at which the record expires (see lsm_commit), or 0 if it never expires. */
     uint64_t expire_at_ms;
 
@@ -368,12 +373,19 @@ uint64_t lsm_engine_write_wait_us(struct lsm_engine *engine, size_t pending_byte
 
 /* ---- Reading ---- */
 
-/* The metadata of a record. */
+/* The metadata of a record. See struct lsm_record for the fields. */
 struct lsm_entry {
     struct lsm_sequence sequence;
+    struct lsm_sequence origin;
     uint64_t expire_at_ms;
     bool tombstone;
 };
+
+/* Returns the position at which the value of a record was first written. */
+static inline struct lsm_sequence lsm_entry_version(const struct lsm_entry *entry)
+{
+    return entry->origin.index != 0 ? entry->origin : entry->sequence;
+}
 
 enum lsm_reach {
     /* Use only memtables and cached blocks, and return NK_WOULD_BLOCK if the lookup needs the

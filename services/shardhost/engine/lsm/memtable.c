@@ -79,9 +79,10 @@ struct lsm_memtable_node {
     uint32_t value_size;
     uint16_t key_size;
     uint8_t height;
-    uint8_t tombstone;
+    bool tombstone : 1;
+    bool has_origin : 1;
 
-    /* The key, followed by the value. */
+    /* The key, the value and, if `has_origin` is set, an unaligned struct lsm_sequence. */
     uint8_t bytes[];
 };
 
@@ -178,8 +179,11 @@ static struct lsm_entry entry_of(const struct lsm_memtable_node *node)
     struct lsm_entry entry = {
         .sequence = {node->term, node->index},
         .expire_at_ms = node->expire_at_ms,
-        .tombstone = node->tombstone != 0,
+        .tombstone = node->tombstone,
     };
+    if (node->has_origin) {
+        memcpy(&entry.origin, node->bytes + node->key_size + node->value_size, sizeof entry.origin);
+    }
     return entry;
 }
 
@@ -651,7 +655,7 @@ static int64_t key_count_delta(const struct lsm_memtable *memtable, const struct
     if (next == NULL || next->key_size != record->key.size) {
         return record->tombstone ? -1 : 1;
     }
-    bool was_live = next->tombstone == 0;
+    bool was_live = !next->tombstone;
     return (record->tombstone ? 0 : 1) - (was_live ? 1 : 0);
 }
 
@@ -672,7 +676,9 @@ void lsm_memtable_add(struct lsm_memtable *memtable, const struct lsm_record *re
 
     memtable->totals.keys_added += key_count_delta(memtable, &splices[0], record);
     uint32_t ref = 0;
-    size_t node_bytes = sizeof(struct lsm_memtable_node) + record->key.size + record->value.size;
+    bool has_origin = record->origin.index != 0;
+    size_t node_bytes = sizeof(struct lsm_memtable_node) + record->key.size + record->value.size +
+                        (has_origin ? sizeof record->origin : 0);
     struct lsm_memtable_node *node = allocate_node(memtable, height, node_bytes, &ref);
     node->index = record->sequence.index;
     node->term = record->sequence.term;
@@ -681,9 +687,14 @@ void lsm_memtable_add(struct lsm_memtable *memtable, const struct lsm_record *re
     node->key_size = (uint16_t)record->key.size;
     node->height = (uint8_t)height;
     node->tombstone = record->tombstone;
+    node->has_origin = has_origin;
     memcpy(node->bytes, record->key.data, record->key.size);
     if (record->value.size > 0) {
         memcpy(node->bytes + record->key.size, record->value.data, record->value.size);
+    }
+    if (has_origin) {
+        memcpy(node->bytes + record->key.size + record->value.size, &record->origin,
+               sizeof record->origin);
     }
     for (size_t level = 0; level < height; level++) {
         atomic_store_explicit(link_of(node, level), link_to_successor(memtable, &splices[level]),

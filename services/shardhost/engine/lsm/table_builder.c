@@ -56,6 +56,7 @@ struct lsm_table_builder {
     /* The uncompressed size of the ephemeral records in the current data block. */
     size_t block_ephemeral_bytes;
     uint64_t time_ms;
+    bool has_origins;
     struct lsm_table_meta meta;
 };
 
@@ -159,6 +160,7 @@ static void count_record(struct lsm_table_builder *builder, const struct lsm_ent
     meta->index_max = nk_max_u64(meta->index_max, index);
     meta->record_count++;
     meta->tombstone_count += entry->tombstone;
+    builder->has_origins |= entry->origin.index != 0;
     if (entry->expire_at_ms != 0 && !entry->tombstone) {
         uint64_t expire = entry->expire_at_ms;
         bool first = meta->expire_count == 0;
@@ -290,7 +292,7 @@ static enum nk_err put_properties_and_footer(struct lsm_table_builder *builder, 
     }
     footer.file_size = builder->written + builder->output.size + LSM_FOOTER_BYTES;
     footer.start = footer.file_size - LSM_FOOTER_BYTES;
-    footer.version = LSM_TABLE_VERSION;
+    footer.version = builder->has_origins ? LSM_TABLE_VERSION : LSM_TABLE_VERSION_PLAIN;
     footer.digest = builder->meta.digest;
     builder->meta.size_bytes = footer.file_size;
     lsm_footer_encode(&footer, nk_buf_extend(&builder->output, LSM_FOOTER_BYTES));

@@ -113,7 +113,7 @@ void lsm_footer_encode(const struct lsm_footer *footer, uint8_t out[LSM_FOOTER_B
     }
     nk_put_u64(out + FOOTER_FILE_SIZE_AT, footer->file_size);
     nk_put_u32(out + FOOTER_DIGEST_AT, footer->digest);
-    nk_put_u32(out + FOOTER_VERSION_AT, LSM_TABLE_VERSION);
+    nk_put_u32(out + FOOTER_VERSION_AT, footer->version);
     nk_put_u32(out + FOOTER_CRC_AT, nk_crc32c(nk_bytes_of(out, FOOTER_CRC_AT)));
     nk_put_u64(out + FOOTER_MAGIC_AT, LSM_TABLE_MAGIC);
 }

@@ -7,12 +7,15 @@
 #include "services/shardhost/engine/lsm/table.h"
 
 #define LSM_TABLE_MAGIC           UINT64_C(0x31656C6261744B4E) /* "NKtable1" */
-#define LSM_TABLE_VERSION         UINT32_C(3)
+#define LSM_TABLE_VERSION         UINT32_C(4)
 #define LSM_TABLE_VERSION_MIN     UINT32_C(2)
 #define LSM_FOOTER_BYTES          ((size_t)76)
 #define LSM_TRAILER_BYTES         ((size_t)9)
 #define LSM_HANDLE_BYTES_MAX      (2 * NK_VARINT_BYTES_MAX)
 #define LSM_INDEX_VALUE_BYTES_MAX (LSM_HANDLE_BYTES_MAX + LSM_ENTRY_BYTES_MAX)
+
+/* The version of a table in which no record has an origin. Release 0.10.0 can read it. */
+#define LSM_TABLE_VERSION_PLAIN   UINT32_C(3)
 
 /* The target size of a data or index block. */
 #define LSM_BLOCK_BYTES           ((size_t)4096)

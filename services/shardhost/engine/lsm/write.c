@@ -18,6 +18,7 @@ void lsm_write(struct lsm_db *db, const struct lsm_record *record)
     NK_ASSERT(record->sequence.index >= db->index_written);
     NK_ASSERT(record->sequence.index > db->position.applied.index);
     NK_ASSERT(record->value.size <= (record->tombstone ? 0 : LSM_VALUE_BYTES_MAX));
+    NK_ASSERT(!record->tombstone || record->origin.index == 0);
     size_t before = lsm_memtable_bytes(db->active);
     lsm_memtable_add(db->active, record);
     if (lsm_key_is_ephemeral(&db->engine->options, record->key)) {

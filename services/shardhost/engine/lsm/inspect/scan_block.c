@@ -191,7 +191,10 @@ static void write_records(struct table_scan *scan, struct nk_bytes raw)
             report_end(report);
             continue;
         }
-        report_sequence(report, "version", entry.sequence);
+        report_sequence(report, "version", lsm_entry_version(&entry));
+        if (entry.origin.index != 0) {
+            report_sequence(report, "touched", entry.sequence);
+        }
         if (entry.expire_at_ms != 0) {
             report_number(report, "expires_ms", entry.expire_at_ms);
         }
