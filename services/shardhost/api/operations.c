@@ -72,6 +72,7 @@ static const struct operation operations[] = {
     [OP(GET)] = {.serve_replica = get_serve, .from_client = true},
     [OP(DELETE)] = {.serve_replica = write_serve, .from_client = true},
     [OP(INCREMENT)] = {.serve_replica = write_serve, .from_client = true},
+    [OP(TOUCH)] = {.serve_replica = write_serve, .from_client = true},
     [OP(TXN)] = {.serve_replica = write_serve, .from_client = true},
     [OP(TXN_READ)] = {.serve_replica = txn_read_serve, .from_client = true},
     [OP(SCAN)] = {.serve_replica = scan_serve, .from_client = true},

@@ -116,6 +116,8 @@ static enum kv_op op_of(const struct request *write)
         return KV_OP_DELETE;
     case NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_INCREMENT:
         return KV_OP_INCREMENT;
+    case NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TOUCH:
+        return KV_OP_TOUCH;
     case NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN:
         return KV_OP_TXN;
     default:
@@ -150,23 +152,28 @@ static bool has_field(struct nk_bytes message, uint32_t number)
     return false;
 }
 
-static bool txn_adds_data(struct nk_bytes txn)
+static bool txn_has_op(struct nk_bytes txn, Norikv__V1__Op__OpCase op)
 {
     size_t position = 0;
     struct wire_field field;
     while (wire_next(txn, &position, &field) == NK_OK) {
         if (field.number == TXN_OPS_FIELD && field.type == WIRE_BYTES &&
-            (has_field(field.bytes, NORIKV__V1__OP__OP_PUT) ||
-             has_field(field.bytes, NORIKV__V1__OP__OP_INCREMENT))) {
+            has_field(field.bytes, op)) {
             return true;
         }
     }
     return false;
 }
 
-/* Returns whether the write can store a value. All other writes are accepted on a full disk,
- * because they are the means of freeing space. So are the writes to the system shard, because a
- * repair may depend on them. */
+static bool has_touch(const struct request *write)
+{
+    return op_of(write) == KV_OP_TOUCH ||
+           (op_of(write) == KV_OP_TXN && txn_has_op(write->bytes, NORIKV__V1__OP__OP_TOUCH));
+}
+
+/* Returns whether the write can store a value, which a touch does too. All other writes are
+ * accepted on a full disk, because they are the means of freeing space. So are the writes to the
+ * system shard, because a repair may depend on them. */
 static bool adds_data(const struct request *write)
 {
     if (write->replica->shard_id == write->replica->host->total_shards) {
@@ -176,7 +183,8 @@ static bool adds_data(const struct request *write)
     case KV_OP_DELETE:
         return false;
     case KV_OP_TXN:
-        return txn_adds_data(write->bytes);
+        return txn_has_op(write->bytes, NORIKV__V1__OP__OP_PUT) ||
+               txn_has_op(write->bytes, NORIKV__V1__OP__OP_INCREMENT) || has_touch(write);
     case KV_OP_RESTORE:
         return has_field(write->bytes, RESTORE_RECORDS_FIELD);
     default:
@@ -303,6 +311,12 @@ static void propose_write(const struct request *write)
     struct host *host = replica->host;
     enum kv_op op = op_of(write);
     struct kv_stamp stamp = replica_stamp(replica);
+    if (!stamp.uses_0_11_format && has_touch(write)) {
+        /* The gateway has learned the cluster version before this host, and will retry. */
+        replies_add(host->replies, write->caller, NK_UNAVAILABLE,
+                    "the leader has not received the new cluster version yet", NULL);
+        return;
+    }
     const char *message = "NOT_LEADER";
     /* On NK_WOULD_BLOCK, host->prefetch_keys lists the keys whose blocks must be prefetched. */
     enum nk_err err = write->blocks_prefetched ? kv_request_check(replica->kv, op, write->bytes)

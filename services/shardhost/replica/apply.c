@@ -27,7 +27,7 @@
 #define TIME_SLICE_US         (5 * NK_US_PER_MS)
 
 /* A batch ends early at this size, because one sweep, restore or transaction can change many
- * keys. */
+ * keys. The values that touches rewrite count toward it. */
 #define BATCH_BYTES_MAX       ((size_t)(256 * NK_KIB))
 
 /* The retry delay when the read workers are busy or compaction is behind. */
@@ -54,7 +54,8 @@ struct prefetch {
 };
 
 static void apply_batch(struct replica *replica);
-static enum nk_err apply_entry(struct replica *replica, const struct raft_entry *entry);
+static enum nk_err apply_entry(struct replica *replica, const struct raft_entry *entry,
+                               size_t *rewritten_bytes);
 static void pause_applying(struct replica *replica, uint64_t retry_us);
 static void resume_applying(struct replica *replica);
 static void start_prefetch(struct replica *replica, const struct raft_entry *next, size_t count);
@@ -94,9 +95,10 @@ uint64_t apply_next_us(const struct host *host)
     return work_queue_is_empty(host, WORK_APPLY) ? host->apply->retry_us : 0;
 }
 
-/* Returns whether a follower must stop applying entries until compaction has caught up. A leader
- * applies backpressure before proposing, but a follower can apply backpressure only here. The
- * leader slows down once the follower rejects further entries. */
+/* Returns whether a replica must stop applying entries until compaction has caught up. A follower
+ * can apply backpressure only here, and its leader slows down once the follower rejects further
+ * entries. A leader applies backpressure before proposing, according to the size of the entries, so
+ * it stops here only while touches write far more than that size. */
 static bool compaction_is_behind(struct replica *replica)
 {
     const struct host *host = replica->host;
@@ -108,7 +110,7 @@ static bool compaction_is_behind(struct replica *replica)
 static void apply_batch(struct replica *replica)
 {
     struct host *host = replica->host;
-    if (!replica->is_leader && compaction_is_behind(replica)) {
+    if ((!replica->is_leader || replica->apply.rewrote_values) && compaction_is_behind(replica)) {
         pause_applying(replica, RETRY_READ_US);
         return;
     }
@@ -120,14 +122,18 @@ static void apply_batch(struct replica *replica)
     size_t done = 0;
     enum nk_err err = NK_OK;
     size_t bytes = 0;
-    while (done < count && bytes < BATCH_BYTES_MAX &&
-           (err = apply_entry(replica, &entries[done])) == NK_OK) {
+    size_t rewritten_bytes = 0;
+    while (done < count && bytes + rewritten_bytes < BATCH_BYTES_MAX &&
+           (err = apply_entry(replica, &entries[done], &rewritten_bytes)) == NK_OK) {
         bytes += entries[done++].payload.size;
         if (kv_divergence(replica->kv).state == KV_DIVERGENCE_REBUILD &&
             replica->state == REPLICA_RUNNING) {
             /* The replica must be quarantined before it responds to any later write. */
             break;
         }
+    }
+    if (done > 0) {
+        replica->apply.rewrote_values = rewritten_bytes > BATCH_BYTES_MAX / 2;
     }
     if (err == NK_WOULD_BLOCK) {
         start_prefetch(replica, &entries[done + 1],
@@ -150,7 +156,8 @@ static void apply_batch(struct replica *replica)
     }
 }
 
-static enum nk_err apply_entry(struct replica *replica, const struct raft_entry *entry)
+static enum nk_err apply_entry(struct replica *replica, const struct raft_entry *entry,
+                               size_t *rewritten_bytes)
 {
     struct lsm_sequence version = {entry->term, entry->index};
     struct nk_bytes command =
@@ -159,6 +166,11 @@ static enum nk_err apply_entry(struct replica *replica, const struct raft_entry 
     struct nk_buf *keys = &replica->host->prefetch_keys;
     nk_buf_clear(keys);
     enum nk_err err = kv_apply(replica->kv, version, command, keys, &result);
+    if (err == NK_OK && result.rewritten_bytes > 0) {
+        /* A touch is a write, although the observer of the state machine does not see it. */
+        replica->apply.last_write = version;
+        *rewritten_bytes += result.rewritten_bytes;
+    }
     if (err == NK_OK) {
         log_configuration_change(replica, entry);
         complete_waiting_requests(replica, entry, &result);

@@ -107,6 +107,9 @@ struct replica_apply {
     bool paused;
     bool fetching;
 
+    /* Whether the touches of the last batch have rewritten much data. */
+    bool rewrote_values;
+
     /* The last entry that has changed a user key, or zeros. Until the first such change after the
      * tables were opened, it is their last entry of any kind. */
     struct lsm_sequence last_write;

@@ -21,13 +21,14 @@ union op_response {
     Norikv__V1__DeleteResponse delete;
     Norikv__V1__IncrementResponse increment;
     Norikv__V1__CheckResponse check;
+    Norikv__V1__TouchResponse touch;
 };
 
 /* An OpResult and the storage for the fields that it points to. */
 struct txn_result {
     Norikv__V1__OpResult result;
     union op_response response;
-    Norikv__V1__Version current_version;
+    Norikv__V1__Version version;
     char message[MESSAGE_SIZE];
 };
 
@@ -63,6 +64,9 @@ static void describe_failure(const struct kv_op_result *op, char out_message[sta
         break;
     case KV_STATUS_MISSING:
         nk_text_add(&text, "the key does not exist");
+        if (op->type == KV_KEY_PUT) {
+            nk_text_add(&text, "; a put with keep_ttl creates a key only if it specifies a TTL");
+        }
         break;
     case KV_STATUS_NOT_INTEGER:
         nk_text_add(&text,
@@ -71,13 +75,22 @@ static void describe_failure(const struct kv_op_result *op, char out_message[sta
     case KV_STATUS_OVERFLOW:
         nk_text_add(&text, "the increment would overflow a signed 64-bit integer");
         break;
+    case KV_STATUS_TOO_LARGE:
+        nk_text_printf(&text, "the values of the keys that a transaction touches exceed %zu bytes",
+                       KV_TOUCHED_BYTES_MAX);
+        break;
     }
 }
 
-/* Builds the response to an operation that took effect, and makes it the result of *out_result. */
-static void describe_success(const struct kv_op_result *op, Norikv__V1__Version *version,
-                             union op_response *out_response, Norikv__V1__OpResult *out_result)
+/* Builds the response to an operation that took effect, and makes it the result of *out. `written`
+ * is the version of the command. */
+static void describe_success(const struct kv_op_result *op, struct lsm_sequence written,
+                             struct txn_result *out)
 {
+    union op_response *out_response = &out->response;
+    Norikv__V1__OpResult *out_result = &out->result;
+    Norikv__V1__Version *version = &out->version;
+    *version = version_message(op->type == KV_KEY_TOUCH ? op->found : written);
     switch (op->type) {
     case KV_KEY_PUT:
         norikv__v1__put_response__init(&out_response->put);
@@ -105,23 +118,34 @@ static void describe_success(const struct kv_op_result *op, Norikv__V1__Version 
         out_result->result_case = NORIKV__V1__OP_RESULT__RESULT_CHECK;
         out_result->check = &out_response->check;
         break;
+    case KV_KEY_TOUCH:
+        norikv__v1__touch_response__init(&out_response->touch);
+        out_response->touch.version = version->index != 0 ? version : NULL;
+        out_result->result_case = NORIKV__V1__OP_RESULT__RESULT_TOUCH;
+        out_result->touch = &out_response->touch;
+        break;
     }
 }
 
-/* Returns the result of a put, a delete or an increment as the result of its only operation. */
+/* Returns the result of a command on a single key as the result of its only operation. */
 static struct kv_op_result only_op_of(const struct request *write, const struct kv_result *result)
 {
     if (result->op_count > 0) {
         return result->ops[0];
     }
     bool is_put = write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT;
+    bool is_touch = write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TOUCH;
+    bool expects_version = result->expected.term != 0 || result->expected.index != 0;
     return (struct kv_op_result){
-        .type = is_put ? KV_KEY_PUT : KV_KEY_DELETE,
+        .type = is_put     ? KV_KEY_PUT
+                : is_touch ? KV_KEY_TOUCH
+                           : KV_KEY_DELETE,
         .status = result->err == NK_OK       ? KV_STATUS_OK
                   : result->err == NK_EXISTS ? KV_STATUS_EXISTS
-                                             : KV_STATUS_MISMATCH,
+                  : expects_version          ? KV_STATUS_MISMATCH
+                                             : KV_STATUS_MISSING,
         .expected = result->expected,
-        .found = result->found,
+        .found = is_touch && result->err == NK_OK ? result->version : result->found,
         .tombstoned = result->tombstoned,
     };
 }
@@ -131,8 +155,7 @@ static void respond_to_single_op(const struct request *write, const struct kv_re
     struct kv_op_result op = only_op_of(write, result);
     struct txn_result only;
     if (result->err == NK_OK) {
-        Norikv__V1__Version version = version_message(result->version);
-        describe_success(&op, &version, &only.response, &only.result);
+        describe_success(&op, result->version, &only);
         send_reply(write, NK_OK, NULL, &only.response.base);
     } else {
         describe_failure(&op, only.message);
@@ -156,11 +179,11 @@ void write_response_send_txn(const struct request *write, const struct kv_result
         results[i] = &storage[i].result;
         norikv__v1__op_result__init(results[i]);
         if (response.succeeded) {
-            describe_success(op, &version, &storage[i].response, results[i]);
+            describe_success(op, result->version, &storage[i]);
             continue;
         }
-        storage[i].current_version = version_message(op->found);
-        results[i]->current_version = &storage[i].current_version;
+        storage[i].version = version_message(op->found);
+        results[i]->current_version = &storage[i].version;
         if (op->status != KV_STATUS_OK) {
             describe_failure(op, storage[i].message);
             results[i]->message = storage[i].message;

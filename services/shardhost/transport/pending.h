@@ -34,6 +34,7 @@ static inline bool request_is_write(const struct request *request)
     return request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT ||
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE ||
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_INCREMENT ||
+           request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TOUCH ||
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN ||
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_ACCEPT ||
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE;

@@ -42,6 +42,21 @@ void kv_update_key(struct kv *kv, struct lsm_sequence version, struct nk_bytes k
     write_key(kv, &change, expire_at_ms);
 }
 
+void kv_touch_key(struct kv *kv, struct lsm_sequence version, struct nk_bytes key,
+                  struct lsm_sequence origin, struct nk_bytes value, uint64_t expire_at_ms)
+{
+    struct kv_key name;
+    kv_key_make(&name, KV_SPACE_USER, key);
+    kv_write(kv, &(struct lsm_record){.key = kv_key_bytes(&name),
+                                      .value = value,
+                                      .sequence = version,
+                                      .origin = origin,
+                                      .expire_at_ms = expire_at_ms});
+    if (expire_at_ms != 0) {
+        kv_index_add(kv, version, key, expire_at_ms);
+    }
+}
+
 void kv_delete_key(struct kv *kv, struct lsm_sequence version, struct nk_bytes key)
 {
     write_key(kv, &(struct kv_change){.type = KV_CHANGE_DELETE, .version = version, .key = key}, 0);

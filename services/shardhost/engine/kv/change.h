@@ -17,5 +17,10 @@ void kv_put_key(struct kv *kv, struct lsm_sequence version, struct nk_bytes key,
 void kv_update_key(struct kv *kv, struct lsm_sequence version, struct nk_bytes key,
                    struct nk_bytes value, uint64_t expire_at_ms);
 
+/* Rewrites a live key with another expiration time, which is 0 if the key never expires. `origin`
+ * and `value` must be the key's current version and value. No change is reported. */
+void kv_touch_key(struct kv *kv, struct lsm_sequence version, struct nk_bytes key,
+                  struct lsm_sequence origin, struct nk_bytes value, uint64_t expire_at_ms);
+
 /* Deletes a key, which must be live. */
 void kv_delete_key(struct kv *kv, struct lsm_sequence version, struct nk_bytes key);

@@ -18,7 +18,8 @@
 #include "divergence.h"
 #include "expire.h"
 
-#define COMMAND_VERSION       3
+#define COMMAND_VERSION_0_10  3
+#define COMMAND_VERSION_0_11  4
 #define COMMAND_HEADER_BYTES  ((size_t)26)
 
 /* The field numbers of PutRequest. Every request for a single key has the same key field. */
@@ -35,7 +36,7 @@ void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_by
     }
     nk_buf_reserve(out, COMMAND_HEADER_BYTES + request.size);
     uint8_t *header = nk_buf_extend(out, COMMAND_HEADER_BYTES);
-    header[0] = COMMAND_VERSION;
+    header[0] = stamp->uses_0_11_format ? COMMAND_VERSION_0_11 : COMMAND_VERSION_0_10;
     header[1] = (uint8_t)op;
     nk_put_u64(header + 2, stamp->time.log_ms);
     nk_put_u64(header + 10, stamp->time.wall_ms);
@@ -83,7 +84,7 @@ static enum nk_err decode_header(struct nk_bytes payload, struct kv_command *out
 {
     struct nk_reader reader = nk_reader_of(payload);
     uint8_t version = nk_read_u8(&reader);
-    if (version > COMMAND_VERSION) {
+    if (version > COMMAND_VERSION_0_11) {
         return NK_FORMAT_TOO_NEW;
     }
     out_command->op = (enum kv_op)nk_read_u8(&reader);
@@ -91,8 +92,9 @@ static enum nk_err decode_header(struct nk_bytes payload, struct kv_command *out
     stamp->time.log_ms = nk_read_u64(&reader);
     stamp->time.wall_ms = nk_read_u64(&reader);
     stamp->session_ttl_ms = nk_read_u64(&reader);
+    stamp->uses_0_11_format = version == COMMAND_VERSION_0_11;
     *out_request = nk_read_bytes(&reader, nk_reader_remaining(&reader));
-    return reader.failed || version != COMMAND_VERSION ? NK_CORRUPT : NK_OK;
+    return reader.failed || version < COMMAND_VERSION_0_10 ? NK_CORRUPT : NK_OK;
 }
 
 static struct kv_key_op conditional_op(enum kv_key_op_type type, ProtobufCBinaryData key,
@@ -128,6 +130,13 @@ static struct kv_key_op increment_op(const Norikv__V1__IncrementRequest *increme
                               .ttl_ms = increment->ttl_ms};
 }
 
+static struct kv_key_op touch_op(const Norikv__V1__TouchRequest *touch)
+{
+    struct kv_key_op op = conditional_op(KV_KEY_TOUCH, touch->key, touch->if_match);
+    op.ttl_ms = touch->ttl_ms;
+    return op;
+}
+
 /* Converts an operation of a transaction. A get or an unknown operation yields an empty key, which
  * kv_request_within_limits rejects. */
 static struct kv_key_op txn_op(const Norikv__V1__Op *op)
@@ -139,6 +148,8 @@ static struct kv_key_op txn_op(const Norikv__V1__Op *op)
         return delete_op(op->delete_);
     case NORIKV__V1__OP__OP_INCREMENT:
         return increment_op(op->increment);
+    case NORIKV__V1__OP__OP_TOUCH:
+        return touch_op(op->touch);
     case NORIKV__V1__OP__OP_CHECK:
         return conditional_op(KV_KEY_CHECK, op->check->key, op->check->if_match);
     default:
@@ -268,6 +279,18 @@ static bool decode_increment(struct nk_bytes request, struct nk_arena *arena,
     return set_only_op(command, increment_op(increment), arena);
 }
 
+static bool decode_touch(struct nk_bytes request, struct nk_arena *arena,
+                         struct kv_command *command)
+{
+    const Norikv__V1__TouchRequest *touch = (const Norikv__V1__TouchRequest *)nk_unpack(
+        &norikv__v1__touch_request__descriptor, request, arena);
+    if (touch == NULL) {
+        return false;
+    }
+    set_retry_fields(command, touch->idempotency_key, touch->retry_until_ms);
+    return set_only_op(command, touch_op(touch), arena);
+}
+
 static bool decode_txn(struct nk_bytes request, struct nk_arena *arena, struct kv_command *command)
 {
     const Norikv__V1__TxnRequest *txn = (const Norikv__V1__TxnRequest *)nk_unpack(
@@ -292,6 +315,8 @@ bool kv_request_decode(enum kv_op op, struct nk_bytes request, struct nk_arena *
         return decode_delete(request, arena, command);
     case KV_OP_INCREMENT:
         return decode_increment(request, arena, command);
+    case KV_OP_TOUCH:
+        return decode_touch(request, arena, command);
     case KV_OP_TXN:
         return decode_txn(request, arena, command);
     case KV_OP_CLOCK:

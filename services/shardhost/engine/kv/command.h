@@ -32,7 +32,7 @@ struct kv_command {
     enum kv_op op;
     struct kv_stamp stamp;
 
-    /* The operations of a transaction, or the only operation of a put, delete or increment.
+    /* The operations of a transaction, or the only operation of any other client write.
      * `results` provides the memory for their results, so that applying a decoded command cannot
      * exceed the limit of the arena. */
     struct kv_key_op *ops;

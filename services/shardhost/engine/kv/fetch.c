@@ -1,5 +1,5 @@
-/* Reads the records that kv_prefetch or kv_apply has reported as missing on a worker, and supplies
- * their copies to kv_read. */
+/* Reads records for kv_apply. A record that is not in memory is reported as missing, and a worker
+ * then supplies a copy of it. */
 
 #include "services/shardhost/engine/kv/kv.h"
 
@@ -8,10 +8,33 @@
 
 #include "state.h"
 
-/* Reads the next key of a list that kv_key_list_add has built. */
-static struct nk_bytes read_key(struct nk_reader *list)
+/* Each element of a key list is a 16-bit size followed by the key. This bit of the size requests a
+ * copy of the whole value. */
+#define WHOLE_VALUE_FLAG 0x8000
+
+static_assert(1 + NK_KEY_BYTES_MAX < WHOLE_VALUE_FLAG, "a key size must leave room for the flag");
+
+struct listed_key {
+    struct nk_bytes key;
+    bool whole;
+};
+
+static void add_key(struct nk_buf *keys, const struct kv_key *key, bool whole)
 {
-    return nk_read_bytes(list, nk_read_u16(list));
+    nk_put_u16(nk_buf_extend(keys, 2), (uint16_t)(key->size | (whole ? WHOLE_VALUE_FLAG : 0)));
+    nk_buf_append(keys, kv_key_bytes(key));
+}
+
+void kv_key_list_add(struct nk_buf *keys, const struct kv_key *key)
+{
+    add_key(keys, key, false);
+}
+
+static struct listed_key read_key(struct nk_reader *list)
+{
+    size_t header = nk_read_u16(list);
+    return (struct listed_key){.key = nk_read_bytes(list, header % WHOLE_VALUE_FLAG),
+                               .whole = header >= WHOLE_VALUE_FLAG};
 }
 
 size_t kv_key_list_count(struct nk_bytes keys)
@@ -28,7 +51,7 @@ enum nk_err kv_reader_fetch(const struct kv_reader *reader, struct nk_bytes keys
     for (struct nk_reader list = nk_reader_of(keys); nk_reader_remaining(&list) > 0;) {
         struct lsm_entry entry;
         enum nk_err err =
-            lsm_snapshot_get(reader->snapshot, read_key(&list), LSM_DISK, &entry, NULL);
+            lsm_snapshot_get(reader->snapshot, read_key(&list).key, LSM_DISK, &entry, NULL);
         if (err != NK_OK && err != NK_NOT_FOUND) {
             return err;
         }
@@ -39,6 +62,7 @@ enum nk_err kv_reader_fetch(const struct kv_reader *reader, struct nk_bytes keys
 /* The header of a copied record, which is followed by the key and the value. */
 struct copied_record {
     bool exists;
+    bool truncated;
     struct lsm_entry entry;
     size_t key_size;
     size_t value_size;
@@ -50,12 +74,19 @@ enum nk_err kv_reader_copy(const struct kv_reader *reader, struct nk_bytes keys,
     struct nk_buf value = {0};
     enum nk_err err = NK_OK;
     struct nk_reader list = nk_reader_of(keys);
-    while (err == NK_OK && nk_reader_remaining(&list) > 0) {
-        struct nk_bytes key = read_key(&list);
+
+    /* A command fails once its whole values exceed the limit, so it needs no further copies. */
+    size_t whole_bytes = 0;
+    while (err == NK_OK && nk_reader_remaining(&list) > 0 && whole_bytes <= KV_TOUCHED_BYTES_MAX) {
+        struct listed_key listed = read_key(&list);
+        struct nk_bytes key = listed.key;
         struct copied_record record = {.key_size = key.size};
         err = lsm_snapshot_get(reader->snapshot, key, LSM_DISK, &record.entry, &value);
         record.exists = err == NK_OK;
-        record.value_size = record.exists ? nk_min_size(value.size, KV_READ_VALUE_BYTES_MAX) : 0;
+        size_t size = record.exists ? value.size : 0;
+        record.truncated = !listed.whole && size > KV_READ_VALUE_BYTES_MAX;
+        record.value_size = record.truncated ? KV_READ_VALUE_BYTES_MAX : size;
+        whole_bytes += listed.whole ? size : 0;
         nk_buf_append(out_records, nk_bytes_of(&record, sizeof record));
         nk_buf_append(out_records, key);
         nk_buf_append(out_records, nk_bytes_of(value.data, record.value_size));
@@ -70,8 +101,10 @@ void kv_provide_records(struct kv *kv, struct nk_bytes records)
     nk_buf_append(&kv->provided, records);
 }
 
-enum nk_err kv_find_provided(const struct kv *kv, struct nk_bytes key, struct lsm_entry *out_entry,
-                             struct nk_buf *out_value)
+/* Looks up a record in kv->provided. Returns NK_WOULD_BLOCK if the record was not provided, and
+ * otherwise the result that lsm_get had. */
+static enum nk_err find_provided(const struct kv *kv, struct nk_bytes key, bool whole,
+                                 struct lsm_entry *out_entry, struct nk_buf *out_value)
 {
     struct nk_reader records = nk_reader_of(nk_buf_bytes(&kv->provided));
     while (nk_reader_remaining(&records) > 0) {
@@ -81,7 +114,7 @@ enum nk_err kv_find_provided(const struct kv *kv, struct nk_bytes key, struct ls
         memcpy(&record, header.data, sizeof record);
         bool matches = nk_bytes_equal(nk_read_bytes(&records, record.key_size), key);
         struct nk_bytes value = nk_read_bytes(&records, record.value_size);
-        if (!matches) {
+        if (!matches || (whole && record.truncated)) {
             continue;
         }
         *out_entry = record.entry;
@@ -92,4 +125,32 @@ enum nk_err kv_find_provided(const struct kv *kv, struct nk_bytes key, struct ls
         return record.exists ? NK_OK : NK_NOT_FOUND;
     }
     return NK_WOULD_BLOCK;
+}
+
+static enum nk_err read_record(struct kv *kv, const struct kv_key *key, bool whole,
+                               struct lsm_entry *out_entry, struct nk_buf *out_value)
+{
+    enum lsm_reach reach = kv->missing != NULL ? LSM_MEMORY : LSM_DISK;
+    size_t bytes_max = whole ? LSM_VALUE_BYTES_MAX : KV_READ_VALUE_BYTES_MAX;
+    enum nk_err err =
+        lsm_get_truncated(kv->db, kv_key_bytes(key), reach, bytes_max, out_entry, out_value);
+    if (err == NK_WOULD_BLOCK) {
+        err = find_provided(kv, kv_key_bytes(key), whole, out_entry, out_value);
+    }
+    if (err == NK_WOULD_BLOCK) {
+        add_key(kv->missing, key, whole);
+    }
+    return err;
+}
+
+enum nk_err kv_read(struct kv *kv, const struct kv_key *key, struct lsm_entry *out_entry,
+                    struct nk_buf *out_value)
+{
+    return read_record(kv, key, false, out_entry, out_value);
+}
+
+enum nk_err kv_read_whole(struct kv *kv, const struct kv_key *key, struct lsm_entry *out_entry,
+                          struct nk_buf *out_value)
+{
+    return read_record(kv, key, true, out_entry, out_value);
 }

@@ -1,13 +1,14 @@
-/* A put, a delete and an increment are executed as transactions of one operation. Execution has two
- * phases. The first phase reads the keys and decides the result of every operation without writing
- * anything, so it can be repeated after a record has been fetched from disk. The second phase
- * writes the keys and cannot fail. */
+/* A put, a delete, an increment and a touch are executed as transactions of one operation.
+ * Execution has two phases. The first phase reads the keys and decides the result of every
+ * operation without writing anything, so it can be repeated after a record has been fetched from
+ * disk. The second phase writes the keys and cannot fail. */
 
 #include "key_ops.h"
 
 #include <inttypes.h>
 #include <stdio.h>
 
+#include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
 #include "common/base/text.h"
 
@@ -19,6 +20,14 @@
 
 static_assert(COUNTER_BYTES_MAX < KV_READ_VALUE_BYTES_MAX,
               "a truncated value must not be mistaken for a counter");
+
+static_assert(NK_VALUE_BYTES_MAX <= KV_TOUCHED_BYTES_MAX, "a single touch must never be too large");
+
+/* The current record of a key that a command touches. */
+struct touched_record {
+    struct lsm_entry entry;
+    struct nk_buf value;
+};
 
 /* Parses an optional minus sign and decimal digits. Returns false for any other text, and for a
  * number outside the range of int64_t. */
@@ -88,8 +97,8 @@ static enum kv_op_status add_to_counter(const struct kv *kv, const struct kv_key
 }
 
 /* Reads the key of an operation and decides the operation's result. */
-static enum nk_err evaluate_op(struct kv *kv, const struct kv_key_op *op,
-                               struct kv_op_result *result)
+static enum nk_err evaluate_op(struct kv *kv, const struct kv_stamp *stamp,
+                               const struct kv_key_op *op, struct kv_op_result *result)
 {
     struct kv_key key;
     struct lsm_entry entry = {0};
@@ -108,7 +117,7 @@ static enum nk_err evaluate_op(struct kv *kv, const struct kv_key_op *op,
     }
     uint64_t margin_ms = op->has_if_match && NK_BUG_INJECTED(condition_expires_key_early) ? 300 : 0;
     if (err == NK_OK && kv_entry_is_live(&entry, kv->time.log_ms + margin_ms)) {
-        result->found = entry.sequence;
+        result->found = lsm_entry_version(&entry);
     }
     if (op->keep_ttl) {
         result->ttl_ms = was_live(result) ? remaining_ttl_ms(kv, &entry) : op->ttl_ms;
@@ -116,6 +125,13 @@ static enum nk_err evaluate_op(struct kv *kv, const struct kv_key_op *op,
     result->status = is_increment
                          ? add_to_counter(kv, op, &entry, nk_buf_bytes(&kv->scratch), result)
                          : kv_evaluate_condition(result, op->has_if_match);
+
+    /* An update that arrives after its key has expired must not create a key that never expires.
+     * A put with a condition that holds has asked to create the key. */
+    if (op->keep_ttl && op->ttl_ms == 0 && !op->has_if_match && !was_live(result) &&
+        stamp->uses_0_11_format) {
+        result->status = KV_STATUS_MISSING;
+    }
     return NK_OK;
 }
 
@@ -128,7 +144,7 @@ static enum nk_err evaluate_ops(struct kv *kv, const struct kv_command *command,
         if (kv_depends_on_record(&command->ops[i]) != dependent) {
             continue;
         }
-        enum nk_err err = evaluate_op(kv, &command->ops[i], &command->results[i]);
+        enum nk_err err = evaluate_op(kv, &command->stamp, &command->ops[i], &command->results[i]);
         if (err == NK_WOULD_BLOCK) {
             outcome = err;
         } else if (err != NK_OK) {
@@ -136,6 +152,83 @@ static enum nk_err evaluate_ops(struct kv *kv, const struct kv_command *command,
         }
     }
     return outcome;
+}
+
+static bool has_failed(const struct kv_command *command)
+{
+    bool failed = false;
+    for (size_t i = 0; i < command->op_count; i++) {
+        failed |= command->results[i].status != KV_STATUS_OK;
+    }
+    return failed;
+}
+
+static bool touches_live_key(const struct kv_op_result *result)
+{
+    return result->type == KV_KEY_TOUCH && was_live(result);
+}
+
+/* Reads the record of each live key that the command touches into records[i], where `i` is the
+ * number of the operation. If the values are too large, all of these touches fail, so that the
+ * result does not depend on which records were in memory. */
+static enum nk_err read_touched_records(struct kv *kv, const struct kv_command *command,
+                                        struct touched_record *records)
+{
+    enum nk_err outcome = NK_OK;
+    size_t bytes = 0;
+    for (size_t i = 0; i < command->op_count && bytes <= KV_TOUCHED_BYTES_MAX; i++) {
+        if (!touches_live_key(&command->results[i])) {
+            continue;
+        }
+        struct kv_key key;
+        kv_key_make(&key, KV_SPACE_USER, command->ops[i].key);
+        enum nk_err err = kv_read_whole(kv, &key, &records[i].entry, &records[i].value);
+        if (err == NK_WOULD_BLOCK) {
+            outcome = err;
+        } else if (err != NK_OK) {
+            return err == NK_NOT_FOUND ? NK_CORRUPT : err;
+        }
+        bytes += records[i].value.size;
+    }
+    if (bytes <= KV_TOUCHED_BYTES_MAX) {
+        return outcome;
+    }
+    for (size_t i = 0; i < command->op_count; i++) {
+        if (touches_live_key(&command->results[i])) {
+            command->results[i].status = KV_STATUS_TOO_LARGE;
+        }
+    }
+    return NK_OK;
+}
+
+/* Executes the touches of a command whose conditions hold, unless their values are too large. This
+ * is the last step that can fail, and it has then written nothing. */
+static enum nk_err execute_touches(struct kv *kv, struct lsm_sequence version,
+                                   const struct kv_command *command, struct kv_result *result)
+{
+    size_t count = 0;
+    for (size_t i = 0; i < command->op_count; i++) {
+        count = touches_live_key(&command->results[i]) ? i + 1 : count;
+    }
+    if (count == 0) {
+        return NK_OK;
+    }
+    struct touched_record *records = nk_alloc_zero(count, sizeof *records);
+    enum nk_err err = read_touched_records(kv, command, records);
+    bool writes = err == NK_OK && !has_failed(command);
+    for (size_t i = 0; i < count; i++) {
+        const struct kv_key_op *op = &command->ops[i];
+        uint64_t expire_at_ms = op->ttl_ms > 0 ? kv_expire_at(kv->time.log_ms, op->ttl_ms) : 0;
+        if (writes && touches_live_key(&command->results[i]) &&
+            expire_at_ms != records[i].entry.expire_at_ms) {
+            kv_touch_key(kv, version, op->key, command->results[i].found,
+                         nk_buf_bytes(&records[i].value), expire_at_ms);
+            result->rewritten_bytes += op->key.size + records[i].value.size;
+        }
+        nk_buf_deinit(&records[i].value);
+    }
+    nk_free(records);
+    return err;
 }
 
 /* Writes a key with the lifetime in `result`. A live key keeps its expiration time, and therefore
@@ -184,6 +277,9 @@ static void write_op(struct kv *kv, struct lsm_sequence version, const struct kv
         break;
     case KV_KEY_CHECK:
         break;
+    case KV_KEY_TOUCH:
+        /* execute_touches has written the key, whose version remains in the result. */
+        return;
     }
 
     /* A stored outcome omits the previous version of a key, and a retry must get the same
@@ -191,7 +287,7 @@ static void write_op(struct kv *kv, struct lsm_sequence version, const struct kv
     result->found = (struct lsm_sequence){0, 0};
 }
 
-/* Reports a failed command. A put or a delete uses the fields of *result itself. */
+/* Reports a failed command. A put, a delete or a touch uses the fields of *result itself. */
 static void report_failure(const struct kv_command *command, struct kv_result *result)
 {
     *result = (struct kv_result){.err = NK_CONFLICT};
@@ -211,14 +307,13 @@ enum nk_err kv_key_ops_execute(struct kv *kv, struct lsm_sequence version,
                                const struct kv_command *command, struct kv_result *result)
 {
     enum nk_err err = evaluate_ops(kv, command, true);
+    if (err == NK_OK && !has_failed(command)) {
+        err = execute_touches(kv, version, command, result);
+    }
     if (err != NK_OK) {
         return err;
     }
-    bool failed = false;
-    for (size_t i = 0; i < command->op_count; i++) {
-        failed |= command->results[i].status != KV_STATUS_OK;
-    }
-    if (failed) {
+    if (has_failed(command)) {
         /* The keys of unconditional puts are read only now, to report their versions. */
         err = evaluate_ops(kv, command, false);
         if (err != NK_OK) {
@@ -238,6 +333,8 @@ enum nk_err kv_key_ops_execute(struct kv *kv, struct lsm_sequence version,
     if (kv_has_op_results(command)) {
         result->ops = command->results;
         result->op_count = command->op_count;
+    } else if (command->op == KV_OP_TOUCH && result->err == NK_OK) {
+        result->version = command->results[0].found;
     } else {
         result->tombstoned = command->results[0].tombstoned;
     }

@@ -1,6 +1,6 @@
 #pragma once
 
-/* Executes the key operations of a put, a delete, an increment or a transaction. */
+/* Executes the key operations of a put, a delete, an increment, a touch or a transaction. */
 
 #include "command.h"
 #include "state.h"

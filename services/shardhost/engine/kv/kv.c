@@ -154,7 +154,7 @@ static enum nk_err read_entry(enum nk_err err, const struct lsm_entry *entry, ui
         }
         return NK_NOT_FOUND;
     }
-    out_value->version = entry->sequence;
+    out_value->version = lsm_entry_version(entry);
     out_value->expire_at_ms = entry->expire_at_ms;
     return NK_OK;
 }
@@ -244,28 +244,6 @@ void kv_warm_commands(const struct kv *const *kvs, const struct nk_bytes *comman
 }
 
 /* ---- Internal record access and the state image ---- */
-
-enum nk_err kv_read(struct kv *kv, const struct kv_key *key, struct lsm_entry *out_entry,
-                    struct nk_buf *out_value)
-{
-    enum lsm_reach reach = kv->missing != NULL ? LSM_MEMORY : LSM_DISK;
-    enum nk_err err = lsm_get_truncated(kv->db, kv_key_bytes(key), reach, KV_READ_VALUE_BYTES_MAX,
-                                        out_entry, out_value);
-    if (err == NK_WOULD_BLOCK) {
-        err = kv_find_provided(kv, kv_key_bytes(key), out_entry, out_value);
-    }
-    if (err == NK_WOULD_BLOCK) {
-        kv_key_list_add(kv->missing, key);
-    }
-    return err;
-}
-
-/* Each list element is a 16-bit size followed by the key. */
-void kv_key_list_add(struct nk_buf *keys, const struct kv_key *key)
-{
-    nk_put_u16(nk_buf_extend(keys, 2), (uint16_t)key->size);
-    nk_buf_append(keys, kv_key_bytes(key));
-}
 
 void kv_write(struct kv *kv, const struct lsm_record *record)
 {

@@ -46,6 +46,9 @@ enum kv_op {
 
     /* The request comes from kv_divergence_request_encode. */
     KV_OP_DIVERGENCE = 9,
+
+    /* The request is a norikv.v1.TouchRequest. */
+    KV_OP_TOUCH = 10,
 };
 
 /* A log time, paired with the leader's wall clock at the same instant. */
@@ -63,6 +66,10 @@ struct kv_stamp {
 
     /* The lifetime of the session that the command creates. */
     uint64_t session_ttl_ms;
+
+    /* Selects the command format of 0.11.0, which requires that cluster version. Without it, the
+     * command must not contain a touch, and is applied exactly as 0.10.0 applies it. */
+    bool uses_0_11_format;
 };
 
 /* Appends a command to `out`, consisting of a header (FORMAT.md) and the unmodified client
@@ -91,8 +98,8 @@ enum kv_change_type {
     KV_CHANGE_RESET,
 };
 
-/* A change of a user key. A failed condition, a retry and the deletion of a missing key change
- * nothing. All replicas report the same changes in the same order. */
+/* A change of a user key. A touch, a failed condition, a retry and the deletion of a missing key
+ * are not changes. All replicas report the same changes in the same order. */
 struct kv_change {
     enum kv_change_type type;
 
@@ -175,7 +182,12 @@ enum kv_key_op_type {
     KV_KEY_DELETE = 2,
     KV_KEY_INCREMENT = 3,
     KV_KEY_CHECK = 4,
+    KV_KEY_TOUCH = 5,
 };
+
+/* The maximum total size of the values whose keys one command touches. Every replica copies these
+ * values into a memtable. The limit affects results, so it is part of the command format. */
+#define KV_TOUCHED_BYTES_MAX ((size_t)(2 * NK_MIB))
 
 /* Whether an operation allows its command to succeed. The values are stored in sessions. */
 enum kv_op_status {
@@ -184,12 +196,15 @@ enum kv_op_status {
     KV_STATUS_MISMATCH = 1,
     /* The key exists, but was expected not to. */
     KV_STATUS_EXISTS = 2,
-    /* A check without an expected version did not find the key. */
+    /* The key is missing, but a check without an expected version, or a put with `keep_ttl` and no
+     * TTL for a new key, requires it. */
     KV_STATUS_MISSING = 3,
     /* The value to increment is not a signed 64-bit decimal integer. */
     KV_STATUS_NOT_INTEGER = 4,
     /* The sum does not fit in a signed 64-bit integer. */
     KV_STATUS_OVERFLOW = 5,
+    /* The values of the touched keys exceed KV_TOUCHED_BYTES_MAX. */
+    KV_STATUS_TOO_LARGE = 6,
 };
 
 /* The result of an increment, or of one operation of a transaction. */
@@ -200,7 +215,8 @@ struct kv_op_result {
     /* The operation's if_match, or {0,0}. */
     struct lsm_sequence expected;
 
-    /* If the command failed, the key's current version, or {0,0} if the key does not exist. */
+    /* For a touch, or if the command failed, the key's current version, or {0,0} if the key does
+     * not exist. */
     struct lsm_sequence found;
 
     /* If the command succeeded, whether a delete removed a live key. */
@@ -212,7 +228,7 @@ struct kv_op_result {
     uint64_t ttl_ms;
 };
 
-/* Evaluates the condition of a put, delete or check from the `type`, `expected` and `found` fields
+/* Evaluates the condition of a put, delete, touch or check from the `type`, `expected` and `found` fields
  * of its result. Thread-safe. */
 enum kv_op_status kv_evaluate_condition(const struct kv_op_result *result, bool has_if_match);
 
@@ -222,14 +238,16 @@ struct kv_result {
      * the result of kv_phase_error if the shard is closed. */
     enum nk_err err;
 
-    /* For NK_OK, the version of the write. A retry gets the version of the first attempt. */
+    /* For NK_OK, the version of the write. A retry gets the version of the first attempt. For
+     * KV_OP_TOUCH, it is the version of the key, or {0,0} if the key does not exist. */
     struct lsm_sequence version;
 
-    /* For a put or delete with NK_CONFLICT or NK_EXISTS, the key's current version, or {0,0} if the
-     * key does not exist. */
+    /* For a put, delete or touch with NK_CONFLICT or NK_EXISTS, the key's current version, or {0,0}
+     * if the key does not exist. */
     struct lsm_sequence found;
 
-    /* For a put or delete with NK_CONFLICT, the version that the command expected. */
+    /* For a put, delete or touch with NK_CONFLICT, the version that the command expected. It is
+     * {0,0} if a put failed with KV_STATUS_MISSING. */
     struct lsm_sequence expected;
 
     /* Whether a delete removed a live key. */
@@ -240,6 +258,10 @@ struct kv_result {
 
     /* For a restore, the number of keys that were imported. */
     uint32_t written;
+
+    /* The size of the keys and values that touches have rewritten. The size of the log entry does
+     * not reflect it. */
+    size_t rewritten_bytes;
 
     /* For an increment or a transaction that was evaluated, the result of each operation. `err` is
      * NK_CONFLICT if any operation failed. The array is valid until the next call to a state

@@ -6,9 +6,11 @@
 
 #include "state.h"
 
-/* Version 2 consists of the header. Version 3 appends the results of the operations. */
+/* Version 2 consists of the header. Version 3 appends the results of the operations, and version
+ * 4 is used if one of them is a touch. */
 #define OUTCOME_VERSION_SINGLE 2
 #define OUTCOME_VERSION_OPS    3
+#define OUTCOME_VERSION_TOUCH  4
 #define OUTCOME_HEADER_BYTES   ((size_t)76)
 #define OUTCOME_TOMBSTONED     0x01
 #define FINGERPRINT_OFFSET     ((size_t)4)
@@ -64,7 +66,7 @@ static void encode_op_result(const struct kv_op_result *op, bool succeeded, stru
     uint8_t *head = nk_buf_extend(out, 2);
     head[0] = (uint8_t)op->type;
     head[1] = succeeded ? op->tombstoned : (uint8_t)op->status;
-    if (!succeeded) {
+    if (!succeeded || op->type == KV_KEY_TOUCH) {
         put_version(nk_buf_extend(out, 16), op->found);
     } else if (op->type == KV_KEY_INCREMENT) {
         nk_put_u64(nk_buf_extend(out, 8), (uint64_t)op->counter);
@@ -78,7 +80,7 @@ static bool decode_op_result(struct nk_reader *reader, bool succeeded, struct kv
     uint8_t type = nk_read_u8(reader);
     uint8_t detail = nk_read_u8(reader);
     struct kv_op_result op = {.type = (enum kv_key_op_type)type};
-    if (!succeeded) {
+    if (!succeeded || type == KV_KEY_TOUCH) {
         op.status = (enum kv_op_status)detail;
         op.found.term = nk_read_u64(reader);
         op.found.index = nk_read_u64(reader);
@@ -89,15 +91,26 @@ static bool decode_op_result(struct nk_reader *reader, bool succeeded, struct kv
         op.tombstoned = detail != 0;
     }
     *out_op = op;
-    return !reader->failed && type >= KV_KEY_PUT && type <= KV_KEY_CHECK &&
-           detail <= (succeeded ? type == KV_KEY_DELETE : KV_STATUS_OVERFLOW);
+    uint8_t status_max = type == KV_KEY_TOUCH ? KV_STATUS_TOO_LARGE : KV_STATUS_OVERFLOW;
+    return !reader->failed && type >= KV_KEY_PUT && type <= KV_KEY_TOUCH &&
+           detail <= (succeeded ? type == KV_KEY_DELETE : status_max);
+}
+
+/* Returns the version that an outcome needs after the result of an operation has been added. */
+static uint8_t raise_version(uint8_t version, const struct kv_op_result *op)
+{
+    return version == OUTCOME_VERSION_TOUCH || op->type == KV_KEY_TOUCH ? OUTCOME_VERSION_TOUCH
+                                                                        : OUTCOME_VERSION_OPS;
 }
 
 void kv_outcome_encode(const struct kv_command *command, const struct kv_result *result,
                        struct nk_buf *out)
 {
     uint8_t *header = nk_buf_extend(out, OUTCOME_HEADER_BYTES);
-    header[0] = result->op_count > 0 ? OUTCOME_VERSION_OPS : OUTCOME_VERSION_SINGLE;
+    header[0] = OUTCOME_VERSION_SINGLE;
+    for (size_t i = 0; i < result->op_count; i++) {
+        header[0] = raise_version(header[0], &result->ops[i]);
+    }
     header[1] = result->tombstoned ? OUTCOME_TOMBSTONED : 0;
     nk_put_u16(header + 2, (uint16_t)result->err);
     compute_fingerprint(command, header + FINGERPRINT_OFFSET);
@@ -120,7 +133,7 @@ static struct nk_reader op_results_of(struct nk_bytes record)
 /* Validates an outcome, and decodes everything except the results of the operations. */
 static enum nk_err decode_header(struct nk_bytes record, struct kv_result *out_result)
 {
-    if (record.size > 0 && record.data[0] > OUTCOME_VERSION_OPS) {
+    if (record.size > 0 && record.data[0] > OUTCOME_VERSION_TOUCH) {
         return NK_FORMAT_TOO_NEW;
     }
     if (record.size < OUTCOME_HEADER_BYTES || (record.data[1] & ~OUTCOME_TOMBSTONED) != 0) {
@@ -136,13 +149,14 @@ static enum nk_err decode_header(struct nk_bytes record, struct kv_result *out_r
     };
     bool valid = result.err == NK_OK || result.err == NK_CONFLICT || result.err == NK_EXISTS;
     struct nk_reader reader = op_results_of(record);
+    uint8_t version = OUTCOME_VERSION_SINGLE;
     while (valid && nk_reader_remaining(&reader) > 0) {
         struct kv_op_result op;
         valid = decode_op_result(&reader, result.err == NK_OK, &op) &&
                 ++result.op_count <= NK_TXN_OPS_MAX;
+        version = raise_version(version, &op);
     }
-    if (!valid ||
-        record.data[0] != (result.op_count > 0 ? OUTCOME_VERSION_OPS : OUTCOME_VERSION_SINGLE)) {
+    if (!valid || record.data[0] != version) {
         return NK_CORRUPT;
     }
     *out_result = result;
@@ -184,4 +198,9 @@ bool kv_outcome_check(struct nk_bytes record, uint64_t *out_key_hash)
     }
     *out_key_hash = nk_get_u64(record.data + KEY_HASH_OFFSET);
     return true;
+}
+
+bool kv_outcome_needs_0_11(struct nk_bytes record)
+{
+    return record.data[0] >= OUTCOME_VERSION_TOUCH;
 }

@@ -21,3 +21,6 @@ NK_MUST_CHECK enum nk_err kv_outcome_decode(struct nk_bytes record,
 /* Validates an outcome and extracts the hash of its routing key. Returns false if the record is
  * malformed. */
 bool kv_outcome_check(struct nk_bytes record, uint64_t *out_key_hash);
+
+/* Returns whether version 0.10.0 rejects an outcome that kv_outcome_check has accepted. */
+bool kv_outcome_needs_0_11(struct nk_bytes record);

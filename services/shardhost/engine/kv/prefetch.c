@@ -15,8 +15,6 @@
 #include "restore.h"
 #include "state.h"
 
-static_assert(1 + NK_KEY_BYTES_MAX <= UINT16_MAX, "a key size must fit in 16 bits");
-
 static void check_command(struct kv *kv, const struct kv_command *command, struct nk_buf *out_keys);
 static enum nk_err check_record(struct kv *kv, const struct kv_key *key,
                                 struct lsm_entry *out_entry, struct nk_buf *out_keys);

@@ -44,7 +44,7 @@ enum nk_err kv_records_next(struct kv_records *records, struct kv_record *out_re
     /* The sizes of the shadowed records are unknown, so they are estimated from this record. */
     uint64_t count = 1 + lsm_iter_shadowed_count(records->iter) - shadowed_count;
     records->read_bytes += count * (sizeof entry + record.key.size + record.value.size);
-    record.version = entry.sequence;
+    record.version = lsm_entry_version(&entry);
     record.expire_at_ms = entry.expire_at_ms;
     record.live = kv_entry_is_live(&entry, records->time_ms);
     *out_record = record;

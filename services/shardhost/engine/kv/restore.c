@@ -75,8 +75,19 @@ static void write_record(struct kv *kv, struct lsm_sequence version, const resto
     }
 }
 
+/* A backup of a newer cluster can have sessions that version 0.10.0 skips as malformed. While such
+ * a replica may exist, all replicas must skip them. */
+static bool can_import(const restored_record *record, const struct kv_stamp *stamp)
+{
+    struct nk_bytes value = nk_bytes_of_binary(record->value);
+    uint64_t key_hash;
+    return !record->session || (kv_outcome_check(value, &key_hash) &&
+                                (stamp->uses_0_11_format || !kv_outcome_needs_0_11(value)));
+}
+
 static enum nk_err import_records(struct kv *kv, struct lsm_sequence version,
-                                  const restore_command *command, struct kv_result *result)
+                                  const restore_command *command, const struct kv_stamp *stamp,
+                                  struct kv_result *result)
 {
     bool missing[KV_RESTORE_RECORDS_MAX];
     enum nk_err err = find_missing(kv, command, missing);
@@ -85,10 +96,7 @@ static enum nk_err import_records(struct kv *kv, struct lsm_sequence version,
     }
     for (size_t i = 0; i < command->n_records; i++) {
         const restored_record *record = command->records[i];
-        uint64_t key_hash;
-        bool valid =
-            !record->session || kv_outcome_check(nk_bytes_of_binary(record->value), &key_hash);
-        if (missing[i] && valid) {
+        if (missing[i] && can_import(record, stamp)) {
             write_record(kv, version, record, record->ttl_ms);
             result->written += !record->session;
         }
@@ -274,8 +282,9 @@ enum nk_err kv_restore_execute(struct kv *kv, struct lsm_sequence version,
     struct kv_restore next = kv->restore;
     result->err = advance_restore(&next, restore);
     if (restore->step == KV_RESTORE_STEP(IMPORT) && result->err == NK_OK) {
-        enum nk_err err = restore->survivor != NULL ? prepend_records(kv, version, restore, result)
-                                                    : import_records(kv, version, restore, result);
+        enum nk_err err = restore->survivor != NULL
+                              ? prepend_records(kv, version, restore, result)
+                              : import_records(kv, version, restore, &command->stamp, result);
         if (err != NK_OK) {
             return err;
         }

@@ -289,8 +289,8 @@ static enum nk_err add_item(struct kv_scan *scan, struct cursor *cursor)
         return err;
     }
     Norikv__V1__Version version = NORIKV__V1__VERSION__INIT;
-    version.term = cursor->entry.sequence.term;
-    version.index = cursor->entry.sequence.index;
+    version.term = lsm_entry_version(&cursor->entry).term;
+    version.index = lsm_entry_version(&cursor->entry).index;
     struct nk_bytes key = user_key_of(cursor);
     Norikv__V1__KeyValue item = NORIKV__V1__KEY_VALUE__INIT;
     item.key = nk_binary_of(key);

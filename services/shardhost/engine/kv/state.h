@@ -103,7 +103,7 @@ static inline uint64_t kv_get_ordered_u64(const uint8_t *in)
     return __builtin_bswap64(nk_get_u64(in));
 }
 
-/* The longest value that a command needs to read, which is a stored outcome. */
+/* The longest value that a command needs to evaluate, which is a stored outcome. */
 #define KV_READ_VALUE_BYTES_MAX ((size_t)(4 * NK_KIB))
 
 /* Reads a record during kv_apply. Returns NK_WOULD_BLOCK if it must be fetched from disk first. A
@@ -112,10 +112,9 @@ static inline uint64_t kv_get_ordered_u64(const uint8_t *in)
 NK_MUST_CHECK enum nk_err kv_read(struct kv *kv, const struct kv_key *key,
                                   struct lsm_entry *out_entry, struct nk_buf *out_value);
 
-/* Looks up a record in kv->provided. Returns NK_WOULD_BLOCK if the record was not provided, and
- * otherwise the result that lsm_get had. */
-NK_MUST_CHECK enum nk_err kv_find_provided(const struct kv *kv, struct nk_bytes key,
-                                           struct lsm_entry *out_entry, struct nk_buf *out_value);
+/* Reads a record like kv_read, but does not truncate its value. */
+NK_MUST_CHECK enum nk_err kv_read_whole(struct kv *kv, const struct kv_key *key,
+                                        struct lsm_entry *out_entry, struct nk_buf *out_value);
 
 /* Appends a key to a list that can be passed to kv_reader_fetch. */
 void kv_key_list_add(struct nk_buf *keys, const struct kv_key *key);
