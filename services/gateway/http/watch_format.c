@@ -115,21 +115,19 @@ void http_watch_writer_init(struct http_watch_writer *writer, const struct watch
     *writer = (struct http_watch_writer){.response = response, .keys_only = keys_only};
 }
 
-static void write_response_start(const struct watch_response *response, struct nk_buf *out)
+/* The ID follows the data, because some clients store it as soon as they have read its line. They
+ * would otherwise resume after an event that they have not received completely. */
+static void write_response_end(const struct watch_response *response, struct nk_buf *out)
 {
+    bool synced = find_final_field(response, RESPONSE_SYNCED).value != 0;
+    nk_buf_printf(out, "],\"synced\":%s}\n", synced ? "true" : "false");
     struct nk_bytes token = find_final_field(response, RESPONSE_RESUME_TOKEN).bytes;
     if (token.size > 0) {
         nk_buf_append_string(out, "id: ");
         nk_base64url_encode(token, out);
         nk_buf_append_u8(out, '\n');
     }
-    nk_buf_append_string(out, "data: {\"events\":[");
-}
-
-static void write_response_end(const struct watch_response *response, struct nk_buf *out)
-{
-    bool synced = find_final_field(response, RESPONSE_SYNCED).value != 0;
-    nk_buf_printf(out, "],\"synced\":%s}\n\n", synced ? "true" : "false");
+    nk_buf_append_u8(out, '\n');
 }
 
 /* Writes a packed Event. If it has a large value, stops after the value's opening quote. Returns
@@ -203,7 +201,7 @@ enum http_watch_progress http_watch_write_chunk(struct http_watch_writer *writer
     const struct watch_response *response = writer->response;
     if (!writer->has_started) {
         writer->has_started = true;
-        write_response_start(response, out);
+        nk_buf_append_string(out, "data: {\"events\":[");
     }
     for (size_t start = out->size; out->size - start < CHUNK_BYTES_SOFT;) {
         struct wire_field field;

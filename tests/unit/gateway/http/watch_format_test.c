@@ -160,7 +160,7 @@ Test(watch_format, large_values_are_written_in_small_chunks)
 Test(watch_format, tokens_become_ids_and_errors_have_their_own_type)
 {
     write_response(BYTES("\020\001\032\002\373\377"), false);
-    expect_text("id: -_8\ndata: {\"events\":[],\"synced\":true}\n\n");
+    expect_text("data: {\"events\":[],\"synced\":true}\nid: -_8\n\n");
     http_watch_write_error(NK_OUT_OF_RANGE, "lost", &out);
     expect_text("event: error\ndata: {\"error\":\"lost\",\"code\":\"OUT_OF_RANGE\"}\n\n");
 }
