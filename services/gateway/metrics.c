@@ -150,6 +150,7 @@ static enum gateway_outcome outcome_of(enum nk_err err)
     case NK_TOO_LARGE:
     case NK_RESPONSE_FULL:
     case NK_RETRY_WINDOW:
+    case NK_UNSUPPORTED:
         return GATEWAY_OUTCOME_INVALID;
     case NK_CONFLICT:
     case NK_EXISTS:

@@ -128,10 +128,8 @@ static void free_batch(struct batch *batch)
 static uint32_t response_field_of(enum gateway_op op)
 {
     static const uint8_t fields[GATEWAY_OP_END] = {
-        [GATEWAY_OP_GET] = 3,
-        [GATEWAY_OP_PUT] = 4,
-        [GATEWAY_OP_DELETE] = 5,
-        [GATEWAY_OP_INCREMENT] = 6,
+        [GATEWAY_OP_GET] = 3,       [GATEWAY_OP_PUT] = 4,   [GATEWAY_OP_DELETE] = 5,
+        [GATEWAY_OP_INCREMENT] = 6, [GATEWAY_OP_TOUCH] = 9,
     };
     return fields[op];
 }

@@ -140,7 +140,9 @@ static void call_done(struct gateway_request *request)
     if (request->err != NK_OK) {
         http_call_respond_error(call->base.exchange, request->err, request->text);
     } else if (http_message_read(request->op, request->response, &result)) {
-        if (request->op == GATEWAY_OP_GET) {
+        if (!result.found && (request->op == GATEWAY_OP_GET || request->op == GATEWAY_OP_TOUCH)) {
+            http_call_respond_error(call->base.exchange, NK_NOT_FOUND, "no such key");
+        } else if (request->op == GATEWAY_OP_GET) {
             respond_to_read(call, &result);
         } else {
             respond_to_write(call, &result);
@@ -155,10 +157,6 @@ static void call_done(struct gateway_request *request)
 static void respond_to_read(const struct call *call, const struct http_result *result)
 {
     struct nk_http_exchange *exchange = call->base.exchange;
-    if (!result->found) {
-        http_call_respond_error(exchange, NK_NOT_FOUND, "no such key");
-        return;
-    }
     char etag[HTTP_ETAG_BYTES];
     http_etag_write(&result->version, etag);
     char ttl_ms[24];
@@ -184,6 +182,7 @@ static void respond_to_write(const struct call *call, const struct http_result *
         [GATEWAY_OP_PUT] = &norikv__v1__put_response__descriptor,
         [GATEWAY_OP_DELETE] = &norikv__v1__delete_response__descriptor,
         [GATEWAY_OP_INCREMENT] = &norikv__v1__increment_response__descriptor,
+        [GATEWAY_OP_TOUCH] = &norikv__v1__touch_response__descriptor,
     };
     const struct gateway_request *request = &call->base.request;
     ProtobufCMessage *response = protobuf_c_message_unpack(

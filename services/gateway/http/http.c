@@ -83,7 +83,7 @@ static bool begin_kv_request(struct gateway *gateway, struct nk_http_exchange *e
     enum gateway_op op = find_operation(exchange);
     struct http_request request;
     if (op == GATEWAY_OP_NONE) {
-        reject_method(exchange, "GET, HEAD, PUT, POST, DELETE");
+        reject_method(exchange, "GET, HEAD, PUT, POST, PATCH, DELETE");
     } else if (check_origin(exchange) && parse_kv_request(gateway, exchange, op, &request) &&
                gateway_operation_of(op)->fields.value != 0 &&
                authorize_before_body(gateway, exchange, gateway_operation_of(op)->permission,

@@ -15,6 +15,8 @@
  *                      200, {"tombstoned":true,"version":{…}}; false if the key did not exist
  *   POST   /kv/{key}   ?increment=, ?ttl_ms=; Idempotency-Key
  *                      200, ETag, {"value":7,"version":{…}}
+ *   PATCH  /kv/{key}   ?ttl_ms=; If-Match, Idempotency-Key
+ *                      200, ETag, {"version":{…}}; 404 if the key does not exist
  *   GET    /kv         the fields of a ScanRequest as query parameters; 200, a ScanResponse
  *   POST   /batch      body: a BatchRequest; 200, a BatchResponse
  *   POST   /txn        body: a TxnRequest; Idempotency-Key

@@ -23,6 +23,7 @@ void http_message_write(const struct http_request *request, struct nk_bytes valu
     Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
     Norikv__V1__DeleteRequest delete = NORIKV__V1__DELETE_REQUEST__INIT;
     Norikv__V1__IncrementRequest increment = NORIKV__V1__INCREMENT_REQUEST__INIT;
+    Norikv__V1__TouchRequest touch = NORIKV__V1__TOUCH_REQUEST__INIT;
     if (request->op == GATEWAY_OP_PUT) {
         put.key = key;
         put.value.data = (uint8_t *)(uintptr_t)value.data;
@@ -44,6 +45,13 @@ void http_message_write(const struct http_request *request, struct nk_bytes valu
         increment.idempotency_key = idempotency_key;
         increment.retry_until_ms = request->retry_until_ms;
         nk_pack(&increment.base, out_message);
+    } else if (request->op == GATEWAY_OP_TOUCH) {
+        touch.key = key;
+        touch.ttl_ms = request->ttl_ms;
+        touch.idempotency_key = idempotency_key;
+        touch.retry_until_ms = request->retry_until_ms;
+        touch.if_match = if_match;
+        nk_pack(&touch.base, out_message);
     } else {
         NK_ASSERT(request->op == GATEWAY_OP_DELETE);
         delete.key = key;
@@ -64,6 +72,7 @@ bool http_message_read(enum gateway_op op, struct nk_bytes response, struct http
         [GATEWAY_OP_GET] = {OTHER, VALUE, VERSION, META},
         [GATEWAY_OP_DELETE] = {OTHER, TOMBSTONED, VERSION, OTHER},
         [GATEWAY_OP_INCREMENT] = {OTHER, OTHER, VERSION, OTHER},
+        [GATEWAY_OP_TOUCH] = {OTHER, VERSION, OTHER, OTHER},
     };
     NK_ASSERT((size_t)op < NK_COUNT_OF(field_roles));
     memset(out_result, 0, sizeof *out_result);
@@ -85,7 +94,7 @@ bool http_message_read(enum gateway_op op, struct nk_bytes response, struct http
             if (!read_version(field.bytes, &out_result->version)) {
                 return false;
             }
-            out_result->found = out_result->found || op == GATEWAY_OP_GET;
+            out_result->found = out_result->found || op == GATEWAY_OP_GET || op == GATEWAY_OP_TOUCH;
             break;
         case META:
             if (!read_meta(field.bytes, out_result)) {

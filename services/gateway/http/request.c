@@ -97,6 +97,11 @@ static enum nk_err read_query(struct nk_bytes query, struct http_request *reques
                     "POST requires the query parameter increment=N; use PUT to write a value");
         valid = false;
     }
+    if (valid && request->op == GATEWAY_OP_TOUCH && !parameters[0].is_present) {
+        nk_text_add(reason, "PATCH requires the query parameter ttl_ms=N, where 0 removes the TTL; "
+                            "use PUT to write a value");
+        valid = false;
+    }
     return valid ? NK_OK : NK_INVALID;
 }
 

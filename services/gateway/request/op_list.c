@@ -12,7 +12,7 @@ static bool read_op(struct nk_bytes message, struct gateway_nested_op *out_op)
 {
     static const enum gateway_op by_field[] = {
         [1] = GATEWAY_OP_GET,       [2] = GATEWAY_OP_PUT,   [3] = GATEWAY_OP_DELETE,
-        [4] = GATEWAY_OP_INCREMENT, [5] = GATEWAY_OP_CHECK,
+        [4] = GATEWAY_OP_INCREMENT, [5] = GATEWAY_OP_CHECK, [6] = GATEWAY_OP_TOUCH,
     };
     size_t position = 0;
     struct wire_field field;
@@ -45,7 +45,8 @@ enum nk_err gateway_op_list_open(struct nk_bytes message, size_t count_max,
             count++;
         } else {
             nk_text_printf(
-                text, "ops[%zu] must contain exactly one of get, put, delete, increment and check",
+                text,
+                "ops[%zu] must contain exactly one of get, put, delete, increment, touch and check",
                 count);
             return NK_INVALID;
         }

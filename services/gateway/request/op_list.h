@@ -7,7 +7,7 @@
 
 /* One operation of a Batch or a Txn. */
 struct gateway_nested_op {
-    /* GATEWAY_OP_GET, PUT, DELETE, INCREMENT or CHECK. */
+    /* GATEWAY_OP_GET, PUT, DELETE, INCREMENT, TOUCH or CHECK. */
     enum gateway_op op;
 
     /* The packed request of that operation, which points into the enclosing message. It has not

@@ -7,6 +7,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "common/service/version.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 
 enum gateway_permission {
@@ -124,6 +125,9 @@ struct gateway_operation {
     enum gateway_routing routing;
     Norikv__Internal__V1__ShardOp shard_op;
 
+    /* If not 0, the dispatcher rejects the operation until the cluster has this version. */
+    uint32_t cluster_version;
+
     /* The "operation" label of the request metrics, or NULL if requests are not counted. */
     const char *metric_label;
 
@@ -160,6 +164,12 @@ struct gateway_operation {
         .validation = GATEWAY_VALIDATE_KEY_VALUE, .http_method = "POST", \
         .fields = {.key = 1, .delta = 2, .ttl_ms = 3, .idempotency_key = 4, .retry_until_ms = 5}, \
         .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(INCREMENT), .metric_label = "increment") \
+    ROW(TOUCH, WRITE, NEEDS_KEY, DISPATCHER, GATEWAY_METHOD(Kv, Touch), .http_method = "PATCH", \
+        .validation = GATEWAY_VALIDATE_KEY_VALUE, .cluster_version = NK_VERSION_0_11, \
+        .fields = {.key = 1, .ttl_ms = 2, .idempotency_key = 3, .if_match = 4, \
+                   .retry_until_ms = 5}, \
+        .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(TOUCH), .metric_label = "touch", \
+        .found_field = 1) \
     \
     /* Each operation of a Txn is authorized by its own row. The dispatcher serves a Txn that */ \
     /* stores nothing as a TXN_READ, which clients cannot submit directly. */ \

@@ -27,7 +27,7 @@ static const struct gateway_status statuses[] = {
     {NK_CANCELLED, 1, "CANCELLED", 499, ""},
     {NK_UNAUTHENTICATED, 16, "UNAUTHENTICATED", 401, ""},
     {NK_DENIED, 7, "PERMISSION_DENIED", 403, ""},
-    {NK_UNSUPPORTED, 12, "UNIMPLEMENTED", 404, ""},
+    {NK_UNSUPPORTED, 12, "UNIMPLEMENTED", 501, ""},
 };
 
 const struct gateway_status *gateway_status_of(enum nk_err err)

@@ -10,14 +10,17 @@
 #include "proto/wire.h"
 
 /* The request fields that the gateway inspects (proto/norikv/v1/kv.proto). As in every protobuf
- * parser, the last occurrence of a field wins. Repeated Version fields are merged by the decoder,
- * so each occurrence only has to be well formed. */
+ * parser, the last occurrence of a field wins. Repeated Version fields are merged. */
 struct request_fields {
     struct nk_bytes key;
     struct nk_bytes value;
     struct nk_bytes idempotency_key;
     uint64_t retry_until_ms;
     struct nk_bytes consistency;
+    bool has_if_match;
+
+    /* The term and the index. */
+    uint64_t if_match[2];
 };
 
 /* A ShardInfo with NK_CLUSTER_REPLICAS_MAX replicas is smaller than 1 KiB. */
@@ -25,7 +28,7 @@ struct request_fields {
 
 static bool read_request(enum gateway_op op, struct nk_bytes message,
                          struct request_fields *out_request);
-static bool is_version(struct nk_bytes message);
+static bool merge_version(struct nk_bytes message, uint64_t version[static 2]);
 static enum nk_err check_size(const char *name, size_t size, size_t limit, struct nk_text *text);
 
 enum nk_err gateway_validate_key(struct nk_bytes key, size_t key_bytes_max, struct nk_text *text)
@@ -45,6 +48,11 @@ enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes messa
     struct request_fields request = {0};
     if (!read_request(op, message, &request)) {
         nk_text_add(text, GATEWAY_MALFORMED_TEXT);
+        return NK_INVALID;
+    }
+    if (op == GATEWAY_OP_TOUCH && request.has_if_match && request.if_match[0] == 0 &&
+        request.if_match[1] == 0) {
+        nk_text_add(text, "if_match must not be 0.0, because a touch never creates a key");
         return NK_INVALID;
     }
     enum nk_err err = gateway_validate_key(request.key, limits->key_bytes_max, text);
@@ -234,7 +242,8 @@ static bool read_request(enum gateway_op op, struct nk_bytes message,
         } else if (field.number == numbers->consistency) {
             out_request->consistency = field.bytes;
         } else if (field.number == numbers->if_match) {
-            valid = valid && is_version(field.bytes);
+            out_request->has_if_match = true;
+            valid = valid && merge_version(field.bytes, out_request->if_match);
         } else {
             bool is_number = field.number == numbers->ttl_ms || field.number == numbers->delta ||
                              field.number == numbers->keep_ttl;
@@ -247,8 +256,9 @@ static bool read_request(enum gateway_op op, struct nk_bytes message,
     return err == NK_NOT_FOUND;
 }
 
-/* Returns whether `message` is a well-formed norikv.v1.Version. Unknown fields are allowed. */
-static bool is_version(struct nk_bytes message)
+/* Merges a norikv.v1.Version into `version`. Returns false if the message is malformed. Unknown
+ * fields are allowed. */
+static bool merge_version(struct nk_bytes message, uint64_t version[static 2])
 {
     size_t position = 0;
     size_t count = 0;
@@ -257,6 +267,9 @@ static bool is_version(struct nk_bytes message)
     while ((err = wire_next(message, &position, &field)) == NK_OK) {
         if (++count > GATEWAY_FIELDS_MAX || (field.number <= 2 && field.type != WIRE_VARINT)) {
             return false;
+        }
+        if (field.number == 1 || field.number == 2) {
+            version[field.number - 1] = field.value;
         }
     }
     return err == NK_NOT_FOUND;

@@ -26,9 +26,9 @@ struct gateway_validated_request {
     bool any_replica;
 };
 
-/* Validates a put, get, delete, increment or check. Returns NK_INVALID if the message or a field is
- * malformed, or NK_TOO_LARGE if a field exceeds its limit. On failure, appends the reason to
- * `text`. */
+/* Validates a put, get, delete, increment, touch or check. Returns NK_INVALID if the message or a
+ * field is malformed, or NK_TOO_LARGE if a field exceeds its limit. On failure, appends the reason
+ * to `text`. */
 NK_MUST_CHECK
 enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes message,
                                        const struct gateway_limits *limits,
