@@ -15,6 +15,13 @@
 #define READ_BYTES        ((size_t)(64 * NK_KIB))
 #define TEXT_BYTES_MAX    1024
 
+const struct client_method ctl_kv_touch_method = {
+    .path = "/norikv.v1.Kv/Touch",
+    .response = &norikv__v1__touch_response__descriptor,
+    .writes = true,
+    .has_fallback = true,
+};
+
 bool ctl_kv_parse(struct ctl_kv *command, const char *name, const char *help,
                   const struct ctl_option *options, size_t option_count, int argc, char **argv,
                   int argument_count_max, enum ctl_exit *out_exit)

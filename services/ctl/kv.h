@@ -43,6 +43,9 @@ struct ctl_kv {
     "                    read consistency: lease (default), linearizable, bounded_staleness or\n"  \
     "                    stale_ok\n"
 
+/* Kv.Touch, which returns CLIENT_UNSUPPORTED before cluster version 0.11.0. */
+extern const struct client_method ctl_kv_touch_method;
+
 /* Parses the command line. Returns false if the command should exit with *out_exit. The caller must
  * call ctl_kv_end in either case. */
 bool ctl_kv_parse(struct ctl_kv *command, const char *name, const char *help,

@@ -64,6 +64,7 @@ static const char help[] =
     "  --ttl TIME        how long the lock outlives a failed holder, from 1s to 1d; default 20s\n"
     "  --wait TIME       give up if the lock is not acquired within TIME; default: no limit\n"
     "  --no-wait         give up if the lock is held\n"
+    "  --value VALUE     the value of the key, which other clients can read; default: HOST:PID\n"
     "  --key-base64      interpret NAME as base64\n" CTL_ADDRESS_HELP
     "  --timeout TIME    how long to retry each request; default 5s\n" CTL_CREDENTIALS_HELP "\n"
     "Exit status: the status of the command, or 128 plus the number of the signal that killed it;\n"
@@ -73,22 +74,24 @@ static const char help[] =
     "\n"
     "Examples:\n"
     "  norikvctl lock locks/migration -- ./migrate.sh\n"
-    "  norikvctl lock --no-wait --ttl 1m locks/report -- make report\n";
+    "  norikvctl lock --no-wait --ttl 1m locks/report -- make report\n"
+    "  norikvctl lock --value 10.0.0.5:8080 locks/leader -- ./server\n";
 
 struct lock {
     struct ctl_kv command;
     uint64_t ttl_ms;
 
-    /* The value of the key, "HOST:PID", which identifies the holder to an operator. */
+    /* The value of the key. It defaults to `holder`, which is "HOST:PID". */
+    const char *value;
     char holder[ENV_POSIX_HOST_NAME_BYTES + 16];
 
-    /* The version of the last successful write, or 0.0 if the lock is not held, and the time at
-     * which that write was first sent. */
+    /* The version of the key, or 0.0 if the lock is not held, and the time at which the last
+     * successful write was first sent. */
     Norikv__V1__Version version;
     uint64_t written_us;
 
-    /* The time at which a write with an unknown outcome was first sent, or 0 if there is no such
-     * write. It is retried with the same idempotency key until its outcome is known or its window
+    /* The time at which a put with an unknown outcome was first sent, or 0 if there is no such
+     * put. It is retried with the same idempotency key until its outcome is known or its window
      * ends. */
     uint64_t pending_us;
     struct ctl_retry_window window;
@@ -115,9 +118,8 @@ static struct guard_deadlines deadlines_of(const struct lock *lock)
                                     .kill_us = scheduled_us(lock, KILL_PERCENT)};
 }
 
-/* Creates the key, or renews it if the lock is held. Returns CLIENT_CONDITION, and resets the
- * version, if the key has another version. Retries for at most `timeout_ms`. */
-static enum client_result write_lock(struct lock *lock, uint64_t timeout_ms)
+/* Implements write_lock with a put, which changes the version. */
+static enum client_result put_lock(struct lock *lock, uint64_t timeout_ms)
 {
     static const struct client_method method = {
         .path = "/norikv.v1.Kv/Put",
@@ -135,7 +137,7 @@ static enum client_result write_lock(struct lock *lock, uint64_t timeout_ms)
     }
     Norikv__V1__PutRequest request = NORIKV__V1__PUT_REQUEST__INIT;
     request.key = (ProtobufCBinaryData){command->key.size, command->key.data};
-    request.value = (ProtobufCBinaryData){strlen(lock->holder), (uint8_t *)lock->holder};
+    request.value = (ProtobufCBinaryData){strlen(lock->value), (uint8_t *)(uintptr_t)lock->value};
     request.ttl_ms = lock->ttl_ms;
     request.idempotency_key = command->idempotency_key;
     request.if_match = &lock->version;
@@ -162,6 +164,44 @@ static enum client_result write_lock(struct lock *lock, uint64_t timeout_ms)
     return result;
 }
 
+/* Implements write_lock with a touch. It needs no idempotency key, because it preserves the
+ * version, and a repeated or delayed touch can only extend this holder's lock. */
+static enum client_result touch_lock(struct lock *lock, uint64_t timeout_ms)
+{
+    struct ctl_kv *command = &lock->command;
+    Norikv__V1__TouchRequest request = NORIKV__V1__TOUCH_REQUEST__INIT;
+    request.key = (ProtobufCBinaryData){command->key.size, command->key.data};
+    request.ttl_ms = lock->ttl_ms;
+    request.if_match = &lock->version;
+    nk_arena_reset(&command->arena);
+    struct client client = ctl_client(&command->common, &command->arena);
+    client.timeout_ms = nk_min_u64(client.timeout_ms, timeout_ms);
+    uint64_t sent_us = ctl_now_us();
+    ProtobufCMessage *response = NULL;
+    enum client_result result =
+        client_call(&client, &ctl_kv_touch_method, &request.base, &response, &lock->reason);
+    if (result == CLIENT_OK) {
+        lock->written_us = sent_us;
+    } else if (result == CLIENT_CONDITION) {
+        norikv__v1__version__init(&lock->version);
+    }
+    return result;
+}
+
+/* Creates the key, or renews it if the lock is held. Returns CLIENT_CONDITION, and resets the
+ * version, if the key has another version. Retries until `limit_us`. */
+static enum client_result write_lock(struct lock *lock, uint64_t limit_us)
+{
+    /* The version is uncertain while a put is pending. */
+    if (lock->version.index != 0 && lock->pending_us == 0) {
+        enum client_result result = touch_lock(lock, ctl_remaining_ms(limit_us));
+        if (result != CLIENT_UNSUPPORTED) {
+            return result;
+        }
+    }
+    return put_lock(lock, ctl_remaining_ms(limit_us));
+}
+
 /* Deletes the key, and retries until the timeout or the lease ends. Returns CLIENT_CONDITION if
  * the key no longer belongs to this holder. */
 static enum client_result release_lock(struct lock *lock)
@@ -172,10 +212,9 @@ static enum client_result release_lock(struct lock *lock)
         .writes = true,
     };
 
-    /* A renewal with an unknown outcome may have changed the version. */
+    /* A put with an unknown outcome may have changed the version. */
     enum client_result result =
-        lock->pending_us != 0 ? write_lock(lock, ctl_remaining_ms(scheduled_us(lock, KILL_PERCENT)))
-                              : CLIENT_OK;
+        lock->pending_us != 0 ? write_lock(lock, scheduled_us(lock, KILL_PERCENT)) : CLIENT_OK;
     if (result != CLIENT_OK) {
         return result;
     }
@@ -202,7 +241,7 @@ static enum client_result release_lock(struct lock *lock)
 static enum client_result try_to_acquire(struct lock *lock, uint64_t deadline_us, uint64_t limit_us)
 {
     for (uint64_t attempt = 0;; attempt++) {
-        enum client_result result = write_lock(lock, ctl_remaining_ms(limit_us));
+        enum client_result result = write_lock(lock, limit_us);
         bool is_fresh = result == CLIENT_OK && ctl_now_us() < scheduled_us(lock, START_PERCENT);
         if (is_fresh || result == CLIENT_CONDITION || result == CLIENT_REJECTED) {
             return result;
@@ -314,7 +353,7 @@ static uint64_t renew_lock(struct lock *lock, struct guard *guard)
     if (ctl_now_us() >= deadlines.terminate_us) {
         return UINT64_MAX;
     }
-    enum client_result result = write_lock(lock, ctl_remaining_ms(deadlines.terminate_us));
+    enum client_result result = write_lock(lock, deadlines.terminate_us);
     if (result == CLIENT_OK) {
         deadlines = deadlines_of(lock);
         guard_set_deadlines(guard, &deadlines);
@@ -379,6 +418,7 @@ static enum ctl_exit lock_and_run(struct lock *lock, uint64_t deadline_us, char 
     char host[ENV_POSIX_HOST_NAME_BYTES];
     env_posix_host_name(host);
     (void)snprintf(lock->holder, sizeof lock->holder, "%s:%d", host, (int)getpid());
+    lock->value = lock->value != NULL ? lock->value : lock->holder;
     nk_text_init(&lock->reason, lock->error, sizeof lock->error);
     struct guard *guard = guard_open(command, &lock->reason);
     if (guard == NULL) {
@@ -401,6 +441,7 @@ enum ctl_exit ctl_lock(int argc, char **argv)
         {"--ttl", CTL_OPTION_DURATION, &lock.ttl_ms},
         {"--wait", CTL_OPTION_DURATION, &wait_ms},
         {"--no-wait", CTL_OPTION_FLAG, &no_wait},
+        {"--value", CTL_OPTION_TEXT, &lock.value},
         KV_OPTIONS(&lock.command),
     };
     int separator = 0;
