@@ -12,7 +12,7 @@
 
 /* The size of the command header in each format version (see
  * services/shardhost/engine/kv/FORMAT.md). */
-static const size_t header_bytes[] = {SIZE_MAX, SIZE_MAX, SIZE_MAX, 26};
+static const size_t header_bytes[] = {SIZE_MAX, SIZE_MAX, SIZE_MAX, 26, 26};
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

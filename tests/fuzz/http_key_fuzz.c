@@ -85,7 +85,7 @@ static void check_request(enum gateway_op op, struct nk_bytes key, struct nk_byt
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
     static const enum gateway_op ops[] = {GATEWAY_OP_PUT, GATEWAY_OP_GET, GATEWAY_OP_DELETE,
-                                          GATEWAY_OP_INCREMENT};
+                                          GATEWAY_OP_INCREMENT, GATEWAY_OP_TOUCH};
     const uint8_t *mark = size > 0 ? memchr(data, '?', size) : NULL;
     size_t key_size = mark != NULL ? (size_t)(mark - data) : size;
     struct nk_bytes key = nk_bytes_of(data, key_size);

@@ -62,7 +62,7 @@ static void check_response(struct nk_bytes packed, struct nk_arena *arena)
         line_count += event.data[i] == '\n';
     }
     size_t id_lines = response->resume_token.len > 0 ? 1 : 0;
-    NK_ASSERT(line_count == id_lines + (progress == HTTP_WATCH_COMPLETE ? 2 : 0));
+    NK_ASSERT(line_count == (progress == HTTP_WATCH_COMPLETE ? id_lines + 2 : 0));
     nk_buf_deinit(&event);
 }
 

@@ -127,6 +127,7 @@ static void check_response(const Norikv__Internal__V1__ShardReply *reply,
             &norikv__v1__delete_response__descriptor,
         [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_INCREMENT] =
             &norikv__v1__increment_response__descriptor,
+        [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TOUCH] = &norikv__v1__touch_response__descriptor,
         [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN] = &norikv__v1__txn_response__descriptor,
         [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN_READ] = &norikv__v1__txn_response__descriptor,
         [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_HEALTH_REPORT] =

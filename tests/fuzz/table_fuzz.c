@@ -252,6 +252,7 @@ static void fuzz_sealed_file(struct nk_bytes bytes)
         .filter = {nk_get_u64(end + 16), nk_get_u64(end + 24)},
         .properties = {nk_get_u64(end + 32), nk_get_u64(end + 40)},
         .file_size = bytes.size,
+        .version = LSM_TABLE_VERSION,
     };
     struct sealing sealing = {file, bytes.size - LSM_FOOTER_BYTES, BLOCKS_MAX};
     (void)seal(&sealing, footer.filter);

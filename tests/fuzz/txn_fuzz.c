@@ -37,6 +37,7 @@ static void check_writes(struct nk_bytes message, const struct gateway_txn *txn,
         [KV_KEY_DELETE] = GATEWAY_OP_DELETE,
         [KV_KEY_INCREMENT] = GATEWAY_OP_INCREMENT,
         [KV_KEY_CHECK] = GATEWAY_OP_CHECK,
+        [KV_KEY_TOUCH] = GATEWAY_OP_TOUCH,
     };
     struct kv_command command = {.op = KV_OP_TXN};
     bool decodes = kv_request_decode(KV_OP_TXN, message, arena, &command);

@@ -432,8 +432,9 @@ class Routes(HttpTest):
         self.assertEqual(response.error["code"], "UNIMPLEMENTED")
 
     def test_other_methods_are_rejected(self):
-        for method in ("PATCH", "OPTIONS", "NONSENSE"):
-            self.expect_method_rejected(method, "/kv/a", {"GET", "HEAD", "PUT", "POST", "DELETE"})
+        for method in ("OPTIONS", "NONSENSE"):
+            self.expect_method_rejected(method, "/kv/a",
+                                        {"GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"})
         for path in ("/health", "/health/quick", "/metrics", "/readyz", "/healthz",
                      "/meta/cluster", "/meta/targets"):
             self.expect_method_rejected("DELETE", path, {"GET", "HEAD"})

@@ -160,7 +160,13 @@ class Commands(DataCtlTest):
 
     def test_touch_and_keep_ttl(self):
         self.assertEqual(self.ctl("touch", "--ttl", "1h", "touch/a")[0], 1)
-        self.output("put", "--keep-ttl", "--ttl", "1h", "touch/a", "1")
+        self.assertEqual(self.ctl("put", "--keep-ttl", "touch/a", "1")[0], 1)
+        written = self.output("put", "--json", "--keep-ttl", "--ttl", "1h", "touch/a", "1")
+        version = json.loads(written)["version"]
+        self.assertEqual(self.output("touch", "--json", "--ttl", "2h", "--if-version", version,
+                                     "touch/a"), written)
+        self.assertEqual(self.ctl("touch", "--no-ttl", "--if-version", "99.1", "touch/a")[0], 1)
+        self.assertEqual(self.ctl("touch", "--no-ttl", "--if-version", "none", "touch/a")[0], 2)
         self.assertEqual(self.ctl("touch", "touch/a")[0], 2)
         self.assertIn("--ttl TIME", self.ctl("touch", "touch/a", "30s")[2])
         self.assertEqual(self.ctl("touch", "--no-ttl", "touch/a", "30s")[0], 2)

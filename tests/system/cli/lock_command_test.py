@@ -54,6 +54,24 @@ class LockCommand(harness.NodeTest):
     def read_key(self):
         return self.node.http("gateway", "GET", f"/kv/{self.key}")
 
+    def wait_for_renewal(self):
+        remaining_ms = []
+
+        def has_risen():
+            remaining_ms.append(int(self.read_key().getheader("Norikv-Ttl-Ms")))
+            return remaining_ms[-1] > min(remaining_ms)
+        harness.wait_for(has_risen, "a renewal")
+
+    def test_a_renewal_preserves_the_value_and_the_version(self):
+        process = self.start("echo ready; cat", "--ttl", "4s", "--value", "10.0.0.5:80")
+        process.stdout.readline()
+        acquired = self.read_key().getheader("ETag")
+        self.wait_for_renewal()
+        response = self.read_key()
+        self.assertEqual((response.getheader("ETag"), response.body), (acquired, b"10.0.0.5:80"))
+        self.assertEqual(self.finish(process), (0, "", ""))
+        self.assertEqual(self.read_key().status, 404)
+
     def test_the_status_is_forwarded_and_the_key_is_released(self):
         for script, status in (("exit 0", 0), ("exit 7", 7), ("kill -KILL $$", 137)):
             self.assertEqual(self.finish(self.start(script)), (status, "", ""))
@@ -168,9 +186,7 @@ class LockCommand(harness.NodeTest):
     def test_a_hung_renewal_terminates_the_command(self):
         process = self.start(STUBBORN, "--ttl", "4s")
         grandchild = int(process.stdout.readline())
-        acquired = self.read_key().getheader("ETag")
-        harness.wait_for(lambda: self.read_key().getheader("ETag") != acquired, "a renewal")
-        self.assertEqual(self.read_key().status, 200)
+        self.wait_for_renewal()
         with self.node.paused("gateway"):
             status, _, errors = self.finish(process)
         self.assertEqual(status, 125)

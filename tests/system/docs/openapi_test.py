@@ -11,7 +11,7 @@ from support import harness
 
 REFERENCE = harness.SOURCE / "deploy/docs/reference"
 SPEC = yaml.safe_load((REFERENCE / "openapi.yaml").read_text("utf-8"))
-METHODS = ("get", "head", "put", "post", "delete")
+METHODS = ("get", "head", "put", "post", "patch", "delete")
 
 
 def expand(item):
@@ -80,6 +80,9 @@ class Responses(harness.NodeTest):
             self.check(404, method, "/kv/missing")
         self.check(412, "PUT", "/kv/a%2Fb", b"2", {"If-None-Match": "*"})
         self.check(200, "PUT", "/kv/a%2Fb", b"2", {"If-Match": etag})
+        self.check(200, "PATCH", "/kv/a%2Fb?ttl_ms=3600000")
+        self.check(404, "PATCH", "/kv/missing?ttl_ms=0", headers={"Idempotency-Key": "touch"})
+        self.check(412, "PATCH", "/kv/a%2Fb?ttl_ms=0", headers={"If-Match": etag})
         self.check(412, "DELETE", "/kv/a%2Fb", headers={"If-Match": etag})
         self.check(200, "DELETE", "/kv/a%2Fb", headers={"Idempotency-Key": "second"})
         self.check(200, "DELETE", "/kv/missing")
@@ -97,6 +100,8 @@ class Responses(harness.NodeTest):
         self.check(200, "POST", "/txn", {"ops": gets})
         self.check(200, "POST", "/batch", {"ops": writes})
         self.check(200, "POST", "/batch", {"ops": gets})
+        self.check(200, "POST", "/batch", {"ops": [{"touch": {"key": "{t}a", "ttl_ms": 3600000}},
+                                                   {"touch": {"key": "{t}missing"}}]})
         self.check(400, "POST", "/batch", b"{")
         self.check(412, "POST", "/kv/%7Bt%7Da?increment=1")
         self.check(200, "GET", "/kv?prefix=%7Bt%7D&limit=1&page_token=&consistency=lease")
@@ -105,7 +110,8 @@ class Responses(harness.NodeTest):
 
     def test_retry_windows(self):
         until_ms = json.loads(self.check(200, "GET", "/time").body)["time_ms"] + 3600000
-        for method, query in (("PUT", ""), ("DELETE", ""), ("POST", "&increment=1")):
+        for method, query in (("PUT", ""), ("DELETE", ""), ("POST", "&increment=1"),
+                              ("PATCH", "&ttl_ms=0")):
             self.check(200, method, f"/kv/retried?retry_until_ms={until_ms}{query}", None,
                        {"Idempotency-Key": method})
 

@@ -32,8 +32,11 @@ def quoted(data):
 
 def format_record(record):
     """Formats a record from sst_reader in the output format of norikvctl."""
-    key, term, index, expires, value = record
-    line = f"record key={quoted(key)} version={term}.{index}"
+    key, term, index, origin, expires, value = record
+    line = f"record key={quoted(key)} version="
+    if origin is not None:
+        line += f"{origin[0]}.{origin[1]} touched="
+    line += f"{term}.{index}"
     if expires is not None:
         line += f" expires_ms={expires}"
     if value is None:
@@ -71,7 +74,7 @@ class Tables(unittest.TestCase):
 
     def test_golden_tables(self):
         paths = sorted(GOLDEN.glob("v*/*/*.sst"))
-        self.assertEqual(len(paths), 12)
+        self.assertEqual(len(paths), 18)
         for path in paths:
             with self.subTest(path):
                 self.assertGreater(self.check(path), 10)

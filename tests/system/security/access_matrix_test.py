@@ -63,12 +63,13 @@ SHARD = {"id": 999}
 BACKUP = {"backup_id": "none"}
 USER = {"name": "no such user"}
 OPERATIONS = ((READERS, {"get": KEY}), (WRITERS, {"put": PUT}), (WRITERS, {"delete": KEY}),
-              (READER_WRITERS, {"increment": INCREMENT}))
+              (READER_WRITERS, {"increment": INCREMENT}), (WRITERS, {"touch": KEY}))
 GRPC = (
     ("Kv/Get", READERS, KEY),
     ("Kv/Put", WRITERS, PUT),
     ("Kv/Delete", WRITERS, KEY),
     ("Kv/Increment", READER_WRITERS, INCREMENT),
+    ("Kv/Touch", WRITERS, KEY),
     *((method, admitted, {"ops": [operation]})
       for method in ("Kv/Batch", "Kv/Txn") for admitted, operation in OPERATIONS),
     ("Kv/Txn", READERS, {"ops": [{"check": {**KEY, "if_match": {"term": 1, "index": 1}}}]}),
@@ -146,6 +147,7 @@ HTTP = (
     ("PUT", "/kv/k", WRITERS, "1"),
     ("DELETE", "/kv/k", WRITERS, None),
     ("POST", "/kv/k?increment=1", READER_WRITERS, None),
+    ("PATCH", "/kv/k?ttl_ms=0", WRITERS, None),
     *(("POST", path, admitted, json.dumps({"ops": [operation]}, default=bytes.decode))
       for path in ("/batch", "/txn") for admitted, operation in OPERATIONS),
     ("GET", "/kv?prefix=k", READERS, None),

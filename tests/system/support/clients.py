@@ -127,6 +127,9 @@ class Client:
     def increment(self, timeout=30, **fields):
         return self._call("Kv", "Increment", fields, timeout)
 
+    def touch(self, timeout=30, **fields):
+        return self._call("Kv", "Touch", fields, timeout)
+
     def txn(self, timeout=30, **fields):
         return self._call("Kv", "Txn", fields, timeout)
 

@@ -41,7 +41,7 @@ class Table:
         self.limit, footer = len(self.data) - FOOTER, footer[:64]
         *handles, size = struct.unpack("<7Q", footer[:56])
         self.check(magic == b"NKtable1" and crc == crc32c(footer), self.limit, "footer")
-        self.check(version in (2, 3) and size == len(self.data), self.limit, "version, size")
+        self.check(version in (2, 3, 4) and size == len(self.data), self.limit, "version, size")
         self.top, self.filter, self.properties = zip(handles[::2], handles[1::2])
 
     def check(self, condition, offset, description):
@@ -81,8 +81,9 @@ class Table:
         self.check(position == end > 0, offset, "end of the entries")
 
     def records(self):
-        """Yields (key, term, index, expires_ms, value) in ascending key order. expires_ms is None
-        if the record never expires, and value is None for a tombstone."""
+        """Yields (key, term, index, origin, expires_ms, value) in ascending key order. origin is
+        a (term, index) pair or None, expires_ms is None if the record never expires, and value is
+        None for a tombstone."""
         last, handle = b"", lambda data: (varint(data, 0)[0], varint(data, varint(data, 0)[1])[0])
         for _, index in self.entries(*self.top):
             for limit, data in self.entries(*handle(index)):
@@ -92,7 +93,13 @@ class Table:
                     number, position = varint(record, position)
                     expires, position = varint(record, position) if record[0] & 2 else (None,
                                                                                         position)
-                    yield key, term, number, expires, None if record[0] & 1 else record[position:]
+                    origin = None
+                    if record[0] & 4:
+                        origin_term, position = varint(record, position)
+                        origin_index, position = varint(record, position)
+                        origin = origin_term, origin_index
+                    value = None if record[0] & 1 else record[position:]
+                    yield key, term, number, origin, expires, value
                     last = key
 
 

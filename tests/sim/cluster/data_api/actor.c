@@ -20,6 +20,7 @@ static const ProtobufCMessageDescriptor *const response_types[GATEWAY_OP_END] = 
     [GATEWAY_OP_PUT] = &norikv__v1__put_response__descriptor,
     [GATEWAY_OP_DELETE] = &norikv__v1__delete_response__descriptor,
     [GATEWAY_OP_INCREMENT] = &norikv__v1__increment_response__descriptor,
+    [GATEWAY_OP_TOUCH] = &norikv__v1__touch_response__descriptor,
     [GATEWAY_OP_BATCH] = &norikv__v1__batch_response__descriptor,
     [GATEWAY_OP_TXN] = &norikv__v1__txn_response__descriptor,
     [GATEWAY_OP_SCAN] = &norikv__v1__scan_response__descriptor,
@@ -54,7 +55,8 @@ static enum outcome classify_result(const struct actor_attempt *attempt)
 {
     const struct gateway_request *request = &attempt->request;
     const struct actor *actor = attempt->actor;
-    bool has_condition = actor->op == GATEWAY_OP_PUT || actor->op == GATEWAY_OP_DELETE;
+    bool has_condition = actor->op == GATEWAY_OP_PUT || actor->op == GATEWAY_OP_DELETE ||
+                         actor->op == GATEWAY_OP_TOUCH;
     if (actor->gateway->terminating) {
         /* The gateway has been killed, so its response never reaches the client. */
         return OUTCOME_UNKNOWN;
@@ -195,6 +197,8 @@ void actor_send_op(struct actor *actor, const Norikv__V1__Op *op, enum retry_pol
         actor_send(actor, GATEWAY_OP_PUT, &op->put->base, retry);
     } else if (op->op_case == NORIKV__V1__OP__OP_DELETE) {
         actor_send(actor, GATEWAY_OP_DELETE, &op->delete_->base, retry);
+    } else if (op->op_case == NORIKV__V1__OP__OP_TOUCH) {
+        actor_send(actor, GATEWAY_OP_TOUCH, &op->touch->base, retry);
     } else {
         NK_ASSERT(op->op_case == NORIKV__V1__OP__OP_INCREMENT);
         actor_send(actor, GATEWAY_OP_INCREMENT, &op->increment->base, retry);

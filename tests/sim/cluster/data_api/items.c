@@ -236,3 +236,51 @@ const char *item_check_read(const struct data_api *api, const struct item *item,
     }
     return "is missing";
 }
+
+/* ---- Touches ---- */
+
+void item_begin_touch(struct data_api *api, struct item *item, uint64_t ttl_ms)
+{
+    NK_ASSERT(!item_is_being_written(item));
+    struct change *change = item_last_change(item);
+    item->touch = (struct touch){
+        .in_progress = true,
+        .ttl_ms = ttl_ms,
+        .start = items_start_read(api),
+        .before = *change,
+        .earliest_expiry_ms = sim_fast_clock_ms(api->world) + ttl_ms - 1,
+    };
+
+    /* Until the response arrives, either expiration time may apply. */
+    change->earliest_expiry_ms =
+        nk_min_u64(change->earliest_expiry_ms, item->touch.earliest_expiry_ms);
+    change->latest_expiry_ms = UINT64_MAX;
+}
+
+void item_finish_touch(struct data_api *api, struct item *item, struct history_version version)
+{
+    struct touch *touch = &item->touch;
+    struct change *change = item_last_change(item);
+    sim_trace(api->world, "item-touched", item->name, version.index);
+    touch->in_progress = false;
+    if (version.index == 0) {
+        if (change->value != 0 && !change_may_have_expired(api, &touch->before)) {
+            sim_fail(api->world, SIM_CHECK_EXPIRE, "a touch missed the live key %s", item->name);
+        } else if (change->value != 0) {
+            data_api_count(api, EVENT_TOUCH_EXPIRED);
+            change_record_expiry(api, change);
+        }
+        return;
+    }
+    if (change->value == 0 || !history_same_version(change->version, version)) {
+        sim_fail(api->world, SIM_CHECK_VERSION,
+                 "a touch of %s returned index %" PRIu64 ", but the last change has index %" PRIu64,
+                 item->name, version.index, change->version.index);
+    } else if (must_have_expired(api, &touch->before, touch->start)) {
+        sim_fail(api->world, SIM_CHECK_EXPIRE, "a touch revived the expired key %s", item->name);
+    } else if (touch->ttl_ms != 0) {
+        data_api_count(api, EVENT_TOUCH_FOUND);
+        change->earliest_expiry_ms = touch->earliest_expiry_ms;
+        change->latest_expiry_ms = sim_slow_clock_max_ms(api->world) + touch->ttl_ms + 1;
+    }
+}

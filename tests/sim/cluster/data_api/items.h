@@ -42,6 +42,29 @@ struct change {
     uint64_t expired;
 };
 
+/* The start of a read, which determines the oldest state that the read may return. */
+struct read_start {
+    /* The timestamp, or 0 if the read may be arbitrarily stale. */
+    uint64_t timestamp;
+
+    /* The readings of the slow clock and of sim_clock.lost_ms. */
+    uint64_t slow_ms;
+    uint64_t lost_ms;
+};
+
+/* A touch in progress. It is not a change, and only moves the expiry bounds of the last change. */
+struct touch {
+    bool in_progress;
+    uint64_t ttl_ms;
+    struct read_start start;
+
+    /* The last change as it was before the touch. */
+    struct change before;
+
+    /* The earliest expiry time if the touch finds the key. */
+    uint64_t earliest_expiry_ms;
+};
+
 struct item {
     /* The key, its storage, and its printable form. */
     struct nk_bytes key;
@@ -53,22 +76,13 @@ struct item {
     struct change *changes;
     size_t change_count;
     size_t change_capacity;
+    struct touch touch;
 };
 
 struct items {
     /* The items in key order. */
     struct item list[ITEMS_MAX];
     size_t count;
-};
-
-/* The start of a read, which determines the oldest state that the read may return. */
-struct read_start {
-    /* The timestamp, or 0 if the read may be arbitrarily stale. */
-    uint64_t timestamp;
-
-    /* The readings of the slow clock and of sim_clock.lost_ms. */
-    uint64_t slow_ms;
-    uint64_t lost_ms;
 };
 
 /* A random range of items. `message` and `bounds` borrow the struct, so it must not be copied. */
@@ -95,7 +109,7 @@ static inline struct change *item_last_change(const struct item *item)
 
 static inline bool item_is_being_written(const struct item *item)
 {
-    return item_last_change(item)->acknowledged == UINT64_MAX;
+    return item_last_change(item)->acknowledged == UINT64_MAX || item->touch.in_progress;
 }
 
 static inline bool change_has_short_ttl(const struct change *change)
@@ -116,6 +130,13 @@ void item_begin_write(struct data_api *api, struct item *item, uint64_t value, u
  * no key. */
 void item_finish_write(struct data_api *api, struct item *item, struct history_version version,
                        bool has_event);
+
+/* Records a touch that is about to be sent. The item must not have a write in progress, and the
+ * TTL must be of the same kind as that of its last change: none, short or long. */
+void item_begin_touch(struct data_api *api, struct item *item, uint64_t ttl_ms);
+
+/* Checks and records the acknowledgment of the touch. `version` is {0, 0} if it found no key. */
+void item_finish_touch(struct data_api *api, struct item *item, struct history_version version);
 
 /* Returns the position of the put, or of the delete if `deleted` is set, that a scan or a watch has
  * reported as `kv`. Returns 0 if no client has made such a change. */

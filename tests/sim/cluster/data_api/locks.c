@@ -1,12 +1,13 @@
 /* Contenders follow the protocol of `norikvctl lock`. A contender creates the key with a TTL, waits
- * with a watch if the key exists, renews the key with if_match, and deletes it at the end. It
- * considers itself the holder until one TTL after it first sent its last successful write. Some
- * contenders abandon the lock without releasing it, as a killed process would.
+ * with a watch if the key exists, renews the key with a conditional touch or put, and deletes it at
+ * the end. It considers itself the holder until one TTL after it first sent its last successful
+ * write. Some contenders abandon the lock without releasing it, as a killed process would.
  *
  * Two contenders must never hold the lock at the same time, and the fencing token, which is the
  * version at acquisition, must increase from one holder to the next. Time is measured with the fast
  * clock, which exceeds the true time only by what clock faults may have added to log time. */
 
+#include "tests/sim/check/register.h"
 #include "tests/sim/cluster/data_api/actor.h"
 #include "tests/sim/cluster/data_api/messages.h"
 #include "tests/sim/cluster/stream.h"
@@ -51,6 +52,7 @@ struct contender {
 
     /* The reading of the fast clock when the current write was first sent. */
     uint64_t sent_ms;
+    bool is_touching;
 };
 
 static bool holds_lock(const struct contender *contender)
@@ -118,6 +120,17 @@ static void write_lock(struct contender *contender, struct history_version expec
     actor_send_op(&contender->actor, op, RETRY_WRITE);
 }
 
+/* A touch has no idempotency key, so an attempt with an unknown outcome may take effect later. */
+static void touch_lock(struct contender *contender)
+{
+    struct data_api *api = contender->actor.api;
+    Norikv__V1__Op *op = message_touch(api, nk_bytes_of_string(LOCK_KEY), contender->lock->ttl_ms);
+    op->touch->if_match = message_version(api, contender->version);
+    contender->sent_ms = sim_fast_clock_ms(api->world);
+    contender->is_touching = true;
+    actor_send_op(&contender->actor, op, RETRY_NEVER);
+}
+
 static void release_lock(struct contender *contender)
 {
     struct data_api *api = contender->actor.api;
@@ -142,6 +155,8 @@ static void step_holder(struct contender *contender)
         data_api_count(api, EVENT_LOCK_ABANDONED);
         contender->state = CONTENDER_IDLE;
         actor_wake(&contender->actor, contender->lock->ttl_ms * NK_US_PER_MS);
+    } else if (data_api_chance(api, 75)) {
+        touch_lock(contender);
     } else {
         write_lock(contender, contender->version);
     }
@@ -184,12 +199,12 @@ static void claim_lock(struct contender *contender)
     lock->fencing_token = contender->version.index;
 }
 
-static void finish_lock_write(struct contender *contender, const Norikv__V1__PutResponse *response)
+static void finish_lock_write(struct contender *contender, const Norikv__V1__Version *version)
 {
     struct data_api *api = contender->actor.api;
     struct lock *lock = contender->lock;
     uint64_t until_ms = contender->sent_ms + lock->ttl_ms - ROUNDING_MS;
-    contender->version = version_of_message(response->version);
+    contender->version = version_of_message(version);
 
     /* A response that arrives after the lease has ended does not confer the lock. */
     if (contender->state == CONTENDER_ACQUIRING && sim_fast_clock_ms(api->world) < until_ms) {
@@ -205,13 +220,21 @@ static void finish_lock_write(struct contender *contender, const Norikv__V1__Put
 static void finish_request(struct actor *actor, enum outcome outcome, const void *response)
 {
     struct contender *contender = (struct contender *)actor;
+    bool was_touching = contender->is_touching;
+    contender->is_touching = false;
     if (contender->state == CONTENDER_RELEASING) {
         contender->state = CONTENDER_IDLE;
+    } else if (outcome == OUTCOME_OK && was_touching) {
+        const Norikv__V1__TouchResponse *touch = response;
+        if (!history_same_version(version_of_message(touch->version), contender->version)) {
+            sim_fail(actor->api->world, SIM_CHECK_LOCK, "a touch changed the version of the lock");
+        }
+        finish_lock_write(contender, touch->version);
     } else if (outcome == OUTCOME_OK) {
-        finish_lock_write(contender, response);
+        finish_lock_write(contender, ((const Norikv__V1__PutResponse *)response)->version);
     } else if (contender->state == CONTENDER_ACQUIRING) {
         contender->state = CONTENDER_WAITING;
-    } else if (holds_lock(contender)) {
+    } else if (outcome == OUTCOME_REJECTED && holds_lock(contender)) {
         sim_fail(actor->api->world, SIM_CHECK_LOCK, "the key changed before the lease ended");
     }
 }

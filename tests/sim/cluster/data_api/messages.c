@@ -86,6 +86,15 @@ Norikv__V1__Op *message_increment(struct data_api *api, struct nk_bytes key, int
     return op;
 }
 
+Norikv__V1__Op *message_touch(struct data_api *api, struct nk_bytes key, uint64_t ttl_ms)
+{
+    Norikv__V1__Op *op = new_op(api, NORIKV__V1__OP__OP_TOUCH);
+    op->touch = new_message(api, &norikv__v1__touch_request__descriptor);
+    op->touch->key = field_of_bytes(key);
+    op->touch->ttl_ms = ttl_ms;
+    return op;
+}
+
 Norikv__V1__Op *message_check(struct data_api *api, struct nk_bytes key,
                               struct history_version expected)
 {

@@ -31,6 +31,7 @@ Norikv__V1__Op *message_get(struct data_api *api, struct nk_bytes key);
 Norikv__V1__Op *message_put(struct data_api *api, struct nk_bytes key, struct nk_bytes value);
 Norikv__V1__Op *message_delete(struct data_api *api, struct nk_bytes key);
 Norikv__V1__Op *message_increment(struct data_api *api, struct nk_bytes key, int64_t delta);
+Norikv__V1__Op *message_touch(struct data_api *api, struct nk_bytes key, uint64_t ttl_ms);
 Norikv__V1__Op *message_check(struct data_api *api, struct nk_bytes key,
                               struct history_version expected);
 

@@ -1,6 +1,6 @@
-/* Writes the items (items.h) with Put, Delete, Txn and Batch. Some writes have a condition that
- * cannot hold. They are not added to the model, so any trace of them in a scan or a watch fails a
- * check. */
+/* Writes the items (items.h) with Put, Delete, Touch, Txn and Batch. Some writes have a condition
+ * that cannot hold. They are not added to the model, so any trace of them in a scan or a watch
+ * fails a check. */
 
 #include "common/base/codec.h"
 #include "tests/sim/cluster/data_api/actor.h"
@@ -19,6 +19,9 @@ enum write_method {
 
 struct write {
     struct item *item;
+
+    /* A touch uses only `ttl_ms` and `idempotency_key`. */
+    bool is_touch;
 
     /* The number that the value encodes, or 0 for a delete. */
     uint64_t value;
@@ -60,6 +63,17 @@ static void add_write(struct writer *writer, struct item *item)
     *write = (struct write){.item = item};
     (void)snprintf(write->idempotency_key, sizeof write->idempotency_key, "%s",
                    message_idempotency_key(api));
+    const struct change *previous = item_last_change(item);
+    if (data_api_chance(api, previous->ttl_ms != 0 ? 35 : 3)) {
+        write->is_touch = true;
+        write->ttl_ms = change_has_short_ttl(previous)
+                            ? nk_prng_between(api->prng, 1, SHORT_TTL_MS_MAX)
+                            : previous->ttl_ms;
+        if (!writer->must_fail) {
+            item_begin_touch(api, item, write->ttl_ms);
+        }
+        return;
+    }
     if (data_api_chance(api, 75)) {
         write->value = ++api->world->workload->last_value;
         write->value_bytes = 8 * nk_prng_between(api->prng, 1, writer->value_bytes_max / 8);
@@ -70,9 +84,10 @@ static void add_write(struct writer *writer, struct item *item)
         }
     }
 
-    /* The model must know whether the key exists, so keep_ttl never follows a short TTL. */
-    const struct change *previous = item_last_change(item);
-    write->keep_ttl = write->value % 4 == 1 && !change_has_short_ttl(previous);
+    /* The model must know whether the key exists, so keep_ttl never follows a short TTL. It creates
+     * a key only with a TTL. */
+    write->keep_ttl = write->value % 4 == 1 && !change_has_short_ttl(previous) &&
+                      (previous->value != 0 || write->ttl_ms != 0);
     uint64_t ttl_ms = write->keep_ttl && previous->value != 0 ? previous->ttl_ms : write->ttl_ms;
     if (!writer->must_fail) {
         item_begin_write(api, item, write->value, ttl_ms);
@@ -122,6 +137,12 @@ static Norikv__V1__Op *build_op(struct writer *writer, size_t number)
                                         ? message_version(api, UNUSED_VERSION)
                                         : NULL;
     char *idempotency_key = writer->method == METHOD_TXN ? NULL : write->idempotency_key;
+    if (write->is_touch) {
+        Norikv__V1__Op *op = message_touch(api, write->item->key, write->ttl_ms);
+        op->touch->if_match = if_match;
+        op->touch->idempotency_key = idempotency_key;
+        return op;
+    }
     if (write->value == 0) {
         Norikv__V1__Op *op = message_delete(api, write->item->key);
         op->delete_->if_match = if_match;
@@ -179,10 +200,13 @@ static void step_writer(struct actor *actor)
 
 /* ---- Responses ---- */
 
-/* Records a PutResponse or a DeleteResponse, depending on the type of the write. */
+/* Records a TouchResponse, PutResponse or DeleteResponse, depending on the type of the write. */
 static void acknowledge_write(struct data_api *api, const struct write *write, const void *response)
 {
-    if (write->value != 0) {
+    if (write->is_touch) {
+        const Norikv__V1__TouchResponse *touch = response;
+        item_finish_touch(api, write->item, version_of_message(touch->version));
+    } else if (write->value != 0) {
         const Norikv__V1__PutResponse *put = response;
         item_finish_write(api, write->item, version_of_message(put->version), true);
     } else {
@@ -205,9 +229,11 @@ static bool process_results(struct writer *writer, Norikv__V1__OpResult *const *
         const struct write *write = &writer->writes[i];
         const Norikv__V1__OpResult *result = results[i];
         enum nk_err err = message_result_error(result);
-        if (write->value != 0 && result->result_case == NORIKV__V1__OP_RESULT__RESULT_PUT) {
+        if (write->is_touch && result->result_case == NORIKV__V1__OP_RESULT__RESULT_TOUCH) {
+            acknowledge_write(writer->actor.api, write, result->touch);
+        } else if (write->value != 0 && result->result_case == NORIKV__V1__OP_RESULT__RESULT_PUT) {
             acknowledge_write(writer->actor.api, write, result->put);
-        } else if (write->value == 0 &&
+        } else if (!write->is_touch && write->value == 0 &&
                    result->result_case == NORIKV__V1__OP_RESULT__RESULT_DELETE) {
             acknowledge_write(writer->actor.api, write, result->delete_);
         } else if (err == NK_TIMEOUT || request_had_no_effect(err)) {

@@ -311,10 +311,10 @@ Test(gateway_http, serves_empty_metadata_before_joining, .init = open_unjoined,
 Test(gateway_http, unsupported_method_returns_allow_header, .init = open_unjoined,
      .fini = close_fixture)
 {
-    static const char *const methods[] = {"PATCH", "OPTIONS", "get", "NONSENSE", ""};
+    static const char *const methods[] = {"TRACE", "OPTIONS", "get", "NONSENSE", ""};
     for (size_t i = 0; i < NK_COUNT_OF(methods); i++) {
         send_request(methods[i], "/kv/k", NULL, "");
-        expect_response(405, "Allow: GET, HEAD, PUT, POST, DELETE\n",
+        expect_response(405, "Allow: GET, HEAD, PUT, POST, PATCH, DELETE\n",
                         "UNIMPLEMENTED: method not allowed");
         send_request(methods[i], "/meta/cluster", NULL, "");
         expect_response(405, "Allow: GET, HEAD\n", "UNIMPLEMENTED: method not allowed");

@@ -46,7 +46,7 @@ Test(gateway_op_list, rejects_an_op_without_exactly_one_known_operation)
     expect_rejected(BYTES("\x0a\x02\x0a\x00\x0a\x00"), NK_INVALID, "ops[1] must contain");
     expect_rejected(BYTES("\x0a\x04\x0a\x00\x12\x00"), NK_INVALID, "ops[0] must contain");
     expect_rejected(BYTES("\x0a\x04\x12\x00\x12\x00"), NK_INVALID, "ops[0] must contain");
-    expect_rejected(BYTES("\x0a\x02\x32\x00"), NK_INVALID, "ops[0] must contain");
+    expect_rejected(BYTES("\x0a\x02\x3a\x00"), NK_INVALID, "ops[0] must contain");
     expect_rejected(BYTES("\x0a\x02\x08\x01"), NK_INVALID, "ops[0] must contain");
     expect_rejected(BYTES("\x08\x01"), NK_INVALID, "ops[0] must contain");
 }

@@ -670,6 +670,11 @@ Test(shardhost_writes, a_full_disk_accepts_the_writes_that_store_no_value)
     other_op.op_case = NORIKV__V1__OP__OP_INCREMENT;
     other_op.increment = &increment;
     cr_expect_eq(send_and_settle(&node, op, &txn.base), NK_NO_SPACE);
+    Norikv__V1__TouchRequest touch = NORIKV__V1__TOUCH_REQUEST__INIT;
+    touch.key = put.key;
+    other_op.op_case = NORIKV__V1__OP__OP_TOUCH;
+    other_op.touch = &touch;
+    cr_expect_eq(send_and_settle(&node, op, &txn.base), NK_NO_SPACE);
 
     Norikv__Internal__V1__RestoreCommand restore = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
     restore.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__CLOSE;
@@ -677,5 +682,32 @@ Test(shardhost_writes, a_full_disk_accepts_the_writes_that_store_no_value)
     cr_expect_eq(
         send_and_settle(&node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE, &restore.base),
         NK_OK);
+    test_host_close(&node);
+}
+
+/* The entries are so small that all of them are proposed at once. */
+Test(shardhost_writes, touches_of_a_large_value_stay_within_the_memtable_budget)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    struct host *host = node.role;
+    uint64_t id = test_host_send_put(&node, "a", test_host_large_value());
+    test_host_settle(&node);
+    cr_assert_eq(test_host_err(&node, id), NK_OK);
+    Norikv__V1__TouchRequest touch = NORIKV__V1__TOUCH_REQUEST__INIT;
+    touch.key = test_host_key(&node, "a");
+    for (touch.ttl_ms = 3600000; touch.ttl_ms < 3600040; touch.ttl_ms++) {
+        id = test_host_send_message(&node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TOUCH,
+                                    &touch.base);
+    }
+    uint64_t peak_bytes = 0;
+    for (size_t i = 0; i < 2000 && test_host_reply(&node, id) == NULL; i++) {
+        test_host_tick(&node);
+        peak_bytes = nk_max_u64(peak_bytes, lsm_engine_space(host->engine).memtable_bytes);
+        (void)fake_env_run_jobs(&node.fake);
+        fake_env_advance(&node.fake, 1);
+    }
+    cr_expect_eq(test_host_err(&node, id), NK_OK);
+    cr_expect_leq(peak_bytes, host->config->lsm.write_buffer_total_bytes + 2 * NK_MIB);
     test_host_close(&node);
 }

@@ -90,7 +90,7 @@ Test(kv_command, rejects_malformed_commands)
 
 Test(kv_command, rejects_newer_version)
 {
-    cr_expect_eq(try_changed(0, 4, sizeof golden), NK_FORMAT_TOO_NEW);
+    cr_expect_eq(try_changed(0, 5, sizeof golden), NK_FORMAT_TOO_NEW);
     cr_expect_eq(try_changed(0, 255, 1), NK_FORMAT_TOO_NEW);
 }
 

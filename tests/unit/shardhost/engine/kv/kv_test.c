@@ -226,7 +226,7 @@ Test(kv, rejects_corrupt_session_records)
     record[2] = NK_OK;
     record[0] = 1;
     cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 68)), NK_CORRUPT, "version 1");
-    record[0] = 4;
+    record[0] = 5;
     cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 76)), NK_FORMAT_TOO_NEW);
     record[0] = 0;
     cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 76)), NK_CORRUPT, "version 0");

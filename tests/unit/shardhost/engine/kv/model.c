@@ -59,8 +59,14 @@ static struct model_key *find_key(struct model *model, const char *name)
     return NULL;
 }
 
-static struct kv_result execute_put_or_delete(struct model *model, const struct request *request,
-                                              struct lsm_sequence version)
+static bool lacks_key_to_update(const struct model *model, const struct request *op, bool is_live)
+{
+    return model->uses_0_11_format && op->keep_ttl && op->ttl_ms == 0 && !op->has_if_match &&
+           !is_live;
+}
+
+static struct kv_result execute_single(struct model *model, const struct request *request,
+                                       struct lsm_sequence version)
 {
     struct kv_result result = {.err = NK_OK, .version = version};
     struct model_key *key = find_key(model, request->key);
@@ -76,6 +82,16 @@ static struct kv_result execute_put_or_delete(struct model *model, const struct 
             conflict.found = key->version;
         }
         return conflict;
+    }
+    if (lacks_key_to_update(model, request, is_live)) {
+        return (struct kv_result){.err = NK_CONFLICT};
+    }
+    if (request->op == KV_OP_TOUCH) {
+        if (is_live) {
+            key->expire_at_ms = request->ttl_ms == 0 ? 0 : model->time_ms + request->ttl_ms;
+        }
+        result.version = is_live ? key->version : (struct lsm_sequence){0, 0};
+        return result;
     }
     if (request->op == KV_OP_DELETE) {
         result.tombstoned = is_live;
@@ -100,13 +116,15 @@ static struct kv_op_result evaluate(struct model *model, const struct request *o
         .type = op->is_check             ? KV_KEY_CHECK
                 : op->op == KV_OP_PUT    ? KV_KEY_PUT
                 : op->op == KV_OP_DELETE ? KV_KEY_DELETE
+                : op->op == KV_OP_TOUCH  ? KV_KEY_TOUCH
                                          : KV_KEY_INCREMENT,
         .expected = op->if_match,
         .found = is_live ? key->version : (struct lsm_sequence){0, 0},
     };
     if (op->has_if_match && !version_equal(op->if_match, result.found)) {
         result.status = op->if_match.index == 0 ? KV_STATUS_EXISTS : KV_STATUS_MISMATCH;
-    } else if (op->is_check && !op->has_if_match && !is_live) {
+    } else if ((op->is_check && !op->has_if_match && !is_live) ||
+               lacks_key_to_update(model, op, is_live)) {
         result.status = KV_STATUS_MISSING;
     } else if (result.type == KV_KEY_INCREMENT && is_live) {
         char *end;
@@ -155,8 +173,10 @@ static struct kv_result execute_ops(struct model *model, const struct request *o
         results[i].found = (struct lsm_sequence){0, 0};
         if (results[i].type == KV_KEY_INCREMENT) {
             increment(model, &ops[i], version, &results[i]);
+        } else if (results[i].type == KV_KEY_TOUCH) {
+            results[i].found = execute_single(model, &ops[i], version).version;
         } else if (results[i].type != KV_KEY_CHECK) {
-            results[i].tombstoned = execute_put_or_delete(model, &ops[i], version).tombstoned;
+            results[i].tombstoned = execute_single(model, &ops[i], version).tombstoned;
         }
     }
     return (struct kv_result){.err = NK_OK, .version = version, .ops = results, .op_count = count};
@@ -169,12 +189,13 @@ static struct kv_result execute(struct model *model, const struct request *reque
         return execute_ops(model, request->ops, request->op_count, version);
     }
     return request->op == KV_OP_INCREMENT ? execute_ops(model, request, 1, version)
-                                          : execute_put_or_delete(model, request, version);
+                                          : execute_single(model, request, version);
 }
 
 struct kv_result model_apply(struct model *model, const struct request *request,
                              const struct kv_stamp *stamp, struct lsm_sequence version)
 {
+    model->uses_0_11_format = stamp->uses_0_11_format;
     if (stamp->time.log_ms > model->time_ms) {
         model->time_ms = stamp->time.log_ms;
     }

@@ -24,12 +24,13 @@ static const int64_t deltas[] = {1, 1, -3, 0, INT64_MAX, INT64_MIN};
 static struct request random_op(struct nk_prng *prng, const struct model *model, size_t key,
                                 bool is_check)
 {
-    static const enum kv_op kinds[] = {KV_OP_PUT, KV_OP_PUT, KV_OP_DELETE, KV_OP_INCREMENT};
+    static const enum kv_op kinds[] = {KV_OP_PUT, KV_OP_PUT, KV_OP_DELETE, KV_OP_INCREMENT,
+                                       KV_OP_TOUCH};
     struct request op = {.key = model_key_names[key], .is_check = is_check};
     if (!is_check) {
-        op.op = kinds[nk_prng_below(prng, NK_COUNT_OF(kinds))];
+        op.op = kinds[nk_prng_below(prng, NK_COUNT_OF(kinds) - !model->uses_0_11_format)];
     }
-    if (op.op == KV_OP_PUT || op.op == KV_OP_INCREMENT) {
+    if (op.op == KV_OP_PUT || op.op == KV_OP_INCREMENT || op.op == KV_OP_TOUCH) {
         op.ttl_ms = nk_prng_chance(prng, 400000) ? nk_prng_between(prng, 1, 300) : 0;
     }
     if (op.op == KV_OP_INCREMENT) {
@@ -93,6 +94,9 @@ static void advance_stamp(struct nk_prng *prng, struct kv_stamp *stamp)
     } else {
         stamp->time.log_ms += nk_prng_below(prng, 60);
     }
+
+    /* Most sequences include an upgrade of the cluster version. */
+    stamp->uses_0_11_format |= nk_prng_chance(prng, 10000);
     if (nk_prng_chance(prng, 30000)) {
         stamp->session_ttl_ms = nk_prng_between(prng, 1, 2000);
     }
@@ -126,6 +130,13 @@ static void expect_same_keys(struct store *store, const struct model *model, uin
         const char *expected = model_key_is_live(model, i) ? model->keys[i].value : "";
         cr_assert_str_eq(store_get(store, model_key_names[i]), expected, "seed %llu, key %s",
                          (unsigned long long)seed, model_key_names[i]);
+        struct kv_value value;
+        if (kv_get(store->kv, nk_bytes_of_string(model_key_names[i]), LSM_DISK, &value, NULL) ==
+            NK_OK) {
+            cr_assert(version_equal(value.version, model->keys[i].version) &&
+                          value.expire_at_ms == model->keys[i].expire_at_ms,
+                      "seed %llu, key %s", (unsigned long long)seed, model_key_names[i]);
+        }
     }
     cr_assert_eq(kv_time(store->kv).log_ms, model->time_ms);
 }

@@ -376,6 +376,34 @@ Test(kv_restore, restores_the_outcome_of_a_transaction_with_its_routing_key)
     store_stop(&target);
 }
 
+Test(kv_restore, restores_a_touch_but_its_outcome_only_in_the_format_of_0_11)
+{
+    static const struct request touch = {.op = KV_OP_TOUCH, .key = "a", .ttl_ms = 70};
+    struct request txn = {.op = KV_OP_TXN, .ops = &touch, .op_count = 1, .idempotency_key = "x"};
+    for (size_t upgraded = 0; upgraded < 2; upgraded++) {
+        struct store source;
+        struct store target;
+        store_start(&source);
+        store_start(&target);
+        source.stamp.uses_0_11_format = true;
+        target.stamp.uses_0_11_format = upgraded;
+        (void)store_put(&source, "a", "1");
+        (void)store_apply(&source, &txn);
+        struct kv_export *export;
+        struct kv_exported record;
+        kv_export_open(source.db, (struct nk_bytes){0}, (struct nk_bytes){0}, true, &export);
+        while (kv_export_next(export, 0, &record) == NK_OK) {
+            cr_expect(record.session || record.ttl_ms == 70);
+            cr_expect_eq(import_record(&target, 0, &record).err, NK_OK);
+        }
+        kv_export_close(&export);
+        cr_expect_str_eq(store_get(&target, "a"), "1");
+        cr_expect_eq(store_count(&target, 's'), upgraded);
+        store_stop(&source);
+        store_stop(&target);
+    }
+}
+
 Test(kv_restore, export_does_not_read_expired_large_values)
 {
     static char value[5001];

@@ -79,6 +79,7 @@ struct packed_op {
         Norikv__V1__DeleteRequest drop;
         Norikv__V1__IncrementRequest increment;
         Norikv__V1__CheckRequest check;
+        Norikv__V1__TouchRequest touch;
     };
 };
 
@@ -117,6 +118,14 @@ static void build_op(const struct request *request, struct packed_op *out)
         out->drop.if_match = if_match;
         out->op.op_case = NORIKV__V1__OP__OP_DELETE;
         out->op.delete_ = &out->drop;
+    } else if (request->op == KV_OP_TOUCH) {
+        norikv__v1__touch_request__init(&out->touch);
+        out->touch.key = binary(request->key);
+        out->touch.ttl_ms = request->ttl_ms;
+        out->touch.idempotency_key = idempotency_key_of(request);
+        out->touch.if_match = if_match;
+        out->op.op_case = NORIKV__V1__OP__OP_TOUCH;
+        out->op.touch = &out->touch;
     } else {
         cr_assert_eq(request->op, KV_OP_INCREMENT);
         norikv__v1__increment_request__init(&out->increment);
@@ -194,6 +203,36 @@ struct kv_result store_apply(struct store *store, const struct request *request)
     nk_buf_deinit(&packed);
     nk_buf_deinit(&payload);
     return result;
+}
+
+size_t store_apply_without_blocking(struct store *store, const struct request *request,
+                                    struct lsm_sequence version, struct kv_result *out_result)
+{
+    struct nk_buf packed = {0};
+    struct nk_buf payload = {0};
+    struct nk_buf keys = {0};
+    request_pack(request, &packed);
+    kv_command_encode(request->op, &store->stamp, nk_buf_bytes(&packed), &payload);
+    size_t rounds = 0;
+    enum nk_err err;
+    while ((err = kv_apply(store->kv, version, nk_buf_bytes(&payload), &keys, out_result)) ==
+           NK_WOULD_BLOCK) {
+        rounds++;
+        cr_assert_lt(rounds, 10);
+        struct kv_reader reader;
+        struct nk_buf records = {0};
+        kv_reader_acquire(store->kv, &reader);
+        cr_assert_eq(kv_reader_copy(&reader, nk_buf_bytes(&keys), &records), NK_OK);
+        kv_reader_release(&reader);
+        kv_provide_records(store->kv, nk_buf_bytes(&records));
+        nk_buf_deinit(&records);
+        nk_buf_clear(&keys);
+    }
+    cr_assert_eq(err, NK_OK);
+    nk_buf_deinit(&packed);
+    nk_buf_deinit(&payload);
+    nk_buf_deinit(&keys);
+    return rounds;
 }
 
 enum nk_err store_try(struct store *store, struct nk_bytes payload)
@@ -322,6 +361,8 @@ void store_dump(struct store *store, struct nk_buf *out)
         nk_buf_append(out, value);
         append_number(out, entry.sequence.term);
         append_number(out, entry.sequence.index);
+        append_number(out, entry.origin.term);
+        append_number(out, entry.origin.index);
         append_number(out, entry.expire_at_ms);
         append_number(out, entry.tombstone);
     }

@@ -68,6 +68,11 @@ void request_pack(const struct request *request, struct nk_buf *out);
 struct kv_result store_apply(struct store *store, const struct request *request);
 struct kv_result store_apply_payload(struct store *store, struct nk_bytes payload);
 
+/* Applies a request as the shardhost does, without letting kv_apply read from disk, and does not
+ * add it to the log. Returns the number of times that records had to be provided. */
+size_t store_apply_without_blocking(struct store *store, const struct request *request,
+                                    struct lsm_sequence version, struct kv_result *out_result);
+
 /* Applies a payload without adding it to the log, and returns the error code of kv_apply. */
 enum nk_err store_try(struct store *store, struct nk_bytes payload);
 

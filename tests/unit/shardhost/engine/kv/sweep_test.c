@@ -512,3 +512,55 @@ Test(kv_sweep, a_copy_built_from_changes_equals_the_live_keys)
         stop_observed(&model.follower);
     }
 }
+
+static void touch_with_ttl(struct store *store, const char *key, uint64_t ttl_ms)
+{
+    store->stamp.uses_0_11_format = true;
+    struct request touch = {.op = KV_OP_TOUCH, .key = key, .ttl_ms = ttl_ms};
+    cr_assert_neq(store_apply(store, &touch).version.index, 0);
+}
+
+Test(kv_sweep, a_touch_moves_the_expiration_and_is_not_a_change)
+{
+    struct observed observed;
+    struct store *store = start_observed(&observed);
+    put_with_ttl(store, "longer", 100);
+    put_with_ttl(store, "shorter", 1000);
+    put_with_ttl(store, "permanent", 100);
+    put_with_ttl(store, "temporary", 0);
+    (void)take_changes(&observed);
+    compact(store);
+    touch_with_ttl(store, "longer", 300);
+    touch_with_ttl(store, "shorter", 50);
+    touch_with_ttl(store, "permanent", 0);
+    touch_with_ttl(store, "temporary", 400);
+    (void)sweep_at(store, 1200);
+    cr_expect_str_eq(take_changes(&observed), "EXPIRE shorter;");
+    compact(store);
+    cr_expect_str_eq(store_get(store, "longer"), "1");
+    (void)sweep_at(store, 5000);
+    cr_expect_str_eq(take_changes(&observed), "EXPIRE longer;EXPIRE temporary;");
+    compact(store);
+    cr_expect_eq(store_count(store, 'k'), 1);
+    cr_expect_eq(kv_index_record_count(store->kv), 0);
+    stop_observed(&observed);
+}
+
+Test(kv_sweep, a_touch_between_the_plan_and_the_sweep_prevents_the_event)
+{
+    struct observed observed;
+    struct store *store = start_observed(&observed);
+    put_with_ttl(store, "a", 100);
+    compact(store);
+    struct kv_sweep sweep;
+    store->stamp.time.log_ms = 1100;
+    plan_sweep(store, KV_SWEEP_EXPIRE, &sweep);
+    store->stamp.time.log_ms = 1099;
+    touch_with_ttl(store, "a", 100);
+    store->stamp.time.log_ms = 1100;
+    cr_expect_eq(apply_sweep(store, &sweep), NK_OK);
+    kv_sweep_end(&sweep);
+    cr_expect_str_eq(take_changes(&observed), "PUT a;");
+    cr_expect_str_eq(store_get(store, "a"), "1");
+    stop_observed(&observed);
+}

@@ -166,38 +166,6 @@ Test(kv_txn, stored_outcome_matches_format)
     store_stop(&store);
 }
 
-/* Applies a request as the shardhost does, without letting kv_apply read from disk. Returns the
- * number of times that records had to be provided. */
-static size_t apply_without_blocking(struct store *store, const struct request *request,
-                                     struct lsm_sequence version, struct kv_result *out_result)
-{
-    struct nk_buf packed = {0};
-    struct nk_buf payload = {0};
-    struct nk_buf keys = {0};
-    request_pack(request, &packed);
-    kv_command_encode(request->op, &store->stamp, nk_buf_bytes(&packed), &payload);
-    size_t rounds = 0;
-    enum nk_err err;
-    while ((err = kv_apply(store->kv, version, nk_buf_bytes(&payload), &keys, out_result)) ==
-           NK_WOULD_BLOCK) {
-        rounds++;
-        cr_assert_lt(rounds, 10);
-        struct kv_reader reader;
-        struct nk_buf records = {0};
-        kv_reader_acquire(store->kv, &reader);
-        cr_assert_eq(kv_reader_copy(&reader, nk_buf_bytes(&keys), &records), NK_OK);
-        kv_reader_release(&reader);
-        kv_provide_records(store->kv, nk_buf_bytes(&records));
-        nk_buf_deinit(&records);
-        nk_buf_clear(&keys);
-    }
-    cr_assert_eq(err, NK_OK);
-    nk_buf_deinit(&packed);
-    nk_buf_deinit(&payload);
-    nk_buf_deinit(&keys);
-    return rounds;
-}
-
 /* The values take four times the size of the block cache. */
 Test(kv_txn, applies_a_transaction_whose_blocks_do_not_fit_in_the_cache)
 {
@@ -219,7 +187,7 @@ Test(kv_txn, applies_a_transaction_whose_blocks_do_not_fit_in_the_cache)
     /* The first round reads the counters, and the second one the keys of the puts. */
     struct kv_result result;
     struct lsm_sequence version = {store.term, store.entry_count + 1};
-    cr_expect_eq(apply_without_blocking(&store, &txn, version, &result), 2);
+    cr_expect_eq(store_apply_without_blocking(&store, &txn, version, &result), 2);
     for (size_t i = 0; i < NK_TXN_OPS_MAX; i++) {
         bool fails = i > 0 && ops[i].op == KV_OP_INCREMENT;
         cr_expect_eq(result.ops[i].status, fails ? KV_STATUS_NOT_INTEGER : KV_STATUS_OK);
@@ -232,7 +200,7 @@ Test(kv_txn, applies_a_transaction_whose_blocks_do_not_fit_in_the_cache)
     }
     for (int64_t expected = 42; expected <= 43; expected++) {
         version.index++;
-        (void)apply_without_blocking(&store, &txn, version, &result);
+        (void)store_apply_without_blocking(&store, &txn, version, &result);
         cr_expect_eq(result.ops[0].counter, expected);
         cr_assert_eq(store_flush_some(&store), NK_OK);
     }
@@ -252,7 +220,7 @@ Test(kv_txn, deletes_a_key_whose_block_is_not_in_the_cache)
     store_recover(&store);
     struct kv_result result;
     struct lsm_sequence version = {store.term, store.entry_count + 1};
-    cr_expect_eq(apply_without_blocking(&store, &txn, version, &result), 1);
+    cr_expect_eq(store_apply_without_blocking(&store, &txn, version, &result), 1);
     cr_expect(result.ops[0].tombstoned);
     cr_expect_str_eq(store_get(&store, op.key), "");
     store_stop(&store);

@@ -1,7 +1,7 @@
 /* Tests the golden databases in tests/golden/lsm, which exist for each supported format version and
  * compression type. They must always remain readable. Writing the uncompressed database again must
- * reproduce the newest version byte for byte. Compressed output is not compared, because it may
- * change between versions of LZ4 and zstd. */
+ * reproduce version 4 byte for byte, or version 3 if no record has an origin. Compressed output is
+ * not compared, because it may change between versions of LZ4 and zstd. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -14,9 +14,12 @@ TestSuite(lsm_golden, .timeout = 20);
 
 static const char *const names[] = {"manifest", "0000000001.sst", "0000000002.sst"};
 
-static const char *const versions[] = {"v2", "v3"};
+static const char *const versions[] = {"v2", "v3", "v4"};
 
-#define NEWEST "v3"
+#define NEWEST "v4"
+
+/* Whether the records of the version that is being tested have origins. */
+static bool has_origins;
 
 struct variant {
     const char *name;
@@ -43,6 +46,7 @@ struct golden_record {
     uint8_t value[6000];
     size_t value_size;
     uint64_t expire_at_ms;
+    struct lsm_sequence origin;
     bool tombstone;
 };
 
@@ -61,6 +65,9 @@ static void make_record(uint64_t n, struct golden_record *record)
         record->value[i] = (uint8_t)(n + i / 7);
     }
     record->expire_at_ms = n % 5 == 0 ? 1800000000000 + n : 0;
+    if (has_origins && n % 3 == 2 && !record->tombstone) {
+        record->origin = (struct lsm_sequence){1, n / 2};
+    }
 }
 
 static void make_state(uint64_t n, uint8_t out[9])
@@ -104,6 +111,7 @@ static void write_database(struct rig *rig)
             .key = nk_bytes_of(record.key, record.key_size),
             .value = nk_bytes_of(record.value, record.value_size),
             .sequence = {1 + n / 16, n},
+            .origin = record.origin,
             .expire_at_ms = record.expire_at_ms,
             .tombstone = record.tombstone,
         };
@@ -155,6 +163,8 @@ static void check_record(uint64_t n, const struct lsm_entry *entry, struct nk_by
     cr_expect_eq(entry->sequence.index, n);
     cr_expect_eq(entry->sequence.term, 1 + n / 16, "entry %u", (unsigned)n);
     cr_expect_eq(entry->expire_at_ms, record.expire_at_ms, "entry %u", (unsigned)n);
+    cr_expect_eq(entry->origin.term, record.origin.term, "entry %u", (unsigned)n);
+    cr_expect_eq(entry->origin.index, record.origin.index, "entry %u", (unsigned)n);
     cr_expect_eq(entry->tombstone, record.tombstone, "entry %u", (unsigned)n);
     cr_expect(nk_bytes_equal(value, nk_bytes_of(record.value, record.value_size)), "entry %u",
               (unsigned)n);
@@ -197,6 +207,7 @@ static void check_scan(struct rig *rig)
 
 static void check_read(const char *version)
 {
+    has_origins = strcmp(version, NEWEST) == 0;
     for (size_t i = 0; i < NK_COUNT_OF(variants); i++) {
         struct rig rig;
         rig_of(&rig, &variants[i]);
@@ -244,9 +255,9 @@ Test(lsm_golden, golden_database_accepts_writes)
     rig_deinit(&rig);
 }
 
-Test(lsm_golden, output_matches_newest_version)
+static void check_output(const char *version)
 {
-    cr_assert_eq(LSM_TABLE_VERSION, 3);
+    has_origins = strcmp(version, NEWEST) == 0;
     struct rig rig;
     struct nk_buf golden = {0};
     struct nk_buf written = {0};
@@ -255,12 +266,41 @@ Test(lsm_golden, output_matches_newest_version)
     for (size_t i = 0; i < NK_COUNT_OF(names); i++) {
         char path[128];
         path_of(names[i], path);
-        read_golden(NEWEST, variants[0].name, names[i], &golden);
+        read_golden(version, variants[0].name, names[i], &golden);
         sim_fs_read(rig.sim, path, &written);
         cr_expect(nk_bytes_equal(nk_buf_bytes(&golden), nk_buf_bytes(&written)), "%s", names[i]);
     }
     nk_buf_deinit(&golden);
     nk_buf_deinit(&written);
+    rig_deinit(&rig);
+}
+
+Test(lsm_golden, output_matches_newest_version)
+{
+    cr_assert_eq(LSM_TABLE_VERSION, 4);
+    check_output(NEWEST);
+}
+
+Test(lsm_golden, output_without_origins_matches_release_0_10)
+{
+    check_output("v3");
+}
+
+Test(lsm_golden, compaction_preserves_origins)
+{
+    struct rig rig;
+    has_origins = true;
+    rig_of(&rig, &variants[0]);
+    load_golden(&rig, NEWEST, &variants[0]);
+    rig_must_open(&rig);
+    lsm_request_compaction(rig.db);
+    rig_flush(&rig);
+    cr_expect_gt(nk_counter_get(&lsm_engine_stats(rig.engine)->compacted_bytes), 0);
+    struct lsm_entry entry;
+    struct nk_buf value = {0};
+    cr_assert_eq(lsm_get(rig.db, nk_bytes_of_string("golden/05"), LSM_DISK, &entry, &value), NK_OK);
+    check_record(5, &entry, nk_buf_bytes(&value));
+    nk_buf_deinit(&value);
     rig_deinit(&rig);
 }
 

@@ -69,7 +69,10 @@ Test(lsm_key, entry_round_trips)
     static const struct lsm_entry entries[] = {
         {.sequence = {0, 0}},
         {.sequence = {1, 2}, .expire_at_ms = 3},
-        {.sequence = {UINT64_MAX, UINT64_MAX}, .expire_at_ms = UINT64_MAX},
+        {.sequence = {UINT64_MAX, UINT64_MAX},
+         .expire_at_ms = UINT64_MAX,
+         .origin = {UINT64_MAX, UINT64_MAX}},
+        {.sequence = {4, 5}, .origin = {2, 3}},
         {.sequence = {9, 300}, .tombstone = true},
     };
     for (size_t i = 0; i < NK_COUNT_OF(entries); i++) {
@@ -86,12 +89,14 @@ Test(lsm_key, entry_round_trips)
         cr_expect_eq(entry.sequence.index, entries[i].sequence.index);
         cr_expect_eq(entry.expire_at_ms, entries[i].expire_at_ms);
         cr_expect_eq(entry.tombstone, entries[i].tombstone);
+        cr_expect_eq(entry.origin.term, entries[i].origin.term);
+        cr_expect_eq(entry.origin.index, entries[i].origin.index);
         cr_expect_eq(value.size, value_size);
     }
 }
 
-/* The cases are an empty payload, a missing index, a missing expiry time, an unknown tag bit and a
- * tombstone with a value. */
+/* The cases are an empty payload, a missing index, a missing expiry time, a missing origin, an
+ * origin of 0, an unknown tag bit, and tombstones with an origin and with a value. */
 Test(lsm_key, rejects_malformed_entries)
 {
     static const struct {
@@ -101,6 +106,9 @@ Test(lsm_key, rejects_malformed_entries)
                  {"\x00\x01", 2},
                  {"\x02\x01\x01", 3},
                  {"\x04\x01\x01", 3},
+                 {"\x04\x01\x02\x01\x00", 5},
+                 {"\x08\x01\x01", 3},
+                 {"\x05\x01\x02\x01\x01", 5},
                  {"\x01\x01\x01value", 8}};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct lsm_entry entry;
