@@ -11,7 +11,7 @@ _norikvctl_candidates() {
         fi
         case $word in
         :) pending=$word ;;
-        --addr|--after-version|--backup|--batch|--by|--ca-file|--callers|--cert-file|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--lease-ttl|--lifetime|--limit|--lost|--metrics-token-file|--only-nodes|--output|--overlap|--plan|--prefix|--rate|--read|--secret-file|--server-name|--set-ttl|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value-bytes|--wait|--warmup|--write) pending=$word ;;
+        --addr|--after-version|--backup|--batch|--by|--ca-file|--callers|--cert-file|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--lease-ttl|--lifetime|--limit|--lost|--metrics-token-file|--only-nodes|--output|--overlap|--plan|--prefix|--rate|--read|--secret-file|--server-name|--set-ttl|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value|--value-bytes|--wait|--warmup|--write) pending=$word ;;
         -*) ;;
         *)
             if [ -z "$command" ]; then
@@ -37,7 +37,7 @@ _norikvctl_candidates() {
         'put') candidates='--addr --ca-file --cert-file --help --if-version --json --keep-ttl --key-base64 --key-file --secret-file --server-name --timeout --tls --token-file --ttl' ;;
         'get') candidates='--addr --ca-file --cert-file --consistency --help --json --key-base64 --key-file --secret-file --server-name --timeout --tls --token-file' ;;
         'delete') candidates='--addr --all --ca-file --cert-file --dry-run --help --if-version --json --key-base64 --key-file --prefix --secret-file --server-name --timeout --tls --token-file --yes' ;;
-        'touch') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --no-ttl --secret-file --server-name --timeout --tls --token-file --ttl' ;;
+        'touch') candidates='--addr --ca-file --cert-file --help --if-version --json --key-base64 --key-file --no-ttl --secret-file --server-name --timeout --tls --token-file --ttl' ;;
         'incr') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --secret-file --server-name --timeout --tls --token-file --ttl' ;;
         'txn') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
         'scan') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --keys-only --limit --prefix --reverse --secret-file --server-name --start --timeout --tls --token-file' ;;
@@ -45,7 +45,7 @@ _norikvctl_candidates() {
         'export') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
         'import') candidates='--addr --ca-file --cert-file --dry-run --help --json --key-file --lease-ttl --secret-file --server-name --timeout --tls --token-file' ;;
         'watch') candidates='--addr --ca-file --cert-file --help --initial-state --json --key-base64 --key-file --keys-only --prefix --secret-file --server-name --timeout --tls --token-file' ;;
-        'lock') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --no-wait --secret-file --server-name --timeout --tls --token-file --ttl --wait' ;;
+        'lock') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --no-wait --secret-file --server-name --timeout --tls --token-file --ttl --value --wait' ;;
         'status') candidates='--addr --ca-file --cert-file --help --http --json --key-file --secret-file --server-name --timeout --tls --token-file --watch' ;;
         'nodes') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file --watch' ;;
         'shards') candidates='--addr --by --ca-file --cert-file --help --json --key-file --secret-file --server-name --sort --timeout --tls --token-file --watch' ;;

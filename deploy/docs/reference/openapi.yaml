@@ -63,7 +63,7 @@ paths:
           schema: {type: integer, minimum: 0, default: 0}
         - name: keep_ttl
           in: query
-          description: Keeps the expiration time of an existing key. ttl_ms applies only to a new key.
+          description: Keeps the expiration time of an existing key. A new key requires ttl_ms.
           schema: {type: boolean, default: false}
         - $ref: "#/components/parameters/IfMatch"
         - name: If-None-Match
@@ -114,6 +114,33 @@ paths:
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Error"}
+        default: {$ref: "#/components/responses/Error"}
+    patch:
+      operationId: touchKey
+      summary: Change the TTL of a key
+      parameters:
+        - name: ttl_ms
+          in: query
+          required: true
+          description: The key's new lifetime in milliseconds. With 0, the key never expires.
+          schema: {type: integer, minimum: 0}
+        - $ref: "#/components/parameters/IfMatch"
+        - $ref: "#/components/parameters/IdempotencyKey"
+        - $ref: "#/components/parameters/RetryUntil"
+      responses:
+        "200":
+          description: The key has the new lifetime. Its value and its version are unchanged.
+          headers:
+            ETag: {$ref: "#/components/headers/ETag"}
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/TouchResponse"}
+        "404":
+          description: The key does not exist.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/Error"}
+        "412": {$ref: "#/components/responses/Conflict"}
         default: {$ref: "#/components/responses/Error"}
     delete:
       operationId: deleteKey
@@ -654,6 +681,20 @@ components:
         value: {type: integer, format: int64}
         version: {$ref: "#/components/schemas/Version"}
         ttl_ms: {type: integer, description: "The remaining lifetime, if the key has a TTL."}
+    TouchRequest:
+      type: object
+      properties:
+        key: {$ref: "#/components/schemas/Text"}
+        key_base64: {$ref: "#/components/schemas/Base64"}
+        ttl_ms: {type: integer, minimum: 0}
+        idempotency_key: {type: string, maxLength: 128}
+        retry_until_ms: {type: integer, minimum: 0}
+        if_match: {$ref: "#/components/schemas/Condition"}
+    TouchResponse:
+      description: The version is omitted if the key does not exist.
+      type: object
+      properties:
+        version: {$ref: "#/components/schemas/Version"}
     CheckRequest:
       description: Allowed only in a transaction. Without if_match, the key must exist.
       type: object
@@ -670,6 +711,7 @@ components:
         put: {$ref: "#/components/schemas/PutRequest"}
         delete: {$ref: "#/components/schemas/DeleteRequest"}
         increment: {$ref: "#/components/schemas/IncrementRequest"}
+        touch: {$ref: "#/components/schemas/TouchRequest"}
         check: {$ref: "#/components/schemas/CheckRequest"}
     OpResult:
       type: object
@@ -681,6 +723,7 @@ components:
         put: {$ref: "#/components/schemas/PutResponse"}
         delete: {$ref: "#/components/schemas/DeleteResponse"}
         increment: {$ref: "#/components/schemas/IncrementResponse"}
+        touch: {$ref: "#/components/schemas/TouchResponse"}
         check: {type: object}
         current_version: {$ref: "#/components/schemas/Version"}
     BatchRequest:
