@@ -16,8 +16,8 @@
 
 /* The operations by field number. A request and its response have the same number. */
 static const enum gateway_op operations[] = {
-    [3] = GATEWAY_OP_GET,       [4] = GATEWAY_OP_PUT, [5] = GATEWAY_OP_DELETE,
-    [6] = GATEWAY_OP_INCREMENT, [8] = GATEWAY_OP_TXN,
+    [3] = GATEWAY_OP_GET,       [4] = GATEWAY_OP_PUT,   [5] = GATEWAY_OP_DELETE,
+    [6] = GATEWAY_OP_INCREMENT, [7] = GATEWAY_OP_TOUCH, [8] = GATEWAY_OP_TXN,
 };
 
 static enum nk_err read_call(struct nk_bytes message, struct pipeline_call *out_call)

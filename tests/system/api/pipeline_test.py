@@ -39,15 +39,17 @@ class OneNode(harness.NodeTest):
         results = self.pipeline.run(
             get(b"{a}key"), get(b"missing"), {"increment": {"key": b"counter", "delta": 2}},
             {"txn": {"ops": [{"get": {"key": b"{a}key"}}]}}, {"delete": {"key": b"absent"}},
-            {"put": {"key": b"other", "if_match": {"term": 1, "index": 1}}}, get(b""), {})
+            {"put": {"key": b"other", "if_match": {"term": 1, "index": 1}}}, get(b""), {},
+            {"touch": {"key": b"{a}key"}})
         self.assertEqual(list(map(outcome_of, results)),
                          ["get", "get", "increment", "txn", "delete", "FAILED_PRECONDITION",
-                          "INVALID_ARGUMENT", "UNIMPLEMENTED"])
+                          "INVALID_ARGUMENT", "UNIMPLEMENTED", "touch"])
         self.assertEqual(results[0].get, self.client.get(key=b"{a}key"))
         self.assertEqual(results[0].get.version, written.put.version)
         self.assertEqual(results[1].get, kv.GetResponse())
         self.assertEqual(results[2].increment.value, 2)
         self.assertEqual(results[3].txn.results[0].get.value, b"value")
+        self.assertEqual(results[8].touch.version, written.put.version)
         self.assertIn("found 0.0", results[5].error.message)
 
     def test_idempotency_keys_and_metrics_are_shared_with_unary_calls(self):
