@@ -124,8 +124,9 @@ export function openChannel(endpoint: string, tls: TlsOptions | undefined): grpc
   const credentials = grpc.credentials.createFromSecureContext(loadTls(tls), {
     checkServerIdentity: (_, certificate) => checkServerIdentity(name, certificate),
   });
-  // grpc-js always sends a server name, but Node.js rejects an IP address, as RFC 6066 requires.
-  // The placeholder does not affect which name is verified.
+  // RFC 6066 forbids an IP address as the server name, and Node.js warns about one (DEP0123).
+  // grpc-js cannot omit the name, because it replaces an empty override with the endpoint's host
+  // (grpc/grpc-node#1919). The placeholder does not affect which name is verified.
   const sentName = isIP(name) ? "norikv.invalid" : name;
   return new grpc.Client(target, credentials,
                          {...CHANNEL_OPTIONS, "grpc.ssl_target_name_override": sentName});
