@@ -171,6 +171,11 @@ struct nk_http_handler {
      * If the users are still being loaded, the callback may return false without responding. */
     bool (*authorize)(void *ctx, struct nk_http_exchange *exchange);
 
+    /* Returns whether the credentials that identify() has accepted are no longer valid. The server
+     * calls it periodically while it waits for the client, and then closes the connection. It may be
+     * NULL. */
+    bool (*is_revoked)(void *ctx, struct nk_http_exchange *exchange);
+
     /* Called instead of request() if authorize() returned false without responding. The handler
      * must either respond or call retry(), exactly once, and may do so later from any thread. */
     void (*wait)(void *ctx, struct nk_http_exchange *exchange);

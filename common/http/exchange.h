@@ -62,6 +62,9 @@ struct exchange {
     struct exchanges *all;
     struct MHD_Connection *connection;
     struct link *link;
+
+    /* The node in the server's list of exchanges. */
+    struct nk_list node;
     enum exchange_stage stage;
     struct nk_charge charge;
 

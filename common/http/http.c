@@ -76,8 +76,8 @@ struct http_server {
     struct nk_poller_socket daemon_socket;
     uint64_t check_us;
 
-    /* The number of exchanges whose response has not been written completely. */
-    size_t exchange_count;
+    /* The exchanges whose response has not been written completely. */
+    struct nk_list open_exchanges;
 
     /* The links that libmicrohttpd has not started yet, newest first, and the links whose input has
      * ended. */
@@ -145,6 +145,7 @@ enum nk_err http_server_open(const struct http_server_options *options,
         http->handler = *options->handler;
         http->options.handler = &http->handler;
     }
+    nk_list_init(&http->open_exchanges);
     nk_list_init(&http->starting);
     nk_list_init(&http->ended);
     struct nk_poller *poller = &http->exchanges.poller;
@@ -212,7 +213,7 @@ void http_server_close(struct http_server **http_p)
     /* Check this only after the daemon has stopped, because until then the handler may still be
      * rejecting a late request. */
     NK_ASSERT(http->exchanges.pending_count == 0);
-    NK_ASSERT(http->exchange_count == 0);
+    NK_ASSERT(nk_list_empty(&http->open_exchanges));
     free_server(http);
     *http_p = NULL;
 }
@@ -274,6 +275,22 @@ static void cancel_if_reclaimed(const struct link *link)
     }
 }
 
+/* Disconnects a client whose credentials have been revoked while it is sending a body or is slow to
+ * accept a response. The handler ends its streams itself, with an error. */
+static void disconnect_if_revoked(struct http_server *http, struct exchange *exchange)
+{
+    struct nk_connection *client = exchange->link->client;
+    if (client == NULL || http->handler.is_revoked == NULL) {
+        return;
+    }
+    bool waits_for_client = exchange_has_response(exchange)
+                                ? client->is_blocked && !exchange->is_streamed
+                                : exchange->stage == EXCHANGE_BODY;
+    if (waits_for_client && http->handler.is_revoked(http->handler.ctx, &exchange->base)) {
+        nk_connection_reject(client, (struct nk_bytes){0}, "the credentials are no longer valid");
+    }
+}
+
 static void run_periodic_checks(struct http_server *http)
 {
     uint64_t now_us = nk_mono_us(&http->options.clock);
@@ -283,6 +300,9 @@ static void run_periodic_checks(struct http_server *http)
         nk_bridge_check_stalls(http->bridge, now_us);
         NK_LIST_FOR_EACH (struct link, link, &http->ended, node) {
             cancel_if_reclaimed(link);
+        }
+        NK_LIST_FOR_EACH (struct exchange, exchange, &http->open_exchanges, node) {
+            disconnect_if_revoked(http, exchange);
         }
     }
     nk_poller_set_deadline(&http->exchanges.poller, http->check_us, now_us);
@@ -319,7 +339,7 @@ static void *run_http_thread(void *ctx)
 
     /* Let the daemon write the last responses, and then let the bridge send them. */
     uint64_t deadline_us = nk_mono_us(clock) + CLOSE_GRACE_US;
-    while (http->exchange_count > 0 && nk_mono_us(clock) < deadline_us) {
+    while (!nk_list_empty(&http->open_exchanges) && nk_mono_us(clock) < deadline_us) {
         run_iteration(http);
     }
     MHD_stop_daemon(http->daemon);
@@ -478,7 +498,8 @@ static struct exchange *begin_exchange(struct http_server *http, struct MHD_Conn
     exchange->base.method = method;
     exchange->base.peer = link->peer;
     exchange->base.account = link->client->account;
-    http->exchange_count++;
+    nk_list_init(&exchange->node);
+    nk_list_append(&http->open_exchanges, &exchange->node);
     if (rejection != NULL) {
         exchange_reject(exchange, rejection);
     } else {
@@ -495,7 +516,7 @@ static void end_exchange(void *ctx, struct MHD_Connection *connection, void **ex
 {
     (void)connection;
     (void)code;
-    struct http_server *http = ctx;
+    (void)ctx;
     struct exchange *exchange = *exchange_p;
     if (exchange == NULL) {
         return;
@@ -507,9 +528,9 @@ static void end_exchange(void *ctx, struct MHD_Connection *connection, void **ex
     link_set_need(exchange->link, NK_CONNECTION_IDLE);
     exchange->link->exchange = NULL;
     exchange->link->stream = NULL;
+    nk_list_remove(&exchange->node);
     exchange_free(&exchange);
     *exchange_p = NULL;
-    http->exchange_count--;
 }
 
 /* Rejects a request with invalid trailer fields. Returns false if the connection must be closed

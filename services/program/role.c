@@ -623,6 +623,13 @@ static bool gate_authorize(void *ctx, struct nk_http_exchange *exchange)
     return gate->inner.authorize(gate->inner.ctx, exchange);
 }
 
+static bool gate_is_revoked(void *ctx, struct nk_http_exchange *exchange)
+{
+    struct gate *gate = ctx;
+    return atomic_load(&gate->open) && gate->inner.is_revoked != NULL &&
+           gate->inner.is_revoked(gate->inner.ctx, exchange);
+}
+
 static void gate_wait(void *ctx, struct nk_http_exchange *exchange)
 {
     struct gate *gate = ctx;
@@ -704,6 +711,7 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
                                       .identify = gate_identify,
                                       .authorize =
                                           program->frontend != NULL ? gate_authorize : NULL,
+                                      .is_revoked = gate_is_revoked,
                                       .wait = gate_wait};
     enum nk_err err = listen_http(process, &listener, reason);
     if (err != NK_OK) {

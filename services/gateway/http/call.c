@@ -61,6 +61,18 @@ bool http_call_identify(void *gateway, struct nk_http_exchange *exchange)
     return true;
 }
 
+bool http_call_is_revoked(void *gateway, struct nk_http_exchange *exchange)
+{
+    struct gateway_caller caller;
+    http_call_read_caller(exchange, &caller);
+    char memory[1];
+    struct nk_text ignored;
+    nk_text_init(&ignored, memory, sizeof memory);
+    return caller.user != NK_USER_ID_UNKNOWN &&
+           gateway_authorize(gateway, &caller, GATEWAY_PERMISSION_VIEW, (struct nk_bytes){0},
+                             &ignored) == NK_UNAUTHENTICATED;
+}
+
 bool http_call_authorize(struct gateway *gateway, struct nk_http_exchange *exchange,
                          enum gateway_permission permission, struct nk_bytes key)
 {

@@ -27,8 +27,9 @@ void http_call_start(struct http_call *call);
 void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange,
                       const struct http_request *request);
 
-/* Implements the identify() callback of the handler. */
+/* These functions implement the callbacks identify() and is_revoked() of the handler. */
 bool http_call_identify(void *gateway, struct nk_http_exchange *exchange);
+bool http_call_is_revoked(void *gateway, struct nk_http_exchange *exchange);
 
 /* Reads the client's address and credentials, and the user that http_call_identify has found. Must
  * be called on the HTTP thread. */

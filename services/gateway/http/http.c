@@ -243,5 +243,6 @@ struct nk_http_handler gateway_http_handler(struct gateway *gateway)
                                     .ctx = gateway,
                                     .identify = http_call_identify,
                                     .authorize = authorize_server_route,
+                                    .is_revoked = http_call_is_revoked,
                                     .wait = wait_for_users};
 }

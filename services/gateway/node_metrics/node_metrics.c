@@ -202,6 +202,12 @@ static bool authorize_request(void *ctx, struct nk_http_exchange *exchange)
     return scraper->fallback.authorize(scraper->fallback.ctx, exchange);
 }
 
+static bool is_client_revoked(void *ctx, struct nk_http_exchange *exchange)
+{
+    const struct node_metrics *scraper = ctx;
+    return scraper->fallback.is_revoked(scraper->fallback.ctx, exchange);
+}
+
 static void wait_for_users(void *ctx, struct nk_http_exchange *exchange)
 {
     const struct node_metrics *scraper = ctx;
@@ -218,6 +224,7 @@ struct nk_http_handler node_metrics_handler(struct node_metrics *scraper, struct
                                     .ctx = scraper,
                                     .identify = identify_client,
                                     .authorize = authorize_request,
+                                    .is_revoked = is_client_revoked,
                                     .wait = wait_for_users};
 }
 
