@@ -834,8 +834,7 @@ size_t nk_charge_speculate(struct nk_charge *charge, size_t bytes_max)
         return 0;
     }
     struct nk_budget *budget = charge->budget;
-    size_t used = budget->users.held[BYTES] + budget->probation.held[BYTES];
-    size_t spare = subtract_or_zero(budget->limits[BYTES] / 2, used);
+    size_t spare = subtract_or_zero(budget->limits[BYTES] / 2, budget->users.held[BYTES]);
     spare = nk_min_size(
         spare, subtract_or_zero(NK_OUTPUT_WINDOW_BYTES, 2 * charge->account->output_bytes));
     size_t bytes = nk_min_size(bytes_max, spare / NK_BUDGET_MARGIN_DIVISOR);
@@ -887,7 +886,8 @@ static bool reclaim_stalled_output(const struct nk_account *account)
 }
 
 /* Returns whether an account may add `bytes` to its output. A group without output may exceed the
- * limit, because waiting requests can fill the budget, and would then wait for each other. */
+ * limit, because waiting requests can fill the budget, and would then wait for each other. Nothing
+ * has to remain free while another group is larger. */
 static bool make_space_for_output(struct nk_account *account, size_t bytes)
 {
     struct nk_budget *budget = account->budget;
@@ -904,7 +904,9 @@ static bool make_space_for_output(struct nk_account *account, size_t bytes)
     size_t limit = budget->limits[BYTES];
     return leaves_enough_free(account, bytes) ||
            (account->group->output_bytes == 0 && used <= limit + margin_of(budget, BYTES)) ||
-           (used + bytes > limit && make_space(account, account->group, BYTES, bytes));
+           ((used + bytes > limit ||
+             find_larger(budget, account->group, BYTES, bytes, 0) != NULL) &&
+            make_space(account, account->group, BYTES, bytes));
 }
 
 /* Returns the first waiting charge of a group that fits, or NULL. No connection overtakes one that

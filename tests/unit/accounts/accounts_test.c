@@ -505,6 +505,22 @@ Test(accounts, the_output_of_a_light_user_reclaims_instead_of_waiting)
     cr_expect_eq(nk_gauge_get(&metrics->waiting), 0);
 }
 
+Test(accounts, the_output_of_a_light_user_may_use_the_last_free_memory)
+{
+    (void)start(connect_as(ALICE, 1), LIMIT - 100);
+    struct work *light = connect_as(BOB, 1);
+    (void)hold_output(light, 50);
+    struct work *read = await_output(start(light, 0), 10);
+    cr_expect_eq(nk_budget_grant_output(budget), read);
+    cr_expect_eq(reclaimed_count(), 0);
+}
+
+Test(accounts, probation_does_not_prevent_speculation)
+{
+    (void)connect_on_probation(2, LIMIT / 2);
+    cr_expect_eq(nk_charge_speculate(&start(connect_as(ALICE, 1), 0)->charge, 10), 10);
+}
+
 Test(accounts, speculation_uses_at_most_half_of_the_budget)
 {
     struct work *connection = connect_as(ALICE, 1);
