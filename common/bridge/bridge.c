@@ -16,6 +16,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/mpsc.h"
+#include "common/bridge/host_queue.h"
 #include "common/service/audit.h"
 
 #define OUTPUT_READ_BYTES   ((size_t)(64 * NK_KIB))
@@ -39,10 +40,6 @@ struct peer_socket {
     struct nk_buf unsent;
 };
 
-/* The queues of connections that have input. A handshake that has started is continued before a new
- * one, so that a burst of clients cannot prevent each other's handshakes from finishing. */
-enum input_queue { QUEUE_DATA, QUEUE_STARTED_HANDSHAKE, QUEUE_NEW_HANDSHAKE, QUEUE_COUNT };
-
 struct connection {
     struct nk_connection base;
     struct nk_bridge *bridge;
@@ -51,7 +48,8 @@ struct connection {
     struct nk_charge charge;
     size_t charged_bytes;
 
-    /* The output in the client's socket at the last check, and whether any may have been added. */
+    /* The unsent output in the client's socket when it was last measured, and whether there may be
+     * any now. */
     size_t queued_bytes;
     bool has_sent;
 
@@ -61,7 +59,7 @@ struct connection {
     /* The plaintext that the protocol has not consumed yet. */
     struct nk_buf input;
 
-    /* The nodes in nk_bridge.added, in `open` or `closed`, in `unread` and in `queues`. */
+    /* The nodes in nk_bridge.added, in `open` or `closed`, in `unread` and in a queue. */
     struct nk_mpsc_node added_node;
     struct nk_list link;
     struct nk_list unread_link;
@@ -74,6 +72,9 @@ struct connection {
     /* Whether the server has been given a socket, which it may since have closed. */
     bool is_attached;
 
+    /* Whether all output has been written, and the socket is open only until it has been sent. */
+    bool is_flushing;
+
     /* Whether the client has made progress since the last check, and the time of the last check at
      * which it had made progress or was not being waited for. */
     bool has_progressed;
@@ -83,9 +84,8 @@ struct connection {
 struct nk_bridge {
     struct nk_bridge_options options;
 
-    /* Any thread may use these four fields. */
+    /* Any thread may use these three fields. */
     struct nk_mpsc added;
-    _Atomic bool has_waiting_handshakes;
     _Atomic size_t connection_count;
     struct nk_reclaim_queue reclaimed;
 
@@ -97,7 +97,12 @@ struct nk_bridge {
     /* The connections whose input the server may not have read yet, oldest first. */
     struct nk_list unread;
     size_t unread_count;
-    struct nk_list queues[QUEUE_COUNT];
+
+    /* The queues of the connections that have input. README.md explains their order. */
+    struct nk_list readable;
+    struct host_queue started_handshakes;
+    struct host_queue new_handshakes;
+    bool is_new_handshake_due;
     struct nk_bridge_progress progress;
     bool is_stopping;
 
@@ -233,35 +238,35 @@ static bool has_received_close_notify(const struct connection *connection)
     return connection->tls != NULL && nk_tls_stream_has_ended(connection->tls);
 }
 
-static enum input_queue queue_of(const struct connection *connection)
-{
-    return !is_handshaking(connection) ? QUEUE_DATA
-           : connection->has_received  ? QUEUE_STARTED_HANDSHAKE
-                                       : QUEUE_NEW_HANDSHAKE;
-}
-
 static void enqueue_connection(struct connection *connection)
 {
-    if (!nk_list_linked(&connection->queue_link) && wants_input(connection)) {
-        nk_list_append(&connection->bridge->queues[queue_of(connection)], &connection->queue_link);
+    struct nk_bridge *bridge = connection->bridge;
+    if (nk_list_linked(&connection->queue_link) || !wants_input(connection)) {
+        return;
+    }
+    if (is_handshaking(connection)) {
+        host_queue_push(connection->has_received ? &bridge->started_handshakes
+                                                 : &bridge->new_handshakes,
+                        &connection->base.peer, &connection->queue_link);
+    } else {
+        nk_list_append(&bridge->readable, &connection->queue_link);
     }
 }
 
 /* A queued connection normally keeps its input event, which saves two system calls for each read. A
- * new handshake may wait long, and is dropped if its client gives up meanwhile. */
+ * handshake may wait long, and a new one is dropped if its client gives up meanwhile. */
 static void request_events(struct connection *connection)
 {
     struct nk_poller *poller = connection->bridge->options.poller;
     struct peer_socket *client = &connection->client;
     struct peer_socket *server = &connection->server;
     if (is_open(client)) {
-        bool awaits_handshake =
-            nk_list_linked(&connection->queue_link) && queue_of(connection) == QUEUE_NEW_HANDSHAKE;
-        uint32_t input_events = awaits_handshake          ? EPOLLRDHUP
-                                : wants_input(connection) ? EPOLLIN
-                                                          : 0u;
+        uint32_t events = wants_input(connection) ? EPOLLIN : 0u;
+        if (nk_list_linked(&connection->queue_link) && is_handshaking(connection)) {
+            events = connection->has_received ? 0u : EPOLLRDHUP;
+        }
         nk_poller_modify(poller, &client->base,
-                         input_events | (is_blocked(client) ? EPOLLOUT : 0u));
+                         events | (is_blocked(client) || connection->is_flushing ? EPOLLOUT : 0u));
     }
     if (is_open(server)) {
         nk_poller_modify(poller, &server->base,
@@ -281,10 +286,29 @@ static void end_input(struct connection *connection)
     connection->has_ended = true;
 }
 
+/* Measures the output that the kernel has not sent to the client yet. */
+static void measure_queued_output(struct connection *connection)
+{
+    int queued_bytes = 0;
+    if (connection->has_sent && is_open(&connection->client)) {
+        (void)ioctl(connection->client.base.fd, SIOCOUTQNSD, &queued_bytes);
+    }
+    connection->has_progressed |= (size_t)queued_bytes < connection->queued_bytes;
+    connection->queued_bytes = (size_t)queued_bytes;
+    connection->has_sent = queued_bytes > 0;
+}
+
+/* Resets a socket that has unsent output, because the kernel would keep that output without a
+ * charge. During a shutdown, the kernel may still deliver it. */
 static void close_client(struct connection *connection)
 {
     end_input(connection);
     nk_list_remove(&connection->queue_link);
+    measure_queued_output(connection);
+    if (connection->queued_bytes > 0 && !connection->bridge->is_stopping) {
+        (void)setsockopt(connection->client.base.fd, SOL_SOCKET, SO_LINGER,
+                         &(struct linger){.l_onoff = 1}, sizeof(struct linger));
+    }
     close_socket(&connection->client);
     nk_tls_stream_free(&connection->tls);
 }
@@ -308,13 +332,27 @@ static void audit_abandoned_handshake(struct connection *connection)
     }
 }
 
-static void send_close_notify(struct connection *connection)
+static void send_ciphertext(struct connection *connection)
 {
-    struct nk_buf *ciphertext = &connection->bridge->ciphertext;
-    if (connection->tls != NULL) {
-        nk_buf_clear(ciphertext);
-        nk_tls_stream_end(connection->tls, ciphertext);
-        (void)send_data(&connection->client, nk_buf_bytes(ciphertext));
+    connection->has_sent |= connection->bridge->ciphertext.size > 0;
+    (void)send_data(&connection->client, nk_buf_bytes(&connection->bridge->ciphertext));
+}
+
+/* Ends the output of a connection, and closes the client's socket once the kernel has sent it. */
+static void flush_client(struct connection *connection)
+{
+    if (connection->tls != NULL && !connection->is_flushing) {
+        nk_buf_clear(&connection->bridge->ciphertext);
+        nk_tls_stream_end(connection->tls, &connection->bridge->ciphertext);
+        send_ciphertext(connection);
+    }
+    connection->is_flushing = true;
+    measure_queued_output(connection);
+    if (connection->queued_bytes == 0) {
+        close_client(connection);
+    } else {
+        /* The socket now becomes writable only when it has no unsent data. */
+        set_socket_option(connection->client.base.fd, IPPROTO_TCP, TCP_NOTSENT_LOWAT, 1);
     }
 }
 
@@ -325,8 +363,7 @@ static void update_connection(struct connection *connection)
     const struct nk_bridge_protocol *protocol = connection->bridge->options.protocol;
     if (!is_open(&connection->server) && !is_blocked(&connection->client) &&
         (connection->is_attached || connection->has_ended)) {
-        send_close_notify(connection);
-        close_client(connection);
+        flush_client(connection);
     }
     if (!is_open(&connection->client) && !is_open(&connection->server)) {
         nk_list_remove(&connection->link);
@@ -433,7 +470,7 @@ static struct nk_bytes decrypt_input(struct connection *connection, struct nk_by
     nk_buf_clear(&bridge->ciphertext);
     enum nk_err err = nk_tls_stream_receive(connection->tls, bytes, &bridge->plaintext,
                                             &bridge->ciphertext, &rejection);
-    (void)send_data(&connection->client, nk_buf_bytes(&bridge->ciphertext));
+    send_ciphertext(connection);
     connection->base.certificate = *nk_tls_stream_client(connection->tls);
     if (rejection != NULL) {
         reject_client(connection, NK_AUDIT_TLS, rejection);
@@ -491,14 +528,13 @@ static void read_client(struct connection *connection)
     }
 }
 
-/* Serves the first connection of a queue. Returns false if the queue is empty. */
-static bool serve_queue(struct nk_bridge *bridge, enum input_queue queue)
+/* Serves the connection that owns a queue's node. Returns false if `node` is NULL. */
+static bool serve_connection(struct nk_list *node)
 {
-    struct connection *connection =
-        NK_LIST_FIRST(struct connection, &bridge->queues[queue], queue_link);
-    if (connection == NULL) {
+    if (node == NULL) {
         return false;
     }
+    struct connection *connection = NK_CONTAINER_OF(node, struct connection, queue_link);
     nk_list_remove(&connection->queue_link);
     if (wants_input(connection) && connection->input.size == 0) {
         read_client(connection);
@@ -514,7 +550,7 @@ static bool serve_queue(struct nk_bridge *bridge, enum input_queue queue)
 
 bool nk_bridge_read_next(struct nk_bridge *bridge)
 {
-    return serve_queue(bridge, QUEUE_DATA);
+    return !nk_list_empty(&bridge->readable) && serve_connection(bridge->readable.next);
 }
 
 static void handle_client_events(struct nk_poller_socket *socket, uint32_t events)
@@ -557,9 +593,9 @@ struct nk_bridge *nk_bridge_new(const struct nk_bridge_options *options)
     nk_list_init(&bridge->open);
     nk_list_init(&bridge->closed);
     nk_list_init(&bridge->unread);
-    for (size_t i = 0; i < QUEUE_COUNT; i++) {
-        nk_list_init(&bridge->queues[i]);
-    }
+    nk_list_init(&bridge->readable);
+    host_queue_init(&bridge->started_handshakes);
+    host_queue_init(&bridge->new_handshakes);
     return bridge;
 }
 
@@ -581,11 +617,6 @@ void nk_bridge_add(struct nk_bridge *bridge, int fd, const struct nk_endpoint *p
 size_t nk_bridge_connection_count(const struct nk_bridge *bridge)
 {
     return atomic_load(&bridge->connection_count);
-}
-
-bool nk_bridge_has_waiting_handshakes(const struct nk_bridge *bridge)
-{
-    return atomic_load(&bridge->has_waiting_handshakes);
 }
 
 static void start_connection(struct nk_bridge *bridge, struct connection *connection)
@@ -648,70 +679,70 @@ void nk_bridge_free(struct nk_bridge *bridge)
     start_added_connections(bridge);
     free_connections(bridge, &bridge->open);
     free_connections(bridge, &bridge->closed);
+    host_queue_deinit(&bridge->started_handshakes);
+    host_queue_deinit(&bridge->new_handshakes);
     nk_buf_deinit(&bridge->plaintext);
     nk_buf_deinit(&bridge->ciphertext);
     nk_buf_deinit(&bridge->filtered);
     nk_free(bridge);
 }
 
+/* Runs one step of a handshake, and returns false if none is waiting. */
 static bool continue_handshake(struct nk_bridge *bridge)
 {
-    return serve_queue(bridge, QUEUE_STARTED_HANDSHAKE) || serve_queue(bridge, QUEUE_NEW_HANDSHAKE);
+    if (!bridge->is_new_handshake_due &&
+        serve_connection(host_queue_pop(&bridge->started_handshakes))) {
+        return true;
+    }
+    bridge->is_new_handshake_due = false;
+    return serve_connection(host_queue_pop(&bridge->new_handshakes)) ||
+           serve_connection(host_queue_pop(&bridge->started_handshakes));
 }
 
-/* Continues handshakes for one time slice, and returns whether there were any. */
+/* Continues handshakes for one time slice, and returns whether there were any. Every second slice
+ * of a backlog begins with a new handshake, because a client decides which of its steps is expensive. */
 static bool continue_handshakes(struct nk_bridge *bridge)
 {
-    if (nk_list_empty(&bridge->queues[QUEUE_STARTED_HANDSHAKE]) &&
-        nk_list_empty(&bridge->queues[QUEUE_NEW_HANDSHAKE])) {
+    if (bridge->options.tls == NULL) {
         return false;
     }
     uint64_t deadline_us = nk_mono_us(&bridge->options.clock) + HANDSHAKE_SLICE_US;
-    while (continue_handshake(bridge) && nk_mono_us(&bridge->options.clock) < deadline_us) {
+    bool was_due = bridge->is_new_handshake_due;
+    bool has_run = false;
+    while (continue_handshake(bridge)) {
+        has_run = true;
+        if (nk_mono_us(&bridge->options.clock) >= deadline_us) {
+            bridge->is_new_handshake_due = !was_due;
+            break;
+        }
     }
-    return true;
+    return has_run;
 }
 
 void nk_bridge_tick(struct nk_bridge *bridge)
 {
     start_added_connections(bridge);
-    if (continue_handshakes(bridge) || !nk_list_empty(&bridge->queues[QUEUE_DATA])) {
+    if (continue_handshakes(bridge) || !nk_list_empty(&bridge->readable)) {
         /* More input may be waiting, and the last step of a handshake may have produced input. */
         nk_poller_wake(bridge->options.poller);
     }
     for (struct nk_charge *charge; (charge = nk_reclaim_queue_take(&bridge->reclaimed)) != NULL;) {
         struct connection *connection = NK_CONTAINER_OF(charge, struct connection, charge);
 
-        /* The kernel would otherwise keep the unsent output after the socket has been closed. */
-        (void)setsockopt(connection->client.base.fd, SOL_SOCKET, SO_LINGER,
-                         &(struct linger){.l_onoff = connection->has_sent}, sizeof(struct linger));
         close_client(connection);
         update_connection(connection);
     }
     free_connections(bridge, &bridge->closed);
-    atomic_store(&bridge->has_waiting_handshakes,
-                 !nk_list_empty(&bridge->queues[QUEUE_NEW_HANDSHAKE]));
-}
-
-/* Charges the output that the kernel holds for a client. */
-static void measure_queued_output(struct connection *connection)
-{
-    int queued_bytes = 0;
-    if (connection->has_sent) {
-        (void)ioctl(connection->client.base.fd, SIOCOUTQNSD, &queued_bytes);
-    }
-    connection->queued_bytes = (size_t)queued_bytes;
-    connection->has_sent = queued_bytes > 0;
-    update_charge(connection);
 }
 
 void nk_bridge_check_stalls(struct nk_bridge *bridge, uint64_t now_us)
 {
     NK_LIST_FOR_EACH (struct connection, connection, &bridge->open, link) {
         measure_queued_output(connection);
+        update_charge(connection);
         enum nk_connection_need need =
             connection->is_attached ? connection->base.need : NK_CONNECTION_NEEDS_INPUT;
-        if (is_blocked(&connection->client)) {
+        if (is_blocked(&connection->client) || connection->is_flushing) {
             need = NK_CONNECTION_NEEDS_INPUT;
         } else if (nk_list_linked(&connection->queue_link)) {
             need = NK_CONNECTION_NEEDS_NOTHING;

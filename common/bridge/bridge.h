@@ -117,9 +117,6 @@ void nk_bridge_add(struct nk_bridge *bridge, int fd, const struct nk_endpoint *p
 /* Returns the number of connections. Thread-safe. */
 size_t nk_bridge_connection_count(const struct nk_bridge *bridge);
 
-/* Returns whether the last tick has left TLS handshakes that have not started. Thread-safe. */
-bool nk_bridge_has_waiting_handshakes(const struct nk_bridge *bridge);
-
 /* Passes some input of the next connection to the server. nk_poller_dispatch only queues the
  * connections that have input, and this function serves them in round-robin order. Returns false if
  * the queue was empty. */

@@ -7,8 +7,10 @@
 
 #include "common/base/units.h"
 
-/* The number of connections that are accepted before the worker serves its other sockets. */
-#define ACCEPTS_PER_EVENT 16
+/* The number of connections that are accepted before the worker serves its other sockets. The
+ * kernel's queue cannot distinguish hosts, so it must drain quickly even if each iteration also
+ * computes a signature. */
+#define ACCEPTS_PER_EVENT 64
 
 static void accept_connections(struct nk_poller_socket *socket, uint32_t events)
 {
@@ -16,19 +18,13 @@ static void accept_connections(struct nk_poller_socket *socket, uint32_t events)
     struct nk_listener *listener =
         NK_CONTAINER_OF(socket, struct nk_listener_socket, base)->listener;
     for (int i = 0; i < ACCEPTS_PER_EVENT; i++) {
-        /* Clients wait in the kernel's queue at no cost, whereas an accepted connection would
-         * displace a handshake that has already been paid for. */
-        struct nk_bridge *bridge = listener->select_bridge(listener->ctx);
-        if (nk_bridge_has_waiting_handshakes(bridge)) {
-            return;
-        }
         struct sockaddr_storage address = {0};
         socklen_t size = sizeof address;
         int fd =
             accept4(socket->fd, (struct sockaddr *)&address, &size, SOCK_CLOEXEC | SOCK_NONBLOCK);
         if (fd >= 0) {
             struct nk_endpoint peer = nk_endpoint_of(&address);
-            nk_bridge_add(bridge, fd, &peer);
+            nk_bridge_add(listener->select_bridge(listener->ctx), fd, &peer);
             listener->has_served = true;
         } else if (errno == EMFILE || errno == ENFILE || errno == ENOBUFS || errno == ENOMEM) {
             /* The connection waits in the accept queue until nk_listener_check retries. */

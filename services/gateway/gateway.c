@@ -282,9 +282,9 @@ void gateway_wake(struct gateway *gateway)
     nk_worker_wake(&gateway->context.env->worker);
 }
 
-void gateway_count_rejection(struct gateway *gateway, enum gateway_op op)
+void gateway_count_rejection(struct gateway *gateway, enum gateway_op op, enum nk_err err)
 {
-    gateway_metrics_count_status(&gateway->metrics, op, NK_BUSY);
+    gateway_metrics_count_status(&gateway->metrics, op, err);
 }
 
 void gateway_cancel(struct gateway *gateway, struct gateway_request *request)

@@ -65,8 +65,8 @@ void gateway_submit(struct gateway *gateway, struct gateway_request *request);
 NK_MUST_CHECK bool gateway_enqueue(struct gateway *gateway, struct gateway_request *request);
 void gateway_wake(struct gateway *gateway);
 
-/* Adds a request that the budget has rejected to the request metrics. Thread-safe. */
-void gateway_count_rejection(struct gateway *gateway, enum gateway_op op);
+/* Adds a request that a frontend has rejected to the request metrics. Thread-safe. */
+void gateway_count_rejection(struct gateway *gateway, enum gateway_op op, enum nk_err err);
 
 /* Cancels a submitted request. `done` receives NK_CANCELLED unless the request has already
  * completed. Call this function at most once, from any thread. It may run concurrently with `done`,

@@ -132,6 +132,28 @@ static void reject_unknown_method(struct frontend_call *call, struct nk_bytes me
     frontend_call_reply(call, NULL, NK_UNSUPPORTED, memory);
 }
 
+/* Rejects a call with invalid credentials before its message if its connection belongs to a user,
+ * as that of a proxy does. The user would otherwise pay for the message. */
+static bool reject_unauthenticated_call(struct frontend_call *call)
+{
+    struct gateway *gateway = call->worker->frontend->gateway;
+    if (call->method->handler->is_public || call->caller.user != NK_USER_ID_UNKNOWN ||
+        nk_account_user(call->caller.account) == NK_USER_ID_UNKNOWN ||
+        gateway_must_wait(gateway, &call->caller)) {
+        return false;
+    }
+    char memory[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    enum nk_err err = gateway_authorize(gateway, &call->caller, GATEWAY_PERMISSION_VIEW,
+                                        (struct nk_bytes){0}, &text);
+    if (err == NK_UNAUTHENTICATED) {
+        gateway_count_rejection(gateway, call->method->op, err);
+        frontend_call_reply(call, NULL, err, memory);
+    }
+    return err == NK_UNAUTHENTICATED;
+}
+
 static void start_call(struct frontend_call *call)
 {
     atomic_store_explicit(&call->is_waiting, false, memory_order_relaxed);
@@ -179,19 +201,19 @@ static void call_arrived(struct frontend_tag *tag, bool ok)
     }
     enum nk_err err = admit_call(call);
     if (err == NK_BUSY) {
-        gateway_count_rejection(call->worker->frontend->gateway, call->method->op);
+        gateway_count_rejection(call->worker->frontend->gateway, call->method->op, err);
         frontend_call_count_rejection(call);
         frontend_call_reply(call, NULL, err, "OVERLOADED: " GATEWAY_REJECTED_TEXT);
     } else if (err != NK_OK) {
         frontend_call_reply(call, NULL, err, "the connection or stream of the call is unknown");
-    } else if (call->method->handler->has_payload) {
+    } else if (!call->method->handler->has_payload) {
+        start_call(call);
+    } else if (!reject_unauthenticated_call(call)) {
         /* The call has not arrived completely. */
         call->worker->arrived_count--;
         atomic_store_explicit(&call->is_waiting, true, memory_order_relaxed);
         call->tag.event = request_received;
         frontend_receive_message(call->grpc, &call->payload, &call->tag);
-    } else {
-        start_call(call);
     }
 }
 
@@ -338,12 +360,21 @@ void frontend_cancel_reclaimed_calls(struct frontend_worker *worker)
     }
 }
 
+/* Returns a number that increases when the client makes progress for a call. A request may have to
+ * wait for the other requests of its connection. */
+static uint64_t progress_of(const struct frontend_call *call)
+{
+    const struct http2_connection *connection =
+        call->stream.is_established ? NULL : connection_of(call);
+    return connection != NULL ? connection->frames.data_bytes : call->stream.progress;
+}
+
 /* Returns whether a call is waiting for its client alone. While the whole connection is blocked, a
  * call may only be waiting behind the others, and the stall timer of the connection applies. */
 static bool is_stalled(const struct frontend_call *call)
 {
     if (!atomic_load_explicit(&call->is_waiting, memory_order_relaxed) ||
-        call->stream.progress != call->checked_progress || call->since_us == 0) {
+        progress_of(call) != call->checked_progress || call->since_us == 0) {
         return false;
     }
     const struct http2_connection *connection = connection_of(call);
@@ -356,7 +387,7 @@ static void check_call(struct frontend_call *call, uint64_t now_us)
         cancel_call(call, NK_UNAUTHENTICATED, "the credentials are no longer valid");
     }
     if (!is_stalled(call)) {
-        call->checked_progress = call->stream.progress;
+        call->checked_progress = progress_of(call);
         call->since_us = now_us;
     }
     nk_charge_set_stall(&call->stream.charge, now_us - call->since_us);

@@ -262,7 +262,7 @@ struct frontend_call {
     /* The call's part of http2_connection.canceled_bytes. */
     size_t canceled_bytes;
 
-    /* The value of `stream.progress` at the last check, and the time at which the call last made
+    /* The call's progress at the last check, and the time at which the call last made
      * progress. */
     uint64_t checked_progress;
     uint64_t since_us;

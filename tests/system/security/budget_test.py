@@ -5,6 +5,7 @@ the unit tests of common/accounts check the rule itself."""
 import collections
 import contextlib
 import hashlib
+import http.client
 import itertools
 import queue
 import resource
@@ -30,6 +31,23 @@ OVERLOADED = "RESOURCE_EXHAUSTED OVERLOADED"
 
 # The budget is about 55 MiB, which holds 2,600 Watch calls.
 SMALL_MEMORY = settings(memory__limit_bytes="256MiB")
+
+
+def connect_slow_reader(address, segment_bytes):
+    """Returns a socket whose small window makes the server keep the data that it has not read."""
+    connection = socket.socket()
+    connection.settimeout(harness.TIMEOUT_S)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8192)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, segment_bytes)
+    host, port = address.rsplit(":", 1)
+    connection.connect((host, int(port)))
+    return connection
+
+
+def read_response(connection):
+    response = http.client.HTTPResponse(connection)
+    response.begin()
+    return response.status, response.read()
 
 
 def connect_socket(address, source="127.0.0.1"):
@@ -125,6 +143,13 @@ class BudgetTest(UsersTest):
         connection.wait_for_headers(1)
         return connection
 
+    def start_slow_download(self, name, key, segment_bytes):
+        connection = self.enterContext(connect_slow_reader(self.node.http_address(), segment_bytes))
+        connection.sendall(f"GET /kv/{key} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"
+                           f"Authorization: Bearer {self.tokens[name]}\r\n\r\n".encode())
+        connection.recv(1, socket.MSG_PEEK)
+        return connection
+
     def http(self, name, method, path, body=None):
         return self.node.http("gateway", method, path, body, bearer(self.tokens[name]))
 
@@ -155,6 +180,7 @@ class FullBudget(BudgetTest):
     def setUp(self):
         super().setUp()
         self.start_with_users(*SMALL_MEMORY)
+        self.root.call("Kv/Put", key=b"huge", value=bytes(MIB))
         self.placeholders = [self.root.watch() for _ in range(10)]
         self.assertTrue(all(map(is_established, self.placeholders)))
 
@@ -211,6 +237,19 @@ class FullBudget(BudgetTest):
         self.assertIn("the budget is exhausted, and the user holds the most",
                       [event.get("reason") for event in audit(self.node)])
         admin.call("Admin/RemoveUser", name="greedy")
+
+    @harness.long_only("stalled-clients")
+    def test_the_excess_of_a_user_does_not_end_its_slow_download(self):
+        for watch in self.placeholders:
+            watch.cancel()
+        harness.wait_for(lambda: self.metric("key_watches") <= len(self.watches),
+                         "the placeholders to end")
+        download = self.start_slow_download("greedy", "huge", 1400)
+        greedy = self.connect("greedy")
+        for _ in range(160):
+            self.assertTrue(download.recv(1400))
+            self.assertEqual(outcome_of(greedy.start("Kv/Put", **LARGE)), OVERLOADED)
+            time.sleep(0.05)
 
     def test_health_probes_succeed_during_a_flood_without_credentials(self):
         def probe():
@@ -288,6 +327,40 @@ class Limits(BudgetTest):
                                                       keys_only=True, limit=10000).items}
         self.assertEqual(keys["OK"] - stored, set())
         self.assertEqual(keys[OVERLOADED] & stored, set())
+
+    def test_the_last_response_of_a_connection_counts_until_it_has_been_sent(self):
+        self.start_with_users()
+        value = bytes(50_000)
+        self.root.call("Kv/Put", key=b"medium", value=value)
+        before = self.metric("budget_bytes")
+
+        # With large segments, the gateway's socket accepts the whole response at once.
+        downloads = [self.start_slow_download("other", "medium", 32000) for _ in range(40)]
+        harness.wait_for(lambda: self.metric("budget_bytes") > before + 40 * len(value),
+                         "the responses in the kernel to be charged")
+        self.assertGreaterEqual(self.metric("connections"), 40)
+        self.assertEqual(list(map(read_response, downloads)), [(200, value)] * 40)
+        harness.wait_for(lambda: self.metric("budget_bytes") < before + MIB / 2,
+                         "the connections to be closed")
+
+    def test_a_user_does_not_pay_for_calls_without_credentials_on_its_connection(self):
+        self.start_with_users()
+        proxy = self.leave_response_unread("other")
+        proxy.send(http2.call(3, http2.PUT, http2.message(b"x", length=100_000), end=False))
+        self.assertEqual(proxy.status(3), str(grpc.StatusCode.UNAUTHENTICATED.value[0]))
+
+    @harness.long_only("stalled-clients")
+    def test_a_request_may_wait_for_the_other_uploads_of_its_connection(self):
+        self.start_with_users()
+        request = http2.message(kv.PutRequest(key=b"key", value=bytes(100)).SerializeToString())
+        connection = self.connect_raw()
+        for stream in (1, 3):
+            connection.send(http2.open_stream(stream, http2.PUT, **self.authorization("other")))
+        for at in range(len(request) - 1):
+            connection.send(http2.frame(http2.DATA, 0, 1, request[at:at + 1]))
+            time.sleep(0.3)
+        connection.send(http2.frame(http2.DATA, http2.END_STREAM, 3, request))
+        self.assertEqual(connection.status(3), http2.OK)
 
     def test_calls_wait_for_the_user_list_during_a_flood_without_credentials(self):
         self.start_with_users(*SMALL_MEMORY, *settings(limits__request_timeout_ms=60000))
@@ -370,6 +443,34 @@ class Revocation(BudgetTest):
         self.assertEqual(removed.status(1), str(grpc.StatusCode.UNAUTHENTICATED.value[0]))
         other.send(http2.frame(http2.WINDOW_UPDATE, 0, 1, MIB.to_bytes(4, "big")))
         self.assertEqual(other.status(1), http2.OK)
+
+    def test_http_requests_that_wait_for_their_client_are_canceled(self):
+        self.root.call("Kv/Put", key=b"zeros", value=bytes(MIB))
+
+        def start(name, head):
+            connection = self.enterContext(connect_socket(self.node.http_address()))
+            connection.sendall(f"{head}\r\nHost: localhost\r\nAuthorization: Bearer "
+                               f"{self.tokens[name]}\r\n\r\n".encode())
+            return connection
+
+        # The JSON encoding of the zeros is far larger than the socket buffers.
+        (unread, upload), (other_unread, other_upload) = (
+            (start(name, "GET /kv?prefix=zeros HTTP/1.1"),
+             start(name, "PUT /kv/key HTTP/1.1\r\nContent-Length: 1\r\nExpect: 100-continue"))
+            for name in ("greedy", "other"))
+        for connection in (unread, upload, other_unread, other_upload):
+            connection.recv(1, socket.MSG_PEEK)
+        self.root.call("Admin/RemoveUser", name="greedy")
+        harness.wait_for(lambda: "the credentials are no longer valid" in [
+            event.get("reason") for event in audit(self.node)], "the revocation to be audited")
+
+        for connection in (upload, unread):
+            with self.assertRaises((ConnectionError, http.client.IncompleteRead)):
+                read_response(connection)
+        other_upload.sendall(b"v")
+        self.assertEqual([read_response(each)[0] for each in (other_unread, other_upload)],
+                         [200, 200])
+        self.assertEqual(self.metric("budget_reclaimed_total"), 0)
 
     def test_a_lock_queue_outlasts_the_user_of_its_key_watch(self):
         removed = self.connect("greedy").start("Kv/WaitForLock", **KEY)

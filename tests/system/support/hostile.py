@@ -293,6 +293,13 @@ def unread_http_responses(client):
     client.send(client.random_http_request() * client.rng.choice((1, 1, 3, 50)))
 
 
+@attack(100)
+def unread_last_responses(client):
+    client.connect(client.http_address)
+    client.send(client.http_head("GET", client.rng.choice(("/kv/h/medium", "/", "/metrics")),
+                                 "Connection: close"))
+
+
 def run_wave(function, addresses, token, rng):
     """Returns the clients of the wave, and the number of them that had a connection error."""
     token_rate = rng.choice((0, 0.5, 0.5, 1))

@@ -199,6 +199,34 @@ Test(bridge, a_started_handshake_runs_before_a_new_one)
     rig_disconnect(&other);
 }
 
+Test(bridge, the_handshakes_of_one_host_do_not_starve_another_host)
+{
+    struct rig_connection flood[RIG_CONNECTIONS_MAX - 1];
+    rig_open(&rig, true);
+    for (size_t i = 0; i < NK_COUNT_OF(flood); i++) {
+        rig_connect(&rig, &flood[i], 2, false);
+    }
+    rig_connect(&rig, &connection, 1, false);
+
+    /* The flood has two new handshakes, and keeps a started one busy with single bytes. */
+    (void)rig_send(&flood[0].client, FRAME("\26\3\1\1\0"));
+    rig_run(&rig);
+    for (size_t i = 1; i < NK_COUNT_OF(flood); i++) {
+        cr_assert_not(rig_continue_handshake(&rig, &flood[i].client));
+    }
+    (void)nk_poller_dispatch(&rig.poller);
+    rig.us_per_clock_read = NK_US_PER_SEC;
+    for (size_t tick = 0; !rig_continue_handshake(&rig, &connection.client); tick++) {
+        cr_assert_lt(tick, 4);
+        (void)rig_send(&flood[0].client, FRAME("\1"));
+        (void)nk_poller_dispatch(&rig.poller);
+        nk_bridge_tick(rig.bridge);
+    }
+    for (size_t i = 0; i < NK_COUNT_OF(flood); i++) {
+        rig_disconnect(&flood[i]);
+    }
+}
+
 Test(bridge, handshakes_do_not_delay_established_connections)
 {
     struct rig_connection other;
