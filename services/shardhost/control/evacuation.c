@@ -158,18 +158,18 @@ static bool lags_behind_saturated_link(const struct replica *replica, raft_id id
            (lag_ms <= SATURATED_LAG_MS_MAX || replica->evacuation.term == replica->term);
 }
 
-/* Returns the voter with the lowest penalty below this host's, or 0. A voter that is not caught up
- * is considered only if no voter is. Ties are broken in favor of a voter that can take over
+/* Returns the voter with the lowest penalty below this host's, or NULL. A voter that is not caught
+ * up is considered only if no voter is. Ties are broken in favor of a voter that can take over
  * quickly, and then by shard ID to spread the load. */
-static raft_id find_better_leader(const struct replica *replica)
+static const struct raft_member *find_better_leader(const struct replica *replica)
 {
     const struct host *host = replica->host;
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
     struct placement_plan current;
     uint64_t lowest_rank = (uint64_t)host->evacuation->penalty << 1;
-    raft_id successor = 0;
+    const struct raft_member *successor = NULL;
     if (!group_plan_current(replica, &current) || !disk_pressure_may_elect(replica)) {
-        return 0;
+        return NULL;
     }
     bool all_lag = true;
     for (size_t i = 0; i < current.count; i++) {
@@ -190,7 +190,7 @@ static raft_id find_better_leader(const struct replica *replica)
             (uint64_t)state.penalty << 1 | !group_plan_can_take_over_quickly(replica, id);
         if (rank < lowest_rank) {
             lowest_rank = rank;
-            successor = id;
+            successor = &members->members[at];
         }
     }
     return successor;
@@ -216,26 +216,35 @@ static bool other_logs_are_responsive(const struct replica *replica)
  * have detected a stall of their own yet, so groups that could be affected are skipped. */
 static void evacuate_leaders(struct host *host, uint64_t now_us, bool early)
 {
-    /* On a slow link, a leadership transfer would time out while queued behind the backlog, and the
-     * leader would then accept new writes again. Repeating the request extends the transfer until
-     * the backlog has been sent. A transfer that has timed out nevertheless, for example during a
-     * pause, is repeated at once, because the backlog would grow again during a backoff. */
     bool congested = peers_are_congested(host->peers);
     size_t count = 0;
     host->evacuation->transferring = false;
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         bool in_progress = replica->transferring;
         host->evacuation->transferring |= in_progress;
-        if (!replica->is_leader ||
-            (!congested && (in_progress || now_us < replica->evacuation.retry_us)) ||
-            (early && !other_logs_are_responsive(replica))) {
+        if (!replica->is_leader || (early && !other_logs_are_responsive(replica))) {
             continue;
         }
-        raft_id successor = find_better_leader(replica);
+        const struct raft_member *successor = find_better_leader(replica);
+        if (successor == NULL) {
+            continue;
+        }
+
+        /* A transfer would time out while its entries wait behind a backlog or for retransmissions.
+         * A backoff would not help in either case, because the backlog would grow again, and
+         * clients would keep waiting for the same slow link. Repeating the request extends the
+         * transfer until the entries have arrived, and restarts a transfer that has timed out
+         * nevertheless, for example during a pause. If the term has changed, the transfer has
+         * reached the successor, which failed for another reason than the slow link. */
         struct replica_evacuation *state = &replica->evacuation;
+        bool waits_for_network = congested || (state->term == replica->term &&
+                                               peers_is_slow(host->peers, successor->store));
+        if (!waits_for_network && (in_progress || now_us < state->retry_us)) {
+            continue;
+        }
         uint32_t failure_count =
             state->term == replica->term ? state->failure_count + !in_progress : 0;
-        if (successor != 0 && replica_transfer_leadership(replica, successor) == NK_OK) {
+        if (replica_transfer_leadership(replica, successor->id) == NK_OK) {
             *state = (struct replica_evacuation){
                 .retry_us = now_us + nk_backoff(RETRY_US_MIN, RETRY_US_MAX, failure_count),
                 .term = replica->term,

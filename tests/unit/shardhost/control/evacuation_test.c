@@ -419,6 +419,35 @@ Test(shardhost_evacuation, moves_leaders_away_from_a_slow_link)
     test_cluster_close(&cluster);
 }
 
+/* The followers acknowledge the last entry later than the timeout of a transfer allows, as they do
+ * if TCP has to retransmit the entry several times. */
+Test(shardhost_evacuation, transfer_over_a_slow_link_outlasts_a_late_acknowledgment)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    const struct peers *peers = first_replica(&cluster)->host->peers;
+    for (size_t ms = 0; ms < 10000 && peers_slow_count(peers) < 2; ms++) {
+        test_cluster_isolate(&cluster, 0, ms % 300 < 150);
+        test_cluster_run(&cluster, 1);
+    }
+    test_cluster_isolate(&cluster, 0, false);
+
+    /* Keep an entry unacknowledged most of the time, so that the transfer has to wait for it. */
+    for (size_t i = 0; i < 200 && !first_replica(&cluster)->transferring; i++) {
+        cluster.disk_stalled[1] = cluster.disk_stalled[2] = false;
+        (void)test_host_send_put(&cluster.hosts[0], "a", "1");
+        test_cluster_run(&cluster, 1);
+        cluster.disk_stalled[1] = cluster.disk_stalled[2] = true;
+        test_cluster_run(&cluster, 19);
+    }
+    cr_assert(first_replica(&cluster)->transferring);
+    test_cluster_run(&cluster, 750);
+    cluster.disk_stalled[1] = cluster.disk_stalled[2] = false;
+    test_cluster_run(&cluster, 200);
+    cr_expect_neq(test_cluster_leader(&cluster, 700), 0);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_evacuation, dead_peer_causes_no_penalty)
 {
     struct test_cluster cluster;
