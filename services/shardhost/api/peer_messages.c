@@ -391,7 +391,7 @@ static void report_backoff(struct host *host)
     int64_t previous_us = nk_gauge_get(&host->metrics.election_backoff_us);
     if (backoff_ms != 0 && previous_us == 0) {
         nk_log_info(&host->env->log, "shardhost",
-                    "heartbeats were delayed; extending the election timeout",
+                    "a node was paused; extending the election timeout",
                     NK_LOG_NUMBER("backoff_ms", (uint64_t)backoff_ms));
     } else if (backoff_ms == 0 && previous_us != 0) {
         nk_log_info(&host->env->log, "shardhost", "restored the configured election timeout",

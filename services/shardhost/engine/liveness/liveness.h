@@ -258,9 +258,8 @@ uint64_t liveness_round_trip_ms(const struct liveness *liveness, uint64_t store)
  * result is 0 on a LAN. */
 uint64_t liveness_allowance_ms(const struct liveness *liveness, uint64_t store);
 
-/* Returns the extra time for which this node waits for any silent peer, because a peer that seemed
- * to have failed has recently responded again. The result is 0 in a calm cluster, and at most three
- * times `support_ms`. */
+/* Returns the extra time for which this node waits for any silent peer, because this node or a peer
+ * was recently paused. The result is 0 in a calm cluster, and at most three times `support_ms`. */
 uint64_t liveness_backoff_ms(const struct liveness *liveness);
 
 /* Returns the end of the waiting period after a restart. Until then, local replicas must not vote,

@@ -35,8 +35,8 @@ struct liveness_peer {
     uint64_t given_epoch;
     uint64_t given_until_ms;
 
-    /* When a heartbeat from the peer's current incarnation last extended the support, or 0. */
-    uint64_t extended_ms;
+    /* When the peer sent its latest heartbeat in the current stream, on the peer's clock, or 0. */
+    uint64_t heartbeat_sent_ms;
 
     struct liveness_support support;
     struct nk_round_trip round_trip_ms;

@@ -111,7 +111,6 @@ static bool accept_header(struct liveness *liveness, struct liveness_peer *from,
         /* The peer has restarted, so the leaders that this node supported no longer exist. */
         liveness_support_end(liveness, from);
         from->incarnation = header->from_incarnation;
-        from->extended_ms = 0;
 
         /* The peer has a new incarnation, so the stream number must be higher than any number that
          * either node has used before. */
@@ -150,6 +149,7 @@ static void begin_stream(struct liveness_peer *peer, uint64_t stream)
     peer->stream = stream;
     peer->sent = 0;
     peer->received = 0;
+    peer->heartbeat_sent_ms = 0;
 }
 
 /* Starts the stream after `stream` and notifies the peer immediately, because all of the peer's

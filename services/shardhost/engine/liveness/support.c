@@ -30,7 +30,7 @@
 #define ALLOWANCE_MAX_MS     4000
 
 /* A backoff extends the support to at most this multiple of its configured duration. A longer
- * silence is an outage, which the elections were right to work around. */
+ * pause is an outage, which the elections were right to work around. */
 #define BACKOFF_FACTOR_MAX   4
 
 static uint32_t lapse_ms(const struct liveness *liveness);
@@ -60,21 +60,20 @@ uint64_t liveness_give_support(struct liveness *liveness, uint64_t store, uint64
     return to->given_epoch;
 }
 
-/* Starts or renews the backoff if a silence between this node and a running peer exceeded the
- * configured timeout, which proves that the timeout was too short (P11). A silence that only the
- * current backoff has bridged counts as well, because the elections would otherwise resume whenever
- * the backoff ends. The backoff applies to all peers, because pauses rarely affect only one
- * machine. See Dadgar et al., "Lifeguard: Local Health Awareness for More Accurate Failure
- * Detection" (2018). */
-static void record_silence(struct liveness *liveness, const struct liveness_peer *peer,
-                           uint64_t silence_ms)
+/* Starts or renews the backoff if a pause of this node or of the peer exceeded the configured
+ * timeout, which proves that the timeout was too short (P11). A pause that only the current backoff
+ * has bridged counts as well, because the elections would otherwise resume whenever the backoff
+ * ends. The backoff applies to all peers, because pauses rarely affect only one machine. See Dadgar
+ * et al., "Lifeguard: Local Health Awareness for More Accurate Failure Detection" (2018). */
+static void back_off_after_pause(struct liveness *liveness, const struct liveness_peer *peer,
+                                 uint64_t pause_ms)
 {
     uint64_t support_ms = liveness->options.support_ms;
     uint64_t limit_ms = BACKOFF_FACTOR_MAX * support_ms;
-    silence_ms -= nk_min_u64(silence_ms, liveness_allowance_ms(liveness, peer->store));
-    if (peer->extended_ms != 0 && silence_ms >= support_ms && silence_ms < limit_ms) {
+    pause_ms -= nk_min_u64(pause_ms, liveness_allowance_ms(liveness, peer->store));
+    if (peer->heartbeat_sent_ms != 0 && pause_ms >= support_ms && pause_ms < limit_ms) {
         liveness->backoff_ms = nk_max_u64(liveness_backoff_ms(liveness),
-                                          nk_min_u64(2 * silence_ms, limit_ms) - support_ms);
+                                          nk_min_u64(2 * pause_ms, limit_ms) - support_ms);
         liveness->backoff_until_ms = liveness->now_ms + NK_CALM_PERIOD_MS;
     }
 }
@@ -98,7 +97,7 @@ void liveness_record_pause(struct liveness *liveness, uint64_t paused_ms, uint64
     uint64_t excused_ms = paused_ms - nk_min_u64(paused_ms, liveness->options.heartbeat_ms);
     for (size_t i = 0; i < liveness->peer_count; i++) {
         struct liveness_peer *peer = &liveness->peers[i];
-        record_silence(liveness, peer, paused_ms);
+        back_off_after_pause(liveness, peer, paused_ms);
         peer->given_until_ms =
             nk_min_u64(peer->given_until_ms + excused_ms, fresh_support_end_ms(liveness, peer));
     }
@@ -109,13 +108,19 @@ void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
                                 struct liveness_ready *out_ready)
 {
     liveness_begin(liveness, now_ms);
+    struct liveness_peer *from = liveness_peer(liveness, store);
+
+    /* A stream omits no heartbeat, so a gap between the send times is a pause of the peer. The
+     * arrival times would also count packet loss as a pause, and the backoff would then prevent the
+     * replacement of leaders that cannot replicate (P11). */
+    if (!heartbeat->express && heartbeat->sent_ms > from->heartbeat_sent_ms) {
+        back_off_after_pause(liveness, from, heartbeat->sent_ms - from->heartbeat_sent_ms);
+        from->heartbeat_sent_ms = heartbeat->sent_ms;
+    }
 
     /* Ignore heartbeats from a peer that does not receive this node's frames. Otherwise, a leader
      * that can send but not receive would be supported forever. */
     if (heartbeat->receives_from_peer || NK_BUG_INJECTED(support_without_inbound_link)) {
-        struct liveness_peer *from = liveness_peer(liveness, store);
-        record_silence(liveness, from, now_ms - from->extended_ms);
-        from->extended_ms = now_ms;
         extend_support(liveness, from);
 
         /* Local leaders that are no longer supported by a quorum must resign before the reply is

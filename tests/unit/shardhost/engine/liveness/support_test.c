@@ -119,7 +119,7 @@ Test(liveness_support, pending_frames_postpone_end_of_support)
 
     /* A permanent backlog of frames from other peers must not postpone the expiry of support
      * forever. */
-    solo.now_ms += 2 * SOLO_SUPPORT_MS + liveness_backoff_ms(solo.liveness);
+    solo.now_ms += 2 * SOLO_SUPPORT_MS;
     liveness_tick(solo.liveness, solo.now_ms, true, &solo.ready);
     cr_assert(solo_has_event(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
     solo_close(&solo);
@@ -365,12 +365,19 @@ Test(liveness_support, decreasing_time_aborts, .signal = SIGABRT)
 
 /* ---- Backoff ---- */
 
-/* Delivers two heartbeats that are `silence_ms` apart. */
+static void deliver_heartbeat(struct solo *solo, uint64_t sent_ms, bool express)
+{
+    struct liveness_heartbeat heartbeat = {
+        .number = 1, .sent_ms = sent_ms, .receives_from_peer = true, .express = express};
+    liveness_receive_heartbeat(solo->liveness, SOLO_PEER, &heartbeat, solo->now_ms, &solo->ready);
+}
+
+/* Delivers two heartbeats that were sent `silence_ms` apart. */
 static void fall_silent(struct solo *solo, uint64_t silence_ms)
 {
-    solo_heartbeat(solo, 1, true);
+    deliver_heartbeat(solo, solo->now_ms, false);
     solo_tick(solo, silence_ms);
-    solo_heartbeat(solo, 2, true);
+    deliver_heartbeat(solo, solo->now_ms, false);
 }
 
 /* Returns how long the support lasts if no further heartbeat arrives. */
@@ -431,10 +438,42 @@ Test(liveness_support, restart_of_a_peer_is_not_a_false_suspicion)
     struct solo solo;
     solo_open(&solo);
     solo_connect(&solo);
-    solo_heartbeat(&solo, 1, true);
+    deliver_heartbeat(&solo, solo.now_ms, false);
     solo_tick(&solo, 550);
     cr_assert(solo_frame(&solo, 2, 2, 1));
-    solo_heartbeat(&solo, 1, true);
+    deliver_heartbeat(&solo, solo.now_ms, false);
+    cr_expect_eq(measure_support_ms(&solo), SOLO_SUPPORT_MS);
+    solo_close(&solo);
+}
+
+/* TCP retransmits a lost packet, and then delivers all heartbeats that were queued behind it. An
+ * express copy of the latest heartbeat arrives first. */
+Test(liveness_support, delayed_heartbeats_start_no_backoff)
+{
+    struct solo solo;
+    solo_open(&solo);
+    solo_connect(&solo);
+    uint64_t sent_ms = solo.now_ms;
+    deliver_heartbeat(&solo, sent_ms, false);
+    solo_tick(&solo, 8 * (uint64_t)SOLO_HEARTBEAT_MS);
+    deliver_heartbeat(&solo, solo.now_ms, true);
+    while (sent_ms < solo.now_ms) {
+        sent_ms += SOLO_HEARTBEAT_MS;
+        deliver_heartbeat(&solo, sent_ms, false);
+    }
+    cr_expect_eq(measure_support_ms(&solo), SOLO_SUPPORT_MS);
+    solo_close(&solo);
+}
+
+Test(liveness_support, lost_heartbeats_start_no_backoff)
+{
+    struct solo solo;
+    solo_open(&solo);
+    solo_connect(&solo);
+    deliver_heartbeat(&solo, solo.now_ms, false);
+    solo_tick(&solo, 800);
+    cr_assert(solo_frame(&solo, 1, 2, 1));
+    deliver_heartbeat(&solo, solo.now_ms, false);
     cr_expect_eq(measure_support_ms(&solo), SOLO_SUPPORT_MS);
     solo_close(&solo);
 }
