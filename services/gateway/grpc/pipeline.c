@@ -220,7 +220,7 @@ static void start_call(struct pipeline *pipeline, const struct pipeline_call *he
                         GATEWAY_REQUEST_BYTES + GATEWAY_REQUEST_COPIES * size,
                         &worker->pipelines.reclaimed)) {
         nk_free(call);
-        gateway_count_rejection(gateway_of(pipeline), header->op);
+        gateway_count_rejection(gateway_of(pipeline), header->op, NK_BUSY);
         queue_error(pipeline, header->id, NK_BUSY, "OVERLOADED: " GATEWAY_REJECTED_TEXT);
         pipeline->has_rejection = true;
         return;
