@@ -36,7 +36,8 @@ func (c *Client) Batch(ctx context.Context, ops []Op, opts ...Option) ([]Result,
 	for start := 0; start < len(ops); {
 		part := b.part(start)
 		if err == nil {
-			err = b.send(c.newCall(ctx), newWindow(o.idempotencyKey), part)
+			w := c.newWindow(o.idempotencyKey)
+			err = b.send(c.newCall(ctx), &w, part)
 		} else {
 			b.fail(part, err)
 		}

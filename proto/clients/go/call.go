@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
 )
 
 const (
@@ -50,19 +51,21 @@ type call struct {
 
 // newCall returns a call that ends at the deadline of ctx, or else after the client's timeout.
 func (c *Client) newCall(ctx context.Context) *call {
-	deadline, ok := ctx.Deadline()
-	if !ok {
-		deadline = time.Now().Add(c.timeout)
+	return &call{client: c, ctx: ctx, deadline: c.deadline(ctx), attemptTimeout: c.attemptTimeout}
+}
+
+func (c *Client) deadline(ctx context.Context) time.Time {
+	if deadline, ok := ctx.Deadline(); ok {
+		return deadline
 	}
-	return c.newCallUntil(ctx, deadline)
+	return time.Now().Add(c.timeout)
 }
 
 func (c *Client) newCallUntil(ctx context.Context, deadline time.Time) *call {
-	r := &call{client: c, ctx: ctx, deadline: deadline, attemptTimeout: c.attemptTimeout}
-	if deadline, ok := ctx.Deadline(); ok {
-		r.limit(time.Until(deadline))
+	if limit, ok := ctx.Deadline(); ok && limit.Before(deadline) {
+		deadline = limit
 	}
-	return r
+	return &call{client: c, ctx: ctx, deadline: deadline, attemptTimeout: c.attemptTimeout}
 }
 
 // newRenewal returns a call whose attempts are short enough to try several gateways within a TTL.
@@ -80,7 +83,7 @@ func (r *call) limit(d time.Duration) {
 }
 
 // read sends a request, and resends it after each transient failure.
-func (r *call) read(method string, request, response any) error {
+func (r *call) read(method string, request, response proto.Message) error {
 	return r.retry(func() error { return r.invoke(method, request, response) })
 }
 
@@ -98,30 +101,36 @@ func (r *call) retry(try func() error) error {
 }
 
 // invoke makes one attempt. Its error is an *Error unless the client has failed locally.
-func (r *call) invoke(method string, request, response any) error {
-	timeout := r.attemptTimeout
-	if !r.soft {
-		timeout = shorter(timeout, time.Until(r.deadline))
-	}
-	a, err := r.client.begin(context.WithTimeout(r.ctx, timeout))
+func (r *call) invoke(method string, request, response proto.Message) error {
+	a, err := r.client.begin()
 	if err != nil {
 		return err
 	}
 	defer a.end()
+	if method == "Touch" && a.conn.generation.Load() == legacyGateway {
+		return statusError(codes.Unimplemented, "the cluster version does not support Touch")
+	}
 	r.conn = a.conn
 	a.setPatient(r.patient())
-	a.awaitHeartbeats()
-	if err = a.conn.grpc.Invoke(a.ctx, service+method, request, response); err == nil {
-		a.conn.messages.Add(1)
+
+	limit, limited := r.deadline, true
+	if r.soft {
+		limit, limited = r.ctx.Deadline()
+	}
+	now := time.Now()
+	deadline := now.Add(r.attemptTimeout)
+	if limited = limited && limit.Before(deadline); limited {
+		deadline = limit
+	}
+	e := a.invoke(r.ctx, now, deadline, method, request, response)
+	if e == nil {
 		r.reached = true
 		return nil
 	}
-	e := a.conn.report(a.ctx, err)
-	if e.Code == codes.DeadlineExceeded && r.urgent && !a.receivedMessage() &&
-		timeout == r.attemptTimeout && r.ctx.Err() == nil {
+	if e.Code == codes.DeadlineExceeded && r.urgent && !a.receivedMessage() && !limited && r.ctx.Err() == nil {
 		a.conn.failover()
 	}
-	return r.record(a, e)
+	return r.record(&a, e)
 }
 
 // patient reports whether every endpoint has appeared silent, which can happen on a slow link.
@@ -130,7 +139,8 @@ func (r *call) patient() bool { return r.silences >= len(r.client.endpoints) }
 // record notes the failure of an attempt. It returns e, or ErrTLS if retrying is pointless.
 func (r *call) record(a *attempt, e *Error) *Error {
 	// An earlier failure is more informative than an attempt that the deadline has interrupted.
-	if r.last == nil || e.fromGateway() || r.ctx.Err() == nil && time.Now().Before(r.deadline) {
+	interrupted := !e.fromGateway() && (r.ctx.Err() != nil || !time.Now().Before(r.deadline))
+	if (r.last == nil || !interrupted) && e.Code != codes.Unimplemented {
 		r.last = e
 	}
 	if a.conn.silent.Load() {
@@ -164,9 +174,7 @@ func (r *call) pause() error {
 	if r.backoff == 0 {
 		r.backoff = minBackoff
 	}
-	// Before Go 1.20, math/rand would give every process the same delays.
-	random := new(maphash.Hash).Sum64()
-	delay := r.backoff - time.Duration(random%uint64(r.backoff/2))
+	delay := r.backoff - time.Duration(random()%uint64(r.backoff/2))
 	if r.client.sleep(r.ctx, shorter(delay, time.Until(r.deadline))) && time.Now().Before(r.deadline) {
 		return nil
 	}
@@ -178,6 +186,11 @@ func (r *call) failure() error {
 	if err := r.client.interruption(r.ctx); err != nil {
 		return err
 	}
+	return r.timeoutError()
+}
+
+// timeoutError returns the error that the call would have if its time ran out now.
+func (r *call) timeoutError() error {
 	e := &Error{
 		Code:    codes.DeadlineExceeded,
 		Message: "timed out",
@@ -226,6 +239,9 @@ func (c *Client) sleepUntil(ctx context.Context, t time.Duration) bool {
 	}
 	return false
 }
+
+// random returns a random number. Before Go 1.20, math/rand has the same sequence in every process.
+func random() uint64 { return new(maphash.Hash).Sum64() }
 
 func shorter(a, b time.Duration) time.Duration {
 	if a < b {

@@ -2,6 +2,8 @@ package norikv
 
 import (
 	"context"
+	"crypto/rand"
+	"encoding/binary"
 	"net"
 	"strconv"
 	"strings"
@@ -24,6 +26,8 @@ type Client struct {
 	// now reads a monotonic clock that advances while the machine is suspended.
 	now         func() time.Duration
 	clusterTime atomic.Pointer[timeReading]
+	// keySequence starts at a random value, and is incremented for each generated idempotency key.
+	keySequence atomic.Uint64
 
 	// ctx ends when the client is closed.
 	ctx        context.Context
@@ -36,6 +40,8 @@ type Client struct {
 	current *conn
 	// next is the index of the endpoint for the next connection.
 	next int
+	// lockQueues has the locks that have waiters, by key.
+	lockQueues map[string]*lockQueue
 }
 
 // A ClientOption configures a [Client].
@@ -64,12 +70,14 @@ func WithAttemptTimeout(timeout time.Duration) ClientOption {
 
 // New returns a client for the gateways at the given addresses, which have the form host:port. An
 // element may contain several addresses separated by commas. New validates the options, but does
-// not connect until the first call.
+// not connect until the first call. The client starts with a random endpoint, so that clients spread
+// over the gateways.
 func New(endpoints []string, opts ...ClientOption) (*Client, error) {
 	c := &Client{
 		timeout:        30 * time.Second,
 		attemptTimeout: 5 * time.Second,
 		now:            uptime,
+		lockQueues:     map[string]*lockQueue{},
 	}
 	for _, list := range endpoints {
 		for _, endpoint := range strings.Split(list, ",") {
@@ -82,6 +90,12 @@ func New(endpoints []string, opts ...ClientOption) (*Client, error) {
 	if err := c.validate(); err != nil {
 		return nil, err
 	}
+	c.next = int(random() % uint64(len(c.endpoints)))
+	var seed [8]byte
+	if _, err := rand.Read(seed[:]); err != nil {
+		return nil, err
+	}
+	c.keySequence.Store(binary.BigEndian.Uint64(seed[:]))
 	if c.token != "" {
 		c.metadata = metadata.Pairs("authorization", "Bearer "+c.token)
 	}

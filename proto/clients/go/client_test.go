@@ -36,6 +36,8 @@ func TestInvalidArgumentsAreRejectedLocally(t *testing.T) {
 		second(c.Touch(ctx, "a", 60)),
 		second(c.KeepAlive(ctx, "a", nil, 60)),
 		second(c.Lock(ctx, "a", WithTTL(20*time.Millisecond))),
+		second(c.DeletePrefix(ctx, "")),
+		second(c.Watch(ctx, strings.Repeat("a", 3<<20))),
 		second(c.Txn(ctx, []Op{OpGet("a")})),
 		second(c.Batch(ctx, []Op{{}})),
 		second(c.Batch(ctx, []Op{OpGet("a"), OpDelete("a")})),
@@ -51,6 +53,17 @@ func TestEndpointsMayBeSeparatedByCommas(t *testing.T) {
 	check(t, err, nil)
 	defer c.Close()
 	equal(t, fmt.Sprint(c.endpoints), "[a:1 b:2 c:3]")
+}
+
+func TestClientsSpreadOverTheEndpoints(t *testing.T) {
+	seen := map[int]bool{}
+	for i := 0; i < 200; i++ {
+		c, err := New([]string{"a:1", "b:1", "c:1"})
+		check(t, err, nil)
+		seen[c.next] = true
+		c.Close()
+	}
+	equal(t, len(seen), 3)
 }
 
 func TestErrorIdentifiesAnHTTPPort(t *testing.T) {
@@ -130,7 +143,7 @@ func TestUnreadableTLSFilesAreRetried(t *testing.T) {
 
 func TestSilentGatewayIsReplaced(t *testing.T) {
 	silent := newGateway(t)
-	ignore(silent, "Heartbeat", "GetTime", "Put")
+	ignore(silent, "Heartbeat", "Pipeline", "GetTime", "Put")
 	_, err := newClient(t, silent, newGateway(t)).Put(ctx, "a", nil)
 	check(t, err, nil)
 }
@@ -186,6 +199,33 @@ func TestBatchIsSplitAndRetriesOnlyFailedOperations(t *testing.T) {
 	for _, want := range []int{1000, 1, 5, 1} {
 		equal(t, receive(t, sizes), want)
 	}
+}
+
+func TestScanReportsALostSnapshot(t *testing.T) {
+	g := newGateway(t)
+	unary(g, "Scan", func(r *pb.ScanRequest) (any, error) {
+		if len(r.PageToken) > 0 {
+			return nil, status.Error(codes.OutOfRange, "SNAPSHOT_LOST: injected")
+		}
+		return &pb.ScanResponse{Items: []*pb.KeyValue{{}}, NextPageToken: []byte("1"), IsSnapshot: r.PreferSnapshot}, nil
+	})
+	c := newClient(t, g)
+	scanner := c.Scan(ctx, Prefix("{a}"))
+	equal(t, scanner.Next() && scanner.IsSnapshot(), true)
+	equal(t, scanner.Next(), false)
+	check(t, scanner.Err(), ErrSnapshotLost)
+	scanner = c.Scan(ctx, Prefix("{a}"), WithoutSnapshot())
+	equal(t, scanner.Next() && !scanner.IsSnapshot(), true)
+}
+
+func TestTouchRewritesTheKeyOnALegacyGateway(t *testing.T) {
+	g := newLegacyGateway(t)
+	unary(g, "Get", func(*pb.GetRequest) (any, error) {
+		return &pb.GetResponse{Version: &pb.Version{Term: 1, Index: 1}}, nil
+	})
+	existed, err := connect(t, g).Touch(ctx, "a", time.Hour)
+	check(t, err, nil)
+	equal(t, fmt.Sprint(existed, g.count("Touch"), g.count("Put")), "true 0 1")
 }
 
 func TestWatchResumesAndResets(t *testing.T) {

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/norikv/norikv/proto/clients/go/internal/pb"
 )
@@ -26,6 +27,17 @@ const (
 	monitorInterval   = 100 * time.Millisecond
 )
 
+// These are the values of conn.generation.
+const (
+	unknownGateway int32 = iota
+	// A currentGateway has Pipeline, Touch and lock waits on MultiWatch streams.
+	currentGateway
+	// A legacyGateway runs version 0.10, or its cluster version is still 0.10.
+	legacyGateway
+)
+
+var bidirectional = grpc.StreamDesc{ClientStreams: true, ServerStreams: true}
+
 // conn is a connection to one endpoint.
 type conn struct {
 	client *Client
@@ -33,7 +45,7 @@ type conn struct {
 	endpoint int
 	grpc     *grpc.ClientConn
 
-	// ctx ends when the connection is closed.
+	// ctx has the client's metadata, and ends when the connection is closed.
 	ctx   context.Context
 	close context.CancelFunc
 
@@ -45,9 +57,19 @@ type conn struct {
 	silent atomic.Bool
 	// rejection is the reason why the latest TLS handshake was rejected.
 	rejection atomic.Pointer[error]
+	// generation is the result of the latest conclusive attempt to open a pipeline.
+	generation atomic.Int32
 
 	// client.mu guards the fields below.
-	attempts map[*attempt]struct{}
+	attempts int
+	// unary has the cancel functions of the unary calls in progress.
+	unary map[*context.CancelFunc]struct{}
+	// pipeline is the latest pipeline, which may have ended.
+	pipeline *pipeline
+	// streams has the streams with subscriptions, including shared unless that is nil.
+	streams            map[*multiWatch]struct{}
+	shared             *multiWatch
+	streamSilenceLimit time.Duration
 	// idle is the time since an attempt was last in progress.
 	idle time.Duration
 	// heartbeats is closed once the Heartbeat request has been sent. It is nil while the connection
@@ -57,36 +79,36 @@ type conn struct {
 	wake chan struct{}
 }
 
-// attempt is one gRPC call or stream on a connection.
+// attempt is one call or subscription on a connection.
 type attempt struct {
-	conn   *conn
-	ctx    context.Context
-	cancel context.CancelFunc
+	conn     *conn
+	pipeline *pipeline
 
 	messagesBefore uint64
-	heartbeats     <-chan struct{}
-	patient        bool
+	// heartbeats is closed once the Heartbeat request has been sent. That request must precede all
+	// others, because an overloaded gateway stops reading from the connection.
+	heartbeats <-chan struct{}
+	patient    bool
 }
 
-// begin starts an attempt on the current connection, and takes ownership of cancel. If it succeeds,
-// the caller must call end.
-func (c *Client) begin(ctx context.Context, cancel context.CancelFunc) (*attempt, error) {
-	a := &attempt{ctx: metadata.NewOutgoingContext(ctx, c.metadata), cancel: cancel}
+// begin starts an attempt on the current connection. If it succeeds, the caller must call end.
+func (c *Client) begin() (attempt, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	cn, err := c.connectLocked()
 	if err != nil {
-		cancel()
-		return nil, err
+		return attempt{}, err
 	}
 	if cn.heartbeats == nil {
 		cn.heartbeats = make(chan struct{})
 		cn.wake <- struct{}{}
 	}
-	cn.attempts[a] = struct{}{}
+	if cn.pipeline == nil || cn.pipeline.needsSuccessor() {
+		cn.pipeline = cn.openPipelineLocked()
+	}
+	cn.attempts++
 	cn.idle = 0
-	a.conn, a.heartbeats, a.messagesBefore = cn, cn.heartbeats, cn.messages.Load()
-	return a, nil
+	return attempt{conn: cn, pipeline: cn.pipeline, messagesBefore: cn.messages.Load(), heartbeats: cn.heartbeats}, nil
 }
 
 func (c *Client) connectLocked() (*conn, error) {
@@ -97,10 +119,12 @@ func (c *Client) connectLocked() (*conn, error) {
 		return c.current, nil
 	}
 	cn := &conn{
-		client:   c,
-		endpoint: c.next,
-		attempts: map[*attempt]struct{}{},
-		wake:     make(chan struct{}, 1),
+		client:             c,
+		endpoint:           c.next,
+		unary:              map[*context.CancelFunc]struct{}{},
+		streams:            map[*multiWatch]struct{}{},
+		streamSilenceLimit: silenceLimit,
+		wake:               make(chan struct{}, 1),
 	}
 	// The oldest supported gRPC has no NewClient.
 	var err error
@@ -110,19 +134,49 @@ func (c *Client) connectLocked() (*conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	cn.ctx, cn.close = context.WithCancel(c.ctx)
+	cn.ctx, cn.close = context.WithCancel(metadata.NewOutgoingContext(c.ctx, c.metadata))
 	c.current, c.next = cn, (c.next+1)%len(c.endpoints)
 	c.spawnLocked(cn.run)
 	return cn, nil
 }
 
-// awaitHeartbeats blocks until the Heartbeat request has been sent. That request must precede all
-// others, because an overloaded gateway stops reading from the connection.
-func (a *attempt) awaitHeartbeats() {
+// invoke sends a request on the pipeline if possible, and otherwise as a unary call.
+func (a *attempt) invoke(ctx context.Context, now, deadline time.Time, method string,
+	request, response proto.Message) *Error {
 	select {
 	case <-a.heartbeats:
-	case <-a.ctx.Done():
+		if e, sent := a.pipeline.invoke(ctx, now, deadline, request, response); sent {
+			return e
+		}
+	default:
 	}
+
+	cn, c := a.conn, a.conn.client
+	ctx, cancel := context.WithDeadline(metadata.NewOutgoingContext(ctx, c.metadata), deadline)
+	defer cancel()
+	c.mu.Lock()
+	cn.unary[&cancel] = struct{}{}
+	c.mu.Unlock()
+	select {
+	case <-a.heartbeats:
+	case <-ctx.Done():
+	case <-cn.ctx.Done():
+	}
+	if cn.ctx.Err() != nil {
+		cancel()
+	}
+	err := cn.grpc.Invoke(ctx, service+method, request, response)
+	c.mu.Lock()
+	delete(cn.unary, &cancel)
+	c.mu.Unlock()
+	switch {
+	case err == nil:
+		cn.messages.Add(1)
+		return nil
+	case ctx.Err() != nil:
+		return cn.classify(err)
+	}
+	return cn.report(err)
 }
 
 // setPatient sets whether the connection may be silent for a whole attempt timeout.
@@ -139,12 +193,11 @@ func (a *attempt) setPatient(patient bool) {
 func (a *attempt) receivedMessage() bool { return a.conn.messages.Load() != a.messagesBefore }
 
 func (a *attempt) end() {
-	a.cancel()
 	a.setPatient(false)
 	cn := a.conn
 	cn.client.mu.Lock()
 	defer cn.client.mu.Unlock()
-	delete(cn.attempts, a)
+	cn.attempts--
 	cn.closeIfUnusedLocked()
 }
 
@@ -152,6 +205,10 @@ func (a *attempt) end() {
 func (cn *conn) failover() {
 	cn.client.mu.Lock()
 	defer cn.client.mu.Unlock()
+	cn.failoverLocked()
+}
+
+func (cn *conn) failoverLocked() {
 	if cn.client.current == cn {
 		cn.client.current = nil
 		cn.closeIfUnusedLocked()
@@ -159,28 +216,31 @@ func (cn *conn) failover() {
 }
 
 func (cn *conn) closeIfUnusedLocked() {
-	if cn.client.current != cn && len(cn.attempts) == 0 {
+	if cn.client.current != cn && cn.attempts == 0 {
 		cn.close()
 	}
 }
 
-// report converts the error of a gRPC call that ran with ctx, and fails over if that may help.
-func (cn *conn) report(ctx context.Context, err error) *Error {
+// report is like classify, but also fails over if that may help.
+func (cn *conn) report(err error) *Error {
+	e := cn.classify(err)
+	if e.needsFailover() {
+		cn.failover()
+	}
+	return e
+}
+
+// classify converts the error of a gRPC call, and counts it as a message if the gateway sent it.
+func (cn *conn) classify(err error) *Error {
 	s := status.Convert(err)
 	if errors.Is(err, io.EOF) {
 		s = status.New(codes.Unavailable, "the stream ended unexpectedly")
 	}
 	e := statusError(s.Code(), s.Message())
-	switch {
-	case e.fromGateway():
+	if e.fromGateway() {
 		cn.messages.Add(1)
-	case cn.silent.Load():
+	} else if cn.silent.Load() {
 		return cn.silenceError()
-	case ctx.Err() != nil:
-		return e
-	}
-	if e.needsFailover() {
-		cn.failover()
 	}
 	return e
 }
@@ -213,8 +273,8 @@ func (cn *conn) run() {
 	}
 	// Close can block on an unresponsive peer before it cancels the calls.
 	cn.client.mu.Lock()
-	for a := range cn.attempts {
-		a.cancel()
+	for cancel := range cn.unary {
+		(*cancel)()
 	}
 	cn.client.mu.Unlock()
 	cn.grpc.Close()
@@ -223,7 +283,7 @@ func (cn *conn) run() {
 // monitor requests heartbeats until the connection is idle, silent or closed. It counts ticks
 // instead of reading a clock, so that a stall of this process does not count as silence.
 func (cn *conn) monitor() {
-	ctx, cancel := context.WithCancel(metadata.NewOutgoingContext(cn.ctx, cn.client.metadata))
+	ctx, cancel := context.WithCancel(cn.ctx)
 	defer cancel()
 	cn.client.mu.Lock()
 	requested := cn.heartbeats
@@ -239,7 +299,7 @@ func (cn *conn) monitor() {
 		case <-ctx.Done():
 			return
 		}
-		if cn.becameIdle() {
+		if !cn.tick() {
 			return
 		}
 		silence += monitorInterval
@@ -256,18 +316,21 @@ func (cn *conn) monitor() {
 	cn.close()
 }
 
-// becameIdle accounts for one tick, and reports whether heartbeats are no longer needed.
-func (cn *conn) becameIdle() bool {
+// tick accounts for one tick of the monitor, and reports whether heartbeats are still needed.
+func (cn *conn) tick() bool {
 	cn.client.mu.Lock()
 	defer cn.client.mu.Unlock()
-	if len(cn.attempts) == 0 {
+	for m := range cn.streams {
+		m.tickLocked()
+	}
+	if cn.attempts == 0 {
 		cn.idle += monitorInterval
 	}
 	if cn.idle < idleLimit {
-		return false
+		return true
 	}
 	cn.heartbeats = nil
-	return true
+	return false
 }
 
 // receiveHeartbeats keeps a Heartbeat stream open until ctx ends. It closes requested after the
@@ -282,10 +345,20 @@ func (cn *conn) receiveHeartbeats(ctx context.Context, requested chan<- struct{}
 				cn.messages.Add(1)
 			}
 		}
-		cn.report(ctx, err)
+		if ctx.Err() == nil {
+			cn.report(err)
+		}
 		if !cn.client.sleep(ctx, heartbeatInterval) {
 			return
 		}
 		s, err = cn.openStream(ctx, "Heartbeat", request)
+	}
+}
+
+// notify wakes the goroutine that receives from c, whose capacity must be 1.
+func notify(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
 	}
 }

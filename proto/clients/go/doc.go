@@ -9,6 +9,9 @@
 //	defer kv.Close()
 //	_, err = kv.Put(ctx, "greeting", []byte("hello"), norikv.WithTTL(time.Minute))
 //
+// Concurrent calls share one stream, and so do all watches and lock waits. A single client is
+// therefore faster than several.
+//
 // # Deadlines and retries
 //
 // The client uses one gateway at a time, and fails over to the next endpoint when that gateway is

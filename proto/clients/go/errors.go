@@ -32,6 +32,10 @@ var (
 	// ErrLockLost means that a lock is no longer held.
 	ErrLockLost = errors.New("norikv: lock lost")
 
+	// ErrSnapshotLost means that the snapshot of a scan is no longer available, for example because
+	// its node has failed or the scan has paused for 30 seconds. Start the scan again.
+	ErrSnapshotLost = errors.New("norikv: the snapshot of the scan was lost")
+
 	// ErrClosed means that the client has been closed.
 	ErrClosed = errors.New("norikv: client closed")
 )
@@ -79,6 +83,8 @@ func statusError(code codes.Code, message string) *Error {
 		e.kind = ErrUnavailable
 	case code == codes.AlreadyExists, e.hasPrefix("version mismatch"):
 		e.kind = ErrConflict
+	case e.hasPrefix("SNAPSHOT_LOST"):
+		e.kind = ErrSnapshotLost
 	}
 	return e
 }
@@ -125,6 +131,12 @@ func (e *Error) hasPrefix(prefixes ...string) bool {
 		}
 	}
 	return false
+}
+
+// isUnimplemented reports whether err means that the cluster lacks the method.
+func isUnimplemented(err error) bool {
+	e, ok := err.(*Error)
+	return ok && e.Code == codes.Unimplemented
 }
 
 // isTransient reports whether err is an *Error that a retry may avoid.

@@ -83,6 +83,24 @@ func ExampleClient_Scan() {
 	// fruit/pear
 }
 
+func ExampleClient_DeletePrefix() {
+	ctx, kv := context.Background(), connect()
+	defer kv.Close()
+
+	var ops []norikv.Op
+	for i := 0; i < 2500; i++ {
+		ops = append(ops, norikv.OpPut(fmt.Sprint("cache/", i), nil))
+	}
+	if _, err := kv.Batch(ctx, ops); err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(kv.DeletePrefix(ctx, "cache/1"))
+	fmt.Println(kv.Count(ctx, norikv.Prefix("cache/")))
+	// Output:
+	// 1111 <nil>
+	// 1389 <nil>
+}
+
 func ExampleClient_KeepAlive() {
 	ctx, kv := context.Background(), connect()
 	defer kv.Close()

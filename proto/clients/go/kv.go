@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/norikv/norikv/proto/clients/go/internal/pb"
 )
@@ -40,7 +41,7 @@ func (r *call) put(op Op) (Version, error) {
 		return Version{}, op.err
 	}
 	var response pb.PutResponse
-	request := func(w *window) any { return op.putRequest(w.key, w.untilMs) }
+	request := func(w window) proto.Message { return op.putRequest(w.key, w.untilMs) }
 	if err := r.write("Put", op.idempotencyKey, request, &response); err != nil {
 		return Version{}, err
 	}
@@ -58,7 +59,7 @@ func (r *call) delete(op Op) (bool, error) {
 		return false, op.err
 	}
 	var response pb.DeleteResponse
-	request := func(w *window) any { return op.deleteRequest(w.key, w.untilMs) }
+	request := func(w window) proto.Message { return op.deleteRequest(w.key, w.untilMs) }
 	if err := r.write("Delete", op.idempotencyKey, request, &response); err != nil {
 		return false, err
 	}
@@ -73,7 +74,7 @@ func (c *Client) Increment(ctx context.Context, key string, delta int64, opts ..
 		return Result{}, op.err
 	}
 	var response pb.IncrementResponse
-	request := func(w *window) any { return op.incrementRequest(w.key, w.untilMs) }
+	request := func(w window) proto.Message { return op.incrementRequest(w.key, w.untilMs) }
 	if err := c.newCall(ctx).write("Increment", op.idempotencyKey, request, &response); err != nil {
 		return Result{}, err
 	}
@@ -81,12 +82,32 @@ func (c *Client) Increment(ctx context.Context, key string, delta int64, opts ..
 }
 
 // Touch gives an existing key a new TTL, or removes its TTL if ttl is 0, and reports whether the
-// key existed. It changes the key's version, but never overwrites a concurrent write.
+// key existed. The key keeps its value and its version, and watches receive no event. Until the
+// cluster version is 0.11, Touch rewrites the key instead, but never overwrites a concurrent write.
 func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration) (bool, error) {
-	if err := checkTTL(ttl); err != nil {
-		return false, err
+	op := OpTouch(key, ttl)
+	if op.err != nil {
+		return false, op.err
 	}
 	r := c.newCall(ctx)
+	var response pb.TouchResponse
+	request := func(w window) proto.Message { return op.touchRequest(w.key, w.untilMs) }
+	err := r.write("Touch", "", request, &response)
+	if isUnimplemented(err) {
+		return r.rewrite(key, ttl)
+	}
+	return err == nil && decodeVersion(response.Version) != Version{}, err
+}
+
+// extend renews the TTL of a key that must have the given version. The request has no idempotency
+// key, because repeating it is harmless. If isUnimplemented(err), the caller must rewrite the key.
+func (r *call) extend(key string, ttl time.Duration, version Version) error {
+	op := OpTouch(key, ttl, IfMatch(version))
+	return r.read("Touch", op.touchRequest("", 0), &pb.TouchResponse{})
+}
+
+// rewrite replaces Touch on a cluster that does not support it.
+func (r *call) rewrite(key string, ttl time.Duration) (bool, error) {
 	for {
 		entry, err := r.get(OpGet(key))
 		if err != nil || !entry.Exists() {
@@ -118,7 +139,7 @@ func (r *call) txn(ops []Op, opts []Option) ([]Result, error) {
 		return nil, err
 	}
 	encoded := encodeOps(ops)
-	request := func(w *window) any {
+	request := func(w window) proto.Message {
 		return &pb.TxnRequest{Ops: encoded, IdempotencyKey: w.key, RetryUntilMs: w.untilMs}
 	}
 	var response pb.TxnResponse

@@ -9,8 +9,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
-
-	"github.com/norikv/norikv/proto/clients/go/internal/pb"
 )
 
 const defaultLockTTL = 20 * time.Second
@@ -28,7 +26,8 @@ type Lock struct {
 	ctx    context.Context
 	cancel context.CancelFunc
 
-	// busy is a semaphore that guards version. It is held during each request that depends on it.
+	// busy is a semaphore that guards version, which a renewal changes if the cluster lacks Touch. It
+	// is held during each request that depends on the version.
 	busy    chan struct{}
 	version Version
 
@@ -44,9 +43,10 @@ type Lock struct {
 
 // Lock acquires the lock with the given key. It waits through outages and for other holders until
 // ctx ends, without regard to the client's timeout. If the time runs out, the error matches either
-// [ErrLockHeld] or [ErrUnavailable]. Lock accepts [WithTTL] and [WithWait].
+// [ErrLockHeld] or [ErrUnavailable]. Lock accepts [WithTTL], [WithValue] and [WithWait].
 //
-// The lock is not reentrant. It outlives ctx, so the caller must call [Lock.Unlock].
+// The waiters of one client acquire the lock in order of arrival. The lock is not reentrant. It
+// outlives ctx, so the caller must call [Lock.Unlock].
 func (c *Client) Lock(ctx context.Context, key string, opts ...Option) (*Lock, error) {
 	o := options{ttl: defaultLockTTL, wait: forever}
 	if err := o.apply(kindLock, opts); err != nil {
@@ -55,11 +55,14 @@ func (c *Client) Lock(ctx context.Context, key string, opts ...Option) (*Lock, e
 	if o.ttl < time.Second {
 		return nil, invalidf("the TTL of a lock must be at least one second")
 	}
-	host, _ := os.Hostname()
+	if o.holder == nil {
+		host, _ := os.Hostname()
+		o.holder = []byte(fmt.Sprintf("%s:%d", host, os.Getpid()))
+	}
 	l := &Lock{
 		client: c,
 		key:    key,
-		holder: []byte(fmt.Sprintf("%s:%d", host, os.Getpid())),
+		holder: o.holder,
 		ttl:    o.ttl,
 		busy:   make(chan struct{}, 1),
 	}
@@ -87,7 +90,9 @@ func (l *Lock) acquire(ctx context.Context, wait time.Duration) error {
 	}
 	var err error
 	if wait > 0 {
-		err = l.waitInQueue(ctx, waitEnd, deadline)
+		waiting, cancel := context.WithDeadline(ctx, waitEnd)
+		err = l.client.waitForLock(waiting, l.key, func() error { return l.create(ctx, deadline) })
+		cancel()
 	}
 	if wait <= 0 || isTransient(err) && ctx.Err() == nil && time.Now().Before(deadline) {
 		err = l.create(ctx, deadline)
@@ -96,51 +101,6 @@ func (l *Lock) acquire(ctx context.Context, wait time.Duration) error {
 		return &Error{Code: codes.Aborted, Message: l.key, kind: ErrLockHeld, cause: ctx.Err()}
 	}
 	return err
-}
-
-// waitInQueue tries to create the key on each turn, until waitEnd. It returns ErrConflict if the
-// latest evidence is that the lock is held.
-func (l *Lock) waitInQueue(ctx context.Context, waitEnd, deadline time.Time) error {
-	waiting, cancel := context.WithDeadline(ctx, waitEnd)
-	defer cancel()
-	request := &pb.WaitForLockRequest{Key: []byte(l.key), HeartbeatIntervalMs: heartbeatMs}
-	queue := l.client.newStream(waiting, "WaitForLock", request)
-	defer queue.disconnect()
-
-	for held := false; ; {
-		var response pb.WaitForLockResponse
-		err := queue.receive(&response)
-		switch {
-		case err != nil:
-			// The end of the wait interrupts the stream, but is no evidence of an outage.
-			held = held && waiting.Err() != nil
-		case response.State == pb.WaitForLockResponse_UNKNOWN:
-			held = false
-		case response.State == pb.WaitForLockResponse_QUEUED:
-			held = true
-			queue.progress()
-		case response.State == pb.WaitForLockResponse_TURN:
-			queue.progress()
-			err = l.create(ctx, deadline)
-			if held = errors.Is(err, ErrConflict); held {
-				continue
-			}
-			if !isTransient(err) {
-				return err
-			}
-			// The heartbeats that followed the turn do not mean that the lock is held.
-			queue.disconnect()
-			queue.last = err.(*Error)
-		}
-		if err == nil {
-			continue
-		}
-		if err = queue.reconnect(err); held && isTransient(err) {
-			return ErrConflict
-		} else if err != nil {
-			return err
-		}
-	}
 }
 
 // create writes the key if it does not exist. No retry starts after the deadline, but an attempt in
@@ -177,6 +137,11 @@ func (l *Lock) create(ctx context.Context, deadline time.Time) error {
 // attempt may have started the TTL.
 func (l *Lock) write(r *call) (sent time.Duration, err error) {
 	sent = l.client.now()
+	if l.version != (Version{}) {
+		if err := r.extend(l.key, l.ttl, l.version); !isUnimplemented(err) {
+			return sent, err
+		}
+	}
 	version, err := r.put(OpPut(l.key, l.holder, WithTTL(l.ttl), IfMatch(l.version)))
 	if err == nil {
 		l.version = version
@@ -184,7 +149,7 @@ func (l *Lock) write(r *call) (sent time.Duration, err error) {
 	return sent, err
 }
 
-// renew rewrites the key after each quarter of the TTL, until the lock is no longer held.
+// renew extends the lease after each quarter of the TTL, until the lock is no longer held.
 func (l *Lock) renew() {
 	for delay := time.Duration(0); l.client.sleep(l.ctx, delay); {
 		l.mu.Lock()
@@ -307,7 +272,7 @@ func (l *Lock) Txn(ctx context.Context, ops []Op) (results []Result, err error) 
 // lock expires. Later calls return the same result. If ctx is derived from [Lock.Context], only its
 // deadline applies, because Unlock cancels that context before it deletes the key.
 func (l *Lock) Unlock(ctx context.Context) error {
-	timeout := time.Until(l.client.newCall(ctx).deadline)
+	timeout := time.Until(l.client.deadline(ctx))
 	if ctx.Value(l) != nil {
 		ctx = context.Background()
 	}

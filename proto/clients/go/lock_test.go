@@ -2,11 +2,14 @@ package norikv
 
 import (
 	"context"
+	"fmt"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/norikv/norikv/proto/clients/go/internal/pb"
 )
@@ -39,6 +42,23 @@ func TestLeaseEndsDuringSuspend(t *testing.T) {
 
 func TestLockIsRenewedAfterShortSuspend(t *testing.T) {
 	g := newGateway(t)
+	c := newClient(t, g)
+	suspend := suspender(c)
+	l, err := c.Lock(ctx, "a", WithTTL(time.Hour))
+	check(t, err, nil)
+	renewed := make(chan *pb.TouchRequest, 1)
+	unary(g, "Touch", func(r *pb.TouchRequest) (any, error) {
+		renewed <- r
+		return &pb.TouchResponse{Version: r.IfMatch}, nil
+	})
+	suspend(30 * time.Minute)
+	r := receive(t, renewed)
+	equal(t, fmt.Sprintf("%d %d %q", r.IfMatch.Index, r.TtlMs, r.IdempotencyKey), `1 3600000 ""`)
+	check(t, l.Unlock(ctx), nil)
+}
+
+func TestLockIsRewrittenOnALegacyGateway(t *testing.T) {
+	g := newLegacyGateway(t)
 	c := newClient(t, g)
 	suspend := suspender(c)
 	l, err := c.Lock(ctx, "a", WithTTL(time.Hour))
@@ -78,6 +98,76 @@ func TestHeldLockIsNotAnOutage(t *testing.T) {
 	fail(g, "WaitForLock", codes.Unavailable, "QUORUM_UNAVAILABLE")
 	fail(g, "Put", codes.Unavailable, "QUORUM_UNAVAILABLE")
 	check(t, lockForOneSecond(), ErrUnavailable)
+}
+
+func waiterCount(c *Client, key string) int {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if q := c.lockQueues[key]; q != nil {
+		return q.waiters.Len()
+	}
+	return 0
+}
+
+func TestWaitersShareOnePlaceAndAcquireInOrder(t *testing.T) {
+	for name, create := range map[string]func(*testing.T) *gateway{"current": newGateway, "legacy": newLegacyGateway} {
+		t.Run(name, func(t *testing.T) {
+			g, turns, holders := create(t), make(chan bool), make(chan string, 1)
+			var places atomic.Int32
+			handle(g, "WaitForLock", func(_ *pb.WaitForLockRequest, s grpc.ServerStream) error {
+				places.Add(1)
+				for {
+					s.SendMsg(&pb.WaitForLockResponse{State: pb.WaitForLockResponse_QUEUED})
+					select {
+					case <-turns:
+						s.SendMsg(&pb.WaitForLockResponse{State: pb.WaitForLockResponse_TURN})
+						<-s.Context().Done()
+						return nil
+					case <-time.After(heartbeatInterval):
+					}
+				}
+			})
+			unary(g, "Put", func(r *pb.PutRequest) (any, error) {
+				holders <- string(r.Value)
+				return &pb.PutResponse{Version: &pb.Version{Term: 1, Index: 1}}, nil
+			})
+			c := newClient(t, g)
+			canceled, cancel := context.WithCancel(ctx)
+			var results []<-chan error
+			for i, ctx := range []context.Context{canceled, ctx, canceled, ctx, ctx} {
+				ctx, value := ctx, WithValue([]byte(fmt.Sprint(i)))
+				results = append(results, start(func() (*Lock, error) { return c.Lock(ctx, "a", value) }))
+				eventually(t, func() bool { return waiterCount(c, "a") == i+1 })
+			}
+			cancel()
+			check(t, receive(t, results[0]), context.Canceled)
+			check(t, receive(t, results[2]), context.Canceled)
+			for _, i := range []int{1, 3, 4} {
+				turns <- true
+				equal(t, receive(t, holders), fmt.Sprint(i))
+				check(t, receive(t, results[i]), nil)
+			}
+			equal(t, places.Load(), 3)
+			equal(t, g.count("WaitForLock") > 0, name == "legacy")
+			equal(t, waiterCount(c, "a"), 0)
+		})
+	}
+}
+
+func TestPermanentFailureEndsAllWaiters(t *testing.T) {
+	g, deny := newGateway(t), make(chan bool)
+	g.set("WaitForLock", func(grpc.ServerStream) error {
+		<-deny
+		return status.Error(codes.PermissionDenied, "injected")
+	})
+	c := newClient(t, g)
+	lock := func() (*Lock, error) { return c.Lock(ctx, "a") }
+	results := []<-chan error{start(lock), start(lock)}
+	eventually(t, func() bool { return waiterCount(c, "a") == 2 })
+	close(deny)
+	for _, result := range results {
+		equal(t, status.Code(receive(t, result)), codes.PermissionDenied)
+	}
 }
 
 func TestGuardedTxn(t *testing.T) {

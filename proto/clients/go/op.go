@@ -38,6 +38,7 @@ func (e Entry) Exists() bool { return e.Version != Version{} }
 // Result is the outcome of an [Op].
 type Result struct {
 	// A get sets all fields of Entry. A write sets Key and Version, and an increment also sets TTL.
+	// After a touch, Version is the key's unchanged version, or zero if the key is missing.
 	Entry
 	// Counter is the value after an increment.
 	Counter int64
@@ -77,6 +78,16 @@ func OpIncrement(key string, delta int64, opts ...Option) Op {
 	return Op{kind: kindIncrement, key: key, delta: delta}.with(opts)
 }
 
+// OpTouch returns an operation like [Client.Touch]. It accepts [IfMatch], and requires a cluster
+// version of at least 0.11.
+func OpTouch(key string, ttl time.Duration, opts ...Option) Op {
+	op := Op{kind: kindTouch, key: key}.with(opts)
+	if op.ttl = ttl; op.err == nil {
+		op.err = checkTTL(ttl)
+	}
+	return op
+}
+
 // OpCheck returns a condition for a transaction. The key must have the version given by [IfMatch],
 // or must exist if that option is omitted.
 func OpCheck(key string, opts ...Option) Op {
@@ -84,7 +95,12 @@ func OpCheck(key string, opts ...Option) Op {
 }
 
 func (op Op) with(opts []Option) Op {
-	op.err = op.apply(op.kind, opts)
+	// The options are allocated on the heap, which most calls can avoid.
+	if len(opts) > 0 {
+		var o options
+		op.err = o.apply(op.kind, opts)
+		op.options = o
+	}
 	return op
 }
 
@@ -125,6 +141,11 @@ func (op *Op) incrementRequest(id string, untilMs uint64) *pb.IncrementRequest {
 		IdempotencyKey: id, RetryUntilMs: untilMs}
 }
 
+func (op *Op) touchRequest(id string, untilMs uint64) *pb.TouchRequest {
+	return &pb.TouchRequest{Key: []byte(op.key), TtlMs: toMs(op.ttl), IfMatch: op.ifMatch,
+		IdempotencyKey: id, RetryUntilMs: untilMs}
+}
+
 // encode converts op, and gives it an idempotency key and a retry window if it is a write.
 func (op *Op) encode(id string, untilMs uint64) *pb.Op {
 	switch op.kind {
@@ -136,6 +157,8 @@ func (op *Op) encode(id string, untilMs uint64) *pb.Op {
 		return &pb.Op{Op: &pb.Op_Delete{Delete: op.deleteRequest(id, untilMs)}}
 	case kindIncrement:
 		return &pb.Op{Op: &pb.Op_Increment{Increment: op.incrementRequest(id, untilMs)}}
+	case kindTouch:
+		return &pb.Op{Op: &pb.Op_Touch{Touch: op.touchRequest(id, untilMs)}}
 	default:
 		return &pb.Op{Op: &pb.Op_Check{Check: &pb.CheckRequest{Key: []byte(op.key), IfMatch: op.ifMatch}}}
 	}
@@ -152,6 +175,8 @@ func decodeResult(key string, m *pb.OpResult) Result {
 		result.Version, result.Deleted = decodeVersion(m.Delete.Version), m.Delete.Tombstoned
 	case *pb.OpResult_Increment:
 		result = decodeIncrement(key, m.Increment)
+	case *pb.OpResult_Touch:
+		result.Version = decodeVersion(m.Touch.Version)
 	}
 	return result
 }

@@ -22,6 +22,7 @@ const (
 	kindPut
 	kindDelete
 	kindIncrement
+	kindTouch
 	kindCheck
 	// kindGroup is a transaction or a batch.
 	kindGroup
@@ -41,11 +42,13 @@ type options struct {
 	reverse           bool
 	pageSize          uint32
 	segment, segments uint32
+	noSnapshot        bool
 
 	skipState   bool
 	resumeToken []byte
 
-	wait time.Duration
+	wait   time.Duration
+	holder []byte
 }
 
 func (o *options) apply(k kind, opts []Option) error {
@@ -103,15 +106,15 @@ func WithTTL(ttl time.Duration) Option {
 }
 
 // KeepTTL makes a put preserve the expiration time of an existing key. [WithTTL] then applies only
-// if the put creates the key.
+// if the put creates the key. Without a TTL, the put fails with [ErrConflict] if the key is missing.
 func KeepTTL() Option {
 	return Option{"KeepTTL", kindPut, func(o *options) { o.keepTTL = true }}
 }
 
-// IfMatch makes a put, a delete or a check fail with [ErrConflict] unless the key has version v.
-// The zero Version requires that the key not exist.
+// IfMatch makes a put, a delete, a touch or a check fail with [ErrConflict] unless the key has
+// version v. The zero Version requires that the key not exist.
 func IfMatch(v Version) Option {
-	return Option{"IfMatch", kindPut | kindDelete | kindCheck, func(o *options) {
+	return Option{"IfMatch", kindPut | kindDelete | kindTouch | kindCheck, func(o *options) {
 		o.ifMatch = &pb.Version{Term: v.Term, Index: v.Index}
 	}}
 }
@@ -148,6 +151,12 @@ func WithSegment(segment, total uint32) Option {
 	return Option{"WithSegment", kindScan, func(o *options) { o.segment, o.segments = segment, total }}
 }
 
+// WithoutSnapshot makes a scan read each page from the current state, even within one hash tag. Such
+// a scan can pause for any length of time, and never fails with [ErrSnapshotLost].
+func WithoutSnapshot() Option {
+	return Option{"WithoutSnapshot", kindScan, func(o *options) { o.noSnapshot = true }}
+}
+
 // WithoutInitialState makes a watch omit the reset with which it normally starts.
 func WithoutInitialState() Option {
 	return Option{"WithoutInitialState", kindWatch, func(o *options) { o.skipState = true }}
@@ -156,6 +165,12 @@ func WithoutInitialState() Option {
 // WithResumeToken continues an earlier watch of the same keys. An empty token has no effect.
 func WithResumeToken(token []byte) Option {
 	return Option{"WithResumeToken", kindWatch, func(o *options) { o.resumeToken = token }}
+}
+
+// WithValue sets the value of a lock's key, such as the holder's address, which other clients can get
+// or watch. The default is the host name and the process ID.
+func WithValue(value []byte) Option {
+	return Option{"WithValue", kindLock, func(o *options) { o.holder = append([]byte{}, value...) }}
 }
 
 // WithWait limits how long [Client.Lock] waits for another holder. With a wait of 0, it tries once.

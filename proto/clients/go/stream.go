@@ -2,83 +2,102 @@ package norikv
 
 import (
 	"context"
-	"sync"
+	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/norikv/norikv/proto/clients/go/internal/pb"
 )
 
-// bufferedReceiveTime is the longest time in which RecvMsg is assumed not to have waited for the
-// network. gRPC does not report when a response arrived.
-const bufferedReceiveTime = time.Millisecond
+// maxSubscriptionBytes is far above the size of any valid request for a watch or a lock wait.
+const maxSubscriptionBytes = 1 << 20
 
-// stream is a streaming call with heartbeats, which is reopened after a failure.
+// stream is a watch or a lock wait, which subscribes again after a failure.
 type stream struct {
 	*call
-	method string
 	// The owner may modify the request for the next attempt.
-	request any
+	request *pb.MultiWatchRequest
+	// The owner sets blocked while it waits for the application.
+	blocked atomic.Bool
 
-	// attempt is nil between attempts.
-	attempt *attempt
-	grpc    grpc.ClientStream
-	opened  time.Time
-	// stalls counts the attempts without progress that exceeded the silence limit.
-	stalls int
+	// subscription is nil between attempts.
+	subscription *subscription
+	attempt      attempt
+	opened       time.Time
 }
 
 // newStream returns a stream that is retried until ctx ends. The caller must call disconnect.
-func (c *Client) newStream(ctx context.Context, method string, request any) *stream {
-	return &stream{call: c.newCallUntil(ctx, time.Now().Add(forever)), method: method, request: request}
+func (c *Client) newStream(ctx context.Context, request *pb.MultiWatchRequest) *stream {
+	return &stream{call: c.newCallUntil(ctx, time.Now().Add(forever)), request: request}
 }
 
 // receive waits for the next response, and starts an attempt if none is in progress. After an error,
 // the owner calls reconnect.
-func (s *stream) receive(response any) (err error) {
-	if s.attempt == nil {
-		if s.attempt, err = s.client.begin(context.WithCancel(withoutDeadline{s.ctx})); err != nil {
-			return err
+func (s *stream) receive() (*pb.MultiWatchResponse, error) {
+	if s.subscription == nil {
+		if err := s.connect(); err != nil {
+			return nil, err
 		}
-		s.attempt.setPatient(s.patient())
-		s.opened = time.Now()
 	}
-	a, limit := s.attempt, silenceLimit
-	if s.stalls+s.silences >= len(s.client.endpoints) && s.attemptTimeout > limit {
-		limit = s.attemptTimeout
+	response, e := s.subscription.next(s.ctx)
+	if e != nil {
+		defer s.disconnect()
+		return nil, s.record(&s.attempt, e)
 	}
+	s.reached = true
+	return response, nil
+}
 
-	stop := startWatchdog(limit, a.cancel)
-	if s.grpc == nil {
-		a.awaitHeartbeats()
-		s.grpc, err = a.conn.openStream(a.ctx, s.method, s.request)
+func (s *stream) connect() (err error) {
+	// A message that exceeds the gateway's limit would end the other subscriptions too.
+	if proto.Size(s.request) > maxSubscriptionBytes {
+		return invalidf("the key, the range or the resume token is too long")
 	}
-	start := time.Now()
-	if err == nil {
-		err = s.grpc.RecvMsg(response)
+	a := &s.attempt
+	if *a, err = s.client.begin(); err != nil {
+		return err
 	}
-	expired := stop()
+	a.setPatient(s.patient())
+	shared := true
+	if s.request.GetWaitForLock() != nil {
+		shared, err = s.sharesLockWaits()
+	}
 	if err == nil {
-		// A buffered response may have arrived long ago, before the gateway became silent.
-		if time.Since(start) > bufferedReceiveTime {
-			a.conn.messages.Add(1)
+		s.subscription, err = a.subscribe(proto.Clone(s.request).(*pb.MultiWatchRequest), shared, &s.blocked)
+	}
+	if err != nil {
+		a.end()
+	}
+	s.opened = time.Now()
+	return err
+}
+
+// sharesLockWaits reports whether the gateway accepts lock waits on the shared stream. Unlike a call,
+// it waits for the probe, because a stream for each lock would remain for the whole wait, and could
+// use up the streams of a new connection.
+func (s *stream) sharesLockWaits() (bool, error) {
+	cn, p := s.attempt.conn, s.attempt.pipeline
+	if cn.generation.Load() == unknownGateway {
+		timer := time.NewTimer(s.attemptTimeout)
+		defer timer.Stop()
+		select {
+		case <-p.probed:
+		case <-timer.C:
+		case <-s.ctx.Done():
 		}
-		s.reached = true
-		return nil
 	}
-
-	defer s.disconnect()
-	e := a.conn.report(a.ctx, err)
-	if expired && !a.conn.silent.Load() {
-		e = a.conn.silenceError()
-		s.stalls++
+	generation := cn.generation.Load()
+	if end := p.end.Load(); generation == unknownGateway && end != nil && end.status.rejected() {
+		return false, s.record(&s.attempt, end.status)
 	}
-	return s.record(a, e)
+	return generation == currentGateway, nil
 }
 
 // progress restores the silence limit after the stream has proved that it works.
 func (s *stream) progress() {
-	s.stalls, s.silences = 0, 0
+	s.silences = 0
 	s.attempt.setPatient(false)
 	// A stream that fails soon after each success must still back off.
 	if time.Since(s.opened) > maxBackoff {
@@ -92,52 +111,17 @@ func (s *stream) reconnect(err error) error {
 	if !ok || !e.transient() && e.Code != codes.ResourceExhausted && e.Code != codes.OutOfRange {
 		return err
 	}
+	if e == errBacklog {
+		s.backoff = 0
+	}
 	return s.pause()
 }
 
 // disconnect ends the current attempt, if any.
 func (s *stream) disconnect() {
-	if s.attempt != nil {
+	if s.subscription != nil {
+		s.subscription.close()
+		s.subscription = nil
 		s.attempt.end()
-		s.attempt, s.grpc = nil, nil
 	}
 }
-
-// startWatchdog calls expire after d, unless stop is called first. Stop reports whether it was too
-// late. The time is measured in steps, so that a stall of this process counts as only one step.
-func startWatchdog(d time.Duration, expire func()) (stop func() bool) {
-	const steps = 4
-	var (
-		mu      sync.Mutex
-		timer   *time.Timer
-		elapsed int
-		stopped bool
-	)
-	mu.Lock()
-	defer mu.Unlock()
-	timer = time.AfterFunc(d/steps, func() {
-		mu.Lock()
-		defer mu.Unlock()
-		if stopped {
-			return
-		}
-		if elapsed++; elapsed < steps {
-			timer.Reset(d / steps)
-		} else {
-			expire()
-		}
-	})
-	return func() bool {
-		mu.Lock()
-		defer mu.Unlock()
-		stopped = true
-		timer.Stop()
-		return elapsed == steps
-	}
-}
-
-// withoutDeadline hides a deadline from gRPC, but still ends with it. A gateway would otherwise fail
-// the stream shortly before the deadline, which would look like an outage.
-type withoutDeadline struct{ context.Context }
-
-func (withoutDeadline) Deadline() (time.Time, bool) { return time.Time{}, false }

@@ -75,13 +75,12 @@ func (c *Client) watch(ctx context.Context, request *pb.WatchRequest, opts []Opt
 	}
 	request.KeysOnly, request.ResumeToken = o.keysOnly, o.resumeToken
 	request.SendInitialState = !o.skipState && len(o.resumeToken) == 0
-	request.HeartbeatIntervalMs = heartbeatMs
 
 	// The stream outlives this call, so the call's timeout cannot be a deadline of the stream.
 	ctx, cancel := context.WithCancel(ctx)
 	timeout := time.AfterFunc(o.wait, cancel)
 	f := &feed{
-		stream:     c.newStream(ctx, "Watch", request),
+		stream:     c.newStream(ctx, &pb.MultiWatchRequest{Action: &pb.MultiWatchRequest_Create{Create: request}}),
 		request:    request,
 		sinceToken: map[eventID]bool{},
 		repeats:    map[eventID]bool{},
@@ -104,7 +103,8 @@ func (c *Client) watch(ctx context.Context, request *pb.WatchRequest, opts []Opt
 }
 
 // Updates returns the channel of updates, which is closed when the watch ends. A slow receiver
-// does not lose events or delay other calls.
+// does not delay other watches or calls. If it falls about 4 MiB behind, the watch is suspended, and
+// resumes as after an outage when the receiver has caught up.
 func (w *Watcher) Updates() <-chan Update { return w.updates }
 
 // Err returns the reason why the watch ended, such as the error of its context or a revoked
@@ -160,6 +160,8 @@ func (w *Watcher) run(f *feed, backlog []Update) {
 
 func (w *Watcher) deliver(f *feed, update Update) error {
 	if update.Reset || len(update.Events) > 0 {
+		f.blocked.Store(true)
+		defer f.blocked.Store(false)
 		select {
 		case w.updates <- update:
 		case <-f.ctx.Done():
@@ -174,7 +176,7 @@ func (w *Watcher) deliver(f *feed, update Update) error {
 	return nil
 }
 
-// feed turns the responses of successive Watch streams into one sequence of updates.
+// feed turns the responses of successive subscriptions into one sequence of updates.
 type feed struct {
 	*stream
 	// request always has the latest resume token.
@@ -228,12 +230,13 @@ func (f *feed) next() (update Update, synced bool, err error) {
 	}
 }
 
-// readState reads a new stream up to the synced flag, because the state is inconsistent before it.
+// readState reads a new subscription up to the synced flag, because the state is inconsistent
+// before it.
 func (f *feed) readState() (Update, error) {
 	update := Update{Reset: f.request.SendInitialState}
 	for synced := false; !synced; {
-		var response pb.WatchResponse
-		if err := f.receive(&response); err != nil {
+		response, err := f.receiveEvents()
+		if err != nil {
 			return Update{}, err
 		}
 		for _, event := range response.Events {
@@ -251,8 +254,8 @@ func (f *feed) readState() (Update, error) {
 
 // readChanges reads one response, and omits the events that an earlier attempt has delivered.
 func (f *feed) readChanges() (update Update, synced bool, err error) {
-	var response pb.WatchResponse
-	if err := f.receive(&response); err != nil {
+	response, err := f.receiveEvents()
+	if err != nil {
 		return Update{}, false, err
 	}
 	for _, message := range response.Events {
@@ -270,6 +273,15 @@ func (f *feed) readChanges() (update Update, synced bool, err error) {
 	}
 	update.ResumeToken = f.request.ResumeToken
 	return update, response.Synced, nil
+}
+
+// receiveEvents is like receive, but skips the kinds of responses that this client does not know.
+func (f *feed) receiveEvents() (*pb.WatchResponse, error) {
+	for {
+		if response, err := f.receive(); err != nil || response.GetResponse() != nil {
+			return response.GetResponse(), err
+		}
+	}
 }
 
 // existingKeys reduces events to the last put of each key that still exists, sorted by key.

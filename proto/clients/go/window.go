@@ -1,10 +1,11 @@
 package norikv
 
 import (
-	"crypto/rand"
 	"encoding/binary"
 	"encoding/hex"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/norikv/norikv/proto/clients/go/internal/pb"
 )
@@ -38,22 +39,24 @@ type window struct {
 }
 
 // newWindow returns a window for the given idempotency key, or for a new key if it is empty.
-func newWindow(key string) *window {
+func (c *Client) newWindow(key string) window {
 	if key != "" {
-		return &window{key: key}
+		return window{key: key}
 	}
-	// The key starts with the time, because the server stores ascending keys more cheaply.
+	// The key starts with the time, because the server stores ascending keys more cheaply. The
+	// fraction of a millisecond distinguishes copies of a process, which have the same sequence.
 	var id [16]byte
-	binary.BigEndian.PutUint64(id[:], uint64(time.Now().UnixMilli())<<16)
-	if _, err := rand.Read(id[6:]); err != nil {
-		panic(err)
-	}
-	return &window{key: hex.EncodeToString(id[:]), generated: true}
+	var text [32]byte
+	now := uint64(time.Now().UnixNano())
+	binary.BigEndian.PutUint64(id[:], now/1e6<<16|now%1e6>>4)
+	binary.BigEndian.PutUint64(id[8:], c.keySequence.Add(1))
+	hex.Encode(text[:], id[:])
+	return window{key: string(text[:]), generated: true}
 }
 
 // write is like read, but builds the request for each attempt from the window.
-func (r *call) write(method, key string, request func(*window) any, response any) error {
-	w := newWindow(key)
+func (r *call) write(method, key string, request func(window) proto.Message, response proto.Message) error {
+	w := r.client.newWindow(key)
 	return r.retry(func() error {
 		if err := w.choose(r); err != nil {
 			return err
