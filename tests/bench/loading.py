@@ -213,6 +213,15 @@ def format_columns(columns, row):
     return "  ".join(f"{row[name]:{len(name)}.{places}f}" for name, places in columns.items())
 
 
+@contextlib.contextmanager
+def busy_loops(count):
+    loops = [subprocess.Popen(["sh", "-c", "while :; do :; done"]) for _ in range(count)]
+    try:
+        yield
+    finally:
+        stop(loops)
+
+
 def stop(processes):
     for process in processes:
         process.send_signal(signal.SIGTERM)

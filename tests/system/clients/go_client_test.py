@@ -10,6 +10,7 @@ from support import golang, harness
 from support.golang import CLIENT, MODULE
 
 DRIVER = harness.SOURCE / "tests/system/clients/drivers/go"
+BENCHMARK = harness.SOURCE / "tests/bench/go"
 MANUAL = harness.SOURCE / "deploy/docs/how-to/go.md"
 
 # Each Go block of the manual becomes a function. Those that wait or need files end with an error.
@@ -70,11 +71,13 @@ class GoClient(harness.NodeTest):
         shutil.rmtree(cls.directory, ignore_errors=True)
         cls.workspace = golang.Workspace(cls.directory)
         shutil.copytree(DRIVER, cls.workspace.client / "driver")
+        shutil.copytree(BENCHMARK, cls.workspace.client / "bench")
 
     def test_gofmt_and_vet(self):
         # The generated file is omitted, because releases of gofmt format its comments differently.
-        self.assertEqual(golang.run("gofmt", "-d", *CLIENT.glob("*.go"), DRIVER, cwd=CLIENT), "")
-        self.workspace.go("vet", "-race", ".", "./driver")
+        sources = [*CLIENT.glob("*.go"), DRIVER, BENCHMARK]
+        self.assertEqual(golang.run("gofmt", "-d", *sources, cwd=CLIENT), "")
+        self.workspace.go("vet", "-race", ".", "./driver", "./bench")
 
     @harness.long_only("go-client")
     def test_other_operating_systems(self):
@@ -101,7 +104,7 @@ class GoClient(harness.NodeTest):
         program = self.directory / "manual.go"
         program.write_text(MANUAL_PROGRAM % (MODULE, ",".join(functions)), "utf-8")
         self.assertEqual(self.workspace.go("run", "-race", program, self.node.endpoint),
-                         "true\norders: 1\n2500\nmap[]\n")
+                         "true\norders: 1\n2500\n2500 2500\nmap[]\n")
 
     def test_the_readme_leads_from_the_archive_to_a_running_module(self):
         project, proxy = self.directory / "project", self.directory / "proxy"

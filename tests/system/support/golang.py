@@ -27,10 +27,10 @@ def run(*words, cwd, **variables):
 class Workspace:
     """A GOPATH with a copy of the client."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, client=CLIENT):
         self.root = directory / "gopath"
         shutil.rmtree(self.root, ignore_errors=True)
-        self.client = shutil.copytree(CLIENT, self.root / "src" / MODULE)
+        self.client = shutil.copytree(client, self.root / "src" / MODULE)
 
     def go(self, *words, **variables):
         """Runs go in the client's directory."""

@@ -56,7 +56,7 @@ func (c *command) bench(ctx context.Context) (any, error) {
 
 func (c *command) librarySender() (sender, io.Closer, error) {
 	kv, err := c.open()
-	value := []byte(c.Value)
+	value := c.value()
 	return func(ctx context.Context, key string) (err error) {
 		if c.Method == "get" {
 			_, err = kv.Get(ctx, key)
@@ -95,7 +95,7 @@ func (c *command) stubSender() (sender, io.Closer, error) {
 		conn.Close()
 		return nil, nil, err
 	}
-	start, value := time.Now(), []byte(c.Value)
+	start, value := time.Now(), c.value()
 	// Before Go 1.20, the default seed is a constant.
 	rand.Seed(start.UnixNano())
 	return func(ctx context.Context, key string) error {

@@ -52,7 +52,8 @@ type command struct {
 	KeyFile          string `json:"key_file"`
 	DefaultTimeoutMs *int64 `json:"default_timeout_ms"`
 
-	Key, Value     latin1
+	Key            latin1
+	Value          *latin1
 	Delta          int64 `json:",string"`
 	Consistency    norikv.Consistency
 	TTLMs          int64  `json:"ttl_ms"`
@@ -112,12 +113,13 @@ func outcome(result any, err error) object {
 
 func classify(err error) string {
 	for target, name := range map[error]string{
-		norikv.ErrUnavailable: "unavailable",
-		norikv.ErrConflict:    "conflict",
-		norikv.ErrLockHeld:    "lock_held",
-		norikv.ErrLockLost:    "lock_lost",
-		norikv.ErrTLS:         "tls",
-		context.Canceled:      "canceled",
+		norikv.ErrUnavailable:  "unavailable",
+		norikv.ErrConflict:     "conflict",
+		norikv.ErrLockHeld:     "lock_held",
+		norikv.ErrLockLost:     "lock_lost",
+		norikv.ErrSnapshotLost: "snapshot_lost",
+		norikv.ErrTLS:          "tls",
+		context.Canceled:       "canceled",
 	} {
 		if errors.Is(err, target) {
 			return name
@@ -173,7 +175,7 @@ func (c *command) run(ctx context.Context) (any, error) {
 	case *norikv.Lock:
 		return c.runLock(ctx, handle)
 	case *norikv.KeepAlive:
-		return nil, handle.Close(ctx)
+		return c.runKeepAlive(ctx, handle)
 	}
 	return nil, fmt.Errorf("unknown handle %q", name)
 }
@@ -196,6 +198,13 @@ func (c *command) open() (*norikv.Client, error) {
 	return norikv.New(c.Endpoints, opts...)
 }
 
+func (c *command) value() []byte {
+	if c.Value == nil {
+		return nil
+	}
+	return []byte(*c.Value)
+}
+
 func (c *command) options() (opts []norikv.Option) {
 	add := func(present bool, opt norikv.Option) {
 		if present {
@@ -213,6 +222,7 @@ func (c *command) options() (opts []norikv.Option) {
 	add(c.KeysOnly, norikv.KeysOnly())
 	add(c.PageSize != 0, norikv.WithPageSize(c.PageSize))
 	add(c.InitialState != nil && !*c.InitialState, norikv.WithoutInitialState())
+	add(c.Op == "lock" && c.Value != nil, norikv.WithValue(c.value()))
 	if c.WaitMs != nil {
 		add(true, norikv.WithWait(ms(*c.WaitMs)))
 	}
@@ -220,7 +230,7 @@ func (c *command) options() (opts []norikv.Option) {
 }
 
 func (c *command) runClient(ctx context.Context, kv *norikv.Client) (any, error) {
-	key, value, opts := string(c.Key), []byte(c.Value), c.options()
+	key, value, opts := string(c.Key), c.value(), c.options()
 	keys := norikv.Range{Prefix: string(c.Prefix), Start: string(c.Start), End: string(c.End)}
 	var r norikv.Result
 	switch c.Op {
@@ -259,6 +269,12 @@ func (c *command) runClient(ctx context.Context, kv *norikv.Client) (any, error)
 			items = append(items, item(scanner.Entry()))
 		}
 		return object{"items": items}, scanner.Err()
+	case "count":
+		count, err := kv.Count(ctx, keys, opts...)
+		return object{"count": count}, err
+	case "delete_prefix":
+		count, err := kv.DeletePrefix(ctx, keys.Prefix)
+		return object{"count": count}, err
 	case "watch":
 		if key != "" {
 			watcher, err := kv.Watch(ctx, key, opts...)
@@ -322,6 +338,17 @@ func (c *command) runLock(ctx context.Context, lock *norikv.Lock) (any, error) {
 	return nil, lock.Unlock(ctx)
 }
 
+func (c *command) runKeepAlive(ctx context.Context, keepAlive *norikv.KeepAlive) (any, error) {
+	if c.Op == "keep_alive_close" {
+		return nil, keepAlive.Close(ctx)
+	}
+	<-keepAlive.Done()
+	if err := keepAlive.Err(); !errors.Is(err, norikv.ErrConflict) {
+		return nil, fmt.Errorf("the renewals stopped without a conflict: %v", err)
+	}
+	return nil, nil
+}
+
 func (c *command) ops() []norikv.Op {
 	ops := make([]norikv.Op, len(c.Ops))
 	for i, op := range c.Ops {
@@ -329,7 +356,7 @@ func (c *command) ops() []norikv.Op {
 		case "get":
 			ops[i] = norikv.OpGet(key, opts...)
 		case "put":
-			ops[i] = norikv.OpPut(key, []byte(op.Value), opts...)
+			ops[i] = norikv.OpPut(key, op.value(), opts...)
 		case "delete":
 			ops[i] = norikv.OpDelete(key, opts...)
 		case "increment":
