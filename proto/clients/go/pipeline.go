@@ -255,7 +255,7 @@ func (p *pipeline) run(ctx context.Context) {
 
 	e := cn.classify(err)
 	end := &pipelineEnd{status: e, reopen: opened.Add(maxBackoff)}
-	if e.Code == codes.Unimplemented {
+	if !confirmed && e.Code == codes.Unimplemented {
 		cn.generation.Store(legacyGateway)
 		end.reopen = opened.Add(idleLimit)
 	}
