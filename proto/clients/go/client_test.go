@@ -201,6 +201,13 @@ func TestBatchIsSplitAndRetriesOnlyFailedOperations(t *testing.T) {
 	}
 }
 
+func TestKeepTTLOnAMissingKeyIsAConflict(t *testing.T) {
+	g := newGateway(t)
+	fail(g, "Put", codes.FailedPrecondition, "the key does not exist; injected")
+	_, err := newClient(t, g).Put(ctx, "a", nil, KeepTTL())
+	check(t, err, ErrConflict)
+}
+
 func TestScanReportsALostSnapshot(t *testing.T) {
 	g := newGateway(t)
 	unary(g, "Scan", func(r *pb.ScanRequest) (any, error) {

@@ -81,7 +81,7 @@ func statusError(code codes.Code, message string) *Error {
 		e.kind = ErrAwaitingRestore
 	case e.hasTransportCode(), e.hasPrefix("OVERLOADED", "DISK_FULL", "RETRY_WINDOW"):
 		e.kind = ErrUnavailable
-	case code == codes.AlreadyExists, e.hasPrefix("version mismatch"):
+	case code == codes.AlreadyExists, e.hasPrefix("version mismatch", "the key does not exist"):
 		e.kind = ErrConflict
 	case e.hasPrefix("SNAPSHOT_LOST"):
 		e.kind = ErrSnapshotLost
