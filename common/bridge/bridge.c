@@ -700,7 +700,8 @@ static bool continue_handshake(struct nk_bridge *bridge)
 }
 
 /* Continues handshakes for one time slice, and returns whether there were any. Every second slice
- * of a backlog begins with a new handshake, because a client decides which of its steps is expensive. */
+ * of a backlog begins with a new handshake, because a client can make a later step the expensive
+ * one. */
 static bool continue_handshakes(struct nk_bridge *bridge)
 {
     if (bridge->options.tls == NULL) {

@@ -172,8 +172,8 @@ struct nk_http_handler {
     bool (*authorize)(void *ctx, struct nk_http_exchange *exchange);
 
     /* Returns whether the credentials that identify() has accepted are no longer valid. The server
-     * calls it periodically while it waits for the client, and then closes the connection. It may be
-     * NULL. */
+     * calls it periodically while it waits for the client, and then closes the connection. It may
+     * be NULL. */
     bool (*is_revoked)(void *ctx, struct nk_http_exchange *exchange);
 
     /* Called instead of request() if authorize() returned false without responding. The handler
