@@ -72,16 +72,6 @@ bool group_plan_can_take_over_quickly(const struct replica *replica, raft_id id)
                          2 * peers_measure_network(host->peers).round_trip_ms;
 }
 
-uint32_t group_plan_copying_mask(const struct placement_plan *current)
-{
-    uint32_t bits = 0;
-    for (size_t i = 0; i < current->count; i++) {
-        const struct placement_replica *replica = &current->replicas[i];
-        bits |= (uint32_t)(!replica->voter && (!replica->caught_up || current->count > 2)) << i;
-    }
-    return bits;
-}
-
 static const struct raft_member *find_member(const struct raft_configuration *configuration,
                                              uint64_t store)
 {

@@ -22,10 +22,6 @@ bool group_plan_current(const struct replica *replica, struct placement_plan *ou
  * time. Writes wait during a transfer, even if the transfer then times out. */
 bool group_plan_can_take_over_quickly(const struct replica *replica, raft_id id);
 
-/* Returns a mask in which bit i is set if replica i is still catching up or waiting for promotion.
- * In a group of two, the second replica is a permanent learner and does not wait for promotion. */
-uint32_t group_plan_copying_mask(const struct placement_plan *current);
-
 /* Returns the configuration that results from applying `plan` to `current`. The plan may add at
  * most one replica, which receives the ID `id`. */
 struct raft_configuration group_plan_next(const struct placement_plan *plan,

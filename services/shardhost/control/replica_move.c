@@ -142,7 +142,6 @@ void replica_move_advance(struct replica *replica, struct replica_move move)
     }
     if (plan.reason != NULL && group_change_propose(replica, &current, &plan)) {
         nk_counter_add(&host->replica_moves->completed, move.to != 0 && !adds_learner);
-        replica_report_repair(replica, adds_learner ? group_plan_copying_mask(&plan) : 0);
         host->hooks->repair_needed(host);
     }
 }

@@ -340,6 +340,18 @@ struct replica_repair_pass replica_repair_begin(const struct host *host, struct 
     };
 }
 
+/* Returns the ID of a learner that has caught up, or 0. */
+static raft_id find_caught_up_learner(const struct replica *replica,
+                                      const struct placement_plan *current)
+{
+    for (size_t i = 0; i < current->count; i++) {
+        if (!current->replicas[i].voter && current->replicas[i].caught_up) {
+            return raft_current_configuration(replica->raft)->members[i].id;
+        }
+    }
+    return 0;
+}
+
 bool replica_repair_review(struct replica_repair_pass *pass, struct replica *replica,
                            struct placement_plan *out_current)
 {
@@ -350,8 +362,8 @@ bool replica_repair_review(struct replica_repair_pass *pass, struct replica *rep
         return false;
     }
     bool settled = group_plan_current(replica, out_current);
-    replica_report_repair(replica, settled ? group_plan_copying_mask(out_current)
-                                           : replica->reported.copying);
+    replica_report_repair(replica, settled ? find_caught_up_learner(replica, out_current)
+                                           : replica->reported.caught_up_learner);
     if (out_current->count < replica_replication_factor(replica)) {
         pass->missing_bytes = nk_max_u64(pass->missing_bytes, copy_space_needed_bytes(replica));
     }

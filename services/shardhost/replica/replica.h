@@ -87,6 +87,9 @@ struct replica_reported {
     uint32_t lost;
     uint32_t copying;
 
+    /* A learner that has caught up with this leader, or 0. See replica_report_repair. */
+    raft_id caught_up_learner;
+
     /* The result of replica_is_written. */
     bool written;
 
@@ -687,8 +690,9 @@ void replica_expire_requests(struct replica *replica, uint64_t now_us);
 /* ---- Reports to gossip (report.c) ---- */
 
 /* If this replica is the leader, reports to gossip which members have lost their data and which
- * members are receiving a copy. Bit i of `copying` corresponds to member i. */
-void replica_report_repair(struct replica *replica, uint32_t copying);
+ * members are receiving a copy. Every member counts as receiving a copy until it is a voter. The
+ * exception is the permanent learner of a group of two while its ID is `caught_up_learner`. */
+void replica_report_repair(struct replica *replica, raft_id caught_up_learner);
 
 /* Reports the position of the last write to gossip if this replica leads, and a member that is
  * unreachable or slow lacks that write. Nodes without a replica can then show that the member is

@@ -57,7 +57,3 @@ void replica_open_metrics(struct replica *replica);
 /* Reports the replica's leadership to the gateways and to gossip, and the group's members to
  * gossip. */
 void replica_report_leader(struct replica *replica);
-
-/* Clears the set of members that are receiving a copy. replica_repair.c recomputes it in its next
- * review. */
-void replica_clear_copying(struct replica *replica);

@@ -8,6 +8,7 @@
 #include "services/shardhost/replica/leader_events.h"
 
 static uint32_t lost_member_mask(const struct replica *replica);
+static uint32_t copying_member_mask(const struct replica *replica);
 static size_t count_named_members(const struct replica *replica);
 
 void replica_report_leader(struct replica *replica)
@@ -20,18 +21,20 @@ void replica_report_leader(struct replica *replica)
     replica->reported.member_count = members != NULL ? members->count : 0;
     replica->reported.named_member_count = count_named_members(replica);
     replica->reported.lost = members != NULL ? lost_member_mask(replica) : 0;
+    replica->reported.copying = copying_member_mask(replica);
     replica_describe(replica, &info);
     replica->reported.written = info.written;
     nk_gossip_client_report_shard(replica->host->gossip_client, &info);
 }
 
-void replica_report_repair(struct replica *replica, uint32_t copying)
+void replica_report_repair(struct replica *replica, raft_id caught_up_learner)
 {
+    replica->reported.caught_up_learner = caught_up_learner;
     uint32_t lost = lost_member_mask(replica);
+    uint32_t copying = copying_member_mask(replica);
     if (replica->is_leader &&
         (lost != replica->reported.lost || copying != replica->reported.copying ||
          count_named_members(replica) != replica->reported.named_member_count)) {
-        replica->reported.copying = copying;
         replica_report_leader(replica);
     }
 }
@@ -72,19 +75,15 @@ void replica_report_missed_write(struct replica *replica)
     }
 }
 
-void replica_clear_copying(struct replica *replica)
-{
-    replica->reported.copying = 0;
-}
-
 void replica_describe(const struct replica *replica, struct nk_cluster_shard *out_info)
 {
     const struct host *host = replica->host;
     const struct raft_configuration *members = replica_members(replica);
     uint32_t lost = members != NULL ? lost_member_mask(replica) : 0;
+    uint32_t copying = copying_member_mask(replica);
 
     /* A store that has declined a copy has not lost any data. */
-    lost &= ~replica->reported.copying;
+    lost &= ~copying;
     *out_info = (struct nk_cluster_shard){.shard = replica->shard_id, .term = replica->term};
     out_info->written = replica_is_written(replica);
     out_info->write_term = replica->reported.write.term;
@@ -100,7 +99,7 @@ void replica_describe(const struct replica *replica, struct nk_cluster_shard *ou
         }
         if (node[0] != '\0' && at < NK_CLUSTER_REPLICAS_MAX) {
             out_info->lost |= (lost >> i & 1) << at;
-            out_info->copying |= (replica->reported.copying >> i & 1) << at;
+            out_info->copying |= (copying >> i & 1) << at;
             (void)snprintf(out_info->replica_nodes[at], sizeof out_info->replica_nodes[0], "%s",
                            node);
             out_info->replica_count = nk_max_size(out_info->replica_count, at + 1);
@@ -129,6 +128,22 @@ static uint32_t lost_member_mask(const struct replica *replica)
         lost |= (uint32_t)replica_member_is_lost(replica, &members->members[i]) << i;
     }
     return lost;
+}
+
+/* Returns a mask in which bit i is set if this replica leads, and member i is catching up or
+ * waiting for promotion. */
+static uint32_t copying_member_mask(const struct replica *replica)
+{
+    const struct raft_configuration *members = replica->is_leader ? replica_members(replica) : NULL;
+    uint32_t copying = 0;
+    for (size_t i = 0; members != NULL && i < members->count; i++) {
+        const struct raft_member *member = &members->members[i];
+        bool is_complete =
+            member->before == RAFT_VOTER || member->id == replica->replica_id ||
+            (members->count == 2 && member->id == replica->reported.caught_up_learner);
+        copying |= (uint32_t)!is_complete << i;
+    }
+    return copying;
 }
 
 /* Returns how many members have a known node ID. A new store can become a leader before it has

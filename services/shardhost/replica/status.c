@@ -102,7 +102,7 @@ static void handle_leader_change(struct replica *replica, bool is_leader, raft_t
     replica_set_leader(replica, is_leader);
     bool new_term = term != replica->term;
     replica->term = term;
-    replica_clear_copying(replica);
+    replica->reported.caught_up_learner = 0;
     replica->reported.previous_write_index = 0;
     replica->log.proposed_at_us = 0;
     host->hooks->leadership_changed(replica, new_term);

@@ -57,7 +57,8 @@ def status_of(node):
 
 def release(case, node, directory):
     """Deletes a directory with the command that status prints for it. A node offers the directory
-    while its gossip view shows full replication, and that view converges after the health does."""
+    only while gossip reports a leader for every shard, which is briefly untrue during each of the
+    leader transfers that follow a recovery."""
     def has_notice():
         problems = json.loads(node.ctl("status", "--json").stdout)["problems"]
         return any(problem["code"] == f"{directory.upper()}_DATA_LEFT"

@@ -113,6 +113,42 @@ Test(shardhost_replica_move, each_request_causes_one_change)
     }
 }
 
+static uint32_t reported_copying(struct test_cluster *cluster)
+{
+    struct nk_cluster_shard info;
+    replica_describe(replica_at(cluster, 0), &info);
+    cr_expect_eq(replica_at(cluster, 0)->reported.copying, info.copying);
+    return info.copying;
+}
+
+/* The first report of the new configuration precedes the leader's next review. */
+Test(shardhost_replica_move, new_learner_is_reported_as_copying_at_once)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_VOTER);
+    struct replica *leader = replica_at(&cluster, 0);
+    struct raft_configuration members = *raft_current_configuration(leader->raft);
+    members.members[members.count++] = (struct raft_member){3, STORE_2, RAFT_LEARNER, RAFT_LEARNER};
+    cr_assert_eq(replica_configure(leader, &members), NK_OK);
+    cr_assert_eq(leader->reported.member_count, 3);
+    cr_expect_eq(reported_copying(&cluster), 1U << 2);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_replica_move, permanent_learner_is_copying_until_it_has_caught_up_with_the_leader)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_LEARNER);
+    test_cluster_run(&cluster, 6000);
+    cr_expect_eq(reported_copying(&cluster), 0);
+    test_cluster_kill(&cluster, 0);
+    test_cluster_isolate(&cluster, 1, true);
+    test_cluster_start(&cluster, 0);
+    cr_assert_eq(test_cluster_leader(&cluster, 5000), 0);
+    cr_expect_eq(reported_copying(&cluster), 1U << 1);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_replica_move, move_is_abandoned_unless_it_is_repeated)
 {
     struct test_cluster cluster;
