@@ -375,7 +375,7 @@ groups:
         expr: max(backup_deletion_suspended) == 1
         labels: {severity: warning}
         annotations:
-          summary: "backup deletion is suspended because of a second writer or a recovery"
+          summary: "backup deletion is suspended because of a second writer, a recovery or a salvage"
           action: "Stop any clone or give it another target, and then run `norikvctl backup resume-deletion`."
           runbook: deploy/docs/troubleshooting.md#backup-deletion-is-suspended
 

@@ -687,7 +687,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: "backup deletion is suspended because of a second writer or a recovery"
+              summary: "backup deletion is suspended because of a second writer, a recovery or a salvage"
               action: "Stop any clone or give it another target, and then run `norikvctl backup resume-deletion`."
               runbook: deploy/docs/troubleshooting.md#backup-deletion-is-suspended
 

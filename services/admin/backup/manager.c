@@ -56,7 +56,7 @@ static void register_backup_metrics(struct backup_manager *manager)
     nk_registry_gauge(registry, "backup_deletion_suspended",
                       "Whether the deletion of backups is suspended because another cluster "
                       "appears to be writing to the same backup directory, or because a recovery "
-                      "has restarted the system shard (1 if so, 0 otherwise).",
+                      "or salvage has restarted the system shard (1 if so, 0 otherwise).",
                       &manager->deletion_suspended);
     struct nk_metric age = {.name = "backup_age_seconds",
                             .help = "Number of seconds since the most recent good backup started. "

@@ -34,7 +34,7 @@ static const char help[] =
     "                    backup of a shard can be deleted only while that shard is serving\n"
     "  resume-deletion   allow backups to be deleted again; deletion is suspended when another\n"
     "                    cluster appears to be writing to the same backup directory, and when a\n"
-    "                    recovery restarts the system shard\n"
+    "                    recovery or salvage restarts the system shard\n"
     "  schedule ...      create or verify backups periodically; see backup schedule --help\n"
     "\n"
     "The create, verify and delete operations run on the server, so they continue even if this\n"
@@ -179,7 +179,7 @@ static void list_backups(struct ctl_admin *command)
     if (found != NULL && found->deletion_suspended && !command->common.json) {
         (void)fputs(
             "warning: deletion is suspended because a copy of this cluster has used the same "
-            "backup directory,\nor because of a recovery.\nSee \"Resume "
+            "backup directory,\nor because of a recovery or salvage.\nSee \"Resume "
             "deletion\" in the manual, then run " CTL_PROGRAM " backup resume-deletion.\n",
             stderr);
     }
