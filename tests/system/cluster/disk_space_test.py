@@ -176,11 +176,11 @@ for FAULT in ("replace_disk", "reset_store", "miss_writes"):
 
 class Restores(DiskSpaceTest):
     @staticmethod
-    def log_bytes(node):
+    def size_mib(node, pattern):
         total = 0
-        for segment in node.data_dir.glob("raft/*.log"):
+        for path in node.data_dir.glob(pattern):
             with contextlib.suppress(FileNotFoundError):
-                total += segment.stat().st_size
+                total += path.stat().st_size / MIB
         return total
 
     def test_a_restore_fills_no_disk_and_can_shrink_a_full_one(self):
@@ -191,21 +191,26 @@ class Restores(DiskSpaceTest):
             self.cluster.create(0, os.urandom(MIB // 2))
         large = self.cluster.back_up()
 
-        def fill_disk(free_mib):
+        def fill_disk(values_mib, free_mib):
             self.flush()
-            harness.wait_for(lambda: self.log_bytes(node) < 2 * MIB, "the log to be truncated")
+
+            # Files that the node deletes later would add to the free space.
+            harness.wait_for(lambda: self.size_mib(node, "raft/*.log") < 1.5 and
+                             not node.metric("lsm_compaction_debt_bytes") and
+                             self.size_mib(node, "lsm/shard-0/*.sst") < values_mib + 0.25,
+                             "the obsolete log segments and tables to be deleted")
             filler = node.data_dir / "filler"
             filler.unlink(missing_ok=True)
             filler.write_bytes(bytes(shutil.disk_usage(node.data_dir).free - free_mib * MIB))
             harness.wait_for(lambda: abs(node.metric("disk_free_bytes") / MIB - free_mib) < 2,
                              "the disk to be measured")
 
-        fill_disk(5)
+        fill_disk(20, 5)
         harness.wait_for(lambda: node.log_fields("disk full; rejecting puts"), "a full disk")
         result = self.cluster.ctl("restore", small, "--shards", "0", "--replace", "--yes")
         self.assertEqual(result.returncode, 0, result.stderr)
 
-        fill_disk(16)
+        fill_disk(0, 16)
         for words in (("--shards", "0", "--replace", "--yes"), ("--prefix", "")):
             result = self.cluster.ctl("restore", large, *words)
             self.assertNotEqual(result.returncode, 0)
