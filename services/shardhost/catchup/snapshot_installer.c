@@ -33,6 +33,7 @@
 #include "services/shardhost/catchup/copy_budget.h"
 #include "services/shardhost/replica/verification.h"
 #include "services/shardhost/catchup/snapshot_space.h"
+#include "services/shardhost/replica/copy_space.h"
 #include "services/shardhost/replica/rebuild.h"
 #include "services/shardhost/replica/set_aside.h"
 
@@ -351,9 +352,17 @@ static void retain_copy(struct snapshot_fetch *fetch)
     fetch->retained_us = host_now_us(host);
 }
 
+static void hold_compactions(struct replica *replica, bool held)
+{
+    if (replica->db != NULL) {
+        lsm_hold_compactions(replica->db, held);
+    }
+}
+
 static void free_fetch(struct snapshot_fetch *fetch)
 {
     retain_copy(fetch);
+    hold_compactions(fetch->replica, false);
     fetch->replica->installer.fetch = NULL;
     lsm_copy_free(&fetch->copy);
     nk_buf_deinit(&fetch->data);
@@ -743,15 +752,24 @@ static void submit_stage_job(struct snapshot_fetch *fetch, enum stage stage,
     }
 }
 
-/* An installed copy consists of hard links, so it occupies additional space only after a compaction
- * has rewritten the replica's tables. Until then, even a nearly full disk keeps it, because the
+/* An installed copy consists of hard links, so a compaction of the replica's tables frees none of
+ * its inputs while the copy exists. Returns whether the disk lacks the space for that, in which
+ * case compactions wait until the copy has been deleted. */
+static bool blocks_compactions(const struct snapshot_fetch *fetch)
+{
+    return fetch->installed_bytes != 0 && copy_space_is_short(fetch->replica->host);
+}
+
+/* Even a nearly full disk keeps an installed copy until the replica's tables change, because the
  * next snapshot could otherwise need the space of the tables again. */
 static bool should_retain(const struct snapshot_fetch *fetch)
 {
     const struct replica *replica = fetch->replica;
     const struct host *host = replica->host;
-    bool lacks_space = host->disk.full || (host->disk.nearly_full && fetch->installed_bytes != 0 &&
-                                           fetch->installed_bytes != table_bytes_of(replica));
+    bool lacks_space =
+        host->disk.full ||
+        (blocks_compactions(fetch) &&
+         (fetch->installed_bytes != table_bytes_of(replica) || lsm_compaction_is_due(replica->db)));
     return host_now_us(host) - fetch->retained_us < RETAIN_US && !lacks_space &&
            replica->state != REPLICA_REMOVED;
 }
@@ -815,6 +833,7 @@ void snapshot_installer_run(struct replica *replica)
         (fetch->stage == STAGE_COPY || fetch->stage == STAGE_LOG || fetch->stage == STAGE_REMOVE)) {
         run_stage(fetch);
     }
+    hold_compactions(replica, blocks_compactions(fetch));
     renew_priority(fetch);
     if (fetch->stage == STAGE_RETAIN && fetch->copy == NULL) {
         free_fetch(fetch);

@@ -97,6 +97,12 @@ int64_t copy_space_spare_bytes(const struct host *host)
     return bytes < 0 || (bytes > 0 && !host->disk.full) ? bytes : -1;
 }
 
+bool copy_space_is_short(const struct host *host)
+{
+    return host->disk.nearly_full ||
+           copy_space_spare_bytes(host) < (int64_t)disk_nearly_full_bytes(&host->disk);
+}
+
 uint64_t copy_space_unplaced_bytes(const struct host *host)
 {
     uint64_t bytes = host->missing.total_bytes;

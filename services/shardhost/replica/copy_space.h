@@ -50,6 +50,9 @@ uint64_t copy_space_available_bytes(const struct host *host);
  * is full, and is never 0, which in a heartbeat means that the space is unknown. */
 int64_t copy_space_spare_bytes(const struct host *host);
 
+/* Returns whether the disk is nearly full, or will be when the reserved copies have arrived. */
+bool copy_space_is_short(const struct host *host);
+
 /* Returns the total size of the replicas that the cluster lacks, according to the leaders. */
 uint64_t copy_space_unplaced_bytes(const struct host *host);
 

@@ -80,6 +80,7 @@ void disk_check_space(struct disk *disk)
     /* On NK_BUSY, the next call retries. */
     if (nk_worker_submit(&disk->context->env->worker, NK_LANE_READ, &disk->space_job) == NK_OK) {
         disk->unmeasured_bytes = 0;
+        disk->reclaimable_peak_bytes = disk->reclaimable_bytes;
         disk->space_job_running = true;
         job_counter_begin(disk->jobs);
     }
@@ -120,8 +121,13 @@ static void apply_space_measurement(struct disk *disk)
         saturating_subtract(saturating_subtract(disk->total_bytes, disk->free_bytes),
                             disk->data_bytes + disk->fetched_bytes + disk->reclaimable_bytes);
     bool flushes_overdue = track_pending_flushes(disk);
+
+    /* Files that were deleted during the measurement may be missing from the free space, although
+     * they are no longer reclaimable. That uncertainty must not change the state. */
+    uint64_t reclaimable_bytes =
+        disk->below_reserve ? disk->reclaimable_bytes : disk->reclaimable_peak_bytes;
     disk->below_reserve =
-        disk->free_bytes + disk->reclaimable_bytes < disk->reserve_bytes || flushes_overdue;
+        disk->free_bytes + reclaimable_bytes < disk->reserve_bytes || flushes_overdue;
     update_full_state(disk);
     disk->nearly_full = is_nearly_full(disk);
     nk_gauge_set(&disk->metrics->disk_free_bytes, (int64_t)disk->free_bytes);
@@ -247,6 +253,8 @@ void disk_set_usage(struct disk *disk, uint64_t data_bytes, uint64_t flush_bytes
     disk->data_bytes = data_bytes;
     disk->flush_bytes = flush_bytes;
     disk->reclaimable_bytes = reclaimable_bytes;
+    disk->reclaimable_peak_bytes =
+        nk_max_u64(disk->space_job_running ? disk->reclaimable_peak_bytes : 0, reclaimable_bytes);
 }
 
 void disk_set_fetched_bytes(struct disk *disk, uint64_t bytes)
@@ -306,9 +314,14 @@ void disk_report_shortage(struct disk *disk, const char *operation)
     }
 }
 
+uint64_t disk_nearly_full_bytes(const struct disk *disk)
+{
+    return nk_max_u64(disk->reserve_bytes / 4, NEARLY_FULL_BYTES);
+}
+
 static bool is_nearly_full(const struct disk *disk)
 {
-    uint64_t margin = nk_max_u64(disk->reserve_bytes / 4, NEARLY_FULL_BYTES);
+    uint64_t margin = disk_nearly_full_bytes(disk);
     return disk_state(disk) != DISK_AVAILABLE ||
            disk->free_bytes + disk->reclaimable_bytes < disk->reserve_bytes + margin;
 }

@@ -68,6 +68,9 @@ struct disk {
     uint64_t flush_bytes;
     uint64_t reclaimable_bytes;
 
+    /* The highest value of `reclaimable_bytes` since the running measurement started. */
+    uint64_t reclaimable_peak_bytes;
+
     /* The current size of the replicas' tables and memtables. */
     uint64_t data_bytes;
 
@@ -154,6 +157,9 @@ uint64_t disk_data_max_bytes(const struct disk *disk);
 
 /* Returns the space above the reserve that copies normally leave free for writes. */
 uint64_t disk_margin_bytes(const struct disk *disk);
+
+/* Returns the space above the reserve that the disk must have in order not to be nearly full. */
+uint64_t disk_nearly_full_bytes(const struct disk *disk);
 
 /* Returns the value of `data_bytes` at which the disk reaches its high watermark, or UINT64_MAX if
  * the disk has not been measured. The watermark is always below the usage at which puts are

@@ -213,12 +213,24 @@ void lsm_compaction_discard_inputs(struct lsm_compaction *compaction)
 void lsm_subcompaction_discard_step(struct lsm_subcompaction *sub)
 {
     struct lsm_compaction *compaction = sub->compaction;
+    sub->added_bytes = sub->installed_bytes;
     for (; sub->lower_first < sub->lower_at; sub->lower_first++) {
         size_t i = compaction->pick.upper_count + sub->lower_first;
+        sub->replaced_bytes += lsm_table_meta(compaction->removed[i].table)->size_bytes;
         lsm_table_discard(compaction->removed[i].table, &compaction->versions->obsolete);
         compaction->removed[i].table = NULL;
         lsm_table_release(lower_table(compaction, sub->lower_first));
     }
+}
+
+uint64_t lsm_compaction_duplicate_bytes(const struct lsm_compaction *compaction)
+{
+    uint64_t bytes = 0;
+    for (size_t i = 0; i < compaction->subcompaction_count; i++) {
+        const struct lsm_subcompaction *sub = &compaction->subcompactions[i];
+        bytes += sub->added_bytes - nk_min_u64(sub->replaced_bytes, sub->added_bytes);
+    }
+    return bytes;
 }
 
 /* ---- Levels below the output ---- */

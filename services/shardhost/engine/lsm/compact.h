@@ -73,6 +73,11 @@ struct lsm_subcompaction {
     /* The portion of finished_bytes that incremental steps have installed. */
     uint64_t installed_bytes;
 
+    /* The bytes that those steps have added to and removed from the current version. Only the event
+     * loop thread uses these two fields. */
+    uint64_t added_bytes;
+    uint64_t replaced_bytes;
+
     /* Set if an incremental install failed. The install must be retried until it succeeds. */
     bool step_begun;
 
@@ -142,6 +147,10 @@ void lsm_compaction_discard_inputs(struct lsm_compaction *compaction);
 /* Marks the lower-level tables that an incremental install has replaced as obsolete. Must be called
  * before sub->result becomes the current version. */
 void lsm_subcompaction_discard_step(struct lsm_subcompaction *sub);
+
+/* Returns the amount by which incremental installs have enlarged the current version. Those records
+ * exist twice until the final install removes the upper tables. */
+uint64_t lsm_compaction_duplicate_bytes(const struct lsm_compaction *compaction);
 
 /* ---- Worker threads ---- */
 

@@ -124,6 +124,9 @@ static bool pick_and_update_stats(struct lsm_db *db, struct lsm_pick *out_pick)
     for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
         table_bytes += level_bytes[i];
     }
+    NK_LIST_FOR_EACH (const struct lsm_compaction, compaction, &db->compactions, node) {
+        table_bytes -= nk_min_u64(lsm_compaction_duplicate_bytes(compaction), table_bytes);
+    }
 
     /* Unsigned wraparound makes this correct when the size decreases. */
     db->engine->table_bytes += table_bytes - db->table_bytes;
@@ -157,6 +160,19 @@ void lsm_request_compaction(struct lsm_db *db)
 bool lsm_compaction_pending(const struct lsm_db *db)
 {
     return db->request.index > 0;
+}
+
+void lsm_hold_compactions(struct lsm_db *db, bool held)
+{
+    if (db->compactions_held != held) {
+        db->compactions_held = held;
+        lsm_db_changed(db);
+    }
+}
+
+bool lsm_compaction_is_due(const struct lsm_db *db)
+{
+    return db->due_score > 0;
 }
 
 void lsm_db_finish_install(struct lsm_db *db, const struct lsm_position *position,

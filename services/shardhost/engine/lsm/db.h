@@ -195,6 +195,9 @@ struct lsm_db {
     /* Set after a background error or by lsm_pause_work. */
     bool paused;
 
+    /* See lsm_hold_compactions. */
+    bool compactions_held;
+
     /* The number of workers that are assigned to this database. */
     size_t workers;
 

@@ -196,8 +196,8 @@ static void update_lists(struct lsm_db *db)
     set_queued(&engine->ingests, &db->ingests_node, can_ingest(db));
     set_queued(&engine->subcompactions, &db->subcompactions_node,
                lsm_db_runnable_subcompaction(db, true) != NULL);
-    bool may_start = !db->paused && db->ingest == NULL && !lsm_db_is_clearing(db) &&
-                     lsm_job_idle_subcompaction(db->jobs) != NULL;
+    bool may_start = !db->paused && !db->compactions_held && db->ingest == NULL &&
+                     !lsm_db_is_clearing(db) && lsm_job_idle_subcompaction(db->jobs) != NULL;
     set_queued(&engine->due, &db->due_node, db->due_score > 0 && may_start);
 }
 

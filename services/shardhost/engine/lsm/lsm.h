@@ -333,7 +333,8 @@ void lsm_engine_set_free_bytes(struct lsm_engine *engine, uint64_t free_bytes);
 /* The disk usage of all databases. Once all memtables have been flushed and the running compactions
  * have finished, at most table_bytes + memtable_bytes are on disk. */
 struct lsm_space {
-    /* The size of the tables in the current versions. */
+    /* The size of the tables in the current versions, without the records that a running compaction
+     * has installed but not yet removed from its inputs. */
     uint64_t table_bytes;
 
     /* The size of all table files, including unfinished and obsolete ones. */
@@ -349,6 +350,11 @@ struct lsm_space lsm_engine_space(struct lsm_engine *engine);
 void lsm_pause_work(struct lsm_db *db);
 void lsm_resume_work(struct lsm_db *db);
 bool lsm_work_is_paused(const struct lsm_db *db);
+
+/* While `held` is set, no compaction of the database starts. Flushes and running compactions
+ * continue, so the caller must end the hold soon after lsm_compaction_is_due returns true. */
+void lsm_hold_compactions(struct lsm_db *db, bool held);
+bool lsm_compaction_is_due(const struct lsm_db *db);
 
 /* The next two functions return how long a writer should wait before writing, in microseconds. A
  * writer should honor both. lsm_write_wait_us throttles writes as level 0 of the database

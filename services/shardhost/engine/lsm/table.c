@@ -78,8 +78,15 @@ static void close_table(struct lsm_table *table)
         }
     }
     lsm_files_remove(table->io->files, &table->file);
-    nk_gauge_add(&table->io->stats->file_bytes, -(int64_t)table->meta.size_bytes);
     nk_free(atomic_load_explicit(&table->footer, memory_order_relaxed));
+}
+
+/* Frees a closed table. If its file is deleted, this must come last, because the host would
+ * otherwise attribute the file's space to other programs in the meantime. */
+static void free_table(struct lsm_table *table)
+{
+    nk_gauge_add(&table->io->stats->file_bytes, -(int64_t)table->meta.size_bytes);
+    nk_free(table);
 }
 
 void lsm_table_release(struct lsm_table **table)
@@ -98,7 +105,7 @@ void lsm_table_release(struct lsm_table **table)
         (void)nk_mpsc_push(&t->obsolete->tables, &t->obsolete_node);
     } else {
         close_table(t);
-        nk_free(t);
+        free_table(t);
     }
 }
 
@@ -134,7 +141,7 @@ void lsm_obsolete_remove(struct lsm_obsolete *obsolete, size_t count_max, bool r
             lsm_path(table->directory, name, path);
             (void)!nk_fs_remove(table->io->fs, path);
         }
-        nk_free(table);
+        free_table(table);
     }
 }
 

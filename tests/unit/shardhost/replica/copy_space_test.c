@@ -221,6 +221,43 @@ Test(shardhost_copy_space, a_voter_above_the_watermark_still_receives_a_snapshot
     test_cluster_close(&cluster);
 }
 
+/* The retained copy has hard links to the installed tables, so a compaction would free nothing. */
+Test(shardhost_copy_space, a_nearly_full_disk_deletes_an_installed_copy_before_it_compacts)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_kill(&cluster, 2);
+    cluster.hosts[0].fake.config.raft.entry_cache_bytes = 0;
+    for (size_t i = 0; i < 200; i++) {
+        cr_assert_eq(test_cluster_put(&cluster, 0, "a", test_host_long_value()), NK_OK);
+    }
+
+    /* The snapshot contains tables that are due for a compaction. */
+    struct lsm_db *source = host_at(&cluster, 0)->by_shard[TEST_HOST_SHARD]->db;
+    lsm_hold_compactions(source, true);
+    while (!lsm_compaction_is_due(source)) {
+        cr_assert_eq(test_cluster_put(&cluster, 0, "a", test_host_long_value()), NK_OK);
+    }
+    cluster.drops_snapshots = true;
+    test_cluster_start(&cluster, 2);
+    limit_spare_space(&cluster, SHARD_BYTES);
+    cluster.drops_snapshots = false;
+
+    /* Run the jobs here, so that the state can be checked between two ticks. */
+    struct fake_env *fake = &cluster.hosts[2].fake;
+    struct lsm_stats *stats = lsm_engine_stats(host_at(&cluster, 2)->engine);
+    cluster.disk_stalled[2] = true;
+    for (size_t ms = 0; nk_counter_get(&stats->compactions) == 0; ms++) {
+        cr_assert_lt(ms, 10000, "the installed tables were never compacted");
+        test_cluster_run(&cluster, 1);
+        (void)fake_env_run_jobs(fake);
+    }
+    cr_expect_eq(fake_env_metric(fake, "shardhost_snapshots_installed_total"), 1);
+    cr_expect_null(host_at(&cluster, 2)->by_shard[TEST_HOST_SHARD]->installer.fetch);
+    cluster.disk_stalled[2] = false;
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_copy_space, a_permanent_learner_reserves_its_whole_snapshot)
 {
     struct test_cluster cluster;

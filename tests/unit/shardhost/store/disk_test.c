@@ -218,6 +218,28 @@ Test(shardhost_disk, a_disk_is_not_full_while_flushes_are_about_to_free_space)
     test_host_close(&node);
 }
 
+Test(shardhost_disk, files_that_are_deleted_during_a_measurement_do_not_make_the_disk_full)
+{
+    struct test_host node;
+    open_small_disk(&node, 16 * NK_MIB);
+    struct disk *disk = &((struct host *)node.role)->disk;
+    sim_fs_limit_space(node.fake.fs, sim_fs_used_bytes(node.fake.fs) + 12 * NK_MIB);
+    sim_fs_set_foreign_bytes(node.fake.fs, 100 * NK_MIB);
+
+    /* The result arrives after the obsolete tables that it includes have been deleted. */
+    disk_set_usage(disk, 0, 0, 8 * NK_MIB);
+    disk_check_space(disk);
+    disk_set_usage(disk, 0, 0, 0);
+    (void)fake_env_run_jobs(&node.fake);
+    cr_assert_lt(disk->free_bytes, disk->reserve_bytes);
+    cr_expect_not(disk->full);
+
+    disk_check_space(disk);
+    (void)fake_env_run_jobs(&node.fake);
+    cr_expect(disk->full);
+    test_host_close(&node);
+}
+
 /* The clock does not advance, so the periodic space check never runs. The log must still free its
  * space in time. */
 Test(shardhost_disk, a_fast_writer_fills_the_disk_up_to_the_reserve)

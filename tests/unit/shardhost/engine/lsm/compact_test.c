@@ -522,6 +522,27 @@ Test(lsm_compact, flush_runs_between_file_deletion_slices, .init = setup, .fini 
     cr_expect_eq(count_records(), 303);
 }
 
+static const struct nk_fs_ops *inner_ops;
+static uint64_t file_bytes_at_removal;
+
+static enum nk_err remove_and_record(void *ctx, const char *name)
+{
+    file_bytes_at_removal = lsm_engine_space(rig.engine).file_bytes;
+    return inner_ops->remove(ctx, name);
+}
+
+Test(lsm_compact, obsolete_tables_count_until_they_are_deleted, .init = setup, .fini = teardown)
+{
+    (void)make_many_tables_obsolete();
+    inner_ops = rig.fs.ops;
+    struct nk_fs_ops ops = *inner_ops;
+    ops.remove = remove_and_record;
+    rig.fs.ops = &ops;
+    cr_assert_eq(rig_work(&rig, SIZE_MAX), NK_OK);
+    rig.fs.ops = inner_ops;
+    cr_expect_gt(file_bytes_at_removal, lsm_engine_space(rig.engine).file_bytes);
+}
+
 Test(lsm_compact, reopen_completes_interrupted_file_deletion, .init = setup, .fini = teardown)
 {
     size_t live_tables = make_many_tables_obsolete();
@@ -739,6 +760,36 @@ Test(lsm_compact, replaces_lower_tables_incrementally, .fini = teardown)
     uint64_t written = nk_counter_get(&lsm_engine_stats(rig.engine)->compacted_bytes) - before;
     cr_expect_gt(written, 1000 * NK_KIB);
     cr_expect_eq(count_records(), 1000);
+}
+
+/* The upper tables remain until the end of a compaction, so every step enlarges the version. */
+Test(lsm_compact, incremental_installs_do_not_count_as_new_data, .fini = teardown)
+{
+    struct lsm_options options = rig_options();
+    struct nk_prng prng;
+    options.table_bytes = 4 * NK_KIB;
+    options.level_count = 2;
+    rig_init(&rig, 1, &options);
+    rig_must_open(&rig);
+    nk_prng_init(&prng, 1);
+    for (size_t flush = 0; flush < 2 * TRIGGER; flush++) {
+        lsm_hold_compactions(rig.db, flush >= TRIGGER);
+        for (size_t i = flush; i < 200; i += 2 * TRIGGER) {
+            put_random(&prng, i);
+        }
+        rig_flush(&rig);
+    }
+    lsm_hold_compactions(rig.db, false);
+    uint64_t before_bytes = lsm_engine_space(rig.engine).table_bytes;
+    uint64_t version_bytes_max = 0;
+    while (level_tables(0) >= TRIGGER) {
+        struct lsm_shape shape;
+        (void)work_once();
+        lsm_get_shape(rig.db, &shape);
+        version_bytes_max = nk_max_u64(version_bytes_max, shape.table_bytes);
+        cr_assert_leq(lsm_engine_space(rig.engine).table_bytes, before_bytes * 11 / 10);
+    }
+    cr_expect_gt(version_bytes_max, before_bytes * 12 / 10);
 }
 
 /* Simulates one second of the shardhost's scheduling. Work that runs out of space is paused until
